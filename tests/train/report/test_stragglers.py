@@ -1,10 +1,11 @@
-"""The rank that the others wait for is named, and what it cost is about what it took."""
+"""The rank that the others wait for is named, and what it cost is what it took."""
 
-import time
+import threading
 
 import pytest
 
 from hpcai.comm import threads
+from hpcai.comm.communicator import Communicator
 from hpcai.train import loop
 from hpcai.train.loop import fit
 from hpcai.train.options import parser
@@ -12,17 +13,25 @@ from hpcai.train.report import stragglers, summary
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
-NAP_S, STEPS = 0.06, 20
+STEP_S, LATE_S, STEPS = 2.0, 0.5, 20
+
+
+class Counted(threading.local):
+    """The steps that a rank has begun."""
+
+    steps = 0
 
 
 @pytest.fixture
 def late(monkeypatch):
-    """Rank 1 of a training begins each step late."""
-    inner = loop.train_step
+    """By a made-up clock each step takes STEP_S, of which the other ranks wait LATE_S for rank 1."""
+    inner, counted = loop.train_step, Counted()
+    waited_s = property(lambda comm: counted.steps * LATE_S * (comm.rank != 1 and not comm.path))
+    monkeypatch.setattr(Communicator, "waited_s", waited_s)
+    monkeypatch.setattr(stragglers, "perf_counter", lambda: counted.steps * STEP_S)
 
     def train_step(mine, *arguments):
-        if mine.mesh.world.rank == 1:
-            time.sleep(NAP_S)
+        counted.steps += 1
         return inner(mine, *arguments)
 
     monkeypatch.setattr(loop, "train_step", train_step)
@@ -32,10 +41,8 @@ def late(monkeypatch):
 def test_a_late_rank_is_named_with_its_cost(tmp_path, late, flags):
     chosen = parser.parse(["--run-dir", str(tmp_path), "--steps", str(STEPS), "--hidden", "16", "--batch", "60", *flags.split()])
     said = threads.run(3, lambda comm: fit(chosen, comm))[0]["waiting"]
-    assert said["late_rank"] == 1
-    assert len(said["waited_s"]) == 3
-    lost_s = NAP_S * (STEPS - 1)  # the first step does not count
-    assert 0.5 * lost_s < said["cost_s"] < 3 * lost_s + 5  # on a busy machine the others are late too
+    lost_s = LATE_S * (STEPS - 1)  # the first step does not count
+    assert said == {"waited_s": [lost_s, 0.0, lost_s], "late_rank": 1, "cost_s": lost_s, "share": LATE_S / STEP_S}
     assert stragglers.row({"waiting": said})[0][1].endswith("for rank 1")
 
 
