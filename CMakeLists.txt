@@ -1,34 +1,76 @@
 cmake_minimum_required(VERSION 3.18...3.31)
 project(hpcai LANGUAGES CXX)
 
-find_package(Python 3.11 REQUIRED COMPONENTS Interpreter Development.Module NumPy)
-execute_process(COMMAND "${Python_EXECUTABLE}" -m nanobind --cmake_dir
-                OUTPUT_STRIP_TRAILING_WHITESPACE OUTPUT_VARIABLE nanobind_ROOT COMMAND_ERROR_IS_FATAL ANY)
-find_package(nanobind CONFIG REQUIRED)
-
-nanobind_add_module(_native NB_STATIC NOMINSIZE kernels/cpu/module.cpp kernels/cpu/compress.cpp kernels/cpu/copy.cpp
-                   kernels/cpu/door.cpp kernels/cpu/fold.cpp kernels/cpu/integers.cpp kernels/cpu/lanes_v3.cpp kernels/cpu/lanes_v4.cpp
-                   kernels/cpu/laps.cpp kernels/cpu/layers.cpp kernels/cpu/layers_v3.cpp kernels/cpu/layers_v4.cpp kernels/cpu/levels.cpp
-                   kernels/cpu/levels_v3.cpp kernels/cpu/levels_vnni.cpp kernels/cpu/node.cpp kernels/cpu/segments.cpp kernels/cpu/short_way.cpp kernels/cpu/sparse.cpp kernels/cpu/svmlight.cpp kernels/cpu/waits.cpp kernels/cpu/ways.cpp)
-target_include_directories(_native PRIVATE kernels/include)
-target_include_directories(_native SYSTEM PRIVATE ${Python_NumPy_INCLUDE_DIRS})
-target_compile_features(_native PRIVATE cxx_std_17)
-# No contraction to fused multiply-add: every machine computes the same bits. No errno, no traps: loops vectorise.
-target_compile_options(_native PRIVATE -O3 -Wall -Wextra -ffp-contract=off -fno-math-errno -fno-trapping-math)
-# GCC writes `rep movsq` for copies that it knows to be short, which takes up to twice as long as glibc's memcpy.
-include(CheckCXXCompilerFlag)
-set(MEMCPY_CALLS -mmemcpy-strategy=libcall:-1:noalign)
-check_cxx_compiler_flag(${MEMCPY_CALLS} KNOWS_MEMCPY_CALLS)
-if(KNOWS_MEMCPY_CALLS)
-    target_compile_options(_native PRIVATE ${MEMCPY_CALLS})
+if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU" AND CMAKE_CXX_COMPILER_VERSION VERSION_LESS 9)
+    message(FATAL_ERROR "expected GCC 9 or later, got ${CMAKE_CXX_COMPILER_VERSION}")
 endif()
-# The layers' kernels stand beside BLAS, whose products vary with the machine anyway: theirs may be fused too.
-set_source_files_properties(kernels/cpu/layers.cpp kernels/cpu/layers_v3.cpp kernels/cpu/layers_v4.cpp
-                            PROPERTIES COMPILE_OPTIONS "-ffp-contract=fast;-Wno-psabi")
+set(CMAKE_CXX_STANDARD 17)
+set(CMAKE_CXX_STANDARD_REQUIRED ON)
+set(CMAKE_CXX_VISIBILITY_PRESET hidden)
+set(CMAKE_POSITION_INDEPENDENT_CODE ON)
+set(CPU kernels/cpu)
 option(HPCAI_SANITIZE "AddressSanitizer and UBSan in the module, for make asan" OFF)
+option(HPCAI_HARNESS "Build the tests' program for the node's collectives instead of the module, for make tsan" OFF)
+
+# Files for newer processors come last: of inline functions that several files have, the linker keeps the first.
+set(COLLECTIVES ${CPU}/copy.cpp ${CPU}/fold.cpp ${CPU}/simd.cpp ${CPU}/node/attach.cpp ${CPU}/node/barrier.cpp ${CPU}/node/heap.cpp
+                ${CPU}/node/node.cpp ${CPU}/node/ring.cpp)
+if(HPCAI_HARNESS)
+    set(BUILT harness)
+    add_executable(harness kernels/models/harness.cpp ${COLLECTIVES})
+else()
+    set(BUILT _native)
+    find_package(Python 3.11 REQUIRED COMPONENTS Interpreter Development.Module NumPy)
+    execute_process(COMMAND "${Python_EXECUTABLE}" -m nanobind --cmake_dir
+                    OUTPUT_STRIP_TRAILING_WHITESPACE OUTPUT_VARIABLE nanobind_ROOT COMMAND_ERROR_IS_FATAL ANY)
+    find_package(nanobind CONFIG REQUIRED)
+    nanobind_add_module(_native NB_STATIC NOMINSIZE ${CPU}/module.cpp ${CPU}/node/python.cpp ${COLLECTIVES} ${CPU}/compress.cpp
+                        ${CPU}/door.cpp ${CPU}/integers.cpp ${CPU}/layers.cpp ${CPU}/levels.cpp ${CPU}/sparse.cpp ${CPU}/svmlight.cpp
+                        ${CPU}/tcp_ring.cpp)
+    target_include_directories(_native SYSTEM PRIVATE ${Python_NumPy_INCLUDE_DIRS})
+    install(TARGETS _native LIBRARY DESTINATION hpcai)
+endif()
+target_include_directories(${BUILT} PRIVATE kernels/include)
+target_link_options(${BUILT} PRIVATE -pthread)
+# No contraction to fused multiply-add: every machine computes the same bits. No errno, no traps: loops vectorise.
+target_compile_options(${BUILT} PRIVATE -O3 -Wall -Wextra -fno-fast-math -ffp-contract=off -fno-math-errno -fno-trapping-math)
+# The layers' kernels stand beside BLAS, whose products vary with the machine anyway: theirs may be fused too.
+set_source_files_properties(${CPU}/layers.cpp ${CPU}/layers_avx2.cpp ${CPU}/layers_avx512.cpp
+                            PROPERTIES COMPILE_OPTIONS "-ffp-contract=fast;-Wno-psabi")
+
+# Add a file that is compiled for these extensions of the instruction set.
+function(add_simd_source file)
+    list(TRANSFORM ARGN PREPEND -m)
+    target_sources(${BUILT} PRIVATE ${CPU}/${file})
+    set_property(SOURCE ${CPU}/${file} APPEND PROPERTY COMPILE_OPTIONS ${ARGN})
+endfunction()
+
+if(CMAKE_SYSTEM_PROCESSOR STREQUAL "x86_64")
+    # simd.cpp asks the processor for each of these.
+    set(AVX2 avx2 fma f16c bmi bmi2 popcnt)
+    set(AVX512 ${AVX2} avx512f avx512bw avx512cd avx512dq avx512vl)
+    foreach(name AVX2 AVX512)
+        list(JOIN ${name} "," extensions)
+        target_compile_definitions(${BUILT} PRIVATE HPCAI_${name}="${extensions}")
+    endforeach()
+    add_simd_source(fold_avx2.cpp ${AVX2})
+    if(NOT HPCAI_HARNESS)
+        add_simd_source(layers_avx2.cpp ${AVX2})
+        add_simd_source(levels_avx2.cpp ${AVX2})
+        add_simd_source(layers_avx512.cpp ${AVX512})
+        add_simd_source(levels_vnni.cpp ${AVX512} avx512vnni)
+    endif()
+    add_simd_source(fold_avx512.cpp ${AVX512} prefer-vector-width=512)
+    if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU")
+        # GCC writes `rep movsq` for copies that it knows to be short, which takes up to twice as long as glibc's memcpy.
+        # Before version 11 it also splits loads and stores of 256 bits.
+        target_compile_options(${BUILT} PRIVATE -mmemcpy-strategy=libcall:-1:noalign -mno-avx256-split-unaligned-load
+                               -mno-avx256-split-unaligned-store)
+    endif()
+endif()
+
 if(HPCAI_SANITIZE)
     set(CHECKS -fsanitize=address,undefined -fno-sanitize-recover=undefined -fno-omit-frame-pointer -g)
-    target_compile_options(_native PRIVATE ${CHECKS} -O1)
-    target_link_options(_native PRIVATE ${CHECKS})
+    target_compile_options(${BUILT} PRIVATE ${CHECKS} -O1)
+    target_link_options(${BUILT} PRIVATE ${CHECKS})
 endif()
-install(TARGETS _native LIBRARY DESTINATION hpcai)

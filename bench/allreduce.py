@@ -188,7 +188,7 @@ def candidate(comm: Communicator, name: str, x: Array, op: str, torch: Any) -> C
     if name == "mpi":
         MPI, world = comm.wire.MPI, comm.wire.comm  # type: ignore[attr-defined]
         if accumulation_dtype(x.dtype) != x.dtype or op == "mean":
-            return lambda: comm.allreduce(x, op, algorithm="mpi")
+            return lambda: comm.wire.library_allreduce(x, op)  # type: ignore[attr-defined]
         verb = {"sum": MPI.SUM, "max": MPI.MAX, "min": MPI.MIN}[op]
         return lambda: world.Allreduce(MPI.IN_PLACE, x, verb)
     tensor = torch.from_numpy(x)

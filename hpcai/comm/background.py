@@ -126,7 +126,7 @@ class Background:
         if self._giver is not None:
             outstanding.pop(self._giver, None)
             self._giver = None
-            _open_short_way()
+            _open_fast_path()
 
     def _check_start(self, call: Any) -> None:
         """Refuse a call that could be made in another order on other ranks, or take this thread for its giver."""
@@ -150,7 +150,7 @@ class Background:
             )
         self._giver = thread
         outstanding[thread] = self
-        _open_short_way()
+        _open_fast_path()
 
     def _check_process(self, what: str) -> None:
         if self._pid != os.getpid():
@@ -287,10 +287,10 @@ def acting_for(thread: threading.Thread) -> threading.Thread:
     return thread if carrier is None or carrier._giver is None else carrier._giver
 
 
-def _open_short_way() -> None:
+def _open_fast_path() -> None:
     """Let the kernels skip the checks of door.py, but not while a Background carries calls: they compare only thread numbers."""
     if (kernels := native.kernels()) is not None:
-        kernels.open_short_way(not outstanding)
+        kernels.open_fast_path(not outstanding)
 
 
 def _fork() -> None:

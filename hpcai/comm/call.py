@@ -37,7 +37,7 @@ FIELDS = ("valid", "kind", "count", "dtype", "operation", "choice", "shape", "al
 """What the numbers of a key stand for, in order."""
 
 LETTERS = "?bBhHiIlLqQefdFD"
-"""The dtypes, by numpy's letters, beside bf16 whose arrays may go the short way (kernels/cpu/short_way.cpp)."""
+"""The dtypes, by numpy's letters, beside bf16 whose arrays may take the fast path (kernels/cpu/node/python.cpp)."""
 
 SHAPE_FACTOR, SHAPE_BITS = 1000003, 61
 PLACE_BITS = 40
@@ -54,7 +54,7 @@ SHOWN = 8
 def key(
     rank: int, kind: str, x: Array | None, op: str, choice: int, algorithm: str, problem: Exception | None, thread: int = 0
 ) -> tuple[int, ...]:
-    """A call in numbers; those of two ranks differ if their calls do. See kernels/cpu/short_way.cpp.
+    """A call in numbers; those of two ranks differ if their calls do. See kernels/cpu/node/python.cpp.
 
     The algorithms "auto" and "node" have the same number: both are shared memory if the ranks have it.
     """
@@ -77,7 +77,7 @@ def dtype_code(dtype: np.dtype) -> int:
 
 
 if (kernels := native.kernels()) is not None:
-    kernels.prepare_short_way(bfloat16, {np.dtype(letter).num: dtype_code(np.dtype(letter)) for letter in LETTERS})
+    kernels.prepare_fast_path(bfloat16, {np.dtype(letter).num: dtype_code(np.dtype(letter)) for letter in LETTERS})
 
 
 def shape_code(shape: tuple[int, ...]) -> int:

@@ -22,11 +22,11 @@ from hpcai.comm.algorithms import hierarchical, pairwise, ring, schedule
 from hpcai.comm.algorithms.table import ALGORITHMS
 from hpcai.comm.background import Deferred, Request, of_this_thread
 from hpcai.comm.diagnosis import stacks, stall
-from hpcai.comm.door import Door, alone
+from hpcai.comm.door import Door, alone, nested_error
 from hpcai.comm.wire import Pending, Wire
 from hpcai.comm.wires import node, staging, ulfm
 from hpcai.comm.wires.threads import ThreadWire
-from hpcai.errors import HpcaiError, RankFailed, RankMismatch, StallError
+from hpcai.errors import RankFailed, RankMismatch
 from hpcai.xp import CODES, Array, namespace
 
 T = TypeVar("T")
@@ -37,7 +37,7 @@ MEETING = call.key(0, "barrier", None, "", 0, "auto", None)
 
 
 def _not_here(kind: str, x: Array, op: str, root: int) -> int:
-    """The short way of ranks that do not share memory."""
+    """The fast path of ranks that do not share memory."""
     return node.NOT_HERE
 
 
@@ -82,7 +82,7 @@ class Communicator:
         self._device: device.Device | None = None
         self._mixed = False  # whether only some ranks' arrays lie on GPUs
         self._preferred = os.environ.get("HPCAI_ALGORITHM") or "auto"
-        self._shortly: Callable[[str, Array, str, int], int] = _not_here if self._memory is None else self._memory.native.shortly
+        self._fast_path = _not_here if self._memory is None else self._memory.native.try_fast_path
 
     def __repr__(self) -> str:
         return f"Communicator(rank={self.rank}, size={self.size}, wire={type(self.wire).__name__})"
@@ -247,7 +247,7 @@ class Communicator:
     @property
     def calls(self) -> int:
         """The number of collectives that this rank has called on this communicator."""
-        return self._calls + (self._memory.native.short_calls if self._memory is not None else 0)
+        return self._calls + (self._memory.native.fast_calls if self._memory is not None else 0)
 
     @property
     def waiting_since(self) -> float:
@@ -512,7 +512,12 @@ class Communicator:
     def _collective(self, kind: str, x: Array, op: str, root: int, algorithm: str) -> None:
         """Run the call on `x`: in shared memory by one native call, else after the checks here and against the other ranks."""
         if algorithm == "auto":
-            status = self._shortly(kind, x, op, root)
+            try:
+                status = self._fast_path(kind, x, op, root)
+            except BaseException as error:  # of a signal handler, within the call or right after it
+                if self._memory is not None and self._memory.native.interrupted:
+                    self.door.failed(error)
+                raise
             if status == node.DONE:
                 return
             if status != node.NOT_HERE:
@@ -571,9 +576,7 @@ class Communicator:
             call.FOLDS[op],
             self._divisors.get(op, 1),
             root,
-            flat.__array_interface__["data"][0],
-            flat.size,
-            flat.itemsize,
+            flat,
             call.key(self.rank, kind, x, op, root, algorithm, None, self.door.thread),
         )
         if status != node.DONE:
@@ -647,19 +650,15 @@ class Communicator:
 
         Returns if all ranks make the same call, but only some on GPUs. Then arrays go by the hosts from now on, this call's too.
         """
-        if status == node.STALLED:
+        if status == node.NESTED:
+            raise nested_error(kind, "a collective")
+        if status != node.MISMATCH:
             assert self._memory is not None
             try:
-                self._memory.raise_stall(kind)
-            except StallError as error:  # here also of a call that came the short way
+                self._memory.raise_failure(status, kind)
+            except BaseException as error:  # here also of a call that took the fast path
                 self.door.failed(error)
                 raise
-        if status == node.UNREACHED:
-            assert self._memory is not None
-            self._memory.raise_if_unreached(kind)
-            raise HpcaiError(
-                f"{kind}: the kernel denied access to another rank's memory during the call; set HPCAI_REACH=0 and start again"
-            )
         mine = f"{kind}, which failed there: {problem}" if problem else call.describe(kind, x, op, choice, self.calls, algorithm)
         if self.door.thread:
             mine += f" on thread {threading.current_thread().name!r}"

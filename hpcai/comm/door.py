@@ -69,7 +69,7 @@ class Door:
         if self.inside or background.outstanding or threading.get_ident() != self.ident:
             self.check(what)
         self.inside, self._agreed = what, 0
-        self._shut_short_way()
+        self._shut_fast_path()
 
     def leave(self) -> None:
         """End the call."""
@@ -93,7 +93,8 @@ class Door:
         """Note how the call under way fails. If that is no error on which the ranks agree, as what a signal handler raises, this
         rank has left the call half-way. Others may still be in it, and would take its next call for the rest of this one.
         """
-        if id(error) == self._agreed or (isinstance(error, HpcaiError) and not isinstance(error, StallError)):
+        agreed = id(error) == self._agreed or (isinstance(error, HpcaiError) and not isinstance(error, StallError))
+        if self.closed or (agreed and not getattr(self.native, "interrupted", False)):
             return
         said = f"{type(error).__name__}: {error}".splitlines()[0].removesuffix(": ")
         self.shut(f"after {said}; that ended {self.inside or 'a call'} half-way, and ranks may no longer agree: end this rank")
@@ -115,7 +116,7 @@ class Door:
             yield
         finally:
             self.inside = what
-            self._shut_short_way()
+            self._shut_fast_path()
 
     def check(self, what: str) -> None:
         """Raise UsageError, with the reason, if this thread may not begin the call named `what`."""
@@ -134,10 +135,7 @@ class Door:
         if acting is not self.owner and not self.owner.is_alive():
             self.owner, self.ident = thread, threading.get_ident()
         if self.inside:
-            raise UsageError(
-                f"{what} while {self.inside} is under way on the same communicator, as in a signal handler, a finalizer, another "
-                "thread, the work of on_root, or between the arrays of allgather_each or exchange_each: make it afterwards"
-            )
+            raise nested_error(what, self.inside)
         self._take_turn(what, acting)
 
     def _take_turn(self, what: str, thread: threading.Thread) -> None:
@@ -185,7 +183,7 @@ class Door:
         if not calling and self.owner not in background.outstanding:
             self.hand_over()
 
-    def _shut_short_way(self) -> None:
+    def _shut_fast_path(self) -> None:
         """Have calls that are made meanwhile, as by a signal handler, checked here."""
         if self.native is not None:
             self.native.caller = 0
@@ -201,6 +199,14 @@ class Door:
 
 
 _doors: weakref.WeakSet[Door] = weakref.WeakSet()
+
+
+def nested_error(what: str, outer: str) -> UsageError:
+    """Return the error of the call named `what`, which was made within the call named `outer`."""
+    return UsageError(
+        f"{what} while {outer} is under way on the same communicator, as in a signal handler, a finalizer, another "
+        "thread, the work of on_root, or between the arrays of allgather_each or exchange_each: make it afterwards"
+    )
 
 
 def _await_quiet(thread: threading.Thread) -> None:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import hashlib
 import sys
+from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 
@@ -13,12 +14,16 @@ from hpcai.ops import reference
 from hpcai.ops.door import takes
 from hpcai.xp import CODES, Array
 
+_load_error = ""
 try:
-    from hpcai import _native as _built
-except ImportError:
+    import hpcai._native as _built
+except ImportError as error:
     _built = None
+    _load_error = "" if isinstance(error, ModuleNotFoundError) else str(error)
 
 _native: Any = _built
+
+T = TypeVar("T")
 
 OPERATIONS = {"sum": 0, "max": 1, "min": 2}
 F32 = np.dtype(np.float32)
@@ -37,10 +42,19 @@ def kernels() -> Any:
 def remedy() -> str:
     """Return what to do where the kernels are missing. In a checkout Python takes its package, not the installed one."""
     here = Path(__file__).parents[1]
+    if _load_error:
+        return f"they cannot be loaded: {_load_error}"
+    if (note := here / "build_error.txt").exists():  # written by setup.py
+        return f"their build failed with {note.read_text(encoding='utf-8')}; correct that and reinstall"
     for folder in (Path(entry).absolute() / "hpcai" for entry in sys.path):
         if folder != here and any(folder.glob("_native*.so")):
             return f"the package in {folder} has them: start Python in another folder than {here.parent}"
     return "reinstall with a C++17 compiler"
+
+
+def in_default_float_mode(function: Callable[..., T], /, *arguments: Any, **named: Any) -> T:
+    """Call the function with subnormal numbers kept and rounding to nearest, whatever mode a library has set for this thread."""
+    return _native.in_default_float_mode(function, *arguments, **named) if is_native() else function(*arguments, **named)
 
 
 def lanes() -> str:
@@ -128,6 +142,14 @@ def fold_ranks_into(outs: list[int], xs: list[int], dtype: Any, op: str, start: 
     _native.fold_ranks(CODES[np.dtype(dtype)], OPERATIONS[op], outs, xs, 1, start, stop)
 
 
+def unify_nans(x: Array) -> None:
+    """Replace every NaN of a contiguous array of floats by the positive quiet NaN, which is the only NaN that folds give."""
+    if _native is None:
+        x[np.isnan(x)] = np.nan
+    else:
+        fold_ranks_into([address(x)], [address(x)] * 2, x.dtype, "max", 0, x.size)
+
+
 def node(rank: int, size: int, desks: Array, timeout_s: float, crowded: bool) -> Any:
     """Return the node collectives of one rank, on size * desk_bytes() zeroed bytes of shared memory.
 
@@ -138,7 +160,7 @@ def node(rank: int, size: int, desks: Array, timeout_s: float, crowded: bool) ->
 
 def desk_bytes() -> int:
     """Return the bytes of shared memory that `node` needs for each rank."""
-    return _native.DESK_BYTES
+    return _native.SLOT_BYTES
 
 
 def address(x: Array) -> int:

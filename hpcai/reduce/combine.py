@@ -18,7 +18,7 @@ from hpcai.comm.collectives import Collectives
 from hpcai.compress.codec import Codec, Payload, add_decoded, encode_keeping, payload_bytes
 from hpcai.ops import blocks
 from hpcai.ops.door import takes
-from hpcai.reduce.reducer import Reduced, Reducer, State
+from hpcai.reduce.reducer import Reduced, Reducer, State, in_default_float_mode
 from hpcai.xp import Array, namespace
 
 PART = 1 << 18
@@ -60,7 +60,7 @@ def by_sum(codec: Codec) -> Reducer:
         x[:] = 0
         return Reduced(add_decoded(codec, x, payload, 1.0), memory, state)
 
-    return Reducer(codec.name, codec.init, reduce, keep)
+    return in_default_float_mode(Reducer(codec.name, codec.init, reduce, keep))
 
 
 def by_gather(codec: Codec) -> Reducer:
@@ -103,7 +103,7 @@ def by_gather(codec: Codec) -> Reducer:
             _decode_mean(codec, x[cuts[i]], [_unpacked(row, forms[i]) for row in came])
         return Reduced(x, memory, state)
 
-    return Reducer(codec.name, codec.init, reduce, keep)
+    return in_default_float_mode(Reducer(codec.name, codec.init, reduce, keep))
 
 
 class Scattered(NamedTuple):
@@ -175,7 +175,7 @@ def by_scatter(codec: Codec) -> Reducer:
                 decode_into(x[piece], codec, _unpacked(row, form))
         return Reduced(x, memory, Scattered(first, second, owed))
 
-    return Reducer(codec.name, init, reduce, keep)
+    return in_default_float_mode(Reducer(codec.name, init, reduce, keep))
 
 
 class Remembered(NamedTuple):

@@ -12,7 +12,7 @@ from hpcai.comm.collectives import Collectives
 from hpcai.ops import integers
 from hpcai.ops.blocks import block_count
 from hpcai.ops.door import takes
-from hpcai.reduce.reducer import Reduced, Reducer, State
+from hpcai.reduce.reducer import Reduced, Reducer, State, in_default_float_mode
 from hpcai.xp import Array, namespace
 
 SMALLEST_SCALE = 2.0**-126
@@ -43,7 +43,7 @@ def integer_sum() -> Reducer:
         comm.allreduce(words, "sum")
         return Reduced(integers.decode_lanes_into(x, lanes, scales, limit, comm.size), memory, state)
 
-    return Reducer("int8sum", lambda x: None, reduce, keep)
+    return in_default_float_mode(Reducer("int8sum", lambda x: None, reduce, keep))
 
 
 def lanes_for(ranks: int) -> tuple[int, np.dtype]:

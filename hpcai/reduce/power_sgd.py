@@ -18,7 +18,7 @@ from hpcai import ops
 from hpcai.comm.collectives import Collectives
 from hpcai.ops import ranges, streams
 from hpcai.ops.door import takes
-from hpcai.reduce.reducer import Reduced, Reducer, State
+from hpcai.reduce.reducer import Reduced, Reducer, State, in_default_float_mode
 from hpcai.xp import Array, namespace, to_library
 
 Place = tuple[int, tuple[int, ...]]
@@ -88,7 +88,7 @@ def power_sgd(approximation_rank: int, places: Sequence[Place], seed: int = 0) -
     def reduce(x: Array, comm: Collectives, state: State) -> Reduced:
         return keep(x, np.zeros_like(x), comm, state)
 
-    return Reducer(f"powersgd:{r}", init, reduce, keep)
+    return in_default_float_mode(Reducer(f"powersgd:{r}", init, reduce, keep))
 
 
 def _row_blocks(M: Array) -> list[slice]:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial, wraps
 from typing import Any, NamedTuple
 
 from hpcai.comm.collectives import Collectives
+from hpcai.ops import native
 from hpcai.xp import Array
 
 State = Any
@@ -34,3 +36,12 @@ class Reducer(NamedTuple):
     init: Callable[[Array], State]
     reduce: Callable[[Array, Collectives, State], Reduced]
     keep: Callable[[Array, Array, Collectives, State], Reduced] | None = None
+
+
+def in_default_float_mode(reducer: Reducer) -> Reducer:
+    """Return the reducer, independent of the rank's floating-point mode: every rank decodes the mean for itself."""
+
+    def wrapped(function: Callable[..., Reduced]) -> Callable[..., Reduced]:
+        return wraps(function)(partial(native.in_default_float_mode, function))
+
+    return reducer._replace(reduce=wrapped(reducer.reduce), keep=wrapped(reducer.keep) if reducer.keep else None)

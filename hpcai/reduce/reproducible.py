@@ -16,7 +16,7 @@ import numpy as np
 from hpcai.comm.collectives import Collectives
 from hpcai.ops import integers
 from hpcai.ops.door import takes
-from hpcai.reduce.reducer import Reduced, Reducer, State
+from hpcai.reduce.reducer import Reduced, Reducer, State, in_default_float_mode
 from hpcai.xp import Array, namespace
 
 BITS = 46
@@ -46,7 +46,7 @@ def reproducible() -> Reducer:
         x /= np.float32(comm.size)
         return Reduced(x, None, state)
 
-    return Reducer("reproducible", lambda x: None, reduce)
+    return in_default_float_mode(Reducer("reproducible", lambda x: None, reduce))
 
 
 def agreed_largest(x: Array, comm: Collectives) -> float:

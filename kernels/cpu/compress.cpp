@@ -1,8 +1,8 @@
 #include "compress.hpp"
 
 #include "hpcai/blocks.hpp"
-#include "lanes_table.hpp"
-#include "per_cpu.hpp"
+#include "fold_table.hpp"
+#include "simd.hpp"
 
 namespace hpcai::cpu {
 namespace {
@@ -16,40 +16,44 @@ inline __attribute__((always_inline)) void prefetch(const float* x, std::size_t 
 }
 
 // Whole blocks are spelled out with a constant length, so that their loops unroll; the last may be shorter.
-#define ENCODE(NAME, FORMAT)                                                                                                    \
-    PER_CPU long NAME(const float* x, float* memory, std::size_t n, float* scales, std::uint8_t* packed, Rounding rounding) {  \
-        long bad = 0;                                                                                                           \
-        for (std::size_t at = 0; at < n; at += kTileElements) {                                                                 \
-            float* kept = memory ? memory + at : nullptr;                                                                       \
-            std::uint8_t* out = packed + at * FORMAT::kBits / 8;                                                                \
-            const auto counter = std::uint32_t(at);                                                                             \
-            const bool whole = n - at >= kTileElements;                                                                         \
-            prefetch(x + at + kAhead, kTileElements);                                                                           \
-            bad += !(whole ? encode_block<FORMAT>(OneLane{}, x + at, kept, kTileElements, scales++, out, rounding, counter)     \
-                           : encode_block<FORMAT>(OneLane{}, x + at, kept, int(n - at), scales++, out, rounding, counter));     \
-        }                                                                                                                       \
-        return bad;                                                                                                             \
+template <class Form>
+HPCAI_TILE long encode(const float* x, float* memory, std::size_t n, float* scales, std::uint8_t* packed, Rounding rounding) {
+    long bad = 0;
+    for (std::size_t at = 0; at < n; at += kTileElements) {
+        float* kept = memory ? memory + at : nullptr;
+        std::uint8_t* out = packed + at * Form::kBits / 8;
+        const auto counter = std::uint32_t(at);
+        const bool whole = n - at >= kTileElements;
+        prefetch(x + at + kAhead, kTileElements);
+        bad += !(whole ? encode_block<Form>(OneLane{}, x + at, kept, kTileElements, scales++, out, rounding, counter)
+                       : encode_block<Form>(OneLane{}, x + at, kept, int(n - at), scales++, out, rounding, counter));
     }
+    return bad;
+}
 
-#define DECODE(NAME, FORMAT, ADD)                                                                                               \
-    PER_CPU void NAME(float* out, std::size_t n, const float* scales, const std::uint8_t* packed, float weight) {              \
-        for (std::size_t at = 0; at < n; at += kTileElements) {                                                                 \
-            const std::uint8_t* in = packed + at * FORMAT::kBits / 8;                                                           \
-            prefetch<1>(out + at + kAhead, kTileElements);                                                                      \
-            if (n - at >= kTileElements) decode_block<FORMAT, ADD>(OneLane{}, out + at, kTileElements, *scales++, in, weight);  \
-            else decode_block<FORMAT, ADD>(OneLane{}, out + at, int(n - at), *scales++, in, weight);                            \
-        }                                                                                                                       \
+template <class Form, bool kAdd>
+HPCAI_TILE void decode(float* out, std::size_t n, const float* scales, const std::uint8_t* packed, float weight) {
+    for (std::size_t at = 0; at < n; at += kTileElements) {
+        const std::uint8_t* in = packed + at * Form::kBits / 8;
+        prefetch<1>(out + at + kAhead, kTileElements);
+        if (n - at >= kTileElements) decode_block<Form, kAdd>(OneLane{}, out + at, kTileElements, *scales++, in, weight);
+        else decode_block<Form, kAdd>(OneLane{}, out + at, int(n - at), *scales++, in, weight);
     }
+}
 
-#define ENCODE_OF(NAME, FORMAT) ENCODE(encode_##FORMAT, FORMAT)
-#define DECODE_OF(NAME, FORMAT) DECODE(decode_##FORMAT, FORMAT, false)
-#define ADD_OF(NAME, FORMAT) DECODE(add_##FORMAT, FORMAT, true)
-HPCAI_FORMATS(ENCODE_OF)
-HPCAI_FORMATS(DECODE_OF)
-HPCAI_FORMATS(ADD_OF)
+struct Codec {
+    long (*encode)(const float*, float*, std::size_t, float*, std::uint8_t*, Rounding);
+    void (*decode[2])(float*, std::size_t, const float*, const std::uint8_t*, float);  // [written, added]
+};
+
+template <class Form>
+constexpr Codec kCodec = {vectorised<encode<Form>>, {vectorised<decode<Form, false>>, vectorised<decode<Form, true>>}};
+
+#define CODEC(NAME, FORM) kCodec<FORM>,
+constexpr Codec kCodecs[] = {HPCAI_FORMATS(CODEC)};
 
 // 64 comparisons become the bits of a word, whose set bits are the places: no branch for each element.
-PER_CPU std::size_t select(const float* x, std::size_t n, std::uint32_t threshold, std::size_t room, std::uint32_t* index, float* value) {
+HPCAI_TILE std::size_t select(const float* x, std::size_t n, std::uint32_t threshold, std::size_t room, std::uint32_t* index, float* value) {
     std::size_t found = 0, at = 0;
     for (; at + 64 <= n; at += 64) {
         prefetch(x + at + kAhead, 64);
@@ -74,7 +78,7 @@ PER_CPU std::size_t select(const float* x, std::size_t n, std::uint32_t threshol
     return found;
 }
 
-PER_CPU void add(float* __restrict memory, const float* __restrict x, std::size_t n) {
+HPCAI_TILE void add(float* __restrict memory, const float* __restrict x, std::size_t n) {
     std::size_t at = 0;
     for (; at + kTileElements <= n; at += kTileElements) {
         prefetch(x + at + 2 * kAhead, kTileElements);
@@ -86,37 +90,28 @@ PER_CPU void add(float* __restrict memory, const float* __restrict x, std::size_
 
 }  // namespace
 
-#define ENCODER(NAME, FORMAT) encode_##FORMAT,
-#define DECODER(NAME, FORMAT) decode_##FORMAT,
-#define ADDER(NAME, FORMAT) add_##FORMAT,
-using Encode = long (*)(const float*, float*, std::size_t, float*, std::uint8_t*, Rounding);
-using Decode = void (*)(float*, std::size_t, const float*, const std::uint8_t*, float);
-
 long encode_blocks(int format, const float* x, float* memory, std::size_t n, float* scales, std::uint8_t* packed, bool stochastic,
                    std::uint32_t key) {
-    static const Encode table[] = {HPCAI_FORMATS(ENCODER)};
     if (format < INT8 || format > SIGN) return -1;
-    return table[format](x, memory, n, scales, packed, Rounding{stochastic, key});
+    return kCodecs[format].encode(x, memory, n, scales, packed, Rounding{stochastic, key});
 }
 
 bool decode_blocks(int format, bool add, float* out, std::size_t n, const float* scales, const std::uint8_t* packed, float weight) {
-    static const Decode plain[] = {HPCAI_FORMATS(DECODER)};
-    static const Decode adding[] = {HPCAI_FORMATS(ADDER)};
     if (format < INT8 || format > SIGN) return false;
-    (add ? adding : plain)[format](out, n, scales, packed, weight);
+    kCodecs[format].decode[add](out, n, scales, packed, weight);
     return true;
 }
 
 std::size_t select_above(const float* x, float* memory, std::size_t n, std::uint32_t threshold, std::size_t room, std::uint32_t* index,
                          float* value) {
-    const auto chosen = lanes() && lanes()->select ? lanes()->select : select;
+    const auto chosen = folds().select ? folds().select : vectorised<select>;
     if (!memory) return chosen(x, n, threshold, room, index, value);
     // In parts that stay in the cache between the addition and the selection.
     constexpr std::size_t kPart = 4096;
     std::size_t found = 0;
     for (std::size_t at = 0; at < n; at += kPart) {
         const std::size_t count = n - at < kPart ? n - at : kPart, kept = found < room ? found : room;
-        add(memory + at, x + at, count);
+        vectorised<add>(memory + at, x + at, count);
         found += chosen(memory + at, count, threshold, room - kept, index + kept, value + kept);
         for (std::size_t i = kept; i < found && i < room; ++i) index[i] += std::uint32_t(at);
     }

@@ -17,6 +17,7 @@
 #include <cstddef>
 #include <cstdint>
 #include <cstring>
+#include <new>
 #include <vector>
 
 namespace hpcai::cpu {
@@ -211,10 +212,11 @@ void remember(Rules& rules, PyObject* const* args, Key&& key, std::uint64_t hash
     if (limited != seen.limits.size()) return;
     for (const ScalarRule& rule : rules.scalars)
         if (rule.shaping) seen.held.push_back(args[rule.place]);
-    for (PyObject* object : seen.held) Py_INCREF(object);
     if (rules.memory.calls.size() >= kMostSeen) rules.memory.clear();
-    rules.memory.hashes.push_back(hash);
+    rules.memory.hashes.reserve(kMostSeen);  // so that a failed allocation leaves both lists equally long
     rules.memory.calls.push_back(std::move(seen));
+    rules.memory.hashes.push_back(hash);
+    for (PyObject* object : rules.memory.calls.back().held) Py_INCREF(object);
 }
 
 // The arguments by the check: its limits, or nullptr with its error set.
@@ -261,7 +263,7 @@ PyObject* bound(Door* door, PyObject* const* args, std::size_t nargs, PyObject* 
     return result;
 }
 
-PyObject* call(PyObject* self, PyObject* const* args, std::size_t nargsf, PyObject* names) {
+PyObject* call(PyObject* self, PyObject* const* args, std::size_t nargsf, PyObject* names) try {
     Door* door = reinterpret_cast<Door*>(self);
     const Py_ssize_t nargs = PyVectorcall_NARGS(nargsf), missing = door->rules->count - nargs, defaults = PyTuple_GET_SIZE(door->defaults);
     if (missing < 0 || missing > defaults || (names && PyTuple_GET_SIZE(names) > 0)) return bound(door, args, std::size_t(nargs), names);
@@ -269,6 +271,8 @@ PyObject* call(PyObject* self, PyObject* const* args, std::size_t nargsf, PyObje
     std::vector<PyObject*> all(args, args + nargs);
     for (Py_ssize_t i = defaults - missing; i < defaults; ++i) all.push_back(PyTuple_GET_ITEM(door->defaults, i));
     return enter(door, all.data());
+} catch (const std::bad_alloc&) {
+    return PyErr_NoMemory();
 }
 
 // ---- the type
@@ -319,8 +323,12 @@ PyObject* make(PyTypeObject* type, PyObject* args, PyObject*) {
     door->bind = Py_NewRef(bind);
     door->defaults = Py_NewRef(defaults);
     door->dict = PyDict_New();
-    door->rules = new Rules{count, {}, {}, {}, {}, {}};
-    if (door->dict && read_rules(*door->rules, arrays, scalars, apart)) return self;
+    try {
+        door->rules = new Rules{count, {}, {}, {}, {}, {}};
+        if (door->dict && read_rules(*door->rules, arrays, scalars, apart)) return self;
+    } catch (const std::bad_alloc&) {
+        PyErr_NoMemory();
+    }
     Py_DECREF(self);
     return nullptr;
 }

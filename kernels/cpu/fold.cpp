@@ -1,138 +1,134 @@
 #include "fold.hpp"
-#include "hpcai/fold.hpp"
-#include "hpcai/fold_ranks.hpp"
-#include "lanes_table.hpp"
-#include "per_cpu.hpp"
 
-#include <cstdlib>
-#include <cstring>
+#include <limits>
+#include <type_traits>
+
+#include "fold_table.hpp"
+#include "hpcai/fold_ranks.hpp"
+#include "simd.hpp"
 
 namespace hpcai::cpu {
 namespace {
 
-#define FOLD(NAME, OP, ACC, X) \
-    PER_CPU void NAME(void* acc, const void* x, std::size_t n) { hpcai::fold<OP>(static_cast<ACC*>(acc), static_cast<const X*>(x), n); }
-#define FOLDS(NAME, ACC, X) FOLD(NAME##_sum, Sum, ACC, X) FOLD(NAME##_max, Max, ACC, X) FOLD(NAME##_min, Min, ACC, X)
-FOLDS(f16, float, fp16)
-FOLDS(bf16_, float, bf16)
-FOLDS(f32, float, float)
-FOLDS(f64, double, double)
-FOLDS(i32, std::int32_t, std::int32_t)
-FOLDS(i64, std::int64_t, std::int64_t)
-
-#define CAST(NAME, OUT, X) \
-    PER_CPU void NAME(void* out, const void* x, std::size_t n) { hpcai::cast(static_cast<OUT*>(out), static_cast<const X*>(x), n); }
-CAST(f32_from_f16, float, fp16)
-CAST(f32_from_bf16, float, bf16)
-CAST(f16_from_f32, fp16, float)
-CAST(bf16_from_f32, bf16, float)
-
-#define HALF(NAME, T)                                                                                             \
-    PER_CPU void NAME##_keep(void* out, const float* x, float* memory, std::size_t n) {                           \
-        hpcai::cast_keeping(static_cast<T*>(out), x, memory, n);                                                  \
-    }                                                                                                             \
-    PER_CPU void NAME##_put(float* out, const void* x, std::size_t n, float weight) {                             \
-        hpcai::widen_scaled<false>(out, static_cast<const T*>(x), n, weight);                                     \
-    }                                                                                                             \
-    PER_CPU void NAME##_add(float* out, const void* x, std::size_t n, float weight) {                             \
-        hpcai::widen_scaled<true>(out, static_cast<const T*>(x), n, weight);                                      \
+// An operation whose only NaN is the positive quiet one: processors and compilers differ in which NaN a sum gives.
+template <class Operation>
+struct CanonicalNan {
+    template <class T>
+    HPCAI_TILE static T apply(T a, T b) {
+        const T result = Operation::apply(a, b);
+        if constexpr (std::is_floating_point_v<T>) return result != result ? std::numeric_limits<T>::quiet_NaN() : result;
+        else return result;
     }
-HALF(f16, fp16)
-HALF(bf16_, bf16)
+};
 
-#define DIVIDE(NAME, T) \
-    PER_CPU void NAME(void* x, long divisor, std::size_t n) { hpcai::divide(static_cast<T*>(x), static_cast<T>(divisor), n); }
-DIVIDE(f32_divide, float)
-DIVIDE(f64_divide, double)
-DIVIDE(i32_divide, std::int32_t)
-DIVIDE(i64_divide, std::int64_t)
+// The loops of include/hpcai, on pointers without types.
+template <class Operation, class X>
+struct Reduction {
+    using Accumulator = decltype(widen(X{}));
 
-#define RANKS(NAME, OP, ACC, X)                                                                                             \
-    PER_CPU void NAME(void* const* outs, int n_outs, const void* const* xs, int ranks, long divisor, std::size_t a, std::size_t b) { \
-        hpcai::fold_ranks<OP, ACC, X>(reinterpret_cast<X* const*>(outs), n_outs, reinterpret_cast<const X* const*>(xs), ranks, \
-                                      static_cast<ACC>(divisor), a, b);                                                      \
+    HPCAI_TILE static void fold(void* acc, const void* x, std::size_t n) {
+        hpcai::fold<CanonicalNan<Operation>>(static_cast<Accumulator*>(acc), static_cast<const X*>(x), n);
     }
-#define ALL_RANKS(NAME, ACC, X) RANKS(NAME##_sum_ranks, Sum, ACC, X) RANKS(NAME##_max_ranks, Max, ACC, X) RANKS(NAME##_min_ranks, Min, ACC, X)
-ALL_RANKS(f16, float, fp16)
-ALL_RANKS(bf16_, float, bf16)
-ALL_RANKS(f32, float, float)
-ALL_RANKS(f64, double, double)
-ALL_RANKS(i32, std::int32_t, std::int32_t)
-ALL_RANKS(i64, std::int64_t, std::int64_t)
+    HPCAI_TILE static void fold_ranks(void* const* outs, int n_outs, const void* const* xs, int ranks, long divisor, std::size_t from,
+                                      std::size_t to) {
+        hpcai::fold_ranks<CanonicalNan<Operation>>(reinterpret_cast<X* const*>(outs), n_outs, reinterpret_cast<const X* const*>(xs),
+                                                   ranks, Accumulator(divisor), from, to);
+    }
+};
+
+template <class Out, class X>
+void cast_loop(void* out, const void* x, std::size_t n) { hpcai::cast(static_cast<Out*>(out), static_cast<const X*>(x), n); }
+
+template <class Half>
+void keep_loop(void* out, const float* x, float* memory, std::size_t n) { hpcai::cast_keeping(static_cast<Half*>(out), x, memory, n); }
+
+template <class Half, bool kAdd>
+void scale_loop(float* out, const void* x, std::size_t n, float weight) {
+    hpcai::widen_scaled<kAdd>(out, static_cast<const Half*>(x), n, weight);
+}
+
+template <class T>
+void divide_as(void* x, long divisor, std::size_t n) { vectorised<hpcai::divide<T>>(static_cast<T*>(x), T(divisor), n); }
+
+// Types that fold_simd.hpp has need only the baseline here.
+template <class X, auto Loop>
+constexpr auto compiled() {
+    if constexpr (std::is_same_v<decltype(widen(X{})), float>) return &Vectorised<Loop>::baseline;
+    else return vectorised<Loop>;
+}
+
+template <class X, class... Operations>
+constexpr Reductions reductions_by() {
+    return {{compiled<X, Reduction<Operations, X>::fold_ranks>()...}, {compiled<X, Reduction<Operations, X>::fold>()...}};
+}
+
+template <class X>
+constexpr Reductions kReductions = reductions_by<X, Sum, Max, Min>();
+
+static_assert(F16 == 0 && BF16 == 1 && F32 == 2 && F64 == 3 && I32 == 4 && I64 == 5 && SUM == 0 && MAX == 1 && MIN == 2, "the tables' order");
+
+constexpr Reductions kWideTypes[] = {kReductions<double>, kReductions<std::int32_t>, kReductions<std::int64_t>};
+constexpr Folds kBaseline = {
+    {kReductions<fp16>, kReductions<bf16>, kReductions<float>},
+    {cast_loop<float, fp16>, cast_loop<float, bf16>},
+    {cast_loop<fp16, float>, cast_loop<bf16, float>},
+    {keep_loop<fp16>, keep_loop<bf16>},
+    {{scale_loop<fp16, false>, scale_loop<bf16, false>}, {scale_loop<fp16, true>, scale_loop<bf16, true>}},
+    nullptr,
+};
+
+bool is_known(Type type, Op op) { return type >= F16 && type <= I64 && op >= SUM && op <= MIN; }
+const Reductions& reductions(Type type) { return type <= F32 ? folds().reductions[type] : kWideTypes[type - F64]; }
 
 }  // namespace
 
-const Lanes* lanes() {
-#if defined(HPCAI_LANES)
-    static const Lanes* chosen = []() -> const Lanes* {
-        const char* asked = std::getenv(kLanesVariable);
-        if (asked && std::strcmp(asked, kLanesNone) == 0) return nullptr;
-        const bool old = asked && std::strcmp(asked, kLanesV3) == 0;
-        if (!old && __builtin_cpu_supports("avx512bw") && __builtin_cpu_supports("avx512vl") && __builtin_cpu_supports("avx512dq"))
-            return &v4::kTable;
-        return __builtin_cpu_supports("avx2") && __builtin_cpu_supports("f16c") ? &v3::kTable : nullptr;
-    }();
+const Folds& folds() {
+#if defined(HPCAI_AVX2)
+    static const Folds& chosen = simd() == Simd::AVX512 ? fold_avx512::kTable : simd() == Simd::AVX2 ? fold_avx2::kTable : kBaseline;
     return chosen;
 #else
-    return nullptr;
+    simd();  // checks the variable
+    return kBaseline;
 #endif
-}
-
-const char* lanes_name() {
-#if defined(HPCAI_LANES)
-    if (lanes() == &v4::kTable) return "AVX-512";
-    if (lanes() == &v3::kTable) return "AVX2, F16C";
-#endif
-    return "scalar, as the compiler vectorises it";
 }
 
 bool fold(Type type, Op op, void* acc, const void* x, std::size_t n) {
-    static const Fold table[6][3] = {
-        {f16_sum, f16_max, f16_min}, {bf16__sum, bf16__max, bf16__min}, {f32_sum, f32_max, f32_min},
-        {f64_sum, f64_max, f64_min}, {i32_sum, i32_max, i32_min},       {i64_sum, i64_max, i64_min}};
-    if (type < F16 || type > I64 || op < SUM || op > MIN) return false;
-    (type <= F32 && lanes() ? lanes()->fold : table)[type][op](acc, x, n);
+    if (!is_known(type, op)) return false;
+    reductions(type).fold[op](acc, x, n);
     return true;
 }
 
 bool fold_ranks(Type type, Op op, void* const* outs, int n_outs, const void* const* xs, int ranks, long divisor, std::size_t from,
                 std::size_t to) {
-    static const FoldRanks table[6][3] = {
-        {f16_sum_ranks, f16_max_ranks, f16_min_ranks}, {bf16__sum_ranks, bf16__max_ranks, bf16__min_ranks},
-        {f32_sum_ranks, f32_max_ranks, f32_min_ranks}, {f64_sum_ranks, f64_max_ranks, f64_min_ranks},
-        {i32_sum_ranks, i32_max_ranks, i32_min_ranks}, {i64_sum_ranks, i64_max_ranks, i64_min_ranks}};
-    if (type < F16 || type > I64 || op < SUM || op > MIN) return false;
-    (type <= F32 && lanes() ? lanes()->fold_ranks : table)[type][op](outs, n_outs, xs, ranks, divisor, from, to);
+    if (!is_known(type, op)) return false;
+    reductions(type).fold_ranks[op](outs, n_outs, xs, ranks, divisor, from, to);
     return true;
 }
 
 bool cast(Type to, Type from, void* out, const void* x, std::size_t n) {
-    static const Fold widen[2] = {f32_from_f16, f32_from_bf16}, narrow[2] = {f16_from_f32, bf16_from_f32};
-    if (to == F32 && from <= BF16) (lanes() ? lanes()->widen : widen)[from](out, x, n);
-    else if (from == F32 && to <= BF16) (lanes() ? lanes()->narrow : narrow)[to](out, x, n);
+    if (to == F32 && from <= BF16) folds().widen[from](out, x, n);
+    else if (from == F32 && to <= BF16) folds().narrow[to](out, x, n);
     else return false;
     return true;
 }
 
 bool cast_keeping(Type to, void* out, const float* x, float* memory, std::size_t n) {
-    static const Keep plain[2] = {f16_keep, bf16__keep};
     if (to > BF16) return false;
-    (lanes() ? lanes()->keep : plain)[to](out, x, memory, n);
+    folds().keep[to](out, x, memory, n);
     return true;
 }
 
 bool widen_scaled(Type from, bool add, float* out, const void* x, std::size_t n, float weight) {
-    static const Scaled plain[2][2] = {{f16_put, bf16__put}, {f16_add, bf16__add}};
     if (from > BF16) return false;
-    (lanes() ? lanes()->scaled : plain)[add][from](out, x, n, weight);
+    folds().scaled[add][from](out, x, n, weight);
     return true;
 }
 
 bool divide(Type type, void* x, long divisor, std::size_t n) {
-    if (type == F32) f32_divide(x, divisor, n);
-    else if (type == F64) f64_divide(x, divisor, n);
-    else if (type == I32) i32_divide(x, divisor, n);
-    else if (type == I64) i64_divide(x, divisor, n);
+    if (type == F32) divide_as<float>(x, divisor, n);
+    else if (type == F64) divide_as<double>(x, divisor, n);
+    else if (type == I32) divide_as<std::int32_t>(x, divisor, n);
+    else if (type == I64) divide_as<std::int64_t>(x, divisor, n);
     else return false;
     return true;
 }

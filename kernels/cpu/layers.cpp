@@ -1,24 +1,21 @@
 // Layers for processors that have no file of their own, and the choice.
-#define LAYERS layers_v1
+#define LAYERS layers_baseline
 #define LAYERS_REGISTER 4
 #include "layers.hpp"
 
-#include "lanes_table.hpp"
+#include "simd.hpp"
 
 namespace hpcai::cpu {
 
-#if defined(HPCAI_LANES)
-namespace layers_v3 { extern const Layers kTable; }
-namespace layers_v4 { extern const Layers kTable; }
+#if defined(HPCAI_AVX2)
+namespace layers_avx2 { extern const Layers kTable; }
+namespace layers_avx512 { extern const Layers kTable; }
 
 const Layers& layers() {
-    static const Layers& chosen = lanes() == &v4::kTable                                    ? layers_v4::kTable
-                                  : lanes() == &v3::kTable && __builtin_cpu_supports("fma") ? layers_v3::kTable
-                                                                                            : layers_v1::kTable;
-    return chosen;
+    return simd() == Simd::AVX512 ? layers_avx512::kTable : simd() == Simd::AVX2 ? layers_avx2::kTable : layers_baseline::kTable;
 }
 #else
-const Layers& layers() { return layers_v1::kTable; }
+const Layers& layers() { return layers_baseline::kTable; }
 #endif
 
 }  // namespace hpcai::cpu

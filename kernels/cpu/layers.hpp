@@ -1,5 +1,5 @@
-// The kernels of layers for one instruction set. layers.cpp, layers_v3.cpp and layers_v4.cpp choose it by a pragma, name the namespace
-// LAYERS and the floats of a register, and include this file. As in lanes.hpp no code is shared between them, so that no function
+// The kernels of layers for one instruction set. layers.cpp, layers_avx2.cpp and layers_avx512.cpp name the namespace
+// LAYERS and the floats of a register, and include this file. As in fold_simd.hpp no code is shared between them, so that no function
 // compiled for a newer processor is linked into the code for older ones.
 #include "attention.hpp"
 #include "layers_table.hpp"

@@ -1,5 +1,5 @@
 // Products of levels for processors that have no file of their own, and the choice.
-#define LEVELS levels_v1
+#define LEVELS levels_baseline
 #include <cstddef>
 #include <cstdint>
 #include <cstring>
@@ -41,23 +41,21 @@ inline void add(Sums& sums, const std::int16_t* left, const Pairs& right) {
 
 #include "quantised.hpp"
 
-#include "lanes_table.hpp"
+#include "simd.hpp"
 
 namespace hpcai::cpu {
 
-#if defined(HPCAI_LANES)
-namespace levels_v3 { extern const Levels kTable; }
+#if defined(HPCAI_AVX2)
+namespace levels_avx2 { extern const Levels kTable; }
 namespace levels_vnni { extern const Levels kTable; }
 
 const Levels& levels() {
-    static const Levels& chosen = lanes() == &v4::kTable && __builtin_cpu_supports("avx512vnni") ? levels_vnni::kTable
-                                  : lanes()                                                      ? levels_v3::kTable
-                                                                                                 : levels_v1::kTable;
-    return chosen;
+    if (simd() == Simd::AVX512 && __builtin_cpu_supports("avx512vnni")) return levels_vnni::kTable;
+    return simd() == Simd::BASELINE ? levels_baseline::kTable : levels_avx2::kTable;
 }
-const char* levels_name() { return &levels() == &levels_vnni::kTable ? "VNNI" : &levels() == &levels_v3::kTable ? "AVX2" : "none"; }
+const char* levels_name() { return &levels() == &levels_vnni::kTable ? "VNNI" : &levels() == &levels_avx2::kTable ? "AVX2" : "none"; }
 #else
-const Levels& levels() { return levels_v1::kTable; }
+const Levels& levels() { return levels_baseline::kTable; }
 const char* levels_name() { return "none"; }
 #endif
 

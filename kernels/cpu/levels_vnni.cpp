@@ -1,8 +1,6 @@
 // AVX-512 with VNNI: one instruction multiplies 64 levels of 8 bits, and adds each four products to a sum of 32.
-#if defined(__x86_64__) && defined(__linux__) && defined(__GNUC__) && !defined(__clang__)
 #include <immintrin.h>
 
-#pragma GCC target("arch=x86-64-v4,avx512vnni")
 #define LEVELS levels_vnni
 #include <cstddef>
 #include <cstdint>
@@ -39,4 +37,3 @@ inline void add(Sums& sums, const std::int16_t* left, const Pairs& right) {
 }  // namespace hpcai::cpu::LEVELS
 
 #include "quantised.hpp"
-#endif

@@ -1,7 +1,6 @@
 // hpcai._native: the CPU kernels for Python. Arrays come as addresses (hpcai/ops/native.py checks them); the GIL is released.
 #include <nanobind/nanobind.h>
 #include <nanobind/stl/array.h>
-#include <nanobind/stl/map.h>
 #include <nanobind/stl/string.h>
 #include <nanobind/stl/vector.h>
 
@@ -16,16 +15,17 @@
 #include "compress.hpp"
 #include "deadline.hpp"
 #include "door.hpp"
+#include "float_mode.hpp"
 #include "fold.hpp"
 #include "hpcai/blocks.hpp"
 #include "integers.hpp"
-#include "lanes_table.hpp"
-#include "laps.hpp"
 #include "layers_table.hpp"
 #include "levels_table.hpp"
-#include "node.hpp"
-#include "short_way.hpp"
+#include "node/node.hpp"
+#include "node/python.hpp"
+#include "simd.hpp"
 #include "sparse.hpp"
+#include "tcp_ring.hpp"
 
 namespace nb = nanobind;
 using Address = std::uintptr_t;
@@ -34,19 +34,8 @@ static void must(bool known) {
     if (!known) throw std::invalid_argument("hpcai._native: no kernel for these element types");
 }
 
-// Have the node's long waits call `progress` while the counter, an array of one 64-bit integer, is above 0.
-static void poll_messages(hpcai::cpu::Node& node, nb::object counter, Address address, nb::callable progress) {
-    node.under_way = reinterpret_cast<const std::int64_t*>(address);
-    node.progress = [counter, progress] {
-        nb::gil_scoped_acquire held;
-        try {
-            progress();
-        } catch (nb::python_error& error) {
-            if (error.matches(PyExc_KeyboardInterrupt)) PyErr_SetInterrupt();  // is raised where the call returns to Python
-            else error.discard_as_unraisable("hpcai: progress of messages during a wait");
-        }
-    };
-}
+// For kernels whose results must be the same on all ranks.
+using SameOnAllRanks = nb::call_guard<nb::gil_scoped_release, hpcai::cpu::DefaultFloatMode>;
 
 // An array of f32 with two dims, which Python has checked.
 static hpcai::cpu::Matrix matrix(nb::handle x) {
@@ -126,12 +115,13 @@ static nb::dict tables() {
     all["key"] = words({HPCAI_KEY(HPCAI_NAME)});
     all["shape_code"] = nb::make_tuple(kShapeFactor, kShapeBits);
     all["place_bits"] = kPlaceBits;
-    all["desk_alignment"] = alignof(Desk);
+    all["slot_alignment"] = alignof(Slot);
+    all["most_ranks"] = kMostRanks;
     all["formats"] = nb::tuple(formats);
     all["block"] = hpcai::kTileElements;
     all["smallest_scale"] = double(hpcai::kSmallestScale);
     all["lane_types"] = words({HPCAI_LANE_TYPES(HPCAI_NAME)});
-    all["lanes"] = words({kLanesVariable, kLanesV3, kLanesNone});
+    all["lanes"] = words({kSimdVariable, kAskAvx2, kAskBaseline});
     all["scalars"] = letters;
     all["array_rule"] = words({HPCAI_ARRAY_RULE(HPCAI_NAME)});
     all["scalar_rule"] = words({HPCAI_SCALAR_RULE(HPCAI_NAME)});
@@ -141,6 +131,10 @@ static nb::dict tables() {
 
 NB_MODULE(_native, m) {
     using namespace hpcai::cpu;
+#if defined(Py_GIL_DISABLED)  // Python turns the GIL on for this module, unless it was told not to
+    if (nb::getattr(nb::module_::import_("sys").attr("flags"), "gil", nb::none()).equal(nb::int_(0)))
+        throw std::runtime_error("the kernels need the GIL; start Python without PYTHON_GIL=0 or -X gil=0");
+#endif
     nb::set_leak_warnings(false);  // what a program still holds when it ends goes with its process
     if (!hpcai::cpu::add_door(m.ptr())) throw nb::python_error();
     m.def("address", [](nb::handle x) {
@@ -150,111 +144,71 @@ NB_MODULE(_native, m) {
     });
     m.def("fold", [](int type, int op, Address acc, Address x, std::size_t n) {
         must(fold(Type(type), Op(op), reinterpret_cast<void*>(acc), reinterpret_cast<const void*>(x), n));
-    }, nb::call_guard<nb::gil_scoped_release>());
+    }, SameOnAllRanks());
     m.def("cast", [](int to, int from, Address out, Address x, std::size_t n) {
         must(cast(Type(to), Type(from), reinterpret_cast<void*>(out), reinterpret_cast<const void*>(x), n));
-    }, nb::call_guard<nb::gil_scoped_release>());
-    nb::class_<Node>(m, "Node")
-        .def("__init__", [](Node* self, int rank, int size, Address desks, double timeout_s, bool crowded) {
-            new (self) Node(rank, size, reinterpret_cast<void*>(desks), timeout_s, crowded);
-        })
-        .def_rw("timeout_s", &Node::timeout_s)
-        .def_rw("checks", &Node::checks)
-        .def_rw("both_ways", &Node::both_ways)
-        .def_rw("caller", &Node::caller)
-        .def_prop_ro("waiting_since", [](const Node& node) { return node.waiting_since.load(std::memory_order_relaxed); })
-        .def_prop_ro("waited_s", [](const Node& node) { return node.waited_s.load(std::memory_order_relaxed); })
-        .def("add_block", [](Node& node, std::int64_t id, Address base, std::size_t stride) {
-            node.add_block(id, reinterpret_cast<void*>(base), stride);
-        })
-        .def("remove_block", &Node::remove_block)
-        .def("missing", &Node::missing)
-        .def("prove", &Node::prove)
-        .def("reach", &Node::reach)
-        .def("sleepers_can_fence", &Node::sleepers_can_fence)
-        .def("rely_on_sleepers", &Node::rely_on_sleepers)
-        .def_rw("staged_bytes", &Node::staged_bytes)
-        .def("watch", &Node::watch)
-        .def("ended", &Node::ended)
-        .def("revoke", &Node::revoke)
-        .def_prop_ro("revoked", &Node::revoked)
-        .def("poll_messages", &poll_messages)
-        .def_ro("short_calls", &Node::short_calls)
-        .def("shortly", [](Node& node, nb::handle kind, nb::handle x, nb::handle op, nb::handle root) {
-            return int(collective_shortly(node, kind.ptr(), x.ptr(), op.ptr(), root.ptr()));
-        }, nb::arg().none(), nb::arg().none(), nb::arg().none(), nb::arg().none())
-        .def("agree", [](Node& node, std::vector<std::int64_t> key) {
-            key.resize(kKey);
-            nb::gil_scoped_release released;
-            return int(node.agree(key.data()));
-        })
-        .def("collective", [](Node& node, int kind, int type, int op, long divisor, int root, Address x, std::size_t n,
-                              std::size_t itemsize, std::vector<std::int64_t> key) {
-            key.resize(kKey);
-            nb::gil_scoped_release released;
-            const Work work{Kind(kind), Type(type), Op(op), divisor, root, reinterpret_cast<unsigned char*>(x), n, itemsize};
-            return int(node.collective(work, key.data()));
-        });
-    auto laps = nb::class_<Laps>(m, "Laps")
-        .def("__init__", [](Laps* self, int right, int left, Address buffer, Address first, std::size_t first_bytes,
+    }, SameOnAllRanks());
+    m.def("in_default_float_mode", [](nb::handle function, nb::args arguments, nb::kwargs named) {
+        const DefaultFloatMode mode;
+        return function(*arguments, **named);
+    });
+    add_node(m);
+    auto ring = nb::class_<TcpRing>(m, "TcpRing")
+        .def("__init__", [](TcpRing* self, int right, int left, Address buffer, Address first, std::size_t first_bytes,
                             const std::vector<std::array<std::int64_t, 10>>& arrivals) {
             std::vector<Arrival> all;
             for (const auto& [at, n, itemsize, type, op, divisor, rounded, rounded_type, forward, operand] : arrivals)
                 all.push_back({reinterpret_cast<unsigned char*>(at), std::size_t(n), std::size_t(itemsize), Type(type), int(op), long(divisor),
                                reinterpret_cast<unsigned char*>(rounded), Type(rounded_type), forward != 0, int(operand)});
-            new (self) Laps(right, left, reinterpret_cast<unsigned char*>(buffer), reinterpret_cast<const unsigned char*>(first),
+            new (self) TcpRing(right, left, reinterpret_cast<unsigned char*>(buffer), reinterpret_cast<const unsigned char*>(first),
                             first_bytes, std::move(all));
         })
-        .def_prop_ro("moved", &Laps::moved)
-        .def("again", &Laps::again)
-        .def("advance", [](Laps& self, double wait_s) { return int(self.advance(wait_s)); }, nb::call_guard<nb::gil_scoped_release>());
-    laps.attr("PIECE_BYTES") = kPiece;
-    laps.attr("FINISHED") = int(Laps::FINISHED);
-    laps.attr("BROKEN") = int(Laps::BROKEN);
-    m.def("prepare_short_way", [](nb::handle bfloat16, const std::map<int, std::int64_t>& codes) {
-        if (!prepare_short_way(bfloat16.ptr(), codes)) throw nb::python_error();
-    });
-    m.def("open_short_way", [](bool open) { short_way_open = open; });
-    m.def("lanes", &lanes_name);
+        .def_prop_ro("moved", &TcpRing::moved)
+        .def("again", &TcpRing::again)
+        .def("advance", [](TcpRing& self, double wait_s) { return int(self.advance(wait_s)); }, SameOnAllRanks());
+    ring.attr("PIECE_BYTES") = kPiece;
+    ring.attr("FINISHED") = int(TcpRing::FINISHED);
+    ring.attr("BROKEN") = int(TcpRing::BROKEN);
+    m.def("lanes", &simd_name);
     m.def("tables", &tables);
     m.def("encode_blocks", [](int format, Address x, Address memory, std::size_t n, Address scales, Address packed, bool stochastic, std::uint32_t key) {
         return encode_blocks(format, reinterpret_cast<const float*>(x), reinterpret_cast<float*>(memory), n, reinterpret_cast<float*>(scales),
                              reinterpret_cast<std::uint8_t*>(packed), stochastic, key);
-    }, nb::call_guard<nb::gil_scoped_release>());
+    }, SameOnAllRanks());
     m.def("decode_blocks", [](int format, bool add, Address out, std::size_t n, Address scales, Address packed, float weight) {
         must(decode_blocks(format, add, reinterpret_cast<float*>(out), n, reinterpret_cast<const float*>(scales),
                            reinterpret_cast<const std::uint8_t*>(packed), weight));
-    }, nb::call_guard<nb::gil_scoped_release>());
+    }, SameOnAllRanks());
     m.def("select_above", [](Address x, Address memory, std::size_t n, std::uint32_t threshold, std::size_t room, Address index, Address value) {
         return select_above(reinterpret_cast<const float*>(x), reinterpret_cast<float*>(memory), n, threshold, room,
                             reinterpret_cast<std::uint32_t*>(index), reinterpret_cast<float*>(value));
-    }, nb::call_guard<nb::gil_scoped_release>());
+    }, SameOnAllRanks());
     m.def("cast_keeping", [](int to, Address out, Address x, Address memory, std::size_t n) {
         must(cast_keeping(Type(to), reinterpret_cast<void*>(out), reinterpret_cast<const float*>(x), reinterpret_cast<float*>(memory), n));
-    }, nb::call_guard<nb::gil_scoped_release>());
+    }, SameOnAllRanks());
     m.def("widen_scaled", [](int from, bool add, Address out, Address x, std::size_t n, float weight) {
         must(widen_scaled(Type(from), add, reinterpret_cast<float*>(out), reinterpret_cast<const void*>(x), n, weight));
-    }, nb::call_guard<nb::gil_scoped_release>());
+    }, SameOnAllRanks());
     m.def("block_tops", [](Address tops, Address x, Address memory, std::size_t n) {
         block_tops(reinterpret_cast<float*>(tops), reinterpret_cast<const float*>(x), reinterpret_cast<float*>(memory), n);
-    }, nb::call_guard<nb::gil_scoped_release>());
+    }, SameOnAllRanks());
     m.def("encode_lanes", [](int lane_bytes, Address lanes, Address scales, Address memory, std::size_t n, int limit) {
         encode_lanes(lane_bytes, reinterpret_cast<void*>(lanes), reinterpret_cast<const float*>(scales), reinterpret_cast<float*>(memory), n, limit);
-    }, nb::call_guard<nb::gil_scoped_release>());
+    }, SameOnAllRanks());
     m.def("decode_lanes", [](int lane_bytes, Address out, Address lanes, Address scales, std::size_t n, int offset, float factor) {
         decode_lanes(lane_bytes, reinterpret_cast<float*>(out), reinterpret_cast<const void*>(lanes), reinterpret_cast<const float*>(scales), n,
                      offset, factor);
-    }, nb::call_guard<nb::gil_scoped_release>());
+    }, SameOnAllRanks());
     m.def("add_fixed", [](Address sums, Address x, std::size_t n, double per_unit) {
         add_fixed(reinterpret_cast<std::int64_t*>(sums), reinterpret_cast<const float*>(x), n, per_unit);
-    }, nb::call_guard<nb::gil_scoped_release>());
+    }, SameOnAllRanks());
     m.def("from_fixed", [](Address out, Address sums, std::size_t n, double unit) {
         from_fixed(reinterpret_cast<float*>(out), reinterpret_cast<const std::int64_t*>(sums), n, unit);
-    }, nb::call_guard<nb::gil_scoped_release>());
+    }, SameOnAllRanks());
     m.def("scatter", [](bool adding, Address out, Address index, Address value, std::size_t count, float weight) {
         scatter(adding, reinterpret_cast<float*>(out), reinterpret_cast<const std::uint32_t*>(index), reinterpret_cast<const float*>(value),
                 count, weight);
-    }, nb::call_guard<nb::gil_scoped_release>());
+    }, SameOnAllRanks());
     m.def("product", &product, nb::arg(), nb::arg(), nb::arg(), nb::arg().none());
     add_layer(m, "attention", &Layers::attention);
     add_layer(m, "attention_backward", &Layers::attention_backward);
@@ -288,12 +242,11 @@ NB_MODULE(_native, m) {
                             reinterpret_cast<std::int64_t*>(lengths), reinterpret_cast<Cell*>(cells));
     }, nb::call_guard<nb::gil_scoped_release>());
     nb::class_<Deadline>(m, "Deadline").def(nb::init<double, int, std::string>()).def("call_off", &Deadline::call_off);
-    m.attr("DESK_BYTES") = sizeof(Desk);
     m.def("fold_ranks", [](int type, int op, std::vector<Address> outs, std::vector<Address> xs, long divisor, std::size_t from, std::size_t to) {
         must(fold_ranks(Type(type), Op(op), reinterpret_cast<void* const*>(outs.data()), int(outs.size()),
                         reinterpret_cast<const void* const*>(xs.data()), int(xs.size()), divisor, from, to));
-    }, nb::call_guard<nb::gil_scoped_release>());
+    }, SameOnAllRanks());
     m.def("divide", [](int type, Address x, long divisor, std::size_t n) {
         must(divide(Type(type), reinterpret_cast<void*>(x), divisor, n));
-    }, nb::call_guard<nb::gil_scoped_release>());
+    }, SameOnAllRanks());
 }

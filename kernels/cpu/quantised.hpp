@@ -1,4 +1,4 @@
-// The products of quantised numbers for one instruction set. levels.cpp, levels_v3.cpp and levels_vnni.cpp choose it by a pragma, name
+// The products of quantised numbers for one instruction set. levels.cpp, levels_avx2.cpp and levels_vnni.cpp choose it by a pragma, name
 // the namespace LEVELS, define the following in it, and include this file:
 //   Sums       the sums of 16 columns, with zeros() and store()
 //   Level      an input of 8 bits in memory; kDeep of them are 32 bits, which one step multiplies with as many weights of each column

@@ -32,7 +32,7 @@ def test_the_next_thread_takes_the_place_of_one_that_has_ended():
     assert results == [2, 2]
 
 
-def test_within_a_call_no_other_begins_and_the_short_way_is_shut():
+def test_within_a_call_no_other_begins_and_the_fast_path_is_shut():
     def program(comm):
         comm.door.enter("barrier")
         for call in (

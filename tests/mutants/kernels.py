@@ -21,9 +21,10 @@ from tests.mutants.__main__ import copied
 BLOCKS, INTEGERS = "include/hpcai/blocks.hpp", "include/hpcai/integers.hpp"
 FOLD, FOLD_RANKS = "include/hpcai/fold.hpp", "include/hpcai/fold_ranks.hpp"
 HALF, FP8 = "include/hpcai/half.hpp", "include/hpcai/fp8.hpp"
-LANES, COMPRESS, ROWS = "cpu/lanes.hpp", "cpu/compress.cpp", "cpu/rows.hpp"
-ATTENTION, PRODUCTS, NODE, DOOR = "cpu/attention.hpp", "cpu/products.hpp", "cpu/node.cpp", "cpu/door.cpp"
-CHUNK, WAITS, WAYS, SEGMENTS, SHORT_WAY = "cpu/node.hpp", "cpu/waits.cpp", "cpu/ways.cpp", "cpu/segments.cpp", "cpu/short_way.cpp"
+SIMD, COMPRESS, ROWS = "cpu/fold_simd.hpp", "cpu/compress.cpp", "cpu/rows.hpp"
+ATTENTION, PRODUCTS, NODE, DOOR = "cpu/attention.hpp", "cpu/products.hpp", "cpu/node/node.cpp", "cpu/door.cpp"
+WORK, BARRIER, ATTACH = "cpu/node/work.hpp", "cpu/node/barrier.cpp", "cpu/node/attach.cpp"
+HEAP, RING, FAST_PATH = "cpu/node/heap.cpp", "cpu/node/ring.cpp", "cpu/node/python.cpp"
 
 
 class Fault(NamedTuple):
@@ -62,13 +63,13 @@ FAULTS = (
     Fault(HALF, "magnitude >= 0x47800000u ? special", "magnitude >= 0x47900000u ? special", "what is beyond fp16 is NaN"),
     Fault(FP8, "+ 0x7ffffu + ((magnitude >> 20) & 1u)) >> 20", "+ 0x80000u) >> 20", "fp8 ties upwards"),
     Fault(FP8, "magnitude < 8u ? subnormal : normal", "magnitude < 7u ? subnormal : normal", "fp8's largest subnormal"),
-    Fault(LANES, "broadcast(1)), broadcast(0x7fff))", "broadcast(1)), broadcast(0x8000))", "bf16 rounds too high in vectors"),
-    Fault(LANES, "inline I quiet_upper(V v) { return bit_or(bits_of(v), broadcast(0x400000)); }",
+    Fault(SIMD, "broadcast(1)), broadcast(0x7fff))", "broadcast(1)), broadcast(0x8000))", "bf16 rounds too high in vectors"),
+    Fault(SIMD, "inline I quiet_upper(V v) { return bit_or(bits_of(v), broadcast(0x400000)); }",
           "inline I quiet_upper(V v) { return bits_of(v); }", "a NaN becomes infinity in bf16"),
-    Fault(LANES, "shift_right(where_nan(v, quiet_upper(v), round_to_upper(v)))", "shift_right(round_to_upper(v))", "a NaN is rounded to infinity"),
-    Fault(LANES, "std::memcpy(outs[o] + at + i, copy, count * sizeof(T));", "std::memcpy(outs[o] + at + i, copy, sizeof copy);",
+    Fault(SIMD, "shift_right(where_nan(v, quiet_upper(v), round_to_upper(v)))", "shift_right(round_to_upper(v))", "a NaN is rounded to infinity"),
+    Fault(SIMD, "std::memcpy(outs[o] + at + i, copy, count * sizeof(T));", "std::memcpy(outs[o] + at + i, copy, sizeof copy);",
           "writes behind the array"),
-    Fault(LANES, "store(memory, sub(t, load(out)));", "store(memory, sub(load(x), load(out)));", "vector cast forgets memory"),
+    Fault(SIMD, "store(memory, sub(t, load(out)));", "store(memory, sub(load(x), load(out)));", "vector cast forgets memory"),
     Fault(COMPRESS, "& 0x7fffffffu) >= threshold) {", "& 0x7fffffffu) > threshold) {", "selection's tail is strict"),
     Fault(COMPRESS, "for (std::size_t i = kept; i < found", "for (std::size_t i = 0; i < found", "places move twice"),
     Fault(COMPRESS, "const auto counter = std::uint32_t(at);", "const auto counter = std::uint32_t(0);", "the same dice in each block"),
@@ -79,24 +80,24 @@ FAULTS = (
     Fault(PRODUCTS, "add ? load<R>(to) + sum[r][j]", "add ? sum[r][j]", "a product's last slice alone"),
     Fault(PRODUCTS, "r < rows ? x[", "true ? x[", "a product's missing rows are those after it"),
     Fault(ATTENTION, "likely * (load(dr + j) - taken) * scale", "likely * load(dr + j) * scale", "softmax's gradient without its mean"),
-    Fault(CHUNK, "std::size_t(__uint128_t(n) * unsigned(i) / unsigned(parts))", "n / unsigned(parts) * unsigned(i)",
-          "chunks that leave a rest"),
-    Fault(NODE, "std::size_t(rank) * b.stride + (place", "std::size_t(rank_) * b.stride + (place", "each rank reads its own part for all"),
+    Fault(WORK, "std::uint64_t(n) * unsigned(i) / unsigned(parts)", "n / unsigned(parts) * unsigned(i)", "chunks that leave a rest"),
+    Fault(HEAP, "work.x + (r - rank_) * stride", "work.x", "each rank reads its own part for all"),
     Fault(NODE, "i < kKey; ++i) {", "i < 2; ++i) {", "mismatches in all but the kind"),
-    Fault(NODE, "if (announced(r).place >= 0) return false;", "", "symmetric on some ranks is symmetric on none"),
-    Fault(WAITS, "if (messages) progress();", "", "a rank that waits moves no messages"),
-    Fault(WAYS, "if (r != rank_) fine = fine && copy_to(r,", "if (r > rank_) fine = fine && copy_to(r,",
-          "lower ranks do not get the result"),
-    Fault(WAYS, "copy_all(r, {0, from}, work.x) && ", "", "a broadcast without the part before the root's"),
-    Fault(WAYS, "std::memcpy(mine + to, theirs + to, work.bytes() - to);", "", "a symmetric broadcast without its end"),
-    Fault(WAYS, "{std::size_t(0), half} : std::pair{half, whole}", "{std::size_t(0), half} : std::pair{whole - half, whole}",
-          "the middle byte of a row is not swapped"),
-    Fault(SEGMENTS, "(ring_end_ + 127) / 128 * 128", "0", "a segment over the one that others read"),
-    Fault(SEGMENTS, "if (kept < end) std::memcpy(mine + end", "if (false) std::memcpy(mine + end", "what lies behind a rank's own share"),
-    Fault(SEGMENTS, "+ (work.to_each() ? rank_ * each : 0)", "+ (work.to_each() ? 0 : 0)", "each rank folds what is for rank 0"),
-    Fault(SHORT_WAY, "|| !PyArray_ISCARRAY(x)", "", "any memory goes the short way"),
-    Fault(SHORT_WAY, "operation == kMean ? node.size() : 1", "1", "a mean is a sum"),
-    Fault(SHORT_WAY, "PyArray_DIM(x, 0) != node.size()", "false", "rows for other ranks than there are"),
+    Fault(NODE, "agreement.none_symmetric &= announced(r).place < 0;", "", "symmetric on some ranks is symmetric on none"),
+    Fault(NODE, "attach.cancel_copies();", "", "after an error: a frozen rank makes the copy that it has prepared"),
+    Fault(HEAP, "MAP_PRIVATE |", "MAP_SHARED |", "after an error: a frozen rank writes into a symmetric array"),
+    Fault(BARRIER, "status == DONE && anyone_left() &&", "false &&", "after an error: a late rank does its work"),
+    Fault(BARRIER, "on_wait(moves_messages)", "on_wait(false)", "a rank that waits moves no messages"),
+    Fault(ATTACH, "r != rank_ && !copy_piece(WRITE", "r > rank_ && !copy_piece(WRITE", "lower ranks do not get the result"),
+    Fault(ATTACH, "copy_range(READ, r, {0, pushed.first}, work.x) && ", "", "a broadcast without the part before the root's"),
+    Fault(HEAP, "copy_range(work.x, theirs, {pushed.second, work.bytes()});", "", "a symmetric broadcast without its end"),
+    Fault(WORK, "Range{half, whole}", "Range{whole - half, whole}", "the middle byte of a row is not swapped"),
+    Fault(RING, "<= kRing ? begin : 0", "<= kRing ? 0 : 0", "a segment over the one that others read"),
+    Fault(RING, "if (kept < end) copy(mine + end", "if (false) copy(mine + end", "what lies behind a rank's own share"),
+    Fault(RING, "+ (work.scatters() ? rank_ * each : 0)", "+ (work.scatters() ? 0 : 0)", "each rank folds what is for rank 0"),
+    Fault(FAST_PATH, "|| !PyArray_ISCARRAY(x)", "", "any memory goes the short way"),
+    Fault(FAST_PATH, "operation == kMean ? node.size : 1", "1", "a mean is a sum"),
+    Fault(FAST_PATH, "PyArray_DIM(x, 0) != node.size", "false", "rows for other ranks than there are"),
     Fault(DOOR, "if ((PyArray_FLAGS(array) & wanted) != wanted) return false;", "", "any memory goes through the native door"),
     Fault(DOOR, "rule.written ? NPY_ARRAY_CARRAY :", "rule.written ? NPY_ARRAY_CARRAY_RO :", "a read-only array is written"),
     Fault(DOOR, "Py_ssize_t i = defaults - missing; i < defaults", "Py_ssize_t i = 0; i < missing", "the first defaults for the last"),
@@ -114,6 +115,7 @@ TESTS = (
     "tests/compress",
     "tests/nn",
     "tests/comm/wires/test_node.py",
+    "tests/comm/wires/test_node_failures.py",
     "tests/comm/test_communicator.py",
     "tests/reduce",
 )

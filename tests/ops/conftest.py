@@ -32,8 +32,8 @@ def emulated(tmp_path_factory):
     if compiler is None or not KERNELS.exists():
         pytest.skip("there is no C++ compiler, or no source")
     folder, text = tmp_path_factory.mktemp("vnni"), (KERNELS / "levels_vnni.cpp").read_text()
-    changed = text.replace("#include <immintrin.h>", '#include "vnni.hpp"').replace("#pragma GCC target", "#pragma hpcai target")
-    assert changed.count("vnni.hpp") == changed.count("#pragma hpcai") == 1
+    changed = text.replace("#include <immintrin.h>", '#include "vnni.hpp"')
+    assert changed.count("vnni.hpp") == 1
     (folder / "emulated.cpp").write_text(changed + ENTRIES)
     flags = ["-std=c++17", "-O1", "-shared", "-fPIC", "-ffp-contract=off", f"-I{KERNELS}", f"-I{Path(__file__).parent}"]
     subprocess.run([compiler, *flags, folder / "emulated.cpp", "-o", folder / "emulated.so"], check=True)

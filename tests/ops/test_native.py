@@ -2,6 +2,7 @@
 
 import itertools
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -133,6 +134,7 @@ def test_without_the_kernels_the_reference_serves(monkeypatch):
 def test_what_older_processors_run_obeys_the_same_laws(lanes):
     names = ("native", "blocks", "integers", "products", "sequence", "levels", "pruned")
     files = [str(Path(__file__).with_name(f"test_{name}.py")) for name in names]
+    files.append(str(Path(__file__).parents[1] / "comm/test_same_bytes.py"))
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "-k", "not float64 and not numba", *files]
     done = subprocess.run(command, capture_output=True, text=True, env=os.environ | {"HPCAI_LANES": lanes})
     assert done.returncode == 0, done.stdout
@@ -175,3 +177,25 @@ def test_a_checkout_without_kernels_names_the_installation_that_has_them(tmp_pat
     (tmp_path / "hpcai").mkdir()
     (tmp_path / "hpcai" / "_native.so").touch()
     assert native.remedy().startswith(f"the package in {tmp_path}/hpcai has them: start Python in another folder than ")
+
+
+def test_missing_kernels_are_explained_by_the_error_of_their_build_or_of_loading_them(tmp_path, monkeypatch):
+    monkeypatch.setattr(native, "__file__", str(tmp_path / "ops/native.py"))
+    (tmp_path / "build_error.txt").write_text("GNU 11.3.0: fold.cpp:3:1: error: no")
+    assert native.remedy() == "their build failed with GNU 11.3.0: fold.cpp:3:1: error: no; correct that and reinstall"
+    monkeypatch.setattr(native, "_load_error", "version GLIBCXX_3.4.30 not found")
+    assert native.remedy() == "they cannot be loaded: version GLIBCXX_3.4.30 not found"
+
+
+@pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
+def test_an_unknown_instruction_set_is_refused_also_without_init():
+    program = "import numpy as np; from hpcai.ops import native; native.fold_into(np.ones(2), np.ones(2), 'sum')"
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, env=os.environ | {"HPCAI_LANES": "v5"})
+    assert "ValueError: HPCAI_LANES: expected v3 or none, got 'v5'" in done.stderr
+
+
+def test_the_processor_is_asked_for_every_extension_that_the_compiler_may_use():
+    root = Path(__file__).parents[2]
+    lists = re.findall(r"set\(AVX\d+ (.*)\)", (root / "CMakeLists.txt").read_text())
+    asked = re.findall(r'(?:supports\("|bit_)(\w+)', (root / "kernels/cpu/simd.cpp").read_text())
+    assert {name.lower() for name in asked} == set(" ".join(lists).split()) - {"${AVX2}"}

@@ -9,6 +9,7 @@ from typing import NamedTuple
 from hpcai.comm.algorithms import halving, hierarchical, ring
 from hpcai.comm.algorithms.hierarchical import Levels
 from hpcai.comm.wire import Wire
+from hpcai.ops import native
 from hpcai.xp import Array
 
 
@@ -60,6 +61,13 @@ def _run_hierarchical(x: Array, wire: Wire, levels: Callable[[], Levels | None],
     return ring.allreduce(x, wire, op) if two is None else hierarchical.allreduce(x, two, op)
 
 
+def _run_library(x: Array, wire: Wire, levels: Callable[[], Levels | None], op: str) -> None:
+    """The library may compute a sum on every rank, each with the operands in another order, and so with another NaN."""
+    native.in_default_float_mode(wire.library_allreduce, x, op)  # type: ignore[attr-defined]
+    if op in ("sum", "mean") and x.dtype.kind != "i":
+        native.unify_nans(x)
+
+
 ALGORITHMS = {
     "ring": Algorithm(
         "chunks go round twice",
@@ -84,7 +92,7 @@ ALGORITHMS = {
     ),
     "mpi": Algorithm(
         "the library's own MPI_Allreduce",
-        lambda x, wire, levels, op: wire.library_allreduce(x, op),  # type: ignore[attr-defined]
+        _run_library,
         lambda nbytes, shape: [0, 0, 0, 0, 0, 1, nbytes],
         lambda shape: True,
     ),

@@ -44,8 +44,26 @@ def shared(wire: Wire, bytes_per_rank: int) -> Array | None:
     return None
 
 
+class _Mapping(mmap.mmap):
+    """A mapping that knows the device and inode of its file."""
+
+    file: tuple[int, int]
+
+
+def descriptor(memory: Array) -> int:
+    """Return the file descriptor that Python keeps open as long as this result of `shared` lives; -1 for other memory."""
+    mapped = getattr(memory.base, "obj", None)
+    if isinstance(mapped, _Mapping) and os.path.isdir("/proc/self/fd"):
+        for handle in map(int, reversed(os.listdir("/proc/self/fd"))):
+            with contextlib.suppress(OSError):
+                if _file(handle) == mapped.file:
+                    return handle
+    return -1
+
+
 def _mapped(wire: Wire, handle: int, bytes_per_rank: int) -> Array:
-    mapped = mmap.mmap(handle, wire.size * bytes_per_rank)
+    mapped = _Mapping(handle, wire.size * bytes_per_rank)
+    mapped.file = _file(handle)
     with contextlib.suppress(OSError, AttributeError):
         mapped.madvise(mmap.MADV_HUGEPAGE)
     return np.frombuffer(mapped, np.uint8)

@@ -1,8 +1,8 @@
 """TCP connections of each rank to its neighbours on a ring, beside MPI, which carry long arrays between hosts.
 
 Over TCP an MPI copies each message, matches it and polls, which takes a core's whole time at 10 Gbit/s. Here the kernel copies,
-and the fold is all else that there is (kernels/cpu/laps.cpp). All ranks of a wire have connections, or none has: then messages
-carry the ring.
+and the fold is all else that there is (kernels/cpu/tcp_ring.cpp). All ranks of a wire have connections, or none has: then
+messages carry the ring.
 
 They are made in steps, so that no rank waits for a call that never comes: all ranks listen, and tell where; all call their right
 neighbours; only if all calls went through, they are answered. Who does not know the key, which rank 0 draws for these connections
@@ -77,7 +77,7 @@ class Neighbours:
     def __init__(self, wire: Owner, right: Sequence[socket.socket], left: Sequence[socket.socket]):
         self.wire, self.busy = weakref.ref(wire), set[int]()
         self.right, self.left = [one.detach() for one in right], [one.detach() for one in left]
-        self.buffers = [np.empty(native.kernels().Laps.PIECE_BYTES, np.uint8) for _ in right]
+        self.buffers = [np.empty(native.kernels().TcpRing.PIECE_BYTES, np.uint8) for _ in right]
         self.keys = np.zeros((wire.size, KEY_NUMBERS), np.int64)
         to_come = [Arrival(one, forward=i + 2 < wire.size) for i, one in enumerate(self.keys[1:])]
         self.agreeing = self._laps(self.keys[0], to_come, AGREEING)
@@ -88,7 +88,7 @@ class Neighbours:
     def _laps(self, first: Array | None, arrivals: Sequence[Arrival], lane: int) -> Any:
         start, nbytes = (0, 0) if first is None else (native.address(first), first.nbytes)
         places = self.right[lane], self.left[lane], native.address(self.buffers[lane]), start, nbytes
-        return native.kernels().Laps(*places, [_in_numbers(one) for one in arrivals])
+        return native.kernels().TcpRing(*places, [_in_numbers(one) for one in arrivals])
 
     def carry(self, first: Array | None, arrivals: Sequence[Arrival], lane: int = 0) -> Iterator[Pending]:
         """Send `first` to the right, receive the arrivals from the left in turn, and send on those that are to go on.
@@ -168,7 +168,7 @@ class Transfer:
 
 
 def _in_numbers(one: Arrival) -> tuple[int, ...]:
-    """An arrival as kernels/cpu/laps.hpp has it."""
+    """An arrival as kernels/cpu/tcp_ring.hpp has it."""
     x, rounded, forward = one.target, one.rounded, int(one.forward)
     if not one.op:
         return native.address(x), x.nbytes, 1, 0, -1, 1, 0, 0, forward, 0

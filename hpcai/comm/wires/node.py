@@ -1,7 +1,7 @@
 """Ranks of one node communicate through memory, without messages.
 
 Each rank folds its own chunk straight from all ranks' arrays and writes the result to all of them, between two barriers
-(kernels/cpu/ways.cpp). *Symmetric* arrays (`Communicator.symmetric_empty`) are in shared memory and are reduced in place. Other
+(kernels/cpu/node/). *Symmetric* arrays (`Communicator.symmetric_empty`) are in shared memory and are reduced in place. Other
 arrays are read and written where they lie by the kernel's cross-memory attach; if a site forbids that (or HPCAI_REACH=0), they
 are copied through small segments in shared memory. Values are always folded in the order of the ranks, so arrays of either kind
 and any length give the same bytes.
@@ -11,10 +11,11 @@ from __future__ import annotations
 
 import math
 import os
+import threading
 import time
 import weakref
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 import numpy as np
 
@@ -22,9 +23,9 @@ from hpcai.comm.diagnosis import stall
 from hpcai.comm.launch import host
 from hpcai.comm.launch.launcher import launch
 from hpcai.comm.wire import Wire
-from hpcai.comm.wires import staging, ulfm
+from hpcai.comm.wires import attach_rights, mapping, staging, ulfm
 from hpcai.comm.wires.pool import Pool
-from hpcai.errors import RankFailed
+from hpcai.errors import HpcaiError, RankFailed, StallError
 from hpcai.ops import native
 from hpcai.xp import Array
 
@@ -34,9 +35,9 @@ ENDING_S = 1.0
 MOST_RANKS = 2048
 """A segment has room for 64 bytes for each other rank."""
 
-STATUSES = ("DONE", "MISMATCH", "STALLED", "NOT_HERE", "UNREACHED")
-DONE, MISMATCH, STALLED, NOT_HERE, UNREACHED = range(len(STATUSES))
-"""How a native call ended."""
+STATUSES = ("DONE", "MISMATCH", "STALLED", "NOT_HERE", "UNREACHED", "ABANDONED", "INTERRUPTED", "NESTED")
+DONE, MISMATCH, STALLED, NOT_HERE, UNREACHED, ABANDONED, INTERRUPTED, NESTED = range(len(STATUSES))
+"""How a native call ended (kernels/cpu/node/work.hpp)."""
 
 
 class Node:
@@ -50,15 +51,17 @@ class Node:
         self.blocks = self.pool.blocks
         wire.on_failure(self.revoke)
         mine = (host.boot_id(), host.namespace()), staging.limits(wire.size) if wire.rank == 0 else None
-        places, chosen = zip(*wire.exchange(mine), strict=True)  # and all desks are set up
-        same = len(set(places)) == 1
-        known = wire.exchange((self.native.prove(), same and self.native.watch(), self.native.sleepers_can_fence()))
-        reaches, self.notices_ends, can_fence = map(all, zip(*known, strict=True))
-        self.reaches = reaches and os.environ.get("HPCAI_REACH") != "0"
-        self.native.rely_on_sleepers(can_fence)
-        self.native.reach(self.reaches)
-        if (under_way := wire.under_way) is not None:
-            self.native.poll_messages(under_way, under_way.buffer_info()[0], _progress_of(wire))
+        may_attach = os.environ.get("HPCAI_REACH") != "0"
+        places, chosen, allowed = zip(*wire.exchange((*mine, may_attach)), strict=True)  # and all slots are set up
+        same, may_attach = len(set(places)) == 1, all(allowed)
+        able = may_attach and self.native.probe_attach(), same and self.native.watch(), self.native.register_membarrier()
+        self.reaches, self.notices_ends, has_membarrier = map(all, zip(*wire.exchange(able), strict=True))
+        if may_attach and same and not self.reaches and attach_rights.grant(wire):
+            self.reaches = all(wire.exchange(self.native.probe_attach()))
+        self.native.use_membarrier(has_membarrier)
+        self.native.attaches = self.reaches
+        counter = 0 if wire.under_way is None else wire.under_way.buffer_info()[0]
+        self.native.serve_python(threading.main_thread().ident, wire.under_way, counter, _progress_of(wire))
         limits, self.staged_by = chosen[0]
         self.stage(limits)
 
@@ -109,6 +112,23 @@ class Node:
                 return block, [rank * block.stride + offset for rank in range(self.wire.size)]
         return None
 
+    def raise_failure(self, status: int, what: str) -> NoReturn:
+        """Raise the error of the call named `what`, which ended as STALLED, ABANDONED or UNREACHED."""
+        if status == STALLED:
+            self.raise_stall(what)
+        if status == UNREACHED:
+            self.raise_if_unreached(what)
+            raise HpcaiError(
+                f"{what}: the kernel denied access to another rank's memory during the call, so the array is undefined on all "
+                "ranks; set HPCAI_REACH=0 and start again"
+            )
+        self._raise_if_lost(what, list(range(self.wire.size)))
+        first = min(self.native.left(), key=lambda rank: rank == self.wire.rank)
+        raise (RankFailed if stall.waits.fail else StallError)(
+            f"rank {self.wire.ranks[self.wire.rank]} cannot finish {what}: rank {self.wire.ranks[first]} has stopped waiting, "
+            "after a time limit or an interruption"
+        )
+
     def raise_stall(self, what: str) -> None:
         """Raise StallError, with the ranks that have not come, or RankFailed if one of them has ended."""
         self._raise_if_lost(what, self.native.missing())
@@ -137,7 +157,7 @@ class Node:
         memory = self.wire.shared(stride)
         if memory is None:
             return None
-        self.native.add_block(number, memory.ctypes.data, stride)
+        self.native.add_block(number, memory.ctypes.data, stride, mapping.descriptor(memory))
         return _Block(memory, stride)
 
     def _give_back(self, numbers: Sequence[int]) -> None:

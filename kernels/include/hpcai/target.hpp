@@ -34,5 +34,10 @@ __device__ __forceinline__ double nearbyint(double x) { return ::nearbyint(x); }
 #define HPCAI_APART
 #else
 #define HPCAI_TILE inline __attribute__((always_inline))
-#define HPCAI_APART _Pragma("GCC ivdep")  // before a loop whose steps do not meet in memory
+// Before a loop whose steps do not meet in memory.
+#if defined(__clang__)
+#define HPCAI_APART _Pragma("clang loop vectorize(assume_safety)")
+#else
+#define HPCAI_APART _Pragma("GCC ivdep")
+#endif
 #endif

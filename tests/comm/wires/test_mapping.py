@@ -141,14 +141,14 @@ def test_where_memory_lacks_for_one_rank_there_is_none(monkeypatch, lacking):
 
 
 def test_huge_pages_are_asked_for_and_may_be_refused(monkeypatch):
-    asked, inner = [], mapping.mmap.mmap
+    asked, inner = [], mapping._Mapping
 
     class Mapped(inner):
         def madvise(self, advice):
             asked.append(advice)
             raise OSError("not here")
 
-    monkeypatch.setattr(mapping.mmap, "mmap", Mapped)
+    monkeypatch.setattr(mapping, "_Mapping", Mapped)
     assert threads.run(2, written) == [[[1], [2]]] * 2
     assert asked == [mapping.mmap.MADV_HUGEPAGE] * 2
 

@@ -1,4 +1,4 @@
-// Laps of a ring over TCP connections, as one stream of bytes: a rank sends to the right what came from the left, folded or as it is.
+// A ring over TCP connections, as one stream of bytes: a rank sends to the right what came from the left, folded or as it is.
 //
 // The kernel copies bytes from an array into the connection. On the other side it copies them into a buffer that stays in the cache,
 // from which they are folded; in a lap that copies, right into the array. What is finished goes on at once, however little it is, so
@@ -35,13 +35,13 @@ struct Arrival {
     std::size_t result_itemsize() const { return rounded ? 2 : itemsize; }
 };
 
-class Laps {
+class TcpRing {
   public:
     enum State : int { MOVING, FINISHED, BROKEN };
 
     // right, left: sockets, which may be the same one. buffer: of kPiece bytes, for what is folded. first: what is sent before all that
     // arrives.
-    Laps(int right, int left, unsigned char* buffer, const unsigned char* first, std::size_t first_bytes, std::vector<Arrival> arrivals);
+    TcpRing(int right, int left, unsigned char* buffer, const unsigned char* first, std::size_t first_bytes, std::vector<Arrival> arrivals);
 
     // Begin anew, with the same memory, after all has been moved.
     void again();

@@ -1,4 +1,4 @@
-#include "laps.hpp"
+#include "tcp_ring.hpp"
 
 #include <poll.h>
 #include <sched.h>
@@ -16,8 +16,8 @@ constexpr std::size_t kAhead = 1 << 20;  // bytes that are sent before as many h
 constexpr double kLonger = 1e-3;  // seconds for which bytes that do move are moved beyond a wait's limit
 constexpr auto kEager = std::chrono::microseconds(500);  // after bytes have moved a wait does not sleep for so long, as to wake takes time
 
-Laps::Laps(int right, int left, unsigned char* buffer, const unsigned char* first, std::size_t first_bytes,
-           std::vector<Arrival> arrivals)
+TcpRing::TcpRing(int right, int left, unsigned char* buffer, const unsigned char* first, std::size_t first_bytes,
+                 std::vector<Arrival> arrivals)
     : right_(right), left_(left), buffer_(buffer), arrivals_(std::move(arrivals)) {
     departures_.push_back({first, first_bytes, kFirst});
     for (std::size_t i = 0; i < arrivals_.size(); ++i) {
@@ -28,12 +28,12 @@ Laps::Laps(int right, int left, unsigned char* buffer, const unsigned char* firs
     skip_finished();
 }
 
-void Laps::again() {
+void TcpRing::again() {
     arriving_ = here_ = held_ = leaving_ = gone_ = sent_ = came_ = 0;
     skip_finished();
 }
 
-Laps::State Laps::advance(double wait_s) {
+TcpRing::State TcpRing::advance(double wait_s) {
     const auto began = Clock::now();
     for (;;) {
         const bool sent = send_some(), came = receive_some();
@@ -55,7 +55,7 @@ Laps::State Laps::advance(double wait_s) {
 }
 
 // Bytes of the current departure that can be sent now: of one that goes on, those that are finished.
-std::size_t Laps::sendable() const {
+std::size_t TcpRing::sendable() const {
     if (all_sent()) return 0;
     const Departure& one = departures_[leaving_];
     if (exchanges_) return std::min(one.bytes - gone_, came_ + kAhead - std::min(sent_, came_ + kAhead));
@@ -63,7 +63,7 @@ std::size_t Laps::sendable() const {
     return one.arrival == arriving_ ? here_ * arrivals_[arriving_].result_itemsize() - gone_ : 0;
 }
 
-bool Laps::send_some() {
+bool TcpRing::send_some() {
     const std::size_t bytes = std::min(sendable(), kPiece);
     if (!bytes) return false;
     const ssize_t sent = send(right_, departures_[leaving_].at + gone_, bytes, MSG_DONTWAIT | MSG_NOSIGNAL);
@@ -78,14 +78,14 @@ bool Laps::send_some() {
 }
 
 // Bytes of the current arrival that can be received now.
-std::size_t Laps::receivable() const {
+std::size_t TcpRing::receivable() const {
     if (all_here()) return 0;
     const Arrival& one = arrivals_[arriving_];
     const std::size_t bytes = std::min((one.n - here_) * one.itemsize, kPiece) - held_;
     return one.operand ? std::min(bytes, sent_ - came_) : bytes;
 }
 
-bool Laps::receive_some() {
+bool TcpRing::receive_some() {
     const std::size_t bytes = receivable();
     if (!bytes) return false;
     const Arrival& one = arrivals_[arriving_];
@@ -110,7 +110,7 @@ bool Laps::receive_some() {
 }
 
 // Fold the next n elements, which lie in the buffer.
-void Laps::finish(const Arrival& arrival, std::size_t n) {
+void TcpRing::finish(const Arrival& arrival, std::size_t n) {
     unsigned char* at = arrival.at + here_ * arrival.itemsize;
     if (arrival.operand) {
         const void* operands[] = {arrival.operand == 1 ? at : buffer_, arrival.operand == 1 ? buffer_ : at};
@@ -124,14 +124,14 @@ void Laps::finish(const Arrival& arrival, std::size_t n) {
 }
 
 // Wait until something can be moved; false after the limit.
-bool Laps::await(double limit_s) const {
+bool TcpRing::await(double limit_s) const {
     pollfd ends[] = {{receivable() ? left_ : -1, POLLIN, 0}, {sendable() ? right_ : -1, POLLOUT, 0}};
     const timespec limit{time_t(limit_s), long((limit_s - double(time_t(limit_s))) * 1e9)};
     return ppoll(ends, 2, &limit, nullptr) > 0;
 }
 
 // Go on behind arrivals and departures that are complete, or empty from the start.
-void Laps::skip_finished() {
+void TcpRing::skip_finished() {
     while (!all_here() && here_ == arrivals_[arriving_].n) {
         ++arriving_;
         here_ = 0;

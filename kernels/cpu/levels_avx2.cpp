@@ -1,9 +1,7 @@
 // AVX2: levels have 16 bits, and the products of two neighbours are added in 32.
-#if defined(__x86_64__) && defined(__linux__) && defined(__GNUC__) && !defined(__clang__)
 #include <immintrin.h>
 
-#pragma GCC target("avx2")
-#define LEVELS levels_v3
+#define LEVELS levels_avx2
 #include <cstddef>
 #include <cstdint>
 #include <cstring>
@@ -44,4 +42,3 @@ inline Pairs shifted(const Pairs& pairs) { return {_mm256_srli_epi16(pairs.low, 
 }  // namespace hpcai::cpu::LEVELS
 
 #include "quantised.hpp"
-#endif

@@ -1,5 +1,5 @@
-// Folds and casts in vector registers, for one instruction set: lanes_v3.cpp and lanes_v4.cpp choose it by a pragma, name the
-// namespace LANES, and include this file. It includes nothing of the project that has code, so that no function compiled
+// Folds and casts in SIMD registers, for one instruction set: fold_avx2.cpp and fold_avx512.cpp name the
+// namespace FOLDS, and include this file. It includes nothing of the project that has code, so that no function compiled
 // for a newer processor is linked into the code for older ones.
 //
 // fold_ranks keeps a block of the result in registers while it goes through the ranks, so each element is read and written
@@ -11,11 +11,11 @@
 #include <cstdint>
 #include <cstring>
 
-#include "lanes_table.hpp"
+#include "fold_table.hpp"
 
-namespace hpcai::cpu::LANES {
+namespace hpcai::cpu::FOLDS {
 
-#if defined(LANES_512)
+#if defined(FOLDS_512)
 using V = __m512;
 constexpr std::size_t kWidth = 16;
 inline V add(V a, V b) { return _mm512_add_ps(a, b); }
@@ -37,7 +37,7 @@ inline I bit_or(I a, I b) { return _mm512_or_si512(a, b); }
 inline I shift_left(I a) { return _mm512_slli_epi32(a, 16); }  // by a bf16's bits
 inline I shift_right(I a) { return _mm512_srli_epi32(a, 16); }
 inline I where_nan(V v, I then, I otherwise) { return _mm512_mask_blend_epi32(_mm512_cmp_ps_mask(v, v, _CMP_UNORD_Q), otherwise, then); }
-inline bool any_nan(V a, V b) { return _mm512_cmp_ps_mask(a, b, _CMP_UNORD_Q) != 0; }
+inline bool any_nan(V a, V b, V c, V d) { return (_mm512_cmp_ps_mask(a, b, _CMP_UNORD_Q) | _mm512_cmp_ps_mask(c, d, _CMP_UNORD_Q)) != 0; }
 
 inline V load(const F32Bits* x) { return _mm512_loadu_ps(x); }
 inline void store(F32Bits* x, V v) { _mm512_storeu_ps(x, v); }
@@ -73,7 +73,9 @@ inline I shift_right(I a) { return _mm256_srli_epi32(a, 16); }
 inline I where_nan(V v, I then, I otherwise) {
     return _mm256_blendv_epi8(otherwise, then, _mm256_castps_si256(_mm256_cmp_ps(v, v, _CMP_UNORD_Q)));
 }
-inline bool any_nan(V a, V b) { return _mm256_movemask_ps(_mm256_cmp_ps(a, b, _CMP_UNORD_Q)) != 0; }
+inline bool any_nan(V a, V b, V c, V d) {
+    return _mm256_movemask_ps(_mm256_or_ps(_mm256_cmp_ps(a, b, _CMP_UNORD_Q), _mm256_cmp_ps(c, d, _CMP_UNORD_Q))) != 0;
+}
 
 inline V load(const F32Bits* x) { return _mm256_loadu_ps(x); }
 inline void store(F32Bits* x, V v) { _mm256_storeu_ps(x, v); }
@@ -105,6 +107,14 @@ template <class Op>
 inline Block apply(const Block& x, const Block& y) {
     return {Op::apply(x.a, y.a), Op::apply(x.b, y.b), Op::apply(x.c, y.c), Op::apply(x.d, y.d)};
 }
+
+// Every NaN becomes the positive quiet one: processors and compilers differ in which NaN a sum gives.
+inline V canonical(V v) { return of_bits(where_nan(v, broadcast(0x7fc00000), bits_of(v))); }
+inline Block canonical(const Block& x) {
+    if (__builtin_expect(!any_nan(x.a, x.b, x.c, x.d), 1)) return x;
+    return {canonical(x.a), canonical(x.b), canonical(x.c), canonical(x.d)};
+}
+
 inline Block divide(const Block& x, float by) { return {divide(x.a, by), divide(x.b, by), divide(x.c, by), divide(x.d, by)}; }
 
 template <class T>
@@ -131,13 +141,9 @@ inline void store_block(F16Bits* const* outs, int n_outs, std::size_t at, const 
         store_half(out, a), store_half(out + kWidth, b), store_half(out + 2 * kWidth, c), store_half(out + 3 * kWidth, d);
     }
 }
+// NaNs are canonical here, and rounding leaves them so.
 inline I join(V even, V odd) {
-    I low = round_to_upper(even), high = round_to_upper(odd);
-    if (__builtin_expect(any_nan(even, odd), 0)) {
-        low = where_nan(even, quiet_upper(even), low);
-        high = where_nan(odd, quiet_upper(odd), high);
-    }
-    return bit_or(shift_right(low), bit_and(high, broadcast(int(0xffff0000u))));
+    return bit_or(shift_right(round_to_upper(even)), bit_and(round_to_upper(odd), broadcast(int(0xffff0000u))));
 }
 inline void store_block(BF16Bits* const* outs, int n_outs, std::size_t at, const Block& x) {
     const I front = join(x.a, x.b), back = join(x.c, x.d);
@@ -148,11 +154,12 @@ inline void store_block(BF16Bits* const* outs, int n_outs, std::size_t at, const
 }
 
 template <class Op, class T>
-inline void fold_block(T* const* outs, int n_outs, const T* const* xs, int ranks, float divisor, std::size_t at) {
+__attribute__((always_inline)) inline void fold_block(T* const* outs, int n_outs, const T* const* xs, int ranks, float divisor,
+                                                      std::size_t at) {
     Block acc = load_block(xs[0] + at);
     for (int r = 1; r < ranks; ++r) acc = apply<Op>(acc, load_block(xs[r] + at));
     if (divisor != 1.0f) acc = divide(acc, divisor);
-    store_block(outs, n_outs, at, acc);
+    store_block(outs, n_outs, at, canonical(acc));
 }
 
 // The last elements, fewer than a block, in copies that have room for one.
@@ -168,7 +175,7 @@ inline void fold_rest(T* const* outs, int n_outs, const T* const* xs, int ranks,
             acc = Op::apply(acc, load(copy));
         }
         if (divisor != 1.0f) acc = divide(acc, divisor);
-        store(copy, acc);
+        store(copy, canonical(acc));
         for (int o = 0; o < n_outs; ++o) std::memcpy(outs[o] + at + i, copy, count * sizeof(T));
     }
 }
@@ -212,13 +219,13 @@ void fold(void* acc_, const void* x_, std::size_t n) {
     auto* acc = static_cast<F32Bits*>(acc_);
     auto* x = static_cast<const T*>(x_);
     std::size_t at = 0;
-    for (; at + kWidth <= n; at += kWidth) store(acc + at, Op::apply(load(acc + at), load(x + at)));
+    for (; at + kWidth <= n; at += kWidth) store(acc + at, canonical(Op::apply(load(acc + at), load(x + at))));
     if (at == n) return;
     F32Bits wide[kWidth] = {};
     T narrow[kWidth] = {};
     std::memcpy(wide, acc + at, (n - at) * sizeof(F32Bits));
     std::memcpy(narrow, x + at, (n - at) * sizeof(T));
-    store(wide, Op::apply(load(wide), load(narrow)));
+    store(wide, canonical(Op::apply(load(wide), load(narrow))));
     std::memcpy(acc + at, wide, (n - at) * sizeof(F32Bits));
 }
 
@@ -228,7 +235,7 @@ void cast(void* out_, const void* x_, std::size_t n) {
     auto* x = static_cast<const X*>(x_);
     std::size_t at = 0;
     for (; at + kWidth <= n; at += kWidth) {
-        _mm_prefetch(out + at + 1024, _MM_HINT_T0);
+        __builtin_prefetch(out + at + 1024);
         store(out + at, load(x + at));
     }
     if (at == n) return;
@@ -251,8 +258,8 @@ void cast_keeping(void* out_, const float* x, float* memory, std::size_t n) {
     auto* out = static_cast<Half*>(out_);
     std::size_t at = 0;
     for (; at + kWidth <= n; at += kWidth) {
-        _mm_prefetch(x + at + 1024, _MM_HINT_T0);
-        _mm_prefetch(memory + at + 1024, _MM_HINT_T0);
+        __builtin_prefetch(x + at + 1024);
+        __builtin_prefetch(memory + at + 1024);
         keep_vector(out + at, x + at, memory + at);
     }
     if (at == n) return;
@@ -276,7 +283,7 @@ void widen_scaled(float* out, const void* x_, std::size_t n, float weight) {
     auto* x = static_cast<const Half*>(x_);
     std::size_t at = 0;
     for (; at + kWidth <= n; at += kWidth) {
-        _mm_prefetch(out + at + 1024, _MM_HINT_T0);
+        __builtin_prefetch(out + at + 1024);
         widen_vector<Half, kAdd>(out + at, x + at, weight);
     }
     if (at == n) return;
@@ -288,12 +295,12 @@ void widen_scaled(float* out, const void* x_, std::size_t n, float weight) {
     std::memcpy(out + at, to, (n - at) * sizeof(float));
 }
 
-#if defined(LANES_512)
+#if defined(FOLDS_512)
 // Sixty-four comparisons become the bits of a word.
 inline std::uint64_t reaching(const float* x, I least, I magnitude) {
     std::uint64_t reach = 0;
     for (std::size_t k = 0; k < 4 * kWidth; k += kWidth) {
-        _mm_prefetch(x + k + 1024, _MM_HINT_T0);
+        __builtin_prefetch(x + k + 1024);
         reach |= std::uint64_t(_mm512_cmpge_epu32_mask(bit_and(_mm512_loadu_si512(x + k), magnitude), least)) << k;
     }
     return reach;
@@ -350,14 +357,11 @@ constexpr Select kSelect = select;
 constexpr Select kSelect = nullptr;
 #endif
 
-extern const Lanes kTable;
-const Lanes kTable = {
-    {{fold_ranks<Sum, F16Bits>, fold_ranks<Max, F16Bits>, fold_ranks<Min, F16Bits>},
-     {fold_ranks<Sum, BF16Bits>, fold_ranks<Max, BF16Bits>, fold_ranks<Min, BF16Bits>},
-     {fold_ranks<Sum, F32Bits>, fold_ranks<Max, F32Bits>, fold_ranks<Min, F32Bits>}},
-    {{fold<Sum, F16Bits>, fold<Max, F16Bits>, fold<Min, F16Bits>},
-     {fold<Sum, BF16Bits>, fold<Max, BF16Bits>, fold<Min, BF16Bits>},
-     {fold<Sum, F32Bits>, fold<Max, F32Bits>, fold<Min, F32Bits>}},
+template <class T>
+constexpr Reductions kReductions = {{fold_ranks<Sum, T>, fold_ranks<Max, T>, fold_ranks<Min, T>}, {fold<Sum, T>, fold<Max, T>, fold<Min, T>}};
+
+const Folds kTable = {
+    {kReductions<F16Bits>, kReductions<BF16Bits>, kReductions<F32Bits>},
     {cast<F32Bits, F16Bits>, cast<F32Bits, BF16Bits>},
     {cast<F16Bits, F32Bits>, cast<BF16Bits, F32Bits>},
     {cast_keeping<F16Bits>, cast_keeping<BF16Bits>},
@@ -365,4 +369,4 @@ const Lanes kTable = {
     kSelect,
 };
 
-}  // namespace hpcai::cpu::LANES
+}  // namespace hpcai::cpu::FOLDS

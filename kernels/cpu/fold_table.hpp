@@ -1,4 +1,4 @@
-// What a set of vector kernels offers (lanes.hpp), and which of them this processor can run.
+// The folds and casts of one instruction set: fold_simd.hpp has those for AVX2 and AVX-512, fold.cpp the baseline.
 #pragma once
 #include <cstddef>
 #include <cstdint>
@@ -16,25 +16,23 @@ using F32Bits = float;
 struct F16Bits { std::uint16_t bits; };
 struct BF16Bits { std::uint16_t bits; };
 
-struct Lanes {
-    FoldRanks fold_ranks[3][3];  // [F16, BF16, F32][SUM, MAX, MIN]
-    Fold fold[3][3];
+struct Reductions {
+    FoldRanks fold_ranks[3];  // [SUM, MAX, MIN]
+    Fold fold[3];
+};
+
+struct Folds {
+    Reductions reductions[3];    // [F16, BF16, F32]
     Fold widen[2], narrow[2];    // [F16, BF16]: f32 from it, it from f32
     Keep keep[2];                // [F16, BF16]: as cast_keeping of fold.hpp
     Scaled scaled[2][2];         // [written, added][F16, BF16]: as widen_scaled of fold.hpp
     Select select;               // as select_above of compress.hpp, or null
 };
 
-#if defined(__x86_64__) && defined(__linux__) && defined(__GNUC__) && !defined(__clang__)
-#define HPCAI_LANES 1
-namespace v3 { extern const Lanes kTable; }  // AVX2 and F16C
-namespace v4 { extern const Lanes kTable; }  // AVX-512
-#endif
+namespace fold_avx2 { extern const Folds kTable; }
+namespace fold_avx512 { extern const Folds kTable; }
 
-// The variable that asks for older ones, to test them, and what it may be.
-constexpr char kLanesVariable[] = "HPCAI_LANES", kLanesV3[] = "v3", kLanesNone[] = "none";
-
-// Those in use: the newest that this processor can run, or null.
-const Lanes* lanes();
+// The table for this processor.
+const Folds& folds();
 
 }  // namespace hpcai::cpu

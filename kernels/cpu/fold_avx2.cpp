@@ -1,0 +1,2 @@
+#define FOLDS fold_avx2
+#include "fold_simd.hpp"

@@ -1,0 +1,103 @@
+#include "attach.hpp"
+
+#include <sys/prctl.h>
+
+#include <algorithm>
+#include <chrono>
+
+#include "../copy.hpp"
+
+namespace hpcai::cpu {
+namespace {
+
+constexpr std::size_t kPiece = 64 << 10;    // bytes that are fetched for a fold or swap: they stay in the cache
+constexpr std::size_t kLongest = 16 << 20;  // bytes of one system call, which cannot be cancelled once it has begun
+
+}  // namespace
+
+bool allow_attach(int pid) { return prctl(PR_SET_PTRACER, static_cast<unsigned long>(pid), 0ul, 0ul, 0ul) == 0; }
+
+Attach::Attach(int rank, int size, Slot* slots, const Barrier& barrier)
+    : rank_(rank), size_(size), slots_(slots), barrier_(barrier), scratch_(new unsigned char[size * kPiece]), pieces_(size) {
+    const auto ticks = std::uint64_t(std::chrono::steady_clock::now().time_since_epoch().count());
+    slots_[rank_].probe = probe_ = reinterpret_cast<std::uintptr_t>(this) * 0x9e3779b97f4a7c15u ^ ticks;
+    slots_[rank_].probe_address = reinterpret_cast<std::uintptr_t>(&probe_);
+}
+
+// The value shows that a process number means the same process here. A rank writes only its own word: seccomp filters may deny
+// writes alone, whatever the process.
+bool Attach::probe() {
+    std::uint64_t value = 0;
+    for (int r = 0; r < size_; ++r)
+        if (!copy_piece(READ, r, slots_[r].probe_address, &value, sizeof value) || value != slots_[r].probe) return false;
+    return copy_piece(WRITE, rank_, reinterpret_cast<std::uintptr_t>(&value), &probe_, sizeof value);
+}
+
+bool Attach::run(const Work& work, int announcement) {
+    announcement_ = announcement;
+    if (work.reduces()) return reduce(work);
+    const Range pushed = work.part(work.root);  // the root of a broadcast writes these bytes, while the others fetch the rest
+    bool copied = true;
+    for (int step = 1; step < size_ && copied; ++step) {
+        const int r = work.peer(step);
+        if (work.kind == ALLTOALL) copied = swap_rows(work, r);
+        else if (work.kind == ALLGATHER) copied = copy_range(READ, r, work.part(r), work.x);
+        else if (rank_ == work.root) copied = copy_range(WRITE, r, pushed, work.x);
+        else if (r == work.root)
+            copied = copy_range(READ, r, {0, pushed.first}, work.x) && copy_range(READ, r, {pushed.second, work.bytes()}, work.x);
+    }
+    return copied;
+}
+
+// Fetch each piece of this rank's chunk from all ranks, fold it, and write it back to all.
+bool Attach::reduce(const Work& work) {
+    const auto [first, last] = work.part(rank_);
+    for (std::size_t at = first; at < last; at += kPiece) {
+        const std::size_t bytes = std::min(kPiece, last - at);
+        void* mine = work.x + at;
+        for (int r = 0; r < size_; ++r) {
+            pieces_[r] = r == rank_ ? mine : scratch_.get() + r * kPiece;
+            if (r != rank_ && !copy_piece(READ, r, array_of(r) + at, pieces_[r], bytes)) return false;
+        }
+        work.fold(&mine, 1, pieces_.data(), {0, bytes / work.itemsize});
+        for (int r = 0; r < size_ && work.kind == ALLREDUCE; ++r)
+            if (r != rank_ && !copy_piece(WRITE, r, array_of(r) + at, mine, bytes)) return false;
+    }
+    return true;
+}
+
+bool Attach::swap_rows(const Work& work, int other) {
+    const auto [from, to] = work.half_row(other);
+    for (std::size_t at = from; at < to; at += kPiece) {
+        const std::size_t bytes = std::min(kPiece, to - at);
+        const std::uint64_t theirs = array_of(other) + work.part(rank_).first + at;
+        unsigned char* mine = work.x + work.part(other).first + at;
+        if (!copy_piece(READ, other, theirs, scratch_.get(), bytes) || !copy_piece(WRITE, other, theirs, mine, bytes)) return false;
+        copy(mine, scratch_.get(), bytes);
+    }
+    return true;
+}
+
+// Between the same bytes of x and of another rank's array.
+bool Attach::copy_range(Direction direction, int other, Range bytes, unsigned char* x) {
+    for (std::size_t at = bytes.first; at < bytes.second; at += kLongest)
+        if (!copy_piece(direction, other, array_of(other) + at, x + at, std::min(kLongest, bytes.second - at))) return false;
+    return true;
+}
+
+// This rank writes the length and then looks who has left; a rank leaves and then zeroes the length. Linux reads the length when
+// the system call begins, and stops a process only outside of this call.
+bool Attach::copy_piece(Direction direction, int other, std::uint64_t remote, void* local, std::size_t bytes) {
+    iovec here{local, bytes}, &there = slots_[rank_].remote;
+    there.iov_base = reinterpret_cast<void*>(remote);
+    __atomic_store_n(&there.iov_len, bytes, __ATOMIC_SEQ_CST);
+    if (barrier_.anyone_left()) return false;
+    const auto transfer = direction == READ ? process_vm_readv : process_vm_writev;
+    return transfer(pid_t(slots_[other].pid), &here, 1, &there, 1, 0) == ssize_t(bytes);
+}
+
+void Attach::cancel_copies() {
+    for (int r = 0; r < size_; ++r) __atomic_store_n(&slots_[r].remote.iov_len, 0, __ATOMIC_SEQ_CST);
+}
+
+}  // namespace hpcai::cpu

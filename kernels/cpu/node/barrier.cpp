@@ -1,0 +1,228 @@
+#include "barrier.hpp"
+
+#include <linux/futex.h>
+#include <poll.h>
+#include <sched.h>
+#include <sys/syscall.h>
+#include <time.h>
+#include <unistd.h>
+
+// The headers of a cluster's compiler may be older than its kernel.
+#if !defined(SYS_pidfd_open)
+#define SYS_pidfd_open 434
+#endif
+#if !defined(SYS_membarrier) && defined(__x86_64__)
+#define SYS_membarrier 324
+#endif
+
+namespace hpcai::cpu {
+namespace {
+
+constexpr int kFenceAllCores = 2, kRegisterForFences = 4;  // MEMBARRIER_CMD_GLOBAL_EXPEDITED, and its registration
+
+constexpr double kYielding = 0.001;  // seconds in which a rank yields its core before it sleeps
+constexpr double kSuspended = 1;     // seconds that count of a longer pause: all ranks were suspended, or this rank had no core
+constexpr double kSignals = 0.05;    // seconds between two looks for signals, each of which takes Python's lock
+constexpr long kNap = 20'000'000, kShortNap = 200'000;  // nanoseconds
+
+inline void relax() {
+#if defined(__x86_64__)
+    __builtin_ia32_pause();
+#elif defined(__aarch64__)
+    asm volatile("isb");
+#endif
+}
+
+double now() {
+    timespec t;
+    clock_gettime(CLOCK_MONOTONIC, &t);
+    return double(t.tv_sec) + 1e-9 * double(t.tv_nsec);
+}
+
+constexpr bool at_least(std::uint32_t count, std::uint32_t epoch) { return std::int32_t(count - epoch) >= 0; }
+static_assert(at_least(0, ~0u) && !at_least(~0u, 0), "counters wrap");
+
+bool reached(const Word& counter, std::uint32_t epoch) { return at_least(counter.load(std::memory_order_acquire), epoch); }
+
+void futex_wait(Word& word, std::uint32_t seen, long nanoseconds) {
+    const timespec limit{0, nanoseconds};
+    syscall(SYS_futex, &word, FUTEX_WAIT, seen, &limit, nullptr, 0);
+}
+
+void futex_wake(Word& word) { syscall(SYS_futex, &word, FUTEX_WAKE, kMostRanks, nullptr, nullptr, 0); }
+
+bool membarrier(int command) { return syscall(SYS_membarrier, command, 0, 0) == 0; }
+
+}  // namespace
+
+Barrier::Barrier(int rank, int size, Slot* slots, double timeout, bool crowded)
+    : gathers(size > kMostUngathered), timeout_s(timeout), rank_(rank), size_(size), spins_(crowded ? 20 : 100), slots_(slots),
+      epoch_(slots[rank].arrivals), pidfds_(size, -1) {
+    slots_[rank_].pid = getpid();
+}
+
+Barrier::~Barrier() {
+    for (int pidfd : pidfds_)
+        if (pidfd >= 0) close(pidfd);
+}
+
+bool Barrier::register_membarrier() { return membarrier(kRegisterForFences) && membarrier(kFenceAllCores); }
+
+void Barrier::fence_all() const {
+    if (uses_membarrier) membarrier(kFenceAllCores);
+    else std::atomic_thread_fence(std::memory_order_seq_cst);
+}
+
+// Only its owner writes a counter.
+void Barrier::publish(Word& counter) {
+    counter.store(epoch_, std::memory_order_release);
+    if (uses_membarrier) std::atomic_signal_fence(std::memory_order_seq_cst);
+    else std::atomic_thread_fence(std::memory_order_seq_cst);
+    if (slots_[rank_].sleepers.load(std::memory_order_relaxed)) futex_wake(counter);
+}
+
+// Spin for a microsecond in all: the others are usually about to come, and a rank that shares this core waits meanwhile.
+bool Barrier::arrive_and_wait(int announcement) {
+    const std::uint32_t epoch = ++epoch_;
+    const bool announces = announcement != kNoAnnouncement;
+    if (announces) slots_[rank_].announcements[announcement].arrivals.store(epoch, std::memory_order_release);
+    publish(slots_[rank_].arrivals);
+
+    int spins = spins_;
+    const auto await = [&](Slot& owner, const Word& watched, Word& futex) {
+        for (; !reached(watched, epoch); --spins) {
+            if (spins == 0) return wait_for(owner, watched, futex);
+            relax();
+        }
+        return DONE;
+    };
+    Status status = DONE;
+    if (gathers && rank_ != 0) {
+        status = await(slots_[0], slots_[0].release.arrivals, slots_[0].release.arrivals);
+    } else {
+        for (int r = rank_ + 1; r < rank_ + size_ && status == DONE; ++r) {
+            Slot& other = slots_[r < size_ ? r : r - size_];
+            status = await(other, announces ? other.announcements[announcement].arrivals : other.arrivals, other.arrivals);
+        }
+    }
+    if (status == DONE && anyone_left() && is_abandoned()) status = ABANDONED;
+    return status == DONE || leave(status);
+}
+
+// Yield the core, then sleep. The owner writes `watched` no later than `futex`.
+Status Barrier::wait_for(Slot& owner, const Word& watched, Word& futex) {
+    for (int i = 0; i < 3; ++i) {
+        if (reached(watched, epoch_)) return DONE;
+        sched_yield();
+    }
+    double begin = now();  // shorter waits are not lateness, and are not worth a look at the clock
+    // On a busy core each yield may take milliseconds, in which nobody sees whether a rank has ended.
+    for (int i = 3; i < 1000 && !reached(watched, epoch_) && now() < begin + kYielding; ++i) sched_yield();
+    Status status = DONE;
+    if (!reached(watched, epoch_)) {
+        owner.sleepers.fetch_add(1, std::memory_order_seq_cst);
+        fence_all();
+        status = sleep(watched, futex, begin);
+        owner.sleepers.fetch_sub(1, std::memory_order_seq_cst);
+        waiting_since.store(0, std::memory_order_relaxed);
+    }
+    waited_s.store(waited_s.load(std::memory_order_relaxed) + now() - begin, std::memory_order_relaxed);
+    return status;
+}
+
+// `begin` moves on by the time for which the job was suspended.
+Status Barrier::sleep(const Word& watched, Word& futex, double& begin) {
+    for (double looked = begin, signals_due = begin + kSignals; !reached(watched, epoch_);) {
+        const double before = std::exchange(looked, now());
+        if (looked - before > kSuspended) begin += looked - before - kSuspended;
+        waiting_since.store(begin, std::memory_order_relaxed);
+        const Status reason = looked - begin >= timeout_s ? STALLED : why_in_vain();
+        if (reason != DONE) return reached(watched, epoch_) ? DONE : reason;  // a rank may arrive and then end
+
+        const bool moves_messages = messages && __atomic_load_n(messages, __ATOMIC_RELAXED) > 0;
+        if (on_wait && (moves_messages || looked >= signals_due)) {
+            if (!on_wait(moves_messages)) return INTERRUPTED;
+            signals_due = looked + kSignals;
+        }
+        const std::uint32_t seen = futex.load(std::memory_order_seq_cst);
+        if (!at_least(seen, epoch_)) futex_wait(futex, seen, moves_messages ? kShortNap : kNap);
+    }
+    return DONE;
+}
+
+// DONE while there is a reason to wait. A rank that is merely late is awaited also after others have left, so that every rank's
+// error names the late one.
+Status Barrier::why_in_vain() const {
+    if (revoked()) return STALLED;
+    bool late = false;
+    for (int r = 0; r < size_; ++r) {
+        if (!is_missing(r)) continue;
+        if (has_ended(r) && is_missing(r)) return STALLED;
+        late |= !has_left(r);
+    }
+    return !late && is_abandoned() ? ABANDONED : DONE;
+}
+
+// A rank that has left at a later barrier has done its part for this one.
+bool Barrier::is_abandoned() const {
+    for (int r = 0; r < size_; ++r)
+        if (has_left(r) && !reached(slots_[r].arrivals, epoch_ + 1)) return true;
+    return false;
+}
+
+// A rank arrives and then looks who has left; this rank leaves and then looks who has arrived. So one of them sees the other.
+bool Barrier::leave(Status reason) {
+    failure_ = reason;
+    slots_[rank_].left.store(1, std::memory_order_seq_cst);
+    slots_[0].anyone_left.store(1, std::memory_order_seq_cst);
+    fence_all();
+    return false;
+}
+
+bool Barrier::all_reached(std::uint32_t epoch) const {
+    for (int r = 0; r < size_; ++r)
+        if (!reached(slots_[r].arrivals, epoch)) return false;
+    return true;
+}
+
+bool Barrier::await_quiet(std::uint32_t epoch, double limit_s) const {
+    const double end = now() + limit_s;
+    const timespec nap{0, kShortNap};
+    for (int r = 0; r < size_; ++r)
+        while (!reached(slots_[r].arrivals, epoch) && !has_left(r) && !has_ended(r)) {
+            if (now() > end) return false;
+            nanosleep(&nap, nullptr);
+        }
+    return true;
+}
+
+// From any thread. If rank 0 gathers, it is missing also from the last arrival until its release.
+bool Barrier::is_missing(int rank) const {
+    const std::uint32_t epoch = slots_[rank_].arrivals.load(std::memory_order_relaxed);
+    if (gathers && rank == 0 && rank_ != 0 && all_reached(epoch)) return !reached(slots_[0].release.arrivals, epoch);
+    return !reached(slots_[rank].arrivals, epoch);
+}
+
+bool Barrier::watch() {
+    for (int r = 0; r < size_; ++r) {
+        if (slots_[r].pid == getpid()) continue;
+        pidfds_[r] = int(syscall(SYS_pidfd_open, pid_t(slots_[r].pid), 0));
+        if (pidfds_[r] < 0) return false;
+    }
+    return true;
+}
+
+// A pidfd becomes readable when its process ends, also if nobody has waited for the process yet.
+bool Barrier::has_ended(int rank) const {
+    pollfd process{pidfds_[rank], POLLIN, 0};
+    return process.fd >= 0 && poll(&process, 1, 0) == 1 && (process.revents & POLLIN);
+}
+
+std::vector<int> Barrier::ranks_that(bool (Barrier::*holds)(int) const) const {
+    std::vector<int> ranks;
+    for (int r = 0; r < size_; ++r)
+        if ((this->*holds)(r)) ranks.push_back(r);
+    return ranks;
+}
+
+}  // namespace hpcai::cpu

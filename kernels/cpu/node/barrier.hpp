@@ -1,0 +1,92 @@
+// The barrier of a node's ranks, with a time limit. A rank whose wait fails *leaves*: that barrier and all later ones fail for every
+// rank that has not passed them yet. Models: sleeper.pml and leave.pml in kernels/models.
+#pragma once
+#include <functional>
+#include <vector>
+
+#include "slot.hpp"
+
+namespace hpcai::cpu {
+
+class Barrier {
+public:
+    // crowded: there are more ranks than cores, so yield early.
+    Barrier(int rank, int size, Slot* slots, double timeout_s, bool crowded);
+    ~Barrier();
+    Barrier(const Barrier&) = delete;
+    Barrier& operator=(const Barrier&) = delete;
+
+    // Arrive, and wait for all ranks. False: this rank has left, and failure() says why.
+    bool pass() { return pass(kNoAnnouncement, [] {}); }
+
+    // The same at the start of a call, which is awaited at the announcements with this index: their cache lines bring all that the
+    // ranks must know. Where rank 0 gathers, it runs `lead` after all ranks have arrived and before any goes on.
+    template <class Lead>
+    bool pass(int announcement, Lead lead) {
+        if (!arrive_and_wait(announcement)) return false;
+        if (gathers && rank_ == 0) {
+            lead();
+            publish(slots_[0].release.arrivals);
+        }
+        return true;
+    }
+
+    Status failure() const { return failure_; }
+    bool anyone_left() const { return slots_[0].anyone_left.load(std::memory_order_seq_cst); }
+    std::uint32_t epoch() const { return epoch_; }
+    // Wait until every rank has reached this barrier, has left or has ended. False after the limit.
+    bool await_quiet(std::uint32_t epoch, double limit_s) const;
+
+    // Ranks that the last barrier lacks, whose processes have ended, and that have left.
+    std::vector<int> missing() const { return ranks_that(&Barrier::is_missing); }
+    std::vector<int> ended() const { return ranks_that(&Barrier::has_ended); }
+    std::vector<int> left() const { return ranks_that(&Barrier::has_left); }
+
+    // From now on end a wait for a rank whose process has ended. False if Linux cannot tell.
+    bool watch();
+    // End all ranks' waits, now and later. From any thread.
+    void revoke() { slots_[0].revoked.store(1, std::memory_order_seq_cst); }
+    bool revoked() const { return slots_[0].revoked.load(std::memory_order_acquire); }
+
+    // An arrival needs a fence before it looks for sleepers and for ranks that have left. Ranks seldom sleep or leave, so with
+    // `uses_membarrier` these have Linux make that fence on all cores. All ranks must have registered.
+    static bool register_membarrier();
+    bool uses_membarrier = false;
+
+    // Rank 0 gathers the arrivals and releases the others: 2P cache lines are read instead of P * P, for one more hop. Equal on all
+    // ranks.
+    static constexpr int kMostUngathered = 32;
+    bool gathers;
+
+    double timeout_s;
+    // A long wait calls `on_wait` for signals, and often (with true) while `messages` is above 0. It returns false to end the wait.
+    std::function<bool(bool)> on_wait;
+    const std::int64_t* messages = nullptr;
+    // When the present wait began (CLOCK_MONOTONIC; 0: there is none), and all waits beyond the spinning, in seconds.
+    std::atomic<double> waiting_since{0}, waited_s{0};
+
+private:
+    static constexpr int kNoAnnouncement = -1;
+
+    bool arrive_and_wait(int announcement);
+    void publish(Word& counter);
+    Status wait_for(Slot& owner, const Word& watched, Word& futex);
+    Status sleep(const Word& watched, Word& futex, double& begin);
+    Status why_in_vain() const;
+    bool is_abandoned() const;
+    bool leave(Status reason);
+    bool all_reached(std::uint32_t epoch) const;
+    void fence_all() const;
+    bool is_missing(int rank) const;
+    bool has_ended(int rank) const;
+    bool has_left(int rank) const { return slots_[rank].left.load(std::memory_order_acquire); }
+    std::vector<int> ranks_that(bool (Barrier::*holds)(int) const) const;
+
+    const int rank_, size_, spins_;
+    Slot* const slots_;
+    std::uint32_t epoch_;  // the number of the last barrier; it wraps
+    Status failure_ = DONE;
+    std::vector<int> pidfds_;  // of each other process, or -1
+};
+
+}  // namespace hpcai::cpu

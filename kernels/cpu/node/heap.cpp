@@ -1,0 +1,85 @@
+#include "heap.hpp"
+
+#include <sys/mman.h>
+#include <unistd.h>
+
+#include <algorithm>
+#include <cstring>
+
+#include "../copy.hpp"
+
+namespace hpcai::cpu {
+namespace {
+
+void swap(unsigned char* a, unsigned char* b, std::size_t bytes) {
+    unsigned char held[4096];
+    for (std::size_t at = 0; at < bytes; at += sizeof held) {
+        const std::size_t count = std::min(sizeof held, bytes - at);
+        std::memcpy(held, a + at, count);
+        std::memcpy(a + at, b + at, count);
+        std::memcpy(b + at, held, count);
+    }
+}
+
+void copy_range(unsigned char* out, const unsigned char* x, Range bytes) {
+    copy_past_cache(out + bytes.first, x + bytes.first, bytes.second - bytes.first);
+}
+
+}  // namespace
+
+void Heap::add_block(std::int64_t id, void* base, std::size_t stride, int file) {
+    blocks_.push_back({id, static_cast<unsigned char*>(base), stride, file});
+}
+
+void Heap::remove_block(std::int64_t id) {
+    blocks_.erase(std::remove_if(blocks_.begin(), blocks_.end(), [&](const Block& block) { return block.id == id; }), blocks_.end());
+}
+
+std::int64_t Heap::place_of(const void* x, std::size_t bytes) const {
+    const auto* at = static_cast<const unsigned char*>(x);
+    for (const Block& block : blocks_) {
+        const unsigned char* mine = block.base + std::size_t(rank_) * block.stride;
+        if (at >= mine && at + bytes <= mine + block.stride) return (block.id << kPlaceBits) | std::int64_t(at - mine);
+    }
+    return -1;
+}
+
+const Heap::Block& Heap::block_of(std::int64_t place) const {
+    return *std::find_if(blocks_.begin(), blocks_.end(), [&](const Block& block) { return block.id == place >> kPlaceBits; });
+}
+
+// Each rank reduces its own chunk from all ranks' arrays, and writes it to all of them or keeps it.
+void Heap::run(const Work& work, std::int64_t place) {
+    const auto stride = std::ptrdiff_t(block_of(place).stride);
+    for (int r = 0; r < work.ranks; ++r) arrays_[r] = work.x + (r - rank_) * stride;
+    if (work.reduces()) {
+        const bool to_all = work.kind == ALLREDUCE;
+        return work.fold(to_all ? arrays_.data() : &arrays_[rank_], to_all ? work.ranks : 1, arrays_.data(), chunk(work.n, work.ranks, rank_));
+    }
+    const Range pushed = work.part(work.root);  // the root of a broadcast writes these bytes, while the others fetch the rest
+    for (int step = 1; step < work.ranks; ++step) {
+        const int r = work.peer(step);
+        auto* theirs = static_cast<unsigned char*>(arrays_[r]);
+        if (work.kind == ALLTOALL) {
+            const auto [from, to] = work.half_row(r);
+            swap(work.x + work.part(r).first + from, theirs + work.part(rank_).first + from, to - from);
+        } else if (work.kind == ALLGATHER) {
+            copy_range(work.x, theirs, work.part(r));
+        } else if (rank_ == work.root) {
+            copy_range(theirs, work.x, pushed);
+        } else if (r == work.root) {
+            copy_range(work.x, theirs, {0, pushed.first});
+            copy_range(work.x, theirs, {pushed.second, work.bytes()});
+        }
+    }
+}
+
+// Populating a private, writable mapping copies its pages. Threads that write beside the array meanwhile lose nothing.
+bool Heap::unshare(const Work& work, std::int64_t place) const {
+    const Block& block = block_of(place);
+    const std::size_t page = sysconf(_SC_PAGESIZE), offset = work.x - block.base, begin = offset / page * page;
+    return block.file >= 0 && mmap(block.base + begin, offset + work.bytes() - begin, PROT_READ | PROT_WRITE,
+                                   MAP_PRIVATE | MAP_FIXED | MAP_POPULATE | MAP_NORESERVE, block.file, off_t(begin)) != MAP_FAILED;
+}
+
+}  // namespace hpcai::cpu

@@ -1,0 +1,55 @@
+// Collectives among the ranks of one node, through shared memory. node.cpp has the table of paths.
+#pragma once
+#include <array>
+
+#include "attach.hpp"
+#include "barrier.hpp"
+#include "heap.hpp"
+#include "ring.hpp"
+
+namespace hpcai::cpu {
+
+class Node {
+public:
+    // slots: `size` zeroed Slots in memory that all ranks share. crowded: there are more ranks than cores.
+    Node(int rank, int size, void* slots, double timeout_s, bool crowded);
+
+    // Compare the key with the other ranks' keys, then do the work. Allocates nothing.
+    Status collective(const Work& work, const std::int64_t* key);
+
+    const int rank, size;
+    Barrier barrier;
+    Ring ring;
+    Attach attach;
+    Heap heap;
+
+    // Equal on all ranks: whether they use cross-memory attach, and by kind the bytes up to which arrays take the rings anyway.
+    bool attaches = false;
+    std::array<std::size_t, kKinds> staged_bytes{};
+    // For benches, equal on all ranks: false leaves out the comparison of calls.
+    bool checks = true;
+    // Seconds for which a rank that leaves a call waits for ranks that work in its array.
+    double grace_s = 2;
+    // Set by a call that failed while another rank may be within a copy to its array: the array must never be freed.
+    bool must_keep_array = false;
+
+private:
+    enum Path { NOTHING, FOLD_INLINE, STAGE, WORK_IN_PLACE, ATTACH };
+
+    Status run(const Work& work, const std::int64_t* key);
+    int turn() const { return int(calls_ % 2); }
+    Announcement& announced(int r) const { return slots_[r].announcements[turn()]; }
+    Agreement compare() const;
+    Path private_path(const Work& work) const;
+    Path choose(const Work& work, Agreement agreement) const;
+    void fold_inline(const Work& work, void* out);
+    Status work_in_others(const Work& work, Path path);
+    Status protect_array(const Work& work, std::uint32_t opening);
+
+    Slot* const slots_;
+    unsigned calls_ = 0;
+    bool in_call_ = false;
+    std::vector<void*> messages_;
+};
+
+}  // namespace hpcai::cpu

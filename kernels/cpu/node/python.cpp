@@ -1,0 +1,190 @@
+#include "python.hpp"
+
+#include <nanobind/stl/array.h>
+#include <nanobind/stl/map.h>
+#include <nanobind/stl/vector.h>
+
+#define NPY_NO_DEPRECATED_API NPY_1_7_API_VERSION
+#include <numpy/arrayobject.h>
+
+#include "node.hpp"
+
+namespace nb = nanobind;
+
+namespace hpcai::cpu {
+namespace {
+
+using Address = std::uintptr_t;
+
+// These members are read and written under the GIL.
+struct PythonNode : Node {
+    using Node::Node;
+    unsigned long caller = 0;      // the thread that may take the fast path, as Python numbers it; 0: none
+    std::uint64_t fast_calls = 0;  // calls that took it
+};
+
+bool fast_path_open = true;  // closed while a thread carries calls beside another (see hpcai/comm/door.py)
+
+// Texts that Python gives, in the order of their numbers. They are interned, as the texts in a program are.
+template <int kCount>
+struct Names {
+    PyObject* interned[kCount];
+    const char* texts[kCount];
+
+    bool prepare() {
+        for (int i = 0; i < kCount; ++i)
+            if (!(interned[i] = PyUnicode_InternFromString(texts[i]))) return false;
+        return true;
+    }
+    int find(PyObject* name) const {
+        for (int i = 0; i < kCount; ++i)
+            if (name == interned[i]) return i;
+        for (int i = 0; i < kCount && PyUnicode_CheckExact(name); ++i)
+            if (PyUnicode_CompareWithASCIIString(name, texts[i]) == 0) return i;
+        return -1;
+    }
+};
+
+Names<6> kinds{{}, {"agree", "allreduce", "reduce_scatter", "allgather", "broadcast", "alltoall"}};  // as Kind
+Names<5> operations{{}, {"", "sum", "mean", "max", "min"}};  // as OPERATIONS of hpcai/comm/call.py
+const Op kFolds[] = {SUM, SUM, SUM, MAX, MIN};
+constexpr int kMean = 2;
+
+std::int64_t dtype_codes[NPY_NTYPES_LEGACY];  // -1: of another kind
+int bfloat16_number;
+
+std::int64_t dtype_code(PyArrayObject* x) {
+    const int number = PyArray_TYPE(x);
+    if (number == bfloat16_number) return BF16;
+    return number >= 0 && number < NPY_NTYPES_LEGACY ? dtype_codes[number] : -1;
+}
+
+// An array's shape in one number, 0 for one dimension, of which the length says all; as shape_code in hpcai/comm/call.py.
+std::int64_t shape_code(PyArrayObject* x) {
+    if (PyArray_NDIM(x) == 1) return 0;
+    std::uint64_t code = std::uint64_t(PyArray_NDIM(x)) + 1;
+    for (int i = 0; i < PyArray_NDIM(x); ++i) code = code * kShapeFactor + std::uint64_t(PyArray_DIM(x, i));
+    return std::int64_t(code & ((std::uint64_t(1) << kShapeBits) - 1));
+}
+
+// False if Python's error is set. codes: of numpy's dtypes by their numbers, as in a call's key.
+bool prepare_fast_path(PyObject* bfloat16, const std::map<int, std::int64_t>& codes) {
+    bfloat16_number = reinterpret_cast<PyArray_Descr*>(bfloat16)->type_num;
+    for (int i = 0; i < NPY_NTYPES_LEGACY; ++i) dtype_codes[i] = codes.count(i) ? codes.at(i) : -1;
+    return kinds.prepare() && operations.prepare();
+}
+
+// Have long waits run the signal handlers on the main thread, and `progress` while the 64-bit counter at `messages` is above 0.
+// An exception stays set in the thread until `run` raises it.
+void serve_python(PythonNode& node, unsigned long main_thread, nb::object counter, Address messages, nb::object progress) {
+    node.barrier.messages = reinterpret_cast<const std::int64_t*>(messages);
+    node.barrier.on_wait = [main_thread, counter, progress](bool moves_messages) {
+        if (!moves_messages && PyThread_get_thread_ident() != main_thread) return true;
+        const PyGILState_STATE state = PyGILState_Ensure();
+        const bool goes_on = PyErr_CheckSignals() == 0 && (!moves_messages || nb::steal(PyObject_CallNoArgs(progress.ptr())).is_valid());
+        PyGILState_Release(state);
+        return goes_on;
+    };
+}
+
+// Run the work on the memory of `array`, without the GIL.
+Status run(PythonNode& node, const Work& work, const std::int64_t* key, PyObject* array) {
+    PyThreadState* state = PyEval_SaveThread();
+    const Status status = node.collective(work, key);
+    PyEval_RestoreThread(state);
+    if (status == DONE) return status;
+    if (std::exchange(node.must_keep_array, false)) Py_INCREF(array);
+    if (status == INTERRUPTED) throw nb::python_error();
+    return status;
+}
+
+// NOT_HERE: nothing was done, and Python must check the call. A subclass of numpy's array may mean something else by its elements.
+Status try_fast_path(PythonNode& node, PyObject* kind_name, PyObject* object, PyObject* op, PyObject* root) {
+    if (node.caller != PyThread_get_thread_ident() || !fast_path_open || Py_TYPE(object) != &PyArray_Type) return NOT_HERE;
+    auto* x = reinterpret_cast<PyArrayObject*>(object);
+    const int kind = kinds.find(kind_name), operation = operations.find(op);
+    const std::int64_t code = dtype_code(x);
+    if (kind <= AGREE || operation < 0 || code < 0 || !PyArray_ISCARRAY(x)) return NOT_HERE;  // aligned, writeable, native bytes
+    const bool reduces = kind == ALLREDUCE || kind == REDUCE_SCATTER;
+    if (reduces != (operation > 0) || (reduces && code > I64)) return NOT_HERE;
+    if (operation == kMean && code >= I32) return NOT_HERE;  // summed in two parts, see integer_mean_into of hpcai/comm/call.py
+    const long chosen = PyLong_CheckExact(root) ? PyLong_AsLong(root) : -1;
+    if (chosen < 0 || chosen >= node.size) {
+        PyErr_Clear();
+        return NOT_HERE;
+    }
+    if (kind == ALLTOALL && (PyArray_NDIM(x) == 0 || PyArray_DIM(x, 0) != node.size)) return NOT_HERE;
+    std::int64_t key[kKey] = {};
+    const auto n = std::size_t(PyArray_SIZE(x)), itemsize = std::size_t(PyArray_ITEMSIZE(x));
+    key[VALID] = 1, key[KIND] = kind, key[COUNT] = std::int64_t(n), key[DTYPE] = code, key[OPERATION] = operation;
+    key[CHOICE] = chosen, key[SHAPE] = shape_code(x);
+    const Work work{Kind(kind), reduces ? Type(code) : BYTES, kFolds[operation], operation == kMean ? node.size : 1, int(chosen),
+                    node.rank, node.size, static_cast<unsigned char*>(PyArray_DATA(x)), n, itemsize};
+    ++node.fast_calls;
+    return run(node, work, key, object);
+}
+
+// A call that Python has checked, on a contiguous numpy array.
+int collective(PythonNode& node, int kind, int type, int op, long divisor, int root, nb::handle array, std::vector<std::int64_t> key) {
+    if (!PyArray_Check(array.ptr())) throw nb::type_error("expected a numpy array");
+    auto* x = reinterpret_cast<PyArrayObject*>(array.ptr());
+    const Work work{Kind(kind), Type(type), Op(op), divisor, root, node.rank, node.size,
+                    static_cast<unsigned char*>(PyArray_DATA(x)), std::size_t(PyArray_SIZE(x)), std::size_t(PyArray_ITEMSIZE(x))};
+    key.resize(kKey);
+    return run(node, work, key.data(), array.ptr());
+}
+
+int agree(PythonNode& node, std::vector<std::int64_t> key) {
+    key.resize(kKey);
+    return run(node, {AGREE, BYTES, SUM, 1, 0, node.rank, node.size, nullptr, 0, 1}, key.data(), Py_None);
+}
+
+}  // namespace
+
+void add_node(nb::module_& module) {
+    if (PyArray_ImportNumPyAPI() < 0) throw nb::python_error();
+    module.attr("SLOT_BYTES") = sizeof(Slot);
+    module.def("allow_attach", &allow_attach);
+    module.def("open_fast_path", [](bool open) { fast_path_open = open; });
+    module.def("prepare_fast_path", [](nb::handle bfloat16, const std::map<int, std::int64_t>& codes) {
+        if (!prepare_fast_path(bfloat16.ptr(), codes)) throw nb::python_error();
+    });
+    using N = PythonNode;
+    nb::class_<N>(module, "Node")
+        .def("__init__", [](N* self, int rank, int size, Address slots, double timeout_s, bool crowded) {
+            new (self) N(rank, size, reinterpret_cast<void*>(slots), timeout_s, crowded);
+        })
+        .def("try_fast_path", [](N& node, nb::handle kind, nb::handle x, nb::handle op, nb::handle root) {
+            return int(try_fast_path(node, kind.ptr(), x.ptr(), op.ptr(), root.ptr()));
+        }, nb::arg().none(), nb::arg().none(), nb::arg().none(), nb::arg().none())
+        .def("collective", &collective)
+        .def("agree", &agree)
+        .def("serve_python", &serve_python, nb::arg(), nb::arg().none(), nb::arg(), nb::arg())
+        .def_rw("caller", &N::caller)
+        .def_ro("fast_calls", &N::fast_calls)
+        .def_rw("checks", &N::checks)
+        .def_rw("attaches", &N::attaches)
+        .def_rw("staged_bytes", &N::staged_bytes)
+        .def_rw("grace_s", &N::grace_s)
+        .def("probe_attach", [](N& node) { return node.attach.probe(); })
+        .def("add_block", [](N& node, std::int64_t id, Address base, std::size_t stride, int file) {
+            node.heap.add_block(id, reinterpret_cast<void*>(base), stride, file);
+        })
+        .def("remove_block", [](N& node, std::int64_t id) { node.heap.remove_block(id); })
+        .def_prop_rw("both_ways", [](N& node) { return node.ring.both_ways; }, [](N& node, bool on) { node.ring.both_ways = on; })
+        .def_prop_rw("gathers", [](N& node) { return node.barrier.gathers; }, [](N& node, bool on) { node.barrier.gathers = on; })
+        .def_prop_rw("timeout_s", [](N& node) { return node.barrier.timeout_s; }, [](N& node, double s) { node.barrier.timeout_s = s; })
+        .def_prop_ro("waiting_since", [](N& node) { return node.barrier.waiting_since.load(std::memory_order_relaxed); })
+        .def_prop_ro("waited_s", [](N& node) { return node.barrier.waited_s.load(std::memory_order_relaxed); })
+        .def_prop_ro("interrupted", [](N& node) { return node.barrier.failure() == INTERRUPTED; })
+        .def_prop_ro("revoked", [](N& node) { return node.barrier.revoked(); })
+        .def_static("register_membarrier", &Barrier::register_membarrier)
+        .def("use_membarrier", [](N& node, bool on) { node.barrier.uses_membarrier = on; })
+        .def("watch", [](N& node) { return node.barrier.watch(); })
+        .def("revoke", [](N& node) { node.barrier.revoke(); })
+        .def("missing", [](N& node) { return node.barrier.missing(); })
+        .def("ended", [](N& node) { return node.barrier.ended(); })
+        .def("left", [](N& node) { return node.barrier.left(); });
+}
+
+}  // namespace hpcai::cpu

@@ -1,0 +1,55 @@
+// Collectives on private arrays through each rank's ring buffer, in segments that fit the cache: copy in, barrier, fold or copy out.
+// No rank touches another rank's array.
+#pragma once
+#include <vector>
+
+#include "../copy.hpp"
+#include "barrier.hpp"
+
+namespace hpcai::cpu {
+
+constexpr std::size_t kShort = 8192;  // bytes up to which an all-reduce of private arrays always takes the rings
+static_assert(kShort <= kSegment, "a short all-reduce is one segment");
+
+inline bool is_short(const Work& work) { return work.kind == ALLREDUCE && work.bytes() <= kShort; }
+
+class Ring {
+public:
+    Ring(int rank, int size, Slot* slots, Barrier& barrier) : rank_(rank), size_(size), slots_(slots), barrier_(barrier), arrays_(size) {}
+
+    // Copy into this rank's next segment what the others need of its array, from byte `at` on (of each part, if the work scatters).
+    void put(const Work& work, std::size_t at);
+    // has_first: each rank has put its first segment before the opening barrier. False if a barrier failed.
+    bool run(const Work& work, bool has_first);
+
+    // In an all-gather each of two ranks copies its own segments and the other's in turn, which pays on AMD's processors. Equal on
+    // all ranks.
+    bool both_ways = on_amd();
+
+private:
+    static constexpr int kFew = 3;  // so many ranks fold all of a segment each, instead of a share each for all
+
+    bool gather_both_ways(const Work& work, bool has_first);
+    void take(const Work& work, std::size_t at);
+    bool reduce(const Work& work, std::size_t at);
+    void fold_segments(const Work& work, void* const* outs, int n_outs, std::size_t from, std::size_t to) const;
+    bool shares_folds(const Work& work) const { return work.kind == ALLREDUCE && size_ > kFew && (barrier_.gathers || !is_short(work)); }
+    Range share(std::size_t bytes, int rank) const;
+
+    std::size_t total_bytes(const Work& work) const;
+    std::size_t step(const Work& work) const;
+    std::size_t segment_bytes(const Work& work, std::size_t at) const;
+    std::size_t next(std::size_t bytes) const;
+    unsigned char* segment(int rank, std::size_t bytes) const;
+    void advance(std::size_t bytes);
+    bool claims() const { return size_ == 2; }
+
+    const int rank_, size_;
+    Slot* const slots_;
+    Barrier& barrier_;
+    std::size_t ring_end_ = 0;   // of the segment that was used last
+    bool swapped_ = false;       // two ranks write into each other's rings, in this lap
+    std::vector<void*> arrays_;  // one of each rank, for a fold
+};
+
+}  // namespace hpcai::cpu

@@ -1,0 +1,76 @@
+// A collective among the ranks of a node: what it does, how its array is divided, and how it may end.
+#pragma once
+#include <cstddef>
+#include <cstdint>
+#include <utility>
+
+#include "../fold.hpp"
+
+namespace hpcai::cpu {
+
+#define HPCAI_KINDS(EACH) EACH(AGREE) EACH(ALLREDUCE) EACH(REDUCE_SCATTER) EACH(ALLGATHER) EACH(BROADCAST) EACH(ALLTOALL)
+enum Kind : int { HPCAI_KINDS(HPCAI_MEMBER) kKinds };
+
+#define HPCAI_STATUSES(EACH)                                                         \
+    EACH(DONE)                                                                       \
+    EACH(MISMATCH)    /* the ranks made different calls */                           \
+    EACH(STALLED)     /* the time limit passed, a process ended, or a rank revoked */ \
+    EACH(NOT_HERE)    /* the fast path leaves the call to Python's checks */         \
+    EACH(UNREACHED)   /* Linux denied a rank access to another rank's array */       \
+    EACH(ABANDONED)   /* a rank has left this call or an earlier one half-way */     \
+    EACH(INTERRUPTED) /* a signal handler raised an exception */                     \
+    EACH(NESTED)      /* a signal handler made this call within another */
+enum Status : int { HPCAI_STATUSES(HPCAI_MEMBER) };
+
+// A call in numbers, as `key` in hpcai/comm/call.py makes them.
+#define HPCAI_KEY(EACH) EACH(VALID) EACH(KIND) EACH(COUNT) EACH(DTYPE) EACH(OPERATION) EACH(CHOICE) EACH(SHAPE) EACH(ALGORITHM)
+enum KeyField : int { HPCAI_KEY(HPCAI_MEMBER) kKey };
+
+constexpr int kMostRanks = 2048;
+constexpr std::size_t kLine = 64;  // bytes of a cache line
+
+using Range = std::pair<std::size_t, std::size_t>;
+
+// Chunk `part` of n elements cut into `parts`: the same cut as hpcai.comm.algorithms.schedule.split.
+inline Range chunk(std::size_t n, int parts, int part) {
+    static_assert(kMostRanks <= 1 << 11, "the product fits 64 bits for arrays below 2**53 elements");
+    const auto cut = [&](int i) { return std::size_t(std::uint64_t(n) * unsigned(i) / unsigned(parts)); };
+    return {cut(part), cut(part + 1)};
+}
+
+// A collective on this rank's array x: n elements of `itemsize` bytes. Reductions need a `type` that fold_ranks knows.
+struct Work {
+    Kind kind;
+    Type type;
+    Op op;
+    long divisor;
+    int root, rank, ranks;
+    unsigned char* x;
+    std::size_t n, itemsize;
+
+    std::size_t bytes() const { return n * itemsize; }
+    bool reduces() const { return kind == ALLREDUCE || kind == REDUCE_SCATTER; }
+    bool scatters() const { return kind == ALLTOALL || kind == REDUCE_SCATTER; }  // each rank gets something else
+
+    // The rank `step` places further on. Each rank begins with another peer.
+    int peer(int step) const { return (rank + step) % ranks; }
+
+    // The bytes that belong to a rank: its row in an all-to-all, else its chunk.
+    Range part(int owner) const {
+        const auto [from, to] = chunk(n, ranks, owner);
+        return {from * itemsize, to * itemsize};
+    }
+
+    // Two ranks swap a row of an all-to-all, each one half of it: the bytes of the row that this rank swaps with `other`.
+    Range half_row(int other) const {
+        const std::size_t whole = bytes() / unsigned(ranks), half = whole / 2;
+        return rank < other ? Range{0, half} : Range{half, whole};
+    }
+
+    // Fold these elements of one array of each rank, in the order of the ranks.
+    void fold(void* const* outs, int n_outs, const void* const* arrays, Range elements) const {
+        fold_ranks(type, op, outs, n_outs, arrays, ranks, divisor, elements.first, elements.second);
+    }
+};
+
+}  // namespace hpcai::cpu
