@@ -7,6 +7,7 @@ RANKS ?= 2
 MPI_RANKS ?= 2 3 4
 MINUTES ?= 30
 SEED ?= 0
+COMPILERS ?= g++ clang++
 FUZZ ?= 1:1000 2:9500 3:6500 4:4800 5:3900 6:3200 7:2700 8:2400  # ranks and collectives, each way
 export PATH := $(abspath $(VENV))/bin:$(PATH)
 # More ranks than cores, and root in a container, are fine for a try-out: Open MPI wants to be told.
@@ -23,7 +24,7 @@ export I_MPI_PIN ?= 0
 export I_MPI_THREAD_YIELD ?= 2
 endif
 
-SOURCES := setup.py pyproject.toml CMakeLists.txt $(wildcard kernels/*/*.?pp kernels/include/*/*.hpp)
+SOURCES := setup.py pyproject.toml CMakeLists.txt $(wildcard kernels/cpu/*.?pp kernels/cpu/node/*.?pp kernels/include/*/*.hpp)
 
 # Tests that start launchers and wait for them; the longest first, since each file runs beside others.
 STARTING := tests/train/elastic/test_recover.py tests/train/test_script.py tests/train/elastic/test_places.py \
@@ -36,12 +37,12 @@ STARTING := tests/train/elastic/test_recover.py tests/train/test_script.py tests
 
 # Tests of what calls the kernels, for `make asan`; of collectives only those in shared memory, on 3 threads.
 CHECKED := tests/ops tests/data/test_svmlight.py tests/compress tests/reduce tests/optim tests/nn/test_arguments.py tests/nn/test_sequence.py \
-    tests/comm/wires/test_node.py tests/comm/test_collectives.py
+    tests/comm/wires/test_node.py tests/comm/wires/test_node_failures.py tests/comm/test_collectives.py
 
 # One case of each test, always the same.
 ONE_CASE := HPCAI_SHARE=1000+ HPCAI_SHARE_SEED=0
 
-.PHONY: train doctor test test-all lint types unit mpi-test command-test pages-test docs slurm-test slurm-scripts dist asan torch-test oracle-test torch-suite big fuzz fuzz-inputs mutants mutants-kernels mutants-cuda torture serve-torture bench bench-mpis gpu-check gpu-wheels clean help
+.PHONY: train doctor test test-all lint types unit mpi-test command-test pages-test docs slurm-test slurm-scripts dist asan tsan compilers cupy-test torch-test oracle-test torch-suite big fuzz fuzz-inputs mutants mutants-kernels mutants-cuda torture serve-torture bench bench-mpis gpu-check gpu-wheels clean help
 
 train: $(VENV)/run-$(MPI)  ## train the digits on 2 ranks
 	mpirun -n $(RANKS) python -m hpcai.train
@@ -95,6 +96,20 @@ asan: $(VENV)/dev-$(MPI)  ## tests of what calls the kernels, on kernels with Ad
 	cd build/asan/tree && LD_PRELOAD="$$($(CXX) -print-file-name=libasan.so)" ASAN_OPTIONS=detect_leaks=0 \
 	    UBSAN_OPTIONS=print_stacktrace=1 HPCAI_KERNELS=required pytest -n 2 --timeout 600 -k "not test_collectives or (node and -3])" $(CHECKED)
 
+tsan:  ## the node's collectives with ThreadSanitizer, on ranks that are threads
+	cmake -S . -B build/tsan -DHPCAI_HARNESS=ON -DCMAKE_CXX_FLAGS="-fsanitize=thread -Wno-tsan -g"
+	cmake --build build/tsan -j 2
+	setarch -R build/tsan/harness 200
+
+compilers: $(VENV)/dev-$(MPI)  ## wheels from several compilers, and the kernels' tests on each (COMPILERS="g++-9 clang++ aarch64")
+	tests/compilers.sh $(COMPILERS)
+
+cupy-test: $(VENV)/dev-$(MPI)  ## without a GPU: the stand-in against real cupy, and the CUDA kernels compiled for V100
+	pip install -q --upgrade --no-deps --no-compile --target build/cupy 'cupy-cuda13x==14.2.*' cuda-pathfinder
+	HPCAI_SHARE=1 PYTHONPATH=build/cupy pytest -q tests/test_standin.py
+	pip install -q --upgrade --no-deps --target build/nvrtc12 nvidia-cuda-nvrtc-cu12
+	PYTHONPATH=build/nvrtc12 pytest -q tests/cuda/test_nvidia.py -k volta
+
 torch-test: $(VENV)/dev-$(MPI)  ## tests of the backend for PyTorch (installs torch)
 	pip install -q torch==2.13.0 expecttest
 	for n in 2 3; do mpirun -n $$n pytest tests/torch || exit 1; done
@@ -136,6 +151,7 @@ torture: $(VENV)/dev-$(MPI)  ## 1,000 ranks killed in runs, 1,000 within collect
 	$(if $(filter openmpi,$(MPI)),python -m tests.torture --kills 100 --replicas)
 	$(if $(filter openmpi,$(MPI)),python -m tests.torture --kills 300 --servers async --upon 0.3)
 	$(if $(filter openmpi,$(MPI)),HPCAI_TORTURE=1000 pytest tests/comm/test_killed.py --timeout 7200)
+	python -m tests.comm.histories 1000 $(SEED)
 	HPCAI_TORTURE=1000 pytest tests/checkpoint/test_format.py -k kill --timeout 1800
 
 serve-torture: $(VENV)/dev-$(MPI)  ## servers: 100 ranks killed, 100 frozen, 1,000 clients that hang up, ten minutes of overload

@@ -1,34 +1,77 @@
-"""Builds the native kernels when it can; without a compiler or CMake the package installs and numpy does their work."""
+"""Builds the native kernels when it can. Otherwise the package installs, numpy does their work, and programs say why."""
 
+import contextlib
 import os
+import re
 import shutil
 import sys
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
 
 from scikit_build_core.setuptools.build_cmake import BuildCMake
 from setuptools import setup
 from setuptools.command.build_py import build_py
 
-WANTED = "a C++17 compiler (g++ or clang++), CMake, and Python's headers (python3-dev)"
+NEEDED = "GCC 9 or clang 14 or later (CXX chooses the compiler), CMake, and Python's headers (python3-dev)"
+
+
+@contextlib.contextmanager
+def recorded(output: list[str]) -> Iterator[None]:
+    """Append to `output` what the body and its child processes print, and print it afterwards."""
+    with tempfile.TemporaryFile() as log:
+        streams = {number: os.dup(number) for number in (1, 2)}
+        for number in streams:
+            os.dup2(log.fileno(), number)
+        try:
+            yield
+        finally:
+            for number, before in streams.items():
+                os.dup2(before, number)
+                os.close(before)
+            log.seek(0)
+            output.append(log.read().decode(errors="replace"))
+            print(output[-1], flush=True)
+
+
+def first_error(output: str, error: BaseException) -> str:
+    """Return the first error of the compiler or else of CMake in one line, with the compiler's version."""
+    line = re.search(r"^(.*\berror: .*)", output, re.M) or re.search(r"^CMake Error[^\n]*?:\s((?:.+\n)+)", output, re.M)
+    compiler = re.search(r"CXX compiler identification is (.*\d)", output)
+    text = line[1].replace(f"{Path.cwd()}/", "") if line else f"{type(error).__name__}: {error}"
+    return " ".join((f"{compiler[1]}: {text}" if compiler else text).split())[:400]
 
 
 class BuildNative(BuildCMake):
-    """The CMake build, made optional: whatever stops it is said once and the installation goes on."""
+    """The CMake build, made optional. The reason of a failure goes into the package, where hpcai.ops.native.remedy reads it."""
 
     def run(self):
         required = os.environ.get("HPCAI_KERNELS", "")
         if required not in ("", "required"):
             sys.exit(f"hpcai: HPCAI_KERNELS is required or not set, got {required!r}")
+        package = Path("." if self.editable_mode else self.get_finalized_command("build_py").build_lib, "hpcai")
+        note, output = package / "build_error.txt", [""]
+        note.unlink(missing_ok=True)
         try:
-            super().run()
+            with recorded(output):
+                super().run()
         except (Exception, SystemExit) as error:
-            why = " ".join(f"{type(error).__name__}: {error}".split())
+            why = first_error(output[-1], error)
             if required:
-                sys.exit(f"hpcai: HPCAI_KERNELS=required, but the native kernels could not be built; install {WANTED} ({why})")
-            print(
-                f"hpcai: installing without native kernels: numpy does their work, slower. For the fast path install {WANTED}, "
-                f"then reinstall ({why})",
-                file=sys.stderr,
-            )
+                sys.exit(f"hpcai: HPCAI_KERNELS=required, but the native kernels could not be built ({why}). They need {NEEDED}")
+            package.mkdir(parents=True, exist_ok=True)
+            for outdated in package.glob(f"_native.{sys.implementation.cache_tag}*.so"):
+                outdated.unlink()
+            note.write_text(why, encoding="utf-8")
+            warn(f"hpcai: installing without native kernels: numpy does their work, slower ({why}). They need {NEEDED}")
+
+
+def warn(message: str) -> None:
+    """Print on stderr, and on the terminal too: pip hides the output of a build that succeeds."""
+    print(message, file=sys.stderr)
+    if not sys.stderr.isatty():
+        with contextlib.suppress(OSError), open("/dev/tty", "w") as terminal:
+            print(f"\n{message}", file=terminal)
 
 
 class BuildText(build_py):

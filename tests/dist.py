@@ -171,13 +171,11 @@ def without_compiler(python, tree, folder):
     tool, none = environment(python, folder), {"CXX": "/nonexistent/c++"}
     install = (tool, "-m", "pip", "install", "--no-deps", tree)
     said = run(*install, env=none | {"HPCAI_KERNELS": "required"}, fails=True)
-    once(said, "hpcai: HPCAI_KERNELS=required, but the native kernels could not be built; install a C++17 compiler")
-    said = run(*install, "-v", env=none)
-    once(
-        said,
-        "hpcai: installing without native kernels: numpy does their work, slower. For the fast path install a C++17 compiler",
-    )
-    say("without a compiler it installs, and says so in one line; where kernels are required it ends with one")
+    once(said, "hpcai: HPCAI_KERNELS=required, but the native kernels could not be built (Could not find")
+    said = run(*install, "-v", env={"CXXFLAGS": "-Wfatal-errors -Dsize_t=@"})  # which no C++ header survives
+    once(said, "hpcai: installing without native kernels: numpy does their work, slower")
+    once(next(folder.glob("lib/*/site-packages/hpcai/build_error.txt")).read_text(), " error: ")
+    say("if the compiler fails it installs, and keeps the first error; where kernels are required it ends with one line")
 
 
 def once(said, line):
