@@ -15,7 +15,19 @@ struct Warp {
     HPCAI_TILE static unsigned lane() { return threadIdx.x % 32; }
     HPCAI_TILE static int held(int) { return kPerLane; }
     HPCAI_TILE static std::uint32_t place(int j) { return std::uint32_t(j / kPiece * kHalf + j % kPiece) + kPiece * lane(); }
-    HPCAI_TILE static std::uint32_t max(std::uint32_t mine) { return __reduce_max_sync(kWholeWarp, mine); }
+
+    // The maximum over the warp, in every lane. GPUs before sm_80 (V100, T4) have no instruction for it and use shuffles.
+    HPCAI_TILE static std::uint32_t max(std::uint32_t mine) {
+#if defined(__CUDA_ARCH__) && __CUDA_ARCH__ < 800
+        for (int distance = 16; distance; distance /= 2) {
+            const std::uint32_t theirs = __shfl_xor_sync(kWholeWarp, mine, distance);
+            mine = theirs > mine ? theirs : mine;
+        }
+        return mine;
+#else
+        return __reduce_max_sync(kWholeWarp, mine);
+#endif
+    }
 
     // In the order of OneLane::sum: each lane adds up one of the sixteen parts, and lanes 16 to 31 the same ones again.
     template <class Term>

@@ -31,9 +31,9 @@ class Made(NamedTuple):
     """Architecture -> kernel -> bytes of registers that did not fit, and of arrays that were not held in registers."""
 
 
-def nvrtc_library() -> Path | None:
-    """NVRTC of PyPI's nvidia-cuda-nvrtc."""
-    for package in ("nvidia.cu13", "nvidia.cuda_nvrtc"):
+def nvrtc_library(volta: bool = False) -> Path | None:
+    """NVRTC of PyPI's nvidia-cuda-nvrtc. volta: of nvidia-cuda-nvrtc-cu12 only, since CUDA 13 cannot compile for sm_70."""
+    for package in ("nvidia.cuda_nvrtc",) if volta else ("nvidia.cu13", "nvidia.cuda_nvrtc"):
         found = importlib.util.find_spec(package) if importlib.util.find_spec("nvidia") else None
         for folder in found.submodule_search_locations or [] if found else []:
             return next(Path(folder).glob("lib/libnvrtc.so.*"), None)
@@ -42,6 +42,9 @@ def nvrtc_library() -> Path | None:
 
 def made(file: str, architectures: Sequence[int]) -> Made:
     """Compile a file of kernels/cuda for each architecture, the oldest first."""
+    if len(architectures) == 1:
+        ptx, log = _compiled(file, f"sm_{architectures[0]}")
+        return Made(_by_kernel(ptx), {architectures[0]: _spilled(log)})
     ptx, _ = _compiled(file, f"compute_{architectures[0]}")
     said = {one: _assembled(ptx, one) or _compiled(file, f"sm_{one}")[1] for one in architectures}
     return Made(_by_kernel(ptx), {one: _spilled(log) for one, log in said.items()})
@@ -53,8 +56,8 @@ def wide(ptx: str) -> tuple[int, int]:
 
 
 @functools.cache
-def _nvrtc() -> ctypes.CDLL:
-    library = nvrtc_library()
+def _nvrtc(volta: bool) -> ctypes.CDLL:
+    library = nvrtc_library(volta)
     assert library, "nvidia-cuda-nvrtc is not installed"
     for builtins in library.parent.glob("libnvrtc-builtins.so.*"):
         ctypes.CDLL(str(builtins))  # else it is looked for elsewhere
@@ -63,13 +66,13 @@ def _nvrtc() -> ctypes.CDLL:
 
 def _compiled(file: str, target: str) -> tuple[str, str]:
     """PTX, and what was said about the machine code if the target is a real architecture."""
-    nvrtc, program = _nvrtc(), ctypes.c_void_p()
+    nvrtc, program = _nvrtc(target.endswith("_70")), ctypes.c_void_p()
     options = [option.encode() for option in (*compiled.options(file), f"-arch={target}", "--ptxas-options=-v")]
     nvrtc.nvrtcCreateProgram(ctypes.byref(program), (CUDA / file).read_bytes(), file.encode(), 0, None, None)
     failed = nvrtc.nvrtcCompileProgram(program, len(options), (ctypes.c_char_p * len(options))(*options))
     said = _text(nvrtc, "ProgramLog", program)
     assert not failed, said
-    assert "warning" not in said, said
+    assert "warning" not in re.sub(r".*Architectures prior to .* are deprecated.*", "", said), said
     return _text(nvrtc, "PTX", program), said
 
 

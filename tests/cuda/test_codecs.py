@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from hpcai.ops import blocks, blocks_reference
-from tests.cuda.emulator import CUDA, compiled
+from tests.cuda.emulator import CUDA, compiled, compiled_text
 from tests.cuda.launched import needs_compiler, placed, shapes
 from tests.ops.test_blocks import KINDS, values
 
@@ -46,3 +46,19 @@ def test_encode_and_decode(kernels, form, with_memory, key):
             want = blocks_reference.decode_blocks_into(out.copy(), scales, packed, form, weight, verb == "add")
             kernels.launch(f"{verb}_{form}", grid, block, [out, n, got, bytes_, np.float32(weight)], seed=seed)
             np.testing.assert_array_equal(out, want)
+
+
+WARP_MAX = """
+#define __reduce_max_sync is_not_available
+#include "warp.hpp"
+extern "C" __global__ void warp_max(unsigned* x) { x[threadIdx.x] = hpcai::Warp::max(x[threadIdx.x]); }
+"""
+
+
+@pytest.mark.slow
+def test_before_sm_80_every_lane_gets_the_maximum_from_any_lane():
+    x = np.random.default_rng(0).integers(0, 2**31, (32, 32), np.uint32)
+    x[np.diag_indices(32)] += np.uint32(2**31)  # warp i has its maximum in lane i; a signed comparison would miss it
+    expected = np.repeat(x.max(1), 32)
+    compiled_text(WARP_MAX, (("__CUDA_ARCH__", "750"),)).launch("warp_max", 1, 1024, [x])
+    np.testing.assert_array_equal(x.ravel(), expected)

@@ -11,7 +11,8 @@ from tests.cuda import nvidia
 from tests.cuda.emulator import CUDA
 
 FILES = sorted(path.name for path in CUDA.glob("*.cu"))
-ARCHITECTURES = (80, 90, 100)
+WITH_FALLBACK = ("codecs.cu", "integers.cu")
+"""Files whose code differs before sm_80, by Warp::max."""
 
 WIDE = {
     "fold.cu": {
@@ -39,10 +40,23 @@ WIDE = {
 )
 @pytest.mark.parametrize("file", FILES)
 def test_each_kernel_compiles_for_each_architecture_and_spills_nothing(file):
-    made = nvidia.made(file, ARCHITECTURES)
+    for architectures in [(75,), (80, 90, 100)] if file in WITH_FALLBACK else [(75, 90, 100)]:
+        assert_compiles(file, architectures)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(nvidia.nvrtc_library(volta=True) is None, reason="nvidia-cuda-nvrtc-cu12 is not installed")
+@pytest.mark.parametrize("file", FILES)
+def test_each_kernel_compiles_for_volta(file):
+    assert_compiles(file, (70,), spill_bytes=16 if file == "attention.cu" else 0)
+
+
+def assert_compiles(file: str, architectures: tuple[int, ...], spill_bytes: int = 0) -> None:
+    made = nvidia.made(file, architectures)
     assert made.ptx
-    for architecture in ARCHITECTURES:
-        assert {name: spilled for name, spilled in made.spilled[architecture].items() if spilled} == {}
+    assert any("redux.sync" in ptx for ptx in made.ptx.values()) == (architectures[0] >= 80)
+    for architecture in architectures:
+        assert {name: spilled for name, spilled in made.spilled[architecture].items() if spilled > spill_bytes} == {}
         assert made.spilled[architecture].keys() == made.ptx.keys()
     for name, wanted in WIDE.get(file, {}).items():
         found = nvidia.wide(made.ptx[name])

@@ -51,6 +51,7 @@ BY_HAND = (
     Fault(PIECES, "if (within(at + j, n)) x[at + j] = own[j];", "if (at + j >= 0) x[at + j] = own[j];", "writes behind the end"),
     Fault(FOLD, "aligned = aligned && phase<V>(xs[r] + from) == first;", "aligned = aligned && phase<V>(xs[0] + from) == first;",
           "one rank's array is not aligned"),
+    Fault(WARP, "int distance = 16;", "int distance = 8;", "the maximum of half a warp before sm_80"),
     Fault(CODECS, "half |= __shfl_xor_sync(kWholeWarp, half, other)", "half |= __shfl_xor_sync(kWholeWarp, half, other / 2)",
           "signs of the wrong lanes"),
     Fault(INTEGERS, "store_tile(memory, kept, tile, n);\n        if", "store_tile(memory, kept, tile / 512 * 512, n);\n        if",
