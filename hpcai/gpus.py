@@ -6,6 +6,7 @@ mpirun -n 2 python -m hpcai.gpus mpi     # the MPI library takes addresses of GP
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import shutil
@@ -61,26 +62,42 @@ ALLOWED = {
 }
 """What Open MPI wants to be told before it starts 2 ranks in a container, or on one core."""
 
+DEVICE_FILES = Path("/dev")
+"""The folder with a device file for each GPU: nvidia0, nvidia1 and so on."""
+
 Finding = tuple[str, str, bool]
 
 
 def findings(comm: Communicator) -> Iterator[Finding]:
     """Yield (name, what was found, whether it is fine), alike on all ranks; without a GPU one finding. Collective."""
     here, xp = _here(comm.split_by_node().rank)
-    there = comm.allgather_object((here, xp is not None, os.environ.get("CUDA_VISIBLE_DEVICES"), comm.wire.node_color()))
-    absent = [words for words, found, _, _ in there if not found]
+    there = comm.allgather_object((here, xp is not None))
+    absent = [words for words, found in there if not found]
     yield "GPU", (absent or [here])[0] if len(absent) in (0, comm.size) else f"not on all ranks: {absent[0]}", True
     if absent:
         return
-    apart = len({(node, seen) for _, _, seen, node in there}) > len({node for *_, node in there})
-    if apart:
+    if problems := [problem for problem in comm.allgather_object(device.bf16_problem()) if problem]:
+        yield "  bf16 on GPUs", problems[0], True  # everything else works
+    access = set(comm.allgather_object((comm.wire.node_color(), _accessible_gpus())))
+    if len(access) > len({node for node, _ in access}):
         yield (
             "  visible GPUs",
-            "differ on a node by CUDA_VISIBLE_DEVICES, so ranks cannot reach each other's; srun --gpu-bind=none",
+            "expected a node's ranks to have access to the same GPUs, got different ones: cgroups or containers isolate them, "
+            "which blocks CUDA IPC; use srun --gpu-bind=none, or one container a node",
             False,
         )
     yield "  between ranks", *comm.on_root(lambda: _node(trial("node")))
     yield "  GPUs and MPI", *comm.on_root(lambda: _mpi(trial("mpi"), comm.wire.describe()))
+
+
+def _accessible_gpus() -> tuple[str, ...]:
+    """Return the device files of the GPUs that this rank may open. CUDA IPC depends on these, not on CUDA_VISIBLE_DEVICES."""
+    names = []
+    for path in sorted(DEVICE_FILES.glob("nvidia[0-9]*")):
+        with contextlib.suppress(OSError):  # a cgroup leaves the file visible and denies the open
+            os.close(os.open(path, os.O_RDWR))
+            names.append(path.name)
+    return tuple(names)
 
 
 def _here(local_rank: int) -> tuple[str, Any]:

@@ -49,7 +49,7 @@ def to_library(x: Array, xp: Any) -> Array:
 
 def copy_into(out: Array, x: Array) -> None:
     """out[...] = x for arrays of one shape and dtype, each on a device or in the host's memory."""
-    if namespace(out) is np and namespace(x) is not np:
+    if namespace(out) is np and namespace(x) is not np and out.flags.c_contiguous:  # cupy refuses a strided `out`
         x.get(out=out)  # type: ignore[attr-defined]
     else:
         out[...] = to_library(x, namespace(out))

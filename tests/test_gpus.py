@@ -1,5 +1,9 @@
 """What the doctor finds of GPUs: each way is tried in a job of its own, so one that crashes is a finding."""
 
+import os
+import threading
+from types import SimpleNamespace
+
 import pytest
 
 from hpcai import gpus
@@ -55,3 +59,32 @@ def test_without_a_gpu_there_is_one_line(monkeypatch):
             True,
         )
     }
+
+
+@pytest.mark.parametrize("cgroups", [False, True])
+def test_ranks_are_isolated_by_cgroups_and_not_by_cuda_visible_devices(monkeypatch, tmp_path, cgroups):
+    for name in ("nvidia0", "nvidia1", "nvidiactl"):
+        (tmp_path / name).touch()
+    local = threading.local()
+
+    def open_device(path, flags):
+        if cgroups and path.name != f"nvidia{local.rank}":
+            raise PermissionError(path)
+        return os.open(path, flags)
+
+    def program(comm):
+        local.rank = comm.rank
+        return [name.strip() for name, _, fine in gpus.findings(comm) if not fine]
+
+    environ = SimpleNamespace(get=lambda name: str(local.rank))
+    monkeypatch.setattr(gpus, "os", SimpleNamespace(**vars(os) | {"open": open_device, "environ": environ}))
+    monkeypatch.setattr(gpus, "DEVICE_FILES", tmp_path)
+    monkeypatch.setattr(gpus, "trial", lambda way: {"why": "not tried"})
+    assert threads.run(2, program) == [["visible GPUs"] if cgroups else []] * 2
+
+
+@pytest.mark.parametrize("version, too_old", [("2.1.1", True), ("2.1.2", False), ("2.10.0", False)])
+def test_a_numpy_that_is_too_old_for_bf16_is_a_finding(monkeypatch, version, too_old):
+    monkeypatch.setattr("numpy.__version__", version)
+    monkeypatch.setattr(gpus, "trial", lambda way: {"why": "not tried"})
+    assert ("bf16 on GPUs" in found()) == too_old

@@ -12,6 +12,12 @@ from hpcai.errors import UsageError, counted, one_line
 from hpcai.ops.layouts import Rule, described
 from hpcai.xp import Array, namespace
 
+PEER_ACCESS_ALREADY_ENABLED = 704
+"""cudaErrorPeerAccessAlreadyEnabled."""
+
+BF16_NUMPY = "2.1.2"
+"""The oldest numpy with which cupy supports bfloat16."""
+
 
 def looked_at(title: str, rule: Rule, x: Any) -> tuple[np.dtype, tuple[int, ...]]:
     """Check the memory of an array that is not numpy's, and return its dtype and shape. Raises: TypeError if it is no array."""
@@ -77,9 +83,16 @@ def gpu(local_rank: int) -> Any:
     try:
         count = runtime.getDeviceCount()
         cupy.cuda.Device(local_rank % count).use()
-        one = cupy.zeros(1)
+        one, capability = cupy.zeros(1), int(cupy.cuda.Device().compute_capability)
+    except MemoryError as error:
+        raise UsageError(f"expected free memory on the GPU, got none ({one_line(error)}); nvidia-smi lists its users") from None
     except (runtime.CUDARuntimeError, ZeroDivisionError) as error:
         raise UsageError(f"no GPU can be used ({one_line(error)}); is $CUDA_VISIBLE_DEVICES right?") from None
+    if built >= 13 and capability < 75:
+        raise UsageError(
+            f"expected a GPU of compute capability 7.5 or later for CUDA {built}, got {capability / 10:.1f}; "
+            f"pip uninstall cupy-cuda{built}x, then pip install 'cupy-cuda12x[ctk]'"
+        )
     try:
         cupy.add(one, 1)
     except Exception as error:  # libraries or headers of CUDA that are not there, each by an error of its own kind
@@ -87,6 +100,28 @@ def gpu(local_rank: int) -> Any:
             f"cupy cannot compile ({one_line(error)}); pip install 'cupy-cuda{built}x[ctk]' brings what it needs"
         ) from None
     return cupy
+
+
+def bf16_problem() -> str:
+    """Return why cupy does not support bfloat16 in this environment; empty if it does."""
+    if np.lib.NumpyVersion(np.__version__) >= BF16_NUMPY:
+        return ""
+    return f"expected numpy {BF16_NUMPY} or later for bf16 on GPUs, got {np.__version__}; pip install 'numpy>={BF16_NUMPY}'"
+
+
+def enable_peer_access(xp: Any, peer: int) -> bool:
+    """Let kernels on the current GPU address the memory of GPU `peer`. Return False if the hardware cannot."""
+    runtime, current = xp.cuda.runtime, xp.cuda.get_device_id()
+    if peer == current:
+        return True
+    if not runtime.deviceCanAccessPeer(current, peer):
+        return False
+    try:
+        runtime.deviceEnablePeerAccess(peer)
+    except runtime.CUDARuntimeError as error:
+        if error.status != PEER_ACCESS_ALREADY_ENABLED:
+            raise
+    return True
 
 
 def use_that_of(x: Array) -> None:

@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 
 from hpcai.ops import compiled, reference
-from hpcai.ops.device import address
+from hpcai.ops.device import address, enable_peer_access
 from hpcai.ops.native import OPERATIONS
 from hpcai.xp import DTYPES, Array, namespace
 
@@ -45,6 +45,12 @@ def launch(like: Array, file: str, name: str, threads: int, *arguments: Any, blo
     if threads > 0:
         xp = namespace(like)
         device = xp.cuda.Device().id
+        for x in arguments:  # cupy does this for its own kernels, but not for raw ones
+            if isinstance(x, xp.ndarray) and (peer := x.data.device_id) != device and not enable_peer_access(xp, peer):
+                raise ValueError(
+                    f"expected arrays on the current GPU {device} or a peer of it, got one on GPU {peer}; "
+                    f"call cupy.cuda.Device({peer}).use() in this thread first"
+                )
         blocks = min(-(-threads // block), _resident(xp, device) * THREADS // block)
         compiled.kernel(xp, device, file, name)((blocks,), (block,), arguments)
 

@@ -31,6 +31,8 @@ def library(options: Options, comm: Communicator) -> Any:
     xp, problem = np, ""
     try:
         xp = device.gpu(comm.split_by_node().rank)
+        if any("bf16" in str(value) for value in (options.dtype, options.pulls, options.compress, options.compress_layers)):
+            problem = device.bf16_problem()
     except UsageError as error:
         problem = str(error)
     problems = comm.allgather_object(problem)

@@ -79,7 +79,8 @@ def test_arrays_that_a_background_still_uses_keep_their_memory():
 FAULTS = {
     "ipc_open": "mapping of buffer object failed",
     "ipc_event": "mapping of buffer object failed",
-    "event_lost:1": "an event between processes was lost",
+    "event_invalid": "invalid resource handle",
+    "event_lost:1": "did not end a proof of events between ranks within 0.3 s",
     "malloc:5000000": "out of memory",
     "host_register,ipc_open": "mapping of buffer object failed",
 }

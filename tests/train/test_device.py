@@ -184,6 +184,36 @@ def test_a_cupy_without_cuda_s_compiler_is_named(monkeypatch, cupy):
         placement.device.gpu(0)
 
 
+@device.only_standin
+def test_a_v100_needs_cupy_for_cuda_12(monkeypatch, cupy):
+    monkeypatch.setattr(cupy.cuda.Device, "compute_capability", "75")
+    assert placement.device.gpu(0) is cupy
+    monkeypatch.setattr(cupy.cuda.Device, "compute_capability", "70")
+    with pytest.raises(UsageError, match=r"7\.5 or later for CUDA 13, got 7\.0; .* pip install 'cupy-cuda12x"):
+        placement.device.gpu(0)
+    monkeypatch.setattr(cupy.cuda.runtime, "runtimeGetVersion", lambda: 12090)
+    assert placement.device.gpu(0) is cupy
+
+
+@device.only_standin
+def test_a_full_gpu_is_a_usage_error(monkeypatch, cupy):
+    monkeypatch.setenv("STANDIN_FAULTS", "malloc")
+    with cupy.cuda.using_allocator(cupy.cuda.MemoryPool().malloc), pytest.raises(UsageError, match="expected free memory"):
+        placement.device.gpu(0)
+
+
+@pytest.mark.parametrize("option", ["--dtype", "--compress"])
+def test_only_bf16_needs_numpy_2_1_2(tmp_path, monkeypatch, cupy, option):
+    def library(*words):
+        return threads.run(1, lambda comm: placement.library(options(tmp_path, *words), comm))[0]
+
+    monkeypatch.setattr(np, "__version__", "2.1.1")
+    with pytest.raises(UsageError, match=r"expected numpy 2\.1\.2 or later for bf16 on GPUs, got 2\.1\.1; pip install"):
+        library("--device", "cuda", option, "bf16")
+    assert library("--device", "auto", option, "bf16") is np
+    assert library("--device", "cuda") is cupy
+
+
 MACHINES = {
     "has a driver of another CUDA": (
         {"STANDIN_DRIVER": "12080"},

@@ -24,7 +24,7 @@ class Nccl:
         """Collective. Raises: Refused, on all ranks, if the library is absent or refuses."""
         self._xp, self._size = xp, wire.size
         library = together(wire, lambda: _library(xp))
-        name = wire.exchange(library.get_unique_id() if wire.rank == 0 else None)[0]
+        name = wire.exchange(together(wire, lambda: library.get_unique_id() if wire.rank == 0 else None))[0]
         self._comm = together(wire, lambda: library.NcclCommunicator(wire.size, name, wire.rank))
 
     def allreduce(self, x: Array, op: str) -> None:

@@ -24,35 +24,63 @@ POLLS, NAP_S = 200, 5e-5
 LOOK_S = 1.0
 """How often work is looked at for which no host waits."""
 
+NOT_READY = 600
+"""cudaErrorNotReady, the status of an event or a stream whose work is still pending."""
+
 
 class Work(Protocol):
-    """A stream or an event of cupy."""
+    """A stream or an event of cupy, or another object that can be polled."""
 
     @property
     def done(self) -> bool:
-        """Whether the GPU has come to its end."""
+        """Whether the GPU has finished the work."""
+
+
+def completed(cuda: Any, status: int) -> bool:
+    """Return whether the status of `eventQuery` or `streamQuery` means finished. cuda: cupy's runtime.
+
+    These two functions return CUDA's status; cupy's other runtime functions raise it.
+    Raises: CUDARuntimeError if the status is an error.
+    """
+    if status == NOT_READY:
+        return False
+    cuda.check_status(status)
+    return True
+
+
+def is_done(work: Work) -> bool:
+    """Return whether the GPU has finished the work. cupy's own `done` is False both for pending work and after an error.
+
+    Raises: CUDARuntimeError if the GPU has failed.
+    """
+    handle = getattr(work, "ptr", None)
+    if handle is None:
+        return work.done
+    cuda = sys.modules["cupy"].cuda
+    query = cuda.runtime.eventQuery if isinstance(work, cuda.Event) else cuda.runtime.streamQuery
+    return completed(cuda.runtime, query(handle))
 
 
 def settle(work: Work, wire: Wire, what: str, limit_s: float = 0.0) -> None:
     """Wait on the host for a stream or an event, in the collective `what`.
 
-    Raises: StallError after the limit, by default that of the wire.
+    Raises: StallError after the limit, by default that of the wire; CUDARuntimeError at once if the GPU has failed.
     """
     for _ in range(POLLS):
-        if work.done:
+        if is_done(work):
             return
     with stall.Wait(wire) as wait:
-        while not work.done:
+        while not is_done(work):
             if wait.seconds() > (limit_s or wire.timeout_s):
-                raise in_vain(wire, what)
+                raise in_vain(wire, what, limit_s)
             time.sleep(NAP_S)
 
 
-def in_vain(wire: Wire, what: str) -> StallError:
+def in_vain(wire: Wire, what: str, limit_s: float = 0.0) -> StallError:
     """The error of work that a GPU does not end."""
     return StallError(
-        f"the GPU of rank {wire.ranks[wire.rank]} did not end {what} within {wire.timeout_s:g} s: another rank's GPU may hang, "
-        "or an event between processes was lost; with HPCAI_REACH=0 arrays go through the host"
+        f"the GPU of rank {wire.ranks[wire.rank]} did not end {what} within {limit_s or wire.timeout_s:g} s: "
+        "another rank's GPU may hang, or an event between processes was lost; with HPCAI_REACH=0 arrays go through the host"
     )
 
 
@@ -130,6 +158,8 @@ class Watched:
         """event: comes when the GPU has done the work."""
         self.wire, self.event, self.what = wire, event, ""
         self._since, self._is_given = 0.0, True
+        self._device = sys.modules["cupy"].cuda.Device()
+        self._started = self._finished = 0
         _watched.add(self)
         _watch()
 
@@ -137,6 +167,7 @@ class Watched:
     def giving(self, what: str, stream: Any = None) -> Iterator[None]:
         """Within the body the GPU is given the work `what`, on this stream, by default the current one."""
         self.what, self._since, self._is_given = what, time.monotonic(), False
+        self._started += 1
         try:
             yield
             self.event.record(stream)
@@ -148,9 +179,22 @@ class Watched:
         self._since += seconds if self._since else 0.0
 
     def is_late(self) -> bool:
-        """Whether it takes longer than other ranks may, and the look for which hosts that wait for them are ahead."""
-        late = bool(self._since) and time.monotonic() - self._since > self.wire.timeout_s + LOOK_S
-        return late and not (self._is_given and self.event.done)
+        """Return whether the work has exceeded the time limit by LOOK_S, which lets hosts that wait report the stall first.
+
+        Raises: CUDARuntimeError as soon as the GPU has failed, since other ranks' GPUs would wait for it until the limit.
+        """
+        started = self._started
+        if started == self._finished:
+            return False
+        if self._is_given and self._poll():
+            self._finished = started
+            return False
+        return time.monotonic() - self._since > self.wire.timeout_s + LOOK_S
+
+    def _poll(self) -> bool:
+        with contextlib.suppress(RuntimeError):  # the query reports a broken device
+            self._device.use()  # a thread starts on GPU 0, where a query could create a context for every rank
+        return is_done(self.event)
 
 
 _watched: weakref.WeakSet[Watched] = weakref.WeakSet()
@@ -166,7 +210,7 @@ def _watch() -> None:
 
 
 def _look() -> None:
-    """Raise the error of work that takes too long: an error on a thread ends the job (see job.py)."""
+    """Raise the error of work that fails or takes too long: an error on a thread ends the job (see job.py)."""
     while True:
         before = time.monotonic()
         time.sleep(LOOK_S)

@@ -1,8 +1,8 @@
 """Memory of GPUs that the ranks of a node address: symmetric arrays, and a segment of each rank for all other arrays.
 
 Each rank allocates its part by a plain cudaMalloc, since an IPC handle names a whole allocation, and cupy's pool cuts several
-arrays out of one. The other ranks map it; ranks that are threads of one process know its address already. `attach` proves that
-data and events arrive, so that a machine on which they do not takes another way.
+arrays out of one. The other ranks map it; ranks that are threads of one process know its address already, and enable peer
+access between their GPUs. `attach` proves that data and events arrive, so that a machine on which they do not takes another way.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from hpcai.comm.wire import ALIGNMENT, Wire
 from hpcai.comm.wires import order
 from hpcai.comm.wires.pool import Pool
 from hpcai.errors import StallError
+from hpcai.ops.device import enable_peer_access
 from hpcai.xp import Array
 
 T = TypeVar("T")
@@ -32,9 +33,6 @@ PLACE_BITS = 40
 
 PROOF_S = 10.0
 """How long the first events between ranks may take: a driver may have to start."""
-
-NOT_READY = 600
-"""CUDA's number of the error that says that an event has not come."""
 
 _process = os.urandom(16)
 """The same on ranks that are threads of one process."""
@@ -67,14 +65,8 @@ class _Query:
 
     @property
     def done(self) -> bool:
-        """Whether the GPU has come to it."""
-        try:
-            self._cuda.eventQuery(self._event)
-        except self._cuda.CUDARuntimeError as error:
-            if error.status != NOT_READY:
-                raise
-            return False
-        return True
+        """Whether the GPU has reached the event. Raises: CUDARuntimeError if the event is invalid or the GPU has failed."""
+        return order.completed(self._cuda, self._cuda.eventQuery(self._event))
 
 
 class Block(NamedTuple):
@@ -120,6 +112,8 @@ class Peers:
         """board: memory of all hosts, with a column of integers for each rank: its array's place, and whether it has left."""
         self.wire, self.xp, self.cuda = wire, xp, xp.cuda.runtime
         self.one_process = len(set(wire.exchange(_process))) == 1
+        if self.one_process:  # between processes, opening an IPC handle enables peer access
+            together(wire, partial(self._enable_access, wire.exchange(together(wire, xp.cuda.get_device_id))))
         self._places, self._board = board[0], board
         self.here, self.through = (Signal(wire, xp, self.one_process) for _ in range(2))
         self.last = order.Watched(wire, xp.cuda.Event(disable_timing=True))
@@ -131,6 +125,12 @@ class Peers:
         leave = partial(_leave, self.cuda, board, wire.rank, events, self._mapped, self._own)
         weakref.finalize(self, order.later, leave).atexit = False
         self.refusal = ""
+
+    def _enable_access(self, devices: Sequence[int]) -> None:
+        """Let this rank's kernels address all ranks' GPUs. Copies work without peer access, so `prove` would not notice."""
+        for peer in sorted(set(devices)):
+            if not enable_peer_access(self.xp, peer):
+                raise RuntimeError(f"GPU {devices[self.wire.rank]} has no peer access to GPU {peer}")
 
     def segments(self) -> Sequence[int] | None:
         """The addresses of all ranks' segments; None where GPUs have no memory for them, by `refusal`. Collective."""

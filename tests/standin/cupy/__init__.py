@@ -41,6 +41,8 @@ class ufunc:
         self.__name__, self._of = name, getattr(np, name)
 
     def __call__(self, *args, out=None, **named):
+        if unknown := named.keys() - {"dtype", "casting"}:
+            raise TypeError(f"expected only out, dtype and casting as keywords, got {sorted(unknown)}")
         return applied(self._of, *args, out=out, **named)
 
 
@@ -96,6 +98,7 @@ UFUNCS = [
     "sqrt",
     "square",
     "subtract",
+    "tanh",
     "true_divide",
     "trunc",
 ]
@@ -162,6 +165,8 @@ def _function(name, parameters):
 
     def function(*args, **named):
         args, named = given(args, named)
+        if name in ("packbits", "unpackbits") and named.get("axis", (*args, None)[1]) is not None:
+            raise NotImplementedError(f"cupy's {name} takes no axis")
         if name in STABLE:
             named["kind"] = "stable"
         if name in WAITING:
@@ -170,7 +175,7 @@ def _function(name, parameters):
             return empty(args[0].shape, named.get("dtype") or (args[1:] or (None,))[0] or args[0].dtype)
         return computed(of, *args, **named)
 
-    function.__name__ = name
+    function.__name__, function.__signature__ = name, given.signature
     return function
 
 

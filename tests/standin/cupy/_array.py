@@ -94,6 +94,8 @@ class ndarray:
             raise TypeError(f"{out.dtype} array cannot be obtained from {self.dtype} array")
         if out is not None and out.shape != self.shape:
             raise ValueError(f"Shape mismatch. Expected shape: {self.shape}, actual shape: {out.shape}")
+        if out is not None and not (out.flags.c_contiguous or out.flags.f_contiguous):
+            raise RuntimeError("expected a contiguous `out`")
         out = np.empty(self.shape, self.dtype, order) if out is None else out
         if self.size:
             (cuda.get_current_stream() if stream is None else stream).synchronize()
@@ -160,6 +162,7 @@ class ndarray:
         index, advanced = _on_device(index)
         if not isinstance(value, (ndarray, *SCALARS)):
             raise TypeError(f"Unsupported type {type(value)}")
+        machine.catch_up()
         value = on_host(value)
         if not advanced:
             write(_view(self, self._form[_all_dims(index)]), value)
@@ -276,6 +279,7 @@ def bound(parameters):
         found = signature.bind(*args, **named)
         return found.args, found.kwargs
 
+    given.signature = signature
     return given
 
 
@@ -286,6 +290,7 @@ def _method(name, parameters):
         args, named = given(args, named)
         return computed(of, self, *args, **named)
 
+    method.__signature__ = given.signature
     return method
 
 
@@ -389,12 +394,13 @@ def _supported(dtype):
 
 def _on_device(index: Any):
     """An index as a tuple, its arrays with their values, and whether there are any."""
-    machine.catch_up()
     found = []
     for one in index if isinstance(index, tuple) else (index,):
         if isinstance(one, (np.ndarray, list)):
             one = np.asarray(one)
             copies.note("to device", one.nbytes)
+        if isinstance(one, (ndarray, np.ndarray)):
+            machine.catch_up()
         found.append(values(one).copy() if isinstance(one, ndarray) else one)
     return tuple(found), any(isinstance(one, np.ndarray) for one in found)
 

@@ -25,7 +25,9 @@ _protect.argtypes = ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int
 class RawModule:
     """A module of a file that `cuda.compiler` made. Of text it is none here: cupy would round subnormal numbers to zero."""
 
-    def __init__(self, *, path: str):
+    def __init__(self, *, code: str | None = None, path: str | None = None):
+        if code is not None or path is None:
+            raise TypeError("expected a path and no code")
         self._module = Module(Path(Path(path).read_text()))
 
     def get_function(self, name: str) -> RawKernel:
@@ -40,24 +42,35 @@ class RawKernel:
         assert name in module.kernels, f"no kernel {name}"
         self._module, self._name = module, name
 
-    def __call__(self, grid: tuple[int, ...], block: tuple[int, ...], args: Sequence[Any], *, shared_mem: int = 0) -> None:
+    def __call__(self, grid: tuple[int, ...], block: tuple[int, ...], args: Sequence[Any], **kwargs: int) -> None:
+        shared_mem = kwargs.pop("shared_mem", 0)
+        if kwargs:
+            raise TypeError(f"expected only shared_mem as a keyword, got {sorted(kwargs)}")
         for one in args:
             if not isinstance(one, (ndarray, int, float, np.generic)):
                 raise TypeError(f"Unsupported type {type(one)}")
         given, seed = [one.data.ptr if isinstance(one, ndarray) else one for one in args], next(_SEEDS)
+        device = machine.device()
 
         def work() -> None:
-            with _readable():
+            with _readable(device):
                 self._module.launch(self._name, grid, block, given, shared_mem, seed)
 
         machine.launch(work)
 
 
 @contextmanager
-def _readable() -> Iterator[None]:
-    """Let the host read device addresses while it plays the device. Meanwhile none is given back, and used for something else."""
+def _readable(device: int) -> Iterator[None]:
+    """Let the host read device addresses while it plays the device. Meanwhile none is given back, and used for something else.
+
+    Another device's memory stays unreadable without peer access, so a kernel that touches it crashes.
+    """
     with regions.lock:
-        places = [(one.address, one.size) for one in regions._regions.values()]
+        places = [
+            (one.address, one.size)
+            for one in regions._regions.values()
+            if one.device == device or one.borrowed or (device, one.device) in machine.peer_access
+        ]
         for place in places:
             assert _protect(*place, mmap.PROT_READ | mmap.PROT_WRITE) == 0
         try:

@@ -7,6 +7,8 @@ event_lost      events between processes never come, from the third record of ea
 malloc:BYTES    allocations of so many bytes or more fail
 host_register   host memory cannot be pinned where it lies
 copy_lost       copies from the device to pinned memory never end
+event_invalid   another process's events can be opened, but are invalid
+no_peer         no device has peer access to another one
 crash           the process ends by a signal when it opens another one's memory
 """
 
@@ -22,9 +24,11 @@ TEXTS = {
     101: "cudaErrorInvalidDevice: invalid device ordinal",
     201: "cudaErrorDeviceUninitialized: invalid device context",
     205: "cudaErrorMapBufferObjectFailed: mapping of buffer object failed",
+    217: "cudaErrorPeerAccessUnsupported: peer access is not supported between these two devices",
     400: "cudaErrorInvalidResourceHandle: invalid resource handle",
     600: "cudaErrorNotReady: device not ready",
     700: "cudaErrorIllegalAddress: an illegal memory access was encountered",
+    704: "cudaErrorPeerAccessAlreadyEnabled: peer access is already enabled",
     712: "cudaErrorHostMemoryAlreadyRegistered: part or all of the requested memory range is already mapped",
     713: "cudaErrorHostMemoryNotRegistered: pointer does not correspond to a registered memory region",
     801: "cudaErrorNotSupported: operation not supported",

@@ -35,6 +35,9 @@ _sleeps = [False]
 devices = int(os.environ.get("STANDIN_DEVICES", "1"))
 """How many there are."""
 
+peer_access: set[tuple[int, int]] = set()
+"""Pairs (device, peer): kernels on the device may address the peer's memory."""
+
 
 def device_count() -> int:
     """How many there are now."""

@@ -15,7 +15,7 @@ from .faults import CUDARuntimeError
 class OutOfMemoryError(MemoryError):
     """As cupy's."""
 
-    def __init__(self, size: int, total: int = 0, limit: int = 0):
+    def __init__(self, size: int, total: int, limit: int = 0):
         super().__init__(f"Out of memory allocating {size:,} bytes (allocated so far: {total:,} bytes).")
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import os
 import threading
 from collections import defaultdict
 
@@ -27,19 +28,19 @@ class _Meeting:
         self.given: dict[int, dict[int, np.ndarray]] = defaultdict(dict)
 
 
-_meetings: dict[tuple[int, ...], _Meeting] = {}
+_meetings: dict[bytes, _Meeting] = {}
 _lock = threading.Lock()
 
 
-def get_unique_id() -> tuple[int, ...]:
+def get_unique_id() -> bytes:
     """The name of a new communicator."""
-    return (len(_meetings), *[0] * 127)
+    return os.urandom(128)
 
 
 class NcclCommunicator:
     """One rank of a communicator, on the thread's current device. Returns when all ranks are there."""
 
-    def __init__(self, ndev: int, commId: tuple[int, ...], rank: int):
+    def __init__(self, ndev: int, commId: bytes, rank: int):
         with _lock:
             self._meeting = _meetings.setdefault(commId, _Meeting(ndev))
         self._size, self._rank, self._calls = ndev, rank, 0

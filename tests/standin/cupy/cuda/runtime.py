@@ -5,6 +5,7 @@ from __future__ import annotations
 import ctypes
 import os
 import struct
+from collections.abc import Callable
 from typing import Any
 
 import numpy as np
@@ -25,8 +26,24 @@ is_hip = False
 _pinned: dict[int, tuple[int, Any]] = {}
 _marks: dict[int, Mark] = {}
 _files: dict[int, int] = {}
+_invalid: set[int] = set()
 _numbers = iter(range(0x5000, 1 << 62, 16))
 _EVENT = struct.Struct("<qq48x")
+
+
+def check_status(status: int) -> None:
+    if status:
+        raise CUDARuntimeError(status)
+
+
+def _status(is_done: Callable[[], bool]) -> int:
+    """Return the status of a query. Queries never raise CUDA's errors, not even those of earlier kernels."""
+    try:
+        if machine.errors:
+            raise machine.errors[0]  # a fault that the emulator found is no CUDA error, and gets through with its message
+        return 0 if is_done() else 600
+    except CUDARuntimeError as error:
+        return error.status
 
 
 def getDeviceCount() -> int:
@@ -65,11 +82,18 @@ def deviceGetPCIBusId(device: int) -> str:
 
 
 def deviceCanAccessPeer(device: int, peerDevice: int) -> int:
-    return int(device != peerDevice)
+    machine.device()
+    return int(device != peerDevice and faults.asked("no_peer") is None)
 
 
 def deviceEnablePeerAccess(peerDevice: int) -> None:
-    machine.device()
+    pair = machine.device(), peerDevice
+    if peerDevice == pair[0] or not 0 <= peerDevice < machine.device_count():
+        raise CUDARuntimeError(101)
+    faults.refuse("no_peer", 217)
+    if pair in machine.peer_access:
+        raise CUDARuntimeError(704)
+    machine.peer_access.add(pair)
 
 
 def deviceSynchronize() -> None:
@@ -93,6 +117,7 @@ def malloc(size: int) -> int:
 
 
 def free(ptr: int) -> None:
+    machine.device()
     regions.free(ptr)
 
 
@@ -128,6 +153,7 @@ def hostRegister(ptr: int, size: int, flags: int) -> None:
 
 
 def hostUnregister(ptr: int) -> None:
+    machine.device()
     if ptr not in _pinned or _pinned[ptr][1] is not None:
         raise CUDARuntimeError(713)
     machine.synchronize()
@@ -201,10 +227,8 @@ def streamSynchronize(stream: int) -> None:
     queue.reach(queue.given)
 
 
-def streamQuery(stream: int) -> None:
-    queue = machine.queue_of(stream)
-    if queue.done < queue.given:
-        raise CUDARuntimeError(600)
+def streamQuery(stream: int) -> int:
+    return _status(lambda: not machine.queue_of(stream).work)
 
 
 def streamWaitEvent(stream: int, event: int, flags: int = 0) -> None:
@@ -213,6 +237,7 @@ def streamWaitEvent(stream: int, event: int, flags: int = 0) -> None:
 
 def _mark(event: int) -> Mark:
     if event not in _marks:
+        machine.device()
         raise CUDARuntimeError(400)
     return _marks[event]
 
@@ -254,13 +279,14 @@ def eventRecord(event: int, stream: int) -> None:
     _mark(event).record(machine.queue_of(stream))
 
 
-def eventQuery(event: int) -> None:
-    if not _mark(event).here():
-        raise CUDARuntimeError(600)
+def eventQuery(event: int) -> int:
+    return 400 if event in _invalid else _status(lambda: _mark(event).here())
 
 
 def eventSynchronize(event: int) -> None:
     _mark(event).wait()
+    if machine.errors:
+        raise machine.errors[0]
 
 
 def eventElapsedTime(start: int, end: int) -> float:
@@ -268,24 +294,29 @@ def eventElapsedTime(start: int, end: int) -> float:
 
 
 def ipcGetMemHandle(devPtr: int) -> bytes:
+    machine.device()
     return regions.handle(devPtr)
 
 
 def ipcOpenMemHandle(handle: bytes, flags: int = cudaIpcMemLazyEnablePeerAccess) -> int:
+    machine.device()
     return regions.opened(handle)
 
 
 def ipcCloseMemHandle(devPtr: int) -> None:
+    machine.device()
     regions.closed(devPtr)
 
 
 def ipcGetEventHandle(event: int) -> bytes:
+    machine.device()
     if event not in _files:
         raise CUDARuntimeError(400)
     return _EVENT.pack(os.getpid(), _files[event])
 
 
 def ipcOpenEventHandle(handle: bytes) -> int:
+    machine.device()
     pid, number = _EVENT.unpack(handle)
     if pid == os.getpid():
         raise CUDARuntimeError(201)
@@ -294,6 +325,8 @@ def ipcOpenEventHandle(handle: bytes) -> int:
     made = next(_numbers)
     _marks[made] = Mark(_shared(file))
     os.close(file)
+    if faults.asked("event_invalid") is not None:
+        _invalid.add(made)
     return made
 
 

@@ -6,7 +6,6 @@ from collections.abc import Callable
 from typing import Any
 
 from . import machine, runtime
-from .faults import CUDARuntimeError
 
 
 class Event:
@@ -15,6 +14,8 @@ class Event:
     def __init__(self, block: bool = False, disable_timing: bool = False, interprocess: bool = False):
         flags = runtime.eventBlockingSync * block | runtime.eventDisableTiming * disable_timing
         self.ptr = 0
+        if interprocess and not disable_timing:
+            raise ValueError("expected disable_timing=True for an interprocess event")
         self.ptr = runtime.eventCreateWithFlags(flags | runtime.eventInterprocess * interprocess)
 
     def __del__(self) -> None:
@@ -23,8 +24,8 @@ class Event:
 
     @property
     def done(self) -> bool:
-        """Whether the stream has come to it."""
-        return _done(runtime.eventQuery, self.ptr)
+        """Whether the stream has come to it. False after an error too, as in cupy."""
+        return runtime.eventQuery(self.ptr) == 0
 
     def record(self, stream: Any = None) -> None:
         """Put it behind all that the stream has now."""
@@ -33,16 +34,6 @@ class Event:
     def synchronize(self) -> None:
         """Wait for it."""
         runtime.eventSynchronize(self.ptr)
-
-
-def _done(query: Callable[[int], None], ptr: int) -> bool:
-    try:
-        query(ptr)
-    except CUDARuntimeError as error:
-        if error.status != 600:
-            raise
-        return False
-    return True
 
 
 class BaseStream:
@@ -59,8 +50,9 @@ class BaseStream:
         return hash(self.ptr)
 
     def __enter__(self) -> BaseStream:
-        self._before.append(machine.current())
-        machine.use_stream(self.ptr)
+        before = machine.current()
+        self.use()
+        self._before.append(before)
         return self
 
     def __exit__(self, *error: object) -> None:
@@ -68,13 +60,15 @@ class BaseStream:
 
     def use(self) -> BaseStream:
         """Make it this thread's current one."""
+        if self.device_id not in (-1, machine.device()):
+            raise RuntimeError(f"expected a stream of device {machine.device()}, got one of device {self.device_id}")
         machine.use_stream(self.ptr)
         return self
 
     @property
     def done(self) -> bool:
-        """Whether all its work is."""
-        return _done(runtime.streamQuery, self.ptr)
+        """Whether all its work is. False after an error too, as in cupy."""
+        return runtime.streamQuery(self.ptr) == 0
 
     def synchronize(self) -> None:
         """Wait for its work."""

@@ -1,0 +1,109 @@
+"""CUDA errors are raised as such and not as stalls; threads on several GPUs enable peer access or go through the host."""
+
+import importlib
+from types import SimpleNamespace
+from unittest.mock import MagicMock
+
+import numpy as np
+import pytest
+
+from hpcai import ops
+from hpcai.comm import threads
+from hpcai.comm.wires import order, peers
+from hpcai.errors import UsageError
+from hpcai.xp import copy_into
+from tests import device
+from tests.comm.test_gpu_ranks import all_are_right, needs_kernels
+
+pytestmark = device.only_standin
+
+
+@pytest.fixture
+def xp(monkeypatch):
+    """The stand-in with three GPUs. The watchdog thread sees no work, so that planted errors stay in the test."""
+    xp = device.library("cupy")
+    monkeypatch.setattr(order, "_watched", MagicMock())
+    for name, value in (("devices", 3), ("peer_access", set()), ("errors", [])):
+        monkeypatch.setattr(xp.cuda.machine, name, value)
+    yield xp
+    xp.cuda.Device(0).use()
+
+
+@pytest.mark.parametrize("kind", ["event", "stream", "handle"])
+def test_queries_tell_pending_finished_and_failed_work_apart(xp, kind):
+    stream = xp.cuda.Stream(non_blocking=True)
+    with xp.cuda.machine.turn:  # holds the GPU back
+        event = stream.record()
+        work = {"event": event, "stream": stream, "handle": peers._Query(xp.cuda.runtime, event.ptr)}[kind]
+        assert not order.is_done(work)
+    stream.synchronize()
+    assert order.is_done(work)
+    xp.cuda.machine.errors.append(xp.cuda.runtime.CUDARuntimeError(700))
+    assert (event.done, stream.done) == (False, False)  # as in cupy
+    with pytest.raises(xp.cuda.runtime.CUDARuntimeError, match="cudaErrorIllegalAddress"):
+        threads.run(1, lambda comm: order.settle(work, comm.wire, "allreduce", 1.0))
+
+
+def test_an_event_that_does_not_exist_is_an_error(xp):
+    assert xp.cuda.runtime.eventQuery(0) == 400
+    with pytest.raises(xp.cuda.runtime.CUDARuntimeError, match="cudaErrorInvalidResourceHandle"):
+        order.is_done(peers._Query(xp.cuda.runtime, 0))
+
+
+def test_the_watchdog_raises_an_error_before_the_limit_and_polls_only_pending_work_on_its_gpu(xp):
+    with xp.cuda.Device(2):
+        finished, failing = (order.Watched(SimpleNamespace(timeout_s=1e9), xp.cuda.Event()) for _ in range(2))
+        with finished.giving("allreduce"), failing.giving("allreduce"):
+            pass
+        finished.event.synchronize()
+    assert not finished.is_late()
+    assert xp.cuda.get_device_id() == 2
+    xp.cuda.machine.errors.append(xp.cuda.runtime.CUDARuntimeError(700))
+    assert not finished.is_late()
+    with pytest.raises(xp.cuda.runtime.CUDARuntimeError, match="cudaErrorIllegalAddress"):
+        failing.is_late()
+
+
+@needs_kernels
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["", "no_peer"])
+def test_threads_on_several_gpus(xp, monkeypatch, fault):
+    """Ranks 0 and 2 share a GPU, so one of them finds peer access already enabled."""
+    monkeypatch.setenv("STANDIN_FAULTS", fault)
+
+    def program(comm):
+        xp.cuda.Device(comm.rank % 2).use()
+        return all_are_right(comm), comm._device.why
+
+    assert threads.run(3, program) == [(False, "rank 0: GPU 0 has no peer access to GPU 1") if fault else (True, "")] * 3
+    assert xp.cuda.machine.peer_access == (set() if fault else {(0, 1), (1, 0)})
+
+
+def test_a_kernel_on_an_array_of_another_gpu_needs_peer_access(xp, monkeypatch):
+    with xp.cuda.Device(1) as other:
+        x = xp.full(5, 2, np.float32)
+        other.synchronize()
+    monkeypatch.setenv("STANDIN_FAULTS", "no_peer")
+    with pytest.raises(ValueError, match="expected arrays on the current GPU 0 or a peer of it, got one on GPU 1"):
+        ops.fold_into(xp.ones(5, np.float32), x, "sum")
+    monkeypatch.delenv("STANDIN_FAULTS")
+    assert ops.fold_into(xp.ones(5, np.float32), x, "sum").tolist() == [3.0] * 5
+
+
+def test_all_ranks_raise_if_nccl_fails_to_make_an_id(xp, monkeypatch):
+    nccl = importlib.import_module("cupy.cuda.nccl")
+    monkeypatch.setattr(nccl, "get_unique_id", MagicMock(side_effect=nccl.NcclError("NCCL_ERROR_SYSTEM_ERROR")))
+
+    def program(comm):
+        with pytest.raises(UsageError, match="rank 0: NCCL_ERROR_SYSTEM_ERROR"):
+            comm.allreduce(xp.ones(3), algorithm="nccl")
+
+    threads.run(2, program)
+
+
+def test_a_copy_into_a_strided_host_array(xp):
+    x, out = xp.ones(2), np.zeros(4)
+    with pytest.raises(RuntimeError, match="contiguous"):
+        x.get(out=out[::2])
+    copy_into(out[::2], x)
+    assert out.tolist() == [1, 0, 1, 0]
