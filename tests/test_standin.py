@@ -1,28 +1,33 @@
-"""The stand-in for cupy: as strict as cupy, and with its names and parameters, where cupy is installed (a GPU is not needed)."""
+"""The stand-in for cupy is as strict as cupy. Where cupy is installed, the two are compared; that needs no GPU."""
 
+import functools
 import importlib.util
-import inspect
 import json
 import os
 import re
 import subprocess
 import sys
+from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pytest
 
-from tests import device
+from tests import cupy_probe, device
 
 pytestmark = pytest.mark.skipif(device.REAL, reason="the installed cupy is tested elsewhere")
+needs_cupy = pytest.mark.skipif(importlib.util.find_spec("cupy_backends") is None, reason="cupy is not installed")
 
-LISTING = """
-import inspect, json, warnings
-warnings.simplefilter("ignore")
-import cupy
-named = {name: str(inspect.signature(value)) for name, value in vars(cupy).items() if inspect.isfunction(value)}
-methods = {name: getattr(cupy.ndarray, name).__doc__ or "" for name in dir(cupy.ndarray)}
-print(json.dumps([named, methods, [name for name in dir(cupy) if type(getattr(cupy, name)).__name__ == "ufunc"]]))
-"""
+ROOT = Path(__file__).parents[1]
+MEMBERS = {
+    "cuda.Device": "use synchronize mem_info compute_capability attributes pci_bus_id",
+    "cuda.Event": "done record synchronize",
+    "cuda.Stream": "done record synchronize wait_event",
+    "cuda.nccl": "get_unique_id NcclCommunicator NcclCommunicator.allReduce",
+    "RawModule": "get_function",
+    "RawKernel": "__call__",
+}
+"""Names that hpcai reaches through objects, which a search of its source cannot attribute to cupy."""
 
 
 @pytest.fixture(scope="module")
@@ -30,34 +35,72 @@ def xp():
     return device.library("cupy")
 
 
-def parameters(text):
-    """Names, defaults and order, without types."""
-    text = re.sub(r"\b(Py_ssize_t|int|_ndarray_base) (?=\w)", "", text)
-    text = re.sub(r": '[^']*'", "", text).replace("<class 'float'>", "float").replace(" = ", "=")
-    return re.sub(r"^self(, )?", "", text)
+@functools.cache
+def used_names() -> frozenset[str]:
+    """Return the names below `cupy` that hpcai's source uses."""
+    names = set()
+    for path in (ROOT / "hpcai").rglob("*.py"):
+        text = path.read_text()
+        names.update(re.findall(r'(?:(?<!hpcai\.)\b_?xp|\bcupy|namespace\([^()]*\)|\["cupy"\])\.(\w+(?:\.\w+)*)', text))
+        if "cuda.runtime" in text:  # held in a variable named runtime, cuda or _cuda
+            found = re.findall(r"(?:(?<![\w.])(?:self\.)?_?cuda|\bruntime)\.(?!runtime|Event|py\b)(\w+)", text)
+            names.update(f"cuda.runtime.{name}" for name in found)
+    return frozenset(names - {"namespace"})
 
 
-def test_names_and_parameters_are_those_of_the_installed_cupy(xp):
-    if not any(importlib.util.find_spec(name) for name in ("cupy_backends",)):
-        pytest.skip("cupy is not installed")
-    places = [path for path in sys.path if path != device.STANDIN]
-    done = subprocess.run(
-        [sys.executable, "-c", LISTING], capture_output=True, text=True, env=os.environ | {"PYTHONPATH": os.pathsep.join(places)}
-    )
+@functools.cache
+def probed(real: bool) -> dict[str, Any]:
+    """Run cupy_probe.py on cupy or on the stand-in, with no GPU visible."""
+    xp = device.library("cupy")
+    names = {*used_names(), *xp.FUNCTIONS, *xp.MADE, *xp.LIKE, *xp.UFUNCS}
+    names |= {f"ndarray.{name}" for name in vars(xp.ndarray) if not name.startswith("_")}
+    names |= {f"{owner}.{name}" for owner, members in MEMBERS.items() for name in members.split()}
+    paths = ([] if real else [device.STANDIN]) + [path for path in sys.path if path != device.STANDIN]
+    variables = os.environ | {"PYTHONPATH": os.pathsep.join(paths), "CUDA_VISIBLE_DEVICES": "", "STANDIN_DEVICES": "0"}
+    command = [sys.executable, "-m", "tests.cupy_probe", *sorted(names)]
+    done = subprocess.run(command, capture_output=True, text=True, env=variables, cwd=ROOT)
     assert done.returncode == 0, done.stderr
-    functions, methods, ufuncs = json.loads(done.stdout)
-    for name, mine in (xp.FUNCTIONS | xp.MADE | xp.LIKE).items():
-        if name != "matmul":  # a ufunc of its own
-            assert parameters(functions[name].split(" -> ")[0][1:-1]) == mine, name
-    for name, mine in xp._array.METHODS.items():
-        assert parameters(re.search(r"\((.*?)\)( ->|$)", methods[name].splitlines()[0])[1]) == mine, name
-    assert set(xp.UFUNCS) <= {*ufuncs}
-    plain = {name for name in vars(xp.ndarray) if not name.startswith("_")}
-    assert plain <= methods.keys()
-    for name in plain - xp._array.METHODS.keys():
-        found = re.search(r"\((.*?)\)( ->|$)", (methods[name] or "").splitlines()[0] if methods[name] else "")
-        if inspect.isfunction(vars(xp.ndarray)[name]) and found and name != "view":
-            assert parameters(found[1]) == parameters(str(inspect.signature(vars(xp.ndarray)[name]))[1:-1]), name
+    report = json.loads(done.stdout)
+    assert report["file"].startswith(device.STANDIN) != real
+    return report
+
+
+def test_every_name_that_hpcai_uses_is_in_the_standin_and_every_cuda_call_is_probed(xp):
+    assert {"cuda.runtime.eventQuery", "cuda.runtime.hostUnregister", "cuda.Event", "tanh"} <= used_names()
+    for name in used_names():
+        functools.reduce(getattr, name.split("."), xp)
+    calls = {name for name in used_names() if name.startswith("cuda.")}
+    missing = {name for name in calls if not any(re.match(rf"{name}\b", one) for one in cupy_probe.EXPRESSIONS)}
+    assert not missing, "add these to tests/cupy_probe.py"
+
+
+@needs_cupy
+@pytest.mark.slow
+def test_parameters_and_return_types_are_cupys():
+    """The stand-in may lack optional parameters at the end."""
+    different = {}
+    for name, real in probed(True)["signatures"].items():
+        mine = probed(False)["signatures"][name]
+        if real["parameters"] is not None:
+            count = len(mine["parameters"])
+            same = real["parameters"][:count] == mine["parameters"] and all("=" in one for one in real["parameters"][count:])
+            if not same or len({real["returns"], mine["returns"]} - {None}) > 1:
+                different[name] = real, mine
+    assert not different
+
+
+@needs_cupy
+@pytest.mark.slow
+def test_values_and_exceptions_are_cupys():
+    real, mine = (probed(one)["outcomes"] for one in (True, False))
+    assert not [one for one in real.values() if "NameError" in one or "SyntaxError" in one]
+    assert {one: (real[one], mine[one]) for one in real if real[one] != mine[one]} == {}
+
+
+@needs_cupy
+@pytest.mark.slow
+def test_hpcai_raises_the_errors_that_cupys_queries_return():
+    assert probed(True)["queries"] == probed(False)["queries"] == ["raises CUDARuntimeError(RuntimeError) no GPU"] * 3
 
 
 def test_arrays_of_the_device_do_not_mix_with_numpys(xp):
