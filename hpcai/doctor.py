@@ -31,6 +31,7 @@ from hpcai.arguments import Parser, whole_number
 from hpcai.comm import select
 from hpcai.comm.algorithms import ring
 from hpcai.comm.communicator import Communicator
+from hpcai.comm.launch import cores
 from hpcai.comm.launch.launcher import launch
 from hpcai.errors import HpcaiError, one_line
 from hpcai.ops import blas
@@ -94,9 +95,8 @@ def findings(comm: Communicator) -> Iterator[tuple[str, str, bool]]:
     yield "launcher", f"{said.name or 'none'}, {comm.size} rank{'s' if comm.size > 1 else ''}", True
     per_node = f"{shape.per_node} on each" if shape.per_node else "of different sizes"
     yield "nodes", f"{shape.nodes}, {per_node}", True
-    bound = len(os.sched_getaffinity(0))
-    crowded = comm.split_by_node().size > (os.cpu_count() or 1)
-    yield "cores", f"{bound} of {os.cpu_count()} for this rank{'; more ranks than cores' if crowded else ''}", True
+    crowded = comm.split_by_node().size > cores.node_cores()
+    yield "cores", f"{cores.core_share()} of {os.cpu_count()} for this rank{'; more ranks than cores' if crowded else ''}", True
     threads = all(comm.allgather_object(comm.wire.serves_threads()))
     yield "BLAS", *comm.on_root(blas_kernel)
     yield "threads", "a thread can reduce while another computes" if threads else "MPI serves the main thread only", threads

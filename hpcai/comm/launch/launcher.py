@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Mapping
 from typing import NamedTuple
 
@@ -42,12 +43,33 @@ def launch(environment: Mapping[str, str] = os.environ) -> Launch:
     """
     for name, rank, size, local_size, local_rank in reversed(_LAUNCHERS) if srun_pmi2(environment) else _LAUNCHERS:
         if environment.get(rank, "").isdigit() and environment.get(size, "").isdigit():
-            local = environment.get(local_size, "").split("(")[0]
+            local = _tasks_on_node(environment.get(local_size, ""), environment.get("SLURM_NODEID", ""))
             count = int(environment[size])
             place = environment.get(local_rank, "")
             mine = int(place) if place.isdigit() else int(environment[rank])
-            return Launch(name, int(environment[rank]), count, int(local) if local.isdigit() else count, mine)
+            return Launch(name, int(environment[rank]), count, local or count, mine)
     return Launch("", 0, 1, 1)
+
+
+def _tasks_on_node(counts: str, node: str) -> int | None:
+    """Return a node's entry in a list of task counts, or None if it has none. A single entry holds for every node.
+
+    >>> [_tasks_on_node("4(x2),3", node) for node in "0123"], _tasks_on_node("4", "2")
+    ([4, 4, 3, None], 4)
+    """
+    entries = re.findall(r"([0-9]+)(?:\(x([0-9]+)\))?", counts)
+    index = int(node) if len(entries) > 1 and node.isdecimal() else 0
+    for count, repeats in entries:
+        index -= int(repeats or 1)
+        if index < 0:
+            return int(count)
+    return None
+
+
+def knows_local_size(environment: Mapping[str, str] = os.environ) -> bool:
+    """True if the launcher tells the number of ranks on this node. Otherwise `Launch.local_size` is the number of all ranks."""
+    started_by = launch(environment).name
+    return any(name == started_by and local_size in environment for name, _, _, local_size, _ in _LAUNCHERS)
 
 
 def srun_pmi2(environment: Mapping[str, str]) -> bool:
