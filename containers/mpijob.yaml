@@ -44,6 +44,13 @@ spec:
                   value: "1"
                 - name: OMPI_ALLOW_RUN_AS_ROOT_CONFIRM
                   value: "1"
+                # The operator sets these three under their names of Open MPI 4. Open MPI 5 needs them to reach the workers.
+                - name: PRTE_MCA_prte_default_hostfile
+                  value: /etc/mpi/hostfile
+                - name: PRTE_MCA_prte_keep_fqdn_hostnames
+                  value: "true"
+                - name: PRTE_MCA_plm_ssh_args
+                  value: -o ConnectionAttempts=10
               resources:
                 limits:
                   cpu: "1"

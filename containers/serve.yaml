@@ -21,11 +21,12 @@ spec:
         - name: server
           image: hpcai:latest
           # Open MPI's mpirun takes the TERM by which Kubernetes ends a pod as an order to kill, and hands USR1 on to its ranks.
+          # Without --bind-to none the ranks of every pod on a host would be bound to its first two cores.
           command: ["/bin/bash", "-c"]
           args:
             - >-
               trap 'kill -USR1 $child' TERM;
-              mpirun -n 2 python3 -m hpcai.serve "$@" & child=$!;
+              mpirun -n 2 --bind-to none python3 -m hpcai.serve "$@" & child=$!;
               while kill -0 $child 2>/dev/null; do wait $child; done;
               wait $child
             - hpcai

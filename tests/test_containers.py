@@ -100,11 +100,20 @@ def test_the_mpijob_resumes_with_options_that_there_are_on_as_many_ranks_as_slot
     subprocess.run([*launcher["command"][:1], "-n", "-c", line], check=True)
 
 
+def test_open_mpi_5_finds_the_workers_of_the_mpijob():
+    launcher = next(mpijob())["spec"]["mpiReplicaSpecs"]["Launcher"]["template"]["spec"]["containers"][0]
+    variables = {one["name"]: one["value"] for one in launcher["env"]}
+    assert variables["PRTE_MCA_prte_default_hostfile"] == "/etc/mpi/hostfile"
+    assert variables["PRTE_MCA_prte_keep_fqdn_hostnames"] == "true"
+    assert "ConnectionAttempts" in variables["PRTE_MCA_plm_ssh_args"]
+
+
 def test_the_deployment_asks_for_addresses_and_options_that_there_are():
     deployment, service = yaml.safe_load_all((FOLDER / "serve.yaml").read_text())
     template = deployment["spec"]["template"]
     (container,), volumes = template["spec"]["containers"], template["spec"]["volumes"]
     line, _, *options = container["args"]
+    assert " --bind-to none " in line
     given = settings.read(options)
     subprocess.run([*container["command"][:1], "-n", "-c", line], check=True)
     assert template["spec"]["terminationGracePeriodSeconds"] > given.grace_s
