@@ -11,8 +11,11 @@ from hpcai.checkpoint import format, naming, storage
 from hpcai.checkpoint.local import ALIGNED, Local, buffer
 from hpcai.checkpoint.shards import Run, ShardBuffer
 from hpcai.errors import CheckpointError, UsageError
+from hpcai.registry import changes
+from hpcai.registry.folder import Registry
 from hpcai.train import resume
 from hpcai.train.options import parser
+from tests.registry.made import checkpoint
 from tests.train.test_loop import final, options, train
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
@@ -182,6 +185,17 @@ def test_a_name_that_is_also_a_pattern_touches_no_other_run(where, mine, other):
     assert aside.read(naming.name_of(3), SHARD) == b"xxx"
     assert theirs.names() == [naming.name_of(step) for step in (1, 2, 3)]
     assert [theirs.read(naming.name_of(step), SHARD) for step in (1, 2, 3)] == [b"x", b"xx", b"xxx"]
+
+
+@pytest.mark.slow
+def test_a_checkpoint_is_registered_from_any_place(where, tmp_path):
+    checkpoint(tmp_path / "run")
+    folder = next(tmp_path.rglob(naming.MANIFEST)).parent
+    place, shard = storage.place(where), (folder / SHARD).read_bytes()
+    place.write(folder.name, SHARD, memoryview(shard))
+    place.commit(folder.name, (folder / naming.MANIFEST).read_bytes())
+    changes.register(Registry(tmp_path / "models"), "mine", where)
+    assert [path.read_bytes() for path in (tmp_path / "models").rglob(SHARD)] == [shard]
 
 
 def test_what_is_set_aside_is_found_there_alone(where):
