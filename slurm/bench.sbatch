@@ -22,7 +22,6 @@ if [[ $python == /* && $python != *:* ]]; then PATH=${python%/*}:$PATH; fi
 if [[ -e $site ]]; then . "$site"; fi
 if [[ $launcher == auto && $elastic != never ]]; then launcher=mpirun; fi # srun ends all ranks when one fails
 if [[ $launcher == auto ]]; then launcher=${HPCAI_LAUNCHER:-auto}; fi
-if [[ -n $SLURM_CPUS_PER_TASK ]]; then export SRUN_CPUS_PER_TASK=$SLURM_CPUS_PER_TASK; fi # srun does not ask sbatch for it
 
 # The launcher that belongs to Python's MPI library.
 library=$("${python[@]}" -c 'import mpi4py
@@ -52,8 +51,35 @@ mpirun)
     ;;
 *) refuse 2 "there is no launcher $launcher, but srun-pmix, srun-pmi2, mpirun and auto" ;;
 esac
-# srun would let each rank see its own GPUs alone; but ranks take the node's GPUs in turn, and work on each other's.
-if [[ -n $SLURM_GPUS_PER_TASK && $launcher == srun-* ]]; then launch+=(--gpu-bind=none); fi
+# Before 23.11 srun does not inherit the CPUs per task. Not for mpirun: its one daemon on a node needs all ranks' CPUs.
+if [[ -n $SLURM_CPUS_PER_TASK && $launcher == srun-* ]]; then export SRUN_CPUS_PER_TASK=$SLURM_CPUS_PER_TASK; fi
+
+# Each rank must see all of the job's GPUs on its node: it picks one by its local rank and maps the memory of the others.
+positive() { [[ $1 =~ ^[1-9][0-9]{0,8}$ ]]; }
+per_task=${SLURM_GPUS_PER_TASK##*:} # [TYPE:]COUNT, before 23.11
+per_job=${SLURM_GPUS##*:}
+overrides=()
+if [[ -n $SLURM_NTASKS ]]; then unset SLURM_NTASKS_PER_GPU; fi # implies a binding, and makes mpirun's srun fail
+if [[ $SLURM_TRES_PER_TASK == *gres[/:]gpu* && $launcher == srun-* ]]; then
+    launch+=(--gpu-bind=none)
+elif [[ -n $per_task ]]; then # not --gpu-bind=none, with which 22.05 clears CUDA_VISIBLE_DEVICES
+    unset SLURM_GPUS_PER_TASK SLURM_GPU_BIND
+fi
+if [[ $launcher == mpirun && $SLURM_NNODES != 1 ]] && positive "$SLURM_GPUS_ON_NODE"; then
+    # MPICH would copy this node's list of GPUs over the lists that srun sets on the other nodes.
+    if [[ $library == MPICH* && $HYDRA_LAUNCHER$HYDRA_BOOTSTRAP$HPCAI_LAUNCHER_OPTIONS != *[sr]sh* ]]; then
+        overrides+=(-u CUDA_VISIBLE_DEVICES)
+    fi
+    # mpirun starts its daemons by srun. Before 23.11 they get the GPUs of one task each, unless they ask for more.
+    if positive "$per_task" && positive "$SLURM_NTASKS"; then per_job=$((per_task * SLURM_NTASKS)); fi
+    if [[ -n $per_task && $SLURM_TASKS_PER_NODE != *,* ]]; then
+        overrides+=("SLURM_GPUS_PER_NODE=$SLURM_GPUS_ON_NODE")
+    elif positive "$per_job"; then
+        if [[ $library == *"Open MPI"* ]]; then per_job=$((per_job - SLURM_GPUS_ON_NODE)); fi # no daemon on this node
+        overrides+=("SLURM_GPUS=$per_job")
+    fi
+fi
+if ((${#overrides[@]})); then launch=(env "${overrides[@]}" "${launch[@]}"); fi
 read -r -d '' -a more <<<"$HPCAI_LAUNCHER_OPTIONS" # in words, of which none is taken for a pattern of files
 launch+=("${more[@]}")
 

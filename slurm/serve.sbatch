@@ -79,7 +79,6 @@ if [[ $python == /* && $python != *:* ]]; then PATH=${python%/*}:$PATH; fi
 if [[ -e $site ]]; then . "$site"; fi
 if [[ $launcher == auto && $elastic != never ]]; then launcher=mpirun; fi # srun ends all ranks when one fails
 if [[ $launcher == auto ]]; then launcher=${HPCAI_LAUNCHER:-auto}; fi
-if [[ -n $SLURM_CPUS_PER_TASK ]]; then export SRUN_CPUS_PER_TASK=$SLURM_CPUS_PER_TASK; fi # srun does not ask sbatch for it
 
 # The launcher that belongs to Python's MPI library.
 library=$("${python[@]}" -c 'import mpi4py
@@ -109,13 +108,41 @@ mpirun)
     ;;
 *) refuse 2 "there is no launcher $launcher, but srun-pmix, srun-pmi2, mpirun and auto" ;;
 esac
-# srun would let each rank see its own GPUs alone; but ranks take the node's GPUs in turn, and work on each other's.
-if [[ -n $SLURM_GPUS_PER_TASK && $launcher == srun-* ]]; then launch+=(--gpu-bind=none); fi
+# Before 23.11 srun does not inherit the CPUs per task. Not for mpirun: its one daemon on a node needs all ranks' CPUs.
+if [[ -n $SLURM_CPUS_PER_TASK && $launcher == srun-* ]]; then export SRUN_CPUS_PER_TASK=$SLURM_CPUS_PER_TASK; fi
+
+# Each rank must see all of the job's GPUs on its node: it picks one by its local rank and maps the memory of the others.
+positive() { [[ $1 =~ ^[1-9][0-9]{0,8}$ ]]; }
+per_task=${SLURM_GPUS_PER_TASK##*:} # [TYPE:]COUNT, before 23.11
+per_job=${SLURM_GPUS##*:}
+overrides=()
+if [[ -n $SLURM_NTASKS ]]; then unset SLURM_NTASKS_PER_GPU; fi # implies a binding, and makes mpirun's srun fail
+if [[ $SLURM_TRES_PER_TASK == *gres[/:]gpu* && $launcher == srun-* ]]; then
+    launch+=(--gpu-bind=none)
+elif [[ -n $per_task ]]; then # not --gpu-bind=none, with which 22.05 clears CUDA_VISIBLE_DEVICES
+    unset SLURM_GPUS_PER_TASK SLURM_GPU_BIND
+fi
+if [[ $launcher == mpirun && $SLURM_NNODES != 1 ]] && positive "$SLURM_GPUS_ON_NODE"; then
+    # MPICH would copy this node's list of GPUs over the lists that srun sets on the other nodes.
+    if [[ $library == MPICH* && $HYDRA_LAUNCHER$HYDRA_BOOTSTRAP$HPCAI_LAUNCHER_OPTIONS != *[sr]sh* ]]; then
+        overrides+=(-u CUDA_VISIBLE_DEVICES)
+    fi
+    # mpirun starts its daemons by srun. Before 23.11 they get the GPUs of one task each, unless they ask for more.
+    if positive "$per_task" && positive "$SLURM_NTASKS"; then per_job=$((per_task * SLURM_NTASKS)); fi
+    if [[ -n $per_task && $SLURM_TASKS_PER_NODE != *,* ]]; then
+        overrides+=("SLURM_GPUS_PER_NODE=$SLURM_GPUS_ON_NODE")
+    elif positive "$per_job"; then
+        if [[ $library == *"Open MPI"* ]]; then per_job=$((per_job - SLURM_GPUS_ON_NODE)); fi # no daemon on this node
+        overrides+=("SLURM_GPUS=$per_job")
+    fi
+fi
+if ((${#overrides[@]})); then launch=(env "${overrides[@]}" "${launch[@]}"); fi
 read -r -d '' -a more <<<"$HPCAI_LAUNCHER_OPTIONS" # in words, of which none is taken for a pattern of files
 launch+=("${more[@]}")
 
 if [[ -n $asked ]]; then requeue "asked to leave before $work had begun"; exit; fi
 say "${launch[*]} ${python[*]} -m hpcai.serve $*  (restarts: $restarts)"
+logged=$(stat -Lc %s /proc/$$/fd/2 2>/dev/null) # bytes in the log before this launch
 "${launch[@]}" "${python[@]}" -m hpcai.serve "$@" &
 child=$!
 code=127
@@ -125,6 +152,12 @@ wait "$child"
 ended=$?
 child=
 if [[ $ended != 127 ]]; then code=$ended; fi
+
+# When a rank exits with 85 or an error, srun terminates the slower ones and returns their signal. Its first message has the code.
+if [[ $launcher == srun-* && $code =~ ^(137|143)$ && -f /proc/$$/fd/2 ]]; then
+    first=$(tail -c "+$((logged + 1))" /proc/$$/fd/2 | grep -a -m 1 -E 'srun: error: [^ ]+: tasks? [0-9]')
+    if [[ $first =~ ": Exited with exit code "([1-9][0-9]{0,2})$ ]]; then code=${BASH_REMATCH[1]}; fi
+fi
 
 if [[ -n $asked ]]; then requeue "the server has answered what was under way"
 elif [[ $code != [12] ]]; then requeue "a rank or a node was lost"; fi # with 1 and 2 it would fail again

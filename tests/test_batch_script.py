@@ -38,7 +38,7 @@ echo >> {folder}/{name}-asked
 
 def script_run(
     monkeypatch, folder, does, *, state="RUNNING", ping="exit 0", library="MPICH 5", strike=None, flags="", finished=0, probe=":",
-    fails=0, requeues="", **variables,
+    fails=0, requeues="", text=None, **variables,
 ):  # fmt: skip
     """Run the batch script with programs that pretend; returns its exit code, what it said, and what was requeued."""
     bin = folder / "bin"
@@ -53,7 +53,7 @@ def script_run(
         scontrol=ANSWER.format(folder=bin, name="scontrol", fails=min(fails, 3), does=f'echo "$@" >> {bin}/requeued{requeues}'),
         sleep='#!/bin/sh\n[ "${1%.*}" -ge 1 ] && [ "$1" -lt 60 ] || exec /bin/sleep "$1"\n',
     )
-    (folder / "script").write_text(script.train(script.Job(max_restarts=3)))
+    (folder / "script").write_text(text or script.train(script.Job(max_restarts=3)))
     slurms = {"SLURM_JOB_ID": "41", "SLURM_NNODES": "2", "SLURM_NTASKS_PER_NODE": "2"} | variables
     command = ["bash", "script", *flags.split()]
     environment = {name: value for name, value in os.environ.items() if not name.startswith("SLURM_")} | slurms
@@ -87,6 +87,7 @@ ENDS = {
     "finished under mpirun": ("exit 0", OPEN_MPI | {"ping": "exit 1"}, 0, "", "exit code 0"),
     "a lost node under mpirun": ("exit 0", OPEN_MPI | {"finished": 3}, 0, "requeue 41\n", "ranks or a node were lost; requeued"),
     "a lost node, files do not say": ("exit 0", CANNOT_SAY | {"ping": "exit 1"}, 0, "requeue 41\n", "a node was lost; requeued"),
+    "a lost node, too often": ("exit 0", OPEN_MPI | {"finished": 3, "SLURM_RESTART_COUNT": "3"}, 85, "", "restarted 3 times"),
     "no lost node, files do not say": ("exit 0", CANNOT_SAY, 0, "", "exit code 0"),
     "a probe that fails once": ("exit 0", CANNOT_SAY | {"ping": "[[ $(wc -l < {pings}) == 2 ]]"}, 0, "", "exit code 0"),
     "mpirun on one node": ("exit 0", OPEN_MPI | {"finished": 3, "SLURM_NNODES": "1"}, 0, "", "exit code 0"),

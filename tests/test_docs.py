@@ -157,7 +157,7 @@ OTHERS = (
         "sweep",
         "launcher",
     ),
-    *("max-restarts", "signal-seconds", "site", "cpus-per-rank"),
+    *("max-restarts", "signal-seconds", "site", "cpus-per-rank", "max-parallel"),
     # hpcai.serve
     *(
         "stall-s",

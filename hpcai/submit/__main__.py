@@ -2,9 +2,12 @@
 
     python -m hpcai.submit --nodes 2 --ranks-per-node 4 --time 1:00:00 -- --data fashion-mnist --model cnn --epochs 50
     python -m hpcai.submit --sweep lr=0.1,0.01 --sweep seed=0,1,2 -- --optimizer sgd    # an array of six runs
+    python -m hpcai.submit --nodes 2 -- my_script.py --my-option 3                      # your own program
 
 After -- come the options of hpcai.train. Options with which the run would fail are rejected before the job is queued. The job
 goes on from its newest checkpoint, and asks for another allocation when its time is up, it is pre-empted, or a node fails.
+
+Your own program (FILE.py, -m MODULE or an executable) gets USR1 before the time is up, and is requeued when it exits with 85.
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ import sys
 import sysconfig
 from collections.abc import Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 import hpcai
 from hpcai import environment, files
@@ -38,7 +42,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     cut = given.index("--") if "--" in given else len(given)
     try:
         chosen, training = _parser().parse_args(given[:cut]), given[cut + 1 :]
-        if asks_only(training):
+        if not _is_program(training) and asks_only(training):
             parse(training)
             return 0
         return _submit(chosen, training)
@@ -71,6 +75,8 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--signal-seconds", type=lead, default=120, help="seconds before the end to write a checkpoint (120)")
     parser.add_argument("--max-restarts", type=whole_number(0, MANY), default=100, help="requeue no more often than this (100)")
     parser.add_argument("--sweep", action="append", default=[], metavar="OPTION=V,V,...", help="an array job; may be repeated")
+    parser.add_argument("--max-parallel", type=count, metavar="N", help="run at most N tasks of --sweep at once (no limit)")
+    parser.add_argument("--log-dir", type=local_path, help="folder for the script and logs of your program (runs/PROGRAM)")
     parser.add_argument("--name", help="the job's name (that of the run's folder)")
     parser.add_argument(
         "--site",
@@ -85,35 +91,68 @@ def _parser() -> argparse.ArgumentParser:
     return parser
 
 
-def _submit(chosen: argparse.Namespace, training: list[str]) -> int:
-    environment.check()
-    environment.say_unknown("hpcai.submit")
-    seconds(chosen.time)
-    checks.check_further(chosen.sbatch)
+class _Submission(NamedTuple):
+    """A checked job: the path and text of its script, its number of array tasks, and estimates of its duration."""
+
+    path: Path
+    text: str
+    tasks: int
+    estimates: Sequence[str] = ()
+
+
+def _is_program(words: Sequence[str]) -> bool:
+    """Return whether the words after -- are a command line, not options of hpcai.train."""
+    return bool(words) and (words[0] == "-m" or not words[0].startswith("-"))
+
+
+def _training(chosen: argparse.Namespace, training: list[str]) -> _Submission:
+    if chosen.log_dir:
+        raise UsageError("--log-dir: expected a program after --, got options of hpcai.train; give --run-dir after -- instead")
     checks.check_flags(training)
-    if not chosen.dry_run:
-        slurm.require()
     runs = sweep.runs(training, chosen.sweep)
     whole = parse(training)
     checks.check_launcher(whole, chosen.launcher)
     ranks = chosen.nodes * chosen.ranks_per_node
-    expected = [checks.check(options, ranks, chosen.time, chosen.signal_seconds) for _, options in runs]
+    estimates = [checks.check(options, ranks, chosen.time, chosen.signal_seconds) for _, options in runs]
     folder = Path(str(whole.run_dir)).absolute()
-    text = script.train(_job(chosen, training, whole, [flags for flags, _ in runs if flags]))
+    job = _job(chosen, training, folder, whole.elastic, [flags for flags, _ in runs if flags])
+    return _Submission(folder / "train.sbatch", script.train(job), len(job.tasks), estimates)
+
+
+def _program(chosen: argparse.Namespace, command: list[str]) -> _Submission:
+    name = checks.program_name(command)
+    folder = Path(chosen.log_dir or f"runs/{name}").absolute()
+    job = _job(chosen, command, folder, None, sweep.program_flags(chosen.sweep))
+    text = script.program(job)
+    checks.check_program(folder, chosen.time, chosen.signal_seconds)
+    return _Submission(folder / "program.sbatch", text, len(job.tasks))
+
+
+def _submit(chosen: argparse.Namespace, words: list[str]) -> int:
+    environment.check()
+    environment.say_unknown("hpcai.submit")
+    seconds(chosen.time)
+    checks.check_further(chosen.sbatch)
+    if chosen.max_parallel and not chosen.sweep:
+        raise UsageError("--max-parallel: expected a sweep, got a single job; add --sweep, or leave --max-parallel out")
+    if not chosen.dry_run:
+        slurm.require()
+    path, text, tasks, estimates = _program(chosen, words) if _is_program(words) else _training(chosen, words)
+    folder = path.parent
     if chosen.dry_run:
         _print(text)
         return 0
     slurm.trial(text)
-    job = slurm.submit(_written(folder / "train.sbatch", text))
-    for said in dict.fromkeys(expected):
+    job, cluster = slurm.enqueue(_written(path, text))
+    for said in dict.fromkeys(estimates):
         _say(said)
-    logs = [folder / f"slurm-{job}_{i}.log" for i in range(len(runs))] if chosen.sweep else [folder / f"slurm-{job}.log"]
-    many = f" ({counted(len(runs), 'task')})" if chosen.sweep else ""
+    logs = [folder / f"slurm-{job}_{i}.log" for i in range(tasks)] if chosen.sweep else [folder / f"slurm-{job}.log"]
+    many = f" ({counted(tasks, 'task')})" if chosen.sweep else ""
     print(f"job {job}{many}, log {logs[0] if len(logs) == 1 else folder / f'slurm-{job}_*.log'}", flush=True)
     if not chosen.follow:
         return 0
     try:
-        return slurm.follow(job, logs)
+        return slurm.follow(job, logs, cluster)
     except KeyboardInterrupt:
         _say(f"no longer following; job {job} goes on (scancel {job} ends it)")
         return 130
@@ -132,9 +171,8 @@ def _say(text: str) -> None:
     print(f"hpcai.submit: {text}", file=sys.stderr, flush=True)
 
 
-def _job(chosen: argparse.Namespace, training: list[str], whole: Options, tasks: list[list[str]]) -> script.Job:
+def _job(chosen: argparse.Namespace, words: list[str], folder: Path, elastic: str | None, tasks: list[list[str]]) -> script.Job:
     """The settings of the script. Paths are absolute, except in options of training, so that any folder can submit it again."""
-    folder = Path(str(whole.run_dir)).absolute()
     return script.Job(
         name=os.path.basename(os.path.abspath(folder)) or "hpcai" if chosen.name is None else chosen.name,
         nodes=chosen.nodes,
@@ -147,13 +185,14 @@ def _job(chosen: argparse.Namespace, training: list[str], whole: Options, tasks:
         signal_seconds=chosen.signal_seconds,
         max_restarts=chosen.max_restarts,
         launcher=chosen.launcher,
-        elastic=whole.elastic,
+        elastic=elastic,
         log=quoting.log_pattern(str(folder), "slurm-%A_%a.log" if tasks else "slurm-%j.log"),
         python=sys.executable,
         site=_site(chosen.site),
-        arguments=training,
+        arguments=words,
         tasks=tasks,
         more=chosen.sbatch,
+        max_parallel=chosen.max_parallel,
     )
 
 

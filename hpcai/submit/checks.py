@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import re
+import shutil
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
@@ -89,6 +90,28 @@ def check(options: Options, ranks: int, time: str, lead_s: int) -> str:
     found = walltime.measured(options, ranks)
     goes_on = found is not None and found.where == Path(str(options.run_dir))
     return walltime.check(time, lead_s, found, total_steps(options, dataset), goes_on)
+
+
+def program_name(command: Sequence[str]) -> str:
+    """Return the name of a user's program. Raises: UsageError if its file is missing; a module is only looked for in the job."""
+    first = command[0]
+    if first == "-m":
+        module = command[1] if len(command) > 1 else ""
+        if not re.fullmatch(r"\w[\w.-]*", module):
+            raise UsageError(f"expected a module after -m, got {module!r}; write -- -m package.module")
+        return module
+    if not (os.path.isfile(first) if first.endswith(".py") else shutil.which(first)):
+        raise UsageError(
+            f"expected an existing FILE.py, an executable, -m MODULE or options of hpcai.train after --, got {first!r}; "
+            "check the path, and write ./NAME for an executable in this folder"
+        )
+    return Path(first).stem
+
+
+def check_program(folder: Path, time: str, lead_s: int) -> None:
+    """Raise UsageError if a program's logs cannot be written to the folder, or the signal would come before the job starts."""
+    _writable(folder)
+    walltime.check(time, lead_s, None, None, False)
 
 
 def data(options: Options) -> Dataset | None:

@@ -52,6 +52,7 @@ class Job(NamedTuple):
     arguments: Sequence[str] = ()
     tasks: Sequence[Sequence[str]] = ()
     more: Sequence[str] = ()
+    max_parallel: int | None = None
 
 
 def train(job: Job) -> str:
@@ -59,21 +60,39 @@ def train(job: Job) -> str:
 
     Raises: UsageError for texts that a script cannot hold.
     """
+    does = "Trains on the nodes of this allocation, goes on from the newest checkpoint"
+    return _until_launch(job, does, "training") + parts.TRAIN + parts.WAIT + parts.JUDGE
+
+
+def program(job: Job) -> str:
+    """The batch script of any program, which is requeued when it exits with 85. `job.arguments` is its command line.
+
+    The job's Python runs a command line that begins with FILE.py or -m. Raises: UsageError, as `train`.
+    """
+    for word in job.arguments:
+        quoting.check("the program's command line", word)
+    does = "Runs a program on the nodes of this allocation, passes USR1 on to it"
+    return _until_launch(job, does, "the program") + parts.PROGRAM + parts.WAIT + parts.LOST + parts.PROGRAM_ENDED
+
+
+def _until_launch(job: Job, does: str, work: str) -> str:
+    """The part that `train` and `program` share: the request, the settings, signal handling and the choice of the launcher."""
     job = _checked(job)
+    limit = f"%{job.max_parallel:d}" if job.max_parallel else ""
     lines = [
         "#!/bin/bash",
-        "# Trains on the nodes of this allocation, goes on from the newest checkpoint, and asks for another allocation when",
+        f"# {does}, and asks for another allocation when",
         "# this one ends first. Written by `python -m hpcai.submit`; slurm/README.md says how to use it by hand.",
         *_asked(job),
         "#SBATCH --requeue",
         "#SBATCH --open-mode=append",
         f"#SBATCH --signal=B:USR1@{job.signal_seconds}",
-        *([f"#SBATCH --array=0-{len(job.tasks) - 1}"] if job.tasks else []),
+        *([f"#SBATCH --array=0-{len(job.tasks) - 1}{limit}"] if job.tasks else []),
         *(f"#SBATCH {_further(option)}" for option in job.more),
         "",
         *_settings(job),
         f"max_restarts={job.max_restarts}",
-        "work=training",
+        f"work={quote(work)}",
         f"elastic={quote(job.elastic) if job.elastic else '${HPCAI_ELASTIC:-never}'}",
         f"options=({' '.join(map(quote, job.arguments))})",
     ]
@@ -82,7 +101,7 @@ def train(job: Job) -> str:
         lines += [f"    {i}) options+=({' '.join(map(quote, task))}) ;;" for i, task in enumerate(job.tasks)]
         last = f"error: this script has tasks 0 to {len(job.tasks) - 1}, not '$SLURM_ARRAY_TASK_ID'"
         lines += [f'    *) echo "{last}" >&2; exit 2 ;;', "esac"]
-    return "\n".join(lines) + "\n" + parts.SAY + parts.ASKED + parts.LAUNCH + parts.TRAIN + parts.WAIT + parts.JUDGE
+    return "\n".join(lines) + "\n" + parts.SAY + parts.ASKED + parts.LAUNCH
 
 
 def serve(job: Job) -> str:

@@ -12,13 +12,16 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from hpcai.errors import HpcaiError, UsageError
+from hpcai.errors import HpcaiError, UsageError, counted
 
 POLL_S = 1.0
 """Seconds between two reads of a followed log; Slurm is asked at every third read."""
 
 GONE_AFTER = 5
-"""After how many unanswered questions in a row a job is no longer followed."""
+"""Following stops after this many answers in a row that do not list the job."""
+
+UNREACHABLE_AFTER = 200
+"""Following stops after this many failed queries in a row: ten minutes or more, enough for a restart of the controller."""
 
 FAILED = {"CANCELLED": 143, "TIMEOUT": 124}
 """Exit codes for jobs that ended without one of their own; others are 1."""
@@ -27,6 +30,16 @@ READ_BYTES = 1 << 20
 """A followed log is read in pieces of this size."""
 
 GOING = {"PENDING", "CONFIGURING", "RUNNING", "COMPLETING", "SUSPENDED", "REQUEUED", "RESIZING", "STOPPED", "SIGNALING"}
+"""The common states of a job that has not ended. Slurm's versions add more, so `follow` tests for ENDED."""
+
+MAY_REQUEUE = {"PREEMPTED", "NODE_FAIL"}
+"""States that Slurm may change to PENDING; they are final only if the next answer repeats them."""
+
+ENDED = {"COMPLETED", "FAILED", "CANCELLED", "TIMEOUT", "OUT_OF_MEMORY", "BOOT_FAIL", "DEADLINE", *MAY_REQUEUE}
+"""The final states of a job."""
+
+States = dict[str, tuple[str, str]]
+"""State and CODE:SIGNAL by job ID, which is JOB_INDEX for a task of an array."""
 
 
 def require() -> None:
@@ -44,13 +57,18 @@ def trial(script: str) -> None:
 
 def submit(path: Path) -> str:
     """Queue the script; returns the job's number. Raises: HpcaiError if Slurm rejects it."""
+    return enqueue(path)[0]
+
+
+def enqueue(path: Path) -> tuple[str, str]:
+    """Like `submit`, but return the job's number and its cluster, which is empty unless sbatch was given --clusters."""
     done = _sbatch("--parsable", str(path.absolute()))
     if done.returncode:
         raise HpcaiError(f"Slurm refused {path}: {_words(done.stderr)}")
-    found = re.search(r"^([0-9]+)(;.*)?$", done.stdout.strip().rpartition("\n")[2])
+    found = re.search(r"^([0-9]+)(?:;(.*))?$", done.stdout.strip().rpartition("\n")[2])
     if not found:
         raise HpcaiError(f"sbatch took {path} but did not say the job's number: {_words(done.stdout)}; squeue --me lists jobs")
-    return found[1]
+    return found[1], found[2] or ""
 
 
 def _sbatch(*words: str, given: str | None = None) -> subprocess.CompletedProcess[str]:
@@ -62,27 +80,54 @@ def _words(stderr: str) -> str:
     return "; ".join(line for line in lines if line) or "without saying why"
 
 
-def follow(job: str, logs: Sequence[Path]) -> int:
-    """Print what is added to the logs until all tasks of the job have ended, through requeues. Returns the job's exit code."""
-    outcomes: dict[str, tuple[str, str]] = {}
-    read, unanswered, rounds = dict.fromkeys(logs, 0), 0, 0
-    while True:
+def follow(job: str, logs: Sequence[Path], cluster: str = "") -> int:
+    """Print what is added to the logs, one for each task, until all tasks of the job have ended, through requeues.
+
+    Returns: the largest exit code of the tasks. A task whose result Slurm does not report counts as 1.
+    """
+    flags = [f"--clusters={cluster}"] if cluster else []
+    seen: States = {}
+    read = dict.fromkeys(logs, 0)
+
+    def print_logs() -> None:
         for i, log in enumerate(logs):
             read[log] = _print_new(log, read[log], f"[{i}] " if len(logs) > 1 else "")
-        if rounds % 3 == 0:
-            states = _states(job)
-            unanswered = 0 if states else unanswered + 1
-            outcomes = states or outcomes
-            ended = bool(states) and all(state not in GOING for state, _ in states.values())
-            if (ended and len(states) >= len(logs)) or unanswered >= GONE_AFTER:
+
+    unlisted = failures = 0
+    while unlisted < GONE_AFTER and failures < UNREACHABLE_AFTER:
+        states = _states(job, *flags)
+        failures = failures + 1 if states is None else 0
+        unlisted = unlisted + 1 if states == {} else 0
+        if states:
+            may_requeue = any(now[0] in MAY_REQUEUE and seen.get(task) != now for task, now in states.items())
+            seen |= states  # the controller forgets a task MinJobAge seconds after its end
+            if _ended(states) == states and not may_requeue:
                 break
-        rounds += 1
-        time.sleep(POLL_S)
-    for i, log in enumerate(logs):
-        _print_new(log, read[log], f"[{i}] " if len(logs) > 1 else "")
-    said = ", ".join(sorted({state for state, _ in outcomes.values()})) or "not known to Slurm any more"
-    print(f"hpcai.submit: job {job}: {said}", file=sys.stderr, flush=True)
-    return max((_code(*outcome) for outcome in outcomes.values()), default=1)
+        for _ in range(3):
+            print_logs()
+            time.sleep(POLL_S)
+    print_logs()
+    results = _ended(seen)
+    if len(results) < len(logs):
+        results = _ended(_accounted(job, *flags)) | results
+    return _report(job, results, len(logs))
+
+
+def _ended(states: States) -> States:
+    return {task: result for task, result in states.items() if result[0] in ENDED}
+
+
+def _report(job: str, results: States, tasks: int) -> int:
+    """Print the job's final states and each failed task on stderr, and return the job's exit code."""
+    codes = {task: _code(*result) for task, result in results.items()}
+    lines = [f"task {task}: {results[task][0]}, exit code {code}" for task, code in codes.items() if code and tasks > 1]
+    states = sorted({state for state, _ in results.values()})
+    unknown = max(1, tasks) - len(results)
+    if unknown > 0:
+        states.append(f"no result from Slurm for {counted(unknown, 'task')}; see the log and squeue -j {job}")
+    for line in (*lines, f"job {job}: {', '.join(states)}"):
+        print(f"hpcai.submit: {line}", file=sys.stderr, flush=True)
+    return max([int(unknown > 0), *codes.values()])
 
 
 def _print_new(log: Path, start: int, mark: str) -> int:
@@ -110,31 +155,58 @@ def _read(log: Path, start: int) -> bytes:
         return file.read(READ_BYTES)
 
 
-def _states(job: str) -> dict[str, tuple[str, str]]:
-    """State and exit code of each task of a job, by the task's number; empty if Slurm does not answer."""
+def _query(*command: str) -> tuple[str, str]:
+    """Return stdout and stderr of a Slurm command; both are empty if it is not installed."""
+    variables = os.environ | {"SLURM_BITSTR_LEN": "0"}  # otherwise Slurm cuts lists of tasks after 64 characters
     try:
-        done = subprocess.run(
-            ["scontrol", "show", "job", job], capture_output=True, encoding="utf-8", errors="replace", timeout=60, check=False
-        )
-    except (OSError, subprocess.TimeoutExpired):
-        return {}
-    return _parsed(done.stdout)
+        done = subprocess.run(command, env=variables, capture_output=True, encoding="utf-8", errors="replace", timeout=60)
+    except subprocess.TimeoutExpired:
+        return "", "timed out"
+    except OSError:
+        return "", ""
+    return done.stdout, done.stderr
 
 
-def _parsed(said: str) -> dict[str, tuple[str, str]]:
+def _states(job: str, *flags: str) -> States | None:
+    """Return the tasks of a job that the controller still knows, or None if the query failed."""
+    out, errors = _query("scontrol", *flags, "show", "job", job)
+    return None if errors and not out and "Invalid job id" not in errors else _parsed(out)
+
+
+def _accounted(job: str, *flags: str) -> States:
+    """Return the tasks of a job from the accounting database; empty if the site has none."""
+    out, _ = _query("sacct", *flags, "--noheader", "--parsable2", "--allocations", "--format=JobID,State,ExitCode", "-j", job)
+    rows = re.findall(r"^(\d+)(?:_\[?([^]|]+)]?)?\|(\w+)[^|]*\|(\d+:\d+)$", out, re.MULTILINE)
+    return {task: (state, code) for number, indices, state, code in rows for task in _task_ids(number, indices)}
+
+
+def _task_ids(job: str, indices: str | None) -> list[str]:
+    """Return the job IDs of a record. The tasks of an array that have not started share one record.
+
+    >>> _task_ids("7", None), _task_ids("7", "0,2-3%2"), _task_ids("7", "1-5:4")
+    (['7'], ['7_0', '7_2', '7_3'], ['7_1', '7_5'])
+    """
+    ranges = re.findall(r"(\d+)(?:-(\d+)(?::([1-9]\d*))?)?", (indices or "").partition("%")[0])
+    return [f"{job}_{i}" for first, last, step in ranges for i in range(int(first), int(last or first) + 1, int(step or 1))] or [
+        job
+    ]
+
+
+def _parsed(said: str) -> States:
     r"""State and exit code by task, from the output of `scontrol show job`. Names, comments and paths may hold any text,
     but they begin no line.
 
     >>> _parsed("JobId=7 JobName=x JobState=FAILED\n   JobState=RUNNING Reason=None\n   Requeue=1 Restarts=0 ExitCode=0:0\n")
     {'7': ('RUNNING', '0:0')}
     """
-    found = {}
+    found: States = {}
     for record in re.split(r"^(?=JobId=)", said, flags=re.MULTILINE):
         number = re.match(r"JobId=(\d+)", record)
         state = re.search(r"^ +JobState=(\w+)", record, re.MULTILINE)
         code = re.search(r"^ +Requeue=\d+ (?:\w+=\d+ )*ExitCode=(\d+:\d+)", record, re.MULTILINE)
         if number and state and code:
-            found[number[1]] = state[1], code[1]
+            array = re.search(r" ArrayJobId=(\d+) ArrayTaskId=(\S*)", record.partition("JobName=")[0])
+            found |= dict.fromkeys(_task_ids(array[1], array[2]) if array else [number[1]], (state[1], code[1]))
     return found
 
 

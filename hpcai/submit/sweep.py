@@ -41,12 +41,8 @@ def axes(sweeps: Sequence[str]) -> dict[str, list[str]]:
     """
     found: dict[str, list[str]] = {}
     for text in sweeps:
-        name, _, values = text.partition("=")
-        name = name.strip().removeprefix("--").replace("_", "-")
+        name, parts = _axis(text)
         name = RENAMED.get(name.replace("-", "_"), name).replace("_", "-")
-        parts = [part.strip() for part in values.split(";" if ";" in values else ",")]
-        if not name or not all(parts) or len(set(parts)) < len(parts):
-            raise UsageError(f"--sweep wants OPTION=VALUE,VALUE,... with different values, got {text!r}")
         if name.replace("-", "_") not in Options.__dataclass_fields__ or name in OWN or name in found:
             known = [one.replace("_", "-") for one in Options.__dataclass_fields__]
             near = meant(name, known) if name not in known else ""
@@ -55,6 +51,40 @@ def axes(sweeps: Sequence[str]) -> dict[str, list[str]]:
             )
         found[name] = parts
     return found
+
+
+def _axis(text: str) -> tuple[str, list[str]]:
+    """Split `NAME=V,V,...` into the name and the values. Raises: UsageError for other texts and equal values."""
+    name, _, values = text.partition("=")
+    name = name.strip().removeprefix("--")
+    parts = [part.strip() for part in values.split(";" if ";" in values else ",")]
+    if not name or not all(parts) or len(set(parts)) < len(parts):
+        raise UsageError(f"--sweep wants OPTION=VALUE,VALUE,... with different values, got {text!r}")
+    return name, parts
+
+
+def _combinations(varied: dict[str, list[str]]) -> list[list[tuple[str, str]]]:
+    """Return all combinations, each as pairs of name and value. Raises: UsageError for more than MOST."""
+    count = math.prod(map(len, varied.values()))
+    if count > MOST:
+        raise UsageError(f"--sweep asks for {count:,} runs and allows {MOST:,} at most; vary fewer options or values")
+    return [list(zip(varied, values, strict=True)) for values in itertools.product(*varied.values())]
+
+
+def program_flags(sweeps: Sequence[str]) -> list[list[str]]:
+    """Return the flags of each task of a sweep over a user's program. Names keep their spelling.
+
+    >>> program_flags(["step_size=1,2", "seed=0"])
+    [['--step_size=1', '--seed=0'], ['--step_size=2', '--seed=0']]
+
+    Raises: UsageError for an invalid text, an option that is given twice, and more than MOST tasks.
+    """
+    varied: dict[str, list[str]] = {}
+    for name, values in map(_axis, sweeps):
+        if name in varied:
+            raise UsageError(f"--sweep: expected each option once, got {name!r} twice; list all its values in one --sweep")
+        varied[name] = values
+    return [[f"--{name}={value}" for name, value in pairs] for pairs in _combinations(varied) if pairs]
 
 
 def runs(arguments: Sequence[str], sweeps: Sequence[str]) -> list[tuple[list[str], Options]]:
@@ -71,12 +101,8 @@ def runs(arguments: Sequence[str], sweeps: Sequence[str]) -> list[tuple[list[str
             raise UsageError(
                 f"--{name.replace('_', '-')} {getattr(whole, name)} is one file for all runs of --sweep; leave it out"
             )
-    count = math.prod(map(len, varied.values()))
-    if count > MOST:
-        raise UsageError(f"--sweep asks for {count:,} runs and allows {MOST:,} at most; vary fewer options or values")
     found = []
-    for values in itertools.product(*varied.values()):
-        pairs = list(zip(varied, values, strict=True))
+    for pairs in _combinations(varied):
         below = _folder(Path(str(whole.run_dir)), pairs)
         if len(os.fsencode(below)) > NAME_BYTES:
             raise UsageError(
