@@ -83,7 +83,7 @@ def findings(comm: Communicator) -> Iterator[Finding]:
         yield (
             "  visible GPUs",
             "expected a node's ranks to have access to the same GPUs, got different ones: cgroups or containers isolate them, "
-            "which blocks CUDA IPC; use srun --gpu-bind=none, or one container a node",
+            "which blocks CUDA IPC; request GPUs by --gpus-per-node, or use one container a node",
             False,
         )
     yield "  between ranks", *comm.on_root(lambda: _node(trial("node")))

@@ -20,7 +20,7 @@ from typing import Any, NamedTuple, NoReturn
 import numpy as np
 
 from hpcai.comm.diagnosis import stall
-from hpcai.comm.launch import host
+from hpcai.comm.launch import cores, host
 from hpcai.comm.launch.launcher import launch
 from hpcai.comm.wire import Wire
 from hpcai.comm.wires import attach_rights, mapping, staging, ulfm
@@ -45,7 +45,7 @@ class Node:
 
     def __init__(self, wire: Wire, desks: Array):
         self.wire, self.desks, self.given_up = wire, desks, False
-        crowded = launch().local_size > (os.cpu_count() or 1) or wire.size > (os.cpu_count() or 1)
+        crowded = max(launch().local_size, wire.size) > cores.node_cores()
         self.native = native.node(wire.rank, wire.size, desks, stall.timeout_s(), crowded)
         self.pool = Pool(wire, self._allocate, self._give_back)
         self.blocks = self.pool.blocks
