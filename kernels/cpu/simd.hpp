@@ -29,9 +29,10 @@ struct Vectorised<Loop> {
     __attribute__((target(HPCAI_AVX512))) static Result avx512(Arguments... arguments) { return Loop(arguments...); }
 #endif
     static Result call(Arguments... arguments) {
+        [[maybe_unused]] const Simd set = simd();
 #if defined(HPCAI_AVX2)
-        if (simd() == Simd::AVX512) return avx512(arguments...);
-        if (simd() == Simd::AVX2) return avx2(arguments...);
+        if (set == Simd::AVX512) return avx512(arguments...);
+        if (set == Simd::AVX2) return avx2(arguments...);
 #endif
         return baseline(arguments...);
     }
