@@ -28,6 +28,12 @@ else()
                         ${CPU}/door.cpp ${CPU}/integers.cpp ${CPU}/layers.cpp ${CPU}/levels.cpp ${CPU}/sparse.cpp ${CPU}/svmlight.cpp
                         ${CPU}/tcp_ring.cpp)
     target_include_directories(_native SYSTEM PRIVATE ${Python_NumPy_INCLUDE_DIRS})
+    # numpy loads the system's C++ library first, which is too old for a newer compiler from a module or from conda.
+    include(CheckLinkerFlag)
+    check_linker_flag(CXX -static-libstdc++ HAS_STATIC_LIBSTDCXX)
+    if(HAS_STATIC_LIBSTDCXX AND NOT HPCAI_SANITIZE)
+        target_link_options(_native PRIVATE -static-libstdc++ LINKER:--exclude-libs,ALL)
+    endif()
     install(TARGETS _native LIBRARY DESTINATION hpcai)
 endif()
 target_include_directories(${BUILT} PRIVATE kernels/include)

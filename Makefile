@@ -37,7 +37,7 @@ STARTING := tests/train/elastic/test_recover.py tests/train/test_script.py tests
 
 # Tests of what calls the kernels, for `make asan`; of collectives only those in shared memory, on 3 threads.
 CHECKED := tests/ops tests/data/test_svmlight.py tests/compress tests/reduce tests/optim tests/nn/test_arguments.py tests/nn/test_sequence.py \
-    tests/comm/wires/test_node.py tests/comm/wires/test_node_failures.py tests/comm/test_collectives.py
+    tests/comm/wires/test_node.py tests/comm/test_collectives.py
 
 # One case of each test, always the same.
 ONE_CASE := HPCAI_SHARE=1000+ HPCAI_SHARE_SEED=0
@@ -151,7 +151,7 @@ torture: $(VENV)/dev-$(MPI)  ## 1,000 ranks killed in runs, 1,000 within collect
 	$(if $(filter openmpi,$(MPI)),python -m tests.torture --kills 100 --replicas)
 	$(if $(filter openmpi,$(MPI)),python -m tests.torture --kills 300 --servers async --upon 0.3)
 	$(if $(filter openmpi,$(MPI)),HPCAI_TORTURE=1000 pytest tests/comm/test_killed.py --timeout 7200)
-	python -m tests.comm.histories 1000 $(SEED)
+	HPCAI_TORTURE=1000 pytest tests/comm/wires/test_node_failures.py -k histories
 	HPCAI_TORTURE=1000 pytest tests/checkpoint/test_format.py -k kill --timeout 1800
 
 serve-torture: $(VENV)/dev-$(MPI)  ## servers: 100 ranks killed, 100 frozen, 1,000 clients that hang up, ten minutes of overload

@@ -36,7 +36,7 @@ def recorded(output: list[str]) -> Iterator[None]:
 
 def first_error(output: str, error: BaseException) -> str:
     """Return the first error of the compiler or else of CMake in one line, with the compiler's version."""
-    line = re.search(r"^(.*\berror: .*)", output, re.M) or re.search(r"^CMake Error[^\n]*?:\s((?:.+\n)+)", output, re.M)
+    line = re.search(r"^(.*\berror: .*)", output, re.M) or re.search(r"^CMake Error[^\n]*?:\s((?:  .*\n|\n)+|.*)", output, re.M)
     compiler = re.search(r"CXX compiler identification is (.*\d)", output)
     text = line[1].replace(f"{Path.cwd()}/", "") if line else f"{type(error).__name__}: {error}"
     return " ".join((f"{compiler[1]}: {text}" if compiler else text).split())[:400]

@@ -45,7 +45,7 @@ for compiler in "$@"; do
         CXX=$compiler pip wheel -q --no-deps -w wheel .
         python -m zipfile -e wheel/*.whl .
     fi
-    "$python" -c 'import os, hpcai._native as kernels; assert kernels.__file__.startswith(os.getcwd()); print(kernels.lanes())'
+    "$python" -c 'import os, numpy, hpcai._native as kernels; assert kernels.__file__.startswith(os.getcwd()); print(kernels.lanes())'
     HPCAI_SHARE=1 "$python" -m pytest -q -rf --tb=short tests/comm/test_same_bytes.py
     "$python" -m pytest -q -rf --tb=short -m "not slow" -k "not numba and not the_text_for" "${TESTS[@]}"
     popd > /dev/null

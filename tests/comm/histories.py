@@ -31,7 +31,7 @@ ELEMENTS, UNTOUCHED, TIMEOUT_S, CALLS = 1 << 19, -7, 0.08, 3
 STARTING, CALLING, STOPPED, RETURNED, REUSED = range(5)
 """The states of a rank; a killed rank counts as REUSED."""
 
-LIBC = ctypes.CDLL("librt.so.1")
+LIBC, PRELOADED = ctypes.CDLL("librt.so.1"), ctypes.CDLL(None)
 
 
 def until(condition):
@@ -154,6 +154,8 @@ class History:
         if fault and rank == self.victim:
             if fault in ("late", "interrupted"):
                 time.sleep(TIMEOUT_S * (0.5 + 1.5 * chance))
+            elif fault == "frozen" and chance > 0.5 and hasattr(PRELOADED, "freeze_before_next_write"):
+                PRELOADED.freeze_before_next_write()
             else:
                 time.sleep(0.005)  # the last rank to arrive begins its work at once
                 timer = signal_after(signal.SIGSTOP if fault == "frozen" else signal.SIGKILL, 1 + int(chance**2 * (x.size + 5e4)))

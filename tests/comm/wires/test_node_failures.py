@@ -46,10 +46,27 @@ def test_a_rank_that_comes_after_the_time_limit_fails_and_changes_nothing(kind, 
     assert [np.unique(x).tolist() for x in threads.run(2, program)] == [[1], [7]]
 
 
+FREEZING = """
+#include <signal.h>
+#include <sys/syscall.h>
+#include <unistd.h>
+static int armed;
+void freeze_before_next_write(void) { armed = 1; }
+long process_vm_writev(int pid, void* local, long locals, void* remote, long remotes, long flags) {
+    if (armed) armed = 0, raise(SIGSTOP);
+    return syscall(SYS_process_vm_writev, pid, local, locals, remote, remotes, flags);
+}
+"""
+"""Freezes a rank between its last check and its system call, which a timer hardly ever hits."""
+
+
 @pytest.mark.slow
-def test_random_histories_of_failures_change_no_memory():
-    done = subprocess.run([sys.executable, "-m", "tests.comm.histories", "40"], capture_output=True, text=True)
-    assert "40 of 40 histories were right" in done.stdout, done.stderr
+def test_random_histories_of_failures_change_no_memory(tmp_path):
+    count, library = os.environ.get("HPCAI_TORTURE", "40"), tmp_path / "freezing.so"
+    subprocess.run(["cc", "-shared", "-fPIC", "-xc", "-", "-o", library], input=FREEZING, text=True, check=True)
+    variables = os.environ | {"LD_PRELOAD": f"{os.environ.get('LD_PRELOAD', '')} {library}"}
+    done = subprocess.run([sys.executable, "-m", "tests.comm.histories", count], capture_output=True, text=True, env=variables)
+    assert f"{count} of {count} histories were right" in done.stdout, done.stderr
 
 
 @pytest.mark.parametrize("kind", KINDS)
