@@ -3,7 +3,7 @@ import json
 import numpy as np
 import pytest
 
-from hpcai.data.targets import MOST_CLASSES, targets
+from hpcai.data.targets import MOST_CLASSES, decoded, encoded, targets
 from hpcai.errors import DataError
 
 BIG = 2**53
@@ -109,3 +109,11 @@ def test_what_cannot_be_learnt_is_warned_of():
     assert "nothing to learn" in constant.warnings[0]
     np.testing.assert_allclose(constant.test[:, 0], [0, 0.25])
     assert constant.unit == 1
+
+
+def test_classes_keep_their_numbers_where_their_order_is_not_the_sorted_one():
+    numbers = [2, 0, 1, 1]
+    for values in (["2", "3", "10"], ["oak", "ash", "elm"], [7, -1, 3]):
+        label, labels = {"kind": "classes", "values": values}, [values[i] for i in numbers]
+        assert encoded(np.array(labels), label).tolist() == numbers
+        assert decoded(np.eye(3)[numbers], 3, label).tolist() == labels

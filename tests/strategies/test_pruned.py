@@ -7,6 +7,7 @@ import pytest
 
 from hpcai import nn
 from hpcai.errors import CheckpointError, UsageError
+from hpcai.strategies.pruned import Plan
 from hpcai.train.trained import fit, load
 from tests.train.test_loop import options, train
 
@@ -281,3 +282,9 @@ def test_any_mesh_leaves_the_same_two_of_four(tmp_path, text, ranks, mesh):
         inputs_last = name.endswith(("qkv.weight", "up.weight"))
         four = (array if inputs_last else array.reshape(-1, array.shape[-1]).T).reshape(-1, 4)
         assert ((four != 0).sum(1) == 2).all(), name
+
+
+def test_weights_are_ranked_at_the_end_also_if_it_lies_between_two_rankings():
+    plan = Plan(0.8, begin=3, end=13, every=4)
+    assert [step for step in range(20) if plan.due(step)] == [7, 11, 13, 15, 19]
+    assert plan.at(11) == plan.at(12) < plan.at(13) == 0.8

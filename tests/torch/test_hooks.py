@@ -116,3 +116,14 @@ def test_ranks_may_run_out_of_data(world):
         for x in torch.ones(3 + dist.get_rank(), 2, next(net.parameters()).shape[1]):
             net(x).sum().backward()
     assert all(parameter.grad.isfinite().all() for parameter in net.parameters())
+
+
+@pytest.mark.mpi
+@pytest.mark.slow
+def test_gradients_of_each_dtype_become_the_mean_of_the_ranks(world):
+    for dtype in (torch.float16, torch.bfloat16, torch.float32, torch.float64):
+        for how in ("none", "bf16"):
+            net = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 1, bias=False, dtype=dtype), process_group=world)
+            hpcai.torch.hook(net, how, smallest=1)
+            net(torch.full((1, 8), 2.0 * dist.get_rank() + 1, dtype=dtype)).sum().backward()
+            assert net.module.weight.grad[0].tolist() == pytest.approx([dist.get_world_size()] * 8, rel=0.01), (dtype, how)

@@ -87,3 +87,16 @@ def test_a_sampler_shares_out_what_is_left(shuffle):
     state.commit()
     state.restore()
     assert list(sampler) == []
+
+
+def test_steps_after_a_restore_leave_the_commit_as_it_was():
+    state = state_of(losses=[])
+    for keep in (state.commit, state.sync):
+        step(state)
+        keep()
+        committed = values(state)
+        for _ in range(2):
+            step(state)
+            state.losses.append(1.0)
+            state.restore()
+            assert (values(state), state.losses) == (committed, [])

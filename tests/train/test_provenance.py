@@ -58,4 +58,9 @@ def test_the_codes_commit_and_its_changes(tmp_path, monkeypatch):
     (tmp_path / "mine.py").write_text("one = 2\n")
     assert code()["commit"] == clean["commit"]
     assert len(code()["changes"]) == 64
+    edited = code()
+    git("add", ".")
+    assert code() == edited, "staged changes count too"
+    (tmp_path / "mine.py").unlink()
+    assert code()["changes"] not in ("", edited["changes"])
     provenance.surroundings.cache_clear()

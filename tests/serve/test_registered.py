@@ -1,0 +1,27 @@
+"""With --public-key a server takes only the versions that this key has signed."""
+
+import pytest
+
+from hpcai.comm import threads
+from hpcai.errors import CheckpointError
+from hpcai.parallel.mesh import Sizes, mesh
+from hpcai.registry import changes
+from hpcai.registry.folder import Registry
+from hpcai.serve import registered
+from hpcai.serve.settings import Settings
+from tests.registry.made import checkpoint
+from tests.trust.test_bundle import pair
+
+
+def test_versions_of_another_key_or_of_none_are_not_served(tmp_path):
+    (ours, public), (theirs, _) = pair(tmp_path), pair(tmp_path, name="other")
+    registry, alone = Registry(tmp_path / "models"), mesh(threads.alone(), Sizes())
+    for seed, key in enumerate((ours, theirs, "")):
+        changes.register(registry, "ash", checkpoint(tmp_path / f"run{seed}", seed), key)
+    _, load = registered.source(Settings(registry=registry.name, public_key=public))
+    _, load_any = registered.source(Settings(registry=registry.name))
+    load("ash/1", alone)
+    for version in ("ash/2", "ash/3"):
+        load_any(version, alone)
+        with pytest.raises(CheckpointError, match=f"{version} is not taken"):
+            load(version, alone)
