@@ -101,7 +101,8 @@ bool fold(Type type, Op op, void* acc, const void* x, std::size_t n) {
 bool fold_ranks(Type type, Op op, void* const* outs, int n_outs, const void* const* xs, int ranks, long divisor, std::size_t from,
                 std::size_t to) {
     if (!is_known(type, op)) return false;
-    reductions(type).fold_ranks[op](outs, n_outs, xs, ranks, divisor, from, to);
+    const bool few_floats = type == F32 && to - from <= 8;  // the SIMD kernels would copy them to fill a register
+    (few_floats ? kReductions<float> : reductions(type)).fold_ranks[op](outs, n_outs, xs, ranks, divisor, from, to);
     return true;
 }
 

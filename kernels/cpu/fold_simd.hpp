@@ -164,7 +164,8 @@ __attribute__((always_inline)) inline void fold_block(T* const* outs, int n_outs
 
 // The last elements, fewer than a block, in copies that have room for one.
 template <class Op, class T>
-inline void fold_rest(T* const* outs, int n_outs, const T* const* xs, int ranks, float divisor, std::size_t at, std::size_t n) {
+__attribute__((noinline)) void fold_rest(T* const* outs, int n_outs, const T* const* xs, int ranks, float divisor,
+                                         std::size_t at, std::size_t n) {
     for (std::size_t i = 0; i < n; i += kWidth) {
         const std::size_t count = n - i < kWidth ? n - i : kWidth;
         T copy[kWidth] = {};
@@ -189,28 +190,34 @@ inline void prefetch_block(const T* const* xs, int ranks, std::size_t at, std::s
         for (std::size_t i = 0; i < kBlock; i += 64 / sizeof(T)) __builtin_prefetch(xs[r] + at + ahead + i);
 }
 
+// The whole blocks of two ranks, with the pointers in registers. Returns where the rest begins.
+template <class Op, int kOuts, class T>
+inline std::size_t fold_two(T* const* outs, const T* const* xs, float divisor, std::size_t at, std::size_t to) {
+    T* const out[] = {outs[0], outs[kOuts - 1]};
+    const T* const x[] = {xs[0], xs[1]};
+    for (; at + kBlock <= to; at += kBlock) {
+        prefetch_block(x, 2, at, to);
+        fold_block<Op>(out, kOuts, x, 2, divisor, at);
+    }
+    return at;
+}
+
 template <class Op, class T>
 void fold_ranks(void* const* outs, int n_outs, const void* const* xs, int ranks, long divisor, std::size_t from, std::size_t to) {
     auto* const* out = reinterpret_cast<T* const*>(outs);
     auto* const* x = reinterpret_cast<const T* const*>(xs);
     std::size_t at = from;
-    if (ranks == 2 && n_outs == 2) {  // the commonest: the compiler sees the count
-        for (; at + kBlock <= to; at += kBlock) {
-            prefetch_block(x, 2, at, to);
-            fold_block<Op>(out, 2, x, 2, float(divisor), at);
-        }
+    if (ranks == 2 && n_outs == 2) {
+        at = fold_two<Op, 2>(out, x, float(divisor), at, to);
     } else if (ranks == 2 && n_outs == 1) {
-        for (; at + kBlock <= to; at += kBlock) {
-            prefetch_block(x, 2, at, to);
-            fold_block<Op>(out, 1, x, 2, float(divisor), at);
-        }
+        at = fold_two<Op, 1>(out, x, float(divisor), at, to);
     } else {
         for (; at + kBlock <= to; at += kBlock) {
             prefetch_block(x, ranks, at, to);
             fold_block<Op>(out, n_outs, x, ranks, float(divisor), at);
         }
     }
-    fold_rest<Op>(out, n_outs, x, ranks, float(divisor), at, to - at);
+    if (at < to) fold_rest<Op>(out, n_outs, x, ranks, float(divisor), at, to - at);
 }
 
 // acc = acc OP x, acc in f32.

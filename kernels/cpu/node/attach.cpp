@@ -10,6 +10,7 @@
 namespace hpcai::cpu {
 namespace {
 
+constexpr std::size_t kPage = 4096;
 constexpr std::size_t kPiece = 64 << 10;    // bytes that are fetched for a fold or swap: they stay in the cache
 constexpr std::size_t kLongest = 16 << 20;  // bytes of one system call, which cannot be cancelled once it has begun
 
@@ -18,7 +19,7 @@ constexpr std::size_t kLongest = 16 << 20;  // bytes of one system call, which c
 bool allow_attach(int pid) { return prctl(PR_SET_PTRACER, static_cast<unsigned long>(pid), 0ul, 0ul, 0ul) == 0; }
 
 Attach::Attach(int rank, int size, Slot* slots, const Barrier& barrier)
-    : rank_(rank), size_(size), slots_(slots), barrier_(barrier), scratch_(new unsigned char[size * kPiece]), pieces_(size) {
+    : rank_(rank), size_(size), slots_(slots), barrier_(barrier), scratch_(new unsigned char[size * (kPiece + kPage)]), pieces_(size) {
     const auto ticks = std::uint64_t(std::chrono::steady_clock::now().time_since_epoch().count());
     slots_[rank_].probe = probe_ = reinterpret_cast<std::uintptr_t>(this) * 0x9e3779b97f4a7c15u ^ ticks;
     slots_[rank_].probe_address = reinterpret_cast<std::uintptr_t>(&probe_);
@@ -56,7 +57,7 @@ bool Attach::reduce(const Work& work) {
         const std::size_t bytes = std::min(kPiece, last - at);
         void* mine = work.x + at;
         for (int r = 0; r < size_; ++r) {
-            pieces_[r] = r == rank_ ? mine : scratch_.get() + r * kPiece;
+            pieces_[r] = r == rank_ ? mine : scratch_for(r, array_of(r) + at);
             if (r != rank_ && !copy_piece(READ, r, array_of(r) + at, pieces_[r], bytes)) return false;
         }
         work.fold(&mine, 1, pieces_.data(), {0, bytes / work.itemsize});
@@ -72,10 +73,17 @@ bool Attach::swap_rows(const Work& work, int other) {
         const std::size_t bytes = std::min(kPiece, to - at);
         const std::uint64_t theirs = array_of(other) + work.part(rank_).first + at;
         unsigned char* mine = work.x + work.part(other).first + at;
-        if (!copy_piece(READ, other, theirs, scratch_.get(), bytes) || !copy_piece(WRITE, other, theirs, mine, bytes)) return false;
-        copy(mine, scratch_.get(), bytes);
+        unsigned char* fetched = scratch_for(0, theirs);
+        if (!copy_piece(READ, other, theirs, fetched, bytes) || !copy_piece(WRITE, other, theirs, mine, bytes)) return false;
+        copy(mine, fetched, bytes);
     }
     return true;
+}
+
+// Linux copies fastest between addresses that are aligned alike but lie at different places in their pages (see copy.cpp).
+unsigned char* Attach::scratch_for(int index, std::uint64_t source) const {
+    unsigned char* begin = scratch_.get() + index * (kPiece + kPage);
+    return begin + (source + kPage / 2 - reinterpret_cast<std::uintptr_t>(begin)) % kPage;
 }
 
 // Between the same bytes of x and of another rank's array.

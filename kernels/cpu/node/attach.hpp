@@ -28,6 +28,7 @@ private:
 
     bool reduce(const Work& work);
     bool swap_rows(const Work& work, int other);
+    unsigned char* scratch_for(int index, std::uint64_t source) const;
     bool copy_range(Direction direction, int other, Range bytes, unsigned char* x);
     bool copy_piece(Direction direction, int other, std::uint64_t remote, void* local, std::size_t bytes);
     std::uint64_t array_of(int other) const { return slots_[other].announcements[announcement_].address; }

@@ -124,6 +124,18 @@ Status try_fast_path(PythonNode& node, PyObject* kind_name, PyObject* object, Py
     return run(node, work, key, object);
 }
 
+// Bound by hand: nanobind's dispatch takes a noticeable part of a short all-reduce.
+PyObject* call_fast_path(PyObject* self, PyObject* const* args, Py_ssize_t count) try {
+    if (count != 4) return PyErr_Format(PyExc_TypeError, "expected kind, x, op and root, got %zd arguments", count);
+    return PyLong_FromLong(try_fast_path(*nb::inst_ptr<PythonNode>(self), args[0], args[1], args[2], args[3]));
+} catch (nb::python_error& error) {
+    error.restore();
+    return nullptr;
+}
+
+PyMethodDef fast_path_method = {"try_fast_path", reinterpret_cast<PyCFunction>(reinterpret_cast<void (*)()>(call_fast_path)), METH_FASTCALL,
+                                nullptr};
+
 // A call that Python has checked, on a contiguous numpy array.
 int collective(PythonNode& node, int kind, int type, int op, long divisor, int root, nb::handle array, std::vector<std::int64_t> key) {
     if (!PyArray_Check(array.ptr())) throw nb::type_error("expected a numpy array");
@@ -154,9 +166,7 @@ void add_node(nb::module_& module) {
         .def("__init__", [](N* self, int rank, int size, Address slots, double timeout_s, bool crowded) {
             new (self) N(rank, size, reinterpret_cast<void*>(slots), timeout_s, crowded);
         })
-        .def("try_fast_path", [](N& node, nb::handle kind, nb::handle x, nb::handle op, nb::handle root) {
-            return int(try_fast_path(node, kind.ptr(), x.ptr(), op.ptr(), root.ptr()));
-        }, nb::arg().none(), nb::arg().none(), nb::arg().none(), nb::arg().none())
+        .def_prop_ro("try_fast_path", [](nb::handle_t<N> self) { return nb::steal(PyCFunction_New(&fast_path_method, self.ptr())); })
         .def("collective", &collective)
         .def("agree", &agree)
         .def("serve_python", &serve_python, nb::arg(), nb::arg().none(), nb::arg(), nb::arg())

@@ -49,6 +49,12 @@ Range sent_by(const Work& work, int rank) {
 }  // namespace
 
 bool Ring::run(const Work& work, bool has_first) {
+    if (has_first && is_short(work) && !shares_folds(work)) {  // as the loop below, in fewer instructions
+        for (int r = 0; r < size_; ++r) arrays_[r] = r == rank_ ? work.x : segment(r, work.bytes());
+        fold_segments(work, &arrays_[rank_], 1, 0, work.bytes());
+        advance(work.bytes());
+        return true;
+    }
     if (work.kind == ALLGATHER && both_ways && size_ == 2) return gather_both_ways(work, has_first);
     const std::size_t end = total_bytes(work);
     for (std::size_t at = 0; at < end; at += step(work)) {
@@ -129,8 +135,9 @@ void Ring::advance(std::size_t bytes) {
 
 // Fold bytes from `from` to `to` of arrays_, of which the others' are segments.
 void Ring::fold_segments(const Work& work, void* const* outs, int n_outs, std::size_t from, std::size_t to) const {
+    const int shift = __builtin_ctzl(work.itemsize);  // of the types that can be folded, all sizes are powers of two
     const auto fold = [&](std::size_t a, std::size_t b) {
-        work.fold(outs, n_outs, arrays_.data(), {a / work.itemsize, b / work.itemsize});
+        work.fold(outs, n_outs, arrays_.data(), {a >> shift, b >> shift});
     };
     if (!claims()) return fold(from, to);
     const auto* theirs = static_cast<const unsigned char*>(arrays_[1 - rank_]);
@@ -142,6 +149,7 @@ void Ring::fold_segments(const Work& work, void* const* outs, int n_outs, std::s
 }
 
 void Ring::put(const Work& work, std::size_t at) {
+    if (is_short(work)) return copy(segment(rank_, work.bytes()), work.x, work.bytes());
     const std::size_t bytes = segment_bytes(work, at), each = bytes / unsigned(size_);
     unsigned char* mine = segment(rank_, bytes);
     if (work.scatters()) {
