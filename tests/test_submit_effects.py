@@ -5,7 +5,8 @@ import subprocess
 
 import pytest
 
-from hpcai.submit import walltime
+from hpcai.errors import UsageError
+from hpcai.submit import sweep, walltime
 from tests.test_submit import run
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
@@ -57,3 +58,8 @@ def test_the_step_time_is_the_median_of_the_last_steps(tmp_path):
     (tmp_path / "metrics.jsonl").write_text("".join(json.dumps(line) + "\n" for line in lines))
     found = walltime._read(tmp_path, None, 2)
     assert (found.step_s, found.steps) == (0.011, 150)
+
+
+def test_two_runs_of_a_sweep_never_share_a_folder():
+    with pytest.raises(UsageError, match="got 'data=csv:a_b.csv' twice"):
+        sweep.runs([], ["data=csv:a/b.csv,csv:a_b.csv"])

@@ -101,9 +101,12 @@ def runs(arguments: Sequence[str], sweeps: Sequence[str]) -> list[tuple[list[str
             raise UsageError(
                 f"--{name.replace('_', '-')} {getattr(whole, name)} is one file for all runs of --sweep; leave it out"
             )
-    found = []
+    found, folders = [], set()
     for pairs in _combinations(varied):
         below = _folder(Path(str(whole.run_dir)), pairs)
+        if below in folders:
+            raise UsageError(f"--sweep: expected a folder for each run, got {below!r} twice, since / becomes _; rename a value")
+        folders.add(below)
         if len(os.fsencode(below)) > NAME_BYTES:
             raise UsageError(
                 f"--sweep names a folder by its values: {below[:60]!r}... has more than {NAME_BYTES} bytes; vary less"
