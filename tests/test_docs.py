@@ -37,6 +37,7 @@ INNER = {
     "nn.table.build",
     "compress.blockwise.blockwise",
     "optim.movement.with_movement",
+    "reduce.reducer.in_default_float_mode",
 }
 """But for these, which only hpcai calls, as all of train/ and strategies/ that hpcai.fit does not say itself."""
 
