@@ -45,6 +45,8 @@ def test_a_sweep_has_a_limit_of_tasks(capsys, words):
     "line, message",
     [
         ("-- absent.py", "got 'absent.py'"),
+        ("-- python absent.py", "got 'absent.py'"),
+        ("-- mpirun -n 2 python mine.py", "got the launcher 'mpirun'"),
         ("-- digits", "got 'digits'"),
         ("-- -m", "expected a module"),
         ("-- mine.py a\nb", "the program's command line has"),

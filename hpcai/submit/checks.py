@@ -95,6 +95,10 @@ def check(options: Options, ranks: int, time: str, lead_s: int) -> str:
 def program_name(command: Sequence[str]) -> str:
     """Return the name of a user's program. Raises: UsageError if its file is missing; a module is only looked for in the job."""
     first = command[0]
+    if Path(first).name in ("mpirun", "mpiexec", "srun"):
+        raise UsageError(f"expected a program after --, got the launcher {first!r}; the job adds it, so write -- FILE.py")
+    if re.fullmatch(r"python[\d.]*", Path(first).name) and command[1:] and (command[1] == "-m" or command[1].endswith(".py")):
+        return program_name(command[1:])
     if first == "-m":
         module = command[1] if len(command) > 1 else ""
         if not re.fullmatch(r"\w[\w.-]*", module):
@@ -103,7 +107,7 @@ def program_name(command: Sequence[str]) -> str:
     if not (os.path.isfile(first) if first.endswith(".py") else shutil.which(first)):
         raise UsageError(
             f"expected an existing FILE.py, an executable, -m MODULE or options of hpcai.train after --, got {first!r}; "
-            "check the path, and write ./NAME for an executable in this folder"
+            "check the path and chmod +x, and write ./NAME for an executable in this folder"
         )
     return Path(first).stem
 
