@@ -163,7 +163,7 @@ class Background:
                 with self._side.after(given, arguments):
                     call(*arguments)
             except BaseException as error:
-                return error
+                return _of_a_call(error)
         return None
 
     def _end(self, error: BaseException | None) -> None:
@@ -236,7 +236,7 @@ class Request:
         try:
             self._outcome.append(call(*arguments))
         except BaseException as error:
-            self._error.append(error)
+            self._error.append(_of_a_call(error))
             raise
 
     def done(self) -> bool:
@@ -250,14 +250,21 @@ class Request:
         """
         try:
             self._carrier.wait()
-        except BaseException:
-            if not (self._outcome or self._error):
+        except BaseException as error:
+            # The error of a later call is for its own `wait`; that of a signal handler is for the caller.
+            if not (self._outcome or self._error) or not getattr(error, "_of_a_call", False):
                 raise
         if self._error:
             raise self._error[0]
         if not self._outcome:
             raise UsageError("this call was left out, since one that was started earlier failed: its wait() has the error")
         return self._outcome[0]
+
+
+def _of_a_call(error: BaseException) -> BaseException:
+    """Mark an error as raised by a carried call, not by a signal handler during a wait."""
+    vars(error)["_of_a_call"] = True
+    return error
 
 
 def of_this_thread() -> Background:

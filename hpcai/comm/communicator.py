@@ -26,7 +26,7 @@ from hpcai.comm.door import Door, alone, nested_error
 from hpcai.comm.wire import Pending, Wire
 from hpcai.comm.wires import node, staging, ulfm
 from hpcai.comm.wires.threads import ThreadWire
-from hpcai.errors import RankFailed, RankMismatch
+from hpcai.errors import RankFailed, RankMismatch, StallError
 from hpcai.xp import CODES, Array, namespace
 
 T = TypeVar("T")
@@ -507,6 +507,17 @@ class Communicator:
         """Declare that this rank calls no more collectives. Collective. Raises: RankMismatch if another rank still calls one."""
         self._agree("leave")
 
+    def _leave_after_interruption(self) -> bool:
+        """If a signal handler has ended a call in shared memory on any rank, wait by messages until all ranks' programs have
+        ended, and return True. So the handlers can finish their checkpoints, and the job has the program's exit code.
+        """
+        if self._memory is None or self._memory.native.first_to_leave()[1] != node.INTERRUPTED:
+            return False
+        self.limit_waits(stall.timeout_s())
+        with contextlib.suppress(StallError, RankFailed):
+            return self.wire.agree(MEETING)
+        return False
+
     # Checks, and the way to an algorithm.
 
     def _collective(self, kind: str, x: Array, op: str, root: int, algorithm: str) -> None:
@@ -651,6 +662,7 @@ class Communicator:
         Returns if all ranks make the same call, but only some on GPUs. Then arrays go by the hosts from now on, this call's too.
         """
         if status == node.NESTED:
+            self._calls -= 1
             raise nested_error(kind, "a collective")
         if status != node.MISMATCH:
             assert self._memory is not None

@@ -102,6 +102,8 @@ class Door:
     @contextlib.contextmanager
     def closed_for(self, what: str) -> Iterator[None]:
         """Allow no calls within the body, in which the other ranks make none."""
+        if getattr(self.native, "in_call", False):  # by the fast path, which does not enter here
+            raise nested_error(what, "a collective")
         self.enter(what)
         try:
             yield

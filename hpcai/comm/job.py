@@ -237,7 +237,8 @@ def _install_hooks(world: Communicator) -> None:
         try:
             init().leave()
         except HpcaiError as error:
-            if not (isinstance(error, RankFailed) and outlives()):  # the others may be in a recovery
+            # Where ranks outlive failures, the others may be in a recovery.
+            if not (isinstance(error, RankFailed) if outlives() else init()._leave_after_interruption()):
                 abort(type(error), error, None)
             return
         door.shut_all(ENDED)

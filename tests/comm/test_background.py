@@ -252,3 +252,14 @@ def test_the_earlier_name_of_symmetric_arrays_warns():
             return comm.empty(3).shape
 
     assert threads.run(1, program) == [(3,)]
+
+
+@pytest.mark.parametrize("interruption", [KeyboardInterrupt, TimeoutError])
+def test_an_interruption_of_a_wait_is_raised_although_the_call_has_ended(interruption):
+    class Interrupted(Deferred):
+        def wait(self):
+            super().wait()
+            raise interruption
+
+    with pytest.raises(interruption):
+        background.Request(Interrupted(), int).wait()

@@ -181,6 +181,7 @@ def hooks(monkeypatch):
         door=SimpleNamespace(take_over=lambda: None),
         leave=lambda: None,
         limit_waits=lambda seconds: None,
+        _leave_after_interruption=lambda: False,
     )
     done.closed = []
     monkeypatch.setattr(job, "init", lambda: done.world)

@@ -81,9 +81,10 @@ class MpiWire:
             if request is None:  # by address: an idle request keeps no array alive
                 memory = [self.MPI.buffer.fromaddress(address, x.nbytes), self.MPI.BYTE]
                 request = init(memory, self.members[peer], self.first_tag + lane)
+            pending = Request(request, self, what, key, x)
             request.Start()
         self.under_way[0] += 1
-        return Request(request, self, what, key, x)
+        return pending
 
     @contextlib.contextmanager
     def failing(self, what: str) -> Iterator[None]:
@@ -132,9 +133,10 @@ class MpiWire:
 
     def maximum_into(self, out: Array, x: Array) -> None:
         """Write the largest value on any rank, for each element, by MPI_Iallreduce."""
+        pending = Request(None, self, AGREEMENT, x=(x, out))
         with self.failing(AGREEMENT):
-            request = self.comm.Iallreduce(x, out, self.MPI.MAX)
-        Request(request, self, AGREEMENT).wait()
+            pending.request = self.comm.Iallreduce(x, out, self.MPI.MAX)
+        pending.wait()
 
     def missing(self) -> list[int]:
         """The ranks that do not wait, for a wait in vain where the watch got no answer: tells all ranks that this one waits, and
@@ -166,9 +168,12 @@ class MpiWire:
 
     def _together(self, begin: Callable[..., Any], sent: Array, come: Any) -> None:
         """Run a collective of the library with a time limit, which its blocking form has not."""
+        kept = [sent, come]
+        pending = Request(None, self, "an exchange", x=kept)
         with self.failing("an exchange"):
-            request = begin(sent, come)
-        Request(request, self, "an exchange", x=request).wait()  # mpi4py's request keeps its arrays
+            pending.request = begin(sent, come)
+        kept.append(pending.request)  # which owns the counts
+        pending.wait()
 
     def _exchange_by_messages(self, value: Any) -> list[Any]:
         """Exchange by way of rank 0, which pickles all values once, so that all ranks get the same. If a rank fails in a

@@ -123,10 +123,10 @@ class Node:
                 "ranks; set HPCAI_REACH=0 and start again"
             )
         self._raise_if_lost(what, list(range(self.wire.size)))
-        first = min(self.native.left(), key=lambda rank: rank == self.wire.rank)
+        first, reason = self.native.first_to_leave()
         raise (RankFailed if stall.waits.fail else StallError)(
             f"rank {self.wire.ranks[self.wire.rank]} cannot finish {what}: rank {self.wire.ranks[first]} has stopped waiting, "
-            "after a time limit or an interruption"
+            f"since {'a signal handler raised an exception there' if reason == INTERRUPTED else 'its time limit passed'}"
         )
 
     def raise_stall(self, what: str) -> None:

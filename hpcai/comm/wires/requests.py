@@ -17,7 +17,6 @@ from hpcai.comm.launch import cores
 from hpcai.comm.wire import Pending, Wire, begin
 from hpcai.comm.wires import ulfm
 from hpcai.errors import RankFailed
-from hpcai.xp import Array
 
 POLLS, YIELD_S, NAP_S, BESIDE_NAP_S = 200, 0.001, 0.0001, 0.0004
 """A wait polls POLLS times, then yields the core between polls for YIELD_S, then sleeps NAP_S between polls. Beside computation
@@ -27,7 +26,7 @@ AGREEMENT = "a collective"
 """The name of a wait in `agree`, which ends when all ranks have come, so its time is spent on late ranks, not on transfer."""
 
 
-_left: list[Array] = []
+_left: list[object] = []
 """Arrays of requests that were never completed, which MPI may still use."""
 
 
@@ -82,11 +81,14 @@ class Owner(Wire, Protocol):
 class Request:
     """An MPI request with a time limit, whose wait leaves the core to ranks and threads that share it.
 
-    x: the array whose address MPI was given. It is kept until the request is complete, since the caller may have no other use for
-    it; and for good if an error ends the wait, since MPI may still write there.
+    x: the memory whose address MPI was given. It is kept until the request is complete, since the caller may have no other use for
+    it; and for good if an error ends the wait, since MPI may still write there. A signal handler may raise at any time, so make
+    this object before MPI gets the address.
     """
 
-    def __init__(self, request: Any, wire: Owner, what: str, key: tuple[Any, ...] | None = None, x: Array | None = None):
+    _x: object = None  # for a request whose construction is interrupted
+
+    def __init__(self, request: Any, wire: Owner, what: str, key: tuple[Any, ...] | None = None, x: object = None):
         self.request, self.wire, self.what, self.key, self.complete = request, wire, what, key, False
         self._x = x
 

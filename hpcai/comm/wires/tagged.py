@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 
 from hpcai.comm.wires.mpi import MESSAGE_BYTES, MpiWire
@@ -58,10 +56,11 @@ class Tagged:
 class _Piece:
     """A request of MPI, which keeps the status of its message."""
 
-    def __init__(self, wire: MpiWire, made: Any, what: str, x: Array, receives: bool):
-        self._wire, self._made, self._nbytes, self._receives = wire, made, x.nbytes, receives
+    def __init__(self, wire: MpiWire, x: Array, peer: int, tag: int, receives: bool):
+        self._wire, self._nbytes, self._receives = wire, x.nbytes, receives
         self.status = wire.MPI.Status()
-        self.request = Request(self, wire, what, None, x)
+        self.request = Request(self, wire, "a receive" if receives else "a send", None, x)
+        self._made = (wire.comm.Irecv if receives else wire.comm.Isend)([x, wire.MPI.BYTE], peer, tag)
 
     def Test(self) -> bool:
         """MPI_Test, with the status; as the request of mpi4py that waits take."""
@@ -82,10 +81,7 @@ class _Piece:
 def send(wire: MpiWire, x: Array, to: int, tag: int) -> Tagged:
     """Start to send the bytes of a contiguous array, not to be changed before `wait()`. Raises: UsageError (no such tag)."""
     number = _number(wire, tag)
-    pieces = [
-        _Piece(wire, wire.comm.Isend([part, wire.MPI.BYTE], wire.members[to], number), "a send", part, receives=False)
-        for part in _cut(x)
-    ]
+    pieces = [_Piece(wire, part, wire.members[to], number, receives=False) for part in _cut(x)]
     return Tagged(wire, pieces, x.nbytes, wire.rank)
 
 
@@ -95,9 +91,7 @@ def receive(wire: MpiWire, x: Array, source: int | None, tag: int) -> Tagged:
     if source is None and len(parts) > 1:
         raise UsageError(f"a message from any rank has 2**30 bytes at most, got {x.nbytes}: name the source, or send slices")
     whom = wire.MPI.ANY_SOURCE if source is None else wire.members[source]
-    pieces = [
-        _Piece(wire, wire.comm.Irecv([part, wire.MPI.BYTE], whom, number), "a receive", part, receives=True) for part in parts
-    ]
+    pieces = [_Piece(wire, part, whom, number, receives=True) for part in parts]
     return Tagged(wire, pieces, x.nbytes, source)
 
 

@@ -173,8 +173,9 @@ bool Barrier::is_abandoned() const {
 // A rank arrives and then looks who has left; this rank leaves and then looks who has arrived. So one of them sees the other.
 bool Barrier::leave(Status reason) {
     failure_ = reason;
-    slots_[rank_].left.store(1, std::memory_order_seq_cst);
-    slots_[0].anyone_left.store(1, std::memory_order_seq_cst);
+    slots_[rank_].left.store(reason, std::memory_order_seq_cst);
+    std::uint32_t nobody = 0;
+    slots_[0].anyone_left.compare_exchange_strong(nobody, rank_ + 1, std::memory_order_seq_cst);
     fence_all();
     return false;
 }

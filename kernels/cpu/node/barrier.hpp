@@ -37,10 +37,14 @@ public:
     // Wait until every rank has reached this barrier, has left or has ended. False after the limit.
     bool await_quiet(std::uint32_t epoch, double limit_s) const;
 
-    // Ranks that the last barrier lacks, whose processes have ended, and that have left.
+    // Ranks that the last barrier lacks, and whose processes have ended.
     std::vector<int> missing() const { return ranks_that(&Barrier::is_missing); }
     std::vector<int> ended() const { return ranks_that(&Barrier::has_ended); }
-    std::vector<int> left() const { return ranks_that(&Barrier::has_left); }
+    // The rank that left first and its reason; -1 and DONE if no rank has left.
+    std::pair<int, int> first_to_leave() const {
+        const int rank = int(slots_[0].anyone_left) - 1;
+        return {rank, rank < 0 ? DONE : Status(slots_[rank].left.load())};
+    }
 
     // From now on end a wait for a rank whose process has ended. False if Linux cannot tell.
     bool watch();

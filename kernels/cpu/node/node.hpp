@@ -16,6 +16,7 @@ public:
 
     // Compare the key with the other ranks' keys, then do the work. Allocates nothing.
     Status collective(const Work& work, const std::int64_t* key);
+    bool in_call() const { return in_call_; }
 
     const int rank, size;
     Barrier barrier;

@@ -2,6 +2,7 @@
 
 #include <nanobind/stl/array.h>
 #include <nanobind/stl/map.h>
+#include <nanobind/stl/pair.h>
 #include <nanobind/stl/vector.h>
 
 #define NPY_NO_DEPRECATED_API NPY_1_7_API_VERSION
@@ -187,6 +188,7 @@ void add_node(nb::module_& module) {
         .def_prop_ro("waiting_since", [](N& node) { return node.barrier.waiting_since.load(std::memory_order_relaxed); })
         .def_prop_ro("waited_s", [](N& node) { return node.barrier.waited_s.load(std::memory_order_relaxed); })
         .def_prop_ro("interrupted", [](N& node) { return node.barrier.failure() == INTERRUPTED; })
+        .def_prop_ro("in_call", &N::in_call)
         .def_prop_ro("revoked", [](N& node) { return node.barrier.revoked(); })
         .def_static("register_membarrier", &Barrier::register_membarrier)
         .def("use_membarrier", [](N& node, bool on) { node.barrier.uses_membarrier = on; })
@@ -194,7 +196,7 @@ void add_node(nb::module_& module) {
         .def("revoke", [](N& node) { node.barrier.revoke(); })
         .def("missing", [](N& node) { return node.barrier.missing(); })
         .def("ended", [](N& node) { return node.barrier.ended(); })
-        .def("left", [](N& node) { return node.barrier.left(); });
+        .def("first_to_leave", [](N& node) { return node.barrier.first_to_leave(); });
 }
 
 }  // namespace hpcai::cpu

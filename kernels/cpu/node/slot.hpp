@@ -41,8 +41,8 @@ struct alignas(2 * kLine) Release {
 struct Slot {
     alignas(kLine) Word arrivals;  // barriers that this rank has reached
     alignas(kLine) Word sleepers;  // ranks that sleep until this rank arrives
-    alignas(kLine) Word left;      // this rank has left a call half-way, and touches no other rank's memory any more
-    Word anyone_left, revoked;     // of all ranks, in slot 0
+    alignas(kLine) Word left;      // the Status with which this rank has left a call; it touches no other rank's memory any more
+    Word anyone_left, revoked;     // of all ranks, in slot 0; the first is 1 + the rank that left first
     std::int64_t pid;
     std::uint64_t probe_address, probe;  // a word in the rank's own memory, and its value
     alignas(2 * kLine) iovec remote;     // the argument of this rank's cross-memory copy, where other ranks can cancel it

@@ -1,6 +1,8 @@
 """The same laws under real MPI: run by `mpirun -n {2,3,4} pytest`."""
 
+import gc
 import itertools
+import weakref
 
 import numpy as np
 import pytest
@@ -113,3 +115,18 @@ def test_more_than_2_to_the_31_elements(comm):
     assert float(x[-1]) == ranks
     assert float(x[2**31 - 1]) == 2 * ranks
     assert (x[: 2**31 - 1].view(np.uint16) == np.array(comm.size, DTYPES["bf16"]).view(np.uint16)).all()
+
+
+@pytest.mark.mpi
+def test_an_array_is_kept_if_a_signal_handler_raises_as_its_message_starts(comm):
+    class Started:
+        def Start(self):
+            raise KeyboardInterrupt
+
+    x = np.ones(3)
+    kept = weakref.ref(x)
+    with pytest.raises(KeyboardInterrupt):
+        comm.wire._start(lambda *arguments: Started(), x, 0, 0, "an interrupted receive")
+    del x
+    gc.collect()
+    assert kept() is not None

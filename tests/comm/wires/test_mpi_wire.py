@@ -256,7 +256,7 @@ def test_the_arrays_of_an_exchange_that_failed_are_kept():
 
     with pytest.raises(RankFailed, match="rank 0 waited in an exchange"):
         MpiWire(Comm(0, 2, Iallgather=lambda sent, into: Begun())).exchange(1)
-    assert isinstance(requests._left.pop(), Begun)
+    assert isinstance(requests._left.pop()[-1], Begun)
 
 
 def test_a_split_numbers_ranks_as_the_world_does():

@@ -17,7 +17,7 @@ from hpcai.comm.wires import attach_rights
 from hpcai.errors import HpcaiError, RankMismatch, StallError, UsageError
 from hpcai.ops import native
 from tests.comm.histories import KINDS, is_right, values
-from tests.command import wait_for
+from tests.command import needs_mpirun, run, wait_for
 
 pytestmark = pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
 
@@ -126,6 +126,7 @@ CALLS = {
     "short": lambda comm: comm.allreduce(np.ones(2)),
     "checked": lambda comm: comm.allreduce(np.ones(50_000), algorithm="node"),
     "broadcast": lambda comm: comm.broadcast(np.ones(1 << 20)),
+    "on_root": lambda comm: comm.on_root(lambda: comm.waiting_since and pytest.fail("work ran within another call")),
     "barrier": lambda comm: comm.barrier(),
     "object": lambda comm: comm.allgather_object(1),
 }
@@ -143,7 +144,9 @@ def test_a_handler_that_raises_ends_the_wait_and_closes_the_communicator(comm, g
         with pytest.raises(error, match="by the handler"):
             CALLS[call](group)
     comm.barrier()
-    with pytest.raises(StallError if comm.rank else UsageError, match="has stopped waiting" if comm.rank else "half-way"):
+    with pytest.raises(
+        StallError if comm.rank else UsageError, match="rank 0 has stopped waiting, since a signal" if comm.rank else "half-way"
+    ):
         CALLS[call](group)
 
 
@@ -160,6 +163,7 @@ def test_the_wait_goes_on_after_a_handler_that_returns_whose_own_call_is_refused
     else:
         comm.barrier()
     assert [group.allreduce(np.ones(1))[0] for _ in range(2)] == [comm.size] * 2
+    assert group.calls == 2
 
 
 @pytest.mark.mpi(min_size=2)
@@ -191,6 +195,26 @@ def test_one_rank_can_forbid_cross_memory_attach_for_all(comm, monkeypatch):
     monkeypatch.setenv("HPCAI_REACH", "0" if comm.rank == 1 else "1")
     monkeypatch.setattr(attach_rights, "grant", None)
     assert not comm.split(0).reaches
+
+
+EXITING = """
+import signal, sys, hpcai
+from tests.comm.wires.test_node_failures import signal_in_wait, wait_for
+comm = hpcai.init()
+if comm.rank == 0:
+    wait_for(lambda: comm._memory.native.first_to_leave()[0] > 0)
+    print("a checkpoint")
+    sys.exit(85)
+signal_in_wait(comm, signal.SIGTERM, lambda: sys.exit(85))
+comm.barrier()
+"""
+
+
+@pytest.mark.slow
+@needs_mpirun
+def test_the_job_has_the_exit_code_of_a_handler_and_the_other_ranks_finish():
+    code, out, errors = run(2, program=("-c", EXITING))
+    assert (code, "a checkpoint" in out, "Error" in errors) == (85, True, False)
 
 
 def test_ranks_allow_their_nearest_common_ancestor_to_attach_and_never_narrow_it(monkeypatch):
