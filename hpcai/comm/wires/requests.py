@@ -81,7 +81,7 @@ class Owner(Wire, Protocol):
 class Request:
     """An MPI request with a time limit, whose wait leaves the core to ranks and threads that share it.
 
-    x: the memory whose address MPI was given. It is kept until the request is complete, since the caller may have no other use for
+    x: the memory whose address MPI has. It is kept until the request is complete, since the caller may have no other use for
     it; and for good if an error ends the wait, since MPI may still write there. A signal handler may raise at any time, so make
     this object before MPI gets the address.
     """
