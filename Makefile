@@ -93,8 +93,8 @@ asan: $(VENV)/dev-$(MPI)  ## tests of what calls the kernels, on kernels with Ad
 	cmake --build build/asan/kernels
 	rm -rf build/asan/tree && mkdir build/asan/tree && cp -rp hpcai tests pyproject.toml build/asan/tree
 	rm -f build/asan/tree/hpcai/_native*.so && cp build/asan/kernels/_native*.so build/asan/tree/hpcai
-	cd build/asan/tree && LD_PRELOAD="$$($(CXX) -print-file-name=libasan.so)" ASAN_OPTIONS=detect_leaks=0 \
-	    UBSAN_OPTIONS=print_stacktrace=1 HPCAI_KERNELS=required pytest -n 2 --timeout 600 -k "not test_collectives or (node and -3])" $(CHECKED)
+	cd build/asan/tree && LD_PRELOAD="$$($(CXX) -print-file-name=libasan.so) $$($(CXX) -print-file-name=libstdc++.so)" \
+	    ASAN_OPTIONS=detect_leaks=0 UBSAN_OPTIONS=print_stacktrace=1 HPCAI_KERNELS=required pytest -n 2 --timeout 600 -k "not test_collectives or (node and -3])" $(CHECKED)
 
 tsan:  ## the node's collectives with ThreadSanitizer, on ranks that are threads
 	cmake -S . -B build/tsan -DHPCAI_HARNESS=ON -DCMAKE_CXX_FLAGS="-fsanitize=thread -Wno-tsan -g"

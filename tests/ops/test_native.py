@@ -196,6 +196,8 @@ def test_an_unknown_instruction_set_is_refused_also_without_init():
 
 def test_the_processor_is_asked_for_every_extension_that_the_compiler_may_use():
     root = Path(__file__).parents[2]
+    if not (root / "kernels").exists():
+        pytest.skip("there is no source")
     lists = re.findall(r"set\(AVX\d+ (.*)\)", (root / "CMakeLists.txt").read_text())
     asked = re.findall(r'(?:supports\("|bit_)(\w+)', (root / "kernels/cpu/simd.cpp").read_text())
     assert {name.lower() for name in asked} == set(" ".join(lists).split()) - {"${AVX2}"}
