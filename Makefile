@@ -17,7 +17,7 @@ export OMPI_ALLOW_RUN_AS_ROOT_CONFIRM ?= 1
 ifeq ($(MPI),intel)
 export I_MPI_ROOT := $(abspath $(VENV))
 export I_MPI_FABRICS ?= shm:ofi
-export FI_PROVIDER_PATH ?= $(abspath $(VENV))/lib
+export FI_PROVIDER_PATH ?= $(abspath $(VENV))/lib/libfabric:$(abspath $(VENV))/lib
 export FI_PROVIDER ?= tcp
 # Tests run beside others: ranks neither keep to one core nor spin while they wait.
 export I_MPI_PIN ?= 0
