@@ -13,7 +13,8 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any
 
-import hpcai.released  # noqa: F401
+from hpcai import released
+from hpcai.core.version import __version__
 
 if TYPE_CHECKING:
     from hpcai import comm as comm
@@ -41,8 +42,6 @@ if TYPE_CHECKING:
     from hpcai.train.trained import fit as fit
     from hpcai.train.trained import load as load
 
-__version__ = "0.1.0"
-
 _HOME = {
     "init": "hpcai.comm.job:init",
     "run_threads": "hpcai.comm.threads:run",
@@ -61,17 +60,17 @@ _HOME = {
     "RankMismatch": "hpcai.errors:RankMismatch",
     "NonFiniteError": "hpcai.errors:NonFiniteError",
 }
-_ROOMS = ("comm", "compress", "data", "errors", "monitor", "nn", "optim", "reduce", "registry")
-__all__ = ["__version__", *_HOME, *_ROOMS]
+_PACKAGES = ("comm", "compress", "data", "errors", "monitor", "nn", "optim", "reduce", "registry")
+__all__ = ["__version__", *_HOME, *_PACKAGES]
 
 
 if not TYPE_CHECKING:  # with it type checkers would accept any name
 
     def __getattr__(name: str) -> Any:
-        if name in _ROOMS:
+        if name in _PACKAGES:
             return importlib.import_module(f"hpcai.{name}")
         if name not in _HOME:
-            raise AttributeError(f"module 'hpcai' has no attribute {name!r}")
+            return released.old_attribute("hpcai", name)
         module, attribute = _HOME[name].split(":")
         value = getattr(importlib.import_module(module), attribute)
         globals()[name] = value

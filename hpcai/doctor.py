@@ -25,14 +25,14 @@ from importlib.metadata import version
 
 import numpy as np
 
-import hpcai
 from hpcai import gpus, ops, tuning
 from hpcai.arguments import Parser, whole_number
-from hpcai.comm import select
+from hpcai.comm import job, select
 from hpcai.comm.algorithms import ring
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch import cores
 from hpcai.comm.launch.launcher import launch
+from hpcai.core.version import __version__
 from hpcai.errors import HpcaiError, one_line
 from hpcai.ops import blas
 
@@ -41,7 +41,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Run with these arguments (default: the command line's); returns the exit code, 1 if something does not work."""
     try:
         chosen, training = _parsed(arguments)
-        comm = hpcai.init()
+        comm = job.init()
     except HpcaiError as error:
         if launch().rank == 0:
             print(f"hpcai.doctor: error: {one_line(error)}", file=sys.stderr, flush=True)
@@ -89,7 +89,7 @@ def findings(comm: Communicator) -> Iterator[tuple[str, str, bool]]:
     shape = comm.selection().shape
     said = launch()
     packages = ", ".join(f"{name} {version(name)}" for name in ("numpy", "mpi4py", "numba"))
-    yield "hpcai", f"{hpcai.__version__}; Python {platform.python_version()}, {packages}", True
+    yield "hpcai", f"{__version__}; Python {platform.python_version()}, {packages}", True
     yield "kernels", *kernels()
     yield "MPI", comm.wire.describe(), True
     yield "launcher", f"{said.name or 'none'}, {comm.size} rank{'s' if comm.size > 1 else ''}", True

@@ -20,7 +20,7 @@ from typing import Any
 
 import numpy as np
 
-import hpcai
+from hpcai.comm import job
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.device import of
 from hpcai.comm.wires import aware
@@ -153,7 +153,7 @@ def trial(way: str) -> dict[str, Any]:
 def main(way: str) -> int:
     """The trial itself, on each of its ranks: rank 0 prints what was found."""
     signal.alarm(TRIAL_S)  # ends it also where a library hangs
-    comm = hpcai.init()
+    comm = job.init()
     xp = device.gpu(comm.rank)
     seconds = 0.0
     for nbytes in SIZES:

@@ -1,93 +1,140 @@
-"""Modules that released versions had under other names. Programs of these versions still import them.
+"""An import finder that keeps the module paths and names of released versions working. The table is released.txt.
 
-A name that changed within its module has its alias there, beside the new name.
+An old path or name gives today's object and a DeprecationWarning. A method or an argument that was renamed has its alias in its
+own class or function instead.
 """
 
 from __future__ import annotations
 
 import importlib
+import os
 import sys
+import warnings
 from collections.abc import Sequence
-from importlib.machinery import ModuleSpec
-from types import ModuleType
+from functools import partial
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from types import CodeType, ModuleType
 from typing import Any
 
-MOVED = {
-    "comm.cores": "comm.launch.cores",
-    "comm.findings": "comm.diagnosis.findings",
-    "comm.halving": "comm.algorithms.halving",
-    "comm.hierarchical": "comm.algorithms.hierarchical",
-    "comm.host": "comm.launch.host",
-    "comm.launcher": "comm.launch.launcher",
-    "comm.mapping": "comm.wires.mapping",
-    "comm.mpi": "comm.wires.mpi comm.wires.library library=comm.wires.library.name",
-    "comm.node": "comm.wires.node",
-    "comm.pairwise": "comm.algorithms.pairwise",
-    "comm.pmi": "comm.launch.pmi",
-    "comm.relay": "comm.launch.relay",
-    "comm.requests": "comm.wires.requests",
-    "comm.ring": "comm.algorithms.ring",
-    "comm.schedule": "comm.algorithms.schedule",
-    "comm.stacks": "comm.diagnosis.stacks",
-    "comm.stall": "comm.diagnosis.stall",
-    "comm.ulfm": "comm.wires.ulfm",
-    "comm.watch": "comm.diagnosis.watch",
-    "train.assembly": "train.state.arrays",
-    "train.boxes": "checkpoint.boxes",
-    "train.checkpoint": "checkpoint.format checkpoint.manifest seal=checkpoint.manifest.write",
-    "train.checks": "train.options.checks",
-    "train.config": "train.options.parser train.options.options train.options.readers",
-    "train.folder": "checkpoint.local",
-    "train.memories": "train.state.arrays train.state.transfer reduce.states",
-    "train.metrics": "train.report.metrics train.report.appended",
-    "train.naming": "checkpoint.naming named=checkpoint.naming.name_of",
-    "train.newcomers": "train.elastic.newcomers",
-    "train.precision": "strategies.mixed nn.rounding",
-    "train.progress": "train.report.progress_line",
-    "train.remote": "checkpoint.remote",
-    "train.reserve": "comm.membership Reserve=comm.membership.Membership",
-    "train.series": "checkpoint.retention Series=checkpoint.retention.Retention",
-    "train.shards": "checkpoint.shards Image=checkpoint.shards.ShardBuffer",
-    "train.spares": "train.elastic.spares",
-    "train.storage": "checkpoint.storage Place=checkpoint.storage.Store",
-    "train.summary": "train.report.summary",
-    "train.trace": "train.report.trace",
-    "train.transfer": "train.state.transfer",
-    "train.waiting": "train.report.stragglers",
-}
-"""Earlier module -> today's. Where it was divided: the modules in which its names are looked up in turn, and names that changed,
-as earlier=module.name.
-"""
+REMOVED = "-"
+"""Stands in the table for an internal name that has no successor."""
+
+
+def _read_table() -> tuple[dict[str, str], dict[str, str]]:
+    moved, renamed = {}, {}
+    with open(os.path.join(os.path.dirname(__file__), "released.txt"), encoding="utf-8") as file:
+        text = file.read()
+    for block in text.replace("\n    ", ";").splitlines():
+        if not block.startswith("#"):
+            head, _, names = block.partition(";")
+            old, _, new = head.partition(" -> ")
+            if new:
+                moved[f"hpcai.{old}"] = f"hpcai.{new}"
+            if names:
+                renamed[f"hpcai.{old}"] = names
+    return moved, renamed
+
+
+MOVED, _RENAMED = _read_table()
+"""MOVED maps the old path of a module to today's. Names are parsed only when a program asks for one."""
+
+_PARENTS = {path.rpartition(".")[0] for path in MOVED}
+
+
+def renamed(module: str) -> dict[str, str]:
+    """Return the names of a released module that have changed, each with its entry in the table."""
+    return dict(line.split(" -> ") for line in _RENAMED.get(module, "").split(";") if line)
+
+
+def locate(module: str, name: str) -> tuple[str, str]:
+    """Return today's module and name of an object that had this name in a released module."""
+    home, _, new = renamed(module).get(name, name).rpartition(":")
+    return f"hpcai.{home}" if home else MOVED.get(module, module), new
+
+
+def old_attribute(module: str, name: str) -> Any:
+    """Return the object or submodule that a released module had under this name.
+
+    Raises: AttributeError if it had none, or if the name was internal and has no successor.
+    """
+    if f"{module}.{name}" in MOVED:
+        return importlib.import_module(f"{module}.{name}")
+    home, new = locate(module, name)
+    if new == REMOVED:
+        raise AttributeError(f"{module}.{name} was internal and has been removed; the reference lists the public names")
+    if name in renamed(module):
+        _warn(f"{module}.{name} is now {home}.{new}")
+    elif home == module or not hasattr(importlib.import_module(home), new):
+        raise AttributeError(f"module {module!r} has no attribute {name!r}")
+    return getattr(importlib.import_module(home), new)
+
+
+def _warn(message: str) -> None:
+    """Warn at the line of the program that used the old name."""
+    frame, level = sys._getframe(), 1
+    while frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] in ("hpcai", "importlib", "_frozen_importlib"):
+        level += "_bootstrap" not in frame.f_code.co_filename  # warnings.warn does not count the import system's frames
+        frame = frame.f_back
+    warnings.warn(message, DeprecationWarning, stacklevel=level)
+
+
+class _MovedModule(ModuleType):
+    """A module at its old path. It reads and sets attributes in today's module."""
+
+    def __getattr__(self, name: str) -> Any:
+        if name == "__all__":  # for `from module import *`
+            return [name for name in dir(self) if not name.startswith("_")]
+        return old_attribute(self.__name__, name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        if name.startswith("__") or f"{self.__name__}.{name}" in MOVED:
+            super().__setattr__(name, value)
+        else:
+            home, new = locate(self.__name__, name)
+            setattr(importlib.import_module(home), new, value)
+
+    def __dir__(self) -> list[str]:
+        names = {*dir(importlib.import_module(MOVED[self.__name__])), *renamed(self.__name__)}
+        return sorted(name for name in names if locate(self.__name__, name)[1] != REMOVED)
+
+
+class _MovedLoader:
+    """Loads a module of MOVED."""
+
+    def create_module(self, spec: ModuleSpec) -> ModuleType:
+        return _MovedModule(spec.name)
+
+    def exec_module(self, module: ModuleType) -> None:
+        _warn(f"{module.__name__} is now {MOVED[module.__name__]}")
+        importlib.import_module(MOVED[module.__name__])
+
+    def get_code(self, name: str) -> CodeType:
+        """Return the code for `python -m OLD_PATH`."""
+        return compile(f"import runpy; runpy.run_module({MOVED[name]!r}, run_name='__main__', alter_sys=True)", name, "exec")
+
+
+class _RenamedLoader(SourceFileLoader):
+    """Loads a module that is still at its path, and lets it answer to its old names too."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        module.__dict__["__getattr__"] = partial(old_attribute, module.__name__)
+        super().exec_module(module)
 
 
 class Finder:
-    """Finds the modules of MOVED for imports. Python asks it last, when there is no file of that name."""
+    """Finds the modules that the table names. It stands first in sys.meta_path."""
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        """Return how to import a module of MOVED, else None."""
-        package, _, rest = name.partition(".")
-        return ModuleSpec(name, self) if package == "hpcai" and rest in MOVED else None  # type: ignore[arg-type]
-
-    def create_module(self, spec: ModuleSpec) -> None:
-        """Leave it to Python to make the module."""
-
-    def exec_module(self, module: ModuleType) -> None:
-        """Put today's module in the place of this one, or let this one look names up in several."""
-        places = MOVED[module.__name__.partition(".")[2]].split()
-        if len(places) == 1:
-            sys.modules[module.__name__] = importlib.import_module(f"hpcai.{places[0]}")
-        else:
-            module.__dict__["__getattr__"] = lambda name: _found(module.__name__, places, name)
+        """Return how to import a module that has moved or has old names; None for all other modules."""
+        if name in MOVED:
+            return ModuleSpec(name, _MovedLoader(), is_package=name in _PARENTS)  # type: ignore[arg-type]
+        if name not in _RENAMED and name not in _PARENTS:
+            return None
+        spec = PathFinder.find_spec(name, path)
+        if spec and spec.origin and type(spec.loader) is SourceFileLoader:
+            spec.loader = _RenamedLoader(name, spec.origin)
+            return spec
+        return None
 
 
-def _found(module: str, places: Sequence[str], name: str) -> Any:
-    """Return what had this name in the earlier module. Raises: AttributeError."""
-    changed = dict(place.split("=") for place in places if "=" in place)
-    homes = [changed[name].rpartition(".")[::2]] if name in changed else [(place, name) for place in places if "=" not in place]
-    for home, attribute in homes:
-        if hasattr(there := importlib.import_module(f"hpcai.{home}"), attribute):
-            return getattr(there, attribute)
-    raise AttributeError(f"module {module!r} has no attribute {name!r}")
-
-
-sys.meta_path.append(Finder())
+sys.meta_path.insert(0, Finder())

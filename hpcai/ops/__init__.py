@@ -12,6 +12,8 @@ from __future__ import annotations
 import importlib
 from typing import Any
 
+from hpcai import released
+
 _NATIVE = (
     "fold_into",
     "cast_into",
@@ -118,7 +120,7 @@ _EARLIER = {"cross_entropy_slope_into": "cross_entropy_backward_into"}
 def __getattr__(name: str) -> Any:
     name = _EARLIER.get(name, name)
     if name not in _HOME:
-        raise AttributeError(f"module 'hpcai.ops' has no attribute {name!r}")
+        return released.old_attribute(__name__, name)
     value = getattr(importlib.import_module(_HOME[name]), name)
     globals()[name] = value
     return value

@@ -11,7 +11,7 @@ import argparse
 import sys
 from collections.abc import Sequence
 
-import hpcai
+from hpcai.comm import job
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.ending import ending
 from hpcai.comm.launch.launcher import launch
@@ -65,7 +65,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             if launch().rank == 0:
                 print(ALONE[chosen.command].run(Registry(chosen.folder), chosen))
             return 0
-        comm = hpcai.init()
+        comm = job.init()
     except (HpcaiError, OSError, MemoryError) as error:
         if launch().rank == 0:
             print(f"{PROGRAM}: error: {one_line(error)}", file=sys.stderr, flush=True)

@@ -16,7 +16,7 @@ import numpy as np
 from fastapi import FastAPI, Request, Response
 from fastapi.responses import HTMLResponse, JSONResponse, StreamingResponse
 
-import hpcai
+from hpcai.core.version import __version__
 from hpcai.data.applied import said_of
 from hpcai.errors import one_line
 from hpcai.serve import completions, door, tensors, texts
@@ -183,7 +183,7 @@ class Web:
 
     async def server(self) -> Any:
         """Describe the server."""
-        return {"name": "hpcai", "version": hpcai.__version__, "extensions": [BINARY]}
+        return {"name": "hpcai", "version": __version__, "extensions": [BINARY]}
 
     async def about(self, name: str, version: str | None = None) -> Any:
         """Describe the model, with the arrays that it takes and gives."""
@@ -284,7 +284,7 @@ async def _failed(request: Request, why: Exception) -> Response:
 def app(desk: Desk, keys: Sequence[bytes], most_bytes: int, most_answer: int) -> door.Door:
     """Return the ASGI application."""
     web = Web(desk, most_answer)
-    made = FastAPI(title="hpcai", version=hpcai.__version__, docs_url=None, redoc_url=None)
+    made = FastAPI(title="hpcai", version=__version__, docs_url=None, redoc_url=None)
     made.add_exception_handler(Refused, _refused)
     made.add_exception_handler(Exception, _failed)
     for status in (404, 405):

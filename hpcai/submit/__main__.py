@@ -20,9 +20,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-import hpcai
 from hpcai import environment, files
 from hpcai.arguments import Parser, local_path, whole_number
+from hpcai.core.version import PACKAGE_DIR
 from hpcai.errors import HpcaiError, UsageError, counted, one_line
 from hpcai.submit import checks, quoting, script, slurm, sweep
 from hpcai.submit.walltime import seconds
@@ -203,7 +203,7 @@ def _site(given: Path | None) -> str:
     """
     if given is not None and not given.is_file():
         raise UsageError(f"--site {str(given)!r} is not a file")
-    beside, installed = Path(hpcai.__file__).parents[1], Path(sysconfig.get_path("data"), "share", "hpcai")
+    beside, installed = Path(PACKAGE_DIR).parent, Path(sysconfig.get_path("data"), "share", "hpcai")
     near = [folder / "slurm" / "site.sh" for folder in (Path(), beside, installed)]
     found = given or next((path for path in near if path.is_file()), near[0])
     return str(found.absolute())

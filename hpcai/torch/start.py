@@ -15,7 +15,7 @@ import torch.distributed as dist
 from torch.distributed import distributed_c10d
 from torch.distributed.rendezvous import _env_rendezvous_handler, _query_to_dict, _rendezvous_handlers
 
-import hpcai
+from hpcai.comm import job
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.diagnosis import stall
 from hpcai.comm.launch import host
@@ -57,7 +57,7 @@ def _monitored_barrier(earlier: Callable[..., None]) -> Callable[..., None]:
 
 def _create(options: Any, _: Any) -> Group:
     """The process group with these options, for torch.distributed, which calls this on the members alone."""
-    world = hpcai.init()
+    world = job.init()
     members = options.global_ranks_in_group
     if not members:
         _compare(options.group_rank, options.group_size, world)
@@ -99,11 +99,11 @@ def _meet(url: str, timeout: timedelta = dist.default_pg_timeout, **more: Any) -
     if "MASTER_ADDR" in os.environ:
         by_mpi = launch().name not in ("", "srun")  # srun may start torchrun, or ranks for NCCL without MPI
         if by_mpi and "TORCHELASTIC_RUN_ID" not in os.environ:
-            world = hpcai.init()  # also for other backends, so that an error on one rank ends the others, which would wait
+            world = job.init()  # also for other backends, so that an error on one rank ends the others, which would wait
             _compare_said({}, world)
         yield from _env_rendezvous_handler(url, timeout, **more)
         return
-    world = hpcai.init()
+    world = job.init()
     _compare_said(_query_to_dict(url.partition("?")[2]), world)
     yield _store(world, timeout), world.rank, world.size
 

@@ -13,7 +13,7 @@ import subprocess
 from importlib import metadata
 from typing import Any
 
-import hpcai
+from hpcai.core.version import __version__
 from hpcai.ops import native
 from hpcai.train import strict
 from hpcai.train.options.options import Options
@@ -36,7 +36,7 @@ def surroundings() -> dict[str, Any]:
     """Return versions, code and machine, which stay the same while a process lives. Cost: git's, some 10 ms."""
     versions = {name: found for name in PACKAGES if (found := _version(name))}
     return {
-        "versions": {"hpcai": hpcai.__version__, "python": platform.python_version(), **versions, "kernels": native.digest()},
+        "versions": {"hpcai": __version__, "python": platform.python_version(), **versions, "kernels": native.digest()},
         "code": _code(),
         "machine": {"host": platform.node(), "system": platform.platform(), "cores": os.cpu_count(), "lanes": native.lanes()},
         "by": _user(),

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 import hpcai
-from hpcai import arena, released
+from hpcai import arena
 from hpcai.compress import quantize
 from hpcai.data import dataset
 from hpcai.nn import layers, losses, models, sequence
@@ -41,6 +41,7 @@ def called():
             module = f"hpcai.{line}"
 
 
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_every_name_is_there_and_takes_the_same_arguments():
     wrong = []
     for module, (name, *arguments) in called():
@@ -62,21 +63,6 @@ def test_every_name_is_there_and_takes_the_same_arguments():
         if lacking and (name, lacking) != ("Layer", {"twin", "shares"}):
             wrong.append(f"{module}.{name} has no {lacking}")
     assert not wrong
-
-
-def test_modules_are_found_by_their_earlier_names():
-    for earlier, today in released.MOVED.items():
-        there = importlib.import_module(f"hpcai.{earlier}")
-        for place in today.split():
-            name, _, home = place.rpartition("=")
-            if name:
-                assert getattr(there, name).__module__ == f"hpcai.{home.rpartition('.')[0]}"
-            elif " " not in today:
-                assert there is importlib.import_module(f"hpcai.{home}")
-    with pytest.raises(ImportError, match="nonsense"):
-        importlib.import_module("hpcai.comm.nonsense")
-    with pytest.raises(AttributeError, match=r"hpcai\.train\.config.*nonsense"):
-        importlib.import_module("hpcai.train.config").nonsense  # noqa: B018
 
 
 @pytest.mark.parametrize("first", [0, 1])

@@ -16,14 +16,13 @@ from collections.abc import Callable, Iterator
 from types import CodeType, FrameType, FunctionType
 from typing import Any, NamedTuple, TypeVar
 
-import hpcai
-from hpcai import comm as room
 from hpcai.comm import call
+from hpcai.core.version import PACKAGE_DIR
 
 T = TypeVar("T")
 
-COMM = os.path.abspath(room.__path__[0]) + os.sep
-PACKAGE = os.path.dirname(os.path.abspath(hpcai.__path__[0])) + os.sep
+COMM = os.path.join(PACKAGE_DIR, "comm") + os.sep
+PACKAGE = os.path.dirname(PACKAGE_DIR) + os.sep
 LIBRARY = os.path.dirname(os.__file__) + os.sep
 
 _methods, _waits = set[CodeType](), set[CodeType]()

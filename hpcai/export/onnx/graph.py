@@ -11,7 +11,7 @@ import onnx
 from onnx import checker, helper, numpy_helper
 from onnx.reference import ReferenceEvaluator
 
-import hpcai
+from hpcai.core.version import __version__
 from hpcai.errors import UsageError
 from hpcai.xp import Array
 
@@ -77,7 +77,7 @@ class Graph:
         made = helper.make_graph(self._nodes, "hpcai", self._inputs, self._outputs, constants)
         imports = [helper.make_opsetid("", OPSET)]
         model = helper.make_model(made, opset_imports=imports, ir_version=IR, producer_name="hpcai")
-        model.producer_version = hpcai.__version__
+        model.producer_version = __version__
         told = {key: value if isinstance(value, str) else json.dumps(value) for key, value in about.items()}
         helper.set_model_props(model, told)
         checker.check_model(model, full_check=True)

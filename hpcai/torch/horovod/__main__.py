@@ -9,7 +9,7 @@ from importlib.machinery import ModuleSpec
 from importlib.util import module_from_spec
 from typing import Any
 
-import hpcai
+from hpcai.comm import job
 from hpcai.errors import UsageError
 from hpcai.torch import horovod
 
@@ -19,7 +19,7 @@ ALSO = ("horovod.common", "horovod.common.exceptions", "horovod.common.util")
 
 def main() -> None:
     """Run the program that the command line names, with the arguments behind it. Raises: UsageError (there is no such file)."""
-    hpcai.init().on_root(_check)
+    job.init().on_root(_check)
     stand_in()
     del sys.argv[0]
     sys.path[0] = os.path.dirname(os.path.abspath(sys.argv[0]))

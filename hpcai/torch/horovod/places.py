@@ -6,7 +6,7 @@ import os
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-import hpcai
+from hpcai.comm import job
 from hpcai.comm.communicator import Communicator
 from hpcai.errors import UsageError
 from hpcai.torch.horovod import stalls, timeline
@@ -110,7 +110,7 @@ def init(comm: Any = None, process_sets: Sequence[ProcessSet] | str | None = Non
 
 def _chosen(comm: Any) -> Communicator:
     """The communicator of the ranks that `comm` means."""
-    world = hpcai.init()
+    world = job.init()
     ranks = comm.allgather(world.rank) if hasattr(comm, "allgather") else list(comm or range(world.size))
     return world if ranks == list(range(world.size)) else world.group(ranks)
 

@@ -16,11 +16,11 @@ from typing import Any
 
 import numpy as np
 
-import hpcai
 from hpcai import figures
 from hpcai.comm.call import some
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.tuned import machine
+from hpcai.core.version import __version__
 from hpcai.data.dataset import Dataset, constant_score
 from hpcai.errors import counted
 from hpcai.monitor import Sink, energy
@@ -255,7 +255,7 @@ class Reporter:
         summary = {
             "ranks": self.comm.size,
             "seed": self.options.seed,
-            "versions": {"hpcai": hpcai.__version__, "python": platform.python_version(), "numpy": np.__version__},
+            "versions": {"hpcai": __version__, "python": platform.python_version(), "numpy": np.__version__},
             "mpi": self.comm.wire.describe(),
             "mesh": self.replica.mesh.sizes._asdict(),
             "memory": memory_bytes(self.replica.buffers),

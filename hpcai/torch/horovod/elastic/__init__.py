@@ -10,7 +10,6 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-import hpcai
 from hpcai.comm import job, limits
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.diagnosis import stall
@@ -32,7 +31,7 @@ def run(train: Callable[..., Any]) -> Callable[..., Any]:
 
     @functools.wraps(train)
     def through(state: TorchState, *arguments: Any, **more: Any) -> Any:
-        if _ends_with_a_rank(hpcai.init()):
+        if _ends_with_a_rank(job.init()):
             state.sync()
             return train(state, *arguments, **more)
         stall.outlive()
@@ -59,7 +58,7 @@ def _ends_with_a_rank(world: Communicator) -> bool:
 
 def _through(state: TorchState, train: Callable[[], Any]) -> Any:
     given_up: list[RankFailed] = []  # whose frames keep arrays alive into which messages may still arrive
-    hpcai.init().wire.connect_all()
+    job.init().wire.connect_all()
     while True:
         try:
             if given_up:
@@ -67,7 +66,7 @@ def _through(state: TorchState, train: Callable[[], Any]) -> Any:
                 state.on_reset()
             state.sync()
             result = train()
-            with for_all(hpcai.init().wire):
+            with for_all(job.init().wire):
                 return result
         except RankFailed as error:
             given_up.append(error)
@@ -76,11 +75,11 @@ def _through(state: TorchState, train: Callable[[], Any]) -> Any:
 
 def _go_on(given_up: list[RankFailed]) -> None:
     """Make the ranks that live all ranks there are. Collective over them."""
-    before, reserve = hpcai.init().size, Membership(hpcai.init().wire, 0, given_up=given_up)
+    before, reserve = job.init().size, Membership(job.init().wire, 0, given_up=given_up)
 
     def begun() -> None:
         job.adopt(Communicator(reserve.world))
-        stall.watch_over(hpcai.init())
+        stall.watch_over(job.init())
         places.shutdown()
         places.init()
 

@@ -1,0 +1,1 @@
+"""Helpers that put counts, durations, names and errors into the text of messages."""

@@ -1,0 +1,98 @@
+"""Every module path and public name of a released version gives today's object, with a DeprecationWarning."""
+
+import importlib
+import importlib.util
+import pickle
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from hpcai import released
+
+OPTIONAL = ("torch", "cupy", "fastapi", "uvicorn", "pydantic", "onnx", "onnxruntime", "matplotlib", "cryptography")
+LINES = [line.split() for line in Path(__file__).with_name("modules.txt").read_text().splitlines() if not line.startswith("#")]
+MODULES = {f"hpcai.{module.rstrip(':')}": names for module, *names in LINES}
+
+
+def python(program, *options):
+    return subprocess.run([sys.executable, *options, "-c", program], capture_output=True, text=True, timeout=300)
+
+
+def compare_all():
+    """Print each old name that does not give the object at its new place, then the number of names compared."""
+    count = 0
+    for path, names in MODULES.items():
+        for name in ["__name__", *names]:
+            home, new = released.locate(path, name)
+            try:
+                module = importlib.import_module(path)
+                if name != "__name__" and new != released.REMOVED:
+                    count += 1
+                    if getattr(module, name) is not getattr(importlib.import_module(home), new):
+                        print(f"{path}.{name} is not {home}.{new}")
+            except ModuleNotFoundError as error:
+                if error.name not in OPTIONAL:
+                    raise
+    print(count)
+
+
+@pytest.mark.slow
+def test_every_old_name_gives_todays_object():
+    """In a process of its own: hpcai.torch registers a backend, and old paths stay in sys.modules."""
+    done = python("from tests.released.test_paths import compare_all; compare_all()", "-Wignore")
+    assert done.returncode == 0, done.stderr
+    *wrong, count = done.stdout.splitlines()
+    assert not wrong
+    assert int(count) > 2000
+
+
+def test_the_table_has_only_released_names():
+    assert released.MOVED.keys() <= MODULES.keys()
+    for path, names in MODULES.items():
+        assert released.renamed(path).keys() <= {*names}, path
+
+
+@pytest.mark.parametrize(
+    ("statement", "warning"),
+    [
+        ("import hpcai.comm.ring", "hpcai.comm.ring is now hpcai.comm.algorithms.ring"),
+        ("from hpcai.comm import ring", "hpcai.comm.ring is now hpcai.comm.algorithms.ring"),
+        ("import hpcai; hpcai.xp.namespace", "hpcai.xp is now hpcai.core.xp"),
+        ("from hpcai.xp import *; namespace", "hpcai.xp is now hpcai.core.xp"),
+        ("from hpcai.errors import one_line", "hpcai.errors.one_line is now hpcai.core.text.one_line"),
+    ],
+)
+def test_the_warning_names_the_new_path_and_the_programs_line(statement, warning):
+    done = python(statement)
+    assert done.returncode == 0, done.stderr
+    assert done.stderr.startswith(f"<string>:1: DeprecationWarning: {warning}\n")
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_an_old_path_sets_attributes_and_unpickles(monkeypatch):
+    from hpcai.core import arena
+
+    assert pickle.loads(b"chpcai.arena\nlayout\n.") is arena.layout
+    monkeypatch.setattr(importlib.import_module("hpcai.arena"), "layout", print)
+    assert arena.layout is print
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_names_that_never_existed_are_errors():
+    with pytest.raises(ImportError, match="nonsense"):
+        importlib.import_module("hpcai.comm.nonsense")
+    for path in ("hpcai", "hpcai.errors", "hpcai.train.config"):
+        with pytest.raises(AttributeError, match=f"module '{path}' has no attribute 'nonsense'"):
+            importlib.import_module(path).nonsense  # noqa: B018
+
+
+def test_a_command_runs_by_its_old_path():
+    old, new = (
+        subprocess.run([sys.executable, "-m", path, "--help"], capture_output=True, text=True, timeout=300)
+        for path in ("hpcai.gpus", released.MOVED["hpcai.gpus"])
+    )
+    assert (old.returncode, old.stdout) == (new.returncode, new.stdout)
+    assert "No module" not in old.stderr
+    assert old.stdout + old.stderr
