@@ -29,15 +29,15 @@ SOURCES := setup.py pyproject.toml CMakeLists.txt $(wildcard kernels/cpu/*.?pp k
 # Tests that start launchers and wait for them; the longest first, since each file runs beside others.
 STARTING := tests/train/elastic/test_recover.py tests/train/test_script.py tests/train/elastic/test_places.py \
     tests/train/elastic/test_apart.py tests/train/elastic/test_stale.py tests/train/elastic/test_frozen.py tests/train/test_command.py \
-    tests/comm/diagnosis/test_stall.py tests/test_slurm.py tests/comm/test_two_hosts.py tests/test_doctor.py \
-    tests/train/test_lock.py tests/comm/test_misuse.py tests/comm/test_circle.py tests/comm/test_killed.py \
+    tests/comm/watchdog/test_stall.py tests/submit/test_slurm.py tests/comm/test_two_hosts.py tests/doctor/test_doctor.py \
+    tests/train/checkpoints/test_lock.py tests/comm/test_misuse.py tests/comm/test_circle.py tests/comm/test_killed.py \
     tests/predict/test_command.py tests/serve/test_server.py tests/serve/test_inference.py tests/torch/test_start.py \
     tests/torch/test_suite.py tests/monitor/test_servers.py tests/monitor/test_command.py tests/shrink/test_command.py \
     tests/registry/test_serving.py tests/torch/test_elastic.py
 
 # Tests of what calls the kernels, for `make asan`; of collectives only those in shared memory, on 3 threads.
 CHECKED := tests/ops tests/data/test_svmlight.py tests/compress tests/reduce tests/optim tests/nn/test_arguments.py tests/nn/test_sequence.py \
-    tests/comm/wires/test_node.py tests/comm/test_collectives.py
+    tests/comm/transport/shared_memory/test_node.py tests/comm/test_collectives.py
 
 # One case of each test, always the same.
 ONE_CASE := HPCAI_SHARE=1000+ HPCAI_SHARE_SEED=0
@@ -79,7 +79,7 @@ docs: $(VENV)/docs-$(MPI)  ## the documentation, into build/docs; warnings are e
 	sphinx-build -W --keep-going -E -q -b html docs build/docs
 
 slurm-test: $(VENV)/dev-$(MPI)  ## only the tests on a real Slurm, which is started for them (root, Debian's Slurm)
-	pytest tests/test_slurm.py
+	pytest tests/submit/test_slurm.py
 
 slurm-scripts: $(VENV)/run-$(MPI)  ## write slurm/*.sbatch anew, after a change of hpcai/submit/script.py
 	for name in train serve bench; do python -m hpcai.submit.script $$name > slurm/$$name.sbatch || exit 1; done
@@ -151,7 +151,7 @@ torture: $(VENV)/dev-$(MPI)  ## 1,000 ranks killed in runs, 1,000 within collect
 	$(if $(filter openmpi,$(MPI)),python -m tests.torture --kills 100 --replicas)
 	$(if $(filter openmpi,$(MPI)),python -m tests.torture --kills 300 --servers async --upon 0.3)
 	$(if $(filter openmpi,$(MPI)),HPCAI_TORTURE=1000 pytest tests/comm/test_killed.py --timeout 7200)
-	HPCAI_TORTURE=1000 pytest tests/comm/wires/test_node_failures.py -k histories
+	HPCAI_TORTURE=1000 pytest tests/comm/transport/shared_memory/test_node_failures.py -k histories
 	HPCAI_TORTURE=1000 pytest tests/checkpoint/test_format.py -k kill --timeout 1800
 
 serve-torture: $(VENV)/dev-$(MPI)  ## servers: 100 ranks killed, 100 frozen, 1,000 clients that hang up, ten minutes of overload

@@ -29,9 +29,9 @@ from bench import rivals
 from bench.harness import interleaved, machine, size_of, some_of, start_gloo
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch.launcher import launch
+from hpcai.core import strict_json
+from hpcai.core.xp import DTYPES, Array, accumulation_dtype
 from hpcai.ops import native
-from hpcai.train import strict
-from hpcai.xp import DTYPES, Array, accumulation_dtype
 
 LABELS = {
     "symmetric": "hpcai, symmetric arrays",
@@ -112,7 +112,9 @@ def run(arguments: argparse.Namespace) -> None:
     if comm.rank == 0:
         summary(results)
         if arguments.json:
-            arguments.json.write_text(strict.dumps({"machine": machine(comm), "ranks": comm.size, "results": results}, indent=1))
+            arguments.json.write_text(
+                strict_json.dumps({"machine": machine(comm), "ranks": comm.size, "results": results}, indent=1)
+            )
         if arguments.plot:
             plot(results, arguments, comm)
 

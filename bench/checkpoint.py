@@ -25,11 +25,11 @@ from bench.harness import interleaved, machine
 from bench.step import random_batch
 from hpcai.checkpoint import format, storage
 from hpcai.comm.communicator import Communicator
-from hpcai.train import resume
+from hpcai.train.checkpoints import resume
+from hpcai.train.checkpoints.saving import Saver
 from hpcai.train.history import Progress
 from hpcai.train.options.parser import parse
 from hpcai.train.replica import new_replica
-from hpcai.train.saving import Saver
 from hpcai.train.step import train_step
 
 

@@ -27,7 +27,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from bench.harness import processor
-from hpcai.train import strict
+from hpcai.core import strict_json
 
 ROOT = Path(__file__).parents[1]
 WHOLE_S = 9 * 60 - 20
@@ -36,8 +36,13 @@ WHOLE_S = 9 * 60 - 20
 MPIRUN = str(Path(sys.executable).with_name("mpirun"))
 RANKS = "tests/comm/test_gpu_ranks.py"
 LAWS = (
-    *("tests/ops/test_device.py", "tests/cuda/test_layers.py", "tests/cuda/test_integers.py", "tests/cuda/test_orthonormal.py"),
-    *("tests/cuda/test_select.py", "tests/comm/test_device.py", RANKS, "tests/train/test_device.py"),
+    *(
+        "tests/ops/gpu/test_device.py",
+        "tests/cuda/test_layers.py",
+        "tests/cuda/test_integers.py",
+        "tests/cuda/test_orthonormal.py",
+    ),
+    *("tests/cuda/test_select.py", "tests/comm/gpu/test_device.py", RANKS, "tests/train/test_device.py"),
 )
 MORE_LAWS = "tests/compress/test_codecs.py", "tests/nn/test_layers.py", "tests/reduce", "tests/optim"
 PYTEST = "-m", "pytest", "-q", "--timeout", "100"
@@ -203,7 +208,9 @@ def write(folder: Path, found: dict[str, list[dict[str, Any]]], spent_s: float, 
             mark = {True: "yes", False: "**no**", None: ""}[row["good"]]
             lines.append(f"| {name} | {row['what']} | {row['measured'].replace('|', '/')} | {row['target']} | {mark} |")
     (folder / "gpu.md").write_text("\n".join(lines) + "\n")
-    (folder / "gpu.json").write_text(strict.dumps({"machine": about, "seconds": round(spent_s), "parts": found}, indent=1) + "\n")
+    (folder / "gpu.json").write_text(
+        strict_json.dumps({"machine": about, "seconds": round(spent_s), "parts": found}, indent=1) + "\n"
+    )
 
 
 def machine(rehearse: bool) -> str:

@@ -11,9 +11,9 @@ import numpy as np
 from hpcai import ops
 from hpcai.comm.communicator import Communicator
 from hpcai.compress import random_k, top_k
-from hpcai.ops import launches
+from hpcai.core.xp import bfloat16
+from hpcai.ops.gpu import launches
 from hpcai.reduce.power_sgd import power_sgd
-from hpcai.xp import bfloat16
 
 BUFFERS, CALLS, TURNS = 3, 12, 5
 """Sets of arrays that calls use in turn, so that a cache does not help; calls that are timed together; how often."""

@@ -28,10 +28,10 @@ import hpcai
 from bench.gpu_kernels import TURNS, Row, copy_rate, kernels
 from hpcai.comm import threads
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.device import of
+from hpcai.comm.gpu.device import of
+from hpcai.core import strict_json
 from hpcai.errors import one_line
-from hpcai.ops import device
-from hpcai.train import strict
+from hpcai.ops.gpu import device
 from hpcai.train.loop import fit
 from hpcai.train.options.parser import parse
 
@@ -166,7 +166,7 @@ def main() -> None:
     comm = hpcai.init()
     for row in PARTS[arguments.part](comm, device.gpu(comm.split_by_node().rank), arguments.small):
         if comm.rank == 0:
-            print(strict.dumps(row._asdict()), flush=True)
+            print(strict_json.dumps(row._asdict()), flush=True)
 
 
 if __name__ == "__main__":

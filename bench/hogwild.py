@@ -50,7 +50,7 @@ how many steps."""
 def clicks(seed: int) -> tuple[Matrix, Any]:
     """Return samples and the probability of each one's label 1."""
     from hpcai.data.sparse import Matrix
-    from hpcai.ops.sparse_reference import packed
+    from hpcai.ops.reference.sparse import packed
 
     rng = np.random.default_rng(seed)
     sizes = np.geomspace(4, 1 << 18, FIELDS)
@@ -65,7 +65,7 @@ def clicks(seed: int) -> tuple[Matrix, Any]:
 def passages(path: Path) -> Matrix:
     """Return the passages of a text."""
     from hpcai.data.sparse import Matrix
-    from hpcai.ops.sparse_reference import packed
+    from hpcai.ops.reference.sparse import packed
 
     words = re.findall(r"\w+", path.read_text(encoding="utf-8").lower())
     count = len(words) // PASSAGE
@@ -78,8 +78,8 @@ def passages(path: Path) -> Matrix:
 def loaded(data: str, more: list[str], seed: int) -> tuple[Dataset, float]:
     """Return the data, and the log loss of the generator's probabilities on the test samples; NaN if there is none."""
     from hpcai.data import svmlight
-    from hpcai.train import inputs
     from hpcai.train.options.parser import parse
+    from hpcai.train.setup import data as inputs
 
     kind, _, path = data.partition(":")
     if kind == "words":
@@ -95,7 +95,7 @@ def loaded(data: str, more: list[str], seed: int) -> tuple[Dataset, float]:
 
 def log_loss(replica: Any, rows: SparseRows) -> float:
     """Return the mean log loss of the replica's parameters on these rows."""
-    from hpcai.ops.sparse_reference import unpacked
+    from hpcai.ops.reference.sparse import unpacked
 
     (own,) = (one for one in replica.weights if one)
     cells, labels = rows.take(np.arange(len(rows)))
@@ -120,7 +120,7 @@ def learning(comm: Communicator, dataset: Any, seed: int = 0, parts: int = 1) ->
     The function takes the learning rates before and after the epoch. parts: it learns one of so many parts of the samples.
     """
     from hpcai.strategies.hogwild import Orders
-    from hpcai.train.hogwild import learn
+    from hpcai.train.asynchronous.hogwild import learn
 
     replica, rows = made(comm, dataset), dataset.samples[0]
     ends = np.linspace(0, len(rows) // parts, PARTS + 1).astype(int)[1:]
@@ -141,7 +141,7 @@ def scikit(rows: SparseRows) -> dict[str, Callable[[], object]]:
         from sklearn.linear_model import SGDClassifier
     except ImportError:
         return {}
-    from hpcai.ops.sparse_reference import unpacked
+    from hpcai.ops.reference.sparse import unpacked
 
     (features, values), starts = unpacked(rows.matrix.cells), rows.matrix.starts
     x = csr_matrix((values, features.astype(np.int32), starts.astype(np.int32)))[rows.index]
@@ -194,7 +194,7 @@ def quality(comm: Communicator, alone: Communicator, data: str, more: list[str])
 def reading(comm: Communicator) -> None:
     """Print how fast the samples are read from a file, also by scikit-learn if it is installed."""
     from hpcai.data import svmlight
-    from hpcai.ops.sparse_reference import unpacked
+    from hpcai.ops.reference.sparse import unpacked
 
     matrix, _ = clicks(0)
     features = np.sort(unpacked(matrix.cells)[0].reshape(-1, FIELDS), 1)

@@ -18,11 +18,12 @@ from onnx import helper, numpy_helper
 
 import hpcai
 from bench import harness
-from hpcai import ops, xp
+from hpcai import ops
+from hpcai.core import xp
+from hpcai.core.xp import Array
+from hpcai.inference import sparse
 from hpcai.nn import quantised
 from hpcai.ops import blas, native
-from hpcai.serve import sparse
-from hpcai.xp import Array
 
 SIZES = {
     (784, 512): (1, 64),

@@ -21,7 +21,7 @@ from pathlib import Path
 from time import process_time
 from typing import Any, NamedTuple
 
-from hpcai.train import strict
+from hpcai.core import strict_json
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
@@ -98,7 +98,7 @@ def main() -> None:
                 folder = arguments.to.with_name(f"{arguments.to.name}-{name}-{rate}-{seed}".replace(" ", "-"))
                 found = {"part": name, "rate": rate, "seed": seed} | learned(PARTS[name], rate, seed, arguments.data, folder)
                 with arguments.to.open("a") as file:
-                    file.write(strict.dumps(found) + "\n")
+                    file.write(strict_json.dumps(found) + "\n")
                 records.append(found)
     print(*table(records), sep="\n")
 

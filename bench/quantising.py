@@ -28,9 +28,9 @@ from hpcai.comm.communicator import Communicator
 from hpcai.data.dataset import take
 from hpcai.ops import blas
 from hpcai.shrink.smaller import smaller
-from hpcai.train import inputs
 from hpcai.train.options import parser
 from hpcai.train.replica import new_replica
+from hpcai.train.setup import data as inputs
 from hpcai.train.step import train_step
 
 GPT = {

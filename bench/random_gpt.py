@@ -9,12 +9,12 @@ import zlib
 import numpy as np
 
 from hpcai.comm import threads
+from hpcai.inference.model import Restored
 from hpcai.nn import gpt, models
 from hpcai.parallel import mesh as meshes
 from hpcai.parallel import tensor
 from hpcai.parallel.division import divide
 from hpcai.parallel.mesh import Mesh
-from hpcai.serve.restored import Restored
 
 SHAPE = gpt.Shape(layers=2, width=32, heads=4, context=48)
 

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from bench.jobs import answer_lines
-from hpcai.xp import DTYPES
+from hpcai.core.xp import DTYPES
 
 FROM_REWRITTEN = 4 << 10
 """Bytes from which arrays are written anew before each call."""

@@ -30,7 +30,7 @@ from typing import Any
 from bench.harness import processor, size_of
 from bench.jobs import Job
 from bench.rival_settings import BETWEEN_HOSTS, MPIS, Side, settings
-from hpcai.train import strict
+from hpcai.core import strict_json
 
 ROOT = Path(__file__).resolve().parents[1]
 COLLECTIVES = ("allreduce", "reduce_scatter", "allgather", "broadcast", "alltoall")
@@ -90,7 +90,7 @@ def main(arguments: list[str] | None = None) -> None:
     summary(records)
     if options.json:
         about = {"machine": processor(), "collective": options.collective, "dtype": options.dtype, "ranks": options.ranks}
-        options.json.write_text(strict.dumps(about | {"records": records}, indent=1))
+        options.json.write_text(strict_json.dumps(about | {"records": records}, indent=1))
 
 
 def start(options: argparse.Namespace, side: Side) -> Job:

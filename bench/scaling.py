@@ -5,7 +5,7 @@
 Measured: a step of training on 1 rank and on all, all sides interleaved. Strong: the same global batch; weak: the same batch a
 rank. Predicted, and marked so: the same model on 1 to 4,096 ranks in nodes of 8. Each pipeline schedule is played through with
 the measured seconds of the stages' layers; collectives of tensor parallelism cost what they were measured to cost on this node,
-those of data parallelism what the cost model of hpcai/comm/select.py says with this machine's constants. The same prediction is
+those of data parallelism what the cost model of hpcai/comm/cost_model.py says with this machine's constants. The same prediction is
 made for the meshes that were measured, and its error shown.
 """
 
@@ -24,13 +24,13 @@ import numpy as np
 import hpcai
 from bench.harness import interleaved, machine
 from bench.step import random_batch
-from hpcai.comm import select
+from hpcai.comm import cost_model
 from hpcai.comm.communicator import Communicator
 from hpcai.nn import gpt, models
 from hpcai.parallel import schedules, stages
 from hpcai.parallel.mesh import Sizes
 from hpcai.strategies.sharded import memory_bytes
-from hpcai.train.build import build_optimizer
+from hpcai.train.builders.parts import build_optimizer
 from hpcai.train.options.options import Options
 from hpcai.train.options.parser import parse
 from hpcai.train.replica import new_replica
@@ -217,9 +217,9 @@ def reduction(nbytes: float, axes: Sizes, costs: Costs, comm: Communicator) -> f
     on_node = max(1, min(axes.dp, NODE // axes.tp))
     if axes.dp == on_node:
         return costs.call_s + costs.byte_s * nbytes
-    shape = select.Shape(-(-axes.dp // on_node), on_node, axes.dp)
+    shape = cost_model.Shape(-(-axes.dp // on_node), on_node, axes.dp)
     constants = comm.selection().constants._replace(library_call_s=0.0, library_byte_s=0.0)
-    return select.predict(select.choose(int(nbytes), shape, constants), int(nbytes), shape, constants)
+    return cost_model.predict(cost_model.choose(int(nbytes), shape, constants), int(nbytes), shape, constants)
 
 
 def predicted(options: Options, comm: Communicator, costs: Costs, plot: Path | None) -> None:

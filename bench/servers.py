@@ -37,12 +37,12 @@ SAMPLE_S, BATCH, STEPS, FEW = 0.001, 64, 30, 24
 
 def replica_of(flags: str, comm: Communicator, width: int) -> tuple[Any, Any, Any]:
     """Options, data and a fresh replica of a model with about 64 * width parameters."""
-    from hpcai.train import inputs
     from hpcai.train.options.parser import parse
     from hpcai.train.replica import new_replica
+    from hpcai.train.setup import data
 
     options = parse(f"--hidden {width} --batch {BATCH} --optimizer sgd --lr 1e-6 {flags}".split())
-    dataset = inputs.share(comm, lambda: inputs.load_alone(options))
+    dataset = data.share(comm, lambda: data.load_alone(options))
     replica = new_replica(options, dataset, comm)
     replica.strategy.restored(replica.state)
     return options, dataset, replica
@@ -58,7 +58,7 @@ def timed(comm: Communicator, work: Callable[[], object]) -> float:
 
 def carry(comm: Communicator) -> None:
     """Print the bytes a second that workers push and pull, and the ratio to whole arrays by MPI."""
-    from hpcai.train import stale
+    from hpcai.train.asynchronous import parameter_server
     from hpcai.train.outcome import Report
 
     _, _, replica = replica_of("--strategy ps:async", comm, ELEMENTS // 75)
@@ -87,7 +87,7 @@ def carry(comm: Communicator) -> None:
 
     def ours() -> None:
         replica.stale.begin(0, EXCHANGES)
-        stale.steps(replica, push, [1] * EXCHANGES)
+        parameter_server.steps(replica, push, [1] * EXCHANGES)
 
     sides = {"hpcai": ours, "whole arrays by MPI": whole}
     found = interleaved(comm, sides, ROUNDS, 1)
@@ -101,7 +101,7 @@ def carry(comm: Communicator) -> None:
 
 def steps_of(begun: tuple[Any, Any, Any], sample_s: float = 0.0) -> Callable[[int], None]:
     """Return a function that makes so many steps. begun: from `replica_of`; sample_s: seconds that a sample takes besides."""
-    from hpcai.train import push_sum, stale
+    from hpcai.train.asynchronous import parameter_server, push_sum
     from hpcai.train.run import batch_of, room
     from hpcai.train.step import train_step
 
@@ -116,7 +116,7 @@ def steps_of(begun: tuple[Any, Any, Any], sample_s: float = 0.0) -> Callable[[in
     def work(count: int) -> None:
         if replica.stale is not None:
             replica.stale.begin(0, count)
-            stale.steps(replica, compute, [options.batch] * count)
+            parameter_server.steps(replica, compute, [options.batch] * count)
         elif replica.push_sum is not None:
             push_sum.steps(replica, compute, 0, [options.batch] * count)
         else:

@@ -24,10 +24,10 @@ import hpcai
 from bench import random_gpt
 from bench.harness import interleaved, machine
 from hpcai.comm.communicator import Communicator
+from hpcai.inference.engine import Asked, Engine
 from hpcai.nn import gpt
 from hpcai.ops import blas
 from hpcai.parallel import mesh as meshes
-from hpcai.serve.engine import Asked, Engine
 
 SHAPE = gpt.Shape(layers=8, width=512, heads=8, context=1024)
 SLOTS, PROMPT, MEAN = 16, 32, 64

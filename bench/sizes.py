@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from bench.harness import processor
-from hpcai.train import strict
+from hpcai.core import strict_json
 
 SIZES = (1, 3, 10)
 
@@ -103,7 +103,7 @@ def tokenizer(path: Path, size: int) -> None:
     model = {"type": "WordLevel", "vocab": known, "unk_token": "[UNK]"}
     whole: dict[str, Any] = {"version": "1.0", "truncation": None, "padding": None, "added_tokens": [], "normalizer": None}
     whole |= {"pre_tokenizer": {"type": "Whitespace"}, "post_processor": None, "decoder": None, "model": model}
-    path.write_text(strict.dumps(whole))
+    path.write_text(strict_json.dumps(whole))
 
 
 def numbers(path: Path, count: int, size: int, line: int = 12) -> None:
@@ -176,7 +176,7 @@ def _steps(folder: Path, times: int) -> None:
     records = [json.loads(line) for line in metrics.read_text().splitlines()]
     with metrics.open("w") as file:
         for step in range(10_000 * times):
-            file.write(strict.dumps(records[step % len(records)] | {"step": step + 1}) + "\n")
+            file.write(strict_json.dumps(records[step % len(records)] | {"step": step + 1}) + "\n")
 
 
 def _versions(folder: Path, times: int) -> None:

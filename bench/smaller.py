@@ -24,12 +24,12 @@ from bench import harness, smaller_models
 from bench.smaller_models import METHODS, TASKS
 from hpcai.checkpoint import weights
 from hpcai.comm.communicator import Communicator
+from hpcai.core.xp import Array
 from hpcai.export.onnx import file, parity
+from hpcai.inference import sparse
+from hpcai.inference.model import restore
+from hpcai.inference.scores import scores
 from hpcai.ops import blas
-from hpcai.serve import sparse
-from hpcai.serve.restored import restore
-from hpcai.serve.scores import scores
-from hpcai.xp import Array
 
 Call = Callable[[Array], Any]
 """Computes a batch of samples."""

@@ -14,10 +14,10 @@ import numpy as np
 import hpcai
 from bench import torch_pruning
 from hpcai.checkpoint import weights
+from hpcai.core import strict_json
 from hpcai.data import sources
 from hpcai.shrink.smaller import smaller
 from hpcai.shrink.structured import sizes_of
-from hpcai.train import strict
 
 
 class Task(NamedTuple):
@@ -121,5 +121,5 @@ def figures(path: str, source: str) -> dict[str, float]:
     if not kept.exists():
         found = hpcai.predictions(path, source, rows="test").summary
         names = {"accuracy, %": 100 * found["test_accuracy"], "bits a byte": found.get("bits_per_byte")}
-        kept.write_text(strict.dumps({name: value for name, value in names.items() if value is not None}))
+        kept.write_text(strict_json.dumps({name: value for name, value in names.items() if value is not None}))
     return dict(json.loads(kept.read_text()))

@@ -30,19 +30,19 @@ import hpcai
 from bench import jax_models
 from bench.harness import interleaved, machine, some_of, start_gloo
 from bench.torch_gpt import torch_gpt
-from hpcai.arena import views
 from hpcai.comm.communicator import Communicator
+from hpcai.core.arena import views
+from hpcai.core.xp import namespace, to_library
 from hpcai.data.dataset import Dataset
 from hpcai.nn import models
-from hpcai.ops import device
+from hpcai.ops.gpu import device
 from hpcai.strategies.sharded import Sharded
 from hpcai.strategies.strategy import part
-from hpcai.train.build import build_model
+from hpcai.train.builders.parts import build_model
 from hpcai.train.options.options import Options
 from hpcai.train.options.parser import parse
 from hpcai.train.replica import new_replica
 from hpcai.train.step import train_step
-from hpcai.xp import namespace, to_library
 
 LR, MU = 0.01, 0.9
 ADAM_LR = 1e-3

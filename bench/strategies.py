@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from hpcai.train import strict
+from hpcai.core import strict_json
 
 if TYPE_CHECKING:
     from hpcai.comm.communicator import Communicator
@@ -57,12 +57,12 @@ WARM, TIMED = 32, 32
 
 def begun(flags: str, comm: Communicator) -> tuple[Any, Any, Any]:
     """Options, data and a fresh replica, as a run begins."""
-    from hpcai.train import inputs
     from hpcai.train.options.parser import parse
     from hpcai.train.replica import new_replica
+    from hpcai.train.setup import data
 
     options = parse(flags.split())
-    dataset = inputs.share(comm, lambda: inputs.load_alone(options))
+    dataset = data.share(comm, lambda: data.load_alone(options))
     replica = new_replica(options, dataset, comm)
     replica.strategy.restored(replica.state)
     return options, dataset, replica
@@ -70,7 +70,7 @@ def begun(flags: str, comm: Communicator) -> tuple[Any, Any, Any]:
 
 def steps(options: Any, dataset: Any, replica: Any, numbers: range) -> None:
     """Make these steps."""
-    from hpcai.train import push_sum, stale
+    from hpcai.train.asynchronous import parameter_server, push_sum
     from hpcai.train.run import batch_of, room
     from hpcai.train.step import train_step
 
@@ -84,7 +84,7 @@ def steps(options: Any, dataset: Any, replica: Any, numbers: range) -> None:
         targets = [options.batch] * len(numbers)
         if replica.stale is not None:
             replica.stale.begin(numbers.start, len(numbers))
-            _, failure = stale.steps(replica, compute, targets)
+            _, failure = parameter_server.steps(replica, compute, targets)
         else:
             _, failure = push_sum.steps(replica, compute, numbers.start, targets)
         if failure is not None:
@@ -142,7 +142,7 @@ def collect(out: Path, cells: Iterator[tuple[Any, ...]], names: tuple[str, ...],
         found = dict(zip(names, cell, strict=True)) | measure(comm, *cell)
         if comm.rank == 0:
             with out.open("a") as file:
-                file.write(strict.dumps(found) + "\n")
+                file.write(strict_json.dumps(found) + "\n")
             print({name: value if name != "curve" else value[-1] for name, value in found.items()}, flush=True)
 
 

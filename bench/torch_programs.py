@@ -20,7 +20,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.train import strict
+from hpcai.core import strict_json
 
 MALLOC = "GLIBC_TUNABLES"
 """Set, if only to nothing, it leaves malloc as it is without `import hpcai.torch`."""
@@ -63,7 +63,7 @@ def started(number: int, turn: str, turns: int) -> subprocess.Popen[str]:
     """The job of a way, of 2 ranks."""
     way, keeps = list(WAYS.values())[number]
     environment = {key: value for key, value in os.environ.items() if key != MALLOC} | ({} if keeps else {MALLOC: ""})
-    call = [sys.executable, "-m", "bench.torch_programs", "--turns", str(turns), "--job", strict.dumps([way, number, turn])]
+    call = [sys.executable, "-m", "bench.torch_programs", "--turns", str(turns), "--job", strict_json.dumps([way, number, turn])]
     mpirun = Path(sys.executable).parent / "mpirun"
     return subprocess.Popen([mpirun, "-n", "2", *call], env=environment, stdout=subprocess.PIPE, text=True)
 
@@ -86,7 +86,7 @@ def job(way: str, number: int, file: str, turns: int) -> None:
             turn[0] += 1
     slowest = comm.allreduce(np.array(times), "max") / STEPS
     if comm.rank == 0:
-        print(strict.dumps(slowest.tolist()), flush=True)
+        print(strict_json.dumps(slowest.tolist()), flush=True)
 
 
 def step_of(way: str) -> Any:

@@ -14,10 +14,10 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.checkpoint import weights
+from hpcai.core.xp import Array
 from hpcai.shrink.shrunken import Shrunken
 from hpcai.shrink.structured import without_units
 from hpcai.shrink.units import Units, units
-from hpcai.xp import Array
 
 
 def is_there() -> bool:

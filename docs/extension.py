@@ -17,8 +17,9 @@ from sphinx.application import Sphinx
 from sphinx.util.docutils import SphinxDirective
 
 import hpcai
-from hpcai import environment, errors
+from hpcai import errors
 from hpcai.comm.algorithms.table import ALGORITHMS
+from hpcai.core import environment
 from hpcai.data.sources import SOURCES
 from hpcai.monitor import metrics
 from hpcai.nn.table import MODELS

@@ -35,22 +35,22 @@ if TYPE_CHECKING:
     from hpcai.errors import NonFiniteError as NonFiniteError
     from hpcai.errors import RankMismatch as RankMismatch
     from hpcai.errors import UsageError as UsageError
+    from hpcai.inference.complete import complete as complete
     from hpcai.predict.predictions import predictions as predictions
-    from hpcai.serve.completing import complete as complete
-    from hpcai.train.trained import Saved as Saved
-    from hpcai.train.trained import Trained as Trained
-    from hpcai.train.trained import fit as fit
-    from hpcai.train.trained import load as load
+    from hpcai.train.api import Saved as Saved
+    from hpcai.train.api import Trained as Trained
+    from hpcai.train.api import fit as fit
+    from hpcai.train.api import load as load
 
 _HOME = {
     "init": "hpcai.comm.job:init",
     "run_threads": "hpcai.comm.threads:run",
-    "fit": "hpcai.train.trained:fit",
+    "fit": "hpcai.train.api:fit",
     "predictions": "hpcai.predict.predictions:predictions",
-    "load": "hpcai.train.trained:load",
-    "complete": "hpcai.serve.completing:complete",
-    "Trained": "hpcai.train.trained:Trained",
-    "Saved": "hpcai.train.trained:Saved",
+    "load": "hpcai.train.api:load",
+    "complete": "hpcai.inference.complete:complete",
+    "Trained": "hpcai.train.api:Trained",
+    "Saved": "hpcai.train.api:Saved",
     "Communicator": "hpcai.comm.communicator:Communicator",
     "Background": "hpcai.comm.background:Background",
     "HpcaiError": "hpcai.errors:HpcaiError",

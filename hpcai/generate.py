@@ -6,10 +6,10 @@ import io
 import sys
 from collections.abc import Sequence
 
-from hpcai.arguments import Parser, argument, number, whole
 from hpcai.comm import job
 from hpcai.comm.ending import ending
-from hpcai.serve.completing import complete
+from hpcai.core.arguments import Parser, argument, number, whole
+from hpcai.inference.complete import complete
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from hpcai.comm.diagnosis import stall
 from hpcai.comm.launch.launcher import launch
+from hpcai.comm.watchdog import stall
 from tests import owned, share
 
 LAUNCHED = launch()

@@ -91,8 +91,8 @@ def main(names: list[str]) -> None:
     import cupy
     import cupyx.scipy.special
 
-    from hpcai.comm.wires import order, peers
-    from hpcai.xp import bfloat16, float8
+    from hpcai.comm.gpu import peers, streams
+    from hpcai.core.xp import bfloat16, float8
 
     cuda = cupy.cuda
     if cached := getattr(cuda.compiler, "_get_arch_for_options_for_nvrtc", None):
@@ -102,7 +102,7 @@ def main(names: list[str]) -> None:
     event.ptr = 0
     scope = {"cupy": cupy, "cuda": cuda, "np": np, "NO_GPU": NO_GPU, "bfloat16": bfloat16, "float8": float8, "event": event}
     scope |= {"memory": memory, "host": np.ones(3), "x": cupy.ndarray((4, 6), "f4", cuda.MemoryPointer(memory, 0))}
-    scope |= {"order": order, "peers": peers, "cupyx": cupyx, "KERNEL": KERNEL}
+    scope |= {"order": streams, "peers": peers, "cupyx": cupyx, "KERNEL": KERNEL}
     queries = "peers._Query(cuda.runtime, 0).done", "order.is_done(event)", "order.is_done(cuda.Stream.null)"
     if not importlib.import_module("cupy.cuda.nccl").available:
         names = [name for name in names if ".nccl." not in name]

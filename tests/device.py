@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from hpcai.xp import to_host, to_library
+from hpcai.core.xp import to_host, to_library
 
 STANDIN = str(Path(__file__).with_name("standin"))
 REAL = os.environ.get("HPCAI_CUPY") == "real"

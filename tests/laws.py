@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from hpcai.xp import DTYPES
+from hpcai.core.xp import DTYPES
 
 SIZES = (0, 1, 2, 3, 10, 101, 4099)
 RANKS = (1, 2, 3, 4, 5, 7)

@@ -8,8 +8,8 @@ import hashlib
 import itertools
 import os
 
-from hpcai.strategies import outer
-from hpcai.train import apart
+from hpcai.strategies.decentralised import local_sgd
+from hpcai.train.asynchronous import replicas
 from hpcai.train.run import Run
 
 LEDGER = "ledger-"
@@ -19,24 +19,24 @@ def keep(folder):
     """Have this process keep its ledger in this folder."""
     folder.mkdir(parents=True, exist_ok=True)
     file = os.open(folder / f"{LEDGER}{os.getpid()}", os.O_CREAT | os.O_APPEND | os.O_WRONLY)
-    step_alone, apply, completed = apart._step_alone, outer._apply, Run.completed
+    step_alone, apply, completed = replicas._step_alone, local_sgd._apply, Run.completed
 
     def note(*words):
         os.write(file, (" ".join(map(str, words)) + "\n").encode())
 
     def step(run, at):
-        change = apart.step.change
+        change = replicas.step.change
 
         def changed(*arguments):
             report = change(*arguments)
             note("made", at, len(arguments[1]))
             return report
 
-        apart.step.change = changed
+        replicas.step.change = changed
         try:
             step_alone(run, at)
         finally:
-            apart.step.change = change
+            replicas.step.change = change
 
     def applied(state, plan, i, *arguments):
         apply(state, plan, i, *arguments)
@@ -47,7 +47,7 @@ def keep(folder):
         note("counted", run.progress.step, outcome.targets)
         completed(run, outcome)
 
-    apart._step_alone, outer._apply, Run.completed = step, applied, counted
+    replicas._step_alone, local_sgd._apply, Run.completed = step, applied, counted
 
 
 def wrong(folder, steps):

@@ -1,4 +1,4 @@
-"""Parameters that tell which gradients they have: the law of parameter servers that outlive ranks (hpcai/strategies/ledger.py).
+"""Parameters that tell which gradients they have: the law of parameter servers that outlive ranks (hpcai/strategies/parameter_server/ledger.py).
 
 Instead of a gradient the servers add to each parameter a number that belongs to the part of the batch alone. At the end each must
 be the sum of the numbers of all parts: one that was lost, or applied twice, to any slice, changes the sum.
@@ -11,9 +11,10 @@ import numpy as np
 
 from hpcai.checkpoint import format
 from hpcai.optim.optimizers import Optimizer
-from hpcai.strategies.ledger import Ledger, Task
-from hpcai.strategies.worker import Worker
-from hpcai.train import build, resume
+from hpcai.strategies.parameter_server.ledger import Ledger, Task
+from hpcai.strategies.parameter_server.worker import Worker
+from hpcai.train.builders import parts
+from hpcai.train.checkpoints import resume
 
 FLAGS = ("--model", "softmax", "--dtype", "f64")
 """Options with which parameters can be such sums, and the loss of them is finite."""
@@ -40,7 +41,7 @@ def leave(folder):
         os.write(file, f"{ledger.first} {ledger.count} {ledger.parts}\n".encode())
         end(ledger)
 
-    build.build_optimizer = lambda chosen, model: Optimizer("sgd", lambda params: {}, add)
+    parts.build_optimizer = lambda chosen, model: Optimizer("sgd", lambda params: {}, add)
     Worker.push, Ledger.end = marked, ended
 
 

@@ -12,9 +12,10 @@ import numpy as np
 import pytest
 
 import hpcai
-from hpcai import environment, errors
+from hpcai import errors
 from hpcai.comm import threads
-from hpcai.comm.wires.threads import ThreadWire
+from hpcai.comm.transport.threads import ThreadWire
+from hpcai.core import environment
 from hpcai.reduce.counting import Counting, sent_bytes
 from hpcai.reduce.named import CHOICES, by_name
 from hpcai.shrink.methods import METHODS

@@ -4,7 +4,7 @@ import pytest
 
 from bench import rival_ranks, rivals
 from hpcai.comm import threads
-from hpcai.xp import DTYPES
+from hpcai.core.xp import DTYPES
 
 
 @pytest.mark.parametrize("size", [2, 3])

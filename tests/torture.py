@@ -29,7 +29,7 @@ import time
 from collections import Counter
 
 from hpcai.comm import threads
-from hpcai.comm.wires.ulfm import RECOVERABLE
+from hpcai.comm.transport.mpi.ulfm import RECOVERABLE
 from hpcai.train.loop import fit
 from hpcai.train.options.parser import parse
 from tests import marks, owned, strikes

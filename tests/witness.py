@@ -1,4 +1,4 @@
-"""`python -m tests.witness hpcai.train OPTIONS`, or hpcai.train.join: that module, but at the end each rank writes into the run's folder
+"""`python -m tests.witness hpcai.train OPTIONS`, or hpcai.train.elastic.join: that module, but at the end each rank writes into the run's folder
 which parameters it has. See torture.py.
 """
 
@@ -7,9 +7,10 @@ import os
 import sys
 from pathlib import Path
 
-from hpcai.comm.wires.mpi import MpiWire
-from hpcai.train import join, loop
+from hpcai.comm.transport.mpi.transport import MpiWire
+from hpcai.train import loop
 from hpcai.train.__main__ import main
+from hpcai.train.elastic import join
 from tests import ledger, marks
 
 ENDED = "ended-"
@@ -53,4 +54,4 @@ def watch():
 
 if __name__ == "__main__":
     watch()
-    sys.exit(join.main() if sys.argv[1] == "hpcai.train.join" else main(sys.argv[2:]))
+    sys.exit(join.main() if sys.argv[1] == "hpcai.train.elastic.join" else main(sys.argv[2:]))

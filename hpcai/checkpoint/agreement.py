@@ -12,11 +12,11 @@ from math import prod
 from operator import itemgetter
 from typing import Any
 
-from hpcai.arena import ALIGN
 from hpcai.checkpoint import boxes, naming
 from hpcai.checkpoint.boxes import Box
 from hpcai.checkpoint.schema import Refused, shown
 from hpcai.checkpoint.shards import LONGEST_BYTES, Stored, itemsize
+from hpcai.core.arena import ALIGN
 from hpcai.errors import counted
 
 LARGEST_PADDING_BYTES, LARGEST_ENTRY_BYTES = 4096 + 64, 200

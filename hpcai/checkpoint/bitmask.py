@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from hpcai.xp import Array
+from hpcai.core.xp import Array
 
 WORTH = 15 / 16
 """Runs are stored so if that takes at most this part of their bytes."""

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from math import prod
 from typing import NamedTuple
 
-from hpcai.xp import Array
+from hpcai.core.xp import Array
 
 Box = tuple[tuple[int, int], ...]
 """(start, stop) in each dim."""

@@ -13,7 +13,6 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai import arena
 from hpcai.checkpoint import agreement, bitmask, boxes, storage
 from hpcai.checkpoint import manifest as manifests
 from hpcai.checkpoint.boxes import Part
@@ -22,8 +21,9 @@ from hpcai.checkpoint.naming import MANIFEST
 from hpcai.checkpoint.schema import Refused
 from hpcai.checkpoint.shards import Stored, checksum, header
 from hpcai.checkpoint.storage import Readable, Store
+from hpcai.core import arena
+from hpcai.core.xp import Array
 from hpcai.errors import CheckpointError
-from hpcai.xp import Array
 
 
 class Broken(CheckpointError):

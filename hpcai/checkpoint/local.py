@@ -15,7 +15,7 @@ from pathlib import Path
 import numpy as np
 
 from hpcai.checkpoint.naming import MANIFEST, OURS, in_order, next_previous
-from hpcai.xp import Array
+from hpcai.core.xp import Array
 
 ALIGNED, HUGE = 4096, 1 << 21
 """Writes past the page cache have multiples of ALIGNED bytes, from memory at a multiple of it. HUGE: bytes of a huge page."""

@@ -16,7 +16,7 @@ import xxhash
 
 from hpcai.checkpoint import bitmask
 from hpcai.checkpoint.local import ALIGNED, buffer
-from hpcai.xp import Array, copy_into
+from hpcai.core.xp import Array, copy_into
 
 LONGEST_BYTES = 1 << 26
 """Longer runs are cut, since a reader must read a whole run to check a part of it."""

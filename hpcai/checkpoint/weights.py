@@ -9,13 +9,13 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai import arena
 from hpcai.checkpoint import agreement, finding, format, naming
 from hpcai.checkpoint.format import Opened
 from hpcai.checkpoint.local import Local
 from hpcai.checkpoint.shards import Run, ShardBuffer
+from hpcai.core import arena
+from hpcai.core.xp import Array, int4
 from hpcai.errors import CheckpointError
-from hpcai.xp import Array, int4
 
 
 class Weights(NamedTuple):

@@ -14,7 +14,7 @@ import weakref
 from collections.abc import Callable
 from typing import Any
 
-from hpcai.comm.wires import order
+from hpcai.comm.gpu import streams
 from hpcai.errors import UsageError
 from hpcai.ops import native
 
@@ -48,7 +48,7 @@ class Background:
 
     def __init__(self) -> None:
         self._calls: Calls = queue.SimpleQueue()
-        self._side = order.SideStream()
+        self._side = streams.SideStream()
         self._idle = threading.Condition()
         self._pending = 0
         self._error: BaseException | None = None
@@ -74,7 +74,7 @@ class Background:
             self._thread.start()
         with self._idle:
             self._pending += 1
-        self._calls.put((call, arguments, order.mark()))
+        self._calls.put((call, arguments, streams.mark()))
 
     def wait(self) -> None:
         """Wait until all calls have run. After a call that failed the later ones are left out.
@@ -156,7 +156,7 @@ class Background:
         if self._pid != os.getpid():
             raise UsageError(f"{what}() in a forked child, which has no thread to run calls: make a Background there")
 
-    def _make(self, call: Callable[..., Any], arguments: tuple[Any, ...], given: order.Mark | None) -> BaseException | None:
+    def _make(self, call: Callable[..., Any], arguments: tuple[Any, ...], given: streams.Mark | None) -> BaseException | None:
         """Run a call, unless an earlier one has failed; returns its error."""
         if self._error is None:
             try:
@@ -177,7 +177,7 @@ class Background:
             self._idle.notify_all()
 
 
-Calls = queue.SimpleQueue[tuple[Callable[..., Any], tuple[Any, ...], order.Mark | None] | None]
+Calls = queue.SimpleQueue[tuple[Callable[..., Any], tuple[Any, ...], streams.Mark | None] | None]
 """What a thread is to run; None ends it."""
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Protocol
 
-from hpcai.comm.wire import Wire
-from hpcai.xp import Array
+from hpcai.comm.protocols import Wire
+from hpcai.core.xp import Array
 
 
 class Collectives(Protocol):

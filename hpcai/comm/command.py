@@ -9,8 +9,8 @@ from hpcai.comm import job
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.ending import ending
 from hpcai.comm.launch.launcher import launch
+from hpcai.core.output import unfailing
 from hpcai.errors import HpcaiError, one_line
-from hpcai.output import unfailing
 
 Arguments = Sequence[str]
 

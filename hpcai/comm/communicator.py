@@ -17,22 +17,24 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-from hpcai.comm import call, device, host_copies, message, select, streams
+from hpcai.comm import checks, cost_model, host_copies, message, pipelined
 from hpcai.comm.algorithms import hierarchical, pairwise, ring, schedule
 from hpcai.comm.algorithms.table import ALGORITHMS
 from hpcai.comm.background import Deferred, Request, of_this_thread
-from hpcai.comm.diagnosis import stacks, stall
-from hpcai.comm.door import Door, alone, nested_error
-from hpcai.comm.wire import Pending, Wire
-from hpcai.comm.wires import node, staging, ulfm
-from hpcai.comm.wires.threads import ThreadWire
+from hpcai.comm.gpu import device
+from hpcai.comm.guard import Door, alone, nested_error
+from hpcai.comm.protocols import Pending, Wire
+from hpcai.comm.transport.mpi import ulfm
+from hpcai.comm.transport.shared_memory import node, staging
+from hpcai.comm.transport.threads import ThreadWire
+from hpcai.comm.watchdog import stacks, stall
+from hpcai.core.xp import CODES, Array, namespace
 from hpcai.errors import RankFailed, RankMismatch, StallError
-from hpcai.xp import CODES, Array, namespace
 
 T = TypeVar("T")
 
 
-MEETING = call.key(0, "barrier", None, "", 0, "auto", None)
+MEETING = checks.key(0, "barrier", None, "", 0, "auto", None)
 """The key of a meeting within a call."""
 
 
@@ -78,7 +80,7 @@ class Communicator:
         self._node: Communicator | None = None
         self._levels: hierarchical.Levels | None = None
         self._asked_levels = False
-        self._choice: select.Choice | None = None
+        self._choice: cost_model.Choice | None = None
         self._device: device.Device | None = None
         self._mixed = False  # whether only some ranks' arrays lie on GPUs
         self._preferred = os.environ.get("HPCAI_ALGORITHM") or "auto"
@@ -114,7 +116,7 @@ class Communicator:
         Returns: the communicator of the ranks with the same color; None where color is None.
         Raises: ValueError (color or key is no such integer).
         """
-        problem = call.split_problem(color, key)
+        problem = checks.split_problem(color, key)
         self._agree("split", problem=problem)
         return self._split(None if color is None else int(color), self.rank if key is None else int(key))
 
@@ -131,7 +133,7 @@ class Communicator:
         Returns: the communicator of these ranks.
         Raises: ValueError (no such ranks or tag; this rank is no member).
         """
-        if problem := call.group_problem(ranks, tag, self.rank, self.size):
+        if problem := checks.group_problem(ranks, tag, self.rank, self.size):
             raise problem
         self.door.check("group")
         return Communicator(self.wire.among([int(rank) for rank in ranks], int(tag)), self, -1 - int(tag))
@@ -149,7 +151,7 @@ class Communicator:
         Returns: an array in shared memory; an ordinary array where the ranks share no memory, or it has run out.
         Raises: ValueError (negative lengths, 2**40 bytes or more), TypeError (dtype of objects or without bytes).
         """
-        problem = call.empty_problem(shape, dtype)
+        problem = checks.empty_problem(shape, dtype)
         wanted = np.broadcast_to(np.empty((), dtype), shape) if problem is None else None  # shape and dtype without the memory
         if xp is not np and wanted is not None and (found := device.symmetric_empty(self, xp, wanted.shape, dtype)) is not None:
             return found
@@ -236,9 +238,9 @@ class Communicator:
         integer; there is no such rank).
         """
         rank = self.rank if rank is None else rank
-        if not call.whole(n) or n < 0:
+        if not checks.whole(n) or n < 0:
             raise ValueError(f"chunk wants a number of elements from 0, got {n!r}")
-        if not call.whole(rank) or not 0 <= rank < self.size:
+        if not checks.whole(rank) or not 0 <= rank < self.size:
             raise ValueError(f"chunk wants a rank from 0 to {self.size - 1}, got {rank!r}")
         return schedule.split(int(n), self.size, int(rank))
 
@@ -359,9 +361,9 @@ class Communicator:
         Raises: as `allgather`; the ranks' calls are compared at the first array only.
         """
         if self._travels:
-            yield from host_copies.each(arrays, partial(streams.allgather_each, self, self._agree_on))
+            yield from host_copies.each(arrays, partial(pipelined.allgather_each, self, self._agree_on))
         else:
-            yield from streams.allgathered(self, arrays)
+            yield from pipelined.allgathered(self, arrays)
 
     def exchange_each(self, arrays: Iterable[Array], own: Callable[[Array], Array]) -> Iterator[Array]:
         """`alltoall` of several arrays in turn, and after each `allgather` of what `own` makes of it: while arrays are under way
@@ -376,9 +378,9 @@ class Communicator:
         Raises: as `allgather`; the ranks' calls are compared at the first array only.
         """
         if self._travels:
-            yield from host_copies.each(arrays, partial(streams.exchange_each, self, self._agree_on), own)
+            yield from host_copies.each(arrays, partial(pipelined.exchange_each, self, self._agree_on), own)
         else:
-            yield from streams.exchanged(self, arrays, own)
+            yield from pipelined.exchanged(self, arrays, own)
 
     @property
     def _travels(self) -> bool:
@@ -475,9 +477,9 @@ class Communicator:
         Returns: the ranks' values, in rank order.
         Raises: UsageError (not picklable, too long, or cannot be unpickled here).
         """
-        raw, problem = call.pickled(value, self.size)
+        raw, problem = checks.pickled(value, self.size)
         self._agree("allgather_object", problem=problem)
-        return [call.unpickled(one, self.wire.ranks[rank]) for rank, one in enumerate(self.wire.exchange(raw))]
+        return [checks.unpickled(one, self.wire.ranks[rank]) for rank, one in enumerate(self.wire.exchange(raw))]
 
     exchange = allgather_object
     """An earlier name of `allgather_object`."""
@@ -496,7 +498,7 @@ class Communicator:
                 with self.door.closed_for("on_root") if self.size > 1 else contextlib.nullcontext():
                     outcome = (work(), None)
             except Exception as error:
-                raised, outcome = error, (None, call.carried(error))
+                raised, outcome = error, (None, checks.carried(error))
         result, failure = self.allgather_object(outcome)[0]
         if raised is not None or failure is not None:
             raise raised or failure
@@ -540,14 +542,14 @@ class Communicator:
         if self.size > 1:
             self.door.enter(kind)
         try:
-            problem = call.array_problem(kind, x, op) or call.rows_problem(kind, x, self.size)
+            problem = checks.array_problem(kind, x, op) or checks.rows_problem(kind, x, self.size)
             xp = namespace(x)
-            problem = problem or call.choice_problem(kind, root, algorithm, self.wire, self._memory is not None, xp is not np)
+            problem = problem or checks.choice_problem(kind, root, algorithm, self.wire, self._memory is not None, xp is not np)
             if problem is None and op == "mean" and x.dtype.kind == "i" and xp is np and self.size > 1:
                 self._agree(kind, x, op, root, None, algorithm)
                 with self.door.nested():
-                    if self.allreduce(np.array([call.may_overflow(x, self.size)], np.int32), "max")[0]:
-                        call.integer_mean_into(x, self.size, lambda part: self._collective(kind, part, "sum", root, algorithm))
+                    if self.allreduce(np.array([checks.may_overflow(x, self.size)], np.int32), "max")[0]:
+                        checks.integer_mean_into(x, self.size, lambda part: self._collective(kind, part, "sum", root, algorithm))
                         return
             if problem is None and xp is not np:
                 device.collective(self, xp, kind, x, op, root, algorithm)
@@ -555,7 +557,7 @@ class Communicator:
             if problem is not None or self._memory is None or algorithm not in ("auto", "node"):
                 self._agree(kind, x, op, root, problem, algorithm)
             flat = x.reshape(-1)
-            moved = call.moved(flat, op)
+            moved = checks.moved(flat, op)
             if self._memory is not None and algorithm in ("auto", "node"):
                 self._in_memory(kind, x, moved, op, root, algorithm)
             elif self.size > 1 and flat.size:
@@ -582,13 +584,13 @@ class Communicator:
         assert self._memory is not None
         self._calls += 1
         status = self._memory.native.collective(
-            call.KINDS.index(kind),
-            CODES.get(flat.dtype, call.BYTES),
-            call.FOLDS[op],
+            checks.KINDS.index(kind),
+            CODES.get(flat.dtype, checks.BYTES),
+            checks.FOLDS[op],
             self._divisors.get(op, 1),
             root,
             flat,
-            call.key(self.rank, kind, x, op, root, algorithm, None, self.door.thread),
+            checks.key(self.rank, kind, x, op, root, algorithm, None, self.door.thread),
         )
         if status != node.DONE:
             self._refuse(status, kind, x, op, root, algorithm, None)
@@ -608,17 +610,17 @@ class Communicator:
 
     def _allreduce_over_wire(self, flat: Array, op: str, algorithm: str) -> None:
         if algorithm == "auto":
-            algorithm = select.choose(flat.nbytes, self.selection().shape, self.selection().constants)
+            algorithm = cost_model.choose(flat.nbytes, self.selection().shape, self.selection().constants)
         ALGORITHMS["ring" if algorithm == "node" else algorithm].run(flat, self.wire, self._two_levels, op)
 
-    def selection(self) -> select.Choice:
+    def selection(self) -> cost_model.Choice:
         """The shape and constants by which "auto" chooses an algorithm over the wire. The first call is collective."""
         if self._choice is None:
-            self._choice = select.agree(self.wire)
+            self._choice = cost_model.agree(self.wire)
         return self._choice
 
     @property
-    def choice(self) -> select.Choice:
+    def choice(self) -> cost_model.Choice:
         """An earlier name of `selection()`."""
         return self.selection()
 
@@ -641,7 +643,7 @@ class Communicator:
         """Compare this call with the other ranks'; all raise if they differ or if one of them has a `problem`."""
         self._calls += 1
         if self.size > 1:
-            key = call.key(self.rank, kind, x, op, choice, algorithm, problem, self.door.thread)
+            key = checks.key(self.rank, kind, x, op, choice, algorithm, problem, self.door.thread)
             if self._memory is not None:
                 status = self._memory.native.agree(key)
             else:
@@ -671,11 +673,13 @@ class Communicator:
             except BaseException as error:  # here also of a call that took the fast path
                 self.door.failed(error)
                 raise
-        mine = f"{kind}, which failed there: {problem}" if problem else call.describe(kind, x, op, choice, self.calls, algorithm)
+        mine = (
+            f"{kind}, which failed there: {problem}" if problem else checks.describe(kind, x, op, choice, self.calls, algorithm)
+        )
         if self.door.thread:
             mine += f" on thread {threading.current_thread().name!r}"
-        key = call.key(0, kind, x, op, choice, algorithm, problem, self.door.thread)
-        told = self.wire.exchange((mine, key, call.without_place(key)))
+        key = checks.key(0, kind, x, op, choice, algorithm, problem, self.door.thread)
+        told = self.wire.exchange((mine, key, checks.without_place(key)))
         self._mixed = len({one[1] for one in told}) > len({one[2] for one in told}) == 1
         if not self._mixed:
             self._disagree([one[0] for one in told], problem)
@@ -687,5 +691,5 @@ class Communicator:
             sides = {
                 text: [self.wire.ranks[r] for r, other in enumerate(calls) if other == text] for text in dict.fromkeys(calls)
             }
-            shown = "; ".join(f"{call.some(ranks)}: {text}" for text, ranks in sides.items())
+            shown = "; ".join(f"{checks.some(ranks)}: {text}" for text, ranks in sides.items())
             raise RankMismatch(f"ranks disagree in a collective. {shown}. All ranks must make the same calls in the same order.")

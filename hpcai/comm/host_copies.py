@@ -8,8 +8,8 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.comm.wire import Pending
-from hpcai.xp import Array, copy_into, namespace, to_host, to_library
+from hpcai.comm.protocols import Pending
+from hpcai.core.xp import Array, copy_into, namespace, to_host, to_library
 
 
 def each(

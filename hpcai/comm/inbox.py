@@ -6,11 +6,11 @@ import os
 import time
 
 from hpcai.comm import message
-from hpcai.comm.diagnosis import stacks, stall
 from hpcai.comm.message import Caller
-from hpcai.comm.wire import Pending
-from hpcai.comm.wires.requests import NAP_S, POLLS, YIELD_S
-from hpcai.xp import Array
+from hpcai.comm.protocols import Pending
+from hpcai.comm.transport.mpi.requests import NAP_S, POLLS, YIELD_S
+from hpcai.comm.watchdog import stacks, stall
+from hpcai.core.xp import Array
 
 
 class Inbox:

@@ -12,16 +12,17 @@ import time
 import traceback
 from typing import Any
 
-from hpcai import environment, ops
-from hpcai.comm import door, limits
+from hpcai import ops
+from hpcai.comm import deadlines, guard
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.diagnosis import stall
 from hpcai.comm.launch import cores
 from hpcai.comm.launch.launcher import launch
-from hpcai.comm.wires import library, mpi, ulfm
+from hpcai.comm.transport.mpi import library, transport, ulfm
+from hpcai.comm.watchdog import stall
+from hpcai.core import environment
+from hpcai.core.output import flush, unfailing
 from hpcai.errors import HpcaiError, LaunchError, RankFailed, RanksLost, StallError, one_line
 from hpcai.ops import blas
-from hpcai.output import flush, unfailing
 
 JOINING_S = 30.0
 """How long the start of new ranks may take, and again: where one fails meanwhile Open MPI may wait, and print, for ever."""
@@ -74,7 +75,7 @@ def _start() -> Communicator:
     with _deadline_of_start():
         MPI = library.load()
         _refuse_singletons(MPI)
-        world = Communicator(mpi.MpiWire(MPI.COMM_WORLD.Dup()))
+        world = Communicator(transport.MpiWire(MPI.COMM_WORLD.Dup()))
         stall.watch_over(world)
     _install_hooks(world)
     blas.share_threads(cores.core_share())  # so that ranks on a node do not crowd each other out
@@ -97,18 +98,18 @@ def _check_environment() -> None:
         raise
 
 
-def merged() -> mpi.MpiWire:
+def merged() -> transport.MpiWire:
     """In a process that `MpiWire.grow` started: the wire of the earlier ranks and, behind them, the new ones."""
     try:
-        with limits.deadline(2 * JOINING_S, code=0):  # nobody waits any more: no failure of the job
+        with deadlines.deadline(2 * JOINING_S, code=0):  # nobody waits any more: no failure of the job
             MPI = library.load()
     except LaunchError:  # the others failed meanwhile, or go on without
-        limits.quit()
-    with limits.limited("joining the others", RanksLost.exit_code, JOINING_S):
-        return mpi.MpiWire(MPI.Comm.Get_parent().Merge(high=True))
+        deadlines.quit()
+    with deadlines.limited("joining the others", RanksLost.exit_code, JOINING_S):
+        return transport.MpiWire(MPI.Comm.Get_parent().Merge(high=True))
 
 
-def join(wire: mpi.MpiWire) -> Communicator:
+def join(wire: transport.MpiWire) -> Communicator:
     """Make a communicator of this wire the one of all ranks, with what `init` does besides; returns it."""
     world = Communicator(wire)
     adopt(world)
@@ -132,7 +133,7 @@ def outlives() -> bool:
 
 
 def part(world: Communicator, came_later: bool) -> Communicator | None:
-    """Separate the ranks that were there from the start from those that came later (train/join.py), after their common work.
+    """Separate the ranks that were there from the start from those that came later (train/elastic/join.py), after their common work.
 
     Earlier ranks go on with their program; later ones end. Collective.
 
@@ -140,7 +141,7 @@ def part(world: Communicator, came_later: bool) -> Communicator | None:
     Raises: RankFailed, on all ranks alike.
     """
     ours = None
-    with limits.limited("the parting from ranks that came later", RanksLost.exit_code):
+    with deadlines.limited("the parting from ranks that came later", RanksLost.exit_code):
         try:
             ours = world.split(int(came_later))
         except RankFailed:
@@ -160,30 +161,30 @@ def end(code: int) -> int:
     """
     _job.ending = True
     if _job.parted:  # how it ended the others say, whose program may make of it what it likes
-        limits.quit()
+        deadlines.quit()
     if outlives():
         assert _job.world is not None
         try:
             _job.world.leave()
         except RankFailed:  # the others may be in a recovery, which comes to the others' end or to their going on
-            limits.quit(code)
+            deadlines.quit(code)
         flush()
-        with limits.limited("the vote to end", code):
+        with deadlines.limited("the vote to end", code):
             _job.world.wire.all_agree(True)
-        limits.quit(code)
+        deadlines.quit(code)
     return code
 
 
 def _deadline_of_start() -> contextlib.AbstractContextManager[None]:
     """Limit the time of MPI's start; the lowest rank that waits prints the error."""
-    said, limit_s = launch(), max(limits.START_S, stall.timeout_s())
+    said, limit_s = launch(), max(deadlines.START_S, stall.timeout_s())
     if said.size == 1:
         return contextlib.nullcontext()
     words = (
         f"[rank {said.rank}] StallError: MPI did not start on all {said.size} ranks within {limit_s:g} s. "
         "A rank may not have been started, be frozen, or be out of the network's reach; $HPCAI_TIMEOUT_S sets the limit\n"
     )
-    return limits.deadline(limit_s + min(said.rank, 5), RanksLost.exit_code if ulfm.enabled() else 1, words)
+    return deadlines.deadline(limit_s + min(said.rank, 5), RanksLost.exit_code if ulfm.enabled() else 1, words)
 
 
 def _refuse_singletons(MPI: Any) -> None:
@@ -214,9 +215,9 @@ def _install_hooks(world: Communicator) -> None:
         _say(marked)
         time.sleep(0.2)  # MPICH's launcher drops what it has not read yet
         ending.set()
-        limits.last_resort()
+        deadlines.last_resort()
         if outlives() and ulfm.is_last(init().wire):
-            limits.quit(code)  # mpirun would end with 0 after MPI_Abort of a job whose other ranks have failed
+            deadlines.quit(code)  # mpirun would end with 0 after MPI_Abort of a job whose other ranks have failed
         _whole().Abort(code)
 
     if world.size == 1:
@@ -227,7 +228,7 @@ def _install_hooks(world: Communicator) -> None:
 
     def leave() -> None:
         if ending.is_set():  # MPI_Abort may return before the launcher ends this process
-            time.sleep(limits.LAST_RESORT_S)
+            time.sleep(deadlines.LAST_RESORT_S)
             return
         if library.load().Is_finalized():  # by the program, on all ranks
             return
@@ -241,9 +242,9 @@ def _install_hooks(world: Communicator) -> None:
             if not (isinstance(error, RankFailed) if outlives() else init()._leave_after_interruption()):
                 abort(type(error), error, None)
             return
-        door.shut_all(ENDED)
+        guard.shut_all(ENDED)
         if outlives():
-            with limits.limited("the vote to end", 1):
+            with deadlines.limited("the vote to end", 1):
                 init().wire.all_agree(True)
 
     def forked() -> None:
@@ -277,7 +278,7 @@ def _end_in_vain(args: threading.ExceptHookArgs) -> None:
         threading.__excepthook__(args)
         return
     print(f"{args.exc_type.__name__}: {one_line(args.exc_value)}", file=sys.stderr, flush=True)
-    limits.quit(exit_code(args.exc_value))
+    deadlines.quit(exit_code(args.exc_value))
 
 
 def _end_together(error: HpcaiError) -> None:

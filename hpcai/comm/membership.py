@@ -14,11 +14,11 @@ from typing import TypeVar
 
 import numpy as np
 
-from hpcai.comm import limits
-from hpcai.comm.diagnosis import watch
+from hpcai.comm import deadlines
 from hpcai.comm.launch import host
-from hpcai.comm.wire import Pending, Wire
-from hpcai.comm.wires import living
+from hpcai.comm.protocols import Pending, Wire
+from hpcai.comm.transport.mpi import survivors
+from hpcai.comm.watchdog import watch
 from hpcai.errors import RankFailed, RanksLost, UsageError, counted
 
 T = TypeVar("T")
@@ -54,12 +54,12 @@ class Membership:
 
     def prepare(self) -> None:
         """Make now what recoveries need of MPI. Collective over all ranks."""
-        living.prepare(self.world, self.wanted)
+        survivors.prepare(self.world, self.wanted)
 
     def shrink(self) -> None:
         """Replace `world` by a wire of the ranks that live. Collective over them."""
         self.world.revoke()
-        self.world = living.shrunk(self.world)
+        self.world = survivors.shrunk(self.world)
 
     def training(self, spare: bool = False) -> Wire | None:
         """The wire of the training ranks, or None on a spare rank (`spare`); counts the spare ranks. Collective.
@@ -152,7 +152,7 @@ def for_all(wire: Wire) -> Iterator[None]:
     also those that came to its end. Frozen ranks of this node are ended at once.
     """
     try:
-        with limits.without_frozen("what counts for all ranks or for none"):
+        with deadlines.without_frozen("what counts for all ranks or for none"):
             yield
     except RankFailed:
         wire.revoke()  # others may still wait for this rank
@@ -163,7 +163,7 @@ def for_all(wire: Wire) -> Iterator[None]:
 
 
 def _agreed(wire: Wire, fine: bool) -> bool:
-    with limits.limited("an agreement", RanksLost.exit_code):
+    with deadlines.limited("an agreement", RanksLost.exit_code):
         return wire.all_agree(fine)
 
 

@@ -13,13 +13,13 @@ from typing import Protocol
 
 import numpy as np
 
-from hpcai.comm import call
-from hpcai.comm.door import Door
+from hpcai.comm import checks
+from hpcai.comm.guard import Door
 from hpcai.comm.host_copies import Landing, Leaving
-from hpcai.comm.wire import Pending, Wire, begin
-from hpcai.comm.wires import requests
+from hpcai.comm.protocols import Pending, Wire, begin
+from hpcai.comm.transport.mpi import requests
+from hpcai.core.xp import Array, namespace, to_host
 from hpcai.errors import RankMismatch, counted
-from hpcai.xp import Array, namespace, to_host
 
 MESSAGE_BYTES = 1 << 30
 """The longest message, in bytes."""
@@ -204,7 +204,7 @@ def receive_bare(comm: Caller, x: Array, source: int, lane: int) -> Pending:
 
 
 def _check(kind: str, comm: Caller, x: Array, peer: int, lane: int) -> None:
-    problem = call.peer_problem(kind, peer, lane, comm.rank, comm.size) or call.memory_problem(kind, x)
+    problem = checks.peer_problem(kind, peer, lane, comm.rank, comm.size) or checks.memory_problem(kind, x)
     if problem is None and x.nbytes > MESSAGE_BYTES:
         problem = ValueError(f"{kind} carries 2**30 bytes at most, got {x.nbytes}: send slices")
     if problem is not None:

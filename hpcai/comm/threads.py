@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.wires.threads import Group, ThreadWire, World
+from hpcai.comm.transport.threads import Group, ThreadWire, World
 from hpcai.errors import RankFailed
 
 T = TypeVar("T")

@@ -6,14 +6,14 @@ import numpy as np
 
 from hpcai import ops
 from hpcai.compress.codec import Codec, Payload, State, library, opened
-from hpcai.ops import streams
-from hpcai.ops.door import takes
-from hpcai.xp import Array, namespace
+from hpcai.core.xp import Array, namespace
+from hpcai.ops import random
+from hpcai.ops.signature import takes
 
 
 def blockwise(form: str, stochastic: bool, seed: int) -> Codec:
     """Return a codec of format `form`. Its state counts the encoded arrays, so that different random bits round each array."""
-    streams.seed_checked(seed)
+    random.seed_checked(seed)
 
     def size(n: int) -> int:
         return 4 * ops.block_count(n) + ops.packed_bytes(n, form)
@@ -26,7 +26,7 @@ def blockwise(form: str, stochastic: bool, seed: int) -> Codec:
     @takes(x="f32 n", memory="f32 n", writes="memory")
     def keyed(x: Array, memory: Array | None, state: State) -> tuple[Payload, State]:
         payload = (namespace(x).empty(size(x.size), np.uint8),)
-        key = int(streams.sequence(seed, state).generate_state(1)[0]) if stochastic else None
+        key = int(random.sequence(seed, state).generate_state(1)[0]) if stochastic else None
         ops.encode_blocks_into.trusted(*parts(payload, x), x, form, memory, key)
         return payload, state + 1
 

@@ -6,8 +6,8 @@ import numpy as np
 
 from hpcai import ops
 from hpcai.compress.codec import Codec, Payload, State, library, opened
-from hpcai.ops.door import takes
-from hpcai.xp import DTYPES, Array, namespace
+from hpcai.core.xp import DTYPES, Array, namespace
+from hpcai.ops.signature import takes
 
 
 def bf16() -> Codec:

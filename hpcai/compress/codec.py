@@ -20,9 +20,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from hpcai.core.xp import Array, namespace
 from hpcai.errors import counted
-from hpcai.ops import device, door
-from hpcai.xp import Array, namespace
+from hpcai.ops import signature
+from hpcai.ops.gpu import device
 
 Payload = tuple[Array, ...]
 """The arrays that travel: contiguous, with shapes and dtypes that depend on n alone."""
@@ -86,10 +87,12 @@ def opened(name: str, payload: Payload, *form: tuple[Any, tuple[int, ...]], into
         got = f"{len(payload)}" if isinstance(payload, tuple) else type(payload).__name__
         raise TypeError(f"a payload of {name} must be a tuple of {counted(len(form), 'array')}, got {got}")
     for part, (dtype, shape) in zip(payload, form, strict=True):
-        if not door.is_array(part) or part.dtype != dtype:
-            raise TypeError(f"a payload of {name} needs an array of {np.dtype(dtype)}{list(shape)}, got {door.described(part)}")
+        if not signature.is_array(part) or part.dtype != dtype:
+            raise TypeError(
+                f"a payload of {name} needs an array of {np.dtype(dtype)}{list(shape)}, got {signature.described(part)}"
+            )
         if part.shape != shape or not (part.flags.c_contiguous and (namespace(part) is not np or part.flags.aligned)):
-            raise ValueError(f"a payload of {name} needs a contiguous array of shape {shape}, got {door.described(part)}")
+            raise ValueError(f"a payload of {name} needs a contiguous array of shape {shape}, got {signature.described(part)}")
         if into is not None and device.overlap(part, into):
             raise ValueError(f"a payload of {name} must not overlap the decoded array, got arrays that share memory")
     return payload

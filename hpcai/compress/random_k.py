@@ -11,9 +11,9 @@ import numpy as np
 
 from hpcai import ops
 from hpcai.compress.codec import Codec, Payload, State, library, opened
-from hpcai.ops import door, ranges, streams
-from hpcai.ops.door import takes
-from hpcai.xp import Array, namespace, to_library
+from hpcai.core.xp import Array, namespace, to_library
+from hpcai.ops import random, ranges, signature
+from hpcai.ops.signature import takes
 
 BLOCK = 64
 
@@ -24,7 +24,7 @@ def random_k(ratio: float, seed: int = 0) -> Codec:
     seed: must be the same on all ranks. Payload: 4 bytes for each sent element (its value) and 4 for each block (its number).
     """
     ranges.share(random_k, ratio=ratio)
-    streams.seed_checked(seed)
+    random.seed_checked(seed)
     name = f"randomk:{ratio:g}"
 
     def wanted(blocks: int) -> int:
@@ -33,7 +33,7 @@ def random_k(ratio: float, seed: int = 0) -> Codec:
     @takes(x="f32 n")
     def encode(x: Array, state: State) -> tuple[Payload, State]:
         blocks = -(-x.size // BLOCK)
-        rng = streams.generator(seed, state)
+        rng = random.generator(seed, state)
         chosen: Any = rng.choice(blocks, wanted(blocks), replace=False, shuffle=False) if blocks else []
         drawn = to_library(np.sort(np.asarray(chosen, np.uint32)), namespace(x))
         values = namespace(x).empty((len(drawn), BLOCK), np.float32)
@@ -53,7 +53,7 @@ def random_k(ratio: float, seed: int = 0) -> Codec:
     def add(acc: Array, payload: Payload, weight: float) -> Array:
         blocks = -(-acc.size // BLOCK)
         values, drawn = opened(name, payload, (np.float32, (wanted(blocks), BLOCK)), (np.uint32, (wanted(blocks),)), into=acc)
-        door.refuse_outside(name, "block", drawn, blocks)
+        signature.refuse_outside(name, "block", drawn, blocks)
         return ops.scatter_add_rows_into.trusted(acc, values, drawn, weight)
 
     return Codec(name, encode, decode, init=lambda x: 0, summable=True, keep=keep, add=add)

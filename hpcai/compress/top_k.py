@@ -11,9 +11,9 @@ import numpy as np
 
 from hpcai import ops
 from hpcai.compress.codec import Codec, Payload, State, library, opened
-from hpcai.ops import door, ranges
-from hpcai.ops.door import takes
-from hpcai.xp import Array
+from hpcai.core.xp import Array
+from hpcai.ops import ranges, signature
+from hpcai.ops.signature import takes
 
 SAMPLE, LINE = 1 << 14, 16
 """Elements in the sample that estimates the threshold, and elements in a row of the sample: a cache line is one memory access."""
@@ -45,7 +45,7 @@ def top_k(ratio: float) -> Codec:
     def add(acc: Array, payload: Payload, weight: float) -> Array:
         k = wanted(acc.size)
         index, value = opened(name, payload, (np.uint32, (k,)), (np.float32, (k,)), into=acc)
-        door.refuse_outside(name, "index", index, acc.size)
+        signature.refuse_outside(name, "index", index, acc.size)
         return ops.scatter_add_into.trusted(acc, index, value, weight)
 
     def wanted(n: int) -> int:

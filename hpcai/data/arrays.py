@@ -8,11 +8,11 @@ from typing import Any
 
 import numpy as np
 
+from hpcai.core.xp import Array
 from hpcai.data.dataset import Dataset
 from hpcai.data.targets import Targets, Task, classes_of, targets
 from hpcai.data.validation import Validation, held_out, split_tests
 from hpcai.errors import DataError, counted
-from hpcai.xp import Array
 
 Named = dict[str, Array]
 

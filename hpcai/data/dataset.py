@@ -7,10 +7,10 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai import ops
+from hpcai.core.xp import Array, namespace
 from hpcai.data import samples
-from hpcai.ops.door import takes
 from hpcai.ops.forms import converting
-from hpcai.xp import Array, namespace
+from hpcai.ops.signature import takes
 
 
 class Dataset(NamedTuple):

@@ -8,16 +8,16 @@ from typing import Any
 
 import numpy as np
 
+from hpcai.core.xp import Array
 from hpcai.data import arrays
-from hpcai.data.columns import MOST_DESCRIBED
-from hpcai.data.csv_text import listed
 from hpcai.data.dataset import Dataset, hold_out
-from hpcai.data.opening import printable
+from hpcai.data.files import printable
 from hpcai.data.samples import Samples, taken
+from hpcai.data.table.features import MOST_DESCRIBED
+from hpcai.data.table.text import listed
 from hpcai.data.targets import Task
 from hpcai.data.validation import Validation
 from hpcai.errors import DataError
-from hpcai.xp import Array
 
 _SAMPLED = 64
 """About how many rows, and values of each, ranks compare."""

@@ -12,8 +12,8 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from hpcai.ops.sparse_reference import packed
-from hpcai.xp import Array
+from hpcai.core.xp import Array
+from hpcai.ops.reference.sparse import packed
 
 MOST_VALUES = 1 << 24
 """The limit for different values of a column."""

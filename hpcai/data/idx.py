@@ -11,11 +11,11 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.data import opening
+from hpcai.core.xp import Array
+from hpcai.data import files as opening
 from hpcai.data.dataset import Dataset
 from hpcai.data.places import first_there
 from hpcai.errors import DataError
-from hpcai.xp import Array
 
 DEBIAN = Path("/usr/share/datasets")
 

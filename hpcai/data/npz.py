@@ -11,13 +11,13 @@ from typing import IO
 
 import numpy as np
 
-from hpcai.data import arrays, opening
+from hpcai.core.memory import available
+from hpcai.core.xp import Array
+from hpcai.data import arrays, files
 from hpcai.data.dataset import Dataset, hold_out
-from hpcai.data.memory import available
 from hpcai.data.targets import Task
 from hpcai.data.validation import Validation
 from hpcai.errors import DataError, counted
-from hpcai.xp import Array
 
 WHOLE, PARTED = ("x", "y"), ("x_train", "y_train", "x_test", "y_test")
 TESTED = ("x", "y", "x_test", "y_test")
@@ -68,13 +68,13 @@ def read(path: Path, sets: Sequence[Sequence[str]] = (WHOLE, PARTED, TESTED)) ->
 
 def _read(path: Path, sets: Sequence[Sequence[str]], more: Sequence[str] = ()) -> tuple[dict[str, Array], list[str]]:
     """Return the arrays as `read` does, with those of `more` if all of these are there, and the names of all other arrays."""
-    with opening.regular(path) as file:
-        kind = opening.kind_of(file.read(16))
+    with files.regular(path) as file:
+        kind = files.kind_of(file.read(16))
         if kind == "npy":
             raise DataError(f"{path} is a single array (npy), not an npz archive; write both: np.savez(file, x=x, y=y)")
         if kind != "zip":
             raise DataError(f"{path} is {f'{kind}, ' if kind else ''}not an npz archive; np.savez(file, x=x, y=y) writes one")
-        with opening.damage_named(path):
+        with files.damage_named(path):
             archive = zipfile.ZipFile(file)
             wanted = _wanted(path, archive.infolist(), sets, more)
         sizes = sum(info.file_size for info in wanted.values())
@@ -91,7 +91,7 @@ def _read(path: Path, sets: Sequence[Sequence[str]], more: Sequence[str] = ()) -
 def _listed(names: Sequence[str]) -> str:
     """Return the first names for a message."""
     more = ", ..." if len(names) > _MOST_NAMES else ""
-    return ", ".join(opening.printable(name[:40]) for name in names[:_MOST_NAMES]) + more
+    return ", ".join(files.printable(name[:40]) for name in names[:_MOST_NAMES]) + more
 
 
 def _wanted(
@@ -116,12 +116,12 @@ def _array(where: str, archive: zipfile.ZipFile, info: zipfile.ZipInfo, archive_
     """Read one array of the archive. `where` names it in errors."""
     if info.flag_bits & 1:
         raise DataError(f"{where} is encrypted; write the archive without a password")
-    if info.file_size > max(opening.FREE_BYTES, opening.RATIO * min(info.compress_size, archive_bytes)):
+    if info.file_size > max(files.FREE_BYTES, files.RATIO * min(info.compress_size, archive_bytes)):
         raise DataError(
-            f"{where} expands to {info.file_size:,} bytes, more than {opening.RATIO} times its size; "
+            f"{where} expands to {info.file_size:,} bytes, more than {files.RATIO} times its size; "
             "if that is right, write it with np.savez, uncompressed"
         )
-    with opening.damage_named(where):
+    with files.damage_named(where):
         try:
             member = archive.open(info)
         except (NotImplementedError, RuntimeError) as error:  # RuntimeError: this Python lacks the method

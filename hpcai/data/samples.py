@@ -6,8 +6,8 @@ from typing import Any, Protocol
 
 import numpy as np
 
+from hpcai.core.xp import Array
 from hpcai.errors import DataError, counted
-from hpcai.xp import Array
 
 
 class Samples(Protocol):

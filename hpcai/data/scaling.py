@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.xp import Array
+from hpcai.core.xp import Array
 
 FAR = 1e15
 """The limit for distances from the mean, in deviations. No model can use numbers beyond it, whose squares soon leave f32."""

@@ -8,8 +8,9 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.ops import device, streams
-from hpcai.xp import Array, to_library
+from hpcai.core.xp import Array, to_library
+from hpcai.ops import random
+from hpcai.ops.gpu import device
 
 
 def steps_per_epoch(n: int, batch: int) -> int:
@@ -52,12 +53,12 @@ def first(n: int, rank: int, size: int, grain: int = 1, shares: Sequence[int] = 
 
 def phase(context: int, seed: int, epoch: int) -> int:
     """Return the byte where an epoch's first window of a text begins, below `context`: each epoch cuts the text elsewhere."""
-    return int(streams.generator(seed, epoch).integers(context)) if context else 0
+    return int(random.generator(seed, epoch).integers(context)) if context else 0
 
 
 def order(n: int, seed: int, epoch: int, xp: Any = np) -> Array:
     """Return the order in which an epoch has the samples: (n,) i64. Cost: 17 to 50 ns a sample."""
-    drawn = to_library(streams.generator(seed, epoch).permutation(n), xp)
+    drawn = to_library(random.generator(seed, epoch).permutation(n), xp)
     device.finish(drawn)  # ranks that are threads share it, and their streams do not wait for each other
     return drawn
 

@@ -11,9 +11,10 @@ from typing import Literal, NamedTuple
 
 import numpy as np
 
-from hpcai.data import idx, npz, svmlight, table, text
+from hpcai.data import idx, npz, svmlight, text
 from hpcai.data.dataset import Dataset
 from hpcai.data.places import expanded, first_there
+from hpcai.data.table import reader
 from hpcai.data.targets import Task
 from hpcai.data.tokens import BYTES, Tokens
 from hpcai.data.validation import Validation, split
@@ -58,7 +59,7 @@ def _one_file(spec: str, folder: Path | None) -> list[Path]:
 
 def _table(spec: str, found: list[Path], asked: Asked) -> Dataset:
     columns = asked.label, asked.ignore, asked.categorical
-    return table.load(found[0], *columns, asked.task, asked.validation, asked.hash_bits, asked.impute)
+    return reader.load(found[0], *columns, asked.task, asked.validation, asked.hash_bits, asked.impute)
 
 
 SOURCES = {

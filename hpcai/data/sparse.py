@@ -1,4 +1,4 @@
-"""Sparse samples in memory: rows of cells, of which each has a feature's number and its value (see ops/sparse_reference.py)."""
+"""Sparse samples in memory: rows of cells, of which each has a feature's number and its value (see ops/reference/sparse.py)."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from typing import NamedTuple
 import numpy as np
 
 from hpcai import ops
+from hpcai.core.xp import Array
 from hpcai.data.dataset import Dataset
 from hpcai.data.targets import Targets
-from hpcai.ops.sparse_reference import PLACES, kept_places, unpacked
-from hpcai.xp import Array
+from hpcai.ops.reference.sparse import PLACES, kept_places, unpacked
 
 COUNTED = 1 << 19
 """Cells by which frequent features are found."""
@@ -21,7 +21,7 @@ MOST_CURVED = 1e30
 
 
 class Matrix(NamedTuple):
-    """Rows in CSR form, with a label each. For cells and starts see ops/sparse_reference.py."""
+    """Rows in CSR form, with a label each. For cells and starts see ops/reference/sparse.py."""
 
     cells: Array
     starts: Array
@@ -29,7 +29,7 @@ class Matrix(NamedTuple):
 
 
 class Frequent(NamedTuple):
-    """The features that many samples have, by a sample of the cells. For features and heads see ops/sparse_reference.py.
+    """The features that many samples have, by a sample of the cells. For features and heads see ops/reference/sparse.py.
 
     features: (places,), as kept_places returns them; heads: (rows of the matrix,); curvature: (places,), about the largest sum of
     the second derivatives of a sample's logistic loss, in the row of each feature's weight; first of the bias.

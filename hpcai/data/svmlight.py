@@ -13,16 +13,16 @@ from pathlib import Path
 
 import numpy as np
 
-from hpcai.data import opening, sparse
+from hpcai.core.xp import Array
+from hpcai.data import files, sparse
 from hpcai.data.dataset import Dataset, hold_out
-from hpcai.data.opening import printable
+from hpcai.data.files import printable
 from hpcai.data.sparse import Matrix, Rows
 from hpcai.data.targets import Task, targets
 from hpcai.data.validation import Validation, held_out
 from hpcai.errors import DataError, counted
+from hpcai.ops.reference.sparse import MOST_FEATURES, packed
 from hpcai.ops.sparse import read_samples
-from hpcai.ops.sparse_reference import MOST_FEATURES, packed
-from hpcai.xp import Array
 
 BLOCK_BYTES = 16 << 20
 """Lines are read in blocks of about this many bytes; a longer line is refused."""
@@ -69,7 +69,7 @@ def dataset(name: str, matrix: Matrix, task: Task | None = None, validation: Val
 def _blocks(path: Path) -> Iterator[tuple[int, bytes]]:
     """Yield whole lines of a file, about BLOCK_BYTES together, each time with the number of the first line."""
     rest, number = b"", 1
-    with opening.opened(path) as content:
+    with files.opened(path) as content:
         while part := content.read(BLOCK_BYTES):
             lines, newline, rest = (rest + part).rpartition(b"\n")
             if len(rest) > BLOCK_BYTES:

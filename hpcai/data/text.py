@@ -6,11 +6,11 @@ from pathlib import Path
 
 import numpy as np
 
-from hpcai.data import opening
+from hpcai.core.xp import Array
+from hpcai.data import files
 from hpcai.data.dataset import Dataset
 from hpcai.data.tokens import BYTES, Tokens
 from hpcai.errors import DataError, counted
-from hpcai.xp import Array
 
 PIECE_BYTES = 1 << 20
 """Text becomes tokens in pieces of this length at least, which end after a line; in a line that goes on for as long again, before
@@ -76,8 +76,8 @@ def _piece(raw: bytes) -> bytes:
 
 def content(path: Path) -> Array:
     """Return the bytes of a file, decompressed. Raises: DataError for a file that is not text."""
-    raw = opening.read(path)
-    kind = opening.kind_of(raw[:16])
+    raw = files.read(path)
+    kind = files.kind_of(raw[:16])
     if kind or (null := raw.find(0)) >= 0:
         said = (
             f"is {kind}, not plain text" if kind else f"is not plain text: byte {null:,} is null, as in binary files and UTF-16"

@@ -10,10 +10,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from hpcai.core.xp import Array
 from hpcai.data.dataset import Dataset
 from hpcai.errors import DataError, counted
-from hpcai.ops import streams
-from hpcai.xp import Array
+from hpcai.ops import random
 
 STREAM = 2**63
 """The number of the seed's random stream that draws the split; the streams of epochs have smaller numbers."""
@@ -41,7 +41,7 @@ def held_out(n: int, wanted: Validation, labels: Array | None = None) -> tuple[A
         raise DataError(
             f"--validation {wanted.fraction:g} of {counted(n, 'training sample')} is {count}; wanted is one at least, and not all"
         )
-    order = streams.generator(wanted.seed, STREAM).permutation(n)
+    order = random.generator(wanted.seed, STREAM).permutation(n)
     values, group, sizes = np.unique(np.zeros(n) if labels is None else labels, return_inverse=True, return_counts=True)
     if len(values) * 2 > n:  # quantities, or texts that name single samples
         values, group, sizes = values[:1], np.zeros(n, np.int64), np.array([n])

@@ -15,9 +15,9 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from hpcai.arguments import Parser, local_path
 from hpcai.checkpoint import finding, weights
 from hpcai.comm.launch.launcher import launch
+from hpcai.core.arguments import Parser, local_path
 from hpcai.data import older, tokens
 from hpcai.errors import HpcaiError, UsageError, one_line
 from hpcai.export import gpt2, tensors, torch_layers

@@ -14,9 +14,9 @@ from typing import Any
 import numpy as np
 
 from hpcai.checkpoint.weights import Weights
+from hpcai.core.xp import Array
 from hpcai.errors import CheckpointError, UsageError, counted
 from hpcai.export.tensors import read_tensors, write_tensors
-from hpcai.xp import Array
 
 ENDS = {
     "embedding.token": "wte.weight",

@@ -8,8 +8,8 @@ from typing import Any
 
 import numpy as np
 
+from hpcai.core.xp import Array, bfloat16
 from hpcai.errors import CheckpointError, HpcaiError, UsageError
-from hpcai.xp import Array, bfloat16
 
 _DTYPES = {"F64": np.dtype(np.float64), "F32": np.dtype(np.float32), "F16": np.dtype(np.float16), "BF16": bfloat16}
 

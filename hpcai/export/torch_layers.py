@@ -5,8 +5,8 @@ from __future__ import annotations
 import numpy as np
 
 from hpcai.checkpoint.weights import Weights
+from hpcai.core.xp import Array
 from hpcai.export import gpt2
-from hpcai.xp import Array
 
 KERNEL = 3
 """The side of the cnn's kernels."""

@@ -10,7 +10,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from hpcai.arguments import Parser, local_path
+from hpcai.core.arguments import Parser, local_path
 from hpcai.errors import HpcaiError, UsageError, one_line
 
 OPS = Path(__file__).with_name("ops")

@@ -10,11 +10,11 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from hpcai.core.xp import Array, bfloat16
 from hpcai.errors import UsageError, counted
 from hpcai.nn.layers import Cache, Layer, Parameter, Params
 from hpcai.nn.losses import Loss, targets_in
 from hpcai.nn.models import Model, sequential
-from hpcai.xp import Array, bfloat16
 
 Gradients = Mapping[str, Any]
 LossAndGradients = Callable[[Params, Array, Array], tuple[Any, Gradients]]

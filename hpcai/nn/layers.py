@@ -14,9 +14,9 @@ from typing import Any, NamedTuple, TypeVar
 import numpy as np
 
 from hpcai import ops
+from hpcai.core.xp import Array, namespace
 from hpcai.nn import memory
-from hpcai.ops.door import ARRAYS, described
-from hpcai.xp import Array, namespace
+from hpcai.ops.signature import ARRAYS, described
 
 Cache = dict[str, Any]
 Params = dict[str, Array]

@@ -9,11 +9,11 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai import ops
+from hpcai.core.xp import Array, namespace, to_host, to_library
 from hpcai.errors import UsageError
 from hpcai.nn.split import WHOLE, Split
-from hpcai.ops.door import refuse_outside, takes
 from hpcai.ops.forms import call, converting
-from hpcai.xp import Array, namespace, to_host, to_library
+from hpcai.ops.signature import refuse_outside, takes
 
 
 class Loss(NamedTuple):

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.xp import Array, bfloat16
+from hpcai.core.xp import Array, bfloat16
 
 SMALL = 1 << 14
 """Bytes; numpy's own allocation is faster below this size."""

@@ -9,14 +9,14 @@ from typing import Any, Literal, NamedTuple, Protocol
 
 import numpy as np
 
-from hpcai import arena
+from hpcai.core import arena
+from hpcai.core.xp import Array, namespace
 from hpcai.errors import UsageError
 from hpcai.nn import layers, losses
 from hpcai.nn.layers import Cache, Layer, Parameter, Params
 from hpcai.nn.losses import Loss
 from hpcai.nn.sequence import BatchPosition
-from hpcai.ops import streams
-from hpcai.xp import Array, namespace
+from hpcai.ops import random
 
 ALL = slice(None)
 
@@ -172,7 +172,7 @@ def initialise(model: Model, seed: int, dtype: Any = np.float32) -> Array:
     flat = np.zeros(model.layout.size, dtype)
     views = arena.views(flat, model.layout)
     for view, parameter, number in zip(views.values(), _own(model.layers).values(), model.numbers, strict=True):
-        view[...] = _drawn(parameter, streams.generator(seed, number))
+        view[...] = _drawn(parameter, random.generator(seed, number))
     return flat
 
 

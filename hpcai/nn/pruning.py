@@ -11,9 +11,9 @@ from typing import TypeVar
 
 import numpy as np
 
+from hpcai.core.xp import Array, namespace, to_host
 from hpcai.errors import UsageError
 from hpcai.nn.models import Model
-from hpcai.xp import Array, namespace, to_host
 
 T = TypeVar("T")
 

@@ -4,7 +4,7 @@ Parameters themselves are not rounded, so that small updates add up. Gradients p
 but for inputs that lie beyond the levels, which have none. Source: Jacob et al., arXiv:1712.05877.
 
 Weights are rounded anew in each pass, by their present magnitudes. The inputs of matrices need a range that is known before: a
-running mean of what all ranks have seen in earlier steps (strategies/calibrated.py).
+running mean of what all ranks have seen in earlier steps (strategies/wrappers/calibrated.py).
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from typing import Any
 
 import numpy as np
 
+from hpcai.core.xp import Array, namespace
 from hpcai.errors import UsageError
 from hpcai.nn import quantised
 from hpcai.nn.layers import Cache, Layer, Params, buffer
 from hpcai.nn.models import Model
 from hpcai.nn.quantised import Form
-from hpcai.xp import Array, namespace
 
 NEWS = np.float32(0.1)
 """The weight of a step in the running ranges."""

@@ -1,4 +1,4 @@
-"""Layers whose outputs and gradients are rounded to 16 bits, for mixed precision (strategies/mixed.py)."""
+"""Layers whose outputs and gradients are rounded to 16 bits, for mixed precision (strategies/wrappers/mixed.py)."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from typing import Any
 import numpy as np
 
 from hpcai import ops
+from hpcai.core.xp import DTYPES, Array
 from hpcai.nn.layers import Layer, buffer
 from hpcai.nn.models import Model
-from hpcai.xp import DTYPES, Array
 
 STORAGE = {"f16": np.dtype(DTYPES["f16"]), "bf16": np.dtype(DTYPES["bf16"])}
 """The 16-bit types of --dtype by name; arithmetic with them is in f32."""

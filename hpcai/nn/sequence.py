@@ -11,12 +11,12 @@ from typing import NamedTuple
 import numpy as np
 
 from hpcai import ops
+from hpcai.core.xp import Array
 from hpcai.nn.layers import Cache, Layer, Parameter, Params, buffer, dims, multiplied
 from hpcai.nn.split import WHOLE, Split
-from hpcai.ops import streams
-from hpcai.ops.door import takes
+from hpcai.ops import random
 from hpcai.ops.forms import converting
-from hpcai.xp import Array
+from hpcai.ops.signature import takes
 
 
 class BatchPosition(NamedTuple):
@@ -141,14 +141,14 @@ def dropout(name: str, rate: float, seed: int, number: int, context: int, width:
     Only the seed, the step, the layer's `number` and the element's position in the global batch determine the mask, so it does
     not depend on how ranks split batch, sequence or layers. Source: Srivastava et al., JMLR 15, 2014.
     """
-    streams.seed_checked(seed)
+    random.seed_checked(seed)
 
     @dims(2)
     def drop(cache: Cache, x: Array) -> Array:
         moment: BatchPosition | None = cache.get("moment")
         if moment is None or rate == 0:
             return x
-        key = streams.sequence(seed, number, moment.step).generate_state(1, np.uint64)[0]
+        key = random.sequence(seed, number, moment.step).generate_state(1, np.uint64)[0]
         first = moment.first * context * width + split.place * x.size
         return ops.dropout_into(buffer(x.shape, x), x, key, first, rate)
 

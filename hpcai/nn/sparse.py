@@ -1,4 +1,4 @@
-"""Models of sparse samples: x (b, longest row) of cells (see ops/sparse_reference.py).
+"""Models of sparse samples: x (b, longest row) of cells (see ops/reference/sparse.py).
 
 They give two scores, 0 and z, so that softmax cross-entropy of them is the logistic loss of z. Gradients are dense here; the
 strategy `hogwild` makes its own sparse steps.
@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import numpy as np
 
+from hpcai.core.xp import Array
 from hpcai.errors import UsageError
 from hpcai.nn.layers import Cache, Layer, Parameter, Params
 from hpcai.nn.losses import Loss
 from hpcai.nn.models import Model, sequential
-from hpcai.ops.sparse_reference import unpacked
-from hpcai.xp import Array
+from hpcai.ops.reference.sparse import unpacked
 
 TABLES = ("weight", "factors")
 """The arrays of these models that have a row for each feature."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from hpcai.xp import Array
+from hpcai.core.xp import Array
 
 
 class Split(NamedTuple):

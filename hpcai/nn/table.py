@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from hpcai import entry
-from hpcai.entry import Entry
+from hpcai.core import choices
+from hpcai.core.choices import Entry
 from hpcai.nn import gpt, models, sparse
 from hpcai.nn.losses import Loss
 from hpcai.nn.models import Model
@@ -81,5 +81,7 @@ def build(options: Any, inputs: Inputs, classes: int, split: Split = WHOLE) -> M
     options: has the seed and the options of all models; None means the model's default. Raises: UsageError.
     """
     row = MODELS[options.model]
-    made: Model = row.make(inputs, classes or 1, models.default_loss(classes), split, options.seed, **entry.values(row, options))
+    made: Model = row.make(
+        inputs, classes or 1, models.default_loss(classes), split, options.seed, **choices.values(row, options)
+    )
     return made

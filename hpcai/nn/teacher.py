@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from hpcai.core.xp import Array, namespace
 from hpcai.nn.losses import Loss
-from hpcai.xp import Array, namespace
 
 
 def taught(loss: Loss, scores: Callable[[Array], Array], temperature: float, weight: float) -> Loss:

@@ -91,7 +91,7 @@ _HOME |= (
     | dict.fromkeys(_ROWS, "hpcai.ops.rows")
     | dict.fromkeys(_SPARSE, "hpcai.ops.sparse")
     | dict.fromkeys(_ATTENTION, "hpcai.ops.attention")
-    | dict.fromkeys(_DECODING, "hpcai.ops.decoding")
+    | dict.fromkeys(_DECODING, "hpcai.ops.packed")
     | dict.fromkeys(_LEVELS, "hpcai.ops.levels")
     | dict.fromkeys(_INT4, "hpcai.ops.int4")
     | dict.fromkeys(_PRUNED, "hpcai.ops.pruned")

@@ -10,9 +10,10 @@ from math import sqrt
 
 import numpy as np
 
-from hpcai.ops import native, rows_reference
-from hpcai.ops.door import takes
-from hpcai.xp import Array
+from hpcai.core.xp import Array
+from hpcai.ops import native
+from hpcai.ops.reference import rows
+from hpcai.ops.signature import takes
 
 _FIT = {
     "rows == sequences * context": "as many rows as sequences times context",
@@ -27,7 +28,7 @@ def attention_into(y: Array, norms: Array, x: Array, heads: int) -> Array:
     if _by_kernel(x):
         native.kernels().attention(*map(native.address, (y, norms, x)), len(norms), context, heads, width, 1 / sqrt(width))
         return y
-    return rows_reference.attention_into(y, norms, x, heads)
+    return rows.attention_into(y, norms, x, heads)
 
 
 @takes(
@@ -46,7 +47,7 @@ def attention_backward_into(dx: Array, dy: Array, y: Array, norms: Array, x: Arr
         arrays = map(native.address, (dx, dy, y, norms, x))
         native.kernels().attention_backward(*arrays, len(norms), context, heads, width, 1 / sqrt(width))
         return dx
-    return rows_reference.attention_backward_into(dx, dy, y, norms, x, heads)
+    return rows.attention_backward_into(dx, dy, y, norms, x, heads)
 
 
 def _by_kernel(x: Array) -> bool:

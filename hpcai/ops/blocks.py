@@ -11,11 +11,12 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.ops import blocks_reference, native
-from hpcai.ops.door import U32, takes
-from hpcai.xp import Array
+from hpcai.core.xp import Array
+from hpcai.ops import native
+from hpcai.ops.reference import codecs
+from hpcai.ops.signature import U32, takes
 
-BLOCK = blocks_reference.BLOCK
+BLOCK = codecs.BLOCK
 FORMATS = {"int8": 8, "int4": 4, "fp8": 8, "sign": 1}
 """Bits of a level. int8: -127..127; int4: -7..7; fp8: e4m3; sign: +1 or -1, with the block's mean magnitude as scale."""
 
@@ -55,7 +56,7 @@ def encode_blocks_into(
     """
     kernels: Any = native.kernels()
     if kernels is None:
-        return blocks_reference.encode_blocks_into(scales, packed, x, form, memory, key)
+        return codecs.encode_blocks_into(scales, packed, x, form, memory, key)
     kept = 0 if memory is None else native.address(memory)
     number, stochastic = list(FORMATS).index(form), key is not None
     return kernels.encode_blocks(
@@ -78,7 +79,7 @@ def add_blocks_into(acc: Array, scales: Array, packed: Array, form: str, weight:
 def _decode(out: Array, scales: Array, packed: Array, form: str, weight: float, add: bool) -> Array:
     kernels: Any = native.kernels()
     if kernels is None:
-        return blocks_reference.decode_blocks_into(out, scales, packed, form, weight, add)
+        return codecs.decode_blocks_into(out, scales, packed, form, weight, add)
     number = list(FORMATS).index(form)
     kernels.decode_blocks(number, add, native.address(out), out.size, native.address(scales), native.address(packed), weight)
     return out
@@ -99,7 +100,7 @@ def select_above(x: Array, threshold: float, room: int, memory: Array | None = N
     """
     kernels: Any = native.kernels()
     if kernels is None:
-        return blocks_reference.select_above(x, threshold, room, memory)
+        return codecs.select_above(x, threshold, room, memory)
     index, value = getattr(_kept, "selected", (_NOTHING, _NOTHING))
     if index.size < room:
         index, value = _kept.selected = np.empty(room, np.uint32), np.empty(room, np.float32)
@@ -124,7 +125,7 @@ def scatter_zero_into(out: Array, index: Array) -> Array:
 def _scatter(out: Array, index: Array, value: Array | None, weight: float) -> Array:
     kernels: Any = native.kernels()
     if kernels is None:
-        reference = blocks_reference
+        reference = codecs
         return reference.scatter_zero_into(out, index) if value is None else reference.scatter_add_into(out, index, value, weight)
     values = 0 if value is None else native.address(value)
     adding = value is not None
@@ -138,16 +139,16 @@ def _scatter(out: Array, index: Array, value: Array | None, weight: float) -> Ar
 @takes(rows="f32 k width", x="f32 n", index="u32 k <-(-n//width)", writes="rows", where={"width": "rows of at least one element"})
 def gather_rows_into(rows: Array, x: Array, index: Array) -> Array:
     """rows[i] = row index[i] of x, with zeros behind the end of x. Returns rows."""
-    return blocks_reference.gather_rows_into(rows, x, index)
+    return codecs.gather_rows_into(rows, x, index)
 
 
 @takes(x="f32 n", rows="f32 k width", index="u32 k <-(-n//width)", writes="x", where={"width": "rows of at least one element"})
 def scatter_add_rows_into(x: Array, rows: Array, index: Array, weight: float = 1.0) -> Array:
     """Row index[i] of x += weight * rows[i]; each may occur once. Returns x."""
-    return blocks_reference.scatter_add_rows_into(x, rows, index, weight)
+    return codecs.scatter_add_rows_into(x, rows, index, weight)
 
 
 @takes(x="f32 n", index="u32 k <-(-n//width)", writes="x", where={"width > 0": "rows of at least one element"})
 def scatter_zero_rows_into(x: Array, index: Array, width: int) -> Array:
     """Row index[i] of x = 0. Returns x."""
-    return blocks_reference.scatter_zero_rows_into(x, index, width)
+    return codecs.scatter_zero_rows_into(x, index, width)

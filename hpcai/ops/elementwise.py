@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import numpy as np
 
-from hpcai.ops.door import takes
-from hpcai.xp import Array
+from hpcai.core.xp import Array
+from hpcai.ops.signature import takes
 
 
 @takes(y="T b k", bias="T k", writes="y")

@@ -10,9 +10,9 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-from hpcai.ops.door import ARRAYS
-from hpcai.ops.door import _same as same_memory
-from hpcai.ops.layouts import LETTERS, NAMES, Rule
+from hpcai.ops.shapes import LETTERS, NAMES, Rule
+from hpcai.ops.signature import ARRAYS
+from hpcai.ops.signature import _same as same_memory
 
 Verb = TypeVar("Verb", bound=Callable[..., Any])
 

@@ -10,11 +10,11 @@ import math
 
 import numpy as np
 
+from hpcai.core.xp import Array
 from hpcai.ops import native
-from hpcai.ops.door import takes
 from hpcai.ops.jit import compiled
 from hpcai.ops.sequence import gelu_backward_f32, gelu_f32
-from hpcai.xp import Array
+from hpcai.ops.signature import takes
 
 # Data: rows of bytes or floats become a batch.
 

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import numpy as np
 
+from hpcai.core.xp import Array, namespace
 from hpcai.ops import int4_reference, native
-from hpcai.ops.door import takes
-from hpcai.xp import Array, namespace
+from hpcai.ops.signature import takes
 
 GROUPS = range(8, 4097, 8)
 """How many inputs may have a scale together."""

@@ -11,10 +11,10 @@ from typing import Any
 
 import numpy as np
 
+from hpcai.core.xp import Array
 from hpcai.ops import integers_reference, native
 from hpcai.ops.blocks import BLOCK  # noqa: F401  declarations name it
-from hpcai.ops.door import takes
-from hpcai.xp import Array
+from hpcai.ops.signature import takes
 
 
 @takes(tops="f32 -(-n//BLOCK)", x="f32 n", memory="f32 n", writes="tops memory")

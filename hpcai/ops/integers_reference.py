@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import numpy as np
 
-from hpcai.ops.blocks_reference import BLOCK, in_blocks
-from hpcai.xp import namespace
+from hpcai.core.xp import namespace
+from hpcai.ops.reference.codecs import BLOCK, in_blocks
 
 
 def block_tops_into(tops, x, memory):

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import numpy as np
 
+from hpcai.core.xp import Array, namespace
 from hpcai.ops import levels_reference, native
-from hpcai.ops.door import takes
-from hpcai.xp import Array, namespace
+from hpcai.ops.signature import takes
 
 MOST = 1 << 16
 """The most products in a sum that is exact in 32 bits."""

@@ -10,9 +10,9 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-from hpcai.ops import reference
-from hpcai.ops.door import takes
-from hpcai.xp import CODES, Array
+from hpcai.core.xp import CODES, Array
+from hpcai.ops.reference import layers
+from hpcai.ops.signature import takes
 
 _load_error = ""
 try:
@@ -84,7 +84,7 @@ def fold_into(acc: Array, x: Array, op: str) -> Array:
     an element for f32.
     """
     if _native is None:
-        return reference.fold_into(acc, x, op)
+        return layers.fold_into(acc, x, op)
     _native.fold(CODES[x.dtype], OPERATIONS[op], address(acc), address(x), x.size)
     return acc
 
@@ -98,7 +98,7 @@ def fold_into(acc: Array, x: Array, op: str) -> Array:
 def cast_into(out: Array, x: Array) -> Array:
     """out = x, cast between f32 and f16 or bf16, rounded to nearest even. Returns out."""
     if _native is None:
-        return reference.cast_into(out, x)
+        return layers.cast_into(out, x)
     _native.cast(CODES[out.dtype], CODES[x.dtype], address(out), address(x), x.size)
     return out
 
@@ -110,7 +110,7 @@ def cast_keeping_into(out: Array, x: Array, memory: Array) -> Array:
     Returns out. Cost: 14 bytes an element.
     """
     if _native is None:
-        return reference.cast_keeping_into(out, x, memory)
+        return layers.cast_keeping_into(out, x, memory)
     _native.cast_keeping(CODES[out.dtype], address(out), address(x), address(memory), x.size)
     return out
 
@@ -119,7 +119,7 @@ def cast_keeping_into(out: Array, x: Array, memory: Array) -> Array:
 def widen_scaled_into(out: Array, x: Array, weight: float, add: bool) -> Array:
     """out = weight * x, or out += weight * x if `add`. Returns out."""
     if _native is None:
-        return reference.widen_scaled_into(out, x, weight, add)
+        return layers.widen_scaled_into(out, x, weight, add)
     _native.widen_scaled(CODES[x.dtype], add, address(out), address(x), x.size, weight)
     return out
 
@@ -128,7 +128,7 @@ def widen_scaled_into(out: Array, x: Array, weight: float, add: bool) -> Array:
 def divide_into(x: Array, divisor: int) -> Array:
     """x = x / divisor in place, for means; integers truncate towards zero. Divide before rounding to 16 bits. Returns x."""
     if _native is None:
-        return reference.divide_into(x, divisor)
+        return layers.divide_into(x, divisor)
     _native.divide(CODES[x.dtype], address(x), divisor, x.size)
     return x
 

@@ -6,9 +6,10 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from hpcai.ops import blas, elementwise, native, reference
-from hpcai.ops.door import takes
-from hpcai.xp import Array
+from hpcai.core.xp import Array
+from hpcai.ops import blas, elementwise, native
+from hpcai.ops.reference import layers
+from hpcai.ops.signature import takes
 
 HAS_KERNEL = native.lanes() == "AVX-512"
 """Whether products of f32 are the kernel's where BLAS has one thread, as the kernel has. On a Xeon with AVX-512 it is faster."""
@@ -34,4 +35,4 @@ def orthonormalise_into(p: Array, lengths: Sequence[int]) -> Array:
     p: the matrices below each other; lengths: their numbers of rows, whose sum is n. The columns of a matrix that is not finite
     become NaN. Returns p. Raises: ValueError if the lengths do not fit.
     """
-    return reference.orthonormalise_into(p, lengths)
+    return layers.orthonormalise_into(p, lengths)

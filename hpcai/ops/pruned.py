@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import numpy as np
 
+from hpcai.core.xp import Array, namespace
 from hpcai.ops import native, pruned_reference
-from hpcai.ops.door import takes
-from hpcai.xp import Array, namespace
+from hpcai.ops.signature import takes
 
 STRIP = pruned_reference.STRIP
 pack_pruned = pruned_reference.pack_pruned

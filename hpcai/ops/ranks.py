@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib
 from collections.abc import Sequence
 
-from hpcai.xp import Array
+from hpcai.core.xp import Array
 
 
 def fold_ranks_into(targets: Sequence[Array], sources: Sequence[Array], op: str, divisor: int) -> None:
@@ -14,4 +14,4 @@ def fold_ranks_into(targets: Sequence[Array], sources: Sequence[Array], op: str,
     Arrays have one dimension, one length and one dtype, and may be the same ones. 16-bit values are folded in f32 and rounded
     once. Cost: reads each source and writes each target once.
     """
-    importlib.import_module("hpcai.ops.cuda").KERNELS["fold_ranks_into"](targets, sources, op, divisor)
+    importlib.import_module("hpcai.ops.gpu.dispatch").KERNELS["fold_ranks_into"](targets, sources, op, divisor)

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import numpy as np
 
-from hpcai.ops import elementwise, fused, native, rows_reference, sequence
-from hpcai.ops.door import takes
+from hpcai.core.xp import Array
+from hpcai.ops import elementwise, fused, native, sequence
 from hpcai.ops.native import address
-from hpcai.xp import Array
+from hpcai.ops.reference import rows
+from hpcai.ops.signature import takes
 
 
 @takes(y="T rows columns", slope="T rows columns", bias="T columns", writes="y slope")
@@ -20,7 +21,7 @@ def bias_gelu_into(y: Array, slope: Array, bias: Array, by_tanh: bool = False) -
         native.kernels().bias_gelu(address(y), address(slope), address(bias), by_tanh, *y.shape)
         return y
     if by_tanh:
-        return rows_reference.bias_gelu_into(y, slope, bias, by_tanh)
+        return rows.bias_gelu_into(y, slope, bias, by_tanh)
     elementwise.add_bias_into(y, bias)
     fused.gelu_backward_into(slope, np.ones_like(y), y)
     return fused.gelu_into(y, y)

@@ -14,10 +14,10 @@ import numba
 import numpy as np
 from numba.extending import overload
 
-from hpcai.ops.door import U64, takes
+from hpcai.core.xp import Array
 from hpcai.ops.jit import compiled
-from hpcai.ops.rows_reference import EPSILON
-from hpcai.xp import Array
+from hpcai.ops.reference.rows import EPSILON
+from hpcai.ops.signature import U64, takes
 
 _inline: Any = numba.njit(inline="always", error_model="numpy")
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from hpcai.xp import namespace
+from hpcai.core.xp import namespace
 
 MOST_HITS = 1 << 26
 """Elements of the matrix that says which rows use an entry of a table; it is made for so many entries at a time."""

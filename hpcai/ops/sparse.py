@@ -10,9 +10,10 @@ from __future__ import annotations
 
 import numpy as np
 
-from hpcai.ops import native, sparse_reference
-from hpcai.ops.door import takes
-from hpcai.xp import Array, namespace
+from hpcai.core.xp import Array, namespace
+from hpcai.ops import native
+from hpcai.ops.reference import sparse
+from hpcai.ops.signature import takes
 
 POWER_OF_TWO = {"places > 0 and places & (places - 1) == 0": "a power of two of places"}
 
@@ -47,7 +48,7 @@ def put_first_into(cells: Array, heads: Array, starts: Array, kept: Array) -> No
     _require_host(cells)
     _require_inside("starts", starts[-1], "the number of cells", cells.size)
     if not native.is_native():
-        sparse_reference.put_first_into(cells, heads, starts, kept)
+        sparse.put_first_into(cells, heads, starts, kept)
     else:
         native.kernels().put_first(*map(native.address, (cells, heads, starts, kept)), heads.size, kept.size)
 
@@ -102,7 +103,7 @@ def sparse_steps_into(
         raise ValueError(f"shared wants 1 column where there are no factors, got {shared.shape[1]}")
     if not native.is_native():
         given = weight, shared, curvature, cells, starts, heads, labels, rows, ends, rates, losses, taken, ranks, share, factors
-        sparse_reference.sparse_steps_into(*given)
+        sparse.sparse_steps_into(*given)
         return
     tables = [0 if one is None else native.address(one) for one in (weight, factors, shared, curvature)]
     samples = [native.address(one) for one in (cells, starts, heads, labels)]

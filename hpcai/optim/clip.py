@@ -5,8 +5,8 @@ from __future__ import annotations
 from math import sqrt
 
 from hpcai import ops
+from hpcai.core.xp import Array
 from hpcai.ops.ranges import not_negative, up_to_infinity
-from hpcai.xp import Array
 
 
 def norm(grads: Array) -> float:

@@ -1,11 +1,11 @@
-"""How far gradients drive each parameter away from 0, for pruning (strategies/pruned.py)."""
+"""How far gradients drive each parameter away from 0, for pruning (strategies/wrappers/pruned.py)."""
 
 from __future__ import annotations
 
 import numpy as np
 
+from hpcai.core.xp import Array, namespace
 from hpcai.optim.optimizers import Optimizer, State
-from hpcai.xp import Array, namespace
 
 MOVEMENT = "movement"
 """The array of the state that has the sums."""

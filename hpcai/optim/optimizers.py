@@ -13,12 +13,12 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai import ops
-from hpcai.arena import Layout, Slot
-from hpcai.ops.door import takes
+from hpcai.core.arena import Layout, Slot
+from hpcai.core.xp import Array, namespace
 from hpcai.ops.forms import call
 from hpcai.ops.ranges import below_one, not_negative, positive
+from hpcai.ops.signature import takes
 from hpcai.optim import orthogonal
-from hpcai.xp import Array, namespace
 
 State = dict[str, Array]
 

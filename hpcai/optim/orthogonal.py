@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from math import sqrt
 
-from hpcai.xp import Array, namespace
+from hpcai.core.xp import Array, namespace
 
 ITERATIONS, A, B, C = 5, 3.4445, -4.7750, 2.0315
 """Newton-Schulz iterations X <- A X + (B G + C G^2) X with G = X X^T, which bring singular values near 1."""

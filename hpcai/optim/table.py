@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from hpcai.arena import Layout
-from hpcai.entry import Entry
+from hpcai.core.arena import Layout
+from hpcai.core.choices import Entry
 from hpcai.optim import optimizers
 from hpcai.optim.optimizers import Optimizer
 
@@ -35,7 +35,7 @@ def _lamb(layout: Layout, weight_decay: float) -> Optimizer:
 
 
 def _muon(layout: Layout, momentum: float, weight_decay: float) -> Optimizer:
-    """Return the optimizer of all arrays but hidden matrices, which strategies/orthogonalised.py updates."""
+    """Return the optimizer of all arrays but hidden matrices, which strategies/wrappers/orthogonalised.py updates."""
     return optimizers.adamw(weight_decay=weight_decay)._replace(name="muon")
 
 

@@ -6,12 +6,12 @@ import itertools
 
 import numpy as np
 
+from hpcai.core.xp import Array
 from hpcai.nn import models
 from hpcai.nn.models import Model
 from hpcai.parallel import stages as cuts
 from hpcai.parallel.mesh import Mesh
 from hpcai.parallel.pipeline import Stages
-from hpcai.xp import Array
 
 Cut = list[list[int]] | None
 """The range [start, stop) of layer groups of each pipeline stage; None for a single stage."""

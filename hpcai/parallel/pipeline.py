@@ -15,12 +15,12 @@ import numpy as np
 
 from hpcai.comm import message
 from hpcai.comm.communicator import Communicator
+from hpcai.core.xp import Array, namespace
 from hpcai.nn import memory, models
 from hpcai.nn.layers import Params, buffer
 from hpcai.nn.models import Model
 from hpcai.nn.sequence import BatchPosition
 from hpcai.parallel.schedules import Action, Plan, Work
-from hpcai.xp import Array, namespace
 
 ACTIVATIONS, GRADIENTS = 0, 1
 """Message lanes: activations go to the next stage, gradients to the previous one."""

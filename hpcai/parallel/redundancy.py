@@ -12,10 +12,10 @@ from typing import Any
 import numpy as np
 
 from hpcai.comm.communicator import Communicator
+from hpcai.core.xp import Array
 from hpcai.optim.optimizers import Optimizer, State
 from hpcai.parallel import zero
 from hpcai.parallel.zero import Piece
-from hpcai.xp import Array
 
 MESSAGE_BYTES = 1 << 30
 

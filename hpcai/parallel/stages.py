@@ -11,12 +11,12 @@ from typing import NamedTuple
 import numpy as np
 
 from hpcai.comm.communicator import Communicator
+from hpcai.core.xp import Array, namespace
 from hpcai.errors import UsageError, counted
 from hpcai.nn import models
 from hpcai.nn.models import Model
-from hpcai.ops import device
+from hpcai.ops.gpu import device
 from hpcai.parallel.mesh import Mesh
-from hpcai.xp import Array, namespace
 
 REPEATS = 3
 

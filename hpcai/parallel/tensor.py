@@ -11,9 +11,9 @@ from __future__ import annotations
 import numpy as np
 
 from hpcai.comm.communicator import Communicator
+from hpcai.core.xp import Array, namespace
 from hpcai.nn.layers import Cache, Layer, Params, buffer
 from hpcai.nn.split import WHOLE, Split
-from hpcai.xp import Array, namespace
 
 
 def split(comm: Communicator) -> Split:

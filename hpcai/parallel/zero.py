@@ -16,11 +16,12 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai import arena, ops
+from hpcai import ops
 from hpcai.comm.communicator import Communicator
+from hpcai.core import arena
+from hpcai.core.xp import Array, namespace
 from hpcai.nn.layers import Params
 from hpcai.nn.models import Model, per_layer
-from hpcai.xp import Array, namespace
 
 
 class Piece(NamedTuple):

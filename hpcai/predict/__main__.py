@@ -15,13 +15,13 @@ from collections.abc import Sequence
 from pathlib import Path
 from time import perf_counter
 
-from hpcai.arguments import Parser, local_path, require_file, whole_number
 from hpcai.comm.command import command
 from hpcai.comm.communicator import Communicator
-from hpcai.data.applied import said_of
+from hpcai.core.arguments import Parser, local_path, require_file, whole_number
+from hpcai.data.table.apply import said_of
 from hpcai.errors import UsageError
+from hpcai.inference.rows import files
 from hpcai.predict import confusion
-from hpcai.predict.given import files
 from hpcai.predict.predictions import Predictions, predictions
 
 PROGRAM = "hpcai.predict"

@@ -8,8 +8,8 @@ from typing import Any
 
 import numpy as np
 
-from hpcai import figures
 from hpcai.errors import UsageError
+from hpcai.inference import metrics
 
 MOST_PRINTED = 20
 """The confusion matrix of more classes is not printed."""
@@ -21,8 +21,8 @@ _QUANTITIES = {"test_mae": "MAE", "test_rmse": "RMSE", "test_r2": "R2"}
 def told(summary: dict[str, Any]) -> str:
     """Return the figures as text, with a table of classes and of what they were taken for; empty without figures."""
     lines = [f"  {words:<14} {summary[key]:.4f}" for key, words in _WORDS.items() if key in summary]
-    lines += [f"  {words:<14} {figures.amount(summary[key])}" for key, words in _QUANTITIES.items() if key in summary]
-    if classes := figures.table(summary, len(summary.get("classes", []))):
+    lines += [f"  {words:<14} {metrics.amount(summary[key])}" for key, words in _QUANTITIES.items() if key in summary]
+    if classes := metrics.table(summary, len(summary.get("classes", []))):
         lines += ["", classes]
     matrix, names = summary.get("confusion"), [one["name"] for one in summary.get("classes", [])]
     if matrix and len(names) == len(matrix) <= MOST_PRINTED:
@@ -34,7 +34,7 @@ def _matrix(matrix: list[list[int]], names: list[str]) -> list[str]:
     """Return the lines of a table with a row for each class, and a column for what was predicted."""
     rows = [["predicted", *map(str, range(len(names)))]]
     for i, (name, counts) in enumerate(zip(names, matrix, strict=True)):
-        label = name if name == str(i) else f"{i} {figures.short(name)}"
+        label = name if name == str(i) else f"{i} {metrics.short(name)}"
         rows.append([label, *(f"{count:,}" for count in counts)])
     first, *widths = (max(map(len, column)) for column in zip(*rows, strict=True))
     return ["  ".join(["", row[0].ljust(first), *map(str.rjust, row[1:], widths)]) for row in rows]
@@ -49,13 +49,13 @@ def require_matplotlib() -> None:
 def plot(summary: dict[str, Any], path: Path) -> None:
     """Write a PNG of the confusion matrix, each class's row as shares. Raises: UsageError if there is none."""
     if "confusion" not in summary:
-        raise UsageError(f"--plot {path} draws the confusion matrix of up to {figures.MOST_CONFUSED} classes, and there is none")
+        raise UsageError(f"--plot {path} draws the confusion matrix of up to {metrics.MOST_CONFUSED} classes, and there is none")
     import matplotlib
 
     matplotlib.use("Agg")
     from matplotlib import pyplot
 
-    matrix, names = np.array(summary["confusion"]), [figures.literal(figures.short(one["name"])) for one in summary["classes"]]
+    matrix, names = np.array(summary["confusion"]), [metrics.literal(metrics.short(one["name"])) for one in summary["classes"]]
     shares = matrix / np.maximum(matrix.sum(1, keepdims=True), 1)
     side = min(14.0, 3 + 0.45 * len(names))
     figure, axes = pyplot.subplots(figsize=(side, side), layout="constrained")

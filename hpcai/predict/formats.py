@@ -17,8 +17,8 @@ from typing import Any, BinaryIO, NamedTuple
 
 import numpy as np
 
+from hpcai.core.xp import Array
 from hpcai.errors import UsageError
-from hpcai.xp import Array
 
 
 class Column(NamedTuple):

@@ -13,21 +13,21 @@ import numpy as np
 from hpcai.comm import job
 from hpcai.comm.alike import alike
 from hpcai.comm.communicator import Communicator
+from hpcai.core.xp import Array
 from hpcai.data.dataset import Dataset
 from hpcai.data.given import require_same
 from hpcai.errors import HpcaiError, UsageError
+from hpcai.inference import sparse
+from hpcai.inference.model import restore
+from hpcai.inference.rows import Wanted, Which, files, given
 from hpcai.nn.external import called_with, is_module, of_object
 from hpcai.nn.models import Model
 from hpcai.ops import blas
 from hpcai.parallel import mesh as meshes
-from hpcai.predict.given import Wanted, Which, files, given
 from hpcai.predict.parts import Parts
 from hpcai.predict.predicted import Memory
 from hpcai.predict.tally import summary
 from hpcai.predict.work import Work
-from hpcai.serve import sparse
-from hpcai.serve.restored import restore
-from hpcai.xp import Array
 
 
 class Predictions(NamedTuple):

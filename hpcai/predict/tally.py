@@ -8,10 +8,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.figures import Quantities, by_class, in_units
-from hpcai.serve.restored import Restored
-from hpcai.serve.scores import labels
-from hpcai.xp import Array
+from hpcai.core.xp import Array
+from hpcai.inference.metrics import Quantities, by_class, in_units
+from hpcai.inference.model import Restored
+from hpcai.inference.scores import labels
 
 
 class Tally(NamedTuple):

@@ -7,18 +7,18 @@ import contextlib
 import numpy as np
 
 from hpcai.comm.alike import alike
-from hpcai.data.applied import Part
+from hpcai.core.xp import Array
+from hpcai.data.table.apply import Part
 from hpcai.data.targets import decoded
 from hpcai.errors import HpcaiError, NonFiniteError
-from hpcai.figures import Figures
+from hpcai.inference.metrics import Figures
+from hpcai.inference.model import Restored
+from hpcai.inference.rows import Given
+from hpcai.inference.scores import TOGETHER, all_columns, run
 from hpcai.parallel.mesh import of_replica
 from hpcai.predict.formats import Column
-from hpcai.predict.given import Given
 from hpcai.predict.predicted import Keeper, Predicted
 from hpcai.predict.tally import Tally
-from hpcai.serve.restored import Restored
-from hpcai.serve.scores import TOGETHER, all_columns, run
-from hpcai.xp import Array
 
 MOST_SCORES = 1 << 22
 """The limit for the scores that are computed at a time: of fewer rows if there are many classes."""

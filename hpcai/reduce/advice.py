@@ -17,9 +17,9 @@ import numpy as np
 
 from hpcai.comm.background import Background
 from hpcai.comm.communicator import Communicator
+from hpcai.core.xp import Array
 from hpcai.reduce.counting import Counting, SilentRank, sent_bytes
 from hpcai.reduce.reducer import Reducer
-from hpcai.xp import Array
 
 KINDS = ("gradient", "allreduce", "allgather", "alltoall")
 LONGEST_S = 0.1

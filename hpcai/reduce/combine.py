@@ -16,10 +16,10 @@ import numpy as np
 from hpcai.comm.algorithms import schedule
 from hpcai.comm.collectives import Collectives
 from hpcai.compress.codec import Codec, Payload, add_decoded, encode_keeping, payload_bytes
+from hpcai.core.xp import Array, namespace
 from hpcai.ops import blocks
-from hpcai.ops.door import takes
+from hpcai.ops.signature import takes
 from hpcai.reduce.reducer import Reduced, Reducer, State, in_default_float_mode
-from hpcai.xp import Array, namespace
 
 PART = 1 << 18
 """Elements of a part that is encoded while another part travels: 1 MiB of f32, which stays in the cache."""

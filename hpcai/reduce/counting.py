@@ -11,9 +11,9 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hpcai.comm import streams
+from hpcai.comm import pipelined
 from hpcai.comm.collectives import Collectives
-from hpcai.xp import Array
+from hpcai.core.xp import Array
 
 
 class Sent(NamedTuple):
@@ -166,11 +166,11 @@ class SilentRank:
 
     def allgather_each(self, arrays: Iterable[Array]) -> Iterator[Array]:
         """Copy this rank's row of each array into all rows."""
-        yield from streams.allgathered(self, arrays)
+        yield from pipelined.allgathered(self, arrays)
 
     def exchange_each(self, arrays: Iterable[Array], own: Callable[[Array], Array]) -> Iterator[Array]:
         """Copy this rank's row of each array, and of what `own` makes of it, into all rows."""
-        yield from streams.exchanged(self, arrays, own)
+        yield from pipelined.exchanged(self, arrays, own)
 
     def alltoall(self, x: Array) -> Array:
         """Copy this rank's row of x, (P, k), into all rows."""

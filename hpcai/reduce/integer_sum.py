@@ -9,11 +9,11 @@ from __future__ import annotations
 import numpy as np
 
 from hpcai.comm.collectives import Collectives
+from hpcai.core.xp import Array, namespace
 from hpcai.ops import integers
 from hpcai.ops.blocks import block_count
-from hpcai.ops.door import takes
+from hpcai.ops.signature import takes
 from hpcai.reduce.reducer import Reduced, Reducer, State, in_default_float_mode
-from hpcai.xp import Array, namespace
 
 SMALLEST_SCALE = 2.0**-126
 

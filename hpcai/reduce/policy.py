@@ -10,12 +10,12 @@ from typing import NamedTuple
 import numpy as np
 
 from hpcai.comm.collectives import Collectives
+from hpcai.core.xp import Array
 from hpcai.errors import counted
 from hpcai.ops import ranges
-from hpcai.ops.door import takes
+from hpcai.ops.signature import takes
 from hpcai.reduce.combine import exact
 from hpcai.reduce.reducer import Reduced, Reducer, State
-from hpcai.xp import Array
 
 
 def policy(reducer: Reducer, smallest: int = 0, warmup: int = 0) -> Reducer:

@@ -16,10 +16,10 @@ import numpy as np
 
 from hpcai import ops
 from hpcai.comm.collectives import Collectives
-from hpcai.ops import ranges, streams
-from hpcai.ops.door import takes
+from hpcai.core.xp import Array, namespace, to_library
+from hpcai.ops import random, ranges
+from hpcai.ops.signature import takes
 from hpcai.reduce.reducer import Reduced, Reducer, State, in_default_float_mode
-from hpcai.xp import Array, namespace, to_library
 
 Place = tuple[int, tuple[int, ...]]
 """The start of an array in the flat array, and the array's shape."""
@@ -35,12 +35,12 @@ def power_sgd(approximation_rank: int, places: Sequence[Place], seed: int = 0) -
     State: the Q's, the same on all ranks. Cost: 8(P-1)/P bytes sent per rank for each of the r(n+m) elements of factors.
     """
     ranges.counts(power_sgd, 1, approximation_rank=approximation_rank)
-    streams.seed_checked(seed)
+    random.seed_checked(seed)
     r = approximation_rank
     matrices = [(start, shape) for start, shape in places if len(shape) == 2 and r * sum(shape) < prod(shape)]
 
     def init(x: Array) -> State:
-        rng = streams.generator(seed, x.size)
+        rng = random.generator(seed, x.size)
         return tuple(to_library(rng.normal(size=(m, r)).astype(np.float32), namespace(x)) for _, (_, m) in matrices)
 
     def views(x: Array) -> list[Array]:

@@ -7,8 +7,8 @@ from functools import partial, wraps
 from typing import Any, NamedTuple
 
 from hpcai.comm.collectives import Collectives
+from hpcai.core.xp import Array
 from hpcai.ops import native
-from hpcai.xp import Array
 
 State = Any
 

@@ -14,10 +14,10 @@ from math import frexp
 import numpy as np
 
 from hpcai.comm.collectives import Collectives
+from hpcai.core.xp import Array, namespace
 from hpcai.ops import integers
-from hpcai.ops.door import takes
+from hpcai.ops.signature import takes
 from hpcai.reduce.reducer import Reduced, Reducer, State, in_default_float_mode
-from hpcai.xp import Array, namespace
 
 BITS = 46
 """Bits of the largest magnitude; the sum of 2**16 contributions of this size stays below 2**62."""

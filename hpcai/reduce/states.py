@@ -8,10 +8,10 @@ from typing import Any
 import numpy as np
 
 from hpcai.comm.collectives import Collectives
-from hpcai.ops.door import is_array
+from hpcai.core.xp import Array
+from hpcai.ops.signature import is_array
 from hpcai.reduce.combine import Remembered, Scattered, owed
 from hpcai.reduce.policy import Parts
-from hpcai.xp import Array
 
 
 def remembered(state: Any, start: int) -> list[tuple[int, Remembered]]:

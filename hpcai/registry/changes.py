@@ -20,8 +20,8 @@ from typing import Any
 from hpcai.errors import HpcaiError, UsageError, meant
 from hpcai.registry import copying, history, pieces
 from hpcai.registry.folder import VERSIONS, Registry
+from hpcai.registry.signing import keys
 from hpcai.registry.state import GATES, STAGES, RegisteredModel, State, Version
-from hpcai.trust import keys
 
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,79}")
 

@@ -7,7 +7,7 @@ import json
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from hpcai.arguments import Parser, whole_number
+from hpcai.core.arguments import Parser, whole_number
 from hpcai.errors import UsageError, counted, printable
 from hpcai.registry import audit, cards, changes
 from hpcai.registry.folder import Registry

@@ -17,7 +17,7 @@ from hpcai.checkpoint.naming import MANIFEST
 from hpcai.checkpoint.storage import Readable
 from hpcai.registry import cards, history, pieces
 from hpcai.registry.pieces import PIECE_BYTES, Pieces
-from hpcai.trust import bundle
+from hpcai.registry.signing import bundle
 
 MODEL, SIGNATURE = "model", "model.sig"
 """What a version's folder has: a folder of files, and a bundle with their signature."""

@@ -13,13 +13,14 @@ import numpy as np
 from hpcai.checkpoint import finding, naming, weights
 from hpcai.checkpoint.format import Opened
 from hpcai.comm.communicator import Communicator
-from hpcai.data.contents import changed
+from hpcai.data.fingerprint import changed
 from hpcai.errors import CheckpointError, UsageError, counted
 from hpcai.registry.folder import Registry
 from hpcai.registry.state import Version
 from hpcai.registry.verifying import verified
-from hpcai.train import loop, provenance
+from hpcai.train import loop
 from hpcai.train.options import parser
+from hpcai.train.reporting import provenance
 
 ANEW = {"resume": "never", "checkpoint_dir": None, "metrics_file": None, "trace_file": None, "plot": False, "sample_bytes": 0}
 """Options that the new run has whatever the first one had. They do not change parameters."""

@@ -10,8 +10,8 @@ from hpcai.errors import CheckpointError
 from hpcai.registry import pieces
 from hpcai.registry.folder import Registry
 from hpcai.registry.pieces import Checked, Pieces
+from hpcai.registry.signing import bundle
 from hpcai.registry.state import Version
-from hpcai.trust import bundle
 
 
 def verified(registry: Registry, wanted: str, key: str = "", comm: Communicator | None = None) -> tuple[Version, Opened]:

@@ -13,8 +13,8 @@ import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from hpcai import files
-from hpcai.arguments import Parser, local_path
+from hpcai.core import files
+from hpcai.core.arguments import Parser, local_path
 from hpcai.errors import DataError, HpcaiError, UsageError, one_line
 from hpcai.report import reading
 from hpcai.report.page import page

@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.errors import DataError
+from hpcai.monitor.journal import FORMAT
 from hpcai.train.options.options import RENAMED
-from hpcai.train.report.journal import FORMAT
 
 METRICS, EVENTS, SUMMARY = "metrics.jsonl", "events.jsonl", "summary.json"
 

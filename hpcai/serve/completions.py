@@ -10,7 +10,7 @@ from typing import Annotated, Any, Literal, NamedTuple
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator
 
 from hpcai.serve import nesting
-from hpcai.serve.refused import Refused
+from hpcai.serve.errors import Refused
 
 MOST_TEXTS, MOST_STOPS = 128, 4
 """Texts that a request may ask for, and its stop sequences."""

@@ -12,16 +12,16 @@ import numpy as np
 
 from hpcai.checkpoint import finding, naming
 from hpcai.checkpoint.format import Opened
+from hpcai.core.xp import Array
 from hpcai.errors import UsageError
+from hpcai.inference import columns, scores, sparse, tokens
+from hpcai.inference.engine import Asked, Engine
+from hpcai.inference.model import Restored, restore
+from hpcai.inference.row_engine import RowEngine, Rows, tensor
 from hpcai.parallel.mesh import Mesh
-from hpcai.serve import scores, sparse, tables, tokens
 from hpcai.serve.completions import Body
-from hpcai.serve.engine import Asked, Engine
-from hpcai.serve.restored import Restored, restore
-from hpcai.serve.rounds import Version
-from hpcai.serve.rows import RowEngine, Rows, tensor
+from hpcai.serve.loop import Version
 from hpcai.serve.texts import Language
-from hpcai.xp import Array
 
 
 def newest(path: str) -> str:
@@ -49,8 +49,8 @@ def load(path: str, mesh: Mesh, name: str = "", source: Opened | None = None, ve
         return Version(engine, about, (engine.context, engine.vocabulary))
     rows = RowEngine(partial(_outputs, restored))
     _warm(rows, np.zeros((1, *restored.encoding["shape"])))
-    read, inputs = tables.reading(restored.encoding)
-    classes, unseen = scores.labels(restored) or (), partial(tables.unseen, restored.encoding)
+    read, inputs = columns.reading(restored.encoding)
+    classes, unseen = scores.labels(restored) or (), partial(columns.unseen, restored.encoding)
     return Version(rows, Rows(name, version, read, inputs, _described(restored), classes, unseen), inputs)
 
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from hpcai.monitor.exposition import CONTENT_TYPE, Exposition
 from hpcai.monitor.metrics import SERVING
-from hpcai.serve.desk import Desk
+from hpcai.serve.mailbox import Desk
 
 
 class Metrics:

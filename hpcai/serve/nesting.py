@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from hpcai.serve.refused import Refused
+from hpcai.serve.errors import Refused
 
 MOST_LISTS = 250_000
 """Lists and objects in a request's JSON. Each takes a hundred times the memory of the two characters that an empty one has."""

@@ -10,7 +10,7 @@ from hpcai.parallel.mesh import Mesh
 from hpcai.registry.folder import Registry
 from hpcai.registry.verifying import verified
 from hpcai.serve import loading
-from hpcai.serve.rounds import Version
+from hpcai.serve.loop import Version
 from hpcai.serve.settings import Settings
 
 LOOK_S = 0.25

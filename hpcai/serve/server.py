@@ -15,9 +15,9 @@ from hpcai.comm.handlers import handling
 from hpcai.errors import HpcaiError, RankFailed, RanksLost, StallError, counted, one_line
 from hpcai.parallel import mesh as meshes
 from hpcai.parallel.mesh import Mesh
-from hpcai.serve import door, listener, rounds, web
-from hpcai.serve.desk import Desk
-from hpcai.serve.rounds import Elsewhere, Version
+from hpcai.serve import listener, loop, middleware, web
+from hpcai.serve.loop import Elsewhere, Version
+from hpcai.serve.mailbox import Desk
 from hpcai.serve.settings import Settings
 
 LOOK_S = 2.0
@@ -61,7 +61,7 @@ def serve(
     with _signals() as left:
         if not opened:
             with _lost_ranks_ask_for_a_restart():
-                rounds.run(mesh, first, more, Elsewhere(), left, settings.grace_s)
+                loop.run(mesh, first, more, Elsewhere(), left, settings.grace_s)
             return
         desk, http = opened[0]
         desk.about = first.about
@@ -72,7 +72,7 @@ def serve(
         threading.Thread(target=_follow, args=(desk, newest, path, look_s), daemon=True, name="hpcai newer").start()
         try:
             with _lost_ranks_ask_for_a_restart():
-                rounds.run(mesh, first, more, desk, left, settings.grace_s)
+                loop.run(mesh, first, more, desk, left, settings.grace_s)
         except BaseException as error:
             desk.fail(f"the server failed: {one_line(error)}")
             time.sleep(LAST_WORDS_S)
@@ -85,7 +85,7 @@ def serve(
 def _opened(settings: Settings, replicas: int) -> tuple[Desk, listener.Listener]:
     """Take the port and check keys and certificates, which takes no time, before the checkpoint is read."""
     desk = Desk(settings.most_requests, settings.stall_s, settings.answer_s, replicas)
-    keys = door.keys(settings.key_file) if settings.key_file else []
+    keys = middleware.keys(settings.key_file) if settings.key_file else []
     tls = {name: value or None for name, value in settings._asdict().items() if name.startswith("ssl_")}
     app = web.app(desk, keys, settings.most_mib << 20, settings.most_answer_mib << 20)
     return desk, listener.Listener(app, settings.host, settings.port, tls, desk.abandon)

@@ -7,7 +7,7 @@ from argparse import SUPPRESS
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from hpcai.arguments import Parser, argument, number, whole
+from hpcai.core.arguments import Parser, argument, number, whole
 from hpcai.errors import UsageError
 
 MOST_S = 1e6

@@ -16,10 +16,10 @@ from typing import Annotated, Any, NamedTuple
 import numpy as np
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError
 
+from hpcai.core.xp import Array
 from hpcai.errors import counted
 from hpcai.serve import nesting
-from hpcai.serve.refused import Refused
-from hpcai.xp import Array
+from hpcai.serve.errors import Refused
 
 JSON_BYTES = "Inference-Header-Content-Length"
 """The header that says how many bytes of a body are JSON; arrays follow."""

@@ -7,11 +7,11 @@ from typing import Any, NamedTuple
 
 from hpcai.data.tokens import Tokens
 from hpcai.errors import UsageError, one_line
+from hpcai.inference.stopping import Stopping
 from hpcai.serve import completions
 from hpcai.serve.completions import Body, Written
-from hpcai.serve.desk import Desk, Ticket
-from hpcai.serve.refused import Refused
-from hpcai.serve.stopping import Stopping
+from hpcai.serve.errors import Refused
+from hpcai.serve.mailbox import Desk, Ticket
 
 
 class Language(NamedTuple):

@@ -17,17 +17,17 @@ from fastapi import FastAPI, Request, Response
 from fastapi.responses import HTMLResponse, JSONResponse, StreamingResponse
 
 from hpcai.core.version import __version__
-from hpcai.data.applied import said_of
+from hpcai.core.xp import Array
+from hpcai.data.table.apply import said_of
 from hpcai.errors import one_line
-from hpcai.serve import completions, door, tensors, texts
-from hpcai.serve import rows as rows_of
+from hpcai.inference import row_engine as rows_of
+from hpcai.inference.row_engine import Rows, tensor
+from hpcai.serve import completions, middleware, tensors, texts
 from hpcai.serve.completions import Body, Written
-from hpcai.serve.desk import Desk, Ticket
+from hpcai.serve.errors import Refused, unavailable
+from hpcai.serve.mailbox import Desk, Ticket
 from hpcai.serve.metrics import Metrics
-from hpcai.serve.refused import Refused, unavailable
-from hpcai.serve.rows import Rows, tensor
 from hpcai.serve.texts import Asked, Language, Wanted
-from hpcai.xp import Array
 
 BINARY = "binary_tensor_data"
 
@@ -158,7 +158,7 @@ class Web:
         except Refused as why:
             if not begun:
                 raise
-            yield f"data: {door.refusal('/v1/', why)[2].decode()}\n\n"
+            yield f"data: {middleware.refusal('/v1/', why)[2].decode()}\n\n"
 
     def _usage(self, asked: Asked) -> dict[str, int]:
         return completions.usage(asked.prompt_tokens, sum(one.count for one in asked.writers))
@@ -259,7 +259,7 @@ def _event(told: dict[str, Any]) -> str:
 
 async def _refused(request: Request, why: Exception) -> Response:
     assert isinstance(why, Refused)
-    status, headers, body = door.refusal(request.url.path, why)
+    status, headers, body = middleware.refusal(request.url.path, why)
     return Response(body, status, headers)
 
 
@@ -281,7 +281,7 @@ async def _failed(request: Request, why: Exception) -> Response:
     return await _refused(request, Refused(500, f"the server failed: {type(why).__name__}: {one_line(why)}"))
 
 
-def app(desk: Desk, keys: Sequence[bytes], most_bytes: int, most_answer: int) -> door.Door:
+def app(desk: Desk, keys: Sequence[bytes], most_bytes: int, most_answer: int) -> middleware.Door:
     """Return the ASGI application."""
     web = Web(desk, most_answer)
     made = FastAPI(title="hpcai", version=__version__, docs_url=None, redoc_url=None)
@@ -302,4 +302,4 @@ def app(desk: Desk, keys: Sequence[bytes], most_bytes: int, most_answer: int) ->
         made.get(path)(web.about)
         made.get(f"{path}/ready")(web.model_ready)
         made.post(f"{path}/infer")(web.infer)
-    return door.Door(made, keys, most_bytes, web.metrics.count)
+    return middleware.Door(made, keys, most_bytes, web.metrics.count)

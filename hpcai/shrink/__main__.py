@@ -13,10 +13,10 @@ import sys
 from collections.abc import Sequence
 from typing import Any
 
-from hpcai.arguments import Parser, local_path
 from hpcai.comm.command import command
 from hpcai.comm.communicator import Communicator
-from hpcai.figures import words
+from hpcai.core.arguments import Parser, local_path
+from hpcai.inference.metrics import words
 from hpcai.shrink.methods import METHODS, OPTIONS
 from hpcai.shrink.smaller import Stage, smaller
 from hpcai.train.options.given import in_brackets

@@ -14,8 +14,8 @@ from hpcai.data import older, tokens
 from hpcai.errors import Leave, UsageError, counted
 from hpcai.nn import pruning, table
 from hpcai.shrink.shrunken import Setting, Shrunken
+from hpcai.train.api import fit
 from hpcai.train.signals import REQUEUE
-from hpcai.train.trained import fit
 
 RUN = ("batch", "seed", "dtype", "validation")
 """Options of the run that made the model. With them training sees the same rows."""

@@ -9,14 +9,14 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 
 import numpy as np
 
-from hpcai import arena
+from hpcai.core import arena
+from hpcai.core.xp import Array
 from hpcai.errors import NonFiniteError, UsageError
+from hpcai.inference.model import Restored
 from hpcai.nn import models
 from hpcai.ops import blas
-from hpcai.serve.restored import Restored
 from hpcai.shrink.shrunken import Setting, Shrunken, amounts, restored, samples
 from hpcai.shrink.units import Units
-from hpcai.xp import Array
 
 
 def importance(model: Shrunken, found: Sequence[Units], setting: Setting) -> list[Array]:

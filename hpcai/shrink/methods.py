@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from hpcai.arguments import Reader, number, shown, whole
+from hpcai.core.arguments import Reader, number, shown, whole
 from hpcai.errors import UsageError
 from hpcai.shrink.distil import distilled
 from hpcai.shrink.prune import pruned

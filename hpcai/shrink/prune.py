@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import numpy as np
 
+from hpcai.core.xp import Array
 from hpcai.errors import counted
 from hpcai.nn import pruning
 from hpcai.shrink import speed
 from hpcai.shrink.shrunken import Setting, Shrunken, restored
-from hpcai.xp import Array
 
 
 def pruned(model: Shrunken, wanted: float | str, setting: Setting) -> Shrunken:

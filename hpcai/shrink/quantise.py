@@ -8,15 +8,15 @@ from __future__ import annotations
 
 import numpy as np
 
+from hpcai.core.xp import Array
 from hpcai.errors import NonFiniteError, counted
+from hpcai.inference import scores
+from hpcai.inference.model import Restored
 from hpcai.nn import models, quantised
 from hpcai.nn.layers import Layer
 from hpcai.nn.quantised import scale_and_zero
-from hpcai.serve import scores
-from hpcai.serve.restored import Restored
 from hpcai.shrink.shrunken import Setting, Shrunken, restored, samples
 from hpcai.shrink.watched import watched
-from hpcai.xp import Array
 
 SAMPLES, BYTES = 512, 16384
 """How many samples are watched; of a text, how many bytes."""

@@ -12,14 +12,14 @@ import numpy as np
 
 from hpcai.comm import threads
 from hpcai.comm.alike import alike
+from hpcai.core.xp import Array
 from hpcai.errors import NonFiniteError
+from hpcai.inference import scores
+from hpcai.inference.model import Restored
 from hpcai.ops import blas
-from hpcai.serve import scores
-from hpcai.serve.restored import Restored
 from hpcai.shrink.shrunken import Setting, Shrunken, amounts, restored, samples
 from hpcai.shrink.units import Units
 from hpcai.shrink.watched import watched
-from hpcai.xp import Array
 
 ROWS = 4096
 """How many rows of a layer's input are looked at in each part of the samples. Images have a row for each pixel."""

@@ -10,11 +10,11 @@ import numpy as np
 
 from hpcai.comm.alike import alike
 from hpcai.comm.communicator import Communicator
+from hpcai.core.xp import Array
 from hpcai.errors import DataError, NonFiniteError, UsageError
+from hpcai.inference.model import Restored, restore
+from hpcai.inference.rows import Wanted, given
 from hpcai.parallel import mesh as meshes
-from hpcai.predict.given import Wanted, given
-from hpcai.serve.restored import Restored, restore
-from hpcai.xp import Array
 
 SAMPLES, TOKENS = 1024, 1 << 16
 """On how many samples units are judged, and layers learn to do without them; for text, samples with about so many tokens."""

@@ -8,9 +8,9 @@ from time import perf_counter
 import numpy as np
 
 from hpcai import ops
+from hpcai.core.xp import Array
+from hpcai.inference.sparse import DENSITY, is_sparse, multiplying
 from hpcai.ops import blas
-from hpcai.serve.sparse import DENSITY, is_sparse, multiplying
-from hpcai.xp import Array
 
 DENSITIES = (1 / 2, 1 / 4, 1 / 8, 1 / 16)
 TRIES, CALLS = 10, 20

@@ -8,13 +8,13 @@ from typing import Any
 
 import numpy as np
 
+from hpcai.core.xp import Array
 from hpcai.errors import UsageError, counted
 from hpcai.nn import models, table
 from hpcai.shrink.importance import importance
 from hpcai.shrink.refit import refitted
 from hpcai.shrink.shrunken import Setting, Shrunken
 from hpcai.shrink.units import Units, blocks, chosen, units
-from hpcai.xp import Array
 
 
 def structured(model: Shrunken, fraction: float, setting: Setting) -> Shrunken:

@@ -8,9 +8,9 @@ from fnmatch import fnmatchcase
 from itertools import pairwise
 from typing import NamedTuple
 
+from hpcai.core.xp import Array
 from hpcai.errors import UsageError
 from hpcai.shrink.shrunken import Shrunken
-from hpcai.xp import Array
 
 
 class Place(NamedTuple):

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from typing import Any
 
+from hpcai.core.xp import Array
+from hpcai.inference.model import Restored
 from hpcai.nn.layers import Layer, Multiply, multiplied
-from hpcai.serve.restored import Restored
-from hpcai.xp import Array
 
 Seen = Callable[[str, Array], None]
 """seen(layer, x): called with the rows x that the matrix of a layer is about to multiply."""

@@ -1,6 +1,6 @@
 """Hogwild!: the ranks of a node change the same parameters at once, without locks.
 
-For models of sparse samples, whose steps touch few parameters; train/hogwild.py makes them.
+For models of sparse samples, whose steps touch few parameters; train/asynchronous/hogwild.py makes them.
 Source: Recht et al., arXiv:1106.5730.
 """
 
@@ -14,13 +14,13 @@ from typing import Any
 import numpy as np
 
 from hpcai.comm.communicator import Communicator
+from hpcai.core.xp import Array
 from hpcai.errors import UsageError
 from hpcai.nn import models
 from hpcai.ops import native
-from hpcai.ops.sparse_reference import PLACES
+from hpcai.ops.reference.sparse import PLACES
 from hpcai.strategies.sharded import sharded
 from hpcai.strategies.strategy import Setup, State, Strategy, Wrapped, wrapping
-from hpcai.xp import Array
 
 
 def everyones(comm: Communicator, shape: tuple[int, ...], dtype: Any) -> list[Array]:
@@ -75,7 +75,7 @@ class Hogwild(Wrapped):
     """The state of `hogwild`. The parameters of all ranks are those of the first.
 
     shared: (PLACES, columns), where the parameters of frequent features are while ranks make steps; taken: (1,) i64, how many
-    samples ranks have taken. For both see ops/sparse_reference.py.
+    samples ranks have taken. For both see ops/reference/sparse.py.
     """
 
     shared: Array

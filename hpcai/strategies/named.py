@@ -7,24 +7,25 @@ import re
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
-from hpcai.arena import Layout
-from hpcai.entry import Entry, values
+from hpcai.core.arena import Layout
+from hpcai.core.choices import Entry, values
+from hpcai.core.xp import DTYPES
 from hpcai.errors import UsageError, counted, meant
 from hpcai.optim import optimizers
 from hpcai.optim.optimizers import Optimizer
 from hpcai.reduce.named import codec_by_name
 from hpcai.reduce.reducer import Reducer
-from hpcai.strategies import gossip, refusals
+from hpcai.strategies import compatibility
+from hpcai.strategies.decentralised import gossip
+from hpcai.strategies.decentralised.local_sgd import Plan, fragmented, outer
+from hpcai.strategies.decentralised.push_sum import push_sum
+from hpcai.strategies.decentralised.topology import TOPOLOGIES, spectral_gap
 from hpcai.strategies.hogwild import hogwild
-from hpcai.strategies.outer import Plan, fragmented, outer
-from hpcai.strategies.push_sum import push_sum
-from hpcai.strategies.pushes import Coding
-from hpcai.strategies.redundant import redundant
-from hpcai.strategies.served import served
-from hpcai.strategies.stale import stale
+from hpcai.strategies.parameter_server.asynchronous import stale
+from hpcai.strategies.parameter_server.pushes import Coding
+from hpcai.strategies.parameter_server.synchronous import served
 from hpcai.strategies.strategy import Strategy
-from hpcai.strategies.topology import TOPOLOGIES, spectral_gap
-from hpcai.xp import DTYPES
+from hpcai.strategies.wrappers.redundant import redundant
 
 Reducers = Callable[[Layout, Sequence[slice]], list[Reducer]]
 """Returns a reducer for each slice of a layout; none if nothing is compressed."""
@@ -183,7 +184,7 @@ STRATEGIES = {
         "no replica waits for another: each makes as many steps as it can, and gives others half of its weight after each",
         lambda made, value: push_sum(made.inner),
         {"strategy_warmup_steps": 0},
-        lambda options, axes: refusals.passing(options, axes) or _refuses(options, axes),
+        lambda options, axes: compatibility.passing(options, axes) or _refuses(options, axes),
         source="arXiv:1811.10792",
     ),
     "gossip:TOPOLOGY": Entry(
@@ -198,13 +199,13 @@ STRATEGIES = {
         "if they are more than S steps ahead (ssp:S)",
         _servers,
         {"servers": 1, "pulls": "exact"},
-        refusals.servers,
+        compatibility.servers,
         source="Li et al., OSDI 2014",
     ),
     "hogwild": Entry(
         "the ranks of a node change the same parameters at once, without locks; for --model logistic and fm",
         _hogwild,
-        refuses=refusals.hogwild,
+        refuses=compatibility.hogwild,
         source="arXiv:1106.5730",
     ),
 }

@@ -10,7 +10,8 @@ from dataclasses import dataclass
 import numpy as np
 
 from hpcai import ops
-from hpcai.arena import named_slot
+from hpcai.core.arena import named_slot
+from hpcai.core.xp import Array, namespace
 from hpcai.errors import NonFiniteError
 from hpcai.nn import models
 from hpcai.nn.layers import Params
@@ -19,7 +20,6 @@ from hpcai.optim.optimizers import Optimizer
 from hpcai.parallel import zero
 from hpcai.parallel.zero import GatheredParameters, Piece, ShardedGradients, WholeGradients
 from hpcai.strategies.strategy import Buffers, Kept, Place, Setup, Strategy, Totals
-from hpcai.xp import Array, namespace
 
 
 @dataclass

@@ -13,13 +13,13 @@ from typing import Any, Literal, NamedTuple, TypeVar
 
 import numpy as np
 
+from hpcai.core.xp import Array
 from hpcai.nn.layers import Params
 from hpcai.nn.models import Model
 from hpcai.optim.optimizers import Optimizer
 from hpcai.optim.optimizers import State as OptimizerState
 from hpcai.parallel.mesh import Mesh
 from hpcai.parallel.zero import Piece, ShardedGradients, WholeGradients
-from hpcai.xp import Array
 
 State = Any
 T = TypeVar("T")

@@ -20,8 +20,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from hpcai import environment, files
-from hpcai.arguments import Parser, local_path, whole_number
+from hpcai.core import environment, files
+from hpcai.core.arguments import Parser, local_path, whole_number
 from hpcai.core.version import PACKAGE_DIR
 from hpcai.errors import HpcaiError, UsageError, counted, one_line
 from hpcai.submit import checks, quoting, script, slurm, sweep

@@ -15,10 +15,12 @@ from hpcai.data import sharding, sources
 from hpcai.data.dataset import Dataset
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.submit import walltime
-from hpcai.train import build, inputs, resume
+from hpcai.train.builders import parts
+from hpcai.train.checkpoints import resume
 from hpcai.train.options import own_name
 from hpcai.train.options.options import Options
-from hpcai.train.report import curve
+from hpcai.train.reporting import curve
+from hpcai.train.setup import data as inputs
 
 SMALL_BYTES = 256 << 20
 """Data up to this size in bytes is read as training would read it; of larger data only the existence of the files is checked."""
@@ -79,7 +81,7 @@ def check(options: Options, ranks: int, time: str, lead_s: int) -> str:
     if options.resume not in ("never", "auto"):  # from a file of options; never is also the default
         raise UsageError(NO_RESUME)
     ranks = membership.training_ranks(ranks, options.spare_ranks)
-    build.check(options, ranks)
+    parts.check(options, ranks)
     if "USR1" not in options.signals:
         raise UsageError(f"the batch script asks training to leave by USR1; add it to --signals {','.join(options.signals)}")
     if options.plot:

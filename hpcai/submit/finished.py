@@ -13,7 +13,7 @@ from pathlib import Path
 from hpcai.checkpoint import naming
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.submit import checks, walltime
-from hpcai.train import resume
+from hpcai.train.checkpoints import resume
 from hpcai.train.options import parser
 from hpcai.train.options.options import Options
 

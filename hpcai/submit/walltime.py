@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hpcai.errors import UsageError, counted
-from hpcai.train.identity import IDENTITY, IDENTITY_OF
+from hpcai.train.checkpoints.identity import IDENTITY, IDENTITY_OF
 from hpcai.train.options.options import RENAMED, Options
 
 FEW_STEPS = 5

@@ -8,11 +8,11 @@ from typing import Any
 import torch
 
 from hpcai.comm.communicator import Communicator
+from hpcai.core.xp import Array
 from hpcai.errors import CheckpointError
 from hpcai.reduce import named
 from hpcai.reduce.reducer import Reducer
 from hpcai.torch import memories
-from hpcai.xp import Array
 
 Make = Callable[[str, tuple[int, ...]], Reducer]
 """Makes the reducer of a parameter from its name and shape."""

@@ -11,9 +11,9 @@ import torch
 from torch.distributed import ReduceOp
 
 from hpcai.comm.communicator import Communicator
+from hpcai.core.xp import CODES
 from hpcai.errors import UsageError
 from hpcai.torch.tensors import DTYPES, array
-from hpcai.xp import CODES
 
 PIECE = 1 << 20
 """So many elements are gathered at a time."""

@@ -16,7 +16,8 @@ from torch.distributed import ReduceOp, Work
 
 from hpcai.comm import background
 from hpcai.comm.communicator import Communicator
-from hpcai.torch import beside, folds
+from hpcai.torch import background as beside
+from hpcai.torch import folds
 from hpcai.torch.identity import Identity
 from hpcai.torch.mail import TO_ALL, Mail
 from hpcai.torch.meeting import monitored_barrier

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch.distributed import Work
 
-from hpcai.comm.wires import tagged
+from hpcai.comm.transport.mpi import tagged
 from hpcai.torch.tensors import array, plain, same_layout
 from hpcai.torch.work import UnderWay
 

@@ -8,9 +8,9 @@ from typing import Any
 import numpy as np
 import torch
 
+from hpcai.core.xp import Array
 from hpcai.errors import CheckpointError
 from hpcai.reduce.combine import Remembered, Scattered
-from hpcai.xp import Array
 
 
 def plain(state: Any) -> Any:

@@ -11,11 +11,11 @@ import torch
 from torch.func import functional_call
 from torch.nn import functional
 
+from hpcai.core.xp import Array
 from hpcai.errors import UsageError
 from hpcai.nn.external import Functions, external, require_sum
 from hpcai.nn.losses import targets_in
 from hpcai.nn.models import Model
-from hpcai.xp import Array
 
 Loss = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
 

@@ -17,11 +17,11 @@ from torch.distributed.rendezvous import _env_rendezvous_handler, _query_to_dict
 
 from hpcai.comm import job
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.diagnosis import stall
 from hpcai.comm.launch import host
 from hpcai.comm.launch.launcher import launch
+from hpcai.comm.watchdog import stall
 from hpcai.errors import LaunchError
-from hpcai.torch import beside
+from hpcai.torch import background
 from hpcai.torch.group import Group
 
 NAMES = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE")
@@ -65,7 +65,7 @@ def _create(options: Any, _: Any) -> Group:
     given = options.timeout != dist.default_pg_timeout
     comm.limit_waits(options.timeout.total_seconds() if given else stall.timeout_s())
     if not members:
-        atexit.register(beside.settle)  # runs before hpcai tells the others that this rank has ended
+        atexit.register(background.settle)  # runs before hpcai tells the others that this rank has ended
     return Group(comm, options.store, owns=bool(members))
 
 

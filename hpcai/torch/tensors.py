@@ -11,8 +11,8 @@ from collections.abc import Sequence
 import numpy as np
 import torch
 
+from hpcai.core.xp import Array, bfloat16
 from hpcai.errors import UsageError
-from hpcai.xp import Array, bfloat16
 
 DTYPES = {
     torch.float32: np.dtype(np.float32),

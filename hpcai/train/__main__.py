@@ -18,9 +18,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
 def _train(comm: Communicator, arguments: Sequence[str]) -> None:
     options = comm.on_root(lambda: parser.parse(arguments))
     if options.dry_run or options.find_lr:
-        from hpcai.train import rehearsal
+        from hpcai.train.rehearsal import dry_run
 
-        rehearsal.run(options, comm)
+        dry_run.run(options, comm)
     else:
         from hpcai.train.loop import fit
 

@@ -7,12 +7,13 @@ from typing import Any, NamedTuple
 from hpcai.checkpoint import format, naming
 from hpcai.comm.communicator import Communicator
 from hpcai.data.dataset import Dataset
-from hpcai.figures import MOST_LISTED, by_class
-from hpcai.train import best, inputs, sampling
+from hpcai.inference.metrics import MOST_LISTED, by_class
+from hpcai.train import early_stopping, sampling
 from hpcai.train.evaluation import evaluate
 from hpcai.train.options.options import Options
-from hpcai.train.report import trace
+from hpcai.train.reporting import trace
 from hpcai.train.run import Run
+from hpcai.train.setup import data
 
 
 class Ended(NamedTuple):
@@ -38,7 +39,7 @@ def finish(run: Run) -> Ended:
     with run.replica.agreed():
         text = ""
         if count := options.sample_bytes:
-            text = sampling.sample(run.replica, options.context, count, options.seed, inputs.tokens_of(options))
+            text = sampling.sample(run.replica, options.context, count, options.seed, data.tokens_of(options))
         figures = _figures(run) | _best(run)
     last = run.saver.place.path(naming.name_of(run.progress.step))
     summary, digest = run.comm.on_root(lambda: (run.reporter.finish(timelines, text, figures), format.digest(last)))
@@ -60,11 +61,11 @@ def _best(run: Run) -> dict[str, Any]:
     """Return the summary's entries about the best epoch and an early end. Collective."""
     progress, options = run.progress, run.options
     found: dict[str, Any] = {}
-    if progress.best is not None and best.metric(options, run.dataset.validates):
+    if progress.best is not None and early_stopping.metric(options, run.dataset.validates):
         found["best"] = dict(progress.best)
         if options.keep_best is not None:
             step = progress.best["step"]
-            found["best"]["checkpoint"] = run.comm.on_root(lambda: best.checkpoint(run.saver.retention, step))
-    if best.waits_in_vain(progress, options):
-        found["stopped_early"] = best.stopped(progress)
+            found["best"]["checkpoint"] = run.comm.on_root(lambda: early_stopping.checkpoint(run.saver.retention, step))
+    if early_stopping.waits_in_vain(progress, options):
+        found["stopped_early"] = early_stopping.stopped(progress)
     return found

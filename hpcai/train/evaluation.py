@@ -6,15 +6,15 @@ import math
 
 import numpy as np
 
+from hpcai.core.xp import namespace, to_library
 from hpcai.data import sharding
 from hpcai.data.dataset import Dataset, take
-from hpcai.figures import Figures, in_units
+from hpcai.inference.metrics import Figures, in_units
 from hpcai.parallel import schedules
 from hpcai.parallel.pipeline import MicroBatch
 from hpcai.train.outcome import Evaluation
 from hpcai.train.replica import Replica
 from hpcai.train.run import room
-from hpcai.xp import namespace, to_library
 
 EVALUATION_BATCH = 1024
 """How many samples a rank evaluates at a time; for text, how many targets (fewer samples)."""

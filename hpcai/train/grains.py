@@ -13,16 +13,16 @@ from time import perf_counter
 
 import numpy as np
 
+from hpcai.core.xp import Array, namespace
 from hpcai.data import sharding
 from hpcai.nn import models
 from hpcai.nn.losses import weights_of
 from hpcai.nn.sequence import BatchPosition
 from hpcai.ops import integers
 from hpcai.reduce import reproducible
-from hpcai.strategies.reproducible import Reproducible
 from hpcai.strategies.strategy import part
+from hpcai.strategies.wrappers.reproducible import Reproducible
 from hpcai.train.replica import Replica
-from hpcai.xp import Array, namespace
 
 MARGIN = 8
 """From step to step the largest magnitude may grow by up to 2**8, or shrink by up to 2**16, before a step is computed again."""

@@ -10,39 +10,30 @@ from typing import Any
 
 from hpcai.comm import job
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.diagnosis import stall
 from hpcai.comm.membership import Membership, training_ranks
+from hpcai.comm.watchdog import stall
+from hpcai.core.output import unfailing
 from hpcai.data import sharding
 from hpcai.data.dataset import Dataset
 from hpcai.errors import HpcaiError, NonFiniteError, RankFailed, RankMismatch, RanksLost, StallError
 from hpcai.monitor import Sink
-from hpcai.output import unfailing
-from hpcai.train import (
-    advice,
-    best,
-    build,
-    class_weights,
-    fits,
-    inputs,
-    outputs,
-    placement,
-    provenance,
-    resume,
-    signals,
-    ways,
-    zeros,
-)
-from hpcai.train.between import between
+from hpcai.train import early_stopping, signals
+from hpcai.train.asynchronous import choose
+from hpcai.train.builders import class_weights, device, parts
+from hpcai.train.checkpoints import resume
+from hpcai.train.checkpoints.lock import Locks
+from hpcai.train.checkpoints.saving import Saver, on_root_beside
 from hpcai.train.elastic import newcomers, recover, spares
 from hpcai.train.ended import Ended, finish
+from hpcai.train.epoch import between
 from hpcai.train.history import Progress
-from hpcai.train.lock import Locks
 from hpcai.train.options import own_name
 from hpcai.train.options.options import Options
 from hpcai.train.replica import Replica, new_replica
-from hpcai.train.report.reporter import Reporter
+from hpcai.train.reporting import outputs, provenance
+from hpcai.train.reporting.reporter import Reporter
 from hpcai.train.run import Run, batch_of
-from hpcai.train.saving import Saver, on_root_beside
+from hpcai.train.setup import auto_compress, data, kept_zeros, memory_check
 from hpcai.train.step import train_step
 
 
@@ -71,8 +62,8 @@ def _started(options: Options, comm: Communicator, sinks: Sequence[Sink], in_scr
     reserve = Membership(comm.wire, training_ranks(comm.size, options.spare_ranks), options.spare_ranks, options.spare_ranks)
     if options.elastic == "shrink":
         reserve.prepare()
-    placement.library(options, comm)  # raises, before any file is written
-    dataset = inputs.share(comm, lambda: inputs.prepare(options, reserve.wanted), lambda: inputs.load_alone(options))
+    device.library(options, comm)  # raises, before any file is written
+    dataset = data.share(comm, lambda: data.prepare(options, reserve.wanted), lambda: data.load_alone(options))
     dataset = class_weights.decided(options, dataset, comm)
     if options.elastic == "grow" and dataset.samples is not None:
         own_name.require_names({"--data": options.data})
@@ -101,13 +92,13 @@ def _begin(
     _hold(locks, comm)
     comm.on_root(lambda: outputs.require_writable(options))
     place = resume.prepare(options, comm)
-    options = zeros.decided(options, comm)
-    fits.require(options, dataset, comm)
-    options = advice.decided(options, dataset, comm)
+    options = kept_zeros.decided(options, comm)
+    memory_check.require(options, dataset, comm)
+    options = auto_compress.decided(options, dataset, comm)
     comm.on_root(lambda: provenance.of(options))  # takes time at the first call, which should not be in a step
     replica = new_replica(options, dataset, comm, resume.cut(options, comm))
     progress = resume.start(options, replica, comm, folder)
-    comm.on_root(lambda: outputs.keep_tokenizer(inputs.tokenizer(options), resume.folders(options)))
+    comm.on_root(lambda: outputs.keep_tokenizer(data.tokenizer(options), resume.folders(options)))
 
     run = _run(options, dataset, progress, Saver(replica, comm, place, options.keep_checkpoints), reserve, locks, sinks)
     run.in_script = in_script
@@ -173,7 +164,7 @@ def _run(
 ) -> Run:
     replica, comm = saver.replica, saver.comm
     per_epoch = sharding.steps_per_epoch(dataset.train_samples, options.batch)
-    total = build.steps(options, dataset)
+    total = parts.steps(options, dataset)
     reporter = Reporter(options, comm, dataset, replica, progress, total, per_epoch, locks, sinks)
     return Run(
         options,
@@ -183,7 +174,7 @@ def _run(
         replica,
         progress,
         reporter,
-        build.build_schedule(options, total),
+        parts.build_schedule(options, total),
         total,
         saver,
         progress.step,
@@ -249,17 +240,17 @@ def _train(run: Run) -> None:
     """Make all remaining steps, with the work between them."""
     try:
         between(run)
-        while run.progress.step < run.total and not best.waits_in_vain(run.progress, run.options):
+        while run.progress.step < run.total and not early_stopping.waits_in_vain(run.progress, run.options):
             _step(run)
             run.reserve.given_up.clear()
             between(run)
     except MemoryError as error:
-        raise fits.ran_out(run.options, run.progress.step, error) from None
+        raise memory_check.ran_out(run.options, run.progress.step, error) from None
 
 
 def _step(run: Run) -> None:
     """Make one step on this rank's samples of the next global batch, or several steps if ranks do not wait for each other."""
-    if ways.made_steps(run):
+    if choose.made_steps(run):
         return
     options, replica, at = run.options, run.replica, run.progress.step
     before = perf_counter()

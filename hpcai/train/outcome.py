@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from hpcai.xp import Array
+from hpcai.core.xp import Array
 
 
 class Report(NamedTuple):

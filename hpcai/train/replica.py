@@ -9,11 +9,12 @@ from typing import Any
 
 import numpy as np
 
-from hpcai import arena
 from hpcai.comm.background import Background, Deferred
 from hpcai.comm.communicator import Communicator
-from hpcai.data.contents import Contents
+from hpcai.core import arena
+from hpcai.core.xp import DTYPES, Array, to_library
 from hpcai.data.dataset import Dataset
+from hpcai.data.fingerprint import Contents
 from hpcai.nn import models, quantising, rounding
 from hpcai.nn.layers import Params
 from hpcai.nn.models import Model
@@ -26,26 +27,26 @@ from hpcai.parallel.pipeline import Pipeline
 from hpcai.parallel.schedules import Plan
 from hpcai.parallel.stages import TiedParameter
 from hpcai.parallel.zero import ShardedGradients, WholeGradients
-from hpcai.strategies.apart import Apart
-from hpcai.strategies.calibrated import calibrated
-from hpcai.strategies.compressed import compressed
-from hpcai.strategies.mixed import mixed
-from hpcai.strategies.pruned import pruned
-from hpcai.strategies.push_sum import PushSum
-from hpcai.strategies.redundant import redundant
-from hpcai.strategies.reproducible import reproducible
-from hpcai.strategies.served import Served
+from hpcai.strategies.decentralised.push_sum import PushSum
+from hpcai.strategies.decentralised.replicas import Apart
+from hpcai.strategies.parameter_server.asynchronous import Stale
+from hpcai.strategies.parameter_server.synchronous import Served
 from hpcai.strategies.sharded import sharded
-from hpcai.strategies.stale import Stale
 from hpcai.strategies.strategy import Buffers, Kept, Setup, State, Strategy, Totals, part
-from hpcai.strategies.tied import tied
-from hpcai.train import build, own, placement, teacher, votes
+from hpcai.strategies.wrappers.calibrated import calibrated
+from hpcai.strategies.wrappers.compressed import compressed
+from hpcai.strategies.wrappers.mixed import mixed
+from hpcai.strategies.wrappers.pruned import pruned
+from hpcai.strategies.wrappers.redundant import redundant
+from hpcai.strategies.wrappers.reproducible import reproducible
+from hpcai.strategies.wrappers.tied import tied
+from hpcai.train import votes
 from hpcai.train.balance import Balance
+from hpcai.train.builders import device, parts, teacher, user_objects
 from hpcai.train.options import own_name
 from hpcai.train.options.options import Options
 from hpcai.train.state.snapshot import Snapshot
 from hpcai.train.state.undo import Undo
-from hpcai.xp import DTYPES, Array, to_library
 
 BUCKET_BYTES = 25 << 20
 OVERLAPPED_BUCKET_BYTES = 1 << 20
@@ -186,28 +187,28 @@ def new_replica(options: Options, dataset: Dataset, comm: Communicator, cut: Cut
 
     cut: between the pipeline's stages; None: from measured times. Raises: UsageError if model and mesh are incompatible.
     """
-    mesh, xp = build.build_mesh(options, comm), placement.library(options, comm)
+    mesh, xp = parts.build_mesh(options, comm), device.library(options, comm)
     storage = np.dtype(DTYPES[options.dtype])
     dtype = np.dtype(np.float32) if options.dtype in rounding.STORAGE else storage
-    whole, parent = teacher.taught(build.build_model(options, dataset, tensor.split(mesh.tp)), options, comm, dtype, xp)
+    whole, parent = teacher.taught(parts.build_model(options, dataset, tensor.split(mesh.tp)), options, comm, dtype, xp)
     if storage != dtype:
         whole = rounding.rounding(whole, storage)
     whole, ranges = quantising.quantising(whole, options.quantize)
-    model, stages, cut = build.build_stages(options, dataset, whole, mesh, dtype, cut, xp)
-    optimizer = build.build_optimizer(options, model)
-    overlap = build.overlaps(options, mesh)
+    model, stages, cut = parts.build_stages(options, dataset, whole, mesh, dtype, cut, xp)
+    optimizer = parts.build_optimizer(options, model)
+    overlap = parts.overlaps(options, mesh)
     buckets, units = _travelling(options, model, dtype, storage, overlap)
     initial = models.initialise(model, options.seed, dtype)
     if own_name.is_own(options.model or ""):
-        own.share(model, initial, mesh.dp)
+        user_objects.share(model, initial, mesh.dp)
         if mesh.dp.size * options.micro_batches > 1 or options.compress == "reproducible":
-            own.require_sum(model, initial, dataset, mesh.dp)
+            user_objects.require_sum(model, initial, dataset, mesh.dp)
     initial = to_library(initial, xp)
     setup = Setup(model, mesh, initial, dtype, storage, optimizer, buckets, units, options.allreduce_algorithm, options.clip_norm)
     parameter = parallel_stages.tied_parameter(model, whole, mesh)
     strategy = _strategy(options, setup, whole, parameter)
     if options.prune is not None:
-        plan = build.build_pruning(options, build.steps(options, dataset))
+        plan = parts.build_pruning(options, parts.steps(options, dataset))
         strategy = pruned(strategy, plan, whole, _left_out(model, mesh, parameter))
     if ranges is not None:
         strategy = calibrated(strategy, ranges)
@@ -220,7 +221,7 @@ def new_replica(options: Options, dataset: Dataset, comm: Communicator, cut: Cut
         model=model,
         pipeline=Pipeline(stages, mesh.pp, dtype, xp),
         evaluation=Pipeline(stages._replace(recompute=None), mesh.pp, dtype, xp),
-        plan=build.build_plan(options, mesh),
+        plan=parts.build_plan(options, mesh),
         strategy=strategy,
         state=strategy.init(setup),
         starts=models.starts(model),
@@ -268,12 +269,12 @@ def _strategy(options: Options, setup: Setup, whole: Model, parameter: TiedParam
     model, mesh = setup.model, setup.mesh
     strategy = sharded(options.zero, _left_out(model, mesh, parameter))
     summed = options.strategy == "sync"
-    if summed and (reducers := build.build_reducers(options, model, setup.buckets, mesh.dp.size, mesh.tp.size > 1)):
+    if summed and (reducers := parts.build_reducers(options, model, setup.buckets, mesh.dp.size, mesh.tp.size > 1)):
         strategy = compressed(strategy, reducers)
     if options.optimizer == "muon":
-        strategy = build.orthogonalising(options, model, whole, strategy)
+        strategy = parts.orthogonalising(options, model, whole, strategy)
     if not summed:
-        return build.build_strategy(options, setup, strategy, parameter)
+        return parts.build_strategy(options, setup, strategy, parameter)
     if options.compress == "reproducible":
         strategy = reproducible(strategy)
     if setup.storage != setup.dtype:

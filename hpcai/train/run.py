@@ -11,17 +11,18 @@ import numpy as np
 
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.membership import Membership
+from hpcai.core.xp import Array, namespace, to_library
 from hpcai.data import sharding
 from hpcai.data.dataset import Dataset, take
 from hpcai.optim.schedules import Schedule
-from hpcai.train import placement, votes
+from hpcai.train import votes
+from hpcai.train.builders import device
+from hpcai.train.checkpoints.saving import Saver
 from hpcai.train.history import Progress
 from hpcai.train.options.options import Options
 from hpcai.train.outcome import Alone, Evaluation, Report
 from hpcai.train.replica import Replica
-from hpcai.train.report.reporter import Reporter
-from hpcai.train.saving import Saver
-from hpcai.xp import Array, namespace, to_library
+from hpcai.train.reporting.reporter import Reporter
 
 
 class Part(NamedTuple):
@@ -73,7 +74,7 @@ class Run:
     """The data set, on the replica's device if there is room for it."""
 
     def __post_init__(self) -> None:
-        self.placed = placement.placed(self.dataset, namespace(self.replica.params))
+        self.placed = device.placed(self.dataset, namespace(self.replica.params))
         self.resized()
 
     @property

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import numpy as np
 
+from hpcai.core.xp import Array, namespace, to_host, to_library
 from hpcai.data.tokens import Tokens
-from hpcai.ops import streams
+from hpcai.ops import random
 from hpcai.parallel import schedules
 from hpcai.train.replica import Replica
-from hpcai.xp import Array, namespace, to_host, to_library
 
 TEMPERATURE = 0.8
 """Scores are divided by this before a token is drawn. Values below 1 make likely tokens more likely."""
@@ -16,7 +16,7 @@ TEMPERATURE = 0.8
 
 def sample(replica: Replica, context: int, count: int, seed: int, known: Tokens) -> str:
     """Draw `count` tokens after a new line, the same on all ranks. Collective. Cost: one forward pass of a window per token."""
-    rng = np.random.default_rng(streams.sequence(seed, count))
+    rng = np.random.default_rng(random.sequence(seed, count))
     prompt = known.prompt("\n")
     text = list(prompt)
     for _ in range(count):

@@ -12,9 +12,9 @@ import sys
 from collections.abc import Iterator, Sequence
 
 from hpcai.comm.handlers import handling
+from hpcai.core.xp import Array
 from hpcai.errors import Leave
 from hpcai.train import votes
-from hpcai.xp import Array
 
 REQUEUE, INTERRUPTED = 85, 130
 """Exit codes: the job asks for a restart; the job was ended by Ctrl-C."""

@@ -8,17 +8,17 @@ from time import perf_counter
 
 import numpy as np
 
+from hpcai.core.xp import Array
 from hpcai.data import sharding
 from hpcai.errors import NonFiniteError
 from hpcai.nn import losses, models
-from hpcai.ops import device
+from hpcai.ops.gpu import device
 from hpcai.parallel.pipeline import MicroBatch
 from hpcai.parallel.zero import GatheredParameters
 from hpcai.strategies.strategy import Totals
 from hpcai.train import grains
 from hpcai.train.outcome import Report
 from hpcai.train.replica import Replica
-from hpcai.xp import Array
 
 
 def train_step(replica: Replica, x: Array, target: Array, batch: int, step: int, lr: float) -> Report:

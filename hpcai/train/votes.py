@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from hpcai.xp import Array
+from hpcai.core.xp import Array
 
 COUNT = 6
 LEAVE, INTERRUPT, WRITTEN, FAILED, COMMITTED, COMPARE = range(COUNT)

@@ -1,4 +1,4 @@
-// Door: a verb behind its check, as hpcai/ops/door.py declares it, for calls like those that were let in before.
+// Door: a verb behind its check, as hpcai/ops/signature.py declares it, for calls like those that were let in before.
 //
 //     Door(verb, check, bind, defaults, count, arrays, scalars, apart)
 //

@@ -1,4 +1,4 @@
-// The quick way through the doors of hpcai/ops/door.py.
+// The quick way through the doors of hpcai/ops/signature.py.
 #pragma once
 
 #define PY_SSIZE_T_CLEAN

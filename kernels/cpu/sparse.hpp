@@ -1,4 +1,4 @@
-// Steps of Hogwild! on sparse samples. hpcai/ops/sparse_reference.py says what they compute, and sparse.py why in this way.
+// Steps of Hogwild! on sparse samples. hpcai/ops/reference/sparse.py says what they compute, and sparse.py why in this way.
 #pragma once
 #include <cstddef>
 #include <cstdint>

@@ -8,9 +8,9 @@ import pytest
 
 from hpcai.checkpoint import bitmask, format, weights
 from hpcai.checkpoint.shards import ShardBuffer, checksum
+from hpcai.core.xp import bfloat16
 from hpcai.errors import CheckpointError
-from hpcai.train import resume
-from hpcai.xp import bfloat16
+from hpcai.train.checkpoints import resume
 from tests.train.mutations import sealed, text_of
 from tests.train.test_loop import final, options, train
 

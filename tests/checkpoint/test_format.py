@@ -12,15 +12,15 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from hpcai import arena
 from hpcai.checkpoint import boxes, finding, format, naming, shards, storage
 from hpcai.checkpoint.local import Local
 from hpcai.comm import threads
+from hpcai.core import arena
 from hpcai.errors import CheckpointError
-from hpcai.train import resume, saving
+from hpcai.train.checkpoints import resume, saving
 from hpcai.train.history import Progress
-from hpcai.train.inputs import load
 from hpcai.train.replica import new_replica
+from hpcai.train.setup.data import load
 from hpcai.train.state import arrays
 from tests import owned
 from tests.train.test_loop import final, options, train

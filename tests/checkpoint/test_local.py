@@ -12,7 +12,7 @@ import pytest
 from hpcai.checkpoint import format, manifest, naming, storage
 from hpcai.checkpoint.local import Local
 from hpcai.errors import CheckpointError, UsageError
-from hpcai.train import resume
+from hpcai.train.checkpoints import resume
 from tests.checkpoint.test_format import SMALL, started
 from tests.train import mutations
 from tests.train.test_loop import options, train

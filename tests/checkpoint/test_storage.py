@@ -13,7 +13,7 @@ from hpcai.checkpoint.shards import Run, ShardBuffer
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.registry import changes
 from hpcai.registry.folder import Registry
-from hpcai.train import resume
+from hpcai.train.checkpoints import resume
 from hpcai.train.options import parser
 from tests.registry.made import checkpoint
 from tests.train.test_loop import final, options, train

@@ -2,8 +2,8 @@
 
 import pytest
 
-from hpcai.comm import limits
-from hpcai.comm.wires import ulfm
+from hpcai.comm import deadlines
+from hpcai.comm.transport.mpi import ulfm
 from tests.comm.ending import Ended
 
 
@@ -16,8 +16,8 @@ def ends(monkeypatch):
         done.append(("exit", code))
         raise Ended(code)
 
-    monkeypatch.setattr(limits.os, "_exit", leave)
-    monkeypatch.setattr(limits, "last_resort", lambda: done.append("last resort"))
-    monkeypatch.setattr(limits.watch, "end_frozen", lambda what: done.append(("end frozen", what)))
+    monkeypatch.setattr(deadlines.os, "_exit", leave)
+    monkeypatch.setattr(deadlines, "last_resort", lambda: done.append("last resort"))
+    monkeypatch.setattr(deadlines.watch, "end_frozen", lambda what: done.append(("end frozen", what)))
     monkeypatch.setenv(ulfm.ENABLED, "0")
     return done

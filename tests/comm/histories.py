@@ -19,11 +19,11 @@ import traceback
 
 import numpy as np
 
-from hpcai.comm import call
+from hpcai.comm import checks
 from hpcai.comm.algorithms.schedule import split
-from hpcai.comm.wires import node
+from hpcai.comm.transport.shared_memory import node
+from hpcai.core.xp import CODES
 from hpcai.ops import native
-from hpcai.xp import CODES
 
 KINDS = ("allreduce", "reduce_scatter", "allgather", "broadcast", "alltoall")
 FAULTS = ("late", "frozen", "frozen", "killed", "interrupted")
@@ -160,7 +160,7 @@ class History:
                 time.sleep(0.005)  # the last rank to arrive begins its work at once
                 timer = signal_after(signal.SIGSTOP if fault == "frozen" else signal.SIGKILL, 1 + int(chance**2 * (x.size + 5e4)))
         try:
-            return kernels.collective(call.KINDS.index(kind), CODES[x.dtype], 0, 1, root, x, [number])
+            return kernels.collective(checks.KINDS.index(kind), CODES[x.dtype], 0, 1, root, x, [number])
         except KeyboardInterrupt:
             return node.INTERRUPTED
         finally:

@@ -15,7 +15,7 @@ import time
 import numpy as np
 
 import hpcai
-from hpcai.comm import job, limits
+from hpcai.comm import deadlines, job
 from hpcai.comm.communicator import Communicator
 from hpcai.errors import RankFailed, RanksLost
 
@@ -98,7 +98,7 @@ def share_memory_for(way):
 
 def gone_on(comm):
     """The communicator of those that live."""
-    with limits.limited("the recovery from a failure", RanksLost.exit_code):
+    with deadlines.limited("the recovery from a failure", RanksLost.exit_code):
         comm.wire.revoke()
         made = Communicator(comm.wire.shrink())
     job.adopt(made)

@@ -5,7 +5,7 @@ MPI copies short messages at once, and so does the wire of threads. Both hide an
 
 import time
 
-from hpcai.comm.wires import threads
+from hpcai.comm.transport import threads
 from hpcai.errors import RankFailed
 
 PATIENT = 20

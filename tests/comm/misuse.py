@@ -24,8 +24,8 @@ import numpy as np
 import hpcai
 from hpcai.comm import threads
 from hpcai.comm.background import Background
+from hpcai.core.xp import DTYPES, float8
 from hpcai.errors import HpcaiError, Leave, UsageError
-from hpcai.xp import DTYPES, float8
 
 CELL_S = 30.0
 """How long a cell may take on a loaded machine."""

@@ -8,8 +8,8 @@ import pytest
 
 from hpcai.comm import threads
 from hpcai.comm.algorithms import halving, ring
+from hpcai.core.xp import DTYPES
 from hpcai.ops import native
-from hpcai.xp import DTYPES
 from tests.laws import OPS, RANKS, SIZES, assert_reduced, shares
 
 

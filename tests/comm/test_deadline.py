@@ -7,7 +7,7 @@ import pytest
 
 PROGRAM = """
 import ctypes, sys, time
-from hpcai.comm import limits
+from hpcai.comm import deadlines as limits
 from hpcai.ops import native
 if sys.argv[1] == "numpy":
     native._native = None

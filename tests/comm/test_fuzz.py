@@ -19,8 +19,8 @@ import pytest
 
 from hpcai.comm import threads
 from hpcai.comm.algorithms import ring
+from hpcai.core.xp import DTYPES
 from hpcai.errors import RankMismatch, counted
-from hpcai.xp import DTYPES
 from tests.comm.late import LateWire
 from tests.laws import OPS, assert_reduced, shares
 

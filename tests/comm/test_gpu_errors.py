@@ -9,9 +9,9 @@ import pytest
 
 from hpcai import ops
 from hpcai.comm import threads
-from hpcai.comm.wires import order, peers
+from hpcai.comm.gpu import peers, streams
+from hpcai.core.xp import copy_into
 from hpcai.errors import UsageError
-from hpcai.xp import copy_into
 from tests import device
 from tests.comm.test_gpu_ranks import all_are_right, needs_kernels
 
@@ -22,7 +22,7 @@ pytestmark = device.only_standin
 def xp(monkeypatch):
     """The stand-in with three GPUs. The watchdog thread sees no work, so that planted errors stay in the test."""
     xp = device.library("cupy")
-    monkeypatch.setattr(order, "_watched", MagicMock())
+    monkeypatch.setattr(streams, "_watched", MagicMock())
     for name, value in (("devices", 3), ("peer_access", set()), ("errors", [])):
         monkeypatch.setattr(xp.cuda.machine, name, value)
     yield xp
@@ -35,24 +35,24 @@ def test_queries_tell_pending_finished_and_failed_work_apart(xp, kind):
     with xp.cuda.machine.turn:  # holds the GPU back
         event = stream.record()
         work = {"event": event, "stream": stream, "handle": peers._Query(xp.cuda.runtime, event.ptr)}[kind]
-        assert not order.is_done(work)
+        assert not streams.is_done(work)
     stream.synchronize()
-    assert order.is_done(work)
+    assert streams.is_done(work)
     xp.cuda.machine.errors.append(xp.cuda.runtime.CUDARuntimeError(700))
     assert (event.done, stream.done) == (False, False)  # as in cupy
     with pytest.raises(xp.cuda.runtime.CUDARuntimeError, match="cudaErrorIllegalAddress"):
-        threads.run(1, lambda comm: order.settle(work, comm.wire, "allreduce", 1.0))
+        threads.run(1, lambda comm: streams.settle(work, comm.wire, "allreduce", 1.0))
 
 
 def test_an_event_that_does_not_exist_is_an_error(xp):
     assert xp.cuda.runtime.eventQuery(0) == 400
     with pytest.raises(xp.cuda.runtime.CUDARuntimeError, match="cudaErrorInvalidResourceHandle"):
-        order.is_done(peers._Query(xp.cuda.runtime, 0))
+        streams.is_done(peers._Query(xp.cuda.runtime, 0))
 
 
 def test_the_watchdog_raises_an_error_before_the_limit_and_polls_only_pending_work_on_its_gpu(xp):
     with xp.cuda.Device(2):
-        finished, failing = (order.Watched(SimpleNamespace(timeout_s=1e9), xp.cuda.Event()) for _ in range(2))
+        finished, failing = (streams.Watched(SimpleNamespace(timeout_s=1e9), xp.cuda.Event()) for _ in range(2))
         with finished.giving("allreduce"), failing.giving("allreduce"):
             pass
         finished.event.synchronize()

@@ -7,7 +7,7 @@ import pytest
 
 from hpcai.comm import threads
 from hpcai.comm.background import Background
-from hpcai.comm.wires import peers
+from hpcai.comm.gpu import peers
 from hpcai.errors import StallError
 from hpcai.ops import native
 from tests import device
@@ -93,7 +93,7 @@ FAULTS = {
 def test_where_a_driver_refuses_arrays_go_by_the_hosts_and_one_line_says_so(comm, fault, monkeypatch, capfd):
     monkeypatch.setenv("STANDIN_FAULTS", fault)
     monkeypatch.setattr(peers, "PROOF_S", 0.3)
-    from hpcai.comm import device as devices
+    from hpcai.comm.gpu import device as devices
 
     devices._print_once.cache_clear()
     part = comm.split(0)
@@ -165,13 +165,13 @@ def test_a_forgotten_synchronisation_shows(monkeypatch):
 def test_a_gpu_that_does_not_end_is_an_error_after_the_limit(monkeypatch):
     xp = device.library("cupy")
     monkeypatch.setenv("STANDIN_FAULTS", "event_lost:1")
-    from hpcai.comm.wires import order
+    from hpcai.comm.gpu import streams
 
     def program(comm):
         comm.wire.timeout_s = 0.05
         event = xp.cuda.Event(disable_timing=True, interprocess=True)
         event.record()
         with pytest.raises(StallError, match="the GPU of rank 0 did not end a proof within 0.05 s"):
-            order.settle(event, comm.wire, "a proof")
+            streams.settle(event, comm.wire, "a proof")
 
     threads.run(1, program)

@@ -7,9 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from hpcai.comm import job, limits
+from hpcai.comm import deadlines, job
 from hpcai.comm.launch.launcher import Launch
-from hpcai.comm.wires import ulfm
+from hpcai.comm.transport.mpi import ulfm
 from hpcai.errors import CheckpointError, LaunchError, RankFailed, RankMismatch, RanksLost, StallError, UsageError
 from tests.comm.ending import Ended
 
@@ -140,7 +140,7 @@ def test_the_start_is_limited_as_waits_are_but_not_below_15_s(monkeypatch, rank,
     made = []
     monkeypatch.setattr(job, "launch", lambda: Launch("srun", rank, size, size))
     monkeypatch.setattr(job.stall, "timeout_s", lambda: timeout_s)
-    monkeypatch.setattr(limits, "deadline", lambda *arguments: made.append(arguments))
+    monkeypatch.setattr(deadlines, "deadline", lambda *arguments: made.append(arguments))
     monkeypatch.setenv(ulfm.ENABLED, enabled)
     job._deadline_of_start()
     assert made[0][:2] == (limit_s, code)
@@ -149,7 +149,7 @@ def test_the_start_is_limited_as_waits_are_but_not_below_15_s(monkeypatch, rank,
 
 def test_a_world_of_one_waits_for_nobody_at_its_start(monkeypatch):
     monkeypatch.setattr(job, "launch", lambda: Launch("", 0, 1, 1))
-    monkeypatch.setattr(limits, "deadline", None)
+    monkeypatch.setattr(deadlines, "deadline", None)
     with job._deadline_of_start():
         pass
 
@@ -187,7 +187,7 @@ def hooks(monkeypatch):
     monkeypatch.setattr(job, "init", lambda: done.world)
     monkeypatch.setattr(job.library, "load", lambda: SimpleNamespace(COMM_WORLD=comm, Is_finalized=lambda: done.finalized))
     monkeypatch.setattr(job.door, "shut_all", done.closed.append)
-    monkeypatch.setattr(limits, "last_resort", lambda: done.order.append("last resort"))
+    monkeypatch.setattr(deadlines, "last_resort", lambda: done.order.append("last resort"))
     monkeypatch.setattr(job, "time", SimpleNamespace(sleep=done.naps.append))
     monkeypatch.setattr(job.sys, "excepthook", sys.excepthook)
     monkeypatch.setattr(job.threading, "excepthook", threading.excepthook)
@@ -262,7 +262,7 @@ def test_a_rank_that_ends_while_others_wait_ends_the_job(hooks, capsys):
     hooks.left[0]()
     assert hooks.aborted == [UsageError("").exit_code]
     hooks.left[0]()  # which MPI_Abort may come to
-    assert hooks.naps[-1] == limits.LAST_RESORT_S
+    assert hooks.naps[-1] == deadlines.LAST_RESORT_S
     assert hooks.aborted == [UsageError("").exit_code]
     assert capsys.readouterr().err == "[rank 2] UsageError: others wait\n"
 
@@ -304,8 +304,8 @@ def test_a_new_rank_takes_the_wire_of_all(monkeypatch):
     merged = []
     parent = SimpleNamespace(Merge=lambda high: merged.append(high) or "merged")
     MPI = SimpleNamespace(Comm=SimpleNamespace(Get_parent=lambda: parent))
-    monkeypatch.setattr(limits, "deadline", limit)
-    monkeypatch.setattr(limits, "limited", limit)
+    monkeypatch.setattr(deadlines, "deadline", limit)
+    monkeypatch.setattr(deadlines, "limited", limit)
     monkeypatch.setattr(job.library, "load", lambda: MPI)
     monkeypatch.setattr(job.mpi, "MpiWire", lambda comm: ("wire", comm))
     assert job.merged() == ("wire", "merged")

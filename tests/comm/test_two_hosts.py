@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from hpcai.checkpoint import format
-from hpcai.train import resume
+from hpcai.train.checkpoints import resume
 from tests.command import MPIRUN, descendants, end_with_this_process, environment, run, wait_for
 
 SCRIPT = Path(__file__).parents[2] / "bench" / "two_hosts.sh"

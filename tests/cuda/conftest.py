@@ -2,7 +2,7 @@
 
 import pytest
 
-from hpcai.ops import launches
+from hpcai.ops.gpu import launches
 from tests import device as devices
 from tests.cuda import launched
 

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from hpcai.ops import compiled
+from hpcai.ops.gpu import compiled
 from tests.cuda.emulator import CUDA
 
 WIDE = r"\.global(?:\.nc|\.wb)?\.(?:v4\.[fbu]32|v2\.[fbu]64)"

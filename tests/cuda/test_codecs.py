@@ -7,7 +7,8 @@ import itertools
 import numpy as np
 import pytest
 
-from hpcai.ops import blocks, blocks_reference
+from hpcai.ops import blocks
+from hpcai.ops.reference import codecs
 from tests.cuda.emulator import CUDA, compiled, compiled_text
 from tests.cuda.launched import needs_compiler, placed, shapes
 from tests.ops.test_blocks import KINDS, values
@@ -30,7 +31,7 @@ def test_encode_and_decode(kernels, form, with_memory, key):
         memory = placed(values("normal", n, 1) * np.float32(0.1), offset) if with_memory else None
         kept = None if memory is None else memory.copy()
         scales, packed = np.empty(blocks.block_count(n), np.float32), np.empty(blocks.packed_bytes(n, form), np.uint8)
-        count = blocks_reference.encode_blocks_into(scales, packed, x, form, kept, key)
+        count = codecs.encode_blocks_into(scales, packed, x, form, kept, key)
 
         got, bytes_, bad = placed(scales * 0, offset), placed(packed * 0, offset), np.zeros(1, np.uint32)
         arguments = [x, 0 if memory is None else memory, n, got, bytes_, key is not None, np.uint32(key or 0), bad]
@@ -43,7 +44,7 @@ def test_encode_and_decode(kernels, form, with_memory, key):
 
         for verb, weight in (("decode", 1.0), ("add", 1 / 3)):
             out = placed(values("normal", n, 2), offset)
-            want = blocks_reference.decode_blocks_into(out.copy(), scales, packed, form, weight, verb == "add")
+            want = codecs.decode_blocks_into(out.copy(), scales, packed, form, weight, verb == "add")
             kernels.launch(f"{verb}_{form}", grid, block, [out, n, got, bytes_, np.float32(weight)], seed=seed)
             np.testing.assert_array_equal(out, want)
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from hpcai.ops import compiled
+from hpcai.ops.gpu import compiled
 from tests import device as devices
 from tests.cuda import emulator
 from tests.cuda.launched import needs_compiler

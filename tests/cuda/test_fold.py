@@ -7,8 +7,9 @@ import itertools
 import numpy as np
 import pytest
 
-from hpcai.ops import native, reference
-from hpcai.xp import DTYPES, accumulation_dtype
+from hpcai.core.xp import DTYPES, accumulation_dtype
+from hpcai.ops import native
+from hpcai.ops.reference import layers
 from tests.cuda.emulator import CUDA, compiled
 from tests.cuda.launched import needs_compiler, placed, shapes
 from tests.ops.test_native import assert_same, hard
@@ -27,7 +28,7 @@ def test_fold_and_hop(kernels, name):
     wide = accumulation_dtype(DTYPES[name])
     for (code, op), (n, offset, grid, block, seed) in itertools.product(enumerate(OPS), shapes()):
         x, acc = placed(hard(name, n, 1), offset), placed(hard(name, n, 2).astype(wide), offset)
-        want = reference.fold_into(acc.copy(), x, op)
+        want = layers.fold_into(acc.copy(), x, op)
         out = placed(np.zeros(n, x.dtype), offset)
         kernels.launch(f"hop_{name}", grid, block, [out, x, acc, n, np.int32(code)], seed=seed)
         assert_same(out, want.astype(x.dtype))
@@ -45,8 +46,8 @@ def test_fold_ranks(kernels, name):
         start, stop, divisor = n // 5, n - n // 7, 1 + seed % 2 * 2
         acc = xs[0].astype(accumulation_dtype(xs[0].dtype))
         for x in xs[1:]:
-            reference.fold_into(acc, x, op)
-        reference.divide_into(acc, divisor)
+            layers.fold_into(acc, x, op)
+        layers.divide_into(acc, divisor)
         wants, written = [x.copy() for x in xs], ranks - seed % 2
         for want in wants[:written]:
             want[start:stop] = acc[start:stop].astype(want.dtype)
@@ -61,7 +62,7 @@ def test_fold_ranks(kernels, name):
 def test_divide(kernels, name):
     for divisor, (n, offset, grid, block, seed) in itertools.product((3, 1024), shapes()):
         x = placed(hard(name, n, 4), offset)
-        want = reference.divide_into(x.copy(), divisor)
+        want = layers.divide_into(x.copy(), divisor)
         kernels.launch(f"divide_{name}", grid, block, [x, divisor, n], seed=seed)
         assert_same(x, want)
 
@@ -76,12 +77,12 @@ def test_casts(kernels, name):
         kernels.launch(f"widen_{name}", grid, block, [wide, half, n], seed=seed)
         assert_same(wide, half.astype(np.float32))
         kept = memory.copy()
-        want = reference.cast_keeping_into(np.empty_like(half), x, kept)
+        want = layers.cast_keeping_into(np.empty_like(half), x, kept)
         kernels.launch(f"cast_keeping_{name}", grid, block, [half, x, memory, n], seed=seed)
         assert_same(half, want)
         assert_same(memory, kept)
         for add, verb in enumerate(("put", "add")):
-            want = reference.widen_scaled_into(wide.copy(), half, 0.3, bool(add))
+            want = layers.widen_scaled_into(wide.copy(), half, 0.3, bool(add))
             kernels.launch(f"{verb}_scaled_{name}", grid, block, [wide, half, n, np.float32(0.3)], seed=seed)
             assert_same(wide, want)
 

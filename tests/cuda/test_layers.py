@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from hpcai import ops
-from hpcai.ops import launches
+from hpcai.ops.gpu import launches
 from tests.cuda.launched import assert_same, needs_compiler, on_device
 
 pytestmark = [needs_compiler, pytest.mark.filterwarnings("ignore::RuntimeWarning")]

@@ -4,12 +4,12 @@ import numpy as np
 import pytest
 
 from hpcai.data import sources
-from hpcai.data.applied import Table
 from hpcai.data.dataset import hold_out
 from hpcai.data.scaling import measure
+from hpcai.data.table.apply import Table
 from hpcai.data.validation import Validation
 from hpcai.errors import DataError
-from hpcai.ops.sparse_reference import unpacked
+from hpcai.ops.reference.sparse import unpacked
 
 ROWS = 60
 GONE = ["", "NA", " nan ", "N/A", "?", "NULL"]
@@ -121,7 +121,7 @@ def test_a_scale_passes_over_gaps(size):
 
 @pytest.mark.parametrize("impute", [None, "mean"])
 def test_a_class_may_be_called_none_also_where_rows_are_sorted(tmp_path, monkeypatch, impute):
-    monkeypatch.setattr("hpcai.data.csv_text.BLOCK", 100)
+    monkeypatch.setattr("hpcai.data.table.text.BLOCK", 100)
     (tmp_path / "t.csv").write_text("a,y\n" + "".join(f"{i},{'none' if i < ROWS / 2 else 'mild'}\n" for i in range(ROWS)))
     data = sources.load(f"csv:{tmp_path / 't.csv'}", label="y", impute=impute)
     assert data.class_names == ["mild", "none"]

@@ -9,7 +9,7 @@ from hpcai.data import sources, svmlight
 from hpcai.data.validation import Validation
 from hpcai.errors import DataError
 from hpcai.ops import native, sparse
-from hpcai.ops.sparse_reference import unpacked
+from hpcai.ops.reference.sparse import unpacked
 
 
 @pytest.fixture

@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 
 from hpcai.data import from_arrays, from_samples, sources
-from hpcai.data.contents import changed, contents
 from hpcai.data.dataset import take
+from hpcai.data.fingerprint import changed, contents
 from hpcai.data.validation import Validation, held_out, split
 from hpcai.errors import DataError
 

@@ -10,9 +10,9 @@ from hpcai.checkpoint import weights
 from hpcai.errors import CheckpointError
 from hpcai.export import gpt2
 from hpcai.export.__main__ import main
-from hpcai.serve.engine import Asked, Engine
-from hpcai.serve.restored import restore
-from hpcai.serve.scores import scores
+from hpcai.inference.engine import Asked, Engine
+from hpcai.inference.model import restore
+from hpcai.inference.scores import scores
 from tests.command import needs_mpirun
 from tests.serve.served import serving
 

@@ -11,10 +11,10 @@ from hpcai.data import tokens
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.export import gpt2
 from hpcai.export.__main__ import main
-from hpcai.serve.engine import Asked, Engine
-from hpcai.serve.restored import restore
-from hpcai.serve.scores import scores
-from hpcai.serve.tokens import tokens as of_model
+from hpcai.inference.engine import Asked, Engine
+from hpcai.inference.model import restore
+from hpcai.inference.scores import scores
+from hpcai.inference.tokens import tokens as of_model
 from tests.serve.trained import GPT, text, trained
 
 torch = pytest.importorskip("torch")

@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 
 from hpcai.export.__main__ import main
-from hpcai.serve.restored import restore
-from hpcai.serve.scores import scores
+from hpcai.inference.model import restore
+from hpcai.inference.scores import scores
 from tests.serve.trained import trained
 
 torch = pytest.importorskip("torch")

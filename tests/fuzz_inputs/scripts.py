@@ -12,8 +12,8 @@ from typing import Any
 
 from hpcai.errors import UsageError
 from hpcai.submit.__main__ import main
-from tests import hostile_submission
 from tests.fuzz_inputs.kind import Kind
+from tests.submit import hostile_submission
 
 
 def _make(rng: random.Random, folder: Path) -> str:

@@ -114,8 +114,8 @@ TESTS = (
     "tests/ops",
     "tests/compress",
     "tests/nn",
-    "tests/comm/wires/test_node.py",
-    "tests/comm/wires/test_node_failures.py",
+    "tests/comm/transport/shared_memory/test_node.py",
+    "tests/comm/transport/shared_memory/test_node_failures.py",
     "tests/comm/test_communicator.py",
     "tests/reduce",
 )

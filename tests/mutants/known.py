@@ -48,7 +48,7 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
         'request = struct.pack("256s", name.encode()[:16])',
     ): ("an interface's name has 15 characters at most"),
     ("hpcai/reduce/reproducible.py", "BITS = 46", "BITS = 47"): "one bit more than is promised; sums stay below 2**63",
-    ("hpcai/data/columns.py", "_GROUP = 1 << 20", "_GROUP = 1 << 21"): "how much is done at a time",
+    ("hpcai/data/table/features.py", "_GROUP = 1 << 20", "_GROUP = 1 << 21"): "how much is done at a time",
     (
         "hpcai/compress/top_k.py",
         "place = sample.size - 1 - int(aim * sample.size)",
@@ -80,7 +80,7 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
         'meant = NAMES[_KINDS.index(like[0])] if (like := get_close_matches(kind.lower(), _KINDS, 2)) else ""',
     ): "the best match comes first",
     (
-        "hpcai/data/opening.py",
+        "hpcai/data/files.py",
         "while part := content.read(1 << 20):",
         "while part := content.read(2 << 20):",
     ): "how much is done at a time",
@@ -90,13 +90,13 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
         "def named(name: str, ranks: int, *, places: Sequence[Place] = (), seed: int = 1, feedback: bool = True) -> Reducer:",
     ): _SEED,
     (
-        "hpcai/data/cells.py",
+        "hpcai/data/table/cells.py",
         "if len(batch) >= _ROWS or self.taken > BLOCK:",
         "if len(batch) >= _ROWS or self.taken >= BLOCK:",
     ): "how much is done at a time",
     **{
         (
-            "hpcai/comm/diagnosis/findings.py",
+            "hpcai/comm/watchdog/findings.py",
             f"return {text}, 0.0",
             f"return {text}, 1.0",
         ): "the text has no place for the seconds"
@@ -109,54 +109,62 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
     },
     ("hpcai/comm/launch/relay.py", "said = os.read(fd, 1 << 16)", "said = os.read(fd, 1 << 17)"): "how much is read at a time",
     (
-        "hpcai/comm/wires/node.py",
+        "hpcai/comm/transport/shared_memory/node.py",
         "POOL_BYTES = 256 << 20",
         "POOL_BYTES = 257 << 20",
     ): "how much freed memory is kept at most, whole huge pages",
     (
-        "hpcai/comm/wires/requests.py",
+        "hpcai/comm/transport/mpi/requests.py",
         "elif waited < YIELD_S:",
         "elif waited <= YIELD_S:",
     ): "at that very instant a wait may yield as well as sleep",
     (
-        "hpcai/comm/wires/requests.py",
+        "hpcai/comm/transport/mpi/requests.py",
         "POLLS, YIELD_S, NAP_S, BESIDE_NAP_S = 200, 0.001, 0.0001, 0.0004",
         "POLLS, YIELD_S, NAP_S, BESIDE_NAP_S = 201, 0.001, 0.0001, 0.0004",
     ): "how often it polls before it yields, give or take one",
     (
-        "hpcai/comm/wires/requests.py",
+        "hpcai/comm/transport/mpi/requests.py",
         "if waited > self.wire.timeout_s:",
         "if waited >= self.wire.timeout_s:",
     ): "at that very instant a wait may end as well as go on",
     **{
-        ("hpcai/comm/wires/mapping.py", before, before.replace("-1", "-2")): "any negative number is no descriptor"
+        (
+            "hpcai/comm/transport/shared_memory/mapping.py",
+            before,
+            before.replace("-1", "-2"),
+        ): "any negative number is no descriptor"
         for before in (
             "handle = _tried(lambda: os.open(FOLDER, os.O_TMPFILE | os.O_RDWR, 0o600)) if wire.rank == 0 else -1",
             'handle, name = -1, ""',
             "return -1",
         )
     },
-    ("hpcai/comm/wires/mpi.py", "IDLE_REQUESTS = 1024", "IDLE_REQUESTS = 1025"): "how many are kept at most",
+    ("hpcai/comm/transport/mpi/transport.py", "IDLE_REQUESTS = 1024", "IDLE_REQUESTS = 1025"): "how many are kept at most",
     (
-        "hpcai/comm/wires/mpi.py",
+        "hpcai/comm/transport/mpi/transport.py",
         "ALARM_TAG, EXCHANGE_TAG, CONNECTING_TAG, ALARM_S = 32000, 31999, 31998, 3.0",
         "ALARM_TAG, EXCHANGE_TAG, CONNECTING_TAG, ALARM_S = 32001, 31999, 31998, 3.0",
     ): "another number that is no other message's, and that every MPI has",
-    ("hpcai/comm/wires/mpi.py", "self._key = np.empty(16, np.int64)", "self._key = np.empty(17, np.int64)"): _ROOM,
-    ("hpcai/comm/wires/mpi.py", "self._seen = np.empty(16, np.int64)", "self._seen = np.empty(17, np.int64)"): _ROOM,
+    ("hpcai/comm/transport/mpi/transport.py", "self._key = np.empty(16, np.int64)", "self._key = np.empty(17, np.int64)"): _ROOM,
     (
-        "hpcai/comm/wires/mpi.py",
+        "hpcai/comm/transport/mpi/transport.py",
+        "self._seen = np.empty(16, np.int64)",
+        "self._seen = np.empty(17, np.int64)",
+    ): _ROOM,
+    (
+        "hpcai/comm/transport/mpi/transport.py",
         "while len(heard) < self.size and time.monotonic() < end:",
         "while len(heard) < self.size and time.monotonic() <= end:",
     ): "at that very instant it may listen once more",
-    ("hpcai/comm/wires/mpi.py", "time.sleep(0.01)", "time.sleep(0.02)"): "how often it looks for another word",
+    ("hpcai/comm/transport/mpi/transport.py", "time.sleep(0.01)", "time.sleep(0.02)"): "how often it looks for another word",
     (
-        "hpcai/comm/diagnosis/watch.py",
+        "hpcai/comm/watchdog/watch.py",
         "self.look: Callable[[], float] = lambda: 0.2",
         "self.look: Callable[[], float] = lambda: 0.4",
     ): "how often it looks whether it is told what to look at, in the first instants",
     (
-        "hpcai/comm/wires/mpi.py",
+        "hpcai/comm/transport/mpi/transport.py",
         "length = np.zeros(1, np.int64)",
         "length = np.zeros(2, np.int64)",
     ): "MPI receives fewer bytes than there is room for as well, and only the first number is read",

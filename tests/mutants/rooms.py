@@ -21,7 +21,7 @@ FILES = {
     "recovery": [
         "hpcai/comm/membership.py",
         "hpcai/train/elastic/*.py",
-        "hpcai/train/join.py",
+        "hpcai/train/elastic/join.py",
         "hpcai/train/state/transfer.py",
     ],
 }
@@ -32,13 +32,13 @@ STARTING = (
     "tests/train/elastic/test_places.py",
     "tests/train/elastic/test_frozen.py",
     "tests/train/test_script.py",
-    "tests/comm/diagnosis/test_stall.py",
+    "tests/comm/watchdog/test_stall.py",
     "tests/train/test_command.py",
     "tests/comm/test_two_hosts.py",
     "tests/comm/test_misuse.py",
 )
 _WITHOUT_LAUNCHER = [f"--ignore={file}" for file in STARTING]
-_DOCTESTS = "tests/test_house.py"
+_DOCTESTS = "tests/test_structure.py"
 _TRAIN = ["tests/train", "tests/checkpoint", *_WITHOUT_LAUNCHER, _DOCTESTS]
 TESTS = {
     "comm": ["tests/comm", *_WITHOUT_LAUNCHER, _DOCTESTS],
@@ -58,14 +58,14 @@ _ELASTIC, _PLACES, _FROZEN = (
     (f"tests of {what}", [sys.executable, "-m", "pytest", "-x", "-q", f"tests/train/elastic/test_{what}.py"])
     for what in ("recover", "places", "frozen")
 )
-_STALL = ("tests of stalls", [sys.executable, "-m", "pytest", "-x", "-q", "tests/comm/diagnosis/test_stall.py"])
+_STALL = ("tests of stalls", [sys.executable, "-m", "pytest", "-x", "-q", "tests/comm/watchdog/test_stall.py"])
 _COMMAND = ("tests of the command", [sys.executable, "-m", "pytest", "-x", "-q", "tests/train/test_command.py"])
 _BY_FILE = {
-    "hpcai/comm/diagnosis/stall.py": [_STALL],
-    "hpcai/comm/diagnosis/watch.py": [_STALL],
-    "hpcai/comm/diagnosis/stacks.py": [_STALL],
-    "hpcai/comm/diagnosis/findings.py": [_STALL],
-    "hpcai/comm/wires/ulfm.py": [_ELASTIC, _PLACES],
+    "hpcai/comm/watchdog/stall.py": [_STALL],
+    "hpcai/comm/watchdog/watch.py": [_STALL],
+    "hpcai/comm/watchdog/stacks.py": [_STALL],
+    "hpcai/comm/watchdog/findings.py": [_STALL],
+    "hpcai/comm/transport/mpi/ulfm.py": [_ELASTIC, _PLACES],
     "hpcai/comm/job.py": [_COMMAND, _ELASTIC, _FROZEN],
     "hpcai/comm/launch/launcher.py": [_COMMAND],
 }

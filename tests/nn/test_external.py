@@ -4,9 +4,9 @@ import numpy as np
 import pytest
 
 from hpcai import nn
+from hpcai.core.xp import bfloat16
 from hpcai.errors import UsageError
 from hpcai.nn import models
-from hpcai.xp import bfloat16
 
 
 def half_square(params, x, target):

@@ -1,7 +1,8 @@
 import numpy as np
 import pytest
 
-from hpcai import arena, nn
+from hpcai import nn
+from hpcai.core import arena
 from hpcai.errors import UsageError
 from hpcai.nn import models
 

@@ -3,9 +3,9 @@
 import numpy as np
 import pytest
 
+from hpcai.core.xp import int4
 from hpcai.errors import CheckpointError
 from hpcai.nn import models, quantised
-from hpcai.xp import int4
 
 INT8 = np.dtype(np.int8)
 

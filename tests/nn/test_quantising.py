@@ -3,13 +3,13 @@
 import numpy as np
 import pytest
 
-from hpcai import arena
+from hpcai.core import arena
+from hpcai.core.xp import int4
 from hpcai.errors import UsageError
 from hpcai.nn import gpt, models, quantised, quantising
 from hpcai.nn.quantised import Form
 from hpcai.nn.sequence import BatchPosition
 from hpcai.parallel import tensor
-from hpcai.xp import int4
 from tests import device
 from tests.serve.trained import on_mesh
 

@@ -5,8 +5,9 @@ import itertools
 import numpy as np
 import pytest
 
-from hpcai.ops import blocks, blocks_reference, native
-from hpcai.xp import float8
+from hpcai.core.xp import float8
+from hpcai.ops import blocks, native
+from hpcai.ops.reference import codecs
 
 SIZES = (0, 1, 2, 7, 8, 15, 16, 17, 255, 256, 257, 300, 1024, 5001)
 
@@ -59,7 +60,7 @@ def test_encode_and_decode_equal_the_reference(form, with_memory, key):
         x = values(kind, n)
         memory = values("normal", n, 1) * np.float32(0.1) if with_memory and kind != "tiny" else x * 0 if with_memory else None
         bad, scales, packed, kept = encoded(blocks, x, form, memory, key)
-        want = encoded(blocks_reference, x, form, memory, key)
+        want = encoded(codecs, x, form, memory, key)
         assert bad == want[0]
         np.testing.assert_array_equal(scales, want[1], err_msg=f"{kind} {n}")
         np.testing.assert_array_equal(packed, want[2], err_msg=f"{kind} {n}")
@@ -67,7 +68,7 @@ def test_encode_and_decode_equal_the_reference(form, with_memory, key):
             np.testing.assert_array_equal(kept, want[3])
         for weight in (1.0, 1 / 3):
             plain = blocks.decode_blocks_into(np.full_like(x, np.nan), scales, packed, form, weight)
-            wanted = blocks_reference.decode_blocks_into(np.empty_like(x), scales, packed, form, weight, False)
+            wanted = codecs.decode_blocks_into(np.empty_like(x), scales, packed, form, weight, False)
             np.testing.assert_array_equal(plain, wanted)
             acc = np.ones_like(x)
             np.testing.assert_array_equal(blocks.add_blocks_into(acc, scales, packed, form, weight), np.float32(1) + wanted)
@@ -143,14 +144,14 @@ def test_select_above():
         x = values("not finite", n)
         for threshold, room in itertools.product((0.5, 2.0, 1e9), (0, 10, n)):
             index, value, found = blocks.select_above(x, threshold, room)
-            want, values_there, count = blocks_reference.select_above(x, threshold, room, None)
+            want, values_there, count = codecs.select_above(x, threshold, room, None)
             np.testing.assert_array_equal(index, want)
             np.testing.assert_array_equal(value, values_there)
             assert found == count
             memory = values("normal", n, 1)
             total = x + memory
             index, value, found = blocks.select_above(x, threshold, room, memory)
-            want, values_there, count = blocks_reference.select_above(total, threshold, room, None)
+            want, values_there, count = codecs.select_above(total, threshold, room, None)
             np.testing.assert_array_equal(index, want)
             np.testing.assert_array_equal(value, values_there)
             np.testing.assert_array_equal(memory, total)

@@ -4,7 +4,8 @@ import numpy as np
 import pytest
 
 from hpcai import ops
-from hpcai.ops import elementwise, fused, reference
+from hpcai.ops import elementwise, fused
+from hpcai.ops.reference import layers
 
 F = [np.float32, np.float64]
 
@@ -22,7 +23,7 @@ def rng(seed=0):
 def test_gather(dtype, rows):
     table = rng().integers(0, 255, (10, 7)).astype(rows)
     index = np.array([3, 3, 0, 9])
-    out = [v.gather_into(np.empty((4, 7), dtype), table, index, 2 / 255, -1) for v in (fused, reference)]
+    out = [v.gather_into(np.empty((4, 7), dtype), table, index, 2 / 255, -1) for v in (fused, layers)]
     close(*out, dtype)
 
 
@@ -30,14 +31,14 @@ def test_gather(dtype, rows):
 @pytest.mark.parametrize("verb", ["relu_into", "gelu_into"])
 def test_activations(dtype, verb):
     x = np.concatenate([rng().normal(0, 3, 101), [0, -0.0, 30, -30]]).astype(dtype).reshape(5, 21)
-    close(getattr(ops, verb)(np.empty_like(x), x), getattr(reference, verb)(np.empty_like(x), x), dtype, 10)
+    close(getattr(ops, verb)(np.empty_like(x), x), getattr(layers, verb)(np.empty_like(x), x), dtype, 10)
 
 
 @pytest.mark.parametrize("dtype", F)
 @pytest.mark.parametrize("verb", ["relu_backward_into", "gelu_backward_into"])
 def test_activations_backward(dtype, verb):
     x, dy = rng().normal(0, 2, (2, 5, 21)).astype(dtype)
-    close(getattr(fused, verb)(np.empty_like(x), dy, x), getattr(reference, verb)(np.empty_like(x), dy, x), dtype, 10)
+    close(getattr(fused, verb)(np.empty_like(x), dy, x), getattr(layers, verb)(np.empty_like(x), dy, x), dtype, 10)
 
 
 def test_relu_lets_nan_pass():
@@ -47,7 +48,7 @@ def test_relu_lets_nan_pass():
 @pytest.mark.parametrize("dtype", F)
 def test_add_bias(dtype):
     y, bias = rng().normal(size=(4, 3)).astype(dtype), rng(1).normal(size=3).astype(dtype)
-    close(elementwise.add_bias_into(y.copy(), bias), reference.add_bias_into(y.copy(), bias), dtype)
+    close(elementwise.add_bias_into(y.copy(), bias), layers.add_bias_into(y.copy(), bias), dtype)
 
 
 @pytest.mark.parametrize("dtype", F)
@@ -56,7 +57,7 @@ def test_softmax_cross_entropy(dtype, b):
     logits = (rng().normal(size=(b, 10)) * 30).astype(dtype)
     labels = rng(1).integers(0, 10, b)
     if b:
-        out = [(dx := np.empty_like(logits), *v.softmax_cross_entropy_into(dx, logits, labels, 0.25)) for v in (fused, reference)]
+        out = [(dx := np.empty_like(logits), *v.softmax_cross_entropy_into(dx, logits, labels, 0.25)) for v in (fused, layers)]
         close(out[0][0], out[1][0], dtype)
         assert out[0][1] == pytest.approx(out[1][1], rel=1e-6)
         assert out[0][2] == out[1][2]
@@ -84,7 +85,7 @@ def test_weighted_softmax_cross_entropy(dtype, b):
     assert correct == fused.softmax_cross_entropy_into(plain, logits, labels, 0.25)[1]
     if b:
         wanted = np.empty_like(logits)
-        assert loss == pytest.approx(reference.weighted_softmax_cross_entropy_into(wanted, logits, labels, weights, 0.25)[0])
+        assert loss == pytest.approx(layers.weighted_softmax_cross_entropy_into(wanted, logits, labels, weights, 0.25)[0])
         close(found, wanted, dtype)
     same = fused.weighted_softmax_cross_entropy_into(found, logits, labels, np.ones(4), 0.25)
     assert same == fused.softmax_cross_entropy_into(plain, logits, labels, 0.25)
@@ -95,7 +96,7 @@ def test_weighted_softmax_cross_entropy(dtype, b):
 def test_mean_squared_error(dtype):
     y, target = rng().normal(size=(2, 6, 3))
     y = y.astype(dtype)
-    out = [(dy := np.empty_like(y), *v.mean_squared_error_into(dy, y, target, 0.5)) for v in (elementwise, reference)]
+    out = [(dy := np.empty_like(y), *v.mean_squared_error_into(dy, y, target, 0.5)) for v in (elementwise, layers)]
     close(out[0][0], out[1][0], dtype)
     assert out[0][1] == pytest.approx(out[1][1])
 
@@ -105,10 +106,10 @@ def test_mean_squared_error(dtype):
 def test_im2col_and_back(dtype, kernel, pad):
     x = rng().normal(size=(2, 6, 5, 3)).astype(dtype)
     shape = (2 * (6 + 2 * pad - kernel + 1) * (5 + 2 * pad - kernel + 1), kernel * kernel * 3)
-    cols = [v.im2col_into(np.full(shape, np.nan, dtype), x, kernel, pad) for v in (fused, reference)]
+    cols = [v.im2col_into(np.full(shape, np.nan, dtype), x, kernel, pad) for v in (fused, layers)]
     np.testing.assert_array_equal(*cols)
     cols = rng(1).normal(size=shape).astype(dtype)
-    close(*[v.col2im_into(np.full_like(x, np.nan), cols, kernel, pad) for v in (fused, reference)], dtype, 10)
+    close(*[v.col2im_into(np.full_like(x, np.nan), cols, kernel, pad) for v in (fused, layers)], dtype, 10)
 
 
 @pytest.mark.parametrize("dtype", F)
@@ -117,7 +118,7 @@ def test_max_pool_and_back(dtype, size):
     x = rng().integers(0, 4, (2, 7, 6, 3)).astype(dtype)  # with ties
     shape = (2, 7 // size, 6 // size, 3)
     outs = []
-    for v in (fused, reference):
+    for v in (fused, layers):
         out, winner, dx = np.empty(shape, dtype), np.empty(shape, np.uint8), np.full_like(x, np.nan)
         v.max_pool_into(out, winner, x, size)
         v.max_pool_backward_into(dx, rng(1).normal(size=shape).astype(dtype), winner, size)
@@ -130,7 +131,7 @@ def test_max_pool_and_back(dtype, size):
 @pytest.mark.parametrize("n", [0, 1, 7, 8, 9, 1001])
 def test_sum_of_squares(dtype, n):
     x = rng().normal(size=n).astype(dtype)
-    assert fused.sum_of_squares(x) == pytest.approx(reference.sum_of_squares(x), rel=1e-12)
+    assert fused.sum_of_squares(x) == pytest.approx(layers.sum_of_squares(x), rel=1e-12)
 
 
 @pytest.mark.parametrize("bad", [np.nan, np.inf, -np.inf])
@@ -156,7 +157,7 @@ UPDATES = {
 def test_updates(name, dtype):
     count, scalars = UPDATES[name]
     outs = []
-    for v in (fused, reference):
+    for v in (fused, layers):
         arrays = [np.abs(a).astype(dtype) for a in rng().normal(size=(count, 101))]
         result = getattr(v, name.split()[0])(*arrays, *scalars)
         outs.append((arrays, result))

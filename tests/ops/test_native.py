@@ -10,8 +10,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from hpcai.ops import native, reference
-from hpcai.xp import DTYPES, accumulation_dtype
+from hpcai.core.xp import DTYPES, accumulation_dtype
+from hpcai.ops import native
+from hpcai.ops.reference import layers
 
 SIZES = (0, 1, 2, 3, 7, 8, 15, 16, 17, 31, 33, 64, 101, 1000)
 
@@ -55,7 +56,7 @@ def test_fold(name, op):
     for n, offset in itertools.product(SIZES, (0, 1)):
         x = hard(name, n, 1, offset)
         acc = hard(name, n, 2, offset).astype(accumulation_dtype(x.dtype))
-        want = reference.fold_into(acc.copy(), x, op)
+        want = layers.fold_into(acc.copy(), x, op)
         assert native.fold_into(acc, x, op) is acc
         assert_same(acc, want)
 
@@ -70,7 +71,7 @@ def test_fold_ranks(name, op):
         start, stop = n // 5, n - n // 7
         acc = xs[0].astype(accumulation_dtype(xs[0].dtype))
         for x in xs[1:]:
-            reference.fold_into(acc, x, op)
+            layers.fold_into(acc, x, op)
         wants = [x.copy() for x in xs]
         for want in wants:
             want[start:stop] = acc[start:stop].astype(want.dtype)
@@ -107,7 +108,7 @@ def test_narrowing_rounds_to_nearest_even_everywhere(name):
     )
     assert_same(
         native.cast_into(np.empty(len(values), DTYPES[name]), values),
-        reference.cast_into(np.empty(len(values), DTYPES[name]), values),
+        layers.cast_into(np.empty(len(values), DTYPES[name]), values),
     )
 
 
@@ -116,7 +117,7 @@ def test_narrowing_rounds_to_nearest_even_everywhere(name):
 def test_divide(name):
     for n, divisor in itertools.product(SIZES, (1, 2, 3, 7, 1024)):
         x = hard(name, n, 4)
-        want = reference.divide_into(x.copy(), divisor)
+        want = layers.divide_into(x.copy(), divisor)
         assert_same(native.divide_into(x, divisor), want)
 
 
@@ -159,7 +160,7 @@ def test_casts_with_a_memory_or_a_weight_equal_the_reference(name):
         x[rng.random(n) < 0.01] = np.inf
         memory = (rng.normal(size=n) * 1e-3).astype(np.float32)
         results = []
-        for module in (native, reference):
+        for module in (native, layers):
             kept, half = memory.copy(), np.empty(n, DTYPES[name])
             module.cast_keeping_into(half, x, kept)
             wide = module.widen_scaled_into(np.full(n, np.nan, np.float32), half, 0.3, False)

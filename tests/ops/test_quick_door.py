@@ -11,17 +11,17 @@ import numpy as np
 import pytest
 
 from hpcai import ops
-from hpcai.ops import door
-from hpcai.ops.door import U32, U64
+from hpcai.ops import signature
+from hpcai.ops.signature import U32, U64
 
 
 @pytest.fixture(params=["native", "Python"])
 def takes(request, monkeypatch):
-    if request.param == "native" and door.Door is None:
+    if request.param == "native" and signature.Door is None:
         pytest.skip("the kernels are not built")
     if request.param == "Python":
-        monkeypatch.setattr(door, "Door", None)
-    return door.takes
+        monkeypatch.setattr(signature, "Door", None)
+    return signature.takes
 
 
 def grown(takes):
@@ -98,11 +98,11 @@ def outcome(verb, given):
 
 
 def test_both_doors_answer_alike(monkeypatch):
-    if door.Door is None:
+    if signature.Door is None:
         pytest.skip("the kernels are not built")
-    quick = grown(door.takes)
-    monkeypatch.setattr(door, "Door", None)
-    slow = grown(door.takes)
+    quick = grown(signature.takes)
+    monkeypatch.setattr(signature, "Door", None)
+    slow = grown(signature.takes)
     singles = [{name: value} for name, values in VALUES.items() for value in values]
     pairs = [{**a, **b} for a, b in itertools.combinations(singles, 2) if a.keys() != b.keys()]
     refused = 0
@@ -169,7 +169,7 @@ def test_many_kinds_of_call_are_neither_kept_for_ever_nor_mixed_up(takes):
     def verb(x, y):
         return len(x)
 
-    for n in [*range(1, 3 * door.MOST_SEEN), 5]:
+    for n in [*range(1, 3 * signature.MOST_SEEN), 5]:
         assert verb(np.zeros(n, np.float32), np.zeros(n, np.float32)) == n
     with pytest.raises(ValueError, match="y of shape"):
         verb(np.zeros(5, np.float32), np.zeros(6, np.float32))

@@ -5,8 +5,8 @@ import pytest
 
 from hpcai.nn import losses, models, sparse
 from hpcai.ops import sparse as fast
-from hpcai.ops import sparse_reference as reference
-from hpcai.ops.sparse_reference import packed
+from hpcai.ops.reference import sparse as reference
+from hpcai.ops.reference.sparse import packed
 
 FEATURES, ROWS, WIDTH = 40, 90, 3
 NONE = np.full(1, -1)

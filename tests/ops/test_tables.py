@@ -7,12 +7,13 @@ import itertools
 import numpy as np
 import pytest
 
-from hpcai import environment
-from hpcai.comm import call, threads, wire
+from hpcai.comm import checks, protocols, threads
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.wires import node
-from hpcai.ops import blocks, blocks_reference, door, layouts, native
-from hpcai.xp import CODES, DTYPES, bfloat16
+from hpcai.comm.transport.shared_memory import node
+from hpcai.core import environment
+from hpcai.core.xp import CODES, DTYPES, bfloat16
+from hpcai.ops import blocks, native, shapes, signature
+from hpcai.ops.reference import codecs
 
 pytestmark = pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
 
@@ -22,26 +23,26 @@ def upper(names):
 
 
 def stated_in_python():
-    levels = {name: (blocks_reference.LARGEST[name], blocks_reference.NOT_FINITE[name]) for name in blocks_reference.LARGEST}
+    levels = {name: (codecs.LARGEST[name], codecs.NOT_FINITE[name]) for name in codecs.LARGEST}
     return {
-        "kinds": upper(call.NATIVE_KINDS),
+        "kinds": upper(checks.NATIVE_KINDS),
         "statuses": node.STATUSES,
         "dtypes": (*upper(DTYPES), "BYTES"),
         "folds": upper(native.OPERATIONS),
-        "key": upper(call.FIELDS),
-        "shape_code": (call.SHAPE_FACTOR, call.SHAPE_BITS),
-        "place_bits": call.PLACE_BITS,
-        "slot_alignment": wire.ALIGNMENT,
+        "key": upper(checks.FIELDS),
+        "shape_code": (checks.SHAPE_FACTOR, checks.SHAPE_BITS),
+        "place_bits": checks.PLACE_BITS,
+        "slot_alignment": protocols.ALIGNMENT,
         "most_ranks": node.MOST_RANKS,
         "formats": tuple((name.upper(), bits, *levels.get(name, ())) for name, bits in blocks.FORMATS.items()),
         "block": blocks.BLOCK,
-        "smallest_scale": blocks_reference.SMALLEST_SCALE,
-        "lane_types": tuple(layouts.LETTERS["L"].split("|")),
+        "smallest_scale": codecs.SMALLEST_SCALE,
+        "lane_types": tuple(shapes.LETTERS["L"].split("|")),
         "lanes": (f"{environment.PREFIX}LANES", *environment.LANES),
-        "scalars": {name.upper(): letter for name, (letter, *_) in door.SCALARS.items()},
-        "array_rule": door.ArrayRule._fields,
-        "scalar_rule": door.ScalarRule._fields,
-        "most_seen": door.MOST_SEEN,
+        "scalars": {name.upper(): letter for name, (letter, *_) in signature.SCALARS.items()},
+        "array_rule": signature.ArrayRule._fields,
+        "scalar_rule": signature.ScalarRule._fields,
+        "most_seen": signature.MOST_SEEN,
     }
 
 
@@ -53,22 +54,22 @@ def test_every_table_of_the_kernels_is_the_one_of_python():
 
 def test_what_python_numbers_is_numbered_from_zero_in_the_order_of_its_table():
     assert tuple(getattr(node, name) for name in node.STATUSES) == tuple(range(len(node.STATUSES)))
-    assert tuple(call.KINDS.index(kind) for kind in call.NATIVE_KINDS) == tuple(range(len(call.NATIVE_KINDS)))
-    assert [*(CODES[dtype] for dtype in DTYPES.values()), call.BYTES] == list(range(len(DTYPES) + 1))
+    assert tuple(checks.KINDS.index(kind) for kind in checks.NATIVE_KINDS) == tuple(range(len(checks.NATIVE_KINDS)))
+    assert [*(CODES[dtype] for dtype in DTYPES.values()), checks.BYTES] == list(range(len(DTYPES) + 1))
     assert list(native.OPERATIONS.values()) == list(range(len(native.OPERATIONS)))
 
 
 def test_a_key_has_its_numbers_where_its_fields_say():
     x = np.zeros((2, 3), np.float64)
-    key = call.key(0, "broadcast", x, "max", 7, "ring", None)
-    assert dict(zip(call.FIELDS, key, strict=True)) == {
+    key = checks.key(0, "broadcast", x, "max", 7, "ring", None)
+    assert dict(zip(checks.FIELDS, key, strict=True)) == {
         "valid": 1,
-        "kind": call.KINDS.index("broadcast"),
+        "kind": checks.KINDS.index("broadcast"),
         "count": 6,
         "dtype": CODES[x.dtype],
-        "operation": call.OPERATIONS.index("max"),
+        "operation": checks.OPERATIONS.index("max"),
         "choice": 7,
-        "shape": call.shape_code(x.shape),
+        "shape": checks.shape_code(x.shape),
         "algorithm": environment.ALGORITHMS.index("ring"),
     }
 
@@ -84,13 +85,13 @@ def test_the_short_way_compares_the_same_numbers_as_the_long_way(monkeypatch):
     def program(comm):
         algorithm = ("auto", "node")[comm.rank]
         for shape in ((), (0,), (5,), (2, 3), (3, 2), (1, 2, 3), (0, 7), (1,) * 32):
-            for dtype, op in itertools.product(DTYPES.values(), call.OPERATIONS[1:]):
+            for dtype, op in itertools.product(DTYPES.values(), checks.OPERATIONS[1:]):
                 if op == "mean" and np.dtype(dtype).kind == "i":
                     continue  # the long way, in two parts
                 x = np.full(shape, 1 + comm.rank, dtype)
                 comm.allreduce(x, op, algorithm=algorithm)
                 comm.reduce_scatter(x, "".join(op), algorithm=algorithm)
-            for letter in [*call.LETTERS, bfloat16]:
+            for letter in [*checks.LETTERS, bfloat16]:
                 x = np.full(shape, 1 + comm.rank, letter)
                 comm.allgather(x, algorithm=algorithm)
                 comm.broadcast(x, 1, algorithm=algorithm)

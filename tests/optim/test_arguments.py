@@ -5,7 +5,7 @@ import inspect
 import numpy as np
 import pytest
 
-from hpcai import arena
+from hpcai.core import arena
 from hpcai.optim import clip, optimizers, schedules
 from tests.guarded import FORMS, assert_door
 

@@ -5,7 +5,8 @@ import math
 import numpy as np
 import pytest
 
-from hpcai import arena, optim
+from hpcai import optim
+from hpcai.core import arena
 from hpcai.optim import schedules
 
 LAYOUT = arena.layout({"first": (3, 5), "second": (4,)})

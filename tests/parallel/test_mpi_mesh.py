@@ -7,7 +7,7 @@ import pytest
 
 from hpcai.checkpoint import format
 from hpcai.comm import threads
-from hpcai.train import resume
+from hpcai.train.checkpoints import resume
 from hpcai.train.loop import fit
 from hpcai.train.options import parser
 from tests import owned

@@ -3,11 +3,11 @@
 import pytest
 
 from hpcai.comm import threads
-from hpcai.strategies.redundant import Redundant
 from hpcai.strategies.strategy import part
-from hpcai.train import class_weights
-from hpcai.train.inputs import load
+from hpcai.strategies.wrappers.redundant import Redundant
+from hpcai.train.builders import class_weights
 from hpcai.train.replica import new_replica
+from hpcai.train.setup.data import load
 from hpcai.train.step import train_step
 from tests.train.elastic.runs import FLAGS
 from tests.train.test_loop import options

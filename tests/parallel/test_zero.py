@@ -1,8 +1,8 @@
 """Parameters of which every rank keeps a share, as layers see them."""
 
 from hpcai.comm import threads
-from hpcai.train.inputs import load
 from hpcai.train.replica import new_replica
+from hpcai.train.setup.data import load
 from tests.train.test_loop import options
 
 

@@ -18,8 +18,8 @@ KINDS, ROWS, PARTS_OF = "xyz", 900, 1 << 12
 
 @pytest.fixture(autouse=True)
 def several_parts(monkeypatch):
-    monkeypatch.setattr("hpcai.data.csv_text.BLOCK", PARTS_OF)
-    monkeypatch.setattr("hpcai.predict.given.PART", 100)
+    monkeypatch.setattr("hpcai.data.table.text.BLOCK", PARTS_OF)
+    monkeypatch.setattr("hpcai.inference.rows.PART", 100)
 
 
 def columns(rows, seed):

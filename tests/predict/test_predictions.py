@@ -10,13 +10,13 @@ import pytest
 
 import hpcai
 from hpcai.errors import CheckpointError, DataError, NonFiniteError, UsageError
+from hpcai.inference import columns
+from hpcai.inference.model import restore
 from hpcai.predict import confusion, parts
 from hpcai.predict.formats import Column
 from hpcai.predict.predictions import predictions
-from hpcai.serve import tables
-from hpcai.serve.refused import Refused
-from hpcai.serve.restored import restore
-from hpcai.train.report import curve
+from hpcai.serve.errors import Refused
+from hpcai.train.reporting import curve
 from tests.data.frame import Frame
 from tests.serve.trained import GPT, points, text, trained
 from tests.train import mine
@@ -105,7 +105,7 @@ def ready(tmp_path_factory):
 
 @pytest.fixture
 def short_parts(monkeypatch):
-    monkeypatch.setattr("hpcai.data.csv_text.BLOCK", 1 << 13)
+    monkeypatch.setattr("hpcai.data.table.text.BLOCK", 1 << 13)
 
 
 @pytest.mark.usefixtures("short_parts")
@@ -368,7 +368,7 @@ def test_bytes_are_told_from_parts_of_them(tmp_path):
     data = archive(tmp_path)
     path, run = trained(tmp_path, "cnn", data, channels=(4,))
     x = np.load(tmp_path / "some.npz")["x"]
-    read = tables.reading(restore(path).encoding)[0]
+    read = columns.reading(restore(path).encoding)[0]
     for same in x, x.astype(np.float32), x.astype(int):
         assert (hpcai.predictions(path, same).columns["prediction"] == run.predict(x)).all()
         assert (run.predict(same) == run.predict(x)).all()

@@ -15,7 +15,7 @@ from hpcai.registry.folder import Registry
 from hpcai.registry.verifying import verified
 from tests.registry import writers
 from tests.registry.made import checkpoint
-from tests.trust.test_bundle import pair
+from tests.registry.signing.test_bundle import pair
 
 CALLS = int(os.environ.get("HPCAI_TORTURE", 20))
 """Of each of 8 writers; half as many times one is killed."""

@@ -11,8 +11,8 @@ from hpcai.registry import audit, changes
 from hpcai.registry.folder import Registry
 from tests.command import needs_mpirun, wait_for
 from tests.registry.made import checkpoint
+from tests.registry.signing.test_bundle import pair
 from tests.serve.served import serving
-from tests.trust.test_bundle import pair
 
 pytest.importorskip("fastapi")
 pytestmark = needs_mpirun

@@ -11,7 +11,7 @@ from hpcai.registry import changes, pieces
 from hpcai.registry.folder import Registry
 from hpcai.registry.verifying import verified
 from tests.registry.made import checkpoint
-from tests.trust.test_bundle import pair
+from tests.registry.signing.test_bundle import pair
 
 
 @pytest.fixture

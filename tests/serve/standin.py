@@ -16,9 +16,10 @@ import hpcai
 from hpcai.comm.ending import ending
 from hpcai.data.tokens import BYTES
 from hpcai.errors import CheckpointError, RankFailed, UsageError
-from hpcai.serve import server, settings, tables
-from hpcai.serve.rounds import Version
-from hpcai.serve.rows import RowEngine, Rows, tensor
+from hpcai.inference import columns
+from hpcai.inference.row_engine import RowEngine, Rows, tensor
+from hpcai.serve import server, settings
+from hpcai.serve.loop import Version
 from hpcai.serve.texts import Language
 
 CONTEXT, SLOTS, STEP_S = 4096, 16, 0.002
@@ -102,7 +103,7 @@ def load(path, mesh):
     if "broken" in text:
         raise CheckpointError(f"{path} is damaged")
     if "rows" in path:
-        read, inputs = tables.reading({"shape": [3]})
+        read, inputs = columns.reading({"shape": [3]})
         about = Rows("rows", text, read, inputs, [tensor("double", "FP32", -1, 3)], ["a", "b"], strange)
         return Version(RowEngine(lambda x: {"double": 2 * x.astype(np.float32)}), about, inputs)
 

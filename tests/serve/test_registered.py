@@ -10,7 +10,7 @@ from hpcai.registry.folder import Registry
 from hpcai.serve import registered
 from hpcai.serve.settings import Settings
 from tests.registry.made import checkpoint
-from tests.trust.test_bundle import pair
+from tests.registry.signing.test_bundle import pair
 
 
 def test_versions_of_another_key_or_of_none_are_not_served(tmp_path):

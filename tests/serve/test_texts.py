@@ -10,8 +10,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from hpcai.serve import nesting, rows
-from hpcai.serve.stopping import Stopping
+from hpcai.inference import row_engine
+from hpcai.inference.stopping import Stopping
+from hpcai.serve import nesting
 
 tensors = pytest.importorskip("hpcai.serve.tensors", exc_type=ImportError)
 LETTERS = st.text("ab", max_size=12)
@@ -36,8 +37,8 @@ def test_a_label_of_scores_that_are_not_finite_is_no_answer(wanted, binary):
     outputs = {"label": np.array(["oak"], object), "probabilities": np.full((1, 2), np.nan, np.float32)}
     with pytest.raises(tensors.Refused, match="not finite"):
         tensors.answer("m", "1", tensors.Asked(None, {}, {}, {wanted: binary}, False), outputs)
-    engine = rows.RowEngine(lambda x: outputs)
-    engine.submit(0, rows.Asked(np.zeros((1, 3)), [wanted]))
+    engine = row_engine.RowEngine(lambda x: outputs)
+    engine.submit(0, row_engine.Asked(np.zeros((1, 3)), [wanted]))
     (computed,) = engine.step()
     with pytest.raises(tensors.Refused, match="not finite"):
         tensors.answer("m", "1", tensors.Asked(None, {}, {}, {wanted: binary}, False), computed.outputs)

@@ -7,9 +7,9 @@ import hpcai
 from hpcai import run_threads
 from hpcai.checkpoint import weights
 from hpcai.errors import CheckpointError, DataError, NonFiniteError, UsageError
-from hpcai.serve import scores
-from hpcai.serve.engine import Asked, Engine
-from hpcai.serve.restored import restore
+from hpcai.inference import scores
+from hpcai.inference.engine import Asked, Engine
+from hpcai.inference.model import restore
 from hpcai.shrink.smaller import smaller
 from tests.serve.trained import GPT, on_mesh, text, trained
 

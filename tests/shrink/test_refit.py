@@ -6,8 +6,8 @@ import pytest
 from hpcai.checkpoint import weights
 from hpcai.data import sources
 from hpcai.errors import NonFiniteError
-from hpcai.serve.restored import restore
-from hpcai.serve.scores import scores
+from hpcai.inference.model import restore
+from hpcai.inference.scores import scores
 from hpcai.shrink import refit
 from hpcai.shrink.smaller import smaller
 from tests.serve.trained import trained

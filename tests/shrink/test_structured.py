@@ -8,9 +8,9 @@ import pytest
 from hpcai import fit, run_threads
 from hpcai.checkpoint import weights
 from hpcai.errors import UsageError
-from hpcai.serve.engine import Asked, Engine
-from hpcai.serve.restored import restore
-from hpcai.serve.scores import scores
+from hpcai.inference.engine import Asked, Engine
+from hpcai.inference.model import restore
+from hpcai.inference.scores import scores
 from hpcai.shrink.smaller import smaller
 from tests.serve.trained import GPT, on_mesh, points, text, trained
 

@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 
 import hpcai
-from hpcai import arena
-from tests.strategies.test_apart import own
+from hpcai.core import arena
+from tests.strategies.decentralised.test_replicas import own
 from tests.train.test_effects import BEGIN, SAMPLES, Nearest, X
 from tests.train.test_loop import final, options, train
 

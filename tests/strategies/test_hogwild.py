@@ -7,15 +7,15 @@ import numpy as np
 import pytest
 
 from hpcai.comm import threads
-from hpcai.comm.wires.node import Node
+from hpcai.comm.transport.shared_memory.node import Node
 from hpcai.data import sharding
 from hpcai.errors import NonFiniteError, UsageError
-from hpcai.ops import sparse_reference
-from hpcai.train import apart, hogwild
-from hpcai.train.inputs import load
+from hpcai.ops.reference import sparse
+from hpcai.train.asynchronous import hogwild, replicas
 from hpcai.train.replica import new_replica
+from hpcai.train.setup.data import load
 from hpcai.train.state import arrays
-from tests.strategies.test_apart import assert_refused
+from tests.strategies.decentralised.test_replicas import assert_refused
 from tests.train.test_loop import final, options, train
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
@@ -39,7 +39,7 @@ def clicks(tmp_path):
 def test_one_rank_makes_a_plain_step_for_each_sample(tmp_path, clicks, monkeypatch):
     flags = [*clicks, "--dtype", "f64", "--steps", "30", "--lr", "0.2", "--strategy", "hogwild"]
     train(1, options(tmp_path, *flags, run="fast"))
-    monkeypatch.setattr("hpcai.ops.sparse_steps_into", sparse_reference.sparse_steps_into, raising=False)
+    monkeypatch.setattr("hpcai.ops.sparse_steps_into", sparse.sparse_steps_into, raising=False)
     train(1, options(tmp_path, *flags, run="plain"))
     np.testing.assert_allclose(final(tmp_path, "fast")["params"], final(tmp_path, "plain")["params"], rtol=1e-10, atol=1e-12)
 
@@ -66,7 +66,7 @@ def test_all_ranks_take_their_samples_from_the_global_batches(tmp_path, clicks, 
         ]
         return learn(replica, samples, rows, ends, *more)
 
-    monkeypatch.setattr(apart, "MEETING_S", 0.0)
+    monkeypatch.setattr(replicas, "MEETING_S", 0.0)
     monkeypatch.setattr(hogwild, "learn", seen)
     monkeypatch.setattr(sharding, "order", lambda *given: drawn.append(given[2]) or order(*given))
     for steps in ("7", "15"):  # 2,400 samples are 5 steps an epoch

@@ -22,7 +22,7 @@ import threadpoolctl
 from hpcai.checkpoint import format
 from hpcai.comm import threads
 from hpcai.ops import blas, native
-from hpcai.train import resume
+from hpcai.train.checkpoints import resume
 from hpcai.train.loop import fit
 from hpcai.train.options import parser
 

@@ -16,10 +16,10 @@ from pathlib import Path
 
 import numpy as np
 
-from hpcai import arena
 from hpcai.checkpoint import format, naming
 from hpcai.checkpoint.shards import checksum
 from hpcai.comm import threads
+from hpcai.core import arena
 from hpcai.errors import CheckpointError
 from hpcai.parallel import stages
 from hpcai.train.loop import fit

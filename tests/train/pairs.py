@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hpcai.comm import threads
-from hpcai.train import resume
+from hpcai.train.checkpoints import resume
 from hpcai.train.loop import fit
 from hpcai.train.options.parser import parse
 from tests.command import MPIRUN, children, environment
@@ -44,7 +44,7 @@ class Done(NamedTuple):
 PROGRAM = """
 import sys, time
 from pathlib import Path
-from hpcai.train import __main__, lock, loop
+from hpcai.train import __main__, loop; from hpcai.train.checkpoints import lock
 lock.PATIENCE_S = 0.5
 until, step = Path(sys.argv.pop(1)), loop._step
 def held(run):

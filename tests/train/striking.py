@@ -11,16 +11,17 @@ import time
 from pathlib import Path
 
 from hpcai.comm import membership
-from hpcai.comm.diagnosis import watch
 from hpcai.comm.membership import Membership
-from hpcai.comm.wires.living import LivingWire
+from hpcai.comm.transport.mpi.survivors import LivingWire
+from hpcai.comm.watchdog import watch
 from hpcai.errors import RankFailed
-from hpcai.strategies import outer
-from hpcai.strategies.copies import Copies
-from hpcai.strategies.server import Server
-from hpcai.strategies.worker import Worker
-from hpcai.train import apart, between, loop, run, stale, step
+from hpcai.strategies.decentralised import local_sgd
+from hpcai.strategies.parameter_server.replicas import Copies
+from hpcai.strategies.parameter_server.server import Server
+from hpcai.strategies.parameter_server.worker import Worker
+from hpcai.train import epoch, loop, run, step
 from hpcai.train.__main__ import main
+from hpcai.train.asynchronous import parameter_server, replicas
 from hpcai.train.elastic import newcomers
 from hpcai.train.state import transfer
 
@@ -63,15 +64,15 @@ PLACES = {
     "deciding": (step, "_decide"),
     "decided": (step, "update"),
     "updated": (step, "share"),
-    "exchanging": (outer, "_mean_into"),
-    "exchanged": (outer, "_apply"),
+    "exchanging": (local_sgd, "_mean_into"),
+    "exchanged": (local_sgd, "_apply"),
     "agreeing": (membership, "_agreed"),
     "pushing": (Worker, "push"),
     "taking": (Server, "_update"),
     "copying": (Copies, "_follow"),
     "answering": (Server, "answer"),
-    "meeting": (apart, "_summed"),
-    "evaluating": (between, "evaluate"),
+    "meeting": (replicas, "_summed"),
+    "evaluating": (epoch, "evaluate"),
     "saving": (loop.resume, "save"),
     "recovering": (transfer, "carry_over"),
     "leaving": (loop.resume, "save"),
@@ -103,7 +104,7 @@ if __name__ == "__main__":
 
         return noted
 
-    loop.batch_of = apart.batch_of = stale.batch_of = note
+    loop.batch_of = replicas.batch_of = parameter_server.batch_of = note
     Server.take, Copies._follow = note_word(take), note_word(follow)
     if "--strategy" in sys.argv and any(name in sys.argv for name in ("ps:async", "ps:ssp:2")):
         marks.leave(Path(os.environ["STRIKES"]).parent / "marks")

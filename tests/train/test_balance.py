@@ -8,11 +8,12 @@ import pytest
 
 from hpcai.comm import threads
 from hpcai.errors import UsageError
-from hpcai.train import balance, resume
+from hpcai.train import balance
 from hpcai.train.balance import Balance, divided, proportional, step_s
-from hpcai.train.inputs import load
+from hpcai.train.checkpoints import resume
 from hpcai.train.options import checks, parser
 from hpcai.train.replica import new_replica
+from hpcai.train.setup.data import load
 from hpcai.train.state import transfer
 from tests.train.test_loop import final, options, train
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from hpcai.checkpoint import format
-from hpcai.train import resume
+from hpcai.train.checkpoints import resume
 from tests.command import children, descendants, end, environment, needs_mpirun, run, start, wait_for
 
 LINE = "hpcai.train: error: "

@@ -11,9 +11,10 @@ import pytest
 from hpcai.comm import threads
 from hpcai.errors import UsageError
 from hpcai.nn import external
-from hpcai.train import loop, placement
+from hpcai.train import loop
+from hpcai.train.builders import device as placement
+from hpcai.train.builders.user_objects import fitting
 from hpcai.train.loop import fit
-from hpcai.train.own import fitting
 from tests import device
 from tests.command import environment
 from tests.train.golden import TEXT
@@ -251,10 +252,10 @@ def test_a_cupy_that_cannot_be_imported_is_one_line_and_training_on_the_cpu_work
     assert not out.exists()
 
     monkeypatch.syspath_prepend(broken)
-    for name in ("cupy", "hpcai.ops.cuda"):
+    for name in ("cupy", "hpcai.ops.gpu.dispatch"):
         monkeypatch.delitem(sys.modules, name, raising=False)
     assert run(tmp_path, "--model softmax", 1, "auto", "--device", "auto") == run(tmp_path, "--model softmax", 1, "cpu")
-    assert "hpcai.ops.cuda" not in sys.modules
+    assert "hpcai.ops.gpu.dispatch" not in sys.modules
 
 
 def test_what_does_not_run_on_a_device_is_refused_by_name(tmp_path):

@@ -10,8 +10,9 @@ import hpcai
 from hpcai.comm import threads
 from hpcai.nn import memory
 from hpcai.predict import work
-from hpcai.train import evaluation, inputs, trained
+from hpcai.train import api, evaluation
 from hpcai.train.replica import new_replica
+from hpcai.train.setup import data
 from tests.train.test_loop import options
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
@@ -36,11 +37,11 @@ def peak(call):
 def test_scores_are_held_for_one_batch(tmp_path, monkeypatch):
     monkeypatch.setattr(evaluation, "MOST_NUMBERS", CLASSES * BATCH)
     monkeypatch.setattr(work, "MOST_SCORES", CLASSES * BATCH)
-    monkeypatch.setattr(trained, "PREDICTED", BATCH)
+    monkeypatch.setattr(api, "PREDICTED", BATCH)
     x = np.arange(12 * CLASSES, dtype=np.float32).reshape(-1, 1)
     np.savez(tmp_path / "many.npz", x=x, y=np.arange(len(x)) % CLASSES)
     chosen = options(tmp_path, "--data", f"npz:{tmp_path / 'many.npz'}", "--model", "softmax", "--task", "classification")
-    dataset, comm = inputs.load_alone(chosen), threads.alone()
+    dataset, comm = data.load_alone(chosen), threads.alone()
     replica = new_replica(chosen, dataset, comm)
     evaluation.evaluate(replica, dataset)
     assert dataset.test_samples == 24 * BATCH

@@ -6,7 +6,7 @@ import pytest
 from hpcai import nn
 from hpcai.nn import models
 from tests.train import mine
-from tests.train.test_trained import trained
+from tests.train.test_api import trained
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 

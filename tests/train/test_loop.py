@@ -9,19 +9,19 @@ import pytest
 
 from hpcai.checkpoint import format, naming, storage
 from hpcai.comm import threads
-from hpcai.comm.diagnosis import stall
+from hpcai.comm.watchdog import stall
 from hpcai.data import sources
 from hpcai.errors import CheckpointError, DataError, NonFiniteError, UsageError
 from hpcai.parallel.mesh import Sizes, mesh
 from hpcai.parallel.zero import WholeGradients
-from hpcai.train import resume
-from hpcai.train.build import overlaps
+from hpcai.train.builders.parts import overlaps
+from hpcai.train.checkpoints import resume
+from hpcai.train.checkpoints.saving import Saver
 from hpcai.train.history import Progress
-from hpcai.train.inputs import share
 from hpcai.train.loop import fit
 from hpcai.train.options import parser
 from hpcai.train.replica import new_replica
-from hpcai.train.saving import Saver
+from hpcai.train.setup.data import share
 from hpcai.train.step import train_step
 
 pytestmark = pytest.mark.usefixtures("clean_environment")

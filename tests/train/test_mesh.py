@@ -5,20 +5,20 @@ import json
 import numpy as np
 import pytest
 
-from hpcai import arena
 from hpcai.checkpoint import format
 from hpcai.comm import threads
+from hpcai.core import arena
 from hpcai.errors import DataError, UsageError
 from hpcai.nn import models
 from hpcai.parallel import stages, zero
-from hpcai.strategies import mixed
-from hpcai.strategies.mixed import Mixed
 from hpcai.strategies.sharded import Sharded, memory_bytes
 from hpcai.strategies.strategy import part
-from hpcai.strategies.tied import Tied
-from hpcai.train import resume
-from hpcai.train.inputs import load
+from hpcai.strategies.wrappers import mixed
+from hpcai.strategies.wrappers.mixed import Mixed
+from hpcai.strategies.wrappers.tied import Tied
+from hpcai.train.checkpoints import resume
 from hpcai.train.replica import new_replica
+from hpcai.train.setup.data import load
 from hpcai.train.step import train_step
 from tests.train.test_loop import final, options, train
 

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 import hpcai
-from hpcai.comm.wires.ulfm import RECOVERABLE
-from hpcai.train import resume
+from hpcai.comm.transport.mpi.ulfm import RECOVERABLE
+from hpcai.train.checkpoints import resume
 from tests.command import children, end, needs_mpirun, run, start, trains, wait_for
 from tests.train.elastic.runs import ulfm
 

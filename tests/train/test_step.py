@@ -7,10 +7,10 @@ from hpcai.comm import threads
 from hpcai.data import sharding, sources
 from hpcai.data.dataset import take
 from hpcai.nn import models
-from hpcai.strategies.mixed import Mixed
 from hpcai.strategies.strategy import part
-from hpcai.train.inputs import share
+from hpcai.strategies.wrappers.mixed import Mixed
 from hpcai.train.replica import new_replica
+from hpcai.train.setup.data import share
 from hpcai.train.step import cut, train_step
 from tests.train.test_loop import options
 

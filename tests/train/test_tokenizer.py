@@ -8,8 +8,8 @@ import pytest
 import hpcai
 from hpcai.data import tokens
 from hpcai.errors import CheckpointError, UsageError
-from hpcai.serve.tokens import tokens as of_model
-from hpcai.train import inputs
+from hpcai.inference.tokens import tokens as of_model
+from hpcai.train.setup import data
 
 tokenizers = pytest.importorskip("tokenizers")
 SMALL = {"model": "gpt", "layers": 1, "width": 16, "heads": 2, "context": 16, "batch": 8, "steps": 12, "checkpoint_steps": 0}
@@ -59,7 +59,7 @@ def test_a_run_of_an_earlier_version_goes_on_with_the_special_tokens_in_its_text
     made.post_processor = tokenizers.processors.TemplateProcessing(single="<s> $A", special_tokens=[("<s>", 280)])
     made.save(str(path))
     with monkeypatch.context() as earlier:
-        earlier.setattr(inputs, "of_file", lambda path, with_settings=False: tokens.of_file(path, with_settings=True))
+        earlier.setattr(data, "of_file", lambda path, with_settings=False: tokens.of_file(path, with_settings=True))
         first = hpcai.fit(data=text, tokenizer=folder, run_dir=run, **SMALL)
     more = hpcai.fit(data=text, run_dir=run, resume="auto", **SMALL | {"steps": 20})
     assert more.summary["steps"] == 20

@@ -17,11 +17,11 @@ import numpy as np
 from hpcai.checkpoint import format, naming, storage
 from hpcai.comm import threads
 from hpcai.data.dataset import Dataset
-from hpcai.train import resume
+from hpcai.train.checkpoints import resume
+from hpcai.train.checkpoints.saving import Saver
 from hpcai.train.history import Progress
 from hpcai.train.options import parser
 from hpcai.train.replica import new_replica
-from hpcai.train.saving import Saver
 from hpcai.train.state import arrays
 from tests.command import end_with_this_process
 

@@ -13,8 +13,8 @@ import numpy as np
 
 from hpcai import ops
 from hpcai.comm.algorithms import ring, schedule
-from hpcai.comm.wire import Wire
-from hpcai.xp import Array, accumulation_dtype
+from hpcai.comm.protocols import Wire
+from hpcai.core.xp import Array, accumulation_dtype
 
 MESSAGE_BYTES = 1 << 20
 """Longer exchanges are cut into messages of at most this length, so that folds overlap with transfers."""

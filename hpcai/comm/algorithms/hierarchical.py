@@ -16,8 +16,8 @@ import numpy as np
 from hpcai import ops
 from hpcai.comm.algorithms import ring
 from hpcai.comm.collectives import Group
-from hpcai.comm.wire import Pending
-from hpcai.xp import Array, accumulation_dtype
+from hpcai.comm.protocols import Pending
+from hpcai.core.xp import Array, accumulation_dtype
 
 SHARE_BYTES = 8 * ring.SEGMENT_BYTES
 """Bytes of a block that each rank sends to each other node."""

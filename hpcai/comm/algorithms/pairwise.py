@@ -8,8 +8,8 @@ from collections.abc import Iterable, Iterator
 import numpy as np
 
 from hpcai.comm.algorithms import ring
-from hpcai.comm.wire import Pending, Wire
-from hpcai.xp import Array
+from hpcai.comm.protocols import Pending, Wire
+from hpcai.core.xp import Array
 
 LANE = 2
 """The lane of `alltoall_each`, beside which the ring carries other arrays in lanes 0 and 1."""

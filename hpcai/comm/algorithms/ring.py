@@ -17,8 +17,8 @@ import numpy as np
 
 from hpcai import ops
 from hpcai.comm.algorithms import schedule
-from hpcai.comm.wire import Arrival, Neighbours, Pending, Wire
-from hpcai.xp import Array, accumulation_dtype
+from hpcai.comm.protocols import Arrival, Neighbours, Pending, Wire
+from hpcai.core.xp import Array, accumulation_dtype
 
 SEGMENT_BYTES = 60 << 10
 """The longest message: shorter than those for which MPIs use a handshake over TCP (64 KiB), which waits behind queued data."""

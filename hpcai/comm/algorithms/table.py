@@ -8,9 +8,9 @@ from typing import NamedTuple
 
 from hpcai.comm.algorithms import halving, hierarchical, ring
 from hpcai.comm.algorithms.hierarchical import Levels
-from hpcai.comm.wire import Wire
+from hpcai.comm.protocols import Wire
+from hpcai.core.xp import Array
 from hpcai.ops import native
-from hpcai.xp import Array
 
 
 class Shape(NamedTuple):

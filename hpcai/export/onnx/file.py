@@ -8,8 +8,8 @@ from hpcai.checkpoint.weights import Weights
 from hpcai.errors import UsageError
 from hpcai.export.onnx import gpt, parity, rows, samples, sparse
 from hpcai.export.onnx.graph import Graph
-from hpcai.serve.restored import restore
-from hpcai.serve.scores import labels
+from hpcai.inference.model import restore
+from hpcai.inference.scores import labels
 
 MODELS = ("softmax", "mlp", "cnn", "gpt", "logistic", "fm")
 

@@ -12,10 +12,10 @@ from typing import NamedTuple
 import numpy as np
 
 from hpcai.checkpoint.weights import Weights
+from hpcai.core.xp import Array
 from hpcai.export.onnx.graph import Graph
 from hpcai.export.onnx.parameters import Parameters
-from hpcai.ops.rows_reference import EPSILON
-from hpcai.xp import Array
+from hpcai.ops.reference.rows import EPSILON
 
 GELUS = {"exact": "none", "tanh": "tanh"}
 """Values of --gelu, and ONNX's."""

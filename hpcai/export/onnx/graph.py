@@ -12,8 +12,8 @@ from onnx import checker, helper, numpy_helper
 from onnx.reference import ReferenceEvaluator
 
 from hpcai.core.version import __version__
+from hpcai.core.xp import Array
 from hpcai.errors import UsageError
-from hpcai.xp import Array
 
 IR, OPSET = 10, 21
 """Versions of the format that the runtimes of 2024 and later read."""

@@ -8,8 +8,8 @@ from __future__ import annotations
 import numpy as np
 
 from hpcai.checkpoint.weights import Weights
+from hpcai.core.xp import Array
 from hpcai.export.onnx.graph import Graph
-from hpcai.xp import Array
 
 KERNEL = 3
 """The side of the cnn's kernels."""

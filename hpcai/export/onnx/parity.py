@@ -7,15 +7,15 @@ from importlib.util import find_spec
 
 import numpy as np
 
+from hpcai.core.xp import Array
 from hpcai.data.targets import encoded
 from hpcai.errors import CheckpointError
 from hpcai.export.onnx import graph
 from hpcai.export.onnx.samples import Encoding
-from hpcai.ops.sparse_reference import packed
-from hpcai.serve.restored import Restored
-from hpcai.serve.scores import scores
-from hpcai.serve.tables import reading
-from hpcai.xp import Array
+from hpcai.inference.columns import reading
+from hpcai.inference.model import Restored
+from hpcai.inference.scores import scores
+from hpcai.ops.reference.sparse import packed
 
 ROWS = (1, 7)
 """Sizes of the batches that are compared."""

@@ -14,7 +14,7 @@ import torch
 from hpcai.errors import counted
 from hpcai.torch.horovod.kinds import BY_NAME, KINDS, Reduction
 from hpcai.torch.horovod.negotiation import Call, Negotiation, Refused
-from hpcai.torch.horovod.places import ProcessSet, global_process_set
+from hpcai.torch.horovod.process_sets import ProcessSet, global_process_set
 from hpcai.torch.tensors import check
 
 Average, Sum, Min, Max, Product, Adasum = "Average", "Sum", "Min", "Max", "Product", "Adasum"

@@ -11,7 +11,7 @@ from hpcai.torch.horovod import calls
 from hpcai.torch.horovod.calls import Average, Max, Min, Product, Sum, synchronize
 from hpcai.torch.horovod.compression import Compression
 from hpcai.torch.horovod.negotiation import Refused
-from hpcai.torch.horovod.places import ProcessSet, global_process_set
+from hpcai.torch.horovod.process_sets import ProcessSet, global_process_set
 
 Tensors = Sequence[torch.Tensor]
 

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
-from hpcai.comm import call as calls
+from hpcai.comm import checks as calls
 from hpcai.comm import job
 from hpcai.comm.communicator import Communicator
 from hpcai.errors import HpcaiError, RankFailed, RankMismatch, StallError, UsageError

@@ -16,7 +16,7 @@ from hpcai.torch.horovod.calls import Adasum, Average, allreduce_, grouped_allre
 from hpcai.torch.horovod.compression import Compression
 from hpcai.torch.horovod.kinds import KINDS, Reduction
 from hpcai.torch.horovod.negotiation import Refused
-from hpcai.torch.horovod.places import ProcessSet, global_process_set
+from hpcai.torch.horovod.process_sets import ProcessSet, global_process_set
 from hpcai.torch.tensors import array, flat, spread
 
 Groups = list[dict[str, Any]]

@@ -10,7 +10,7 @@ import torch
 
 from hpcai.torch.horovod.calls import allgather_async, broadcast_, broadcast_async_, synchronize
 from hpcai.torch.horovod.negotiation import Refused
-from hpcai.torch.horovod.places import ProcessSet, global_process_set
+from hpcai.torch.horovod.process_sets import ProcessSet, global_process_set
 
 
 def broadcast_parameters(params: Any, root_rank: int, process_set: ProcessSet = global_process_set) -> None:

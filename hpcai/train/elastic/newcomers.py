@@ -12,16 +12,16 @@ from typing import Any, NamedTuple
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch import cores
 from hpcai.comm.membership import voted
+from hpcai.core.xp import Array
 from hpcai.data.dataset import Dataset
 from hpcai.errors import LaunchError, RankFailed
 from hpcai.ops import blas
 from hpcai.train.history import Progress
-from hpcai.train.inputs import load_alone, share
 from hpcai.train.options.options import Options
 from hpcai.train.replica import Decided, Replica
 from hpcai.train.run import Part, Run
+from hpcai.train.setup.data import load_alone, share
 from hpcai.train.state import transfer
-from hpcai.xp import Array
 
 QUIET_S = 0.25
 """New ranks are started after this long without a failure. Ranks often fail within moments of one another. If a rank fails while
@@ -61,7 +61,7 @@ def spawn_ranks(run: Run) -> bool:
     if not wire.all_agree(True):
         return False
     try:
-        larger = wire.grow(run.reserve.wanted - run.comm.size, [sys.executable, "-m", "hpcai.train.join"])
+        larger = wire.grow(run.reserve.wanted - run.comm.size, [sys.executable, "-m", "hpcai.train.elastic.join"])
     except (RankFailed, LaunchError) as error:
         failure = str(error)
     if not wire.all_agree(larger is not None):  # all earlier ranks agree first, so that all vote with the new ranks or none does

@@ -19,16 +19,17 @@ from collections.abc import Collection
 from time import perf_counter
 from typing import NamedTuple
 
-from hpcai.comm import job, limits
+from hpcai.comm import deadlines, job
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.diagnosis import stall
 from hpcai.comm.membership import voted
+from hpcai.comm.watchdog import stall
 from hpcai.errors import NonFiniteError, RanksLost, StallError, UsageError
-from hpcai.strategies.ledger import Applied
-from hpcai.strategies.mixed import skips_overflow
+from hpcai.strategies.parameter_server.ledger import Applied
 from hpcai.strategies.sharded import Sharded
 from hpcai.strategies.strategy import part
-from hpcai.train import apart, step
+from hpcai.strategies.wrappers.mixed import skips_overflow
+from hpcai.train import step
+from hpcai.train.asynchronous import replicas
 from hpcai.train.elastic import newcomers
 from hpcai.train.history import Progress
 from hpcai.train.options import own_name
@@ -43,7 +44,7 @@ class SurvivorReport(NamedTuple):
     """A survivor's message to the others: its former rank, and the last step that it saw decided.
 
     shards: the former ranks whose shards it has, itself or as a copy, and which gradients these have, if that is not the same for
-    all (see strategies/ledger.py).
+    all (see strategies/parameter_server/ledger.py).
     """
 
     rank: int
@@ -93,13 +94,13 @@ def _complete(run: Run) -> bool:
     """Start missing ranks. Return False, on all ranks, if another rank failed meanwhile."""
     if run.options.elastic != "grow" or run.comm.size >= run.reserve.wanted:
         return True
-    with limits.limited("the start of new ranks", RanksLost.exit_code, job.JOINING_S):
+    with deadlines.limited("the start of new ranks", RanksLost.exit_code, job.JOINING_S):
         return newcomers.spawn_ranks(run)
 
 
 def _find_others(run: Run, names: list[int]) -> None:
     """Continue on the living ranks, with spare ranks in the places of failed ones. Move the names of failed ranks to run.lost."""
-    with limits.limited("the recovery from a failure", RanksLost.exit_code):
+    with deadlines.limited("the recovery from a failure", RanksLost.exit_code):
         while True:
             failed = _shrink(run)
             run.lost += [name for rank, name in enumerate(names) if rank in failed]
@@ -119,7 +120,7 @@ def _shrink(run: Run) -> list[int]:
         try:
             reports = comm.allgather_object(SurvivorReport(run.comm.rank, run.replica.decided, _shards(run.replica)))
             part = _rebuilt(run, comm, reports)
-            return part, reports, apart.make_up(run, part.replica)
+            return part, reports, replicas.make_up(run, part.replica)
         except (RanksLost, NonFiniteError):
             job.adopt(comm)
             reserve.spares = 0  # spare ranks are told nothing, and end when no training rank is left

@@ -13,18 +13,18 @@ import signal
 import sys
 from typing import NamedTuple
 
-from hpcai.comm import handlers, limits, threads
+from hpcai.comm import deadlines, handlers, threads
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.diagnosis import stall
 from hpcai.comm.membership import Membership, voted
+from hpcai.comm.watchdog import stall
 from hpcai.data.dataset import Dataset
 from hpcai.errors import RanksLost
-from hpcai.train import fits
 from hpcai.train.elastic import newcomers
 from hpcai.train.options import own_name
 from hpcai.train.options.options import Options
 from hpcai.train.replica import Replica, new_replica
 from hpcai.train.run import batch_of, room
+from hpcai.train.setup import memory_check
 from hpcai.train.state import transfer
 from hpcai.train.step import train_step
 
@@ -45,7 +45,7 @@ def rehearse(options: Options, dataset: Dataset) -> None:
 
     A model of the user's own is only made, since a step may change what it keeps.
     """
-    if fits.leaves_room(options, dataset) and not own_name.is_own(options.model or ""):
+    if memory_check.leaves_room(options, dataset) and not own_name.is_own(options.model or ""):
         options = dataclasses.replace(transfer.among(options, 1), batch=1, device="cpu")
         with contextlib.suppress(Exception):  # the run itself meets and reports it
             replica = new_replica(options, dataset, threads.alone())
@@ -58,11 +58,11 @@ def stand_by(options: Options, dataset: Dataset, reserve: Membership) -> Seat:
     handlers.ignore(signal.Signals[f"SIG{name}"] for name in (*options.signals, "INT"))  # training ranks handle signals for all
     stall.outlive()
     while not reserve.run_ended():
-        with limits.limited("the recovery from a failure", RanksLost.exit_code):
+        with deadlines.limited("the recovery from a failure", RanksLost.exit_code):
             seat = _recovered(reserve, dataset)
         if seat is not None:
             return seat
-    raise SystemExit(limits.quit())
+    raise SystemExit(deadlines.quit())
 
 
 def _recovered(reserve: Membership, dataset: Dataset) -> Seat | None:
@@ -103,4 +103,4 @@ def _end(reserve: Membership) -> None:
     """End the process: no training rank is left from which a spare rank could copy the state."""
     if reserve.world.rank == 0:
         print("hpcai.train: all training ranks have ended, so the spare ranks end too", file=sys.stderr, flush=True)
-    limits.quit(RanksLost.exit_code)
+    deadlines.quit(RanksLost.exit_code)

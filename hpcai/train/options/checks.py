@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from hpcai.core.choices import Entry
 from hpcai.data import sources
-from hpcai.entry import Entry
 from hpcai.errors import UsageError
 from hpcai.nn.table import MODELS
 from hpcai.optim.table import OPTIMIZERS
@@ -13,7 +13,7 @@ from hpcai.parallel.mesh import Sizes
 from hpcai.reduce.named import by_name
 from hpcai.reduce.reproducible import MOST
 from hpcai.strategies import named as strategies
-from hpcai.strategies.refusals import SPARSE
+from hpcai.strategies.compatibility import SPARSE
 from hpcai.train.options import own_name
 from hpcai.train.options.options import Options
 from hpcai.train.options.readers import known_signals

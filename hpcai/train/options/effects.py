@@ -9,7 +9,7 @@ from typing import NamedTuple
 from hpcai.nn.table import MODELS
 from hpcai.parallel.mesh import Sizes
 from hpcai.strategies import named as strategies
-from hpcai.strategies.refusals import SPARSE
+from hpcai.strategies.compatibility import SPARSE
 from hpcai.train.options.options import Options
 
 

@@ -13,7 +13,7 @@ from typing import Any, Literal
 
 import numpy as np
 
-from hpcai.arguments import Parser, refusal, shown
+from hpcai.core.arguments import Parser, refusal, shown
 from hpcai.errors import UsageError, meant
 from hpcai.train.options import optionsfile, readers
 from hpcai.train.options.options import GROUPS, RENAMED

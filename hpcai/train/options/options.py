@@ -7,10 +7,10 @@ import functools
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from hpcai import environment
 from hpcai.comm.algorithms.table import ALGORITHMS
+from hpcai.core import environment
+from hpcai.core.choices import defaults
 from hpcai.data.sources import SOURCES
-from hpcai.entry import defaults
 from hpcai.nn.table import MODELS
 from hpcai.optim.table import OPTIMIZERS
 from hpcai.reduce.named import CHOICES

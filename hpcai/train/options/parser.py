@@ -8,7 +8,7 @@ import os
 from collections.abc import Sequence
 from typing import Any
 
-from hpcai import environment
+from hpcai.core import environment
 from hpcai.data import sources
 from hpcai.optim.table import OPTIMIZERS
 from hpcai.strategies import named as strategies

@@ -11,8 +11,8 @@ import signal
 import unicodedata
 from typing import Any
 
-from hpcai import arguments
-from hpcai.arguments import Reader, number, saying, whole
+from hpcai.core import arguments
+from hpcai.core.arguments import Reader, number, saying, whole
 from hpcai.errors import meant
 from hpcai.train.options import own_name
 

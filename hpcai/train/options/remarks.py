@@ -7,10 +7,10 @@ from collections.abc import Mapping, Sequence
 from fnmatch import fnmatch
 from typing import Any
 
+from hpcai.core import strict_json
 from hpcai.errors import counted
 from hpcai.parallel.mesh import Sizes
 from hpcai.strategies import named as strategies
-from hpcai.train import strict
 from hpcai.train.options import effects
 from hpcai.train.options.options import RENAMED, Options
 
@@ -118,7 +118,7 @@ def _idle_patterns(o: Options, arrays: Sequence[str]) -> list[str]:
 
 def recorded(options: Options) -> dict[str, Any]:
     """Return the options that a checkpoint keeps for later comparison."""
-    found: dict[str, Any] = json.loads(strict.dumps({name: getattr(options, name) for name in (*MATTER, *LENGTH)}))
+    found: dict[str, Any] = json.loads(strict_json.dumps({name: getattr(options, name) for name in (*MATTER, *LENGTH)}))
     return found
 
 

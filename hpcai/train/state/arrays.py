@@ -11,19 +11,19 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai import arena
-from hpcai.arena import Layout
 from hpcai.checkpoint import boxes, format
 from hpcai.checkpoint.format import Laid, Opened
 from hpcai.checkpoint.shards import Run
 from hpcai.comm.algorithms import schedule
 from hpcai.comm.communicator import Communicator
+from hpcai.core import arena
+from hpcai.core.arena import Layout
+from hpcai.core.xp import Array, namespace, to_library
 from hpcai.nn import models
 from hpcai.nn.models import Model
 from hpcai.reduce.combine import share
 from hpcai.strategies.strategy import Kept
 from hpcai.train.replica import Replica
-from hpcai.xp import Array, namespace, to_library
 
 SMALLEST_SHARD_BYTES = 1 << 20
 """Each data-parallel rank writes a chunk of the arrays that all have. Fewer ranks write if chunks would be smaller than this."""

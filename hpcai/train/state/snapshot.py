@@ -15,9 +15,9 @@ from typing import Any
 import numpy as np
 
 from hpcai.checkpoint import local
-from hpcai.comm.wire import Wire
-from hpcai.comm.wires import order, pinned
-from hpcai.xp import Array, copy_into
+from hpcai.comm.gpu import pinned, streams
+from hpcai.comm.protocols import Wire
+from hpcai.core.xp import Array, copy_into
 
 WHAT = "the copies for a checkpoint"
 """Named in the error of a GPU that does not end them."""
@@ -30,7 +30,7 @@ class Snapshot:
         """xp: the library of the arrays; wire: has the time limit of waits."""
         self._xp, self._wire = xp, wire
         self._stream: Any = None
-        self._watched: order.Watched | None = None
+        self._watched: streams.Watched | None = None
         self._pinned: pinned.Pinned | None = None
         self._arrays: list[Array] = []
         self._is_free = True
@@ -40,7 +40,7 @@ class Snapshot:
         made = local.buffer(nbytes)
         if self._xp is not np:
             self._pinned = pinned.Pinned(self._xp.cuda.runtime, made)
-            order.tidy()
+            streams.tidy()
         return made
 
     @contextlib.contextmanager
@@ -51,7 +51,7 @@ class Snapshot:
             return
         if self._watched is None:
             self._stream = self._xp.cuda.Stream(non_blocking=True)
-            self._watched = order.Watched(self._wire, self._xp.cuda.Event(block=True, disable_timing=True))
+            self._watched = streams.Watched(self._wire, self._xp.cuda.Event(block=True, disable_timing=True))
         self._stream.wait_event(self._xp.cuda.get_current_stream().record())
         with self._watched.giving(WHAT, self._stream):
             yield self._copy

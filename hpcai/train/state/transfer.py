@@ -11,13 +11,13 @@ import dataclasses
 import numpy as np
 
 from hpcai.comm.communicator import Communicator
+from hpcai.core.xp import Array, namespace
 from hpcai.data.dataset import Dataset
 from hpcai.reduce.combine import share
 from hpcai.strategies import named as strategies
 from hpcai.strategies.strategy import Kept
 from hpcai.train.options.options import Options
 from hpcai.train.replica import Decided, Replica, new_replica
-from hpcai.xp import Array, namespace
 
 
 def rebuilt(

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
+from hpcai.core.xp import Array
 from hpcai.strategies.strategy import Kept
-from hpcai.xp import Array
 
 
 @dataclass

@@ -24,7 +24,7 @@ struct PythonNode : Node {
     std::uint64_t fast_calls = 0;  // calls that took it
 };
 
-bool fast_path_open = true;  // closed while a thread carries calls beside another (see hpcai/comm/door.py)
+bool fast_path_open = true;  // closed while a thread carries calls beside another (see hpcai/comm/guard.py)
 
 // Texts that Python gives, in the order of their numbers. They are interned, as the texts in a program are.
 template <int kCount>
@@ -47,7 +47,7 @@ struct Names {
 };
 
 Names<6> kinds{{}, {"agree", "allreduce", "reduce_scatter", "allgather", "broadcast", "alltoall"}};  // as Kind
-Names<5> operations{{}, {"", "sum", "mean", "max", "min"}};  // as OPERATIONS of hpcai/comm/call.py
+Names<5> operations{{}, {"", "sum", "mean", "max", "min"}};  // as OPERATIONS of hpcai/comm/checks.py
 const Op kFolds[] = {SUM, SUM, SUM, MAX, MIN};
 constexpr int kMean = 2;
 
@@ -60,7 +60,7 @@ std::int64_t dtype_code(PyArrayObject* x) {
     return number >= 0 && number < NPY_NTYPES_LEGACY ? dtype_codes[number] : -1;
 }
 
-// An array's shape in one number, 0 for one dimension, of which the length says all; as shape_code in hpcai/comm/call.py.
+// An array's shape in one number, 0 for one dimension, of which the length says all; as shape_code in hpcai/comm/checks.py.
 std::int64_t shape_code(PyArrayObject* x) {
     if (PyArray_NDIM(x) == 1) return 0;
     std::uint64_t code = std::uint64_t(PyArray_NDIM(x)) + 1;
@@ -108,7 +108,7 @@ Status try_fast_path(PythonNode& node, PyObject* kind_name, PyObject* object, Py
     if (kind <= AGREE || operation < 0 || code < 0 || !PyArray_ISCARRAY(x)) return NOT_HERE;  // aligned, writeable, native bytes
     const bool reduces = kind == ALLREDUCE || kind == REDUCE_SCATTER;
     if (reduces != (operation > 0) || (reduces && code > I64)) return NOT_HERE;
-    if (operation == kMean && code >= I32) return NOT_HERE;  // summed in two parts, see integer_mean_into of hpcai/comm/call.py
+    if (operation == kMean && code >= I32) return NOT_HERE;  // summed in two parts, see integer_mean_into of hpcai/comm/checks.py
     const long chosen = PyLong_CheckExact(root) ? PyLong_AsLong(root) : -1;
     if (chosen < 0 || chosen >= node.size) {
         PyErr_Clear();

@@ -22,7 +22,7 @@ enum Kind : int { HPCAI_KINDS(HPCAI_MEMBER) kKinds };
     EACH(NESTED)      /* a signal handler made this call within another */
 enum Status : int { HPCAI_STATUSES(HPCAI_MEMBER) };
 
-// A call in numbers, as `key` in hpcai/comm/call.py makes them.
+// A call in numbers, as `key` in hpcai/comm/checks.py makes them.
 #define HPCAI_KEY(EACH) EACH(VALID) EACH(KIND) EACH(COUNT) EACH(DTYPE) EACH(OPERATION) EACH(CHOICE) EACH(SHAPE) EACH(ALGORITHM)
 enum KeyField : int { HPCAI_KEY(HPCAI_MEMBER) kKey };
 

@@ -7,7 +7,7 @@ import pytest
 
 from hpcai.comm import message, threads
 from hpcai.comm.algorithms import halving, hierarchical, ring
-from hpcai.xp import DTYPES
+from hpcai.core.xp import DTYPES
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Where a process is, and by which addresses others find it; tests/comm/diagnosis/test_watch.py looks at the states of processes."""
+"""Where a process is, and by which addresses others find it; tests/comm/watchdog/test_watch.py looks at the states of processes."""
 
 import io
 import os

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from hpcai.comm.launch import pmi
-from hpcai.comm.wires import library
+from hpcai.comm.transport.mpi import library
 from hpcai.errors import LaunchError
 
 STEP = {"PMI_RANK": "0", "PMI_SIZE": "2", "SLURM_PROCID": "0", "SLURM_STEP_NUM_TASKS": "2"}

@@ -8,10 +8,10 @@ import pytest
 from hpcai.checkpoint import weights
 from hpcai.errors import UsageError
 from hpcai.export.__main__ import main
-from hpcai.ops.sparse_reference import packed
-from hpcai.serve.restored import restore
-from hpcai.serve.scores import predictions, scores
-from hpcai.serve.tables import reading
+from hpcai.inference.columns import reading
+from hpcai.inference.model import restore
+from hpcai.inference.scores import predictions, scores
+from hpcai.ops.reference.sparse import packed
 from hpcai.shrink.smaller import smaller
 from tests.serve.trained import GPT, points, text, trained
 

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from hpcai.checkpoint import format
-from hpcai.comm.wires.ulfm import RECOVERABLE
-from hpcai.train import resume
+from hpcai.comm.transport.mpi.ulfm import RECOVERABLE
+from hpcai.train.checkpoints import resume
 from tests.command import MPIRUN, end, start
 
 FLAGS = ["--steps", "40", "--hidden", "24", "--batch", "64", "--dtype", "f64", "--checkpoint-steps", "20"]

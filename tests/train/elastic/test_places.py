@@ -10,9 +10,9 @@ import time
 import numpy as np
 import pytest
 
-from hpcai.comm.wires.ulfm import RECOVERABLE
+from hpcai.comm.transport.mpi.ulfm import RECOVERABLE
 from hpcai.ops import native
-from hpcai.train import resume
+from hpcai.train.checkpoints import resume
 from tests.command import children, start, trains, wait_for
 from tests.train.elastic.runs import FLAGS, PROGRAM, parameters, struck, ulfm
 
@@ -144,7 +144,7 @@ def test_a_signal_to_leave_survives_a_failure_and_reaches_new_ranks(tmp_path):
 STUCK = """
 import ctypes
 from hpcai.comm import job
-from hpcai.comm.wires import library
+from hpcai.comm.transport.mpi import library
 job.JOINING_S = 0.5
 library.load = lambda: ctypes.PyDLL(None).sleep(1000)  # like MPI_Init in mpi4py's import: no other thread of Python gets its turn
 job.merged()

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from hpcai.comm.wires.ulfm import RECOVERABLE, why_not
+from hpcai.comm.transport.mpi.ulfm import RECOVERABLE, why_not
 from hpcai.errors import UsageError
 from tests.command import start
 from tests.train.elastic.runs import FLAGS, parameters, struck, ulfm
@@ -140,7 +140,7 @@ def test_where_ranks_cannot_fail_alone_it_is_refused(tmp_path):
 
 @pytest.mark.parametrize("chosen, wanted", [("", "^han"), ("^tuned", "^tuned,han"), ("^han", "^han"), ("basic,han", "basic,han")])
 def test_open_mpis_han_is_left_out_and_users_choices_stay(monkeypatch, chosen, wanted):
-    from hpcai.comm.wires import ulfm
+    from hpcai.comm.transport.mpi import ulfm
 
     monkeypatch.setenv(ulfm.ENABLED, "1")
     monkeypatch.setenv(ulfm.COLLECTIVES, chosen)
@@ -153,7 +153,7 @@ def test_open_mpis_han_is_left_out_and_users_choices_stay(monkeypatch, chosen, w
 
 @pytest.mark.parametrize("enabled, counts", [("1", {1, 2, 3, 4, 5, 6}), ("0", {1, 2, 3})])
 def test_errors_without_a_class_are_failures_only_where_ranks_may_fail(monkeypatch, enabled, counts):
-    from hpcai.comm.wires import ulfm
+    from hpcai.comm.transport.mpi import ulfm
 
     names = ["PROC_FAILED", "PROC_FAILED_PENDING", "REVOKED", "OTHER", "INTERN", "UNKNOWN", "TRUNCATE"]
     classes = SimpleNamespace(**{f"ERR_{name}": number for number, name in enumerate(names, 1)})

@@ -5,15 +5,15 @@ import sys
 
 import pytest
 
-from hpcai.train import fits, inputs
 from hpcai.train.elastic import spares
+from hpcai.train.setup import data, memory_check
 from tests.command import environment
 from tests.train.test_loop import options
 
 STEPS = """
 import sys
 from hpcai.comm import threads
-from hpcai.train import inputs, evaluation
+from hpcai.train.setup import data as inputs; from hpcai.train import evaluation
 from hpcai.train.elastic import spares
 from hpcai.train.options.parser import parse
 from hpcai.train.replica import new_replica
@@ -35,9 +35,9 @@ def test_a_rehearsal_loads_all_that_a_replica_needs():
 
 def test_there_is_none_where_memory_is_short(tmp_path, monkeypatch):
     chosen, made = options(tmp_path, "--elastic", "shrink"), []
-    dataset = inputs.load_alone(chosen)
+    dataset = data.load_alone(chosen)
     monkeypatch.setattr(spares, "new_replica", lambda *arguments: made.append(arguments))
     for free, rehearsed in ((1 << 40, 1), (1 << 10, 1)):
-        monkeypatch.setattr(fits, "pools", lambda free=free: [fits.Pool("here", "here", free)])
+        monkeypatch.setattr(memory_check, "pools", lambda free=free: [memory_check.Pool("here", "here", free)])
         spares.rehearse(chosen, dataset)
         assert len(made) == rehearsed

@@ -10,7 +10,7 @@ import hpcai
 from hpcai.comm import threads
 from hpcai.errors import CheckpointError, NonFiniteError, UsageError
 from hpcai.parallel.mesh import Sizes
-from hpcai.train import identity
+from hpcai.train.checkpoints import identity
 from hpcai.train.loop import fit
 from hpcai.train.options import effects, parser, remarks
 from hpcai.train.options.options import RENAMED

@@ -9,11 +9,11 @@ import pytest
 
 from hpcai.checkpoint import format, naming, storage
 from hpcai.comm import threads
-from hpcai.train import resume
+from hpcai.train.checkpoints import resume
+from hpcai.train.checkpoints.saving import Saver
 from hpcai.train.history import Progress
-from hpcai.train.inputs import load
 from hpcai.train.replica import new_replica
-from hpcai.train.saving import Saver
+from hpcai.train.setup.data import load
 from hpcai.train.state import arrays
 from hpcai.train.state.snapshot import Snapshot
 from hpcai.train.step import train_step

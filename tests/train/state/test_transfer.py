@@ -6,10 +6,10 @@ import pytest
 from hpcai.comm import threads
 from hpcai.reduce import states
 from hpcai.reduce.combine import owed
-from hpcai.strategies.compressed import Compressed
 from hpcai.strategies.strategy import part
-from hpcai.train.inputs import load
+from hpcai.strategies.wrappers.compressed import Compressed
 from hpcai.train.replica import new_replica
+from hpcai.train.setup.data import load
 from hpcai.train.state import transfer
 from hpcai.train.step import train_step
 from tests.train.test_loop import options

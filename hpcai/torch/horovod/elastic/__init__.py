@@ -10,12 +10,12 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from hpcai.comm import job, limits
+from hpcai.comm import deadlines, job
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.diagnosis import stall
 from hpcai.comm.membership import Membership, for_all, voted
+from hpcai.comm.watchdog import stall
 from hpcai.errors import RankFailed, RanksLost, counted
-from hpcai.torch.horovod import places
+from hpcai.torch.horovod import process_sets
 from hpcai.torch.horovod.elastic.sampler import ElasticSampler as ElasticSampler
 from hpcai.torch.horovod.elastic.state import TorchState as TorchState
 
@@ -80,14 +80,16 @@ def _go_on(given_up: list[RankFailed]) -> None:
     def begun() -> None:
         job.adopt(Communicator(reserve.world))
         stall.watch_over(job.init())
-        places.shutdown()
-        places.init()
+        process_sets.shutdown()
+        process_sets.init()
 
-    with limits.limited("the recovery from a failure", RanksLost.exit_code):
+    with deadlines.limited("the recovery from a failure", RanksLost.exit_code):
         reserve.shrink()
         while voted(reserve.world, begun, given_up) is None:
             reserve.shrink()
-    if places.rank() == 0:
+    if process_sets.rank() == 0:
         print(
-            f"hpcai: {before - places.size()} of {counted(before, 'rank')} failed; the others go on", file=sys.stderr, flush=True
+            f"hpcai: {before - process_sets.size()} of {counted(before, 'rank')} failed; the others go on",
+            file=sys.stderr,
+            flush=True,
         )

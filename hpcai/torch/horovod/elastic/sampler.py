@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from hpcai.torch.horovod import places
+from hpcai.torch.horovod import process_sets
 from hpcai.torch.horovod.states import allgather_object
 
 
@@ -29,7 +29,7 @@ class ElasticSampler(torch.utils.data.Sampler[int]):
 
     def reset(self) -> None:
         """Share out what is left among the ranks that there are."""
-        self.rank, self.num_replicas = places.rank(), places.size()
+        self.rank, self.num_replicas = process_sets.rank(), process_sets.size()
         self.remaining_indices = [i for i in range(len(self.dataset)) if i not in self.processed_indices]
         self.num_samples = -(-len(self.remaining_indices) // self.num_replicas)
         self.total_size = self.num_samples * self.num_replicas

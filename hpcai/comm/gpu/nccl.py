@@ -1,0 +1,44 @@
+"""NVIDIA's library of collectives, through cupy: `algorithm="nccl"`. It wants a GPU for each rank."""
+
+from __future__ import annotations
+
+import importlib
+from typing import Any
+
+from hpcai.comm.gpu.peers import together
+from hpcai.comm.protocols import Wire
+from hpcai.comm.transport.mpi import reductions
+from hpcai.core.xp import Array
+
+TYPES = {"int32": 2, "int64": 4, "float32": 7, "float64": 8}
+"""The library's numbers of element types (ncclDataType_t)."""
+
+OPERATIONS = {"sum": 0, "mean": 0, "max": 2, "min": 3}
+"""Its numbers of operations (ncclRedOp_t)."""
+
+
+class Nccl:
+    """The library's communicator of a wire's ranks."""
+
+    def __init__(self, wire: Wire, xp: Any):
+        """Collective. Raises: Refused, on all ranks, if the library is absent or refuses."""
+        self._xp, self._size = xp, wire.size
+        library = together(wire, lambda: _library(xp))
+        name = wire.exchange(together(wire, lambda: library.get_unique_id() if wire.rank == 0 else None))[0]
+        self._comm = together(wire, lambda: library.NcclCommunicator(wire.size, name, wire.rank))
+
+    def allreduce(self, x: Array, op: str) -> None:
+        """Reduce a flat array in place. The library decides in which order it sums."""
+        stream = self._xp.cuda.get_current_stream().ptr
+
+        def reduce(sent: Any) -> None:
+            self._comm.allReduce(sent.data.ptr, sent.data.ptr, sent.size, TYPES[sent.dtype.name], OPERATIONS[op], stream)
+
+        reductions.reduce_by(reduce, x, op, self._size)
+
+
+def _library(xp: Any) -> Any:
+    found = importlib.import_module(f"{xp.__name__}.cuda.nccl")
+    if not found.available:
+        raise RuntimeError("cupy finds no NCCL; pip install nvidia-nccl-cu13, or -cu12")
+    return found

@@ -1,0 +1,1 @@
+"""Transports move bytes between ranks: MPI, shared memory, a TCP ring and threads."""

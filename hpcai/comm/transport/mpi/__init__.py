@@ -1,0 +1,1 @@
+"""The transport over the MPI library, with ULFM for ranks that fail."""

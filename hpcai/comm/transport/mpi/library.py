@@ -1,0 +1,104 @@
+"""The MPI library, through mpi4py, which no other file imports."""
+
+from __future__ import annotations
+
+import atexit
+import functools
+import os
+import sys
+import time
+from typing import Any, NoReturn
+
+from hpcai.comm.launch import library_search, pmi
+from hpcai.comm.launch.launcher import launch
+from hpcai.comm.transport.mpi import ulfm
+from hpcai.errors import LaunchError, counted
+
+
+def name() -> str:
+    """The MPI library's own name and version, such as "Open MPI v5.0.11"."""
+    return _name(load())
+
+
+def _name(MPI: Any) -> str:
+    text = MPI.Get_library_version().strip("\0").replace("Version:", " ")
+    return " ".join(text.splitlines()[0].split(",")[0].split())
+
+
+@functools.cache
+def load() -> Any:
+    """Import mpi4py.MPI, which starts MPI, at the first call. Returns the module. Raises: LaunchError if MPI cannot be loaded, or
+    has ended already.
+    """
+    # Open MPI's one-sided component over UCX prints errors on machines without its devices; hpcai does not use it.
+    os.environ.setdefault("OMPI_MCA_osc", "^ucx")
+    ulfm.prepare()
+    if "mpi4py.MPI" not in sys.modules:
+        pmi.require_launcher()
+    try:
+        with pmi.short_lines():
+            import mpi4py
+
+            ends_here = "mpi4py.MPI" not in sys.modules and mpi4py.rc.finalize is None  # else who imported it has decided
+            if ends_here:
+                mpi4py.rc.finalize = False
+            # MPICH without PMIx aborts the process if it starts under a launcher for PMIx: look at the library before.
+            looks = ends_here and "PMIX_NAMESPACE" in os.environ and _is_default(mpi4py.rc)
+            if looks:
+                mpi4py.rc.initialize = False
+            from mpi4py import MPI
+
+            if looks:
+                mpi4py.rc.initialize = True
+                _require_pmix(MPI)
+            if MPI.Is_finalized():
+                raise LaunchError("MPI has ended in this process and cannot start again: call hpcai.init() before MPI.Finalize()")
+            if not MPI.Is_initialized():  # as with mpi4py.rc.initialize = False
+                MPI.Init_thread()
+                ends_here = True
+            if ends_here:
+                _end_by(os.getpid())
+    except (ImportError, RuntimeError) as error:
+        raise LaunchError(library_search.absent(str(error))) from None
+    return MPI
+
+
+def _is_default(rc: Any) -> bool:
+    """Return whether mpi4py starts MPI as this module does, by the program's settings of mpi4py."""
+    return bool(rc.initialize and rc.threads and rc.thread_level == "multiple")
+
+
+def _require_pmix(MPI: Any) -> None:
+    """Raise LaunchError if the launcher speaks PMIx and the library does not."""
+    about = MPI.Get_library_version()
+    aborts = launch().size > 1 or MPI.Get_version() >= (5, 0)  # earlier ones start as a rank that is alone
+    if "MPICH" in about and "pmix" not in about.lower() and aborts:
+        refuse_launcher(MPI, "it does not speak PMIx, as this launcher does")
+
+
+def refuse_launcher(MPI: Any, why: str) -> NoReturn:
+    """Raise LaunchError on rank 0, with the launcher to use, and end the other processes. why: what is wrong with this one."""
+    said, name = launch(), _name(MPI)
+    if said.rank:
+        time.sleep(1.0)  # let rank 0 speak
+        raise SystemExit(1)
+    hint = f"srun --mpi={'pmix' if 'Open MPI' in name else 'pmi2'}" if said.name == "srun" else f"the launcher of {name}"
+    beside = os.path.join(os.path.dirname(sys.executable), "mpirun")
+    hint += f", here {beside} -n {said.size} ..." if os.path.exists(beside) and said.name != "srun" else ""
+    raise LaunchError(
+        f"{said.name} started {counted(said.size, 'process', 'processes')}, but this Python's MPI is {name} and {why}. "
+        f"Start with {hint}, or install the mpi library that belongs to your launcher."
+    )
+
+
+def _end_by(pid: int) -> None:
+    """Have MPI_Finalize called when the process `pid` ends, unless it might wait there for failed ranks. mpi4py would call it in
+    forked children too.
+    """
+
+    def finalize() -> None:
+        MPI = load()
+        if os.getpid() == pid and not ulfm.enabled() and MPI.Is_initialized() and not MPI.Is_finalized():
+            MPI.Finalize()
+
+    atexit.register(finalize)

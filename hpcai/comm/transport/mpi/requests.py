@@ -1,0 +1,148 @@
+"""Waiting for MPI requests: with a time limit, and without keeping a core from ranks or threads that share it."""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import functools
+import os
+import queue
+import threading
+import time
+from typing import Any, Protocol
+
+from hpcai.comm import background
+from hpcai.comm.launch import cores
+from hpcai.comm.protocols import Pending, Wire, begin
+from hpcai.comm.transport.mpi import ulfm
+from hpcai.comm.watchdog import stacks, stall
+from hpcai.errors import RankFailed
+
+POLLS, YIELD_S, NAP_S, BESIDE_NAP_S = 200, 0.001, 0.0001, 0.0004
+"""A wait polls POLLS times, then yields the core between polls for YIELD_S, then sleeps NAP_S between polls. Beside computation
+it sleeps up to BESIDE_NAP_S."""
+
+AGREEMENT = "a collective"
+"""The name of a wait in `agree`, which ends when all ranks have come, so its time is spent on late ranks, not on transfer."""
+
+
+_left: list[object] = []
+"""Arrays of requests that were never completed, which MPI may still use."""
+
+
+def move(pending: Pending) -> None:
+    """Have a thread move this message while the program computes; else a long message moves only in calls of MPI.
+
+    Does nothing unless MPI serves several threads at once.
+    """
+    if isinstance(pending, Request) and pending.wire.MPI.Query_thread() >= pending.wire.MPI.THREAD_MULTIPLE:
+        _mover(pending.wire.MPI).put(pending.request)
+
+
+@functools.cache
+def _mover(MPI: Any) -> queue.SimpleQueue[Any]:
+    """Start the thread that moves messages, until the program ends. Returns the queue of its requests."""
+    requests, ending = queue.SimpleQueue[Any](), threading.Event()
+
+    def body() -> None:
+        while (request := requests.get()) is not None:
+            with contextlib.suppress(MPI.Exception):  # which the message's own wait meets too
+                while not request.Get_status() and not ending.is_set():
+                    time.sleep(NAP_S)
+
+    def end() -> None:
+        """End the thread before MPI ends: a message may not have been received."""
+        ending.set()
+        requests.put(None)
+        thread.join()
+
+    thread = threading.Thread(target=body, daemon=True, name="hpcai watch messages")
+    thread.start()
+    atexit.register(end)
+    return requests
+
+
+class Owner(Wire, Protocol):
+    """The wire of a request."""
+
+    MPI: Any
+
+    @property
+    def advice(self) -> str:
+        """The end of an error message where the other ranks went on without this wire; else empty."""
+
+    def keep(self, request: Any, key: tuple[Any, ...]) -> None:
+        """Keep a completed persistent request for the next message like it."""
+
+    def missing(self) -> list[int]:
+        """The ranks that have not come, after a wait in vain."""
+
+
+class Request:
+    """An MPI request with a time limit, whose wait leaves the core to ranks and threads that share it.
+
+    x: the memory whose address MPI has. It is kept until the request is complete, since the caller may have no other use for
+    it; and for good if an error ends the wait, since MPI may still write there. A signal handler may raise at any time, so make
+    this object before MPI gets the address.
+    """
+
+    _x: object = None  # for a request whose construction is interrupted
+
+    def __init__(self, request: Any, wire: Owner, what: str, key: tuple[Any, ...] | None = None, x: object = None):
+        self.request, self.wire, self.what, self.key, self.complete = request, wire, what, key, False
+        self._x = x
+
+    def __del__(self) -> None:
+        if self._x is not None:
+            _left.append(self._x)
+
+    def done(self) -> bool:
+        """True if the request is complete, by MPI_Test until that gives True once."""
+        if not self.complete and self._test():
+            self.complete, self._x = True, None
+            if self.key:
+                self.wire.keep(self.request, self.key)
+        return self.complete
+
+    def _test(self) -> bool:
+        try:
+            return self.request.Test()
+        except self.wire.MPI.Exception as error:
+            if not ulfm.is_failure(self.wire.MPI, error):
+                raise
+            raise RankFailed(f"another rank failed while rank {self.wire.rank} waited in {self.what}{self.wire.advice}") from None
+
+    def _done_beside(self) -> bool:
+        """`done`, after receiving arrays whose headers are here, since other ranks may wait until they are received."""
+        if self.wire.expected:
+            begin(self.wire.expected)
+        return self.done()
+
+    @stacks.waits
+    def wait(self) -> None:
+        """Poll, then poll and yield, then poll and nap; raise StallError after the time limit.
+
+        While another thread computes it naps from the start, unless there is a core for both.
+        """
+        for _ in range(POLLS):
+            if self._done_beside():
+                return
+            if background.computing and not cores.spare_core():
+                break
+        with stall.Wait(self.wire, for_late=self.what == AGREEMENT) as wait:
+            self._wait_long(wait)
+
+    def _wait_long(self, wait: stall.Wait) -> None:
+        nap = BESIDE_NAP_S / 16
+        while not self._done_beside():
+            waited = wait.seconds()
+            if background.computing and not cores.spare_core():
+                time.sleep(nap)
+                nap = min(2 * nap, BESIDE_NAP_S)
+            elif waited < YIELD_S:
+                os.sched_yield()
+                continue
+            else:
+                time.sleep(NAP_S)
+            if waited > self.wire.timeout_s:
+                raise stall.error(self.wire, self.what, self.wire.missing)

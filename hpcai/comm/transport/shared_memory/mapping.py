@@ -1,0 +1,120 @@
+"""Memory that the processes of a node share: a file in /dev/shm that all of them map.
+
+The file has no name, so that a crash never leaves it behind: rank 0 opens it as a temporary file and the others open it through
+rank 0's descriptor in /proc. Ranks that do not see rank 0 there, as in containers of their own, open it by a name, which is
+removed once all have opened the file.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import mmap
+import os
+import tempfile
+from collections.abc import Callable
+
+import numpy as np
+
+from hpcai.comm.launch.host import boot_id
+from hpcai.comm.protocols import Wire
+from hpcai.core.xp import Array
+
+FOLDER = "/dev/shm"
+
+
+def shared(wire: Wire, bytes_per_rank: int) -> Array | None:
+    """Zeroed memory of size * bytes_per_rank bytes that all ranks of `wire` address; None on all if there is none. Collective.
+
+    Each rank reserves its own part, so that it lies near the rank, and a lack of memory shows now, not as a bus error later.
+    """
+
+    def reserve() -> int:
+        os.posix_fallocate(handle, wire.rank * bytes_per_rank, bytes_per_rank)
+        return 0
+
+    for open_it in (_without_name, _with_name):
+        handle = open_it(wire)
+        try:
+            opened, refused = zip(*wire.exchange((handle >= 0, handle >= 0 and _tried(reserve))), strict=True)
+            if all(opened):
+                return None if any(refused) else _mapped(wire, handle, bytes_per_rank)
+        finally:
+            if handle >= 0:
+                os.close(handle)
+    return None
+
+
+class _Mapping(mmap.mmap):
+    """A mapping that knows the device and inode of its file."""
+
+    file: tuple[int, int]
+
+
+def descriptor(memory: Array) -> int:
+    """Return the file descriptor that Python keeps open as long as this result of `shared` lives; -1 for other memory."""
+    mapped = getattr(memory.base, "obj", None)
+    if isinstance(mapped, _Mapping) and os.path.isdir("/proc/self/fd"):
+        for handle in map(int, reversed(os.listdir("/proc/self/fd"))):
+            with contextlib.suppress(OSError):
+                if _file(handle) == mapped.file:
+                    return handle
+    return -1
+
+
+def _mapped(wire: Wire, handle: int, bytes_per_rank: int) -> Array:
+    mapped = _Mapping(handle, wire.size * bytes_per_rank)
+    mapped.file = _file(handle)
+    with contextlib.suppress(OSError, AttributeError):
+        mapped.madvise(mmap.MADV_HUGEPAGE)
+    return np.frombuffer(mapped, np.uint8)
+
+
+def _without_name(wire: Wire) -> int:
+    """A descriptor of the same new file on all ranks, or -1 on ranks that cannot open it."""
+    handle = _tried(lambda: os.open(FOLDER, os.O_TMPFILE | os.O_RDWR, 0o600)) if wire.rank == 0 else -1
+    try:
+        machine, pid, number, *file = wire.exchange((boot_id(), os.getpid(), handle, *_file(handle)))[0]
+    except BaseException:
+        if handle >= 0:
+            os.close(handle)
+        raise
+    if wire.rank == 0 or number < 0:
+        return handle
+    mine = _tried(lambda: os.open(f"/proc/{pid}/fd/{number}", os.O_RDWR)) if machine == boot_id() else -1
+    if mine >= 0 and _file(mine) != tuple(file):  # another process's: rank 0 has another /proc
+        os.close(mine)
+        return -1
+    return mine
+
+
+def _with_name(wire: Wire) -> int:
+    """As `_without_name`, by a name, which is removed before this returns."""
+    handle, name = -1, ""
+    if wire.rank == 0:
+        with contextlib.suppress(OSError):
+            handle, name = tempfile.mkstemp(prefix="hpcai-", dir=FOLDER)
+    try:
+        name, machine = wire.exchange((name, boot_id()))[0]
+        if wire.rank and name and machine == boot_id():
+            handle = _tried(lambda: os.open(name, os.O_RDWR))
+        wire.exchange(None)  # all have opened it
+    except BaseException:
+        if handle >= 0:
+            os.close(handle)
+        raise
+    finally:
+        if wire.rank == 0 and name:
+            os.unlink(name)
+    return handle
+
+
+def _file(handle: int) -> tuple[int, int]:
+    """The device and inode of the file of a descriptor; zeros without one."""
+    return (os.fstat(handle).st_dev, os.fstat(handle).st_ino) if handle >= 0 else (0, 0)
+
+
+def _tried(call: Callable[[], int]) -> int:
+    try:
+        return call()
+    except OSError:
+        return -1

@@ -1,0 +1,215 @@
+"""Ranks of one node communicate through memory, without messages.
+
+Each rank folds its own chunk straight from all ranks' arrays and writes the result to all of them, between two barriers
+(kernels/cpu/node/). *Symmetric* arrays (`Communicator.symmetric_empty`) are in shared memory and are reduced in place. Other
+arrays are read and written where they lie by the kernel's cross-memory attach; if a site forbids that (or HPCAI_REACH=0), they
+are copied through small segments in shared memory. Values are always folded in the order of the ranks, so arrays of either kind
+and any length give the same bytes.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import threading
+import time
+import weakref
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple, NoReturn
+
+import numpy as np
+
+from hpcai.comm.launch import cores, host
+from hpcai.comm.launch.launcher import launch
+from hpcai.comm.protocols import Wire
+from hpcai.comm.transport.mpi import ulfm
+from hpcai.comm.transport.shared_memory import attach_rights, mapping, staging
+from hpcai.comm.transport.shared_memory.pool import Pool
+from hpcai.comm.watchdog import stall
+from hpcai.core.xp import Array
+from hpcai.errors import HpcaiError, RankFailed, StallError
+from hpcai.ops import native
+
+ENDING_S = 1.0
+"""Seconds within which the end of a process must show after its memory was lost."""
+
+MOST_RANKS = 2048
+"""A segment has room for 64 bytes for each other rank."""
+
+STATUSES = ("DONE", "MISMATCH", "STALLED", "NOT_HERE", "UNREACHED", "ABANDONED", "INTERRUPTED", "NESTED")
+DONE, MISMATCH, STALLED, NOT_HERE, UNREACHED, ABANDONED, INTERRUPTED, NESTED = range(len(STATUSES))
+"""How a native call ended (kernels/cpu/node/work.hpp)."""
+
+
+class Node:
+    """The shared memory of a communicator whose ranks are all on one node."""
+
+    def __init__(self, wire: Wire, desks: Array):
+        self.wire, self.desks, self.given_up = wire, desks, False
+        crowded = max(launch().local_size, wire.size) > cores.node_cores()
+        self.native = native.node(wire.rank, wire.size, desks, stall.timeout_s(), crowded)
+        self.pool = Pool(wire, self._allocate, self._give_back)
+        self.blocks = self.pool.blocks
+        wire.on_failure(self.revoke)
+        mine = (host.boot_id(), host.namespace()), staging.limits(wire.size) if wire.rank == 0 else None
+        may_attach = os.environ.get("HPCAI_REACH") != "0"
+        places, chosen, allowed = zip(*wire.exchange((*mine, may_attach)), strict=True)  # and all slots are set up
+        same, may_attach = len(set(places)) == 1, all(allowed)
+        able = may_attach and self.native.probe_attach(), same and self.native.watch(), self.native.register_membarrier()
+        self.reaches, self.notices_ends, has_membarrier = map(all, zip(*wire.exchange(able), strict=True))
+        if may_attach and same and not self.reaches and attach_rights.grant(wire):
+            self.reaches = all(wire.exchange(self.native.probe_attach()))
+        self.native.use_membarrier(has_membarrier)
+        self.native.attaches = self.reaches
+        counter = 0 if wire.under_way is None else wire.under_way.buffer_info()[0]
+        self.native.serve_python(threading.main_thread().ident, wire.under_way, counter, _progress_of(wire))
+        limits, self.staged_by = chosen[0]
+        self.stage(limits)
+
+    @property
+    def staged(self) -> staging.Limits:
+        """Up to so many bytes ordinary arrays pass through shared segments, for each collective."""
+        return staging.Limits(*self.native.staged_bytes[1:])  # the first of the native kinds moves no array
+
+    def stage(self, limits: staging.Limits) -> None:
+        """Change these limits. Equal on all ranks."""
+        self.native.staged_bytes = [0, *limits]
+
+    def empty(self, shape: int | Sequence[int], dtype: Any) -> Array | None:
+        """A symmetric array, or None where shared memory has run out. Collective: every rank makes the same one.
+
+        Its memory returns to a pool when every rank has let go of the array and all its views.
+        """
+        dtype = np.dtype(dtype)
+        count = math.prod([shape] if isinstance(shape, int) else shape)
+        taken = self.pool.take(count * dtype.itemsize)
+        if taken is None:
+            return None
+        flat = np.asarray(_Owner(self, *taken)).view(np.uint8)
+        return flat[: count * dtype.itemsize].view(dtype).reshape(shape)
+
+    def addresses(self, x: Array) -> list[int] | None:
+        """Return the address of each rank's part of the symmetric array (or slice) `x` in this process; None if `x` is not
+        symmetric.
+        """
+        found = self._place(x)
+        return None if found is None else [found[0].memory.ctypes.data + start for start in found[1]]
+
+    def parts(self, x: Array) -> list[Array] | None:
+        """Return each rank's part of the symmetric array (or contiguous slice) `x` as arrays; None if `x` is not symmetric."""
+        found = self._place(x)
+        if found is None:
+            return None
+        block, starts = found
+        parts = (np.asarray(_Part(x, block.memory[start : start + x.nbytes])) for start in starts)
+        return [part.view(x.dtype).reshape(x.shape) for part in parts]
+
+    def _place(self, x: Array) -> tuple[_Block, list[int]] | None:
+        """Return the block of a symmetric array and where each rank's part starts in it."""
+        at = x.__array_interface__["data"][0]
+        for block in self.blocks.values():
+            offset = at - block.memory.ctypes.data - self.wire.rank * block.stride
+            if 0 <= offset < block.stride:
+                return block, [rank * block.stride + offset for rank in range(self.wire.size)]
+        return None
+
+    def raise_failure(self, status: int, what: str) -> NoReturn:
+        """Raise the error of the call named `what`, which ended as STALLED, ABANDONED or UNREACHED."""
+        if status == STALLED:
+            self.raise_stall(what)
+        if status == UNREACHED:
+            self.raise_if_unreached(what)
+            raise HpcaiError(
+                f"{what}: the kernel denied access to another rank's memory during the call, so the array is undefined on all "
+                "ranks; set HPCAI_REACH=0 and start again"
+            )
+        self._raise_if_lost(what, list(range(self.wire.size)))
+        first, reason = self.native.first_to_leave()
+        raise (RankFailed if stall.waits.fail else StallError)(
+            f"rank {self.wire.ranks[self.wire.rank]} cannot finish {what}: rank {self.wire.ranks[first]} has stopped waiting, "
+            f"since {'a signal handler raised an exception there' if reason == INTERRUPTED else 'its time limit passed'}"
+        )
+
+    def raise_stall(self, what: str) -> None:
+        """Raise StallError, with the ranks that have not come, or RankFailed if one of them has ended."""
+        self._raise_if_lost(what, self.native.missing())
+        raise stall.error(self.wire, what, self.native.missing)
+
+    def raise_if_unreached(self, what: str) -> None:
+        """After a failed access to another rank's memory: raise RankFailed if the access failed because its process ended."""
+        end = time.monotonic() + ENDING_S
+        while time.monotonic() < end:  # the memory of a process goes a little earlier than the process itself
+            self._raise_if_lost(what, list(range(self.wire.size)))
+            time.sleep(0.001)
+
+    def revoke(self) -> None:
+        """End all ranks' waits here, now and later, with RankFailed."""
+        self.given_up = True
+        self.native.revoke()
+
+    def _raise_if_lost(self, what: str, missing: list[int]) -> None:
+        """Raise RankFailed if the process of one of these ranks has ended, or another rank says that one has."""
+        ended = [rank for rank in self.native.ended() if rank in missing]
+        if ended or self.native.revoked:
+            whom = f"rank {ended[0]} ended" if ended else "another rank failed"
+            raise RankFailed(f"{whom} while rank {self.wire.rank} waited in {what}{ulfm.GIVEN_UP * self.given_up}")
+
+    def _allocate(self, number: int, stride: int) -> _Block | None:
+        memory = self.wire.shared(stride)
+        if memory is None:
+            return None
+        self.native.add_block(number, memory.ctypes.data, stride, mapping.descriptor(memory))
+        return _Block(memory, stride)
+
+    def _give_back(self, numbers: Sequence[int]) -> None:
+        for number in numbers:
+            self.native.remove_block(number)
+
+
+def _progress_of(wire: Wire) -> Callable[[], None]:
+    """Return `wire.progress`, without keeping the wire alive."""
+    method = weakref.WeakMethod(wire.progress)
+
+    def progress() -> None:
+        if (alive := method()) is not None:
+            alive()
+
+    return progress
+
+
+class _Block(NamedTuple):
+    """Every rank's part, `stride` bytes each, one behind the other."""
+
+    memory: Array
+    stride: int
+
+
+class _Owner:
+    """Kept alive by a symmetric array and all its views; when it is collected, this rank has dropped the block."""
+
+    def __init__(self, node: Node, number: int, block: _Block):
+        mine = block.memory[node.wire.rank * block.stride : (node.wire.rank + 1) * block.stride]
+        self.memory = block.memory
+        self.__array_interface__ = mine.__array_interface__
+        node.pool.drop_with(self, number)
+
+
+class _Part:
+    """Kept alive by an array of a rank's part of `x`, whose memory it keeps in use."""
+
+    def __init__(self, x: Array, memory: Array):
+        self.x, self.__array_interface__ = x, memory.__array_interface__
+
+
+def attach(wire: Wire) -> Node | None:
+    """The node of this wire's ranks. Collective.
+
+    None for one rank and for more than MOST_RANKS, if they do not share memory, if the kernels are not built, or if HPCAI_NODE=0.
+    """
+    if not 1 < wire.size <= MOST_RANKS:
+        return None
+    node, able = wire.node_color(), native.is_native() and os.environ.get("HPCAI_NODE") != "0"
+    if len({(node, True), *wire.exchange((node, able))}) > 1:
+        return None
+    desks = wire.shared(native.desk_bytes())
+    return None if desks is None else Node(wire, desks)

@@ -1,0 +1,76 @@
+"""Blocks of memory that the ranks of a node make together, and use again when all ranks have dropped them."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Sequence
+from typing import Generic, Protocol, TypeVar
+
+from hpcai.comm.protocols import Wire
+
+PAGE = 1 << 21
+"""Arrays start at multiples of this many bytes: a huge page, and what a GPU allocates at least."""
+
+POOL_BYTES = 256 << 20
+"""Bytes of freed memory that are kept for the next arrays; more is given back to the system."""
+
+
+class Block(Protocol):
+    """One allocation: every rank's part has `stride` bytes."""
+
+    @property
+    def stride(self) -> int:
+        """Bytes of a rank's part."""
+
+
+B = TypeVar("B", bound=Block)
+
+
+class Pool(Generic[B]):
+    """The blocks of one communicator, by their numbers, which are the same on all ranks."""
+
+    def __init__(self, wire: Wire, allocate: Callable[[int, int], B | None], give_back: Callable[[Sequence[int]], None]):
+        """allocate(number, stride): a new block, None on all ranks if there is none. give_back(numbers): called before blocks are
+        forgotten. Both are collective.
+        """
+        self._wire, self._new, self._give_back = wire, allocate, give_back
+        self.blocks: dict[int, B] = {}
+        self.dropped: set[int] = set()
+        self.made = 0
+
+    def take(self, nbytes: int) -> tuple[int, B] | None:
+        """A block with at least so many bytes for each rank, and its number; None if memory has run out. Collective."""
+        stride = max(1, -(-nbytes // PAGE)) * PAGE
+        number = self._reused(stride)
+        if number is None:
+            made = self._new(self.made + 1, stride)
+            if made is None:
+                return None
+            self.made = number = self.made + 1
+            self.blocks[number] = made
+        return number, self.blocks[number]
+
+    def drop_with(self, owner: object, number: int) -> None:
+        """Have this rank drop the block when `owner` is collected."""
+        weakref.finalize(owner, self.dropped.add, number)
+
+    def _reused(self, stride: int) -> int | None:
+        """The number of a block that all ranks have dropped and that is large enough, or None. Frees blocks beyond POOL_BYTES."""
+        if not self.blocks:
+            return None
+        free = frozenset.intersection(*self._wire.exchange(frozenset(self.dropped)))
+        fits = sorted((self.blocks[i].stride, i) for i in free if stride <= self.blocks[i].stride <= 2 * stride)
+        chosen = fits[0][1] if fits else None
+        pooled, beyond = 0, []
+        for i in sorted(free - {chosen}):
+            pooled += self.blocks[i].stride * self._wire.size
+            if pooled > POOL_BYTES:
+                beyond.append(i)
+        if beyond:
+            self._give_back(beyond)
+        for i in beyond:
+            self.dropped.discard(i)
+            del self.blocks[i]
+        if chosen is not None:
+            self.dropped.discard(chosen)
+        return chosen

@@ -1,0 +1,95 @@
+"""The limits up to which ordinary arrays of a node's ranks pass through shared segments, instead of by cross-memory attach.
+
+A copy through a segment that stays in the cache needs no system call; cross-memory attach moves each element once. The faster of
+them depends on the collective, the size and the processor. Limits are tuned by `python -m hpcai.doctor --tune`; until then they
+are the vendor's.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+from hpcai.comm import tuning_cache
+from hpcai.errors import counted
+
+FILE = "node"
+"""The file of the cache with the limits."""
+
+
+class Limits(NamedTuple):
+    """The limit of each collective, in bytes."""
+
+    allreduce: int
+    reduce_scatter: int
+    allgather: int
+    broadcast: int
+    alltoall: int
+
+
+FEW = 3
+"""The ranks up to which the first limits of a vendor hold; the second ones were measured on 4 ranks on 2 cores."""
+
+GUESSED = {
+    "AuthenticAMD": (
+        Limits(allreduce=8 << 20, reduce_scatter=8 << 20, allgather=2 << 20, broadcast=2 << 20, alltoall=8 << 20),
+        Limits(allreduce=8 << 20, reduce_scatter=8 << 20, allgather=4 << 20, broadcast=512 << 10, alltoall=256 << 10),
+    ),
+    "GenuineIntel": (
+        Limits(allreduce=256 << 10, reduce_scatter=256 << 10, allgather=256 << 10, broadcast=32 << 10, alltoall=128 << 10),
+        Limits(allreduce=128 << 10, reduce_scatter=256 << 10, allgather=256 << 10, broadcast=32 << 10, alltoall=128 << 10),
+    ),
+}
+"""Limits where nothing was tuned, for few ranks and for more (AMD's: bench/results/rivals_epyc.md)."""
+
+OTHERS = (Limits(1 << 20, 1 << 20, 256 << 10, 128 << 10, 512 << 10), GUESSED["GenuineIntel"][1])
+
+
+def key(ranks: int) -> str:
+    """Return machine and ranks in words: a limit holds for these."""
+    return f"{counted(ranks, 'rank')} on {tuning_cache.machine()}"
+
+
+def limits(ranks: int) -> tuple[Limits, str]:
+    """Return the limits, and their origin: "$HPCAI_STAGED_BYTES", "tuned" or "untuned"."""
+    if given := os.environ.get("HPCAI_STAGED_BYTES"):
+        return alike(int(given)), "$HPCAI_STAGED_BYTES"
+    if (known := _read().get(key(ranks))) is not None:
+        return known, "tuned"
+    return GUESSED.get(tuning_cache.vendor(), OTHERS)[ranks > FEW], "untuned"
+
+
+def alike(nbytes: int) -> Limits:
+    """Return the same limit for all collectives."""
+    return Limits(*[nbytes] * len(Limits._fields))
+
+
+def best(sizes: Sequence[int], staged: Sequence[float], reached: Sequence[float]) -> int:
+    """Return the limit with the least sum of relative times, from the seconds of both ways at each size.
+
+    >>> best([1, 2, 4], staged=[1.0, 3.0, 8.0], reached=[2.0, 3.1, 6.0])
+    2
+    """
+    costs = []
+    for count in range(len(sizes) + 1):
+        times = [*staged[:count], *reached[count:]]
+        costs.append(sum(time / min(pair) for time, *pair in zip(times, staged, reached, strict=True)))
+    chosen = costs.index(min(costs))
+    return sizes[chosen - 1] if chosen else 0
+
+
+def save(found: Limits, ranks: int) -> str:
+    """Add or replace the limits of this machine in the cache; returns the file's path. Raises: OSError."""
+    entries = _read() | {key(ranks): found}
+    return str(tuning_cache.write(FILE, {name: limits._asdict() for name, limits in entries.items()}))
+
+
+def _read() -> dict[str, Limits]:
+    def made(entry: Mapping[str, Any]) -> Limits:
+        values = [entry[name] for name in Limits._fields]
+        if not all(type(value) is int and value >= 0 for value in values):
+            raise ValueError(values)
+        return Limits(*values)
+
+    return tuning_cache.read(FILE, made)

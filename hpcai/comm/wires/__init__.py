@@ -1,1 +1,0 @@
-"""Transports between ranks: MPI, the shared memory of a node, queues between threads."""

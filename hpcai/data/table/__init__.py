@@ -1,0 +1,1 @@
+"""CSV tables, from text to features."""

@@ -1,0 +1,178 @@
+"""What GPUs can do between ranks. `hpcai.doctor` tries each way in a job of its own, since one that does not work may crash.
+
+mpirun -n 2 python -m hpcai.doctor.gpus node    # ranks of a node address each other's GPUs
+mpirun -n 2 python -m hpcai.doctor.gpus mpi     # the MPI library takes addresses of GPUs
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from hpcai.comm import job
+from hpcai.comm.communicator import Communicator
+from hpcai.comm.gpu import mpi_aware
+from hpcai.comm.gpu.device import of
+from hpcai.errors import HpcaiError, UsageError, counted, one_line
+from hpcai.ops.gpu import device
+
+SIZES = (8, 1 << 12, 1 << 17, 1 << 24)
+"""Bytes of the arrays that a trial reduces: MPI libraries carry short and long messages in different ways."""
+
+TRIAL_S = 90
+"""How long a trial may take; the first use of a GPU compiles kernels."""
+
+WAYS = {
+    "node": {"HPCAI_REACH": "", "HPCAI_NODE": "", "HPCAI_GPU_MPI": "0"},
+    "mpi": {"HPCAI_REACH": "0", "HPCAI_NODE": "0", "HPCAI_GPU_MPI": "1"},
+}
+"""Trials, and the variables that leave their arrays no other way."""
+
+OF_LAUNCHERS = (
+    "PMI",
+    "OMPI_COMM_",
+    "OMPI_UNIVERSE_",
+    "OMPI_FIRST_",
+    "OMPI_APP_",
+    "OMPI_NUM_",
+    "PRTE_LAUNCHED",
+    "MPI_LOCAL",
+    "HYDI_",
+    "SLURM_",
+)
+"""How variables begin by which a launcher tells ranks who they are, and a scheduler where to start them: a trial has ranks of its
+own, on this node.
+"""
+
+ALLOWED = {
+    "OMPI_ALLOW_RUN_AS_ROOT": "1",
+    "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
+    "PRTE_MCA_rmaps_default_mapping_policy": ":oversubscribe",
+}
+"""What Open MPI wants to be told before it starts 2 ranks in a container, or on one core."""
+
+DEVICE_FILES = Path("/dev")
+"""The folder with a device file for each GPU: nvidia0, nvidia1 and so on."""
+
+Finding = tuple[str, str, bool]
+
+
+def findings(comm: Communicator) -> Iterator[Finding]:
+    """Yield (name, what was found, whether it is fine), alike on all ranks; without a GPU one finding. Collective."""
+    here, xp = _here(comm.split_by_node().rank)
+    there = comm.allgather_object((here, xp is not None))
+    absent = [words for words, found in there if not found]
+    yield "GPU", (absent or [here])[0] if len(absent) in (0, comm.size) else f"not on all ranks: {absent[0]}", True
+    if absent:
+        return
+    if problems := [problem for problem in comm.allgather_object(device.bf16_problem()) if problem]:
+        yield "  bf16 on GPUs", problems[0], True  # everything else works
+    access = set(comm.allgather_object((comm.wire.node_color(), _accessible_gpus())))
+    if len(access) > len({node for node, _ in access}):
+        yield (
+            "  visible GPUs",
+            "expected a node's ranks to have access to the same GPUs, got different ones: cgroups or containers isolate them, "
+            "which blocks CUDA IPC; request GPUs by --gpus-per-node, or use one container a node",
+            False,
+        )
+    yield "  between ranks", *comm.on_root(lambda: _node(trial("node")))
+    yield "  GPUs and MPI", *comm.on_root(lambda: _mpi(trial("mpi"), comm.wire.describe()))
+
+
+def _accessible_gpus() -> tuple[str, ...]:
+    """Return the device files of the GPUs that this rank may open. CUDA IPC depends on these, not on CUDA_VISIBLE_DEVICES."""
+    names = []
+    for path in sorted(DEVICE_FILES.glob("nvidia[0-9]*")):
+        with contextlib.suppress(OSError):  # a cgroup leaves the file visible and denies the open
+            os.close(os.open(path, os.O_RDWR))
+            names.append(path.name)
+    return tuple(names)
+
+
+def _here(local_rank: int) -> tuple[str, Any]:
+    """This rank's GPU in words, and its library; or why there is none, and None."""
+    try:
+        xp = device.gpu(local_rank)
+    except UsageError as error:
+        return f"none: {one_line(error)}", None
+    driver = xp.cuda.runtime.driverGetVersion()
+    return f"{device.describe(xp)}; driver for CUDA {driver // 1000}.{driver % 1000 // 10}, cupy {xp.__version__}", xp
+
+
+def _node(found: Mapping[str, Any]) -> tuple[str, bool]:
+    if found.get("directly"):
+        return f"a node's ranks address each other's GPUs (16 MiB reduced on 2 ranks in {1e3 * found['seconds']:.2f} ms)", True
+    return f"arrays go through pinned memory of the hosts: {found['why']}", True
+
+
+def _mpi(found: Mapping[str, Any], library: str) -> tuple[str, bool]:
+    works = bool(found.get("directly"))
+    try:
+        mpi_aware.keep(library, works)
+        kept = "between nodes HPCAI_GPU_MPI=auto now goes by this"
+    except OSError as error:
+        kept = f"which could not be kept ({error}); set HPCAI_CACHE to a folder"
+    said = "takes addresses of GPUs" if works else f"does not take addresses of GPUs ({found['why']}): pinned memory instead"
+    return f"{library} {said}; {kept}", True
+
+
+def trial(way: str) -> dict[str, Any]:
+    """Run a trial on 2 ranks of this node, in a job of its own. Returns what it found; `why` says why it found nothing."""
+    beside = Path(sys.executable).with_name("mpirun")
+    launcher = str(beside) if beside.exists() else shutil.which("mpirun")
+    if launcher is None:
+        return {"why": "not tried, as there is no mpirun"}
+    environment = {name: value for name, value in os.environ.items() if not name.startswith(OF_LAUNCHERS)}
+    environment |= ALLOWED | WAYS[way]
+    command = [launcher, "-n", "2", sys.executable, "-m", "hpcai.doctor.gpus", way]
+    try:
+        done = subprocess.run(
+            command, env=environment, capture_output=True, text=True, errors="replace", timeout=TRIAL_S + 20, check=False
+        )
+    except subprocess.TimeoutExpired:
+        return {"why": f"a trial did not end within {TRIAL_S} s"}
+    for line in done.stdout.splitlines():
+        if line.startswith('{"'):
+            found: dict[str, Any] = json.loads(line)
+            return found
+    said = [line for line in done.stderr.splitlines() if line.strip()] or ["without a word"]
+    return {"why": f"a trial ended with exit code {done.returncode}: {one_line(RuntimeError(said[-1]))}"}
+
+
+def main(way: str) -> int:
+    """The trial itself, on each of its ranks: rank 0 prints what was found."""
+    signal.alarm(TRIAL_S)  # ends it also where a library hangs
+    comm = job.init()
+    xp = device.gpu(comm.rank)
+    seconds = 0.0
+    for nbytes in SIZES:
+        index = xp.arange(nbytes // 4, dtype=np.int64) % 1021
+        x = comm.adopt((index * (comm.rank + 1)).astype(np.float32))
+        comm.allreduce(x)
+        if not bool((x == index * (comm.size * (comm.size + 1) // 2)).all()):
+            raise HpcaiError(f"sums of {counted(nbytes, 'byte')} are wrong")
+        begin = time.perf_counter()
+        comm.allreduce(x)
+        device.finish(x)
+        seconds = time.perf_counter() - begin
+    ways = of(comm, xp)
+    directly = ways.peers is not None if way == "node" else ways.mpi_takes_gpus
+    found = {"directly": directly, "why": ways.why, "seconds": seconds}
+    if comm.rank == 0:
+        print(json.dumps(found), flush=True)
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1]))

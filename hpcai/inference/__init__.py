@@ -1,0 +1,1 @@
+"""Models restored from checkpoints, ready to compute: scores, metrics and text generation."""

@@ -1,0 +1,78 @@
+"""The arrays of a request as rows of numbers, in the form in which `scores` takes them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+import numpy as np
+
+from hpcai.core.xp import Array
+from hpcai.data.arrays import require_scale
+from hpcai.errors import DataError
+from hpcai.inference.row_engine import tensor
+from hpcai.serve.errors import Refused
+
+Read = Callable[[Mapping[str, Array]], Array]
+
+
+def reading(encoding: Mapping[str, Any]) -> tuple[Read, list[dict[str, Any]]]:
+    """Return the function that reads a request's arrays, and their description: `input` with whole rows, or for a table one for
+    each of its columns.
+    """
+    columns = encoding.get("columns")
+    if columns:
+        kinds = {one["name"]: "FP64" if one["kind"] == "number" else "BYTES" for one in columns}
+        return partial(_of_columns, columns, "impute" in encoding), [tensor(name, kind, -1) for name, kind in kinds.items()]
+    shape = tuple(encoding["shape"])
+    return partial(_of_rows, shape, encoding), [tensor("input", "FP32", -1, *shape)]
+
+
+def unseen(encoding: Mapping[str, Any], inputs: Mapping[str, Array]) -> dict[str, list[str]]:
+    """Return the texts of each column of categories that are none of them."""
+    columns = [one for one in encoding.get("columns") or () if one["kind"] != "number"]
+    found = {one["name"]: sorted({*inputs[one["name"]].flat} - {*one["values"]}) for one in columns}
+    return {name: texts for name, texts in found.items() if texts}
+
+
+def _of_rows(shape: tuple[int, ...], encoding: Mapping[str, Any], inputs: Mapping[str, Array]) -> Array:
+    """Raises: Refused for anything but finite numbers of this shape, called `input`, that are scaled as those of training."""
+    if [*inputs] != ["input"]:
+        raise Refused(400, f"wanted is one input, called input; got {', '.join(inputs)[:200] or 'none'}")
+    x = inputs["input"]
+    if x.dtype == object or x.ndim != len(shape) + 1 or x.shape[1:] != shape or not len(x):
+        wanted, given = (" x ".join(map(str, one)) for one in (("rows", *shape), x.shape))
+        raise Refused(400, f"input wants numbers, {wanted}; got {'texts' if x.dtype == object else 'numbers'}, {given}")
+    try:
+        require_scale("input", _finite("input", x), encoding.get("scale", 1.0), encoding)
+    except DataError as error:
+        raise Refused(400, str(error)) from None
+    return x
+
+
+def _of_columns(columns: Sequence[Mapping[str, Any]], imputes: bool, inputs: Mapping[str, Array]) -> Array:
+    """Return the rows; a text that training did not know is none of its column's categories. imputes: whether numbers may be NaN.
+
+    Raises: Refused, with the column.
+    """
+    names = [one["name"] for one in columns]
+    if lacking := [name for name in names if name not in inputs]:
+        raise Refused(400, f"the column {lacking[0]!r} is missing")
+    if unknown := [name for name in inputs if name not in names]:
+        raise Refused(400, f"there is no column {unknown[0][:80]!r} in the model's data")
+    parts, rows = list[Array](), inputs[names[0]].size
+    for column in columns:
+        name, x = column["name"], inputs[column["name"]]
+        texts = column["kind"] != "number"
+        if (x.dtype == object) != texts or x.size != rows or not rows:
+            raise Refused(400, f"column {name!r} wants {'texts' if texts else 'numbers'}, as many as {names[0]!r} has")
+        x = x.reshape(-1, 1)
+        parts.append(x == np.array(column["values"], object) if texts else _finite(name, x, imputes))
+    return np.concatenate(parts, 1, dtype=np.float64)
+
+
+def _finite(name: str, x: Array, or_nan: bool = False) -> Array:
+    if not (np.isfinite(x) | (or_nan & np.isnan(x))).all():
+        raise Refused(400, f"{name} has nan or infinity; wanted are finite numbers")
+    return x

@@ -1,0 +1,74 @@
+"""hpcai.complete: the text that follows a prompt, in Python."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from hpcai.comm import job
+from hpcai.comm.communicator import Communicator
+from hpcai.data.tokens import Decoder
+from hpcai.errors import HpcaiError, RankFailed, StallError, UsageError
+from hpcai.inference import sparse
+from hpcai.inference.engine import Asked, Engine
+from hpcai.inference.model import restore
+from hpcai.inference.stopping import Stopping
+from hpcai.inference.tokens import tokens
+from hpcai.parallel import mesh as meshes
+
+
+def complete(
+    checkpoint: str | Path,
+    prompt: str,
+    comm: Communicator | None = None,
+    *,
+    most: int | None = None,
+    temperature: float = 0.0,
+    top_k: int = 0,
+    top_p: float = 1.0,
+    seed: int = 0,
+    stop: str | Sequence[str] = (),
+    mesh: str = "",
+) -> Iterator[str]:
+    """Return the text by which a language model continues a prompt, in pieces as they come. Collective.
+
+    Args:   checkpoint: a run's folder, a folder of checkpoints, or a checkpoint (step-N); or the URL of one of these.
+            prompt: at least one character.
+            comm: the ranks that compute; by default all that the launcher started.
+            most: how many new tokens at most; a token of a model over bytes is a byte. None: as many as the context has room for.
+                A text ends earlier with the model's end-of-text token, if it has one.
+            temperature: 0 always takes the likeliest token; 1 draws by the model's probabilities; in between are likelier texts.
+            top_k, top_p: only so many of the likeliest tokens take part, or as many as together reach this probability.
+            seed: of the draws. The same request gives the same text, on any ranks.
+            stop: a text, or several; the answer ends before the first of them.
+            mesh: how ranks share the model, as in "tp=2,pp=2"; by default each matrix is split between all ranks.
+    Returns: an iterator, which gives the same pieces on all ranks; all ranks go through it together.
+    Raises: CheckpointError; UsageError for a model that writes no text, a prompt that is longer than its context, and invalid
+            values. On all ranks alike.
+    Cost:   for each token, the time to read the ranks' weights from memory.
+    """
+    try:
+        comm = job.init() if comm is None else comm
+        shared = meshes.mesh(comm, meshes.sizes(mesh or f"tp={comm.size}", comm.size))
+        restored = sparse.quick(restore(str(checkpoint), shared))
+        engine = Engine(restored, slots=restored.mesh.pp.size, cache_tokens=0)
+        known = tokens(restored.path, engine.vocabulary)
+        given = known.prompt(prompt)
+        stop = [stop] if isinstance(stop, str) else [*stop]
+        if not all(stop):
+            raise UsageError("a text at which to stop is empty; it needs at least one character")
+        room = max(1, engine.room(len(given))) if most is None else most
+        engine.submit(0, Asked(given, room, temperature, top_k, top_p, seed))
+    except HpcaiError as error:
+        error.everywhere = not isinstance(error, (StallError, RankFailed)) and (comm is None or job.has_all(comm))
+        raise
+    return _pieces(engine, known.decoder(given), Stopping(stop))
+
+
+def _pieces(engine: Engine, decoder: Decoder, stopping: Stopping) -> Iterator[str]:
+    while engine.busy and not stopping.stopped:
+        for told in engine.step():
+            if told.ended != "stop" and (piece := stopping.add(decoder.add(told.token))):  # else it is the end-of-text token
+                yield piece
+    if not stopping.stopped:
+        yield stopping.add(decoder.end()) + stopping.end()

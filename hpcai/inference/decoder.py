@@ -1,0 +1,187 @@
+"""This rank's layers of a gpt, for rows that continue many sequences at once.
+
+A row is a token at a position of a sequence. It reads the keys and values of the positions before from a cache, so each token is
+computed once. Weights are packed for the reading of few rows. Tensor-parallel ranks have heads, hidden units and columns as in
+training, but all rows: these are few, so one allreduce after each branch is cheaper than to scatter and gather them.
+
+A row gets the same bits whatever rows it is computed with: see ops/packed.py.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from hpcai import ops
+from hpcai.comm.communicator import Communicator
+from hpcai.core.xp import Array
+from hpcai.inference.model import Restored
+from hpcai.nn import memory
+from hpcai.nn.layers import Multiply, Params
+from hpcai.ops.packed import PAGE, padded
+
+F32 = np.float32
+AT_ONCE = 8192
+"""Bytes of a sum that travels with its call, for which ranks meet once. Longer ones are summed in symmetric memory."""
+
+
+class Rows(NamedTuple):
+    """What one pass computes: for each row its token, the slot of its sequence and its position there.
+
+    ends: the rows after which a next token is wanted. tables: (slots, pages of a context), the pages of each slot's sequence.
+    """
+
+    tokens: Array
+    slots: Array
+    positions: Array
+    ends: Array
+    tables: Array
+
+
+class Product(NamedTuple):
+    """The function that multiplies rows with a matrix, and what is added to each row."""
+
+    multiply: Multiply
+    bias: Array | None = None
+
+    def __call__(self, x: Array) -> Array:
+        """Return x times the matrix, plus the bias."""
+        return self.multiply(x, self.bias)
+
+
+class Branch(NamedTuple):
+    """A residual branch: a norm, two products, and between them attention, or GELU with the bias `inner`.
+
+    keys, values: the cache of an attention; None for a hidden layer.
+    """
+
+    norm: Params
+    first: Product
+    second: Product
+    inner: Array | None = None
+    keys: Array | None = None
+    values: Array | None = None
+
+
+class Decoder:
+    """Computes rows on this rank's layers. pages: of the cache, 16 positions each."""
+
+    def __init__(self, restored: Restored, pages: int):
+        self.tp, self.by_tanh = restored.mesh.tp, restored.identity.get("gelu") == "tanh"
+        layers = {layer.name: params for layer, params in zip(restored.model.layers, restored.params, strict=True)}
+        params = {name: {key: _of_f32(x) for key, x in one.items()} for name, one in layers.items() if one}
+        self.embedding, self.norm = _copied(params.get("embedding", {})), _copied(params.get("head/norm", {}))
+        branches = [name.rpartition("/")[0] for name in params if name.endswith(("/qkv", "/up"))]
+        heads = restored.identity["heads"] // self.tp.size
+        weights = iter(_packed(_weights(params, branches)))
+        self.branches = [_branch(name, params, weights, heads, pages, self.tp) for name in branches]
+        self.scores = Product(next(weights)) if "head" in params else None
+        self._shared = np.empty(0, F32)
+        self._normalised, self._moments = np.empty((0, 0), F32), (np.empty(0, F32), np.empty(0, F32))
+
+    def embed(self, rows: Rows) -> Array:
+        """Return the first layer's activations."""
+        table, places = self.embedding["token"], self.embedding["position"]
+        x = ops.embed_into(memory.empty((len(rows.tokens), places.shape[1]), F32), rows.tokens, table, self.tp.rank * len(table))
+        if self.tp.rank == 0:
+            x += places[rows.positions]
+        return self.tp.allreduce(x) if self.tp.size > 1 else x
+
+    def run(self, x: Array, rows: Rows) -> Array:
+        """Add the branches to x, in place. Returns x."""
+        for branch in self.branches:
+            y = branch.first(self._normal(x, branch.norm))
+            if branch.keys is None:
+                ops.bias_gelu_into.unchecked(y, memory.empty(y.shape, F32), branch.inner, self.by_tanh)
+            else:
+                y = self._attend(y, branch, rows)
+            ops.fold_into.unchecked(x, self._summed(branch.second(y)), "sum")
+        return x
+
+    def score(self, x: Array, rows: Rows) -> Array:
+        """Return the scores of all tokens after each row of `ends`, (ends, tokens)."""
+        assert self.scores is not None
+        mine = self.scores(self._normal(x[rows.ends], self.norm))
+        if self.tp.size == 1:
+            return mine
+        parts = np.empty((self.tp.size, *mine.shape), F32)
+        parts[self.tp.rank] = mine
+        return self.tp.allgather(parts).transpose(1, 0, 2).reshape(len(mine), -1)
+
+    def _attend(self, x: Array, branch: Branch, rows: Rows) -> Array:
+        y = memory.empty((len(x), x.shape[1] // 3), F32)
+        return ops.paged_attention_into.unchecked(y, branch.keys, branch.values, x, rows.slots, rows.positions, rows.tables)
+
+    def _normal(self, x: Array, norm: Params) -> Array:
+        """Return the norm's result, in the memory of the last one. Steps of the same texts have as many rows as the last."""
+        if self._normalised.shape != x.shape:
+            self._normalised, self._moments = memory.empty(x.shape, F32), (np.empty(len(x), F32), np.empty(len(x), F32))
+        return ops.layer_norm_into.unchecked(self._normalised, *self._moments, x, norm["weight"], norm.get("bias"))
+
+    def _summed(self, x: Array) -> Array:
+        """Return the sum of the ranks' x."""
+        if self.tp.size == 1:
+            return x
+        if x.nbytes <= AT_ONCE:
+            return self.tp.allreduce(x)
+        if self._shared.size < x.size:
+            self._shared = self.tp.symmetric_empty(x.size)
+        summands = self._shared[: x.size].reshape(x.shape)
+        summands[...] = x
+        return self.tp.allreduce(summands)
+
+
+def _copied(params: Params) -> Params:
+    """Return copies, so that the memory of the restored parameters can be freed."""
+    return {key: x.copy() for key, x in params.items()}
+
+
+def _of_f32(x: Any) -> Any:
+    """Return a parameter in f32; a matrix that is a function stays one."""
+    return x if callable(x) else np.asarray(x, F32)
+
+
+def _weights(params: dict[str, Params], branches: Iterable[str]) -> list[Any]:
+    """Return the matrices of products in the order of their use, each (inputs, outputs) or a function."""
+    found = []
+    for name in branches:
+        first, second = ("qkv", "out") if f"{name}/qkv" in params else ("up", "down")
+        found += [_turned(params[f"{name}/{first}"]["weight"]), params[f"{name}/{second}"]["weight"]]
+    return found + ([_turned(params["head"]["token"])] if "head" in params else [])
+
+
+def _turned(weight: Any) -> Any:
+    return weight if callable(weight) else weight.T
+
+
+def _packed(weights: list[Any]) -> list[Multiply]:
+    """Return what multiplies with each matrix: packed, one behind the other in memory that begins with a cache line."""
+    arrays = [one for one in weights if not callable(one)]
+    sizes = [k * padded(n) for k, n in (weight.shape for weight in arrays)]
+    ends = np.cumsum(sizes, dtype=np.int64)
+    flat = memory.empty((sum(sizes),), F32)
+    parts = (ops.pack_into(flat[end - size : end], one) for one, size, end in zip(arrays, sizes, ends, strict=True))
+    return [one if callable(one) else _multiplying(next(parts), one.shape[1]) for one in weights]
+
+
+def _multiplying(packed: Array, columns: int) -> Multiply:
+    def multiply(x: Array, bias: Array | None) -> Array:
+        return ops.packed_product_into.unchecked(memory.empty((len(x), columns), F32), x, packed, bias)
+
+    return multiply
+
+
+def _branch(name: str, params: dict[str, Params], weights, heads: int, pages: int, tp: Communicator) -> Branch:
+    attends = f"{name}/qkv" in params
+    norm = _copied(params[f"{name}/norm"])
+    first, second = (params[f"{name}/{one}"]["bias"].copy() for one in (("qkv", "out") if attends else ("up", "down")))
+    products = Product(next(weights), first if attends else None), Product(next(weights), second)
+    if tp.rank > 0:
+        products = products[0], products[1]._replace(bias=None)  # the ranks' sums have it once
+    if not attends:
+        return Branch(norm, *products, inner=first)
+    each = len(first) // (3 * heads)
+    keys, values = memory.empty((pages, heads, each, PAGE), F32), memory.empty((pages, heads, PAGE, padded(each)), F32)
+    return Branch(norm, *products, keys=keys, values=values)

@@ -1,0 +1,124 @@
+"""Models from checkpoints, ready to compute: whole, or the part that this rank has in a mesh."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from types import SimpleNamespace
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from hpcai import ops
+from hpcai.checkpoint import boxes, finding, format, weights
+from hpcai.checkpoint.format import Laid, Opened
+from hpcai.comm import threads
+from hpcai.comm.alike import alike
+from hpcai.core.xp import DTYPES, Array
+from hpcai.data import older
+from hpcai.errors import CheckpointError, UsageError
+from hpcai.nn import losses, models, quantised, rounding, table
+from hpcai.nn.layers import Params
+from hpcai.nn.models import Model
+from hpcai.parallel import mesh as meshes
+from hpcai.parallel import tensor
+from hpcai.parallel.division import divide
+from hpcai.parallel.mesh import Mesh
+from hpcai.parallel.pipeline import Stages
+
+
+class Restored(NamedTuple):
+    """A checkpoint's model, ready to compute. Any mesh may have written it.
+
+    model: this rank's part of it. params: for each layer its parameters by name, f32 or f64; not to be written; matrices of a
+    quantised model are functions (nn.layers.Multiply). encoding: what
+    training did to the data: `shape`, `classes`, `scale`, `shift`, `context`, `features` and `class_weights` as in data.Dataset;
+    for tables also `columns`, and `label`, which names the classes or gives the unit of a quantity. identity: the options that
+    make the model, such as layers and width. path, digest: the checkpoint's. mesh: the ranks that share the model; stages: this
+    rank's layers as parallel.pipeline takes them.
+    """
+
+    model: Model
+    params: Sequence[Params]
+    encoding: dict[str, Any]
+    identity: dict[str, Any]
+    digest: str
+    path: str
+    mesh: Mesh
+    stages: Stages
+
+    @property
+    def dtype(self) -> np.dtype:
+        """The dtype of parameters and of samples that are not tokens."""
+        return np.dtype(np.float64 if self.identity["dtype"] == "f64" else np.float32)
+
+
+def restore(
+    path: str | Opened, mesh: Mesh | None = None, model: Model | Callable[[dict[str, Any]], Model] | None = None
+) -> Restored:
+    """Return the model of a checkpoint. With a mesh collective; all its ranks get the same checkpoint.
+
+    Args:   path: a run's folder, a folder of checkpoints, or a checkpoint (step-N); or the URL of one of these. Of several
+                checkpoints the newest complete one is read. Or a checkpoint that was opened, on all ranks.
+            mesh: the ranks that share the model, by data, tensors and stages. None: this process has all of it, without MPI.
+            model: the whole model, where it was none of hpcai's own, or a function of the encoding that returns it.
+    Raises: CheckpointError if there is no checkpoint, it is damaged, or has another model; UsageError if the model cannot be
+            divided as the mesh says. On all ranks alike.
+    Cost:   a rank reads its own part alone; of a quantised model all levels.
+    """
+    mesh = mesh or meshes.mesh(threads.alone(), meshes.Sizes())
+    source = path if isinstance(path, Opened) else Opened(*mesh.world.on_root(lambda: _found(str(path))))
+    if "inputs" not in source.meta:
+        source.meta = mesh.world.on_root(lambda: older.completed(source.meta, source.path))
+    identity, encoding = source.meta["identity"], source.meta["inputs"] | (source.meta.get("encoding") or {})
+    if mesh.tp.size > 1 and (name := identity["model"]) != "gpt":
+        raise UsageError(f"--mesh: tensor parallelism is for gpt, and {source.path} has the model {name}; take dp=N or pp=N")
+    whole = model(encoding) if callable(model) else model or _built(source, identity, encoding, mesh)
+    if "quantized" in identity:
+        return _quantised(source, whole, encoding, mesh)
+    dtype = np.dtype(np.float64 if identity["dtype"] == "f64" else np.float32)
+    stored = np.dtype(DTYPES[identity["dtype"]])
+    if stored.itemsize == 2:
+        whole = rounding.rounding(whole, stored)
+    x = np.zeros((1, *encoding["shape"]), np.int64 if encoding["context"] else dtype)
+    stages, _ = divide(whole, mesh, x, dtype)
+    flat = alike(mesh.world, lambda: _filled(source, stages.model, whole, dtype))
+    if stored.itemsize == 2:
+        ops.cast_into(flat, ops.cast_into(np.empty(flat.size, stored), flat))
+    params = models.per_layer(stages.model, flat)
+    return Restored(stages.model, params, encoding, identity, format.digest(source.path), source.path, mesh, stages)
+
+
+def _quantised(source: Opened, whole: Model, encoding: dict[str, Any], mesh: Mesh) -> Restored:
+    """Return this rank's part of a quantised model, for which it reads all levels. Raises: UsageError, CheckpointError."""
+    identity = source.meta["identity"]
+    x = np.zeros((1, *encoding["shape"]), np.int64 if encoding["context"] else np.float32)
+    stages, _ = divide(whole, mesh, x, np.dtype(np.float32))
+    group = identity.get("group", 0)
+    params = alike(mesh.world, lambda: quantised.per_layer(stages.model, whole, weights.arrays_of(source), group))
+    return Restored(stages.model, params, encoding, identity, format.digest(source.path), source.path, mesh, stages)
+
+
+def _found(path: str) -> tuple[Any, str, dict[str, Any]]:
+    found = finding.newest(path)
+    return found.place, found.name, found.manifest
+
+
+def _built(source: Opened, identity: dict[str, Any], encoding: dict[str, Any], mesh: Mesh) -> Model:
+    """Return the whole model, or this rank's tensor-parallel part of it, from the options that made it."""
+    if encoding["own_model"]:
+        raise CheckpointError(f"{source.path} has {identity['model']}, a model that is not hpcai's own; give that model too")
+    inputs = (encoding["features"],) if encoding["features"] else tuple(encoding["shape"])
+    made = table.build(SimpleNamespace(**identity), inputs, encoding["classes"], tensor.split(mesh.tp))
+    weights = encoding["class_weights"]
+    return made if weights is None else made._replace(loss=losses.softmax_cross_entropy(weights))
+
+
+def _filled(source: Opened, model: Model, whole: Model, dtype: np.dtype) -> Array:
+    """Return the parameters of `model`, a part of `whole`, from the checkpoint. Raises: CheckpointError."""
+    mine = Laid(model.layout.size, tuple(boxes.part(*one) for one in models.pieces(model, whole)))
+    shapes = {name: tuple(shape) for name, shape in source.meta["identity"]["parameters"]}
+    if other := next((part.name for part in mine.parts if shapes.get(part.name) != part.shape), None):
+        raise CheckpointError(f"{source.path} has no parameter {other} as model {whole.name} has it")
+    flat = np.zeros(mine.size, dtype)
+    format.fill(flat, "params", mine, [slice(0, mine.size)], source)
+    return flat

@@ -1,0 +1,55 @@
+"""Matrices that are mostly zero are multiplied by the sparse kernel."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+
+from hpcai import ops
+from hpcai.core.xp import Array
+from hpcai.inference.model import Restored
+from hpcai.nn.layers import Layer, Multiply, buffer
+from hpcai.ops.pruned import STRIP, pack_pruned
+
+DENSITY = 1 / 8
+"""The largest share of weights that are not 0 for which the sparse kernel is used (bench/results/smaller.md): for one row it is
+several times as fast then, and for many rows as fast.
+"""
+
+SMALLEST = 1 << 15
+"""The least number of weights of a matrix for it. In smaller ones a call takes longer than what it saves."""
+
+
+def is_sparse(weight: Any) -> bool:
+    """Return whether a matrix is multiplied by the sparse kernel."""
+    return (
+        not callable(weight)
+        and weight.dtype == np.float32
+        and min(weight.shape) >= STRIP
+        and weight.size >= SMALLEST
+        and np.count_nonzero(weight) <= DENSITY * weight.size
+    )
+
+
+def quick(restored: Restored) -> Restored:
+    """Return the model for forward passes alone, with the sparse kernel where it pays."""
+    return restored._replace(params=[_quick(*one) for one in zip(restored.model.layers, restored.params, strict=True)])
+
+
+def _quick(layer: Layer, params: Any) -> Any:
+    if not layer.matrix or not is_sparse(params[layer.matrix]):
+        return params
+    weight = params[layer.matrix]
+    return params | {layer.matrix: multiplying(weight.T if layer.transposed else weight)}
+
+
+def multiplying(weight: Array) -> Multiply:
+    """Return the function that multiplies rows with a matrix (k, n) of which most is 0."""
+    packed, (k, n) = pack_pruned(weight), weight.shape
+
+    def multiply(x: Array, bias: Array | None) -> Array:
+        rows = np.ascontiguousarray(x).reshape(len(x), k)  # the verb's own check would look at all steps again
+        return ops.pruned_product_into.unchecked(buffer((len(x), n), x), rows, *packed, bias)
+
+    return multiply

@@ -1,0 +1,98 @@
+"""The metrics of a run: a file of JSON lines, one per step."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Iterable
+from pathlib import Path
+from time import perf_counter
+from typing import Any
+
+from hpcai.core import strict_json
+from hpcai.monitor.append import Appended
+
+FLUSH_S = 1.0
+
+KEPT_STEPS = 8192
+"""How many of the last steps every rank keeps in memory, more than a run makes between two flushes. If rank 0 dies, the next
+rank 0 writes the lines that are missing in the file.
+"""
+
+TAIL_BYTES = 1 << 16
+"""How many bytes at a file's end are first searched for its last step."""
+
+
+class Metrics(Appended):
+    """The metrics file of a run. When a run resumes, lines of steps after `after_step` are cut off. Then those records of `owed`,
+    which hold the last steps up to there, are written that the file lacks.
+    """
+
+    def __init__(self, path: Path, after_step: int, owed: Iterable[dict[str, Any]] = ()):
+        super().__init__(path)
+        self.after_step, self._owed, self._begun = after_step, list(owed), False
+        self.flushed = perf_counter()
+
+    def open(self) -> None:
+        """Open the file; the first time cut off and add lines as above. Raises: OSError if the file cannot be opened."""
+        if self._begun:
+            super().open()
+            return
+        kept, last = _kept(self.path, self.after_step) if self.after_step and self.path.is_file() else (0, 0)
+        super().open()
+        if kept:
+            os.truncate(self.path, kept)
+        else:
+            self.path.open("wb").close()
+        self._waiting[:0] = b"".join(_line(record) for record in self._owed if record["step"] > last)
+        self._begun = True
+
+    def write(self, record: dict[str, Any]) -> None:
+        """Add one line. Lines are flushed about once a second, when a line is added."""
+        self.add(_line(record))
+        if perf_counter() - self.flushed > FLUSH_S:
+            self.flush()
+
+    def flush(self) -> None:
+        """Flush as above, and note when."""
+        self.flushed = perf_counter()
+        super().flush()
+
+
+def _line(record: dict[str, Any]) -> bytes:
+    return strict_json.dumps(record).encode() + b"\n"
+
+
+def _kept(path: Path, after_step: int) -> tuple[int, int]:
+    """Return where the last complete line of a step up to `after_step` ends, in bytes, and its step; (0, 0) if there is none.
+    The search begins at the end, since a long run has a long file.
+    """
+    with path.open("rb") as file:
+        size, tail = file.seek(0, os.SEEK_END), TAIL_BYTES
+        while True:
+            begin, end = file.seek(max(0, size - tail)), size
+            lines_there = file.read(size - begin).splitlines(keepends=True)
+            for line in reversed(lines_there[1 if begin else 0 :]):  # the first line may be incomplete
+                step = _step(line) if line.endswith(b"\n") else None
+                if step is not None and step <= after_step:
+                    return end, step
+                end -= len(line)
+            if not begin:
+                return 0, 0
+            tail *= 4
+
+
+def _step(line: bytes) -> int | None:
+    """Return the step of a line of metrics; None if the line is not valid."""
+    try:
+        return int(json.loads(line)["step"])
+    except (ValueError, TypeError, KeyError):
+        return None
+
+
+def lines(path: Path) -> list[str]:
+    """Return the complete lines of a metrics file. A last line that a crash cut short is left out."""
+    if not path.exists():
+        return []
+    with path.open(encoding="utf-8") as file:
+        return [line for line in file if line.endswith("}\n")]

@@ -1,0 +1,262 @@
+"""The verbs that have a CUDA kernel; compiled.py makes the kernels of the text in kernels/cuda.
+
+The heads of the .cu files say what kernels take. A C++ `long` is an int here, a `double` a float. All other numbers
+are numpy's, of just the right size.
+Kernels run on the current device and stream, and nothing waits for them.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import numpy as np
+
+from hpcai.core.xp import DTYPES, Array, namespace
+from hpcai.ops.gpu import compiled
+from hpcai.ops.gpu.device import address, enable_peer_access
+from hpcai.ops.native import OPERATIONS
+from hpcai.ops.reference import layers
+
+KERNELS: dict[str, Callable[..., Any]] = {}
+"""Verb's name -> the function that launches its kernel, with the verb's own arguments, which the door has checked.
+
+Values of indices are not checked, since that would wait for the device: a kernel must not read or write beside its arrays.
+"""
+
+THREADS = 256
+"""Threads of a block."""
+
+BLOCKS = 8
+"""Blocks that one multiprocessor works on at a time."""
+
+SHORT = {dtype: name for name, dtype in DTYPES.items()}
+NULL = 0
+"""The address that stands for no array."""
+
+
+@functools.cache
+def _resident(xp: Any, device: int) -> int:
+    return BLOCKS * xp.cuda.Device(device).attributes["MultiProcessorCount"]
+
+
+def launch(like: Array, file: str, name: str, threads: int, *arguments: Any, block: int = THREADS) -> None:
+    """Run a kernel with arrays of the library of `like`. threads: how many have something to do; fewer take several turns."""
+    if threads > 0:
+        xp = namespace(like)
+        device = xp.cuda.Device().id
+        for x in arguments:  # cupy does this for its own kernels, but not for raw ones
+            if isinstance(x, xp.ndarray) and (peer := x.data.device_id) != device and not enable_peer_access(xp, peer):
+                raise ValueError(
+                    f"expected arrays on the current GPU {device} or a peer of it, got one on GPU {peer}; "
+                    f"call cupy.cuda.Device({peer}).use() in this thread first"
+                )
+        blocks = min(-(-threads // block), _resident(xp, device) * THREADS // block)
+        compiled.kernel(xp, device, file, name)((blocks,), (block,), arguments)
+
+
+def launch_rows(like: Array, file: str, name: str, rows: int, columns: int, *arguments: Any) -> None:
+    """The same for a kernel whose blocks take a row each, and whose threads take four columns at a time."""
+    block = max(32, min(THREADS, -(-columns // 128) * 32))
+    launch(like, file, name, rows * block, *arguments, block=block)
+
+
+def kernel(verb: Callable[..., Any]) -> Callable[..., Any]:
+    """Enter a function into KERNELS, under its name."""
+    KERNELS[verb.__name__] = verb
+    return verb
+
+
+def _pieces(x: Array) -> int:
+    """The number of threads that hold x in 16 bytes each, and one more for an array that begins between two such pieces."""
+    return x.nbytes // 16 + 1 if x.size else 0
+
+
+# fold.cu
+
+
+@kernel
+def fold_into(acc: Array, x: Array, op: str) -> Array:  # noqa: D103
+    launch(acc, "fold.cu", f"fold_{SHORT[x.dtype]}", _pieces(acc), acc, x, acc.size, np.int32(OPERATIONS[op]))
+    return acc
+
+
+@kernel
+def cast_into(out: Array, x: Array) -> Array:  # noqa: D103
+    name = f"narrow_{SHORT[out.dtype]}" if out.itemsize == 2 else f"widen_{SHORT[x.dtype]}"
+    launch(out, "fold.cu", name, _pieces(max(out, x, key=lambda array: array.itemsize)), out, x, out.size)
+    return out
+
+
+@kernel
+def cast_keeping_into(out: Array, x: Array, memory: Array) -> Array:  # noqa: D103
+    launch(out, "fold.cu", f"cast_keeping_{SHORT[out.dtype]}", _pieces(x), out, x, memory, x.size)
+    return out
+
+
+@kernel
+def widen_scaled_into(out: Array, x: Array, weight: float, add: bool) -> Array:  # noqa: D103
+    name = f"{'add' if add else 'put'}_scaled_{SHORT[x.dtype]}"
+    launch(out, "fold.cu", name, _pieces(out), out, x, out.size, np.float32(weight))
+    return out
+
+
+@kernel
+def divide_into(x: Array, divisor: int) -> Array:  # noqa: D103
+    launch(x, "fold.cu", f"divide_{SHORT[x.dtype]}", _pieces(x), x, int(divisor), x.size)
+    return x
+
+
+@kernel
+def fold_ranks_into(targets: Sequence[Array], sources: Sequence[Array], op: str, divisor: int) -> None:  # noqa: D103
+    first = sources[0]
+    outs, xs = (_table(first, *map(address, arrays)) for arrays in (targets, sources))
+    name, counts = f"fold_ranks_{SHORT[first.dtype]}", (np.int32(len(targets)), np.int32(len(sources)))
+    code = np.int32(OPERATIONS[op])
+    launch(first, "fold.cu", name, _pieces(first), outs, counts[0], xs, counts[1], code, int(divisor), 0, first.size)
+
+
+def _table(like: Any, *numbers: int) -> Array:
+    """Numbers on the device of `like`, such as addresses: gradients lie where they lay, so one copy serves all steps."""
+    return _numbers(namespace(like), like.device.id, *numbers)
+
+
+@functools.lru_cache(4096)
+def _numbers(xp: Any, device: int, *numbers: int) -> Array:
+    made = xp.asarray(np.array(numbers, np.uint64))
+    xp.cuda.get_current_stream().synchronize()  # later calls may be on other streams
+    return made
+
+
+# codecs.cu
+
+
+@kernel
+def encode_blocks_into(scales: Array, packed: Array, x: Array, form: str, memory: Array | None, key: int | None) -> Array:
+    """As the verb. The number of blocks that are not finite stays on the device."""
+    bad = namespace(x).zeros(1, np.uint32)
+    rounding = np.bool_(key is not None), np.uint32(key or 0)
+    kept = NULL if memory is None else memory
+    launch(x, "codecs.cu", f"encode_{form}", 32 * scales.size, x, kept, x.size, scales, packed, *rounding, bad)
+    return bad[0]
+
+
+@kernel
+def decode_blocks_into(out: Array, scales: Array, packed: Array, form: str, weight: float) -> Array:  # noqa: D103
+    launch(out, "codecs.cu", f"decode_{form}", 32 * scales.size, out, out.size, scales, packed, np.float32(weight))
+    return out
+
+
+@kernel
+def add_blocks_into(acc: Array, scales: Array, packed: Array, form: str, weight: float) -> Array:  # noqa: D103
+    launch(acc, "codecs.cu", f"add_{form}", 32 * scales.size, acc, acc.size, scales, packed, np.float32(weight))
+    return acc
+
+
+# integers.cu
+
+
+@kernel
+def block_tops_into(tops: Array, x: Array, memory: Array) -> Array:  # noqa: D103
+    launch(x, "integers.cu", "block_tops", 32 * tops.size, tops, x, memory, x.size)
+    return tops
+
+
+@kernel
+def encode_lanes_into(lanes: Array, scales: Array, memory: Array, limit: int) -> Array:  # noqa: D103
+    name = f"encode_u{8 * lanes.itemsize}"
+    launch(lanes, "integers.cu", name, 32 * scales.size, lanes, scales, memory, memory.size, np.int32(limit))
+    return lanes
+
+
+@kernel
+def decode_lanes_into(out: Array, lanes: Array, scales: Array, limit: int, ranks: int) -> Array:  # noqa: D103
+    unit = np.int32(ranks * limit), np.float32(1) / np.float32(ranks)
+    launch(out, "integers.cu", f"decode_u{8 * lanes.itemsize}", 32 * scales.size, out, lanes, scales, out.size, *unit)
+    return out
+
+
+@kernel
+def add_fixed_into(sums: Array, x: Array, exponent: int) -> Array:  # noqa: D103
+    launch(sums, "integers.cu", "add_fixed", _pieces(x), sums, x, x.size, 2.0**-exponent)
+    return sums
+
+
+@kernel
+def from_fixed_into(out: Array, sums: Array, exponent: int) -> Array:  # noqa: D103
+    launch(out, "integers.cu", "from_fixed", _pieces(out), out, sums, out.size, 2.0**exponent)
+    return out
+
+
+# select.cu
+
+SEARCH, TILE = 3 * 2048 + 6, 4096
+"""Unsigned numbers of a search, and elements of a tile."""
+
+
+@kernel
+def largest(x: Array, k: int, memory: Array | None) -> tuple[Array, Array]:  # noqa: D103
+    xp, n = namespace(x), x.size
+    if n >= 2**32:
+        raise ValueError(f"top-k wants fewer than 2**32 elements, got {n}")
+    index, value = xp.empty(k, np.uint32), xp.empty(k, np.float32)
+    if k == 0:
+        if memory is not None:
+            memory += x
+        return index, value
+    search, tiles = xp.zeros(SEARCH, np.uint32), xp.empty(-(-n // TILE), np.uint64)
+    where = x if memory is None else memory
+    for level in range(3):
+        kept = NULL if memory is None else memory
+        launch(x, "select.cu", "find_largest", _pieces(x), search, x, kept, n, k, np.int32(level))
+    launch(x, "select.cu", "count_chosen", THREADS * tiles.size, search, where, tiles, n)
+    launch(x, "select.cu", "write_chosen", THREADS * tiles.size, search, where, tiles, n, index, value)
+    return index, value
+
+
+@kernel
+def scatter_add_into(acc: Array, index: Array, value: Array, weight: float) -> Array:  # noqa: D103
+    launch(acc, "select.cu", "scatter_add", index.size, acc, acc.size, index, value, index.size, np.float32(weight))
+    return acc
+
+
+@kernel
+def scatter_zero_into(out: Array, index: Array) -> Array:  # noqa: D103
+    launch(out, "select.cu", "scatter_zero", index.size, out, out.size, index, index.size)
+    return out
+
+
+@kernel
+def gather_rows_into(rows: Array, x: Array, index: Array) -> Array:  # noqa: D103
+    launch(x, "select.cu", "gather_rows", rows.size, rows, x, x.size, index, *rows.shape)
+    return rows
+
+
+@kernel
+def scatter_add_rows_into(x: Array, rows: Array, index: Array, weight: float) -> Array:  # noqa: D103
+    launch(x, "select.cu", "scatter_add_rows", rows.size, x, x.size, rows, index, *rows.shape, np.float32(weight))
+    return x
+
+
+@kernel
+def scatter_zero_rows_into(x: Array, index: Array, width: int) -> Array:  # noqa: D103
+    launch(x, "select.cu", "scatter_zero_rows", index.size * width, x, x.size, index, index.size, int(width))
+    return x
+
+
+# orthonormal.cu
+
+MOST_COLUMNS = 8
+
+
+@kernel
+def orthonormalise_into(p: Array, lengths: Sequence[int]) -> Array:
+    """As the verb. Wider matrices go one by one."""
+    columns = p.shape[1]
+    if columns > MOST_COLUMNS:
+        return layers.orthonormalise_into(p, lengths)
+    begin = _table(p, *layers.starts(lengths, len(p)))
+    name, count = f"orthonormalise_{4 if columns <= 4 else MOST_COLUMNS}", len(lengths)
+    launch(p, "orthonormal.cu", name, THREADS * count, p, begin, count, np.int32(columns))
+    return p

@@ -1,0 +1,282 @@
+"""The CUDA kernels of layers and optimizers, by their verbs' names; see launches.py. They are for f32: cuda.py gives f64 to the
+specifications.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import sqrt
+from typing import Any
+
+import numpy as np
+
+from hpcai.core.xp import Array, namespace
+from hpcai.ops.gpu.launches import NULL, THREADS, _pieces, kernel, launch, launch_rows
+from hpcai.ops.reference import rows
+
+SINGLE: set[str] = set()
+"""Verbs whose kernel is for f32 alone."""
+
+ROWS_OF_PART, SQUARES_OF_PART = 128, 16384
+"""Rows whose sums of columns are one part of the whole sum, and elements whose squares are."""
+
+
+def single(verb: Callable[..., Any]) -> Callable[..., Any]:
+    """Enter a function into KERNELS and SINGLE."""
+    SINGLE.add(verb.__name__)
+    return kernel(verb)
+
+
+def _floats(*values: float) -> tuple[np.float32, ...]:
+    return tuple(map(np.float32, values))
+
+
+# optimizers.cu
+
+
+@single
+def sgd_into(p: Array, g: Array, *rates: float) -> None:  # noqa: D103
+    launch(p, "optimizers.cu", "sgd", _pieces(p), p, g, p.size, *_floats(*rates))
+
+
+@single
+def momentum_into(p: Array, g: Array, m: Array, *rates: float) -> None:  # noqa: D103
+    launch(p, "optimizers.cu", "momentum", _pieces(p), p, g, m, p.size, *_floats(*rates))
+
+
+@single
+def nesterov_into(p: Array, g: Array, m: Array, *rates: float) -> None:  # noqa: D103
+    launch(p, "optimizers.cu", "nesterov", _pieces(p), p, g, m, p.size, *_floats(*rates))
+
+
+@single
+def adam_into(  # noqa: D103
+    p: Array, g: Array, m: Array, v: Array, lr: float, beta1: float, beta2: float, *more: float
+) -> None:
+    eps, fix1, fix2, scale, decay, decoupled = more
+    rates = lr, beta1, beta2, 1 - beta1, 1 - beta2, eps, fix1, fix2, scale, *((0.0, decay) if decoupled else (decay, 0.0))
+    launch(p, "optimizers.cu", "adam", _pieces(p), p, g, m, v, p.size, *_floats(*rates))
+
+
+@single
+def lamb_direction_into(  # noqa: D103
+    u: Array, p: Array, g: Array, m: Array, v: Array, beta1: float, beta2: float, *more: float
+) -> tuple[Array, Array]:
+    rates = _floats(beta1, beta2, 1 - beta1, 1 - beta2, *more)
+    launch(p, "optimizers.cu", "lamb_direction", _pieces(p), u, p, g, m, v, p.size, *rates)
+    return sum_of_squares(p), sum_of_squares(u)
+
+
+@single
+def lamb_step_into(p: Array, u: Array, step: Any) -> None:
+    """As the verb. A step that follows from norms is on the device already, and stays there."""
+    there = namespace(p).full((), step, np.float32) if isinstance(step, float) else step.astype(np.float32)
+    launch(p, "optimizers.cu", "lamb_step", _pieces(p), p, u, p.size, there)
+
+
+@kernel
+def sum_of_squares(x: Array) -> Array:
+    """As the verb; the sum stays on the device."""
+    parts = namespace(x).zeros(-(-x.size // SQUARES_OF_PART) + 1, np.float64)
+    name = f"sum_of_squares_f{8 * x.itemsize}"
+    launch(x, "optimizers.cu", name, THREADS * (parts.size - 1), parts[1:], x, x.size)
+    launch(x, "optimizers.cu", "total", 1, parts, parts[1:], parts.size - 1)
+    return parts[0]
+
+
+# rows.cu
+
+
+@single
+def relu_into(out: Array, x: Array) -> Array:  # noqa: D103
+    launch(out, "rows.cu", "relu", _pieces(x), out, x, x.size)
+    return out
+
+
+@single
+def relu_backward_into(dx: Array, dy: Array, y: Array) -> Array:  # noqa: D103
+    launch(dx, "rows.cu", "relu_backward", _pieces(y), dx, dy, y, y.size)
+    return dx
+
+
+@single
+def gelu_into(out: Array, x: Array) -> Array:  # noqa: D103
+    launch(out, "rows.cu", "gelu", _pieces(x), out, x, x.size)
+    return out
+
+
+@single
+def gelu_backward_into(dx: Array, dy: Array, x: Array) -> Array:  # noqa: D103
+    launch(dx, "rows.cu", "gelu_backward", _pieces(x), dx, dy, x, x.size)
+    return dx
+
+
+@single
+def bias_gelu_into(y: Array, slope: Array, bias: Array, by_tanh: bool) -> Array:  # noqa: D103
+    launch_rows(y, "rows.cu", "bias_gelu", *y.shape, y, slope, bias, *y.shape, by_tanh)
+    return y
+
+
+@single
+def layer_norm_into(y: Array, mean: Array, inverse: Array, x: Array, weight: Array, bias: Array | None) -> Array:  # noqa: D103
+    shift = NULL if bias is None else bias
+    launch_rows(y, "rows.cu", "layer_norm", *y.shape, y, mean, inverse, x, weight, shift, *y.shape, np.float32(rows.EPSILON))
+    return y
+
+
+@single
+def layer_norm_backward_into(  # noqa: D103
+    dx: Array, dy: Array, x: Array, mean: Array, inverse: Array, weight: Array, centred: bool
+) -> Array:
+    arrays = dx, dy, x, mean, inverse, weight
+    launch_rows(dx, "rows.cu", "layer_norm_backward", *dx.shape, *arrays, *dx.shape, np.bool_(centred))
+    return dx
+
+
+@single
+def row_max_into(top: Array, x: Array) -> Array:  # noqa: D103
+    launch_rows(x, "rows.cu", "row_max", *x.shape, top, x, *x.shape)
+    return top
+
+
+@single
+def exponentials_into(  # noqa: D103
+    out: Array, sums: Array, picked: Array, x: Array, top: Array, labels: Array, first: int
+) -> None:
+    launch_rows(x, "rows.cu", "exponentials", *x.shape, out, sums, picked, x, top, labels, *x.shape, int(first))
+
+
+@single
+def cross_entropy_backward_into(out: Array, sums: Array, labels: Array, first: int, scale: float) -> Array:  # noqa: D103
+    more = int(first), np.float32(scale)
+    launch_rows(out, "rows.cu", "cross_entropy_backward", *out.shape, out, sums, labels, *out.shape, *more)
+    return out
+
+
+@single
+def softmax_cross_entropy_into(dlogits: Array, logits: Array, labels: Array, scale: float) -> tuple[Array, Array]:  # noqa: D103
+    return _cross_entropy(dlogits, logits, labels, NULL, scale)
+
+
+@single
+def weighted_softmax_cross_entropy_into(  # noqa: D103
+    dlogits: Array, logits: Array, labels: Array, weights: Array, scale: float
+) -> tuple[Array, Array]:
+    return _cross_entropy(dlogits, logits, labels, weights, scale)
+
+
+def _cross_entropy(dlogits: Array, logits: Array, labels: Array, weights: Any, scale: float) -> tuple[Array, Array]:
+    xp, rows = namespace(logits), len(logits)
+    losses, right = xp.empty(rows, np.float64), xp.empty(rows, np.int64)
+    arrays = dlogits, logits, labels, weights, losses, right
+    launch_rows(logits, "rows.cu", "softmax_cross_entropy", *logits.shape, *arrays, *logits.shape, float(scale))
+    return losses.sum(), right.sum()
+
+
+@single
+def column_sums_into(sums: Array, x: Array) -> Array:  # noqa: D103
+    _by_parts(x, lambda parts: launch(x, "rows.cu", "column_sums", *_columns(x), parts, x, *x.shape, ROWS_OF_PART), sums)
+    return sums
+
+
+@single
+def multiply_and_sum_into(x: Array, by: Array, sums: Array) -> Array:  # noqa: D103
+    _by_parts(x, lambda parts: launch(x, "rows.cu", "multiply_and_sum", *_columns(x), x, by, parts, *x.shape, ROWS_OF_PART), sums)
+    return x
+
+
+@single
+def layer_norm_gradients_into(  # noqa: D103
+    dweight: Array, dbias: Array | None, dy: Array, x: Array, mean: Array, inverse: Array
+) -> None:
+    def work(of_weight: Array, of_bias: Any = NULL) -> None:
+        arrays = of_weight, of_bias, dy, x, mean, inverse
+        launch(x, "rows.cu", "layer_norm_gradients", *_columns(x), *arrays, *x.shape, ROWS_OF_PART)
+
+    _by_parts(x, work, *([dweight] if dbias is None else [dweight, dbias]))
+
+
+def _columns(x: Array) -> tuple[int]:
+    """The threads that sum columns: a block for 128 columns of a part."""
+    return (THREADS * -(-len(x) // ROWS_OF_PART) * -(-x.shape[1] // 128),)
+
+
+def _by_parts(x: Array, work: Callable[..., None], *sums: Array) -> None:
+    """work(an array for each of sums), whose rows are sums of parts of x's rows; then the sums of these."""
+    count = -(-len(x) // ROWS_OF_PART)
+    if count == 0:
+        for out in sums:
+            out[...] = 0
+    elif count == 1:
+        work(*sums)
+    else:
+        parts = [namespace(x).empty((count, x.shape[1]), np.float32) for _ in sums]
+        work(*parts)
+        for out, part in zip(sums, parts, strict=True):
+            column_sums_into(out, part)
+
+
+# sequence.cu
+
+
+@single
+def embed_into(y: Array, tokens: Array, table: Array, first: int, positions: Array | None) -> Array:  # noqa: D103
+    places, context = (NULL, 1) if positions is None else (positions, len(positions))
+    launch_rows(y, "sequence.cu", "embed", *y.shape, y, tokens, table, places, *y.shape, int(first), len(table), context)
+    return y
+
+
+@single
+def embed_gradients_into(dtable: Array, dpositions: Array | None, dy: Array, tokens: Array, first: int) -> None:  # noqa: D103
+    order = namespace(dy).argsort(tokens, kind="stable")
+    entries, columns = dtable.shape
+    begin = namespace(dy).empty(entries + 1, np.int64)
+    launch(dy, "sequence.cu", "starts", entries + 1, begin, tokens[order], tokens.size, int(first), entries)
+    launch_rows(dy, "sequence.cu", "embed_gradients", entries, columns, dtable, dy, order, begin, entries, columns)
+    if dpositions is not None:
+        shape = dpositions.shape
+        launch_rows(dy, "sequence.cu", "position_gradients", *shape, dpositions, dy, *shape, len(dy))
+
+
+@single
+def dropout_into(y: Array, x: Array, key: int, first: int, rate: float) -> Array:  # noqa: D103
+    numbers = np.uint64(key), np.uint64(first), np.uint64(round(rate * 2**32)), np.float32(1 / (1 - rate))
+    launch(y, "sequence.cu", "dropout", _pieces(x), y, x, x.size, *numbers)
+    return y
+
+
+# attention.cu
+
+
+@single
+def attention_into(y: Array, norms: Array, x: Array, heads: int) -> Array:  # noqa: D103
+    if y.shape[1] > WIDTHS[-1] * heads:
+        return rows.attention_into(y, norms, x, heads)
+    if y.size:
+        _attend("attention", norms, heads, y, y, norms, x)
+    return y
+
+
+@single
+def attention_backward_into(dx: Array, dy: Array, y: Array, norms: Array, x: Array, heads: int) -> Array:  # noqa: D103
+    if y.shape[1] > WIDTHS[-1] * heads:
+        return rows.attention_backward_into(dx, dy, y, norms, x, heads)
+    if dx.size:
+        along = namespace(x).empty_like(norms)
+        _attend("attention_queries", norms, heads, y, dx, along, dy, y, norms, x)
+        _attend("attention_keys", norms, heads, y, dx, dy, along, norms, x)
+    return dx
+
+
+def _attend(name: str, norms: Array, heads: int, y: Array, *arrays: Array) -> None:
+    """Launch an attention kernel of the least width that holds a head; blocks of 128 threads have 16 elements a thread."""
+    sequences, _, context = norms.shape
+    width = y.shape[1] // heads
+    held = next(size for size in WIDTHS if width <= size)
+    groups = -(-context // (128 * 16 // held)) * sequences * heads
+    shape = sequences, context, int(heads), width, np.float32(1 / sqrt(width))
+    launch(y, "attention.cu", f"{name}_{held}", 128 * groups, *arrays, *shape, block=128)
+
+
+WIDTHS = 32, 64, 128
+"""Widths of heads for which there are kernels; narrower ones are filled up."""

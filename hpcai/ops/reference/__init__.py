@@ -1,0 +1,1 @@
+"""Short reference implementations in plain numpy. Tests compare the fast kernels with them."""

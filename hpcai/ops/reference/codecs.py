@@ -1,0 +1,210 @@
+"""Reference implementations of the verbs of blocks.py, on arrays of any library. kernels/include/hpcai/blocks.hpp has the same in
+C++.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+
+from hpcai.core.xp import namespace
+
+BLOCK = 256
+LARGEST = {"int8": 127.0, "int4": 7.0, "fp8": 448.0}
+NOT_FINITE = {"int8": -128, "int4": -8, "fp8": 0x7F}
+"""The levels that stand for NaN."""
+
+SMALLEST_SCALE = 2.0**-126
+"""A block with a smaller scale counts as zero."""
+
+
+def encode_blocks_into(scales, packed, x, form, memory, key):
+    """A block's scale maps its largest magnitude to the largest level; for sign, the scale is the mean magnitude."""
+    xp = namespace(x)
+    with np.errstate(all="ignore"):
+        t = x if memory is None else x + memory
+        rows = in_blocks(t)
+        finite = xp.isfinite(rows)
+        if form == "sign":
+            s = _magnitude_sums(rows) / (_lengths(rows, x.size).astype(np.float32) * np.float32(2.0**-8))
+        else:
+            s = xp.where(finite, abs(rows), np.float32(0)).max(1) / np.float32(LARGEST[form])
+        s[s < np.float32(SMALLEST_SCALE)] = 0
+        level = _levels(rows, s, form, key)
+        bad = ~finite.all(1)
+        if form == "sign":
+            s[bad] = np.nan
+        scales[...] = s
+        packed[...] = _pack(level.reshape(-1)[: x.size], finite.reshape(-1)[: x.size], form)
+        if memory is not None:
+            memory[...] = t - decode_blocks_into(xp.empty_like(x), scales, packed, form, 1.0)
+    return bad.sum()
+
+
+def decode_blocks_into(out, scales, packed, form, weight, add=False):
+    """out = weight * scale * level, or out += that if `add`."""
+    with np.errstate(all="ignore"):
+        value = np.float32(weight) * (namespace(out).repeat(scales, BLOCK)[: out.size] * _unpack(packed, out.size, form))
+        out[...] = out + value if add else value
+    return out
+
+
+def add_blocks_into(acc, scales, packed, form, weight):
+    """acc += weight * scale * level."""
+    return decode_blocks_into(acc, scales, packed, form, weight, add=True)
+
+
+def select_above(x, threshold, room, memory):
+    """Indices and values of elements whose magnitude is at least `threshold`, and their number."""
+    if memory is not None:
+        memory += x
+        x = memory
+    index = namespace(x).flatnonzero(~(abs(x) < np.float32(threshold))).astype(np.uint32)
+    return index[:room], x[index[:room]], len(index)
+
+
+def largest(x, k, memory):
+    """The k elements of largest magnitude, by ascending index; of equal ones those of lowest index, NaN first."""
+    xp = namespace(x)
+    if memory is not None:
+        memory += x
+        x = memory
+    magnitude = abs(x)
+    index = xp.sort(xp.argsort(-xp.where(xp.isnan(magnitude), np.float32(np.inf), magnitude), kind="stable")[:k])
+    return index.astype(np.uint32), x[index]
+
+
+def scatter_add_into(acc, index, value, weight):
+    """acc[index] += weight * value; each index occurs once."""
+    acc[index] = acc[index] + np.float32(weight) * value
+    return acc
+
+
+def scatter_zero_into(out, index):
+    """out[index] = 0."""
+    out[index] = 0
+    return out
+
+
+def gather_rows_into(rows, x, index):
+    """rows[i] = row index[i] of x, with zeros behind the end of x."""
+    flat, places = rows.reshape(-1), _elements(index, rows.shape[1], x.size)
+    flat[: places.size] = x[places]
+    flat[places.size :] = 0
+    return rows
+
+
+def scatter_add_rows_into(x, rows, index, weight):
+    """Row index[i] of x += weight * rows[i]."""
+    places = _elements(index, rows.shape[1], x.size)
+    x[places] += np.float32(weight) * rows.reshape(-1)[: places.size]
+    return x
+
+
+def scatter_zero_rows_into(x, index, width):
+    """Row index[i] of x = 0."""
+    x[_elements(index, width, x.size)] = 0
+    return x
+
+
+def _elements(index, width, n):
+    """The places of the elements of ascending rows; only the last row of n elements can be shorter."""
+    places = (index[:, None].astype(np.int64) * width + namespace(index).arange(width)).reshape(-1)
+    return places[places < n]
+
+
+def random_bits(key, counter):
+    """32 bits, a function of key and counter (u32 arrays)."""
+    h = counter ^ np.uint32(key)
+    h = (h ^ h >> np.uint32(16)) * np.uint32(0x7FEB352D)
+    h = (h ^ h >> np.uint32(15)) * np.uint32(0x846CA68B)
+    return h ^ h >> np.uint32(16)
+
+
+def in_blocks(t):
+    """The elements as rows of BLOCK; zeros fill the last."""
+    padded = namespace(t).zeros(-(-t.size // BLOCK) * BLOCK, np.float32)
+    padded[: t.size] = t
+    return padded.reshape(-1, BLOCK)
+
+
+def _lengths(rows, n):
+    """How many elements each block has."""
+    xp = namespace(rows)
+    return xp.minimum(BLOCK, n - BLOCK * xp.arange(len(rows)))
+
+
+def _magnitude_sums(rows):
+    """Each row's sum of magnitudes divided by 256, which cannot overflow; sixteen partial sums fix the order of additions."""
+    rows = abs(rows) * np.float32(2.0**-8)
+    part = rows[:, :16]
+    for start in range(16, BLOCK, 16):
+        part = part + rows[:, start : start + 16]
+    for half in (8, 4, 2, 1):
+        part = part[:, :half] + part[:, half : 2 * half]
+    return part[:, 0]
+
+
+def _levels(rows, s, form, key):
+    xp = namespace(rows)
+    inverse = xp.where(s > 0, np.float32(1) / s, np.float32(0))[:, None].astype(np.float32)
+    y = rows * inverse
+    if form == "sign":
+        return xp.where(xp.signbit(rows), np.int8(-1), np.int8(1))
+    random = None if key is None else random_bits(key, xp.arange(rows.size, dtype=np.uint32)).reshape(rows.shape)
+    u = None if random is None else (random >> np.uint32(8)).astype(np.float32) * np.float32(2.0**-24)
+    if form == "fp8":
+        return _fp8(y, random, u)
+    top = np.float32(LARGEST[form])
+    y = xp.rint(y) if u is None else xp.clip(xp.floor(y + u), -top, top)
+    return xp.nan_to_num(y, nan=0.0, posinf=0.0, neginf=0.0).astype(np.int8)
+
+
+def _fp8(y, random, u):
+    """e4m3 by integers, which any library has: add random bits below the last bit of the mantissa, or round to nearest even, then
+    drop the lower bits.
+    """
+    xp, bits = namespace(y), y.view(np.uint32)
+    magnitude = bits & np.uint32(0x7FFFFFFF)
+    small, scaled = magnitude < np.uint32(121 << 23), abs(y) * np.float32(512)
+    if u is None:
+        more = np.uint32((1 << 19) - 1) + (magnitude >> np.uint32(20) & np.uint32(1))
+        subnormal = xp.rint(xp.where(small, scaled, np.float32(0)))
+    else:
+        more = random >> np.uint32(12)
+        subnormal = xp.floor(xp.where(small, scaled, np.float32(0)) + u)
+    normal = (magnitude - np.uint32(120 << 23) + more) >> np.uint32(20)
+    code = xp.minimum(xp.where(small, subnormal.astype(np.uint32), normal), np.uint32(0x7E))
+    return (code | (bits >> np.uint32(24) & np.uint32(0x80))).astype(np.uint8).view(np.int8)
+
+
+def _pack(level, finite, form):
+    xp = namespace(level)
+    if form == "sign":
+        return xp.packbits(level < 0, bitorder="little")
+    level = xp.where(finite, level, np.int8(NOT_FINITE[form]))
+    if form != "int4":
+        return level.view(np.uint8)
+    nibbles = xp.concatenate([level, xp.zeros(level.size % 2, np.int8)]).view(np.uint8) & np.uint8(15)
+    return nibbles[::2] | nibbles[1::2] << np.uint8(4)
+
+
+def _unpack(packed, n, form):
+    xp = namespace(packed)
+    if form == "sign":
+        return 1 - 2 * xp.unpackbits(packed, bitorder="little")[:n].astype(np.float32)
+    if form == "fp8":
+        return _from_fp8(packed)
+    if form == "int8":
+        level = packed.view(np.int8)
+    else:
+        both = xp.stack([packed & np.uint8(15), packed >> np.uint8(4)], 1).reshape(-1)[:n]
+        level = (both ^ np.uint8(8)).astype(np.int8) - np.int8(8)
+    return xp.where(level == NOT_FINITE[form], np.float32(np.nan), level.astype(np.float32))
+
+
+def _from_fp8(code):
+    xp = namespace(code)
+    exponent, mantissa = (code >> np.uint8(3) & np.uint8(15)).astype(np.int32), (code & np.uint8(7)).astype(np.float32)
+    value = xp.ldexp(mantissa + 8 * (exponent > 0), xp.maximum(exponent, 1) - 10)
+    value = xp.where(code & np.uint8(0x7F) == 0x7F, np.float32(np.nan), value)
+    return xp.where(code >= 128, -value, value).astype(np.float32)

@@ -1,0 +1,249 @@
+"""The verbs in a few lines each, on arrays of any library. Tests compare the fast implementations with these, bit for bit where
+the order of operations is fixed. On a device they run where there is no kernel yet (cuda.py), and results that are one number are
+arrays of no dimension there, so that nobody waits. The declarations in native.py and fused.py give shapes and dtypes.
+"""
+
+from __future__ import annotations
+
+from importlib import import_module
+from itertools import accumulate, pairwise
+
+import numpy as np
+
+from hpcai.core.xp import Array, namespace
+
+
+def fold_into(acc, x, op):
+    """acc = acc OP x; an x of 16 bits is widened first."""
+    xp = namespace(acc)
+    verb = {"sum": xp.add, "max": xp.maximum, "min": xp.minimum}[op]
+    with np.errstate(all="ignore"):
+        return verb(acc, x.astype(acc.dtype, copy=False), out=acc)
+
+
+def cast_into(out, x):
+    """out = x, rounded to nearest even."""
+    with np.errstate(all="ignore"):
+        out[...] = x.astype(out.dtype)
+    return out
+
+
+def cast_keeping_into(out, x, memory):
+    """out = x + memory in 16 bits; memory = x + memory - out."""
+    with np.errstate(all="ignore"):
+        memory += x
+        out[:] = memory
+        memory -= out.astype(np.float32)
+    return out
+
+
+def widen_scaled_into(out, x, weight, add):
+    """out = weight * x, or out += weight * x if `add`."""
+    with np.errstate(all="ignore"):
+        value = np.float32(weight) * x.astype(np.float32)
+        out[:] = out + value if add else value
+    return out
+
+
+def divide_into(x, divisor):
+    """x = x / divisor; integers truncate towards zero."""
+    if x.dtype.kind == "f":
+        return namespace(x).divide(x, x.dtype.type(divisor), out=x)
+    x -= namespace(x).fmod(x, divisor)
+    x //= divisor
+    return x
+
+
+def gather_into(out, rows, index, scale, shift):
+    """out[i] = rows[index[i]] * scale + shift."""
+    out[...] = rows[index].astype(out.dtype) * out.dtype.type(scale) + out.dtype.type(shift)
+    return out
+
+
+def relu_into(out, x):
+    """out = max(x, 0)."""
+    return namespace(x).maximum(x, 0, out=out)
+
+
+def relu_backward_into(dx, dy, y):
+    """dx = dy where y > 0, else 0."""
+    dx[...] = namespace(y).where(y > 0, dy, 0)
+    return dx
+
+
+def _erf(x):
+    from math import erf
+
+    return np.vectorize(erf, otypes=[np.float64])(x) if namespace(x) is np else import_module("hpcai.ops.gpu.dispatch").erf(x)
+
+
+def gelu_into(out, x):
+    """out = x * Phi(x), Phi the normal distribution function."""
+    out[...] = x * 0.5 * (1 + _erf(x / np.sqrt(2.0)))
+    return out
+
+
+def gelu_backward_into(dx, dy, x):
+    """dx = dy * (Phi(x) + x * phi(x))."""
+    wide = x.astype(np.float64)
+    density = namespace(x).exp(-0.5 * wide * wide) / np.sqrt(2 * np.pi)
+    dx[...] = dy * (0.5 * (1 + _erf(wide / np.sqrt(2.0))) + wide * density)
+    return dx
+
+
+def softmax_cross_entropy_into(dlogits, logits, labels, scale):
+    """dlogits = (softmax(logits) - onehot(labels)) * scale; returns the sum of the losses and the count of correct rows."""
+    loss, correct = _cross_entropy(dlogits, logits, labels, scale)
+    return loss.sum(), correct
+
+
+def weighted_softmax_cross_entropy_into(dlogits, logits, labels, weights, scale):
+    """As softmax_cross_entropy_into, with row i's loss and gradient multiplied by weights[labels[i]]."""
+    weight = weights[labels]
+    loss, correct = _cross_entropy(dlogits, logits, labels, (weight * scale)[:, None])
+    return (weight * loss).sum(), correct
+
+
+def _cross_entropy(dlogits, logits, labels, scale):
+    """The loss of each row. A label that is no class has the loss and the gradient NaN."""
+    xp, wide = namespace(logits), logits.astype(np.float64)
+    classes = xp.arange(logits.shape[1])
+    hit = classes == labels[:, None]
+    top = wide.max(1, keepdims=True)
+    log_z = xp.log(xp.exp(wide - top).sum(1, keepdims=True)) + top
+    known = xp.where(hit.any(1, keepdims=True), 1.0, np.nan)
+    dlogits[...] = (xp.exp(wide - log_z) - hit) * known * scale
+    return ((log_z - xp.where(hit, wide, 0).sum(1, keepdims=True)) * known)[:, 0], (logits.argmax(1) == labels).sum()
+
+
+def mean_squared_error_into(dy, y, target, scale):
+    """dy = 2 (y - target) / columns * scale; returns the sum over rows of the mean squared error, and 0."""
+    difference = y.astype(np.float64) - target
+    dy[...] = 2 * difference / y.shape[1] * scale
+    return (difference * difference).mean(1).sum(), 0
+
+
+def im2col_into(cols, x, kernel, pad):
+    """cols = the receptive field of each output pixel as a row: (pixels, kernel*kernel*c) from x (n, h, w, c)."""
+    n, h, w, c = x.shape
+    out_h, out_w = h + 2 * pad - kernel + 1, w + 2 * pad - kernel + 1
+    padded = namespace(x).pad(x, ((0, 0), (pad, pad), (pad, pad), (0, 0)))
+    fields = cols.reshape(n, out_h, out_w, kernel, kernel, c)
+    for i in range(kernel):
+        for j in range(kernel):
+            fields[:, :, :, i, j] = padded[:, i : i + out_h, j : j + out_w]
+    return cols
+
+
+def col2im_into(dx, cols, kernel, pad):
+    """The transpose of im2col_into: dx = the sums over rows at the pixels from which im2col_into reads them."""
+    n, h, w, c = dx.shape
+    out_h, out_w = h + 2 * pad - kernel + 1, w + 2 * pad - kernel + 1
+    padded = namespace(dx).zeros((n, h + 2 * pad, w + 2 * pad, c), dx.dtype)
+    fields = cols.reshape(n, out_h, out_w, kernel, kernel, c)
+    for i in range(kernel):
+        for j in range(kernel):
+            padded[:, i : i + out_h, j : j + out_w] += fields[:, :, :, i, j]
+    dx[...] = padded[:, pad : pad + h, pad : pad + w]
+    return dx
+
+
+def max_pool_into(out, winner, x, size):
+    """out = maximum over size x size tiles of x (n, h, w, c); winner = the index of the (first) maximum in the tile."""
+    n, h, w, c = out.shape
+    tiles = x[:, : h * size, : w * size].reshape(n, h, size, w, size, c).transpose(0, 1, 3, 5, 2, 4)
+    tiles = tiles.reshape(n, h, w, c, size * size)
+    winner[...] = tiles.argmax(-1)
+    out[...] = tiles.max(-1)
+    return out
+
+
+def max_pool_backward_into(dx, dy, winner, size):
+    """dx = dy at each tile's winner, 0 elsewhere."""
+    n, h, w, c = dy.shape
+    xp = namespace(dx)
+    tiles = xp.where(winner[..., None] == xp.arange(size * size), dy[..., None], 0)
+    dx[...] = 0
+    tiles = tiles.reshape(n, h, w, c, size, size).transpose(0, 1, 4, 2, 5, 3)
+    dx[:, : h * size, : w * size] = tiles.reshape(n, h * size, w * size, c)
+    return dx
+
+
+def orthonormalise_into(p, lengths):
+    """The columns of each matrix in p become orthonormal; the matrices lie below each other."""
+    for start, stop in pairwise(starts(lengths, len(p))):
+        wide, xp = p[start:stop].astype(np.float64), namespace(p)
+        finite = xp.isfinite(wide).all()  # asked without a branch, for which a device would have to finish first
+        wide = xp.where(finite, wide, 0)
+        for _ in range(2):
+            gram = wide.T @ wide
+            gram += 1e-12 * xp.maximum(xp.trace(gram), 1e-300) * xp.eye(len(gram))
+            wide = xp.linalg.solve(xp.linalg.cholesky(gram), wide.T).T
+        p[start:stop] = xp.where(finite, wide, np.nan)
+    return p
+
+
+def starts(lengths, n):
+    """The first rows of matrices that lie below each other in n rows, and n. Raises: ValueError."""
+    found = [0, *accumulate(lengths)]
+    if found[-1] != n or min(lengths, default=0) < 0:
+        raise ValueError(f"orthonormalise_into wants lengths with the sum {n}, the rows of p, got {list(lengths)}")
+    return found
+
+
+def matmul_into(out, a, b, bias=None):
+    """out = a b + bias, bias added to every row."""
+    namespace(out).matmul(a, b, out=out)
+    return out if bias is None else add_bias_into(out, bias)
+
+
+def add_bias_into(y, bias):
+    """y = y + bias, bias added to every row."""
+    y += bias
+    return y
+
+
+def sum_of_squares(x: Array) -> Array:
+    """The sum of x**2 in f64."""
+    wide = x.astype(np.float64)
+    return (wide * wide).sum()
+
+
+def sgd_into(p, g, lr, scale, decay):
+    """p = p - lr (scale g + decay p)."""
+    p -= lr * (scale * g + decay * p)
+
+
+def momentum_into(p, g, m, lr, mu, scale, decay):
+    """m = mu m + d; p = p - lr m, where d = scale g + decay p."""
+    m[...] = mu * m + (scale * g + decay * p)
+    p -= lr * m
+
+
+def nesterov_into(p, g, m, lr, mu, scale, decay):
+    """m = mu m + d; p = p - lr (d + mu m), where d = scale g + decay p."""
+    g = scale * g + decay * p
+    m[...] = mu * m + g
+    p -= lr * (g + mu * m)
+
+
+def adam_into(p, g, m, v, lr, beta1, beta2, eps, fix1, fix2, scale, decay, decoupled):
+    """Update p, m and v by Adam, or by AdamW if `decoupled`; fix1 and fix2 are 1 - beta**t at step t, from 1."""
+    g = scale * g if decoupled else scale * g + decay * p
+    m[...] = beta1 * m + (1 - beta1) * g
+    v[...] = beta2 * v + (1 - beta2) * g * g
+    p -= lr * ((m / fix1) / (namespace(v).sqrt(v / fix2) + eps) + (decay * p if decoupled else 0))
+
+
+def lamb_direction_into(u, p, g, m, v, beta1, beta2, eps, fix1, fix2, scale, decay):
+    """u = LAMB's update direction for one array. Returns the sums of squares of p and of u."""
+    g = scale * g
+    m[...] = beta1 * m + (1 - beta1) * g
+    v[...] = beta2 * v + (1 - beta2) * g * g
+    u[...] = (m / fix1) / (namespace(v).sqrt(v / fix2) + eps) + decay * p
+    return sum_of_squares(p), sum_of_squares(u)
+
+
+def lamb_step_into(p, u, step):
+    """p = p - step u."""
+    p -= step * u

@@ -1,0 +1,132 @@
+"""Reference implementations of the verbs of rows.py and attention.py, on arrays of any library; see reference.py."""
+
+from __future__ import annotations
+
+from math import pi, sqrt
+
+import numpy as np
+
+from hpcai.core.xp import namespace
+from hpcai.ops.reference import layers
+
+EPSILON = 1e-5
+"""Added to the variance of a row in norms."""
+
+
+def bias_gelu_into(y, slope, bias, by_tanh=False):
+    """y = gelu(y + bias), slope = the derivative of gelu at y + bias; by_tanh: of its approximation by tanh."""
+    y += bias
+    if by_tanh:
+        return _gelu_by_tanh_into(y, slope)
+    layers.gelu_backward_into(slope, 1.0, y)
+    return layers.gelu_into(y, y)
+
+
+def _gelu_by_tanh_into(y, slope):
+    """y = y (1 + t) / 2, t = tanh(sqrt(2 / pi) (y + 0.044715 y**3)), and slope = its derivative."""
+    factor = sqrt(2 / pi)
+    t = namespace(y).tanh(factor * (y + 0.044715 * y**3))
+    slope[...] = (1 + t) / 2 + y / 2 * (1 - t * t) * factor * (1 + 3 * 0.044715 * y * y)
+    y *= (1 + t) / 2
+    return y
+
+
+def multiply_and_sum_into(x, by, sums):
+    """x *= by, and sums = the sums of the new x's columns."""
+    x *= by
+    column_sums_into(sums, x)
+    return x
+
+
+def column_sums_into(sums, x):
+    """sums = the sums of x's columns."""
+    return x.sum(0, out=sums)
+
+
+def row_max_into(top, x):
+    """top = the largest element of each row."""
+    return x.max(1, out=top)
+
+
+def exponentials_into(out, sums, picked, x, top, labels, first=0):
+    """out = e**(x - top); sums = row sums of out; picked = x[label] - top if the label is one of these columns, else 0."""
+    xp = namespace(x)
+    out[...] = xp.exp(x - top[:, None])
+    sums[...] = out.sum(1, dtype=np.float64)
+    hit = xp.arange(first, first + x.shape[1]) == labels[:, None]
+    picked[...] = xp.where(hit, x.astype(np.float64) - top[:, None], 0).sum(1)
+
+
+def layer_norm_into(y, mean, inverse, x, weight, bias=None):
+    """y = (x - mean) * inverse * weight + bias of each row; without a bias the mean counts as 0."""
+    wide = x.astype(np.float64)
+    middle = wide.mean(1) if bias is not None else namespace(x).zeros(len(x))
+    off = wide - middle[:, None]
+    mean[...] = middle
+    inverse[...] = 1 / namespace(x).sqrt((off * off).mean(1) + EPSILON)
+    y[...] = (x - mean[:, None]) * inverse[:, None] * weight
+    if bias is not None:
+        y += bias
+    return y
+
+
+def layer_norm_backward_into(dx, dy, x, mean, inverse, weight, centred=True):
+    """dx = the gradient of layer_norm_into's input."""
+    slope, normal = (dy * weight).astype(np.float64), (x - mean[:, None]) * inverse[:, None]
+    shift = slope.mean(1, keepdims=True) if centred else 0
+    dx[...] = (slope - shift - normal * (slope * normal).mean(1, keepdims=True)) * inverse[:, None]
+    return dx
+
+
+def layer_norm_gradients_into(dweight, dbias, dy, x, mean, inverse):
+    """The gradients of weight and bias, summed over rows."""
+    dweight[...] = (dy * ((x - mean[:, None]) * inverse[:, None])).sum(0)
+    if dbias is not None:
+        dbias[...] = dy.sum(0)
+
+
+# Attention, with the whole matrix of probabilities.
+
+
+def attention_into(y, norms, x, heads):
+    """y = softmax(q k^T / sqrt(width / heads)) v for each head; a query sees only keys up to its own position."""
+    if not x.size:
+        return y
+    xp, context = namespace(x), norms.shape[2]
+    q, k, v = _parts(x, heads, context)
+    scores = _scores(q, k)
+    top = scores.max(3)
+    norms[...] = top + xp.log(xp.exp(scores - top[..., None]).sum(3))
+    _by_head(y, heads, context)[...] = xp.matmul(xp.exp(scores - norms[..., None]), v)
+    return y
+
+
+def attention_backward_into(dx, dy, y, norms, x, heads):
+    """dx = the gradient of x, from dy = the gradient of y and the arrays of attention_into."""
+    if not x.size:
+        return dx
+    xp, context = namespace(x), norms.shape[2]
+    (q, k, v), (dq, dk, dv) = _parts(x, heads, context), _parts(dx, heads, context)
+    p, by_head = xp.exp(_scores(q, k) - norms[..., None]), _by_head(dy, heads, context)
+    dv[...] = xp.matmul(p.swapaxes(2, 3), by_head)
+    along = (by_head * _by_head(y, heads, context)).sum(3, keepdims=True)
+    ds = p * (xp.matmul(by_head, v.swapaxes(2, 3)) - along) / sqrt(q.shape[-1])
+    dq[...] = xp.matmul(ds, k)
+    dk[...] = xp.matmul(ds.swapaxes(2, 3), q)
+    return dx
+
+
+def _parts(x, heads, context):
+    """Views of queries, keys and values: (3, sequences, heads, context, width / heads)."""
+    return x.reshape(len(x) // context, context, 3, heads, -1).transpose(2, 0, 3, 1, 4)
+
+
+def _by_head(y, heads, context):
+    return y.reshape(len(y) // context, context, heads, -1).transpose(0, 2, 1, 3)
+
+
+def _scores(q, k):
+    xp, context = namespace(q), q.shape[2]
+    scores = xp.matmul(q, k.swapaxes(2, 3)) / sqrt(q.shape[-1])
+    place = xp.arange(context)
+    return xp.where(place > place[:, None], -np.inf, scores)

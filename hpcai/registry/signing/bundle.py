@@ -1,0 +1,142 @@
+"""Signatures of models as in OpenSSF Model Signing v1.0, in its key mode, which needs no server.
+
+A statement (in-toto) lists the files of a model with their SHA-256. An envelope (DSSE) has the statement and its signature. A
+bundle (Sigstore) has the envelope and the fingerprint of the key. The package `model-signing` reads and writes the same.
+
+Source: https://github.com/ossf/model-signing-spec, v1.0; https://github.com/secure-systems-lab/dsse, protocol v1.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import json
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from hpcai.errors import CheckpointError
+from hpcai.registry.signing import keys
+
+MEDIA = "application/vnd.dev.sigstore.bundle.v0.3+json"
+PAYLOAD = "application/vnd.in-toto+json"
+STATEMENT = "https://in-toto.io/Statement/v1"
+PREDICATE = "https://model_signing/signature/v1.0"
+
+
+class Signed(NamedTuple):
+    """What a bundle says: the SHA-256 of each file by name, and files that it leaves out."""
+
+    files: dict[str, str]
+    ignored: tuple[str, ...]
+
+
+def sign(files: Mapping[str, str], name: str, key: str) -> tuple[bytes, str]:
+    """Return the bundle of a model and the fingerprint of the public key.
+
+    files: the SHA-256 of each file by name. key: a file with a private key. Raises: UsageError.
+    """
+    payload = json.dumps(_statement(files, name)).encode()
+    signature, fingerprint = keys.sign(key, _signed_over(payload))
+    envelope = {"payload": _text(payload), "payloadType": PAYLOAD, "signatures": [{"sig": _text(signature), "keyid": ""}]}
+    material = {"publicKey": {"hint": fingerprint}, "tlogEntries": []}
+    return json.dumps({"mediaType": MEDIA, "verificationMaterial": material, "dsseEnvelope": envelope}).encode(), fingerprint
+
+
+def verify(raw: bytes, key: str) -> Signed:
+    """Return what a bundle says, if the key in the file `key` signed it.
+
+    Raises: CheckpointError if the bundle is damaged, of another kind, or signed by another key; UsageError for no public key.
+    """
+    known = keys.fingerprint(key)
+    payload, signature, hint = _opened(raw)
+    if hint not in (None, known):
+        raise CheckpointError(f"another key than that in {key} signed it (its fingerprint is {str(hint)[:64]})")
+    keys.verify(key, _signed_over(payload), signature)
+    return statement(payload)
+
+
+def require_form(raw: bytes) -> None:
+    """Raise CheckpointError if these are not the bytes of a model's bundle, signed in any of the standard's three ways."""
+    try:
+        fields = json.loads(raw)
+        material = fields["verificationMaterial"]
+        way = next(one for one in ("publicKey", "x509CertificateChain", "certificate") if one in material)
+        logged = way != "certificate" or bool(material["tlogEntries"])
+    except (ValueError, LookupError, TypeError, StopIteration, RecursionError):
+        raise CheckpointError("the signature is not a bundle of OpenSSF Model Signing") from None
+    if not logged:
+        raise CheckpointError("the signature has a certificate of Sigstore, but no entry of its log")
+    statement(_enveloped(fields)[0])
+
+
+def statement(payload: bytes) -> Signed:
+    """Return what a statement says of a model's files. Raises: CheckpointError."""
+    try:
+        said = json.loads(payload)
+        predicate = said["predicate"]
+        how, listed = predicate["serialization"], predicate["resources"]
+        files = {str(one["name"]): bytes.fromhex(one["digest"]).hex() for one in listed}
+        subjects = [one["digest"]["sha256"] for one in said["subject"]]
+        kinds = said["_type"], said["predicateType"]
+        ignored = tuple(map(str, how.get("ignore_paths", ())))
+        plain = how["method"] == "files" and {how["hash_type"], *(one["algorithm"] for one in listed)} == {"sha256"}
+    except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
+        raise CheckpointError("the signature has no statement about a model's files") from None
+    if kinds != (STATEMENT, PREDICATE):
+        raise CheckpointError(f"the signature is about something else than a model: {str(kinds[1])[:80]!r}")
+    if not plain:
+        raise CheckpointError("the signature is of another form: wanted is the SHA-256 of whole files")
+    if len(files) != len(listed) or subjects != [_root(one["digest"] for one in listed)]:
+        raise CheckpointError("the signature contradicts itself: its files do not make its digest")
+    return Signed(files, ignored)
+
+
+def _statement(files: Mapping[str, str], name: str) -> dict[str, Any]:
+    listed = [{"name": file, "algorithm": "sha256", "digest": files[file]} for file in sorted(files)]
+    return {
+        "_type": STATEMENT,
+        "subject": [{"name": name, "digest": {"sha256": _root(files[file] for file in sorted(files))}}],
+        "predicateType": PREDICATE,
+        "predicate": {
+            "serialization": {"method": "files", "hash_type": "sha256", "allow_symlinks": False},
+            "resources": listed,
+        },
+    }
+
+
+def _root(digests: Any) -> str:
+    """Return the digest of a model: the SHA-256 of its files' digests, one after another."""
+    return hashlib.sha256(b"".join(map(bytes.fromhex, digests))).hexdigest()
+
+
+def _opened(raw: bytes) -> tuple[bytes, bytes, str | None]:
+    """Return payload, signature and the key's fingerprint, if there is one, of a bundle that was signed with a key."""
+    require_form(raw)
+    fields = json.loads(raw)
+    public = fields["verificationMaterial"].get("publicKey")
+    if not isinstance(public, dict) or fields.get("mediaType") != MEDIA:
+        raise CheckpointError("the signature was not made with a key alone, or is of another version")
+    payload, signature = _enveloped(fields)
+    return payload, signature, public.get("hint")
+
+
+def _enveloped(fields: dict[str, Any]) -> tuple[bytes, bytes]:
+    try:
+        envelope = fields["dsseEnvelope"]
+        (one,) = envelope["signatures"]
+        found = base64.b64decode(envelope["payload"], validate=True), base64.b64decode(one["sig"], validate=True)
+        kind = envelope["payloadType"]
+    except (ValueError, LookupError, TypeError):
+        raise CheckpointError("the signature has no envelope with one signature") from None
+    if kind != PAYLOAD:
+        raise CheckpointError(f"the signature is of {str(kind)[:80]!r}; wanted is {PAYLOAD}")
+    return found
+
+
+def _signed_over(payload: bytes) -> bytes:
+    """Return the bytes that are signed: DSSE's pre-authentication encoding of a payload."""
+    return b"DSSEv1 %d %s %d %s" % (len(PAYLOAD), PAYLOAD.encode(), len(payload), payload)
+
+
+def _text(raw: bytes) -> str:
+    return base64.b64encode(raw).decode()

@@ -1,0 +1,182 @@
+"""Local SGD and DiLoCo: replicas make H steps apart; an outer optimizer then applies the mean of their changes, and all go on
+from its result.
+
+    anchor   the outer parameters, the same on all ranks
+    change   anchor - parameters of a replica, which takes the place of a gradient in the outer step
+
+An outer step of SGD with learning rate 1 gives the mean of the replicas (local SGD, Stich, arXiv:1805.09767). DiLoCo takes
+Nesterov's momentum (Douillard et al., arXiv:2311.08105). With fragments, the flat arrays are cut into F slices that are sent in
+turn, spread over the round. With a delay, a thread sends a fragment while the replicas make that many steps more; then its result
+is mixed with what each replica has made of the fragment meanwhile (Douillard et al., arXiv:2501.18512).
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from hpcai.core import arena
+from hpcai.core.arena import Layout, Slot
+from hpcai.core.xp import Array, namespace
+from hpcai.optim.optimizers import Optimizer
+from hpcai.optim.optimizers import State as OptimizerState
+from hpcai.reduce.reducer import Reducer
+from hpcai.strategies.decentralised.replicas import Apart
+from hpcai.strategies.strategy import Kept, Setup, State, Strategy, Wrapped, part, wrapping
+from hpcai.strategies.wrappers.compressed import Compressed, reduce_into, reducing
+
+
+class Plan(NamedTuple):
+    """When fragments travel.
+
+    every: the steps of a round, H. fragments: slices of the flat layout, one after the other. delay: steps between the start of a
+    fragment's exchange and its outer step, below `every`. alpha: the weight of a replica's own parameters in the mixture
+    afterwards (0: none; 1 would ignore the other replicas).
+    """
+
+    every: int
+    fragments: Sequence[slice]
+    delay: int = 0
+    alpha: float = 0.0
+
+    def leaves(self, i: int, done: int) -> bool:
+        """Return whether the exchange of fragment i starts after `done` steps."""
+        return done > 0 and (done - (i + 1) * self.every // len(self.fragments)) % self.every == 0
+
+    def arrives(self, i: int, done: int) -> bool:
+        """Return whether the outer step of fragment i is made after `done` steps."""
+        return self.leaves(i, done - self.delay)
+
+
+@dataclass
+class Outer(Wrapped):
+    """The state of `outer`.
+
+    apart: the state of the replicas; anchor: the outer parameters; sent: changes, which an exchange replaces by their means;
+    optimizer: of the outer optimizer; under_way: for each fragment whether its outer step is still to come.
+    """
+
+    apart: Apart
+    anchor: Array
+    sent: Array
+    optimizer: OptimizerState
+    under_way: list[bool]
+    gaps: list[slice]
+
+
+def outer(inner: Strategy, plan: Plan, optimizer: Optimizer, lr: float, reducers: Sequence[Reducer] = ()) -> Strategy:
+    """Return `inner`, which is made by `apart`, with outer steps by this plan.
+
+    reducers: for each fragment, how its changes are reduced; by default uncompressed.
+    """
+    if reducers:
+        inner = reducing(inner, reducers, plan.fragments)
+
+    def init(inner_state: State, setup: Setup) -> Outer:
+        replica, buffers = part(inner_state, Apart), inner_state.buffers
+        assert replica is not None
+        anchor = buffers.params.copy()
+        # Between steps gradients are not needed, so that changes can take their place; but not while steps are made.
+        free = plan.delay == 0 and buffers.grads.dtype == anchor.dtype
+        sent = buffers.grads if free else namespace(anchor).zeros_like(anchor)
+        under_way = [False] * len(plan.fragments)
+        return Outer(inner_state, replica, anchor, sent, optimizer.init(anchor), under_way, arena.gaps(setup.model.layout))
+
+    def share(state: Outer) -> None:
+        done = state.apart.done
+        if done == 0:  # replicas go apart after this step
+            state.anchor[...] = state.buffers.params
+        for i in range(len(plan.fragments)):
+            if plan.leaves(i, done):
+                _send(state, plan, i)
+            if state.under_way[i] and plan.arrives(i, done):
+                with state.apart.together():
+                    state.apart.carrier.wait()
+                _apply(state, plan, i, optimizer, lr)
+        inner.share(state.inner)
+
+    return wrapping(inner, init)._replace(share=share, kept=lambda state: [*inner.kept(state.inner), *_kept(state, plan)])
+
+
+def _send(state: Outer, plan: Plan, i: int) -> None:
+    """Start to reduce the changes of fragment i."""
+    where, replica = plan.fragments[i], state.apart
+    change = state.sent[where]
+    namespace(change).subtract(state.anchor[where], state.buffers.params[where], out=change)
+    state.under_way[i] = True
+    reducers = part(state.inner, Compressed)
+    if reducers is None:
+        replica.carrier.start(_mean_into, replica, change)
+    else:
+        replica.carrier.start(reduce_into, reducers, i, change, replica.across, replica.algorithm)
+
+
+def _mean_into(replica: Apart, change: Array) -> None:
+    replica.across.allreduce(change, "mean", algorithm=replica.algorithm)
+
+
+def _apply(state: Outer, plan: Plan, i: int, optimizer: Optimizer, lr: float) -> None:
+    """Make the outer step of fragment i, and mix its result with this replica's parameters."""
+    where = plan.fragments[i]
+    for gap in state.gaps:
+        if where.start <= gap.start < where.stop:  # decoding may write to elements that belong to no parameter
+            state.sent[gap] = 0
+    anchor, params = state.anchor[where], state.buffers.params[where]
+    own = {name: array[where] for name, array in state.optimizer.items()}
+    optimizer.update(anchor, state.sent[where], own, 0, lr, 1.0)
+    state.under_way[i] = False
+    if plan.alpha:
+        params *= plan.alpha
+        params += (1 - plan.alpha) * anchor
+    else:
+        params[...] = anchor
+
+
+def _kept(state: Outer, plan: Plan) -> list[Kept]:
+    """Return what outlives a step: outer parameters and momentum, and with a delay the changes whose outer step is to come."""
+    found = [Kept("outer.params", "all", state.anchor, otherwise="params")]
+    found += [Kept(f"outer.{name}", "all", array) for name, array in state.optimizer.items()]
+    if not plan.delay:
+        return found
+    same_plan = [plan.every, plan.delay, len(plan.fragments)]
+
+    def put(counter: Any) -> None:
+        if isinstance(counter, list) and counter[:-1] == same_plan and len(counter[-1]) == len(plan.fragments):
+            state.under_way[:] = counter[-1]
+
+    counter = [*same_plan, list(state.under_way)]
+    return [*found, Kept("outer.sent", "all", state.sent), Kept("outer.under_way", "counter", counter=counter, put=put)]
+
+
+def fragmented(layout: Layout, count: int) -> tuple[Layout, list[slice]]:
+    """Cut a flat layout into `count` slices of nearly equal length, between rows of arrays; into fewer if there are fewer rows.
+
+    Returns: the layout with arrays cut in the same places, and the slices.
+
+    >>> where, cuts = fragmented(arena.layout({"weight": (6, 16), "bias": (16,)}), 2)
+    >>> cuts, [(slot.name, slot.shape) for slot in where.slots]
+    ([slice(0, 64, None), slice(64, 112, None)], [('weight', (4, 16)), ('weight', (2, 16)), ('bias', (16,))])
+    """
+    ends = sorted({_row_near(layout, i * layout.size // count) for i in range(1, count)} - {0, layout.size})
+    slots = [piece for slot in layout.slots for piece in _cut(slot, ends)]
+    return Layout(tuple(slots), layout.size), [slice(a, b) for a, b in itertools.pairwise([0, *ends, layout.size])]
+
+
+def _row_near(layout: Layout, place: int) -> int:
+    """Return the place nearest to `place` at which a row of an array begins or an array with its padding ends."""
+    starts = [*(slot.start for slot in layout.slots[1:]), layout.size]
+    slot, end = next((slot, end) for slot, end in zip(layout.slots, starts, strict=True) if place < end)
+    row = max(1, (slot.stop - slot.start) // slot.shape[0]) if slot.shape else slot.stop - slot.start
+    found = slot.start + round((place - slot.start) / row) * row
+    return end if found >= slot.stop else found
+
+
+def _cut(slot: Slot, ends: Sequence[int]) -> list[Slot]:
+    """Return the parts of an array between these places, each of whole rows."""
+    inside = [slot.start, *(end for end in ends if slot.start < end < slot.stop), slot.stop]
+    if len(inside) == 2:
+        return [slot]
+    row = (slot.stop - slot.start) // slot.shape[0]
+    return [Slot(slot.name, ((b - a) // row, *slot.shape[1:]), a, b) for a, b in itertools.pairwise(inside)]

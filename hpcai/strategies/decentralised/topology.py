@@ -1,0 +1,110 @@
+"""Who averages with whom in a round of gossip: a matrix as data.
+
+A round is a list of terms, each a weight and a permutation of the ranks: rank r gets `weight` times the parameters of rank
+`sources[r]`. Weights add up to 1, so that the matrix, the weighted sum of the permutations, is doubly stochastic and the mean of
+all ranks stays as it is. In each term a rank sends one message and receives one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from hpcai.core.xp import Array
+from hpcai.ops import random
+
+RANDOM_ROUNDS = 64
+"""The number of random rounds from which `spectral_gap` is estimated."""
+
+
+class Term(NamedTuple):
+    """A weight, and for each rank the rank from which it gets parameters."""
+
+    weight: float
+    sources: Array
+
+
+Round = list[Term]
+
+
+class Topology(NamedTuple):
+    """round(ranks, number, seed) returns a round. period(ranks): rounds repeat after so many; 0 if they are random."""
+
+    about: str
+    round: Callable[[int, int, int], Round]
+    period: Callable[[int], int]
+    source: str = ""
+
+
+def _shifted(ranks: int, offset: int) -> Array:
+    return (np.arange(ranks) + offset) % ranks
+
+
+def _halves(sources: Array) -> Round:
+    """Return the round in which each rank takes the mean of itself and its source."""
+    return [Term(0.5, np.arange(len(sources))), Term(0.5, sources)]
+
+
+def _ring(ranks: int, number: int, seed: int) -> Round:
+    if ranks < 3:
+        return _complete(ranks, number, seed)
+    return [Term(1 / 3, _shifted(ranks, offset)) for offset in (0, -1, 1)]
+
+
+def _exponential(ranks: int, number: int, seed: int) -> Round:
+    return _halves(_shifted(ranks, 2 ** (number % _doublings(ranks))))
+
+
+def _doublings(ranks: int) -> int:
+    """Return how often 1 must be doubled to reach the number of ranks; 1 at least."""
+    return max(1, (ranks - 1).bit_length())
+
+
+def _matching(ranks: int, number: int, seed: int) -> Round:
+    drawn = random.generator(seed, number).permutation(ranks)
+    sources = np.arange(ranks)
+    first, second = drawn[0 : ranks - 1 : 2], drawn[1::2]
+    sources[first], sources[second] = second, first
+    return _halves(sources)
+
+
+def _complete(ranks: int, number: int, seed: int) -> Round:
+    return [Term(1 / ranks, _shifted(ranks, offset)) for offset in range(ranks)]
+
+
+TOPOLOGIES = {
+    "ring": Topology("the mean with both neighbours", _ring, lambda ranks: 1),
+    "exp": Topology(
+        "the mean with the rank 1, 2, 4, ... further, in turn", _exponential, _doublings, source="Ying et al., arXiv:2110.13363"
+    ),
+    "matching": Topology("the mean with a random rank, in pairs", _matching, lambda ranks: 0),
+    "complete": Topology("the mean of all ranks", _complete, lambda ranks: 1),
+}
+"""Name -> topology."""
+
+
+def matrix(terms: Round) -> Array:
+    """Return the matrix (P, P) of a round: row r has the weights with which rank r mixes the parameters of all ranks."""
+    ranks = len(terms[0].sources)
+    found = np.zeros((ranks, ranks))
+    for weight, sources in terms:
+        found[np.arange(ranks), sources] += weight
+    return found
+
+
+def spectral_gap(topology: Topology, ranks: int, seed: int = 0) -> float:
+    """Return by which share a round shrinks the distance of the ranks from their mean, as an average over a period, at worst.
+
+    For one matrix W that repeats this is 1 - |second eigenvalue|; 1 means that ranks have the exact mean after a period.
+
+    >>> [round(spectral_gap(TOPOLOGIES[name], 8), 3) for name in ("ring", "exp", "complete")]
+    [0.195, 1.0, 1.0]
+    """
+    rounds = topology.period(ranks) or RANDOM_ROUNDS
+    product: Any = np.eye(ranks)
+    for number in range(rounds):
+        product = matrix(topology.round(ranks, number, seed)) @ product
+    left = float(np.linalg.norm(product - 1 / ranks, 2))
+    return 1.0 if left < 1e-12 else 1 - left ** (1 / rounds)

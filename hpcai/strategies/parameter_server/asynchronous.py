@@ -1,0 +1,171 @@
+"""A parameter server whose workers do not wait for each other.
+
+The batch of a step is cut into as many parts as there are workers. A worker takes the next part that nobody has taken, pulls the
+parameters, and pushes the gradient of the part, which servers apply at once. So each part is used once, a slow worker takes fewer
+of them, and it delays nobody.
+
+Such a gradient is *stale*: others were applied since its worker pulled. It counts the less the more they were (Zhang et al.,
+arXiv:1511.05950): the learning rate is divided by one more than their number, but at least by the number of workers, since a step
+has as many updates. With a bound S (Ho et al., NeurIPS 2013) parameters for step t have all gradients of the steps before t - S.
+
+    worker -> server   PULL a part, or of the first server any part; PUSH, SKIP a part without a gradient; END
+    server -> worker   the step and part, then its slices of the parameters, which are copied from memory where ranks share it
+
+worker.py and server.py have the two sides. Ranks may go on without those that fail: a server's slices are then at another server
+too (copies.py), and ledger.py says which gradients count already. A push is acknowledged by the answer to the worker's next pull.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Iterator, Mapping
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, replace
+
+from hpcai.comm.communicator import Communicator
+from hpcai.comm.membership import for_all
+from hpcai.core.xp import Array
+from hpcai.optim.optimizers import Optimizer
+from hpcai.parallel.mesh import of_replica
+from hpcai.parallel.zero import Piece
+from hpcai.strategies.compatibility import SPARSE
+from hpcai.strategies.parameter_server.ledger import Applied, Figures, Ledger, merged
+from hpcai.strategies.parameter_server.replicas import Copies
+from hpcai.strategies.parameter_server.server import Server
+from hpcai.strategies.parameter_server.sparse_rows import Places, RowServer, RowWorker, leaves_alone
+from hpcai.strategies.parameter_server.synchronous import Served, pulled
+from hpcai.strategies.parameter_server.worker import Worker
+from hpcai.strategies.sharded import Sharded, sharded
+from hpcai.strategies.strategy import Kept, Place, Setup, Strategy, Totals, Wrapped, wrapping
+
+
+@dataclass
+class Stale(Wrapped):
+    """The state of `stale`.
+
+    alone: a worker's arrays as those of a replica by itself, whose optimizer is the push; group: this rank by itself; side: what
+    this rank does between two meetings; ledger: see Ledger; outlives: whether ranks go on without those that fail.
+    """
+
+    served: Served
+    alone: Sharded
+    group: Communicator
+    side: Worker | Server
+    ledger: Ledger
+    outlives: bool
+
+    @property
+    def portion(self) -> tuple[int, int]:
+        """The number of the part under way, and the number of parts of a batch. A server's part is empty, behind the last."""
+        parts = self.ledger.parts
+        return self.side.task.part if isinstance(self.side, Worker) else parts, parts
+
+    @property
+    def copies(self) -> Copies | None:
+        """The copy that this server keeps of another one's slices; None without."""
+        return self.side.copies if isinstance(self.side, Server) else None
+
+    @property
+    def applied(self) -> dict[int, Applied]:
+        """For the servers whose slices are here, by themselves or as a copy: the gradients that these have."""
+        found = {self.served.who.comm.rank: self.side.applied} if isinstance(self.side, Server) else {}
+        return found if self.copies is None else {self.copies.left: self.copies.applied, **found}
+
+    def together(self) -> AbstractContextManager[None]:
+        """As Apart.together."""
+        return for_all(self.served.who.comm.wire) if self.outlives else contextlib.nullcontext()
+
+    def begin(self, first: int, count: int) -> None:
+        """Begin with `count` steps from step `first` on."""
+        self.ledger.begin(first, count, self.served.who.workers)
+
+    def go_on_from(self, before: Stale, applied: Mapping[int, Applied]) -> None:
+        """Go on where ranks were when some of them failed. before: this rank's state then; applied: for each server of then the
+        gradients that its slices have.
+        """
+        pieces = {server: before.served.base.owned_by(server) for server in applied}
+        self.ledger.take(merged(before.ledger, applied, pieces).told())
+
+
+def stale(inner: Strategy, bound: float = math.inf, copied: bool = False, outlives: bool = False) -> Strategy:
+    """Return `inner`, which is made by `served`, without waits for other workers. train/asynchronous/parameter_server.py makes its steps.
+
+    bound: by how many steps parameters may lack gradients; see above. copied: whether servers keep copies of each other's slices,
+    if there are several; outlives: see Stale.
+    """
+    replica = sharded(0)
+
+    def init(served: Served, setup: Setup) -> Stale:
+        base, whole, here = served.base, slice(0, setup.model.layout.size), of_replica(setup.mesh)
+        places, ledger = [Place(whole, whole, whole, whole)], Ledger(parts=served.who.workers)
+        group = setup.mesh.dp.split(0 if served.who.own else None) if copied and len(served.who.pieces) > 1 else None
+        copies = None if group is None else Copies(served, setup, group, ledger)
+        side: Worker | Server
+        if setup.model.name in SPARSE and served.pushes.coding is None and not outlives and leaves_alone(setup.optimizer):
+            rows = Places(setup.model.layout, served.who.pieces)
+            side = RowServer(served, bound, ledger, rows) if served.who.own else RowWorker(served, ledger, rows)
+        else:
+            side = Server(served, bound, ledger, copies) if served.who.own else Worker(served, ledger)
+        alone = replace(
+            base,
+            setup=setup._replace(mesh=here),
+            buffers=replace(base.buffers, optimizer={}, places=places),
+            optimizer=_pushing(side),
+            owned=[Piece(whole, whole)],
+            shards=False,
+            counted=[whole],
+            counted_params=[whole],
+            updated=places,
+        )
+        return Stale(served, served, alone, here.world, side, ledger, outlives)
+
+    def scale(state: Stale, step: int) -> float:
+        return state.ledger.parts  # a push is the mean gradient of a part, if parts are equal
+
+    def filled(state: Stale, i: int) -> None:
+        assert isinstance(state.side, Worker)
+        state.side.fill(i)
+
+    def settle(state: Stale, totals: Totals) -> Totals:
+        return replica.settle(state.alone, totals)
+
+    def update(state: Stale, totals: Totals, step: int, lr: float) -> None:
+        assert isinstance(state.side, Worker)
+        state.side.figures = Figures(totals.loss_sum, totals.grad_norm)
+        replica.update(state.alone, totals, step, lr)
+
+    @contextlib.contextmanager
+    def agreed(state: Stale) -> Iterator[None]:
+        pulled(state.served)
+        yield
+
+    def kept(state: Stale) -> list[Kept]:
+        ledger = [Kept("server.ledger", "counter", counter=state.ledger.told(), put=state.ledger.take)] if outlives else []
+        return [*inner.kept(state.served), *(state.copies.kept() if state.copies else []), *ledger]
+
+    def restored(state: Stale) -> None:
+        inner.restored(state.served)
+        if state.copies:
+            state.copies.backup.renew(state.buffers.optimizer)
+
+    return wrapping(inner, init)._replace(
+        scale=scale,
+        filled=filled,
+        settle=settle,
+        update=update,
+        share=lambda state: None,
+        agreed=agreed,
+        kept=kept,
+        restored=restored,
+    )
+
+
+def _pushing(side: Worker | Server) -> Optimizer:
+    """Return an optimizer that leaves the update to the servers."""
+
+    def update(params: Array, grads: Array, state: dict[str, Array], step: int, lr: float, scale: float) -> None:
+        assert isinstance(side, Worker)
+        side.push(lr, scale)
+
+    return Optimizer("push", lambda params: {}, update)

@@ -1,0 +1,192 @@
+"""Gradients on their way from workers to servers (see served.py).
+
+Where ranks share memory a server reads them where they lie. Elsewhere a worker sends each server its piece of a bucket, encoded
+if there is a codec, and a server has room for one gradient of every worker.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from hpcai import ops
+from hpcai.comm import message
+from hpcai.comm.algorithms import schedule
+from hpcai.comm.communicator import Communicator
+from hpcai.comm.message import MESSAGE_BYTES
+from hpcai.comm.protocols import Pending
+from hpcai.compress.codec import Codec, Payload, encode_keeping
+from hpcai.core.arena import ALIGN
+from hpcai.core.xp import Array
+from hpcai.parallel.zero import Piece
+from hpcai.reduce.combine import decode_into
+from hpcai.strategies.strategy import Kept
+
+WORDS, ARRAYS = 0, 1
+"""Lanes of messages between workers and servers."""
+
+
+class Servers(NamedTuple):
+    """The ranks that serve: the last ones of `comm`. The others are workers.
+
+    pieces: for each server, its slice of each bucket; the slices of all servers cover the flat layout once.
+    """
+
+    comm: Communicator
+    pieces: list[list[slice]]
+
+    @property
+    def workers(self) -> int:
+        """The number of workers, and the rank of the first server."""
+        return self.comm.size - len(self.pieces)
+
+    @property
+    def own(self) -> list[slice]:
+        """The slices that this rank serves; none on a worker."""
+        return self.of(self.comm.rank)
+
+    def of(self, rank: int) -> list[slice]:
+        """Return the slices that a rank serves."""
+        return self.pieces[rank - self.workers] if rank >= self.workers else []
+
+
+def divided(buckets: Sequence[slice], servers: int) -> list[list[slice]]:
+    """Divide every bucket among the servers, between cache lines, so that all of them work on each one.
+
+    >>> divided([slice(64, 112), slice(0, 64)], 2)
+    [[slice(64, 80, None), slice(0, 32, None)], [slice(80, 112, None), slice(32, 64, None)]]
+    """
+
+    def piece(bucket: slice, server: int) -> slice:
+        cut = schedule.split(-(-(bucket.stop - bucket.start) // ALIGN), servers, server)
+        return slice(*(min(bucket.stop, bucket.start + ALIGN * end) for end in (cut.start, cut.stop)))
+
+    return [[piece(bucket, server) for bucket in buckets] for server in range(servers)]
+
+
+class Coding(NamedTuple):
+    """How pushes are encoded. smallest: pieces with fewer elements are sent as they are. feedback: whether a worker keeps the
+    residual for its next push.
+    """
+
+    codec: Codec
+    smallest: int
+    feedback: bool
+
+
+class Pushes:
+    """The pushes of all workers, bucket by bucket.
+
+    in_memory: whether servers read gradients where they lie; then nothing is sent, and a server may read a worker's gradient once
+    it has heard from the worker. came: on a server, for each worker and bucket the worker's gradient of this server's piece.
+    """
+
+    def __init__(self, who: Servers, grads: Array, coding: Coding | None):
+        parts = None if coding else who.comm.parts(grads)
+        self.who, self.grads, self.coding, self.in_memory = who, grads, coding, parts is not None
+        size = sum(one.stop - one.start for one in who.own)
+        self._sources = parts or [np.zeros(size, grads.dtype) for _ in range(who.workers if who.own else 0)]
+        ends = list(itertools.accumulate((one.stop - one.start for one in who.own), initial=0))
+        pieces = [Piece(one, slice(*cut)) for one, cut in zip(who.own, itertools.pairwise(ends), strict=True)]
+        self.came = [[self.of(worker, piece) for piece in pieces] for worker in range(who.workers if who.own else 0)]
+        self.residual = np.zeros_like(grads) if coding and coding.feedback and not who.own else None
+        count = len(who.pieces[0])
+        self.states = [coding.codec.init(grads) if coding else None for _ in range(count * len(who.pieces))]
+        self._coming: dict[tuple[int, int], tuple[Payload, list[Pending]]] = {}
+        self._room: dict[tuple[int, int], Payload] = {}
+
+    def of(self, worker: int, piece: Piece) -> Array:
+        """Return a worker's gradient of a piece that this server owns; in memory, of any piece."""
+        return self._sources[worker][piece.flat if self.in_memory else piece.shard]
+
+    def send(self, i: int) -> None:
+        """On a worker: send bucket i of its gradient to the servers. Returns when the bucket may be written again."""
+        if self.in_memory:
+            return
+        under_way = []
+        for server, pieces in enumerate(self.who.pieces):
+            for array in self._encoded(pieces[i], i * len(self.who.pieces) + server):
+                under_way += sent(self.who.comm, array, self.who.workers + server)
+        for one in under_way:
+            one.wait()
+
+    def expect(self, worker: int, i: int) -> None:
+        """On a server: begin to receive bucket i of a worker's gradient."""
+        if not self.in_memory:
+            into = self.came[worker][i]
+            payload = self._room.setdefault((worker, i), self._form(into)) if self._encodes(into.size) else (into,)
+            pending = [one for array in payload for one in received(self.who.comm, array, worker)]
+            self._coming[worker, i] = payload, pending
+
+    def land(self, worker: int, i: int) -> None:
+        """On a server: wait for bucket i of a worker's gradient, after which it is in `came`."""
+        if self.in_memory:
+            return
+        payload, pending = self._coming.pop((worker, i))
+        for one in pending:
+            one.wait()
+        into = self.came[worker][i]
+        if self.coding and self._encodes(into.size):
+            decode_into(into, self.coding.codec, payload)
+
+    def kept(self) -> list[Kept]:
+        """Return what outlives a step: a worker's residual, and the codec's counters."""
+        if self.coding is None:
+            return []
+
+        def put(counter: Any) -> None:
+            if isinstance(counter, list) and [type(one) for one in counter] == [type(one) for one in self.states]:
+                self.states = counter
+
+        found = [Kept("server.coding", "counter", counter=list(self.states), put=put)]
+        if self.residual is not None:
+            found.append(Kept("memory", "own", self.residual, among=self.who.workers))
+        return found
+
+    def _encodes(self, size: int) -> bool:
+        return self.coding is not None and size >= max(1, self.coding.smallest)
+
+    def _encoded(self, where: slice, number: int) -> Payload:
+        """Return the arrays that travel for a slice of the gradient. number: of the codec's state for this slice."""
+        x = self.grads[where]
+        if self.coding is None or not self._encodes(x.size):
+            return (x,)
+        codec, state = self.coding.codec, self.states[number]
+        if self.residual is None:
+            payload, self.states[number] = codec.encode(x, state)
+        else:
+            payload, self.states[number] = encode_keeping(codec, x, self.residual[where], state)
+        return payload
+
+    def _form(self, x: Array) -> Payload:
+        """Return uninitialised arrays like those that travel for an array like x."""
+        assert self.coding is not None
+        payload, _ = self.coding.codec.encode(np.zeros_like(x), self.coding.codec.init(x))
+        return tuple(np.empty_like(part) for part in payload)
+
+
+def cast_into(out: Array, x: Array) -> None:
+    """Copy x to `out`, rounded if that has fewer bits."""
+    if out.dtype == x.dtype:
+        out[...] = x
+    else:
+        ops.cast_into(out, x)
+
+
+def sent(comm: Communicator, x: Array, to: int) -> list[Pending]:
+    """Start to send an array of any length without a header. The caller keeps it until all messages have left."""
+    return [message.send_bare(comm, part, to, ARRAYS) for part in _parts(x)]
+
+
+def received(comm: Communicator, x: Array, source: int) -> list[Pending]:
+    """Start to receive an array that `sent` sends."""
+    return [message.receive_bare(comm, part, source, ARRAYS) for part in _parts(x)]
+
+
+def _parts(x: Array) -> Iterator[Array]:
+    """Return the parts of an array that are short enough for a message; none if it is empty."""
+    flat = x.reshape(-1).view(np.uint8)
+    return (flat[start : start + MESSAGE_BYTES] for start in range(0, flat.size, MESSAGE_BYTES))

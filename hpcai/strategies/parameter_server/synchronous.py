@@ -1,0 +1,105 @@
+"""A parameter server: some ranks keep the parameters and the optimizer's state in slices, the others compute gradients.
+
+In a step the workers *push* their gradients. Each server sums its slices of them and updates its slices of the parameters; then
+all ranks *pull* these. So a server is a rank whose part of a batch is empty, and the step is that of train/step.py.
+Source: Li et al., OSDI 2014. stale.py is for workers that do not wait for each other.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import numpy as np
+
+from hpcai.core.xp import Array
+from hpcai.parallel.zero import Piece
+from hpcai.strategies.parameter_server.pushes import Coding, Pushes, Servers, divided
+from hpcai.strategies.sharded import Sharded, sharded
+from hpcai.strategies.strategy import Setup, Strategy, Wrapped, wrapping
+
+
+@dataclass
+class Served(Wrapped):
+    """The state of `served`.
+
+    base: the innermost state, where servers own pieces; who: the ranks that serve; sent_as: the dtype in which parameters go over
+    the network to workers that do not wait for others.
+    """
+
+    base: Sharded
+    who: Servers
+    pushes: Pushes
+    sent_as: np.dtype
+
+    @property
+    def portion(self) -> tuple[int, int]:
+        """The number of this rank's part of a batch, and the number of parts. A server's part is empty, behind the last."""
+        return min(self.who.comm.rank, self.who.workers), self.who.workers
+
+
+def served(servers: int, coding: Coding | None = None, sent_as: np.dtype | None = None) -> Strategy:
+    """Return a strategy in which the last `servers` ranks keep parameters for the others.
+
+    coding: how pushes are encoded; by default not at all. sent_as: see Served; by default the parameters' own dtype.
+    Cost: without shared memory a worker sends its gradient once and receives the parameters once; a server receives its slices
+    from every worker.
+    """
+
+    def owned(setup: Setup, rank: int) -> list[Piece]:
+        found, at = list[Piece](), 0
+        for one in Servers(setup.mesh.dp, divided(setup.buckets, servers)).of(rank):
+            size = one.stop - one.start
+            found += [Piece(one, slice(at, at + size))] if size else []
+            at += size
+        return found
+
+    def init(base: Sharded, setup: Setup) -> Served:
+        who = Servers(setup.mesh.dp, divided(setup.buckets, servers))
+        return Served(base, base, who, Pushes(who, base.buffers.grads, coding), sent_as or base.buffers.params.dtype)
+
+    def scale(state: Served, step: int) -> float:
+        return state.who.workers if coding else 1.0  # residuals are those of a mean of gradients, as in compressed.py
+
+    inner = sharded(1, owned=owned)
+    return wrapping(inner, init)._replace(
+        scale=scale,
+        filled=_pushed,
+        share=pulled,
+        restored=pulled,
+        kept=lambda state: [*inner.kept(state.inner), *state.pushes.kept()],
+    )
+
+
+def _pushed(state: Served, i: int) -> None:
+    """Push bucket i, or on a server sum its piece of the bucket."""
+    who, pushes = state.who, state.pushes
+    who.comm.barrier()  # compares the ranks' calls, so that a server does not wait for a worker that has failed
+    if not who.own:
+        pushes.send(i)
+        return
+    for act in (pushes.expect, pushes.land):
+        for worker in range(who.workers):
+            act(worker, i)
+    total = state.buffers.grads[who.own[i]]
+    sum_into(total, [came[i] for came in pushes.came])
+    if pushes.coding:
+        total /= who.workers
+
+
+def sum_into(out: Array, arrays: Sequence[Array]) -> None:
+    """Write the sum of the arrays, in their order, to `out`."""
+    if len(arrays) == 1:
+        out[...] = arrays[0]
+        return
+    np.add(arrays[0], arrays[1], out=out)
+    for more in arrays[2:]:
+        out += more
+
+
+def pulled(state: Served) -> None:
+    """Copy every server's slices of the parameters to all ranks. Collective."""
+    who = state.who
+    for i in range(len(who.pieces[0])):
+        for server, pieces in enumerate(who.pieces):
+            who.comm.broadcast(state.buffers.params[pieces[i]], who.workers + server)

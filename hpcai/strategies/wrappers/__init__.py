@@ -1,0 +1,1 @@
+"""Strategies that wrap another strategy and add one feature, such as compression or pruning."""

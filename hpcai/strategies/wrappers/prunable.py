@@ -1,0 +1,136 @@
+"""The weights of a model that may be pruned, wherever ranks have them, and which of them go: the same ones on any mesh."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from hpcai.core.xp import Array, namespace
+from hpcai.nn import models, pruning
+from hpcai.nn.models import Model
+from hpcai.optim.movement import MOVEMENT
+from hpcai.strategies.sharded import Sharded
+from hpcai.strategies.strategy import Place
+
+
+class Part(NamedTuple):
+    """This rank's part of an array that is pruned.
+
+    name: of the whole array; box: the part of it that this rank would have without shards; start: of that part in the flat
+    layout. group: of the weights that are ranked together. here: the runs of weights; updated: of those that this rank updates;
+    counted: of those that it ranks.
+    """
+
+    name: str
+    box: tuple[slice, ...]
+    start: int
+    group: int
+    here: Sequence[Place]
+    updated: Sequence[Place]
+    counted: Sequence[Place]
+
+
+class Prunable(NamedTuple):
+    """This rank's parts of the arrays that are pruned.
+
+    matrices: the whole arrays by name, with their shapes and whether the last dim numbers inputs; empty unless inputs that follow
+    each other are compared. groups: how many there are; alone: whether this rank ranks all weights by itself.
+    """
+
+    base: Sharded
+    parts: list[Part]
+    matrices: dict[str, tuple[tuple[int, ...], bool]]
+    groups: int
+    alone: bool
+
+
+def prunable(
+    base: Sharded, whole: Model, arrays: Sequence[str], by_layer: bool, by_inputs: bool, left_out: Sequence[slice]
+) -> Prunable:
+    """Return this rank's parts of the arrays that patterns name, see pruning.prunable.
+
+    by_layer: whether each array is a group; by_inputs: see `Prunable.matrices`; left_out: slices of the flat layout that another
+    rank counts. Raises: UsageError.
+    """
+    model, only_dp = base.setup.model, base.setup.mesh.only_dp
+    shapes = {name: one.whole or one.shape for name, one in models.parameters(whole).items()}
+    names = pruning.prunable(shapes, arrays)
+    matrices = {name: (shapes[name], last) for name, last in pruning.with_inputs(whole, names).items()} if by_inputs else {}
+    complete = base.buffers.params.size == model.layout.size and (MOVEMENT not in base.buffers.optimizer or not base.shards)
+    parts = []
+    for slot, (name, _, box, _) in zip(model.layout.slots, models.pieces(model, whole), strict=True):
+        if name in names:
+            where = slice(slot.start, slot.stop)
+            updated = [run for run in (_within(place, where) for place in base.buffers.places) if run.flat.start < run.flat.stop]
+            here = [Place(where, where, where, where)] if complete else updated
+            counted = here if only_dp and complete else [] if where in left_out else updated
+            group = names.index(name) if by_layer else 0
+            parts.append(Part(name, tuple(slice(*one) for one in box), slot.start, group, here, updated, counted))
+    return Prunable(base, parts, matrices, len(names) if by_layer else 1, only_dp and complete)
+
+
+def _within(place: Place, where: slice) -> Place:
+    """Return the part of a place that lies within a slice of the flat layout; empty if there is none."""
+    start = max(place.flat.start, where.start)
+    before, size = start - place.flat.start, max(0, min(place.flat.stop, where.stop) - start)
+    return Place(*(slice(one.start + before, one.start + before + size) for one in place))
+
+
+def _importance(base: Sharded) -> Callable[[Place], Array]:
+    """Return what tells the importance of weights: their magnitude, or their movement if the optimizer's state has it. Those that
+    are 0 are the least important.
+    """
+    params, moved = base.buffers.params, base.buffers.optimizer.get(MOVEMENT)
+
+    def of(place: Place) -> Array:
+        weights = params[place.params]
+        if moved is None:
+            return abs(weights)
+        return namespace(params).where(weights == 0, weights.dtype.type(-np.inf), moved[place.state])
+
+    return of
+
+
+def prune(weights: Prunable, fraction: float) -> None:
+    """Set the least important weights to 0. Collective, unless this rank has all weights."""
+    base, importance = weights.base, _importance(weights.base)
+    params, mesh = base.buffers.params, base.setup.mesh
+    copies = 1 if base.shards else mesh.dp.size
+
+    def sum_up(counts: Array) -> Array:
+        return counts if weights.alone else mesh.world.allreduce(counts) // copies
+
+    groups = [[run for one in weights.parts if one.group == i for run in one.counted] for i in range(weights.groups)]
+    bounds = pruning.bounds(groups, fraction, params.dtype, importance, sum_up)
+    for one in weights.parts:
+        for run in one.here:
+            params[run.params][importance(run) <= bounds[one.group]] = 0
+
+
+def prune_inputs(weights: Prunable, left: int, among: int) -> None:
+    """Leave an output the `left` most important of each `among` inputs that follow each other. Collective, unless this rank has
+    all weights. Ranks may have any parts of a matrix: each gets the whole one, as the maximum over ranks of what they have.
+    """
+    base, importance = weights.base, _importance(weights.base)
+    params = base.buffers.params
+    for name, (shape, inputs_last) in weights.matrices.items():
+        own, whole = [one for one in weights.parts if one.name == name], namespace(params).full(shape, -np.inf, params.dtype)
+        for one in own:
+            box = whole[one.box].copy()
+            for run in one.here:
+                box.reshape(-1)[_inside(one, run)] = importance(run)
+            whole[one.box] = box
+        if not weights.alone:
+            base.setup.mesh.world.allreduce(whole, "max")
+        goes = pruning.beyond(whole, left, among, inputs_last)
+        for one in own:
+            box = goes[one.box].reshape(-1)
+            for run in one.here:
+                params[run.params][box[_inside(one, run)]] = 0
+
+
+def _inside(part: Part, run: Place) -> slice:
+    """Return where a run lies in its part's box, which is flat."""
+    return slice(run.flat.start - part.start, run.flat.stop - part.start)

@@ -1,0 +1,114 @@
+"""Pruning while a model is trained: the least important weights become 0, more of them from time to time, and stay 0.
+
+A weight is pruned if it is exactly 0 (see nn/pruning.py), so there are no masks to keep: a checkpoint, another mesh, a rank that
+joins have them with the parameters. A pruned weight has no gradient, as if the model computed with masked weights; after each
+update it is 0 again, whatever momentum or decay did.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, Literal, NamedTuple
+
+from hpcai.nn.models import Model
+from hpcai.strategies.sharded import Sharded
+from hpcai.strategies.strategy import Kept, State, Strategy, Totals, Wrapped, part, wrapping
+from hpcai.strategies.wrappers.prunable import Prunable, prunable, prune, prune_inputs
+
+
+class Plan(NamedTuple):
+    """What is pruned, and when.
+
+    fraction: of the weights, in the end; 0: only zeros are kept. begin, end: the steps from which some weights and at which all
+    are pruned; every: steps between. ranking: whether all weights are ranked together, or those of each array. arrays: patterns
+    of names, see pruning.prunable. held: whether what is 0 at the beginning is pruned too, as with a pruned checkpoint. among: if
+    above 0, an output loses the fraction of each so many inputs that follow each other, instead of a ranking.
+    """
+
+    fraction: float
+    begin: int = 0
+    end: int = 0
+    every: int = 100
+    ranking: Literal["global", "layer"] = "global"
+    arrays: tuple[str, ...] = ()
+    held: bool = False
+    among: int = 0
+
+    def at(self, step: int) -> float:
+        """Return the fraction that is pruned in a step: it rises fast first, while many weights are superfluous, then slowly.
+
+        Source: Zhu & Gupta, arXiv:1710.01878.
+
+        >>> [round(Plan(0.8, begin=100, end=200, every=50).at(step), 3) for step in (99, 100, 149, 150, 200, 999)]
+        [0.0, 0.0, 0.0, 0.7, 0.8, 0.8]
+        """
+        if step < self.begin:
+            return 0.0
+        if step >= self.end:
+            return self.fraction
+        done = (step - self.begin) // self.every * self.every / (self.end - self.begin)
+        found = self.fraction * (1 - (1 - done) ** 3)
+        return int(found * self.among) / self.among if self.among else found
+
+    def due(self, step: int) -> bool:
+        """Return whether weights are ranked in a step. After the end too, as a run can be resumed with another plan."""
+        return self.at(step) > 0 and (step == self.end or (step - self.begin) % self.every == 0)
+
+
+@dataclass
+class Pruned(Wrapped):
+    """The state of `pruned`. weights: those that may be pruned; begun: whether what is 0 is pruned, and stays 0."""
+
+    weights: Prunable
+    begun: bool = False
+
+
+def pruned(inner: Strategy, plan: Plan, whole: Model, left_out: Sequence[slice] = ()) -> Strategy:
+    """Return `inner` with weights that become and stay 0, the same on any mesh.
+
+    whole: the model of which `setup.model` is this rank's part; left_out: as of `sharded`. In steps that rank weights, `update`
+    is collective, unless every rank has all weights. Raises: UsageError if the plan's arrays do not exist.
+    """
+
+    def settle(state: Pruned, totals: Totals) -> Totals:
+        _stop_gradients(state)
+        return inner.settle(state.inner, totals)
+
+    def update(state: Pruned, totals: Totals, step: int, lr: float) -> None:
+        _stop_gradients(state)  # once more: a rank that recovers from another's failure may not have settled the step
+        if plan.due(step):
+            state.begun = True
+            if plan.among:
+                prune_inputs(state.weights, plan.among - round(plan.at(step) * plan.among), plan.among)
+            else:
+                prune(state.weights, plan.at(step))
+        runs = [state.buffers.params[run.params] for one in state.weights.parts for run in one.here] if state.begun else []
+        zeros = [(weights, weights == 0) for weights in runs]
+        inner.update(state.inner, totals, step, lr)
+        for weights, zero in zeros:
+            weights[zero] = 0
+
+    def kept(state: Pruned) -> list[Kept]:
+        def put(counter: Any) -> None:
+            state.begun = plan.held or bool(counter)
+
+        return [*inner.kept(state.inner), Kept("pruned", "counter", counter=int(state.begun), put=put)]
+
+    made = wrapping(inner, lambda inner_state, setup: _begun(inner_state, plan, whole, left_out))
+    return made._replace(settle=settle, update=update, kept=kept)
+
+
+def _begun(inner_state: State, plan: Plan, whole: Model, left_out: Sequence[slice]) -> Pruned:
+    base = part(inner_state, Sharded)
+    assert base is not None
+    weights = prunable(base, whole, plan.arrays, plan.ranking == "layer", plan.among > 0, left_out)
+    return Pruned(inner_state, weights, plan.held)
+
+
+def _stop_gradients(state: Pruned) -> None:
+    """Set the gradients of pruned weights to 0."""
+    if state.begun:
+        buffers = state.buffers
+        for run in (run for one in state.weights.parts for run in one.updated):
+            buffers.grads[run.grads][buffers.params[run.params] == 0] = 0

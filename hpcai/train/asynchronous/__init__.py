@@ -1,0 +1,1 @@
+"""Training with strategies whose ranks do not step together."""

@@ -1,0 +1,1 @@
+"""Builds the model, optimizer, mesh and strategy that the options name."""

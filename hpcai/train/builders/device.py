@@ -1,0 +1,54 @@
+"""Where a rank trains: the device that --device names, and the data on it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+
+from hpcai.comm.communicator import Communicator
+from hpcai.core.xp import to_library
+from hpcai.data.dataset import Dataset
+from hpcai.errors import UsageError
+from hpcai.ops.gpu import device
+from hpcai.train.options.options import Options
+
+SHARE_OF_DATA = 4
+"""Data lie on the device if they take at most 1 / SHARE_OF_DATA of its free memory; else each batch is copied there."""
+
+ARRAYS = ("x_train", "y_train", "x_test", "y_test", "x_validation", "y_validation")
+
+
+def library(options: Options, comm: Communicator) -> Any:
+    """Return the library whose arrays this rank trains on, numpy or cupy, and make the rank's device the current one. Collective.
+
+    The ranks of a node take its visible devices in turn. All ranks take numpy if --device auto finds one without a GPU: GPUs and
+    CPUs round differently, so the copies of the model would drift apart.
+    Raises: UsageError, on all ranks alike, if --device cuda is not possible on one of them.
+    """
+    if options.device == "cpu":
+        return np
+    xp, problem = np, ""
+    try:
+        xp = device.gpu(comm.split_by_node().rank)
+        if any("bf16" in str(value) for value in (options.dtype, options.pulls, options.compress, options.compress_layers)):
+            problem = device.bf16_problem()
+    except UsageError as error:
+        problem = str(error)
+    problems = comm.allgather_object(problem)
+    failed = [rank for rank, words in enumerate(problems) if words]
+    if failed and options.device == "cuda":
+        where = f" on rank {failed[0]}" if len(failed) < comm.size else ""
+        raise UsageError(f"--device cuda{where}: {problems[failed[0]]}; to train on the CPU, take the device cpu")
+    return np if failed else xp
+
+
+def placed(dataset: Dataset, xp: Any) -> Dataset:
+    """Return the data set with its arrays in the library `xp`, if there is room on the device; else as it is."""
+    if xp is np or dataset.samples is not None:
+        return dataset
+    arrays: dict[str, Any] = {name: array for name in ARRAYS if (array := getattr(dataset, name)) is not None}
+    if SHARE_OF_DATA * sum(array.nbytes for array in arrays.values()) > device.free_bytes(xp):
+        return dataset
+    there: dict[str, Any] = {name: to_library(array, xp) for name, array in arrays.items()}
+    return dataset._replace(**there)

@@ -1,0 +1,250 @@
+"""Build the parts of a replica from options: mesh, model and its pipeline stages, optimizer, reducers, schedule."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from fnmatch import fnmatch
+from typing import Any
+
+import numpy as np
+
+from hpcai.comm.communicator import Communicator
+from hpcai.core import choices
+from hpcai.core.arena import Layout
+from hpcai.data import sharding
+from hpcai.data.dataset import Dataset
+from hpcai.errors import UsageError, counted
+from hpcai.nn import gpt, models, pruning, table
+from hpcai.nn.models import Model
+from hpcai.nn.split import WHOLE, Split
+from hpcai.nn.table import MODELS
+from hpcai.optim import schedules
+from hpcai.optim.movement import with_movement
+from hpcai.optim.optimizers import Optimizer
+from hpcai.optim.schedules import Schedule
+from hpcai.optim.table import OPTIMIZERS
+from hpcai.parallel import matrices
+from hpcai.parallel import mesh as meshes
+from hpcai.parallel import schedules as plans
+from hpcai.parallel import stages as cuts
+from hpcai.parallel.division import Cut, divide
+from hpcai.parallel.mesh import Mesh
+from hpcai.parallel.pipeline import Stages
+from hpcai.parallel.schedules import Plan
+from hpcai.parallel.stages import TiedParameter
+from hpcai.reduce.named import by_name
+from hpcai.reduce.policy import by_parts, policy
+from hpcai.reduce.reducer import Reducer
+from hpcai.strategies import named as strategies
+from hpcai.strategies.decentralised.replicas import apart
+from hpcai.strategies.strategy import Setup, Strategy
+from hpcai.strategies.wrappers.mixed import mixed
+from hpcai.strategies.wrappers.orthogonalised import orthogonalised
+from hpcai.strategies.wrappers.pruned import Plan as Pruning
+from hpcai.strategies.wrappers.tied import tied
+from hpcai.train.builders import class_weights, user_objects
+from hpcai.train.options import checks, own_name
+from hpcai.train.options.options import Options
+
+PRUNINGS = 20
+"""In about how many steps weights are pruned, one after another, if --prune-every does not say it."""
+
+
+def build_mesh(options: Options, comm: Communicator) -> Mesh:
+    """Return the mesh that the options name. Collective.
+
+    Raises: UsageError if other options are incompatible with this mesh.
+    """
+    axes = meshes.sizes(options.mesh, comm.size)
+    checks.check_mesh(options, *axes)
+    return meshes.mesh(comm, axes)
+
+
+def gpt_shape(options: Options) -> gpt.Shape:
+    """Return the shape of the gpt that the options describe. Its vocabulary is bytes."""
+    return gpt.Shape(**choices.values(MODELS["gpt"], options))
+
+
+def check(options: Options, ranks: int) -> None:
+    """Raise UsageError for options that are impossible on so many ranks, as far as the options alone show without the data."""
+    axes = meshes.sizes(options.mesh, ranks)
+    checks.check_mesh(options, *axes)
+    if options.model == "gpt":
+        gpt.check(gpt_shape(options), axes.tp)
+    if axes.pp > 1:
+        if options.model == "gpt":
+            cuts.cut([1.0] * (2 * options.layers + 2), axes.pp * (options.pipeline_chunks or 1))
+        plans.plan(options.pipeline_schedule, axes.pp, options.micro_batches, options.pipeline_chunks or 1)
+
+
+def build_plan(options: Options, mesh: Mesh) -> Plan:
+    """Return the pipeline's schedule. A single stage computes micro-batches one after another."""
+    if mesh.pp.size == 1:
+        return plans.one_f_one_b(1, options.micro_batches)
+    return plans.plan(options.pipeline_schedule, mesh.pp.size, options.micro_batches, options.pipeline_chunks or 1)
+
+
+def build_stages(
+    options: Options, dataset: Dataset, whole: Model, mesh: Mesh, dtype: np.dtype, cut: Cut = None, xp: Any = np
+) -> tuple[Model, Stages, Cut]:
+    """Return this rank's layers, their pipeline stages, and the cut between stages. Collective.
+
+    xp: the library of the arrays. Without a pipeline a rank has all layers. Stages follow `cut`, else the seconds that each group
+    of layers takes on rank 0.
+    """
+    ranks, chunks = mesh.pp.size, options.pipeline_chunks or 1
+    if ranks > 1:
+        cuts.cut([1.0] * len(cuts.groups(whole)), ranks * chunks)
+        plans.plan(options.pipeline_schedule, ranks, options.micro_batches, chunks)
+    batch = min(options.batch, dataset.train_samples)
+    samples = max(1, batch // (mesh.dp.size * options.micro_batches)) if ranks > 1 else 0  # only cuts are measured
+    x = xp.zeros((samples, *dataset.shape), np.int64 if dataset.context else dtype)
+    stages, cut = divide(whole, mesh, x, dtype, chunks, cut)
+    recompute = tuple(cuts.groups(stages.model)) if options.recompute else None
+    return stages.model, stages._replace(recompute=recompute), cut
+
+
+def overlaps(options: Options, mesh: Mesh) -> bool:
+    """Return whether gradients are reduced while backward computes the next ones: as the options say, by default if ranks span
+    nodes. Collective.
+
+    On one node ranks exchange data through memory, and a thread would only take the core from backward. If other axes or shards
+    communicate during backward, a thread would interfere. Raises: UsageError if MPI does not allow the thread.
+    """
+    comm = mesh.world
+    in_buckets = strategies.pushes(options) or options.strategy == "sync"
+    if options.overlap == "never" or comm.size == 1 or not mesh.only_dp or options.zero > 1 or not in_buckets:
+        return False
+    if not all(comm.allgather_object(comm.wire.serves_threads())):
+        if options.overlap == "always":
+            raise UsageError(f"--overlap always needs MPI_THREAD_SERIALIZED, which {comm.wire.describe()} does not offer here")
+        return False
+    return options.overlap == "always" or len(set(comm.allgather_object(comm.wire.node_color()))) > 1
+
+
+def build_model(options: Options, dataset: Dataset, split: Split = WHOLE) -> Model:
+    """Return the model that the options name, for the shape, classes and class weights of this data.
+
+    split: the tensor-parallel part of a gpt that this rank holds. Raises: UsageError.
+    """
+    return class_weights.weighing(_build_model(options, dataset, split), options, dataset)
+
+
+def _build_model(options: Options, dataset: Dataset, split: Split) -> Model:
+    assert options.model is not None
+    if own_name.is_own(options.model):
+        return user_objects.fitting(user_objects.model(options.model, dataset), options.recompute, options.dtype, options.device)
+    return table.build(options, (dataset.features,) if dataset.features else dataset.shape, dataset.classes, split)
+
+
+def build_optimizer(options: Options, model: Model) -> Optimizer:
+    """Return the optimizer that the options name."""
+    if own_name.is_own(options.optimizer):
+        made = user_objects.optimizer(options.optimizer, model)
+    else:
+        row = OPTIMIZERS[options.optimizer]
+        given = {name: value for name, value in choices.values(row, options).items() if name != "lr"}
+        made = row.make(model.layout, **given)
+    prunes = options.prune not in (None, "keep")
+    return with_movement(made) if prunes and options.prune_importance == "movement" else made
+
+
+def require_matrices(model: Model) -> None:
+    """Raise UsageError if a whole model has nothing for --optimizer muon to orthogonalise."""
+    if not matrices.hidden(model, model):
+        raise UsageError(
+            f"--optimizer muon is for matrices between the first and the last layer, and model {model.name} has none; take adamw"
+        )
+
+
+def orthogonalising(options: Options, model: Model, whole: Model, inner: Strategy) -> Strategy:
+    """Return `inner` with steps of Muon for the hidden matrices of `model`, a part of `whole`."""
+    given = choices.values(OPTIMIZERS["muon"], options)
+    return orthogonalised(inner, matrices.hidden(model, whole), given["momentum"], given["weight_decay"])
+
+
+def build_reducers(
+    options: Options, model: Model, buckets: list[slice], ranks: int, tensor_parallel: bool = False
+) -> list[Reducer]:
+    """Return a reducer for each bucket; an empty list if gradients are summed uncompressed.
+
+    Arrays that every tensor-parallel rank holds whole are sent uncompressed. A codec would mix such an array with neighbouring
+    arrays that differ between those ranks, and the copies would drift apart.
+    """
+    if options.compress in ("none", "reproducible"):
+        return []
+    copies = {name for name, parameter in models.parameters(model).items() if tensor_parallel and parameter.whole is None}
+    return [_reducer(options, model.layout, bucket, ranks, copies) for bucket in buckets]
+
+
+def _reducer(options: Options, layout: Layout, bucket: slice, ranks: int, copies: set[str]) -> Reducer:
+    """Return one bucket's reducer. Neighbouring arrays with the same choice form one part, and a part is reduced together."""
+    slots = [slot for slot in layout.slots if bucket.start <= slot.start and slot.stop <= bucket.stop]
+    choices = ["none" if slot.name in copies else _choice(options, slot.name) for slot in slots]
+    starts = [i for i in range(len(slots)) if i == 0 or choices[i] != choices[i - 1]]
+    parts = []
+    for first, after in zip(starts, [*starts[1:], len(slots)], strict=True):
+        begin, end = slots[first].start, slots[after].start if after < len(slots) else bucket.stop
+        places = [(slot.start - begin, slot.shape) for slot in slots[first:after]]
+        reducer = by_name(choices[first], ranks, places=places, seed=options.seed, feedback=not options.no_error_feedback)
+        one = policy(reducer, smallest=options.compress_smallest, warmup=options.compress_warmup_steps)
+        parts.append((slice(begin - bucket.start, end - bucket.start), one))
+    return parts[0][1] if len(parts) == 1 else by_parts(parts)
+
+
+def build_strategy(options: Options, setup: Setup, inner: Strategy, parameter: TiedParameter | None) -> Strategy:
+    """Return the strategy that the options name for replicas that differ. inner: the strategy within each replica."""
+    if setup.storage != setup.dtype:
+        inner = mixed(inner)
+    if parameter is not None:
+        inner = tied(inner, parameter, shards=False)
+
+    def reducers(layout: Layout, cuts: Sequence[slice]) -> list[Reducer]:
+        model = setup.model._replace(layout=layout)
+        return build_reducers(options, model, list(cuts), setup.mesh.dp.size, setup.mesh.tp.size > 1)
+
+    outlives = options.elastic != "never"
+    beside = options.delay > 0 or options.strategy == "gossip:async"
+    replicas = apart(inner, options.strategy_warmup_steps, beside, outlives)
+    coding = strategies.Coded(options.compress, options.seed, options.compress_smallest, not options.no_error_feedback)
+    what = strategies.Made(replicas, setup.model.layout, reducers, coding, bool(options.redundancy), outlives)
+    return strategies.made(options, what)
+
+
+def _choice(options: Options, name: str) -> str:
+    """Return the choice of compression for the array of that name."""
+    return next((choice for pattern, choice in options.compress_layers if fnmatch(name, pattern)), options.compress)
+
+
+def steps(options: Options, dataset: Dataset) -> int:
+    """Return the number of steps of a whole run."""
+    per_epoch = sharding.steps_per_epoch(dataset.train_samples, options.batch)
+    return min(options.steps or sys.maxsize, (options.epochs or sys.maxsize) * per_epoch)
+
+
+def build_pruning(options: Options, total: int) -> Pruning:
+    """Return what --prune asks for in a run of `total` steps. Raises: UsageError if the run is too short for it."""
+    given, begin = options.prune, options.prune_begin
+    if given is None or given == "keep":
+        return Pruning(0.0, arrays=options.prune_arrays, held=True)
+    fraction, among = pruning.fraction_and_group(given)
+    end = begin + max(0, total - begin) // 2 if options.prune_end is None else options.prune_end
+    if end >= total:
+        raise UsageError(
+            f"--prune {given} is reached after {counted(end, 'step')}, but the run ends after {counted(total, 'step')}; give "
+            f"{'--prune-begin' if options.prune_end is None else '--prune-end'} an earlier step, or train longer"
+        )
+    every = options.prune_every or max(1, (end - begin) // PRUNINGS)
+    held = options.weights is not None
+    return Pruning(fraction, begin, end, every, options.prune_ranking, options.prune_arrays, held, among)
+
+
+def build_schedule(options: Options, steps: int) -> Schedule:
+    """Return the schedule of the learning rate over `steps` steps."""
+    assert options.lr is not None
+    if options.lr_schedule == "cosine":
+        return schedules.cosine(options.lr, steps=steps, warmup=options.lr_warmup_steps)
+    if options.lr_schedule == "step":
+        return schedules.step(options.lr, every=options.lr_decay_steps, warmup=options.lr_warmup_steps)
+    return schedules.constant(options.lr, warmup=options.lr_warmup_steps)

@@ -1,0 +1,81 @@
+"""The teacher of a run (--teacher): another checkpoint's model, from whose probabilities the run's model learns."""
+
+from __future__ import annotations
+
+import json
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+
+from hpcai.checkpoint import finding, format, weights
+from hpcai.comm.alike import alike
+from hpcai.comm.communicator import Communicator
+from hpcai.core import arena, strict_json
+from hpcai.core.xp import Array, to_library
+from hpcai.data import older
+from hpcai.data.dataset import Dataset
+from hpcai.errors import CheckpointError, UsageError
+from hpcai.nn import models, table, teacher
+from hpcai.nn.models import Model
+from hpcai.train.options.options import Options
+
+LOSSES = ("softmax_cross_entropy", "token_cross_entropy")
+"""The losses of models that give a score for each class."""
+
+ENTERS = ("shape", "classes", "context", "scale", "shift")
+"""What must be equal in the data of teacher and student (see Dataset.inputs)."""
+
+
+def require(options: Options, dataset: Dataset, student: Model) -> None:
+    """Raise CheckpointError or UsageError if the teacher cannot teach this model on this data. Reads no parameters."""
+    assert options.teacher is not None
+    path = f"--teacher {options.teacher}"
+    is_weighted = options.class_weights is not None or student.loss.is_weighted
+    if not dataset.classes or dataset.features or student.loss.name not in LOSSES or is_weighted:
+        raise UsageError(
+            f"{path}: a teacher is for models with a score for each class and the usual loss, without --class-weights"
+        )
+    found = finding.newest(options.teacher)
+    meta = older.completed(found.meta, found.path)
+    weights.require_unquantised(path, meta, "a teacher")
+    theirs, ours = meta["inputs"], dataset.inputs
+    if theirs["own_model"]:
+        raise CheckpointError(f"{path} has a model of your own; a teacher is one that --model names: {', '.join(table.MODELS)}")
+    if other := next((name for name in ENTERS if theirs[name] != ours[name]), None):
+        raise CheckpointError(f"{path} was trained on data with {other} {theirs[other]}, but this run has {other} {ours[other]}")
+    if _meaning(meta.get("encoding")) != _meaning(json.loads(strict_json.dumps(dataset.encoding))):
+        raise CheckpointError(
+            f"{path} was trained on other columns, labels or scales than this run's data have; train both on the same rows"
+        )
+
+
+def _meaning(encoding: dict[str, Any] | None) -> dict[str, Any] | None:
+    """Return the encoding without remarks on the rows that it was made of."""
+    return encoding and {key: value for key, value in encoding.items() if key not in ("names", "largest", "whole", "pixels")}
+
+
+def taught(student: Model, options: Options, comm: Communicator, dtype: np.dtype, xp: Any) -> tuple[Model, dict[str, str] | None]:
+    """Return the model with the teacher in its loss, and the teacher's checkpoint; without --teacher the model as it is, and
+    None. Collective. Each rank has the whole teacher. Raises: CheckpointError, on all ranks alike.
+    """
+    if options.teacher is None:
+        return student, None
+    path = options.teacher
+    found = alike(comm, lambda: weights.read(path, older.completed))
+    model = table.build(SimpleNamespace(**found.identity), tuple(found.inputs["shape"]), found.inputs["classes"])
+    params = models.per_layer(model, to_library(_flat(model, found.arrays, dtype), xp))
+
+    def scores(x: Array) -> Array:
+        return models.forward(model, params, models.caches(model), x)
+
+    loss = teacher.taught(student.loss, scores, options.temperature, options.teacher_weight)
+    parent = {"relation": "distil", "digest": format.digest(found.path), "path": found.path}
+    return student._replace(loss=loss), parent
+
+
+def _flat(model: Model, arrays: dict[str, Array], dtype: np.dtype) -> Array:
+    flat = np.zeros(model.layout.size, dtype)
+    for name, view in arena.views(flat, model.layout).items():
+        view[...] = arrays[name].reshape(view.shape)
+    return flat

@@ -1,0 +1,297 @@
+"""The checkpoints of a run: saving, finding, checking, resuming."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from hpcai.checkpoint import finding, format, naming, storage
+from hpcai.checkpoint.format import Broken, Newer, Opened
+from hpcai.checkpoint.local import Local
+from hpcai.checkpoint.storage import Store
+from hpcai.comm.communicator import Communicator
+from hpcai.errors import CheckpointError, counted
+from hpcai.parallel.division import Cut
+from hpcai.parallel.mesh import sizes
+from hpcai.train.checkpoints import identity, initial_weights, lock
+from hpcai.train.checkpoints.saving import Saver
+from hpcai.train.history import Progress
+from hpcai.train.options import own_name, remarks
+from hpcai.train.options.options import Options
+from hpcai.train.replica import Replica
+from hpcai.train.reporting import provenance
+from hpcai.train.state import arrays
+
+WRITTEN = (
+    "checkpoints",
+    "events.jsonl",
+    "metrics.jsonl",
+    "summary.json",
+    "loss.png",
+    "tensorboard",
+    "report.html",
+    "tokenizer.json",
+)
+"""The names of the files and folders that a run writes into its folder."""
+
+
+def place(options: Options) -> Store:
+    """Return the place of the run's checkpoints. Raises: CheckpointError for a URL that cannot be used."""
+    return storage.place(_kept(options))
+
+
+def folders(options: Options) -> list[Path]:
+    """Return the local folders that a run writes into and locks: its own, and that of its checkpoints."""
+    kept = storage.local(_kept(options))
+    return [Path(options.run_dir or "runs"), *([] if kept is None else [kept])]
+
+
+def _kept(options: Options) -> str | Path:
+    return options.checkpoint_dir or Path(options.run_dir or "runs") / "checkpoints"
+
+
+def prepare(options: Options, comm: Communicator) -> Store:
+    """Return the place of checkpoints, on all ranks. Rank 0 has checked that it can be written, and removed incomplete files of
+    an earlier run. Collective. Raises: CheckpointError or OSError, on all ranks alike.
+    """
+    said = ""
+    try:
+        where = place(options)
+    except CheckpointError as error:
+        said = str(error)
+    if refused := next((one for one in comm.allgather_object(said) if one), ""):
+        raise CheckpointError(refused)
+
+    def tried() -> None:
+        try:
+            where.probe()
+            where.discard()
+        except OSError as error:
+            raise CheckpointError(
+                f"checkpoints cannot be written to {options.checkpoint_dir or options.run_dir}: {error}"
+            ) from None
+
+    comm.on_root(lambda: require_there(options))
+    comm.on_root(tried)
+    return where
+
+
+def require_there(options: Options) -> None:
+    """Raise CheckpointError if --resume names no checkpoint. Runs before any file is written."""
+    if options.resume not in ("never", "auto"):
+        where, name = _named(options)
+        if name and (said := finding.absent(where, name)):
+            raise CheckpointError(f"--resume {options.resume} {said}; {finding.ADVICE}, or leave --resume out to start afresh")
+
+
+def earlier(options: Options) -> dict[str, Any]:
+    """Return the metadata of the checkpoint that the run resumes; empty if there is none. On one rank."""
+    for where, name in _candidates(options):
+        with contextlib.suppress(Broken):
+            return format.opened(where, name).meta
+    return {}
+
+
+def is_outdated(options: Options, where: Store, step: int) -> bool:
+    """Return whether the resumed checkpoint is of an earlier version, and lacks what predictions need. Then it is written again,
+    also if no step is left. Elsewhere than in a folder a checkpoint cannot be replaced at one instant, so there it stays.
+    """
+    meta = earlier(options)
+    return bool(meta) and "inputs" not in meta and (isinstance(where, Local) or naming.name_of(step) not in where.names())
+
+
+def changed(options: Options, step: int) -> str:
+    """Describe the options that differ from those of the resumed checkpoint, which has this step. On one rank."""
+    with contextlib.suppress(CheckpointError, OSError):
+        for where, name in _candidates(options):
+            if name == naming.name_of(step):
+                return remarks.changed(format.opened(where, name).meta.get("options"), options)
+    return ""
+
+
+def compression(options: Options) -> str | None:
+    """Return the choice of --compress in the checkpoint that the run resumes; None if there is none."""
+    return earlier(options).get("compress")
+
+
+def cut(options: Options, comm: Communicator) -> Cut:
+    """Return the cut of pipeline stages in the resumed checkpoint, if it has as many stages; else None. Collective."""
+
+    def find() -> Cut:
+        meta = earlier(options) if options.mesh else {}
+        same = meta.get("cut") and meta["mesh"]["pp"] == sizes(options.mesh, comm.size).pp
+        return meta["cut"] if same and len(meta["cut"]) == meta["mesh"]["pp"] * (options.pipeline_chunks or 1) else None
+
+    return comm.on_root(find)
+
+
+def start(options: Options, replica: Replica, comm: Communicator, folder: Path) -> Progress:
+    """Return the progress from which to begin. With a checkpoint, `replica` is filled from it. Without one, files of an earlier
+    run in `folder` are moved to previous-N, so that runs do not mix. Collective.
+
+    Of several checkpoints, the newest readable one is used. Each broken one is named in a line on rank 0's stderr.
+    Raises: CheckpointError, on all ranks, if no candidate can be read, or the checkpoint belongs to another run.
+    """
+    progress = restored(options, replica, comm)
+    if progress is None:
+        comm.on_root(lambda: require_free(options))
+        parents = [*initial_weights.begin(options, replica, comm), *([replica.teacher] if replica.teacher else [])]
+        comm.on_root(lambda: _set_aside_aloud(folder))
+        return Progress(parents=parents)
+    return progress
+
+
+def restored(options: Options, replica: Replica, comm: Communicator) -> Progress | None:
+    """Fill `replica` from a checkpoint as in `start`; return None if there are no checkpoints. Writes nothing. Collective."""
+    candidates = comm.on_root(lambda: [name for _, name in _candidates(options)])
+    if not candidates:
+        return None
+    failures: list[str] = []
+    for name in candidates:
+        found, failure = _tried(name, options, replica, comm)
+        if found is not None:
+            return _restored(found, replica, comm)
+        failures.append(failure)
+        if comm.rank == 0 and len(candidates) > 1:
+            print(f"hpcai: warning: {failure}; it is skipped", file=sys.stderr, flush=True)
+    if len(failures) == 1:
+        raise CheckpointError(f"{failures[0]}; give another one with --resume, or start afresh without it")
+    raise CheckpointError(f"all {len(failures)} checkpoints are broken; the newest: {failures[0]}; start afresh without --resume")
+
+
+def _tried(name: str, options: Options, replica: Replica, comm: Communicator) -> tuple[_Found | None, str]:
+    """Return this rank's data of a checkpoint if all ranks can read their data; else None and the reason. Collective."""
+    opened: list[Opened] = []
+
+    def find() -> tuple[dict[str, Any] | None, str]:
+        where, _ = _named(options)
+        try:
+            opened.append(format.opened(where, name))
+        except Newer as error:
+            raise CheckpointError(f"{error}, or give an older checkpoint with --resume") from None
+        except Broken as error:
+            return None, str(error)
+        identity.check(opened[0], options, replica)
+        return opened[0].manifest, ""
+
+    manifest, failure = comm.on_root(find)
+    if manifest is None:
+        return None, failure
+    found = None
+    try:
+        source = opened[0] if opened else Opened(_named(options)[0], name, manifest)
+        found = _Found(source, arrays.read(replica, source))
+    except (CheckpointError, OSError) as error:
+        failure = str(error)
+    failure = next((one for one in comm.allgather_object(failure) if one), "")
+    return (None if failure else found), failure
+
+
+class _Found(NamedTuple):
+    """The data that a rank has read of a checkpoint."""
+
+    source: Opened
+    read: arrays.Read
+
+
+def _restored(found: _Found, replica: Replica, comm: Communicator) -> Progress:
+    meta = found.source.meta
+    initial_weights.keep_ends(replica, found.source)
+    here, counters = arrays.number(replica), meta["counters"]
+    named = {"loss_scale": meta["loss_scale"]} | (meta.get("strategy") or {})
+    arrays.restore(replica, found.read, counters[here if here < len(counters) else 0], named)
+    progress, earlier = Progress.of(meta["progress"]), meta.get("parents") or []
+    resumed = comm.on_root(lambda: initial_weights.parent("resume", found.source))
+    progress.parents = [*(one for one in earlier if one["relation"] != "resume"), resumed]
+    return progress
+
+
+def leave_branch(place: Store, step: int) -> None:
+    """Set aside all checkpoints of steps later than `step`, after which a run continues. They are broken, or of a branch that
+    the run leaves, and --resume auto would use them. On rank 0.
+    """
+    later = [name for name in place.names() if naming.step_of(name) > step]
+    if later:
+        aside = place.set_aside(later)
+        some = f"{counted(len(later), 'later checkpoint')} {'was' if len(later) == 1 else 'were'}"
+        said = f"the run continues after step {step:,}; {some} moved to {aside}"
+        print(f"hpcai: warning: {said}", file=sys.stderr, flush=True)
+
+
+def save(options: Options, replica: Replica, progress: Progress, saver: Saver) -> None:
+    """Start to write a checkpoint (see Saver.save). Collective."""
+    meta: dict[str, Any] = {"identity": identity.of(options, replica), "progress": progress.fields()}
+    meta |= {"compress": options.compress, "cut": replica.cut, "data": replica.contents, "options": remarks.recorded(options)}
+    named = arrays.named_counters(replica)
+    meta |= {"loss_scale": named.pop("loss_scale", None), "strategy": named}
+    if options.keep_best is not None:
+        meta["keeps_best"] = True
+    if replica.encoding is not None:
+        meta["encoding"] = replica.encoding
+    meta["inputs"] = replica.inputs | {"own_model": own_name.is_own(options.model or "")}
+    if saver.comm.rank == 0:  # whose manifest it is
+        meta |= {"provenance": provenance.of(options), "parents": progress.parents}
+    saver.save(progress.step, meta)
+
+
+def newest(folder: Path) -> Path | None:
+    """Return the newest checkpoint of a run's folder; None if there is none."""
+    found = format.all_in(folder / "checkpoints")
+    return found[-1] if found else None
+
+
+def _candidates(options: Options) -> list[tuple[Store, str]]:
+    """Return the checkpoints that --resume names, newest first: a single one, or all in a run's folder or another place."""
+    if options.resume == "never":
+        return []
+    where, name = _named(options)
+    return [(where, one) for one in ([name] if name else where.names()[::-1])]
+
+
+def _named(options: Options) -> tuple[Store, str]:
+    """Return the place that --resume means, and the name of the checkpoint there; an empty name means any."""
+    return (place(options), "") if options.resume == "auto" else finding.meant(options.resume)
+
+
+def _set_aside_aloud(folder: Path) -> None:
+    """Before a fresh run, move an earlier run's files aside."""
+    if _set_aside(folder):
+        said = f"files of an earlier run in {folder} were moved to its previous-N folders; take --resume auto to continue a run"
+        print(f"hpcai: {said}", file=sys.stderr, flush=True)
+
+
+def require_free(options: Options) -> None:
+    """Raise CheckpointError if a fresh run would mix its checkpoints with those of another run."""
+    if options.checkpoint_dir and place(options).names():
+        raise CheckpointError(
+            f"{options.checkpoint_dir} has checkpoints of an earlier run; continue that run with --resume auto, "
+            "or give another --checkpoint-dir"
+        )
+
+
+def _set_aside(folder: Path) -> bool:
+    """Move all files of an earlier run except locks; return whether there were any. A link's target stays on its file system."""
+    present = [folder / name for name in WRITTEN if (folder / name).exists()]
+    present = [path for path in present if not path.is_dir() or _has_files(path)]
+    old = folder / naming.next_previous(path.name for path in folder.iterdir())
+    for path in present:
+        if path.is_dir() and path.is_symlink():
+            Local(path).set_aside(Local(path).names())
+            continue
+        old.mkdir(exist_ok=True)
+        if not path.is_dir():
+            path.rename(old / path.name)
+            continue
+        (old / path.name).mkdir()
+        for one in sorted(path.iterdir(), reverse=True):  # the newest first, as in Local.set_aside
+            if one.name != lock.NAME:
+                one.rename(old / path.name / one.name)
+    return bool(present)
+
+
+def _has_files(folder: Path) -> bool:
+    """Return whether a folder has files other than a lock; for a link, whether its target has a checkpoint."""
+    names = Local(folder).names() if folder.is_symlink() else [one.name for one in folder.iterdir() if one.name != lock.NAME]
+    return bool(names)

@@ -1,0 +1,41 @@
+"""`python -m hpcai.train.elastic.join`: a rank that replaces a failed one (--elastic grow). Other ranks start this command, not users."""
+
+from __future__ import annotations
+
+import signal
+import sys
+
+from hpcai.comm import deadlines, handlers, job
+from hpcai.comm.communicator import Communicator
+from hpcai.comm.ending import ending
+from hpcai.comm.membership import Membership, voted
+from hpcai.comm.watchdog import stall
+from hpcai.data.dataset import Dataset
+from hpcai.errors import RankFailed, RanksLost
+from hpcai.train.elastic import newcomers
+from hpcai.train.loop import go_on
+from hpcai.train.replica import Replica
+
+
+def main() -> int:
+    """Join the run under way, and return the exit code that all ranks return."""
+    handlers.ignore((signal.SIGUSR1, signal.SIGTERM))  # the other ranks handle signals for all; this rank is not ready yet
+    stall.outlive()
+    wire = job.merged()
+    given_up = list[RankFailed]()
+
+    def joined() -> tuple[Communicator, tuple[newcomers.Invitation, Dataset, Replica]]:
+        comm = job.join(wire)
+        return comm, newcomers.join(comm)
+
+    with deadlines.limited("joining the others", RanksLost.exit_code, job.JOINING_S):
+        made = voted(wire, joined, given_up)
+        if made is None:
+            return deadlines.quit()  # the other ranks continue without this one
+    comm, (told, dataset, replica) = made[0]
+    reserve = Membership(wire, told.wanted, told.options.spare_ranks, given_up=given_up)
+    return ending("hpcai.train", lambda: go_on(reserve, comm, told, dataset, replica, came_later=True))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

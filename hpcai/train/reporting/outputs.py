@@ -1,0 +1,81 @@
+"""The files that a run writes, and a check that each can be written."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Sequence
+from importlib.util import find_spec
+from pathlib import Path
+
+from hpcai.core.arguments import require_file
+from hpcai.data.tokens import FILE
+from hpcai.errors import UsageError
+from hpcai.train.options.options import Options
+
+
+def metrics_path(options: Options) -> Path:
+    """Return the path of the metrics file."""
+    return Path(options.metrics_file) if options.metrics_file else Path(options.run_dir or "runs") / "metrics.jsonl"
+
+
+def files(options: Options) -> list[Path]:
+    """Return all files that a run with these options writes, except checkpoints."""
+    folder = Path(options.run_dir or "runs")
+    if options.find_lr:
+        return [folder / "find-lr.json", *[folder / "find-lr.png"] * options.plot]
+    trace_files = [Path(options.trace_file)] if options.trace_file else []
+    pictures = [folder / "loss.png", *(path.with_suffix(".png") for path in trace_files)] if options.plot else []
+    textfiles = [Path(options.metrics_textfile)] if options.metrics_textfile else []
+    return [folder / "summary.json", folder / "events.jsonl", metrics_path(options), *textfiles, *trace_files, *pictures]
+
+
+def tensorboard_folder(options: Options) -> Path:
+    """Return the folder of TensorBoard's event files."""
+    return Path(options.run_dir or "runs") / "tensorboard"
+
+
+def address(port: str) -> tuple[str, int]:
+    """Return host and port of --metrics-port."""
+    host, _, number = port.rpartition(":")
+    return host.strip("[]"), int(number)
+
+
+def require_packages(options: Options) -> None:
+    """Raise UsageError if a package that an option needs is not installed."""
+    wanted = {
+        "prometheus_client": options.metrics_textfile or options.metrics_port,
+        "tensorboardX": options.tensorboard,
+    }
+    for package, asked in wanted.items():
+        if asked and find_spec(package) is None:
+            option = "--tensorboard" if package == "tensorboardX" else "--metrics-textfile and --metrics-port"
+            raise UsageError(f"{option} needs {package}: pip install {package}")
+
+
+def require_writable(options: Options) -> None:
+    """Raise UsageError for a file that cannot be written, also for a file that is opened only at the run's end, and for a port
+    that cannot be used. On rank 0.
+    """
+    require_packages(options)
+    if options.metrics_port:
+        from hpcai.monitor.exposition import require_free
+
+        require_free(*address(options.metrics_port))
+    paths = [Path(os.path.realpath(path)) for path in files(options)]
+    for i, path in enumerate(paths):
+        if path in paths[:i]:
+            raise UsageError(f"two of the run's files would be {path}; give --metrics-file and --trace-file different files")
+        require_file(path)
+
+
+def keep_tokenizer(path: Path | None, folders: Sequence[Path]) -> None:
+    """Copy the run's tokenizer.json, if it has one, into its folder, and into that of its checkpoints if it lies elsewhere: there
+    those look who read checkpoints. On rank 0.
+    """
+    for target in (folder / FILE for folder in folders):
+        if path is not None and target.parent.parent != folders[0] and target.resolve() != path.resolve():
+            target.parent.mkdir(parents=True, exist_ok=True)
+            beside = target.with_name(f".{FILE}.writing")
+            shutil.copyfile(path, beside)
+            beside.replace(target)

@@ -1,0 +1,1 @@
+"""Steps before training: loading data, checking memory and choosing the compression."""

@@ -1,0 +1,173 @@
+"""Collectives of arrays on GPUs, with ranks as threads: the same bytes as on CPUs, whichever way the arrays take."""
+
+import numpy as np
+import pytest
+
+from hpcai.comm import threads
+from hpcai.comm.gpu import peers, pinned
+from hpcai.core.xp import DTYPES
+from hpcai.errors import RankMismatch, UsageError
+from hpcai.ops import native
+from tests import device
+from tests.laws import OPS, SIZES, assert_reduced, shares
+
+pytestmark = pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
+WAYS = ("symmetric arrays", "segments", "many segments", "hosts", "hosts in many pieces")
+
+
+@pytest.fixture(params=WAYS)
+def way(request, monkeypatch):
+    """How arrays go: what makes an array on the GPU of the given values."""
+    xp = device.library("cupy")
+    monkeypatch.setattr(peers, "SEGMENT_BYTES", 1 << 20)
+    monkeypatch.setattr(pinned, "HALF_BYTES", 1 << 20)
+    if "many" in request.param:
+        monkeypatch.setattr(peers, "SEGMENT_BYTES", 4800)
+        monkeypatch.setattr(pinned, "HALF_BYTES", 4800)
+    if "hosts" in request.param:
+        monkeypatch.setenv("HPCAI_REACH", "0")
+
+    def array(comm, values):
+        made = (
+            comm.symmetric_empty(values.shape, values.dtype, xp)
+            if "symmetric" in request.param
+            else xp.empty(values.shape, values.dtype)
+        )
+        made[...] = xp.asarray(values)
+        return made
+
+    return array
+
+
+@pytest.mark.parametrize("size", [1, 2, 3])
+def test_reductions_have_the_bytes_of_the_cpu(size, way):
+    """Each dtype with each operation and each length, but not all three together."""
+    calls = [
+        (name, n, OPS[(i + j + k) % len(OPS)])
+        for i, name in enumerate(DTYPES)
+        for j, n in enumerate(SIZES)
+        for k in range(2 if name == "f32" else 1)
+    ]
+
+    def program(comm):
+        for name, n, op in calls:
+            values = shares(size, n, name)[comm.rank]
+            wanted, x, y = values.copy(), way(comm, values), way(comm, values)
+            comm.allreduce(wanted, op)
+            assert comm.allreduce(x, op) is x
+            assert x.get().tobytes() == wanted.tobytes()
+            own = comm.reduce_scatter(y, op)
+            assert own.get().tobytes() == wanted[comm.chunk(n)].tobytes()
+
+    threads.run(size, program)
+
+
+@pytest.mark.parametrize("size", [2, 3])
+def test_all_else_is_moved_as_it_is(size, way):
+    def program(comm):
+        for columns, dtype in ((1, np.uint8), (7, np.complex128), (801, np.bool_), (801, np.float32)):
+            whole = np.arange(size * size * columns).reshape(size, size, columns).astype(dtype)
+            mine = np.zeros_like(whole[0])
+            mine[comm.rank] = whole[0, comm.rank]
+            assert comm.allgather(way(comm, mine)).get().tobytes() == whole[0].tobytes()
+            assert comm.broadcast(way(comm, whole[comm.rank]), size - 1).get().tobytes() == whole[-1].tobytes()
+            assert comm.alltoall(way(comm, whole[comm.rank])).get().tobytes() == whole[:, comm.rank].tobytes()
+
+    threads.run(size, program)
+
+
+def test_slices_of_symmetric_arrays_and_arrays_at_different_places():
+    xp = device.library("cupy")
+
+    def program(comm):
+        whole = comm.symmetric_empty(1000, np.float32, xp)
+        whole[...] = comm.rank
+        comm.allreduce(whole[100:203])
+        wanted = np.full(1000, comm.rank, np.float32)
+        wanted[100:203] = 3
+        assert (whole.get() == wanted).all()
+        x = [whole[7:12], whole[500:505], xp.zeros(5, np.float32)][comm.rank]
+        x[...] = comm.rank + 1
+        assert comm.allreduce(x).get().tolist() == [6.0] * 5
+        y = [whole[7:12], whole[500:505], whole[800:805]][comm.rank]
+        y[...] = comm.rank + 1
+        assert comm.allreduce(y, "max").get().tolist() == [3.0] * 5
+        return float(comm.adopt(xp.ones(3))[1])
+
+    assert threads.run(3, program) == [1.0] * 3
+
+
+@pytest.mark.parametrize("size, per_node", [(4, 2), (6, 3), (3, 1), (3, 2)])
+def test_between_nodes(size, per_node, monkeypatch):
+    monkeypatch.setenv("HPCAI_RANKS_PER_NODE", str(per_node))
+    xp = device.library("cupy")
+
+    sizes = 0, 3, 101, 4099
+    calls = [(name, n, OPS[(i + j) % len(OPS)]) for i, name in enumerate(("bf16", "f32", "i64")) for j, n in enumerate(sizes)]
+
+    def program(comm):
+        out = {}
+        for name, n, op in calls:
+            out[name, n, op] = comm.allreduce(xp.asarray(shares(size, n, name)[comm.rank]), op).get()
+            x = xp.asarray(shares(size, n, name)[comm.rank])
+            assert comm.allgather(comm.reduce_scatter(x, op) is None or x).get().tobytes() == comm.broadcast(x).get().tobytes()
+        return out
+
+    results = threads.run(size, program)
+    for name, n, op in calls:
+        assert_reduced(results[0][name, n, op], shares(size, n, name), op, name)
+        assert len({r[name, n, op].tobytes() for r in results}) == 1
+
+
+@pytest.mark.parametrize("shared", ["0", "1"])
+def test_ranks_with_and_without_a_gpu_meet_by_the_hosts(shared, monkeypatch):
+    """From the first call in which they find out, also where that makes an array."""
+    monkeypatch.setenv("HPCAI_NODE", shared)
+    cupy = device.library("cupy")
+
+    def program(comm, begin):
+        xp = cupy if comm.rank == 1 else np
+        made = [comm.symmetric_empty(5, np.float32, xp)] if begin else []
+        for x in (*made, xp.empty(5, np.float32), xp.empty(5, np.float32)):
+            x[...] = comm.rank + 1
+            comm.allreduce(x)
+            assert x.tolist() == [6.0] * 5
+            assert comm.broadcast(x).tolist() == [6.0] * 5
+        comm.barrier()
+        return type(comm.symmetric_empty(3, np.float32, xp)) is xp.ndarray
+
+    assert threads.run(3, program, True) == [True] * 3
+    assert threads.run(3, program, False) == [True] * 3
+
+
+@device.only_standin
+def test_nccl_is_an_algorithm_like_any_other(monkeypatch):
+    """Where each rank has a GPU of its own."""
+    xp = device.library("cupy")
+
+    def program(comm, name):
+        xp.cuda.Device(comm.rank % xp.cuda.machine.device_count()).use()
+        for n, op in ((1, "sum"), (1001, "mean"), (1001, "max"), (1001, "min")):
+            values = shares(comm.size, n, name)
+            x = comm.allreduce(xp.asarray(values[comm.rank]), op, algorithm="nccl")
+            assert_reduced(x.get(), values, op, name)
+
+    with pytest.raises(UsageError, match='algorithm="nccl" is not possible here: rank 0: NCCL_ERROR_INVALID_USAGE'):
+        threads.run(2, program, "f32")
+    monkeypatch.setattr(xp.cuda.machine, "devices", 3)
+    for name in DTYPES:
+        threads.run(3, program, name)
+    with pytest.raises(ValueError, match='algorithm="nccl" is for arrays on GPUs'):
+        threads.run(1, lambda comm: comm.allreduce(np.ones(3), algorithm="nccl"))
+
+
+def test_calls_that_differ_in_more_are_refused_by_name():
+    cupy = device.library("cupy")
+
+    def program(comm):
+        comm.allreduce((cupy if comm.rank else np).ones(3 + comm.rank, np.float32))
+
+    with pytest.raises(
+        RankMismatch, match=r"rank 0: allreduce of float32\[3\] op sum .*rank 1: allreduce of float32\[4\] on a GPU"
+    ):
+        threads.run(2, program)

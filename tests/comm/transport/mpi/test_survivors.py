@@ -1,0 +1,107 @@
+"""Wires among ranks that live: no communicator is made for them."""
+
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+
+from hpcai.comm.communicator import Communicator
+from hpcai.comm.transport.mpi import library, survivors, tagged, ulfm
+from hpcai.comm.transport.mpi.survivors import LivingWire
+from hpcai.comm.transport.mpi.transport import MpiWire
+from tests.comm.transport.mpi.test_calls import FAKE, Comm, Failure
+
+
+@pytest.mark.mpi(min_size=4)
+def test_groups_share_a_communicator_and_keep_their_messages_apart(comm, monkeypatch):
+    """Rank 1 takes no part, as if it had failed."""
+    monkeypatch.setenv(ulfm.ENABLED, "1")
+    shared, members = comm.wire.comm.Dup(), [rank for rank in range(comm.size) if rank != 1]
+    if comm.rank != 1:
+        wire = LivingWire(shared, members)
+        assert wire.exchange(comm.rank) == members
+        assert [wire.agree([5, -7]), wire.agree([5, comm.rank])] == [True, False]
+        first, again, turned = wire.split(0, 0), wire.among([0, 1], 7) if wire.rank < 2 else None, wire.split(0, -wire.rank)
+        assert [turned.rank, turned.ranks[0]] == [wire.size - 1 - wire.rank, wire.size - 1]
+        for each, other in ((first, 2), (again, 1)):
+            if each is not None and wire.rank in (0, other):
+                came, peer = np.zeros(1), other - wire.rank
+                sent = [one.send(np.array([number]), peer) for number, one in ((1.0, wire), (2.0, each))]
+                for number, one in ((2.0, each), (1.0, wire)):
+                    one.receive(came, peer).wait()
+                    assert came[0] == number
+                for one in sent:
+                    one.wait()
+        if wire.rank < 2:
+            came = np.zeros(3)
+            sending = tagged.send(turned, np.full(3, 5.0), wire.size - 2 + wire.rank, 9)
+            coming = tagged.receive(turned, came, None, 9)
+            coming.wait()
+            sending.wait()
+            assert (coming.source, set(came)) == (wire.size - 2 + wire.rank, {5.0})
+        one = Communicator(wire)
+        for algorithm in ("auto", "ring", "mpi"):
+            assert one.allreduce(np.full(5, comm.rank + 1.0), "mean", algorithm=algorithm)[0] == pytest.approx(
+                1 + np.mean(members)
+            )
+        one.leave()
+    comm.barrier()
+
+
+class Many(Comm):
+    """A communicator of 40 ranks, of which 3 and 35 are known here to have failed, and 5 to another rank."""
+
+    def __init__(self, **more):
+        super().__init__(0, 40, **more)
+        self.votes = []
+
+    def Ack_failed(self):
+        self.votes.clear()
+
+    def Get_failed(self):
+        return SimpleNamespace(Translate_ranks=lambda ranks, group: [3, 35])
+
+    def Get_group(self):
+        return None
+
+    def Agree(self, votes):
+        self.votes.append(votes)
+        if len(self.asked) < 1 and len(self.votes) == 2:
+            self.asked.append("a failure that not all had noted")
+            raise Failure
+        return votes if len(self.votes) == 2 else votes & ~(1 << 5)
+
+
+@pytest.fixture
+def fake(monkeypatch):
+    monkeypatch.setattr(library, "load", lambda: FAKE)
+
+
+def test_ranks_agree_on_who_lives(fake):
+    comm = Many()
+    assert survivors.living(comm) == [rank for rank in range(40) if rank not in (3, 5, 35)]
+    assert comm.asked == ["a failure that not all had noted"]
+
+
+def test_a_recovery_makes_no_communicator(fake):
+    """Of the first four ranks, which train, one has failed; the fifth and the sixth are spare."""
+    splits = []
+
+    def split(color):
+        splits.append(color)
+        return Comm(0, 4 + len(splits) - 1, Ack_failed=lambda: None, Agree=lambda vote: vote)
+
+    wire = MpiWire(Comm(0, 40, Dup=Many, Split=split))
+    survivors.prepare(wire, 38)
+    assert [len(wire.reserves), sorted(wire.first), splits] == [survivors.MOST_RECOVERIES, [38, 39], [0, 0]]
+    survivors.prepare(wire, 38)
+    assert len(splits) == 2
+    made = survivors.shrunk(wire)
+    assert (made.comm, made.size, len(made.reserves)) == (wire.reserves[0], 37, survivors.MOST_RECOVERIES - 1)
+    training, one = made._part(range(35), 1), made._part([0], 2)
+    assert [training.voters, one.voters] == [wire.first[38], None]
+    assert training.all_agree(True)
+    assert made._part(range(37), 1).voters is made.voters
+    made.reserves.clear()
+    made.comm.Shrink = lambda: Comm(0, 30)
+    assert survivors.shrunk(made).size == 30

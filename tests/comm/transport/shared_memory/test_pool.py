@@ -1,0 +1,22 @@
+"""Blocks of memory stay as long as any rank holds them."""
+
+from types import SimpleNamespace
+
+from hpcai.comm import threads
+from hpcai.comm.transport.shared_memory.pool import PAGE, POOL_BYTES, Pool
+
+
+def test_a_block_is_used_again_or_given_back_only_after_the_last_rank_dropped_it():
+    def program(comm):
+        given_back, found = [], []
+        pool = Pool(comm.wire, lambda number, stride: SimpleNamespace(stride=stride), given_back.extend)
+        owners = [set(), set()]
+        pool.drop_with(owners[0], pool.take(PAGE)[0])
+        pool.drop_with(owners[1], pool.take(POOL_BYTES)[0])
+        for dropping in (0, 1, None):
+            if comm.rank == dropping:
+                owners.clear()
+            found.append((pool.take(PAGE)[0], [*given_back]))
+        return found
+
+    assert threads.run(2, program) == [[(3, []), (1, [2]), (4, [2])]] * 2

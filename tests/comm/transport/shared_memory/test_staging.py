@@ -1,0 +1,87 @@
+"""The limits between the two ways of ordinary arrays on a node: where they are from, and that they are the best ones."""
+
+import json
+
+import pytest
+
+from hpcai.comm import threads, tuning_cache
+from hpcai.comm.transport.shared_memory import staging
+from hpcai.ops import native
+
+
+@pytest.fixture
+def cache(monkeypatch, tmp_path):
+    monkeypatch.setenv("HPCAI_CACHE", str(tmp_path))
+    monkeypatch.delenv("HPCAI_STAGED_BYTES", raising=False)
+    return tmp_path
+
+
+@pytest.mark.parametrize("vendor", [*staging.GUESSED, ""])
+def test_they_are_the_vendors_then_what_was_tuned_then_what_is_asked_for(cache, monkeypatch, vendor):
+    monkeypatch.setattr(tuning_cache, "vendor", lambda: vendor)
+    few, more = staging.GUESSED.get(vendor, staging.OTHERS)
+    assert [staging.limits(ranks) for ranks in (2, 3, 4, 8)] == [(one, "untuned") for one in (few, few, more, more)]
+    found = staging.Limits(1, 0, 3, 4, 12345)
+    staging.save(found, 2)
+    staging.save(staging.alike(0), 3)
+    assert staging.limits(2) == (found, "tuned")
+    assert staging.limits(3) == (staging.alike(0), "tuned")
+    assert staging.limits(4) == (more, "untuned")
+    monkeypatch.setenv("HPCAI_STAGED_BYTES", "0")
+    assert staging.limits(2) == (staging.alike(0), "$HPCAI_STAGED_BYTES")
+
+
+WHOLE = staging.alike(8)._asdict()
+
+
+@pytest.mark.parametrize(
+    "entry",
+    [
+        *[json.dumps(WHOLE | {"broadcast": wrong}) for wrong in ("8", -1, True, None)],
+        json.dumps({name: WHOLE[name] for name in list(WHOLE)[1:]}),
+        '{"staged_bytes": 8}',
+        "{}",
+        "3",
+        "[",
+    ],
+)
+def test_a_cache_that_makes_no_sense_is_as_good_as_none(cache, entry):
+    (cache / "node.json").write_text(f'{{"{staging.key(2)}": {entry}}}')
+    assert staging.limits(2)[1] == "untuned"
+    staging.save(staging.alike(7), 2)
+    assert staging.limits(2) == (staging.alike(7), "tuned")
+
+
+@pytest.mark.parametrize(
+    "staged, reached, limit",
+    [
+        ([1, 2, 3], [2, 3, 4], 30),
+        ([2, 3, 4], [1, 2, 3], 0),
+        ([1, 2, 5], [2, 3, 4], 20),
+        ([1, 2.1, 3, 9], [2, 2, 4, 5], 30),
+        ([1, 9, 2.9, 9], [2, 2, 3, 5], 10),
+    ],
+)
+def test_the_best_limit_costs_least_in_all(staged, reached, limit):
+    assert staging.best([10, 20, 30, 40][: len(staged)], staged, reached) == limit
+
+
+@pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
+def test_ranks_take_rank_0s(monkeypatch):
+    limits = iter([staging.Limits(1, 2, 3, 4, 5), staging.alike(6), staging.alike(7)])
+    monkeypatch.setattr(staging, "limits", lambda ranks: (next(limits), "tuned"))
+    assert threads.run(3, lambda comm: comm.staged_bytes) == [(1, 2, 3, 4, 5)] * 3
+
+
+@pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
+def test_a_limit_for_a_while(monkeypatch):
+    monkeypatch.setenv("HPCAI_STAGED_BYTES", "5")
+
+    def program(comm):
+        with comm.staged_up_to(99):
+            inside = comm.staged_bytes
+        return inside, comm.staged_bytes
+
+    assert threads.run(2, program) == [(staging.alike(99), staging.alike(5))] * 2
+    with pytest.raises(ValueError, match="for ranks that share memory"):
+        threads.run(1, lambda comm: comm.staged_up_to(3).__enter__())

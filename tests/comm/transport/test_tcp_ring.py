@@ -1,0 +1,384 @@
+"""Connections along a ring: what they carry, and what becomes of those that cannot be made or that end."""
+
+import contextlib
+import gc
+import socket
+import threading
+import time
+
+import numpy as np
+import pytest
+
+from hpcai.comm import threads
+from hpcai.comm.algorithms import ring
+from hpcai.comm.launch import keyed
+from hpcai.comm.protocols import Arrival
+from hpcai.comm.transport import tcp_ring
+from hpcai.core.xp import DTYPES
+from hpcai.errors import RankFailed, StallError, UsageError
+from hpcai.ops import native
+
+pytestmark = pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
+
+
+class Alone:
+    """What a transfer asks of its wire, for one rank whose neighbour is the test."""
+
+    rank, size, ranks, timeout_s, waiting_since, under_way = 0, 2, (0, 1), 60.0, 0.0, None
+
+    def progress(self):
+        """MPI has nothing to move."""
+
+    def missing(self):
+        return [1]
+
+
+@pytest.fixture(autouse=True)
+def unknown(monkeypatch):
+    """What one test finds out about the network does not hold for the next one, and what is only slow is there."""
+    monkeypatch.setattr(tcp_ring, "reach", tcp_ring.Reach())
+    monkeypatch.setattr(tcp_ring, "ENDING_S", 0.0)
+    monkeypatch.setattr(tcp_ring, "MEETING_S", 60.0)  # on a busy machine neighbours may take their time
+
+
+@pytest.fixture
+def pair():
+    """A rank's connections, and the other end."""
+    mine, other = socket.socketpair()
+    alone, lanes = Alone(), range(tcp_ring.LANES)
+    with other:
+        with mine:
+            made = tcp_ring.Neighbours(alone, [mine.dup() for _ in lanes], [mine.dup() for _ in lanes])
+        yield made, other
+
+
+def carried(made, first, arrivals):
+    for pending in made.carry(first, arrivals, 0):
+        pending.wait()
+
+
+@pytest.mark.parametrize("name", DTYPES)
+def test_bytes_may_be_cut_anywhere(pair, name):
+    """What comes in pieces of 1 to 11 bytes is folded, divided, rounded and sent on as if it had come at once."""
+    made, other = pair
+    dtype = DTYPES[name]
+    wide = np.dtype(np.float32) if dtype.itemsize == 2 else dtype
+    kept, came, last = (np.arange(n, dtype=wide) * 3 + 1 for n in (101, 101, 7))
+    first, copied, rounded = np.arange(50, dtype=np.uint8), np.zeros(7, wide), np.zeros(101, dtype)
+    want = ((kept + came) / 2).astype(wide).astype(dtype)
+    arrivals = [Arrival(kept, "sum", 2, rounded if wide != dtype else None), Arrival(kept[:0]), Arrival(copied, forward=False)]
+    raw, cuts = came.tobytes() + last.tobytes(), np.random.default_rng(0)
+
+    def feed():
+        at = 0
+        while at < len(raw):
+            step = int(cuts.integers(1, 12))
+            other.sendall(raw[at : at + step])
+            at += step
+            time.sleep(1e-5)
+
+    feeding = threading.Thread(target=feed)
+    feeding.start()
+    carried(made, first, arrivals)
+    feeding.join()
+    assert (arrivals[0].result == want).all()
+    assert (copied == last).all()
+    other.setblocking(False)
+    assert other.recv(1 << 20) == first.tobytes() + want.tobytes()
+
+
+@pytest.mark.parametrize("operand", [1, 2])
+def test_what_takes_the_place_of_an_element_comes_after_it_was_sent(pair, operand):
+    """Where whole arrays are exchanged: the neighbour sends at once, and takes its time to receive."""
+    made, other = pair
+    n = 1 << 18
+    mine, theirs, got = np.arange(n, dtype=np.float32), np.full(n, 0.5, np.float32), bytearray()
+    x = mine.copy()
+
+    def take():
+        time.sleep(0.05)
+        while len(got) < x.nbytes:
+            got.extend(other.recv(1 << 16))
+
+    neighbour = [threading.Thread(target=take), threading.Thread(target=other.sendall, args=(theirs.tobytes(),))]
+    for one in neighbour:
+        one.start()
+    carried(made, x, [Arrival(x[: n // 3], "sum", 2, None, False, operand), Arrival(x[n // 3 :], "max", 1, None, False, operand)])
+    for one in neighbour:
+        one.join()
+    assert got == mine.tobytes()
+    assert (x == np.where(np.arange(n) < n // 3, (mine + theirs) / 2, np.maximum(mine, theirs))).all()
+
+
+def test_a_neighbour_that_ends_is_an_error(pair):
+    made, other = pair
+    other.sendall(bytes(10))
+    other.close()
+    with pytest.raises(RankFailed, match="rank 0 waited in a transfer along the ring"):
+        carried(made, np.ones(5), [Arrival(np.ones(5))])
+
+
+def test_after_a_transfer_that_is_left_early_there_is_no_other(pair):
+    """Its bytes would be taken for those of the next one. The neighbour waits on, as it would for a message."""
+    made, other = pair
+    running = made.carry(np.ones(5), [Arrival(np.ones(5))])
+    next(running)
+    running.close()
+    assert not list(made.carry(None, [], 1))  # the other lane's end changes nothing
+    with pytest.raises(UsageError, match="left before its end"):
+        carried(made, np.ones(5), [])
+    other.settimeout(5)
+    assert len(other.recv(100)) == 40
+    other.setblocking(False)
+    with pytest.raises(BlockingIOError):
+        other.recv(100)
+
+
+def test_a_neighbour_that_sends_nothing_is_waited_for_until_the_limit(pair):
+    made, _ = pair
+    made.wire().timeout_s = 0.3
+    begin = time.monotonic()
+    with pytest.raises(StallError, match="waited 0.3 s in"):
+        carried(made, np.ones(5), [Arrival(np.ones(5))])
+    assert time.monotonic() - begin >= 0.3
+
+
+def test_mpi_moves_its_messages_while_a_transfer_waits(pair):
+    """The neighbour may need one to come, also where none of this rank's own is under way."""
+    made, other = pair
+    made.wire().progress = lambda: other.sendall(np.ones(5).tobytes())
+    x = np.ones(5)
+    carried(made, None, [Arrival(x, "sum", forward=False)])
+    assert x.tolist() == [2] * 5
+
+
+def test_a_forked_child_lets_go(pair):
+    """Else the neighbour would not notice the end of this rank."""
+    made, other = pair
+    tcp_ring.let_go()
+    other.settimeout(5)
+    assert other.recv(1) == b""
+    assert not made.close.alive
+
+
+def test_connections_are_closed_when_their_wire_is_gone():
+    """At once: a program may split communicators faster than Python collects cycles."""
+    wire, (mine, other) = Alone(), socket.socketpair()
+    with mine:
+        wire.kept = tcp_ring.Neighbours(wire, *([mine.dup() for _ in range(tcp_ring.LANES)] for _ in range(2)))
+    gc.disable()
+    try:
+        with other:
+            other.settimeout(5)
+            del wire
+            assert other.recv(1) == b""
+    finally:
+        gc.enable()
+
+
+def connected(size, program):
+    """Run `program(comm, its connections)` on ranks as threads."""
+
+    def body(comm):
+        made = tcp_ring.connect(comm.wire)
+        try:
+            return program(comm, made)
+        finally:
+            comm.barrier()
+
+    return threads.run(size, body)
+
+
+@pytest.mark.parametrize("size", [2, 3, 64])
+def test_each_lane_has_its_own_connection_to_the_right_and_from_the_left(size):
+    def program(comm, made):
+        came = np.zeros((tcp_ring.LANES, 3), int)
+        running = [
+            made.carry(np.full(3, comm.rank + 10 * lane), [Arrival(came[lane], forward=False)], lane)
+            for lane in range(tcp_ring.LANES)
+        ]
+        for one in reversed(running):
+            for pending in one:
+                pending.wait()
+        return came[:, 0].tolist()
+
+    assert connected(size, program) == [[(rank - 1) % size + 10 * lane for lane in range(tcp_ring.LANES)] for rank in range(size)]
+
+
+@pytest.mark.parametrize("size", [2, 3])
+def test_ranks_agree_along_the_ring(size):
+    """Each rank's key may be the odd one; the next comparison knows nothing of it."""
+
+    def program(comm, made):
+        keys = [(1, 2, 3 + (comm.rank == odd)) for odd in range(size + 1)]
+        return [made.agree(key) for key in (*keys, keys[0], keys[-1])]
+
+    assert connected(size, program) == [[*[False] * size, True, False, True]] * size
+
+
+@pytest.mark.parametrize("size", [2, 3, 5])
+def test_collectives_give_the_bytes_that_messages_give(size, monkeypatch):
+    """So the same program gives the same bytes, whatever was faster in a run."""
+    monkeypatch.setattr(ring, "CONNECTED_BYTES", 0)
+    monkeypatch.setattr(ring, "WIDE_ELEMENTS", 70)
+    calls = [lambda x, wire, op=op: ring.allreduce(x, wire, op) for op in ("sum", "mean", "max")]
+    calls += [lambda x, wire: ring.reduce_scatter(x, wire, "mean"), ring.allgather, lambda x, wire: ring.broadcast(x, wire, 1)]
+    calls += [lambda x, wire: np.concatenate(list(ring.allgather_each([x, x + x, x], wire)))]
+
+    def program(comm, made):
+        for name in ("f32", "bf16", "i64"):
+            for n in (0, 1, 10, 301):
+                mine = (np.random.default_rng([comm.rank, n]).standard_normal(n) * 100).astype(DTYPES[name])
+                for number, call in enumerate(calls):
+                    found = []
+                    for beside in (made, None):
+                        comm.wire.connected = lambda pay, beside=beside: beside
+                        found.append(call(mine.copy(), comm.wire).tobytes())
+                    assert found[0] == found[1], (name, n, number)
+        return made is not None
+
+    assert connected(size, program) == [True] * size
+
+
+def fallen_back(comm, made):
+    assert made is None
+    return tcp_ring.reach.closed
+
+
+def test_where_one_rank_may_not_listen_there_are_none(monkeypatch):
+    inner, asked = keyed.listener, []
+
+    def listener(backlog):
+        asked.append(backlog)
+        return None if len(asked) == 2 else inner(backlog)
+
+    monkeypatch.setattr(tcp_ring.keyed, "listener", listener)
+    assert connected(3, fallen_back) == [False] * 3
+
+
+def test_a_call_in_vain_is_the_last_one(monkeypatch, capfd):
+    """A host that drops packets costs the time of the calls once, not once for each communicator, and nobody waits for callers.
+    One line says so.
+    """
+    calls = []
+
+    def dropped(*arguments, timeout):
+        calls.append(timeout)
+        raise TimeoutError
+
+    monkeypatch.setattr(tcp_ring.socket, "create_connection", dropped)
+    monkeypatch.setattr(tcp_ring, "_admit", None)
+    assert connected(3, fallen_back) == [True] * 3
+    assert calls == [tcp_ring.CALL_S] * 3
+    assert connected(3, fallen_back) == [True] * 3
+    assert len(calls) == 3
+    assert capfd.readouterr().err.count("HPCAI_CONNECTIONS=0 saves the attempt\n") == 1
+
+
+@pytest.mark.parametrize("side", ["caller", "called"])
+def test_who_does_not_know_the_key_is_turned_away(side, monkeypatch):
+    monkeypatch.setattr(tcp_ring, "MEETING_S", 0.3)
+    if side == "caller":
+        inner = tcp_ring._call
+        false = [bytes(32)] * tcp_ring.LANES
+        monkeypatch.setattr(tcp_ring, "_call", lambda there, here, hellos, opened: inner(there, here, false, opened))
+    else:
+        inner = tcp_ring._admit
+        monkeypatch.setattr(tcp_ring, "_admit", lambda door, key, hellos, opened: inner(door, bytes(32), hellos, opened))
+    assert connected(2, fallen_back) == [True] * 2
+
+
+def test_a_crowd_of_strangers_holds_nobody_up_for_long(monkeypatch):
+    """Each may be silent for a while; together they may take the time of the meeting, not more."""
+    monkeypatch.setattr(tcp_ring, "HELLO_S", 0.1)
+    monkeypatch.setattr(tcp_ring, "MEETING_S", 0.3)
+    served, inner = [], keyed.receive
+    monkeypatch.setattr(tcp_ring.keyed, "receive", lambda *limits: served.append(0) or inner(*limits))
+    with contextlib.ExitStack() as opened:
+        door = opened.enter_context(keyed.listener(tcp_ring.BACKLOG))
+        for _ in range(20):
+            opened.enter_context(socket.create_connection(("127.0.0.1", door.getsockname()[1])))
+        assert tcp_ring._admit(door, bytes(32), [bytes(32)], opened) == []
+    assert 0 < len(served) <= 4
+
+
+def test_strangers_at_the_door_do_not_disturb(monkeypatch):
+    """They come before the neighbour, and get no answer."""
+    inner, strangers = tcp_ring._call, []
+
+    def call(there, here, hellos, opened):
+        for said in (b"", b"GET / HTTP/1.1\r\n\r\n".ljust(32), bytes(32)):
+            strangers.append(socket.create_connection(("127.0.0.1", there.port)))
+            strangers[-1].sendall(said)
+        return inner(there, here, hellos, opened)
+
+    monkeypatch.setattr(tcp_ring, "_call", call)
+    with contextlib.ExitStack() as opened:
+        assert connected(3, lambda comm, made: made is not None) == [True] * 3
+        for one in strangers:
+            opened.enter_context(one)
+            one.settimeout(5)
+            with contextlib.suppress(ConnectionResetError):
+                assert one.recv(100) == b""
+
+
+@pytest.mark.parametrize("variable, value", [("HPCAI_CONNECTIONS", "0"), ("OMPI_MCA_mpi_ft_enable", "1")])
+def test_they_are_not_made_where_they_are_not_wanted_or_ranks_may_fail(variable, value, monkeypatch):
+    monkeypatch.setenv(variable, value)
+    assert connected(2, lambda comm, made: made) == [None, None]
+
+
+@pytest.mark.parametrize("faster", [True, False])
+def test_connections_carry_long_arrays_where_they_are_faster(faster, monkeypatch):
+    """A clock that only one way moves."""
+
+    class Wire(threads.ThreadWire):
+        asked = 0
+
+        def connected(self, pay):
+            self.asked += 1
+            self.pays = pay(tcp_ring.connect(self)) if self.asked == 1 else self.pays
+            return "connections" if self.pays else None
+
+    def program(comm):
+        wire, ticks = Wire(comm.rank, comm.wire.group), iter(range(1000))
+        clocks[threading.get_ident()] = lambda: next(ticks) ** (2 if faster else 0.5)
+        least = 2 * ring.CONNECTED_BYTES
+        return ring.connections(wire, least - 1), wire.asked, ring.connections(wire, least), ring.connections(wire, 2 * least)
+
+    clocks = {}
+    monkeypatch.setattr(ring, "perf_counter", lambda: clocks[threading.get_ident()]())
+    monkeypatch.setattr(ring, "LONG_S", 1e9)
+    kept = "connections" if faster else None
+    assert threads.run(2, program) == [(None, 0, kept, kept)] * 2
+
+
+def test_the_first_turn_of_the_trial_does_not_count(monkeypatch):
+    """MPI may connect there, also where the link is so slow that two turns are enough."""
+    clocks = {}
+
+    def program(comm):
+        clocks[threading.get_ident()] = iter([0, 1, 1, 100, 100, 105, 105, 107])
+        made = tcp_ring.connect(comm.wire)
+        return ring._are_faster(comm.wire, made), comm.barrier()
+
+    monkeypatch.setattr(ring, "perf_counter", lambda: next(clocks[threading.get_ident()]))
+    assert threads.run(2, program) == [(False, None)] * 2
+
+
+@pytest.mark.mpi
+def test_communicators_their_parts_and_a_second_thread(comm, monkeypatch):
+    """Each communicator has connections of its own; calls of several run in order on the thread that carries them."""
+    monkeypatch.setenv("HPCAI_NODE", "0")
+    monkeypatch.setattr(ring, "CONNECTED_BYTES", 64)
+    monkeypatch.setattr(ring, "_are_faster", lambda wire, made: True)
+    groups = [comm.split(0), comm.split(0, -comm.rank), comm.split(comm.rank // 2)]
+    for name in ("f32", "f16", "bf16"):
+        arrays = [(np.arange(5000) % 7 + one.rank).astype(DTYPES[name]) for one in groups]
+        requests = [one.iallreduce(x, algorithm="ring") for one, x in zip(groups, arrays, strict=True)]
+        for one, request in zip(groups, requests, strict=True):
+            wanted = (np.arange(5000) % 7) * one.size + sum(range(one.size))
+            assert (request.wait().astype(int) == wanted).all()
+    made = [one.wire._neighbours for one in groups if one.size > 1]
+    assert None not in made
+    assert len(set(made)) == len(made)

@@ -1,0 +1,299 @@
+"""What a person reads when a rank does not come, with real processes: slow is told from frozen, and from elsewhere."""
+
+import os
+import signal
+import time
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from hpcai.comm import deadlines
+from hpcai.comm.watchdog import stall
+from hpcai.comm.watchdog.watch import Answer
+from hpcai.errors import RankFailed
+from tests.command import needs_mpirun, start, wait_for
+
+pytestmark = needs_mpirun
+LIMIT_S = 150
+"""For a job that hangs: a rank that is late sleeps for longer, and jobs end within seconds where the machine is not busy."""
+
+PROGRAM = """
+import os, signal, sys, time
+import numpy as np
+import hpcai
+comm = hpcai.init()
+pair = comm.split(comm.rank // 2)
+open(sys.argv[1] + str(comm.rank), "w").write(str(os.getpid()))
+comm.allreduce(np.ones(3))
+def busy():
+    time.sleep(1000)
+{action}
+comm.allreduce(np.ones(100_000))
+"""
+
+ALIVE = ["alive and at work", "program.py:10 busy", "answered, so it is alive", "--stall-timeout"]
+CASES = {
+    "asleep": ("if comm.rank == 1: busy()", "rank 1", ALIVE, ["frozen", "dead", "silent"]),
+    "asleep, the lowest": ("if comm.rank == 0: busy()", "rank 0", ALIVE, ["frozen", "dead", "silent"]),
+    "stopped": ("if comm.rank == 1: os.kill(os.getpid(), signal.SIGSTOP)", "rank 1", ["rank 1: frozen", "(state T"], ["alive"]),
+    "elsewhere": (
+        "if comm.rank == 1: pair.allgather(np.ones(6))",
+        "rank 1",
+        ["in allgather of float64[6] (call 1) of ranks 0, 1 at", "ranks 0, 2, 3: waiting"],
+        ["frozen", "dead", "silent", "alive and at work"],
+    ),
+    "two of four": (
+        "if comm.rank in (1, 2): busy()",
+        "ranks 1, 2",
+        ["ranks 1, 2: alive and at work", "ranks 0, 3: waiting", "program.py:10 busy"],
+        ["frozen", "dead", "silent"],
+    ),
+    "in native code": (
+        "if comm.rank == 1: import ctypes; ctypes.PyDLL(None).sleep(1000)",
+        "rank 1",
+        ["rank 1: silent", "may keep Python's lock"],
+        ["frozen", "dead"],
+    ),
+}
+
+
+def ended(pid):
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[0] == "Z"
+    except OSError:
+        return True
+
+
+@pytest.mark.parametrize("shared", ["0", "1"])
+@pytest.mark.parametrize("case", CASES)
+def test_the_report_says_what_the_missing_ranks_do_and_the_job_ends(case, shared, tmp_path):
+    action, late, words, others = CASES[case]
+    (tmp_path / "program.py").write_text(PROGRAM.format(action=action))
+    process = start(4, program=(str(tmp_path / "program.py"), str(tmp_path / "pid")), HPCAI_TIMEOUT_S="3", HPCAI_NODE=shared)
+    _, err = process.communicate(timeout=LIMIT_S)
+    assert process.returncode != 0
+    report = [line for line in err.splitlines() if "StallError" in line]
+    assert 1 <= len(report) <= (2 if case == "elsewhere" else 1), err
+    if (
+        case == "elsewhere" and f"for {late}, which" not in report[0]
+    ):  # each waits for the other: on a busy machine the other may say so
+        assert (
+            f"waited 3 s in allgather of float64[6] (call 1) at {tmp_path}/program.py:11 <module> for rank 0, which did"
+            in report[0]
+        )
+        words = ["ranks 2, 3: waiting", "in allreduce of float64[100000] op sum (call 3) of ranks 0-3 at"]
+    else:
+        assert f"waited 3 s in allreduce of float64[100000] op sum (call 3) at {tmp_path}/program.py:12 <module>" in report[0]
+        assert f"for {late}, which did not come" in report[0], err
+    for word in words:
+        assert word in err, err
+    for word in others:
+        assert f": {word}" not in err, err
+    warnings = [line for line in err.splitlines() if line.startswith("hpcai: ") and "kept others waiting" in line]
+    assert len(warnings) <= (2 if case == "elsewhere" else 1), err  # there each of two waits for the other
+    kept = f"{late} kept others waiting" in "".join(warnings)
+    if case != "in native code":  # who warns of it waits for an answer that never comes, and the job may end meanwhile
+        assert kept or (case == "elsewhere" and "rank 0 kept others waiting" in "".join(warnings)), err
+    ranks = [int(file.read_text()) for file in tmp_path.glob("pid*")]
+    wait_for(lambda: all(map(ended, ranks)))
+
+
+LATE_IN_AN_EXCHANGE = """
+import sys, time
+import hpcai
+comm = hpcai.init()
+if comm.rank == int(sys.argv[1]):
+    comm.wire.exchange = lambda value: time.sleep(1000)
+comm.allgather_object("value")
+"""
+
+
+@pytest.mark.parametrize("shared", ["0", "1"])
+@pytest.mark.parametrize("late", [0, 1])
+def test_a_rank_that_stops_within_an_exchange_of_objects_is_named(late, shared, tmp_path):
+    (tmp_path / "program.py").write_text(LATE_IN_AN_EXCHANGE)
+    process = start(3, program=(str(tmp_path / "program.py"), str(late)), HPCAI_TIMEOUT_S="3", HPCAI_NODE=shared)
+    _, err = process.communicate(timeout=LIMIT_S)
+    assert process.returncode != 0
+    assert (
+        f"waited 3 s in allgather_object (call 1) at {tmp_path}/program.py:7 <module> for rank {late}, which did not come" in err
+    )
+
+
+TRANSFER = """
+import os, signal, sys
+import numpy as np
+import hpcai
+from hpcai.comm.algorithms import ring
+from hpcai.comm.transport import tcp_ring as neighbours
+ring._are_faster = lambda wire, made: True
+comm = hpcai.init()
+x, inner = np.ones(1 << 20), neighbours.Transfer.wait
+comm.allreduce(x, algorithm="ring")
+def struck(transfer):
+    if (transfer.what == "a collective") == {agreeing}:
+        {strike}
+    inner(transfer)
+if comm.rank == 1:
+    neighbours.Transfer.wait = struck
+comm.allreduce(x, algorithm="ring")
+print("not struck")
+"""
+STRIKES = {
+    "killed": ("os.kill(os.getpid(), signal.SIGKILL)", [], ["StallError"]),
+    "raises": ("raise ValueError('struck')", ["[rank 1] ValueError: struck"], ["StallError", "RankFailed"]),
+    "frozen": (
+        "os.kill(os.getpid(), signal.SIGSTOP)",
+        ["waited 3 s in allreduce of float64[1048576] op sum (call 2) at", "for rank 1, which did not come", "rank 1: frozen"],
+        ["RankFailed"],
+    ),
+}
+
+
+@pytest.mark.parametrize("ranks, agreeing", [(2, True), (2, False), (3, False)])
+@pytest.mark.parametrize("how", STRIKES)
+def test_a_rank_struck_during_a_long_transfer_ends_the_job_with_one_report(how, ranks, agreeing, tmp_path):
+    """Over the connections to its neighbours: in the midst of an array, or while ranks agree on the call."""
+    strike, words, others = STRIKES[how]
+    (tmp_path / "program.py").write_text(TRANSFER.format(strike=strike, agreeing=agreeing))
+    process = start(ranks, program=(str(tmp_path / "program.py"),), HPCAI_TIMEOUT_S="3", HPCAI_NODE="0")
+    out, err = process.communicate(timeout=LIMIT_S)
+    assert process.returncode != 0
+    assert "not struck" not in out
+    assert all(word in err for word in words), err
+    assert not any(word in err for word in others), err
+    assert err.count("StallError") == (how == "frozen"), err
+
+
+COMING = """
+import sys, time, numpy as np, hpcai
+comm = hpcai.init()
+comm.set_timeout(30)
+before = comm.waited_s
+if comm.rank == 1:
+    time.sleep(5)
+comm.allreduce(np.ones(3))
+sys.stdout.write(f"{comm.rank} {comm.waited_s - before}\\n")
+comm.set_timeout(1)
+if comm.rank == 0:
+    time.sleep(3)  # as one that saves and evaluates alone; the others, whose program has ended, wait without a limit
+"""
+
+
+@pytest.mark.parametrize("shared", ["0", "1"])
+def test_a_rank_that_is_only_late_is_warned_of_once_and_waited_for(shared, tmp_path):
+    (tmp_path / "program.py").write_text(COMING)
+    process = start(3, program=(str(tmp_path / "program.py"),), HPCAI_NODE=shared, HPCAI_TIMEOUT_S="4")
+    out, err = process.communicate(timeout=LIMIT_S)
+    assert process.returncode == 0, err
+    assert err.count("kept others waiting") == 1, err
+    assert "program.py:7 <module>" in err
+    waited = {int(rank): float(seconds) for rank, seconds in (line.split() for line in out.splitlines())}
+    assert waited[1] < 1
+    assert all(4 < waited[rank] < 30 for rank in (0, 2))
+
+
+SUSPENDED = """
+import os, sys, time, numpy as np, hpcai
+comm = hpcai.init()
+folder = sys.argv[1]
+open(f"{folder}/pid{comm.rank}", "w").write(str(os.getpid()))
+while comm.rank == 1 and not os.path.exists(f"{folder}/go"):
+    time.sleep(0.01)
+comm.allreduce(np.ones(3))
+waited = comm.allgather_object(comm.waited_s)
+if comm.rank == 0:  # launchers mix the lines of ranks
+    print(*waited)
+"""
+
+
+@pytest.mark.parametrize("shared", ["0", "1"])
+def test_the_time_in_which_a_whole_job_is_suspended_is_no_waiting(shared, tmp_path):
+    """As by `scontrol suspend` or Slurm's gang scheduling: it goes on as if nothing had been."""
+    (tmp_path / "program.py").write_text(SUSPENDED)
+    process = start(3, program=(str(tmp_path / "program.py"), str(tmp_path)), HPCAI_NODE=shared, HPCAI_TIMEOUT_S="10")
+    wait_for(lambda: sum(bool(file.read_text()) for file in tmp_path.glob("pid*")) == 3)
+    time.sleep(1)  # in which ranks 0 and 2 come to wait
+    ranks = [int(file.read_text()) for file in tmp_path.glob("pid*")]
+    for how, pause_s in ((signal.SIGSTOP, 12), (signal.SIGCONT, 0.5)):
+        for pid in ranks:
+            os.kill(pid, how)
+        time.sleep(pause_s)
+    (tmp_path / "go").touch()
+    out, err = process.communicate(timeout=LIMIT_S)
+    assert process.returncode == 0, err
+    assert all(float(waited_s) < 12 for waited_s in out.split())
+
+
+STARTING = """
+import os, signal
+if (os.environ.get("PMI_RANK") or os.environ["OMPI_COMM_WORLD_RANK"]) == "1":
+    os.kill(os.getpid(), signal.SIGSTOP)
+import hpcai
+hpcai.init()
+"""
+
+
+@pytest.mark.slow
+def test_a_rank_that_does_not_come_to_the_start_ends_the_job(tmp_path):
+    """Where the others wait within MPI, which lets no thread of Python run."""
+    (tmp_path / "program.py").write_text(STARTING)
+    begin = time.perf_counter()
+    process = start(3, program=(str(tmp_path / "program.py"),), HPCAI_TIMEOUT_S="3")
+    _, err = process.communicate(timeout=LIMIT_S)
+    assert process.returncode != 0
+    assert time.perf_counter() - begin >= deadlines.START_S
+    assert (
+        f"[rank 0] StallError: MPI did not start on all 3 ranks within {deadlines.START_S:g} s" in err
+    )  # and rank 2 too, if that does not end it soon
+
+
+def test_training_that_stalls_says_so_once_and_ends_within_its_limit(tmp_path):
+    """Not a second time while it tells the others that it ends."""
+    program = tmp_path / "program.py"
+    program.write_text(
+        "import os, sys, time\nimport hpcai\nfrom hpcai.train import __main__, loop\n"
+        "inner = loop.train_step\n"
+        "def late(*arguments):\n"
+        "    if hpcai.init().rank == 1: time.sleep(1000)\n"
+        "    return inner(*arguments)\n"
+        "loop.train_step = late\nsys.exit(__main__.main())\n"
+    )
+    process = start(2, "--stall-timeout", "4", "--steps", "5", "--run-dir", tmp_path / "run", program=(str(program),))
+    _, err = process.communicate(timeout=LIMIT_S)
+    assert process.returncode != 0
+    assert err.count("StallError") == 1, err
+    assert "for rank 1, which did not come" in err
+    assert "program.py:6 late" in err
+    assert not any(name.startswith("HPCAI_TIMEOUT") for name in os.environ)
+
+
+@pytest.mark.parametrize("state, waits", [("gone", 1), ("S", 0)])
+def test_a_rank_whose_lower_rank_has_ended_leaves_the_report_to_that_one_for_a_while(monkeypatch, state, waits):
+    """That rank may have reported the same stall a moment before, and the end of the job is on its way."""
+    answers = {0: Answer(None, False, state), 1: Answer({"calls": [], "stacks": [], "made": 0}, True)}
+    places = [SimpleNamespace(port=1)] * 2
+    watched = SimpleNamespace(
+        rank=1, size=2, family=(), places=places, ask=lambda lower: {0: answers[0]}, ask_twice=lambda _: answers
+    )
+    comm = SimpleNamespace(path=(), wire=SimpleNamespace(ranks=(0, 1), rank=1, timeout_s=3.0), missing=lambda: None)
+    found = SimpleNamespace(comm=comm, peer=None, text="allreduce", place="program.py:1")
+    slept = []
+    monkeypatch.setattr(stall.watch, "watch", watched)
+    monkeypatch.setattr(stall, "stacks", SimpleNamespace(current=lambda *_: found, give_up=lambda _: None))
+    monkeypatch.setattr(stall, "time", SimpleNamespace(sleep=slept.append, monotonic=time.monotonic))
+    assert "waited 3 s in allreduce at program.py:1 for ranks 0, 1, which did" in str(stall.error(comm.wire, "", list))
+    assert slept == [stall.PATIENCE_S] * waits
+
+
+@pytest.mark.parametrize("outlived", [False, True])
+def test_where_failures_are_outlived_ranks_that_learnt_nothing_of_each_other_fail_together(monkeypatch, outlived):
+    def start(world):
+        raise RankFailed("rank 0 waited 8 s in vain")
+
+    revoked = []
+    monkeypatch.setattr(stall.watch, "start", start)
+    monkeypatch.setattr(stall.waits, "fail", outlived)
+    stall.watch_over(SimpleNamespace(size=2, wire=SimpleNamespace(revoke=lambda: revoked.append(True))))
+    assert bool(revoked) == outlived

@@ -1,0 +1,67 @@
+"""Programs whose output nobody takes any more."""
+
+import subprocess
+import sys
+import threading
+import time
+
+import pytest
+
+from hpcai.core.output import unfailing
+from tests.command import environment
+
+PROGRAM = """
+import sys
+from hpcai.core import output
+from hpcai.core.output import flush, unfailing
+output.PATIENCE_S = 0.1
+with unfailing("stdout", "stderr"):
+    for _ in range(10):
+        print("out" * 5000, flush=True)
+        print("err" * 5000, file=sys.stderr, flush=True)
+    flush()
+    sys.exit(85)
+"""
+
+TRAINING = ["-m", "hpcai.train", "--model", "softmax", "--steps", "2", "--checkpoint-steps", "0", "--run-dir"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("streams", [">/dev/full 2>/dev/full", ">&- 2>&-", "2>&1 | true"])
+def test_output_that_nobody_takes_ends_no_program(tmp_path, streams):
+    for words, code in ((["-c", PROGRAM], 85), ([*TRAINING, str(tmp_path / "run")], 0)):
+        shell = f'set -o pipefail; "$@" {streams}'
+        done = subprocess.run(["bash", "-c", shell, "bash", sys.executable, *words], env=environment(), timeout=100)
+        assert done.returncode == code
+    assert (tmp_path / "run" / "summary.json").exists()
+
+
+def test_a_reader_that_sleeps_halts_no_program():
+    """As a pager, or a terminal after Ctrl-S; what came before is there when it wakes."""
+    words = [sys.executable, "-c", PROGRAM]
+    with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=environment(), text=True) as process:
+        assert process.wait(100) == 85
+        assert process.stdout.read().startswith("out" * 5000 + "\nout")
+        assert process.stderr.read().startswith("err" * 5000 + "\nerr")
+
+
+def test_ranks_as_threads_leave_the_output_as_it_was():
+    begun, ended = threading.Barrier(2), threading.Event()
+
+    def one(rank):
+        if rank:
+            begun.wait(10)
+        with unfailing("stdout"):
+            if rank:
+                ended.wait(10)
+            else:
+                begun.wait(10)
+                time.sleep(0.05)
+        ended.set()
+
+    before, threads = sys.stdout, [threading.Thread(target=one, args=(rank,)) for rank in (0, 1)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    assert sys.stdout is before

@@ -1,0 +1,88 @@
+"""Parts of a table are its rows, once and in order, however the file is written."""
+
+import gzip
+import random
+
+import numpy as np
+import pytest
+
+from hpcai.data.table import apply
+from hpcai.data.table.apply import Table
+from hpcai.errors import DataError
+
+ENCODING = {
+    "columns": [
+        {"name": "a", "kind": "number", "mean": 0.0, "deviation": 1.0},
+        {"name": "kind", "kind": "categories", "values": ["one\nline", "x", 'y"z']},
+    ],
+    "label": {"name": "b", "kind": "number", "mean": 1.0, "deviation": 2.0},
+}
+WRITTEN = {"one\nline": '"one\nline"', "x": "x", 'y"z': '"y""z"'}
+ROWS = 700
+
+
+def written(seed, end="\n"):
+    """A table with line breaks in quotes and empty lines between rows, and the place of each row's category."""
+    rng = random.Random(seed)
+    kinds = [rng.randrange(3) for _ in range(ROWS)]
+    names = [*WRITTEN.values()]
+    lines = [f"{i},{names[kind]},{2 * i + 1}{end * rng.choice([1, 1, 1, 2])}" for i, kind in enumerate(kinds)]
+    return f"a,kind,b{end}" + "".join(lines).rstrip(end), kinds
+
+
+@pytest.mark.parametrize("form", ["utf-8", "utf-16", "gzip", "returns"])
+def test_every_row_is_in_one_part(tmp_path, monkeypatch, form):
+    monkeypatch.setattr("hpcai.data.table.text.BLOCK", 200)
+    text, kinds = written(0, "\r\n" if form == "returns" else "\n")
+    raw = text.encode("utf-16" if form == "utf-16" else "utf-8")
+    path = tmp_path / "table.csv"
+    path.write_bytes(gzip.compress(raw) if form == "gzip" else raw)
+    table = Table(path, ENCODING)
+    parts = [read() for read in table.parts()]
+    assert len(parts) > 10
+    assert [part.rows for part in parts] == table.lengths()
+    x, y = (np.concatenate(some) for some in zip(*(part.take(np.arange(part.rows)) for part in parts), strict=True))
+    assert x[:, 0].tolist() == [*range(ROWS)]
+    assert (x[:, 1:] == np.eye(3)[kinds]).all()
+    assert y[:, 0].tolist() == [*range(ROWS)]
+
+
+def test_a_label_that_is_not_there_or_not_wanted_is_none(tmp_path):
+    (tmp_path / "with.csv").write_text("kind,a,b\nx,1,2\n")
+    (tmp_path / "without.csv").write_text("a,kind\n1,w\n")
+    for name, labelled in (("with.csv", False), ("without.csv", True)):
+        (read,) = Table(tmp_path / name, ENCODING, labelled).parts()
+        assert read().take(np.arange(1))[1] is None
+    assert read().unseen == {"kind": ["w"]}
+    assert apply.said_of(read().unseen) == ["column 'kind' has w, which training did not have: none of its categories"]
+
+
+def test_a_class_beyond_f64_is_told_by_its_digits(tmp_path):
+    label = {"name": "b", "kind": "classes", "values": [2**60, 2**60 + 1]}
+    (tmp_path / "large.csv").write_text(f"a,kind,b\n1,x,{2**60 + 1}\n1,x,{2**60}\n")
+    (read,) = Table(tmp_path / "large.csv", ENCODING | {"label": label}).parts()
+    assert read().take(np.arange(2))[1].tolist() == [1, 0]
+
+
+@pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
+@pytest.mark.parametrize("block", [4, 1 << 20])
+def test_an_empty_line_is_a_row_of_a_table_of_one_column(tmp_path, monkeypatch, end, block):
+    monkeypatch.setattr("hpcai.data.table.text.BLOCK", block)
+    encoding = ENCODING | {"columns": ENCODING["columns"][:1], "impute": "mean"}
+    for lines, wanted in {
+        ("1", "", "3"): [1, 0, 3],
+        ("", "", "3", "", ""): [0, 0, 3],
+        ("1", "  ", '""', "4"): [1, 0, 0, 4],
+        (): [],
+    }.items():
+        (tmp_path / "one.csv").write_bytes(end.join(["a", *lines, ""]).encode())
+        table = Table(tmp_path / "one.csv", encoding)
+        parts = [read() for read in table.parts()]
+        assert [x for part in parts for x in part.take(np.arange(part.rows))[0][:, 0]] == wanted
+        assert sum(table.lengths()) == len(wanted)
+    (tmp_path / "one.csv").write_bytes(end.join(["a", "1", "", "", "3"]).encode())
+    with pytest.raises(DataError, match=r"line 3, column 'a': '' is not a number; fill it, or leave its row out"):
+        [read() for read in Table(tmp_path / "one.csv", ENCODING | {"columns": ENCODING["columns"][:1]}).parts()]
+    names = ENCODING | {"columns": ENCODING["columns"][1:], "impute": "mean"}
+    (tmp_path / "one.csv").write_bytes(f'kind{end}"one\nline"{end}{end}x'.encode())
+    assert sum(read().rows for read in Table(tmp_path / "one.csv", names).parts()) == 3

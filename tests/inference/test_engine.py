@@ -1,0 +1,231 @@
+"""The token law: a text is the same in any company, in any order, in any pieces and on any mesh; and it is the model's.
+
+HPCAI_PROMPTS=10000 tries so many prompts, not a hundred.
+"""
+
+import os
+
+import numpy as np
+import pytest
+
+from bench import random_gpt
+from hpcai.errors import UsageError
+from hpcai.inference.engine import Asked, Engine
+from hpcai.nn import gpt, models
+from tests.serve import trained
+
+PROMPTS = int(os.environ.get("HPCAI_PROMPTS", "100"))
+CONTEXT = random_gpt.SHAPE.context
+
+
+def requests(count, seed=0):
+    """Greedy and seeded requests of all lengths."""
+    rng, found = np.random.default_rng(seed), []
+    for i in range(count):
+        length = int(rng.integers(1, CONTEXT))
+        most = int(min(rng.integers(1, 12), CONTEXT - length + 1))
+        taste = (
+            {}
+            if i % 2
+            else {"temperature": 0.8, "seed": i, "top_k": int(rng.integers(0, 40)), "top_p": float(rng.uniform(0.5, 1))}
+        )
+        found.append(Asked(tuple(rng.integers(0, 256, length).tolist()), most, **taste))
+    return found
+
+
+def answers(engine, asked, order=None, at_once=None):
+    """The tokens and probabilities of each request, submitted in this order, `at_once` before each step."""
+    order = list(range(len(asked)) if order is None else order)
+    found = [[] for _ in asked]
+    while order or engine.busy:
+        for i in order[:at_once]:
+            engine.submit(i, asked[i])
+        order = order[len(order) if at_once is None else at_once :]
+        for told in engine.step():
+            found[told.id].append((told.token, told.logprob))
+    assert engine.used == 0
+    return found
+
+
+def alone(asked):
+    """The answers of a model that computes each request by itself, its prompt in one pass."""
+    engine = Engine(random_gpt.restored(), slots=1, most_rows=CONTEXT)
+    return answers(engine, asked)
+
+
+@pytest.fixture(scope="module")
+def known():
+    asked = requests(PROMPTS)
+    return asked, alone(asked)
+
+
+@pytest.mark.parametrize("slots, most_rows, at_once", [(64, 256, None), (7, 7, None), (16, 20, 1), (3, 1000, 2)])
+def test_a_text_has_the_same_bits_in_any_company_order_and_pieces(known, slots, most_rows, at_once):
+    asked, wanted = known
+    order = np.random.default_rng(slots).permutation(len(asked)).tolist()
+    engine = Engine(random_gpt.restored(), slots=slots, most_rows=most_rows, cache_tokens=slots * CONTEXT // 2)
+    assert answers(engine, asked, order, at_once) == wanted
+
+
+@pytest.mark.parametrize("mesh", ["tp=2", "pp=2", "tp=2,pp=2", "tp=4", "pp=3"])
+def test_any_mesh_gives_the_text_of_one_rank(known, mesh):
+    asked, wanted = known
+    whole = random_gpt.restored()
+    found = trained.on_mesh(mesh, lambda mesh: answers(Engine(random_gpt.restored(mesh), slots=9), asked))
+    assert all(one == found[0] for one in found)
+    for request, mine, theirs in zip(asked, found[0], wanted, strict=True):
+        differs = next((i for i, (one, other) in enumerate(zip(mine, theirs, strict=True)) if one[0] != other[0]), len(theirs))
+        same = [[logprob for _, logprob in one[:differs]] for one in (mine, theirs)]
+        np.testing.assert_allclose(*same, rtol=0, atol=1e-4)
+        if differs < len(theirs):
+            text = [*request.prompt, *(token for token, _ in theirs[:differs])]
+            assert gap(whole, text, request) < 1e-4
+
+
+@pytest.mark.parametrize("mesh", ["tp=3", "tp=2,pp=2"])
+def test_company_changes_no_bit_on_a_mesh_either(known, mesh):
+    asked, shape = known[0][:40], random_gpt.SHAPE._replace(width=48, heads=6, tokens=258)
+
+    def program(mesh, *given):
+        slots, most_rows, order = given
+        return answers(Engine(random_gpt.restored(mesh, shape), slots=slots, most_rows=most_rows), asked, order)
+
+    found = [
+        trained.on_mesh(mesh, lambda mesh, given=given: program(mesh, *given))
+        for given in ((40, 999, None), (5, 5, range(39, -1, -1)))
+    ]
+    assert found[0] == found[1]
+
+
+def scores(restored, tokens):
+    """The scores after each token, by the model of training."""
+    x = np.zeros((1, CONTEXT), np.int64)
+    x[0, : len(tokens)] = tokens
+    return models.forward(restored.model, restored.params, models.caches(restored.model), x)[: len(tokens)]
+
+
+def gap(restored, tokens, request):
+    """How much better the best token is than the next, where the race's times are part of the score."""
+    best = scores(restored, tokens)[-1].astype(np.float64)
+    if request.temperature:
+        times = np.random.Generator(np.random.Philox(key=np.array([request.seed, len(tokens)], np.uint64)))
+        best = best / request.temperature - np.log(times.standard_exponential(256))
+    first, second = np.sort(best)[[-1, -2]]
+    return first - second
+
+
+@pytest.mark.parametrize("shape", [{}, {"norm": "rms", "tied": True}, {"width": 40, "heads": 2, "layers": 3, "gelu": "tanh"}])
+def test_each_length_of_the_context_gives_the_scores_of_training(shape):
+    restored = random_gpt.restored(shape=random_gpt.SHAPE._replace(**shape))
+    engine, tokens = Engine(restored, slots=2), np.random.default_rng(1).integers(0, 256, CONTEXT).tolist()
+    wanted = scores(restored, tokens).astype(np.float64)
+    wanted -= np.log(np.exp(wanted).sum(1, keepdims=True))
+    for length in range(1, CONTEXT + 1):
+        engine.submit(length, Asked(tuple(tokens[:length]), 1))
+        (told,) = engine.step()
+        assert told.logprob == pytest.approx(wanted[length - 1].max(), abs=1e-5)
+        assert wanted[length - 1][told.token] == pytest.approx(wanted[length - 1].max(), abs=1e-5)
+
+
+def test_a_long_answer_is_that_of_computing_all_anew_for_each_token():
+    restored, text = random_gpt.restored(), [1]
+    found = answers(Engine(restored), [Asked((1,), CONTEXT)])[0]
+    assert len(found) == CONTEXT
+    for token, _ in found:
+        assert token == scores(restored, text)[-1].argmax()
+        text.append(token)
+
+
+def test_a_text_ends_with_a_stop_sequence_of_its_own_tokens():
+    engine, prompt = Engine(random_gpt.restored()), (5, 6, 7)
+    whole = [token for token, _ in answers(engine, [Asked(prompt, 12)])[0]]
+    end = tuple(whole[3:5])
+    first = next(i for i in range(12) if tuple(whole[i : i + 2]) == end) + 2
+    engine.submit(0, Asked(prompt, 12, stop=((300,), end)))
+    told = []
+    while engine.busy:
+        told += engine.step()
+    assert [one.token for one in told] == whole[:first]
+    assert [one.ended for one in told] == [""] * (first - 1) + ["stop"]
+    assert len(answers(engine, [Asked((*prompt, whole[0]), 3, stop=((whole[0], whole[1]),))])[0]) == 3  # half of it was asked
+
+
+@pytest.mark.parametrize("mesh", ["", "pp=2"])
+def test_cancelled_requests_free_their_pages_at_once_and_change_nothing(known, mesh):
+    asked, wanted = known[0][:30], known[1][:30]
+
+    def program(mesh):
+        engine, found = Engine(random_gpt.restored(mesh), slots=8, most_rows=16), [[] for _ in asked]
+        for i, one in enumerate(asked):
+            engine.submit(i, one)
+        for i in range(1000, 1100):
+            engine.submit(i, Asked((1, 2, 3), 40))
+            for told in engine.step():
+                if told.id < 1000:
+                    found[told.id].append(told.token)
+            used = engine.used
+            engine.cancel(i - 2)
+            assert engine.used <= used
+        engine.cancel(1099)
+        engine.cancel(1098)
+        engine.cancel(12345)
+        while engine.busy:
+            for told in engine.step():
+                found[told.id].append(told.token)
+        return found, engine.used
+
+    found, used = trained.on_mesh(mesh, program)[0]
+    assert used == 0
+    assert found == [[token for token, _ in one] for one in wanted]
+
+
+@pytest.mark.parametrize(
+    "asked, words",
+    [
+        (Asked((), 1), "prompt is empty"),
+        (Asked((1, 256), 1), "token 256; the model knows those from 0 to 255"),
+        (Asked((-1,), 1), "token -1"),
+        (Asked((1,), 0), "0 new tokens"),
+        (Asked((1,) * 40, 10), "40 tokens and 10 new ones do not fit the model's context of 48"),
+        (Asked((1,), 1, temperature=-1.0), "temperature is -1"),
+        (Asked((1,), 1, temperature=float("nan")), "temperature is nan"),
+        (Asked((1,), 1, top_k=-1), "top_k is -1"),
+        (Asked((1,), 1, top_p=0.0), "top_p is 0"),
+        (Asked((1,), 1, seed=-1), "a seed is a whole number"),
+        (Asked((1,), 1, stop=((),)), "stop sequence is empty"),
+    ],
+)
+def test_what_can_have_no_answer_is_refused_by_name(asked, words):
+    engine = Engine(random_gpt.restored())
+    with pytest.raises(UsageError, match=words):
+        engine.submit(0, asked)
+    assert not engine.busy
+
+
+def test_a_request_has_an_id_of_its_own():
+    engine = Engine(random_gpt.restored(), slots=1)
+    engine.submit(1, Asked((1,), 2))
+    for _ in range(2):
+        with pytest.raises(UsageError, match="request 1 is under way"):
+            engine.submit(1, Asked((1,), 2))
+        engine.step()
+
+
+def test_many_texts_pass_a_small_cache():
+    """One that fits only alone waits for the others, and is not passed by."""
+    engine = Engine(random_gpt.restored(), slots=8, cache_tokens=0)
+    assert engine.free == CONTEXT // 16
+    asked = [Asked((1, 2, 3), most) for most in (5, 46, 5, 46, 1)]
+    ends = {}
+    for i, one in enumerate(asked):
+        engine.submit(i, one)
+    for at in range(200):
+        ends |= {told.id: at for told in engine.step() if told.ended}
+    assert list(ends) == [0, 1, 2, 3, 4]
+
+
+def test_other_models_are_refused():
+    restored = random_gpt.restored()
+    with pytest.raises(UsageError, match="random has the model mlp; text comes from a gpt"):
+        Engine(restored._replace(identity={"model": "mlp"}))
+    assert gpt.Shape().tokens == 256

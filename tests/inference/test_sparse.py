@@ -1,0 +1,48 @@
+"""Matrices that are mostly zero: the same scores by another kernel; other matrices are left as they are."""
+
+import numpy as np
+import pytest
+
+from bench import random_gpt
+from hpcai.inference import sparse
+from hpcai.inference.engine import Asked, Engine
+
+
+@pytest.fixture(autouse=True)
+def small_ones_too(monkeypatch):
+    monkeypatch.setattr(sparse, "SMALLEST", 0)
+
+
+def pruned(restored, density):
+    """The model with that share of the weights of each matrix."""
+    rng, params = np.random.default_rng(0), []
+    for layer, own in zip(restored.model.layers, restored.params, strict=True):
+        kept = {key: x * (rng.random(x.shape) < (density if key == layer.matrix else 1)) for key, x in own.items()}
+        params.append({key: x.astype(np.float32) for key, x in kept.items()})
+    return restored._replace(params=params)
+
+
+@pytest.mark.parametrize("norm", ["layer", "rms"])
+def test_a_gpt_continues_texts_as_with_the_dense_kernel(norm):
+    dense = pruned(random_gpt.restored(shape=random_gpt.SHAPE._replace(norm=norm)), 0.1)
+    quick, found = sparse.quick(dense), []
+    matrices = [own[layer.matrix] for layer, own in zip(quick.model.layers, quick.params, strict=True) if layer.matrix]
+    assert matrices
+    assert all(callable(one) for one in matrices)
+    for model in (dense, quick):
+        engine = Engine(model, slots=1)
+        engine.submit(0, Asked((1, 2, 3), 20))
+        found.append([(told.token, told.logprob) for _ in range(20) for told in engine.step()])
+    (tokens, dense_logprobs), (others, logprobs) = (zip(*one, strict=True) for one in found)
+    assert tokens == others
+    np.testing.assert_allclose(logprobs, dense_logprobs, atol=1e-4)
+
+
+def test_a_matrix_with_more_weights_is_left_to_the_dense_kernel():
+    restored = pruned(random_gpt.restored(), 0.2)
+    quick = sparse.quick(restored)
+    assert all(
+        x is y
+        for one, other in zip(restored.params, quick.params, strict=True)
+        for x, y in zip(one.values(), other.values(), strict=True)
+    )

@@ -1,0 +1,79 @@
+"""Files of lines that others move, empty, or take away while a run goes on."""
+
+import json
+import os
+import shutil
+
+import pytest
+
+from hpcai.monitor import Event
+from hpcai.monitor.append import Appended
+from hpcai.monitor.journal import Journal
+from hpcai.monitor.steps import Metrics
+
+
+def added(path, disturb):
+    """Two lines, between which a file of this path is disturbed."""
+    made = Metrics(path, 0)
+    made.open()
+    for step in (1, 2):
+        made.write({"step": step})
+        made.flush()
+        if step == 1:
+            disturb()
+    made.close()
+    return path.read_text()
+
+
+@pytest.mark.parametrize("again", [False, True])
+def test_lines_go_on_in_a_new_file_after_the_old_one_was_moved_away(tmp_path, again):
+    """As by logrotate, which may make a new file in its place."""
+    path = tmp_path / "m.jsonl"
+
+    def rotate():
+        path.rename(tmp_path / "m.jsonl.1")
+        if again:
+            path.touch()
+
+    assert added(path, rotate) == '{"step": 2}\n'
+    assert (tmp_path / "m.jsonl.1").read_text() == '{"step": 1}\n'
+
+
+def test_a_file_that_was_emptied_has_no_hole(tmp_path):
+    """As by logrotate's copytruncate."""
+    assert added(tmp_path / "m.jsonl", lambda: os.truncate(tmp_path / "m.jsonl", 0)) == '{"step": 2}\n'
+
+
+def test_a_folder_that_was_removed_is_made_again(tmp_path):
+    assert added(tmp_path / "run" / "m.jsonl", lambda: shutil.rmtree(tmp_path / "run")) == '{"step": 2}\n'
+
+
+def test_what_a_file_server_has_forgotten_is_opened_again(tmp_path, capsys):
+    made = Appended(tmp_path / "lines")
+    made.open()
+    stale = made._file
+
+    class Stale:
+        fileno, close = stale.fileno, stale.close
+
+        def write(self, content):
+            raise OSError(116, "Stale file handle")
+
+    made._file = Stale()
+    made.add(b"one\n")
+    made.flush()
+    assert (tmp_path / "lines").read_bytes() == b""
+    made.flush()
+    assert (tmp_path / "lines").read_bytes() == b"one\n"
+    assert "cannot be written: Stale file handle; the run continues" in capsys.readouterr().err
+    made.close()
+
+
+def test_an_event_after_one_that_was_cut_short_has_a_line_of_its_own(tmp_path):
+    path = tmp_path / "events.jsonl"
+    path.write_text('{"kind": "epo')
+    journal = Journal(path)
+    journal.open({"step": 3})
+    journal.event(Event("epoch", 4, {}))
+    journal.close()
+    assert [json.loads(line)["kind"] for line in path.read_text().splitlines()[1:]] == ["begin", "epoch"]

@@ -1,0 +1,135 @@
+"""Every verb gives on device arrays what it gives on numpy's, waits for nothing, and refuses the same calls."""
+
+import inspect
+
+import numpy as np
+import pytest
+
+from hpcai.core.xp import bfloat16
+from hpcai.ops import blocks, native
+from hpcai.ops.gpu import device
+from tests import device as devices
+from tests.ops.test_signature import CASES, verb
+
+LOOSE = {
+    "orthonormalise",
+    "col2im",
+    "gelu",
+    "softmax",
+    "squared",
+    "sum_of",
+    "norm",
+    "attention",
+    "exponentials",
+    "column",
+    "multiply",
+    "embed",
+    "cross",
+    "matmul",
+}
+"""Words of verbs whose sums or functions may be rounded in another way; all others have the same bits."""
+
+COPIES = {"select_above", "orthonormalise_into"}
+"""A verb whose results have a length that depends on values, and one that copies the lengths of matrices once."""
+
+HOST_ROOMS = {"sparse", "decoding", "levels", "int4", "pruned"}
+HOST = {name for name in CASES if verb(name.split()[0]).__module__.split(".")[-1] in HOST_ROOMS}
+"""Verbs whose many small steps, one after the other, are no work for a GPU, and those of the engine, which runs on CPUs."""
+
+
+def called(name, xp):
+    """The arrays after the call, and what it gave, in the host's memory; and the copies that it made."""
+    arrays, scalars, _ = CASES[name]
+    call, given = verb(name.split()[0]), devices.on(xp, {key: x.copy() for key, x in arrays.items()})
+    names = [one for one in inspect.signature(call).parameters if one not in arrays]
+    more = scalars if isinstance(scalars, dict) else dict(zip(names, scalars, strict=False))
+    with np.errstate(all="ignore"), devices.copies() as made:
+        result = call(**given, **more)
+    return devices.off(given), devices.off(result), made
+
+
+def assert_equal(found, wanted, exact):
+    found, wanted = np.asarray(found), np.asarray(wanted)
+    assert found.shape == wanted.shape
+    if exact:
+        np.testing.assert_array_equal(found, wanted)
+    else:
+        np.testing.assert_allclose(found, wanted, rtol=1e-5, atol=2e-6 * max(1.0, np.nanmax(np.abs(wanted), initial=0)))
+
+
+@pytest.mark.parametrize("name", sorted(HOST))
+def test_a_verb_for_the_host_refuses_what_is_on_a_device(name):
+    with pytest.raises(TypeError, match="want arrays of numpy, got some on a device"):
+        called(name, devices.library("cupy"))
+
+
+@pytest.mark.parametrize("name", [name for name in CASES if name not in HOST])
+def test_a_verb_gives_on_a_device_what_it_gives_on_the_host(name):
+    (there, result, made), (here, wanted, _) = (called(name, devices.library(one)) for one in ("cupy", "numpy"))
+    exact = not any(word in name for word in LOOSE)
+    for key in here:
+        assert there[key].dtype == here[key].dtype
+        assert_equal(there[key].astype(np.float64), here[key].astype(np.float64), exact)
+    for a, b in zip(*(one if isinstance(one, tuple) else (one,) for one in (result, wanted)), strict=True):
+        if b is not None:
+            assert_equal(a, b, exact)
+    assert made == [] or name in COPIES
+
+
+def test_what_a_verb_does_not_take_is_refused_on_a_device_too():
+    xp, host = devices.library("cupy"), np.ones((3, 4), np.float32)
+    x = xp.asarray(host)
+    relu = verb("relu_into")
+    for out, words in (
+        (host.copy(), "wants all arrays on one device, got out in the host's memory"),
+        (xp.asarray(host.astype(np.float64)), "wants x of float64, got float32"),
+        (xp.asarray(host[:2]), r"wants x of shape \(2, 4\), got \(3, 4\)"),
+        (xp.zeros((4, 3), np.float32).T, "not contiguous"),
+        (xp.zeros(49, np.uint8)[1:].view(np.float32).reshape(3, 4), "not aligned"),
+        ([[1.0]], "as a numpy array, got list"),
+    ):
+        with pytest.raises((TypeError, ValueError), match=words):
+            relu(out, x)
+    with pytest.raises(ValueError, match="not to overlap"):
+        relu(x.reshape(-1)[:8], x.reshape(-1)[4:])
+    assert relu(x, x) is x
+
+
+def test_a_label_that_is_no_class_makes_the_loss_nan_without_waiting():
+    xp = devices.library("cupy")
+    logits, labels = xp.ones((3, 4), np.float32), xp.asarray(np.array([0, 4, 1]))
+    loss, _ = verb("softmax_cross_entropy_into")(xp.empty_like(logits), logits, labels, 1.0)
+    assert np.isnan(float(loss))
+
+
+def test_top_k_without_a_threshold_is_the_sorted_choice():
+    xp = devices.library("cupy")
+    rng = np.random.default_rng(0)
+    for x in (
+        rng.normal(size=1000),
+        np.round(rng.normal(size=1000)),
+        np.zeros(1000),
+        np.where(rng.random(1000) < 0.1, np.nan, 1),
+    ):
+        x = x.astype(np.float32)
+        index, value = blocks.blocks_reference.largest(xp.asarray(x), 77, None)
+        magnitude = np.where(np.isnan(x), np.inf, np.abs(x))
+        want = np.sort(np.lexsort((np.arange(1000), -magnitude))[:77])
+        np.testing.assert_array_equal(devices.to_host(index), want)
+        np.testing.assert_array_equal(devices.to_host(value), x[want])
+
+
+def test_casts_on_a_device_know_bf16():
+    xp = devices.library("cupy")
+    x = np.random.default_rng(0).normal(size=100).astype(np.float32)
+    found = native.cast_into(xp.empty(100, bfloat16), xp.asarray(x))
+    np.testing.assert_array_equal(devices.to_host(found).view(np.uint16), x.astype(bfloat16).view(np.uint16))
+
+
+@devices.only_standin
+def test_the_device_of_a_rank_is_the_visible_ones_in_turn(monkeypatch):
+    cupy = devices.library("cupy")
+    monkeypatch.setattr(cupy.cuda.machine, "devices", 3)
+    for rank, id in ((0, 0), (2, 2), (4, 1), (3, 0)):
+        assert device.gpu(rank) is cupy
+        assert cupy.zeros(1).device.id == id

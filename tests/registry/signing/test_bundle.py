@@ -1,0 +1,138 @@
+"""The judge is the package `model-signing`, by those who wrote the standard, and the standard's own vectors."""
+
+import base64
+import hashlib
+import json
+from pathlib import Path
+
+import pytest
+
+from hpcai.errors import CheckpointError, UsageError
+from hpcai.registry.signing import bundle, keys
+
+pytest.importorskip("cryptography")
+VECTORS = Path(__file__).parents[4] / "shared/data/specs/oms-v1.0"
+CURVES = ("SECP256R1", "SECP384R1", "SECP521R1")
+
+
+def pair(folder, curve="SECP256R1", name="key"):
+    """Files with a new private key and its public key."""
+    from cryptography.hazmat.primitives import serialization
+    from cryptography.hazmat.primitives.asymmetric import ec, ed25519
+
+    made = ed25519.Ed25519PrivateKey.generate() if curve == "ed25519" else ec.generate_private_key(getattr(ec, curve)())
+    pem, private, public = serialization.Encoding.PEM, folder / f"{name}.pem", folder / f"{name}.pub"
+    private.write_bytes(made.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()))
+    public.write_bytes(made.public_key().public_bytes(pem, serialization.PublicFormat.SubjectPublicKeyInfo))
+    return str(private), str(public)
+
+
+def model(folder):
+    """A folder of three files, and their digests."""
+    made = folder / "model"
+    made.mkdir()
+    files = {"b.bin": b"weights" * 1000, "a.json": b"{}", "B.txt": b""}
+    for name, content in files.items():
+        (made / name).write_bytes(content)
+    return made, {name: hashlib.sha256(content).hexdigest() for name, content in files.items()}
+
+
+@pytest.mark.parametrize("curve", CURVES)
+def test_the_package_verifies_what_we_sign_and_we_what_it_signs(tmp_path, curve):
+    signing = pytest.importorskip("model_signing")
+    (private, public), (folder, files) = pair(tmp_path, curve), model(tmp_path)
+    raw, fingerprint = bundle.sign(files, "model", private)
+    (tmp_path / "ours.sig").write_bytes(raw)
+    judge = signing.verifying.Config().use_elliptic_key_verifier(public_key=public)
+    judge.verify(folder, tmp_path / "ours.sig")
+    signing.signing.Config().use_elliptic_key_signer(private_key=private).sign(folder, tmp_path / "theirs.sig")
+    theirs = (tmp_path / "theirs.sig").read_bytes()
+    assert bundle.verify(theirs, public).files == bundle.verify(raw, public).files == files
+    assert fingerprint == keys.fingerprint(public) == json.loads(theirs)["verificationMaterial"]["publicKey"]["hint"]
+    (folder / "a.json").write_text("[]")
+    with pytest.raises(ValueError, match="mismatch"):
+        judge.verify(folder, tmp_path / "ours.sig")
+
+
+@pytest.mark.skipif(not VECTORS.is_dir(), reason="the standard's test vectors are not here")
+def test_the_vectors_of_the_standard():
+    def judged(name):
+        for path in sorted((VECTORS / name).glob("*.json")):
+            try:
+                bundle.require_form(path.read_bytes())
+                yield path.name, True
+            except CheckpointError:
+                yield path.name, False
+
+    for name, valid in (("valid", True), ("invalid", False), ("invalid-payload", False)):
+        found = dict(judged(name))
+        assert found
+        assert set(found.values()) == {valid}, found
+
+
+@pytest.mark.skipif(not VECTORS.is_dir(), reason="the standard's schemas are not here")
+def test_bundles_fit_the_schemas_of_the_standard(tmp_path):
+    jsonschema, referencing = pytest.importorskip("jsonschema"), pytest.importorskip("referencing")
+    schemas = {path.name.partition(".")[0]: json.loads(path.read_text()) for path in VECTORS.glob("*.schema.json")}
+    known = referencing.Registry().with_resources(
+        (one["$id"], referencing.Resource.from_contents(one)) for one in schemas.values()
+    )
+    raw, _ = bundle.sign(model(tmp_path)[1], "model", pair(tmp_path)[0])
+    fields = json.loads(raw)
+    for name, value in (("bundle", fields), ("statement", json.loads(base64.b64decode(fields["dsseEnvelope"]["payload"])))):
+        jsonschema.Draft202012Validator(schemas[name], registry=known).validate(value)
+
+
+def test_other_keys_and_changed_statements_are_refused(tmp_path):
+    (private, public), (_, files) = pair(tmp_path), model(tmp_path)
+    _, stranger = pair(tmp_path, name="stranger")
+    raw, _ = bundle.sign(files, "model", private)
+    with pytest.raises(CheckpointError, match="another key"):
+        bundle.verify(raw, stranger)
+    fields = json.loads(raw)
+    fields["verificationMaterial"]["publicKey"]["hint"] = keys.fingerprint(stranger)
+    with pytest.raises(CheckpointError, match="not one of the key"):
+        bundle.verify(json.dumps(fields).encode(), stranger)
+    fields = json.loads(raw)
+    payload = base64.b64decode(fields["dsseEnvelope"]["payload"]).replace(b"b.bin", b"c.bin")
+    fields["dsseEnvelope"]["payload"] = base64.b64encode(payload).decode()
+    with pytest.raises(CheckpointError, match="not one of the key"):
+        bundle.verify(json.dumps(fields).encode(), public)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda said: said["predicate"]["resources"].pop(),
+        lambda said: said["predicate"]["resources"].append(said["predicate"]["resources"][0]),
+        lambda said: said["predicate"]["resources"][0].update(digest="zz"),
+        lambda said: said["predicate"]["resources"][0].update(algorithm="md5"),
+        lambda said: said["predicate"]["serialization"].update(method="shards"),
+        lambda said: said.update(predicateType="https://example.com"),
+        lambda said: said.update(subject=[]),
+        lambda said: said.clear(),
+    ],
+)
+def test_statements_that_contradict_themselves_are_refused(tmp_path, change):
+    raw, _ = bundle.sign(model(tmp_path)[1], "model", pair(tmp_path)[0])
+    said = json.loads(base64.b64decode(json.loads(raw)["dsseEnvelope"]["payload"]))
+    bundle.statement(json.dumps(said).encode())
+    change(said)
+    with pytest.raises(CheckpointError, match="the signature"):
+        bundle.statement(json.dumps(said).encode())
+
+
+@pytest.mark.slow
+def test_keys_of_the_wrong_kind_are_refused_in_one_line(tmp_path):
+    (private, public), (other, _) = pair(tmp_path), pair(tmp_path, "ed25519", "other")
+    (tmp_path / "text").write_text("no key")
+    for call in (
+        lambda: keys.require_private(public),
+        lambda: keys.require_private(other),
+        lambda: keys.require_private(str(tmp_path / "text")),
+        lambda: keys.require_private(str(tmp_path / "none")),
+        lambda: keys.fingerprint(private),
+    ):
+        with pytest.raises(UsageError) as caught:
+            call()
+        assert "\n" not in str(caught.value)

@@ -1,0 +1,139 @@
+"""Local SGD and DiLoCo against their laws: what equals synchronous training does so, and streaming is ten lines of numpy."""
+
+import numpy as np
+import pytest
+
+from hpcai.comm import threads
+from hpcai.core.arena import layout
+from hpcai.data import sharding
+from hpcai.strategies.decentralised.local_sgd import fragmented
+from hpcai.train.replica import new_replica
+from hpcai.train.run import batch_of
+from hpcai.train.setup.data import load
+from hpcai.train.step import train_step
+from tests.train.test_loop import final, options, train
+
+pytestmark = pytest.mark.usefixtures("clean_environment")
+
+EXACT = ["--dtype", "f64", "--hidden", "16", "--steps", "50", "--batch", "37"]
+"""37 samples on 2 or 3 ranks are uneven shares, as is the tail of each epoch."""
+
+
+def assert_alike(tmp_path, one, other):
+    np.testing.assert_allclose(final(tmp_path, one)["params"], final(tmp_path, other)["params"], rtol=1e-12, atol=1e-12)
+
+
+@pytest.mark.parametrize(
+    "ranks, strategy, more",
+    [
+        (2, "local:1", ""),
+        (3, "local:1", "--loss-reduction sum --lr 0.001"),
+        (3, "diloco:1 --outer-lr 1 --outer-momentum 0", ""),
+        (3, "gossip:complete", ""),
+        (2, "gossip:exp", ""),
+        (3, "local:8 --strategy-warmup-steps 50", "--class-weights balanced"),
+    ],
+)
+def test_what_agrees_after_each_step_is_synchronous_training(tmp_path, ranks, strategy, more):
+    flags = [*EXACT, "--optimizer", "sgd", *more.split()]
+    train(ranks, options(tmp_path, *flags, run="sync"))
+    train(ranks, options(tmp_path, *flags, "--strategy", *strategy.split(), run="other"))
+    assert_alike(tmp_path, "other", "sync")
+
+
+@pytest.mark.parametrize(
+    "strategy", ["local:8", "diloco:7 --outer-lr 1 --outer-momentum 0 --fragments 3", "gossip:ring", "gossip:async"]
+)
+@pytest.mark.parametrize("optimizer", ["adamw", "momentum"])
+def test_a_single_replica_is_its_inner_optimizer(tmp_path, strategy, optimizer):
+    flags = [*EXACT, "--optimizer", optimizer]
+    train(1, options(tmp_path, *flags, run="sync"))
+    train(1, options(tmp_path, *flags, "--strategy", *strategy.split(), run="other"))
+    assert_alike(tmp_path, "other", "sync")
+
+
+def test_replicas_split_by_tensor_and_pipeline_agree_too(tmp_path):
+    text = tmp_path / "text.txt"
+    text.write_bytes(b"abcd efgh\n" * 300)
+    tiny = "--layers 1 --width 16 --heads 2 --context 8 --batch 12 --steps 6 --dtype f64 --optimizer sgd --lr 0.1 --tied"
+    flags = ["--data", f"text:{text}", *tiny.split()]
+    train(1, options(tmp_path, *flags, run="sync"))
+    for mesh in ("dp=2,tp=2", "dp=2,pp=2"):
+        train(4, options(tmp_path, *flags, "--strategy", "local:1", "--mesh", mesh, run=mesh))
+        np.testing.assert_allclose(final(tmp_path, mesh)["params"], final(tmp_path, "sync")["params"], rtol=1e-9, atol=1e-11)
+
+
+def reference(start, gradient, ranks, steps, lr, every, cuts, delay, alpha, outer_lr, mu):
+    """Streaming DiLoCo with inner SGD in one process. gradient(rank, params, step)."""
+    own, anchor, momentum, sent = [start.copy() for _ in range(ranks)], start.copy(), np.zeros_like(start), {}
+    for step in range(steps):
+        own = [p - lr * gradient(rank, p, step) for rank, p in enumerate(own)]
+        for i, cut in enumerate(cuts):
+            if (step + 1) % every == (i + 1) * every // len(cuts) % every:
+                sent[i] = step + delay, anchor[cut] - np.mean([p[cut] for p in own], axis=0)
+            if i in sent and sent[i][0] == step:
+                change = sent.pop(i)[1]
+                momentum[cut] = mu * momentum[cut] + change
+                anchor[cut] -= outer_lr * (change + mu * momentum[cut])
+                for p in own:
+                    p[cut] = alpha * p[cut] + (1 - alpha) * anchor[cut]
+    return own
+
+
+def of_softmax(dataset, where, params, step, rank, ranks):
+    """The gradient of one replica's share of a batch of 30."""
+    index = sharding.shard(sharding.global_batch(dataset.train_samples, 30, 0, step), rank, ranks)
+    x, shape = dataset.x_train[index].reshape(len(index), -1) * dataset.scale + dataset.shift, where.slots[0].shape
+    weight, bias = (params[slot.start : slot.stop].reshape(slot.shape) for slot in where.slots)
+    scores = np.exp(x @ (weight if shape[0] == x.shape[1] else weight.T) + bias)
+    error = scores / scores.sum(1, keepdims=True) - np.eye(10)[dataset.y_train[index]]
+    flat = np.zeros_like(params)
+    for slot, one in zip(where.slots, (x.T @ error if shape[0] == x.shape[1] else error.T @ x, error.sum(0)), strict=True):
+        flat[slot.start : slot.stop] = one.reshape(-1) * ranks / 30  # a replica's gradient stands for all
+    return flat
+
+
+@pytest.mark.parametrize(
+    "every, count, delay, alpha",
+    [(5, 1, 0, 0.0), (6, 3, 0, 0.0), (8, 2, 3, 0.5), (7, 3, 6, 0.25), (4, 4, 1, 0.0)],
+)
+def test_streaming_is_what_ten_lines_in_one_process_say(tmp_path, every, count, delay, alpha):
+    flags = ["--model", "softmax", "--dtype", "f64", "--optimizer", "sgd", "--batch", "30"]
+    flags += ["--strategy", f"diloco:{every}", "--fragments", str(count), "--delay", str(delay), "--alpha", str(alpha)]
+    chosen, steps, lr, ranks = options(tmp_path, *flags), 40, 0.3, 3
+
+    def program(comm):
+        dataset = load(chosen, comm)
+        replica = new_replica(chosen, dataset, comm)
+        replica.strategy.restored(replica.state)
+        start = replica.params.copy()
+        for step in range(steps):
+            x, target, batch = batch_of(dataset, chosen, replica, step, np.empty((30, dataset.x_train.shape[-1])))
+            train_step(replica, x, target, batch, step, lr)
+        replica.apart.carrier.wait()
+        return dataset, replica.model.layout, start, replica.params.copy()
+
+    dataset, where, start, _ = (found := threads.run(ranks, program))[0]
+
+    def gradient(rank, params, step):
+        return of_softmax(dataset, where, params, step, rank, ranks)
+
+    cuts = fragmented(where, count)[1]
+    wanted = reference(start, gradient, ranks, steps, lr, every, cuts, delay, alpha, 0.7, 0.9)
+    for (*_, mine), own in zip(found, wanted, strict=True):
+        np.testing.assert_allclose(mine, own, rtol=1e-9, atol=1e-12)
+
+
+@pytest.mark.parametrize("count", [1, 2, 3, 5, 16])
+def test_fragments_cover_the_arrays_once_and_are_nearly_equal(count):
+    where = layout({"weight": (784, 64), "bias": (64,), "scores": (64, 10), "last": (10,)})
+    cut, found = fragmented(where, count)
+    assert [0, *(one.stop for one in found)] == [*(one.start for one in found), where.size]
+    assert max(one.stop - one.start for one in found) <= 1.1 * where.size / count
+    assert sum(slot.stop - slot.start for slot in cut.slots) == sum(slot.stop - slot.start for slot in where.slots)
+    assert all(any(one.start <= slot.start and slot.stop <= one.stop for one in found) for slot in cut.slots)
+
+
+def test_fragments_are_whole_rows_so_that_there_are_no_more_than_rows():
+    where = layout({"weight": (3, 64), "scalar": ()})
+    assert fragmented(where, 900)[1] == [slice(0, 64), slice(64, 128), slice(128, 192), slice(192, where.size)]

@@ -1,0 +1,175 @@
+"""Gossip without waits: what all replicas have together is kept, each part of a batch counts once, and a slow rank makes fewer."""
+
+import threading
+import time
+from collections import Counter
+
+import numpy as np
+import pytest
+
+from hpcai.comm import threads
+from hpcai.comm.transport.threads import ThreadWire
+from hpcai.errors import NonFiniteError, UsageError
+from hpcai.optim.optimizers import Optimizer
+from hpcai.parallel.zero import WholeGradients
+from hpcai.strategies.decentralised.messages import Passing
+from hpcai.train.asynchronous import push_sum
+from hpcai.train.builders import parts as build
+from hpcai.train.loop import fit
+from hpcai.train.options import parser
+from hpcai.train.replica import new_replica
+from hpcai.train.setup.data import load
+from tests.strategies.decentralised.test_replicas import assert_refused, own
+from tests.train.test_loop import final, options, train
+
+pytestmark = pytest.mark.usefixtures("clean_environment")
+
+
+@pytest.mark.parametrize("ranks", [1, 2, 3, 4, 7])
+def test_the_sum_by_weight_is_kept_however_often_each_rank_gives(ranks):
+    def program(comm):
+        drawn = np.random.default_rng(comm.rank)
+        params = drawn.normal(size=50)
+        before, passing, least = params.copy(), Passing(comm, params), 1.0
+        for _ in range(2):  # a second meeting finds nothing left of the first
+            passing.begin()
+            for _ in range(drawn.integers(60)):
+                passing.still.set()
+                passing.move()
+                passing.take()
+                passing.give()
+                least = min(least, passing.weight)
+                time.sleep(drawn.uniform(0, 0.002))
+            passing.end()
+        return before, passing.weight, params, least
+
+    before, weights, after, least = zip(*threads.run(ranks, program), strict=True)
+    assert sum(weights) == pytest.approx(ranks, abs=1e-12)
+    assert min(least) >= 0.5
+    np.testing.assert_allclose(np.dot(weights, after), np.sum(before, axis=0), atol=1e-12)
+    if ranks > 2:
+        assert np.std(after, axis=0).max() < np.std(before, axis=0).max()
+
+
+def slow_rank_0(monkeypatch, factor, parts):
+    """Give each rank a made-up clock, on which a part takes 1 s, and on rank 0 `factor` s. parts: gets (rank, step, part) of each."""
+    inner, clocks = push_sum.batch_of, Counter()
+
+    def batch_of(dataset, chosen, replica, at, rows):
+        rank = replica.mesh.world.rank
+        parts.append((rank, at, replica.portion[0]))
+        clocks[threading.get_ident()] += factor if rank == 0 else 1
+        return inner(dataset, chosen, replica, at, rows)
+
+    monkeypatch.setattr(push_sum, "batch_of", batch_of)
+    monkeypatch.setattr(push_sum, "perf_counter", lambda: float(clocks[threading.get_ident()]))
+
+
+def test_each_part_is_made_once_and_counts_alike_and_a_slow_rank_makes_fewer(tmp_path, monkeypatch):
+    """The optimizer adds the learning rate, so that parameters say how much all parts have changed them."""
+
+    def count(params, grads, state, step, lr, scale):
+        params += lr
+
+    monkeypatch.setattr(build, "build_optimizer", lambda chosen, model: Optimizer("sgd", lambda params: {}, count))
+    made, steps, ranks = [], 50, 4
+    slow_rank_0(monkeypatch, 4, made)
+    flags = f"--model softmax --dtype f64 --steps {steps} --lr 0.5 --strategy gossip:async".split()
+    initial = threads.run(1, lambda comm: new_replica(options(tmp_path, *flags), load(options(tmp_path), comm), comm).params)[0]
+    train(ranks, options(tmp_path, *flags))
+    np.testing.assert_allclose(final(tmp_path)["params"] - initial, 0.5 * steps)
+    assert sorted(one[1:] for one in made) == [(step, part) for step in range(steps) for part in range(ranks)]
+    parts = Counter(rank for rank, *_ in made)
+    assert 2 * parts[0] < min(parts[rank] for rank in range(1, ranks))
+
+
+def test_parts_are_shared_out_so_that_all_are_done_at_about_the_same_time():
+    for part_s in ([1.0], [1.0, 1.0], [0.3, 1.0, 0.5], [4.0, 1.0, 1.0, 1.0], [1e-3, 5.0]):
+        found = push_sum.shared_out(7, 40, part_s)
+        assert sorted(task for parts in found for task in parts) == [
+            (7 + i, part) for i in range(40) for part in range(len(part_s))
+        ]
+        assert all(parts == sorted(parts) and parts for parts in found)
+        ends = [len(parts) * one for parts, one in zip(found, part_s, strict=True)]
+        assert max(ends) - min(ends) <= max(part_s)
+
+
+def test_messages_may_move_between_steps_alone(tmp_path, monkeypatch):
+    """As where MPI does not serve threads. Here also after steps of all together, and with 16-bit parameters."""
+    monkeypatch.setattr(ThreadWire, "serves_threads", lambda wire: False)
+    flags = "--hidden 16 --optimizer adam --lr 0.01 --dtype bf16 --epochs 4 --strategy gossip:async --strategy-warmup-steps 10"
+    assert train(3, options(tmp_path, *flags.split()))["test_accuracy"] > 0.85
+
+
+@pytest.mark.slow
+def test_it_learns_as_sync_does_from_the_digits(tmp_path):
+    flags = ["--hidden", "32", "--optimizer", "momentum", "--lr", "0.1", "--lr-schedule", "cosine", "--epochs", "12"]
+    one, other = (train(4, options(tmp_path, *flags, "--strategy", name, run=name)) for name in ("sync", "gossip:async"))
+    assert other["test_accuracy"] > one["test_accuracy"] - 0.02  # which varies by 0.005 with who meets whom
+
+
+def test_it_goes_on_on_any_ranks_with_each_replicas_own_moments(tmp_path):
+    flags = ["--hidden", "16", "--optimizer", "momentum", "--lr", "0.1", "--resume", "auto"]
+    for i, (ranks, name) in enumerate([(4, "gossip:async"), (3, "gossip:async"), (2, "sync"), (2, "gossip:async")], start=1):
+        chosen = options(tmp_path, *flags, "--strategy", name, "--epochs", str(3 * i))
+        assert train(ranks, chosen)["test_accuracy"] > 0.85
+        moments = own(tmp_path / "run", "optimizer.momentum")
+        assert len(moments) == (ranks if name == "gossip:async" else 0)
+        assert not moments or not np.array_equal(moments[0], moments[1])
+        assert not own(tmp_path / "run", "params")  # all have the same
+
+
+def test_losses_of_all_steps_are_those_of_the_global_batch(tmp_path):
+    flags = ["--model", "softmax", "--steps", "30", "--dtype", "f64", "--optimizer", "sgd", "--lr", "1e-12"]
+    one, other = (train(3, options(tmp_path, *flags, "--strategy", name, run=name)) for name in ("sync", "gossip:async"))
+    np.testing.assert_allclose(one["epoch_losses"], other["epoch_losses"], rtol=1e-9)
+
+
+def test_all_ranks_raise_what_one_replica_meets_and_can_begin_again(tmp_path, monkeypatch):
+    """No message of the first run may be left for the second."""
+    inner, counts = WholeGradients.filled, Counter()
+
+    def filled(gradients, layer):
+        inner(gradients, layer)
+        counts[id(gradients)] += layer == 1
+        if counts[id(gradients)] >= 9 and layer == 1 and len(counts) == 4:
+            gradients.views[1]["weight"][0, 0] = np.nan
+
+    def program(comm):
+        with monkeypatch.context() as faulty:
+            comm.barrier()
+            if comm.rank == 0:
+                faulty.setattr(WholeGradients, "filled", filled)
+            comm.barrier()
+            with pytest.raises(NonFiniteError, match="the gradient of linear1.weight became nan in step"):
+                fit(options(tmp_path, "--hidden", "16", "--steps", "60", "--strategy", "gossip:async"), comm)
+            comm.barrier()
+        comm.barrier()
+        return fit(options(tmp_path, "--strategy", "gossip:async", "--steps", "20", run="again"), comm)["steps"]
+
+    assert threads.run(4, program) == [20] * 4
+
+
+def test_a_rank_that_fails_otherwise_releases_the_others(tmp_path, monkeypatch):
+    monkeypatch.setattr(push_sum, "batch_of", lambda *arguments: 1 / 0)
+    with pytest.raises(ZeroDivisionError):
+        train(4, options(tmp_path, "--steps", "20", "--strategy", "gossip:async"))
+
+
+REFUSED = [
+    ("--compress int8", "sends parameters whole; leave --compress int8 out"),
+    ("--elastic shrink", "continue with --resume auto"),
+    ("--zero 1", "leave it out"),
+    ("--find-lr", "--find-lr sums the loss"),
+    ("--balance auto", "leave one of them out"),
+]
+
+
+@pytest.mark.parametrize("flags, words", REFUSED)
+def test_what_does_not_go_together_is_one_line_before_training(flags, words):
+    assert_refused(f"--strategy gossip:async {flags}", words)
+
+
+def test_models_in_parts_are_refused():
+    with pytest.raises(UsageError, match="leave tp and pp out of --mesh"):
+        build.check(parser.parse(["--strategy", "gossip:async", "--mesh", "dp=2,pp=2"]), 4)

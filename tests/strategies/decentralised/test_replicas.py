@@ -1,0 +1,173 @@
+"""Replicas that differ between steps: they resume bit for bit, on other ranks and by other strategies, and fail together."""
+
+import json
+import threading
+
+import numpy as np
+import pytest
+
+import hpcai
+from hpcai.checkpoint import format, storage
+from hpcai.errors import NonFiniteError, UsageError
+from hpcai.parallel.mesh import Sizes
+from hpcai.parallel.zero import WholeGradients
+from hpcai.strategies.decentralised.topology import TOPOLOGIES
+from hpcai.strategies.named import STRATEGIES
+from hpcai.train.asynchronous import replicas
+from hpcai.train.checkpoints import resume
+from hpcai.train.options import checks, parser
+from tests.train.test_loop import final, options, train
+
+pytestmark = pytest.mark.usefixtures("clean_environment")
+
+STREAMING = "diloco:8 --fragments 2 --delay 6 --compress int8 --compress-smallest 100"
+KINDS = [
+    "local:5",
+    "diloco:8 --optimizer adamw",
+    STREAMING,
+    "diloco:6 --compress powersgd:2 --compress-smallest 1 --fragments 3",
+    "diloco:7 --strategy-warmup-steps 14 --dtype bf16",
+    "gossip:matching --global-every 9",
+    "gossip:ring --compress int4",
+    "gossip:ring --compress randomk:0.2 --strategy-warmup-steps 10",
+]
+
+
+def opened(folder):
+    path = resume.newest(folder)
+    return format.opened(*storage.located(str(path)))
+
+
+def own(folder, name):
+    """The arrays that replicas have each for themselves."""
+    found = opened(folder)
+    return [found.whole(one, 0) for one in sorted(found.dtypes) if one.rpartition(".")[0] == f"replica.{name}"]
+
+
+@pytest.mark.parametrize("strategy", KINDS)
+def test_going_on_is_bitwise_the_undisturbed_run(tmp_path, strategy, monkeypatch):
+    """17 steps end within a round, and where there is a delay while fragments are under way. When ranks meet changes nothing."""
+    flags = ["--hidden", "16", "--checkpoint-steps", "10", "--strategy", *strategy.split()]
+    whole = train(3, options(tmp_path, *flags, "--steps", "30", run="whole"))
+    monkeypatch.setattr(replicas, "MEETING_S", 0.0)
+    train(3, options(tmp_path, *flags, "--steps", "17", run="cut"))
+    assert any(not np.array_equal(one, own(tmp_path / "cut", "params")[0]) for one in own(tmp_path / "cut", "params"))
+    went_on = train(3, options(tmp_path, *flags, "--steps", "30", "--resume", "auto", run="cut"))
+    found, wanted = opened(tmp_path / "cut"), opened(tmp_path / "whole")
+    assert found.dtypes == wanted.dtypes
+    for name in wanted.dtypes:
+        assert found.whole(name, 0).tobytes() == wanted.whole(name, 0).tobytes(), name
+    assert went_on["epoch_losses"] == whole["epoch_losses"]
+    assert went_on["test_accuracy"] == whole["test_accuracy"]
+    steps = [json.loads(line)["step"] for line in (tmp_path / "cut" / "metrics.jsonl").read_text().splitlines()]
+    assert steps == list(range(1, 31))
+
+
+CHAINS = [
+    [(2, "sync"), (3, "local:4"), (3, "sync")],
+    [(4, "diloco:8 --delay 3"), (2, "diloco:8 --delay 3"), (2, "diloco:5 --fragments 2 --delay 3")],
+    [(2, "gossip:ring --compress int8"), (3, "gossip:ring --compress int8"), (1, "diloco:3")],
+    [(3, "diloco:8 --compress int8"), (2, "sync --zero 1"), (4, "gossip:exp")],
+]
+
+
+@pytest.mark.parametrize("chain", CHAINS)
+def test_a_run_goes_on_with_other_ranks_or_another_strategy(tmp_path, chain):
+    for i, (ranks, strategy) in enumerate(chain, start=1):
+        flags = f"--hidden 16 --optimizer adamw --lr 0.01 --steps {30 * i} --resume auto --strategy {strategy}"
+        summary = train(ranks, options(tmp_path, *flags.split()))
+    assert summary["test_accuracy"] > 0.8
+
+
+def test_checkpoint_and_figures_are_of_the_mean_of_all_replicas(tmp_path):
+    summary = train(3, options(tmp_path, "--hidden", "16", "--steps", "23", "--strategy", "local:20"))
+    replicas = own(tmp_path / "run", "params")
+    assert len(replicas) == 3
+    mean = np.mean(replicas, axis=0, dtype=np.float64)
+    np.testing.assert_allclose(final(tmp_path)["params"], mean, atol=1e-7)
+    assert max(np.abs(one - mean).max() for one in replicas) > 1e-4
+    assert summary["weight_norm"] == pytest.approx(np.linalg.norm(mean), rel=1e-6)
+    assert hpcai.load(tmp_path / "run").parameters.keys() == {f"linear{i}.{key}" for i in (1, 2) for key in ("weight", "bias")}
+
+
+def test_losses_of_all_steps_are_those_of_the_global_batch(tmp_path):
+    flags = ["--model", "softmax", "--steps", "5", "--dtype", "f64", "--optimizer", "sgd", "--lr", "1e-9"]
+    for run, strategy in (("sync", "sync"), ("local", "local:3"), ("gossip", "gossip:ring")):
+        train(3, options(tmp_path, *flags, "--strategy", strategy, run=run))
+    losses = [
+        [json.loads(line)["loss"] for line in (tmp_path / run / "metrics.jsonl").read_text().splitlines()]
+        for run in ("sync", "local", "gossip")
+    ]
+    np.testing.assert_allclose(losses[1:], [losses[0]] * 2, rtol=1e-8)
+
+
+@pytest.mark.parametrize("strategy", ["local:4", "diloco:8 --delay 2", "gossip:ring", "gossip:ring --compress int8"])
+def test_a_replica_that_is_not_finite_ends_all_with_its_words(tmp_path, monkeypatch, strategy):
+    """One rank's gradient is NaN once; the others are somewhere else then, and must not wait for it."""
+    steps = []
+
+    def spoilt(gradients, layer):
+        if layer == 1 and threading.current_thread().name == "rank 1":
+            steps.append(gradients)
+            if len(steps) == 6:
+                gradients.views[1]["weight"][0, 0] = np.nan
+
+    monkeypatch.setattr(WholeGradients, "filled", spoilt)
+    with pytest.raises(NonFiniteError, match="the gradient of linear1.weight became nan in step 6"):
+        train(3, options(tmp_path, "--hidden", "16", "--steps", "20", "--strategy", *strategy.split()))
+
+
+def test_weighted_classes_and_compression_are_learned_too(tmp_path):
+    for i, more in enumerate(("--class-weights balanced", "--compress sign --compress-smallest 1 --optimizer sgd")):
+        flags = f"--hidden 32 --epochs 4 --strategy local:4 {more}".split()
+        assert train(2, options(tmp_path, *flags, run=str(i)))["test_accuracy"] > 0.85
+
+
+REFUSED = [
+    ("other", "--strategy wants one of sync, local:H, diloco:H, gossip:async, gossip:TOPOLOGY, ps:MODE, hogwild; got 'other'"),
+    ("local", "--strategy local wants a number of steps from 1, as in local:32; got 'local'"),
+    ("gossip", "--strategy gossip wants one of ring, exp"),
+    ("sync:3", "--strategy wants one of sync"),
+    ("locl:3", "(is local meant?)"),
+    ("local:0", "--strategy local wants a number of steps from 1, as in local:32; got 'local:0'"),
+    ("diloco:1.5", "wants a number of steps"),
+    ("gossip:rign", "wants one of ring, exp, matching, complete, async; got 'gossip:rign' (is ring meant?)"),
+    ("diloco:8 --delay 8", "--delay 8 wants rounds of more steps, but --strategy diloco:8 has 8"),
+    ("local:4 --fragments 5", "--fragments 5 wants rounds of as many steps"),
+    ("local:4 --zero 1", "leave it out"),
+    ("local:4 --compress reproducible", "sums no gradients in each step"),
+    ("local:4 --compress auto", "sums no gradients in each step"),
+    ("local:4 --dtype f16", "take --dtype bf16 or f32"),
+    ("local:4 --overlap always", "leave --overlap always out"),
+    ("gossip:ring --find-lr", "--find-lr sums the loss"),
+    ("gossip:exp --compress int8", "take gossip:ring with --compress"),
+    ("gossip:ring --compress powersgd:2", "is for sums over all ranks"),
+    ("gossip:ring --compress int8 --compress-layers a=none", "leave --compress-layers out"),
+]
+
+
+def assert_refused(flags, words):
+    """These options do not go together, and one line says so."""
+    with pytest.raises(UsageError) as refused:
+        parser.parse(flags.split())
+    assert words in str(refused.value)
+    assert "\n" not in str(refused.value)
+
+
+@pytest.mark.parametrize("flags, words", REFUSED)
+def test_what_does_not_go_together_is_one_line_before_training(flags, words):
+    assert_refused(f"--strategy {flags}", words)
+
+
+def test_delays_are_refused_where_parts_of_a_replica_communicate():
+    chosen = parser.parse(["--strategy", "diloco:8", "--delay", "2"])
+    checks.check_mesh(chosen, 4, 1, 1)
+    with pytest.raises(UsageError, match="--delay sends while steps are made"):
+        checks.check_mesh(chosen, 2, 1, 2)
+    assert STRATEGIES["diloco:H"].refuses(chosen, Sizes(2, 1, 1)) == ""
+
+
+def test_every_topology_trains(tmp_path):
+    for name in TOPOLOGIES:
+        flags = f"--hidden 16 --lr 0.01 --epochs 3 --strategy gossip:{name}".split()
+        assert train(3, options(tmp_path, *flags, run=name))["test_accuracy"] > 0.85, name

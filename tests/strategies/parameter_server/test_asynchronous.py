@@ -1,0 +1,203 @@
+"""Parameter servers that wait for no worker: every part of a batch counts once, and parameters lack no more than the bound allows.
+
+What servers do is written to a log while they train, and `checked` looks at it afterwards, without their code.
+"""
+
+import time
+from collections import Counter, defaultdict
+
+import numpy as np
+import pytest
+
+from hpcai.comm import threads
+from hpcai.errors import NonFiniteError
+from hpcai.optim.optimizers import Optimizer
+from hpcai.parallel.zero import WholeGradients
+from hpcai.strategies.parameter_server.server import Server
+from hpcai.train.asynchronous import parameter_server
+from hpcai.train.builders import parts as build
+from hpcai.train.loop import fit
+from hpcai.train.replica import new_replica
+from hpcai.train.setup.data import load
+from tests.strategies.decentralised.test_local_sgd import EXACT, assert_alike
+from tests.strategies.parameter_server.test_synchronous import way
+from tests.train.test_loop import final, options, train
+
+pytestmark = pytest.mark.usefixtures("clean_environment")
+__all__ = ["way"]  # a fixture
+
+
+@pytest.mark.parametrize("ranks, servers, mode", [(2, 1, "async"), (3, 2, "ssp:1 --overlap always")])
+@pytest.mark.parametrize("more", ["--optimizer sgd --clip-norm 0.5", "--optimizer adamw --class-weights balanced"])
+def test_a_single_worker_is_training_on_one_rank(tmp_path, way, ranks, servers, mode, more):
+    flags = [*EXACT, *more.split()]
+    train(1, options(tmp_path, *flags, run="one"))
+    train(ranks, options(tmp_path, *flags, "--servers", str(servers), "--strategy", *f"ps:{mode}".split(), run="ps"))
+    assert_alike(tmp_path, "ps", "one")
+
+
+@pytest.fixture
+def logs(monkeypatch):
+    """For each server, what it did in order: (what, worker, step or rate)."""
+    found = defaultdict(list)
+    take, answer, update = Server.take, Server.answer, Server._update
+
+    def taking(server, worker, word):
+        found[server.who.comm.rank].append(("took", worker, word.step))
+        take(server, worker, word)
+
+    def answering(server, worker, task):
+        found[server.who.comm.rank].append(("answered", worker, task.step))
+        answer(server, worker, task)
+
+    def updating(server, word):
+        found[server.who.comm.rank].append(("rate", None, word.rate))
+        update(server, word)
+
+    monkeypatch.setattr(Server, "take", taking)
+    monkeypatch.setattr(Server, "answer", answering)
+    monkeypatch.setattr(Server, "_update", updating)
+    return found
+
+
+def checked(log, workers, steps, lr):
+    """Assert that one server took each part once, and at the right rate. Return for how many steps it was ahead at most: the
+    parameters that it gave for a step t lacked gradients of step t - that number.
+    """
+    taken, since, ahead, owed = Counter(), {}, 0, None
+    for what, worker, value in log:
+        if what == "answered" and value >= 0:
+            since[worker] = 0
+            ahead = max(ahead, value - next(step for step in range(steps + 1) if taken[step] < workers))
+        elif what == "took":
+            taken[value] += 1
+            owed = lr / max(workers, 1 + since.pop(worker))
+            since = {other: count + 1 for other, count in since.items()}
+        elif what == "rate":
+            assert value == pytest.approx(owed)
+    assert taken == dict.fromkeys(range(steps), workers)
+    return ahead
+
+
+def slowed(monkeypatch, seconds, seen=None):
+    """Rank 0 takes so much longer for each part. seen: gets (step, parameters) of each part as it begins."""
+    inner = parameter_server.batch_of
+
+    def batch_of(dataset, chosen, replica, at, rows):
+        if seen is not None:
+            seen.append((at, replica.params.copy()))
+        if replica.mesh.world.rank == 0:
+            time.sleep(seconds)
+        return inner(dataset, chosen, replica, at, rows)
+
+    monkeypatch.setattr(parameter_server, "batch_of", batch_of)
+
+
+@pytest.mark.parametrize("mode, bound", [("ssp:2", 2), ("async", None)])
+def test_each_part_counts_once_and_the_bound_is_reached_but_never_exceeded(tmp_path, way, monkeypatch, logs, mode, bound):
+    """The optimizer counts, so that parameters say themselves how many gradients they have."""
+
+    def count(params, grads, state, step, lr, scale):
+        params += 1
+
+    monkeypatch.setattr(build, "build_optimizer", lambda chosen, model: Optimizer("sgd", lambda params: {}, count))
+    seen, steps, workers = [], 30, 3
+    slowed(monkeypatch, 0.03, seen)
+    flags = f"--model softmax --dtype f64 --steps {steps} --lr 0.5 --strategy ps:{mode} --servers 2".split()
+    chosen = options(tmp_path, *flags)
+    initial = threads.run(1, lambda comm: new_replica(options(tmp_path, *flags[:4]), load(chosen, comm), comm).params.copy())[0]
+    train(workers + 2, chosen)
+    np.testing.assert_allclose(final(tmp_path)["params"] - initial, workers * steps)
+    ahead = [checked(log, workers, steps, 0.5) for log in logs.values()]
+    assert len(ahead) == 2
+    if bound is None:
+        assert max(ahead) > 2
+    else:
+        assert max(ahead) == bound
+        assert all((params - initial).round().min() >= workers * (step - bound) for step, params in seen)
+    parts = Counter(worker for what, worker, _ in logs[workers] if what == "took")
+    assert parts[0] < min(parts[1], parts[2])
+
+
+@pytest.mark.parametrize("more", ["ps:async", "ps:ssp:2 --servers 2", "ps:async --compress int8 --compress-smallest 100"])
+def test_it_learns_and_goes_on(tmp_path, more):
+    flags = f"--hidden 16 --lr 0.01 --strategy {more} --resume auto".split()
+    for steps in (40, 75):
+        summary = train(4, options(tmp_path, *flags, "--steps", str(steps)))
+    assert summary["test_accuracy"] > 0.85
+    assert train(2, options(tmp_path, *flags[:4], "--resume", "auto", "--steps", "90"))["test_accuracy"] > 0.85
+
+
+@pytest.mark.parametrize("more", ["--hidden 16", "--model softmax --servers 2"])
+def test_workers_may_have_rounded_parameters_but_servers_keep_all_bits(tmp_path, monkeypatch, more):
+    monkeypatch.setenv("HPCAI_NODE", "0")
+    seen, flags = [], ["--steps", "40", "--lr", "0.01", *more.split(), "--strategy", "ps:async"]
+    slowed(monkeypatch, 0, seen)
+    train(3, options(tmp_path, *flags, "--pulls", "bf16", run="rounded"))
+    assert all((params.view(np.uint32) & 0xFFFF == 0).all() for _, params in seen)
+    found = final(tmp_path, "rounded")["params"]
+    assert (found.view(np.uint32) & 0xFFFF != 0).mean() > 0.5
+
+
+def test_losses_of_all_steps_are_those_of_the_global_batch(tmp_path):
+    flags = ["--model", "softmax", "--steps", "30", "--dtype", "f64", "--optimizer", "sgd", "--lr", "1e-12"]
+    one, other = (train(4, options(tmp_path, *flags, "--strategy", name, run=name)) for name in ("sync", "ps:async"))
+    np.testing.assert_allclose(one["epoch_losses"], other["epoch_losses"], rtol=1e-9)
+
+
+def not_finite(monkeypatch):
+    inner, counts = WholeGradients.filled, Counter()
+
+    def filled(gradients, layer):
+        inner(gradients, layer)
+        counts[id(gradients)] += layer == 1
+        if counts[id(gradients)] >= 9 and layer == 1 and len(counts) == 3:
+            gradients.views[1]["weight"][0, 0] = np.nan
+
+    monkeypatch.setattr(WholeGradients, "filled", filled)
+
+
+def unreadable(monkeypatch):
+    inner = parameter_server.batch_of
+
+    def batch_of(dataset, chosen, replica, at, rows):
+        if replica.mesh.world.rank == 1 and at > 5:
+            raise OSError("the disk is gone")
+        return inner(dataset, chosen, replica, at, rows)
+
+    monkeypatch.setattr(parameter_server, "batch_of", batch_of)
+
+
+@pytest.mark.parametrize(
+    "fault, kind, words",
+    [
+        (not_finite, NonFiniteError, "the gradient of linear1.weight became nan in step"),
+        (unreadable, OSError, "the disk is gone"),
+    ],
+)
+def test_all_ranks_raise_what_one_worker_meets_and_can_begin_again(tmp_path, way, fault, kind, words, monkeypatch):
+    """No message of the first run may be left for the second."""
+    flags = ["--hidden", "16", "--strategy", "ps:ssp:1", "--servers", "2"]
+
+    def program(comm):
+        with monkeypatch.context() as faulty:
+            comm.barrier()
+            if comm.rank == 0:
+                fault(faulty)
+            comm.barrier()
+            with pytest.raises(kind) as raised:
+                fit(options(tmp_path, *flags, "--steps", "60"), comm)
+            comm.barrier()
+        comm.barrier()
+        return str(raised.value), fit(options(tmp_path, *flags, "--steps", "20", run="again"), comm)["steps"]
+
+    for said, steps in threads.run(5, program):
+        assert words in said
+        assert steps == 20
+
+
+def test_a_rank_that_fails_otherwise_releases_the_others(tmp_path, way, monkeypatch):
+    for where, name in ((parameter_server, "batch_of"), (Server, "_update")):
+        with monkeypatch.context() as faulty, pytest.raises(ZeroDivisionError):
+            faulty.setattr(where, name, lambda *arguments: 1 / 0)
+            train(4, options(tmp_path, "--hidden", "16", "--steps", "20", "--strategy", "ps:async", run=name))

@@ -1,0 +1,43 @@
+"""Whatever servers had when ranks failed, in the end each parameter has each gradient once."""
+
+import json
+import random
+
+import numpy as np
+import pytest
+
+from hpcai.parallel.zero import Piece
+from hpcai.strategies.parameter_server.ledger import Figures, Ledger, Task, merged
+
+SIZE, STEPS, PARTS = 60, 3, 4
+
+
+def cut(rng, servers):
+    """The pieces of so many servers: two each, of which some are empty."""
+    ends = sorted(rng.choices(range(SIZE + 1), k=2 * servers - 1))
+    runs = [slice(*ends) for ends in zip([0, *ends], [*ends, SIZE], strict=True)]
+    rng.shuffle(runs)
+    return {10 + i: [Piece(one, slice(7, 7 + one.stop - one.start)) for one in runs[2 * i : 2 * i + 2]] for i in range(servers)}
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_failures_neither_lose_nor_repeat_a_gradient(seed):
+    rng, counts = random.Random(seed), np.zeros((STEPS, PARTS, SIZE), int)
+    ledger, figures = Ledger(5, STEPS, PARTS), {}
+    for last in (False, False, False, True):
+        pieces = cut(rng, rng.choice([1, 2, 3]))
+        applied = {server: {} for server in pieces}
+        for task in ledger.left():
+            figures[task] = Figures(rng.random(), 1.0)
+            for server, own in pieces.items():
+                if last or rng.random() < 0.6:
+                    for piece in ledger.lacking(task, own):
+                        assert piece.shard.stop - piece.shard.start == piece.flat.stop - piece.flat.start
+                        counts[task.step - 5, task.part, piece.flat] += 1
+                    applied[server][task] = figures[task]
+        fresh = Ledger()
+        fresh.take(json.loads(json.dumps(merged(ledger, applied, pieces).told())))
+        ledger = fresh
+    assert (counts == 1).all()
+    assert not list(ledger.left())
+    assert ledger.done == {Task(5 + i, part): figures[Task(5 + i, part)] for i in range(STEPS) for part in range(PARTS)}

@@ -1,0 +1,180 @@
+"""A parameter server in which workers wait for each other: it is synchronous training, on any number of servers."""
+
+from collections import Counter
+
+import numpy as np
+import pytest
+
+from hpcai.comm import threads
+from hpcai.errors import NonFiniteError, UsageError
+from hpcai.parallel.zero import WholeGradients
+from hpcai.strategies.parameter_server.pushes import divided
+from hpcai.train.builders import parts
+from hpcai.train.checkpoints import resume
+from hpcai.train.replica import new_replica
+from hpcai.train.setup.data import load
+from tests.strategies.decentralised.test_local_sgd import EXACT, assert_alike
+from tests.strategies.decentralised.test_replicas import assert_refused, opened
+from tests.train.test_loop import final, options, train
+
+pytestmark = pytest.mark.usefixtures("clean_environment")
+
+
+@pytest.fixture(params=["memory", "messages"])
+def way(request, monkeypatch):
+    """How gradients and parameters go between ranks."""
+    if request.param == "messages":
+        monkeypatch.setenv("HPCAI_NODE", "0")
+    return request.param
+
+
+@pytest.mark.parametrize(
+    "ranks, servers, more",
+    [
+        (2, 1, "--optimizer sgd"),
+        (4, 1, "--optimizer adamw --clip-norm 0.5"),
+        (4, 3, "--optimizer momentum --class-weights balanced"),
+        (5, 2, "--optimizer adam --bucket-bytes 500 --micro-batches 2 --batch 36 --overlap always"),
+    ],
+)
+def test_any_number_of_servers_is_synchronous_training(tmp_path, way, ranks, servers, more):
+    flags = [*EXACT, *more.split()]
+    train(1, options(tmp_path, *flags, "--overlap", "auto", run="sync"))
+    train(ranks, options(tmp_path, *flags, "--strategy", "ps", "--servers", str(servers), run="ps"))
+    assert_alike(tmp_path, "ps", "sync")
+
+
+def test_servers_alone_keep_the_optimizer_and_workers_alone_have_samples(tmp_path):
+    chosen = options(tmp_path, "--strategy", "ps:sync", "--servers", "2", "--hidden", "16")
+
+    def program(comm):
+        replica = new_replica(chosen, load(chosen, comm), comm)
+        return replica.portion, replica.buffers.optimizer["mean"].size, replica.params.size
+
+    found = threads.run(5, program)
+    assert [portion for portion, *_ in found] == [(0, 3), (1, 3), (2, 3), (3, 3), (3, 3)]
+    state = [size for _, size, _ in found]
+    assert state[:3] == [0, 0, 0]
+    assert sum(state) == found[0][2]
+    assert abs(state[3] - state[4]) <= 16
+
+
+@pytest.mark.parametrize("servers", [1, 2, 3, 7])
+def test_buckets_are_divided_without_gap_or_overlap(servers):
+    buckets = [slice(1008, 1616), slice(16, 1008), slice(0, 16)]
+    found = divided(buckets, servers)
+    for i, bucket in enumerate(buckets):
+        pieces = [pieces[i] for pieces in found]
+        assert [bucket.start, *(one.stop for one in pieces)] == [*(one.start for one in pieces), bucket.stop]
+        assert all(one.start % 16 == 0 or one.start == one.stop for one in pieces)
+
+
+CODECS = ["int8", "topk:0.1", "randomk:0.2", "bf16 --no-error-feedback"]
+
+
+@pytest.mark.parametrize("compress", ["none", *CODECS])
+def test_going_on_is_bitwise_the_undisturbed_run(tmp_path, compress):
+    flags = f"--hidden 16 --checkpoint-steps 10 --compress-smallest 100 --strategy ps --servers 2 --compress {compress}".split()
+    train(4, options(tmp_path, *flags, "--steps", "30", run="whole"))
+    train(4, options(tmp_path, *flags, "--steps", "17", run="cut"))
+    train(4, options(tmp_path, *flags, "--steps", "30", "--resume", "auto", run="cut"))
+    found, wanted = opened(tmp_path / "cut"), opened(tmp_path / "whole")
+    assert found.dtypes == wanted.dtypes
+    assert ("memory.1" in wanted.dtypes) == (compress in CODECS[:3])
+    for name in wanted.dtypes:
+        assert found.whole(name, 0).tobytes() == wanted.whole(name, 0).tobytes(), name
+
+
+def test_a_run_goes_on_with_other_servers_or_without(tmp_path):
+    """Each run continues the one before, and all do what one rank does."""
+    flags = ["--dtype", "f64", "--hidden", "16", "--optimizer", "adamw", "--batch", "37", "--resume", "auto"]
+    chain = [(4, "ps --servers 2"), (4, "ps --servers 3"), (2, "sync"), (2, "ps"), (3, "sync --zero 1"), (5, "ps --servers 2")]
+    for i, (ranks, strategy) in enumerate(chain, start=1):
+        train(ranks, options(tmp_path, *flags, "--steps", str(10 * i), "--strategy", *strategy.split()))
+    train(1, options(tmp_path, *flags, "--steps", str(10 * len(chain)), run="one"))
+    for name, array in final(tmp_path).items():
+        np.testing.assert_allclose(array, final(tmp_path, "one")[name], rtol=1e-11, atol=1e-12, err_msg=name)
+
+
+def test_residuals_outlive_a_change_of_servers(tmp_path):
+    """What compression owes is the mean over workers, whichever ranks they are."""
+    coded = "--compress topk:0.1 --compress-smallest 1"
+    flags = f"--hidden 16 {coded} --optimizer sgd --lr 1e-9 --strategy ps".split()
+    train(4, options(tmp_path, *flags, "--steps", "5"))
+    before = np.mean([opened(tmp_path / "run").whole(f"memory.{rank}", 0) for rank in range(3)], axis=0)
+    assert before.any()
+    chosen = options(tmp_path, *flags, "--servers", "2", "--steps", "5", "--resume", "auto")
+    seen = []
+
+    def program(comm):
+        replica = new_replica(chosen, load(chosen, comm), comm)
+        resume.restored(chosen, replica, comm)
+        seen.append(replica.state.pushes.residual)
+
+    threads.run(4, program)
+    kept = [one for one in seen if one is not None]
+    assert len(kept) == 2
+    for one in kept:
+        np.testing.assert_allclose(one, before, rtol=1e-5, atol=1e-7)
+
+
+def test_a_gradient_that_is_not_finite_is_named_on_all_ranks(tmp_path, monkeypatch):
+    steps = Counter()
+
+    def spoilt(gradients, layer):
+        steps[id(gradients)] += layer == 1
+        if layer == 1 and steps[id(gradients)] == 6:
+            gradients.views[1]["weight"][0, 0] = np.nan
+
+    monkeypatch.setattr(WholeGradients, "filled", spoilt)
+    with pytest.raises(NonFiniteError, match="the gradient of linear1.weight became nan in step 6"):
+        train(3, options(tmp_path, "--hidden", "16", "--steps", "20", "--strategy", "ps"))
+
+
+REFUSED = [
+    ("ps:other", "--strategy ps wants ps:sync, ps:async, or ps:ssp:S"),
+    ("ps:ssp", "as in ps:ssp:4; got 'ps:ssp'"),
+    ("ps:ssp:0", "as in ps:ssp:4"),
+    ("ps:async:3", "as in ps:ssp:4"),
+    ("ps:", "as in ps:ssp:4"),
+    ("ps --servers 0", "--servers"),
+    ("ps --zero 1", "leave --zero 1 out"),
+    ("ps --pulls bf16", "--pulls bf16 rounds f32 for workers of ps:async"),
+    ("ps:async --pulls bf16 --dtype f64", "leave it out with"),
+    ("ps --optimizer lamb", "--optimizer lamb needs whole arrays"),
+    ("ps --dtype bf16", "works on f32 and f64"),
+    ("ps --compress auto", "is for sums over all ranks"),
+    ("ps --compress powersgd:2", "is for sums over all ranks"),
+    ("ps --compress reproducible", "is for sums over all ranks"),
+    ("ps --compress int8 --compress-layers a=none", "leave --compress-layers out"),
+    ("ps --compress int8 --compress-warmup-steps 3", "leave --compress-warmup-steps out"),
+    ("ps:async --find-lr", "--find-lr looks for a rate"),
+    ("ps --elastic shrink --compress int8", "leave --compress int8 out"),
+    ("ps:ssp:4 --elastic shrink --compress int8", "leave --compress int8 out"),
+]
+
+
+@pytest.mark.parametrize("flags, words", REFUSED)
+def test_what_does_not_go_together_is_one_line_before_training(flags, words):
+    assert_refused(f"--strategy {flags}", words)
+
+
+@pytest.mark.parametrize(
+    "ranks, flags, words",
+    [
+        (1, "", "start 2 ranks at least, not 1"),
+        (3, "--servers 3", "start 4 ranks at least, not 3, or give fewer --servers"),
+        (3, "--servers 900", "start 901 ranks at least"),
+        (4, "--mesh dp=2,pp=2", "leave tp and pp out"),
+        (5, "--servers 2 --batch 2", "--batch 2 is smaller than the number of ranks, 3"),
+    ],
+)
+def test_ranks_that_do_not_suffice_are_refused_before_any_file_is_written(tmp_path, ranks, flags, words):
+    with pytest.raises(UsageError) as refused:
+        parts.check(options(tmp_path, "--strategy", "ps", *flags.split()), ranks)
+    assert words in str(refused.value)
+    assert "\n" not in str(refused.value)
+
+
+def test_a_batch_of_one_sample_a_worker_is_enough(tmp_path):
+    train(5, options(tmp_path, "--batch", "2", "--steps", "3", "--model", "softmax", "--strategy", "ps", "--servers", "3"))

@@ -1,0 +1,98 @@
+"""hpcai.submit with a user's own program, and the limit of tasks that run at once."""
+
+import signal
+
+import pytest
+
+from hpcai.submit import script
+from tests.submit.test_batch_script import OPEN_MPI, script_run
+from tests.submit.test_submit import pretend_slurm, run
+
+pytestmark = pytest.mark.usefixtures("clean_environment")
+
+PROGRAM = script.program(script.Job(arguments=["mine.py"], max_restarts=3))
+
+
+@pytest.fixture(autouse=True)
+def program(monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "mine.py").touch()
+
+
+@pytest.mark.parametrize("command, python", [(["mine.py"], True), (["-m", "a.b"], True), (["true"], False)])
+def test_the_program_gets_its_arguments_unchanged(capsys, monkeypatch, tmp_path, command, python):
+    words = [*command, "--help", "--resume=never", "--", "", "it's $(touch canary) `id` *"]
+    monkeypatch.setattr("sys.executable", "python")
+    text = run(capsys, "--dry-run", "--sweep", "a_$b=1,$(id)", "--", *words)[1]
+    script_run(monkeypatch, tmp_path, 'printf "%s\\n" "${@:3}" > words', text=text, SLURM_ARRAY_TASK_ID="1")
+    assert (tmp_path / "words").read_text().splitlines() == ["python"] * python + [*words, "--a_$b=$(id)"]
+    assert not (tmp_path / "canary").exists()
+
+
+@pytest.mark.parametrize("flags, folder", [([], "runs/mine"), (["--log-dir", "logs"], "logs")])
+def test_script_and_log_are_in_the_programs_folder(capsys, monkeypatch, tmp_path, flags, folder):
+    pretend_slurm(monkeypatch, tmp_path / "bin")
+    assert run(capsys, *flags, "--", "mine.py")[:2] == (0, f"job 7, log {tmp_path / folder}/slurm-7.log\n")
+    assert (tmp_path / folder / "program.sbatch").read_text() == (tmp_path / "bin" / "submitted").read_text()
+
+
+@pytest.mark.parametrize("words", [["mine.py"], []])
+def test_a_sweep_has_a_limit_of_tasks(capsys, words):
+    assert "#SBATCH --array=0-2%2\n" in run(capsys, "--dry-run", "--sweep=seed=1,2,3", "--max-parallel=2", "--", *words)[1]
+
+
+@pytest.mark.parametrize(
+    "line, message",
+    [
+        ("-- absent.py", "got 'absent.py'"),
+        ("-- python absent.py", "got 'absent.py'"),
+        ("-- mpirun -n 2 python mine.py", "got the launcher 'mpirun'"),
+        ("-- digits", "got 'digits'"),
+        ("-- -m", "expected a module"),
+        ("-- mine.py a\nb", "the program's command line has"),
+        ("--max-parallel=2 -- mine.py", "expected a sweep"),
+        ("--sweep=a=1 --sweep=a=2 -- mine.py", "got 'a' twice"),
+        ("--time=1 -- mine.py", "too short"),
+        ("--log-dir=/proc/x -- mine.py", "nothing can be written"),
+        ("--log-dir=x -- --steps=1", "give --run-dir"),
+    ],
+)
+def test_mistakes_are_refused_in_one_line(capsys, line, message):
+    code, out, err = run(capsys, "--dry-run", *line.split(" "))
+    assert (code, out, err.count("\n")) == (2, "", 1)
+    assert message in err
+
+
+SIGNALLED = {"strike": signal.SIGUSR1}
+ENDS = {
+    "85": ("exit 85", {}, 0, True),
+    "85 too often": ("exit 85", {"SLURM_RESTART_COUNT": "3"}, 85, False),
+    "85 after scancel": ("exit 85", {"state": "COMPLETING"}, 85, False),
+    "success": ("exit 0", OPEN_MPI, 0, False),
+    "an error": ("exit 3", {}, 3, False),
+    "a lost node": ("exit 0", OPEN_MPI | {"ping": "exit 1"}, 0, True),
+    "USR1 handled": ("trap 'exit 85' USR1; touch bin/ready; while :; do sleep 0.1; done", SIGNALLED, 0, True),
+    "USR1 not handled": ("touch bin/ready; exec sleep 1000", SIGNALLED, 138, False),
+}
+
+
+@pytest.mark.parametrize("case", ENDS)
+def test_the_exit_code_decides_on_requeueing(monkeypatch, tmp_path, case):
+    does, more, code, requeued = ENDS[case]
+    found = script_run(monkeypatch, tmp_path, does, text=PROGRAM, **more)
+    assert (found[0], bool(found[2])) == (code, requeued), found[1]
+
+
+@pytest.mark.parametrize("text", [PROGRAM, script.train(script.Job())], ids=["program", "training"])
+@pytest.mark.parametrize("first, code", [("Exited with exit code 85", 0), ("Exited with exit code 3", 3), ("Killed", 143)])
+def test_the_first_exit_code_counts_although_srun_terminated_a_slower_rank(monkeypatch, tmp_path, text, first, code):
+    left = "srun: error: n1: task 0: Exited with exit code 85"
+    (tmp_path / "log").write_text(f"{left}\n")  # from the previous allocation
+    does = f"printf '%s\\n' 'srun: error: n2: tasks 1-2: {first}' '{left}' >&2; exit 143"
+    found = script_run(monkeypatch, tmp_path, does, text=f"exec 2>> log\n{text}")
+    assert (found[0], bool(found[2])) == (code, code == 0)
+
+
+def test_a_server_with_a_wrong_option_is_not_requeued(monkeypatch, tmp_path):
+    does = "echo 'srun: error: n1: task 0: Exited with exit code 2' >&2; exit 143"
+    assert script_run(monkeypatch, tmp_path, does, text=f"exec 2>> log\n{script.serve(script.Job())}")[::2] == (2, "")
