@@ -30,7 +30,7 @@ from hpcai.comm import threads
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.gpu.device import of
 from hpcai.core import strict_json
-from hpcai.errors import one_line
+from hpcai.core.text import one_line
 from hpcai.ops.gpu import device
 from hpcai.train.loop import fit
 from hpcai.train.options.parser import parse

@@ -13,8 +13,8 @@ from hpcai.inference.model import Restored
 from hpcai.nn import gpt, models
 from hpcai.parallel import mesh as meshes
 from hpcai.parallel import tensor
-from hpcai.parallel.division import divide
 from hpcai.parallel.mesh import Mesh
+from hpcai.parallel.stages import divide
 
 SHAPE = gpt.Shape(layers=2, width=32, heads=4, context=48)
 

@@ -5,7 +5,8 @@
 Measured: a step of training on 1 rank and on all, all sides interleaved. Strong: the same global batch; weak: the same batch a
 rank. Predicted, and marked so: the same model on 1 to 4,096 ranks in nodes of 8. Each pipeline schedule is played through with
 the measured seconds of the stages' layers; collectives of tensor parallelism cost what they were measured to cost on this node,
-those of data parallelism what the cost model of hpcai/comm/cost_model.py says with this machine's constants. The same prediction is
+those of data parallelism what the cost model of hpcai/comm/cost_model.py says with this machine's constants. The same prediction
+is
 made for the meshes that were measured, and its error shown.
 """
 
@@ -199,7 +200,7 @@ def predict(costs: Costs, options: Options, split: tuple[Sizes, str, int], batch
     layers = [seconds * samples / axes.tp for seconds in costs.groups]
     if axes.tp > 1:  # forward and backward gather and scatter once each in every group
         layers = [seconds + 2 * (costs.call_s + costs.byte_s * costs.activation * samples) for seconds in layers]
-    slowest = max(sum(layers[span]) for span in stages.cut(layers, axes.pp))
+    slowest = max(sum(layers[span]) for span in stages.balanced_cut(layers, axes.pp))
     timelines = schedules.simulate(
         schedules.plan(schedule, axes.pp, micros),
         dict.fromkeys("FIW", slowest / 3),

@@ -59,7 +59,7 @@ def timed(comm: Communicator, work: Callable[[], object]) -> float:
 def carry(comm: Communicator) -> None:
     """Print the bytes a second that workers push and pull, and the ratio to whole arrays by MPI."""
     from hpcai.train.asynchronous import parameter_server
-    from hpcai.train.outcome import Report
+    from hpcai.train.history import Report
 
     _, _, replica = replica_of("--strategy ps:async", comm, ELEMENTS // 75)
     side, params, grads = replica.stale.side, replica.params, replica.buffers.grads

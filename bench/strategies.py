@@ -98,7 +98,7 @@ def steps(options: Any, dataset: Any, replica: Any, numbers: range) -> None:
 
 def learn(comm: Communicator, choice: str, seed: int, data: str, epochs: int) -> dict[str, Any]:
     """The loss and accuracy on the test data as a run goes on."""
-    from hpcai.train.evaluation import evaluate
+    from hpcai.train.epoch import evaluate
 
     options, dataset, replica = begun(f"--data {data} {COMMON} --seed {seed} --strategy {choice}", comm)
     curve = []

@@ -1,173 +1,220 @@
-"""`python -m bench.structure [FOLDER]`: the package in numbers, of this checkout or another: files and lines by room, circles of
-imports, the longest functions, and how many places ask for one variant. In Markdown, to lay beside those of another version.
-"""
+"""`python -m bench.structure [CHECKOUT]` prints the structure of the package in numbers, as a Markdown table."""
 
 from __future__ import annotations
 
 import argparse
 import ast
-import itertools
+import graphlib
+import os
 import re
+import statistics
+import subprocess
+import sys
+import tempfile
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
-MEMBERS = {
-    "optimizer": "lamb",
-    "codec": "randomk|random_k",
-    "source of data": "npz",
-    "all-reduce": "halving_doubling|halving",
-    "model": "cnn",
-    "launcher": "srun-pmi2|srun_pmi2",
-}
-"""One of each kind, by the words that name it: the files whose code does are those that another one would touch."""
+Modules = dict[str, ast.Module]
+"""Syntax trees by dotted module name; a package is named `package.__init__`."""
 
-VARIANTS = ("zero", "half", "grain")
-"""Words for variants of training; a place that asks for one is a condition that reads an attribute of that name."""
+LAYERS = {
+    package: layer
+    for layer, packages in enumerate(
+        (
+            "errors released",
+            "core",
+            "ops checkpoint monitor",
+            "comm compress nn optim data",
+            "reduce parallel",
+            "strategies inference torch",
+            "train predict export generate",
+            "report shrink submit doctor registry",
+            "serve",
+        ),
+        1,
+    )
+    for package in packages.split()
+}
+"""A package imports only packages of lower layers."""
+
+MEMBERS = {
+    "fused optimizer": "lamb",
+    "asynchronous strategy": "push_sum|push-sum",
+    "data source": "svmlight",
+    "model": "cnn",
+    "codec": "randomk|random_k",
+}
+"""One member of each table. A new member touches about the files whose code names this one."""
+
+WALKS = {
+    "files of data/ that one CSV passes": (
+        "hpcai/data/",
+        "from hpcai.data import sources\n"
+        "open('t.csv', 'w').write('a,b,y\\n' + ''.join(f'{i},{\"uv\"[i % 2]},{\"pqr\"[i % 3]}\\n' for i in range(60)))\n"
+        "def call(): sources.load('csv:t.csv')",
+    ),
+    "files that one int8 gradient passes": (
+        "hpcai/",
+        "import numpy as np, hpcai\n"
+        "from bench import step\n"
+        "from hpcai.train.options.parser import parse\n"
+        "comm = hpcai.init()\n"
+        "options = parse(['--hidden=256', '--compress=int8'])\n"
+        "call = step.hpcai_side(options, comm, *step.random_batch(comm, 8, 0))[0]",
+    ),
+}
+"""Title -> the folder whose files count, and a program that defines `call`."""
+
+TRACE = """
+import sys, threading
+files = set()
+def record(frame, event, argument):
+    files.add(frame.f_code.co_filename)
+threading.setprofile(record)
+{program}
+call()
+files.clear()
+sys.setprofile(record)
+call()
+sys.setprofile(None)
+import hpcai
+if hpcai.init().rank == 0:
+    print(*files, sep="\\n")
+"""
+"""Prints the files in which the second `call` runs a function; the first one has done the imports."""
 
 
 def main() -> None:
     """Print the table."""
     parser = argparse.ArgumentParser("python -m bench.structure", description=__doc__)
-    parser.add_argument("folder", nargs="?", type=Path, default=Path(__file__).parents[1], help="of a checkout")
-    house = parser.parse_args().folder / "hpcai"
-    files = {path: ast.parse(path.read_text()) for path in sorted(house.rglob("*.py"))}
-    print("\n".join(["| | |", "|---|---|", *(f"| {what} | {count} |" for what, count in counted(house, files))]))
+    parser.add_argument("checkout", nargs="?", type=Path, default=Path(__file__).parents[1], help="with its kernels built")
+    parser.add_argument("--list", action="store_true", help="print the names behind each count")
+    arguments = parser.parse_args()
+    checkout = arguments.checkout.resolve()
+    print("| | |\n|---|---|")
+    for title, value in counts(checkout):
+        names = f": {' '.join(value)}" if arguments.list and isinstance(value, list) else ""
+        print(f"| {title} | {len(value) if isinstance(value, list) else value}{names} |")
 
 
-def counted(house: Path, files: dict[Path, ast.Module]) -> Iterator[tuple[str, object]]:
-    """Each number with what it is of."""
-    rooms = Counter(room(house, path) for path in files)
-    lines = Counter[str]()
-    for path in files:
-        lines[room(house, path)] += len(path.read_text().splitlines())
-    for name in sorted(rooms):
-        yield f"`{name}`: files, lines", f"{rooms[name]}, {lines[name]:,}"
-    yield "all: files, lines", f"{len(files)}, {sum(lines.values()):,}"
-    for checked, what in ((True, "with imports for types"), (False, "at run time")):
-        circles = circles_of({path: set(imports(house, files, path, checked)) for path in files})
-        yield (
-            f"circles of modules, {what}",
-            "; ".join(", ".join(sorted(str(path.relative_to(house)) for path in one)) for one in circles) or "none",
-        )
-    functions = sorted(
-        ((length(node), f"{path.relative_to(house)}: {node.name}") for path, node in each_function(files)), reverse=True
-    )
-    yield "longest functions, lines without their docstring", ", ".join(f"{name} ({count})" for count, name in functions[:3])
-    yield "functions of more than 40 lines", sum(count > 40 for count, _ in functions)
-    yield "files of more than 300 lines", sum(len(path.read_text().splitlines()) > 300 for path in files)
-    yield "fields of Replica", fields(files[house / "train" / "replica.py"], "Replica")
-    kernels = lines_of_kernels(house.parent / "kernels")
-    yield "kernels: lines for CPUs, for GPUs, for both", ", ".join(f"{count:,}" for count in kernels.values())
-    if kernels["cuda"]:
-        yield "a GPU's lines that CPUs share", f"{kernels['include'] / (kernels['include'] + kernels['cuda']):.0%}"
-    for word in VARIANTS:
-        places = [path for path, tree in files.items() for node in ast.walk(tree) if asks(node, word)]
-        yield f"places that ask for `{word}`, and their files", f"{len(places)}, {len(set(places))}"
+def counts(checkout: Path) -> Iterator[tuple[str, list[str] | str]]:
+    """Yield each row's title with its value, or with the names that the row counts."""
+    modules = parse(checkout / "hpcai")
+    lines = [tree.body[-1].end_lineno or 0 for name, tree in modules.items() if not name.endswith("__init__")]
+    yield "modules, without `__init__.py`", str(len(lines))
+    yield "lines: all, median of a module", f"{sum(lines):,}, {statistics.median(lines):.0f}"
+    yield "layers", str(depth(modules))
+    yield "imports that go up", upward_imports(modules)
+    yield "modules that import a module of hpcai by a string", string_importers(modules)
+    yield "class names that stand twice", repeated_classes(modules)
     for kind, words in MEMBERS.items():
-        touched = [path for path, tree in files.items() if names(tree, words)]
-        yield f"files that name one {kind} ({words.split('|')[0]})", len(touched)
+        yield f"files that name one {kind} ({words.split('|')[0]})", [n for n, tree in modules.items() if mentions(tree, words)]
+    for title, (folder, program) in WALKS.items():
+        yield title, [file for file in walk(checkout, program) if file.startswith(folder)]
+    pages = [checkout / "CHANGELOG.md", *(checkout / "docs").rglob("*.md"), *(checkout / "bench/results").glob("*.md")]
+    yield "bytes of docs, notes, results and changelog", f"{sum(page.stat().st_size for page in pages):,}"
 
 
-def lines_of_kernels(folder: Path) -> dict[str, int]:
-    """Lines of code, without comments, below kernels/cpu, kernels/cuda and kernels/include, which both sides compile."""
-    return {
-        part: sum(
-            not line.strip().startswith("//") and bool(line.strip())
-            for path in (folder / part).rglob("*.*")
-            for line in path.read_text().splitlines()
-        )
-        for part in ("cpu", "cuda", "include")
-    }
+def parse(package: Path) -> Modules:
+    """Return the syntax trees of all modules in the package's folder."""
+    paths = sorted(package.rglob("*.py"))
+    return {".".join(path.relative_to(package.parent).with_suffix("").parts): ast.parse(path.read_text()) for path in paths}
 
 
-def room(house: Path, path: Path) -> str:
-    """The folder below the package, or the file itself."""
-    parts = path.relative_to(house).parts
-    return parts[0] if len(parts) > 1 else "top"
+def imports(modules: Modules, nodes: list[ast.stmt] | list[ast.AST]) -> Iterator[str]:
+    """Yield the modules of hpcai that the import statements among the nodes load."""
+    for node in nodes:
+        if isinstance(node, (ast.Import, ast.ImportFrom)):
+            for alias in node.names:
+                name = f"{node.module}.{alias.name}" if isinstance(node, ast.ImportFrom) else alias.name
+                parent = name.rpartition(".")[0]
+                candidates = (name, f"{name}.__init__", parent, f"{parent}.__init__")
+                if name != "hpcai._native":
+                    yield from [candidate for candidate in candidates if candidate in modules][:1]
 
 
-def imports(house: Path, files: dict[Path, ast.Module], path: Path, for_types: bool) -> Iterator[Path]:
-    """The package's modules that one imports when it is loaded; for_types: those for the checker of types too."""
-    nodes: list[ast.stmt] = list(files[path].body)
-    while nodes:
-        node = nodes.pop()
-        if isinstance(node, ast.If):
-            is_for_types = "TYPE_CHECKING" in ast.unparse(node.test) and not isinstance(node.test, ast.UnaryOp)
-            nodes += [*(node.body if for_types or not is_for_types else ()), *node.orelse]
-        elif isinstance(node, ast.ImportFrom) and node.module and node.module.split(".")[0] == "hpcai":
-            for name in node.names:
-                found = [module(house, f"{node.module}.{name.name}"), module(house, node.module)]
-                yield from [one for one in found if one in files and one != path][:1]
+def package_imports(modules: Modules) -> Iterator[tuple[str, str]]:
+    """Yield each module with each module of another package that it imports, also inside functions."""
+    for name, tree in modules.items():
+        for target in sorted(set(imports(modules, list(ast.walk(tree))))):
+            if name != "hpcai.__init__" and name.split(".")[1] != target.split(".")[1]:
+                yield name, target
 
 
-def module(house: Path, name: str) -> Path:
-    """The file of a module."""
-    path = house.joinpath(*name.split(".")[1:])
-    return path / "__init__.py" if path.is_dir() else path.with_suffix(".py")
+def upward_imports(modules: Modules) -> list[str]:
+    """Return the imports of `hpcai/__init__.py`, and of packages that are not on a lower layer."""
+    layers = LAYERS | {"__init__": max(LAYERS.values()) + 1}
+    return [
+        f"{name}>{target}"
+        for name, target in package_imports(modules)
+        if layers.get(target.split(".")[1], 0) >= layers.get(name.split(".")[1], layers["__init__"])
+    ]
 
 
-def circles_of(imported: dict[Path, set[Path]]) -> list[set[Path]]:
-    """Groups of more than one module that can each be reached from all others of the group."""
-    reached = {path: reachable(imported, path) for path in imported}
-    found: list[set[Path]] = []
-    for path in imported:
-        group = {other for other in reached[path] if path in reached[other]}
-        if len(group) > 1 and group not in found:
-            found.append(group)
-    return found
+def depth(modules: Modules) -> int:
+    """Return the number of packages in the longest chain of imports."""
+    imported: dict[str, set[str]] = {}
+    for name, target in package_imports(modules):
+        imported.setdefault(name.split(".")[1], set()).update({target.split(".")[1]} - {"__init__"})
+    depths: dict[str, int] = {}
+    for package in graphlib.TopologicalSorter(imported).static_order():
+        depths[package] = 1 + max((depths[other] for other in imported.get(package, ())), default=0)
+    return max(depths.values())
 
 
-def reachable(imported: dict[Path, set[Path]], start: Path) -> set[Path]:
-    """All modules that one imports, and those that these do."""
-    found, left = set[Path](), [start]
-    while left:
-        for path in imported[left.pop()] - found:
-            found.add(path)
-            left.append(path)
-    return found
+def import_cycle(modules: Modules) -> list[str]:
+    """Return one cycle of imports outside functions, those for type checkers included; empty if there is none."""
+    graph = {}
+    for name, tree in modules.items():
+        guarded = [inner for node in tree.body if isinstance(node, ast.If) for inner in (*node.body, *node.orelse)]
+        graph[name] = set(imports(modules, [*tree.body, *guarded])) - {name}
+    try:
+        graphlib.TopologicalSorter(graph).prepare()
+    except graphlib.CycleError as error:
+        return list(error.args[1])
+    return []
 
 
-def each_function(files: dict[Path, ast.Module]) -> Iterator[tuple[Path, ast.FunctionDef]]:
-    """All, also within others."""
-    for path, tree in files.items():
-        yield from ((path, node) for node in ast.walk(tree) if isinstance(node, ast.FunctionDef))
+def string_importers(modules: Modules) -> list[str]:
+    """Return the modules that call `import_module` and hold the dotted name of a module of hpcai in a string."""
+    return [
+        name
+        for name, tree in modules.items()
+        if mentions(tree, "import_module") and any(re.match(r"hpcai\.([a-z_]+\.[a-z_.:]+)?$", text) for text in words_of(tree))
+    ]
 
 
-def length(node: ast.FunctionDef) -> int:
-    """Lines of a function from its first statement behind the docstring."""
-    body = node.body[1:] if ast.get_docstring(node) is not None else node.body
-    return (node.end_lineno or 0) - body[0].lineno + 1 if body else 0
+def repeated_classes(modules: Modules) -> list[str]:
+    """Return the names that several classes have."""
+    names = Counter(node.name for tree in modules.values() for node in ast.walk(tree) if isinstance(node, ast.ClassDef))
+    return sorted(name for name, count in names.items() if count > 1)
 
 
-def fields(tree: ast.Module, name: str) -> int:
-    """Of a dataclass."""
-    kind = next(node for node in tree.body if isinstance(node, ast.ClassDef) and node.name == name)
-    return sum(isinstance(node, ast.AnnAssign) for node in kind.body)
-
-
-def names(tree: ast.Module, words: str) -> bool:
-    """Whether code has one of the words, as a name or in a text that is no docstring."""
-    docstrings = {
-        id(node.body[0].value)
-        for node in ast.walk(tree)
-        if isinstance(node, (ast.Module, ast.ClassDef, ast.FunctionDef)) and node.body and isinstance(node.body[0], ast.Expr)
-    }
-    pattern = re.compile(rf"(?<![a-z0-9])({words})(?![a-z0-9])")
+def words_of(tree: ast.Module) -> Iterator[str]:
+    """Yield the identifiers and strings of a module, without its docstrings."""
+    docstrings = {node.value for node in ast.walk(tree) if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)}
     for node in ast.walk(tree):
-        if isinstance(node, ast.Constant) and isinstance(node.value, str) and id(node) not in docstrings:
-            said = node.value
-        else:
-            said = getattr(node, "id", None) or getattr(node, "attr", None) or getattr(node, "name", None) or ""
-        if isinstance(said, str) and pattern.search(said):
-            return True
-    return False
+        for field in ("value", "id", "attr", "name"):
+            if isinstance(text := getattr(node, field, None), str) and node not in docstrings:
+                yield text
 
 
-def asks(node: ast.AST, word: str) -> bool:
-    """Whether that is a condition of an `if`, a choice or a boolean that reads an attribute of this name."""
-    tests = [node.test] if isinstance(node, (ast.If, ast.IfExp, ast.While)) else []
-    return any(re.search(rf"\.{word}\b", ast.unparse(test)) for test in itertools.chain(tests))
+def mentions(tree: ast.Module, words: str) -> bool:
+    """Return whether an identifier or a string of the module contains one of the words."""
+    pattern = re.compile(rf"(?<![a-z0-9])({words})(?![a-z0-9])")
+    return any(map(pattern.search, words_of(tree)))
+
+
+def walk(checkout: Path, program: str) -> list[str]:
+    """Return the files of the checkout in which the program's `call` runs a function, on rank 0 of two."""
+    with tempfile.TemporaryDirectory() as folder:
+        script = Path(folder, "walk.py")
+        script.write_text(TRACE.format(program=f"import os, tempfile; os.chdir(tempfile.mkdtemp(dir='.'))\n{program}"))
+        command = ["mpirun", "-n", "2", sys.executable, str(script)]
+        environment = os.environ | {"PYTHONPATH": str(checkout)}
+        output = subprocess.run(command, cwd=folder, env=environment, stdout=subprocess.PIPE, text=True, check=True).stdout
+    return sorted(file.removeprefix(f"{checkout}/") for file in output.splitlines())
 
 
 if __name__ == "__main__":

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import difflib
-from collections.abc import Iterable
 from typing import Any
 
 
@@ -71,47 +69,3 @@ class Leave(HpcaiError):
 
 class NonFiniteError(HpcaiError):
     """A loss, gradient or parameter became NaN or infinite."""
-
-
-def one_line(error: BaseException) -> str:
-    """The text of an error as commands print it: one line of printable characters, shortened beyond LONGEST_LINE."""
-    text = str(error)
-    if isinstance(error, MemoryError):
-        text = f"memory ran out{f' ({text})' if text else ''}; take less data or a smaller model, more ranks, or more memory"
-    said = " ".join("".join(one if one.isprintable() else " " for one in text).split())
-    return said if len(said) <= LONGEST_LINE else f"{said[: LONGEST_LINE // 2]} ... {said[-LONGEST_LINE // 3 :]}"
-
-
-def printable(text: str) -> str:
-    """Return a text on one line and without control characters, which could move a terminal's cursor or change its colours.
-
-    >>> print(printable("Zürich"), printable("a\x1b[2Jb"))
-    Zürich a\\x1b[2Jb
-    """
-    return text if text.isprintable() else ascii(text)[1:-1]
-
-
-def counted(count: int, noun: str, plural: str = "") -> str:
-    """A count and its noun.
-
-    >>> counted(1, "rank"), counted(0, "rank"), counted(1000, "class", "classes")
-    ('1 rank', '0 ranks', '1,000 classes')
-    """
-    return f"{count:,} {noun if count == 1 else plural or noun + 's'}"
-
-
-def meant(word: str, words: Iterable[str]) -> str:
-    """The one of `words` that is nearest to `word`, as the end of an error message; empty if none is near.
-
-    >>> meant("Adamm", ["adam", "sgd"]), meant("other", ["adam", "sgd"])
-    (' (is adam meant?)', '')
-    """
-    near = difflib.get_close_matches(word[:LONGEST_WORD].lower(), list(words), 1)
-    return f" (is {near[0]} meant?)" if near else ""
-
-
-LONGEST_WORD = 60
-"""How many characters of a word are compared with others."""
-
-LONGEST_LINE = 1500
-"""The length in characters up to which an error's line is printed whole."""

@@ -7,7 +7,7 @@ import sys
 from collections.abc import Sequence
 
 from hpcai.comm import job
-from hpcai.comm.ending import ending
+from hpcai.comm.command import ending
 from hpcai.core.arguments import Parser, argument, number, whole
 from hpcai.inference.complete import complete
 

@@ -3,7 +3,8 @@ from pathlib import Path
 
 import pytest
 
-from hpcai.errors import LONGEST_LINE, DataError, one_line
+from hpcai.core.text import LONGEST_LINE, one_line
+from hpcai.errors import DataError
 
 
 @pytest.mark.parametrize(

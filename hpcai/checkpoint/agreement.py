@@ -17,7 +17,7 @@ from hpcai.checkpoint.boxes import Box
 from hpcai.checkpoint.schema import Refused, shown
 from hpcai.checkpoint.shards import LONGEST_BYTES, Stored, itemsize
 from hpcai.core.arena import ALIGN
-from hpcai.errors import counted
+from hpcai.core.text import counted
 
 LARGEST_PADDING_BYTES, LARGEST_ENTRY_BYTES = 4096 + 64, 200
 """Limits of a shard's header: bytes around all entries, and of one run's entry without the array's name. The header's content is

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.checkpoint import agreement, bitmask, boxes, storage
+from hpcai.checkpoint import agreement, boxes, shards, storage
 from hpcai.checkpoint import manifest as manifests
 from hpcai.checkpoint.boxes import Part
 from hpcai.checkpoint.local import Local
@@ -119,7 +119,7 @@ class Opened:
         if run.nonzero is None:
             return np.frombuffer(raw, dtype)
         try:
-            return bitmask.unpacked(raw, run.stop - run.start, dtype, run.nonzero)
+            return shards.unpacked(raw, run.stop - run.start, dtype, run.nonzero)
         except ValueError:
             raise self._broken(f"{file} has another number of elements than its bitmask, in {where}") from None
 

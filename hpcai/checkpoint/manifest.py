@@ -16,7 +16,8 @@ from hpcai.checkpoint import agreement, schema
 from hpcai.checkpoint.naming import MANIFEST
 from hpcai.checkpoint.schema import Refused
 from hpcai.checkpoint.shards import checksum
-from hpcai.errors import CheckpointError, counted
+from hpcai.core.text import counted
+from hpcai.errors import CheckpointError
 
 FORMAT = 2
 """The number of manifests that this version writes. It rises with any change after which the last released version could not read

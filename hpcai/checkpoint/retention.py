@@ -10,7 +10,8 @@ from typing import Any, NamedTuple, TypeVar
 from hpcai.checkpoint import format, naming
 from hpcai.checkpoint.format import Broken, Laid
 from hpcai.checkpoint.storage import Store
-from hpcai.errors import CheckpointError, counted
+from hpcai.core.text import counted
+from hpcai.errors import CheckpointError
 
 T = TypeVar("T")
 

@@ -10,7 +10,7 @@ import re
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from hpcai.errors import counted
+from hpcai.core.text import counted
 
 Check = Callable[[Any], None]
 """A function of a value: returns if the value fits the schema, else raises Refused."""

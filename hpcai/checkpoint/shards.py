@@ -14,7 +14,6 @@ from typing import Any, NamedTuple
 import numpy as np
 import xxhash
 
-from hpcai.checkpoint import bitmask
 from hpcai.checkpoint.local import ALIGNED, buffer
 from hpcai.core.xp import Array, copy_into
 
@@ -59,7 +58,7 @@ class Stored(NamedTuple):
     def nbytes(self) -> int:
         """The run's bytes in the file."""
         size, each = self.stop - self.start, itemsize(self.dtype)
-        return size * each if self.nonzero is None else bitmask.nbytes(size, each, self.nonzero)
+        return size * each if self.nonzero is None else nbytes(size, each, self.nonzero)
 
 
 def checksum(content: Any) -> str:
@@ -112,7 +111,7 @@ class ShardBuffer:
         runs that are mostly 0 take fewer bytes; their arrays are of numpy.
         """
         runs = sorted((part for run in runs for part in _cut(run)), key=lambda run: -run.values.itemsize)  # aligns all runs
-        contents = [(sparse and bitmask.packed(run.values)) or (run.values, None) for run in runs]
+        contents = [(sparse and packed(run.values)) or (run.values, None) for run in runs]
         places = list(itertools.accumulate((content.nbytes for content, _ in contents), initial=0))
         at = places.pop()
         stored = [
@@ -156,3 +155,50 @@ def _cut(run: Run) -> list[Run]:
     """Cut a run into runs of LONGEST_BYTES at most; none if it is empty."""
     step = max(1, LONGEST_BYTES // run.values.itemsize)
     return [Run(run.array, run.start + i, run.values[i : i + step]) for i in range(0, run.values.size, step)]
+
+
+# Runs that are mostly 0: the elements that are not 0, one after the other, and a bit for each element that says which these are.
+#
+# The bits are in the order of compressed-tensors' format "sparse-bitmask". For the pattern 2:4 they take as much as the places of
+# what is left would: 4 bits for 4 weights.
+
+
+WORTH = 15 / 16
+"""Runs are stored so if that takes at most this part of their bytes."""
+
+
+def nbytes(size: int, itemsize: int, count: int) -> int:
+    """Return the bytes of a run with `count` of `size` elements that are not 0; the bits take whole elements, so that all that
+    follows is aligned.
+
+    >>> nbytes(64, 4, 32), nbytes(65, 4, 0)
+    (136, 12)
+    """
+    return itemsize * (count + -(-size // (8 * itemsize)))
+
+
+def packed(values: Array) -> tuple[Array, int] | None:
+    """Return the bytes of a run and how many of its elements they have; None if there are too few zeros. values: of numpy.
+
+    -0.0 counts as not 0, so that all bits come back.
+    """
+    there = values.view(f"u{values.itemsize}") != 0
+    count = int(np.count_nonzero(there))
+    size = nbytes(values.size, values.itemsize, count)
+    if size > WORTH * values.nbytes:
+        return None
+    made, bits = np.zeros(size, np.uint8), np.packbits(there, bitorder="little")
+    kept = count * values.itemsize
+    made[:kept] = values[there].view(np.uint8)
+    made[kept : kept + bits.size] = bits
+    return made, count
+
+
+def unpacked(raw: bytes, size: int, dtype: np.dtype, count: int) -> Array:
+    """Return the elements of a run. Raises: ValueError if its bits are not those of `count` elements."""
+    there = np.unpackbits(np.frombuffer(raw, np.uint8, offset=count * dtype.itemsize), count=size, bitorder="little")
+    if np.count_nonzero(there) != count:
+        raise ValueError
+    values = np.zeros(size, dtype)
+    values[there.view(bool)] = np.frombuffer(raw, dtype, count)
+    return values

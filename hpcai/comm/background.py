@@ -19,7 +19,9 @@ from hpcai.errors import UsageError
 from hpcai.ops import native
 
 computing = False
-"""True while a thread of this process computes beside its collectives: waits then leave the core to it (wires/requests.py)."""
+"""True while a thread of this process computes beside its collectives: waits then leave the core to it
+(transport/mpi/requests.py).
+"""
 
 PATIENCE_S = 3.0
 """Seconds for which `abandon` waits for the calls that were given: ranks that failed may never take part in them."""

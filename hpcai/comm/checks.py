@@ -13,8 +13,9 @@ import numpy as np
 
 from hpcai.comm.protocols import Wire
 from hpcai.core.environment import ALGORITHMS
+from hpcai.core.text import counted
 from hpcai.core.xp import CODES, Array, bfloat16, namespace
-from hpcai.errors import HpcaiError, UsageError, counted
+from hpcai.errors import HpcaiError, UsageError
 from hpcai.ops import native
 
 NATIVE_KINDS = ("agree", "allreduce", "reduce_scatter", "allgather", "broadcast", "alltoall")

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+import signal
 import sys
 from collections.abc import Callable, Sequence
 
 from hpcai.comm import job
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.ending import ending
 from hpcai.comm.launch.launcher import launch
 from hpcai.core.output import unfailing
-from hpcai.errors import HpcaiError, one_line
+from hpcai.core.text import one_line
+from hpcai.errors import HpcaiError, Leave, RankFailed, RankMismatch, StallError
 
 Arguments = Sequence[str]
 
@@ -43,3 +44,44 @@ def command(
             print(f"{program}: error: {one_line(error)}", file=sys.stderr, flush=True)
             return job.exit_code(error)
         return ending(program, lambda: work(comm, given))
+
+
+# The end of a command, the same on all ranks: rank 0 prints one line, and every rank returns the same exit code.
+
+
+def ending(program: str, work: Callable[[], object]) -> int:
+    """Call `work`, print on rank 0 why it ended early, if it did, behind the program's name, and return the exit code."""
+    try:
+        work()
+    except Leave as left:
+        return _end(left.exit_code, f"{program}: {left}")
+    except (HpcaiError, OSError, MemoryError) as error:
+        _share(error)
+        try:
+            return _end(getattr(error, "exit_code", 1), f"{program}: error: {one_line(error)}")
+        except RankMismatch:
+            raise error from None
+    return _end(0)
+
+
+def _share(error: HpcaiError | OSError | MemoryError) -> None:
+    """Return if all ranks have the error. Raise an error that only some ranks have; the excepthook then ends the job."""
+    if isinstance(error, MemoryError):
+        error = HpcaiError(one_line(error))  # of which the excepthook prints one line, not a traceback
+    if isinstance(error, (StallError, RankFailed)):
+        raise error  # asking the other ranks would mean waiting for them again
+    if job.outlives():
+        return  # the other ranks are asked at the end
+    try:
+        job.init().leave()
+    except HpcaiError:
+        raise error from None
+
+
+def _end(code: int, text: str = "") -> int:
+    """Print the text on rank 0 of the ranks that are left (job.init() returns them), and end with this code."""
+    if text and job.init().rank == 0:
+        print(text, file=sys.stderr, flush=True)
+    for number in (signal.SIGUSR1, signal.SIGTERM):
+        signal.signal(number, signal.SIG_IGN)  # a signal has no effect any more
+    return job.end(code)

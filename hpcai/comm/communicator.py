@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-from hpcai.comm import checks, cost_model, host_copies, message, pipelined
+from hpcai.comm import checks, cost_model, message, pipelined
 from hpcai.comm.algorithms import hierarchical, pairwise, ring, schedule
 from hpcai.comm.algorithms.table import ALGORITHMS
 from hpcai.comm.background import Deferred, Request, of_this_thread
@@ -201,7 +201,8 @@ class Communicator:
 
     @contextlib.contextmanager
     def staged_up_to(self, limit_bytes: int) -> Iterator[None]:
-        """Have ordinary arrays up to this size pass through shared segments meanwhile (see wires/staging.py). Equal on all ranks.
+        """Have ordinary arrays up to this size pass through shared segments meanwhile (see shared_memory/staging.py). Equal on
+        all ranks.
 
         Raises: ValueError where the ranks do not share memory.
         """
@@ -264,7 +265,7 @@ class Communicator:
         return self.wire.waited_s + (self._memory.native.waited_s if self._memory is not None else 0.0)
 
     def missing(self) -> list[int] | None:
-        """The ranks for which this rank waits; None without shared memory, where they must be asked (see diagnosis/watch.py).
+        """The ranks for which this rank waits; None without shared memory, where they must be asked (see watchdog/watch.py).
 
         May be called on any thread.
         """
@@ -361,7 +362,7 @@ class Communicator:
         Raises: as `allgather`; the ranks' calls are compared at the first array only.
         """
         if self._travels:
-            yield from host_copies.each(arrays, partial(pipelined.allgather_each, self, self._agree_on))
+            yield from pipelined.each(arrays, partial(pipelined.allgather_each, self, self._agree_on))
         else:
             yield from pipelined.allgathered(self, arrays)
 
@@ -378,7 +379,7 @@ class Communicator:
         Raises: as `allgather`; the ranks' calls are compared at the first array only.
         """
         if self._travels:
-            yield from host_copies.each(arrays, partial(pipelined.exchange_each, self, self._agree_on), own)
+            yield from pipelined.each(arrays, partial(pipelined.exchange_each, self, self._agree_on), own)
         else:
             yield from pipelined.exchanged(self, arrays, own)
 

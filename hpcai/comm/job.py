@@ -15,13 +15,14 @@ from typing import Any
 from hpcai import ops
 from hpcai.comm import deadlines, guard
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.launch import cores
+from hpcai.comm.launch import host
 from hpcai.comm.launch.launcher import launch
 from hpcai.comm.transport.mpi import library, transport, ulfm
 from hpcai.comm.watchdog import stall
 from hpcai.core import environment
 from hpcai.core.output import flush, unfailing
-from hpcai.errors import HpcaiError, LaunchError, RankFailed, RanksLost, StallError, one_line
+from hpcai.core.text import one_line
+from hpcai.errors import HpcaiError, LaunchError, RankFailed, RanksLost, StallError
 from hpcai.ops import blas
 
 JOINING_S = 30.0
@@ -78,7 +79,7 @@ def _start() -> Communicator:
         world = Communicator(transport.MpiWire(MPI.COMM_WORLD.Dup()))
         stall.watch_over(world)
     _install_hooks(world)
-    blas.share_threads(cores.core_share())  # so that ranks on a node do not crowd each other out
+    blas.share_threads(host.core_share())  # so that ranks on a node do not crowd each other out
     if world.rank == 0 and not ops.is_native():
         print(
             f"hpcai: the native kernels are not built; numpy folds instead, slower ({ops.remedy()})",
@@ -133,7 +134,8 @@ def outlives() -> bool:
 
 
 def part(world: Communicator, came_later: bool) -> Communicator | None:
-    """Separate the ranks that were there from the start from those that came later (train/elastic/join.py), after their common work.
+    """Separate the ranks that were there from the start from those that came later (train/elastic/join.py), after their common
+    work.
 
     Earlier ranks go on with their program; later ones end. Collective.
 

@@ -19,7 +19,8 @@ from hpcai.comm.launch import host
 from hpcai.comm.protocols import Pending, Wire
 from hpcai.comm.transport.mpi import survivors
 from hpcai.comm.watchdog import watch
-from hpcai.errors import RankFailed, RanksLost, UsageError, counted
+from hpcai.core.text import counted
+from hpcai.errors import RankFailed, RanksLost, UsageError
 
 T = TypeVar("T")
 

@@ -7,7 +7,9 @@ until they have ended, also where nobody waits for them.
 from __future__ import annotations
 
 import functools
+import os
 import struct
+import time
 import zlib
 from typing import Protocol
 
@@ -15,11 +17,14 @@ import numpy as np
 
 from hpcai.comm import checks
 from hpcai.comm.guard import Door
-from hpcai.comm.host_copies import Landing, Leaving
+from hpcai.comm.pipelined import Landing, Leaving
 from hpcai.comm.protocols import Pending, Wire, begin
 from hpcai.comm.transport.mpi import requests
+from hpcai.comm.transport.mpi.requests import NAP_S, POLLS, YIELD_S
+from hpcai.comm.watchdog import stacks, stall
+from hpcai.core.text import counted
 from hpcai.core.xp import Array, namespace, to_host
-from hpcai.errors import RankMismatch, counted
+from hpcai.errors import RankMismatch
 
 MESSAGE_BYTES = 1 << 30
 """The longest message, in bytes."""
@@ -27,7 +32,7 @@ MESSAGE_BYTES = 1 << 30
 ARRAYS, HEADERS = 3, 5
 """The first of the wire's lanes for the arrays and for the headers of messages; collectives use the lanes below."""
 
-POLLS = 20
+QUICK_POLLS = 20
 """`send` looks so often whether a message has gone before it leaves the rest to a thread."""
 
 _HEADER = struct.Struct("<q56s")
@@ -72,7 +77,7 @@ class Sent:
 
     def move(self) -> None:
         """Have the message move also while this rank makes no calls, as far as MPI serves several threads at once."""
-        if not any(self.advance() for _ in range(POLLS)):
+        if not any(self.advance() for _ in range(QUICK_POLLS)):
             requests.move(self._parts[1])
 
 
@@ -213,3 +218,49 @@ def _check(kind: str, comm: Caller, x: Array, peer: int, lane: int) -> None:
 
 def _bytes(x: Array) -> Array:
     return x.reshape(-1).view(np.uint8)
+
+
+# Messages of which any may come first, as for a rank that serves others.
+
+
+class Inbox:
+    """The next message of each of several ranks. Messages are bare: see message.send_bare."""
+
+    key = None
+    """No single rank is waited for; a message under way has its rank here, for the report of a stall."""
+
+    def __init__(self, comm: Caller, what: str, lane: int):
+        """what: the messages in words, for the report of a stall."""
+        self.comm, self.wire, self.what, self.lane = comm, comm.wire, what, lane
+        self.expected: dict[int, Pending] = {}
+
+    def expect(self, x: Array, source: int) -> None:
+        """Receive the next message of rank `source` into `x`, which is the inbox's until `wait` returns that rank."""
+        self.expected[source] = receive_bare(self.comm, x, source, self.lane)
+
+    @stacks.waits
+    def wait(self) -> list[int]:
+        """Return the ranks whose messages have come, one at least. They are not expected any more.
+
+        Raises: StallError after the time limit; RankFailed.
+        """
+        for _ in range(POLLS):
+            if came := self.came():
+                return came
+        with stall.Wait(self.wire) as wait:
+            while not (came := self.came()):
+                waited = wait.seconds()
+                if waited < YIELD_S:
+                    os.sched_yield()
+                else:
+                    time.sleep(NAP_S)
+                if waited > self.wire.timeout_s:
+                    raise stall.error(self.wire, self.what, lambda: list(self.expected))
+            return came
+
+    def came(self) -> list[int]:
+        """Return the ranks whose messages are here, perhaps none. They are not expected any more."""
+        came = [source for source, pending in self.expected.items() if pending.done()]
+        for source in came:
+            del self.expected[source]
+        return came

@@ -1,9 +1,9 @@
-"""The protocol of a wire, which carries bytes between ranks. wires/ has two: MPI, and queues between threads."""
+"""The protocol of a wire, which carries bytes between ranks. transport/ has two: MPI, and queues between threads."""
 
 from __future__ import annotations
 
 from array import array
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from hpcai.core.xp import Array
@@ -55,7 +55,7 @@ class Arrival(NamedTuple):
 
 
 class Neighbours(Protocol):
-    """Connections to the neighbours on a ring, beside messages (see wires/neighbours.py)."""
+    """Connections to the neighbours on a ring, beside messages (see transport/tcp_ring.py)."""
 
     def carry(self, first: Array | None, arrivals: Sequence[Arrival], lane: int = 0) -> Iterator[Pending]:
         """Send `first` to the right, receive the arrivals in turn, send on those that go on; yields what to wait for."""
@@ -153,3 +153,46 @@ def begin(expected: dict[Any, list[Expected]]) -> None:
             ahead.pop(0).take_array()
         if not ahead:
             expected.pop(place, None)
+
+
+# The methods of a communicator that reducers and algorithms call.
+
+
+class Collectives(Protocol):
+    """Collectives on arrays, as Communicator has them: what a reducer needs."""
+
+    rank: int
+    size: int
+
+    def allreduce(self, x: Array, op: str = "sum", *, algorithm: str = "auto") -> Array:
+        """As Communicator.allreduce."""
+
+    def allgather(self, x: Array) -> Array:
+        """As Communicator.allgather."""
+
+    def allgather_each(self, arrays: Iterable[Array]) -> Iterator[Array]:
+        """As Communicator.allgather_each."""
+
+    def alltoall(self, x: Array) -> Array:
+        """As Communicator.alltoall."""
+
+    def exchange_each(self, arrays: Iterable[Array], own: Callable[[Array], Array]) -> Iterator[Array]:
+        """As Communicator.exchange_each."""
+
+
+class Group(Collectives, Protocol):
+    """Ranks that can be split into smaller groups, on a wire: what an algorithm of several levels needs."""
+
+    wire: Wire
+
+    def reduce_scatter(self, x: Array, op: str = "sum") -> Array:
+        """As Communicator.reduce_scatter."""
+
+    def allgather_object(self, value: Any) -> list[Any]:
+        """As Communicator.allgather_object."""
+
+    def split(self, color: int | None) -> Group | None:
+        """As Communicator.split."""
+
+    def split_by_node(self) -> Group:
+        """As Communicator.split_by_node."""

@@ -20,8 +20,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from hpcai.core.text import counted
 from hpcai.core.xp import Array, namespace
-from hpcai.errors import counted
 from hpcai.ops import signature
 from hpcai.ops.gpu import device
 

@@ -11,7 +11,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, NoReturn
 
-from hpcai.errors import UsageError, meant
+from hpcai.core.text import meant
+from hpcai.errors import UsageError
 
 LONGEST_SHOWN, LONGEST_MESSAGE = 80, 1000
 

@@ -5,16 +5,16 @@ from __future__ import annotations
 import importlib
 import io
 import os
-import shlex
 import stat
 import zipfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import BinaryIO, cast
 
 from hpcai.core.memory import available
-from hpcai.errors import DataError, printable
+from hpcai.core.text import printable
+from hpcai.errors import DataError
 
 RATIO = 200
 """A compressed file may expand to RATIO times its size, or to FREE_BYTES if that is more."""
@@ -121,15 +121,6 @@ def kind_of(first: bytes) -> str:
     return next((kind for begin, kind in _FIRST_BYTES.items() if first.startswith(begin)), "")
 
 
-def quoted(*names: str) -> str:
-    """Return names of columns as a shell takes them behind an option, for messages that advise one.
-
-    >>> print(quoted("pH", "Temp (C)"))
-    'pH,Temp (C)'
-    """
-    return shlex.quote(printable(",".join(names)))
-
-
 def _decompressed(path: Path, file: BinaryIO, kind: str) -> BinaryIO:
     try:
         return cast(BinaryIO, importlib.import_module(_READERS[kind]).open(file))
@@ -205,3 +196,27 @@ class _Bounded(io.RawIOBase):
             )
         buffer[: len(part)] = part
         return len(part)
+
+
+# The search for data files.
+
+
+def expanded(path: Path) -> Path:
+    """Return the path with the home folder for ~. Raises: DataError if there is no such user."""
+    try:
+        return path.expanduser()
+    except RuntimeError:
+        raise DataError(f"{path}: there is no user {path.parts[0][1:]}; write ./{path} if the file is called so") from None
+
+
+def first_there(paths: Sequence[Path]) -> Path | None:
+    """Return the first of these paths that exists; None if none does. Raises: DataError if a path cannot be examined."""
+    for path in paths:
+        try:
+            path.stat()
+            return path
+        except (FileNotFoundError, NotADirectoryError):
+            continue
+        except (OSError, ValueError) as error:  # ValueError: a null character in the name
+            raise DataError(f"{str(path)!r} cannot be looked at: {getattr(error, 'strerror', None) or error}") from None
+    return None

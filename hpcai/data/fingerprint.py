@@ -11,7 +11,7 @@ import xxhash
 from hpcai.core.xp import Array
 from hpcai.data.arrays import SCALED
 from hpcai.data.dataset import Dataset, take
-from hpcai.data.numerals import whole
+from hpcai.data.table.plan import whole
 
 Contents = dict[str, Any]
 """Counts and digests by name, as JSON."""

@@ -14,7 +14,7 @@ import numpy as np
 from hpcai.core.xp import Array
 from hpcai.data import files as opening
 from hpcai.data.dataset import Dataset
-from hpcai.data.places import first_there
+from hpcai.data.files import first_there
 from hpcai.errors import DataError
 
 DEBIAN = Path("/usr/share/datasets")

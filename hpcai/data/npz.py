@@ -12,12 +12,13 @@ from typing import IO
 import numpy as np
 
 from hpcai.core.memory import available
+from hpcai.core.text import counted
 from hpcai.core.xp import Array
 from hpcai.data import arrays, files
 from hpcai.data.dataset import Dataset, hold_out
 from hpcai.data.targets import Task
 from hpcai.data.validation import Validation
-from hpcai.errors import DataError, counted
+from hpcai.errors import DataError
 
 WHOLE, PARTED = ("x", "y"), ("x_train", "y_train", "x_test", "y_test")
 TESTED = ("x", "y", "x_test", "y_test")

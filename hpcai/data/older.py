@@ -12,7 +12,7 @@ import numpy as np
 
 from hpcai.data import idx, sources
 from hpcai.data.dataset import Dataset
-from hpcai.data.tokens import BYTES
+from hpcai.data.text import BYTES
 from hpcai.errors import CheckpointError, DataError, UsageError
 
 ADDED = {

@@ -11,14 +11,15 @@ from typing import Literal, NamedTuple
 
 import numpy as np
 
+from hpcai.core.text import meant
 from hpcai.data import idx, npz, svmlight, text
 from hpcai.data.dataset import Dataset
-from hpcai.data.places import expanded, first_there
+from hpcai.data.files import expanded, first_there
 from hpcai.data.table import reader
 from hpcai.data.targets import Task
-from hpcai.data.tokens import BYTES, Tokens
+from hpcai.data.text import BYTES, Tokens
 from hpcai.data.validation import Validation, split
-from hpcai.errors import DataError, UsageError, meant
+from hpcai.errors import DataError, UsageError
 
 _ENDINGS = {".csv": "csv", ".tsv": "csv", ".tab": "csv", ".npz": "npz", ".txt": "text", ".md": "text"}
 _ENDINGS |= dict.fromkeys((".svm", ".svmlight", ".libsvm"), "svmlight")

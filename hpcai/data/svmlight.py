@@ -13,6 +13,7 @@ from pathlib import Path
 
 import numpy as np
 
+from hpcai.core.text import counted
 from hpcai.core.xp import Array
 from hpcai.data import files, sparse
 from hpcai.data.dataset import Dataset, hold_out
@@ -20,7 +21,7 @@ from hpcai.data.files import printable
 from hpcai.data.sparse import Matrix, Rows
 from hpcai.data.targets import Task, targets
 from hpcai.data.validation import Validation, held_out
-from hpcai.errors import DataError, counted
+from hpcai.errors import DataError
 from hpcai.ops.reference.sparse import MOST_FEATURES, packed
 from hpcai.ops.sparse import read_samples
 

@@ -6,10 +6,11 @@ from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
+from hpcai.core.text import counted
 from hpcai.core.xp import Array
 from hpcai.data.files import printable
 from hpcai.data.scaling import FAR, measure, scale_of
-from hpcai.errors import DataError, counted
+from hpcai.errors import DataError
 
 FEW_CLASSES = 20
 """Whole numbers with at most this many different values are classes; with more, only if they count from 0 without a gap. In

@@ -10,9 +10,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from hpcai.core.text import counted
 from hpcai.core.xp import Array
 from hpcai.data.dataset import Dataset
-from hpcai.errors import DataError, counted
+from hpcai.errors import DataError
 from hpcai.ops import random
 
 STREAM = 2**63

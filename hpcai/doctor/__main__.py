@@ -29,12 +29,13 @@ from hpcai import ops
 from hpcai.comm import cost_model, job
 from hpcai.comm.algorithms import ring
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.launch import cores
+from hpcai.comm.launch import host
 from hpcai.comm.launch.launcher import launch
 from hpcai.core.arguments import Parser, whole_number
+from hpcai.core.text import one_line
 from hpcai.core.version import __version__
 from hpcai.doctor import gpus, tuning
-from hpcai.errors import HpcaiError, one_line
+from hpcai.errors import HpcaiError
 from hpcai.ops import blas
 
 
@@ -96,8 +97,8 @@ def findings(comm: Communicator) -> Iterator[tuple[str, str, bool]]:
     yield "launcher", f"{said.name or 'none'}, {comm.size} rank{'s' if comm.size > 1 else ''}", True
     per_node = f"{shape.per_node} on each" if shape.per_node else "of different sizes"
     yield "nodes", f"{shape.nodes}, {per_node}", True
-    crowded = comm.split_by_node().size > cores.node_cores()
-    yield "cores", f"{cores.core_share()} of {os.cpu_count()} for this rank{'; more ranks than cores' if crowded else ''}", True
+    crowded = comm.split_by_node().size > host.node_cores()
+    yield "cores", f"{host.core_share()} of {os.cpu_count()} for this rank{'; more ranks than cores' if crowded else ''}", True
     threads = all(comm.allgather_object(comm.wire.serves_threads()))
     yield "BLAS", *comm.on_root(blas_kernel)
     yield "threads", "a thread can reduce while another computes" if threads else "MPI serves the main thread only", threads

@@ -24,7 +24,8 @@ from hpcai.comm import job
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.gpu import mpi_aware
 from hpcai.comm.gpu.device import of
-from hpcai.errors import HpcaiError, UsageError, counted, one_line
+from hpcai.core.text import counted, one_line
+from hpcai.errors import HpcaiError, UsageError
 from hpcai.ops.gpu import device
 
 SIZES = (8, 1 << 12, 1 << 17, 1 << 24)

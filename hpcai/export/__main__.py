@@ -18,8 +18,9 @@ from pathlib import Path
 from hpcai.checkpoint import finding, weights
 from hpcai.comm.launch.launcher import launch
 from hpcai.core.arguments import Parser, local_path
-from hpcai.data import older, tokens
-from hpcai.errors import HpcaiError, UsageError, one_line
+from hpcai.core.text import one_line
+from hpcai.data import older, text
+from hpcai.errors import HpcaiError, UsageError
 from hpcai.export import gpt2, tensors, torch_layers
 from hpcai.nn import quantised
 
@@ -77,22 +78,22 @@ def _write(checkpoint: str, form: str, path: Path) -> None:
         tensors.write_state_dict(torch_layers.state_dict(found), path)
     else:
         path.mkdir(parents=True)
-        file = finding.beside(found.path, tokens.FILE)
+        file = finding.beside(found.path, text.FILE)
         gpt2.write(found, path, file.read_bytes() if file else None)
 
 
 def _bring(folder: Path, run: Path) -> None:
     """Make a run's folder with a checkpoint, and the tokenizer if tokens are not bytes."""
-    found, tokenizer = gpt2.read(folder), folder / tokens.FILE
+    found, tokenizer = gpt2.read(folder), folder / text.FILE
     if left := gpt2.not_applied(folder):
         said = f"generation_config.json has {', '.join(left)}, which hpcai does not apply"
         print(f"hpcai.export: warning: {said}", file=sys.stderr, flush=True)
     run.mkdir(parents=True)
     weights.write(found, run)
     if tokenizer.is_file() and tokenizer.read_bytes() != gpt2.bytes_tokenizer():
-        shutil.copyfile(tokenizer, run / tokens.FILE)
-    elif not tokenizer.is_file() and found.inputs["classes"] != tokens.BYTES.size:
-        raise UsageError(f"{folder} has {found.inputs['classes']:,} tokens but no {tokens.FILE}: save its tokenizer there too")
+        shutil.copyfile(tokenizer, run / text.FILE)
+    elif not tokenizer.is_file() and found.inputs["classes"] != text.BYTES.size:
+        raise UsageError(f"{folder} has {found.inputs['classes']:,} tokens but no {text.FILE}: save its tokenizer there too")
 
 
 if __name__ == "__main__":

@@ -14,8 +14,9 @@ from typing import Any
 import numpy as np
 
 from hpcai.checkpoint.weights import Weights
+from hpcai.core.text import counted
 from hpcai.core.xp import Array
-from hpcai.errors import CheckpointError, UsageError, counted
+from hpcai.errors import CheckpointError, UsageError
 from hpcai.export.tensors import read_tensors, write_tensors
 
 ENDS = {

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from hpcai.comm import job
 from hpcai.comm.communicator import Communicator
-from hpcai.data.tokens import Decoder
+from hpcai.data.text import Decoder
 from hpcai.errors import HpcaiError, RankFailed, StallError, UsageError
 from hpcai.inference import sparse
 from hpcai.inference.engine import Asked, Engine

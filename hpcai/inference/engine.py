@@ -12,8 +12,9 @@ from typing import NamedTuple
 
 import numpy as np
 
+from hpcai.core.text import counted
 from hpcai.core.xp import Array
-from hpcai.errors import UsageError, counted
+from hpcai.errors import UsageError
 from hpcai.inference import sampling
 from hpcai.inference.decoder import F32, Decoder
 from hpcai.inference.model import Restored

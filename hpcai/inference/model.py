@@ -21,9 +21,9 @@ from hpcai.nn.layers import Params
 from hpcai.nn.models import Model
 from hpcai.parallel import mesh as meshes
 from hpcai.parallel import tensor
-from hpcai.parallel.division import divide
 from hpcai.parallel.mesh import Mesh
 from hpcai.parallel.pipeline import Stages
+from hpcai.parallel.stages import divide
 
 
 class Restored(NamedTuple):

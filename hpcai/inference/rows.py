@@ -10,15 +10,16 @@ from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
+from hpcai.core.text import counted
 from hpcai.core.xp import Array
 from hpcai.data import arrays, npz, sources, svmlight, text
+from hpcai.data.arrays import as_array, as_samples, is_frame
 from hpcai.data.dataset import Dataset, batch_into, hold_out, windows
-from hpcai.data.given import as_array, as_samples, is_frame
 from hpcai.data.sparse import Matrix, SparseRows
 from hpcai.data.table import text as csv_text
 from hpcai.data.table.apply import Part, Read, Table, of_frame
 from hpcai.data.targets import encoded
-from hpcai.errors import CheckpointError, DataError, UsageError, counted
+from hpcai.errors import CheckpointError, DataError, UsageError
 from hpcai.inference.model import Restored
 from hpcai.inference.tokens import tokens
 

@@ -10,7 +10,7 @@ from hpcai import ops
 from hpcai.core.xp import Array
 from hpcai.inference.model import Restored
 from hpcai.nn.layers import Layer, Multiply, buffer
-from hpcai.ops.pruned import STRIP, pack_pruned
+from hpcai.ops.packed import STRIP, pack_pruned
 
 DENSITY = 1 / 8
 """The largest share of weights that are not 0 for which the sparse kernel is used (bench/results/smaller.md): for one row it is

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from hpcai.checkpoint import finding
 from hpcai.checkpoint.format import Opened
-from hpcai.data.tokens import BYTES, FILE, Tokens, of_content, of_file
+from hpcai.data.text import BYTES, FILE, Tokens, of_content, of_file
 from hpcai.errors import CheckpointError
 
 

@@ -11,7 +11,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from hpcai.core.arguments import Parser, local_path
-from hpcai.errors import HpcaiError, UsageError, one_line
+from hpcai.core.text import one_line
+from hpcai.errors import HpcaiError, UsageError
 
 OPS = Path(__file__).with_name("ops")
 

@@ -10,8 +10,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from hpcai.core.text import counted
 from hpcai.core.xp import Array, bfloat16
-from hpcai.errors import UsageError, counted
+from hpcai.errors import UsageError
 from hpcai.nn.layers import Cache, Layer, Parameter, Params
 from hpcai.nn.losses import Loss, targets_in
 from hpcai.nn.models import Model, sequential

@@ -20,8 +20,7 @@ from hpcai.errors import CheckpointError, UsageError
 from hpcai.nn import memory, models
 from hpcai.nn.layers import Layer, Multiply, Parameter, Params, buffer
 from hpcai.nn.models import Model
-from hpcai.ops.int4 import GROUPS
-from hpcai.ops.levels import MOST
+from hpcai.ops.packed import GROUPS, MOST
 
 LARGEST = {np.dtype(np.int8): 127, int4: 7}
 """The largest level of a weight; levels are symmetric, so that 0 is one of them."""

@@ -85,16 +85,16 @@ _BLOCKS = (
 _HOME = dict.fromkeys(_NATIVE, "hpcai.ops.native") | dict.fromkeys(_FUSED, "hpcai.ops.fused")
 _HOME |= dict.fromkeys(_SEQUENCE, "hpcai.ops.sequence") | dict.fromkeys(_BLOCKS, "hpcai.ops.blocks")
 _HOME |= (
-    dict.fromkeys(_RANKS, "hpcai.ops.ranks")
+    dict.fromkeys(_RANKS, "hpcai.ops.gpu.device")
     | dict.fromkeys(_PRODUCTS, "hpcai.ops.products")
-    | dict.fromkeys(_ELEMENTWISE, "hpcai.ops.elementwise")
+    | dict.fromkeys(_ELEMENTWISE, "hpcai.ops.products")
     | dict.fromkeys(_ROWS, "hpcai.ops.rows")
     | dict.fromkeys(_SPARSE, "hpcai.ops.sparse")
     | dict.fromkeys(_ATTENTION, "hpcai.ops.attention")
     | dict.fromkeys(_DECODING, "hpcai.ops.packed")
-    | dict.fromkeys(_LEVELS, "hpcai.ops.levels")
-    | dict.fromkeys(_INT4, "hpcai.ops.int4")
-    | dict.fromkeys(_PRUNED, "hpcai.ops.pruned")
+    | dict.fromkeys(_LEVELS, "hpcai.ops.packed")
+    | dict.fromkeys(_INT4, "hpcai.ops.packed")
+    | dict.fromkeys(_PRUNED, "hpcai.ops.packed")
 )
 __all__ = [
     *_NATIVE,

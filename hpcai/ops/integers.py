@@ -12,8 +12,9 @@ from typing import Any
 import numpy as np
 
 from hpcai.core.xp import Array
-from hpcai.ops import integers_reference, native
+from hpcai.ops import native
 from hpcai.ops.blocks import BLOCK  # noqa: F401  declarations name it
+from hpcai.ops.reference import codecs
 from hpcai.ops.signature import takes
 
 
@@ -24,7 +25,7 @@ def block_tops_into(tops: Array, x: Array, memory: Array) -> Array:
     if kernels is not None:
         kernels.block_tops(native.address(tops), native.address(x), native.address(memory), x.size)
         return tops
-    return integers_reference.block_tops_into(tops, x, memory)
+    return codecs.block_tops_into(tops, x, memory)
 
 
 @takes(
@@ -42,7 +43,7 @@ def encode_lanes_into(lanes: Array, scales: Array, memory: Array, limit: int) ->
             lanes.itemsize, native.address(lanes), native.address(scales), native.address(memory), memory.size, limit
         )
         return lanes
-    return integers_reference.encode_lanes_into(lanes, scales, memory, limit)
+    return codecs.encode_lanes_into(lanes, scales, memory, limit)
 
 
 @takes(
@@ -61,7 +62,7 @@ def decode_lanes_into(out: Array, lanes: Array, scales: Array, limit: int, ranks
             lanes.itemsize, native.address(out), native.address(lanes), native.address(scales), out.size, offset, factor
         )
         return out
-    return integers_reference.decode_lanes_into(out, lanes, scales, limit, ranks)
+    return codecs.decode_lanes_into(out, lanes, scales, limit, ranks)
 
 
 _UNIT = {"-1000 <= exponent <= 1000": "an exponent from -1000 to 1000"}
@@ -72,7 +73,7 @@ def add_fixed_into(sums: Array, x: Array, exponent: int) -> Array:
     """sums += x in units of 2**exponent, rounded to nearest even. |x| must be below 2**(exponent+62). Returns sums."""
     kernels: Any = native.kernels()
     if kernels is None:
-        return integers_reference.add_fixed_into(sums, x, exponent)
+        return codecs.add_fixed_into(sums, x, exponent)
     kernels.add_fixed(native.address(sums), native.address(x), x.size, 2.0**-exponent)
     return sums
 
@@ -82,6 +83,6 @@ def from_fixed_into(out: Array, sums: Array, exponent: int) -> Array:
     """out = sums * 2**exponent, rounded to f32. Returns out."""
     kernels: Any = native.kernels()
     if kernels is None:
-        return integers_reference.from_fixed_into(out, sums, exponent)
+        return codecs.from_fixed_into(out, sums, exponent)
     kernels.from_fixed(native.address(out), native.address(sums), out.size, 2.0**exponent)
     return out

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from hpcai.core.xp import Array
-from hpcai.ops import blas, elementwise, native
+from hpcai.ops import blas, native
 from hpcai.ops.reference import layers
 from hpcai.ops.signature import takes
 
@@ -25,7 +25,7 @@ def matmul_into(out: Array, a: Array, b: Array, bias: Array | None = None) -> Ar
         native.kernels().product(out, a, b, bias)
         return out
     np.matmul(a, b, out=out)
-    return out if bias is None else elementwise.add_bias_into(out, bias)
+    return out if bias is None else add_bias_into(out, bias)
 
 
 @takes(p="f32 n columns", writes="p", where={"columns": "at least one column"})
@@ -36,3 +36,26 @@ def orthonormalise_into(p: Array, lengths: Sequence[int]) -> Array:
     become NaN. Returns p. Raises: ValueError if the lengths do not fit.
     """
     return layers.orthonormalise_into(p, lengths)
+
+
+# Verbs with which an mlp predicts quantities, by numpy. So a process that only predicts loads no Numba, which takes a second.
+
+
+@takes(y="T b k", bias="T k", writes="y")
+def add_bias_into(y: Array, bias: Array) -> Array:
+    """y += bias, row by row. Returns y."""
+    return np.add(y, bias, out=y)
+
+
+@takes(out="T *", x="T *", writes="out", same="out x")
+def relu_into(out: Array, x: Array) -> Array:
+    """out = max(x, 0); NaN stays NaN. out may be x. Returns out."""
+    return x.clip(0, np.inf, out=out)  # a quarter of the time of np.maximum
+
+
+@takes(dy="T b k", y="T b k", target="f32|f64 b k", writes="dy", where={"k": "at least one column"})
+def mean_squared_error_into(dy: Array, y: Array, target: Array, scale: float) -> tuple[float, int]:
+    """dy = scale * gradient of each row's mean of (y - target)**2. Returns (sum of these means, 0)."""
+    difference = np.subtract(y, target, dtype=np.float64)
+    np.multiply(difference, 2 / y.shape[1] * scale, out=dy, casting="same_kind")
+    return float(np.square(difference, out=difference).sum()) / y.shape[1], 0

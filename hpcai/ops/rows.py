@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from hpcai.core.xp import Array
-from hpcai.ops import elementwise, fused, native, sequence
+from hpcai.ops import fused, native, products, sequence
 from hpcai.ops.native import address
 from hpcai.ops.reference import rows
 from hpcai.ops.signature import takes
@@ -22,7 +22,7 @@ def bias_gelu_into(y: Array, slope: Array, bias: Array, by_tanh: bool = False) -
         return y
     if by_tanh:
         return rows.bias_gelu_into(y, slope, bias, by_tanh)
-    elementwise.add_bias_into(y, bias)
+    products.add_bias_into(y, bias)
     fused.gelu_backward_into(slope, np.ones_like(y), y)
     return fused.gelu_into(y, y)
 

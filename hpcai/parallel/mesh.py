@@ -11,7 +11,8 @@ from math import prod
 from typing import NamedTuple
 
 from hpcai.comm.communicator import Communicator
-from hpcai.errors import UsageError, counted
+from hpcai.core.text import counted
+from hpcai.errors import UsageError
 
 AXES = ("dp", "tp", "pp")
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import re
 from collections.abc import Sequence
 from itertools import accumulate
@@ -11,12 +12,14 @@ from typing import NamedTuple
 import numpy as np
 
 from hpcai.comm.communicator import Communicator
+from hpcai.core.text import counted
 from hpcai.core.xp import Array, namespace
-from hpcai.errors import UsageError, counted
+from hpcai.errors import UsageError
 from hpcai.nn import models
 from hpcai.nn.models import Model
 from hpcai.ops.gpu import device
 from hpcai.parallel.mesh import Mesh
+from hpcai.parallel.pipeline import Stages
 
 REPEATS = 3
 
@@ -85,12 +88,12 @@ def _time(part: Model, x: Array, dtype: np.dtype, need_input_grad: bool) -> tupl
     return min(times[1:]), y.shape
 
 
-def cut(costs: Sequence[float], count: int) -> list[slice]:
+def balanced_cut(costs: Sequence[float], count: int) -> list[slice]:
     """Return `count` non-empty slices of the groups, such that the most expensive slice is as cheap as possible.
 
     Raises: UsageError if there are fewer than `count` groups.
 
-    >>> cut([1, 1, 1, 3], 2)
+    >>> balanced_cut([1, 1, 1, 3], 2)
     [slice(0, 3, None), slice(3, 4, None)]
     """
     n = len(costs)
@@ -136,3 +139,34 @@ def tied_parameter(model: Model, whole: Model, mesh: Mesh) -> TiedParameter | No
     name = models.borrowed(model, whole) or f"{owner}.token"
     slot = next(slot for slot in model.layout.slots if slot.name == name)
     return TiedParameter(comm, slice(slot.start, slot.stop))
+
+
+# The division of a model among the ranks of a pipeline.
+
+
+Cut = list[list[int]] | None
+"""The range [start, stop) of layer groups of each pipeline stage; None for a single stage."""
+
+
+def divide(whole: Model, mesh: Mesh, x: Array, dtype: np.dtype, chunks: int = 1, cut: Cut = None) -> tuple[Stages, Cut]:
+    """Return this rank's stages of a model, `chunks` of them, and the cut between all stages. Collective.
+
+    x: zeros of the shape of a micro-batch. Stages follow `cut`, else the seconds that each group of layers takes on rank 0.
+    Raises: UsageError if the model has too few groups of layers.
+    """
+    ranks = mesh.pp.size
+    if ranks == 1:
+        return Stages(whole, (slice(0, len(whole.layers)),), ((),), ((),)), None
+    groups = measure(whole, x, dtype)
+    seconds = mesh.world.allgather_object([group.seconds for group in groups])[0]
+    spans = [slice(*span) for span in cut] if cut and cut[-1][1] == len(groups) else balanced_cut(seconds, ranks * chunks)
+    mine = [groups[span] for span in spans[mesh.pp.rank :: ranks]]
+    layers = [slice(some[0].span.start, some[-1].span.stop) for some in mine]
+    ends = [0, *itertools.accumulate(span.stop - span.start for span in layers)]
+    stages = Stages(
+        models.parts(whole, layers),
+        tuple(slice(a, b) for a, b in itertools.pairwise(ends)),
+        tuple(some[0].entering for some in mine),
+        tuple(some[-1].leaving for some in mine),
+    )
+    return stages, [[span.start, span.stop] for span in spans]

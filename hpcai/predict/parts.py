@@ -18,8 +18,7 @@ from typing import Any, BinaryIO, NamedTuple
 from hpcai.checkpoint.shards import checksum
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.predict.formats import Column, copied, format_of
-from hpcai.predict.predicted import Predicted
-from hpcai.predict.tally import Tally, of, pooled
+from hpcai.predict.tally import Predicted, Tally, of, pooled
 
 
 class Written(NamedTuple):

@@ -14,8 +14,8 @@ from hpcai.comm import job
 from hpcai.comm.alike import alike
 from hpcai.comm.communicator import Communicator
 from hpcai.core.xp import Array
+from hpcai.data.arrays import require_same
 from hpcai.data.dataset import Dataset
-from hpcai.data.given import require_same
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.inference import sparse
 from hpcai.inference.model import restore
@@ -25,8 +25,7 @@ from hpcai.nn.models import Model
 from hpcai.ops import blas
 from hpcai.parallel import mesh as meshes
 from hpcai.predict.parts import Parts
-from hpcai.predict.predicted import Memory
-from hpcai.predict.tally import summary
+from hpcai.predict.tally import Memory, summary
 from hpcai.predict.work import Work
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from math import log
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
@@ -12,6 +12,7 @@ from hpcai.core.xp import Array
 from hpcai.inference.metrics import Quantities, by_class, in_units
 from hpcai.inference.model import Restored
 from hpcai.inference.scores import labels
+from hpcai.predict.formats import Column
 
 
 class Tally(NamedTuple):
@@ -70,3 +71,57 @@ def summary(tallies: Sequence[Tally], restored: Restored, bytes_a_token: float) 
         return found | {"bits_per_byte": loss / log(2) / bytes_a_token}
     counted = [one.counts for one in tallies if one.counts is not None]
     return found | by_class(np.sum(counted, axis=0) if counted else None, names)
+
+
+# A part of the data with its predictions, and what keeps such parts.
+
+
+class Predicted(NamedTuple):
+    """A part of the data with its predictions: what was counted, and values of categories that training had not, by column."""
+
+    number: int
+    columns: list[Column]
+    tally: Tally
+    unseen: dict[str, list[str]]
+
+    @property
+    def rows(self) -> int:
+        """The number of rows."""
+        return len(self.columns[0].values)
+
+
+class Keeper(Protocol):
+    """Keeps the predicted parts. failed: whether a rank has called `fail`, after which the others stop."""
+
+    def take(self, number: int) -> bool:
+        """Return whether the caller is to predict a part. It is asked once by each replica, and one of them is told so."""
+
+    @property
+    def failed(self) -> bool:
+        """See above."""
+
+    def fail(self) -> None:
+        """See above."""
+
+    def write(self, part: Predicted) -> None:
+        """Keep a part."""
+
+
+class Memory:
+    """Keeps this rank's parts in memory. Replicas take turns."""
+
+    failed = False
+
+    def __init__(self, replica: int, replicas: int) -> None:
+        self.parts, self.replica, self.replicas = list[Predicted](), replica, replicas
+
+    def take(self, number: int) -> bool:
+        """Return whether it is this replica's turn."""
+        return number % self.replicas == self.replica
+
+    def fail(self) -> None:
+        """Do nothing: other ranks hear of it when they are done."""
+
+    def write(self, part: Predicted) -> None:
+        """Keep a part."""
+        self.parts.append(part._replace(tally=pooled(part.tally, self.parts[0].tally)) if self.parts else part)

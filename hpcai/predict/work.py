@@ -17,8 +17,7 @@ from hpcai.inference.rows import Given
 from hpcai.inference.scores import TOGETHER, all_columns, run
 from hpcai.parallel.mesh import of_replica
 from hpcai.predict.formats import Column
-from hpcai.predict.predicted import Keeper, Predicted
-from hpcai.predict.tally import Tally
+from hpcai.predict.tally import Keeper, Predicted, Tally
 
 MOST_SCORES = 1 << 22
 """The limit for the scores that are computed at a time: of fewer rows if there are many classes."""

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.comm.algorithms import schedule
-from hpcai.comm.collectives import Collectives
+from hpcai.comm.protocols import Collectives
 from hpcai.compress.codec import Codec, Payload, add_decoded, encode_keeping, payload_bytes
 from hpcai.core.xp import Array, namespace
 from hpcai.ops import blocks

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import numpy as np
 
 from hpcai.comm import pipelined
-from hpcai.comm.collectives import Collectives
+from hpcai.comm.protocols import Collectives
 from hpcai.core.xp import Array
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from hpcai.comm.collectives import Collectives
+from hpcai.comm.protocols import Collectives
 from hpcai.core.xp import Array, namespace
 from hpcai.ops import integers
 from hpcai.ops.blocks import block_count

@@ -8,7 +8,8 @@ from collections.abc import Callable, Sequence
 from hpcai.compress import cast, quantize, random_k, sign, top_k
 from hpcai.compress.codec import Codec
 from hpcai.core.choices import Entry
-from hpcai.errors import UsageError, meant
+from hpcai.core.text import meant
+from hpcai.errors import UsageError
 from hpcai.reduce.combine import by_gather, by_scatter, by_sum, error_feedback, exact
 from hpcai.reduce.integer_sum import integer_sum
 from hpcai.reduce.power_sgd import Place, power_sgd

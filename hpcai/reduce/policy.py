@@ -9,9 +9,9 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hpcai.comm.collectives import Collectives
+from hpcai.comm.protocols import Collectives
+from hpcai.core.text import counted
 from hpcai.core.xp import Array
-from hpcai.errors import counted
 from hpcai.ops import ranges
 from hpcai.ops.signature import takes
 from hpcai.reduce.combine import exact

@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 
 from hpcai import ops
-from hpcai.comm.collectives import Collectives
+from hpcai.comm.protocols import Collectives
 from hpcai.core.xp import Array, namespace, to_library
 from hpcai.ops import random, ranges
 from hpcai.ops.signature import takes

@@ -13,7 +13,7 @@ from math import frexp
 
 import numpy as np
 
-from hpcai.comm.collectives import Collectives
+from hpcai.comm.protocols import Collectives
 from hpcai.core.xp import Array, namespace
 from hpcai.ops import integers
 from hpcai.ops.signature import takes

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.comm.collectives import Collectives
+from hpcai.comm.protocols import Collectives
 from hpcai.core.xp import Array
 from hpcai.ops.signature import is_array
 from hpcai.reduce.combine import Remembered, Scattered, owed

@@ -12,10 +12,11 @@ import sys
 from collections.abc import Sequence
 
 from hpcai.comm import job
+from hpcai.comm.command import ending
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.ending import ending
 from hpcai.comm.launch.launcher import launch
-from hpcai.errors import HpcaiError, one_line
+from hpcai.core.text import one_line
+from hpcai.errors import HpcaiError
 from hpcai.registry.commands import ALONE, WHICH, Command, parser
 from hpcai.registry.folder import Registry
 from hpcai.registry.reproducing import reproduce, require_same

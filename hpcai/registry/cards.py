@@ -9,7 +9,7 @@ import re
 from pathlib import Path
 from typing import Any
 
-from hpcai.errors import printable
+from hpcai.core.text import printable
 from hpcai.registry import history
 from hpcai.registry.state import Version
 

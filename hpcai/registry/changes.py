@@ -17,7 +17,8 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
-from hpcai.errors import HpcaiError, UsageError, meant
+from hpcai.core.text import meant
+from hpcai.errors import HpcaiError, UsageError
 from hpcai.registry import copying, history, pieces
 from hpcai.registry.folder import VERSIONS, Registry
 from hpcai.registry.signing import keys

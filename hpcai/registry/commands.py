@@ -8,8 +8,9 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from hpcai.core.arguments import Parser, whole_number
-from hpcai.errors import UsageError, counted, printable
-from hpcai.registry import audit, cards, changes
+from hpcai.core.text import counted, printable
+from hpcai.errors import UsageError
+from hpcai.registry import cards, changes, verifying
 from hpcai.registry.folder import Registry
 from hpcai.registry.state import GATES, STAGES, Version
 
@@ -123,7 +124,7 @@ def _collect(registry: Registry, chosen: argparse.Namespace) -> str:
 
 
 def _audit(registry: Registry, chosen: argparse.Namespace) -> str:
-    head = audit.verify(registry, chosen.head)
+    head = verifying.verify(registry, chosen.head)
     return f"the history is whole: {head}"
 
 

@@ -13,8 +13,9 @@ import numpy as np
 from hpcai.checkpoint import finding, naming, weights
 from hpcai.checkpoint.format import Opened
 from hpcai.comm.communicator import Communicator
+from hpcai.core.text import counted
 from hpcai.data.fingerprint import changed
-from hpcai.errors import CheckpointError, UsageError, counted
+from hpcai.errors import CheckpointError, UsageError
 from hpcai.registry.folder import Registry
 from hpcai.registry.state import Version
 from hpcai.registry.verifying import verified

@@ -10,7 +10,8 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from hpcai.errors import UsageError, counted, meant
+from hpcai.core.text import counted, meant
+from hpcai.errors import UsageError
 
 STAGES = ("candidate", "staging", "production", "archived")
 ALONE = ("staging", "production")

@@ -15,7 +15,8 @@ from pathlib import Path
 
 from hpcai.core import files
 from hpcai.core.arguments import Parser, local_path
-from hpcai.errors import DataError, HpcaiError, UsageError, one_line
+from hpcai.core.text import one_line
+from hpcai.errors import DataError, HpcaiError, UsageError
 from hpcai.report import reading
 from hpcai.report.page import page
 from hpcai.report.reading import Run

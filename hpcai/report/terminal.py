@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from hpcai.errors import printable
+from hpcai.core.text import printable
 from hpcai.report import figures, words
 from hpcai.report.chart import thinned
 from hpcai.report.reading import Run

@@ -9,7 +9,7 @@ from typing import Annotated, Any, Literal, NamedTuple
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator
 
-from hpcai.serve import nesting
+from hpcai.serve import errors
 from hpcai.serve.errors import Refused
 
 MOST_TEXTS, MOST_STOPS = 128, 4
@@ -107,7 +107,7 @@ PROMPT = f"wants a text, a list of texts, a list of tokens, or a list of lists o
 
 def read(raw: bytes) -> Body:
     """Return the request in a JSON text. Raises: Refused, with the first field that is wrong."""
-    nesting.check(raw)
+    errors.check(raw)
     try:
         body = Body.model_validate_json(raw)
     except ValidationError as error:

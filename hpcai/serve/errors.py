@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import numpy as np
+
 
 class Refused(Exception):
     """A request that gets no answer. status: of HTTP; param: the name of the field that is wrong; retry_s: when to come again."""
@@ -14,3 +16,20 @@ class Refused(Exception):
 def unavailable(why: str) -> Refused:
     """The refusal of a server that cannot answer now."""
     return Refused(503, why, retry_s=1)
+
+
+# How many lists a request may have.
+
+
+MOST_LISTS = 250_000
+"""Lists and objects in a request's JSON. Each takes a hundred times the memory of the two characters that an empty one has."""
+
+
+def check(raw: bytes) -> None:
+    """Raises: Refused for a JSON text with too many lists and objects; brackets within its texts are none."""
+    if raw.count(b"[") + raw.count(b"{") <= MOST_LISTS:
+        return
+    plain = np.frombuffer(raw.replace(rb"\\", b"").replace(rb"\"", b""), np.uint8)
+    within = np.cumsum(plain == ord('"'), dtype=np.uint8) % 2 == 1  # after an odd number of quotes
+    if np.count_nonzero(((plain == ord("[")) | (plain == ord("{"))) & ~within) > MOST_LISTS:
+        raise Refused(400, f"the body has more than {MOST_LISTS:,} lists and objects; long data is sent as one flat list")

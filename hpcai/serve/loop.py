@@ -9,7 +9,8 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from hpcai.comm.communicator import Communicator
-from hpcai.errors import HpcaiError, UsageError, one_line
+from hpcai.core.text import one_line
+from hpcai.errors import HpcaiError, UsageError
 from hpcai.parallel.mesh import Mesh
 from hpcai.serve import broadcast
 from hpcai.serve.broadcast import Orders

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from hpcai.comm.launch.launcher import launch
-from hpcai.errors import HpcaiError, one_line
+from hpcai.core.text import one_line
+from hpcai.errors import HpcaiError
 from hpcai.parallel.mesh import Mesh
 from hpcai.registry.folder import Registry
 from hpcai.registry.verifying import verified

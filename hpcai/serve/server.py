@@ -12,7 +12,8 @@ from typing import Any
 
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.handlers import handling
-from hpcai.errors import HpcaiError, RankFailed, RanksLost, StallError, counted, one_line
+from hpcai.core.text import counted, one_line
+from hpcai.errors import HpcaiError, RankFailed, RanksLost, StallError
 from hpcai.parallel import mesh as meshes
 from hpcai.parallel.mesh import Mesh
 from hpcai.serve import listener, loop, middleware, web

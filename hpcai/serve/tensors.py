@@ -16,9 +16,9 @@ from typing import Annotated, Any, NamedTuple
 import numpy as np
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError
 
+from hpcai.core.text import counted
 from hpcai.core.xp import Array
-from hpcai.errors import counted
-from hpcai.serve import nesting
+from hpcai.serve import errors
 from hpcai.serve.errors import Refused
 
 JSON_BYTES = "Inference-Header-Content-Length"
@@ -95,7 +95,7 @@ def read(raw: bytes, json_bytes: str | None) -> Asked:
     if json_bytes is not None and not (re.fullmatch("[0-9]{1,18}", json_bytes) and int(json_bytes) <= len(raw)):
         raise Refused(400, f"{JSON_BYTES} wants the number of the body's bytes that are JSON, got {json_bytes[:40]!r}")
     cut = len(raw) if json_bytes is None else int(json_bytes)
-    nesting.check(raw[:cut])
+    errors.check(raw[:cut])
     try:
         body = Body.model_validate_json(raw[:cut])
     except ValidationError as error:

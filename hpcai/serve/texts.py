@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Any, NamedTuple
 
-from hpcai.data.tokens import Tokens
-from hpcai.errors import UsageError, one_line
+from hpcai.core.text import one_line
+from hpcai.data.text import Tokens
+from hpcai.errors import UsageError
 from hpcai.inference.stopping import Stopping
 from hpcai.serve import completions
 from hpcai.serve.completions import Body, Written

@@ -16,10 +16,10 @@ import numpy as np
 from fastapi import FastAPI, Request, Response
 from fastapi.responses import HTMLResponse, JSONResponse, StreamingResponse
 
+from hpcai.core.text import one_line
 from hpcai.core.version import __version__
 from hpcai.core.xp import Array
 from hpcai.data.table.apply import said_of
-from hpcai.errors import one_line
 from hpcai.inference import row_engine as rows_of
 from hpcai.inference.row_engine import Rows, tensor
 from hpcai.serve import completions, middleware, tensors, texts

@@ -10,8 +10,9 @@ from collections.abc import Iterator, Sequence
 
 from hpcai.checkpoint import finding, weights
 from hpcai.comm.alike import alike
-from hpcai.data import older, tokens
-from hpcai.errors import Leave, UsageError, counted
+from hpcai.core.text import counted
+from hpcai.data import older, text
+from hpcai.errors import Leave, UsageError
 from hpcai.nn import pruning, table
 from hpcai.shrink.shrunken import Setting, Shrunken
 from hpcai.train.api import fit
@@ -36,7 +37,7 @@ def distilled(model: Shrunken, teacher: str, setting: Setting) -> Shrunken:
     origin = model.parents[0]["path"] if model.parents else model.path
     found = alike(setting.comm, lambda: finding.newest(origin))
     named = {"label_column": model.identity.get("label"), "ignore_columns": model.identity.get("ignore")}  # of an older version
-    had, tokenizer = (found.meta.get("provenance") or {}).get("options", named), finding.beside(found.path, tokens.FILE)
+    had, tokenizer = (found.meta.get("provenance") or {}).get("options", named), finding.beside(found.path, text.FILE)
     options = {name: had[name] for name in COLUMNS if had.get(name)}
     options |= {name: model.identity[name] for name in (*RUN, *table.MODELS[model.identity["model"]].options)}
     options |= {"tokenizer": str(tokenizer)} if tokenizer else {}

@@ -5,7 +5,8 @@ Sums over samples are made part by part, in the same order on any number of rank
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from typing import Any
 
 import numpy as np
 
@@ -14,6 +15,7 @@ from hpcai.core.xp import Array
 from hpcai.errors import NonFiniteError, UsageError
 from hpcai.inference.model import Restored
 from hpcai.nn import models
+from hpcai.nn.layers import Layer, Multiply, multiplied
 from hpcai.ops import blas
 from hpcai.shrink.shrunken import Setting, Shrunken, amounts, restored, samples
 from hpcai.shrink.units import Units
@@ -91,3 +93,27 @@ def _activation(ready: Restored, x: Array, target: Array, found: Sequence[Units]
             scores[k] = rows.reshape(-1, found[k].size, found[k].read.after // weight.shape[1]).sum((0, 2))
         x = models.forward(model, ready.params, caches, x, slice(i, i + 1))
     return scores
+
+
+# Models that show what their matrices multiply, for methods that learn from it.
+
+
+Seen = Callable[[str, Array], None]
+"""seen(layer, x): called with the rows x that the matrix of a layer is about to multiply."""
+
+
+def watched(model: Restored, layers: Collection[str], seen: Seen) -> Restored:
+    """Return the model, which calls `seen` for the layers of these names whenever it computes."""
+    pairs = zip(model.model.layers, model.params, strict=True)
+    params: list[Any] = [
+        {**own, layer.matrix: _watched(layer, own[layer.matrix], seen)} if layer.name in layers else own for layer, own in pairs
+    ]
+    return model._replace(params=params)
+
+
+def _watched(layer: Layer, weight: Array, seen: Seen) -> Multiply:
+    def multiply(x: Array, bias: Array | None) -> Array:
+        seen(layer.name, x)
+        return multiplied(x, weight, weight.shape[0 if layer.transposed else 1], layer.transposed, bias)
+
+    return multiply

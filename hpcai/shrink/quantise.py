@@ -8,15 +8,16 @@ from __future__ import annotations
 
 import numpy as np
 
+from hpcai.core.text import counted
 from hpcai.core.xp import Array
-from hpcai.errors import NonFiniteError, counted
+from hpcai.errors import NonFiniteError
 from hpcai.inference import scores
 from hpcai.inference.model import Restored
 from hpcai.nn import models, quantised
 from hpcai.nn.layers import Layer
 from hpcai.nn.quantised import scale_and_zero
+from hpcai.shrink.importance import watched
 from hpcai.shrink.shrunken import Setting, Shrunken, restored, samples
-from hpcai.shrink.watched import watched
 
 SAMPLES, BYTES = 512, 16384
 """How many samples are watched; of a text, how many bytes."""

@@ -17,9 +17,9 @@ from hpcai.errors import NonFiniteError
 from hpcai.inference import scores
 from hpcai.inference.model import Restored
 from hpcai.ops import blas
+from hpcai.shrink.importance import watched
 from hpcai.shrink.shrunken import Setting, Shrunken, amounts, restored, samples
 from hpcai.shrink.units import Units
-from hpcai.shrink.watched import watched
 
 ROWS = 4096
 """How many rows of a layer's input are looked at in each part of the samples. Images have a row for each pixel."""

@@ -19,8 +19,9 @@ from hpcai.comm import job
 from hpcai.comm.alike import alike
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.handlers import handling
-from hpcai.data import older, tokens
-from hpcai.errors import UsageError, meant
+from hpcai.core.text import meant
+from hpcai.data import older, text
+from hpcai.errors import UsageError
 from hpcai.predict.predictions import predictions
 from hpcai.shrink.methods import METHODS, OPTIONS, read
 from hpcai.shrink.shrunken import Setting, Shrunken, require_finite
@@ -157,7 +158,7 @@ def _written(model: Shrunken, folder: Path) -> str:
 
 def _finished(unfinished: Path, output: Path, source: str) -> None:
     """Put the run's folder, with the tokenizer if tokens are not bytes, into its place."""
-    file = finding.beside(source, tokens.FILE)
+    file = finding.beside(source, text.FILE)
     if file is not None:
-        shutil.copyfile(file, unfinished / tokens.FILE)
+        shutil.copyfile(file, unfinished / text.FILE)
     unfinished.rename(output)

@@ -8,8 +8,9 @@ from typing import Any
 
 import numpy as np
 
+from hpcai.core.text import counted
 from hpcai.core.xp import Array
-from hpcai.errors import UsageError, counted
+from hpcai.errors import UsageError
 from hpcai.nn import models, table
 from hpcai.shrink.importance import importance
 from hpcai.shrink.refit import refitted

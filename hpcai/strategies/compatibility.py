@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from hpcai.errors import counted
+from hpcai.core.text import counted
 from hpcai.optim.table import OPTIMIZERS
 from hpcai.reduce.named import codec_by_name
 

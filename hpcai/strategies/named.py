@@ -9,8 +9,9 @@ from typing import Any, NamedTuple
 
 from hpcai.core.arena import Layout
 from hpcai.core.choices import Entry, values
+from hpcai.core.text import counted, meant
 from hpcai.core.xp import DTYPES
-from hpcai.errors import UsageError, counted, meant
+from hpcai.errors import UsageError
 from hpcai.optim import optimizers
 from hpcai.optim.optimizers import Optimizer
 from hpcai.reduce.named import codec_by_name

@@ -22,9 +22,10 @@ from typing import NamedTuple
 
 from hpcai.core import environment, files
 from hpcai.core.arguments import Parser, local_path, whole_number
+from hpcai.core.text import counted, one_line
 from hpcai.core.version import PACKAGE_DIR
-from hpcai.errors import HpcaiError, UsageError, counted, one_line
-from hpcai.submit import checks, quoting, script, slurm, sweep
+from hpcai.errors import HpcaiError, UsageError
+from hpcai.submit import checks, parts, script, slurm, sweep
 from hpcai.submit.walltime import seconds
 from hpcai.train.options.options import Options
 from hpcai.train.options.parser import asks_only, parse
@@ -186,7 +187,7 @@ def _job(chosen: argparse.Namespace, words: list[str], folder: Path, elastic: st
         max_restarts=chosen.max_restarts,
         launcher=chosen.launcher,
         elastic=elastic,
-        log=quoting.log_pattern(str(folder), "slurm-%A_%a.log" if tasks else "slurm-%j.log"),
+        log=parts.log_pattern(str(folder), "slurm-%A_%a.log" if tasks else "slurm-%j.log"),
         python=sys.executable,
         site=_site(chosen.site),
         arguments=words,

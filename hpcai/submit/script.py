@@ -14,7 +14,7 @@ from shlex import quote
 from typing import NamedTuple
 
 from hpcai.errors import UsageError
-from hpcai.submit import parts, quoting
+from hpcai.submit import parts
 
 LAUNCHERS = ("auto", "srun-pmix", "srun-pmi2", "mpirun")
 """The launchers that can start the ranks; auto chooses in the job, by the MPI library and by Slurm."""
@@ -70,7 +70,7 @@ def program(job: Job) -> str:
     The job's Python runs a command line that begins with FILE.py or -m. Raises: UsageError, as `train`.
     """
     for word in job.arguments:
-        quoting.check("the program's command line", word)
+        parts.check("the program's command line", word)
     does = "Runs a program on the nodes of this allocation, passes USR1 on to it"
     return _until_launch(job, does, "the program") + parts.PROGRAM + parts.WAIT + parts.LOST + parts.PROGRAM_ENDED
 
@@ -147,7 +147,7 @@ def _checked(job: Job) -> Job:
     """The job, if a script can hold all its texts. Raises: UsageError, as `quoting.check`."""
     for field, value in job._asdict().items():
         for text in _texts(value):
-            quoting.check(CALLED.get(field, f"--{field}"), text)
+            parts.check(CALLED.get(field, f"--{field}"), text)
     return job
 
 
@@ -178,14 +178,14 @@ def _asked(job: Job) -> list[str]:
 def _value(name: str, value: object) -> str:
     if value == "":
         raise UsageError(f"--{name} wants a value, got ''")
-    return quoting.for_slurm(f"--{name}", str(value))
+    return parts.for_slurm(f"--{name}", str(value))
 
 
 def _further(option: str) -> str:
     """--OPTION=VALUE as one word; where a space follows the option's name, as in `--mem 4G`, the value is a second word."""
     name, space, value = option.partition(" ")
     words = [name, value.strip()] if space and "=" not in name else [option]
-    return " ".join(quoting.for_slurm("--sbatch", word) for word in words)
+    return " ".join(parts.for_slurm("--sbatch", word) for word in words)
 
 
 def _settings(job: Job) -> list[str]:

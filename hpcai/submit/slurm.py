@@ -12,7 +12,8 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from hpcai.errors import HpcaiError, UsageError, counted
+from hpcai.core.text import counted
+from hpcai.errors import HpcaiError, UsageError
 
 POLL_S = 1.0
 """Seconds between two reads of a followed log; Slurm is asked at every third read."""

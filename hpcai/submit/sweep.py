@@ -8,7 +8,8 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
-from hpcai.errors import UsageError, meant
+from hpcai.core.text import meant
+from hpcai.errors import UsageError
 from hpcai.submit.checks import NAME_BYTES
 from hpcai.train.options import parser
 from hpcai.train.options.options import RENAMED, Options

@@ -9,7 +9,8 @@ from math import ceil
 from pathlib import Path
 from typing import NamedTuple
 
-from hpcai.errors import UsageError, counted
+from hpcai.core.text import counted
+from hpcai.errors import UsageError
 from hpcai.train.checkpoints.identity import IDENTITY, IDENTITY_OF
 from hpcai.train.options.options import RENAMED, Options
 

@@ -10,10 +10,9 @@ from __future__ import annotations
 
 from hpcai.torch.hooks import Hook as Hook
 from hpcai.torch.hooks import hook as hook
-from hpcai.torch.malloc import keep_freed
 from hpcai.torch.modules import load as load
 from hpcai.torch.modules import model as model
-from hpcai.torch.start import register
+from hpcai.torch.start import keep_freed, register
 from hpcai.torch.symmetric import symmetric_empty as symmetric_empty
 
 register()

@@ -12,18 +12,80 @@ from datetime import timedelta
 from typing import Any
 
 import torch
+import torch.distributed as dist
+from torch._C._dynamo import eval_frame
 from torch.distributed import ReduceOp, Work
 
 from hpcai.comm import background
 from hpcai.comm.communicator import Communicator
 from hpcai.torch import background as beside
 from hpcai.torch import folds
-from hpcai.torch.identity import Identity
-from hpcai.torch.mail import TO_ALL, Mail
 from hpcai.torch.meeting import monitored_barrier
 from hpcai.torch.tensors import array, check, check_number, flat, plain, same_layout, spread
-from hpcai.torch.untraced import CALLED_BY_TORCH, untraced
-from hpcai.torch.work import NOTHING, Done
+from hpcai.torch.work import NOTHING, TO_ALL, Done, Mail
+
+# Methods that compiled programs call as they are: torch.compile does not look into them.
+
+
+CALLED_BY_TORCH = (
+    "allreduce",
+    "allreduce_coalesced",
+    "broadcast",
+    "allgather",
+    "all_gather_single_coalesced",
+    "reduce_scatter",
+    "reduce_scatter_single_coalesced",
+    "all_to_all_single",
+    "barrier",
+    "send",
+    "recv",
+)
+"""The methods of a process group that PyTorch's own C++ calls, also within compiled programs."""
+
+
+def untraced(method: Any) -> None:
+    """As torch.compiler.disable, which takes seconds to import: mark a method, and what it calls, to run as it is."""
+    taken: Any = eval_frame
+    if hasattr(taken, "set_code_exec_strategy"):  # earlier versions of PyTorch
+        skip = taken._FrameAction.SKIP
+        taken.set_code_exec_strategy(method.__code__, taken._FrameExecStrategy(skip, skip))
+
+
+# By what PyTorch knows a process group: its backend, name, description and store.
+
+
+class Identity(dist.ProcessGroup):
+    """A process group that makes no calls."""
+
+    def __init__(self, rank: int, size: int, store: Any):
+        super().__init__(rank, size)
+        self._store = store
+        self._name = self._description = ""
+
+    def getBackendName(self) -> str:
+        """The name by which the backend is registered."""
+        return "hpcai"
+
+    def setGroupName(self, name: str) -> None:
+        """Keep the name by which compiled programs find the group."""
+        self._name = name
+
+    def getGroupName(self) -> str:
+        """That name."""
+        return self._name
+
+    def setGroupDesc(self, description: str) -> None:
+        """Keep what the program calls the group."""
+        self._description = description
+
+    def getGroupDesc(self) -> str:
+        """That text."""
+        return self._description
+
+    def get_group_store(self) -> Any:
+        """The store of the group."""
+        return self._store
+
 
 Tensors = Sequence[torch.Tensor]
 

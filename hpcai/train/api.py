@@ -20,9 +20,8 @@ from hpcai.comm import job
 from hpcai.comm.communicator import Communicator
 from hpcai.core import arena, files
 from hpcai.core.xp import Array
-from hpcai.data.arrays import require_scale
+from hpcai.data.arrays import as_samples, is_frame, require_same, require_scale
 from hpcai.data.dataset import Dataset
-from hpcai.data.given import as_samples, is_frame, require_same
 from hpcai.data.table.apply import of_frame, said_of
 from hpcai.data.targets import decoded
 from hpcai.errors import CheckpointError, HpcaiError, RankFailed, StallError, UsageError

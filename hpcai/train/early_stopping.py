@@ -10,8 +10,9 @@ from typing import Any
 
 from hpcai.checkpoint import naming
 from hpcai.checkpoint.retention import Retention
+from hpcai.core.text import counted
 from hpcai.data.dataset import Dataset
-from hpcai.errors import UsageError, counted
+from hpcai.errors import UsageError
 from hpcai.nn.models import Model
 from hpcai.train.history import Progress
 from hpcai.train.options.options import Options

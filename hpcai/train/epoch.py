@@ -3,18 +3,31 @@
 from __future__ import annotations
 
 import contextlib
+import math
 from time import perf_counter
-from typing import Any
+from typing import Any, NamedTuple
 
-from hpcai.checkpoint import shards
-from hpcai.core.xp import to_host
+import numpy as np
+
+from hpcai.checkpoint import format, naming, shards
+from hpcai.comm.communicator import Communicator
+from hpcai.core.xp import namespace, to_host, to_library
+from hpcai.data import sharding
+from hpcai.data.dataset import Dataset, take
 from hpcai.errors import RankMismatch
+from hpcai.inference.metrics import MOST_LISTED, Figures, by_class, in_units
+from hpcai.parallel import schedules
+from hpcai.parallel.pipeline import MicroBatch
 from hpcai.strategies.sharded import Sharded, weight_norm
 from hpcai.strategies.strategy import part
-from hpcai.train import early_stopping, signals, votes
+from hpcai.train import early_stopping, sampling, signals
 from hpcai.train.checkpoints import resume
-from hpcai.train.evaluation import evaluate
-from hpcai.train.run import Run
+from hpcai.train.history import Evaluation
+from hpcai.train.options.options import Options
+from hpcai.train.replica import Replica
+from hpcai.train.reporting import trace
+from hpcai.train.run import Run, room
+from hpcai.train.setup import data
 
 
 def between(run: Run) -> None:
@@ -27,9 +40,9 @@ def between(run: Run) -> None:
     with run.replica.together():
         run.saver.heard(run.counted)
         run.reporter.checkpointed(run.saver.durable)
-        if run.counted[votes.COMPARE]:
+        if run.counted[signals.COMPARE]:
             run.reporter.compare()
-        run.replica.votes[votes.COMPARE] = run.comm.rank == 0 and run.reporter.comparing.due < perf_counter()
+        run.replica.votes[signals.COMPARE] = run.comm.rank == 0 and run.reporter.comparing.due < perf_counter()
         with run.replica.agreed() if due else contextlib.nullcontext():
             _do(run)
 
@@ -95,3 +108,102 @@ def _require_alike(run: Run) -> None:
 def _close_epoch(run: Run, record: dict[str, Any]) -> None:
     run.progress.close_epoch(record)
     run.reporter.epoch(record)
+
+
+# The end of a run: its last figures, its files, and what `fit` returns of it.
+
+
+class Ended(NamedTuple):
+    """The results of a run that has ended, on one rank.
+
+    checkpoint: the path of the last checkpoint; digest: of its manifest; comm: of the ranks that continue with their program.
+    """
+
+    summary: dict[str, Any]
+    history: list[dict[str, Any]]
+    checkpoint: str
+    digest: str
+    dataset: Dataset
+    options: Options
+    comm: Communicator
+
+
+def finish(run: Run) -> Ended:
+    """Write and print the results of the whole run. Collective."""
+    options = run.options
+    run.reporter.settle()
+    timelines = trace.gather(run.replica)
+    with run.replica.agreed():
+        text = ""
+        if count := options.sample_bytes:
+            text = sampling.sample(run.replica, options.context, count, options.seed, data.tokens_of(options))
+        figures = _figures(run) | _best(run)
+    last = run.saver.place.path(naming.name_of(run.progress.step))
+    summary, digest = run.comm.on_root(lambda: (run.reporter.finish(timelines, text, figures), format.digest(last)))
+    return Ended(summary, run.progress.history, last, digest, run.dataset, run.options, run.comm)
+
+
+def _figures(run: Run) -> dict[str, Any]:
+    """Return the last evaluation's figures of single classes or outputs, for the summary. Collective."""
+    if run.evaluated is None and not run.dataset.context:  # no step was left, or the ranks have changed since
+        run.evaluated = evaluate(run.replica, run.placed)
+    if (found := run.evaluated) is None:
+        return {}
+    of_outputs = {"outputs": found.outputs[:MOST_LISTED]} if len(found.outputs) > 1 else {}
+    total = None if found.counts is None else run.comm.allreduce(found.counts.copy())
+    return by_class(total, run.dataset.class_names) | of_outputs
+
+
+def _best(run: Run) -> dict[str, Any]:
+    """Return the summary's entries about the best epoch and an early end. Collective."""
+    progress, options = run.progress, run.options
+    found: dict[str, Any] = {}
+    if progress.best is not None and early_stopping.metric(options, run.dataset.validates):
+        found["best"] = dict(progress.best)
+        if options.keep_best is not None:
+            step = progress.best["step"]
+            found["best"]["checkpoint"] = run.comm.on_root(lambda: early_stopping.checkpoint(run.saver.retention, step))
+    if early_stopping.waits_in_vain(progress, options):
+        found["stopped_early"] = early_stopping.stopped(progress)
+    return found
+
+
+# Evaluation of the model on samples that it is not trained on.
+
+
+EVALUATION_BATCH = 1024
+"""How many samples a rank evaluates at a time; for text, how many targets (fewer samples)."""
+
+MOST_NUMBERS = 1 << 22
+"""The limit for the numbers of these samples, and for their scores: sparse samples become as long as the longest of them, and a
+score for each of many classes takes more memory than the sample.
+"""
+
+
+def evaluate(replica: Replica, dataset: Dataset) -> Evaluation:
+    """Evaluate the model on the test samples, which are divided among data-parallel ranks. Collective."""
+    mesh, n = replica.mesh, dataset.test_samples
+    numbers = max(math.prod(dataset.shape), dataset.outputs * dataset.targets_a_sample)
+    most = max(1, min(EVALUATION_BATCH // dataset.targets_a_sample, MOST_NUMBERS // numbers))
+    index = sharding.shard(namespace(dataset.x_test).arange(n), mesh.dp.rank, mesh.dp.size, shares=replica.shares)
+    rounds = -(-max(mesh.dp.allgather_object(len(index))) // most)
+    rows, sums, figures = room(dataset, most, replica), np.zeros(2), Figures(replica.whole, dataset.classes, dataset.context)
+    # All micro-batches at once would keep all their inputs in memory. Twice as many as there are stages keep a pipeline busy.
+    depth = 2 * mesh.pp.size if mesh.pp.size > 1 else 1
+    for start in range(0, rounds, depth):
+        micros = []
+        for one in range(start, min(start + depth, rounds)):
+            x, target = take(dataset, index[one * most : (one + 1) * most], rows, train=False)
+            x, target = (to_library(some, namespace(replica.params)) for some in (x, target))
+            micros.append(MicroBatch(x.copy() if depth > 1 else x, target, 0))
+        plan = schedules.forwards(mesh.pp.size, len(micros), replica.chunks)
+        sums += [float(one) for one in replica.evaluation.run(plan, micros, replica.weights, None, 0.0, None, seen=figures.add)]
+    sums = np.concatenate([sums, figures.weight]) * (mesh.tp.rank == 0)
+    mesh.world.allreduce(sums)
+    targets = n * dataset.targets_a_sample
+    weight = float(sums[2]) if len(figures.weight) else targets
+    quantities, outputs = dict[str, float | None](), list[dict[str, float | None]]()
+    if not dataset.classes and figures.predicts:
+        quantities, outputs = in_units(mesh.world.allgather_object(figures.quantities), dataset.target_unit)
+    accuracy = float(sums[1]) / targets if dataset.classes and replica.whole.loss.counts else None
+    return Evaluation(float(sums[0]) / weight if weight else 0.0, accuracy, quantities, outputs, figures.counts)

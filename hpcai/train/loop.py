@@ -24,8 +24,7 @@ from hpcai.train.checkpoints import resume
 from hpcai.train.checkpoints.lock import Locks
 from hpcai.train.checkpoints.saving import Saver, on_root_beside
 from hpcai.train.elastic import newcomers, recover, spares
-from hpcai.train.ended import Ended, finish
-from hpcai.train.epoch import between
+from hpcai.train.epoch import Ended, between, finish
 from hpcai.train.history import Progress
 from hpcai.train.options import own_name
 from hpcai.train.options.options import Options

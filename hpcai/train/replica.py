@@ -21,11 +21,10 @@ from hpcai.nn.models import Model
 from hpcai.ops import blas
 from hpcai.parallel import stages as parallel_stages
 from hpcai.parallel import tensor, zero
-from hpcai.parallel.division import Cut
 from hpcai.parallel.mesh import Mesh
 from hpcai.parallel.pipeline import Pipeline
 from hpcai.parallel.schedules import Plan
-from hpcai.parallel.stages import TiedParameter
+from hpcai.parallel.stages import Cut, TiedParameter
 from hpcai.parallel.zero import ShardedGradients, WholeGradients
 from hpcai.strategies.decentralised.push_sum import PushSum
 from hpcai.strategies.decentralised.replicas import Apart
@@ -40,13 +39,12 @@ from hpcai.strategies.wrappers.pruned import pruned
 from hpcai.strategies.wrappers.redundant import redundant
 from hpcai.strategies.wrappers.reproducible import reproducible
 from hpcai.strategies.wrappers.tied import tied
-from hpcai.train import votes
 from hpcai.train.balance import Balance
 from hpcai.train.builders import device, parts, teacher, user_objects
 from hpcai.train.options import own_name
 from hpcai.train.options.options import Options
-from hpcai.train.state.snapshot import Snapshot
-from hpcai.train.state.undo import Undo
+from hpcai.train.signals import no_votes
+from hpcai.train.state.snapshot import Snapshot, Undo
 
 BUCKET_BYTES = 25 << 20
 OVERLAPPED_BUCKET_BYTES = 1 << 20
@@ -92,7 +90,7 @@ class Replica:
     encoding: dict[str, Any] | None = None
     contents: Contents | None = None
     inputs: dict[str, Any] = field(default_factory=dict)
-    votes: Array = field(default_factory=votes.none)
+    votes: Array = field(default_factory=no_votes)
     decided: Decided = None
     updated: bool = False
     update_s: float = 0.0

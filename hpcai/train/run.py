@@ -15,12 +15,11 @@ from hpcai.core.xp import Array, namespace, to_library
 from hpcai.data import sharding
 from hpcai.data.dataset import Dataset, take
 from hpcai.optim.schedules import Schedule
-from hpcai.train import votes
+from hpcai.train import signals
 from hpcai.train.builders import device
 from hpcai.train.checkpoints.saving import Saver
-from hpcai.train.history import Progress
+from hpcai.train.history import Alone, Evaluation, Progress, Report
 from hpcai.train.options.options import Options
-from hpcai.train.outcome import Alone, Evaluation, Report
 from hpcai.train.replica import Replica
 from hpcai.train.reporting.reporter import Reporter
 
@@ -49,7 +48,7 @@ class Run:
     saver: Saver
     written: int
     """The step of the last checkpoint."""
-    counted: Array = field(default_factory=votes.none)
+    counted: Array = field(default_factory=signals.no_votes)
     """The sums of all ranks' votes in the last step."""
     lost: list[int] = field(default_factory=list)
     """The ranks that failed before the last recovery."""
@@ -122,7 +121,7 @@ class Run:
             update_s = self.replica.update_s
             if (samples_s := outcome.step_s - outcome.comm_s - update_s) > 0:  # unknown of a step in which a rank failed
                 balance.measured(samples_s + self.taken_s, update_s, outcome.targets)
-            if balance.heard(outcome.votes[votes.COUNT :].tolist()):
+            if balance.heard(outcome.votes[signals.COUNT :].tolist()):
                 self.allocate()
         self.reporter.step(self.progress.step, self.schedule(self.progress.step - 1), outcome)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from hpcai.core.xp import Array, namespace, to_host, to_library
-from hpcai.data.tokens import Tokens
+from hpcai.data.text import Tokens
 from hpcai.ops import random
 from hpcai.parallel import schedules
 from hpcai.train.replica import Replica

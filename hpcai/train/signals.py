@@ -11,10 +11,11 @@ import signal
 import sys
 from collections.abc import Iterator, Sequence
 
+import numpy as np
+
 from hpcai.comm.handlers import handling
 from hpcai.core.xp import Array
 from hpcai.errors import Leave
-from hpcai.train import votes
 
 REQUEUE, INTERRUPTED = 85, 130
 """Exit codes: the job asks for a restart; the job was ended by Ctrl-C."""
@@ -40,12 +41,12 @@ def cast_into(cast: Array, names: Sequence[str], speaks: bool) -> Iterator[None]
     """
 
     def leave(number: int, frame: object) -> None:
-        cast[votes.LEAVE] = 1
+        cast[LEAVE] = 1
 
     def interrupt(number: int, frame: object) -> None:
-        if cast[votes.INTERRUPT]:
+        if cast[INTERRUPT]:
             raise KeyboardInterrupt
-        cast[votes.INTERRUPT] = 1
+        cast[INTERRUPT] = 1
         if speaks:
             print("hpcai: leaving after this step; Ctrl-C again leaves at once", file=sys.stderr, flush=True)
 
@@ -62,13 +63,35 @@ def _numbers(names: Sequence[str]) -> list[int]:
 def check(counted: Array, step: int, written: bool = True) -> Leave | None:
     """Return how the run ends after step `step` by all ranks' votes; None if it continues. written: whether the checkpoint is."""
     how = "with a checkpoint" if written else "without a checkpoint of it, which could not be written"
-    if counted[votes.INTERRUPT]:
+    if counted[INTERRUPT]:
         return Leave(
             f"interrupted: left after step {step:,} {how}; --resume auto continues from the last checkpoint", INTERRUPTED
         )
-    if counted[votes.LEAVE]:
+    if counted[LEAVE]:
         return Leave(
             f"asked to leave: left after step {step:,} {how}; exit code {REQUEUE} asks for a restart with --resume auto",
             REQUEUE,
         )
     return None
+
+
+# Decisions that all ranks make together at the end of a step. Votes need no extra message: they are summed with the loss.
+#
+# Each rank sets its votes before a step, and every rank finds the sums in the step's report. So in the same step all ranks learn
+# that a rank received a signal, or that all have written their shards of a checkpoint.
+
+
+COUNT = 6
+LEAVE, INTERRUPT, WRITTEN, FAILED, COMMITTED, COMPARE = range(COUNT)
+"""Positions in the array of votes. LEAVE, INTERRUPT: a signal, or Ctrl-C, asked this rank to leave. WRITTEN: this rank's shard of
+the checkpoint is on disk. FAILED: it could not be written. COMMITTED: rank 0 has committed the checkpoint. COMPARE: rank
+0 asks all for their figures (see report/comparing.py).
+"""
+
+OF_CHECKPOINTS = [WRITTEN, FAILED, COMMITTED]
+"""The votes about one checkpoint, which are reset before the next checkpoint."""
+
+
+def no_votes() -> Array:
+    """Return an array of votes, none of them cast."""
+    return np.zeros(COUNT)

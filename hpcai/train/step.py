@@ -17,7 +17,7 @@ from hpcai.parallel.pipeline import MicroBatch
 from hpcai.parallel.zero import GatheredParameters
 from hpcai.strategies.strategy import Totals
 from hpcai.train import grains
-from hpcai.train.outcome import Report
+from hpcai.train.history import Report
 from hpcai.train.replica import Replica
 
 

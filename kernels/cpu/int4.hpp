@@ -4,7 +4,7 @@
 // every instruction set gives the same bits; sums of groups are f32, in their order. Few rows take as long as memory needs for the
 // matrix, which is never written out in f32.
 //
-// Packed (ops/int4_reference.py): panels of 16 columns, of which each group has 16 scales, then 64 bytes for each 8 inputs: two words of
+// Packed (ops/reference/packed.py): panels of 16 columns, of which each group has 16 scales, then 64 bytes for each 8 inputs: two words of
 // 16 bits for each column, one of the even and one of the odd inputs. A word has four levels plus 8, the first in its low bits.
 #pragma once
 #include "levels.hpp"

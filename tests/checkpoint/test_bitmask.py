@@ -6,7 +6,7 @@ import shutil
 import numpy as np
 import pytest
 
-from hpcai.checkpoint import bitmask, format, weights
+from hpcai.checkpoint import format, shards, weights
 from hpcai.checkpoint.shards import ShardBuffer, checksum
 from hpcai.core.xp import bfloat16
 from hpcai.errors import CheckpointError
@@ -27,14 +27,14 @@ def test_elements_come_back_bit_for_bit(dtype, size):
         values = np.where(rng.random(size) < left, rng.integers(-9, 9, size), 0).astype(dtype)
         if values.dtype.kind != "i":
             values[rng.integers(size)] = rng.choice([-0.0, np.nan, -np.inf])
-        found = bitmask.packed(values)
+        found = shards.packed(values)
         if found is None:
             assert size < 64 or left == 0.5
             continue
         content, count = found
-        assert content.nbytes == bitmask.nbytes(size, values.itemsize, count) < values.nbytes
+        assert content.nbytes == shards.nbytes(size, values.itemsize, count) < values.nbytes
         assert content.nbytes % values.itemsize == 0
-        back = bitmask.unpacked(content.tobytes(), size, values.dtype, count)
+        back = shards.unpacked(content.tobytes(), size, values.dtype, count)
         assert back.dtype == values.dtype
         assert back.tobytes() == values.tobytes()
 
@@ -42,14 +42,14 @@ def test_elements_come_back_bit_for_bit(dtype, size):
 def test_runs_with_few_zeros_stay_as_they_are():
     values = np.ones(6400, np.float32)
     values[:400] = 0
-    assert bitmask.packed(values) is None
+    assert shards.packed(values) is None
     values[:1000] = 0
-    assert bitmask.packed(values) is not None
+    assert shards.packed(values) is not None
 
 
 def test_one_element_is_not_taken_for_two():
     with pytest.raises(ValueError):
-        bitmask.unpacked(np.float32(1).tobytes() + bytes([3, 0, 0, 0]), 8, np.dtype(np.float32), 1)
+        shards.unpacked(np.float32(1).tobytes() + bytes([3, 0, 0, 0]), 8, np.dtype(np.float32), 1)
 
 
 FLAGS = ["--hidden", "64", "--optimizer", "adam", "--prune", "0.9", "--prune-end", "2", "--prune-every", "1"]

@@ -212,13 +212,13 @@ def test_the_same_mesh_goes_on_bit_for_bit_with_all_that_it_remembers(tmp_path, 
     cut = format.read(resume.newest(tmp_path / "one"))[1].meta["cut"]
     spans = [slice(*span) for span in cut] if cut else []
     with monkeypatch.context() as same:  # both runs cut alike, however long layers take here
-        same.setattr(stages, "cut", lambda costs, count: spans)
+        same.setattr(stages, "balanced_cut", lambda costs, count: spans)
         train(ranks, options(tmp_path, *flags, "--steps", "3", run="two"))
     if cut:  # going on, the measurement would cut otherwise
         count, layers = len(spans), spans[-1].stop
         early = [*(slice(i, i + 1) for i in range(count - 1)), slice(count - 1, layers)]
         late = [slice(0, layers - count + 1), *(slice(i, i + 1) for i in range(layers - count + 1, layers))]
-        monkeypatch.setattr(stages, "cut", lambda costs, count: late if spans == early else early)
+        monkeypatch.setattr(stages, "balanced_cut", lambda costs, count: late if spans == early else early)
     train(ranks, options(tmp_path, *flags, "--resume", "auto", run="two"))
     one, two = final(tmp_path, "one"), final(tmp_path, "two")
     assert one.keys() == two.keys()

@@ -19,8 +19,9 @@ import pytest
 
 from hpcai.comm import threads
 from hpcai.comm.algorithms import ring
+from hpcai.core.text import counted
 from hpcai.core.xp import DTYPES
-from hpcai.errors import RankMismatch, counted
+from hpcai.errors import RankMismatch
 from tests.comm.late import LateWire
 from tests.laws import OPS, assert_reduced, shares
 

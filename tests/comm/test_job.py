@@ -186,7 +186,7 @@ def hooks(monkeypatch):
     done.closed = []
     monkeypatch.setattr(job, "init", lambda: done.world)
     monkeypatch.setattr(job.library, "load", lambda: SimpleNamespace(COMM_WORLD=comm, Is_finalized=lambda: done.finalized))
-    monkeypatch.setattr(job.door, "shut_all", done.closed.append)
+    monkeypatch.setattr(job.guard, "shut_all", done.closed.append)
     monkeypatch.setattr(deadlines, "last_resort", lambda: done.order.append("last resort"))
     monkeypatch.setattr(job, "time", SimpleNamespace(sleep=done.naps.append))
     monkeypatch.setattr(job.sys, "excepthook", sys.excepthook)
@@ -307,7 +307,7 @@ def test_a_new_rank_takes_the_wire_of_all(monkeypatch):
     monkeypatch.setattr(deadlines, "deadline", limit)
     monkeypatch.setattr(deadlines, "limited", limit)
     monkeypatch.setattr(job.library, "load", lambda: MPI)
-    monkeypatch.setattr(job.mpi, "MpiWire", lambda comm: ("wire", comm))
+    monkeypatch.setattr(job.transport, "MpiWire", lambda comm: ("wire", comm))
     assert job.merged() == ("wire", "merged")
     assert merged == [True]
     assert limited == [((60.0,), {"code": 0}), (("joining the others", RanksLost.exit_code, 30.0), {})]
@@ -331,7 +331,7 @@ def test_a_start_gives_the_world_and_rank_0_says_what_is_slow(monkeypatch, capsy
     monkeypatch.setattr(job, "_deadline_of_start", contextlib.nullcontext)
     monkeypatch.setattr(job.library, "load", lambda: SimpleNamespace(COMM_WORLD=SimpleNamespace(Dup=lambda: "dup")))
     monkeypatch.setattr(job, "_refuse_singletons", lambda MPI: did.append("singletons"))
-    monkeypatch.setattr(job.mpi, "MpiWire", lambda comm: {"dup": wire}[comm])
+    monkeypatch.setattr(job.transport, "MpiWire", lambda comm: {"dup": wire}[comm])
     monkeypatch.setattr(job, "Communicator", lambda wire: wire)
     monkeypatch.setattr(job.stall, "watch_over", lambda world: did.append("watch"))
     monkeypatch.setattr(job, "_install_hooks", lambda world: did.append("hooks"))

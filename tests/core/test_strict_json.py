@@ -12,9 +12,9 @@ from hpcai.comm import threads
 from hpcai.core import strict_json
 from hpcai.monitor.steps import Metrics
 from hpcai.train import epoch
+from hpcai.train.history import Evaluation
 from hpcai.train.loop import fit
 from hpcai.train.options import parser
-from hpcai.train.outcome import Evaluation
 from hpcai.train.reporting import summary
 
 STRICT = {"parse_constant": lambda word: pytest.fail(f"{word} is not JSON")}

@@ -5,7 +5,7 @@ import pytest
 
 import hpcai
 from hpcai import data
-from hpcai.data import dataset, sources, text, tokens, validation
+from hpcai.data import dataset, sources, text, validation
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 RNG = np.random.default_rng(0)
@@ -162,7 +162,7 @@ def test_a_table_with_all_options_is_measured_on_its_training_rows(tmp_path, imp
 
 def test_bytes_a_token_are_those_of_the_text_for_testing(tmp_path):
     """There each token has two bytes, and before it one."""
-    pairs = tokens.BYTES._replace(encode=lambda text: [97] * len(text.replace("bb", "b")))
+    pairs = text.BYTES._replace(encode=lambda text: [97] * len(text.replace("bb", "b")))
     (tmp_path / "t").write_bytes(b"a" * 900 + b"b" * 100)
     found = text.load(tmp_path / "t", 8, pairs)
     assert (len(found.x_train), len(found.x_test), found.bytes_a_token) == (900, 50, 2.0)

@@ -7,8 +7,8 @@ import pytest
 
 import hpcai
 from hpcai import data
+from hpcai.data.arrays import as_samples, require_same
 from hpcai.data.dataset import constant_score, take
-from hpcai.data.given import as_samples, require_same
 from hpcai.errors import DataError
 from tests.data.frame import Frame
 

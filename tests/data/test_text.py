@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from hpcai.data import dataset, sources, text
-from hpcai.data.tokens import Tokens
+from hpcai.data.text import Tokens
 from hpcai.errors import DataError
 
 TEXT = ("To be, or not to be: that is the question.\n" * 40 + "Être ou ne pas être\n").encode()

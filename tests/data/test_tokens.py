@@ -2,7 +2,7 @@
 
 import pytest
 
-from hpcai.data import text, tokens
+from hpcai.data import text
 from hpcai.errors import CheckpointError, DataError, UsageError
 from hpcai.inference.tokens import tokens as of_model
 
@@ -12,7 +12,7 @@ TEXTS = ["", "plain", "Zürich für 5 €", "日本語と🙂🙂", "a\u0301 \n\
 @pytest.fixture(params=["bytes", "file"])
 def kind(request, tmp_path):
     if request.param == "bytes":
-        return tokens.BYTES
+        return text.BYTES
     tokenizers = pytest.importorskip("tokenizers")
     made = tokenizers.Tokenizer(tokenizers.models.BPE())
     made.pre_tokenizer = tokenizers.pre_tokenizers.ByteLevel(add_prefix_space=False)
@@ -21,7 +21,7 @@ def kind(request, tmp_path):
     made.train_from_iterator(
         TEXTS, tokenizers.trainers.BpeTrainer(initial_alphabet=alphabet, show_progress=False, vocab_size=270)
     )
-    made.save(str(tmp_path / tokens.FILE))
+    made.save(str(tmp_path / text.FILE))
     return of_model(str(tmp_path / "checkpoints" / "step-000000001"), 270)
 
 
@@ -55,7 +55,7 @@ def test_a_text_as_tokens_is_the_whole_text(kind, tmp_path, monkeypatch):
 
 def test_a_text_of_another_encoding_needs_bytes(kind, tmp_path):
     (tmp_path / "t.txt").write_bytes("Zürich ".encode("latin-1") * 100)
-    if kind is tokens.BYTES:
+    if kind is text.BYTES:
         assert len(text.load(tmp_path / "t.txt", 8, kind).x_train) == 630
     else:
         with pytest.raises(DataError, match=r"t\.txt is not UTF-8 .*byte 0xfc in position 1"):
@@ -63,19 +63,19 @@ def test_a_text_of_another_encoding_needs_bytes(kind, tmp_path):
 
 
 def test_a_checkpoint_without_tokenizer_has_bytes(tmp_path):
-    assert of_model(str(tmp_path), 256) is tokens.BYTES
-    assert of_model("s3://bucket/run", 256) is tokens.BYTES
+    assert of_model(str(tmp_path), 256) is text.BYTES
+    assert of_model("s3://bucket/run", 256) is text.BYTES
     with pytest.raises(CheckpointError, match=r"has a model of 270 tokens, and no tokenizer\.json beside it"):
         of_model("s3://bucket/run", 270)
 
 
 def test_text_that_has_no_bytes_becomes_some():
-    assert tokens.BYTES.encode("a\ud800") == (97, 63)
+    assert text.BYTES.encode("a\ud800") == (97, 63)
 
 
 def test_a_file_that_is_no_tokenizer_is_named(tmp_path):
     pytest.importorskip("tokenizers")
-    (tmp_path / tokens.FILE).write_text("{}")
+    (tmp_path / text.FILE).write_text("{}")
     with pytest.raises(CheckpointError, match=r"tokenizer\.json is not a tokenizer"):
         of_model(str(tmp_path), 256)
 
@@ -93,10 +93,10 @@ def test_the_settings_of_a_tokenizer_change_no_text(tmp_path, monkeypatch):
     made.post_processor = tokenizers.processors.TemplateProcessing(single="<s> $A </s>", special_tokens=[("<s>", 0), ("</s>", 1)])
     made.enable_truncation(4)
     made.enable_padding(length=9)
-    known = tokens.of_content(made.to_str().encode(), tokens.FILE)
+    known = text.of_content(made.to_str().encode(), text.FILE)
     with pytest.raises(CheckpointError, match="post_processor names tokens that it has not"):
-        tokens.of_content(
-            made.to_str().replace('"id":"<s>"', '"id":"<t>"').replace('"id": "<s>"', '"id": "<t>"').encode(), tokens.FILE
+        text.of_content(
+            made.to_str().replace('"id":"<s>"', '"id":"<t>"').replace('"id": "<s>"', '"id": "<t>"').encode(), text.FILE
         )
     assert len({known.encode("to be or not") for _ in range(20)}) == 1
     assert known.prompt("to be") == (0, *known.encode("to be"))
@@ -114,7 +114,7 @@ def test_a_word_keeps_its_space_after_a_prompt_and_any_bytes_have_a_text():
     made = tokenizers.Tokenizer(tokenizers.models.BPE(words, [], byte_fallback=True))
     parts = [decoders.Replace("\u2581", " "), decoders.ByteFallback(), decoders.Fuse(), decoders.Strip(" ", 1, 0)]
     made.decoder = decoders.Sequence(parts)
-    known = tokens.of_content(made.to_str().encode(), tokens.FILE)
+    known = text.of_content(made.to_str().encode(), text.FILE)
     assert known.decode([256, 257]) == "to be"
     assert known.decoder([256]).add(257) == " be"
     assert known.decode([256, *"ü".encode(), 257]) == "toü be"
@@ -123,6 +123,6 @@ def test_a_word_keeps_its_space_after_a_prompt_and_any_bytes_have_a_text():
 
 def test_a_text_without_tokens_is_refused():
     tokenizers = pytest.importorskip("tokenizers")
-    known = tokens.of_content(tokenizers.Tokenizer(tokenizers.models.WordLevel({"to": 0})).to_str().encode(), tokens.FILE)
+    known = text.of_content(tokenizers.Tokenizer(tokenizers.models.WordLevel({"to": 0})).to_str().encode(), text.FILE)
     with pytest.raises(UsageError, match=r"tokenizer\.json has no tokens for this text"):
         known.encode("be")

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from hpcai.checkpoint import weights
-from hpcai.data import tokens
+from hpcai.data import text as tokens
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.export import gpt2
 from hpcai.export.__main__ import main

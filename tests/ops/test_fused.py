@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from hpcai import ops
-from hpcai.ops import elementwise, fused
+from hpcai.ops import fused, products
 from hpcai.ops.reference import layers
 
 F = [np.float32, np.float64]
@@ -42,13 +42,13 @@ def test_activations_backward(dtype, verb):
 
 
 def test_relu_lets_nan_pass():
-    assert np.isnan(elementwise.relu_into(np.empty(1), np.array([np.nan])))[0]
+    assert np.isnan(products.relu_into(np.empty(1), np.array([np.nan])))[0]
 
 
 @pytest.mark.parametrize("dtype", F)
 def test_add_bias(dtype):
     y, bias = rng().normal(size=(4, 3)).astype(dtype), rng(1).normal(size=3).astype(dtype)
-    close(elementwise.add_bias_into(y.copy(), bias), layers.add_bias_into(y.copy(), bias), dtype)
+    close(products.add_bias_into(y.copy(), bias), layers.add_bias_into(y.copy(), bias), dtype)
 
 
 @pytest.mark.parametrize("dtype", F)
@@ -96,7 +96,7 @@ def test_weighted_softmax_cross_entropy(dtype, b):
 def test_mean_squared_error(dtype):
     y, target = rng().normal(size=(2, 6, 3))
     y = y.astype(dtype)
-    out = [(dy := np.empty_like(y), *v.mean_squared_error_into(dy, y, target, 0.5)) for v in (elementwise, layers)]
+    out = [(dy := np.empty_like(y), *v.mean_squared_error_into(dy, y, target, 0.5)) for v in (products, layers)]
     close(out[0][0], out[1][0], dtype)
     assert out[0][1] == pytest.approx(out[1][1])
 

@@ -3,7 +3,9 @@
 import numpy as np
 import pytest
 
-from hpcai.ops import int4, int4_reference, native
+from hpcai.ops import native
+from hpcai.ops import packed as int4
+from hpcai.ops.reference import packed as int4_reference
 
 VERBS = [
     pytest.param(int4, id="kernels", marks=pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")),

@@ -3,7 +3,9 @@
 import numpy as np
 import pytest
 
-from hpcai.ops import levels, levels_reference, native
+from hpcai.ops import native
+from hpcai.ops import packed as levels
+from hpcai.ops.reference import packed as levels_reference
 
 VERBS = [
     pytest.param(levels, id="kernels", marks=pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")),

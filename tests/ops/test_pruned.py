@@ -3,11 +3,13 @@
 import numpy as np
 import pytest
 
-from hpcai.ops import native, pruned, pruned_reference
+from hpcai.ops import native
+from hpcai.ops import packed as pruned
+from hpcai.ops.reference import packed
 
 VERBS = [
     pytest.param(pruned, id="kernels", marks=pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")),
-    pytest.param(pruned_reference, id="reference"),
+    pytest.param(packed, id="reference"),
 ]
 
 
@@ -47,7 +49,7 @@ def test_each_weight_is_in_one_step():
     found, first = np.zeros((100, 40), np.float32), 0
     for strip, last in enumerate(ends):
         for i in range(first, last):
-            np.add.at(found, (starts[i] + (places[i] >> pruned_reference.BITS & 7), np.arange(8) + 8 * strip), values[i])
+            np.add.at(found, (starts[i] + (places[i] >> packed.BITS & 7), np.arange(8) + 8 * strip), values[i])
         first = last
     np.testing.assert_array_equal(found[:, :33], weight)
     assert last == len(values) < 100 * 5

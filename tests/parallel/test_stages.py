@@ -14,9 +14,9 @@ def test_the_dearest_stage_is_as_cheap_as_can_be(seed):
     costs, count = rng.random(rng.integers(1, 9)), int(rng.integers(1, 5))
     if len(costs) < count:
         with pytest.raises(UsageError, match="too few for"):
-            stages.cut(costs, count)
+            stages.balanced_cut(costs, count)
         return
-    found = stages.cut(costs, count)
+    found = stages.balanced_cut(costs, count)
     assert [i for span in found for i in range(span.start, span.stop)] == list(range(len(costs)))
     assert all(span.start < span.stop for span in found)
     ways = itertools.combinations(range(1, len(costs)), count - 1)

@@ -3,7 +3,7 @@ import json
 import pytest
 
 from hpcai.errors import CheckpointError, UsageError
-from hpcai.registry import audit, changes
+from hpcai.registry import changes, verifying
 from hpcai.registry.folder import Registry
 
 
@@ -22,10 +22,10 @@ def entry(folder, number):
 def test_a_whole_history_has_all_heads_that_it_ever_had(folder):
     heads = []
     for _ in range(3):
-        heads.append(audit.head(Registry(folder)))
+        heads.append(verifying.head(Registry(folder)))
         changes.require(Registry(folder), "staging", [])
     for head in heads:
-        assert audit.verify(Registry(folder), head) == audit.head(Registry(folder))
+        assert verifying.verify(Registry(folder), head) == verifying.head(Registry(folder))
 
 
 @pytest.mark.parametrize(
@@ -40,21 +40,21 @@ def test_a_whole_history_has_all_heads_that_it_ever_had(folder):
     ],
 )
 def test_changes_of_the_past_are_noticed(folder, change, said):
-    head = audit.head(Registry(folder))
+    head = verifying.head(Registry(folder))
     change(folder)
     with pytest.raises(CheckpointError, match=said):
-        audit.verify(Registry(folder), head)
+        verifying.verify(Registry(folder), head)
 
 
 def test_entries_that_no_writer_of_ours_makes_are_refused(folder):
     last = json.loads(entry(folder, 5).read_text())
-    number, _, hash = audit.head(Registry(folder)).partition(":")
+    number, _, hash = verifying.head(Registry(folder)).partition(":")
     for more in ({"action": "explode"}, {"action": "promote", "name": "none", "version": 1, "stage": "staging"}, {}):
         entry(folder, 6).write_text(json.dumps({"number": int(number) + 1, "previous": hash, "by": last["by"], **more}))
         with pytest.raises(CheckpointError, match="its entry 6 does not fit"):
-            audit.verify(Registry(folder))
+            verifying.verify(Registry(folder))
 
 
 def test_a_head_has_its_form(folder):
     with pytest.raises(UsageError, match="NUMBER:HASH"):
-        audit.verify(Registry(folder), "5")
+        verifying.verify(Registry(folder), "5")

@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from hpcai.registry import audit, changes
+from hpcai.registry import changes, verifying
 from hpcai.registry.folder import Registry
 from tests.command import needs_mpirun, wait_for
 from tests.registry.made import checkpoint
@@ -73,4 +73,4 @@ def test_promotions_and_rollbacks_fail_no_request(tmp_path):
     served = [json.loads(path.read_text()) for path in sorted((tmp_path / "audit/log").iterdir())]
     assert [one["version"] for one in served] == ["ash/1", *["ash/2", "ash/1"] * (len(taken) // 2), "ash/2"]
     assert [bool(one["refused"]) for one in served] == [False] * (len(served) - 1) + [True]
-    audit.verify(Registry(tmp_path / "audit"))
+    verifying.verify(Registry(tmp_path / "audit"))

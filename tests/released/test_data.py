@@ -14,7 +14,7 @@ from hpcai.export.__main__ import main as export
 from hpcai.generate import main as generate
 from hpcai.parallel.mesh import Sizes, mesh
 from hpcai.predict.predictions import predictions
-from hpcai.registry import audit, changes
+from hpcai.registry import changes, verifying
 from hpcai.registry.folder import Registry
 from hpcai.registry.verifying import verified
 from hpcai.report.__main__ import main as report
@@ -88,7 +88,7 @@ def test_a_released_registry_is_read_checked_and_goes_on(folder):
     registry = Registry(folder / "5da87d0/registry/models")
     key = str(folder / "5da87d0/registry/key.pub")
     assert [(str(one), one.stage) for one in registry.read().live()] == [("digits/1", "production"), ("digits/2", "candidate")]
-    assert audit.verify(registry).startswith("3:")
+    assert verifying.verify(registry).startswith("3:")
     version, source = verified(registry, "digits@production", key)
     assert version.figures["test_loss"] == pytest.approx(
         predictions(source.path, "digits", rows="test").summary["test_loss"], rel=1e-3
@@ -100,7 +100,7 @@ def test_a_released_registry_is_read_checked_and_goes_on(folder):
     )
     changes.promote(registry, "digits/2", "archived")
     assert [changes.collect(registry, keep) for keep in (1, 0)] == [[], ["digits/2"]]
-    assert audit.verify(registry).startswith("6:")
+    assert verifying.verify(registry).startswith("6:")
 
 
 def test_old_tables_without_their_data_say_what_to_do_and_a_resumed_run_does_it(folder, capsys):

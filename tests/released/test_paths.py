@@ -61,7 +61,7 @@ def test_the_table_has_only_released_names():
         ("from hpcai.comm import ring", "hpcai.comm.ring is now hpcai.comm.algorithms.ring"),
         ("import hpcai; hpcai.core.xp.namespace", "hpcai.core.xp is now hpcai.core.xp"),
         ("from hpcai.core.xp import *; namespace", "hpcai.core.xp is now hpcai.core.xp"),
-        ("from hpcai.errors import one_line", "hpcai.errors.one_line is now hpcai.core.text.one_line"),
+        ("from hpcai.core.text import one_line", "hpcai.core.text.one_line is now hpcai.core.text.one_line"),
     ],
 )
 def test_the_warning_names_the_new_path_and_the_programs_line(statement, warning):

@@ -13,8 +13,8 @@ from typing import NamedTuple
 import numpy as np
 
 import hpcai
-from hpcai.comm.ending import ending
-from hpcai.data.tokens import BYTES
+from hpcai.comm.command import ending
+from hpcai.data.text import BYTES
 from hpcai.errors import CheckpointError, RankFailed, UsageError
 from hpcai.inference import columns
 from hpcai.inference.row_engine import RowEngine, Rows, tensor

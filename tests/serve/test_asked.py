@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from hpcai.data.tokens import BYTES
+from hpcai.data.text import BYTES
 
 completions, loading, texts = (
     pytest.importorskip(f"hpcai.serve.{name}", exc_type=ImportError) for name in ("completions", "loading", "texts")

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from hpcai.inference import row_engine
 from hpcai.inference.stopping import Stopping
-from hpcai.serve import nesting
+from hpcai.serve import errors
 
 tensors = pytest.importorskip("hpcai.serve.tensors", exc_type=ImportError)
 LETTERS = st.text("ab", max_size=12)
@@ -116,7 +116,7 @@ def test_a_million_mistakes_cost_no_more_than_one(read, body, words):
 
 
 def test_lists_are_counted_but_not_brackets_in_texts():
-    completions, most = importlib.import_module("hpcai.serve.completions"), nesting.MOST_LISTS
+    completions, most = importlib.import_module("hpcai.serve.completions"), errors.MOST_LISTS
     text = '\\"[{\\' * most
     assert completions.read(json.dumps({"model": "m", "prompt": [text, "]"]}).encode()).prompt == [text, "]"]
     for read in (lambda raw: completions.read(raw), lambda raw: tensors.read(raw, None)):

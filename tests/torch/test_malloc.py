@@ -8,7 +8,7 @@ import pytest
 torch = pytest.importorskip("torch")
 
 import hpcai.torch  # noqa: E402, F401
-from hpcai.torch.malloc import SET_BY_USERS  # noqa: E402
+from hpcai.torch.start import SET_BY_USERS  # noqa: E402
 
 MIB = 1 << 18
 """Elements."""

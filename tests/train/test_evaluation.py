@@ -10,7 +10,7 @@ import hpcai
 from hpcai.comm import threads
 from hpcai.nn import memory
 from hpcai.predict import work
-from hpcai.train import api, evaluation
+from hpcai.train import api, epoch
 from hpcai.train.replica import new_replica
 from hpcai.train.setup import data
 from tests.train.test_loop import options
@@ -35,7 +35,7 @@ def peak(call):
 
 
 def test_scores_are_held_for_one_batch(tmp_path, monkeypatch):
-    monkeypatch.setattr(evaluation, "MOST_NUMBERS", CLASSES * BATCH)
+    monkeypatch.setattr(epoch, "MOST_NUMBERS", CLASSES * BATCH)
     monkeypatch.setattr(work, "MOST_SCORES", CLASSES * BATCH)
     monkeypatch.setattr(api, "PREDICTED", BATCH)
     x = np.arange(12 * CLASSES, dtype=np.float32).reshape(-1, 1)
@@ -43,9 +43,9 @@ def test_scores_are_held_for_one_batch(tmp_path, monkeypatch):
     chosen = options(tmp_path, "--data", f"npz:{tmp_path / 'many.npz'}", "--model", "softmax", "--task", "classification")
     dataset, comm = data.load_alone(chosen), threads.alone()
     replica = new_replica(chosen, dataset, comm)
-    evaluation.evaluate(replica, dataset)
+    epoch.evaluate(replica, dataset)
     assert dataset.test_samples == 24 * BATCH
-    assert peak(lambda: evaluation.evaluate(replica, dataset)) < 6 * 4 * CLASSES * BATCH
+    assert peak(lambda: epoch.evaluate(replica, dataset)) < 6 * 4 * CLASSES * BATCH
 
     run = hpcai.fit("softmax", f"npz:{tmp_path / 'many.npz'}", task="classification", steps=1, run_dir=str(tmp_path / "run"))
     found = hpcai.predictions(str(tmp_path / "run"), x, top=2)
@@ -64,7 +64,7 @@ def test_scores_are_held_for_one_batch(tmp_path, monkeypatch):
 def test_figures_of_several_batches_are_those_of_one(tmp_path, monkeypatch, mesh):
     found = []
     for batch in 1 << 20, 70:
-        monkeypatch.setattr(evaluation, "EVALUATION_BATCH", batch)
+        monkeypatch.setattr(epoch, "EVALUATION_BATCH", batch)
         chosen = {"mesh": mesh, "hidden": (16,), "steps": 20, "lr": 0.01, "dtype": "f64", "run_dir": str(tmp_path / f"{batch}")}
         found.append(threads.run(2, lambda comm, chosen=chosen: hpcai.fit("mlp", "digits", comm, **chosen))[0].summary)
     assert found[0]["test_accuracy"] == found[1]["test_accuracy"] > 0.3

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 import hpcai
-from hpcai.data import tokens
+from hpcai.data import text as tokens
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.inference.tokens import tokens as of_model
 from hpcai.train.setup import data

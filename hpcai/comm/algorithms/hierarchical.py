@@ -15,8 +15,7 @@ import numpy as np
 
 from hpcai import ops
 from hpcai.comm.algorithms import ring
-from hpcai.comm.collectives import Group
-from hpcai.comm.protocols import Pending
+from hpcai.comm.protocols import Group, Pending
 from hpcai.core.xp import Array, accumulation_dtype
 
 SHARE_BYTES = 8 * ring.SEGMENT_BYTES

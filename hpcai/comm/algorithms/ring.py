@@ -1,7 +1,7 @@
 """The ring: schedule + fold + wire, as one stream.
 
 A rank sends at each step what it received at the step before, also from the first lap into the second, so an all-reduce is one
-stream without a pause. Connections of a rank to its neighbours carry it byte by byte (see wires/neighbours.py); over them two
+stream without a pause. Connections of a rank to its neighbours carry it byte by byte (see transport/tcp_ring.py); over them two
 ranks exchange whole arrays instead. Messages carry it in segments: a rank folds segment k of one step while segment k+1 is on its
 way, and passes k on at once, so folds overlap with transfers and messages never exceed SEGMENT_BYTES, however long the array.
 """

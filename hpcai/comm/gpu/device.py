@@ -18,10 +18,10 @@ import numpy as np
 from hpcai import ops
 from hpcai.comm import checks
 from hpcai.comm.algorithms import hierarchical, ring, schedule
-from hpcai.comm.collectives import Group
 from hpcai.comm.gpu import direct, mpi_aware, nccl, peers, pinned, streams
 from hpcai.comm.gpu import ring as gpu_ring
 from hpcai.comm.guard import Door
+from hpcai.comm.protocols import Group
 from hpcai.core.xp import Array, accumulation_dtype, copy_into, to_host
 from hpcai.errors import UsageError
 

@@ -25,7 +25,7 @@ from typing import Any
 import numpy as np
 
 from hpcai.comm import background
-from hpcai.comm.launch import cores, host, keyed
+from hpcai.comm.launch import host, keyed
 from hpcai.comm.protocols import Arrival, Pending
 from hpcai.comm.transport.mpi import ulfm
 from hpcai.comm.transport.mpi.requests import AGREEMENT, Owner
@@ -118,7 +118,7 @@ class Neighbours:
 
 
 class Transfer:
-    """A transfer along the ring. `wire`, `what` and `key` are what diagnosis/stacks.py reads of a wait."""
+    """A transfer along the ring. `wire`, `what` and `key` are what watchdog/stacks.py reads of a wait."""
 
     key = None
 
@@ -161,7 +161,7 @@ class Transfer:
         one that is complete on this rank.
         """
         self.wire.progress()
-        if background.computing and not cores.spare_core():
+        if background.computing and not host.spare_core():
             time.sleep(NAP_S)
             return 0.0
         return PROGRESS_S if self.wire.under_way is not None and self.wire.under_way[0] else longest_s

@@ -40,7 +40,7 @@ OWN = ("hpcai watch", "hpcai ask", "hpcai warn")
 VAIN_S = 20.0
 """Seconds for which a rank reports that it has waited in vain: its end may take that long."""
 
-_CALLERS = {"threads.py", "background.py", "alike.py", "ending.py", "command.py"}
+_CALLERS = {"threads.py", "background.py", "alike.py", "command.py"}
 """Files of this package whose functions call the program's own."""
 
 _BLOCKING = {"threading", "queue", "concurrent", "selectors", "asyncio"}

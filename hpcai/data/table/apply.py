@@ -16,10 +16,10 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.core.xp import Array
-from hpcai.data import hashed
 from hpcai.data.files import opened, printable
 from hpcai.data.scaling import FAR, scale_of
 from hpcai.data.table import cells as table_cells
+from hpcai.data.table import features
 from hpcai.data.table.cells import Cells
 from hpcai.data.table.checks import UNREAD
 from hpcai.data.table.plan import Kind, Plan
@@ -166,7 +166,7 @@ def _applied(path: Path, plan: Plan, cells: Cells, encoding: Encoding, label: En
     target = None if label is None else _target(path, cells, label)
     if bits := encoding.get("hash_bits"):
         names = [[column["name"] for column in some] for some in (numbers, texts)]
-        sparse = hashed.cells(z, names[0], cells.codes, cells.values, names[1], bits)
+        sparse = features.hashed_cells(z, names[0], cells.codes, cells.values, names[1], bits)
         return Part(cells.rows, lambda index: (sparse[index], None if target is None else target[index]))
     unseen, places, width = dict[str, list[str]](), list[Array](), len(numbers)
     for column, codes, values in zip(texts, cells.codes, cells.values, strict=False):

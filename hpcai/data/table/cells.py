@@ -16,14 +16,14 @@ from weakref import proxy
 
 import numpy as np
 
+from hpcai.core.text import counted
 from hpcai.core.xp import Array
 from hpcai.data.files import printable
-from hpcai.data.numerals import CODE, is_missing, is_number
 from hpcai.data.table.checks import Checks
-from hpcai.data.table.plan import OtherLabel, Plan
+from hpcai.data.table.plan import CODE, OtherLabel, Plan, is_missing, is_number
 from hpcai.data.table.text import BLOCK, MOST_COLUMNS, Block
 from hpcai.data.targets import EXACT
-from hpcai.errors import DataError, counted
+from hpcai.errors import DataError
 
 _OTHER_SPACE = re.compile(r"[^\S\x00-\x7f]")
 """Spaces beyond ASCII, which numpy takes around a number."""

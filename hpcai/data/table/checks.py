@@ -8,11 +8,10 @@ from typing import NamedTuple, NoReturn
 
 import numpy as np
 
-from hpcai.data.files import quoted
-from hpcai.data.numerals import CODE, WHOLE, is_number, is_spelt, whole
-from hpcai.data.table.plan import OtherLabel, Plan
+from hpcai.core.text import counted, quoted
+from hpcai.data.table.plan import CODE, WHOLE, OtherLabel, Plan, is_number, is_spelt, whole
 from hpcai.data.targets import MOST_NAMED_CLASSES
-from hpcai.errors import DataError, counted
+from hpcai.errors import DataError
 
 _SHOWN = 60
 """How many characters of a cell a message has at most; _NAME is the limit for those of a class or category."""

@@ -2,22 +2,23 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from hpcai.core.memory import available
+from hpcai.core.text import counted, quoted
 from hpcai.core.xp import Array
-from hpcai.data import hashed
-from hpcai.data.files import quoted
-from hpcai.data.numerals import is_number
 from hpcai.data.scaling import FAR, measure
 from hpcai.data.sparse import Rows
 from hpcai.data.table.cells import Cells
+from hpcai.data.table.plan import is_number
 from hpcai.data.targets import shown
-from hpcai.errors import DataError, counted
+from hpcai.errors import DataError
+from hpcai.ops.reference.sparse import packed
 
 MOST_DESCRIBED = 20_000
 """A checkpoint's manifest describes columns if there are at most this many; it does not describe those of a wider table."""
@@ -94,7 +95,7 @@ def hashed_features(cells: Cells, numbers: list[str], texts: list[str], rows: Ro
     encoding, constant, unusual = _scale_into(parts, cells.numbers[:, : len(numbers)], numbers, rows.train, rows.others)
     z[rows.train], z[rows.others] = parts
     coded = cells.codes[: len(texts)]
-    found = hashed.cells(z, numbers, coded, cells.values, texts, bits)
+    found = hashed_cells(z, numbers, coded, cells.values, texts, bits)
     encoding += [{"name": name, "kind": "hashed"} for name in texts]
     distinct = len(numbers) + sum(map(len, cells.values[: len(texts)]))
     used = len(np.unique(found >> 32))
@@ -182,3 +183,42 @@ def _groups(x: Array) -> list[slice]:
     """Return the columns in groups: large enough to be worth a pass, small enough to take little memory."""
     step = max(1, _GROUP // max(1, len(x)))
     return [slice(begin, min(begin + step, x.shape[1])) for begin in range(0, x.shape[1], step)]
+
+
+# Feature hashing: a table's cells as sparse features, however many different values a column has.
+#
+# A column of numbers is one feature, whose value is the standardised number. Each value of a column of categories is a feature
+# that
+# is 1. A feature's number is a hash of its name, so that no list of values is kept, and those that training had not have a
+# feature
+# too. Source: Weinberger et al., ICML 2009, arXiv:0902.2206.
+
+
+MOST_VALUES = 1 << 24
+"""The limit for different values of a column."""
+
+
+def feature(name: str, value: str | None, bits: int) -> int:
+    """Return the feature, below 2**bits, of a column of numbers, or of a value of a column of categories.
+
+    >>> feature("age", None, 20), feature("city", "Bern", 20)
+    (518911, 54566)
+    """
+    text = name if value is None else f"{name}\0{value}"
+    digest = hashlib.blake2b(text.encode("utf-8", "surrogatepass"), digest_size=8).digest()
+    return int.from_bytes(digest, "little") >> (64 - bits)
+
+
+def hashed_cells(
+    z: Array, numbers: Sequence[str], codes: Sequence[Array], values: Sequence[list[str]], texts: Sequence[str], bits: int
+) -> Array:
+    """Return the cells of a table's rows, (rows, columns).
+
+    z: (rows, numbers) standardised numbers; codes, values: of the columns of categories, as in cells.Cells; numbers, texts: the
+    columns' names.
+    """
+    found = np.empty((len(z), len(numbers) + len(texts)), np.int64)
+    found[:, : len(numbers)] = packed(np.broadcast_to([feature(name, None, bits) for name in numbers], z.shape), z)
+    for i, (name, one, known) in enumerate(zip(texts, codes, values, strict=False), start=len(numbers)):
+        found[:, i] = packed(np.array([feature(name, value, bits) for value in known], np.int64)[one], np.ones(len(z)))
+    return found

@@ -13,22 +13,23 @@ from typing import Literal, NamedTuple, TextIO
 import numpy as np
 
 from hpcai.core.memory import available
+from hpcai.core.text import counted, quoted
 from hpcai.core.xp import Array
-from hpcai.data import hashed, sparse
+from hpcai.data import sparse
 from hpcai.data.dataset import Dataset, hold_out
-from hpcai.data.files import opened, quoted
+from hpcai.data.files import opened
 from hpcai.data.npz import load as load_npz  # noqa: F401  which was here
-from hpcai.data.numerals import is_missing, is_number
 from hpcai.data.sparse import Matrix, Rows
 from hpcai.data.table import cells as table_cells
 from hpcai.data.table import features as columns
+from hpcai.data.table import features as hashed
 from hpcai.data.table.cells import Cells
 from hpcai.data.table.features import described, features, in_order, leaks, said_of_missing
-from hpcai.data.table.plan import Kind, OtherLabel, Plan
+from hpcai.data.table.plan import Kind, OtherLabel, Plan, is_missing, is_number
 from hpcai.data.table.text import Block, Header, blocks, decoded, header, listed, plain_name, share_read
 from hpcai.data.targets import MOST_CLASSES, MOST_NAMED_CLASSES, Targets, Task, classes_of, targets
 from hpcai.data.validation import Validation, held_out, split_tests
-from hpcai.errors import DataError, counted
+from hpcai.errors import DataError
 
 MOST_CATEGORIES = 1_000
 """The limit for different values of a column of categories: each value becomes a feature."""

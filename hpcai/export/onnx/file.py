@@ -6,7 +6,7 @@ from functools import partial
 
 from hpcai.checkpoint.weights import Weights
 from hpcai.errors import UsageError
-from hpcai.export.onnx import gpt, parity, rows, samples, sparse
+from hpcai.export.onnx import gpt, parameters, parity, rows, samples
 from hpcai.export.onnx.graph import Graph
 from hpcai.inference.model import restore
 from hpcai.inference.scores import labels
@@ -34,7 +34,7 @@ def content(weights: Weights, cached: bool = False) -> bytes:
     else:
         encoding = restored.encoding
         sparsely = bool(encoding["features"])
-        y = sparse.scores(graph, weights) if sparsely else rows.scores(graph, weights, samples.read(graph, encoding))
+        y = parameters.scores(graph, weights) if sparsely else rows.scores(graph, weights, samples.read(graph, encoding))
         samples.write(graph, encoding, y)
     about = {"digest": restored.digest} | ({} if model == "gpt" else {"labels": labels(restored)})
     made = graph.content(about)

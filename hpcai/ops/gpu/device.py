@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import importlib
 from collections.abc import Callable, Sequence
 from importlib import import_module
 from typing import Any
 
 import numpy as np
 
+from hpcai.core.text import counted, one_line
 from hpcai.core.xp import Array, namespace
-from hpcai.errors import UsageError, counted, one_line
+from hpcai.errors import UsageError
 from hpcai.ops.shapes import Rule, described
 
 PEER_ACCESS_ALREADY_ENABLED = 704
@@ -153,3 +155,15 @@ def describe(xp: Any) -> str:
     device = xp.cuda.Device()
     name = xp.cuda.runtime.getDeviceProperties(device.id)["name"].decode()
     return f"{name}, device {device.id} of {counted(xp.cuda.runtime.getDeviceCount(), 'device')}"
+
+
+# The fold of all ranks' arrays on a device. On CPUs kernels do it, which know where the arrays lie (hpcai/fold_ranks.hpp).
+
+
+def fold_ranks_into(targets: Sequence[Array], sources: Sequence[Array], op: str, divisor: int) -> None:
+    """Each of targets = (sources[0] OP sources[1] OP ...) / divisor, in this order.
+
+    Arrays have one dimension, one length and one dtype, and may be the same ones. 16-bit values are folded in f32 and rounded
+    once. Cost: reads each source and writes each target once.
+    """
+    importlib.import_module("hpcai.ops.gpu.dispatch").KERNELS["fold_ranks_into"](targets, sources, op, divisor)

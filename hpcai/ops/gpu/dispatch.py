@@ -14,12 +14,11 @@ import numpy as np
 from cupyx.scipy import special
 
 from hpcai.core.xp import Array
-from hpcai.ops import integers_reference, sequence_reference
 from hpcai.ops.gpu import layer_launches
 from hpcai.ops.gpu.launches import KERNELS
 from hpcai.ops.reference import codecs, layers, rows
 
-SPECIFICATIONS = (layers, codecs, integers_reference, rows, sequence_reference)
+SPECIFICATIONS = (layers, codecs, codecs, rows, rows)
 
 library, erf = cupy, special.erf
 

@@ -43,3 +43,136 @@ def paged_attention_into(y, keys, values, x, slots, positions, tables):
         p = np.exp(scores - scores.max(1, keepdims=True))
         out[...] = ((p / p.sum(1, keepdims=True))[..., None] * seen_values).sum(1).reshape(-1)
     return y
+
+
+# Reference implementations of the verbs of int4.py, on numpy's arrays; see reference.py. Kernels give the same bits.
+
+
+SMALLEST = np.finfo(np.float32).tiny
+"""The smallest scale of inputs."""
+
+
+def pack_int4_into(packed, levels, scales, group):
+    """packed = the matrix, in panels of 16 columns: of each group 16 scales, then the levels.
+
+    Levels are stored plus 8, two in a byte. Each 8 inputs of a column are 4 bytes: inputs 0 and 2, 4 and 6, 1 and 3, 5 and 7, the
+    first of a pair in the low bits.
+    """
+    (panels, groups, _), (k, n) = packed.shape, levels.shape
+    whole = np.full((groups * group, panels * 16), 8, np.uint8)
+    whole[:k, :n] += levels.view(np.uint8)
+    parts = whole.reshape(groups, group // 8, 2, 2, 2, panels, 16).transpose(5, 0, 1, 6, 4, 2, 3)
+    packed[:, :, 64:] = (parts[..., 0] | parts[..., 1] << 4).reshape(panels, groups, -1)
+    padded = np.zeros((groups, panels * 16), np.float32)
+    padded[:, :n] = scales
+    packed[:, :, :64] = np.ascontiguousarray(padded.reshape(groups, panels, 16).transpose(1, 0, 2)).view(np.uint8)
+    return packed
+
+
+def _unpacked(packed, group):
+    """Return the levels (groups, group, columns), as f64, and the scales (groups, columns)."""
+    panels, groups, _ = packed.shape
+    pairs = packed[:, :, 64:].reshape(panels, groups, group // 8, 16, 2, 2)
+    levels = np.stack([pairs & 15, pairs >> 4], -1).transpose(1, 2, 5, 6, 4, 0, 3).reshape(groups, group, -1)
+    scales = np.ascontiguousarray(packed[:, :, :64]).view(np.float32)
+    return levels.astype(np.float64) - 8, scales.transpose(1, 0, 2).reshape(groups, -1)
+
+
+def int4_product_into(out, x, packed, group, bias=None):
+    """out = x weight + bias. The inputs of a group become whole numbers of 16 bits, so that its sums are exact."""
+    levels, scales = _unpacked(packed, group)
+    out[...] = 0
+    for i in range(len(levels)):
+        inputs = x[:, i * group : (i + 1) * group]
+        top = np.abs(inputs).max(1, keepdims=True)
+        scale = np.where(np.isfinite(top), np.maximum(top / np.float32(32767), SMALLEST), np.float32(np.nan))
+        whole = np.rint(np.where(np.isfinite(top), inputs, 0) / np.where(np.isfinite(top), scale, np.float32(1)))
+        sums = whole.astype(np.float64) @ levels[i, : inputs.shape[1], : out.shape[1]]
+        out += sums.astype(np.float32) * (scale * scales[i, : out.shape[1]])
+    if bias is not None:
+        out += bias
+    return out
+
+
+# Reference implementations of the verbs of levels.py, on numpy's arrays; see reference.py. Kernels give the same bits.
+
+
+def round_to_levels(x, scale, zero):
+    """Return x as levels from 0 to 255, as ONNX's QuantizeLinear: x / scale, rounded to even, plus zero. NaN becomes 0."""
+    with np.errstate(over="ignore"):
+        levels = np.rint(x / np.float32(scale)) + np.float32(zero)
+    return np.fmin(np.fmax(levels, 0), 255).astype(np.uint8)
+
+
+def pack_levels_into(packed, weight):
+    """packed = weight, row after row."""
+    packed[: weight.size] = weight.reshape(-1).view(np.uint8)
+    return packed
+
+
+def level_product_into(out, x, packed, scales, scale, zero, bias=None):
+    """out = (levels of x - zero) weight, an exact sum of whole numbers, times both scales, + bias."""
+    weight = packed[: x.shape[1] * out.shape[1]].view(np.int8).reshape(x.shape[1], out.shape[1])
+    sums = (round_to_levels(x, scale, zero).astype(np.float64) - zero) @ weight
+    out[...] = sums.astype(np.float32) * (np.float32(scale) * scales)
+    if bias is not None:
+        out += bias
+    return out
+
+
+# Reference implementations of the verbs of pruned.py, on numpy's arrays; see reference.py.
+
+
+STRIP = 8
+"""The columns that take a step together, and the inputs among which each of them has one."""
+
+BITS = np.arange(0, 3 * STRIP, 3, dtype=np.int32)
+"""Where the place of each column's input begins in the number of a step."""
+
+
+def pack_pruned(weight):
+    """Return (ends, starts, places, values) of a matrix (k, n) that is mostly zero, k >= 8: the strips' last steps, and of each
+    step its first input, the places of its 8 inputs from there (3 bits each), and its 8 weights.
+
+    All strips of 8 columns go down the rows at the same time. A step begins at the first input for which a column of its strip
+    still has a weight; columns that have none among the next 8 inputs add 0 times the first of them.
+    """
+    k, n = weight.shape
+    whole = np.zeros((k + 1, -(-n // STRIP) * STRIP), np.float32)
+    whole[:k, :n] = weight
+    columns, rows = np.nonzero(whole.T)
+    rows = np.append(rows, k).astype(np.int32)
+    following = np.searchsorted(columns, np.arange(whole.shape[1] + 1))
+    at, end = following[:-1].reshape(-1, STRIP), following[1:].reshape(-1, STRIP)
+    numbers, steps = np.arange(whole.shape[1]).reshape(-1, STRIP), []
+    while True:
+        row = np.where(at < end, rows[at], k)
+        start = np.minimum(row.min(1), k - STRIP)[:, None]
+        has = row < np.minimum(start + STRIP, k)
+        strips = np.flatnonzero(has.any(1))
+        if not len(strips):
+            break
+        place, value = np.where(has, row - start, 0), np.where(has, whole[row, numbers], 0)
+        steps.append((strips, start[strips, 0], place[strips], value[strips]))
+        at = at + has
+    if not steps:
+        steps = [(np.zeros(0, int), np.zeros(0, int), np.zeros((0, STRIP)), np.zeros((0, STRIP)))]
+    strips, starts, places, values = (np.concatenate(parts) for parts in zip(*steps, strict=True))
+    order = np.argsort(strips, kind="stable")
+    ends = np.bincount(strips, minlength=len(numbers)).cumsum()
+    return (
+        ends,
+        starts[order].astype(np.int32),
+        (places[order].astype(np.int32) << BITS).sum(1, dtype=np.int32),
+        values[order].astype(np.float32),
+    )
+
+
+def pruned_product_into(out, x, ends, starts, places, values, bias=None):
+    """out = x weight + bias."""
+    out[...] = 0 if bias is None else bias
+    for strip, (first, last) in enumerate(zip([0, *ends[:-1]], ends, strict=True)):
+        columns = slice(strip * STRIP, min((strip + 1) * STRIP, out.shape[1]))
+        inputs = x[:, starts[first:last, None] + (places[first:last, None] >> BITS & 7)]
+        out[:, columns] += (inputs * values[first:last]).sum(1)[:, : columns.stop - columns.start]
+    return out

@@ -6,7 +6,8 @@ import hashlib
 from pathlib import Path
 from typing import Any
 
-from hpcai.errors import CheckpointError, UsageError, one_line
+from hpcai.core.text import one_line
+from hpcai.errors import CheckpointError, UsageError
 
 MAKING = "openssl ecparam -name prime256v1 -genkey -noout -out key.pem; openssl ec -in key.pem -pubout -out key.pub"
 """How a pair of keys is made."""

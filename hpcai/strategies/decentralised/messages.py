@@ -14,8 +14,7 @@ from typing import NamedTuple
 import numpy as np
 
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.inbox import Inbox
-from hpcai.comm.message import send_bare
+from hpcai.comm.message import Inbox, send_bare
 from hpcai.comm.protocols import Pending
 from hpcai.core.xp import Array
 from hpcai.strategies.parameter_server.pushes import WORDS, received, sent

@@ -6,7 +6,8 @@ however late a message is. The learning rate is divided by the weight, so that e
 an answer, so replicas cannot wait for each other in a circle.
 
 Replicas that wait for nobody make unequal numbers of steps. The batches of some steps are therefore cut into parts, one for each
-replica and step, and are shared out by the replicas' speeds (train/asynchronous/push_sum.py). When all parts are done ranks meet, and take the
+replica and step, and are shared out by the replicas' speeds (train/asynchronous/push_sum.py). When all parts are done ranks
+meet, and take the
 mean of all by weight.
 
 Source: stochastic gradient push, Assran et al., arXiv:1811.10792, without its rounds, as in GoSGD, Blot et al., arXiv:1611.09726.

@@ -89,7 +89,8 @@ class Stale(Wrapped):
 
 
 def stale(inner: Strategy, bound: float = math.inf, copied: bool = False, outlives: bool = False) -> Strategy:
-    """Return `inner`, which is made by `served`, without waits for other workers. train/asynchronous/parameter_server.py makes its steps.
+    """Return `inner`, which is made by `served`, without waits for other workers. train/asynchronous/parameter_server.py makes
+    its steps.
 
     bound: by how many steps parameters may lack gradients; see above. copied: whether servers keep copies of each other's slices,
     if there are several; outlives: see Stale.

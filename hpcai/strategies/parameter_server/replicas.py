@@ -13,8 +13,7 @@ from collections.abc import Callable
 
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.protocols import Pending
-from hpcai.parallel.redundancy import Backup
-from hpcai.parallel.zero import Piece
+from hpcai.parallel.zero import Backup, Piece
 from hpcai.strategies.parameter_server.ledger import Applied, Figures, Ledger
 from hpcai.strategies.parameter_server.pushes import received, sent
 from hpcai.strategies.parameter_server.synchronous import Served

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import numpy as np
 
 from hpcai.comm import message
-from hpcai.comm.inbox import Inbox
+from hpcai.comm.message import Inbox
 from hpcai.comm.protocols import Pending
 from hpcai.core.xp import Array
 from hpcai.strategies.parameter_server.ledger import NOTHING, Applied, Figures, Ledger, Task

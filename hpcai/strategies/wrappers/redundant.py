@@ -1,4 +1,4 @@
-"""Copies of shards (parallel/redundancy.py): each rank also keeps its left neighbour's shard, in case that neighbour fails."""
+"""Copies of shards (parallel/zero.py): each rank also keeps its left neighbour's shard, in case that neighbour fails."""
 
 from __future__ import annotations
 
@@ -6,8 +6,7 @@ from dataclasses import dataclass
 
 from hpcai.core.xp import namespace
 from hpcai.optim import clip
-from hpcai.parallel.redundancy import Backup
-from hpcai.parallel.zero import Piece
+from hpcai.parallel.zero import Backup, Piece
 from hpcai.strategies.sharded import Sharded, named_arrays
 from hpcai.strategies.strategy import Kept, Setup, State, Strategy, Totals, Wrapped, part, wrapping
 

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from hpcai.errors import counted
+from hpcai.core.text import counted
 from hpcai.torch.horovod.kinds import BY_NAME, KINDS, Reduction
 from hpcai.torch.horovod.negotiation import Call, Negotiation, Refused
 from hpcai.torch.horovod.process_sets import ProcessSet, global_process_set

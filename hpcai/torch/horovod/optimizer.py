@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 
-from hpcai.errors import counted
+from hpcai.core.text import counted
 from hpcai.torch.compressed import Compressed, by_name
 from hpcai.torch.horovod.calls import Adasum, Average, allreduce_, grouped_allreduce_, reduction
 from hpcai.torch.horovod.compression import Compression

@@ -17,7 +17,7 @@ from hpcai.data.sparse import SparseRows
 from hpcai.strategies.hogwild import Hogwild
 from hpcai.strategies.strategy import part
 from hpcai.train.asynchronous import replicas
-from hpcai.train.outcome import Report
+from hpcai.train.history import Report
 from hpcai.train.replica import Replica
 from hpcai.train.run import Run
 

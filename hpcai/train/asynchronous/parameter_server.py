@@ -1,4 +1,5 @@
-"""Steps with parameter servers that wait for no worker (see strategies/parameter_server/asynchronous.py). Ranks meet as in apart.py.
+"""Steps with parameter servers that wait for no worker (see strategies/parameter_server/asynchronous.py). Ranks meet as in
+apart.py.
 
 Between two meetings workers take parts of the batches of some steps until none are left, and servers serve them. A worker that
 fails gives its part up; then no more parts are handed out, and all ranks raise its error when they meet.
@@ -22,7 +23,7 @@ from hpcai.strategies.parameter_server.server import Server
 from hpcai.strategies.parameter_server.sparse_rows import RowWorker
 from hpcai.strategies.parameter_server.worker import Worker
 from hpcai.train.asynchronous import replicas
-from hpcai.train.outcome import Report
+from hpcai.train.history import Report
 from hpcai.train.replica import Replica
 from hpcai.train.run import Run, batch_of
 from hpcai.train.step import train_step

@@ -16,7 +16,7 @@ import numpy as np
 from hpcai.errors import HpcaiError, RankFailed, StallError
 from hpcai.strategies.parameter_server.ledger import Task
 from hpcai.train.asynchronous import replicas
-from hpcai.train.outcome import Report
+from hpcai.train.history import Report
 from hpcai.train.replica import Replica
 from hpcai.train.run import Run, batch_of
 from hpcai.train.step import train_step

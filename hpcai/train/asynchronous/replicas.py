@@ -1,4 +1,5 @@
-"""Steps of replicas that differ (see strategies/decentralised/replicas.py): ranks do not sum losses and votes in each step, but when they *meet*.
+"""Steps of replicas that differ (see strategies/decentralised/replicas.py): ranks do not sum losses and votes in each step, but
+when they *meet*.
 
 They meet where all are needed anyway, for an evaluation, a checkpoint or the end, and about every MEETING_S seconds between, so
 that metrics, signals and errors wait no longer than that. All reports of the steps since the last meeting are summed then. A
@@ -18,7 +19,7 @@ from hpcai.data import sharding
 from hpcai.errors import NonFiniteError
 from hpcai.monitor.steps import KEPT_STEPS
 from hpcai.train import step
-from hpcai.train.outcome import Report
+from hpcai.train.history import Report
 from hpcai.train.replica import Replica
 from hpcai.train.run import Run, batch_of
 

@@ -7,13 +7,13 @@ from typing import Any
 import numpy as np
 
 from hpcai.comm.communicator import Communicator
+from hpcai.core.text import counted, meant
 from hpcai.core.xp import Array
 from hpcai.data import sharding
-from hpcai.data.dataset import Dataset
+from hpcai.data.dataset import Dataset, taken
 from hpcai.data.files import printable
-from hpcai.data.samples import taken
 from hpcai.data.targets import shown
-from hpcai.errors import DataError, UsageError, counted, meant
+from hpcai.errors import DataError, UsageError
 from hpcai.nn import losses
 from hpcai.nn.models import Model
 from hpcai.train.options.options import Options

@@ -12,9 +12,10 @@ import numpy as np
 from hpcai.comm.communicator import Communicator
 from hpcai.core import choices
 from hpcai.core.arena import Layout
+from hpcai.core.text import counted
 from hpcai.data import sharding
 from hpcai.data.dataset import Dataset
-from hpcai.errors import UsageError, counted
+from hpcai.errors import UsageError
 from hpcai.nn import gpt, models, pruning, table
 from hpcai.nn.models import Model
 from hpcai.nn.split import WHOLE, Split
@@ -28,11 +29,10 @@ from hpcai.parallel import matrices
 from hpcai.parallel import mesh as meshes
 from hpcai.parallel import schedules as plans
 from hpcai.parallel import stages as cuts
-from hpcai.parallel.division import Cut, divide
 from hpcai.parallel.mesh import Mesh
 from hpcai.parallel.pipeline import Stages
 from hpcai.parallel.schedules import Plan
-from hpcai.parallel.stages import TiedParameter
+from hpcai.parallel.stages import Cut, TiedParameter, divide
 from hpcai.reduce.named import by_name
 from hpcai.reduce.policy import by_parts, policy
 from hpcai.reduce.reducer import Reducer
@@ -74,7 +74,7 @@ def check(options: Options, ranks: int) -> None:
         gpt.check(gpt_shape(options), axes.tp)
     if axes.pp > 1:
         if options.model == "gpt":
-            cuts.cut([1.0] * (2 * options.layers + 2), axes.pp * (options.pipeline_chunks or 1))
+            cuts.balanced_cut([1.0] * (2 * options.layers + 2), axes.pp * (options.pipeline_chunks or 1))
         plans.plan(options.pipeline_schedule, axes.pp, options.micro_batches, options.pipeline_chunks or 1)
 
 
@@ -95,7 +95,7 @@ def build_stages(
     """
     ranks, chunks = mesh.pp.size, options.pipeline_chunks or 1
     if ranks > 1:
-        cuts.cut([1.0] * len(cuts.groups(whole)), ranks * chunks)
+        cuts.balanced_cut([1.0] * len(cuts.groups(whole)), ranks * chunks)
         plans.plan(options.pipeline_schedule, ranks, options.micro_batches, chunks)
     batch = min(options.batch, dataset.train_samples)
     samples = max(1, batch // (mesh.dp.size * options.micro_batches)) if ranks > 1 else 0  # only cuts are measured

@@ -22,11 +22,12 @@ import numpy as np
 
 from hpcai.comm.alike import alike
 from hpcai.comm.communicator import Communicator
+from hpcai.core.text import counted, meant
 from hpcai.core.xp import Array
+from hpcai.data.arrays import from_arrays, from_samples
 from hpcai.data.dataset import Dataset, take
-from hpcai.data.given import from_arrays, from_samples
 from hpcai.data.validation import Validation, split
-from hpcai.errors import UsageError, counted, meant
+from hpcai.errors import UsageError
 from hpcai.nn.external import called_with, difference, is_external, is_module, of_object
 from hpcai.nn.models import Model, caches, per_layer
 from hpcai.optim.optimizers import Optimizer

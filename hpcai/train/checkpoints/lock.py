@@ -25,7 +25,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from hpcai.core import strict_json
-from hpcai.errors import FolderTaken, UsageError, one_line
+from hpcai.core.text import one_line
+from hpcai.errors import FolderTaken, UsageError
 
 NAME = ".lock"
 

@@ -12,9 +12,10 @@ from hpcai.checkpoint.format import Broken, Newer, Opened
 from hpcai.checkpoint.local import Local
 from hpcai.checkpoint.storage import Store
 from hpcai.comm.communicator import Communicator
-from hpcai.errors import CheckpointError, counted
-from hpcai.parallel.division import Cut
+from hpcai.core.text import counted
+from hpcai.errors import CheckpointError
 from hpcai.parallel.mesh import sizes
+from hpcai.parallel.stages import Cut
 from hpcai.train.checkpoints import identity, initial_weights, lock
 from hpcai.train.checkpoints.saving import Saver
 from hpcai.train.history import Progress

@@ -24,7 +24,7 @@ from hpcai.checkpoint.worker import Task, Worker
 from hpcai.comm.communicator import Communicator
 from hpcai.core.xp import Array
 from hpcai.errors import CheckpointError
-from hpcai.train import votes
+from hpcai.train import signals
 from hpcai.train.replica import Replica
 from hpcai.train.state import arrays
 
@@ -80,18 +80,18 @@ class Saver:
             self._image.fill(runs, copy, snapshot.memory)
         counters = arrays.counters(self.replica) if self.replica.mesh.dp.rank == 0 else None
         entry = {"rank": self.comm.rank, "layout": arrays.number(self.replica), "counters": counters}
-        self.replica.votes[votes.OF_CHECKPOINTS] = 0
+        self.replica.votes[signals.OF_CHECKPOINTS] = 0
         image, prunes = self._image, any(one.name == "pruned" and one.counter for one in self.replica.kept())
         write = functools.partial(_write, self.place, naming.name_of(step), image, prunes, snapshot.here(), entry, self.comm.size)
-        self._writing = self._thread.begin(Task(write, functools.partial(_cast, self.replica.votes, votes.WRITTEN)))
+        self._writing = self._thread.begin(Task(write, functools.partial(_cast, self.replica.votes, signals.WRITTEN)))
 
     def heard(self, counted: Array) -> None:
         """Process a step's votes. If all ranks have finished writing, the checkpoint is committed. Later votes tell that the
         commit is done; a failed commit is reported by `finish`. Collective.
         """
-        if self._writing is not None and counted[votes.WRITTEN] + counted[votes.FAILED] == self.comm.size:
+        if self._writing is not None and counted[signals.WRITTEN] + counted[signals.FAILED] == self.comm.size:
             self._commit()
-        elif self._committing is not None and counted[votes.COMMITTED]:
+        elif self._committing is not None and counted[signals.COMMITTED]:
             self._committing, self._failure, self.durable = None, "", self._step
 
     def finish(self) -> str:
@@ -158,12 +158,12 @@ class Saver:
         reason = self._writing.wait()
         told = self.comm.allgather_object((self._writing.result, reason))
         self._writing = None
-        self.replica.votes[votes.OF_CHECKPOINTS] = 0
+        self.replica.votes[signals.OF_CHECKPOINTS] = 0
         failed = [(rank, why) for rank, (_, why) in enumerate(told) if why]
         entries = [entry for entry, _ in told if entry is not None]
         what = Next(self._step, self._meta, self._layouts)
         conclude = functools.partial(self.retention.conclude, what, entries, failed)
-        commit = Task(conclude, functools.partial(_cast, self.replica.votes, votes.COMMITTED))
+        commit = Task(conclude, functools.partial(_cast, self.replica.votes, signals.COMMITTED))
         self._committing = self._thread.begin(commit) if self.comm.rank == 0 else Task.none()
 
 
@@ -206,4 +206,4 @@ def _write(
 
 
 def _cast(into: Array, good: int, work: Task) -> None:
-    into[votes.FAILED if work.failure else good] = 1
+    into[signals.FAILED if work.failure else good] = 1

@@ -1,4 +1,6 @@
-"""`python -m hpcai.train.elastic.join`: a rank that replaces a failed one (--elastic grow). Other ranks start this command, not users."""
+"""`python -m hpcai.train.elastic.join`: a rank that replaces a failed one (--elastic grow). Other ranks start this command, not
+users.
+"""
 
 from __future__ import annotations
 
@@ -6,8 +8,8 @@ import signal
 import sys
 
 from hpcai.comm import deadlines, handlers, job
+from hpcai.comm.command import ending
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.ending import ending
 from hpcai.comm.membership import Membership, voted
 from hpcai.comm.watchdog import stall
 from hpcai.data.dataset import Dataset

@@ -10,7 +10,7 @@ import time
 from typing import Any, NamedTuple
 
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.launch import cores
+from hpcai.comm.launch import host
 from hpcai.comm.membership import voted
 from hpcai.core.xp import Array
 from hpcai.data.dataset import Dataset
@@ -86,7 +86,7 @@ def _welcomed(run: Run, comm: Communicator, with_data: bool = False) -> Part:
     comm.wire.connect_all()
     now = run.progress, run.replica.decided, run.counted
     before = run.reporter.recoveries, run.lost, run.failed
-    share_of_cores, token = cores.core_share(), run.reporter.token
+    share_of_cores, token = host.core_share(), run.reporter.token
     told = Invitation(run.options, *now, run.reserve.wanted, share_of_cores, *before, token, run.in_script)
     comm.allgather_object(told)
     if with_data:

@@ -14,7 +14,8 @@ from typing import Any, Literal
 import numpy as np
 
 from hpcai.core.arguments import Parser, refusal, shown
-from hpcai.errors import UsageError, meant
+from hpcai.core.text import meant
+from hpcai.errors import UsageError
 from hpcai.train.options import optionsfile, readers
 from hpcai.train.options.options import GROUPS, RENAMED
 from hpcai.train.options.readers import Reader

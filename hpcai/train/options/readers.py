@@ -13,7 +13,7 @@ from typing import Any
 
 from hpcai.core import arguments
 from hpcai.core.arguments import Reader, number, saying, whole
-from hpcai.errors import meant
+from hpcai.core.text import meant
 from hpcai.train.options import own_name
 
 MOST_F32 = 3e38

@@ -8,7 +8,7 @@ from fnmatch import fnmatch
 from typing import Any
 
 from hpcai.core import strict_json
-from hpcai.errors import counted
+from hpcai.core.text import counted
 from hpcai.parallel.mesh import Sizes
 from hpcai.strategies import named as strategies
 from hpcai.train.options import effects

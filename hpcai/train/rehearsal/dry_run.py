@@ -16,10 +16,11 @@ import numpy as np
 
 from hpcai.comm.background import Background
 from hpcai.comm.communicator import Communicator
+from hpcai.core.text import counted
 from hpcai.core.xp import Array, namespace
 from hpcai.data import sharding
 from hpcai.data.dataset import Dataset
-from hpcai.errors import NonFiniteError, counted
+from hpcai.errors import NonFiniteError
 from hpcai.nn import models
 from hpcai.nn.models import Model
 from hpcai.ops.gpu import device
@@ -28,9 +29,9 @@ from hpcai.strategies.sharded import memory_bytes
 from hpcai.train.builders import class_weights, parts
 from hpcai.train.builders import device as placement
 from hpcai.train.checkpoints import resume
+from hpcai.train.history import Report
 from hpcai.train.options import remarks
 from hpcai.train.options.options import Options
-from hpcai.train.outcome import Report
 from hpcai.train.rehearsal import lr_finder
 from hpcai.train.replica import Replica, new_replica
 from hpcai.train.reporting import outputs

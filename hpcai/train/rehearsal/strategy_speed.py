@@ -10,12 +10,12 @@ from typing import NamedTuple
 import numpy as np
 
 from hpcai.comm.communicator import Communicator
+from hpcai.core.text import counted
 from hpcai.data.dataset import Dataset
-from hpcai.errors import counted
 from hpcai.reduce.advice import Prediction, best, undisturbed
 from hpcai.strategies.decentralised.gossip import mix_into, peers
 from hpcai.strategies.decentralised.topology import TOPOLOGIES
-from hpcai.train import votes
+from hpcai.train import signals
 from hpcai.train.options.options import Options
 from hpcai.train.replica import new_replica
 from hpcai.train.setup import auto_compress, memory_check
@@ -58,7 +58,7 @@ def table(options: Options, dataset: Dataset, comm: Communicator) -> str:
     around = peers(TOPOLOGIES["exp"].round(comm.size, 0, options.seed), comm.rank)
     agreed = undisturbed(comm, partial(comm.allreduce, params, "mean", algorithm=options.allreduce_algorithm))
     mixed = undisturbed(comm, partial(mix_into, params, comm, around))
-    told = undisturbed(comm, partial(comm.allreduce, np.zeros(2 + votes.COUNT)))
+    told = undisturbed(comm, partial(comm.allreduce, np.zeros(2 + signals.COUNT)))
     lines = [
         f"{replica.model.name} on {dataset.name}, batch {options.batch} on {counted(comm.size, 'rank')}: "
         f"{params.nbytes:,} bytes of parameters; a rank computes for {1e3 * min(computing):.2f} to {1e3 * max(computing):.2f} ms",

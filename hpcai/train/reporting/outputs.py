@@ -9,7 +9,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from hpcai.core.arguments import require_file
-from hpcai.data.tokens import FILE
+from hpcai.data.text import FILE
 from hpcai.errors import UsageError
 from hpcai.train.options.options import Options
 

@@ -20,9 +20,9 @@ from hpcai.comm.checks import some
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.tuning_cache import machine
 from hpcai.core import strict_json
+from hpcai.core.text import counted
 from hpcai.core.version import __version__
 from hpcai.data.dataset import Dataset, constant_score
-from hpcai.errors import counted
 from hpcai.inference import metrics
 from hpcai.monitor import Sink, energy, journal
 from hpcai.monitor.event import Kind
@@ -33,10 +33,9 @@ from hpcai.strategies.strategy import part
 from hpcai.strategies.wrappers.compressed import Compressed
 from hpcai.train.checkpoints import resume
 from hpcai.train.checkpoints.lock import Locks
-from hpcai.train.history import Progress
+from hpcai.train.history import Progress, Report
 from hpcai.train.options import remarks
 from hpcai.train.options.options import Options
-from hpcai.train.outcome import Report
 from hpcai.train.replica import Replica
 from hpcai.train.reporting import curve, outputs, trace
 from hpcai.train.reporting import summary as summaries

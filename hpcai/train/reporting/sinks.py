@@ -11,7 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from hpcai.comm.communicator import Communicator
-from hpcai.errors import Leave, one_line
+from hpcai.core.text import one_line
+from hpcai.errors import Leave
 from hpcai.monitor import Event, Sink
 from hpcai.monitor.event import Kind, Wait
 from hpcai.monitor.journal import Journal

@@ -11,7 +11,7 @@ import numpy as np
 
 from hpcai.comm.communicator import Communicator
 from hpcai.core import strict_json
-from hpcai.errors import counted
+from hpcai.core.text import counted
 from hpcai.inference.metrics import amount
 from hpcai.reduce import states
 from hpcai.reduce.counting import Sent, sent_bytes

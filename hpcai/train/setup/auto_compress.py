@@ -11,9 +11,10 @@ import numpy as np
 
 from hpcai.comm.background import Background
 from hpcai.comm.communicator import Communicator
+from hpcai.core.text import counted
 from hpcai.data import sharding
 from hpcai.data.dataset import Dataset, take
-from hpcai.errors import UsageError, counted
+from hpcai.errors import UsageError
 from hpcai.reduce import advice
 from hpcai.reduce.advice import Prediction
 from hpcai.reduce.combine import exact

@@ -16,7 +16,7 @@ from hpcai.core.xp import Array
 from hpcai.data import sources
 from hpcai.data.dataset import Dataset
 from hpcai.data.fingerprint import as_before, changed, contents, scaled_as
-from hpcai.data.tokens import BYTES, FILE, Tokens, of_file
+from hpcai.data.text import BYTES, FILE, Tokens, of_file
 from hpcai.data.validation import Validation
 from hpcai.errors import CheckpointError, DataError, UsageError
 from hpcai.strategies.compatibility import SPARSE

@@ -15,9 +15,10 @@ from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch import host
 from hpcai.comm.launch.launcher import launch
 from hpcai.core import memory
+from hpcai.core.text import counted
 from hpcai.core.xp import DTYPES
 from hpcai.data.dataset import Dataset
-from hpcai.errors import UsageError, counted
+from hpcai.errors import UsageError
 from hpcai.nn import rounding
 from hpcai.ops.gpu import device
 from hpcai.optim.table import OPTIMIZERS

@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from hpcai.comm.launch import cores
+from hpcai.comm.launch import host
 
 V2, V1 = "0::/pod/app", "4:cpu,cpuacct:/docker/a\n3:cpuset:/docker/a\n0::/"
 CASES = {  # /proc/self/cgroup, files below /sys/fs/cgroup, cores of the binding, ranks on the node, share
@@ -32,11 +32,11 @@ def test_the_share_respects_quota_cpuset_and_binding(monkeypatch, tmp_path, case
     for name, text in ({"proc/self/cgroup": groups} | {f"sys/fs/cgroup/{name}": text for name, text in files.items()}).items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(f"{text}\n")
-    monkeypatch.setattr(cores, "_ROOT", tmp_path)
+    monkeypatch.setattr(host, "_ROOT", tmp_path)
     monkeypatch.setattr(os, "cpu_count", lambda: 64)
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: set(range(bound)))
     for name, value in {"RANK": 0, "SIZE": 32, "LOCAL_SIZE": ranks}.items():
         monkeypatch.setenv(f"OMPI_COMM_WORLD_{name}", str(value))
     if ranks is None:
         monkeypatch.delenv("OMPI_COMM_WORLD_LOCAL_SIZE")
-    assert cores.core_share() == share
+    assert host.core_share() == share

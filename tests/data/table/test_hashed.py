@@ -4,7 +4,8 @@ import numpy as np
 import pytest
 
 import hpcai
-from hpcai.data import hashed, sources
+from hpcai.data import sources
+from hpcai.data.table import features as hashed
 from hpcai.data.validation import Validation
 from hpcai.errors import UsageError
 from hpcai.ops.reference.sparse import unpacked

@@ -112,7 +112,7 @@ def test_top_k_without_a_threshold_is_the_sorted_choice():
         np.where(rng.random(1000) < 0.1, np.nan, 1),
     ):
         x = x.astype(np.float32)
-        index, value = blocks.blocks_reference.largest(xp.asarray(x), 77, None)
+        index, value = blocks.codecs.largest(xp.asarray(x), 77, None)
         magnitude = np.where(np.isnan(x), np.inf, np.abs(x))
         want = np.sort(np.lexsort((np.arange(1000), -magnitude))[:77])
         np.testing.assert_array_equal(devices.to_host(index), want)

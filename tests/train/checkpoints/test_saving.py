@@ -14,7 +14,7 @@ from hpcai.checkpoint.local import Local
 from hpcai.checkpoint.remote import Remote
 from hpcai.comm import threads
 from hpcai.errors import CheckpointError, Leave
-from hpcai.train import loop, signals, votes
+from hpcai.train import loop, signals
 from hpcai.train.checkpoints import resume, saving
 from hpcai.train.history import Progress
 from hpcai.train.loop import fit
@@ -66,14 +66,14 @@ def test_a_run_on_a_url_leaves_the_branch_of_the_later_too(tmp_path):
     assert format.read(f"{url}/previous-1/{naming.name_of(9)}")[0] == 9
 
 
-@pytest.mark.parametrize("spoken", [(votes.WRITTEN,), (votes.FAILED,)])
+@pytest.mark.parametrize("spoken", [(signals.WRITTEN,), (signals.FAILED,)])
 def test_a_checkpoint_is_committed_in_the_step_in_which_all_have_spoken(tmp_path, spoken):
     def program(comm):
         chosen = options(tmp_path, "--hidden", "16")
         mine = new_replica(chosen, load(chosen, comm), comm)
         saver = saving.Saver(mine, comm, storage.place(tmp_path / "there"), 2)
         resume.save(chosen, mine, Progress(5), saver)
-        counted = votes.none()
+        counted = signals.no_votes()
         for _ in range(2):  # so many have spoken before this step
             saver.heard(counted)
             assert saver._writing is not None
@@ -82,11 +82,11 @@ def test_a_checkpoint_is_committed_in_the_step_in_which_all_have_spoken(tmp_path
         saver.heard(counted)
         assert saver._writing is None
         assert saver.under_way
-        saver.heard(votes.none())
+        saver.heard(signals.no_votes())
         assert saver.under_way
-        counted[votes.COMMITTED] = 1
+        counted[signals.COMMITTED] = 1
         if comm.rank == 0:
-            wait_for(lambda: mine.votes[votes.COMMITTED])
+            wait_for(lambda: mine.votes[signals.COMMITTED])
         saver.heard(counted)
         assert not saver.under_way
         saver.close()
@@ -194,8 +194,8 @@ def test_the_votes_of_a_step_say_when_a_checkpoint_is_durable(tmp_path, monkeypa
         mine = new_replica(chosen, load(chosen, comm), comm)
         saver = saving.Saver(mine, comm, storage.place(tmp_path / "there"), 2)
         resume.save(chosen, mine, Progress(5), saver)
-        counted = votes.none()
-        while saver.under_way and not counted[votes.FAILED]:
+        counted = signals.no_votes()
+        while saver.under_way and not counted[signals.FAILED]:
             counted = comm.allreduce(mine.votes.copy())
             saver.heard(counted)
         calls = comm.calls
@@ -271,7 +271,7 @@ def test_a_disk_that_is_slower_than_ranks_wait_for_each_other_is_waited_for(tmp_
     assert Local(tmp_path / "there").names() == steps(5, 6)
 
 
-@pytest.mark.parametrize("vote, code", [(votes.LEAVE, signals.REQUEUE), (votes.INTERRUPT, signals.INTERRUPTED)])
+@pytest.mark.parametrize("vote, code", [(signals.LEAVE, signals.REQUEUE), (signals.INTERRUPT, signals.INTERRUPTED)])
 def test_leaving_with_a_checkpoint_that_cannot_be_written_keeps_its_code(tmp_path, vote, code, monkeypatch, capsys):
     failing(monkeypatch, 28, {4})
     real, chosen = saving.Saver.heard, options(tmp_path, *SMALL, "--steps", "9")
@@ -295,13 +295,13 @@ def test_leaving_with_a_checkpoint_that_cannot_be_written_keeps_its_code(tmp_pat
 
 @pytest.mark.parametrize("number", [signal.SIGUSR1, signal.SIGTERM])
 def test_who_is_asked_to_leave_while_a_run_starts_leaves_after_a_step(tmp_path, monkeypatch, number):
-    real, before = loop.inputs.prepare, signal.getsignal(number)
+    real, before = loop.data.prepare, signal.getsignal(number)
 
     def prepare(*given):
         os.kill(os.getpid(), number)
         return real(*given)
 
-    monkeypatch.setattr(loop.inputs, "prepare", prepare)
+    monkeypatch.setattr(loop.data, "prepare", prepare)
     for step in (1, 2):
         with pytest.raises(Leave, match=f"left after step {step} with a checkpoint") as left:
             fit(options(tmp_path, *SMALL, "--steps", "9", "--resume", "auto"), threads.alone())

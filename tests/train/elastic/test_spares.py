@@ -13,7 +13,7 @@ from tests.train.test_loop import options
 STEPS = """
 import sys
 from hpcai.comm import threads
-from hpcai.train.setup import data as inputs; from hpcai.train import evaluation
+from hpcai.train.setup import data as inputs; from hpcai.train import epoch as evaluation
 from hpcai.train.elastic import spares
 from hpcai.train.options.parser import parse
 from hpcai.train.replica import new_replica

@@ -110,7 +110,7 @@ def test_a_run_goes_on_with_data_as_an_earlier_version_read_them(tmp_path, monke
     rng = np.random.default_rng(0)
     (tmp_path / "codes.csv").write_text("x,y\n" + "".join(f"{i},{['01', '1', '02'][i % 3]}\n" for i in range(60)))
     options = {"label_column": "y", "batch": 8, "validation": 0.2}
-    for name, data, more in (
+    for name, source, more in (
         ("bytes", (rng.integers(0, 9, (60, 4), np.uint8), np.arange(60) % 2), {"batch": 8}),
         ("codes", f"csv:{tmp_path / 'codes.csv'}", options),
     ):
@@ -118,8 +118,8 @@ def test_a_run_goes_on_with_data_as_an_earlier_version_read_them(tmp_path, monke
         with monkeypatch.context() as then:
             then.setattr("hpcai.data.arrays._largest_byte", lambda x: 255)
             then.setattr("hpcai.data.table.cells.CODE", re.compile("never"))
-            before = hpcai.fit("softmax", data, steps=3, **more)
-        after = hpcai.fit("softmax", data, steps=6, **more)
+            before = hpcai.fit("softmax", source, steps=3, **more)
+        after = hpcai.fit("softmax", source, steps=6, **more)
         assert after.summary["steps"] == 6
         assert after.data.encoding == before.data.encoding
         assert (after.data.scale, after.data.classes) == (before.data.scale, before.data.classes)

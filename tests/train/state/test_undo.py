@@ -3,7 +3,7 @@
 import numpy as np
 
 from hpcai.strategies.strategy import Kept
-from hpcai.train.state.undo import Undo
+from hpcai.train.state.snapshot import Undo
 
 
 def kept(memory, count):

@@ -12,7 +12,8 @@ from typing import Any, NoReturn
 from hpcai.comm.launch import library_search, pmi
 from hpcai.comm.launch.launcher import launch
 from hpcai.comm.transport.mpi import ulfm
-from hpcai.errors import LaunchError, counted
+from hpcai.core.text import counted
+from hpcai.errors import LaunchError
 
 
 def name() -> str:

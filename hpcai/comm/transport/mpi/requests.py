@@ -12,7 +12,7 @@ import time
 from typing import Any, Protocol
 
 from hpcai.comm import background
-from hpcai.comm.launch import cores
+from hpcai.comm.launch import host
 from hpcai.comm.protocols import Pending, Wire, begin
 from hpcai.comm.transport.mpi import ulfm
 from hpcai.comm.watchdog import stacks, stall
@@ -127,7 +127,7 @@ class Request:
         for _ in range(POLLS):
             if self._done_beside():
                 return
-            if background.computing and not cores.spare_core():
+            if background.computing and not host.spare_core():
                 break
         with stall.Wait(self.wire, for_late=self.what == AGREEMENT) as wait:
             self._wait_long(wait)
@@ -136,7 +136,7 @@ class Request:
         nap = BESIDE_NAP_S / 16
         while not self._done_beside():
             waited = wait.seconds()
-            if background.computing and not cores.spare_core():
+            if background.computing and not host.spare_core():
                 time.sleep(nap)
                 nap = min(2 * nap, BESIDE_NAP_S)
             elif waited < YIELD_S:

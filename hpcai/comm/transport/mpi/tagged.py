@@ -6,8 +6,9 @@ import numpy as np
 
 from hpcai.comm.transport.mpi.requests import Request
 from hpcai.comm.transport.mpi.transport import MESSAGE_BYTES, MpiWire
+from hpcai.core.text import counted
 from hpcai.core.xp import Array
-from hpcai.errors import RankMismatch, UsageError, counted
+from hpcai.errors import RankMismatch, UsageError
 
 FIRST = 1 << 15
 """The tag of MPI for tag 0 here; lower ones are those of collectives and of messages with headers."""

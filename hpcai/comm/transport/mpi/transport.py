@@ -22,8 +22,9 @@ from hpcai.comm.transport.mpi.freeing import Dropped
 from hpcai.comm.transport.mpi.requests import AGREEMENT, Request
 from hpcai.comm.transport.shared_memory import mapping
 from hpcai.comm.watchdog import stall
+from hpcai.core.text import counted
 from hpcai.core.xp import Array, accumulation_dtype
-from hpcai.errors import LaunchError, RankFailed, counted
+from hpcai.errors import LaunchError, RankFailed
 
 MESSAGE_BYTES = 1 << 30
 """Bytes of the longest library call: longer arrays are cut into pieces, since Open MPI rejects counts from 2**31 on."""

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple, NoReturn
 
 import numpy as np
 
-from hpcai.comm.launch import cores, host
+from hpcai.comm.launch import host
 from hpcai.comm.launch.launcher import launch
 from hpcai.comm.protocols import Wire
 from hpcai.comm.transport.mpi import ulfm
@@ -46,7 +46,7 @@ class Node:
 
     def __init__(self, wire: Wire, desks: Array):
         self.wire, self.desks, self.given_up = wire, desks, False
-        crowded = max(launch().local_size, wire.size) > cores.node_cores()
+        crowded = max(launch().local_size, wire.size) > host.node_cores()
         self.native = native.node(wire.rank, wire.size, desks, stall.timeout_s(), crowded)
         self.pool = Pool(wire, self._allocate, self._give_back)
         self.blocks = self.pool.blocks

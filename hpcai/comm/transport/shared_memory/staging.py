@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from hpcai.comm import tuning_cache
-from hpcai.errors import counted
+from hpcai.core.text import counted
 
 FILE = "node"
 """The file of the cache with the limits."""

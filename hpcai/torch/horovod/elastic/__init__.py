@@ -14,7 +14,8 @@ from hpcai.comm import deadlines, job
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.membership import Membership, for_all, voted
 from hpcai.comm.watchdog import stall
-from hpcai.errors import RankFailed, RanksLost, counted
+from hpcai.core.text import counted
+from hpcai.errors import RankFailed, RanksLost
 from hpcai.torch.horovod import process_sets
 from hpcai.torch.horovod.elastic.sampler import ElasticSampler as ElasticSampler
 from hpcai.torch.horovod.elastic.state import TorchState as TorchState
