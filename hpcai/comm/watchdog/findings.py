@@ -43,7 +43,8 @@ def report(answers: Mapping[int, Answer], late: Iterable[int], timeout_s: float)
     alive = [rank for rank in late if answers[rank].told is not None]
     if alive:
         lines.append(
-            f"{checks.some(alive)} answered, so {'they are' if len(alive) > 1 else 'it is'} alive; if only slow, wait longer than "
+            f"{checks.some(alive)} answered, so {'they are' if len(alive) > 1 else 'it is'} alive; "
+            "if only slow, wait longer than "
             f"{timeout_s:g} s: --stall-timeout of hpcai.train, or $HPCAI_TIMEOUT_S"
         )
     return lines
