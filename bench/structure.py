@@ -52,7 +52,7 @@ WALKS = {
         "hpcai/data/",
         "from hpcai.data import sources\n"
         "open('t.csv', 'w').write('a,b,y\\n' + ''.join(f'{i},{\"uv\"[i % 2]},{\"pqr\"[i % 3]}\\n' for i in range(60)))\n"
-        "def call(): sources.load('csv:t.csv', label='y')",
+        "def call(): sources.load('csv:t.csv', label='y', categorical=('b',))",
     ),
     "files that one int8 gradient passes": (
         "hpcai/",

@@ -19,7 +19,7 @@ LIBRARIES = {
     "mpi4py": {"comm/transport/mpi/library.py"},
     "numba": {"ops/jit.py", "ops/sequence.py", "ops/sparse.py"},
     "cupy": {"ops/gpu/dispatch.py"},
-    "ml_dtypes": {"xp.py"},
+    "ml_dtypes": {"core/xp.py"},
     "threadpoolctl": {"ops/blas.py"},
     "yaml": {"train/options/optionsfile.py"},
     "xxhash": {"data/fingerprint.py", "checkpoint/shards.py"},

@@ -20,7 +20,7 @@ from hpcai.comm.guard import Door
 from hpcai.comm.pipelined import Landing, Leaving
 from hpcai.comm.protocols import Pending, Wire, begin
 from hpcai.comm.transport.mpi import requests
-from hpcai.comm.transport.mpi.requests import NAP_S, POLLS, YIELD_S
+from hpcai.comm.transport.mpi.requests import NAP_S, YIELD_S
 from hpcai.comm.watchdog import stacks, stall
 from hpcai.core.text import counted
 from hpcai.core.xp import Array, namespace, to_host
@@ -244,7 +244,7 @@ class Inbox:
 
         Raises: StallError after the time limit; RankFailed.
         """
-        for _ in range(POLLS):
+        for _ in range(requests.POLLS):
             if came := self.came():
                 return came
         with stall.Wait(self.wire) as wait:

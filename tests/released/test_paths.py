@@ -59,9 +59,9 @@ def test_the_table_has_only_released_names():
     [
         ("import hpcai.comm.ring", "hpcai.comm.ring is now hpcai.comm.algorithms.ring"),
         ("from hpcai.comm import ring", "hpcai.comm.ring is now hpcai.comm.algorithms.ring"),
-        ("import hpcai; hpcai.core.xp.namespace", "hpcai.core.xp is now hpcai.core.xp"),
-        ("from hpcai.core.xp import *; namespace", "hpcai.core.xp is now hpcai.core.xp"),
-        ("from hpcai.core.text import one_line", "hpcai.core.text.one_line is now hpcai.core.text.one_line"),
+        ("import hpcai; hpcai.xp.namespace", "hpcai.xp is now hpcai.core.xp"),
+        ("from hpcai.xp import *; namespace", "hpcai.xp is now hpcai.core.xp"),
+        ("from hpcai.errors import one_line", "hpcai.errors.one_line is now hpcai.core.text.one_line"),
     ],
 )
 def test_the_warning_names_the_new_path_and_the_programs_line(statement, warning):
@@ -75,7 +75,7 @@ def test_an_old_path_sets_attributes_and_unpickles(monkeypatch):
     from hpcai.core import arena
 
     assert pickle.loads(b"chpcai.arena\nlayout\n.") is arena.layout
-    monkeypatch.setattr(importlib.import_module("hpcai.core.arena"), "layout", print)
+    monkeypatch.setattr(importlib.import_module("hpcai.arena"), "layout", print)
     assert arena.layout is print
 
 
@@ -91,7 +91,7 @@ def test_names_that_never_existed_are_errors():
 def test_a_command_runs_by_its_old_path():
     old, new = (
         subprocess.run([sys.executable, "-m", path, "--help"], capture_output=True, text=True, timeout=300)
-        for path in ("hpcai.doctor.gpus", released.MOVED["hpcai.doctor.gpus"])
+        for path in ("hpcai.gpus", released.MOVED["hpcai.gpus"])
     )
     assert (old.returncode, old.stdout) == (new.returncode, new.stdout)
     assert "No module" not in old.stderr
