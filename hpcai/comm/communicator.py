@@ -22,7 +22,7 @@ from hpcai.comm.algorithms import hierarchical, pairwise, ring, schedule
 from hpcai.comm.algorithms.table import ALGORITHMS
 from hpcai.comm.background import Deferred, Request, of_this_thread
 from hpcai.comm.gpu import device
-from hpcai.comm.guard import Door, alone, nested_error
+from hpcai.comm.guard import CallGuard, exclusive, nested_error
 from hpcai.comm.protocols import Pending, Wire
 from hpcai.comm.transport.mpi import ulfm
 from hpcai.comm.transport.shared_memory import node, staging
@@ -74,7 +74,9 @@ class Communicator:
         self.family.add(self)
         self._memory = node.attach(wire)
         owner = None if parent is None else parent.door.owner
-        self.door: Door = Door(self._memory.native if self._memory is not None else None, owner, isinstance(wire, ThreadWire))
+        self.door: CallGuard = CallGuard(
+            self._memory.native if self._memory is not None else None, owner, isinstance(wire, ThreadWire)
+        )
         self._messages: list[message.Message] = []
         self._divisors = {"sum": 1, "mean": wire.size, "max": 1, "min": 1}
         self._node: Communicator | None = None
@@ -100,14 +102,14 @@ class Communicator:
         """An earlier name of `split_by_node()`."""
         return self.split_by_node()
 
-    @alone
+    @exclusive
     def _split_by_node(self) -> Communicator:
         self._agree("split_by_node")
         self._node = self._split(self.wire.node_color(), self.rank)
         assert self._node is not None
         return self._node
 
-    @alone
+    @exclusive
     def split(self, color: int | None, key: int | None = None) -> Communicator | None:
         """Split the ranks into groups, one for each color. Collective over this communicator.
 
@@ -138,7 +140,7 @@ class Communicator:
         self.door.check("group")
         return Communicator(self.wire.among([int(rank) for rank in ranks], int(tag)), self, -1 - int(tag))
 
-    @alone
+    @exclusive
     def symmetric_empty(self, shape: int | Sequence[int], dtype: Any = np.float32, xp: Any = np) -> Array:
         """An uninitialised *symmetric* array: collectives on it and on its slices need no copy where ranks share memory.
 
@@ -463,14 +465,14 @@ class Communicator:
         self._messages.append(made)
         return made
 
-    @alone
+    @exclusive
     def barrier(self) -> None:
         """Wait until every rank has called it. Raises: RankMismatch, StallError and RankFailed, as `allreduce`."""
         self._agree("barrier")
 
     # Agreement on small Python values.
 
-    @alone
+    @exclusive
     def allgather_object(self, value: T) -> list[T]:
         """Gather a small Python value of every rank on all ranks.
 
@@ -505,7 +507,7 @@ class Communicator:
             raise raised or failure
         return result
 
-    @alone
+    @exclusive
     def leave(self) -> None:
         """Declare that this rank calls no more collectives. Collective. Raises: RankMismatch if another rank still calls one."""
         self._agree("leave")

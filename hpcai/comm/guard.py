@@ -47,7 +47,7 @@ _numbers: weakref.WeakKeyDictionary[threading.Thread, int] = weakref.WeakKeyDict
 _turn = threading.RLock()  # which a signal handler may find taken by its own thread
 
 
-class Door:
+class CallGuard:
     """Checks who calls one communicator. `native`, where its ranks share memory, skips the check for the thread `caller`.
 
     ident: the thread that calls without a check; 0 while the last call was another thread's. thread: 0 if the owner calls, else a
@@ -200,7 +200,7 @@ class Door:
         self._open()
 
 
-_doors: weakref.WeakSet[Door] = weakref.WeakSet()
+_doors: weakref.WeakSet[CallGuard] = weakref.WeakSet()
 
 
 def nested_error(what: str, outer: str) -> UsageError:
@@ -235,7 +235,7 @@ def _number(thread: threading.Thread, ranks_are_threads: bool) -> int:
     return _numbers[thread]
 
 
-def alone(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], T]:
+def exclusive(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], T]:
     """Decorates a method of a communicator: each call is checked by the communicator's door, unless there is one rank only."""
     what = method.__name__
 

@@ -16,7 +16,7 @@ from typing import Protocol
 import numpy as np
 
 from hpcai.comm import checks
-from hpcai.comm.guard import Door
+from hpcai.comm.guard import CallGuard
 from hpcai.comm.pipelined import Landing, Leaving
 from hpcai.comm.protocols import Pending, Wire, begin
 from hpcai.comm.transport.mpi import requests
@@ -45,7 +45,7 @@ class Caller(Protocol):
     rank: int
     size: int
     wire: Wire
-    door: Door
+    door: CallGuard
 
 
 class Sent:

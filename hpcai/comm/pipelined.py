@@ -13,7 +13,7 @@ import numpy as np
 
 from hpcai.comm import checks
 from hpcai.comm.algorithms import pairwise, ring
-from hpcai.comm.guard import Door
+from hpcai.comm.guard import CallGuard
 from hpcai.comm.protocols import Collectives, Pending, Wire
 from hpcai.core.xp import Array, copy_into, namespace, to_host, to_library
 
@@ -22,7 +22,7 @@ class Caller(Collectives, Protocol):
     """What a stream needs of its communicator."""
 
     wire: Wire
-    door: Door
+    door: CallGuard
 
 
 Agree = Callable[[str, Array, Exception | None], None]

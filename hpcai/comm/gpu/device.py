@@ -20,7 +20,7 @@ from hpcai.comm import checks
 from hpcai.comm.algorithms import hierarchical, ring, schedule
 from hpcai.comm.gpu import direct, mpi_aware, nccl, peers, pinned, streams
 from hpcai.comm.gpu import ring as gpu_ring
-from hpcai.comm.guard import Door
+from hpcai.comm.guard import CallGuard
 from hpcai.comm.protocols import Group
 from hpcai.core.xp import Array, accumulation_dtype, copy_into, to_host
 from hpcai.errors import UsageError
@@ -32,7 +32,7 @@ WHOLE = ("allreduce", "broadcast")
 class Caller(Group, Protocol):
     """What a Device needs of its communicator."""
 
-    door: Door
+    door: CallGuard
     _device: Device | None
     _mixed: bool
 
