@@ -14,7 +14,8 @@ from typing import Any, NoReturn
 from hpcai.core.text import meant
 from hpcai.errors import UsageError
 
-LONGEST_SHOWN, LONGEST_MESSAGE = 80, 1000
+LONGEST_MESSAGE = 1000
+LONGEST_SHOWN = 80
 
 Reader = Callable[[Any], Any]
 
