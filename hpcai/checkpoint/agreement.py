@@ -14,7 +14,7 @@ from typing import Any
 
 from hpcai.checkpoint import boxes, naming
 from hpcai.checkpoint.boxes import Box
-from hpcai.checkpoint.schema import Refused, shown
+from hpcai.checkpoint.schema import Refused, describe_json
 from hpcai.checkpoint.shards import LONGEST_BYTES, Stored, itemsize
 from hpcai.core.arena import ALIGN
 from hpcai.core.text import counted
@@ -43,7 +43,9 @@ def check(fields: dict[str, Any], name: str) -> None:
         _parts(f"layouts[{i}]", size, parts, shapes, shared)
     for name, shape in shapes.items():
         if not _tiled(sorted(shared[name]), shape):
-            raise Refused(f"do not have each element of the parameter {shown(name)} of shape {shape} exactly once", "layouts")
+            raise Refused(
+                f"do not have each element of the parameter {describe_json(name)} of shape {shape} exactly once", "layouts"
+            )
     runs: Runs = {}
     ranks = set[int]()
     for i, shard in enumerate(fields["shards"]):
@@ -114,7 +116,9 @@ def _shapes(parameters: list[Any]) -> dict[str, list[int]]:
     shapes: dict[str, list[int]] = {}
     for i, (name, shape) in enumerate(parameters):
         if name in shapes:
-            raise Refused(f"is {shown(name)}, which is also an earlier parameter's name", f"meta.identity.parameters[{i}][0]")
+            raise Refused(
+                f"is {describe_json(name)}, which is also an earlier parameter's name", f"meta.identity.parameters[{i}][0]"
+            )
         shapes[name] = shape
     return shapes
 
@@ -126,7 +130,7 @@ def _parts(field: str, size: int, parts: list[Any], shapes: dict[str, list[int]]
         here = f"{field}[1][{i}]"
         if shapes.get(name) != shape:
             wanted = f"of shape {shapes[name]} " if name in shapes else "not "
-            raise Refused(f"is {shown(name)} of shape {shape}, which is {wanted}in meta.identity.parameters", here)
+            raise Refused(f"is {describe_json(name)} of shape {shape}, which is {wanted}in meta.identity.parameters", here)
         if len(box) != len(shape) or not all(a <= b <= n for (a, b), n in zip(box, shape, strict=True)):
             raise Refused(f"is {box}, of shape {shape}", f"{here}[2]")
         if start != end:
@@ -163,7 +167,7 @@ def _shard(field: str, shard: dict[str, Any], meta: dict[str, Any], into: Runs) 
     if rank >= ranks:
         raise Refused(f"is {rank}, of {counted(ranks, 'rank')}", f"{field}.rank")
     if file != naming.shard(rank, ranks):
-        raise Refused(f"is {shown(file)}; the file of rank {rank} is {naming.shard(rank, ranks)}", f"{field}.file")
+        raise Refused(f"is {describe_json(file)}; the file of rank {rank} is {naming.shard(rank, ranks)}", f"{field}.file")
     layout = rank // (mesh["dp"] * mesh["tp"]) * mesh["tp"] + rank % mesh["tp"]
     if shard["layout"] != layout:
         raise Refused(f"is {shard['layout']}; the layout of rank {rank} is {layout}", f"{field}.layout")

@@ -13,7 +13,7 @@ from hpcai.checkpoint import format, storage
 from hpcai.checkpoint.format import Opened
 from hpcai.checkpoint.local import Local
 from hpcai.checkpoint.naming import MANIFEST, NAMED
-from hpcai.checkpoint.schema import shown
+from hpcai.checkpoint.schema import describe_json
 from hpcai.checkpoint.storage import Store
 from hpcai.errors import CheckpointError
 
@@ -99,4 +99,4 @@ def _nearest(folder: Path) -> str:
 def _listed(folder: Path) -> str:
     names = sorted(itertools.islice((one.name for one in os.scandir(folder)), 1000))
     more = f" and {len(names) - SHOWN} more" if len(names) > SHOWN else ""
-    return f"{', '.join(shown(name) for name in names[:SHOWN])}{more}" if names else "nothing"
+    return f"{', '.join(describe_json(name) for name in names[:SHOWN])}{more}" if names else "nothing"

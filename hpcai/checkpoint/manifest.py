@@ -106,7 +106,7 @@ def _parsed(raw: bytes) -> dict[str, Any]:
     except ValueError:
         raise Refused("has a number of thousands of digits") from None
     if not isinstance(fields, dict) or fields.get("format") != FORMAT:
-        found = schema.shown(fields.get("format")) if isinstance(fields, dict) else schema.shown(fields)
+        found = schema.describe_json(fields.get("format")) if isinstance(fields, dict) else schema.describe_json(fields)
         raise Refused(f"is of another version: its manifest does not say format {FORMAT} but {found}")
     return fields
 
@@ -116,5 +116,5 @@ def _once(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     made = dict(pairs)
     if len(made) != len(pairs):
         names = [name for name, _ in pairs]
-        raise Refused(f"has the field {schema.shown(next(name for name in names if names.count(name) > 1))} twice")
+        raise Refused(f"has the field {schema.describe_json(next(name for name in names if names.count(name) > 1))} twice")
     return made

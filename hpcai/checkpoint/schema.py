@@ -58,7 +58,7 @@ def depth(value: Any, most: int = DEEPEST) -> int:
     return deep
 
 
-def shown(value: Any) -> str:
+def describe_json(value: Any) -> str:
     """Return a value for a message: short, and on one line."""
     if isinstance(value, (list, dict)):
         return f"{'a list' if isinstance(value, list) else 'an object'} of {len(value)}"
@@ -121,11 +121,11 @@ def _typed(names: str | list[str]) -> Check:
 
     def one(value: Any) -> None:
         if not only(value):
-            raise Refused(f"is {shown(value)}; wanted is {said}")
+            raise Refused(f"is {describe_json(value)}; wanted is {said}")
 
     def several(value: Any) -> None:
         if not any(kind(value) for kind in kinds):
-            raise Refused(f"is {shown(value)}; wanted is {said}")
+            raise Refused(f"is {describe_json(value)}; wanted is {said}")
 
     return one if len(kinds) == 1 else several
 
@@ -135,7 +135,7 @@ def _ruled(of: tuple[type, ...], holds: Callable[[Any], bool], said: str) -> Che
 
     def one(value: Any) -> None:
         if (not of or type(value) in of) and not holds(value):
-            raise Refused(f"is {shown(value)}; wanted is {said}")
+            raise Refused(f"is {describe_json(value)}; wanted is {said}")
 
     return one
 
@@ -162,7 +162,7 @@ def _required(names: list[str]) -> Check:
 def _no_others(known: frozenset[str]) -> Check:
     def one(value: Any) -> None:
         if type(value) is dict and not value.keys() <= known:
-            raise Refused(f"has the unknown field {shown(min(value.keys() - known))}")
+            raise Refused(f"has the unknown field {describe_json(min(value.keys() - known))}")
 
     return one
 
@@ -201,7 +201,7 @@ def _within(inner: Check, value: Any, where: str) -> None:
 
 _NUMBERS = (int, float)
 _RULES: dict[str, Callable[[Any], Check]] = {
-    "const": lambda rule: _ruled((), lambda v: type(v) is type(rule) and v == rule, shown(rule)),
+    "const": lambda rule: _ruled((), lambda v: type(v) is type(rule) and v == rule, describe_json(rule)),
     "enum": lambda rule: _ruled((), lambda v: type(v) is type(rule[0]) and v in rule, " or ".join(map(str, rule))),
     "minimum": lambda rule: _ruled(_NUMBERS, lambda v: v >= rule, f"{rule} or more"),
     "exclusiveMinimum": lambda rule: _ruled(_NUMBERS, lambda v: v > rule, f"more than {rule}"),

@@ -11,11 +11,10 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, NoReturn
 
-from hpcai.core.text import meant
+from hpcai.core.text import did_you_mean, short_repr
 from hpcai.errors import UsageError
 
 LONGEST_MESSAGE = 1000
-LONGEST_SHOWN = 80
 
 Reader = Callable[[Any], Any]
 
@@ -46,7 +45,7 @@ class Parser(argparse.ArgumentParser):
         """Return a suggestion of the option that an unknown argument may mean, to be appended to an error message."""
         names = [flag.removeprefix("--") for flag in self._option_string_actions if flag.startswith("--")]
         names = [name for name in names if self._option_string_actions[f"--{name}"].help != argparse.SUPPRESS]
-        return meant(argument.lstrip("-").partition("=")[0], names).replace("(is ", "(is --")
+        return did_you_mean(argument.lstrip("-").partition("=")[0], names).replace("(is ", "(is --")
 
     def error(self, message: str) -> NoReturn:
         """Raise argparse's error message as a UsageError of one line."""
@@ -110,7 +109,7 @@ def argument(reader: Reader) -> Reader:
         try:
             return reader(text)
         except ValueError:
-            raise argparse.ArgumentTypeError(f"wants {reader.__doc__}, got {shown(text)}") from None
+            raise argparse.ArgumentTypeError(f"wants {reader.__doc__}, got {short_repr(text)}") from None
 
     return read
 
@@ -125,12 +124,6 @@ def shown_all(words: Sequence[str]) -> str:
     """Return the values as they were given, shortened."""
     said = " ".join(words)
     return said if len(said) <= LONGEST_MESSAGE // 2 else f"{said[: LONGEST_MESSAGE // 2]}..."
-
-
-def shown(value: Any) -> str:
-    """Return the value as it was given, on one line and shortened."""
-    said = repr(value) if isinstance(value, str) else str(value)
-    return said if len(said) <= LONGEST_SHOWN else f"{said[: LONGEST_SHOWN - 20]}... ({len(said):,} characters)"
 
 
 def require_file(path: Path) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import difflib
 import shlex
 from collections.abc import Iterable
+from typing import Any
 
 
 def one_line(error: BaseException) -> str:
@@ -34,10 +35,10 @@ def counted(count: int, noun: str, plural: str = "") -> str:
     return f"{count:,} {noun if count == 1 else plural or noun + 's'}"
 
 
-def meant(word: str, words: Iterable[str]) -> str:
+def did_you_mean(word: str, words: Iterable[str]) -> str:
     """The one of `words` that is nearest to `word`, as the end of an error message; empty if none is near.
 
-    >>> meant("Adamm", ["adam", "sgd"]), meant("other", ["adam", "sgd"])
+    >>> did_you_mean("Adamm", ["adam", "sgd"]), did_you_mean("other", ["adam", "sgd"])
     (' (is adam meant?)', '')
     """
     near = difflib.get_close_matches(word[:LONGEST_WORD].lower(), list(words), 1)
@@ -59,3 +60,20 @@ def quoted(*names: str) -> str:
     'pH,Temp (C)'
     """
     return shlex.quote(printable(",".join(names)))
+
+
+LONGEST_VALUE = 80
+
+
+def short_repr(value: Any) -> str:
+    """Return the value as it was given, on one line and shortened."""
+    said = repr(value) if isinstance(value, str) else str(value)
+    return said if len(said) <= LONGEST_VALUE else f"{said[: LONGEST_VALUE - 20]}... ({len(said):,} characters)"
+
+
+def duration(seconds: float) -> str:
+    """Return a duration as text: 12 s, 3:04, 1:02:03."""
+    if seconds < 60:
+        return f"{seconds:.0f} s"
+    minutes, rest = divmod(int(seconds), 60)
+    return f"{minutes // 60}:{minutes % 60:02d}:{rest:02d}" if minutes >= 60 else f"{minutes}:{rest:02d}"

@@ -101,7 +101,9 @@ def as_before(dataset: Dataset, meta: dict[str, Any]) -> Dataset:
 def changed(then: Contents, now: Contents) -> str:
     """Describe in words what differs from an earlier data set; empty if nothing does."""
     names = [name for name in now | then if then.get(name) != now.get(name)]
-    counts = [f"{_shown(then.get(name))} {name} (now {_shown(now[name])})" for name in names if _is_count(now.get(name))]
+    counts = [
+        f"{_format_count(then.get(name))} {name} (now {_format_count(now[name])})" for name in names if _is_count(now.get(name))
+    ]
     return ", ".join(counts) or " and ".join(f"other {name}" for name in names)
 
 
@@ -115,5 +117,5 @@ def _is_count(value: Any) -> bool:
     return isinstance(value, (int, list))
 
 
-def _shown(count: Any) -> str:
+def _format_count(count: Any) -> str:
     return " x ".join(map(str, count)) if isinstance(count, list) else f"{count:,}" if isinstance(count, int) else "no"

@@ -11,7 +11,7 @@ from typing import Literal, NamedTuple
 
 import numpy as np
 
-from hpcai.core.text import meant
+from hpcai.core.text import did_you_mean
 from hpcai.data import idx, npz, svmlight, text
 from hpcai.data.dataset import Dataset
 from hpcai.data.files import expanded, first_there
@@ -131,7 +131,7 @@ def _named(spec: str) -> Source:
     name = f"{kind}:PATH" if colon and path else spec
     if name in SOURCES:
         return SOURCES[name]
-    said = f" (is {whole} meant?)" if (whole := with_kind(spec)) else meant(kind, _KINDS)
+    said = f" (is {whole} meant?)" if (whole := with_kind(spec)) else did_you_mean(kind, _KINDS)
     for one, full in zip(_KINDS, NAMES, strict=True):
         said = said.replace(f"is {one} meant", f"is {full} meant")
     raise UsageError(f"unknown data set {spec!r}{said}; there are {', '.join(NAMES)}")

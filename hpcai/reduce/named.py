@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from hpcai.compress import cast, quantize, random_k, sign, top_k
 from hpcai.compress.codec import Codec
 from hpcai.core.choices import Entry
-from hpcai.core.text import meant
+from hpcai.core.text import did_you_mean
 from hpcai.errors import UsageError
 from hpcai.reduce.combine import by_gather, by_scatter, by_sum, error_feedback, exact
 from hpcai.reduce.integer_sum import integer_sum
@@ -92,7 +92,7 @@ def by_name(name: str, ranks: int, places: Sequence[Place] = (), seed: int = 0, 
     base, colon, value = name.partition(":")
     full = _BY_BASE.get(base, "")
     if not full or (colon and ":" not in full):
-        near = meant(base, list(_BY_BASE))
+        near = did_you_mean(base, list(_BY_BASE))
         raise UsageError(f"--compress wants one of {', '.join(CHOICES)}; got {name[:60]!r}{near}")
     reducer: Reducer = CODECS[full].make(value, ranks, places, seed)
     return error_feedback(reducer) if feedback and full not in ("none", "reproducible") else reducer

@@ -74,9 +74,9 @@ def markdown(version: Version, card: dict[str, Any]) -> str:
             "code": f"{code['commit']}{changed}" if code else "unknown",
             "versions": ", ".join(f"{name} {found}" for name, found in versions.items() if name != "kernels") or "unknown",
         },
-        "Data": {name: _shown(value) for name, value in (card["data"] or {}).items()},
+        "Data": {name: _json_text(value) for name, value in (card["data"] or {}).items()},
         "Made from": {one["relation"]: f"{one['path']} ({one['digest']})" for one in card["parents"]},
-        "Options": {name: _shown(value) for name, value in options.items() if value not in (None, "", [], False)},
+        "Options": {name: _json_text(value) for name, value in options.items() if value not in (None, "", [], False)},
     }
     return "\n".join([f"# {version}", *(_table(title, rows) for title, rows in parts.items() if rows)])
 
@@ -95,5 +95,5 @@ def _cell(text: str) -> str:
     return _MARKDOWN.sub(r"\\\g<0>", html.escape(printable(text), quote=False))
 
 
-def _shown(value: Any) -> str:
+def _json_text(value: Any) -> str:
     return value if isinstance(value, str) else json.dumps(value)

@@ -17,7 +17,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
-from hpcai.core.text import meant
+from hpcai.core.text import did_you_mean
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.registry import copying, history, pieces
 from hpcai.registry.folder import VERSIONS, Registry
@@ -239,4 +239,4 @@ def present(version: Version) -> Version:
 
 def _require_one_of(kind: str, word: str, words: Sequence[str]) -> None:
     if word not in words:
-        raise UsageError(f"there is no {kind} {word[:99]!r}{meant(word, words)}; wanted is one of {', '.join(words)}")
+        raise UsageError(f"there is no {kind} {word[:99]!r}{did_you_mean(word, words)}; wanted is one of {', '.join(words)}")

@@ -104,7 +104,9 @@ def add(folder: Path, last: Entry, fields: dict[str, Any]) -> Entry | None:
 def require_known(path: str, fields: Mapping[str, Any]) -> None:
     """Raise CheckpointError for an entry or a card that a newer version has written."""
     if (found := fields.get("format", FORMAT)) != FORMAT:
-        raise CheckpointError(f"{path} was written by a newer version of hpcai, with format {schema.shown(found)}; update hpcai")
+        raise CheckpointError(
+            f"{path} was written by a newer version of hpcai, with format {schema.describe_json(found)}; update hpcai"
+        )
 
 
 def file_of(number: int) -> str:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from hpcai.core.text import counted, meant
+from hpcai.core.text import counted, did_you_mean
 from hpcai.errors import UsageError
 
 STAGES = ("candidate", "staging", "production", "archived")
@@ -89,7 +89,9 @@ class State:
         name, at, stage = (name, "", "") if slash else name.partition("@")
         model = self.model(name)
         if at and stage not in STAGES:
-            raise UsageError(f"{wanted}: there is no stage {stage!r}{meant(stage, STAGES)}; stages are {', '.join(STAGES)}")
+            raise UsageError(
+                f"{wanted}: there is no stage {stage!r}{did_you_mean(stage, STAGES)}; stages are {', '.join(STAGES)}"
+            )
         if at and (found := model.at(stage)) is None:
             raise UsageError(f"{name} has no version in {stage}; versions are {_listed(model)}")
         if at:
@@ -105,7 +107,7 @@ class State:
         """Return the model of that name. Raises: UsageError."""
         if name not in self.models:
             there = f"there are {', '.join(sorted(self.models)[:9])}" if self.models else "the registry is empty"
-            raise UsageError(f"there is no model {name!r}{meant(name, self.models)}; {there}")
+            raise UsageError(f"there is no model {name!r}{did_you_mean(name, self.models)}; {there}")
         return self.models[name]
 
 

@@ -85,7 +85,7 @@ def _budget(run: Run) -> str:
     names = ("computing", "communication, with waiting", "between steps: start, evaluation, checkpoints")
     bars = "".join(f'<i class="c{i}" style="flex:{seconds / whole:.4f}"></i>' for i, seconds in enumerate(spent))
     told = "".join(
-        f'<span><i class="c{i}"></i>{name}: {words.duration(seconds)} ({seconds / whole:.0%})</span>'
+        f'<span><i class="c{i}"></i>{name}: {words.in_two_units(seconds)} ({seconds / whole:.0%})</span>'
         for i, (name, seconds) in enumerate(zip(names, spent, strict=True))
     )
     return f'<div class="budget">{bars}</div><div class="legend">{told}</div>'

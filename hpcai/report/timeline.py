@@ -45,7 +45,7 @@ def timeline(run: Run) -> str:
     ends = f'<text x="{LEFT}" y="{height + 12}">0</text><text x="{WIDTH}" y="{height + 12}" text-anchor="end">'
     picture = f'<svg viewBox="0 0 {WIDTH} {height + 18}" role="img" aria-label="timeline">{"".join(drawn)}{ends}'
     lost = [f"<p>{escape(said(event, begin))}</p>" for event in run.of("recovery")[-10:]]
-    return f'<div class="scroll timeline">{picture}{words.duration(length)}</text></svg></div>{"".join(lost)}'
+    return f'<div class="scroll timeline">{picture}{words.in_two_units(length)}</text></svg></div>{"".join(lost)}'
 
 
 def said(event: dict[str, Any], begin: float) -> str:
@@ -58,4 +58,4 @@ def said(event: dict[str, Any], begin: float) -> str:
         f"{event.get('seconds', 0.0):.2g} s later",
         "failure": f"{event.get('error')}: {event.get('message')}",
     }
-    return f"after {words.duration(event['at'] - begin)}, step {event['step']:,}: {told[event['kind']]}"
+    return f"after {words.in_two_units(event['at'] - begin)}, step {event['step']:,}: {told[event['kind']]}"

@@ -31,7 +31,7 @@ def figure(name: str, value: Any) -> str:
     if value is None:
         return "-"
     if name == "seconds":
-        return duration(value)
+        return in_two_units(value)
     if name == "joules":
         return joules(value)
     if name == "test_accuracy":
@@ -41,10 +41,10 @@ def figure(name: str, value: Any) -> str:
     return f"{value:.4g}" if isinstance(value, float) else str(value)
 
 
-def duration(seconds: float) -> str:
+def in_two_units(seconds: float) -> str:
     """Return a time in its two largest units.
 
-    >>> duration(42.31), duration(300), duration(100_000)
+    >>> in_two_units(42.31), in_two_units(300), in_two_units(100_000)
     ('42.3 s', '5 min 0 s', '1 d 3 h')
     """
     if not seconds >= 60:  # or not a number

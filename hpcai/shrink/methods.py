@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from hpcai.core.arguments import Reader, number, shown, whole
+from hpcai.core.arguments import Reader, number, whole
+from hpcai.core.text import short_repr
 from hpcai.errors import UsageError
 from hpcai.shrink.distil import distilled
 from hpcai.shrink.prune import pruned
@@ -102,4 +103,4 @@ def read(name: str, reader: Reader, value: Any) -> Any:
     try:
         return reader(value if isinstance(value, (list, tuple)) else str(value))
     except ValueError:
-        raise UsageError(f"--{name.replace('_', '-')} wants {reader.__doc__}, got {shown(value)}") from None
+        raise UsageError(f"--{name.replace('_', '-')} wants {reader.__doc__}, got {short_repr(value)}") from None

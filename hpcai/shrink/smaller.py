@@ -19,7 +19,7 @@ from hpcai.comm import job
 from hpcai.comm.alike import alike
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.handlers import handling
-from hpcai.core.text import meant
+from hpcai.core.text import did_you_mean
 from hpcai.data import older, text
 from hpcai.errors import UsageError
 from hpcai.predict.predictions import predictions
@@ -115,7 +115,7 @@ def _checked(methods: Any, options: dict[str, Any], output: Path) -> tuple[list[
         raise UsageError(f"nothing says how the model becomes smaller; give {' or '.join(f'--{name}' for name in METHODS)}")
     for name, _ in steps:
         if name not in METHODS:
-            raise UsageError(f"there is no method {name!r}{meant(name, METHODS)}; take {', '.join(METHODS)}")
+            raise UsageError(f"there is no method {name!r}{did_you_mean(name, METHODS)}; take {', '.join(METHODS)}")
     if "quantize" in dict(steps[:-1]):
         raise UsageError("--quantize comes last, since other methods want weights that are not rounded")
     known = {option for name, _ in steps for option in METHODS[name].options}

@@ -109,7 +109,7 @@ def _rebuilt(model: Shrunken, arrays: dict[str, Array], identity: dict[str, Any]
     before, after = (sum(array.size for array in some.values()) for some in (model.arrays, arrays))
     if before == after:
         raise UsageError("--structured would remove nothing; take a larger fraction, or a smaller --multiple-of")
-    said = f"{after:,} of {before:,} parameters are left, in smaller matrices: {_shown(_options(identity))}"
+    said = f"{after:,} of {before:,} parameters are left, in smaller matrices: {_command_line(_options(identity))}"
     arrays = {name: arrays[name].reshape(shape) for name, shape in shapes.items()}
     return model._replace(arrays=arrays, identity=identity, said=(said,))
 
@@ -132,6 +132,6 @@ def _options(identity: dict[str, Any]) -> dict[str, Any]:
     return {"model": name} | {one: identity[one] for one in ("width", "context") if one in table.MODELS[name].options} | sizes
 
 
-def _shown(sizes: dict[str, Any]) -> str:
+def _command_line(sizes: dict[str, Any]) -> str:
     texts = {name: ",".join(map(str, value)) if isinstance(value, list) else value for name, value in sizes.items()}
     return " ".join(f"--{name.replace('_', '-')} {text}" for name, text in texts.items())

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from hpcai.core.arena import Layout
 from hpcai.core.choices import Entry, values
-from hpcai.core.text import counted, meant
+from hpcai.core.text import counted, did_you_mean
 from hpcai.core.xp import DTYPES
 from hpcai.errors import UsageError
 from hpcai.optim import optimizers
@@ -223,12 +223,12 @@ def row(name: str) -> Entry:
     base, colon, value = name.partition(":")
     full = _BY_BASE.get(base, "")
     if not full or (colon and ":" not in full):
-        raise UsageError(f"--strategy wants one of {', '.join(CHOICES)}; got {name[:60]!r}{meant(base, list(_BY_BASE))}")
+        raise UsageError(f"--strategy wants one of {', '.join(CHOICES)}; got {name[:60]!r}{did_you_mean(base, list(_BY_BASE))}")
     if full.endswith(":H") and not re.fullmatch("[1-9][0-9]{0,8}", value):
         raise UsageError(f"--strategy {base} wants a number of steps from 1, as in {base}:32; got {name[:60]!r}")
     if full.endswith(":TOPOLOGY") and value not in TOPOLOGIES:
         choices = [*TOPOLOGIES, "async"]
-        raise UsageError(f"--strategy {base} wants one of {', '.join(choices)}; got {name[:60]!r}{meant(value, choices)}")
+        raise UsageError(f"--strategy {base} wants one of {', '.join(choices)}; got {name[:60]!r}{did_you_mean(value, choices)}")
     if base == "ps" and not re.fullmatch("ps(:sync|:async|:ssp:[1-9][0-9]{0,8})?", name):
         raise UsageError(
             f"--strategy ps wants ps:sync, ps:async, or ps:ssp:S with a number of steps from 1, as in ps:ssp:4; got {name[:60]!r}"

@@ -8,7 +8,7 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
-from hpcai.core.text import meant
+from hpcai.core.text import did_you_mean
 from hpcai.errors import UsageError
 from hpcai.submit.checks import NAME_BYTES
 from hpcai.train.options import parser
@@ -46,7 +46,7 @@ def axes(sweeps: Sequence[str]) -> dict[str, list[str]]:
         name = RENAMED.get(name.replace("-", "_"), name).replace("_", "-")
         if name.replace("-", "_") not in Options.__dataclass_fields__ or name in OWN or name in found:
             known = [one.replace("_", "-") for one in Options.__dataclass_fields__]
-            near = meant(name, known) if name not in known else ""
+            near = did_you_mean(name, known) if name not in known else ""
             raise UsageError(
                 f"--sweep cannot vary {name!r}{near}: it wants an option of hpcai.train, once, and none of {', '.join(OWN)}"
             )

@@ -69,10 +69,10 @@ def seconds(text: str) -> int:
     return total
 
 
-def duration(amount_s: float) -> str:
+def slurm_time(amount_s: float) -> str:
     """Seconds as H:M:S, rounded up.
 
-    >>> duration(3725)
+    >>> slurm_time(3725)
     '1:02:05'
     """
     minutes, rest = divmod(ceil(amount_s), 60)
@@ -149,4 +149,4 @@ def check(time: str, lead_s: int, found: Measured | None, total_steps: int | Non
     left = max(0, total_steps - (found.steps if resumes else 0))
     whole, allocations = left * step_s, max(1, ceil(left * step_s / usable))
     fits = "fits" if allocations == 1 else f"takes about {allocations} allocations of {time}, requeued by itself"
-    return f"{counted(left, 'step')} of {said} take{'s' * (left == 1)} {duration(whole)} and start-up: it {fits}"
+    return f"{counted(left, 'step')} of {said} take{'s' * (left == 1)} {slurm_time(whole)} and start-up: it {fits}"

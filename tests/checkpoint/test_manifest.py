@@ -252,7 +252,10 @@ FALSE = {
     ),
     "a scale of text": (put("meta", "inputs", "scale", "1"), "meta.inputs.scale is '1'"),
     **{
-        f"{field} {value}": (put("meta", "identity", field, value), f"meta.identity.{field} is {schema.shown(value)}; wanted is ")
+        f"{field} {value}": (
+            put("meta", "identity", field, value),
+            f"meta.identity.{field} is {schema.describe_json(value)}; wanted is ",
+        )
         for field, values in {
             "group": ("x", 32.0, -64, 33, True, None, 10**40),
             "quantized": (5, None, "int5"),

@@ -24,7 +24,8 @@ from hpcai.data.table.cells import Cells
 from hpcai.data.table.checks import UNREAD
 from hpcai.data.table.plan import Kind, Plan
 from hpcai.data.table.text import Block, Header, blocks, decoded, header, lines_in, listed, plain_name
-from hpcai.data.targets import EXACT, encoded, shown
+from hpcai.data.targets import EXACT, encoded
+from hpcai.data.targets import listed as shown
 from hpcai.errors import DataError
 
 Encoding = dict[str, Any]

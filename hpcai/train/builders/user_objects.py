@@ -22,7 +22,7 @@ import numpy as np
 
 from hpcai.comm.alike import alike
 from hpcai.comm.communicator import Communicator
-from hpcai.core.text import counted, meant
+from hpcai.core.text import counted, did_you_mean
 from hpcai.core.xp import Array
 from hpcai.data.arrays import from_arrays, from_samples
 from hpcai.data.dataset import Dataset, take
@@ -247,7 +247,7 @@ def _found(flag: str, name: str) -> Any:
         _file(flag, Path(os.path.expanduser(found["place"]))) if found["place"].endswith(".py") else _module(flag, found["place"])
     )
     if not hasattr(module, found["function"]):
-        near = meant(found["function"], [one for one in vars(module) if not one.startswith("_")])
+        near = did_you_mean(found["function"], [one for one in vars(module) if not one.startswith("_")])
         raise UsageError(f"{flag}: {found['place']} has no {found['function']}{near}")
     return getattr(module, found["function"])
 

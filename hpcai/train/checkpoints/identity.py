@@ -9,7 +9,7 @@ from typing import Any
 
 from hpcai.checkpoint import weights
 from hpcai.checkpoint.format import Opened
-from hpcai.core.arguments import shown
+from hpcai.core.text import short_repr
 from hpcai.data.fingerprint import changed as changed_data
 from hpcai.errors import CheckpointError
 from hpcai.nn.table import MODELS
@@ -81,7 +81,7 @@ def _as_option(name: str, value: Any) -> str:
     """Return an option as it is written on the command line."""
     if value is None:
         return f"no --{name}"
-    return shown(
+    return short_repr(
         f"--{RENAMED.get(name, name).replace('_', '-')} {','.join(map(str, value)) if isinstance(value, list) else value}"
     ).strip("'")
 

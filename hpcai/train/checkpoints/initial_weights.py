@@ -29,7 +29,7 @@ def begin(options: Options, replica: Replica, comm: Communicator) -> list[dict[s
         ours = {slot.name: slot.shape for slot in arrays.whole_layout(replica.whole).slots}
         if other := next((name for name in ours | theirs if ours.get(name) != theirs.get(name)), None):
             raise CheckpointError(
-                f"--weights {path} has {_shown(theirs, other)}, but the model of this run {_shown(ours, other)}; give the "
+                f"--weights {path} has {_shape(theirs, other)}, but the model of this run {_shape(ours, other)}; give the "
                 "options that made the checkpoint's model"
             )
         return found
@@ -51,5 +51,5 @@ def parent(relation: str, found: Opened) -> dict[str, str]:
     return {"relation": relation, "digest": format.digest(found.path), "path": found.path}
 
 
-def _shown(shapes: dict[str, tuple[int, ...]], name: str) -> str:
+def _shape(shapes: dict[str, tuple[int, ...]], name: str) -> str:
     return f"{name} of shape {shapes[name]}" if name in shapes else f"no {name}"

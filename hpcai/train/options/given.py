@@ -13,8 +13,8 @@ from typing import Any, Literal
 
 import numpy as np
 
-from hpcai.core.arguments import Parser, refusal, shown
-from hpcai.core.text import meant
+from hpcai.core.arguments import Parser, refusal
+from hpcai.core.text import did_you_mean, short_repr
 from hpcai.errors import UsageError
 from hpcai.train.options import optionsfile, readers
 from hpcai.train.options.options import GROUPS, RENAMED
@@ -109,7 +109,9 @@ def _from_file(kind: type, path: str) -> dict[str, Any]:
         if name == "config":
             raise UsageError(f"--config {path} names another file of options; give each file with its own --config")
         if name not in readers_of(kind):
-            raise _refusal(f"--config {path} has {shown(name)}, which is not an option{meant(name, readers_of(kind))}")
+            raise _refusal(
+                f"--config {path} has {short_repr(name)}, which is not an option{did_you_mean(name, readers_of(kind))}"
+            )
         if value is not None:
             found[name] = _read(kind, name, value, f"{name} in {path}")
     return found
@@ -123,7 +125,7 @@ def from_python(kind: type, values: Mapping[str, Any]) -> dict[str, Any]:
     found = {}
     for name, value in _by_new_names(values, str).items():
         if name not in readers_of(kind):
-            raise _refusal(f"there is no option {shown(name)}{meant(name, readers_of(kind))}")
+            raise _refusal(f"there is no option {short_repr(name)}{did_you_mean(name, readers_of(kind))}")
         if value is not None:
             plain = value.item() if isinstance(value, np.generic) else str(value) if isinstance(value, os.PathLike) else value
             found[name] = _read(kind, name, plain, name)
@@ -136,16 +138,16 @@ def _read(kind: type, name: str, value: Any, where: str) -> Any:
     try:
         return reader(value)
     except readers.NoChoice as error:
-        raise _refusal(f"{where} wants {reader.__doc__}, got {shown(value)}{error}") from None
+        raise _refusal(f"{where} wants {reader.__doc__}, got {short_repr(value)}{error}") from None
     except (ValueError, TypeError):
-        raise _refusal(f"{where} wants {reader.__doc__}, got {shown(value)}") from None
+        raise _refusal(f"{where} wants {reader.__doc__}, got {short_repr(value)}") from None
 
 
 def _path(where: str, value: str) -> str:
     try:
         return readers.path(value)
     except ValueError:
-        raise _refusal(f"{where} wants a file of options, got {shown(value)}") from None
+        raise _refusal(f"{where} wants a file of options, got {short_repr(value)}") from None
 
 
 def _flag(name: str) -> str:

@@ -13,7 +13,7 @@ from typing import Any
 
 from hpcai.core import arguments
 from hpcai.core.arguments import Reader, number, saying, whole
-from hpcai.core.text import meant
+from hpcai.core.text import did_you_mean
 from hpcai.train.options import own_name
 
 MOST_F32 = 3e38
@@ -37,7 +37,7 @@ def choice(*words: str) -> Reader:
         if value in words:
             return str(value)
         if word not in words:
-            raise NoChoice(meant(str(value), words))
+            raise NoChoice(did_you_mean(str(value), words))
         return str(word)
 
     return saying(f"one of {', '.join(words)}", read)

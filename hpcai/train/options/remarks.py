@@ -134,14 +134,14 @@ def changed(before: Any, options: Options) -> str:
     now, before = recorded(options), {RENAMED.get(name, name): value for name, value in before.items()}
     names = (*MATTER, *LENGTH) if options.lr_schedule == "cosine" else MATTER
     told = [
-        f"--{name.replace('_', '-')} {_shown(now[name])} (was {_shown(before[name])})"
+        f"--{name.replace('_', '-')} {_format_option_value(now[name])} (was {_format_option_value(before[name])})"
         for name in names
         if name in before and before[name] != now[name]
     ]
     return f" with {', '.join(told)}" if told else ""
 
 
-def _shown(value: Any) -> str:
+def _format_option_value(value: Any) -> str:
     if isinstance(value, list):
         return ",".join("=".join(map(str, one)) if isinstance(one, list) else str(one) for one in value[:9]) or "none"
     return "default" if value is None else f"{value:g}" if isinstance(value, float) else str(value)[:80]

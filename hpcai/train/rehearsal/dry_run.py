@@ -16,7 +16,7 @@ import numpy as np
 
 from hpcai.comm.background import Background
 from hpcai.comm.communicator import Communicator
-from hpcai.core.text import counted
+from hpcai.core.text import counted, duration
 from hpcai.core.xp import Array, namespace
 from hpcai.data import sharding
 from hpcai.data.dataset import Dataset
@@ -35,7 +35,6 @@ from hpcai.train.options.options import Options
 from hpcai.train.rehearsal import lr_finder
 from hpcai.train.replica import Replica, new_replica
 from hpcai.train.reporting import outputs
-from hpcai.train.reporting.progress_line import duration
 from hpcai.train.run import batch_of, room
 from hpcai.train.setup import auto_compress, data, kept_zeros, memory_check
 from hpcai.train.step import train_step

@@ -9,6 +9,7 @@ from pathlib import Path
 from time import perf_counter
 
 from hpcai.comm.launch.launcher import launch
+from hpcai.core.text import duration
 
 REDRAW_S, LINE_S = 0.1, 10.0
 """Seconds between two updates of the line on a terminal, and between two lines elsewhere."""
@@ -138,11 +139,3 @@ def _launcher_pid() -> int:
 def _of(count: int, total: int) -> str:
     """Return a count of a total, padded so that the text after it does not move."""
     return f"{count:>{len(f'{total:,}')},}/{total:,}"
-
-
-def duration(seconds: float) -> str:
-    """Return a duration as text: 12 s, 3:04, 1:02:03."""
-    if seconds < 60:
-        return f"{seconds:.0f} s"
-    minutes, rest = divmod(int(seconds), 60)
-    return f"{minutes // 60}:{minutes % 60:02d}:{rest:02d}" if minutes >= 60 else f"{minutes}:{rest:02d}"

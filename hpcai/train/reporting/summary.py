@@ -52,8 +52,8 @@ def table(summary: dict[str, Any], written: list[Path], target: str = "") -> str
         ("ranks", f"{summary['ranks']}{_axes(summary['mesh'])} ({summary['mpi']})"),
         ("parameters", f"{summary['parameters']:,}"),
         ("steps", f"{summary['steps']:,}"),
-        ("training loss", _shown(summary["epoch_losses"][-1]) if summary["epoch_losses"] else "-"),
-        ("test loss", f"{_shown(summary['test_loss'])}{_bits(summary)}"),
+        ("training loss", _format_metric(summary["epoch_losses"][-1]) if summary["epoch_losses"] else "-"),
+        ("test loss", f"{_format_metric(summary['test_loss'])}{_bits(summary)}"),
     ]
     rows += _of_quality(summary, target)
     rows += [
@@ -88,7 +88,7 @@ def _of_quality(summary: dict[str, Any], target: str) -> list[tuple[str, str]]:
     """Return rows for test figures that only some tasks have, for the best epoch, and for an early end."""
     rows = list[tuple[str, str]]()
     if summary.get("test_r2") is not None:
-        rows.append(("test R2", f"{_shown(summary['test_r2'])}   (a constant predictor: 0)"))
+        rows.append(("test R2", f"{_format_metric(summary['test_r2'])}   (a constant predictor: 0)"))
     if "test_rmse" in summary:
         mae, rmse = (amount(summary[key]) for key in ("test_mae", "test_rmse"))
         rows.append(("test error", f"mean absolute {mae}, root mean square {rmse}   (in the unit of {target or 'the target'})"))
@@ -123,12 +123,12 @@ def _of_compression(summary: dict[str, Any]) -> list[tuple[str, str]]:
     return rows
 
 
-def _shown(value: float | None, form: str = ".4f") -> str:
+def _format_metric(value: float | None, form: str = ".4f") -> str:
     return "not finite" if value is None else f"{value:{form}}"
 
 
 def _bits(summary: dict[str, Any]) -> str:
-    return f"   ({_shown(summary['bits_per_byte'])} bits per byte)" if "bits_per_byte" in summary else ""
+    return f"   ({_format_metric(summary['bits_per_byte'])} bits per byte)" if "bits_per_byte" in summary else ""
 
 
 def _axes(mesh: dict[str, int]) -> str:
