@@ -10,7 +10,7 @@ def _nothing(options: Any, axes: Any) -> str:
     return ""
 
 
-class Entry(NamedTuple):
+class Choice(NamedTuple):
     """Something that an option can name, as one row of a table.
 
     Args:   about: what it is, in a few words.
@@ -28,10 +28,10 @@ class Entry(NamedTuple):
     source: str = ""
 
 
-def defaults(table: Mapping[str, Entry], option: str) -> str:
+def defaults(table: Mapping[str, Choice], option: str) -> str:
     """The defaults of one option, in words, by entry; entries that do not have the option are left out.
 
-    >>> defaults({"a": Entry("", int, {"lr": 0.1}), "b": Entry("", int, {"lr": 0.1}), "c": Entry("", int, {"lr": 1})}, "lr")
+    >>> defaults({"a": Choice("", int, {"lr": 0.1}), "b": Choice("", int, {"lr": 0.1}), "c": Choice("", int, {"lr": 1})}, "lr")
     'a, b 0.1; c 1'
     """
     by_value: dict[Any, list[str]] = {}
@@ -41,7 +41,7 @@ def defaults(table: Mapping[str, Entry], option: str) -> str:
     return "; ".join(f"{', '.join(names)} {value:g}" for value, names in by_value.items())
 
 
-def values(entry: Entry, options: Any) -> dict[str, Any]:
+def values(entry: Choice, options: Any) -> dict[str, Any]:
     """The values of an entry's options: as given, else the entry's defaults. Options of an older version may lack some."""
     given = {name: getattr(options, name, None) for name in entry.options}
     return {name: default if given[name] is None else given[name] for name, default in entry.options.items()}

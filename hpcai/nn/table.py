@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Any
 
 from hpcai.core import choices
-from hpcai.core.choices import Entry
+from hpcai.core.choices import Choice
 from hpcai.nn import gpt, models, sparse
 from hpcai.nn.losses import Loss
 from hpcai.nn.models import Model
@@ -55,22 +55,22 @@ def _fm(inputs: Inputs, outputs: int, loss: Loss, split: Split, seed: int, facto
 
 
 MODELS = {
-    "softmax": Entry("logistic or linear regression", _softmax),
-    "mlp": Entry("a sequence of hidden layers", _mlp, {"hidden": (512, 256), "activation": "relu"}),
-    "cnn": Entry(
+    "softmax": Choice("logistic or linear regression", _softmax),
+    "mlp": Choice("a sequence of hidden layers", _mlp, {"hidden": (512, 256), "activation": "relu"}),
+    "cnn": Choice(
         "convolutions and pooling, for images",
         _cnn,
         {"channels": (32, 64), "image_channels": None, "hidden_width": None},
         _wants_channels,
     ),
-    "gpt": Entry(
+    "gpt": Choice(
         "a byte-level language model, for text",
         _gpt,
         {name: default for name, default in gpt.Shape._field_defaults.items() if name != "tokens"},
         source="Radford et al. 2019",
     ),
-    "logistic": Entry("logistic regression on sparse samples of two classes", _logistic),
-    "fm": Entry("a factorisation machine on sparse samples of two classes", _fm, {"factors": 8}, source="Rendle, ICDM 2010"),
+    "logistic": Choice("logistic regression on sparse samples of two classes", _logistic),
+    "fm": Choice("a factorisation machine on sparse samples of two classes", _fm, {"factors": 8}, source="Rendle, ICDM 2010"),
 }
 """Model name -> entry."""
 
@@ -85,3 +85,7 @@ def build(options: Any, inputs: Inputs, classes: int, split: Split = WHOLE) -> M
         inputs, classes or 1, models.default_loss(classes), split, options.seed, **choices.values(row, options)
     )
     return made
+
+
+SPARSE = ("logistic", "fm")
+"""The models of sparse samples."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from hpcai.core.arena import Layout
-from hpcai.core.choices import Entry
+from hpcai.core.choices import Choice
 from hpcai.optim import optimizers
 from hpcai.optim.optimizers import Optimizer
 
@@ -54,21 +54,21 @@ def _wants_whole_arrays(options: Any, axes: Any) -> str:
 
 
 OPTIMIZERS = {
-    "sgd": Entry("gradient descent", _sgd, {"lr": 0.1, "momentum": 0.0, "weight_decay": 0.0}),
-    "momentum": Entry("heavy ball", _momentum, {"lr": 0.02, "momentum": 0.9, "weight_decay": 0.0}, source="Polyak 1964"),
-    "nesterov": Entry(
+    "sgd": Choice("gradient descent", _sgd, {"lr": 0.1, "momentum": 0.0, "weight_decay": 0.0}),
+    "momentum": Choice("heavy ball", _momentum, {"lr": 0.02, "momentum": 0.9, "weight_decay": 0.0}, source="Polyak 1964"),
+    "nesterov": Choice(
         "Nesterov's momentum", _nesterov, {"lr": 0.02, "momentum": 0.9, "weight_decay": 0.0}, source="Nesterov 1983"
     ),
-    "adam": Entry("adaptive moments", _adam, {"lr": 1e-3, "weight_decay": 0.0}, source="arXiv:1412.6980"),
-    "adamw": Entry("Adam with decoupled weight decay", _adamw, {"lr": 1e-3, "weight_decay": 0.01}, source="arXiv:1711.05101"),
-    "lamb": Entry(
+    "adam": Choice("adaptive moments", _adam, {"lr": 1e-3, "weight_decay": 0.0}, source="arXiv:1412.6980"),
+    "adamw": Choice("Adam with decoupled weight decay", _adamw, {"lr": 1e-3, "weight_decay": 0.01}, source="arXiv:1711.05101"),
+    "lamb": Choice(
         "AdamW with a learning rate for each array",
         _lamb,
         {"lr": 5e-3, "weight_decay": 0.01},
         _wants_whole_arrays,
         source="arXiv:1904.00962",
     ),
-    "muon": Entry(
+    "muon": Choice(
         "orthogonalised momentum for the matrices between the first and the last layer, AdamW for the rest",
         _muon,
         {"lr": 1e-3, "momentum": 0.95, "weight_decay": 0.01},

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 
 from hpcai.compress import cast, quantize, random_k, sign, top_k
 from hpcai.compress.codec import Codec
-from hpcai.core.choices import Entry
+from hpcai.core.choices import Choice
 from hpcai.core.text import did_you_mean
 from hpcai.errors import UsageError
 from hpcai.reduce.combine import by_gather, by_scatter, by_sum, error_feedback, exact
@@ -64,18 +64,18 @@ def _power_sgd(value: str, ranks: int, places: Sequence[Place], seed: int) -> Re
 
 
 CODECS = {
-    "none": Entry("no compression", _plainly(exact)),
-    "bf16": Entry("bfloat16", _whole(cast.bf16)),
-    "fp16": Entry("IEEE half precision", _whole(cast.fp16)),
-    "fp8": Entry("8-bit floating point (e4m3) with a scale for each block", _whole(quantize.fp8), source="arXiv:2209.05433"),
-    "int8": Entry("8-bit levels with a scale for each block", _whole(quantize.int8), source="arXiv:1610.02132"),
-    "int4": Entry("4-bit levels with a scale for each block", _whole(quantize.int4), source="arXiv:1610.02132"),
-    "sign": Entry("signs with a scale for each block", _whole(sign.sign), source="arXiv:1802.04434"),
-    "int8sum": Entry("8-bit levels, which the all-reduce sums as integers", _plainly(integer_sum)),
-    "topk:RATIO": Entry("the elements of largest magnitude", _of_a_ratio("topk", by_gather), source="arXiv:1704.05021"),
-    "randomk:RATIO": Entry("random elements, the same on all ranks", _of_a_ratio("randomk", by_sum), source="arXiv:1809.07599"),
-    "powersgd:RANK": Entry("low-rank factors of matrices", _power_sgd, source="arXiv:1905.13727"),
-    "reproducible": Entry("sums of integers: the same bits for any number of ranks", _plainly(reproducible)),
+    "none": Choice("no compression", _plainly(exact)),
+    "bf16": Choice("bfloat16", _whole(cast.bf16)),
+    "fp16": Choice("IEEE half precision", _whole(cast.fp16)),
+    "fp8": Choice("8-bit floating point (e4m3) with a scale for each block", _whole(quantize.fp8), source="arXiv:2209.05433"),
+    "int8": Choice("8-bit levels with a scale for each block", _whole(quantize.int8), source="arXiv:1610.02132"),
+    "int4": Choice("4-bit levels with a scale for each block", _whole(quantize.int4), source="arXiv:1610.02132"),
+    "sign": Choice("signs with a scale for each block", _whole(sign.sign), source="arXiv:1802.04434"),
+    "int8sum": Choice("8-bit levels, which the all-reduce sums as integers", _plainly(integer_sum)),
+    "topk:RATIO": Choice("the elements of largest magnitude", _of_a_ratio("topk", by_gather), source="arXiv:1704.05021"),
+    "randomk:RATIO": Choice("random elements, the same on all ranks", _of_a_ratio("randomk", by_sum), source="arXiv:1809.07599"),
+    "powersgd:RANK": Choice("low-rank factors of matrices", _power_sgd, source="arXiv:1905.13727"),
+    "reproducible": Choice("sums of integers: the same bits for any number of ranks", _plainly(reproducible)),
 }
 """Name, with its argument in capitals -> entry. `make(value, ranks, places, seed)` returns a Reducer; see `by_name`."""
 

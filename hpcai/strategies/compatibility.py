@@ -5,14 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 from hpcai.core.text import counted
+from hpcai.nn.table import SPARSE
 from hpcai.optim.table import OPTIMIZERS
 from hpcai.reduce.named import codec_by_name
 
 BY_ELEMENT = ("sgd", "momentum", "nesterov", "adam", "adamw")
 """The optimizers that update each element by itself, so that servers can divide the arrays anywhere."""
-
-SPARSE = ("logistic", "fm")
-"""The models of sparse samples."""
 
 
 def servers(options: Any, axes: Any) -> str:

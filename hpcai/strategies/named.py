@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from hpcai.core.arena import Layout
-from hpcai.core.choices import Entry, values
+from hpcai.core.choices import Choice, values
 from hpcai.core.text import counted, did_you_mean
 from hpcai.core.xp import DTYPES
 from hpcai.errors import UsageError
@@ -170,32 +170,32 @@ def _hogwild(made: Made, value: str) -> Strategy:
 _ROUNDS = {"strategy_warmup_steps": 0, "fragments": 1, "delay": 0, "alpha": 0.5}
 
 STRATEGIES = {
-    "sync": Entry("all ranks sum their gradients in each step", lambda made, value: made.inner),
-    "local:H": Entry(
+    "sync": Choice("all ranks sum their gradients in each step", lambda made, value: made.inner),
+    "local:H": Choice(
         "each replica makes H steps alone, then all take their mean", _local, _ROUNDS, _refuses_rounds, source="arXiv:1805.09767"
     ),
-    "diloco:H": Entry(
+    "diloco:H": Choice(
         "as local:H, but an outer optimizer with momentum applies the mean change",
         _diloco,
         {"outer_lr": 0.7, "outer_momentum": 0.9, **_ROUNDS},
         _refuses_rounds,
         source="arXiv:2311.08105",
     ),
-    "gossip:async": Entry(
+    "gossip:async": Choice(
         "no replica waits for another: each makes as many steps as it can, and gives others half of its weight after each",
         lambda made, value: push_sum(made.inner),
         {"strategy_warmup_steps": 0},
         lambda options, axes: compatibility.passing(options, axes) or _refuses(options, axes),
         source="arXiv:1811.10792",
     ),
-    "gossip:TOPOLOGY": Entry(
+    "gossip:TOPOLOGY": Choice(
         f"after each step a replica mixes its parameters with those of a few others: {', '.join(TOPOLOGIES)}",
         _gossip,
         {"strategy_warmup_steps": 0, "global_every": 0, "gossip_rate": None},
         _refuses_gossip,
         source="arXiv:1705.09056",
     ),
-    "ps:MODE": Entry(
+    "ps:MODE": Choice(
         "the last ranks are servers, which keep the parameters; workers wait for each other (sync), do not wait (async), or wait "
         "if they are more than S steps ahead (ssp:S)",
         _servers,
@@ -203,7 +203,7 @@ STRATEGIES = {
         compatibility.servers,
         source="Li et al., OSDI 2014",
     ),
-    "hogwild": Entry(
+    "hogwild": Choice(
         "the ranks of a node change the same parameters at once, without locks; for --model logistic and fm",
         _hogwild,
         refuses=compatibility.hogwild,
@@ -216,7 +216,7 @@ CHOICES = tuple(STRATEGIES)
 _BY_BASE = {name.partition(":")[0]: name for name in STRATEGIES}
 
 
-def row(name: str) -> Entry:
+def row(name: str) -> Choice:
     """Return the entry that a value of --strategy names. Raises: UsageError."""
     if name in STRATEGIES and name.islower():
         return STRATEGIES[name]

@@ -11,7 +11,7 @@ from hpcai.errors import UsageError
 from hpcai.train import balance
 from hpcai.train.balance import Balance, divided, proportional, step_s
 from hpcai.train.checkpoints import resume
-from hpcai.train.options import checks, parser
+from hpcai.train.options import compatibility, parser
 from hpcai.train.replica import new_replica
 from hpcai.train.setup.data import load
 from hpcai.train.state import transfer
@@ -202,6 +202,6 @@ def test_what_shares_do_not_go_with_is_refused():
     with pytest.raises(UsageError, match="which --strategy local:4 leaves out"):
         parser.parse(["--balance", "auto", "--strategy", "local:4"])
     chosen = parser.parse(["--balance", "auto", "--compress", "reproducible", "--batch", "16"])
-    checks.check_mesh(chosen, 2, 1, 1)
+    compatibility.check_mesh(chosen, 2, 1, 1)
     with pytest.raises(UsageError, match="take a smaller --fixed-micro-batch"):
-        checks.check_mesh(chosen, 3, 1, 1)
+        compatibility.check_mesh(chosen, 3, 1, 1)

@@ -26,10 +26,10 @@ from dataclasses import dataclass, replace
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.membership import for_all
 from hpcai.core.xp import Array
+from hpcai.nn.table import SPARSE
 from hpcai.optim.optimizers import Optimizer
 from hpcai.parallel.mesh import of_replica
 from hpcai.parallel.zero import Piece
-from hpcai.strategies.compatibility import SPARSE
 from hpcai.strategies.parameter_server.ledger import Applied, Figures, Ledger, merged
 from hpcai.strategies.parameter_server.replicas import Copies
 from hpcai.strategies.parameter_server.server import Server

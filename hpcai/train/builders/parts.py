@@ -44,7 +44,7 @@ from hpcai.strategies.wrappers.orthogonalised import orthogonalised
 from hpcai.strategies.wrappers.pruned import Plan as Pruning
 from hpcai.strategies.wrappers.tied import tied
 from hpcai.train.builders import class_weights, user_objects
-from hpcai.train.options import checks, own_name
+from hpcai.train.options import compatibility, own_name
 from hpcai.train.options.options import Options
 
 PRUNINGS = 20
@@ -57,7 +57,7 @@ def build_mesh(options: Options, comm: Communicator) -> Mesh:
     Raises: UsageError if other options are incompatible with this mesh.
     """
     axes = meshes.sizes(options.mesh, comm.size)
-    checks.check_mesh(options, *axes)
+    compatibility.check_mesh(options, *axes)
     return meshes.mesh(comm, axes)
 
 
@@ -69,7 +69,7 @@ def gpt_shape(options: Options) -> gpt.Shape:
 def check(options: Options, ranks: int) -> None:
     """Raise UsageError for options that are impossible on so many ranks, as far as the options alone show without the data."""
     axes = meshes.sizes(options.mesh, ranks)
-    checks.check_mesh(options, *axes)
+    compatibility.check_mesh(options, *axes)
     if options.model == "gpt":
         gpt.check(gpt_shape(options), axes.tp)
     if axes.pp > 1:

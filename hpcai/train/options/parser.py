@@ -12,7 +12,7 @@ from hpcai.core import environment
 from hpcai.data import sources
 from hpcai.optim.table import OPTIMIZERS
 from hpcai.strategies import named as strategies
-from hpcai.train.options import checks, given, own_name
+from hpcai.train.options import compatibility, given, own_name
 from hpcai.train.options.options import OWN_LR, RENAMED, Options
 
 _DESCRIPTION = """Train a model on all ranks that the launcher started, synchronously and data-parallel:
@@ -66,7 +66,7 @@ def _filled(o: Options) -> Options:
         pipeline_chunks=o.pipeline_chunks if o.pipeline_chunks is not None else 2 if o.pipeline_schedule == "interleaved" else 1,
         run_dir=o.run_dir or f"runs/{own_name.called(o.data)}-{own_name.called(model)}",
     )
-    checks.check(filled)
+    compatibility.check(filled)
     return filled
 
 

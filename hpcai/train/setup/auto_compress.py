@@ -22,7 +22,7 @@ from hpcai.strategies.sharded import Sharded
 from hpcai.strategies.strategy import part
 from hpcai.train.builders.parts import build_reducers
 from hpcai.train.checkpoints import resume
-from hpcai.train.options import checks
+from hpcai.train.options import compatibility
 from hpcai.train.options.options import Options
 from hpcai.train.replica import Replica, new_replica
 from hpcai.train.setup import memory_check
@@ -57,7 +57,7 @@ def decided(options: Options, dataset: Dataset, comm: Communicator) -> Options:
     if comm.rank == 0:
         print(f"--compress auto takes {name} ({why})", file=sys.stderr)
     chosen = _with(options, name)
-    checks.check(chosen)
+    compatibility.check(chosen)
     return chosen
 
 

@@ -19,7 +19,7 @@ from hpcai.data.fingerprint import as_before, changed, contents, scaled_as
 from hpcai.data.text import BYTES, FILE, Tokens, of_file
 from hpcai.data.validation import Validation
 from hpcai.errors import CheckpointError, DataError, UsageError
-from hpcai.strategies.compatibility import SPARSE
+from hpcai.nn.table import SPARSE
 from hpcai.train import early_stopping
 from hpcai.train.builders import parts, teacher, user_objects
 from hpcai.train.checkpoints import resume

@@ -11,7 +11,7 @@ from hpcai.checkpoint import finding
 from hpcai.comm.communicator import Communicator
 from hpcai.errors import CheckpointError
 from hpcai.train.checkpoints import resume
-from hpcai.train.options import checks
+from hpcai.train.options import compatibility
 from hpcai.train.options.options import Options
 
 
@@ -30,7 +30,7 @@ def decided(options: Options, comm: Communicator) -> Options:
         return options
     arrays = options.prune_arrays or tuple(before.get("prune_arrays") or ())
     chosen = dataclasses.replace(options, prune="keep", prune_arrays=arrays)
-    checks.check(chosen)
+    compatibility.check(chosen)
     return chosen
 
 

@@ -15,7 +15,7 @@ from hpcai.strategies.decentralised.topology import TOPOLOGIES
 from hpcai.strategies.named import STRATEGIES
 from hpcai.train.asynchronous import replicas
 from hpcai.train.checkpoints import resume
-from hpcai.train.options import checks, parser
+from hpcai.train.options import compatibility, parser
 from tests.train.test_loop import final, options, train
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
@@ -161,9 +161,9 @@ def test_what_does_not_go_together_is_one_line_before_training(flags, words):
 
 def test_delays_are_refused_where_parts_of_a_replica_communicate():
     chosen = parser.parse(["--strategy", "diloco:8", "--delay", "2"])
-    checks.check_mesh(chosen, 4, 1, 1)
+    compatibility.check_mesh(chosen, 4, 1, 1)
     with pytest.raises(UsageError, match="--delay sends while steps are made"):
-        checks.check_mesh(chosen, 2, 1, 2)
+        compatibility.check_mesh(chosen, 2, 1, 2)
     assert STRATEGIES["diloco:H"].refuses(chosen, Sizes(2, 1, 1)) == ""
 
 

@@ -12,7 +12,7 @@ from hpcai.errors import CheckpointError, NonFiniteError, UsageError
 from hpcai.parallel.mesh import Sizes
 from hpcai.train.checkpoints import identity
 from hpcai.train.loop import fit
-from hpcai.train.options import effects, parser, remarks
+from hpcai.train.options import parser, remarks
 from hpcai.train.options.options import RENAMED
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
@@ -183,17 +183,17 @@ IDLE = [
 
 @pytest.mark.parametrize("flags, line", IDLE)
 def test_an_option_that_does_nothing_is_named_with_what_it_is_for(flags, line):
-    (found,) = effects.idle(parser.parse(flags.split()), ALONE)
+    (found,) = remarks.without_effect(parser.parse(flags.split()), ALONE)
     assert found.startswith(line)
 
 
 def test_each_option_that_can_do_nothing_has_its_case():
-    assert {flags.split()[0][2:].replace("-", "_") for flags, _ in IDLE} == effects.OF.keys()
+    assert {flags.split()[0][2:].replace("-", "_") for flags, _ in IDLE} == remarks.EFFECTIVE_WITH.keys()
 
 
 def test_of_every_option_it_is_known_with_what_it_acts():
     names = [field.name for field in dataclasses.fields(parser.Options)]
-    assert sorted(names) == sorted([*effects.OF, *REFUSED, *words(ALWAYS)])
+    assert sorted(names) == sorted([*remarks.EFFECTIVE_WITH, *REFUSED, *words(ALWAYS)])
 
 
 @pytest.mark.parametrize(
@@ -208,7 +208,7 @@ def test_of_every_option_it_is_known_with_what_it_acts():
     ],
 )
 def test_an_option_may_want_two_things(axes, flags, line):
-    (found,) = effects.idle(parser.parse(flags.split()), axes)
+    (found,) = remarks.without_effect(parser.parse(flags.split()), axes)
     assert found.startswith(line)
 
 
@@ -227,11 +227,11 @@ def test_options_in_good_company_are_not_remarked_on_nor_all_defaults_of_a_file(
         "--compress reproducible --fixed-micro-batch 4",
         "--compress auto --no-error-feedback --compress-layers a=int8",
     ):
-        assert effects.idle(parser.parse(flags.split()), axes) == []
+        assert remarks.without_effect(parser.parse(flags.split()), axes) == []
     with pytest.raises(SystemExit):
         parser.parse(["--model", "cnn", "--print-config"])
     (tmp_path / "all.yaml").write_text(capsys.readouterr().out)
-    assert effects.idle(parser.parse(["--config", str(tmp_path / "all.yaml")]), ALONE) == []
+    assert remarks.without_effect(parser.parse(["--config", str(tmp_path / "all.yaml")]), ALONE) == []
 
 
 def test_a_run_says_which_options_do_nothing(tmp_path, capsys):

@@ -4,16 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from hpcai.core.choices import Entry
+from hpcai.core.choices import Choice
 from hpcai.data import sources
 from hpcai.errors import UsageError
-from hpcai.nn.table import MODELS
+from hpcai.nn.table import MODELS, SPARSE
 from hpcai.optim.table import OPTIMIZERS
 from hpcai.parallel.mesh import Sizes
 from hpcai.reduce.named import by_name
 from hpcai.reduce.reproducible import MOST
 from hpcai.strategies import named as strategies
-from hpcai.strategies.compatibility import SPARSE
 from hpcai.train.options import own_name
 from hpcai.train.options.options import Options
 from hpcai.train.options.readers import known_signals
@@ -117,7 +116,7 @@ def _refused_by_entries(o: Options, axes: Sizes | None) -> list[tuple[bool, str]
     return [(bool(one), one) for one in said]
 
 
-def _taking(option: str, table: Mapping[str, Entry] = OPTIMIZERS) -> list[str]:
+def _taking(option: str, table: Mapping[str, Choice] = OPTIMIZERS) -> list[str]:
     """Return the names of a table's entries that take an option."""
     return [name for name, row in table.items() if option in row.options]
 
