@@ -1,20 +1,32 @@
-"""Helpers that put counts, durations, names and errors into the text of messages."""
+"""Formatters that put errors, values, names, counts and durations into messages."""
 
 from __future__ import annotations
 
 import difflib
 import shlex
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any
+
+LONGEST_LINE = 1500
+"""`one_line` shortens an error message that has more characters."""
+
+LONGEST_VALUE = 80
+"""`short_repr` shortens a value that has more characters."""
+
+LONGEST_WORD = 60
+"""`did_you_mean` compares only this many characters of a word."""
+
+LISTED_NAMES = 5
+"""`name_list` prints this many names and counts the rest."""
 
 
 def one_line(error: BaseException) -> str:
-    """The text of an error as commands print it: one line of printable characters, shortened beyond LONGEST_LINE."""
+    """Return an error's message as commands print it: one line of printable characters, shortened beyond LONGEST_LINE."""
     text = str(error)
     if isinstance(error, MemoryError):
         text = f"memory ran out{f' ({text})' if text else ''}; take less data or a smaller model, more ranks, or more memory"
-    said = " ".join("".join(one if one.isprintable() else " " for one in text).split())
-    return said if len(said) <= LONGEST_LINE else f"{said[: LONGEST_LINE // 2]} ... {said[-LONGEST_LINE // 3 :]}"
+    line = " ".join("".join(char if char.isprintable() else " " for char in text).split())
+    return line if len(line) <= LONGEST_LINE else f"{line[: LONGEST_LINE // 2]} ... {line[-LONGEST_LINE // 3 :]}"
 
 
 def printable(text: str) -> str:
@@ -26,35 +38,28 @@ def printable(text: str) -> str:
     return text if text.isprintable() else ascii(text)[1:-1]
 
 
-def counted(count: int, noun: str, plural: str = "") -> str:
-    """A count and its noun.
+def short_repr(value: Any) -> str:
+    """Return a value from the user for a message: a string in quotes, and shortened beyond LONGEST_VALUE.
 
-    >>> counted(1, "rank"), counted(0, "rank"), counted(1000, "class", "classes")
-    ('1 rank', '0 ranks', '1,000 classes')
+    >>> print(short_repr("adam"), short_repr(0.5))
+    'adam' 0.5
     """
-    return f"{count:,} {noun if count == 1 else plural or noun + 's'}"
+    text = repr(value) if isinstance(value, str) else str(value)
+    return text if len(text) <= LONGEST_VALUE else f"{text[: LONGEST_VALUE - 20]}... ({len(text):,} characters)"
 
 
-def did_you_mean(word: str, words: Iterable[str]) -> str:
-    """The one of `words` that is nearest to `word`, as the end of an error message; empty if none is near.
+def name_list(names: Sequence[str]) -> str:
+    """Return the first names, printable and shortened, and the number of the remaining names.
 
-    >>> did_you_mean("Adamm", ["adam", "sgd"]), did_you_mean("other", ["adam", "sgd"])
-    (' (is adam meant?)', '')
+    >>> name_list("abcdefg")
+    'a, b, c, d, e and 2 more'
     """
-    near = difflib.get_close_matches(word[:LONGEST_WORD].lower(), list(words), 1)
-    return f" (is {near[0]} meant?)" if near else ""
-
-
-LONGEST_WORD = 60
-"""How many characters of a word are compared with others."""
-
-
-LONGEST_LINE = 1500
-"""The length in characters up to which an error's line is printed whole."""
+    more = f" and {len(names) - LISTED_NAMES:,} more" if len(names) > LISTED_NAMES else ""
+    return ", ".join(printable(name if len(name) < 40 else f"{name[:36]}...") for name in names[:LISTED_NAMES]) + more
 
 
 def quoted(*names: str) -> str:
-    """Return names of columns as a shell takes them behind an option, for messages that advise one.
+    """Return column names as one shell word, for messages that suggest an option's value.
 
     >>> print(quoted("pH", "Temp (C)"))
     'pH,Temp (C)'
@@ -62,18 +67,32 @@ def quoted(*names: str) -> str:
     return shlex.quote(printable(",".join(names)))
 
 
-LONGEST_VALUE = 80
+def counted(count: int, noun: str, plural: str = "") -> str:
+    """Return a count followed by its noun in the singular or plural.
 
-
-def short_repr(value: Any) -> str:
-    """Return the value as it was given, on one line and shortened."""
-    said = repr(value) if isinstance(value, str) else str(value)
-    return said if len(said) <= LONGEST_VALUE else f"{said[: LONGEST_VALUE - 20]}... ({len(said):,} characters)"
+    >>> counted(1, "rank"), counted(0, "rank"), counted(1000, "class", "classes")
+    ('1 rank', '0 ranks', '1,000 classes')
+    """
+    return f"{count:,} {noun if count == 1 else plural or noun + 's'}"
 
 
 def duration(seconds: float) -> str:
-    """Return a duration as text: 12 s, 3:04, 1:02:03."""
+    """Return a duration in seconds if it is short, else as a clock shows it.
+
+    >>> duration(12.2), duration(184), duration(3723)
+    ('12 s', '3:04', '1:02:03')
+    """
     if seconds < 60:
         return f"{seconds:.0f} s"
     minutes, rest = divmod(int(seconds), 60)
     return f"{minutes // 60}:{minutes % 60:02d}:{rest:02d}" if minutes >= 60 else f"{minutes}:{rest:02d}"
+
+
+def did_you_mean(word: str, words: Iterable[str]) -> str:
+    """Return a suffix for an error message that suggests the closest of `words`; empty if no word is close.
+
+    >>> did_you_mean("Adamm", ["adam", "sgd"]), did_you_mean("other", ["adam", "sgd"])
+    (' (is adam meant?)', '')
+    """
+    matches = difflib.get_close_matches(word[:LONGEST_WORD].lower(), list(words), 1)
+    return f" (is {matches[0]} meant?)" if matches else ""

@@ -6,7 +6,7 @@ from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
-from hpcai.core.text import counted
+from hpcai.core.text import counted, name_list
 from hpcai.core.xp import Array
 from hpcai.data.files import printable
 from hpcai.data.scaling import FAR, measure, scale_of
@@ -25,8 +25,6 @@ MOST_NAMED_CLASSES = 100_000
 
 EXACT = 2**53
 """From this number on f64 does not hold all whole numbers."""
-
-SHOWN = 5
 
 Task = Literal["classification", "regression"]
 
@@ -85,10 +83,10 @@ def classes_of(train: Array, test: Array, values: list[Any], given: bool = False
     names, absent = [str(value) for value in values], [str(values[i]) for i in np.setdiff1d(test, seen)]
     warnings = []
     if absent:
-        warnings.append(f"of the label's classes only rows for testing have {listed(absent)}: no model can learn that")
+        warnings.append(f"of the label's classes only rows for testing have {name_list(absent)}: no model can learn that")
     if len(seen) < 2:
         warnings.append(f"all rows for training have the label {names[seen[0]]}: there is nothing to learn")
-    said = f"classification with {counted(len(values), 'class', 'classes')} ({listed(names)})"
+    said = f"classification with {counted(len(values), 'class', 'classes')} ({name_list(names)})"
     encoding = {"kind": "classes", "values": values}
     return Targets(train.astype(np.int64), test.astype(np.int64), max(2, len(values)), 1.0, encoding, said, tuple(warnings))
 
@@ -122,15 +120,9 @@ def encoded(values: Array, label: dict[str, Any]) -> Array:
     found = order[place]
     if len(wrong := np.flatnonzero(known[found] != values)):
         raise DataError(
-            f"{printable(str(values[wrong[0]]))!r} is none of the model's classes ({listed([str(one) for one in known.tolist()])})"
+            f"{printable(str(values[wrong[0]]))!r} is none of the model's classes ({name_list(list(map(str, known.tolist())))})"
         )
     return found
-
-
-def listed(names: list[str]) -> str:
-    """Return the first few names, and how many more there are, for a message."""
-    more = f" and {len(names) - SHOWN:,} more" if len(names) > SHOWN else ""
-    return ", ".join(printable(name if len(name) < 40 else f"{name[:36]}...") for name in names[:SHOWN]) + more
 
 
 def _are_whole(values: Array) -> bool:

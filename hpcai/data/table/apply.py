@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from hpcai.core.text import name_list
 from hpcai.core.xp import Array
 from hpcai.data.files import opened, printable
 from hpcai.data.scaling import FAR, scale_of
@@ -25,7 +26,6 @@ from hpcai.data.table.checks import UNREAD
 from hpcai.data.table.plan import Kind, Plan
 from hpcai.data.table.text import Block, Header, blocks, decoded, header, lines_in, listed, plain_name
 from hpcai.data.targets import EXACT, encoded
-from hpcai.data.targets import listed as shown
 from hpcai.errors import DataError
 
 Encoding = dict[str, Any]
@@ -216,7 +216,7 @@ def _rows_in(text: str, delimiter: str) -> int:
 def said_of(unseen: dict[str, list[str]]) -> list[str]:
     """Return a line for each column with values that training had not."""
     return [
-        f"column {name!r} has {shown([one or 'an empty one' for one in sorted(values)])}, which training did not have: "
+        f"column {name!r} has {name_list([one or 'an empty one' for one in sorted(values)])}, which training did not have: "
         "none of its categories"
         for name, values in sorted(unseen.items())
     ]

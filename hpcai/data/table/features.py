@@ -10,13 +10,12 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.core.memory import available
-from hpcai.core.text import counted, quoted
+from hpcai.core.text import counted, name_list, quoted
 from hpcai.core.xp import Array
 from hpcai.data.scaling import FAR, measure
 from hpcai.data.sparse import Rows
 from hpcai.data.table.cells import Cells
 from hpcai.data.table.plan import is_number
-from hpcai.data.targets import listed
 from hpcai.errors import DataError
 from hpcai.ops.reference.sparse import packed
 
@@ -71,9 +70,9 @@ def features(cells: Cells, numbers: list[str], texts: list[str], train: Array, t
         names += [f"{name}={value}" for value in found]
         columns += [name] * len(found)
         encoding.append({"name": name, "kind": "categories", "values": found})
-        notes.append(f"column {name!r}: one-hot, {len(found)} categories ({listed(found)})")
+        notes.append(f"column {name!r}: one-hot, {len(found)} categories ({name_list(found)})")
         if unseen := [values[code] for code in np.setdiff1d(codes[test], seen)]:
-            warnings.append(f"column {name!r}: only rows for testing have {listed(unseen)}, which is none of its categories")
+            warnings.append(f"column {name!r}: only rows for testing have {name_list(unseen)}, which is none of its categories")
     told = encoding if len(numbers) + len(texts) <= MOST_DESCRIBED else None
     return Features(x[0], x[1], names, columns, told, tuple(notes), tuple(warnings))
 
@@ -117,7 +116,7 @@ def said_of_missing(numbers: Array, names: list[str]) -> tuple[str, ...]:
     """Return a note on the columns in which numbers are missing."""
     shares = np.isnan(numbers).mean(0)
     found = [f"{name} ({share:.1%})" for name, share in zip(names, shares, strict=False) if share]
-    return (f"missing numbers are taken for the mean of the rows for training: {listed(found)}",) if found else ()
+    return (f"missing numbers are taken for the mean of the rows for training: {name_list(found)}",) if found else ()
 
 
 def leaks(x: Array, y: Array, names: list[str], columns: list[str]) -> tuple[str, ...]:
@@ -169,7 +168,7 @@ def _scale_into(
 
 
 def _said_of_constants(names: list[str]) -> list[str]:
-    return [f"one value in all rows for training, and so left at 0: column {listed(names)}"] if names else []
+    return [f"one value in all rows for training, and so left at 0: column {name_list(names)}"] if names else []
 
 
 def in_order(values: list[str], codes: Iterable[int]) -> Array:

@@ -7,12 +7,11 @@ from typing import Any
 import numpy as np
 
 from hpcai.comm.communicator import Communicator
-from hpcai.core.text import counted, did_you_mean
+from hpcai.core.text import counted, did_you_mean, name_list
 from hpcai.core.xp import Array
 from hpcai.data import sharding
 from hpcai.data.dataset import Dataset, taken
 from hpcai.data.files import printable
-from hpcai.data.targets import listed
 from hpcai.errors import DataError, UsageError
 from hpcai.nn import losses
 from hpcai.nn.models import Model
@@ -70,7 +69,7 @@ def _of_each(given: tuple[Any, ...], names: list[str]) -> Array:
         if len(given) != len(names):
             raise UsageError(
                 f"--class-weights has {counted(len(given), 'weight')} for {counted(len(names), 'class', 'classes')} "
-                f"({listed(names)}); give one for each, in that order, or NAME=W,..."
+                f"({name_list(names)}); give one for each, in that order, or NAME=W,..."
             )
         return np.array(given, np.float64)
     places, found = {name: i for i, name in enumerate(names)}, np.ones(len(names))
@@ -78,7 +77,7 @@ def _of_each(given: tuple[Any, ...], names: list[str]) -> Array:
         if name not in places:
             raise UsageError(
                 f"--class-weights names {printable(name)!r}, which is not a class of the data{did_you_mean(name, names)}; "
-                f"classes are {listed(names)}"
+                f"classes are {name_list(names)}"
             )
         found[places[name]] = weight
     if not found.any():
