@@ -48,10 +48,10 @@ def _within(maker: Maker, values: dict[str, Any], good: Callable[[Any], bool], w
         except (TypeError, ValueError, OverflowError):  # text, an array or an infinite count
             fine = False
         if not fine:
-            raise ValueError(f"{maker.__name__} wants {name} {words}, got {shown(value)}")
+            raise ValueError(f"{maker.__name__} wants {name} {words}, got {_one_line_repr(value)}")
 
 
-def shown(value: Any) -> str:
+def _one_line_repr(value: Any) -> str:
     """Return a value as text on one line, of at most 60 characters."""
     said = " ".join(repr(value).split())
     return said if len(said) <= 60 else f"{said[:57]}..."
