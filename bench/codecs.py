@@ -54,7 +54,7 @@ def main() -> None:
 def row(codec: Codec, x: Any, rounds: int) -> list[str]:
     """Ratio, error, and for each verb the share of a copy's bandwidth with the time."""
     memory, acc = np.zeros_like(x), np.zeros_like(x)
-    cuts = combine.parts(x.size, codec.cut)
+    cuts = combine.gather_parts(x.size, codec.cut)
     payloads = [codec.encode(x[cut], codec.init(x))[0] for cut in cuts]
     decoded = np.concatenate([codec.decode(payload, cut.stop - cut.start) for payload, cut in zip(payloads, cuts, strict=True)])
     error = np.sqrt(np.mean(np.square(decoded - x, dtype=np.float64)) / np.mean(np.square(x, dtype=np.float64)))

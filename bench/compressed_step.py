@@ -46,7 +46,7 @@ def main() -> None:
     mean = comm.allreduce(gradient.copy(), "mean")
 
     reducers = {name: by_name(name, comm.size, places=places) for name in arguments.choices.split(",")}
-    wire = advice.measure_wire(comm, gradient.nbytes)
+    wire = advice.measure_link(comm, gradient.nbytes)
     predicted = {name: advice.predict([(n, reducer)], comm, wire).seconds for name, reducer in reducers.items()}
     sides: dict[str, Callable[[], Any]] = {LIBRARY: library(comm, gradient.copy())}
     sides |= {name: stepping(comm, reducer, gradient) for name, reducer in reducers.items()}

@@ -28,7 +28,7 @@ PART_BYTES = 1 << 18
 """Bytes of each array in the stream of all-gathers that is measured."""
 
 
-class Curve(NamedTuple):
+class TimeCurve(NamedTuple):
     """The seconds of a collective at some sizes of its array, in bytes."""
 
     sizes: tuple[int, ...]
@@ -37,7 +37,7 @@ class Curve(NamedTuple):
     def at(self, nbytes: int) -> float:
         """Return the seconds for an array of `nbytes` bytes: linear between the measured points and beyond the last.
 
-        >>> Curve((0, 100, 200), (1.0, 2.0, 4.0)).at(50), Curve((0, 100, 200), (1.0, 2.0, 4.0)).at(300)
+        >>> TimeCurve((0, 100, 200), (1.0, 2.0, 4.0)).at(50), TimeCurve((0, 100, 200), (1.0, 2.0, 4.0)).at(300)
         (1.5, 6.0)
         """
         last = self.sizes[-1]
@@ -47,11 +47,11 @@ class Curve(NamedTuple):
         return self.seconds[-1] + slope * (nbytes - last)
 
 
-class Wire(NamedTuple):
+class LinkModel(NamedTuple):
     """curves: for each kind of collective. For `allgather_each`: call_s, seconds of a call, in which the core is busy; byte_s,
     seconds of a byte; hidden: the share of the bytes' time in which coding goes on."""
 
-    curves: dict[str, Curve]
+    curves: dict[str, TimeCurve]
     call_s: float
     byte_s: float
     hidden: float
@@ -60,7 +60,7 @@ class Wire(NamedTuple):
 class Prediction(NamedTuple):
     """For one choice, over all buckets: seconds of coding that the wire does not hide, seconds on the wire, bytes sent by a rank.
 
-    last_s: the wire's seconds for the last bucket. hidden_s: the wire's seconds that backward hides (see `beside_backward`).
+    last_s: the wire's seconds for the last bucket. hidden_s: the wire's seconds that backward hides (see `with_overlap`).
     """
 
     name: str
@@ -76,28 +76,28 @@ class Prediction(NamedTuple):
         return self.coding_s + self.wire_s - self.hidden_s
 
 
-def measure_wire(comm: Communicator, largest: int, algorithm: str = "auto") -> Wire:
+def measure_link(comm: Communicator, largest: int, algorithm: str = "auto") -> LinkModel:
     """Measure the wire, for arrays of up to `largest` bytes. The result is the same on all ranks. Collective.
 
     algorithm: of all-reduces. Gradients have their own curve, since they lie in symmetric arrays, which are faster on a node.
     """
     reduced = partial(comm.allreduce, algorithm=algorithm)
     curves = {
-        "gradient": _curve(comm, reduced, comm.symmetric_empty, largest),
-        "allreduce": _curve(comm, reduced, np.empty, largest),
-        "allgather": _curve(comm, comm.allgather, np.empty, largest),
-        "alltoall": _curve(comm, comm.alltoall, np.empty, largest),
+        "gradient": _measure_curve(comm, reduced, comm.symmetric_empty, largest),
+        "allreduce": _measure_curve(comm, reduced, np.empty, largest),
+        "allgather": _measure_curve(comm, comm.allgather, np.empty, largest),
+        "alltoall": _measure_curve(comm, comm.alltoall, np.empty, largest),
     }
-    return Wire(curves, *_stream(comm))
+    return LinkModel(curves, *_measure_stream(comm))
 
 
-def predict(reducers: Sequence[tuple[int, Reducer]], comm: Communicator, wire: Wire) -> Prediction:
+def predict(reducers: Sequence[tuple[int, Reducer]], comm: Communicator, wire: LinkModel) -> Prediction:
     """Predict the cost of reducing arrays of these lengths with their reducers. Equal on all ranks. Collective."""
     coding, on_wire, last, sent = 0.0, 0.0, 0.0, 0.0
     for n, reducer in reducers:
         gradient = np.random.default_rng([comm.rank, n]).standard_normal(n, np.float32)
         counting = Counting(SilentRank(comm.rank, comm.size), gradient=gradient)
-        turns = _coding_s(reducer, gradient, comm, counting)
+        turns = _measure_coding(reducer, gradient, comm, counting)
         alone = sum(wire.curves[call.kind].at(call.nbytes) for call in counting.calls if not call.beside)
         streamed = [call.nbytes for call in counting.calls if call.beside]
         stream_s = wire.byte_s * sum(streamed)
@@ -108,24 +108,24 @@ def predict(reducers: Sequence[tuple[int, Reducer]], comm: Communicator, wire: W
     return Prediction(reducers[0][1].name, coding, on_wire, sent, last)
 
 
-def beside_backward(predictions: Sequence[Prediction], share: float, backward_s: float) -> list[Prediction]:
+def with_overlap(predictions: Sequence[Prediction], share: float, backward_s: float) -> list[Prediction]:
     """Return the predictions for a run in which buckets are reduced while backward computes the next ones.
 
-    share: of the time during which both go on, how much is saved (see `overlap_share`). The last bucket is full when backward
+    share: of the time during which both go on, how much is saved (see `measure_overlap`). The last bucket is full when backward
     ends. Coding takes the core from backward, so that nothing is saved by doing both at once.
     """
     return [one._replace(hidden_s=share * min(one.wire_s - one.last_s, backward_s)) for one in predictions]
 
 
-def overlap_share(comm: Communicator, nbytes: int) -> float:
+def measure_overlap(comm: Communicator, nbytes: int) -> float:
     """Measure all-reduces of so many bytes on a background thread beside matrix products that take as long. Collective.
 
     Returns: the saved part of the shorter of both times, 0 to 1; the same on all ranks.
     """
     x, factor, carrier = comm.symmetric_empty(max(1, nbytes // 4)), np.zeros((256, 256), np.float32), Background()
     x[:] = 0
-    reducing_s = undisturbed(comm, partial(comm.allreduce, x))
-    products = max(1, round(reducing_s / undisturbed(comm, lambda: factor @ factor)))
+    reducing_s = measure_seconds(comm, partial(comm.allreduce, x))
+    products = max(1, round(reducing_s / measure_seconds(comm, lambda: factor @ factor)))
 
     def compute() -> None:
         for _ in range(products):
@@ -136,7 +136,7 @@ def overlap_share(comm: Communicator, nbytes: int) -> float:
         compute()
         carrier.wait()
 
-    computing_s, both_s = undisturbed(comm, compute), undisturbed(comm, both)
+    computing_s, both_s = measure_seconds(comm, compute), measure_seconds(comm, both)
     return float(np.clip((reducing_s + computing_s - both_s) / min(reducing_s, computing_s), 0.0, 1.0))
 
 
@@ -146,7 +146,7 @@ def best(predictions: Sequence[Prediction], gain: float = 1.05) -> Prediction:
     return quickest if predictions[0].seconds > gain * quickest.seconds else predictions[0]
 
 
-def _curve(comm: Communicator, call: Callable[[Array], object], make: Callable[..., Array], largest: int) -> Curve:
+def _measure_curve(comm: Communicator, call: Callable[[Array], object], make: Callable[..., Array], largest: int) -> TimeCurve:
     sizes: list[int] = []
     seconds: list[float] = []
     width, most = 16, max(largest, 1024)
@@ -154,13 +154,13 @@ def _curve(comm: Communicator, call: Callable[[Array], object], make: Callable[.
         x = make((comm.size, width), np.float32)
         x[:] = 0
         sizes.append(x.nbytes)
-        seconds.append(undisturbed(comm, partial(call, x)))
+        seconds.append(measure_seconds(comm, partial(call, x)))
         if x.nbytes >= most or seconds[-1] > LONGEST_S:
-            return Curve(tuple(sizes), tuple(seconds))
+            return TimeCurve(tuple(sizes), tuple(seconds))
         width = min(4 * width, max(width + 1, -(-most // (4 * comm.size))))
 
 
-def _stream(comm: Communicator) -> tuple[float, float, float]:
+def _measure_stream(comm: Communicator) -> tuple[float, float, float]:
     """Measure streams of arrays. Return the seconds of a call and of a byte, and the share of copying that the bytes hide. The
     streams are: long arrays, long arrays beside copies, short arrays beside copies.
 
@@ -169,9 +169,9 @@ def _stream(comm: Communicator) -> tuple[float, float, float]:
     """
     source = np.zeros(4 * PART_BYTES, np.uint8)
     target = np.empty_like(source)
-    copy_s = undisturbed(comm, lambda: np.copyto(target, source))
+    copy_s = measure_seconds(comm, lambda: np.copyto(target, source))
     part = np.zeros((comm.size, PART_BYTES // comm.size), np.uint8)
-    alone_s = undisturbed(comm, partial(comm.allgather, part))
+    alone_s = measure_seconds(comm, partial(comm.allgather, part))
     count, copies = int(np.clip(LONGEST_S / alone_s, 8, 64)), max(1, round(alone_s / copy_s))
 
     def made(rows: list[Array], copies: int) -> Iterator[Array]:
@@ -182,16 +182,16 @@ def _stream(comm: Communicator) -> tuple[float, float, float]:
 
     def stream_s(row_bytes: int, copies: int) -> float:
         rows = [np.zeros((comm.size, row_bytes // comm.size), np.uint8) for _ in range(count)]
-        return undisturbed(comm, lambda: sum(1 for _ in comm.allgather_each(made(rows, copies))))
+        return measure_seconds(comm, lambda: sum(1 for _ in comm.allgather_each(made(rows, copies))))
 
-    copying_s = undisturbed(comm, lambda: sum(1 for _ in made([source] * count, copies)))
+    copying_s = measure_seconds(comm, lambda: sum(1 for _ in made([source] * count, copies)))
     calls_s = max(0.0, stream_s(8 * comm.size, copies) - copying_s)
     bytes_s = max(1e-9, stream_s(PART_BYTES, 0) - calls_s)
     hidden = (bytes_s + copying_s + calls_s - stream_s(PART_BYTES, copies)) / min(bytes_s, copying_s)
     return calls_s / count, bytes_s / (count * PART_BYTES), min(1.0, max(0.0, hidden))
 
 
-def _coding_s(reducer: Reducer, gradient: Array, comm: Communicator, counting: Counting) -> list[tuple[float, float]]:
+def _measure_coding(reducer: Reducer, gradient: Array, comm: Communicator, counting: Counting) -> list[tuple[float, float]]:
     """Measure some reductions in which nothing is sent. Return for each the seconds of coding on the slowest rank, and how many
     of these the wire could hide. `counting` keeps the calls of the last reduction.
     """
@@ -209,7 +209,7 @@ def _coding_s(reducer: Reducer, gradient: Array, comm: Communicator, counting: C
     return [(spent, min(spent, beside)) for spent, beside in turns[1:].tolist()]
 
 
-def undisturbed(comm: Communicator, call: Callable[[], object]) -> float:
+def measure_seconds(comm: Communicator, call: Callable[[], object]) -> float:
     """Return the lower quartile of the times of 5 calls (3 if they take long), after one warm-up call. The slowest rank's time
     counts. Disturbances, above all lost packets, only make a call longer.
     """

@@ -27,10 +27,10 @@ PART = 1 << 18
 PIECE = 1 << 18
 """Elements of a piece of a share in `by_scatter`. In shorter ones int4 took longer than whole (bench/results/compression.md)."""
 
-Form = list[tuple[np.dtype, tuple[int, ...], int]]
+PayloadLayout = list[tuple[np.dtype, tuple[int, ...], int]]
 """Dtype, shape and bytes of each array of a payload."""
 
-_kept = threading.local()
+_thread_buffers = threading.local()
 
 
 def exact() -> Reducer:
@@ -84,29 +84,29 @@ def by_gather(codec: Codec) -> Reducer:
         return gather(x, memory, comm, state, partial(encode_keeping, codec))
 
     def gather(x: Array, memory: Array, comm: Collectives, state: State, encode: Callable[..., Any]) -> Reduced:
-        cuts = parts(x.size, codec.cut)
-        forms: list[Form] = []
+        cuts = gather_parts(x.size, codec.cut)
+        forms: list[PayloadLayout] = []
 
         def rows() -> Iterator[Array]:
             nonlocal state
             for part in cuts:  # two buffers are enough: a part is decoded before the next but one is encoded
                 payload, state = encode(x[part], memory[part], state)
-                rows = _rows(namespace(x), comm.size, payload_bytes(payload), turn=len(forms) % 2)
-                _packed_into(rows[comm.rank], payload)
-                forms.append(_form(payload))
+                rows = _row_buffer(namespace(x), comm.size, payload_bytes(payload), turn=len(forms) % 2)
+                _pack_into(rows[comm.rank], payload)
+                forms.append(_layout_of(payload))
                 del payload  # the next payload uses its memory
                 yield rows
                 if codec.put is None:
                     x[part] = 0  # while the payload travels
 
         for i, came in enumerate(comm.allgather_each(rows())):
-            _decode_mean(codec, x[cuts[i]], [_unpacked(row, forms[i]) for row in came])
+            _decode_mean(codec, x[cuts[i]], [_unpack(row, forms[i]) for row in came])
         return Reduced(x, memory, state)
 
     return in_default_float_mode(Reducer(codec.name, codec.init, reduce, keep))
 
 
-class Scattered(NamedTuple):
+class ScatterState(NamedTuple):
     """The state of `by_scatter`: the codec's states for the first and the second encoding, and this rank's residual as an owner,
     (n,) f32, in units of the mean, zero outside its share.
     """
@@ -128,11 +128,11 @@ def by_scatter(codec: Codec) -> Reducer:
     """
 
     def init(x: Array) -> State:
-        return Scattered(codec.init(x), codec.init(x), np.zeros_like(x))
+        return ScatterState(codec.init(x), codec.init(x), np.zeros_like(x))
 
     @takes(x="f32 n", writes="x")
     def reduce(x: Array, comm: Collectives, state: State) -> Reduced:
-        memory, mine = np.zeros_like(x), share(x.size, comm.size, comm.rank)
+        memory, mine = np.zeros_like(x), owned_chunk(x.size, comm.size, comm.rank)
         done = keep(x, memory, comm, state._replace(owed=np.zeros_like(x)))
         memory[mine] += np.float32(comm.size) * done.state.owed[mine]
         return Reduced(x, memory, done.state._replace(owed=state.owed))
@@ -140,8 +140,8 @@ def by_scatter(codec: Codec) -> Reducer:
     @takes(x="f32 n", memory="f32 n", writes="x memory")
     def keep(x: Array, memory: Array, comm: Collectives, state: State) -> Reduced:
         first, second, owed = state
-        steps = exchanges(x.size, comm.size, codec.cut)
-        forms: list[list[Form]] = []
+        steps = scatter_rounds(x.size, comm.size, codec.cut)
+        forms: list[list[PayloadLayout]] = []
         turn = itertools.count()
 
         def encoded() -> Iterator[Array]:
@@ -151,10 +151,10 @@ def by_scatter(codec: Codec) -> Reducer:
                 for piece in pieces:
                     payload, first = encode_keeping(codec, x[piece], memory[piece], first)
                     payloads.append(payload)
-                forms.append([_form(payload) for payload in payloads])
-                rows = _rows(namespace(x), comm.size, max(map(payload_bytes, payloads)), turn=len(forms) % 2)
+                forms.append([_layout_of(payload) for payload in payloads])
+                rows = _row_buffer(namespace(x), comm.size, max(map(payload_bytes, payloads)), turn=len(forms) % 2)
                 for row, payload in zip(rows, payloads, strict=True):
-                    _packed_into(row, payload)
+                    _pack_into(row, payload)
                 yield rows
 
         def own(came: Array) -> Array:
@@ -164,21 +164,21 @@ def by_scatter(codec: Codec) -> Reducer:
             mean = x[mine]
             if codec.put is None:
                 mean[:] = 0
-            _decode_mean(codec, mean, [_unpacked(row, forms[step][comm.rank]) for row in came])
+            _decode_mean(codec, mean, [_unpack(row, forms[step][comm.rank]) for row in came])
             payload, second = encode_keeping(codec, mean, owed[mine], second)
-            rows = _rows(namespace(x), comm.size, came.shape[1], turn=2 + step % 2)
-            _packed_into(rows[comm.rank], payload)
+            rows = _row_buffer(namespace(x), comm.size, came.shape[1], turn=2 + step % 2)
+            _pack_into(rows[comm.rank], payload)
             return rows
 
         for step, rows in enumerate(comm.exchange_each(encoded(), own)):
             for piece, row, form in zip(steps[step], rows, forms[step], strict=True):
-                decode_into(x[piece], codec, _unpacked(row, form))
-        return Reduced(x, memory, Scattered(first, second, owed))
+                decode_into(x[piece], codec, _unpack(row, form))
+        return Reduced(x, memory, ScatterState(first, second, owed))
 
     return in_default_float_mode(Reducer(codec.name, init, reduce, keep))
 
 
-class Remembered(NamedTuple):
+class ErrorFeedbackState(NamedTuple):
     """The state of `error_feedback`: this rank's memory, (n,) f32, and the inner reducer's state."""
 
     memory: Array
@@ -192,29 +192,29 @@ def error_feedback(reducer: Reducer) -> Reducer:
     """
 
     def init(x: Array) -> State:
-        return Remembered(np.zeros_like(x), reducer.init(x))
+        return ErrorFeedbackState(np.zeros_like(x), reducer.init(x))
 
     @takes(x="f32 n", writes="x")
     def reduce(x: Array, comm: Collectives, state: State) -> Reduced:
         memory, inner = state
         if reducer.keep is not None:
             done = reducer.keep(x, memory, comm, inner)
-            return Reduced(done.mean, memory, Remembered(memory, done.state))
+            return Reduced(done.mean, memory, ErrorFeedbackState(memory, done.state))
         x += memory
         done = reducer.reduce(x, comm, inner)
         memory[:] = 0 if done.residual is None else done.residual
-        return Reduced(done.mean, memory, Remembered(memory, done.state))
+        return Reduced(done.mean, memory, ErrorFeedbackState(memory, done.state))
 
     return Reducer(f"{reducer.name}, error feedback", init, reduce)
 
 
-def owed(state: Remembered, comm: Collectives) -> Array:
+def total_residual(state: ErrorFeedbackState, comm: Collectives) -> Array:
     """Return the whole residual of this rank, (n,) f32: its memory and P times its residual as an owner. The mean of the result
     over ranks is missing from the delivered means.
     """
     total = state.memory.copy()
-    if isinstance(state.inner, Scattered):
-        mine = share(total.size, comm.size, comm.rank)
+    if isinstance(state.inner, ScatterState):
+        mine = owned_chunk(total.size, comm.size, comm.rank)
         total[mine] += np.float32(comm.size) * state.inner.owed[mine]
     return total
 
@@ -237,7 +237,7 @@ def _decode_mean(codec: Codec, x: Array, payloads: list[Payload]) -> None:
         add_decoded(codec, x, payload, weight)
 
 
-def parts(n: int, cut: int) -> list[slice]:
+def gather_parts(n: int, cut: int) -> list[slice]:
     """Return the parts into which `by_gather` cuts n elements: PART elements or fewer, cut at multiples of `cut`; one part if
     `cut` is 0.
     """
@@ -245,37 +245,38 @@ def parts(n: int, cut: int) -> list[slice]:
     return [slice(start, min(n, start + step)) for start in range(0, max(1, n), step)]
 
 
-def share(n: int, parts: int, index: int) -> slice:
-    """Return the part of n elements that rank `index` of `parts` owns in `by_scatter`. Cuts are between blocks, so that shares
+def owned_chunk(n: int, parts: int, index: int) -> slice:
+    """Return the part of n elements that rank `index` of `gather_parts` owns in `by_scatter`. Cuts are between blocks, so that
+    shares
     have the scales of the whole array.
     """
     cut = schedule.split(blocks.block_count(n), parts, index)
     return slice(min(n, cut.start * blocks.BLOCK), min(n, cut.stop * blocks.BLOCK))
 
 
-def exchanges(n: int, ranks: int, cut: int) -> list[list[slice]]:
+def scatter_rounds(n: int, ranks: int, cut: int) -> list[list[slice]]:
     """Return the exchanges in which `by_scatter` sends n elements: for each, a piece of every rank's share, PIECE elements or
     fewer, cut at multiples of `cut`. If `cut` is 0, there is one exchange of whole shares.
     """
-    shares = [share(n, ranks, rank) for rank in range(ranks)]
+    shares = [owned_chunk(n, ranks, rank) for rank in range(ranks)]
     longest = max(one.stop - one.start for one in shares)
     step = max(cut, PIECE // cut * cut) if cut else max(1, longest)
     starts = range(0, max(1, longest), step)
     return [[slice(min(one.stop, one.start + at), min(one.stop, one.start + at + step)) for one in shares] for at in starts]
 
 
-def _packed_into(row: Array, payload: Payload) -> None:
+def _pack_into(row: Array, payload: Payload) -> None:
     at = 0
     for part in payload:
         row[at : at + part.nbytes] = part.reshape(-1).view(np.uint8)
         at += part.nbytes
 
 
-def _form(payload: Payload) -> Form:
+def _layout_of(payload: Payload) -> PayloadLayout:
     return [(part.dtype, part.shape, part.nbytes) for part in payload]
 
 
-def _unpacked(row: Array, form: Form) -> Payload:
+def _unpack(row: Array, form: PayloadLayout) -> Payload:
     parts, at = [], 0
     for dtype, shape, nbytes in form:
         parts.append(row[at : at + nbytes].view(dtype).reshape(shape))
@@ -283,9 +284,9 @@ def _unpacked(row: Array, form: Form) -> Payload:
     return tuple(parts)
 
 
-def _rows(xp: Any, ranks: int, nbytes: int, turn: int) -> Array:
+def _row_buffer(xp: Any, ranks: int, nbytes: int, turn: int) -> Array:
     """Return (P, bytes) uint8, uninitialised: one of this thread's four buffers, reused, so pages and requests exist."""
-    row, kept = _padded(nbytes), _kept.__dict__.setdefault("rows", {})
+    row, kept = _padded(nbytes), _thread_buffers.__dict__.setdefault("rows", {})
     buffer = kept.get((xp, turn))
     if buffer is None or len(buffer) < ranks * row:
         buffer = kept[xp, turn] = xp.empty(ranks * row, np.uint8)

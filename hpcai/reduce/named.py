@@ -12,12 +12,12 @@ from hpcai.core.text import did_you_mean
 from hpcai.errors import UsageError
 from hpcai.reduce.combine import by_gather, by_scatter, by_sum, error_feedback, exact
 from hpcai.reduce.integer_sum import integer_sum
-from hpcai.reduce.power_sgd import Place, power_sgd
+from hpcai.reduce.power_sgd import ArraySpec, power_sgd
 from hpcai.reduce.reducer import Reducer
 from hpcai.reduce.reproducible import reproducible
 
 _RATIO = re.compile(r"([0-9]*\.)?[0-9]+(e-?[0-9]{1,3})?")
-Make = Callable[[str, int, Sequence[Place], int], Reducer]
+Make = Callable[[str, int, Sequence[ArraySpec], int], Reducer]
 
 
 def _plainly(reducer: Callable[[], Reducer]) -> Make:
@@ -28,7 +28,7 @@ def _plainly(reducer: Callable[[], Reducer]) -> Make:
 def _whole(codec: Callable[[], Codec]) -> Make:
     """The maker of a reducer from a codec without an argument, combined in the cheapest way for the number of ranks."""
 
-    def make(value: str, ranks: int, places: Sequence[Place], seed: int) -> Reducer:
+    def make(value: str, ranks: int, places: Sequence[ArraySpec], seed: int) -> Reducer:
         return by_gather(codec()) if ranks <= 2 else by_scatter(codec())
 
     return make
@@ -44,7 +44,7 @@ WITH_RATIO: dict[str, Callable[[float, int], Codec]] = {
 def _of_a_ratio(name: str, combined: Callable[[Codec], Reducer]) -> Make:
     """The maker of a reducer from a codec that sends a ratio of the elements."""
 
-    def make(value: str, ranks: int, places: Sequence[Place], seed: int) -> Reducer:
+    def make(value: str, ranks: int, places: Sequence[ArraySpec], seed: int) -> Reducer:
         try:
             return combined(WITH_RATIO[name](float(value) if _RATIO.fullmatch(value) else 0.0, seed))
         except ValueError:
@@ -56,7 +56,7 @@ def _of_a_ratio(name: str, combined: Callable[[Codec], Reducer]) -> Make:
     return make
 
 
-def _power_sgd(value: str, ranks: int, places: Sequence[Place], seed: int) -> Reducer:
+def _power_sgd(value: str, ranks: int, places: Sequence[ArraySpec], seed: int) -> Reducer:
     if not re.fullmatch("[1-9][0-9]{0,8}", value):
         given = f"powersgd:{value}".rstrip(":")
         raise UsageError(f"--compress powersgd wants an approximation rank of at least 1, as in powersgd:4; got {given[:60]!r}")
@@ -83,7 +83,7 @@ CHOICES = tuple(CODECS)
 _BY_BASE = {name.partition(":")[0]: name for name in CODECS}
 
 
-def by_name(name: str, ranks: int, places: Sequence[Place] = (), seed: int = 0, feedback: bool = True) -> Reducer:
+def by_name(name: str, ranks: int, places: Sequence[ArraySpec] = (), seed: int = 0, feedback: bool = True) -> Reducer:
     """Return the reducer of that name, combined in the cheapest way for so many ranks (see combine.py).
 
     places: for powersgd, the arrays in the flat array to reduce. seed: of random choices. feedback: use error feedback, except

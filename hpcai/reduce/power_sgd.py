@@ -21,14 +21,14 @@ from hpcai.ops import random, ranges
 from hpcai.ops.signature import takes
 from hpcai.reduce.reducer import Reduced, Reducer, State, in_default_float_mode
 
-Place = tuple[int, tuple[int, ...]]
+ArraySpec = tuple[int, tuple[int, ...]]
 """The start of an array in the flat array, and the array's shape."""
 
 BLOCK_ELEMENTS = 1 << 16
 """Elements of a matrix that are processed at a time."""
 
 
-def power_sgd(approximation_rank: int, places: Sequence[Place], seed: int = 0) -> Reducer:
+def power_sgd(approximation_rank: int, places: Sequence[ArraySpec], seed: int = 0) -> Reducer:
     """Return a reducer of two all-reduces: one of all P's, one of all Q's and of all elements that are not factored.
 
     places: the arrays in the flat array; those with two dims and r(n+m) < nm travel as factors. Needs error feedback.
@@ -57,7 +57,7 @@ def power_sgd(approximation_rank: int, places: Sequence[Place], seed: int = 0) -
         for s in rest:
             memory[s] += x[s]
 
-        ps, flat = _thin(namespace(x), [(len(M), r) for M in ms])
+        ps, flat = _allocate_factors(namespace(x), [(len(M), r) for M in ms])
         for X, M, Q, P in zip(means, ms, state, ps, strict=True):
             for rows in _row_blocks(M):
                 M[rows] += X[rows]
@@ -65,7 +65,7 @@ def power_sgd(approximation_rank: int, places: Sequence[Place], seed: int = 0) -
         comm.allreduce(flat, "mean")
         ops.orthonormalise_into.trusted(flat.reshape(-1, r), [len(M) for M in ms])
 
-        qs, flat = _thin(namespace(x), [(M.shape[1], r) for M in ms], sum(s.stop - s.start for s in rest))
+        qs, flat = _allocate_factors(namespace(x), [(M.shape[1], r) for M in ms], sum(s.stop - s.start for s in rest))
         for M, P, Q in zip(ms, ps, qs, strict=True):
             np.matmul(M.T, P, out=Q)
         tail = flat[flat.size - sum(s.stop - s.start for s in rest) :]
@@ -97,7 +97,7 @@ def _row_blocks(M: Array) -> list[slice]:
     return [slice(start, start + step) for start in range(0, len(M), step)]
 
 
-def _thin(xp: Any, shapes: list[tuple[int, int]], more: int = 0) -> tuple[list[Array], Array]:
+def _allocate_factors(xp: Any, shapes: list[tuple[int, int]], more: int = 0) -> tuple[list[Array], Array]:
     """Return consecutive arrays of these shapes in a flat array, and the flat array, which ends with `more` further elements."""
     flat = xp.empty(sum(map(prod, shapes)) + more, np.float32)
     made, at = [], 0

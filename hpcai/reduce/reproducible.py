@@ -22,7 +22,7 @@ from hpcai.reduce.reducer import Reduced, Reducer, State, in_default_float_mode
 BITS = 46
 """Bits of the largest magnitude; the sum of 2**16 contributions of this size stays below 2**62."""
 
-MOST = 1 << 16
+MAX_CONTRIBUTIONS = 1 << 16
 """The most contributions to one sum."""
 
 
@@ -35,7 +35,7 @@ def reproducible() -> Reducer:
 
     @takes(x="f32 n", writes="x")
     def reduce(x: Array, comm: Collectives, state: State) -> Reduced:
-        largest = agreed_largest(x, comm)
+        largest = global_largest_magnitude(x, comm)
         if not np.isfinite(largest):
             x[:] = np.nan
             return Reduced(x, None, state)
@@ -49,7 +49,7 @@ def reproducible() -> Reducer:
     return in_default_float_mode(Reducer("reproducible", lambda x: None, reduce))
 
 
-def agreed_largest(x: Array, comm: Collectives) -> float:
+def global_largest_magnitude(x: Array, comm: Collectives) -> float:
     """Return the largest magnitude on any rank; NaN if any rank has a NaN. Collective."""
     return float(comm.allreduce(np.array([largest_magnitude(x)]), "max")[0])
 

@@ -10,13 +10,13 @@ import numpy as np
 from hpcai.comm.protocols import Collectives
 from hpcai.core.xp import Array
 from hpcai.ops.signature import is_array
-from hpcai.reduce.combine import Remembered, Scattered, owed
+from hpcai.reduce.combine import ErrorFeedbackState, ScatterState, total_residual
 from hpcai.reduce.policy import Parts
 
 
-def remembered(state: Any, start: int) -> list[tuple[int, Remembered]]:
+def remembered(state: Any, start: int) -> list[tuple[int, ErrorFeedbackState]]:
     """Return the memories in a state, each with its start in the gradient. The state is for the gradient from `start` on."""
-    if isinstance(state, Remembered):
+    if isinstance(state, ErrorFeedbackState):
         return [(start, state)]
     if isinstance(state, Parts):
         parts = zip(state.starts, state.states, strict=True)
@@ -24,16 +24,16 @@ def remembered(state: Any, start: int) -> list[tuple[int, Remembered]]:
     return [found for part in state for found in remembered(part, start)] if isinstance(state, tuple) else []
 
 
-def owed_by_owner(state: Remembered) -> Array | None:
+def owed_by_owner(state: ErrorFeedbackState) -> Array | None:
     """Return this rank's residual as the owner of a share (see combine.by_scatter); None if there are no owners."""
-    return state.inner.owed if isinstance(state.inner, Scattered) else None
+    return state.inner.owed if isinstance(state.inner, ScatterState) else None
 
 
 def common(state: Any) -> list[Array]:
     """Return the arrays of a state that are the same on all ranks."""
-    if isinstance(state, Remembered):
+    if isinstance(state, ErrorFeedbackState):
         return common(state.inner)
-    if isinstance(state, Scattered):
+    if isinstance(state, ScatterState):
         return common((state.first, state.second))
     if isinstance(state, tuple):
         return [array for part in state for array in common(part)]
@@ -62,4 +62,4 @@ def with_counters(state: Any, saved: Any) -> Any:
 def norm(state: Any, comm: Collectives) -> float | None:
     """Return the norm of this rank's whole residual (see combine.owed); None if it has no memory."""
     found = remembered(state, 0)
-    return math.sqrt(sum(float(np.linalg.norm(owed(kept, comm))) ** 2 for _, kept in found)) if found else None
+    return math.sqrt(sum(float(np.linalg.norm(total_residual(kept, comm))) ** 2 for _, kept in found)) if found else None

@@ -14,11 +14,11 @@ from hpcai.reduce import named
 from hpcai.reduce.reducer import Reducer
 from hpcai.torch import memories
 
-Make = Callable[[str, tuple[int, ...]], Reducer]
+ReducerFactory = Callable[[str, tuple[int, ...]], Reducer]
 """Makes the reducer of a parameter from its name and shape."""
 
 
-def by_name(compress: str, ranks: int, *, seed: int = 0, feedback: bool = True) -> Make:
+def by_name(compress: str, ranks: int, *, seed: int = 0, feedback: bool = True) -> ReducerFactory:
     """The maker of reducers that --compress of hpcai.train knows by this name. Raises: UsageError (no such name)."""
 
     def make(name: str, shape: tuple[int, ...]) -> Reducer:
@@ -28,10 +28,10 @@ def by_name(compress: str, ranks: int, *, seed: int = 0, feedback: bool = True) 
     return make
 
 
-class Compressed:
+class ParameterReducers:
     """The reducers of a model's parameters and their memories: what compression has left out of the gradients of this rank."""
 
-    def __init__(self, enter: Callable[[], Communicator], names: Mapping[torch.Tensor, str], make: Make, smallest: int):
+    def __init__(self, enter: Callable[[], Communicator], names: Mapping[torch.Tensor, str], make: ReducerFactory, smallest: int):
         """enter: gives the communicator for a call. names: of the parameters, to which more may come. smallest: parameters of
         fewer elements are not compressed.
         """

@@ -13,14 +13,19 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 
 from hpcai.errors import UsageError
-from hpcai.torch.compressed import Compressed, Make, by_name
+from hpcai.torch.compressed import ParameterReducers, ReducerFactory, by_name
 from hpcai.torch.group import Group
 from hpcai.torch.symmetric import Buckets
 from hpcai.torch.tensors import array
 
 
 def hook(
-    model: DistributedDataParallel, compress: str | Make = "none", *, smallest: int = 1024, feedback: bool = True, seed: int = 0
+    model: DistributedDataParallel,
+    compress: str | ReducerFactory = "none",
+    *,
+    smallest: int = 1024,
+    feedback: bool = True,
+    seed: int = 0,
 ) -> Hook:
     """Have the gradients of `model` reduced by hpcai, as a communication hook of DistributedDataParallel.
 
@@ -41,7 +46,7 @@ def hook(
     group: Group = model.process_group
     make = compress if callable(compress) else by_name(compress, group.comm.size, seed=seed, feedback=feedback)
     names = {parameter: name for name, parameter in model.module.named_parameters()}
-    made = Hook(group, Compressed(group.entered, names, make, 0 if callable(compress) else smallest), compress == "none")
+    made = Hook(group, ParameterReducers(group.entered, names, make, 0 if callable(compress) else smallest), compress == "none")
     try:
         model.register_comm_hook(None, lambda state, bucket: made.reduce(bucket))
     except RuntimeError as error:
@@ -52,7 +57,7 @@ def hook(
 class Hook:
     """A communication hook and its memories: what compression has left out of the gradients of this rank."""
 
-    def __init__(self, group: Group, compressed: Compressed, plain: bool):
+    def __init__(self, group: Group, compressed: ParameterReducers, plain: bool):
         """plain: whether nothing is compressed."""
         self._group, self._compressed, self._plain = group, compressed, plain
         self._buckets = Buckets()

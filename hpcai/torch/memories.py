@@ -10,7 +10,7 @@ import torch
 
 from hpcai.core.xp import Array
 from hpcai.errors import CheckpointError
-from hpcai.reduce.combine import Remembered, Scattered
+from hpcai.reduce.combine import ErrorFeedbackState, ScatterState
 
 
 def plain(state: Any) -> Any:
@@ -56,10 +56,12 @@ def _parts(new: tuple[Any, ...], saved: Any) -> list[Any]:
 
 def _merged(new: Any, saved: Sequence[Any]) -> Any:
     """One state for all ranks, from those of another number of ranks."""
-    if isinstance(new, Remembered):
+    if isinstance(new, ErrorFeedbackState):
         inner = [_parts(new, one)[1] for one in saved]
-        scattered = isinstance(new.inner, Scattered) or (isinstance(inner[0], dict) and tuple(inner[0]) == Scattered._fields)
-        return Remembered(_owed(new.memory, saved), new.inner if scattered else _merged(new.inner, inner))
+        scattered = isinstance(new.inner, ScatterState) or (
+            isinstance(inner[0], dict) and tuple(inner[0]) == ScatterState._fields
+        )
+        return ErrorFeedbackState(_owed(new.memory, saved), new.inner if scattered else _merged(new.inner, inner))
     if isinstance(new, tuple):
         parts = [_merged(one, others) for one, *others in zip(new, *(_parts(new, one) for one in saved), strict=True)]
         return type(new)(*parts) if hasattr(new, "_fields") else tuple(parts)

@@ -9,13 +9,13 @@ import pytest
 from hpcai.comm import threads
 from hpcai.compress import quantize
 from hpcai.reduce import advice
-from hpcai.reduce.advice import Curve, Prediction, Wire
+from hpcai.reduce.advice import LinkModel, Prediction, TimeCurve
 from hpcai.reduce.combine import by_gather, error_feedback, exact
 from hpcai.reduce.counting import Sent, SilentRank
 
 
 def test_curves_grow_and_are_the_same_on_all_ranks():
-    wires = threads.run(3, lambda comm: advice.measure_wire(comm, 100_000))
+    wires = threads.run(3, lambda comm: advice.measure_link(comm, 100_000))
     assert wires[0] == wires[1] == wires[2]
     assert 0 <= wires[0].hidden <= 1
     assert set(wires[0].curves) == set(advice.KINDS)
@@ -28,7 +28,7 @@ def test_curves_grow_and_are_the_same_on_all_ranks():
 @pytest.mark.parametrize("size", [2, 4])
 def test_a_prediction_adds_what_the_wire_takes_for_what_is_sent(size):
     """On a wire of 1 us a byte coding does not matter."""
-    wire = Wire(dict.fromkeys(advice.KINDS, Curve((0, 1000), (0.0, 1e-3))), call_s=0.0, byte_s=1e-6, hidden=1.0)
+    wire = LinkModel(dict.fromkeys(advice.KINDS, TimeCurve((0, 1000), (0.0, 1e-3))), call_s=0.0, byte_s=1e-6, hidden=1.0)
     n, other = 10_240, 256
 
     def program(comm):
@@ -53,33 +53,33 @@ def test_the_best_must_be_better_than_staying():
 
 def test_what_backward_hides_is_a_share_of_the_shorter_time_and_not_of_the_last_bucket():
     slow, short = Prediction("none", 0.25, 1.0, 0.0, last_s=0.25), Prediction("int8", 0.5, 0.25, 0.0, last_s=0.125)
-    long_backward = advice.beside_backward([slow, short], share=0.5, backward_s=10.0)
+    long_backward = advice.with_overlap([slow, short], share=0.5, backward_s=10.0)
     assert [one.hidden_s for one in long_backward] == [0.375, 0.0625]
     assert [one.seconds for one in long_backward] == [0.875, 0.6875]
-    assert advice.beside_backward([slow], share=1.0, backward_s=0.5)[0].seconds == 0.75
-    assert advice.best(advice.beside_backward([slow, short], share=1.0, backward_s=10.0)).name == "none"
+    assert advice.with_overlap([slow], share=1.0, backward_s=0.5)[0].seconds == 0.75
+    assert advice.best(advice.with_overlap([slow, short], share=1.0, backward_s=10.0)).name == "none"
 
 
 def test_the_last_bucket_s_time_on_the_wire_is_known():
-    wire = Wire(dict.fromkeys(advice.KINDS, Curve((0, 1000), (0.0, 1e-3))), call_s=0.0, byte_s=1e-6, hidden=1.0)
+    wire = LinkModel(dict.fromkeys(advice.KINDS, TimeCurve((0, 1000), (0.0, 1e-3))), call_s=0.0, byte_s=1e-6, hidden=1.0)
     plain = threads.run(2, lambda comm: advice.predict([(1000, exact()), (50, exact())], comm, wire))[0]
     assert (plain.wire_s, plain.last_s) == pytest.approx((4200e-6, 200e-6))
 
 
 def test_what_overlap_saves_here_is_a_share_that_all_ranks_agree_on():
-    shares = threads.run(2, lambda comm: advice.overlap_share(comm, 1 << 16))
+    shares = threads.run(2, lambda comm: advice.measure_overlap(comm, 1 << 16))
     assert shares[0] == shares[1]
     assert 0 <= shares[0] <= 1
 
 
 def test_reducers_get_finite_gradients_of_every_length():
-    assert np.isfinite(threads.run(2, lambda comm: advice.predict([(0, exact())], comm, advice.measure_wire(comm, 8)))[0].seconds)
+    assert np.isfinite(threads.run(2, lambda comm: advice.predict([(0, exact())], comm, advice.measure_link(comm, 8)))[0].seconds)
 
 
 @pytest.mark.parametrize("largest, last", [(1, 1024), (5000, 5000), (100_000, 100_000), (1 << 20, 1 << 20)])
 def test_a_curve_is_measured_at_few_sizes_up_to_the_largest(monkeypatch, largest, last):
-    monkeypatch.setattr(advice, "undisturbed", lambda comm, call: 0.0)
-    sizes = advice._curve(SimpleNamespace(size=2), len, np.empty, largest).sizes
+    monkeypatch.setattr(advice, "measure_seconds", lambda comm, call: 0.0)
+    sizes = advice._measure_curve(SimpleNamespace(size=2), len, np.empty, largest).sizes
     assert sizes[0] == 2 * 16 * 4
     assert all(a < b <= 4 * a for a, b in itertools.pairwise(sizes))
     assert last <= sizes[-1] < last + 2 * 4
@@ -87,15 +87,15 @@ def test_a_curve_is_measured_at_few_sizes_up_to_the_largest(monkeypatch, largest
 
 
 def test_a_curve_ends_where_calls_take_long(monkeypatch):
-    monkeypatch.setattr(advice, "undisturbed", lambda comm, call: 2 * advice.LONGEST_S)
-    assert advice._curve(SimpleNamespace(size=2), len, np.empty, 1 << 30).sizes == (128,)
+    monkeypatch.setattr(advice, "measure_seconds", lambda comm, call: 2 * advice.LONGEST_S)
+    assert advice._measure_curve(SimpleNamespace(size=2), len, np.empty, 1 << 30).sizes == (128,)
 
 
 def test_a_curve_has_straight_lines_and_does_not_fall_beyond_its_end():
-    curve = Curve((100, 200, 400), (1.0, 3.0, 4.0))
+    curve = TimeCurve((100, 200, 400), (1.0, 3.0, 4.0))
     assert [curve.at(n) for n in (0, 100, 150, 200, 300, 400, 600, 1400)] == [1.0, 1.0, 2.0, 3.0, 3.5, 4.0, 5.0, 9.0]
-    assert Curve((100, 200), (2.0, 1.0)).at(1000) == 1.0
-    assert Curve((100,), (2.0,)).at(1000) == 2.0
+    assert TimeCurve((100, 200), (2.0, 1.0)).at(1000) == 1.0
+    assert TimeCurve((100,), (2.0,)).at(1000) == 2.0
 
 
 def test_a_stream_is_measured_by_what_calls_and_bytes_take_alone_and_beside_copies(monkeypatch):
@@ -104,9 +104,9 @@ def test_a_stream_is_measured_by_what_calls_and_bytes_take_alone_and_beside_copi
     """
     times = {"a copy": 5e-3, "alone": 1e-2, "copies": 0.1, "short": 0.13, "long": 0.23, "long, with copies": 0.25}
     asked = iter(times.values())
-    monkeypatch.setattr(advice, "undisturbed", lambda comm, call: next(asked))
+    monkeypatch.setattr(advice, "measure_seconds", lambda comm, call: next(asked))
     part = advice.PART_BYTES
-    found = advice._stream(SilentRank(0, 2))
+    found = advice._measure_stream(SilentRank(0, 2))
     assert found == pytest.approx((0.003, 0.2 / (10 * part), 0.8))
     assert next(asked, None) is None
 
@@ -115,13 +115,15 @@ def test_a_stream_is_measured_by_what_calls_and_bytes_take_alone_and_beside_copi
 def test_a_stream_has_as_many_arrays_as_take_a_tenth_of_a_second_within_bounds(monkeypatch, alone_s, count):
     """By what a call is said to cost: 0.1 s more than copying for all of them."""
     asked = iter([1.0, alone_s, 0.1, 0.2, 0.5, 0.5])
-    monkeypatch.setattr(advice, "undisturbed", lambda comm, call: next(asked))
-    assert advice._stream(SilentRank(0, 2))[0] == pytest.approx(0.1 / count)
+    monkeypatch.setattr(advice, "measure_seconds", lambda comm, call: next(asked))
+    assert advice._measure_stream(SilentRank(0, 2))[0] == pytest.approx(0.1 / count)
 
 
 def test_a_disturbed_measurement_of_short_arrays_makes_no_long_one_of_streams(monkeypatch):
     """The last of the short arrays took 1 s, for once: continued to a part that would be minutes, with as many copies each."""
-    monkeypatch.setattr(advice, "_curve", lambda comm, call, make, largest: Curve((128, 512, 1024), (1e-5, 1e-5, 1.0)))
+    monkeypatch.setattr(
+        advice, "_measure_curve", lambda comm, call, make, largest: TimeCurve((128, 512, 1024), (1e-5, 1e-5, 1.0))
+    )
     copied, inner = [], np.copyto
 
     def copyto(target, source):
@@ -130,22 +132,22 @@ def test_a_disturbed_measurement_of_short_arrays_makes_no_long_one_of_streams(mo
         inner(target, source)
 
     monkeypatch.setattr(advice.np, "copyto", copyto)
-    wire = threads.run(1, lambda comm: advice.measure_wire(comm, 8))[0]
+    wire = threads.run(1, lambda comm: advice.measure_link(comm, 8))[0]
     assert set(wire.curves) == set(advice.KINDS)
 
 
 @pytest.mark.parametrize("hidden, coding_s", [(0.0, 6.0), (0.5, 5.0), (1.0, 4.0)])
 def test_coding_hides_behind_a_stream_as_far_as_there_is_one_and_the_wire_lets_it(monkeypatch, hidden, coding_s):
     """A stream of 3 arrays of 1000 bytes, 3 s in all: of 6 s of coding, of which 2 s could hide, those may. Median of three."""
-    curves = {kind: Curve((0, 1000), (0.0, s)) for kind, s in zip(advice.KINDS, (1.0, 2.0, 4.0, 8.0), strict=True)}
+    curves = {kind: TimeCurve((0, 1000), (0.0, s)) for kind, s in zip(advice.KINDS, (1.0, 2.0, 4.0, 8.0), strict=True)}
 
     def coding(reducer, gradient, comm, counting):
         counting.calls += [Sent("gradient", 500), Sent("allreduce", 1000), Sent("alltoall", 250)]
         counting.calls += [Sent("allgather", 1000, 0.0, beside=True)] * 3
         return [(60.0, 2.0), (6.0, 2.0), (0.6, 0.2)]
 
-    monkeypatch.setattr(advice, "_coding_s", coding)
-    found = advice.predict([(10, exact()), (20, exact())], SilentRank(0, 2), Wire(curves, 0.25, 1e-3, hidden))
+    monkeypatch.setattr(advice, "_measure_coding", coding)
+    found = advice.predict([(10, exact()), (20, exact())], SilentRank(0, 2), LinkModel(curves, 0.25, 1e-3, hidden))
     assert found.coding_s == pytest.approx(2 * coding_s)
     assert found.wire_s == pytest.approx(2 * (0.5 + 2.0 + 2.0 + 3 * 0.25 + 3.0))
     assert found.seconds == found.coding_s + found.wire_s
@@ -157,9 +159,9 @@ def test_no_more_coding_hides_than_the_stream_takes(monkeypatch):
         counting.calls.append(Sent("allgather", 1000, 0.0, beside=True))
         return [(9.0, 7.0)]
 
-    monkeypatch.setattr(advice, "_coding_s", coding)
-    flat = dict.fromkeys(advice.KINDS, Curve((0,), (0.0,)))
-    assert advice.predict([(10, exact())], SilentRank(0, 2), Wire(flat, 0.0, 1e-3, 0.5)).coding_s == 9.0 - 0.5 * 1.0
+    monkeypatch.setattr(advice, "_measure_coding", coding)
+    flat = dict.fromkeys(advice.KINDS, TimeCurve((0,), (0.0,)))
+    assert advice.predict([(10, exact())], SilentRank(0, 2), LinkModel(flat, 0.0, 1e-3, 0.5)).coding_s == 9.0 - 0.5 * 1.0
 
 
 @pytest.mark.parametrize("seconds, name", [(1.0, "none"), (0.96, "none"), (0.953, "none"), (0.952, "int8"), (0.5, "int8")])

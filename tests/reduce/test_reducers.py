@@ -7,7 +7,19 @@ from hpcai.comm import threads
 from hpcai.compress import cast, quantize, random_k, sign, top_k
 from hpcai.compress.codec import Codec
 from hpcai.ops import blocks
-from hpcai.reduce.combine import PART, PIECE, by_gather, by_scatter, by_sum, error_feedback, exact, exchanges, owed, parts, share
+from hpcai.reduce.combine import (
+    PART,
+    PIECE,
+    by_gather,
+    by_scatter,
+    by_sum,
+    error_feedback,
+    exact,
+    gather_parts,
+    owned_chunk,
+    scatter_rounds,
+    total_residual,
+)
 from hpcai.reduce.counting import Counting, SilentRank, sent_bytes
 from hpcai.reduce.integer_sum import integer_sum
 from hpcai.reduce.policy import by_parts, policy
@@ -79,7 +91,7 @@ def test_over_time_delivered_means_and_memories_are_the_true_means(name, size):
         for step in range(steps):
             done = reducer.reduce(data(comm.rank, n, step), comm, state)
             delivered, state = delivered + done.mean, done.state
-        return delivered, owed(state, comm)
+        return delivered, total_residual(state, comm)
 
     results = threads.run(size, program)
     true = sum(np.mean([data(rank, n, step).astype(np.float64) for rank in range(size)], 0) for step in range(steps))
@@ -103,7 +115,7 @@ def test_what_a_memory_holds_is_delivered_or_kept_once(name, size):
         state = reducer.init(np.zeros(n, np.float32))
         state.memory[:] = data(comm.rank, n, 7)
         done = reducer.reduce(data(comm.rank, n), comm, state)
-        return done.mean.astype(np.float64), owed(done.state, comm)
+        return done.mean.astype(np.float64), total_residual(done.state, comm)
 
     results = threads.run(size, program)
     true = np.mean([data(rank, n).astype(np.float64) + data(rank, n, 7) for rank in range(size)], 0)
@@ -202,11 +214,11 @@ def test_what_is_under_way_is_not_written(way):
 @pytest.mark.parametrize("n", [0, 1, 255, 1000, 3 * PIECE, 3 * PIECE + 1, 7 * PIECE + 300])
 @pytest.mark.parametrize("cut", [0, 1, 256])
 def test_pieces_of_exchanges_are_all_elements_once_each_in_its_owner_s_share(n, cut):
-    steps = exchanges(n, 3, cut)
+    steps = scatter_rounds(n, 3, cut)
     assert cut or len(steps) == 1
     for rank in range(3):
         pieces = [pieces[rank] for pieces in steps]
-        assert np.concatenate([np.arange(n)[piece] for piece in pieces]).tolist() == list(range(n))[share(n, 3, rank)]
+        assert np.concatenate([np.arange(n)[piece] for piece in pieces]).tolist() == list(range(n))[owned_chunk(n, 3, rank)]
         assert all(piece.stop - piece.start <= PIECE for piece in pieces) or not cut
 
 
@@ -349,10 +361,10 @@ def test_a_gradient_is_gathered_in_parts_that_are_cut_where_codecs_cut():
         (5 * PART, 2 * PART),
         (9, 4 * PART),
     ):
-        cuts = parts(n, cut)
+        cuts = gather_parts(n, cut)
         assert [i for one in cuts for i in (one.start, one.stop)][1:-1:2] == [one.start for one in cuts][1:]
         assert (cuts[0].start, cuts[-1].stop) == (0, n)
         step = max(cut, PART // cut * cut) if cut else n
         assert all(one.stop - one.start == step for one in cuts[:-1])
-    assert parts(3 * PART, 0) == [slice(0, 3 * PART)]
-    assert len(parts(3 * PART + 5, 256)) == 4
+    assert gather_parts(3 * PART, 0) == [slice(0, 3 * PART)]
+    assert len(gather_parts(3 * PART + 5, 256)) == 4

@@ -5,7 +5,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.reduce import states
-from hpcai.reduce.combine import Remembered, Scattered
+from hpcai.reduce.combine import ErrorFeedbackState, ScatterState
 from hpcai.reduce.policy import Parts
 
 
@@ -17,8 +17,8 @@ class Own(NamedTuple):
 
 
 def tree(count, basis):
-    inner = Scattered(Own(count, basis), (count + 1,), np.zeros(3))
-    return Parts((0, 4), (Remembered(np.zeros(3), inner), (count + 2, None)))
+    inner = ScatterState(Own(count, basis), (count + 1,), np.zeros(3))
+    return Parts((0, 4), (ErrorFeedbackState(np.zeros(3), inner), (count + 2, None)))
 
 
 def test_counters_come_back_in_tuples_of_their_own_kind():

@@ -25,7 +25,7 @@ from hpcai.optim.optimizers import State as OptimizerState
 from hpcai.reduce.reducer import Reducer
 from hpcai.strategies.decentralised.replicas import Apart
 from hpcai.strategies.strategy import Kept, Setup, State, Strategy, Wrapped, part, wrapping
-from hpcai.strategies.wrappers.compressed import Compressed, reduce_into, reducing
+from hpcai.strategies.wrappers.compressed import CompressionState, reduce_into, with_reducers
 
 
 class Plan(NamedTuple):
@@ -72,7 +72,7 @@ def outer(inner: Strategy, plan: Plan, optimizer: Optimizer, lr: float, reducers
     reducers: for each fragment, how its changes are reduced; by default uncompressed.
     """
     if reducers:
-        inner = reducing(inner, reducers, plan.fragments)
+        inner = with_reducers(inner, reducers, plan.fragments)
 
     def init(inner_state: State, setup: Setup) -> Outer:
         replica, buffers = part(inner_state, Apart), inner_state.buffers
@@ -106,7 +106,7 @@ def _send(state: Outer, plan: Plan, i: int) -> None:
     change = state.sent[where]
     namespace(change).subtract(state.anchor[where], state.buffers.params[where], out=change)
     state.under_way[i] = True
-    reducers = part(state.inner, Compressed)
+    reducers = part(state.inner, CompressionState)
     if reducers is None:
         replica.carrier.start(_mean_into, replica, change)
     else:

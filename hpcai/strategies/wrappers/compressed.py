@@ -17,8 +17,8 @@ from hpcai.strategies.strategy import Kept, Setup, State, Strategy, Totals, Wrap
 
 
 @dataclass
-class Compressed(Wrapped):
-    """The state of `reducing`: each bucket's reducer, the reducer's state, and a record of its cost (`tallies`).
+class CompressionState(Wrapped):
+    """The state of `with_reducers`: each bucket's reducer, the reducer's state, and a record of its cost (`tallies`).
 
     gaps: slices of the layout that belong to no parameter.
     """
@@ -30,21 +30,21 @@ class Compressed(Wrapped):
     tallies: list[CostRecord] = field(default_factory=list)
 
 
-def reducing(inner: Strategy, reducers: Sequence[Reducer], buckets: Sequence[slice] | None = None) -> Strategy:
+def with_reducers(inner: Strategy, reducers: Sequence[Reducer], buckets: Sequence[slice] | None = None) -> Strategy:
     """Return `inner` with a reducer for each bucket, whose state outlives a step. The caller reduces arrays by `reduce_into`.
 
     buckets: slices of the flat layout; by default those in which gradients are reduced.
     """
 
-    def init(inner_state: State, setup: Setup) -> Compressed:
+    def init(inner_state: State, setup: Setup) -> CompressionState:
         grads, cuts = inner_state.buffers.grads, list(setup.buckets if buckets is None else buckets)
         made = [reducer.init(grads[cut]) for reducer, cut in zip(reducers, cuts, strict=True)]
-        return Compressed(inner_state, cuts, reducers, made, arena.gaps(setup.model.layout), [CostRecord() for _ in cuts])
+        return CompressionState(inner_state, cuts, reducers, made, arena.gaps(setup.model.layout), [CostRecord() for _ in cuts])
 
     return wrapping(inner, init)._replace(kept=lambda state: [*inner.kept(state.inner), *_kept(state)])
 
 
-def reduce_into(state: Compressed, i: int, x: Array, comm: Communicator, algorithm: str) -> None:
+def reduce_into(state: CompressionState, i: int, x: Array, comm: Communicator, algorithm: str) -> None:
     """Replace x, an array like bucket i, by its mean over the ranks of `comm`, as the bucket's reducer computes it."""
     with state.tallies[i].of(comm, algorithm) as counted:
         mean, _, state.states[i] = state.reducers[i].reduce(x, counted, state.states[i])
@@ -58,23 +58,23 @@ def compressed(inner: Strategy, reducers: Sequence[Reducer]) -> Strategy:
     To make up for that, `scale` multiplies the loss's gradient by the number of data-parallel ranks.
     """
 
-    def filled(state: Compressed, i: int) -> None:
+    def filled(state: CompressionState, i: int) -> None:
         base: Sharded = state.inner
         reduce_into(state, i, base.buffers.grads[state.buckets[i]], base.setup.mesh.dp, base.setup.algorithm)
 
-    def settle(state: Compressed, totals: Totals) -> Totals:
+    def settle(state: CompressionState, totals: Totals) -> Totals:
         for gap in state.gaps:  # decoding may write to elements that belong to no parameter
             state.buffers.grads[gap] = 0
         return inner.settle(state.inner, totals)
 
-    return reducing(inner, reducers)._replace(
+    return with_reducers(inner, reducers)._replace(
         scale=lambda state, step: inner.scale(state.inner, step) * state.inner.setup.mesh.dp.size,
         filled=filled,
         settle=settle,
     )
 
 
-def _kept(state: Compressed) -> list[Kept]:
+def _kept(state: CompressionState) -> list[Kept]:
     """Return what outlives a step: this rank's memory of each bucket, residuals of owners, state equal on all ranks, counters."""
     found = []
     for i, (bucket, one) in enumerate(zip(state.buckets, state.states, strict=True)):

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 
 from hpcai.core.text import counted
-from hpcai.torch.compressed import Compressed, by_name
+from hpcai.torch.compressed import ParameterReducers, by_name
 from hpcai.torch.horovod.calls import Adasum, Average, allreduce_, grouped_allreduce_, reduction
 from hpcai.torch.horovod.compression import Compression
 from hpcai.torch.horovod.kinds import KINDS, Reduction
@@ -127,7 +127,7 @@ class _Distributed:
         """Nothing: any number of gradients may be summed before a step."""
 
     @property
-    def memories(self) -> Compressed | None:
+    def memories(self) -> ParameterReducers | None:
         """What compression by one of hpcai's codecs has left out, for checkpoints: it has `state_dict` and `load_state_dict`."""
         return self._gradients.compressed
 
@@ -174,12 +174,12 @@ class Gradients:
         self.compressed  # noqa: B018  # refuses names that no codec has
 
     @functools.cached_property
-    def compressed(self) -> Compressed | None:
+    def compressed(self) -> ParameterReducers | None:
         """The codecs of hpcai, and their memories, if one was named."""
         if not isinstance(self._compression, str):
             return None
         made = by_name(self._compression, self._ranks.size())
-        return Compressed(lambda: self._ranks.negotiation.group.entered(), self._names, made, SMALLEST)
+        return ParameterReducers(lambda: self._ranks.negotiation.group.entered(), self._names, made, SMALLEST)
 
     def __getstate__(self) -> dict[str, Any]:
         """Without memories, which are other ones on each rank: they have a `state_dict`."""
@@ -215,7 +215,7 @@ class Gradients:
             if result is not p.grad:
                 p.grad.copy_(result)
 
-    def _compress(self, compressed: Compressed, parameters: list[torch.Tensor]) -> None:
+    def _compress(self, compressed: ParameterReducers, parameters: list[torch.Tensor]) -> None:
         """Meet the other ranks, then make the calls of the codecs, which all ranks make alike."""
         negotiation = self._ranks.negotiation
         gradients = [p.grad for p in parameters]

@@ -11,7 +11,7 @@ from hpcai.nn.table import MODELS, SPARSE
 from hpcai.optim.table import OPTIMIZERS
 from hpcai.parallel.mesh import Sizes
 from hpcai.reduce.named import by_name
-from hpcai.reduce.reproducible import MOST
+from hpcai.reduce.reproducible import MAX_CONTRIBUTIONS
 from hpcai.strategies import named as strategies
 from hpcai.train.options import own_name
 from hpcai.train.options.options import Options
@@ -34,8 +34,8 @@ def check(o: Options) -> None:
             "--compress reproducible applies to all arrays; leave --compress-layers out",
         ),
         (
-            o.compress == "reproducible" and o.batch > o.fixed_micro_batch * MOST,
-            f"--compress reproducible sums up to {MOST} grains; "
+            o.compress == "reproducible" and o.batch > o.fixed_micro_batch * MAX_CONTRIBUTIONS,
+            f"--compress reproducible sums up to {MAX_CONTRIBUTIONS} grains; "
             f"--fixed-micro-batch {o.fixed_micro_batch} is too small for --batch {o.batch}",
         ),
         (

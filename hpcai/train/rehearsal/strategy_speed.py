@@ -12,7 +12,7 @@ import numpy as np
 from hpcai.comm.communicator import Communicator
 from hpcai.core.text import counted
 from hpcai.data.dataset import Dataset
-from hpcai.reduce.advice import Prediction, best, undisturbed
+from hpcai.reduce.advice import Prediction, best, measure_seconds
 from hpcai.strategies.decentralised.gossip import mix_into, peers
 from hpcai.strategies.decentralised.topology import TOPOLOGIES
 from hpcai.train import signals
@@ -56,9 +56,9 @@ def table(options: Options, dataset: Dataset, comm: Communicator) -> str:
     reduced = auto_compress.predicted(options, replica, dataset, comm, auto_compress.CANDIDATES)
     params = np.zeros_like(replica.params)
     around = peers(TOPOLOGIES["exp"].round(comm.size, 0, options.seed), comm.rank)
-    agreed = undisturbed(comm, partial(comm.allreduce, params, "mean", algorithm=options.allreduce_algorithm))
-    mixed = undisturbed(comm, partial(mix_into, params, comm, around))
-    told = undisturbed(comm, partial(comm.allreduce, np.zeros(2 + signals.COUNT)))
+    agreed = measure_seconds(comm, partial(comm.allreduce, params, "mean", algorithm=options.allreduce_algorithm))
+    mixed = measure_seconds(comm, partial(mix_into, params, comm, around))
+    told = measure_seconds(comm, partial(comm.allreduce, np.zeros(2 + signals.COUNT)))
     lines = [
         f"{replica.model.name} on {dataset.name}, batch {options.batch} on {counted(comm.size, 'rank')}: "
         f"{params.nbytes:,} bytes of parameters; a rank computes for {1e3 * min(computing):.2f} to {1e3 * max(computing):.2f} ms",

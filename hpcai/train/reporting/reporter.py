@@ -30,7 +30,7 @@ from hpcai.monitor.steps import KEPT_STEPS, Metrics
 from hpcai.parallel.schedules import Work
 from hpcai.strategies.sharded import memory_bytes
 from hpcai.strategies.strategy import part
-from hpcai.strategies.wrappers.compressed import Compressed
+from hpcai.strategies.wrappers.compressed import CompressionState
 from hpcai.train.checkpoints import resume
 from hpcai.train.checkpoints.lock import Locks
 from hpcai.train.history import Progress, Report
@@ -288,7 +288,7 @@ class Reporter:
             summary["bubble"], summary["bubble_in_theory"] = trace.bubbles(self.options, self.replica, timelines)
         if self.recoveries:
             summary["recoveries"] = self.recoveries
-        if part(self.replica.state, Compressed) is not None:
+        if part(self.replica.state, CompressionState) is not None:
             summary["compression"] = summaries.compression(self.replica, self.comm)
         return summary | {key: last[key] for key in ("weight_norm", "test_mae", "test_rmse", "test_r2") if key in last}
 

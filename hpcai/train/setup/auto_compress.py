@@ -66,7 +66,7 @@ def predicted(options: Options, plain: Replica, dataset: Dataset, comm: Communic
     same on all ranks. Changes the replica's parameters with overlap. Collective.
     """
     largest = max(4 * (bucket.stop - bucket.start) for bucket in plain.buckets)
-    wire = advice.measure_wire(comm, largest, options.allreduce_algorithm)
+    wire = advice.measure_link(comm, largest, options.allreduce_algorithm)
     options = dataclasses.replace(options, compress_warmup_steps=0)
     sizes = [bucket.stop - bucket.start for bucket in plain.buckets]
     found = []
@@ -76,7 +76,7 @@ def predicted(options: Options, plain: Replica, dataset: Dataset, comm: Communic
     if not isinstance(plain.carrier, Background) or len(sizes) == 1:
         return found
     backward_s = BACKWARD * computing_s(plain, options, dataset, comm, steps=5)
-    return advice.beside_backward(found, advice.overlap_share(comm, largest), backward_s)
+    return advice.with_overlap(found, advice.measure_overlap(comm, largest), backward_s)
 
 
 def computing_s(replica: Replica, options: Options, dataset: Dataset, comm: Communicator, steps: int = 12) -> float:

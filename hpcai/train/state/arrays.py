@@ -21,7 +21,7 @@ from hpcai.core.arena import Layout
 from hpcai.core.xp import Array, namespace, to_library
 from hpcai.nn import models
 from hpcai.nn.models import Model
-from hpcai.reduce.combine import share
+from hpcai.reduce.combine import owned_chunk
 from hpcai.strategies.strategy import Kept
 from hpcai.train.replica import Replica
 
@@ -62,7 +62,7 @@ def runs(replica: Replica) -> list[Run]:
         elif one.held == "own":
             found.append(Run(f"{one.name}.{dp.rank}", one.start, array))
         elif one.held == "owner":
-            chunk = share(array.size, dp.size, dp.rank)
+            chunk = owned_chunk(array.size, dp.size, dp.rank)
             found.append(Run(one.name, one.start + chunk.start, array[chunk]))
         elif one.held == "common" and dp.rank == 0:
             found.append(Run(one.name, 0, array.reshape(-1)))
@@ -203,7 +203,7 @@ def _fill(one: Kept, array: Array, dp: Communicator) -> None:
     if one.held == "all":
         one.array[dp.chunk(one.array.size)] = array
     elif one.held == "owner":
-        own = share(array.size, dp.size, dp.rank)
+        own = owned_chunk(array.size, dp.size, dp.rank)
         one.array[own] = array[own]
     elif one.held == "shard":
         at = 0

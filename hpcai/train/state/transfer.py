@@ -13,7 +13,7 @@ import numpy as np
 from hpcai.comm.communicator import Communicator
 from hpcai.core.xp import Array, namespace
 from hpcai.data.dataset import Dataset
-from hpcai.reduce.combine import share
+from hpcai.reduce.combine import owned_chunk
 from hpcai.strategies import named as strategies
 from hpcai.strategies.strategy import Kept
 from hpcai.train.options.options import Options
@@ -110,7 +110,7 @@ def _owed(old: Replica | None, ranks: int) -> Array | None:
         if one.held == "own":
             part[:] = one.array
         else:
-            own = share(part.size, dp.size, dp.rank)
+            own = owned_chunk(part.size, dp.size, dp.rank)
             part[own] += np.float32(dp.size) * one.array[own]
     flat *= np.float32(ranks / dp.size)
     return flat

@@ -7,10 +7,10 @@ import pytest
 from hpcai.comm import threads
 from hpcai.comm.communicator import Communicator
 from hpcai.data import sources
-from hpcai.reduce.advice import KINDS, Curve, Wire
+from hpcai.reduce.advice import KINDS, LinkModel, TimeCurve
 from hpcai.reduce.policy import Parts
 from hpcai.strategies.strategy import part
-from hpcai.strategies.wrappers.compressed import Compressed
+from hpcai.strategies.wrappers.compressed import CompressionState
 from hpcai.train.options import parser
 from hpcai.train.replica import new_replica
 from hpcai.train.setup import auto_compress
@@ -25,8 +25,10 @@ def wire(monkeypatch):
     """Pretend that a byte on the wire takes so long."""
 
     def pretend(byte_s):
-        curves = dict.fromkeys(KINDS, Curve((0, 1000), (0.0, 1000 * byte_s)))
-        monkeypatch.setattr("hpcai.reduce.advice.measure_wire", lambda comm, largest, algorithm: Wire(curves, 0.0, byte_s, 0.0))
+        curves = dict.fromkeys(KINDS, TimeCurve((0, 1000), (0.0, 1000 * byte_s)))
+        monkeypatch.setattr(
+            "hpcai.reduce.advice.measure_link", lambda comm, largest, algorithm: LinkModel(curves, 0.0, byte_s, 0.0)
+        )
 
     return pretend
 
@@ -85,7 +87,7 @@ def test_what_overlap_hides_counts(tmp_path, wire, monkeypatch, capsys):
     """A wire that backward hides wholly costs its last bucket only, and to compress costs the core."""
     flags = ["--compress", "auto", "--steps", "2", "--hidden", "64,64", "--compress-smallest", "1", "--bucket-bytes", "2000"]
     monkeypatch.setattr("hpcai.train.setup.auto_compress.computing_s", lambda *given, **named: 1e9)
-    monkeypatch.setattr("hpcai.reduce.advice.overlap_share", lambda comm, nbytes: 1.0)
+    monkeypatch.setattr("hpcai.reduce.advice.measure_overlap", lambda comm, nbytes: 1.0)
     wire(1e-7)
     said = []
     for overlap in ("never", "always"):
@@ -104,10 +106,10 @@ def test_layers_can_have_their_own_choice(tmp_path):
         return new_replica(chosen, share(comm, lambda: sources.load("digits", None, None, ())), comm)
 
     mine = threads.run(2, program)[0]
-    assert [reducer.name for reducer in part(mine.state, Compressed).reducers] == [
+    assert [reducer.name for reducer in part(mine.state, CompressionState).reducers] == [
         "none and bf16, error feedback and int8, error feedback and topk:0.5, error feedback"
     ]
-    assert isinstance(part(mine.state, Compressed).states[0], Parts)
+    assert isinstance(part(mine.state, CompressionState).states[0], Parts)
     flags += ["--checkpoint-steps", "10"]
     train(2, options(tmp_path, *flags, "--steps", "30", run="whole"))
     train(2, options(tmp_path, *flags, "--steps", "17", run="cut"))

@@ -5,9 +5,9 @@ import pytest
 
 from hpcai.comm import threads
 from hpcai.reduce import states
-from hpcai.reduce.combine import owed
+from hpcai.reduce.combine import total_residual
 from hpcai.strategies.strategy import part
-from hpcai.strategies.wrappers.compressed import Compressed
+from hpcai.strategies.wrappers.compressed import CompressionState
 from hpcai.train.replica import new_replica
 from hpcai.train.setup.data import load
 from hpcai.train.state import transfer
@@ -20,9 +20,9 @@ CODECS = ["int8", "sign", "powersgd:2", "topk:0.1", "int8sum", "bf16"]
 def part_of_the_mean(mine):
     """What this rank owes to it."""
     flat, comm = np.zeros(mine.params.size), mine.mesh.dp
-    for bucket, state in zip(mine.buckets, part(mine.state, Compressed).states, strict=True):
+    for bucket, state in zip(mine.buckets, part(mine.state, CompressionState).states, strict=True):
         for start, kept in states.remembered(state, bucket.start):
-            flat[start : start + kept.memory.size] = owed(kept, comm) / comm.size
+            flat[start : start + kept.memory.size] = total_residual(kept, comm) / comm.size
     return flat
 
 
