@@ -199,7 +199,7 @@ def _forgotten(state: Sharded) -> None:
 def _kept(state: Sharded, stage: int) -> list[Kept]:
     buffers = state.buffers
     if not stage:
-        return [Kept(name, "all", array) for name, array in named_arrays(buffers.params, buffers.optimizer)]
+        return [Kept(name, "replicated", array) for name, array in named_arrays(buffers.params, buffers.optimizer)]
     pieces = {"params": [Piece(place.flat, place.params) for place in buffers.places]}
     return [
         Kept(name, "shard", array, pieces.get(name, state.owned))

@@ -24,7 +24,7 @@ from hpcai.parallel.zero import Piece, ShardedGradients, WholeGradients
 State = Any
 T = TypeVar("T")
 
-Held = Literal["all", "shard", "copy", "own", "owner", "common", "counter"]
+Held = Literal["replicated", "shard", "mirror", "per_rank", "owner_share", "global", "counter"]
 
 
 class Kept(NamedTuple):
@@ -47,7 +47,7 @@ class Kept(NamedTuple):
     """
 
     name: str
-    held: Held
+    placement: Held
     array: Array | None = None
     pieces: Sequence[Piece] = ()
     of: int = -1

@@ -63,7 +63,7 @@ def child(folder, options, seed, said):
         while True:
             step += 1
             for one in mine.kept():
-                if one.held in ("all", "shard"):
+                if one.placement in ("replicated", "shard"):
                     one.array[...] = value(step, one.name)
             resume.save(options, mine, Progress(step), saver)
             if step % 2:  # as steps do; else as at the end

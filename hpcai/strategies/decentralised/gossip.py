@@ -135,7 +135,7 @@ def choco(inner: Strategy, topology: Topology, codec: Codec, rate: float, global
         def put(counter: Any) -> None:
             state.coding = counter if type(counter) is type(state.coding) else state.coding
 
-        own = Kept("replica.public", "own", state.public, otherwise="params")
+        own = Kept("replica.public", "per_rank", state.public, otherwise="params")
         return [*inner.kept(state.inner), own, Kept("gossip.coding", "counter", counter=state.coding, put=put)]
 
     return wrapping(inner, init)._replace(share=share, kept=kept, restored=restored)

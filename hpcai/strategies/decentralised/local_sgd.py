@@ -136,8 +136,8 @@ def _apply(state: Outer, plan: Plan, i: int, optimizer: Optimizer, lr: float) ->
 
 def _kept(state: Outer, plan: Plan) -> list[Kept]:
     """Return what outlives a step: outer parameters and momentum, and with a delay the changes whose outer step is to come."""
-    found = [Kept("outer.params", "all", state.anchor, otherwise="params")]
-    found += [Kept(f"outer.{name}", "all", array) for name, array in state.optimizer.items()]
+    found = [Kept("outer.params", "replicated", state.anchor, otherwise="params")]
+    found += [Kept(f"outer.{name}", "replicated", array) for name, array in state.optimizer.items()]
     if not plan.delay:
         return found
     same_plan = [plan.every, plan.delay, len(plan.fragments)]
@@ -147,7 +147,7 @@ def _kept(state: Outer, plan: Plan) -> list[Kept]:
             state.under_way[:] = counter[-1]
 
     counter = [*same_plan, list(state.under_way)]
-    return [*found, Kept("outer.sent", "all", state.sent), Kept("outer.under_way", "counter", counter=counter, put=put)]
+    return [*found, Kept("outer.sent", "replicated", state.sent), Kept("outer.under_way", "counter", counter=counter, put=put)]
 
 
 def fragmented(layout: Layout, count: int) -> tuple[Layout, list[slice]]:

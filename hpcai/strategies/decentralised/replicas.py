@@ -116,9 +116,9 @@ def _no_state(inner_state: State, setup: Setup) -> State:
 def _kept(state: Apart, inner: list[Kept]) -> list[Kept]:
     """Return what outlives a step: the agreed parameters, and for each replica its own parameters and optimizer state."""
     found = [
-        one._replace(name=f"replica.{one.name}", held="own", otherwise=one.name)
-        if one.held == "all" and one.name != "params"
+        one._replace(name=f"replica.{one.name}", placement="per_rank", otherwise=one.name)
+        if one.placement == "replicated" and one.name != "params"
         else one
         for one in inner
     ]
-    return found if state.own is None else [*found, Kept("replica.params", "own", state.own, otherwise="params")]
+    return found if state.own is None else [*found, Kept("replica.params", "per_rank", state.own, otherwise="params")]

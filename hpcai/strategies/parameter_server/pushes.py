@@ -143,7 +143,7 @@ class Pushes:
 
         found = [Kept("server.coding", "counter", counter=list(self.states), put=put)]
         if self.residual is not None:
-            found.append(Kept("memory", "own", self.residual, among=self.who.workers))
+            found.append(Kept("memory", "per_rank", self.residual, among=self.who.workers))
         return found
 
     def _encodes(self, size: int) -> bool:

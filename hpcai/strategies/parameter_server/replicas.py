@@ -96,6 +96,6 @@ class Copies:
         """Return the copies, for those that go on if the left neighbour is lost."""
         backup, whole = self.backup, [Piece(piece.flat, piece.flat) for piece in self.backup.owned]
         return [
-            Kept(name, "copy", array, whole if name == "params" else backup.owned, self.left)
+            Kept(name, "mirror", array, whole if name == "params" else backup.owned, self.left)
             for name, array in named_arrays(self.served.buffers.params, backup.state)
         ]

@@ -79,10 +79,10 @@ def _kept(state: CompressionState) -> list[Kept]:
     found = []
     for i, (bucket, one) in enumerate(zip(state.buckets, state.states, strict=True)):
         for start, remembered in states.remembered(one, bucket.start):
-            found.append(Kept("memory", "own", remembered.memory, start=start, early=True))
+            found.append(Kept("memory", "per_rank", remembered.memory, start=start, early=True))
             if (owed := states.owed_by_owner(remembered)) is not None:
-                found.append(Kept("owed", "owner", owed, start=start, early=True))
-        found += [Kept(f"reducer.{i}.{k}", "common", array, early=True) for k, array in enumerate(states.common(one))]
+                found.append(Kept("owed", "owner_share", owed, start=start, early=True))
+        found += [Kept(f"reducer.{i}.{k}", "global", array, early=True) for k, array in enumerate(states.common(one))]
 
         def put(counter: Any, i: int = i) -> None:
             state.states[i] = states.with_counters(state.states[i], counter)

@@ -41,7 +41,7 @@ def redundant(inner: Strategy, whole: bool) -> Strategy:
         backup = state.backup
         pieces = {"params": [Piece(piece.flat, piece.flat) for piece in backup.owned]}
         copies = [
-            Kept(name, "copy", array, pieces.get(name, backup.owned), backup.left)
+            Kept(name, "mirror", array, pieces.get(name, backup.owned), backup.left)
             for name, array in named_arrays(state.buffers.params, backup.state)
         ]
         return [*inner.kept(state.inner), *copies]

@@ -159,13 +159,13 @@ def _shards(replica: Replica) -> dict[int, Applied]:
     """Return what this rank has of shards: see SurvivorReport."""
     if replica.stale is not None:
         return replica.stale.applied
-    return {rank: {} for rank in (replica.mesh.dp.rank, *(one.of for one in replica.kept() if one.held == "copy"))}
+    return {rank: {} for rank in (replica.mesh.dp.rank, *(one.of for one in replica.kept() if one.placement == "mirror"))}
 
 
 def _require_shards(run: Run, shards: Collection[int]) -> None:
     """Raise RanksLost unless all shards are here. shards: the former ranks whose shards are here."""
     kept, base = run.replica.kept(), part(run.replica.state, Sharded)
-    if base is None or all(one.held != "shard" for one in kept):
+    if base is None or all(one.placement != "shard" for one in kept):
         return
     lost = [rank for rank in range(run.comm.size) if base.owned_by(rank) and rank not in shards]
     if lost:

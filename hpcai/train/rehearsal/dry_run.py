@@ -117,7 +117,7 @@ def _kept(replica: Replica) -> dict[str, int]:
     return memory_bytes(replica.buffers) | {
         "compression": sum(size for one, size in arrays if one.name.startswith(("memory", "owed", "reducer."))),
         "strategy": sum(size for one, size in arrays if one.name.startswith("outer.") or one.name == "replica.public"),
-        "copies of shards": sum(size for one, size in arrays if one.held == "copy"),
+        "copies of shards": sum(size for one, size in arrays if one.placement == "mirror"),
     }
 
 

@@ -48,30 +48,30 @@ def number(replica: Replica) -> int:
 def runs(replica: Replica) -> list[Run]:
     """Return the runs that this rank writes, without copies."""
     dp, kept, found = replica.mesh.dp, replica.kept(), list[Run]()
-    shared_bytes = sum(one.array.nbytes for one in kept if one.array is not None and one.held == "all")
+    shared_bytes = sum(one.array.nbytes for one in kept if one.array is not None and one.placement == "replicated")
     writers = max(1, min(dp.size, shared_bytes // SMALLEST_SHARD_BYTES))
     for one in kept:
         array = one.array
         if array is None:
             continue
-        if one.held == "all" and dp.rank < writers:
+        if one.placement == "replicated" and dp.rank < writers:
             chunk = schedule.split(array.size, writers, dp.rank)
             found.append(Run(one.name, chunk.start, array[chunk]))
-        elif one.held == "shard":
+        elif one.placement == "shard":
             found += [Run(one.name, piece.flat.start, array[piece.shard]) for piece in one.pieces]
-        elif one.held == "own":
+        elif one.placement == "per_rank":
             found.append(Run(f"{one.name}.{dp.rank}", one.start, array))
-        elif one.held == "owner":
+        elif one.placement == "owner_share":
             chunk = owned_chunk(array.size, dp.size, dp.rank)
             found.append(Run(one.name, one.start + chunk.start, array[chunk]))
-        elif one.held == "common" and dp.rank == 0:
+        elif one.placement == "global" and dp.rank == 0:
             found.append(Run(one.name, 0, array.reshape(-1)))
     return found
 
 
 def counters(replica: Replica) -> list[Any]:
     """Return the counters of reducers that a manifest keeps beside their arrays, as JSON."""
-    return [one.counter for one in replica.kept() if one.held == "counter" and not _is_named(one)]
+    return [one.counter for one in replica.kept() if one.placement == "counter" and not _is_named(one)]
 
 
 def named_counters(replica: Replica) -> dict[str, Any]:
@@ -80,7 +80,7 @@ def named_counters(replica: Replica) -> dict[str, Any]:
 
 
 def _is_named(one: Kept) -> bool:
-    return one.held == "counter" and one.name.startswith(("loss_scale", "outer.", "gossip.", "server.", "shares", "ranges"))
+    return one.placement == "counter" and one.name.startswith(("loss_scale", "outer.", "gossip.", "server.", "shares", "ranges"))
 
 
 def name_in(source: Opened, one: Kept) -> str:
@@ -123,16 +123,16 @@ class _Reader:
 
     def array(self, one: Kept) -> Array | None:
         """Return the array with which to fill `one`; None if `one` stays as it is."""
-        if one.held == "all" and name_in(self.source, one):
+        if one.placement == "replicated" and name_in(self.source, one):
             return self._pieces(one, [self.replica.mesh.dp.chunk(self.laid.size)])
-        if one.held == "shard":
+        if one.placement == "shard":
             return self._pieces(one, [piece.flat for piece in one.pieces])
-        if one.held == "common":
+        if one.placement == "global":
             same = self.here < len(self.source.layouts) and self.source.layouts[self.here] == self.laid
             return self.source.whole(one.name, self.here) if same and one.name in self.source.names(self.here) else None
-        if one.held in ("own", "owner") and (self.remembers or one.name not in ("memory", "owed")):
+        if one.placement in ("per_rank", "owner_share") and (self.remembers or one.name not in ("memory", "owed")):
             assert one.array is not None
-            flat = self._own(name_in(self.source, one), one.among) if one.held == "own" else self.flat(one.name)
+            flat = self._own(name_in(self.source, one), one.among) if one.placement == "per_rank" else self.flat(one.name)
             return flat[one.start : one.start + one.array.size]
         return None
 
@@ -184,11 +184,11 @@ class _Reader:
 def restore(replica: Replica, found: Read, counted: list[Any], named: dict[str, Any]) -> None:
     """Fill this rank's state from the data that `read` returned, and from counters. Collective among data-parallel ranks."""
     dp, kept = replica.mesh.dp, replica.kept()
-    owners = {one.start for one in kept if one.held == "owner"}
+    owners = {one.start for one in kept if one.placement == "owner_share"}
     for one, array in zip(kept, found.arrays, strict=True):
         if array is not None and one.array is not None:
             _fill(one, array, dp)
-        if one.held == "all" and one.array is not None:
+        if one.placement == "replicated" and one.array is not None:
             dp.allgather(one.array)
         elif one.name == "memory" and found.owed is not None and one.array is not None and one.start not in owners:
             owed = found.owed[one.start : one.start + one.array.size]  # each rank adds the owners' residual
@@ -200,12 +200,12 @@ def restore(replica: Replica, found: Read, counted: list[Any], named: dict[str, 
 def _fill(one: Kept, array: Array, dp: Communicator) -> None:
     assert one.array is not None
     array = to_library(array, namespace(one.array))
-    if one.held == "all":
+    if one.placement == "replicated":
         one.array[dp.chunk(one.array.size)] = array
-    elif one.held == "owner":
+    elif one.placement == "owner_share":
         own = owned_chunk(array.size, dp.size, dp.rank)
         one.array[own] = array[own]
-    elif one.held == "shard":
+    elif one.placement == "shard":
         at = 0
         for piece in one.pieces:
             size = piece.shard.stop - piece.shard.start
@@ -217,7 +217,7 @@ def _fill(one: Kept, array: Array, dp: Communicator) -> None:
 
 def put_counters(kept: list[Kept], counted: list[Any], named: dict[str, Any]) -> None:
     """Set the counters from those of a run of the same kind. Reducer i gets counter i, or the last one if there are fewer."""
-    reducers = [one for one in kept if one.held == "counter" and not _is_named(one)]
+    reducers = [one for one in kept if one.placement == "counter" and not _is_named(one)]
     for one, value in [*zip(reducers, _stretched(counted, len(reducers)), strict=False)]:
         assert one.put is not None
         one.put(value)

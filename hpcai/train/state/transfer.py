@@ -53,27 +53,27 @@ def among(options: Options, ranks: int) -> Options:
 def carry_over(old: Replica | None, fresh: Replica, alive: set[int]) -> None:
     """Fill the state of a fresh replica from this rank's former replica, if any, and from other ranks. Collective."""
     dp, before = fresh.mesh.dp, [] if old is None else old.kept()
-    by_name = {one.name: one for one in before if one.held in ("all", "shard", "common", "counter")}
+    by_name = {one.name: one for one in before if one.placement in ("replicated", "shard", "global", "counter")}
     owed, alone = _owed(old, dp.size), {one.name: one for one in before if _is_alone(one)}
     same = old is not None and old.buckets == fresh.buckets
     for one in fresh.kept():
         known = by_name.get(one.name)
-        if one.held == "shard":
+        if one.placement == "shard":
             _cut_anew(one, _whole(one, fresh.model.layout.size, before, alive, dp))
-        elif one.held == "all" and known is not None and known.held == "shard" and one.array is not None:
+        elif one.placement == "replicated" and known is not None and known.placement == "shard" and one.array is not None:
             one.array[:] = _whole(one, fresh.model.layout.size, before, alive, dp)
-        elif one.held == "all" and known is not None and one.array is not None:
+        elif one.placement == "replicated" and known is not None and one.array is not None:
             one.array[:] = known.array
         elif _is_alone(one):
             mine = alone.get(one.name) or by_name.get(one.otherwise)
             if mine is not None and one.array is not None:
                 one.array[...] = mine.array
-        elif one.held == "own" and owed is not None and one.array is not None:
+        elif one.placement == "per_rank" and owed is not None and one.array is not None:
             one.array[:] = owed[one.start : one.start + one.array.size]
-        elif one.held == "common" and same and known is not None and one.array is not None and known.array is not None:
+        elif one.placement == "global" and same and known is not None and one.array is not None and known.array is not None:
             if one.array.shape == known.array.shape:
                 one.array[...] = known.array
-        elif one.held == "counter" and one.put is not None:
+        elif one.placement == "counter" and one.put is not None:
             first = by_name.get("reducer.0") if one.name.startswith("reducer.") and not same else known
             if first is not None:
                 one.put(first.counter)
@@ -83,7 +83,7 @@ def carry_over(old: Replica | None, fresh: Replica, alive: set[int]) -> None:
 
 def _is_alone(one: Kept) -> bool:
     """Return whether an array is the state of a replica that differs from the others, not what a reducer remembers."""
-    return one.held == "own" and one.name.startswith("replica.")
+    return one.placement == "per_rank" and one.name.startswith("replica.")
 
 
 def _join_at_the_mean(fresh: Replica, new: bool) -> None:
@@ -101,13 +101,15 @@ def _join_at_the_mean(fresh: Replica, new: bool) -> None:
 
 def _owed(old: Replica | None, ranks: int) -> Array | None:
     """Return this rank's residual, also as an owner, flat, scaled for `ranks` ranks; None if the rank keeps none."""
-    if old is None or not (remembered := [one for one in old.kept() if one.held in ("own", "owner") and not _is_alone(one)]):
+    if old is None or not (
+        remembered := [one for one in old.kept() if one.placement in ("per_rank", "owner_share") and not _is_alone(one)]
+    ):
         return None
     dp, flat = old.mesh.dp, namespace(old.params).zeros(old.model.layout.size, np.float32)
     for one in remembered:
         assert one.array is not None
         part = flat[one.start : one.start + one.array.size]
-        if one.held == "own":
+        if one.placement == "per_rank":
             part[:] = one.array
         else:
             own = owned_chunk(part.size, dp.size, dp.rank)
@@ -125,9 +127,9 @@ def _whole(one: Kept, size: int, before: list[Kept], alive: set[int], comm: Comm
     assert one.array is not None
     whole = namespace(one.array).zeros(size, one.array.dtype)
     for known in before:
-        if known.name == one.name and known.held == "all" and known.array is not None:
+        if known.name == one.name and known.placement == "replicated" and known.array is not None:
             whole[:] = known.array
-        if known.name == one.name and (known.held == "shard" or (known.held == "copy" and known.of not in alive)):
+        if known.name == one.name and (known.placement == "shard" or (known.placement == "mirror" and known.of not in alive)):
             for piece in known.pieces:
                 assert known.array is not None
                 whole[piece.flat] = known.array[piece.shard]
@@ -145,9 +147,9 @@ def equal(fresh: Replica) -> None:
     """Send the state that all ranks have alike from rank 0 to the new ranks. Collective."""
     dp, kept = fresh.mesh.dp, fresh.kept()
     for one in kept:
-        if one.held in ("all", "common") and one.array is not None:
+        if one.placement in ("replicated", "global") and one.array is not None:
             dp.broadcast(one.array)
-    counters = dp.allgather_object({one.name: one.counter for one in kept if one.held == "counter"})[0]
+    counters = dp.allgather_object({one.name: one.counter for one in kept if one.placement == "counter"})[0]
     for one in kept:
         if one.put is not None:
             one.put(counters[one.name])

@@ -13,8 +13,8 @@ def kept(memory, count):
         count[0] = counter
 
     return [
-        Kept("params", "all", np.zeros(2)),
-        Kept("memory", "own", memory, early=True),
+        Kept("params", "replicated", np.zeros(2)),
+        Kept("memory", "per_rank", memory, early=True),
         Kept("reducer.0", "counter", counter=count[0], put=put, early=True),
     ]
 
