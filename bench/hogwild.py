@@ -119,12 +119,12 @@ def learning(comm: Communicator, dataset: Any, seed: int = 0, parts: int = 1) ->
 
     The function takes the learning rates before and after the epoch. parts: it learns one of so many parts of the samples.
     """
-    from hpcai.strategies.hogwild import Orders
+    from hpcai.strategies.hogwild import EpochOrders
     from hpcai.train.asynchronous.hogwild import learn
 
     replica, rows = made(comm, dataset), dataset.samples[0]
     ends = np.linspace(0, len(rows) // parts, PARTS + 1).astype(int)[1:]
-    orders = Orders(comm, len(rows), lambda number: np.random.default_rng((seed, number)).permutation(rows.index))
+    orders = EpochOrders(comm, len(rows), lambda number: np.random.default_rng((seed, number)).permutation(rows.index))
     numbers = itertools.count()
 
     def epoch(begin: float = RATE, end: float = RATE) -> None:

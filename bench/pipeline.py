@@ -26,7 +26,7 @@ from hpcai.nn.layers import Layer, Parameter, product
 from hpcai.nn.models import Model
 from hpcai.parallel import schedules
 from hpcai.parallel.pipeline import MicroBatch, Pipeline, Stages
-from hpcai.parallel.schedules import Action, Work
+from hpcai.parallel.schedules import Action, TimedAction
 from hpcai.parallel.zero import WholeGradients
 
 ROWS, WIDTH = 1024, 128
@@ -45,7 +45,7 @@ def main() -> None:
     comm = hpcai.init()
     sides = {name: side(arguments, comm, name) for name in schedules.NAMES}
     found: dict[str, list[tuple[float, float]]] = {name: [] for name in sides}
-    timelines: dict[str, list[list[Work]]] = {}
+    timelines: dict[str, list[list[TimedAction]]] = {}
     for turn in range(1 + arguments.turns):
         for name, run in sides.items():
             comm.barrier()
@@ -110,9 +110,9 @@ def rest(seconds: float) -> None:
         sleep(seconds)
 
 
-def gathered(comm: Communicator, pipeline: Pipeline, begin: float) -> list[list[Work]]:
+def gathered(comm: Communicator, pipeline: Pipeline, begin: float) -> list[list[TimedAction]]:
     found = comm.allgather_object([(*work.action, work.start - begin, work.end - begin) for work in pipeline.timeline])
-    return [[Work(Action(*work[:3]), work[3], work[4]) for work in works] for works in found]
+    return [[TimedAction(Action(*work[:3]), work[3], work[4]) for work in works] for works in found]
 
 
 def report(arguments: argparse.Namespace, comm: Communicator, found: dict[str, list[tuple[float, float]]]) -> None:
@@ -130,7 +130,7 @@ def report(arguments: argparse.Namespace, comm: Communicator, found: dict[str, l
         print(f"| {name} | {1e3 * seconds:.1f} ms | {idle:.2%} | {theory:.2%} | {idle / theory:.3f} | {least:.2%} - {most:.2%} |")
 
 
-def picture(path: Path, timelines: dict[str, list[list[Work]]]) -> None:
+def picture(path: Path, timelines: dict[str, list[list[TimedAction]]]) -> None:
     """All schedules, one below the other."""
     import matplotlib
 

@@ -58,19 +58,19 @@ def timed(comm: Communicator, work: Callable[[], object]) -> float:
 
 def carry(comm: Communicator) -> None:
     """Print the bytes a second that workers push and pull, and the ratio to whole arrays by MPI."""
+    from hpcai.strategies.strategy import StepReport
     from hpcai.train.asynchronous import parameter_server
-    from hpcai.train.history import Report
 
     _, _, replica = replica_of("--strategy ps:async", comm, ELEMENTS // 75)
     side, params, grads = replica.stale.side, replica.params, replica.buffers.grads
     workers, server, raw = comm.size - 1, comm.size - 1, comm.wire.comm  # type: ignore[attr-defined]
     optimizer, came = replica.stale.served.base.optimizer, np.zeros_like(params)
 
-    def push(at: int) -> Report:
+    def push(at: int) -> StepReport:
         for i in range(len(replica.buckets)):
             side.fill(i)
         side.push(1e-6, 1.0)
-        return Report(0.0, 1, 0.0, 0.0, 0.0, replica.votes)
+        return StepReport(0.0, 1, 0.0, 0.0, 0.0, replica.votes)
 
     def whole() -> None:
         from mpi4py import MPI
@@ -102,11 +102,11 @@ def carry(comm: Communicator) -> None:
 def steps_of(begun: tuple[Any, Any, Any], sample_s: float = 0.0) -> Callable[[int], None]:
     """Return a function that makes so many steps. begun: from `replica_of`; sample_s: seconds that a sample takes besides."""
     from hpcai.train.asynchronous import parameter_server, push_sum
-    from hpcai.train.run import batch_of, room
+    from hpcai.train.run import batch_of, sample_buffer
     from hpcai.train.step import train_step
 
     options, dataset, replica = begun
-    rows = room(dataset, options.batch, replica)
+    rows = sample_buffer(dataset, options.batch, replica)
 
     def compute(at: int) -> Any:
         x, target, samples = batch_of(dataset, options, replica, at, rows)

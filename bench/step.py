@@ -37,7 +37,7 @@ from hpcai.data.dataset import Dataset
 from hpcai.nn import models
 from hpcai.ops.gpu import device
 from hpcai.strategies.sharded import Sharded
-from hpcai.strategies.strategy import part
+from hpcai.strategies.strategy import find_state
 from hpcai.train.builders.parts import build_model
 from hpcai.train.options.options import Options
 from hpcai.train.options.parser import parse
@@ -132,7 +132,7 @@ def hpcai_side(
     """One step of hpcai, and a list that collects where its time goes."""
     mine = new_replica(options, dataset, comm)
     parts: list[tuple[float, ...]] = []
-    base = part(mine.state, Sharded)
+    base = find_state(mine.state, Sharded)
     assert base is not None
     update = base.optimizer.update
     spent = [0.0]

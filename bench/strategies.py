@@ -71,10 +71,10 @@ def begun(flags: str, comm: Communicator) -> tuple[Any, Any, Any]:
 def steps(options: Any, dataset: Any, replica: Any, numbers: range) -> None:
     """Make these steps."""
     from hpcai.train.asynchronous import parameter_server, push_sum
-    from hpcai.train.run import batch_of, room
+    from hpcai.train.run import batch_of, sample_buffer
     from hpcai.train.step import train_step
 
-    rows = room(dataset, options.batch, replica)
+    rows = sample_buffer(dataset, options.batch, replica)
 
     def compute(at: int) -> Any:
         x, target, samples = batch_of(dataset, options, replica, at, rows)

@@ -23,11 +23,11 @@ MODEL = "--layers 2 --width 64 --heads 2 --context 64 --batch 64 --optimizer ada
 
 def stepping(comm: Any, flags: str) -> Callable[[int], tuple[float, int]]:
     """Return a function that makes a step of a fresh replica: it returns the seconds of waiting and the bytes sent."""
-    from hpcai.train.run import batch_of, room
+    from hpcai.train.run import batch_of, sample_buffer
     from hpcai.train.step import train_step
 
     options, dataset, replica = begun(flags, comm)
-    rows = room(dataset, options.batch, replica)
+    rows = sample_buffer(dataset, options.batch, replica)
 
     def step(at: int) -> tuple[float, int]:
         before = sent_bytes()

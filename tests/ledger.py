@@ -10,7 +10,7 @@ import os
 
 from hpcai.strategies.decentralised import local_sgd
 from hpcai.train.asynchronous import replicas
-from hpcai.train.run import Run
+from hpcai.train.run import TrainingRun
 
 LEDGER = "ledger-"
 
@@ -19,7 +19,7 @@ def keep(folder):
     """Have this process keep its ledger in this folder."""
     folder.mkdir(parents=True, exist_ok=True)
     file = os.open(folder / f"{LEDGER}{os.getpid()}", os.O_CREAT | os.O_APPEND | os.O_WRONLY)
-    step_alone, apply, completed = replicas._step_alone, local_sgd._apply, Run.completed
+    step_alone, apply, completed = replicas._step_alone, local_sgd._apply, TrainingRun.completed
 
     def note(*words):
         os.write(file, (" ".join(map(str, words)) + "\n").encode())
@@ -47,7 +47,7 @@ def keep(folder):
         note("counted", run.progress.step, outcome.targets)
         completed(run, outcome)
 
-    replicas._step_alone, local_sgd._apply, Run.completed = step, applied, counted
+    replicas._step_alone, local_sgd._apply, TrainingRun.completed = step, applied, counted
 
 
 def wrong(folder, steps):

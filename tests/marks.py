@@ -11,8 +11,8 @@ import numpy as np
 
 from hpcai.checkpoint import format
 from hpcai.optim.optimizers import Optimizer
-from hpcai.strategies.parameter_server.ledger import Ledger, Task
-from hpcai.strategies.parameter_server.worker import Worker
+from hpcai.strategies.parameter_server.ledger import BatchPart, Ledger
+from hpcai.strategies.parameter_server.worker import ParameterWorker
 from hpcai.train.builders import parts
 from hpcai.train.checkpoints import resume
 
@@ -29,7 +29,7 @@ def leave(folder):
     """Have this process's ranks leave marks, and say in this folder into how many parts the batches of which steps were cut."""
     folder.mkdir(parents=True, exist_ok=True)
     file = os.open(folder / f"parts-{os.getpid()}", os.O_CREAT | os.O_APPEND | os.O_WRONLY)
-    push, end = Worker.push, Ledger.end
+    push, end = ParameterWorker.push, Ledger.end
 
     def add(params, grads, state, step, lr, scale):
         params[...] = np.rint(params + scale)  # the initial values are below 1/2
@@ -42,7 +42,7 @@ def leave(folder):
         end(ledger)
 
     parts.build_optimizer = lambda chosen, model: Optimizer("sgd", lambda params: {}, add)
-    Worker.push, Ledger.end = marked, ended
+    ParameterWorker.push, Ledger.end = marked, ended
 
 
 def wrong(folder, run, steps):
@@ -52,6 +52,6 @@ def wrong(folder, run, steps):
     if [step for step, _ in cut] != list(range(steps)):
         return f"the steps were made in {sorted(lines)}"
     found = format.read(resume.newest(run))[1].arrays["params"]
-    wanted = sum(mark(Task(step, part)) for step, parts in cut for part in range(parts))
+    wanted = sum(mark(BatchPart(step, part)) for step, parts in cut for part in range(parts))
     off = np.flatnonzero(found != wanted)
     return f"{len(off)} of {found.size} parameters differ from {wanted}, by {set(found[off] - wanted)}"[:500] if len(off) else ""

@@ -20,7 +20,7 @@ def testify(run):
     """After how many steps this rank has which parameters, the outer ones if replicas differ. They must be the same on all ranks, to
     the bit.
     """
-    kept = {one.name: one.array for one in run.replica.kept()}
+    kept = {one.name: one.array for one in run.replica.persistent()}
     digest = hashlib.sha256(kept.get("outer.params", run.replica.params).tobytes()).hexdigest()
     (run.folder / f"{ENDED}{os.getpid()}-{run.comm.rank}").write_text(f"step {run.progress.step}: {digest[:16]}")
 

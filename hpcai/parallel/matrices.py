@@ -10,7 +10,7 @@ from hpcai.nn import models
 from hpcai.nn.models import Model
 
 
-class Matrix(NamedTuple):
+class HiddenMatrix(NamedTuple):
     """A matrix of a model, and this rank's rows of it.
 
     shape: (rows, columns) of the whole matrix; where: this rank's rows, as a slice of the flat layout; first: the number of
@@ -39,13 +39,13 @@ class Message(NamedTuple):
     to: int
 
 
-def hidden(model: Model, whole: Model) -> list[Matrix]:
+def hidden(model: Model, whole: Model) -> list[HiddenMatrix]:
     """Return the matrices of `model`, a part of `whole`, but those of the whole model's first and last layer with parameters.
 
     If the whole array has more than two dims, it is a matrix for each entry of the first, as an attention's for queries, keys and
     values. Its other dims but the last are the rows.
     """
-    owners, found = [layer.name for layer in whole.layers if layer.parameters], list[Matrix]()
+    owners, found = [layer.name for layer in whole.layers if layer.parameters], list[HiddenMatrix]()
     for slot, parameter in zip(model.layout.slots, models.parameters(model).values(), strict=True):
         if len(slot.shape) != 2 or slot.name.rpartition(".")[0] in (*owners[:1], *owners[-1:]):
             continue
@@ -55,7 +55,7 @@ def hidden(model: Model, whole: Model) -> list[Matrix]:
         first = (part[-1].start or 0) * prod(shape[len(part) :]) if part else 0
         each = (slot.stop - slot.start) // count
         for start in range(slot.start, slot.stop, each):
-            found.append(Matrix(slot.name, (prod(shape[:-1]) // count, shape[-1]), slice(start, start + each), first))
+            found.append(HiddenMatrix(slot.name, (prod(shape[:-1]) // count, shape[-1]), slice(start, start + each), first))
     return found
 
 

@@ -20,13 +20,13 @@ from hpcai.nn import memory, models
 from hpcai.nn.layers import Params, buffer
 from hpcai.nn.models import Model
 from hpcai.nn.sequence import BatchPosition
-from hpcai.parallel.schedules import Action, Plan, Work
+from hpcai.parallel.schedules import Action, Plan, TimedAction
 
 ACTIVATIONS, GRADIENTS = 0, 1
 """Message lanes: activations go to the next stage, gradients to the previous one."""
 
 
-class Gradients(Protocol):
+class GradientSink(Protocol):
     """The destination of gradients in backward; see zero.py."""
 
     def begin(self) -> None:
@@ -80,7 +80,7 @@ class Pipeline:
     def __init__(self, stages: Stages, comm: Communicator, dtype: np.dtype, xp: Any = np):
         self.stages, self.comm, self.dtype, self.xp = stages, comm, dtype, xp
         self.count = len(stages.spans) * comm.size
-        self.timeline: list[Work] = []
+        self.timeline: list[TimedAction] = []
 
     def predict(self, x: Array, params: Sequence[Params], plan: Plan) -> Array | None:
         """Return the last layer's output for samples x on the last stage's rank, else None. plan: forwards of one micro-batch."""
@@ -93,7 +93,7 @@ class Pipeline:
         plan: Plan,
         micros: Sequence[MicroBatch],
         params: Sequence[Params],
-        grads: Gradients | None,
+        grads: GradientSink | None,
         scale: float,
         step: int | None,
         filled: Callable[[int], None] = lambda layer: None,
@@ -132,7 +132,7 @@ class _Run:
         timeline = []
         for action in self.plan[self.comm.rank]:
             begin = works[action.kind](action)
-            timeline.append(Work(action, begin, perf_counter()))
+            timeline.append(TimedAction(action, begin, perf_counter()))
         if self.grads is not None:
             self.grads.finish()
         for pending, _ in self.sent:

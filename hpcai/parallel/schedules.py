@@ -108,7 +108,7 @@ def forwards(ranks: int, micros: int, chunks: int = 1) -> Plan:
     return tuple(tuple(Action("F", m, chunk) for m in range(micros) for chunk in range(chunks)) for _ in range(ranks))
 
 
-class Work(NamedTuple):
+class TimedAction(NamedTuple):
     """An action, and its start and end in seconds."""
 
     action: Action
@@ -116,7 +116,7 @@ class Work(NamedTuple):
     end: float
 
 
-def simulate(made: Plan, seconds: Mapping[str, float], wire_s: float = 0.0) -> list[list[Work]]:
+def simulate(made: Plan, seconds: Mapping[str, float], wire_s: float = 0.0) -> list[list[TimedAction]]:
     """Simulate a plan. seconds: of F, I and W in one stage (B takes I + W); wire_s: of a message between ranks.
 
     Returns: for each rank its actions with their times. Raises: RuntimeError if the plan has a deadlock.
@@ -136,7 +136,7 @@ def simulate(made: Plan, seconds: Mapping[str, float], wire_s: float = 0.0) -> l
                     break
                 start = max(clock[rank], ready)
                 clock[rank] = start + cost[action.kind]
-                timelines[rank].append(Work(action, start, clock[rank]))
+                timelines[rank].append(TimedAction(action, start, clock[rank]))
                 done[
                     "F" if action.kind == "F" else "W" if action.kind == "W" else "I", _stage(action, rank, ranks), action.micro
                 ] = clock[rank]
@@ -167,7 +167,7 @@ def _ready(
     return after + wire_s if after is not None else None
 
 
-def bubble(timelines: list[list[Work]]) -> float:
+def bubble(timelines: list[list[TimedAction]]) -> float:
     """Return the share of all ranks' time, from the first start to the last end, in which ranks are idle."""
     begin = min(works[0].start for works in timelines)
     end = max(works[-1].end for works in timelines)

@@ -24,7 +24,7 @@ from hpcai.parallel.pipeline import Stages
 REPEATS = 3
 
 
-class Group(NamedTuple):
+class LayerGroup(NamedTuple):
     """Layers that stay together, their measured seconds of forward and backward, and the shapes of a sample that enters and
     leaves."""
 
@@ -52,7 +52,7 @@ def groups(model: Model) -> list[slice]:
     return [slice(a, b) for a, b in zip(starts, [*starts[1:], len(layers)], strict=True)]
 
 
-def measure(model: Model, x: Array, dtype: np.dtype) -> list[Group]:
+def measure(model: Model, x: Array, dtype: np.dtype) -> list[LayerGroup]:
     """Time each group of layers on a micro-batch x of samples, without optimizer and loss; equal groups only once.
 
     If ranks split layers, these ranks must call together.
@@ -65,7 +65,7 @@ def measure(model: Model, x: Array, dtype: np.dtype) -> list[Group]:
         if key not in known:
             known[key] = _time(models.parts(model, [span]), x, dtype, need_input_grad=span.start > 0)
         seconds, shape = known[key]
-        found.append(Group(span, seconds, _of_a_sample(x.shape, samples), _of_a_sample(shape, samples)))
+        found.append(LayerGroup(span, seconds, _of_a_sample(x.shape, samples), _of_a_sample(shape, samples)))
         x = namespace(x).zeros(shape, dtype)
     return found
 

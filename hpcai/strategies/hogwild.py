@@ -47,7 +47,7 @@ def _why_apart(comm: Communicator, nbytes: int) -> str:
     return "is for ranks that share memory: start them on one node"
 
 
-class Orders:
+class EpochOrders:
     """The orders of rows in this epoch and the next. Drawing one takes as long as many steps, so one rank does it for all."""
 
     def __init__(self, comm: Communicator, samples: int, draw: Callable[[int], Array]):
@@ -80,12 +80,12 @@ class Hogwild(Wrapped):
 
     shared: Array
     taken: Array
-    orders: Orders | None = None
+    orders: EpochOrders | None = None
 
-    def orders_of(self, samples: int, draw: Callable[[int], Array]) -> Orders:
+    def orders_of(self, samples: int, draw: Callable[[int], Array]) -> EpochOrders:
         """Return the orders of so many samples. See Orders. Collective."""
         if self.orders is None:
-            self.orders = Orders(self.inner.setup.mesh.dp, samples, draw)
+            self.orders = EpochOrders(self.inner.setup.mesh.dp, samples, draw)
         return self.orders
 
     def lend(self, features: Array) -> None:

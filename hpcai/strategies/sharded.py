@@ -19,7 +19,7 @@ from hpcai.optim import clip
 from hpcai.optim.optimizers import Optimizer
 from hpcai.parallel import zero
 from hpcai.parallel.zero import GatheredParameters, Piece, ShardedGradients, WholeGradients
-from hpcai.strategies.strategy import Buffers, Kept, Place, Setup, Strategy, Totals
+from hpcai.strategies.strategy import Buffers, PersistentArray, Segment, Setup, Strategy, Totals
 
 
 @dataclass
@@ -40,7 +40,7 @@ class Sharded:
     shards: bool
     counted: list[slice]
     counted_params: list[slice]
-    updated: list[Place]
+    updated: list[Segment]
     unscale: float = 1.0
 
 
@@ -97,7 +97,7 @@ def _init(setup: Setup, stage: int, left_out: Sequence[slice], owned_at: Callabl
     params = zero.scatter(setup.initial, owned) if mixed else stored
     state = setup.optimizer.init(zero.scatter(setup.initial, owned) if stage else params)
     flat = stage < 3 and not mixed
-    places = [Place(p.flat if flat else p.shard, p.flat if stage < 2 else p.shard, p.shard, p.flat) for p in owned]
+    places = [Segment(p.flat if flat else p.shard, p.flat if stage < 2 else p.shard, p.shard, p.flat) for p in owned]
     buffers = Buffers(params, stored, computed, grads, state, weights, gradients, places)
     counted = _counted([(place.flat, place.grads) for place in places], left_out)
     counted_params = _counted([(place.flat, place.params) for place in places], left_out)
@@ -196,13 +196,13 @@ def _forgotten(state: Sharded) -> None:
     state.buffers.weights.forget()
 
 
-def _kept(state: Sharded, stage: int) -> list[Kept]:
+def _kept(state: Sharded, stage: int) -> list[PersistentArray]:
     buffers = state.buffers
     if not stage:
-        return [Kept(name, "replicated", array) for name, array in named_arrays(buffers.params, buffers.optimizer)]
+        return [PersistentArray(name, "replicated", array) for name, array in named_arrays(buffers.params, buffers.optimizer)]
     pieces = {"params": [Piece(place.flat, place.params) for place in buffers.places]}
     return [
-        Kept(name, "shard", array, pieces.get(name, state.owned))
+        PersistentArray(name, "shard", array, pieces.get(name, state.owned))
         for name, array in named_arrays(buffers.params, buffers.optimizer)
     ]
 

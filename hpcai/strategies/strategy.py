@@ -24,10 +24,10 @@ from hpcai.parallel.zero import Piece, ShardedGradients, WholeGradients
 State = Any
 T = TypeVar("T")
 
-Held = Literal["replicated", "shard", "mirror", "per_rank", "owner_share", "global", "counter"]
+Placement = Literal["replicated", "shard", "mirror", "per_rank", "owner_share", "global", "counter"]
 
 
-class Kept(NamedTuple):
+class PersistentArray(NamedTuple):
     """An array or a counter that outlives a step. Checkpoints, recovery, new ranks and undoing a step each loop over all of them.
 
     held: which data-parallel ranks have the array, and so which rank writes it and what a new rank or another number of ranks
@@ -47,7 +47,7 @@ class Kept(NamedTuple):
     """
 
     name: str
-    placement: Held
+    placement: Placement
     array: Array | None = None
     pieces: Sequence[Piece] = ()
     of: int = -1
@@ -76,7 +76,7 @@ class Totals(NamedTuple):
     ranges: Array | None = None
 
 
-class Place(NamedTuple):
+class Segment(NamedTuple):
     """A run of elements that this rank updates, as a slice of `Buffers.params`, of `grads`, of optimizer state, and of the flat
     layout.
     """
@@ -104,7 +104,7 @@ class Buffers:
     optimizer: OptimizerState
     weights: Sequence[Params]
     gradients: WholeGradients | ShardedGradients
-    places: list[Place]
+    places: list[Segment]
 
 
 class Setup(NamedTuple):
@@ -141,10 +141,10 @@ class Strategy(NamedTuple):
     init: Callable[[Setup], State]
     scale: Callable[[State, int], float]
     filled: Callable[[State, int], None]
-    settle: Callable[[State, Totals], Totals]
+    finalize: Callable[[State, Totals], Totals]
     update: Callable[[State, Totals, int, float], None]
-    share: Callable[[State], None]
-    kept: Callable[[State], list[Kept]]
+    publish: Callable[[State], None]
+    persistent: Callable[[State], list[PersistentArray]]
     restored: Callable[[State], None]
     agreed: Callable[[State], AbstractContextManager[None]]
 
@@ -162,7 +162,7 @@ class Wrapped:
         return found
 
 
-def part(state: State, kind: type[T]) -> T | None:
+def find_state(state: State, kind: type[T]) -> T | None:
     """Return the state of class `kind` among `state` and the states that it wraps; None if there is none."""
     while state is not None:
         if isinstance(state, kind):
@@ -177,10 +177,21 @@ def wrapping(inner: Strategy, make: Callable[[State, Setup], State]) -> Strategy
         init=lambda setup: make(inner.init(setup), setup),
         scale=lambda state, step: inner.scale(state.inner, step),
         filled=lambda state, i: inner.filled(state.inner, i),
-        settle=lambda state, totals: inner.settle(state.inner, totals),
+        settle=lambda state, totals: inner.finalize(state.inner, totals),
         update=lambda state, totals, step, lr: inner.update(state.inner, totals, step, lr),
-        share=lambda state: inner.share(state.inner),
-        kept=lambda state: inner.kept(state.inner),
+        share=lambda state: inner.publish(state.inner),
+        kept=lambda state: inner.persistent(state.inner),
         restored=lambda state: inner.restored(state.inner),
         agreed=lambda state: inner.agreed(state.inner),
     )
+
+
+class StepReport(NamedTuple):
+    """The result of one step: sums over the global batch, gradient norm, seconds, votes. Only the times differ between ranks."""
+
+    loss_sum: float
+    targets: int
+    grad_norm: float
+    step_s: float
+    comm_s: float
+    votes: Array

@@ -12,7 +12,7 @@ import statistics
 from collections.abc import Sequence
 from typing import Any
 
-from hpcai.strategies.strategy import Kept
+from hpcai.strategies.strategy import PersistentArray
 
 EVERY = 10
 """Steps between two looks at the shares."""
@@ -88,7 +88,7 @@ class Balance:
         left = [max(1, self.shares[rank]) for rank in alive]
         return proportional(self.units, [*left, *[sum(left) / len(left)] * (ranks - len(left))])
 
-    def kept(self) -> Kept:
+    def persistent(self) -> PersistentArray:
         """Return the shares as an entry of what outlives a step. On another number of ranks a run begins with equal shares."""
 
         def put(counter: Any) -> None:
@@ -96,7 +96,7 @@ class Balance:
             if known and len(counter) == len(self.shares):
                 self.shares = proportional(self.units, counter)  # the batch may be another one
 
-        return Kept("shares", "counter", counter=list(self.shares), put=put)
+        return PersistentArray("shares", "counter", counter=list(self.shares), put=put)
 
 
 def equal(units: int, ranks: int) -> tuple[int, ...]:

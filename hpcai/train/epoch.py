@@ -19,18 +19,18 @@ from hpcai.inference.metrics import MOST_LISTED, Figures, by_class, in_units
 from hpcai.parallel import schedules
 from hpcai.parallel.pipeline import MicroBatch
 from hpcai.strategies.sharded import Sharded, weight_norm
-from hpcai.strategies.strategy import part
+from hpcai.strategies.strategy import find_state
 from hpcai.train import early_stopping, sampling, signals
 from hpcai.train.checkpoints import resume
 from hpcai.train.history import Evaluation
 from hpcai.train.options.options import Options
 from hpcai.train.replica import Replica
 from hpcai.train.reporting import trace
-from hpcai.train.run import Run, room
+from hpcai.train.run import TrainingRun, sample_buffer
 from hpcai.train.setup import data
 
 
-def between(run: Run) -> None:
+def between(run: TrainingRun) -> None:
     """Do the work that is due after a step: evaluate an epoch, write a checkpoint, leave. A second call does nothing.
 
     Evaluations and checkpoints are of the parameters on which all replicas agree.
@@ -47,7 +47,7 @@ def between(run: Run) -> None:
             _do(run)
 
 
-def _do(run: Run) -> None:
+def _do(run: TrainingRun) -> None:
     options, progress = run.options, run.progress
     epoch_ends, record = progress.step % run.per_epoch == 0, None
     if epoch_ends and progress.samples:
@@ -76,20 +76,20 @@ def _do(run: Run) -> None:
         raise leave
 
 
-def _record(run: Run) -> dict[str, Any]:
+def _record(run: TrainingRun) -> dict[str, Any]:
     """Evaluate the model and return this epoch's record. Collective."""
     run.evaluated = found = evaluate(run.replica, run.placed)
     figures = {"test_loss": found.loss, "test_accuracy": found.accuracy, **found.quantities}
     if run.dataset.validates:
         held = evaluate(run.replica, run.placed.validating)
         figures |= {"validation_loss": held.loss, "validation_accuracy": held.accuracy}
-    base = part(run.replica.state, Sharded)
+    base = find_state(run.replica.state, Sharded)
     assert base is not None
     figures["weight_norm"] = weight_norm(base)
     return run.progress.record(figures)
 
 
-def _require_alike(run: Run) -> None:
+def _require_alike(run: TrainingRun) -> None:
     """Raise RankMismatch, on all ranks, if replicas that hold the same parameters differ. Collective."""
     mesh = run.replica.mesh
     if mesh.dp.size == 1 or run.options.zero:  # with ZeRO one rank alone updates a shard
@@ -105,7 +105,7 @@ def _require_alike(run: Run) -> None:
             )
 
 
-def _close_epoch(run: Run, record: dict[str, Any]) -> None:
+def _close_epoch(run: TrainingRun, record: dict[str, Any]) -> None:
     run.progress.close_epoch(record)
     run.reporter.epoch(record)
 
@@ -128,7 +128,7 @@ class Ended(NamedTuple):
     comm: Communicator
 
 
-def finish(run: Run) -> Ended:
+def finish(run: TrainingRun) -> Ended:
     """Write and print the results of the whole run. Collective."""
     options = run.options
     run.reporter.settle()
@@ -143,7 +143,7 @@ def finish(run: Run) -> Ended:
     return Ended(summary, run.progress.history, last, digest, run.dataset, run.options, run.comm)
 
 
-def _figures(run: Run) -> dict[str, Any]:
+def _figures(run: TrainingRun) -> dict[str, Any]:
     """Return the last evaluation's figures of single classes or outputs, for the summary. Collective."""
     if run.evaluated is None and not run.dataset.context:  # no step was left, or the ranks have changed since
         run.evaluated = evaluate(run.replica, run.placed)
@@ -154,7 +154,7 @@ def _figures(run: Run) -> dict[str, Any]:
     return by_class(total, run.dataset.class_names) | of_outputs
 
 
-def _best(run: Run) -> dict[str, Any]:
+def _best(run: TrainingRun) -> dict[str, Any]:
     """Return the summary's entries about the best epoch and an early end. Collective."""
     progress, options = run.progress, run.options
     found: dict[str, Any] = {}
@@ -187,7 +187,11 @@ def evaluate(replica: Replica, dataset: Dataset) -> Evaluation:
     most = max(1, min(EVALUATION_BATCH // dataset.targets_a_sample, MOST_NUMBERS // numbers))
     index = sharding.shard(namespace(dataset.x_test).arange(n), mesh.dp.rank, mesh.dp.size, shares=replica.shares)
     rounds = -(-max(mesh.dp.allgather_object(len(index))) // most)
-    rows, sums, figures = room(dataset, most, replica), np.zeros(2), Figures(replica.whole, dataset.classes, dataset.context)
+    rows, sums, figures = (
+        sample_buffer(dataset, most, replica),
+        np.zeros(2),
+        Figures(replica.whole, dataset.classes, dataset.context),
+    )
     # All micro-batches at once would keep all their inputs in memory. Twice as many as there are stages keep a pipeline busy.
     depth = 2 * mesh.pp.size if mesh.pp.size > 1 else 1
     for start in range(0, rounds, depth):

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from hpcai.core.xp import Array
+from hpcai.strategies.strategy import StepReport
 
 
 @dataclass
@@ -73,17 +74,6 @@ def _as_json(value: Any) -> Any:
 # The results of a step and of an evaluation, as all ranks know them.
 
 
-class Report(NamedTuple):
-    """The result of one step: sums over the global batch, gradient norm, seconds, votes. Only the times differ between ranks."""
-
-    loss_sum: float
-    targets: int
-    grad_norm: float
-    step_s: float
-    comm_s: float
-    votes: Array
-
-
 @dataclass
 class Alone:
     """What a replica that differs from the others has done since ranks last met (see apart.py).
@@ -92,7 +82,7 @@ class Alone:
     why the replica makes no more steps.
     """
 
-    reports: list[Report] = field(default_factory=list)
+    reports: list[StepReport] = field(default_factory=list)
     owes: bool = False
     failure: Exception | None = None
 

@@ -31,7 +31,7 @@ from hpcai.train.options.options import Options
 from hpcai.train.replica import Replica, new_replica
 from hpcai.train.reporting import outputs, provenance
 from hpcai.train.reporting.reporter import Reporter
-from hpcai.train.run import Run, batch_of
+from hpcai.train.run import TrainingRun, batch_of
 from hpcai.train.setup import auto_compress, data, kept_zeros, memory_check
 from hpcai.train.step import train_step
 
@@ -70,7 +70,7 @@ def _started(options: Options, comm: Communicator, sinks: Sequence[Sink], in_scr
         spares.rehearse(options, dataset)
     training = comm.split(0 if comm.rank < reserve.wanted else None) if options.spare_ranks else comm
     if training is None:
-        return go_on(*spares.stand_by(options, dataset, reserve), sinks)
+        return continue_run(*spares.stand_by(options, dataset, reserve), sinks)
     if options.spare_ranks:
         job.adopt(training)
     locks = Locks(resume.folders(options))
@@ -107,7 +107,7 @@ def _begin(
         comm.on_root(run.reporter.open)
         if progress.step < run.total:
             on_root_beside(comm, lambda: resume.leave_branch(place, progress.step))
-        return _through(run)
+        return _run_with_recovery(run)
 
 
 def _hold(locks: Locks, comm: Communicator) -> None:
@@ -125,7 +125,7 @@ def _hold(locks: Locks, comm: Communicator) -> None:
         raise error
 
 
-def go_on(
+def continue_run(
     reserve: Membership,
     comm: Communicator,
     told: newcomers.Invitation,
@@ -149,7 +149,7 @@ def go_on(
     recover.finish_recovery(run, [])
     run.reporter.note_recovery(run.lost, reserve.wanted, time() - run.failed)
     with contextlib.closing(reserve), contextlib.closing(locks):
-        return _through(run)
+        return _run_with_recovery(run)
 
 
 def _run(
@@ -160,12 +160,12 @@ def _run(
     reserve: Membership,
     locks: Locks,
     sinks: Sequence[Sink],
-) -> Run:
+) -> TrainingRun:
     replica, comm = saver.replica, saver.comm
     per_epoch = sharding.steps_per_epoch(dataset.train_samples, options.batch)
     total = parts.steps(options, dataset)
     reporter = Reporter(options, comm, dataset, replica, progress, total, per_epoch, locks, sinks)
-    return Run(
+    return TrainingRun(
         options,
         dataset,
         reserve,
@@ -180,7 +180,7 @@ def _run(
     )
 
 
-def _through(run: Run) -> Ended:
+def _run_with_recovery(run: TrainingRun) -> Ended:
     """Continue the run to its end. With --elastic it continues after ranks fail, if it can."""
     if run.options.elastic != "never":
         stall.outlive()
@@ -188,7 +188,7 @@ def _through(run: Run) -> Ended:
     with run.reporter.ending(), _naming_last_checkpoint(run), watched:
         while True:
             try:
-                return _to_the_end(run)
+                return _train_and_finish(run)
             except RankFailed as error:
                 if run.options.elastic == "never":
                     raise
@@ -196,7 +196,7 @@ def _through(run: Run) -> Ended:
                 _recover(run)
 
 
-def _recover(run: Run) -> None:
+def _recover(run: TrainingRun) -> None:
     """Continue on the ranks that are left. If that is impossible, all of them raise the same error, and a script may continue."""
     try:
         recover.recover(run)
@@ -206,7 +206,7 @@ def _recover(run: Run) -> None:
         raise
 
 
-def _to_the_end(run: Run) -> Ended:
+def _train_and_finish(run: TrainingRun) -> Ended:
     """Train, and write the results. Here ranks that were started later part from the others, which continue with their program.
     They part after success and after an error that all ranks have. Raises: HpcaiError.
     """
@@ -230,12 +230,12 @@ def _to_the_end(run: Run) -> Ended:
     return ended if comm is None else ended._replace(comm=comm)
 
 
-def _part(run: Run, comm: Communicator) -> Communicator | None:
+def _part(run: TrainingRun, comm: Communicator) -> Communicator | None:
     """Return a communicator of the ranks that continue with their program; None on a rank that does not."""
     return comm if run.options.elastic != "grow" else job.part(comm, run.came_later)
 
 
-def _train(run: Run) -> None:
+def _train(run: TrainingRun) -> None:
     """Make all remaining steps, with the work between them."""
     try:
         between(run)
@@ -247,7 +247,7 @@ def _train(run: Run) -> None:
         raise memory_check.ran_out(run.options, run.progress.step, error) from None
 
 
-def _step(run: Run) -> None:
+def _step(run: TrainingRun) -> None:
     """Make one step on this rank's samples of the next global batch, or several steps if ranks do not wait for each other."""
     if choose.made_steps(run):
         return
@@ -256,14 +256,14 @@ def _step(run: Run) -> None:
     x, target, samples = batch_of(run.placed, options, replica, at, run.rows)
     run.taken_s = perf_counter() - before
     if options.elastic != "never":
-        replica.undo.remember(at, replica.kept())
+        replica.undo.remember(at, replica.persistent())
     with run.reporter.waiting.counted():
         outcome = train_step(replica, x, target, samples, at, run.schedule(at))
     run.completed(outcome)
 
 
 @contextlib.contextmanager
-def _naming_last_checkpoint(run: Run) -> Iterator[None]:
+def _naming_last_checkpoint(run: TrainingRun) -> Iterator[None]:
     """Add the last good checkpoint and advice to a NonFiniteError, which all ranks raise alike."""
     try:
         yield

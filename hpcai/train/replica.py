@@ -27,11 +27,11 @@ from hpcai.parallel.schedules import Plan
 from hpcai.parallel.stages import Cut, TiedParameter
 from hpcai.parallel.zero import ShardedGradients, WholeGradients
 from hpcai.strategies.decentralised.push_sum import PushSum
-from hpcai.strategies.decentralised.replicas import Apart
+from hpcai.strategies.decentralised.replicas import DivergedReplicas
 from hpcai.strategies.parameter_server.asynchronous import Stale
 from hpcai.strategies.parameter_server.synchronous import Served
 from hpcai.strategies.sharded import sharded
-from hpcai.strategies.strategy import Buffers, Kept, Setup, State, Strategy, Totals, part
+from hpcai.strategies.strategy import Buffers, PersistentArray, Setup, State, Strategy, Totals, find_state
 from hpcai.strategies.wrappers.calibrated import calibrated
 from hpcai.strategies.wrappers.compressed import compressed
 from hpcai.strategies.wrappers.mixed import mixed
@@ -120,19 +120,19 @@ class Replica:
         return self.buffers.gradients
 
     @property
-    def apart(self) -> Apart | None:
+    def apart(self) -> DivergedReplicas | None:
         """The state of a replica that differs from the others; None if all are equal after each step."""
-        return part(self.state, Apart)
+        return find_state(self.state, DivergedReplicas)
 
     @property
     def stale(self) -> Stale | None:
         """The state of a rank whose parameter servers wait for no worker; None without."""
-        return part(self.state, Stale)
+        return find_state(self.state, Stale)
 
     @property
     def push_sum(self) -> PushSum | None:
         """The state of a replica whose gossip waits for nobody; None without."""
-        return part(self.state, PushSum)
+        return find_state(self.state, PushSum)
 
     @property
     def group(self) -> Communicator:
@@ -148,13 +148,13 @@ class Replica:
     @property
     def portion(self) -> tuple[int, int]:
         """The number of this rank's part of a global batch, and of all parts: one for each rank that computes gradients."""
-        found = self.stale or self.push_sum or part(self.state, Served)
+        found = self.stale or self.push_sum or find_state(self.state, Served)
         return (self.mesh.dp.rank, self.mesh.dp.size) if found is None else found.portion
 
     @property
     def servers(self) -> int:
         """How many ranks, the last ones, compute no gradients but keep parameters for the others."""
-        found = part(self.state, Served)
+        found = find_state(self.state, Served)
         return 0 if found is None else len(found.who.pieces)
 
     def agreed(self) -> AbstractContextManager[None]:
@@ -175,9 +175,9 @@ class Replica:
         """Return what this rank tells all others beside the loss of a step: its votes, and in some steps its speed."""
         return [*self.votes, *([] if self.balance is None else self.balance.told(step))]
 
-    def kept(self) -> list[Kept]:
+    def persistent(self) -> list[PersistentArray]:
         """Return a list of the state that outlives a step."""
-        return [*self.strategy.kept(self.state), *([] if self.balance is None else [self.balance.kept()])]
+        return [*self.strategy.persistent(self.state), *([] if self.balance is None else [self.balance.persistent()])]
 
 
 def new_replica(options: Options, dataset: Dataset, comm: Communicator, cut: Cut = None) -> Replica:

@@ -15,16 +15,17 @@ from hpcai.core.xp import Array, namespace, to_library
 from hpcai.data import sharding
 from hpcai.data.dataset import Dataset, take
 from hpcai.optim.schedules import Schedule
+from hpcai.strategies.strategy import StepReport
 from hpcai.train import signals
 from hpcai.train.builders import device
 from hpcai.train.checkpoints.saving import Saver
-from hpcai.train.history import Alone, Evaluation, Progress, Report
+from hpcai.train.history import Alone, Evaluation, Progress
 from hpcai.train.options.options import Options
 from hpcai.train.replica import Replica
 from hpcai.train.reporting.reporter import Reporter
 
 
-class Part(NamedTuple):
+class RankState(NamedTuple):
     """A rank's part in a group of ranks: their communicator, this rank's replica, and the progress."""
 
     comm: Communicator
@@ -33,7 +34,7 @@ class Part(NamedTuple):
 
 
 @dataclass
-class Run:
+class TrainingRun:
     """One rank's training run: the state that a step changes, and all that a recovery from failed ranks needs."""
 
     options: Options
@@ -91,7 +92,7 @@ class Run:
         every = self.options.checkpoint_steps
         return step % self.per_epoch == 0 or step == self.total or (every > 0 and step % every == 0)
 
-    def switch_to(self, part: Part) -> None:
+    def switch_to(self, part: RankState) -> None:
         """Continue with this part, among its ranks."""
         self.comm, self.replica, self.progress = part
 
@@ -105,15 +106,15 @@ class Run:
         batch, grain, shares = min(self.options.batch, self.dataset.train_samples), self.replica.grain or 1, self.replica.shares
         grains, (rank, parts) = -(-batch // grain), self.replica.portion
         most = -(-grains * shares[rank] // sum(shares)) if shares else -(-grains // parts)
-        self.rows = room(self.placed, min(batch, most * grain), self.replica)
+        self.rows = sample_buffer(self.placed, min(batch, most * grain), self.replica)
 
-    def count(self, reports: Iterable[Report]) -> None:
+    def count(self, reports: Iterable[StepReport]) -> None:
         """Count and report steps that replicas have made alone, now that ranks have met."""
         for report in reports:
             self.completed(report)
         self.alone = Alone()
 
-    def completed(self, outcome: Report) -> None:
+    def completed(self, outcome: StepReport) -> None:
         """Count and report a step."""
         self.progress.add(outcome.loss_sum, outcome.targets)
         self.counted = outcome.votes
@@ -128,7 +129,7 @@ class Run:
 
 def batch_of(dataset: Dataset, options: Options, replica: Replica, at: int, rows: Array) -> tuple[Array, Array, int]:
     """Return this rank's samples and targets of step `at`, where the replica's arrays are, and the number of samples in the
-    global batch. rows: see `room`.
+    global batch. rows: see `sample_buffer`.
     """
     xp = namespace(replica.params)
     batch = sharding.global_batch(dataset.train_samples, options.batch, options.seed, at, namespace(dataset.x_train))
@@ -138,7 +139,7 @@ def batch_of(dataset: Dataset, options: Options, replica: Replica, at: int, rows
     return to_library(x, xp), to_library(target, xp), len(batch)
 
 
-def room(dataset: Dataset, samples: int, replica: Replica) -> Array:
+def sample_buffer(dataset: Dataset, samples: int, replica: Replica) -> Array:
     """Return a buffer for this many samples, (samples, features); (0, ...) for text and objects' samples, which need none."""
     xp, needs_none = namespace(dataset.x_train), dataset.context or dataset.samples is not None
     made: Array = xp.empty((0 if needs_none else samples, dataset.x_train.shape[-1]), replica.params.dtype)

@@ -15,28 +15,27 @@ from hpcai.nn import losses, models
 from hpcai.ops.gpu import device
 from hpcai.parallel.pipeline import MicroBatch
 from hpcai.parallel.zero import GatheredParameters
-from hpcai.strategies.strategy import Totals
+from hpcai.strategies.strategy import StepReport, Totals
 from hpcai.train import grains
-from hpcai.train.history import Report
 from hpcai.train.replica import Replica
 
 
-def train_step(replica: Replica, x: Array, target: Array, batch: int, step: int, lr: float) -> Report:
+def train_step(replica: Replica, x: Array, target: Array, batch: int, step: int, lr: float) -> StepReport:
     """Forward and backward on this rank's samples, sum gradients over data-parallel ranks, update the parameters.
 
     Args:   x, target: this rank's share of a global batch of `batch` samples, possibly empty; step: from 0; lr: learning rate.
     Raises: NonFiniteError, on all ranks alike, if the loss or a gradient is NaN or infinite.
     """
-    return share(replica, change(replica, x, target, batch, step, lr))
+    return publish_parameters(replica, compute_and_update(replica, x, target, batch, step, lr))
 
 
-def change(replica: Replica, x: Array, target: Array, batch: int, step: int, lr: float) -> Report:
+def compute_and_update(replica: Replica, x: Array, target: Array, batch: int, step: int, lr: float) -> StepReport:
     """Do as `train_step`, up to the update. Collective."""
     started = perf_counter()
     totals = _decide(replica, x, target, batch, step)
     replica.decided, replica.updated = (step, totals), False
     update(replica, totals, step, lr)
-    return Report(totals.loss_sum, totals.targets, totals.grad_norm, perf_counter() - started, totals.comm_s, totals.votes)
+    return StepReport(totals.loss_sum, totals.targets, totals.grad_norm, perf_counter() - started, totals.comm_s, totals.votes)
 
 
 def _decide(replica: Replica, x: Array, target: Array, batch: int, step: int) -> Totals:
@@ -51,7 +50,7 @@ def _decide(replica: Replica, x: Array, target: Array, batch: int, step: int) ->
     loss_sum, factor = _by_weight(replica, loss_sum, counted, targets)
     if not math.isfinite(loss_sum):
         raise _non_finite_loss(replica, x, step, loss_sum)
-    totals = replica.strategy.settle(replica.state, Totals(loss_sum, targets, math.nan, comm_s, np.array(counted), factor))
+    totals = replica.strategy.finalize(replica.state, Totals(loss_sum, targets, math.nan, comm_s, np.array(counted), factor))
     if replica.grain and sums is None and math.isfinite(totals.grad_norm):
         raise NonFiniteError(f"the gradient of a few samples (see --fixed-micro-batch) was not finite in step {step + 1}")
     return totals
@@ -76,10 +75,10 @@ def update(replica: Replica, totals: Totals, step: int, lr: float) -> None:
     replica.updated, replica.update_s = True, perf_counter() - before
 
 
-def share(replica: Replica, report: Report) -> Report:
+def publish_parameters(replica: Replica, report: StepReport) -> StepReport:
     """Exchange the data that ranks need from each other after the update; return the report with its seconds. Collective."""
     before = perf_counter()
-    replica.strategy.share(replica.state)
+    replica.strategy.publish(replica.state)
     took_s = perf_counter() - before
     return report._replace(step_s=report.step_s + took_s, comm_s=report.comm_s + took_s)
 
@@ -102,7 +101,7 @@ def _sum_into(replica: Replica, x: Array, target: Array, batch: int, scale: floa
     first = sharding.first(batch, *replica.portion, shares=replica.shares)
     try:
         with np.errstate(all="ignore"):  # a later check reports overflow
-            micros = cut(x, target, first, replica.micro_batches)
+            micros = cut_micro_batches(x, target, first, replica.micro_batches)
             loss, _ = replica.pipeline.run(replica.plan, micros, replica.weights, replica.gradients, scale, step, eager)
             total[0] = float(loss)
         before = perf_counter() - (0.0 if replica.buckets else mesh.dp.waited_s - waited_s)
@@ -126,7 +125,7 @@ def _reduce(replica: Replica, i: int) -> None:
     replica.strategy.filled(replica.state, i)
 
 
-def cut(x: Array, target: Array, first: int, count: int) -> list[MicroBatch]:
+def cut_micro_batches(x: Array, target: Array, first: int, count: int) -> list[MicroBatch]:
     """Cut a rank's samples into `count` micro-batches; some may be empty. first: the first one's number in the global batch."""
     bounds = [len(x) * i // count for i in range(count + 1)]
     return [MicroBatch(x[a:b], target[a:b], first + a) for a, b in itertools.pairwise(bounds)]

@@ -47,7 +47,7 @@ def test_arrays_of_waits_that_failed_live_until_a_step_is_done(monkeypatch):
         progress=SimpleNamespace(step=0),
         total=2,
     )
-    assert loop._through(run) == {}
+    assert loop._run_with_recovery(run) == {}
     assert steps == [True, False]
 
 

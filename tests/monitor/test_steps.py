@@ -9,9 +9,10 @@ import pytest
 from hpcai.comm import threads
 from hpcai.errors import CheckpointError
 from hpcai.monitor.steps import Metrics
+from hpcai.strategies.strategy import StepReport
 from hpcai.train import signals
 from hpcai.train.checkpoints import resume, saving
-from hpcai.train.history import Progress, Report
+from hpcai.train.history import Progress
 from hpcai.train.loop import fit
 from hpcai.train.replica import new_replica
 from hpcai.train.reporting.reporter import Reporter
@@ -192,7 +193,7 @@ def test_ranks_keep_the_last_steps_until_they_are_the_first(tmp_path, monkeypatc
         if comm.rank == 0:
             mine.open()
         for number in range(1, 4):
-            mine.step(number, 0.1, Report(3.0, 2, 1.0, 0.01, 0.001, signals.no_votes()))
+            mine.step(number, 0.1, StepReport(3.0, 2, 1.0, 0.01, 0.001, signals.no_votes()))
             mine.progress.step = number
         made[comm.rank] = mine
 

@@ -3,7 +3,7 @@
 import pytest
 
 from hpcai.comm import threads
-from hpcai.strategies.strategy import part
+from hpcai.strategies.strategy import find_state
 from hpcai.strategies.wrappers.redundant import Redundant
 from hpcai.train.builders import class_weights
 from hpcai.train.replica import new_replica
@@ -25,7 +25,7 @@ def test_a_backup_has_the_bits_of_the_shard(tmp_path, optimizer, more):
             share = slice(10 * comm.rank, 10 * comm.rank + 10)
             train_step(mine, dataset.x_train[share].astype("f8"), dataset.y_train[share], 10 * comm.size, at, 0.1)
         mine.mesh.dp.barrier()
-        return mine.buffers.optimizer, part(mine.state, Redundant).backup.state
+        return mine.buffers.optimizer, find_state(mine.state, Redundant).backup.state
 
     for ranks in (2, 3):
         found = threads.run(ranks, program)

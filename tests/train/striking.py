@@ -18,7 +18,7 @@ from hpcai.errors import RankFailed
 from hpcai.strategies.decentralised import local_sgd
 from hpcai.strategies.parameter_server.replicas import Copies
 from hpcai.strategies.parameter_server.server import Server
-from hpcai.strategies.parameter_server.worker import Worker
+from hpcai.strategies.parameter_server.worker import ParameterWorker
 from hpcai.train import epoch, loop, run, step
 from hpcai.train.__main__ import main
 from hpcai.train.asynchronous import parameter_server, replicas
@@ -67,7 +67,7 @@ PLACES = {
     "exchanging": (local_sgd, "_mean_into"),
     "exchanged": (local_sgd, "_apply"),
     "agreeing": (membership, "_agreed"),
-    "pushing": (Worker, "push"),
+    "pushing": (ParameterWorker, "push"),
     "taking": (Server, "_update"),
     "copying": (Copies, "_follow"),
     "answering": (Server, "answer"),

@@ -139,7 +139,7 @@ def test_shares_go_on_with_as_many_ranks_and_begin_equal_with_others(tmp_path, m
 @pytest.mark.parametrize("counter", [None, [1], [0, 64], [1.5, 2], [True, 1], "12", [1 << 50, 1]])
 def test_a_damaged_checkpoint_leaves_equal_shares(counter):
     one = Balance(0, 2, 64, 64)
-    one.kept().put(counter)
+    one.persistent().put(counter)
     assert one.shares == (32, 32)
 
 
@@ -177,7 +177,7 @@ def test_shares_in_proportion_fill_the_batch_and_stay_if_they_do_already():
 def test_shares_of_another_batch_go_on_to_follow_speeds():
     """Shares are compared in units of the present batch."""
     one = Balance(0, 2, 128, 128)
-    one.kept().put([40, 24])
+    one.persistent().put([40, 24])
     assert one.shares == (80, 48)
     for _ in range(2):
         one.heard([1.0, 1.0, 0.0, 0.0])

@@ -12,7 +12,7 @@ from hpcai.errors import DataError, UsageError
 from hpcai.nn import models
 from hpcai.parallel import stages, zero
 from hpcai.strategies.sharded import Sharded, memory_bytes
-from hpcai.strategies.strategy import part
+from hpcai.strategies.strategy import find_state
 from hpcai.strategies.wrappers import mixed
 from hpcai.strategies.wrappers.mixed import Mixed
 from hpcai.strategies.wrappers.tied import Tied
@@ -190,7 +190,7 @@ def test_memory_is_what_the_formula_says(tmp_path, text, stage, optimizer, state
 
     def program(comm):
         mine = new_replica(chosen, load(chosen, comm), comm)
-        largest = 4 * max(unit.stop - unit.start for unit in part(mine.state, Sharded).setup.units)
+        largest = 4 * max(unit.stop - unit.start for unit in find_state(mine.state, Sharded).setup.units)
         return memory_bytes(mine.buffers), mine.model.layout.size, largest
 
     for found, n, largest in threads.run(4, program):
@@ -338,7 +338,7 @@ def test_two_copies_of_a_tied_embedding_stay_the_same_bits_on_a_ring(tmp_path, t
 
     def program(comm):
         mine = five_steps(chosen, comm, 4)
-        return mine.params[part(mine.state, Tied).parameter.where].tobytes()
+        return mine.params[find_state(mine.state, Tied).parameter.where].tobytes()
 
     assert len(set(threads.run(6, program))) == 1
 
@@ -355,7 +355,7 @@ def test_a_step_at_which_f16s_scale_grows_is_no_shorter(tmp_path, text, monkeypa
             before = mine.params.copy()
             x, y = np.random.default_rng(0).integers(0, 256, (2, 16, 8))
             done = train_step(mine, x, y, 16, 0, 0.1)
-            return done.grad_norm, float(np.linalg.norm(mine.params - before)), part(mine.state, Mixed).scale
+            return done.grad_norm, float(np.linalg.norm(mine.params - before)), find_state(mine.state, Mixed).scale
 
         return threads.run(1, program)[0]
 

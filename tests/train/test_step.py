@@ -7,11 +7,11 @@ from hpcai.comm import threads
 from hpcai.data import sharding, sources
 from hpcai.data.dataset import take
 from hpcai.nn import models
-from hpcai.strategies.strategy import part
+from hpcai.strategies.strategy import find_state
 from hpcai.strategies.wrappers.mixed import Mixed
 from hpcai.train.replica import new_replica
 from hpcai.train.setup.data import share
-from hpcai.train.step import cut, train_step
+from hpcai.train.step import cut_micro_batches, train_step
 from tests.train.test_loop import options
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
@@ -34,7 +34,7 @@ def steps(comm, chosen):
     for step in range(STEPS):
         index = sharding.shard(sharding.global_batch(dataset.train_samples, BATCH, 0, step), comm.rank, comm.size)
         x, target = take(dataset, index, np.empty((len(index), dataset.x_train.shape[-1]), mine.params.dtype))
-        before, scale = mine.params.copy(), getattr(part(mine.state, Mixed), "scale", 1.0)
+        before, scale = mine.params.copy(), getattr(find_state(mine.state, Mixed), "scale", 1.0)
         reported = train_step(mine, x, target, BATCH, step, LR).grad_norm
         places, shards = mine.buffers.places, chosen.zero > 0
         gradients = [mine.buffers.grads[place.grads].astype(np.float64) / scale for place in places]
@@ -72,7 +72,7 @@ def test_every_step_goes_as_far_as_the_gradient_or_the_limit(tmp_path, ranks, fl
 )
 def test_a_micro_batch_knows_the_number_of_its_first_sample(first, n, count, begins):
     x = np.arange(first, first + n)
-    micros = cut(x, -x, first, count)
+    micros = cut_micro_batches(x, -x, first, count)
     assert [micro.first for micro in micros] == [first + begin for begin in begins]
     assert np.concatenate([micro.x for micro in micros]).tolist() == x.tolist()
     assert np.concatenate([micro.target for micro in micros]).tolist() == (-x).tolist()

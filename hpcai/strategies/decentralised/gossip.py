@@ -14,9 +14,9 @@ from typing import Any, NamedTuple
 from hpcai.comm.communicator import Communicator
 from hpcai.compress.codec import Codec, add_decoded
 from hpcai.core.xp import Array, namespace
-from hpcai.strategies.decentralised.replicas import Apart
+from hpcai.strategies.decentralised.replicas import DivergedReplicas
 from hpcai.strategies.decentralised.topology import Round, Topology
-from hpcai.strategies.strategy import Kept, Setup, State, Strategy, Wrapped, part, wrapping
+from hpcai.strategies.strategy import PersistentArray, Setup, State, Strategy, Wrapped, find_state, wrapping
 
 PIECE = 1 << 20
 """Elements of a piece of the parameters that is sent and mixed at a time."""
@@ -49,13 +49,13 @@ def gossip(inner: Strategy, topology: Topology, seed: int, global_every: int = 0
                 replica.across.allreduce(params, "mean", algorithm=replica.algorithm)
             else:
                 mix_into(params, replica.across, peers(terms, replica.across.rank))
-        inner.share(state)
+        inner.publish(state)
 
     return inner._replace(share=share)
 
 
-def _apart(state: State) -> Apart:
-    found = part(state, Apart)
+def _apart(state: State) -> DivergedReplicas:
+    found = find_state(state, DivergedReplicas)
     assert found is not None
     return found
 
@@ -125,18 +125,18 @@ def choco(inner: Strategy, topology: Topology, codec: Codec, rate: float, global
             _approach(state, codec, rate, replica.across, around(state))
             if _is_global(replica.done, global_every):
                 replica.across.allreduce(params, "mean", algorithm=replica.algorithm)
-        inner.share(state.inner)
+        inner.publish(state.inner)
 
     def restored(state: Choco) -> None:
         inner.restored(state.inner)
         state.known = [copy for (copy,) in exchanged([state.public], _apart(state).across, around(state))]
 
-    def kept(state: Choco) -> list[Kept]:
+    def kept(state: Choco) -> list[PersistentArray]:
         def put(counter: Any) -> None:
             state.coding = counter if type(counter) is type(state.coding) else state.coding
 
-        own = Kept("replica.public", "per_rank", state.public, otherwise="params")
-        return [*inner.kept(state.inner), own, Kept("gossip.coding", "counter", counter=state.coding, put=put)]
+        own = PersistentArray("replica.public", "per_rank", state.public, otherwise="params")
+        return [*inner.persistent(state.inner), own, PersistentArray("gossip.coding", "counter", counter=state.coding, put=put)]
 
     return wrapping(inner, init)._replace(share=share, kept=kept, restored=restored)
 

@@ -23,8 +23,8 @@ from hpcai.core.xp import Array, namespace
 from hpcai.optim.optimizers import Optimizer
 from hpcai.optim.optimizers import State as OptimizerState
 from hpcai.reduce.reducer import Reducer
-from hpcai.strategies.decentralised.replicas import Apart
-from hpcai.strategies.strategy import Kept, Setup, State, Strategy, Wrapped, part, wrapping
+from hpcai.strategies.decentralised.replicas import DivergedReplicas
+from hpcai.strategies.strategy import PersistentArray, Setup, State, Strategy, Wrapped, find_state, wrapping
 from hpcai.strategies.wrappers.compressed import CompressionState, reduce_into, with_reducers
 
 
@@ -58,7 +58,7 @@ class Outer(Wrapped):
     optimizer: of the outer optimizer; under_way: for each fragment whether its outer step is still to come.
     """
 
-    apart: Apart
+    apart: DivergedReplicas
     anchor: Array
     sent: Array
     optimizer: OptimizerState
@@ -75,7 +75,7 @@ def outer(inner: Strategy, plan: Plan, optimizer: Optimizer, lr: float, reducers
         inner = with_reducers(inner, reducers, plan.fragments)
 
     def init(inner_state: State, setup: Setup) -> Outer:
-        replica, buffers = part(inner_state, Apart), inner_state.buffers
+        replica, buffers = find_state(inner_state, DivergedReplicas), inner_state.buffers
         assert replica is not None
         anchor = buffers.params.copy()
         # Between steps gradients are not needed, so that changes can take their place; but not while steps are made.
@@ -95,9 +95,9 @@ def outer(inner: Strategy, plan: Plan, optimizer: Optimizer, lr: float, reducers
                 with state.apart.together():
                     state.apart.carrier.wait()
                 _apply(state, plan, i, optimizer, lr)
-        inner.share(state.inner)
+        inner.publish(state.inner)
 
-    return wrapping(inner, init)._replace(share=share, kept=lambda state: [*inner.kept(state.inner), *_kept(state, plan)])
+    return wrapping(inner, init)._replace(share=share, kept=lambda state: [*inner.persistent(state.inner), *_kept(state, plan)])
 
 
 def _send(state: Outer, plan: Plan, i: int) -> None:
@@ -106,14 +106,14 @@ def _send(state: Outer, plan: Plan, i: int) -> None:
     change = state.sent[where]
     namespace(change).subtract(state.anchor[where], state.buffers.params[where], out=change)
     state.under_way[i] = True
-    reducers = part(state.inner, CompressionState)
+    reducers = find_state(state.inner, CompressionState)
     if reducers is None:
         replica.carrier.start(_mean_into, replica, change)
     else:
         replica.carrier.start(reduce_into, reducers, i, change, replica.across, replica.algorithm)
 
 
-def _mean_into(replica: Apart, change: Array) -> None:
+def _mean_into(replica: DivergedReplicas, change: Array) -> None:
     replica.across.allreduce(change, "mean", algorithm=replica.algorithm)
 
 
@@ -134,10 +134,10 @@ def _apply(state: Outer, plan: Plan, i: int, optimizer: Optimizer, lr: float) ->
         params[...] = anchor
 
 
-def _kept(state: Outer, plan: Plan) -> list[Kept]:
+def _kept(state: Outer, plan: Plan) -> list[PersistentArray]:
     """Return what outlives a step: outer parameters and momentum, and with a delay the changes whose outer step is to come."""
-    found = [Kept("outer.params", "replicated", state.anchor, otherwise="params")]
-    found += [Kept(f"outer.{name}", "replicated", array) for name, array in state.optimizer.items()]
+    found = [PersistentArray("outer.params", "replicated", state.anchor, otherwise="params")]
+    found += [PersistentArray(f"outer.{name}", "replicated", array) for name, array in state.optimizer.items()]
     if not plan.delay:
         return found
     same_plan = [plan.every, plan.delay, len(plan.fragments)]
@@ -147,7 +147,11 @@ def _kept(state: Outer, plan: Plan) -> list[Kept]:
             state.under_way[:] = counter[-1]
 
     counter = [*same_plan, list(state.under_way)]
-    return [*found, Kept("outer.sent", "replicated", state.sent), Kept("outer.under_way", "counter", counter=counter, put=put)]
+    return [
+        *found,
+        PersistentArray("outer.sent", "replicated", state.sent),
+        PersistentArray("outer.under_way", "counter", counter=counter, put=put),
+    ]
 
 
 def fragmented(layout: Layout, count: int) -> tuple[Layout, list[slice]]:

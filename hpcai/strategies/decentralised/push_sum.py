@@ -22,9 +22,9 @@ from dataclasses import dataclass
 import numpy as np
 
 from hpcai.strategies.decentralised.messages import Passing
-from hpcai.strategies.decentralised.replicas import Apart
-from hpcai.strategies.parameter_server.ledger import Task
-from hpcai.strategies.strategy import Setup, State, Strategy, Totals, Wrapped, part, wrapping
+from hpcai.strategies.decentralised.replicas import DivergedReplicas
+from hpcai.strategies.parameter_server.ledger import BatchPart
+from hpcai.strategies.strategy import Setup, State, Strategy, Totals, Wrapped, find_state, wrapping
 
 
 @dataclass
@@ -35,10 +35,10 @@ class PushSum(Wrapped):
     seconds in which it made a part before ranks last met; task: the part under way.
     """
 
-    apart: Apart
+    apart: DivergedReplicas
     passing: Passing
     part_s: list[float]
-    task: Task
+    task: BatchPart
 
     @property
     def portion(self) -> tuple[int, int]:
@@ -87,23 +87,23 @@ def push_sum(inner: Strategy) -> Strategy:
     """
 
     def init(inner_state: State, setup: Setup) -> PushSum:
-        replica = part(inner_state, Apart)
+        replica = find_state(inner_state, DivergedReplicas)
         assert replica is not None
         comm = replica.across
         passing = Passing(comm, inner_state.buffers.params)
-        return PushSum(inner_state, replica, passing, [1.0] * comm.size, Task(0, comm.rank))
+        return PushSum(inner_state, replica, passing, [1.0] * comm.size, BatchPart(0, comm.rank))
 
     def update(state: PushSum, totals: Totals, step: int, lr: float) -> None:
         inner.update(state.inner, totals, step, lr / state.passing.weight)
 
     def share(state: PushSum) -> None:
         if state.apart.done <= 0:
-            inner.share(state.inner)
+            inner.publish(state.inner)
             return
         state.rest()
         state.passing.take()
         state.passing.give()
-        inner.share(state.inner)
+        inner.publish(state.inner)
         state.go_on()
 
     return wrapping(inner, init)._replace(update=update, share=share, agreed=lambda state: contextlib.nullcontext())

@@ -17,15 +17,15 @@ from hpcai.comm.communicator import Communicator
 from hpcai.comm.membership import for_all
 from hpcai.core.xp import Array
 from hpcai.parallel.mesh import of_replica
-from hpcai.strategies.strategy import Kept, Setup, State, Strategy, Wrapped, wrapping
+from hpcai.strategies.strategy import PersistentArray, Setup, State, Strategy, Wrapped, wrapping
 
 
 @dataclass
-class Apart(Wrapped):
-    """The state of `apart`.
+class DivergedReplicas(Wrapped):
+    """The state of `diverging`.
 
     world, replica: all ranks, and those of this replica; across: one rank of each replica, those that hold the same part of the
-    model; buckets: see Setup; warmup: see `apart`; carrier: runs collectives beside the steps; own: a copy of this replica's
+    model; buckets: see Setup; warmup: see `diverging`; carrier: runs collectives beside the steps; own: a copy of this replica's
     parameters while `buffers` has the agreed ones, and until a checkpoint is read; outlives: whether ranks go on without those
     that fail; step: the step under way.
     """
@@ -58,37 +58,39 @@ class Apart(Wrapped):
         return for_all(self.world.wire) if self.outlives else contextlib.nullcontext()
 
 
-def apart(inner: Strategy, warmup: int = 0, beside: bool = False, outlives: bool = False) -> Strategy:
+def diverging(inner: Strategy, warmup: int = 0, beside: bool = False, outlives: bool = False) -> Strategy:
     """Return `inner` within each replica alone: its ranks sum gradients among themselves, not with other replicas.
 
     warmup: in the first `warmup` steps gradients are summed over all replicas (post-local SGD, Lin et al., arXiv:1808.07217).
     beside: whether a thread runs the collectives of the strategy around this one while the replica goes on. outlives: see Apart.
     """
 
-    def init(setup: Setup) -> Apart:
+    def init(setup: Setup) -> DivergedReplicas:
         whole, here = setup.mesh, of_replica(setup.mesh)
         inner_state, across = inner.init(setup._replace(mesh=here)), whole.dp
         carrier = Background() if beside and all(across.allgather_object(across.wire.serves_threads())) else Deferred()
         own = inner_state.buffers.params.copy()
-        return Apart(inner_state, whole.world, here.world, across, setup.buckets, setup.algorithm, warmup, carrier, own, outlives)
+        return DivergedReplicas(
+            inner_state, whole.world, here.world, across, setup.buckets, setup.algorithm, warmup, carrier, own, outlives
+        )
 
-    def scale(state: Apart, step: int) -> float:
+    def scale(state: DivergedReplicas, step: int) -> float:
         state.step = step
         return inner.scale(state.inner, step) * (state.across.size if state.done > 0 else 1)
 
-    def filled(state: Apart, i: int) -> None:
+    def filled(state: DivergedReplicas, i: int) -> None:
         inner.filled(state.inner, i)
         if state.done <= 0:
             state.across.allreduce(state.buffers.grads[state.buckets[i]], algorithm=state.algorithm)
 
-    def restored(state: Apart) -> None:
+    def restored(state: DivergedReplicas) -> None:
         if state.own is not None:
             state.buffers.params[...] = state.own
             state.own = None
         inner.restored(state.inner)
 
     @contextlib.contextmanager
-    def agreed(state: Apart) -> Iterator[None]:
+    def agreed(state: DivergedReplicas) -> Iterator[None]:
         state.carrier.wait()
         params = state.buffers.params
         state.own = params.copy()
@@ -103,7 +105,7 @@ def apart(inner: Strategy, warmup: int = 0, beside: bool = False, outlives: bool
         init=init,
         scale=scale,
         filled=filled,
-        kept=lambda state: _kept(state, inner.kept(state.inner)),
+        kept=lambda state: _kept(state, inner.persistent(state.inner)),
         restored=restored,
         agreed=agreed,
     )
@@ -113,7 +115,7 @@ def _no_state(inner_state: State, setup: Setup) -> State:
     raise AssertionError("apart has an init of its own")
 
 
-def _kept(state: Apart, inner: list[Kept]) -> list[Kept]:
+def _kept(state: DivergedReplicas, inner: list[PersistentArray]) -> list[PersistentArray]:
     """Return what outlives a step: the agreed parameters, and for each replica its own parameters and optimizer state."""
     found = [
         one._replace(name=f"replica.{one.name}", placement="per_rank", otherwise=one.name)
@@ -121,4 +123,4 @@ def _kept(state: Apart, inner: list[Kept]) -> list[Kept]:
         else one
         for one in inner
     ]
-    return found if state.own is None else [*found, Kept("replica.params", "per_rank", state.own, otherwise="params")]
+    return found if state.own is None else [*found, PersistentArray("replica.params", "per_rank", state.own, otherwise="params")]

@@ -30,14 +30,14 @@ from hpcai.nn.table import SPARSE
 from hpcai.optim.optimizers import Optimizer
 from hpcai.parallel.mesh import of_replica
 from hpcai.parallel.zero import Piece
-from hpcai.strategies.parameter_server.ledger import Applied, Figures, Ledger, merged
+from hpcai.strategies.parameter_server.ledger import Applied, Ledger, PartMetrics, merged
 from hpcai.strategies.parameter_server.replicas import Copies
 from hpcai.strategies.parameter_server.server import Server
 from hpcai.strategies.parameter_server.sparse_rows import Places, RowServer, RowWorker, leaves_alone
 from hpcai.strategies.parameter_server.synchronous import Served, pulled
-from hpcai.strategies.parameter_server.worker import Worker
+from hpcai.strategies.parameter_server.worker import ParameterWorker
 from hpcai.strategies.sharded import Sharded, sharded
-from hpcai.strategies.strategy import Kept, Place, Setup, Strategy, Totals, Wrapped, wrapping
+from hpcai.strategies.strategy import PersistentArray, Segment, Setup, Strategy, Totals, Wrapped, wrapping
 
 
 @dataclass
@@ -51,7 +51,7 @@ class Stale(Wrapped):
     served: Served
     alone: Sharded
     group: Communicator
-    side: Worker | Server
+    side: ParameterWorker | Server
     ledger: Ledger
     outlives: bool
 
@@ -59,7 +59,7 @@ class Stale(Wrapped):
     def portion(self) -> tuple[int, int]:
         """The number of the part under way, and the number of parts of a batch. A server's part is empty, behind the last."""
         parts = self.ledger.parts
-        return self.side.task.part if isinstance(self.side, Worker) else parts, parts
+        return self.side.task.part if isinstance(self.side, ParameterWorker) else parts, parts
 
     @property
     def copies(self) -> Copies | None:
@@ -99,15 +99,15 @@ def stale(inner: Strategy, bound: float = math.inf, copied: bool = False, outliv
 
     def init(served: Served, setup: Setup) -> Stale:
         base, whole, here = served.base, slice(0, setup.model.layout.size), of_replica(setup.mesh)
-        places, ledger = [Place(whole, whole, whole, whole)], Ledger(parts=served.who.workers)
+        places, ledger = [Segment(whole, whole, whole, whole)], Ledger(parts=served.who.workers)
         group = setup.mesh.dp.split(0 if served.who.own else None) if copied and len(served.who.pieces) > 1 else None
         copies = None if group is None else Copies(served, setup, group, ledger)
-        side: Worker | Server
+        side: ParameterWorker | Server
         if setup.model.name in SPARSE and served.pushes.coding is None and not outlives and leaves_alone(setup.optimizer):
             rows = Places(setup.model.layout, served.who.pieces)
             side = RowServer(served, bound, ledger, rows) if served.who.own else RowWorker(served, ledger, rows)
         else:
-            side = Server(served, bound, ledger, copies) if served.who.own else Worker(served, ledger)
+            side = Server(served, bound, ledger, copies) if served.who.own else ParameterWorker(served, ledger)
         alone = replace(
             base,
             setup=setup._replace(mesh=here),
@@ -125,15 +125,15 @@ def stale(inner: Strategy, bound: float = math.inf, copied: bool = False, outliv
         return state.ledger.parts  # a push is the mean gradient of a part, if parts are equal
 
     def filled(state: Stale, i: int) -> None:
-        assert isinstance(state.side, Worker)
+        assert isinstance(state.side, ParameterWorker)
         state.side.fill(i)
 
     def settle(state: Stale, totals: Totals) -> Totals:
-        return replica.settle(state.alone, totals)
+        return replica.finalize(state.alone, totals)
 
     def update(state: Stale, totals: Totals, step: int, lr: float) -> None:
-        assert isinstance(state.side, Worker)
-        state.side.figures = Figures(totals.loss_sum, totals.grad_norm)
+        assert isinstance(state.side, ParameterWorker)
+        state.side.figures = PartMetrics(totals.loss_sum, totals.grad_norm)
         replica.update(state.alone, totals, step, lr)
 
     @contextlib.contextmanager
@@ -141,9 +141,11 @@ def stale(inner: Strategy, bound: float = math.inf, copied: bool = False, outliv
         pulled(state.served)
         yield
 
-    def kept(state: Stale) -> list[Kept]:
-        ledger = [Kept("server.ledger", "counter", counter=state.ledger.told(), put=state.ledger.take)] if outlives else []
-        return [*inner.kept(state.served), *(state.copies.kept() if state.copies else []), *ledger]
+    def kept(state: Stale) -> list[PersistentArray]:
+        ledger = (
+            [PersistentArray("server.ledger", "counter", counter=state.ledger.told(), put=state.ledger.take)] if outlives else []
+        )
+        return [*inner.persistent(state.served), *(state.copies.persistent() if state.copies else []), *ledger]
 
     def restored(state: Stale) -> None:
         inner.restored(state.served)
@@ -162,11 +164,11 @@ def stale(inner: Strategy, bound: float = math.inf, copied: bool = False, outliv
     )
 
 
-def _pushing(side: Worker | Server) -> Optimizer:
+def _pushing(side: ParameterWorker | Server) -> Optimizer:
     """Return an optimizer that leaves the update to the servers."""
 
     def update(params: Array, grads: Array, state: dict[str, Array], step: int, lr: float, scale: float) -> None:
-        assert isinstance(side, Worker)
+        assert isinstance(side, ParameterWorker)
         side.push(lr, scale)
 
     return Optimizer("push", lambda params: {}, update)

@@ -14,24 +14,24 @@ from typing import Any, NamedTuple
 from hpcai.parallel.zero import Piece
 
 
-class Task(NamedTuple):
+class BatchPart(NamedTuple):
     """A part of the global batch of a step. A negative step: there are no parts left."""
 
     step: int
     part: int
 
 
-NOTHING = Task(-1, 0)
+NOTHING = BatchPart(-1, 0)
 
 
-class Figures(NamedTuple):
+class PartMetrics(NamedTuple):
     """The sum of the losses of a part's samples, and the norm of its gradient."""
 
     loss_sum: float
     grad_norm: float
 
 
-Applied = dict[Task, Figures]
+Applied = dict[BatchPart, PartMetrics]
 """The gradients that a server's slices have."""
 
 
@@ -47,7 +47,7 @@ class Ledger:
     count: int = 0
     parts: int = 1
     done: Applied = field(default_factory=dict)
-    begun: dict[Task, list[slice]] = field(default_factory=dict)
+    begun: dict[BatchPart, list[slice]] = field(default_factory=dict)
 
     def begin(self, first: int, count: int, parts: int) -> None:
         """Begin with other steps."""
@@ -59,12 +59,12 @@ class Ledger:
         """Note that ranks have met, so that all parts are done."""
         self.begin(0, 0, self.parts)
 
-    def left(self) -> Iterator[Task]:
+    def left(self) -> Iterator[BatchPart]:
         """Return the parts that are still to be handed out, in order."""
-        tasks = (Task(self.first + i, part) for i in range(self.count) for part in range(self.parts))
+        tasks = (BatchPart(self.first + i, part) for i in range(self.count) for part in range(self.parts))
         return (task for task in tasks if task not in self.done)
 
-    def lacking(self, task: Task, pieces: Sequence[Piece]) -> list[Piece]:
+    def lacking(self, task: BatchPart, pieces: Sequence[Piece]) -> list[Piece]:
         """Return what lacks the gradient of a part that is not done, of the pieces of a server."""
         if task not in self.begun:
             return list(pieces)
@@ -84,8 +84,8 @@ class Ledger:
     def take(self, told: list[Any]) -> None:
         """Become the ledger that `told` returned."""
         self.begin(*told[:3])
-        self.done |= {Task(step, part): Figures(*figures) for step, part, *figures in told[3]}
-        self.begun |= {Task(step, part): [slice(*one) for one in slices] for step, part, slices in told[4]}
+        self.done |= {BatchPart(step, part): PartMetrics(*figures) for step, part, *figures in told[3]}
+        self.begun |= {BatchPart(step, part): [slice(*one) for one in slices] for step, part, slices in told[4]}
 
 
 def outside(run: slice, holes: Sequence[slice]) -> list[slice]:

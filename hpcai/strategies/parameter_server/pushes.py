@@ -23,7 +23,7 @@ from hpcai.core.arena import ALIGN
 from hpcai.core.xp import Array
 from hpcai.parallel.zero import Piece
 from hpcai.reduce.combine import decode_into
-from hpcai.strategies.strategy import Kept
+from hpcai.strategies.strategy import PersistentArray
 
 WORDS, ARRAYS = 0, 1
 """Lanes of messages between workers and servers."""
@@ -132,7 +132,7 @@ class Pushes:
         if self.coding and self._encodes(into.size):
             decode_into(into, self.coding.codec, payload)
 
-    def kept(self) -> list[Kept]:
+    def persistent(self) -> list[PersistentArray]:
         """Return what outlives a step: a worker's residual, and the codec's counters."""
         if self.coding is None:
             return []
@@ -141,9 +141,9 @@ class Pushes:
             if isinstance(counter, list) and [type(one) for one in counter] == [type(one) for one in self.states]:
                 self.states = counter
 
-        found = [Kept("server.coding", "counter", counter=list(self.states), put=put)]
+        found = [PersistentArray("server.coding", "counter", counter=list(self.states), put=put)]
         if self.residual is not None:
-            found.append(Kept("memory", "per_rank", self.residual, among=self.who.workers))
+            found.append(PersistentArray("memory", "per_rank", self.residual, among=self.who.workers))
         return found
 
     def _encodes(self, size: int) -> bool:

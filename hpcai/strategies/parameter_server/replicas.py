@@ -14,12 +14,12 @@ from collections.abc import Callable
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.protocols import Pending
 from hpcai.parallel.zero import Backup, Piece
-from hpcai.strategies.parameter_server.ledger import Applied, Figures, Ledger
+from hpcai.strategies.parameter_server.ledger import Applied, Ledger, PartMetrics
 from hpcai.strategies.parameter_server.pushes import received, sent
 from hpcai.strategies.parameter_server.synchronous import Served
 from hpcai.strategies.parameter_server.worker import COPIED, COPY, LAST, Word, room, tell
 from hpcai.strategies.sharded import named_arrays
-from hpcai.strategies.strategy import Kept, Setup
+from hpcai.strategies.strategy import PersistentArray, Setup
 
 
 class Copies:
@@ -89,13 +89,13 @@ class Copies:
         pieces = self.ledger.lacking(word.task, backup.owned)
         optimizer, params = self.served.base.optimizer, self.served.buffers.params
         backup.update(params, optimizer, int(word.update), word.rate, word.factor, pieces)
-        self.applied[word.task] = Figures(word.loss_sum, word.grad_norm)
+        self.applied[word.task] = PartMetrics(word.loss_sum, word.grad_norm)
         answer.wait()
 
-    def kept(self) -> list[Kept]:
+    def persistent(self) -> list[PersistentArray]:
         """Return the copies, for those that go on if the left neighbour is lost."""
         backup, whole = self.backup, [Piece(piece.flat, piece.flat) for piece in self.backup.owned]
         return [
-            Kept(name, "mirror", array, whole if name == "params" else backup.owned, self.left)
+            PersistentArray(name, "mirror", array, whole if name == "params" else backup.owned, self.left)
             for name, array in named_arrays(self.served.buffers.params, backup.state)
         ]

@@ -11,7 +11,7 @@ from hpcai.comm import message
 from hpcai.comm.message import Inbox
 from hpcai.comm.protocols import Pending
 from hpcai.core.xp import Array
-from hpcai.strategies.parameter_server.ledger import NOTHING, Applied, Figures, Ledger, Task
+from hpcai.strategies.parameter_server.ledger import NOTHING, Applied, BatchPart, Ledger, PartMetrics
 from hpcai.strategies.parameter_server.pushes import WORDS, cast_into, sent
 from hpcai.strategies.parameter_server.replicas import Copies
 from hpcai.strategies.parameter_server.synchronous import Served
@@ -30,8 +30,8 @@ class Server:
         self.served, self.who, self.bound, self.params = served, served.who, bound, served.buffers.params
         self.ledger, self.copies, self.applied = ledger, copies, Applied()
         self.behind, self.updates, self.read = 0, 0, [0] * self.who.workers
-        self._tasks: Iterator[Task] = iter(())
-        self._asked: dict[int, Task] = {}
+        self._tasks: Iterator[BatchPart] = iter(())
+        self._asked: dict[int, BatchPart] = {}
         self._over = Counter[int]()
         self._words = [room() for _ in range(self.who.comm.size)]
         self._inbox = Inbox(self.who.comm, "the receive of a word for a server", WORDS)
@@ -98,7 +98,7 @@ class Server:
             if self.copies:
                 self.copies.pass_on(word)
             self._update(word)
-            self.applied[word.task] = Figures(word.loss_sum, word.grad_norm)
+            self.applied[word.task] = PartMetrics(word.loss_sum, word.grad_norm)
             self.updates += 1
         else:
             self._tasks = iter(())
@@ -117,14 +117,14 @@ class Server:
             gradient = self.served.pushes.of(int(word.worker), piece)
             base.optimizer.update(self.params[piece.flat], gradient, own, int(word.update), word.rate, word.factor)
 
-    def answer(self, worker: int, task: Task) -> None:
+    def answer(self, worker: int, task: BatchPart) -> None:
         """Give a worker its part and the parameters as they are now."""
         self.read[worker] = self.updates
         self._name(worker, task)
         if task != NOTHING:
             self._give(worker)
 
-    def _name(self, worker: int, task: Task) -> None:
+    def _name(self, worker: int, task: BatchPart) -> None:
         """Tell a worker which part it has."""
         self._word[:] = task
         message.send_bare(self.who.comm, self._word, worker, WORDS).wait()

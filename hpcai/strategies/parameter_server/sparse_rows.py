@@ -23,7 +23,7 @@ from hpcai.strategies.parameter_server.ledger import NOTHING, Ledger
 from hpcai.strategies.parameter_server.pushes import received, sent
 from hpcai.strategies.parameter_server.server import Server
 from hpcai.strategies.parameter_server.synchronous import Served
-from hpcai.strategies.parameter_server.worker import PULL, PUSH, SKIP, Word, Worker
+from hpcai.strategies.parameter_server.worker import PULL, PUSH, SKIP, ParameterWorker, Word
 
 NUMBER = np.int32
 """The type of a feature's number under way; see ops/sparse_reference.MOST_FEATURES."""
@@ -71,7 +71,7 @@ def leaves_alone(optimizer: Optimizer) -> bool:
     return not state and bool((params == 1).all())
 
 
-class RowWorker(Worker):
+class RowWorker(ParameterWorker):
     """A worker that pulls and pushes rows. look(step): returns the features of its part of that step's batch, each once."""
 
     look: Callable[[int], Array]

@@ -67,7 +67,7 @@ def served(servers: int, coding: Coding | None = None, sent_as: np.dtype | None 
         filled=_pushed,
         share=pulled,
         restored=pulled,
-        kept=lambda state: [*inner.kept(state.inner), *state.pushes.kept()],
+        kept=lambda state: [*inner.persistent(state.inner), *state.pushes.persistent()],
     )
 
 

@@ -11,7 +11,7 @@ from hpcai.comm import message
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.protocols import Pending
 from hpcai.core.xp import Array
-from hpcai.strategies.parameter_server.ledger import NOTHING, Figures, Ledger, Task
+from hpcai.strategies.parameter_server.ledger import NOTHING, BatchPart, Ledger, PartMetrics
 from hpcai.strategies.parameter_server.pushes import WORDS, cast_into, received
 from hpcai.strategies.parameter_server.synchronous import Served
 
@@ -38,9 +38,9 @@ class Word(NamedTuple):
     features: float = 0.0
 
     @property
-    def task(self) -> Task:
+    def task(self) -> BatchPart:
         """The part of a batch."""
-        return Task(int(self.step), int(self.part))
+        return BatchPart(int(self.step), int(self.part))
 
 
 def room() -> Array:
@@ -54,12 +54,12 @@ def tell(comm: Communicator, server: int, word: Word, through: Array) -> Pending
     return message.send_bare(comm, through, server, WORDS)
 
 
-class Worker:
+class ParameterWorker:
     """A worker's side: what it tells the servers and copies from them. task: the part under way; figures: its own."""
 
     def __init__(self, served: Served, ledger: Ledger):
         self.served, self.who, self.ledger = served, served.who, ledger
-        self.task, self.figures = NOTHING, Figures(0.0, 0.0)
+        self.task, self.figures = NOTHING, PartMetrics(0.0, 0.0)
         self.params = served.buffers.params
         self._there = self.who.comm.parts(self.params)
         rounded = self._there is None and served.sent_as != self.params.dtype
@@ -100,7 +100,7 @@ class Worker:
         for server in servers:
             tell(self.who.comm, server, word, self._word).wait()
 
-    def _pulled(self, server: int) -> Task:
+    def _pulled(self, server: int) -> BatchPart:
         """Wait for a server's answer, and copy its slices of the parameters."""
         task, under_way = self._named(server), list[tuple[slice, list[Pending]]]()
         for one in self.who.pieces[server - self.who.workers] if task != NOTHING else ():
@@ -115,7 +115,7 @@ class Worker:
                 cast_into(self.params[one], self._came[one])
         return task
 
-    def _named(self, server: int) -> Task:
+    def _named(self, server: int) -> BatchPart:
         """Wait until a server says which part it answers for."""
         message.receive_bare(self.who.comm, self._answer, server, WORDS).wait()
-        return Task(*map(int, self._answer))
+        return BatchPart(*map(int, self._answer))

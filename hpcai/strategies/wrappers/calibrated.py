@@ -14,7 +14,7 @@ import numpy as np
 from hpcai.comm.communicator import Communicator
 from hpcai.errors import NonFiniteError
 from hpcai.nn.quantising import Ranges
-from hpcai.strategies.strategy import Kept, Strategy, Totals, Wrapped, wrapping
+from hpcai.strategies.strategy import PersistentArray, Strategy, Totals, Wrapped, wrapping
 
 
 @dataclass
@@ -33,7 +33,7 @@ def calibrated(inner: Strategy, ranges: Ranges) -> Strategy:
     def settle(state: Calibrated, totals: Totals) -> Totals:
         seen = state.world.allreduce(ranges.seen, "max").copy()
         ranges.seen[...] = 0
-        return inner.settle(state.inner, totals)._replace(ranges=seen)
+        return inner.finalize(state.inner, totals)._replace(ranges=seen)
 
     def update(state: Calibrated, totals: Totals, step: int, lr: float) -> None:
         assert totals.ranges is not None
@@ -43,12 +43,12 @@ def calibrated(inner: Strategy, ranges: Ranges) -> Strategy:
         inner.update(state.inner, totals, step, lr)
         ranges.follow(totals.ranges)
 
-    def kept(state: Calibrated) -> list[Kept]:
+    def kept(state: Calibrated) -> list[PersistentArray]:
         def put(counter: Any) -> None:
             ranges.known[...] = [counter[name] for name in ranges.names]
 
         known = dict(zip(ranges.names, ranges.known.tolist(), strict=True))
-        return [*inner.kept(state.inner), Kept("ranges", "counter", counter=known, put=put)]
+        return [*inner.persistent(state.inner), PersistentArray("ranges", "counter", counter=known, put=put)]
 
     made = wrapping(inner, lambda inner_state, setup: Calibrated(inner_state, setup.mesh.world))
     return made._replace(settle=settle, update=update, kept=kept)

@@ -13,7 +13,7 @@ from hpcai.reduce import states
 from hpcai.reduce.counting import CostRecord
 from hpcai.reduce.reducer import Reducer
 from hpcai.strategies.sharded import Sharded
-from hpcai.strategies.strategy import Kept, Setup, State, Strategy, Totals, Wrapped, wrapping
+from hpcai.strategies.strategy import PersistentArray, Setup, State, Strategy, Totals, Wrapped, wrapping
 
 
 @dataclass
@@ -41,7 +41,7 @@ def with_reducers(inner: Strategy, reducers: Sequence[Reducer], buckets: Sequenc
         made = [reducer.init(grads[cut]) for reducer, cut in zip(reducers, cuts, strict=True)]
         return CompressionState(inner_state, cuts, reducers, made, arena.gaps(setup.model.layout), [CostRecord() for _ in cuts])
 
-    return wrapping(inner, init)._replace(kept=lambda state: [*inner.kept(state.inner), *_kept(state)])
+    return wrapping(inner, init)._replace(kept=lambda state: [*inner.persistent(state.inner), *_kept(state)])
 
 
 def reduce_into(state: CompressionState, i: int, x: Array, comm: Communicator, algorithm: str) -> None:
@@ -65,7 +65,7 @@ def compressed(inner: Strategy, reducers: Sequence[Reducer]) -> Strategy:
     def settle(state: CompressionState, totals: Totals) -> Totals:
         for gap in state.gaps:  # decoding may write to elements that belong to no parameter
             state.buffers.grads[gap] = 0
-        return inner.settle(state.inner, totals)
+        return inner.finalize(state.inner, totals)
 
     return with_reducers(inner, reducers)._replace(
         scale=lambda state, step: inner.scale(state.inner, step) * state.inner.setup.mesh.dp.size,
@@ -74,18 +74,18 @@ def compressed(inner: Strategy, reducers: Sequence[Reducer]) -> Strategy:
     )
 
 
-def _kept(state: CompressionState) -> list[Kept]:
+def _kept(state: CompressionState) -> list[PersistentArray]:
     """Return what outlives a step: this rank's memory of each bucket, residuals of owners, state equal on all ranks, counters."""
     found = []
     for i, (bucket, one) in enumerate(zip(state.buckets, state.states, strict=True)):
         for start, remembered in states.remembered(one, bucket.start):
-            found.append(Kept("memory", "per_rank", remembered.memory, start=start, early=True))
+            found.append(PersistentArray("memory", "per_rank", remembered.memory, start=start, early=True))
             if (owed := states.owed_by_owner(remembered)) is not None:
-                found.append(Kept("owed", "owner_share", owed, start=start, early=True))
-        found += [Kept(f"reducer.{i}.{k}", "global", array, early=True) for k, array in enumerate(states.common(one))]
+                found.append(PersistentArray("owed", "owner_share", owed, start=start, early=True))
+        found += [PersistentArray(f"reducer.{i}.{k}", "global", array, early=True) for k, array in enumerate(states.common(one))]
 
         def put(counter: Any, i: int = i) -> None:
             state.states[i] = states.with_counters(state.states[i], counter)
 
-        found.append(Kept(f"reducer.{i}", "counter", counter=states.counters(one), put=put, early=True))
+        found.append(PersistentArray(f"reducer.{i}", "counter", counter=states.counters(one), put=put, early=True))
     return found

@@ -15,7 +15,7 @@ import numpy as np
 from hpcai import ops
 from hpcai.errors import NonFiniteError
 from hpcai.strategies.sharded import Sharded
-from hpcai.strategies.strategy import Kept, Setup, State, Strategy, Totals, Wrapped, part, wrapping
+from hpcai.strategies.strategy import PersistentArray, Setup, State, Strategy, Totals, Wrapped, find_state, wrapping
 
 FIRST_SCALE, GROW_AFTER = 2.0**15, 1000
 """The scale of the loss with f16: its first value, and after how many steps without overflow it doubles. Overflow halves it."""
@@ -64,7 +64,7 @@ def mixed(inner: Strategy) -> Strategy:
         inner.filled(state.inner, i)
 
     def settle(state: Mixed, totals: Totals) -> Totals:
-        totals = inner.settle(state.inner, totals)
+        totals = inner.finalize(state.inner, totals)
         return totals._replace(grad_norm=totals.grad_norm / state.scale)
 
     def update(state: Mixed, totals: Totals, step: int, lr: float) -> None:
@@ -84,19 +84,22 @@ def mixed(inner: Strategy) -> Strategy:
     def restored(state: Mixed) -> None:
         published(state, inner.restored)
 
-    def kept(state: Mixed) -> list[Kept]:
+    def kept(state: Mixed) -> list[PersistentArray]:
         def put(counter: Any) -> None:
             if counter:
                 state.scale, state.good = counter
 
-        return [*inner.kept(state.inner), Kept("loss_scale", "counter", counter=[state.scale, state.good], put=put)]
+        return [
+            *inner.persistent(state.inner),
+            PersistentArray("loss_scale", "counter", counter=[state.scale, state.good], put=put),
+        ]
 
     return wrapping(inner, init)._replace(
         scale=lambda state, step: inner.scale(state.inner, step) * state.scale,
         filled=filled,
         settle=settle,
         update=update,
-        share=lambda state: published(state, inner.share),
+        share=lambda state: published(state, inner.publish),
         kept=kept,
         restored=restored,
     )
@@ -104,11 +107,11 @@ def mixed(inner: Strategy) -> Strategy:
 
 def skips_overflow(state: State) -> bool:
     """Return whether a step whose gradient is not finite is skipped and the loss scaled down: true with f16 storage."""
-    found = part(state, Mixed)
+    found = find_state(state, Mixed)
     return found is not None and found.buffers.stored.dtype == np.float16
 
 
 def _base(state: Mixed) -> Sharded:
-    found = part(state, Sharded)
+    found = find_state(state, Sharded)
     assert found is not None
     return found

@@ -16,9 +16,9 @@ from math import prod
 from hpcai.comm.communicator import Communicator
 from hpcai.core.xp import Array, namespace
 from hpcai.optim import clip, orthogonal
-from hpcai.parallel.matrices import Elements, Matrix, Message, gathering, owners
+from hpcai.parallel.matrices import Elements, HiddenMatrix, Message, gathering, owners
 from hpcai.strategies.sharded import Sharded, wide
-from hpcai.strategies.strategy import Place, Setup, State, Strategy, Totals, Wrapped, part, wrapping
+from hpcai.strategies.strategy import Segment, Setup, State, Strategy, Totals, Wrapped, find_state, wrapping
 
 LONGEST = 1 << 27
 """The most elements of a message: 2**30 bytes of f64."""
@@ -34,19 +34,19 @@ class Orthogonalised(Wrapped):
 
     base: Sharded
     comm: Communicator
-    places: list[dict[Elements, Place]]
+    places: list[dict[Elements, Segment]]
     owned_by: list[int]
     messages: list[Message]
 
 
-def orthogonalised(inner: Strategy, matrices: Sequence[Matrix], mu: float, weight_decay: float) -> Strategy:
+def orthogonalised(inner: Strategy, matrices: Sequence[HiddenMatrix], mu: float, weight_decay: float) -> Strategy:
     """Return `inner` with steps of Muon for these matrices; `inner` updates all other arrays.
 
     `update` is collective here, other than a strategy's should be. So it cannot be repeated after a rank has failed.
     """
 
     def init(inner_state: State, setup: Setup) -> Orthogonalised:
-        base, mesh = part(inner_state, Sharded), setup.mesh
+        base, mesh = find_state(inner_state, Sharded), setup.mesh
         assert base is not None
         comm = mesh.world if mesh.pp.size == 1 else mesh.world.split(mesh.pp.rank)
         assert comm is not None
@@ -73,7 +73,7 @@ def orthogonalised(inner: Strategy, matrices: Sequence[Matrix], mu: float, weigh
     return wrapping(inner, init)._replace(update=update)
 
 
-def _gathered(state: Orthogonalised, matrices: Sequence[Matrix], mu: float, scale: float) -> dict[int, Array]:
+def _gathered(state: Orthogonalised, matrices: Sequence[HiddenMatrix], mu: float, scale: float) -> dict[int, Array]:
     """Return Nesterov's momentum of the matrices that this rank owns, flat, by their indices. Collective."""
     comm, buffers, pending = state.comm, state.buffers, []
     mine = [i for i, owner in enumerate(state.owned_by) if owner == comm.rank]
@@ -94,9 +94,9 @@ def _gathered(state: Orthogonalised, matrices: Sequence[Matrix], mu: float, scal
     return found
 
 
-def divided(places: Sequence[Place], matrices: Sequence[Matrix]) -> tuple[list[dict[Elements, Place]], list[Place]]:
+def divided(places: Sequence[Segment], matrices: Sequence[HiddenMatrix]) -> tuple[list[dict[Elements, Segment]], list[Segment]]:
     """Divide places into those of elements of each matrix, and the rest. matrices: in the order of the layout."""
-    inside, rest = [dict[Elements, Place]() for _ in matrices], list[Place]()
+    inside, rest = [dict[Elements, Segment]() for _ in matrices], list[Segment]()
     for place in places:
         at = place.flat.start
         for i, matrix in enumerate(matrices):
@@ -113,7 +113,7 @@ def divided(places: Sequence[Place], matrices: Sequence[Matrix]) -> tuple[list[d
     return inside, [place for place in rest if place.flat.start < place.flat.stop]
 
 
-def _within(place: Place, start: int, stop: int) -> Place:
+def _within(place: Segment, start: int, stop: int) -> Segment:
     """Return the part of a place between two positions of the flat layout."""
     from_start, from_end = start - place.flat.start, stop - place.flat.start
-    return Place(*(slice(one.start + from_start, one.start + from_end) for one in place))
+    return Segment(*(slice(one.start + from_start, one.start + from_end) for one in place))

@@ -12,10 +12,10 @@ from hpcai.nn import models, pruning
 from hpcai.nn.models import Model
 from hpcai.optim.movement import MOVEMENT
 from hpcai.strategies.sharded import Sharded
-from hpcai.strategies.strategy import Place
+from hpcai.strategies.strategy import Segment
 
 
-class Part(NamedTuple):
+class PrunedArray(NamedTuple):
     """This rank's part of an array that is pruned.
 
     name: of the whole array; box: the part of it that this rank would have without shards; start: of that part in the flat
@@ -27,9 +27,9 @@ class Part(NamedTuple):
     box: tuple[slice, ...]
     start: int
     group: int
-    here: Sequence[Place]
-    updated: Sequence[Place]
-    counted: Sequence[Place]
+    here: Sequence[Segment]
+    updated: Sequence[Segment]
+    counted: Sequence[Segment]
 
 
 class Prunable(NamedTuple):
@@ -40,7 +40,7 @@ class Prunable(NamedTuple):
     """
 
     base: Sharded
-    parts: list[Part]
+    parts: list[PrunedArray]
     matrices: dict[str, tuple[tuple[int, ...], bool]]
     groups: int
     alone: bool
@@ -64,27 +64,27 @@ def prunable(
         if name in names:
             where = slice(slot.start, slot.stop)
             updated = [run for run in (_within(place, where) for place in base.buffers.places) if run.flat.start < run.flat.stop]
-            here = [Place(where, where, where, where)] if complete else updated
+            here = [Segment(where, where, where, where)] if complete else updated
             counted = here if only_dp and complete else [] if where in left_out else updated
             group = names.index(name) if by_layer else 0
-            parts.append(Part(name, tuple(slice(*one) for one in box), slot.start, group, here, updated, counted))
+            parts.append(PrunedArray(name, tuple(slice(*one) for one in box), slot.start, group, here, updated, counted))
     return Prunable(base, parts, matrices, len(names) if by_layer else 1, only_dp and complete)
 
 
-def _within(place: Place, where: slice) -> Place:
+def _within(place: Segment, where: slice) -> Segment:
     """Return the part of a place that lies within a slice of the flat layout; empty if there is none."""
     start = max(place.flat.start, where.start)
     before, size = start - place.flat.start, max(0, min(place.flat.stop, where.stop) - start)
-    return Place(*(slice(one.start + before, one.start + before + size) for one in place))
+    return Segment(*(slice(one.start + before, one.start + before + size) for one in place))
 
 
-def _importance(base: Sharded) -> Callable[[Place], Array]:
+def _importance(base: Sharded) -> Callable[[Segment], Array]:
     """Return what tells the importance of weights: their magnitude, or their movement if the optimizer's state has it. Those that
     are 0 are the least important.
     """
     params, moved = base.buffers.params, base.buffers.optimizer.get(MOVEMENT)
 
-    def of(place: Place) -> Array:
+    def of(place: Segment) -> Array:
         weights = params[place.params]
         if moved is None:
             return abs(weights)
@@ -131,6 +131,6 @@ def prune_inputs(weights: Prunable, left: int, among: int) -> None:
                 params[run.params][box[_inside(one, run)]] = 0
 
 
-def _inside(part: Part, run: Place) -> slice:
+def _inside(part: PrunedArray, run: Segment) -> slice:
     """Return where a run lies in its part's box, which is flat."""
     return slice(run.flat.start - part.start, run.flat.stop - part.start)

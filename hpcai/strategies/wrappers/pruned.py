@@ -13,11 +13,11 @@ from typing import Any, Literal, NamedTuple
 
 from hpcai.nn.models import Model
 from hpcai.strategies.sharded import Sharded
-from hpcai.strategies.strategy import Kept, State, Strategy, Totals, Wrapped, part, wrapping
+from hpcai.strategies.strategy import PersistentArray, State, Strategy, Totals, Wrapped, find_state, wrapping
 from hpcai.strategies.wrappers.prunable import Prunable, prunable, prune, prune_inputs
 
 
-class Plan(NamedTuple):
+class PruningPlan(NamedTuple):
     """What is pruned, and when.
 
     fraction: of the weights, in the end; 0: only zeros are kept. begin, end: the steps from which some weights and at which all
@@ -40,7 +40,7 @@ class Plan(NamedTuple):
 
         Source: Zhu & Gupta, arXiv:1710.01878.
 
-        >>> [round(Plan(0.8, begin=100, end=200, every=50).at(step), 3) for step in (99, 100, 149, 150, 200, 999)]
+        >>> [round(PruningPlan(0.8, begin=100, end=200, every=50).at(step), 3) for step in (99, 100, 149, 150, 200, 999)]
         [0.0, 0.0, 0.0, 0.7, 0.8, 0.8]
         """
         if step < self.begin:
@@ -64,7 +64,7 @@ class Pruned(Wrapped):
     begun: bool = False
 
 
-def pruned(inner: Strategy, plan: Plan, whole: Model, left_out: Sequence[slice] = ()) -> Strategy:
+def pruned(inner: Strategy, plan: PruningPlan, whole: Model, left_out: Sequence[slice] = ()) -> Strategy:
     """Return `inner` with weights that become and stay 0, the same on any mesh.
 
     whole: the model of which `setup.model` is this rank's part; left_out: as of `sharded`. In steps that rank weights, `update`
@@ -73,7 +73,7 @@ def pruned(inner: Strategy, plan: Plan, whole: Model, left_out: Sequence[slice] 
 
     def settle(state: Pruned, totals: Totals) -> Totals:
         _stop_gradients(state)
-        return inner.settle(state.inner, totals)
+        return inner.finalize(state.inner, totals)
 
     def update(state: Pruned, totals: Totals, step: int, lr: float) -> None:
         _stop_gradients(state)  # once more: a rank that recovers from another's failure may not have settled the step
@@ -89,18 +89,18 @@ def pruned(inner: Strategy, plan: Plan, whole: Model, left_out: Sequence[slice] 
         for weights, zero in zeros:
             weights[zero] = 0
 
-    def kept(state: Pruned) -> list[Kept]:
+    def kept(state: Pruned) -> list[PersistentArray]:
         def put(counter: Any) -> None:
             state.begun = plan.held or bool(counter)
 
-        return [*inner.kept(state.inner), Kept("pruned", "counter", counter=int(state.begun), put=put)]
+        return [*inner.persistent(state.inner), PersistentArray("pruned", "counter", counter=int(state.begun), put=put)]
 
     made = wrapping(inner, lambda inner_state, setup: _begun(inner_state, plan, whole, left_out))
     return made._replace(settle=settle, update=update, kept=kept)
 
 
-def _begun(inner_state: State, plan: Plan, whole: Model, left_out: Sequence[slice]) -> Pruned:
-    base = part(inner_state, Sharded)
+def _begun(inner_state: State, plan: PruningPlan, whole: Model, left_out: Sequence[slice]) -> Pruned:
+    base = find_state(inner_state, Sharded)
     assert base is not None
     weights = prunable(base, whole, plan.arrays, plan.ranking == "layer", plan.among > 0, left_out)
     return Pruned(inner_state, weights, plan.held)

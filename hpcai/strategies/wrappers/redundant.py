@@ -8,7 +8,7 @@ from hpcai.core.xp import namespace
 from hpcai.optim import clip
 from hpcai.parallel.zero import Backup, Piece
 from hpcai.strategies.sharded import Sharded, named_arrays
-from hpcai.strategies.strategy import Kept, Setup, State, Strategy, Totals, Wrapped, part, wrapping
+from hpcai.strategies.strategy import PersistentArray, Setup, State, Strategy, Totals, Wrapped, find_state, wrapping
 
 
 @dataclass
@@ -23,28 +23,28 @@ def redundant(inner: Strategy, whole: bool) -> Strategy:
     """Return `inner` with a copy of the left neighbour's shard. whole: whether summed gradients are a flat array, not a shard."""
 
     def init(inner_state: State, setup: Setup) -> Redundant:
-        base = part(inner_state, Sharded)
+        base = find_state(inner_state, Sharded)
         assert base is not None
         backup = Backup(base.owned_by, setup.mesh.dp, setup.optimizer, setup.dtype, namespace(setup.initial))
         return Redundant(inner_state, backup, base)
 
     def settle(state: Redundant, totals: Totals) -> Totals:
         state.backup.exchange(state.buffers.grads, state.base.owned, whole)
-        return inner.settle(state.inner, totals)
+        return inner.finalize(state.inner, totals)
 
     def update(state: Redundant, totals: Totals, step: int, lr: float) -> None:
         inner.update(state.inner, totals, step, lr)
         factor = clip.factor(totals.grad_norm, state.base.setup.clip) * totals.factor
         state.backup.update(state.buffers.params, state.base.optimizer, step, lr, factor)
 
-    def kept(state: Redundant) -> list[Kept]:
+    def kept(state: Redundant) -> list[PersistentArray]:
         backup = state.backup
         pieces = {"params": [Piece(piece.flat, piece.flat) for piece in backup.owned]}
         copies = [
-            Kept(name, "mirror", array, pieces.get(name, backup.owned), backup.left)
+            PersistentArray(name, "mirror", array, pieces.get(name, backup.owned), backup.left)
             for name, array in named_arrays(state.buffers.params, backup.state)
         ]
-        return [*inner.kept(state.inner), *copies]
+        return [*inner.persistent(state.inner), *copies]
 
     def restored(state: Redundant) -> None:
         inner.restored(state.inner)

@@ -35,10 +35,10 @@ def tied(inner: Strategy, parameter: TiedParameter, shards: bool) -> Strategy:
     def settle(state: Tied, totals: Totals) -> Totals:
         if not shards:
             parameter.comm.allreduce(state.buffers.grads[parameter.where])
-        return inner.settle(state.inner, totals)
+        return inner.finalize(state.inner, totals)
 
     def share(state: Tied) -> None:
-        inner.share(state.inner)
+        inner.publish(state.inner)
         if shards:
             buffers = state.buffers
             parameter.comm.broadcast(buffers.stored[parameter.where])

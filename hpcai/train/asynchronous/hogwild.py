@@ -15,17 +15,16 @@ from hpcai.core.xp import Array
 from hpcai.data import sharding
 from hpcai.data.sparse import SparseRows
 from hpcai.strategies.hogwild import Hogwild
-from hpcai.strategies.strategy import part
+from hpcai.strategies.strategy import StepReport, find_state
 from hpcai.train.asynchronous import replicas
-from hpcai.train.history import Report
 from hpcai.train.replica import Replica
-from hpcai.train.run import Run
+from hpcai.train.run import TrainingRun
 
 LEAST, SHARE, AMONG, TURNS = 64, 2048, 16384, 32
 """How many samples a rank takes at a time, at least and at most; all ranks together; and about how often each takes some."""
 
 
-def make_steps(run: Run) -> None:
+def make_steps(run: TrainingRun) -> None:
     """Make steps until ranks meet, and complete their reports. Collective. Raises: NonFiniteError, on all ranks alike."""
     replica, batch, first = run.replica, run.options.batch, run.progress.step
     assert run.placed.samples is not None
@@ -40,7 +39,7 @@ def make_steps(run: Run) -> None:
     ends = np.minimum(batch * np.arange(1, len(steps) + 1), len(rows))
     aside = partial(orders.draw, epoch + 1) if at == 0 and steps[0] + run.per_epoch < run.total else None
 
-    def work() -> tuple[list[Report], None]:
+    def work() -> tuple[list[StepReport], None]:
         began = perf_counter()
         with run.reporter.waiting.counted():
             losses = learn(replica, samples, rows, ends, np.array([run.schedule(at) for at in steps]), aside)
@@ -51,7 +50,7 @@ def make_steps(run: Run) -> None:
 
 
 def _state(replica: Replica) -> Hogwild:
-    state = part(replica.state, Hogwild)
+    state = find_state(replica.state, Hogwild)
     assert state is not None
     return state
 

@@ -21,15 +21,15 @@ from hpcai.ops.reference.sparse import features_of
 from hpcai.strategies.parameter_server.asynchronous import Stale
 from hpcai.strategies.parameter_server.server import Server
 from hpcai.strategies.parameter_server.sparse_rows import RowWorker
-from hpcai.strategies.parameter_server.worker import Worker
+from hpcai.strategies.parameter_server.worker import ParameterWorker
+from hpcai.strategies.strategy import StepReport
 from hpcai.train.asynchronous import replicas
-from hpcai.train.history import Report
 from hpcai.train.replica import Replica
-from hpcai.train.run import Run, batch_of
+from hpcai.train.run import TrainingRun, batch_of
 from hpcai.train.step import train_step
 
 
-def make_steps(run: Run) -> None:
+def make_steps(run: TrainingRun) -> None:
     """Make steps until ranks meet, and complete their reports. Collective.
 
     After a failure of ranks the steps that were under way are completed first. Raises: the error of a worker that failed, on all
@@ -42,7 +42,7 @@ def make_steps(run: Run) -> None:
         stale.begin(run.progress.step, replicas.until_meeting(run))
         run.allocate()
 
-    def work() -> tuple[list[Report], Exception | None]:
+    def work() -> tuple[list[StepReport], Exception | None]:
         with run.reporter.waiting.counted():
             return steps(replica, _computing(run, stale), targets)
 
@@ -51,7 +51,7 @@ def make_steps(run: Run) -> None:
     ledger.end()
 
 
-def _computing(run: Run, stale: Stale) -> Callable[[int], Report]:
+def _computing(run: TrainingRun, stale: Stale) -> Callable[[int], StepReport]:
     """Return a function that makes `train_step` on the part of a step's batch that this rank has taken."""
     replica = run.replica
 
@@ -59,7 +59,7 @@ def _computing(run: Run, stale: Stale) -> Callable[[int], Report]:
     def batch(at: int, part: int) -> tuple[Array, Array, int]:
         return batch_of(run.placed, run.options, replica, at, run.rows)
 
-    def compute(at: int) -> Report:
+    def compute(at: int) -> StepReport:
         x, target, samples = batch(at, replica.portion[0])
         return train_step(replica, x, target, samples, at, run.schedule(at))
 
@@ -68,7 +68,9 @@ def _computing(run: Run, stale: Stale) -> Callable[[int], Report]:
     return compute
 
 
-def steps(replica: Replica, compute: Callable[[int], Report], targets: Sequence[int]) -> tuple[list[Report], Exception | None]:
+def steps(
+    replica: Replica, compute: Callable[[int], StepReport], targets: Sequence[int]
+) -> tuple[list[StepReport], Exception | None]:
     """Make the steps of the ledger, together with the other ranks.
 
     compute(step): makes the step `train_step` on the part of the batch that this rank has taken. targets: their number in each
@@ -88,7 +90,7 @@ def steps(replica: Replica, compute: Callable[[int], Report], targets: Sequence[
     return replicas.reports(replica, sums, targets, perf_counter() - began, pulled_s), failure
 
 
-def _work(worker: Worker, compute: Callable[[int], Report]) -> tuple[Exception | None, float]:
+def _work(worker: ParameterWorker, compute: Callable[[int], StepReport]) -> tuple[Exception | None, float]:
     """Compute parts of batches until none are left.
 
     Returns: the error that ended this worker's part in it, or None; and the seconds for which it waited for parameters.

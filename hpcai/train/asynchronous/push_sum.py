@@ -14,23 +14,23 @@ from time import perf_counter
 import numpy as np
 
 from hpcai.errors import HpcaiError, RankFailed, StallError
-from hpcai.strategies.parameter_server.ledger import Task
+from hpcai.strategies.parameter_server.ledger import BatchPart
+from hpcai.strategies.strategy import StepReport
 from hpcai.train.asynchronous import replicas
-from hpcai.train.history import Report
 from hpcai.train.replica import Replica
-from hpcai.train.run import Run, batch_of
+from hpcai.train.run import TrainingRun, batch_of
 from hpcai.train.step import train_step
 
 
-def make_steps(run: Run) -> None:
+def make_steps(run: TrainingRun) -> None:
     """Make steps until ranks meet, and complete their reports. Collective. Raises: the error of a replica, on all ranks."""
     replica, first = run.replica, run.progress.step
 
-    def compute(at: int) -> Report:
+    def compute(at: int) -> StepReport:
         x, target, samples = batch_of(run.placed, run.options, replica, at, run.rows)
         return train_step(replica, x, target, samples, at, run.schedule(at))
 
-    def work() -> tuple[list[Report], Exception | None]:
+    def work() -> tuple[list[StepReport], Exception | None]:
         with run.reporter.waiting.counted():
             return steps(replica, compute, first, targets)
 
@@ -39,8 +39,8 @@ def make_steps(run: Run) -> None:
 
 
 def steps(
-    replica: Replica, compute: Callable[[int], Report], first: int, targets: Sequence[int]
-) -> tuple[list[Report], Exception | None]:
+    replica: Replica, compute: Callable[[int], StepReport], first: int, targets: Sequence[int]
+) -> tuple[list[StepReport], Exception | None]:
     """Make the steps from `first` on, together with the other ranks.
 
     compute(step): makes `train_step` on this rank's part of the batch. targets: their number in each step. Returns: this rank's
@@ -65,7 +65,7 @@ def steps(
     return replicas.reports(replica, sums, targets, perf_counter() - began, perf_counter() - began - own_s), failure
 
 
-def shared_out(first: int, count: int, part_s: Sequence[float]) -> list[list[Task]]:
+def shared_out(first: int, count: int, part_s: Sequence[float]) -> list[list[BatchPart]]:
     """Return for each replica its parts of the batches of `count` steps: one at least, and each further part goes to the replica
     that would be done with it first. part_s: for each replica the seconds that it takes for a part.
 
@@ -73,7 +73,7 @@ def shared_out(first: int, count: int, part_s: Sequence[float]) -> list[list[Tas
     [16, 16, 8, 4]
     """
     ranks = len(part_s)
-    tasks = [Task(first + i, part) for i in range(count) for part in range(ranks)]
+    tasks = [BatchPart(first + i, part) for i in range(count) for part in range(ranks)]
     found = [[task] for task in tasks[:ranks]]
     done = [(2 * one, rank) for rank, one in enumerate(part_s)]
     heapq.heapify(done)

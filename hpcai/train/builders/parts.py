@@ -37,11 +37,11 @@ from hpcai.reduce.named import by_name
 from hpcai.reduce.policy import by_parts, policy
 from hpcai.reduce.reducer import Reducer
 from hpcai.strategies import named as strategies
-from hpcai.strategies.decentralised.replicas import apart
+from hpcai.strategies.decentralised.replicas import diverging
 from hpcai.strategies.strategy import Setup, Strategy
 from hpcai.strategies.wrappers.mixed import mixed
 from hpcai.strategies.wrappers.orthogonalised import orthogonalised
-from hpcai.strategies.wrappers.pruned import Plan as Pruning
+from hpcai.strategies.wrappers.pruned import PruningPlan as Pruning
 from hpcai.strategies.wrappers.tied import tied
 from hpcai.train.builders import class_weights, user_objects
 from hpcai.train.options import compatibility, own_name
@@ -206,7 +206,7 @@ def build_strategy(options: Options, setup: Setup, inner: Strategy, parameter: T
 
     outlives = options.elastic != "never"
     beside = options.delay > 0 or options.strategy == "gossip:async"
-    replicas = apart(inner, options.strategy_warmup_steps, beside, outlives)
+    replicas = diverging(inner, options.strategy_warmup_steps, beside, outlives)
     coding = strategies.Coded(options.compress, options.seed, options.compress_smallest, not options.no_error_feedback)
     what = strategies.Made(replicas, setup.model.layout, reducers, coding, bool(options.redundancy), outlives)
     return strategies.made(options, what)

@@ -70,7 +70,7 @@ def check(found: Opened, options: Options, replica: Replica) -> None:
         raise CheckpointError(
             f"checkpoint {found.path} was made with {said}; give the same options, or start afresh without --resume"
         )
-    for one in replica.kept():
+    for one in replica.persistent():
         if one.placement in ("replicated", "shard") and one.array is not None and one.name.startswith(("params", "optimizer.")):
             name = arrays.name_in(found, one)
             if found.dtypes.get(name, found.dtypes.get(f"{name}.0")) != one.array.dtype:

@@ -81,7 +81,7 @@ class Saver:
         counters = arrays.counters(self.replica) if self.replica.mesh.dp.rank == 0 else None
         entry = {"rank": self.comm.rank, "layout": arrays.number(self.replica), "counters": counters}
         self.replica.votes[signals.OF_CHECKPOINTS] = 0
-        image, prunes = self._image, any(one.name == "pruned" and one.counter for one in self.replica.kept())
+        image, prunes = self._image, any(one.name == "pruned" and one.counter for one in self.replica.persistent())
         write = functools.partial(_write, self.place, naming.name_of(step), image, prunes, snapshot.here(), entry, self.comm.size)
         self._writing = self._thread.begin(Task(write, functools.partial(_cast, self.replica.votes, signals.WRITTEN)))
 

@@ -15,7 +15,7 @@ from hpcai.comm.watchdog import stall
 from hpcai.data.dataset import Dataset
 from hpcai.errors import RankFailed, RanksLost
 from hpcai.train.elastic import newcomers
-from hpcai.train.loop import go_on
+from hpcai.train.loop import continue_run
 from hpcai.train.replica import Replica
 
 
@@ -36,7 +36,7 @@ def main() -> int:
             return deadlines.quit()  # the other ranks continue without this one
     comm, (told, dataset, replica) = made[0]
     reserve = Membership(wire, told.wanted, told.options.spare_ranks, given_up=given_up)
-    return ending("hpcai.train", lambda: go_on(reserve, comm, told, dataset, replica, came_later=True))
+    return ending("hpcai.train", lambda: continue_run(reserve, comm, told, dataset, replica, came_later=True))
 
 
 if __name__ == "__main__":

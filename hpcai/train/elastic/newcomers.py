@@ -19,7 +19,7 @@ from hpcai.ops import blas
 from hpcai.train.history import Progress
 from hpcai.train.options.options import Options
 from hpcai.train.replica import Decided, Replica
-from hpcai.train.run import Part, Run
+from hpcai.train.run import RankState, TrainingRun
 from hpcai.train.setup.data import load_alone, share
 from hpcai.train.state import transfer
 
@@ -29,7 +29,7 @@ Open MPI starts others, Open MPI and its launcher wait for ever.
 """
 
 
-def use_spares(run: Run) -> bool:
+def use_spares(run: TrainingRun) -> bool:
     """Give the places of failed ranks to spare ranks, if there are any. Collective; the spare ranks take part (spares.py).
 
     Return False, on all ranks, if another rank failed meanwhile. The caller must then find the living ranks again.
@@ -38,7 +38,7 @@ def use_spares(run: Run) -> bool:
     if not reserve.places:
         return True
 
-    def welcomed() -> Part:
+    def welcomed() -> RankState:
         wire = reserve.with_spares()
         assert wire is not None
         return _welcomed(run, Communicator(wire))
@@ -51,7 +51,7 @@ def use_spares(run: Run) -> bool:
     return True
 
 
-def spawn_ranks(run: Run) -> bool:
+def spawn_ranks(run: TrainingRun) -> bool:
     """Start as many ranks as are missing, and give them a part. Continue without them if they do not start. Collective.
 
     Return False, on all ranks, if one of the earlier ranks failed meanwhile. The caller must then find the living ranks again.
@@ -79,7 +79,7 @@ def spawn_ranks(run: Run) -> bool:
     return True
 
 
-def _welcomed(run: Run, comm: Communicator, with_data: bool = False) -> Part:
+def _welcomed(run: TrainingRun, comm: Communicator, with_data: bool = False) -> RankState:
     """Send options and state to the replacements, the last ranks of `comm`, and the data if they lack them. Collective; the
     replacements call `join`.
     """
@@ -93,7 +93,7 @@ def _welcomed(run: Run, comm: Communicator, with_data: bool = False) -> Part:
         share(comm, lambda: run.dataset)
     alive = set(range(run.comm.size))
     fresh = transfer.rebuilt(run.options, run.dataset, comm, run.replica, alive, run.replica.decided, joined=True)
-    return Part(comm, fresh, run.progress)
+    return RankState(comm, fresh, run.progress)
 
 
 class Invitation(NamedTuple):

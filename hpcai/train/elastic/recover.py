@@ -26,16 +26,16 @@ from hpcai.comm.watchdog import stall
 from hpcai.errors import NonFiniteError, RanksLost, StallError, UsageError
 from hpcai.strategies.parameter_server.ledger import Applied
 from hpcai.strategies.sharded import Sharded
-from hpcai.strategies.strategy import part
+from hpcai.strategies.strategy import StepReport, find_state
 from hpcai.strategies.wrappers.mixed import skips_overflow
 from hpcai.train import step
 from hpcai.train.asynchronous import replicas
 from hpcai.train.elastic import newcomers
-from hpcai.train.history import Progress, Report
+from hpcai.train.history import Progress
 from hpcai.train.options import own_name
 from hpcai.train.options.options import Options
 from hpcai.train.replica import Decided, Replica
-from hpcai.train.run import Part, Run
+from hpcai.train.run import RankState, TrainingRun
 from hpcai.train.state import transfer
 
 
@@ -51,7 +51,7 @@ class SurvivorReport(NamedTuple):
     shards: dict[int, Applied]
 
 
-def recover(run: Run) -> None:
+def recover(run: TrainingRun) -> None:
     """Continue `run` on the living ranks, at the same step on all. Each rank that met a failure calls this function.
 
     Spare ranks take the places of failed ranks; with --elastic grow, new ranks are started for the places that remain.
@@ -68,7 +68,7 @@ def recover(run: Run) -> None:
     run.reporter.recovered(run.lost, before, perf_counter() - began, run.reserve.spares)
 
 
-def _require_hope(run: Run) -> None:
+def _require_hope(run: TrainingRun) -> None:
     at = run.progress.step
     if run.repeated == at:
         job.adopt(run.comm)
@@ -76,7 +76,7 @@ def _require_hope(run: Run) -> None:
     run.repeated = at
 
 
-def finish_recovery(run: Run, names: list[int]) -> None:
+def finish_recovery(run: TrainingRun, names: list[int]) -> None:
     """Complete a recovery, on surviving and joining ranks, once the surviving ranks have found each other. Start new ranks if
     some are still missing, and rebuild all that depends on the ranks. Collective. names: the former numbers of the ranks.
     """
@@ -89,7 +89,7 @@ def finish_recovery(run: Run, names: list[int]) -> None:
     run.reporter.moved(run.comm, run.replica, run.progress)
 
 
-def _complete(run: Run) -> bool:
+def _complete(run: TrainingRun) -> bool:
     """Start missing ranks. Return False, on all ranks, if another rank failed meanwhile."""
     if run.options.elastic != "grow" or run.comm.size >= run.reserve.wanted:
         return True
@@ -97,7 +97,7 @@ def _complete(run: Run) -> bool:
         return newcomers.spawn_ranks(run)
 
 
-def _find_others(run: Run, names: list[int]) -> None:
+def _find_others(run: TrainingRun, names: list[int]) -> None:
     """Continue on the living ranks, with spare ranks in the places of failed ones. Move the names of failed ranks to run.lost."""
     with deadlines.limited("the recovery from a failure", RanksLost.exit_code):
         while True:
@@ -108,11 +108,11 @@ def _find_others(run: Run, names: list[int]) -> None:
                 return
 
 
-def _shrink(run: Run) -> list[int]:
+def _shrink(run: TrainingRun) -> list[int]:
     """Continue on the living ranks; return the failed ones."""
     reserve, made = run.reserve, None
 
-    def among_those_that_live() -> tuple[Part, list[SurvivorReport], list[Report]]:
+    def among_those_that_live() -> tuple[RankState, list[SurvivorReport], list[StepReport]]:
         wire = reserve.training()
         assert wire is not None
         comm = Communicator(wire)
@@ -136,7 +136,7 @@ def _shrink(run: Run) -> list[int]:
     return failed
 
 
-def _rebuilt(run: Run, comm: Communicator, reports: list[SurvivorReport]) -> Part:
+def _rebuilt(run: TrainingRun, comm: Communicator, reports: list[SurvivorReport]) -> RankState:
     """Return this rank's part among fewer ranks, at the same step. Collective. `run` stays usable for another attempt."""
     alive, old = {one.rank for one in reports}, run.replica
     shards = {rank: found for one in reports for rank, found in one.shards.items() if rank == one.rank or rank not in alive}
@@ -152,19 +152,19 @@ def _rebuilt(run: Run, comm: Communicator, reports: list[SurvivorReport]) -> Par
     fresh = transfer.rebuilt(run.options, run.dataset, comm, old, alive, old.decided, joined=False)
     if fresh.stale is not None and old.stale is not None:
         fresh.stale.go_on_from(old.stale, shards)
-    return Part(comm, fresh, progress)
+    return RankState(comm, fresh, progress)
 
 
 def _shards(replica: Replica) -> dict[int, Applied]:
     """Return what this rank has of shards: see SurvivorReport."""
     if replica.stale is not None:
         return replica.stale.applied
-    return {rank: {} for rank in (replica.mesh.dp.rank, *(one.of for one in replica.kept() if one.placement == "mirror"))}
+    return {rank: {} for rank in (replica.mesh.dp.rank, *(one.of for one in replica.persistent() if one.placement == "mirror"))}
 
 
-def _require_shards(run: Run, shards: Collection[int]) -> None:
+def _require_shards(run: TrainingRun, shards: Collection[int]) -> None:
     """Raise RanksLost unless all shards are here. shards: the former ranks whose shards are here."""
-    kept, base = run.replica.kept(), part(run.replica.state, Sharded)
+    kept, base = run.replica.persistent(), find_state(run.replica.state, Sharded)
     if base is None or all(one.placement != "shard" for one in kept):
         return
     lost = [rank for rank in range(run.comm.size) if base.owned_by(rank) and rank not in shards]
@@ -175,7 +175,7 @@ def _require_shards(run: Run, shards: Collection[int]) -> None:
         )
 
 
-def _level(run: Run, reports: list[SurvivorReport]) -> None:
+def _level(run: TrainingRun, reports: list[SurvivorReport]) -> None:
     """Bring this rank to the step of the others: finish a decided step, or undo the changes of an undecided one."""
     replica, at = run.replica, run.progress.step
     if replica.apart is not None or replica.stale is not None:  # they are at the same place when one fails: see Apart.together
@@ -189,9 +189,9 @@ def _level(run: Run, reports: list[SurvivorReport]) -> None:
             replica.decided, replica.updated = decided, False
         if not replica.updated:
             step.update(replica, totals, at, run.schedule(at))
-        run.completed(Report(totals.loss_sum, totals.targets, totals.grad_norm, totals.comm_s, totals.comm_s, totals.votes))
+        run.completed(StepReport(totals.loss_sum, totals.targets, totals.grad_norm, totals.comm_s, totals.comm_s, totals.votes))
     else:
-        replica.undo.take_back(at, replica.kept())
+        replica.undo.take_back(at, replica.persistent())
 
 
 def check(options: Options, comm: Communicator) -> None:

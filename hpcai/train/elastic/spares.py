@@ -23,7 +23,7 @@ from hpcai.train.elastic import newcomers
 from hpcai.train.options import own_name
 from hpcai.train.options.options import Options
 from hpcai.train.replica import Replica, new_replica
-from hpcai.train.run import batch_of, room
+from hpcai.train.run import batch_of, sample_buffer
 from hpcai.train.setup import memory_check
 from hpcai.train.state import transfer
 from hpcai.train.step import train_step
@@ -49,7 +49,7 @@ def rehearse(options: Options, dataset: Dataset) -> None:
         options = dataclasses.replace(transfer.among(options, 1), batch=1, device="cpu")
         with contextlib.suppress(Exception):  # the run itself meets and reports it
             replica = new_replica(options, dataset, threads.alone())
-            x, target, samples = batch_of(dataset, options, replica, 0, room(dataset, 1, replica))
+            x, target, samples = batch_of(dataset, options, replica, 0, sample_buffer(dataset, 1, replica))
             train_step(replica, x, target, samples, 0, 0.0)
 
 

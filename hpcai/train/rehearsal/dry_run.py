@@ -26,16 +26,16 @@ from hpcai.nn.models import Model
 from hpcai.ops.gpu import device
 from hpcai.strategies import named as strategies
 from hpcai.strategies.sharded import memory_bytes
+from hpcai.strategies.strategy import StepReport
 from hpcai.train.builders import class_weights, parts
 from hpcai.train.builders import device as placement
 from hpcai.train.checkpoints import resume
-from hpcai.train.history import Report
 from hpcai.train.options import remarks
 from hpcai.train.options.options import Options
 from hpcai.train.rehearsal import lr_finder
 from hpcai.train.replica import Replica, new_replica
 from hpcai.train.reporting import outputs
-from hpcai.train.run import batch_of, room
+from hpcai.train.run import batch_of, sample_buffer
 from hpcai.train.setup import auto_compress, data, kept_zeros, memory_check
 from hpcai.train.step import train_step
 
@@ -78,7 +78,7 @@ def _steps(options: Options, dataset: Dataset, replica: Replica) -> Iterator[tup
     """Yield the inputs of each step, without end: x, target, samples of the global batch, and the step's number."""
     samples = min(options.batch, dataset.train_samples)
     dataset = placement.placed(dataset, namespace(replica.params))
-    rows, at = room(dataset, samples, replica), 0
+    rows, at = sample_buffer(dataset, samples, replica), 0
     while True:
         yield *batch_of(dataset, options, replica, at, rows), at
         at += 1
@@ -113,7 +113,7 @@ def _describe(options: Options, dataset: Dataset, replica: Replica, comm: Commun
 
 def _kept(replica: Replica) -> dict[str, int]:
     """Return the bytes that this rank keeps from step to step, by their use."""
-    arrays = [(one, one.array.nbytes) for one in replica.kept() if one.array is not None]
+    arrays = [(one, one.array.nbytes) for one in replica.persistent() if one.array is not None]
     return memory_bytes(replica.buffers) | {
         "compression": sum(size for one, size in arrays if one.name.startswith(("memory", "owed", "reducer."))),
         "strategy": sum(size for one, size in arrays if one.name.startswith("outer.") or one.name == "replica.public"),
@@ -146,7 +146,7 @@ def _print(
     print("nothing was written: leave --dry-run out to train", flush=True)
 
 
-def _timed(replica: Replica, x: Array, target: Array, count: int, at: int) -> Report:
+def _timed(replica: Replica, x: Array, target: Array, count: int, at: int) -> StepReport:
     before = perf_counter()
     done = train_step(replica, x, target, count, at, 1e-9)
     return done._replace(step_s=perf_counter() - before)

@@ -17,7 +17,7 @@ from hpcai.comm.launch import host
 from hpcai.core.xp import namespace
 from hpcai.monitor import energy, nvidia
 from hpcai.reduce import states
-from hpcai.strategies.strategy import part
+from hpcai.strategies.strategy import find_state
 from hpcai.strategies.wrappers.compressed import CompressionState
 from hpcai.train.replica import Replica
 from hpcai.train.reporting import stragglers
@@ -79,7 +79,7 @@ class Comparing:
 
 def residual(replica: Replica, comm: Communicator) -> float | None:
     """Return the norm of the gradients that this rank's compression still owes; None without a memory."""
-    reduced = part(replica.state, CompressionState)
+    reduced = find_state(replica.state, CompressionState)
     norms = [] if reduced is None else [states.norm(state, comm) for state in reduced.states]
     known = [one for one in norms if one is not None]
     return math.hypot(*known) if known else None

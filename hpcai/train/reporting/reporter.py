@@ -27,13 +27,13 @@ from hpcai.inference import metrics
 from hpcai.monitor import Sink, energy, journal
 from hpcai.monitor.event import Kind
 from hpcai.monitor.steps import KEPT_STEPS, Metrics
-from hpcai.parallel.schedules import Work
+from hpcai.parallel.schedules import TimedAction
 from hpcai.strategies.sharded import memory_bytes
-from hpcai.strategies.strategy import part
+from hpcai.strategies.strategy import StepReport, find_state
 from hpcai.strategies.wrappers.compressed import CompressionState
 from hpcai.train.checkpoints import resume
 from hpcai.train.checkpoints.lock import Locks
-from hpcai.train.history import Progress, Report
+from hpcai.train.history import Progress
 from hpcai.train.options import remarks
 from hpcai.train.options.options import Options
 from hpcai.train.replica import Replica
@@ -67,8 +67,8 @@ class Reporter:
         self.metrics_path = outputs.metrics_path(options)
         self.first = progress.step
         self.started = self.epoch_started = perf_counter()
-        self.reports: list[Report] = []
-        self.last: deque[tuple[int, float, Report]] = deque(maxlen=KEPT_STEPS)
+        self.reports: list[StepReport] = []
+        self.last: deque[tuple[int, float, StepReport]] = deque(maxlen=KEPT_STEPS)
         self.metrics: Metrics | None = None
         self.recoveries: list[dict[str, Any]] = []
         self.waiting, self.comparing = Waiting(comm, replica.servers), Comparing(replica, self.folder)
@@ -154,7 +154,7 @@ class Reporter:
         if not self.silent:
             self.line.lasting(text)
 
-    def step(self, number: int, lr: float, done: Report) -> None:
+    def step(self, number: int, lr: float, done: StepReport) -> None:
         """Report step `number`, counted from 1."""
         if self.silent:
             self.last.append((number, lr, done))
@@ -166,7 +166,7 @@ class Reporter:
         self._tell("step", record)
         self.line.show(number, done.loss_sum / done.targets, lambda: self._samples_per_s(last=50))
 
-    def _record(self, number: int, lr: float, done: Report) -> dict[str, Any]:
+    def _record(self, number: int, lr: float, done: StepReport) -> dict[str, Any]:
         """Return a step as a line of the metrics."""
         return {
             "step": number,
@@ -195,7 +195,7 @@ class Reporter:
         self.epoch_started = perf_counter()
         self._tell("epoch", record | {"epoch": number})
 
-    def finish(self, timelines: list[list[Work]], text: str, found: dict[str, Any]) -> dict[str, Any]:
+    def finish(self, timelines: list[list[TimedAction]], text: str, found: dict[str, Any]) -> dict[str, Any]:
         """Write the summary, plot and trace, print the tables and the sampled text, and return the summary. On rank 0.
 
         timelines: of the last step, by rank. found: the summary's entries about classes, outputs and the best epoch.
@@ -250,7 +250,7 @@ class Reporter:
         if self.metrics is not None:
             self.metrics.close()
 
-    def _summary(self, timelines: list[list[Work]]) -> dict[str, Any]:
+    def _summary(self, timelines: list[list[TimedAction]]) -> dict[str, Any]:
         last = self.progress.history[-1]
         summary = {
             "ranks": self.comm.size,
@@ -288,7 +288,7 @@ class Reporter:
             summary["bubble"], summary["bubble_in_theory"] = trace.bubbles(self.options, self.replica, timelines)
         if self.recoveries:
             summary["recoveries"] = self.recoveries
-        if part(self.replica.state, CompressionState) is not None:
+        if find_state(self.replica.state, CompressionState) is not None:
             summary["compression"] = summaries.compression(self.replica, self.comm)
         return summary | {key: last[key] for key in ("weight_norm", "test_mae", "test_rmse", "test_r2") if key in last}
 

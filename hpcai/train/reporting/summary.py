@@ -15,7 +15,7 @@ from hpcai.core.text import counted
 from hpcai.inference.metrics import amount
 from hpcai.reduce import states
 from hpcai.reduce.counting import Sent, sent_bytes
-from hpcai.strategies.strategy import part
+from hpcai.strategies.strategy import find_state
 from hpcai.strategies.wrappers.compressed import CompressionState
 from hpcai.train.options.options import RENAMED, Options
 from hpcai.train.replica import Replica
@@ -146,7 +146,7 @@ def compression(replica: Replica, comm: Communicator) -> dict[str, Any]:
     error: on this rank, the norm of its residual over the norm of the mean gradient; None without a memory.
     """
     buckets, ranks = [], comm.size
-    reduced = part(replica.state, CompressionState)
+    reduced = find_state(replica.state, CompressionState)
     assert reduced is not None
     for where, tally, state in zip(reduced.buckets, reduced.tallies, reduced.states, strict=True):
         sent = sum(sent_bytes(call, ranks) for call in tally.calls)

@@ -11,7 +11,7 @@ from typing import Any
 
 from hpcai.core import strict_json
 from hpcai.parallel import schedules
-from hpcai.parallel.schedules import Work
+from hpcai.parallel.schedules import TimedAction
 from hpcai.train.options.options import Options
 from hpcai.train.replica import Replica
 
@@ -19,7 +19,7 @@ COLORS = {"F": "tab:blue", "B": "tab:green", "I": "tab:cyan", "W": "tab:olive"}
 NAMES = {"F": "forward", "B": "backward", "I": "backward, input", "W": "backward, weights"}
 
 
-def gather(replica: Replica) -> list[list[Work]]:
+def gather(replica: Replica) -> list[list[TimedAction]]:
     """Return the work of all ranks of the world in the last step, in seconds since the first start. Collective.
 
     A barrier aligns the clocks of different nodes.
@@ -30,10 +30,10 @@ def gather(replica: Replica) -> list[list[Work]]:
         [(*work.action, work.start - now, work.end - now) for work in replica.pipeline.timeline]
     )
     begin = min((work[3] for works in found for work in works), default=0.0)
-    return [[Work(schedules.Action(*work[:3]), work[3] - begin, work[4] - begin) for work in works] for works in found]
+    return [[TimedAction(schedules.Action(*work[:3]), work[3] - begin, work[4] - begin) for work in works] for works in found]
 
 
-def write(path: Path, timelines: list[list[Work]], replica: Replica) -> None:
+def write(path: Path, timelines: list[list[TimedAction]], replica: Replica) -> None:
     """Write a file in Chrome's trace format, for chrome://tracing or Perfetto. Each pair of data- and tensor-parallel rank is
     shown as a process, and each pipeline rank as a thread.
     """
@@ -57,7 +57,7 @@ def write(path: Path, timelines: list[list[Work]], replica: Replica) -> None:
     path.write_text(strict_json.dumps({"traceEvents": events, "displayTimeUnit": "ms"}) + "\n", encoding="utf-8")
 
 
-def written(path: Path, timelines: list[list[Work]], replica: Replica, options: Options) -> list[Path]:
+def written(path: Path, timelines: list[list[TimedAction]], replica: Replica, options: Options) -> list[Path]:
     """Write the timelines, and with --plot a picture beside them; return the paths, none if no step was made."""
     if not any(timelines):
         return []
@@ -68,7 +68,7 @@ def written(path: Path, timelines: list[list[Work]], replica: Replica, options: 
     return [path, path.with_suffix(".png")]
 
 
-def picture(path: Path, timelines: list[list[Work]], title: str) -> None:
+def picture(path: Path, timelines: list[list[TimedAction]], title: str) -> None:
     """Write a picture with bars for each rank. A bar has its micro-batch's number if there is room."""
     import matplotlib
 
@@ -87,7 +87,7 @@ def picture(path: Path, timelines: list[list[Work]], title: str) -> None:
     pyplot.close(figure)
 
 
-def draw(axes: Any, timelines: list[list[Work]], end: float) -> None:
+def draw(axes: Any, timelines: list[list[TimedAction]], end: float) -> None:
     """Draw the bars of one picture, which ends at `end` seconds."""
     for rank, works in enumerate(timelines):
         for work in works:
@@ -106,7 +106,7 @@ def draw(axes: Any, timelines: list[list[Work]], end: float) -> None:
     axes.invert_yaxis()
 
 
-def bubbles(options: Options, replica: Replica, timelines: list[list[Work]]) -> tuple[float, float]:
+def bubbles(options: Options, replica: Replica, timelines: list[list[TimedAction]]) -> tuple[float, float]:
     """Return the measured fraction of idle time in rank 0's pipeline, and the theoretical one for stages with this mean time."""
     here = [works for rank, works in enumerate(timelines) if _place(replica, rank)[0] == (0, 0)]
     mean = {}

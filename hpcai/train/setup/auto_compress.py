@@ -19,14 +19,14 @@ from hpcai.reduce import advice
 from hpcai.reduce.advice import Prediction
 from hpcai.reduce.combine import exact
 from hpcai.strategies.sharded import Sharded
-from hpcai.strategies.strategy import part
+from hpcai.strategies.strategy import find_state
 from hpcai.train.builders.parts import build_reducers
 from hpcai.train.checkpoints import resume
 from hpcai.train.options import compatibility
 from hpcai.train.options.options import Options
 from hpcai.train.replica import Replica, new_replica
 from hpcai.train.setup import memory_check
-from hpcai.train.step import cut
+from hpcai.train.step import cut_micro_batches
 
 CANDIDATES = ("none", "bf16", "int8", "int4", "powersgd:4")
 """The choices that "auto" considers: no compression, and the codecs that cost no accuracy in bench/results/convergence.md."""
@@ -92,13 +92,18 @@ def own_computing_s(replica: Replica, options: Options, dataset: Dataset, comm: 
     index = sharding.shard(np.arange(min(options.batch, dataset.train_samples)), comm.rank, comm.size)
     rows = np.empty((0 if dataset.context else len(index), dataset.x_train.shape[-1]), replica.params.dtype)
     x, target = take(dataset, index, rows)
-    times, base = [], part(replica.state, Sharded)
+    times, base = [], find_state(replica.state, Sharded)
     assert base is not None
     for step in range(steps):
         comm.barrier()
         begin = perf_counter()
         replica.pipeline.run(
-            replica.plan, cut(x, target, 0, replica.micro_batches), replica.weights, replica.gradients, 1.0 / options.batch, step
+            replica.plan,
+            cut_micro_batches(x, target, 0, replica.micro_batches),
+            replica.weights,
+            replica.gradients,
+            1.0 / options.batch,
+            step,
         )
         base.optimizer.update(replica.params, replica.buffers.grads, replica.buffers.optimizer, step, 1e-6, 1.0)
         times.append(perf_counter() - begin)

@@ -22,7 +22,7 @@ from hpcai.core.xp import Array, namespace, to_library
 from hpcai.nn import models
 from hpcai.nn.models import Model
 from hpcai.reduce.combine import owned_chunk
-from hpcai.strategies.strategy import Kept
+from hpcai.strategies.strategy import PersistentArray
 from hpcai.train.replica import Replica
 
 SMALLEST_SHARD_BYTES = 1 << 20
@@ -47,7 +47,7 @@ def number(replica: Replica) -> int:
 
 def runs(replica: Replica) -> list[Run]:
     """Return the runs that this rank writes, without copies."""
-    dp, kept, found = replica.mesh.dp, replica.kept(), list[Run]()
+    dp, kept, found = replica.mesh.dp, replica.persistent(), list[Run]()
     shared_bytes = sum(one.array.nbytes for one in kept if one.array is not None and one.placement == "replicated")
     writers = max(1, min(dp.size, shared_bytes // SMALLEST_SHARD_BYTES))
     for one in kept:
@@ -71,19 +71,19 @@ def runs(replica: Replica) -> list[Run]:
 
 def counters(replica: Replica) -> list[Any]:
     """Return the counters of reducers that a manifest keeps beside their arrays, as JSON."""
-    return [one.counter for one in replica.kept() if one.placement == "counter" and not _is_named(one)]
+    return [one.counter for one in replica.persistent() if one.placement == "counter" and not _is_named(one)]
 
 
 def named_counters(replica: Replica) -> dict[str, Any]:
     """Return the counters that a manifest keeps by their names, as JSON."""
-    return {one.name: one.counter for one in replica.kept() if _is_named(one)}
+    return {one.name: one.counter for one in replica.persistent() if _is_named(one)}
 
 
-def _is_named(one: Kept) -> bool:
+def _is_named(one: PersistentArray) -> bool:
     return one.placement == "counter" and one.name.startswith(("loss_scale", "outer.", "gossip.", "server.", "shares", "ranges"))
 
 
-def name_in(source: Opened, one: Kept) -> str:
+def name_in(source: Opened, one: PersistentArray) -> str:
     """Return the name under which a checkpoint has an array, or another array to begin with; empty if it has neither.
 
     If each replica has its own, the checkpoint has arrays NAME.0, NAME.1 and so on.
@@ -109,8 +109,8 @@ def read(replica: Replica, source: Opened, only_parameters: bool = False) -> Rea
     reader = _Reader(replica, source)
     if only_parameters:
         names = ("params", "replica.params")
-        return Read([reader.array(one) if one.name in names else None for one in replica.kept()], None)
-    return Read([reader.array(one) for one in replica.kept()], reader.flat("owed") if reader.remembers else None)
+        return Read([reader.array(one) if one.name in names else None for one in replica.persistent()], None)
+    return Read([reader.array(one) for one in replica.persistent()], reader.flat("owed") if reader.remembers else None)
 
 
 class _Reader:
@@ -118,10 +118,10 @@ class _Reader:
 
     def __init__(self, replica: Replica, source: Opened):
         self.replica, self.source, self.laid, self.here = replica, source, laid(replica), number(replica)
-        self.remembers = self._writers("memory") > 0 and any(one.name == "memory" for one in replica.kept())
+        self.remembers = self._writers("memory") > 0 and any(one.name == "memory" for one in replica.persistent())
         self._flat: dict[str, Array] = {}
 
-    def array(self, one: Kept) -> Array | None:
+    def array(self, one: PersistentArray) -> Array | None:
         """Return the array with which to fill `one`; None if `one` stays as it is."""
         if one.placement == "replicated" and name_in(self.source, one):
             return self._pieces(one, [self.replica.mesh.dp.chunk(self.laid.size)])
@@ -136,7 +136,7 @@ class _Reader:
             return flat[one.start : one.start + one.array.size]
         return None
 
-    def _pieces(self, one: Kept, wanted: list[slice]) -> Array:
+    def _pieces(self, one: PersistentArray, wanted: list[slice]) -> Array:
         name = name_in(self.source, one)
         if name not in self.source.dtypes and self._writers(name):
             flat = self._mean(name)
@@ -183,7 +183,7 @@ class _Reader:
 
 def restore(replica: Replica, found: Read, counted: list[Any], named: dict[str, Any]) -> None:
     """Fill this rank's state from the data that `read` returned, and from counters. Collective among data-parallel ranks."""
-    dp, kept = replica.mesh.dp, replica.kept()
+    dp, kept = replica.mesh.dp, replica.persistent()
     owners = {one.start for one in kept if one.placement == "owner_share"}
     for one, array in zip(kept, found.arrays, strict=True):
         if array is not None and one.array is not None:
@@ -197,7 +197,7 @@ def restore(replica: Replica, found: Read, counted: list[Any], named: dict[str, 
     replica.strategy.restored(replica.state)
 
 
-def _fill(one: Kept, array: Array, dp: Communicator) -> None:
+def _fill(one: PersistentArray, array: Array, dp: Communicator) -> None:
     assert one.array is not None
     array = to_library(array, namespace(one.array))
     if one.placement == "replicated":
@@ -215,7 +215,7 @@ def _fill(one: Kept, array: Array, dp: Communicator) -> None:
         one.array[...] = array.reshape(one.array.shape)
 
 
-def put_counters(kept: list[Kept], counted: list[Any], named: dict[str, Any]) -> None:
+def put_counters(kept: list[PersistentArray], counted: list[Any], named: dict[str, Any]) -> None:
     """Set the counters from those of a run of the same kind. Reducer i gets counter i, or the last one if there are fewer."""
     reducers = [one for one in kept if one.placement == "counter" and not _is_named(one)]
     for one, value in [*zip(reducers, _stretched(counted, len(reducers)), strict=False)]:

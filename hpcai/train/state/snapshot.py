@@ -19,7 +19,7 @@ from hpcai.checkpoint import local
 from hpcai.comm.gpu import pinned, streams
 from hpcai.comm.protocols import Wire
 from hpcai.core.xp import Array, copy_into
-from hpcai.strategies.strategy import Kept
+from hpcai.strategies.strategy import PersistentArray
 
 WHAT = "the copies for a checkpoint"
 """Named in the error of a GPU that does not end them."""
@@ -98,14 +98,14 @@ class Undo:
     step: int = -1
     _before: list[tuple[Array | None, Any]] = field(default_factory=list)
 
-    def remember(self, step: int, kept: list[Kept]) -> None:
+    def remember(self, step: int, kept: list[PersistentArray]) -> None:
         """Copy the state with which step `step` begins."""
         early = [one for one in kept if one.early]
         last = self._before if len(self._before) == len(early) else [(None, None)] * len(early)
         self._before = [(_copied(one.array, into), one.counter) for one, (into, _) in zip(early, last, strict=True)]
         self.step = step
 
-    def take_back(self, step: int, kept: list[Kept]) -> None:
+    def take_back(self, step: int, kept: list[PersistentArray]) -> None:
         """Restore the state with which step `step` began, if it was copied, so that the step can be repeated."""
         if self.step != step:
             return

@@ -15,7 +15,7 @@ from hpcai.core.xp import Array, namespace
 from hpcai.data.dataset import Dataset
 from hpcai.reduce.combine import owned_chunk
 from hpcai.strategies import named as strategies
-from hpcai.strategies.strategy import Kept
+from hpcai.strategies.strategy import PersistentArray
 from hpcai.train.options.options import Options
 from hpcai.train.replica import Decided, Replica, new_replica
 
@@ -52,11 +52,11 @@ def among(options: Options, ranks: int) -> Options:
 
 def carry_over(old: Replica | None, fresh: Replica, alive: set[int]) -> None:
     """Fill the state of a fresh replica from this rank's former replica, if any, and from other ranks. Collective."""
-    dp, before = fresh.mesh.dp, [] if old is None else old.kept()
+    dp, before = fresh.mesh.dp, [] if old is None else old.persistent()
     by_name = {one.name: one for one in before if one.placement in ("replicated", "shard", "global", "counter")}
     owed, alone = _owed(old, dp.size), {one.name: one for one in before if _is_alone(one)}
     same = old is not None and old.buckets == fresh.buckets
-    for one in fresh.kept():
+    for one in fresh.persistent():
         known = by_name.get(one.name)
         if one.placement == "shard":
             _cut_anew(one, _whole(one, fresh.model.layout.size, before, alive, dp))
@@ -81,7 +81,7 @@ def carry_over(old: Replica | None, fresh: Replica, alive: set[int]) -> None:
         fresh.balance.shares = old.balance.among(sorted(alive), fresh.mesh.dp.size)
 
 
-def _is_alone(one: Kept) -> bool:
+def _is_alone(one: PersistentArray) -> bool:
     """Return whether an array is the state of a replica that differs from the others, not what a reducer remembers."""
     return one.placement == "per_rank" and one.name.startswith("replica.")
 
@@ -92,7 +92,7 @@ def _join_at_the_mean(fresh: Replica, new: bool) -> None:
     """
     dp = fresh.mesh.dp
     others = dp.allreduce(np.array([float(not new)]))[0]
-    for one in filter(_is_alone, fresh.kept()):
+    for one in filter(_is_alone, fresh.persistent()):
         assert one.array is not None
         total = dp.allreduce(one.array * (not new))
         if new:
@@ -102,7 +102,7 @@ def _join_at_the_mean(fresh: Replica, new: bool) -> None:
 def _owed(old: Replica | None, ranks: int) -> Array | None:
     """Return this rank's residual, also as an owner, flat, scaled for `ranks` ranks; None if the rank keeps none."""
     if old is None or not (
-        remembered := [one for one in old.kept() if one.placement in ("per_rank", "owner_share") and not _is_alone(one)]
+        remembered := [one for one in old.persistent() if one.placement in ("per_rank", "owner_share") and not _is_alone(one)]
     ):
         return None
     dp, flat = old.mesh.dp, namespace(old.params).zeros(old.model.layout.size, np.float32)
@@ -118,7 +118,7 @@ def _owed(old: Replica | None, ranks: int) -> Array | None:
     return flat
 
 
-def _whole(one: Kept, size: int, before: list[Kept], alive: set[int], comm: Communicator) -> Array:
+def _whole(one: PersistentArray, size: int, before: list[PersistentArray], alive: set[int], comm: Communicator) -> Array:
     """Return a flat array assembled from the shards of the living ranks and their copies of lost shards, or from the one rank
     that had all of it. Collective.
 
@@ -137,7 +137,7 @@ def _whole(one: Kept, size: int, before: list[Kept], alive: set[int], comm: Comm
     return whole
 
 
-def _cut_anew(one: Kept, whole: Array) -> None:
+def _cut_anew(one: PersistentArray, whole: Array) -> None:
     assert one.array is not None
     for piece in one.pieces:
         one.array[piece.shard] = whole[piece.flat]
@@ -145,7 +145,7 @@ def _cut_anew(one: Kept, whole: Array) -> None:
 
 def equal(fresh: Replica) -> None:
     """Send the state that all ranks have alike from rank 0 to the new ranks. Collective."""
-    dp, kept = fresh.mesh.dp, fresh.kept()
+    dp, kept = fresh.mesh.dp, fresh.persistent()
     for one in kept:
         if one.placement in ("replicated", "global") and one.array is not None:
             dp.broadcast(one.array)

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from hpcai.parallel.zero import Piece
-from hpcai.strategies.parameter_server.ledger import Figures, Ledger, Task, merged
+from hpcai.strategies.parameter_server.ledger import BatchPart, Ledger, PartMetrics, merged
 
 SIZE, STEPS, PARTS = 60, 3, 4
 
@@ -28,7 +28,7 @@ def test_failures_neither_lose_nor_repeat_a_gradient(seed):
         pieces = cut(rng, rng.choice([1, 2, 3]))
         applied = {server: {} for server in pieces}
         for task in ledger.left():
-            figures[task] = Figures(rng.random(), 1.0)
+            figures[task] = PartMetrics(rng.random(), 1.0)
             for server, own in pieces.items():
                 if last or rng.random() < 0.6:
                     for piece in ledger.lacking(task, own):
@@ -40,4 +40,4 @@ def test_failures_neither_lose_nor_repeat_a_gradient(seed):
         ledger = fresh
     assert (counts == 1).all()
     assert not list(ledger.left())
-    assert ledger.done == {Task(5 + i, part): figures[Task(5 + i, part)] for i in range(STEPS) for part in range(PARTS)}
+    assert ledger.done == {BatchPart(5 + i, part): figures[BatchPart(5 + i, part)] for i in range(STEPS) for part in range(PARTS)}

@@ -21,7 +21,7 @@ MLP = ["--hidden", "16", "--quantize", "int8"]
 
 
 def known(replica):
-    return next(one.counter for one in replica.kept() if one.name == "ranges")
+    return next(one.counter for one in replica.persistent() if one.name == "ranges")
 
 
 def steps(chosen, batches):

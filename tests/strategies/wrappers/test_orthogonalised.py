@@ -6,8 +6,8 @@ import pytest
 from hpcai.errors import UsageError
 from hpcai.optim import optimizers, orthogonal
 from hpcai.parallel import matrices
-from hpcai.parallel.matrices import Elements, Matrix
-from hpcai.strategies.strategy import Place
+from hpcai.parallel.matrices import Elements, HiddenMatrix
+from hpcai.strategies.strategy import Segment
 from hpcai.strategies.wrappers.orthogonalised import divided
 from hpcai.train.builders import parts
 from hpcai.train.options import parser
@@ -109,17 +109,17 @@ def test_hidden_matrices_are_those_between_the_first_and_the_last_layer(text):
 
 def test_places_are_divided_between_matrices_and_the_rest():
     """A shard of two runs; the second matrix is the rear half of one that two ranks split."""
-    found = [Matrix("a", (2, 4), slice(16, 24)), Matrix("b", (4, 4), slice(32, 40), first=8)]
+    found = [HiddenMatrix("a", (2, 4), slice(16, 24)), HiddenMatrix("b", (4, 4), slice(32, 40), first=8)]
     places = [
-        Place(*[slice(0, 20)] * 3, slice(0, 20)),
-        Place(slice(100, 120), slice(20, 40), slice(20, 40), slice(20, 40)),
+        Segment(*[slice(0, 20)] * 3, slice(0, 20)),
+        Segment(slice(100, 120), slice(20, 40), slice(20, 40), slice(20, 40)),
     ]
     inside, rest = divided(places, found)
     assert inside == [
-        {Elements(0, 0, 4): Place(*[slice(16, 20)] * 4), Elements(0, 4, 8): Place(slice(100, 104), *[slice(20, 24)] * 3)},
-        {Elements(1, 8, 16): Place(slice(112, 120), *[slice(32, 40)] * 3)},
+        {Elements(0, 0, 4): Segment(*[slice(16, 20)] * 4), Elements(0, 4, 8): Segment(slice(100, 104), *[slice(20, 24)] * 3)},
+        {Elements(1, 8, 16): Segment(slice(112, 120), *[slice(32, 40)] * 3)},
     ]
-    assert rest == [Place(*[slice(0, 16)] * 4), Place(slice(104, 112), *[slice(24, 32)] * 3)]
+    assert rest == [Segment(*[slice(0, 16)] * 4), Segment(slice(104, 112), *[slice(24, 32)] * 3)]
 
 
 def test_a_model_without_hidden_matrices_is_refused_before_anything_is_written(tmp_path):

@@ -7,7 +7,7 @@ import pytest
 
 from hpcai import nn
 from hpcai.errors import CheckpointError, UsageError
-from hpcai.strategies.wrappers.pruned import Plan
+from hpcai.strategies.wrappers.pruned import PruningPlan
 from hpcai.train.api import fit, load
 from tests.train.test_loop import options, train
 
@@ -285,6 +285,6 @@ def test_any_mesh_leaves_the_same_two_of_four(tmp_path, text, ranks, mesh):
 
 
 def test_weights_are_ranked_at_the_end_also_if_it_lies_between_two_rankings():
-    plan = Plan(0.8, begin=3, end=13, every=4)
+    plan = PruningPlan(0.8, begin=3, end=13, every=4)
     assert [step for step in range(20) if plan.due(step)] == [7, 11, 13, 15, 19]
     assert plan.at(11) == plan.at(12) < plan.at(13) == 0.8

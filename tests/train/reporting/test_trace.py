@@ -3,13 +3,13 @@
 import json
 from types import SimpleNamespace
 
-from hpcai.parallel.schedules import Action, Work
+from hpcai.parallel.schedules import Action, TimedAction
 from hpcai.train.reporting import trace
 
 
 def test_a_bar_has_its_start_its_duration_in_microseconds_and_its_rank(tmp_path):
     mesh = SimpleNamespace(dp=SimpleNamespace(size=3), tp=SimpleNamespace(size=2))
-    timelines = [[Work(Action("B", 5, 1), rank + 0.5, rank + 0.75)] for rank in range(12)]
+    timelines = [[TimedAction(Action("B", 5, 1), rank + 0.5, rank + 0.75)] for rank in range(12)]
     trace.write(tmp_path / "trace.json", timelines, SimpleNamespace(mesh=mesh))
     events = json.loads((tmp_path / "trace.json").read_text())["traceEvents"]
     assert [(one["ts"], one["dur"]) for one in events] == [(1e6 * rank + 500_000, 250_000) for rank in range(12)]

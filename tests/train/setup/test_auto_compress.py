@@ -9,7 +9,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.data import sources
 from hpcai.reduce.advice import KINDS, LinkModel, TimeCurve
 from hpcai.reduce.policy import Parts
-from hpcai.strategies.strategy import part
+from hpcai.strategies.strategy import find_state
 from hpcai.strategies.wrappers.compressed import CompressionState
 from hpcai.train.options import parser
 from hpcai.train.replica import new_replica
@@ -106,10 +106,10 @@ def test_layers_can_have_their_own_choice(tmp_path):
         return new_replica(chosen, share(comm, lambda: sources.load("digits", None, None, ())), comm)
 
     mine = threads.run(2, program)[0]
-    assert [reducer.name for reducer in part(mine.state, CompressionState).reducers] == [
+    assert [reducer.name for reducer in find_state(mine.state, CompressionState).reducers] == [
         "none and bf16, error feedback and int8, error feedback and topk:0.5, error feedback"
     ]
-    assert isinstance(part(mine.state, CompressionState).states[0], Parts)
+    assert isinstance(find_state(mine.state, CompressionState).states[0], Parts)
     flags += ["--checkpoint-steps", "10"]
     train(2, options(tmp_path, *flags, "--steps", "30", run="whole"))
     train(2, options(tmp_path, *flags, "--steps", "17", run="cut"))

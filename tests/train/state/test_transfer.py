@@ -6,7 +6,7 @@ import pytest
 from hpcai.comm import threads
 from hpcai.reduce import states
 from hpcai.reduce.combine import total_residual
-from hpcai.strategies.strategy import part
+from hpcai.strategies.strategy import find_state
 from hpcai.strategies.wrappers.compressed import CompressionState
 from hpcai.train.replica import new_replica
 from hpcai.train.setup.data import load
@@ -20,7 +20,7 @@ CODECS = ["int8", "sign", "powersgd:2", "topk:0.1", "int8sum", "bf16"]
 def part_of_the_mean(mine):
     """What this rank owes to it."""
     flat, comm = np.zeros(mine.params.size), mine.mesh.dp
-    for bucket, state in zip(mine.buckets, part(mine.state, CompressionState).states, strict=True):
+    for bucket, state in zip(mine.buckets, find_state(mine.state, CompressionState).states, strict=True):
         for start, kept in states.remembered(state, bucket.start):
             flat[start : start + kept.memory.size] = total_residual(kept, comm) / comm.size
     return flat

@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from hpcai.strategies.strategy import Kept
+from hpcai.strategies.strategy import PersistentArray
 from hpcai.train.state.snapshot import Undo
 
 
@@ -13,9 +13,9 @@ def kept(memory, count):
         count[0] = counter
 
     return [
-        Kept("params", "replicated", np.zeros(2)),
-        Kept("memory", "per_rank", memory, early=True),
-        Kept("reducer.0", "counter", counter=count[0], put=put, early=True),
+        PersistentArray("params", "replicated", np.zeros(2)),
+        PersistentArray("memory", "per_rank", memory, early=True),
+        PersistentArray("reducer.0", "counter", counter=count[0], put=put, early=True),
     ]
 
 
