@@ -55,10 +55,12 @@ def sharded(stage: int, left_out: Sequence[slice] = (), owned: Callable[[Setup, 
         init=lambda setup: _init(setup, stage, left_out, owned or _owned),
         scale=lambda state, step: 1.0,
         filled=(_summed, _scattered, _left_alone, _left_alone)[stage],
-        settle=lambda state, totals: totals._replace(grad_norm=totals.factor * _norm(state, state.buffers.grads, state.counted)),
+        finalize=lambda state, totals: totals._replace(
+            grad_norm=totals.factor * _norm(state, state.buffers.grads, state.counted)
+        ),
         update=update,
-        share=(_nothing, _gathered, _gathered, _forgotten)[stage],
-        kept=lambda state: _kept(state, stage),
+        publish=(_nothing, _gathered, _gathered, _forgotten)[stage],
+        persistent=lambda state: _kept(state, stage),
         restored=(_nothing, _gathered, _gathered, _forgotten)[stage],
         agreed=lambda state: contextlib.nullcontext(),
     )

@@ -177,10 +177,10 @@ def wrapping(inner: Strategy, make: Callable[[State, Setup], State]) -> Strategy
         init=lambda setup: make(inner.init(setup), setup),
         scale=lambda state, step: inner.scale(state.inner, step),
         filled=lambda state, i: inner.filled(state.inner, i),
-        settle=lambda state, totals: inner.finalize(state.inner, totals),
+        finalize=lambda state, totals: inner.finalize(state.inner, totals),
         update=lambda state, totals, step, lr: inner.update(state.inner, totals, step, lr),
-        share=lambda state: inner.publish(state.inner),
-        kept=lambda state: inner.persistent(state.inner),
+        publish=lambda state: inner.publish(state.inner),
+        persistent=lambda state: inner.persistent(state.inner),
         restored=lambda state: inner.restored(state.inner),
         agreed=lambda state: inner.agreed(state.inner),
     )

@@ -59,11 +59,11 @@ def strike(rank, phase, at, how):
 
 
 PLACES = {
-    "backward": (step, "cut"),
+    "backward": (step, "cut_micro_batches"),
     "reducing": (step, "_reduce"),
     "deciding": (step, "_decide"),
     "decided": (step, "update"),
-    "updated": (step, "share"),
+    "updated": (step, "publish_parameters"),
     "exchanging": (local_sgd, "_mean_into"),
     "exchanged": (local_sgd, "_apply"),
     "agreeing": (membership, "_agreed"),

@@ -62,7 +62,7 @@ def child(folder, options, seed, said):
         saver = Saver(mine, comm, place, keep=2)
         while True:
             step += 1
-            for one in mine.kept():
+            for one in mine.persistent():
                 if one.placement in ("replicated", "shard"):
                     one.array[...] = value(step, one.name)
             resume.save(options, mine, Progress(step), saver)

@@ -41,7 +41,7 @@ def gossip(inner: Strategy, topology: Topology, seed: int, global_every: int = 0
     global_every: replicas take the mean of all after so many steps (0: never).
     """
 
-    def share(state: State) -> None:
+    def publish(state: State) -> None:
         replica, params = _apart(state), state.buffers.params
         if replica.done > 0:
             terms = topology.round(replica.across.size, replica.done - 1, seed)
@@ -51,7 +51,7 @@ def gossip(inner: Strategy, topology: Topology, seed: int, global_every: int = 0
                 mix_into(params, replica.across, peers(terms, replica.across.rank))
         inner.publish(state)
 
-    return inner._replace(share=share)
+    return inner._replace(publish=publish)
 
 
 def _apart(state: State) -> DivergedReplicas:
@@ -116,7 +116,7 @@ def choco(inner: Strategy, topology: Topology, codec: Codec, rate: float, global
         comm = _apart(state).across
         return peers(topology.round(comm.size, 0, 0), comm.rank)
 
-    def share(state: Choco) -> None:
+    def publish(state: Choco) -> None:
         replica, params = _apart(state), state.buffers.params
         if replica.done == 0:  # replicas go apart after this step, and know each other's parameters
             for copy in (state.public, *state.known):
@@ -131,14 +131,14 @@ def choco(inner: Strategy, topology: Topology, codec: Codec, rate: float, global
         inner.restored(state.inner)
         state.known = [copy for (copy,) in exchanged([state.public], _apart(state).across, around(state))]
 
-    def kept(state: Choco) -> list[PersistentArray]:
+    def persistent(state: Choco) -> list[PersistentArray]:
         def put(counter: Any) -> None:
             state.coding = counter if type(counter) is type(state.coding) else state.coding
 
         own = PersistentArray("replica.public", "per_rank", state.public, otherwise="params")
         return [*inner.persistent(state.inner), own, PersistentArray("gossip.coding", "counter", counter=state.coding, put=put)]
 
-    return wrapping(inner, init)._replace(share=share, kept=kept, restored=restored)
+    return wrapping(inner, init)._replace(publish=publish, persistent=persistent, restored=restored)
 
 
 def _approach(state: Choco, codec: Codec, rate: float, comm: Communicator, others: Sequence[Peer]) -> None:

@@ -84,7 +84,7 @@ def outer(inner: Strategy, plan: Plan, optimizer: Optimizer, lr: float, reducers
         under_way = [False] * len(plan.fragments)
         return Outer(inner_state, replica, anchor, sent, optimizer.init(anchor), under_way, arena.gaps(setup.model.layout))
 
-    def share(state: Outer) -> None:
+    def publish(state: Outer) -> None:
         done = state.apart.done
         if done == 0:  # replicas go apart after this step
             state.anchor[...] = state.buffers.params
@@ -97,7 +97,9 @@ def outer(inner: Strategy, plan: Plan, optimizer: Optimizer, lr: float, reducers
                 _apply(state, plan, i, optimizer, lr)
         inner.publish(state.inner)
 
-    return wrapping(inner, init)._replace(share=share, kept=lambda state: [*inner.persistent(state.inner), *_kept(state, plan)])
+    return wrapping(inner, init)._replace(
+        publish=publish, persistent=lambda state: [*inner.persistent(state.inner), *_kept(state, plan)]
+    )
 
 
 def _send(state: Outer, plan: Plan, i: int) -> None:

@@ -96,7 +96,7 @@ def push_sum(inner: Strategy) -> Strategy:
     def update(state: PushSum, totals: Totals, step: int, lr: float) -> None:
         inner.update(state.inner, totals, step, lr / state.passing.weight)
 
-    def share(state: PushSum) -> None:
+    def publish(state: PushSum) -> None:
         if state.apart.done <= 0:
             inner.publish(state.inner)
             return
@@ -106,4 +106,4 @@ def push_sum(inner: Strategy) -> Strategy:
         inner.publish(state.inner)
         state.go_on()
 
-    return wrapping(inner, init)._replace(update=update, share=share, agreed=lambda state: contextlib.nullcontext())
+    return wrapping(inner, init)._replace(update=update, publish=publish, agreed=lambda state: contextlib.nullcontext())

@@ -105,7 +105,7 @@ def diverging(inner: Strategy, warmup: int = 0, beside: bool = False, outlives: 
         init=init,
         scale=scale,
         filled=filled,
-        kept=lambda state: _kept(state, inner.persistent(state.inner)),
+        persistent=lambda state: _kept(state, inner.persistent(state.inner)),
         restored=restored,
         agreed=agreed,
     )

@@ -128,7 +128,7 @@ def stale(inner: Strategy, bound: float = math.inf, copied: bool = False, outliv
         assert isinstance(state.side, ParameterWorker)
         state.side.fill(i)
 
-    def settle(state: Stale, totals: Totals) -> Totals:
+    def finalize(state: Stale, totals: Totals) -> Totals:
         return replica.finalize(state.alone, totals)
 
     def update(state: Stale, totals: Totals, step: int, lr: float) -> None:
@@ -141,7 +141,7 @@ def stale(inner: Strategy, bound: float = math.inf, copied: bool = False, outliv
         pulled(state.served)
         yield
 
-    def kept(state: Stale) -> list[PersistentArray]:
+    def persistent(state: Stale) -> list[PersistentArray]:
         ledger = (
             [PersistentArray("server.ledger", "counter", counter=state.ledger.told(), put=state.ledger.take)] if outlives else []
         )
@@ -155,11 +155,11 @@ def stale(inner: Strategy, bound: float = math.inf, copied: bool = False, outliv
     return wrapping(inner, init)._replace(
         scale=scale,
         filled=filled,
-        settle=settle,
+        finalize=finalize,
         update=update,
-        share=lambda state: None,
+        publish=lambda state: None,
         agreed=agreed,
-        kept=kept,
+        persistent=persistent,
         restored=restored,
     )
 

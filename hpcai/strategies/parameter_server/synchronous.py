@@ -65,9 +65,9 @@ def served(servers: int, coding: Coding | None = None, sent_as: np.dtype | None 
     return wrapping(inner, init)._replace(
         scale=scale,
         filled=_pushed,
-        share=pulled,
+        publish=pulled,
         restored=pulled,
-        kept=lambda state: [*inner.persistent(state.inner), *state.pushes.persistent()],
+        persistent=lambda state: [*inner.persistent(state.inner), *state.pushes.persistent()],
     )
 
 

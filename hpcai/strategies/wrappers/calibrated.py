@@ -30,7 +30,7 @@ def calibrated(inner: Strategy, ranges: Ranges) -> Strategy:
     Cost: an all-reduce of two numbers for each matrix in each step.
     """
 
-    def settle(state: Calibrated, totals: Totals) -> Totals:
+    def finalize(state: Calibrated, totals: Totals) -> Totals:
         seen = state.world.allreduce(ranges.seen, "max").copy()
         ranges.seen[...] = 0
         return inner.finalize(state.inner, totals)._replace(ranges=seen)
@@ -43,7 +43,7 @@ def calibrated(inner: Strategy, ranges: Ranges) -> Strategy:
         inner.update(state.inner, totals, step, lr)
         ranges.follow(totals.ranges)
 
-    def kept(state: Calibrated) -> list[PersistentArray]:
+    def persistent(state: Calibrated) -> list[PersistentArray]:
         def put(counter: Any) -> None:
             ranges.known[...] = [counter[name] for name in ranges.names]
 
@@ -51,4 +51,4 @@ def calibrated(inner: Strategy, ranges: Ranges) -> Strategy:
         return [*inner.persistent(state.inner), PersistentArray("ranges", "counter", counter=known, put=put)]
 
     made = wrapping(inner, lambda inner_state, setup: Calibrated(inner_state, setup.mesh.world))
-    return made._replace(settle=settle, update=update, kept=kept)
+    return made._replace(finalize=finalize, update=update, persistent=persistent)

@@ -41,7 +41,7 @@ def with_reducers(inner: Strategy, reducers: Sequence[Reducer], buckets: Sequenc
         made = [reducer.init(grads[cut]) for reducer, cut in zip(reducers, cuts, strict=True)]
         return CompressionState(inner_state, cuts, reducers, made, arena.gaps(setup.model.layout), [CostRecord() for _ in cuts])
 
-    return wrapping(inner, init)._replace(kept=lambda state: [*inner.persistent(state.inner), *_kept(state)])
+    return wrapping(inner, init)._replace(persistent=lambda state: [*inner.persistent(state.inner), *_kept(state)])
 
 
 def reduce_into(state: CompressionState, i: int, x: Array, comm: Communicator, algorithm: str) -> None:
@@ -62,7 +62,7 @@ def compressed(inner: Strategy, reducers: Sequence[Reducer]) -> Strategy:
         base: Sharded = state.inner
         reduce_into(state, i, base.buffers.grads[state.buckets[i]], base.setup.mesh.dp, base.setup.algorithm)
 
-    def settle(state: CompressionState, totals: Totals) -> Totals:
+    def finalize(state: CompressionState, totals: Totals) -> Totals:
         for gap in state.gaps:  # decoding may write to elements that belong to no parameter
             state.buffers.grads[gap] = 0
         return inner.finalize(state.inner, totals)
@@ -70,7 +70,7 @@ def compressed(inner: Strategy, reducers: Sequence[Reducer]) -> Strategy:
     return with_reducers(inner, reducers)._replace(
         scale=lambda state, step: inner.scale(state.inner, step) * state.inner.setup.mesh.dp.size,
         filled=filled,
-        settle=settle,
+        finalize=finalize,
     )
 
 

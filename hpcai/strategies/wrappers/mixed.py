@@ -63,7 +63,7 @@ def mixed(inner: Strategy) -> Strategy:
         ops.cast_into(buffers.grads[bucket], buffers.gradients.flat[bucket])
         inner.filled(state.inner, i)
 
-    def settle(state: Mixed, totals: Totals) -> Totals:
+    def finalize(state: Mixed, totals: Totals) -> Totals:
         totals = inner.finalize(state.inner, totals)
         return totals._replace(grad_norm=totals.grad_norm / state.scale)
 
@@ -84,7 +84,7 @@ def mixed(inner: Strategy) -> Strategy:
     def restored(state: Mixed) -> None:
         published(state, inner.restored)
 
-    def kept(state: Mixed) -> list[PersistentArray]:
+    def persistent(state: Mixed) -> list[PersistentArray]:
         def put(counter: Any) -> None:
             if counter:
                 state.scale, state.good = counter
@@ -97,10 +97,10 @@ def mixed(inner: Strategy) -> Strategy:
     return wrapping(inner, init)._replace(
         scale=lambda state, step: inner.scale(state.inner, step) * state.scale,
         filled=filled,
-        settle=settle,
+        finalize=finalize,
         update=update,
-        share=lambda state: published(state, inner.publish),
-        kept=kept,
+        publish=lambda state: published(state, inner.publish),
+        persistent=persistent,
         restored=restored,
     )
 

@@ -71,7 +71,7 @@ def pruned(inner: Strategy, plan: PruningPlan, whole: Model, left_out: Sequence[
     is collective, unless every rank has all weights. Raises: UsageError if the plan's arrays do not exist.
     """
 
-    def settle(state: Pruned, totals: Totals) -> Totals:
+    def finalize(state: Pruned, totals: Totals) -> Totals:
         _stop_gradients(state)
         return inner.finalize(state.inner, totals)
 
@@ -89,14 +89,14 @@ def pruned(inner: Strategy, plan: PruningPlan, whole: Model, left_out: Sequence[
         for weights, zero in zeros:
             weights[zero] = 0
 
-    def kept(state: Pruned) -> list[PersistentArray]:
+    def persistent(state: Pruned) -> list[PersistentArray]:
         def put(counter: Any) -> None:
             state.begun = plan.held or bool(counter)
 
         return [*inner.persistent(state.inner), PersistentArray("pruned", "counter", counter=int(state.begun), put=put)]
 
     made = wrapping(inner, lambda inner_state, setup: _begun(inner_state, plan, whole, left_out))
-    return made._replace(settle=settle, update=update, kept=kept)
+    return made._replace(finalize=finalize, update=update, persistent=persistent)
 
 
 def _begun(inner_state: State, plan: PruningPlan, whole: Model, left_out: Sequence[slice]) -> Pruned:

@@ -28,7 +28,7 @@ def redundant(inner: Strategy, whole: bool) -> Strategy:
         backup = Backup(base.owned_by, setup.mesh.dp, setup.optimizer, setup.dtype, namespace(setup.initial))
         return Redundant(inner_state, backup, base)
 
-    def settle(state: Redundant, totals: Totals) -> Totals:
+    def finalize(state: Redundant, totals: Totals) -> Totals:
         state.backup.exchange(state.buffers.grads, state.base.owned, whole)
         return inner.finalize(state.inner, totals)
 
@@ -37,7 +37,7 @@ def redundant(inner: Strategy, whole: bool) -> Strategy:
         factor = clip.factor(totals.grad_norm, state.base.setup.clip) * totals.factor
         state.backup.update(state.buffers.params, state.base.optimizer, step, lr, factor)
 
-    def kept(state: Redundant) -> list[PersistentArray]:
+    def persistent(state: Redundant) -> list[PersistentArray]:
         backup = state.backup
         pieces = {"params": [Piece(piece.flat, piece.flat) for piece in backup.owned]}
         copies = [
@@ -50,4 +50,4 @@ def redundant(inner: Strategy, whole: bool) -> Strategy:
         inner.restored(state.inner)
         state.backup.renew(state.buffers.optimizer)
 
-    return wrapping(inner, init)._replace(settle=settle, update=update, kept=kept, restored=restored)
+    return wrapping(inner, init)._replace(finalize=finalize, update=update, persistent=persistent, restored=restored)

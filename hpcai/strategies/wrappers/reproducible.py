@@ -21,7 +21,7 @@ class Reproducible(Wrapped):
 def reproducible(inner: Strategy) -> Strategy:
     """Return `inner` that also keeps the exponent. `filled` is never called: gradients are already summed before `settle`."""
 
-    def kept(state: Reproducible) -> list[PersistentArray]:
+    def persistent(state: Reproducible) -> list[PersistentArray]:
         def put(counter: Any) -> None:
             if counter is None or (type(counter) is int and abs(counter) <= LARGEST_EXPONENT):
                 state.exponent = counter
@@ -31,4 +31,4 @@ def reproducible(inner: Strategy) -> Strategy:
             PersistentArray("exponent", "counter", counter=state.exponent, put=put, early=True),
         ]
 
-    return wrapping(inner, lambda inner_state, setup: Reproducible(inner_state))._replace(kept=kept)
+    return wrapping(inner, lambda inner_state, setup: Reproducible(inner_state))._replace(persistent=persistent)

@@ -32,12 +32,12 @@ def tied(inner: Strategy, parameter: TiedParameter, shards: bool) -> Strategy:
             parameter.comm.allreduce(state.buffers.gradients.flat[parameter.where])
         inner.filled(state.inner, i)
 
-    def settle(state: Tied, totals: Totals) -> Totals:
+    def finalize(state: Tied, totals: Totals) -> Totals:
         if not shards:
             parameter.comm.allreduce(state.buffers.grads[parameter.where])
         return inner.finalize(state.inner, totals)
 
-    def share(state: Tied) -> None:
+    def publish(state: Tied) -> None:
         inner.publish(state.inner)
         if shards:
             buffers = state.buffers
@@ -45,4 +45,4 @@ def tied(inner: Strategy, parameter: TiedParameter, shards: bool) -> Strategy:
             if buffers.computed is not None:
                 ops.cast_into(buffers.computed[parameter.where], buffers.stored[parameter.where])
 
-    return wrapping(inner, init)._replace(filled=filled, settle=settle, share=share)
+    return wrapping(inner, init)._replace(filled=filled, finalize=finalize, publish=publish)
