@@ -12,7 +12,6 @@ from hpcai.core.xp import Array
 from hpcai.data.arrays import require_scale
 from hpcai.errors import DataError
 from hpcai.inference.row_engine import tensor
-from hpcai.serve.errors import Refused
 
 Read = Callable[[Mapping[str, Array]], Array]
 
@@ -37,36 +36,33 @@ def unseen(encoding: Mapping[str, Any], inputs: Mapping[str, Array]) -> dict[str
 
 
 def _of_rows(shape: tuple[int, ...], encoding: Mapping[str, Any], inputs: Mapping[str, Array]) -> Array:
-    """Raises: Refused for anything but finite numbers of this shape, called `input`, that are scaled as those of training."""
+    """Raises: DataError for anything but finite numbers of this shape, called `input`, that are scaled as those of training."""
     if [*inputs] != ["input"]:
-        raise Refused(400, f"wanted is one input, called input; got {', '.join(inputs)[:200] or 'none'}")
+        raise DataError(f"wanted is one input, called input; got {', '.join(inputs)[:200] or 'none'}")
     x = inputs["input"]
     if x.dtype == object or x.ndim != len(shape) + 1 or x.shape[1:] != shape or not len(x):
         wanted, given = (" x ".join(map(str, one)) for one in (("rows", *shape), x.shape))
-        raise Refused(400, f"input wants numbers, {wanted}; got {'texts' if x.dtype == object else 'numbers'}, {given}")
-    try:
-        require_scale("input", _finite("input", x), encoding.get("scale", 1.0), encoding)
-    except DataError as error:
-        raise Refused(400, str(error)) from None
+        raise DataError(f"input wants numbers, {wanted}; got {'texts' if x.dtype == object else 'numbers'}, {given}")
+    require_scale("input", _finite("input", x), encoding.get("scale", 1.0), encoding)
     return x
 
 
 def _of_columns(columns: Sequence[Mapping[str, Any]], imputes: bool, inputs: Mapping[str, Array]) -> Array:
     """Return the rows; a text that training did not know is none of its column's categories. imputes: whether numbers may be NaN.
 
-    Raises: Refused, with the column.
+    Raises: DataError, with the column.
     """
     names = [one["name"] for one in columns]
     if lacking := [name for name in names if name not in inputs]:
-        raise Refused(400, f"the column {lacking[0]!r} is missing")
+        raise DataError(f"the column {lacking[0]!r} is missing")
     if unknown := [name for name in inputs if name not in names]:
-        raise Refused(400, f"there is no column {unknown[0][:80]!r} in the model's data")
+        raise DataError(f"there is no column {unknown[0][:80]!r} in the model's data")
     parts, rows = list[Array](), inputs[names[0]].size
     for column in columns:
         name, x = column["name"], inputs[column["name"]]
         texts = column["kind"] != "number"
         if (x.dtype == object) != texts or x.size != rows or not rows:
-            raise Refused(400, f"column {name!r} wants {'texts' if texts else 'numbers'}, as many as {names[0]!r} has")
+            raise DataError(f"column {name!r} wants {'texts' if texts else 'numbers'}, as many as {names[0]!r} has")
         x = x.reshape(-1, 1)
         parts.append(x == np.array(column["values"], object) if texts else _finite(name, x, imputes))
     return np.concatenate(parts, 1, dtype=np.float64)
@@ -74,5 +70,5 @@ def _of_columns(columns: Sequence[Mapping[str, Any]], imputes: bool, inputs: Map
 
 def _finite(name: str, x: Array, or_nan: bool = False) -> Array:
     if not (np.isfinite(x) | (or_nan & np.isnan(x))).all():
-        raise Refused(400, f"{name} has nan or infinity; wanted are finite numbers")
+        raise DataError(f"{name} has nan or infinity; wanted are finite numbers")
     return x

@@ -20,6 +20,7 @@ from hpcai.core.text import one_line
 from hpcai.core.version import __version__
 from hpcai.core.xp import Array
 from hpcai.data.table.apply import said_of
+from hpcai.errors import DataError
 from hpcai.inference import row_engine as rows_of
 from hpcai.inference.row_engine import Rows, tensor
 from hpcai.serve import completions, middleware, tensors, texts
@@ -243,7 +244,11 @@ def _prompts(model: Language, asked: tensors.Asked) -> tuple[Wanted, dict[str, s
 
 def _rows(model: Rows, asked: tensors.Asked) -> tuple[Array, dict[str, str]]:
     """Return the rows, and the answer's parameters: a warning if there are categories that training had not."""
-    rows, said = model.read(asked.inputs), said_of(model.unseen(asked.inputs))
+    try:
+        rows = model.read(asked.inputs)
+    except DataError as error:
+        raise Refused(400, str(error)) from None
+    said = said_of(model.unseen(asked.inputs))
     return rows, {"warning": "; ".join(said)[:MOST_WARNING]} if said else {}
 
 

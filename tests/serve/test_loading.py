@@ -13,7 +13,6 @@ from tests.serve import trained
 from tests.serve.served import serving
 
 loading = pytest.importorskip("hpcai.serve.loading", exc_type=ImportError)
-Refused = loading.tables.Refused
 
 
 def served(path):
@@ -37,7 +36,7 @@ def test_rows_get_the_labels_that_the_model_gives(tmp_path):
     assert np.allclose(found["probabilities"].sum(1), 1)
     assert (about.name, about.version, about.inputs[0]["shape"]) == ("run", "2", [-1, 8, 8])
     for wrong in ({"x": x}, {"input": x[0]}, {"input": x[:0]}, {"input": x * np.nan}, {"input": x.astype(object)}):
-        with pytest.raises(Refused):
+        with pytest.raises(DataError):
             answer(**wrong)
 
 
@@ -72,7 +71,7 @@ def test_a_table_is_asked_by_its_columns(tmp_path):
         ({"size": colours, "colour": colours}, "wants numbers"),
         ({"size": [np.inf], "colour": colours[:1]}, "infinity"),
     ):
-        with pytest.raises(Refused, match=words):
+        with pytest.raises(DataError, match=words):
             answer(**wrong)
 
 
