@@ -14,7 +14,7 @@ MOST_ROWS = 1024
 
 
 class Rows(NamedTuple):
-    """A model of rows, as HTTP sees it. read(inputs): returns the rows in a request's arrays, or raises DataError. inputs, outputs:
+    """A model of rows, for HTTP. read(inputs): returns the rows in a request's arrays, or raises DataError. inputs, outputs:
     descriptions of the arrays that a request has, and its answer. classes: their names, in the order of probabilities.
     unseen(inputs): returns texts of columns that training had not.
     """

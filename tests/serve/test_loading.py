@@ -7,6 +7,7 @@ import pytest
 
 import hpcai
 from hpcai.comm import threads
+from hpcai.errors import DataError
 from hpcai.parallel import mesh as meshes
 from tests.command import needs_mpirun
 from tests.serve import trained
