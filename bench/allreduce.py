@@ -188,9 +188,9 @@ def candidate(comm: Communicator, name: str, x: Array, op: str, torch: Any) -> C
     if name == "ring":
         return lambda: comm.allreduce(x, op, algorithm="ring")
     if name == "mpi":
-        MPI, world = comm.wire.MPI, comm.wire.comm  # type: ignore[attr-defined]
+        MPI, world = comm.transport.MPI, comm.transport.comm  # type: ignore[attr-defined]
         if accumulation_dtype(x.dtype) != x.dtype or op == "mean":
-            return lambda: comm.wire.library_allreduce(x, op)  # type: ignore[attr-defined]
+            return lambda: comm.transport.library_allreduce(x, op)  # type: ignore[attr-defined]
         verb = {"sum": MPI.SUM, "max": MPI.MAX, "min": MPI.MIN}[op]
         return lambda: world.Allreduce(MPI.IN_PLACE, x, verb)
     tensor = torch.from_numpy(x)
@@ -268,7 +268,7 @@ def plot(results: list[dict[str, Any]], arguments: Any, comm: Communicator) -> N
     styles |= {"mpi": "^--", "gloo": "x--", "roofline": ":"}
     for name in dict.fromkeys(r["candidate"] for r in results):
         own = [r for r in results if r["candidate"] == name]
-        label = comm.wire.describe() if name == "mpi" else LABELS[name]
+        label = comm.transport.describe() if name == "mpi" else LABELS[name]
         color = "0.4" if name == "roofline" else None
         axes.loglog([r["size"] for r in own], [r["algbw_GBs"] for r in own], styles[name], markersize=3, label=label, color=color)
     axes.set(xlabel="bytes", ylabel="algorithm bandwidth, GB/s", title=f"all-reduce, {comm.size} ranks, {arguments.dtype}")

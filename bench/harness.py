@@ -106,7 +106,7 @@ def processor() -> str:
 def machine(comm: Communicator) -> str:
     """Processor, cores and versions, in one line."""
     torch = f", torch {sys.modules['torch'].__version__}" if "torch" in sys.modules else ""
-    return f"{processor()}, {comm.wire.describe()}{torch}"
+    return f"{processor()}, {comm.transport.describe()}{torch}"
 
 
 def size_of(text: str) -> int:

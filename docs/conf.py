@@ -22,8 +22,8 @@ nitpicky = True
 nitpick_ignore_regex = [
     ("py:.*", r"(?!hpcai\.).*"),
     ("py:.*", r"hpcai\..*\.[A-Z]"),
-    ("py:.*", r"hpcai\.(arena|comm\.(wire|collectives|select)|nn\.split|ops|parallel|train\.options)\..*"),
-    ("py:class", r"hpcai\.comm\.(background\.Deferred|wires\.staging\.Limits)"),
+    ("py:.*", r"hpcai\.(arena|comm\.(transport|collectives|select)|nn\.split|ops|parallel|train\.options)\..*"),
+    ("py:class", r"hpcai\.comm\.(background\.Deferred|transports\.staging\.Limits)"),
     ("py:class", r"hpcai\.(data\.tokens\.Tokens|checkpoint\.(storage\.Readable|format\.Opened))"),
     ("py:class", r"hpcai\.registry\.(history\.Entry|reproducing\.Reproduced)"),
 ]

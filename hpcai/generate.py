@@ -7,14 +7,14 @@ import sys
 from collections.abc import Sequence
 
 from hpcai.comm import job
-from hpcai.comm.command import ending
+from hpcai.comm.command import run_command
 from hpcai.core.arguments import Parser, argument, number, whole
 from hpcai.inference.complete import complete
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Write the text to standard output as it comes, and return the exit code."""
-    return ending("hpcai.generate", lambda: _write(arguments))
+    return run_command("hpcai.generate", lambda: _write(arguments))
 
 
 def _write(arguments: Sequence[str] | None) -> None:

@@ -14,7 +14,7 @@ import pytest
 import hpcai
 from hpcai import errors
 from hpcai.comm import threads
-from hpcai.comm.transport.threads import ThreadWire
+from hpcai.comm.transport.threads import ThreadTransport
 from hpcai.core import environment
 from hpcai.reduce.counting import Counting, sent_bytes
 from hpcai.reduce.named import CHOICES, by_name
@@ -250,11 +250,11 @@ def test_collectives_send_what_their_page_says(size, nbytes, monkeypatch, clean_
     monkeypatch.setenv("HPCAI_NODE", "0")
     sent = {}
 
-    def send(wire, x, to, lane=0, plain=ThreadWire.send):
-        sent.setdefault(wire.rank, []).append(x.nbytes)
-        return plain(wire, x, to, lane)
+    def send(transport, x, to, lane=0, plain=ThreadTransport.send):
+        sent.setdefault(transport.rank, []).append(x.nbytes)
+        return plain(transport, x, to, lane)
 
-    monkeypatch.setattr(ThreadWire, "send", send)
+    monkeypatch.setattr(ThreadTransport, "send", send)
     for one in costs.COLLECTIVES:
         sent.clear()
         kind, arguments = re.fullmatch(r"`(\w+)\(x(?:, algorithm=\"(\w+)\")?\)`", one.call).groups()

@@ -10,7 +10,7 @@ SAME = {"1": "step 9: a", "2": "step 9: a"}
 
 def test_ranks_testify_to_the_same_parameters(tmp_path, monkeypatch):
     monkeypatch.setattr(witness.loop, "finish", witness.loop.finish)
-    monkeypatch.setattr(witness.MpiWire, "grow", witness.MpiWire.grow)
+    monkeypatch.setattr(witness.MpiTransport, "grow", witness.MpiTransport.grow)
     witness.watch()
     train(2, options(tmp_path, "--hidden", "8", "--steps", "3"))
     assert len(list((tmp_path / "run").glob("ended-*"))) == 2

@@ -7,7 +7,7 @@ import os
 import sys
 from pathlib import Path
 
-from hpcai.comm.transport.mpi.transport import MpiWire
+from hpcai.comm.transport.mpi.transport import MpiTransport
 from hpcai.train import loop
 from hpcai.train.__main__ import main
 from hpcai.train.elastic import join
@@ -40,16 +40,16 @@ def watch():
         ledger.keep(Path(folder))
     if folder := os.environ.get("MARKS"):
         marks.leave(Path(folder))
-    finish, grow = loop.finish, MpiWire.grow
+    finish, grow = loop.finish, MpiTransport.grow
 
     def finished(run):
         testify(run)
         return finish(run)
 
-    def grown(wire, count, command):
-        return grow(wire, count, [command[0], "-m", "tests.witness", *command[2:]])
+    def grown(transport, count, command):
+        return grow(transport, count, [command[0], "-m", "tests.witness", *command[2:]])
 
-    loop.finish, MpiWire.grow = finished, grown
+    loop.finish, MpiTransport.grow = finished, grown
 
 
 if __name__ == "__main__":

@@ -1,1 +1,1 @@
-"""Bytes between ranks: a communicator on a wire, collectives as schedule + fold + wire."""
+"""Bytes between ranks: a communicator on a transport, collectives as schedule + fold + transport."""

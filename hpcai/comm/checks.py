@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.comm.protocols import Wire
+from hpcai.comm.protocols import Transport
 from hpcai.core.environment import ALGORITHMS
 from hpcai.core.text import counted
 from hpcai.core.xp import CODES, Array, bfloat16, namespace
@@ -176,19 +176,21 @@ def integer_mean_into(x: Array, size: int, sum_up: Callable[[Array], None]) -> N
     x += (x < 0) & (rest % size > 0)
 
 
-def choice_problem(kind: str, root: Any, algorithm: Any, wire: Wire, in_memory: bool, on_gpu: bool = False) -> Exception | None:
+def choice_problem(
+    kind: str, root: Any, algorithm: Any, transport: Transport, in_memory: bool, on_gpu: bool = False
+) -> Exception | None:
     """The error of a collective whose root or algorithm is invalid, else None. in_memory: whether the ranks share memory."""
-    if not whole(root) or not 0 <= root < wire.size:
-        return ValueError(f"{kind}: root {root!r} is not one of {counted(wire.size, 'rank')}, 0 to {wire.size - 1}")
+    if not whole(root) or not 0 <= root < transport.size:
+        return ValueError(f"{kind}: root {root!r} is not one of {counted(transport.size, 'rank')}, 0 to {transport.size - 1}")
     known = [name for name in ALGORITHMS if kind == "allreduce" or name in ("auto", "node", "ring")]
     if not isinstance(algorithm, str) or algorithm not in known:
         return ValueError(f"{kind}: unknown algorithm {algorithm!r}; there are {', '.join(known)}")
     if algorithm == "nccl" and not on_gpu:
         return ValueError('algorithm="nccl" is for arrays on GPUs; use "auto"')
-    if algorithm == "node" and not in_memory and wire.size > 1:
+    if algorithm == "node" and not in_memory and transport.size > 1:
         return ValueError('algorithm="node" needs ranks that share memory, and the native kernels; use "auto" or "ring"')
-    if algorithm == "mpi" and not hasattr(wire, "library_allreduce"):
-        return ValueError(f'algorithm="mpi" needs MPI; this communicator runs on {type(wire).__name__}')
+    if algorithm == "mpi" and not hasattr(transport, "library_allreduce"):
+        return ValueError(f'algorithm="mpi" needs MPI; this communicator runs on {type(transport).__name__}')
     return None
 
 

@@ -43,13 +43,13 @@ def command(
         except (HpcaiError, OSError) as error:
             print(f"{program}: error: {one_line(error)}", file=sys.stderr, flush=True)
             return job.exit_code(error)
-        return ending(program, lambda: work(comm, given))
+        return run_command(program, lambda: work(comm, given))
 
 
 # The end of a command, the same on all ranks: rank 0 prints one line, and every rank returns the same exit code.
 
 
-def ending(program: str, work: Callable[[], object]) -> int:
+def run_command(program: str, work: Callable[[], object]) -> int:
     """Call `work`, print on rank 0 why it ended early, if it did, behind the program's name, and return the exit code."""
     try:
         work()

@@ -23,13 +23,13 @@ from hpcai.comm.algorithms.table import ALGORITHMS
 from hpcai.comm.background import Deferred, Request, of_this_thread
 from hpcai.comm.gpu import device
 from hpcai.comm.guard import CallGuard, exclusive, nested_error
-from hpcai.comm.protocols import Pending, Wire
+from hpcai.comm.protocols import Pending, Transport
 from hpcai.comm.transport.mpi import ulfm
 from hpcai.comm.transport.shared_memory import node, staging
-from hpcai.comm.transport.threads import ThreadWire
+from hpcai.comm.transport.threads import ThreadTransport
 from hpcai.comm.watchdog import stacks, stall
 from hpcai.core.xp import CODES, Array, namespace
-from hpcai.errors import RankFailed, RankMismatch, StallError
+from hpcai.errors import HpcaiError, RankFailed, RankMismatch, StallError
 
 T = TypeVar("T")
 
@@ -61,24 +61,24 @@ class Communicator:
     [[3.0, 3.0, 3.0], [3.0, 3.0, 3.0]]
     """
 
-    def __init__(self, wire: Wire, parent: Communicator | None = None, number: int | None = None):
+    def __init__(self, transport: Transport, parent: Communicator | None = None, number: int | None = None):
         """number: by which the ranks know this one among those of `parent`; default: the number of the parent's splits."""
-        self.wire = wire
-        self.rank, self.size = wire.rank, wire.size
+        self.transport = transport
+        self.rank, self.size = transport.rank, transport.size
         self._calls = self._splits = 0
         self._memory: node.Node | None = None
         self.path: tuple[int, ...] = ()
         if parent is not None:
-            self.path = (*parent.path, parent._splits if number is None else number, wire.ranks[0])
+            self.path = (*parent.path, parent._splits if number is None else number, transport.ranks[0])
         self.family: weakref.WeakSet[Communicator] = weakref.WeakSet() if parent is None else parent.family
         self.family.add(self)
-        self._memory = node.attach(wire)
-        owner = None if parent is None else parent.door.owner
-        self.door: CallGuard = CallGuard(
-            self._memory.native if self._memory is not None else None, owner, isinstance(wire, ThreadWire)
+        self._memory = node.attach(transport)
+        owner = None if parent is None else parent.guard.owner
+        self.guard: CallGuard = CallGuard(
+            self._memory.native if self._memory is not None else None, owner, isinstance(transport, ThreadTransport)
         )
         self._messages: list[message.Message] = []
-        self._divisors = {"sum": 1, "mean": wire.size, "max": 1, "min": 1}
+        self._divisors = {"sum": 1, "mean": transport.size, "max": 1, "min": 1}
         self._node: Communicator | None = None
         self._levels: hierarchical.Levels | None = None
         self._asked_levels = False
@@ -89,7 +89,10 @@ class Communicator:
         self._fast_path = _not_here if self._memory is None else self._memory.native.try_fast_path
 
     def __repr__(self) -> str:
-        return f"Communicator(rank={self.rank}, size={self.size}, wire={type(self.wire).__name__})"
+        return f"Communicator(rank={self.rank}, size={self.size}, transport={type(self.transport).__name__})"
+
+    wire = property(lambda self: self.transport, doc="An earlier name of `transport`.")
+    door = property(lambda self: self.guard, doc="An earlier name of `guard`.")
 
     # Groups and memory.
 
@@ -105,7 +108,7 @@ class Communicator:
     @exclusive
     def _split_by_node(self) -> Communicator:
         self._agree("split_by_node")
-        self._node = self._split(self.wire.node_color(), self.rank)
+        self._node = self._split(self.transport.node_color(), self.rank)
         assert self._node is not None
         return self._node
 
@@ -124,8 +127,8 @@ class Communicator:
 
     def _split(self, color: int | None, key: int) -> Communicator | None:
         self._splits += 1
-        wire = self.wire.split(color, key)
-        return None if wire is None else Communicator(wire, self)
+        transport = self.transport.split(color, key)
+        return None if transport is None else Communicator(transport, self)
 
     def group(self, ranks: Sequence[int], tag: int = 0) -> Communicator:
         """Make a communicator of some ranks. Only these call it, where `split` is called by all.
@@ -137,8 +140,8 @@ class Communicator:
         """
         if problem := checks.group_problem(ranks, tag, self.rank, self.size):
             raise problem
-        self.door.check("group")
-        return Communicator(self.wire.among([int(rank) for rank in ranks], int(tag)), self, -1 - int(tag))
+        self.guard.check("group")
+        return Communicator(self.transport.among([int(rank) for rank in ranks], int(tag)), self, -1 - int(tag))
 
     @exclusive
     def symmetric_empty(self, shape: int | Sequence[int], dtype: Any = np.float32, xp: Any = np) -> Array:
@@ -257,14 +260,14 @@ class Communicator:
     @property
     def waiting_since(self) -> float:
         """When this rank began to wait for others in a call here, by time.monotonic(), in seconds; 0 while it does not wait."""
-        return max(self.wire.waiting_since, self._memory.native.waiting_since if self._memory is not None else 0.0)
+        return max(self.transport.waiting_since, self._memory.native.waiting_since if self._memory is not None else 0.0)
 
     @property
     def waited_s(self) -> float:
         """Seconds that this rank has waited for others to come to collectives here, in all. The first microseconds of a wait do
         not count, nor does the transfer of data by messages. The slowest rank waits least.
         """
-        return self.wire.waited_s + (self._memory.native.waited_s if self._memory is not None else 0.0)
+        return self.transport.waited_s + (self._memory.native.waited_s if self._memory is not None else 0.0)
 
     def missing(self) -> list[int] | None:
         """The ranks for which this rank waits; None without shared memory, where they must be asked (see watchdog/watch.py).
@@ -288,7 +291,7 @@ class Communicator:
 
     def limit_waits(self, seconds: float) -> None:
         """Set the limit of `set_timeout` for this communicator alone."""
-        self.wire.timeout_s = seconds
+        self.transport.timeout_s = seconds
         if self._memory is not None:
             self._memory.native.timeout_s = seconds
 
@@ -326,7 +329,7 @@ class Communicator:
         Returns: a request, whose `wait()` gives `x`.
         Raises: by `wait`, as `allreduce`.
         """
-        carrier = of_this_thread() if self.wire.serves_threads() else Deferred()
+        carrier = of_this_thread() if self.transport.serves_threads() else Deferred()
         return Request(carrier, partial(self.allreduce, algorithm=algorithm), x, op)
 
     def reduce_scatter(self, x: Array, op: str = "sum", *, algorithm: str = "auto") -> Array:
@@ -459,7 +462,7 @@ class Communicator:
 
     def _under_way(self, begin: Callable[..., message.Message], x: Array, peer: int, lane: int) -> message.Message:
         """Begin a message, and keep it until it has ended, since its array may have no other owner."""
-        self.door.check(begin.__name__)
+        self.guard.check(begin.__name__)
         self._messages = [one for one in self._messages if not one.advance()]
         made = begin(self, x, peer, lane)
         self._messages.append(made)
@@ -482,7 +485,7 @@ class Communicator:
         """
         raw, problem = checks.pickled(value, self.size)
         self._agree("allgather_object", problem=problem)
-        return [checks.unpickled(one, self.wire.ranks[rank]) for rank, one in enumerate(self.wire.exchange(raw))]
+        return [checks.unpickled(one, self.transport.ranks[rank]) for rank, one in enumerate(self.transport.exchange(raw))]
 
     exchange = allgather_object
     """An earlier name of `allgather_object`."""
@@ -498,7 +501,7 @@ class Communicator:
         raised: Exception | None = None
         if self.rank == 0:
             try:
-                with self.door.closed_for("on_root") if self.size > 1 else contextlib.nullcontext():
+                with self.guard.closed_for("on_root") if self.size > 1 else contextlib.nullcontext():
                     outcome = (work(), None)
             except Exception as error:
                 raised, outcome = error, (None, checks.carried(error))
@@ -506,6 +509,27 @@ class Communicator:
         if raised is not None or failure is not None:
             raise raised or failure
         return result
+
+    def on_all(self, work: Callable[[], T]) -> T:
+        """Run `work` on every rank, and raise on all ranks if it fails on any. Collective.
+
+        Args:   work: a function without arguments. If it calls collectives, it must fail on all of their ranks or on none.
+        Returns: this rank's result of `work`.
+        Raises: the HpcaiError or OSError of `work`; ranks on which `work` succeeded raise the error of the lowest failed rank.
+
+        >>> from hpcai.comm import threads
+        >>> threads.run(2, lambda comm: comm.on_all(lambda: comm.rank))
+        [0, 1]
+        """
+        results, failure = list[T](), None
+        try:
+            results.append(work())
+        except (HpcaiError, OSError) as error:
+            failure = error
+        for other in self.allgather_object(failure):
+            if other is not None:
+                raise failure or other
+        return results[0]
 
     @exclusive
     def leave(self) -> None:
@@ -520,7 +544,7 @@ class Communicator:
             return False
         self.limit_waits(stall.timeout_s())
         with contextlib.suppress(StallError, RankFailed):
-            return self.wire.agree(MEETING)
+            return self.transport.agree(MEETING)
         return False
 
     # Checks, and the way to an algorithm.
@@ -532,7 +556,7 @@ class Communicator:
                 status = self._fast_path(kind, x, op, root)
             except BaseException as error:  # of a signal handler, within the call or right after it
                 if self._memory is not None and self._memory.native.interrupted:
-                    self.door.failed(error)
+                    self.guard.failed(error)
                 raise
             if status == node.DONE:
                 return
@@ -543,14 +567,16 @@ class Communicator:
     def _checked_collective(self, kind: str, x: Array, op: str, root: int, algorithm: str) -> None:
         """Check the call here and against the other ranks', then run it."""
         if self.size > 1:
-            self.door.enter(kind)
+            self.guard.enter(kind)
         try:
             problem = checks.array_problem(kind, x, op) or checks.rows_problem(kind, x, self.size)
             xp = namespace(x)
-            problem = problem or checks.choice_problem(kind, root, algorithm, self.wire, self._memory is not None, xp is not np)
+            problem = problem or checks.choice_problem(
+                kind, root, algorithm, self.transport, self._memory is not None, xp is not np
+            )
             if problem is None and op == "mean" and x.dtype.kind == "i" and xp is np and self.size > 1:
                 self._agree(kind, x, op, root, None, algorithm)
-                with self.door.nested():
+                with self.guard.nested():
                     if self.allreduce(np.array([checks.may_overflow(x, self.size)], np.int32), "max")[0]:
                         checks.integer_mean_into(x, self.size, lambda part: self._collective(kind, part, "sum", root, algorithm))
                         return
@@ -564,16 +590,16 @@ class Communicator:
             if self._memory is not None and algorithm in ("auto", "node"):
                 self._in_memory(kind, x, moved, op, root, algorithm)
             elif self.size > 1 and flat.size:
-                self._over_wire(kind, moved, op, root, algorithm)
+                self._over_transport(kind, moved, op, root, algorithm)
             if moved is not flat:
                 flat[...] = moved
         except BaseException as error:
             if self.size > 1:
-                self.door.failed(error)
+                self.guard.failed(error)
             raise
         finally:
             if self.size > 1:
-                self.door.leave()
+                self.guard.leave()
 
     def _meet(self, kind: str) -> None:
         """Return when the hosts of all ranks have come, within a call of this kind that they have compared."""
@@ -593,33 +619,33 @@ class Communicator:
             self._divisors.get(op, 1),
             root,
             flat,
-            checks.key(self.rank, kind, x, op, root, algorithm, None, self.door.thread),
+            checks.key(self.rank, kind, x, op, root, algorithm, None, self.guard.thread),
         )
         if status != node.DONE:
             self._refuse(status, kind, x, op, root, algorithm, None)
             self._in_memory(kind, x, flat, op, root, algorithm)
 
-    def _over_wire(self, kind: str, flat: Array, op: str, root: int, algorithm: str) -> None:
+    def _over_transport(self, kind: str, flat: Array, op: str, root: int, algorithm: str) -> None:
         if kind == "allreduce":
-            self._allreduce_over_wire(flat, op, algorithm)
+            self._allreduce_over_transport(flat, op, algorithm)
         elif kind == "reduce_scatter":
-            ring.reduce_scatter(flat, self.wire, op)
+            ring.reduce_scatter(flat, self.transport, op)
         elif kind == "allgather":
-            ring.allgather(flat, self.wire)
+            ring.allgather(flat, self.transport)
         elif kind == "alltoall":
-            pairwise.alltoall(flat, self.wire)
+            pairwise.alltoall(flat, self.transport)
         else:
-            ring.broadcast(flat.view(np.uint8), self.wire, root)
+            ring.broadcast(flat.view(np.uint8), self.transport, root)
 
-    def _allreduce_over_wire(self, flat: Array, op: str, algorithm: str) -> None:
+    def _allreduce_over_transport(self, flat: Array, op: str, algorithm: str) -> None:
         if algorithm == "auto":
             algorithm = cost_model.choose(flat.nbytes, self.selection().shape, self.selection().constants)
-        ALGORITHMS["ring" if algorithm == "node" else algorithm].run(flat, self.wire, self._two_levels, op)
+        ALGORITHMS["ring" if algorithm == "node" else algorithm].run(flat, self.transport, self._two_levels, op)
 
     def selection(self) -> cost_model.Choice:
-        """The shape and constants by which "auto" chooses an algorithm over the wire. The first call is collective."""
+        """The shape and constants by which "auto" chooses an algorithm over the transport. The first call is collective."""
         if self._choice is None:
-            self._choice = cost_model.agree(self.wire)
+            self._choice = cost_model.agree(self.transport)
         return self._choice
 
     @property
@@ -630,7 +656,7 @@ class Communicator:
     def _two_levels(self) -> hierarchical.Levels | None:
         """The levels of nodes and rails, or None where there are not two. The first call is collective."""
         if not self._asked_levels:
-            with self.door.nested():
+            with self.guard.nested():
                 self._levels, self._asked_levels = hierarchical.levels(self), True
         return self._levels
 
@@ -646,17 +672,17 @@ class Communicator:
         """Compare this call with the other ranks'; all raise if they differ or if one of them has a `problem`."""
         self._calls += 1
         if self.size > 1:
-            key = checks.key(self.rank, kind, x, op, choice, algorithm, problem, self.door.thread)
+            key = checks.key(self.rank, kind, x, op, choice, algorithm, problem, self.guard.thread)
             if self._memory is not None:
                 status = self._memory.native.agree(key)
             else:
-                status = node.DONE if self.wire.agree(key) else node.MISMATCH
+                status = node.DONE if self.transport.agree(key) else node.MISMATCH
             if status != node.DONE:
                 self._refuse(status, kind, x, op, choice, algorithm, problem)
                 if problem is None and namespace(x) is np:
                     self._agree(kind, x, op, choice, problem, algorithm)
         if problem is not None:
-            self.door.agreed(problem)
+            self.guard.agreed(problem)
             raise problem
 
     def _refuse(
@@ -674,15 +700,15 @@ class Communicator:
             try:
                 self._memory.raise_failure(status, kind)
             except BaseException as error:  # here also of a call that took the fast path
-                self.door.failed(error)
+                self.guard.failed(error)
                 raise
         mine = (
             f"{kind}, which failed there: {problem}" if problem else checks.describe(kind, x, op, choice, self.calls, algorithm)
         )
-        if self.door.thread:
+        if self.guard.thread:
             mine += f" on thread {threading.current_thread().name!r}"
-        key = checks.key(0, kind, x, op, choice, algorithm, problem, self.door.thread)
-        told = self.wire.exchange((mine, key, checks.without_place(key)))
+        key = checks.key(0, kind, x, op, choice, algorithm, problem, self.guard.thread)
+        told = self.transport.exchange((mine, key, checks.without_place(key)))
         self._mixed = len({one[1] for one in told}) > len({one[2] for one in told}) == 1
         if not self._mixed:
             self._disagree([one[0] for one in told], problem)
@@ -692,7 +718,11 @@ class Communicator:
             if ulfm.enabled() and len(set(calls)) == 1:
                 raise RankFailed("all ranks make the same call, but their comparison came out wrong: a rank failed in it")
             sides = {
-                text: [self.wire.ranks[r] for r, other in enumerate(calls) if other == text] for text in dict.fromkeys(calls)
+                text: [self.transport.ranks[r] for r, other in enumerate(calls) if other == text] for text in dict.fromkeys(calls)
             }
             shown = "; ".join(f"{checks.some(ranks)}: {text}" for text, ranks in sides.items())
             raise RankMismatch(f"ranks disagree in a collective. {shown}. All ranks must make the same calls in the same order.")
+
+
+alike = Communicator.on_all
+"""An earlier name: `alike(comm, work)` is `comm.on_all(work)`."""

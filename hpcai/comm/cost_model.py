@@ -18,7 +18,7 @@ import numpy as np
 
 from hpcai.comm import tuning_cache
 from hpcai.comm.algorithms.table import ALGORITHMS, Shape
-from hpcai.comm.protocols import Wire
+from hpcai.comm.protocols import Transport
 from hpcai.comm.transport.mpi import ulfm
 from hpcai.core.xp import Array
 
@@ -102,12 +102,12 @@ class Choice(NamedTuple):
     source: str
 
 
-def agree(wire: Wire) -> Choice:
-    """The choice of all ranks of `wire`: rank 0 reads the cache. Collective."""
-    on_node = Counter(wire.exchange(wire.node_color()))
+def agree(transport: Transport) -> Choice:
+    """The choice of all ranks of `transport`: rank 0 reads the cache. Collective."""
+    on_node = Counter(transport.exchange(transport.node_color()))
     sizes = set(on_node.values())
-    shape = Shape(len(on_node), sizes.pop() if len(sizes) == 1 else 0, wire.size)
-    constants, source = wire.exchange(load(wire.describe(), shape) if wire.rank == 0 else None)[0]
+    shape = Shape(len(on_node), sizes.pop() if len(sizes) == 1 else 0, transport.size)
+    constants, source = transport.exchange(load(transport.describe(), shape) if transport.rank == 0 else None)[0]
     if ulfm.enabled():  # the library's sums are not to be trusted when a rank fails in them
         constants = constants._replace(library_call_s=0.0, library_byte_s=0.0)
     return Choice(shape, constants, source)

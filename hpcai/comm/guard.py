@@ -243,14 +243,14 @@ def exclusive(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[
     def called(self: Any, /, *arguments: P.args, **named: P.kwargs) -> T:
         if self.size == 1:
             return method(self, *arguments, **named)
-        self.door.enter(what)
+        self.guard.enter(what)
         try:
             return method(self, *arguments, **named)
         except BaseException as error:
-            self.door.failed(error)
+            self.guard.failed(error)
             raise
         finally:
-            self.door.leave()
+            self.guard.leave()
 
     return called
 

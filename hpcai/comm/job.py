@@ -17,7 +17,8 @@ from hpcai.comm import deadlines, guard
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch import host
 from hpcai.comm.launch.launcher import launch
-from hpcai.comm.transport.mpi import library, transport, ulfm
+from hpcai.comm.transport.mpi import library, ulfm
+from hpcai.comm.transport.mpi.transport import MpiTransport
 from hpcai.comm.watchdog import stall
 from hpcai.core import environment
 from hpcai.core.output import flush, unfailing
@@ -76,7 +77,7 @@ def _start() -> Communicator:
     with _deadline_of_start():
         MPI = library.load()
         _refuse_singletons(MPI)
-        world = Communicator(transport.MpiWire(MPI.COMM_WORLD.Dup()))
+        world = Communicator(MpiTransport(MPI.COMM_WORLD.Dup()))
         stall.watch_over(world)
     _install_hooks(world)
     blas.share_threads(host.core_share())  # so that ranks on a node do not crowd each other out
@@ -99,20 +100,20 @@ def _check_environment() -> None:
         raise
 
 
-def merged() -> transport.MpiWire:
-    """In a process that `MpiWire.grow` started: the wire of the earlier ranks and, behind them, the new ones."""
+def merged() -> MpiTransport:
+    """In a process that `MpiTransport.grow` started: the transport of the earlier ranks and, behind them, the new ones."""
     try:
         with deadlines.deadline(2 * JOINING_S, code=0):  # nobody waits any more: no failure of the job
             MPI = library.load()
     except LaunchError:  # the others failed meanwhile, or go on without
         deadlines.quit()
     with deadlines.limited("joining the others", RanksLost.exit_code, JOINING_S):
-        return transport.MpiWire(MPI.Comm.Get_parent().Merge(high=True))
+        return MpiTransport(MPI.Comm.Get_parent().Merge(high=True))
 
 
-def join(wire: transport.MpiWire) -> Communicator:
-    """Make a communicator of this wire the one of all ranks, with what `init` does besides; returns it."""
-    world = Communicator(wire)
+def join(transport: MpiTransport) -> Communicator:
+    """Make a communicator of this transport the one of all ranks, with what `init` does besides; returns it."""
+    world = Communicator(transport)
     adopt(world)
     _install_hooks(world)
     return world
@@ -147,8 +148,8 @@ def part(world: Communicator, came_later: bool) -> Communicator | None:
         try:
             ours = world.split(int(came_later))
         except RankFailed:
-            world.wire.revoke()  # who is through would wait in the vote for those who are not
-        if not world.wire.all_agree(ours is not None) or ours is None:
+            world.transport.revoke()  # who is through would wait in the vote for those who are not
+        if not world.transport.all_agree(ours is not None) or ours is None:
             raise RankFailed("another rank failed while the ranks that came later were separated")
     _job.parted = came_later and ours.size < world.size
     if _job.parted:
@@ -172,7 +173,7 @@ def end(code: int) -> int:
             deadlines.quit(code)
         flush()
         with deadlines.limited("the vote to end", code):
-            _job.world.wire.all_agree(True)
+            _job.world.transport.all_agree(True)
         deadlines.quit(code)
     return code
 
@@ -218,7 +219,7 @@ def _install_hooks(world: Communicator) -> None:
         time.sleep(0.2)  # MPICH's launcher drops what it has not read yet
         ending.set()
         deadlines.last_resort()
-        if outlives() and ulfm.is_last(init().wire):
+        if outlives() and ulfm.is_last(init().transport):
             deadlines.quit(code)  # mpirun would end with 0 after MPI_Abort of a job whose other ranks have failed
         _whole().Abort(code)
 
@@ -234,7 +235,7 @@ def _install_hooks(world: Communicator) -> None:
             return
         if library.load().Is_finalized():  # by the program, on all ranks
             return
-        init().door.take_over()
+        init().guard.take_over()
         if not (_job.ending or outlives()):  # others may work for as long as they like, as rank 0 that evaluates alone
             init().limit_waits(stall.ENDLESS_S)
         try:
@@ -247,7 +248,7 @@ def _install_hooks(world: Communicator) -> None:
         guard.shut_all(ENDED)
         if outlives():
             with deadlines.limited("the vote to end", 1):
-                init().wire.all_agree(True)
+                init().transport.all_agree(True)
 
     def forked() -> None:
         """In a forked child, which is no rank: its end concerns no other process."""
@@ -262,7 +263,7 @@ def _whole() -> Any:
     """MPI's communicator of all ranks, to end the job: the world itself, unless ranks have failed. If a copy of it is aborted,
     Intel MPI's launcher ends with 255 instead of the exit code.
     """
-    return init().wire.comm if outlives() else library.load().COMM_WORLD  # type: ignore[attr-defined]
+    return init().transport.comm if outlives() else library.load().COMM_WORLD  # type: ignore[attr-defined]
 
 
 def _end_alone(kind: type[BaseException], error: BaseException, trace: Any) -> None:

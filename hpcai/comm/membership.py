@@ -16,7 +16,7 @@ import numpy as np
 
 from hpcai.comm import deadlines
 from hpcai.comm.launch import host
-from hpcai.comm.protocols import Pending, Wire
+from hpcai.comm.protocols import Pending, Transport
 from hpcai.comm.transport.mpi import survivors
 from hpcai.comm.watchdog import watch
 from hpcai.core.text import counted
@@ -42,12 +42,13 @@ def training_ranks(ranks: int, spares: int) -> int:
 class Membership:
     """Who trains and who waits.
 
-    world: the wire of all ranks that live. wanted: how many ranks are to train. at_first, spares: how many ranks waited at the
+    world: the transport of all ranks that live. wanted: how many ranks are to train. at_first, spares: how many ranks waited at
+    the
     start, and how many wait now. given_up: the errors of failed waits, kept until a step is done. Their frames keep arrays alive
     into which a message may still arrive: MPI drops late messages, but not the rest of one that is too long for a packet.
     """
 
-    world: Wire
+    world: Transport
     wanted: int
     at_first: int = 0
     spares: int = 0
@@ -58,19 +59,19 @@ class Membership:
         survivors.prepare(self.world, self.wanted)
 
     def shrink(self) -> None:
-        """Replace `world` by a wire of the ranks that live. Collective over them."""
+        """Replace `world` by a transport of the ranks that live. Collective over them."""
         self.world.revoke()
         self.world = survivors.shrunk(self.world)
 
-    def training(self, spare: bool = False) -> Wire | None:
-        """The wire of the training ranks, or None on a spare rank (`spare`); counts the spare ranks. Collective.
+    def training(self, spare: bool = False) -> Transport | None:
+        """The transport of the training ranks, or None on a spare rank (`spare`); counts the spare ranks. Collective.
 
         Raises: RankFailed, on all ranks alike.
         """
         if not self.at_first:
             return self.world
 
-        def counted() -> Wire | None:
+        def counted() -> Transport | None:
             told = self.world.exchange(host.here(0) if spare else None)
             watch.beside[:] = [place for place in told if place is not None]
             self.spares = len(watch.beside)
@@ -83,19 +84,19 @@ class Membership:
         """How many spare ranks are needed for `wanted` ranks to train."""
         return min(self.spares, self.wanted - (self.world.size - self.spares))
 
-    def with_spares(self) -> Wire | None:
-        """The wire of the training ranks and of the spare ranks that are needed; None on the other spare ranks. Collective.
+    def with_spares(self) -> Transport | None:
+        """The transport of the training ranks and of the spare ranks that are needed; None on the other spare ranks. Collective.
 
         Raises: RankFailed, on all ranks alike.
         """
         return self._voted(lambda: self._first(self.world.size - self.spares + self.places))
 
-    def _first(self, count: int) -> Wire | None:
+    def _first(self, count: int) -> Transport | None:
         if count == self.world.size:
             return self.world
         return self.world.split(0 if self.world.rank < count else None, self.world.rank)
 
-    def _voted(self, make: Callable[[], Wire | None]) -> Wire | None:
+    def _voted(self, make: Callable[[], Transport | None]) -> Transport | None:
         """What `make` gives. Raises: RankFailed on all ranks if it failed on one, since others would wait for that one."""
         made = voted(self.world, make, self.given_up)
         if made is None:
@@ -132,7 +133,7 @@ class Membership:
             watch.end_frozen("the end")
 
 
-def voted(wire: Wire, make: Callable[[], T], given_up: list[RankFailed]) -> tuple[T] | None:
+def voted(transport: Transport, make: Callable[[], T], given_up: list[RankFailed]) -> tuple[T] | None:
     """What `make` gives, in a tuple; None on all ranks alike if it met a failed rank on one of them. Collective.
 
     Without the vote a rank on which `make` succeeded would wait for one on which it failed. given_up: receives the error, whose
@@ -143,12 +144,12 @@ def voted(wire: Wire, make: Callable[[], T], given_up: list[RankFailed]) -> tupl
         made = (make(),)
     except RankFailed as error:
         given_up.append(error)
-        wire.revoke()
-    return made if wire.all_agree(made is not None) else None
+        transport.revoke()
+    return made if transport.all_agree(made is not None) else None
 
 
 @contextlib.contextmanager
-def for_all(wire: Wire) -> Iterator[None]:
+def for_all(transport: Transport) -> Iterator[None]:
     """Let the body, which is collective, count for all ranks or for none: if a rank fails in it, all others raise RankFailed,
     also those that came to its end. Frozen ranks of this node are ended at once.
     """
@@ -156,16 +157,16 @@ def for_all(wire: Wire) -> Iterator[None]:
         with deadlines.without_frozen("what counts for all ranks or for none"):
             yield
     except RankFailed:
-        wire.revoke()  # others may still wait for this rank
-        _agreed(wire, False)
+        transport.revoke()  # others may still wait for this rank
+        _agreed(transport, False)
         raise
-    if not _agreed(wire, True):
+    if not _agreed(transport, True):
         raise RankFailed("another rank failed in what all ranks were to have or none")
 
 
-def _agreed(wire: Wire, fine: bool) -> bool:
+def _agreed(transport: Transport, fine: bool) -> bool:
     with deadlines.limited("an agreement", RanksLost.exit_code):
-        return wire.all_agree(fine)
+        return transport.all_agree(fine)
 
 
 def _over(answer: Pending) -> bool:

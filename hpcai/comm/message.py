@@ -18,7 +18,7 @@ import numpy as np
 from hpcai.comm import checks
 from hpcai.comm.guard import CallGuard
 from hpcai.comm.pipelined import Landing, Leaving
-from hpcai.comm.protocols import Pending, Wire, begin
+from hpcai.comm.protocols import Pending, Transport, begin
 from hpcai.comm.transport.mpi import requests
 from hpcai.comm.transport.mpi.requests import NAP_S, YIELD_S
 from hpcai.comm.watchdog import stacks, stall
@@ -30,7 +30,7 @@ MESSAGE_BYTES = 1 << 30
 """The longest message, in bytes."""
 
 ARRAYS, HEADERS = 3, 5
-"""The first of the wire's lanes for the arrays and for the headers of messages; collectives use the lanes below."""
+"""The first of the transport's lanes for the arrays and for the headers of messages; collectives use the lanes below."""
 
 QUICK_POLLS = 20
 """`send` looks so often whether a message has gone before it leaves the rest to a thread."""
@@ -44,26 +44,26 @@ class Caller(Protocol):
 
     rank: int
     size: int
-    wire: Wire
-    door: CallGuard
+    transport: Transport
+    guard: CallGuard
 
 
 class Sent:
     """An array on its way to another rank; call `wait()` before you change it."""
 
     def __init__(self, comm: Caller, x: Array, to: int, lane: int):
-        self._door, self._told = comm.door, np.frombuffer(header(x), np.uint8)
+        self._guard, self._told = comm.guard, np.frombuffer(header(x), np.uint8)
         self._x: Array | None = x  # kept while it is under way
-        self._parts = comm.wire.send(self._told, to, HEADERS + lane), comm.wire.send(_bytes(x), to, ARRAYS + lane)
+        self._parts = comm.transport.send(self._told, to, HEADERS + lane), comm.transport.send(_bytes(x), to, ARRAYS + lane)
 
     def done(self) -> bool:
         """True if `wait` would return at once."""
-        self._door.check("done")
+        self._guard.check("done")
         return self.advance()
 
     def wait(self) -> None:
         """Return when the array may be changed."""
-        self._door.check("wait")
+        self._guard.check("wait")
         for part in self._parts:
             part.wait()
         self._x = None
@@ -90,15 +90,15 @@ class Received:
         self._x: Array | None = x  # this and the next are kept while it is under way
         self._target: Array | None = None
         self._told = np.zeros(_HEADER.size, np.uint8)
-        self.header_here = comm.wire.receive(self._told, source, HEADERS + lane)
+        self.header_here = comm.transport.receive(self._told, source, HEADERS + lane)
         self._array: Pending | None = None
         self._problem: RankMismatch | None = None
-        self._place = (id(comm.wire), source, lane)
-        comm.wire.expected.setdefault(self._place, []).append(self)
+        self._place = (id(comm.transport), source, lane)
+        comm.transport.expected.setdefault(self._place, []).append(self)
 
     def done(self) -> bool:
         """True if `wait` would return at once. Raises: RankMismatch, as `wait`."""
-        self._comm.door.check("done")
+        self._comm.guard.check("done")
         if not self.advance():
             return False
         if self._problem is not None:
@@ -110,10 +110,10 @@ class Received:
 
         Raises: RankMismatch if the sender's has another dtype or shape; StallError after the time limit.
         """
-        self._comm.door.check("wait")
+        self._comm.guard.check("wait")
         while self._array is None:
-            self._comm.wire.expected[self._place][0].header_here.wait()
-            begin(self._comm.wire.expected)
+            self._comm.transport.expected[self._place][0].header_here.wait()
+            begin(self._comm.transport.expected)
         self._array.wait()
         self._x = self._target = None
         if self._problem is not None:
@@ -121,7 +121,7 @@ class Received:
 
     def advance(self) -> bool:
         """`done`, without the check who calls and without the error of a mismatch."""
-        begin(self._comm.wire.expected)
+        begin(self._comm.transport.expected)
         if self._array is None or not self._array.done():
             return False
         self._x = self._target = None
@@ -133,7 +133,7 @@ class Received:
         target = _bytes(self._x)
         nbytes, text = _HEADER.unpack(self._told.tobytes())
         if self._told.tobytes() != header(self._x) and not (self._as_bytes and nbytes == self._x.nbytes):
-            rank, source = (self._comm.wire.ranks[one] for one in (self._comm.rank, self._source))
+            rank, source = (self._comm.transport.ranks[one] for one in (self._comm.rank, self._source))
             wanted = f"{counted(self._x.nbytes, 'byte')}, {self._x.dtype}{list(self._x.shape)}"
             self._problem = RankMismatch(
                 f"rank {rank} receives {wanted}, from rank {source}, which sent {counted(nbytes, 'byte')}, "
@@ -141,7 +141,7 @@ class Received:
             )
             target = np.empty(nbytes, np.uint8)
         self._target = target
-        self._array = self._comm.wire.receive(target, self._source, ARRAYS + self._lane)
+        self._array = self._comm.transport.receive(target, self._source, ARRAYS + self._lane)
 
 
 Message = Sent | Received | Landing
@@ -198,13 +198,13 @@ def send_bare(comm: Caller, x: Array, to: int, lane: int) -> Pending:
 
     The caller keeps x until `wait()`, and sends no messages with headers on the same lane of the communicator.
     """
-    send = functools.partial(comm.wire.send, to=to, lane=ARRAYS + lane)
+    send = functools.partial(comm.transport.send, to=to, lane=ARRAYS + lane)
     return send(x) if namespace(x) is np else Leaving(send, x)
 
 
 def receive_bare(comm: Caller, x: Array, source: int, lane: int) -> Pending:
     """Start to receive an array that `send_bare` sends."""
-    receive = functools.partial(comm.wire.receive, source=source, lane=ARRAYS + lane)
+    receive = functools.partial(comm.transport.receive, source=source, lane=ARRAYS + lane)
     return receive(x) if namespace(x) is np else Landing(receive, x)
 
 
@@ -231,7 +231,7 @@ class Inbox:
 
     def __init__(self, comm: Caller, what: str, lane: int):
         """what: the messages in words, for the report of a stall."""
-        self.comm, self.wire, self.what, self.lane = comm, comm.wire, what, lane
+        self.comm, self.transport, self.what, self.lane = comm, comm.transport, what, lane
         self.expected: dict[int, Pending] = {}
 
     def expect(self, x: Array, source: int) -> None:
@@ -247,15 +247,15 @@ class Inbox:
         for _ in range(requests.POLLS):
             if came := self.came():
                 return came
-        with stall.Wait(self.wire) as wait:
+        with stall.Wait(self.transport) as wait:
             while not (came := self.came()):
                 waited = wait.seconds()
                 if waited < YIELD_S:
                     os.sched_yield()
                 else:
                     time.sleep(NAP_S)
-                if waited > self.wire.timeout_s:
-                    raise stall.error(self.wire, self.what, lambda: list(self.expected))
+                if waited > self.transport.timeout_s:
+                    raise stall.error(self.transport, self.what, lambda: list(self.expected))
             return came
 
     def came(self) -> list[int]:

@@ -14,15 +14,15 @@ import numpy as np
 from hpcai.comm import checks
 from hpcai.comm.algorithms import pairwise, ring
 from hpcai.comm.guard import CallGuard
-from hpcai.comm.protocols import Collectives, Pending, Wire
+from hpcai.comm.protocols import Collectives, Pending, Transport
 from hpcai.core.xp import Array, copy_into, namespace, to_host, to_library
 
 
 class Caller(Collectives, Protocol):
     """What a stream needs of its communicator."""
 
-    wire: Wire
-    door: CallGuard
+    transport: Transport
+    guard: CallGuard
 
 
 Agree = Callable[[str, Array, Exception | None], None]
@@ -32,18 +32,18 @@ Agree = Callable[[str, Array, Exception | None], None]
 def allgather_each(comm: Caller, agree: Agree, arrays: Iterable[Array]) -> Iterator[Array]:
     """Over messages, as Communicator.allgather_each."""
     checked = _checked("allgather", _made(comm, arrays), comm, agree)
-    yield from _inside(comm, "allgather_each", ring.allgather_each(checked, comm.wire))
+    yield from _inside(comm, "allgather_each", ring.allgather_each(checked, comm.transport))
 
 
 def exchange_each(comm: Caller, agree: Agree, arrays: Iterable[Array], own: Callable[[Array], Array]) -> Iterator[Array]:
     """Over messages, as Communicator.exchange_each."""
 
     def used(x: Array) -> Array:
-        with comm.door.of_program():
+        with comm.guard.of_program():
             return own(x)
 
-    came = pairwise.alltoall_each(_checked("alltoall", _made(comm, arrays), comm, agree), comm.wire)
-    yield from _inside(comm, "exchange_each", ring.allgather_each(map(used, came), comm.wire))
+    came = pairwise.alltoall_each(_checked("alltoall", _made(comm, arrays), comm, agree), comm.transport)
+    yield from _inside(comm, "exchange_each", ring.allgather_each(map(used, came), comm.transport))
 
 
 def allgathered(comm: Collectives, arrays: Iterable[Array]) -> Iterator[Array]:
@@ -64,20 +64,20 @@ def exchanged(comm: Collectives, arrays: Iterable[Array], own: Callable[[Array],
 
 
 def _inside(comm: Caller, what: str, running: Iterator[Array]) -> Iterator[Array]:
-    comm.door.enter(what)
+    comm.guard.enter(what)
     try:
         yield from running
     except GeneratorExit:  # who takes no more arrays leaves none half-way
         raise
     except BaseException as error:
-        comm.door.failed(error)
+        comm.guard.failed(error)
         raise
     finally:
-        comm.door.leave()
+        comm.guard.leave()
 
 
 def _made(comm: Caller, arrays: Iterable[Array]) -> Iterator[Array]:
-    with comm.door.of_program():
+    with comm.guard.of_program():
         yield from arrays
 
 
@@ -87,7 +87,7 @@ def _checked(kind: str, arrays: Iterable[Array], comm: Caller, agree: Agree) -> 
         if i == 0:
             agree(kind, x, problem)
         elif problem is not None:
-            comm.door.agreed(problem)
+            comm.guard.agreed(problem)
             raise problem
         yield x
 

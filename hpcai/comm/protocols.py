@@ -1,4 +1,4 @@
-"""The protocol of a wire, which carries bytes between ranks. transport/ has two: MPI, and queues between threads."""
+"""The protocol of a transport, which carries bytes between ranks. transport/ has two: MPI, and queues between threads."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ ALIGNMENT = 4096
 
 
 class Pending(Protocol):
-    """A send or receive under way; the buffer belongs to the wire until `wait` returns."""
+    """A send or receive under way; the buffer belongs to the transport until `wait` returns."""
 
     def wait(self) -> None:
         """Return when the buffer may be used again."""
@@ -61,10 +61,10 @@ class Neighbours(Protocol):
         """Send `first` to the right, receive the arrivals in turn, send on those that go on; yields what to wait for."""
 
     def agree(self, key: Sequence[int]) -> bool:
-        """As Wire.agree."""
+        """As Transport.agree."""
 
 
-class Wire(Protocol):
+class Transport(Protocol):
     """Point-to-point messages, in order for each pair of ranks, and agreement on small values."""
 
     rank: int
@@ -76,7 +76,7 @@ class Wire(Protocol):
     waiting_since: float
     """When this rank began to wait for a message, by time.monotonic(); 0 while it does not wait."""
     expected: dict[Any, list[Expected]]
-    """Messages whose headers are not here yet, by wire, source and lane (see message.py)."""
+    """Messages whose headers are not here yet, by transport, source and lane (see message.py)."""
     waited_s: float
     """Seconds that this rank has waited in `agree`, for others to come."""
 
@@ -102,11 +102,11 @@ class Wire(Protocol):
     def exchange(self, value: Any) -> list[Any]:
         """Every rank's `value` (small, pickled), in rank order."""
 
-    def split(self, color: int | None, key: int) -> Wire | None:
-        """A wire among the ranks with the same color, ordered by (key, rank); None where color is None."""
+    def split(self, color: int | None, key: int) -> Transport | None:
+        """A transport among the ranks with the same color, ordered by (key, rank); None where color is None."""
 
-    def among(self, members: Sequence[int], tag: int) -> Wire:
-        """A wire among these ranks, in this order, which alone call it, with a tag that is equal on them."""
+    def among(self, members: Sequence[int], tag: int) -> Transport:
+        """A transport among these ranks, in this order, which alone call it, with a tag that is equal on them."""
 
     def node_color(self) -> int:
         """An integer that is equal on ranks which share memory."""
@@ -115,30 +115,33 @@ class Wire(Protocol):
         """Zeroed memory of size * bytes_per_rank bytes, aligned, that all ranks address; None on all if it cannot be had."""
 
     def on_failure(self, release: Callable[[], None]) -> None:
-        """Register `release`, which is called when this wire finds that another rank has failed."""
+        """Register `release`, which is called when this transport finds that another rank has failed."""
 
     def revoke(self) -> None:
-        """End all waits of all ranks on this wire, and on the wires split from it that this rank is in, with RankFailed. Only for
-        wires whose ranks may outlive others.
+        """End all waits of all ranks on this transport, and on the transports split from it that this rank is in, with
+        RankFailed. Only for
+        transports whose ranks may outlive others.
         """
 
-    def shrink(self) -> Wire:
-        """A wire among the ranks that live, in their old order. All of them call it, after `revoke`."""
+    def shrink(self) -> Transport:
+        """A transport among the ranks that live, in their old order. All of them call it, after `revoke`."""
 
-    def grow(self, count: int, command: Sequence[str]) -> Wire:
-        """A wire of all ranks and, behind them, `count` new ranks, which are started with this command."""
+    def grow(self, count: int, command: Sequence[str]) -> Transport:
+        """A transport of all ranks and, behind them, `count` new ranks, which are started with this command."""
 
     def connect_all(self) -> None:
         """Exchange an empty message with every other rank, after `grow`, so that each can tell all others of a failure later."""
 
     def all_agree(self, fine: bool) -> bool:
-        """True on all ranks that live if `fine` is True on all of them and no rank has failed. Works on a revoked wire too."""
+        """True on all ranks that live if `fine` is True on all of them and no rank has failed. Works on a revoked transport
+        too.
+        """
 
     def why_not_elastic(self, growing: bool) -> str:
-        """Why ranks cannot outlive others on this wire, or (`growing`) new ranks cannot be started; empty if they can."""
+        """Why ranks cannot outlive others on this transport, or (`growing`) new ranks cannot be started; empty if they can."""
 
     def serves_threads(self) -> bool:
-        """True if any thread may use the wire, one at a time."""
+        """True if any thread may use the transport, one at a time."""
 
     def describe(self) -> str:
         """The name and version of the library that carries the bytes."""
@@ -181,9 +184,9 @@ class Collectives(Protocol):
 
 
 class Group(Collectives, Protocol):
-    """Ranks that can be split into smaller groups, on a wire: what an algorithm of several levels needs."""
+    """Ranks that can be split into smaller groups, on a transport: what an algorithm of several levels needs."""
 
-    wire: Wire
+    transport: Transport
 
     def reduce_scatter(self, x: Array, op: str = "sum") -> Array:
         """As Communicator.reduce_scatter."""

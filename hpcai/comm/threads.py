@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.transport.threads import Group, ThreadWire, World
+from hpcai.comm.transport.threads import Group, ThreadTransport, World
 from hpcai.errors import RankFailed
 
 T = TypeVar("T")
@@ -31,7 +31,7 @@ def run(size: int, program: Callable[..., T], *args: Any) -> list[T]:
 
     def body(rank: int) -> None:
         try:
-            results[rank] = program(Communicator(ThreadWire(rank, group)), *args)
+            results[rank] = program(Communicator(ThreadTransport(rank, group)), *args)
         except BaseException as error:
             errors[rank] = error
             world.fail()
@@ -53,4 +53,4 @@ def alone() -> Communicator:
     >>> alone().allgather_object("only")
     ['only']
     """
-    return Communicator(ThreadWire(0, Group(1, World())))
+    return Communicator(ThreadTransport(0, Group(1, World())))

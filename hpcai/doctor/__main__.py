@@ -93,13 +93,13 @@ def findings(comm: Communicator) -> Iterator[tuple[str, str, bool]]:
     packages = ", ".join(f"{name} {version(name)}" for name in ("numpy", "mpi4py", "numba"))
     yield "hpcai", f"{__version__}; Python {platform.python_version()}, {packages}", True
     yield "kernels", *kernels()
-    yield "MPI", comm.wire.describe(), True
+    yield "MPI", comm.transport.describe(), True
     yield "launcher", f"{said.name or 'none'}, {comm.size} rank{'s' if comm.size > 1 else ''}", True
     per_node = f"{shape.per_node} on each" if shape.per_node else "of different sizes"
     yield "nodes", f"{shape.nodes}, {per_node}", True
     crowded = comm.split_by_node().size > host.node_cores()
     yield "cores", f"{host.core_share()} of {os.cpu_count()} for this rank{'; more ranks than cores' if crowded else ''}", True
-    threads = all(comm.allgather_object(comm.wire.serves_threads()))
+    threads = all(comm.allgather_object(comm.transport.serves_threads()))
     yield "BLAS", *comm.on_root(blas_kernel)
     yield "threads", "a thread can reduce while another computes" if threads else "MPI serves the main thread only", threads
     yield "shared memory", *shared_memory(comm)
@@ -109,7 +109,7 @@ def findings(comm: Communicator) -> Iterator[tuple[str, str, bool]]:
         right = sums_are_right(comm, algorithm)
         yield f"  {algorithm}", "sums are right" if right else "SUMS ARE WRONG", right
     if comm.size > 1 and not comm.shares_memory:
-        beside = ring.connections(comm.wire, ring.CONNECTED_BYTES * comm.size)
+        beside = ring.connections(comm.transport, ring.CONNECTED_BYTES * comm.size)
         yield "long arrays", "over connections beside MPI" if beside else "by MPI's messages", True
 
 

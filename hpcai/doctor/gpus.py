@@ -79,7 +79,7 @@ def findings(comm: Communicator) -> Iterator[Finding]:
         return
     if problems := [problem for problem in comm.allgather_object(device.bf16_problem()) if problem]:
         yield "  bf16 on GPUs", problems[0], True  # everything else works
-    access = set(comm.allgather_object((comm.wire.node_color(), _accessible_gpus())))
+    access = set(comm.allgather_object((comm.transport.node_color(), _accessible_gpus())))
     if len(access) > len({node for node, _ in access}):
         yield (
             "  visible GPUs",
@@ -88,7 +88,7 @@ def findings(comm: Communicator) -> Iterator[Finding]:
             False,
         )
     yield "  between ranks", *comm.on_root(lambda: _node(trial("node")))
-    yield "  GPUs and MPI", *comm.on_root(lambda: _mpi(trial("mpi"), comm.wire.describe()))
+    yield "  GPUs and MPI", *comm.on_root(lambda: _mpi(trial("mpi"), comm.transport.describe()))
 
 
 def _accessible_gpus() -> tuple[str, ...]:

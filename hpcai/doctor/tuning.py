@@ -11,6 +11,7 @@ import numpy as np
 
 from hpcai.comm import cost_model
 from hpcai.comm.algorithms import ring
+from hpcai.comm.algorithms.table import Shape
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.transport.shared_memory import staging
 
@@ -40,7 +41,7 @@ def tune(comm: Communicator, largest: int) -> int:
     constants = cost_model.fit(measured, shape)
     if comm.rank == 0:
         show(measured, names, shape, constants)
-    library = comm.wire.describe()
+    library = comm.transport.describe()
     return keep(comm, lambda: str(cost_model.save(constants, library, shape)), cost_model.key(library, shape))
 
 
@@ -100,7 +101,7 @@ def runnable(comm: Communicator) -> list[str]:
         return []
     names = ["node"] if comm.shares_memory else []
     two = comm.selection().shape.nodes > 1 and comm.selection().shape.per_node > 1
-    library = hasattr(comm.wire, "library_allreduce")
+    library = hasattr(comm.transport, "library_allreduce")
     return [*names, "ring", "halving_doubling", *(["hierarchical"] if two else []), *(["mpi"] if library else [])]
 
 
@@ -139,9 +140,7 @@ def _seconds(comm: Communicator, call: Callable[[], object], count: int) -> floa
     return float(comm.allreduce(np.array([(perf_counter() - begin) / count]), "max")[0])
 
 
-def show(
-    measured: list[tuple[str, int, float]], names: list[str], shape: cost_model.Shape, constants: cost_model.Constants
-) -> None:
+def show(measured: list[tuple[str, int, float]], names: list[str], shape: Shape, constants: cost_model.Constants) -> None:
     """Print a table of the measured times, the fitted model's choice, and how much slower it is than the fastest algorithm."""
     times = {(name, nbytes): seconds for name, nbytes, seconds in measured}
     print(f"\n| bytes | {' | '.join(f'{name}, us' for name in names)} | choice | slower than the best by |")

@@ -12,7 +12,6 @@ from hpcai import ops
 from hpcai.checkpoint import boxes, finding, format, weights
 from hpcai.checkpoint.format import Laid, Opened
 from hpcai.comm import threads
-from hpcai.comm.alike import alike
 from hpcai.core.xp import DTYPES, Array
 from hpcai.data import older
 from hpcai.errors import CheckpointError, UsageError
@@ -81,7 +80,7 @@ def restore(
         whole = rounding.rounding(whole, stored)
     x = np.zeros((1, *encoding["shape"]), np.int64 if encoding["context"] else dtype)
     stages, _ = divide(whole, mesh, x, dtype)
-    flat = alike(mesh.world, lambda: _filled(source, stages.model, whole, dtype))
+    flat = mesh.world.on_all(lambda: _filled(source, stages.model, whole, dtype))
     if stored.itemsize == 2:
         ops.cast_into(flat, ops.cast_into(np.empty(flat.size, stored), flat))
     params = models.per_layer(stages.model, flat)
@@ -94,7 +93,7 @@ def _quantised(source: Opened, whole: Model, encoding: dict[str, Any], mesh: Mes
     x = np.zeros((1, *encoding["shape"]), np.int64 if encoding["context"] else np.float32)
     stages, _ = divide(whole, mesh, x, np.dtype(np.float32))
     group = identity.get("group", 0)
-    params = alike(mesh.world, lambda: quantised.per_layer(stages.model, whole, weights.arrays_of(source), group))
+    params = mesh.world.on_all(lambda: quantised.per_layer(stages.model, whole, weights.arrays_of(source), group))
     return Restored(stages.model, params, encoding, identity, format.digest(source.path), source.path, mesh, stages)
 
 

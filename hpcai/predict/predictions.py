@@ -11,7 +11,6 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.comm import job
-from hpcai.comm.alike import alike
 from hpcai.comm.communicator import Communicator
 from hpcai.core.xp import Array
 from hpcai.data.arrays import require_same
@@ -81,11 +80,11 @@ def predictions(
         require_same(comm, pair, "give the same on all; comm=comm.split(comm.rank) lets each rank predict rows of its own")
     own = None if model is None else partial(_own_model, model)
     restored = sparse.quick(restore(checkpoint, meshes.mesh(comm, meshes.sizes(mesh, comm.size)), own))
-    work = Work(restored, alike(comm, lambda: given(data, restored, Wanted(rows, labels, data_dir))), top)
+    work = Work(restored, comm.on_all(lambda: given(data, restored, Wanted(rows, labels, data_dir))), top)
     if output is None:
         return _gathered(work)
     identity = [restored.digest, work.given.identity, top, restored.mesh.sizes[1:]]
-    parts = alike(comm, lambda: Parts(Path(os.path.expanduser(output)), identity))
+    parts = comm.on_all(lambda: Parts(Path(os.path.expanduser(output)), identity))
     if isinstance(data, str) and parts.output in [path.resolve() for path in files(data, data_dir)]:
         raise UsageError(f"--output {output} is the file of the data; give another name")
     done, parts.taken = comm.on_root(parts.begin)

@@ -6,7 +6,6 @@ import contextlib
 
 import numpy as np
 
-from hpcai.comm.alike import alike
 from hpcai.core.xp import Array
 from hpcai.data.table.apply import Part
 from hpcai.data.targets import decoded
@@ -45,7 +44,7 @@ class Work:
 
     def all(self, keeper: Keeper, done: set[int]) -> int:
         """Predict the parts that are not done, and return the number of all parts. Collective."""
-        return alike(self.comm, lambda: self._mine(keeper, done))
+        return self.comm.on_all(lambda: self._mine(keeper, done))
 
     def _mine(self, keeper: Keeper, done: set[int]) -> int:
         """Predict the parts that this replica takes."""

@@ -12,7 +12,7 @@ import sys
 from collections.abc import Sequence
 
 from hpcai.comm import job
-from hpcai.comm.command import ending
+from hpcai.comm.command import run_command
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch.launcher import launch
 from hpcai.core.text import one_line
@@ -77,7 +77,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if comm.rank == 0:
             print(said)
 
-    return ending(PROGRAM, together)
+    return run_command(PROGRAM, together)
 
 
 if __name__ == "__main__":

@@ -14,7 +14,6 @@ from typing import Any, NamedTuple
 
 from hpcai.checkpoint.local import Local
 from hpcai.checkpoint.storage import Readable
-from hpcai.comm.alike import alike
 from hpcai.comm.communicator import Communicator
 from hpcai.errors import CheckpointError
 
@@ -147,4 +146,4 @@ def check(place: Checked, name: str, comm: Communicator) -> None:
                 except OSError as error:
                     raise CheckpointError(f"{place.path(name)} is not what was registered: {error}") from None
 
-    alike(comm, compare)
+    comm.on_all(compare)

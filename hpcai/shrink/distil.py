@@ -9,7 +9,6 @@ import signal
 from collections.abc import Iterator, Sequence
 
 from hpcai.checkpoint import finding, weights
-from hpcai.comm.alike import alike
 from hpcai.core.text import counted
 from hpcai.data import older, text
 from hpcai.errors import Leave, UsageError
@@ -35,7 +34,7 @@ def distilled(model: Shrunken, teacher: str, setting: Setting) -> Shrunken:
     if model.inputs["own_model"]:
         raise UsageError(f"{model.path} has a model of your own; train it with hpcai.train --weights and --teacher")
     origin = model.parents[0]["path"] if model.parents else model.path
-    found = alike(setting.comm, lambda: finding.newest(origin))
+    found = setting.comm.on_all(lambda: finding.newest(origin))
     named = {"label_column": model.identity.get("label"), "ignore_columns": model.identity.get("ignore")}  # of an older version
     had, tokenizer = (found.meta.get("provenance") or {}).get("options", named), finding.beside(found.path, text.FILE)
     options = {name: had[name] for name in COLUMNS if had.get(name)}
@@ -60,7 +59,7 @@ def distilled(model: Shrunken, teacher: str, setting: Setting) -> Shrunken:
             checkpoint_steps=0,
             run_dir=str(setting.place),
         )
-    learned = alike(setting.comm, lambda: weights.read(done.checkpoint, older.completed))
+    learned = setting.comm.on_all(lambda: weights.read(done.checkpoint, older.completed))
     setting.comm.on_root(lambda: shutil.rmtree(setting.place))
     said = f"{counted(setting.options['finetune'], 'epoch')}, training loss {done.history[-1]['loss']:.4f}"
     return model._replace(arrays=learned.arrays, said=(said,), parents=(*model.parents, learned.parents[-1]))

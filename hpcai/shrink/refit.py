@@ -11,7 +11,6 @@ from collections.abc import Sequence
 import numpy as np
 
 from hpcai.comm import threads
-from hpcai.comm.alike import alike
 from hpcai.core.xp import Array
 from hpcai.errors import NonFiniteError
 from hpcai.inference import scores
@@ -69,7 +68,7 @@ def refitted(model: Shrunken, found: Sequence[Units], kept: Sequence[Array], set
             arrays[weight], arrays[bias] = refit(arrays[weight], arrays[bias], left, *moments[found[i].reader].found())
 
     with blas.one_thread():
-        alike(comm, work)
+        comm.on_all(work)
     for number, i in enumerate(fitting):
         for name in (found[i].read.name, f"{found[i].reader}.bias"):
             arrays[name] = comm.broadcast(np.array(arrays[name]), number % comm.size)

@@ -8,7 +8,6 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.comm.alike import alike
 from hpcai.comm.communicator import Communicator
 from hpcai.core.xp import Array
 from hpcai.errors import DataError, NonFiniteError, UsageError
@@ -78,7 +77,7 @@ def samples(model: Restored, setting: Setting, most: int, together: int = 64) ->
     """
     if not setting.data:
         raise UsageError("this method measures the model on samples; give --data, as in training")
-    found = alike(setting.comm, lambda: given(setting.data, model, Wanted("train", True, setting.folder)))
+    found = setting.comm.on_all(lambda: given(setting.data, model, Wanted("train", True, setting.folder)))
     number, left = 0, most
     for read in found.parts():
         part = read()

@@ -50,8 +50,8 @@ class Carried(Work):
 
 def pays(comm: Communicator) -> bool:
     """Whether calls are carried: between nodes, if MPI takes calls of several threads at once."""
-    wire: Any = comm.wire
-    return comm.size > 1 and not comm.shares_memory and wire.MPI.Query_thread() == wire.MPI.THREAD_MULTIPLE
+    transport: Any = comm.transport
+    return comm.size > 1 and not comm.shares_memory and transport.MPI.Query_thread() == transport.MPI.THREAD_MULTIPLE
 
 
 def start(call: Callable[[], Any], tensors: Any) -> Work:

@@ -106,7 +106,7 @@ class Group(Identity):
         """owns: whether the communicator ends with the group."""
         super().__init__(comm.rank, comm.size, store)
         self.comm, self._owns = comm, owns
-        self._mail = Mail(comm.wire, self.entered)
+        self._mail = Mail(comm.transport, self.entered)
         self.carries = beside.pays(comm)
 
     # In place.
@@ -286,7 +286,7 @@ class Group(Identity):
         self.entered()
         if self._owns:
             self._owns = False
-            self._mail.wire.free()
+            self._mail.transport.free()
 
     abort = shutdown
 
@@ -301,8 +301,8 @@ class Group(Identity):
         """The communicator, for a call of this thread: PyTorch's groups may be used by several, one at a time."""
         if background.outstanding:
             beside.settle()
-        if self.comm.door.ident != threading.get_ident():
-            self.comm.door.hand_over()
+        if self.comm.guard.ident != threading.get_ident():
+            self.comm.guard.hand_over()
         return self.comm
 
     def _in_place(self, x: torch.Tensor, call: Callable[[torch.Tensor], Any]) -> None:

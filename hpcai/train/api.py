@@ -282,11 +282,11 @@ def fit(
 @contextlib.contextmanager
 def _limit_kept(comm: Communicator) -> Iterator[None]:
     """Limit waits after a run as before it: `stall_timeout` is the run's."""
-    limit_s = comm.wire.timeout_s
+    limit_s = comm.transport.timeout_s
     try:
         yield
     finally:
-        if comm.wire.timeout_s != limit_s:
+        if comm.transport.timeout_s != limit_s:
             comm.set_timeout(limit_s)
 
 
@@ -312,5 +312,5 @@ def _chosen(comm: Communicator, own_ones: dict[str, Any], options: dict[str, Any
 
 def _require_all(comm: Communicator, chosen: Options) -> None:
     """Raise UsageError if `elastic` is given and `comm` does not have all ranks that the launcher started."""
-    if chosen.elastic != "never" and comm.wire.ranks != job.init().wire.ranks:
+    if chosen.elastic != "never" and comm.transport.ranks != job.init().transport.ranks:
         raise UsageError(f"elastic={chosen.elastic!r} is for all ranks that the launcher started; leave comm out")

@@ -142,4 +142,4 @@ def _non_finite_loss(replica: Replica, x: Array, step: int, loss: float) -> NonF
         models.first_non_finite(replica.model, replica.weights, models.caches(replica.model), x)
     )
     rank, where = next(((r, w) for r, w in enumerate(found) if w), (0, f"the loss ({replica.model.loss.name})"))
-    return NonFiniteError(f"{message}; it was first produced by {where} on rank {replica.group.wire.ranks[rank]}")
+    return NonFiniteError(f"{message}; it was first produced by {where} on rank {replica.group.transport.ranks[rank]}")

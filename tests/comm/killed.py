@@ -99,8 +99,8 @@ def share_memory_for(way):
 def gone_on(comm):
     """The communicator of those that live."""
     with deadlines.limited("the recovery from a failure", RanksLost.exit_code):
-        comm.wire.revoke()
-        made = Communicator(comm.wire.shrink())
+        comm.transport.revoke()
+        made = Communicator(comm.transport.shrink())
     job.adopt(made)
     return made
 
@@ -110,7 +110,7 @@ def main(seed, said):
     ways = [str(way) for way in rng.permutation(list(WAYS))]
     share_memory_for(ways[0])
     comm = hpcai.init()
-    comm.wire.connect_all()
+    comm.transport.connect_all()
     for way, following in zip(ways, [*ways[1:], ""], strict=True):
         assert comm.shares_memory == (way != "messages")
         call, n = CALLS[rng.integers(len(CALLS))], int(rng.choice(LENGTHS)) // comm.size * comm.size

@@ -1,6 +1,6 @@
 """Ranks as threads whose messages are read where they lie, as late as MPI may do it: when the receiver waits for them.
 
-MPI copies short messages at once, and so does the wire of threads. Both hide an algorithm that writes into an array under way.
+MPI copies short messages at once, and so does the transport of threads. Both hide an algorithm that writes into an array under way.
 """
 
 import time
@@ -15,8 +15,8 @@ PATIENT = 20
 class Sent:
     """A message under way, which numpy copies when it is assigned."""
 
-    def __init__(self, wire, x):
-        self.wire, self.x, self.taken = wire, x, False
+    def __init__(self, transport, x):
+        self.transport, self.x, self.taken = transport, x, False
 
     def __array__(self, dtype=None, copy=None):
         came, self.taken = self.x.copy(), True
@@ -26,7 +26,7 @@ class Sent:
         return self.taken
 
     def wait(self):
-        self.wire.take_until(self.done)
+        self.transport.take_until(self.done)
 
 
 class Received(threads._Receive):
@@ -34,10 +34,10 @@ class Received(threads._Receive):
         return self.complete
 
     def wait(self):
-        self.wire.take_until(super().done)
+        self.transport.take_until(super().done)
 
 
-class LateWire(threads.ThreadWire):
+class LateTransport(threads.ThreadTransport):
     def send(self, x, to, lane=0):
         sent = Sent(self, x)
         self.group.mail[self.rank, to, lane].put(sent)

@@ -251,7 +251,9 @@ def memory_mapped_file(comm):
 
 def algorithms(comm):
     return [
-        name for name in ("auto", "ring", "halving_doubling", "mpi") if name != "mpi" or hasattr(comm.wire, "library_allreduce")
+        name
+        for name in ("auto", "ring", "halving_doubling", "mpi")
+        if name != "mpi" or hasattr(comm.transport, "library_allreduce")
     ]
 
 
@@ -699,7 +701,7 @@ def main() -> int:
     comm, wrong = hpcai.init(), 0
     for one in CELLS:
         group = comm.split(0)
-        group.wire.timeout_s = CELL_S / 2
+        group.transport.timeout_s = CELL_S / 2
         watchdog = threading.Timer(CELL_S, hung, (one.name,))
         watchdog.daemon = True
         watchdog.start()

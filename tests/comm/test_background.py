@@ -201,7 +201,7 @@ def test_the_error_of_a_request_is_its_own_and_those_behind_it_are_left_out():
 
 def test_where_no_thread_may_call_mpi_wait_makes_the_call(monkeypatch):
     def program(comm):
-        monkeypatch.setattr(type(comm.wire), "serves_threads", lambda self: False)
+        monkeypatch.setattr(type(comm.transport), "serves_threads", lambda self: False)
         x = np.ones(3)
         request = comm.iallreduce(x)
         assert x.tolist() == [1.0] * 3

@@ -15,11 +15,11 @@ FIXED = np.zeros(3)
 FIXED.flags.writeable = False
 
 
-class Wire:
+class Transport:
     size = 4
 
 
-class Library(Wire):
+class Library(Transport):
     def library_allreduce(self):
         pass
 
@@ -117,9 +117,9 @@ def test_shapes_and_dtypes_of_symmetric_arrays():
 
 def test_roots_and_algorithms():
     for root in (0, 3, np.int32(2)):
-        assert checks.choice_problem("broadcast", root, "auto", Wire, False) is None
+        assert checks.choice_problem("broadcast", root, "auto", Transport, False) is None
     for root in (-1, 4, 1.0, True, None, "0"):
-        assert "is not one of 4 ranks, 0 to 3" in str(checks.choice_problem("broadcast", root, "auto", Wire, True))
+        assert "is not one of 4 ranks, 0 to 3" in str(checks.choice_problem("broadcast", root, "auto", Transport, True))
     for algorithm in ALGORITHMS:
         assert checks.choice_problem("allreduce", 0, algorithm, Library, True, on_gpu=True) is None
         known = algorithm in ("auto", "node", "ring")
@@ -127,10 +127,10 @@ def test_roots_and_algorithms():
     assert "for arrays on GPUs" in str(checks.choice_problem("allreduce", 0, "nccl", Library, True))
     for algorithm in ("", "tree", None, 3, ["ring"]):
         assert "unknown algorithm" in str(checks.choice_problem("allreduce", 0, algorithm, Library, True))
-    assert "needs MPI" in str(checks.choice_problem("allreduce", 0, "mpi", Wire, True))
+    assert "needs MPI" in str(checks.choice_problem("allreduce", 0, "mpi", Transport, True))
     assert "share memory" in str(checks.choice_problem("allreduce", 0, "node", Library, False))
 
-    class Alone(Wire):
+    class Alone(Transport):
         size = 1
 
     assert checks.choice_problem("allreduce", 0, "node", Alone, False) is None

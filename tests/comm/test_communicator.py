@@ -184,11 +184,11 @@ def test_empty_has_the_shape_and_dtype_asked_for():
     assert x.dtype == np.float16
 
 
-def test_what_memory_knows_is_asked_of_it_and_else_of_the_wire(monkeypatch):
+def test_what_memory_knows_is_asked_of_it_and_else_of_the_transport(monkeypatch):
     """And what nobody knows is as where ranks share none."""
     monkeypatch.setenv("HPCAI_NODE", "0")
     comm = threads.run(1, lambda comm: comm)[0]
-    comm.wire.waiting_since, comm.wire.waited_s = 3.0, 7.0
+    comm.transport.waiting_since, comm.transport.waited_s = 3.0, 7.0
     assert (comm.shares_memory, comm.reaches, comm.notices_ends) == (False, False, True)
     assert (comm.waiting_since, comm.waited_s, comm.missing(), comm.addresses(np.ones(3))) == (3.0, 7.0, None, None)
     native = SimpleNamespace(waiting_since=5.0, waited_s=0.5, missing=lambda: [1], timeout_s=1.0)

@@ -6,7 +6,8 @@ import numpy as np
 import pytest
 
 from hpcai.comm import cost_model, threads, tuning_cache
-from hpcai.comm.cost_model import Constants, Shape
+from hpcai.comm.algorithms.table import Shape
+from hpcai.comm.cost_model import Constants
 
 SHAPE = Shape(nodes=4, per_node=4, ranks=16)
 TRUE = Constants(2e-5, 8e-9, 3e-10, 1e-5, 4e-10, 9e-5, 9e-9)

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from hpcai.comm import deadlines
+from hpcai.comm.watchdog import stall
 from hpcai.errors import RanksLost
 from tests.comm.ending import Ended
 
@@ -55,7 +56,7 @@ def test_the_limit_is_that_of_waits_unless_one_is_given_and_the_whole_as_long_ag
             self.start = target
 
     event = Event()
-    monkeypatch.setattr(deadlines.stall, "timeout_s", lambda: 3.0)
+    monkeypatch.setattr(stall, "timeout_s", lambda: 3.0)
     monkeypatch.setattr(deadlines, "START_S", 2.0)
     monkeypatch.setattr(
         deadlines, "threading", SimpleNamespace(Event=lambda: event, Thread=Thread, get_ident=threading.get_ident)

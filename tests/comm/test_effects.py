@@ -127,7 +127,7 @@ def test_a_limit_is_that_of_all_communicators_of_a_family():
         half = comm.split(comm.rank % 2)
         half.set_timeout(77.0)
         later = comm.split(0)
-        return comm.wire.timeout_s, half.wire.timeout_s, later.wire.timeout_s
+        return comm.transport.timeout_s, half.transport.timeout_s, later.transport.timeout_s
 
     assert hpcai.run_threads(2, program) == [(77.0, 77.0, 77.0)] * 2
     with pytest.raises(UsageError):

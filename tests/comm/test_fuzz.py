@@ -2,7 +2,7 @@
 not, on sub-communicators too; a few of them are refused, since a rank calls something else.
 
 `make fuzz` runs 100,000 of them, with the ways between ranks forced on and off; the test suite some hundreds. All ranks draw the same
-calls from one seed. Rank 0 prints how many went which way (`pytest -rP`). Messages are tried by threads too, on a wire that reads late.
+calls from one seed. Rank 0 prints how many went which way (`pytest -rP`). Messages are tried by threads too, on a transport that reads late.
 
 Long arrays repeat the numbers of PERIOD elements, which costs less than the collectives themselves. Chunks and segments begin elsewhere
 in a period, so a misplaced one is seen. All sums are exact, so their order does not matter.
@@ -22,7 +22,7 @@ from hpcai.comm.algorithms import ring
 from hpcai.core.text import counted
 from hpcai.core.xp import DTYPES
 from hpcai.errors import RankMismatch
-from tests.comm.late import LateWire
+from tests.comm.late import LateTransport
 from tests.laws import OPS, assert_reduced, shares
 
 HEAP, PERIOD = 1 << 21, 1021
@@ -123,7 +123,7 @@ def test_random_collectives_equal_numpy(comm):
 @pytest.mark.parametrize("size", [2, 3, 5])
 def test_what_is_under_way_is_not_written(size, monkeypatch):
     monkeypatch.setenv("HPCAI_NODE", "0")
-    monkeypatch.setattr(threads, "ThreadWire", LateWire)
+    monkeypatch.setattr(threads, "ThreadTransport", LateTransport)
     monkeypatch.setattr(ring, "SEGMENT_BYTES", 800)
     monkeypatch.setattr(ring, "IN_FLIGHT", 9)
 

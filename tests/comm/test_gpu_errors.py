@@ -41,7 +41,7 @@ def test_queries_tell_pending_finished_and_failed_work_apart(xp, kind):
     xp.cuda.machine.errors.append(xp.cuda.runtime.CUDARuntimeError(700))
     assert (event.done, stream.done) == (False, False)  # as in cupy
     with pytest.raises(xp.cuda.runtime.CUDARuntimeError, match="cudaErrorIllegalAddress"):
-        threads.run(1, lambda comm: streams.settle(work, comm.wire, "allreduce", 1.0))
+        threads.run(1, lambda comm: streams.settle(work, comm.transport, "allreduce", 1.0))
 
 
 def test_an_event_that_does_not_exist_is_an_error(xp):

@@ -168,10 +168,10 @@ def test_a_gpu_that_does_not_end_is_an_error_after_the_limit(monkeypatch):
     from hpcai.comm.gpu import streams
 
     def program(comm):
-        comm.wire.timeout_s = 0.05
+        comm.transport.timeout_s = 0.05
         event = xp.cuda.Event(disable_timing=True, interprocess=True)
         event.record()
         with pytest.raises(StallError, match="the GPU of rank 0 did not end a proof within 0.05 s"):
-            streams.settle(event, comm.wire, "a proof")
+            streams.settle(event, comm.transport, "a proof")
 
     threads.run(1, program)

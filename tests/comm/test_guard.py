@@ -34,7 +34,7 @@ def test_the_next_thread_takes_the_place_of_one_that_has_ended():
 
 def test_within_a_call_no_other_begins_and_the_fast_path_is_shut():
     def program(comm):
-        comm.door.enter("barrier")
+        comm.guard.enter("barrier")
         for call in (
             lambda: comm.allreduce(np.ones(3)),
             lambda: comm.allgather_object(1),
@@ -42,7 +42,7 @@ def test_within_a_call_no_other_begins_and_the_fast_path_is_shut():
         ):
             with pytest.raises(UsageError, match="while barrier is under way"):
                 call()
-        comm.door.leave()
+        comm.guard.leave()
         return comm.allreduce(np.ones(3))[0]
 
     assert threads.run(2, program) == [2, 2]
@@ -57,7 +57,7 @@ def test_after_a_call_that_ended_half_way_there_are_no_more(monkeypatch):
         def late(value):
             raise Late("by 3 s")
 
-        comm.wire.exchange = late
+        comm.transport.exchange = late
         with pytest.raises(Late):
             comm.allgather_object(1)
         for call in (lambda: comm.allreduce(np.ones(3)), comm.barrier, lambda: comm.isend(np.ones(3), 1 - comm.rank)):
@@ -86,7 +86,7 @@ def test_so_it_is_between_arrays_but_not_after_an_error_of_the_program(monkeypat
         def late(*arguments):
             raise Late
 
-        comm.wire.send = late
+        comm.transport.send = late
         with pytest.raises(Late):
             list(comm.allgather_each([np.ones(50)] * 3))
         with pytest.raises(UsageError, match="barrier after Late; that ended allgather_each half-way"):
@@ -125,7 +125,7 @@ def test_a_message_is_kept_until_it_is_over_and_no_longer():
             comm.irecv(np.ones(1), 0).wait()
             comm.irecv(np.ones(1), 0).wait()
         gc.collect()
-        return kept() is None and not comm.wire.expected
+        return kept() is None and not comm.transport.expected
 
     assert threads.run(2, program) == [True, True]
 

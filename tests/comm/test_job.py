@@ -10,6 +10,7 @@ import pytest
 from hpcai.comm import deadlines, job
 from hpcai.comm.launch.launcher import Launch
 from hpcai.comm.transport.mpi import ulfm
+from hpcai.comm.watchdog import stall
 from hpcai.errors import CheckpointError, LaunchError, RankFailed, RankMismatch, RanksLost, StallError, UsageError
 from tests.comm.ending import Ended
 
@@ -28,7 +29,9 @@ def test_a_wait_in_vain_asks_for_a_restart_only_where_ranks_may_be_outlived(monk
 @pytest.mark.parametrize("outlived, enabled", [(False, "0"), (True, "0"), (False, "1")])
 def test_where_ranks_have_failed_or_may_a_program_ends_after_a_vote(ends, monkeypatch, outlived, enabled):
     asked = []
-    world = SimpleNamespace(leave=lambda: asked.append("leave"), wire=SimpleNamespace(all_agree=lambda fine: asked.append(fine)))
+    world = SimpleNamespace(
+        leave=lambda: asked.append("leave"), transport=SimpleNamespace(all_agree=lambda fine: asked.append(fine))
+    )
     monkeypatch.setattr(job._job, "world", world)
     monkeypatch.setattr(job._job, "replaced", outlived)
     monkeypatch.setenv(ulfm.ENABLED, enabled)
@@ -139,7 +142,7 @@ def test_mpich_without_pmix_is_refused_before_it_aborts(monkeypatch, tmp_path):
 def test_the_start_is_limited_as_waits_are_but_not_below_15_s(monkeypatch, rank, size, timeout_s, enabled, limit_s, code):
     made = []
     monkeypatch.setattr(job, "launch", lambda: Launch("srun", rank, size, size))
-    monkeypatch.setattr(job.stall, "timeout_s", lambda: timeout_s)
+    monkeypatch.setattr(stall, "timeout_s", lambda: timeout_s)
     monkeypatch.setattr(deadlines, "deadline", lambda *arguments: made.append(arguments))
     monkeypatch.setenv(ulfm.ENABLED, enabled)
     job._deadline_of_start()
@@ -177,7 +180,7 @@ def hooks(monkeypatch):
     done.world = SimpleNamespace(
         rank=2,
         size=3,
-        wire=SimpleNamespace(comm=comm),
+        transport=SimpleNamespace(comm=comm),
         door=SimpleNamespace(take_over=lambda: None),
         leave=lambda: None,
         limit_waits=lambda seconds: None,
@@ -293,7 +296,7 @@ def test_a_world_of_one_ends_as_any_program_but_for_errors_of_hpcai(hooks, capsy
     assert shown == [ZeroDivisionError, UsageError, UsageError]
 
 
-def test_a_new_rank_takes_the_wire_of_all(monkeypatch):
+def test_a_new_rank_takes_the_transport_of_all(monkeypatch):
     limited = []
 
     @contextlib.contextmanager
@@ -307,8 +310,8 @@ def test_a_new_rank_takes_the_wire_of_all(monkeypatch):
     monkeypatch.setattr(deadlines, "deadline", limit)
     monkeypatch.setattr(deadlines, "limited", limit)
     monkeypatch.setattr(job.library, "load", lambda: MPI)
-    monkeypatch.setattr(job.transport, "MpiWire", lambda comm: ("wire", comm))
-    assert job.merged() == ("wire", "merged")
+    monkeypatch.setattr(job, "MpiTransport", lambda comm: ("transport", comm))
+    assert job.merged() == ("transport", "merged")
     assert merged == [True]
     assert limited == [((60.0,), {"code": 0}), (("joining the others", RanksLost.exit_code, 30.0), {})]
 
@@ -326,21 +329,21 @@ def test_a_new_rank_whose_others_failed_meanwhile_is_no_failure(ends, monkeypatc
 @pytest.mark.parametrize("rank, native, words", [(0, False, True), (1, False, False), (0, True, False)])
 def test_a_start_gives_the_world_and_rank_0_says_what_is_slow(monkeypatch, capsys, rank, native, words):
     did = []
-    wire = SimpleNamespace(rank=rank)
+    transport = SimpleNamespace(rank=rank)
     monkeypatch.setattr(job, "_check_environment", lambda: did.append("environment"))
     monkeypatch.setattr(job, "_deadline_of_start", contextlib.nullcontext)
     monkeypatch.setattr(job.library, "load", lambda: SimpleNamespace(COMM_WORLD=SimpleNamespace(Dup=lambda: "dup")))
     monkeypatch.setattr(job, "_refuse_singletons", lambda MPI: did.append("singletons"))
-    monkeypatch.setattr(job.transport, "MpiWire", lambda comm: {"dup": wire}[comm])
-    monkeypatch.setattr(job, "Communicator", lambda wire: wire)
-    monkeypatch.setattr(job.stall, "watch_over", lambda world: did.append("watch"))
+    monkeypatch.setattr(job, "MpiTransport", lambda comm: {"dup": transport}[comm])
+    monkeypatch.setattr(job, "Communicator", lambda transport: transport)
+    monkeypatch.setattr(stall, "watch_over", lambda world: did.append("watch"))
     monkeypatch.setattr(job, "_install_hooks", lambda world: did.append("hooks"))
     monkeypatch.setattr(job.blas, "share_threads", lambda count: did.append("cores"))
     monkeypatch.setattr(job.ops, "is_native", lambda: native)
     monkeypatch.setattr(job.environment, "say_unknown", lambda who: did.append("unknown"))
     monkeypatch.setattr(job._job, "world", None)
-    assert job.init() is wire
-    assert job.init() is wire
+    assert job.init() is transport
+    assert job.init() is transport
     assert did == ["environment", "singletons", "watch", "hooks", "cores", *["unknown"] * (rank == 0)]
     assert ("native kernels are not built" in capsys.readouterr().err) is words
     hooked = []

@@ -77,12 +77,12 @@ def test_another_thread_may_wait_for_a_message_but_not_during_a_call():
 
         for call in ("barrier", ""):
             if call:
-                comm.door.enter(call)
+                comm.guard.enter(call)
             thread = threading.Thread(target=other)
             thread.start()
             thread.join()
             if call:
-                comm.door.leave()
+                comm.guard.leave()
         assert under_way.done()
         return refused, x[0]
 

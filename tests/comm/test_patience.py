@@ -34,8 +34,8 @@ def test_the_limit_is_what_was_set_last_else_the_environments_else_five_minutes(
 
 def member(rank, ranks=(0, 2, 4, 6), missing=None, waiting_since=0.0, calls=3, path=(1, 0)):
     """A communicator of which this is `rank`, of the world's."""
-    wire = SimpleNamespace(ranks=list(ranks), rank=list(ranks).index(rank), timeout_s=8.0)
-    return SimpleNamespace(wire=wire, missing=lambda: missing, waiting_since=waiting_since, calls=calls, path=path)
+    transport = SimpleNamespace(ranks=list(ranks), rank=list(ranks).index(rank), timeout_s=8.0)
+    return SimpleNamespace(transport=transport, missing=lambda: missing, waiting_since=waiting_since, calls=calls, path=path)
 
 
 def waits(comm):
@@ -133,20 +133,20 @@ def test_a_person_is_warned_once_of_each_wait_after_a_tenth_of_the_limit(monkeyp
 
 
 def test_a_wait_counts_a_second_of_the_time_in_which_it_could_not_look(monkeypatch):
-    clock, wire = SimpleNamespace(s=100.0), SimpleNamespace(waiting_since=0.0, waited_s=3.0)
+    clock, transport = SimpleNamespace(s=100.0), SimpleNamespace(waiting_since=0.0, waited_s=3.0)
     monkeypatch.setattr(stall, "time", SimpleNamespace(monotonic=lambda: clock.s))
     found = []
-    with stall.Wait(wire, for_late=True) as wait:
+    with stall.Wait(transport, for_late=True) as wait:
         for pause_s in (0.25, 1.0, 500.0, 0.5, 2.0):
             clock.s += pause_s
             found.append(wait.seconds())
-        assert clock.s - wire.waiting_since == found[-1]
+        assert clock.s - transport.waiting_since == found[-1]
         clock.s += 0.5
         wait.moved()
         clock.s += 0.25
         assert wait.seconds() == 0.25
     assert found == [0.25, 1.25, 2.25, 2.75, 3.75]
-    assert (wire.waiting_since, wire.waited_s) == (0.0, 3.0 + 4.5)
+    assert (transport.waiting_since, transport.waited_s) == (0.0, 3.0 + 4.5)
 
 
 def test_no_one_is_warned_of_a_wait_when_a_suspended_job_goes_on(monkeypatch):
@@ -164,7 +164,7 @@ def test_no_one_is_warned_of_a_wait_when_a_suspended_job_goes_on(monkeypatch):
 
 
 def warn(monkeypatch, capsys, comm, watched, found=True):
-    call = stacks.Call("barrier (call 1)", "p.py:1 main", comm, comm.wire) if found else None
+    call = stacks.Call("barrier (call 1)", "p.py:1 main", comm, comm.transport) if found else None
     monkeypatch.setattr(stall, "time", SimpleNamespace(monotonic=lambda: 112.3))
     warnings = stall._Warnings(watched)
     monkeypatch.setattr(warnings, "_call", lambda asked: {id(comm): call}[id(asked)])
@@ -196,7 +196,7 @@ def test_where_there_is_nothing_to_warn_of_nothing_is_said(monkeypatch, capsys, 
 
 def test_the_call_is_that_of_the_thread_that_waits_in_this_communicator(monkeypatch):
     comm, other = member(0), member(2)
-    calls = [None, stacks.Call("x", "", other, other.wire), stacks.Call("y", "", comm, comm.wire)]
+    calls = [None, stacks.Call("x", "", other, other.transport), stacks.Call("y", "", comm, comm.transport)]
     monkeypatch.setattr(stall.sys, "_current_frames", lambda: dict(enumerate(range(3))))
     monkeypatch.setattr(stall.stacks, "current", lambda frame, family: calls[frame])
     assert stall._Warnings(None)._call(comm) is calls[2]
@@ -209,11 +209,11 @@ def at_limit(monkeypatch):
 
     def error(comm, watched, peer=None, missing=lambda: [1], found=True):
         naps = []
-        call = stacks.Call("barrier (call 1)", "p.py:1 main", comm, comm.wire, peer) if found else None
+        call = stacks.Call("barrier (call 1)", "p.py:1 main", comm, comm.transport, peer) if found else None
         monkeypatch.setattr(stall.watch, "watch", watched)
         monkeypatch.setattr(stall.stacks, "current", lambda frame, family: call)
         monkeypatch.setattr(stall, "time", SimpleNamespace(sleep=naps.append))
-        return stall.error(comm.wire, "a wait", missing), naps
+        return stall.error(comm.transport, "a wait", missing), naps
 
     return error
 
@@ -253,7 +253,7 @@ def test_where_all_wait_it_is_a_message_that_is_missing(at_limit):
     assert "at p.py:1 main for a message, though all ranks wait" in str(error)
 
 
-def test_where_nobody_can_be_asked_the_wire_tells(at_limit):
+def test_where_nobody_can_be_asked_the_transport_tells(at_limit):
     comm = member(0, missing=[3])
     watched = Watched(0, comm, dict.fromkeys(range(1, 8), SILENT))
     error, _ = at_limit(comm, watched, missing=lambda: [1, 2])
@@ -264,7 +264,7 @@ def test_where_nobody_can_be_asked_the_wire_tells(at_limit):
 
 
 @pytest.mark.parametrize("lacks", ["watch", "call"])
-def test_without_a_watch_or_a_call_the_wire_tells(at_limit, lacks):
+def test_without_a_watch_or_a_call_the_transport_tells(at_limit, lacks):
     comm = member(2)
     watched = None if lacks == "watch" else Watched(2, comm)
     error, naps = at_limit(comm, watched, missing=lambda: [0, 3], found=lacks != "call")
@@ -273,12 +273,12 @@ def test_without_a_watch_or_a_call_the_wire_tells(at_limit, lacks):
     assert naps == []
 
 
-def test_a_message_on_no_communicator_is_the_wires_to_tell(at_limit, monkeypatch):
+def test_a_message_on_no_communicator_is_the_transports_to_tell(at_limit, monkeypatch):
     comm = member(2)
     at_limit(comm, Watched(2, comm))
-    found = stacks.Call("a send", "p.py:1 main", None, comm.wire, 1)
+    found = stacks.Call("a send", "p.py:1 main", None, comm.transport, 1)
     monkeypatch.setattr(stall.stacks, "current", lambda frame, family: found)
-    error = stall.error(comm.wire, "a wait", lambda: [0])
+    error = stall.error(comm.transport, "a wait", lambda: [0])
     assert str(error) == "rank 2 waited 8 s in a send at p.py:1 main for rank 0, which did not come"
 
 
@@ -315,5 +315,5 @@ def test_where_failures_are_outlived_ranks_that_learnt_nothing_of_each_other_fai
     monkeypatch.setattr(stall.watch, "start", start)
     if outlived:
         stall.outlive()
-    stall.watch_over(SimpleNamespace(size=2, wire=SimpleNamespace(revoke=lambda: revoked.append(True))))
+    stall.watch_over(SimpleNamespace(size=2, transport=SimpleNamespace(revoke=lambda: revoked.append(True))))
     assert bool(revoked) == outlived

@@ -1,4 +1,4 @@
-"""Across a real link: two network namespaces with a slow wire between them, under Open MPI. Needs root and iproute2."""
+"""Across a real link: two network namespaces with a slow transport between them, under Open MPI. Needs root and iproute2."""
 
 import os
 import shutil

@@ -9,6 +9,7 @@ import pytest
 
 from hpcai.comm import cost_model, threads
 from hpcai.comm.algorithms import ring
+from hpcai.comm.algorithms.table import Shape
 from hpcai.comm.transport.shared_memory import staging
 from hpcai.doctor import __main__ as doctor
 from hpcai.doctor import tuning
@@ -63,7 +64,7 @@ def test_it_shows_nodes_and_tries_every_algorithm_that_can_run(monkeypatch, tmp_
 
 def test_a_wrong_sum_is_found(monkeypatch):
     plain = ring.allreduce
-    monkeypatch.setattr(ring, "allreduce", lambda x, wire, op: plain(x, wire, "max"))
+    monkeypatch.setattr(ring, "allreduce", lambda x, transport, op: plain(x, transport, "max"))
     assert found(3)["ring"] == ("SUMS ARE WRONG", False)
 
 
@@ -113,11 +114,11 @@ def test_what_it_tunes_are_the_constants_behind_the_times(monkeypatch, tmp_path,
     true = cost_model.Constants(2e-5, 8e-9, 3e-10, 1e-5, 4e-10)
     monkeypatch.setenv("HPCAI_CACHE", str(tmp_path))
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "2")
-    shape = cost_model.Shape(2, 2, 4)
+    shape = Shape(2, 2, 4)
     monkeypatch.setattr(tuning, "_reduction", lambda comm, x, name: (name, x.nbytes))
     monkeypatch.setattr(tuning, "_seconds", lambda comm, call, count: cost_model.predict(*call, shape, true))
-    assert threads.run(4, lambda comm: (tuning.tune(comm, 1 << 24), comm.wire.describe())[0]) == [0] * 4
-    library = threads.run(1, lambda comm: comm.wire.describe())[0]
+    assert threads.run(4, lambda comm: (tuning.tune(comm, 1 << 24), comm.transport.describe())[0]) == [0] * 4
+    library = threads.run(1, lambda comm: comm.transport.describe())[0]
     found, source = cost_model.load(library, shape)
     assert source == "tuned"
     assert list(found[:5]) == pytest.approx(list(true[:5]), rel=1e-6)
@@ -131,7 +132,7 @@ def test_what_it_tunes_are_the_constants_behind_the_times(monkeypatch, tmp_path,
 
 
 def test_the_table_says_what_a_choice_that_is_not_the_best_costs(capsys):
-    shape, constants = cost_model.Shape(4, 1, 4), cost_model.Constants()
+    shape, constants = Shape(4, 1, 4), cost_model.Constants()
     measured = [("ring", 8, 3e-4), ("halving_doubling", 8, 4e-4), ("ring", 1 << 24, 0.02), ("halving_doubling", 1 << 24, 0.01)]
     tuning.show(measured, ["ring", "halving_doubling"], shape, constants)
     rows = [line for line in capsys.readouterr().out.splitlines() if line.startswith("| ")][1:]

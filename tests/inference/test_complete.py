@@ -61,7 +61,7 @@ def test_what_gives_no_text_is_refused_before_the_first_piece(run, tmp_path):
 
 
 def test_the_command_writes_the_text(run, capsys, monkeypatch):
-    monkeypatch.setattr(generate, "ending", lambda program, work: work())
+    monkeypatch.setattr(generate, "run_command", lambda program, work: work())
     generate.main([run, "--prompt", "Zürich", "--most", "6"])
     assert capsys.readouterr().out == " liegt\n"
     for wrong, words in {

@@ -39,8 +39,8 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
     ): _SEED,
     (
         "hpcai/comm/algorithms/hierarchical.py",
-        "running = ring.stream(own, two.rail.wire, op, two.node.size * two.rail.size, lane=i % 2)",
-        "running = ring.stream(own, two.rail.wire, op, two.node.size * two.rail.size, lane=i % 3)",
+        "running = ring.stream(own, two.rail.transport, op, two.node.size * two.rail.size, lane=i % 2)",
+        "running = ring.stream(own, two.rail.transport, op, two.node.size * two.rail.size, lane=i % 3)",
     ): "neighbouring blocks still have lanes of their own",
     (
         "hpcai/comm/launch/host.py",
@@ -125,8 +125,8 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
     ): "how often it polls before it yields, give or take one",
     (
         "hpcai/comm/transport/mpi/requests.py",
-        "if waited > self.wire.timeout_s:",
-        "if waited >= self.wire.timeout_s:",
+        "if waited > self.transport.timeout_s:",
+        "if waited >= self.transport.timeout_s:",
     ): "at that very instant a wait may end as well as go on",
     **{
         (
@@ -135,7 +135,7 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
             before.replace("-1", "-2"),
         ): "any negative number is no descriptor"
         for before in (
-            "handle = _tried(lambda: os.open(FOLDER, os.O_TMPFILE | os.O_RDWR, 0o600)) if wire.rank == 0 else -1",
+            "handle = _tried(lambda: os.open(FOLDER, os.O_TMPFILE | os.O_RDWR, 0o600)) if transport.rank == 0 else -1",
             'handle, name = -1, ""',
             "return -1",
         )

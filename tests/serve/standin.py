@@ -13,7 +13,7 @@ from typing import NamedTuple
 import numpy as np
 
 import hpcai
-from hpcai.comm.command import ending
+from hpcai.comm.command import run_command
 from hpcai.data.text import BYTES
 from hpcai.errors import CheckpointError, RankFailed, UsageError
 from hpcai.inference import columns
@@ -120,7 +120,7 @@ def main():
         given = comm.on_root(lambda: settings.read(sys.argv[1:]))
         server.serve(comm, given, lambda: newest(given.checkpoint), load)
 
-    return ending("hpcai.serve", serve)
+    return run_command("hpcai.serve", serve)
 
 
 def newest(path):

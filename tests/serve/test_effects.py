@@ -79,7 +79,7 @@ def test_the_seed_decides_and_a_text_ends_before_the_first_stop(ready, capsys, m
     first, later = texts[0][5:7], texts[0][9:11]
     end = min(texts[0].index(first), texts[0].index(later))
     assert written(ready, seed=1, stop=[later, first], **options) == texts[0][:end]
-    monkeypatch.setattr(generate, "ending", lambda program, work: work())
+    monkeypatch.setattr(generate, "run_command", lambda program, work: work())
     more = ["--top-k", "4", "--top-p", "0.9", "--stop", later, "--stop", first]
     generate.main([ready[0], "--prompt", "ab", "--most", "20", "--temperature", "1.5", "--seed", "7", *more])
     wanted = written(ready, most=20, temperature=1.5, seed=7, top_k=4, top_p=0.9, stop=[first, later])
@@ -87,7 +87,7 @@ def test_the_seed_decides_and_a_text_ends_before_the_first_stop(ready, capsys, m
 
 
 def test_the_command_writes_the_likeliest_text_unless_asked_otherwise(ready, capsys, monkeypatch):
-    monkeypatch.setattr(generate, "ending", lambda program, work: work())
+    monkeypatch.setattr(generate, "run_command", lambda program, work: work())
     for seed in "1", "2":
         generate.main([ready[0], "--prompt", "ab", "--most", "20", "--seed", seed])
         assert capsys.readouterr().out == f"{written(ready, most=20)}\n"

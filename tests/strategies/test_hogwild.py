@@ -164,8 +164,8 @@ def test_ranks_whose_common_memory_has_run_out_are_refused(tmp_path, clicks, mon
     empty, made = Node.empty, {}
 
     def limited(node, shape, dtype):
-        made[node.wire.rank] = made.get(node.wire.rank, 0) + 1
-        return empty(node, shape, dtype) if made[node.wire.rank] <= left else None
+        made[node.transport.rank] = made.get(node.transport.rank, 0) + 1
+        return empty(node, shape, dtype) if made[node.transport.rank] <= left else None
 
     monkeypatch.setattr(Node, "empty", limited)
     with pytest.raises(UsageError, match="shared memory for each rank, which has run out: start fewer ranks"):

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from hpcai.comm import membership
 from hpcai.comm.membership import Membership
-from hpcai.comm.transport.mpi.survivors import LivingWire
+from hpcai.comm.transport.mpi.survivors import SurvivorTransport
 from hpcai.comm.watchdog import watch
 from hpcai.errors import RankFailed
 from hpcai.strategies.decentralised import local_sgd
@@ -81,7 +81,7 @@ PLACES = {
     "welcomed": (newcomers, "_welcomed"),
     "joining": (newcomers, "join"),
     "counted": (Membership, "_first"),
-    "splitting": (LivingWire, "_part"),
+    "splitting": (SurvivorTransport, "_part"),
     "waiting": (Membership, "run_ended"),
 }
 AFTERWARDS = ("shrunk", "welcomed")

@@ -52,11 +52,11 @@ def test_any_number_of_ranks_comes_to_the_same_loss(tmp_path, model, options):
 
 def test_the_time_limit_of_a_run_is_that_of_the_run(tmp_path):
     def program(comm):
-        before = comm.wire.timeout_s
+        before = comm.transport.timeout_s
         for lr in (0.1, -1):
             with pytest.raises(UsageError) if lr < 0 else contextlib.nullcontext():
                 hpcai.fit("softmax", mine.points, comm, run_dir=tmp_path / "run", steps=1, lr=lr, stall_timeout=33)
-        return comm.wire.timeout_s == before == comm.split(0).wire.timeout_s
+        return comm.transport.timeout_s == before == comm.split(0).transport.timeout_s
 
     assert threads.run(2, program) == [True, True]
 

@@ -82,7 +82,7 @@ def test_overlap_is_chosen_where_ranks_span_nodes_and_threads_are_served(tmp_pat
     assert (chosen("auto"), chosen("always"), chosen("always", 1)) == (False, True, False)
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "2")
     assert (chosen("auto"), chosen("never")) == (True, False)
-    monkeypatch.setattr(threads.ThreadWire, "serves_threads", lambda wire: wire.rank != 3)
+    monkeypatch.setattr(threads.ThreadTransport, "serves_threads", lambda transport: transport.rank != 3)
     assert chosen("auto") is False
     with pytest.raises(UsageError, match="MPI_THREAD_SERIALIZED"):
         chosen("always")

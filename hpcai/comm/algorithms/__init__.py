@@ -1,1 +1,1 @@
-"""Collectives by messages: short loops that join a schedule, a fold and a wire."""
+"""Collectives by messages: short loops that join a schedule, a fold and a transport."""

@@ -13,61 +13,61 @@ import numpy as np
 
 from hpcai import ops
 from hpcai.comm.algorithms import ring, schedule
-from hpcai.comm.protocols import Wire
+from hpcai.comm.protocols import Transport
 from hpcai.core.xp import Array, accumulation_dtype
 
 MESSAGE_BYTES = 1 << 20
 """Longer exchanges are cut into messages of at most this length, so that folds overlap with transfers."""
 
 
-def allreduce(x: Array, wire: Wire, op: str = "sum") -> Array:
+def allreduce(x: Array, transport: Transport, op: str = "sum") -> Array:
     """Reduce `x` (n,) over all ranks in place; arguments as `ring.allreduce`; the same bytes on every rank.
 
     Cost: 2 log2 P messages and 2n(P-1)/P elements sent per rank; if P is no power of two, n more elements each way on some ranks.
     """
     for block in ring.blocks(x):
-        _allreduce_block(block, wire, op)
+        _allreduce_block(block, transport, op)
     return x
 
 
-def _allreduce_block(x: Array, wire: Wire, op: str) -> None:
-    power = 1 << (wire.size.bit_length() - 1)
+def _allreduce_block(x: Array, transport: Transport, op: str) -> None:
+    power = 1 << (transport.size.bit_length() - 1)
     narrow = accumulation_dtype(x.dtype) != x.dtype
     acc = ops.cast_into.unchecked(np.empty(x.shape, np.float32), x) if narrow else x
     verb = "sum" if op == "mean" else op
 
-    if wire.rank >= power:
-        _exchange(wire, wire.rank - power, acc, None, None, verb)
-        _exchange(wire, wire.rank - power, None, x, None, verb)
+    if transport.rank >= power:
+        _exchange(transport, transport.rank - power, acc, None, None, verb)
+        _exchange(transport, transport.rank - power, None, x, None, verb)
         return
-    beyond = wire.rank + power if wire.rank + power < wire.size else None
+    beyond = transport.rank + power if transport.rank + power < transport.size else None
     if beyond is not None:
-        _exchange(wire, beyond, None, None, acc, verb)
+        _exchange(transport, beyond, None, None, acc, verb)
 
-    steps = schedule.halving(wire.rank, power)
+    steps = schedule.halving(transport.rank, power)
     for step in steps:
-        _exchange(wire, step.partner, _part(acc, power, step.give), None, _part(acc, power, step.keep), verb)
+        _exchange(transport, step.partner, _part(acc, power, step.give), None, _part(acc, power, step.keep), verb)
     own = steps[-1].keep
     if op == "mean":
-        ops.divide_into.unchecked(_part(acc, power, own), wire.size)
+        ops.divide_into.unchecked(_part(acc, power, own), transport.size)
     if narrow:
         ops.cast_into.unchecked(_part(x, power, own), _part(acc, power, own))
     for step in reversed(steps):
-        _exchange(wire, step.partner, _part(x, power, step.keep), _part(x, power, step.give), None, verb)
+        _exchange(transport, step.partner, _part(x, power, step.keep), _part(x, power, step.give), None, verb)
 
     if beyond is not None:
-        _exchange(wire, beyond, x, None, None, verb)
+        _exchange(transport, beyond, x, None, None, verb)
 
 
 def _part(x: Array, parts: int, chunks: range) -> Array:
     return x[schedule.split(x.size, parts, chunks[0]).start : schedule.split(x.size, parts, chunks[-1]).stop]
 
 
-def _exchange(wire: Wire, partner: int, give: Array | None, take: Array | None, fold: Array | None, op: str) -> None:
+def _exchange(transport: Transport, partner: int, give: Array | None, take: Array | None, fold: Array | None, op: str) -> None:
     """Send `give`; receive into `take`, or receive and fold into `fold`."""
     came = None if fold is None else np.empty_like(fold)
-    receives = [wire.receive(piece, partner) for x in (take, came) if x is not None for piece in _messages(x)]
-    sends = [wire.send(piece, partner) for piece in _messages(give)] if give is not None else []
+    receives = [transport.receive(piece, partner) for x in (take, came) if x is not None for piece in _messages(x)]
+    sends = [transport.send(piece, partner) for piece in _messages(give)] if give is not None else []
     for i, pending in enumerate(receives):
         pending.wait()
         if fold is not None and came is not None:

@@ -47,13 +47,13 @@ def allreduce(x: Array, two: Levels, op: str) -> Array:
 
     Cost: 2n(N-1)/(N L) elements sent by each of the L ranks of N nodes; 16-bit values go as f32 and are rounded once.
     """
-    beside = ring.connections(two.rail.wire, x.nbytes // two.node.size)
+    beside = ring.connections(two.rail.transport, x.nbytes // two.node.size)
     count = -(-x.size * accumulation_dtype(x.dtype).itemsize // (SHARE_BYTES * two.node.size * two.rail.size))
     before: tuple[Iterator[Pending], Array, Array] | None = None
     for i, block in enumerate(ring.segments(x, max(1, count))):
         acc = ops.cast_into.unchecked(np.empty(block.shape, np.float32), block) if block.dtype.itemsize == 2 else block
         own = two.node.reduce_scatter(acc, "sum" if op == "mean" else op)
-        running = ring.stream(own, two.rail.wire, op, two.node.size * two.rail.size, i % 2, beside)
+        running = ring.stream(own, two.rail.transport, op, two.node.size * two.rail.size, i % 2, beside)
         next(running, None)  # begun: its first messages are on their way
         if before is not None:
             _complete(*before, two)

@@ -1,4 +1,4 @@
-"""The ring: schedule + fold + wire, as one stream.
+"""The ring: schedule + fold + transport, as one stream.
 
 A rank sends at each step what it received at the step before, also from the first lap into the second, so an all-reduce is one
 stream without a pause. Connections of a rank to its neighbours carry it byte by byte (see transport/tcp_ring.py); over them two
@@ -17,7 +17,7 @@ import numpy as np
 
 from hpcai import ops
 from hpcai.comm.algorithms import schedule
-from hpcai.comm.protocols import Arrival, Neighbours, Pending, Wire
+from hpcai.comm.protocols import Arrival, Neighbours, Pending, Transport
 from hpcai.core.xp import Array, accumulation_dtype
 
 SEGMENT_BYTES = 60 << 10
@@ -39,7 +39,7 @@ _kept = threading.local()
 """Each thread keeps its scratch between calls: its pages are mapped, and requests on it can be used again."""
 
 
-def allreduce(x: Array, wire: Wire, op: str = "sum") -> Array:
+def allreduce(x: Array, transport: Transport, op: str = "sum") -> Array:
     """Reduce `x` over all ranks, in place, on a ring (see schedule.py for the two laps).
 
     Args:   x: (n,) contiguous; f16, bf16, f32, f64, i32, i64; any n >= 0, equal on all ranks. Overwritten.
@@ -49,59 +49,61 @@ def allreduce(x: Array, wire: Wire, op: str = "sum") -> Array:
             scratch: 256 segments, 15 MiB, at most (16-bit: 4n bytes, 64 MiB at most).
     Source: Patarasuk & Yuan, JPDC 69(2), 2009, doi:10.1016/j.jpdc.2008.09.002.
     """
-    beside = connections(wire, x.nbytes)
+    beside = connections(transport, x.nbytes)
     for block in blocks(x):
-        _finish(stream(block, wire, op, beside=beside))
+        _finish(stream(block, transport, op, beside=beside))
     return x
 
 
-def connections(wire: Wire, nbytes: int) -> Neighbours | None:
+def connections(transport: Transport, nbytes: int) -> Neighbours | None:
     """What carries an array of so many bytes: connections along the ring, or messages (None). Collective.
 
     The first long array has the ranks connect and try both ways. Not to be called while a stream is under way.
     """
-    if wire.size == 1 or nbytes < CONNECTED_BYTES * wire.size:
+    if transport.size == 1 or nbytes < CONNECTED_BYTES * transport.size:
         return None
-    return wire.connected(partial(_are_faster, wire))
+    return transport.connected(partial(_are_faster, transport))
 
 
-def _are_faster(wire: Wire, made: Neighbours) -> bool:
+def _are_faster(transport: Transport, made: Neighbours) -> bool:
     """Whether connections carry an all-reduce faster than messages, for the slowest rank. The same on all ranks."""
-    x, least = np.zeros(CONNECTED_BYTES * wire.size // 4, np.float32), np.full(2, np.inf)
+    x, least = np.zeros(CONNECTED_BYTES * transport.size // 4, np.float32), np.full(2, np.inf)
     for turn in range(TURNS):
         times = np.zeros(2)
         for i, beside in enumerate((made, None)):
             begin = perf_counter()
-            _finish(stream(x, wire, "sum", beside=beside))
+            _finish(stream(x, transport, "sum", beside=beside))
             times[i] = perf_counter() - begin
-        _finish(stream(times, wire, "max"))
+        _finish(stream(times, transport, "max"))
         least = np.minimum(least, times) if turn > 1 else times  # the first turn does not count: MPI may connect there
         if turn and least.min() > LONG_S:
             break
     return bool(least[0] < least[1])
 
 
-def stream(x: Array, wire: Wire, op: str, divisor: int = 0, lane: int = 0, beside: Neighbours | None = None) -> Iterator[Pending]:
+def stream(
+    x: Array, transport: Transport, op: str, divisor: int = 0, lane: int = 0, beside: Neighbours | None = None
+) -> Iterator[Pending]:
     """`allreduce` of one block as a generator: it yields what it waits for, so that the caller can do other work.
 
     divisor: of a mean, if it is not the number of ranks. lane: 0 or 1; two streams may run at a time, one in each lane.
     beside: the connections that carry it; None: messages do.
     """
-    if beside is not None and wire.size == 2:
-        yield from beside.carry(x, _exchange(x, wire, op, divisor or 2), lane)
+    if beside is not None and transport.size == 2:
+        yield from beside.carry(x, _exchange(x, transport, op, divisor or 2), lane)
         return
-    first, folded = _folding_lap(x, wire, op, divisor or wire.size, True, beside)
-    _, copied = _copying_lap(x, wire, beside)
-    yield from _stream(wire, first, folded + copied, lane, beside)
+    first, folded = _folding_lap(x, transport, op, divisor or transport.size, True, beside)
+    _, copied = _copying_lap(x, transport, beside)
+    yield from _stream(transport, first, folded + copied, lane, beside)
 
 
-def _exchange(x: Array, wire: Wire, op: str, divisor: int) -> list[Arrival]:
+def _exchange(x: Array, transport: Transport, op: str, divisor: int) -> list[Arrival]:
     """The arrivals where two ranks send each other all of `x` and both reduce it: as many bytes as in two laps, without a wait
     between these, and 16-bit values travel as they are. The owner of a chunk has the first operand, as in the laps.
     """
     verb, divisor = ("sum", divisor) if op == "mean" else (op, 1)
     chunks = [x[schedule.split(x.size, 2, chunk)] for chunk in range(2)]
-    return [Arrival(one, verb, divisor, None, False, 1 if chunk == wire.rank else 2) for chunk, one in enumerate(chunks)]
+    return [Arrival(one, verb, divisor, None, False, 1 if chunk == transport.rank else 2) for chunk, one in enumerate(chunks)]
 
 
 def _finish(running: Iterator[Pending]) -> None:
@@ -109,33 +111,33 @@ def _finish(running: Iterator[Pending]) -> None:
         pending.wait()
 
 
-def reduce_scatter(x: Array, wire: Wire, op: str = "sum") -> Array:
+def reduce_scatter(x: Array, transport: Transport, op: str = "sum") -> Array:
     """The first lap alone: rank r's chunk of `x` is reduced over all ranks, the rest of `x` is left undefined.
 
     Arguments as `allreduce`. Returns the rank's own chunk, a view. Cost: n(P-1)/P elements sent per rank.
     """
-    beside = connections(wire, x.nbytes)
-    _finish(_stream(wire, *_folding_lap(x, wire, op, wire.size, False, beside), 0, beside))
-    return x[schedule.split(x.size, wire.size, wire.rank)]
+    beside = connections(transport, x.nbytes)
+    _finish(_stream(transport, *_folding_lap(x, transport, op, transport.size, False, beside), 0, beside))
+    return x[schedule.split(x.size, transport.size, transport.rank)]
 
 
-def allgather(x: Array, wire: Wire) -> Array:
+def allgather(x: Array, transport: Transport) -> Array:
     """The second lap alone: every rank gives its own chunk of `x` and receives the others', in place.
 
     Any dtype. Cost: n(P-1)/P elements sent per rank.
     """
-    beside = connections(wire, x.nbytes)
-    _finish(_stream(wire, *_copying_lap(x, wire, beside), 0, beside))
+    beside = connections(transport, x.nbytes)
+    _finish(_stream(transport, *_copying_lap(x, transport, beside), 0, beside))
     return x
 
 
-def allgather_each(arrays: Iterable[Array], wire: Wire) -> Iterator[Array]:
+def allgather_each(arrays: Iterable[Array], transport: Transport) -> Iterator[Array]:
     """`allgather` of several arrays in turn; the next array is taken and its transfer started before an array is yielded."""
     before: tuple[Array, Iterator[Pending]] | None = None
     beside: Neighbours | None = None
     for i, x in enumerate(arrays):
-        beside = connections(wire, x.nbytes) if i == 0 else beside
-        running = _stream(wire, *_copying_lap(x.reshape(-1), wire, beside), i % 2, beside)
+        beside = connections(transport, x.nbytes) if i == 0 else beside
+        running = _stream(transport, *_copying_lap(x.reshape(-1), transport, beside), i % 2, beside)
         next(running, None)  # begun: its first messages are on their way
         if before is not None:
             _finish(before[1])
@@ -146,32 +148,36 @@ def allgather_each(arrays: Iterable[Array], wire: Wire) -> Iterator[Array]:
         yield before[0]
 
 
-def broadcast(x: Array, wire: Wire, root: int = 0) -> Array:
+def broadcast(x: Array, transport: Transport, root: int = 0) -> Array:
     """Copy `x` from `root` to all ranks, in place, along a chain: each rank passes a segment on while the next arrives.
 
     Any dtype. Cost: n elements received and sent per rank, P-1+k message times for k segments.
     """
-    beside = connections(wire, x.nbytes)
-    place, right, left = (wire.rank - root) % wire.size, (wire.rank + 1) % wire.size, (wire.rank - 1) % wire.size
+    beside = connections(transport, x.nbytes)
+    place, right, left = (
+        (transport.rank - root) % transport.size,
+        (transport.rank + 1) % transport.size,
+        (transport.rank - 1) % transport.size,
+    )
     if beside is not None:
-        _finish(beside.carry(None, [Arrival(x, forward=place < wire.size - 1)]) if place else beside.carry(x, []))
+        _finish(beside.carry(None, [Arrival(x, forward=place < transport.size - 1)]) if place else beside.carry(x, []))
         return x
     pieces = segments(x, -(-x.nbytes // SEGMENT_BYTES))
     receives: list[Pending] = []
     sends: list[Pending] = []
     for i, piece in enumerate(pieces):
         if place > 0:
-            receives += [wire.receive(ahead, left) for ahead in pieces[len(receives) : i + IN_FLIGHT]]
+            receives += [transport.receive(ahead, left) for ahead in pieces[len(receives) : i + IN_FLIGHT]]
             receives[i].wait()
-        if place < wire.size - 1:
-            sends.append(wire.send(piece, right))
+        if place < transport.size - 1:
+            sends.append(transport.send(piece, right))
     for pending in sends:
         pending.wait()
     return x
 
 
 def _folding_lap(
-    x: Array, wire: Wire, op: str, divisor: int, forward: bool, beside: Neighbours | None
+    x: Array, transport: Transport, op: str, divisor: int, forward: bool, beside: Neighbours | None
 ) -> tuple[list[Array], list[Arrival]]:
     """The reduce-scatter: the segments to send first, and the arrivals. With `forward` reduced segments go on into lap two.
 
@@ -180,39 +186,43 @@ def _folding_lap(
     narrow = accumulation_dtype(x.dtype) != x.dtype
     acc = ops.cast_into.unchecked(np.empty(x.shape, np.float32), x) if narrow else x
     verb, divisor = ("sum", divisor) if op == "mean" else (op, 1)
-    steps = schedule.reduce_scatter(wire.rank, wire.size)
-    count = 1 if beside is not None else _segment_count(x, wire)
-    arrivals = [Arrival(piece, verb) for step in steps[:-1] for piece in _pieces(acc, wire, step.receive, count)]
+    steps = schedule.reduce_scatter(transport.rank, transport.size)
+    count = 1 if beside is not None else _segment_count(x, transport)
+    arrivals = [Arrival(piece, verb) for step in steps[:-1] for piece in _pieces(acc, transport, step.receive, count)]
     for step in steps[-1:]:
-        for wide, result in zip(_pieces(acc, wire, step.receive, count), _pieces(x, wire, step.receive, count), strict=True):
+        for wide, result in zip(
+            _pieces(acc, transport, step.receive, count), _pieces(x, transport, step.receive, count), strict=True
+        ):
             arrivals.append(Arrival(wide, verb, divisor, result if narrow else None, forward))
-    return _pieces(acc, wire, steps[0].send, count) if steps else [], arrivals
+    return _pieces(acc, transport, steps[0].send, count) if steps else [], arrivals
 
 
-def _copying_lap(x: Array, wire: Wire, beside: Neighbours | None) -> tuple[list[Array], list[Arrival]]:
+def _copying_lap(x: Array, transport: Transport, beside: Neighbours | None) -> tuple[list[Array], list[Arrival]]:
     """The all-gather: the segments to send first, and the arrivals."""
-    steps = schedule.allgather(wire.rank, wire.size)
-    count = 1 if beside is not None else _segment_count(x, wire)
+    steps = schedule.allgather(transport.rank, transport.size)
+    count = 1 if beside is not None else _segment_count(x, transport)
     arrivals = [
-        Arrival(piece, forward=step is not steps[-1]) for step in steps for piece in _pieces(x, wire, step.receive, count)
+        Arrival(piece, forward=step is not steps[-1]) for step in steps for piece in _pieces(x, transport, step.receive, count)
     ]
-    return _pieces(x, wire, steps[0].send, count) if steps else [], arrivals
+    return _pieces(x, transport, steps[0].send, count) if steps else [], arrivals
 
 
-def _stream(wire: Wire, first: list[Array], arrivals: list[Arrival], lane: int, beside: Neighbours | None) -> Iterator[Pending]:
+def _stream(
+    transport: Transport, first: list[Array], arrivals: list[Arrival], lane: int, beside: Neighbours | None
+) -> Iterator[Pending]:
     """Send the segments of `first`; receive the arrivals in turn and send on those that go on. Yields what to wait for."""
     if beside is None:
-        yield from _by_messages(wire, first, arrivals, lane)
+        yield from _by_messages(transport, first, arrivals, lane)
     else:
         yield from beside.carry(first[0], arrivals, lane)
 
 
-def _by_messages(wire: Wire, first: list[Array], arrivals: list[Arrival], lane: int) -> Iterator[Pending]:
+def _by_messages(transport: Transport, first: list[Array], arrivals: list[Arrival], lane: int) -> Iterator[Pending]:
     """`_stream` in messages.
 
     A segment of the second lap is received into memory from which a segment of the first lap was sent: that send must have ended.
     """
-    right, left = (wire.rank + 1) % wire.size, (wire.rank - 1) % wire.size
+    right, left = (transport.rank + 1) % transport.size, (transport.rank - 1) % transport.size
     folds = sum(bool(arrival.op) for arrival in arrivals)
     buffers = scratch(lane, min(IN_FLIGHT, folds), max((arrival.target.nbytes for arrival in arrivals), default=0))
     outgoing = list(first)
@@ -221,7 +231,7 @@ def _by_messages(wire: Wire, first: list[Array], arrivals: list[Arrival], lane: 
 
     def send(limit: int) -> None:
         while len(sends) < min(limit, len(outgoing)):
-            sends.append(wire.send(outgoing[len(sends)], right, lane))
+            sends.append(transport.send(outgoing[len(sends)], right, lane))
 
     def landing(i: int) -> Array:
         target = arrivals[i].target
@@ -235,7 +245,7 @@ def _by_messages(wire: Wire, first: list[Array], arrivals: list[Arrival], lane: 
                 if i > at and not (i - folds < len(sends) and sends[i - folds].done()):
                     break
                 yield from _until_done(sends[i - folds])
-            receives.append(wire.receive(landing(i), left, lane))
+            receives.append(transport.receive(landing(i), left, lane))
         yield from _until_done(receives[at])
         if arrival.op:
             _fold(arrival, landing(at))
@@ -268,13 +278,13 @@ def scratch(lane: int, count: int, nbytes: int) -> list[Array]:
     return [kept[lane][k * room : (k + 1) * room] for k in range(count)]
 
 
-def _segment_count(x: Array, wire: Wire) -> int:
+def _segment_count(x: Array, transport: Transport) -> int:
     """Into how many segments each chunk of `x` is cut, in both laps: enough for the longest chunk in the dtype of the folds."""
-    return max(1, -(-(-(-x.size // wire.size) * accumulation_dtype(x.dtype).itemsize) // SEGMENT_BYTES))
+    return max(1, -(-(-(-x.size // transport.size) * accumulation_dtype(x.dtype).itemsize) // SEGMENT_BYTES))
 
 
-def _pieces(x: Array, wire: Wire, chunk: int, count: int) -> list[Array]:
-    return segments(x[schedule.split(x.size, wire.size, chunk)], count)
+def _pieces(x: Array, transport: Transport, chunk: int, count: int) -> list[Array]:
+    return segments(x[schedule.split(x.size, transport.size, chunk)], count)
 
 
 def segments(x: Array, count: int) -> list[Array]:

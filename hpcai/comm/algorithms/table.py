@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from hpcai.comm.algorithms import halving, hierarchical, ring
 from hpcai.comm.algorithms.hierarchical import Levels
-from hpcai.comm.protocols import Wire
+from hpcai.comm.protocols import Transport
 from hpcai.core.xp import Array
 from hpcai.ops import native
 
@@ -24,12 +24,13 @@ class Shape(NamedTuple):
 class Algorithm(NamedTuple):
     """A row of the table.
 
-    run(x, wire, levels, op): reduces the flat array x in place; levels() gives the levels of nodes and rails, or None where there
+    run(x, transport, levels, op): reduces the flat array x in place; levels() gives the levels of nodes and rails, or None where
+    there
     are not two. cost(nbytes, shape): the factors of select.Constants in its time. can(shape): whether it can run on this shape.
     """
 
     about: str
-    run: Callable[[Array, Wire, Callable[[], Levels | None], str], object]
+    run: Callable[[Array, Transport, Callable[[], Levels | None], str], object]
     cost: Callable[[int, Shape], list[float]]
     can: Callable[[Shape], bool]
     source: str = ""
@@ -56,14 +57,14 @@ def _hierarchical_cost(nbytes: int, shape: Shape) -> list[float]:
     return [rail, nbytes * rail / shape.nodes, 0, 2, nbytes, 0, 0]
 
 
-def _run_hierarchical(x: Array, wire: Wire, levels: Callable[[], Levels | None], op: str) -> object:
+def _run_hierarchical(x: Array, transport: Transport, levels: Callable[[], Levels | None], op: str) -> object:
     two = levels()
-    return ring.allreduce(x, wire, op) if two is None else hierarchical.allreduce(x, two, op)
+    return ring.allreduce(x, transport, op) if two is None else hierarchical.allreduce(x, two, op)
 
 
-def _run_library(x: Array, wire: Wire, levels: Callable[[], Levels | None], op: str) -> None:
+def _run_library(x: Array, transport: Transport, levels: Callable[[], Levels | None], op: str) -> None:
     """The library may compute a sum on every rank, each with the operands in another order, and so with another NaN."""
-    native.in_default_float_mode(wire.library_allreduce, x, op)  # type: ignore[attr-defined]
+    native.in_default_float_mode(transport.library_allreduce, x, op)  # type: ignore[attr-defined]
     if op in ("sum", "mean") and x.dtype.kind != "i":
         native.unify_nans(x)
 
@@ -71,14 +72,14 @@ def _run_library(x: Array, wire: Wire, levels: Callable[[], Levels | None], op: 
 ALGORITHMS = {
     "ring": Algorithm(
         "chunks go round twice",
-        lambda x, wire, levels, op: ring.allreduce(x, wire, op),
+        lambda x, transport, levels, op: ring.allreduce(x, transport, op),
         _ring_cost,
         lambda shape: True,
         "Patarasuk & Yuan, doi:10.1016/j.jpdc.2008.09.002",
     ),
     "halving_doubling": Algorithm(
         "partners at doubling distances exchange halves",
-        lambda x, wire, levels, op: halving.allreduce(x, wire, op),
+        lambda x, transport, levels, op: halving.allreduce(x, transport, op),
         _halving_cost,
         lambda shape: True,
         "Thakur et al., doi:10.1177/1094342005051521",

@@ -32,7 +32,7 @@ WHOLE = ("allreduce", "broadcast")
 class Caller(Group, Protocol):
     """What a Device needs of its communicator."""
 
-    door: CallGuard
+    guard: CallGuard
     _device: Device | None
     _mixed: bool
 
@@ -66,9 +66,9 @@ class Device:
         if os.environ.get("HPCAI_REACH") == "0":
             self.why = "$HPCAI_REACH says so"
         elif comm.shares_memory:
-            self.peers, self.why = peers.attach(comm.wire, xp)
+            self.peers, self.why = peers.attach(comm.transport, xp)
             self._say(self.why)
-        self.mpi_takes_gpus = self.peers is None and mpi_aware.takes_gpus(comm.wire)
+        self.mpi_takes_gpus = self.peers is None and mpi_aware.takes_gpus(comm.transport)
         self._bounce: pinned.Bounce | None = None
         self._nccl: nccl.Nccl | None = None
         self._levels: hierarchical.Levels | None = None
@@ -79,7 +79,7 @@ class Device:
         if not self._asked_levels:
             two = self.comm._two_levels()
             fine = two is not None and of(two.node, self.xp).peers is not None  # type: ignore[arg-type]
-            self._levels, self._asked_levels = two if all(self.comm.wire.exchange(fine)) else None, True
+            self._levels, self._asked_levels = two if all(self.comm.transport.exchange(fine)) else None, True
         return self._levels
 
     def _say(self, why: str) -> None:
@@ -101,7 +101,7 @@ class Device:
         if kind == "allreduce" and algorithm in ("auto", "hierarchical") and (two := self._two_levels()) is not None:
             between_nodes(flat, two, op, self.comm.size)
         elif kind == "allreduce" and algorithm in ("auto", "ring") and self.mpi_takes_gpus:
-            gpu_ring.allreduce(flat, self.comm.wire, op, functools.partial(self._settle, kind))
+            gpu_ring.allreduce(flat, self.comm.transport, op, functools.partial(self._settle, kind))
         else:
             self._by_hosts(kind, flat, op, root, algorithm)
 
@@ -143,12 +143,12 @@ class Device:
         of_node.through.take()
 
     def _settle(self, kind: str) -> None:
-        streams.settle(self.xp.cuda.get_current_stream(), self.comm.wire, kind)
+        streams.settle(self.xp.cuda.get_current_stream(), self.comm.transport, kind)
 
     def _by_nccl(self, flat: Array, op: str) -> None:
         if self._nccl is None:
             try:
-                self._nccl = nccl.Nccl(self.comm.wire, self.xp)
+                self._nccl = nccl.Nccl(self.comm.transport, self.xp)
             except peers.Refused as error:
                 raise UsageError(f'algorithm="nccl" is not possible here: {error}; use "auto"') from None
         self._nccl.allreduce(flat, op)
@@ -156,7 +156,7 @@ class Device:
     def _by_hosts(self, kind: str, flat: Array, op: str, root: int, algorithm: str) -> None:
         if self._bounce is None:
             halves = [self.comm.symmetric_empty(pinned.HALF_BYTES, np.uint8) for _ in range(2)]
-            self._bounce = pinned.Bounce(self.comm.wire, self.xp, halves)
+            self._bounce = pinned.Bounce(self.comm.transport, self.xp, halves)
         rows = (self.comm.size, -1) if kind == "alltoall" else (-1,)
 
         def work(x: Array) -> None:
@@ -172,7 +172,7 @@ class Device:
 def of(comm: Caller, xp: Any) -> Device:
     """The Device of a communicator. The first call is collective."""
     if comm._device is None:
-        with comm.door.nested():
+        with comm.guard.nested():
             comm._device = Device(comm, xp)
     return comm._device
 
@@ -195,7 +195,7 @@ def collective(comm: Caller, xp: Any, kind: str, x: Array, op: str, root: int, a
         _as_hosts(comm, kind, x, op, root, algorithm)
         return
     if flat.size:
-        with comm.door.nested():
+        with comm.guard.nested():
             here.carry(kind, moved, op, root, algorithm)
     if moved is not flat:
         flat[...] = moved.astype(flat.dtype)
@@ -204,7 +204,7 @@ def collective(comm: Caller, xp: Any, kind: str, x: Array, op: str, root: int, a
 def _as_hosts(comm: Caller, kind: str, x: Array, op: str, root: int, algorithm: str) -> None:
     """A call that some ranks make on GPUs and others on arrays of the host, or a mean of integers: as on arrays of the host."""
     there = to_host(x)
-    with comm.door.nested():
+    with comm.guard.nested():
         comm._collective(kind, there, op, root, algorithm)
     copy_into(x, there)
 

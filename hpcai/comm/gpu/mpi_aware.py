@@ -10,17 +10,17 @@ import os
 from pathlib import Path
 
 from hpcai.comm import tuning_cache
-from hpcai.comm.protocols import Wire
+from hpcai.comm.protocols import Transport
 
 FILE = "gpu_mpi"
 """The file of the cache with what was found."""
 
 
-def takes_gpus(wire: Wire) -> bool:
+def takes_gpus(transport: Transport) -> bool:
     """Whether MPI may be given addresses of GPUs, on all ranks alike. Collective."""
     said = os.environ.get("HPCAI_GPU_MPI") or "auto"
-    fine = hasattr(wire, "library_allreduce") and (said == "1" or (said == "auto" and bool(known(wire.describe()))))
-    return all(wire.exchange(fine))
+    fine = hasattr(transport, "library_allreduce") and (said == "1" or (said == "auto" and bool(known(transport.describe()))))
+    return all(transport.exchange(fine))
 
 
 def known(library: str) -> bool | None:

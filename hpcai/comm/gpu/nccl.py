@@ -6,7 +6,7 @@ import importlib
 from typing import Any
 
 from hpcai.comm.gpu.peers import together
-from hpcai.comm.protocols import Wire
+from hpcai.comm.protocols import Transport
 from hpcai.comm.transport.mpi import reductions
 from hpcai.core.xp import Array
 
@@ -18,14 +18,14 @@ OPERATIONS = {"sum": 0, "mean": 0, "max": 2, "min": 3}
 
 
 class Nccl:
-    """The library's communicator of a wire's ranks."""
+    """The library's communicator of a transport's ranks."""
 
-    def __init__(self, wire: Wire, xp: Any):
+    def __init__(self, transport: Transport, xp: Any):
         """Collective. Raises: Refused, on all ranks, if the library is absent or refuses."""
-        self._xp, self._size = xp, wire.size
-        library = together(wire, lambda: _library(xp))
-        name = wire.exchange(together(wire, lambda: library.get_unique_id() if wire.rank == 0 else None))[0]
-        self._comm = together(wire, lambda: library.NcclCommunicator(wire.size, name, wire.rank))
+        self._xp, self._size = xp, transport.size
+        library = together(transport, lambda: _library(xp))
+        name = transport.exchange(together(transport, lambda: library.get_unique_id() if transport.rank == 0 else None))[0]
+        self._comm = together(transport, lambda: library.NcclCommunicator(transport.size, name, transport.rank))
 
     def allreduce(self, x: Array, op: str) -> None:
         """Reduce a flat array in place. The library decides in which order it sums."""

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple, TypeVar
 import numpy as np
 
 from hpcai.comm.gpu import streams
-from hpcai.comm.protocols import ALIGNMENT, Wire
+from hpcai.comm.protocols import ALIGNMENT, Transport
 from hpcai.comm.transport.shared_memory.pool import Pool
 from hpcai.core.xp import Array
 from hpcai.errors import StallError
@@ -42,7 +42,7 @@ class Refused(Exception):
     """What one rank's GPU or driver refuses, on all ranks."""
 
 
-def together(wire: Wire, work: Callable[[], T]) -> T:
+def together(transport: Transport, work: Callable[[], T]) -> T:
     """Do something on all ranks that may fail on some. Collective.
 
     Raises: Refused on all ranks if it failed on one, with that one's reason.
@@ -52,7 +52,7 @@ def together(wire: Wire, work: Callable[[], T]) -> T:
         made = work()
     except (RuntimeError, MemoryError, OSError, StallError) as error:  # cupy's errors are RuntimeErrors
         why = " ".join(str(error).split()) or type(error).__name__
-    if found := [f"rank {wire.ranks[rank]}: {one}" for rank, one in enumerate(wire.exchange(why)) if one]:
+    if found := [f"rank {transport.ranks[rank]}: {one}" for rank, one in enumerate(transport.exchange(why)) if one]:
         raise Refused(found[0])
     return made  # type: ignore[return-value]
 
@@ -82,21 +82,25 @@ class Signal:
     A new record replaces the one before. So hosts must meet between a `take` and the next `give`.
     """
 
-    def __init__(self, wire: Wire, xp: Any, one_process: bool):
+    def __init__(self, transport: Transport, xp: Any, one_process: bool):
         self._cuda, self._xp = xp.cuda.runtime, xp
-        self.own = together(wire, lambda: xp.cuda.Event(disable_timing=True, interprocess=not one_process))
-        names = wire.exchange(self.own.ptr if one_process else together(wire, lambda: self._cuda.ipcGetEventHandle(self.own.ptr)))
-        others = [name for rank, name in enumerate(names) if rank != wire.rank]
-        self.others = others if one_process else together(wire, lambda: [self._cuda.ipcOpenEventHandle(name) for name in others])
+        self.own = together(transport, lambda: xp.cuda.Event(disable_timing=True, interprocess=not one_process))
+        names = transport.exchange(
+            self.own.ptr if one_process else together(transport, lambda: self._cuda.ipcGetEventHandle(self.own.ptr))
+        )
+        others = [name for rank, name in enumerate(names) if rank != transport.rank]
+        self.others = (
+            others if one_process else together(transport, lambda: [self._cuda.ipcOpenEventHandle(name) for name in others])
+        )
 
     def give(self) -> None:
         """What the current stream has now is this rank's share."""
         self.own.record()
 
-    def come(self, wire: Wire) -> None:
+    def come(self, transport: Transport) -> None:
         """Wait on the host for the other ranks' shares. Raises: StallError after PROOF_S."""
         for event in self.others:
-            streams.settle(_Query(self._cuda, event), wire, "a proof of events between ranks", PROOF_S)
+            streams.settle(_Query(self._cuda, event), transport, "a proof of events between ranks", PROOF_S)
 
     def take(self) -> None:
         """Have the current stream wait for the other ranks' shares."""
@@ -108,21 +112,21 @@ class Signal:
 class Peers:
     """The GPUs' memory of a communicator whose ranks are all on one node."""
 
-    def __init__(self, wire: Wire, xp: Any, board: Array):
+    def __init__(self, transport: Transport, xp: Any, board: Array):
         """board: memory of all hosts, with a column of integers for each rank: its array's place, and whether it has left."""
-        self.wire, self.xp, self.cuda = wire, xp, xp.cuda.runtime
-        self.one_process = len(set(wire.exchange(_process))) == 1
+        self.transport, self.xp, self.cuda = transport, xp, xp.cuda.runtime
+        self.one_process = len(set(transport.exchange(_process))) == 1
         if self.one_process:  # between processes, opening an IPC handle enables peer access
-            together(wire, partial(self._enable_access, wire.exchange(together(wire, xp.cuda.get_device_id))))
+            together(transport, partial(self._enable_access, transport.exchange(together(transport, xp.cuda.get_device_id))))
         self._places, self._board = board[0], board
-        self.here, self.through = (Signal(wire, xp, self.one_process) for _ in range(2))
-        self.last = streams.Watched(wire, xp.cuda.Event(disable_timing=True))
-        self.pool = Pool(wire, self._allocate, self._give_back)
+        self.here, self.through = (Signal(transport, xp, self.one_process) for _ in range(2))
+        self.last = streams.Watched(transport, xp.cuda.Event(disable_timing=True))
+        self.pool = Pool(transport, self._allocate, self._give_back)
         self._mapped, self._own = set[int](), set[int]()
         self._segments: Sequence[int] | None = None
         self._asked_segments = False
         events = [] if self.one_process else [*self.here.others, *self.through.others]
-        leave = partial(_leave, self.cuda, board, wire.rank, events, self._mapped, self._own)
+        leave = partial(_leave, self.cuda, board, transport.rank, events, self._mapped, self._own)
         weakref.finalize(self, streams.later, leave).atexit = False
         self.refusal = ""
 
@@ -130,7 +134,7 @@ class Peers:
         """Let this rank's kernels address all ranks' GPUs. Copies work without peer access, so `prove` would not notice."""
         for peer in sorted(set(devices)):
             if not enable_peer_access(self.xp, peer):
-                raise RuntimeError(f"GPU {devices[self.wire.rank]} has no peer access to GPU {peer}")
+                raise RuntimeError(f"GPU {devices[self.transport.rank]} has no peer access to GPU {peer}")
 
     def segments(self) -> Sequence[int] | None:
         """The addresses of all ranks' segments; None where GPUs have no memory for them, by `refusal`. Collective."""
@@ -145,24 +149,24 @@ class Peers:
         if taken is None:
             raise Refused(self.refusal)
         number, block = taken
-        mine, seen = self.wire.rank, np.zeros(self.wire.size, np.uint8)
+        mine, seen = self.transport.rank, np.zeros(self.transport.size, np.uint8)
 
         def write(signal: Signal) -> None:
             self.cuda.memsetAsync(block.addresses[mine], mine % 251 + 1, 1, self.xp.cuda.get_current_stream().ptr)
             signal.give()
 
         def read(signal: Signal) -> None:
-            signal.come(self.wire)
+            signal.come(self.transport)
             signal.take()
             for rank, address in enumerate(block.addresses):
                 self.copy(seen.ctypes.data + rank, address, 1)
             self.xp.cuda.get_current_stream().synchronize()
-            if seen.tolist() != [rank % 251 + 1 for rank in range(self.wire.size)]:
+            if seen.tolist() != [rank % 251 + 1 for rank in range(self.transport.size)]:
                 raise RuntimeError("what other ranks wrote does not arrive in mapped memory")
 
         for signal in (self.here, self.through):
-            together(self.wire, partial(write, signal))
-            together(self.wire, partial(read, signal))
+            together(self.transport, partial(write, signal))
+            together(self.transport, partial(read, signal))
         self.pool.dropped.add(number)
 
     def empty(self, shape: tuple[int, ...], dtype: Any) -> Array | None:
@@ -172,7 +176,7 @@ class Peers:
             return None
         owner = _Owner(self)
         self.pool.drop_with(owner, taken[0])
-        return self.view(taken[1].addresses[self.wire.rank], shape, dtype, owner)
+        return self.view(taken[1].addresses[self.transport.rank], shape, dtype, owner)
 
     def view(self, address: int, shape: tuple[int, ...], dtype: Any, owner: object = None) -> Array:
         """An array at an address of any rank's memory."""
@@ -194,7 +198,7 @@ class Peers:
     def tell(self, x: Array) -> None:
         """Before hosts meet: where this rank's array lies, whose values are there when the current stream has come so far."""
         self.xp.cuda.get_current_stream().wait_event(self.last.event)  # which may have been another stream's
-        self._places[self.wire.rank] = self._place(x.data.ptr) if x.size else 0  # type: ignore[attr-defined]
+        self._places[self.transport.rank] = self._place(x.data.ptr) if x.size else 0  # type: ignore[attr-defined]
         self.here.give()
 
     def told(self) -> list[int] | None:
@@ -207,13 +211,13 @@ class Peers:
 
     def _place(self, address: int) -> int:
         for number, block in self.pool.blocks.items():
-            offset = address - block.addresses[self.wire.rank]
+            offset = address - block.addresses[self.transport.rank]
             if 0 <= offset < block.stride:
                 return number << PLACE_BITS | offset
         return 0
 
     def _allocate(self, number: int, stride: int) -> Block | None:
-        own, mapped, mine = [0], list[int](), self.wire.rank
+        own, mapped, mine = [0], list[int](), self.transport.rank
 
         def allocated() -> int | bytes:
             own[0] = self.cuda.malloc(stride)
@@ -226,7 +230,7 @@ class Peers:
             return names if self.one_process else [*mapped[:mine], own[0], *mapped[mine:]]
 
         try:
-            addresses = together(self.wire, partial(reached, self.wire.exchange(together(self.wire, allocated))))
+            addresses = together(self.transport, partial(reached, self.transport.exchange(together(self.transport, allocated))))
         except Refused as error:
             self.refusal = str(error)
             self._free(mapped, own if own[0] else [])
@@ -243,7 +247,7 @@ class Peers:
         """Unmap the others' memory, and free this rank's when all have unmapped it. Collective."""
         for address in mapped:
             self.cuda.ipcCloseMemHandle(address)
-        self.wire.exchange(None)
+        self.transport.exchange(None)
         for address in own:
             self.cuda.free(address)
         self._mapped.difference_update(mapped)
@@ -271,15 +275,15 @@ def _leave(cuda: Any, board: Array, rank: int, events: list[int], mapped: set[in
     return True
 
 
-def attach(wire: Wire, xp: Any) -> tuple[Peers | None, str]:
-    """The peers of this wire's ranks; None where they cannot be, and why. Collective."""
+def attach(transport: Transport, xp: Any) -> tuple[Peers | None, str]:
+    """The peers of this transport's ranks; None where they cannot be, and why. Collective."""
     streams.tidy()
-    memory = wire.shared(ALIGNMENT)
+    memory = transport.shared(ALIGNMENT)
     if memory is None:
         return None, "the hosts share no memory"
-    board = memory.view(np.int64)[: 2 * wire.size].reshape(2, wire.size)
+    board = memory.view(np.int64)[: 2 * transport.size].reshape(2, transport.size)
     try:
-        made = Peers(wire, xp, board)
+        made = Peers(transport, xp, board)
         made.prove()
     except Refused as error:
         return None, str(error)

@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any
 
 from hpcai.comm.gpu import streams
-from hpcai.comm.protocols import Wire
+from hpcai.comm.protocols import Transport
 from hpcai.core.xp import Array
 
 HALF_BYTES = 8 << 20
@@ -31,9 +31,9 @@ class Pinned:
 class Bounce:
     """Two halves of host memory, and a stream for each direction."""
 
-    def __init__(self, wire: Wire, xp: Any, halves: Sequence[Array]):
+    def __init__(self, transport: Transport, xp: Any, halves: Sequence[Array]):
         """halves: arrays of HALF_BYTES bytes, which are pinned here."""
-        self._wire, self._cuda, self._xp, self._halves = wire, xp.cuda.runtime, xp, halves
+        self._transport, self._cuda, self._xp, self._halves = transport, xp.cuda.runtime, xp, halves
         self._down, self._up = (xp.cuda.Stream(non_blocking=True) for _ in halves)
         self._came, self._gone = ([xp.cuda.Event(disable_timing=True) for _ in halves] for _ in range(2))
         self._pinned = [Pinned(self._cuda, half) for half in halves]
@@ -46,7 +46,7 @@ class Bounce:
         for i, piece in enumerate(pieces):
             if i + 1 < len(pieces):
                 self._fetch(flat, pieces[i + 1], (i + 1) % 2)
-            streams.settle(self._came[i % 2], self._wire, what)
+            streams.settle(self._came[i % 2], self._transport, what)
             work(self._half(flat, piece, i % 2))
             self._bring(flat, piece, i % 2)
         here.wait_event(self._gone[(len(pieces) - 1) % 2])

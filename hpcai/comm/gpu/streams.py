@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple, Protocol
 
-from hpcai.comm.protocols import Wire
+from hpcai.comm.protocols import Transport
 from hpcai.comm.watchdog import stall
 from hpcai.errors import StallError
 
@@ -61,25 +61,25 @@ def is_done(work: Work) -> bool:
     return completed(cuda.runtime, query(handle))
 
 
-def settle(work: Work, wire: Wire, what: str, limit_s: float = 0.0) -> None:
+def settle(work: Work, transport: Transport, what: str, limit_s: float = 0.0) -> None:
     """Wait on the host for a stream or an event, in the collective `what`.
 
-    Raises: StallError after the limit, by default that of the wire; CUDARuntimeError at once if the GPU has failed.
+    Raises: StallError after the limit, by default that of the transport; CUDARuntimeError at once if the GPU has failed.
     """
     for _ in range(POLLS):
         if is_done(work):
             return
-    with stall.Wait(wire) as wait:
+    with stall.Wait(transport) as wait:
         while not is_done(work):
-            if wait.seconds() > (limit_s or wire.timeout_s):
-                raise in_vain(wire, what, limit_s)
+            if wait.seconds() > (limit_s or transport.timeout_s):
+                raise in_vain(transport, what, limit_s)
             time.sleep(NAP_S)
 
 
-def in_vain(wire: Wire, what: str, limit_s: float = 0.0) -> StallError:
+def in_vain(transport: Transport, what: str, limit_s: float = 0.0) -> StallError:
     """The error of work that a GPU does not end."""
     return StallError(
-        f"the GPU of rank {wire.ranks[wire.rank]} did not end {what} within {limit_s or wire.timeout_s:g} s: "
+        f"the GPU of rank {transport.ranks[transport.rank]} did not end {what} within {limit_s or transport.timeout_s:g} s: "
         "another rank's GPU may hang, or an event between processes was lost; with HPCAI_REACH=0 arrays go through the host"
     )
 
@@ -154,9 +154,9 @@ class Watched:
     a time limit.
     """
 
-    def __init__(self, wire: Wire, event: Any):
+    def __init__(self, transport: Transport, event: Any):
         """event: comes when the GPU has done the work."""
-        self.wire, self.event, self.what = wire, event, ""
+        self.transport, self.event, self.what = transport, event, ""
         self._since, self._is_given = 0.0, True
         self._device = sys.modules["cupy"].cuda.Device()
         self._started = self._finished = 0
@@ -189,7 +189,7 @@ class Watched:
         if self._is_given and self._poll():
             self._finished = started
             return False
-        return time.monotonic() - self._since > self.wire.timeout_s + LOOK_S
+        return time.monotonic() - self._since > self.transport.timeout_s + LOOK_S
 
     def _poll(self) -> bool:
         with contextlib.suppress(RuntimeError):  # the query reports a broken device
@@ -218,4 +218,4 @@ def _look() -> None:
         for one in list(_watched):
             one.forgive(suspended_s)
             if one.is_late():
-                raise in_vain(one.wire, one.what)
+                raise in_vain(one.transport, one.what)

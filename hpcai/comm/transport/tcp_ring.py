@@ -1,7 +1,7 @@
 """TCP connections of each rank to its neighbours on a ring, beside MPI, which carry long arrays between hosts.
 
 Over TCP an MPI copies each message, matches it and polls, which takes a core's whole time at 10 Gbit/s. Here the kernel copies,
-and the fold is all else that there is (kernels/cpu/tcp_ring.cpp). All ranks of a wire have connections, or none has: then
+and the fold is all else that there is (kernels/cpu/tcp_ring.cpp). All ranks of a transport have connections, or none has: then
 messages carry the ring.
 
 They are made in steps, so that no rank waits for a call that never comes: all ranks listen, and tell where; all call their right
@@ -70,16 +70,17 @@ reach = Reach()
 
 
 class Neighbours:
-    """One rank's connections: in each lane one to the right neighbour and one from the left. They are closed when the wire, which
+    """One rank's connections: in each lane one to the right neighbour and one from the left. They are closed when the transport,
+    which
     owns this object, is gone. At exit the kernel closes them, since a thread may still use them.
     """
 
-    def __init__(self, wire: Owner, right: Sequence[socket.socket], left: Sequence[socket.socket]):
-        self.wire, self.busy = weakref.ref(wire), set[int]()
+    def __init__(self, transport: Owner, right: Sequence[socket.socket], left: Sequence[socket.socket]):
+        self.transport, self.busy = weakref.ref(transport), set[int]()
         self.right, self.left = [one.detach() for one in right], [one.detach() for one in left]
         self.buffers = [np.empty(native.kernels().TcpRing.PIECE_BYTES, np.uint8) for _ in right]
-        self.keys = np.zeros((wire.size, KEY_NUMBERS), np.int64)
-        to_come = [Arrival(one, forward=i + 2 < wire.size) for i, one in enumerate(self.keys[1:])]
+        self.keys = np.zeros((transport.size, KEY_NUMBERS), np.int64)
+        to_come = [Arrival(one, forward=i + 2 < transport.size) for i, one in enumerate(self.keys[1:])]
         self.agreeing = self._laps(self.keys[0], to_come, AGREEING)
         self.close = weakref.finalize(self, _close, [*self.right, *self.left])
         self.close.atexit = False
@@ -118,15 +119,15 @@ class Neighbours:
 
 
 class Transfer:
-    """A transfer along the ring. `wire`, `what` and `key` are what watchdog/stacks.py reads of a wait."""
+    """A transfer along the ring. `transport`, `what` and `key` are what watchdog/stacks.py reads of a wait."""
 
     key = None
 
     def __init__(self, ring: Neighbours, laps: Any, what: str, kept: object = None):
         """laps: the kernels' part. kept: what owns the memory that they use."""
-        wire = ring.wire()
-        assert wire is not None  # who calls has it
-        self.wire, self.what, self.complete, self._laps, self._kept = wire, what, False, laps, (ring, kept)
+        transport = ring.transport()
+        assert transport is not None  # who calls has it
+        self.transport, self.what, self.complete, self._laps, self._kept = transport, what, False, laps, (ring, kept)
 
     def done(self) -> bool:
         """Move what can be moved at once; True if nothing is left to move."""
@@ -137,7 +138,9 @@ class Transfer:
             state = self._laps.advance(wait_s)
             if state == self._laps.BROKEN:
                 time.sleep(ENDING_S)
-                raise RankFailed(f"another rank failed while rank {self.wire.ranks[self.wire.rank]} waited in {self.what}")
+                raise RankFailed(
+                    f"another rank failed while rank {self.transport.ranks[self.transport.rank]} waited in {self.what}"
+                )
             self.complete = state == self._laps.FINISHED
         return self.complete
 
@@ -146,25 +149,25 @@ class Transfer:
         """Move bytes until nothing is left to move. Raises: RankFailed; StallError if none has moved for the time limit."""
         if not background.computing and self._advance(PROGRESS_S):
             return
-        wire, moved, pause_s = self.wire, self._laps.moved, PROGRESS_S
-        with stall.Wait(wire, for_late=self.what == AGREEMENT) as wait:
+        transport, moved, pause_s = self.transport, self._laps.moved, PROGRESS_S
+        with stall.Wait(transport, for_late=self.what == AGREEMENT) as wait:
             while not self._advance(self._pause_s(pause_s)):
                 pause_s = min(2 * pause_s, LOOK_S)
                 if self._laps.moved != moved:
                     moved = self._laps.moved
                     wait.moved()
-                elif wait.seconds() > wire.timeout_s:
-                    raise stall.error(wire, self.what, wire.missing)
+                elif wait.seconds() > transport.timeout_s:
+                    raise stall.error(transport, self.what, transport.missing)
 
     def _pause_s(self, longest_s: float) -> float:
         """For how long the kernels may wait now, after MPI has moved its messages: a neighbour may need one to come here, even
         one that is complete on this rank.
         """
-        self.wire.progress()
+        self.transport.progress()
         if background.computing and not host.spare_core():
             time.sleep(NAP_S)
             return 0.0
-        return PROGRESS_S if self.wire.under_way is not None and self.wire.under_way[0] else longest_s
+        return PROGRESS_S if self.transport.under_way is not None and self.transport.under_way[0] else longest_s
 
 
 def _in_numbers(one: Arrival) -> tuple[int, ...]:
@@ -186,8 +189,8 @@ def _in_numbers(one: Arrival) -> tuple[int, ...]:
     )
 
 
-def connect(wire: Owner) -> Neighbours | None:
-    """Connect each rank of the wire with its neighbours. Collective, and over in some seconds, however many ranks there are.
+def connect(transport: Owner) -> Neighbours | None:
+    """Connect each rank of the transport with its neighbours. Collective, and over in some seconds, however many ranks there are.
 
     None on all ranks if one of them cannot or may not; under --elastic, where a failure would have to be told along these
     connections too.
@@ -197,27 +200,27 @@ def connect(wire: Owner) -> Neighbours | None:
     wanted = native.is_native() and os.environ.get("HPCAI_CONNECTIONS") != "0" and not reach.closed
     door = keyed.listener(BACKLOG) if wanted else None
     with door or contextlib.nullcontext(), contextlib.ExitStack() as opened:
-        known = wire.exchange((host.here(door.getsockname()[1] if door else 0), secrets.token_bytes(keyed.DIGEST_BYTES)))
+        known = transport.exchange((host.here(door.getsockname()[1] if door else 0), secrets.token_bytes(keyed.DIGEST_BYTES)))
         if door is None or not all(place.port for place, _ in known):
             return None
-        places, key, rank = [place for place, _ in known], known[0][1], wire.rank
-        right, left = (rank + 1) % wire.size, (rank - 1) % wire.size
+        places, key, rank = [place for place, _ in known], known[0][1], transport.rank
+        right, left = (rank + 1) % transport.size, (rank - 1) % transport.size
         called = _call(places[right], places[rank], _hellos(key, rank, right), opened)
-        if not all(wire.exchange(len(called) == LANES)):
-            _give_up(wire)
+        if not all(transport.exchange(len(called) == LANES)):
+            _give_up(transport)
             return None
         came = _admit(door, key, _hellos(key, left, rank), opened)
-        if not all(wire.exchange(len(came) == LANES and _welcomed(called, key, _hellos(key, rank, right)))):
-            _give_up(wire)
+        if not all(transport.exchange(len(came) == LANES and _welcomed(called, key, _hellos(key, rank, right)))):
+            _give_up(transport)
             return None
         opened.pop_all()
-    return Neighbours(wire, called, came)
+    return Neighbours(transport, called, came)
 
 
-def _give_up(wire: Owner) -> None:
+def _give_up(transport: Owner) -> None:
     """Leave long arrays to messages for the rest of the job; its first rank says so."""
     reach.closed = True
-    if wire.ranks[wire.rank] == 0:
+    if transport.ranks[transport.rank] == 0:
         sys.stderr.write(
             "hpcai: not all ranks reach each other over TCP (IPv4) beside MPI, as behind a firewall: long arrays travel in "
             "MPI's messages. HPCAI_CONNECTIONS=0 saves the attempt\n"

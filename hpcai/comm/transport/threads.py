@@ -1,4 +1,4 @@
-"""A wire of queues between threads: ranks are threads of one process."""
+"""A transport of queues between threads: ranks are threads of one process."""
 
 from __future__ import annotations
 
@@ -69,11 +69,11 @@ class _Sent:
 
 
 class _Receive:
-    def __init__(self, wire: ThreadWire, source: int, lane: int, x: Array):
+    def __init__(self, transport: ThreadTransport, source: int, lane: int, x: Array):
         """Add this receive to those of its mailbox that are not complete, which get the messages in order."""
-        self.wire, self.source, self.x, self.complete = wire, source, x, False
-        pair = source, wire.rank, lane
-        self.mail, self.started = wire.group.mail[pair], wire.group.started[pair]
+        self.transport, self.source, self.x, self.complete = transport, source, x, False
+        pair = source, transport.rank, lane
+        self.mail, self.started = transport.group.mail[pair], transport.group.started[pair]
         self.started.append(self)
 
     def done(self) -> bool:
@@ -86,14 +86,14 @@ class _Receive:
 
     def wait(self) -> None:
         """Wait for the message. Raises: RankFailed if another rank fails meanwhile; StallError after the time limit."""
-        with stall.Wait(self.wire) as wait:
+        with stall.Wait(self.transport) as wait:
             while not self.complete and not self._take(0.05):
                 self._raise_if_failed()
-                if wait.seconds() > self.wire.timeout_s:
-                    raise stall.error(self.wire, "the receive of a message", lambda: [self.source])
+                if wait.seconds() > self.transport.timeout_s:
+                    raise stall.error(self.transport, "the receive of a message", lambda: [self.source])
 
     def _raise_if_failed(self) -> None:
-        if self.wire.group.world.failed.is_set():
+        if self.transport.group.world.failed.is_set():
             raise RankFailed("another rank failed while this one waited for its message")
 
     def _take(self, timeout_s: float) -> bool:
@@ -106,8 +106,8 @@ class _Receive:
         return self.complete
 
 
-class ThreadWire:
-    """A wire between threads: messages are copies in queues."""
+class ThreadTransport:
+    """A transport between threads: messages are copies in queues."""
 
     def __init__(self, rank: int, group: Group):
         self.rank, self.size, self.ranks, self.group = rank, group.size, group.ranks, group
@@ -141,7 +141,7 @@ class ThreadWire:
         keys = self._gather(tuple(key))
         return all(other == keys[0] for other in keys)
 
-    def split(self, color: int | None, key: int) -> ThreadWire | None:
+    def split(self, color: int | None, key: int) -> ThreadTransport | None:
         """The ranks with this color get a group of their own."""
         places = self._gather((color, key, self.rank))
         if self.rank == 0:
@@ -153,9 +153,9 @@ class ThreadWire:
         if color is None:
             return None
         members = sorted((p[1], p[2]) for p in places if p[0] == color)
-        return ThreadWire(members.index((key, self.rank)), self.group.children[color])
+        return ThreadTransport(members.index((key, self.rank)), self.group.children[color])
 
-    def among(self, members: Sequence[int], tag: int) -> ThreadWire:
+    def among(self, members: Sequence[int], tag: int) -> ThreadTransport:
         """The member that comes first makes the group; each group is made once, however often a member calls this."""
         key = (*members, tag)
         turn = self.turns[key] = self.turns.get(key, 0) + 1
@@ -164,7 +164,7 @@ class ThreadWire:
                 ranks = [self.ranks[rank] for rank in members]
                 self.group.made[*key, turn] = Group(len(members), self.group.world, ranks)
             made = self.group.made[*key, turn]
-        return ThreadWire(list(members).index(self.rank), made)
+        return ThreadTransport(list(members).index(self.rank), made)
 
     def node_color(self) -> int:
         """0, since all threads share memory, unless HPCAI_RANKS_PER_NODE pretends that there are several nodes."""
@@ -185,11 +185,11 @@ class ThreadWire:
         """Not supported. Raises: UsageError."""
         raise UsageError(self.why_not_elastic())
 
-    def shrink(self) -> ThreadWire:
+    def shrink(self) -> ThreadTransport:
         """Not supported. Raises: UsageError."""
         raise UsageError(self.why_not_elastic())
 
-    def grow(self, count: int, command: Sequence[str]) -> ThreadWire:
+    def grow(self, count: int, command: Sequence[str]) -> ThreadTransport:
         """Not supported. Raises: UsageError."""
         raise UsageError(self.why_not_elastic())
 
@@ -210,7 +210,7 @@ class ThreadWire:
         return True
 
     def describe(self) -> str:
-        """The name of this wire, which has no version."""
+        """The name of this transport, which has no version."""
         return "threads"
 
     def _gather(self, value: Any) -> list[Any]:

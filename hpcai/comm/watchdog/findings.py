@@ -17,7 +17,7 @@ ENDED = ("gone", "Z", "X")
 
 def late(answers: Mapping[int, Answer], comm: Any) -> list[int]:
     """The ranks of this communicator, by their numbers in the world, that were asked and do not wait in it."""
-    path, members = list(comm.path), set(comm.wire.ranks)
+    path, members = list(comm.path), set(comm.transport.ranks)
     return [
         rank
         for rank, answer in sorted(answers.items())

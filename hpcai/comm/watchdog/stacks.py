@@ -40,8 +40,8 @@ OWN = ("hpcai watch", "hpcai ask", "hpcai warn")
 VAIN_S = 20.0
 """Seconds for which a rank reports that it has waited in vain: its end may take that long."""
 
-_CALLERS = {"threads.py", "background.py", "alike.py", "command.py"}
-"""Files of this package whose functions call the program's own."""
+_CALLERS = {"threads.py", "background.py", "command.py", "on_all"}
+"""Files and methods of this package that run the program's own code. Their frames do not count as a call of a communicator."""
 
 _BLOCKING = {"threading", "queue", "concurrent", "selectors", "asyncio"}
 """Modules of the standard library in which a thread waits for other threads."""
@@ -65,21 +65,23 @@ def waits(method: Callable[..., T]) -> Callable[..., T]:
 
 class Call(NamedTuple):
     """A collective or message that a thread is in: in words and with its place, as the program called it; the communicator and
-    wire on which it is now (a collective may be made of others); the other rank if it is a message.
+    transport on which it is now (a collective may be made of others); the other rank if it is a message.
     """
 
     text: str
     place: str
     comm: Any
-    wire: Any
+    transport: Any
     peer: int | None = None
 
 
 def current(frame: FrameType | None, family: list[Any]) -> Call | None:
-    """The call on the stack whose innermost frame is `frame`, or None. family: communicators that may own a message's wire."""
+    """Return the call on the stack whose innermost frame is `frame`, or None. family: the communicators to search for the owner
+    of a message's transport.
+    """
     outer, peer, message = None, None, ""
     comm: Any = None
-    wire: Any = None
+    transport: Any = None
     while frame is not None and frame.f_code.co_filename.startswith(COMM):
         code = frame.f_code
         if code in _methods:
@@ -88,21 +90,22 @@ def current(frame: FrameType | None, family: list[Any]) -> Call | None:
                 outer = frame
         elif code in _waits and comm is None:
             request = frame.f_locals["self"]
-            wire, message = request.wire, request.what
+            transport, message = request.transport, request.what
             peer = request.key[3] if request.key else None
         frame = frame.f_back
     if outer is not None:
-        return Call(_words(outer, comm), place(frame), comm, comm.wire)
-    if wire is None:
+        return Call(_words(outer, comm), place(frame), comm, comm.transport)
+    if transport is None:
         return None
-    comm = next((one for one in family if one.wire is wire), None)
-    side = "" if peer is None else f" {'to' if 'send' in message else 'from'} rank {wire.ranks[peer]}"
-    return Call(message + side, place(frame), comm, wire, peer)
+    comm = next((one for one in family if one.transport is transport), None)
+    side = "" if peer is None else f" {'to' if 'send' in message else 'from'} rank {transport.ranks[peer]}"
+    return Call(message + side, place(frame), comm, transport, peer)
 
 
 def is_calling(thread: threading.Thread) -> bool:
     """Whether this thread is in a call of a communicator or of a message."""
-    return any(file.startswith(COMM) and os.path.basename(file) not in _CALLERS for file in map(_file, _frames(thread)))
+    codes = (frame.f_code for frame in _frames(thread) if frame.f_code.co_filename.startswith(COMM))
+    return any(_CALLERS.isdisjoint((os.path.basename(code.co_filename), code.co_name)) for code in codes)
 
 
 def is_blocked(thread: threading.Thread) -> bool:
@@ -120,10 +123,6 @@ def _frames(thread: threading.Thread) -> Iterator[FrameType]:
         frame = frame.f_back
 
 
-def _file(frame: FrameType) -> str:
-    return frame.f_code.co_filename
-
-
 def _words(frame: FrameType, inner: Any) -> str:
     """The call of this frame of a communicator's method, in words; `inner` is the communicator on which it is now."""
     values, name = frame.f_locals, frame.f_code.co_name
@@ -131,7 +130,7 @@ def _words(frame: FrameType, inner: Any) -> str:
     comm, x = values["self"], values.get("x")
     text = checks.describe(kind, x if hasattr(x, "dtype") else None, values.get("op", ""), values.get("root", 0), comm.calls)
     if inner is not comm and kind not in ("split", "split_by_node"):
-        text += f", now among {checks.some(list(inner.wire.ranks))} of them"
+        text += f", now among {checks.some(list(inner.transport.ranks))} of them"
     return text
 
 
@@ -154,7 +153,7 @@ gave_up: dict[int, tuple[float, dict[str, Any]]] = {}
 
 def give_up(found: Call) -> None:
     """Record that this thread stops waiting in `found` and will end its program; for VAIN_S it is still reported as waiting."""
-    gave_up[threading.get_ident()] = (time.monotonic(), _plain(found, found.wire.timeout_s))
+    gave_up[threading.get_ident()] = (time.monotonic(), _plain(found, found.transport.timeout_s))
 
 
 def tell(family: list[Any]) -> dict[str, Any]:
@@ -184,12 +183,18 @@ def tell(family: list[Any]) -> dict[str, Any]:
 def _plain(found: Call, waited_s: float) -> dict[str, Any]:
     """A call as JSON values, for an answer."""
     path = None if found.comm is None else list(found.comm.path)
-    return {"text": found.text, "place": found.place, "path": path, "ranks": list(found.wire.ranks[:64]), "waited_s": waited_s}
+    return {
+        "text": found.text,
+        "place": found.place,
+        "path": path,
+        "ranks": list(found.transport.ranks[:64]),
+        "waited_s": waited_s,
+    }
 
 
 def _waited_s(found: Call) -> float:
     """Seconds since this call began to wait for others; 0 while it does not wait."""
-    since = found.wire.waiting_since if found.comm is None else found.comm.waiting_since
+    since = found.transport.waiting_since if found.comm is None else found.comm.waiting_since
     return time.monotonic() - since if since else 0.0
 
 

@@ -70,37 +70,37 @@ def outlive(failures: bool = True) -> None:
 
 
 class Wait:
-    """A wait of this rank for others on a wire, as a context. It does not count the time in which the job was suspended."""
+    """A wait of this rank for others on a transport, as a context. It does not count the time in which the job was suspended."""
 
-    def __init__(self, wire: Any, for_late: bool = False):
-        """for_late: whether it waits for others to come, and not for the transfer of data: `wire.waited_s` counts that."""
-        self.wire, self.for_late = wire, for_late
+    def __init__(self, transport: Any, for_late: bool = False):
+        """for_late: whether it waits for others to come, and not for the transfer of data: `transport.waited_s` counts that."""
+        self.transport, self.for_late = transport, for_late
 
     def __enter__(self) -> Wait:
-        self._looked = self._began = self.wire.waiting_since = time.monotonic()
+        self._looked = self._began = self.transport.waiting_since = time.monotonic()
         return self
 
     def __exit__(self, *error: object) -> None:
         if self.for_late:
-            self.wire.waited_s += time.monotonic() - self._began
-        self.wire.waiting_since = 0.0
+            self.transport.waited_s += time.monotonic() - self._began
+        self.transport.waiting_since = 0.0
 
     def seconds(self) -> float:
         """For how long this rank has waited in vain by now. To be called at each look for the others."""
         now = time.monotonic()
         if (suspended_s := now - self._looked - SUSPENDED_S) > 0:
             self._began += suspended_s
-            self.wire.waiting_since += suspended_s
+            self.transport.waiting_since += suspended_s
         self._looked = now
-        return now - self.wire.waiting_since
+        return now - self.transport.waiting_since
 
     def moved(self) -> None:
         """Count from this look on: this rank has not waited in vain."""
         self.seconds()
-        self.wire.waiting_since = self._looked
+        self.transport.waiting_since = self._looked
 
 
-def error(wire: Any, what: str, missing: Callable[[], Sequence[int]]) -> StallError | RankFailed:
+def error(transport: Any, what: str, missing: Callable[[], Sequence[int]]) -> StallError | RankFailed:
     """The error of a rank that waited in vain, for the thread that waited. Takes some seconds.
 
     If ranks outlive failures, the frozen ranks of this node are ended. All others, slow ones too, are to meet in the recovery,
@@ -109,16 +109,16 @@ def error(wire: Any, what: str, missing: Callable[[], Sequence[int]]) -> StallEr
     Otherwise the lowest rank that waits asks all ranks what they are doing. The other waiting ranks leave it to the lowest one to
     end the job, and ask only if it does not. So they do where that one has ended already: its own report may have ended it.
 
-    missing: gives the ranks of the wire that did not come, for when no rank can be asked.
+    missing: gives the ranks of the transport that did not come, for when no rank can be asked.
     """
     watched, family = watch.watch, _family()
     found = stacks.current(sys._getframe(1), family)
     if waits.fail:
         where = what if found is None else f"{found.text} at {found.place}"
         watch.end_frozen(where)
-        return RankFailed(f"rank {wire.ranks[wire.rank]} waited {wire.timeout_s:g} s in vain in {where}")
+        return RankFailed(f"rank {transport.ranks[transport.rank]} waited {transport.timeout_s:g} s in vain in {where}")
     if watched is None or found is None or found.comm is None:
-        return StallError(_headline(wire, what, found, [wire.ranks[rank] for rank in missing()]))
+        return StallError(_headline(transport, what, found, [transport.ranks[rank] for rank in missing()]))
     stacks.give_up(found)
     late = _missing_in_memory(found.comm)
     leads = _leads(watched, found.comm, late)
@@ -128,19 +128,19 @@ def error(wire: Any, what: str, missing: Callable[[], Sequence[int]]) -> StallEr
     if leads and any(findings.seems_ended(answers[rank]) for rank in range(watched.rank)):
         time.sleep(PATIENCE_S)  # that rank may have reported, so that the end of the job is on its way
     if found.peer is not None:
-        late = [wire.ranks[found.peer]]
+        late = [transport.ranks[found.peer]]
     elif not late:  # without shared memory, or all have come there, and one has stopped since
         late = findings.late(answers, found.comm)
     if not any(watched.places[rank].port for rank in answers if rank != watched.rank):
-        late = [wire.ranks[rank] for rank in missing()]  # nobody could be asked
-    lines = [_headline(wire, what, found, late), *findings.report(answers, late, wire.timeout_s)]
+        late = [transport.ranks[rank] for rank in missing()]  # nobody could be asked
+    lines = [_headline(transport, what, found, late), *findings.report(answers, late, transport.timeout_s)]
     return StallError("\n".join(lines))
 
 
-def _headline(wire: Any, what: str, found: stacks.Call | None, late: Sequence[int]) -> str:
+def _headline(transport: Any, what: str, found: stacks.Call | None, late: Sequence[int]) -> str:
     where = what if found is None else f"{found.text} at {found.place}"
     whom = f"{checks.some(list(late))}, which did not come" if late else "a message, though all ranks wait"
-    return f"rank {wire.ranks[wire.rank]} waited {wire.timeout_s:g} s in {where} for {whom}"
+    return f"rank {transport.ranks[transport.rank]} waited {transport.timeout_s:g} s in {where} for {whom}"
 
 
 def _family() -> list[Any]:
@@ -150,14 +150,14 @@ def _family() -> list[Any]:
 def _missing_in_memory(comm: Any) -> list[int] | None:
     """The ranks that have not come, by their numbers in the world; None without shared memory."""
     missing = comm.missing()
-    return None if missing is None else [comm.wire.ranks[rank] for rank in missing]
+    return None if missing is None else [comm.transport.ranks[rank] for rank in missing]
 
 
 def _leads(watched: watch.Watch, comm: Any, late: Sequence[int] | None) -> bool:
     """Whether this rank is the lowest that waits in this communicator. If the LOWER lowest ranks are all late, no rank above them
     leads, so that not every rank asks them.
     """
-    lower = sorted(rank for rank in comm.wire.ranks if rank < watched.rank)
+    lower = sorted(rank for rank in comm.transport.ranks if rank < watched.rank)
     if late is not None:
         return all(rank in late for rank in lower)
     answers = watched.ask(lower[:LOWER])
@@ -173,7 +173,7 @@ def watch_over(world: Any) -> None:
         watched = watch.start(world)
     except RankFailed:
         if waits.fail:  # if all live, and one was slow, the next collective would not fail by itself
-            world.wire.revoke()
+            world.transport.revoke()
         return
     watched.look = _Warnings(watched).look
 
@@ -194,7 +194,7 @@ class _Warnings:
         for comm in list(self.watched.family):
             since = comm.waiting_since
             stalled = (comm.path, comm.calls)
-            awaited = since and comm.wire.timeout_s < ENDLESS_S
+            awaited = since and comm.transport.timeout_s < ENDLESS_S
             if awaited and time.monotonic() - since > limit_s and stalled not in self.said:
                 self.said.add(stalled)
                 # On a thread of its own: this one must answer those who ask at the same time.
@@ -205,7 +205,7 @@ class _Warnings:
         late = _missing_in_memory(comm)
         if not _leads(self.watched, comm, late):
             return
-        answers = self.watched.ask(comm.wire.ranks if late is None else late)
+        answers = self.watched.ask(comm.transport.ranks if late is None else late)
         if late is None:
             late = [rank for rank in findings.late(answers, comm) if self.watched.places[rank].port]
         since, found = comm.waiting_since, self._call(comm)

@@ -68,7 +68,7 @@ class Watch:
         self.listener = keyed.listener(BACKLOG)
         self.pid = os.getpid()
         mine = (here(self.listener.getsockname()[1] if self.listener else 0), secrets.token_bytes(keyed.DIGEST_BYTES))
-        known = world.wire.exchange(mine)
+        known = world.transport.exchange(mine)
         self.places: list[Process] = [place for place, _ in known]
         self.key: bytes = known[0][1]
         self.look: Callable[[], float] = lambda: 0.2

@@ -63,7 +63,7 @@ class Passing:
         """Move messages until `still` is set, once at least. The parameters do not change."""
         while True:
             self._hear(self._inbox.came())
-            self.comm.wire.progress()
+            self.comm.transport.progress()
             if self.still.wait(NAP_S):
                 return
 

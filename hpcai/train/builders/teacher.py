@@ -9,7 +9,6 @@ from typing import Any
 import numpy as np
 
 from hpcai.checkpoint import finding, format, weights
-from hpcai.comm.alike import alike
 from hpcai.comm.communicator import Communicator
 from hpcai.core import arena, strict_json
 from hpcai.core.xp import Array, to_library
@@ -62,7 +61,7 @@ def taught(student: Model, options: Options, comm: Communicator, dtype: np.dtype
     if options.teacher is None:
         return student, None
     path = options.teacher
-    found = alike(comm, lambda: weights.read(path, older.completed))
+    found = comm.on_all(lambda: weights.read(path, older.completed))
     model = table.build(SimpleNamespace(**found.identity), tuple(found.inputs["shape"]), found.inputs["classes"])
     params = models.per_layer(model, to_library(_flat(model, found.arrays, dtype), xp))
 

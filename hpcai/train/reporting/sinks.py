@@ -80,7 +80,7 @@ def waiting(comm: Communicator) -> Wait:
     since, late = min(((since, one) for since, one in calls if since), key=lambda call: call[0], default=(0.0, None))
     if late is None:
         return Wait(0.0, ())
-    return Wait(time.monotonic() - since, [late.wire.ranks[rank] for rank in late.missing() or ()])
+    return Wait(time.monotonic() - since, [late.transport.ranks[rank] for rank in late.missing() or ()])
 
 
 def _family(comm: Communicator) -> list[Communicator]:

@@ -17,7 +17,7 @@ import numpy as np
 
 from hpcai.checkpoint import local
 from hpcai.comm.gpu import pinned, streams
-from hpcai.comm.protocols import Wire
+from hpcai.comm.protocols import Transport
 from hpcai.core.xp import Array, copy_into
 from hpcai.strategies.strategy import PersistentArray
 
@@ -28,9 +28,9 @@ WHAT = "the copies for a checkpoint"
 class Snapshot:
     """What copies the arrays of one replica, time after time."""
 
-    def __init__(self, xp: Any, wire: Wire):
-        """xp: the library of the arrays; wire: has the time limit of waits."""
-        self._xp, self._wire = xp, wire
+    def __init__(self, xp: Any, transport: Transport):
+        """xp: the library of the arrays; transport: has the time limit of waits."""
+        self._xp, self._transport = xp, transport
         self._stream: Any = None
         self._watched: streams.Watched | None = None
         self._pinned: pinned.Pinned | None = None
@@ -53,7 +53,7 @@ class Snapshot:
             return
         if self._watched is None:
             self._stream = self._xp.cuda.Stream(non_blocking=True)
-            self._watched = streams.Watched(self._wire, self._xp.cuda.Event(block=True, disable_timing=True))
+            self._watched = streams.Watched(self._transport, self._xp.cuda.Event(block=True, disable_timing=True))
         self._stream.wait_event(self._xp.cuda.get_current_stream().record())
         with self._watched.giving(WHAT, self._stream):
             yield self._copy

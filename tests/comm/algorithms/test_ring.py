@@ -28,8 +28,8 @@ from hpcai.core.xp import DTYPES
     ],
 )
 def test_the_longest_chunk_as_it_is_folded_is_cut_into_segments_of_60_KiB_at_most(n, dtype, size, count):
-    wire = SimpleNamespace(size=size)
-    assert ring._segment_count(np.empty(n, dtype), wire) == count
+    transport = SimpleNamespace(size=size)
+    assert ring._segment_count(np.empty(n, dtype), transport) == count
     assert ring.SEGMENT_BYTES == 60 << 10
 
 
@@ -37,13 +37,13 @@ def test_the_longest_chunk_as_it_is_folded_is_cut_into_segments_of_60_KiB_at_mos
 def test_no_segment_is_longer_than_that(extra):
     sent = []
 
-    class Wire(threads.ThreadWire):
+    class Transport(threads.ThreadTransport):
         def send(self, x, to, lane=0):
             sent.append(x.nbytes)
             return super().send(x, to, lane)
 
     def program(comm):
-        ring.allreduce(np.ones(3 * ring.SEGMENT_BYTES // 4 + extra, np.float32), Wire(comm.rank, comm.wire.group))
+        ring.allreduce(np.ones(3 * ring.SEGMENT_BYTES // 4 + extra, np.float32), Transport(comm.rank, comm.transport.group))
 
     threads.run(3, program)
     assert max(sent) <= ring.SEGMENT_BYTES
@@ -62,7 +62,7 @@ def test_16_bit_arrays_are_reduced_in_blocks_whose_scratch_is_64_MiB_at_most():
 
 
 class Scripted:
-    """A wire of rank 0 of 2 whose messages are over when the test says so."""
+    """A transport of rank 0 of 2 whose messages are over when the test says so."""
 
     rank, size = 0, 2
 
@@ -89,39 +89,39 @@ def short_segments(monkeypatch):
 
 @pytest.mark.parametrize("ready, ahead", [(0, 4), (2, 6), (4, 8)])
 def test_a_segment_of_the_second_lap_is_received_ahead_where_its_place_has_been_sent(short_segments, ready, ahead, monkeypatch):
-    wire = Scripted()
-    inner = wire.send
+    transport = Scripted()
+    inner = transport.send
 
     def send(*arguments):
         made = inner(*arguments)
-        made.ready = len(wire.sent) <= ready
+        made.ready = len(transport.sent) <= ready
         return made
 
-    monkeypatch.setattr(wire, "send", send)
-    next(ring.stream(short_segments, wire, "sum"))
-    assert (len(wire.sent), len(wire.came)) == (4, ahead)
+    monkeypatch.setattr(transport, "send", send)
+    next(ring.stream(short_segments, transport, "sum"))
+    assert (len(transport.sent), len(transport.came)) == (4, ahead)
 
 
 def test_a_segment_whose_place_has_not_been_sent_is_waited_for_before_it_is_received(short_segments):
-    wire = Scripted(received=True)
-    running = ring.stream(short_segments, wire, "sum")
+    transport = Scripted(received=True)
+    running = ring.stream(short_segments, transport, "sum")
     for i in range(4):
-        assert next(running) is wire.sent[i]
-        assert len(wire.came) == 4 + i
-        wire.sent[i].ready = True
+        assert next(running) is transport.sent[i]
+        assert len(transport.came) == 4 + i
+        transport.sent[i].ready = True
     for i in range(4, 8):
-        assert next(running) is wire.sent[i]
-        assert (len(wire.sent), len(wire.came)) == (8, 8)
-        wire.sent[i].ready = True
+        assert next(running) is transport.sent[i]
+        assert (len(transport.sent), len(transport.came)) == (8, 8)
+        transport.sent[i].ready = True
     assert next(running, None) is None
 
 
 @pytest.mark.parametrize("in_flight", [1, 2, 3])
 def test_only_so_many_messages_are_under_way_each_way(short_segments, in_flight, monkeypatch):
     monkeypatch.setattr(ring, "IN_FLIGHT", in_flight)
-    wire = Scripted()
-    next(ring.stream(short_segments, wire, "sum"))
-    assert (len(wire.sent), len(wire.came)) == (in_flight, in_flight)
+    transport = Scripted()
+    next(ring.stream(short_segments, transport, "sum"))
+    assert (len(transport.sent), len(transport.came)) == (in_flight, in_flight)
 
 
 @pytest.mark.parametrize("nbytes, count", [(0, 1), (1, 1), (1 << 20, 1), ((1 << 20) + 1, 2), (1 << 21, 2), ((1 << 21) + 1, 3)])
@@ -143,7 +143,7 @@ def test_between_nodes_blocks_have_eight_segments_a_rank_and_node(shares, blocks
 
     def program(comm):
         node = SimpleNamespace(size=4, reduce_scatter=reduce_scatter, allgather=lambda x: x)
-        two = hierarchical.Levels(node, SimpleNamespace(size=2, wire=comm.wire))
+        two = hierarchical.Levels(node, SimpleNamespace(size=2, transport=comm.transport))
         hierarchical.allreduce(np.ones(int(shares * 8 * ring.SEGMENT_BYTES * 8 / 4), dtype), two, "sum")
 
     threads.run(1, program)

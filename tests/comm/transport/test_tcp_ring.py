@@ -22,7 +22,7 @@ pytestmark = pytest.mark.skipif(not native.is_native(), reason="native kernels a
 
 
 class Alone:
-    """What a transfer asks of its wire, for one rank whose neighbour is the test."""
+    """What a transfer asks of its transport, for one rank whose neighbour is the test."""
 
     rank, size, ranks, timeout_s, waiting_since, under_way = 0, 2, (0, 1), 60.0, 0.0, None
 
@@ -136,7 +136,7 @@ def test_after_a_transfer_that_is_left_early_there_is_no_other(pair):
 
 def test_a_neighbour_that_sends_nothing_is_waited_for_until_the_limit(pair):
     made, _ = pair
-    made.wire().timeout_s = 0.3
+    made.transport().timeout_s = 0.3
     begin = time.monotonic()
     with pytest.raises(StallError, match="waited 0.3 s in"):
         carried(made, np.ones(5), [Arrival(np.ones(5))])
@@ -146,7 +146,7 @@ def test_a_neighbour_that_sends_nothing_is_waited_for_until_the_limit(pair):
 def test_mpi_moves_its_messages_while_a_transfer_waits(pair):
     """The neighbour may need one to come, also where none of this rank's own is under way."""
     made, other = pair
-    made.wire().progress = lambda: other.sendall(np.ones(5).tobytes())
+    made.transport().progress = lambda: other.sendall(np.ones(5).tobytes())
     x = np.ones(5)
     carried(made, None, [Arrival(x, "sum", forward=False)])
     assert x.tolist() == [2] * 5
@@ -161,16 +161,16 @@ def test_a_forked_child_lets_go(pair):
     assert not made.close.alive
 
 
-def test_connections_are_closed_when_their_wire_is_gone():
+def test_connections_are_closed_when_their_transport_is_gone():
     """At once: a program may split communicators faster than Python collects cycles."""
-    wire, (mine, other) = Alone(), socket.socketpair()
+    transport, (mine, other) = Alone(), socket.socketpair()
     with mine:
-        wire.kept = tcp_ring.Neighbours(wire, *([mine.dup() for _ in range(tcp_ring.LANES)] for _ in range(2)))
+        transport.kept = tcp_ring.Neighbours(transport, *([mine.dup() for _ in range(tcp_ring.LANES)] for _ in range(2)))
     gc.disable()
     try:
         with other:
             other.settimeout(5)
-            del wire
+            del transport
             assert other.recv(1) == b""
     finally:
         gc.enable()
@@ -180,7 +180,7 @@ def connected(size, program):
     """Run `program(comm, its connections)` on ranks as threads."""
 
     def body(comm):
-        made = tcp_ring.connect(comm.wire)
+        made = tcp_ring.connect(comm.transport)
         try:
             return program(comm, made)
         finally:
@@ -221,9 +221,13 @@ def test_collectives_give_the_bytes_that_messages_give(size, monkeypatch):
     """So the same program gives the same bytes, whatever was faster in a run."""
     monkeypatch.setattr(ring, "CONNECTED_BYTES", 0)
     monkeypatch.setattr(ring, "WIDE_ELEMENTS", 70)
-    calls = [lambda x, wire, op=op: ring.allreduce(x, wire, op) for op in ("sum", "mean", "max")]
-    calls += [lambda x, wire: ring.reduce_scatter(x, wire, "mean"), ring.allgather, lambda x, wire: ring.broadcast(x, wire, 1)]
-    calls += [lambda x, wire: np.concatenate(list(ring.allgather_each([x, x + x, x], wire)))]
+    calls = [lambda x, transport, op=op: ring.allreduce(x, transport, op) for op in ("sum", "mean", "max")]
+    calls += [
+        lambda x, transport: ring.reduce_scatter(x, transport, "mean"),
+        ring.allgather,
+        lambda x, transport: ring.broadcast(x, transport, 1),
+    ]
+    calls += [lambda x, transport: np.concatenate(list(ring.allgather_each([x, x + x, x], transport)))]
 
     def program(comm, made):
         for name in ("f32", "bf16", "i64"):
@@ -232,8 +236,8 @@ def test_collectives_give_the_bytes_that_messages_give(size, monkeypatch):
                 for number, call in enumerate(calls):
                     found = []
                     for beside in (made, None):
-                        comm.wire.connected = lambda pay, beside=beside: beside
-                        found.append(call(mine.copy(), comm.wire).tobytes())
+                        comm.transport.connected = lambda pay, beside=beside: beside
+                        found.append(call(mine.copy(), comm.transport).tobytes())
                     assert found[0] == found[1], (name, n, number)
         return made is not None
 
@@ -332,7 +336,7 @@ def test_they_are_not_made_where_they_are_not_wanted_or_ranks_may_fail(variable,
 def test_connections_carry_long_arrays_where_they_are_faster(faster, monkeypatch):
     """A clock that only one way moves."""
 
-    class Wire(threads.ThreadWire):
+    class Transport(threads.ThreadTransport):
         asked = 0
 
         def connected(self, pay):
@@ -341,10 +345,15 @@ def test_connections_carry_long_arrays_where_they_are_faster(faster, monkeypatch
             return "connections" if self.pays else None
 
     def program(comm):
-        wire, ticks = Wire(comm.rank, comm.wire.group), iter(range(1000))
+        transport, ticks = Transport(comm.rank, comm.transport.group), iter(range(1000))
         clocks[threading.get_ident()] = lambda: next(ticks) ** (2 if faster else 0.5)
         least = 2 * ring.CONNECTED_BYTES
-        return ring.connections(wire, least - 1), wire.asked, ring.connections(wire, least), ring.connections(wire, 2 * least)
+        return (
+            ring.connections(transport, least - 1),
+            transport.asked,
+            ring.connections(transport, least),
+            ring.connections(transport, 2 * least),
+        )
 
     clocks = {}
     monkeypatch.setattr(ring, "perf_counter", lambda: clocks[threading.get_ident()]())
@@ -359,8 +368,8 @@ def test_the_first_turn_of_the_trial_does_not_count(monkeypatch):
 
     def program(comm):
         clocks[threading.get_ident()] = iter([0, 1, 1, 100, 100, 105, 105, 107])
-        made = tcp_ring.connect(comm.wire)
-        return ring._are_faster(comm.wire, made), comm.barrier()
+        made = tcp_ring.connect(comm.transport)
+        return ring._are_faster(comm.transport, made), comm.barrier()
 
     monkeypatch.setattr(ring, "perf_counter", lambda: next(clocks[threading.get_ident()]))
     assert threads.run(2, program) == [(False, None)] * 2
@@ -371,7 +380,7 @@ def test_communicators_their_parts_and_a_second_thread(comm, monkeypatch):
     """Each communicator has connections of its own; calls of several run in order on the thread that carries them."""
     monkeypatch.setenv("HPCAI_NODE", "0")
     monkeypatch.setattr(ring, "CONNECTED_BYTES", 64)
-    monkeypatch.setattr(ring, "_are_faster", lambda wire, made: True)
+    monkeypatch.setattr(ring, "_are_faster", lambda transport, made: True)
     groups = [comm.split(0), comm.split(0, -comm.rank), comm.split(comm.rank // 2)]
     for name in ("f32", "f16", "bf16"):
         arrays = [(np.arange(5000) % 7 + one.rank).astype(DTYPES[name]) for one in groups]
@@ -379,6 +388,6 @@ def test_communicators_their_parts_and_a_second_thread(comm, monkeypatch):
         for one, request in zip(groups, requests, strict=True):
             wanted = (np.arange(5000) % 7) * one.size + sum(range(one.size))
             assert (request.wait().astype(int) == wanted).all()
-    made = [one.wire._neighbours for one in groups if one.size > 1]
+    made = [one.transport._neighbours for one in groups if one.size > 1]
     assert None not in made
     assert len(set(made)) == len(made)

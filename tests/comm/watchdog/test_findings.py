@@ -145,7 +145,7 @@ def test_late_are_members_that_do_not_wait_in_this_communicator():
         1: told(doing(path=(1, 0)), doing(waited_s=1.0), doing(**waits)),
         0: told(),
     }
-    comm = SimpleNamespace(path=(1, 0), wire=SimpleNamespace(ranks=range(1, 6)))
+    comm = SimpleNamespace(path=(1, 0), transport=SimpleNamespace(ranks=range(1, 6)))
     assert findings.late(answers, comm) == [2, 3, 4]
 
 

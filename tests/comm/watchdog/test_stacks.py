@@ -12,7 +12,7 @@ import pytest
 from hpcai.comm.watchdog import stacks
 
 PROGRAM = "/home/someone/program.py"
-DOOR, WIRE = os.path.join(stacks.COMM, "communicator.py"), os.path.join(stacks.COMM, "wires", "requests.py")
+DOOR, TRANSPORT = os.path.join(stacks.COMM, "communicator.py"), os.path.join(stacks.COMM, "transports", "requests.py")
 
 
 def standing(*frames, **names):
@@ -26,20 +26,20 @@ def standing(*frames, **names):
         exec(compile(f"{head}\n return {inner}", file, "exec"), space)
         if file == DOOR and this is not None:
             stacks._methods.add(space[name].__code__)
-        if file == WIRE and name == "wait":
+        if file == TRANSPORT and name == "wait":
             stacks._waits.add(space[name].__code__)
         names[f"call{i}"] = space[name]
         inner = f"call{i}(self{i})"
     return names["call0"](names["self0"])
 
 
-def comm(ranks=(0, 1, 2), wire=None, **more):
-    wire = wire or SimpleNamespace(ranks=list(ranks), waiting_since=0.0, timeout_s=7.0)
-    return SimpleNamespace(wire=wire, calls=5, path=(1, 0), waiting_since=0.0, **more)
+def comm(ranks=(0, 1, 2), transport=None, **more):
+    transport = transport or SimpleNamespace(ranks=list(ranks), waiting_since=0.0, timeout_s=7.0)
+    return SimpleNamespace(transport=transport, calls=5, path=(1, 0), waiting_since=0.0, **more)
 
 
-def request(wire, what="a send", key=("a send", 0, 0, 2, 0)):
-    return SimpleNamespace(wire=wire, what=what, key=key)
+def request(transport, what="a send", key=("a send", 0, 0, 2, 0)):
+    return SimpleNamespace(transport=transport, what=what, key=key)
 
 
 WHERE = "/home/someone/program.py:2 main"
@@ -62,7 +62,7 @@ def test_a_collective_is_named_as_its_program_called_it(kind):
     outer = comm()
     found = stacks.current(standing(MAIN, (DOOR, kind, outer), (DOOR, "_collective", outer)), [])
     said = "left (its program ended)" if kind == "leave" else f"{kind.removesuffix('_each')} (call 5)"
-    assert found == stacks.Call(said, WHERE, outer, outer.wire)
+    assert found == stacks.Call(said, WHERE, outer, outer.transport)
 
 
 @pytest.mark.parametrize("kind, more", [("allreduce", ", now among ranks 1, 2 of them"), ("split", ""), ("split_by_node", "")])
@@ -70,7 +70,7 @@ def test_a_collective_made_of_others_is_where_it_has_come_to(kind, more):
     outer, inner = comm(), comm([1, 2])
     frame = standing(MAIN, (DOOR, kind, outer), (MPI, "anything", None), (DOOR, "allgather", inner), (MPI, "agree", None))
     found = stacks.current(frame, [])
-    assert found == stacks.Call(f"{kind} (call 5){more}", WHERE, inner, inner.wire)
+    assert found == stacks.Call(f"{kind} (call 5){more}", WHERE, inner, inner.transport)
 
 
 def test_what_a_collective_is_of_is_read_from_its_frame():
@@ -94,21 +94,21 @@ def test_what_a_collective_is_of_is_read_from_its_frame():
 )
 def test_a_message_is_told_with_its_peer_and_its_communicator(what, key, text, peer):
     mine, other = comm([10, 11, 12]), comm()
-    frame = standing(MAIN, (MESSAGE, "wait", "a message"), (WIRE, "wait", request(mine.wire, what, key)))
-    assert stacks.current(frame, [other, mine]) == stacks.Call(text, WHERE, mine, mine.wire, peer)
-    assert stacks.current(frame, [other]) == stacks.Call(text, WHERE, None, mine.wire, peer)
+    frame = standing(MAIN, (MESSAGE, "wait", "a message"), (TRANSPORT, "wait", request(mine.transport, what, key)))
+    assert stacks.current(frame, [other, mine]) == stacks.Call(text, WHERE, mine, mine.transport, peer)
+    assert stacks.current(frame, [other]) == stacks.Call(text, WHERE, None, mine.transport, peer)
 
 
 def test_a_request_that_is_only_looked_at_is_no_wait():
     mine = comm()
-    assert stacks.current(standing(MAIN, (WIRE, "done", request(mine.wire))), [mine]) is None
+    assert stacks.current(standing(MAIN, (TRANSPORT, "done", request(mine.transport))), [mine]) is None
     assert stacks.current(standing(MAIN, (MPI, "wait", None)), [mine]) is None
 
 
 def test_a_wait_within_a_collective_is_the_collectives():
     outer = comm()
-    frame = standing(MAIN, (DOOR, "allreduce", outer), (WIRE, "wait", request(outer.wire)))
-    assert stacks.current(frame, [outer]) == stacks.Call("allreduce (call 5)", WHERE, outer, outer.wire)
+    frame = standing(MAIN, (DOOR, "allreduce", outer), (TRANSPORT, "wait", request(outer.transport)))
+    assert stacks.current(frame, [outer]) == stacks.Call("allreduce (call 5)", WHERE, outer, outer.transport)
 
 
 def test_a_call_that_has_ended_further_out_is_none():
@@ -179,8 +179,8 @@ def test_how_long_it_waits_is_told(running):
     told = stacks.tell([])["calls"][0]
     assert 5 <= told["waited_s"] < 60
     assert told["ranks"] == list(range(64))
-    mine.wire.waiting_since = now - 1000
-    running(MainThread=standing(MAIN, (WIRE, "wait", request(mine.wire))))
+    mine.transport.waiting_since = now - 1000
+    running(MainThread=standing(MAIN, (TRANSPORT, "wait", request(mine.transport))))
     told = stacks.tell([])["calls"][0]
     assert 1000 <= told["waited_s"] < 1060
     assert told["path"] is None
@@ -189,7 +189,7 @@ def test_how_long_it_waits_is_told(running):
 @pytest.mark.parametrize("ago_s, vain", [(0.0, True), (19.0, True), (21.0, False)])
 def test_a_rank_that_gave_up_says_for_some_seconds_that_it_waited(running, monkeypatch, ago_s, vain):
     mine = comm()
-    stacks.give_up(stacks.Call("barrier (call 1)", WHERE, mine, mine.wire))
+    stacks.give_up(stacks.Call("barrier (call 1)", WHERE, mine, mine.transport))
     ((since, told),) = stacks.gave_up.values()
     assert list(stacks.gave_up) == [threading.get_ident()]
     assert 0 <= time.monotonic() - since < 60

@@ -104,7 +104,7 @@ import sys, time
 import hpcai
 comm = hpcai.init()
 if comm.rank == int(sys.argv[1]):
-    comm.wire.exchange = lambda value: time.sleep(1000)
+    comm.transport.exchange = lambda value: time.sleep(1000)
 comm.allgather_object("value")
 """
 
@@ -127,7 +127,7 @@ import numpy as np
 import hpcai
 from hpcai.comm.algorithms import ring
 from hpcai.comm.transport import tcp_ring as neighbours
-ring._are_faster = lambda wire, made: True
+ring._are_faster = lambda transport, made: True
 comm = hpcai.init()
 x, inner = np.ones(1 << 20), neighbours.Transfer.wait
 comm.allreduce(x, algorithm="ring")
@@ -277,13 +277,13 @@ def test_a_rank_whose_lower_rank_has_ended_leaves_the_report_to_that_one_for_a_w
     watched = SimpleNamespace(
         rank=1, size=2, family=(), places=places, ask=lambda lower: {0: answers[0]}, ask_twice=lambda _: answers
     )
-    comm = SimpleNamespace(path=(), wire=SimpleNamespace(ranks=(0, 1), rank=1, timeout_s=3.0), missing=lambda: None)
+    comm = SimpleNamespace(path=(), transport=SimpleNamespace(ranks=(0, 1), rank=1, timeout_s=3.0), missing=lambda: None)
     found = SimpleNamespace(comm=comm, peer=None, text="allreduce", place="program.py:1")
     slept = []
     monkeypatch.setattr(stall.watch, "watch", watched)
     monkeypatch.setattr(stall, "stacks", SimpleNamespace(current=lambda *_: found, give_up=lambda _: None))
     monkeypatch.setattr(stall, "time", SimpleNamespace(sleep=slept.append, monotonic=time.monotonic))
-    assert "waited 3 s in allreduce at program.py:1 for ranks 0, 1, which did" in str(stall.error(comm.wire, "", list))
+    assert "waited 3 s in allreduce at program.py:1 for ranks 0, 1, which did" in str(stall.error(comm.transport, "", list))
     assert slept == [stall.PATIENCE_S] * waits
 
 
@@ -295,5 +295,5 @@ def test_where_failures_are_outlived_ranks_that_learnt_nothing_of_each_other_fai
     revoked = []
     monkeypatch.setattr(stall.watch, "start", start)
     monkeypatch.setattr(stall.waits, "fail", outlived)
-    stall.watch_over(SimpleNamespace(size=2, wire=SimpleNamespace(revoke=lambda: revoked.append(True))))
+    stall.watch_over(SimpleNamespace(size=2, transport=SimpleNamespace(revoke=lambda: revoked.append(True))))
     assert bool(revoked) == outlived

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from hpcai.comm import threads
-from hpcai.comm.transport.threads import ThreadWire
+from hpcai.comm.transport.threads import ThreadTransport
 from hpcai.errors import NonFiniteError, UsageError
 from hpcai.optim.optimizers import Optimizer
 from hpcai.parallel.zero import WholeGradients
@@ -96,7 +96,7 @@ def test_parts_are_shared_out_so_that_all_are_done_at_about_the_same_time():
 
 def test_messages_may_move_between_steps_alone(tmp_path, monkeypatch):
     """As where MPI does not serve threads. Here also after steps of all together, and with 16-bit parameters."""
-    monkeypatch.setattr(ThreadWire, "serves_threads", lambda wire: False)
+    monkeypatch.setattr(ThreadTransport, "serves_threads", lambda transport: False)
     flags = "--hidden 16 --optimizer adam --lr 0.01 --dtype bf16 --epochs 4 --strategy gossip:async --strategy-warmup-steps 10"
     assert train(3, options(tmp_path, *flags.split()))["test_accuracy"] > 0.85
 

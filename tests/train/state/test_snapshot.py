@@ -71,7 +71,7 @@ def test_memory_that_cannot_be_pinned_does_too(xp, monkeypatch, fault):
     monkeypatch.setenv("STANDIN_FAULTS", fault)
 
     def program(comm):
-        snapshot, x = Snapshot(xp, comm.wire), xp.arange(1000)
+        snapshot, x = Snapshot(xp, comm.transport), xp.arange(1000)
         for turn in range(2):
             x += 1
             memory = snapshot.memory(x.nbytes)[: x.nbytes].view(x.dtype)

@@ -16,7 +16,7 @@ Name = tuple[int, int]
 
 
 class Owner(Protocol):
-    """The wire of a communicator."""
+    """The transport of a communicator."""
 
     @property
     def ranks(self) -> Sequence[int]:
@@ -24,7 +24,7 @@ class Owner(Protocol):
 
     @property
     def rank(self) -> int:
-        """This rank, by its number on the wire."""
+        """This rank, by its number on the transport."""
 
     def exchange(self, value: Any) -> list[Any]:
         """The values of all ranks."""
@@ -41,20 +41,20 @@ class Dropped:
         self._made: Counter[int] = Counter()
         self._dropped: dict[Name, tuple[Sequence[int], Callable[[], object]]] = {}
 
-    def watch(self, wire: Owner, free: Callable[[], object], tag: int = -1) -> weakref.finalize:
-        """Have `free`, which does not keep the wire alive, called on all its ranks once all have dropped the wire.
+    def watch(self, transport: Owner, free: Callable[[], object], tag: int = -1) -> weakref.finalize:
+        """Have `free`, which does not keep the transport alive, called on all its ranks once all have dropped the transport.
 
         tag: of a group, since groups of several threads may be made in another order on each rank.
         """
-        which = hash((tag, *wire.ranks))  # of integers, which have the same on all ranks
+        which = hash((tag, *transport.ranks))  # of integers, which have the same on all ranks
         self._made[which] += 1
-        watched = weakref.finalize(wire, self._dropped.__setitem__, (which, self._made[which]), (wire.ranks, free))
+        watched = weakref.finalize(transport, self._dropped.__setitem__, (which, self._made[which]), (transport.ranks, free))
         watched.atexit = False
         return watched
 
-    def free(self, wire: Owner) -> None:
-        """Free what all ranks concerned have dropped, as far as they are ranks of this wire. Collective."""
-        told = dict(zip(wire.ranks, wire.exchange(set(self._dropped)), strict=True))
-        for name in sorted(told[wire.ranks[wire.rank]]):
+    def free(self, transport: Owner) -> None:
+        """Free what all ranks concerned have dropped, as far as they are ranks of this transport. Collective."""
+        told = dict(zip(transport.ranks, transport.exchange(set(self._dropped)), strict=True))
+        for name in sorted(told[transport.ranks[transport.rank]]):
             if all(name in told.get(rank, ()) for rank in self._dropped.get(name, _FREED)[0]):
                 self._dropped.pop(name, _FREED)[1]()

@@ -13,7 +13,7 @@ from typing import Any, Protocol
 
 from hpcai.comm import background
 from hpcai.comm.launch import host
-from hpcai.comm.protocols import Pending, Wire, begin
+from hpcai.comm.protocols import Pending, Transport, begin
 from hpcai.comm.transport.mpi import ulfm
 from hpcai.comm.watchdog import stacks, stall
 from hpcai.errors import RankFailed
@@ -35,8 +35,8 @@ def move(pending: Pending) -> None:
 
     Does nothing unless MPI serves several threads at once.
     """
-    if isinstance(pending, Request) and pending.wire.MPI.Query_thread() >= pending.wire.MPI.THREAD_MULTIPLE:
-        _mover(pending.wire.MPI).put(pending.request)
+    if isinstance(pending, Request) and pending.transport.MPI.Query_thread() >= pending.transport.MPI.THREAD_MULTIPLE:
+        _mover(pending.transport.MPI).put(pending.request)
 
 
 @functools.cache
@@ -62,14 +62,14 @@ def _mover(MPI: Any) -> queue.SimpleQueue[Any]:
     return requests
 
 
-class Owner(Wire, Protocol):
-    """The wire of a request."""
+class Owner(Transport, Protocol):
+    """The transport of a request."""
 
     MPI: Any
 
     @property
     def advice(self) -> str:
-        """The end of an error message where the other ranks went on without this wire; else empty."""
+        """The end of an error message where the other ranks went on without this transport; else empty."""
 
     def keep(self, request: Any, key: tuple[Any, ...]) -> None:
         """Keep a completed persistent request for the next message like it."""
@@ -88,8 +88,8 @@ class Request:
 
     _x: object = None  # for a request whose construction is interrupted
 
-    def __init__(self, request: Any, wire: Owner, what: str, key: tuple[Any, ...] | None = None, x: object = None):
-        self.request, self.wire, self.what, self.key, self.complete = request, wire, what, key, False
+    def __init__(self, request: Any, transport: Owner, what: str, key: tuple[Any, ...] | None = None, x: object = None):
+        self.request, self.transport, self.what, self.key, self.complete = request, transport, what, key, False
         self._x = x
 
     def __del__(self) -> None:
@@ -101,21 +101,23 @@ class Request:
         if not self.complete and self._test():
             self.complete, self._x = True, None
             if self.key:
-                self.wire.keep(self.request, self.key)
+                self.transport.keep(self.request, self.key)
         return self.complete
 
     def _test(self) -> bool:
         try:
             return self.request.Test()
-        except self.wire.MPI.Exception as error:
-            if not ulfm.is_failure(self.wire.MPI, error):
+        except self.transport.MPI.Exception as error:
+            if not ulfm.is_failure(self.transport.MPI, error):
                 raise
-            raise RankFailed(f"another rank failed while rank {self.wire.rank} waited in {self.what}{self.wire.advice}") from None
+            raise RankFailed(
+                f"another rank failed while rank {self.transport.rank} waited in {self.what}{self.transport.advice}"
+            ) from None
 
     def _done_beside(self) -> bool:
         """`done`, after receiving arrays whose headers are here, since other ranks may wait until they are received."""
-        if self.wire.expected:
-            begin(self.wire.expected)
+        if self.transport.expected:
+            begin(self.transport.expected)
         return self.done()
 
     @stacks.waits
@@ -129,7 +131,7 @@ class Request:
                 return
             if background.computing and not host.spare_core():
                 break
-        with stall.Wait(self.wire, for_late=self.what == AGREEMENT) as wait:
+        with stall.Wait(self.transport, for_late=self.what == AGREEMENT) as wait:
             self._wait_long(wait)
 
     def _wait_long(self, wait: stall.Wait) -> None:
@@ -144,5 +146,5 @@ class Request:
                 continue
             else:
                 time.sleep(NAP_S)
-            if waited > self.wire.timeout_s:
-                raise stall.error(self.wire, self.what, self.wire.missing)
+            if waited > self.transport.timeout_s:
+                raise stall.error(self.transport, self.what, self.transport.missing)

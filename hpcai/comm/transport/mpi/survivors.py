@@ -1,4 +1,4 @@
-"""A wire among ranks that live, on a communicator of MPI of which other ranks may have failed.
+"""A transport among ranks that live, on a communicator of MPI of which other ranks may have failed.
 
 If a rank fails while others make a communicator with it, Open MPI (5.0.11) crashes in all of them: it ends the collectives of all
 communicators of the failed rank, and one that is being made has none yet. Ranks often fail within moments of one another, so a
@@ -17,10 +17,10 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.comm.protocols import Wire
+from hpcai.comm.protocols import Transport
 from hpcai.comm.transport.mpi import library, reductions
 from hpcai.comm.transport.mpi.requests import AGREEMENT
-from hpcai.comm.transport.mpi.transport import EXCHANGE_TAG, Family, MpiWire, places
+from hpcai.comm.transport.mpi.transport import EXCHANGE_TAG, Family, MpiTransport, places
 from hpcai.core.xp import Array
 
 MOST_RECOVERIES = 8
@@ -30,39 +30,40 @@ VOTES = 31
 """Of so many ranks one agreement tells whether they live."""
 
 TAG_BITS, GROUPS, AGREEING_TAG = 17, 1 << 16, 31997
-"""The bits of a tag that a wire has for itself, below its number; the first of the tags by which members of a group find such a
+"""The bits of a tag that a transport has for itself, below its number; the first of the tags by which members of a group find
+such a
 number; the tag of messages that compare calls.
 """
 
 
-class LivingWire(MpiWire):
+class SurvivorTransport(MpiTransport):
     """See above."""
 
     def __init__(
         self, comm: Any, members: Sequence[int], family: Family | None = None, ranks: Sequence[int] = (), number: int = 0
     ):
-        """members: its ranks in the communicator; number: which no other wire has that shares ranks with this one."""
+        """members: its ranks in the communicator; number: which no other transport has that shares ranks with this one."""
         super().__init__(comm, family, ranks or range(len(members)))
         self.members, self.first_tag, self.last_tag = members, number << TAG_BITS, GROUPS - 1
         self.rank, self.size = members.index(comm.rank), len(members)
         self._came = np.empty_like(self._seen)
 
-    def split(self, color: int | None, key: int) -> LivingWire | None:
+    def split(self, color: int | None, key: int) -> SurvivorTransport | None:
         """One exchange, in which the ranks also find a number that none of them has used."""
         told = self.exchange((color, key, self.family.numbers))
         self.family.numbers = 1 + max(numbers for *_, numbers in told)
         return None if color is None else self._part(places(told, color), self.family.numbers)
 
-    def among(self, members: Sequence[int], tag: int) -> LivingWire:
+    def among(self, members: Sequence[int], tag: int) -> SurvivorTransport:
         """As `split`, by messages among the members."""
         meeting = self._part(members, 0)
         meeting.first_tag = self.first_tag + GROUPS + tag - EXCHANGE_TAG
         self.family.numbers = 1 + max(meeting.exchange(self.family.numbers))
         return self._part(members, self.family.numbers)
 
-    def _part(self, members: Sequence[int], number: int) -> LivingWire:
+    def _part(self, members: Sequence[int], number: int) -> SurvivorTransport:
         there, ranks = ([known[rank] for rank in members] for known in (self.members, self.ranks))
-        made = LivingWire(self.comm, there, self.family, ranks, number)
+        made = SurvivorTransport(self.comm, there, self.family, ranks, number)
         made.voters = self._voters(there)
         return made
 
@@ -96,26 +97,26 @@ class LivingWire(MpiWire):
         reductions.reduce_by(reduce, x, op, self.size)
 
     def free(self) -> None:
-        """Free the requests; the communicator may have other wires."""
+        """Free the requests; the communicator may have other transports."""
         self.free_requests()
 
 
-def prepare(wire: Wire, training: int) -> None:
+def prepare(transport: Transport, training: int) -> None:
     """Make communicators for recoveries. Collective over all ranks, none of which has failed; the first `training` ones train."""
-    if not isinstance(wire, MpiWire) or isinstance(wire, LivingWire):
+    if not isinstance(transport, MpiTransport) or isinstance(transport, SurvivorTransport):
         return
-    wire.reserves += [wire.comm.Dup() for _ in range(len(wire.reserves), min(wire.size - 1, MOST_RECOVERIES))]
-    for count in sorted(set(range(training, wire.size)) - set(wire.first)):
-        wire.first[count] = wire.comm.Split(0 if wire.rank < count else wire.MPI.UNDEFINED)
+    transport.reserves += [transport.comm.Dup() for _ in range(len(transport.reserves), min(transport.size - 1, MOST_RECOVERIES))]
+    for count in sorted(set(range(training, transport.size)) - set(transport.first)):
+        transport.first[count] = transport.comm.Split(0 if transport.rank < count else transport.MPI.UNDEFINED)
 
 
-def shrunk(wire: Wire) -> Wire:
-    """A wire among the ranks of `wire` that live, in their old order. All of them call it, after `revoke`."""
-    if not isinstance(wire, MpiWire) or not wire.reserves:
-        return wire.shrink()
-    comm, *left = wire.reserves
-    made = LivingWire(comm, living(comm))
-    made.reserves, made.first = left, wire.first
+def shrunk(transport: Transport) -> Transport:
+    """A transport among the ranks of `transport` that live, in their old order. All of them call it, after `revoke`."""
+    if not isinstance(transport, MpiTransport) or not transport.reserves:
+        return transport.shrink()
+    comm, *left = transport.reserves
+    made = SurvivorTransport(comm, living(comm))
+    made.reserves, made.first = left, transport.first
     return made
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from hpcai.comm.transport.mpi.requests import Request
-from hpcai.comm.transport.mpi.transport import MESSAGE_BYTES, MpiWire
+from hpcai.comm.transport.mpi.transport import MESSAGE_BYTES, MpiTransport
 from hpcai.core.text import counted
 from hpcai.core.xp import Array
 from hpcai.errors import RankMismatch, UsageError
@@ -20,15 +20,15 @@ TO_ALL = -1
 class Tagged:
     """A message under way, in pieces that MPI can carry. `source` is the rank that it came from, once it has come."""
 
-    def __init__(self, wire: MpiWire, pieces: list[_Piece], length: int, source: int | None):
-        self._wire, self._pieces, self._length, self._source = wire, pieces, length, source
-        wire.under_way[0] += 1
+    def __init__(self, transport: MpiTransport, pieces: list[_Piece], length: int, source: int | None):
+        self._transport, self._pieces, self._length, self._source = transport, pieces, length, source
+        transport.under_way[0] += 1
         self._ended = False
 
     @property
     def source(self) -> int:
         """The rank in the communicator that sent the message."""
-        return self._wire.members.index(self._pieces[0].status.Get_source()) if self._source is None else self._source
+        return self._transport.members.index(self._pieces[0].status.Get_source()) if self._source is None else self._source
 
     def done(self) -> bool:
         """True if `wait` would return at once."""
@@ -45,10 +45,10 @@ class Tagged:
 
     def _end(self) -> None:
         self._ended = True
-        self._wire.under_way[0] -= 1
+        self._transport.under_way[0] -= 1
         came = sum(piece.came() for piece in self._pieces)
         if came != self._length:
-            rank, source = (self._wire.ranks[one] for one in (self._wire.rank, self.source))
+            rank, source = (self._transport.ranks[one] for one in (self._transport.rank, self.source))
             raise RankMismatch(
                 f"rank {rank} receives {counted(self._length, 'byte')} from rank {source}, which sent {counted(came, 'byte')}"
             )
@@ -57,43 +57,42 @@ class Tagged:
 class _Piece:
     """A request of MPI, which keeps the status of its message."""
 
-    def __init__(self, wire: MpiWire, x: Array, peer: int, tag: int, receives: bool):
-        self._wire, self._nbytes, self._receives = wire, x.nbytes, receives
-        self.status = wire.MPI.Status()
-        self.request = Request(self, wire, "a receive" if receives else "a send", None, x)
-        self._made = (wire.comm.Irecv if receives else wire.comm.Isend)([x, wire.MPI.BYTE], peer, tag)
+    def __init__(self, transport: MpiTransport, x: Array, peer: int, tag: int, receives: bool):
+        self._transport, self._nbytes, self._receives = transport, x.nbytes, receives
+        self.status = transport.MPI.Status()
+        self.request = Request(self, transport, "a receive" if receives else "a send", None, x)
+        self._made = (transport.comm.Irecv if receives else transport.comm.Isend)([x, transport.MPI.BYTE], peer, tag)
 
     def Test(self) -> bool:
         """MPI_Test, with the status; as the request of mpi4py that waits take."""
         try:
             return self._made.Test(self.status)
-        except self._wire.MPI.Exception as error:
-            if error.Get_error_class() != self._wire.MPI.ERR_TRUNCATE:
+        except self._transport.MPI.Exception as error:
+            if error.Get_error_class() != self._transport.MPI.ERR_TRUNCATE:
                 raise
-            raise RankMismatch(
-                f"rank {self._wire.ranks[self._wire.rank]} receives {counted(self._nbytes, 'byte')}, but a longer message came"
-            ) from None
+            rank = self._transport.ranks[self._transport.rank]
+            raise RankMismatch(f"rank {rank} receives {counted(self._nbytes, 'byte')}, but a longer message came") from None
 
     def came(self) -> int:
         """The number of bytes that were carried."""
-        return self.status.Get_count(self._wire.MPI.BYTE) if self._receives else self._nbytes
+        return self.status.Get_count(self._transport.MPI.BYTE) if self._receives else self._nbytes
 
 
-def send(wire: MpiWire, x: Array, to: int, tag: int) -> Tagged:
+def send(transport: MpiTransport, x: Array, to: int, tag: int) -> Tagged:
     """Start to send the bytes of a contiguous array, not to be changed before `wait()`. Raises: UsageError (no such tag)."""
-    number = _number(wire, tag)
-    pieces = [_Piece(wire, part, wire.members[to], number, receives=False) for part in _cut(x)]
-    return Tagged(wire, pieces, x.nbytes, wire.rank)
+    number = _number(transport, tag)
+    pieces = [_Piece(transport, part, transport.members[to], number, receives=False) for part in _cut(x)]
+    return Tagged(transport, pieces, x.nbytes, transport.rank)
 
 
-def receive(wire: MpiWire, x: Array, source: int | None, tag: int) -> Tagged:
+def receive(transport: MpiTransport, x: Array, source: int | None, tag: int) -> Tagged:
     """Start to receive into a contiguous array from rank `source`, or from any. Raises: UsageError (no such tag; too long)."""
-    number, parts = _number(wire, tag), _cut(x)
+    number, parts = _number(transport, tag), _cut(x)
     if source is None and len(parts) > 1:
         raise UsageError(f"a message from any rank has 2**30 bytes at most, got {x.nbytes}: name the source, or send slices")
-    whom = wire.MPI.ANY_SOURCE if source is None else wire.members[source]
-    pieces = [_Piece(wire, part, whom, number, receives=True) for part in parts]
-    return Tagged(wire, pieces, x.nbytes, source)
+    whom = transport.MPI.ANY_SOURCE if source is None else transport.members[source]
+    pieces = [_Piece(transport, part, whom, number, receives=True) for part in parts]
+    return Tagged(transport, pieces, x.nbytes, source)
 
 
 def _cut(x: Array) -> list[Array]:
@@ -101,8 +100,8 @@ def _cut(x: Array) -> list[Array]:
     return [whole[at : at + MESSAGE_BYTES] for at in range(0, max(1, whole.size), MESSAGE_BYTES)]
 
 
-def _number(wire: MpiWire, tag: int) -> int:
-    most = (wire.last_tag or wire.MPI.COMM_WORLD.Get_attr(wire.MPI.TAG_UB)) - FIRST
+def _number(transport: MpiTransport, tag: int) -> int:
+    most = (transport.last_tag or transport.MPI.COMM_WORLD.Get_attr(transport.MPI.TAG_UB)) - FIRST
     if not TO_ALL <= tag <= most:
         raise UsageError(f"a message has a tag from 0 to {most} here, got {tag}")
-    return wire.first_tag + FIRST + tag
+    return transport.first_tag + FIRST + tag

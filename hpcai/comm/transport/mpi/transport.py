@@ -1,4 +1,4 @@
-"""MPI as a wire."""
+"""MPI as a transport."""
 
 from __future__ import annotations
 
@@ -39,19 +39,19 @@ ALARM_TAG, EXCHANGE_TAG, CONNECTING_TAG, ALARM_S = 32000, 31999, 31998, 3.0
 """Tags of messages: by which waiting ranks find out who does not wait, of exchanges, of first contact; seconds of listening."""
 
 
-class MpiWire:
-    """A wire on an mpi4py communicator, which it owns.
+class MpiTransport:
+    """A transport on an mpi4py communicator, which it owns.
 
     members: its ranks in the communicator; first_tag, last_tag: the tags that it has for itself (None: up to the library's last);
     voters: a communicator for agreements; reserves, first: communicators for recoveries. See living.py.
     """
 
     def __init__(self, comm: Any, family: Family | None = None, ranks: Sequence[int] = ()):
-        """family: that of the wire from which this one was split. ranks: the numbers of its ranks in the world."""
+        """family: that of the transport from which this one was split. ranks: the numbers of its ranks in the world."""
         self.comm = comm
         comm.Set_errhandler(library.load().ERRORS_RETURN)  # errors become exceptions
         self.family = family or Family()
-        self.family.wires.add(self)
+        self.family.transports.add(self)
         self.rank, self.size, self.ranks = comm.rank, comm.size, ranks or range(comm.size)
         self.MPI = library.load()
         self.members: Sequence[int] = range(comm.size)
@@ -101,7 +101,7 @@ class MpiWire:
 
     @property
     def advice(self) -> str:
-        """The end of an error message where the other ranks went on without this wire; else empty."""
+        """The end of an error message where the other ranks went on without this transport; else empty."""
         return ulfm.GIVEN_UP if self.family.given_up else ""
 
     def keep(self, request: Any, key: tuple[Any, ...]) -> None:
@@ -208,7 +208,7 @@ class MpiWire:
             self.receive(rest, source, EXCHANGE_TAG).wait()
         return (first[8:].tobytes() + rest.tobytes())[:length]
 
-    def split(self, color: int | None, key: int) -> MpiWire | None:
+    def split(self, color: int | None, key: int) -> MpiTransport | None:
         """MPI_Comm_split; where ranks may fail, the group that it makes is compared with the colors and keys of the ranks."""
         if ulfm.enabled():
             return self._split_after_exchange(color, key)
@@ -220,16 +220,16 @@ class MpiWire:
             ranks = () if color is None else made.allgather(self.ranks[self.rank])
         return None if color is None else self._watched(made, ranks)
 
-    def _watched(self, made: Any, ranks: Sequence[int], tag: int = -1) -> MpiWire:
-        """The wire of a part of these ranks, whose communicator is freed when all of them have dropped the wire."""
-        wire = MpiWire(made, self.family, ranks)
-        wire.dropping = self.family.dropped.watch(wire, partial(_free, made, wire.idle), tag)
-        return wire
+    def _watched(self, made: Any, ranks: Sequence[int], tag: int = -1) -> MpiTransport:
+        """The transport of a part of these ranks, whose communicator is freed when all of them have dropped the transport."""
+        transport = MpiTransport(made, self.family, ranks)
+        transport.dropping = self.family.dropped.watch(transport, partial(_free, made, transport.idle), tag)
+        return transport
 
-    def _split_after_exchange(self, color: int | None, key: int) -> MpiWire | None:
+    def _split_after_exchange(self, color: int | None, key: int) -> MpiTransport | None:
         return self._split_as_told(self.exchange((color, key)), color, key)
 
-    def _split_as_told(self, told: list[tuple[int | None, int]], color: int | None, key: int) -> MpiWire | None:
+    def _split_as_told(self, told: list[tuple[int | None, int]], color: int | None, key: int) -> MpiTransport | None:
         members = places(told, color)
         group = self.comm.Get_group().Incl(members)
         colors = [place[0] for place in told if place[0] is not None]
@@ -242,22 +242,22 @@ class MpiWire:
             return None
         if self.MPI.Group.Compare(made.Get_group(), group) != self.MPI.IDENT:
             raise RankFailed(f"another rank failed in a split, which came out wrong on rank {self.rank}")
-        return MpiWire(made, self.family, [self.ranks[rank] for rank in members])
+        return MpiTransport(made, self.family, [self.ranks[rank] for rank in members])
 
-    def among(self, members: Sequence[int], tag: int) -> MpiWire:
+    def among(self, members: Sequence[int], tag: int) -> MpiTransport:
         """MPI_Comm_create_group."""
         with self.failing("the making of a group"):
             made = self.comm.Create_group(self.comm.Get_group().Incl(members), tag)
-        wire = self._watched(made, [self.ranks[rank] for rank in members], tag)
+        transport = self._watched(made, [self.ranks[rank] for rank in members], tag)
         if not ulfm.enabled():
-            self.family.dropped.free(wire)
-        return wire
+            self.family.dropped.free(transport)
+        return transport
 
     def free(self) -> None:
-        """Give the communicator back to MPI, which has some 2,000 at a time. Collective; the wire is not used afterwards."""
+        """Give the communicator back to MPI, which has some 2,000 at a time. Collective; the transport is not used afterwards."""
         if self.dropping is not None:
             self.dropping.detach()
-        self.family.wires.discard(self)
+        self.family.transports.discard(self)
         _free(self.comm, self.idle)
 
     def free_requests(self) -> None:
@@ -287,24 +287,24 @@ class MpiWire:
         self.family.releases = [method for method in self.family.releases if method() is not None] + [weakref.WeakMethod(release)]
 
     def revoke(self) -> None:
-        """End all waits of all ranks, now and later, on this wire and the wires of its family, with RankFailed."""
+        """End all waits of all ranks, now and later, on this transport and the transports of its family, with RankFailed."""
         self.family.given_up = True
         for method in self.family.releases:
             if (release := method()) is not None:
                 release()
-        for wire in list(self.family.wires):
-            if not wire.comm.Is_revoked():
-                wire.comm.Revoke()
+        for transport in list(self.family.transports):
+            if not transport.comm.Is_revoked():
+                transport.comm.Revoke()
 
-    def shrink(self) -> MpiWire:
-        """A wire among the ranks that live, in their old order. All of them call it, after `revoke`."""
-        return MpiWire(self.comm.Shrink())
+    def shrink(self) -> MpiTransport:
+        """A transport among the ranks that live, in their old order. All of them call it, after `revoke`."""
+        return MpiTransport(self.comm.Shrink())
 
-    def grow(self, count: int, command: Sequence[str]) -> MpiWire:
+    def grow(self, count: int, command: Sequence[str]) -> MpiTransport:
         """MPI_Comm_spawn and MPI_Intercomm_merge; the new ranks call `job.merged`. Raises: LaunchError if they cannot start."""
         try:
             between = self.comm.Spawn(command[0], list(command[1:]), maxprocs=count, info=self._init_returns(), root=0)
-            return MpiWire(between.Merge(high=False))
+            return MpiTransport(between.Merge(high=False))
         except self.MPI.Exception as error:
             raise LaunchError(f"{counted(count, 'rank')} could not be started: {error}") from None
 
@@ -329,7 +329,9 @@ class MpiWire:
         return ulfm.why_not(library.name(), growing)
 
     def all_agree(self, fine: bool) -> bool:
-        """MPIX_Comm_agree: True on all ranks that live if `fine` is True on all and no rank has failed; on a revoked wire too."""
+        """MPIX_Comm_agree: True on all ranks that live if `fine` is True on all and no rank has failed; on a revoked transport
+        too.
+        """
         try:
             return bool(self.voters.Agree(int(fine)))
         except self.MPI.Exception:
@@ -374,13 +376,14 @@ def places(told: Sequence[tuple[Any, ...]], color: int | None) -> list[int]:
 
 
 class Family:
-    """What a wire and the wires split from it share: the wires, and the methods to call when they are revoked. numbers: see
-    living.py. dropped: wires that the program has dropped.
+    """What a transport and the transports split from it share: the transports, and the methods to call when they are revoked.
+    numbers: see
+    living.py. dropped: transports that the program has dropped.
     """
 
     def __init__(self) -> None:
         self.dropped = Dropped()
-        self.wires: weakref.WeakSet[MpiWire] = weakref.WeakSet()
+        self.transports: weakref.WeakSet[MpiTransport] = weakref.WeakSet()
         self.releases: list[weakref.WeakMethod] = []
         self.expected: dict[Any, list[Any]] = {}
         self.under_way = array("q", [0])

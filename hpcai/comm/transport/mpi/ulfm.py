@@ -98,13 +98,13 @@ def _without_han(chosen: str) -> bool:
     return "han" in names if chosen.startswith("^") else bool(chosen) and "han" not in names
 
 
-def is_last(wire: Any) -> bool:
+def is_last(transport: Any) -> bool:
     """Whether all others of its communicator have failed. MPI notices that only when it makes progress, which takes a moment."""
     for _ in range(LAST_LOOKS):
-        with contextlib.suppress(wire.MPI.Exception):
-            wire.comm.Iprobe()
-        with contextlib.suppress(wire.MPI.Exception, NotImplementedError):
-            if wire.comm.Get_failed().Get_size() >= wire.comm.size - 1:
+        with contextlib.suppress(transport.MPI.Exception):
+            transport.comm.Iprobe()
+        with contextlib.suppress(transport.MPI.Exception, NotImplementedError):
+            if transport.comm.Get_failed().Get_size() >= transport.comm.size - 1:
                 return True
         time.sleep(0.01)
     return False

@@ -9,22 +9,22 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from hpcai.comm.protocols import Wire
+from hpcai.comm.protocols import Transport
 from hpcai.ops import native
 
 _named: set[int] = set()
 """The ancestors that this process has named, for any communicator."""
 
 
-def grant(wire: Wire) -> bool:
-    """Let the ranks of `wire` attach to each other; return whether all could. Collective."""
+def grant(transport: Transport) -> bool:
+    """Let the ranks of `transport` attach to each other; return whether all could. Collective."""
     mine = ancestors(os.getpid())
-    lineages = wire.exchange(mine)
+    lineages = transport.exchange(mine)
     common = [pid for pid in mine if all(pid in lineage for lineage in lineages)]
     _named.update(common[:1])
     # A new name replaces the earlier one, so the most distant ancestor serves all communicators.
     granted = bool(common) and native.kernels().allow_attach([pid for pid in mine if pid in _named][-1])
-    return all(wire.exchange(granted))
+    return all(transport.exchange(granted))
 
 
 def ancestors(pid: int) -> list[int]:

@@ -16,28 +16,29 @@ from collections.abc import Callable
 import numpy as np
 
 from hpcai.comm.launch.host import boot_id
-from hpcai.comm.protocols import Wire
+from hpcai.comm.protocols import Transport
 from hpcai.core.xp import Array
 
 FOLDER = "/dev/shm"
 
 
-def shared(wire: Wire, bytes_per_rank: int) -> Array | None:
-    """Zeroed memory of size * bytes_per_rank bytes that all ranks of `wire` address; None on all if there is none. Collective.
+def shared(transport: Transport, bytes_per_rank: int) -> Array | None:
+    """Zeroed memory of size * bytes_per_rank bytes that all ranks of `transport` address; None on all if there is none.
+    Collective.
 
     Each rank reserves its own part, so that it lies near the rank, and a lack of memory shows now, not as a bus error later.
     """
 
     def reserve() -> int:
-        os.posix_fallocate(handle, wire.rank * bytes_per_rank, bytes_per_rank)
+        os.posix_fallocate(handle, transport.rank * bytes_per_rank, bytes_per_rank)
         return 0
 
     for open_it in (_without_name, _with_name):
-        handle = open_it(wire)
+        handle = open_it(transport)
         try:
-            opened, refused = zip(*wire.exchange((handle >= 0, handle >= 0 and _tried(reserve))), strict=True)
+            opened, refused = zip(*transport.exchange((handle >= 0, handle >= 0 and _tried(reserve))), strict=True)
             if all(opened):
-                return None if any(refused) else _mapped(wire, handle, bytes_per_rank)
+                return None if any(refused) else _mapped(transport, handle, bytes_per_rank)
         finally:
             if handle >= 0:
                 os.close(handle)
@@ -61,24 +62,24 @@ def descriptor(memory: Array) -> int:
     return -1
 
 
-def _mapped(wire: Wire, handle: int, bytes_per_rank: int) -> Array:
-    mapped = _Mapping(handle, wire.size * bytes_per_rank)
+def _mapped(transport: Transport, handle: int, bytes_per_rank: int) -> Array:
+    mapped = _Mapping(handle, transport.size * bytes_per_rank)
     mapped.file = _file(handle)
     with contextlib.suppress(OSError, AttributeError):
         mapped.madvise(mmap.MADV_HUGEPAGE)
     return np.frombuffer(mapped, np.uint8)
 
 
-def _without_name(wire: Wire) -> int:
+def _without_name(transport: Transport) -> int:
     """A descriptor of the same new file on all ranks, or -1 on ranks that cannot open it."""
-    handle = _tried(lambda: os.open(FOLDER, os.O_TMPFILE | os.O_RDWR, 0o600)) if wire.rank == 0 else -1
+    handle = _tried(lambda: os.open(FOLDER, os.O_TMPFILE | os.O_RDWR, 0o600)) if transport.rank == 0 else -1
     try:
-        machine, pid, number, *file = wire.exchange((boot_id(), os.getpid(), handle, *_file(handle)))[0]
+        machine, pid, number, *file = transport.exchange((boot_id(), os.getpid(), handle, *_file(handle)))[0]
     except BaseException:
         if handle >= 0:
             os.close(handle)
         raise
-    if wire.rank == 0 or number < 0:
+    if transport.rank == 0 or number < 0:
         return handle
     mine = _tried(lambda: os.open(f"/proc/{pid}/fd/{number}", os.O_RDWR)) if machine == boot_id() else -1
     if mine >= 0 and _file(mine) != tuple(file):  # another process's: rank 0 has another /proc
@@ -87,23 +88,23 @@ def _without_name(wire: Wire) -> int:
     return mine
 
 
-def _with_name(wire: Wire) -> int:
+def _with_name(transport: Transport) -> int:
     """As `_without_name`, by a name, which is removed before this returns."""
     handle, name = -1, ""
-    if wire.rank == 0:
+    if transport.rank == 0:
         with contextlib.suppress(OSError):
             handle, name = tempfile.mkstemp(prefix="hpcai-", dir=FOLDER)
     try:
-        name, machine = wire.exchange((name, boot_id()))[0]
-        if wire.rank and name and machine == boot_id():
+        name, machine = transport.exchange((name, boot_id()))[0]
+        if transport.rank and name and machine == boot_id():
             handle = _tried(lambda: os.open(name, os.O_RDWR))
-        wire.exchange(None)  # all have opened it
+        transport.exchange(None)  # all have opened it
     except BaseException:
         if handle >= 0:
             os.close(handle)
         raise
     finally:
-        if wire.rank == 0 and name:
+        if transport.rank == 0 and name:
             os.unlink(name)
     return handle
 

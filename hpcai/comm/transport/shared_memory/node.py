@@ -21,7 +21,7 @@ import numpy as np
 
 from hpcai.comm.launch import host
 from hpcai.comm.launch.launcher import launch
-from hpcai.comm.protocols import Wire
+from hpcai.comm.protocols import Transport
 from hpcai.comm.transport.mpi import ulfm
 from hpcai.comm.transport.shared_memory import attach_rights, mapping, staging
 from hpcai.comm.transport.shared_memory.pool import Pool
@@ -44,25 +44,25 @@ DONE, MISMATCH, STALLED, NOT_HERE, UNREACHED, ABANDONED, INTERRUPTED, NESTED = r
 class Node:
     """The shared memory of a communicator whose ranks are all on one node."""
 
-    def __init__(self, wire: Wire, desks: Array):
-        self.wire, self.desks, self.given_up = wire, desks, False
-        crowded = max(launch().local_size, wire.size) > host.node_cores()
-        self.native = native.node(wire.rank, wire.size, desks, stall.timeout_s(), crowded)
-        self.pool = Pool(wire, self._allocate, self._give_back)
+    def __init__(self, transport: Transport, desks: Array):
+        self.transport, self.desks, self.given_up = transport, desks, False
+        crowded = max(launch().local_size, transport.size) > host.node_cores()
+        self.native = native.node(transport.rank, transport.size, desks, stall.timeout_s(), crowded)
+        self.pool = Pool(transport, self._allocate, self._give_back)
         self.blocks = self.pool.blocks
-        wire.on_failure(self.revoke)
-        mine = (host.boot_id(), host.namespace()), staging.limits(wire.size) if wire.rank == 0 else None
+        transport.on_failure(self.revoke)
+        mine = (host.boot_id(), host.namespace()), staging.limits(transport.size) if transport.rank == 0 else None
         may_attach = os.environ.get("HPCAI_REACH") != "0"
-        places, chosen, allowed = zip(*wire.exchange((*mine, may_attach)), strict=True)  # and all slots are set up
+        places, chosen, allowed = zip(*transport.exchange((*mine, may_attach)), strict=True)  # and all slots are set up
         same, may_attach = len(set(places)) == 1, all(allowed)
         able = may_attach and self.native.probe_attach(), same and self.native.watch(), self.native.register_membarrier()
-        self.reaches, self.notices_ends, has_membarrier = map(all, zip(*wire.exchange(able), strict=True))
-        if may_attach and same and not self.reaches and attach_rights.grant(wire):
-            self.reaches = all(wire.exchange(self.native.probe_attach()))
+        self.reaches, self.notices_ends, has_membarrier = map(all, zip(*transport.exchange(able), strict=True))
+        if may_attach and same and not self.reaches and attach_rights.grant(transport):
+            self.reaches = all(transport.exchange(self.native.probe_attach()))
         self.native.use_membarrier(has_membarrier)
         self.native.attaches = self.reaches
-        counter = 0 if wire.under_way is None else wire.under_way.buffer_info()[0]
-        self.native.serve_python(threading.main_thread().ident, wire.under_way, counter, _progress_of(wire))
+        counter = 0 if transport.under_way is None else transport.under_way.buffer_info()[0]
+        self.native.serve_python(threading.main_thread().ident, transport.under_way, counter, _progress_of(transport))
         limits, self.staged_by = chosen[0]
         self.stage(limits)
 
@@ -108,9 +108,9 @@ class Node:
         """Return the block of a symmetric array and where each rank's part starts in it."""
         at = x.__array_interface__["data"][0]
         for block in self.blocks.values():
-            offset = at - block.memory.ctypes.data - self.wire.rank * block.stride
+            offset = at - block.memory.ctypes.data - self.transport.rank * block.stride
             if 0 <= offset < block.stride:
-                return block, [rank * block.stride + offset for rank in range(self.wire.size)]
+                return block, [rank * block.stride + offset for rank in range(self.transport.size)]
         return None
 
     def raise_failure(self, status: int, what: str) -> NoReturn:
@@ -123,23 +123,24 @@ class Node:
                 f"{what}: the kernel denied access to another rank's memory during the call, so the array is undefined on all "
                 "ranks; set HPCAI_REACH=0 and start again"
             )
-        self._raise_if_lost(what, list(range(self.wire.size)))
+        self._raise_if_lost(what, list(range(self.transport.size)))
         first, reason = self.native.first_to_leave()
         raise (RankFailed if stall.waits.fail else StallError)(
-            f"rank {self.wire.ranks[self.wire.rank]} cannot finish {what}: rank {self.wire.ranks[first]} has stopped waiting, "
+            f"rank {self.transport.ranks[self.transport.rank]} cannot finish {what}: "
+            f"rank {self.transport.ranks[first]} has stopped waiting, "
             f"since {'a signal handler raised an exception there' if reason == INTERRUPTED else 'its time limit passed'}"
         )
 
     def raise_stall(self, what: str) -> None:
         """Raise StallError, with the ranks that have not come, or RankFailed if one of them has ended."""
         self._raise_if_lost(what, self.native.missing())
-        raise stall.error(self.wire, what, self.native.missing)
+        raise stall.error(self.transport, what, self.native.missing)
 
     def raise_if_unreached(self, what: str) -> None:
         """After a failed access to another rank's memory: raise RankFailed if the access failed because its process ended."""
         end = time.monotonic() + ENDING_S
         while time.monotonic() < end:  # the memory of a process goes a little earlier than the process itself
-            self._raise_if_lost(what, list(range(self.wire.size)))
+            self._raise_if_lost(what, list(range(self.transport.size)))
             time.sleep(0.001)
 
     def revoke(self) -> None:
@@ -152,10 +153,10 @@ class Node:
         ended = [rank for rank in self.native.ended() if rank in missing]
         if ended or self.native.revoked:
             whom = f"rank {ended[0]} ended" if ended else "another rank failed"
-            raise RankFailed(f"{whom} while rank {self.wire.rank} waited in {what}{ulfm.GIVEN_UP * self.given_up}")
+            raise RankFailed(f"{whom} while rank {self.transport.rank} waited in {what}{ulfm.GIVEN_UP * self.given_up}")
 
     def _allocate(self, number: int, stride: int) -> _Block | None:
-        memory = self.wire.shared(stride)
+        memory = self.transport.shared(stride)
         if memory is None:
             return None
         self.native.add_block(number, memory.ctypes.data, stride, mapping.descriptor(memory))
@@ -166,9 +167,9 @@ class Node:
             self.native.remove_block(number)
 
 
-def _progress_of(wire: Wire) -> Callable[[], None]:
-    """Return `wire.progress`, without keeping the wire alive."""
-    method = weakref.WeakMethod(wire.progress)
+def _progress_of(transport: Transport) -> Callable[[], None]:
+    """Return `transport.progress`, without keeping the transport alive."""
+    method = weakref.WeakMethod(transport.progress)
 
     def progress() -> None:
         if (alive := method()) is not None:
@@ -188,7 +189,7 @@ class _Owner:
     """Kept alive by a symmetric array and all its views; when it is collected, this rank has dropped the block."""
 
     def __init__(self, node: Node, number: int, block: _Block):
-        mine = block.memory[node.wire.rank * block.stride : (node.wire.rank + 1) * block.stride]
+        mine = block.memory[node.transport.rank * block.stride : (node.transport.rank + 1) * block.stride]
         self.memory = block.memory
         self.__array_interface__ = mine.__array_interface__
         node.pool.drop_with(self, number)
@@ -201,15 +202,15 @@ class _Part:
         self.x, self.__array_interface__ = x, memory.__array_interface__
 
 
-def attach(wire: Wire) -> Node | None:
-    """The node of this wire's ranks. Collective.
+def attach(transport: Transport) -> Node | None:
+    """The node of this transport's ranks. Collective.
 
     None for one rank and for more than MOST_RANKS, if they do not share memory, if the kernels are not built, or if HPCAI_NODE=0.
     """
-    if not 1 < wire.size <= MOST_RANKS:
+    if not 1 < transport.size <= MOST_RANKS:
         return None
-    node, able = wire.node_color(), native.is_native() and os.environ.get("HPCAI_NODE") != "0"
-    if len({(node, True), *wire.exchange((node, able))}) > 1:
+    node, able = transport.node_color(), native.is_native() and os.environ.get("HPCAI_NODE") != "0"
+    if len({(node, True), *transport.exchange((node, able))}) > 1:
         return None
-    desks = wire.shared(native.desk_bytes())
-    return None if desks is None else Node(wire, desks)
+    desks = transport.shared(native.desk_bytes())
+    return None if desks is None else Node(transport, desks)

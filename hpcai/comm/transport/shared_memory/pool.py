@@ -6,7 +6,7 @@ import weakref
 from collections.abc import Callable, Sequence
 from typing import Generic, Protocol, TypeVar
 
-from hpcai.comm.protocols import Wire
+from hpcai.comm.protocols import Transport
 
 PAGE = 1 << 21
 """Arrays start at multiples of this many bytes: a huge page, and what a GPU allocates at least."""
@@ -29,11 +29,13 @@ B = TypeVar("B", bound=Block)
 class Pool(Generic[B]):
     """The blocks of one communicator, by their numbers, which are the same on all ranks."""
 
-    def __init__(self, wire: Wire, allocate: Callable[[int, int], B | None], give_back: Callable[[Sequence[int]], None]):
+    def __init__(
+        self, transport: Transport, allocate: Callable[[int, int], B | None], give_back: Callable[[Sequence[int]], None]
+    ):
         """allocate(number, stride): a new block, None on all ranks if there is none. give_back(numbers): called before blocks are
         forgotten. Both are collective.
         """
-        self._wire, self._new, self._give_back = wire, allocate, give_back
+        self._transport, self._new, self._give_back = transport, allocate, give_back
         self.blocks: dict[int, B] = {}
         self.dropped: set[int] = set()
         self.made = 0
@@ -58,12 +60,12 @@ class Pool(Generic[B]):
         """The number of a block that all ranks have dropped and that is large enough, or None. Frees blocks beyond POOL_BYTES."""
         if not self.blocks:
             return None
-        free = frozenset.intersection(*self._wire.exchange(frozenset(self.dropped)))
+        free = frozenset.intersection(*self._transport.exchange(frozenset(self.dropped)))
         fits = sorted((self.blocks[i].stride, i) for i in free if stride <= self.blocks[i].stride <= 2 * stride)
         chosen = fits[0][1] if fits else None
         pooled, beyond = 0, []
         for i in sorted(free - {chosen}):
-            pooled += self.blocks[i].stride * self._wire.size
+            pooled += self.blocks[i].stride * self._transport.size
             if pooled > POOL_BYTES:
                 beyond.append(i)
         if beyond:

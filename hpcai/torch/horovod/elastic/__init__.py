@@ -46,7 +46,7 @@ def run(train: Callable[..., Any]) -> Callable[..., Any]:
 
 def _ends_with_a_rank(world: Communicator) -> bool:
     """Whether the job ends when a rank fails, of which rank 0 tells."""
-    ends = bool(world.wire.why_not_elastic(False)) or not world.notices_ends
+    ends = bool(world.transport.why_not_elastic(False)) or not world.notices_ends
     if ends and world.rank == 0 and world.size > 1:
         print(
             "hpcai: hvd.elastic.run: the job ends if a rank fails, and is to be started again from a checkpoint; "
@@ -59,7 +59,7 @@ def _ends_with_a_rank(world: Communicator) -> bool:
 
 def _through(state: TorchState, train: Callable[[], Any]) -> Any:
     given_up: list[RankFailed] = []  # whose frames keep arrays alive into which messages may still arrive
-    job.init().wire.connect_all()
+    job.init().transport.connect_all()
     while True:
         try:
             if given_up:
@@ -67,7 +67,7 @@ def _through(state: TorchState, train: Callable[[], Any]) -> Any:
                 state.on_reset()
             state.sync()
             result = train()
-            with for_all(job.init().wire):
+            with for_all(job.init().transport):
                 return result
         except RankFailed as error:
             given_up.append(error)
@@ -76,7 +76,7 @@ def _through(state: TorchState, train: Callable[[], Any]) -> Any:
 
 def _go_on(given_up: list[RankFailed]) -> None:
     """Make the ranks that live all ranks there are. Collective over them."""
-    before, reserve = job.init().size, Membership(job.init().wire, 0, given_up=given_up)
+    before, reserve = job.init().size, Membership(job.init().transport, 0, given_up=given_up)
 
     def begun() -> None:
         job.adopt(Communicator(reserve.world))

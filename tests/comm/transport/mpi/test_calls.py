@@ -1,4 +1,4 @@
-"""What the wire over MPI asks of MPI, by a fake of it; tests/comm/transport/mpi/test_transport.py does so with the real one."""
+"""What the transport over MPI asks of MPI, by a fake of it; tests/comm/transport/mpi/test_transport.py does so with the real one."""
 
 import pickle
 import sys
@@ -9,8 +9,9 @@ import numpy as np
 import pytest
 
 from hpcai.comm import threads
-from hpcai.comm.transport.mpi import library, requests, transport, ulfm
-from hpcai.comm.transport.mpi.transport import MpiWire
+from hpcai.comm.transport.mpi import library, requests, ulfm
+from hpcai.comm.transport.mpi import transport as mpi_transport
+from hpcai.comm.transport.mpi.transport import MpiTransport
 from hpcai.comm.transport.threads import LANES
 from hpcai.errors import LaunchError, RankFailed
 
@@ -85,7 +86,7 @@ class Persistent:
 
 
 def beginning(rank=0, size=2):
-    """A wire, and the requests that it has MPI make: each with what was asked for."""
+    """A transport, and the requests that it has MPI make: each with what was asked for."""
     made = []
 
     def init(kind):
@@ -95,86 +96,86 @@ def beginning(rank=0, size=2):
 
         return begin
 
-    return MpiWire(Comm(rank, size, Send_init=init("send"), Recv_init=init("receive"))), made
+    return MpiTransport(Comm(rank, size, Send_init=init("send"), Recv_init=init("receive"))), made
 
 
 def test_a_message_between_the_same_places_takes_the_same_request_again():
-    wire, made = beginning()
+    transport, made = beginning()
     x, y = np.zeros(6), np.zeros(6)
-    one = wire.send(x, 1, 2)
+    one = transport.send(x, 1, 2)
     one.wait()
     address = x.__array_interface__["data"][0]
     assert made[0][:2] == ("send", ([(address, 48), "byte"], 1, 2))
-    wire.send(x, 1, 2).wait()
+    transport.send(x, 1, 2).wait()
     assert len(made) == 1
     assert made[0][2].started == 2
     for another in (
-        lambda: wire.send(y, 1, 2),
-        lambda: wire.send(x[:5], 1, 2),
-        lambda: wire.send(x, 0, 2),
-        lambda: wire.send(x, 1),
-        lambda: wire.receive(x, 1, 2),
+        lambda: transport.send(y, 1, 2),
+        lambda: transport.send(x[:5], 1, 2),
+        lambda: transport.send(x, 0, 2),
+        lambda: transport.send(x, 1),
+        lambda: transport.receive(x, 1, 2),
     ):
         before = len(made)
         another().wait()
         assert len(made) == before + 1
     assert made[-1][:2] == ("receive", ([(address, 48), "byte"], 1, 2))
     assert made[-2][1][2] == 0
-    assert (wire.send(x, 1).what, wire.receive(x, 1).what) == ("a send", "a receive")
+    assert (transport.send(x, 1).what, transport.receive(x, 1).what) == ("a send", "a receive")
     assert [one[1][2] for one in made[-2:]] == [2, 0]
-    assert (wire.waiting_since, wire.waited_s) == (0, 0)
+    assert (transport.waiting_since, transport.waited_s) == (0, 0)
 
 
 def test_a_request_under_way_is_not_taken_again():
-    wire, made = beginning()
+    transport, made = beginning()
     x = np.zeros(3)
-    first, second = wire.send(x, 1), wire.send(x, 1)
+    first, second = transport.send(x, 1), transport.send(x, 1)
     assert len(made) == 2
     first.wait()
     second.wait()
-    wire.send(x, 1).wait()
+    transport.send(x, 1).wait()
     assert len(made) == 2
 
 
 def test_an_array_is_kept_until_its_message_has_ended_and_for_good_if_nobody_waits_for_that():
-    wire, _ = beginning()
+    transport, _ = beginning()
     x = np.zeros(3)
-    kept, sent = weakref.ref(x), wire.send(x, 1)
+    kept, sent = weakref.ref(x), transport.send(x, 1)
     del x
     assert kept() is not None
     sent.wait()
     assert kept() is None
     x = np.zeros(3)
     kept = weakref.ref(x)
-    wire.receive(x, 1)
+    transport.receive(x, 1)
     del x
     assert kept() is not None
     assert requests._left.pop() is kept()
 
 
 def test_only_so_many_idle_requests_are_kept_those_longest_idle_go(monkeypatch):
-    monkeypatch.setattr(transport, "IDLE_REQUESTS", 3)
-    wire, made = beginning()
+    monkeypatch.setattr(mpi_transport, "IDLE_REQUESTS", 3)
+    transport, made = beginning()
     xs = [np.zeros(1) for _ in range(5)]
     for x in xs:
-        wire.send(x, 1).wait()
+        transport.send(x, 1).wait()
     assert [request.freed for _, _, request in made] == [1, 1, 0, 0, 0]
     for x in xs[2:]:
-        wire.send(x, 1).wait()
+        transport.send(x, 1).wait()
     assert len(made) == 5
-    wire.send(xs[0], 1).wait()
+    transport.send(xs[0], 1).wait()
     assert len(made) == 6
 
 
 def test_errors_of_failed_ranks_are_told_from_others():
     calls = {
-        "Send_init": lambda wire: wire.send(np.zeros(1), 1),
-        "Iallgather": lambda wire: wire.exchange(1),
-        "Iallreduce": lambda wire: wire.agree([1]),
-        "Split": lambda wire: wire.split(0, 0),
-        "Split_type": lambda wire: wire.node_color(),
-        "Allreduce": lambda wire: wire.library_allreduce(np.zeros(2), "sum"),
-        "Isend": lambda wire: wire.connect_all(),
+        "Send_init": lambda transport: transport.send(np.zeros(1), 1),
+        "Iallgather": lambda transport: transport.exchange(1),
+        "Iallreduce": lambda transport: transport.agree([1]),
+        "Split": lambda transport: transport.split(0, 0),
+        "Split_type": lambda transport: transport.node_color(),
+        "Allreduce": lambda transport: transport.library_allreduce(np.zeros(2), "sum"),
+        "Isend": lambda transport: transport.connect_all(),
     }
     for name, call in calls.items():
         for failed in (True, False):
@@ -182,10 +183,10 @@ def test_errors_of_failed_ranks_are_told_from_others():
             def raises(*arguments, failed=failed, **more):
                 raise Failure(failed)
 
-            wire = MpiWire(Comm(1, 2, Irecv=lambda *_: None, **{name: raises}))
-            assert wire.comm.handler == "errors return"
+            transport = MpiTransport(Comm(1, 2, Irecv=lambda *_: None, **{name: raises}))
+            assert transport.comm.handler == "errors return"
             with pytest.raises(RankFailed if failed else Failure, match="rank 1 waited in" if failed else "from MPI"):
-                call(wire)
+                call(transport)
 
 
 def test_keys_are_compared_by_their_largest_and_their_smallest(monkeypatch):
@@ -195,30 +196,30 @@ def test_keys_are_compared_by_their_largest_and_their_smallest(monkeypatch):
             other = np.array([*theirs, *(-one for one in theirs)])
             return SimpleNamespace(Test=lambda: seen.__setitem__(..., op(sent, other)) or True)
 
-        wire = MpiWire(Comm(0, 2, Iallreduce=reduce))
-        assert wire.agree([5, -7, 2**61]) is same
-        assert wire.idle == {}
+        transport = MpiTransport(Comm(0, 2, Iallreduce=reduce))
+        assert transport.agree([5, -7, 2**61]) is same
+        assert transport.idle == {}
     assert requests.AGREEMENT == "a collective"
 
 
-class Told(threads.ThreadWire):
+class Told(threads.ThreadTransport):
     """Threads in place of MPI's ranks, for what is made of sends and receives."""
 
     family, MPI = None, FAKE
-    failing, _exchange_by_messages = MpiWire.failing, MpiWire._exchange_by_messages
-    _post, _take, lanes = MpiWire._post, MpiWire._take, ()
+    failing, _exchange_by_messages = MpiTransport.failing, MpiTransport._exchange_by_messages
+    _post, _take, lanes = MpiTransport._post, MpiTransport._take, ()
 
     def send(self, x, to, lane=0):
-        return super().send(x, to, {transport.EXCHANGE_TAG: 0}[lane])
+        return super().send(x, to, {mpi_transport.EXCHANGE_TAG: 0}[lane])
 
     def receive(self, x, source, lane=0):
-        return super().receive(x, source, {transport.EXCHANGE_TAG: 0}[lane])
+        return super().receive(x, source, {mpi_transport.EXCHANGE_TAG: 0}[lane])
 
 
 @pytest.mark.parametrize("size", [1, 2, 4])
 def test_values_are_exchanged_by_way_of_rank_0(size):
     def program(comm):
-        told = Told(comm.rank, comm.wire.group)
+        told = Told(comm.rank, comm.transport.group)
         return [told._exchange_by_messages({"rank": comm.rank, "more": "x" * comm.rank * 700}) for _ in range(2)]
 
     want = [{"rank": rank, "more": "x" * rank * 700} for rank in range(size)]
@@ -227,8 +228,8 @@ def test_values_are_exchanged_by_way_of_rank_0(size):
 
 def test_messages_carry_an_exchange_where_ranks_may_fail(monkeypatch):
     monkeypatch.setenv(ulfm.ENABLED, "1")
-    monkeypatch.setattr(MpiWire, "_exchange_by_messages", lambda self, value: ["messages", value])
-    assert MpiWire(Comm()).exchange(3) == ["messages", 3]
+    monkeypatch.setattr(MpiTransport, "_exchange_by_messages", lambda self, value: ["messages", value])
+    assert MpiTransport(Comm()).exchange(3) == ["messages", 3]
 
 
 @pytest.mark.parametrize("others", [[], ["short"], [{"long": "x" * 1000}, None]])
@@ -245,7 +246,7 @@ def test_an_exchange_can_be_waited_for_with_a_limit(others):
         return SimpleNamespace(Test=lambda: True)
 
     comm = Comm(0, 1 + len(others), Iallgather=lengths, Iallgatherv=values)
-    assert MpiWire(comm).exchange(("mine", 1)) == [("mine", 1), *others]
+    assert MpiTransport(comm).exchange(("mine", 1)) == [("mine", 1), *others]
 
 
 def test_the_arrays_of_an_exchange_that_failed_are_kept():
@@ -255,7 +256,7 @@ def test_the_arrays_of_an_exchange_that_failed_are_kept():
         Test = staticmethod(fails)
 
     with pytest.raises(RankFailed, match="rank 0 waited in an exchange"):
-        MpiWire(Comm(0, 2, Iallgather=lambda sent, into: Begun())).exchange(1)
+        MpiTransport(Comm(0, 2, Iallgather=lambda sent, into: Begun())).exchange(1)
     assert isinstance(requests._left.pop()[-1], Begun)
 
 
@@ -267,17 +268,17 @@ def test_a_split_numbers_ranks_as_the_world_does():
         return None if color == FAKE.UNDEFINED else made
 
     made = Comm(1, 2, allgather=lambda rank: given.append(rank) or [40, rank])
-    wire = MpiWire(Comm(1, 3, Split=split), ranks=[30, 50, 70])
-    part = wire.split(0, 9)
-    wire.exchange = lambda dropped: [dropped] * 3
-    assert wire.split(None, 8) is None
+    transport = MpiTransport(Comm(1, 3, Split=split), ranks=[30, 50, 70])
+    part = transport.split(0, 9)
+    transport.exchange = lambda dropped: [dropped] * 3
+    assert transport.split(None, 8) is None
     assert asked == [(0, 9), (FAKE.UNDEFINED, 8)]
     assert given == [50]
     assert (part.comm, part.rank, part.size, part.ranks) == (made, 1, 2, [40, 50])
-    assert part.family is wire.family
-    assert part.expected is wire.expected
-    assert set(wire.family.wires) == {wire, part}
-    assert list(MpiWire(Comm(0, 3)).ranks) == [0, 1, 2]
+    assert part.family is transport.family
+    assert part.expected is transport.expected
+    assert set(transport.family.transports) == {transport, part}
+    assert list(MpiTransport(Comm(0, 3)).ranks) == [0, 1, 2]
 
 
 TOLD = [(1, 0), (None, 0), (1, -5), (2, 0)]
@@ -286,7 +287,7 @@ TOLD = [(1, 0), (None, 0), (1, -5), (2, 0)]
 @pytest.mark.parametrize("rank, members, ranks", [(0, [2, 0], [12, 10]), (2, [2, 0], [12, 10]), (1, None, None), (3, [3], [13])])
 def test_where_ranks_may_fail_a_split_is_compared_with_what_was_said(monkeypatch, rank, members, ranks):
     monkeypatch.setenv(ulfm.ENABLED, "1")
-    monkeypatch.setattr(MpiWire, "exchange", lambda self, mine: [*TOLD[:rank], mine, *TOLD[rank + 1 :]])
+    monkeypatch.setattr(MpiTransport, "exchange", lambda self, mine: [*TOLD[:rank], mine, *TOLD[rank + 1 :]])
     asked = []
 
     def split(color, key):
@@ -294,46 +295,46 @@ def test_where_ranks_may_fail_a_split_is_compared_with_what_was_said(monkeypatch
         return Comm(0, 2, Get_group=lambda: members)
 
     comm = Comm(rank, 4, Get_group=lambda: SimpleNamespace(Incl=lambda those: those), Split=split, Create_group=None)
-    wire = MpiWire(comm, ranks=[10, 11, 12, 13])
+    transport = MpiTransport(comm, ranks=[10, 11, 12, 13])
     color, key = TOLD[rank]
-    part = wire.split(color, key)
+    part = transport.split(color, key)
     assert asked == [(FAKE.UNDEFINED if color is None else color, key)]
     assert (part and part.ranks) == ranks
-    assert part is None or part.family is wire.family
+    assert part is None or part.family is transport.family
     members = ["others"]
     if color is not None:
         with pytest.raises(RankFailed, match=f"came out wrong on rank {rank}"):
-            wire.split(color, key)
+            transport.split(color, key)
 
 
 def test_where_ranks_may_fail_each_for_itself_waits_for_nobody(monkeypatch):
     monkeypatch.setenv(ulfm.ENABLED, "1")
     told = [(0, 0), (None, 0), (1, 0)]
-    monkeypatch.setattr(MpiWire, "exchange", lambda self, mine: told)
+    monkeypatch.setattr(MpiTransport, "exchange", lambda self, mine: told)
     made = Comm(0, 1, Get_group=lambda: [2])
     comm = Comm(2, 3, Get_group=lambda: SimpleNamespace(Incl=lambda those: those), Split=None, Create_group=lambda group: made)
-    wire = MpiWire(comm)
-    assert wire.split(1, 0).comm is made
+    transport = MpiTransport(comm)
+    assert transport.split(1, 0).comm is made
     comm.Create_group = None
-    wire.rank = 1
-    assert wire.split(None, 0) is None
+    transport.rank = 1
+    assert transport.split(None, 0) is None
 
 
 def test_the_color_of_a_node_is_its_lowest_rank(monkeypatch):
     freed = []
     shared = Comm(0, 2, allreduce=lambda rank, op: op(rank, 4), Free=lambda: freed.append(True))
-    wire = MpiWire(Comm(6, 8, Split_type=lambda kind: {"shared": shared}[kind]))
-    assert wire.node_color() == 4
+    transport = MpiTransport(Comm(6, 8, Split_type=lambda kind: {"shared": shared}[kind]))
+    assert transport.node_color() == 4
     assert freed == [True]
     assert shared.handler == "errors return"
     monkeypatch.setenv(ulfm.ENABLED, "1")
-    monkeypatch.setattr(MpiWire, "exchange", lambda self, mine: ["a", "b", "b", "a", "c", "c", mine, "c"])
-    monkeypatch.setattr(transport, "boot_id", lambda: "b")
-    assert wire.node_color() == 1
+    monkeypatch.setattr(MpiTransport, "exchange", lambda self, mine: ["a", "b", "b", "a", "c", "c", mine, "c"])
+    monkeypatch.setattr(mpi_transport, "boot_id", lambda: "b")
+    assert transport.node_color() == 1
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "4")
-    assert wire.node_color() == 1
+    assert transport.node_color() == 1
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "8")
-    assert wire.node_color() == 0
+    assert transport.node_color() == 0
 
 
 @pytest.mark.parametrize("here", [[0, 1, 2], [0, 2], [2]])
@@ -344,32 +345,32 @@ def test_after_a_wait_in_vain_ranks_that_do_not_say_that_they_wait_are_missing(m
         clock.s += s
 
     def probe(source, tag, status):
-        assert (source, tag, status) == (FAKE.ANY_SOURCE, transport.ALARM_TAG, found)
+        assert (source, tag, status) == (FAKE.ANY_SOURCE, mpi_transport.ALARM_TAG, found)
         if len(received) == len(here) or clock.s < 51.0:
             return False
         found.source = here[len(received)]
         return True
 
     found.Get_source = lambda: found.source
-    monkeypatch.setattr(transport, "time", SimpleNamespace(monotonic=lambda: clock.s, sleep=sleep))
+    monkeypatch.setattr(mpi_transport, "time", SimpleNamespace(monotonic=lambda: clock.s, sleep=sleep))
     monkeypatch.setattr(FAKE, "Status", lambda: found, raising=False)
     comm = Comm(2, 3, Isend=lambda what, rank, tag: sent.append((what, rank, tag)), Iprobe=probe)
     comm.Recv = lambda what, source, tag: received.append((source, tag))
-    assert MpiWire(comm).missing() == [rank for rank in range(3) if rank not in here]
-    assert sent == [([bytearray(1), "byte"], rank, transport.ALARM_TAG) for rank in range(3)]
-    assert received == [(rank, transport.ALARM_TAG) for rank in here]
+    assert MpiTransport(comm).missing() == [rank for rank in range(3) if rank not in here]
+    assert sent == [([bytearray(1), "byte"], rank, mpi_transport.ALARM_TAG) for rank in range(3)]
+    assert received == [(rank, mpi_transport.ALARM_TAG) for rank in here]
     assert clock.s == pytest.approx(51.0 if len(here) == 3 else 53.0, abs=0.03)
 
 
-def test_a_revoked_wire_takes_those_split_from_it_along_and_releases_waits_in_memory():
+def test_a_revoked_transport_takes_those_split_from_it_along_and_releases_waits_in_memory():
     revoked = []
 
     def comm(name, already=False):
         return Comm(Is_revoked=lambda: already, Revoke=lambda: revoked.append(name))
 
-    wire = MpiWire(comm("all"))
-    part, over = MpiWire(comm("part"), wire.family), MpiWire(comm("over", True), wire.family)
-    other = MpiWire(comm("other"))
+    transport = MpiTransport(comm("all"))
+    part, over = MpiTransport(comm("part"), transport.family), MpiTransport(comm("over", True), transport.family)
+    other = MpiTransport(comm("other"))
 
     class Memory:
         def release(self):
@@ -379,7 +380,7 @@ def test_a_revoked_wire_takes_those_split_from_it_along_and_releases_waits_in_me
     part.on_failure(memory.release)
     part.on_failure(gone.release)
     del gone
-    wire.revoke()
+    transport.revoke()
     assert sorted(revoked) == ["all", "memory", "part"]
     assert revoked[0] == "memory"
     assert over.family is not other.family
@@ -387,17 +388,17 @@ def test_a_revoked_wire_takes_those_split_from_it_along_and_releases_waits_in_me
 
 def test_those_that_live_go_on_and_more_may_come():
     made, asked = Comm(1, 2), []
-    assert MpiWire(Comm(2, 3, Shrink=lambda: made)).shrink().comm is made
+    assert MpiTransport(Comm(2, 3, Shrink=lambda: made)).shrink().comm is made
 
     def spawn(*arguments, **named):
         asked.append((arguments, named))
         return SimpleNamespace(Merge=lambda high: {False: made}[high])
 
-    assert MpiWire(Comm(0, 1, Spawn=spawn)).grow(2, ["python", "-m", "x"]).comm is made
+    assert MpiTransport(Comm(0, 1, Spawn=spawn)).grow(2, ["python", "-m", "x"]).comm is made
     info = {"mpi_initial_errhandler": "mpi_errors_return"}
     assert asked == [(("python", ["-m", "x"]), {"maxprocs": 2, "info": info, "root": 0})]
     with pytest.raises(LaunchError, match="2 ranks could not be started: from MPI"):
-        MpiWire(Comm(0, 1, Spawn=fails)).grow(2, ["python"])
+        MpiTransport(Comm(0, 1, Spawn=fails)).grow(2, ["python"])
 
 
 def test_each_greets_every_other():
@@ -410,35 +411,35 @@ def test_each_greets_every_other():
 
         return call
 
-    MpiWire(Comm(1, 3, Irecv=begin("receive"), Isend=begin("send"))).connect_all()
-    assert asked == [(what, 0, rank, transport.CONNECTING_TAG) for what in ("receive", "send") for rank in (0, 2)]
+    MpiTransport(Comm(1, 3, Irecv=begin("receive"), Isend=begin("send"))).connect_all()
+    assert asked == [(what, 0, rank, mpi_transport.CONNECTING_TAG) for what in ("receive", "send") for rank in (0, 2)]
     assert len(waited) == 4
-    assert len({transport.CONNECTING_TAG, transport.EXCHANGE_TAG, transport.ALARM_TAG, *range(LANES)}) == 3 + LANES
+    assert len({mpi_transport.CONNECTING_TAG, mpi_transport.EXCHANGE_TAG, mpi_transport.ALARM_TAG, *range(LANES)}) == 3 + LANES
     assert (
-        max(transport.CONNECTING_TAG, transport.EXCHANGE_TAG, transport.ALARM_TAG) < 2**15
+        max(mpi_transport.CONNECTING_TAG, mpi_transport.EXCHANGE_TAG, mpi_transport.ALARM_TAG) < 2**15
     )  # the largest tag that every MPI has
 
 
 def test_a_vote_that_fails_is_a_vote_against():
     for fine in (True, False):
-        assert MpiWire(Comm(Agree=lambda vote: vote)).all_agree(fine) is fine
-    assert MpiWire(Comm(Agree=fails)).all_agree(True) is False
+        assert MpiTransport(Comm(Agree=lambda vote: vote)).all_agree(fine) is fine
+    assert MpiTransport(Comm(Agree=fails)).all_agree(True) is False
 
 
 def test_what_the_library_says_of_itself(monkeypatch):
-    wire = MpiWire(Comm())
-    assert wire.describe() == library.name() == "Open MPI v5.0.11"
+    transport = MpiTransport(Comm())
+    assert transport.describe() == library.name() == "Open MPI v5.0.11"
     monkeypatch.setattr(FAKE, "Get_library_version", lambda: "MPICH Version:      5.0.2\nMPICH Release date: x\n")
     assert library.name() == "MPICH 5.0.2"
     for level, serves in ((1, False), (2, True), (3, True)):
         monkeypatch.setattr(FAKE, "Query_thread", lambda level=level: level, raising=False)
-        assert wire.serves_threads() is serves
+        assert transport.serves_threads() is serves
     asked = []
     monkeypatch.setattr(ulfm, "why_not", lambda *words: asked.append(words) or "because")
-    assert wire.why_not_elastic(True) == "because"
+    assert transport.why_not_elastic(True) == "because"
     assert asked == [("MPICH 5.0.2", True)]
-    monkeypatch.setattr(transport.mapping, "shared", lambda *words: words)
-    assert wire.shared(4096) == (wire, 4096)
+    monkeypatch.setattr(mpi_transport.mapping, "shared", lambda *words: words)
+    assert transport.shared(4096) == (transport, 4096)
 
 
 LOAD = library.load
@@ -495,9 +496,9 @@ def test_where_mpi_cannot_be_loaded_it_is_an_error_of_the_start(monkeypatch):
 @pytest.mark.parametrize("name, op", [("f4", "sum"), ("f2", "mean"), ("f2", "max"), ("f8", "min"), ("i4", "max"), ("i8", "mean")])
 def test_the_librarys_allreduce_gets_pieces_of_numbers_that_it_can_reduce(monkeypatch, name, op):
     """Of two ranks with the same values."""
-    assert transport.MESSAGE_BYTES == 1 << 30
+    assert mpi_transport.MESSAGE_BYTES == 1 << 30
     sent = []
-    monkeypatch.setattr(transport, "MESSAGE_BYTES", 64)
+    monkeypatch.setattr(mpi_transport, "MESSAGE_BYTES", 64)
     monkeypatch.setattr(FAKE, "MAX", "max")
     monkeypatch.setattr(FAKE, "MIN", "min")
 
@@ -508,9 +509,9 @@ def test_the_librarys_allreduce_gets_pieces_of_numbers_that_it_can_reduce(monkey
             x += x
 
     x = (np.arange(33) - 7).astype(name)
-    wire = MpiWire(Comm(0, 2, Allreduce=reduce))
+    transport = MpiTransport(Comm(0, 2, Allreduce=reduce))
     want = x * 2 if op == "sum" else x.copy()
-    wire.library_allreduce(x, op)
+    transport.library_allreduce(x, op)
     assert (x == want).all()
     wide = {"f2": 4}.get(name, x.dtype.itemsize)
     assert {kind for kind, _, _ in sent} == ({"i"} if op in ("max", "min") or name[0] == "i" else {"f"})

@@ -4,7 +4,7 @@ from hpcai.comm import threads
 from hpcai.comm.transport.mpi.freeing import Dropped
 
 
-class Wire:
+class Transport:
     """One that lives as long as a program has it."""
 
     def __init__(self, ranks):
@@ -14,15 +14,15 @@ class Wire:
 def test_what_all_ranks_have_dropped_is_freed():
     def program(comm):
         dropped, freed = Dropped(), []
-        wires = {name: Wire([0, 1, 2]) for name in "abc"} | ({"pair": Wire([0, 2])} if comm.rank != 1 else {})
-        for name, wire in wires.items():
-            dropped.watch(wire, lambda name=name: freed.append(name))
-        del wire
+        transports = {name: Transport([0, 1, 2]) for name in "abc"} | ({"pair": Transport([0, 2])} if comm.rank != 1 else {})
+        for name, transport in transports.items():
+            dropped.watch(transport, lambda name=name: freed.append(name))
+        del transport
         freed_by_then = []
         for name, ranks in (("b", [0, 1]), ("a", [0, 1, 2]), ("pair", [0, 2]), ("b", [2]), ("c", [])):
             if comm.rank in ranks:
-                del wires[name]
-            dropped.free(comm.wire)
+                del transports[name]
+            dropped.free(comm.transport)
             freed_by_then.append(sorted(freed))
         return freed_by_then
 
@@ -34,10 +34,10 @@ def test_what_all_ranks_have_dropped_is_freed():
 
 def test_what_is_freed_by_hand_is_not_freed_again():
     def program(comm):
-        dropped, freed, wire = Dropped(), [], Wire([0, 1])
-        dropped.watch(wire, lambda: freed.append(1)).detach()
-        del wire
-        dropped.free(comm.wire)
+        dropped, freed, transport = Dropped(), [], Transport([0, 1])
+        dropped.watch(transport, lambda: freed.append(1)).detach()
+        del transport
+        dropped.free(comm.transport)
         return freed
 
     assert threads.run(2, program) == [[], []]
@@ -48,11 +48,11 @@ def test_groups_of_several_threads_may_be_made_in_any_order():
 
     def program(comm):
         dropped, freed = Dropped(), []
-        wires = {tag: Wire([0, 1]) for tag in ((1, 2), (2, 1))[comm.rank]}
-        for tag, wire in wires.items():
-            dropped.watch(wire, lambda tag=tag: freed.append(tag), tag)
-        del wire, wires[1]
-        dropped.free(comm.wire)
+        transports = {tag: Transport([0, 1]) for tag in ((1, 2), (2, 1))[comm.rank]}
+        for tag, transport in transports.items():
+            dropped.watch(transport, lambda tag=tag: freed.append(tag), tag)
+        del transport, transports[1]
+        dropped.free(comm.transport)
         return freed
 
     assert threads.run(2, program) == [[1], [1]]

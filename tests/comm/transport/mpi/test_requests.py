@@ -6,6 +6,7 @@ import pytest
 
 from hpcai.comm.transport.mpi import requests, ulfm
 from hpcai.comm.transport.mpi.requests import BESIDE_NAP_S, NAP_S, POLLS, YIELD_S, Request
+from hpcai.comm.watchdog import stall
 from hpcai.errors import RankFailed
 
 
@@ -13,8 +14,8 @@ class Failure(Exception):
     pass
 
 
-class Wire:
-    """What a request asks of its wire."""
+class Transport:
+    """What a request asks of its transport."""
 
     def __init__(self):
         self.MPI = SimpleNamespace(Exception=Failure)
@@ -52,7 +53,7 @@ def did(monkeypatch):
         done.append("yield")
         clock.s += 0.3 * YIELD_S
 
-    for module in (requests, requests.stall):
+    for module in (requests, stall):
         monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: clock.s, sleep=sleep))
     monkeypatch.setattr(requests, "os", SimpleNamespace(sched_yield=sched_yield))
     monkeypatch.setattr(requests.background, "computing", False)
@@ -62,16 +63,16 @@ def did(monkeypatch):
 
 def test_what_is_soon_complete_is_polled_for(did):
     for at in (0, 1, POLLS - 1):
-        wire, request = Wire(), Late(at)
-        Request(request, wire, "a send", ("key", 1)).wait()
+        transport, request = Transport(), Late(at)
+        Request(request, transport, "a send", ("key", 1)).wait()
         assert request.tests == at + 1
-        assert wire.kept == [(request, ("key", 1))]
-        assert wire.waited_s == wire.waiting_since == 0
+        assert transport.kept == [(request, ("key", 1))]
+        assert transport.waited_s == transport.waiting_since == 0
     assert did == []
 
 
 def test_then_the_core_is_yielded_for_a_millisecond_and_then_slept_on(did):
-    Request(Late(POLLS + 7), Wire(), "a send").wait()
+    Request(Late(POLLS + 7), Transport(), "a send").wait()
     assert did == ["yield"] * 4 + [NAP_S] * 3
     assert YIELD_S == 0.001
     assert NAP_S == 0.0001
@@ -82,7 +83,7 @@ def test_beside_computation_it_naps_from_the_start_longer_each_time_unless_there
     monkeypatch.setattr(requests.background, "computing", True)
     monkeypatch.setattr(requests.host, "spare_core", lambda: spare)
     late = Late(POLLS + 8 if spare else 8)
-    Request(late, Wire(), "a send").wait()
+    Request(late, Transport(), "a send").wait()
     naps = [BESIDE_NAP_S / 16, BESIDE_NAP_S / 8, BESIDE_NAP_S / 4, BESIDE_NAP_S / 2, *[BESIDE_NAP_S] * 3]
     assert did == (["yield"] * 4 + [NAP_S] * 4 if spare else naps)
     assert BESIDE_NAP_S == 0.0004
@@ -90,56 +91,56 @@ def test_beside_computation_it_naps_from_the_start_longer_each_time_unless_there
 
 @pytest.mark.parametrize("what, counts", [(requests.AGREEMENT, True), ("a send", False)])
 def test_only_waits_for_others_to_come_are_counted(did, what, counts):
-    wire, since = Wire(), []
-    wire.waited_s = 5.0
+    transport, since = Transport(), []
+    transport.waited_s = 5.0
 
     class Seen(Late):
         def Test(self):
-            since.append(wire.waiting_since)
+            since.append(transport.waiting_since)
             return super().Test()
 
-    Request(Seen(POLLS + 5), wire, what).wait()
-    assert wire.waited_s == pytest.approx(5.0 + counts * (1.2 * YIELD_S + NAP_S))
+    Request(Seen(POLLS + 5), transport, what).wait()
+    assert transport.waited_s == pytest.approx(5.0 + counts * (1.2 * YIELD_S + NAP_S))
     assert set(since[:POLLS]) == {0.0}
     assert set(since[POLLS:]) == {100.0}
-    assert wire.waiting_since == 0
+    assert transport.waiting_since == 0
 
 
 @pytest.mark.parametrize("beside", [False, True])
 def test_after_the_time_limit_it_is_an_error(did, monkeypatch, beside):
     monkeypatch.setattr(requests.background, "computing", beside)
-    wire, asked = Wire(), []
-    wire.timeout_s = 0.004
+    transport, asked = Transport(), []
+    transport.timeout_s = 0.004
 
     def error(*arguments):
         asked.append(arguments)
         return ZeroDivisionError("in vain")
 
-    monkeypatch.setattr(requests.stall, "error", error)
+    monkeypatch.setattr(stall, "error", error)
     with pytest.raises(ZeroDivisionError):
-        Request(Late(10**6), wire, "a send").wait()
-    assert asked == [(wire, "a send", wire.missing)]
+        Request(Late(10**6), transport, "a send").wait()
+    assert asked == [(transport, "a send", transport.missing)]
     assert 0.004 < sum(0.3 * YIELD_S if one == "yield" else one for one in did) < 0.006
-    assert wire.waiting_since == 0
+    assert transport.waiting_since == 0
 
 
 def test_while_it_waits_messages_that_are_expected_go_on(did, monkeypatch):
     begun = []
     monkeypatch.setattr(requests, "begin", begun.append)
-    wire = Wire()
-    wire.expected = {"place": ["ahead"]}
-    Request(Late(POLLS + 2), wire, "a send").wait()
-    assert begun == [wire.expected] * (POLLS + 3)
+    transport = Transport()
+    transport.expected = {"place": ["ahead"]}
+    Request(Late(POLLS + 2), transport, "a send").wait()
+    assert begun == [transport.expected] * (POLLS + 3)
 
 
 def test_a_complete_request_is_put_by_once_and_tested_no_more():
-    wire, request = Wire(), Late(1)
-    one = Request(request, wire, "a send", ("key",))
+    transport, request = Transport(), Late(1)
+    one = Request(request, transport, "a send", ("key",))
     assert [one.done() for _ in range(4)] == [False, True, True, True]
     assert request.tests == 2
-    assert wire.kept == [(request, ("key",))]
-    Request(Late(0), wire, "a send").wait()
-    assert len(wire.kept) == 1
+    assert transport.kept == [(request, ("key",))]
+    Request(Late(0), transport, "a send").wait()
+    assert len(transport.kept) == 1
 
 
 @pytest.mark.parametrize("failed", [False, True])
@@ -149,4 +150,4 @@ def test_errors_of_failed_ranks_are_told_from_others(monkeypatch, failed):
 
     monkeypatch.setattr(ulfm, "is_failure", lambda MPI, error: failed)
     with pytest.raises(RankFailed if failed else Failure, match="rank 3 waited in a send" if failed else "from MPI"):
-        Request(SimpleNamespace(Test=Test), Wire(), "a send").done()
+        Request(SimpleNamespace(Test=Test), Transport(), "a send").done()

@@ -1,4 +1,4 @@
-"""Wires among ranks that live: no communicator is made for them."""
+"""Transports among ranks that live: no communicator is made for them."""
 
 from types import SimpleNamespace
 
@@ -7,8 +7,8 @@ import pytest
 
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.transport.mpi import library, survivors, tagged, ulfm
-from hpcai.comm.transport.mpi.survivors import LivingWire
-from hpcai.comm.transport.mpi.transport import MpiWire
+from hpcai.comm.transport.mpi.survivors import SurvivorTransport
+from hpcai.comm.transport.mpi.transport import MpiTransport
 from tests.comm.transport.mpi.test_calls import FAKE, Comm, Failure
 
 
@@ -16,30 +16,34 @@ from tests.comm.transport.mpi.test_calls import FAKE, Comm, Failure
 def test_groups_share_a_communicator_and_keep_their_messages_apart(comm, monkeypatch):
     """Rank 1 takes no part, as if it had failed."""
     monkeypatch.setenv(ulfm.ENABLED, "1")
-    shared, members = comm.wire.comm.Dup(), [rank for rank in range(comm.size) if rank != 1]
+    shared, members = comm.transport.comm.Dup(), [rank for rank in range(comm.size) if rank != 1]
     if comm.rank != 1:
-        wire = LivingWire(shared, members)
-        assert wire.exchange(comm.rank) == members
-        assert [wire.agree([5, -7]), wire.agree([5, comm.rank])] == [True, False]
-        first, again, turned = wire.split(0, 0), wire.among([0, 1], 7) if wire.rank < 2 else None, wire.split(0, -wire.rank)
-        assert [turned.rank, turned.ranks[0]] == [wire.size - 1 - wire.rank, wire.size - 1]
+        transport = SurvivorTransport(shared, members)
+        assert transport.exchange(comm.rank) == members
+        assert [transport.agree([5, -7]), transport.agree([5, comm.rank])] == [True, False]
+        first, again, turned = (
+            transport.split(0, 0),
+            transport.among([0, 1], 7) if transport.rank < 2 else None,
+            transport.split(0, -transport.rank),
+        )
+        assert [turned.rank, turned.ranks[0]] == [transport.size - 1 - transport.rank, transport.size - 1]
         for each, other in ((first, 2), (again, 1)):
-            if each is not None and wire.rank in (0, other):
-                came, peer = np.zeros(1), other - wire.rank
-                sent = [one.send(np.array([number]), peer) for number, one in ((1.0, wire), (2.0, each))]
-                for number, one in ((2.0, each), (1.0, wire)):
+            if each is not None and transport.rank in (0, other):
+                came, peer = np.zeros(1), other - transport.rank
+                sent = [one.send(np.array([number]), peer) for number, one in ((1.0, transport), (2.0, each))]
+                for number, one in ((2.0, each), (1.0, transport)):
                     one.receive(came, peer).wait()
                     assert came[0] == number
                 for one in sent:
                     one.wait()
-        if wire.rank < 2:
+        if transport.rank < 2:
             came = np.zeros(3)
-            sending = tagged.send(turned, np.full(3, 5.0), wire.size - 2 + wire.rank, 9)
+            sending = tagged.send(turned, np.full(3, 5.0), transport.size - 2 + transport.rank, 9)
             coming = tagged.receive(turned, came, None, 9)
             coming.wait()
             sending.wait()
-            assert (coming.source, set(came)) == (wire.size - 2 + wire.rank, {5.0})
-        one = Communicator(wire)
+            assert (coming.source, set(came)) == (transport.size - 2 + transport.rank, {5.0})
+        one = Communicator(transport)
         for algorithm in ("auto", "ring", "mpi"):
             assert one.allreduce(np.full(5, comm.rank + 1.0), "mean", algorithm=algorithm)[0] == pytest.approx(
                 1 + np.mean(members)
@@ -91,15 +95,15 @@ def test_a_recovery_makes_no_communicator(fake):
         splits.append(color)
         return Comm(0, 4 + len(splits) - 1, Ack_failed=lambda: None, Agree=lambda vote: vote)
 
-    wire = MpiWire(Comm(0, 40, Dup=Many, Split=split))
-    survivors.prepare(wire, 38)
-    assert [len(wire.reserves), sorted(wire.first), splits] == [survivors.MOST_RECOVERIES, [38, 39], [0, 0]]
-    survivors.prepare(wire, 38)
+    transport = MpiTransport(Comm(0, 40, Dup=Many, Split=split))
+    survivors.prepare(transport, 38)
+    assert [len(transport.reserves), sorted(transport.first), splits] == [survivors.MOST_RECOVERIES, [38, 39], [0, 0]]
+    survivors.prepare(transport, 38)
     assert len(splits) == 2
-    made = survivors.shrunk(wire)
-    assert (made.comm, made.size, len(made.reserves)) == (wire.reserves[0], 37, survivors.MOST_RECOVERIES - 1)
+    made = survivors.shrunk(transport)
+    assert (made.comm, made.size, len(made.reserves)) == (transport.reserves[0], 37, survivors.MOST_RECOVERIES - 1)
     training, one = made._part(range(35), 1), made._part([0], 2)
-    assert [training.voters, one.voters] == [wire.first[38], None]
+    assert [training.voters, one.voters] == [transport.first[38], None]
     assert training.all_agree(True)
     assert made._part(range(37), 1).voters is made.voters
     made.reserves.clear()

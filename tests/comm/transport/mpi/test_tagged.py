@@ -12,26 +12,26 @@ pytestmark = pytest.mark.mpi(min_size=2)
 def test_they_come_by_tag_and_from_any_rank(comm):
     if comm.rank == 0:
         first, second = np.zeros(100000), np.zeros(2)
-        others = [tagged.receive(comm.wire, second, 1, 7), tagged.receive(comm.wire, first, None, 3)]
+        others = [tagged.receive(comm.transport, second, 1, 7), tagged.receive(comm.transport, first, None, 3)]
         for message in others:
             message.wait()
             assert message.done()
         assert (set(first), set(second), others[1].source) == ({3.0}, {7.0}, 1)
     elif comm.rank == 1:
-        for message in [tagged.send(comm.wire, np.full(n, float(tag)), 0, tag) for n, tag in ((100000, 3), (2, 7))]:
+        for message in [tagged.send(comm.transport, np.full(n, float(tag)), 0, tag) for n, tag in ((100000, 3), (2, 7))]:
             message.wait()
     comm.barrier()
-    assert comm.wire.under_way[0] == 0
+    assert comm.transport.under_way[0] == 0
 
 
 def test_a_shorter_message_and_a_strange_tag_are_errors(comm):
     if comm.rank == 0:
         with pytest.raises(RankMismatch, match="receives 80 bytes from rank 1, which sent 16 bytes"):
-            tagged.receive(comm.wire, np.zeros(10), 1, 0).wait()
+            tagged.receive(comm.transport, np.zeros(10), 1, 0).wait()
     elif comm.rank == 1:
-        tagged.send(comm.wire, np.zeros(2), 0, 0).wait()
+        tagged.send(comm.transport, np.zeros(2), 0, 0).wait()
     with pytest.raises(UsageError, match="tag"):
-        tagged.send(comm.wire, np.zeros(2), 0, -2)
+        tagged.send(comm.transport, np.zeros(2), 0, -2)
     comm.barrier()
 
 
@@ -39,8 +39,8 @@ def test_groups_and_splits_have_tags_too(comm):
     """MPI promises the largest tag as an attribute of MPI_COMM_WORLD alone; Open MPI has it nowhere else."""
     for one in (comm.split(0), comm.group(range(comm.size))):
         if one.rank == 0:
-            tagged.send(one.wire, np.ones(2), 1, 7).wait()
+            tagged.send(one.transport, np.ones(2), 1, 7).wait()
         elif one.rank == 1:
-            tagged.receive(one.wire, x := np.zeros(2), 0, 7).wait()
+            tagged.receive(one.transport, x := np.zeros(2), 0, 7).wait()
             assert x.tolist() == [1.0, 1.0]
     comm.barrier()

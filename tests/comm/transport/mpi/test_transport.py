@@ -36,9 +36,9 @@ def test_long_arrays_travel_in_segments(comm):
 
 
 def test_library_calls_are_cut_below_2_to_the_31(comm, monkeypatch):
-    from hpcai.comm.transport.mpi import transport
+    from hpcai.comm.transport.mpi import transport as mpi_transport
 
-    monkeypatch.setattr(transport, "MESSAGE_BYTES", 64)
+    monkeypatch.setattr(mpi_transport, "MESSAGE_BYTES", 64)
     for name in ("f16", "f64"):
         parts = shares(comm.size, 101, name)
         assert_reduced(comm.allreduce(parts[comm.rank].copy(), "mean", algorithm="mpi"), parts, "mean", name)
@@ -82,13 +82,13 @@ def test_mismatch_among_some_ranks_names_them_by_their_numbers_in_the_world(comm
 
 
 def test_the_time_limit_is_set_for_all_communicators_and_those_to_come(comm):
-    before = comm.wire.timeout_s
+    before = comm.transport.timeout_s
     try:
         part = comm.split(0)
         comm.set_timeout(77.0)
         later = comm.split(0)
         for one in (comm, part, later):
-            assert one.wire.timeout_s == 77.0
+            assert one.transport.timeout_s == 77.0
             assert one._memory is None or one._memory.native.timeout_s == 77.0
     finally:
         comm.set_timeout(before)
@@ -126,7 +126,7 @@ def test_an_array_is_kept_if_a_signal_handler_raises_as_its_message_starts(comm)
     x = np.ones(3)
     kept = weakref.ref(x)
     with pytest.raises(KeyboardInterrupt):
-        comm.wire._start(lambda *arguments: Started(), x, 0, 0, "an interrupted receive")
+        comm.transport._start(lambda *arguments: Started(), x, 0, 0, "an interrupted receive")
     del x
     gc.collect()
     assert kept() is not None

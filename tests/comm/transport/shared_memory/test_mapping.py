@@ -30,7 +30,7 @@ def nothing_is_left(monkeypatch, tmp_path):
 
 def written(comm):
     """What all ranks see of what each writes into its part of memory that they share."""
-    memory = mapping.shared(comm.wire, BYTES)
+    memory = mapping.shared(comm.transport, BYTES)
     if memory is None:
         return None
     assert memory.size == comm.size * BYTES
@@ -111,9 +111,9 @@ def test_where_standard_input_is_closed_its_descriptor_will_do(monkeypatch, name
 def test_only_its_owner_may_open_it(monkeypatch):
     modes, inner = [], mapping._mapped
 
-    def mapped(wire, handle, count):
+    def mapped(transport, handle, count):
         modes.append(os.fstat(handle).st_mode & 0o777)
-        return inner(wire, handle, count)
+        return inner(transport, handle, count)
 
     monkeypatch.setattr(mapping, "_mapped", mapped)
     threads.run(2, written)
@@ -156,7 +156,7 @@ def test_huge_pages_are_asked_for_and_may_be_refused(monkeypatch):
 @pytest.mark.parametrize("boots", [("a", "b"), ("a", "a")])
 def test_ranks_of_other_machines_share_none(boots, monkeypatch):
     monkeypatch.setattr(mapping, "boot_id", lambda: boots[int(threading.current_thread().name.removeprefix("rank "))])
-    assert threads.run(2, lambda comm: mapping.shared(comm.wire, BYTES) is not None) == [boots[0] == boots[1]] * 2
+    assert threads.run(2, lambda comm: mapping.shared(comm.transport, BYTES) is not None) == [boots[0] == boots[1]] * 2
 
 
 def test_without_the_folder_there_is_none(monkeypatch, tmp_path):
@@ -174,12 +174,12 @@ def test_a_failure_meanwhile_leaves_nothing_open():
                 raise RankFailed("another")
             return answer(value)
 
-        wire = SimpleNamespace(rank=0, size=1, exchange=exchange)
+        transport = SimpleNamespace(rank=0, size=1, exchange=exchange)
         if last == 2:
-            assert mapping.shared(wire, BYTES) is not None
+            assert mapping.shared(transport, BYTES) is not None
         else:
             with pytest.raises(RankFailed):
-                mapping.shared(wire, BYTES)
+                mapping.shared(transport, BYTES)
 
 
 def test_a_failure_while_it_has_a_name_leaves_none(monkeypatch):
