@@ -64,7 +64,7 @@ def main() -> None:
 def library(comm: Communicator, x: Any) -> Callable[[], Any]:
     """The library's own sum, of zeros, so that repeating it does not overflow."""
     x[:] = 0
-    return lambda: comm.wire.library_allreduce(x, "sum")  # type: ignore[attr-defined]
+    return lambda: comm.transport.library_allreduce(x, "sum")  # type: ignore[attr-defined]
 
 
 def stepping(comm: Communicator, reducer: Reducer, gradient: Any) -> Callable[[], Any]:

@@ -63,7 +63,7 @@ def carry(comm: Communicator) -> None:
 
     _, _, replica = replica_of("--strategy ps:async", comm, ELEMENTS // 75)
     side, params, grads = replica.stale.side, replica.params, replica.buffers.grads
-    workers, server, raw = comm.size - 1, comm.size - 1, comm.wire.comm  # type: ignore[attr-defined]
+    workers, server, raw = comm.size - 1, comm.size - 1, comm.transport.comm  # type: ignore[attr-defined]
     optimizer, came = replica.stale.served.base.optimizer, np.zeros_like(params)
 
     def push(at: int) -> StepReport:

@@ -16,7 +16,6 @@ import numpy as np
 from hpcai.checkpoint import finding, format, weights
 from hpcai.checkpoint.weights import Weights
 from hpcai.comm import job
-from hpcai.comm.alike import alike
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.handlers import handling
 from hpcai.core.text import did_you_mean
@@ -131,10 +130,10 @@ def _checked(methods: Any, options: dict[str, Any], output: Path) -> tuple[list[
 
 def _opened(checkpoint: str, comm: Communicator) -> tuple[Shrunken, dict[str, str]]:
     """Return the model of a checkpoint, and the checkpoint's path and digest."""
-    found = alike(comm, lambda: weights.read(checkpoint, older.completed))
+    found = comm.on_all(lambda: weights.read(checkpoint, older.completed))
     meta = {"identity": found.identity, "parents": found.parents}
-    alike(comm, lambda: weights.require_unquantised(found.path, meta, "made smaller"))
-    alike(comm, lambda: require_finite(found.arrays, found.path))
+    comm.on_all(lambda: weights.require_unquantised(found.path, meta, "made smaller"))
+    comm.on_all(lambda: require_finite(found.arrays, found.path))
     model = Shrunken(found.arrays, found.identity, found.inputs, found.encoding, found.path, ranges=found.ranges)
     return model, comm.on_root(lambda: {"digest": format.digest(found.path), "path": found.path})
 

@@ -58,7 +58,7 @@ def _started(options: Options, comm: Communicator, sinks: Sequence[Sink], in_scr
         comm.set_timeout(options.stall_timeout)
     recover.check(options, comm)
     stall.outlive(False)  # undo the setting of an earlier run in this process
-    reserve = Membership(comm.wire, training_ranks(comm.size, options.spare_ranks), options.spare_ranks, options.spare_ranks)
+    reserve = Membership(comm.transport, training_ranks(comm.size, options.spare_ranks), options.spare_ranks, options.spare_ranks)
     if options.elastic == "shrink":
         reserve.prepare()
     device.library(options, comm)  # raises, before any file is written

@@ -231,7 +231,7 @@ def new_replica(options: Options, dataset: Dataset, comm: Communicator, cut: Cut
         reduction=options.loss_reduction,
         algorithm=options.allreduce_algorithm,
         optimizer_name=optimizer.name,
-        snapshot=Snapshot(xp, comm.wire),
+        snapshot=Snapshot(xp, comm.transport),
         cut=cut,
         balance=_balance(options, dataset, mesh, grain or 1),
         encoding=dataset.encoding,

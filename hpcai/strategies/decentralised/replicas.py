@@ -55,7 +55,7 @@ class DivergedReplicas(Wrapped):
         """Return a context for what all ranks do together. Where ranks go on without those that fail, it counts for all or for
         none, so that a failure finds them all at the same place.
         """
-        return for_all(self.world.wire) if self.outlives else contextlib.nullcontext()
+        return for_all(self.world.transport) if self.outlives else contextlib.nullcontext()
 
 
 def diverging(inner: Strategy, warmup: int = 0, beside: bool = False, outlives: bool = False) -> Strategy:
@@ -68,7 +68,7 @@ def diverging(inner: Strategy, warmup: int = 0, beside: bool = False, outlives: 
     def init(setup: Setup) -> DivergedReplicas:
         whole, here = setup.mesh, of_replica(setup.mesh)
         inner_state, across = inner.init(setup._replace(mesh=here)), whole.dp
-        carrier = Background() if beside and all(across.allgather_object(across.wire.serves_threads())) else Deferred()
+        carrier = Background() if beside and all(across.allgather_object(across.transport.serves_threads())) else Deferred()
         own = inner_state.buffers.params.copy()
         return DivergedReplicas(
             inner_state, whole.world, here.world, across, setup.buckets, setup.algorithm, warmup, carrier, own, outlives

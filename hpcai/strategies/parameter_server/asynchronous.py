@@ -74,7 +74,7 @@ class Stale(Wrapped):
 
     def together(self) -> AbstractContextManager[None]:
         """As Apart.together."""
-        return for_all(self.served.who.comm.wire) if self.outlives else contextlib.nullcontext()
+        return for_all(self.served.who.comm.transport) if self.outlives else contextlib.nullcontext()
 
     def begin(self, first: int, count: int) -> None:
         """Begin with `count` steps from step `first` on."""

@@ -116,11 +116,13 @@ def overlaps(options: Options, mesh: Mesh) -> bool:
     in_buckets = strategies.pushes(options) or options.strategy == "sync"
     if options.overlap == "never" or comm.size == 1 or not mesh.only_dp or options.zero > 1 or not in_buckets:
         return False
-    if not all(comm.allgather_object(comm.wire.serves_threads())):
+    if not all(comm.allgather_object(comm.transport.serves_threads())):
         if options.overlap == "always":
-            raise UsageError(f"--overlap always needs MPI_THREAD_SERIALIZED, which {comm.wire.describe()} does not offer here")
+            raise UsageError(
+                f"--overlap always needs MPI_THREAD_SERIALIZED, which {comm.transport.describe()} does not offer here"
+            )
         return False
-    return options.overlap == "always" or len(set(comm.allgather_object(comm.wire.node_color()))) > 1
+    return options.overlap == "always" or len(set(comm.allgather_object(comm.transport.node_color()))) > 1
 
 
 def build_model(options: Options, dataset: Dataset, split: Split = WHOLE) -> Model:

@@ -20,7 +20,6 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.comm.alike import alike
 from hpcai.comm.communicator import Communicator
 from hpcai.core.text import counted, did_you_mean
 from hpcai.core.xp import Array
@@ -149,7 +148,7 @@ def require_sum(model: Model, initial: Array, dataset: Dataset, comm: Communicat
     index = _of_all_kinds(dataset)
     rows = np.empty((0 if dataset.context else len(index), dataset.x_train.shape[-1]), initial.dtype)
     (params,) = per_layer(model, initial)
-    alike(comm, lambda: trial(params, *take(dataset, index, rows)))
+    comm.on_all(lambda: trial(params, *take(dataset, index, rows)))
 
 
 def _of_all_kinds(dataset: Dataset) -> Array:

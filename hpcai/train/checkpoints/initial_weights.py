@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from hpcai.checkpoint import finding, format, weights
 from hpcai.checkpoint.format import Opened
-from hpcai.comm.alike import alike
 from hpcai.comm.communicator import Communicator
 from hpcai.errors import CheckpointError
 from hpcai.train.options.options import Options
@@ -36,7 +35,7 @@ def begin(options: Options, replica: Replica, comm: Communicator) -> list[dict[s
 
     found = comm.on_root(find)
     keep_ends(replica, found)
-    arrays.restore(replica, alike(comm, lambda: arrays.read(replica, found, only_parameters=True)), [], {})
+    arrays.restore(replica, comm.on_all(lambda: arrays.read(replica, found, only_parameters=True)), [], {})
     return [comm.on_root(lambda: parent("weights", found))]
 
 

@@ -8,7 +8,7 @@ import signal
 import sys
 
 from hpcai.comm import deadlines, handlers, job
-from hpcai.comm.command import ending
+from hpcai.comm.command import run_command
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.membership import Membership, voted
 from hpcai.comm.watchdog import stall
@@ -23,20 +23,20 @@ def main() -> int:
     """Join the run under way, and return the exit code that all ranks return."""
     handlers.ignore((signal.SIGUSR1, signal.SIGTERM))  # the other ranks handle signals for all; this rank is not ready yet
     stall.outlive()
-    wire = job.merged()
+    transport = job.merged()
     given_up = list[RankFailed]()
 
     def joined() -> tuple[Communicator, tuple[newcomers.Invitation, Dataset, Replica]]:
-        comm = job.join(wire)
+        comm = job.join(transport)
         return comm, newcomers.join(comm)
 
     with deadlines.limited("joining the others", RanksLost.exit_code, job.JOINING_S):
-        made = voted(wire, joined, given_up)
+        made = voted(transport, joined, given_up)
         if made is None:
             return deadlines.quit()  # the other ranks continue without this one
     comm, (told, dataset, replica) = made[0]
-    reserve = Membership(wire, told.wanted, told.options.spare_ranks, given_up=given_up)
-    return ending("hpcai.train", lambda: continue_run(reserve, comm, told, dataset, replica, came_later=True))
+    reserve = Membership(transport, told.wanted, told.options.spare_ranks, given_up=given_up)
+    return run_command("hpcai.train", lambda: continue_run(reserve, comm, told, dataset, replica, came_later=True))
 
 
 if __name__ == "__main__":

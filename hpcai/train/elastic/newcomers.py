@@ -39,9 +39,9 @@ def use_spares(run: TrainingRun) -> bool:
         return True
 
     def welcomed() -> RankState:
-        wire = reserve.with_spares()
-        assert wire is not None
-        return _welcomed(run, Communicator(wire))
+        transport = reserve.with_spares()
+        assert transport is not None
+        return _welcomed(run, Communicator(transport))
 
     part = voted(reserve.world, welcomed, reserve.given_up)
     if part is None:
@@ -56,15 +56,17 @@ def spawn_ranks(run: TrainingRun) -> bool:
 
     Return False, on all ranks, if one of the earlier ranks failed meanwhile. The caller must then find the living ranks again.
     """
-    wire, larger, failure = run.reserve.world, None, "a new one failed"
+    transport, larger, failure = run.reserve.world, None, "a new one failed"
     time.sleep(QUIET_S)
-    if not wire.all_agree(True):
+    if not transport.all_agree(True):
         return False
     try:
-        larger = wire.grow(run.reserve.wanted - run.comm.size, [sys.executable, "-m", "hpcai.train.elastic.join"])
+        larger = transport.grow(run.reserve.wanted - run.comm.size, [sys.executable, "-m", "hpcai.train.elastic.join"])
     except (RankFailed, LaunchError) as error:
         failure = str(error)
-    if not wire.all_agree(larger is not None):  # all earlier ranks agree first, so that all vote with the new ranks or none does
+    if not transport.all_agree(
+        larger is not None
+    ):  # all earlier ranks agree first, so that all vote with the new ranks or none does
         if larger is not None:
             larger.revoke()
     elif larger is not None:
@@ -73,7 +75,7 @@ def spawn_ranks(run: TrainingRun) -> bool:
             run.reserve.world = larger
             run.switch_to(*part)
             return True
-    if not wire.all_agree(True):
+    if not transport.all_agree(True):
         return False
     run.reporter.say(f"the failed ranks were not replaced ({failure})")
     return True
@@ -83,7 +85,7 @@ def _welcomed(run: TrainingRun, comm: Communicator, with_data: bool = False) -> 
     """Send options and state to the replacements, the last ranks of `comm`, and the data if they lack them. Collective; the
     replacements call `join`.
     """
-    comm.wire.connect_all()
+    comm.transport.connect_all()
     now = run.progress, run.replica.decided, run.counted
     before = run.reporter.recoveries, run.lost, run.failed
     share_of_cores, token = host.core_share(), run.reporter.token
@@ -118,7 +120,7 @@ def join(comm: Communicator, dataset: Dataset | None = None) -> tuple[Invitation
     """Receive the state with which a replacement begins, and the data if it has none. Collective; the other ranks then vote on
     whether it joins them.
     """
-    comm.wire.connect_all()
+    comm.transport.connect_all()
     told = comm.allgather_object(None)[0]
     assert isinstance(told, Invitation)
     blas.limit_threads(told.cores)

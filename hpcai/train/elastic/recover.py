@@ -113,9 +113,9 @@ def _shrink(run: TrainingRun) -> list[int]:
     reserve, made = run.reserve, None
 
     def among_those_that_live() -> tuple[RankState, list[SurvivorReport], list[StepReport]]:
-        wire = reserve.training()
-        assert wire is not None
-        comm = Communicator(wire)
+        transport = reserve.training()
+        assert transport is not None
+        comm = Communicator(transport)
         try:
             reports = comm.allgather_object(SurvivorReport(run.comm.rank, run.replica.decided, _shards(run.replica)))
             part = _rebuilt(run, comm, reports)
@@ -200,7 +200,7 @@ def check(options: Options, comm: Communicator) -> None:
         return
     if options.elastic == "grow":
         own_name.require_names({"--model": options.model or "", "--optimizer": options.optimizer})
-    reason = comm.wire.why_not_elastic(options.elastic == "grow")
+    reason = comm.transport.why_not_elastic(options.elastic == "grow")
     if not reason and not comm.notices_ends:
         reason = "ranks cannot see here that another ends (needs Linux 5.3 and one PID namespace); HPCAI_NODE=0 leaves it to MPI"
     if reason:

@@ -92,10 +92,10 @@ def _stood_aside(reserve: Membership) -> bool:
 
 def _seat(reserve: Membership, dataset: Dataset) -> Seat | None:
     """Return a place among the training ranks; None if this rank is not needed. Raises: RankFailed."""
-    wire = reserve.with_spares()
-    if wire is None:
+    transport = reserve.with_spares()
+    if transport is None:
         return None
-    comm = Communicator(wire)
+    comm = Communicator(transport)
     return Seat(reserve, comm, *newcomers.join(comm, dataset))
 
 

@@ -208,7 +208,7 @@ def _facts(options: Options, dataset: Dataset, replica: Replica, kept: dict[str,
     parts = f"{counted(dataset.train_samples, 'training sample')} of {shape}{classes}, {dataset.test_samples:,} for testing{held}"
     yield "data", f"{dataset.name}: {parts}"
     axes = ", ".join(f"{name}={count}" for name, count in replica.mesh.sizes._asdict().items())
-    yield "ranks", f"{replica.mesh.world.size} ({axes}; {replica.mesh.world.wire.describe()})"
+    yield "ranks", f"{replica.mesh.world.size} ({axes}; {replica.mesh.world.transport.describe()})"
     if device_words := device.describe(namespace(replica.params)):
         yield "device", device_words
     yield "gradients", _travel(options, replica)

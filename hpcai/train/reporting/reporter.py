@@ -89,7 +89,7 @@ class Reporter:
         self.line = ProgressLine(self.total, self.per_epoch, self.progress.step, self.dataset.unit)
         if self.progress.step:
             self.line.lasting(f"continuing after step {self.progress.step:,} of {self.total:,}{changed}")
-        about = {"step": self.progress.step, "ranks": self.comm.size, "machine": machine(), "mpi": self.comm.wire.describe()}
+        about = {"step": self.progress.step, "ranks": self.comm.size, "machine": machine(), "mpi": self.comm.transport.describe()}
         self.sinks.open(about | {"options": dataclasses.asdict(self.options)})
         return self.metrics
 
@@ -256,7 +256,7 @@ class Reporter:
             "ranks": self.comm.size,
             "seed": self.options.seed,
             "versions": {"hpcai": __version__, "python": platform.python_version(), "numpy": np.__version__},
-            "mpi": self.comm.wire.describe(),
+            "mpi": self.comm.transport.describe(),
             "mesh": self.replica.mesh.sizes._asdict(),
             "memory": memory_bytes(self.replica.buffers),
             "steps": self.progress.step,
