@@ -28,7 +28,7 @@ import hpcai
 from bench.gpu_kernels import TURNS, Row, copy_rate, kernels
 from hpcai.comm import threads
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.gpu.device import of
+from hpcai.comm.gpu.device import device_of
 from hpcai.core import strict_json
 from hpcai.core.text import one_line
 from hpcai.ops.gpu import device
@@ -77,7 +77,7 @@ def of_threads(comm: Communicator, xp: Any, small: bool) -> Iterator[Row]:
 
 def of_processes(comm: Communicator, xp: Any, small: bool) -> Iterator[Row]:
     """All-reduce of ranks that share a GPU, and many short ones in a row."""
-    ways, wanted = of(comm, xp), 30 if small else 10_000
+    ways, wanted = device_of(comm, xp), 30 if small else 10_000
     yield Row(f"memory of GPUs between {comm.size} ranks", "by IPC" if ways.peers is not None else f"by the hosts: {ways.why}")
     done, spent = short_calls(comm, xp, wanted)
     yield Row("all-reduces of 4 KiB", f"{done:,} were right, {1e6 * spent / done:,.1f} us each", f"{wanted:,}", done == wanted)

@@ -26,7 +26,7 @@ import hpcai
 from bench.harness import interleaved, machine
 from bench.step import random_batch
 from hpcai.comm import cost_model
-from hpcai.comm.algorithms.table import Shape
+from hpcai.comm.algorithms.table import WorldShape
 from hpcai.comm.communicator import Communicator
 from hpcai.nn import gpt, models
 from hpcai.parallel import schedules, stages
@@ -219,7 +219,7 @@ def reduction(nbytes: float, axes: Sizes, costs: Costs, comm: Communicator) -> f
     on_node = max(1, min(axes.dp, NODE // axes.tp))
     if axes.dp == on_node:
         return costs.call_s + costs.byte_s * nbytes
-    shape = Shape(-(-axes.dp // on_node), on_node, axes.dp)
+    shape = WorldShape(-(-axes.dp // on_node), on_node, axes.dp)
     constants = comm.selection().constants._replace(library_call_s=0.0, library_byte_s=0.0)
     return cost_model.predict(cost_model.choose(int(nbytes), shape, constants), int(nbytes), shape, constants)
 

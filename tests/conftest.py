@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from hpcai.comm.launch.launcher import launch
-from hpcai.comm.watchdog import stall
+from hpcai.comm.watchdog import timeouts
 from tests import owned, share
 
 LAUNCHED = launch()
@@ -93,7 +93,7 @@ def comm():
 @pytest.fixture(autouse=True)
 def limits_end_with_their_test(monkeypatch):
     """comm.set_timeout holds for all communicators of a process that are made later."""
-    monkeypatch.setattr(stall.waits, "limit_s", stall.waits.limit_s)
+    monkeypatch.setattr(timeouts.policy, "limit_s", timeouts.policy.limit_s)
 
 
 @pytest.fixture(autouse=True)

@@ -23,7 +23,7 @@ computing = False
 (transport/mpi/requests.py).
 """
 
-PATIENCE_S = 3.0
+ABANDON_TIMEOUT_S = 3.0
 """Seconds for which `abandon` waits for the calls that were given: ranks that failed may never take part in them."""
 
 outstanding: dict[threading.Thread, Background] = {}
@@ -70,7 +70,7 @@ class Background:
         computing = True
         if self._thread is None:
             given = self._calls, weakref.ref(self)
-            self._thread = threading.Thread(target=_work, args=given, daemon=True, name="hpcai background")
+            self._thread = threading.Thread(target=_run_calls, args=given, daemon=True, name="hpcai background")
             weakref.finalize(self, self._calls.put, None).atexit = False
             _workers[self._thread] = self
             self._thread.start()
@@ -106,7 +106,7 @@ class Background:
         return self._pending == 0
 
     def abandon(self, error: BaseException) -> None:
-        """Replaces `wait` after an error between `start` and `wait`: waits PATIENCE_S at most, and raises nothing.
+        """Replaces `wait` after an error between `start` and `wait`: waits ABANDON_TIMEOUT_S at most, and raises nothing.
 
         If all ranks have the error, they have given the same calls, and these end. If other ranks do not come, the call under way
         goes on and the calls behind it are left out; until it ends, other calls of this thread raise UsageError with this error.
@@ -116,7 +116,7 @@ class Background:
         if self._pid != os.getpid() or threading.current_thread() in _workers:
             return
         with self._idle:
-            if not self._idle.wait_for(lambda: self._pending == 0, PATIENCE_S):
+            if not self._idle.wait_for(lambda: self._pending == 0, ABANDON_TIMEOUT_S):
                 self._error, self.abandoned = self._error or error, error
                 return
             self._error = None
@@ -165,7 +165,7 @@ class Background:
                 with self._side.after(given, arguments):
                     call(*arguments)
             except BaseException as error:
-                return _of_a_call(error)
+                return _mark_call_error(error)
         return None
 
     def _end(self, error: BaseException | None) -> None:
@@ -183,7 +183,7 @@ Calls = queue.SimpleQueue[tuple[Callable[..., Any], tuple[Any, ...], streams.Mar
 """What a thread is to run; None ends it."""
 
 
-def _work(calls: Calls, found: weakref.ref[Background]) -> None:
+def _run_calls(calls: Calls, found: weakref.ref[Background]) -> None:
     """Run the calls of a Background, which is not kept alive between them."""
     while (given := calls.get()) is not None:
         carrier = found()
@@ -238,7 +238,7 @@ class Request:
         try:
             self._outcome.append(call(*arguments))
         except BaseException as error:
-            self._error.append(_of_a_call(error))
+            self._error.append(_mark_call_error(error))
             raise
 
     def done(self) -> bool:
@@ -263,7 +263,7 @@ class Request:
         return self._outcome[0]
 
 
-def _of_a_call(error: BaseException) -> BaseException:
+def _mark_call_error(error: BaseException) -> BaseException:
     """Mark an error as raised by a carried call, not by a signal handler during a wait."""
     vars(error)["_of_a_call"] = True
     return error
@@ -271,13 +271,13 @@ def _of_a_call(error: BaseException) -> BaseException:
 
 def of_this_thread() -> Background:
     """The Background that runs this thread's requests."""
-    found: Background | None = getattr(_own, "carrier", None)
+    found: Background | None = getattr(_thread_local, "carrier", None)
     if found is None or found._pid != os.getpid():
-        found = _own.carrier = Background()
+        found = _thread_local.carrier = Background()
     return found
 
 
-_own = threading.local()
+_thread_local = threading.local()
 
 
 def why_abandoned(error: BaseException) -> str:
@@ -302,7 +302,7 @@ def _open_fast_path() -> None:
         kernels.open_fast_path(not outstanding)
 
 
-def _fork() -> None:
+def _reset_after_fork() -> None:
     """A forked child has none of the threads."""
     global computing
     computing = False
@@ -311,4 +311,4 @@ def _fork() -> None:
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_fork)
+    os.register_at_fork(after_in_child=_reset_after_fork)

@@ -37,18 +37,18 @@ BYTES = len(CODES)
 FIELDS = ("valid", "kind", "count", "dtype", "operation", "choice", "shape", "algorithm")
 """What the numbers of a key stand for, in order."""
 
-LETTERS = "?bBhHiIlLqQefdFD"
+FAST_PATH_DTYPES = "?bBhHiIlLqQefdFD"
 """The dtypes, by numpy's letters, beside bf16 whose arrays may take the fast path (kernels/cpu/node/python.cpp)."""
 
 SHAPE_FACTOR, SHAPE_BITS = 1000003, 61
-PLACE_BITS = 40
+OFFSET_BITS = 40
 """A symmetric array has fewer than 2**40 bytes."""
 
 ON_DEVICE, THREAD = 64, 128
 """Added to the number of an algorithm: ON_DEVICE where the array lies on a GPU, THREAD times the number of the thread that calls
 (see door.py)."""
 
-SHOWN = 8
+MAX_NAMED_RANKS = 8
 """How many ranks a message names at most."""
 
 
@@ -66,7 +66,7 @@ def key(
     return (1, KINDS.index(kind), n, dtype, OPERATIONS.index(op), choice, shape, way)
 
 
-def without_place(key: tuple[int, ...]) -> tuple[int, ...]:
+def without_device(key: tuple[int, ...]) -> tuple[int, ...]:
     """The key of the same call of an array of the host."""
     return (*key[:-1], key[-1] & ~ON_DEVICE)
 
@@ -78,7 +78,7 @@ def dtype_code(dtype: np.dtype) -> int:
 
 
 if (kernels := native.kernels()) is not None:
-    kernels.prepare_fast_path(bfloat16, {np.dtype(letter).num: dtype_code(np.dtype(letter)) for letter in LETTERS})
+    kernels.prepare_fast_path(bfloat16, {np.dtype(letter).num: dtype_code(np.dtype(letter)) for letter in FAST_PATH_DTYPES})
 
 
 def shape_code(shape: tuple[int, ...]) -> int:
@@ -107,9 +107,11 @@ def describe(kind: str, x: Array | None, op: str, choice: int, calls: int, algor
     return " ".join(parts) + f" (call {calls})"
 
 
-def some(ranks: list[int]) -> str:
-    """Ranks in words; numbers beyond the first SHOWN are only counted."""
-    shown = ", ".join(map(str, ranks[:SHOWN])) + (f" and {len(ranks) - SHOWN} more" if len(ranks) > SHOWN else "")
+def name_ranks(ranks: list[int]) -> str:
+    """Ranks in words; numbers beyond the first MAX_NAMED_RANKS are only counted."""
+    shown = ", ".join(map(str, ranks[:MAX_NAMED_RANKS])) + (
+        f" and {len(ranks) - MAX_NAMED_RANKS} more" if len(ranks) > MAX_NAMED_RANKS else ""
+    )
     return f"rank{'s' if len(ranks) > 1 else ''} {shown}"
 
 
@@ -150,7 +152,7 @@ def memory_problem(kind: str, x: Array) -> Exception | None:
     return None
 
 
-def moved(flat: Array, op: str) -> Array:
+def reducible_copy(flat: Array, op: str) -> Array:
     """The array that is sent in place of `flat`: kernels reduce aligned numbers only."""
     if op and flat.dtype == bool:  # as numbers "max" is or, and "min" is and
         return flat.astype(np.int32)
@@ -180,7 +182,7 @@ def choice_problem(
     kind: str, root: Any, algorithm: Any, transport: Transport, in_memory: bool, on_gpu: bool = False
 ) -> Exception | None:
     """The error of a collective whose root or algorithm is invalid, else None. in_memory: whether the ranks share memory."""
-    if not whole(root) or not 0 <= root < transport.size:
+    if not is_integer(root) or not 0 <= root < transport.size:
         return ValueError(f"{kind}: root {root!r} is not one of {counted(transport.size, 'rank')}, 0 to {transport.size - 1}")
     known = [name for name in ALGORITHMS if kind == "allreduce" or name in ("auto", "node", "ring")]
     if not isinstance(algorithm, str) or algorithm not in known:
@@ -194,26 +196,26 @@ def choice_problem(
     return None
 
 
-def whole(value: Any) -> bool:
+def is_integer(value: Any) -> bool:
     """True for integers of Python or numpy; False for bools, which are a mistake where a rank is wanted."""
     return isinstance(value, (int, np.integer)) and not isinstance(value, bool)
 
 
 def peer_problem(kind: str, peer: Any, lane: Any, rank: int, size: int) -> Exception | None:
     """The error of a message whose other rank or lane is invalid, else None. Who does not wait may send to this rank itself."""
-    if not whole(peer) or not 0 <= peer < size or (peer == rank and kind not in ("send", "receive")):
+    if not is_integer(peer) or not 0 <= peer < size or (peer == rank and kind not in ("send", "receive")):
         others = "there are no others" if size == 1 else f"the others are 0 to {size - 1}"
         return ValueError(f"{kind} wants the number of another rank, got {peer!r}; this is rank {rank} of {size}, {others}")
-    if not whole(lane) or lane not in (0, 1):
+    if not is_integer(lane) or lane not in (0, 1):
         return ValueError(f"{kind} has lanes 0 and 1, got {lane!r}")
     return None
 
 
 def split_problem(color: Any, order: Any) -> Exception | None:
     """The error of a split whose color (None, a bool or an integer from 0 that MPI can carry) or key is invalid, else None."""
-    if color is not None and not (isinstance(color, (bool, np.bool_)) or (whole(color) and 0 <= color < 1 << 31)):
+    if color is not None and not (isinstance(color, (bool, np.bool_)) or (is_integer(color) and 0 <= color < 1 << 31)):
         return ValueError(f"split wants a color from 0 to 2**31 - 1, or None for a rank that wants no group, got {color!r}")
-    if order is not None and not (whole(order) and -(1 << 31) <= order < 1 << 31):
+    if order is not None and not (is_integer(order) and -(1 << 31) <= order < 1 << 31):
         return ValueError(f"split wants a whole number of 32 bits as key, or None for the rank, got {order!r}")
     return None
 
@@ -221,11 +223,13 @@ def split_problem(color: Any, order: Any) -> Exception | None:
 def group_problem(ranks: Any, tag: Any, rank: int, size: int) -> Exception | None:
     """The error of a group whose members or tag are invalid, else None."""
     members = list(ranks) if isinstance(ranks, Sequence) else []
-    if not members or not all(whole(one) and 0 <= one < size for one in members) or len(set(members)) < len(members):
+    if not members or not all(is_integer(one) and 0 <= one < size for one in members) or len(set(members)) < len(members):
         return ValueError(f"group wants different ranks from 0 to {size - 1}, got {ranks!r}")
     if rank not in members:
-        return ValueError(f"group is called by its members alone: rank {rank} is none of {some([int(one) for one in members])}")
-    if not whole(tag) or not 0 <= tag < 1 << 15:
+        return ValueError(
+            f"group is called by its members alone: rank {rank} is none of {name_ranks([int(one) for one in members])}"
+        )
+    if not is_integer(tag) or not 0 <= tag < 1 << 15:
         return ValueError(f"group wants a tag from 0 to 32767, got {tag!r}")
     return None
 
@@ -239,11 +243,11 @@ def empty_problem(shape: Any, dtype: Any) -> Exception | None:
     if kind.hasobject or kind.itemsize == 0 or kind.subdtype is not None:
         return TypeError(f"symmetric_empty makes arrays of numbers and other fixed bytes, got dtype {kind}")
     lengths = tuple(shape) if isinstance(shape, Sequence) and not isinstance(shape, str) else (shape,)
-    if not all(whole(length) for length in lengths):
+    if not all(is_integer(length) for length in lengths):
         return TypeError(f"symmetric_empty wants a shape of whole numbers, got {shape!r}")
-    if any(length < 0 for length in lengths) or math.prod(lengths) * kind.itemsize >= 1 << PLACE_BITS or len(lengths) > 32:
+    if any(length < 0 for length in lengths) or math.prod(lengths) * kind.itemsize >= 1 << OFFSET_BITS or len(lengths) > 32:
         return ValueError(
-            f"symmetric_empty wants lengths from 0, less than 2**{PLACE_BITS} bytes and 32 dimensions at most, got {shape!r}"
+            f"symmetric_empty wants lengths from 0, less than 2**{OFFSET_BITS} bytes and 32 dimensions at most, got {shape!r}"
         )
     return None
 
@@ -259,7 +263,7 @@ def pickled(value: Any, size: int) -> tuple[bytes, Exception | None]:
     return raw, None
 
 
-def carried(error: Exception) -> Exception:
+def picklable_error(error: Exception) -> Exception:
     """The error as other ranks can have it: itself, if pickle makes the same anew."""
     try:
         if type(pickle.loads(pickle.dumps(error))) is type(error):

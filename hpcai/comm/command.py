@@ -21,7 +21,7 @@ def asks_help(arguments: Arguments) -> bool:
     return bool({"-h", "--help"} & {*arguments})
 
 
-def command(
+def run_main(
     program: str,
     arguments: Arguments | None,
     work: Callable[[Communicator, Arguments], object],
@@ -56,7 +56,7 @@ def run_command(program: str, work: Callable[[], object]) -> int:
     except Leave as left:
         return _end(left.exit_code, f"{program}: {left}")
     except (HpcaiError, OSError, MemoryError) as error:
-        _share(error)
+        _raise_unless_on_all_ranks(error)
         try:
             return _end(getattr(error, "exit_code", 1), f"{program}: error: {one_line(error)}")
         except RankMismatch:
@@ -64,13 +64,13 @@ def run_command(program: str, work: Callable[[], object]) -> int:
     return _end(0)
 
 
-def _share(error: HpcaiError | OSError | MemoryError) -> None:
+def _raise_unless_on_all_ranks(error: HpcaiError | OSError | MemoryError) -> None:
     """Return if all ranks have the error. Raise an error that only some ranks have; the excepthook then ends the job."""
     if isinstance(error, MemoryError):
         error = HpcaiError(one_line(error))  # of which the excepthook prints one line, not a traceback
     if isinstance(error, (StallError, RankFailed)):
         raise error  # asking the other ranks would mean waiting for them again
-    if job.outlives():
+    if job.survives_failures():
         return  # the other ranks are asked at the end
     try:
         job.init().leave()

@@ -27,18 +27,18 @@ from hpcai.comm.protocols import Pending, Transport
 from hpcai.comm.transport.mpi import ulfm
 from hpcai.comm.transport.shared_memory import node, staging
 from hpcai.comm.transport.threads import ThreadTransport
-from hpcai.comm.watchdog import stacks, stall
+from hpcai.comm.watchdog import stacks, timeouts
 from hpcai.core.xp import CODES, Array, namespace
 from hpcai.errors import HpcaiError, RankFailed, RankMismatch, StallError
 
 T = TypeVar("T")
 
 
-MEETING = checks.key(0, "barrier", None, "", 0, "auto", None)
+BARRIER_KEY = checks.key(0, "barrier", None, "", 0, "auto", None)
 """The key of a meeting within a call."""
 
 
-def _not_here(kind: str, x: Array, op: str, root: int) -> int:
+def _no_fast_path(kind: str, x: Array, op: str, root: int) -> int:
     """The fast path of ranks that do not share memory."""
     return node.NOT_HERE
 
@@ -82,11 +82,11 @@ class Communicator:
         self._node: Communicator | None = None
         self._levels: hierarchical.Levels | None = None
         self._asked_levels = False
-        self._choice: cost_model.Choice | None = None
+        self._choice: cost_model.Selection | None = None
         self._device: device.Device | None = None
         self._mixed = False  # whether only some ranks' arrays lie on GPUs
         self._preferred = os.environ.get("HPCAI_ALGORITHM") or "auto"
-        self._fast_path = _not_here if self._memory is None else self._memory.native.try_fast_path
+        self._fast_path = _no_fast_path if self._memory is None else self._memory.native.try_fast_path
 
     def __repr__(self) -> str:
         return f"Communicator(rank={self.rank}, size={self.size}, transport={type(self.transport).__name__})"
@@ -202,7 +202,7 @@ class Communicator:
     @property
     def staged_bytes(self) -> staging.Limits:
         """Up to so many bytes ordinary arrays pass through shared segments; zeros where the ranks do not share memory."""
-        return staging.alike(0) if self._memory is None else self._memory.staged
+        return staging.uniform_limits(0) if self._memory is None else self._memory.staged
 
     @contextlib.contextmanager
     def staged_up_to(self, limit_bytes: int) -> Iterator[None]:
@@ -214,7 +214,7 @@ class Communicator:
         if self._memory is None:
             raise ValueError("staged_up_to is for ranks that share memory")
         before = self._memory.staged
-        self._memory.stage(staging.alike(limit_bytes))
+        self._memory.stage(staging.uniform_limits(limit_bytes))
         try:
             yield
         finally:
@@ -244,9 +244,9 @@ class Communicator:
         integer; there is no such rank).
         """
         rank = self.rank if rank is None else rank
-        if not checks.whole(n) or n < 0:
+        if not checks.is_integer(n) or n < 0:
             raise ValueError(f"chunk wants a number of elements from 0, got {n!r}")
-        if not checks.whole(rank) or not 0 <= rank < self.size:
+        if not checks.is_integer(rank) or not 0 <= rank < self.size:
             raise ValueError(f"chunk wants a rank from 0 to {self.size - 1}, got {rank!r}")
         return schedule.split(int(n), self.size, int(rank))
 
@@ -285,7 +285,7 @@ class Communicator:
         Args:   seconds: above 0, 1e7 at most.
         Raises: UsageError (other values).
         """
-        seconds = stall.set_timeout(seconds)
+        seconds = timeouts.set_timeout(seconds)
         for one in self.family:
             one.limit_waits(seconds)
 
@@ -367,9 +367,9 @@ class Communicator:
         Raises: as `allgather`; the ranks' calls are compared at the first array only.
         """
         if self._travels:
-            yield from pipelined.each(arrays, partial(pipelined.allgather_each, self, self._agree_on))
+            yield from pipelined.through_host(arrays, partial(pipelined.allgather_each, self, self._agree_on))
         else:
-            yield from pipelined.allgathered(self, arrays)
+            yield from pipelined.allgather_in_turn(self, arrays)
 
     def exchange_each(self, arrays: Iterable[Array], own: Callable[[Array], Array]) -> Iterator[Array]:
         """`alltoall` of several arrays in turn, and after each `allgather` of what `own` makes of it: while arrays are under way
@@ -384,9 +384,9 @@ class Communicator:
         Raises: as `allgather`; the ranks' calls are compared at the first array only.
         """
         if self._travels:
-            yield from pipelined.each(arrays, partial(pipelined.exchange_each, self, self._agree_on), own)
+            yield from pipelined.through_host(arrays, partial(pipelined.exchange_each, self, self._agree_on), own)
         else:
-            yield from pipelined.exchanged(self, arrays, own)
+            yield from pipelined.exchange_in_turn(self, arrays, own)
 
     @property
     def _travels(self) -> bool:
@@ -504,7 +504,7 @@ class Communicator:
                 with self.guard.closed_for("on_root") if self.size > 1 else contextlib.nullcontext():
                     outcome = (work(), None)
             except Exception as error:
-                raised, outcome = error, (None, checks.carried(error))
+                raised, outcome = error, (None, checks.picklable_error(error))
         result, failure = self.allgather_object(outcome)[0]
         if raised is not None or failure is not None:
             raise raised or failure
@@ -542,9 +542,9 @@ class Communicator:
         """
         if self._memory is None or self._memory.native.first_to_leave()[1] != node.INTERRUPTED:
             return False
-        self.limit_waits(stall.timeout_s())
+        self.limit_waits(timeouts.timeout_s())
         with contextlib.suppress(StallError, RankFailed):
-            return self.transport.agree(MEETING)
+            return self.transport.agree(BARRIER_KEY)
         return False
 
     # Checks, and the way to an algorithm.
@@ -586,7 +586,7 @@ class Communicator:
             if problem is not None or self._memory is None or algorithm not in ("auto", "node"):
                 self._agree(kind, x, op, root, problem, algorithm)
             flat = x.reshape(-1)
-            moved = checks.moved(flat, op)
+            moved = checks.reducible_copy(flat, op)
             if self._memory is not None and algorithm in ("auto", "node"):
                 self._in_memory(kind, x, moved, op, root, algorithm)
             elif self.size > 1 and flat.size:
@@ -604,7 +604,7 @@ class Communicator:
     def _meet(self, kind: str) -> None:
         """Return when the hosts of all ranks have come, within a call of this kind that they have compared."""
         assert self._memory is not None
-        status = self._memory.native.agree(MEETING)
+        status = self._memory.native.agree(BARRIER_KEY)
         if status != node.DONE:
             self._refuse(status, kind, None, "", 0, "auto", None)
 
@@ -642,14 +642,14 @@ class Communicator:
             algorithm = cost_model.choose(flat.nbytes, self.selection().shape, self.selection().constants)
         ALGORITHMS["ring" if algorithm == "node" else algorithm].run(flat, self.transport, self._two_levels, op)
 
-    def selection(self) -> cost_model.Choice:
+    def selection(self) -> cost_model.Selection:
         """The shape and constants by which "auto" chooses an algorithm over the transport. The first call is collective."""
         if self._choice is None:
             self._choice = cost_model.agree(self.transport)
         return self._choice
 
     @property
-    def choice(self) -> cost_model.Choice:
+    def choice(self) -> cost_model.Selection:
         """An earlier name of `selection()`."""
         return self.selection()
 
@@ -657,7 +657,7 @@ class Communicator:
         """The levels of nodes and rails, or None where there are not two. The first call is collective."""
         if not self._asked_levels:
             with self.guard.nested():
-                self._levels, self._asked_levels = hierarchical.levels(self), True
+                self._levels, self._asked_levels = hierarchical.split_levels(self), True
         return self._levels
 
     def _agree(
@@ -708,7 +708,7 @@ class Communicator:
         if self.guard.thread:
             mine += f" on thread {threading.current_thread().name!r}"
         key = checks.key(0, kind, x, op, choice, algorithm, problem, self.guard.thread)
-        told = self.transport.exchange((mine, key, checks.without_place(key)))
+        told = self.transport.exchange((mine, key, checks.without_device(key)))
         self._mixed = len({one[1] for one in told}) > len({one[2] for one in told}) == 1
         if not self._mixed:
             self._disagree([one[0] for one in told], problem)
@@ -720,7 +720,7 @@ class Communicator:
             sides = {
                 text: [self.transport.ranks[r] for r, other in enumerate(calls) if other == text] for text in dict.fromkeys(calls)
             }
-            shown = "; ".join(f"{checks.some(ranks)}: {text}" for text, ranks in sides.items())
+            shown = "; ".join(f"{checks.name_ranks(ranks)}: {text}" for text, ranks in sides.items())
             raise RankMismatch(f"ranks disagree in a collective. {shown}. All ranks must make the same calls in the same order.")
 
 

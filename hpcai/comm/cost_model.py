@@ -17,7 +17,7 @@ from typing import NamedTuple
 import numpy as np
 
 from hpcai.comm import tuning_cache
-from hpcai.comm.algorithms.table import ALGORITHMS, Shape
+from hpcai.comm.algorithms.table import ALGORITHMS, WorldShape
 from hpcai.comm.protocols import Transport
 from hpcai.comm.transport.mpi import ulfm
 from hpcai.core.xp import Array
@@ -39,7 +39,7 @@ class Constants(NamedTuple):
     library_byte_s: float = 0.0
 
 
-def terms(algorithm: str, nbytes: int, shape: Shape) -> list[float]:
+def terms(algorithm: str, nbytes: int, shape: WorldShape) -> list[float]:
     """The factors of `Constants`, in their order, in the time of an all-reduce of `nbytes` bytes.
 
     >>> terms("ring", 1000, Shape(nodes=2, per_node=1, ranks=2))
@@ -48,19 +48,19 @@ def terms(algorithm: str, nbytes: int, shape: Shape) -> list[float]:
     return ALGORITHMS[algorithm].cost(nbytes, shape)
 
 
-def predict(algorithm: str, nbytes: int, shape: Shape, constants: Constants) -> float:
+def predict(algorithm: str, nbytes: int, shape: WorldShape, constants: Constants) -> float:
     """The predicted seconds of an all-reduce of `nbytes` bytes."""
     return float(np.dot(terms(algorithm, nbytes, shape), constants))
 
 
-def candidates(shape: Shape, constants: Constants) -> list[str]:
+def candidates(shape: WorldShape, constants: Constants) -> list[str]:
     """Names of the algorithms that can run on this shape; "mpi" only if it was measured."""
     known = [name for name in ALGORITHMS if name != "mpi" or constants.library_byte_s]
-    return [name for name in known if ALGORITHMS[name].can(shape)]
+    return [name for name in known if ALGORITHMS[name].supports(shape)]
 
 
 @lru_cache(maxsize=256)
-def choose(nbytes: int, shape: Shape, constants: Constants) -> str:
+def choose(nbytes: int, shape: WorldShape, constants: Constants) -> str:
     """The name of the algorithm with the shortest predicted time.
 
     >>> [choose(nbytes, Shape(16, 1, 16), Constants()) for nbytes in (8, 1 << 30)]
@@ -69,7 +69,7 @@ def choose(nbytes: int, shape: Shape, constants: Constants) -> str:
     return min(candidates(shape, constants), key=lambda name: predict(name, nbytes, shape, constants))
 
 
-def fit(measured: Sequence[tuple[str, int, float]], shape: Shape) -> Constants:
+def fit(measured: Sequence[tuple[str, int, float]], shape: WorldShape) -> Constants:
     """The non-negative constants that fit measurements (algorithm, bytes, seconds) best, by least squares of relative errors."""
     seconds = np.array([row[2] for row in measured])
     rows = np.array([terms(name, nbytes, shape) for name, nbytes, _ in measured]) / seconds[:, None]
@@ -94,31 +94,31 @@ def _nonnegative(rows: Array) -> Array:
     return values
 
 
-class Choice(NamedTuple):
+class Selection(NamedTuple):
     """The shape of a communicator, the constants for it, and the constants' source (see `load`)."""
 
-    shape: Shape
+    shape: WorldShape
     constants: Constants
     source: str
 
 
-def agree(transport: Transport) -> Choice:
+def agree(transport: Transport) -> Selection:
     """The choice of all ranks of `transport`: rank 0 reads the cache. Collective."""
     on_node = Counter(transport.exchange(transport.node_color()))
     sizes = set(on_node.values())
-    shape = Shape(len(on_node), sizes.pop() if len(sizes) == 1 else 0, transport.size)
+    shape = WorldShape(len(on_node), sizes.pop() if len(sizes) == 1 else 0, transport.size)
     constants, source = transport.exchange(load(transport.describe(), shape) if transport.rank == 0 else None)[0]
     if ulfm.enabled():  # the library's sums are not to be trusted when a rank fails in them
         constants = constants._replace(library_call_s=0.0, library_byte_s=0.0)
-    return Choice(shape, constants, source)
+    return Selection(shape, constants, source)
 
 
-def key(library: str, shape: Shape) -> str:
+def key(library: str, shape: WorldShape) -> str:
     """The cache's key: machine, MPI library and world shape in words."""
     return f"{shape.ranks} ranks, {shape.nodes} nodes on {tuning_cache.machine()}; {library}"
 
 
-def load(library: str, shape: Shape) -> tuple[Constants, str]:
+def load(library: str, shape: WorldShape) -> tuple[Constants, str]:
     """Constants for this machine, and their source: "tuned" (for this shape), "tuned for another shape", or "untuned".
 
     A shape that was not tuned takes the constants of one that was, except those of the library, which hold for one shape only.
@@ -134,7 +134,7 @@ def load(library: str, shape: Shape) -> tuple[Constants, str]:
     return Constants(), "untuned"
 
 
-def save(constants: Constants, library: str, shape: Shape) -> Path:
+def save(constants: Constants, library: str, shape: WorldShape) -> Path:
     """Add or replace the constants of this machine and shape in the cache; returns its path. Raises: OSError."""
     known = {name: entry._asdict() for name, entry in _read().items()}
     return tuning_cache.write(FILE, known | {key(library, shape): constants._asdict()})

@@ -32,7 +32,7 @@ T = TypeVar("T")
 FORKED = "in a forked child, which is no rank: let the child return its results to the rank that started it"
 """Why a forked child makes no calls."""
 
-LOOKS, NAP_S = 500, 0.0005
+POLLS, NAP_S = 500, 0.0005
 """A thread looks so often, with naps between, whether the owner makes calls too, unless the owner waits for other threads."""
 
 ENDING_S = 0.01
@@ -44,7 +44,7 @@ _callers: dict[threading.Thread, threading.Thread] = {}
 _numbers: weakref.WeakKeyDictionary[threading.Thread, int] = weakref.WeakKeyDictionary()
 """The numbers of threads that have made calls for an owner."""
 
-_turn = threading.RLock()  # which a signal handler may find taken by its own thread
+_caller_lock = threading.RLock()  # which a signal handler may find taken by its own thread
 
 
 class CallGuard:
@@ -62,7 +62,7 @@ class CallGuard:
         self.native, self.inside, self.closed = native, "", ""
         self._agreed = 0
         self._open()
-        _doors.add(self)
+        _guards.add(self)
 
     def enter(self, what: str) -> None:
         """Begin a call named `what`. Raises: UsageError, as `check`."""
@@ -144,7 +144,7 @@ class CallGuard:
         """Let this thread make calls, in place of the one that made the last call. Raises: UsageError if both call at once."""
         if thread is not self.owner and thread is not (last := _callers.get(self.owner, self.owner)):
             _await_quiet(last)
-        with _turn:
+        with _caller_lock:
             last = _callers.get(self.owner, self.owner)
             if thread is not last:
                 self._hand_turn(thread)  # before the look, so that the other thread's next call comes here too
@@ -162,7 +162,7 @@ class CallGuard:
             _callers.pop(self.owner, None)
         else:
             _callers[self.owner] = thread
-        for door in list(_doors):
+        for door in list(_guards):
             if door.owner is self.owner:
                 door.ident = self.owner.ident if thread is self.owner else 0
                 if not door.inside:
@@ -200,7 +200,7 @@ class CallGuard:
         self._open()
 
 
-_doors: weakref.WeakSet[CallGuard] = weakref.WeakSet()
+_guards: weakref.WeakSet[CallGuard] = weakref.WeakSet()
 
 
 def nested_error(what: str, outer: str) -> UsageError:
@@ -212,8 +212,8 @@ def nested_error(what: str, outer: str) -> UsageError:
 
 
 def _await_quiet(thread: threading.Thread) -> None:
-    """Return when this thread makes a call, waits for other threads, or has made no call for LOOKS looks."""
-    for _ in range(LOOKS):
+    """Return when this thread makes a call, waits for other threads, or has made no call for POLLS looks."""
+    for _ in range(POLLS):
         if stacks.is_calling(thread) or stacks.is_blocked(thread):
             return
         time.sleep(NAP_S)
@@ -257,7 +257,7 @@ def exclusive(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[
 
 def shut_all(why: str = FORKED) -> None:
     """Refuse all calls of this process from now on, for this reason."""
-    for door in list(_doors):
+    for door in list(_guards):
         door.shut(why)
 
 

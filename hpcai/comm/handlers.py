@@ -13,7 +13,7 @@ from typing import Any
 
 Handler = Callable[[int, Any], object]
 
-_set = list[tuple[int, Handler, Any]]()
+_installed = list[tuple[int, Handler, Any]]()
 """The handlers that hpcai has set, in that order: the signal, the handler, and the handler before it."""
 
 _mask = threading.local()
@@ -27,14 +27,14 @@ def handling(handlers: Mapping[int, Handler]) -> Iterator[None]:
     if threading.current_thread() is not threading.main_thread():
         yield
         return
-    count = len(_set)
+    count = len(_installed)
     try:
         for number, handler in handlers.items():
             _handle(number, handler)
         yield
     finally:
-        while len(_set) > count:
-            number, _, before = _set.pop()
+        while len(_installed) > count:
+            number, _, before = _installed.pop()
             signal.signal(number, before)
 
 
@@ -45,12 +45,12 @@ def ignore(numbers: Iterable[int]) -> None:
 
 
 def _handle(number: int, handler: Handler) -> None:
-    _set.append((number, handler, signal.signal(number, handler)))
+    _installed.append((number, handler, signal.signal(number, handler)))
 
 
 def _hold() -> None:
     """Block the signals that hpcai handles while the process forks, so that a child gets none before its handlers are reset."""
-    _mask.before = signal.pthread_sigmask(signal.SIG_BLOCK, {number for number, *_ in _set}) if _set else None
+    _mask.before = signal.pthread_sigmask(signal.SIG_BLOCK, {number for number, *_ in _installed}) if _installed else None
 
 
 def _release() -> None:
@@ -60,8 +60,8 @@ def _release() -> None:
 
 def _reset() -> None:
     """In a forked child, restore the handlers from before hpcai's. A handler that the program has set since then stays."""
-    while _set:
-        number, handler, before = _set.pop()
+    while _installed:
+        number, handler, before = _installed.pop()
         if signal.getsignal(number) is handler:
             signal.signal(number, before)
     _release()

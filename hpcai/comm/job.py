@@ -19,14 +19,14 @@ from hpcai.comm.launch import host
 from hpcai.comm.launch.launcher import launch
 from hpcai.comm.transport.mpi import library, ulfm
 from hpcai.comm.transport.mpi.transport import MpiTransport
-from hpcai.comm.watchdog import stall
+from hpcai.comm.watchdog import timeouts
 from hpcai.core import environment
 from hpcai.core.output import flush, unfailing
 from hpcai.core.text import one_line
 from hpcai.errors import HpcaiError, LaunchError, RankFailed, RanksLost, StallError
 from hpcai.ops import blas
 
-JOINING_S = 30.0
+JOIN_TIMEOUT_S = 30.0
 """How long the start of new ranks may take, and again: where one fails meanwhile Open MPI may wait, and print, for ever."""
 
 ENDED = (
@@ -78,9 +78,9 @@ def _start() -> Communicator:
         MPI = library.load()
         _refuse_singletons(MPI)
         world = Communicator(MpiTransport(MPI.COMM_WORLD.Dup()))
-        stall.watch_over(world)
+        timeouts.start_watchdog(world)
     _install_hooks(world)
-    blas.share_threads(host.core_share())  # so that ranks on a node do not crowd each other out
+    blas.share_threads(host.cores_per_rank())  # so that ranks on a node do not crowd each other out
     if world.rank == 0 and not ops.is_native():
         print(
             f"hpcai: the native kernels are not built; numpy folds instead, slower ({ops.remedy()})",
@@ -100,14 +100,14 @@ def _check_environment() -> None:
         raise
 
 
-def merged() -> MpiTransport:
+def merge_with_parents() -> MpiTransport:
     """In a process that `MpiTransport.grow` started: the transport of the earlier ranks and, behind them, the new ones."""
     try:
-        with deadlines.deadline(2 * JOINING_S, code=0):  # nobody waits any more: no failure of the job
+        with deadlines.deadline(2 * JOIN_TIMEOUT_S, code=0):  # nobody waits any more: no failure of the job
             MPI = library.load()
     except LaunchError:  # the others failed meanwhile, or go on without
         deadlines.quit()
-    with deadlines.limited("joining the others", RanksLost.exit_code, JOINING_S):
+    with deadlines.collective_deadline("joining the others", RanksLost.exit_code, JOIN_TIMEOUT_S):
         return MpiTransport(MPI.Comm.Get_parent().Merge(high=True))
 
 
@@ -129,12 +129,12 @@ def has_all(comm: Communicator) -> bool:
     return _job.world is None or comm.size >= _job.world.size
 
 
-def outlives() -> bool:
+def survives_failures() -> bool:
     """Whether this program goes on without ranks that have failed, or may fail."""
     return _job.replaced or ulfm.enabled()
 
 
-def part(world: Communicator, came_later: bool) -> Communicator | None:
+def release_newcomers(world: Communicator, came_later: bool) -> Communicator | None:
     """Separate the ranks that were there from the start from those that came later (train/elastic/join.py), after their common
     work.
 
@@ -144,7 +144,7 @@ def part(world: Communicator, came_later: bool) -> Communicator | None:
     Raises: RankFailed, on all ranks alike.
     """
     ours = None
-    with deadlines.limited("the parting from ranks that came later", RanksLost.exit_code):
+    with deadlines.collective_deadline("the parting from ranks that came later", RanksLost.exit_code):
         try:
             ours = world.split(int(came_later))
         except RankFailed:
@@ -165,14 +165,14 @@ def end(code: int) -> int:
     _job.ending = True
     if _job.parted:  # how it ended the others say, whose program may make of it what it likes
         deadlines.quit()
-    if outlives():
+    if survives_failures():
         assert _job.world is not None
         try:
             _job.world.leave()
         except RankFailed:  # the others may be in a recovery, which comes to the others' end or to their going on
             deadlines.quit(code)
         flush()
-        with deadlines.limited("the vote to end", code):
+        with deadlines.collective_deadline("the vote to end", code):
             _job.world.transport.all_agree(True)
         deadlines.quit(code)
     return code
@@ -180,7 +180,7 @@ def end(code: int) -> int:
 
 def _deadline_of_start() -> contextlib.AbstractContextManager[None]:
     """Limit the time of MPI's start; the lowest rank that waits prints the error."""
-    said, limit_s = launch(), max(deadlines.START_S, stall.timeout_s())
+    said, limit_s = launch(), max(deadlines.MIN_START_TIMEOUT_S, timeouts.timeout_s())
     if said.size == 1:
         return contextlib.nullcontext()
     words = (
@@ -215,39 +215,39 @@ def _install_hooks(world: Communicator) -> None:
             lines, code = traceback.format_exception(kind, error, trace), 1
         marked = "".join(f"[rank {rank}] {line}\n" for line in "".join(lines).splitlines())
         flush()
-        _say(marked)
+        _write_stderr(marked)
         time.sleep(0.2)  # MPICH's launcher drops what it has not read yet
         ending.set()
-        deadlines.last_resort()
-        if outlives() and ulfm.is_last(init().transport):
+        deadlines.kill_launcher_later()
+        if survives_failures() and ulfm.is_last(init().transport):
             deadlines.quit(code)  # mpirun would end with 0 after MPI_Abort of a job whose other ranks have failed
-        _whole().Abort(code)
+        _comm_to_abort().Abort(code)
 
     if world.size == 1:
-        sys.excepthook, threading.excepthook = _end_alone, _end_in_vain
+        sys.excepthook, threading.excepthook = _single_rank_excepthook, _exit_on_gpu_stall
         return
     sys.excepthook = abort
     threading.excepthook = lambda args: abort(args.exc_type, args.exc_value or args.exc_type(), args.exc_traceback)
 
     def leave() -> None:
         if ending.is_set():  # MPI_Abort may return before the launcher ends this process
-            time.sleep(deadlines.LAST_RESORT_S)
+            time.sleep(deadlines.LAUNCHER_GRACE_S)
             return
         if library.load().Is_finalized():  # by the program, on all ranks
             return
         init().guard.take_over()
-        if not (_job.ending or outlives()):  # others may work for as long as they like, as rank 0 that evaluates alone
-            init().limit_waits(stall.ENDLESS_S)
+        if not (_job.ending or survives_failures()):  # others may work for as long as they like, as rank 0 that evaluates alone
+            init().limit_waits(timeouts.ENDLESS_S)
         try:
             init().leave()
         except HpcaiError as error:
             # Where ranks outlive failures, the others may be in a recovery.
-            if not (isinstance(error, RankFailed) if outlives() else init()._leave_after_interruption()):
+            if not (isinstance(error, RankFailed) if survives_failures() else init()._leave_after_interruption()):
                 abort(type(error), error, None)
             return
         guard.shut_all(ENDED)
-        if outlives():
-            with deadlines.limited("the vote to end", 1):
+        if survives_failures():
+            with deadlines.collective_deadline("the vote to end", 1):
                 init().transport.all_agree(True)
 
     def forked() -> None:
@@ -259,23 +259,23 @@ def _install_hooks(world: Communicator) -> None:
     os.register_at_fork(after_in_child=forked)
 
 
-def _whole() -> Any:
+def _comm_to_abort() -> Any:
     """MPI's communicator of all ranks, to end the job: the world itself, unless ranks have failed. If a copy of it is aborted,
     Intel MPI's launcher ends with 255 instead of the exit code.
     """
-    return init().transport.comm if outlives() else library.load().COMM_WORLD  # type: ignore[attr-defined]
+    return init().transport.comm if survives_failures() else library.load().COMM_WORLD  # type: ignore[attr-defined]
 
 
-def _end_alone(kind: type[BaseException], error: BaseException, trace: Any) -> None:
+def _single_rank_excepthook(kind: type[BaseException], error: BaseException, trace: Any) -> None:
     """On a rank that is alone errors of hpcai are one line and their exit code too; all others stay as Python shows them."""
     if not issubclass(kind, HpcaiError) or hasattr(sys, "ps1") or sys.flags.interactive:
         sys.__excepthook__(kind, error, trace)
         return
-    _say(f"{kind.__name__}: {one_line(error)}\n")
+    _write_stderr(f"{kind.__name__}: {one_line(error)}\n")
     raise SystemExit(exit_code(error))
 
 
-def _end_in_vain(args: threading.ExceptHookArgs) -> None:
+def _exit_on_gpu_stall(args: threading.ExceptHookArgs) -> None:
     """On a rank that is alone: end the program if a thread finds that the GPU does not go on, for which the others wait."""
     if not issubclass(args.exc_type, StallError) or args.exc_value is None:
         threading.__excepthook__(args)
@@ -286,14 +286,14 @@ def _end_in_vain(args: threading.ExceptHookArgs) -> None:
 
 def _end_together(error: HpcaiError) -> None:
     """End the program of a job whose ranks all have this error, which rank 0 prints. Raises: HpcaiError if not all have it."""
-    if not outlives():  # where they do `end` asks all ranks, as it does in programs that have joined
+    if not survives_failures():  # where they do `end` asks all ranks, as it does in programs that have joined
         init().leave()
     if init().rank == 0:
-        _say(f"{type(error).__name__}: {one_line(error)}\n")
+        _write_stderr(f"{type(error).__name__}: {one_line(error)}\n")
     raise SystemExit(end(exit_code(error)))  # which Python takes from an excepthook too
 
 
-def _say(text: str) -> None:
+def _write_stderr(text: str) -> None:
     """Write to stderr. If a text in memory has its place, which would be lost with the process, write to where stderr began:
     torch.distributed has it so while an excepthook runs.
     """

@@ -17,11 +17,11 @@ import numpy as np
 
 from hpcai.comm import checks
 from hpcai.comm.guard import CallGuard
-from hpcai.comm.pipelined import Landing, Leaving
+from hpcai.comm.pipelined import StagedReceive, StagedSend
 from hpcai.comm.protocols import Pending, Transport, begin
 from hpcai.comm.transport.mpi import requests
 from hpcai.comm.transport.mpi.requests import NAP_S, YIELD_S
-from hpcai.comm.watchdog import stacks, stall
+from hpcai.comm.watchdog import stacks, timeouts
 from hpcai.core.text import counted
 from hpcai.core.xp import Array, namespace, to_host
 from hpcai.errors import RankMismatch
@@ -39,7 +39,7 @@ _HEADER = struct.Struct("<q56s")
 """The number of bytes; dtype and shape in words."""
 
 
-class Caller(Protocol):
+class MessageComm(Protocol):
     """What a message needs of its communicator."""
 
     rank: int
@@ -48,10 +48,10 @@ class Caller(Protocol):
     guard: CallGuard
 
 
-class Sent:
+class SendRequest:
     """An array on its way to another rank; call `wait()` before you change it."""
 
-    def __init__(self, comm: Caller, x: Array, to: int, lane: int):
+    def __init__(self, comm: MessageComm, x: Array, to: int, lane: int):
         self._guard, self._told = comm.guard, np.frombuffer(header(x), np.uint8)
         self._x: Array | None = x  # kept while it is under way
         self._parts = comm.transport.send(self._told, to, HEADERS + lane), comm.transport.send(_bytes(x), to, ARRAYS + lane)
@@ -78,13 +78,13 @@ class Sent:
     def move(self) -> None:
         """Have the message move also while this rank makes no calls, as far as MPI serves several threads at once."""
         if not any(self.advance() for _ in range(QUICK_POLLS)):
-            requests.move(self._parts[1])
+            requests.progress_in_background(self._parts[1])
 
 
-class Received:
+class ReceiveRequest:
     """An array that comes from another rank; it is there after `wait()`."""
 
-    def __init__(self, comm: Caller, x: Array, source: int, lane: int, as_bytes: bool = False):
+    def __init__(self, comm: MessageComm, x: Array, source: int, lane: int, as_bytes: bool = False):
         """as_bytes: take an array of another dtype or shape that has as many bytes."""
         self._comm, self._source, self._lane, self._as_bytes = comm, source, lane, as_bytes
         self._x: Array | None = x  # this and the next are kept while it is under way
@@ -144,7 +144,7 @@ class Received:
         self._array = self._comm.transport.receive(target, self._source, ARRAYS + self._lane)
 
 
-Message = Sent | Received | Landing
+Message = SendRequest | ReceiveRequest | StagedReceive
 
 
 def header(x: Array) -> bytes:
@@ -160,55 +160,55 @@ def _header(nbytes: int, dtype: np.dtype, shape: tuple[int, ...]) -> bytes:
     return _HEADER.pack(nbytes, words.encode())
 
 
-def isend(comm: Caller, x: Array, to: int, lane: int) -> Sent:
+def isend(comm: MessageComm, x: Array, to: int, lane: int) -> SendRequest:
     """See Communicator.isend."""
     _check("isend", comm, x, to, lane)
-    return Sent(comm, to_host(x), int(to), int(lane))
+    return SendRequest(comm, to_host(x), int(to), int(lane))
 
 
-def send(comm: Caller, x: Array, to: int, lane: int) -> Sent:
+def send(comm: MessageComm, x: Array, to: int, lane: int) -> SendRequest:
     """See Communicator.send."""
     _check("send", comm, x, to, lane)
-    sent = Sent(comm, x.copy() if namespace(x) is np else to_host(x), int(to), int(lane))
+    sent = SendRequest(comm, x.copy() if namespace(x) is np else to_host(x), int(to), int(lane))
     sent.move()
     return sent
 
 
-def irecv(comm: Caller, x: Array, source: int, lane: int) -> Message:
+def irecv(comm: MessageComm, x: Array, source: int, lane: int) -> Message:
     """See Communicator.irecv."""
     return _receive("irecv", comm, x, source, lane)
 
 
-def receive(comm: Caller, x: Array, source: int, lane: int) -> Message:
+def receive(comm: MessageComm, x: Array, source: int, lane: int) -> Message:
     """See Communicator.receive."""
     return _receive("receive", comm, x, source, lane)
 
 
-def _receive(kind: str, comm: Caller, x: Array, source: int, lane: int) -> Message:
+def _receive(kind: str, comm: MessageComm, x: Array, source: int, lane: int) -> Message:
     _check(kind, comm, x, source, lane)
     if namespace(x) is not np:
-        return Landing(lambda there: Received(comm, there, int(source), int(lane), kind == "receive"), x)
+        return StagedReceive(lambda there: ReceiveRequest(comm, there, int(source), int(lane), kind == "receive"), x)
     if not x.flags.writeable:
         raise ValueError(f"{kind} wants a writeable array; this one is read-only")
-    return Received(comm, x, int(source), int(lane), kind == "receive")
+    return ReceiveRequest(comm, x, int(source), int(lane), kind == "receive")
 
 
-def send_bare(comm: Caller, x: Array, to: int, lane: int) -> Pending:
+def send_bare(comm: MessageComm, x: Array, to: int, lane: int) -> Pending:
     """Start to send without a header, which costs some 0.1 ms. Both ranks must know dtype and shape, as a pipeline's stages do.
 
     The caller keeps x until `wait()`, and sends no messages with headers on the same lane of the communicator.
     """
     send = functools.partial(comm.transport.send, to=to, lane=ARRAYS + lane)
-    return send(x) if namespace(x) is np else Leaving(send, x)
+    return send(x) if namespace(x) is np else StagedSend(send, x)
 
 
-def receive_bare(comm: Caller, x: Array, source: int, lane: int) -> Pending:
+def receive_bare(comm: MessageComm, x: Array, source: int, lane: int) -> Pending:
     """Start to receive an array that `send_bare` sends."""
     receive = functools.partial(comm.transport.receive, source=source, lane=ARRAYS + lane)
-    return receive(x) if namespace(x) is np else Landing(receive, x)
+    return receive(x) if namespace(x) is np else StagedReceive(receive, x)
 
 
-def _check(kind: str, comm: Caller, x: Array, peer: int, lane: int) -> None:
+def _check(kind: str, comm: MessageComm, x: Array, peer: int, lane: int) -> None:
     problem = checks.peer_problem(kind, peer, lane, comm.rank, comm.size) or checks.memory_problem(kind, x)
     if problem is None and x.nbytes > MESSAGE_BYTES:
         problem = ValueError(f"{kind} carries 2**30 bytes at most, got {x.nbytes}: send slices")
@@ -229,7 +229,7 @@ class Inbox:
     key = None
     """No single rank is waited for; a message under way has its rank here, for the report of a stall."""
 
-    def __init__(self, comm: Caller, what: str, lane: int):
+    def __init__(self, comm: MessageComm, what: str, lane: int):
         """what: the messages in words, for the report of a stall."""
         self.comm, self.transport, self.what, self.lane = comm, comm.transport, what, lane
         self.expected: dict[int, Pending] = {}
@@ -247,7 +247,7 @@ class Inbox:
         for _ in range(requests.POLLS):
             if came := self.came():
                 return came
-        with stall.Wait(self.transport) as wait:
+        with timeouts.TimedWait(self.transport) as wait:
             while not (came := self.came()):
                 waited = wait.seconds()
                 if waited < YIELD_S:
@@ -255,7 +255,7 @@ class Inbox:
                 else:
                     time.sleep(NAP_S)
                 if waited > self.transport.timeout_s:
-                    raise stall.error(self.transport, self.what, lambda: list(self.expected))
+                    raise timeouts.stall_error(self.transport, self.what, lambda: list(self.expected))
             return came
 
     def came(self) -> list[int]:

@@ -18,7 +18,7 @@ from hpcai.comm.protocols import Collectives, Pending, Transport
 from hpcai.core.xp import Array, copy_into, namespace, to_host, to_library
 
 
-class Caller(Collectives, Protocol):
+class StreamComm(Collectives, Protocol):
     """What a stream needs of its communicator."""
 
     transport: Transport
@@ -29,24 +29,24 @@ Agree = Callable[[str, Array, Exception | None], None]
 """Compares a call's kind and array with those of the other ranks; all raise if they differ or if one has a problem."""
 
 
-def allgather_each(comm: Caller, agree: Agree, arrays: Iterable[Array]) -> Iterator[Array]:
+def allgather_each(comm: StreamComm, agree: Agree, arrays: Iterable[Array]) -> Iterator[Array]:
     """Over messages, as Communicator.allgather_each."""
-    checked = _checked("allgather", _made(comm, arrays), comm, agree)
-    yield from _inside(comm, "allgather_each", ring.allgather_each(checked, comm.transport))
+    checked = _checked("allgather", _from_program(comm, arrays), comm, agree)
+    yield from _guarded(comm, "allgather_each", ring.allgather_each(checked, comm.transport))
 
 
-def exchange_each(comm: Caller, agree: Agree, arrays: Iterable[Array], own: Callable[[Array], Array]) -> Iterator[Array]:
+def exchange_each(comm: StreamComm, agree: Agree, arrays: Iterable[Array], own: Callable[[Array], Array]) -> Iterator[Array]:
     """Over messages, as Communicator.exchange_each."""
 
     def used(x: Array) -> Array:
         with comm.guard.of_program():
             return own(x)
 
-    came = pairwise.alltoall_each(_checked("alltoall", _made(comm, arrays), comm, agree), comm.transport)
-    yield from _inside(comm, "exchange_each", ring.allgather_each(map(used, came), comm.transport))
+    came = pairwise.alltoall_each(_checked("alltoall", _from_program(comm, arrays), comm, agree), comm.transport)
+    yield from _guarded(comm, "exchange_each", ring.allgather_each(map(used, came), comm.transport))
 
 
-def allgathered(comm: Collectives, arrays: Iterable[Array]) -> Iterator[Array]:
+def allgather_in_turn(comm: Collectives, arrays: Iterable[Array]) -> Iterator[Array]:
     """One `allgather` after the other, each yielded after the next array was taken, as over messages."""
     before = None
     for x in arrays:
@@ -57,13 +57,13 @@ def allgathered(comm: Collectives, arrays: Iterable[Array]) -> Iterator[Array]:
         yield before
 
 
-def exchanged(comm: Collectives, arrays: Iterable[Array], own: Callable[[Array], Array]) -> Iterator[Array]:
+def exchange_in_turn(comm: Collectives, arrays: Iterable[Array], own: Callable[[Array], Array]) -> Iterator[Array]:
     """One `alltoall` and `allgather` after the other."""
     for x in arrays:
         yield comm.allgather(own(comm.alltoall(x)))
 
 
-def _inside(comm: Caller, what: str, running: Iterator[Array]) -> Iterator[Array]:
+def _guarded(comm: StreamComm, what: str, running: Iterator[Array]) -> Iterator[Array]:
     comm.guard.enter(what)
     try:
         yield from running
@@ -76,12 +76,12 @@ def _inside(comm: Caller, what: str, running: Iterator[Array]) -> Iterator[Array
         comm.guard.leave()
 
 
-def _made(comm: Caller, arrays: Iterable[Array]) -> Iterator[Array]:
+def _from_program(comm: StreamComm, arrays: Iterable[Array]) -> Iterator[Array]:
     with comm.guard.of_program():
         yield from arrays
 
 
-def _checked(kind: str, arrays: Iterable[Array], comm: Caller, agree: Agree) -> Iterator[Array]:
+def _checked(kind: str, arrays: Iterable[Array], comm: StreamComm, agree: Agree) -> Iterator[Array]:
     for i, x in enumerate(arrays):
         problem = checks.array_problem(kind, x, "") or checks.rows_problem(kind, x, comm.size)
         if i == 0:
@@ -95,7 +95,7 @@ def _checked(kind: str, arrays: Iterable[Array], comm: Caller, agree: Agree) -> 
 # Messages of device arrays, and collectives of several in turn, by copies in the host's memory.
 
 
-def each(
+def through_host(
     arrays: Iterable[Array], run: Callable[..., Iterator[Array]], own: Callable[[Array], Array] | None = None
 ) -> Iterator[Array]:
     """Call `run`, a collective of several arrays in turn, with copies of device arrays, and copy its results back into them.
@@ -116,10 +116,10 @@ def each(
         return to_host(own(to_library(came, sent.popleft())))
 
     for there in run(on_host()) if own is None else run(on_host(), owned):
-        yield back(taken.popleft(), there)
+        yield _copy_back(taken.popleft(), there)
 
 
-def back(x: Array, there: Array) -> Array:
+def _copy_back(x: Array, there: Array) -> Array:
     """Return `x` with the values that came; the array that came, if there was no need to copy."""
     if namespace(x) is np:
         return there
@@ -127,7 +127,7 @@ def back(x: Array, there: Array) -> Array:
     return x
 
 
-class Leaving:
+class StagedSend:
     """A message under way from a copy, which is kept until it has left."""
 
     def __init__(self, send: Callable[[Array], Pending], x: Array):
@@ -143,7 +143,7 @@ class Leaving:
         return self._going.done()
 
 
-class Landing:
+class StagedReceive:
     """A message that comes into the host's memory; `wait` copies it to the device."""
 
     def __init__(self, receive: Callable[[Array], Any], x: Array):

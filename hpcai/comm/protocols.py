@@ -54,7 +54,7 @@ class Arrival(NamedTuple):
         return self.target if self.rounded is None else self.rounded
 
 
-class Neighbours(Protocol):
+class RingConnections(Protocol):
     """Connections to the neighbours on a ring, beside messages (see transport/tcp_ring.py)."""
 
     def carry(self, first: Array | None, arrivals: Sequence[Arrival], lane: int = 0) -> Iterator[Pending]:
@@ -93,7 +93,7 @@ class Transport(Protocol):
     def progress(self) -> None:
         """Move the messages that are under way, while this rank waits elsewhere."""
 
-    def connected(self, pay: Callable[[Neighbours], bool]) -> Neighbours | None:
+    def connected(self, pay: Callable[[RingConnections], bool]) -> RingConnections | None:
         """Connections along the ring, made at the first call and kept if they `pay`; None on all ranks without. Collective."""
 
     def agree(self, key: Sequence[int]) -> bool:
@@ -183,7 +183,7 @@ class Collectives(Protocol):
         """As Communicator.exchange_each."""
 
 
-class Group(Collectives, Protocol):
+class SplittableComm(Collectives, Protocol):
     """Ranks that can be split into smaller groups, on a transport: what an algorithm of several levels needs."""
 
     transport: Transport
@@ -194,8 +194,8 @@ class Group(Collectives, Protocol):
     def allgather_object(self, value: Any) -> list[Any]:
         """As Communicator.allgather_object."""
 
-    def split(self, color: int | None) -> Group | None:
+    def split(self, color: int | None) -> SplittableComm | None:
         """As Communicator.split."""
 
-    def split_by_node(self) -> Group:
+    def split_by_node(self) -> SplittableComm:
         """As Communicator.split_by_node."""

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.transport.threads import Group, ThreadTransport, World
+from hpcai.comm.transport.threads import ThreadGroup, ThreadTransport, World
 from hpcai.errors import RankFailed
 
 T = TypeVar("T")
@@ -25,7 +25,7 @@ def run(size: int, program: Callable[..., T], *args: Any) -> list[T]:
     [[0, 1, 4], [0, 1, 4], [0, 1, 4]]
     """
     world = World()
-    group = Group(size, world)
+    group = ThreadGroup(size, world)
     results: list[Any] = [None] * size
     errors: list[BaseException | None] = [None] * size
 
@@ -53,4 +53,4 @@ def alone() -> Communicator:
     >>> alone().allgather_object("only")
     ['only']
     """
-    return Communicator(ThreadTransport(0, Group(1, World())))
+    return Communicator(ThreadTransport(0, ThreadGroup(1, World())))

@@ -98,7 +98,11 @@ def findings(comm: Communicator) -> Iterator[tuple[str, str, bool]]:
     per_node = f"{shape.per_node} on each" if shape.per_node else "of different sizes"
     yield "nodes", f"{shape.nodes}, {per_node}", True
     crowded = comm.split_by_node().size > host.node_cores()
-    yield "cores", f"{host.core_share()} of {os.cpu_count()} for this rank{'; more ranks than cores' if crowded else ''}", True
+    yield (
+        "cores",
+        f"{host.cores_per_rank()} of {os.cpu_count()} for this rank{'; more ranks than cores' if crowded else ''}",
+        True,
+    )
     threads = all(comm.allgather_object(comm.transport.serves_threads()))
     yield "BLAS", *comm.on_root(blas_kernel)
     yield "threads", "a thread can reduce while another computes" if threads else "MPI serves the main thread only", threads

@@ -23,7 +23,7 @@ import numpy as np
 from hpcai.comm import job
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.gpu import mpi_aware
-from hpcai.comm.gpu.device import of
+from hpcai.comm.gpu.device import device_of
 from hpcai.core.text import counted, one_line
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.ops.gpu import device
@@ -167,7 +167,7 @@ def main(way: str) -> int:
         comm.allreduce(x)
         device.finish(x)
         seconds = time.perf_counter() - begin
-    ways = of(comm, xp)
+    ways = device_of(comm, xp)
     directly = ways.peers is not None if way == "node" else ways.mpi_takes_gpus
     found = {"directly": directly, "why": ways.why, "seconds": seconds}
     if comm.rank == 0:

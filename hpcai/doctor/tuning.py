@@ -11,7 +11,7 @@ import numpy as np
 
 from hpcai.comm import cost_model
 from hpcai.comm.algorithms import ring
-from hpcai.comm.algorithms.table import Shape
+from hpcai.comm.algorithms.table import WorldShape
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.transport.shared_memory import staging
 
@@ -49,7 +49,7 @@ def tune_node(comm: Communicator, largest: int) -> int:
     """Measure both ways of ordinary arrays on a node, show them, and keep the limits between them. Returns the failures."""
     sizes = [size for size in STAGED_SIZES if size <= max(largest, STAGED_SIZES[0])]
     times = {kind: [staging_times(comm, kind, nbytes) for nbytes in sizes] for kind in staging.Limits._fields}
-    found = staging.Limits(*[staging.best(sizes, *zip(*pairs, strict=True)) for pairs in times.values()])
+    found = staging.Limits(*[staging.best_limit(sizes, *zip(*pairs, strict=True)) for pairs in times.values()])
     if comm.rank == 0:
         print("\nmicroseconds through segments / by cross-memory attach\n")
         print(f"| bytes | {' | '.join(times)} |\n|{'---|' * (len(times) + 1)}")
@@ -140,7 +140,7 @@ def _seconds(comm: Communicator, call: Callable[[], object], count: int) -> floa
     return float(comm.allreduce(np.array([(perf_counter() - begin) / count]), "max")[0])
 
 
-def show(measured: list[tuple[str, int, float]], names: list[str], shape: Shape, constants: cost_model.Constants) -> None:
+def show(measured: list[tuple[str, int, float]], names: list[str], shape: WorldShape, constants: cost_model.Constants) -> None:
     """Print a table of the measured times, the fitted model's choice, and how much slower it is than the fastest algorithm."""
     times = {(name, nbytes): seconds for name, nbytes, seconds in measured}
     print(f"\n| bytes | {' | '.join(f'{name}, us' for name in names)} | choice | slower than the best by |")

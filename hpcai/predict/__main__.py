@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from time import perf_counter
 
-from hpcai.comm.command import command
+from hpcai.comm.command import run_main
 from hpcai.comm.communicator import Communicator
 from hpcai.core.arguments import Parser, local_path, require_file, whole_number
 from hpcai.data.table.apply import said_of
@@ -29,7 +29,7 @@ PROGRAM = "hpcai.predict"
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command with these arguments (default: those of the command line); return the exit code."""
-    return command(PROGRAM, arguments, _run, lambda given: _parser().print_help())
+    return run_main(PROGRAM, arguments, _run, lambda given: _parser().print_help())
 
 
 def _run(comm: Communicator, given: Sequence[str]) -> None:

@@ -166,11 +166,11 @@ class SilentRank:
 
     def allgather_each(self, arrays: Iterable[Array]) -> Iterator[Array]:
         """Copy this rank's row of each array into all rows."""
-        yield from pipelined.allgathered(self, arrays)
+        yield from pipelined.allgather_in_turn(self, arrays)
 
     def exchange_each(self, arrays: Iterable[Array], own: Callable[[Array], Array]) -> Iterator[Array]:
         """Copy this rank's row of each array, and of what `own` makes of it, into all rows."""
-        yield from pipelined.exchanged(self, arrays, own)
+        yield from pipelined.exchange_in_turn(self, arrays, own)
 
     def alltoall(self, x: Array) -> Array:
         """Copy this rank's row of x, (P, k), into all rows."""

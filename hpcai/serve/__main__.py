@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from functools import partial
 from importlib.util import find_spec
 
-from hpcai.comm.command import command
+from hpcai.comm.command import run_main
 from hpcai.comm.communicator import Communicator
 from hpcai.errors import UsageError
 from hpcai.serve import settings
@@ -19,7 +19,7 @@ from hpcai.serve import settings
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command with these arguments (default: those of the command line); return the exit code."""
-    return command("hpcai.serve", arguments, _serve, lambda given: settings.parser().print_help())
+    return run_main("hpcai.serve", arguments, _serve, lambda given: settings.parser().print_help())
 
 
 def _serve(comm: Communicator, given: Sequence[str]) -> None:

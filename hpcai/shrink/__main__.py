@@ -13,7 +13,7 @@ import sys
 from collections.abc import Sequence
 from typing import Any
 
-from hpcai.comm.command import command
+from hpcai.comm.command import run_main
 from hpcai.comm.communicator import Communicator
 from hpcai.core.arguments import Parser, local_path
 from hpcai.inference.metrics import words
@@ -29,7 +29,7 @@ WIDTH = 15
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command with these arguments (default: those of the command line); return the exit code."""
-    return command(PROGRAM, arguments, _run, lambda given: _parser().print_help())
+    return run_main(PROGRAM, arguments, _run, lambda given: _parser().print_help())
 
 
 def _run(comm: Communicator, given: Sequence[str]) -> None:

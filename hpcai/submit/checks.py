@@ -10,7 +10,7 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from hpcai.comm import membership
+from hpcai.comm import rank_failure
 from hpcai.data import sharding, sources
 from hpcai.data.dataset import Dataset
 from hpcai.errors import HpcaiError, UsageError
@@ -80,7 +80,7 @@ def check(options: Options, ranks: int, time: str, lead_s: int) -> str:
     """Check that a run could train; returns its expected duration in words. Raises: UsageError, one line, if it could not."""
     if options.resume not in ("never", "auto"):  # from a file of options; never is also the default
         raise UsageError(NO_RESUME)
-    ranks = membership.training_ranks(ranks, options.spare_ranks)
+    ranks = rank_failure.training_ranks(ranks, options.spare_ranks)
     parts.check(options, ranks)
     if "USR1" not in options.signals:
         raise UsageError(f"the batch script asks training to leave by USR1; add it to --signals {','.join(options.signals)}")

@@ -20,7 +20,7 @@ from hpcai.comm import job
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch import host
 from hpcai.comm.launch.launcher import launch
-from hpcai.comm.watchdog import stall
+from hpcai.comm.watchdog import timeouts
 from hpcai.errors import LaunchError
 from hpcai.torch import background
 from hpcai.torch.group import Group
@@ -64,7 +64,7 @@ def _create(options: Any, _: Any) -> Group:
         _compare(options.group_rank, options.group_size, world)
     comm = world.group(members, zlib.crc32(options.group_id.encode()) % TAGS) if members else world
     given = options.timeout != dist.default_pg_timeout
-    comm.limit_waits(options.timeout.total_seconds() if given else stall.timeout_s())
+    comm.limit_waits(options.timeout.total_seconds() if given else timeouts.timeout_s())
     if not members:
         atexit.register(background.settle)  # runs before hpcai tells the others that this rank has ended
     return Group(comm, options.store, owns=bool(members))

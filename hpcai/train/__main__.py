@@ -5,14 +5,14 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 
-from hpcai.comm.command import command
+from hpcai.comm.command import run_main
 from hpcai.comm.communicator import Communicator
 from hpcai.train.options import parser
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command with these arguments (default: those of the command line); return the exit code."""
-    return command("hpcai.train", arguments, _train, parser.parse, parser.asks_only)
+    return run_main("hpcai.train", arguments, _train, parser.parse, parser.asks_only)
 
 
 def _train(comm: Communicator, arguments: Sequence[str]) -> None:

@@ -10,8 +10,8 @@ from typing import Any
 
 from hpcai.comm import job
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.membership import Membership, training_ranks
-from hpcai.comm.watchdog import stall
+from hpcai.comm.rank_failure import Membership, training_ranks
+from hpcai.comm.watchdog import timeouts
 from hpcai.core.output import unfailing
 from hpcai.data import sharding
 from hpcai.data.dataset import Dataset
@@ -57,18 +57,18 @@ def _started(options: Options, comm: Communicator, sinks: Sequence[Sink], in_scr
     if options.stall_timeout is not None:
         comm.set_timeout(options.stall_timeout)
     recover.check(options, comm)
-    stall.outlive(False)  # undo the setting of an earlier run in this process
+    timeouts.survive_timeouts(False)  # undo the setting of an earlier run in this process
     reserve = Membership(comm.transport, training_ranks(comm.size, options.spare_ranks), options.spare_ranks, options.spare_ranks)
     if options.elastic == "shrink":
         reserve.prepare()
     device.library(options, comm)  # raises, before any file is written
-    dataset = data.share(comm, lambda: data.prepare(options, reserve.wanted), lambda: data.load_alone(options))
+    dataset = data.share(comm, lambda: data.prepare(options, reserve.target_size), lambda: data.load_alone(options))
     dataset = class_weights.decided(options, dataset, comm)
     if options.elastic == "grow" and dataset.samples is not None:
         own_name.require_names({"--data": options.data})
     if options.spare_ranks:
         spares.rehearse(options, dataset)
-    training = comm.split(0 if comm.rank < reserve.wanted else None) if options.spare_ranks else comm
+    training = comm.split(0 if comm.rank < reserve.target_size else None) if options.spare_ranks else comm
     if training is None:
         return continue_run(*spares.stand_by(options, dataset, reserve), sinks)
     if options.spare_ranks:
@@ -147,7 +147,7 @@ def continue_run(
     run.in_script = told.in_script
     run.reporter.recoveries += told.recoveries
     recover.finish_recovery(run, [])
-    run.reporter.note_recovery(run.lost, reserve.wanted, time() - run.failed)
+    run.reporter.note_recovery(run.lost, reserve.target_size, time() - run.failed)
     with contextlib.closing(reserve), contextlib.closing(locks):
         return _run_with_recovery(run)
 
@@ -183,7 +183,7 @@ def _run(
 def _run_with_recovery(run: TrainingRun) -> Ended:
     """Continue the run to its end. With --elastic it continues after ranks fail, if it can."""
     if run.options.elastic != "never":
-        stall.outlive()
+        timeouts.survive_timeouts()
     watched = signals.cast_into(run.replica.votes, run.options.signals, run.comm.rank == 0)
     with run.reporter.ending(), _naming_last_checkpoint(run), watched:
         while True:
@@ -232,7 +232,7 @@ def _train_and_finish(run: TrainingRun) -> Ended:
 
 def _part(run: TrainingRun, comm: Communicator) -> Communicator | None:
     """Return a communicator of the ranks that continue with their program; None on a rank that does not."""
-    return comm if run.options.elastic != "grow" else job.part(comm, run.came_later)
+    return comm if run.options.elastic != "grow" else job.release_newcomers(comm, run.came_later)
 
 
 def _train(run: TrainingRun) -> None:

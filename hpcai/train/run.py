@@ -10,7 +10,7 @@ from typing import NamedTuple
 import numpy as np
 
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.membership import Membership
+from hpcai.comm.rank_failure import Membership
 from hpcai.core.xp import Array, namespace, to_library
 from hpcai.data import sharding
 from hpcai.data.dataset import Dataset, take

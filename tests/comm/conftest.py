@@ -17,7 +17,7 @@ def ends(monkeypatch):
         raise Ended(code)
 
     monkeypatch.setattr(deadlines.os, "_exit", leave)
-    monkeypatch.setattr(deadlines, "last_resort", lambda: done.append("last resort"))
+    monkeypatch.setattr(deadlines, "kill_launcher_later", lambda: done.append("last resort"))
     monkeypatch.setattr(deadlines.watch, "end_frozen", lambda what: done.append(("end frozen", what)))
     monkeypatch.setenv(ulfm.ENABLED, "0")
     return done

@@ -98,7 +98,7 @@ def share_memory_for(way):
 
 def gone_on(comm):
     """The communicator of those that live."""
-    with deadlines.limited("the recovery from a failure", RanksLost.exit_code):
+    with deadlines.collective_deadline("the recovery from a failure", RanksLost.exit_code):
         comm.transport.revoke()
         made = Communicator(comm.transport.shrink())
     job.adopt(made)

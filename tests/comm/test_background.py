@@ -78,7 +78,7 @@ def test_after_an_error_that_all_ranks_have_the_calls_they_gave_are_made():
 
 @pytest.mark.parametrize("within_wait", [False, True])
 def test_after_an_error_of_one_rank_nothing_hangs_and_calls_are_refused_with_that_error(monkeypatch, within_wait):
-    monkeypatch.setattr(background, "PATIENCE_S", 0.05)
+    monkeypatch.setattr(background, "ABANDON_TIMEOUT_S", 0.05)
     gates, made = [threading.Event(), threading.Event()], []
 
     def interrupted(carrier):

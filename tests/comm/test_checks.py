@@ -79,7 +79,7 @@ def test_a_peer_is_the_number_of_another_rank(peer):
     assert "of rank" not in problem
     assert repr(peer) in problem
     assert "the others are 0 to 3" in problem
-    assert (checks.peer_problem("send", peer, 0, 2, 4) is None) == (peer == 2 and checks.whole(peer))  # which does not wait
+    assert (checks.peer_problem("send", peer, 0, 2, 4) is None) == (peer == 2 and checks.is_integer(peer))  # which does not wait
 
 
 def test_peers_and_lanes_that_are_right():
@@ -169,20 +169,20 @@ def test_a_call_in_words():
     assert checks.describe("broadcast", x, "", 2, 1) == "broadcast of float32[2, 3] choice 2 (call 1)"
     assert checks.describe("barrier", None, "", 0, 3) == "barrier (call 3)"
     assert checks.describe("leave", None, "", 0, 3) == "left (its program ended)"
-    assert checks.some([4]) == "rank 4"
-    assert checks.some([4, 5]) == "ranks 4, 5"
-    assert checks.some(list(range(8))) == "ranks 0, 1, 2, 3, 4, 5, 6, 7"
-    assert checks.some(list(range(10))) == "ranks 0, 1, 2, 3, 4, 5, 6, 7 and 2 more"
+    assert checks.name_ranks([4]) == "rank 4"
+    assert checks.name_ranks([4, 5]) == "ranks 4, 5"
+    assert checks.name_ranks(list(range(8))) == "ranks 0, 1, 2, 3, 4, 5, 6, 7"
+    assert checks.name_ranks(list(range(10))) == "ranks 0, 1, 2, 3, 4, 5, 6, 7 and 2 more"
 
 
 def test_truths_and_what_is_not_aligned_are_moved_as_copies():
     x, raw = np.zeros(3, np.float32), np.zeros(13, np.uint8)
     askew = raw[1:].view(np.float32)
-    assert checks.moved(x, "sum") is x
-    assert checks.moved(askew, "") is askew
-    assert checks.moved(askew, "sum").flags.aligned
-    assert checks.moved(np.ones(3, bool), "max").dtype == np.int32
-    assert checks.moved(np.ones(3, bool), "").dtype == bool
+    assert checks.reducible_copy(x, "sum") is x
+    assert checks.reducible_copy(askew, "") is askew
+    assert checks.reducible_copy(askew, "sum").flags.aligned
+    assert checks.reducible_copy(np.ones(3, bool), "max").dtype == np.int32
+    assert checks.reducible_copy(np.ones(3, bool), "").dtype == bool
 
 
 def test_values_that_pickle_cannot_carry_or_that_are_too_many():

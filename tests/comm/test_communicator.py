@@ -220,8 +220,8 @@ def test_nodes_and_rails_are_found_once(monkeypatch):
     monkeypatch.setenv("HPCAI_NODE", "0")
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "2")
     made, taken, inner = [], [], hierarchical.allreduce
-    levels = hierarchical.levels
-    monkeypatch.setattr(hierarchical, "levels", lambda comm: made.append(1) or levels(comm))
+    levels = hierarchical.split_levels
+    monkeypatch.setattr(hierarchical, "split_levels", lambda comm: made.append(1) or levels(comm))
     monkeypatch.setattr(
         hierarchical, "allreduce", lambda x, two, op: taken.append((two.node.size, two.rail.size)) or inner(x, two, op)
     )

@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 
 from hpcai.comm import cost_model, threads, tuning_cache
-from hpcai.comm.algorithms.table import Shape
+from hpcai.comm.algorithms.table import WorldShape
 from hpcai.comm.cost_model import Constants
 
-SHAPE = Shape(nodes=4, per_node=4, ranks=16)
+SHAPE = WorldShape(nodes=4, per_node=4, ranks=16)
 TRUE = Constants(2e-5, 8e-9, 3e-10, 1e-5, 4e-10, 9e-5, 9e-9)
 
 
@@ -40,12 +40,12 @@ TERMS = [
     ("halving_doubling", SHAPE, [8, 2400, 1500, 0, 2400, 0, 0]),
     ("hierarchical", SHAPE, [6, 2400, 0, 2, 1600, 0, 0]),
     ("mpi", SHAPE, [0, 0, 0, 0, 0, 1, 1600]),
-    ("ring", Shape(5, 1, 5), [8, 2560, 0, 0, 0, 0, 0]),
-    ("halving_doubling", Shape(5, 1, 5), [6, 5600, 2800, 0, 0, 0, 0]),
-    ("ring", Shape(2, 6, 12), [22, 1600 * 11 / 6, 0, 0, 0, 0, 0]),
-    ("halving_doubling", Shape(2, 6, 12), [8, 5600, 3000, 0, 1600, 0, 0]),
-    ("hierarchical", Shape(2, 6, 12), [2, 1600, 0, 2, 1600, 0, 0]),
-    ("halving_doubling", Shape(2, 0, 3), [4, 4800, 2400, 0, 0, 0, 0]),
+    ("ring", WorldShape(5, 1, 5), [8, 2560, 0, 0, 0, 0, 0]),
+    ("halving_doubling", WorldShape(5, 1, 5), [6, 5600, 2800, 0, 0, 0, 0]),
+    ("ring", WorldShape(2, 6, 12), [22, 1600 * 11 / 6, 0, 0, 0, 0, 0]),
+    ("halving_doubling", WorldShape(2, 6, 12), [8, 5600, 3000, 0, 1600, 0, 0]),
+    ("hierarchical", WorldShape(2, 6, 12), [2, 1600, 0, 2, 1600, 0, 0]),
+    ("halving_doubling", WorldShape(2, 0, 3), [4, 4800, 2400, 0, 0, 0, 0]),
 ]
 
 
@@ -105,14 +105,14 @@ def test_no_constant_is_negative_even_if_times_make_no_sense():
 
 def test_short_arrays_take_few_messages_and_long_ones_few_bytes():
     untuned = Constants()
-    assert cost_model.choose(8, Shape(64, 1, 64), untuned) == "halving_doubling"
-    assert cost_model.choose(1 << 28, Shape(64, 1, 64), untuned) == "ring"
-    assert cost_model.choose(1 << 24, Shape(8, 8, 64), untuned) == "hierarchical"
-    assert cost_model.choose(1 << 28, Shape(5, 1, 5), untuned) == "ring"  # 5 is no power of two
+    assert cost_model.choose(8, WorldShape(64, 1, 64), untuned) == "halving_doubling"
+    assert cost_model.choose(1 << 28, WorldShape(64, 1, 64), untuned) == "ring"
+    assert cost_model.choose(1 << 24, WorldShape(8, 8, 64), untuned) == "hierarchical"
+    assert cost_model.choose(1 << 28, WorldShape(5, 1, 5), untuned) == "ring"  # 5 is no power of two
 
 
 def test_the_library_is_chosen_only_where_it_was_measured_and_is_faster():
-    shape = Shape(4, 1, 4)
+    shape = WorldShape(4, 1, 4)
     assert "mpi" not in cost_model.candidates(shape, Constants())
     measured = Constants()._replace(library_call_s=1e-6, library_byte_s=1e-7)
     assert cost_model.choose(8, shape, measured) == "mpi"
@@ -123,7 +123,7 @@ def test_constants_are_kept_for_a_shape_and_lent_to_others_without_the_librarys(
     assert cost_model.load("some MPI", SHAPE) == (Constants(), "untuned")
     cost_model.save(TRUE, "some MPI", SHAPE)
     assert cost_model.load("some MPI", SHAPE) == (TRUE, "tuned")
-    lent, source = cost_model.load("some MPI", Shape(2, 1, 2))
+    lent, source = cost_model.load("some MPI", WorldShape(2, 1, 2))
     assert source == "tuned for another shape"
     assert lent == TRUE._replace(library_call_s=0.0, library_byte_s=0.0)
     assert cost_model.load("another MPI", SHAPE) == (Constants(), "untuned")
@@ -156,8 +156,8 @@ def test_all_ranks_choose_alike_and_a_variable_overrides(monkeypatch):
         x = comm.allreduce(np.full(100, comm.rank + 1.0))
         return comm.selection().shape, x.tolist() == [10.0] * 100
 
-    assert threads.run(4, program) == [(Shape(2, 2, 4), True)] * 4
-    assert threads.run(3, lambda comm: comm.selection().shape) == [Shape(2, 0, 3)] * 3
+    assert threads.run(4, program) == [(WorldShape(2, 2, 4), True)] * 4
+    assert threads.run(3, lambda comm: comm.selection().shape) == [WorldShape(2, 0, 3)] * 3
     monkeypatch.setenv("HPCAI_ALGORITHM", "fast")
     with pytest.raises(ValueError, match="unknown algorithm 'fast'"):
         threads.run(2, program)

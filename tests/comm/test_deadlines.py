@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from hpcai.comm import deadlines
-from hpcai.comm.watchdog import stall
+from hpcai.comm.watchdog import timeouts
 from hpcai.errors import RanksLost
 from tests.comm.ending import Ended
 
@@ -14,9 +14,9 @@ from tests.comm.ending import Ended
 def running_out(ends, limit_s, code, monkeypatch, what="the vote to end", start_s=0.4):
     """Stay within `limited` until it has ended the process."""
     over = threading.Event()
-    monkeypatch.setattr(deadlines, "START_S", start_s)
+    monkeypatch.setattr(deadlines, "MIN_START_TIMEOUT_S", start_s)
     monkeypatch.setattr(deadlines.os, "_exit", lambda code: (ends.append(("exit", code)), over.set()))
-    with deadlines.limited(what, code, limit_s):
+    with deadlines.collective_deadline(what, code, limit_s):
         assert over.wait(20)
 
 
@@ -56,12 +56,12 @@ def test_the_limit_is_that_of_waits_unless_one_is_given_and_the_whole_as_long_ag
             self.start = target
 
     event = Event()
-    monkeypatch.setattr(stall, "timeout_s", lambda: 3.0)
-    monkeypatch.setattr(deadlines, "START_S", 2.0)
+    monkeypatch.setattr(timeouts, "timeout_s", lambda: 3.0)
+    monkeypatch.setattr(deadlines, "MIN_START_TIMEOUT_S", 2.0)
     monkeypatch.setattr(
         deadlines, "threading", SimpleNamespace(Event=lambda: event, Thread=Thread, get_ident=threading.get_ident)
     )
-    with pytest.raises(Ended), deadlines.limited("all", 5, given):
+    with pytest.raises(Ended), deadlines.collective_deadline("all", 5, given):
         pass
     assert event.seconds == [seconds, max(seconds, 2.0)]
     assert ends[-1] == ("exit", 5)
@@ -69,10 +69,10 @@ def test_the_limit_is_that_of_waits_unless_one_is_given_and_the_whole_as_long_ag
 
 @pytest.mark.parametrize("in_time", ["before the limit", "before the whole"])
 def test_what_ends_in_time_goes_on(ends, monkeypatch, in_time):
-    monkeypatch.setattr(deadlines, "START_S", 20.0)
+    monkeypatch.setattr(deadlines, "MIN_START_TIMEOUT_S", 20.0)
     looked = threading.Event()
     monkeypatch.setattr(deadlines.watch, "end_frozen", lambda what: looked.set())
-    with deadlines.limited("all", 5, 20.0 if in_time == "before the limit" else 0.01):
+    with deadlines.collective_deadline("all", 5, 20.0 if in_time == "before the limit" else 0.01):
         if in_time == "before the whole":
             assert looked.wait(20)
     for thread in threading.enumerate():
@@ -102,13 +102,13 @@ def test_only_open_mpis_launcher_is_ended_where_it_does_not_end_the_job(monkeypa
     monkeypatch.setattr(deadlines.library, "name", lambda: library)
     monkeypatch.setenv("PMIX_SERVER_TMPDIR", "folder of the job")
     monkeypatch.setattr(deadlines.subprocess, "Popen", lambda command, **more: started.append((command, more)))
-    deadlines.last_resort()
+    deadlines.kill_launcher_later()
     assert len(started) == starts
     for command, more in started:
         assert command[:2] == ["sh", "-c"]
-        assert command[3:] == ["sh", "4711", "99", str(5 * deadlines.LAST_RESORT_S), "folder of the job"]
+        assert command[3:] == ["sh", "4711", "99", str(5 * deadlines.LAUNCHER_GRACE_S), "folder of the job"]
         assert more["start_new_session"] is True
-    assert deadlines.LAST_RESORT_S == 10
+    assert deadlines.LAUNCHER_GRACE_S == 10
 
 
 def test_a_last_resort_that_cannot_be_had_is_none(monkeypatch):
@@ -119,7 +119,7 @@ def test_a_last_resort_that_cannot_be_had_is_none(monkeypatch):
     monkeypatch.setattr(deadlines.host, "started", lambda pid: "99")
     monkeypatch.setattr(deadlines.library, "name", lambda: "Open MPI v5")
     monkeypatch.setattr(deadlines.subprocess, "Popen", refuse)
-    deadlines.last_resort()
+    deadlines.kill_launcher_later()
 
 
 @pytest.mark.parametrize("built", [True, False])

@@ -41,7 +41,7 @@ def test_queries_tell_pending_finished_and_failed_work_apart(xp, kind):
     xp.cuda.machine.errors.append(xp.cuda.runtime.CUDARuntimeError(700))
     assert (event.done, stream.done) == (False, False)  # as in cupy
     with pytest.raises(xp.cuda.runtime.CUDARuntimeError, match="cudaErrorIllegalAddress"):
-        threads.run(1, lambda comm: streams.settle(work, comm.transport, "allreduce", 1.0))
+        threads.run(1, lambda comm: streams.synchronize(work, comm.transport, "allreduce", 1.0))
 
 
 def test_an_event_that_does_not_exist_is_an_error(xp):
@@ -52,7 +52,7 @@ def test_an_event_that_does_not_exist_is_an_error(xp):
 
 def test_the_watchdog_raises_an_error_before_the_limit_and_polls_only_pending_work_on_its_gpu(xp):
     with xp.cuda.Device(2):
-        finished, failing = (streams.Watched(SimpleNamespace(timeout_s=1e9), xp.cuda.Event()) for _ in range(2))
+        finished, failing = (streams.WatchedWork(SimpleNamespace(timeout_s=1e9), xp.cuda.Event()) for _ in range(2))
         with finished.giving("allreduce"), failing.giving("allreduce"):
             pass
         finished.event.synchronize()

@@ -172,6 +172,6 @@ def test_a_gpu_that_does_not_end_is_an_error_after_the_limit(monkeypatch):
         event = xp.cuda.Event(disable_timing=True, interprocess=True)
         event.record()
         with pytest.raises(StallError, match="the GPU of rank 0 did not end a proof within 0.05 s"):
-            streams.settle(event, comm.transport, "a proof")
+            streams.synchronize(event, comm.transport, "a proof")
 
     threads.run(1, program)

@@ -10,7 +10,7 @@ import pytest
 from hpcai.comm import deadlines, job
 from hpcai.comm.launch.launcher import Launch
 from hpcai.comm.transport.mpi import ulfm
-from hpcai.comm.watchdog import stall
+from hpcai.comm.watchdog import timeouts
 from hpcai.errors import CheckpointError, LaunchError, RankFailed, RankMismatch, RanksLost, StallError, UsageError
 from tests.comm.ending import Ended
 
@@ -142,7 +142,7 @@ def test_mpich_without_pmix_is_refused_before_it_aborts(monkeypatch, tmp_path):
 def test_the_start_is_limited_as_waits_are_but_not_below_15_s(monkeypatch, rank, size, timeout_s, enabled, limit_s, code):
     made = []
     monkeypatch.setattr(job, "launch", lambda: Launch("srun", rank, size, size))
-    monkeypatch.setattr(stall, "timeout_s", lambda: timeout_s)
+    monkeypatch.setattr(timeouts, "timeout_s", lambda: timeout_s)
     monkeypatch.setattr(deadlines, "deadline", lambda *arguments: made.append(arguments))
     monkeypatch.setenv(ulfm.ENABLED, enabled)
     job._deadline_of_start()
@@ -190,7 +190,7 @@ def hooks(monkeypatch):
     monkeypatch.setattr(job, "init", lambda: done.world)
     monkeypatch.setattr(job.library, "load", lambda: SimpleNamespace(COMM_WORLD=comm, Is_finalized=lambda: done.finalized))
     monkeypatch.setattr(job.guard, "shut_all", done.closed.append)
-    monkeypatch.setattr(deadlines, "last_resort", lambda: done.order.append("last resort"))
+    monkeypatch.setattr(deadlines, "kill_launcher_later", lambda: done.order.append("last resort"))
     monkeypatch.setattr(job, "time", SimpleNamespace(sleep=done.naps.append))
     monkeypatch.setattr(job.sys, "excepthook", sys.excepthook)
     monkeypatch.setattr(job.threading, "excepthook", threading.excepthook)
@@ -265,7 +265,7 @@ def test_a_rank_that_ends_while_others_wait_ends_the_job(hooks, capsys):
     hooks.left[0]()
     assert hooks.aborted == [UsageError("").exit_code]
     hooks.left[0]()  # which MPI_Abort may come to
-    assert hooks.naps[-1] == deadlines.LAST_RESORT_S
+    assert hooks.naps[-1] == deadlines.LAUNCHER_GRACE_S
     assert hooks.aborted == [UsageError("").exit_code]
     assert capsys.readouterr().err == "[rank 2] UsageError: others wait\n"
 
@@ -308,10 +308,10 @@ def test_a_new_rank_takes_the_transport_of_all(monkeypatch):
     parent = SimpleNamespace(Merge=lambda high: merged.append(high) or "merged")
     MPI = SimpleNamespace(Comm=SimpleNamespace(Get_parent=lambda: parent))
     monkeypatch.setattr(deadlines, "deadline", limit)
-    monkeypatch.setattr(deadlines, "limited", limit)
+    monkeypatch.setattr(deadlines, "collective_deadline", limit)
     monkeypatch.setattr(job.library, "load", lambda: MPI)
     monkeypatch.setattr(job, "MpiTransport", lambda comm: ("transport", comm))
-    assert job.merged() == ("transport", "merged")
+    assert job.merge_with_parents() == ("transport", "merged")
     assert merged == [True]
     assert limited == [((60.0,), {"code": 0}), (("joining the others", RanksLost.exit_code, 30.0), {})]
 
@@ -322,7 +322,7 @@ def test_a_new_rank_whose_others_failed_meanwhile_is_no_failure(ends, monkeypatc
 
     monkeypatch.setattr(job.library, "load", load)
     with pytest.raises(Ended):
-        job.merged()
+        job.merge_with_parents()
     assert ends == [("exit", 0)]
 
 
@@ -336,7 +336,7 @@ def test_a_start_gives_the_world_and_rank_0_says_what_is_slow(monkeypatch, capsy
     monkeypatch.setattr(job, "_refuse_singletons", lambda MPI: did.append("singletons"))
     monkeypatch.setattr(job, "MpiTransport", lambda comm: {"dup": transport}[comm])
     monkeypatch.setattr(job, "Communicator", lambda transport: transport)
-    monkeypatch.setattr(stall, "watch_over", lambda world: did.append("watch"))
+    monkeypatch.setattr(timeouts, "start_watchdog", lambda world: did.append("watch"))
     monkeypatch.setattr(job, "_install_hooks", lambda world: did.append("hooks"))
     monkeypatch.setattr(job.blas, "share_threads", lambda count: did.append("cores"))
     monkeypatch.setattr(job.ops, "is_native", lambda: native)

@@ -6,30 +6,30 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from hpcai.comm.watchdog import stacks, stall, watch
+from hpcai.comm.watchdog import stacks, timeouts, watch
 from hpcai.errors import RankFailed, StallError, UsageError
 
 
 @pytest.fixture(autouse=True)
 def quiet(monkeypatch):
     monkeypatch.delenv("HPCAI_TIMEOUT_S", raising=False)
-    monkeypatch.setattr(stall.waits, "limit_s", None)
-    monkeypatch.setattr(stall.waits, "fail", False)
+    monkeypatch.setattr(timeouts.policy, "limit_s", None)
+    monkeypatch.setattr(timeouts.policy, "fail", False)
     monkeypatch.setattr(watch, "watch", None)
-    monkeypatch.setattr(stacks, "gave_up", {})
+    monkeypatch.setattr(stacks, "timed_out", {})
 
 
 def test_the_limit_is_what_was_set_last_else_the_environments_else_five_minutes(monkeypatch):
-    assert stall.timeout_s() == 300
+    assert timeouts.timeout_s() == 300
     monkeypatch.setenv("HPCAI_TIMEOUT_S", "7")
-    assert stall.timeout_s() == 7
+    assert timeouts.timeout_s() == 7
     for seconds in (3, 0.5, np.float32(2), np.int8(9)):
-        assert stall.set_timeout(seconds) == stall.timeout_s() == seconds
-        assert type(stall.timeout_s()) is float
+        assert timeouts.set_timeout(seconds) == timeouts.timeout_s() == seconds
+        assert type(timeouts.timeout_s()) is float
     for wrong in (True, "3", None, 0, -1, float("nan"), float("inf"), 1e12):
         with pytest.raises(UsageError, match="set_timeout wants"):
-            stall.set_timeout(wrong)
-    assert stall.timeout_s() == 9
+            timeouts.set_timeout(wrong)
+    assert timeouts.timeout_s() == 9
 
 
 def member(rank, ranks=(0, 2, 4, 6), missing=None, waiting_since=0.0, calls=3, path=(1, 0)):
@@ -41,13 +41,13 @@ def member(rank, ranks=(0, 2, 4, 6), missing=None, waiting_since=0.0, calls=3, p
 def waits(comm):
     """The answer of a rank that waits in this communicator."""
     one = {"text": "barrier (call 1)", "place": "p.py:1 main", "path": list(comm.path), "ranks": [0, 2], "waited_s": 3.0}
-    return watch.Answer({"calls": [one], "stacks": [], "made": 1}, True, "", PLACE)
+    return watch.RankAnswer({"calls": [one], "stacks": [], "made": 1}, True, "", PLACE)
 
 
 PLACE = SimpleNamespace(host="node", pid=77, port=5000)
-WORKS = watch.Answer({"calls": [], "stacks": [["MainThread", ["p.py:9 busy"]]], "made": 1}, True, "", PLACE)
-DEAD = watch.Answer(None, False, "gone", PLACE)
-SILENT = watch.Answer(None, False, "S", SimpleNamespace(host="node", pid=77, port=0))
+WORKS = watch.RankAnswer({"calls": [], "stacks": [["MainThread", ["p.py:9 busy"]]], "made": 1}, True, "", PLACE)
+DEAD = watch.RankAnswer(None, False, "gone", PLACE)
+SILENT = watch.RankAnswer(None, False, "S", SimpleNamespace(host="node", pid=77, port=0))
 
 
 class Watched:
@@ -67,9 +67,9 @@ class Watched:
 
 
 def test_who_has_not_come_is_told_in_numbers_of_the_world():
-    assert stall._missing_in_memory(member(2, missing=[0, 3])) == [0, 6]
-    assert stall._missing_in_memory(member(2, missing=[])) == []
-    assert stall._missing_in_memory(member(2)) is None
+    assert timeouts._missing_in_memory(member(2, missing=[0, 3])) == [0, 6]
+    assert timeouts._missing_in_memory(member(2, missing=[])) == []
+    assert timeouts._missing_in_memory(member(2)) is None
 
 
 @pytest.mark.parametrize(
@@ -88,7 +88,7 @@ def test_who_has_not_come_is_told_in_numbers_of_the_world():
 def test_the_lowest_rank_that_waits_leads(rank, late, answers, leads, asked):
     comm = member(rank)
     watched = Watched(rank, comm, answers)
-    assert stall._leads(watched, comm, late) is leads
+    assert timeouts._leads(watched, comm, late) is leads
     assert watched.asked == asked
 
 
@@ -96,7 +96,7 @@ def test_of_many_lower_ranks_only_some_are_asked():
     comm = member(20, range(30))
     watched = Watched(20, comm, dict.fromkeys(range(8), WORKS))
     watched.rank = 20
-    assert stall._leads(watched, comm, None) is False
+    assert timeouts._leads(watched, comm, None) is False
     assert watched.asked == [list(range(8))]
 
 
@@ -104,19 +104,19 @@ def test_of_many_lower_ranks_only_some_are_asked():
     "timeout_s, limit_s, again_s", [(300.0, 30.0, 5.0), (3000.0, 30.0, 5.0), (100.0, 10.0, 2.5), (5.0, 1.0, 0.25)]
 )
 def test_a_person_is_warned_once_of_each_wait_after_a_tenth_of_the_limit(monkeypatch, timeout_s, limit_s, again_s):
-    stall.set_timeout(timeout_s)
+    timeouts.set_timeout(timeout_s)
     clock, warned = SimpleNamespace(s=1000.0), []
 
     class Thread:
         def __init__(self, target, args, daemon, name):
-            assert name.startswith(stacks.OWN)
+            assert name.startswith(stacks.WATCHDOG_THREADS)
             assert daemon
             self.start = lambda: warned.append(args[0])
 
-    monkeypatch.setattr(stall, "time", SimpleNamespace(monotonic=lambda: clock.s))
-    monkeypatch.setattr(stall, "threading", SimpleNamespace(Thread=Thread))
+    monkeypatch.setattr(timeouts, "time", SimpleNamespace(monotonic=lambda: clock.s))
+    monkeypatch.setattr(timeouts, "threading", SimpleNamespace(Thread=Thread))
     comm, idle = member(2, waiting_since=1000.0 - limit_s), member(2, path=())
-    warnings = stall._Warnings(SimpleNamespace(family=[idle, comm]))
+    warnings = timeouts._Warnings(SimpleNamespace(family=[idle, comm]))
     assert warnings.look() == again_s
     assert warned == []
     clock.s += 1
@@ -134,9 +134,9 @@ def test_a_person_is_warned_once_of_each_wait_after_a_tenth_of_the_limit(monkeyp
 
 def test_a_wait_counts_a_second_of_the_time_in_which_it_could_not_look(monkeypatch):
     clock, transport = SimpleNamespace(s=100.0), SimpleNamespace(waiting_since=0.0, waited_s=3.0)
-    monkeypatch.setattr(stall, "time", SimpleNamespace(monotonic=lambda: clock.s))
+    monkeypatch.setattr(timeouts, "time", SimpleNamespace(monotonic=lambda: clock.s))
     found = []
-    with stall.Wait(transport, for_late=True) as wait:
+    with timeouts.TimedWait(transport, for_late=True) as wait:
         for pause_s in (0.25, 1.0, 500.0, 0.5, 2.0):
             clock.s += pause_s
             found.append(wait.seconds())
@@ -152,10 +152,10 @@ def test_a_wait_counts_a_second_of_the_time_in_which_it_could_not_look(monkeypat
 def test_no_one_is_warned_of_a_wait_when_a_suspended_job_goes_on(monkeypatch):
     """Its wait, on another thread, may not have looked at the clock yet."""
     clock = SimpleNamespace(s=1000.0)
-    monkeypatch.setattr(stall, "time", SimpleNamespace(monotonic=lambda: clock.s))
-    monkeypatch.setattr(stall, "threading", SimpleNamespace(Thread=None))
+    monkeypatch.setattr(timeouts, "time", SimpleNamespace(monotonic=lambda: clock.s))
+    monkeypatch.setattr(timeouts, "threading", SimpleNamespace(Thread=None))
     comm = member(2, waiting_since=999.0)
-    warnings = stall._Warnings(SimpleNamespace(family=[comm]))
+    warnings = timeouts._Warnings(SimpleNamespace(family=[comm]))
     clock.s += 500
     pause_s = warnings.look()
     comm.waiting_since += 499
@@ -164,9 +164,9 @@ def test_no_one_is_warned_of_a_wait_when_a_suspended_job_goes_on(monkeypatch):
 
 
 def warn(monkeypatch, capsys, comm, watched, found=True):
-    call = stacks.Call("barrier (call 1)", "p.py:1 main", comm, comm.transport) if found else None
-    monkeypatch.setattr(stall, "time", SimpleNamespace(monotonic=lambda: 112.3))
-    warnings = stall._Warnings(watched)
+    call = stacks.ActiveCall("barrier (call 1)", "p.py:1 main", comm, comm.transport) if found else None
+    monkeypatch.setattr(timeouts, "time", SimpleNamespace(monotonic=lambda: 112.3))
+    warnings = timeouts._Warnings(watched)
     monkeypatch.setattr(warnings, "_call", lambda asked: {id(comm): call}[id(asked)])
     warnings._warn(comm)
     return capsys.readouterr().err
@@ -175,7 +175,7 @@ def warn(monkeypatch, capsys, comm, watched, found=True):
 @pytest.mark.parametrize("outlived, end", [(False, "The job ends"), (True, "It counts as failed")])
 @pytest.mark.parametrize("missing", [[2, 3], None])
 def test_the_warning_says_who_keeps_whom_waiting(monkeypatch, capsys, outlived, end, missing):
-    monkeypatch.setattr(stall.waits, "fail", outlived)
+    monkeypatch.setattr(timeouts.policy, "fail", outlived)
     comm = member(0, missing=missing, waiting_since=100.0)
     watched = Watched(0, comm, {4: WORKS, 6: DEAD})
     assert warn(monkeypatch, capsys, comm, watched) == (
@@ -196,11 +196,11 @@ def test_where_there_is_nothing_to_warn_of_nothing_is_said(monkeypatch, capsys, 
 
 def test_the_call_is_that_of_the_thread_that_waits_in_this_communicator(monkeypatch):
     comm, other = member(0), member(2)
-    calls = [None, stacks.Call("x", "", other, other.transport), stacks.Call("y", "", comm, comm.transport)]
-    monkeypatch.setattr(stall.sys, "_current_frames", lambda: dict(enumerate(range(3))))
-    monkeypatch.setattr(stall.stacks, "current", lambda frame, family: calls[frame])
-    assert stall._Warnings(None)._call(comm) is calls[2]
-    assert stall._Warnings(None)._call(member(4)) is None
+    calls = [None, stacks.ActiveCall("x", "", other, other.transport), stacks.ActiveCall("y", "", comm, comm.transport)]
+    monkeypatch.setattr(timeouts.sys, "_current_frames", lambda: dict(enumerate(range(3))))
+    monkeypatch.setattr(timeouts.stacks, "current", lambda frame, family: calls[frame])
+    assert timeouts._Warnings(None)._call(comm) is calls[2]
+    assert timeouts._Warnings(None)._call(member(4)) is None
 
 
 @pytest.fixture
@@ -209,11 +209,11 @@ def at_limit(monkeypatch):
 
     def error(comm, watched, peer=None, missing=lambda: [1], found=True):
         naps = []
-        call = stacks.Call("barrier (call 1)", "p.py:1 main", comm, comm.transport, peer) if found else None
-        monkeypatch.setattr(stall.watch, "watch", watched)
-        monkeypatch.setattr(stall.stacks, "current", lambda frame, family: call)
-        monkeypatch.setattr(stall, "time", SimpleNamespace(sleep=naps.append))
-        return stall.error(comm.transport, "a wait", missing), naps
+        call = stacks.ActiveCall("barrier (call 1)", "p.py:1 main", comm, comm.transport, peer) if found else None
+        monkeypatch.setattr(timeouts.watch, "watch", watched)
+        monkeypatch.setattr(timeouts.stacks, "current", lambda frame, family: call)
+        monkeypatch.setattr(timeouts, "time", SimpleNamespace(sleep=naps.append))
+        return timeouts.stall_error(comm.transport, "a wait", missing), naps
 
     return error
 
@@ -222,9 +222,9 @@ def at_limit(monkeypatch):
     "rank, missing, answers, late, naps",
     [
         (0, [1], {2: WORKS}, "rank 2", []),
-        (2, [2], {4: WORKS}, "rank 4", [stall.PATIENCE_S]),
+        (2, [2], {4: WORKS}, "rank 4", [timeouts.PATIENCE_S]),
         (0, None, {4: WORKS, 6: DEAD, 7: DEAD}, "ranks 4, 6", []),
-        (2, None, {4: WORKS}, "rank 4", [stall.PATIENCE_S]),
+        (2, None, {4: WORKS}, "rank 4", [timeouts.PATIENCE_S]),
     ],
 )
 def test_at_the_limit_all_are_asked_by_the_lowest_that_waits_or_later(at_limit, rank, missing, answers, late, naps):
@@ -238,7 +238,7 @@ def test_at_the_limit_all_are_asked_by_the_lowest_that_waits_or_later(at_limit, 
     assert "wait longer than 8 s" in lines[-1]
     assert watched.asked[-1] == list(range(8))
     assert slept == naps
-    assert stacks.gave_up[threading.get_ident()][1]["waited_s"] == 8.0
+    assert stacks.timed_out[threading.get_ident()][1]["waited_s"] == 8.0
 
 
 def test_a_message_is_its_peers_to_send(at_limit):
@@ -276,17 +276,17 @@ def test_without_a_watch_or_a_call_the_transport_tells(at_limit, lacks):
 def test_a_message_on_no_communicator_is_the_transports_to_tell(at_limit, monkeypatch):
     comm = member(2)
     at_limit(comm, Watched(2, comm))
-    found = stacks.Call("a send", "p.py:1 main", None, comm.transport, 1)
-    monkeypatch.setattr(stall.stacks, "current", lambda frame, family: found)
-    error = stall.error(comm.transport, "a wait", lambda: [0])
+    found = stacks.ActiveCall("a send", "p.py:1 main", None, comm.transport, 1)
+    monkeypatch.setattr(timeouts.stacks, "current", lambda frame, family: found)
+    error = timeouts.stall_error(comm.transport, "a wait", lambda: [0])
     assert str(error) == "rank 2 waited 8 s in a send at p.py:1 main for rank 0, which did not come"
 
 
 @pytest.mark.parametrize("found, where", [(True, "barrier (call 1) at p.py:1 main"), (False, "a wait")])
 def test_where_failures_are_outlived_those_that_are_frozen_are_ended_and_it_is_one(at_limit, monkeypatch, found, where):
     ended = []
-    monkeypatch.setattr(stall.watch, "end_frozen", ended.append)
-    stall.outlive()
+    monkeypatch.setattr(timeouts.watch, "end_frozen", ended.append)
+    timeouts.survive_timeouts()
     error, _ = at_limit(member(2), None, found=found)
     assert type(error) is RankFailed
     assert str(error) == f"rank 2 waited 8 s in vain in {where}"
@@ -295,15 +295,15 @@ def test_where_failures_are_outlived_those_that_are_frozen_are_ended_and_it_is_o
 
 def test_a_world_of_one_is_not_watched(monkeypatch):
     did = []
-    monkeypatch.setattr(stall.watch, "stop", lambda: did.append("stop"))
-    monkeypatch.setattr(stall.watch, "start", lambda world: did.append("start") or watched)
+    monkeypatch.setattr(timeouts.watch, "stop", lambda: did.append("stop"))
+    monkeypatch.setattr(timeouts.watch, "start", lambda world: did.append("start") or watched)
     watched = SimpleNamespace(look=None)
-    stall.watch_over(SimpleNamespace(size=1))
+    timeouts.start_watchdog(SimpleNamespace(size=1))
     assert did == ["stop"]
-    stall.watch_over(SimpleNamespace(size=2))
+    timeouts.start_watchdog(SimpleNamespace(size=2))
     assert did == ["stop", "start"]
     assert watched.look.__self__.watched is watched
-    assert watched.look.__func__ is stall._Warnings.look
+    assert watched.look.__func__ is timeouts._Warnings.look
 
 
 @pytest.mark.parametrize("outlived", [False, True])
@@ -312,8 +312,8 @@ def test_where_failures_are_outlived_ranks_that_learnt_nothing_of_each_other_fai
         raise RankFailed("rank 0 waited 8 s in vain")
 
     revoked = []
-    monkeypatch.setattr(stall.watch, "start", start)
+    monkeypatch.setattr(timeouts.watch, "start", start)
     if outlived:
-        stall.outlive()
-    stall.watch_over(SimpleNamespace(size=2, transport=SimpleNamespace(revoke=lambda: revoked.append(True))))
+        timeouts.survive_timeouts()
+    timeouts.start_watchdog(SimpleNamespace(size=2, transport=SimpleNamespace(revoke=lambda: revoked.append(True))))
     assert bool(revoked) == outlived

@@ -9,7 +9,7 @@ import pytest
 
 from hpcai.comm import cost_model, threads
 from hpcai.comm.algorithms import ring
-from hpcai.comm.algorithms.table import Shape
+from hpcai.comm.algorithms.table import WorldShape
 from hpcai.comm.transport.shared_memory import staging
 from hpcai.doctor import __main__ as doctor
 from hpcai.doctor import tuning
@@ -114,7 +114,7 @@ def test_what_it_tunes_are_the_constants_behind_the_times(monkeypatch, tmp_path,
     true = cost_model.Constants(2e-5, 8e-9, 3e-10, 1e-5, 4e-10)
     monkeypatch.setenv("HPCAI_CACHE", str(tmp_path))
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "2")
-    shape = Shape(2, 2, 4)
+    shape = WorldShape(2, 2, 4)
     monkeypatch.setattr(tuning, "_reduction", lambda comm, x, name: (name, x.nbytes))
     monkeypatch.setattr(tuning, "_seconds", lambda comm, call, count: cost_model.predict(*call, shape, true))
     assert threads.run(4, lambda comm: (tuning.tune(comm, 1 << 24), comm.transport.describe())[0]) == [0] * 4
@@ -132,7 +132,7 @@ def test_what_it_tunes_are_the_constants_behind_the_times(monkeypatch, tmp_path,
 
 
 def test_the_table_says_what_a_choice_that_is_not_the_best_costs(capsys):
-    shape, constants = Shape(4, 1, 4), cost_model.Constants()
+    shape, constants = WorldShape(4, 1, 4), cost_model.Constants()
     measured = [("ring", 8, 3e-4), ("halving_doubling", 8, 4e-4), ("ring", 1 << 24, 0.02), ("halving_doubling", 1 << 24, 0.01)]
     tuning.show(measured, ["ring", "halving_doubling"], shape, constants)
     rows = [line for line in capsys.readouterr().out.splitlines() if line.startswith("| ")][1:]

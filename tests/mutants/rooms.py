@@ -19,7 +19,7 @@ FILES = {
         *(f"hpcai/train/{name}.py" for name in ("history", "lock", "resume", "saving", "votes")),
     ],
     "recovery": [
-        "hpcai/comm/membership.py",
+        "hpcai/comm/rank_failure.py",
         "hpcai/train/elastic/*.py",
         "hpcai/train/elastic/join.py",
         "hpcai/train/state/transfer.py",
@@ -61,7 +61,7 @@ _ELASTIC, _PLACES, _FROZEN = (
 _STALL = ("tests of stalls", [sys.executable, "-m", "pytest", "-x", "-q", "tests/comm/watchdog/test_stall.py"])
 _COMMAND = ("tests of the command", [sys.executable, "-m", "pytest", "-x", "-q", "tests/train/test_command.py"])
 _BY_FILE = {
-    "hpcai/comm/watchdog/stall.py": [_STALL],
+    "hpcai/comm/watchdog/timeouts.py": [_STALL],
     "hpcai/comm/watchdog/watch.py": [_STALL],
     "hpcai/comm/watchdog/stacks.py": [_STALL],
     "hpcai/comm/watchdog/findings.py": [_STALL],

@@ -31,7 +31,7 @@ def stated_in_python():
         "folds": upper(native.OPERATIONS),
         "key": upper(checks.FIELDS),
         "shape_code": (checks.SHAPE_FACTOR, checks.SHAPE_BITS),
-        "place_bits": checks.PLACE_BITS,
+        "place_bits": checks.OFFSET_BITS,
         "slot_alignment": protocols.ALIGNMENT,
         "most_ranks": node.MOST_RANKS,
         "formats": tuple((name.upper(), bits, *levels.get(name, ())) for name, bits in blocks.FORMATS.items()),
@@ -91,7 +91,7 @@ def test_the_short_way_compares_the_same_numbers_as_the_long_way(monkeypatch):
                 x = np.full(shape, 1 + comm.rank, dtype)
                 comm.allreduce(x, op, algorithm=algorithm)
                 comm.reduce_scatter(x, "".join(op), algorithm=algorithm)
-            for letter in [*checks.LETTERS, bfloat16]:
+            for letter in [*checks.FAST_PATH_DTYPES, bfloat16]:
                 x = np.full(shape, 1 + comm.rank, letter)
                 comm.allgather(x, algorithm=algorithm)
                 comm.broadcast(x, 1, algorithm=algorithm)

@@ -10,8 +10,8 @@ import sys
 import time
 from pathlib import Path
 
-from hpcai.comm import membership
-from hpcai.comm.membership import Membership
+from hpcai.comm import rank_failure
+from hpcai.comm.rank_failure import Membership
 from hpcai.comm.transport.mpi.survivors import SurvivorTransport
 from hpcai.comm.watchdog import watch
 from hpcai.errors import RankFailed
@@ -66,7 +66,7 @@ PLACES = {
     "updated": (step, "publish_parameters"),
     "exchanging": (local_sgd, "_mean_into"),
     "exchanged": (local_sgd, "_apply"),
-    "agreeing": (membership, "_agreed"),
+    "agreeing": (rank_failure, "_agreed"),
     "pushing": (ParameterWorker, "push"),
     "taking": (Server, "_update"),
     "copying": (Copies, "_follow"),

@@ -9,7 +9,7 @@ import pytest
 
 from hpcai.checkpoint import format, naming, storage
 from hpcai.comm import threads
-from hpcai.comm.watchdog import stall
+from hpcai.comm.watchdog import timeouts
 from hpcai.data import sources
 from hpcai.errors import CheckpointError, DataError, NonFiniteError, UsageError
 from hpcai.parallel.mesh import Sizes, mesh
@@ -236,9 +236,9 @@ def test_a_gradient_that_is_not_finite_is_named_through_any_codec(tmp_path, comp
 
 
 def test_a_run_that_outlives_no_failure_does_not_inherit_that_from_an_earlier_one(tmp_path, monkeypatch):
-    monkeypatch.setattr(stall.waits, "fail", True)
+    monkeypatch.setattr(timeouts.policy, "fail", True)
     train(1, options(tmp_path, "--steps", "1", "--hidden", "8"))
-    assert not stall.waits.fail
+    assert not timeouts.policy.fail
 
 
 @pytest.mark.parametrize("overlap", ["always", "never"])

@@ -15,21 +15,21 @@ import numpy as np
 
 from hpcai import ops
 from hpcai.comm.algorithms import ring
-from hpcai.comm.protocols import Group, Pending
+from hpcai.comm.protocols import Pending, SplittableComm
 from hpcai.core.xp import Array, accumulation_dtype
 
-SHARE_BYTES = 8 * ring.SEGMENT_BYTES
+BYTES_PER_PEER = 8 * ring.SEGMENT_BYTES
 """Bytes of a block that each rank sends to each other node."""
 
 
 class Levels(NamedTuple):
     """The ranks on this node, and those with this rank's place on every node."""
 
-    node: Group
-    rail: Group
+    node: SplittableComm
+    rail: SplittableComm
 
 
-def levels(comm: Group) -> Levels | None:
+def split_levels(comm: SplittableComm) -> Levels | None:
     """The two levels of `comm`, or None where a node has one rank only or nodes have different numbers. Collective."""
     node = comm.split_by_node()
     if len(set(comm.allgather_object(node.size))) > 1 or node.size in (1, comm.size):
@@ -48,7 +48,7 @@ def allreduce(x: Array, two: Levels, op: str) -> Array:
     Cost: 2n(N-1)/(N L) elements sent by each of the L ranks of N nodes; 16-bit values go as f32 and are rounded once.
     """
     beside = ring.connections(two.rail.transport, x.nbytes // two.node.size)
-    count = -(-x.size * accumulation_dtype(x.dtype).itemsize // (SHARE_BYTES * two.node.size * two.rail.size))
+    count = -(-x.size * accumulation_dtype(x.dtype).itemsize // (BYTES_PER_PEER * two.node.size * two.rail.size))
     before: tuple[Iterator[Pending], Array, Array] | None = None
     for i, block in enumerate(ring.segments(x, max(1, count))):
         acc = ops.cast_into.unchecked(np.empty(block.shape, np.float32), block) if block.dtype.itemsize == 2 else block

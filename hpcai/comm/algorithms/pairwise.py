@@ -27,7 +27,7 @@ def alltoall(x: Array, transport: Transport) -> Array:
     came = np.empty_like(rows)
     came[transport.rank] = rows[transport.rank]
     for step in range(1, transport.size):
-        for one in _started(rows, came, transport, step, lane=0):
+        for one in _start_step(rows, came, transport, step, lane=0):
             one.wait()
     rows[...] = came
     return x
@@ -46,22 +46,22 @@ def alltoall_each(arrays: Iterable[Array], transport: Transport) -> Iterator[Arr
             rooms[i % 2] = np.empty(x.nbytes, np.uint8)
         came = rooms[i % 2][: x.nbytes].reshape(rows.shape)
         came[transport.rank] = rows[transport.rank]
-        pending = [one for step in range(1, transport.size) for one in _started(rows, came, transport, step, LANE)]
+        pending = [one for step in range(1, transport.size) for one in _start_step(rows, came, transport, step, LANE)]
         if before is not None:
-            yield _waited(*before)
+            yield _wait_for(*before)
         before = came.view(x.dtype).reshape(x.shape), pending
     if before is not None:
-        yield _waited(*before)
+        yield _wait_for(*before)
     _kept.rooms = rooms
 
 
-def _started(rows: Array, came: Array, transport: Transport, step: int, lane: int) -> list[Pending]:
+def _start_step(rows: Array, came: Array, transport: Transport, step: int, lane: int) -> list[Pending]:
     to, source = (transport.rank + step) % transport.size, (transport.rank - step) % transport.size
     pending = [transport.receive(piece, source, lane) for piece in _messages(came[source])]
     return pending + [transport.send(piece, to, lane) for piece in _messages(rows[to])]
 
 
-def _waited(came: Array, pending: list[Pending]) -> Array:
+def _wait_for(came: Array, pending: list[Pending]) -> Array:
     for one in pending:
         one.wait()
     return came

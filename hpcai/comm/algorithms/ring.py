@@ -17,7 +17,7 @@ import numpy as np
 
 from hpcai import ops
 from hpcai.comm.algorithms import schedule
-from hpcai.comm.protocols import Arrival, Neighbours, Pending, Transport
+from hpcai.comm.protocols import Arrival, Pending, RingConnections, Transport
 from hpcai.core.xp import Array, accumulation_dtype
 
 SEGMENT_BYTES = 60 << 10
@@ -55,7 +55,7 @@ def allreduce(x: Array, transport: Transport, op: str = "sum") -> Array:
     return x
 
 
-def connections(transport: Transport, nbytes: int) -> Neighbours | None:
+def connections(transport: Transport, nbytes: int) -> RingConnections | None:
     """What carries an array of so many bytes: connections along the ring, or messages (None). Collective.
 
     The first long array has the ranks connect and try both ways. Not to be called while a stream is under way.
@@ -65,7 +65,7 @@ def connections(transport: Transport, nbytes: int) -> Neighbours | None:
     return transport.connected(partial(_are_faster, transport))
 
 
-def _are_faster(transport: Transport, made: Neighbours) -> bool:
+def _are_faster(transport: Transport, made: RingConnections) -> bool:
     """Whether connections carry an all-reduce faster than messages, for the slowest rank. The same on all ranks."""
     x, least = np.zeros(CONNECTED_BYTES * transport.size // 4, np.float32), np.full(2, np.inf)
     for turn in range(TURNS):
@@ -82,7 +82,7 @@ def _are_faster(transport: Transport, made: Neighbours) -> bool:
 
 
 def stream(
-    x: Array, transport: Transport, op: str, divisor: int = 0, lane: int = 0, beside: Neighbours | None = None
+    x: Array, transport: Transport, op: str, divisor: int = 0, lane: int = 0, beside: RingConnections | None = None
 ) -> Iterator[Pending]:
     """`allreduce` of one block as a generator: it yields what it waits for, so that the caller can do other work.
 
@@ -134,7 +134,7 @@ def allgather(x: Array, transport: Transport) -> Array:
 def allgather_each(arrays: Iterable[Array], transport: Transport) -> Iterator[Array]:
     """`allgather` of several arrays in turn; the next array is taken and its transfer started before an array is yielded."""
     before: tuple[Array, Iterator[Pending]] | None = None
-    beside: Neighbours | None = None
+    beside: RingConnections | None = None
     for i, x in enumerate(arrays):
         beside = connections(transport, x.nbytes) if i == 0 else beside
         running = _stream(transport, *_copying_lap(x.reshape(-1), transport, beside), i % 2, beside)
@@ -177,7 +177,7 @@ def broadcast(x: Array, transport: Transport, root: int = 0) -> Array:
 
 
 def _folding_lap(
-    x: Array, transport: Transport, op: str, divisor: int, forward: bool, beside: Neighbours | None
+    x: Array, transport: Transport, op: str, divisor: int, forward: bool, beside: RingConnections | None
 ) -> tuple[list[Array], list[Arrival]]:
     """The reduce-scatter: the segments to send first, and the arrivals. With `forward` reduced segments go on into lap two.
 
@@ -197,7 +197,7 @@ def _folding_lap(
     return _pieces(acc, transport, steps[0].send, count) if steps else [], arrivals
 
 
-def _copying_lap(x: Array, transport: Transport, beside: Neighbours | None) -> tuple[list[Array], list[Arrival]]:
+def _copying_lap(x: Array, transport: Transport, beside: RingConnections | None) -> tuple[list[Array], list[Arrival]]:
     """The all-gather: the segments to send first, and the arrivals."""
     steps = schedule.allgather(transport.rank, transport.size)
     count = 1 if beside is not None else _segment_count(x, transport)
@@ -208,7 +208,7 @@ def _copying_lap(x: Array, transport: Transport, beside: Neighbours | None) -> t
 
 
 def _stream(
-    transport: Transport, first: list[Array], arrivals: list[Arrival], lane: int, beside: Neighbours | None
+    transport: Transport, first: list[Array], arrivals: list[Arrival], lane: int, beside: RingConnections | None
 ) -> Iterator[Pending]:
     """Send the segments of `first`; receive the arrivals in turn and send on those that go on. Yields what to wait for."""
     if beside is None:

@@ -13,7 +13,7 @@ from hpcai.core.xp import Array
 from hpcai.ops import native
 
 
-class Shape(NamedTuple):
+class WorldShape(NamedTuple):
     """The number of nodes, of ranks on each node (0: nodes differ), and of ranks in all."""
 
     nodes: int
@@ -31,17 +31,17 @@ class Algorithm(NamedTuple):
 
     about: str
     run: Callable[[Array, Transport, Callable[[], Levels | None], str], object]
-    cost: Callable[[int, Shape], list[float]]
-    can: Callable[[Shape], bool]
+    cost: Callable[[int, WorldShape], list[float]]
+    supports: Callable[[WorldShape], bool]
     source: str = ""
 
 
-def _ring_cost(nbytes: int, shape: Shape) -> list[float]:
+def _ring_cost(nbytes: int, shape: WorldShape) -> list[float]:
     moved = 2 * nbytes * (shape.ranks - 1) / shape.ranks
     return [2 * (shape.ranks - 1), moved, 0, 0, 0, 0, 0]  # folds overlap with transfers
 
 
-def _halving_cost(nbytes: int, shape: Shape) -> list[float]:
+def _halving_cost(nbytes: int, shape: WorldShape) -> list[float]:
     power = 1 << (shape.ranks.bit_length() - 1)
     beyond = shape.ranks > power
     # Near ranks exchange most; only exchanges with a partner on another node go over the network.
@@ -52,7 +52,7 @@ def _halving_cost(nbytes: int, shape: Shape) -> list[float]:
     return [2 * log2(power) + 2 * beyond, network, folded, 0, on_node, 0, 0]
 
 
-def _hierarchical_cost(nbytes: int, shape: Shape) -> list[float]:
+def _hierarchical_cost(nbytes: int, shape: WorldShape) -> list[float]:
     rail = 2 * (shape.nodes - 1)
     return [rail, nbytes * rail / shape.nodes, 0, 2, nbytes, 0, 0]
 

@@ -21,15 +21,15 @@ from hpcai.comm.algorithms import hierarchical, ring, schedule
 from hpcai.comm.gpu import direct, mpi_aware, nccl, peers, pinned, streams
 from hpcai.comm.gpu import ring as gpu_ring
 from hpcai.comm.guard import CallGuard
-from hpcai.comm.protocols import Group
+from hpcai.comm.protocols import SplittableComm
 from hpcai.core.xp import Array, accumulation_dtype, copy_into, to_host
 from hpcai.errors import UsageError
 
-WHOLE = ("allreduce", "broadcast")
+ELEMENTWISE = ("allreduce", "broadcast")
 """Collectives that treat all elements alike, so that any slice is a piece."""
 
 
-class Caller(Group, Protocol):
+class DeviceComm(SplittableComm, Protocol):
     """What a Device needs of its communicator."""
 
     guard: CallGuard
@@ -59,7 +59,7 @@ class Caller(Group, Protocol):
 class Device:
     """How one communicator's ranks exchange arrays of GPUs."""
 
-    def __init__(self, comm: Caller, xp: Any):
+    def __init__(self, comm: DeviceComm, xp: Any):
         """Collective. xp: the arrays' library. `peers` is None where ranks do not address each other's GPUs, by `why`."""
         self.comm, self.xp = comm, xp
         self.peers, self.why = None, "the hosts share no memory"
@@ -69,7 +69,7 @@ class Device:
             self.peers, self.why = peers.attach(comm.transport, xp)
             self._say(self.why)
         self.mpi_takes_gpus = self.peers is None and mpi_aware.takes_gpus(comm.transport)
-        self._bounce: pinned.Bounce | None = None
+        self._bounce: pinned.BounceBuffer | None = None
         self._nccl: nccl.Nccl | None = None
         self._levels: hierarchical.Levels | None = None
         self._asked_levels = False
@@ -78,7 +78,7 @@ class Device:
         """The levels of nodes and rails, if the ranks of each node address each other's GPUs. The first call is collective."""
         if not self._asked_levels:
             two = self.comm._two_levels()
-            fine = two is not None and of(two.node, self.xp).peers is not None  # type: ignore[arg-type]
+            fine = two is not None and device_of(two.node, self.xp).peers is not None  # type: ignore[arg-type]
             self._levels, self._asked_levels = two if all(self.comm.transport.exchange(fine)) else None, True
         return self._levels
 
@@ -125,7 +125,7 @@ class Device:
         """Work on copies of the arrays, piece by piece."""
         mine, at = segments[self.comm.rank], flat.data.ptr  # type: ignore[attr-defined]
         for piece in self._pieces(kind, flat, peers.SEGMENT_BYTES):
-            places = list(_beside(piece, flat.itemsize))
+            places = list(_byte_ranges(piece, flat.itemsize))
             for offset, start, nbytes in places:
                 of_node.copy(mine + offset, at + start, nbytes)
             of_node.here.give()
@@ -137,26 +137,26 @@ class Device:
     def _in_turn(self, of_node: peers.Peers, kind: str, at: Sequence[int], *, n: int, dtype: Any, op: str, root: int) -> None:
         """Work when all ranks' arrays are written, and leave them when all have worked."""
         of_node.here.take()
-        direct.COLLECTIVES[kind](direct.Parts(at, self.comm.rank, n, dtype), of_node, op, root)
+        direct.COLLECTIVES[kind](direct.PeerArrays(at, self.comm.rank, n, dtype), of_node, op, root)
         of_node.through.give()
         self.comm._meet(kind)
         of_node.through.take()
 
     def _settle(self, kind: str) -> None:
-        streams.settle(self.xp.cuda.get_current_stream(), self.comm.transport, kind)
+        streams.synchronize(self.xp.cuda.get_current_stream(), self.comm.transport, kind)
 
     def _by_nccl(self, flat: Array, op: str) -> None:
         if self._nccl is None:
             try:
                 self._nccl = nccl.Nccl(self.comm.transport, self.xp)
-            except peers.Refused as error:
+            except peers.GpuSetupError as error:
                 raise UsageError(f'algorithm="nccl" is not possible here: {error}; use "auto"') from None
         self._nccl.allreduce(flat, op)
 
     def _by_hosts(self, kind: str, flat: Array, op: str, root: int, algorithm: str) -> None:
         if self._bounce is None:
             halves = [self.comm.symmetric_empty(pinned.HALF_BYTES, np.uint8) for _ in range(2)]
-            self._bounce = pinned.Bounce(self.comm.transport, self.xp, halves)
+            self._bounce = pinned.BounceBuffer(self.comm.transport, self.xp, halves)
         rows = (self.comm.size, -1) if kind == "alltoall" else (-1,)
 
         def work(x: Array) -> None:
@@ -166,10 +166,10 @@ class Device:
 
     def _pieces(self, kind: str, flat: Array, most_bytes: int) -> list[list[slice]]:
         most = most_bytes // flat.itemsize
-        return list(schedule.pieces(flat.size, 1 if kind in WHOLE else self.comm.size, most))
+        return list(schedule.pieces(flat.size, 1 if kind in ELEMENTWISE else self.comm.size, most))
 
 
-def of(comm: Caller, xp: Any) -> Device:
+def device_of(comm: DeviceComm, xp: Any) -> Device:
     """The Device of a communicator. The first call is collective."""
     if comm._device is None:
         with comm.guard.nested():
@@ -177,22 +177,22 @@ def of(comm: Caller, xp: Any) -> Device:
     return comm._device
 
 
-def collective(comm: Caller, xp: Any, kind: str, x: Array, op: str, root: int, algorithm: str) -> None:
+def collective(comm: DeviceComm, xp: Any, kind: str, x: Array, op: str, root: int, algorithm: str) -> None:
     """Run a call whose arguments are valid here, after its comparison with the other ranks' calls."""
     if comm.size == 1:
         return
     if op == "mean" and x.dtype.kind == "i":  # whose sum may overflow (see call.integer_mean_into)
-        _as_hosts(comm, kind, x, op, root, "auto" if algorithm == "nccl" else algorithm)
+        _on_host_copy(comm, kind, x, op, root, "auto" if algorithm == "nccl" else algorithm)
         return
     if comm._device is None and not comm._mixed:
         comm._agree(kind, x, op, root, None, algorithm)
     if not comm._mixed:
         flat = x.reshape(-1)
-        moved, here = checks.moved(flat, op), of(comm, xp)
+        moved, here = checks.reducible_copy(flat, op), device_of(comm, xp)
         here.tell(moved)
         comm._agree(kind, x, op, root, None, algorithm)
     if comm._mixed:
-        _as_hosts(comm, kind, x, op, root, algorithm)
+        _on_host_copy(comm, kind, x, op, root, algorithm)
         return
     if flat.size:
         with comm.guard.nested():
@@ -201,7 +201,7 @@ def collective(comm: Caller, xp: Any, kind: str, x: Array, op: str, root: int, a
         flat[...] = moved.astype(flat.dtype)
 
 
-def _as_hosts(comm: Caller, kind: str, x: Array, op: str, root: int, algorithm: str) -> None:
+def _on_host_copy(comm: DeviceComm, kind: str, x: Array, op: str, root: int, algorithm: str) -> None:
     """A call that some ranks make on GPUs and others on arrays of the host, or a mean of integers: as on arrays of the host."""
     there = to_host(x)
     with comm.guard.nested():
@@ -209,7 +209,7 @@ def _as_hosts(comm: Caller, kind: str, x: Array, op: str, root: int, algorithm: 
     copy_into(x, there)
 
 
-def symmetric_empty(comm: Caller, xp: Any, shape: tuple[int, ...], dtype: Any) -> Array | None:
+def symmetric_empty(comm: DeviceComm, xp: Any, shape: tuple[int, ...], dtype: Any) -> Array | None:
     """A symmetric array on the GPU, or an ordinary one where ranks do not address each other's GPUs. None, with nothing done, if
     others want one of the host.
     """
@@ -220,12 +220,12 @@ def symmetric_empty(comm: Caller, xp: Any, shape: tuple[int, ...], dtype: Any) -
         comm._agree("symmetric_empty", xp.ndarray(shape, dtype, one.data, (0,) * len(shape)))  # without the memory
         if comm._mixed:
             return None
-    shared = None if comm.size == 1 else of(comm, xp).peers
+    shared = None if comm.size == 1 else device_of(comm, xp).peers
     made = None if shared is None else shared.empty(shape, dtype)
     return xp.empty(shape, dtype) if made is None else made
 
 
-def _beside(piece: Sequence[slice], itemsize: int) -> Any:
+def _byte_ranges(piece: Sequence[slice], itemsize: int) -> Any:
     """For each slice of a piece: its offset among the others, where it begins in the array, and its length, in bytes."""
     offset = 0
     for part in piece:

@@ -16,7 +16,7 @@ from hpcai.comm.algorithms import schedule
 from hpcai.core.xp import Array
 
 
-class Memory(Protocol):
+class AddressSpace(Protocol):
     """Memory by its addresses."""
 
     def view(self, address: int, shape: tuple[int, ...], dtype: Any) -> Array:
@@ -29,7 +29,7 @@ class Memory(Protocol):
         """Memory for this rank alone, whose address is its `ptr`."""
 
 
-class Parts(NamedTuple):
+class PeerArrays(NamedTuple):
     """Arrays of `n` elements, one of each rank: `addresses` by rank, of which `rank` is this one."""
 
     addresses: Sequence[int]
@@ -48,17 +48,17 @@ class Parts(NamedTuple):
         return ((self.rank + step) % ranks for step in range(1, ranks))
 
 
-def allreduce(parts: Parts, memory: Memory, op: str, root: int) -> None:
+def allreduce(parts: PeerArrays, memory: AddressSpace, op: str, root: int) -> None:
     """Fold this rank's chunk from all arrays, and write it to all. Cost: P reads and P writes of every element, in all."""
     _reduce(parts, memory, op, range(len(parts.addresses)))
 
 
-def reduce_scatter(parts: Parts, memory: Memory, op: str, root: int) -> None:
+def reduce_scatter(parts: PeerArrays, memory: AddressSpace, op: str, root: int) -> None:
     """Fold this rank's chunk from all arrays into its own. Cost: P reads and one write of every element."""
     _reduce(parts, memory, op, [parts.rank])
 
 
-def _reduce(parts: Parts, memory: Memory, op: str, to: Sequence[int]) -> None:
+def _reduce(parts: PeerArrays, memory: AddressSpace, op: str, to: Sequence[int]) -> None:
     start, nbytes = parts.chunk(parts.rank)
     if nbytes:
         chunks = [memory.view(address + start, (nbytes // parts.dtype.itemsize,), parts.dtype) for address in parts.addresses]
@@ -66,14 +66,14 @@ def _reduce(parts: Parts, memory: Memory, op: str, to: Sequence[int]) -> None:
         ops.fold_ranks_into([chunks[rank] for rank in to], chunks, "sum" if op == "mean" else op, divisor)
 
 
-def allgather(parts: Parts, memory: Memory, op: str, root: int) -> None:
+def allgather(parts: PeerArrays, memory: AddressSpace, op: str, root: int) -> None:
     """Write this rank's chunk into all other arrays."""
     start, nbytes = parts.chunk(parts.rank)
     for rank in parts.others():
         memory.copy(parts.addresses[rank] + start, parts.addresses[parts.rank] + start, nbytes)
 
 
-def broadcast(parts: Parts, memory: Memory, op: str, root: int) -> None:
+def broadcast(parts: PeerArrays, memory: AddressSpace, op: str, root: int) -> None:
     """Fetch this rank's chunk from the root and write it to the others, so that the root sends the array once only."""
     start, nbytes = parts.chunk(parts.rank)
     if parts.rank != root:
@@ -83,7 +83,7 @@ def broadcast(parts: Parts, memory: Memory, op: str, root: int) -> None:
             memory.copy(parts.addresses[rank] + start, parts.addresses[parts.rank] + start, nbytes)
 
 
-def alltoall(parts: Parts, memory: Memory, op: str, root: int) -> None:
+def alltoall(parts: PeerArrays, memory: AddressSpace, op: str, root: int) -> None:
     """Swap rows with all others in place: of the two rows that a pair of ranks swaps, each rank swaps one half."""
     for rank in parts.others():
         start, nbytes = parts.chunk(rank)
@@ -96,6 +96,6 @@ def alltoall(parts: Parts, memory: Memory, op: str, root: int) -> None:
             memory.copy(to, source, length)
 
 
-Collective = Callable[[Parts, Memory, str, int], None]
+Collective = Callable[[PeerArrays, AddressSpace, str, int], None]
 COLLECTIVES: dict[str, Collective] = {one.__name__: one for one in (allreduce, reduce_scatter, allgather, broadcast, alltoall)}
 """By their names; op and root are those of the call."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib
 from typing import Any
 
-from hpcai.comm.gpu.peers import together
+from hpcai.comm.gpu.peers import run_on_all
 from hpcai.comm.protocols import Transport
 from hpcai.comm.transport.mpi import reductions
 from hpcai.core.xp import Array
@@ -23,9 +23,9 @@ class Nccl:
     def __init__(self, transport: Transport, xp: Any):
         """Collective. Raises: Refused, on all ranks, if the library is absent or refuses."""
         self._xp, self._size = xp, transport.size
-        library = together(transport, lambda: _library(xp))
-        name = transport.exchange(together(transport, lambda: library.get_unique_id() if transport.rank == 0 else None))[0]
-        self._comm = together(transport, lambda: library.NcclCommunicator(transport.size, name, transport.rank))
+        library = run_on_all(transport, lambda: _library(xp))
+        name = transport.exchange(run_on_all(transport, lambda: library.get_unique_id() if transport.rank == 0 else None))[0]
+        self._comm = run_on_all(transport, lambda: library.NcclCommunicator(transport.size, name, transport.rank))
 
     def allreduce(self, x: Array, op: str) -> None:
         """Reduce a flat array in place. The library decides in which order it sums."""

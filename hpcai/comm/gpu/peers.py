@@ -18,7 +18,7 @@ import numpy as np
 
 from hpcai.comm.gpu import streams
 from hpcai.comm.protocols import ALIGNMENT, Transport
-from hpcai.comm.transport.shared_memory.pool import Pool
+from hpcai.comm.transport.shared_memory.pool import BlockPool
 from hpcai.core.xp import Array
 from hpcai.errors import StallError
 from hpcai.ops.gpu.device import enable_peer_access
@@ -28,7 +28,7 @@ T = TypeVar("T")
 SEGMENT_BYTES = 32 << 20
 """The memory of each rank through which arrays go that are not symmetric."""
 
-PLACE_BITS = 40
+OFFSET_BITS = 40
 """A place is the number of a block and, below, an offset of so many bits; 0: not symmetric."""
 
 PROOF_S = 10.0
@@ -38,11 +38,11 @@ _process = os.urandom(16)
 """The same on ranks that are threads of one process."""
 
 
-class Refused(Exception):
+class GpuSetupError(Exception):
     """What one rank's GPU or driver refuses, on all ranks."""
 
 
-def together(transport: Transport, work: Callable[[], T]) -> T:
+def run_on_all(transport: Transport, work: Callable[[], T]) -> T:
     """Do something on all ranks that may fail on some. Collective.
 
     Raises: Refused on all ranks if it failed on one, with that one's reason.
@@ -53,7 +53,7 @@ def together(transport: Transport, work: Callable[[], T]) -> T:
     except (RuntimeError, MemoryError, OSError, StallError) as error:  # cupy's errors are RuntimeErrors
         why = " ".join(str(error).split()) or type(error).__name__
     if found := [f"rank {transport.ranks[rank]}: {one}" for rank, one in enumerate(transport.exchange(why)) if one]:
-        raise Refused(found[0])
+        raise GpuSetupError(found[0])
     return made  # type: ignore[return-value]
 
 
@@ -69,14 +69,14 @@ class _Query:
         return streams.completed(self._cuda, self._cuda.eventQuery(self._event))
 
 
-class Block(NamedTuple):
+class GpuBlock(NamedTuple):
     """One allocation: `stride` bytes of each rank, which lie at these addresses in this process."""
 
     addresses: Sequence[int]
     stride: int
 
 
-class Signal:
+class RankEvents:
     """An event of each rank, for streams to wait for all ranks: each calls `give`, the hosts meet, each calls `take`.
 
     A new record replaces the one before. So hosts must meet between a `take` and the next `give`.
@@ -84,13 +84,13 @@ class Signal:
 
     def __init__(self, transport: Transport, xp: Any, one_process: bool):
         self._cuda, self._xp = xp.cuda.runtime, xp
-        self.own = together(transport, lambda: xp.cuda.Event(disable_timing=True, interprocess=not one_process))
+        self.own = run_on_all(transport, lambda: xp.cuda.Event(disable_timing=True, interprocess=not one_process))
         names = transport.exchange(
-            self.own.ptr if one_process else together(transport, lambda: self._cuda.ipcGetEventHandle(self.own.ptr))
+            self.own.ptr if one_process else run_on_all(transport, lambda: self._cuda.ipcGetEventHandle(self.own.ptr))
         )
         others = [name for rank, name in enumerate(names) if rank != transport.rank]
         self.others = (
-            others if one_process else together(transport, lambda: [self._cuda.ipcOpenEventHandle(name) for name in others])
+            others if one_process else run_on_all(transport, lambda: [self._cuda.ipcOpenEventHandle(name) for name in others])
         )
 
     def give(self) -> None:
@@ -100,7 +100,7 @@ class Signal:
     def come(self, transport: Transport) -> None:
         """Wait on the host for the other ranks' shares. Raises: StallError after PROOF_S."""
         for event in self.others:
-            streams.settle(_Query(self._cuda, event), transport, "a proof of events between ranks", PROOF_S)
+            streams.synchronize(_Query(self._cuda, event), transport, "a proof of events between ranks", PROOF_S)
 
     def take(self) -> None:
         """Have the current stream wait for the other ranks' shares."""
@@ -117,17 +117,17 @@ class Peers:
         self.transport, self.xp, self.cuda = transport, xp, xp.cuda.runtime
         self.one_process = len(set(transport.exchange(_process))) == 1
         if self.one_process:  # between processes, opening an IPC handle enables peer access
-            together(transport, partial(self._enable_access, transport.exchange(together(transport, xp.cuda.get_device_id))))
+            run_on_all(transport, partial(self._enable_access, transport.exchange(run_on_all(transport, xp.cuda.get_device_id))))
         self._places, self._board = board[0], board
-        self.here, self.through = (Signal(transport, xp, self.one_process) for _ in range(2))
-        self.last = streams.Watched(transport, xp.cuda.Event(disable_timing=True))
-        self.pool = Pool(transport, self._allocate, self._give_back)
+        self.here, self.through = (RankEvents(transport, xp, self.one_process) for _ in range(2))
+        self.last = streams.WatchedWork(transport, xp.cuda.Event(disable_timing=True))
+        self.pool = BlockPool(transport, self._allocate, self._give_back)
         self._mapped, self._own = set[int](), set[int]()
         self._segments: Sequence[int] | None = None
         self._asked_segments = False
         events = [] if self.one_process else [*self.here.others, *self.through.others]
-        leave = partial(_leave, self.cuda, board, transport.rank, events, self._mapped, self._own)
-        weakref.finalize(self, streams.later, leave).atexit = False
+        leave = partial(_release, self.cuda, board, transport.rank, events, self._mapped, self._own)
+        weakref.finalize(self, streams.defer_cleanup, leave).atexit = False
         self.refusal = ""
 
     def _enable_access(self, devices: Sequence[int]) -> None:
@@ -147,15 +147,15 @@ class Peers:
         """Show that each rank finds what the others wrote, when their events say so. Collective. Raises: Refused."""
         taken = self.pool.take(1)
         if taken is None:
-            raise Refused(self.refusal)
+            raise GpuSetupError(self.refusal)
         number, block = taken
         mine, seen = self.transport.rank, np.zeros(self.transport.size, np.uint8)
 
-        def write(signal: Signal) -> None:
+        def write(signal: RankEvents) -> None:
             self.cuda.memsetAsync(block.addresses[mine], mine % 251 + 1, 1, self.xp.cuda.get_current_stream().ptr)
             signal.give()
 
-        def read(signal: Signal) -> None:
+        def read(signal: RankEvents) -> None:
             signal.come(self.transport)
             signal.take()
             for rank, address in enumerate(block.addresses):
@@ -165,8 +165,8 @@ class Peers:
                 raise RuntimeError("what other ranks wrote does not arrive in mapped memory")
 
         for signal in (self.here, self.through):
-            together(self.transport, partial(write, signal))
-            together(self.transport, partial(read, signal))
+            run_on_all(self.transport, partial(write, signal))
+            run_on_all(self.transport, partial(read, signal))
         self.pool.dropped.add(number)
 
     def empty(self, shape: tuple[int, ...], dtype: Any) -> Array | None:
@@ -174,7 +174,7 @@ class Peers:
         taken = self.pool.take(math.prod(shape) * np.dtype(dtype).itemsize)
         if taken is None:
             return None
-        owner = _Owner(self)
+        owner = _GpuArrayOwner(self)
         self.pool.drop_with(owner, taken[0])
         return self.view(taken[1].addresses[self.transport.rank], shape, dtype, owner)
 
@@ -206,17 +206,17 @@ class Peers:
         places = self._places.tolist()
         if 0 in places:
             return None
-        blocks = [self.pool.blocks[place >> PLACE_BITS] for place in places]
-        return [block.addresses[r] + places[r] % (1 << PLACE_BITS) for r, block in enumerate(blocks)]
+        blocks = [self.pool.blocks[place >> OFFSET_BITS] for place in places]
+        return [block.addresses[r] + places[r] % (1 << OFFSET_BITS) for r, block in enumerate(blocks)]
 
     def _place(self, address: int) -> int:
         for number, block in self.pool.blocks.items():
             offset = address - block.addresses[self.transport.rank]
             if 0 <= offset < block.stride:
-                return number << PLACE_BITS | offset
+                return number << OFFSET_BITS | offset
         return 0
 
-    def _allocate(self, number: int, stride: int) -> Block | None:
+    def _allocate(self, number: int, stride: int) -> GpuBlock | None:
         own, mapped, mine = [0], list[int](), self.transport.rank
 
         def allocated() -> int | bytes:
@@ -230,14 +230,16 @@ class Peers:
             return names if self.one_process else [*mapped[:mine], own[0], *mapped[mine:]]
 
         try:
-            addresses = together(self.transport, partial(reached, self.transport.exchange(together(self.transport, allocated))))
-        except Refused as error:
+            addresses = run_on_all(
+                self.transport, partial(reached, self.transport.exchange(run_on_all(self.transport, allocated)))
+            )
+        except GpuSetupError as error:
             self.refusal = str(error)
             self._free(mapped, own if own[0] else [])
             return None
         self._mapped.update(mapped)
         self._own.add(own[0])
-        return Block(addresses, stride)
+        return GpuBlock(addresses, stride)
 
     def _give_back(self, numbers: Sequence[int]) -> None:
         at = [address for number in numbers for address in self.pool.blocks[number].addresses]
@@ -254,14 +256,14 @@ class Peers:
         self._own.difference_update(own)
 
 
-class _Owner:
+class _GpuArrayOwner:
     """Kept alive by a symmetric array and all its views, and keeps the memory."""
 
     def __init__(self, peers: Peers):
         self.peers = peers
 
 
-def _leave(cuda: Any, board: Array, rank: int, events: list[int], mapped: set[int], own: set[int]) -> bool:
+def _release(cuda: Any, board: Array, rank: int, events: list[int], mapped: set[int], own: set[int]) -> bool:
     """Give back what others shared with a communicator that is gone, and free its own memory; False while others may map it."""
     while events:
         cuda.eventDestroy(events.pop())
@@ -277,7 +279,7 @@ def _leave(cuda: Any, board: Array, rank: int, events: list[int], mapped: set[in
 
 def attach(transport: Transport, xp: Any) -> tuple[Peers | None, str]:
     """The peers of this transport's ranks; None where they cannot be, and why. Collective."""
-    streams.tidy()
+    streams.run_cleanups()
     memory = transport.shared(ALIGNMENT)
     if memory is None:
         return None, "the hosts share no memory"
@@ -285,6 +287,6 @@ def attach(transport: Transport, xp: Any) -> tuple[Peers | None, str]:
     try:
         made = Peers(transport, xp, board)
         made.prove()
-    except Refused as error:
+    except GpuSetupError as error:
         return None, str(error)
     return made, ""

@@ -25,10 +25,10 @@ class Pinned:
         """cuda: cupy's runtime."""
         with contextlib.suppress(cuda.CUDARuntimeError):
             cuda.hostRegister(_address(memory), memory.nbytes, 0)
-            weakref.finalize(self, streams.later, partial(_unpin, cuda, memory)).atexit = False
+            weakref.finalize(self, streams.defer_cleanup, partial(_unpin, cuda, memory)).atexit = False
 
 
-class Bounce:
+class BounceBuffer:
     """Two halves of host memory, and a stream for each direction."""
 
     def __init__(self, transport: Transport, xp: Any, halves: Sequence[Array]):
@@ -46,7 +46,7 @@ class Bounce:
         for i, piece in enumerate(pieces):
             if i + 1 < len(pieces):
                 self._fetch(flat, pieces[i + 1], (i + 1) % 2)
-            streams.settle(self._came[i % 2], self._transport, what)
+            streams.synchronize(self._came[i % 2], self._transport, what)
             work(self._half(flat, piece, i % 2))
             self._bring(flat, piece, i % 2)
         here.wait_event(self._gone[(len(pieces) - 1) % 2])

@@ -1,4 +1,4 @@
-"""The order of hosts and GPUs. Streams wait for each other by events; a host waits for a GPU at one door, `settle`.
+"""The order of hosts and GPUs. Streams wait for each other by events; a host waits for a GPU at one door, `synchronize`.
 
 MPI and the CPU's kernels know nothing of streams, so what a GPU still writes is waited for here before they read it.
 """
@@ -15,20 +15,20 @@ from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple, Protocol
 
 from hpcai.comm.protocols import Transport
-from hpcai.comm.watchdog import stall
+from hpcai.comm.watchdog import timeouts
 from hpcai.errors import StallError
 
 POLLS, NAP_S = 200, 5e-5
 """A host asks so often whether a GPU is done, then sleeps so many seconds between two questions."""
 
-LOOK_S = 1.0
+WATCH_INTERVAL_S = 1.0
 """How often work is looked at for which no host waits."""
 
 NOT_READY = 600
 """cudaErrorNotReady, the status of an event or a stream whose work is still pending."""
 
 
-class Work(Protocol):
+class Pollable(Protocol):
     """A stream or an event of cupy, or another object that can be polled."""
 
     @property
@@ -48,7 +48,7 @@ def completed(cuda: Any, status: int) -> bool:
     return True
 
 
-def is_done(work: Work) -> bool:
+def is_done(work: Pollable) -> bool:
     """Return whether the GPU has finished the work. cupy's own `done` is False both for pending work and after an error.
 
     Raises: CUDARuntimeError if the GPU has failed.
@@ -61,7 +61,7 @@ def is_done(work: Work) -> bool:
     return completed(cuda.runtime, query(handle))
 
 
-def settle(work: Work, transport: Transport, what: str, limit_s: float = 0.0) -> None:
+def synchronize(work: Pollable, transport: Transport, what: str, limit_s: float = 0.0) -> None:
     """Wait on the host for a stream or an event, in the collective `what`.
 
     Raises: StallError after the limit, by default that of the transport; CUDARuntimeError at once if the GPU has failed.
@@ -69,14 +69,14 @@ def settle(work: Work, transport: Transport, what: str, limit_s: float = 0.0) ->
     for _ in range(POLLS):
         if is_done(work):
             return
-    with stall.Wait(transport) as wait:
+    with timeouts.TimedWait(transport) as wait:
         while not is_done(work):
             if wait.seconds() > (limit_s or transport.timeout_s):
-                raise in_vain(transport, what, limit_s)
+                raise gpu_stalled(transport, what, limit_s)
             time.sleep(NAP_S)
 
 
-def in_vain(transport: Transport, what: str, limit_s: float = 0.0) -> StallError:
+def gpu_stalled(transport: Transport, what: str, limit_s: float = 0.0) -> StallError:
     """The error of work that a GPU does not end."""
     return StallError(
         f"the GPU of rank {transport.ranks[transport.rank]} did not end {what} within {limit_s or transport.timeout_s:g} s: "
@@ -133,23 +133,25 @@ class SideStream:
             self._used.clear()
 
 
-_later: deque[Callable[[], bool]] = deque()
+_cleanups: deque[Callable[[], bool]] = deque()
 
 
-def later(call: Callable[[], bool]) -> None:
-    """Have `tidy` call this until it returns True. What is collected asks for it, since that may happen within any call."""
-    _later.append(call)
+def defer_cleanup(call: Callable[[], bool]) -> None:
+    """Have `run_cleanups` call this until it returns True. What is collected asks for it, since that may happen within any
+    call.
+    """
+    _cleanups.append(call)
 
 
-def tidy() -> None:
+def run_cleanups() -> None:
     """Give back what belonged to communicators that are gone."""
-    for _ in range(len(_later)):
+    for _ in range(len(_cleanups)):
         with contextlib.suppress(IndexError):  # ranks may be threads
-            if not (call := _later.popleft())():
-                _later.append(call)
+            if not (call := _cleanups.popleft())():
+                _cleanups.append(call)
 
 
-class Watched:
+class WatchedWork:
     """The last work of one kind that a GPU was given, as a communicator's collectives. Its host may wait for it in cupy, without
     a time limit.
     """
@@ -161,7 +163,7 @@ class Watched:
         self._device = sys.modules["cupy"].cuda.Device()
         self._started = self._finished = 0
         _watched.add(self)
-        _watch()
+        _start_watcher()
 
     @contextlib.contextmanager
     def giving(self, what: str, stream: Any = None) -> Iterator[None]:
@@ -179,7 +181,8 @@ class Watched:
         self._since += seconds if self._since else 0.0
 
     def is_late(self) -> bool:
-        """Return whether the work has exceeded the time limit by LOOK_S, which lets hosts that wait report the stall first.
+        """Return whether the work has exceeded the time limit by WATCH_INTERVAL_S, which lets hosts that wait report the stall
+        first.
 
         Raises: CUDARuntimeError as soon as the GPU has failed, since other ranks' GPUs would wait for it until the limit.
         """
@@ -189,7 +192,7 @@ class Watched:
         if self._is_given and self._poll():
             self._finished = started
             return False
-        return time.monotonic() - self._since > self.transport.timeout_s + LOOK_S
+        return time.monotonic() - self._since > self.transport.timeout_s + WATCH_INTERVAL_S
 
     def _poll(self) -> bool:
         with contextlib.suppress(RuntimeError):  # the query reports a broken device
@@ -197,25 +200,25 @@ class Watched:
         return is_done(self.event)
 
 
-_watched: weakref.WeakSet[Watched] = weakref.WeakSet()
+_watched: weakref.WeakSet[WatchedWork] = weakref.WeakSet()
 _watcher: list[threading.Thread] = []
 _starting = threading.Lock()
 
 
-def _watch() -> None:
+def _start_watcher() -> None:
     with _starting:
         if not _watcher or not _watcher[0].is_alive():
-            _watcher[:] = [threading.Thread(target=_look, daemon=True, name="hpcai watch GPU")]
+            _watcher[:] = [threading.Thread(target=_watch_loop, daemon=True, name="hpcai watch GPU")]
             _watcher[0].start()
 
 
-def _look() -> None:
+def _watch_loop() -> None:
     """Raise the error of work that fails or takes too long: an error on a thread ends the job (see job.py)."""
     while True:
         before = time.monotonic()
-        time.sleep(LOOK_S)
-        suspended_s = max(0.0, time.monotonic() - before - LOOK_S - stall.SUSPENDED_S)
+        time.sleep(WATCH_INTERVAL_S)
+        suspended_s = max(0.0, time.monotonic() - before - WATCH_INTERVAL_S - timeouts.SUSPENDED_S)
         for one in list(_watched):
             one.forgive(suspended_s)
             if one.is_late():
-                raise in_vain(one.transport, one.what)
+                raise gpu_stalled(one.transport, one.what)

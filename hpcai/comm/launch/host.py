@@ -36,7 +36,7 @@ class Process(NamedTuple):
         return ["127.0.0.1", *likely] if self.boot == other.boot else likely
 
 
-def here(port: int) -> Process:
+def this_process(port: int) -> Process:
     """The record of this process, which answers on `port`."""
     return Process(
         socket.gethostname(), boot_id(), namespace(), os.getpid(), _stat(os.getpid())[1], port, tuple(ipv4_addresses())
@@ -122,7 +122,7 @@ def _stat(pid: int) -> tuple[str, str]:
 _ROOT = Path("/")
 
 
-def core_share() -> int:
+def cores_per_rank() -> int:
     """Return this rank's equal share of `node_cores`: at least 1, and at most the cores that the rank is bound to."""
     bound = len(os.sched_getaffinity(0))
     # Without the number of ranks on the node, a binding is the only sign of this rank's share.
@@ -170,6 +170,6 @@ def _read(path: Path) -> str:
 
 
 @functools.cache
-def spare_core() -> bool:
+def has_spare_core() -> bool:
     """True if one thread can compute while another waits."""
-    return core_share() > 1
+    return cores_per_rank() > 1

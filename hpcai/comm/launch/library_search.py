@@ -15,7 +15,7 @@ MODULES = ("MODULEPATH", "LMOD_CMD", "MODULESHOME")
 """Variables of sites that have environment modules."""
 
 
-def absent(said: str) -> str:
+def explain_load_error(said: str) -> str:
     """The message for the error text `said` of mpi4py, which names every file that mpi4py looked for."""
     if (path := _loadable(DEBIANS)) and DEBIANS not in said:
         link = f"{sys.prefix}/lib"

@@ -11,7 +11,7 @@ LONGEST, SHORTER = b" vallen_max=1024", b" vallen_max=900"
 """Slurm's limit for values, and one with which `cmd=put kvsname=... key=... value=...` fits into 1,024 characters."""
 
 
-def hand_on(rank: int, slurm: int) -> None:
+def forward_lines(rank: int, slurm: int) -> None:
     """Pass lines between the sockets of these descriptors until one is closed, each in one piece."""
     other = {rank: slurm, slurm: rank}
     while True:
@@ -25,4 +25,4 @@ def hand_on(rank: int, slurm: int) -> None:
 
 
 if __name__ == "__main__":
-    hand_on(int(sys.argv[1]), int(sys.argv[2]))
+    forward_lines(int(sys.argv[1]), int(sys.argv[2]))

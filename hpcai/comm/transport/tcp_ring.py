@@ -28,8 +28,8 @@ from hpcai.comm import background
 from hpcai.comm.launch import host, keyed
 from hpcai.comm.protocols import Arrival, Pending
 from hpcai.comm.transport.mpi import ulfm
-from hpcai.comm.transport.mpi.requests import AGREEMENT, Owner
-from hpcai.comm.watchdog import stacks, stall
+from hpcai.comm.transport.mpi.requests import AGREEMENT, RequestTransport
+from hpcai.comm.watchdog import stacks, timeouts
 from hpcai.core.xp import CODES, Array
 from hpcai.errors import RankFailed, UsageError
 from hpcai.ops import native
@@ -40,10 +40,10 @@ LANES, AGREEING = 3, 2
 FEW = 3
 """Up to so many ranks agree along the ring: each step is a journey, and MPI needs fewer of them on many ranks."""
 
-CALL_S, ADDRESSES = 1.5, 2
+CONNECT_S, ADDRESSES = 1.5, 2
 """How long a neighbour is called at each of so many addresses; a lost packet is sent again after 1 s."""
 
-HELLO_S, MEETING_S, BACKLOG = 0.3, 2.0, 64
+HELLO_S, HANDSHAKE_S, BACKLOG = 0.3, 2.0, 64
 """Limits of a caller's first words, and of the answers to all; how many callers may wait."""
 
 KEY_NUMBERS = 8
@@ -52,7 +52,7 @@ KEY_NUMBERS = 8
 KEPT_ALIVE_S = 60
 """After so long without data the kernel sends an empty packet, since firewalls forget connections that are silent."""
 
-LOOK_S, PROGRESS_S, NAP_S = 0.01, 0.0002, 0.0004
+MAX_PAUSE_S, PROGRESS_S, NAP_S = 0.01, 0.0002, 0.0004
 """How long a wait leaves MPI alone in the end; how long at first, and while messages of this rank are under way; and how long it
 sleeps between looks beside a computation that needs the core."""
 
@@ -69,13 +69,13 @@ class Reach:
 reach = Reach()
 
 
-class Neighbours:
+class TcpConnections:
     """One rank's connections: in each lane one to the right neighbour and one from the left. They are closed when the transport,
     which
     owns this object, is gone. At exit the kernel closes them, since a thread may still use them.
     """
 
-    def __init__(self, transport: Owner, right: Sequence[socket.socket], left: Sequence[socket.socket]):
+    def __init__(self, transport: RequestTransport, right: Sequence[socket.socket], left: Sequence[socket.socket]):
         self.transport, self.busy = weakref.ref(transport), set[int]()
         self.right, self.left = [one.detach() for one in right], [one.detach() for one in left]
         self.buffers = [np.empty(native.kernels().TcpRing.PIECE_BYTES, np.uint8) for _ in right]
@@ -84,12 +84,12 @@ class Neighbours:
         self.agreeing = self._laps(self.keys[0], to_come, AGREEING)
         self.close = weakref.finalize(self, _close, [*self.right, *self.left])
         self.close.atexit = False
-        _made.add(self)
+        _open_connections.add(self)
 
     def _laps(self, first: Array | None, arrivals: Sequence[Arrival], lane: int) -> Any:
         start, nbytes = (0, 0) if first is None else (native.address(first), first.nbytes)
         places = self.right[lane], self.left[lane], native.address(self.buffers[lane]), start, nbytes
-        return native.kernels().TcpRing(*places, [_in_numbers(one) for one in arrivals])
+        return native.kernels().TcpRing(*places, [_native_arrival(one) for one in arrivals])
 
     def carry(self, first: Array | None, arrivals: Sequence[Arrival], lane: int = 0) -> Iterator[Pending]:
         """Send `first` to the right, receive the arrivals from the left in turn, and send on those that are to go on.
@@ -123,7 +123,7 @@ class Transfer:
 
     key = None
 
-    def __init__(self, ring: Neighbours, laps: Any, what: str, kept: object = None):
+    def __init__(self, ring: TcpConnections, laps: Any, what: str, kept: object = None):
         """laps: the kernels' part. kept: what owns the memory that they use."""
         transport = ring.transport()
         assert transport is not None  # who calls has it
@@ -150,27 +150,27 @@ class Transfer:
         if not background.computing and self._advance(PROGRESS_S):
             return
         transport, moved, pause_s = self.transport, self._laps.moved, PROGRESS_S
-        with stall.Wait(transport, for_late=self.what == AGREEMENT) as wait:
+        with timeouts.TimedWait(transport, for_late=self.what == AGREEMENT) as wait:
             while not self._advance(self._pause_s(pause_s)):
-                pause_s = min(2 * pause_s, LOOK_S)
+                pause_s = min(2 * pause_s, MAX_PAUSE_S)
                 if self._laps.moved != moved:
                     moved = self._laps.moved
                     wait.moved()
                 elif wait.seconds() > transport.timeout_s:
-                    raise stall.error(transport, self.what, transport.missing)
+                    raise timeouts.stall_error(transport, self.what, transport.missing)
 
     def _pause_s(self, longest_s: float) -> float:
         """For how long the kernels may wait now, after MPI has moved its messages: a neighbour may need one to come here, even
         one that is complete on this rank.
         """
         self.transport.progress()
-        if background.computing and not host.spare_core():
+        if background.computing and not host.has_spare_core():
             time.sleep(NAP_S)
             return 0.0
         return PROGRESS_S if self.transport.under_way is not None and self.transport.under_way[0] else longest_s
 
 
-def _in_numbers(one: Arrival) -> tuple[int, ...]:
+def _native_arrival(one: Arrival) -> tuple[int, ...]:
     """An arrival as kernels/cpu/tcp_ring.hpp has it."""
     x, rounded, forward = one.target, one.rounded, int(one.forward)
     if not one.op:
@@ -189,7 +189,7 @@ def _in_numbers(one: Arrival) -> tuple[int, ...]:
     )
 
 
-def connect(transport: Owner) -> Neighbours | None:
+def connect(transport: RequestTransport) -> TcpConnections | None:
     """Connect each rank of the transport with its neighbours. Collective, and over in some seconds, however many ranks there are.
 
     None on all ranks if one of them cannot or may not; under --elastic, where a failure would have to be told along these
@@ -200,24 +200,26 @@ def connect(transport: Owner) -> Neighbours | None:
     wanted = native.is_native() and os.environ.get("HPCAI_CONNECTIONS") != "0" and not reach.closed
     door = keyed.listener(BACKLOG) if wanted else None
     with door or contextlib.nullcontext(), contextlib.ExitStack() as opened:
-        known = transport.exchange((host.here(door.getsockname()[1] if door else 0), secrets.token_bytes(keyed.DIGEST_BYTES)))
+        known = transport.exchange(
+            (host.this_process(door.getsockname()[1] if door else 0), secrets.token_bytes(keyed.DIGEST_BYTES))
+        )
         if door is None or not all(place.port for place, _ in known):
             return None
         places, key, rank = [place for place, _ in known], known[0][1], transport.rank
         right, left = (rank + 1) % transport.size, (rank - 1) % transport.size
-        called = _call(places[right], places[rank], _hellos(key, rank, right), opened)
+        called = _dial(places[right], places[rank], _hellos(key, rank, right), opened)
         if not all(transport.exchange(len(called) == LANES)):
             _give_up(transport)
             return None
-        came = _admit(door, key, _hellos(key, left, rank), opened)
-        if not all(transport.exchange(len(came) == LANES and _welcomed(called, key, _hellos(key, rank, right)))):
+        came = _accept(door, key, _hellos(key, left, rank), opened)
+        if not all(transport.exchange(len(came) == LANES and _verify_replies(called, key, _hellos(key, rank, right)))):
             _give_up(transport)
             return None
         opened.pop_all()
-    return Neighbours(transport, called, came)
+    return TcpConnections(transport, called, came)
 
 
-def _give_up(transport: Owner) -> None:
+def _give_up(transport: RequestTransport) -> None:
     """Leave long arrays to messages for the rest of the job; its first rank says so."""
     reach.closed = True
     if transport.ranks[transport.rank] == 0:
@@ -232,7 +234,7 @@ def _hellos(key: bytes, source: int, to: int) -> list[bytes]:
     return [keyed.digest(key, f"from {source} to {to} in lane {lane}".encode()) for lane in range(LANES)]
 
 
-def _call(there: host.Process, here: host.Process, hellos: Sequence[bytes], opened: contextlib.ExitStack) -> list[socket.socket]:
+def _dial(there: host.Process, here: host.Process, hellos: Sequence[bytes], opened: contextlib.ExitStack) -> list[socket.socket]:
     """A connection to a process for each of these hellos, which are said; none if it cannot be reached. Addresses that this host
     has too, as bridges of containers, would lead back to it.
     """
@@ -242,7 +244,7 @@ def _call(there: host.Process, here: host.Process, hellos: Sequence[bytes], open
         with contextlib.suppress(OSError), contextlib.ExitStack() as tried:
             called = []
             for hello in hellos:
-                called.append(tried.enter_context(socket.create_connection((address, there.port), timeout=CALL_S)))
+                called.append(tried.enter_context(socket.create_connection((address, there.port), timeout=CONNECT_S)))
                 called[-1].setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 called[-1].setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEPT_ALIVE_S)
                 called[-1].setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
@@ -252,10 +254,10 @@ def _call(there: host.Process, here: host.Process, hellos: Sequence[bytes], open
     return []
 
 
-def _admit(door: socket.socket, key: bytes, hellos: Sequence[bytes], opened: contextlib.ExitStack) -> list[socket.socket]:
+def _accept(door: socket.socket, key: bytes, hellos: Sequence[bytes], opened: contextlib.ExitStack) -> list[socket.socket]:
     """The connections of those who say these hellos, in their order; they are answered, and others turned away."""
     found: dict[bytes, socket.socket] = {}
-    end = time.monotonic() + MEETING_S
+    end = time.monotonic() + HANDSHAKE_S
     with contextlib.suppress(OSError):
         while len(found) < len(hellos) and time.monotonic() < end:
             door.settimeout(max(0.001, end - time.monotonic()))
@@ -270,12 +272,12 @@ def _admit(door: socket.socket, key: bytes, hellos: Sequence[bytes], opened: con
     return [found[hello] for hello in hellos if hello in found]
 
 
-def _welcomed(called: Sequence[socket.socket], key: bytes, hellos: Sequence[bytes]) -> bool:
+def _verify_replies(called: Sequence[socket.socket], key: bytes, hellos: Sequence[bytes]) -> bool:
     """Whether those who were called know the key too."""
     with contextlib.suppress(OSError):
         for peer, hello in zip(called, hellos, strict=True):
-            peer.settimeout(MEETING_S)
-            if not hmac.compare_digest(keyed.receive(peer, keyed.DIGEST_BYTES, MEETING_S), keyed.digest(key, hello)):
+            peer.settimeout(HANDSHAKE_S)
+            if not hmac.compare_digest(keyed.receive(peer, keyed.DIGEST_BYTES, HANDSHAKE_S), keyed.digest(key, hello)):
                 return False
         return True
     return False
@@ -286,14 +288,14 @@ def _close(connections: Sequence[int]) -> None:
         os.close(one)
 
 
-_made = weakref.WeakSet[Neighbours]()
+_open_connections = weakref.WeakSet[TcpConnections]()
 
 
-def let_go() -> None:
+def close_after_fork() -> None:
     """Close the connections in a forked child, which is no rank: it would hide this rank's end from the neighbours."""
-    for one in list(_made):
+    for one in list(_open_connections):
         one.close()
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=let_go)
+    os.register_at_fork(after_in_child=close_after_fork)

@@ -13,8 +13,8 @@ from typing import Any
 import numpy as np
 
 from hpcai.comm.launch.launcher import pretended_node
-from hpcai.comm.protocols import ALIGNMENT, Neighbours
-from hpcai.comm.watchdog import stall
+from hpcai.comm.protocols import ALIGNMENT, RingConnections
+from hpcai.comm.watchdog import timeouts
 from hpcai.core.xp import Array
 from hpcai.errors import RankFailed, UsageError
 
@@ -43,7 +43,7 @@ class World:
             release()
 
 
-class Group:
+class ThreadGroup:
     """State shared by the ranks of one communicator: a mailbox for each ordered pair and lane, a barrier, a table of values."""
 
     def __init__(self, size: int, world: World, ranks: Sequence[int] = ()):
@@ -55,8 +55,8 @@ class Group:
         world.on_failure(self.barrier.abort)
         self.met = [0] * size  # how often each rank has come to the barrier
         self.table: list[Any] = [None] * size
-        self.children: dict[int, Group] = {}
-        self.made: dict[tuple[Any, ...], Group] = {}
+        self.children: dict[int, ThreadGroup] = {}
+        self.made: dict[tuple[Any, ...], ThreadGroup] = {}
 
 
 class _Sent:
@@ -86,11 +86,11 @@ class _Receive:
 
     def wait(self) -> None:
         """Wait for the message. Raises: RankFailed if another rank fails meanwhile; StallError after the time limit."""
-        with stall.Wait(self.transport) as wait:
+        with timeouts.TimedWait(self.transport) as wait:
             while not self.complete and not self._take(0.05):
                 self._raise_if_failed()
                 if wait.seconds() > self.transport.timeout_s:
-                    raise stall.error(self.transport, "the receive of a message", lambda: [self.source])
+                    raise timeouts.stall_error(self.transport, "the receive of a message", lambda: [self.source])
 
     def _raise_if_failed(self) -> None:
         if self.transport.group.world.failed.is_set():
@@ -109,9 +109,9 @@ class _Receive:
 class ThreadTransport:
     """A transport between threads: messages are copies in queues."""
 
-    def __init__(self, rank: int, group: Group):
+    def __init__(self, rank: int, group: ThreadGroup):
         self.rank, self.size, self.ranks, self.group = rank, group.size, group.ranks, group
-        self.timeout_s, self.waiting_since, self.waited_s = stall.timeout_s(), 0.0, 0.0
+        self.timeout_s, self.waiting_since, self.waited_s = timeouts.timeout_s(), 0.0, 0.0
         self.expected: dict[Any, list[Any]] = {}
         self.turns: dict[tuple[int, ...], int] = {}
         self.under_way = None
@@ -132,7 +132,7 @@ class ThreadTransport:
     def progress(self) -> None:
         """Nothing: messages between threads move by themselves."""
 
-    def connected(self, pay: Callable[[Neighbours], bool]) -> Neighbours | None:
+    def connected(self, pay: Callable[[RingConnections], bool]) -> RingConnections | None:
         """None: messages between threads are copies in memory."""
         return None
 
@@ -148,7 +148,7 @@ class ThreadTransport:
             self.group.children = {}
             for c in {place[0] for place in places if place[0] is not None}:
                 ranks = [self.ranks[rank] for _, rank in sorted(p[1:] for p in places if p[0] == c)]
-                self.group.children[c] = Group(len(ranks), self.group.world, ranks)
+                self.group.children[c] = ThreadGroup(len(ranks), self.group.world, ranks)
         self._meet()
         if color is None:
             return None
@@ -162,7 +162,7 @@ class ThreadTransport:
         with self.group.world.lock:
             if (*key, turn) not in self.group.made:
                 ranks = [self.ranks[rank] for rank in members]
-                self.group.made[*key, turn] = Group(len(members), self.group.world, ranks)
+                self.group.made[*key, turn] = ThreadGroup(len(members), self.group.world, ranks)
             made = self.group.made[*key, turn]
         return ThreadTransport(list(members).index(self.rank), made)
 
@@ -229,4 +229,4 @@ class ThreadTransport:
             if self.group.world.failed.is_set() or time.monotonic() - began < self.timeout_s:
                 raise RankFailed("another rank failed while this one waited in a collective") from None
             late = [rank for rank in range(self.size) if met[rank] < met[self.rank]]
-            raise stall.error(self, "a collective", lambda: late) from None
+            raise timeouts.stall_error(self, "a collective", lambda: late) from None

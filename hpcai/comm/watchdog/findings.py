@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from hpcai.comm import checks
-from hpcai.comm.watchdog.watch import Answer
+from hpcai.comm.watchdog.watch import RankAnswer
 
 GROUPS = 16
 """How many different answers are shown; ranks with the same answer are shown together."""
@@ -15,7 +15,7 @@ ENDED = ("gone", "Z", "X")
 """States of a process that has ended."""
 
 
-def late(answers: Mapping[int, Answer], comm: Any) -> list[int]:
+def late(answers: Mapping[int, RankAnswer], comm: Any) -> list[int]:
     """The ranks of this communicator, by their numbers in the world, that were asked and do not wait in it."""
     path, members = list(comm.path), set(comm.transport.ranks)
     return [
@@ -26,45 +26,45 @@ def late(answers: Mapping[int, Answer], comm: Any) -> list[int]:
     ]
 
 
-def seems_ended(answer: Answer) -> bool:
+def seems_ended(answer: RankAnswer) -> bool:
     """Return whether the rank's process has ended, or on another host takes no connection though it could before."""
     if answer.told is not None or answer.state:
         return answer.state in ENDED
     return not answer.reached and answer.place is not None and bool(answer.place.port)
 
 
-def report(answers: Mapping[int, Answer], late: Iterable[int], timeout_s: float) -> list[str]:
+def report(answers: Mapping[int, RankAnswer], late: Iterable[int], timeout_s: float) -> list[str]:
     """Lines that say what each rank does, late ranks first, and what a person can do about it."""
     late = list(late)
     groups = grouped(answers, late) + grouped(answers, [rank for rank in sorted(answers) if rank not in late])
-    lines = [f"{checks.some(ranks)}: {text}" for text, ranks in groups[:GROUPS]]
+    lines = [f"{checks.name_ranks(ranks)}: {text}" for text, ranks in groups[:GROUPS]]
     if len(groups) > GROUPS:
         lines.append(f"and {len(groups) - GROUPS} other answers, not shown")
     alive = [rank for rank in late if answers[rank].told is not None]
     if alive:
         lines.append(
-            f"{checks.some(alive)} answered, so {'they are' if len(alive) > 1 else 'it is'} alive; "
+            f"{checks.name_ranks(alive)} answered, so {'they are' if len(alive) > 1 else 'it is'} alive; "
             "if only slow, wait longer than "
             f"{timeout_s:g} s: --stall-timeout of hpcai.train, or $HPCAI_TIMEOUT_S"
         )
     return lines
 
 
-def grouped(answers: Mapping[int, Answer], ranks: Iterable[int], short: bool = False) -> list[tuple[str, list[int]]]:
+def grouped(answers: Mapping[int, RankAnswer], ranks: Iterable[int], short: bool = False) -> list[tuple[str, list[int]]]:
     """(text, ranks) for each different answer. Ranks that wait in the same call share a text, with the longest of their waits."""
     groups: dict[str, tuple[list[int], float]] = {}
     for rank in ranks:
-        text, waited_s = _said(answers[rank], short)
+        text, waited_s = _describe(answers[rank], short)
         others, longest_s = groups.get(text, ([], 0.0))
         groups[text] = ([*others, rank], max(waited_s, longest_s))
     return [(text.replace("{waited}", f"{waited_s:.1f} s"), ranks) for text, (ranks, waited_s) in groups.items()]
 
 
-def _said(answer: Answer, short: bool) -> tuple[str, float]:
+def _describe(answer: RankAnswer, short: bool) -> tuple[str, float]:
     """One rank's answer in words, with {waited} in place of the seconds that it has waited, and the seconds."""
     told = answer.told
     if told is None:
-        return _silent(answer), 0.0
+        return _describe_silent(answer), 0.0
     waits = [one for one in told["calls"] if one["waited_s"]]
     stack = told["stacks"][0][1] if told["stacks"] else []
     if waits:
@@ -85,10 +85,10 @@ def _members(ranks: list[int]) -> str:
     """The ranks of a communicator in words; consecutive numbers as a range."""
     if len(ranks) > 2 and ranks == list(range(ranks[0], ranks[-1] + 1)):
         return f"ranks {ranks[0]}-{ranks[-1]}"
-    return checks.some(ranks)
+    return checks.name_ranks(ranks)
 
 
-def _silent(answer: Answer) -> str:
+def _describe_silent(answer: RankAnswer) -> str:
     """The probable state, in words, of a rank that gave no answer."""
     there, state = answer.place, answer.state
     who = f"process {there.pid} on {there.host}" if there is not None else "its process"

@@ -34,10 +34,10 @@ _STREAMS = {"allgather_each": "allgather", "exchange_each": "exchange_each"}
 INNERMOST = 8
 """How many frames of a stack are reported, from the innermost."""
 
-OWN = ("hpcai watch", "hpcai ask", "hpcai warn")
+WATCHDOG_THREADS = ("hpcai watch", "hpcai ask", "hpcai warn")
 """The first words of the names of threads that watch, which are not reported."""
 
-VAIN_S = 20.0
+REPORT_TIMEOUT_FOR_S = 20.0
 """Seconds for which a rank reports that it has waited in vain: its end may take that long."""
 
 _CALLERS = {"threads.py", "background.py", "command.py", "on_all"}
@@ -63,7 +63,7 @@ def waits(method: Callable[..., T]) -> Callable[..., T]:
     return method
 
 
-class Call(NamedTuple):
+class ActiveCall(NamedTuple):
     """A collective or message that a thread is in: in words and with its place, as the program called it; the communicator and
     transport on which it is now (a collective may be made of others); the other rank if it is a message.
     """
@@ -75,7 +75,7 @@ class Call(NamedTuple):
     peer: int | None = None
 
 
-def current(frame: FrameType | None, family: list[Any]) -> Call | None:
+def current(frame: FrameType | None, family: list[Any]) -> ActiveCall | None:
     """Return the call on the stack whose innermost frame is `frame`, or None. family: the communicators to search for the owner
     of a message's transport.
     """
@@ -94,12 +94,12 @@ def current(frame: FrameType | None, family: list[Any]) -> Call | None:
             peer = request.key[3] if request.key else None
         frame = frame.f_back
     if outer is not None:
-        return Call(_words(outer, comm), place(frame), comm, comm.transport)
+        return ActiveCall(_describe_call(outer, comm), location(frame), comm, comm.transport)
     if transport is None:
         return None
     comm = next((one for one in family if one.transport is transport), None)
     side = "" if peer is None else f" {'to' if 'send' in message else 'from'} rank {transport.ranks[peer]}"
-    return Call(message + side, place(frame), comm, transport, peer)
+    return ActiveCall(message + side, location(frame), comm, transport, peer)
 
 
 def is_calling(thread: threading.Thread) -> bool:
@@ -123,18 +123,18 @@ def _frames(thread: threading.Thread) -> Iterator[FrameType]:
         frame = frame.f_back
 
 
-def _words(frame: FrameType, inner: Any) -> str:
+def _describe_call(frame: FrameType, inner: Any) -> str:
     """The call of this frame of a communicator's method, in words; `inner` is the communicator on which it is now."""
     values, name = frame.f_locals, frame.f_code.co_name
     kind = _STREAMS.get(name, name)
     comm, x = values["self"], values.get("x")
     text = checks.describe(kind, x if hasattr(x, "dtype") else None, values.get("op", ""), values.get("root", 0), comm.calls)
     if inner is not comm and kind not in ("split", "split_by_node"):
-        text += f", now among {checks.some(list(inner.transport.ranks))} of them"
+        text += f", now among {checks.name_ranks(list(inner.transport.ranks))} of them"
     return text
 
 
-def place(frame: FrameType | None) -> str:
+def location(frame: FrameType | None) -> str:
     """The place of a frame: "file:line function"; empty without one."""
     return "" if frame is None else f"{_short(frame.f_code.co_filename)}:{frame.f_lineno} {frame.f_code.co_name}"
 
@@ -147,16 +147,18 @@ def _short(file: str) -> str:
     return file.split("site-packages" + os.sep)[-1]
 
 
-gave_up: dict[int, tuple[float, dict[str, Any]]] = {}
+timed_out: dict[int, tuple[float, dict[str, Any]]] = {}
 """For each thread (by its number) that has waited in vain: when it gave up, and its call."""
 
 
-def give_up(found: Call) -> None:
-    """Record that this thread stops waiting in `found` and will end its program; for VAIN_S it is still reported as waiting."""
-    gave_up[threading.get_ident()] = (time.monotonic(), _plain(found, found.transport.timeout_s))
+def record_timeout(found: ActiveCall) -> None:
+    """Record that this thread stops waiting in `found` and will end its program; for REPORT_TIMEOUT_FOR_S it is still reported
+    as waiting.
+    """
+    timed_out[threading.get_ident()] = (time.monotonic(), _as_json(found, found.transport.timeout_s))
 
 
-def tell(family: list[Any]) -> dict[str, Any]:
+def snapshot(family: list[Any]) -> dict[str, Any]:
     """This process as JSON values: its calls under way, its stacks (innermost frame first), and the number of calls made; without
     the watch's threads.
     """
@@ -164,14 +166,14 @@ def tell(family: list[Any]) -> dict[str, Any]:
     calls, stacks = [], []
     for ident, frame in sys._current_frames().items():
         name = names.get(ident, "a thread")
-        if name.startswith(OWN):
+        if name.startswith(WATCHDOG_THREADS):
             continue
         found = current(frame, family)
-        since, vain = gave_up.get(ident, (0.0, None))
-        if vain is not None and time.monotonic() - since < VAIN_S:
+        since, vain = timed_out.get(ident, (0.0, None))
+        if vain is not None and time.monotonic() - since < REPORT_TIMEOUT_FOR_S:
             calls.append(vain)
         elif found is not None:
-            calls.append(_plain(found, _waited_s(found)))
+            calls.append(_as_json(found, _waited_s(found)))
         stacks.append((found is None, name != "MainThread", name, lines(frame)))
     return {
         "calls": calls,
@@ -180,7 +182,7 @@ def tell(family: list[Any]) -> dict[str, Any]:
     }
 
 
-def _plain(found: Call, waited_s: float) -> dict[str, Any]:
+def _as_json(found: ActiveCall, waited_s: float) -> dict[str, Any]:
     """A call as JSON values, for an answer."""
     path = None if found.comm is None else list(found.comm.path)
     return {
@@ -192,7 +194,7 @@ def _plain(found: Call, waited_s: float) -> dict[str, Any]:
     }
 
 
-def _waited_s(found: Call) -> float:
+def _waited_s(found: ActiveCall) -> float:
     """Seconds since this call began to wait for others; 0 while it does not wait."""
     since = found.transport.waiting_since if found.comm is None else found.comm.waiting_since
     return time.monotonic() - since if since else 0.0
@@ -203,6 +205,6 @@ def lines(frame: FrameType | None) -> list[str]:
     found: list[str] = []
     while frame is not None and len(found) < INNERMOST:
         if "<frozen " not in frame.f_code.co_filename:
-            found.append(place(frame)[:200])
+            found.append(location(frame)[:200])
         frame = frame.f_back
     return found

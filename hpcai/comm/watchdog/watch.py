@@ -24,7 +24,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from typing import Any, NamedTuple
 
 from hpcai.comm.launch import keyed
-from hpcai.comm.launch.host import Process, here, process_state
+from hpcai.comm.launch.host import Process, process_state, this_process
 from hpcai.comm.watchdog import stacks
 
 CONNECT_S, ANSWER_S, QUESTION_S, REPORT_S = 0.5, 1.0, 0.3, 3.0
@@ -40,14 +40,14 @@ ANSWER_BYTES = 1 << 16
 STOPPED = ("T", "t")
 """The kernel's letters for a process that was stopped, as by SIGSTOP or a debugger."""
 
-LOOK_AGAIN_S, ENDING_S = 1.0, 2.0
+RECHECK_S, ENDING_S = 1.0, 2.0
 """After how long frozen ranks are looked at once more, and how long the end of those that are killed is waited for."""
 
 LATE_S = 0.25
 """A process that wakes so much later than it wanted may have been stopped itself."""
 
 
-class Answer(NamedTuple):
+class RankAnswer(NamedTuple):
     """The outcome of asking a rank: its answer or None; whether its host accepted the connection; its process's state if known,
     and its process.
     """
@@ -67,7 +67,7 @@ class Watch:
         self.family = world.family  # weak: a thread that outlives the program must not keep communicators
         self.listener = keyed.listener(BACKLOG)
         self.pid = os.getpid()
-        mine = (here(self.listener.getsockname()[1] if self.listener else 0), secrets.token_bytes(keyed.DIGEST_BYTES))
+        mine = (this_process(self.listener.getsockname()[1] if self.listener else 0), secrets.token_bytes(keyed.DIGEST_BYTES))
         known = world.transport.exchange(mine)
         self.places: list[Process] = [place for place, _ in known]
         self.key: bytes = known[0][1]
@@ -114,13 +114,13 @@ class Watch:
         challenge = secrets.token_bytes(keyed.DIGEST_BYTES)
         peer.sendall(challenge)
         if hmac.compare_digest(keyed.receive(peer, keyed.DIGEST_BYTES, ANSWER_S), keyed.digest(self.key, challenge)):
-            told = {"rank": self.rank, **stacks.tell(list(self.family))}
+            told = {"rank": self.rank, **stacks.snapshot(list(self.family))}
             peer.sendall(json.dumps(told).encode()[:ANSWER_BYTES])
 
-    def ask(self, ranks: Iterable[int], limit_s: float = REPORT_S) -> dict[int, Answer]:
+    def ask(self, ranks: Iterable[int], limit_s: float = REPORT_S) -> dict[int, RankAnswer]:
         """Ask these ranks of the world, at the same time; within `limit_s` every one has its answer, if an empty one."""
         ranks = list(ranks)
-        answers = {rank: Answer(None, place=self.places[rank]) for rank in ranks}
+        answers = {rank: RankAnswer(None, place=self.places[rank]) for rank in ranks}
         with contextlib.suppress(RuntimeError):  # the interpreter is ending
             pool = ThreadPoolExecutor(min(ASKERS, max(1, len(ranks))), thread_name_prefix="hpcai ask")
             asked = {pool.submit(self._ask, rank, limit_s / 3): rank for rank in ranks}
@@ -129,24 +129,24 @@ class Watch:
             pool.shutdown(wait=False, cancel_futures=True)
         return answers
 
-    def ask_twice(self, ranks: Iterable[int]) -> dict[int, Answer]:
+    def ask_twice(self, ranks: Iterable[int]) -> dict[int, RankAnswer]:
         """`ask`, and once more, for AGAIN_S, those that live and gave no answer."""
         answers = self.ask(ranks)
         silent = [rank for rank, answer in answers.items() if self._lives(answer)]
         return answers | self.ask(silent, AGAIN_S) if silent else answers
 
-    def _lives(self, answer: Answer) -> bool:
+    def _lives(self, answer: RankAnswer) -> bool:
         """Return whether a rank that gave no answer may still give one."""
         if answer.told is not None or answer.place is None or not answer.place.port:
             return False
         return answer.reached or process_state(answer.place) not in ("", *STOPPED, "D", "X", "Z", "gone")
 
-    def _ask(self, rank: int, answer_s: float = ANSWER_S) -> Answer:
+    def _ask(self, rank: int, answer_s: float = ANSWER_S) -> RankAnswer:
         there, end, reached = self.places[rank], time.monotonic() + 2 * answer_s, False
         if process_state(there) in (*STOPPED, "Z", "gone"):
-            return Answer(None, False, process_state(there), there)
+            return RankAnswer(None, False, process_state(there), there)
         if rank == self.rank:
-            return Answer({"rank": rank, **stacks.tell(list(self.family))}, True, "", there)
+            return RankAnswer({"rank": rank, **stacks.snapshot(list(self.family))}, True, "", there)
         for address in there.seen_from(self.places[self.rank]) if there.port else ():
             if reached or time.monotonic() > end:
                 break
@@ -159,31 +159,31 @@ class Watch:
                     peer.sendall(keyed.digest(self.key, challenge))
                     told = json.loads(keyed.receive(peer, ANSWER_BYTES, answer_s, whole=False))
                 if told["rank"] == rank:
-                    return Answer(told, True, "", there)
-        return Answer(None, reached, process_state(there), there)
+                    return RankAnswer(told, True, "", there)
+        return RankAnswer(None, reached, process_state(there), there)
 
 
 watch: Watch | None = None
 """This process's watch, once `start` was called."""
 
 
-beside: list[Process] = []
+spare_processes: list[Process] = []
 """Processes that are not watched, but for which the others wait when they recover."""
 
 
 def frozen() -> list[Process]:
-    """The processes of `watch` and `beside` on this node that are stopped."""
-    return [place for place in (*([] if watch is None else watch.places), *beside) if process_state(place) in STOPPED]
+    """The processes of `watch` and `spare_processes` on this node that are stopped."""
+    return [place for place in (*([] if watch is None else watch.places), *spare_processes) if process_state(place) in STOPPED]
 
 
-def end_frozen(what: str) -> list[Process]:
+def kill_frozen(what: str) -> list[Process]:
     """Kill the stopped processes of this node, which keep others waiting in `what`, and wait until they have ended; returns them.
 
     They are checked twice: if a whole job was stopped, the first process that goes on sees the others still stopped for a moment.
     """
     if not (found := frozen()):
         return []
-    _sleep_awake(LOOK_AGAIN_S)
+    _sleep_awake(RECHECK_S)
     ended = list[Process]()
     for place in found:
         if process_state(place) not in STOPPED:

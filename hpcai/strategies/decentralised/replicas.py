@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 from hpcai.comm.background import Background, Deferred
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.membership import for_all
+from hpcai.comm.rank_failure import all_or_none
 from hpcai.core.xp import Array
 from hpcai.parallel.mesh import of_replica
 from hpcai.strategies.strategy import PersistentArray, Setup, State, Strategy, Wrapped, wrapping
@@ -55,7 +55,7 @@ class DivergedReplicas(Wrapped):
         """Return a context for what all ranks do together. Where ranks go on without those that fail, it counts for all or for
         none, so that a failure finds them all at the same place.
         """
-        return for_all(self.world.transport) if self.outlives else contextlib.nullcontext()
+        return all_or_none(self.world.transport) if self.outlives else contextlib.nullcontext()
 
 
 def diverging(inner: Strategy, warmup: int = 0, beside: bool = False, outlives: bool = False) -> Strategy:

@@ -24,7 +24,7 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.membership import for_all
+from hpcai.comm.rank_failure import all_or_none
 from hpcai.core.xp import Array
 from hpcai.nn.table import SPARSE
 from hpcai.optim.optimizers import Optimizer
@@ -74,7 +74,7 @@ class Stale(Wrapped):
 
     def together(self) -> AbstractContextManager[None]:
         """As Apart.together."""
-        return for_all(self.served.who.comm.transport) if self.outlives else contextlib.nullcontext()
+        return all_or_none(self.served.who.comm.transport) if self.outlives else contextlib.nullcontext()
 
     def begin(self, first: int, count: int) -> None:
         """Begin with `count` steps from step `first` on."""

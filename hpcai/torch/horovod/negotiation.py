@@ -203,11 +203,11 @@ def _problem(name: str, told: list[Told]) -> NotAlike | None:
             sides.setdefault(one.forms[name], []).append(rank)
     if len(sides) > 1:
         apart = _apart([tensors for _, _, tensors in sides])
-        shown = "; ".join(f"{calls.some(ranks)}: {_words(form, apart)}" for form, ranks in sides.items())
+        shown = "; ".join(f"{calls.name_ranks(ranks)}: {_words(form, apart)}" for form, ranks in sides.items())
         return NotAlike(f"ranks ask for different things by the name {name!r}. {shown}")
     form, ranks = next(iter(sides.items()))
     if len(ranks) < len(told) and not Kind.named(form[0]).takes_zeros(form[1]):
-        away = calls.some([rank for rank in range(len(told)) if rank not in ranks])
+        away = calls.name_ranks([rank for rank in range(len(told)) if rank not in ranks])
         return NotAlike(f"{name!r} is {_words(form)}, which wants all ranks, but {away} joined: only sums and averages go on")
     return None
 
@@ -224,9 +224,9 @@ def _words(form: Any, which: Sequence[int] = ()) -> str:
     picked = [tensors[i] for i in which or range(len(tensors)) if i < len(tensors)]
     shown = ", ".join(
         f"{'sparse ' if sparse else ''}{str(dtype).removeprefix('torch.')}{list(shape)}"
-        for dtype, shape, sparse in picked[: calls.SHOWN]
+        for dtype, shape, sparse in picked[: calls.MAX_NAMED_RANKS]
     )
-    return f"{kind}{f' {how}' if how is not None else ''} of {shown or 'nothing'}{' ...' * (len(picked) > calls.SHOWN)}"
+    return f"{kind}{f' {how}' if how is not None else ''} of {shown or 'nothing'}{' ...' * (len(picked) > calls.MAX_NAMED_RANKS)}"
 
 
 def _in_vain(told: list[Told], here: list[int]) -> str:
@@ -235,7 +235,7 @@ def _in_vain(told: list[Told], here: list[int]) -> str:
     for rank in here:
         wanted.setdefault(told[rank].wanted, []).append(rank)
     shown = "; ".join(
-        f"{calls.some(ranks)}: for {name!r}, of which {calls.some([r for r in here if name not in told[r].forms])} did not ask"
+        f"{calls.name_ranks(ranks)}: for {name!r}, of which {calls.name_ranks([r for r in here if name not in told[r].forms])} did not ask"
         for name, ranks in wanted.items()
     )
     return f"all ranks wait, and none of their calls can begin. {shown}"

@@ -65,7 +65,7 @@ def _warn(one: Negotiation, waited_s: float) -> None:
     missing = comm.missing()
     if missing and comm.rank != min(set(range(comm.size)) - set(missing)):
         return
-    whom = checks.some([comm.transport.ranks[rank] for rank in missing]) if missing else "another rank"
+    whom = checks.name_ranks([comm.transport.ranks[rank] for rank in missing]) if missing else "another rank"
     print(
         f"hpcai: {one.wanted!r} has waited for {waited_s:.0f} s: {whom} did not ask for it, and came to no other call",
         file=sys.stderr,

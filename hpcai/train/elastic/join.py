@@ -10,8 +10,8 @@ import sys
 from hpcai.comm import deadlines, handlers, job
 from hpcai.comm.command import run_command
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.membership import Membership, voted
-from hpcai.comm.watchdog import stall
+from hpcai.comm.rank_failure import Membership, run_and_vote
+from hpcai.comm.watchdog import timeouts
 from hpcai.data.dataset import Dataset
 from hpcai.errors import RankFailed, RanksLost
 from hpcai.train.elastic import newcomers
@@ -22,16 +22,16 @@ from hpcai.train.replica import Replica
 def main() -> int:
     """Join the run under way, and return the exit code that all ranks return."""
     handlers.ignore((signal.SIGUSR1, signal.SIGTERM))  # the other ranks handle signals for all; this rank is not ready yet
-    stall.outlive()
-    transport = job.merged()
+    timeouts.survive_timeouts()
+    transport = job.merge_with_parents()
     given_up = list[RankFailed]()
 
     def joined() -> tuple[Communicator, tuple[newcomers.Invitation, Dataset, Replica]]:
         comm = job.join(transport)
         return comm, newcomers.join(comm)
 
-    with deadlines.limited("joining the others", RanksLost.exit_code, job.JOINING_S):
-        made = voted(transport, joined, given_up)
+    with deadlines.collective_deadline("joining the others", RanksLost.exit_code, job.JOIN_TIMEOUT_S):
+        made = run_and_vote(transport, joined, given_up)
         if made is None:
             return deadlines.quit()  # the other ranks continue without this one
     comm, (told, dataset, replica) = made[0]

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch import host
-from hpcai.comm.membership import voted
+from hpcai.comm.rank_failure import run_and_vote
 from hpcai.core.xp import Array
 from hpcai.data.dataset import Dataset
 from hpcai.errors import LaunchError, RankFailed
@@ -35,7 +35,7 @@ def use_spares(run: TrainingRun) -> bool:
     Return False, on all ranks, if another rank failed meanwhile. The caller must then find the living ranks again.
     """
     reserve = run.reserve
-    if not reserve.places:
+    if not reserve.spares_needed:
         return True
 
     def welcomed() -> RankState:
@@ -43,10 +43,10 @@ def use_spares(run: TrainingRun) -> bool:
         assert transport is not None
         return _welcomed(run, Communicator(transport))
 
-    part = voted(reserve.world, welcomed, reserve.given_up)
+    part = run_and_vote(reserve.world, welcomed, reserve.given_up)
     if part is None:
         return False
-    reserve.spares -= reserve.places
+    reserve.spares -= reserve.spares_needed
     run.switch_to(*part)
     return True
 
@@ -61,7 +61,7 @@ def spawn_ranks(run: TrainingRun) -> bool:
     if not transport.all_agree(True):
         return False
     try:
-        larger = transport.grow(run.reserve.wanted - run.comm.size, [sys.executable, "-m", "hpcai.train.elastic.join"])
+        larger = transport.grow(run.reserve.target_size - run.comm.size, [sys.executable, "-m", "hpcai.train.elastic.join"])
     except (RankFailed, LaunchError) as error:
         failure = str(error)
     if not transport.all_agree(
@@ -70,7 +70,7 @@ def spawn_ranks(run: TrainingRun) -> bool:
         if larger is not None:
             larger.revoke()
     elif larger is not None:
-        part = voted(larger, lambda: _welcomed(run, Communicator(larger), with_data=True), run.reserve.given_up)
+        part = run_and_vote(larger, lambda: _welcomed(run, Communicator(larger), with_data=True), run.reserve.given_up)
         if part is not None:
             run.reserve.world = larger
             run.switch_to(*part)
@@ -88,8 +88,8 @@ def _welcomed(run: TrainingRun, comm: Communicator, with_data: bool = False) -> 
     comm.transport.connect_all()
     now = run.progress, run.replica.decided, run.counted
     before = run.reporter.recoveries, run.lost, run.failed
-    share_of_cores, token = host.core_share(), run.reporter.token
-    told = Invitation(run.options, *now, run.reserve.wanted, share_of_cores, *before, token, run.in_script)
+    share_of_cores, token = host.cores_per_rank(), run.reporter.token
+    told = Invitation(run.options, *now, run.reserve.target_size, share_of_cores, *before, token, run.in_script)
     comm.allgather_object(told)
     if with_data:
         share(comm, lambda: run.dataset)

@@ -21,8 +21,8 @@ from typing import NamedTuple
 
 from hpcai.comm import deadlines, job
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.membership import voted
-from hpcai.comm.watchdog import stall
+from hpcai.comm.rank_failure import run_and_vote
+from hpcai.comm.watchdog import timeouts
 from hpcai.errors import NonFiniteError, RanksLost, StallError, UsageError
 from hpcai.strategies.parameter_server.ledger import Applied
 from hpcai.strategies.sharded import Sharded
@@ -83,7 +83,7 @@ def finish_recovery(run: TrainingRun, names: list[int]) -> None:
     while not _complete(run):
         _find_others(run, names)
     job.adopt(run.comm)
-    stall.watch_over(run.comm)
+    timeouts.start_watchdog(run.comm)
     run.saver, run.written = run.saver.moved(run.replica, run.comm), 0  # all write a checkpoint due now, unless it exists
     run.resized()
     run.reporter.moved(run.comm, run.replica, run.progress)
@@ -91,15 +91,15 @@ def finish_recovery(run: TrainingRun, names: list[int]) -> None:
 
 def _complete(run: TrainingRun) -> bool:
     """Start missing ranks. Return False, on all ranks, if another rank failed meanwhile."""
-    if run.options.elastic != "grow" or run.comm.size >= run.reserve.wanted:
+    if run.options.elastic != "grow" or run.comm.size >= run.reserve.target_size:
         return True
-    with deadlines.limited("the start of new ranks", RanksLost.exit_code, job.JOINING_S):
+    with deadlines.collective_deadline("the start of new ranks", RanksLost.exit_code, job.JOIN_TIMEOUT_S):
         return newcomers.spawn_ranks(run)
 
 
 def _find_others(run: TrainingRun, names: list[int]) -> None:
     """Continue on the living ranks, with spare ranks in the places of failed ones. Move the names of failed ranks to run.lost."""
-    with deadlines.limited("the recovery from a failure", RanksLost.exit_code):
+    with deadlines.collective_deadline("the recovery from a failure", RanksLost.exit_code):
         while True:
             failed = _shrink(run)
             run.lost += [name for rank, name in enumerate(names) if rank in failed]
@@ -127,7 +127,7 @@ def _shrink(run: TrainingRun) -> list[int]:
 
     while made is None:
         reserve.shrink()
-        made = voted(reserve.world, among_those_that_live, reserve.given_up)  # None: another rank failed meanwhile
+        made = run_and_vote(reserve.world, among_those_that_live, reserve.given_up)  # None: another rank failed meanwhile
     part, reports, steps = made[0]
     failed = sorted(set(range(run.comm.size)) - {one.rank for one in reports})
     run.switch_to(part)

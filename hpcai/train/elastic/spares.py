@@ -15,8 +15,8 @@ from typing import NamedTuple
 
 from hpcai.comm import deadlines, handlers, threads
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.membership import Membership, voted
-from hpcai.comm.watchdog import stall
+from hpcai.comm.rank_failure import Membership, run_and_vote
+from hpcai.comm.watchdog import timeouts
 from hpcai.data.dataset import Dataset
 from hpcai.errors import RanksLost
 from hpcai.train.elastic import newcomers
@@ -56,9 +56,9 @@ def rehearse(options: Options, dataset: Dataset) -> None:
 def stand_by(options: Options, dataset: Dataset, reserve: Membership) -> Seat:
     """Wait until this rank is needed, and return its state. If the run ends first, the process exits here."""
     handlers.ignore(signal.Signals[f"SIG{name}"] for name in (*options.signals, "INT"))  # training ranks handle signals for all
-    stall.outlive()
+    timeouts.survive_timeouts()
     while not reserve.run_ended():
-        with deadlines.limited("the recovery from a failure", RanksLost.exit_code):
+        with deadlines.collective_deadline("the recovery from a failure", RanksLost.exit_code):
             seat = _recovered(reserve, dataset)
         if seat is not None:
             return seat
@@ -71,11 +71,11 @@ def _recovered(reserve: Membership, dataset: Dataset) -> Seat | None:
         reserve.shrink()
         if not _stood_aside(reserve):
             continue
-        if not reserve.places:
+        if not reserve.spares_needed:
             return None
-        seat = voted(reserve.world, lambda: _seat(reserve, dataset), reserve.given_up)
+        seat = run_and_vote(reserve.world, lambda: _seat(reserve, dataset), reserve.given_up)
         if seat is not None:
-            reserve.spares -= reserve.places
+            reserve.spares -= reserve.spares_needed
             return seat[0]
 
 
@@ -87,7 +87,7 @@ def _stood_aside(reserve: Membership) -> bool:
         if reserve.spares == reserve.world.size:
             _end(reserve)
 
-    return voted(reserve.world, counted, reserve.given_up) is not None
+    return run_and_vote(reserve.world, counted, reserve.given_up) is not None
 
 
 def _seat(reserve: Membership, dataset: Dataset) -> Seat | None:

@@ -16,7 +16,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.comm.checks import some
+from hpcai.comm.checks import name_ranks
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.tuning_cache import machine
 from hpcai.core import strict_json
@@ -146,7 +146,7 @@ class Reporter:
         now, step = self.comm.size, self.progress.step
         self.note_recovery(lost, before, seconds)
         left = f"; {spares} spare left" if self.options.spare_ranks else ""
-        failed = f"{some(lost)} of {before} failed" if lost else "some ranks stalled, but none failed"
+        failed = f"{name_ranks(lost)} of {before} failed" if lost else "some ranks stalled, but none failed"
         self.say(f"{failed}; {now} {'goes' if now == 1 else 'go'} on after step {step:,}, {1e3 * seconds:.0f} ms later{left}")
 
     def say(self, text: str) -> None:

@@ -32,7 +32,7 @@ class Snapshot:
         """xp: the library of the arrays; transport: has the time limit of waits."""
         self._xp, self._transport = xp, transport
         self._stream: Any = None
-        self._watched: streams.Watched | None = None
+        self._watched: streams.WatchedWork | None = None
         self._pinned: pinned.Pinned | None = None
         self._arrays: list[Array] = []
         self._is_free = True
@@ -42,7 +42,7 @@ class Snapshot:
         made = local.buffer(nbytes)
         if self._xp is not np:
             self._pinned = pinned.Pinned(self._xp.cuda.runtime, made)
-            streams.tidy()
+            streams.run_cleanups()
         return made
 
     @contextlib.contextmanager
@@ -53,7 +53,7 @@ class Snapshot:
             return
         if self._watched is None:
             self._stream = self._xp.cuda.Stream(non_blocking=True)
-            self._watched = streams.Watched(self._transport, self._xp.cuda.Event(block=True, disable_timing=True))
+            self._watched = streams.WatchedWork(self._transport, self._xp.cuda.Event(block=True, disable_timing=True))
         self._stream.wait_event(self._xp.cuda.get_current_stream().record())
         with self._watched.giving(WHAT, self._stream):
             yield self._copy

@@ -148,7 +148,7 @@ def test_between_nodes_blocks_have_eight_segments_a_rank_and_node(shares, blocks
 
     threads.run(1, program)
     assert len(done) == blocks
-    assert hierarchical.SHARE_BYTES == 8 * ring.SEGMENT_BYTES
+    assert hierarchical.BYTES_PER_PEER == 8 * ring.SEGMENT_BYTES
 
 
 def test_messages_between_ranks_end_at_a_gibibyte():

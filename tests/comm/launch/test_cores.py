@@ -39,4 +39,4 @@ def test_the_share_respects_quota_cpuset_and_binding(monkeypatch, tmp_path, case
         monkeypatch.setenv(f"OMPI_COMM_WORLD_{name}", str(value))
     if ranks is None:
         monkeypatch.delenv("OMPI_COMM_WORLD_LOCAL_SIZE")
-    assert host.core_share() == share
+    assert host.cores_per_rank() == share

@@ -29,7 +29,7 @@ def test_the_likeliest_address_is_tried_first(others, boot, addresses):
 
 
 def test_this_process():
-    place = host.here(4321)
+    place = host.this_process(4321)
     assert (place.host, place.pid, place.port) == (socket.gethostname(), os.getpid(), 4321)
     assert place.boot == host.boot_id()
     assert place.pids == host.namespace()
@@ -73,7 +73,7 @@ def test_without_proc_nothing_is_known(monkeypatch):
     monkeypatch.setattr(host.os, "readlink", refuse)
     assert host.boot_id() == socket.gethostname()
     assert host.namespace() == ""
-    assert host.process_state(host.here(1)) == ""
+    assert host.process_state(host.this_process(1)) == ""
 
 
 def test_addresses_are_those_of_interfaces_but_the_loopbacks(monkeypatch):

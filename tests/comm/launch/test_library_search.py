@@ -21,23 +21,25 @@ def nothing_else(monkeypatch):
 
 
 def test_nothing_is_there():
-    assert library_search.absent(NOTHING).startswith("no MPI library was found (libmpi.so, ")
+    assert library_search.explain_load_error(NOTHING).startswith("no MPI library was found (libmpi.so, ")
 
 
 @pytest.mark.parametrize("name", library_search.MODULES)
 def test_a_site_has_modules(monkeypatch, name):
     monkeypatch.setenv(name, "/modules")
-    assert library_search.absent(NOTHING).startswith("no MPI library was found: `module load` your site's MPI first")
+    assert library_search.explain_load_error(NOTHING).startswith("no MPI library was found: `module load` your site's MPI first")
 
 
 def test_a_library_lacks_another():
     said = f"{NOTHING}\nlibucp.so.0: cannot open shared object file: No such file or directory"
-    assert library_search.absent(said).startswith("the MPI library could not be loaded: libucp.so.0: cannot open shared object")
+    assert library_search.explain_load_error(said).startswith(
+        "the MPI library could not be loaded: libucp.so.0: cannot open shared object"
+    )
 
 
 def test_debians_mpich_is_linked_to(monkeypatch):
     monkeypatch.setattr(library_search, "_loadable", lambda name: f"/usr/lib/{name}.1.2")
-    said = library_search.absent(NOTHING)
+    said = library_search.explain_load_error(NOTHING)
     assert f"`ln -s /usr/lib/libmpich.so.12.1.2 {sys.prefix}/lib/libmpi.so.12`" in said
     assert f"LD_LIBRARY_PATH={sys.prefix}/lib`" in said
 

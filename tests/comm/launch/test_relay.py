@@ -31,7 +31,7 @@ def test_what_slurm_says_of_lengths_is_changed_and_nothing_else(sides, started, 
         monkeypatch.setattr(sys, "argv", ["relay", str(for_rank.fileno()), str(for_slurm.fileno())])
         runpy.run_path(relay.__file__, run_name="__main__")
     else:
-        relay.hand_on(for_rank.fileno(), for_slurm.fileno())
+        relay.forward_lines(for_rank.fileno(), for_slurm.fileno())
     assert rank.recv(4096) == MAXES.replace(b"1024", b"900") + b"cmd=next\n"
     assert slurm.recv(4096) == MAXES
 
@@ -40,7 +40,7 @@ def test_it_ends_when_slurm_does(sides):
     rank, for_rank, slurm, for_slurm = sides
     slurm.sendall(b"cmd=bye\n")
     slurm.shutdown(socket.SHUT_WR)
-    relay.hand_on(for_rank.fileno(), for_slurm.fileno())
+    relay.forward_lines(for_rank.fileno(), for_slurm.fileno())
     assert rank.recv(4096) == b"cmd=bye\n"
 
 
@@ -50,5 +50,5 @@ def test_what_is_written_in_part_is_written_on(sides, monkeypatch):
     monkeypatch.setattr(relay.os, "write", lambda fd, said: write(fd, said[:3]))
     rank.sendall(b"cmd=put value=1\n")
     rank.shutdown(socket.SHUT_WR)
-    relay.hand_on(for_rank.fileno(), for_slurm.fileno())
+    relay.forward_lines(for_rank.fileno(), for_slurm.fileno())
     assert slurm.recv(4096) == b"cmd=put value=1\n"

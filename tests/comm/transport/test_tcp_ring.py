@@ -38,7 +38,7 @@ def unknown(monkeypatch):
     """What one test finds out about the network does not hold for the next one, and what is only slow is there."""
     monkeypatch.setattr(tcp_ring, "reach", tcp_ring.Reach())
     monkeypatch.setattr(tcp_ring, "ENDING_S", 0.0)
-    monkeypatch.setattr(tcp_ring, "MEETING_S", 60.0)  # on a busy machine neighbours may take their time
+    monkeypatch.setattr(tcp_ring, "HANDSHAKE_S", 60.0)  # on a busy machine neighbours may take their time
 
 
 @pytest.fixture
@@ -48,7 +48,7 @@ def pair():
     alone, lanes = Alone(), range(tcp_ring.LANES)
     with other:
         with mine:
-            made = tcp_ring.Neighbours(alone, [mine.dup() for _ in lanes], [mine.dup() for _ in lanes])
+            made = tcp_ring.TcpConnections(alone, [mine.dup() for _ in lanes], [mine.dup() for _ in lanes])
         yield made, other
 
 
@@ -155,7 +155,7 @@ def test_mpi_moves_its_messages_while_a_transfer_waits(pair):
 def test_a_forked_child_lets_go(pair):
     """Else the neighbour would not notice the end of this rank."""
     made, other = pair
-    tcp_ring.let_go()
+    tcp_ring.close_after_fork()
     other.settimeout(5)
     assert other.recv(1) == b""
     assert not made.close.alive
@@ -165,7 +165,7 @@ def test_connections_are_closed_when_their_transport_is_gone():
     """At once: a program may split communicators faster than Python collects cycles."""
     transport, (mine, other) = Alone(), socket.socketpair()
     with mine:
-        transport.kept = tcp_ring.Neighbours(transport, *([mine.dup() for _ in range(tcp_ring.LANES)] for _ in range(2)))
+        transport.kept = tcp_ring.TcpConnections(transport, *([mine.dup() for _ in range(tcp_ring.LANES)] for _ in range(2)))
     gc.disable()
     try:
         with other:
@@ -271,9 +271,9 @@ def test_a_call_in_vain_is_the_last_one(monkeypatch, capfd):
         raise TimeoutError
 
     monkeypatch.setattr(tcp_ring.socket, "create_connection", dropped)
-    monkeypatch.setattr(tcp_ring, "_admit", None)
+    monkeypatch.setattr(tcp_ring, "_accept", None)
     assert connected(3, fallen_back) == [True] * 3
-    assert calls == [tcp_ring.CALL_S] * 3
+    assert calls == [tcp_ring.CONNECT_S] * 3
     assert connected(3, fallen_back) == [True] * 3
     assert len(calls) == 3
     assert capfd.readouterr().err.count("HPCAI_CONNECTIONS=0 saves the attempt\n") == 1
@@ -281,34 +281,34 @@ def test_a_call_in_vain_is_the_last_one(monkeypatch, capfd):
 
 @pytest.mark.parametrize("side", ["caller", "called"])
 def test_who_does_not_know_the_key_is_turned_away(side, monkeypatch):
-    monkeypatch.setattr(tcp_ring, "MEETING_S", 0.3)
+    monkeypatch.setattr(tcp_ring, "HANDSHAKE_S", 0.3)
     if side == "caller":
-        inner = tcp_ring._call
+        inner = tcp_ring._dial
         false = [bytes(32)] * tcp_ring.LANES
-        monkeypatch.setattr(tcp_ring, "_call", lambda there, here, hellos, opened: inner(there, here, false, opened))
+        monkeypatch.setattr(tcp_ring, "_dial", lambda there, here, hellos, opened: inner(there, here, false, opened))
     else:
-        inner = tcp_ring._admit
-        monkeypatch.setattr(tcp_ring, "_admit", lambda door, key, hellos, opened: inner(door, bytes(32), hellos, opened))
+        inner = tcp_ring._accept
+        monkeypatch.setattr(tcp_ring, "_accept", lambda door, key, hellos, opened: inner(door, bytes(32), hellos, opened))
     assert connected(2, fallen_back) == [True] * 2
 
 
 def test_a_crowd_of_strangers_holds_nobody_up_for_long(monkeypatch):
     """Each may be silent for a while; together they may take the time of the meeting, not more."""
     monkeypatch.setattr(tcp_ring, "HELLO_S", 0.1)
-    monkeypatch.setattr(tcp_ring, "MEETING_S", 0.3)
+    monkeypatch.setattr(tcp_ring, "HANDSHAKE_S", 0.3)
     served, inner = [], keyed.receive
     monkeypatch.setattr(tcp_ring.keyed, "receive", lambda *limits: served.append(0) or inner(*limits))
     with contextlib.ExitStack() as opened:
         door = opened.enter_context(keyed.listener(tcp_ring.BACKLOG))
         for _ in range(20):
             opened.enter_context(socket.create_connection(("127.0.0.1", door.getsockname()[1])))
-        assert tcp_ring._admit(door, bytes(32), [bytes(32)], opened) == []
+        assert tcp_ring._accept(door, bytes(32), [bytes(32)], opened) == []
     assert 0 < len(served) <= 4
 
 
 def test_strangers_at_the_door_do_not_disturb(monkeypatch):
     """They come before the neighbour, and get no answer."""
-    inner, strangers = tcp_ring._call, []
+    inner, strangers = tcp_ring._dial, []
 
     def call(there, here, hellos, opened):
         for said in (b"", b"GET / HTTP/1.1\r\n\r\n".ljust(32), bytes(32)):
@@ -316,7 +316,7 @@ def test_strangers_at_the_door_do_not_disturb(monkeypatch):
             strangers[-1].sendall(said)
         return inner(there, here, hellos, opened)
 
-    monkeypatch.setattr(tcp_ring, "_call", call)
+    monkeypatch.setattr(tcp_ring, "_dial", call)
     with contextlib.ExitStack() as opened:
         assert connected(3, lambda comm, made: made is not None) == [True] * 3
         for one in strangers:

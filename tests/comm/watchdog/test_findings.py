@@ -6,7 +6,7 @@ import pytest
 
 from hpcai.comm.launch.host import Process
 from hpcai.comm.watchdog import findings
-from hpcai.comm.watchdog.watch import Answer
+from hpcai.comm.watchdog.watch import RankAnswer
 
 THERE = Process("node7", "boot", "pids", 4711, "99", 5000, ("10.0.0.7",))
 SILENT = THERE._replace(port=0)
@@ -18,37 +18,40 @@ def doing(text="allreduce of float64[3] (call 2)", ranks=(0, 1), waited_s=0.0, p
 
 
 def told(*calls, stacks=(("MainThread", STACK),), made=0):
-    return Answer({"calls": list(calls), "stacks": [list(one) for one in stacks], "made": made}, True, "", THERE)
+    return RankAnswer({"calls": list(calls), "stacks": [list(one) for one in stacks], "made": made}, True, "", THERE)
 
 
 @pytest.mark.parametrize(
     "answer, words",
     [
-        (Answer(None, False, "T", THERE), "frozen: process 4711 on node7 is stopped (state T, as by SIGSTOP)"),
-        (Answer(None, True, "t", THERE), "frozen: process 4711 on node7 is stopped (state t, as by SIGSTOP)"),
-        (Answer(None, False, "T", SILENT), "frozen: process 4711 on node7 is stopped (state T, as by SIGSTOP)"),
-        (Answer(None, False, "gone", THERE), "dead: process 4711 on node7 has ended"),
-        (Answer(None, True, "Z", SILENT), "dead: process 4711 on node7 has ended"),
-        (Answer(None, False, "X", THERE), "dead: process 4711 on node7 has ended"),
-        (Answer(None, True, "D", THERE), "frozen in I/O: process 4711 on node7 waits for a device (state D)"),
-        (Answer(None, False, "D", SILENT), "frozen in I/O: process 4711 on node7 waits for a device (state D)"),
+        (RankAnswer(None, False, "T", THERE), "frozen: process 4711 on node7 is stopped (state T, as by SIGSTOP)"),
+        (RankAnswer(None, True, "t", THERE), "frozen: process 4711 on node7 is stopped (state t, as by SIGSTOP)"),
+        (RankAnswer(None, False, "T", SILENT), "frozen: process 4711 on node7 is stopped (state T, as by SIGSTOP)"),
+        (RankAnswer(None, False, "gone", THERE), "dead: process 4711 on node7 has ended"),
+        (RankAnswer(None, True, "Z", SILENT), "dead: process 4711 on node7 has ended"),
+        (RankAnswer(None, False, "X", THERE), "dead: process 4711 on node7 has ended"),
+        (RankAnswer(None, True, "D", THERE), "frozen in I/O: process 4711 on node7 waits for a device (state D)"),
+        (RankAnswer(None, False, "D", SILENT), "frozen in I/O: process 4711 on node7 waits for a device (state D)"),
         (
-            Answer(None, False, "S", SILENT),
+            RankAnswer(None, False, "S", SILENT),
             "silent: it could open no socket by which to answer; process 4711 on node7 is in state S",
         ),
-        (Answer(None, False, "", SILENT), "silent: it could open no socket by which to answer"),
+        (RankAnswer(None, False, "", SILENT), "silent: it could open no socket by which to answer"),
         (
-            Answer(None, True, "R", THERE),
+            RankAnswer(None, True, "R", THERE),
             "silent: process 4711 on node7 lives (state R) but does not answer; native code may keep Python's lock",
         ),
-        (Answer(None, False, "S"), "silent: its process lives (state S) but does not answer; native code may keep Python's lock"),
         (
-            Answer(None, True, "", THERE),
+            RankAnswer(None, False, "S"),
+            "silent: its process lives (state S) but does not answer; native code may keep Python's lock",
+        ),
+        (
+            RankAnswer(None, True, "", THERE),
             "frozen or overloaded: node7 takes calls, but process 4711 on node7 does not answer",
         ),
-        (Answer(None, True), "frozen or overloaded: its host takes calls, but its process does not answer"),
-        (Answer(None, False, "", THERE), "dead or unreachable: no connection to process 4711 on node7"),
-        (Answer(None), "dead or unreachable: no connection to its process"),
+        (RankAnswer(None, True), "frozen or overloaded: its host takes calls, but its process does not answer"),
+        (RankAnswer(None, False, "", THERE), "dead or unreachable: no connection to process 4711 on node7"),
+        (RankAnswer(None), "dead or unreachable: no connection to its process"),
     ],
 )
 def test_a_rank_that_gave_no_answer(answer, words):
@@ -141,7 +144,7 @@ def test_late_are_members_that_do_not_wait_in_this_communicator():
         5: told(doing(**waits)),
         4: told(doing(path=(1, 0))),
         3: told(doing(waited_s=1.0)),
-        2: Answer(None),
+        2: RankAnswer(None),
         1: told(doing(path=(1, 0)), doing(waited_s=1.0), doing(**waits)),
         0: told(),
     }
@@ -150,7 +153,7 @@ def test_late_are_members_that_do_not_wait_in_this_communicator():
 
 
 def test_the_report_begins_with_those_that_are_late_and_ends_with_advice():
-    answers = {0: told(doing(waited_s=1.0)), 1: told(stacks=()), 2: Answer(None), 3: told(stacks=())}
+    answers = {0: told(doing(waited_s=1.0)), 1: told(stacks=()), 2: RankAnswer(None), 3: told(stacks=())}
     waiting = "waiting 1.0 s in allreduce of float64[3] (call 2) of ranks 0, 1 at program.py:9 main"
     work, dead = "alive and at work (collectives called so far: 0)", "dead or unreachable: no connection to its process"
     advice = "if only slow, wait longer than 2.5 s: --stall-timeout of hpcai.train, or $HPCAI_TIMEOUT_S"
@@ -176,13 +179,13 @@ def test_only_so_many_different_answers_are_shown(more):
     "answer, ended",
     [
         (told(), False),
-        (Answer(None, False, "gone", THERE), True),
-        (Answer(None, True, "Z", THERE), True),
-        (Answer(None, False, "T", THERE), False),
-        (Answer(None, True, "", THERE), False),
-        (Answer(None, False, "", THERE), True),
-        (Answer(None, False, "", SILENT), False),
-        (Answer(None), False),
+        (RankAnswer(None, False, "gone", THERE), True),
+        (RankAnswer(None, True, "Z", THERE), True),
+        (RankAnswer(None, False, "T", THERE), False),
+        (RankAnswer(None, True, "", THERE), False),
+        (RankAnswer(None, False, "", THERE), True),
+        (RankAnswer(None, False, "", SILENT), False),
+        (RankAnswer(None), False),
     ],
 )
 def test_which_ranks_seem_to_have_ended(answer, ended):

@@ -62,7 +62,7 @@ def test_a_collective_is_named_as_its_program_called_it(kind):
     outer = comm()
     found = stacks.current(standing(MAIN, (DOOR, kind, outer), (DOOR, "_collective", outer)), [])
     said = "left (its program ended)" if kind == "leave" else f"{kind.removesuffix('_each')} (call 5)"
-    assert found == stacks.Call(said, WHERE, outer, outer.transport)
+    assert found == stacks.ActiveCall(said, WHERE, outer, outer.transport)
 
 
 @pytest.mark.parametrize("kind, more", [("allreduce", ", now among ranks 1, 2 of them"), ("split", ""), ("split_by_node", "")])
@@ -70,7 +70,7 @@ def test_a_collective_made_of_others_is_where_it_has_come_to(kind, more):
     outer, inner = comm(), comm([1, 2])
     frame = standing(MAIN, (DOOR, kind, outer), (MPI, "anything", None), (DOOR, "allgather", inner), (MPI, "agree", None))
     found = stacks.current(frame, [])
-    assert found == stacks.Call(f"{kind} (call 5){more}", WHERE, inner, inner.transport)
+    assert found == stacks.ActiveCall(f"{kind} (call 5){more}", WHERE, inner, inner.transport)
 
 
 def test_what_a_collective_is_of_is_read_from_its_frame():
@@ -81,7 +81,7 @@ def test_what_a_collective_is_of_is_read_from_its_frame():
 
     for x, text in ((np.zeros((2, 3), "f4"), "allreduce of float32[2, 3] op max choice 1 (call 5)"), ([1.0], "op max choice 1")):
         allreduce(comm(), x, "max", 1)
-        assert text in stacks._words(made[-1], made[-1].f_locals["self"])
+        assert text in stacks._describe_call(made[-1], made[-1].f_locals["self"])
 
 
 @pytest.mark.parametrize(
@@ -95,8 +95,8 @@ def test_what_a_collective_is_of_is_read_from_its_frame():
 def test_a_message_is_told_with_its_peer_and_its_communicator(what, key, text, peer):
     mine, other = comm([10, 11, 12]), comm()
     frame = standing(MAIN, (MESSAGE, "wait", "a message"), (TRANSPORT, "wait", request(mine.transport, what, key)))
-    assert stacks.current(frame, [other, mine]) == stacks.Call(text, WHERE, mine, mine.transport, peer)
-    assert stacks.current(frame, [other]) == stacks.Call(text, WHERE, None, mine.transport, peer)
+    assert stacks.current(frame, [other, mine]) == stacks.ActiveCall(text, WHERE, mine, mine.transport, peer)
+    assert stacks.current(frame, [other]) == stacks.ActiveCall(text, WHERE, None, mine.transport, peer)
 
 
 def test_a_request_that_is_only_looked_at_is_no_wait():
@@ -108,7 +108,7 @@ def test_a_request_that_is_only_looked_at_is_no_wait():
 def test_a_wait_within_a_collective_is_the_collectives():
     outer = comm()
     frame = standing(MAIN, (DOOR, "allreduce", outer), (TRANSPORT, "wait", request(outer.transport)))
-    assert stacks.current(frame, [outer]) == stacks.Call("allreduce (call 5)", WHERE, outer, outer.transport)
+    assert stacks.current(frame, [outer]) == stacks.ActiveCall("allreduce (call 5)", WHERE, outer, outer.transport)
 
 
 def test_a_call_that_has_ended_further_out_is_none():
@@ -142,7 +142,7 @@ def test_only_the_innermost_frames_are_told_without_pythons_own_and_no_longer_th
     assert stacks.lines(standing(*frames, ("<frozen importlib>", "g", None))) == want
     assert [len(line) for line in stacks.lines(standing(("/" + "x" * 300, "f", None)))[:1]] == [200]
     assert stacks.lines(None) == []
-    assert stacks.place(None) == ""
+    assert stacks.location(None) == ""
 
 
 @pytest.fixture
@@ -155,7 +155,7 @@ def running(monkeypatch):
         monkeypatch.setattr(stacks.threading, "enumerate", lambda: alive)
         monkeypatch.setattr(stacks.sys, "_current_frames", lambda: {i: frame for i, (_, frame) in numbered.items()})
 
-    monkeypatch.setattr(stacks, "gave_up", {})
+    monkeypatch.setattr(stacks, "timed_out", {})
     return those
 
 
@@ -164,7 +164,7 @@ def test_threads_in_collectives_come_first_then_the_main_one_and_the_watchs_own_
     waits = standing(MAIN, (DOOR, "allreduce", mine))
     idle = standing(MAIN)
     running(b=idle, MainThread=idle, hpcai_watch=idle, hpcai_ask_3=idle, hpcai_warn=idle, ended=idle, a=idle, z=waits, y=idle)
-    told = stacks.tell([mine, comm()])
+    told = stacks.snapshot([mine, comm()])
     assert [name for name, _ in told["stacks"]] == ["z", "MainThread", "a", "a thread"]
     assert told["stacks"][1][1][0] == WHERE
     call = {"text": "allreduce (call 5)", "place": WHERE, "path": [1, 0], "ranks": [0, 1, 2], "waited_s": 0.0}
@@ -176,12 +176,12 @@ def test_how_long_it_waits_is_told(running):
     mine, now = comm(range(100)), time.monotonic()
     mine.waiting_since = now - 5
     running(MainThread=standing(MAIN, (DOOR, "allreduce", mine)))
-    told = stacks.tell([])["calls"][0]
+    told = stacks.snapshot([])["calls"][0]
     assert 5 <= told["waited_s"] < 60
     assert told["ranks"] == list(range(64))
     mine.transport.waiting_since = now - 1000
     running(MainThread=standing(MAIN, (TRANSPORT, "wait", request(mine.transport))))
-    told = stacks.tell([])["calls"][0]
+    told = stacks.snapshot([])["calls"][0]
     assert 1000 <= told["waited_s"] < 1060
     assert told["path"] is None
 
@@ -189,14 +189,14 @@ def test_how_long_it_waits_is_told(running):
 @pytest.mark.parametrize("ago_s, vain", [(0.0, True), (19.0, True), (21.0, False)])
 def test_a_rank_that_gave_up_says_for_some_seconds_that_it_waited(running, monkeypatch, ago_s, vain):
     mine = comm()
-    stacks.give_up(stacks.Call("barrier (call 1)", WHERE, mine, mine.transport))
-    ((since, told),) = stacks.gave_up.values()
-    assert list(stacks.gave_up) == [threading.get_ident()]
+    stacks.record_timeout(stacks.ActiveCall("barrier (call 1)", WHERE, mine, mine.transport))
+    ((since, told),) = stacks.timed_out.values()
+    assert list(stacks.timed_out) == [threading.get_ident()]
     assert 0 <= time.monotonic() - since < 60
-    stacks.gave_up = {1: (time.monotonic() - ago_s, told)}
+    stacks.timed_out = {1: (time.monotonic() - ago_s, told)}
     idle, waits = standing(MAIN), standing(MAIN, (DOOR, "allreduce", mine))
     for frame, said in ((idle, []), (waits, ["allreduce (call 5)"])):
         running(MainThread=frame)
-        found = stacks.tell([])["calls"]
+        found = stacks.snapshot([])["calls"]
         assert [one["text"] for one in found] == (["barrier (call 1)"] if vain else said)
         assert not vain or found[0]["waited_s"] == 7.0

@@ -9,8 +9,8 @@ from types import SimpleNamespace
 import pytest
 
 from hpcai.comm import deadlines
-from hpcai.comm.watchdog import stall
-from hpcai.comm.watchdog.watch import Answer
+from hpcai.comm.watchdog import timeouts
+from hpcai.comm.watchdog.watch import RankAnswer
 from hpcai.errors import RankFailed
 from tests.command import needs_mpirun, start, wait_for
 
@@ -243,9 +243,9 @@ def test_a_rank_that_does_not_come_to_the_start_ends_the_job(tmp_path):
     process = start(3, program=(str(tmp_path / "program.py"),), HPCAI_TIMEOUT_S="3")
     _, err = process.communicate(timeout=LIMIT_S)
     assert process.returncode != 0
-    assert time.perf_counter() - begin >= deadlines.START_S
+    assert time.perf_counter() - begin >= deadlines.MIN_START_TIMEOUT_S
     assert (
-        f"[rank 0] StallError: MPI did not start on all 3 ranks within {deadlines.START_S:g} s" in err
+        f"[rank 0] StallError: MPI did not start on all 3 ranks within {deadlines.MIN_START_TIMEOUT_S:g} s" in err
     )  # and rank 2 too, if that does not end it soon
 
 
@@ -272,7 +272,7 @@ def test_training_that_stalls_says_so_once_and_ends_within_its_limit(tmp_path):
 @pytest.mark.parametrize("state, waits", [("gone", 1), ("S", 0)])
 def test_a_rank_whose_lower_rank_has_ended_leaves_the_report_to_that_one_for_a_while(monkeypatch, state, waits):
     """That rank may have reported the same stall a moment before, and the end of the job is on its way."""
-    answers = {0: Answer(None, False, state), 1: Answer({"calls": [], "stacks": [], "made": 0}, True)}
+    answers = {0: RankAnswer(None, False, state), 1: RankAnswer({"calls": [], "stacks": [], "made": 0}, True)}
     places = [SimpleNamespace(port=1)] * 2
     watched = SimpleNamespace(
         rank=1, size=2, family=(), places=places, ask=lambda lower: {0: answers[0]}, ask_twice=lambda _: answers
@@ -280,11 +280,13 @@ def test_a_rank_whose_lower_rank_has_ended_leaves_the_report_to_that_one_for_a_w
     comm = SimpleNamespace(path=(), transport=SimpleNamespace(ranks=(0, 1), rank=1, timeout_s=3.0), missing=lambda: None)
     found = SimpleNamespace(comm=comm, peer=None, text="allreduce", place="program.py:1")
     slept = []
-    monkeypatch.setattr(stall.watch, "watch", watched)
-    monkeypatch.setattr(stall, "stacks", SimpleNamespace(current=lambda *_: found, give_up=lambda _: None))
-    monkeypatch.setattr(stall, "time", SimpleNamespace(sleep=slept.append, monotonic=time.monotonic))
-    assert "waited 3 s in allreduce at program.py:1 for ranks 0, 1, which did" in str(stall.error(comm.transport, "", list))
-    assert slept == [stall.PATIENCE_S] * waits
+    monkeypatch.setattr(timeouts.watch, "watch", watched)
+    monkeypatch.setattr(timeouts, "stacks", SimpleNamespace(current=lambda *_: found, give_up=lambda _: None))
+    monkeypatch.setattr(timeouts, "time", SimpleNamespace(sleep=slept.append, monotonic=time.monotonic))
+    assert "waited 3 s in allreduce at program.py:1 for ranks 0, 1, which did" in str(
+        timeouts.stall_error(comm.transport, "", list)
+    )
+    assert slept == [timeouts.PATIENCE_S] * waits
 
 
 @pytest.mark.parametrize("outlived", [False, True])
@@ -293,7 +295,7 @@ def test_where_failures_are_outlived_ranks_that_learnt_nothing_of_each_other_fai
         raise RankFailed("rank 0 waited 8 s in vain")
 
     revoked = []
-    monkeypatch.setattr(stall.watch, "start", start)
-    monkeypatch.setattr(stall.waits, "fail", outlived)
-    stall.watch_over(SimpleNamespace(size=2, transport=SimpleNamespace(revoke=lambda: revoked.append(True))))
+    monkeypatch.setattr(timeouts.watch, "start", start)
+    monkeypatch.setattr(timeouts.policy, "fail", outlived)
+    timeouts.start_watchdog(SimpleNamespace(size=2, transport=SimpleNamespace(revoke=lambda: revoked.append(True))))
     assert bool(revoked) == outlived

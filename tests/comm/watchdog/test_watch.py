@@ -76,7 +76,7 @@ def test_a_caller_that_says_nothing_holds_nobody_up():
 
 
 def test_a_rank_that_answers_too_late_is_asked_once_more(monkeypatch):
-    tell, asked = stacks.tell, []
+    tell, asked = stacks.snapshot, []
 
     def slowly(family):
         asked.append(1)
@@ -87,7 +87,7 @@ def test_a_rank_that_answers_too_late_is_asked_once_more(monkeypatch):
     def program(comm, mine):
         return mine.ask_twice([1])[1] if comm.rank == 0 else None
 
-    monkeypatch.setattr(stacks, "tell", slowly)
+    monkeypatch.setattr(stacks, "snapshot", slowly)
     monkeypatch.setattr(watch, "AGAIN_S", 60.0)
     assert watching(2, program)[0].told["rank"] == 1
 
@@ -107,7 +107,7 @@ def test_a_rank_that_answers_too_late_is_asked_once_more(monkeypatch):
 def test_asked_once_more_are_those_that_may_yet_answer(changes, state, twice, monkeypatch):
     asking = SimpleNamespace(ask=lambda ranks, limit_s=0.0: asked.append(ranks) or dict.fromkeys(ranks, answer))
     asking._lives = lambda one: watch.Watch._lives(asking, one)
-    answer, asked = watch.Answer(None, place=host.here(1))._replace(**changes), []
+    answer, asked = watch.RankAnswer(None, place=host.this_process(1))._replace(**changes), []
     monkeypatch.setattr(watch, "process_state", lambda place: state)
     assert watch.Watch.ask_twice(asking, [3]) == {3: answer}
     assert asked == ([[3], [3]] if twice else [[3]])
@@ -127,7 +127,7 @@ def test_where_no_socket_can_be_opened_the_rank_is_silent(monkeypatch):
 def test_the_state_of_processes_of_this_host_is_known():
     child = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(1000)"])
     try:
-        place = host.here(1)._replace(pid=child.pid, started=host._stat(child.pid)[1])
+        place = host.this_process(1)._replace(pid=child.pid, started=host._stat(child.pid)[1])
         if not place.pids:
             pytest.skip("there is no /proc")
         child.send_signal(signal.SIGSTOP)
@@ -145,23 +145,23 @@ def test_of_processes_that_are_stopped_those_that_stay_so_are_ended(monkeypatch,
     children = [subprocess.Popen(["sleep", "1000"]) for _ in range(3)]
 
     def sleep(seconds):
-        if seconds == watch.LOOK_AGAIN_S:
+        if seconds == watch.RECHECK_S:
             children[0].send_signal(signal.SIGCONT)
             wait_for(lambda: host.process_state(places[0]) not in watch.STOPPED)
 
     try:
-        places = [host.here(1)._replace(pid=child.pid, started=host.started(child.pid)) for child in children]
+        places = [host.this_process(1)._replace(pid=child.pid, started=host.started(child.pid)) for child in children]
         if not places[0].pids:
             pytest.skip("there is no /proc")
         places[2] = places[2]._replace(boot="elsewhere")
         monkeypatch.setattr(watch, "watch", None)
-        monkeypatch.setattr(watch, "beside", places)
+        monkeypatch.setattr(watch, "spare_processes", places)
         monkeypatch.setattr(watch, "time", SimpleNamespace(monotonic=time.monotonic, sleep=sleep))
-        assert watch.end_frozen("a try") == []
+        assert watch.kill_frozen("a try") == []
         for child in children:
             child.send_signal(signal.SIGSTOP)
         wait_for(lambda: len(watch.frozen()) == 2)
-        assert watch.end_frozen("a try") == [places[1]]
+        assert watch.kill_frozen("a try") == [places[1]]
         assert children[1].wait(60) == -signal.SIGKILL
         assert [child.poll() for child in (children[0], children[2])] == [None, None]
         assert capsys.readouterr().err.count("is frozen and keeps others waiting in a try") == 1
@@ -181,20 +181,20 @@ def test_the_end_of_those_that_are_killed_is_waited_for(monkeypatch, lasts_s, wa
     def state(place):
         return "gone" if killed and clock.s >= killed[0] + lasts_s else "T"
 
-    place = host.here(1)._replace(pid=4711)
+    place = host.this_process(1)._replace(pid=4711)
     monkeypatch.setattr(watch, "time", SimpleNamespace(monotonic=lambda: clock.s, sleep=sleep))
     monkeypatch.setattr(watch, "process_state", state)
     monkeypatch.setattr(watch, "watch", None)
-    monkeypatch.setattr(watch, "beside", [place])
+    monkeypatch.setattr(watch, "spare_processes", [place])
     monkeypatch.setattr(watch.os, "kill", lambda pid, how: killed.append(clock.s))
-    assert watch.end_frozen("a try") == [place]
-    assert killed == [64.0 + watch.LOOK_AGAIN_S]
+    assert watch.kill_frozen("a try") == [place]
+    assert killed == [64.0 + watch.RECHECK_S]
     assert clock.s == pytest.approx(65.0 + waited_s, abs=0.01)
 
 
 def test_who_is_stopped_with_the_whole_job_is_not_ended(monkeypatch):
     """This process has seen another one stopped, and is stopped a moment later. It goes on before the other does."""
-    clock, place = SimpleNamespace(s=64.0, stopped_s=500.0), host.here(1)._replace(pid=4711)
+    clock, place = SimpleNamespace(s=64.0, stopped_s=500.0), host.this_process(1)._replace(pid=4711)
 
     def sleep(s):
         clock.s += s + clock.stopped_s
@@ -203,9 +203,9 @@ def test_who_is_stopped_with_the_whole_job_is_not_ended(monkeypatch):
     monkeypatch.setattr(watch, "time", SimpleNamespace(monotonic=lambda: clock.s, sleep=sleep))
     monkeypatch.setattr(watch, "process_state", lambda place: "T" if clock.s < 565.5 else "R")
     monkeypatch.setattr(watch, "watch", None)
-    monkeypatch.setattr(watch, "beside", [place])
+    monkeypatch.setattr(watch, "spare_processes", [place])
     monkeypatch.setattr(watch.os, "kill", None)
-    assert watch.end_frozen("a try") == []
+    assert watch.kill_frozen("a try") == []
 
 
 def test_who_ended_meanwhile_is_no_error(monkeypatch):
@@ -213,13 +213,13 @@ def test_who_ended_meanwhile_is_no_error(monkeypatch):
         raise ProcessLookupError
 
     states = iter("TT")
-    place = host.here(1)
+    place = host.this_process(1)
     monkeypatch.setattr(watch, "time", SimpleNamespace(monotonic=time.monotonic, sleep=lambda s: None))
     monkeypatch.setattr(watch, "process_state", lambda place: next(states, "gone"))
     monkeypatch.setattr(watch, "watch", SimpleNamespace(places=[place]))
-    monkeypatch.setattr(watch, "beside", [])
+    monkeypatch.setattr(watch, "spare_processes", [])
     monkeypatch.setattr(watch.os, "kill", kill)
-    assert watch.end_frozen("a try") == [place]
+    assert watch.kill_frozen("a try") == [place]
 
 
 @pytest.fixture
@@ -336,5 +336,5 @@ def test_a_closed_watch_leaves_no_thread():
 def test_a_rank_in_a_collective_that_does_not_wait_is_said_to_be_in_it():
     doing = {"text": "allgather of float64[6] (call 1)", "place": "program.py:11 <module>", "ranks": [0, 1], "waited_s": 0.0}
     told = {"calls": [doing], "stacks": [["MainThread", ["hpcai/comm/communicator.py:287 _collective"]]], "made": 1}
-    said = findings.grouped({1: watch.Answer(told, True)}, [1], short=True)
+    said = findings.grouped({1: watch.RankAnswer(told, True)}, [1], short=True)
     assert said == [("alive, in allgather of float64[6] (call 1) of ranks 0, 1 at program.py:11 <module>", [1])]

@@ -15,7 +15,7 @@ Name = tuple[int, int]
 """A hash of a communicator's tag and ranks, by their numbers in the world, and how many with the same were made until then."""
 
 
-class Owner(Protocol):
+class RankGroup(Protocol):
     """The transport of a communicator."""
 
     @property
@@ -34,14 +34,14 @@ _FREED: tuple[Sequence[int], Callable[[], object]] = ((), lambda: None)
 """In place of a communicator that another thread has freed meanwhile."""
 
 
-class Dropped:
+class DroppedCommunicators:
     """The communicators that this process has made, and those of them that it has dropped."""
 
     def __init__(self) -> None:
         self._made: Counter[int] = Counter()
         self._dropped: dict[Name, tuple[Sequence[int], Callable[[], object]]] = {}
 
-    def watch(self, transport: Owner, free: Callable[[], object], tag: int = -1) -> weakref.finalize:
+    def watch(self, transport: RankGroup, free: Callable[[], object], tag: int = -1) -> weakref.finalize:
         """Have `free`, which does not keep the transport alive, called on all its ranks once all have dropped the transport.
 
         tag: of a group, since groups of several threads may be made in another order on each rank.
@@ -52,7 +52,7 @@ class Dropped:
         watched.atexit = False
         return watched
 
-    def free(self, transport: Owner) -> None:
+    def free(self, transport: RankGroup) -> None:
         """Free what all ranks concerned have dropped, as far as they are ranks of this transport. Collective."""
         told = dict(zip(transport.ranks, transport.exchange(set(self._dropped)), strict=True))
         for name in sorted(told[transport.ranks[transport.rank]]):

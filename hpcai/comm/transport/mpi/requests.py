@@ -15,27 +15,27 @@ from hpcai.comm import background
 from hpcai.comm.launch import host
 from hpcai.comm.protocols import Pending, Transport, begin
 from hpcai.comm.transport.mpi import ulfm
-from hpcai.comm.watchdog import stacks, stall
+from hpcai.comm.watchdog import stacks, timeouts
 from hpcai.errors import RankFailed
 
-POLLS, YIELD_S, NAP_S, BESIDE_NAP_S = 200, 0.001, 0.0001, 0.0004
+POLLS, YIELD_S, NAP_S, OVERLAP_NAP_S = 200, 0.001, 0.0001, 0.0004
 """A wait polls POLLS times, then yields the core between polls for YIELD_S, then sleeps NAP_S between polls. Beside computation
-it sleeps up to BESIDE_NAP_S."""
+it sleeps up to OVERLAP_NAP_S."""
 
 AGREEMENT = "a collective"
 """The name of a wait in `agree`, which ends when all ranks have come, so its time is spent on late ranks, not on transfer."""
 
 
-_left: list[object] = []
+_abandoned_buffers: list[object] = []
 """Arrays of requests that were never completed, which MPI may still use."""
 
 
-def move(pending: Pending) -> None:
+def progress_in_background(pending: Pending) -> None:
     """Have a thread move this message while the program computes; else a long message moves only in calls of MPI.
 
     Does nothing unless MPI serves several threads at once.
     """
-    if isinstance(pending, Request) and pending.transport.MPI.Query_thread() >= pending.transport.MPI.THREAD_MULTIPLE:
+    if isinstance(pending, MpiRequest) and pending.transport.MPI.Query_thread() >= pending.transport.MPI.THREAD_MULTIPLE:
         _mover(pending.transport.MPI).put(pending.request)
 
 
@@ -62,7 +62,7 @@ def _mover(MPI: Any) -> queue.SimpleQueue[Any]:
     return requests
 
 
-class Owner(Transport, Protocol):
+class RequestTransport(Transport, Protocol):
     """The transport of a request."""
 
     MPI: Any
@@ -78,7 +78,7 @@ class Owner(Transport, Protocol):
         """The ranks that have not come, after a wait in vain."""
 
 
-class Request:
+class MpiRequest:
     """An MPI request with a time limit, whose wait leaves the core to ranks and threads that share it.
 
     x: the memory whose address MPI has. It is kept until the request is complete, since the caller may have no other use for
@@ -88,13 +88,15 @@ class Request:
 
     _x: object = None  # for a request whose construction is interrupted
 
-    def __init__(self, request: Any, transport: Owner, what: str, key: tuple[Any, ...] | None = None, x: object = None):
+    def __init__(
+        self, request: Any, transport: RequestTransport, what: str, key: tuple[Any, ...] | None = None, x: object = None
+    ):
         self.request, self.transport, self.what, self.key, self.complete = request, transport, what, key, False
         self._x = x
 
     def __del__(self) -> None:
         if self._x is not None:
-            _left.append(self._x)
+            _abandoned_buffers.append(self._x)
 
     def done(self) -> bool:
         """True if the request is complete, by MPI_Test until that gives True once."""
@@ -129,22 +131,22 @@ class Request:
         for _ in range(POLLS):
             if self._done_beside():
                 return
-            if background.computing and not host.spare_core():
+            if background.computing and not host.has_spare_core():
                 break
-        with stall.Wait(self.transport, for_late=self.what == AGREEMENT) as wait:
+        with timeouts.TimedWait(self.transport, for_late=self.what == AGREEMENT) as wait:
             self._wait_long(wait)
 
-    def _wait_long(self, wait: stall.Wait) -> None:
-        nap = BESIDE_NAP_S / 16
+    def _wait_long(self, wait: timeouts.TimedWait) -> None:
+        nap = OVERLAP_NAP_S / 16
         while not self._done_beside():
             waited = wait.seconds()
-            if background.computing and not host.spare_core():
+            if background.computing and not host.has_spare_core():
                 time.sleep(nap)
-                nap = min(2 * nap, BESIDE_NAP_S)
+                nap = min(2 * nap, OVERLAP_NAP_S)
             elif waited < YIELD_S:
                 os.sched_yield()
                 continue
             else:
                 time.sleep(NAP_S)
             if waited > self.transport.timeout_s:
-                raise stall.error(self.transport, self.what, self.transport.missing)
+                raise timeouts.stall_error(self.transport, self.what, self.transport.missing)

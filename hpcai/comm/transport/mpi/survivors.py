@@ -20,7 +20,7 @@ import numpy as np
 from hpcai.comm.protocols import Transport
 from hpcai.comm.transport.mpi import library, reductions
 from hpcai.comm.transport.mpi.requests import AGREEMENT
-from hpcai.comm.transport.mpi.transport import EXCHANGE_TAG, Family, MpiTransport, places
+from hpcai.comm.transport.mpi.transport import EXCHANGE_TAG, Family, MpiTransport, ranks_of_color
 from hpcai.core.xp import Array
 
 MOST_RECOVERIES = 8
@@ -52,7 +52,7 @@ class SurvivorTransport(MpiTransport):
         """One exchange, in which the ranks also find a number that none of them has used."""
         told = self.exchange((color, key, self.family.numbers))
         self.family.numbers = 1 + max(numbers for *_, numbers in told)
-        return None if color is None else self._part(places(told, color), self.family.numbers)
+        return None if color is None else self._part(ranks_of_color(told, color), self.family.numbers)
 
     def among(self, members: Sequence[int], tag: int) -> SurvivorTransport:
         """As `split`, by messages among the members."""
@@ -110,17 +110,17 @@ def prepare(transport: Transport, training: int) -> None:
         transport.first[count] = transport.comm.Split(0 if transport.rank < count else transport.MPI.UNDEFINED)
 
 
-def shrunk(transport: Transport) -> Transport:
+def shrink(transport: Transport) -> Transport:
     """A transport among the ranks of `transport` that live, in their old order. All of them call it, after `revoke`."""
     if not isinstance(transport, MpiTransport) or not transport.reserves:
         return transport.shrink()
     comm, *left = transport.reserves
-    made = SurvivorTransport(comm, living(comm))
+    made = SurvivorTransport(comm, surviving_ranks(comm))
     made.reserves, made.first = left, transport.first
     return made
 
 
-def living(comm: Any) -> list[int]:
+def surviving_ranks(comm: Any) -> list[int]:
     """The ranks of a communicator that live, the same on all of them. Collective over them."""
     while True:
         comm.Ack_failed()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from hpcai.comm.transport.mpi.requests import Request
+from hpcai.comm.transport.mpi.requests import MpiRequest
 from hpcai.comm.transport.mpi.transport import MESSAGE_BYTES, MpiTransport
 from hpcai.core.text import counted
 from hpcai.core.xp import Array
@@ -60,7 +60,7 @@ class _Piece:
     def __init__(self, transport: MpiTransport, x: Array, peer: int, tag: int, receives: bool):
         self._transport, self._nbytes, self._receives = transport, x.nbytes, receives
         self.status = transport.MPI.Status()
-        self.request = Request(self, transport, "a receive" if receives else "a send", None, x)
+        self.request = MpiRequest(self, transport, "a receive" if receives else "a send", None, x)
         self._made = (transport.comm.Irecv if receives else transport.comm.Isend)([x, transport.MPI.BYTE], peer, tag)
 
     def Test(self) -> bool:

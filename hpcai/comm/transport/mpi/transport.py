@@ -15,13 +15,13 @@ import numpy as np
 
 from hpcai.comm.launch.host import boot_id
 from hpcai.comm.launch.launcher import pretended_node
-from hpcai.comm.protocols import Neighbours, begin
+from hpcai.comm.protocols import RingConnections, begin
 from hpcai.comm.transport import tcp_ring
 from hpcai.comm.transport.mpi import library, reductions, ulfm
-from hpcai.comm.transport.mpi.freeing import Dropped
-from hpcai.comm.transport.mpi.requests import AGREEMENT, Request
+from hpcai.comm.transport.mpi.freeing import DroppedCommunicators
+from hpcai.comm.transport.mpi.requests import AGREEMENT, MpiRequest
 from hpcai.comm.transport.shared_memory import mapping
-from hpcai.comm.watchdog import stall
+from hpcai.comm.watchdog import timeouts
 from hpcai.core.text import counted
 from hpcai.core.xp import Array, accumulation_dtype
 from hpcai.errors import LaunchError, RankFailed
@@ -29,7 +29,7 @@ from hpcai.errors import LaunchError, RankFailed
 MESSAGE_BYTES = 1 << 30
 """Bytes of the longest library call: longer arrays are cut into pieces, since Open MPI rejects counts from 2**31 on."""
 
-SHORT = 1024
+INLINE_BYTES = 1024
 """Up to so many bytes a value of an exchange is one message."""
 
 IDLE_REQUESTS = 1024
@@ -59,8 +59,8 @@ class MpiTransport:
         self.last_tag: int | None = None
         self.voters, self.reserves, self.first = comm, list[Any](), dict[int, Any]()
         self.expected, self.under_way = self.family.expected, self.family.under_way
-        self.timeout_s, self.waiting_since, self.waited_s = stall.timeout_s(), 0.0, 0.0
-        self._neighbours: Neighbours | None = None
+        self.timeout_s, self.waiting_since, self.waited_s = timeouts.timeout_s(), 0.0, 0.0
+        self._neighbours: RingConnections | None = None
         self._connected = self._was_split = False
         self.idle: dict[tuple[Any, ...], Any] = {}
         self.dropping: weakref.finalize | None = None
@@ -75,7 +75,7 @@ class MpiTransport:
         """Start a persistent receive (MPI_Recv_init) into the array's bytes."""
         return self._start(self.comm.Recv_init, x, source, lane, "a receive")
 
-    def _start(self, init: Callable[..., Any], x: Array, peer: int, lane: int, what: str) -> Request:
+    def _start(self, init: Callable[..., Any], x: Array, peer: int, lane: int, what: str) -> MpiRequest:
         """Start a new or an idle request. Gradients stay at the same addresses, so most requests can be started again."""
         address = x.__array_interface__["data"][0]
         key = (what, address, x.nbytes, peer, lane)
@@ -84,7 +84,7 @@ class MpiTransport:
             if request is None:  # by address: an idle request keeps no array alive
                 memory = [self.MPI.buffer.fromaddress(address, x.nbytes), self.MPI.BYTE]
                 request = init(memory, self.members[peer], self.first_tag + lane)
-            pending = Request(request, self, what, key, x)
+            pending = MpiRequest(request, self, what, key, x)
             request.Start()
         self.under_way[0] += 1
         return pending
@@ -117,7 +117,7 @@ class MpiTransport:
             begin(self.expected)
             self.comm.Iprobe(self.members[self.rank], ALARM_TAG)
 
-    def connected(self, pay: Callable[[Neighbours], bool]) -> Neighbours | None:
+    def connected(self, pay: Callable[[RingConnections], bool]) -> RingConnections | None:
         """TCP connections of this package's own (see neighbours.py)."""
         if not self._connected:
             self._connected, made = True, tcp_ring.connect(self)
@@ -136,7 +136,7 @@ class MpiTransport:
 
     def maximum_into(self, out: Array, x: Array) -> None:
         """Write the largest value on any rank, for each element, by MPI_Iallreduce."""
-        pending = Request(None, self, AGREEMENT, x=(x, out))
+        pending = MpiRequest(None, self, AGREEMENT, x=(x, out))
         with self.failing(AGREEMENT):
             pending.request = self.comm.Iallreduce(x, out, self.MPI.MAX)
         pending.wait()
@@ -172,7 +172,7 @@ class MpiTransport:
     def _together(self, begin: Callable[..., Any], sent: Array, come: Any) -> None:
         """Run a collective of the library with a time limit, which its blocking form has not."""
         kept = [sent, come]
-        pending = Request(None, self, "an exchange", x=kept)
+        pending = MpiRequest(None, self, "an exchange", x=kept)
         with self.failing("an exchange"):
             pending.request = begin(sent, come)
         kept.append(pending.request)  # which owns the counts
@@ -193,17 +193,17 @@ class MpiTransport:
         return pickle.loads(whole)
 
     def _post(self, raw: bytes, to: int) -> None:
-        """Send the length and the first SHORT bytes, and then the rest, if there is any."""
-        first = len(raw).to_bytes(8, "little") + raw[:SHORT].ljust(SHORT)
-        for part in (first, raw[SHORT:]):
+        """Send the length and the first INLINE_BYTES bytes, and then the rest, if there is any."""
+        first = len(raw).to_bytes(8, "little") + raw[:INLINE_BYTES].ljust(INLINE_BYTES)
+        for part in (first, raw[INLINE_BYTES:]):
             if part:
                 self.send(np.frombuffer(part, np.uint8), to, EXCHANGE_TAG).wait()
 
     def _take(self, source: int) -> bytes:
-        first = np.empty(8 + SHORT, np.uint8)
+        first = np.empty(8 + INLINE_BYTES, np.uint8)
         self.receive(first, source, EXCHANGE_TAG).wait()
         length = int.from_bytes(first[:8].tobytes(), "little")
-        rest = np.empty(max(0, length - SHORT), np.uint8)
+        rest = np.empty(max(0, length - INLINE_BYTES), np.uint8)
         if rest.size:
             self.receive(rest, source, EXCHANGE_TAG).wait()
         return (first[8:].tobytes() + rest.tobytes())[:length]
@@ -230,7 +230,7 @@ class MpiTransport:
         return self._split_as_told(self.exchange((color, key)), color, key)
 
     def _split_as_told(self, told: list[tuple[int | None, int]], color: int | None, key: int) -> MpiTransport | None:
-        members = places(told, color)
+        members = ranks_of_color(told, color)
         group = self.comm.Get_group().Incl(members)
         colors = [place[0] for place in told if place[0] is not None]
         with self.failing("a split"):
@@ -370,7 +370,7 @@ def _free_all(idle: dict[Any, Any]) -> None:
     idle.clear()
 
 
-def places(told: Sequence[tuple[Any, ...]], color: int | None) -> list[int]:
+def ranks_of_color(told: Sequence[tuple[Any, ...]], color: int | None) -> list[int]:
     """The ranks that told this color, in the order of the keys that they told with it."""
     return [rank for _, rank in sorted((place[1], rank) for rank, place in enumerate(told) if place[0] == color)]
 
@@ -382,7 +382,7 @@ class Family:
     """
 
     def __init__(self) -> None:
-        self.dropped = Dropped()
+        self.dropped = DroppedCommunicators()
         self.transports: weakref.WeakSet[MpiTransport] = weakref.WeakSet()
         self.releases: list[weakref.WeakMethod] = []
         self.expected: dict[Any, list[Any]] = {}

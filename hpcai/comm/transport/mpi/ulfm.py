@@ -22,7 +22,7 @@ ENABLED, COLLECTIVES, TRANSPORTS = "OMPI_MCA_mpi_ft_enable", "OMPI_MCA_coll", "O
 PR_SET_PDEATHSIG = 1
 """The operation of the system call prctl that sets the signal for the parent's end (Linux)."""
 
-LAST_LOOKS = 30
+LAST_RANK_POLLS = 30
 """How often, every 0.01 s, a rank that ends the job looks whether it is the last that lives."""
 
 RECOVERABLE = "state_base_recoverable"
@@ -65,7 +65,7 @@ def why_not(library: str, growing: bool = False) -> str:
     """Why ranks cannot outlive others with this library and launcher, or (`growing`) new ranks cannot be started; else empty."""
     if "Open MPI" not in library:
         return f"{library} cannot go on without a failed rank; use Open MPI 5, or go on from checkpoints with --resume auto"
-    if not enabled() or (growing and not _launcher_says(RECOVERABLE)):
+    if not enabled() or (growing and not _launcher_has(RECOVERABLE)):
         option = f" --prtemca {RECOVERABLE} 1" * growing
         return f"the launcher would end all ranks when one fails; start with mpirun --with-ft ulfm{option}"
     if not _without_han(os.environ.get(COLLECTIVES, "")):
@@ -81,7 +81,7 @@ def is_failure(MPI: Any, error: Any) -> bool:
     return error.Get_error_class() in (MPI.ERR_PROC_FAILED, MPI.ERR_PROC_FAILED_PENDING, MPI.ERR_REVOKED, *unclassed)
 
 
-def _launcher_says(name: str) -> bool:
+def _launcher_has(name: str) -> bool:
     """False if this rank's launcher runs here and was not given the parameter `name`, which it does not pass on to ranks."""
     folder = Path(f"/proc/{os.getppid()}")
     if not host.name(os.getppid()).startswith(("prterun", "mpirun", "mpiexec")):
@@ -100,7 +100,7 @@ def _without_han(chosen: str) -> bool:
 
 def is_last(transport: Any) -> bool:
     """Whether all others of its communicator have failed. MPI notices that only when it makes progress, which takes a moment."""
-    for _ in range(LAST_LOOKS):
+    for _ in range(LAST_RANK_POLLS):
         with contextlib.suppress(transport.MPI.Exception):
             transport.comm.Iprobe()
         with contextlib.suppress(transport.MPI.Exception, NotImplementedError):

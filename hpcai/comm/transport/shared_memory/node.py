@@ -15,6 +15,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import Any, NamedTuple, NoReturn
 
 import numpy as np
@@ -23,9 +24,9 @@ from hpcai.comm.launch import host
 from hpcai.comm.launch.launcher import launch
 from hpcai.comm.protocols import Transport
 from hpcai.comm.transport.mpi import ulfm
-from hpcai.comm.transport.shared_memory import attach_rights, mapping, staging
-from hpcai.comm.transport.shared_memory.pool import Pool
-from hpcai.comm.watchdog import stall
+from hpcai.comm.transport.shared_memory import mapping, staging
+from hpcai.comm.transport.shared_memory.pool import BlockPool
+from hpcai.comm.watchdog import timeouts
 from hpcai.core.xp import Array
 from hpcai.errors import HpcaiError, RankFailed, StallError
 from hpcai.ops import native
@@ -47,8 +48,8 @@ class Node:
     def __init__(self, transport: Transport, desks: Array):
         self.transport, self.desks, self.given_up = transport, desks, False
         crowded = max(launch().local_size, transport.size) > host.node_cores()
-        self.native = native.node(transport.rank, transport.size, desks, stall.timeout_s(), crowded)
-        self.pool = Pool(transport, self._allocate, self._give_back)
+        self.native = native.node(transport.rank, transport.size, desks, timeouts.timeout_s(), crowded)
+        self.pool = BlockPool(transport, self._allocate, self._give_back)
         self.blocks = self.pool.blocks
         transport.on_failure(self.revoke)
         mine = (host.boot_id(), host.namespace()), staging.limits(transport.size) if transport.rank == 0 else None
@@ -57,7 +58,7 @@ class Node:
         same, may_attach = len(set(places)) == 1, all(allowed)
         able = may_attach and self.native.probe_attach(), same and self.native.watch(), self.native.register_membarrier()
         self.reaches, self.notices_ends, has_membarrier = map(all, zip(*transport.exchange(able), strict=True))
-        if may_attach and same and not self.reaches and attach_rights.grant(transport):
+        if may_attach and same and not self.reaches and grant_attach_rights(transport):
             self.reaches = all(transport.exchange(self.native.probe_attach()))
         self.native.use_membarrier(has_membarrier)
         self.native.attaches = self.reaches
@@ -85,7 +86,7 @@ class Node:
         taken = self.pool.take(count * dtype.itemsize)
         if taken is None:
             return None
-        flat = np.asarray(_Owner(self, *taken)).view(np.uint8)
+        flat = np.asarray(_ArrayOwner(self, *taken)).view(np.uint8)
         return flat[: count * dtype.itemsize].view(dtype).reshape(shape)
 
     def addresses(self, x: Array) -> list[int] | None:
@@ -104,7 +105,7 @@ class Node:
         parts = (np.asarray(_Part(x, block.memory[start : start + x.nbytes])) for start in starts)
         return [part.view(x.dtype).reshape(x.shape) for part in parts]
 
-    def _place(self, x: Array) -> tuple[_Block, list[int]] | None:
+    def _place(self, x: Array) -> tuple[_SharedBlock, list[int]] | None:
         """Return the block of a symmetric array and where each rank's part starts in it."""
         at = x.__array_interface__["data"][0]
         for block in self.blocks.values():
@@ -125,7 +126,7 @@ class Node:
             )
         self._raise_if_lost(what, list(range(self.transport.size)))
         first, reason = self.native.first_to_leave()
-        raise (RankFailed if stall.waits.fail else StallError)(
+        raise (RankFailed if timeouts.policy.fail else StallError)(
             f"rank {self.transport.ranks[self.transport.rank]} cannot finish {what}: "
             f"rank {self.transport.ranks[first]} has stopped waiting, "
             f"since {'a signal handler raised an exception there' if reason == INTERRUPTED else 'its time limit passed'}"
@@ -134,7 +135,7 @@ class Node:
     def raise_stall(self, what: str) -> None:
         """Raise StallError, with the ranks that have not come, or RankFailed if one of them has ended."""
         self._raise_if_lost(what, self.native.missing())
-        raise stall.error(self.transport, what, self.native.missing)
+        raise timeouts.stall_error(self.transport, what, self.native.missing)
 
     def raise_if_unreached(self, what: str) -> None:
         """After a failed access to another rank's memory: raise RankFailed if the access failed because its process ended."""
@@ -155,12 +156,12 @@ class Node:
             whom = f"rank {ended[0]} ended" if ended else "another rank failed"
             raise RankFailed(f"{whom} while rank {self.transport.rank} waited in {what}{ulfm.GIVEN_UP * self.given_up}")
 
-    def _allocate(self, number: int, stride: int) -> _Block | None:
+    def _allocate(self, number: int, stride: int) -> _SharedBlock | None:
         memory = self.transport.shared(stride)
         if memory is None:
             return None
         self.native.add_block(number, memory.ctypes.data, stride, mapping.descriptor(memory))
-        return _Block(memory, stride)
+        return _SharedBlock(memory, stride)
 
     def _give_back(self, numbers: Sequence[int]) -> None:
         for number in numbers:
@@ -178,17 +179,17 @@ def _progress_of(transport: Transport) -> Callable[[], None]:
     return progress
 
 
-class _Block(NamedTuple):
+class _SharedBlock(NamedTuple):
     """Every rank's part, `stride` bytes each, one behind the other."""
 
     memory: Array
     stride: int
 
 
-class _Owner:
+class _ArrayOwner:
     """Kept alive by a symmetric array and all its views; when it is collected, this rank has dropped the block."""
 
-    def __init__(self, node: Node, number: int, block: _Block):
+    def __init__(self, node: Node, number: int, block: _SharedBlock):
         mine = block.memory[node.transport.rank * block.stride : (node.transport.rank + 1) * block.stride]
         self.memory = block.memory
         self.__array_interface__ = mine.__array_interface__
@@ -214,3 +215,36 @@ def attach(transport: Transport) -> Node | None:
         return None
     desks = transport.shared(native.desk_bytes())
     return None if desks is None else Node(transport, desks)
+
+
+# The permission for cross-memory attach under Linux's Yama module, which by default lets only ancestors attach to a process.
+#
+# A process can name one other process, which may then attach with all its descendants. Ranks name their nearest common ancestor,
+# usually the launcher's daemon, so the user's processes outside the job get no access.
+
+
+_allowed_ancestors: set[int] = set()
+"""The ancestors that this process has named, for any communicator."""
+
+
+def grant_attach_rights(transport: Transport) -> bool:
+    """Let the ranks of `transport` attach to each other; return whether all could. Collective."""
+    mine = ancestors(os.getpid())
+    lineages = transport.exchange(mine)
+    common = [pid for pid in mine if all(pid in lineage for lineage in lineages)]
+    _allowed_ancestors.update(common[:1])
+    # A new name replaces the earlier one, so the most distant ancestor serves all communicators.
+    granted = bool(common) and native.kernels().allow_attach([pid for pid in mine if pid in _allowed_ancestors][-1])
+    return all(transport.exchange(granted))
+
+
+def ancestors(pid: int) -> list[int]:
+    """Return the process and its ancestors, the nearest first, as far as /proc shows them."""
+    lineage = []
+    while pid:
+        lineage.append(pid)
+        try:
+            pid = int(Path(f"/proc/{pid}/stat").read_bytes().rsplit(b")", 1)[1].split()[1])
+        except OSError:
+            break
+    return lineage

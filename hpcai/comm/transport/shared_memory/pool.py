@@ -15,7 +15,7 @@ POOL_BYTES = 256 << 20
 """Bytes of freed memory that are kept for the next arrays; more is given back to the system."""
 
 
-class Block(Protocol):
+class StridedBlock(Protocol):
     """One allocation: every rank's part has `stride` bytes."""
 
     @property
@@ -23,10 +23,10 @@ class Block(Protocol):
         """Bytes of a rank's part."""
 
 
-B = TypeVar("B", bound=Block)
+B = TypeVar("B", bound=StridedBlock)
 
 
-class Pool(Generic[B]):
+class BlockPool(Generic[B]):
     """The blocks of one communicator, by their numbers, which are the same on all ranks."""
 
     def __init__(

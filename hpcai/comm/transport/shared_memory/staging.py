@@ -31,7 +31,7 @@ class Limits(NamedTuple):
 FEW = 3
 """The ranks up to which the first limits of a vendor hold; the second ones were measured on 4 ranks on 2 cores."""
 
-GUESSED = {
+VENDOR_LIMITS = {
     "AuthenticAMD": (
         Limits(allreduce=8 << 20, reduce_scatter=8 << 20, allgather=2 << 20, broadcast=2 << 20, alltoall=8 << 20),
         Limits(allreduce=8 << 20, reduce_scatter=8 << 20, allgather=4 << 20, broadcast=512 << 10, alltoall=256 << 10),
@@ -43,7 +43,7 @@ GUESSED = {
 }
 """Limits where nothing was tuned, for few ranks and for more (AMD's: bench/results/rivals_epyc.md)."""
 
-OTHERS = (Limits(1 << 20, 1 << 20, 256 << 10, 128 << 10, 512 << 10), GUESSED["GenuineIntel"][1])
+DEFAULT_LIMITS = (Limits(1 << 20, 1 << 20, 256 << 10, 128 << 10, 512 << 10), VENDOR_LIMITS["GenuineIntel"][1])
 
 
 def key(ranks: int) -> str:
@@ -54,21 +54,21 @@ def key(ranks: int) -> str:
 def limits(ranks: int) -> tuple[Limits, str]:
     """Return the limits, and their origin: "$HPCAI_STAGED_BYTES", "tuned" or "untuned"."""
     if given := os.environ.get("HPCAI_STAGED_BYTES"):
-        return alike(int(given)), "$HPCAI_STAGED_BYTES"
+        return uniform_limits(int(given)), "$HPCAI_STAGED_BYTES"
     if (known := _read().get(key(ranks))) is not None:
         return known, "tuned"
-    return GUESSED.get(tuning_cache.vendor(), OTHERS)[ranks > FEW], "untuned"
+    return VENDOR_LIMITS.get(tuning_cache.vendor(), DEFAULT_LIMITS)[ranks > FEW], "untuned"
 
 
-def alike(nbytes: int) -> Limits:
+def uniform_limits(nbytes: int) -> Limits:
     """Return the same limit for all collectives."""
     return Limits(*[nbytes] * len(Limits._fields))
 
 
-def best(sizes: Sequence[int], staged: Sequence[float], reached: Sequence[float]) -> int:
+def best_limit(sizes: Sequence[int], staged: Sequence[float], reached: Sequence[float]) -> int:
     """Return the limit with the least sum of relative times, from the seconds of both ways at each size.
 
-    >>> best([1, 2, 4], staged=[1.0, 3.0, 8.0], reached=[2.0, 3.1, 6.0])
+    >>> best_limit([1, 2, 4], staged=[1.0, 3.0, 8.0], reached=[2.0, 3.1, 6.0])
     2
     """
     costs = []

@@ -12,8 +12,8 @@ from typing import Any
 
 from hpcai.comm import deadlines, job
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.membership import Membership, for_all, voted
-from hpcai.comm.watchdog import stall
+from hpcai.comm.rank_failure import Membership, all_or_none, run_and_vote
+from hpcai.comm.watchdog import timeouts
 from hpcai.core.text import counted
 from hpcai.errors import RankFailed, RanksLost
 from hpcai.torch.horovod import process_sets
@@ -35,11 +35,11 @@ def run(train: Callable[..., Any]) -> Callable[..., Any]:
         if _ends_with_a_rank(job.init()):
             state.sync()
             return train(state, *arguments, **more)
-        stall.outlive()
+        timeouts.survive_timeouts()
         try:
             return _through(state, lambda: train(state, *arguments, **more))
         finally:
-            stall.outlive(False)
+            timeouts.survive_timeouts(False)
 
     return through
 
@@ -67,7 +67,7 @@ def _through(state: TorchState, train: Callable[[], Any]) -> Any:
                 state.on_reset()
             state.sync()
             result = train()
-            with for_all(job.init().transport):
+            with all_or_none(job.init().transport):
                 return result
         except RankFailed as error:
             given_up.append(error)
@@ -80,13 +80,13 @@ def _go_on(given_up: list[RankFailed]) -> None:
 
     def begun() -> None:
         job.adopt(Communicator(reserve.world))
-        stall.watch_over(job.init())
+        timeouts.start_watchdog(job.init())
         process_sets.shutdown()
         process_sets.init()
 
-    with deadlines.limited("the recovery from a failure", RanksLost.exit_code):
+    with deadlines.collective_deadline("the recovery from a failure", RanksLost.exit_code):
         reserve.shrink()
-        while voted(reserve.world, begun, given_up) is None:
+        while run_and_vote(reserve.world, begun, given_up) is None:
             reserve.shrink()
     if process_sets.rank() == 0:
         print(

@@ -150,7 +150,7 @@ def test_an_array_is_kept_until_its_message_has_ended_and_for_good_if_nobody_wai
     transport.receive(x, 1)
     del x
     assert kept() is not None
-    assert requests._left.pop() is kept()
+    assert requests._abandoned_buffers.pop() is kept()
 
 
 def test_only_so_many_idle_requests_are_kept_those_longest_idle_go(monkeypatch):
@@ -257,7 +257,7 @@ def test_the_arrays_of_an_exchange_that_failed_are_kept():
 
     with pytest.raises(RankFailed, match="rank 0 waited in an exchange"):
         MpiTransport(Comm(0, 2, Iallgather=lambda sent, into: Begun())).exchange(1)
-    assert isinstance(requests._left.pop()[-1], Begun)
+    assert isinstance(requests._abandoned_buffers.pop()[-1], Begun)
 
 
 def test_a_split_numbers_ranks_as_the_world_does():

@@ -1,7 +1,7 @@
 """Communicators that a program has dropped: freed once all their ranks have dropped them."""
 
 from hpcai.comm import threads
-from hpcai.comm.transport.mpi.freeing import Dropped
+from hpcai.comm.transport.mpi.freeing import DroppedCommunicators
 
 
 class Transport:
@@ -13,7 +13,7 @@ class Transport:
 
 def test_what_all_ranks_have_dropped_is_freed():
     def program(comm):
-        dropped, freed = Dropped(), []
+        dropped, freed = DroppedCommunicators(), []
         transports = {name: Transport([0, 1, 2]) for name in "abc"} | ({"pair": Transport([0, 2])} if comm.rank != 1 else {})
         for name, transport in transports.items():
             dropped.watch(transport, lambda name=name: freed.append(name))
@@ -34,7 +34,7 @@ def test_what_all_ranks_have_dropped_is_freed():
 
 def test_what_is_freed_by_hand_is_not_freed_again():
     def program(comm):
-        dropped, freed, transport = Dropped(), [], Transport([0, 1])
+        dropped, freed, transport = DroppedCommunicators(), [], Transport([0, 1])
         dropped.watch(transport, lambda: freed.append(1)).detach()
         del transport
         dropped.free(comm.transport)
@@ -47,7 +47,7 @@ def test_groups_of_several_threads_may_be_made_in_any_order():
     """Their tags tell them apart."""
 
     def program(comm):
-        dropped, freed = Dropped(), []
+        dropped, freed = DroppedCommunicators(), []
         transports = {tag: Transport([0, 1]) for tag in ((1, 2), (2, 1))[comm.rank]}
         for tag, transport in transports.items():
             dropped.watch(transport, lambda tag=tag: freed.append(tag), tag)

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 import pytest
 
 from hpcai.comm.transport.mpi import requests, ulfm
-from hpcai.comm.transport.mpi.requests import BESIDE_NAP_S, NAP_S, POLLS, YIELD_S, Request
-from hpcai.comm.watchdog import stall
+from hpcai.comm.transport.mpi.requests import NAP_S, OVERLAP_NAP_S, POLLS, YIELD_S, MpiRequest
+from hpcai.comm.watchdog import timeouts
 from hpcai.errors import RankFailed
 
 
@@ -53,7 +53,7 @@ def did(monkeypatch):
         done.append("yield")
         clock.s += 0.3 * YIELD_S
 
-    for module in (requests, stall):
+    for module in (requests, timeouts):
         monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: clock.s, sleep=sleep))
     monkeypatch.setattr(requests, "os", SimpleNamespace(sched_yield=sched_yield))
     monkeypatch.setattr(requests.background, "computing", False)
@@ -64,7 +64,7 @@ def did(monkeypatch):
 def test_what_is_soon_complete_is_polled_for(did):
     for at in (0, 1, POLLS - 1):
         transport, request = Transport(), Late(at)
-        Request(request, transport, "a send", ("key", 1)).wait()
+        MpiRequest(request, transport, "a send", ("key", 1)).wait()
         assert request.tests == at + 1
         assert transport.kept == [(request, ("key", 1))]
         assert transport.waited_s == transport.waiting_since == 0
@@ -72,7 +72,7 @@ def test_what_is_soon_complete_is_polled_for(did):
 
 
 def test_then_the_core_is_yielded_for_a_millisecond_and_then_slept_on(did):
-    Request(Late(POLLS + 7), Transport(), "a send").wait()
+    MpiRequest(Late(POLLS + 7), Transport(), "a send").wait()
     assert did == ["yield"] * 4 + [NAP_S] * 3
     assert YIELD_S == 0.001
     assert NAP_S == 0.0001
@@ -83,10 +83,10 @@ def test_beside_computation_it_naps_from_the_start_longer_each_time_unless_there
     monkeypatch.setattr(requests.background, "computing", True)
     monkeypatch.setattr(requests.host, "spare_core", lambda: spare)
     late = Late(POLLS + 8 if spare else 8)
-    Request(late, Transport(), "a send").wait()
-    naps = [BESIDE_NAP_S / 16, BESIDE_NAP_S / 8, BESIDE_NAP_S / 4, BESIDE_NAP_S / 2, *[BESIDE_NAP_S] * 3]
+    MpiRequest(late, Transport(), "a send").wait()
+    naps = [OVERLAP_NAP_S / 16, OVERLAP_NAP_S / 8, OVERLAP_NAP_S / 4, OVERLAP_NAP_S / 2, *[OVERLAP_NAP_S] * 3]
     assert did == (["yield"] * 4 + [NAP_S] * 4 if spare else naps)
-    assert BESIDE_NAP_S == 0.0004
+    assert OVERLAP_NAP_S == 0.0004
 
 
 @pytest.mark.parametrize("what, counts", [(requests.AGREEMENT, True), ("a send", False)])
@@ -99,7 +99,7 @@ def test_only_waits_for_others_to_come_are_counted(did, what, counts):
             since.append(transport.waiting_since)
             return super().Test()
 
-    Request(Seen(POLLS + 5), transport, what).wait()
+    MpiRequest(Seen(POLLS + 5), transport, what).wait()
     assert transport.waited_s == pytest.approx(5.0 + counts * (1.2 * YIELD_S + NAP_S))
     assert set(since[:POLLS]) == {0.0}
     assert set(since[POLLS:]) == {100.0}
@@ -116,9 +116,9 @@ def test_after_the_time_limit_it_is_an_error(did, monkeypatch, beside):
         asked.append(arguments)
         return ZeroDivisionError("in vain")
 
-    monkeypatch.setattr(stall, "error", error)
+    monkeypatch.setattr(timeouts, "stall_error", error)
     with pytest.raises(ZeroDivisionError):
-        Request(Late(10**6), transport, "a send").wait()
+        MpiRequest(Late(10**6), transport, "a send").wait()
     assert asked == [(transport, "a send", transport.missing)]
     assert 0.004 < sum(0.3 * YIELD_S if one == "yield" else one for one in did) < 0.006
     assert transport.waiting_since == 0
@@ -129,17 +129,17 @@ def test_while_it_waits_messages_that_are_expected_go_on(did, monkeypatch):
     monkeypatch.setattr(requests, "begin", begun.append)
     transport = Transport()
     transport.expected = {"place": ["ahead"]}
-    Request(Late(POLLS + 2), transport, "a send").wait()
+    MpiRequest(Late(POLLS + 2), transport, "a send").wait()
     assert begun == [transport.expected] * (POLLS + 3)
 
 
 def test_a_complete_request_is_put_by_once_and_tested_no_more():
     transport, request = Transport(), Late(1)
-    one = Request(request, transport, "a send", ("key",))
+    one = MpiRequest(request, transport, "a send", ("key",))
     assert [one.done() for _ in range(4)] == [False, True, True, True]
     assert request.tests == 2
     assert transport.kept == [(request, ("key",))]
-    Request(Late(0), transport, "a send").wait()
+    MpiRequest(Late(0), transport, "a send").wait()
     assert len(transport.kept) == 1
 
 
@@ -150,4 +150,4 @@ def test_errors_of_failed_ranks_are_told_from_others(monkeypatch, failed):
 
     monkeypatch.setattr(ulfm, "is_failure", lambda MPI, error: failed)
     with pytest.raises(RankFailed if failed else Failure, match="rank 3 waited in a send" if failed else "from MPI"):
-        Request(SimpleNamespace(Test=Test), Transport(), "a send").done()
+        MpiRequest(SimpleNamespace(Test=Test), Transport(), "a send").done()

@@ -83,7 +83,7 @@ def fake(monkeypatch):
 
 def test_ranks_agree_on_who_lives(fake):
     comm = Many()
-    assert survivors.living(comm) == [rank for rank in range(40) if rank not in (3, 5, 35)]
+    assert survivors.surviving_ranks(comm) == [rank for rank in range(40) if rank not in (3, 5, 35)]
     assert comm.asked == ["a failure that not all had noted"]
 
 
@@ -100,7 +100,7 @@ def test_a_recovery_makes_no_communicator(fake):
     assert [len(transport.reserves), sorted(transport.first), splits] == [survivors.MOST_RECOVERIES, [38, 39], [0, 0]]
     survivors.prepare(transport, 38)
     assert len(splits) == 2
-    made = survivors.shrunk(transport)
+    made = survivors.shrink(transport)
     assert (made.comm, made.size, len(made.reserves)) == (transport.reserves[0], 37, survivors.MOST_RECOVERIES - 1)
     training, one = made._part(range(35), 1), made._part([0], 2)
     assert [training.voters, one.voters] == [transport.first[38], None]
@@ -108,4 +108,4 @@ def test_a_recovery_makes_no_communicator(fake):
     assert made._part(range(37), 1).voters is made.voters
     made.reserves.clear()
     made.comm.Shrink = lambda: Comm(0, 30)
-    assert survivors.shrunk(made).size == 30
+    assert survivors.shrink(made).size == 30

@@ -56,7 +56,7 @@ def test_han_and_sm_are_left_out_unless_the_user_chose(monkeypatch, alone, chose
 
 
 def test_why_ranks_cannot_outlive_others(monkeypatch):
-    monkeypatch.setattr(ulfm, "_launcher_says", lambda name: False)
+    monkeypatch.setattr(ulfm, "_launcher_has", lambda name: False)
     assert "MPICH 5.0.2 cannot go on without a failed rank" in ulfm.why_not("MPICH 5.0.2")
     assert ulfm.why_not("Open MPI v5").endswith("start with mpirun --with-ft ulfm")
     assert ulfm.why_not("Open MPI v5", growing=True).endswith(
@@ -70,7 +70,7 @@ def test_why_ranks_cannot_outlive_others(monkeypatch):
         monkeypatch.setenv(ulfm.COLLECTIVES, fine)
         assert ulfm.why_not("Open MPI v5") == ""
         assert "state_base_recoverable" in ulfm.why_not("Open MPI v5", growing=True)
-    monkeypatch.setattr(ulfm, "_launcher_says", lambda name: name == ulfm.RECOVERABLE)
+    monkeypatch.setattr(ulfm, "_launcher_has", lambda name: name == ulfm.RECOVERABLE)
     assert ulfm.why_not("Open MPI v5", growing=True) == ""
 
 
@@ -95,7 +95,7 @@ def test_what_a_launcher_on_this_node_was_given_is_read_from_proc(monkeypatch, t
     monkeypatch.setattr(ulfm.os, "getppid", lambda: 4711)
     monkeypatch.setattr(ulfm.host, "name", lambda pid: {4711: launcher}[pid])
     monkeypatch.setattr(ulfm, "Path", lambda path: {"/proc/4711": tmp_path}[path])
-    assert ulfm._launcher_says("state_base_recoverable") is says
+    assert ulfm._launcher_has("state_base_recoverable") is says
 
 
 @pytest.mark.parametrize("enabled, counts", [("1", {1, 2, 3, 4, 5, 6}), ("0", {1, 2, 3})])

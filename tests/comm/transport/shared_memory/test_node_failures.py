@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 
 from hpcai.comm import threads
-from hpcai.comm.transport.shared_memory import attach_rights
+from hpcai.comm.transport.shared_memory import node
 from hpcai.errors import HpcaiError, RankMismatch, StallError, UsageError
 from hpcai.ops import native
 from tests.comm.histories import KINDS, is_right, values
@@ -193,7 +193,7 @@ def test_a_symmetric_array_is_cut_off_from_ranks_that_stand_still_within_the_cal
 @pytest.mark.mpi(min_size=2)
 def test_one_rank_can_forbid_cross_memory_attach_for_all(comm, monkeypatch):
     monkeypatch.setenv("HPCAI_REACH", "0" if comm.rank == 1 else "1")
-    monkeypatch.setattr(attach_rights, "grant", None)
+    monkeypatch.setattr(node, "grant_attach_rights", None)
     assert not comm.split(0).reaches
 
 
@@ -218,14 +218,14 @@ def test_the_job_has_the_exit_code_of_a_handler_and_the_other_ranks_finish():
 
 
 def test_ranks_allow_their_nearest_common_ancestor_to_attach_and_never_narrow_it(monkeypatch):
-    assert attach_rights.ancestors(os.getpid())[:2] == [os.getpid(), os.getppid()]
+    assert node.ancestors(os.getpid())[:2] == [os.getpid(), os.getppid()]
     named = []
-    monkeypatch.setattr(attach_rights, "_named", set())
-    monkeypatch.setattr(attach_rights, "ancestors", lambda pid: [40, 30, 20, 10, 1])
+    monkeypatch.setattr(node, "_allowed_ancestors", set())
+    monkeypatch.setattr(node, "ancestors", lambda pid: [40, 30, 20, 10, 1])
     monkeypatch.setattr(native, "kernels", lambda: SimpleNamespace(allow_attach=lambda pid: named.append(pid) or True))
 
     def grant(*other):
-        return attach_rights.grant(SimpleNamespace(exchange=lambda mine: [mine, other]))
+        return node.grant_attach_rights(SimpleNamespace(exchange=lambda mine: [mine, other]))
 
     assert [grant(41, 31, 20, 10, 1), grant(42, 10, 1), grant(43, 30, 20, 10, 1), grant(44)] == [True, True, True, False]
     assert named == [20, 10, 10]

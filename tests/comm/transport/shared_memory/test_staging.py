@@ -16,22 +16,22 @@ def cache(monkeypatch, tmp_path):
     return tmp_path
 
 
-@pytest.mark.parametrize("vendor", [*staging.GUESSED, ""])
+@pytest.mark.parametrize("vendor", [*staging.VENDOR_LIMITS, ""])
 def test_they_are_the_vendors_then_what_was_tuned_then_what_is_asked_for(cache, monkeypatch, vendor):
     monkeypatch.setattr(tuning_cache, "vendor", lambda: vendor)
-    few, more = staging.GUESSED.get(vendor, staging.OTHERS)
+    few, more = staging.VENDOR_LIMITS.get(vendor, staging.DEFAULT_LIMITS)
     assert [staging.limits(ranks) for ranks in (2, 3, 4, 8)] == [(one, "untuned") for one in (few, few, more, more)]
     found = staging.Limits(1, 0, 3, 4, 12345)
     staging.save(found, 2)
-    staging.save(staging.alike(0), 3)
+    staging.save(staging.uniform_limits(0), 3)
     assert staging.limits(2) == (found, "tuned")
-    assert staging.limits(3) == (staging.alike(0), "tuned")
+    assert staging.limits(3) == (staging.uniform_limits(0), "tuned")
     assert staging.limits(4) == (more, "untuned")
     monkeypatch.setenv("HPCAI_STAGED_BYTES", "0")
-    assert staging.limits(2) == (staging.alike(0), "$HPCAI_STAGED_BYTES")
+    assert staging.limits(2) == (staging.uniform_limits(0), "$HPCAI_STAGED_BYTES")
 
 
-WHOLE = staging.alike(8)._asdict()
+WHOLE = staging.uniform_limits(8)._asdict()
 
 
 @pytest.mark.parametrize(
@@ -48,8 +48,8 @@ WHOLE = staging.alike(8)._asdict()
 def test_a_cache_that_makes_no_sense_is_as_good_as_none(cache, entry):
     (cache / "node.json").write_text(f'{{"{staging.key(2)}": {entry}}}')
     assert staging.limits(2)[1] == "untuned"
-    staging.save(staging.alike(7), 2)
-    assert staging.limits(2) == (staging.alike(7), "tuned")
+    staging.save(staging.uniform_limits(7), 2)
+    assert staging.limits(2) == (staging.uniform_limits(7), "tuned")
 
 
 @pytest.mark.parametrize(
@@ -63,12 +63,12 @@ def test_a_cache_that_makes_no_sense_is_as_good_as_none(cache, entry):
     ],
 )
 def test_the_best_limit_costs_least_in_all(staged, reached, limit):
-    assert staging.best([10, 20, 30, 40][: len(staged)], staged, reached) == limit
+    assert staging.best_limit([10, 20, 30, 40][: len(staged)], staged, reached) == limit
 
 
 @pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
 def test_ranks_take_rank_0s(monkeypatch):
-    limits = iter([staging.Limits(1, 2, 3, 4, 5), staging.alike(6), staging.alike(7)])
+    limits = iter([staging.Limits(1, 2, 3, 4, 5), staging.uniform_limits(6), staging.uniform_limits(7)])
     monkeypatch.setattr(staging, "limits", lambda ranks: (next(limits), "tuned"))
     assert threads.run(3, lambda comm: comm.staged_bytes) == [(1, 2, 3, 4, 5)] * 3
 
@@ -82,6 +82,6 @@ def test_a_limit_for_a_while(monkeypatch):
             inside = comm.staged_bytes
         return inside, comm.staged_bytes
 
-    assert threads.run(2, program) == [(staging.alike(99), staging.alike(5))] * 2
+    assert threads.run(2, program) == [(staging.uniform_limits(99), staging.uniform_limits(5))] * 2
     with pytest.raises(ValueError, match="for ranks that share memory"):
         threads.run(1, lambda comm: comm.staged_up_to(3).__enter__())

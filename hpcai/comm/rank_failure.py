@@ -24,7 +24,7 @@ from hpcai.errors import RankFailed, RanksLost, UsageError
 
 T = TypeVar("T")
 
-LOOK_S, ANSWER_S = 0.005, 5.0
+POLL_S, ANSWER_S = 0.005, 5.0
 """Seconds that a spare rank sleeps between two looks whether it is needed, and that its answer at the end may take."""
 
 
@@ -49,47 +49,47 @@ class Membership:
     """
 
     world: Transport
-    wanted: int
-    at_first: int = 0
+    target_size: int
+    initial_spares: int = 0
     spares: int = 0
     given_up: list[RankFailed] = field(default_factory=list)
 
     def prepare(self) -> None:
         """Make now what recoveries need of MPI. Collective over all ranks."""
-        survivors.prepare(self.world, self.wanted)
+        survivors.prepare(self.world, self.target_size)
 
     def shrink(self) -> None:
         """Replace `world` by a transport of the ranks that live. Collective over them."""
         self.world.revoke()
-        self.world = survivors.shrunk(self.world)
+        self.world = survivors.shrink(self.world)
 
     def training(self, spare: bool = False) -> Transport | None:
         """The transport of the training ranks, or None on a spare rank (`spare`); counts the spare ranks. Collective.
 
         Raises: RankFailed, on all ranks alike.
         """
-        if not self.at_first:
+        if not self.initial_spares:
             return self.world
 
         def counted() -> Transport | None:
-            told = self.world.exchange(host.here(0) if spare else None)
-            watch.beside[:] = [place for place in told if place is not None]
-            self.spares = len(watch.beside)
+            told = self.world.exchange(host.this_process(0) if spare else None)
+            watch.spare_processes[:] = [place for place in told if place is not None]
+            self.spares = len(watch.spare_processes)
             return self._first(self.world.size - self.spares)
 
         return self._voted(counted)
 
     @property
-    def places(self) -> int:
+    def spares_needed(self) -> int:
         """How many spare ranks are needed for `wanted` ranks to train."""
-        return min(self.spares, self.wanted - (self.world.size - self.spares))
+        return min(self.spares, self.target_size - (self.world.size - self.spares))
 
     def with_spares(self) -> Transport | None:
         """The transport of the training ranks and of the spare ranks that are needed; None on the other spare ranks. Collective.
 
         Raises: RankFailed, on all ranks alike.
         """
-        return self._voted(lambda: self._first(self.world.size - self.spares + self.places))
+        return self._voted(lambda: self._first(self.world.size - self.spares + self.spares_needed))
 
     def _first(self, count: int) -> Transport | None:
         if count == self.world.size:
@@ -98,7 +98,7 @@ class Membership:
 
     def _voted(self, make: Callable[[], Transport | None]) -> Transport | None:
         """What `make` gives. Raises: RankFailed on all ranks if it failed on one, since others would wait for that one."""
-        made = voted(self.world, make, self.given_up)
+        made = run_and_vote(self.world, make, self.given_up)
         if made is None:
             raise RankFailed("another rank failed while the ranks agreed on who trains")
         return made[0]
@@ -109,7 +109,7 @@ class Membership:
         try:
             pending = self.world.receive(word, 0)
             while not pending.done():
-                time.sleep(LOOK_S)
+                time.sleep(POLL_S)
             self.world.send(word, 0).wait()
         except RankFailed:
             return bool(word[0])
@@ -127,13 +127,13 @@ class Membership:
                     answers.append(self.world.receive(word, rank))
         end = time.monotonic() + ANSWER_S
         while answers and time.monotonic() < end:
-            answers = [answer for answer in answers if not _over(answer)]
-            time.sleep(LOOK_S)
+            answers = [answer for answer in answers if not _has_ended(answer)]
+            time.sleep(POLL_S)
         if answers:
-            watch.end_frozen("the end")
+            watch.kill_frozen("the end")
 
 
-def voted(transport: Transport, make: Callable[[], T], given_up: list[RankFailed]) -> tuple[T] | None:
+def run_and_vote(transport: Transport, make: Callable[[], T], given_up: list[RankFailed]) -> tuple[T] | None:
     """What `make` gives, in a tuple; None on all ranks alike if it met a failed rank on one of them. Collective.
 
     Without the vote a rank on which `make` succeeded would wait for one on which it failed. given_up: receives the error, whose
@@ -149,12 +149,12 @@ def voted(transport: Transport, make: Callable[[], T], given_up: list[RankFailed
 
 
 @contextlib.contextmanager
-def for_all(transport: Transport) -> Iterator[None]:
+def all_or_none(transport: Transport) -> Iterator[None]:
     """Let the body, which is collective, count for all ranks or for none: if a rank fails in it, all others raise RankFailed,
     also those that came to its end. Frozen ranks of this node are ended at once.
     """
     try:
-        with deadlines.without_frozen("what counts for all ranks or for none"):
+        with deadlines.killing_frozen_ranks("what counts for all ranks or for none"):
             yield
     except RankFailed:
         transport.revoke()  # others may still wait for this rank
@@ -165,11 +165,11 @@ def for_all(transport: Transport) -> Iterator[None]:
 
 
 def _agreed(transport: Transport, fine: bool) -> bool:
-    with deadlines.limited("an agreement", RanksLost.exit_code):
+    with deadlines.collective_deadline("an agreement", RanksLost.exit_code):
         return transport.all_agree(fine)
 
 
-def _over(answer: Pending) -> bool:
+def _has_ended(answer: Pending) -> bool:
     try:
         return answer.done()
     except RankFailed:

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from hpcai.comm import job
-from hpcai.comm.membership import Membership
-from hpcai.comm.watchdog import stall
+from hpcai.comm.rank_failure import Membership
+from hpcai.comm.watchdog import timeouts
 from hpcai.errors import RankFailed
 from hpcai.train import loop
 
@@ -36,7 +36,7 @@ def test_arrays_of_waits_that_failed_live_until_a_step_is_done(monkeypatch):
     monkeypatch.setattr(loop, "_step", step)
     monkeypatch.setattr(loop, "finish", lambda run: SimpleNamespace(_replace=lambda comm: {}))
     monkeypatch.setattr(loop.recover, "recover", lambda run: None)
-    monkeypatch.setattr(stall, "outlive", lambda: None)
+    monkeypatch.setattr(timeouts, "survive_timeouts", lambda: None)
     monkeypatch.setattr(loop.signals, "cast_into", lambda *_: contextlib.nullcontext())
     run = SimpleNamespace(
         in_script=False,
@@ -61,6 +61,6 @@ def test_who_cannot_part_from_ranks_that_came_later_votes_so():
 
     transport = SimpleNamespace(revoke=lambda: revoked.append(True), all_agree=lambda fine: votes.append(fine) or fine)
     with pytest.raises(RankFailed, match="while the ranks that came later were separated"):
-        job.part(SimpleNamespace(split=split, transport=transport, size=3), False)
+        job.release_newcomers(SimpleNamespace(split=split, transport=transport, size=3), False)
     assert votes == [False]
     assert revoked == [True]

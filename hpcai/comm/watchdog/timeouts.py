@@ -36,7 +36,7 @@ were suspended, or this one had no core.
 """
 
 
-class Waits:
+class WaitPolicy:
     """How the waits of this process end.
 
     limit_s: their limit in seconds, once `set_timeout` was called.
@@ -47,12 +47,12 @@ class Waits:
     fail = False
 
 
-waits = Waits()
+policy = WaitPolicy()
 
 
 def timeout_s() -> float:
     """The time limit of a wait in seconds."""
-    return waits.limit_s or float(environment.value_of("TIMEOUT_S") or TIMEOUT_S)
+    return policy.limit_s or float(environment.value_of("TIMEOUT_S") or TIMEOUT_S)
 
 
 def set_timeout(seconds: float) -> float:
@@ -60,23 +60,23 @@ def set_timeout(seconds: float) -> float:
     number = isinstance(seconds, (int, float, np.integer, np.floating)) and not isinstance(seconds, bool)
     if not number or not environment.limit_fits(seconds):
         raise UsageError(f"set_timeout wants {environment.LIMIT_WORDS}, got {seconds!r}")
-    waits.limit_s = float(seconds)
-    return waits.limit_s
+    policy.limit_s = float(seconds)
+    return policy.limit_s
 
 
-def outlive(failures: bool = True) -> None:
+def survive_timeouts(failures: bool = True) -> None:
     """Whether from now on a wait in vain counts as a rank's failure, which the waiting ranks outlive."""
-    waits.fail = failures
+    policy.fail = failures
 
 
-class Wait:
+class TimedWait:
     """A wait of this rank for others on a transport, as a context. It does not count the time in which the job was suspended."""
 
     def __init__(self, transport: Any, for_late: bool = False):
         """for_late: whether it waits for others to come, and not for the transfer of data: `transport.waited_s` counts that."""
         self.transport, self.for_late = transport, for_late
 
-    def __enter__(self) -> Wait:
+    def __enter__(self) -> TimedWait:
         self._looked = self._began = self.transport.waiting_since = time.monotonic()
         return self
 
@@ -100,7 +100,7 @@ class Wait:
         self.transport.waiting_since = self._looked
 
 
-def error(transport: Any, what: str, missing: Callable[[], Sequence[int]]) -> StallError | RankFailed:
+def stall_error(transport: Any, what: str, missing: Callable[[], Sequence[int]]) -> StallError | RankFailed:
     """The error of a rank that waited in vain, for the thread that waited. Takes some seconds.
 
     If ranks outlive failures, the frozen ranks of this node are ended. All others, slow ones too, are to meet in the recovery,
@@ -113,13 +113,13 @@ def error(transport: Any, what: str, missing: Callable[[], Sequence[int]]) -> St
     """
     watched, family = watch.watch, _family()
     found = stacks.current(sys._getframe(1), family)
-    if waits.fail:
+    if policy.fail:
         where = what if found is None else f"{found.text} at {found.place}"
-        watch.end_frozen(where)
+        watch.kill_frozen(where)
         return RankFailed(f"rank {transport.ranks[transport.rank]} waited {transport.timeout_s:g} s in vain in {where}")
     if watched is None or found is None or found.comm is None:
         return StallError(_headline(transport, what, found, [transport.ranks[rank] for rank in missing()]))
-    stacks.give_up(found)
+    stacks.record_timeout(found)
     late = _missing_in_memory(found.comm)
     leads = _leads(watched, found.comm, late)
     if not leads:
@@ -137,9 +137,9 @@ def error(transport: Any, what: str, missing: Callable[[], Sequence[int]]) -> St
     return StallError("\n".join(lines))
 
 
-def _headline(transport: Any, what: str, found: stacks.Call | None, late: Sequence[int]) -> str:
+def _headline(transport: Any, what: str, found: stacks.ActiveCall | None, late: Sequence[int]) -> str:
     where = what if found is None else f"{found.text} at {found.place}"
-    whom = f"{checks.some(list(late))}, which did not come" if late else "a message, though all ranks wait"
+    whom = f"{checks.name_ranks(list(late))}, which did not come" if late else "a message, though all ranks wait"
     return f"rank {transport.ranks[transport.rank]} waited {transport.timeout_s:g} s in {where} for {whom}"
 
 
@@ -164,7 +164,7 @@ def _leads(watched: watch.Watch, comm: Any, late: Sequence[int] | None) -> bool:
     return len(findings.late(answers, comm)) == len(lower)
 
 
-def watch_over(world: Any) -> None:
+def start_watchdog(world: Any) -> None:
     """Have the ranks of this communicator watch each other, and warn when a rank keeps others waiting. Collective."""
     if world.size == 1:
         watch.stop()
@@ -172,7 +172,7 @@ def watch_over(world: Any) -> None:
     try:
         watched = watch.start(world)
     except RankFailed:
-        if waits.fail:  # if all live, and one was slow, the next collective would not fail by itself
+        if policy.fail:  # if all live, and one was slow, the next collective would not fail by itself
             world.transport.revoke()
         return
     watched.look = _Warnings(watched).look
@@ -212,17 +212,18 @@ class _Warnings:
         if not late or not since or found is None:
             return  # they came
         what = "; ".join(
-            f"{checks.some(ranks)}: {text}" for text, ranks in findings.grouped(answers, late, short=True)[: checks.SHOWN]
+            f"{checks.name_ranks(ranks)}: {text}"
+            for text, ranks in findings.grouped(answers, late, short=True)[: checks.MAX_NAMED_RANKS]
         )
         waited_s = time.monotonic() - since
         print(
-            f"hpcai: {checks.some(late)} kept others waiting for {waited_s:.0f} s in {found.text} at {found.place}. {what}. "
-            f"{'It counts as failed' if waits.fail else 'The job ends'} when a wait reaches {timeout_s():g} s.",
+            f"hpcai: {checks.name_ranks(late)} kept others waiting for {waited_s:.0f} s in {found.text} at {found.place}. {what}. "
+            f"{'It counts as failed' if policy.fail else 'The job ends'} when a wait reaches {timeout_s():g} s.",
             file=sys.stderr,
             flush=True,
         )
 
-    def _call(self, comm: Any) -> stacks.Call | None:
+    def _call(self, comm: Any) -> stacks.ActiveCall | None:
         family = _family()
         calls = [stacks.current(frame, family) for frame in sys._current_frames().values()]
         return next((found for found in calls if found is not None and found.comm is comm), None)
