@@ -56,7 +56,7 @@ def measure(arguments: argparse.Namespace, comm: Communicator, folder: str) -> t
     options = parse(["--hidden", arguments.hidden, "--optimizer", "momentum", "--lr", "0.01", "--momentum", "0.9"])
     x, y, dataset = random_batch(comm, arguments.batch)
     mine = new_replica(options, dataset, comm)
-    place = storage.place(Path(folder).absolute() if "://" not in folder else folder)
+    place = storage.open_store(Path(folder).absolute() if "://" not in folder else folder)
     saver = Saver(mine, comm, place, keep=2)
     count, copies, processor = [0], list[float](), list[float]()
 

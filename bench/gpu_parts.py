@@ -44,12 +44,12 @@ def all_reduce_s(comm: Communicator, xp: Any, nbytes: int, calls: int) -> float:
     x = comm.symmetric_empty(nbytes // 4, np.float32, xp)
     for count in (1, calls):
         x.fill(comm.rank + 1)
-        device.finish(x)
+        device.synchronize(x)
         comm.barrier()
         begin = time.perf_counter()
         for _ in range(count):
             comm.allreduce(x, "max")
-        device.finish(x)
+        device.synchronize(x)
         comm.barrier()
         spent = (time.perf_counter() - begin) / count
     _right(comm.allreduce(x), comm.size**2)
@@ -94,7 +94,7 @@ def short_calls(comm: Communicator, xp: Any, wanted: int) -> tuple[int, float]:
         begin = time.perf_counter()
         for _ in range(wanted // 10):
             comm.allreduce(x, "max")
-        device.finish(x)
+        device.synchronize(x)
         spent = float(comm.allreduce(np.array([spent + time.perf_counter() - begin]), "max")[0])
         _right(x, comm.size - 1 + done)
         done += wanted // 10

@@ -150,7 +150,7 @@ def hpcai_side(
         assert options.lr is not None
         done = train_step(mine, x, y, comm.size * len(x), count[0], options.lr)
         count[0] += 1
-        device.finish(mine.params)
+        device.synchronize(mine.params)
         parts.append((done.step_s, done.comm_s, spent[0]))
         return done.loss_sum / done.targets
 

@@ -16,7 +16,7 @@ Box = tuple[tuple[int, int], ...]
 """(start, stop) in each dim."""
 
 
-class Part(NamedTuple):
+class ArrayPart(NamedTuple):
     """A box of a whole array, which has this name and shape. start: the place in the flat array where the part begins."""
 
     name: str
@@ -65,11 +65,11 @@ class Part(NamedTuple):
         return [prod(self.extent[dim + 1 :]) for dim in range(len(self.box))]
 
 
-class Shared(NamedTuple):
+class Intersection(NamedTuple):
     """The intersection of two parts, one of their layout and one of mine."""
 
-    theirs: Part
-    mine: Part
+    theirs: ArrayPart
+    mine: ArrayPart
     box: Box
 
     @property
@@ -82,20 +82,20 @@ class Shared(NamedTuple):
         self.mine.view(mine, self.box)[...] = self.theirs.view(theirs, self.box)
 
 
-def part(name: str, shape: Sequence[int], box: Iterable[Sequence[int]], start: int) -> Part:
+def part(name: str, shape: Sequence[int], box: Iterable[Sequence[int]], start: int) -> ArrayPart:
     """Return the part that a manifest's JSON describes."""
-    return Part(name, tuple(shape), tuple((a, b) for a, b in box), start)
+    return ArrayPart(name, tuple(shape), tuple((a, b) for a, b in box), start)
 
 
-def shared(theirs: Sequence[Part], mine: Sequence[Part], wanted: Sequence[slice]) -> list[Shared]:
+def intersections(theirs: Sequence[ArrayPart], mine: Sequence[ArrayPart], wanted: Sequence[slice]) -> list[Intersection]:
     """Return the intersections of their parts with mine, restricted to rows with wanted elements of my flat array.
 
     >>> four = part("w", (4, 2), [(0, 4), (0, 2)], 0)
     >>> below = part("w", (4, 2), [(2, 4), (0, 2)], 16)
-    >>> [(one.box, one.run) for one in shared([four], [below], [slice(18, 20)])]
+    >>> [(one.box, one.run) for one in intersections([four], [below], [slice(18, 20)])]
     [(((3, 4), (0, 2)), slice(6, 8, None))]
     """
-    by_name: dict[str, list[Part]] = {}
+    by_name: dict[str, list[ArrayPart]] = {}
     for one in theirs:
         by_name.setdefault(one.name, []).append(one)
     found = []
@@ -103,7 +103,7 @@ def shared(theirs: Sequence[Part], mine: Sequence[Part], wanted: Sequence[slice]
         for rows, other in itertools.product(own.rows(wanted), by_name.get(own.name, [])):
             box = tuple((max(a, c), min(b, d)) for (a, b), (c, d) in zip(rows, other.box, strict=True))
             if all(a < b for a, b in box):
-                found.append(Shared(other, own, box))
+                found.append(Intersection(other, own, box))
     return found
 
 

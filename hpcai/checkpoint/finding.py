@@ -10,48 +10,48 @@ import os
 from pathlib import Path
 
 from hpcai.checkpoint import format, storage
-from hpcai.checkpoint.format import Opened
+from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.local import Local
 from hpcai.checkpoint.naming import MANIFEST, NAMED
 from hpcai.checkpoint.schema import describe_json
 from hpcai.checkpoint.storage import Store
 from hpcai.errors import CheckpointError
 
-SHOWN = 5
+MAX_LISTED = 5
 """How many names of a folder a message lists."""
 
 ADVICE = "give a run's folder, its folder of checkpoints or one checkpoint (step-N)"
 
 
-def meant(path: str) -> tuple[Store, str]:
+def resolve(path: str) -> tuple[Store, str]:
     """Return the place that a path or URL means, and the name of the checkpoint there; an empty name means any."""
     for one in (path.rstrip("/") + "/checkpoints", path):
-        if (where := storage.place(one)).names():
+        if (where := storage.open_store(one)).names():
             return where, ""
-    return storage.located(path)
+    return storage.locate(path)
 
 
-def newest(path: str) -> Opened:
+def newest(path: str) -> CheckpointReader:
     """Open the checkpoint that a path or URL means; of several the newest complete one.
 
     Raises: CheckpointError if there is none, or if the one that is meant is damaged; of several the newest, if all are. Also if
     a newer version has written it, since an older one would not be what is meant.
     """
-    place, name = meant(path)
-    if name and (said := absent(place, name)):
+    place, name = resolve(path)
+    if name and (said := why_absent(place, name)):
         raise CheckpointError(f"{path} {said}; {ADVICE}")
     failure = CheckpointError(f"{path} holds no complete checkpoint; {ADVICE}")
     for i, one in enumerate([name] if name else reversed(place.names())):
         try:
-            return format.opened(place, one)
-        except format.Newer:
+            return format.open_checkpoint(place, one)
+        except format.NewerCheckpoint:
             raise
-        except format.Broken as error:
+        except format.BrokenCheckpoint as error:
             failure = failure if i else error
     raise failure
 
 
-def beside(checkpoint: str, file: str) -> Path | None:
+def find_file(checkpoint: str, file: str) -> Path | None:
     """Return the file of that name which belongs to a checkpoint: the nearest in its folder, its run's folder or between. None if
     there is none, or for a URL.
     """
@@ -61,7 +61,7 @@ def beside(checkpoint: str, file: str) -> Path | None:
     return next((folder / file for folder in (here, here.parent, here.parent.parent) if (folder / file).is_file()), None)
 
 
-def absent(place: Store, name: str) -> str:
+def why_absent(place: Store, name: str) -> str:
     """Return why there is no checkpoint of that name; empty if there is a checkpoint, even an incomplete one."""
     try:
         if isinstance(place, Local):
@@ -98,5 +98,5 @@ def _nearest(folder: Path) -> str:
 
 def _listed(folder: Path) -> str:
     names = sorted(itertools.islice((one.name for one in os.scandir(folder)), 1000))
-    more = f" and {len(names) - SHOWN} more" if len(names) > SHOWN else ""
-    return f"{', '.join(describe_json(name) for name in names[:SHOWN])}{more}" if names else "nothing"
+    more = f" and {len(names) - MAX_LISTED} more" if len(names) > MAX_LISTED else ""
+    return f"{', '.join(describe_json(name) for name in names[:MAX_LISTED])}{more}" if names else "nothing"

@@ -13,32 +13,32 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.checkpoint import agreement, boxes, shards, storage
+from hpcai.checkpoint import boxes, consistency, shards, storage
 from hpcai.checkpoint import manifest as manifests
-from hpcai.checkpoint.boxes import Part
+from hpcai.checkpoint.boxes import ArrayPart
 from hpcai.checkpoint.local import Local
 from hpcai.checkpoint.naming import MANIFEST
-from hpcai.checkpoint.schema import Refused
-from hpcai.checkpoint.shards import Stored, checksum, header
+from hpcai.checkpoint.schema import SchemaError
+from hpcai.checkpoint.shards import StoredRun, checksum, header
 from hpcai.checkpoint.storage import Readable, Store
 from hpcai.core import arena
 from hpcai.core.xp import Array
 from hpcai.errors import CheckpointError
 
 
-class Broken(CheckpointError):
+class BrokenCheckpoint(CheckpointError):
     """A checkpoint that cannot be read: absent, incomplete, damaged, or of another format."""
 
 
-class Newer(Broken):
+class NewerCheckpoint(BrokenCheckpoint):
     """A checkpoint that a newer version has written. It is whole, so nobody should skip or delete it."""
 
 
-class Laid(NamedTuple):
+class FlatLayout(NamedTuple):
     """The layout of a writer's flat arrays: their length in elements, and the parts of whole arrays in them."""
 
     size: int
-    parts: tuple[Part, ...]
+    parts: tuple[ArrayPart, ...]
 
 
 class Checkpoint(NamedTuple):
@@ -48,16 +48,16 @@ class Checkpoint(NamedTuple):
     meta: dict[str, Any]
 
 
-class Opened:
+class CheckpointReader:
     """A checkpoint whose manifest was read; `read_into` and `whole` read runs from its shards."""
 
     def __init__(self, place: Readable, name: str, manifest: dict[str, Any]):
         self.place, self.name, self.manifest = place, name, manifest
         self.step, self.meta = int(manifest["step"]), manifest["meta"]
-        self.layouts = [Laid(size, tuple(boxes.part(*one) for one in parts)) for size, parts in manifest["layouts"]]
-        self.shards = [(one, [Stored(*run) for run in one["runs"]]) for one in manifest["shards"]]
+        self.layouts = [FlatLayout(size, tuple(boxes.part(*one) for one in parts)) for size, parts in manifest["layouts"]]
+        self.shards = [(one, [StoredRun(*run) for run in one["runs"]]) for one in manifest["shards"]]
         self.dtypes = {run.array: np.dtype(run.dtype) for _, runs in self.shards for run in runs}
-        self._runs: dict[tuple[int, str], list[tuple[dict[str, Any], Stored]]] = {}
+        self._runs: dict[tuple[int, str], list[tuple[dict[str, Any], StoredRun]]] = {}
         for shard, runs in self.shards:
             for run in runs:
                 self._runs.setdefault((shard["layout"], run.array), []).append((shard, run))
@@ -100,7 +100,7 @@ class Opened:
             for run in runs:
                 self._values(shard, run)
 
-    def _values(self, shard: dict[str, Any], run: Stored) -> Array:
+    def _values(self, shard: dict[str, Any], run: StoredRun) -> Array:
         """Return a run's values, checked, and check its file's header the first time. Raises: Broken."""
         file = shard["file"]
         if file not in self._checked:
@@ -108,7 +108,7 @@ class Opened:
             raw = self._bytes(file, 0, end)
             if checksum(raw) != wanted:
                 raise self._broken(f"{file} differs from its checksum")
-            said = header([Stored(*one) for one in shard["runs"]])
+            said = header([StoredRun(*one) for one in shard["runs"]])
             if int.from_bytes(raw[:8], "little") != end - 8 or raw[8:].rstrip(b" ") != said:
                 raise self._broken(f"{file} has a header that differs from {MANIFEST}")
             self._checked.add(file)
@@ -134,11 +134,11 @@ class Opened:
             raise self._broken(f"{file} is cut short")
         return raw
 
-    def _broken(self, what: str) -> Broken:
-        return Broken(f"checkpoint {self.path} is corrupt: {what}")
+    def _broken(self, what: str) -> BrokenCheckpoint:
+        return BrokenCheckpoint(f"checkpoint {self.path} is corrupt: {what}")
 
 
-def opened(place: Readable, name: str) -> Opened:
+def open_checkpoint(place: Readable, name: str) -> CheckpointReader:
     """Open the checkpoint of that name, and check its manifest as far as possible without reading shards.
 
     Raises: Broken, which names file and field, if it is absent, incomplete, damaged, or of another format; Newer if a newer
@@ -148,34 +148,42 @@ def opened(place: Readable, name: str) -> Opened:
     try:
         there = place.files(name)
         if MANIFEST not in there:
-            raise Broken(f"{path} is not a complete checkpoint ({MANIFEST} is missing)")
+            raise BrokenCheckpoint(f"{path} is not a complete checkpoint ({MANIFEST} is missing)")
         if there[MANIFEST] < 0:
-            raise Broken(f"checkpoint {path} is corrupt: {MANIFEST} is no regular file")
+            raise BrokenCheckpoint(f"checkpoint {path} is corrupt: {MANIFEST} is no regular file")
         raw = place.read(name, MANIFEST, 0, manifests.LARGEST_BYTES + 1)
     except OSError as error:
-        raise Broken(f"checkpoint {path} cannot be read: {error}") from None
+        raise BrokenCheckpoint(f"checkpoint {path} cannot be read: {error}") from None
     try:
         fields = manifests.read(raw, name)
-    except manifests.Newer as newer:
-        raise Newer(f"checkpoint {path} was written by a newer version of hpcai: {MANIFEST} {newer}; update hpcai") from None
-    except Refused as refused:
-        raise Broken(f"checkpoint {path} is corrupt: {MANIFEST}{': ' if refused.field else ' '}{refused}") from None
-    if wrong := agreement.files(fields, there):
-        raise Broken(f"checkpoint {path} is corrupt: {wrong}")
-    return Opened(place, name, fields)
+    except manifests.NewerFormat as newer:
+        raise NewerCheckpoint(
+            f"checkpoint {path} was written by a newer version of hpcai: {MANIFEST} {newer}; update hpcai"
+        ) from None
+    except SchemaError as refused:
+        raise BrokenCheckpoint(f"checkpoint {path} is corrupt: {MANIFEST}{': ' if refused.field else ' '}{refused}") from None
+    if wrong := consistency.files(fields, there):
+        raise BrokenCheckpoint(f"checkpoint {path} is corrupt: {wrong}")
+    return CheckpointReader(place, name, fields)
 
 
 def complete(place: Store, name: str) -> bool:
     """Return whether there is a checkpoint of this format whose shards have the right length; their bytes are not checked."""
     try:
-        opened(place, name)
-    except Broken:
+        open_checkpoint(place, name)
+    except BrokenCheckpoint:
         return False
     return True
 
 
 def fill(
-    into: Array, array: str, mine: Laid, wanted: Sequence[slice], source: Opened, partial: bool = False, like: int = 0
+    into: Array,
+    array: str,
+    mine: FlatLayout,
+    wanted: Sequence[slice],
+    source: CheckpointReader,
+    partial: bool = False,
+    like: int = 0,
 ) -> None:
     """Fill the wanted slices of `into`, a flat array laid out as `mine`, from a checkpoint's runs in any layout.
 
@@ -187,7 +195,7 @@ def fill(
         source.read_into(into, array, like if like in same else same[0], wanted, partial)
         return
     for i, laid in enumerate(source.layouts):
-        shared = boxes.shared(laid.parts, mine.parts, wanted)
+        shared = boxes.intersections(laid.parts, mine.parts, wanted)
         theirs = np.zeros(laid.size, into.dtype)  # only the pages that are filled take memory
         source.read_into(theirs, array, i, boxes.merged(one.run for one in shared), partial)
         for one in shared:
@@ -196,7 +204,7 @@ def fill(
 
 def digest(path: str) -> str:
     """Return the checksum of a checkpoint's manifest; empty if it cannot be read."""
-    place, name = storage.located(path)
+    place, name = storage.locate(path)
     try:
         return checksum(place.read(name, MANIFEST))
     except OSError:
@@ -210,10 +218,10 @@ def read(path: str | Path) -> tuple[int, Checkpoint]:
     replicas have each for themselves (`replica.*`) is left out.
     Raises: CheckpointError if it is absent, incomplete, damaged, of another format, or does not fit into memory.
     """
-    where, name = storage.located(str(path))
-    found = opened(where, name)
+    where, name = storage.locate(str(path))
+    found = open_checkpoint(where, name)
     try:
-        return found.step, Checkpoint(_together(found), found.meta)
+        return found.step, Checkpoint(_joined_arrays(found), found.meta)
     except MemoryError:
         nbytes = sum(shard["bytes"] for shard, _ in found.shards)
         raise CheckpointError(
@@ -221,10 +229,10 @@ def read(path: str | Path) -> tuple[int, Checkpoint]:
         ) from None
 
 
-def _together(found: Opened) -> dict[str, Array]:
+def _joined_arrays(found: CheckpointReader) -> dict[str, Array]:
     """Return a checkpoint's arrays in the layout of one process."""
     shapes = {name: tuple(shape) for name, shape in found.meta["identity"]["parameters"]}
-    whole = laid_out(arena.layout(shapes))
+    whole = whole_layout(arena.layout(shapes))
     arrays: dict[str, Array] = {}
     memories = sorted((name for name in found.dtypes if name.startswith("memory.")), key=lambda name: int(name[7:]))
     for name, dtype in found.dtypes.items():
@@ -241,9 +249,9 @@ def _together(found: Opened) -> dict[str, Array]:
     return arrays
 
 
-def laid_out(where: arena.Layout) -> Laid:
+def whole_layout(where: arena.Layout) -> FlatLayout:
     """Return the layout of a model that one rank holds whole."""
-    return Laid(where.size, tuple(Part(s.name, s.shape, tuple((0, n) for n in s.shape), s.start) for s in where.slots))
+    return FlatLayout(where.size, tuple(ArrayPart(s.name, s.shape, tuple((0, n) for n in s.shape), s.start) for s in where.slots))
 
 
 def all_in(folder: Path) -> list[Path]:
@@ -251,7 +259,7 @@ def all_in(folder: Path) -> list[Path]:
     return [folder / name for name in Local(folder).names()]
 
 
-def manifest(step: int, meta: dict[str, Any], layouts: Iterable[Laid], shards: list[dict[str, Any]]) -> bytes:
+def manifest(step: int, meta: dict[str, Any], layouts: Iterable[FlatLayout], shards: list[dict[str, Any]]) -> bytes:
     """Return the bytes of the manifest's file."""
     laid = [[one.size, [list(part) for part in one.parts]] for one in layouts]
     return manifests.write({"format": manifests.FORMAT, "step": step, "meta": meta, "layouts": laid, "shards": shards})

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import numpy as np
 
-from hpcai.checkpoint.naming import MANIFEST, OURS, in_order, next_previous
+from hpcai.checkpoint.naming import MANIFEST, OWN_FILES, in_order, next_previous
 from hpcai.core.xp import Array
 
 ALIGNED, HUGE = 4096, 1 << 21
@@ -150,7 +150,7 @@ class Local:
     def _drop(self, name: str) -> None:
         """Hide a checkpoint among the spare files. If others put files of their own into it, delete ours alone; theirs stay."""
         path, there = self.folder / name, self.files(name)
-        ours = [file for file in there if OURS.fullmatch(file)]
+        ours = [file for file in there if OWN_FILES.fullmatch(file)]
         if len(ours) == len(there):
             with contextlib.suppress(OSError):  # the spare files may be another user's, who lets nobody delete them
                 _move(path, self._spare)
@@ -165,7 +165,7 @@ class Local:
         path = self.folder / old.name.removeprefix(".replaced-")
         with contextlib.suppress(OSError):
             for one in os.scandir(old) if _is_folder(old) and _is_folder(path) else ():
-                if not OURS.fullmatch(one.name) and not os.path.lexists(path / one.name):
+                if not OWN_FILES.fullmatch(one.name) and not os.path.lexists(path / one.name):
                     os.rename(one.path, path / one.name)
         _delete(old)
 

@@ -12,9 +12,9 @@ import re
 from pathlib import Path
 from typing import Any
 
-from hpcai.checkpoint import agreement, schema
+from hpcai.checkpoint import consistency, schema
 from hpcai.checkpoint.naming import MANIFEST
-from hpcai.checkpoint.schema import Refused
+from hpcai.checkpoint.schema import SchemaError
 from hpcai.checkpoint.shards import checksum
 from hpcai.core.text import counted
 from hpcai.errors import CheckpointError
@@ -24,7 +24,7 @@ FORMAT = 2
 them (tests/released/test_data.py compares).
 """
 
-LARGEST_BYTES, MOST_VALUES = 1 << 24, 1_000_000
+LARGEST_BYTES, MAX_VALUES = 1 << 24, 1_000_000
 """Limits of a manifest: bytes and JSON values. A run of a shard takes 100 bytes, so that some 150,000 runs fit."""
 
 _SEAL = ',\n "checksum": "'
@@ -33,7 +33,7 @@ _SEAL_BYTES = len(_SEAL) + 32 + 3
 _BEGINNING = re.compile(rb'\s*\{\s*"format"\s*:\s*([0-9]{1,9})\b')
 
 
-class Newer(Refused):
+class NewerFormat(SchemaError):
     """The error of a manifest with a higher number than FORMAT. Nothing is wrong with it."""
 
 
@@ -44,7 +44,7 @@ def write(fields: dict[str, Any]) -> bytes:
     except ValueError as error:
         raise CheckpointError(f"{MANIFEST} cannot be written: {error}") from None
     raw = f'{text}{_SEAL}{checksum(text.encode())}"}}\n'.encode()
-    if len(raw) > LARGEST_BYTES or _values(raw) > MOST_VALUES:
+    if len(raw) > LARGEST_BYTES or _values(raw) > MAX_VALUES:
         size = f"{len(raw):,} bytes for {counted(len(fields['shards']), 'shard')}"
         raise CheckpointError(f"{MANIFEST} would have {size}, more than can be read again: the shards have too many runs")
     return raw
@@ -56,10 +56,10 @@ def read(raw: bytes, name: str) -> dict[str, Any]:
     raw: the file's first LARGEST_BYTES + 1 bytes; name: the checkpoint's. Raises: Refused, which names the field.
     """
     fields = _parsed(raw)
-    if schema.depth(fields.get("meta")) > schema.DEEPEST:
-        raise Refused(f"has more than {schema.DEEPEST} levels of nested lists and objects", "meta")
+    if schema.depth(fields.get("meta")) > schema.MAX_DEPTH:
+        raise SchemaError(f"has more than {schema.MAX_DEPTH} levels of nested lists and objects", "meta")
     _check()(fields)
-    agreement.check(fields, name)
+    consistency.check(fields, name)
     return fields
 
 
@@ -84,30 +84,30 @@ def _parsed(raw: bytes) -> dict[str, Any]:
     sealed = _SEALED.fullmatch(raw, max(0, len(raw) - _SEAL_BYTES))
     is_damaged = sealed is not None and checksum(raw[:-_SEAL_BYTES]) != sealed[1].decode()
     if (begins := _BEGINNING.match(raw)) and int(begins[1]) > FORMAT and not is_damaged:
-        raise Newer(f"has format {int(begins[1])}; this version reads formats up to {FORMAT}")
+        raise NewerFormat(f"has format {int(begins[1])}; this version reads formats up to {FORMAT}")
     if len(raw) > LARGEST_BYTES:
-        raise Refused(f"has more than {LARGEST_BYTES:,} bytes")
+        raise SchemaError(f"has more than {LARGEST_BYTES:,} bytes")
     if not raw.isascii():
-        raise Refused("has bytes that are not ASCII")
+        raise SchemaError("has bytes that are not ASCII")
     if sealed is None:
-        raise Refused(f"is damaged or of another version: it does not end with a checksum as format {FORMAT} does")
+        raise SchemaError(f"is damaged or of another version: it does not end with a checksum as format {FORMAT} does")
     if is_damaged:
-        raise Refused("differs from its checksum")
-    if _values(raw) > MOST_VALUES:
-        raise Refused(f"has more than {MOST_VALUES:,} values")
+        raise SchemaError("differs from its checksum")
+    if _values(raw) > MAX_VALUES:
+        raise SchemaError(f"has more than {MAX_VALUES:,} values")
     try:
         fields = json.loads(raw.decode("ascii"), object_pairs_hook=_once, parse_constant=str)
     except RecursionError:
-        raise Refused("has too many levels of nested lists or objects") from None
-    except Refused:
+        raise SchemaError("has too many levels of nested lists or objects") from None
+    except SchemaError:
         raise
     except json.JSONDecodeError as error:
-        raise Refused(f"is not JSON ({error})") from None
+        raise SchemaError(f"is not JSON ({error})") from None
     except ValueError:
-        raise Refused("has a number of thousands of digits") from None
+        raise SchemaError("has a number of thousands of digits") from None
     if not isinstance(fields, dict) or fields.get("format") != FORMAT:
         found = schema.describe_json(fields.get("format")) if isinstance(fields, dict) else schema.describe_json(fields)
-        raise Refused(f"is of another version: its manifest does not say format {FORMAT} but {found}")
+        raise SchemaError(f"is of another version: its manifest does not say format {FORMAT} but {found}")
     return fields
 
 
@@ -116,5 +116,5 @@ def _once(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     made = dict(pairs)
     if len(made) != len(pairs):
         names = [name for name, _ in pairs]
-        raise Refused(f"has the field {schema.describe_json(next(name for name in names if names.count(name) > 1))} twice")
+        raise SchemaError(f"has the field {schema.describe_json(next(name for name in names if names.count(name) > 1))} twice")
     return made

@@ -12,7 +12,7 @@ NAMED = re.compile(r"step-([0-9]{9}|[1-9][0-9]{9,15})")
 
 PREVIOUS = re.compile(r"previous-[0-9]{1,15}")
 
-OURS = re.compile(r"shard-[0-9]{5,16}-of-[0-9]{5,16}\.safetensors|manifest\.json")
+OWN_FILES = re.compile(r"shard-[0-9]{5,16}-of-[0-9]{5,16}\.safetensors|manifest\.json")
 """The names of a checkpoint's files. Folders may be shared with others, so no other file is deleted."""
 
 

@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Sequence
 from typing import Any
 
-from hpcai.checkpoint.naming import MANIFEST, OURS, in_order, next_previous
+from hpcai.checkpoint.naming import MANIFEST, OWN_FILES, in_order, next_previous
 from hpcai.errors import CheckpointError
 
 BUCKETS = frozenset(("s3", "gs", "gcs", "abfs", "az", "oci", "oss"))
@@ -117,7 +117,7 @@ class Remote:
 
     def _ours(self, name: str) -> list[str]:
         """List the files of a checkpoint with names of hpcai's."""
-        return [file for file in self._within(self._at(name)) if OURS.fullmatch(file)]
+        return [file for file in self._within(self._at(name)) if OWN_FILES.fullmatch(file)]
 
     def _has_folders(self) -> bool:
         protocols = self.system.protocol

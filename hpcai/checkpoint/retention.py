@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple, TypeVar
 
 from hpcai.checkpoint import format, naming
-from hpcai.checkpoint.format import Broken, Laid
+from hpcai.checkpoint.format import BrokenCheckpoint, FlatLayout
 from hpcai.checkpoint.storage import Store
 from hpcai.core.text import counted
 from hpcai.errors import CheckpointError
@@ -16,12 +16,12 @@ from hpcai.errors import CheckpointError
 T = TypeVar("T")
 
 
-class Next(NamedTuple):
+class PendingCheckpoint(NamedTuple):
     """What the manifest of the checkpoint under way contains besides its shards."""
 
     step: int
     meta: dict[str, Any]
-    layouts: list[Laid]
+    layouts: list[FlatLayout]
 
 
 class Retention:
@@ -48,7 +48,7 @@ class Retention:
             self._good(found[-1])
             self._best = self._best or self._best_by(found[-1])
 
-    def conclude(self, what: Next, entries: list[dict[str, Any]], failed: list[tuple[int, str]]) -> None:
+    def conclude(self, what: PendingCheckpoint, entries: list[dict[str, Any]], failed: list[tuple[int, str]]) -> None:
         """Write the manifest if all shards are there, and remove superseded checkpoints.
 
         entries: of the shards, for the manifest; failed: (rank, reason) for each rank that could not write.
@@ -115,8 +115,8 @@ class Retention:
     def _best_by(self, name: str) -> str:
         """Return the name of the best checkpoint according to this one's manifest; empty if it is not there."""
         try:
-            step = format.opened(self.place, name).meta.get("best_kept")
-        except Broken:
+            step = format.open_checkpoint(self.place, name).meta.get("best_kept")
+        except BrokenCheckpoint:
             return ""
         return naming.name_of(step) if step is not None and self.has(naming.name_of(step)) else ""
 

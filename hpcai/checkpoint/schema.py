@@ -15,7 +15,7 @@ from hpcai.core.text import counted
 Check = Callable[[Any], None]
 """A function of a value: returns if the value fits the schema, else raises Refused."""
 
-DEEPEST = 32
+MAX_DEPTH = 32
 """The limit for levels of nested arrays and objects."""
 
 _SAYING_NOTHING = {"$schema", "$id", "$defs", "title", "description"}
@@ -31,16 +31,16 @@ _TYPES: dict[str, Callable[[Any], bool]] = {
 _PLAIN = {"integer": "a whole number", "array": "a list", "string": "text"}
 
 
-class Refused(ValueError):
+class SchemaError(ValueError):
     """The error of a value that does not fit. field: the value's place; what: what is wrong with it."""
 
     def __init__(self, what: str, field: str = ""):
         super().__init__(f"{field.lstrip('.')} {what}".lstrip())
         self.what, self.field = what, field
 
-    def within(self, outer: str) -> Refused:
+    def within(self, outer: str) -> SchemaError:
         """Return the same error for a value that lies within the field `outer`."""
-        return Refused(self.what, outer + self.field)
+        return SchemaError(self.what, outer + self.field)
 
 
 def check(schema: dict[str, Any]) -> Check:
@@ -49,7 +49,7 @@ def check(schema: dict[str, Any]) -> Check:
     return _compiled(schema, schema, made)
 
 
-def depth(value: Any, most: int = DEEPEST) -> int:
+def depth(value: Any, most: int = MAX_DEPTH) -> int:
     """Return how deep arrays and objects are nested, looking no deeper than most + 1."""
     level, deep = [value], 0
     while deep <= most and (level := [one for one in level if isinstance(one, (list, dict))]):
@@ -121,11 +121,11 @@ def _typed(names: str | list[str]) -> Check:
 
     def one(value: Any) -> None:
         if not only(value):
-            raise Refused(f"is {describe_json(value)}; wanted is {said}")
+            raise SchemaError(f"is {describe_json(value)}; wanted is {said}")
 
     def several(value: Any) -> None:
         if not any(kind(value) for kind in kinds):
-            raise Refused(f"is {describe_json(value)}; wanted is {said}")
+            raise SchemaError(f"is {describe_json(value)}; wanted is {said}")
 
     return one if len(kinds) == 1 else several
 
@@ -135,7 +135,7 @@ def _ruled(of: tuple[type, ...], holds: Callable[[Any], bool], said: str) -> Che
 
     def one(value: Any) -> None:
         if (not of or type(value) in of) and not holds(value):
-            raise Refused(f"is {describe_json(value)}; wanted is {said}")
+            raise SchemaError(f"is {describe_json(value)}; wanted is {said}")
 
     return one
 
@@ -154,7 +154,7 @@ def _required(names: list[str]) -> Check:
         if type(value) is dict:
             for name in names:
                 if name not in value:
-                    raise Refused("is missing", f".{name}")
+                    raise SchemaError("is missing", f".{name}")
 
     return one
 
@@ -162,7 +162,7 @@ def _required(names: list[str]) -> Check:
 def _no_others(known: frozenset[str]) -> Check:
     def one(value: Any) -> None:
         if type(value) is dict and not value.keys() <= known:
-            raise Refused(f"has the unknown field {describe_json(min(value.keys() - known))}")
+            raise SchemaError(f"has the unknown field {describe_json(min(value.keys() - known))}")
 
     return one
 
@@ -186,7 +186,7 @@ def _each(checks: list[Check], all_alike: bool) -> Check:
             pairs: Iterable[tuple[Check, Any]] = zip(checks * len(value) if all_alike else checks, value, strict=False)
             for at, (inner, item) in enumerate(pairs):  # noqa: B007
                 inner(item)
-        except Refused as refused:
+        except SchemaError as refused:
             raise refused.within(f"[{at}]") from None
 
     return one
@@ -195,7 +195,7 @@ def _each(checks: list[Check], all_alike: bool) -> Check:
 def _within(inner: Check, value: Any, where: str) -> None:
     try:
         inner(value)
-    except Refused as refused:
+    except SchemaError as refused:
         raise refused.within(where) from None
 
 

@@ -32,7 +32,7 @@ _TYPES = {
 """For each dtype its name in safetensors, and the bytes of an element."""
 
 
-class Run(NamedTuple):
+class ArrayRun(NamedTuple):
     """Elements of a flat array, from `start`."""
 
     array: str
@@ -40,7 +40,7 @@ class Run(NamedTuple):
     values: Array
 
 
-class Stored(NamedTuple):
+class StoredRun(NamedTuple):
     """A run in a shard's file: elements `start` to `stop` of an array, from byte `at` of the file, and their checksum.
 
     nonzero: how many elements the file has, with a bitmask; None: all of them, without one.
@@ -71,7 +71,7 @@ def itemsize(dtype: str) -> int:
     return _TYPES[dtype][1]
 
 
-def header(runs: list[Stored]) -> bytes:
+def header(runs: list[StoredRun]) -> bytes:
     """Return the JSON at the beginning of a file that has these runs one after the other, in this order."""
     made, begin = {}, runs[0].at if runs else 0
     for run in runs:
@@ -95,12 +95,12 @@ class ShardBuffer:
 
     def __init__(self) -> None:
         self._memory = np.empty(0, np.uint8)
-        self._runs: list[Stored] = []
+        self._runs: list[StoredRun] = []
         self._begin = self._size = 0
 
     def fill(
         self,
-        runs: list[Run],
+        runs: list[ArrayRun],
         copy: Callable[[Array, Array], None] = copy_into,
         memory: Callable[[int], Array] = buffer,
         sparse: bool = False,
@@ -115,7 +115,7 @@ class ShardBuffer:
         places = list(itertools.accumulate((content.nbytes for content, _ in contents), initial=0))
         at = places.pop()
         stored = [
-            Stored(run.array, run.start, run.start + run.values.size, str(run.values.dtype), place, "", count)
+            StoredRun(run.array, run.start, run.start + run.values.size, str(run.values.dtype), place, "", count)
             for run, (_, count), place in zip(runs, contents, places, strict=True)
         ]
         text = header(stored)
@@ -133,7 +133,7 @@ class ShardBuffer:
         """Return a file of the same runs, of which those that are mostly 0 take fewer bytes."""
         made = ShardBuffer()
         parts = [(one, self._memory[one.at : one.at + one.nbytes].view(one.dtype)) for one in self._runs]
-        made.fill([Run(one.array, one.start, values) for one, values in parts], sparse=True)
+        made.fill([ArrayRun(one.array, one.start, values) for one, values in parts], sparse=True)
         return made
 
     @property
@@ -151,10 +151,10 @@ class ShardBuffer:
         return {"bytes": self._size, "header": [self._begin, checksum(self.content[: self._begin])], "runs": runs}
 
 
-def _cut(run: Run) -> list[Run]:
+def _cut(run: ArrayRun) -> list[ArrayRun]:
     """Cut a run into runs of LONGEST_BYTES at most; none if it is empty."""
     step = max(1, LONGEST_BYTES // run.values.itemsize)
-    return [Run(run.array, run.start + i, run.values[i : i + step]) for i in range(0, run.values.size, step)]
+    return [ArrayRun(run.array, run.start + i, run.values[i : i + step]) for i in range(0, run.values.size, step)]
 
 
 # Runs that are mostly 0: the elements that are not 0, one after the other, and a bit for each element that says which these are.
@@ -163,7 +163,7 @@ def _cut(run: Run) -> list[Run]:
 # what is left would: 4 bits for 4 weights.
 
 
-WORTH = 15 / 16
+MAX_SPARSE_FRACTION = 15 / 16
 """Runs are stored so if that takes at most this part of their bytes."""
 
 
@@ -185,7 +185,7 @@ def packed(values: Array) -> tuple[Array, int] | None:
     there = values.view(f"u{values.itemsize}") != 0
     count = int(np.count_nonzero(there))
     size = nbytes(values.size, values.itemsize, count)
-    if size > WORTH * values.nbytes:
+    if size > MAX_SPARSE_FRACTION * values.nbytes:
         return None
     made, bits = np.zeros(size, np.uint8), np.packbits(there, bitorder="little")
     kept = count * values.itemsize

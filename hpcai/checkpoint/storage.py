@@ -61,7 +61,7 @@ class Store(Readable, Protocol):
         """Raise an OSError or CheckpointError if nothing can be written here."""
 
 
-def place(where: str | Path) -> Store:
+def open_store(where: str | Path) -> Store:
     """Return the place of that name: Local for a folder, Remote for a URL elsewhere. Raises: CheckpointError (see Remote)."""
     folder = local(where)
     return Remote(str(where)) if folder is None else Local(folder)
@@ -77,15 +77,15 @@ def local(where: str | Path) -> Path | None:
     return None if "://" in path else Path(os.path.expanduser(path))
 
 
-def located(where: str) -> tuple[Store, str]:
+def locate(where: str) -> tuple[Store, str]:
     """Return the place and the name of one checkpoint. `where` may be a link to it; within a place no link is followed.
 
-    >>> place, name = located("s/run/step-000000020/")
-    >>> place.path(name)
+    >>> open_store, name = locate("s/run/step-000000020/")
+    >>> open_store.path(name)
     's/run/step-000000020'
     """
     head, name = naming.split(where)
-    found = place(head)
+    found = open_store(head)
     if isinstance(found, Local) and (found.folder / name).is_symlink():
         resolved = (found.folder / name).resolve()
         return Local(resolved.parent), resolved.name

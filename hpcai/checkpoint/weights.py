@@ -9,10 +9,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.checkpoint import agreement, finding, format, naming
-from hpcai.checkpoint.format import Opened
+from hpcai.checkpoint import consistency, finding, format, naming
+from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.local import Local
-from hpcai.checkpoint.shards import Run, ShardBuffer
+from hpcai.checkpoint.shards import ArrayRun, ShardBuffer
 from hpcai.core import arena
 from hpcai.core.xp import Array, int4
 from hpcai.errors import CheckpointError
@@ -53,11 +53,11 @@ def read(path: str, completed: Callable[[Mapping[str, Any], str], Mapping[str, A
     return Weights(arrays, meta["identity"], meta["inputs"], found.path, meta.get("encoding"), parents, ranges)
 
 
-def arrays_of(found: Opened) -> dict[str, Array]:
+def arrays_of(found: CheckpointReader) -> dict[str, Array]:
     """Return the whole arrays of an opened checkpoint by name. Raises: CheckpointError."""
     layout = arena.layout({name: tuple(shape) for name, shape in found.meta["identity"]["parameters"]})
     flat = np.zeros(layout.size, found.dtypes["params"])
-    format.fill(flat, "params", format.laid_out(layout), [slice(0, flat.size)], found)
+    format.fill(flat, "params", format.whole_layout(layout), [slice(0, flat.size)], found)
     levels = found.whole("levels", 0) if "levels" in found.dtypes else np.empty(0, np.int8)
     return arena.views(flat, layout) | levels_of(found.meta, levels)
 
@@ -66,8 +66,8 @@ def levels_of(meta: dict[str, Any], levels: Array) -> dict[str, Array]:
     """Return the levels of quantised parameters by name, of a checkpoint's flat array `levels`."""
     arrays, at = dict[str, Array](), 0
     for name, shape, dtype in meta.get("levels", []):
-        stop = at + agreement.level_bytes(shape, dtype)
-        arrays[name] = (levels[at:stop] if dtype == "int8" else _apart(levels[at:stop], prod(shape))).reshape(shape)
+        stop = at + consistency.level_bytes(shape, dtype)
+        arrays[name] = (levels[at:stop] if dtype == "int8" else _unpack_int4(levels[at:stop], prod(shape))).reshape(shape)
         at = stop
     return arrays
 
@@ -94,7 +94,7 @@ def stored_bytes(path: str) -> int:
     return sum(run.nbytes for _, runs in finding.newest(path).shards for run in runs if run.array in ("params", "levels"))
 
 
-def _together(levels: Array) -> Array:
+def _pack_levels(levels: Array) -> Array:
     """Return levels as bytes; of 4 bits two are a byte, the first one in the low bits."""
     flat = levels.reshape(-1).astype(np.int8)
     if levels.dtype != int4:
@@ -103,8 +103,8 @@ def _together(levels: Array) -> Array:
     return (pairs[:, 0] & 15) | (pairs[:, 1] << 4)
 
 
-def _apart(packed: Array, count: int) -> Array:
-    """Return `count` levels of 4 bits from the bytes that `_together` made."""
+def _unpack_int4(packed: Array, count: int) -> Array:
+    """Return `count` levels of 4 bits from the bytes that `_pack_levels` made."""
     return np.stack([packed << 4 >> 4, packed >> 4], 1).reshape(-1)[:count].astype(int4)
 
 
@@ -120,8 +120,8 @@ def write(weights: Weights, folder: Path) -> str:
     for name, view in arena.views(flat, layout).items():
         view[...] = weights.arrays[name]
     place, name, shard = Local(folder / "checkpoints"), naming.name_of(0), ShardBuffer()
-    packed = np.concatenate([np.empty(0, np.int8), *map(_together, levels.values())])
-    shard.fill([Run("params", 0, flat), Run("levels", 0, packed)], sparse=True)
+    packed = np.concatenate([np.empty(0, np.int8), *map(_pack_levels, levels.values())])
+    shard.fill([ArrayRun("params", 0, flat), ArrayRun("levels", 0, packed)], sparse=True)
     file = naming.shard(0, 1)
     meta: dict[str, Any] = {
         "identity": weights.identity | {"parameters": [[key, list(shape)] for key, shape in shapes.items()]},
@@ -138,5 +138,5 @@ def write(weights: Weights, folder: Path) -> str:
     place.probe()
     place.write(name, file, shard.content)
     entry = {"file": file, "rank": 0, "layout": 0} | shard.describe()
-    place.commit(name, format.manifest(0, meta, [format.laid_out(layout)], [entry]))
+    place.commit(name, format.manifest(0, meta, [format.whole_layout(layout)], [entry]))
     return place.path(name)

@@ -9,16 +9,16 @@ from collections.abc import Callable
 from typing import Any
 
 
-class Task:
+class WriteTask:
     """A function that a daemon thread carries out. then: called with the task at its end, before it counts as done."""
 
-    def __init__(self, function: Callable[[], Any], then: Callable[[Task], None] = lambda work: None):
+    def __init__(self, function: Callable[[], Any], then: Callable[[WriteTask], None] = lambda work: None):
         self.result: Any = None
         self.failure, self.function, self.then = "", function, then
         self._over = threading.Event()
 
     @classmethod
-    def none(cls) -> Task:
+    def none(cls) -> WriteTask:
         """Return a task that is done."""
         made = cls(lambda: None)
         made.carry_out()
@@ -45,23 +45,23 @@ class Task:
         self._over.set()
 
 
-class Worker:
+class WriterThread:
     """A thread that carries out one task after another, until the Worker is deleted. It exists because waking a thread delays
     training steps less than starting a thread.
     """
 
     def __init__(self) -> None:
-        self._works: queue.SimpleQueue[Task | None] = queue.SimpleQueue()
+        self._works: queue.SimpleQueue[WriteTask | None] = queue.SimpleQueue()
         threading.Thread(target=_carry_out_all, args=(self._works,), daemon=True, name="hpcai checkpoint").start()
         weakref.finalize(self, self._works.put, None)
 
-    def begin(self, work: Task) -> Task:
+    def begin(self, work: WriteTask) -> WriteTask:
         """Queue a task for the thread, and return it."""
         self._works.put(work)
         return work
 
 
-def _carry_out_all(works: queue.SimpleQueue[Task | None]) -> None:
+def _carry_out_all(works: queue.SimpleQueue[WriteTask | None]) -> None:
     while (work := works.get()) is not None:
         work.carry_out()
         del work

@@ -80,7 +80,7 @@ def _start() -> Communicator:
         world = Communicator(MpiTransport(MPI.COMM_WORLD.Dup()))
         timeouts.start_watchdog(world)
     _install_hooks(world)
-    blas.share_threads(host.cores_per_rank())  # so that ranks on a node do not crowd each other out
+    blas.default_threads(host.cores_per_rank())  # so that ranks on a node do not crowd each other out
     if world.rank == 0 and not ops.is_native():
         print(
             f"hpcai: the native kernels are not built; numpy folds instead, slower ({ops.remedy()})",

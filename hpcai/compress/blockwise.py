@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from hpcai import ops
-from hpcai.compress.codec import Codec, Payload, State, library, opened
+from hpcai.compress.codec import Codec, Payload, State, opened, payload_library
 from hpcai.core.xp import Array, namespace
 from hpcai.ops import random
 from hpcai.ops.signature import takes
@@ -13,7 +13,7 @@ from hpcai.ops.signature import takes
 
 def blockwise(form: str, stochastic: bool, seed: int) -> Codec:
     """Return a codec of format `form`. Its state counts the encoded arrays, so that different random bits round each array."""
-    random.seed_checked(seed)
+    random.check_seed(seed)
 
     def size(n: int) -> int:
         return 4 * ops.block_count(n) + ops.packed_bytes(n, form)
@@ -34,7 +34,7 @@ def blockwise(form: str, stochastic: bool, seed: int) -> Codec:
         return keyed(x, None, state)
 
     def decode(payload: Payload, n: int) -> Array:
-        return put(library(payload).empty(n, np.float32), payload, 1.0)
+        return put(payload_library(payload).empty(n, np.float32), payload, 1.0)
 
     @takes(out="f32 n", writes="out")
     def put(out: Array, payload: Payload, weight: float) -> Array:

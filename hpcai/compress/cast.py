@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from hpcai import ops
-from hpcai.compress.codec import Codec, Payload, State, library, opened
+from hpcai.compress.codec import Codec, Payload, State, opened, payload_library
 from hpcai.core.xp import DTYPES, Array, namespace
 from hpcai.ops.signature import takes
 
@@ -34,7 +34,7 @@ def _cast(short: str) -> Codec:
         return (ops.cast_into.trusted(namespace(x).empty(x.size, dtype), x),), state
 
     def decode(payload: Payload, n: int) -> Array:
-        out = library(payload).empty(n, np.float32)
+        out = payload_library(payload).empty(n, np.float32)
         return ops.cast_into.trusted(out, said(payload, out))
 
     @takes(x="f32 n", memory="f32 n", writes="memory")

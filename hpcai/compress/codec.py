@@ -98,7 +98,7 @@ def opened(name: str, payload: Payload, *form: tuple[Any, tuple[int, ...]], into
     return payload
 
 
-def library(payload: Payload) -> Any:
+def payload_library(payload: Payload) -> Any:
     """Return the library of a payload's arrays, in which it is decoded; numpy for what is no payload."""
     return namespace(payload[0]) if isinstance(payload, tuple) and payload else np
 

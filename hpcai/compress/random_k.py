@@ -10,9 +10,9 @@ from typing import Any
 import numpy as np
 
 from hpcai import ops
-from hpcai.compress.codec import Codec, Payload, State, library, opened
+from hpcai.compress.codec import Codec, Payload, State, opened, payload_library
 from hpcai.core.xp import Array, namespace, to_library
-from hpcai.ops import random, ranges, signature
+from hpcai.ops import random, signature
 from hpcai.ops.signature import takes
 
 BLOCK = 64
@@ -23,8 +23,8 @@ def random_k(ratio: float, seed: int = 0) -> Codec:
 
     seed: must be the same on all ranks. Payload: 4 bytes for each sent element (its value) and 4 for each block (its number).
     """
-    ranges.share(random_k, ratio=ratio)
-    random.seed_checked(seed)
+    signature.require_fraction(random_k, ratio=ratio)
+    random.check_seed(seed)
     name = f"randomk:{ratio:g}"
 
     def wanted(blocks: int) -> int:
@@ -47,13 +47,13 @@ def random_k(ratio: float, seed: int = 0) -> Codec:
         return payload, state
 
     def decode(payload: Payload, n: int) -> Array:
-        return add(library(payload).zeros(n, np.float32), payload, 1.0)
+        return add(payload_library(payload).zeros(n, np.float32), payload, 1.0)
 
     @takes(acc="f32 n", writes="acc")
     def add(acc: Array, payload: Payload, weight: float) -> Array:
         blocks = -(-acc.size // BLOCK)
         values, drawn = opened(name, payload, (np.float32, (wanted(blocks), BLOCK)), (np.uint32, (wanted(blocks),)), into=acc)
-        signature.refuse_outside(name, "block", drawn, blocks)
+        signature.require_indices(name, "block", drawn, blocks)
         return ops.scatter_add_rows_into.trusted(acc, values, drawn, weight)
 
     return Codec(name, encode, decode, init=lambda x: 0, summable=True, keep=keep, add=add)

@@ -10,9 +10,9 @@ import math
 import numpy as np
 
 from hpcai import ops
-from hpcai.compress.codec import Codec, Payload, State, library, opened
+from hpcai.compress.codec import Codec, Payload, State, opened, payload_library
 from hpcai.core.xp import Array
-from hpcai.ops import ranges, signature
+from hpcai.ops import signature
 from hpcai.ops.signature import takes
 
 SAMPLE, LINE = 1 << 14, 16
@@ -25,7 +25,7 @@ def top_k(ratio: float) -> Codec:
     A threshold estimated from a sample leaves a few candidates. The choice among these is exact, so the result does not depend
     on the estimate. Payload: 8 bytes for each sent element (index u32, value f32).
     """
-    ranges.share(top_k, ratio=ratio)
+    signature.require_fraction(top_k, ratio=ratio)
     name = f"topk:{ratio:g}"
 
     @takes(x="f32 n")
@@ -39,13 +39,13 @@ def top_k(ratio: float) -> Codec:
         return payload, state
 
     def decode(payload: Payload, n: int) -> Array:
-        return add(library(payload).zeros(n, np.float32), payload, 1.0)
+        return add(payload_library(payload).zeros(n, np.float32), payload, 1.0)
 
     @takes(acc="f32 n", writes="acc")
     def add(acc: Array, payload: Payload, weight: float) -> Array:
         k = wanted(acc.size)
         index, value = opened(name, payload, (np.uint32, (k,)), (np.float32, (k,)), into=acc)
-        signature.refuse_outside(name, "index", index, acc.size)
+        signature.require_indices(name, "index", index, acc.size)
         return ops.scatter_add_into.trusted(acc, index, value, weight)
 
     def wanted(n: int) -> int:

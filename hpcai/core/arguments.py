@@ -18,7 +18,7 @@ LONGEST_MESSAGE = 1000
 
 Reader = Callable[[Any], Any]
 
-MOST = 2**53
+MAX_INTEGER = 2**53
 """The default upper bound of whole numbers, as in JSON."""
 
 _WHOLE = re.compile(r"-?(0|[1-9][0-9]{0,30})")
@@ -49,7 +49,7 @@ class Parser(argparse.ArgumentParser):
 
     def error(self, message: str) -> NoReturn:
         """Raise argparse's error message as a UsageError of one line."""
-        raise refusal(self.prog, message)
+        raise usage_error(self.prog, message)
 
 
 def local_path(text: str) -> str:
@@ -57,19 +57,19 @@ def local_path(text: str) -> str:
     return os.path.expanduser(text)
 
 
-def saying(wanted: str, read: Reader) -> Reader:
+def with_description(wanted: str, read: Reader) -> Reader:
     """Return the reader with this docstring."""
     read.__doc__ = wanted
     return read
 
 
-def whole(least: int = 0, most: int = MOST) -> Reader:
+def whole(least: int = 0, most: int = MAX_INTEGER) -> Reader:
     """Return a reader of a whole number within bounds, both included.
 
     >>> whole(1)("128")
     128
     """
-    upto = "" if most == MOST else f" to {most:,}"
+    upto = "" if most == MAX_INTEGER else f" to {most:,}"
 
     def read(value: Any) -> int:
         text = value.strip(" ") if isinstance(value, str) else str(value) if type(value) is int else ""
@@ -77,7 +77,7 @@ def whole(least: int = 0, most: int = MOST) -> Reader:
             raise ValueError
         return int(text)
 
-    return saying(f"a whole number from {least}{upto}", read)
+    return with_description(f"a whole number from {least}{upto}", read)
 
 
 def number(
@@ -94,7 +94,7 @@ def number(
             raise ValueError
         return found
 
-    return saying(f"{what} {said}".strip(), read)
+    return with_description(f"{what} {said}".strip(), read)
 
 
 def whole_number(least: int, most: int) -> Callable[[str], int]:
@@ -114,7 +114,7 @@ def argument(reader: Reader) -> Reader:
     return read
 
 
-def refusal(prog: str, message: str) -> UsageError:
+def usage_error(prog: str, message: str) -> UsageError:
     """Return a UsageError whose message is one printable line."""
     said = "".join(one if one.isprintable() else " " for one in message)
     return UsageError(f"{' '.join(said.split())[:LONGEST_MESSAGE]} (python -m {prog} --help lists the options)")

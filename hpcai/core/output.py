@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-PATIENCE_S = 5.0
+WRITE_TIMEOUT_S = 5.0
 """How long a pipe or terminal may take to have room. Until it has, what follows is lost at once."""
 
 PIECE = 1024
@@ -24,7 +24,7 @@ class _Unfailing:
 
     def __init__(self, file: Any):
         self._file = Path(os.devnull).open("w") if file is None else file  # noqa: SIM115 (None: it was closed)
-        self._patience_s = PATIENCE_S
+        self._patience_s = WRITE_TIMEOUT_S
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._file, name)
@@ -48,7 +48,7 @@ class _Unfailing:
             found = bool(select.select([], [self._file], [], self._patience_s)[1])
         except (OSError, ValueError):  # it is in memory
             return True
-        self._patience_s = PATIENCE_S if found else 0.0
+        self._patience_s = WRITE_TIMEOUT_S if found else 0.0
         return found
 
 

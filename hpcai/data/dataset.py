@@ -10,8 +10,7 @@ from hpcai import ops
 from hpcai.core.text import counted
 from hpcai.core.xp import Array, namespace
 from hpcai.errors import DataError
-from hpcai.ops.forms import converting
-from hpcai.ops.signature import takes
+from hpcai.ops.signature import converting, takes
 
 
 class Dataset(NamedTuple):

@@ -59,7 +59,7 @@ def phase(context: int, seed: int, epoch: int) -> int:
 def order(n: int, seed: int, epoch: int, xp: Any = np) -> Array:
     """Return the order in which an epoch has the samples: (n,) i64. Cost: 17 to 50 ns a sample."""
     drawn = to_library(random.generator(seed, epoch).permutation(n), xp)
-    device.finish(drawn)  # ranks that are threads share it, and their streams do not wait for each other
+    device.synchronize(drawn)  # ranks that are threads share it, and their streams do not wait for each other
     return drawn
 
 

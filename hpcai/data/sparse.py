@@ -11,7 +11,7 @@ from hpcai import ops
 from hpcai.core.xp import Array
 from hpcai.data.dataset import Dataset
 from hpcai.data.targets import Targets
-from hpcai.ops.reference.sparse import PLACES, kept_places, unpacked
+from hpcai.ops.reference.sparse import SLOTS, frequent_features, unpacked
 
 COUNTED = 1 << 19
 """Cells by which frequent features are found."""
@@ -57,10 +57,10 @@ class SparseRows:
         features, values = unpacked(cells[np.random.default_rng(0).integers(0, len(cells), COUNTED)])
         a_sample = len(cells) / (len(starts) - 1)
         sizes = np.abs(values).astype(np.float64) * a_sample
-        kept, heads = kept_places(features, PLACES), np.empty(len(starts) - 1, np.int64)
-        places = features % PLACES
+        kept, heads = frequent_features(features, SLOTS), np.empty(len(starts) - 1, np.int64)
+        places = features % SLOTS
         here = kept[places] == features
-        curvature = np.bincount(places[here], sizes[here] / COUNTED, PLACES)
+        curvature = np.bincount(places[here], sizes[here] / COUNTED, SLOTS)
         curvature[0] = 1.0
         ops.put_first_into(cells, heads, starts, kept)
         return Frequent(kept, heads, np.minimum(curvature * (1 + sizes.mean()) / 4, MOST_CURVED))

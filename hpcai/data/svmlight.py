@@ -22,7 +22,7 @@ from hpcai.data.sparse import Matrix, Rows
 from hpcai.data.targets import Task, targets
 from hpcai.data.validation import Validation, held_out
 from hpcai.errors import DataError
-from hpcai.ops.reference.sparse import MOST_FEATURES, packed
+from hpcai.ops.reference.sparse import MAX_FEATURES, packed
 from hpcai.ops.sparse import read_samples
 
 BLOCK_BYTES = 16 << 20
@@ -91,7 +91,7 @@ def _parsed(path: Path, first: int, block: bytes) -> tuple[Array, Array, Array]:
         if not _is_sample(line):
             raise DataError(
                 f"{path}: line {number:,} is {printable(line[:60].decode('latin-1').strip())!r}; wanted is a number and "
-                f"feature:value pairs, as in 1 3:0.5 17:2, with whole features from 0 to below {MOST_FEATURES:,} and values that "
+                f"feature:value pairs, as in 1 3:0.5 17:2, with whole features from 0 to below {MAX_FEATURES:,} and values that "
                 "f32 holds"
             )
         samples += [line.split()] if line.strip() else []
@@ -107,5 +107,5 @@ def _is_sample(line: bytes) -> bool:
     label, *pairs = [cell.split(b":") for cell in line.split()] or [[b"0"]]
     most = float(np.finfo(np.float32).max)
     return math.isfinite(float(label[0])) and all(
-        int(feature[:20]) < MOST_FEATURES and abs(float(value)) <= most for feature, value in pairs
+        int(feature[:20]) < MAX_FEATURES and abs(float(value)) <= most for feature, value in pairs
     )

@@ -126,10 +126,10 @@ def kernels() -> tuple[str, bool]:
 
 def blas_kernel() -> tuple[str, bool]:
     """Which BLAS kernel multiplies matrices, and whether it is the processor's own."""
-    chosen, pinned = blas.describe(), os.environ.get(blas.PIN)
+    chosen, pinned = blas.describe(), os.environ.get(blas.CORETYPE)
     if not pinned or (own := blas.describe_unpinned()) == chosen:
         return chosen, True
-    return f"{chosen}, as ${blas.PIN} says; without it {own}, which is often much faster: unset {blas.PIN}", False
+    return f"{chosen}, as ${blas.CORETYPE} says; without it {own}, which is often much faster: unset {blas.CORETYPE}", False
 
 
 def shared_memory(comm: Communicator) -> tuple[str, bool]:

@@ -165,7 +165,7 @@ def main(way: str) -> int:
             raise HpcaiError(f"sums of {counted(nbytes, 'byte')} are wrong")
         begin = time.perf_counter()
         comm.allreduce(x)
-        device.finish(x)
+        device.synchronize(x)
         seconds = time.perf_counter() - begin
     ways = device_of(comm, xp)
     directly = ways.peers is not None if way == "node" else ways.mpi_takes_gpus

@@ -78,7 +78,7 @@ def _write(checkpoint: str, form: str, path: Path) -> None:
         tensors.write_state_dict(torch_layers.state_dict(found), path)
     else:
         path.mkdir(parents=True)
-        file = finding.beside(found.path, text.FILE)
+        file = finding.find_file(found.path, text.FILE)
         gpt2.write(found, path, file.read_bytes() if file else None)
 
 

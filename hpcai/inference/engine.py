@@ -183,6 +183,6 @@ class Engine:
         if said := next((words for wrong, words in problems if wrong), ""):
             raise UsageError(said)
         try:
-            random.seed_checked(asked.seed)
+            random.check_seed(asked.seed)
         except (TypeError, ValueError) as error:
             raise UsageError(str(error)) from None

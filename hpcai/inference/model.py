@@ -10,7 +10,7 @@ import numpy as np
 
 from hpcai import ops
 from hpcai.checkpoint import boxes, finding, format, weights
-from hpcai.checkpoint.format import Laid, Opened
+from hpcai.checkpoint.format import CheckpointReader, FlatLayout
 from hpcai.comm import threads
 from hpcai.core.xp import DTYPES, Array
 from hpcai.data import older
@@ -52,7 +52,7 @@ class Restored(NamedTuple):
 
 
 def restore(
-    path: str | Opened, mesh: Mesh | None = None, model: Model | Callable[[dict[str, Any]], Model] | None = None
+    path: str | CheckpointReader, mesh: Mesh | None = None, model: Model | Callable[[dict[str, Any]], Model] | None = None
 ) -> Restored:
     """Return the model of a checkpoint. With a mesh collective; all its ranks get the same checkpoint.
 
@@ -65,7 +65,7 @@ def restore(
     Cost:   a rank reads its own part alone; of a quantised model all levels.
     """
     mesh = mesh or meshes.mesh(threads.alone(), meshes.Sizes())
-    source = path if isinstance(path, Opened) else Opened(*mesh.world.on_root(lambda: _found(str(path))))
+    source = path if isinstance(path, CheckpointReader) else CheckpointReader(*mesh.world.on_root(lambda: _found(str(path))))
     if "inputs" not in source.meta:
         source.meta = mesh.world.on_root(lambda: older.completed(source.meta, source.path))
     identity, encoding = source.meta["identity"], source.meta["inputs"] | (source.meta.get("encoding") or {})
@@ -87,7 +87,7 @@ def restore(
     return Restored(stages.model, params, encoding, identity, format.digest(source.path), source.path, mesh, stages)
 
 
-def _quantised(source: Opened, whole: Model, encoding: dict[str, Any], mesh: Mesh) -> Restored:
+def _quantised(source: CheckpointReader, whole: Model, encoding: dict[str, Any], mesh: Mesh) -> Restored:
     """Return this rank's part of a quantised model, for which it reads all levels. Raises: UsageError, CheckpointError."""
     identity = source.meta["identity"]
     x = np.zeros((1, *encoding["shape"]), np.int64 if encoding["context"] else np.float32)
@@ -102,7 +102,7 @@ def _found(path: str) -> tuple[Any, str, dict[str, Any]]:
     return found.place, found.name, found.manifest
 
 
-def _built(source: Opened, identity: dict[str, Any], encoding: dict[str, Any], mesh: Mesh) -> Model:
+def _built(source: CheckpointReader, identity: dict[str, Any], encoding: dict[str, Any], mesh: Mesh) -> Model:
     """Return the whole model, or this rank's tensor-parallel part of it, from the options that made it."""
     if encoding["own_model"]:
         raise CheckpointError(f"{source.path} has {identity['model']}, a model that is not hpcai's own; give that model too")
@@ -112,9 +112,9 @@ def _built(source: Opened, identity: dict[str, Any], encoding: dict[str, Any], m
     return made if weights is None else made._replace(loss=losses.softmax_cross_entropy(weights))
 
 
-def _filled(source: Opened, model: Model, whole: Model, dtype: np.dtype) -> Array:
+def _filled(source: CheckpointReader, model: Model, whole: Model, dtype: np.dtype) -> Array:
     """Return the parameters of `model`, a part of `whole`, from the checkpoint. Raises: CheckpointError."""
-    mine = Laid(model.layout.size, tuple(boxes.part(*one) for one in models.pieces(model, whole)))
+    mine = FlatLayout(model.layout.size, tuple(boxes.part(*one) for one in models.pieces(model, whole)))
     shapes = {name: tuple(shape) for name, shape in source.meta["identity"]["parameters"]}
     if other := next((part.name for part in mine.parts if shapes.get(part.name) != part.shape), None):
         raise CheckpointError(f"{source.path} has no parameter {other} as model {whole.name} has it")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from hpcai.checkpoint import finding
-from hpcai.checkpoint.format import Opened
+from hpcai.checkpoint.format import CheckpointReader
 from hpcai.data.text import BYTES, FILE, Tokens, of_content, of_file
 from hpcai.errors import CheckpointError
 
@@ -14,11 +14,11 @@ def tokens(checkpoint: str, vocabulary: int) -> Tokens:
 
     Raises: CheckpointError for a file that is no tokenizer, or a missing one; UsageError if the package tokenizers is missing.
     """
-    found = finding.beside(checkpoint, FILE)
+    found = finding.find_file(checkpoint, FILE)
     return _bytes(checkpoint, vocabulary) if found is None else of_file(found)
 
 
-def within(source: Opened, vocabulary: int) -> Tokens:
+def within(source: CheckpointReader, vocabulary: int) -> Tokens:
     """Return the tokens of a checkpoint whose own folder has its tokenizer.json, if it has one. Raises: as `tokens`; OSError."""
     if FILE not in source.place.files(source.name):
         return _bytes(source.path, vocabulary)

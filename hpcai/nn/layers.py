@@ -16,7 +16,7 @@ import numpy as np
 from hpcai import ops
 from hpcai.core.xp import Array, namespace
 from hpcai.nn import memory
-from hpcai.ops.signature import ARRAYS, described
+from hpcai.ops.signature import ARRAY_TYPES, described
 
 Cache = dict[str, Any]
 Params = dict[str, Array]
@@ -286,7 +286,7 @@ def dims(count: int) -> Callable[[Compute], Compute]:
         @wraps(compute)
         def entered(*args: Any) -> Any:
             x = args[-1]
-            if (type(x) not in ARRAYS and namespace(x) is np) or (x.ndim != count if count else x.ndim == 0):
+            if (type(x) not in ARRAY_TYPES and namespace(x) is np) or (x.ndim != count if count else x.ndim == 0):
                 raise TypeError(f"a layer wants an array of {count or 'one or more'} dims, got {described(x)}")
             return compute(*args)
 

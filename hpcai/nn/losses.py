@@ -12,8 +12,7 @@ from hpcai import ops
 from hpcai.core.xp import Array, namespace, to_host, to_library
 from hpcai.errors import UsageError
 from hpcai.nn.split import WHOLE, Split
-from hpcai.ops.forms import call, converting
-from hpcai.ops.signature import refuse_outside, takes
+from hpcai.ops.signature import call_converting, converting, require_indices, takes
 
 
 class Loss(NamedTuple):
@@ -47,7 +46,7 @@ class Loss(NamedTuple):
 
 def unweighted(dy: Array, y: Array, target: Array, scale: float) -> tuple[float, int]:
     """Evaluate softmax cross-entropy if all classes have the same weight."""
-    return call(ops.softmax_cross_entropy_into, dy, y, target, scale)
+    return call_converting(ops.softmax_cross_entropy_into, dy, y, target, scale)
 
 
 def softmax_cross_entropy(weights: Sequence[float] | Array | None = None) -> Loss:
@@ -76,7 +75,7 @@ def softmax_cross_entropy(weights: Sequence[float] | Array | None = None) -> Los
         xp = namespace(y)
         if xp not in copies:
             copies[xp] = to_library(given, xp)
-        return call(ops.weighted_softmax_cross_entropy_into, dy, y, target, copies[xp], scale)
+        return call_converting(ops.weighted_softmax_cross_entropy_into, dy, y, target, copies[xp], scale)
 
     return Loss("softmax_cross_entropy", evaluate, weights=given)
 
@@ -95,7 +94,7 @@ def targets_in(target: Array) -> int:
 
 def mean_squared_error() -> Loss:
     """Mean over columns of (y - target)**2 for each row; y, target (b, k)."""
-    return Loss("mean_squared_error", partial(call, ops.mean_squared_error_into), counts=False)
+    return Loss("mean_squared_error", partial(call_converting, ops.mean_squared_error_into), counts=False)
 
 
 def token_cross_entropy(split: Split = WHOLE, tokens: int = 256) -> Loss:
@@ -116,7 +115,7 @@ def token_cross_entropy(split: Split = WHOLE, tokens: int = 256) -> Loss:
     )
     def evaluate(dy: Array, y: Array, target: Array, scale: float) -> tuple[float, int]:
         labels = target.reshape(-1)
-        refuse_outside("token_cross_entropy", "token", labels, tokens)
+        require_indices("token_cross_entropy", "token", labels, tokens)
         xp = namespace(y)
         top = split.max_into(ops.row_max_into(xp.empty(len(y), y.dtype), y))
         sums, picked = both = xp.empty((2, len(y)))

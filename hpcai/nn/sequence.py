@@ -15,8 +15,7 @@ from hpcai.core.xp import Array
 from hpcai.nn.layers import Cache, Layer, Parameter, Params, buffer, dims, multiplied
 from hpcai.nn.split import WHOLE, Split
 from hpcai.ops import random
-from hpcai.ops.forms import converting
-from hpcai.ops.signature import takes
+from hpcai.ops.signature import converting, takes
 
 
 class BatchPosition(NamedTuple):
@@ -141,7 +140,7 @@ def dropout(name: str, rate: float, seed: int, number: int, context: int, width:
     Only the seed, the step, the layer's `number` and the element's position in the global batch determine the mask, so it does
     not depend on how ranks split batch, sequence or layers. Source: Srivastava et al., JMLR 15, 2014.
     """
-    random.seed_checked(seed)
+    random.check_seed(seed)
 
     @dims(2)
     def drop(cache: Cache, x: Array) -> Array:

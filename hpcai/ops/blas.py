@@ -9,7 +9,7 @@ import sys
 from collections.abc import Iterator
 from typing import Any
 
-PIN = "OPENBLAS_CORETYPE"
+CORETYPE = "OPENBLAS_CORETYPE"
 """The variable of the environment that makes OpenBLAS take another kernel than the processor's own."""
 
 THREADS = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS", "BLIS_NUM_THREADS")
@@ -43,7 +43,7 @@ def one_thread() -> Iterator[None]:
             threads = before
 
 
-def share_threads(count: int) -> None:
+def default_threads(count: int) -> None:
     """The same, unless a variable of the environment says how many."""
     global threads
     if any(name in os.environ for name in THREADS):
@@ -61,7 +61,7 @@ def describe() -> str:
 def describe_unpinned() -> str:
     """Return `describe()` as it would be if no variable of the environment named a kernel. Cost: 0.2 s, for another Python."""
     program = f"from {__name__} import describe; print(describe())"
-    environment = {name: value for name, value in os.environ.items() if name != PIN}
+    environment = {name: value for name, value in os.environ.items() if name != CORETYPE}
     done = subprocess.run([sys.executable, "-c", program], env=environment, capture_output=True, text=True, timeout=60)
     return done.stdout.strip()
 

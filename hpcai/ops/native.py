@@ -151,14 +151,14 @@ def unify_nans(x: Array) -> None:
 
 
 def node(rank: int, size: int, desks: Array, timeout_s: float, crowded: bool) -> Any:
-    """Return the node collectives of one rank, on size * desk_bytes() zeroed bytes of shared memory.
+    """Return the node collectives of one rank, on size * slot_bytes() zeroed bytes of shared memory.
 
     See hpcai.comm.split_by_node().
     """
     return _native.Node(rank, size, address(desks), timeout_s, crowded)
 
 
-def desk_bytes() -> int:
+def slot_bytes() -> int:
     """Return the bytes of shared memory that `node` needs for each rank."""
     return _native.SLOT_BYTES
 

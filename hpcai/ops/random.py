@@ -7,7 +7,7 @@ import operator
 import numpy as np
 
 
-def seed_checked(seed: int) -> int:
+def check_seed(seed: int) -> int:
     """Return the seed as an int. Raises: TypeError if it is not a whole number, ValueError if it is out of range."""
     try:
         number = operator.index(seed)
@@ -24,7 +24,7 @@ def generator(seed: int, number: int) -> np.random.Generator:
 
     The key is a uint64 array: numpy turns a list with numbers from 2**63 on into floats, so different seeds would get one key.
     """
-    return np.random.Generator(np.random.Philox(key=np.array([seed_checked(seed), number], np.uint64)))
+    return np.random.Generator(np.random.Philox(key=np.array([check_seed(seed), number], np.uint64)))
 
 
 def sequence(seed: int, *numbers: int) -> np.random.SeedSequence:
@@ -33,5 +33,5 @@ def sequence(seed: int, *numbers: int) -> np.random.SeedSequence:
     SeedSequence concatenates the 32-bit words of its arguments, so a seed of two words could look like a seed and a number. The
     seed's upper word therefore goes last, where a missing word equals zero.
     """
-    low, high = seed_checked(seed) % 2**32, seed_checked(seed) >> 32
+    low, high = check_seed(seed) % 2**32, check_seed(seed) >> 32
     return np.random.SeedSequence([low, *numbers, high])

@@ -26,14 +26,14 @@ class Rule(NamedTuple):
     optional: bool
 
 
-def rule(name: str, spec: str, written: bool, strided: bool, optional: bool) -> Rule:
+def parse_rule(name: str, spec: str, written: bool, strided: bool, optional: bool) -> Rule:
     """Return the rule for one array from the text `spec` of its declaration."""
     dtype, *dims = spec.split()
     limit = dims.pop()[1:] if dims[-1].startswith("<") else None
     return Rule(name, dtype, None if dims == ["*"] else tuple(dims), limit, written, strided, optional)
 
 
-def fits(
+def shape_checker(
     title: str, scope: dict[str, Any], rules: list[Rule], where: dict[str, str], scalars: list[str]
 ) -> tuple[Callable[..., tuple[int, ...]], list[str]]:
     """Return the check of dtypes and shapes, which returns the limits of values, and the names of the scalars that it needs."""

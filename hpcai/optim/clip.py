@@ -6,7 +6,7 @@ from math import sqrt
 
 from hpcai import ops
 from hpcai.core.xp import Array
-from hpcai.ops.ranges import not_negative, up_to_infinity
+from hpcai.ops.signature import require_limit, require_not_negative
 
 
 def norm(grads: Array) -> float:
@@ -20,6 +20,6 @@ def factor(norm: float, limit: float) -> float:
     Raises: ValueError for a norm that is not finite, since no factor can limit it.
     Source: Pascanu, Mikolov & Bengio, arXiv:1211.5063.
     """
-    not_negative(factor, norm=norm)
-    up_to_infinity(factor, limit=limit)
+    require_not_negative(factor, norm=norm)
+    require_limit(factor, limit=limit)
     return limit / norm if limit and norm > limit else 1.0

@@ -15,9 +15,7 @@ import numpy as np
 from hpcai import ops
 from hpcai.core.arena import Layout, Slot
 from hpcai.core.xp import Array, namespace
-from hpcai.ops.forms import call
-from hpcai.ops.ranges import below_one, not_negative, positive
-from hpcai.ops.signature import takes
+from hpcai.ops.signature import call_converting, require_below_one, require_not_negative, require_positive, takes
 from hpcai.optim import orthogonal
 
 State = dict[str, Array]
@@ -50,35 +48,35 @@ class Optimizer(NamedTuple):
 
 def sgd(weight_decay: float = 0.0) -> Optimizer:
     """p -= lr (g + weight_decay p). Cost: 12 bytes an element in f32."""
-    not_negative(sgd, weight_decay=weight_decay)
+    require_not_negative(sgd, weight_decay=weight_decay)
 
     def update(params: Array, grads: Array, state: State, step: int, lr: float, scale: float) -> None:
         _arrays("sgd", state, (), step, lr, scale)
-        call(ops.sgd_into, params, grads, lr, scale, weight_decay)
+        call_converting(ops.sgd_into, params, grads, lr, scale, weight_decay)
 
     return Optimizer("sgd", lambda params: {}, update)
 
 
 def momentum(mu: float = 0.9, weight_decay: float = 0.0) -> Optimizer:
     """m = mu m + g + weight_decay p; p -= lr m (Polyak 1964, in PyTorch's form). Cost: 20 bytes an element in f32."""
-    below_one(momentum, mu=mu)
-    not_negative(momentum, weight_decay=weight_decay)
+    require_below_one(momentum, mu=mu)
+    require_not_negative(momentum, weight_decay=weight_decay)
 
     def update(params: Array, grads: Array, state: State, step: int, lr: float, scale: float) -> None:
         (m,) = _arrays("momentum", state, ("momentum",), step, lr, scale)
-        call(ops.momentum_into, params, grads, m, lr, mu, scale, weight_decay)
+        call_converting(ops.momentum_into, params, grads, m, lr, mu, scale, weight_decay)
 
     return Optimizer("momentum", lambda params: {"momentum": np.zeros_like(params)}, update)
 
 
 def nesterov(mu: float = 0.9, weight_decay: float = 0.0) -> Optimizer:
     """m = mu m + g; p -= lr (g + mu m): Nesterov's momentum as in Sutskever et al., ICML 2013, in PyTorch's form."""
-    below_one(nesterov, mu=mu)
-    not_negative(nesterov, weight_decay=weight_decay)
+    require_below_one(nesterov, mu=mu)
+    require_not_negative(nesterov, weight_decay=weight_decay)
 
     def update(params: Array, grads: Array, state: State, step: int, lr: float, scale: float) -> None:
         (m,) = _arrays("nesterov", state, ("momentum",), step, lr, scale)
-        call(ops.nesterov_into, params, grads, m, lr, mu, scale, weight_decay)
+        call_converting(ops.nesterov_into, params, grads, m, lr, mu, scale, weight_decay)
 
     return Optimizer("nesterov", lambda params: {"momentum": np.zeros_like(params)}, update)
 
@@ -94,7 +92,7 @@ def adam(
         m, v = _arrays(name, state, ("mean", "square"), step, lr, scale)
         count = _update_count(state, step)
         fix1, fix2 = 1 - beta1**count, 1 - beta2**count
-        call(ops.adam_into, params, grads, m, v, lr, beta1, beta2, eps, fix1, fix2, scale, weight_decay, decoupled)
+        call_converting(ops.adam_into, params, grads, m, v, lr, beta1, beta2, eps, fix1, fix2, scale, weight_decay, decoupled)
 
     return Optimizer(name, _moments, update)
 
@@ -133,7 +131,7 @@ def lamb(layout: Layout, beta1: float = 0.9, beta2: float = 0.999, eps: float = 
 
     def update(params: Array, grads: Array, state: State, step: int, lr: float, scale: float) -> None:
         m, v, u = _arrays("lamb", state, ("mean", "square", "direction"), step, lr, scale)
-        call(lamb_into, params, grads, m, v, u, layout.size, _update_count(state, step), lr, scale)
+        call_converting(lamb_into, params, grads, m, v, u, layout.size, _update_count(state, step), lr, scale)
 
     return Optimizer("lamb", lambda params: _moments(params, "mean", "square", "direction"), update)
 
@@ -145,8 +143,8 @@ def muon(layout: Layout, matrices: Sequence[Slot], *, mu: float = 0.95, weight_d
     those of AdamW (Liu et al., arXiv:2502.16982), so that both take one learning rate. `--optimizer muon` does the same on any
     number of ranks. Cost: 10 k m n + 5 k^3 multiplications for each matrix, k the smaller of m and n.
     """
-    below_one(muon, mu=mu)
-    not_negative(muon, weight_decay=weight_decay)
+    require_below_one(muon, mu=mu)
+    require_not_negative(muon, weight_decay=weight_decay)
     matrices, others = sorted(matrices, key=lambda slot: slot.start), adamw(weight_decay=weight_decay)
     ends = [0, *(end for slot in matrices for end in (slot.start, slot.stop)), layout.size]
     rest = [slice(start, stop) for start, stop in zip(ends[::2], ends[1::2], strict=True) if start < stop]
@@ -170,7 +168,7 @@ def muon(layout: Layout, matrices: Sequence[Slot], *, mu: float = 0.95, weight_d
 
     def update(params: Array, grads: Array, state: State, step: int, lr: float, scale: float) -> None:
         mean, square = _arrays("muon", state, ("mean", "square"), step, lr, scale)
-        call(muon_into, params, grads, mean, square, layout.size, _update_count(state, step) - 1, lr, scale)
+        call_converting(muon_into, params, grads, mean, square, layout.size, _update_count(state, step) - 1, lr, scale)
 
     return Optimizer("muon", _moments, update)
 
@@ -197,9 +195,9 @@ def _update_count(state: State, step: int) -> int:
 
 
 def _moments_within(maker: Callable[..., Optimizer], beta1: float, beta2: float, eps: float, weight_decay: float) -> None:
-    below_one(maker, beta1=beta1, beta2=beta2)
-    positive(maker, eps=eps)
-    not_negative(maker, weight_decay=weight_decay)
+    require_below_one(maker, beta1=beta1, beta2=beta2)
+    require_positive(maker, eps=eps)
+    require_not_negative(maker, weight_decay=weight_decay)
 
 
 def _arrays(name: str, state: State, wanted: tuple[str, ...], step: int, lr: float, scale: float) -> list[Array]:

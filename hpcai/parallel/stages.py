@@ -83,7 +83,7 @@ def _time(part: Model, x: Array, dtype: np.dtype, need_input_grad: bool) -> tupl
         begin = perf_counter()
         y = models.forward(part, params, caches, x)
         models.backward(part, params, grads, caches, np.zeros_like(y), need_input_grad=need_input_grad)
-        device.finish(x)
+        device.synchronize(x)
         times.append(perf_counter() - begin)
     return min(times[1:]), y.shape
 

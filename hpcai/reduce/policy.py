@@ -12,7 +12,7 @@ import numpy as np
 from hpcai.comm.protocols import Collectives
 from hpcai.core.text import counted
 from hpcai.core.xp import Array
-from hpcai.ops import ranges
+from hpcai.ops import signature
 from hpcai.ops.signature import takes
 from hpcai.reduce.combine import exact
 from hpcai.reduce.reducer import Reduced, Reducer, State
@@ -23,7 +23,7 @@ def policy(reducer: Reducer, smallest: int = 0, warmup: int = 0) -> Reducer:
 
     State: (arrays so far, the reducer's own state, or None for a small array).
     """
-    ranges.counts(policy, 0, smallest=smallest, warmup=warmup)
+    signature.require_counts(policy, 0, smallest=smallest, warmup=warmup)
     plain = exact()
 
     def init(x: Array) -> State:

@@ -17,7 +17,7 @@ import numpy as np
 from hpcai import ops
 from hpcai.comm.protocols import Collectives
 from hpcai.core.xp import Array, namespace, to_library
-from hpcai.ops import random, ranges
+from hpcai.ops import random, signature
 from hpcai.ops.signature import takes
 from hpcai.reduce.reducer import Reduced, Reducer, State, in_default_float_mode
 
@@ -34,8 +34,8 @@ def power_sgd(approximation_rank: int, places: Sequence[ArraySpec], seed: int = 
     places: the arrays in the flat array; those with two dims and r(n+m) < nm travel as factors. Needs error feedback.
     State: the Q's, the same on all ranks. Cost: 8(P-1)/P bytes sent per rank for each of the r(n+m) elements of factors.
     """
-    ranges.counts(power_sgd, 1, approximation_rank=approximation_rank)
-    random.seed_checked(seed)
+    signature.require_counts(power_sgd, 1, approximation_rank=approximation_rank)
+    random.check_seed(seed)
     r = approximation_rank
     matrices = [(start, shape) for start, shape in places if len(shape) == 2 and r * sum(shape) < prod(shape)]
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from hpcai.checkpoint import finding, format
-from hpcai.checkpoint.format import Opened
+from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.local import Local
 from hpcai.checkpoint.naming import MANIFEST
 from hpcai.checkpoint.storage import Readable
@@ -43,11 +43,11 @@ def copy(name: str, checkpoint: str, into: Path, known: Mapping[str, Path], key:
     model = into / MODEL
     model.mkdir(parents=True)
     places = dict.fromkeys((MANIFEST, *(shard["file"] for shard, _ in source.shards)), (source.place, source.name))
-    if (tokenizer := finding.beside(source.path, TOKENIZER)) is not None:
+    if (tokenizer := finding.find_file(source.path, TOKENIZER)) is not None:
         folder = tokenizer.parent.resolve()
         places[TOKENIZER] = Local(folder.parent), folder.name
     files = {file: _copied(*place, file, model / file, known) for file, place in places.items()}
-    mine = format.opened(Local(into), MODEL)
+    mine = format.open_checkpoint(Local(into), MODEL)
     mine.check()
 
     figures = _figures(source)
@@ -91,12 +91,12 @@ def _copied(place: Readable, folder: str, file: str, to: Path, known: Mapping[st
     return Copied(size, whole.hexdigest(), digests)
 
 
-def _figures(source: Opened) -> dict[str, float]:
+def _figures(source: CheckpointReader) -> dict[str, float]:
     """Return the figures of the last evaluation: of the run's summary if it is about this checkpoint, else of its last epoch."""
     found: dict[str, Any] = {}
     if source.meta["progress"]["history"]:
         found = source.meta["progress"]["history"][-1]
-    if (path := finding.beside(source.path, "summary.json")) is not None:
+    if (path := finding.find_file(source.path, "summary.json")) is not None:
         with contextlib.suppress(OSError, ValueError):
             summary = json.loads(path.read_bytes())
             if isinstance(summary, dict) and summary.get("steps") == source.step:

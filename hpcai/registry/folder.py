@@ -39,7 +39,7 @@ class Registry:
     """
 
     def __init__(self, folder: str | Path):
-        self.name, self.place, self.folder = str(folder), storage.place(folder), storage.local(folder)
+        self.name, self.place, self.folder = str(folder), storage.open_store(folder), storage.local(folder)
         self._state, self.last = State(), history.FIRST
 
     @property
@@ -77,7 +77,7 @@ class Registry:
 
     def files(self, version: Version) -> tuple[Readable, str]:
         """Return the place of a version's files, and the name of their folder there."""
-        return storage.place(f"{self.name}/{VERSIONS}/{version.folder}"), MODEL
+        return storage.open_store(f"{self.name}/{VERSIONS}/{version.folder}"), MODEL
 
     def path(self, version: Version) -> str:
         """Return the path or URL of a version's checkpoint, which all commands of hpcai take."""
@@ -87,7 +87,7 @@ class Registry:
     def signature(self, version: Version) -> bytes:
         """Return the bundle with a version's signature. Raises: CheckpointError if there is none."""
         try:
-            return storage.place(f"{self.name}/{VERSIONS}").read(version.folder, SIGNATURE)
+            return storage.open_store(f"{self.name}/{VERSIONS}").read(version.folder, SIGNATURE)
         except FileNotFoundError:
             raise CheckpointError(f"{version} is not signed") from None
 

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.checkpoint import finding, naming, weights
-from hpcai.checkpoint.format import Opened
+from hpcai.checkpoint.format import CheckpointReader
 from hpcai.comm.communicator import Communicator
 from hpcai.core.text import counted
 from hpcai.data.fingerprint import changed
@@ -89,7 +89,7 @@ def _options(card: Mapping[str, Any], version: Version, ranks: int, others: Mapp
     return found | {"steps": version.step, "epochs": None}
 
 
-def _digest(source: Opened) -> str:
+def _digest(source: CheckpointReader) -> str:
     """Return the SHA-256 of a checkpoint's parameters, one array after another."""
     found = hashlib.sha256()
     for array in weights.arrays_of(source).values():

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from hpcai.checkpoint import format
-from hpcai.checkpoint.format import Opened
+from hpcai.checkpoint.format import CheckpointReader
 from hpcai.comm import threads
 from hpcai.comm.communicator import Communicator
 from hpcai.core.text import counted
@@ -17,7 +17,9 @@ from hpcai.registry.signing import bundle
 from hpcai.registry.state import Version
 
 
-def verified(registry: Registry, wanted: str, key: str = "", comm: Communicator | None = None) -> tuple[Version, Opened]:
+def verified(
+    registry: Registry, wanted: str, key: str = "", comm: Communicator | None = None
+) -> tuple[Version, CheckpointReader]:
     """Return a version, and its checkpoint after all its bytes were checked. What is read of it later is checked again.
 
     Args:   wanted: NAME/NUMBER, NAME@STAGE or NAME, its newest.
@@ -33,7 +35,7 @@ def verified(registry: Registry, wanted: str, key: str = "", comm: Communicator 
     place, name = registry.files(version)
     checked = Checked(place, listed)
     pieces.check(checked, name, comm)
-    return version, comm.on_root(lambda: format.opened(checked, name))
+    return version, comm.on_root(lambda: format.open_checkpoint(checked, name))
 
 
 def _listed(registry: Registry, wanted: str, key: str) -> tuple[Version, Pieces]:

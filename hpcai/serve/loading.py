@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from hpcai.checkpoint import finding, naming
-from hpcai.checkpoint.format import Opened
+from hpcai.checkpoint.format import CheckpointReader
 from hpcai.core.xp import Array
 from hpcai.errors import UsageError
 from hpcai.inference import columns, scores, sparse, tokens
@@ -30,7 +30,7 @@ def newest(path: str) -> str:
     return found.place.path(found.name)
 
 
-def load(path: str, mesh: Mesh, name: str = "", source: Opened | None = None, version: str = "") -> Version:
+def load(path: str, mesh: Mesh, name: str = "", source: CheckpointReader | None = None, version: str = "") -> Version:
     """Return a checkpoint as it is served. Collective over the mesh, which has one replica.
 
     name: the model's for clients; default: that of the run's folder. source: the checkpoint, if it was opened already. version:

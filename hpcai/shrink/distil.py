@@ -36,7 +36,7 @@ def distilled(model: Shrunken, teacher: str, setting: Setting) -> Shrunken:
     origin = model.parents[0]["path"] if model.parents else model.path
     found = setting.comm.on_all(lambda: finding.newest(origin))
     named = {"label_column": model.identity.get("label"), "ignore_columns": model.identity.get("ignore")}  # of an older version
-    had, tokenizer = (found.meta.get("provenance") or {}).get("options", named), finding.beside(found.path, text.FILE)
+    had, tokenizer = (found.meta.get("provenance") or {}).get("options", named), finding.find_file(found.path, text.FILE)
     options = {name: had[name] for name in COLUMNS if had.get(name)}
     options |= {name: model.identity[name] for name in (*RUN, *table.MODELS[model.identity["model"]].options)}
     options |= {"tokenizer": str(tokenizer)} if tokenizer else {}

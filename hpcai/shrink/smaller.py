@@ -157,7 +157,7 @@ def _written(model: Shrunken, folder: Path) -> str:
 
 def _finished(unfinished: Path, output: Path, source: str) -> None:
     """Put the run's folder, with the tokenizer if tokens are not bytes, into its place."""
-    file = finding.beside(source, text.FILE)
+    file = finding.find_file(source, text.FILE)
     if file is not None:
         shutil.copyfile(file, unfinished / text.FILE)
     unfinished.rename(output)

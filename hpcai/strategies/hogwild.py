@@ -18,7 +18,7 @@ from hpcai.core.xp import Array
 from hpcai.errors import UsageError
 from hpcai.nn import models
 from hpcai.ops import native
-from hpcai.ops.reference.sparse import PLACES
+from hpcai.ops.reference.sparse import SLOTS
 from hpcai.strategies.sharded import sharded
 from hpcai.strategies.strategy import Setup, State, Strategy, Wrapped, wrapping
 
@@ -116,7 +116,7 @@ def hogwild() -> Strategy:
             buffers.weights = models.per_layer(setup.model, buffers.params)
         (own,) = (one for one in buffers.weights if one)
         columns = 1 + (own["factors"].shape[1] if "factors" in own else 0)
-        return Hogwild(inner, everyones(comm, (PLACES, columns), setup.dtype)[0], everyones(comm, (1,), np.int64)[0])
+        return Hogwild(inner, everyones(comm, (SLOTS, columns), setup.dtype)[0], everyones(comm, (1,), np.int64)[0])
 
     def restored(state: Hogwild) -> None:
         inner.restored(state.inner)

@@ -120,7 +120,7 @@ def _sum_into(replica: Replica, x: Array, target: Array, batch: int, scale: floa
 
 def _reduce(replica: Replica, i: int) -> None:
     """Tell the strategy that bucket `i` of the gradients is full. May be called on a thread of its own."""
-    device.use_that_of(replica.params)
+    device.use_device_of(replica.params)
     replica.snapshot.free()
     replica.strategy.filled(replica.state, i)
 

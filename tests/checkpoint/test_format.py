@@ -154,9 +154,9 @@ def random_layout(rng, shapes):
         cuts = [sorted(rng.integers(0, n + 1, 2)) if rng.random() < 0.5 else (0, n) for n in shapes[name]]
         box = tuple((int(a), int(b)) for a, b in cuts)
         if all(a < b for a, b in box):
-            parts.append(boxes.Part(str(name), shapes[name], box, at))
+            parts.append(boxes.ArrayPart(str(name), shapes[name], box, at))
             at = parts[-1].stop + int(rng.integers(0, 20))
-    return format.Laid(at, tuple(parts))
+    return format.FlatLayout(at, tuple(parts))
 
 
 @pytest.mark.parametrize("seed", range(30))
@@ -169,7 +169,7 @@ def test_what_two_layouts_share_is_copied_and_nothing_else(seed):
     for part in theirs.parts:
         part.view(source, part.box)[...] = whole[part.name][tuple(slice(a, b) for a, b in part.box)]
     begin, end = sorted(rng.integers(0, mine.size + 1, 2))
-    shared = boxes.shared(theirs.parts, mine.parts, [slice(int(begin), int(end))])
+    shared = boxes.intersections(theirs.parts, mine.parts, [slice(int(begin), int(end))])
     needed = np.zeros(theirs.size, bool)
     for run in boxes.merged(one.run for one in shared):
         needed[run] = True
@@ -239,7 +239,7 @@ def test_memories_find_their_places_on_another_mesh(tmp_path, text):  # noqa: F8
         def program(comm, chosen=chosen):
             mine = new_replica(chosen, load(chosen, comm), comm)
             progress = resume.start(chosen, mine, comm, tmp_path / "run")
-            again = saving.Saver(mine, comm, storage.place(tmp_path / "again"), 1)
+            again = saving.Saver(mine, comm, storage.open_store(tmp_path / "again"), 1)
             resume.save(chosen, mine, progress, again)
             again.close()
 
@@ -385,7 +385,11 @@ def test_a_folder_that_nodes_do_not_share_is_said(tmp_path, monkeypatch):
     real = resume.prepare
 
     def prepare(chosen, comm):
-        return storage.place(tmp_path / "elsewhere") if real(chosen, comm) and comm.rank else storage.place(tmp_path / "here")
+        return (
+            storage.open_store(tmp_path / "elsewhere")
+            if real(chosen, comm) and comm.rank
+            else storage.open_store(tmp_path / "here")
+        )
 
     monkeypatch.setattr(resume, "prepare", prepare)
     with pytest.raises(CheckpointError, match=r"the shard that rank 1 wrote .* file system that all nodes share"):

@@ -31,7 +31,7 @@ def write(place, step, content=b"x" * 5000):
 def in_memory(folder):
     """A place behind a URL."""
     pytest.importorskip("fsspec")
-    return storage.place(f"memory://{folder}")
+    return storage.open_store(f"memory://{folder}")
 
 
 @pytest.fixture(scope="module")
@@ -98,7 +98,7 @@ def test_a_named_link_to_a_checkpoint_is_taken_and_one_in_a_place_is_not(twice, 
     assert Local(tmp_path).names() == []
     (tmp_path / "linked").symlink_to(place)
     assert Local(tmp_path / "linked").names() == [naming.name_of(3), naming.name_of(6)]
-    assert storage.place(f"file://{place}").names() == [naming.name_of(3), naming.name_of(6)]
+    assert storage.open_store(f"file://{place}").names() == [naming.name_of(3), naming.name_of(6)]
     shutil.copytree(place / naming.name_of(6), tmp_path / "copy")
     assert format.read(tmp_path / "copy")[0] == 6
 
@@ -126,7 +126,7 @@ NAMES = [
 
 @pytest.mark.parametrize("where", ["folder", "memory"])
 def test_only_names_of_steps_are_checkpoints(tmp_path, where):
-    place = storage.place(tmp_path) if where == "folder" else in_memory(tmp_path)
+    place = storage.open_store(tmp_path) if where == "folder" else in_memory(tmp_path)
     write(place, 5)
     for name in NAMES:
         if where == "folder":
@@ -143,7 +143,7 @@ def test_only_names_of_steps_are_checkpoints(tmp_path, where):
 
 def test_old_checkpoints_go_also_where_the_spare_files_stay(tmp_path, monkeypatch):
     """As where a run goes on in a copy of another user's folder."""
-    place = storage.place(tmp_path)
+    place = storage.open_store(tmp_path)
     (tmp_path / ".spare").mkdir()
     (tmp_path / ".spare" / "theirs").touch()
     for step in (3, 6, 9):
@@ -335,12 +335,12 @@ def test_the_same_doors_are_at_a_url(twice, tmp_path, kind):
 
 @pytest.mark.parametrize("where", ["folder", "memory"])
 def test_no_more_of_a_manifest_is_read_than_it_may_have(tmp_path, monkeypatch, where):
-    place, asked = (storage.place(tmp_path) if where == "folder" else in_memory(tmp_path)), []
+    place, asked = (storage.open_store(tmp_path) if where == "folder" else in_memory(tmp_path)), []
     write(place, 1)
     read = type(place).read
     monkeypatch.setattr(type(place), "read", lambda self, *which: asked.append(which) or read(self, *which))
     with pytest.raises(CheckpointError, match=r"manifest.json is damaged or of another version"):
-        format.opened(place, naming.name_of(1))
+        format.open_checkpoint(place, naming.name_of(1))
     assert asked == [(naming.name_of(1), "manifest.json", 0, manifest.LARGEST_BYTES + 1)]
 
 

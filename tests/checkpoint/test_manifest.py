@@ -40,7 +40,7 @@ def said(raw, name=NAME):
     why, began = "", time.process_time()
     try:
         manifest.read(raw, name)
-    except schema.Refused as refused:
+    except schema.SchemaError as refused:
         why = str(refused)
     assert time.process_time() - began < 1
     assert len(why) < 1000
@@ -79,7 +79,7 @@ def test_what_the_published_schema_refuses_is_refused(text):
         value = json.loads(sealed(other), parse_constant=str)
         if not library.is_valid(value):
             refused += 1
-            with pytest.raises(schema.Refused):
+            with pytest.raises(schema.SchemaError):
                 check(value)
     assert refused > 50
 
@@ -416,7 +416,7 @@ def test_checkpoints_of_before_are_read(good, tmp_path):
 
 def test_a_manifest_that_no_reader_would_take_is_not_written(text, monkeypatch):
     fields = json.loads(text + "}")
-    monkeypatch.setattr(manifest, "MOST_VALUES", 100)
+    monkeypatch.setattr(manifest, "MAX_VALUES", 100)
     with pytest.raises(CheckpointError, match=r"manifest.json would have .* bytes for 8 shards, more than can be read again"):
         manifest.write(fields)
     fields["meta"]["progress"]["loss_sum"] = math.nan
@@ -428,7 +428,7 @@ def test_a_checkpoint_that_does_not_fit_into_memory_is_one_line(good, monkeypatc
     def none(*_):
         raise MemoryError
 
-    monkeypatch.setattr(format, "_together", none)
+    monkeypatch.setattr(format, "_joined_arrays", none)
     with pytest.raises(CheckpointError, match="step-000000002 has .* bytes, for which there is not enough memory here"):
         format.read(good)
 

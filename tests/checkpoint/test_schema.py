@@ -57,7 +57,7 @@ SCHEMAS = [
 def refused(rules, value):
     try:
         schema.check(rules)(value)
-    except schema.Refused as error:
+    except schema.SchemaError as error:
         return str(error)
     return ""
 

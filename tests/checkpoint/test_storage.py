@@ -9,7 +9,7 @@ import pytest
 
 from hpcai.checkpoint import format, naming, storage
 from hpcai.checkpoint.local import ALIGNED, Local, buffer
-from hpcai.checkpoint.shards import Run, ShardBuffer
+from hpcai.checkpoint.shards import ArrayRun, ShardBuffer
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.registry import changes
 from hpcai.registry.folder import Registry
@@ -74,7 +74,7 @@ def bucket(s3_server, monkeypatch):
 
 
 def test_a_checkpoint_appears_at_its_commit_alone(where):
-    place = storage.place(where)
+    place = storage.open_store(where)
     place.probe()
     assert place.names() == []
     for name in ("step-000000003", "step-000000012"):
@@ -97,7 +97,7 @@ def test_a_checkpoint_appears_at_its_commit_alone(where):
 
 
 def test_superseded_ones_go_with_the_commit_or_are_left(where):
-    place = storage.place(where)
+    place = storage.open_store(where)
     for step, superseded in ((1, []), (2, []), (3, [naming.name_of(1), naming.name_of(7)])):
         place.write(naming.name_of(step), SHARD, memoryview(b"x"))
         gone = place.commit(naming.name_of(step), b"manifest", superseded)
@@ -132,7 +132,7 @@ def test_a_backup_that_is_a_hard_link_keeps_its_bytes(tmp_path):
 
 
 def test_what_did_not_become_complete_is_deleted(where):
-    place = storage.place(where)
+    place = storage.open_store(where)
     for name in ("step-000000001", "step-000000002", "step-000000003"):
         place.write(name, SHARD, memoryview(b"x" * 5000))
     place.commit("step-000000001", b"manifest")
@@ -162,7 +162,7 @@ def test_what_others_have_in_the_same_place_stays(where):
     ]
     theirs += ["step-000000002/notes.txt", ".writing-mine/x"]
     there = {path: put(where, path) for path in theirs}
-    place = storage.place(where)
+    place = storage.open_store(where)
     place.write("step-000000002", SHARD, memoryview(b"x"))
     place.discard()
     assert place.sizes("step-000000002").keys() <= {"notes.txt"}
@@ -172,13 +172,13 @@ def test_what_others_have_in_the_same_place_stays(where):
 
 @pytest.mark.parametrize("mine, other", [("run[1]", "run1"), ("run?", "runA"), ("a*", "ab")])
 def test_a_name_that_is_also_a_pattern_touches_no_other_run(where, mine, other):
-    ours, theirs = storage.place(f"{where}/{mine}"), storage.place(f"{where}/{other}")
+    ours, theirs = storage.open_store(f"{where}/{mine}"), storage.open_store(f"{where}/{other}")
     for place in (theirs, ours):
         for step in (1, 2, 3):
             place.write(naming.name_of(step), SHARD, memoryview(b"x" * step))
             place.commit(naming.name_of(step), b"manifest")
     ours.remove(naming.name_of(1))
-    aside = storage.place(ours.set_aside([naming.name_of(3)]))
+    aside = storage.open_store(ours.set_aside([naming.name_of(3)]))
     ours.write(naming.name_of(4), SHARD, memoryview(b"x"))
     ours.discard()
     assert ours.names() == [naming.name_of(2)]
@@ -191,7 +191,7 @@ def test_a_name_that_is_also_a_pattern_touches_no_other_run(where, mine, other):
 def test_a_checkpoint_is_registered_from_any_place(where, tmp_path):
     checkpoint(tmp_path / "run")
     folder = next(tmp_path.rglob(naming.MANIFEST)).parent
-    place, shard = storage.place(where), (folder / SHARD).read_bytes()
+    place, shard = storage.open_store(where), (folder / SHARD).read_bytes()
     place.write(folder.name, SHARD, memoryview(shard))
     place.commit(folder.name, (folder / naming.MANIFEST).read_bytes())
     changes.register(Registry(tmp_path / "models"), "mine", where)
@@ -199,11 +199,11 @@ def test_a_checkpoint_is_registered_from_any_place(where, tmp_path):
 
 
 def test_what_is_set_aside_is_found_there_alone(where):
-    place = storage.place(where)
+    place = storage.open_store(where)
     for step in (1, 2, 3):
         place.write(naming.name_of(step), SHARD, memoryview(b"x" * step))
         place.commit(naming.name_of(step), b"manifest")
-    aside = storage.place(place.set_aside([naming.name_of(2), naming.name_of(3)]))
+    aside = storage.open_store(place.set_aside([naming.name_of(2), naming.name_of(3)]))
     assert place.names() == [naming.name_of(1)]
     assert aside.names() == [naming.name_of(2), naming.name_of(3)]
     assert aside.read(naming.name_of(3), SHARD) == b"xxx"
@@ -212,7 +212,7 @@ def test_what_is_set_aside_is_found_there_alone(where):
 
 
 def test_a_checkpoint_of_the_same_name_is_replaced(where):
-    place = storage.place(where)
+    place = storage.open_store(where)
     for content in (b"old", b"newer"):
         place.write("step-000000001", SHARD, memoryview(content))
         place.commit("step-000000001", content)
@@ -220,7 +220,7 @@ def test_a_checkpoint_of_the_same_name_is_replaced(where):
 
 
 def test_a_crash_while_one_is_replaced_leaves_the_old_one(tmp_path, monkeypatch):
-    place = storage.place(tmp_path)
+    place = storage.open_store(tmp_path)
     place.write("step-000000001", SHARD, memoryview(b"old"))
     place.commit("step-000000001", b"old")
     place.write("step-000000001", SHARD, memoryview(b"newer"))
@@ -251,7 +251,7 @@ def test_every_byte_is_written_past_the_page_cache_or_through_it(tmp_path, size,
     memory = buffer(size + skip)
     memory[:] = np.random.default_rng(size).integers(0, 256, memory.size, np.uint8)
     content = memoryview(memory)[skip : size + skip]
-    storage.place(tmp_path).write("step-1", SHARD, content)
+    storage.open_store(tmp_path).write("step-1", SHARD, content)
     assert (tmp_path / ".writing-step-1" / SHARD).read_bytes() == bytes(content)
 
 
@@ -259,7 +259,7 @@ def test_every_byte_is_written_past_the_page_cache_or_through_it(tmp_path, size,
 def test_a_shard_ends_with_a_page_so_that_none_of_it_goes_through_the_cache(sizes):
     arrays = {name: np.arange(size, dtype=name) for name, size in sizes.items()}
     image = ShardBuffer()
-    image.fill([Run(name, 0, array) for name, array in arrays.items()])
+    image.fill([ArrayRun(name, 0, array) for name, array in arrays.items()])
     rest = -sum(array.nbytes for array in arrays.values()) % 8  # a safetensors header is padded to 8 bytes
     assert len(image.content) % ALIGNED == (ALIGNED - rest) % ALIGNED
     found = safetensors.load(bytes(image.content))
@@ -274,7 +274,7 @@ def test_a_run_on_a_url_goes_on_bit_for_bit_and_its_bytes_are_those_of_a_folder(
     train(3, options(tmp_path, *flags, run="one"))
     train(3, options(tmp_path, *flags, "--steps", "6", "--checkpoint-dir", url, run="two"))
     train(3, options(tmp_path, *flags, "--resume", "auto", "--checkpoint-dir", url, run="two"))
-    place = storage.place(url)
+    place = storage.open_store(url)
     assert place.names() == ["step-000000009"]
     assert not (tmp_path / "two" / "checkpoints").exists()
     for file in (tmp_path / "one" / "checkpoints" / "step-000000009").glob("*.safetensors"):

@@ -67,7 +67,7 @@ class History:
         self.rng = rng = random.Random(seed)  # forked ranks go on drawing the same numbers
         self.size, self.fault = rng.randint(2, 4), rng.choice(FAULTS)
         self.victim, self.faulty_call = rng.randrange(self.size), rng.randrange(CALLS - 1)
-        self.slots = np.frombuffer(mmap.mmap(-1, self.size * native.desk_bytes()), np.uint8)
+        self.slots = np.frombuffer(mmap.mmap(-1, self.size * native.slot_bytes()), np.uint8)
         self.states, self.statuses = np.frombuffer(mmap.mmap(-1, 2 * self.size), np.uint8).reshape(2, -1)
         self.file = os.memfd_create("heap")
         os.ftruncate(self.file, self.size * ELEMENTS * 4)

@@ -27,8 +27,8 @@ def module(monkeypatch):
 
 
 def test_what_was_compiled_is_taken_again_until_a_header_changes(module, monkeypatch, tmp_path):
-    shutil.copytree(compiled.text_folder(), tmp_path / "kernels", ignore=shutil.ignore_patterns("cpu"))
-    monkeypatch.setattr(compiled, "text_folder", lambda: tmp_path / "kernels")
+    shutil.copytree(compiled.source_folder(), tmp_path / "kernels", ignore=shutil.ignore_patterns("cpu"))
+    monkeypatch.setattr(compiled, "source_folder", lambda: tmp_path / "kernels")
     monkeypatch.setenv("CUPY_CACHE_DIR", str(tmp_path / "kept"))
     module()
     (first,) = (tmp_path / "kept").iterdir()

@@ -38,12 +38,12 @@ def test_it_says_how_ranks_share_memory_and_why_not(monkeypatch):
 
 
 def test_it_warns_of_an_environment_that_pins_another_blas_kernel(monkeypatch):
-    monkeypatch.delenv(blas.PIN, raising=False)
+    monkeypatch.delenv(blas.CORETYPE, raising=False)
     text, fine = found(1)["BLAS"]
     assert fine
     if text != blas.describe_unpinned() or "openblas" not in text:
         pytest.skip(f"numpy has no OpenBLAS here: {text}")
-    monkeypatch.setenv(blas.PIN, "Nehalem")
+    monkeypatch.setenv(blas.CORETYPE, "Nehalem")
     assert found(1)["BLAS"] == (text, True), "what is loaded is what counts"
     monkeypatch.setattr(blas, "describe", lambda: "openblas 0.3 Nehalem")
     said, fine = found(1)["BLAS"]

@@ -10,7 +10,7 @@ def test_threads_are_the_share_unless_a_variable_says_how_many(monkeypatch):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setattr(blas, "threads", None)
     with threadpoolctl.threadpool_limits(None):  # which gives back what was
-        blas.share_threads(2)
+        blas.default_threads(2)
         assert blas.threads == 2
         blas.limit_threads(1)
         assert blas.threads == 1
@@ -21,5 +21,5 @@ def test_threads_are_the_share_unless_a_variable_says_how_many(monkeypatch):
         assert (blas.threads, {pool["num_threads"] for pool in threadpoolctl.threadpool_info()}) == (2, {2})
         blas.limit_threads(1)
         monkeypatch.setenv("MKL_NUM_THREADS", "7")
-        blas.share_threads(3)
+        blas.default_threads(3)
         assert blas.threads == 1, "what the libraries say counts"

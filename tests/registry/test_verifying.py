@@ -5,7 +5,7 @@ import shutil
 import pytest
 
 from hpcai import run_threads
-from hpcai.checkpoint.format import Broken
+from hpcai.checkpoint.format import BrokenCheckpoint
 from hpcai.errors import CheckpointError
 from hpcai.registry import changes, pieces
 from hpcai.registry.folder import Registry
@@ -85,7 +85,7 @@ def test_what_is_read_later_is_checked_again(signed):
     shard = next(folder.glob("*.safetensors"))
     raw = shard.read_bytes()
     shard.write_bytes(bytes(len(raw)))
-    with pytest.raises(Broken, match="differs from what was registered"):
+    with pytest.raises(BrokenCheckpoint, match="differs from what was registered"):
         source.whole("params", 0)
     shard.write_bytes(raw)
     source.whole("params", 0)

@@ -259,7 +259,7 @@ def test_the_best_stays_on_a_url_too(tmp_path, monkeypatch):
     flags = [*FLAGS, "--keep-best", "loss", "--keep-checkpoints", "1", "--checkpoint-dir", url]
     train(1, options(tmp_path, *flags, "--epochs", "4"))
     summary = train(1, options(tmp_path, *flags, "--epochs", "5", "--resume", "auto"))
-    assert storage.place(url).names() == [naming.name_of(2 * PER_EPOCH), naming.name_of(5 * PER_EPOCH)]
+    assert storage.open_store(url).names() == [naming.name_of(2 * PER_EPOCH), naming.name_of(5 * PER_EPOCH)]
     assert hpcai.load(summary["best"]["checkpoint"]).step == 2 * PER_EPOCH
 
 

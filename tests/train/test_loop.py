@@ -165,7 +165,7 @@ def test_with_another_number_of_ranks_the_mean_of_memories_stays(tmp_path, ranks
         chosen = options(tmp_path, *flags, "--steps", "12", "--resume", "auto")
         mine = new_replica(chosen, share(comm, lambda: sources.load("digits", None, None, ())), comm)
         resume.start(chosen, mine, comm, tmp_path / "run")
-        again = Saver(mine, comm, storage.place(tmp_path / f"again{comm.size}"), 1)
+        again = Saver(mine, comm, storage.open_store(tmp_path / f"again{comm.size}"), 1)
         resume.save(chosen, mine, Progress(12), again)
         again.close()
         return format.read(tmp_path / f"again{comm.size}" / naming.name_of(12))[1].arrays

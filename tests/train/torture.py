@@ -56,7 +56,7 @@ def child(folder, options, seed, said):
 
     def program(comm):
         mine = new_replica(options, dataset(), comm)
-        place = storage.place(folder)
+        place = storage.open_store(folder)
         comm.on_root(place.discard)
         step = comm.on_root(lambda: int((["step-0", *place.names()])[-1].split("-")[1]))
         saver = Saver(mine, comm, place, keep=2)

@@ -20,7 +20,7 @@ FUSED = {"attention.cu"}
 """Files with fused multiply-add: they compute more than they load, and promise no bits."""
 
 
-def text_folder() -> Path:
+def source_folder() -> Path:
     """Return the folder of the kernels' text: in the installed package, else in the checkout."""
     installed = Path(PACKAGE_DIR) / "kernels"
     return installed if installed.is_dir() else Path(PACKAGE_DIR).parent / "kernels"
@@ -28,7 +28,7 @@ def text_folder() -> Path:
 
 def options(file: str) -> tuple[str, ...]:
     """Return NVRTC's options for a file of kernels/cuda."""
-    folder = text_folder()
+    folder = source_folder()
     return "-std=c++17", f"--fmad={str(file in FUSED).lower()}", f"-I{folder / 'include'}", f"-I{folder / 'cuda'}"
 
 
@@ -43,7 +43,7 @@ def kernel(xp: Any, device: int, file: str, name: str) -> Any:
 
 @functools.cache
 def _module(xp: Any, file: str, capability: str) -> Any:
-    folder, given = text_folder(), options(file)
+    folder, given = source_folder(), options(file)
     texts = [path.read_bytes() for part in ("include", "cuda") for path in sorted((folder / part).rglob("*.hpp"))]
     text = (folder / "cuda" / file).read_text()
     known = repr((capability, xp.cuda.nvrtc.getVersion(), given, text, texts)).encode()

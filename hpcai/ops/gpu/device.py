@@ -21,7 +21,7 @@ BF16_NUMPY = "2.1.2"
 """The oldest numpy with which cupy supports bfloat16."""
 
 
-def looked_at(title: str, rule: Rule, x: Any) -> tuple[np.dtype, tuple[int, ...]]:
+def check_array(title: str, rule: Rule, x: Any) -> tuple[np.dtype, tuple[int, ...]]:
     """Check the memory of an array that is not numpy's, and return its dtype and shape. Raises: TypeError if it is no array."""
     if namespace(x) is np:
         raise TypeError(f"{title} wants {rule.name} as a numpy array, got {described(x)}")
@@ -34,7 +34,9 @@ def looked_at(title: str, rule: Rule, x: Any) -> tuple[np.dtype, tuple[int, ...]
     return x.dtype, x.shape
 
 
-def runner(verb: Callable[..., Any], names: Sequence[str], arrays: Sequence[Array | None]) -> Callable[..., Any] | None:
+def implementation_for(
+    verb: Callable[..., Any], names: Sequence[str], arrays: Sequence[Array | None]
+) -> Callable[..., Any] | None:
     """Return the function that runs a verb on these arrays if they lie on a device; None for arrays of numpy.
 
     Raises: TypeError if only some lie on a device.
@@ -126,13 +128,13 @@ def enable_peer_access(xp: Any, peer: int) -> bool:
     return True
 
 
-def use_that_of(x: Array) -> None:
+def use_device_of(x: Array) -> None:
     """Make the device of `x` the one on which this thread makes arrays; each thread begins with the first device."""
     if namespace(x) is not np:
         x.device.use()  # type: ignore[attr-defined]
 
 
-def finish(x: Array) -> None:
+def synchronize(x: Array) -> None:
     """Wait until the device of `x` has done all its work, as before a time is taken."""
     if namespace(x) is not np:
         x.device.synchronize()  # type: ignore[attr-defined]

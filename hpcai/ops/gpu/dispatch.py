@@ -18,7 +18,7 @@ from hpcai.ops.gpu import layer_launches
 from hpcai.ops.gpu.launches import KERNELS
 from hpcai.ops.reference import codecs, layers, rows
 
-SPECIFICATIONS = (layers, codecs, codecs, rows, rows)
+REFERENCES = (layers, codecs, codecs, rows, rows)
 
 library, erf = cupy, special.erf
 
@@ -27,8 +27,8 @@ library, erf = cupy, special.erf
 def implementation(verb: Callable[..., Any]) -> Callable[..., Any]:
     """Return the function that computes a verb on device arrays. A verb without a specification is written for any library."""
     name = verb.__name__
-    found = next((getattr(module, name) for module in SPECIFICATIONS if hasattr(module, name)), verb)
-    if name not in layer_launches.SINGLE:
+    found = next((getattr(module, name) for module in REFERENCES if hasattr(module, name)), verb)
+    if name not in layer_launches.F32_ONLY:
         return KERNELS.get(name, found)
 
     def by_dtype(first: Array, *more: Any) -> Any:

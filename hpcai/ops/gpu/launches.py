@@ -31,7 +31,7 @@ THREADS = 256
 BLOCKS = 8
 """Blocks that one multiprocessor works on at a time."""
 
-SHORT = {dtype: name for name, dtype in DTYPES.items()}
+SHORT_NAMES = {dtype: name for name, dtype in DTYPES.items()}
 NULL = 0
 """The address that stands for no array."""
 
@@ -78,33 +78,33 @@ def _pieces(x: Array) -> int:
 
 @kernel
 def fold_into(acc: Array, x: Array, op: str) -> Array:  # noqa: D103
-    launch(acc, "fold.cu", f"fold_{SHORT[x.dtype]}", _pieces(acc), acc, x, acc.size, np.int32(OPERATIONS[op]))
+    launch(acc, "fold.cu", f"fold_{SHORT_NAMES[x.dtype]}", _pieces(acc), acc, x, acc.size, np.int32(OPERATIONS[op]))
     return acc
 
 
 @kernel
 def cast_into(out: Array, x: Array) -> Array:  # noqa: D103
-    name = f"narrow_{SHORT[out.dtype]}" if out.itemsize == 2 else f"widen_{SHORT[x.dtype]}"
+    name = f"narrow_{SHORT_NAMES[out.dtype]}" if out.itemsize == 2 else f"widen_{SHORT_NAMES[x.dtype]}"
     launch(out, "fold.cu", name, _pieces(max(out, x, key=lambda array: array.itemsize)), out, x, out.size)
     return out
 
 
 @kernel
 def cast_keeping_into(out: Array, x: Array, memory: Array) -> Array:  # noqa: D103
-    launch(out, "fold.cu", f"cast_keeping_{SHORT[out.dtype]}", _pieces(x), out, x, memory, x.size)
+    launch(out, "fold.cu", f"cast_keeping_{SHORT_NAMES[out.dtype]}", _pieces(x), out, x, memory, x.size)
     return out
 
 
 @kernel
 def widen_scaled_into(out: Array, x: Array, weight: float, add: bool) -> Array:  # noqa: D103
-    name = f"{'add' if add else 'put'}_scaled_{SHORT[x.dtype]}"
+    name = f"{'add' if add else 'put'}_scaled_{SHORT_NAMES[x.dtype]}"
     launch(out, "fold.cu", name, _pieces(out), out, x, out.size, np.float32(weight))
     return out
 
 
 @kernel
 def divide_into(x: Array, divisor: int) -> Array:  # noqa: D103
-    launch(x, "fold.cu", f"divide_{SHORT[x.dtype]}", _pieces(x), x, int(divisor), x.size)
+    launch(x, "fold.cu", f"divide_{SHORT_NAMES[x.dtype]}", _pieces(x), x, int(divisor), x.size)
     return x
 
 
@@ -112,7 +112,7 @@ def divide_into(x: Array, divisor: int) -> Array:  # noqa: D103
 def fold_ranks_into(targets: Sequence[Array], sources: Sequence[Array], op: str, divisor: int) -> None:  # noqa: D103
     first = sources[0]
     outs, xs = (_table(first, *map(address, arrays)) for arrays in (targets, sources))
-    name, counts = f"fold_ranks_{SHORT[first.dtype]}", (np.int32(len(targets)), np.int32(len(sources)))
+    name, counts = f"fold_ranks_{SHORT_NAMES[first.dtype]}", (np.int32(len(targets)), np.int32(len(sources)))
     code = np.int32(OPERATIONS[op])
     launch(first, "fold.cu", name, _pieces(first), outs, counts[0], xs, counts[1], code, int(divisor), 0, first.size)
 
@@ -247,16 +247,16 @@ def scatter_zero_rows_into(x: Array, index: Array, width: int) -> Array:  # noqa
 
 # orthonormal.cu
 
-MOST_COLUMNS = 8
+MAX_COLUMNS = 8
 
 
 @kernel
 def orthonormalise_into(p: Array, lengths: Sequence[int]) -> Array:
     """As the verb. Wider matrices go one by one."""
     columns = p.shape[1]
-    if columns > MOST_COLUMNS:
+    if columns > MAX_COLUMNS:
         return layers.orthonormalise_into(p, lengths)
     begin = _table(p, *layers.starts(lengths, len(p)))
-    name, count = f"orthonormalise_{4 if columns <= 4 else MOST_COLUMNS}", len(lengths)
+    name, count = f"orthonormalise_{4 if columns <= 4 else MAX_COLUMNS}", len(lengths)
     launch(p, "orthonormal.cu", name, THREADS * count, p, begin, count, np.int32(columns))
     return p

@@ -14,16 +14,16 @@ from hpcai.core.xp import Array, namespace
 from hpcai.ops.gpu.launches import NULL, THREADS, _pieces, kernel, launch, launch_rows
 from hpcai.ops.reference import rows
 
-SINGLE: set[str] = set()
+F32_ONLY: set[str] = set()
 """Verbs whose kernel is for f32 alone."""
 
 ROWS_OF_PART, SQUARES_OF_PART = 128, 16384
 """Rows whose sums of columns are one part of the whole sum, and elements whose squares are."""
 
 
-def single(verb: Callable[..., Any]) -> Callable[..., Any]:
-    """Enter a function into KERNELS and SINGLE."""
-    SINGLE.add(verb.__name__)
+def f32_kernel(verb: Callable[..., Any]) -> Callable[..., Any]:
+    """Enter a function into KERNELS and F32_ONLY."""
+    F32_ONLY.add(verb.__name__)
     return kernel(verb)
 
 
@@ -34,22 +34,22 @@ def _floats(*values: float) -> tuple[np.float32, ...]:
 # optimizers.cu
 
 
-@single
+@f32_kernel
 def sgd_into(p: Array, g: Array, *rates: float) -> None:  # noqa: D103
     launch(p, "optimizers.cu", "sgd", _pieces(p), p, g, p.size, *_floats(*rates))
 
 
-@single
+@f32_kernel
 def momentum_into(p: Array, g: Array, m: Array, *rates: float) -> None:  # noqa: D103
     launch(p, "optimizers.cu", "momentum", _pieces(p), p, g, m, p.size, *_floats(*rates))
 
 
-@single
+@f32_kernel
 def nesterov_into(p: Array, g: Array, m: Array, *rates: float) -> None:  # noqa: D103
     launch(p, "optimizers.cu", "nesterov", _pieces(p), p, g, m, p.size, *_floats(*rates))
 
 
-@single
+@f32_kernel
 def adam_into(  # noqa: D103
     p: Array, g: Array, m: Array, v: Array, lr: float, beta1: float, beta2: float, *more: float
 ) -> None:
@@ -58,7 +58,7 @@ def adam_into(  # noqa: D103
     launch(p, "optimizers.cu", "adam", _pieces(p), p, g, m, v, p.size, *_floats(*rates))
 
 
-@single
+@f32_kernel
 def lamb_direction_into(  # noqa: D103
     u: Array, p: Array, g: Array, m: Array, v: Array, beta1: float, beta2: float, *more: float
 ) -> tuple[Array, Array]:
@@ -67,7 +67,7 @@ def lamb_direction_into(  # noqa: D103
     return sum_of_squares(p), sum_of_squares(u)
 
 
-@single
+@f32_kernel
 def lamb_step_into(p: Array, u: Array, step: Any) -> None:
     """As the verb. A step that follows from norms is on the device already, and stays there."""
     there = namespace(p).full((), step, np.float32) if isinstance(step, float) else step.astype(np.float32)
@@ -87,44 +87,44 @@ def sum_of_squares(x: Array) -> Array:
 # rows.cu
 
 
-@single
+@f32_kernel
 def relu_into(out: Array, x: Array) -> Array:  # noqa: D103
     launch(out, "rows.cu", "relu", _pieces(x), out, x, x.size)
     return out
 
 
-@single
+@f32_kernel
 def relu_backward_into(dx: Array, dy: Array, y: Array) -> Array:  # noqa: D103
     launch(dx, "rows.cu", "relu_backward", _pieces(y), dx, dy, y, y.size)
     return dx
 
 
-@single
+@f32_kernel
 def gelu_into(out: Array, x: Array) -> Array:  # noqa: D103
     launch(out, "rows.cu", "gelu", _pieces(x), out, x, x.size)
     return out
 
 
-@single
+@f32_kernel
 def gelu_backward_into(dx: Array, dy: Array, x: Array) -> Array:  # noqa: D103
     launch(dx, "rows.cu", "gelu_backward", _pieces(x), dx, dy, x, x.size)
     return dx
 
 
-@single
+@f32_kernel
 def bias_gelu_into(y: Array, slope: Array, bias: Array, by_tanh: bool) -> Array:  # noqa: D103
     launch_rows(y, "rows.cu", "bias_gelu", *y.shape, y, slope, bias, *y.shape, by_tanh)
     return y
 
 
-@single
+@f32_kernel
 def layer_norm_into(y: Array, mean: Array, inverse: Array, x: Array, weight: Array, bias: Array | None) -> Array:  # noqa: D103
     shift = NULL if bias is None else bias
     launch_rows(y, "rows.cu", "layer_norm", *y.shape, y, mean, inverse, x, weight, shift, *y.shape, np.float32(rows.EPSILON))
     return y
 
 
-@single
+@f32_kernel
 def layer_norm_backward_into(  # noqa: D103
     dx: Array, dy: Array, x: Array, mean: Array, inverse: Array, weight: Array, centred: bool
 ) -> Array:
@@ -133,32 +133,32 @@ def layer_norm_backward_into(  # noqa: D103
     return dx
 
 
-@single
+@f32_kernel
 def row_max_into(top: Array, x: Array) -> Array:  # noqa: D103
     launch_rows(x, "rows.cu", "row_max", *x.shape, top, x, *x.shape)
     return top
 
 
-@single
+@f32_kernel
 def exponentials_into(  # noqa: D103
     out: Array, sums: Array, picked: Array, x: Array, top: Array, labels: Array, first: int
 ) -> None:
     launch_rows(x, "rows.cu", "exponentials", *x.shape, out, sums, picked, x, top, labels, *x.shape, int(first))
 
 
-@single
+@f32_kernel
 def cross_entropy_backward_into(out: Array, sums: Array, labels: Array, first: int, scale: float) -> Array:  # noqa: D103
     more = int(first), np.float32(scale)
     launch_rows(out, "rows.cu", "cross_entropy_backward", *out.shape, out, sums, labels, *out.shape, *more)
     return out
 
 
-@single
+@f32_kernel
 def softmax_cross_entropy_into(dlogits: Array, logits: Array, labels: Array, scale: float) -> tuple[Array, Array]:  # noqa: D103
     return _cross_entropy(dlogits, logits, labels, NULL, scale)
 
 
-@single
+@f32_kernel
 def weighted_softmax_cross_entropy_into(  # noqa: D103
     dlogits: Array, logits: Array, labels: Array, weights: Array, scale: float
 ) -> tuple[Array, Array]:
@@ -173,19 +173,19 @@ def _cross_entropy(dlogits: Array, logits: Array, labels: Array, weights: Any, s
     return losses.sum(), right.sum()
 
 
-@single
+@f32_kernel
 def column_sums_into(sums: Array, x: Array) -> Array:  # noqa: D103
     _by_parts(x, lambda parts: launch(x, "rows.cu", "column_sums", *_columns(x), parts, x, *x.shape, ROWS_OF_PART), sums)
     return sums
 
 
-@single
+@f32_kernel
 def multiply_and_sum_into(x: Array, by: Array, sums: Array) -> Array:  # noqa: D103
     _by_parts(x, lambda parts: launch(x, "rows.cu", "multiply_and_sum", *_columns(x), x, by, parts, *x.shape, ROWS_OF_PART), sums)
     return x
 
 
-@single
+@f32_kernel
 def layer_norm_gradients_into(  # noqa: D103
     dweight: Array, dbias: Array | None, dy: Array, x: Array, mean: Array, inverse: Array
 ) -> None:
@@ -219,14 +219,14 @@ def _by_parts(x: Array, work: Callable[..., None], *sums: Array) -> None:
 # sequence.cu
 
 
-@single
+@f32_kernel
 def embed_into(y: Array, tokens: Array, table: Array, first: int, positions: Array | None) -> Array:  # noqa: D103
     places, context = (NULL, 1) if positions is None else (positions, len(positions))
     launch_rows(y, "sequence.cu", "embed", *y.shape, y, tokens, table, places, *y.shape, int(first), len(table), context)
     return y
 
 
-@single
+@f32_kernel
 def embed_gradients_into(dtable: Array, dpositions: Array | None, dy: Array, tokens: Array, first: int) -> None:  # noqa: D103
     order = namespace(dy).argsort(tokens, kind="stable")
     entries, columns = dtable.shape
@@ -238,7 +238,7 @@ def embed_gradients_into(dtable: Array, dpositions: Array | None, dy: Array, tok
         launch_rows(dy, "sequence.cu", "position_gradients", *shape, dpositions, dy, *shape, len(dy))
 
 
-@single
+@f32_kernel
 def dropout_into(y: Array, x: Array, key: int, first: int, rate: float) -> Array:  # noqa: D103
     numbers = np.uint64(key), np.uint64(first), np.uint64(round(rate * 2**32)), np.float32(1 / (1 - rate))
     launch(y, "sequence.cu", "dropout", _pieces(x), y, x, x.size, *numbers)
@@ -248,7 +248,7 @@ def dropout_into(y: Array, x: Array, key: int, first: int, rate: float) -> Array
 # attention.cu
 
 
-@single
+@f32_kernel
 def attention_into(y: Array, norms: Array, x: Array, heads: int) -> Array:  # noqa: D103
     if y.shape[1] > WIDTHS[-1] * heads:
         return rows.attention_into(y, norms, x, heads)
@@ -257,7 +257,7 @@ def attention_into(y: Array, norms: Array, x: Array, heads: int) -> Array:  # no
     return y
 
 
-@single
+@f32_kernel
 def attention_backward_into(dx: Array, dy: Array, y: Array, norms: Array, x: Array, heads: int) -> Array:  # noqa: D103
     if y.shape[1] > WIDTHS[-1] * heads:
         return rows.attention_backward_into(dx, dy, y, norms, x, heads)

@@ -135,7 +135,7 @@ def _scores(q, k):
 # Reference implementations of the verbs of sequence.py, on arrays of any library; see reference.py.
 
 
-MOST_HITS = 1 << 26
+MAX_HITS = 1 << 26
 """Elements of the matrix that says which rows use an entry of a table; it is made for so many entries at a time."""
 
 
@@ -158,7 +158,7 @@ def embed_gradients_into(dtable, dpositions, dy, tokens, first=0):
 
 def _sums_into(out, dy, index):
     """out[i] = the sum of the rows of dy whose index is i. A product adds in a fixed order, which atomic additions do not."""
-    xp, step = namespace(out), max(1, MOST_HITS // max(1, len(dy)))
+    xp, step = namespace(out), max(1, MAX_HITS // max(1, len(dy)))
     for start in range(0, len(out), step):
         some = out[start : start + step]
         hits = xp.arange(start, start + len(some))[:, None] == index

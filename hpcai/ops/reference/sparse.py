@@ -11,14 +11,14 @@ import numpy as np
 
 from hpcai.core.xp import Array
 
-MOST_FEATURES = 1 << 31
+MAX_FEATURES = 1 << 31
 
-PLACES = 1 << 13
+SLOTS = 1 << 13
 """Places for the parameters of frequent features: as many as the caches near a core have room for."""
 
 
 def packed(features: Array, values: Array) -> Array:
-    """Return cells, i64, of features below MOST_FEATURES and values.
+    """Return cells, i64, of features below MAX_FEATURES and values.
 
     >>> [array.tolist() for array in unpacked(packed(np.array([7, 0]), np.array([0.5, -1.0])))]
     [[7, 0], [0.5, -1.0]]
@@ -43,12 +43,12 @@ def features_of(cells: Array) -> Array:
     return np.unique(cells[cells != 0] >> 32)
 
 
-def kept_places(features: Array, places: int) -> Array:
+def frequent_features(features: Array, places: int) -> Array:
     """Return a table (places,) that has the most frequent of these features, each at its number modulo `places`; else -1.
 
     Half as many features as places are tried, so that few meet. The first place is left free. places: a power of two.
 
-    >>> kept_places(np.array([5, 5, 9, 9, 9, 6, 8, 8]), 4)  # 5 and 9 meet, and 9 is more frequent; 8 has the first place
+    >>> frequent_features(np.array([5, 5, 9, 9, 9, 6, 8, 8]), 4)  # 5 and 9 meet, and 9 is more frequent; 8 has the first place
     array([-1,  9, -1, -1])
     """
     found, counts = np.unique(features, return_counts=True)

@@ -8,7 +8,7 @@ import sys
 from typing import Any
 
 from hpcai.checkpoint import weights
-from hpcai.checkpoint.format import Opened
+from hpcai.checkpoint.format import CheckpointReader
 from hpcai.core.text import short_repr
 from hpcai.data.fingerprint import changed as changed_data
 from hpcai.errors import CheckpointError
@@ -52,7 +52,7 @@ def of(options: Options, replica: Replica) -> dict[str, Any]:
     }
 
 
-def check(found: Opened, options: Options, replica: Replica) -> None:
+def check(found: CheckpointReader, options: Options, replica: Replica) -> None:
     """Raise CheckpointError if the checkpoint is of another run: one with another model, order of samples, or data."""
     weights.require_unquantised(found.path, found.meta, "trained further")
     weights.require_run(found.path, found.meta)
@@ -86,7 +86,7 @@ def _as_option(name: str, value: Any) -> str:
     ).strip("'")
 
 
-def _check_data(found: Opened, replica: Replica) -> None:
+def _check_data(found: CheckpointReader, replica: Replica) -> None:
     """Raise CheckpointError if the contents of the data have changed; their location may change."""
     then, now = found.meta.get("data"), replica.contents
     if not isinstance(then, dict) or now is None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from hpcai.checkpoint import finding, format, weights
-from hpcai.checkpoint.format import Opened
+from hpcai.checkpoint.format import CheckpointReader
 from hpcai.comm.communicator import Communicator
 from hpcai.errors import CheckpointError
 from hpcai.train.options.options import Options
@@ -21,7 +21,7 @@ def begin(options: Options, replica: Replica, comm: Communicator) -> list[dict[s
         return []
     path = options.weights
 
-    def find() -> Opened:
+    def find() -> CheckpointReader:
         found = finding.newest(path)
         weights.require_unquantised(found.path, found.meta, "trained further")
         theirs = {name: tuple(shape) for name, shape in found.meta["identity"]["parameters"]}
@@ -39,13 +39,13 @@ def begin(options: Options, replica: Replica, comm: Communicator) -> list[dict[s
     return [comm.on_root(lambda: parent("weights", found))]
 
 
-def keep_ends(replica: Replica, found: Opened) -> None:
+def keep_ends(replica: Replica, found: CheckpointReader) -> None:
     """Keep the tokens that end a text, which a language model from another library may have."""
     if ends := found.meta.get("inputs", {}).get("eos_token_ids"):
         replica.inputs["eos_token_ids"] = ends
 
 
-def parent(relation: str, found: Opened) -> dict[str, str]:
+def parent(relation: str, found: CheckpointReader) -> dict[str, str]:
     """Return what a checkpoint says of one that it came from."""
     return {"relation": relation, "digest": format.digest(found.path), "path": found.path}
 

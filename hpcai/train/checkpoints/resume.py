@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from hpcai.checkpoint import finding, format, naming, storage
-from hpcai.checkpoint.format import Broken, Newer, Opened
+from hpcai.checkpoint.format import BrokenCheckpoint, CheckpointReader, NewerCheckpoint
 from hpcai.checkpoint.local import Local
 from hpcai.checkpoint.storage import Store
 from hpcai.comm.communicator import Communicator
@@ -40,7 +40,7 @@ WRITTEN = (
 
 def place(options: Options) -> Store:
     """Return the place of the run's checkpoints. Raises: CheckpointError for a URL that cannot be used."""
-    return storage.place(_kept(options))
+    return storage.open_store(_kept(options))
 
 
 def folders(options: Options) -> list[Path]:
@@ -83,15 +83,15 @@ def require_there(options: Options) -> None:
     """Raise CheckpointError if --resume names no checkpoint. Runs before any file is written."""
     if options.resume not in ("never", "auto"):
         where, name = _named(options)
-        if name and (said := finding.absent(where, name)):
+        if name and (said := finding.why_absent(where, name)):
             raise CheckpointError(f"--resume {options.resume} {said}; {finding.ADVICE}, or leave --resume out to start afresh")
 
 
 def earlier(options: Options) -> dict[str, Any]:
     """Return the metadata of the checkpoint that the run resumes; empty if there is none. On one rank."""
     for where, name in _candidates(options):
-        with contextlib.suppress(Broken):
-            return format.opened(where, name).meta
+        with contextlib.suppress(BrokenCheckpoint):
+            return format.open_checkpoint(where, name).meta
     return {}
 
 
@@ -108,7 +108,7 @@ def changed(options: Options, step: int) -> str:
     with contextlib.suppress(CheckpointError, OSError):
         for where, name in _candidates(options):
             if name == naming.name_of(step):
-                return remarks.changed(format.opened(where, name).meta.get("options"), options)
+                return remarks.changed(format.open_checkpoint(where, name).meta.get("options"), options)
     return ""
 
 
@@ -164,15 +164,15 @@ def restored(options: Options, replica: Replica, comm: Communicator) -> Progress
 
 def _tried(name: str, options: Options, replica: Replica, comm: Communicator) -> tuple[_Found | None, str]:
     """Return this rank's data of a checkpoint if all ranks can read their data; else None and the reason. Collective."""
-    opened: list[Opened] = []
+    opened: list[CheckpointReader] = []
 
     def find() -> tuple[dict[str, Any] | None, str]:
         where, _ = _named(options)
         try:
-            opened.append(format.opened(where, name))
-        except Newer as error:
+            opened.append(format.open_checkpoint(where, name))
+        except NewerCheckpoint as error:
             raise CheckpointError(f"{error}, or give an older checkpoint with --resume") from None
-        except Broken as error:
+        except BrokenCheckpoint as error:
             return None, str(error)
         identity.check(opened[0], options, replica)
         return opened[0].manifest, ""
@@ -182,7 +182,7 @@ def _tried(name: str, options: Options, replica: Replica, comm: Communicator) ->
         return None, failure
     found = None
     try:
-        source = opened[0] if opened else Opened(_named(options)[0], name, manifest)
+        source = opened[0] if opened else CheckpointReader(_named(options)[0], name, manifest)
         found = _Found(source, arrays.read(replica, source))
     except (CheckpointError, OSError) as error:
         failure = str(error)
@@ -193,7 +193,7 @@ def _tried(name: str, options: Options, replica: Replica, comm: Communicator) ->
 class _Found(NamedTuple):
     """The data that a rank has read of a checkpoint."""
 
-    source: Opened
+    source: CheckpointReader
     read: arrays.Read
 
 
@@ -253,7 +253,7 @@ def _candidates(options: Options) -> list[tuple[Store, str]]:
 
 def _named(options: Options) -> tuple[Store, str]:
     """Return the place that --resume means, and the name of the checkpoint there; an empty name means any."""
-    return (place(options), "") if options.resume == "auto" else finding.meant(options.resume)
+    return (place(options), "") if options.resume == "auto" else finding.resolve(options.resume)
 
 
 def _set_aside_aloud(folder: Path) -> None:

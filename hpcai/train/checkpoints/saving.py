@@ -16,11 +16,11 @@ from typing import Any
 import numpy as np
 
 from hpcai.checkpoint import naming
-from hpcai.checkpoint.format import Laid
-from hpcai.checkpoint.retention import Next, Retention, attempt
+from hpcai.checkpoint.format import FlatLayout
+from hpcai.checkpoint.retention import PendingCheckpoint, Retention, attempt
 from hpcai.checkpoint.shards import ShardBuffer
 from hpcai.checkpoint.storage import Store
-from hpcai.checkpoint.worker import Task, Worker
+from hpcai.checkpoint.worker import WriterThread, WriteTask
 from hpcai.comm.communicator import Communicator
 from hpcai.core.xp import Array
 from hpcai.errors import CheckpointError
@@ -42,13 +42,13 @@ class Saver:
 
     def __init__(self, replica: Replica, comm: Communicator, place: Store, keep: int):
         self.replica, self.comm, self.retention = replica, comm, Retention(place, keep)
-        self._layouts: list[Laid] = []
-        self._before: list[Task] | None = None
-        self._image, self._thread = ShardBuffer(), Worker()
+        self._layouts: list[FlatLayout] = []
+        self._before: list[WriteTask] | None = None
+        self._image, self._thread = ShardBuffer(), WriterThread()
         self._step, self._meta = 0, dict[str, Any]()
-        self._writing: Task | None = None
-        self._committing: Task | None = None
-        self._tidying: Task | None = None
+        self._writing: WriteTask | None = None
+        self._committing: WriteTask | None = None
+        self._tidying: WriteTask | None = None
         self._failure = ""
         self.durable = 0
         """The step of the last complete checkpoint, as far as this rank knows."""
@@ -83,7 +83,7 @@ class Saver:
         self.replica.votes[signals.OF_CHECKPOINTS] = 0
         image, prunes = self._image, any(one.name == "pruned" and one.counter for one in self.replica.persistent())
         write = functools.partial(_write, self.place, naming.name_of(step), image, prunes, snapshot.here(), entry, self.comm.size)
-        self._writing = self._thread.begin(Task(write, functools.partial(_cast, self.replica.votes, signals.WRITTEN)))
+        self._writing = self._thread.begin(WriteTask(write, functools.partial(_cast, self.replica.votes, signals.WRITTEN)))
 
     def heard(self, counted: Array) -> None:
         """Process a step's votes. If all ranks have finished writing, the checkpoint is committed. Later votes tell that the
@@ -145,7 +145,7 @@ class Saver:
             attempt(retention.look)
             return recovered and retention.has(name)
 
-        work = self._tidying = self._thread.begin(Task(tidied)) if self.comm.rank == 0 else Task.none()
+        work = self._tidying = self._thread.begin(WriteTask(tidied)) if self.comm.rank == 0 else WriteTask.none()
         _all_done(self.comm, [work])
         self._tidying = None
         return bool(self.comm.on_root(lambda: work.result))
@@ -161,17 +161,17 @@ class Saver:
         self.replica.votes[signals.OF_CHECKPOINTS] = 0
         failed = [(rank, why) for rank, (_, why) in enumerate(told) if why]
         entries = [entry for entry, _ in told if entry is not None]
-        what = Next(self._step, self._meta, self._layouts)
+        what = PendingCheckpoint(self._step, self._meta, self._layouts)
         conclude = functools.partial(self.retention.conclude, what, entries, failed)
-        commit = Task(conclude, functools.partial(_cast, self.replica.votes, signals.COMMITTED))
-        self._committing = self._thread.begin(commit) if self.comm.rank == 0 else Task.none()
+        commit = WriteTask(conclude, functools.partial(_cast, self.replica.votes, signals.COMMITTED))
+        self._committing = self._thread.begin(commit) if self.comm.rank == 0 else WriteTask.none()
 
 
 def on_root_beside(comm: Communicator, work: Callable[[], Any], late: str = NOT_ON_DISK) -> Any:
     """Do as `comm.on_root`, for work that may take longer than ranks wait for each other; `late` is the warning after a while.
     Collective. Raises: CheckpointError if the work fails.
     """
-    beside = Worker().begin(Task(work)) if comm.rank == 0 else Task.none()
+    beside = WriterThread().begin(WriteTask(work)) if comm.rank == 0 else WriteTask.none()
     _all_done(comm, [beside], late)
     result, failure = comm.allgather_object((beside.result, beside.wait()))[0]
     if failure:
@@ -179,7 +179,7 @@ def on_root_beside(comm: Communicator, work: Callable[[], Any], late: str = NOT_
     return result
 
 
-def _all_done(comm: Communicator, works: Iterable[Task], late: str = NOT_ON_DISK) -> None:
+def _all_done(comm: Communicator, works: Iterable[WriteTask], late: str = NOT_ON_DISK) -> None:
     """Wait for all ranks' threads. Ranks poll in short calls, so that none waits long, even for a slow disk. Collective."""
     pause, began, said, done = 0.0005, time.monotonic(), False, np.zeros(1, np.int32)
     while True:
@@ -205,5 +205,5 @@ def _write(
     return {"file": file, **entry, **about}
 
 
-def _cast(into: Array, good: int, work: Task) -> None:
+def _cast(into: Array, good: int, work: WriteTask) -> None:
     into[signals.FAILED if work.failure else good] = 1

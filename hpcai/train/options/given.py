@@ -13,7 +13,7 @@ from typing import Any, Literal
 
 import numpy as np
 
-from hpcai.core.arguments import Parser, refusal
+from hpcai.core.arguments import Parser, usage_error
 from hpcai.core.text import did_you_mean, short_repr
 from hpcai.errors import UsageError
 from hpcai.train.options import optionsfile, readers
@@ -177,4 +177,4 @@ def in_brackets(reader: Reader, default: Any) -> str:
 
 
 def _refusal(message: str) -> UsageError:
-    return refusal("hpcai.train", message)
+    return usage_error("hpcai.train", message)

@@ -12,7 +12,7 @@ import unicodedata
 from typing import Any
 
 from hpcai.core import arguments
-from hpcai.core.arguments import Reader, number, saying, whole
+from hpcai.core.arguments import Reader, number, whole, with_description
 from hpcai.core.text import did_you_mean
 from hpcai.train.options import own_name
 
@@ -40,7 +40,7 @@ def choice(*words: str) -> Reader:
             raise NoChoice(did_you_mean(str(value), words))
         return str(word)
 
-    return saying(f"one of {', '.join(words)}", read)
+    return with_description(f"one of {', '.join(words)}", read)
 
 
 def choice_or_own(*words: str) -> Reader:
@@ -50,7 +50,7 @@ def choice_or_own(*words: str) -> Reader:
     def read(value: Any) -> str:
         return str(value) if isinstance(value, str) and own_name.is_own(value) else str(of_words(value))
 
-    return saying(f"{of_words.__doc__}, or package.module:function", read)
+    return with_description(f"{of_words.__doc__}, or package.module:function", read)
 
 
 def flag(value: Any) -> bool:

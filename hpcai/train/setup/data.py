@@ -84,7 +84,7 @@ def tokenizer(options: Options) -> Path | None:
     if options.tokenizer is None and options.resume == "auto" and own.is_file():
         return own
     if options.tokenizer is None:
-        return finding.beside(finding.newest(options.weights).path, FILE) if options.weights else None
+        return finding.find_file(finding.newest(options.weights).path, FILE) if options.weights else None
     given = Path(options.tokenizer)
     if found := next((path for path in (given, given / FILE) if path.is_file()), None):
         return found

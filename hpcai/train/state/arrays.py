@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.checkpoint import boxes, format
-from hpcai.checkpoint.format import Laid, Opened
-from hpcai.checkpoint.shards import Run
+from hpcai.checkpoint.format import CheckpointReader, FlatLayout
+from hpcai.checkpoint.shards import ArrayRun
 from hpcai.comm.algorithms import schedule
 from hpcai.comm.communicator import Communicator
 from hpcai.core import arena
@@ -34,10 +34,10 @@ def whole_layout(model: Model) -> Layout:
     return arena.layout({name: p.whole or p.shape for name, p in models.parameters(model).items()})
 
 
-def laid(replica: Replica) -> Laid:
+def laid(replica: Replica) -> FlatLayout:
     """Return the layout of this rank's flat arrays."""
     pieces = models.pieces(replica.model, replica.whole)
-    return Laid(replica.model.layout.size, tuple(boxes.part(*one) for one in pieces))
+    return FlatLayout(replica.model.layout.size, tuple(boxes.part(*one) for one in pieces))
 
 
 def number(replica: Replica) -> int:
@@ -45,9 +45,9 @@ def number(replica: Replica) -> int:
     return replica.mesh.pp.rank * replica.mesh.tp.size + replica.mesh.tp.rank
 
 
-def runs(replica: Replica) -> list[Run]:
+def runs(replica: Replica) -> list[ArrayRun]:
     """Return the runs that this rank writes, without copies."""
-    dp, kept, found = replica.mesh.dp, replica.persistent(), list[Run]()
+    dp, kept, found = replica.mesh.dp, replica.persistent(), list[ArrayRun]()
     shared_bytes = sum(one.array.nbytes for one in kept if one.array is not None and one.placement == "replicated")
     writers = max(1, min(dp.size, shared_bytes // SMALLEST_SHARD_BYTES))
     for one in kept:
@@ -56,16 +56,16 @@ def runs(replica: Replica) -> list[Run]:
             continue
         if one.placement == "replicated" and dp.rank < writers:
             chunk = schedule.split(array.size, writers, dp.rank)
-            found.append(Run(one.name, chunk.start, array[chunk]))
+            found.append(ArrayRun(one.name, chunk.start, array[chunk]))
         elif one.placement == "shard":
-            found += [Run(one.name, piece.flat.start, array[piece.shard]) for piece in one.pieces]
+            found += [ArrayRun(one.name, piece.flat.start, array[piece.shard]) for piece in one.pieces]
         elif one.placement == "per_rank":
-            found.append(Run(f"{one.name}.{dp.rank}", one.start, array))
+            found.append(ArrayRun(f"{one.name}.{dp.rank}", one.start, array))
         elif one.placement == "owner_share":
             chunk = owned_chunk(array.size, dp.size, dp.rank)
-            found.append(Run(one.name, one.start + chunk.start, array[chunk]))
+            found.append(ArrayRun(one.name, one.start + chunk.start, array[chunk]))
         elif one.placement == "global" and dp.rank == 0:
-            found.append(Run(one.name, 0, array.reshape(-1)))
+            found.append(ArrayRun(one.name, 0, array.reshape(-1)))
     return found
 
 
@@ -83,7 +83,7 @@ def _is_named(one: PersistentArray) -> bool:
     return one.placement == "counter" and one.name.startswith(("loss_scale", "outer.", "gossip.", "server.", "shares", "ranges"))
 
 
-def name_in(source: Opened, one: PersistentArray) -> str:
+def name_in(source: CheckpointReader, one: PersistentArray) -> str:
     """Return the name under which a checkpoint has an array, or another array to begin with; empty if it has neither.
 
     If each replica has its own, the checkpoint has arrays NAME.0, NAME.1 and so on.
@@ -102,7 +102,7 @@ class Read(NamedTuple):
     owed: Array | None
 
 
-def read(replica: Replica, source: Opened, only_parameters: bool = False) -> Read:
+def read(replica: Replica, source: CheckpointReader, only_parameters: bool = False) -> Read:
     """Read from a checkpoint this rank's shards, its chunk of arrays that all ranks have, and its memory. The replica does not
     change. Raises: CheckpointError.
     """
@@ -116,7 +116,7 @@ def read(replica: Replica, source: Opened, only_parameters: bool = False) -> Rea
 class _Reader:
     """Reads flat arrays for one rank, in its own layout."""
 
-    def __init__(self, replica: Replica, source: Opened):
+    def __init__(self, replica: Replica, source: CheckpointReader):
         self.replica, self.source, self.laid, self.here = replica, source, laid(replica), number(replica)
         self.remembers = self._writers("memory") > 0 and any(one.name == "memory" for one in replica.persistent())
         self._flat: dict[str, Array] = {}

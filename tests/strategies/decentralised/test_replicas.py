@@ -35,7 +35,7 @@ KINDS = [
 
 def opened(folder):
     path = resume.newest(folder)
-    return format.opened(*storage.located(str(path)))
+    return format.open_checkpoint(*storage.locate(str(path)))
 
 
 def own(folder, name):

@@ -61,8 +61,8 @@ def test_a_run_on_a_url_leaves_the_branch_of_the_later_too(tmp_path):
     flags = ["--hidden", "16", "--checkpoint-steps", "3", "--keep-checkpoints", "9", "--checkpoint-dir", url]
     train(2, options(tmp_path, *flags, "--steps", "9"))
     train(2, options(tmp_path, *flags, "--steps", "5", "--resume", f"{url}/{naming.name_of(3)}"))
-    assert storage.place(url).names() == steps(3, 5)
-    assert storage.place(f"{url}/previous-1").names() == steps(6, 9)
+    assert storage.open_store(url).names() == steps(3, 5)
+    assert storage.open_store(f"{url}/previous-1").names() == steps(6, 9)
     assert format.read(f"{url}/previous-1/{naming.name_of(9)}")[0] == 9
 
 
@@ -71,7 +71,7 @@ def test_a_checkpoint_is_committed_in_the_step_in_which_all_have_spoken(tmp_path
     def program(comm):
         chosen = options(tmp_path, "--hidden", "16")
         mine = new_replica(chosen, load(chosen, comm), comm)
-        saver = saving.Saver(mine, comm, storage.place(tmp_path / "there"), 2)
+        saver = saving.Saver(mine, comm, storage.open_store(tmp_path / "there"), 2)
         resume.save(chosen, mine, Progress(5), saver)
         counted = signals.no_votes()
         for _ in range(2):  # so many have spoken before this step
@@ -162,7 +162,7 @@ def test_a_step_that_is_complete_is_not_written_again_after_a_recovery(tmp_path,
 
     def program(comm):
         mine = new_replica(chosen, load(chosen, comm), comm)
-        saver = saving.Saver(mine, comm, storage.place(url), 2)
+        saver = saving.Saver(mine, comm, storage.open_store(url), 2)
         resume.save(chosen, mine, Progress(5), saver)
         saver.close()
         before = comm.on_root(lambda: len(written))
@@ -176,7 +176,7 @@ def test_a_step_that_is_complete_is_not_written_again_after_a_recovery(tmp_path,
 
     threads.run(2, program)
     assert set(written) == set(steps(5, 6))
-    assert storage.place(url).names() == steps(5, 6)
+    assert storage.open_store(url).names() == steps(5, 6)
 
 
 @pytest.mark.parametrize("fails", [False, True])
@@ -192,7 +192,7 @@ def test_the_votes_of_a_step_say_when_a_checkpoint_is_durable(tmp_path, monkeypa
 
     def program(comm):
         mine = new_replica(chosen, load(chosen, comm), comm)
-        saver = saving.Saver(mine, comm, storage.place(tmp_path / "there"), 2)
+        saver = saving.Saver(mine, comm, storage.open_store(tmp_path / "there"), 2)
         resume.save(chosen, mine, Progress(5), saver)
         counted = signals.no_votes()
         while saver.under_way and not counted[signals.FAILED]:
@@ -261,7 +261,7 @@ def test_a_disk_that_is_slower_than_ranks_wait_for_each_other_is_waited_for(tmp_
         mine = new_replica(chosen, load(chosen, comm), comm)
         comm.barrier()
         comm.set_timeout(1.0)
-        saver = saving.Saver(mine, comm, storage.place(tmp_path / "there"), 2)
+        saver = saving.Saver(mine, comm, storage.open_store(tmp_path / "there"), 2)
         for step in (5, 6):
             resume.save(chosen, mine, Progress(step), saver)
         saver.close()

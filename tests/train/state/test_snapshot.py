@@ -42,7 +42,7 @@ def test_a_step_beside_the_copies_changes_nothing_of_the_checkpoint(tmp_path, xp
 
     def program(comm):
         replica, begin = new_replica(chosen, load(chosen, comm), comm), threading.Event()
-        saver = Saver(replica, comm, storage.place(tmp_path / "there"), 2)
+        saver = Saver(replica, comm, storage.open_store(tmp_path / "there"), 2)
         x, y = xp.ones((8, 64), np.float32), xp.zeros(8, np.int64)
         train_step(replica, x, y, 16, 0, 0.1)
         resume.save(chosen, replica, Progress(1), saver)

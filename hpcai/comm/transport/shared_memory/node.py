@@ -213,7 +213,7 @@ def attach(transport: Transport) -> Node | None:
     node, able = transport.node_color(), native.is_native() and os.environ.get("HPCAI_NODE") != "0"
     if len({(node, True), *transport.exchange((node, able))}) > 1:
         return None
-    desks = transport.shared(native.desk_bytes())
+    desks = transport.shared(native.slot_bytes())
     return None if desks is None else Node(transport, desks)
 
 

@@ -14,8 +14,8 @@ from typing import Any
 
 from hpcai.checkpoint import boxes, naming
 from hpcai.checkpoint.boxes import Box
-from hpcai.checkpoint.schema import Refused, describe_json
-from hpcai.checkpoint.shards import LONGEST_BYTES, Stored, itemsize
+from hpcai.checkpoint.schema import SchemaError, describe_json
+from hpcai.checkpoint.shards import LONGEST_BYTES, StoredRun, itemsize
 from hpcai.core.arena import ALIGN
 from hpcai.core.text import counted
 
@@ -24,10 +24,10 @@ LARGEST_PADDING_BYTES, LARGEST_ENTRY_BYTES = 4096 + 64, 200
 compared when it is read.
 """
 
-WANTED: dict[str, tuple[str, ...]] = {"number": ("mean", "deviation"), "hashed": ()}
+REQUIRED_FIELDS: dict[str, tuple[str, ...]] = {"number": ("mean", "deviation"), "hashed": ()}
 """By the kind of a column or label what describes it beside its name; others have values."""
 
-Runs = dict[tuple[int, str], list[tuple[int, Stored]]]
+Runs = dict[tuple[int, str], list[tuple[int, StoredRun]]]
 """For each (layout, array): pairs of a rank and a run that the rank wrote."""
 
 
@@ -43,7 +43,7 @@ def check(fields: dict[str, Any], name: str) -> None:
         _parts(f"layouts[{i}]", size, parts, shapes, shared)
     for name, shape in shapes.items():
         if not _tiled(sorted(shared[name]), shape):
-            raise Refused(
+            raise SchemaError(
                 f"do not have each element of the parameter {describe_json(name)} of shape {shape} exactly once", "layouts"
             )
     runs: Runs = {}
@@ -51,7 +51,7 @@ def check(fields: dict[str, Any], name: str) -> None:
     for i, shard in enumerate(fields["shards"]):
         _shard(f"shards[{i}]", shard, meta, runs)
         if shard["rank"] in ranks:
-            raise Refused(f"is {shard['rank']}, which is also the rank of an earlier shard", f"shards[{i}].rank")
+            raise SchemaError(f"is {shard['rank']}, which is also the rank of an earlier shard", f"shards[{i}].rank")
         ranks.add(shard["rank"])
     _arrays(runs, [size for size, _ in layouts], meta["mesh"])
     _levels(runs, meta.get("levels", []))
@@ -74,49 +74,51 @@ def files(fields: dict[str, Any], there: dict[str, int]) -> str:
 
 def _steps(step: int, name: str, progress: dict[str, Any]) -> None:
     if naming.in_order([name]) and name != naming.name_of(step):
-        raise Refused(f"is {step}, in a checkpoint that is called {name}", "step")
+        raise SchemaError(f"is {step}, in a checkpoint that is called {name}", "step")
     if progress["step"] != step:
-        raise Refused(f"is {progress['step']}, where step is {step}", "meta.progress.step")
+        raise SchemaError(f"is {progress['step']}, where step is {step}", "meta.progress.step")
     before = 0
     for i, record in enumerate(progress["history"]):
         if not before < record["step"] <= step:
-            raise Refused(f"is {record['step']}; wanted is one after {before}, up to {step}", f"meta.progress.history[{i}].step")
+            raise SchemaError(
+                f"is {record['step']}; wanted is one after {before}, up to {step}", f"meta.progress.history[{i}].step"
+            )
         before = record["step"]
 
 
 def _mesh(meta: dict[str, Any], layouts: int) -> None:
     mesh = meta["mesh"]
     if mesh["dp"] * mesh["tp"] * mesh["pp"] != meta["ranks"]:
-        raise Refused(f"is {meta['ranks']}, where the mesh is {mesh['dp']} x {mesh['tp']} x {mesh['pp']}", "meta.ranks")
+        raise SchemaError(f"is {meta['ranks']}, where the mesh is {mesh['dp']} x {mesh['tp']} x {mesh['pp']}", "meta.ranks")
     if learners(meta) < 1:
-        raise Refused(f"is {meta['servers']}, where the mesh has dp={mesh['dp']}", "meta.servers")
+        raise SchemaError(f"is {meta['servers']}, where the mesh has dp={mesh['dp']}", "meta.servers")
     for field, count in (("layouts", layouts), ("meta.counters", len(meta["counters"]))):
         if count != mesh["tp"] * mesh["pp"]:
-            raise Refused(f"has {count}, where the mesh has {mesh['tp']} x {mesh['pp']} places", field)
+            raise SchemaError(f"has {count}, where the mesh has {mesh['tp']} x {mesh['pp']} places", field)
     end, cut = 0, meta.get("cut") or []
     for i, (start, stop) in enumerate(cut):
         if start != end or stop <= start:
-            raise Refused(f"is {[start, stop]}; wanted are layers from {end} on", f"meta.cut[{i}]")
+            raise SchemaError(f"is {[start, stop]}; wanted are layers from {end} on", f"meta.cut[{i}]")
         end = stop
     if len(cut) % mesh["pp"]:
-        raise Refused(f"has {counted(len(cut), 'stage')}, where the mesh has pp={mesh['pp']}", "meta.cut")
+        raise SchemaError(f"has {counted(len(cut), 'stage')}, where the mesh has pp={mesh['pp']}", "meta.cut")
 
 
 def _meanings(encoding: dict[str, Any]) -> None:
     if any(one and one["kind"] == "hashed" for one in encoding.get("columns") or []) and "hash_bits" not in encoding:
-        raise Refused("is missing, but there are hashed columns", "meta.encoding.hash_bits")
+        raise SchemaError("is missing, but there are hashed columns", "meta.encoding.hash_bits")
     columns = [(f"columns[{i}]", column) for i, column in enumerate(encoding.get("columns") or [])]
     for field, meaning in (*columns, *([("label", encoding["label"])] if encoding["label"] else [])):
-        wanted = WANTED.get((meaning or {}).get("kind", ""), ("values",))
+        wanted = REQUIRED_FIELDS.get((meaning or {}).get("kind", ""), ("values",))
         if meaning is None or (field != "label" and "name" not in meaning) or not all(name in meaning for name in wanted):
-            raise Refused(f"is not described by {' and '.join(('a name', *wanted))}", f"meta.encoding.{field}")
+            raise SchemaError(f"is not described by {' and '.join(('a name', *wanted))}", f"meta.encoding.{field}")
 
 
 def _shapes(parameters: list[Any]) -> dict[str, list[int]]:
     shapes: dict[str, list[int]] = {}
     for i, (name, shape) in enumerate(parameters):
         if name in shapes:
-            raise Refused(
+            raise SchemaError(
                 f"is {describe_json(name)}, which is also an earlier parameter's name", f"meta.identity.parameters[{i}][0]"
             )
         shapes[name] = shape
@@ -130,15 +132,15 @@ def _parts(field: str, size: int, parts: list[Any], shapes: dict[str, list[int]]
         here = f"{field}[1][{i}]"
         if shapes.get(name) != shape:
             wanted = f"of shape {shapes[name]} " if name in shapes else "not "
-            raise Refused(f"is {describe_json(name)} of shape {shape}, which is {wanted}in meta.identity.parameters", here)
+            raise SchemaError(f"is {describe_json(name)} of shape {shape}, which is {wanted}in meta.identity.parameters", here)
         if len(box) != len(shape) or not all(a <= b <= n for (a, b), n in zip(box, shape, strict=True)):
-            raise Refused(f"is {box}, of shape {shape}", f"{here}[2]")
+            raise SchemaError(f"is {box}, of shape {shape}", f"{here}[2]")
         if start != end:
-            raise Refused(f"is {start}; the part before ends at {end}", f"{here}[3]")
+            raise SchemaError(f"is {start}; the part before ends at {end}", f"{here}[3]")
         end += -(-prod(b - a for a, b in box) // ALIGN) * ALIGN
         into[name].add(tuple((a, b) for a, b in box))
     if size != end:
-        raise Refused(f"is {size}; its parts end at {end}", f"{field}[0]")
+        raise SchemaError(f"is {size}; its parts end at {end}", f"{field}[0]")
 
 
 def _tiled(cut: Sequence[Box], shape: Sequence[int]) -> bool:
@@ -165,30 +167,30 @@ def _shard(field: str, shard: dict[str, Any], meta: dict[str, Any], into: Runs) 
     """Check that a shard's file name and layout belong to its rank, and that its runs fill the file; add the runs to `into`."""
     rank, ranks, mesh, file = shard["rank"], meta["ranks"], meta["mesh"], shard["file"]
     if rank >= ranks:
-        raise Refused(f"is {rank}, of {counted(ranks, 'rank')}", f"{field}.rank")
+        raise SchemaError(f"is {rank}, of {counted(ranks, 'rank')}", f"{field}.rank")
     if file != naming.shard(rank, ranks):
-        raise Refused(f"is {describe_json(file)}; the file of rank {rank} is {naming.shard(rank, ranks)}", f"{field}.file")
+        raise SchemaError(f"is {describe_json(file)}; the file of rank {rank} is {naming.shard(rank, ranks)}", f"{field}.file")
     layout = rank // (mesh["dp"] * mesh["tp"]) * mesh["tp"] + rank % mesh["tp"]
     if shard["layout"] != layout:
-        raise Refused(f"is {shard['layout']}; the layout of rank {rank} is {layout}", f"{field}.layout")
-    runs = [Stored(*run) for run in shard["runs"]]
+        raise SchemaError(f"is {shard['layout']}; the layout of rank {rank} is {layout}", f"{field}.layout")
+    runs = [StoredRun(*run) for run in shard["runs"]]
     end = shard["header"][0]
     most = LARGEST_PADDING_BYTES + sum((LARGEST_ENTRY_BYTES + len(run.array)) * (1 + (run.nonzero is not None)) for run in runs)
     if end > most:
-        raise Refused(f"is {counted(end, 'byte')}; wanted are {most} at most for its runs", f"{field}.header[0]")
+        raise SchemaError(f"is {counted(end, 'byte')}; wanted are {most} at most for its runs", f"{field}.header[0]")
     for i, run in enumerate(runs):
         here = f"{field}.runs[{i}]"
         nbytes = (run.stop - run.start) * itemsize(run.dtype)
         if not 0 < nbytes <= LONGEST_BYTES:
-            raise Refused(f"has elements {run.start} to {run.stop}; wanted are 1 to {LONGEST_BYTES:,} bytes", here)
+            raise SchemaError(f"has elements {run.start} to {run.stop}; wanted are 1 to {LONGEST_BYTES:,} bytes", here)
         if run.at != end:
-            raise Refused(f"is {run.at}; the run before ends at {end}", f"{here}[4]")
+            raise SchemaError(f"is {run.at}; the run before ends at {end}", f"{here}[4]")
         if run.nonzero is not None and run.nonzero > run.stop - run.start:
-            raise Refused(f"is {run.nonzero}, of {counted(run.stop - run.start, 'element')}", f"{here}[6]")
+            raise SchemaError(f"is {run.nonzero}, of {counted(run.stop - run.start, 'element')}", f"{here}[6]")
         end += run.nbytes
         into.setdefault((layout, run.array), []).append((rank, run))
     if shard["bytes"] != end:
-        raise Refused(f"is {shard['bytes']}; its runs end at {end}", f"{field}.bytes")
+        raise SchemaError(f"is {shard['bytes']}; its runs end at {end}", f"{field}.bytes")
 
 
 def _arrays(runs: Runs, sizes: list[int], mesh: dict[str, int]) -> None:
@@ -200,20 +202,20 @@ def _arrays(runs: Runs, sizes: list[int], mesh: dict[str, int]) -> None:
         end, whole = 0, array.startswith(("params", "optimizer.", "reducer.", "replica.", "outer.", "levels"))
         for _, run in sorted(found, key=lambda one: one[1].start):
             if run.start < end or (whole and run.start > end):
-                raise Refused(
+                raise SchemaError(
                     f"have {array} of layout {layout} from element {run.start}, where the run before ends at {end}", "shards"
                 )
             if dtypes.setdefault(array, run.dtype) != run.dtype:
-                raise Refused(f"have {array} as {run.dtype} and as {dtypes[array]}", "shards")
+                raise SchemaError(f"have {array} as {run.dtype} and as {dtypes[array]}", "shards")
             end = run.stop
         for rank in {rank for rank, _ in found}:
             _writer(array, rank // mesh["tp"] % mesh["dp"], rank)
         if not array.startswith(("reducer.", "levels")) and (end > sizes[layout] or (whole and end < sizes[layout])):
-            raise Refused(f"have {counted(end, 'element')} of {array}, where layout {layout} has {sizes[layout]}", "shards")
+            raise SchemaError(f"have {counted(end, 'element')} of {array}, where layout {layout} has {sizes[layout]}", "shards")
     found_in, filled = Counter(array for _, array in runs), sum(size > 0 for size in sizes)
     for array in {"params", *dtypes}:
         if array.startswith(("params", "optimizer.")) and found_in[array] != filled:
-            raise Refused(f"have {array} of {found_in[array]} layouts instead of {filled}", "shards")
+            raise SchemaError(f"have {array} of {found_in[array]} layouts instead of {filled}", "shards")
 
 
 def _levels(runs: Runs, levels: list[Any]) -> None:
@@ -221,7 +223,7 @@ def _levels(runs: Runs, levels: list[Any]) -> None:
     wanted = sum(level_bytes(shape, dtype) for _, shape, dtype in levels)
     found = sum(run.stop - run.start for (_, array), some in runs.items() if array == "levels" for _, run in some)
     if found != wanted:
-        raise Refused(f"have {counted(found, 'byte')} of levels, where meta.levels has {wanted}", "shards")
+        raise SchemaError(f"have {counted(found, 'byte')} of levels, where meta.levels has {wanted}", "shards")
 
 
 def level_bytes(shape: Sequence[int], dtype: str) -> int:
@@ -246,12 +248,12 @@ def _own(runs: Runs, ranks: int) -> None:
             spans.setdefault((layout, name), []).append(boxes.merged(slice(run.start, run.stop) for _, run in found))
     for (layout, name), all_of_them in spans.items():
         if len(all_of_them) != ranks:
-            raise Refused(
+            raise SchemaError(
                 f"have {name} of {counted(len(all_of_them), 'rank')} of layout {layout}, where {ranks} compute gradients",
                 "shards",
             )
         if any(one != all_of_them[0] for one in all_of_them):
-            raise Refused(f"have {name} of layout {layout} that cover different elements on different ranks", "shards")
+            raise SchemaError(f"have {name} of layout {layout} that cover different elements on different ranks", "shards")
 
 
 def _writer(array: str, data_parallel: int, rank: int) -> None:
@@ -259,4 +261,4 @@ def _writer(array: str, data_parallel: int, rank: int) -> None:
     kind, _, number = array.partition(".")
     wanted = {"memory": number.split(".")[0], "reducer": "0", "replica": number.rpartition(".")[2]}.get(kind, str(data_parallel))
     if wanted != str(data_parallel):
-        raise Refused(f"have {array} from rank {rank}, which is rank {data_parallel} along dp", "shards")
+        raise SchemaError(f"have {array} from rank {rank}, which is rank {data_parallel} along dp", "shards")

@@ -169,7 +169,7 @@ def test_many_kinds_of_call_are_neither_kept_for_ever_nor_mixed_up(takes):
     def verb(x, y):
         return len(x)
 
-    for n in [*range(1, 3 * signature.MOST_SEEN), 5]:
+    for n in [*range(1, 3 * signature.MAX_CACHED_SHAPES), 5]:
         assert verb(np.zeros(n, np.float32), np.zeros(n, np.float32)) == n
     with pytest.raises(ValueError, match="y of shape"):
         verb(np.zeros(5, np.float32), np.zeros(6, np.float32))
