@@ -14,10 +14,10 @@ from hpcai.inference.complete import complete
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Write the text to standard output as it comes, and return the exit code."""
-    return run_command("hpcai.generate", lambda: _write(arguments))
+    return run_command("hpcai.generate", lambda: _generate(arguments))
 
 
-def _write(arguments: Sequence[str] | None) -> None:
+def _generate(arguments: Sequence[str] | None) -> None:
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="replace")  # a terminal without these characters shows others
     comm = job.init()

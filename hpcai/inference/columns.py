@@ -11,31 +11,33 @@ import numpy as np
 from hpcai.core.xp import Array
 from hpcai.data.arrays import require_scale
 from hpcai.errors import DataError
-from hpcai.inference.row_engine import tensor
+from hpcai.inference.row_engine import tensor_metadata
 
-Read = Callable[[Mapping[str, Array]], Array]
+InputReader = Callable[[Mapping[str, Array]], Array]
 
 
-def reading(encoding: Mapping[str, Any]) -> tuple[Read, list[dict[str, Any]]]:
+def input_reader(encoding: Mapping[str, Any]) -> tuple[InputReader, list[dict[str, Any]]]:
     """Return the function that reads a request's arrays, and their description: `input` with whole rows, or for a table one for
     each of its columns.
     """
     columns = encoding.get("columns")
     if columns:
         kinds = {one["name"]: "FP64" if one["kind"] == "number" else "BYTES" for one in columns}
-        return partial(_of_columns, columns, "impute" in encoding), [tensor(name, kind, -1) for name, kind in kinds.items()]
+        return partial(_read_columns, columns, "impute" in encoding), [
+            tensor_metadata(name, kind, -1) for name, kind in kinds.items()
+        ]
     shape = tuple(encoding["shape"])
-    return partial(_of_rows, shape, encoding), [tensor("input", "FP32", -1, *shape)]
+    return partial(_read_rows, shape, encoding), [tensor_metadata("input", "FP32", -1, *shape)]
 
 
-def unseen(encoding: Mapping[str, Any], inputs: Mapping[str, Array]) -> dict[str, list[str]]:
+def unseen_categories(encoding: Mapping[str, Any], inputs: Mapping[str, Array]) -> dict[str, list[str]]:
     """Return the texts of each column of categories that are none of them."""
     columns = [one for one in encoding.get("columns") or () if one["kind"] != "number"]
     found = {one["name"]: sorted({*inputs[one["name"]].flat} - {*one["values"]}) for one in columns}
     return {name: texts for name, texts in found.items() if texts}
 
 
-def _of_rows(shape: tuple[int, ...], encoding: Mapping[str, Any], inputs: Mapping[str, Array]) -> Array:
+def _read_rows(shape: tuple[int, ...], encoding: Mapping[str, Any], inputs: Mapping[str, Array]) -> Array:
     """Raises: DataError for anything but finite numbers of this shape, called `input`, that are scaled as those of training."""
     if [*inputs] != ["input"]:
         raise DataError(f"wanted is one input, called input; got {', '.join(inputs)[:200] or 'none'}")
@@ -43,11 +45,11 @@ def _of_rows(shape: tuple[int, ...], encoding: Mapping[str, Any], inputs: Mappin
     if x.dtype == object or x.ndim != len(shape) + 1 or x.shape[1:] != shape or not len(x):
         wanted, given = (" x ".join(map(str, one)) for one in (("rows", *shape), x.shape))
         raise DataError(f"input wants numbers, {wanted}; got {'texts' if x.dtype == object else 'numbers'}, {given}")
-    require_scale("input", _finite("input", x), encoding.get("scale", 1.0), encoding)
+    require_scale("input", _require_finite("input", x), encoding.get("scale", 1.0), encoding)
     return x
 
 
-def _of_columns(columns: Sequence[Mapping[str, Any]], imputes: bool, inputs: Mapping[str, Array]) -> Array:
+def _read_columns(columns: Sequence[Mapping[str, Any]], imputes: bool, inputs: Mapping[str, Array]) -> Array:
     """Return the rows; a text that training did not know is none of its column's categories. imputes: whether numbers may be NaN.
 
     Raises: DataError, with the column.
@@ -64,11 +66,11 @@ def _of_columns(columns: Sequence[Mapping[str, Any]], imputes: bool, inputs: Map
         if (x.dtype == object) != texts or x.size != rows or not rows:
             raise DataError(f"column {name!r} wants {'texts' if texts else 'numbers'}, as many as {names[0]!r} has")
         x = x.reshape(-1, 1)
-        parts.append(x == np.array(column["values"], object) if texts else _finite(name, x, imputes))
+        parts.append(x == np.array(column["values"], object) if texts else _require_finite(name, x, imputes))
     return np.concatenate(parts, 1, dtype=np.float64)
 
 
-def _finite(name: str, x: Array, or_nan: bool = False) -> Array:
+def _require_finite(name: str, x: Array, or_nan: bool = False) -> Array:
     if not (np.isfinite(x) | (or_nan & np.isnan(x))).all():
         raise DataError(f"{name} has nan or infinity; wanted are finite numbers")
     return x

@@ -10,10 +10,10 @@ from hpcai.comm.communicator import Communicator
 from hpcai.data.text import Decoder
 from hpcai.errors import HpcaiError, RankFailed, StallError, UsageError
 from hpcai.inference import sparse
-from hpcai.inference.engine import Asked, Engine
+from hpcai.inference.engine import Engine, Request
 from hpcai.inference.model import restore
-from hpcai.inference.stopping import Stopping
-from hpcai.inference.tokens import tokens
+from hpcai.inference.stopping import StopChecker
+from hpcai.inference.tokens import load_tokenizer
 from hpcai.parallel import mesh as meshes
 
 
@@ -52,20 +52,20 @@ def complete(
         shared = meshes.mesh(comm, meshes.sizes(mesh or f"tp={comm.size}", comm.size))
         restored = sparse.quick(restore(str(checkpoint), shared))
         engine = Engine(restored, slots=restored.mesh.pp.size, cache_tokens=0)
-        known = tokens(restored.path, engine.vocabulary)
+        known = load_tokenizer(restored.path, engine.vocabulary)
         given = known.prompt(prompt)
         stop = [stop] if isinstance(stop, str) else [*stop]
         if not all(stop):
             raise UsageError("a text at which to stop is empty; it needs at least one character")
         room = max(1, engine.room(len(given))) if most is None else most
-        engine.submit(0, Asked(given, room, temperature, top_k, top_p, seed))
+        engine.submit(0, Request(given, room, temperature, top_k, top_p, seed))
     except HpcaiError as error:
         error.everywhere = not isinstance(error, (StallError, RankFailed)) and (comm is None or job.has_all(comm))
         raise
-    return _pieces(engine, known.decoder(given), Stopping(stop))
+    return _stream_text(engine, known.decoder(given), StopChecker(stop))
 
 
-def _pieces(engine: Engine, decoder: Decoder, stopping: Stopping) -> Iterator[str]:
+def _stream_text(engine: Engine, decoder: Decoder, stopping: StopChecker) -> Iterator[str]:
     while engine.busy and not stopping.stopped:
         for told in engine.step():
             if told.ended != "stop" and (piece := stopping.add(decoder.add(told.token))):  # else it is the end-of-text token

@@ -23,11 +23,11 @@ from hpcai.nn.layers import Multiply, Params
 from hpcai.ops.packed import PAGE, padded
 
 F32 = np.float32
-AT_ONCE = 8192
+MAX_INLINE_BYTES = 8192
 """Bytes of a sum that travels with its call, for which ranks meet once. Longer ones are summed in symmetric memory."""
 
 
-class Rows(NamedTuple):
+class TokenBatch(NamedTuple):
     """What one pass computes: for each row its token, the slot of its sequence and its position there.
 
     ends: the rows after which a next token is wanted. tables: (slots, pages of a context), the pages of each slot's sequence.
@@ -40,7 +40,7 @@ class Rows(NamedTuple):
     tables: Array
 
 
-class Product(NamedTuple):
+class PackedLinear(NamedTuple):
     """The function that multiplies rows with a matrix, and what is added to each row."""
 
     multiply: Multiply
@@ -51,37 +51,37 @@ class Product(NamedTuple):
         return self.multiply(x, self.bias)
 
 
-class Branch(NamedTuple):
+class ResidualBranch(NamedTuple):
     """A residual branch: a norm, two products, and between them attention, or GELU with the bias `inner`.
 
     keys, values: the cache of an attention; None for a hidden layer.
     """
 
     norm: Params
-    first: Product
-    second: Product
+    first: PackedLinear
+    second: PackedLinear
     inner: Array | None = None
     keys: Array | None = None
     values: Array | None = None
 
 
-class Decoder:
+class ModelRunner:
     """Computes rows on this rank's layers. pages: of the cache, 16 positions each."""
 
     def __init__(self, restored: Restored, pages: int):
         self.tp, self.by_tanh = restored.mesh.tp, restored.identity.get("gelu") == "tanh"
         layers = {layer.name: params for layer, params in zip(restored.model.layers, restored.params, strict=True)}
-        params = {name: {key: _of_f32(x) for key, x in one.items()} for name, one in layers.items() if one}
-        self.embedding, self.norm = _copied(params.get("embedding", {})), _copied(params.get("head/norm", {}))
+        params = {name: {key: _as_f32(x) for key, x in one.items()} for name, one in layers.items() if one}
+        self.embedding, self.norm = _copy_params(params.get("embedding", {})), _copy_params(params.get("head/norm", {}))
         branches = [name.rpartition("/")[0] for name in params if name.endswith(("/qkv", "/up"))]
         heads = restored.identity["heads"] // self.tp.size
-        weights = iter(_packed(_weights(params, branches)))
-        self.branches = [_branch(name, params, weights, heads, pages, self.tp) for name in branches]
-        self.scores = Product(next(weights)) if "head" in params else None
+        weights = iter(_pack(_matrices(params, branches)))
+        self.branches = [_build_branch(name, params, weights, heads, pages, self.tp) for name in branches]
+        self.scores = PackedLinear(next(weights)) if "head" in params else None
         self._shared = np.empty(0, F32)
         self._normalised, self._moments = np.empty((0, 0), F32), (np.empty(0, F32), np.empty(0, F32))
 
-    def embed(self, rows: Rows) -> Array:
+    def embed(self, rows: TokenBatch) -> Array:
         """Return the first layer's activations."""
         table, places = self.embedding["token"], self.embedding["position"]
         x = ops.embed_into(memory.empty((len(rows.tokens), places.shape[1]), F32), rows.tokens, table, self.tp.rank * len(table))
@@ -89,7 +89,7 @@ class Decoder:
             x += places[rows.positions]
         return self.tp.allreduce(x) if self.tp.size > 1 else x
 
-    def run(self, x: Array, rows: Rows) -> Array:
+    def run(self, x: Array, rows: TokenBatch) -> Array:
         """Add the branches to x, in place. Returns x."""
         for branch in self.branches:
             y = branch.first(self._normal(x, branch.norm))
@@ -100,7 +100,7 @@ class Decoder:
             ops.fold_into.unchecked(x, self._summed(branch.second(y)), "sum")
         return x
 
-    def score(self, x: Array, rows: Rows) -> Array:
+    def score(self, x: Array, rows: TokenBatch) -> Array:
         """Return the scores of all tokens after each row of `ends`, (ends, tokens)."""
         assert self.scores is not None
         mine = self.scores(self._normal(x[rows.ends], self.norm))
@@ -110,7 +110,7 @@ class Decoder:
         parts[self.tp.rank] = mine
         return self.tp.allgather(parts).transpose(1, 0, 2).reshape(len(mine), -1)
 
-    def _attend(self, x: Array, branch: Branch, rows: Rows) -> Array:
+    def _attend(self, x: Array, branch: ResidualBranch, rows: TokenBatch) -> Array:
         y = memory.empty((len(x), x.shape[1] // 3), F32)
         return ops.paged_attention_into.unchecked(y, branch.keys, branch.values, x, rows.slots, rows.positions, rows.tables)
 
@@ -124,7 +124,7 @@ class Decoder:
         """Return the sum of the ranks' x."""
         if self.tp.size == 1:
             return x
-        if x.nbytes <= AT_ONCE:
+        if x.nbytes <= MAX_INLINE_BYTES:
             return self.tp.allreduce(x)
         if self._shared.size < x.size:
             self._shared = self.tp.symmetric_empty(x.size)
@@ -133,55 +133,55 @@ class Decoder:
         return self.tp.allreduce(summands)
 
 
-def _copied(params: Params) -> Params:
+def _copy_params(params: Params) -> Params:
     """Return copies, so that the memory of the restored parameters can be freed."""
     return {key: x.copy() for key, x in params.items()}
 
 
-def _of_f32(x: Any) -> Any:
+def _as_f32(x: Any) -> Any:
     """Return a parameter in f32; a matrix that is a function stays one."""
     return x if callable(x) else np.asarray(x, F32)
 
 
-def _weights(params: dict[str, Params], branches: Iterable[str]) -> list[Any]:
+def _matrices(params: dict[str, Params], branches: Iterable[str]) -> list[Any]:
     """Return the matrices of products in the order of their use, each (inputs, outputs) or a function."""
     found = []
     for name in branches:
         first, second = ("qkv", "out") if f"{name}/qkv" in params else ("up", "down")
-        found += [_turned(params[f"{name}/{first}"]["weight"]), params[f"{name}/{second}"]["weight"]]
-    return found + ([_turned(params["head"]["token"])] if "head" in params else [])
+        found += [_transpose(params[f"{name}/{first}"]["weight"]), params[f"{name}/{second}"]["weight"]]
+    return found + ([_transpose(params["head"]["token"])] if "head" in params else [])
 
 
-def _turned(weight: Any) -> Any:
+def _transpose(weight: Any) -> Any:
     return weight if callable(weight) else weight.T
 
 
-def _packed(weights: list[Any]) -> list[Multiply]:
+def _pack(weights: list[Any]) -> list[Multiply]:
     """Return what multiplies with each matrix: packed, one behind the other in memory that begins with a cache line."""
     arrays = [one for one in weights if not callable(one)]
     sizes = [k * padded(n) for k, n in (weight.shape for weight in arrays)]
     ends = np.cumsum(sizes, dtype=np.int64)
     flat = memory.empty((sum(sizes),), F32)
     parts = (ops.pack_into(flat[end - size : end], one) for one, size, end in zip(arrays, sizes, ends, strict=True))
-    return [one if callable(one) else _multiplying(next(parts), one.shape[1]) for one in weights]
+    return [one if callable(one) else _packed_multiply(next(parts), one.shape[1]) for one in weights]
 
 
-def _multiplying(packed: Array, columns: int) -> Multiply:
+def _packed_multiply(packed: Array, columns: int) -> Multiply:
     def multiply(x: Array, bias: Array | None) -> Array:
         return ops.packed_product_into.unchecked(memory.empty((len(x), columns), F32), x, packed, bias)
 
     return multiply
 
 
-def _branch(name: str, params: dict[str, Params], weights, heads: int, pages: int, tp: Communicator) -> Branch:
+def _build_branch(name: str, params: dict[str, Params], weights, heads: int, pages: int, tp: Communicator) -> ResidualBranch:
     attends = f"{name}/qkv" in params
-    norm = _copied(params[f"{name}/norm"])
+    norm = _copy_params(params[f"{name}/norm"])
     first, second = (params[f"{name}/{one}"]["bias"].copy() for one in (("qkv", "out") if attends else ("up", "down")))
-    products = Product(next(weights), first if attends else None), Product(next(weights), second)
+    products = PackedLinear(next(weights), first if attends else None), PackedLinear(next(weights), second)
     if tp.rank > 0:
         products = products[0], products[1]._replace(bias=None)  # the ranks' sums have it once
     if not attends:
-        return Branch(norm, *products, inner=first)
+        return ResidualBranch(norm, *products, inner=first)
     each = len(first) // (3 * heads)
     keys, values = memory.empty((pages, heads, each, PAGE), F32), memory.empty((pages, heads, PAGE, padded(each)), F32)
-    return Branch(norm, *products, keys=keys, values=values)
+    return ResidualBranch(norm, *products, keys=keys, values=values)

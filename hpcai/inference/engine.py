@@ -16,16 +16,16 @@ from hpcai.core.text import counted
 from hpcai.core.xp import Array
 from hpcai.errors import UsageError
 from hpcai.inference import sampling
-from hpcai.inference.decoder import F32, Decoder
+from hpcai.inference.decoder import F32, ModelRunner
 from hpcai.inference.model import Restored
-from hpcai.inference.sampling import Taste
-from hpcai.inference.scheduler import Batching, Pass, Text
+from hpcai.inference.sampling import SamplingParams
+from hpcai.inference.scheduler import ScheduledBatch, Scheduler, Text
 from hpcai.nn import memory
 from hpcai.ops import random
 from hpcai.ops.packed import PAGE
 
 
-class Asked(NamedTuple):
+class Request(NamedTuple):
     """A request for text.
 
     prompt: tokens, at least one. most: how many new tokens at most. temperature, top_k, top_p, seed: see sampling.Taste. stop:
@@ -42,7 +42,7 @@ class Asked(NamedTuple):
     ignore_eos: bool = False
 
 
-class Told(NamedTuple):
+class TokenOutput(NamedTuple):
     """A new token of a request. ended: "" while it goes on, else "stop" or "length". logprob: of the token at temperature 1."""
 
     id: int
@@ -75,9 +75,9 @@ class Engine:
         self.pp, longest = restored.mesh.pp, -(-self.context // PAGE)
         wanted = cache_tokens if cache_tokens is not None else slots * self.context // 4
         self.pages = max(longest, -(-wanted // PAGE))
-        self._decoder, self._width = Decoder(restored, self.pages), restored.identity["width"]
-        self._batching = Batching(slots, self.pages, longest, max(most_rows, slots), self.pp.size)
-        self._passes = deque[Pass | None]([None] * self.pp.size, self.pp.size)  # by the stage that has it
+        self._decoder, self._width = ModelRunner(restored, self.pages), restored.identity["width"]
+        self._batching = Scheduler(slots, self.pages, longest, max(most_rows, slots), self.pp.size)
+        self._passes = deque[ScheduledBatch | None]([None] * self.pp.size, self.pp.size)  # by the stage that has it
         self._arrived: Array | None = None
 
     @property
@@ -95,12 +95,12 @@ class Engine:
         """How many pages of the cache are in use."""
         return self.pages - self.free
 
-    def submit(self, id: int, asked: Asked) -> None:
+    def submit(self, id: int, asked: Request) -> None:
         """Take a request, whose tokens `step` will tell by this id. Raises: UsageError for one that can have no answer."""
         if id in self._batching.under_way or any(one.id == id for one in self._batching.waiting):
             raise UsageError(f"request {id} is under way already")
         self._check(asked)
-        taste = Taste(asked.temperature, asked.top_k, asked.top_p, asked.seed)
+        taste = SamplingParams(asked.temperature, asked.top_k, asked.top_p, asked.seed)
         stop = asked.stop if asked.ignore_eos else asked.stop + self._ends
         self._batching.waiting.append(Text(id, asked.prompt, asked.most, taste, stop))
 
@@ -108,7 +108,7 @@ class Engine:
         """Forget a request and free its pages at once. Unknown ids are ignored."""
         self._batching.remove(id)
 
-    def step(self) -> list[Told]:
+    def step(self) -> list[TokenOutput]:
         """Compute one pass, and return the new tokens: at most one for each request. Collective."""
         self._passes.appendleft(self._batching.next())
         mine, ended = self._passes[self.pp.rank], self._passes[-1]
@@ -121,7 +121,7 @@ class Engine:
         tokens, logprobs = self._chosen(ended, x)
         return [self._told(*one) for one in zip(ended.texts, tokens, logprobs, strict=True) if self._is_under_way(one[0])]
 
-    def _computed(self, mine: Pass) -> Array:
+    def _computed(self, mine: ScheduledBatch) -> Array:
         """Return what leaves this stage; on the last one the scores of next tokens."""
         x = self._decoder.embed(mine.rows) if self.pp.rank == 0 else self._arrived
         assert x is not None
@@ -138,12 +138,12 @@ class Engine:
         if sent is not None:
             sent.wait()
 
-    def _chosen(self, ended: Pass, scores: Array | None) -> tuple[list[int], list[float]]:
+    def _chosen(self, ended: ScheduledBatch, scores: Array | None) -> tuple[list[int], list[float]]:
         """Return the next token of each text and its logarithmic probability, on all stages."""
         told = np.empty((2, len(ended.texts)))
         if self.pp.rank == self.pp.size - 1:
             assert scores is not None
-            told[:] = sampling.choose(scores, [one.taste for one in ended.texts], [len(one.tokens) for one in ended.texts])
+            told[:] = sampling.sample_tokens(scores, [one.taste for one in ended.texts], [len(one.tokens) for one in ended.texts])
         if self.pp.size > 1:
             self.pp.broadcast(told, self.pp.size - 1)
         return told[0].astype(int).tolist(), told[1].tolist()
@@ -152,17 +152,17 @@ class Engine:
         """Whether the text was not cancelled since its pass began."""
         return self._batching.under_way.get(text.id) is text
 
-    def _told(self, text: Text, token: int, logprob: float) -> Told:
+    def _told(self, text: Text, token: int, logprob: float) -> TokenOutput:
         ended = text.add(token)
         if ended:
             self._batching.remove(text.id)
-        return Told(text.id, token, ended, logprob)
+        return TokenOutput(text.id, token, ended, logprob)
 
     def room(self, prompt: int) -> int:
         """Return how many new tokens the context has room for after a prompt of so many. The last one needs no place in it."""
         return self.context - prompt + 1
 
-    def _check(self, asked: Asked) -> None:
+    def _check(self, asked: Request) -> None:
         """Raise UsageError, in which the first thing that is wrong is named."""
         outside = next((one for one in asked.prompt if not 0 <= one < self.vocabulary), None)
         prompt, room = counted(len(asked.prompt), "token"), self.room(len(asked.prompt))

@@ -19,19 +19,19 @@ from hpcai.nn.external import is_external
 from hpcai.nn.losses import weights_of
 from hpcai.nn.models import Model
 
-MOST_CONFUSED = 100
+MAX_CONFUSION_CLASSES = 100
 """With more classes than this there is no confusion matrix, only figures of each class."""
 
-MOST_LISTED = 1000
+MAX_LISTED = 1000
 """With more classes than this the summary lists the worst ones; with more outputs, the first ones."""
 
-MOST_SHOWN, WORST_SHOWN = 20, 5
-"""With up to MOST_SHOWN classes all are printed; with more, the WORST_SHOWN worst ones."""
+MAX_SHOWN, WORST_SHOWN = 20, 5
+"""With up to MAX_SHOWN classes all are printed; with more, the WORST_SHOWN worst ones."""
 
-LONGEST_NAME = 24
+MAX_NAME_LENGTH = 24
 
 
-class Quantities(NamedTuple):
+class RegressionMoments(NamedTuple):
     """Moments of n samples for each of k outputs, arrays of (k,) f64. mean, spread: the mean of the targets, and the sum of their
     squared deviations from it; absolute, squared: sums of absolute and squared errors.
     """
@@ -42,10 +42,10 @@ class Quantities(NamedTuple):
     absolute: Array
     squared: Array
 
-    def merged(self, other: Quantities) -> Quantities:
+    def merged(self, other: RegressionMoments) -> RegressionMoments:
         """Return the figures of both parts together."""
         n, between = self.n + other.n, other.mean - self.mean
-        return Quantities(
+        return RegressionMoments(
             n,
             self.mean + between * (other.n / n),
             self.spread + other.spread + between**2 * (self.n * other.n / n),
@@ -54,11 +54,12 @@ class Quantities(NamedTuple):
         )
 
 
-class Figures:
+class MetricAccumulator:
     """The counts of this rank while a model is evaluated.
 
     weight: (1,) the total weight of the targets if targets have weights, else (0,). counts: (classes, predicted classes) int64;
-    with more than MOST_CONFUSED classes (3, classes): correct, predicted and true samples of each class; None if no classes
+    with more than MAX_CONFUSION_CLASSES classes (3, classes): correct, predicted and true samples of each class; None if no
+    classes
     are predicted. quantities: None if no quantities are predicted.
     """
 
@@ -66,12 +67,12 @@ class Figures:
         """classes: of the data, 0 for quantities; context: that of text, of which nothing but the loss is counted."""
         self.classes, self.loss = classes, model.loss
         self.predicts = not context and (model.loss.counts or not is_external(model))
-        square = self.classes <= MOST_CONFUSED
+        square = self.classes <= MAX_CONFUSION_CLASSES
         self.counts: Array | None = None
         if self.classes and self.predicts and model.loss.counts:
             self.counts = np.zeros((self.classes if square else 3, self.classes), np.int64)
         self.weight = np.zeros(int(model.loss.is_weighted))
-        self.quantities: Quantities | None = None
+        self.quantities: RegressionMoments | None = None
 
     def add(self, y: Array, target: Array | None) -> None:
         """Count the predictions y, (b, outputs), of a batch with these targets, if it has any."""
@@ -84,7 +85,7 @@ class Figures:
         if self.counts is not None and target.ndim == 1 and y.shape == (len(target), self.classes):
             self._count(np.asarray(y).argmax(1), target)
         elif not self.classes and len(y) == len(target) and y.size == target.size:
-            part = _measured(*(np.asarray(one, np.float64).reshape(len(y), -1) for one in (y, target)))
+            part = _batch_moments(*(np.asarray(one, np.float64).reshape(len(y), -1) for one in (y, target)))
             self.quantities = part if self.quantities is None else self.quantities.merged(part)
 
     def _count(self, predicted: Array, target: Array) -> None:
@@ -97,19 +98,21 @@ class Figures:
             self.counts += np.stack([np.bincount(some, minlength=k) for some in (right, predicted, target)])
 
 
-def _measured(y: Array, target: Array) -> Quantities:
+def _batch_moments(y: Array, target: Array) -> RegressionMoments:
     mean = target.mean(0)
     off = y - target
-    return Quantities(len(y), mean, ((target - mean) ** 2).sum(0), np.abs(off).sum(0), (off**2).sum(0))
+    return RegressionMoments(len(y), mean, ((target - mean) ** 2).sum(0), np.abs(off).sum(0), (off**2).sum(0))
 
 
-def in_units(parts: Iterable[Quantities | None], unit: float) -> tuple[dict[str, float | None], list[dict[str, float | None]]]:
+def regression_metrics(
+    parts: Iterable[RegressionMoments | None], unit: float
+) -> tuple[dict[str, float | None], list[dict[str, float | None]]]:
     """Return mean absolute error, root mean square error and R2 of all ranks' parts: as means over outputs, and for each output.
 
     unit: the size of 1 in the targets, in the target's unit. R2 is that of sklearn.metrics.r2_score, relative to the mean of
     these targets. If all targets are equal, R2 is 1 for an exact model and else 0; for fewer than two samples it is None.
     """
-    whole: Quantities | None = None
+    whole: RegressionMoments | None = None
     for part in parts:
         whole = part if whole is None else whole if part is None else whole.merged(part)
     if whole is None:
@@ -125,11 +128,11 @@ def in_units(parts: Iterable[Quantities | None], unit: float) -> tuple[dict[str,
     return found[0], found[1:]
 
 
-def by_class(total: Array | None, names: list[str]) -> dict[str, Any]:
+def class_metrics(total: Array | None, names: list[str]) -> dict[str, Any]:
     """Return the summary's figures of classes, from all ranks' counts: `classes`, and `confusion` if it is small.
 
     classes: name, precision, recall, f1 and support of each, as in sklearn.metrics.precision_recall_fscore_support with
-    zero_division=0, in the order of the labels; of more than MOST_LISTED classes, those with the lowest f1 and some support.
+    zero_division=0, in the order of the labels; of more than MAX_LISTED classes, those with the lowest f1 and some support.
     confusion: rows are classes, columns are predicted classes.
     """
     if total is None:
@@ -140,89 +143,87 @@ def by_class(total: Array | None, names: list[str]) -> dict[str, Any]:
         return {}
     precision, recall = right / np.maximum(predicted, 1), right / np.maximum(support, 1)
     f1 = 2 * right / np.maximum(predicted + support, 1)
-    listed = range(len(names)) if len(names) <= MOST_LISTED else _worst(f1, support, MOST_LISTED)
+    listed = range(len(names)) if len(names) <= MAX_LISTED else _worst_classes(f1, support, MAX_LISTED)
     columns = zip(precision.tolist(), recall.tolist(), f1.tolist(), support.tolist(), strict=True)
     each = [dict(zip(("precision", "recall", "f1", "support"), one, strict=True)) for one in columns]
     found: dict[str, Any] = {"classes": [{"name": names[i]} | each[i] for i in listed]}
     return found | ({"confusion": total.tolist()} if square else {})
 
 
-def _worst(f1: Array, support: Array, most: int) -> list[int]:
+def _worst_classes(f1: Array, support: Array, most: int) -> list[int]:
     """Return the `most` classes with the lowest f1 among those with support; among equals, larger support first."""
     order = np.lexsort((-support, f1))
     return [int(i) for i in order if support[i]][:most]
 
 
-def table(summary: dict[str, Any], classes: int) -> str:
+def format_class_table(summary: dict[str, Any], classes: int) -> str:
     """Return the table of classes that is printed at the end; empty if the summary has none. classes: their number."""
     listed = summary.get("classes")
     if not listed:
         return ""
-    every, confusion = classes <= MOST_SHOWN, summary.get("confusion")
+    every, confusion = classes <= MAX_SHOWN, summary.get("confusion")
     if every:
         chosen = list(range(len(listed)))
     else:
         f1, support = (np.array([one[key] for one in listed]) for key in ("f1", "support"))
-        chosen = _worst(f1, support, WORST_SHOWN)
+        chosen = _worst_classes(f1, support, WORST_SHOWN)
     rows = [["class", "precision", "recall", "f1", "support", *["mostly taken for"] * (confusion is not None)]]
     for i in chosen:
         one = listed[i]
         figures = [f"{one[key]:.4f}" for key in ("precision", "recall", "f1")]
-        taken_for = [_taken_for(confusion[i], i, listed)] if confusion is not None else []
-        rows.append([short(one["name"]), *figures, f"{one['support']:,}", *taken_for])
+        taken_for = [_most_confused_with(confusion[i], i, listed)] if confusion is not None else []
+        rows.append([shorten_name(one["name"]), *figures, f"{one['support']:,}", *taken_for])
     widths = [max(map(len, column)) for column in zip(*(row[:5] for row in rows), strict=True)]
-    lines = [_line(row, widths) for row in rows]
+    lines = [_format_row(row, widths) for row in rows]
     if not every:
         lines.insert(0, f"  the {counted(len(chosen), 'worst class', 'worst classes')} of {classes:,}, by f1:")
     return "\n".join(lines)
 
 
-def _line(row: list[str], widths: list[int]) -> str:
+def _format_row(row: list[str], widths: list[int]) -> str:
     cells = [row[0].ljust(widths[0]), *(cell.rjust(width) for cell, width in zip(row[1:5], widths[1:], strict=True)), *row[5:]]
     return f"  {'  '.join(cells)}".rstrip()
 
 
-def _taken_for(row: list[int], i: int, listed: list[dict[str, Any]]) -> str:
+def _most_confused_with(row: list[int], i: int, listed: list[dict[str, Any]]) -> str:
     """Return the wrong class that was predicted most often, and how often."""
     wrong = [0 if j == i else count for j, count in enumerate(row)]
     most = max(wrong)
-    return f"{short(listed[wrong.index(most)]['name'])} ({most:,})" if most else ""
+    return f"{shorten_name(listed[wrong.index(most)]['name'])} ({most:,})" if most else ""
 
 
-def short(name: str) -> str:
+def shorten_name(name: str) -> str:
     """Return a class's name for a table: printable, and not too long."""
     said = printable(name)
-    return said if len(said) <= LONGEST_NAME else f"{said[: LONGEST_NAME - 3]}..."
+    return said if len(said) <= MAX_NAME_LENGTH else f"{said[: MAX_NAME_LENGTH - 3]}..."
 
 
-def literal(text: str) -> str:
+def escape_mathtext(text: str) -> str:
     """Return a text as matplotlib has to get it to draw it as it is: a formula is what lies between two $.
 
-    >>> literal("$ 0 - $ 10")
+    >>> escape_mathtext("$ 0 - $ 10")
     '\\\\$ 0 - \\\\$ 10'
     """
     return printable(text).replace("$", "\\$")
 
 
-def words(record: dict[str, Any], target: str) -> str:
+def format_regression(record: dict[str, Any], target: str) -> str:
     """Describe the quantities of an epoch's record; empty if there are none. target: the name of the target's column, or "".
 
-    >>> words({"test_mae": 12.345678, "test_rmse": 20.0, "test_r2": 0.98765}, "price")
+    >>> format_regression({"test_mae": 12.345678, "test_rmse": 20.0, "test_r2": 0.98765}, "price")
     'test price: MAE 12.35, RMSE 20, R2 0.9877'
     """
     if record.get("test_mae") is None:
         return ""
     r2 = record["test_r2"]
     fit = "" if r2 is None else f", R2 {r2:.4f}" if math.isfinite(r2) else ", R2 not finite"
-    return (
-        f"test{f' {short(target)}' if target else ''}: MAE {amount(record['test_mae'])}, RMSE {amount(record['test_rmse'])}{fit}"
-    )
+    return f"test{f' {shorten_name(target)}' if target else ''}: MAE {format_amount(record['test_mae'])}, RMSE {format_amount(record['test_rmse'])}{fit}"
 
 
-def amount(value: float | None) -> str:
+def format_amount(value: float | None) -> str:
     """Return a quantity as text, rounded for reading.
 
-    >>> amount(1234567.8), amount(12.3456), amount(None)
+    >>> format_amount(1234567.8), format_amount(12.3456), format_amount(None)
     ('1,234,568', '12.35', 'not finite')
     """
     if value is None or not math.isfinite(value):

@@ -65,29 +65,31 @@ def restore(
     Cost:   a rank reads its own part alone; of a quantised model all levels.
     """
     mesh = mesh or meshes.mesh(threads.alone(), meshes.Sizes())
-    source = path if isinstance(path, CheckpointReader) else CheckpointReader(*mesh.world.on_root(lambda: _found(str(path))))
+    source = (
+        path if isinstance(path, CheckpointReader) else CheckpointReader(*mesh.world.on_root(lambda: _find_newest(str(path))))
+    )
     if "inputs" not in source.meta:
         source.meta = mesh.world.on_root(lambda: older.completed(source.meta, source.path))
     identity, encoding = source.meta["identity"], source.meta["inputs"] | (source.meta.get("encoding") or {})
     if mesh.tp.size > 1 and (name := identity["model"]) != "gpt":
         raise UsageError(f"--mesh: tensor parallelism is for gpt, and {source.path} has the model {name}; take dp=N or pp=N")
-    whole = model(encoding) if callable(model) else model or _built(source, identity, encoding, mesh)
+    whole = model(encoding) if callable(model) else model or _build_model(source, identity, encoding, mesh)
     if "quantized" in identity:
-        return _quantised(source, whole, encoding, mesh)
+        return _restore_quantised(source, whole, encoding, mesh)
     dtype = np.dtype(np.float64 if identity["dtype"] == "f64" else np.float32)
     stored = np.dtype(DTYPES[identity["dtype"]])
     if stored.itemsize == 2:
         whole = rounding.rounding(whole, stored)
     x = np.zeros((1, *encoding["shape"]), np.int64 if encoding["context"] else dtype)
     stages, _ = divide(whole, mesh, x, dtype)
-    flat = mesh.world.on_all(lambda: _filled(source, stages.model, whole, dtype))
+    flat = mesh.world.on_all(lambda: _read_parameters(source, stages.model, whole, dtype))
     if stored.itemsize == 2:
         ops.cast_into(flat, ops.cast_into(np.empty(flat.size, stored), flat))
     params = models.per_layer(stages.model, flat)
     return Restored(stages.model, params, encoding, identity, format.digest(source.path), source.path, mesh, stages)
 
 
-def _quantised(source: CheckpointReader, whole: Model, encoding: dict[str, Any], mesh: Mesh) -> Restored:
+def _restore_quantised(source: CheckpointReader, whole: Model, encoding: dict[str, Any], mesh: Mesh) -> Restored:
     """Return this rank's part of a quantised model, for which it reads all levels. Raises: UsageError, CheckpointError."""
     identity = source.meta["identity"]
     x = np.zeros((1, *encoding["shape"]), np.int64 if encoding["context"] else np.float32)
@@ -97,12 +99,12 @@ def _quantised(source: CheckpointReader, whole: Model, encoding: dict[str, Any],
     return Restored(stages.model, params, encoding, identity, format.digest(source.path), source.path, mesh, stages)
 
 
-def _found(path: str) -> tuple[Any, str, dict[str, Any]]:
+def _find_newest(path: str) -> tuple[Any, str, dict[str, Any]]:
     found = finding.newest(path)
     return found.place, found.name, found.manifest
 
 
-def _built(source: CheckpointReader, identity: dict[str, Any], encoding: dict[str, Any], mesh: Mesh) -> Model:
+def _build_model(source: CheckpointReader, identity: dict[str, Any], encoding: dict[str, Any], mesh: Mesh) -> Model:
     """Return the whole model, or this rank's tensor-parallel part of it, from the options that made it."""
     if encoding["own_model"]:
         raise CheckpointError(f"{source.path} has {identity['model']}, a model that is not hpcai's own; give that model too")
@@ -112,7 +114,7 @@ def _built(source: CheckpointReader, identity: dict[str, Any], encoding: dict[st
     return made if weights is None else made._replace(loss=losses.softmax_cross_entropy(weights))
 
 
-def _filled(source: CheckpointReader, model: Model, whole: Model, dtype: np.dtype) -> Array:
+def _read_parameters(source: CheckpointReader, model: Model, whole: Model, dtype: np.dtype) -> Array:
     """Return the parameters of `model`, a part of `whole`, from the checkpoint. Raises: CheckpointError."""
     mine = FlatLayout(model.layout.size, tuple(boxes.part(*one) for one in models.pieces(model, whole)))
     shapes = {name: tuple(shape) for name, shape in source.meta["identity"]["parameters"]}

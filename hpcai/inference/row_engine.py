@@ -9,11 +9,11 @@ import numpy as np
 
 from hpcai.core.xp import Array
 
-MOST_ROWS = 1024
+MAX_BATCH_ROWS = 1024
 """Rows that are computed together; a longer request is computed in several steps."""
 
 
-class Rows(NamedTuple):
+class RowModel(NamedTuple):
     """A model of rows, for HTTP. read(inputs): returns the rows in a request's arrays, or raises DataError. inputs, outputs:
     descriptions of the arrays that a request has, and its answer. classes: their names, in the order of probabilities.
     unseen(inputs): returns texts of columns that training had not.
@@ -28,19 +28,19 @@ class Rows(NamedTuple):
     unseen: Callable[[Mapping[str, Array]], dict[str, list[str]]] = lambda inputs: {}
 
 
-def tensor(name: str, datatype: str, *shape: int) -> dict[str, Any]:
+def tensor_metadata(name: str, datatype: str, *shape: int) -> dict[str, Any]:
     """Describe an array as the Open Inference Protocol does; -1: any length."""
     return {"name": name, "datatype": datatype, "shape": [*shape]}
 
 
-class Asked(NamedTuple):
+class RowRequest(NamedTuple):
     """A request for outputs of rows. outputs: the names of those that are wanted; none: all."""
 
     rows: Array
     outputs: Collection[str] = ()
 
 
-class Computed(NamedTuple):
+class RowOutput(NamedTuple):
     """The answer to a request: arrays by name, with a row for each of the request's rows. Of an output that is not wanted only
     `_finiteness` is left.
     """
@@ -69,9 +69,9 @@ class RowEngine:
         """Whether requests wait."""
         return bool(self._waiting)
 
-    def submit(self, id: int, asked: Asked | Array) -> None:
+    def submit(self, id: int, asked: RowRequest | Array) -> None:
         """Take a request; rows alone ask for all outputs."""
-        rows, outputs = asked if isinstance(asked, Asked) else (asked, ())
+        rows, outputs = asked if isinstance(asked, RowRequest) else (asked, ())
         self._waiting[id], self._wanted[id], self._done[id] = rows, outputs, []
 
     def cancel(self, id: int) -> None:
@@ -79,15 +79,15 @@ class RowEngine:
         for one in (self._waiting, self._wanted, self._done):
             one.pop(id, None)
 
-    def step(self) -> list[Computed]:
+    def step(self) -> list[RowOutput]:
         """Compute the next rows, of as many requests as fit, and return what is complete."""
-        taken, room = dict[int, Array](), MOST_ROWS
+        taken, room = dict[int, Array](), MAX_BATCH_ROWS
         for number, x in self._waiting.items():
             if room:
                 taken[number] = x[:room]
                 room -= len(taken[number])
         outputs, at = self.compute(np.concatenate([*taken.values()])), 0
-        complete = list[Computed]()
+        complete = list[RowOutput]()
         for number, x in taken.items():
             wanted, mine = self._wanted[number] or outputs, {name: y[at : at + len(x)] for name, y in outputs.items()}
             self._done[number].append({name: y if name in wanted else _finiteness(y) for name, y in mine.items()})
@@ -95,6 +95,6 @@ class RowEngine:
             self._waiting[number] = self._waiting[number][len(x) :]
             if not len(self._waiting[number]):
                 parts = self._done[number]
-                complete.append(Computed(number, {name: np.concatenate([one[name] for one in parts]) for name in outputs}))
+                complete.append(RowOutput(number, {name: np.concatenate([one[name] for one in parts]) for name in outputs}))
                 self.cancel(number)
         return complete

@@ -21,16 +21,16 @@ from hpcai.data.table.apply import Part, Read, Table, of_frame
 from hpcai.data.targets import encoded
 from hpcai.errors import CheckpointError, DataError, UsageError
 from hpcai.inference.model import Restored
-from hpcai.inference.tokens import tokens
+from hpcai.inference.tokens import load_tokenizer
 
-PART = 1 << 13
+PART_SIZE = 1 << 13
 """The samples of a part, unless it is a table's; of a text, the bytes."""
 
-Which = Literal["all", "test", "train"]
+Subset = Literal["all", "test", "train"]
 """All rows, or those that training on this data kept for testing, or the others, from which it learned."""
 
 
-class Given(NamedTuple):
+class PartedData(NamedTuple):
     """parts: yields what reads each part, in order, the same on all ranks. identity: tells this data from other data, as JSON.
     numbered: whether parts have the numbers of their rows. bytes_a_token: of a text, their mean.
     """
@@ -41,15 +41,15 @@ class Given(NamedTuple):
     bytes_a_token: float = 1.0
 
 
-class Wanted(NamedTuple):
+class RowSelection(NamedTuple):
     """The rows that are asked for. labelled: whether to read labels, if there are any; folder: of data files."""
 
-    which: Which = "all"
+    which: Subset = "all"
     labelled: bool = True
     folder: str | None = None
 
 
-def given(data: Any, restored: Restored, wanted: Wanted) -> Given:
+def open_data(data: Any, restored: Restored, wanted: RowSelection) -> PartedData:
     """Return the rows of some data for a model.
 
     Args:   data: the name of a data set, as --data of training takes it; or arrays: x, or a pair (x, y). x may be a
@@ -60,27 +60,27 @@ def given(data: Any, restored: Restored, wanted: Wanted) -> Given:
     if not isinstance(data, str):
         x, y = data if isinstance(data, tuple) and len(data) == 2 else (data, None)
         if restored.encoding.get("columns") and is_frame(x):
-            return Given(_of_frame(x, y, restored, wanted))
+            return PartedData(_open_frame(x, y, restored, wanted))
         named = {"x": as_samples("data", x, restored.encoding)}
         named |= {} if y is None else {"y": as_array("data", "y", y)}
-        return Given(_parts(*_of_arrays("data", named, restored, wanted), restored))
+        return PartedData(_split_into_parts(*_open_arrays("data", named, restored, wanted), restored))
     spec, folder = sources.with_kind(data, "csv") or data, Path(wanted.folder) if wanted.folder else None
-    found, kind = files(data, wanted.folder), spec.partition(":")[0]
-    _require(kind, restored)
-    identity = [spec, wanted.which, wanted.labelled, [_version(path) for path in found]]
+    found, kind = data_files(data, wanted.folder), spec.partition(":")[0]
+    _require_kind(kind, restored)
+    identity = [spec, wanted.which, wanted.labelled, [_file_identity(path) for path in found]]
     if kind == "csv":
         cut = [csv_text.BLOCK, csv_text.SHARE]  # parts that an earlier version of hpcai left may be others
-        return Given(_of_table(found[0], restored, wanted), identity + cut, wanted.which != "all")
+        return PartedData(_open_table(found[0], restored, wanted), identity + cut, wanted.which != "all")
     if kind == "text":
-        return _of_text(found[0], restored, wanted)._replace(identity=identity)
-    if kind in _KINDS:
-        count, take = _KINDS[kind](found[0], restored, wanted)
+        return _open_text(found[0], restored, wanted)._replace(identity=identity)
+    if kind in _OPENERS:
+        count, take = _OPENERS[kind](found[0], restored, wanted)
     else:
-        count, take = _of_images(sources.load(spec, folder), restored, wanted)
-    return Given(_parts(count, take, restored), identity)
+        count, take = _open_images(sources.load(spec, folder), restored, wanted)
+    return PartedData(_split_into_parts(count, take, restored), identity)
 
 
-def files(data: str, folder: str | None) -> list[Path]:
+def data_files(data: str, folder: str | None) -> list[Path]:
     """Return the files of a data set by its name. Raises: UsageError, DataError."""
     return list(sources.files(sources.with_kind(data, "csv") or data, Path(folder) if folder else None))
 
@@ -89,12 +89,12 @@ Take = Callable[[Array], tuple[Array, Array | None]]
 """Returns (x, target) of the samples with these numbers; see applied.Part."""
 
 
-def _version(path: Path) -> list[Any]:
+def _file_identity(path: Path) -> list[Any]:
     about = path.stat()
     return [str(path.absolute()), about.st_size, about.st_mtime_ns]
 
 
-def _require(kind: str, restored: Restored) -> None:
+def _require_kind(kind: str, restored: Restored) -> None:
     """Raise UsageError for a kind of data that the model cannot take."""
     encoding = restored.encoding
     takes = "text" if encoding["context"] else "csv" if "columns" in encoding else "svmlight" if encoding["features"] else ""
@@ -102,9 +102,9 @@ def _require(kind: str, restored: Restored) -> None:
         raise UsageError(f"the model of {restored.path} was trained on {takes or 'arrays or images'}, and cannot take {kind}")
 
 
-def _parts(count: int, take: Take, restored: Restored) -> Callable[[], Iterator[Read]]:
+def _split_into_parts(count: int, take: Take, restored: Restored) -> Callable[[], Iterator[Read]]:
     """Return the parts of `count` samples in memory."""
-    size = max(1, PART // (restored.encoding["context"] or 1))
+    size = max(1, PART_SIZE // (restored.encoding["context"] or 1))
 
     def read(begin: int) -> Part:
         return Part(min(size, count - begin), lambda index: take(begin + index))
@@ -112,7 +112,7 @@ def _parts(count: int, take: Take, restored: Restored) -> Callable[[], Iterator[
     return lambda: (partial(read, begin) for begin in range(0, count, size))
 
 
-def _of_table(path: Path, restored: Restored, wanted: Wanted) -> Callable[[], Iterator[Read]]:
+def _open_table(path: Path, restored: Restored, wanted: RowSelection) -> Callable[[], Iterator[Read]]:
     encoding = restored.encoding
     if encoding["label"] is None or encoding["columns"] is None:
         raise CheckpointError(f"{restored.path} does not describe the columns of its data, which were too many")
@@ -120,62 +120,62 @@ def _of_table(path: Path, restored: Restored, wanted: Wanted) -> Callable[[], It
     if wanted.which == "all":
         return table.parts
     lengths = table.lengths()
-    kept, begins = _kept(sum(lengths), wanted), [0, *itertools.accumulate(lengths)]
+    kept, begins = _selected_rows(sum(lengths), wanted), [0, *itertools.accumulate(lengths)]
 
     def parts() -> Iterator[Read]:
         for begin, end, read in zip(begins, begins[1:], table.parts(), strict=False):
             numbers = kept[np.searchsorted(kept, begin) : np.searchsorted(kept, end)]
-            yield partial(_some, read, numbers - begin, numbers)
+            yield partial(_read_selected, read, numbers - begin, numbers)
 
     return parts
 
 
-def _of_frame(frame: Any, y: Any, restored: Restored, wanted: Wanted) -> Callable[[], Iterator[Read]]:
+def _open_frame(frame: Any, y: Any, restored: Restored, wanted: RowSelection) -> Callable[[], Iterator[Read]]:
     """Return the rows of a DataFrame for a model of a table. y: labels that are not among its columns."""
     encoding, rows = restored.encoding, len(frame)
     by_place = getattr(frame, "iloc", frame)  # pandas looks for labels otherwise, if the index has fractions
-    target = None if y is None or not wanted.labelled else _target("data", as_array("data", "y", y).reshape(-1), encoding)
+    target = None if y is None or not wanted.labelled else _encode_targets("data", as_array("data", "y", y).reshape(-1), encoding)
     if target is not None and len(target) != rows:
         raise DataError(f"data: x has {counted(rows, 'row')} and y {len(target):,}; expected one y for each row")
 
     def read(begin: int) -> Part:
-        part = of_frame("data", by_place[begin : begin + PART], encoding, wanted.labelled and y is None, begin)
+        part = of_frame("data", by_place[begin : begin + PART_SIZE], encoding, wanted.labelled and y is None, begin)
         return part if target is None else part._replace(take=lambda index: (part.take(index)[0], target[begin + index]))
 
-    return lambda: (partial(read, begin) for begin in range(0, rows, PART))
+    return lambda: (partial(read, begin) for begin in range(0, rows, PART_SIZE))
 
 
-def _kept(rows: int, wanted: Wanted) -> Array:
+def _selected_rows(rows: int, wanted: RowSelection) -> Array:
     """Return the numbers of the rows that training kept for testing, or of the others, in order."""
     return np.sort(hold_out(rows)[wanted.which == "test"])
 
 
-def _some(read: Read, index: Array, numbers: Array) -> Part:
+def _read_selected(read: Read, index: Array, numbers: Array) -> Part:
     """Read a part, and return only the rows `index` of it, which have these numbers in the data."""
     part = read()
     return Part(len(index), lambda some: part.take(index[some]), part.unseen, numbers)
 
 
-def _of_images(dataset: Dataset, restored: Restored, wanted: Wanted) -> tuple[int, Take]:
+def _open_images(dataset: Dataset, restored: Restored, wanted: RowSelection) -> tuple[int, Take]:
     """Return the rows of a data set whose labels are the classes' numbers: digits or MNIST."""
     sides = ("train", "test") if wanted.which == "all" else (wanted.which,)
     named = {key: np.concatenate([getattr(dataset, f"{key}_{side}") for side in sides]) for key in "xy"}
     named["x"] = named["x"].reshape(-1, *dataset.shape)
-    return _of_arrays(dataset.name, named, restored, wanted)
+    return _open_arrays(dataset.name, named, restored, wanted)
 
 
-def _of_npz(path: Path, restored: Restored, wanted: Wanted) -> tuple[int, Take]:
+def _open_npz(path: Path, restored: Restored, wanted: RowSelection) -> tuple[int, Take]:
     found = npz.read(path, (npz.WHOLE, ("x",), npz.PARTED, npz.TESTED))
     if "x_train" in found:
         sides = ("train", "test") if wanted.which == "all" else (wanted.which,)
         found = {key: np.concatenate([found[f"{key}_{side}"] for side in sides]) for key in "xy"}
     elif wanted.which != "all":
-        kept = _kept(len(found["x"]), wanted)
+        kept = _selected_rows(len(found["x"]), wanted)
         found = {key: array[kept] for key, array in found.items()}
-    return _of_arrays(f"npz:{path}", found, restored, wanted)
+    return _open_arrays(f"npz:{path}", found, restored, wanted)
 
 
-def _of_arrays(name: str, found: dict[str, Array], restored: Restored, wanted: Wanted) -> tuple[int, Take]:
+def _open_arrays(name: str, found: dict[str, Array], restored: Restored, wanted: RowSelection) -> tuple[int, Take]:
     """Return samples x and maybe their labels y. Raises: DataError for arrays that do not fit the model."""
     encoding, x = restored.encoding, found["x"]
     shape = tuple(encoding["shape"])
@@ -189,7 +189,7 @@ def _of_arrays(name: str, found: dict[str, Array], restored: Restored, wanted: W
     target = None
     if "y" in found and wanted.labelled:
         arrays.check_pair(name, found, least=0)
-        target = _target(name, found["y"].reshape(-1), encoding)
+        target = _encode_targets(name, found["y"].reshape(-1), encoding)
     rows = arrays.rows(name, "x", x)
     how = Dataset(name, rows, rows, rows, rows, shape, 0, encoding["scale"], encoding["shift"])
 
@@ -200,7 +200,7 @@ def _of_arrays(name: str, found: dict[str, Array], restored: Restored, wanted: W
     return len(rows), take
 
 
-def _target(name: str, y: Array, encoding: dict[str, Any]) -> Array:
+def _encode_targets(name: str, y: Array, encoding: dict[str, Any]) -> Array:
     label = encoding.get("label") or {"kind": "classes", "values": list(range(encoding["classes"]))}
     try:
         return encoded(y, label)
@@ -208,26 +208,26 @@ def _target(name: str, y: Array, encoding: dict[str, Any]) -> Array:
         raise DataError(f"{name}: y: {error}") from None
 
 
-def _of_svmlight(path: Path, restored: Restored, wanted: Wanted) -> tuple[int, Take]:
+def _open_svmlight(path: Path, restored: Restored, wanted: RowSelection) -> tuple[int, Take]:
     cells, starts, labels = svmlight.matrix(path)
     features = restored.encoding["features"]
     if len(cells) and int(cells.max() >> 32) >= features:
         raise DataError(f"{path} has feature {int(cells.max() >> 32):,}; the model knows those below {features:,}")
-    target = _target(str(path), labels, restored.encoding) if wanted.labelled else None
-    kept = np.arange(len(labels)) if wanted.which == "all" else _kept(len(labels), wanted)
+    target = _encode_targets(str(path), labels, restored.encoding) if wanted.labelled else None
+    kept = np.arange(len(labels)) if wanted.which == "all" else _selected_rows(len(labels), wanted)
     rows = SparseRows(Matrix(cells, starts, labels), kept)
     return len(kept), lambda index: (rows.take(index)[0], None if target is None else target[kept[index]])
 
 
-def _of_text(path: Path, restored: Restored, wanted: Wanted) -> Given:
-    known, context = tokens(restored.path, restored.encoding["classes"]), restored.encoding["context"]
+def _open_text(path: Path, restored: Restored, wanted: RowSelection) -> PartedData:
+    known, context = load_tokenizer(restored.path, restored.encoding["classes"]), restored.encoding["context"]
     content = text.content(path)
     cut = text.first_for_testing(content, known)
     content = {"all": content, "train": content[:cut], "test": content[cut:]}[wanted.which]
     found = text.encoded(path, content, known)
     count = max(0, len(found) - 1) // context
     each = len(content) / max(1, len(found))
-    return Given(_parts(count, lambda index: windows(found, index, context), restored), bytes_a_token=each)
+    return PartedData(_split_into_parts(count, lambda index: windows(found, index, context), restored), bytes_a_token=each)
 
 
-_KINDS = {"npz": _of_npz, "svmlight": _of_svmlight}
+_OPENERS = {"npz": _open_npz, "svmlight": _open_svmlight}

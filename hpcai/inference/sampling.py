@@ -17,7 +17,7 @@ from hpcai.core.xp import Array
 from hpcai.ops import random
 
 
-class Taste(NamedTuple):
+class SamplingParams(NamedTuple):
     """How to choose. temperature: scores are divided by it; 0: the token with the highest score.
 
     top_k: only so many tokens with the highest scores take part; 0: all. top_p: only the likeliest whose probabilities together
@@ -30,19 +30,19 @@ class Taste(NamedTuple):
     seed: int = 0
 
 
-def choose(scores: Array, tastes: Sequence[Taste], positions: Sequence[int]) -> tuple[Array, Array]:
+def sample_tokens(scores: Array, tastes: Sequence[SamplingParams], positions: Sequence[int]) -> tuple[Array, Array]:
     """Return a token for each row of scores, and the logarithm of its probability at temperature 1. positions: the tokens'."""
     tokens = scores.argmax(1)
     for i, (taste, position) in enumerate(zip(tastes, positions, strict=True)):
         if taste.temperature > 0:
-            tokens[i] = winner(scores[i], taste, position)
+            tokens[i] = draw_token(scores[i], taste, position)
     top = ops.row_max_into(np.empty(len(scores), scores.dtype), scores)
     sums, picked = np.empty((2, len(scores)))
     ops.exponentials_into(np.empty_like(scores), sums, picked, scores, top, tokens)
     return tokens, picked - np.log(sums)
 
 
-def winner(scores: Array, taste: Taste, position: int) -> int:
+def draw_token(scores: Array, taste: SamplingParams, position: int) -> int:
     """Return the token that wins the race for this position."""
     p = np.exp((scores - scores.max()) / np.float64(taste.temperature))
     if 0 < taste.top_k < len(p):

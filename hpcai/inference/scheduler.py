@@ -13,15 +13,15 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hpcai.inference.decoder import Rows
-from hpcai.inference.sampling import Taste
+from hpcai.inference.decoder import TokenBatch
+from hpcai.inference.sampling import SamplingParams
 from hpcai.ops.packed import PAGE
 
 
 class Text:
     """A request that is under way. tokens: of the prompt and of the answer; done: how many of them have been in a pass."""
 
-    def __init__(self, id: int, prompt: Sequence[int], most: int, taste: Taste, stop: Sequence[tuple[int, ...]]):
+    def __init__(self, id: int, prompt: Sequence[int], most: int, taste: SamplingParams, stop: Sequence[tuple[int, ...]]):
         self.id, self.taste, self.stop = id, taste, stop
         self.tokens, self.done, self.given, self.most = list(prompt), 0, 0, most
         self.slot, self.pages = -1, list[int]()
@@ -40,14 +40,14 @@ class Text:
         return "length" if self.given == self.most else ""
 
 
-class Pass(NamedTuple):
+class ScheduledBatch(NamedTuple):
     """The rows of one pass, and the texts that get a next token from it, in the order of `rows.ends`."""
 
-    rows: Rows
+    rows: TokenBatch
     texts: list[Text]
 
 
-class Batching:
+class Scheduler:
     """The texts that wait and those that are under way, in `groups` of which one has its turn at a time.
 
     slots: how many texts may be under way. pages: of the cache. longest: pages of a whole context. most_rows: of a pass.
@@ -69,7 +69,7 @@ class Batching:
         else:
             self.waiting = deque(one for one in self.waiting if one.id != id)
 
-    def next(self) -> Pass:
+    def next(self) -> ScheduledBatch:
         """Return the next pass, which may be empty: one row for each text that has begun to answer, then parts of prompts."""
         self._let_in()
         turn = next(self.turns)
@@ -92,7 +92,7 @@ class Batching:
             self.tables[text.slot, :needed] = text.pages
             self.under_way[text.id] = text
 
-    def _pass(self, taken: Iterable[tuple[Text, int]]) -> Pass:
+    def _pass(self, taken: Iterable[tuple[Text, int]]) -> ScheduledBatch:
         tokens, slots, positions, ends, texts = list[int](), list[int](), list[int](), list[int](), list[Text]()
         for text, count in taken:
             tokens += text.tokens[text.done : text.done + count]
@@ -103,4 +103,4 @@ class Batching:
                 ends.append(len(tokens) - 1)
                 texts.append(text)
         rows, places, at, last = (np.array(one, np.int64) for one in (tokens, slots, positions, ends))
-        return Pass(Rows(rows, places, at, last, self.tables), texts)
+        return ScheduledBatch(TokenBatch(rows, places, at, last, self.tables), texts)

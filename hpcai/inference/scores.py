@@ -50,7 +50,7 @@ def scores(restored: Restored, x: Array) -> Array:
     x: (n, ...) numbers in the form of the data set: of `shape`, before any scaling. For a table these are the columns of numbers
     as they are, then 0 or 1 for each value of each column of categories.
     """
-    rows, found = _scaled(restored, np.asarray(x)), list[Array]()
+    rows, found = _preprocess(restored, np.asarray(x)), list[Array]()
     for begin in range(0, len(rows), TOGETHER):
         run(restored, [(rows[begin : begin + TOGETHER], None)], lambda y, _: found.append(np.array(all_columns(restored, y))))
     comm, outputs = restored.mesh.pp, restored.encoding["classes"] or 1
@@ -58,7 +58,7 @@ def scores(restored: Restored, x: Array) -> Array:
     return y if comm.size == 1 else comm.broadcast(np.ascontiguousarray(y), comm.size - 1)
 
 
-def labels(restored: Restored) -> list[str] | None:
+def class_names(restored: Restored) -> list[str] | None:
     """Return the names of the classes in the order of the scores; None for quantities."""
     classes, label = restored.encoding["classes"], restored.encoding.get("label") or {}
     names = [str(value) for value in label.get("values", [])]
@@ -70,7 +70,7 @@ def predictions(restored: Restored, y: Array) -> Array:
     return decoded(y, restored.encoding["classes"], restored.encoding.get("label"))
 
 
-def _scaled(restored: Restored, x: Array) -> Array:
+def _preprocess(restored: Restored, x: Array) -> Array:
     """Return samples as the model takes them. Raises: UsageError for another shape, or values that are not finite."""
     encoding = restored.encoding
     shape, columns = tuple(encoding["shape"]), encoding.get("columns")

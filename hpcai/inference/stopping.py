@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 
-class Stopping:
+class StopChecker:
     """Passes a text on up to the first of the stop sequences. What may yet become one is held back.
 
-    >>> stopping = Stopping(["END"])
+    >>> stopping = StopChecker(["END"])
     >>> stopping.add("one E"), stopping.add("two EN"), stopping.add("D three"), stopping.stopped
     ('one ', 'Etwo ', '', True)
     """

@@ -8,24 +8,26 @@ from hpcai.data.text import BYTES, FILE, Tokens, of_content, of_file
 from hpcai.errors import CheckpointError
 
 
-def tokens(checkpoint: str, vocabulary: int) -> Tokens:
+def load_tokenizer(checkpoint: str, vocabulary: int) -> Tokens:
     """Return the tokens of a checkpoint's model, which has so many of them: those of the nearest tokenizer.json in its folder,
     its run's folder or between; else bytes.
 
     Raises: CheckpointError for a file that is no tokenizer, or a missing one; UsageError if the package tokenizers is missing.
     """
     found = finding.find_file(checkpoint, FILE)
-    return _bytes(checkpoint, vocabulary) if found is None else of_file(found)
+    return _byte_tokenizer(checkpoint, vocabulary) if found is None else of_file(found)
 
 
-def within(source: CheckpointReader, vocabulary: int) -> Tokens:
-    """Return the tokens of a checkpoint whose own folder has its tokenizer.json, if it has one. Raises: as `tokens`; OSError."""
+def load_bundled_tokenizer(source: CheckpointReader, vocabulary: int) -> Tokens:
+    """Return the tokens of a checkpoint whose own folder has its tokenizer.json, if it has one. Raises: as `load_tokenizer`;
+    OSError.
+    """
     if FILE not in source.place.files(source.name):
-        return _bytes(source.path, vocabulary)
+        return _byte_tokenizer(source.path, vocabulary)
     return of_content(source.place.read(source.name, FILE), f"{source.path}/{FILE}")
 
 
-def _bytes(checkpoint: str, vocabulary: int) -> Tokens:
+def _byte_tokenizer(checkpoint: str, vocabulary: int) -> Tokens:
     if vocabulary != BYTES.size:
         raise CheckpointError(
             f"{checkpoint} has a model of {vocabulary:,} tokens, and no {FILE} beside it says which; copy that of its run there"

@@ -20,7 +20,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.core.arguments import Parser, local_path, require_file, whole_number
 from hpcai.data.table.apply import said_of
 from hpcai.errors import UsageError
-from hpcai.inference.rows import files
+from hpcai.inference.rows import data_files
 from hpcai.predict import confusion
 from hpcai.predict.predictions import Predictions, predictions
 
@@ -33,7 +33,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _run(comm: Communicator, given: Sequence[str]) -> None:
-    chosen = comm.on_root(lambda: _checked(_parser().parse_args(given)))
+    chosen = comm.on_root(lambda: _check_options(_parser().parse_args(given)))
     began = perf_counter()
     found = predictions(
         chosen.checkpoint,
@@ -46,14 +46,14 @@ def _run(comm: Communicator, given: Sequence[str]) -> None:
         mesh=chosen.mesh,
         data_dir=chosen.data_dir,
     )
-    comm.on_root(lambda: _tell(chosen, found, perf_counter() - began))
+    comm.on_root(lambda: _report(chosen, found, perf_counter() - began))
 
 
-def _checked(chosen: argparse.Namespace) -> argparse.Namespace:
+def _check_options(chosen: argparse.Namespace) -> argparse.Namespace:
     """Return the options if all that they ask for is possible. Raises: UsageError, DataError."""
     if chosen.plot:
         confusion.require_matplotlib()
-    named = dict.fromkeys((path.resolve() for path in files(chosen.data, chosen.data_dir)), "--data")
+    named = dict.fromkeys((path.resolve() for path in data_files(chosen.data, chosen.data_dir)), "--data")
     for flag in ("--output", "--summary", "--plot"):
         if given := vars(chosen)[flag[2:]]:
             path = Path(given).resolve()
@@ -66,13 +66,13 @@ def _checked(chosen: argparse.Namespace) -> argparse.Namespace:
     return chosen
 
 
-def _tell(chosen: argparse.Namespace, found: Predictions, seconds: float) -> None:
+def _report(chosen: argparse.Namespace, found: Predictions, seconds: float) -> None:
     """Print the figures, and write the files that were asked for beside the predictions."""
     for line in said_of(found.unseen):
         print(f"{PROGRAM}: warning: {line}", file=sys.stderr)
     print(f"  rows           {found.rows:,} in {seconds:.1f} s ({found.rows / seconds:,.0f} a second)")
     unused = "" if chosen.output else "; --output FILE.csv writes them"
-    print(confusion.told(found.summary) or f"  no labels      the predictions are not judged{unused}")
+    print(confusion.format_summary(found.summary) or f"  no labels      the predictions are not judged{unused}")
     if chosen.output:
         print(f"  written        {chosen.output}")
     if chosen.summary:

@@ -11,30 +11,32 @@ import numpy as np
 from hpcai.errors import UsageError
 from hpcai.inference import metrics
 
-MOST_PRINTED = 20
+MAX_PRINTED_CLASSES = 20
 """The confusion matrix of more classes is not printed."""
 
-_WORDS = {"test_loss": "loss", "test_accuracy": "accuracy", "bits_per_byte": "bits a byte"}
-_QUANTITIES = {"test_mae": "MAE", "test_rmse": "RMSE", "test_r2": "R2"}
+_METRIC_LABELS = {"test_loss": "loss", "test_accuracy": "accuracy", "bits_per_byte": "bits a byte"}
+_REGRESSION_LABELS = {"test_mae": "MAE", "test_rmse": "RMSE", "test_r2": "R2"}
 
 
-def told(summary: dict[str, Any]) -> str:
+def format_summary(summary: dict[str, Any]) -> str:
     """Return the figures as text, with a table of classes and of what they were taken for; empty without figures."""
-    lines = [f"  {words:<14} {summary[key]:.4f}" for key, words in _WORDS.items() if key in summary]
-    lines += [f"  {words:<14} {metrics.amount(summary[key])}" for key, words in _QUANTITIES.items() if key in summary]
-    if classes := metrics.table(summary, len(summary.get("classes", []))):
+    lines = [f"  {words:<14} {summary[key]:.4f}" for key, words in _METRIC_LABELS.items() if key in summary]
+    lines += [
+        f"  {words:<14} {metrics.format_amount(summary[key])}" for key, words in _REGRESSION_LABELS.items() if key in summary
+    ]
+    if classes := metrics.format_class_table(summary, len(summary.get("classes", []))):
         lines += ["", classes]
     matrix, names = summary.get("confusion"), [one["name"] for one in summary.get("classes", [])]
-    if matrix and len(names) == len(matrix) <= MOST_PRINTED:
-        lines += ["", *_matrix(matrix, names)]
+    if matrix and len(names) == len(matrix) <= MAX_PRINTED_CLASSES:
+        lines += ["", *_format_matrix(matrix, names)]
     return "\n".join(lines)
 
 
-def _matrix(matrix: list[list[int]], names: list[str]) -> list[str]:
+def _format_matrix(matrix: list[list[int]], names: list[str]) -> list[str]:
     """Return the lines of a table with a row for each class, and a column for what was predicted."""
     rows = [["predicted", *map(str, range(len(names)))]]
     for i, (name, counts) in enumerate(zip(names, matrix, strict=True)):
-        label = name if name == str(i) else f"{i} {metrics.short(name)}"
+        label = name if name == str(i) else f"{i} {metrics.shorten_name(name)}"
         rows.append([label, *(f"{count:,}" for count in counts)])
     first, *widths = (max(map(len, column)) for column in zip(*rows, strict=True))
     return ["  ".join(["", row[0].ljust(first), *map(str.rjust, row[1:], widths)]) for row in rows]
@@ -49,20 +51,25 @@ def require_matplotlib() -> None:
 def plot(summary: dict[str, Any], path: Path) -> None:
     """Write a PNG of the confusion matrix, each class's row as shares. Raises: UsageError if there is none."""
     if "confusion" not in summary:
-        raise UsageError(f"--plot {path} draws the confusion matrix of up to {metrics.MOST_CONFUSED} classes, and there is none")
+        raise UsageError(
+            f"--plot {path} draws the confusion matrix of up to {metrics.MAX_CONFUSION_CLASSES} classes, and there is none"
+        )
     import matplotlib
 
     matplotlib.use("Agg")
     from matplotlib import pyplot
 
-    matrix, names = np.array(summary["confusion"]), [metrics.literal(metrics.short(one["name"])) for one in summary["classes"]]
+    matrix, names = (
+        np.array(summary["confusion"]),
+        [metrics.escape_mathtext(metrics.shorten_name(one["name"])) for one in summary["classes"]],
+    )
     shares = matrix / np.maximum(matrix.sum(1, keepdims=True), 1)
     side = min(14.0, 3 + 0.45 * len(names))
     figure, axes = pyplot.subplots(figsize=(side, side), layout="constrained")
     axes.imshow(shares, cmap="Blues", vmin=0, vmax=1)
     axes.set(xlabel="predicted", ylabel="class", xticks=range(len(names)), yticks=range(len(names)), yticklabels=names)
     axes.set_xticklabels(names, rotation=90 if max(map(len, names)) > 2 else 0)
-    if len(names) <= MOST_PRINTED:
+    if len(names) <= MAX_PRINTED_CLASSES:
         for (i, j), count in np.ndenumerate(matrix):
             if count:
                 axes.text(

@@ -21,7 +21,7 @@ from hpcai.core.xp import Array
 from hpcai.errors import UsageError
 
 
-class Column(NamedTuple):
+class OutputColumn(NamedTuple):
     """A value for each row. names: if values are numbers of classes, the classes' names as in the data."""
 
     name: str
@@ -38,16 +38,18 @@ Stream = Callable[[BinaryIO], object]
 """Copies a stream of all parts into a file."""
 
 
-class Format(NamedTuple):
+class OutputFormat(NamedTuple):
     """streams(columns): a part's bytes. join(file, columns, rows, streams): write the whole file; columns: of any part, for names
     and dtypes.
     """
 
-    streams: Callable[[Sequence[Column]], list[bytes]]
-    join: Callable[[BinaryIO, Sequence[Column], int, Sequence[Stream]], None]
+    streams: Callable[[Sequence[OutputColumn]], list[bytes]]
+    join: Callable[[BinaryIO, Sequence[OutputColumn], int, Sequence[Stream]], None]
 
 
-def _lines(columns: Sequence[Column], quoted: Callable[[Any], str], begin: str, between: Callable[[str], str], end: str) -> bytes:
+def _lines(
+    columns: Sequence[OutputColumn], quoted: Callable[[Any], str], begin: str, between: Callable[[str], str], end: str
+) -> bytes:
     """Return a line for each row. Numbers have nine digits, probabilities six."""
     cells, forms = [], []
     for column in columns:
@@ -80,13 +82,13 @@ def _csv_cell(value: Any) -> str:
     return written.getvalue()[:-2]
 
 
-def _join_lines(header: bool, file: BinaryIO, columns: Sequence[Column], rows: int, streams: Sequence[Stream]) -> None:
+def _join_lines(header: bool, file: BinaryIO, columns: Sequence[OutputColumn], rows: int, streams: Sequence[Stream]) -> None:
     if header:
         file.write((",".join(column.name for column in columns) + "\n").encode())
     streams[0](file)
 
 
-def _join_arrays(file: BinaryIO, columns: Sequence[Column], rows: int, streams: Sequence[Stream]) -> None:
+def _join_arrays(file: BinaryIO, columns: Sequence[OutputColumn], rows: int, streams: Sequence[Stream]) -> None:
     """Write an npz archive as np.savez does, array by array. Its times are those of zip's beginning, so equal arrays are equal
     bytes.
     """
@@ -98,34 +100,34 @@ def _join_arrays(file: BinaryIO, columns: Sequence[Column], rows: int, streams: 
                 stream(member)  # type: ignore[arg-type]
 
 
-def _csv(columns: Sequence[Column]) -> list[bytes]:
+def _csv(columns: Sequence[OutputColumn]) -> list[bytes]:
     return [_lines(columns, _csv_cell, "", lambda name: "", "")]
 
 
-def _json(columns: Sequence[Column]) -> list[bytes]:
+def _json(columns: Sequence[OutputColumn]) -> list[bytes]:
     return [_lines(columns, lambda name: json.dumps(name, ensure_ascii=False), "{", lambda name: f'"{name}": ', "}")]
 
 
-def _npz(columns: Sequence[Column]) -> list[bytes]:
+def _npz(columns: Sequence[OutputColumn]) -> list[bytes]:
     return [np.ascontiguousarray(column.array).tobytes() for column in columns]
 
 
 FORMATS = {
-    ".csv": Format(_csv, partial(_join_lines, True)),
-    ".jsonl": Format(_json, partial(_join_lines, False)),
-    ".npz": Format(_npz, _join_arrays),
+    ".csv": OutputFormat(_csv, partial(_join_lines, True)),
+    ".jsonl": OutputFormat(_json, partial(_join_lines, False)),
+    ".npz": OutputFormat(_npz, _join_arrays),
 }
 """By the ending of the file."""
 
 
-def format_of(path: Path) -> Format:
+def format_of(path: Path) -> OutputFormat:
     """Return the format of a file by its ending. Raises: UsageError for another ending."""
     if path.suffix not in FORMATS:
         raise UsageError(f"--output wants a file that ends in {', '.join(FORMATS)}, got {str(path)!r}")
     return FORMATS[path.suffix]
 
 
-def copied(parts: Iterable[tuple[Path, int, int]]) -> Stream:
+def stream_from_files(parts: Iterable[tuple[Path, int, int]]) -> Stream:
     """Return the stream that is made of these pieces of files: path, first byte, length."""
 
     def copy(into: BinaryIO) -> None:

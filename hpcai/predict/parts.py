@@ -17,11 +17,11 @@ from typing import Any, BinaryIO, NamedTuple
 
 from hpcai.checkpoint.shards import checksum
 from hpcai.errors import HpcaiError, UsageError
-from hpcai.predict.formats import Column, copied, format_of
-from hpcai.predict.tally import Predicted, Tally, of, pooled
+from hpcai.predict.formats import OutputColumn, format_of, stream_from_files
+from hpcai.predict.tally import PredictedPart, Tally, pool_counts, tally_from_json
 
 
-class Written(NamedTuple):
+class StoredPart(NamedTuple):
     """A part that is there: its rows, what was counted, values of categories that training had not, and where its bytes lie."""
 
     path: Path
@@ -32,7 +32,7 @@ class Written(NamedTuple):
 
 
 @contextlib.contextmanager
-def _written(path: Path) -> Iterator[BinaryIO]:
+def _open_synced(path: Path) -> Iterator[BinaryIO]:
     """Open a file to be written whole, and synced. If that fails nothing is left of it, and the error names it."""
     try:
         with path.open("wb") as file:
@@ -45,7 +45,7 @@ def _written(path: Path) -> Iterator[BinaryIO]:
         raise OSError(error.errno, error.strerror, str(path)) from None
 
 
-def _version(path: Path) -> tuple[int, int] | None:
+def _file_identity(path: Path) -> tuple[int, int] | None:
     """Return what tells a file from the one that replaces it; None if there is no file."""
     try:
         found = path.stat()
@@ -54,7 +54,7 @@ def _version(path: Path) -> tuple[int, int] | None:
     return found.st_ino, found.st_mtime_ns
 
 
-class Parts:
+class FolderStore:
     """The parts of one file."""
 
     def __init__(self, output: Path, identity: Any):
@@ -64,7 +64,7 @@ class Parts:
         if output.exists() and not output.is_file():
             raise UsageError(f"--output {output} is {'a folder' if output.is_dir() else 'no regular file'}; give another name")
         self.output, self.format = output.resolve(), format_of(output)  # a link stays one
-        self.before = _version(self.output)
+        self.before = _file_identity(self.output)
         self.folder = self.output.with_name(f".{output.name}.{checksum(json.dumps(identity).encode())[:16]}")
         self.taken = self.folder
 
@@ -97,7 +97,7 @@ class Parts:
     @property
     def done_by_another(self) -> bool:
         """Whether the file is new since this command began, and the folder is gone: another command has done the same."""
-        return _version(self.output) not in (None, self.before) and not self.folder.exists()
+        return _file_identity(self.output) not in (None, self.before) and not self.folder.exists()
 
     def leave(self) -> None:
         """Tidy up after a failure: parts stay for another start; without any the folder goes. On one rank."""
@@ -106,16 +106,16 @@ class Parts:
             (self.folder / "failed").unlink(missing_ok=True)
             self.folder.rmdir()
 
-    def write(self, part: Predicted) -> None:
+    def write(self, part: PredictedPart) -> None:
         """Write a part. Raises: OSError."""
         streams = self.format.streams(part.columns)
         about = {"rows": part.rows, "tally": part.tally.fields(), "unseen": part.unseen, "lengths": [*map(len, streams)]}
         unfinished = self.folder / f"{part.number}.{os.uname().nodename}.{os.getpid()}"
-        with _written(unfinished) as file:
+        with _open_synced(unfinished) as file:
             file.writelines([json.dumps(about).encode() + b"\n", *streams])
         unfinished.rename(self.folder / str(part.number))
 
-    def read(self, number: int) -> Written:
+    def read(self, number: int) -> StoredPart:
         """Return a part that is there, without its rows."""
         path = self.folder / str(number)
         with path.open("rb") as file:
@@ -126,17 +126,19 @@ class Parts:
             at += length
         if path.stat().st_size != at:
             raise HpcaiError(f"{path} has {path.stat().st_size:,} bytes instead of {at:,}; delete {self.folder} and start again")
-        return Written(path, about["rows"], of(about["tally"]), about["unseen"], pieces)
+        return StoredPart(path, about["rows"], tally_from_json(about["tally"]), about["unseen"], pieces)
 
-    def join(self, count: int, columns: Sequence[Column]) -> list[Written]:
+    def join(self, count: int, columns: Sequence[OutputColumn]) -> list[StoredPart]:
         """Make the file of `count` parts, and return them. On one rank. Raises: OSError."""
-        found = list[Written]()
+        found = list[StoredPart]()
         for number in range(count):
             part = self.read(number)
-            found.append(part._replace(tally=pooled(part.tally, found[0].tally)) if found else part)
-        streams = [copied([part.pieces[i] for part in found]) for i in range(len(found[0].pieces) if found else len(columns))]
+            found.append(part._replace(tally=pool_counts(part.tally, found[0].tally)) if found else part)
+        streams = [
+            stream_from_files([part.pieces[i] for part in found]) for i in range(len(found[0].pieces) if found else len(columns))
+        ]
         whole = self.folder / "whole"
-        with _written(whole) as file:
+        with _open_synced(whole) as file:
             self.format.join(file, columns, sum(part.rows for part in found), streams)
         os.replace(whole, self.output)
         done = self.folder.with_name(f"{self.folder.name}.done")

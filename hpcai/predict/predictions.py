@@ -18,14 +18,14 @@ from hpcai.data.dataset import Dataset
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.inference import sparse
 from hpcai.inference.model import restore
-from hpcai.inference.rows import Wanted, Which, files, given
+from hpcai.inference.rows import RowSelection, Subset, data_files, open_data
 from hpcai.nn.external import called_with, is_module, of_object
 from hpcai.nn.models import Model
 from hpcai.ops import blas
 from hpcai.parallel import mesh as meshes
-from hpcai.predict.parts import Parts
-from hpcai.predict.tally import Memory, summary
-from hpcai.predict.work import Work
+from hpcai.predict.parts import FolderStore
+from hpcai.predict.tally import MemoryStore, summarize
+from hpcai.predict.work import PredictionJob
 
 
 class Predictions(NamedTuple):
@@ -50,7 +50,7 @@ def predictions(
     *,
     output: str | Path | None = None,
     top: int = 0,
-    rows: Which = "all",
+    rows: Subset = "all",
     labels: bool = True,
     mesh: str = "",
     data_dir: str | None = None,
@@ -78,14 +78,14 @@ def predictions(
     if not isinstance(data, str):
         pair = data if isinstance(data, tuple) else (data,)
         require_same(comm, pair, "give the same on all; comm=comm.split(comm.rank) lets each rank predict rows of its own")
-    own = None if model is None else partial(_own_model, model)
+    own = None if model is None else partial(_user_model, model)
     restored = sparse.quick(restore(checkpoint, meshes.mesh(comm, meshes.sizes(mesh, comm.size)), own))
-    work = Work(restored, comm.on_all(lambda: given(data, restored, Wanted(rows, labels, data_dir))), top)
+    work = PredictionJob(restored, comm.on_all(lambda: open_data(data, restored, RowSelection(rows, labels, data_dir))), top)
     if output is None:
-        return _gathered(work)
+        return _predict_in_memory(work)
     identity = [restored.digest, work.given.identity, top, restored.mesh.sizes[1:]]
-    parts = comm.on_all(lambda: Parts(Path(os.path.expanduser(output)), identity))
-    if isinstance(data, str) and parts.output in [path.resolve() for path in files(data, data_dir)]:
+    parts = comm.on_all(lambda: FolderStore(Path(os.path.expanduser(output)), identity))
+    if isinstance(data, str) and parts.output in [path.resolve() for path in data_files(data, data_dir)]:
         raise UsageError(f"--output {output} is the file of the data; give another name")
     done, parts.taken = comm.on_root(parts.begin)
     try:
@@ -97,10 +97,10 @@ def predictions(
         if parts.done_by_another:
             raise HpcaiError(f"another command has written {output} meanwhile") from None
         raise
-    return comm.on_root(lambda: _told(parts.join(count, work.nothing), work))
+    return comm.on_root(lambda: _merge_parts(parts.join(count, work.nothing), work))
 
 
-def _own_model(value: Any, encoding: dict[str, Any]) -> Model:
+def _user_model(value: Any, encoding: dict[str, Any]) -> Model:
     """Return the user's model for data of this encoding. Raises: UsageError."""
     none, known = np.zeros((0, int(np.prod(encoding["shape"])))), {key: encoding[key] for key in ("scale", "shift", "context")}
     data = Dataset("", none, none, none, none, tuple(encoding["shape"]), encoding["classes"], **known, encoding=encoding)
@@ -112,23 +112,23 @@ def _own_model(value: Any, encoding: dict[str, Any]) -> Model:
     return of_object("model", found)
 
 
-def _gathered(work: Work) -> Predictions:
+def _predict_in_memory(work: PredictionJob) -> Predictions:
     """Return the predictions of all ranks in memory. Collective."""
-    kept = Memory(work.restored.mesh.dp.rank, work.restored.mesh.dp.size)
+    kept = MemoryStore(work.restored.mesh.dp.rank, work.restored.mesh.dp.size)
     work.all(kept, set())
     found = sorted((one for some in work.comm.allgather_object(kept.parts) for one in some), key=lambda part: part.number)
     columns = {
         column.name: np.concatenate([column.array, *(part.columns[i].array for part in found)])
         for i, column in enumerate(work.nothing)
     }
-    return _told(found, work)._replace(columns=columns)
+    return _merge_parts(found, work)._replace(columns=columns)
 
 
-def _told(parts: Sequence[Any], work: Work) -> Predictions:
+def _merge_parts(parts: Sequence[Any], work: PredictionJob) -> Predictions:
     unseen: dict[str, set[str]] = {}
     for part in parts:
         for name, values in part.unseen.items():
             unseen.setdefault(name, set()).update(values)
     found = {name: sorted(values) for name, values in unseen.items()}
-    figures = summary([part.tally for part in parts], work.restored, work.given.bytes_a_token)
+    figures = summarize([part.tally for part in parts], work.restored, work.given.bytes_a_token)
     return Predictions({}, figures, found, sum(part.rows for part in parts))

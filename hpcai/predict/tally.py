@@ -9,10 +9,10 @@ from typing import Any, NamedTuple, Protocol
 import numpy as np
 
 from hpcai.core.xp import Array
-from hpcai.inference.metrics import Quantities, by_class, in_units
+from hpcai.inference.metrics import RegressionMoments, class_metrics, regression_metrics
 from hpcai.inference.model import Restored
-from hpcai.inference.scores import labels
-from hpcai.predict.formats import Column
+from hpcai.inference.scores import class_names
+from hpcai.predict.formats import OutputColumn
 
 
 class Tally(NamedTuple):
@@ -23,26 +23,26 @@ class Tally(NamedTuple):
     correct: int = 0
     weight: float = 0.0
     counts: Array | None = None
-    quantities: Quantities | None = None
+    quantities: RegressionMoments | None = None
 
     def fields(self) -> dict[str, Any]:
-        """Return the tally as JSON; `of` reads it, exactly."""
+        """Return the tally as JSON; `tally_from_json` reads it, exactly."""
         counts = None if self.counts is None else self.counts.tolist()
         found = self.quantities
         quantities = None if found is None else [found.n, *(one.tolist() for one in found[1:])]
         return self._asdict() | {"counts": counts, "quantities": quantities}
 
 
-def of(fields: dict[str, Any]) -> Tally:
+def tally_from_json(fields: dict[str, Any]) -> Tally:
     """Return the tally of these fields."""
     counts, found = fields["counts"], fields["quantities"]
     return Tally(**fields)._replace(
         counts=None if counts is None else np.array(counts, np.int64),
-        quantities=None if found is None else Quantities(found[0], *(np.array(one) for one in found[1:])),
+        quantities=None if found is None else RegressionMoments(found[0], *(np.array(one) for one in found[1:])),
     )
 
 
-def pooled(tally: Tally, first: Tally) -> Tally:
+def pool_counts(tally: Tally, first: Tally) -> Tally:
     """Add the counts of classes to those of the first part, and return the tally without them: there may be thousands of parts,
     each with the counts of thousands of classes.
     """
@@ -52,35 +52,35 @@ def pooled(tally: Tally, first: Tally) -> Tally:
     return tally._replace(counts=None)
 
 
-def summary(tallies: Sequence[Tally], restored: Restored, bytes_a_token: float) -> dict[str, Any]:
+def summarize(tallies: Sequence[Tally], restored: Restored, bytes_a_token: float) -> dict[str, Any]:
     """Return the figures of all samples, under the names of a run's summary.json; empty without labels."""
     targets = sum(one.targets for one in tallies)
     if not targets:
         return {}
-    encoding, names = restored.encoding, labels(restored)
+    encoding, names = restored.encoding, class_names(restored)
     weight = sum(one.weight for one in tallies)
     loss = sum(one.loss for one in tallies) / weight if weight else 0.0
     found: dict[str, Any] = {"test_loss": loss}
     if names is None:
         label = encoding.get("label") or {}
         unit = float(np.ldexp(label.get("deviation", 1.0), label.get("exponent", 0)))
-        return found | in_units([one.quantities for one in tallies], unit)[0]
+        return found | regression_metrics([one.quantities for one in tallies], unit)[0]
     if restored.model.loss.counts:
         found["test_accuracy"] = sum(one.correct for one in tallies) / targets
     if encoding["context"]:
         return found | {"bits_per_byte": loss / log(2) / bytes_a_token}
     counted = [one.counts for one in tallies if one.counts is not None]
-    return found | by_class(np.sum(counted, axis=0) if counted else None, names)
+    return found | class_metrics(np.sum(counted, axis=0) if counted else None, names)
 
 
 # A part of the data with its predictions, and what keeps such parts.
 
 
-class Predicted(NamedTuple):
+class PredictedPart(NamedTuple):
     """A part of the data with its predictions: what was counted, and values of categories that training had not, by column."""
 
     number: int
-    columns: list[Column]
+    columns: list[OutputColumn]
     tally: Tally
     unseen: dict[str, list[str]]
 
@@ -90,7 +90,7 @@ class Predicted(NamedTuple):
         return len(self.columns[0].values)
 
 
-class Keeper(Protocol):
+class PartStore(Protocol):
     """Keeps the predicted parts. failed: whether a rank has called `fail`, after which the others stop."""
 
     def take(self, number: int) -> bool:
@@ -103,17 +103,17 @@ class Keeper(Protocol):
     def fail(self) -> None:
         """See above."""
 
-    def write(self, part: Predicted) -> None:
+    def write(self, part: PredictedPart) -> None:
         """Keep a part."""
 
 
-class Memory:
+class MemoryStore:
     """Keeps this rank's parts in memory. Replicas take turns."""
 
     failed = False
 
     def __init__(self, replica: int, replicas: int) -> None:
-        self.parts, self.replica, self.replicas = list[Predicted](), replica, replicas
+        self.parts, self.replica, self.replicas = list[PredictedPart](), replica, replicas
 
     def take(self, number: int) -> bool:
         """Return whether it is this replica's turn."""
@@ -122,6 +122,6 @@ class Memory:
     def fail(self) -> None:
         """Do nothing: other ranks hear of it when they are done."""
 
-    def write(self, part: Predicted) -> None:
+    def write(self, part: PredictedPart) -> None:
         """Keep a part."""
-        self.parts.append(part._replace(tally=pooled(part.tally, self.parts[0].tally)) if self.parts else part)
+        self.parts.append(part._replace(tally=pool_counts(part.tally, self.parts[0].tally)) if self.parts else part)

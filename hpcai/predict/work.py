@@ -10,22 +10,22 @@ from hpcai.core.xp import Array
 from hpcai.data.table.apply import Part
 from hpcai.data.targets import decoded
 from hpcai.errors import HpcaiError, NonFiniteError
-from hpcai.inference.metrics import Figures
+from hpcai.inference.metrics import MetricAccumulator
 from hpcai.inference.model import Restored
-from hpcai.inference.rows import Given
+from hpcai.inference.rows import PartedData
 from hpcai.inference.scores import TOGETHER, all_columns, run
 from hpcai.parallel.mesh import of_replica
-from hpcai.predict.formats import Column
-from hpcai.predict.tally import Keeper, Predicted, Tally
+from hpcai.predict.formats import OutputColumn
+from hpcai.predict.tally import PartStore, PredictedPart, Tally
 
 MOST_SCORES = 1 << 22
 """The limit for the scores that are computed at a time: of fewer rows if there are many classes."""
 
 
-class Work:
+class PredictionJob:
     """The predictions of a restored model for some data. top: how many classes to name with their probabilities."""
 
-    def __init__(self, restored: Restored, given: Given, top: int):
+    def __init__(self, restored: Restored, given: PartedData, top: int):
         self.restored, self.given, self.top = restored, given, top
         self.comm = restored.mesh.world
         self.replica = of_replica(restored.mesh).world
@@ -37,16 +37,16 @@ class Work:
         return np.zeros((0, self.classes or 1), self.restored.dtype)
 
     @property
-    def nothing(self) -> list[Column]:
+    def nothing(self) -> list[OutputColumn]:
         """The columns for no rows."""
         numbers = np.zeros(0, np.int64) if self.given.numbered else None
-        return _numbered(numbers) + self._columns(self._no_scores)
+        return _row_number_column(numbers) + self._columns(self._no_scores)
 
-    def all(self, keeper: Keeper, done: set[int]) -> int:
+    def all(self, keeper: PartStore, done: set[int]) -> int:
         """Predict the parts that are not done, and return the number of all parts. Collective."""
         return self.comm.on_all(lambda: self._mine(keeper, done))
 
-    def _mine(self, keeper: Keeper, done: set[int]) -> int:
+    def _mine(self, keeper: PartStore, done: set[int]) -> int:
         """Predict the parts that this replica takes."""
         count, failure = 0, None
         try:
@@ -70,22 +70,22 @@ class Work:
             raise failure
         return count
 
-    def _one(self, keeper: Keeper, number: int, part: Part) -> HpcaiError | OSError | None:
+    def _one(self, keeper: PartStore, number: int, part: Part) -> HpcaiError | OSError | None:
         """Predict a part. Return an error that the other ranks of the replica do not have."""
         try:
             with np.errstate(over="ignore", invalid="ignore"):  # that is told once, in words
                 columns, tally = self._predicted(part)
             if columns is not None:
-                keeper.write(Predicted(number, columns, tally, part.unseen))
+                keeper.write(PredictedPart(number, columns, tally, part.unseen))
         except (HpcaiError, OSError) as error:
             with contextlib.suppress(OSError):
                 keeper.fail()
             return error
         return None
 
-    def _predicted(self, part: Part) -> tuple[list[Column] | None, Tally]:
+    def _predicted(self, part: Part) -> tuple[list[OutputColumn] | None, Tally]:
         """Return the columns and the tally of a part, on the one rank of the replica that keeps them; elsewhere no columns."""
-        mesh, figures = self.restored.mesh, Figures(self.restored.model, self.classes, self.context)
+        mesh, figures = self.restored.mesh, MetricAccumulator(self.restored.model, self.classes, self.context)
         pieces, finite, loss, correct, targets = [self._columns(self._no_scores)], True, 0.0, 0, 0
 
         def seen(y: Array, target: Array | None) -> None:
@@ -114,36 +114,36 @@ class Work:
         weight = float(figures.weight[0]) if len(figures.weight) else targets
         columns = [one[0]._replace(values=np.concatenate([piece.values for piece in one])) for one in zip(*pieces, strict=True)]
         tally = Tally(targets, loss, correct, weight, figures.counts, figures.quantities)
-        return _numbered(part.numbers) + columns, tally
+        return _row_number_column(part.numbers) + columns, tally
 
-    def _columns(self, y: Array) -> list[Column]:
+    def _columns(self, y: Array) -> list[OutputColumn]:
         """Return what is told of rows with these scores."""
         if not self.classes:
             values = decoded(y.astype(np.float64), 0, self.label)
-            return [Column("prediction", values if values.ndim == 1 else values[:, 0])]
-        found, names = list[Column](), self.label.get("values")
+            return [OutputColumn("prediction", values if values.ndim == 1 else values[:, 0])]
+        found, names = list[OutputColumn](), self.label.get("values")
 
-        def column(name: str, codes: Array) -> Column:
-            return Column(name, codes if names is None else np.minimum(codes, len(names) - 1), names)
+        def column(name: str, codes: Array) -> OutputColumn:
+            return OutputColumn(name, codes if names is None else np.minimum(codes, len(names) - 1), names)
 
         found.append(column("prediction", y.argmax(1)))
         if self.top:
             p = np.exp(y - y.max(1, keepdims=True, initial=-np.inf))
             p /= p.sum(1, keepdims=True)
-            order = likeliest(p, self.top)
+            order = top_classes(p, self.top)
             for i in range(order.shape[1]):
                 found += [
                     column(f"class_{i + 1}", order[:, i]),
-                    Column(f"probability_{i + 1}", p[np.arange(len(p)), order[:, i]]),
+                    OutputColumn(f"probability_{i + 1}", p[np.arange(len(p)), order[:, i]]),
                 ]
         return found
 
 
-def likeliest(p: Array, top: int) -> Array:
+def top_classes(p: Array, top: int) -> Array:
     """Return the classes with the largest of each row's probabilities, the first of equal ones first: (rows, top), or
     fewer columns if there are fewer classes.
 
-    >>> likeliest(np.array([[0.2, 0.3, 0.2, 0.3]]), 3)
+    >>> top_classes(np.array([[0.2, 0.3, 0.2, 0.3]]), 3)
     array([[1, 3, 0]])
     """
     if p.shape[1] < 8 * top:
@@ -155,6 +155,6 @@ def likeliest(p: Array, top: int) -> Array:
     return np.stack(found, 1)
 
 
-def _numbered(numbers: Array | None) -> list[Column]:
+def _row_number_column(numbers: Array | None) -> list[OutputColumn]:
     """Return the column of rows' numbers in the data, if these are only some rows."""
-    return [] if numbers is None else [Column("row", numbers + 1)]
+    return [] if numbers is None else [OutputColumn("row", numbers + 1)]

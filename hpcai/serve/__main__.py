@@ -26,10 +26,10 @@ def _serve(comm: Communicator, given: Sequence[str]) -> None:
     chosen = comm.on_root(lambda: settings.read(given))
     if lacking := [name for name in ("fastapi", "uvicorn", "prometheus_client") if find_spec(name) is None]:
         raise UsageError(f"the server needs {', '.join(lacking)}: pip install {' '.join(lacking)}")
-    from hpcai.serve import loading, registered, server
+    from hpcai.serve import loading, server
 
     if chosen.registry:
-        server.serve(comm, chosen, *registered.source(chosen), registered.LOOK_S)
+        server.serve(comm, chosen, *loading.registry_source(chosen), loading.REGISTRY_POLL_S)
     else:
         server.serve(comm, chosen, partial(loading.newest, chosen.checkpoint), partial(loading.load, name=chosen.name))
 

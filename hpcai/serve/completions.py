@@ -10,12 +10,12 @@ from typing import Annotated, Any, Literal, NamedTuple
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator
 
 from hpcai.serve import errors
-from hpcai.serve.errors import Refused
+from hpcai.serve.errors import HttpError
 
-MOST_TEXTS, MOST_STOPS = 128, 4
+MAX_CHOICES, MAX_STOPS = 128, 4
 """Texts that a request may ask for, and its stop sequences."""
 
-FIXED: dict[str, tuple[Any, ...]] = {
+UNSUPPORTED_FIELDS: dict[str, tuple[Any, ...]] = {
     "allowed_token_ids": ([],),
     "bad_words": ([],),
     "best_of": (1,),
@@ -47,8 +47,8 @@ Seed = Annotated[int, Field(ge=-(2**63), lt=2**63)]
 
 # A check of a list ends at its first error: a long one could have millions, for which memory and time would be taken.
 Prompt = Annotated[list[int], Field(fail_fast=True)]
-Texts = Annotated[list[str], Field(fail_fast=True, max_length=MOST_TEXTS)]
-Prompts = Annotated[list[Prompt], Field(fail_fast=True, max_length=MOST_TEXTS)]
+Texts = Annotated[list[str], Field(fail_fast=True, max_length=MAX_CHOICES)]
+Prompts = Annotated[list[Prompt], Field(fail_fast=True, max_length=MAX_CHOICES)]
 
 
 class StreamOptions(BaseModel):
@@ -60,8 +60,8 @@ class StreamOptions(BaseModel):
     continuous_usage_stats: Literal[False] | None = False
 
 
-class Body(BaseModel):
-    """A request for texts. `read` looks at the fields that are not here, of which pydantic would list each.
+class CompletionRequest(BaseModel):
+    """A request for texts. `parse_request` looks at the fields that are not here, of which pydantic would list each.
 
     ignore_eos, stop_token_ids, add_special_tokens and skip_special_tokens are vLLM's.
     """
@@ -73,7 +73,7 @@ class Body(BaseModel):
     temperature: Annotated[float, Field(ge=0, le=2, allow_inf_nan=False)] | None = 1.0
     top_p: Annotated[float, Field(gt=0, le=1, allow_inf_nan=False)] | None = 1.0
     top_k: Annotated[int, Field(ge=-1)] | None = 0
-    n: Annotated[int, Field(ge=1, le=MOST_TEXTS)] | None = 1
+    n: Annotated[int, Field(ge=1, le=MAX_CHOICES)] | None = 1
     stop: str | Texts | None = None
     seed: Seed | None = None
     stream: bool | None = False
@@ -82,7 +82,7 @@ class Body(BaseModel):
     user: str | None = None
     request_id: str | None = None
     ignore_eos: bool | None = False
-    stop_token_ids: Annotated[list[int], Field(fail_fast=True, max_length=MOST_TEXTS)] | None = None
+    stop_token_ids: Annotated[list[int], Field(fail_fast=True, max_length=MAX_CHOICES)] | None = None
     add_special_tokens: bool | None = True
     skip_special_tokens: bool | None = False
 
@@ -97,19 +97,19 @@ class Body(BaseModel):
     @classmethod
     def _few_stops(cls, value: Any) -> Any:
         stops = [value] if isinstance(value, str) else value or []
-        if len(stops) > MOST_STOPS or "" in stops:
-            raise ValueError(f"wants up to {MOST_STOPS} texts that are not empty")
+        if len(stops) > MAX_STOPS or "" in stops:
+            raise ValueError(f"wants up to {MAX_STOPS} texts that are not empty")
         return value
 
 
-PROMPT = f"wants a text, a list of texts, a list of tokens, or a list of lists of tokens; of texts {MOST_TEXTS} at most"
+PROMPT_ERROR = f"wants a text, a list of texts, a list of tokens, or a list of lists of tokens; of texts {MAX_CHOICES} at most"
 
 
-def read(raw: bytes) -> Body:
+def parse_request(raw: bytes) -> CompletionRequest:
     """Return the request in a JSON text. Raises: Refused, with the first field that is wrong."""
-    errors.check(raw)
+    errors.check_json_size(raw)
     try:
-        body = Body.model_validate_json(raw)
+        body = CompletionRequest.model_validate_json(raw)
     except ValidationError as error:
         first: Any = error.errors(include_url=False, include_input=False, include_context=False)[0]
     else:
@@ -118,41 +118,43 @@ def read(raw: bytes) -> Body:
             return body
         first = {"loc": (wrong[0],), "type": "unknown", "msg": wrong[1]}
     field = str(first["loc"][0]) if first["loc"] else None
-    said = PROMPT if field == "prompt" and first["type"] != "missing" else first["msg"].removeprefix("Value error, ")
-    raise Refused(400, f"{field}: {said}" if field else f"the body is not as it should be: {said}", field)
+    said = PROMPT_ERROR if field == "prompt" and first["type"] != "missing" else first["msg"].removeprefix("Value error, ")
+    raise HttpError(400, f"{field}: {said}" if field else f"the body is not as it should be: {said}", field)
 
 
 def _unsupported(extra: dict[str, Any] | None) -> tuple[str, str] | None:
     """Return the first field that asks for what there is not, and what is wrong with it."""
     for name, value in (extra or {}).items():
-        if value is not None and value not in FIXED.get(name, ()):
-            return name[:80], "is not supported here; leave it out" if name in FIXED else "there is no such field here"
+        if value is not None and value not in UNSUPPORTED_FIELDS.get(name, ()):
+            return name[
+                :80
+            ], "is not supported here; leave it out" if name in UNSUPPORTED_FIELDS else "there is no such field here"
     return None
 
 
-class Choice(NamedTuple):
+class SeededPrompt(NamedTuple):
     """One text that a request asks for. seed: of its random numbers."""
 
     prompt: str | Sequence[int]
     seed: int
 
 
-def choices(body: Body) -> list[Choice]:
+def choices(body: CompletionRequest) -> list[SeededPrompt]:
     """Return the texts that the request asks for, in the order of their answers: `n` for each prompt, each with its own seed."""
     several = isinstance(body.prompt, list) and not (body.prompt and isinstance(body.prompt[0], int))
     prompts: Any = body.prompt if several else [body.prompt]
     seed, count = secrets.randbits(62) if body.seed is None else body.seed, body.n or 1
-    if not 1 <= len(prompts) * count <= MOST_TEXTS:
-        raise Refused(400, f"prompt: wants 1 to {MOST_TEXTS} texts in all, got {len(prompts) * count}", "prompt")
-    return [Choice(prompt, (seed + i) % 2**63) for prompt in prompts for i in range(count)]
+    if not 1 <= len(prompts) * count <= MAX_CHOICES:
+        raise HttpError(400, f"prompt: wants 1 to {MAX_CHOICES} texts in all, got {len(prompts) * count}", "prompt")
+    return [SeededPrompt(prompt, (seed + i) % 2**63) for prompt in prompts for i in range(count)]
 
 
-def stops(body: Body) -> list[str]:
+def stops(body: CompletionRequest) -> list[str]:
     """Return the stop sequences."""
     return [body.stop] if isinstance(body.stop, str) else body.stop or []
 
 
-class Written(NamedTuple):
+class CompletionChunk(NamedTuple):
     """A piece of one of the texts, whose number is `choice`. tokens, logprobs, offsets: its tokens as texts, their logarithmic
     probabilities, and where they begin in the whole text. ended: why the text ends; empty if it goes on.
     """
@@ -165,7 +167,7 @@ class Written(NamedTuple):
     ended: str = ""
 
 
-def answer(name: str, model: str, written: Sequence[Written], with_logprobs: bool) -> dict[str, Any]:
+def response(name: str, model: str, written: Sequence[CompletionChunk], with_logprobs: bool) -> dict[str, Any]:
     """Return an answer, or a piece of a stream, in OpenAI's shape."""
     return {
         "id": name,
@@ -184,7 +186,7 @@ def answer(name: str, model: str, written: Sequence[Written], with_logprobs: boo
     }
 
 
-def _logprobs(one: Written) -> dict[str, Any]:
+def _logprobs(one: CompletionChunk) -> dict[str, Any]:
     lists = {"tokens": [*one.tokens], "token_logprobs": [*one.logprobs], "text_offset": [*one.offsets]}
     return lists | {"top_logprobs": None}
 
@@ -194,8 +196,8 @@ def usage(asked: int, made: int) -> dict[str, int]:
     return {"prompt_tokens": asked, "completion_tokens": made, "total_tokens": asked + made}
 
 
-def joined(pieces: Sequence[Written]) -> Written:
+def join_chunks(pieces: Sequence[CompletionChunk]) -> CompletionChunk:
     """Return the pieces of one choice as one."""
     names = ("tokens", "logprobs", "offsets")
     tokens, logprobs, offsets = ([one for piece in pieces for one in getattr(piece, name)] for name in names)
-    return Written(pieces[0].choice, "".join(one.text for one in pieces), tokens, logprobs, offsets, pieces[-1].ended)
+    return CompletionChunk(pieces[0].choice, "".join(one.text for one in pieces), tokens, logprobs, offsets, pieces[-1].ended)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 
-class Refused(Exception):
+class HttpError(Exception):
     """A request that gets no answer. status: of HTTP; param: the name of the field that is wrong; retry_s: when to come again."""
 
     def __init__(self, status: int, message: str, param: str | None = None, retry_s: int = 0):
@@ -13,23 +13,23 @@ class Refused(Exception):
         self.status, self.param, self.retry_s = status, param, retry_s
 
 
-def unavailable(why: str) -> Refused:
+def unavailable(why: str) -> HttpError:
     """The refusal of a server that cannot answer now."""
-    return Refused(503, why, retry_s=1)
+    return HttpError(503, why, retry_s=1)
 
 
 # How many lists a request may have.
 
 
-MOST_LISTS = 250_000
+MAX_CONTAINERS = 250_000
 """Lists and objects in a request's JSON. Each takes a hundred times the memory of the two characters that an empty one has."""
 
 
-def check(raw: bytes) -> None:
+def check_json_size(raw: bytes) -> None:
     """Raises: Refused for a JSON text with too many lists and objects; brackets within its texts are none."""
-    if raw.count(b"[") + raw.count(b"{") <= MOST_LISTS:
+    if raw.count(b"[") + raw.count(b"{") <= MAX_CONTAINERS:
         return
     plain = np.frombuffer(raw.replace(rb"\\", b"").replace(rb"\"", b""), np.uint8)
     within = np.cumsum(plain == ord('"'), dtype=np.uint8) % 2 == 1  # after an odd number of quotes
-    if np.count_nonzero(((plain == ord("[")) | (plain == ord("{"))) & ~within) > MOST_LISTS:
-        raise Refused(400, f"the body has more than {MOST_LISTS:,} lists and objects; long data is sent as one flat list")
+    if np.count_nonzero(((plain == ord("[")) | (plain == ord("{"))) & ~within) > MAX_CONTAINERS:
+        raise HttpError(400, f"the body has more than {MAX_CONTAINERS:,} lists and objects; long data is sent as one flat list")

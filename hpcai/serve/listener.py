@@ -18,13 +18,13 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from hpcai.errors import UsageError
 
-WAITING, TOGETHER = 2048, 8
+BACKLOG, ACCEPT_BATCH = 2048, 8
 """Connections that may wait to be accepted, and how many are accepted before others are served."""
 
-HEADER_S = 10.0
+HEADER_TIMEOUT_S = 10.0
 """How long the header of a request may take to arrive."""
 
-SPARE = 4 * TOGETHER
+SPARE_FILES = 4 * ACCEPT_BATCH
 """Files that may be opened while as many connections are open as allowed: checkpoints, and connections that are just accepted."""
 
 QUIET_S = 60.0
@@ -55,7 +55,8 @@ def bind(host: str, port: int) -> socket.socket:
 
 
 class Connection(H11Protocol):
-    """A client's connection. It ends if a header takes longer than HEADER_S; and where too many are open, if it is the one whose
+    """A client's connection. It ends if a header takes longer than HEADER_TIMEOUT_S; and where too many are open, if it is the
+    one whose
     request has been awaited for the longest time, so that others are served.
     """
 
@@ -72,7 +73,7 @@ class Connection(H11Protocol):
         super().connection_made(transport)
         self.since = time.monotonic()
         self._watch()
-        if transport.get_extra_info("socket").fileno() >= _last_file():
+        if transport.get_extra_info("socket").fileno() >= _descriptor_limit():
             waiting = [one for one in self.connections if isinstance(one, Connection) and (one.unasked or one.cycle.more_body)]
             others = sorted((one for one in waiting if one is not self), key=lambda one: one.since)
             for one in others[:2] or [self]:  # two for one, so that they become fewer
@@ -92,13 +93,13 @@ class Connection(H11Protocol):
 
     def _watch(self) -> None:
         if self.unasked and not self._header:
-            self._header = self.loop.call_later(HEADER_S, self.transport.abort)
+            self._header = self.loop.call_later(HEADER_TIMEOUT_S, self.transport.abort)
         elif not self.unasked and self._header:
             self._header.cancel()
             self._header, self.since = None, time.monotonic()
 
 
-class Seldom(logging.Filter):
+class RepeatFilter(logging.Filter):
     """Keeps clients from filling the log: a message is passed on once in QUIET_S, and none about those who left."""
 
     def __init__(self) -> None:
@@ -116,10 +117,10 @@ class Seldom(logging.Filter):
         return True
 
 
-def _last_file() -> float:
-    """Return the number of a file that leaves room for SPARE others. (A new file gets the lowest number that is free.)"""
+def _descriptor_limit() -> float:
+    """Return the number of a file that leaves room for SPARE_FILES others. (A new file gets the lowest number that is free.)"""
     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return float("inf") if limit == resource.RLIM_INFINITY else limit - SPARE
+    return float("inf") if limit == resource.RLIM_INFINITY else limit - SPARE_FILES
 
 
 class Listener:
@@ -129,7 +130,7 @@ class Listener:
         options: dict[str, Any] = tls | {"ssl_keyfile_password": tls.get("ssl_keyfile_password") or NO_PASSWORD}
         config = uvicorn.Config(
             app, http=Connection, log_config=None, access_log=False, lifespan="off", ws="none", server_header=False,
-            backlog=TOGETHER, timeout_graceful_shutdown=1, **options,
+            backlog=ACCEPT_BATCH, timeout_graceful_shutdown=1, **options,
         )  # fmt: skip
         try:
             config.load()
@@ -145,11 +146,11 @@ class Listener:
     def start(self) -> None:
         """Accept connections from now on."""
         for name in ("asyncio", "uvicorn.error"):
-            logging.getLogger(name).addFilter(Seldom())
+            logging.getLogger(name).addFilter(RepeatFilter())
         self.thread.start()
         while not self.server.started and self.thread.is_alive():
             time.sleep(0.005)
-        self.port.listen(WAITING)  # asyncio takes as many at a time as it lets wait
+        self.port.listen(BACKLOG)  # asyncio takes as many at a time as it lets wait
 
     def _run(self) -> None:
         try:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -12,16 +12,21 @@ import numpy as np
 
 from hpcai.checkpoint import finding, naming
 from hpcai.checkpoint.format import CheckpointReader
+from hpcai.comm.launch.launcher import launch
+from hpcai.core.text import one_line
 from hpcai.core.xp import Array
-from hpcai.errors import UsageError
+from hpcai.errors import HpcaiError, UsageError
 from hpcai.inference import columns, scores, sparse, tokens
-from hpcai.inference.engine import Asked, Engine
+from hpcai.inference.engine import Engine, Request
 from hpcai.inference.model import Restored, restore
-from hpcai.inference.row_engine import RowEngine, Rows, tensor
+from hpcai.inference.row_engine import RowEngine, RowModel, tensor_metadata
 from hpcai.parallel.mesh import Mesh
-from hpcai.serve.completions import Body
-from hpcai.serve.loop import Version
-from hpcai.serve.texts import Language
+from hpcai.registry.folder import Registry
+from hpcai.registry.verifying import verified
+from hpcai.serve.completions import CompletionRequest
+from hpcai.serve.loop import ServedModel
+from hpcai.serve.settings import Settings
+from hpcai.serve.texts import LanguageModel
 
 
 def newest(path: str) -> str:
@@ -30,7 +35,7 @@ def newest(path: str) -> str:
     return found.place.path(found.name)
 
 
-def load(path: str, mesh: Mesh, name: str = "", source: CheckpointReader | None = None, version: str = "") -> Version:
+def load(path: str, mesh: Mesh, name: str = "", source: CheckpointReader | None = None, version: str = "") -> ServedModel:
     """Return a checkpoint as it is served. Collective over the mesh, which has one replica.
 
     name: the model's for clients; default: that of the run's folder. source: the checkpoint, if it was opened already. version:
@@ -43,18 +48,20 @@ def load(path: str, mesh: Mesh, name: str = "", source: CheckpointReader | None 
         raise UsageError(f"{path} has a model of sparse rows, which is not served; use python -m hpcai.predict")
     if restored.encoding["context"]:
         engine = Engine(restored)
-        _warm(engine, Asked((0,), min(2, engine.context), temperature=1.0, top_p=0.5))
-        read_as = tokens.within(source, engine.vocabulary) if source else tokens.tokens(path, engine.vocabulary)
-        about = Language(name, version, read_as, engine.context, _asked)
-        return Version(engine, about, (engine.context, engine.vocabulary))
-    rows = RowEngine(partial(_outputs, restored))
-    _warm(rows, np.zeros((1, *restored.encoding["shape"])))
-    read, inputs = columns.reading(restored.encoding)
-    classes, unseen = scores.labels(restored) or (), partial(columns.unseen, restored.encoding)
-    return Version(rows, Rows(name, version, read, inputs, _described(restored), classes, unseen), inputs)
+        _warm_up(engine, Request((0,), min(2, engine.context), temperature=1.0, top_p=0.5))
+        read_as = (
+            tokens.load_bundled_tokenizer(source, engine.vocabulary) if source else tokens.load_tokenizer(path, engine.vocabulary)
+        )
+        about = LanguageModel(name, version, read_as, engine.context, _engine_request)
+        return ServedModel(engine, about, (engine.context, engine.vocabulary))
+    rows = RowEngine(partial(_compute_outputs, restored))
+    _warm_up(rows, np.zeros((1, *restored.encoding["shape"])))
+    read, inputs = columns.input_reader(restored.encoding)
+    classes, unseen = scores.class_names(restored) or (), partial(columns.unseen_categories, restored.encoding)
+    return ServedModel(rows, RowModel(name, version, read, inputs, _output_metadata(restored), classes, unseen), inputs)
 
 
-def _warm(engine: Any, asked: Any) -> None:
+def _warm_up(engine: Any, asked: Any) -> None:
     """Answer a first request, for which kernels are compiled, so that no client waits for that."""
     engine.submit(0, asked)
     while engine.busy:
@@ -72,20 +79,20 @@ def _name_of(path: str) -> str:
     return re.sub(r"[^A-Za-z0-9._-]", "-", parts[-1]).strip("-.") or "model"
 
 
-def _asked(prompt: Sequence[int], most: int, body: Body, seed: int) -> Asked:
+def _engine_request(prompt: Sequence[int], most: int, body: CompletionRequest, seed: int) -> Request:
     temperature, top_p = (1.0 if one is None else one for one in (body.temperature, body.top_p))
     stop = tuple((token,) for token in body.stop_token_ids or ())
-    return Asked(tuple(prompt), most, temperature, max(body.top_k or 0, 0), top_p, seed, stop, bool(body.ignore_eos))
+    return Request(tuple(prompt), most, temperature, max(body.top_k or 0, 0), top_p, seed, stop, bool(body.ignore_eos))
 
 
-def _described(restored: Restored) -> list[dict[str, Any]]:
+def _output_metadata(restored: Restored) -> list[dict[str, Any]]:
     classes = restored.encoding["classes"]
     if not classes:
-        return [tensor("quantity", "FP64", -1)]
-    return [tensor("label", "BYTES", -1), tensor("probabilities", "FP32", -1, classes)]
+        return [tensor_metadata("quantity", "FP64", -1)]
+    return [tensor_metadata("label", "BYTES", -1), tensor_metadata("probabilities", "FP32", -1, classes)]
 
 
-def _outputs(restored: Restored, x: Array) -> Mapping[str, Array]:
+def _compute_outputs(restored: Restored, x: Array) -> Mapping[str, Array]:
     """Return the label of each row and the probabilities of all labels, or the quantity in the data's unit."""
     y = scores.scores(restored, x)
     found = scores.predictions(restored, y)
@@ -93,3 +100,41 @@ def _outputs(restored: Restored, x: Array) -> Mapping[str, Array]:
         return {"quantity": found.astype(np.float64)}
     p = np.exp(y - y.max(1, keepdims=True))
     return {"label": found.astype(str).astype(object), "probabilities": (p / p.sum(1, keepdims=True)).astype(np.float32)}
+
+
+# Versions of a registry, as the server takes them: by the stage that they are in, and checked before they are loaded.
+
+
+REGISTRY_POLL_S = 0.25
+"""How often the history is looked at for a promotion or a rollback, which means to open one file."""
+
+
+def registry_source(settings: Settings) -> tuple[Callable[[], str], Callable[[str, Mesh], ServedModel]]:
+    """Return two functions for server.serve: one returns the version to answer from, as NAME/NUMBER, the other loads it."""
+    followed, loaded = Registry(settings.registry), Registry(settings.registry)  # each is used by one thread
+
+    def newest() -> str:
+        return str(followed.find(settings.model))
+
+    def load(wanted: str, mesh: Mesh) -> ServedModel:
+        try:
+            version, opened = verified(loaded, wanted, settings.public_key, mesh.world)
+            made = load(wanted, mesh, settings.name or version.name, opened, str(version.number))
+        except HpcaiError as error:
+            _audit(settings.audit, wanted, one_line(error))
+            raise
+        _audit(settings.audit, wanted, "")
+        return made
+
+    return newest, load
+
+
+def _audit(folder: str, version: str, refused: str) -> None:
+    """Add to the history in a folder that the server answers from a version, or why it does not. Rank 0 does it for all.
+
+    Raises: OSError. Then the version is not taken, since its answers would be in no history.
+    """
+    if folder and launch().rank == 0:
+        audit = Registry(folder)
+        audit.begin()
+        audit.commit(lambda state: {"action": "serve", "version": version, "refused": refused})

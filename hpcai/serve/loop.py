@@ -13,14 +13,14 @@ from hpcai.core.text import one_line
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.parallel.mesh import Mesh
 from hpcai.serve import broadcast
-from hpcai.serve.broadcast import Orders
-from hpcai.serve.mailbox import HEARTBEAT_S, Answer, Desk
+from hpcai.serve.broadcast import Commands
+from hpcai.serve.mailbox import HEARTBEAT_S, EngineOutput, Mailbox
 
 LOADING_S = 300.0
 """How much longer than in other rounds ranks may take when they load a newer checkpoint."""
 
 
-class Engine(Protocol):
+class ServingEngine(Protocol):
     """Computes answers to requests on the ranks of one replica, which all make the same calls."""
 
     @property
@@ -41,26 +41,26 @@ class Engine(Protocol):
     def cancel(self, id: int, /) -> None:
         """Forget a request and free its memory; unknown numbers are ignored."""
 
-    def step(self) -> Sequence[Answer]:
+    def step(self) -> Sequence[EngineOutput]:
         """Work on the requests for a moment, and return what is new."""
 
 
-class Version(NamedTuple):
+class ServedModel(NamedTuple):
     """A checkpoint that is answered from. about: the model as HTTP sees it. form: that of its requests."""
 
-    engine: Engine
+    engine: ServingEngine
     about: Any
     form: Any
 
 
-class Elsewhere:
+class NullMailbox:
     """What the other ranks have in place of the desk, since only rank 0 has clients."""
 
     closing, pages, about, refused = False, (0, 0), None, ""
 
-    def take(self, wait_s: float) -> Orders:
+    def take(self, wait_s: float) -> Commands:
         """Return nothing: rank 0 tells what to do."""
-        return broadcast.NOTHING
+        return broadcast.NO_COMMANDS
 
     def close(self) -> None:
         """Nothing to close."""
@@ -68,11 +68,11 @@ class Elsewhere:
     def beat(self, more_s: float = 0.0) -> None:
         """Nobody asks."""
 
-    def tell(self, answers: Sequence[Answer]) -> None:
+    def tell(self, answers: Sequence[EngineOutput]) -> None:
         """Nobody waits."""
 
 
-class Failed(NamedTuple):
+class Rejection(NamedTuple):
     """The end of a request that the engine does not take."""
 
     id: int
@@ -81,7 +81,12 @@ class Failed(NamedTuple):
 
 
 def run(
-    mesh: Mesh, first: Version, load: Callable[[str], Version], desk: Desk | Elsewhere, left: Callable[[], int], grace_s: float
+    mesh: Mesh,
+    first: ServedModel,
+    load: Callable[[str], ServedModel],
+    desk: Mailbox | NullMailbox,
+    left: Callable[[], int],
+    grace_s: float,
 ) -> None:
     """Answer until a rank was asked to leave, and all requests have ended, `grace_s` is over or it was asked again. Collective.
 
@@ -90,10 +95,10 @@ def run(
     """
     comm, versions, open_, end = mesh.world, [first], set[int](), float("inf")
     while True:
-        told = _next(desk, not open_, time.monotonic() > end)
+        told = _next_commands(desk, not open_, time.monotonic() > end)
         if not open_:
-            broadcast.wake(comm)
-        told, leaving = broadcast.share(comm, told, left())
+            broadcast.wake_ranks(comm)
+        told, leaving = broadcast.broadcast_commands(comm, told, left())
         if told.end:
             return
         if leaving:
@@ -101,8 +106,8 @@ def run(
             end = min(end, time.monotonic() + (grace_s if leaving == 1 else 0.0))
         desk.beat(LOADING_S if told.load else 0.0)
         if told.load:
-            versions = _newer(comm, versions, load, told.load, desk)
-        refused = _obey(told, versions, mesh.dp.rank)
+            versions = _load_newer(comm, versions, load, told.load, desk)
+        refused = _apply_commands(told, versions, mesh.dp.rank)
         open_ = (open_ | {number for number, _, _ in told.submit}) - set(told.cancel)
         if open_:
             answers = _step(mesh, versions, refused)
@@ -112,36 +117,36 @@ def run(
         versions = [versions[0], *(one for one in versions[1:] if one.engine.busy)]
 
 
-def _next(desk: Desk | Elsewhere, idle: bool, over: bool) -> Orders:
+def _next_commands(desk: Mailbox | NullMailbox, idle: bool, over: bool) -> Commands:
     """Return what is to be done next. Once the desk is closed that is to end, when there is nothing to do or the time is over."""
     told = desk.take(HEARTBEAT_S if idle and not desk.closing else 0.0)
-    return Orders(end=True) if over or (desk.closing and idle and not told.submit) else told
+    return Commands(end=True) if over or (desk.closing and idle and not told.submit) else told
 
 
-def _obey(told: Orders, versions: Sequence[Version], replica: int) -> list[Failed]:
+def _apply_commands(told: Commands, versions: Sequence[ServedModel], replica: int) -> list[Rejection]:
     """Submit and cancel what concerns this replica; the newest version takes new requests. Returns those it does not take."""
-    refused = list[Failed]()
+    refused = list[Rejection]()
     for number, to, asked in told.submit:
         if to == replica:
             try:
                 versions[0].engine.submit(number, asked)
             except UsageError as error:
-                refused.append(Failed(number, one_line(error)))
+                refused.append(Rejection(number, one_line(error)))
     for number in told.cancel:
         for version in versions:
             version.engine.cancel(number)
     return refused
 
 
-def _step(mesh: Mesh, versions: Sequence[Version], refused: Sequence[Failed]) -> list[Answer]:
+def _step(mesh: Mesh, versions: Sequence[ServedModel], refused: Sequence[Rejection]) -> list[EngineOutput]:
     """Compute a step on each replica, and return the answers of all replicas."""
-    own: list[Answer] = [*refused, *(answer for one in versions if one.engine.busy for answer in one.engine.step())]
+    own: list[EngineOutput] = [*refused, *(answer for one in versions if one.engine.busy for answer in one.engine.step())]
     return own if mesh.dp.size == 1 else list(itertools.chain(*mesh.dp.allgather_object(own)))
 
 
-def _newer(
-    comm: Communicator, versions: list[Version], load: Callable[[str], Version], path: str, desk: Desk | Elsewhere
-) -> list[Version]:
+def _load_newer(
+    comm: Communicator, versions: list[ServedModel], load: Callable[[str], ServedModel], path: str, desk: Mailbox | NullMailbox
+) -> list[ServedModel]:
     """Return the versions with this newer one in front; as they are if a rank could not load it. Collective."""
     problem = ""
     try:

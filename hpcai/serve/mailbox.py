@@ -13,14 +13,14 @@ from collections.abc import Iterable, Sequence
 from typing import Any, Protocol
 
 from hpcai.errors import HpcaiError
-from hpcai.serve.broadcast import Orders
-from hpcai.serve.errors import Refused, unavailable
+from hpcai.serve.broadcast import Commands
+from hpcai.serve.errors import HttpError, unavailable
 
 HEARTBEAT_S = 0.25
 """How often idle ranks meet, so that one that is frozen is noticed."""
 
 
-class Answer(Protocol):
+class EngineOutput(Protocol):
     """A part of the answer to request `id`; `ended` is not empty in the last one."""
 
     @property
@@ -48,7 +48,7 @@ class Ticket:
         return self.ids.index(part.id), part
 
 
-class Desk:
+class Mailbox:
     """most: how many requests may be open at once. stall_s: for how long ranks may not come before the server is not ready.
     limit_s: how long an answer may take. replicas: of the model, which share the requests. about: the model as HTTP sees it.
     pages: of the cache, used and free. refused: the path of the last checkpoint that the ranks did not take; else empty.
@@ -79,16 +79,18 @@ class Desk:
             if why := self.why_not_ready():
                 raise unavailable(why)
             if len(asked) > self.most:
-                raise Refused(400, f"one request asks for {len(asked)} texts, and {self.most} is the most; ask for fewer at once")
+                raise HttpError(
+                    400, f"one request asks for {len(asked)} texts, and {self.most} is the most; ask for fewer at once"
+                )
             if len(self.open) + len(asked) > self.most:
-                raise Refused(429, f"{len(self.open)} requests are open, and {self.most} is the most; try again", retry_s=1)
+                raise HttpError(429, f"{len(self.open)} requests are open, and {self.most} is the most; try again", retry_s=1)
             self._loop = asyncio.get_running_loop()
             replicas = [self._least_loaded() for _ in asked]
             ticket = Ticket([next(self._numbers) for _ in asked], replicas)
             self.open |= dict.fromkeys(ticket.ids, ticket)
             self._submit += zip(ticket.ids, replicas, asked, strict=True)
             self._changed.notify()
-        late = Refused(504, f"the answer was not complete after {self.limit_s:g} s")
+        late = HttpError(504, f"the answer was not complete after {self.limit_s:g} s")
         ticket.limit = self._loop.call_later(self.limit_s, self.hang_up, ticket, late)
         return ticket
 
@@ -122,7 +124,7 @@ class Desk:
         if not ticket.going and ticket.limit is not None:
             ticket.limit.cancel()
 
-    def _deliver(self, answers: Sequence[Answer]) -> None:
+    def _deliver(self, answers: Sequence[EngineOutput]) -> None:
         for one in answers:
             if one.id in self.open:  # else the client has gone
                 self.open[one.id].parts.put_nowait(one)
@@ -135,14 +137,14 @@ class Desk:
 
     # For the computing thread, and any other.
 
-    def take(self, wait_s: float) -> Orders:
+    def take(self, wait_s: float) -> Commands:
         """Return what is to be done next; nothing after `wait_s`. Raises: HpcaiError once `abandon` was called."""
         with self._changed:
             if wait_s and not (self._submit or self._cancel or self._newer or self._broken):
                 self._changed.wait(wait_s)
             if self._broken:
                 raise HpcaiError(self._broken)
-            taken = Orders(tuple(self._submit), tuple(self._cancel), self._newer)
+            taken = Commands(tuple(self._submit), tuple(self._cancel), self._newer)
             self._submit, self._cancel, self._newer = [], [], ""
         return taken
 
@@ -163,7 +165,7 @@ class Desk:
         """
         self._due = time.monotonic() + self.stall_s - HEARTBEAT_S + more_s
 
-    def tell(self, answers: Sequence[Answer]) -> None:
+    def tell(self, answers: Sequence[EngineOutput]) -> None:
         """Hand parts of answers to those who wait for them."""
         self._call(self._deliver, answers)
 

@@ -17,23 +17,23 @@ from hpcai.errors import HpcaiError, RankFailed, RanksLost, StallError
 from hpcai.parallel import mesh as meshes
 from hpcai.parallel.mesh import Mesh
 from hpcai.serve import listener, loop, middleware, web
-from hpcai.serve.loop import Elsewhere, Version
-from hpcai.serve.mailbox import Desk
+from hpcai.serve.loop import NullMailbox, ServedModel
+from hpcai.serve.mailbox import Mailbox
 from hpcai.serve.settings import Settings
 
-LOOK_S = 2.0
+POLL_S = 2.0
 """How often a run's folder is looked at for a newer checkpoint."""
 
 RETRY_S = 10.0
 """After how long a checkpoint that was not taken is tried for the second time."""
 
-TURN_S = 0.0002
+SWITCH_INTERVAL_S = 0.0002
 """How long one of rank 0's threads keeps the other from running Python. By default these are 5 ms, in which tokens would wait."""
 
-AGAIN_S = 1.0
+SIGNAL_DEBOUNCE_S = 1.0
 """A signal so long after another one is a second order to end."""
 
-LAST_WORDS_S = 0.3
+FAILURE_FLUSH_S = 0.3
 """How long clients have to hear of a failure before the job ends."""
 
 
@@ -41,8 +41,8 @@ def serve(
     comm: Communicator,
     settings: Settings,
     newest: Callable[[], str],
-    load: Callable[[str, Mesh], Version],
-    look_s: float = LOOK_S,
+    load: Callable[[str, Mesh], ServedModel],
+    look_s: float = POLL_S,
 ) -> None:
     """Answer requests until a signal ends the server. Collective.
 
@@ -51,48 +51,48 @@ def serve(
     """
     mesh = meshes.mesh(comm, meshes.sizes(settings.mesh, comm.size))
     replica = meshes.of_replica(mesh)
-    opened = list[tuple[Desk, listener.Listener]]()
-    comm.on_root(lambda: opened.append(_opened(settings, mesh.dp.size)))
+    opened = list[tuple[Mailbox, listener.Listener]]()
+    comm.on_root(lambda: opened.append(_open_http(settings, mesh.dp.size)))
     path = comm.on_root(newest)
     first = load(path, replica)
 
-    def more(path: str) -> Version:
+    def more(path: str) -> ServedModel:
         return load(path, replica)
 
-    with _signals() as left:
+    with _count_signals() as left:
         if not opened:
-            with _lost_ranks_ask_for_a_restart():
-                loop.run(mesh, first, more, Elsewhere(), left, settings.grace_s)
+            with _restart_on_lost_rank():
+                loop.run(mesh, first, more, NullMailbox(), left, settings.grace_s)
             return
         desk, http = opened[0]
         desk.about = first.about
-        sys.setswitchinterval(TURN_S)
+        sys.setswitchinterval(SWITCH_INTERVAL_S)
         desk.beat()  # all ranks have just loaded the checkpoint together
         http.start()
-        _say(f"{first.about.name} ({path}) on {http.url}, {counted(comm.size, 'rank')}")
-        threading.Thread(target=_follow, args=(desk, newest, path, look_s), daemon=True, name="hpcai newer").start()
+        _log(f"{first.about.name} ({path}) on {http.url}, {counted(comm.size, 'rank')}")
+        threading.Thread(target=_watch_checkpoints, args=(desk, newest, path, look_s), daemon=True, name="hpcai newer").start()
         try:
-            with _lost_ranks_ask_for_a_restart():
+            with _restart_on_lost_rank():
                 loop.run(mesh, first, more, desk, left, settings.grace_s)
         except BaseException as error:
             desk.fail(f"the server failed: {one_line(error)}")
-            time.sleep(LAST_WORDS_S)
+            time.sleep(FAILURE_FLUSH_S)
             raise
         desk.fail("the server has ended")
         http.close()
-        _say("ended, as it was asked to")
+        _log("ended, as it was asked to")
 
 
-def _opened(settings: Settings, replicas: int) -> tuple[Desk, listener.Listener]:
+def _open_http(settings: Settings, replicas: int) -> tuple[Mailbox, listener.Listener]:
     """Take the port and check keys and certificates, which takes no time, before the checkpoint is read."""
-    desk = Desk(settings.most_requests, settings.stall_s, settings.answer_s, replicas)
-    keys = middleware.keys(settings.key_file) if settings.key_file else []
+    desk = Mailbox(settings.most_requests, settings.stall_s, settings.answer_s, replicas)
+    keys = middleware.read_keys(settings.key_file) if settings.key_file else []
     tls = {name: value or None for name, value in settings._asdict().items() if name.startswith("ssl_")}
     app = web.app(desk, keys, settings.most_mib << 20, settings.most_answer_mib << 20)
     return desk, listener.Listener(app, settings.host, settings.port, tls, desk.abandon)
 
 
-def _follow(desk: Desk, newest: Callable[[], str], path: str, look_s: float) -> None:
+def _watch_checkpoints(desk: Mailbox, newest: Callable[[], str], path: str, look_s: float) -> None:
     """Offer each newer checkpoint to the ranks. One that they did not take is offered again, after twice as long each time: other
     nodes may not see its files yet, or a file server be away.
     """
@@ -109,7 +109,7 @@ def _follow(desk: Desk, newest: Callable[[], str], path: str, look_s: float) -> 
 
 
 @contextlib.contextmanager
-def _lost_ranks_ask_for_a_restart() -> Iterator[None]:
+def _restart_on_lost_rank() -> Iterator[None]:
     """Have the job end with the exit code that asks for a restart if a rank is lost within this context."""
     try:
         yield
@@ -119,20 +119,20 @@ def _lost_ranks_ask_for_a_restart() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _signals() -> Iterator[Callable[[], int]]:
+def _count_signals() -> Iterator[Callable[[], int]]:
     """Within this context TERM, USR1 and Ctrl-C are counted; yields a function that returns how often one came. Those within
-    AGAIN_S are one: a terminal sends Ctrl-C to all processes, and the launcher hands it on as well.
+    SIGNAL_DEBOUNCE_S are one: a terminal sends Ctrl-C to all processes, and the launcher hands it on as well.
     """
     count, last = 0, float("-inf")
 
     def note(number: int, frame: Any) -> None:
         nonlocal count, last
-        count += time.monotonic() - last > AGAIN_S
+        count += time.monotonic() - last > SIGNAL_DEBOUNCE_S
         last = time.monotonic()
 
     with handling(dict.fromkeys((signal.SIGTERM, signal.SIGUSR1, signal.SIGINT), note)):
         yield lambda: count
 
 
-def _say(text: str) -> None:
+def _log(text: str) -> None:
     print(f"hpcai.serve: {text}", file=sys.stderr, flush=True)

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from hpcai.core.arguments import Parser, argument, number, whole
 from hpcai.errors import UsageError
 
-MOST_S = 1e6
+MAX_SECONDS = 1e6
 
 
 class Settings(NamedTuple):
@@ -67,7 +67,7 @@ def _name(value: Any) -> str:
     return value
 
 
-_seconds = number(above=0, most=MOST_S, what="a number of seconds")
+_seconds = number(above=0, most=MAX_SECONDS, what="a number of seconds")
 READERS = {
     "port": whole(0, 65535),
     "name": _name,
@@ -75,7 +75,7 @@ READERS = {
     "most_mib": whole(1, 4096),
     "most_answer_mib": whole(1, 1 << 20),
     "answer_s": _seconds,
-    "stall_s": number(least=1, most=MOST_S, what="a number of seconds"),
+    "stall_s": number(least=1, most=MAX_SECONDS, what="a number of seconds"),
     "grace_s": _seconds,
 }
 

@@ -16,7 +16,7 @@ from typing import Any
 from hpcai.comm.command import run_main
 from hpcai.comm.communicator import Communicator
 from hpcai.core.arguments import Parser, local_path
-from hpcai.inference.metrics import words
+from hpcai.inference.metrics import format_regression
 from hpcai.shrink.methods import METHODS, OPTIONS
 from hpcai.shrink.smaller import Stage, smaller
 from hpcai.train.options.given import in_brackets
@@ -70,7 +70,7 @@ def _figures(figures: dict[str, Any]) -> list[str]:
         return [f"{figures['bits_per_byte']:.4f} bits a byte"]
     if "test_accuracy" in figures:
         return [f"accuracy {figures['test_accuracy']:.4f}, loss {figures['test_loss']:.4f}"]
-    return [words(figures, "") or f"loss {figures['test_loss']:.6g}"]
+    return [format_regression(figures, "") or f"loss {figures['test_loss']:.6g}"]
 
 
 class _Method(argparse.Action):

@@ -12,7 +12,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.core.xp import Array
 from hpcai.errors import DataError, NonFiniteError, UsageError
 from hpcai.inference.model import Restored, restore
-from hpcai.inference.rows import Wanted, given
+from hpcai.inference.rows import RowSelection, open_data
 from hpcai.parallel import mesh as meshes
 
 SAMPLES, TOKENS = 1024, 1 << 16
@@ -77,7 +77,7 @@ def samples(model: Restored, setting: Setting, most: int, together: int = 64) ->
     """
     if not setting.data:
         raise UsageError("this method measures the model on samples; give --data, as in training")
-    found = setting.comm.on_all(lambda: given(setting.data, model, Wanted("train", True, setting.folder)))
+    found = setting.comm.on_all(lambda: open_data(setting.data, model, RowSelection("train", True, setting.folder)))
     number, left = 0, most
     for read in found.parts():
         part = read()

@@ -35,7 +35,7 @@ from hpcai.train.history import Progress
 from hpcai.train.options import own_name, parser
 from hpcai.train.options.options import Options
 
-SHARED = (
+SHARDING_ADVICE = (
     "fit shares the rows out itself: give all of them on each rank, as np.concatenate(comm.allgather_object(x)) makes them "
     "of parts, or a function that returns them, which only rank 0 calls"
 )
@@ -142,7 +142,7 @@ class Trained:
             raise UsageError(f"save wants a file that ends in .npz or .safetensors, got {path!r}")
         target = Path(path)
         with files.replacing(target) as beside:
-            _write(beside, self.parameters)
+            _write_parameters(beside, self.parameters)
 
     def scores(self, x: Any) -> Array:
         """Return the last layer's output, (n, outputs), for samples x in the form of the data set: (n, ...) numbers, not scaled.
@@ -203,7 +203,7 @@ class Trained:
         return (x.reshape(len(x), *self.data.shape) * self.data.scale + self.data.shift).astype(dtype)
 
 
-def _write(path: Path, parameters: dict[str, Array]) -> None:
+def _write_parameters(path: Path, parameters: dict[str, Array]) -> None:
     if path.suffix == ".npz":
         np.savez(path, **parameters)  # type: ignore[arg-type]  # no parameter is called allow_pickle
         return
@@ -258,8 +258,8 @@ def fit(
     heard = [*sinks, functions(after_step, after_epoch)] if after_step or after_epoch else list(sinks)
     try:
         comm = job.init() if comm is None else comm
-        chosen = _chosen(comm, {"model": model, "data": data, "optimizer": optimizer}, options)
-        with _limit_kept(comm), np.errstate(under="ignore"):  # as by default; a program that has it raise means its own sums
+        chosen = _resolve_options(comm, {"model": model, "data": data, "optimizer": optimizer}, options)
+        with _restore_timeout(comm), np.errstate(under="ignore"):  # as by default; a program that has it raise means its own sums
             ended = loop.run_to_end(chosen, comm, heard, in_script=True)
     except HpcaiError as error:
         error.everywhere = not isinstance(error, (StallError, RankFailed)) and (comm is None or job.has_all(comm))
@@ -280,7 +280,7 @@ def fit(
 
 
 @contextlib.contextmanager
-def _limit_kept(comm: Communicator) -> Iterator[None]:
+def _restore_timeout(comm: Communicator) -> Iterator[None]:
     """Limit waits after a run as before it: `stall_timeout` is the run's."""
     limit_s = comm.transport.timeout_s
     try:
@@ -290,7 +290,7 @@ def _limit_kept(comm: Communicator) -> Iterator[None]:
             comm.set_timeout(limit_s)
 
 
-def _chosen(comm: Communicator, own_ones: dict[str, Any], options: dict[str, Any]) -> Options:
+def _resolve_options(comm: Communicator, own_ones: dict[str, Any], options: dict[str, Any]) -> Options:
     """Return the options, the same on all ranks. Only the user's own objects are those of each rank. Collective."""
     wrapped = {kind: own_name.wrapped(value, kind) for kind, value in own_ones.items() if value is not None}
     chosen = comm.on_root(lambda: parser.of(wrapped | options))
@@ -301,8 +301,8 @@ def _chosen(comm: Communicator, own_ones: dict[str, Any], options: dict[str, Any
                 f"model, data or optimizer are not given in the same way on rank {rank} as on rank 0; give the same on all ranks"
             )
     if isinstance(wrapped.get("data"), own_name.Own):
-        require_same(comm, own_ones["data"], SHARED)
-    _require_all(comm, chosen)
+        require_same(comm, own_ones["data"], SHARDING_ADVICE)
+    _require_all_ranks(comm, chosen)
     if chosen.dry_run or chosen.find_lr:
         name = "dry_run" if chosen.dry_run else "find_lr"
         raise UsageError(f"{name} is for the command: python -m hpcai.train --{name.replace('_', '-')} --model module:function")
@@ -310,7 +310,7 @@ def _chosen(comm: Communicator, own_ones: dict[str, Any], options: dict[str, Any
     return dataclasses.replace(chosen, **given)
 
 
-def _require_all(comm: Communicator, chosen: Options) -> None:
+def _require_all_ranks(comm: Communicator, chosen: Options) -> None:
     """Raise UsageError if `elastic` is given and `comm` does not have all ranks that the launcher started."""
     if chosen.elastic != "never" and comm.transport.ranks != job.init().transport.ranks:
         raise UsageError(f"elastic={chosen.elastic!r} is for all ranks that the launcher started; leave comm out")

@@ -15,7 +15,7 @@ from hpcai.core.xp import namespace, to_host, to_library
 from hpcai.data import sharding
 from hpcai.data.dataset import Dataset, take
 from hpcai.errors import RankMismatch
-from hpcai.inference.metrics import MOST_LISTED, Figures, by_class, in_units
+from hpcai.inference.metrics import MAX_LISTED, MetricAccumulator, class_metrics, regression_metrics
 from hpcai.parallel import schedules
 from hpcai.parallel.pipeline import MicroBatch
 from hpcai.strategies.sharded import Sharded, weight_norm
@@ -44,20 +44,20 @@ def between(run: TrainingRun) -> None:
             run.reporter.compare()
         run.replica.votes[signals.COMPARE] = run.comm.rank == 0 and run.reporter.comparing.due < perf_counter()
         with run.replica.agreed() if due else contextlib.nullcontext():
-            _do(run)
+            _evaluate_and_checkpoint(run)
 
 
-def _do(run: TrainingRun) -> None:
+def _evaluate_and_checkpoint(run: TrainingRun) -> None:
     options, progress = run.options, run.progress
     epoch_ends, record = progress.step % run.per_epoch == 0, None
     if epoch_ends and progress.samples:
-        _require_alike(run)
-        whole = _record(run)
+        _require_equal_replicas(run)
+        whole = _epoch_record(run)
         early_stopping.judge(progress, whole, options)
         _close_epoch(run, whole)
     run_ends = progress.step == run.total or early_stopping.waits_in_vain(progress, options)
     if run_ends and progress.samples:  # the run ends within an epoch: in the checkpoint that epoch is still open
-        record = _record(run)
+        record = _epoch_record(run)
     leave = None if run_ends else signals.check(run.counted, progress.step)
     due = options.checkpoint_steps and (epoch_ends or progress.step % options.checkpoint_steps == 0)
     if (run_ends or leave or due or early_stopping.is_here(progress, options)) and run.written < progress.step:
@@ -76,7 +76,7 @@ def _do(run: TrainingRun) -> None:
         raise leave
 
 
-def _record(run: TrainingRun) -> dict[str, Any]:
+def _epoch_record(run: TrainingRun) -> dict[str, Any]:
     """Evaluate the model and return this epoch's record. Collective."""
     run.evaluated = found = evaluate(run.replica, run.placed)
     figures = {"test_loss": found.loss, "test_accuracy": found.accuracy, **found.quantities}
@@ -89,7 +89,7 @@ def _record(run: TrainingRun) -> dict[str, Any]:
     return run.progress.record(figures)
 
 
-def _require_alike(run: TrainingRun) -> None:
+def _require_equal_replicas(run: TrainingRun) -> None:
     """Raise RankMismatch, on all ranks, if replicas that hold the same parameters differ. Collective."""
     mesh = run.replica.mesh
     if mesh.dp.size == 1 or run.options.zero:  # with ZeRO one rank alone updates a shard
@@ -113,7 +113,7 @@ def _close_epoch(run: TrainingRun, record: dict[str, Any]) -> None:
 # The end of a run: its last figures, its files, and what `fit` returns of it.
 
 
-class Ended(NamedTuple):
+class RunResult(NamedTuple):
     """The results of a run that has ended, on one rank.
 
     checkpoint: the path of the last checkpoint; digest: of its manifest; comm: of the ranks that continue with their program.
@@ -128,7 +128,7 @@ class Ended(NamedTuple):
     comm: Communicator
 
 
-def finish(run: TrainingRun) -> Ended:
+def finish(run: TrainingRun) -> RunResult:
     """Write and print the results of the whole run. Collective."""
     options = run.options
     run.reporter.settle()
@@ -137,24 +137,24 @@ def finish(run: TrainingRun) -> Ended:
         text = ""
         if count := options.sample_bytes:
             text = sampling.sample(run.replica, options.context, count, options.seed, data.tokens_of(options))
-        figures = _figures(run) | _best(run)
+        figures = _detailed_metrics(run) | _early_stopping_summary(run)
     last = run.saver.place.path(naming.name_of(run.progress.step))
     summary, digest = run.comm.on_root(lambda: (run.reporter.finish(timelines, text, figures), format.digest(last)))
-    return Ended(summary, run.progress.history, last, digest, run.dataset, run.options, run.comm)
+    return RunResult(summary, run.progress.history, last, digest, run.dataset, run.options, run.comm)
 
 
-def _figures(run: TrainingRun) -> dict[str, Any]:
+def _detailed_metrics(run: TrainingRun) -> dict[str, Any]:
     """Return the last evaluation's figures of single classes or outputs, for the summary. Collective."""
     if run.evaluated is None and not run.dataset.context:  # no step was left, or the ranks have changed since
         run.evaluated = evaluate(run.replica, run.placed)
     if (found := run.evaluated) is None:
         return {}
-    of_outputs = {"outputs": found.outputs[:MOST_LISTED]} if len(found.outputs) > 1 else {}
+    of_outputs = {"outputs": found.outputs[:MAX_LISTED]} if len(found.outputs) > 1 else {}
     total = None if found.counts is None else run.comm.allreduce(found.counts.copy())
-    return by_class(total, run.dataset.class_names) | of_outputs
+    return class_metrics(total, run.dataset.class_names) | of_outputs
 
 
-def _best(run: TrainingRun) -> dict[str, Any]:
+def _early_stopping_summary(run: TrainingRun) -> dict[str, Any]:
     """Return the summary's entries about the best epoch and an early end. Collective."""
     progress, options = run.progress, run.options
     found: dict[str, Any] = {}
@@ -190,7 +190,7 @@ def evaluate(replica: Replica, dataset: Dataset) -> Evaluation:
     rows, sums, figures = (
         sample_buffer(dataset, most, replica),
         np.zeros(2),
-        Figures(replica.whole, dataset.classes, dataset.context),
+        MetricAccumulator(replica.whole, dataset.classes, dataset.context),
     )
     # All micro-batches at once would keep all their inputs in memory. Twice as many as there are stages keep a pipeline busy.
     depth = 2 * mesh.pp.size if mesh.pp.size > 1 else 1
@@ -208,6 +208,6 @@ def evaluate(replica: Replica, dataset: Dataset) -> Evaluation:
     weight = float(sums[2]) if len(figures.weight) else targets
     quantities, outputs = dict[str, float | None](), list[dict[str, float | None]]()
     if not dataset.classes and figures.predicts:
-        quantities, outputs = in_units(mesh.world.allgather_object(figures.quantities), dataset.target_unit)
+        quantities, outputs = regression_metrics(mesh.world.allgather_object(figures.quantities), dataset.target_unit)
     accuracy = float(sums[1]) / targets if dataset.classes and replica.whole.loss.counts else None
     return Evaluation(float(sums[0]) / weight if weight else 0.0, accuracy, quantities, outputs, figures.counts)

@@ -24,7 +24,7 @@ from hpcai.train.checkpoints import resume
 from hpcai.train.checkpoints.lock import Locks
 from hpcai.train.checkpoints.saving import Saver, on_root_beside
 from hpcai.train.elastic import newcomers, recover, spares
-from hpcai.train.epoch import Ended, between, finish
+from hpcai.train.epoch import RunResult, between, finish
 from hpcai.train.history import Progress
 from hpcai.train.options import own_name
 from hpcai.train.options.options import Options
@@ -41,7 +41,7 @@ def fit(options: Options, comm: Communicator) -> dict[str, Any]:
     return run_to_end(options, comm).summary
 
 
-def run_to_end(options: Options, comm: Communicator, sinks: Sequence[Sink] = (), in_script: bool = False) -> Ended:
+def run_to_end(options: Options, comm: Communicator, sinks: Sequence[Sink] = (), in_script: bool = False) -> RunResult:
     """Train as the options say, on all ranks of `comm`. Collective. in_script: the caller is a program that continues afterwards.
 
     Rank 0 writes into `options.run_dir`: checkpoints/, metrics.jsonl, summary.json, and with `plot` loss.png. Sinks receive
@@ -52,7 +52,7 @@ def run_to_end(options: Options, comm: Communicator, sinks: Sequence[Sink] = (),
         return _started(options, comm, sinks, in_script)
 
 
-def _started(options: Options, comm: Communicator, sinks: Sequence[Sink], in_script: bool) -> Ended:
+def _started(options: Options, comm: Communicator, sinks: Sequence[Sink], in_script: bool) -> RunResult:
     """Prepare the run, and train."""
     if options.stall_timeout is not None:
         comm.set_timeout(options.stall_timeout)
@@ -86,7 +86,7 @@ def _begin(
     locks: Locks,
     sinks: Sequence[Sink],
     in_script: bool,
-) -> Ended:
+) -> RunResult:
     folder = Path(options.run_dir or "runs")
     _hold(locks, comm)
     comm.on_root(lambda: outputs.require_writable(options))
@@ -133,7 +133,7 @@ def continue_run(
     replica: Replica,
     sinks: Sequence[Sink] = (),
     came_later: bool = False,
-) -> Ended:
+) -> RunResult:
     """Continue like `run_to_end` on a rank that has joined a run under way (newcomers.join). Collective.
 
     came_later: whether this rank was started as a replacement; else it was a spare rank.
@@ -180,7 +180,7 @@ def _run(
     )
 
 
-def _run_with_recovery(run: TrainingRun) -> Ended:
+def _run_with_recovery(run: TrainingRun) -> RunResult:
     """Continue the run to its end. With --elastic it continues after ranks fail, if it can."""
     if run.options.elastic != "never":
         timeouts.survive_timeouts()
@@ -206,7 +206,7 @@ def _recover(run: TrainingRun) -> None:
         raise
 
 
-def _train_and_finish(run: TrainingRun) -> Ended:
+def _train_and_finish(run: TrainingRun) -> RunResult:
     """Train, and write the results. Here ranks that were started later part from the others, which continue with their program.
     They part after success and after an error that all ranks have. Raises: HpcaiError.
     """

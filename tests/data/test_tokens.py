@@ -4,7 +4,7 @@ import pytest
 
 from hpcai.data import text
 from hpcai.errors import CheckpointError, DataError, UsageError
-from hpcai.inference.tokens import tokens as of_model
+from hpcai.inference.tokens import load_tokenizer as of_model
 
 TEXTS = ["", "plain", "Zürich für 5 €", "日本語と🙂🙂", "a\u0301 \n\t"]
 

@@ -10,7 +10,7 @@ import pytest
 
 from bench import random_gpt
 from hpcai.errors import UsageError
-from hpcai.inference.engine import Asked, Engine
+from hpcai.inference.engine import Engine, Request
 from hpcai.nn import gpt, models
 from tests.serve import trained
 
@@ -29,7 +29,7 @@ def requests(count, seed=0):
             if i % 2
             else {"temperature": 0.8, "seed": i, "top_k": int(rng.integers(0, 40)), "top_p": float(rng.uniform(0.5, 1))}
         )
-        found.append(Asked(tuple(rng.integers(0, 256, length).tolist()), most, **taste))
+        found.append(Request(tuple(rng.integers(0, 256, length).tolist()), most, **taste))
     return found
 
 
@@ -121,7 +121,7 @@ def test_each_length_of_the_context_gives_the_scores_of_training(shape):
     wanted = scores(restored, tokens).astype(np.float64)
     wanted -= np.log(np.exp(wanted).sum(1, keepdims=True))
     for length in range(1, CONTEXT + 1):
-        engine.submit(length, Asked(tuple(tokens[:length]), 1))
+        engine.submit(length, Request(tuple(tokens[:length]), 1))
         (told,) = engine.step()
         assert told.logprob == pytest.approx(wanted[length - 1].max(), abs=1e-5)
         assert wanted[length - 1][told.token] == pytest.approx(wanted[length - 1].max(), abs=1e-5)
@@ -129,7 +129,7 @@ def test_each_length_of_the_context_gives_the_scores_of_training(shape):
 
 def test_a_long_answer_is_that_of_computing_all_anew_for_each_token():
     restored, text = random_gpt.restored(), [1]
-    found = answers(Engine(restored), [Asked((1,), CONTEXT)])[0]
+    found = answers(Engine(restored), [Request((1,), CONTEXT)])[0]
     assert len(found) == CONTEXT
     for token, _ in found:
         assert token == scores(restored, text)[-1].argmax()
@@ -138,16 +138,16 @@ def test_a_long_answer_is_that_of_computing_all_anew_for_each_token():
 
 def test_a_text_ends_with_a_stop_sequence_of_its_own_tokens():
     engine, prompt = Engine(random_gpt.restored()), (5, 6, 7)
-    whole = [token for token, _ in answers(engine, [Asked(prompt, 12)])[0]]
+    whole = [token for token, _ in answers(engine, [Request(prompt, 12)])[0]]
     end = tuple(whole[3:5])
     first = next(i for i in range(12) if tuple(whole[i : i + 2]) == end) + 2
-    engine.submit(0, Asked(prompt, 12, stop=((300,), end)))
+    engine.submit(0, Request(prompt, 12, stop=((300,), end)))
     told = []
     while engine.busy:
         told += engine.step()
     assert [one.token for one in told] == whole[:first]
     assert [one.ended for one in told] == [""] * (first - 1) + ["stop"]
-    assert len(answers(engine, [Asked((*prompt, whole[0]), 3, stop=((whole[0], whole[1]),))])[0]) == 3  # half of it was asked
+    assert len(answers(engine, [Request((*prompt, whole[0]), 3, stop=((whole[0], whole[1]),))])[0]) == 3  # half of it was asked
 
 
 @pytest.mark.parametrize("mesh", ["", "pp=2"])
@@ -159,7 +159,7 @@ def test_cancelled_requests_free_their_pages_at_once_and_change_nothing(known, m
         for i, one in enumerate(asked):
             engine.submit(i, one)
         for i in range(1000, 1100):
-            engine.submit(i, Asked((1, 2, 3), 40))
+            engine.submit(i, Request((1, 2, 3), 40))
             for told in engine.step():
                 if told.id < 1000:
                     found[told.id].append(told.token)
@@ -182,17 +182,17 @@ def test_cancelled_requests_free_their_pages_at_once_and_change_nothing(known, m
 @pytest.mark.parametrize(
     "asked, words",
     [
-        (Asked((), 1), "prompt is empty"),
-        (Asked((1, 256), 1), "token 256; the model knows those from 0 to 255"),
-        (Asked((-1,), 1), "token -1"),
-        (Asked((1,), 0), "0 new tokens"),
-        (Asked((1,) * 40, 10), "40 tokens and 10 new ones do not fit the model's context of 48"),
-        (Asked((1,), 1, temperature=-1.0), "temperature is -1"),
-        (Asked((1,), 1, temperature=float("nan")), "temperature is nan"),
-        (Asked((1,), 1, top_k=-1), "top_k is -1"),
-        (Asked((1,), 1, top_p=0.0), "top_p is 0"),
-        (Asked((1,), 1, seed=-1), "a seed is a whole number"),
-        (Asked((1,), 1, stop=((),)), "stop sequence is empty"),
+        (Request((), 1), "prompt is empty"),
+        (Request((1, 256), 1), "token 256; the model knows those from 0 to 255"),
+        (Request((-1,), 1), "token -1"),
+        (Request((1,), 0), "0 new tokens"),
+        (Request((1,) * 40, 10), "40 tokens and 10 new ones do not fit the model's context of 48"),
+        (Request((1,), 1, temperature=-1.0), "temperature is -1"),
+        (Request((1,), 1, temperature=float("nan")), "temperature is nan"),
+        (Request((1,), 1, top_k=-1), "top_k is -1"),
+        (Request((1,), 1, top_p=0.0), "top_p is 0"),
+        (Request((1,), 1, seed=-1), "a seed is a whole number"),
+        (Request((1,), 1, stop=((),)), "stop sequence is empty"),
     ],
 )
 def test_what_can_have_no_answer_is_refused_by_name(asked, words):
@@ -204,10 +204,10 @@ def test_what_can_have_no_answer_is_refused_by_name(asked, words):
 
 def test_a_request_has_an_id_of_its_own():
     engine = Engine(random_gpt.restored(), slots=1)
-    engine.submit(1, Asked((1,), 2))
+    engine.submit(1, Request((1,), 2))
     for _ in range(2):
         with pytest.raises(UsageError, match="request 1 is under way"):
-            engine.submit(1, Asked((1,), 2))
+            engine.submit(1, Request((1,), 2))
         engine.step()
 
 
@@ -215,7 +215,7 @@ def test_many_texts_pass_a_small_cache():
     """One that fits only alone waits for the others, and is not passed by."""
     engine = Engine(random_gpt.restored(), slots=8, cache_tokens=0)
     assert engine.free == CONTEXT // 16
-    asked = [Asked((1, 2, 3), most) for most in (5, 46, 5, 46, 1)]
+    asked = [Request((1, 2, 3), most) for most in (5, 46, 5, 46, 1)]
     ends = {}
     for i, one in enumerate(asked):
         engine.submit(i, one)

@@ -34,15 +34,15 @@ def counted(ranks, y, target, classes):
     model = nn.softmax((1,), classes, nn.softmax_cross_entropy())
 
     def program(comm):
-        found = figures.Figures(model, classes)
+        found = figures.MetricAccumulator(model, classes)
         for part in np.array_split(np.arange(len(y)), 3 * comm.size)[comm.rank :: comm.size]:
             found.add(y[part], target[part])
-        return figures.by_class(comm.allreduce(found.counts.copy()), dataset.class_names)
+        return figures.class_metrics(comm.allreduce(found.counts.copy()), dataset.class_names)
 
     return threads.run(ranks, program)
 
 
-@pytest.mark.parametrize("classes", [2, 7, figures.MOST_CONFUSED, figures.MOST_CONFUSED + 1, 300])
+@pytest.mark.parametrize("classes", [2, 7, figures.MAX_CONFUSION_CLASSES, figures.MAX_CONFUSION_CLASSES + 1, 300])
 def test_figures_of_classes_are_those_of_sklearn(classes):
     metrics = pytest.importorskip("sklearn.metrics")
     rng = np.random.default_rng(classes)
@@ -54,7 +54,7 @@ def test_figures_of_classes_are_those_of_sklearn(classes):
     wanted = metrics.precision_recall_fscore_support(target, predicted, labels=labels, zero_division=0)
     for key, values in zip(("precision", "recall", "f1", "support"), wanted, strict=True):
         np.testing.assert_allclose([one[key] for one in first["classes"]], values, rtol=1e-15)
-    if classes <= figures.MOST_CONFUSED:
+    if classes <= figures.MAX_CONFUSION_CLASSES:
         np.testing.assert_array_equal(first["confusion"], metrics.confusion_matrix(target, predicted, labels=labels))
     else:
         assert "confusion" not in first
@@ -65,9 +65,9 @@ def test_of_thousands_of_classes_the_summary_has_the_worst():
     y = np.eye(3000, dtype=np.float32)[np.where(target % 50, target, (target + 1) % 3000)]
     (found,) = counted(1, y, target, 3000)
     assert found.keys() == {"classes"}
-    assert len(found["classes"]) == figures.MOST_LISTED
+    assert len(found["classes"]) == figures.MAX_LISTED
     assert [one["f1"] for one in found["classes"][:61]] == pytest.approx([0.0] * 60 + [2 / 3])
-    said = figures.table(found, 3000).splitlines()
+    said = figures.format_class_table(found, 3000).splitlines()
     assert said[0] == "  the 5 worst classes of 3,000, by f1:"
     assert len(said) == 2 + figures.WORST_SHOWN
 
@@ -187,10 +187,10 @@ def test_several_outputs_come_to_the_means_of_each(tmp_path, ranks):
 def of(y, target, unit=1.0, parts=1):
     model, found = nn.softmax((1,), 1, nn.mean_squared_error()), []
     for i in range(parts):
-        one = figures.Figures(model, 0)
+        one = figures.MetricAccumulator(model, 0)
         one.add(y[i::parts], target[i::parts])
         found.append(one.quantities)
-    return figures.in_units([None, *found, None], unit)[0]
+    return figures.regression_metrics([None, *found, None], unit)[0]
 
 
 def test_r2_of_equal_targets_and_of_one_sample():
@@ -224,14 +224,14 @@ def test_an_epochs_line_has_errors_by_the_targets_name(tmp_path, capsys):
     found = trained(tmp_path, data=f"csv:{tmp_path / 'd.csv'}", label_column="price")
     out, err = capsys.readouterr()
     last = found.history[-1]
-    assert f"test price: MAE {figures.amount(last['test_mae'])}, RMSE" in err
+    assert f"test price: MAE {figures.format_amount(last['test_mae'])}, RMSE" in err
     assert "(in the unit of price)" in out
 
 
 def test_words_of_what_is_not_finite():
-    said = figures.words({"test_mae": math.inf, "test_rmse": math.nan, "test_r2": math.nan}, "")
+    said = figures.format_regression({"test_mae": math.inf, "test_rmse": math.nan, "test_r2": math.nan}, "")
     assert said == "test: MAE not finite, RMSE not finite, R2 not finite"
-    assert figures.words({"test_loss": 1.0}, "price") == ""
+    assert figures.format_regression({"test_loss": 1.0}, "price") == ""
 
 
 def test_figures_survive_a_checkpoint(tmp_path):

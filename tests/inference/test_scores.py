@@ -5,7 +5,7 @@ import pytest
 
 from hpcai.errors import UsageError
 from hpcai.inference.model import restore
-from hpcai.inference.scores import labels, predictions, scores
+from hpcai.inference.scores import class_names, predictions, scores
 from tests.serve import trained
 
 
@@ -21,7 +21,7 @@ def test_rows_of_arrays(tmp_path):
     x, found = np.random.default_rng(0).standard_normal((1500, 2)), restore(path)
     assert np.allclose(scores(found, x), run.scores(x), atol=1e-6)
     assert (predictions(found, scores(found, x)) == run.predict(x)).all()
-    assert labels(found) == ["ash", "elm", "oak"]
+    assert class_names(found) == ["ash", "elm", "oak"]
     assert scores(found, x[:0]).shape == (0, 3)
 
 
@@ -41,7 +41,7 @@ def test_quantities_come_in_their_unit(tmp_path):
     x = rng.standard_normal((80, 3))
     path, run = trained.trained(tmp_path, "softmax", (x, 1e4 + 100 * x[:, 0]), epochs=3, steps=None)
     found = restore(path)
-    assert labels(found) is None
+    assert class_names(found) is None
     assert np.allclose(predictions(found, scores(found, x)), run.predict(x), atol=1e-3)
 
 

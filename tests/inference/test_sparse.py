@@ -5,7 +5,7 @@ import pytest
 
 from bench import random_gpt
 from hpcai.inference import sparse
-from hpcai.inference.engine import Asked, Engine
+from hpcai.inference.engine import Engine, Request
 
 
 @pytest.fixture(autouse=True)
@@ -31,7 +31,7 @@ def test_a_gpt_continues_texts_as_with_the_dense_kernel(norm):
     assert all(callable(one) for one in matrices)
     for model in (dense, quick):
         engine = Engine(model, slots=1)
-        engine.submit(0, Asked((1, 2, 3), 20))
+        engine.submit(0, Request((1, 2, 3), 20))
         found.append([(told.token, told.logprob) for _ in range(20) for told in engine.step()])
     (tokens, dense_logprobs), (others, logprobs) = (zip(*one, strict=True) for one in found)
     assert tokens == others

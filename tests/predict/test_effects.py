@@ -19,7 +19,7 @@ KINDS, ROWS, PARTS_OF = "xyz", 900, 1 << 12
 @pytest.fixture(autouse=True)
 def several_parts(monkeypatch):
     monkeypatch.setattr("hpcai.data.table.text.BLOCK", PARTS_OF)
-    monkeypatch.setattr("hpcai.inference.rows.PART", 100)
+    monkeypatch.setattr("hpcai.inference.rows.PART_SIZE", 100)
 
 
 def columns(rows, seed):
@@ -219,7 +219,7 @@ class Killed(BaseException):
 
 def killed(monkeypatch, path, data, file, **options):
     """Predict until some parts are there, and end."""
-    write, left = parts.Parts.write, [3]
+    write, left = parts.FolderStore.write, [3]
 
     def strike(self, part):
         left[0] -= 1
@@ -228,7 +228,7 @@ def killed(monkeypatch, path, data, file, **options):
         write(self, part)
 
     with monkeypatch.context() as patched:
-        patched.setattr(parts.Parts, "write", strike)
+        patched.setattr(parts.FolderStore, "write", strike)
         with pytest.raises(Killed):
             predictions(path, data, output=file, **options)
 

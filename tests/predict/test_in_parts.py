@@ -33,7 +33,7 @@ def test_parts_are_all_rows_once_each_in_order(tmp_path, monkeypatch, kind):
     run = hpcai.fit(model, data, steps=20, run_dir=str(tmp_path / "run"), **options)
     found = {}
     for part, ranks in ((1 << 13, 1), (16, 1), (16, 3)):
-        monkeypatch.setattr("hpcai.inference.rows.PART", part * (10 if kind == "digits" else 1))
+        monkeypatch.setattr("hpcai.inference.rows.PART_SIZE", part * (10 if kind == "digits" else 1))
         for rows in ("all", "test"):
             told = hpcai.run_threads(
                 ranks, lambda comm, rows=rows: hpcai.predictions(str(tmp_path / "run"), data, comm, rows=rows)

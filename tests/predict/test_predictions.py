@@ -13,9 +13,9 @@ from hpcai.errors import CheckpointError, DataError, NonFiniteError, UsageError
 from hpcai.inference import columns
 from hpcai.inference.model import restore
 from hpcai.predict import confusion, parts
-from hpcai.predict.formats import Column
+from hpcai.predict.formats import OutputColumn
 from hpcai.predict.predictions import predictions
-from hpcai.serve.errors import Refused
+from hpcai.serve.errors import HttpError
 from hpcai.train.reporting import curve
 from tests.data.frame import Frame
 from tests.serve.trained import GPT, points, text, trained
@@ -167,18 +167,18 @@ def test_a_file_takes_no_other_places_and_a_link_stays_one(tmp_path):
     (tmp_path / "folder.csv").mkdir()
     for name, said in {"pipe.csv": "no regular file", "folder.csv": "a folder"}.items():
         with pytest.raises(UsageError, match=said):
-            parts.Parts(tmp_path / name, "x")
+            parts.FolderStore(tmp_path / name, "x")
     (tmp_path / "link.csv").symlink_to(tmp_path / "behind.csv")
-    made = parts.Parts(tmp_path / "link.csv", "x")
+    made = parts.FolderStore(tmp_path / "link.csv", "x")
     made.begin()
-    made.join(0, [Column("prediction", np.zeros(0))])
+    made.join(0, [OutputColumn("prediction", np.zeros(0))])
     assert (tmp_path / "link.csv").is_symlink()
     assert (tmp_path / "behind.csv").read_text() == "prediction\n"
 
 
 def test_a_part_is_taken_once_in_each_run(tmp_path):
     for _ in range(2):  # the second as after a kill
-        one, other = parts.Parts(tmp_path / "a.csv", "x"), parts.Parts(tmp_path / "a.csv", "x")
+        one, other = parts.FolderStore(tmp_path / "a.csv", "x"), parts.FolderStore(tmp_path / "a.csv", "x")
         done, other.taken = one.begin()
         assert not done
         assert [(other.take(number), one.take(number), other.take(number)) for number in range(3)] == [(True, False, False)] * 3
@@ -186,20 +186,20 @@ def test_a_part_is_taken_once_in_each_run(tmp_path):
 
 def test_a_command_knows_that_another_has_written_the_file(tmp_path):
     (tmp_path / "a.csv").write_text("of an earlier command")
-    one, other = parts.Parts(tmp_path / "a.csv", "x"), parts.Parts(tmp_path / "a.csv", "x")
+    one, other = parts.FolderStore(tmp_path / "a.csv", "x"), parts.FolderStore(tmp_path / "a.csv", "x")
     one.begin()
     assert not other.done_by_another
-    one.join(0, [Column("prediction", np.zeros(0))])
+    one.join(0, [OutputColumn("prediction", np.zeros(0))])
     assert other.done_by_another
 
 
 def test_other_options_do_not_mix_with_what_is_there(tmp_path, ready, monkeypatch):
     path, data = ready
-    file, join = tmp_path / "some.csv", parts.Parts.join
-    monkeypatch.setattr(parts.Parts, "join", lambda *given: (_ for _ in ()).throw(Killed))
+    file, join = tmp_path / "some.csv", parts.FolderStore.join
+    monkeypatch.setattr(parts.FolderStore, "join", lambda *given: (_ for _ in ()).throw(Killed))
     with pytest.raises(Killed):
         predictions(path, data, output=file, top=1)
-    monkeypatch.setattr(parts.Parts, "join", join)
+    monkeypatch.setattr(parts.FolderStore, "join", join)
     predictions(path, data, output=file)
     assert file.read_text().startswith("prediction\n")
 
@@ -368,14 +368,14 @@ def test_bytes_are_told_from_parts_of_them(tmp_path):
     data = archive(tmp_path)
     path, run = trained(tmp_path, "cnn", data, channels=(4,))
     x = np.load(tmp_path / "some.npz")["x"]
-    read = columns.reading(restore(path).encoding)[0]
+    read = columns.input_reader(restore(path).encoding)[0]
     for same in x, x.astype(np.float32), x.astype(int):
         assert (hpcai.predictions(path, same).columns["prediction"] == run.predict(x)).all()
         assert (run.predict(same) == run.predict(x)).all()
         assert (read({"input": same}) == x).all()
     for call in run.predict, partial(hpcai.predictions, path), lambda x: read({"input": x}):
         with pytest.raises(
-            (DataError, Refused), match="numbers from 0 to 1, but those for training are whole ones from 0 to 255"
+            (DataError, HttpError), match="numbers from 0 to 1, but those for training are whole ones from 0 to 255"
         ):
             call(x / x.max())
 

@@ -17,10 +17,10 @@ from hpcai.comm.command import run_command
 from hpcai.data.text import BYTES
 from hpcai.errors import CheckpointError, RankFailed, UsageError
 from hpcai.inference import columns
-from hpcai.inference.row_engine import RowEngine, Rows, tensor
+from hpcai.inference.row_engine import RowEngine, RowModel, tensor_metadata
 from hpcai.serve import server, settings
-from hpcai.serve.loop import Version
-from hpcai.serve.texts import Language
+from hpcai.serve.loop import ServedModel
+from hpcai.serve.texts import LanguageModel
 
 CONTEXT, SLOTS, STEP_S = 4096, 16, 0.002
 LOST = "a rank is lost"
@@ -103,14 +103,14 @@ def load(path, mesh):
     if "broken" in text:
         raise CheckpointError(f"{path} is damaged")
     if "rows" in path:
-        read, inputs = columns.reading({"shape": [3]})
-        about = Rows("rows", text, read, inputs, [tensor("double", "FP32", -1, 3)], ["a", "b"], strange)
-        return Version(RowEngine(lambda x: {"double": 2 * x.astype(np.float32)}), about, inputs)
+        read, inputs = columns.input_reader({"shape": [3]})
+        about = RowModel("rows", text, read, inputs, [tensor_metadata("double", "FP32", -1, 3)], ["a", "b"], strange)
+        return ServedModel(RowEngine(lambda x: {"double": 2 * x.astype(np.float32)}), about, inputs)
 
     def ask(prompt, most, body, seed):
         return Asked(prompt, most, seed)
 
-    return Version(Engine(mesh), Language("standin", text, BYTES, CONTEXT, ask), CONTEXT + ("longer" in text))
+    return ServedModel(Engine(mesh), LanguageModel("standin", text, BYTES, CONTEXT, ask), CONTEXT + ("longer" in text))
 
 
 def main():

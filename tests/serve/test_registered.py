@@ -7,7 +7,7 @@ from hpcai.errors import CheckpointError
 from hpcai.parallel.mesh import Sizes, mesh
 from hpcai.registry import changes
 from hpcai.registry.folder import Registry
-from hpcai.serve import registered
+from hpcai.serve import loading
 from hpcai.serve.settings import Settings
 from tests.registry.made import checkpoint
 from tests.registry.signing.test_bundle import pair
@@ -18,8 +18,8 @@ def test_versions_of_another_key_or_of_none_are_not_served(tmp_path):
     registry, alone = Registry(tmp_path / "models"), mesh(threads.alone(), Sizes())
     for seed, key in enumerate((ours, theirs, "")):
         changes.register(registry, "ash", checkpoint(tmp_path / f"run{seed}", seed), key)
-    _, load = registered.source(Settings(registry=registry.name, public_key=public))
-    _, load_any = registered.source(Settings(registry=registry.name))
+    _, load = loading.registry_source(Settings(registry=registry.name, public_key=public))
+    _, load_any = loading.registry_source(Settings(registry=registry.name))
     load("ash/1", alone)
     for version in ("ash/2", "ash/3"):
         load_any(version, alone)

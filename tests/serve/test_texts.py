@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from hpcai.inference import row_engine
-from hpcai.inference.stopping import Stopping
+from hpcai.inference.stopping import StopChecker
 from hpcai.serve import errors
 
 tensors = pytest.importorskip("hpcai.serve.tensors", exc_type=ImportError)
@@ -21,7 +21,7 @@ LETTERS = st.text("ab", max_size=12)
 @settings(deadline=None, derandomize=True, database=None)
 @given(st.lists(LETTERS, max_size=12), st.lists(LETTERS.filter(bool), max_size=3))
 def test_a_text_ends_before_its_first_stop_sequence_however_it_is_cut(pieces, stops):
-    stopping, text, said = Stopping(stops), "".join(pieces), ""
+    stopping, text, said = StopChecker(stops), "".join(pieces), ""
     for piece in pieces:
         said += "" if stopping.stopped else stopping.add(piece)
         assert text.startswith(said)
@@ -38,7 +38,7 @@ def test_a_label_of_scores_that_are_not_finite_is_no_answer(wanted, binary):
     with pytest.raises(tensors.Refused, match="not finite"):
         tensors.answer("m", "1", tensors.Asked(None, {}, {}, {wanted: binary}, False), outputs)
     engine = row_engine.RowEngine(lambda x: outputs)
-    engine.submit(0, row_engine.Asked(np.zeros((1, 3)), [wanted]))
+    engine.submit(0, row_engine.RowRequest(np.zeros((1, 3)), [wanted]))
     (computed,) = engine.step()
     with pytest.raises(tensors.Refused, match="not finite"):
         tensors.answer("m", "1", tensors.Asked(None, {}, {}, {wanted: binary}, False), computed.outputs)
@@ -116,7 +116,7 @@ def test_a_million_mistakes_cost_no_more_than_one(read, body, words):
 
 
 def test_lists_are_counted_but_not_brackets_in_texts():
-    completions, most = importlib.import_module("hpcai.serve.completions"), errors.MOST_LISTS
+    completions, most = importlib.import_module("hpcai.serve.completions"), errors.MAX_CONTAINERS
     text = '\\"[{\\' * most
     assert completions.read(json.dumps({"model": "m", "prompt": [text, "]"]}).encode()).prompt == [text, "]"]
     for read in (lambda raw: completions.read(raw), lambda raw: tensors.read(raw, None)):

@@ -8,7 +8,7 @@ from hpcai import run_threads
 from hpcai.checkpoint import weights
 from hpcai.errors import CheckpointError, DataError, NonFiniteError, UsageError
 from hpcai.inference import scores
-from hpcai.inference.engine import Asked, Engine
+from hpcai.inference.engine import Engine, Request
 from hpcai.inference.model import restore
 from hpcai.shrink.smaller import smaller
 from tests.serve.trained import GPT, on_mesh, text, trained
@@ -66,7 +66,7 @@ def test_the_engine_continues_a_text_with_the_scores_of_the_layers(tmp_path, let
     wanted -= np.log(np.exp(wanted).sum(1, keepdims=True))
     engine = Engine(restored, slots=1)
     for length in range(1, 9):
-        engine.submit(length, Asked(tuple(x[0, :length].tolist()), 1))
+        engine.submit(length, Request(tuple(x[0, :length].tolist()), 1))
         (told,) = engine.step()
         assert told.logprob == pytest.approx(wanted[length - 1].max(), abs=2e-3)  # a tie may round to the level beside
 
@@ -104,7 +104,7 @@ def test_ranks_that_divide_a_quantised_model_compute_the_same(tmp_path, letters,
     def computed(mesh):
         restored = restore(done.path, mesh)
         found, engine = scores.scores(restored, x), Engine(restored, slots=1)
-        engine.submit(0, Asked(tuple(x[0].tolist()), 1))
+        engine.submit(0, Request(tuple(x[0].tolist()), 1))
         told = []
         while engine.busy:
             told += engine.step()

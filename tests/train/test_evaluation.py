@@ -56,7 +56,7 @@ def test_scores_are_held_for_one_batch(tmp_path, monkeypatch):
     assert (found.columns["class_2"] == order[:, 1]).all()
     p = np.random.default_rng(0).integers(0, 9, (50, 100)) / 9  # many are equal
     for most in 1, 3, 99, 200:
-        assert (work.likeliest(p, most) == np.argsort(-p, axis=1, kind="stable")[:, :most]).all()
+        assert (work.top_classes(p, most) == np.argsort(-p, axis=1, kind="stable")[:, :most]).all()
     assert peak(lambda: hpcai.predictions(str(tmp_path / "run"), x, top=2)) < 4 * CLASSES * len(x) / 2
 
 

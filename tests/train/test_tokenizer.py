@@ -8,7 +8,7 @@ import pytest
 import hpcai
 from hpcai.data import text as tokens
 from hpcai.errors import CheckpointError, UsageError
-from hpcai.inference.tokens import tokens as of_model
+from hpcai.inference.tokens import load_tokenizer as of_model
 from hpcai.train.setup import data
 
 tokenizers = pytest.importorskip("tokenizers")

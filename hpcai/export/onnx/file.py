@@ -9,7 +9,7 @@ from hpcai.errors import UsageError
 from hpcai.export.onnx import gpt, parameters, parity, rows, samples
 from hpcai.export.onnx.graph import Graph
 from hpcai.inference.model import restore
-from hpcai.inference.scores import labels
+from hpcai.inference.scores import class_names
 
 MODELS = ("softmax", "mlp", "cnn", "gpt", "logistic", "fm")
 
@@ -36,7 +36,7 @@ def content(weights: Weights, cached: bool = False) -> bytes:
         sparsely = bool(encoding["features"])
         y = parameters.scores(graph, weights) if sparsely else rows.scores(graph, weights, samples.read(graph, encoding))
         samples.write(graph, encoding, y)
-    about = {"digest": restored.digest} | ({} if model == "gpt" else {"labels": labels(restored)})
+    about = {"digest": restored.digest} | ({} if model == "gpt" else {"labels": class_names(restored)})
     made = graph.content(about)
     parity.require(made, restored, partial(gpt.nothing, weights) if cached else None)
     return made

@@ -12,7 +12,7 @@ from hpcai.data.targets import encoded
 from hpcai.errors import CheckpointError
 from hpcai.export.onnx import graph
 from hpcai.export.onnx.samples import Encoding
-from hpcai.inference.columns import reading
+from hpcai.inference.columns import input_reader
 from hpcai.inference.model import Restored
 from hpcai.inference.scores import scores
 from hpcai.ops.reference.sparse import packed
@@ -98,7 +98,7 @@ def example(encoding: Encoding, rows: int, rng: np.random.Generator) -> dict[str
 
 def samples(encoding: Encoding, feeds: Arrays) -> Array:
     """Return samples as `scores` takes them."""
-    return packed(feeds["features"], feeds["values"]) if encoding["features"] else reading(encoding)[0](feeds)
+    return packed(feeds["features"], feeds["values"]) if encoding["features"] else input_reader(encoding)[0](feeds)
 
 
 def answer(encoding: Encoding, outputs: Arrays) -> Array:

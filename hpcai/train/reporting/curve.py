@@ -9,7 +9,7 @@ from typing import Any
 
 from hpcai.data.dataset import Dataset
 from hpcai.errors import UsageError
-from hpcai.inference.metrics import literal
+from hpcai.inference.metrics import escape_mathtext
 from hpcai.monitor.steps import lines
 
 UNITS = {
@@ -59,7 +59,7 @@ def plot(metrics: Path, history: list[dict[str, Any]], path: Path, title: str, u
     )
     steps = [(record["step"], _number(record["loss"])) for record in map(json.loads, lines(metrics))]
     _draw_losses(every[0, 0], steps, history)
-    every[0, 0].set(ylabel=f"loss ({unit})" if unit else "loss", title=literal(title))
+    every[0, 0].set(ylabel=f"loss ({unit})" if unit else "loss", title=escape_mathtext(title))
     if below:
         _draw_scores(every[1, 0], [record["step"] for record in history], below, target)
     for axes in every[:, 0]:
@@ -97,7 +97,7 @@ def _draw_scores(axes: Any, ends: list[int], scores: dict[str, list[float]], tar
         return
     for key, words, color in (("test_mae", "mean absolute", "tab:green"), ("test_rmse", "root mean square", "tab:orange")):
         axes.plot(ends, scores.get(key, [nan] * len(ends)), color=color, marker="s", markersize=4, label=words)
-    axes.set(ylabel=f"test error (unit of {literal(target) or 'the target'})", ylim=(0, None))
+    axes.set(ylabel=f"test error (unit of {escape_mathtext(target) or 'the target'})", ylim=(0, None))
     axes.yaxis.set_major_formatter("{x:,g}")
     axes.legend()
 
@@ -126,7 +126,7 @@ def range_test(
         xscale="log",
         xlabel="learning rate",
         ylabel="loss",
-        title=literal(title),
+        title=escape_mathtext(title),
         ylim=(low - 0.1 * height, high + height),
     )
     axes.legend()

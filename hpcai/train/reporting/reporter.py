@@ -189,7 +189,7 @@ class Reporter:
             score += f"   validation loss {record['validation_loss']:.4f}"
             right = record["validation_accuracy"]
             score += "" if right is None else f" accuracy {right:.4f}"
-        score += f"   {said}" if (said := metrics.words(record, self.dataset.target_name)) else ""
+        score += f"   {said}" if (said := metrics.format_regression(record, self.dataset.target_name)) else ""
         seconds = perf_counter() - self.epoch_started
         self.line.lasting(f"epoch {number:>3}/{self.line.epochs}   loss {record['loss']:.4f}   {score}   {seconds:.1f} s")
         self.epoch_started = perf_counter()
@@ -227,7 +227,7 @@ class Reporter:
             if not any(timelines):
                 self.line.lasting("no step was made, so there is no trace")
         print(summaries.table(summary, written, self.dataset.target_name), flush=True)
-        if by_class := metrics.table(summary, self.dataset.classes):
+        if by_class := metrics.format_class_table(summary, self.dataset.classes):
             print(f"\n{by_class}", flush=True)
         say(text)
         return summary

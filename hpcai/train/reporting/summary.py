@@ -12,7 +12,7 @@ import numpy as np
 from hpcai.comm.communicator import Communicator
 from hpcai.core import strict_json
 from hpcai.core.text import counted
-from hpcai.inference.metrics import amount
+from hpcai.inference.metrics import format_amount
 from hpcai.reduce import states
 from hpcai.reduce.counting import Sent, sent_bytes
 from hpcai.strategies.strategy import find_state
@@ -90,7 +90,7 @@ def _of_quality(summary: dict[str, Any], target: str) -> list[tuple[str, str]]:
     if summary.get("test_r2") is not None:
         rows.append(("test R2", f"{_format_metric(summary['test_r2'])}   (a constant predictor: 0)"))
     if "test_rmse" in summary:
-        mae, rmse = (amount(summary[key]) for key in ("test_mae", "test_rmse"))
+        mae, rmse = (format_amount(summary[key]) for key in ("test_mae", "test_rmse"))
         rows.append(("test error", f"mean absolute {mae}, root mean square {rmse}   (in the unit of {target or 'the target'})"))
     if summary["test_accuracy"] is not None:
         constant = summary["constant_score"]

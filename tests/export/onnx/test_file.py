@@ -8,7 +8,7 @@ import pytest
 from hpcai.checkpoint import weights
 from hpcai.errors import UsageError
 from hpcai.export.__main__ import main
-from hpcai.inference.columns import reading
+from hpcai.inference.columns import input_reader
 from hpcai.inference.model import restore
 from hpcai.inference.scores import predictions, scores
 from hpcai.ops.reference.sparse import packed
@@ -120,7 +120,7 @@ def test_a_table_is_scaled_and_encoded_in_the_graph(tmp_path, label, impute):
         for rows in (1, 5):
             feeds = parity.example(restored.encoding, rows, rng)
             feeds["kind"][0] = "never seen"
-            found, y = run(feeds), scores(restored, reading(restored.encoding)[0](feeds))
+            found, y = run(feeds), scores(restored, input_reader(restored.encoding)[0](feeds))
             if label == "price":
                 off = found["quantity"] - predictions(restored, y.astype(np.float64))
                 assert np.abs(off).max() < 1e-4  # of a deviation of 10
@@ -149,7 +149,7 @@ def test_columns_may_have_the_names_of_other_tensors(tmp_path, classes):
     path, _ = trained(tmp_path, "mlp", f"csv:{tmp_path / 'table.csv'}", hidden=(6,), label_column="y")
     restored = restore(path)
     feeds = parity.example(restored.encoding, 3, rng)
-    wanted = scores(restored, reading(restored.encoding)[0](feeds))
+    wanted = scores(restored, input_reader(restored.encoding)[0](feeds))
     for run in runners(exported(path, tmp_path)):
         found = run(feeds)
         assert [*found] == (["logits_", "probabilities_"] if classes else ["quantity_"])
