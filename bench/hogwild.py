@@ -35,7 +35,7 @@ from bench.harness import interleaved
 if TYPE_CHECKING:
     from hpcai.comm.communicator import Communicator
     from hpcai.data.dataset import Dataset
-    from hpcai.data.sparse import Matrix, SparseRows
+    from hpcai.data.sparse import CsrMatrix, SparseRows
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
@@ -47,9 +47,9 @@ RATE, EPOCHS, PARTS, SEEDS, ROUNDS, TIMED = 0.02, 3, 20, 5, 15, 1_000_000
 how many steps."""
 
 
-def clicks(seed: int) -> tuple[Matrix, Any]:
+def clicks(seed: int) -> tuple[CsrMatrix, Any]:
     """Return samples and the probability of each one's label 1."""
-    from hpcai.data.sparse import Matrix
+    from hpcai.data.sparse import CsrMatrix
     from hpcai.ops.reference.sparse import packed
 
     rng = np.random.default_rng(seed)
@@ -59,12 +59,12 @@ def clicks(seed: int) -> tuple[Matrix, Any]:
     weight = rng.normal(0, 0.4, FEATURES)
     likely = 1 / (1 + np.exp(1.5 - weight[features].sum(1)))
     cells = packed(features.reshape(-1), np.ones(features.size))
-    return Matrix(cells, np.arange(0, features.size + 1, FIELDS), (rng.random(SAMPLES) < likely) * 1.0), likely
+    return CsrMatrix(cells, np.arange(0, features.size + 1, FIELDS), (rng.random(SAMPLES) < likely) * 1.0), likely
 
 
-def passages(path: Path) -> Matrix:
+def passages(path: Path) -> CsrMatrix:
     """Return the passages of a text."""
-    from hpcai.data.sparse import Matrix
+    from hpcai.data.sparse import CsrMatrix
     from hpcai.ops.reference.sparse import packed
 
     words = re.findall(r"\w+", path.read_text(encoding="utf-8").lower())
@@ -72,7 +72,7 @@ def passages(path: Path) -> Matrix:
     groups = [[zlib.crc32(" ".join(words[i : i + n]).encode()) for i in range(count * PASSAGE)] for n in (1, 2, 3)]
     features = np.array(groups).reshape(3, count, PASSAGE).transpose(1, 0, 2).reshape(-1) % FEATURES
     starts = np.arange(0, len(features) + 1, 3 * PASSAGE)
-    return Matrix(packed(features, np.ones(len(features))), starts, (np.arange(count) >= count // 2) * 1.0)
+    return CsrMatrix(packed(features, np.ones(len(features))), starts, (np.arange(count) >= count // 2) * 1.0)
 
 
 def loaded(data: str, more: list[str], seed: int) -> tuple[Dataset, float]:
@@ -85,7 +85,7 @@ def loaded(data: str, more: list[str], seed: int) -> tuple[Dataset, float]:
     if kind == "words":
         return svmlight.dataset("words", passages(Path(path))), math.nan
     if kind != "clicks":
-        return inputs.load_alone(parse(["--data", data, "--model", "logistic", *more])), math.nan
+        return inputs.load_local(parse(["--data", data, "--model", "logistic", *more])), math.nan
     matrix, likely = clicks(seed)
     dataset = svmlight.dataset("clicks", matrix)
     assert dataset.samples is not None

@@ -81,7 +81,7 @@ def losses(folder: Path, model: str, data: str, seed: int) -> dict[str, float]:
 def step_times(comm: Communicator, model: str, data: str) -> dict[str, float]:
     """Return the median milliseconds of a step by what --quantize names; "f32" is without."""
     plain = parser.parse(["--model", model, "--data", data, "--lr", "0.001", "--batch", "64"])
-    dataset = inputs.share(comm, lambda: inputs.prepare(plain, 1), lambda: inputs.load_alone(plain))
+    dataset = inputs.broadcast_dataset(comm, lambda: inputs.prepare(plain, 1), lambda: inputs.load_local(plain))
     rows = np.empty((0 if dataset.context else plain.batch, dataset.x_train.shape[-1]), np.float32)
     x, target = take(dataset, np.arange(plain.batch), rows)
     sides, forms = dict[str, Any](), dict[str, Any](f32=None, int8="int8", int4="int4")

@@ -42,7 +42,7 @@ def replica_of(flags: str, comm: Communicator, width: int) -> tuple[Any, Any, An
     from hpcai.train.setup import data
 
     options = parse(f"--hidden {width} --batch {BATCH} --optimizer sgd --lr 1e-6 {flags}".split())
-    dataset = data.share(comm, lambda: data.load_alone(options))
+    dataset = data.broadcast_dataset(comm, lambda: data.load_local(options))
     replica = new_replica(options, dataset, comm)
     replica.strategy.restored(replica.state)
     return options, dataset, replica

@@ -62,7 +62,7 @@ def begun(flags: str, comm: Communicator) -> tuple[Any, Any, Any]:
     from hpcai.train.setup import data
 
     options = parse(flags.split())
-    dataset = data.share(comm, lambda: data.load_alone(options))
+    dataset = data.broadcast_dataset(comm, lambda: data.load_local(options))
     replica = new_replica(options, dataset, comm)
     replica.strategy.restored(replica.state)
     return options, dataset, replica

@@ -11,39 +11,39 @@ import numpy as np
 
 from hpcai.core.text import counted
 from hpcai.core.xp import Array
-from hpcai.data.dataset import Dataset, Samples, hold_out, taken
+from hpcai.data.dataset import Dataset, Samples, hold_out, take_samples
 from hpcai.data.files import printable
-from hpcai.data.table.features import MOST_DESCRIBED
-from hpcai.data.table.text import listed
-from hpcai.data.targets import Targets, Task, classes_of, targets
-from hpcai.data.validation import Validation, held_out, split_tests
+from hpcai.data.preprocessing import Targets, Task, class_targets, make_targets
+from hpcai.data.table.csv_text import list_columns
+from hpcai.data.table.featurize import MAX_ENCODED_COLUMNS
+from hpcai.data.validation import Validation, split_off_validation, validation_split
 from hpcai.errors import DataError
 
-Named = dict[str, Array]
+NamedArrays = dict[str, Array]
 
 LARGE, SMALL = 10, 0.01
 """Features whose numbers are larger on average, or all smaller, than these are hard to learn from."""
 
-PIXEL = 255
+MAX_PIXEL = 255
 """The largest pixel."""
 
-IMAGE = 16
+MIN_IMAGE_PIXELS = 16
 """The least number of pixels by which whole numbers are taken for an image."""
 
-FAR = 10
+MAX_SCALED = 10
 """The limit for numbers of training rows that are scaled."""
 
 SCALED = "bytes are scaled to [-1, 1]"
 """How a note on that begins."""
 
-MANY = 0.2
+MIN_NEGATIVE_FRACTION = 0.2
 """The share of negative numbers in standardised ones; less of them comes of enlarging or turning an image."""
 
 _SOME = 1024
 """How many rows are looked at for that."""
 
 
-def dataset(name: str, parts: Named, task: Task | None = None, validation: Validation | None = None) -> Dataset:
+def array_dataset(name: str, parts: NamedArrays, task: Task | None = None, validation: Validation | None = None) -> Dataset:
     """Return a data set of arrays by name. name: of the data set, also for errors.
 
     parts: x_train, x_test: (n, ...) numbers or booleans; y_train, y_test: (n,) numbers, booleans or texts; texts are classes.
@@ -62,7 +62,7 @@ def dataset(name: str, parts: Named, task: Task | None = None, validation: Valid
     y = _targets(name, parts["y_train"].reshape(-1), parts["y_test"].reshape(-1), task)
     top = _largest_byte(x_train) if x_train.dtype == np.uint8 else 0
     pixels = not top and _are_pixels(x_train)
-    both = {key: rows(name, key, parts[key]) for key in ("x_train", "x_test")}
+    both = {key: flat_rows(name, key, parts[key]) for key in ("x_train", "x_test")}
     made = Dataset(
         name,
         both["x_train"],
@@ -81,13 +81,13 @@ def dataset(name: str, parts: Named, task: Task | None = None, validation: Valid
         | ({"pixels": True} if pixels else {}),
     )
     require_scale(f"{name}: x_test", parts["x_test"], made.scale, made.encoding or {})
-    return split_tests(made, held)
+    return split_off_validation(made, held)
 
 
 def _largest_byte(x: Array) -> int:
     """Return the byte that becomes 1: 255 for pixels; if no training value is above 127, the largest of them."""
     largest = int(x.max())
-    return PIXEL if largest > PIXEL // 2 else max(1, largest)
+    return MAX_PIXEL if largest > MAX_PIXEL // 2 else max(1, largest)
 
 
 def require_scale(where: str, x: Array, scale: float, encoding: Mapping[str, Any]) -> None:
@@ -97,7 +97,7 @@ def require_scale(where: str, x: Array, scale: float, encoding: Mapping[str, Any
     """
     if not x.size or x.dtype.kind not in "buif":
         return
-    most, top = _size(x), round(2 / scale) if scale != 1 else PIXEL if encoding.get("pixels") else 0
+    most, top = _size(x), round(2 / scale) if scale != 1 else MAX_PIXEL if encoding.get("pixels") else 0
     largest = top or encoding.get("largest", 1.0 if "columns" in encoding else np.inf)
     if top > 1 and most > 0 and _are_parts(x, top):
         raise DataError(
@@ -105,7 +105,7 @@ def require_scale(where: str, x: Array, scale: float, encoding: Mapping[str, Any
             f"give numbers of the same scale{', which hpcai scales itself' if scale != 1 else ''}"
         )
     fractions = x.dtype == np.uint8 and most > 1 and not encoding.get("whole", True)
-    if fractions or (largest <= FAR and _are_pixels(x) and np.median(x[x > 0]) > FAR):
+    if fractions or (largest <= MAX_SCALED and _are_pixels(x) and np.median(x[x > 0]) > MAX_SCALED):
         raise DataError(
             f"{where} has whole numbers up to {most:.3g}, but those for training {'have fractions and ' * fractions}reach "
             f"{largest:.3g}; give numbers of the same scale{' (if these are, as float32)' * fractions}"
@@ -116,9 +116,9 @@ def _are_parts(x: Array, top: int) -> bool:
     """Return whether numbers are parts of `top`, which reach 1 or have fractions, or are standardised: many are negative."""
     if x.dtype == np.uint8:
         return False
-    if x.max() <= max(1, top / 50) and ((top > PIXEL // 2 and x.max() == 1) or not _are_whole(x)):
+    if x.max() <= max(1, top / 50) and ((top > MAX_PIXEL // 2 and x.max() == 1) or not _are_whole(x)):
         return True
-    return x.dtype.kind == "f" and bool((x < 0).mean() > MANY)
+    return x.dtype.kind == "f" and bool((x < 0).mean() > MIN_NEGATIVE_FRACTION)
 
 
 def _are_whole(x: Array) -> bool:
@@ -128,7 +128,9 @@ def _are_whole(x: Array) -> bool:
 
 def _are_pixels(x: Array) -> bool:
     """Return whether numbers are pixels, though not bytes."""
-    return prod(x.shape[1:]) >= IMAGE and bool(x.min() >= 0 and PIXEL // 2 < x.max() <= PIXEL) and _are_whole(x)
+    return (
+        prod(x.shape[1:]) >= MIN_IMAGE_PIXELS and bool(x.min() >= 0 and MAX_PIXEL // 2 < x.max() <= MAX_PIXEL) and _are_whole(x)
+    )
 
 
 def _size(x: Array) -> float:
@@ -136,7 +138,7 @@ def _size(x: Array) -> float:
     return max(abs(float(x.min())), abs(float(x.max())))
 
 
-def _require_alike(name: str, parts: Named, side: str) -> None:
+def _require_alike(name: str, parts: NamedArrays, side: str) -> None:
     """Raise DataError if x and y of that side do not match each other, or differ from the training rows in shape or kind."""
     check_pair(name, {f"{kind}_{side}": parts[f"{kind}_{side}"] for kind in "xy"}, least=2 if side == "test" else 1)
     x_train, x = parts["x_train"], parts[f"x_{side}"]
@@ -153,19 +155,19 @@ def _require_alike(name: str, parts: Named, side: str) -> None:
         raise DataError(f"{name}: y_train is {y_train.dtype}, y_{side} is {y.dtype}; wanted texts in both, or numbers in both")
 
 
-def _held_out(parts: Named, task: Task | None, wanted: Validation | None) -> tuple[Named, int]:
+def _held_out(parts: NamedArrays, task: Task | None, wanted: Validation | None) -> tuple[NamedArrays, int]:
     """Return the four arrays, in which rows for validation follow those for testing, and the number of rows for validation."""
     if "x_validation" in parts:
         return _behind_tests(parts, parts["x_validation"], parts["y_validation"]), len(parts["x_validation"])
     if wanted is None:
         return parts, 0
     labels = parts["y_train"].reshape(-1)
-    train, held = held_out(len(labels), wanted, None if task == "regression" else labels)
+    train, held = validation_split(len(labels), wanted, None if task == "regression" else labels)
     found = {f"{key}_train": parts[f"{key}_train"][train] for key in "xy"}
     return _behind_tests(parts | found, parts["x_train"][held], parts["y_train"][held]), len(held)
 
 
-def _behind_tests(parts: Named, x: Array, y: Array) -> Named:
+def _behind_tests(parts: NamedArrays, x: Array, y: Array) -> NamedArrays:
     return {
         "x_train": parts["x_train"],
         "y_train": parts["y_train"],
@@ -174,7 +176,7 @@ def _behind_tests(parts: Named, x: Array, y: Array) -> Named:
     }
 
 
-def check_pair(name: str, pair: Named, least: int = 2) -> None:
+def check_pair(name: str, pair: NamedArrays, least: int = 2) -> None:
     """Check a pair of x and y: `least` rows or more, one y for each row, finite values of kinds in use. Raises: DataError."""
     (x_name, x), (y_name, y) = pair.items()
     one_hot = f"; if rows are one-hot, give {y_name}.argmax(1)" if y.ndim == 2 and y.shape[1] > 1 else ""
@@ -200,7 +202,7 @@ def check_pair(name: str, pair: Named, least: int = 2) -> None:
             )
 
 
-def rows(name: str, key: str, x: Array) -> Array:
+def flat_rows(name: str, key: str, x: Array) -> Array:
     """Return x as (n, features) u8 or f32, contiguous and in this machine's byte order. Raises: DataError beyond f32's range."""
     if x.dtype.kind == "b" or x.dtype == np.uint8:
         return np.ascontiguousarray(x.reshape(len(x), prod(x.shape[1:])), np.uint8)
@@ -256,8 +258,10 @@ def _unscaled(rows: Array, top: int, pixels: bool) -> tuple[str, ...]:
 
 def _targets(name: str, train: Array, test: Array, task: Task | None) -> Targets:
     try:
-        found = _named(train, test, task) if train.dtype.kind in "US" or test.dtype.kind in "US" else targets(train, test, task)
-        if task is None and not found.classes and targets(train, train).classes:
+        found = (
+            _named(train, test, task) if train.dtype.kind in "US" or test.dtype.kind in "US" else make_targets(train, test, task)
+        )
+        if task is None and not found.classes and make_targets(train, train).classes:
             raise DataError(
                 "y_train alone would be classes, but with y_test it is a quantity; give --task classification or regression"
             )
@@ -275,7 +279,7 @@ def _named(train: Array, test: Array, task: Task | None) -> Targets:
             f"y_train is {train.dtype}, y_test {test.dtype}; texts are classes: wanted texts in both, or numbers in both"
         )
     values, labels = np.unique(np.concatenate([_texts(train), _texts(test)]), return_inverse=True)
-    return classes_of(labels[: len(train)], labels[len(train) :], values.tolist())
+    return class_targets(labels[: len(train)], labels[len(train) :], values.tolist())
 
 
 def _texts(y: Array) -> Array:
@@ -332,16 +336,16 @@ def from_arrays(
     if x_test is not None:
         tests = {"x_test": as_array(name, "x_test", x_test, columns or ()), "y_test": as_array(name, "y_test", y_test)}
         parts = {"x_train": pair["x"], "y_train": pair["y"], **tests}
-        return _named_columns(dataset(name, parts | theirs, task, held), columns)
+        return _named_columns(array_dataset(name, parts | theirs, task, held), columns)
     check_pair(name, pair, least=10)
     train, test = hold_out(len(pair["x"]))
     parts = {f"{key}_{side}": array[index] for side, index in (("train", train), ("test", test)) for key, array in pair.items()}
-    return _named_columns(dataset(name, parts | theirs, task, held), columns)
+    return _named_columns(array_dataset(name, parts | theirs, task, held), columns)
 
 
 def _named_columns(made: Dataset, columns: list[str] | None) -> Dataset:
     """Return the data set, whose description has the names of the columns, if there are any and not too many."""
-    if columns is None or len(columns) > MOST_DESCRIBED:
+    if columns is None or len(columns) > MAX_ENCODED_COLUMNS:
         return made
     return made._replace(encoding=(made.encoding or {}) | {"names": columns})
 
@@ -401,7 +405,7 @@ def as_array(name: str, key: str, value: Any, columns: Sequence[str] | None = No
         if columns and lacking and column_names(value) is not None:
             raise DataError(
                 f"{name}: {key} has no column {printable(lacking[0])!r}, which the rows for training have; its columns are "
-                f"{listed([*theirs])}"
+                f"{list_columns([*theirs])}"
             )
         if not lacking and [*theirs] != wanted:
             value = value[[theirs[one] for one in wanted]]
@@ -431,7 +435,7 @@ def from_samples(
             raise DataError(f"{name}: {side} is {type(samples).__name__}; wanted is an object with __len__ and take(index)")
         if not len(samples):
             raise DataError(f"{name}: {side} has no samples; wanted is one at least")
-    x, _ = taken((train, test), np.zeros(1, np.int64), np.float64)
+    x, _ = take_samples((train, test), np.zeros(1, np.int64), np.float64)
     rows, labels = np.zeros((0, int(np.prod(x.shape[1:])))), np.zeros(0, np.int64)
     return Dataset(name, rows, labels, rows, labels, x.shape[1:], classes, samples=tuple(named.values()))
 

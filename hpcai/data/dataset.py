@@ -118,9 +118,9 @@ def take(dataset: Dataset, index: Array, rows: Array, train: bool = True, phase:
     window 0 begins.
     """
     if dataset.samples is not None:
-        x, target = taken(dataset.samples, index, rows.dtype, train)
+        x, target = take_samples(dataset.samples, index, rows.dtype, train)
         shape = x.shape[1:] if dataset.features else dataset.shape  # sparse samples are as long as the longest of them
-        require(x, target, shape, dataset.classes)
+        check_batch(x, target, shape, dataset.classes)
         return x, target
     x, y = (dataset.x_train, dataset.y_train) if train else (dataset.x_test, dataset.y_test)
     if dataset.context:
@@ -211,7 +211,7 @@ class Samples(Protocol):
         """
 
 
-def taken(samples: tuple[Samples, ...], index: Array, dtype: Any, train: bool = True) -> tuple[Array, Array]:
+def take_samples(samples: tuple[Samples, ...], index: Array, dtype: Any, train: bool = True) -> tuple[Array, Array]:
     """Return (x, target) of the samples `index`: x in `dtype` or i64, target in f64 or i64. Raises: DataError for anything but
     numbers with a row for each sample.
     """
@@ -230,7 +230,7 @@ def taken(samples: tuple[Samples, ...], index: Array, dtype: Any, train: bool = 
     return x[: len(index)], target[: len(index)]
 
 
-def require(x: Array, target: Array, shape: tuple[int, ...], classes: int) -> None:
+def check_batch(x: Array, target: Array, shape: tuple[int, ...], classes: int) -> None:
     """Raise DataError for samples of a shape other than `shape`, the first sample's, and for labels that are not classes."""
     if len(x) and x.shape[1:] != shape:
         raise DataError(f"take gave samples of shape {x.shape[1:]}, but before of shape {shape}; wanted is one shape")

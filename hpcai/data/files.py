@@ -16,8 +16,8 @@ from hpcai.core.memory import available
 from hpcai.core.text import printable
 from hpcai.errors import DataError
 
-RATIO = 200
-"""A compressed file may expand to RATIO times its size, or to FREE_BYTES if that is more."""
+MAX_EXPANSION = 200
+"""A compressed file may expand to MAX_EXPANSION times its size, or to FREE_BYTES if that is more."""
 
 FREE_BYTES = 16 << 20
 
@@ -50,7 +50,7 @@ _READERS = {"gz": "gzip", "bz2": "bz2", "xz": "lzma"}
 _KINDS = {stat.S_IFDIR: "a folder", stat.S_IFIFO: "a FIFO", stat.S_IFSOCK: "a socket"}
 
 
-def regular(path: Path) -> BinaryIO:
+def open_regular(path: Path) -> BinaryIO:
     """Open a regular file; refuse anything else, such as a FIFO, without waiting for it. Raises: DataError."""
     try:
         _refuse_others(path, os.stat(path).st_mode)
@@ -74,12 +74,13 @@ def _refuse_others(path: Path, mode: int) -> None:
 def opened(path: Path) -> Iterator[BinaryIO]:
     """Yield the content of a file, to be read once from its beginning; gz, bz2, xz, and zip of one file are decompressed.
 
-    The first bytes of a file tell its kind, not its name. Decompressed content is limited to RATIO times the compressed bytes,
+    The first bytes of a file tell its kind, not its name. Decompressed content is limited to MAX_EXPANSION times the compressed
+    bytes,
     and to the memory at hand.
 
     Raises: DataError, also from reads within the `with`: not a regular file, damaged, cut off, encrypted, beyond the limits.
     """
-    with regular(path) as file:
+    with open_regular(path) as file:
         try:
             kind = kind_of(file.read(16))
             file.seek(0)
@@ -96,7 +97,7 @@ def opened(path: Path) -> Iterator[BinaryIO]:
             raise DataError(f"{path} cannot be read: {error.strerror or error}") from None
 
 
-def read(path: Path, most: int | None = None) -> bytes:
+def read_bytes(path: Path, most: int | None = None) -> bytes:
     """Return the whole content of a file, decompressed. most: the limit for its bytes; None: half of the memory at hand.
 
     Raises: DataError, as `opened` does, and for longer content.
@@ -130,7 +131,7 @@ def _decompressed(path: Path, file: BinaryIO, kind: str) -> BinaryIO:
 
 def _member(path: Path, file: BinaryIO) -> tuple[BinaryIO, int]:
     """Return the one file of a zip archive, and the byte where it begins. Files that macOS adds do not count."""
-    with damage_named(path):
+    with reporting_damage(path):
         archive = zipfile.ZipFile(file)
         members = [one for one in archive.infolist() if not one.is_dir() and not _of_macos(one.filename)]
         if len(members) != 1:
@@ -152,7 +153,7 @@ def _of_macos(name: str) -> bool:
 
 
 @contextmanager
-def damage_named(path: Path | str) -> Iterator[None]:
+def reporting_damage(path: Path | str) -> Iterator[None]:
     """Turn errors within the `with` into DataError: for damaged data decompressors raise about anything, also struct.error,
     ValueError and UnicodeDecodeError.
     """
@@ -181,7 +182,7 @@ class _Bounded(io.RawIOBase):
         return True
 
     def readinto(self, buffer: bytearray) -> int:  # type: ignore[override]
-        with damage_named(self.path):
+        with reporting_damage(self.path):
             part = self.content.read(len(buffer))
         self.size += len(part)
         if self.size > self.most:
@@ -189,9 +190,9 @@ class _Bounded(io.RawIOBase):
                 f"{self.path} expands to more than {self.most:,} bytes, the memory at hand; take a part of it, or more memory"
             )
         taken = max(1, self.file.tell() - self.begin)
-        if self.size > max(FREE_BYTES, RATIO * taken):
+        if self.size > max(FREE_BYTES, MAX_EXPANSION * taken):
             raise DataError(
-                f"{self.path} expands to more than {RATIO} times its size ({self.size:,} bytes from {taken:,} so far); "
+                f"{self.path} expands to more than {MAX_EXPANSION} times its size ({self.size:,} bytes from {taken:,} so far); "
                 "if that is right, decompress it and give the file itself"
             )
         buffer[: len(part)] = part
@@ -201,7 +202,7 @@ class _Bounded(io.RawIOBase):
 # The search for data files.
 
 
-def expanded(path: Path) -> Path:
+def expand_user(path: Path) -> Path:
     """Return the path with the home folder for ~. Raises: DataError if there is no such user."""
     try:
         return path.expanduser()
@@ -209,7 +210,7 @@ def expanded(path: Path) -> Path:
         raise DataError(f"{path}: there is no user {path.parts[0][1:]}; write ./{path} if the file is called so") from None
 
 
-def first_there(paths: Sequence[Path]) -> Path | None:
+def first_existing(paths: Sequence[Path]) -> Path | None:
     """Return the first of these paths that exists; None if none does. Raises: DataError if a path cannot be examined."""
     for path in paths:
         try:

@@ -11,7 +11,7 @@ import xxhash
 from hpcai.core.xp import Array
 from hpcai.data.arrays import SCALED
 from hpcai.data.dataset import Dataset, take
-from hpcai.data.table.plan import whole
+from hpcai.data.table.schema import parse_integer
 
 Contents = dict[str, Any]
 """Counts and digests by name, as JSON."""
@@ -70,7 +70,7 @@ def _of_samples(dataset: Dataset) -> Contents:
     return found
 
 
-def scaled_as(dataset: Dataset, meta: dict[str, Any], whose: str) -> Dataset:
+def with_checkpoint_scale(dataset: Dataset, meta: dict[str, Any], whose: str) -> Dataset:
     """Return the data set with the scale that a checkpoint's model has learnt, if both are of bytes. meta: of the checkpoint."""
     inputs = meta.get("inputs") or {}
     scale, shift = inputs.get("scale", 1.0), inputs.get("shift")
@@ -80,15 +80,15 @@ def scaled_as(dataset: Dataset, meta: dict[str, Any], whose: str) -> Dataset:
     return dataset._replace(scale=scale, notes=(*notes, f"x: {SCALED} from 0 to {2 / scale:.0f}, as {whose}"))
 
 
-def as_before(dataset: Dataset, meta: dict[str, Any]) -> Dataset:
+def as_checkpoint_read(dataset: Dataset, meta: dict[str, Any]) -> Dataset:
     """Return the data set as the run of a checkpoint read it, so that the run can continue. Earlier versions of hpcai read
     all bytes as pixels up to 255, and classes such as 01 as numbers. meta: of the checkpoint.
     """
-    dataset = scaled_as(dataset, meta, "in the run that goes on")
+    dataset = with_checkpoint_scale(dataset, meta, "in the run that goes on")
     label = ((meta.get("encoding") or {}).get("label") or {}).get("values") or []
     ours = (dataset.encoding or {}).get("label") or {}
     names = ours.get("values") or []
-    numbers = [whole(one) if isinstance(one, str) else None for one in names]
+    numbers = [parse_integer(one) if isinstance(one, str) else None for one in names]
     if label and label != names and None not in numbers and label == sorted(set(numbers)):  # type: ignore[type-var]
         place = np.array([label.index(one) for one in numbers])
         sides = ("y_train", "y_test", "y_validation")

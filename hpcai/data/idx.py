@@ -14,12 +14,12 @@ import numpy as np
 from hpcai.core.xp import Array
 from hpcai.data import files as opening
 from hpcai.data.dataset import Dataset
-from hpcai.data.files import first_there
+from hpcai.data.files import first_existing
 from hpcai.errors import DataError
 
 DEBIAN = Path("/usr/share/datasets")
 
-MOST_BYTES = 64 << 20
+MAX_BYTES = 64 << 20
 """No published file is longer than 48 MB."""
 
 # SHA-256 of the raw content, since distributors compress it anew.
@@ -74,7 +74,7 @@ def files(name: str, folder: Path | None) -> list[Path]:
 
 def _find(name: str, file: str, folder: Path | None) -> Path:
     roots = [*([folder] if folder else []), DEBIAN]
-    found = first_there([place / form for root in roots for place in (root / name, root) for form in (f"{file}.gz", file)])
+    found = first_existing([place / form for root in roots for place in (root / name, root) for form in (f"{file}.gz", file)])
     if found is None:
         looked = ", ".join(str(root) for root in [*roots[:-1], DEBIAN / name])
         raise DataError(f"data set {name} was not found: no {file}[.gz] in {looked}. {_HOW[name]}")
@@ -82,7 +82,7 @@ def _find(name: str, file: str, folder: Path | None) -> Path:
 
 
 def _read(path: Path, digest: str) -> Array:
-    raw = opening.read(path, MOST_BYTES)
+    raw = opening.read_bytes(path, MAX_BYTES)
     if (found := hashlib.sha256(raw).hexdigest()) != digest:
         raise DataError(f"{path} {_unlike(raw, found)}")
     shape = _shape(raw)

@@ -16,13 +16,13 @@ from hpcai.core.text import counted
 from hpcai.core.xp import Array
 from hpcai.data import arrays, files
 from hpcai.data.dataset import Dataset, hold_out
-from hpcai.data.targets import Task
+from hpcai.data.preprocessing import Task
 from hpcai.data.validation import Validation
 from hpcai.errors import DataError
 
-WHOLE, PARTED = ("x", "y"), ("x_train", "y_train", "x_test", "y_test")
-TESTED = ("x", "y", "x_test", "y_test")
-"""Another spelling of PARTED."""
+UNSPLIT, SPLIT = ("x", "y"), ("x_train", "y_train", "x_test", "y_test")
+SPLIT_SHORT = ("x", "y", "x_test", "y_test")
+"""Another spelling of SPLIT."""
 
 VALIDATION = ("x_validation", "y_validation")
 """Arrays that may lie beside those."""
@@ -41,14 +41,14 @@ def load(path: Path, task: Task | None = None, validation: Validation | None = N
     Raises: DataError for a file that is not such an archive, is damaged, or has arrays that do not belong together.
     """
     try:
-        found, unread = _read(path, (WHOLE, PARTED, TESTED), VALIDATION)
+        found, unread = _read(path, (UNSPLIT, SPLIT, SPLIT_SHORT), VALIDATION)
         held = {key: found.pop(key) for key in VALIDATION if key in found}
         if held and validation is not None:
             raise DataError(f"{path} has x_validation and y_validation; leave --validation out, or these arrays")
         if "x" in found:
             arrays.check_pair(f"npz:{path}", found, least=10)
             found = _parted(**found)
-        made = arrays.dataset(f"npz:{path}", found | held, task, validation)
+        made = arrays.array_dataset(f"npz:{path}", found | held, task, validation)
         return made._replace(notes=(*made.notes, f"arrays that are not read: {_listed(unread)}")) if unread else made
     except MemoryError:
         raise DataError(f"{path} does not fit into memory, of which {available():,} bytes are at hand") from None
@@ -59,8 +59,8 @@ def _parted(x: Array, y: Array) -> dict[str, Array]:
     return {"x_train": x[train], "y_train": y[train], "x_test": x[test], "y_test": y[test]}
 
 
-def read(path: Path, sets: Sequence[Sequence[str]] = (WHOLE, PARTED, TESTED)) -> dict[str, Array]:
-    """Return the arrays of that one of the sets of names that is there, by name, those of TESTED by the names of PARTED.
+def read(path: Path, sets: Sequence[Sequence[str]] = (UNSPLIT, SPLIT, SPLIT_SHORT)) -> dict[str, Array]:
+    """Return the arrays of that one of the sets of names that is there, by name, those of SPLIT_SHORT by the names of SPLIT.
 
     Raises: DataError.
     """
@@ -69,13 +69,13 @@ def read(path: Path, sets: Sequence[Sequence[str]] = (WHOLE, PARTED, TESTED)) ->
 
 def _read(path: Path, sets: Sequence[Sequence[str]], more: Sequence[str] = ()) -> tuple[dict[str, Array], list[str]]:
     """Return the arrays as `read` does, with those of `more` if all of these are there, and the names of all other arrays."""
-    with files.regular(path) as file:
+    with files.open_regular(path) as file:
         kind = files.kind_of(file.read(16))
         if kind == "npy":
             raise DataError(f"{path} is a single array (npy), not an npz archive; write both: np.savez(file, x=x, y=y)")
         if kind != "zip":
             raise DataError(f"{path} is {f'{kind}, ' if kind else ''}not an npz archive; np.savez(file, x=x, y=y) writes one")
-        with files.damage_named(path):
+        with files.reporting_damage(path):
             archive = zipfile.ZipFile(file)
             wanted = _wanted(path, archive.infolist(), sets, more)
         sizes = sum(info.file_size for info in wanted.values())
@@ -117,12 +117,12 @@ def _array(where: str, archive: zipfile.ZipFile, info: zipfile.ZipInfo, archive_
     """Read one array of the archive. `where` names it in errors."""
     if info.flag_bits & 1:
         raise DataError(f"{where} is encrypted; write the archive without a password")
-    if info.file_size > max(files.FREE_BYTES, files.RATIO * min(info.compress_size, archive_bytes)):
+    if info.file_size > max(files.FREE_BYTES, files.MAX_EXPANSION * min(info.compress_size, archive_bytes)):
         raise DataError(
-            f"{where} expands to {info.file_size:,} bytes, more than {files.RATIO} times its size; "
+            f"{where} expands to {info.file_size:,} bytes, more than {files.MAX_EXPANSION} times its size; "
             "if that is right, write it with np.savez, uncompressed"
         )
-    with files.damage_named(where):
+    with files.reporting_damage(where):
         try:
             member = archive.open(info)
         except (NotImplementedError, RuntimeError) as error:  # RuntimeError: this Python lacks the method

@@ -38,13 +38,13 @@ def shard(index: Array, rank: int, size: int, grain: int = 1, shares: Sequence[i
     shares: the lengths of the ranks' parts relative to each other; by default parts differ by one grain at most. Parts may be
     empty. Gradients are sums over samples divided by the global count, so no sample is dropped or counted twice.
     """
-    return index[first(len(index), rank, size, grain, shares) : first(len(index), rank + 1, size, grain, shares)]
+    return index[shard_start(len(index), rank, size, grain, shares) : shard_start(len(index), rank + 1, size, grain, shares)]
 
 
-def first(n: int, rank: int, size: int, grain: int = 1, shares: Sequence[int] = ()) -> int:
+def shard_start(n: int, rank: int, size: int, grain: int = 1, shares: Sequence[int] = ()) -> int:
     """Return the position of the first sample of this rank's part in a global batch of n samples, as `shard` cuts it.
 
-    >>> [first(12, rank, 3, shares=(3, 2, 1)) for rank in range(3)]
+    >>> [shard_start(12, rank, 3, shares=(3, 2, 1)) for rank in range(3)]
     [0, 6, 10]
     """
     before, total = (sum(shares[:rank]), sum(shares)) if shares else (rank, size)

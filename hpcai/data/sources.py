@@ -14,9 +14,9 @@ import numpy as np
 from hpcai.core.text import did_you_mean
 from hpcai.data import idx, npz, svmlight, text
 from hpcai.data.dataset import Dataset
-from hpcai.data.files import expanded, first_there
+from hpcai.data.files import expand_user, first_existing
+from hpcai.data.preprocessing import Task
 from hpcai.data.table import reader
-from hpcai.data.targets import Task
 from hpcai.data.text import BYTES, Tokens
 from hpcai.data.validation import Validation, split
 from hpcai.errors import DataError, UsageError
@@ -51,9 +51,9 @@ class Source(NamedTuple):
 
 def _one_file(spec: str, folder: Path | None) -> list[Path]:
     """Return the file that `spec` names after its kind: at this path, or below the folder. Raises: DataError if it is absent."""
-    place = expanded(Path(spec.partition(":")[2]))
+    place = expand_user(Path(spec.partition(":")[2]))
     places = [place] if place.is_absolute() or folder is None else [place, folder / place]
-    if found := first_there(places):
+    if found := first_existing(places):
         return [found]
     raise DataError(f"{spec}: there is no file {' or '.join(str(place) for place in places)}")
 
@@ -84,7 +84,7 @@ NAMES = tuple(SOURCES)
 _KINDS = tuple(name.partition(":")[0] for name in NAMES)
 
 
-def variable() -> tuple[str | None, Path | None]:
+def read_environment() -> tuple[str | None, Path | None]:
     """Return the meaning of $HPCAI_DATA: (the name of a data set, None), or (None, the folder of data files).
 
     Names of data sets come first, so a folder called mnist is written ./mnist. A value that is neither is taken for a name.
@@ -143,7 +143,7 @@ def files(spec: str, folder: Path | None = None) -> list[Path]:
     Raises: UsageError for an unknown name, DataError for files that are absent.
     """
     row = _named(spec)
-    return row.files(spec, expanded(folder) if folder else variable()[1])
+    return row.files(spec, expand_user(folder) if folder else read_environment()[1])
 
 
 def with_kind(spec: str, kind: str = "") -> str:
@@ -158,7 +158,7 @@ def with_kind(spec: str, kind: str = "") -> str:
     endings = [ending for ending in Path(spec).suffixes[-2:] if ending in _ENDINGS]
     if endings:
         return f"{_ENDINGS[endings[-1]]}:{spec}"
-    return f"{kind}:{spec}" if kind and expanded(Path(spec)).is_file() else ""
+    return f"{kind}:{spec}" if kind and expand_user(Path(spec)).is_file() else ""
 
 
 def digits() -> Dataset:

@@ -10,17 +10,17 @@ import numpy as np
 from hpcai import ops
 from hpcai.core.xp import Array
 from hpcai.data.dataset import Dataset
-from hpcai.data.targets import Targets
+from hpcai.data.preprocessing import Targets
 from hpcai.ops.reference.sparse import SLOTS, frequent_features, unpacked
 
-COUNTED = 1 << 19
+SAMPLED_CELLS = 1 << 19
 """Cells by which frequent features are found."""
 
-MOST_CURVED = 1e30
+MAX_CURVATURE = 1e30
 """The limit for curvatures: f32 holds it, and also its products with learning rates."""
 
 
-class Matrix(NamedTuple):
+class CsrMatrix(NamedTuple):
     """Rows in CSR form, with a label each. For cells and starts see ops/reference/sparse.py."""
 
     cells: Array
@@ -28,7 +28,7 @@ class Matrix(NamedTuple):
     labels: Array
 
 
-class Frequent(NamedTuple):
+class FrequentFeatures(NamedTuple):
     """The features that many samples have, by a sample of the cells. For features and heads see ops/reference/sparse.py.
 
     features: (places,), as kept_places returns them; heads: (rows of the matrix,); curvature: (places,), about the largest sum of
@@ -43,7 +43,7 @@ class Frequent(NamedTuple):
 class SparseRows:
     """Some rows of a matrix, as samples: see samples.Samples. x: (b, longest of them) cells, with zeros behind shorter rows."""
 
-    def __init__(self, matrix: Matrix, index: Array):
+    def __init__(self, matrix: CsrMatrix, index: Array):
         self.matrix, self.index = matrix, index
         self.longest = max(1, int(np.diff(matrix.starts).max()))
 
@@ -51,19 +51,19 @@ class SparseRows:
         return len(self.index)
 
     @functools.cached_property
-    def frequent(self) -> Frequent:
+    def frequent(self) -> FrequentFeatures:
         """The frequent features. Their cells are put first in each row of the matrix, where order means nothing."""
         cells, starts, _ = self.matrix
-        features, values = unpacked(cells[np.random.default_rng(0).integers(0, len(cells), COUNTED)])
+        features, values = unpacked(cells[np.random.default_rng(0).integers(0, len(cells), SAMPLED_CELLS)])
         a_sample = len(cells) / (len(starts) - 1)
         sizes = np.abs(values).astype(np.float64) * a_sample
         kept, heads = frequent_features(features, SLOTS), np.empty(len(starts) - 1, np.int64)
         places = features % SLOTS
         here = kept[places] == features
-        curvature = np.bincount(places[here], sizes[here] / COUNTED, SLOTS)
+        curvature = np.bincount(places[here], sizes[here] / SAMPLED_CELLS, SLOTS)
         curvature[0] = 1.0
         ops.put_first_into(cells, heads, starts, kept)
-        return Frequent(kept, heads, np.minimum(curvature * (1 + sizes.mean()) / 4, MOST_CURVED))
+        return FrequentFeatures(kept, heads, np.minimum(curvature * (1 + sizes.mean()) / 4, MAX_CURVATURE))
 
     def take(self, index: Array) -> tuple[Array, Array]:
         """Return (x, target) of these rows."""
@@ -76,7 +76,7 @@ class SparseRows:
         return x, labels[rows]
 
 
-class Rows(NamedTuple):
+class RowSplit(NamedTuple):
     """The numbers of a table's rows. others: those for testing, followed by `held` rows for validation."""
 
     train: Array
@@ -84,7 +84,7 @@ class Rows(NamedTuple):
     held: int
 
 
-def dataset(name: str, matrix: Matrix, y: Targets, rows: Rows, features: int) -> Dataset:
+def sparse_dataset(name: str, matrix: CsrMatrix, y: Targets, rows: RowSplit, features: int) -> Dataset:
     """Return the rows of a matrix as samples with these targets, in place of the matrix's labels."""
     labels = np.zeros((len(matrix.starts) - 1, *y.train.shape[1:]), y.train.dtype)
     labels[rows.train], labels[rows.others] = y.train, y.test

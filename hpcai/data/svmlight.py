@@ -18,9 +18,9 @@ from hpcai.core.xp import Array
 from hpcai.data import files, sparse
 from hpcai.data.dataset import Dataset, hold_out
 from hpcai.data.files import printable
-from hpcai.data.sparse import Matrix, Rows
-from hpcai.data.targets import Task, targets
-from hpcai.data.validation import Validation, held_out
+from hpcai.data.preprocessing import Task, make_targets
+from hpcai.data.sparse import CsrMatrix, RowSplit
+from hpcai.data.validation import Validation, validation_split
 from hpcai.errors import DataError
 from hpcai.ops.reference.sparse import MAX_FEATURES, packed
 from hpcai.ops.sparse import read_samples
@@ -46,23 +46,25 @@ def load(path: Path, task: Task | None = None, validation: Validation | None = N
     return dataset(path.stem, found, task, validation)
 
 
-def matrix(path: Path) -> Matrix:
+def matrix(path: Path) -> CsrMatrix:
     """Return all samples of a file, decompressed, in order. Raises: DataError that names the line that is no sample."""
     none = (np.zeros(0), np.zeros(0, np.int64), np.zeros(0, np.int64))
     blocks = [none, *(_parsed(path, first, block) for first, block in _blocks(path))]
     labels, lengths, cells = (np.concatenate([block[i] for block in blocks]) for i in range(3))
-    return Matrix(cells, np.concatenate([[0], np.cumsum(lengths)]), labels)
+    return CsrMatrix(cells, np.concatenate([[0], np.cumsum(lengths)]), labels)
 
 
-def dataset(name: str, matrix: Matrix, task: Task | None = None, validation: Validation | None = None) -> Dataset:
+def dataset(name: str, matrix: CsrMatrix, task: Task | None = None, validation: Validation | None = None) -> Dataset:
     """Return the rows of a matrix as samples, of which a fixed fifth is for testing. Labels are as in the file."""
     cells, _, labels = matrix
     train, others = hold_out(len(labels))
-    kept, held = held_out(len(train), validation, labels[train]) if validation else (np.arange(len(train)), np.zeros(0, np.int64))
+    kept, held = (
+        validation_split(len(train), validation, labels[train]) if validation else (np.arange(len(train)), np.zeros(0, np.int64))
+    )
     train, others = train[kept], np.concatenate([others, train[held]])
-    y = targets(labels[train], labels[others], task)
+    y = make_targets(labels[train], labels[others], task)
     features = int(cells.max() >> 32) + 1
-    made = sparse.dataset(name, matrix, y, Rows(train, others, len(held)), features)
+    made = sparse.sparse_dataset(name, matrix, y, RowSplit(train, others, len(held)), features)
     said = f"{counted(features, 'feature')}, {len(cells) / len(labels):.1f} of them in a sample; y: {y.said}"
     return made._replace(notes=(said,), encoding={"label": y.encoding})
 

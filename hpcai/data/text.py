@@ -22,11 +22,11 @@ from hpcai.errors import CheckpointError, DataError, UsageError
 
 FILE = "tokenizer.json"
 
-BEFORE = 8
+PROMPT_TAIL = 8
 """Tokens of a prompt behind which an answer's first token is decoded."""
 
 
-class Decoder(Protocol):
+class Detokenizer(Protocol):
     """Turns the tokens of one text into characters as they come. A character of several tokens comes out whole, with the last."""
 
     def add(self, token: int) -> str:
@@ -42,7 +42,7 @@ class Tokens(NamedTuple):
     """
 
     encode: Callable[[str], tuple[int, ...]]
-    decoder: Callable[..., Decoder]
+    decoder: Callable[..., Detokenizer]
     size: int
     begin: tuple[int, ...] = ()
     special: frozenset[int] = frozenset()
@@ -134,7 +134,7 @@ class _Pieces:
     """Decodes new tokens behind those of the piece before, on which the spaces between them depend."""
 
     def __init__(self, decode: Callable[[Sequence[int]], str], before: Sequence[int] = ()):
-        self._decode, self._before, self._new = decode, [*before[-BEFORE:]], list[int]()
+        self._decode, self._before, self._new = decode, [*before[-PROMPT_TAIL:]], list[int]()
 
     def add(self, token: int) -> str:
         self._new.append(token)
@@ -164,7 +164,7 @@ def load(path: Path, context: int, known: Tokens = BYTES) -> Dataset:
     Raises: DataError for a file that is not text, or that is too short for a window in each part.
     """
     text = content(path)
-    cut = first_for_testing(text, known)
+    cut = first_test_byte(text, known)
     train, test = encoded(path, text[:cut], known), encoded(path, text[cut:], known)
     if len(test) < context + 1 or len(train) < 2 * context:
         length = counted(len(train) + len(test), "byte" if known is BYTES else "token")
@@ -176,7 +176,7 @@ def load(path: Path, context: int, known: Tokens = BYTES) -> Dataset:
     return Dataset(path.stem, train, none, test, none, (context,), known.size, context=context, bytes_a_token=each)
 
 
-def first_for_testing(text: Array, known: Tokens) -> int:
+def first_test_byte(text: Array, known: Tokens) -> int:
     """Return the first of the bytes for testing, the last tenth. Unless tokens are bytes, a character begins there."""
     at = len(text) - len(text) // 10
     while known is not BYTES and at < len(text) and text[at] >> 6 == 0b10:
@@ -216,7 +216,7 @@ def _piece(raw: bytes) -> bytes:
 
 def content(path: Path) -> Array:
     """Return the bytes of a file, decompressed. Raises: DataError for a file that is not text."""
-    raw = files.read(path)
+    raw = files.read_bytes(path)
     kind = files.kind_of(raw[:16])
     if kind or (null := raw.find(0)) >= 0:
         said = (

@@ -27,13 +27,13 @@ class Validation(NamedTuple):
     seed: int
 
 
-def held_out(n: int, wanted: Validation, labels: Array | None = None) -> tuple[Array, Array]:
+def validation_split(n: int, wanted: Validation, labels: Array | None = None) -> tuple[Array, Array]:
     """Return the indices of n samples for training and for validation, both sorted. labels: (n,); if they have few different
     values, each value gives the same share.
 
     Raises: DataError if either part would be empty.
 
-    >>> train, validation = held_out(10, Validation(0.2, 0), np.arange(10) % 2)
+    >>> train, validation = validation_split(10, Validation(0.2, 0), np.arange(10) % 2)
     >>> len(train), sorted((validation % 2).tolist())
     (8, [0, 1])
     """
@@ -75,12 +75,12 @@ def split(dataset: Dataset, wanted: Validation | None) -> Dataset:
     if wanted is None or dataset.validates:
         return dataset
     if dataset.samples is not None:
-        train, validation = held_out(dataset.train_samples, wanted)
+        train, validation = validation_split(dataset.train_samples, wanted)
         first, *others = dataset.samples
-        return dataset._replace(samples=(Part(first, train), others[0], Part(first, validation)))
+        return dataset._replace(samples=(Subset(first, train), others[0], Subset(first, validation)))
     if dataset.context:
         return _split_text(dataset, wanted)
-    train, validation = held_out(dataset.train_samples, wanted, dataset.y_train if dataset.classes else None)
+    train, validation = validation_split(dataset.train_samples, wanted, dataset.y_train if dataset.classes else None)
     x, y = dataset.x_train, dataset.y_train
     return dataset._replace(x_train=x[train], y_train=y[train], x_validation=x[validation], y_validation=y[validation])
 
@@ -97,7 +97,7 @@ def _split_text(dataset: Dataset, wanted: Validation) -> Dataset:
     return dataset._replace(x_train=dataset.x_train[:cut], x_validation=dataset.x_train[cut:], y_validation=none)
 
 
-def split_tests(dataset: Dataset, count: int) -> Dataset:
+def split_off_validation(dataset: Dataset, count: int) -> Dataset:
     """Return the data set with its last `count` test rows for validation: measures of the training rows do not include them."""
     if not count:
         return dataset
@@ -107,7 +107,7 @@ def split_tests(dataset: Dataset, count: int) -> Dataset:
     )
 
 
-class Part:
+class Subset:
     """Some of the samples of an object that hands out samples. index: their numbers in `source`."""
 
     def __init__(self, source: Any, index: Array):

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from hpcai.comm import job
 from hpcai.comm.communicator import Communicator
-from hpcai.data.text import Decoder
+from hpcai.data.text import Detokenizer
 from hpcai.errors import HpcaiError, RankFailed, StallError, UsageError
 from hpcai.inference import sparse
 from hpcai.inference.engine import Engine, Request
@@ -65,7 +65,7 @@ def complete(
     return _stream_text(engine, known.decoder(given), StopChecker(stop))
 
 
-def _stream_text(engine: Engine, decoder: Decoder, stopping: StopChecker) -> Iterator[str]:
+def _stream_text(engine: Engine, decoder: Detokenizer, stopping: StopChecker) -> Iterator[str]:
     while engine.busy and not stopping.stopped:
         for told in engine.step():
             if told.ended != "stop" and (piece := stopping.add(decoder.add(told.token))):  # else it is the end-of-text token

@@ -15,10 +15,10 @@ from hpcai.core.xp import Array
 from hpcai.data import arrays, npz, sources, svmlight, text
 from hpcai.data.arrays import as_array, as_samples, is_frame
 from hpcai.data.dataset import Dataset, batch_into, hold_out, windows
-from hpcai.data.sparse import Matrix, SparseRows
-from hpcai.data.table import text as csv_text
-from hpcai.data.table.apply import Part, Read, Table, of_frame
-from hpcai.data.targets import encoded
+from hpcai.data.preprocessing import encoded
+from hpcai.data.sparse import CsrMatrix, SparseRows
+from hpcai.data.table import csv_text
+from hpcai.data.table.apply import Chunk, ReadChunk, Table, frame_chunk
 from hpcai.errors import CheckpointError, DataError, UsageError
 from hpcai.inference.model import Restored
 from hpcai.inference.tokens import load_tokenizer
@@ -35,7 +35,7 @@ class PartedData(NamedTuple):
     numbered: whether parts have the numbers of their rows. bytes_a_token: of a text, their mean.
     """
 
-    parts: Callable[[], Iterator[Read]]
+    parts: Callable[[], Iterator[ReadChunk]]
     identity: Any = None
     numbered: bool = False
     bytes_a_token: float = 1.0
@@ -69,7 +69,7 @@ def open_data(data: Any, restored: Restored, wanted: RowSelection) -> PartedData
     _require_kind(kind, restored)
     identity = [spec, wanted.which, wanted.labelled, [_file_identity(path) for path in found]]
     if kind == "csv":
-        cut = [csv_text.BLOCK, csv_text.SHARE]  # parts that an earlier version of hpcai left may be others
+        cut = [csv_text.BLOCK_CHARS, csv_text.BLOCK_DIVISOR]  # parts that an earlier version of hpcai left may be others
         return PartedData(_open_table(found[0], restored, wanted), identity + cut, wanted.which != "all")
     if kind == "text":
         return _open_text(found[0], restored, wanted)._replace(identity=identity)
@@ -102,17 +102,17 @@ def _require_kind(kind: str, restored: Restored) -> None:
         raise UsageError(f"the model of {restored.path} was trained on {takes or 'arrays or images'}, and cannot take {kind}")
 
 
-def _split_into_parts(count: int, take: Take, restored: Restored) -> Callable[[], Iterator[Read]]:
+def _split_into_parts(count: int, take: Take, restored: Restored) -> Callable[[], Iterator[ReadChunk]]:
     """Return the parts of `count` samples in memory."""
     size = max(1, PART_SIZE // (restored.encoding["context"] or 1))
 
-    def read(begin: int) -> Part:
-        return Part(min(size, count - begin), lambda index: take(begin + index))
+    def read(begin: int) -> Chunk:
+        return Chunk(min(size, count - begin), lambda index: take(begin + index))
 
     return lambda: (partial(read, begin) for begin in range(0, count, size))
 
 
-def _open_table(path: Path, restored: Restored, wanted: RowSelection) -> Callable[[], Iterator[Read]]:
+def _open_table(path: Path, restored: Restored, wanted: RowSelection) -> Callable[[], Iterator[ReadChunk]]:
     encoding = restored.encoding
     if encoding["label"] is None or encoding["columns"] is None:
         raise CheckpointError(f"{restored.path} does not describe the columns of its data, which were too many")
@@ -122,7 +122,7 @@ def _open_table(path: Path, restored: Restored, wanted: RowSelection) -> Callabl
     lengths = table.lengths()
     kept, begins = _selected_rows(sum(lengths), wanted), [0, *itertools.accumulate(lengths)]
 
-    def parts() -> Iterator[Read]:
+    def parts() -> Iterator[ReadChunk]:
         for begin, end, read in zip(begins, begins[1:], table.parts(), strict=False):
             numbers = kept[np.searchsorted(kept, begin) : np.searchsorted(kept, end)]
             yield partial(_read_selected, read, numbers - begin, numbers)
@@ -130,7 +130,7 @@ def _open_table(path: Path, restored: Restored, wanted: RowSelection) -> Callabl
     return parts
 
 
-def _open_frame(frame: Any, y: Any, restored: Restored, wanted: RowSelection) -> Callable[[], Iterator[Read]]:
+def _open_frame(frame: Any, y: Any, restored: Restored, wanted: RowSelection) -> Callable[[], Iterator[ReadChunk]]:
     """Return the rows of a DataFrame for a model of a table. y: labels that are not among its columns."""
     encoding, rows = restored.encoding, len(frame)
     by_place = getattr(frame, "iloc", frame)  # pandas looks for labels otherwise, if the index has fractions
@@ -138,8 +138,8 @@ def _open_frame(frame: Any, y: Any, restored: Restored, wanted: RowSelection) ->
     if target is not None and len(target) != rows:
         raise DataError(f"data: x has {counted(rows, 'row')} and y {len(target):,}; expected one y for each row")
 
-    def read(begin: int) -> Part:
-        part = of_frame("data", by_place[begin : begin + PART_SIZE], encoding, wanted.labelled and y is None, begin)
+    def read(begin: int) -> Chunk:
+        part = frame_chunk("data", by_place[begin : begin + PART_SIZE], encoding, wanted.labelled and y is None, begin)
         return part if target is None else part._replace(take=lambda index: (part.take(index)[0], target[begin + index]))
 
     return lambda: (partial(read, begin) for begin in range(0, rows, PART_SIZE))
@@ -150,10 +150,10 @@ def _selected_rows(rows: int, wanted: RowSelection) -> Array:
     return np.sort(hold_out(rows)[wanted.which == "test"])
 
 
-def _read_selected(read: Read, index: Array, numbers: Array) -> Part:
+def _read_selected(read: ReadChunk, index: Array, numbers: Array) -> Chunk:
     """Read a part, and return only the rows `index` of it, which have these numbers in the data."""
     part = read()
-    return Part(len(index), lambda some: part.take(index[some]), part.unseen, numbers)
+    return Chunk(len(index), lambda some: part.take(index[some]), part.unseen, numbers)
 
 
 def _open_images(dataset: Dataset, restored: Restored, wanted: RowSelection) -> tuple[int, Take]:
@@ -165,7 +165,7 @@ def _open_images(dataset: Dataset, restored: Restored, wanted: RowSelection) -> 
 
 
 def _open_npz(path: Path, restored: Restored, wanted: RowSelection) -> tuple[int, Take]:
-    found = npz.read(path, (npz.WHOLE, ("x",), npz.PARTED, npz.TESTED))
+    found = npz.read(path, (npz.UNSPLIT, ("x",), npz.SPLIT, npz.SPLIT_SHORT))
     if "x_train" in found:
         sides = ("train", "test") if wanted.which == "all" else (wanted.which,)
         found = {key: np.concatenate([found[f"{key}_{side}"] for side in sides]) for key in "xy"}
@@ -190,7 +190,7 @@ def _open_arrays(name: str, found: dict[str, Array], restored: Restored, wanted:
     if "y" in found and wanted.labelled:
         arrays.check_pair(name, found, least=0)
         target = _encode_targets(name, found["y"].reshape(-1), encoding)
-    rows = arrays.rows(name, "x", x)
+    rows = arrays.flat_rows(name, "x", x)
     how = Dataset(name, rows, rows, rows, rows, shape, 0, encoding["scale"], encoding["shift"])
 
     def take(index: Array) -> tuple[Array, Array | None]:
@@ -215,14 +215,14 @@ def _open_svmlight(path: Path, restored: Restored, wanted: RowSelection) -> tupl
         raise DataError(f"{path} has feature {int(cells.max() >> 32):,}; the model knows those below {features:,}")
     target = _encode_targets(str(path), labels, restored.encoding) if wanted.labelled else None
     kept = np.arange(len(labels)) if wanted.which == "all" else _selected_rows(len(labels), wanted)
-    rows = SparseRows(Matrix(cells, starts, labels), kept)
+    rows = SparseRows(CsrMatrix(cells, starts, labels), kept)
     return len(kept), lambda index: (rows.take(index)[0], None if target is None else target[kept[index]])
 
 
 def _open_text(path: Path, restored: Restored, wanted: RowSelection) -> PartedData:
     known, context = load_tokenizer(restored.path, restored.encoding["classes"]), restored.encoding["context"]
     content = text.content(path)
-    cut = text.first_for_testing(content, known)
+    cut = text.first_test_byte(content, known)
     content = {"all": content, "train": content[:cut], "test": content[cut:]}[wanted.which]
     found = text.encoded(path, content, known)
     count = max(0, len(found) - 1) // context

@@ -7,8 +7,7 @@ from collections.abc import Callable, Sequence
 import numpy as np
 
 from hpcai.core.xp import Array
-from hpcai.data.scaling import scale_of
-from hpcai.data.targets import decoded
+from hpcai.data.preprocessing import decoded, scale_of
 from hpcai.errors import UsageError
 from hpcai.inference.model import Restored
 from hpcai.parallel import schedules

@@ -18,7 +18,7 @@ from time import perf_counter
 from hpcai.comm.command import run_main
 from hpcai.comm.communicator import Communicator
 from hpcai.core.arguments import Parser, local_path, require_file, whole_number
-from hpcai.data.table.apply import said_of
+from hpcai.data.table.apply import unseen_warnings
 from hpcai.errors import UsageError
 from hpcai.inference.rows import data_files
 from hpcai.predict import confusion
@@ -68,7 +68,7 @@ def _check_options(chosen: argparse.Namespace) -> argparse.Namespace:
 
 def _report(chosen: argparse.Namespace, found: Predictions, seconds: float) -> None:
     """Print the figures, and write the files that were asked for beside the predictions."""
-    for line in said_of(found.unseen):
+    for line in unseen_warnings(found.unseen):
         print(f"{PROGRAM}: warning: {line}", file=sys.stderr)
     print(f"  rows           {found.rows:,} in {seconds:.1f} s ({found.rows / seconds:,.0f} a second)")
     unused = "" if chosen.output else "; --output FILE.csv writes them"

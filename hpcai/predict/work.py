@@ -7,8 +7,8 @@ import contextlib
 import numpy as np
 
 from hpcai.core.xp import Array
-from hpcai.data.table.apply import Part
-from hpcai.data.targets import decoded
+from hpcai.data.preprocessing import decoded
+from hpcai.data.table.apply import Chunk
 from hpcai.errors import HpcaiError, NonFiniteError
 from hpcai.inference.metrics import MetricAccumulator
 from hpcai.inference.model import Restored
@@ -70,7 +70,7 @@ class PredictionJob:
             raise failure
         return count
 
-    def _one(self, keeper: PartStore, number: int, part: Part) -> HpcaiError | OSError | None:
+    def _one(self, keeper: PartStore, number: int, part: Chunk) -> HpcaiError | OSError | None:
         """Predict a part. Return an error that the other ranks of the replica do not have."""
         try:
             with np.errstate(over="ignore", invalid="ignore"):  # that is told once, in words
@@ -83,7 +83,7 @@ class PredictionJob:
             return error
         return None
 
-    def _predicted(self, part: Part) -> tuple[list[OutputColumn] | None, Tally]:
+    def _predicted(self, part: Chunk) -> tuple[list[OutputColumn] | None, Tally]:
         """Return the columns and the tally of a part, on the one rank of the replica that keeps them; elsewhere no columns."""
         mesh, figures = self.restored.mesh, MetricAccumulator(self.restored.model, self.classes, self.context)
         pieces, finite, loss, correct, targets = [self._columns(self._no_scores)], True, 0.0, 0, 0

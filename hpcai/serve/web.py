@@ -19,7 +19,7 @@ from fastapi.responses import HTMLResponse, JSONResponse, StreamingResponse
 from hpcai.core.text import one_line
 from hpcai.core.version import __version__
 from hpcai.core.xp import Array
-from hpcai.data.table.apply import said_of
+from hpcai.data.table.apply import unseen_warnings
 from hpcai.errors import DataError
 from hpcai.inference import row_engine as rows_of
 from hpcai.inference.row_engine import RowModel, tensor_metadata
@@ -253,7 +253,7 @@ def _read_rows(model: RowModel, asked: tensors.InferenceRequest) -> tuple[Array,
         rows = model.read(asked.inputs)
     except DataError as error:
         raise HttpError(400, str(error)) from None
-    said = said_of(model.unseen(asked.inputs))
+    said = unseen_warnings(model.unseen(asked.inputs))
     return rows, {"warning": "; ".join(said)[:MAX_WARNING_LENGTH]} if said else {}
 
 

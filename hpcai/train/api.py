@@ -22,8 +22,8 @@ from hpcai.core import arena, files
 from hpcai.core.xp import Array
 from hpcai.data.arrays import as_samples, is_frame, require_same, require_scale
 from hpcai.data.dataset import Dataset
-from hpcai.data.table.apply import of_frame, said_of
-from hpcai.data.targets import decoded
+from hpcai.data.preprocessing import decoded
+from hpcai.data.table.apply import frame_chunk, unseen_warnings
 from hpcai.errors import CheckpointError, HpcaiError, RankFailed, StallError, UsageError
 from hpcai.monitor import Sink, event, functions
 from hpcai.nn import models, quantised
@@ -179,8 +179,8 @@ class Trained:
             raise UsageError(f"model {self.model.name} has no predict(parameters, x), so it cannot predict")
         dtype, encoding = np.float64 if self.options.dtype == "f64" else np.float32, self.data.encoding or {}
         if encoding.get("columns") and is_frame(given):
-            part = of_frame("x", given, encoding, labelled=False)
-            for line in said_of(part.unseen):
+            part = frame_chunk("x", given, encoding, labelled=False)
+            for line in unseen_warnings(part.unseen):
                 warnings.warn(line, stacklevel=3)
             rows = part.take(np.arange(part.rows))[0]
             return rows if rows.dtype == np.int64 else rows.astype(dtype)

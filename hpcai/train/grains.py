@@ -38,7 +38,7 @@ def sum_into(replica: Replica, x: Array, target: Array, batch: int, scale: float
     """
     comm, kept = replica.mesh.dp, find_state(replica.state, Reproducible)
     assert kept is not None
-    first = sharding.first(batch, comm.rank, comm.size, replica.grain, replica.shares)
+    first = sharding.shard_start(batch, comm.rank, comm.size, replica.grain, replica.shares)
     while True:
         exponent = kept.exponent
         guess = 0 if exponent is None else exponent

@@ -62,7 +62,7 @@ def _started(options: Options, comm: Communicator, sinks: Sequence[Sink], in_scr
     if options.elastic == "shrink":
         reserve.prepare()
     device.library(options, comm)  # raises, before any file is written
-    dataset = data.share(comm, lambda: data.prepare(options, reserve.target_size), lambda: data.load_alone(options))
+    dataset = data.broadcast_dataset(comm, lambda: data.prepare(options, reserve.target_size), lambda: data.load_local(options))
     dataset = class_weights.decided(options, dataset, comm)
     if options.elastic == "grow" and dataset.samples is not None:
         own_name.require_names({"--data": options.data})

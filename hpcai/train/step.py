@@ -98,7 +98,7 @@ def _sum_into(replica: Replica, x: Array, target: Array, batch: int, scale: floa
 
     # Buckets are cut from the end of the gradient, as backward fills it, and are reduced as soon as they are full.
     eager = reduce_filled if mesh.only_dp else lambda layer: None
-    first = sharding.first(batch, *replica.portion, shares=replica.shares)
+    first = sharding.shard_start(batch, *replica.portion, shares=replica.shares)
     try:
         with np.errstate(all="ignore"):  # a later check reports overflow
             micros = cut_micro_batches(x, target, first, replica.micro_batches)

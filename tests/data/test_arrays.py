@@ -14,7 +14,7 @@ Y = np.arange(12) % 3
 
 def load(x_train=X, y_train=Y, x_test=X[:6], y_test=Y[:6], task=None):
     parts = {"x_train": x_train, "y_train": y_train, "x_test": x_test, "y_test": y_test}
-    return arrays.dataset("here", {name: np.asarray(part) for name, part in parts.items()}, task)
+    return arrays.array_dataset("here", {name: np.asarray(part) for name, part in parts.items()}, task)
 
 
 def seen(data, rows):

@@ -58,7 +58,7 @@ FORMS = {
 def test_what_a_file_is_its_content_says(tmp_path, name):
     (tmp_path / name).write_bytes(FORMS[name])
     wanted = TEXT if len(FORMS[name]) > 20 else FORMS[name]
-    assert files.read(tmp_path / name) == wanted
+    assert files.read_bytes(tmp_path / name) == wanted
     with files.opened(tmp_path / name) as content:
         assert b"".join(content) == wanted
 
@@ -89,7 +89,7 @@ def test_what_cannot_be_read_is_named_in_a_line(tmp_path, name):
     content, words = SPOILT[name]
     (tmp_path / "t").write_bytes(content)
     with pytest.raises(DataError, match=words) as caught:
-        files.read(tmp_path / "t")
+        files.read_bytes(tmp_path / "t")
     assert str(caught.value).startswith(str(tmp_path / "t"))
     assert "\n" not in str(caught.value)
 
@@ -114,10 +114,10 @@ def test_a_file_that_expands_beyond_memory_is_refused(tmp_path, monkeypatch):
         content.read()
     (tmp_path / "t").write_bytes(TEXT)
     with pytest.raises(DataError, match="more than 10,000 bytes, which is memory at hand"):
-        files.read(tmp_path / "t")
-    assert files.read(tmp_path / "t", len(TEXT)) == TEXT
+        files.read_bytes(tmp_path / "t")
+    assert files.read_bytes(tmp_path / "t", len(TEXT)) == TEXT
     with pytest.raises(DataError, match="what was expected"):
-        files.read(tmp_path / "t", len(TEXT) - 1)
+        files.read_bytes(tmp_path / "t", len(TEXT) - 1)
 
 
 @pytest.mark.timeout(20)
@@ -140,7 +140,7 @@ def test_only_regular_files_are_opened_and_nothing_is_waited_for(tmp_path):
     }
     for path, words in refused.items():
         with pytest.raises(DataError, match=words):
-            files.regular(path)
+            files.open_regular(path)
 
 
 @pytest.mark.timeout(20)
@@ -149,7 +149,7 @@ def test_a_file_that_becomes_a_fifo_before_it_is_opened_is_not_waited_for(tmp_pa
     regular = os.stat(__file__)
     with pytest.raises(DataError, match="a FIFO; wanted a regular file"), monkeypatch.context() as patch:
         patch.setattr(os, "stat", lambda *path, **how: regular)
-        files.regular(tmp_path / "fifo")
+        files.open_regular(tmp_path / "fifo")
 
 
 def test_little_may_expand_as_it_likes_and_much_at_a_usual_rate(tmp_path, monkeypatch):
@@ -157,7 +157,7 @@ def test_little_may_expand_as_it_likes_and_much_at_a_usual_rate(tmp_path, monkey
     for name, content in (("zeros", b"0" * (1 << 20)), ("text", TEXT * 40)):
         path = tmp_path / name
         path.write_bytes(gzip.compress(content))
-        assert files.read(path, 1 << 30) == content
+        assert files.read_bytes(path, 1 << 30) == content
     path.write_bytes(gzip.compress(b"0" * ((1 << 20) + 70_000)))
     with pytest.raises(DataError, match="expands to more than 200 times its size"):
-        files.read(path, 1 << 30)
+        files.read_bytes(path, 1 << 30)

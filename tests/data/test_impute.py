@@ -5,7 +5,7 @@ import pytest
 
 from hpcai.data import sources
 from hpcai.data.dataset import hold_out
-from hpcai.data.scaling import measure
+from hpcai.data.preprocessing import fit_scale
 from hpcai.data.table.apply import Table
 from hpcai.data.validation import Validation
 from hpcai.errors import DataError
@@ -110,7 +110,7 @@ def test_what_cannot_be_filled_is_refused(tmp_path, numbers):
 def test_a_scale_passes_over_gaps(size):
     x = np.random.default_rng(0).normal(1, 1, (50, 3)) * size
     x[:20, 0] = np.nan
-    scale = measure(x)
+    scale = fit_scale(x)
     there = ~np.isnan(x[:, 0])
     mean = np.ldexp(scale.mean, scale.exponent)
     assert mean[0] == pytest.approx(np.mean(x[there, 0] / size) * size, rel=1e-3)
@@ -121,7 +121,7 @@ def test_a_scale_passes_over_gaps(size):
 
 @pytest.mark.parametrize("impute", [None, "mean"])
 def test_a_class_may_be_called_none_also_where_rows_are_sorted(tmp_path, monkeypatch, impute):
-    monkeypatch.setattr("hpcai.data.table.text.BLOCK", 100)
+    monkeypatch.setattr("hpcai.data.table.csv_text.BLOCK_CHARS", 100)
     (tmp_path / "t.csv").write_text("a,y\n" + "".join(f"{i},{'none' if i < ROWS / 2 else 'mild'}\n" for i in range(ROWS)))
     data = sources.load(f"csv:{tmp_path / 't.csv'}", label="y", impute=impute)
     assert data.class_names == ["mild", "none"]

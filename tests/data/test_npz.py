@@ -62,7 +62,7 @@ def test_parts_for_testing_and_validation_are_used_and_other_arrays_are_named(tm
         data = npz.load(tmp_path / "a.npz")
         assert [len(one) for one in (data.x_train, data.x_test, data.x_validation)] == [20, 4, 3]
         assert data.notes[-1] == "arrays that are not read: ids"
-        assert set(npz.read(tmp_path / "a.npz")) == set(npz.PARTED)
+        assert set(npz.read(tmp_path / "a.npz")) == set(npz.SPLIT)
         with pytest.raises(DataError, match="leave --validation out"):
             npz.load(tmp_path / "a.npz", validation=Validation(0.1, 0))
     np.savez(tmp_path / "a.npz", x=X, y=Y, x_test=X)  # as where labels are still to be predicted
@@ -102,7 +102,7 @@ REFUSED = {
     "many other names": ([(f"{i:02}.npy", b"") for i in range(50)], "has arrays 00, .*, 09, ...; wanted"),
     "a name of control characters": ([("\n\x1b[31m.npy", b"")], r"has arrays \\n\\x1b\[31m; wanted"),
     "half of both": ([("x.npy", npy(X)), ("y_test.npy", npy(Y))], "wanted x and y"),
-    "both": ([*GOOD, *((f"{name}.npy", npy(X)) for name in npz.PARTED)], "not both"),
+    "both": ([*GOOD, *((f"{name}.npy", npy(X)) for name in npz.SPLIT)], "not both"),
     "two of a name": ([*GOOD, ("x", npy(X))], "two arrays of the name x"),
     "paths": ([("../x.npy", npy(X)), ("/y.npy", npy(Y))], r"has arrays \.\./x, /y; wanted"),
     "a pickled member": ([GOOD[0], ("y.npy", npy(Y.astype(object), allow_pickle=True))], r"y has Python objects.*astype\(str\)"),
@@ -198,7 +198,7 @@ def test_any_byte_changed_changes_no_result(tmp_path):
                 found = npz.load(path)
             except DataError:
                 continue
-            for name in npz.PARTED:
+            for name in npz.SPLIT:
                 np.testing.assert_array_equal(getattr(found, name), getattr(good, name))
 
 

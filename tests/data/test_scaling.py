@@ -1,7 +1,7 @@
 import numpy as np
 import pytest
 
-from hpcai.data import scaling
+from hpcai.data import preprocessing
 
 N = 1000
 TURN = np.arange(N)
@@ -28,7 +28,7 @@ def test_columns_of_any_size_and_spread_are_right_to_their_last_digits(name):
     exact = column.astype(np.longdouble)
     mean = exact.mean()
     deviation = np.sqrt(((exact - mean) ** 2).mean())
-    found = scaling.measure(column[:, None]).apply(column[:, None])[:, 0]
+    found = preprocessing.fit_scale(column[:, None]).apply(column[:, None])[:, 0]
     digits = 1e-14 + np.spacing(np.abs(column.astype(np.float64)).max()) / float(deviation)  # a mean is known to its last bit
     assert np.abs(found - (exact - mean) / deviation).max() <= digits
     assert np.isfinite(found).all()
@@ -38,14 +38,14 @@ def test_columns_of_any_size_and_spread_are_right_to_their_last_digits(name):
 
 @pytest.mark.parametrize("value", [0, 0.1, 1 / 3, -1e300, 1e-320, 5e-324, 1.7e308, 2**53])
 def test_a_column_of_one_value_becomes_zero_whatever_its_sum_rounds_to(value):
-    scale = scaling.measure(np.full((N, 1), value))
+    scale = preprocessing.fit_scale(np.full((N, 1), value))
     assert scale.deviation[0] == 0
     assert not scale.apply(np.full((3, 1), value)).any()
     assert not scale.apply(np.array([[1e300], [-5], [0.0]])).any()
 
 
 def test_other_rows_are_measured_by_the_same_scale():
-    scale = scaling.measure(np.array([[0.0, 1e-320, 1], [2, 3e-320, 1]]))
+    scale = preprocessing.fit_scale(np.array([[0.0, 1e-320, 1], [2, 3e-320, 1]]))
     z = scale.apply(np.array([[5, 2e-320, 7], [1e300, 1e300, 7], [-1e300, -1e300, 7]]))
     np.testing.assert_allclose(z[0], [4, 0, 0], atol=1e-3)
     assert z[1, 0] == 1e300
@@ -55,8 +55,8 @@ def test_other_rows_are_measured_by_the_same_scale():
 
 def test_columns_do_not_disturb_each_other_and_are_described():
     both = np.stack([COLUMNS["ordinary"], COLUMNS["tiny"]], axis=1)
-    scale = scaling.measure(both)
+    scale = preprocessing.fit_scale(both)
     assert scale.described(0) == {"mean": scale.mean[0], "deviation": scale.deviation[0]}
     assert scale.described(1)["exponent"] < -1000
-    alone = scaling.measure(both[:, :1]).apply(both[:, :1])
+    alone = preprocessing.fit_scale(both[:, :1]).apply(both[:, :1])
     np.testing.assert_allclose(scale.apply(both)[:, :1], alone, rtol=1e-12)

@@ -3,7 +3,7 @@ import json
 import numpy as np
 import pytest
 
-from hpcai.data.targets import MOST_CLASSES, decoded, encoded, targets
+from hpcai.data.preprocessing import MAX_CLASSES, decoded, encoded, make_targets
 from hpcai.errors import DataError
 
 BIG = 2**53
@@ -14,7 +14,7 @@ CLASSES = {
     "booleans": (np.array([True, False, True]), np.array([False]), [0, 1]),
     "twenty": (np.arange(20) * 3 - 7, [2], (np.arange(20) * 3 - 7).tolist()),
     "from 0 without a gap": (np.arange(100), [7], list(range(100))),
-    "the most": (np.arange(MOST_CLASSES), [7], list(range(MOST_CLASSES))),
+    "the most": (np.arange(MAX_CLASSES), [7], list(range(MAX_CLASSES))),
     "beyond 2^53": ([BIG, BIG + 1, BIG], [BIG + 1], [BIG, BIG + 1]),
     "beyond 2^53 below 0": ([-BIG - 1, -BIG, -BIG], [-BIG], [-BIG - 1, -BIG]),
     "u64 beside i64": (np.array([2**64 - 1, 2**64 - 2, 5], np.uint64), np.array([-1, 5]), [-1, 5, 2**64 - 2, 2**64 - 1]),
@@ -31,7 +31,7 @@ CLASSES = {
 def test_few_whole_numbers_are_classes_by_their_exact_value(name):
     train, test, values = CLASSES[name]
     train = np.tile(train, 2)  # each comes twice
-    found = targets(train, np.asarray(test))
+    found = make_targets(train, np.asarray(test))
     assert found.encoding == {"kind": "classes", "values": values}
     assert found.classes == len(values)
     assert [values[i] for i in found.train] == train.tolist()
@@ -47,7 +47,7 @@ QUANTITIES = {
     "each once": np.arange(10),
     "not from 0": np.tile(np.r_[-5, 1:25], 9),
     "a gap": np.tile(np.delete(np.arange(50), 30), 9),
-    "too many": np.tile(np.arange(MOST_CLASSES + 1), 3),
+    "too many": np.tile(np.arange(MAX_CLASSES + 1), 3),
     "fractions": np.array([0.5, 1, 1.5]),
     "f16": np.array([60000, 65504, 0.5], np.float16),
     "huge": np.array([1e300, -1e300, 0.5]),
@@ -59,7 +59,7 @@ QUANTITIES = {
 @pytest.mark.parametrize("name", QUANTITIES)
 def test_other_numbers_are_a_quantity_in_units_of_the_training_deviation(name):
     values = QUANTITIES[name]
-    found = targets(values, values[:2])
+    found = make_targets(values, values[:2])
     assert found.classes == 0
     assert found.train.shape == (len(values), 1)
     exact = values.astype(np.longdouble)
@@ -74,12 +74,12 @@ def test_other_numbers_are_a_quantity_in_units_of_the_training_deviation(name):
 
 def test_the_task_may_be_given():
     ages = np.arange(18, 90)
-    found = targets(ages, ages[:3], "classification")
+    found = make_targets(ages, ages[:3], "classification")
     assert found.classes == len(ages)
     assert "--task" not in found.said
-    assert targets(np.array([0.5, 1.5]), np.array([0.5]), "classification").encoding["values"] == [0.5, 1.5]
-    assert targets(np.array([0, 1]), np.array([1]), "regression").classes == 0
-    assert "--task regression" in targets(np.arange(6), np.arange(6)).said
+    assert make_targets(np.array([0.5, 1.5]), np.array([0.5]), "classification").encoding["values"] == [0.5, 1.5]
+    assert make_targets(np.array([0, 1]), np.array([1]), "regression").classes == 0
+    assert "--task regression" in make_targets(np.arange(6), np.arange(6)).said
 
 
 @pytest.mark.parametrize(
@@ -97,15 +97,15 @@ def test_the_task_may_be_given():
 )
 def test_what_is_neither_is_refused(train, test, task, words):
     with pytest.raises(DataError, match=words):
-        targets(np.asarray(train), np.asarray(test), task)
+        make_targets(np.asarray(train), np.asarray(test), task)
 
 
 def test_what_cannot_be_learnt_is_warned_of():
-    assert "only rows for testing have 7" in targets(np.array([1, 2, 1, 2, 1]), np.array([7])).warnings[0]
-    alone = targets(np.full(5, 3), np.full(2, 3))
+    assert "only rows for testing have 7" in make_targets(np.array([1, 2, 1, 2, 1]), np.array([7])).warnings[0]
+    alone = make_targets(np.full(5, 3), np.full(2, 3))
     assert alone.classes == 2
     assert "all rows for training have the label 3: there is nothing to learn" in alone.warnings[0]
-    constant = targets(np.full(5, 0.1), np.array([0.1, 0.35]))
+    constant = make_targets(np.full(5, 0.1), np.array([0.1, 0.35]))
     assert "nothing to learn" in constant.warnings[0]
     np.testing.assert_allclose(constant.test[:, 0], [0, 0.25])
     assert constant.unit == 1

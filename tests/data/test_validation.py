@@ -6,7 +6,7 @@ import pytest
 from hpcai.data import from_arrays, from_samples, sources
 from hpcai.data.dataset import take
 from hpcai.data.fingerprint import changed, contents
-from hpcai.data.validation import Validation, held_out, split
+from hpcai.data.validation import Validation, split, validation_split
 from hpcai.errors import DataError
 
 TENTH = Validation(0.1, 0)
@@ -29,12 +29,12 @@ class Numbers:
 @pytest.mark.parametrize("classes", [None, 1, 2, 3])
 def test_every_sample_is_in_one_part_and_the_seed_decides(n, fraction, classes):
     labels = None if classes is None else np.arange(n) % classes
-    train, held = held_out(n, Validation(fraction, 3), labels)
+    train, held = validation_split(n, Validation(fraction, 3), labels)
     assert sorted([*train, *held]) == list(range(n))
     assert len(held) == round(n * fraction)
-    again = held_out(n, Validation(fraction, 3), labels)
+    again = validation_split(n, Validation(fraction, 3), labels)
     assert [part.tolist() for part in again] == [train.tolist(), held.tolist()]
-    assert n < 100 or held_out(n, Validation(fraction, 4), labels)[1].tolist() != held.tolist()
+    assert n < 100 or validation_split(n, Validation(fraction, 4), labels)[1].tolist() != held.tolist()
 
 
 def test_classes_share_it_as_sklearn_has_them():
@@ -43,7 +43,7 @@ def test_classes_share_it_as_sklearn_has_them():
     for _ in range(20):
         labels = rng.choice(5, 200, p=[0.5, 0.3, 0.1, 0.07, 0.03])
         labels[:10] = np.arange(10) % 5
-        _, held = held_out(200, Validation(0.25, 1), labels)
+        _, held = validation_split(200, Validation(0.25, 1), labels)
         theirs = model_selection.train_test_split(np.arange(200), test_size=0.25, stratify=labels, random_state=0)[1]
         ours, wanted = (np.bincount(labels[index], minlength=5) for index in (held, theirs))
         assert np.abs(ours - wanted).max() <= 1
@@ -52,7 +52,7 @@ def test_classes_share_it_as_sklearn_has_them():
 
 def test_a_class_keeps_a_sample_for_training():
     labels = np.array([0] * 18 + [1, 2])
-    train, held = held_out(20, Validation(0.5, 0), labels)
+    train, held = validation_split(20, Validation(0.5, 0), labels)
     assert set(labels[train]) == {0, 1, 2}
     assert len(held) == 10
 
@@ -60,7 +60,7 @@ def test_a_class_keeps_a_sample_for_training():
 @pytest.mark.parametrize("n, fraction", [(4, 0.1), (2, 0.9), (1, 0.5)])
 def test_a_part_without_samples_is_refused(n, fraction):
     with pytest.raises(DataError, match=rf"--validation {fraction} of {n} training sample.* is [0-9]; wanted is one at least"):
-        held_out(n, Validation(fraction, 0))
+        validation_split(n, Validation(fraction, 0))
 
 
 def test_nothing_of_a_table_is_measured_on_it(tmp_path):
@@ -119,7 +119,7 @@ def test_a_text_too_short_for_it_is_refused(tmp_path):
 
 def test_many_classes_of_one_sample_do_not_make_the_part_smaller():
     labels = np.concatenate([np.zeros(150, int), np.arange(1, 91)])
-    train, held = held_out(240, Validation(0.4, 0), labels)
+    train, held = validation_split(240, Validation(0.4, 0), labels)
     assert len(held) == 96
     assert len(set(labels[train])) == 91
 

@@ -48,7 +48,7 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
         'request = struct.pack("256s", name.encode()[:16])',
     ): ("an interface's name has 15 characters at most"),
     ("hpcai/reduce/reproducible.py", "BITS = 46", "BITS = 47"): "one bit more than is promised; sums stay below 2**63",
-    ("hpcai/data/table/features.py", "_GROUP = 1 << 20", "_GROUP = 1 << 21"): "how much is done at a time",
+    ("hpcai/data/table/featurize.py", "_GROUP = 1 << 20", "_GROUP = 1 << 21"): "how much is done at a time",
     (
         "hpcai/compress/top_k.py",
         "place = sample.size - 1 - int(aim * sample.size)",
@@ -179,7 +179,7 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
         'for row, name in zip(arrays["memories"], memories, strict=False):',
     ): "a manifest whose memories are not one of each data-parallel rank is refused before (agreement.py)",
     (
-        "hpcai/data/scaling.py",
+        "hpcai/data/preprocessing.py",
         "FAR = 1e15",
         "FAR = 2000000000000000.0",
     ): "a bound between what is odd and what is not, of which no digit is promised",

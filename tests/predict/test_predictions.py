@@ -105,7 +105,7 @@ def ready(tmp_path_factory):
 
 @pytest.fixture
 def short_parts(monkeypatch):
-    monkeypatch.setattr("hpcai.data.table.text.BLOCK", 1 << 13)
+    monkeypatch.setattr("hpcai.data.table.csv_text.BLOCK_CHARS", 1 << 13)
 
 
 @pytest.mark.usefixtures("short_parts")

@@ -41,7 +41,7 @@ def test_scores_are_held_for_one_batch(tmp_path, monkeypatch):
     x = np.arange(12 * CLASSES, dtype=np.float32).reshape(-1, 1)
     np.savez(tmp_path / "many.npz", x=x, y=np.arange(len(x)) % CLASSES)
     chosen = options(tmp_path, "--data", f"npz:{tmp_path / 'many.npz'}", "--model", "softmax", "--task", "classification")
-    dataset, comm = data.load_alone(chosen), threads.alone()
+    dataset, comm = data.load_local(chosen), threads.alone()
     replica = new_replica(chosen, dataset, comm)
     epoch.evaluate(replica, dataset)
     assert dataset.test_samples == 24 * BATCH

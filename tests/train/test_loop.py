@@ -21,7 +21,7 @@ from hpcai.train.history import Progress
 from hpcai.train.loop import fit
 from hpcai.train.options import parser
 from hpcai.train.replica import new_replica
-from hpcai.train.setup.data import share
+from hpcai.train.setup.data import broadcast_dataset
 from hpcai.train.step import train_step
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
@@ -163,7 +163,7 @@ def test_with_another_number_of_ranks_the_mean_of_memories_stays(tmp_path, ranks
 
     def resumed(comm):
         chosen = options(tmp_path, *flags, "--steps", "12", "--resume", "auto")
-        mine = new_replica(chosen, share(comm, lambda: sources.load("digits", None, None, ())), comm)
+        mine = new_replica(chosen, broadcast_dataset(comm, lambda: sources.load("digits", None, None, ())), comm)
         resume.start(chosen, mine, comm, tmp_path / "run")
         again = Saver(mine, comm, storage.open_store(tmp_path / f"again{comm.size}"), 1)
         resume.save(chosen, mine, Progress(12), again)
@@ -256,7 +256,7 @@ def test_an_error_within_backward_is_what_is_seen_and_the_step_can_be_made_again
     monkeypatch.setattr(WholeGradients, "filled", broken)
 
     def program(comm):
-        dataset = share(comm, lambda: sources.load("digits", None, None, ()))
+        dataset = broadcast_dataset(comm, lambda: sources.load("digits", None, None, ()))
         again, mine = new_replica(chosen, dataset, comm), new_replica(chosen, dataset, comm)
         x, y = dataset.x_train[:10].astype("f4"), dataset.y_train[:10]
         with pytest.raises(type(error) if isinstance(error, Exception) else error):

@@ -10,7 +10,7 @@ from hpcai.nn import models
 from hpcai.strategies.strategy import find_state
 from hpcai.strategies.wrappers.mixed import Mixed
 from hpcai.train.replica import new_replica
-from hpcai.train.setup.data import share
+from hpcai.train.setup.data import broadcast_dataset
 from hpcai.train.step import cut_micro_batches, train_step
 from tests.train.test_loop import options
 
@@ -29,7 +29,7 @@ def steps(comm, chosen):
     """For each step of a fresh replica: the norms of gradient and change, the norm that is reported, and whether every element
     of the change is the same multiple of its gradient.
     """
-    dataset = share(comm, lambda: sources.load("digits", None, None, ()))
+    dataset = broadcast_dataset(comm, lambda: sources.load("digits", None, None, ()))
     mine, seen = new_replica(chosen, dataset, comm), []
     for step in range(STEPS):
         index = sharding.shard(sharding.global_batch(dataset.train_samples, BATCH, 0, step), comm.rank, comm.size)
@@ -106,7 +106,7 @@ def test_every_forward_says_the_number_of_its_first_sample_and_the_step(tmp_path
     monkeypatch.setattr(models, "forward", forward)
 
     def program(comm):
-        dataset = share(comm, lambda: sources.load("digits", None, None, ()))
+        dataset = broadcast_dataset(comm, lambda: sources.load("digits", None, None, ()))
         mine = new_replica(chosen, dataset, comm)
         index = sharding.shard(np.arange(BATCH), comm.rank, comm.size, mine.grain or 1)
         x = np.zeros((len(index), dataset.x_train.shape[-1]), mine.params.dtype)

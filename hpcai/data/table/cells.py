@@ -19,10 +19,9 @@ import numpy as np
 from hpcai.core.text import counted
 from hpcai.core.xp import Array
 from hpcai.data.files import printable
-from hpcai.data.table.checks import Checks
-from hpcai.data.table.plan import CODE, OtherLabel, Plan, is_missing, is_number
-from hpcai.data.table.text import BLOCK, MOST_COLUMNS, Block
-from hpcai.data.targets import EXACT
+from hpcai.data.preprocessing import MAX_EXACT
+from hpcai.data.table.csv_text import BLOCK_CHARS, MAX_COLUMNS, TextBlock
+from hpcai.data.table.schema import CODE, CellChecks, LabelKindMismatch, Schema, is_missing, is_number
 from hpcai.errors import DataError
 
 _OTHER_SPACE = re.compile(r"[^\S\x00-\x7f]")
@@ -48,8 +47,8 @@ class Cells(NamedTuple):
     has_codes: bool = False
 
 
-def read(
-    path: Path, plan: Plan, blocks: Iterable[Block], room: int = sys.maxsize, share: Callable[[], float] = lambda: 1.0
+def read_cells(
+    path: Path, plan: Schema, blocks: Iterable[TextBlock], room: int = sys.maxsize, share: Callable[[], float] = lambda: 1.0
 ) -> Cells:
     """Return all cells of the plan's columns. room: bytes of memory at hand; share(): the part of the table that has been read.
 
@@ -57,7 +56,7 @@ def read(
 
     Raises: DataError that names line and column; OtherLabel.
     """
-    reader, rest = _Reader(path, plan, room), iter(blocks)
+    reader, rest = _CellReader(path, plan, room), iter(blocks)
     for block in rest:
         reader.line, quoted = block.line, '"' in block.text
         if quoted and not reader.add_quoted(block.text):  # a cell may go on in the next block
@@ -99,16 +98,16 @@ class _Labels(dict[str, float]):
         return number
 
 
-class _Reader:
+class _CellReader:
     """Collects cells. line: how many lines come before what is added next."""
 
-    def __init__(self, path: Path, plan: Plan, room: int):
-        self.path, self.plan, self.line, self.check = path, plan, 0, Checks(path, plan)
+    def __init__(self, path: Path, plan: Schema, room: int):
+        self.path, self.plan, self.line, self.check = path, plan, 0, CellChecks(path, plan)
         self.number_places, self.text_places = plan.places(True), plan.places(False)
         self.numbers = array("d")
         self.codes = [array("i") for _ in self.text_places]
         itself = proxy(self)  # of a reference to itself the cells' memory would be kept for a while
-        self.known = [_Codes(partial(_Reader._new_value, itself, column)) for column in range(len(self.text_places))]
+        self.known = [_Codes(partial(_CellReader._new_value, itself, column)) for column in range(len(self.text_places))]
         self.values: list[dict[str, int]] = [{} for _ in self.text_places]
         self.quick, self.rows, self.taken, self.room = True, 0, 0, room
         self.may_have_codes, self.labels = plan.kinds.get(plan.label) == "number", _Labels()
@@ -150,9 +149,9 @@ class _Reader:
                 encoding=None,
                 quotechar=quote,
             )
-        except (ValueError, DataError, OtherLabel):
+        except (ValueError, DataError, LabelKindMismatch):
             self.quick, found = False, np.empty((0, 0))
-        if found.shape[1] != len(self.plan.names) or not (np.abs(found) < EXACT).all():
+        if found.shape[1] != len(self.plan.names) or not (np.abs(found) < MAX_EXACT).all():
             for texts, count in before:
                 while len(texts) > count:
                     texts.popitem()
@@ -191,15 +190,15 @@ class _Reader:
         batch: list[tuple[int, list[str]]] = []
         for row in rows:
             batch.append(row)
-            if len(batch) >= _ROWS or self.taken > BLOCK:
+            if len(batch) >= _ROWS or self.taken > BLOCK_CHARS:
                 yield batch
                 batch, self.taken = [], 0
         yield batch
 
     def _bounded(self, line: str) -> str:
         self.taken += len(line)
-        if len(line) > MOST_COLUMNS and line.count(self.plan.delimiter) >= MOST_COLUMNS:
-            raise DataError(f"{self.path} has a line of more than {MOST_COLUMNS:,} cells where the header has fewer")
+        if len(line) > MAX_COLUMNS and line.count(self.plan.delimiter) >= MAX_COLUMNS:
+            raise DataError(f"{self.path} has a line of more than {MAX_COLUMNS:,} cells where the header has fewer")
         return line
 
     def _add(self, batch: list[tuple[int, list[str]]]) -> None:
@@ -230,7 +229,7 @@ class _Reader:
                     row = at // len(self.number_places)
                     self.check.no_number(*self._at(batch, at), batch[row][1], first=self.rows + row == 0)
         assert numbers is not None
-        doubtful = ~(np.abs(numbers) < EXACT) & ~(self.plan.imputes & np.isnan(numbers))
+        doubtful = ~(np.abs(numbers) < MAX_EXACT) & ~(self.plan.imputes & np.isnan(numbers))
         for at in np.flatnonzero(doubtful).tolist():
             self.check.number(*self._at(batch, at), cells[at], numbers[at])
         self.numbers.frombytes(numbers.tobytes())

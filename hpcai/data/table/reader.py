@@ -19,22 +19,31 @@ from hpcai.data import sparse
 from hpcai.data.dataset import Dataset, hold_out
 from hpcai.data.files import opened
 from hpcai.data.npz import load as load_npz  # noqa: F401  which was here
-from hpcai.data.sparse import Matrix, Rows
+from hpcai.data.preprocessing import MAX_CLASSES, MAX_REQUESTED_CLASSES, Targets, Task, class_targets, make_targets
+from hpcai.data.sparse import CsrMatrix, RowSplit
 from hpcai.data.table import cells as table_cells
-from hpcai.data.table import features as columns
-from hpcai.data.table import features as hashed
+from hpcai.data.table import featurize as columns
+from hpcai.data.table import featurize as hashed
 from hpcai.data.table.cells import Cells
-from hpcai.data.table.features import described, features, in_order, leaks, said_of_missing
-from hpcai.data.table.plan import Kind, OtherLabel, Plan, is_missing, is_number
-from hpcai.data.table.text import Block, Header, blocks, decoded, header, listed, plain_name, share_read
-from hpcai.data.targets import MOST_CLASSES, MOST_NAMED_CLASSES, Targets, Task, classes_of, targets
-from hpcai.data.validation import Validation, held_out, split_tests
+from hpcai.data.table.csv_text import (
+    Header,
+    TextBlock,
+    fraction_read,
+    list_columns,
+    normalize_name,
+    open_text,
+    read_blocks,
+    read_header,
+)
+from hpcai.data.table.featurize import dense_features, imputation_notes, leakage_warnings, sort_codes, table_encoding
+from hpcai.data.table.schema import ColumnKind, LabelKindMismatch, Schema, is_missing, is_number
+from hpcai.data.validation import Validation, split_off_validation, validation_split
 from hpcai.errors import DataError
 
-MOST_CATEGORIES = 1_000
+MAX_CATEGORIES = 1_000
 """The limit for different values of a column of categories: each value becomes a feature."""
 
-FEWEST_ROWS = 5
+MIN_ROWS = 5
 """The least number of rows, as a fifth of them is for testing."""
 
 
@@ -62,20 +71,20 @@ def load(
     Raises: DataError that names line and column of a cell, a ragged row, an unknown or duplicate column, or the kind of the file.
     """
     wanted = Asked(
-        label if label is None else plain_name(label),
-        {plain_name(name) for name in ignore},
-        {plain_name(name) for name in categorical},
+        label if label is None else normalize_name(label),
+        {normalize_name(name) for name in ignore},
+        {normalize_name(name) for name in categorical},
         task,
         validation,
         hash_bits,
         impute,
     )
-    kind: Kind | None = "any" if wanted.label in wanted.categorical else None
+    kind: ColumnKind | None = "any" if wanted.label in wanted.categorical else None
     for _ in range(3):
         try:
-            with opened(path) as content, decoded(path, content) as (file, notes):
+            with opened(path) as content, open_text(path, content) as (file, notes):
                 return _load(path, file, notes, wanted, kind)
-        except OtherLabel as other:
+        except LabelKindMismatch as other:
             kind = other.kind
     raise AssertionError("a label has been of three kinds")
 
@@ -96,21 +105,23 @@ class Asked(NamedTuple):
     impute: Literal["mean"] | None
 
 
-def _load(path: Path, file: TextIO, notes: tuple[str, ...], asked: Asked, kind: Kind | None) -> Dataset:
-    head = header(path, file, [name for name in (asked.label, *sorted(asked.ignore | asked.categorical)) if name is not None])
+def _load(path: Path, file: TextIO, notes: tuple[str, ...], asked: Asked, kind: ColumnKind | None) -> Dataset:
+    head = read_header(
+        path, file, [name for name in (asked.label, *sorted(asked.ignore | asked.categorical)) if name is not None]
+    )
     _check_asked(path, head.names, asked)
-    rest = blocks(path, file, head.lines)
+    rest = read_blocks(path, file, head.lines)
     ahead = list(islice(rest, 1))
     first = _first_row(head, ahead)
     places, more = _places(path, head.names, first, asked)
     if asked.impute:
         first = _first_row(head, ahead, head.names.index(str(asked.label))) or first
     plan = _plan(head, places, first, asked, kind)
-    cells = table_cells.read(path, plan, chain(ahead, rest), available(), partial(share_read, file))
-    if cells.rows < FEWEST_ROWS or len(places) < 2:
+    cells = table_cells.read_cells(path, plan, chain(ahead, rest), available(), partial(fraction_read, file))
+    if cells.rows < MIN_ROWS or len(places) < 2:
         raise DataError(
             f"{path} has {counted(cells.rows, 'row')} and {counted(len(places), 'column')}; "
-            f"wanted {FEWEST_ROWS} rows (a fifth is for testing) and a feature beside the label at least"
+            f"wanted {MIN_ROWS} rows (a fifth is for testing) and a feature beside the label at least"
         )
     return _dataset(path, plan, cells, asked, (*notes, *head.notes, *more))
 
@@ -121,14 +132,14 @@ def _check_asked(path: Path, names: list[str], asked: Asked) -> None:
     if label is None or unknown:
         wanted = f"has no column {unknown[0]!r}" if unknown else "needs --label-column COLUMN, the column to predict"
         hint = "; its first line must name them" if any(map(is_number, names)) else ""
-        raise DataError(f"{path} {wanted}; its columns are {listed(names) or '(none: the file is empty)'}{hint}")
+        raise DataError(f"{path} {wanted}; its columns are {list_columns(names) or '(none: the file is empty)'}{hint}")
     if label in asked.ignore:
         raise DataError(f"--ignore-columns {label} leaves out the column that --label-column is to predict")
     if both := sorted(asked.ignore & asked.categorical):
         raise DataError(f"column {both[0]!r} is given to both --categorical-columns and --ignore-columns")
 
 
-def _first_row(head: Header, ahead: list[Block], place: int = -1) -> list[str]:
+def _first_row(head: Header, ahead: list[TextBlock], place: int = -1) -> list[str]:
     """Return the first row of cells, or the first that has something at this place; empty if there is none, or if it does not fit
     the header.
     """
@@ -144,7 +155,7 @@ def _places(path: Path, names: list[str], first: list[str], asked: Asked) -> tup
     """Return the positions of the columns to keep, and remarks on others. Raises: DataError for unknown or duplicate names."""
     if _are_data(names, first):
         raise DataError(
-            f"{path} begins with {listed(names)}, which are numbers, not names of columns; a table wants a line of names first"
+            f"{path} begins with {list_columns(names)}, which are numbers, not names of columns; a table wants a line of names first"
         )
     index = names[0] == "" and names.count("") == 1
     places = [place for place, name in enumerate(names) if name not in asked.ignore and not (index and place == 0)]
@@ -170,22 +181,22 @@ def _are_data(names: list[str], first: list[str]) -> bool:
     return len(whole) < len(above) or any(after <= before for before, after in pairwise(whole))
 
 
-def _plan(head: Header, places: list[int], first: list[str], asked: Asked, kind: Kind | None) -> Plan:
+def _plan(head: Header, places: list[int], first: list[str], asked: Asked, kind: ColumnKind | None) -> Schema:
     """Return the plan: the kind of each column, the label last. kind: the label's, if known already."""
     where = head.names.index(str(asked.label))
     given = asked.task == "classification" or asked.label in asked.categorical
     if kind is None:
         number = asked.task == "regression" or not first or not first[where].strip() or is_number(first[where])
         kind = "number" if number else "any" if given else "text"
-    kinds: dict[int, Kind] = {
+    kinds: dict[int, ColumnKind] = {
         place: "any" if head.names[place] in asked.categorical else "number" for place in places if place != where
     }
-    most = dict.fromkeys(kinds, hashed.MOST_VALUES if asked.hash_bits else MOST_CATEGORIES)
-    most[where] = MOST_NAMED_CLASSES if given else MOST_CLASSES
-    return Plan(head.names, head.delimiter, kinds | {where: kind}, most, where, given, imputes=asked.impute is not None)
+    most = dict.fromkeys(kinds, hashed.MAX_HASHED_VALUES if asked.hash_bits else MAX_CATEGORIES)
+    most[where] = MAX_REQUESTED_CLASSES if given else MAX_CLASSES
+    return Schema(head.names, head.delimiter, kinds | {where: kind}, most, where, given, imputes=asked.impute is not None)
 
 
-def _dataset(path: Path, plan: Plan, cells: Cells, asked: Asked, notes: tuple[str, ...]) -> Dataset:
+def _dataset(path: Path, plan: Schema, cells: Cells, asked: Asked, notes: tuple[str, ...]) -> Dataset:
     train, test, held = _parted(plan, cells, asked)
     label = plan.names[plan.label]
     try:
@@ -193,14 +204,14 @@ def _dataset(path: Path, plan: Plan, cells: Cells, asked: Asked, notes: tuple[st
     except DataError as error:
         raise DataError(f"{path} column {label!r}: {error}") from None
     numbers, texts = ([plan.names[p] for p in plan.places(number) if p != plan.label] for number in (True, False))
-    notes += said_of_missing(cells.numbers, numbers) if asked.impute else ()
+    notes += imputation_notes(cells.numbers, numbers) if asked.impute else ()
     if unlabelled := cells.rows - len(train) - len(test):
         notes += (f"rows without a label are left out: {unlabelled:,}",)
     if asked.hash_bits:
-        rows = Rows(train, test, held)
+        rows = RowSplit(train, test, held)
         found = _sparse(path, columns.hashed_features(cells, numbers, texts, rows, asked.hash_bits), y, rows, notes, label)
         return _noted(found, asked)
-    x = features(cells, numbers, texts, train, test)
+    x = dense_features(cells, numbers, texts, train, test)
     width = counted(x.train.shape[1], "feature")
     said = f"{path.name}: {counted(len(train), 'row')} for training, {len(test) - held:,} for testing, {width}"
     if held:
@@ -214,11 +225,11 @@ def _dataset(path: Path, plan: Plan, cells: Cells, asked: Asked, notes: tuple[st
         (x.train.shape[1],),
         y.classes,
         target_unit=y.unit,
-        warnings=(*y.warnings, *x.warnings, *leaks(x.train, y.train.reshape(-1), x.names, x.columns)),
+        warnings=(*y.warnings, *x.warnings, *leakage_warnings(x.train, y.train.reshape(-1), x.names, x.columns)),
         notes=(said, *notes, *x.notes, f"label {label!r}: {y.said}"),
-        encoding=described(x.encoding, {"name": label} | y.encoding),
+        encoding=table_encoding(x.encoding, {"name": label} | y.encoding),
     )
-    return _noted(split_tests(made, held), asked)
+    return _noted(split_off_validation(made, held), asked)
 
 
 def _noted(made: Dataset, asked: Asked) -> Dataset:
@@ -226,19 +237,19 @@ def _noted(made: Dataset, asked: Asked) -> Dataset:
     return made._replace(encoding=(made.encoding or {}) | {"impute": asked.impute}) if asked.impute else made
 
 
-def _sparse(path: Path, x: columns.Hashed, y: Targets, rows: Rows, notes: tuple[str, ...], label: str) -> Dataset:
+def _sparse(path: Path, x: columns.HashedFeatures, y: Targets, rows: RowSplit, notes: tuple[str, ...], label: str) -> Dataset:
     """Return a table's rows as sparse samples."""
     count, width = x.cells.shape
-    matrix = Matrix(x.cells.reshape(-1), np.arange(count + 1) * width, np.zeros(count))
+    matrix = CsrMatrix(x.cells.reshape(-1), np.arange(count + 1) * width, np.zeros(count))
     said = f"{path.name}: {counted(len(rows.train), 'row')} for training, {len(rows.others) - rows.held:,} for testing; {x.said}"
-    return sparse.dataset(f"csv:{path}", matrix, y, rows, 1 << x.bits)._replace(
+    return sparse.sparse_dataset(f"csv:{path}", matrix, y, rows, 1 << x.bits)._replace(
         warnings=(*y.warnings, *x.warnings),
         notes=(said, *notes, f"label {label!r}: {y.said}"),
-        encoding=described(x.encoding, {"name": label} | y.encoding) | {"hash_bits": x.bits},
+        encoding=table_encoding(x.encoding, {"name": label} | y.encoding) | {"hash_bits": x.bits},
     )
 
 
-def _parted(plan: Plan, cells: Cells, asked: Asked) -> tuple[Array, Array, int]:
+def _parted(plan: Schema, cells: Cells, asked: Asked) -> tuple[Array, Array, int]:
     """Return the rows for training, the rows for testing followed by the rows for validation, and the number of rows for
     validation. Nothing is measured on rows for testing or validation. Raises: DataError if rows of one kind have no label.
     """
@@ -254,23 +265,23 @@ def _parted(plan: Plan, cells: Cells, asked: Asked) -> tuple[Array, Array, int]:
     if asked.validation is None:
         return train, test, 0
     stratified = None if asked.task == "regression" else labels[train]
-    kept, held = held_out(len(train), asked.validation, stratified)
+    kept, held = validation_split(len(train), asked.validation, stratified)
     return train[kept], np.concatenate([test, train[held]]), len(held)
 
 
-def _label(plan: Plan, cells: Cells, task: Task | None, train: Array, test: Array) -> Targets:
+def _label(plan: Schema, cells: Cells, task: Task | None, train: Array, test: Array) -> Targets:
     kind = plan.kinds[plan.label]
     if kind == "number":
-        found = targets(cells.numbers[train, -1], cells.numbers[test, -1], task)
+        found = make_targets(cells.numbers[train, -1], cells.numbers[test, -1], task)
         if found.classes and cells.has_codes:
-            raise OtherLabel("any")
+            raise LabelKindMismatch("any")
         return found
     codes, values = cells.codes[-1], cells.values[-1]
     if kind == "whole":
         exact = np.array([int(value or 0) for value in values], object)[codes]
-        return targets(exact[train], exact[test], "classification" if plan.classes else task)
-    order = in_order(values, [code for code, value in enumerate(values) if value])  # without that of missing labels
+        return make_targets(exact[train], exact[test], "classification" if plan.classes else task)
+    order = sort_codes(values, [code for code, value in enumerate(values) if value])  # without that of missing labels
     place = np.zeros(len(values), np.int64)
     place[order] = np.arange(len(order))
     place = place[codes]
-    return classes_of(place[train], place[test], [values[i] for i in order], plan.classes)
+    return class_targets(place[train], place[test], [values[i] for i in order], plan.classes)

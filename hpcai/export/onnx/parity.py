@@ -8,7 +8,7 @@ from importlib.util import find_spec
 import numpy as np
 
 from hpcai.core.xp import Array
-from hpcai.data.targets import encoded
+from hpcai.data.preprocessing import encoded
 from hpcai.errors import CheckpointError
 from hpcai.export.onnx import graph
 from hpcai.export.onnx.samples import Encoding

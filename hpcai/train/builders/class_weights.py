@@ -10,7 +10,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.core.text import counted, did_you_mean, name_list
 from hpcai.core.xp import Array
 from hpcai.data import sharding
-from hpcai.data.dataset import Dataset, taken
+from hpcai.data.dataset import Dataset, take_samples
 from hpcai.data.files import printable
 from hpcai.errors import DataError, UsageError
 from hpcai.nn import losses
@@ -105,7 +105,7 @@ def _counts(dataset: Dataset, comm: Communicator) -> Array:
 def _count_into(counts: Array, dataset: Dataset, index: Array) -> None:
     assert dataset.samples is not None
     for begin in range(0, len(index), TAKEN):
-        _, target = taken(dataset.samples, index[begin : begin + TAKEN], np.float32)
+        _, target = take_samples(dataset.samples, index[begin : begin + TAKEN], np.float32)
         if target.ndim != 1 or target.dtype.kind != "i" or not ((target >= 0) & (target < dataset.classes)).all():
             raise DataError(
                 f"--class-weights balanced counts targets: whole numbers at least 0 and below {dataset.classes}; "

@@ -20,7 +20,7 @@ from hpcai.train.history import Progress
 from hpcai.train.options.options import Options
 from hpcai.train.replica import Decided, Replica
 from hpcai.train.run import RankState, TrainingRun
-from hpcai.train.setup.data import load_alone, share
+from hpcai.train.setup.data import broadcast_dataset, load_local
 from hpcai.train.state import transfer
 
 QUIET_S = 0.25
@@ -92,7 +92,7 @@ def _welcomed(run: TrainingRun, comm: Communicator, with_data: bool = False) -> 
     told = Invitation(run.options, *now, run.reserve.target_size, share_of_cores, *before, token, run.in_script)
     comm.allgather_object(told)
     if with_data:
-        share(comm, lambda: run.dataset)
+        broadcast_dataset(comm, lambda: run.dataset)
     alive = set(range(run.comm.size))
     fresh = transfer.rebuilt(run.options, run.dataset, comm, run.replica, alive, run.replica.decided, joined=True)
     return RankState(comm, fresh, run.progress)
@@ -125,5 +125,5 @@ def join(comm: Communicator, dataset: Dataset | None = None) -> tuple[Invitation
     assert isinstance(told, Invitation)
     blas.limit_threads(told.cores)
     if dataset is None:
-        dataset = share(comm, lambda: None, lambda: load_alone(told.options))
+        dataset = broadcast_dataset(comm, lambda: None, lambda: load_local(told.options))
     return told, dataset, transfer.rebuilt(told.options, dataset, comm, None, set(), told.decided, joined=True)

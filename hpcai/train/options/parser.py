@@ -48,7 +48,10 @@ def asks_only(arguments: Sequence[str]) -> bool:
 
 def _variables() -> dict[str, str]:
     """Return the values of HPCAI_ variables by option name, and of HPCAI_CONFIG. HPCAI_DATA is left out if it is a folder."""
-    names = ["config", *(field.name for field in dataclasses.fields(Options) if field.name != "data" or sources.variable()[0])]
+    names = [
+        "config",
+        *(field.name for field in dataclasses.fields(Options) if field.name != "data" or sources.read_environment()[0]),
+    ]
     names += [name for name in RENAMED if name.upper() not in environment.VARIABLES]
     return {name: os.environ[given.variable(name)] for name in names if given.variable(name) in os.environ}
 

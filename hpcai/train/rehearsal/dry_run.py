@@ -56,7 +56,7 @@ def run(options: Options, comm: Communicator) -> None:
 
 def _rehearse(options: Options, comm: Communicator) -> None:
     placement.library(options, comm)
-    dataset = data.share(comm, lambda: data.prepare(options, comm.size), lambda: data.load_alone(options))
+    dataset = data.broadcast_dataset(comm, lambda: data.prepare(options, comm.size), lambda: data.load_local(options))
     dataset = class_weights.decided(options, dataset, comm)
     comm.on_root(lambda: resume.require_there(options))
     if options.find_lr:

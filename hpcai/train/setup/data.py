@@ -15,7 +15,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.core.xp import Array
 from hpcai.data import sources
 from hpcai.data.dataset import Dataset
-from hpcai.data.fingerprint import as_before, changed, contents, scaled_as
+from hpcai.data.fingerprint import as_checkpoint_read, changed, contents, with_checkpoint_scale
 from hpcai.data.text import BYTES, FILE, Tokens, of_file
 from hpcai.data.validation import Validation
 from hpcai.errors import CheckpointError, DataError, UsageError
@@ -30,15 +30,15 @@ from hpcai.train.reporting import curve
 
 def load(options: Options, comm: Communicator) -> Dataset:
     """Return the data set that the options name, on all ranks. Collective."""
-    return share(comm, lambda: load_alone(options))
+    return broadcast_dataset(comm, lambda: load_local(options))
 
 
-def load_alone(options: Options) -> Dataset:
+def load_local(options: Options) -> Dataset:
     """Return the data set that the options name, on this rank alone, for a run that goes on as that run read it."""
     found = _load(options)
     if source := options.weights or options.teacher:
         with contextlib.suppress(CheckpointError, OSError):  # said when the checkpoint is read
-            found = scaled_as(found, finding.newest(source).meta, f"{source} learnt them")
+            found = with_checkpoint_scale(found, finding.newest(source).meta, f"{source} learnt them")
     if options.resume == "never" or found.samples is not None:
         return found
     with contextlib.suppress(CheckpointError, OSError):  # what is wrong with the checkpoint is said when it is resumed
@@ -46,7 +46,7 @@ def load_alone(options: Options) -> Dataset:
         if tokenizer(options) and earlier.get("data") and changed(earlier["data"], contents(found)):
             read_before = _load(options, with_settings=True)
             found = found if changed(earlier["data"], contents(read_before)) else read_before
-        return as_before(found, earlier)
+        return as_checkpoint_read(found, earlier)
     return found
 
 
@@ -91,7 +91,7 @@ def tokenizer(options: Options) -> Path | None:
     raise UsageError(f"--tokenizer {given} is no file, nor a folder with a {FILE}")
 
 
-def share(comm: Communicator, load: Callable[[], Dataset], elsewhere: Callable[[], Dataset] | None = None) -> Dataset:
+def broadcast_dataset(comm: Communicator, load: Callable[[], Dataset], elsewhere: Callable[[], Dataset] | None = None) -> Dataset:
     """Load the data set on rank 0 and broadcast it, so that one process reads the files and all ranks raise the same error.
     Collective. Objects that hand out samples are not sent: every other rank calls `elsewhere`, by default `load`, for its own.
     """
@@ -150,7 +150,7 @@ def prepare(options: Options, ranks: int) -> Dataset:
     parts.check(options, ranks)
     if options.plot:
         curve.require_matplotlib()
-    dataset = load_alone(options)
+    dataset = load_local(options)
     _check_range(options, dataset)
     early_stopping.require(options, dataset)
     if options.optimizer == "muon":

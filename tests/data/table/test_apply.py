@@ -32,7 +32,7 @@ def written(seed, end="\n"):
 
 @pytest.mark.parametrize("form", ["utf-8", "utf-16", "gzip", "returns"])
 def test_every_row_is_in_one_part(tmp_path, monkeypatch, form):
-    monkeypatch.setattr("hpcai.data.table.text.BLOCK", 200)
+    monkeypatch.setattr("hpcai.data.table.csv_text.BLOCK_CHARS", 200)
     text, kinds = written(0, "\r\n" if form == "returns" else "\n")
     raw = text.encode("utf-16" if form == "utf-16" else "utf-8")
     path = tmp_path / "table.csv"
@@ -54,7 +54,7 @@ def test_a_label_that_is_not_there_or_not_wanted_is_none(tmp_path):
         (read,) = Table(tmp_path / name, ENCODING, labelled).parts()
         assert read().take(np.arange(1))[1] is None
     assert read().unseen == {"kind": ["w"]}
-    assert apply.said_of(read().unseen) == ["column 'kind' has w, which training did not have: none of its categories"]
+    assert apply.unseen_warnings(read().unseen) == ["column 'kind' has w, which training did not have: none of its categories"]
 
 
 def test_a_class_beyond_f64_is_told_by_its_digits(tmp_path):
@@ -67,7 +67,7 @@ def test_a_class_beyond_f64_is_told_by_its_digits(tmp_path):
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
 @pytest.mark.parametrize("block", [4, 1 << 20])
 def test_an_empty_line_is_a_row_of_a_table_of_one_column(tmp_path, monkeypatch, end, block):
-    monkeypatch.setattr("hpcai.data.table.text.BLOCK", block)
+    monkeypatch.setattr("hpcai.data.table.csv_text.BLOCK_CHARS", block)
     encoding = ENCODING | {"columns": ENCODING["columns"][:1], "impute": "mean"}
     for lines, wanted in {
         ("1", "", "3"): [1, 0, 3],

@@ -5,7 +5,7 @@ import pytest
 
 import hpcai
 from hpcai.data import sources
-from hpcai.data.table import features as hashed
+from hpcai.data.table import featurize as hashed
 from hpcai.data.validation import Validation
 from hpcai.errors import UsageError
 from hpcai.ops.reference.sparse import unpacked
@@ -30,7 +30,7 @@ def test_cells_are_what_a_dense_table_has(clicks, tmp_path):
     asked = {"label": "clicked", "categorical": ("user", "place"), "validation": Validation(0.25, 3)}
     dense, sparse = (sources.load(f"csv:{few}", **asked, hash_bits=bits) for bits in (0, 24))
     names = [("hour", None)] + [(c["name"], v) for c in dense.encoding["columns"][1:] for v in c["values"]]
-    place = {hashed.feature(*name, 24): i for i, name in enumerate(names)}
+    place = {hashed.hash_feature(*name, 24): i for i, name in enumerate(names)}
     assert len(place) == len(names)
     for side, x, y in zip(
         sparse.samples,

@@ -11,8 +11,8 @@ import pytest
 
 from hpcai.core import memory
 from hpcai.data import dataset, files, sources
-from hpcai.data.table import cells, features, plan, reader, text
-from hpcai.data.targets import MOST_CLASSES
+from hpcai.data.preprocessing import MAX_CLASSES
+from hpcai.data.table import cells, csv_text, featurize, reader, schema
 from hpcai.errors import DataError
 
 ROWS = 40
@@ -270,7 +270,7 @@ def test_only_columns_of_names_are_advised_as_categories_and_as_a_shell_takes_th
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
 @pytest.mark.parametrize("quote", ["", '"'])
 def test_lines_are_counted_over_blocks(load, monkeypatch, end, quote):
-    monkeypatch.setattr(text, "BLOCK", 64)
+    monkeypatch.setattr(csv_text, "BLOCK_CHARS", 64)
     content = csv("a,y", lambda i: f"{quote if i > 30 else ''}{i if i != 77 else 'x'}{quote if i > 30 else ''},{i % 2}", 100, end)
     with pytest.raises(DataError, match="line 79, column 'a': 'x'"):
         load(content)
@@ -280,7 +280,7 @@ def test_lines_are_counted_over_blocks(load, monkeypatch, end, quote):
 def test_blocks_hold_the_same_as_one(load, monkeypatch):
     content = csv("a,t,y", lambda i: f'{i * 0.1},"u, {i % 3}\n{i % 2}",{i * i}', 200)
     whole = load(content, categorical=["t"])
-    monkeypatch.setattr(text, "BLOCK", 10)
+    monkeypatch.setattr(csv_text, "BLOCK_CHARS", 10)
     monkeypatch.setattr(cells, "_ROWS", 3)
     in_parts = load(content, categorical=["t"])
     assert (whole.x_train == in_parts.x_train).all()
@@ -361,8 +361,8 @@ REFUSED_LABELS = {
     "large and fractions": (lambda i: ["5.5", str(BIG + 1)][i % 2], None, "'5.5' is beside whole numbers beyond 2.53"),
     "a long text": (lambda i: "x" * 300, None, "line 2, column 'y': 'x+'... .300 characters. is too long for a name"),
     "empty among texts": (lambda i: ["x", " "][i % 2], None, "line 3, column 'y' is empty"),
-    "too many texts": (lambda i: f"n{i}", None, f"more than {MOST_CLASSES:,} different values, too many to be classes"),
-    "too many large": (lambda i: str(BIG + 1 + 2 * i), None, f"more than {MOST_CLASSES:,} different values"),
+    "too many texts": (lambda i: f"n{i}", None, f"more than {MAX_CLASSES:,} different values, too many to be classes"),
+    "too many large": (lambda i: str(BIG + 1 + 2 * i), None, f"more than {MAX_CLASSES:,} different values"),
 }
 
 
@@ -370,7 +370,7 @@ REFUSED_LABELS = {
 def test_labels_that_are_neither_classes_nor_a_quantity_are_refused(load, name):
     label, task, words = REFUSED_LABELS[name]
     with pytest.raises(DataError, match=words):
-        load(csv("a,y", lambda i: f"{i * i},{label(i)}", MOST_CLASSES + 5 if "too many" in name else ROWS), task=task)
+        load(csv("a,y", lambda i: f"{i * i},{label(i)}", MAX_CLASSES + 5 if "too many" in name else ROWS), task=task)
 
 
 def test_quantities_may_have_leading_zeros(load):
@@ -475,18 +475,18 @@ def test_a_line_may_have_more_characters_than_it_may_have_cells(load):
 
 
 def test_memory_is_looked_at_before_it_is_taken(load, monkeypatch):
-    monkeypatch.setattr(text, "BLOCK", 1000)
+    monkeypatch.setattr(csv_text, "BLOCK_CHARS", 1000)
     content = csv("a,b,y", lambda i: f"{i},{i * i},{i % 2}", 20_000)
     needed = 20_000 * (15 * 3 + 48)
     monkeypatch.setattr(reader, "available", lambda: needed + 300_000)
     assert len(load(content).x_train) == 16_000
     monkeypatch.setattr(reader, "available", lambda: needed // 2)
-    added, add = [], cells._Reader.add
-    monkeypatch.setattr(cells._Reader, "add", lambda self, block: (added.append(block), add(self, block)))
+    added, add = [], cells._CellReader.add
+    monkeypatch.setattr(cells._CellReader, "add", lambda self, block: (added.append(block), add(self, block)))
     with pytest.raises(DataError, match=r"does not fit into memory: at least 1\d,\d\d\d rows of 93 bytes .*--ignore-columns"):
         load(content)
     assert len(added) < 20  # of some 300: it is foreseen
-    monkeypatch.setattr(files, "RATIO", 1e9)
+    monkeypatch.setattr(files, "MAX_EXPANSION", 1e9)
     with pytest.raises(DataError, match="does not fit into memory: at least 10,... rows"):  # nobody knows how much is to come
         load(gzip.compress(content.encode()))
 
@@ -494,26 +494,26 @@ def test_memory_is_looked_at_before_it_is_taken(load, monkeypatch):
 def test_long_rows_are_taken_a_few_at_a_time(load, monkeypatch):
     """Rows of 100,000 cells, read one by one."""
     seen = []
-    add = cells._Reader._add
-    monkeypatch.setattr(cells._Reader, "_add", lambda self, batch: (seen.append(len(batch)), add(self, batch)))
+    add = cells._CellReader._add
+    monkeypatch.setattr(cells._CellReader, "_add", lambda self, batch: (seen.append(len(batch)), add(self, batch)))
     content = csv(",".join(f"c{i}" for i in range(100_000)) + ",y", lambda i: '"t""",' + "1," * 99_999 + f"{i % 2}", 20)
     assert load(content, ignore=["c0"]).shape == (99_999,)
     assert sum(seen) == 20
-    assert max(seen) <= 1 + text.BLOCK // 200_000
+    assert max(seen) <= 1 + csv_text.BLOCK_CHARS // 200_000
 
 
 def test_a_manifest_takes_descriptions_of_some_size(load, monkeypatch):
     content = csv("a,c,y", lambda i: f"{i},n{i % 10},{i % 2}")
     whole = load(content, categorical=["c"]).encoding
     size = len(json.dumps(whole))
-    monkeypatch.setattr("hpcai.data.table.features._DESCRIBED_BYTES", size - 1)
+    monkeypatch.setattr("hpcai.data.table.featurize._DESCRIBED_BYTES", size - 1)
     assert load(content, categorical=["c"]).encoding == whole | {"columns": None}
-    monkeypatch.setattr("hpcai.data.table.features._DESCRIBED_BYTES", 40)
+    monkeypatch.setattr("hpcai.data.table.featurize._DESCRIBED_BYTES", 40)
     assert load(content, categorical=["c"]).encoding == {"columns": None, "label": None}
 
 
 def test_memory_of_one_hot_columns_is_looked_at(load, monkeypatch):
-    monkeypatch.setattr("hpcai.data.table.features.available", lambda: 10_000)
+    monkeypatch.setattr("hpcai.data.table.featurize.available", lambda: 10_000)
     with pytest.raises(DataError, match="one-hot, the table has 100 features in each of 200 rows, more than fit into memory"):
         load(csv("a,c,y", lambda i: f"{i},n{i % 100},{i % 2}", 200), categorical=["c"])
 
@@ -573,10 +573,10 @@ def test_only_a_column_that_is_the_label_in_disguise_is_said_to_be_one():
     rng = np.random.default_rng(0)
     y = rng.normal(size=200)
     x = np.stack([rng.normal(size=200), 3 - 2 * y, np.zeros(200), y + rng.normal(size=200), 1e-8 * y], 1)
-    said = features.leaks(x, y, ["a", "b", "c=1", "d", "e"], ["a", "b", "c", "d", "e"])
+    said = featurize.leakage_warnings(x, y, ["a", "b", "c=1", "d", "e"], ["a", "b", "c", "d", "e"])
     assert [line.split("'")[1] for line in said] == ["b", "e"]
     assert "(correlation 1.0000)" in said[0]
-    assert features.leaks(x[:, [0, 2, 3]] * 1e6, y * 1e3, ["a", "c", "d"], ["a", "c", "d"]) == ()
+    assert featurize.leakage_warnings(x[:, [0, 2, 3]] * 1e6, y * 1e3, ["a", "c", "d"], ["a", "c", "d"]) == ()
 
 
 def test_a_label_in_disguise_is_left_out_by_its_whole_name(load):
@@ -618,7 +618,7 @@ def test_numpys_parser_and_the_reading_cell_by_cell_agree(tmp_path, monkeypatch,
     """Tables of which some columns are numbers, some texts, some left out; most have a few odd cells, or quotes."""
     rng = random.Random(seed)
     kinds = {0: "number", 1: "any", 3: "number", 4: rng.choice(["text", "any", "number", "whole"])}
-    asked = plan.Plan([*"abcde"], ",", kinds, dict.fromkeys(kinds, rng.choice([4, 1000])), 4, rng.random() < 0.5)
+    asked = schema.Schema([*"abcde"], ",", kinds, dict.fromkeys(kinds, rng.choice([4, 1000])), 4, rng.random() < 0.5)
     quote = rng.choice(["", "", '"'])
 
     def row(i):
@@ -626,15 +626,15 @@ def test_numpys_parser_and_the_reading_cell_by_cell_agree(tmp_path, monkeypatch,
         some = [rng.choice(CELLS) if rng.random() < 0.002 else cell for cell in usual]
         return ",".join(f"{quote}{cell}{quote}" if rng.random() < 0.5 else cell for cell in some)
 
-    blocks = [text.Block(30 * n + 1, "".join(row(i) + "\n" for i in range(30))) for n in range(3)]
+    blocks = [csv_text.TextBlock(30 * n + 1, "".join(row(i) + "\n" for i in range(30))) for n in range(3)]
 
     def read():
         try:
-            found = cells.read(tmp_path, asked, blocks)
-        except (DataError, plan.OtherLabel) as error:
+            found = cells.read_cells(tmp_path, asked, blocks)
+        except (DataError, schema.LabelKindMismatch) as error:
             return str(error)
         return found.rows, found.numbers.tolist(), [one.tolist() for one in found.codes], found.values
 
     quickly = read()
-    monkeypatch.setattr(cells._Reader, "_quickly", lambda *_: False)
+    monkeypatch.setattr(cells._CellReader, "_quickly", lambda *_: False)
     assert quickly == read()

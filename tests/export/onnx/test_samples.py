@@ -3,14 +3,14 @@
 import numpy as np
 import pytest
 
-from hpcai.data.scaling import measure
+from hpcai.data.preprocessing import fit_scale
 
 pytest.importorskip("onnx")
 from hpcai.export.onnx import graph, samples
 
 
 def test_a_column_that_was_constant_or_empty_in_training_counts_for_nothing():
-    names, scale = ("varied", "constant", "empty"), measure(np.array([[1, 7, np.nan], [5, 7, np.nan]]))
+    names, scale = ("varied", "constant", "empty"), fit_scale(np.array([[1, 7, np.nan], [5, 7, np.nan]]))
     columns = [{"name": name, "kind": "number"} | scale.described(i) for i, name in enumerate(names)]
     made = graph.Graph(names)
     made.output("scaled", samples.read(made, {"columns": columns, "impute": "mean"}), np.float32, "batch", 3)

@@ -10,7 +10,7 @@ from hpcai.errors import CheckpointError, NonFiniteError, UsageError
 from hpcai.train.api import load
 from hpcai.train.checkpoints import resume
 from hpcai.train.replica import new_replica
-from hpcai.train.setup.data import share
+from hpcai.train.setup.data import broadcast_dataset
 from hpcai.train.step import train_step
 from tests.strategies.wrappers.test_pruned import text  # noqa: F401  a fixture
 from tests.train.test_loop import options, train
@@ -28,7 +28,7 @@ def steps(chosen, batches):
     """A program for ranks that share these batches. It returns the ranges."""
 
     def program(comm):
-        dataset = share(comm, lambda: sources.load("digits", None, None, ()))
+        dataset = broadcast_dataset(comm, lambda: sources.load("digits", None, None, ()))
         replica, grain = new_replica(chosen, dataset, comm), 8
         for step, x in enumerate(batches):
             cuts = [grain * (len(x) // grain * rank // comm.size) for rank in range(comm.size + 1)]

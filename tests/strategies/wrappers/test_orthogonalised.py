@@ -96,7 +96,7 @@ def test_copies_stay_alike_with_other_strategies(tmp_path, more):
 
 def test_hidden_matrices_are_those_between_the_first_and_the_last_layer(text):
     chosen = parser.parse(text)
-    model = parts.build_model(chosen, data.load_alone(chosen))
+    model = parts.build_model(chosen, data.load_local(chosen))
     found = matrices.hidden(model, model)
     assert [(one.name, one.shape) for one in found] == [
         *[("block1/attention/qkv.weight", (16, 16))] * 3,

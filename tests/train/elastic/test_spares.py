@@ -35,7 +35,7 @@ def test_a_rehearsal_loads_all_that_a_replica_needs():
 
 def test_there_is_none_where_memory_is_short(tmp_path, monkeypatch):
     chosen, made = options(tmp_path, "--elastic", "shrink"), []
-    dataset = data.load_alone(chosen)
+    dataset = data.load_local(chosen)
     monkeypatch.setattr(spares, "new_replica", lambda *arguments: made.append(arguments))
     for free, rehearsed in ((1 << 40, 1), (1 << 10, 1)):
         monkeypatch.setattr(memory_check, "pools", lambda free=free: [memory_check.Pool("here", "here", free)])

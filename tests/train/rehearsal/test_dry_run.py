@@ -207,7 +207,7 @@ def test_memory_that_runs_out_is_told_as_by_training(tmp_path, monkeypatch, flag
 
 def test_describing_a_model_takes_the_memory_of_one_layer(tmp_path):
     chosen = options(tmp_path, "--hidden", "1000,1000,1000,1000")
-    dataset = data.load_alone(chosen)
+    dataset = data.load_local(chosen)
     model = parts.build_model(chosen, dataset)
     dry_run._layers(model, dataset)
     tracemalloc.start()

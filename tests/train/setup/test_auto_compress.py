@@ -14,7 +14,7 @@ from hpcai.strategies.wrappers.compressed import CompressionState
 from hpcai.train.options import parser
 from hpcai.train.replica import new_replica
 from hpcai.train.setup import auto_compress
-from hpcai.train.setup.data import share
+from hpcai.train.setup.data import broadcast_dataset
 from tests.train.test_loop import final, options, train
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
@@ -75,7 +75,7 @@ def test_the_table_has_a_row_for_every_choice(tmp_path):
     chosen = parser.parse(["--hidden", "32", "--batch", "16"])
 
     def program(comm: Communicator):
-        return auto_compress.table(chosen, share(comm, lambda: sources.load("digits", None, None, ())), comm)
+        return auto_compress.table(chosen, broadcast_dataset(comm, lambda: sources.load("digits", None, None, ())), comm)
 
     text = threads.run(2, program)[0]
     for name in auto_compress.ALL:
@@ -103,7 +103,7 @@ def test_layers_can_have_their_own_choice(tmp_path):
     chosen = options(tmp_path, *flags)
 
     def program(comm):
-        return new_replica(chosen, share(comm, lambda: sources.load("digits", None, None, ())), comm)
+        return new_replica(chosen, broadcast_dataset(comm, lambda: sources.load("digits", None, None, ())), comm)
 
     mine = threads.run(2, program)[0]
     assert [reducer.name for reducer in find_state(mine.state, CompressionState).reducers] == [

@@ -16,7 +16,7 @@ from hpcai.train.loop import fit
 from hpcai.train.options import parser
 from hpcai.train.replica import new_replica
 from hpcai.train.setup import memory_check
-from hpcai.train.setup.data import share
+from hpcai.train.setup.data import broadcast_dataset
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
@@ -78,7 +78,7 @@ def test_what_is_wanted_is_what_a_rank_keeps(tmp_path, text):
             axes = sizes(mesh, ranks)
 
             def program(comm, chosen=chosen, axes=axes):
-                dataset = share(comm, lambda: sources.load(chosen.data, None, None, (), chosen.context))
+                dataset = broadcast_dataset(comm, lambda: sources.load(chosen.data, None, None, (), chosen.context))
                 mine = new_replica(chosen, dataset, comm)
                 kept = memory_bytes(mine.buffers)
                 computed = 0 if mine.buffers.computed is None else mine.buffers.computed.nbytes
@@ -102,7 +102,7 @@ def test_ranks_of_a_node_are_counted_together_and_groups_apart(tmp_path, monkeyp
         """threads.run gives ranks no place of their own: they take turns."""
         turn = iter(range(100))
         monkeypatch.setattr(memory_check, "pools", lambda: [memory_check.Pool("node n", f"n{next(turn) * nodes // 4}", 3 * one)])
-        return threads.run(4, lambda comm: memory_check.require(options, share(comm, sources.digits), comm))
+        return threads.run(4, lambda comm: memory_check.require(options, broadcast_dataset(comm, sources.digits), comm))
 
     where(2)
     with pytest.raises(UsageError, match="4 ranks need at least"):

@@ -12,17 +12,17 @@ import numpy as np
 from hpcai.core.memory import available
 from hpcai.core.text import counted, name_list, quoted
 from hpcai.core.xp import Array
-from hpcai.data.scaling import FAR, measure
-from hpcai.data.sparse import Rows
+from hpcai.data.preprocessing import MAX_DEVIATIONS, fit_scale
+from hpcai.data.sparse import RowSplit
 from hpcai.data.table.cells import Cells
-from hpcai.data.table.plan import is_number
+from hpcai.data.table.schema import is_number
 from hpcai.errors import DataError
 from hpcai.ops.reference.sparse import packed
 
-MOST_DESCRIBED = 20_000
+MAX_ENCODED_COLUMNS = 20_000
 """A checkpoint's manifest describes columns if there are at most this many; it does not describe those of a wider table."""
 
-UNUSUAL = 1e4
+OUTLIER_DEVIATIONS = 1e4
 """A number more deviations than this from the mean gives a warning; 16-bit floats end at 65504."""
 
 _DESCRIBED_BYTES = 4 << 20
@@ -32,7 +32,7 @@ _GROUP = 1 << 20
 """How many numbers are scaled at a time."""
 
 
-class Features(NamedTuple):
+class DenseFeatures(NamedTuple):
     """train, test: (rows, features) f32; names: of the features; columns: the name of each one's column; encoding: a JSON-able
     dict for each column, in the order of the features.
     """
@@ -46,14 +46,14 @@ class Features(NamedTuple):
     warnings: tuple[str, ...]
 
 
-def features(cells: Cells, numbers: list[str], texts: list[str], train: Array, test: Array) -> Features:
+def dense_features(cells: Cells, numbers: list[str], texts: list[str], train: Array, test: Array) -> DenseFeatures:
     """Return features: columns of numbers, scaled by the training rows alone, then a column for each category of training rows.
 
     numbers, texts: the columns' names; train, test: the rows' indices.
     Raises: DataError if features do not fit into memory, or if a number of a test row is beyond any scale.
     """
     numeric, coded = cells.numbers[:, : len(numbers)], cells.codes[: len(texts)]  # without the label, which comes last
-    kept = [in_order(values, np.unique(codes[train]).tolist()) for codes, values in zip(coded, cells.values, strict=False)]
+    kept = [sort_codes(values, np.unique(codes[train]).tolist()) for codes, values in zip(coded, cells.values, strict=False)]
     width = len(numbers) + sum(map(len, kept))
     if 4 * cells.rows * width > available():
         raise DataError(f"one-hot, the table has {width:,} features in each of {cells.rows:,} rows, more than fit into memory")
@@ -73,11 +73,11 @@ def features(cells: Cells, numbers: list[str], texts: list[str], train: Array, t
         notes.append(f"column {name!r}: one-hot, {len(found)} categories ({name_list(found)})")
         if unseen := [values[code] for code in np.setdiff1d(codes[test], seen)]:
             warnings.append(f"column {name!r}: only rows for testing have {name_list(unseen)}, which is none of its categories")
-    told = encoding if len(numbers) + len(texts) <= MOST_DESCRIBED else None
-    return Features(x[0], x[1], names, columns, told, tuple(notes), tuple(warnings))
+    told = encoding if len(numbers) + len(texts) <= MAX_ENCODED_COLUMNS else None
+    return DenseFeatures(x[0], x[1], names, columns, told, tuple(notes), tuple(warnings))
 
 
-class Hashed(NamedTuple):
+class HashedFeatures(NamedTuple):
     """cells: (rows, columns), see hashed.cells; said: a description of them; encoding: as in Features."""
 
     cells: Array
@@ -87,7 +87,7 @@ class Hashed(NamedTuple):
     warnings: tuple[str, ...]
 
 
-def hashed_features(cells: Cells, numbers: list[str], texts: list[str], rows: Rows, bits: int) -> Hashed:
+def hashed_features(cells: Cells, numbers: list[str], texts: list[str], rows: RowSplit, bits: int) -> HashedFeatures:
     """Return sparse features of all rows: numbers, scaled by the training rows alone, and categories, hashed."""
     z = np.zeros((cells.rows, len(numbers)), np.float32)
     parts = [np.zeros((len(some), len(numbers)), np.float32) for some in (rows.train, rows.others)]
@@ -99,11 +99,11 @@ def hashed_features(cells: Cells, numbers: list[str], texts: list[str], rows: Ro
     distinct = len(numbers) + sum(map(len, cells.values[: len(texts)]))
     used = len(np.unique(found >> 32))
     said = f"{counted(distinct, 'feature')}, hashed into {used:,} of {1 << bits:,}"
-    told = encoding if len(numbers) + len(texts) <= MOST_DESCRIBED else None
-    return Hashed(found, bits, said, told, (*_said_of_constants(constant), *unusual))
+    told = encoding if len(numbers) + len(texts) <= MAX_ENCODED_COLUMNS else None
+    return HashedFeatures(found, bits, said, told, (*_said_of_constants(constant), *unusual))
 
 
-def described(columns: list[dict[str, Any]] | None, label: dict[str, Any]) -> dict[str, Any]:
+def table_encoding(columns: list[dict[str, Any]] | None, label: dict[str, Any]) -> dict[str, Any]:
     """Return the encoding that predictions need, with None in place of a part that is too long for a manifest."""
     found: dict[str, Any] = {"columns": columns, "label": label}
     for part in ("columns", "label"):
@@ -112,14 +112,14 @@ def described(columns: list[dict[str, Any]] | None, label: dict[str, Any]) -> di
     return found
 
 
-def said_of_missing(numbers: Array, names: list[str]) -> tuple[str, ...]:
+def imputation_notes(numbers: Array, names: list[str]) -> tuple[str, ...]:
     """Return a note on the columns in which numbers are missing."""
     shares = np.isnan(numbers).mean(0)
     found = [f"{name} ({share:.1%})" for name, share in zip(names, shares, strict=False) if share]
     return (f"missing numbers are taken for the mean of the rows for training: {name_list(found)}",) if found else ()
 
 
-def leaks(x: Array, y: Array, names: list[str], columns: list[str]) -> tuple[str, ...]:
+def leakage_warnings(x: Array, y: Array, names: list[str], columns: list[str]) -> tuple[str, ...]:
     """Return warnings of features that determine the label: a model would look perfect and be useless.
 
     y: (n,) numbers; names, columns: see Features.
@@ -147,22 +147,22 @@ def _scale_into(
     unusual: list[str] = []
     for part in _groups(cells):
         given = cells[train, part]
-        scale = measure(given)
+        scale = fit_scale(given)
         x[0][:, part] = scale.apply(given)
         given = cells[test, part]
         z = scale.apply(given)
         size = np.abs(z).max(0, initial=0)
-        for i in np.flatnonzero(~(size < UNUSUAL)):
+        for i in np.flatnonzero(~(size < OUTLIER_DEVIATIONS)):
             row = int(np.argmax(np.abs(z[:, i])))
             said = f"column {names[part.start + i]!r}: {given[row, i]} in data row {test[row] + 1}, which is for testing, is "
-            if not size[i] < FAR:
+            if not size[i] < MAX_DEVIATIONS:
                 raise DataError(f"{said}beyond any scale of the training rows; correct it, or leave its row out")
             unusual.append(f"{said}{size[i]:.2g} deviations from the training rows' mean")
         x[1][:, part] = z
         constant += [names[part.start + i] for i in np.flatnonzero(scale.deviation == 0)]
         encoding += [
             {"name": names[part.start + i], "kind": "number"} | scale.described(i)
-            for i in range(part.stop - part.start if len(names) <= MOST_DESCRIBED else 0)
+            for i in range(part.stop - part.start if len(names) <= MAX_ENCODED_COLUMNS else 0)
         ]
     return encoding, constant, unusual[:10]
 
@@ -171,7 +171,7 @@ def _said_of_constants(names: list[str]) -> list[str]:
     return [f"one value in all rows for training, and so left at 0: column {name_list(names)}"] if names else []
 
 
-def in_order(values: list[str], codes: Iterable[int]) -> Array:
+def sort_codes(values: list[str], codes: Iterable[int]) -> Array:
     """Return the codes in the order of their values: by number if all values are numbers, else by text."""
     given = list(codes)
     numeric = all(is_number(values[code]) for code in given)
@@ -193,14 +193,14 @@ def _groups(x: Array) -> list[slice]:
 # too. Source: Weinberger et al., ICML 2009, arXiv:0902.2206.
 
 
-MOST_VALUES = 1 << 24
+MAX_HASHED_VALUES = 1 << 24
 """The limit for different values of a column."""
 
 
-def feature(name: str, value: str | None, bits: int) -> int:
+def hash_feature(name: str, value: str | None, bits: int) -> int:
     """Return the feature, below 2**bits, of a column of numbers, or of a value of a column of categories.
 
-    >>> feature("age", None, 20), feature("city", "Bern", 20)
+    >>> hash_feature("age", None, 20), hash_feature("city", "Bern", 20)
     (518911, 54566)
     """
     text = name if value is None else f"{name}\0{value}"
@@ -217,7 +217,7 @@ def hashed_cells(
     columns' names.
     """
     found = np.empty((len(z), len(numbers) + len(texts)), np.int64)
-    found[:, : len(numbers)] = packed(np.broadcast_to([feature(name, None, bits) for name in numbers], z.shape), z)
+    found[:, : len(numbers)] = packed(np.broadcast_to([hash_feature(name, None, bits) for name in numbers], z.shape), z)
     for i, (name, one, known) in enumerate(zip(texts, codes, values, strict=False), start=len(numbers)):
-        found[:, i] = packed(np.array([feature(name, value, bits) for value in known], np.int64)[one], np.ones(len(z)))
+        found[:, i] = packed(np.array([hash_feature(name, value, bits) for value in known], np.int64)[one], np.ones(len(z)))
     return found

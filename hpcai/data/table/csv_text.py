@@ -18,16 +18,16 @@ import numpy as np
 from hpcai.data.files import kind_of, printable
 from hpcai.errors import DataError
 
-BLOCK = 1 << 20
+BLOCK_CHARS = 1 << 20
 """How many characters are read at a time, at most; the rest of the last line follows."""
 
-SHARE = 4
-"""A block has at most this part of what is left of a plain file, and at least this part of BLOCK."""
+BLOCK_DIVISOR = 4
+"""A block has at most this part of what is left of a plain file, and at least this part of BLOCK_CHARS."""
 
-MOST_LINE = 64 << 20
-"""The limit for characters of a line. MOST_COLUMNS is that for its cells: enough for a million columns."""
+MAX_LINE_CHARS = 64 << 20
+"""The limit for characters of a line. MAX_COLUMNS is that for its cells: enough for a million columns."""
 
-MOST_COLUMNS = 1 << 20
+MAX_COLUMNS = 1 << 20
 
 _DELIMITERS = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "bars"}
 _ENCODINGS = {"": "utf-8-sig", "UTF-16": "utf-16", "UTF-32": "utf-32"}
@@ -44,7 +44,7 @@ class Header(NamedTuple):
     notes: tuple[str, ...]
 
 
-class Block(NamedTuple):
+class TextBlock(NamedTuple):
     """Whole lines of a text, and how many lines come before them."""
 
     line: int
@@ -52,7 +52,7 @@ class Block(NamedTuple):
 
 
 @contextmanager
-def decoded(path: Path, content: BinaryIO) -> Iterator[tuple[TextIO, tuple[str, ...]]]:
+def open_text(path: Path, content: BinaryIO) -> Iterator[tuple[TextIO, tuple[str, ...]]]:
     """Yield the text of a file, in UTF-8 or what its byte order mark says, and notes for the user.
 
     Raises: DataError, also from reads.
@@ -77,13 +77,13 @@ def decoded(path: Path, content: BinaryIO) -> Iterator[tuple[TextIO, tuple[str, 
         text.detach()
 
 
-def header(path: Path, file: TextIO, wanted: Sequence[str]) -> Header:
+def read_header(path: Path, file: TextIO, wanted: Sequence[str]) -> Header:
     """Read the names of the columns. The delimiter is the first that gives all wanted names, commas tried first; else the one
     that gives most names. Raises: DataError.
     """
     text, lines, given = _first_line(path, file)
-    if text.count(max(_DELIMITERS, key=text.count)) >= MOST_COLUMNS:
-        raise DataError(f"{path} has more than {MOST_COLUMNS:,} columns; leave some out")
+    if text.count(max(_DELIMITERS, key=text.count)) >= MAX_COLUMNS:
+        raise DataError(f"{path} has more than {MAX_COLUMNS:,} columns; leave some out")
     if "\0" in text:
         raise DataError(f"{path} line 1 has a null character; is it a table?")
     tried = [given] if given else [one for one in _DELIMITERS if one in text] or [","]
@@ -94,28 +94,30 @@ def header(path: Path, file: TextIO, wanted: Sequence[str]) -> Header:
     return Header(found[delimiter], delimiter, lines, said)
 
 
-def blocks(path: Path, file: TextIO, begin: int) -> Iterator[Block]:
-    """Yield the rest of a text as blocks of some BLOCK characters each. begin: how many lines have been read.
+def read_blocks(path: Path, file: TextIO, begin: int) -> Iterator[TextBlock]:
+    """Yield the rest of a text as blocks of some BLOCK_CHARS characters each. begin: how many lines have been read.
 
     Blocks get smaller towards the end, so that ranks that share them end at about the same time: guided self-scheduling
     (Polychronopoulos and Kuck, 1987).
     """
     left = _size(file) or sys.maxsize
-    while text := file.read(min(BLOCK, max(BLOCK, left) // SHARE)):
+    while text := file.read(min(BLOCK_CHARS, max(BLOCK_CHARS, left) // BLOCK_DIVISOR)):
         if not text.endswith("\n"):
-            rest = file.readline(MOST_LINE)
-            if len(rest) == MOST_LINE:
-                raise DataError(f"{path} has a line of more than {MOST_LINE:,} characters after line {begin}; is it a table?")
+            rest = file.readline(MAX_LINE_CHARS)
+            if len(rest) == MAX_LINE_CHARS:
+                raise DataError(
+                    f"{path} has a line of more than {MAX_LINE_CHARS:,} characters after line {begin}; is it a table?"
+                )
             text += rest
         left -= len(text)
         if "\0" in text:
-            line = begin + lines_in(text[: text.index("\0")]) + 1
+            line = begin + count_lines(text[: text.index("\0")]) + 1
             raise DataError(f"{path} line {line} has a null character; is it a table?")
-        yield Block(begin, text)
-        begin += lines_in(text)
+        yield TextBlock(begin, text)
+        begin += count_lines(text)
 
 
-def share_read(file: TextIO) -> float:
+def fraction_read(file: TextIO) -> float:
     """Return the share of a plain file that has been read; 1 if it is not known, as for one that is decompressed."""
     size = _size(file)
     return min(1.0, file.buffer.tell() / size) if size else 1.0
@@ -129,7 +131,7 @@ def _size(file: TextIO) -> int:
         return 0
 
 
-def lines_in(text: str) -> int:
+def count_lines(text: str) -> int:
     """Count the lines that end in a block, with any line ending."""
     return _newlines(text) + (text.count("\r") - text.count("\r\n") if "\r" in text else 0)
 
@@ -139,12 +141,12 @@ def _newlines(text: str) -> int:
     return int(np.count_nonzero(np.frombuffer(text.encode("utf-8", "surrogatepass"), np.uint8) == 10))
 
 
-def plain_name(name: str) -> str:
+def normalize_name(name: str) -> str:
     """Return a column's name for comparisons: without spaces around it, and with accents in one form (NFC)."""
     return unicodedata.normalize("NFC", name.strip("\ufeff \t\r\n\v\f\xa0"))
 
 
-def listed(names: Sequence[str]) -> str:
+def list_columns(names: Sequence[str]) -> str:
     """Return names for a message, the first _SHOWN of them."""
     more = f" and {len(names) - _SHOWN:,} more" if len(names) > _SHOWN else ""
     return ", ".join(printable(name[:_SHOWN_OF_NAME]) or "(no name)" for name in names[:_SHOWN]) + more
@@ -155,11 +157,11 @@ def _first_line(path: Path, file: TextIO) -> tuple[str, int, str]:
     parts: list[str] = []
     lines = size = quotes = 0
     given = ""
-    while line := file.readline(MOST_LINE):
+    while line := file.readline(MAX_LINE_CHARS):
         lines += 1
         size += len(line)
-        if size >= MOST_LINE:
-            raise DataError(f"{path} begins with a line of more than {MOST_LINE:,} characters; is it a table?")
+        if size >= MAX_LINE_CHARS:
+            raise DataError(f"{path} begins with a line of more than {MAX_LINE_CHARS:,} characters; is it a table?")
         if not parts and line.isspace():
             continue
         if not parts and (said := _SEP.fullmatch(line)):
@@ -177,4 +179,4 @@ def _names(path: Path, text: str, delimiter: str) -> list[str]:
         rows = list(csv.reader(io.StringIO(text, newline=""), delimiter=delimiter))
     except csv.Error as error:
         raise DataError(f"{path} line 1 does not name columns: {printable(str(error))}") from None
-    return [plain_name(name) for name in next((row for row in rows if row), [])]
+    return [normalize_name(name) for name in next((row for row in rows if row), [])]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from typing import Any, Literal, NamedTuple
 
 import numpy as np
@@ -9,7 +10,6 @@ import numpy as np
 from hpcai.core.text import counted, name_list
 from hpcai.core.xp import Array
 from hpcai.data.files import printable
-from hpcai.data.scaling import FAR, measure, scale_of
 from hpcai.errors import DataError
 
 FEW_CLASSES = 20
@@ -17,13 +17,13 @@ FEW_CLASSES = 20
 either case a class has two labels or more on average.
 """
 
-MOST_CLASSES = 1_000
+MAX_CLASSES = 1_000
 """A label with more different values than this is not classes, unless --task classification is given."""
 
-MOST_NAMED_CLASSES = 100_000
+MAX_REQUESTED_CLASSES = 100_000
 """The limit with --task classification."""
 
-EXACT = 2**53
+MAX_EXACT = 2**53
 """From this number on f64 does not hold all whole numbers."""
 
 Task = Literal["classification", "regression"]
@@ -45,7 +45,7 @@ class Targets(NamedTuple):
     warnings: tuple[str, ...] = ()
 
 
-def targets(train: Array, test: Array, task: Task | None = None) -> Targets:
+def make_targets(train: Array, test: Array, task: Task | None = None) -> Targets:
     """Return targets of (n,) finite numbers or booleans: classes or a quantity, as `task` says, else as the values suggest.
 
     Whole numbers are classes if they have at most FEW_CLASSES different values, or are 0, 1, ... without a gap, and if each value
@@ -59,7 +59,7 @@ def targets(train: Array, test: Array, task: Task | None = None) -> Targets:
     classes = task == "classification" or (task is None and _are_classes(values, len(train) + len(test)))
     if classes:
         train, test = np.searchsorted(values, train), np.searchsorted(values, test)
-        found = classes_of(train, test, [_plain(value) for value in values.tolist()], given=task is not None)
+        found = class_targets(train, test, [_plain(value) for value in values.tolist()], given=task is not None)
     else:
         found = _quantity(train, test)
     return found if task else found._replace(said=found.said + _otherwise(values, classes))
@@ -67,17 +67,17 @@ def targets(train: Array, test: Array, task: Task | None = None) -> Targets:
 
 def _otherwise(values: Array, classes: bool) -> str:
     """Return advice on how to have whole numbers read the other way; empty for other numbers."""
-    if not _are_whole(values) or len(values) < 3 or max(-float(values[0]), float(values[-1])) > EXACT:
+    if not _are_whole(values) or len(values) < 3 or max(-float(values[0]), float(values[-1])) > MAX_EXACT:
         return ""
     return "; --task regression takes it as a quantity" if classes else "; --task classification takes its values as classes"
 
 
-def classes_of(train: Array, test: Array, values: list[Any], given: bool = False) -> Targets:
+def class_targets(train: Array, test: Array, values: list[Any], given: bool = False) -> Targets:
     """Return targets that are classes. train, test: labels below len(values); values: the classes'; given: whether the user asked
     for classes. Raises: DataError for too many classes.
     """
-    if len(values) > (MOST_NAMED_CLASSES if given else MOST_CLASSES):
-        more = "; --task classification takes more" if len(values) <= MOST_NAMED_CLASSES else ""
+    if len(values) > (MAX_REQUESTED_CLASSES if given else MAX_CLASSES):
+        more = "; --task classification takes more" if len(values) <= MAX_REQUESTED_CLASSES else ""
         raise DataError(f"the label has {len(values):,} different values, too many to be classes{more}")
     seen = np.unique(train)
     names, absent = [str(value) for value in values], [str(values[i]) for i in np.setdiff1d(test, seen)]
@@ -137,19 +137,19 @@ def _plain(value: Any) -> Any:
 def _are_classes(values: Array, labels: int) -> bool:
     if not _are_whole(values) or 2 * len(values) > labels:
         return False
-    counted = len(values) <= MOST_CLASSES and values[0] == 0 and values[-1] == len(values) - 1
+    counted = len(values) <= MAX_CLASSES and values[0] == 0 and values[-1] == len(values) - 1
     return len(values) <= FEW_CLASSES or bool(counted)
 
 
 def _quantity(train: Array, test: Array) -> Targets:
     both = [_exact_floats(part) for part in (train, test)]
-    scale = measure(both[0][:, None])
+    scale = fit_scale(both[0][:, None])
     warnings = []
     if not scale.deviation[0]:
         warnings.append(f"all rows for training have the label {train[0]}: there is nothing to learn")
         scale = scale._replace(deviation=np.ones(1))
     z = [scale.apply(part[:, None]) for part in both]
-    if not (np.abs(z[1]) < FAR).all():
+    if not (np.abs(z[1]) < MAX_DEVIATIONS).all():
         worst = test[np.abs(z[1][:, 0]).argmax()]
         raise DataError(
             f"the label {worst} of a row for testing is too far from the training rows' to be predicted; leave it out"
@@ -162,7 +162,7 @@ def _exact_floats(values: Array) -> Array:
     """Return values as f64. Raises: DataError for whole numbers that f64 does not represent, and for numbers beyond its range."""
     with np.errstate(over="ignore"):
         floats = values.astype(np.float64)
-    doubtful = values[np.abs(floats) >= EXACT] if values.dtype.kind in "iuO" else values[~np.isfinite(floats)]
+    doubtful = values[np.abs(floats) >= MAX_EXACT] if values.dtype.kind in "iuO" else values[~np.isfinite(floats)]
     wrong = next((value for value in doubtful.tolist() if not np.isfinite(np.float64(value)) or int(float(value)) != value), None)
     if wrong is not None:
         raise DataError(
@@ -184,3 +184,70 @@ def _of_one_dtype(train: Array, test: Array) -> tuple[Array, Array]:
         return parts[0], parts[1]
     floats = [_exact_floats(part) for part in parts]
     return floats[0], floats[1]
+
+
+# Standardisation: numbers as deviations from their mean, for columns of any size and spread that f64 holds.
+
+
+MAX_DEVIATIONS = 1e15
+"""The limit for distances from the mean, in deviations. No model can use numbers beyond it, whose squares soon leave f32."""
+
+_ORDINARY = 300
+"""A column whose largest magnitude is between 2^-300 and 2^300 needs no exponent: its squares and differences fit f64."""
+
+
+class Scale(NamedTuple):
+    """z = (x * 2^-exponent - mean) / deviation, for each column; 0 if the deviation is 0, since such a column has no information,
+    and where x is NaN, as for a missing number, which is taken for the mean.
+
+    mean, deviation: (columns,) f64; exponent: (columns,) integers, 0 but for columns of huge or tiny numbers.
+    """
+
+    mean: Array
+    deviation: Array
+    exponent: Array
+
+    def apply(self, x: Array) -> Array:
+        """Return z for x, both (rows, columns), in f64; infinite where f64 does not hold z."""
+        with np.errstate(over="ignore", invalid="ignore"):
+            z = np.ldexp(x, -self.exponent) if self.exponent.any() else np.array(x, np.float64)
+            z -= self.mean
+            z /= np.where(self.deviation > 0, self.deviation, np.inf)
+        z[:, self.deviation == 0] = 0
+        z[np.isnan(x)] = 0
+        return z
+
+    def described(self, column: int) -> dict[str, Any]:
+        """Return one column's scaling, JSON-able."""
+        found = {"mean": float(self.mean[column]), "deviation": float(self.deviation[column])}
+        return found | ({"exponent": int(self.exponent[column])} if self.exponent[column] else {})
+
+
+def scale_of(columns: Sequence[Mapping[str, Any]]) -> Scale:
+    """Return the scale that `described` gave of each of these columns."""
+    mean, deviation = (np.array([one[key] for one in columns], np.float64) for key in ("mean", "deviation"))
+    return Scale(mean, deviation, np.array([one.get("exponent", 0) for one in columns], np.int64))
+
+
+def fit_scale(x: Array) -> Scale:
+    """Return the scale of x, (rows, columns) of finite numbers, or NaN for the column's mean, with at least one row.
+
+    A column of one value has the deviation 0, however its sum is rounded. For other columns the mean is computed twice, the
+    second time after the first mean is subtracted, so that columns with little variation keep their digits.
+    """
+    x = np.asarray(x, np.float64)
+    there: Any = True
+    if np.isnan(x).any():
+        x = np.where(np.isnan(x).all(0), 0.0, x)
+        there = ~np.isnan(x)
+    exponent = np.frexp(np.abs(x).max(0, where=there, initial=0))[1]
+    exponent = np.where(np.abs(exponent) > _ORDINARY, exponent, 0).astype(np.int64)
+    scaled = np.ldexp(x, -exponent) if exponent.any() else x
+    rough = scaled.mean(0, where=there)
+    left = scaled - rough
+    more = left.mean(0, where=there)
+    left -= more
+    least = x.min(0, where=there, initial=np.inf)
+    constant = least == x.max(0, where=there, initial=-np.inf)
+    deviation = np.where(constant, 0.0, np.sqrt((left**2).sum(0, where=there) / len(x)))
+    return Scale(np.where(constant, np.ldexp(least, -exponent), rough + more), deviation, exponent)
