@@ -217,8 +217,8 @@ class _Warnings:
         )
         waited_s = time.monotonic() - since
         print(
-            f"hpcai: {checks.name_ranks(late)} kept others waiting for {waited_s:.0f} s in {found.text} at {found.place}. {what}. "
-            f"{'It counts as failed' if policy.fail else 'The job ends'} when a wait reaches {timeout_s():g} s.",
+            f"hpcai: {checks.name_ranks(late)} kept others waiting for {waited_s:.0f} s in {found.text} at {found.place}. "
+            f"{what}. {'It counts as failed' if policy.fail else 'The job ends'} when a wait reaches {timeout_s():g} s.",
             file=sys.stderr,
             flush=True,
         )

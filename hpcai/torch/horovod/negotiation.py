@@ -235,7 +235,8 @@ def _in_vain(told: list[Told], here: list[int]) -> str:
     for rank in here:
         wanted.setdefault(told[rank].wanted, []).append(rank)
     shown = "; ".join(
-        f"{calls.name_ranks(ranks)}: for {name!r}, of which {calls.name_ranks([r for r in here if name not in told[r].forms])} did not ask"
+        f"{calls.name_ranks(ranks)}: for {name!r}, "
+        f"of which {calls.name_ranks([r for r in here if name not in told[r].forms])} did not ask"
         for name, ranks in wanted.items()
     )
     return f"all ranks wait, and none of their calls can begin. {shown}"
