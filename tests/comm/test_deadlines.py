@@ -71,7 +71,7 @@ def test_the_limit_is_that_of_waits_unless_one_is_given_and_the_whole_as_long_ag
 def test_what_ends_in_time_goes_on(ends, monkeypatch, in_time):
     monkeypatch.setattr(deadlines, "MIN_START_TIMEOUT_S", 20.0)
     looked = threading.Event()
-    monkeypatch.setattr(deadlines.watch, "end_frozen", lambda what: looked.set())
+    monkeypatch.setattr(deadlines.watch, "kill_frozen", lambda what: looked.set())
     with deadlines.collective_deadline("all", 5, 20.0 if in_time == "before the limit" else 0.01):
         if in_time == "before the whole":
             assert looked.wait(20)

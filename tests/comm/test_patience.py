@@ -285,7 +285,7 @@ def test_a_message_on_no_communicator_is_the_transports_to_tell(at_limit, monkey
 @pytest.mark.parametrize("found, where", [(True, "barrier (call 1) at p.py:1 main"), (False, "a wait")])
 def test_where_failures_are_outlived_those_that_are_frozen_are_ended_and_it_is_one(at_limit, monkeypatch, found, where):
     ended = []
-    monkeypatch.setattr(timeouts.watch, "end_frozen", ended.append)
+    monkeypatch.setattr(timeouts.watch, "kill_frozen", ended.append)
     timeouts.survive_timeouts()
     error, _ = at_limit(member(2), None, found=found)
     assert type(error) is RankFailed

@@ -145,9 +145,9 @@ STUCK = """
 import ctypes
 from hpcai.comm import job
 from hpcai.comm.transport.mpi import library
-job.JOINING_S = 0.5
+job.JOIN_TIMEOUT_S = 0.5
 library.load = lambda: ctypes.PyDLL(None).sleep(1000)  # like MPI_Init in mpi4py's import: no other thread of Python gets its turn
-job.merged()
+job.merge_with_parents()
 """
 
 

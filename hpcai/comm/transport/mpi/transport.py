@@ -301,7 +301,9 @@ class MpiTransport:
         return MpiTransport(self.comm.Shrink())
 
     def grow(self, count: int, command: Sequence[str]) -> MpiTransport:
-        """MPI_Comm_spawn and MPI_Intercomm_merge; the new ranks call `job.merged`. Raises: LaunchError if they cannot start."""
+        """MPI_Comm_spawn and MPI_Intercomm_merge; the new ranks call `job.merge_with_parents`. Raises: LaunchError if they
+        cannot start.
+        """
         try:
             between = self.comm.Spawn(command[0], list(command[1:]), maxprocs=count, info=self._init_returns(), root=0)
             return MpiTransport(between.Merge(high=False))

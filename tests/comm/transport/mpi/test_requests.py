@@ -57,7 +57,7 @@ def did(monkeypatch):
         monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: clock.s, sleep=sleep))
     monkeypatch.setattr(requests, "os", SimpleNamespace(sched_yield=sched_yield))
     monkeypatch.setattr(requests.background, "computing", False)
-    monkeypatch.setattr(requests.host, "spare_core", lambda: False)
+    monkeypatch.setattr(requests.host, "has_spare_core", lambda: False)
     return done
 
 
@@ -81,7 +81,7 @@ def test_then_the_core_is_yielded_for_a_millisecond_and_then_slept_on(did):
 @pytest.mark.parametrize("spare", [False, True])
 def test_beside_computation_it_naps_from_the_start_longer_each_time_unless_there_is_a_core_for_both(did, monkeypatch, spare):
     monkeypatch.setattr(requests.background, "computing", True)
-    monkeypatch.setattr(requests.host, "spare_core", lambda: spare)
+    monkeypatch.setattr(requests.host, "has_spare_core", lambda: spare)
     late = Late(POLLS + 8 if spare else 8)
     MpiRequest(late, Transport(), "a send").wait()
     naps = [OVERLAP_NAP_S / 16, OVERLAP_NAP_S / 8, OVERLAP_NAP_S / 4, OVERLAP_NAP_S / 2, *[OVERLAP_NAP_S] * 3]
