@@ -1,47 +1,103 @@
-"""Rows of tables of what an option can name. The option's choices, defaults, checks and --help, and the docs' tables use them."""
+"""Rows of the tables of optimizers, models, codecs and strategies, and the requirements that a row has of other options.
+
+The parser, --help and the documentation's tables are generated from the rows. train/options/compatibility.py enforces the
+requirements.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-
-def _nothing(options: Any, axes: Any) -> str:
-    return ""
+Requirements = Mapping[str, Any]
+"""Name of an option, or of a mesh axis (dp, tp, pp) -> the allowed values: a single value, a tuple of values, or an `Allowed`."""
 
 
 class Choice(NamedTuple):
-    """Something that an option can name, as one row of a table.
+    """One value of an option such as --optimizer, as a row of that option's table.
 
-    Args:   about: what it is, in a few words.
-            make: the function that makes it; the table says its arguments.
-            options: the names of the options that affect it, each with its default here.
-            refuses: refuses(options, axes) gives the reason why it is incompatible with these options, on a mesh of these axes
-                (None while the mesh is not known), or "".
+    Args:   about: a description in a few words.
+            make: the function that builds the object; each table documents the arguments.
+            options: the names of the options that configure this choice, each with its default.
+            requires: the values that other options must have, as in {"dtype": ("f32", "f64"), "device": "cpu", "zero": 0}.
             source: the paper, if there is one.
     """
 
     about: str
     make: Callable[..., Any]
     options: Mapping[str, Any] = {}
-    refuses: Callable[[Any, Any], str] = _nothing
+    requires: Requirements = {}
     source: str = ""
 
 
+class Allowed(NamedTuple):
+    """The allowed values of an option: a predicate, the values in words, and a reason or advice to append to the error.
+
+    Without `words`, the error names the forbidden value ("does not work with ...") instead of the allowed ones ("needs ...").
+    """
+
+    test: Callable[[Any], bool]
+    words: str = ""
+    reason: str = ""
+
+
+OFF = Allowed(lambda value: not value)
+"""Allows an option only if it is not given, or is 0, false or empty."""
+
+WHOLE_MODEL = {"tp": 1, "pp": 1}
+"""The requirement that every rank holds the whole model: no tensor or pipeline parallelism."""
+
+
+def allowed(values: Any) -> Allowed:
+    """Return any value of a `Requirements` mapping as an `Allowed`.
+
+    >>> allowed(("f32", "f64")).words, allowed("cpu").test("cuda")
+    ('f32 or f64', False)
+    """
+    if isinstance(values, Allowed):
+        return values
+    listed = values if isinstance(values, tuple) else (values,)
+    *others, last = map(str, listed)
+    return Allowed(lambda value: value in listed, f"{', '.join(others)} or {last}" if others else last)
+
+
+def other_than(*forbidden: Any) -> Allowed:
+    """Allow all values except these."""
+    return Allowed(lambda value: value not in forbidden)
+
+
+def because(values: Any, reason: str) -> Allowed:
+    """Allow these values, and append a reason or advice to the error about any other value."""
+    return allowed(values)._replace(reason=reason)
+
+
+def unmet(requires: Requirements, settings: Mapping[str, Any]) -> list[str]:
+    """Return the names of the settings that violate the requirements. Names that `settings` lacks are skipped.
+
+    >>> unmet({"device": "cpu", "zero": 0, "tp": 1}, {"device": "cpu", "zero": 2})
+    ['zero']
+    """
+    return [name for name, values in requires.items() if name in settings and not allowed(values).test(settings[name])]
+
+
+def taking(table: Mapping[str, Choice], option: str) -> tuple[str, ...]:
+    """Return the names of the rows that an option configures."""
+    return tuple(name for name, choice in table.items() if option in choice.options)
+
+
 def defaults(table: Mapping[str, Choice], option: str) -> str:
-    """The defaults of one option, in words, by entry; entries that do not have the option are left out.
+    """Describe the default of an option in each row that has the option, for --help.
 
     >>> defaults({"a": Choice("", int, {"lr": 0.1}), "b": Choice("", int, {"lr": 0.1}), "c": Choice("", int, {"lr": 1})}, "lr")
     'a, b 0.1; c 1'
     """
-    by_value: dict[Any, list[str]] = {}
-    for name, entry in table.items():
-        if option in entry.options:
-            by_value.setdefault(entry.options[option], []).append(name)
-    return "; ".join(f"{', '.join(names)} {value:g}" for value, names in by_value.items())
+    by_default: dict[Any, list[str]] = {}
+    for name in taking(table, option):
+        by_default.setdefault(table[name].options[option], []).append(name)
+    return "; ".join(f"{', '.join(names)} {default:g}" for default, names in by_default.items())
 
 
-def values(entry: Choice, options: Any) -> dict[str, Any]:
-    """The values of an entry's options: as given, else the entry's defaults. Options of an older version may lack some."""
-    given = {name: getattr(options, name, None) for name in entry.options}
-    return {name: default if given[name] is None else given[name] for name, default in entry.options.items()}
+def values(choice: Choice, options: Any) -> dict[str, Any]:
+    """Return the values of a row's options: the user's, else the row's defaults. Options of an older version may lack some."""
+    chosen = {name: getattr(options, name, None) for name in choice.options}
+    return {name: default if chosen[name] is None else chosen[name] for name, default in choice.options.items()}

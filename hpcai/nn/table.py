@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Any
 
 from hpcai.core import choices
-from hpcai.core.choices import Choice
+from hpcai.core.choices import Allowed, Choice
 from hpcai.nn import gpt, models, sparse
 from hpcai.nn.losses import Loss
 from hpcai.nn.models import Model
@@ -38,10 +38,6 @@ def _cnn(
     return models.cnn(inputs, outputs, loss, channels, hidden_width or 128, image_channels)
 
 
-def _wants_channels(options: Any, axes: Any) -> str:
-    return "" if options.channels else "--channels needs at least one number"
-
-
 def _gpt(inputs: Inputs, outputs: int, loss: Loss, split: Split, seed: int, **values: Any) -> Model:
     return gpt.gpt(gpt.Shape(**values, tokens=outputs), seed, split)
 
@@ -61,7 +57,7 @@ MODELS = {
         "convolutions and pooling, for images",
         _cnn,
         {"channels": (32, 64), "image_channels": None, "hidden_width": None},
-        _wants_channels,
+        requires={"channels": Allowed(bool, "with at least one number")},
     ),
     "gpt": Choice(
         "a byte-level language model, for text",

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from hpcai.core.arena import Layout
-from hpcai.core.choices import Choice
+from hpcai.core.choices import OFF, Choice, because, other_than
 from hpcai.optim import optimizers
 from hpcai.optim.optimizers import Optimizer
 
@@ -39,19 +37,8 @@ def _muon(layout: Layout, momentum: float, weight_decay: float) -> Optimizer:
     return optimizers.adamw(weight_decay=weight_decay)._replace(name="muon")
 
 
-def _refuses_muon(options: Any, axes: Any) -> str:
-    if options.elastic != "never":
-        return "--optimizer muon lets one rank work on each matrix, and a step is lost with that rank; leave --elastic out"
-    if options.redundancy:
-        return "--redundancy repeats the update of another rank's shard, but muon updates whole matrices; leave it out"
-    return ""
-
-
-def _wants_whole_arrays(options: Any, axes: Any) -> str:
-    if options.zero > 0:
-        return f"--optimizer lamb needs norms of whole arrays, but --zero {options.zero} splits them"
-    return "--optimizer lamb needs norms of whole arrays, but tp splits them" if axes is not None and axes.tp > 1 else ""
-
+ELEMENTWISE = ("sgd", "momentum", "nesterov", "adam", "adamw")
+"""The optimizers that update each element on its own, so that parameter servers can split arrays anywhere."""
 
 OPTIMIZERS = {
     "sgd": Choice("gradient descent", _sgd, {"lr": 0.1, "momentum": 0.0, "weight_decay": 0.0}),
@@ -65,14 +52,18 @@ OPTIMIZERS = {
         "AdamW with a learning rate for each array",
         _lamb,
         {"lr": 5e-3, "weight_decay": 0.01},
-        _wants_whole_arrays,
+        requires={"zero": because(0, "it takes norms of whole arrays"), "tp": because(1, "it takes norms of whole arrays")},
         source="arXiv:1904.00962",
     ),
     "muon": Choice(
         "orthogonalised momentum for the matrices between the first and the last layer, AdamW for the rest",
         _muon,
         {"lr": 1e-3, "momentum": 0.95, "weight_decay": 0.01},
-        _refuses_muon,
+        requires={
+            "elastic": because("never", "one rank updates each matrix, and its failure would lose the step"),
+            "redundancy": because(OFF, "that option repeats the update of a shard, but muon updates whole matrices"),
+            "prune_importance": because(other_than("movement"), "muon does not update each weight by its own gradient"),
+        },
         source="Jordan et al. 2024",
     ),
 }

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 
 from hpcai.compress import cast, quantize, random_k, sign, top_k
 from hpcai.compress.codec import Codec
-from hpcai.core.choices import Choice
+from hpcai.core.choices import OFF, WHOLE_MODEL, Choice, because
 from hpcai.core.text import did_you_mean
 from hpcai.errors import UsageError
 from hpcai.reduce.combine import by_gather, by_scatter, by_sum, error_feedback, exact
@@ -75,12 +75,32 @@ CODECS = {
     "topk:RATIO": Choice("the elements of largest magnitude", _of_a_ratio("topk", by_gather), source="arXiv:1704.05021"),
     "randomk:RATIO": Choice("random elements, the same on all ranks", _of_a_ratio("randomk", by_sum), source="arXiv:1809.07599"),
     "powersgd:RANK": Choice("low-rank factors of matrices", _power_sgd, source="arXiv:1905.13727"),
-    "reproducible": Choice("sums of integers: the same bits for any number of ranks", _plainly(reproducible)),
+    "reproducible": Choice(
+        "sums of integers: the same bits for any number of ranks",
+        _plainly(reproducible),
+        requires={
+            "compress_layers": because(OFF, "it applies to all arrays"),
+            "micro_batches": because(1, "use --fixed-micro-batch instead"),
+            "trace_file": OFF,
+            "zero": 0,
+            **WHOLE_MODEL,
+        },
+    ),
 }
 """Name, with its argument in capitals -> entry. `make(value, ranks, places, seed)` returns a Reducer; see `by_name`."""
 
 CHOICES = tuple(CODECS)
 _BY_BASE = {name.partition(":")[0]: name for name in CODECS}
+
+
+def row(name: str) -> Choice:
+    """Return the row that a value of --compress names. Raises: UsageError, which names the choices."""
+    base, colon, _ = name.partition(":")
+    full = _BY_BASE.get(base, "")
+    if not full or (colon and ":" not in full):
+        near = did_you_mean(base, list(_BY_BASE))
+        raise UsageError(f"--compress wants one of {', '.join(CHOICES)}; got {name[:60]!r}{near}")
+    return CODECS[full]
 
 
 def by_name(name: str, ranks: int, places: Sequence[ArraySpec] = (), seed: int = 0, feedback: bool = True) -> Reducer:
@@ -89,13 +109,8 @@ def by_name(name: str, ranks: int, places: Sequence[ArraySpec] = (), seed: int =
     places: for powersgd, the arrays in the flat array to reduce. seed: of random choices. feedback: use error feedback, except
     for "none" and "reproducible". Raises: UsageError, which names the choices.
     """
-    base, colon, value = name.partition(":")
-    full = _BY_BASE.get(base, "")
-    if not full or (colon and ":" not in full):
-        near = did_you_mean(base, list(_BY_BASE))
-        raise UsageError(f"--compress wants one of {', '.join(CHOICES)}; got {name[:60]!r}{near}")
-    reducer: Reducer = CODECS[full].make(value, ranks, places, seed)
-    return error_feedback(reducer) if feedback and full not in ("none", "reproducible") else reducer
+    reducer: Reducer = row(name).make(name.partition(":")[2], ranks, places, seed)
+    return error_feedback(reducer) if feedback and name not in ("none", "reproducible") else reducer
 
 
 named = by_name

@@ -8,15 +8,16 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from hpcai.core.arena import Layout
-from hpcai.core.choices import Choice, values
+from hpcai.core.choices import OFF, WHOLE_MODEL, Allowed, Choice, allowed, because, other_than, values
 from hpcai.core.text import counted, did_you_mean
 from hpcai.core.xp import DTYPES
 from hpcai.errors import UsageError
+from hpcai.nn.table import SPARSE
 from hpcai.optim import optimizers
 from hpcai.optim.optimizers import Optimizer
+from hpcai.optim.table import ELEMENTWISE, OPTIMIZERS
 from hpcai.reduce.named import codec_by_name
 from hpcai.reduce.reducer import Reducer
-from hpcai.strategies import compatibility
 from hpcai.strategies.decentralised import gossip
 from hpcai.strategies.decentralised.local_sgd import Plan, fragmented, outer
 from hpcai.strategies.decentralised.push_sum import push_sum
@@ -102,97 +103,60 @@ def stable_rate(compress: str) -> float:
     return min(1.0, {"topk": 2.0, "randomk": 0.5}[base] * float(ratio)) if base in ("topk", "randomk") else 1.0
 
 
-def _refuses(options: Any, axes: Any) -> str:
-    """Return why replicas that differ are incompatible with these options, or ""."""
-    said = f"--strategy {options.strategy}"
-    refused = [
-        (options.zero > 0, f"{said} keeps whole replicas that differ, which --zero {options.zero} cannot divide; leave it out"),
-        (
-            options.compress in ("auto", "reproducible"),
-            f"{said} sums no gradients in each step, as --compress {options.compress} needs; take another choice",
-        ),
-        (options.dtype == "f16", f"{said} cannot scale the losses of all replicas alike; take --dtype bf16 or f32"),
-        (options.device != "cpu", f"{said} mixes replicas in the host's memory; leave --device {options.device} out"),
-        (options.overlap == "always", f"{said} sums no gradients during backward; leave --overlap always out"),
-        (options.find_lr, f"--find-lr sums the loss over all ranks in each step; leave {said} out to look for a rate"),
-    ]
-    return next((why for wrong, why in refused if wrong), "")
-
-
-def _refuses_rounds(options: Any, axes: Any) -> str:
-    every, split = int(options.strategy.partition(":")[2]), axes is not None and (axes.tp > 1 or axes.pp > 1)
-    if options.fragments > every:
-        return f"--fragments {options.fragments} wants rounds of as many steps, but --strategy {options.strategy} has {every}"
-    if options.delay >= every:
-        return f"--delay {options.delay} wants rounds of more steps, but --strategy {options.strategy} has {every}"
-    if options.delay and split:
-        return "--delay sends while steps are made, in which tensor- and pipeline-parallel ranks communicate; leave it out"
-    return _refuses(options, axes) or _refuses_to_outlive(options)
-
-
-def _refuses_to_outlive(options: Any) -> str:
-    """Return why replicas could not go on without those that fail, or ""."""
-    said = f"--strategy {options.strategy} with --elastic {options.elastic}"
-    refused = [
-        (
-            options.delay > 0,
-            f"{said} repeats the exchange in which a rank fails, but with --delay replicas have gone on; leave it out",
-        ),
-        (options.compress != "none", f"{said} would lose what replicas still owe; leave --compress {options.compress} out"),
-        (
-            options.strategy_warmup_steps > 0,
-            f"{said} is for replicas that differ from the start; leave --strategy-warmup-steps out",
-        ),
-    ]
-    return next((why for wrong, why in refused if wrong and options.elastic != "never"), "")
-
-
-def _refuses_gossip(options: Any, axes: Any) -> str:
-    topology, said = options.strategy.partition(":")[2], f"--strategy {options.strategy}"
-    if options.elastic != "never":
-        return f"{said} does not go on without failed ranks; leave --elastic out, and continue with --resume auto"
-    if options.compress not in ("none", "auto", "reproducible"):
-        if topology != "ring":
-            return f"{said} has new peers in each round, who do not know what was sent before; take gossip:ring with --compress"
-        if codec_by_name(options.compress) is None:
-            return (
-                f"--compress {options.compress} is for sums over all ranks; {said} takes int8, int4, topk:0.01 and other codecs"
-            )
-        if options.compress_layers:
-            return f"{said} compresses all parameters together; leave --compress-layers out"
-    return _refuses(options, axes)
-
-
 def _hogwild(made: Made, value: str) -> Strategy:
     return hogwild()
 
 
 _ROUNDS = {"strategy_warmup_steps": 0, "fragments": 1, "delay": 0, "alpha": 0.5}
 
+_DIVERGING = {
+    "zero": 0,
+    "compress": other_than("auto", "reproducible"),
+    "dtype": because(("f32", "f64", "bf16"), "replicas cannot share one loss scale"),
+    "device": "cpu",
+    "overlap": other_than("always"),
+    "find_lr": OFF,
+}
+"""The requirements of replicas that differ: each is whole, is mixed in host memory, and sums no gradients in a step."""
+
+_POINT_TO_POINT = {
+    "compress": Allowed(
+        lambda name: name == "none" or codec_by_name(name) is not None,
+        "none, int8, int4, topk:0.01 or another codec for messages between two ranks",
+    ),
+    "compress_layers": OFF,
+}
+_NOT_ELASTIC = {"elastic": because("never", "after a failure, continue with --resume auto")}
+_ON_HOST = {"dtype": ("f32", "f64"), "device": "cpu", "zero": 0, "find_lr": OFF, **WHOLE_MODEL}
+
 STRATEGIES = {
     "sync": Choice("all ranks sum their gradients in each step", lambda made, value: made.inner),
     "local:H": Choice(
-        "each replica makes H steps alone, then all take their mean", _local, _ROUNDS, _refuses_rounds, source="arXiv:1805.09767"
+        "each replica makes H steps alone, then all take their mean",
+        _local,
+        _ROUNDS,
+        requires=_DIVERGING,
+        source="arXiv:1805.09767",
     ),
     "diloco:H": Choice(
         "as local:H, but an outer optimizer with momentum applies the mean change",
         _diloco,
         {"outer_lr": 0.7, "outer_momentum": 0.9, **_ROUNDS},
-        _refuses_rounds,
+        requires=_DIVERGING,
         source="arXiv:2311.08105",
     ),
     "gossip:async": Choice(
         "no replica waits for another: each makes as many steps as it can, and gives others half of its weight after each",
         lambda made, value: push_sum(made.inner),
         {"strategy_warmup_steps": 0},
-        lambda options, axes: compatibility.passing(options, axes) or _refuses(options, axes),
+        requires={**_DIVERGING, **_NOT_ELASTIC, **WHOLE_MODEL, "compress": "none"},
         source="arXiv:1811.10792",
     ),
     "gossip:TOPOLOGY": Choice(
         f"after each step a replica mixes its parameters with those of a few others: {', '.join(TOPOLOGIES)}",
         _gossip,
         {"strategy_warmup_steps": 0, "global_every": 0, "gossip_rate": None},
-        _refuses_gossip,
+        requires={**_DIVERGING, **_NOT_ELASTIC, **_POINT_TO_POINT},
         source="arXiv:1705.09056",
     ),
     "ps:MODE": Choice(
@@ -200,13 +164,27 @@ STRATEGIES = {
         "if they are more than S steps ahead (ssp:S)",
         _servers,
         {"servers": 1, "pulls": "exact"},
-        compatibility.servers,
+        requires={
+            "optimizer": Allowed(
+                lambda name: name in ELEMENTWISE or name not in OPTIMIZERS, allowed(ELEMENTWISE).words, "servers split arrays"
+            ),
+            **_ON_HOST,
+            **_POINT_TO_POINT,
+            "compress_warmup_steps": 0,
+        },
         source="Li et al., OSDI 2014",
     ),
     "hogwild": Choice(
         "the ranks of a node change the same parameters at once, without locks; for --model logistic and fm",
         _hogwild,
-        refuses=compatibility.hogwild,
+        requires={
+            "model": because(SPARSE, "ranks overwrite each other's updates unless a step touches few parameters"),
+            "optimizer": "sgd",  # a plain step for each sample, which also rules out the options below
+            **_ON_HOST,
+            **dict.fromkeys(("momentum", "weight_decay", "clip_norm", "class_weights", "trace_file"), OFF),
+            "compress": "none",
+            "elastic": "never",
+        },
         source="arXiv:1106.5730",
     ),
 }

@@ -199,7 +199,7 @@ def test_speeds_travel_with_the_votes(tmp_path, monkeypatch):
 
 
 def test_what_shares_do_not_go_with_is_refused():
-    with pytest.raises(UsageError, match="which --strategy local:4 leaves out"):
+    with pytest.raises(UsageError, match="needs --strategy sync, got --strategy local:4"):
         parser.parse(["--balance", "auto", "--strategy", "local:4"])
     chosen = parser.parse(["--balance", "auto", "--compress", "reproducible", "--batch", "16"])
     compatibility.check_mesh(chosen, 2, 1, 1)

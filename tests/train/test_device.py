@@ -259,7 +259,7 @@ def test_a_cupy_that_cannot_be_imported_is_one_line_and_training_on_the_cpu_work
 
 
 def test_what_does_not_run_on_a_device_is_refused_by_name(tmp_path):
-    with pytest.raises(UsageError, match="--compress auto measures codecs on the CPU; name a codec with --device cuda"):
+    with pytest.raises(UsageError, match="--compress auto needs --device cpu, got --device cuda; .* name a codec"):
         options(tmp_path, "--device", "cuda", "--compress", "auto")
     own = external({"w": np.zeros((3, 1))}, lambda p, x, target: (0.0, {"w": p["w"]}))
     with pytest.raises(UsageError, match="--device cuda is for layers of hpcai; model external has its own device"):

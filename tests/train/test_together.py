@@ -72,7 +72,7 @@ TOGETHER = {
 }
 """Options that all have, and those of which each two are tried together."""
 
-REFUSED = {("prune", "strategy"): "--prune is for replicas that are equal after each step"}
+REFUSED = {("prune", "strategy"): "--prune .* needs --strategy sync"}
 
 
 @pytest.fixture(scope="module")

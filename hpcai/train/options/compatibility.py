@@ -1,292 +1,240 @@
-"""Checks of options against each other. Checks of single options are declared with them (options.py)."""
+"""Which options work together. Every refusal of a combination of options is raised here, and has one of three sources:
+
+1. `requires` in the row of the chosen optimizer (optim/table.py), model (nn/table.py), codec (reduce/named.py) or strategy
+   (strategies/named.py);
+2. RULES below, for plain options and for requirements that hold only if several options meet;
+3. `_check_numbers` and `_check_numbers_on_mesh`, which compare numbers.
+
+The first two share one generated sentence: "--strategy hogwild needs --device cpu, got --device cuda". The bounds of a single
+option are declared in options.py. An option that is accepted but has no effect gets a remark (remarks.py).
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from typing import Any
 
-from hpcai.core.choices import Choice
+from hpcai.core.choices import OFF, WHOLE_MODEL, Allowed, Requirements, allowed, because, other_than, taking, unmet
+from hpcai.core.text import counted
 from hpcai.data import sources
 from hpcai.errors import UsageError
 from hpcai.nn.table import MODELS, SPARSE
 from hpcai.optim.table import OPTIMIZERS
 from hpcai.parallel.mesh import Sizes
-from hpcai.reduce.named import by_name
+from hpcai.reduce import named as codecs
 from hpcai.reduce.reproducible import MAX_CONTRIBUTIONS
 from hpcai.strategies import named as strategies
-from hpcai.train.options import own_name
-from hpcai.train.options.options import Options
+from hpcai.train.options.options import Options, flag
+from hpcai.train.options.own_name import is_own
 from hpcai.train.options.readers import known_signals
 
 
-def check(o: Options) -> None:
-    """Raise UsageError for incompatible options. The message explains why."""
-    for choice in [o.compress] * (o.compress != "auto") + [choice for _, choice in o.compress_layers]:
-        by_name(choice, 1)
-    refuse = [
-        (
-            o.momentum is not None and o.optimizer not in _taking("momentum"),
-            f"--momentum is for {', '.join(_taking('momentum'))}; {o.optimizer} sets its own momentum",
-        ),
-        (o.compress != "none" and o.dtype != "f32", f"--compress {o.compress} works on f32; leave --dtype {o.dtype} out"),
-        (o.compress_layers and o.compress == "none", "--compress-layers makes exceptions from --compress; give --compress too"),
-        (
-            "reproducible" in [o.compress, *(choice for _, choice in o.compress_layers)] and bool(o.compress_layers),
-            "--compress reproducible applies to all arrays; leave --compress-layers out",
-        ),
-        (
-            o.compress == "reproducible" and o.batch > o.fixed_micro_batch * MAX_CONTRIBUTIONS,
-            f"--compress reproducible sums up to {MAX_CONTRIBUTIONS} grains; "
-            f"--fixed-micro-batch {o.fixed_micro_batch} is too small for --batch {o.batch}",
-        ),
-        (
-            o.compress == "auto" and o.device != "cpu",
-            f"--compress auto measures codecs on the CPU; name a codec with --device {o.device}",
-        ),
-        (
-            o.allreduce_algorithm == "nccl" and o.device != "cuda",
-            f"--allreduce-algorithm nccl is for GPUs, not for --device {o.device}; add --device cuda, or take auto",
-        ),
-        *_refused_elastic(o),
-        *((name not in known_signals(), f"--signals knows {', '.join(known_signals())}; got {name}") for name in o.signals),
-        (
-            bool({"KILL", "STOP", "INT"} & set(o.signals)),
-            "--signals: KILL and STOP cannot be handled, and INT (Ctrl-C) always asks the run to leave",
-        ),
-        (
-            o.image_channels is not None and o.model not in _taking("image_channels", MODELS),
-            f"--image-channels is for --model {' or '.join(_taking('image_channels', MODELS))}, not for {o.model}",
-        ),
-        *_refused_data(o),
-        *_refused_rehearsals(o),
-        *_refused_splits(o),
-        *_refused_pruning(o),
-        *_refused_quantisation(o),
-    ]
-    for wrong, message in [*refuse, *_refused_by_entries(o, None)]:
-        if wrong:
-            raise UsageError(message)
+def data_of(*kinds: str) -> Allowed:
+    """Allow --data KIND:PATH of these kinds."""
+    prefixes = tuple(f"{kind}:" for kind in kinds)
+    return Allowed(lambda data: data.startswith(prefixes), allowed(tuple(f"{kind}:PATH" for kind in kinds)).words)
 
 
-def _refused_data(o: Options) -> list[tuple[bool, str]]:
-    return [
-        (
-            bool(o.label_column or o.ignore_columns or o.categorical_columns) and not o.data.startswith("csv:"),
-            f"--label-column, --ignore-columns and --categorical-columns name columns of --data csv:PATH, "
-            f"got {o.data}{_with_kind(o.data, 'csv')}",
-        ),
-        (
-            o.impute is not None and not o.data.startswith("csv:"),
-            f"--impute is for cells of --data csv:PATH, got {o.data}{_with_kind(o.data, 'csv')}",
-        ),
-        (
-            o.task is not None and not o.data.startswith(("csv:", "npz:", "svmlight:")),
-            f"--task is for csv:PATH, npz:PATH and svmlight:PATH"
-            f"{_with_kind(o.data, 'csv', 'npz') or f'; {o.data} has a fixed task'}",
-        ),
-        (
-            (o.keep_best or "").startswith("validation_") and o.validation is None and not own_name.is_own(o.data),
-            f"--keep-best {o.keep_best} needs data for validation; give --validation FRACTION, as in --validation 0.1",
-        ),
-        (
-            o.class_weights is not None and o.data.startswith("text:"),
-            f"--class-weights are for classes, but --data {o.data} is text; leave them out",
-        ),
-        (
-            o.class_weights is not None and o.task == "regression",
-            "--class-weights are for classes; leave them out with --task regression",
-        ),
-    ]
+def strategy_of(*kinds: str) -> Allowed:
+    """Allow these strategies, with any argument."""
+    return Allowed(lambda strategy: strategy.partition(":")[0] in kinds, allowed(kinds).words)
 
 
-def _refused_rehearsals(o: Options) -> list[tuple[bool, str]]:
-    return [
-        (o.dry_run and o.find_lr, "--dry-run writes nothing, but --find-lr writes a file; give only one of them"),
-        (
-            (o.dry_run or o.find_lr) and (o.elastic != "never" or o.spare_ranks > 0),
-            f"--{'dry-run' if o.dry_run else 'find-lr'} starts no run that could recover; leave --elastic and --spare-ranks out",
-        ),
-        (o.find_lr and o.resume not in ("never", "auto"), "--find-lr begins with fresh parameters; leave --resume out"),
-    ]
+def _or_own(values: Any) -> Allowed:
+    """Allow these values, and the user's own model or data."""
+    builtin = allowed(values)
+    return builtin._replace(test=lambda name: builtin.test(name) or is_own(name))
 
 
-def _refused_by_entries(o: Options, axes: Sizes | None) -> list[tuple[bool, str]]:
-    """Return the error messages of the table entries (optimizer, model, strategy) that the options name."""
-    rows = [OPTIMIZERS.get(o.optimizer), MODELS.get(o.model or ""), strategies.row(o.strategy)]
-    said = [row.refuses(o, axes) for row in rows if row is not None]
-    return [(bool(one), one) for one in said]
+ON = Allowed(bool)
+SEVERAL = Allowed(lambda count: count > 1, "2 or more")
+_ELASTIC = allowed(("shrink", "grow"))
+_ROUNDS = strategy_of("local", "diloco")
+_BUILTIN = Allowed(lambda name: not is_own(name))
+_NO_RECOVERY = {"elastic": because("never", "a rehearsal starts no run that could recover"), "spare_ranks": 0}
+_UNSHARDED = because(("f32", "f64"), "with 16 bits the master copy of the parameters is sharded too")
+
+RULES: list[tuple[Requirements, Requirements]] = [
+    # data
+    ({"label_column": ON}, {"data": data_of("csv")}),
+    ({"ignore_columns": ON}, {"data": data_of("csv")}),
+    ({"categorical_columns": ON}, {"data": data_of("csv")}),
+    ({"impute": ON}, {"data": data_of("csv")}),
+    ({"task": ON}, {"data": because(data_of("csv", "npz", "svmlight"), "other data have a fixed task")}),
+    ({"keep_best": ("validation_loss", "validation_accuracy"), "data": _BUILTIN}, {"validation": Allowed(bool, "FRACTION")}),
+    ({"data": data_of("text")}, {"model": _or_own(taking(MODELS, "context")), "class_weights": OFF}),
+    ({"data": data_of("svmlight")}, {"model": _or_own(SPARSE)}),
+    ({"task": "regression"}, {"class_weights": OFF}),
+    # model and optimizer
+    ({"model": "gpt"}, {"data": _or_own(data_of("text"))}),
+    ({"model": SPARSE}, {"data": data_of("svmlight", "csv")}),
+    ({"image_channels": ON}, {"model": taking(MODELS, "image_channels")}),
+    ({"sample_bytes": ON}, {"model": "gpt"}),
+    ({"momentum": other_than(None)}, {"optimizer": taking(OPTIMIZERS, "momentum")}),
+    # rehearsals
+    ({"dry_run": ON}, {"find_lr": because(OFF, "--find-lr writes a file, and a dry run writes nothing"), **_NO_RECOVERY}),
+    ({"find_lr": ON}, {"resume": because(("never", "auto"), "the search begins with fresh parameters"), **_NO_RECOVERY}),
+    # pruning and quantisation
+    ({"prune": "keep", "resume": "never"}, {"weights": Allowed(bool, "CHECKPOINT", "it keeps the zeros of a checkpoint")}),
+    ({"prune": ON}, {"strategy": because("sync", "replicas must be equal after each step")}),
+    ({"quantize": ON}, {"model": because(_BUILTIN, "hpcai.shrink converts only built-in models"), "dtype": ("f32", "f64")}),
+    ({"quantize": "int8"}, {"strategy": because("sync", "ranks share activation ranges in each step; int4 needs none")}),
+    # parallelism
+    ({"tp": SEVERAL}, {"model": "gpt", "teacher": because(OFF, "a rank must have the scores of all classes")}),
+    ({"pipeline_chunks": other_than(None, 1)}, {"pipeline_schedule": "interleaved", "pp": SEVERAL}),
+    ({"pipeline_schedule": "zb-h1"}, {"recompute": because(OFF, "the delayed weight gradients need their activations")}),
+    # Two stages hold the tied embedding and sum its whole gradient.
+    ({"tied": ON, "pp": SEVERAL}, {"zero": (0, 1), "compress": "none"}),
+    ({"balance": "auto"}, {"strategy": because("sync", "ranks exchange their speeds with each step's gradients")}),
+    # These stages reduce gradients during backward, and keep no whole gradient that a codec could encode.
+    ({"zero": (2, 3)}, {"compress": because("none", "--zero 1 works with compression"), "overlap": other_than("always")}),
+    ({"overlap": "always"}, WHOLE_MODEL),
+    ({"allreduce_algorithm": "nccl"}, {"device": "cuda"}),
+    # compression
+    ({"compress": other_than("none")}, {"dtype": "f32"}),
+    ({"compress": "auto"}, {"device": because("cpu", "auto times codecs on the CPU; name a codec instead"), **WHOLE_MODEL}),
+    ({"compress_layers": ON}, {"compress": Allowed(lambda name: name != "none", "CODEC", "it lists exceptions to that codec")}),
+    # failures
+    ({"spare_ranks": ON}, {"elastic": _ELASTIC}),
+    ({"elastic": _ELASTIC}, {"zero": because((0, 1, 2), "every rank must hold all parameters"), **WHOLE_MODEL}),
+    ({"elastic": _ELASTIC, "zero": ON}, {"dtype": _UNSHARDED}),
+    ({"elastic": _ELASTIC}, {"allreduce_algorithm": because(other_than("mpi"), "MPI's sums are unreliable when a rank fails")}),
+    ({"redundancy": ON, "zero": 0}, {"strategy": because(strategy_of("ps"), "only it and --zero shard optimizer state")}),
+    ({"redundancy": ON}, {"zero": because((0, 1, 2), "it copies optimizer state, not parameters"), "dtype": _UNSHARDED}),
+    # strategies
+    # Tensor- and pipeline-parallel ranks communicate during steps, which is when --delay sends.
+    ({"strategy": _ROUNDS, "delay": ON}, WHOLE_MODEL),
+    # A failed exchange is repeated, so replicas must not have gone on; they must differ from the start.
+    ({"strategy": _ROUNDS, "elastic": _ELASTIC}, {"delay": 0, "strategy_warmup_steps": 0}),
+    (
+        {"strategy": strategy_of("local", "diloco", "ps"), "elastic": _ELASTIC},
+        {"compress": because("none", "a failed rank's residuals would be lost")},
+    ),
+    (
+        {"strategy": strategy_of("gossip"), "compress": other_than("none")},
+        {"strategy": because("gossip:ring", "other topologies have new peers in each round, which lack the earlier messages")},
+    ),
+    (
+        {"strategy": strategy_of("ps"), "pulls": "bf16"},
+        {"strategy": Allowed(lambda name: name not in ("ps", "ps:sync"), "ps:async or ps:ssp:S"), "dtype": "f32"},
+    ),
+]
+"""Pairs (conditions, requirements): options that meet all the conditions must meet the requirements too."""
 
 
-def _taking(option: str, table: Mapping[str, Choice] = OPTIMIZERS) -> list[str]:
-    """Return the names of a table's entries that take an option."""
-    return [name for name, row in table.items() if option in row.options]
+def check(options: Options) -> None:
+    """Raise UsageError for options that do not work together, as far as this shows without the mesh."""
+    layer_codecs = [codec for _, codec in options.compress_layers]
+    for codec in [options.compress] * (options.compress != "auto") + layer_codecs:
+        codecs.by_name(codec, 1)
+    if "reproducible" in layer_codecs:
+        raise UsageError("--compress reproducible applies to all arrays; leave --compress-layers out")
+    for name in options.signals:
+        if name not in known_signals():
+            raise UsageError(f"--signals knows {', '.join(known_signals())}; got {name}")
+        if name in ("KILL", "STOP", "INT"):
+            raise UsageError("--signals: KILL and STOP cannot be handled, and INT (Ctrl-C) always asks the run to leave")
+    _enforce([*_rules_of_rows(options), *RULES], vars(options))
+    _check_numbers(options)
 
 
-def _with_kind(data: str, *kinds: str) -> str:
-    """Return a suggestion of the path with one of these kinds in front, to be appended to an error message."""
-    whole = sources.with_kind(data, kinds[0])
-    return f"; write --data {whole}" if whole.partition(":")[0] in kinds else ""
+def check_mesh(options: Options, dp: int, tp: int, pp: int) -> None:
+    """Raise UsageError for options that do not work on this mesh. If sizes do not divide, the message suggests sizes that do."""
+    axes = Sizes(dp, tp, pp)
+    mesh_rules = [rule for rule in RULES if any(axis in part for part in rule for axis in Sizes._fields)]
+    _enforce([*_rules_of_rows(options), *mesh_rules], vars(options) | axes._asdict())
+    _check_numbers_on_mesh(options, axes)
 
 
-def _refused_elastic(o: Options) -> list[tuple[bool, str]]:
-    """Return checks of options that conflict with elastic training: whether each fails, and its message."""
-    return [
-        (
-            o.spare_ranks > 0 and o.elastic == "never",
-            "--spare-ranks take the places of ranks that fail: give --elastic shrink or grow too",
-        ),
-        (
-            bool(o.redundancy) and not strategies.shards(o),
-            "--redundancy copies shards of optimizer state, which ranks have only with --zero or --strategy ps",
-        ),
-        (
-            bool(o.redundancy) and (o.zero == 3 or o.dtype in ("bf16", "f16")),
-            "--redundancy copies optimizer state, not parameters; take --zero 1 or 2 and --dtype f32 or f64",
-        ),
-        (
-            o.elastic != "never" and o.allreduce_algorithm == "mpi",
-            f"--elastic {o.elastic}: sums of the MPI library are not reliable when a rank fails; "
-            "leave --allreduce-algorithm mpi out",
-        ),
-        (
-            o.elastic != "never" and (o.zero == 3 or (o.zero > 0 and o.dtype in ("bf16", "f16"))),
-            f"--elastic {o.elastic} needs all parameters on every rank; take --zero 1 or 2 with --dtype f32 or f64, or --zero 0",
-        ),
-    ]
+def _rules_of_rows(options: Options) -> Iterator[tuple[Requirements, Requirements]]:
+    """Yield a rule for the row of each chosen optimizer, model, codec and strategy. The user's own objects have no row."""
+    rows = {
+        "optimizer": OPTIMIZERS.get(options.optimizer),
+        "model": MODELS.get(options.model or ""),
+        "compress": None if options.compress == "auto" else codecs.row(options.compress),
+        "strategy": strategies.row(options.strategy),
+    }
+    return (({name: getattr(options, name)}, row.requires) for name, row in rows.items() if row is not None)
 
 
-def _refused_pruning(o: Options) -> list[tuple[bool, str]]:
-    return [
-        (
-            o.prune == "keep" and o.weights is None and o.resume == "never",
-            "--prune keep keeps the zeros of a checkpoint; give it with --weights or --resume, or give a fraction to prune",
-        ),
-        (
-            o.prune is not None and o.strategy != "sync",
-            f"--prune is for replicas that are equal after each step; leave --strategy {o.strategy} out",
-        ),
-        (
-            o.prune_importance == "movement" and o.optimizer == "muon",
-            "--prune-importance movement is for optimizers that update each weight by its own gradient; take another than muon",
-        ),
-        (
-            o.prune_end is not None and o.prune_end < o.prune_begin,
-            f"--prune-end {o.prune_end} is before --prune-begin {o.prune_begin}",
-        ),
-    ]
+def _enforce(rules: list[tuple[Requirements, Requirements]], settings: Mapping[str, Any]) -> None:
+    """Raise UsageError for the first rule whose conditions hold and whose requirements do not."""
+    for conditions, requires in rules:
+        if conditions.keys() <= settings.keys() and not unmet(conditions, settings):
+            for name in unmet(requires, settings):
+                subject = " with ".join(spelled(option, settings[option]) for option in conditions)
+                raise UsageError(_refusal(subject, name, settings[name], allowed(requires[name])))
 
 
-def _refused_quantisation(o: Options) -> list[tuple[bool, str]]:
-    return [
-        (
-            o.quantize is not None and own_name.is_own(o.model or ""),
-            f"--quantize is for hpcai's own models, which hpcai.shrink then makes small; leave it out with --model {o.model}",
-        ),
-        (
-            o.quantize is not None and o.dtype in ("bf16", "f16"),
-            f"--quantize rounds weights of 32 bits; leave --dtype {o.dtype} out",
-        ),
-        (
-            o.quantize == "int8" and o.strategy != "sync",
-            "--quantize int8 needs the ranges of activations on all ranks in each step; leave "
-            f"--strategy {o.strategy} out, or take --quantize int4",
-        ),
-    ]
+def _refusal(subject: str, name: str, actual: Any, expected: Allowed) -> str:
+    """Return the sentence that refuses the value of the option `name`. subject: the options that forbid this value."""
+    got = spelled(name, actual)
+    sentence = f"needs {spelled(name, expected.words)}, got {got}" if expected.words else f"does not work with {got}"
+    if name == "data":  # a path that lacks its kind is the usual mistake
+        completed = sources.with_kind(actual, expected.words.partition(":")[0])
+        if expected.test(completed):
+            return f"{subject} {sentence}; write --data {completed}"
+    return f"{subject} {sentence}{f'; {expected.reason}' if expected.reason else ''}"
 
 
-def _refused_splits(o: Options) -> list[tuple[bool, str]]:
-    """Return checks of options of models, micro-batches and shards that conflict on any mesh: whether each fails, its message."""
-    text = o.data.startswith("text:")
-    grains = o.compress == "reproducible"
-    return [
-        (
-            o.model == "gpt" and not text and not own_name.is_own(o.data),
-            f"--model gpt learns from text: give --data text:PATH, got {o.data}{_with_kind(o.data, 'text')}",
-        ),
-        (
-            text and o.model in MODELS and o.model not in _taking("context", MODELS),
-            f"--data {o.data} is text, but --model {o.model} does not learn from text; take --model gpt",
-        ),
-        (
-            o.model in SPARSE and not o.data.startswith(("svmlight:", "csv:")),
-            f"--model {o.model} learns from sparse samples: give --data svmlight:PATH or csv:PATH, got {o.data}",
-        ),
-        (
-            o.data.startswith("svmlight:") and o.model not in SPARSE and not own_name.is_own(o.model or ""),
-            f"--data {o.data} has sparse samples, which --model {o.model} does not take; give --model {' or '.join(SPARSE)}",
-        ),
-        (o.sample_bytes > 0 and o.model != "gpt", f"--sample-bytes {o.sample_bytes} writes text, so it is for --model gpt"),
-        (grains and bool(o.trace_file), "--compress reproducible has no micro-batches to trace; leave --trace-file out"),
-        (grains and o.dtype != "f32", f"--compress reproducible works on f32; leave --dtype {o.dtype} out"),
-        (
-            o.balance == "auto" and o.strategy != "sync",
-            f"--balance auto tells speeds in each step's sums, which --strategy {o.strategy} leaves out; leave one of them out",
-        ),
-        (o.batch % o.micro_batches > 0, f"--batch {o.batch} is not divisible by --micro-batches {o.micro_batches}"),
-        (
-            o.pipeline_schedule != "interleaved" and (o.pipeline_chunks or 1) != 1,
-            f"--pipeline-chunks is for --pipeline-schedule interleaved; {o.pipeline_schedule} has one stage per rank",
-        ),
-        (
-            o.zero > 1 and o.compress != "none",
-            f"--zero {o.zero} keeps no whole gradient for --compress {o.compress} to encode; take --zero 1",
-        ),
-        (grains and o.zero > 0, "--compress reproducible sums whole gradients as integers; leave --zero out"),
-        (
-            grains and o.micro_batches > 1,
-            "--compress reproducible uses --fixed-micro-batch instead; leave --micro-batches out",
-        ),
-        (o.zero > 1 and o.overlap == "always", f"--zero {o.zero} reduces gradients during backward; leave --overlap always out"),
-        (
-            o.recompute and o.pipeline_schedule == "zb-h1",
-            "--pipeline-schedule zb-h1 delays the gradients of weights and needs their activations; leave --recompute out",
-        ),
-    ]
+def spelled(name: str, value: Any) -> str:
+    """Return an option or a mesh axis with its value, as on a command line.
+
+    >>> spelled("find_lr", True), spelled("tp", 2), spelled("ignore_columns", ("a", "b")), spelled("teacher", None)
+    ('--find-lr', '--mesh tp=2', '--ignore-columns a,b', 'no --teacher')
+    """
+    if name in Sizes._fields:
+        return f"--mesh {name}={value}"
+    if value is None or value is False or value == ():
+        return f"no {flag(name)}"
+    return flag(name) if value is True else f"{flag(name)} {value_text(value)}"
 
 
-def check_mesh(o: Options, dp: int, tp: int, pp: int) -> None:
-    """Raise UsageError for options that are incompatible with this mesh. If sizes do not divide, the message suggests some."""
-    mesh, grains, workers = f"dp={dp},tp={tp},pp={pp}", o.compress == "reproducible", strategies.workers(o, dp)
-    split = tp > 1 or pp > 1
-    refuse = [
-        (tp > 1 and o.model != "gpt", f"--mesh {mesh}: tensor parallelism is for --model gpt; {o.model} takes dp and pp"),
-        (
-            tp > 1 and o.teacher is not None,
-            f"--mesh {mesh}: a --teacher's probabilities are for ranks that have the scores of all classes; take dp and pp",
-        ),
-        (
-            o.batch % (workers * o.micro_batches) > 0 and o.micro_batches > 1 and (split or o.elastic == "never"),
-            f"--batch {o.batch} does not divide into {o.micro_batches} micro-batches on each of dp={workers} ranks; "
-            f"--batch {-(-o.batch // (workers * o.micro_batches)) * workers * o.micro_batches} divides",
-        ),
-        (
-            o.batch < workers,
-            f"--batch {o.batch} is smaller than the number of ranks, {workers}; give each rank at least one sample",
-        ),
-        (
-            o.elastic != "never" and split,
-            f"--mesh {mesh}: --elastic {o.elastic} is only for dp, where every rank has the whole model; leave tp and pp out",
-        ),
-        (
-            grains and o.balance == "auto" and -(-o.batch // o.fixed_micro_batch) < dp,
-            f"--balance auto shares out fixed micro-batches, of which --batch {o.batch} has fewer than dp={dp} ranks; "
-            "take a smaller --fixed-micro-batch",
-        ),
-        (grains and split, f"--mesh {mesh}: --compress reproducible is for whole models; leave tp and pp out"),
-        (o.overlap == "always" and split, f"--mesh {mesh}: --overlap always is only for dp; leave it out"),
-        (
-            o.tied and pp > 1 and (o.zero > 1 or o.compress != "none"),
-            f"--tied with pp={pp} keeps the embedding on two stages and sums its whole gradients; take --zero 0 or 1 and no "
-            "--compress, or leave --tied out",
-        ),
-        (
-            o.compress == "auto" and split,
-            f"--mesh {mesh}: --compress auto predicts only for dp; name a choice, as in --compress int8",
-        ),
-        (
-            pp == 1 and (o.pipeline_chunks or 1) > 1,
-            f"--pipeline-chunks {o.pipeline_chunks} is for pipelines, but pp=1 in --mesh {mesh}",
-        ),
-    ]
-    for wrong, message in [*refuse, *_refused_by_entries(o, Sizes(dp, tp, pp))]:
-        if wrong:
-            raise UsageError(message)
+def value_text(value: Any) -> str:
+    """Return an option's value as on a command line; of a list, the first nine parts."""
+    if isinstance(value, (list, tuple)):
+        return ",".join("=".join(map(str, part)) if isinstance(part, (list, tuple)) else str(part) for part in value[:9])
+    return f"{value:g}" if isinstance(value, float) else str(value)
+
+
+def _check_numbers(options: Options) -> None:
+    """Raise UsageError for numbers that do not fit each other."""
+    batch, strategy = options.batch, options.strategy
+    if batch % options.micro_batches:
+        raise UsageError(f"--batch {batch} is not divisible by --micro-batches {options.micro_batches}")
+    if options.compress == "reproducible" and batch > options.fixed_micro_batch * MAX_CONTRIBUTIONS:
+        raise UsageError(
+            f"--compress reproducible sums up to {MAX_CONTRIBUTIONS} micro-batches; "
+            f"--fixed-micro-batch {options.fixed_micro_batch} is too small for --batch {batch}"
+        )
+    if options.prune_end is not None and options.prune_end < options.prune_begin:
+        raise UsageError(f"--prune-end {options.prune_end} is before --prune-begin {options.prune_begin}")
+    if _ROUNDS.test(strategy):
+        round_steps = int(strategy.partition(":")[2])
+        for name, least in (("fragments", options.fragments), ("delay", options.delay + 1)):
+            if round_steps < least:
+                subject = spelled(name, getattr(options, name))
+                raise UsageError(f"{subject} needs rounds of at least {counted(least, 'step')}, got --strategy {strategy}")
+
+
+def _check_numbers_on_mesh(options: Options, axes: Sizes) -> None:
+    """Raise UsageError for numbers that do not fit the number of data-parallel ranks."""
+    batch, workers = options.batch, strategies.workers(options, axes.dp)
+    if strategies.pushes(options) and axes.dp <= options.servers:
+        raise UsageError(
+            f"--strategy {options.strategy} with {counted(options.servers, 'server')} needs workers too: start "
+            f"{counted(options.servers + 1, 'rank')} at least, not {axes.dp}, or give fewer --servers"
+        )
+    parts = workers * options.micro_batches
+    if batch % parts and options.micro_batches > 1 and options.elastic == "never":
+        raise UsageError(
+            f"--batch {batch} does not divide into {options.micro_batches} micro-batches on each of dp={workers} ranks; "
+            f"--batch {-(-batch // parts) * parts} divides"
+        )
+    if batch < workers:
+        raise UsageError(f"--batch {batch} is smaller than the number of ranks, {workers}; give each rank at least one sample")
+    if options.compress == "reproducible" and options.balance == "auto" and -(-batch // options.fixed_micro_batch) < axes.dp:
+        raise UsageError(
+            f"--balance auto needs a fixed micro-batch for each rank, but --batch {batch} has fewer than dp={axes.dp}; "
+            "take a smaller --fixed-micro-batch"
+        )

@@ -17,7 +17,7 @@ from hpcai.core.arguments import Parser, usage_error
 from hpcai.core.text import did_you_mean, short_repr
 from hpcai.errors import UsageError
 from hpcai.train.options import optionsfile, readers
-from hpcai.train.options.options import GROUPS, RENAMED
+from hpcai.train.options.options import GROUPS, RENAMED, flag
 from hpcai.train.options.readers import Reader
 
 
@@ -29,10 +29,10 @@ def given(kind: type, description: str, arguments: Sequence[str], variables: Map
     """
     flags = vars(_parser(kind, description).parse_args(list(arguments)))
     printing, files = flags.pop("print_config"), flags.pop("config")
-    flags = _by_new_names(flags, _flag)
+    flags = _by_new_names(flags, flag)
     if empty := [name for name, value in variables.items() if not value]:
         raise UsageError(f"${variable(empty[0])} is empty; give it a value or unset it")
-    paths = [_path(_flag("config"), path) for path in files or []]
+    paths = [_path(flag("config"), path) for path in files or []]
     if not paths and "config" in variables:
         paths = [_path(f"${variable('config')}", variables["config"])]
     found: dict[str, Any] = {}
@@ -42,7 +42,7 @@ def given(kind: type, description: str, arguments: Sequence[str], variables: Map
         {name: value for name, value in variables.items() if name != "config"}, lambda name: f"${variable(name)}"
     )
     found |= {name: _read(kind, name, value, f"${variable(name)}") for name, value in rest.items()}
-    found |= {name: _read(kind, name, value, _flag(name)) for name, value in flags.items()}
+    found |= {name: _read(kind, name, value, flag(name)) for name, value in flags.items()}
     return found, printing
 
 
@@ -93,9 +93,9 @@ def _parser(kind: type, description: str) -> Parser:
         of_flags: dict[str, Any] = {"nargs": "?", "const": "true"} if reader is readers.flag else {}
         said = f"{field.metadata['help']}{in_brackets(reader, field.default)}".replace("%", "%%")
         group = groups[field.metadata["group"]]
-        group.add_argument(_flag(field.name), dest=field.name, metavar="X", default=SUPPRESS, help=said, **of_flags)
+        group.add_argument(flag(field.name), dest=field.name, metavar="X", default=SUPPRESS, help=said, **of_flags)
     for old in RENAMED:
-        parser.add_argument(_flag(old), dest=old, default=SUPPRESS, help=SUPPRESS)
+        parser.add_argument(flag(old), dest=old, default=SUPPRESS, help=SUPPRESS)
     parser.add_argument("--config", action="append", metavar="FILE", help="YAML file of options; of several files the last wins")
     parser.add_argument("--print_config", "--print-config", action="store_true", help="print the options as such a file and end")
     return parser
@@ -148,10 +148,6 @@ def _path(where: str, value: str) -> str:
         return readers.path(value)
     except ValueError:
         raise _refusal(f"{where} wants a file of options, got {short_repr(value)}") from None
-
-
-def _flag(name: str) -> str:
-    return f"--{name.replace('_', '-')}"
 
 
 def in_brackets(reader: Reader, default: Any) -> str:

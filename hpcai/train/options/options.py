@@ -41,6 +41,11 @@ def option(group: str, default: Any, text: str, kind: Reader | None = None) -> A
     return dataclasses.field(default=default, metadata={"help": text, "reader": kind, "group": group})
 
 
+def flag(name: str) -> str:
+    """Return the command-line flag of an option, such as --data-dir for data_dir."""
+    return f"--{name.replace('_', '-')}"
+
+
 GROUPS = {
     "data": "the training data",
     "model": "the model that is trained",

@@ -4,7 +4,6 @@ that runs out of memory, without a message. What a step needs besides is known w
 
 from __future__ import annotations
 
-import dataclasses
 import os
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -15,6 +14,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch import host
 from hpcai.comm.launch.launcher import launch
 from hpcai.core import memory
+from hpcai.core.choices import unmet
 from hpcai.core.text import counted
 from hpcai.core.xp import DTYPES
 from hpcai.data.dataset import Dataset
@@ -132,7 +132,7 @@ def _parameters(options: Options, dataset: Dataset) -> tuple[int, int, int]:
 def _advice(options: Options, axes: meshes.Sizes, count: int, states: int) -> str:
     helps = ["a smaller model"]
     row = OPTIMIZERS.get(options.optimizer)
-    refused = row is not None and row.refuses(dataclasses.replace(options, zero=3), axes)
+    refused = row is not None and unmet(row.requires, {"zero": 3})
     if axes.dp > 1 and options.zero < 3 and not refused and options.strategy == "sync":
         helps.append(f"--zero {options.zero + 1}" if options.zero == 2 else f"--zero {options.zero + 1} to 3")
     if states:

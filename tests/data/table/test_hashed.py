@@ -63,5 +63,5 @@ def test_a_column_of_many_values_is_learned_and_predicted(clicks, tmp_path, mode
 
 
 def test_dense_models_want_fewer_values(clicks, tmp_path):
-    with pytest.raises(UsageError, match=r"give --data svmlight:PATH or csv:PATH, got digits"):
+    with pytest.raises(UsageError, match=r"needs --data svmlight:PATH or csv:PATH, got --data digits"):
         hpcai.fit("fm", "digits", run_dir=str(tmp_path))

@@ -99,9 +99,9 @@ def test_any_mesh_trains_the_same_model(tmp_path, text, form, ranks, mesh):  # n
     "flags, error, words",
     [
         (["--quantize", "int4:50"], UsageError, "one of int8, int4, int4:32, int4:128"),
-        (["--quantize", "int8", "--dtype", "bf16"], UsageError, "leave --dtype bf16 out"),
-        (["--quantize", "int8", "--strategy", "local:4"], UsageError, "or take --quantize int4"),
-        (["--quantize", "int8", "--model", "tests.train.mine:model"], UsageError, "hpcai's own models"),
+        (["--quantize", "int8", "--dtype", "bf16"], UsageError, "needs --dtype f32 or f64, got --dtype bf16"),
+        (["--quantize", "int8", "--strategy", "local:4"], UsageError, "needs --strategy sync.*int4 needs none"),
+        (["--quantize", "int8", "--model", "tests.train.mine:model"], UsageError, "only built-in models"),
         (["--quantize", "int8", "--lr", "1e38", "--optimizer", "sgd"], NonFiniteError, "infin|nan"),
     ],
 )

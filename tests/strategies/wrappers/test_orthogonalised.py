@@ -129,7 +129,8 @@ def test_a_model_without_hidden_matrices_is_refused_before_anything_is_written(t
 
 
 @pytest.mark.parametrize(
-    "flags, words", [("--zero 1 --redundancy 1", "leave it out"), ("--elastic shrink", "leave --elastic out")]
+    "flags, words",
+    [("--zero 1 --redundancy 1", "muon does not work with --redundancy 1"), ("--elastic shrink", "muon needs --elastic never")],
 )
 def test_what_muon_does_not_go_with_is_refused(flags, words):
     with pytest.raises(UsageError, match=words):

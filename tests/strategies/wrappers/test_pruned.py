@@ -251,12 +251,15 @@ def test_a_checkpoint_without_movement_is_refused_by_name(tmp_path, text):
 @pytest.mark.parametrize(
     "flags, words",
     [
-        (["--prune", "0.5", "--prune-importance", "movement", "--optimizer", "muon"], "take another than muon"),
+        (
+            ["--prune", "0.5", "--prune-importance", "movement", "--optimizer", "muon"],
+            "muon does not work with --prune-importance movement",
+        ),
         (["--prune", "1"], "--prune wants a number above 0 below 1, how many weights of how many stay, such as 2:4, or keep"),
         (["--prune", "4:4"], "--prune wants a number above 0"),
         (["--prune", "2:4", "--prune-arrays", "embedding.*"], "embedding.token multiplies no inputs"),
-        (["--prune", "keep"], "give it with --weights or --resume"),
-        (["--prune", "0.5", "--strategy", "local:4"], "leave --strategy local:4 out"),
+        (["--prune", "keep"], "--prune keep with --resume never needs --weights CHECKPOINT"),
+        (["--prune", "0.5", "--strategy", "local:4"], "needs --strategy sync, got --strategy local:4"),
         (["--prune", "0.5", "--prune-end", "50"], "the run ends after 5 steps"),
         (["--prune", "0.5", "--prune-arrays", "conv*"], "no array of the model is called conv"),
     ],

@@ -111,10 +111,10 @@ def test_all_replicas_are_killed_and_go_on_bit_for_bit(tmp_path):
 @pytest.mark.parametrize(
     "flags, words",
     [
-        ("diloco:8 --delay 2", "replicas have gone on"),
-        ("local:8 --compress int8", "what replicas still owe"),
-        ("local:8 --strategy-warmup-steps 5", "differ from the start"),
-        ("gossip:ring", "does not go on without failed ranks"),
+        ("diloco:8 --delay 2", "with --elastic shrink needs --delay 0"),
+        ("local:8 --compress int8", "residuals would be lost"),
+        ("local:8 --strategy-warmup-steps 5", "needs --strategy-warmup-steps 0"),
+        ("gossip:ring", "gossip:ring needs --elastic never"),
     ],
 )
 def test_what_could_not_be_repeated_is_refused(tmp_path, flags, words):

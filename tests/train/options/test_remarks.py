@@ -132,7 +132,7 @@ IDLE = [
     ("--context 8", "--context does nothing with --data digits"),
     (
         "--hash-bits 8",
-        "--hash-bits does nothing with --data digits and --model mlp; it is for --data csv:PATH with --model logistic",
+        "--hash-bits does nothing with --data digits; it is for --data csv:PATH and --model logistic",
     ),
     ("--tokenizer a", "--tokenizer does nothing with --data digits"),
     ("--norm rms", "--norm does nothing with --model mlp"),
@@ -143,24 +143,24 @@ IDLE = [
     ("--head-width 8", "--head-width does nothing with --model mlp; it is for --model gpt"),
     ("--hidden-width 8", "--hidden-width does nothing with --model mlp; it is for --model cnn or gpt"),
     ("--prune-importance movement --prune keep --weights a", "--prune-importance does nothing with --prune keep"),
-    ("--prune-begin 8", "--prune-begin does nothing with --prune never; it is for --prune FRACTION"),
-    ("--prune-end 8", "--prune-end does nothing with --prune never"),
+    ("--prune-begin 8", "--prune-begin does nothing with no --prune; it is for --prune FRACTION"),
+    ("--prune-end 8", "--prune-end does nothing with no --prune"),
     ("--prune-every 8 --prune keep --weights a", "--prune-every does nothing with --prune keep"),
     ("--prune-ranking layer --prune 2:4", "--prune-ranking does nothing with --prune 2:4; it is for --prune FRACTION"),
-    ("--prune-arrays a", "--prune-arrays does nothing with --prune never; it is for --prune"),
+    ("--prune-arrays a", "--prune-arrays does nothing with no --prune; it is for --prune"),
     (
         "--lr-decay-steps 5 --lr-schedule cosine",
         "--lr-decay-steps does nothing with --lr-schedule cosine; it is for --lr-schedule step",
     ),
-    ("--compress-warmup-steps 5", "--compress-warmup-steps does nothing with --compress none; it is for a codec of --compress"),
+    ("--compress-warmup-steps 5", "--compress-warmup-steps does nothing with --compress none; it is for --compress CODEC"),
     ("--compress-smallest 5 --compress reproducible", "--compress-smallest does nothing with --compress reproducible"),
     ("--no-error-feedback", "--no-error-feedback does nothing with --compress none"),
     (
         "--fixed-micro-batch 4 --compress int8",
         "--fixed-micro-batch does nothing with --compress int8; it is for --compress reproducible",
     ),
-    ("--pipeline-schedule gpipe", "--pipeline-schedule does nothing with pp=1; it is for a --mesh with pp=2 or more"),
-    ("--strategy-warmup-steps 5", "--strategy-warmup-steps does nothing with --strategy sync; it is for --strategy local:H or"),
+    ("--pipeline-schedule gpipe", "--pipeline-schedule does nothing with --mesh pp=1; it is for --mesh pp=2 or more"),
+    ("--strategy-warmup-steps 5", "--strategy-warmup-steps does nothing with --strategy sync; it is for --strategy local:H,"),
     ("--fragments 2", "--fragments does nothing with --strategy sync; it is for --strategy local:H or diloco:H"),
     ("--delay 2 --strategy gossip:ring", "--delay does nothing with --strategy gossip:ring"),
     (
@@ -173,10 +173,10 @@ IDLE = [
     ("--gossip-rate 0.1 --strategy gossip:ring", "--gossip-rate does nothing with --compress none"),
     ("--pulls bf16", "--pulls does nothing with --strategy sync; it is for --strategy ps:MODE"),
     ("--servers 2", "--servers does nothing with --strategy sync; it is for --strategy ps:MODE"),
-    ("--zero 1", "--zero does nothing with dp=1; it is for a --mesh with dp=2 or more"),
-    ("--balance auto", "--balance does nothing with dp=1; it is for a --mesh with dp=2 or more"),
-    ("--allreduce-algorithm ring", "--allreduce-algorithm does nothing with dp=1"),
-    ("--overlap always", "--overlap does nothing with dp=1"),
+    ("--zero 1", "--zero does nothing with --mesh dp=1; it is for --mesh dp=2 or more"),
+    ("--balance auto", "--balance does nothing with --mesh dp=1; it is for --mesh dp=2 or more"),
+    ("--allreduce-algorithm ring", "--allreduce-algorithm does nothing with --mesh dp=1"),
+    ("--overlap always", "--overlap does nothing with --mesh dp=1"),
     ("--bucket-bytes 5 --compress reproducible", "--bucket-bytes does nothing with --compress reproducible"),
 ]
 
@@ -238,7 +238,7 @@ def test_a_run_says_which_options_do_nothing(tmp_path, capsys):
     found = said(capsys, tmp_path, "--steps", 1, "--dropout", 0.5, "--pipeline-schedule", "gpipe")
     assert found == [
         "hpcai: --dropout does nothing with --model mlp; it is for --model gpt",
-        "hpcai: --pipeline-schedule does nothing with pp=1; it is for a --mesh with pp=2 or more",
+        "hpcai: --pipeline-schedule does nothing with --mesh pp=1; it is for --mesh pp=2 or more",
     ]
 
 

@@ -133,9 +133,9 @@ def test_the_steepest_place_is_suggested_and_none_where_nothing_falls():
 @pytest.mark.parametrize(
     "flags, said",
     [
-        ("--dry-run --find-lr", "give only one of them"),
-        ("--dry-run --elastic shrink", "--dry-run starts no run that could recover"),
-        ("--find-lr --resume runs/a", "--find-lr begins with fresh parameters"),
+        ("--dry-run --find-lr", "--dry-run does not work with --find-lr"),
+        ("--dry-run --elastic shrink", "--dry-run needs --elastic never, got --elastic shrink"),
+        ("--find-lr --resume runs/a", "--find-lr needs --resume never or auto"),
     ],
 )
 def test_what_makes_no_sense_is_refused(flags, said):

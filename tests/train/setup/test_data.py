@@ -79,16 +79,19 @@ def test_features_that_f16_does_not_hold_are_refused(tmp_path, name):
     [
         (
             "--label-column y",
-            "--label-column, --ignore-columns and --categorical-columns name columns of --data csv:PATH, got digits",
+            "--label-column y needs --data csv:PATH, got --data digits",
         ),
-        ("--categorical-columns y --data npz:a.npz", "name columns of --data csv:PATH, got npz:a.npz"),
-        ("--task regression", "--task is for csv:PATH, npz:PATH and svmlight:PATH; digits has a fixed task"),
-        ("--label-column y --data table.csv", "got table.csv; write --data csv:table.csv$"),
+        ("--categorical-columns y --data npz:a.npz", "needs --data csv:PATH, got --data npz:a.npz"),
+        (
+            "--task regression",
+            "needs --data csv:PATH, npz:PATH or svmlight:PATH, got --data digits; other data have a fixed task",
+        ),
+        ("--label-column y --data table.csv", "got --data table.csv; write --data csv:table.csv$"),
         ("--ignore-columns y --data a/t.tsv.zst", "; write --data csv:a/t.tsv.zst$"),
-        ("--label-column y --data t.npz", "got t.npz$"),
-        ("--task regression --data t.npz", "--task is for csv:PATH, npz:PATH and svmlight:PATH; write --data npz:t.npz$"),
-        ("--model gpt --data shakespeare.txt", "got shakespeare.txt; write --data text:shakespeare.txt$"),
-        ("--model gpt --data t.csv", "got t.csv$"),
+        ("--label-column y --data t.npz", "got --data t.npz$"),
+        ("--task regression --data t.npz", "or svmlight:PATH, got --data t.npz; write --data npz:t.npz$"),
+        ("--model gpt --data shakespeare.txt", "got --data shakespeare.txt; write --data text:shakespeare.txt$"),
+        ("--model gpt --data t.csv", "got --data t.csv$"),
         ("--task both --data csv:a", "--task wants one of classification, regression, got 'both'"),
     ],
 )

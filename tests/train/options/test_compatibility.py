@@ -1,0 +1,49 @@
+"""The table of requirements, and the sentence that is generated from it."""
+
+import dataclasses
+
+import pytest
+
+from hpcai.errors import UsageError
+from hpcai.nn.table import MODELS
+from hpcai.optim.table import OPTIMIZERS
+from hpcai.parallel.mesh import Sizes
+from hpcai.reduce.named import CODECS
+from hpcai.strategies.named import STRATEGIES
+from hpcai.train.options import compatibility, parser, remarks
+from hpcai.train.options.options import Options
+
+pytestmark = pytest.mark.usefixtures("clean_environment")
+
+HOGWILD = "--strategy hogwild --data svmlight:a --optimizer sgd"
+
+
+def test_every_requirement_names_an_option_or_a_mesh_axis():
+    """A misspelt name would be skipped like the axis of a mesh that is not known yet, and would refuse nothing."""
+    rows = [row.requires for table in (OPTIMIZERS, MODELS, CODECS, STRATEGIES) for row in table.values()]
+    rules = [part for rule in compatibility.RULES for part in rule]
+    names = {name for requirements in (*rows, *rules, *remarks.EFFECTIVE_WITH.values()) for name in requirements}
+    assert names <= {*(field.name for field in dataclasses.fields(Options)), *Sizes._fields}
+
+
+@pytest.mark.parametrize(
+    "flags, message",
+    [
+        (f"{HOGWILD} --device cuda", "--strategy hogwild needs --device cpu, got --device cuda"),
+        (f"{HOGWILD} --clip-norm 1", "--strategy hogwild does not work with --clip-norm 1"),
+        ("--optimizer lamb --zero 1", "--optimizer lamb needs --zero 0, got --zero 1; it takes norms of whole arrays"),
+        ("--strategy local:4 --elastic grow --delay 1", "--strategy local:4 with --elastic grow needs --delay 0, got --delay 1"),
+        ("--model cnn --channels []", "--model cnn needs --channels with at least one number, got no --channels"),
+    ],
+)
+def test_a_refusal_names_the_options_and_the_allowed_values(flags, message):
+    with pytest.raises(UsageError) as refusal:
+        parser.parse(flags.split())
+    assert str(refusal.value) == message
+
+
+def test_requirements_of_the_mesh_wait_until_the_mesh_is_known():
+    options = parser.parse(["--overlap", "always"])
+    compatibility.check_mesh(options, 2, 1, 1)
+    with pytest.raises(UsageError, match=r"^--overlap always needs --mesh pp=1, got --mesh pp=2$"):
+        compatibility.check_mesh(options, 1, 1, 2)
