@@ -1,18 +1,17 @@
-"""HPCAI_ variables: what each may be, checked when a program starts, and those that nothing reads, named.
+"""The HPCAI_ environment variables: their valid values, which a program checks at its start, and a warning about unknown ones.
 
-Where a variable is read its value may be relied on. One that is empty is as one that
-is not set; of an option it is refused (see train/options/given.py).
+Code that reads a variable may rely on a valid value. An empty variable counts as not set, except that an empty variable for a
+training option is an error (see train/options/given.py).
 """
 
 from __future__ import annotations
 
 import difflib
 import functools
-import importlib
 import os
 import sys
 from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from hpcai.errors import UsageError
 
@@ -22,17 +21,17 @@ MOST_S = 1e7
 """The longest time limit: a third of a year."""
 
 ALGORITHMS = ("auto", "node", "hierarchical", "ring", "halving_doubling", "mpi", "nccl")
-"""Ways of an all-reduce. The last one is for arrays on GPUs alone, so no variable can choose it for all arrays."""
+"""The all-reduce algorithms. nccl is only for arrays on GPUs, so HPCAI_ALGORITHM, which applies to all arrays, cannot name it."""
 
 LANES = ("v3", "none")
-"""Vectors of older processors, and none: what a program may ask the kernels for."""
+"""The values of HPCAI_LANES: limit the kernels to the vector instructions of older processors (v3), or to none."""
 
 
 class Variable(NamedTuple):
-    """fine(value): whether the value is valid. wanted: the valid values in words, for messages."""
+    """The valid values of a variable: a predicate on its text, and the values in words, for messages."""
 
-    fine: Callable[[str], bool]
-    wanted: str
+    is_valid: Callable[[str], bool]
+    expected: str
 
 
 def _one_of(*values: str) -> Variable:
@@ -51,8 +50,8 @@ def _is_limit(text: str) -> bool:
 
 
 def limit_fits(seconds: float) -> bool:
-    """Whether a time limit is valid: above 0 and at most MOST_S."""
-    return 0 < seconds <= MOST_S  # not so for NaN
+    """Return whether a time limit is valid: above 0 and at most MOST_S."""
+    return 0 < seconds <= MOST_S  # false for NaN
 
 
 LIMIT_WORDS = f"a number of seconds above 0, {MOST_S:.0f} at most"
@@ -75,7 +74,7 @@ VARIABLES: dict[str, Variable] = {
     "SITE": _TEXT,
     "STAGED_BYTES": _count(0),
     "TIMEOUT_S": Variable(_is_limit, LIMIT_WORDS),
-    # Of the project's own tests.
+    # For the project's own tests.
     "ALL": _TEXT,
     "CUPY": _one_of("real"),
     "FUZZ": _count(1),
@@ -87,7 +86,24 @@ VARIABLES: dict[str, Variable] = {
     "TORTURE": _count(1),
     "TORTURE_SEED": _count(0),
 }
-"""All but the options of hpcai.train, which may be given as variables too (HPCAI_LR)."""
+"""All variables except TRAIN_OPTIONS, by their names without the prefix."""
+
+_TRAIN_OPTIONS = """
+    data data_dir label_column ignore_columns categorical_columns impute task hash_bits tokenizer validation batch model
+    weights teacher temperature teacher_weight hidden channels image_channels activation factors layers width heads context
+    head_width hidden_width norm tied gelu dropout sample_bytes loss_reduction class_weights seed optimizer lr momentum
+    weight_decay find_lr lr_schedule lr_warmup_steps lr_decay_steps clip_norm prune prune_importance prune_begin prune_end
+    prune_every prune_ranking prune_arrays quantize epochs steps patience mesh micro_batches pipeline_schedule pipeline_chunks
+    balance zero recompute dtype device overlap bucket_bytes allreduce_algorithm strategy strategy_warmup_steps fragments
+    delay alpha outer_lr outer_momentum global_every gossip_rate pulls servers compress compress_layers compress_warmup_steps
+    compress_smallest no_error_feedback fixed_micro_batch run_dir dry_run metrics_file metrics_textfile metrics_port
+    tensorboard carbon_intensity plot trace_file resume checkpoint_steps checkpoint_dir keep_best keep_checkpoints signals
+    elastic spare_ranks redundancy stall_timeout
+    run checkpoints keep clip schedule warmup decay_steps metrics trace label ignore categorical chunks pipeline spares sample
+    grain reduction algorithm compress_warmup config
+"""
+TRAIN_OPTIONS = tuple(_TRAIN_OPTIONS.split())
+"""The options of hpcai.train, then their earlier names; each may be a variable (HPCAI_LR). A test compares them with `Options`."""
 
 
 def check(environment: Mapping[str, str] = os.environ) -> None:
@@ -97,37 +113,29 @@ def check(environment: Mapping[str, str] = os.environ) -> None:
 
 
 def value_of(name: str, environment: Mapping[str, str] = os.environ) -> str:
-    """The value of a variable of VARIABLES, "" if it is not set. Raises: UsageError if it is invalid."""
-    value, (fine, wanted) = environment.get(PREFIX + name, ""), VARIABLES[name]
-    if value and not fine(value):
-        raise UsageError(f"{PREFIX}{name} is {value!r}; wanted: {wanted}")
+    """Return the value of a variable of VARIABLES, or "" if it is not set. Raises: UsageError if it is invalid."""
+    value, (is_valid, expected) = environment.get(PREFIX + name, ""), VARIABLES[name]
+    if value and not is_valid(value):
+        raise UsageError(f"{PREFIX}{name} is {value!r}; expected {expected}")
     return value
 
 
 def unknown(environment: Mapping[str, str] = os.environ) -> str:
-    """One line that names the HPCAI_ variables that nothing reads, with the nearest known names; empty if there are none.
+    """Return a line that lists unknown HPCAI_ variables, each with the nearest known name; "" if there are none.
 
     >>> unknown({"HPCAI_TIMEOUTS": "3", "HPCAI_LR": "0.1"})
     'nothing reads HPCAI_TIMEOUTS (HPCAI_TIMEOUT_S?)'
     """
     known = [PREFIX + name for name in VARIABLES]
-    strange = sorted(name for name in environment if name.startswith(PREFIX) and name not in known)
-    if strange:
-        known += [PREFIX + name.upper() for name in _options()]
-        strange = [name for name in strange if name not in known]
-    meant = {name: difflib.get_close_matches(name, known, 1) for name in strange}
-    shown = [f"{name} ({near[0]}?)" if near else name for name, near in meant.items()]
+    known += [PREFIX + name.upper() for name in TRAIN_OPTIONS]
+    unread = sorted(name for name in environment if name.startswith(PREFIX) and name not in known)
+    nearest = {name: difflib.get_close_matches(name, known, 1) for name in unread}
+    shown = [f"{name} ({near[0]}?)" if near else name for name, near in nearest.items()]
     return f"nothing reads {', '.join(shown)}" if shown else ""
-
-
-def _options() -> list[str]:
-    """Names of the options of hpcai.train. The import happens here alone, and only for variables not in VARIABLES."""
-    options: Any = importlib.import_module("hpcai.train.options.options")
-    return [*options.Options.__dataclass_fields__, *options.RENAMED, "config"]
 
 
 @functools.cache
 def say_unknown(program: str) -> None:
-    """Print `unknown()`, if it names any, on stderr, once a process."""
+    """Print the line of `unknown()`, if any, on stderr, once per process."""
     if text := unknown():
         print(f"{program}: {text}", file=sys.stderr, flush=True)

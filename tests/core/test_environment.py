@@ -17,6 +17,7 @@ from hpcai.errors import UsageError
 from hpcai.submit import script
 from hpcai.submit.__main__ import main as submit
 from hpcai.train.options import parser
+from hpcai.train.options.options import RENAMED, Options
 
 PROJECT = Path(hpcai.__file__).parents[1]
 
@@ -34,12 +35,12 @@ PROJECT = Path(hpcai.__file__).parents[1]
         ("KERNELS", ["1"]),
     ],
 )
-def test_a_value_that_makes_no_sense_is_an_error_that_names_variable_value_and_what_is_wanted(name, values):
+def test_a_value_that_makes_no_sense_is_an_error_that_names_variable_value_and_what_is_expected(name, values):
     for value in values:
         with pytest.raises(UsageError) as caught:
             environment.check({f"HPCAI_{name}": value})
         text = str(caught.value)
-        assert f"HPCAI_{name} is {value!r}; wanted: " in text
+        assert f"HPCAI_{name} is {value!r}; expected " in text
         assert "\n" not in text
 
 
@@ -68,9 +69,13 @@ def test_every_variable_that_is_read_is_declared():
     assert read - {"OPTION"} <= set(environment.VARIABLES) | options
 
 
+def test_the_names_of_training_options_are_those_of_the_dataclass():
+    assert sorted(environment.TRAIN_OPTIONS) == sorted([*Options.__dataclass_fields__, *RENAMED, "config"])
+
+
 def test_the_table_names_what_there_is():
     assert environment.ALGORITHMS[2:] == (*sorted(cost_model.ALGORITHMS, key=environment.ALGORITHMS.index), "nccl")
-    assert all(environment.VARIABLES["LAUNCHER"].fine(name) for name in script.LAUNCHERS)
+    assert all(environment.VARIABLES["LAUNCHER"].is_valid(name) for name in script.LAUNCHERS)
 
 
 @pytest.mark.parametrize("value, tied", [("0", False), ("no", False), ("1", True), ("TRUE", True)])
@@ -97,11 +102,11 @@ def test_programs_refuse_and_name_them(clean_environment, monkeypatch, capsys):
     monkeypatch.setenv("HPCAI_LANES", "x")
     environment.say_unknown.cache_clear()
     assert submit(["--dry-run"]) == 2
-    assert capsys.readouterr().err == "hpcai.submit: error: HPCAI_LANES is 'x'; wanted: v3 or none\n"
+    assert capsys.readouterr().err == "hpcai.submit: error: HPCAI_LANES is 'x'; expected v3 or none\n"
     for program in ("hpcai.train", "hpcai.doctor"):
         done = subprocess.run([sys.executable, "-m", program], capture_output=True, text=True)
         assert done.returncode == 2
-        assert done.stderr == f"{program}: error: HPCAI_LANES is 'x'; wanted: v3 or none\n"
+        assert done.stderr == f"{program}: error: HPCAI_LANES is 'x'; expected v3 or none\n"
     monkeypatch.delenv("HPCAI_LANES")
     submit(["--dry-run"])
     assert "hpcai.submit: nothing reads HPCAI_LANE (HPCAI_LANES?)\n" in capsys.readouterr().err
