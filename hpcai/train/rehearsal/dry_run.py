@@ -1,5 +1,6 @@
-"""A rehearsal of a run: --dry-run prints what would be trained, --find-lr looks for a learning rate. A rehearsal does not write,
-lock or change any part of a run.
+"""Rehearsals of a run: --dry-run prints what would be trained, and --find-lr searches for a learning rate.
+
+A rehearsal does not write, lock or change any part of a run.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ import dataclasses
 import statistics
 import sys
 from collections.abc import Iterator
+from itertools import islice
 from time import perf_counter
 from typing import NamedTuple
 
@@ -20,13 +22,13 @@ from hpcai.core.text import counted, duration
 from hpcai.core.xp import Array, namespace
 from hpcai.data import sharding
 from hpcai.data.dataset import Dataset
-from hpcai.errors import NonFiniteError
+from hpcai.errors import NonFiniteError, UsageError
 from hpcai.nn import models
 from hpcai.nn.models import Model
 from hpcai.ops.gpu import device
+from hpcai.parallel.mesh import sizes
 from hpcai.strategies import named as strategies
 from hpcai.strategies.sharded import memory_bytes
-from hpcai.strategies.strategy import StepReport
 from hpcai.train.builders import class_weights, parts
 from hpcai.train.builders import device as placement
 from hpcai.train.checkpoints import resume
@@ -62,16 +64,44 @@ def _rehearse(options: Options, comm: Communicator) -> None:
     if options.find_lr:
         comm.on_root(lambda: outputs.require_writable(options))
     options = kept_zeros.decided(options, comm)
-    memory_check.require(options, dataset, comm)
+    layers, activation_bytes = list[Described](), 0
+    if options.find_lr:
+        memory_check.require(options, dataset, comm)
+    else:
+        layers, activation_bytes = _layers_if_memory_suffices(options, dataset, comm)
     options = auto_compress.decided(options, dataset, comm)
     if strategies.pushes(options) or options.strategy == "hogwild":
-        # Steps of ranks that do not wait for each other have no time that all share.
-        options = dataclasses.replace(options, strategy="ps" if strategies.pushes(options) else "sync")
+        # Ranks that do not wait for each other have no common step time, so a rehearsal makes synchronous steps.
+        options = dataclasses.replace(options, strategy="ps" if strategies.pushes(options) else "sync", pulls="exact")
     replica = new_replica(options, dataset, comm, resume.cut(options, comm))
     if options.find_lr:
         lr_finder.say(options, _range_test(options, dataset, replica), comm)
     else:
-        _describe(options, dataset, replica, comm)
+        _describe(options, dataset, replica, comm, layers, activation_bytes)
+
+
+def _layers_if_memory_suffices(options: Options, dataset: Dataset, comm: Communicator) -> tuple[list[Described], int]:
+    """Return the model's layers and the estimated bytes of a rank's activations. Allocates no replica. Collective.
+
+    Raises: UsageError, on all ranks, if the predicted memory exceeds the free memory. Rank 0 prints the prediction first.
+    """
+    need = memory_check.predict(options, dataset, comm)
+    problem = memory_check.shortage(options, need, comm)
+    if not problem:  # listing the layers allocates one layer's parameters, so it waits until they are known to fit
+        layers = comm.on_root(lambda: _layers(parts.build_model(options, dataset), dataset))
+        axes = sizes(options.mesh, comm.size)
+        samples = -(-min(options.batch, dataset.train_samples) // (axes.dp * options.micro_batches))
+        itemsize = 8 if options.dtype == "f64" else 4
+        activation_bytes = samples * sum(layer.elements for layer in layers) * itemsize // axes.pp
+        need = need._replace(by_use=need.by_use | {memory_check.ACTIVATIONS: activation_bytes})
+        problem = memory_check.shortage(options, need, comm)
+        if not problem:
+            return layers, activation_bytes
+    if comm.rank == 0:
+        _print_fact("model", f"{options.model}, {need.elements:,} parameters, {options.dtype}")
+        _print_fact("memory of a rank", _memory_text(need.by_use))
+        print("no step was made: this is more than the free memory", flush=True)
+    raise UsageError(problem)
 
 
 def _steps(options: Options, dataset: Dataset, replica: Replica) -> Iterator[tuple[Array, Array, int, int]]:
@@ -96,64 +126,71 @@ def _range_test(options: Options, dataset: Dataset, replica: Replica) -> list[lr
     raise AssertionError("steps have no end")
 
 
-def _describe(options: Options, dataset: Dataset, replica: Replica, comm: Communicator) -> None:
-    """Print what would be trained. Collective. Raises: the errors that a run would raise before its first step."""
+def _describe(
+    options: Options, dataset: Dataset, replica: Replica, comm: Communicator, layers: list[Described], activation_bytes: int
+) -> None:
+    """Print what would be trained, then time some steps. Collective. Raises: the errors of a run before its first step."""
     progress = resume.restored(options, replica, comm)
     if progress is None:
         comm.on_root(lambda: resume.require_free(options))
         replica.strategy.restored(replica.state)
-    done = 0 if progress is None else progress.step
-    total = parts.steps(options, dataset)
-    times = [_timed(replica, *step).step_s for step, _ in zip(_steps(options, dataset, replica), range(TIMED), strict=False)]
-    with replica.agreed():  # no exchange is under way any more
+    done, total = 0 if progress is None else progress.step, parts.steps(options, dataset)
+    by_rank = comm.allgather_object(_persistent_bytes(replica))
+    by_use = {use: max(rank_bytes[use] for rank_bytes in by_rank) for use in by_rank[0]}
+    by_use[memory_check.ACTIVATIONS] = activation_bytes
+    comm.on_root(lambda: _print_plan(options, dataset, replica, layers, by_use, done, total))
+    times = [_step_seconds(replica, *inputs) for inputs in islice(_steps(options, dataset, replica), TIMED)]
+    with replica.agreed():  # waits for exchanges that are still under way
         step_s = float(comm.allreduce(np.array([statistics.median(times[1:])]), "max")[0])
-        kept = {name: max(sizes) for name, sizes in _by_name(comm.allgather_object(_kept(replica))).items()}
-        comm.on_root(lambda: _print(options, dataset, replica, kept, done, total, step_s))
+        comm.on_root(lambda: _print_time(step_s, max(0, total - done)))
 
 
-def _kept(replica: Replica) -> dict[str, int]:
+def _persistent_bytes(replica: Replica) -> dict[str, int]:
     """Return the bytes that this rank keeps from step to step, by their use."""
-    arrays = [(one, one.array.nbytes) for one in replica.persistent() if one.array is not None]
+    arrays = [(entry, entry.array.nbytes) for entry in replica.persistent() if entry.array is not None]
     return memory_bytes(replica.buffers) | {
-        "compression": sum(size for one, size in arrays if one.name.startswith(("memory", "owed", "reducer."))),
-        "strategy": sum(size for one, size in arrays if one.name.startswith("outer.") or one.name == "replica.public"),
-        "copies of shards": sum(size for one, size in arrays if one.placement == "mirror"),
+        "compression": sum(size for entry, size in arrays if entry.name.startswith(("memory", "owed", "reducer."))),
+        "strategy": sum(size for entry, size in arrays if entry.name.startswith("outer.") or entry.name == "replica.public"),
+        "copies of shards": sum(size for entry, size in arrays if entry.placement == "mirror"),
     }
 
 
-def _print(
-    options: Options, dataset: Dataset, replica: Replica, kept: dict[str, int], done: int, total: int, step_s: float
+def _print_plan(
+    options: Options, dataset: Dataset, replica: Replica, layers: list[Described], by_use: dict[str, int], done: int, total: int
 ) -> None:
-    """Print the layers, the facts, and the number and time of steps. On rank 0."""
+    """Print the remarks on options, the layers, the memory and other facts, and the number of steps. On rank 0."""
     per_epoch = sharding.steps_per_epoch(dataset.train_samples, options.batch)
     arrays = [slot.name for slot in replica.whole.layout.slots]
-    for words in remarks.beforehand(
+    for remark in remarks.beforehand(
         options, replica.mesh.sizes, dataset.train_samples, per_epoch, total, dataset.validates, arrays
     ):
-        print(f"hpcai: {words}", file=sys.stderr, flush=True)
-    layers = _layers(parts.build_model(options, dataset), dataset)
-    micro = -(-min(options.batch, dataset.train_samples) // (replica.mesh.dp.size * options.micro_batches))
-    kept["activations, about"] = micro * sum(layer.elements for layer in layers) * replica.params.itemsize // replica.mesh.pp.size
+        print(f"hpcai: {remark}", file=sys.stderr, flush=True)
     print("\n".join(_table(layers)))
-    for name, text in _facts(options, dataset, replica, kept):
-        print(f"  {name:<16}  {text}")
-    left = max(0, total - done)
-    goes_on = f", {done:,} of them done, by {options.resume if options.resume != 'auto' else options.run_dir}" if done else ""
-    length = f"{total:,} ({per_epoch:,} an epoch{goes_on})"
-    time = f"{1e3 * step_s:.2f} ms a step, measured over {TIMED - 1}; {duration(left * step_s)} for {counted(left, 'step')}"
-    for name, text in (("steps", length), ("time", f"{time}, without evaluation and checkpoints")):
-        print(f"  {name:<16}  {text}")
+    for name, text in _facts(options, dataset, replica, by_use):
+        _print_fact(name, text)
+    resumed = f", {done:,} of them done, by {options.resume if options.resume != 'auto' else options.run_dir}" if done else ""
+    _print_fact("steps", f"{total:,} ({per_epoch:,} an epoch{resumed})")
+
+
+def _print_time(step_s: float, steps_left: int) -> None:
+    remaining = f"{duration(steps_left * step_s)} for {counted(steps_left, 'step')}, without evaluation and checkpoints"
+    _print_fact("time", f"{1e3 * step_s:.2f} ms a step, measured over {TIMED - 1}; {remaining}")
     print("nothing was written: leave --dry-run out to train", flush=True)
 
 
-def _timed(replica: Replica, x: Array, target: Array, count: int, at: int) -> StepReport:
-    before = perf_counter()
-    done = train_step(replica, x, target, count, at, 1e-9)
-    return done._replace(step_s=perf_counter() - before)
+def _print_fact(name: str, text: str) -> None:
+    print(f"  {name:<16}  {text}", flush=True)
 
 
-def _by_name(found: list[dict[str, int]]) -> dict[str, list[int]]:
-    return {name: [one[name] for one in found] for name in found[0]}
+def _memory_text(by_use: dict[str, int]) -> str:
+    uses = ", ".join(f"{use} {nbytes / 2**20:,.1f}" for use, nbytes in by_use.items() if nbytes)
+    return f"{sum(by_use.values()) / 2**20:,.1f} MiB: {uses}"
+
+
+def _step_seconds(replica: Replica, x: Array, target: Array, count: int, step: int) -> float:
+    begin = perf_counter()
+    train_step(replica, x, target, count, step, 1e-9)
+    return perf_counter() - begin
 
 
 class Described(NamedTuple):
@@ -175,6 +212,7 @@ def _layers(model: Model, dataset: Dataset) -> list[Described]:
         cache["moment"] = None
         x = layer.forward({name: np.zeros(p.shape, np.float32) for name, p in layer.parameters.items()}, cache, x)
         shapes.append(x.shape)
+        cache.clear()
     counts = [
         sum(int(np.prod(p.shape)) for p in layer.parameters.values()) * (not layer.shares_parameters_with)
         for layer in model.layers
@@ -196,12 +234,11 @@ def _table(layers: list[Described]) -> list[str]:
     return [f"  {a:<{widths[0]}}  {b:<{widths[1]}}  {c:>{widths[2]}}" for a, b, c in rows]
 
 
-def _facts(options: Options, dataset: Dataset, replica: Replica, kept: dict[str, int]) -> Iterator[tuple[str, str]]:
+def _facts(options: Options, dataset: Dataset, replica: Replica, by_use: dict[str, int]) -> Iterator[tuple[str, str]]:
     """Return the facts to print about model, data and ranks."""
     whole = sum(int(np.prod(p.whole or p.shape)) for p in models.parameters(replica.whole).values())
     yield "model", f"{replica.whole.name}, {whole:,} parameters, {options.dtype}"
-    sizes = ", ".join(f"{name} {nbytes / 2**20:,.1f}" for name, nbytes in kept.items() if nbytes)
-    yield "memory of a rank", f"{sum(kept.values()) / 2**20:,.1f} MiB: {sizes}"
+    yield "memory of a rank", _memory_text(by_use)
     classes = f", {counted(dataset.classes, 'class', 'classes')}" if dataset.classes else ""
     held = f", {dataset.validating.test_samples:,} for validation" if dataset.validates else ""
     shape = " x ".join(map(str, dataset.shape))

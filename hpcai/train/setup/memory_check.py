@@ -1,10 +1,13 @@
-"""A check, before any memory is taken, that a model fits into free memory. Without it the operating system would kill a process
-that runs out of memory, without a message. What a step needs besides is known when it runs out: of a GPU's memory, mostly.
+"""Check that a model fits into free memory before any of it is allocated.
+
+Without the check, the operating system would kill a process that runs out of memory, without a message. A run does not predict
+its activations: their lack shows as a MemoryError in a step, mostly on a GPU (see `ran_out`). A dry run adds an estimate of them.
 """
 
 from __future__ import annotations
 
 import os
+from collections import Counter
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -28,70 +31,104 @@ from hpcai.train.builders import device as placement
 from hpcai.train.builders import parts
 from hpcai.train.options.options import Options
 
+ACTIVATIONS = "activations, about"
+"""The key of `MemoryNeed.by_use` under which a dry run adds its estimate."""
+
 
 class Pool(NamedTuple):
     """Memory that some ranks share: its name in messages, a key that identifies the pool, and the number of free bytes."""
 
-    what: str
+    name: str
     key: str
     free: int
 
 
-def require(options: Options, dataset: Dataset, comm: Communicator) -> None:
-    """Raise UsageError, on all ranks alike, if the ranks of a node need more memory than is free there. Collective.
+class MemoryNeed(NamedTuple):
+    """The predicted memory of a rank: a lower bound on what the rank holds between steps, or at the start.
 
-    The need is a lower bound: the memory that ranks hold from step to step, or at the start. Activations need more.
+    elements: the parameters of the whole model. states: the number of arrays of optimizer state. by_use: bytes by their use.
     """
+
+    elements: int
+    states: int
+    by_use: dict[str, int]
+
+
+def require(options: Options, dataset: Dataset, comm: Communicator) -> None:
+    """Raise UsageError, on all ranks alike, if the ranks of a node need more memory than is free there. Collective."""
+    if problem := shortage(options, predict(options, dataset, comm), comm):
+        raise UsageError(problem)
+
+
+def predict(options: Options, dataset: Dataset, comm: Communicator) -> MemoryNeed:
+    """Return the memory that a rank needs without activations. Allocates no parameters. Collective."""
     elements, largest, states = comm.on_root(lambda: _parameters(options, dataset))
     axes = meshes.sizes(options.mesh, comm.size)
-    xp = placement.library(options, comm)
-    wanted = needed(options, elements, largest if xp is np else 0, axes, states)  # initial values are drawn on the host
-    told = comm.allgather_object((pools() if xp is np else [_device(xp)], wanted))
-    sums: dict[str, int] = {}
-    for there, bytes_there in told:
-        for pool in there:
-            sums[pool.key] = sums.get(pool.key, 0) + bytes_there
-    for pool in (pool for there, _ in told for pool in there):
-        if sums[pool.key] > pool.free:
-            count = sums[pool.key] // max(1, wanted)
-            who = f"{count} ranks need" if count > 1 else "1 rank needs"
-            raise UsageError(
-                f"{elements:,} parameters do not fit into memory: {who} at least "
-                f"{_gb(sums[pool.key])} GB, and {_gb(pool.free)} GB are free in {pool.what}. "
-                f"{_advice(options, axes, count, states)}"
+    on_host = placement.library(options, comm) is np  # initial values are drawn on the host, so a GPU does not hold them
+    return MemoryNeed(elements, states, _bytes_by_use(options, elements, largest * on_host, axes, states))
+
+
+def shortage(options: Options, need: MemoryNeed, comm: Communicator) -> str:
+    """Return a message, the same on all ranks, if the ranks that share a pool need more than is free; else "". Collective."""
+    xp, rank_bytes = placement.library(options, comm), sum(need.by_use.values())
+    all_pools = [pool for rank_pools in comm.allgather_object(pools() if xp is np else [_device(xp)]) for pool in rank_pools]
+    ranks_in = Counter(pool.key for pool in all_pools)
+    for pool in all_pools:
+        ranks = ranks_in[pool.key]
+        if ranks * rank_bytes > pool.free:
+            activations = " and their activations" * (ACTIVATIONS in need.by_use)
+            return (
+                f"{need.elements:,} parameters{activations} do not fit into memory: {counted(ranks, 'rank needs', 'ranks need')} "
+                f"at least {_gb(ranks * rank_bytes)} GB, and {_gb(pool.free)} GB are free in {pool.name}. "
+                f"{_advice(options, meshes.sizes(options.mesh, comm.size), ranks, need)}"
             )
+    return ""
 
 
 def leaves_room(options: Options, dataset: Dataset) -> bool:
     """Return whether each rank of this node could hold the whole model in the memory that is free now, by the same bound."""
     elements, largest, states = _parameters(options, dataset)
-    wanted = launch().local_size * needed(options, elements, largest, meshes.Sizes(), states)
-    return all(wanted <= pool.free for pool in pools())
+    node_bytes = launch().local_size * needed(options, elements, largest, meshes.Sizes(), states)
+    return all(node_bytes <= pool.free for pool in pools())
 
 
 def needed(options: Options, elements: int, largest: int, axes: meshes.Sizes, states: int) -> int:
     """Return the bytes that a rank needs at least.
 
-    elements, largest: of the whole model and of its largest array. states: arrays of optimizer state.
+    elements, largest: the sizes of the whole model and of its largest array. states: the number of arrays of optimizer state.
     """
-    here, dp = elements / (axes.tp * axes.pp), axes.dp
-    stored = np.dtype(DTYPES[options.dtype]).itemsize
+    return sum(_bytes_by_use(options, elements, largest, axes, states).values())
+
+
+def _bytes_by_use(options: Options, elements: int, largest: int, axes: meshes.Sizes, states: int) -> dict[str, int]:
+    """Return the parts of `needed`."""
+    local, dp, zero = elements / (axes.tp * axes.pp), axes.dp, options.zero
     half = options.dtype in rounding.STORAGE
-    whole = 4 if half else stored
-    shard = [here / dp if options.zero >= stage else here for stage in (1, 2, 3)]  # of optimizer state, gradients, parameters
-    kept = shard[2] * stored + shard[1] * (stored if options.zero < 2 else whole) + shard[0] * states * whole
-    kept += (shard[0] + (here if options.zero < 3 else 0) + (here if options.zero < 2 else 0)) * 4 * half
-    kept += here / dp * (states + 1) * whole * bool(options.redundancy and options.zero and dp > 1)
-    remembers = options.compress not in ("none", "auto", "reproducible") and not options.no_error_feedback
-    kept += here * (4 * remembers + 8 * (options.compress == "reproducible"))
-    kept += here * whole * strategies.arrays_kept(options)
-    return int(kept + here * whole * (options.zero > 2) + min(largest, here) * 8)  # f64 initial values, an array at a time
+    stored_size = np.dtype(DTYPES[options.dtype]).itemsize
+    computed_size = 4 if half else stored_size
+    state_shard, gradient_shard, parameter_shard = (local / dp if zero >= stage else local for stage in (1, 2, 3))
+    has_residuals = options.compress not in ("none", "auto", "reproducible") and not options.no_error_feedback
+    by_use = {
+        "parameters": parameter_shard * stored_size,
+        "gradients": gradient_shard * (stored_size if zero < 2 else computed_size),
+        "optimizer": state_shard * (states * computed_size + 4 * half),  # with the master copy
+        "buffers": local * 4 * half * ((zero < 3) + (zero < 2)),  # f32 copies of 16-bit parameters and gradients
+        "compression": local * (4 * has_residuals + 8 * (options.compress == "reproducible")),
+        "strategy": local * computed_size * strategies.arrays_kept(options),
+        "copies of shards": local / dp * (states + 1) * computed_size * bool(options.redundancy and zero and dp > 1),
+        "initial values": local * computed_size * (zero > 2) + min(largest, local) * 8,  # drawn in f64, an array at a time
+    }
+    return {use: int(size) for use, size in by_use.items()}
 
 
 def ran_out(options: Options, steps: int, error: MemoryError) -> UsageError:
     """Return the error of a run whose memory ran out after so many steps."""
-    helps = ["a smaller --batch", "more --micro-batches", *["--recompute"] * (options.model == "gpt"), "more ranks"]
-    return UsageError(f"memory ran out after {counted(steps, 'step')} ({error}). What helps: {', '.join(helps)}")
+    advice = ", ".join([*_fewer_activations(options), "more ranks"])
+    return UsageError(f"memory ran out after {counted(steps, 'step')} ({error}). What helps: {advice}")
+
+
+def _fewer_activations(options: Options) -> list[str]:
+    return ["a smaller --batch", "more --micro-batches", *["--recompute"] * (options.model == "gpt")]
 
 
 def pools() -> list[Pool]:
@@ -129,17 +166,18 @@ def _parameters(options: Options, dataset: Dataset) -> tuple[int, int, int]:
     return model.layout.size, largest, len(parts.build_optimizer(options, model).init(np.zeros(1, np.float32)))
 
 
-def _advice(options: Options, axes: meshes.Sizes, count: int, states: int) -> str:
-    helps = ["a smaller model"]
+def _advice(options: Options, axes: meshes.Sizes, ranks: int, need: MemoryNeed) -> str:
+    """Return the end of a message about a shortage. ranks: how many share the pool."""
+    helps = [*(_fewer_activations(options) if ACTIVATIONS in need.by_use else []), "a smaller model"]
     row = OPTIMIZERS.get(options.optimizer)
     refused = row is not None and unmet(row.requires, {"zero": 3})
     if axes.dp > 1 and options.zero < 3 and not refused and options.strategy == "sync":
         helps.append(f"--zero {options.zero + 1}" if options.zero == 2 else f"--zero {options.zero + 1} to 3")
-    if states:
+    if need.states:
         helps.append("--optimizer sgd")
     if options.model == "gpt":
         helps.append("a --mesh with more tp or pp")
-    helps.append("more memory" if count == 1 else "fewer ranks on a node")
+    helps.append("more memory" if ranks == 1 else "fewer ranks on a node")
     return f"What helps: {', '.join(helps)}"
 
 

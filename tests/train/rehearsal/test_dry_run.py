@@ -14,7 +14,7 @@ from hpcai.train.builders import parts
 from hpcai.train.options import parser
 from hpcai.train.rehearsal import dry_run, lr_finder
 from hpcai.train.rehearsal.lr_finder import Finder, Tried, suggested
-from hpcai.train.setup import data
+from hpcai.train.setup import data, memory_check
 from tests.train import mine
 from tests.train.test_loop import options, train
 
@@ -203,6 +203,39 @@ def test_memory_that_runs_out_is_told_as_by_training(tmp_path, monkeypatch, flag
     monkeypatch.setattr(dry_run, "train_step", lambda *given: np.empty(1 << 60, np.uint8))
     with pytest.raises(UsageError, match=r"memory ran out after 0 steps \(Unable to allocate .*What helps: a smaller --batch"):
         rehearse(1, options(tmp_path, *flags))
+
+
+def test_the_memory_table_is_printed_before_the_first_step(tmp_path, monkeypatch, capsys):
+    before_steps = []
+    monkeypatch.setattr(dry_run, "train_step", lambda *arguments: before_steps.append(capsys.readouterr().out))
+    rehearse(1, options(tmp_path, "--dry-run"))
+    assert re.search(r"memory of a rank .*parameters 0.6, gradients 0.6, optimizer 1.3, activations, about", before_steps[0])
+
+
+@pytest.mark.parametrize("ranks", [1, 2])
+@pytest.mark.parametrize(
+    "free, flags, uses, error",
+    [
+        (10**6, "", r"parameters 0\.6, gradients 0\.6, optimizer 1\.3, initial values 1\.0\n", "parameters do not fit"),
+        (10**7, "--hidden 4000 --batch 1438", r"activations, about \d\d", "activations do not fit.*a smaller --batch"),
+    ],
+)
+def test_a_prediction_above_the_free_memory_is_printed_and_nothing_is_allocated(
+    tmp_path, monkeypatch, capsys, ranks, free, flags, uses, error
+):
+    monkeypatch.setattr(memory_check, "pools", lambda: [memory_check.Pool("node n", "n", ranks * free)])
+    for name in ("new_replica", "train_step", *["_layers"] * (not flags)):
+        monkeypatch.setattr(dry_run, name, None)
+    with pytest.raises(UsageError, match=error):
+        rehearse(ranks, options(tmp_path, "--dry-run", *flags.split()))
+    out = capsys.readouterr().out
+    assert len(re.findall(f"memory of a rank .*{uses}", out)) == 1
+    assert "no step was made" in out
+
+
+def test_a_dry_run_takes_rounded_pulls(tmp_path, capsys):
+    rehearse(2, options(tmp_path, "--dry-run", "--hidden", "8", "--strategy", "ps:async", "--pulls", "bf16"))
+    assert "pushed to 1 server" in capsys.readouterr().out
 
 
 def test_describing_a_model_takes_the_memory_of_one_layer(tmp_path):
