@@ -103,7 +103,7 @@ _TRAIN_OPTIONS = """
     grain reduction algorithm compress_warmup config
 """
 TRAIN_OPTIONS = tuple(_TRAIN_OPTIONS.split())
-"""The options of hpcai.train, then their earlier names; each may be a variable (HPCAI_LR). A test compares them with `Options`."""
+"""The options of hpcai.train and their earlier names; each may be a variable (HPCAI_LR). A test compares them with Options."""
 
 
 def check(environment: Mapping[str, str] = os.environ) -> None:

@@ -1,6 +1,4 @@
-"""The best epoch so far by one of its figures. The best epoch's checkpoint is kept, and --patience ends a run that finds no
-better epoch.
-"""
+"""Track the best epoch by one metric: --keep-best keeps its checkpoint, and --patience ends a run that stops improving."""
 
 from __future__ import annotations
 
@@ -18,13 +16,13 @@ from hpcai.train.history import Progress
 from hpcai.train.options.options import Options
 
 RISING = ("validation_accuracy", "test_accuracy")
-"""Figures for which a larger value is better; for all other figures a smaller value is better."""
+"""The metrics for which a larger value is better; for all other metrics a smaller value is better."""
 
 
 def metric(options: Options, validates: bool) -> str:
-    """Return the name of the figure that decides; empty if the options ask for none.
+    """Return the name of the metric that decides; "" without --keep-best and --patience.
 
-    validates: whether the data have samples for validation.
+    validates: whether the data have validation samples.
     """
     if options.keep_best is None and options.patience is None:
         return ""
@@ -32,12 +30,12 @@ def metric(options: Options, validates: bool) -> str:
 
 
 def require(options: Options, dataset: Dataset) -> None:
-    """Raise UsageError for a figure that cannot be computed on this data."""
+    """Raise UsageError for a metric that cannot be computed on this data."""
     name = metric(options, dataset.validates)
     if name.startswith("validation_") and not dataset.validates:
         raise UsageError(f"--keep-best {name} needs data for validation; give --validation FRACTION, as in --validation 0.1")
     if name in RISING and not dataset.classes:
-        raise UsageError(f"--keep-best {name} is for classes, but these targets are quantities; take {name.split('_')[0]}_loss")
+        raise UsageError(f"--keep-best {name} is for classes, but these are regression targets; take {name.split('_')[0]}_loss")
 
 
 def require_counted(options: Options, model: Model) -> None:
@@ -50,7 +48,7 @@ def require_counted(options: Options, model: Model) -> None:
 
 
 def judge(progress: Progress, record: Mapping[str, Any], options: Options, whole: bool = True) -> None:
-    """Compare an epoch's figures with the best so far. whole: whether the epoch is complete and counts for --patience."""
+    """Compare an epoch's metrics with the best so far. whole: whether the epoch is complete and counts for --patience."""
     name = metric(options, "validation_loss" in record)
     if not name:
         return
@@ -86,8 +84,8 @@ def checkpoint(retention: Retention, step: int) -> str | None:
     if retention.has(name):
         return retention.place.path(name)
     kept = f"the best one kept is {retention.best}" if retention.best else f"none is kept in {retention.place.path('')}"
-    said = f"the best epoch, which ended after step {step:,}, has no checkpoint; {kept}"
-    print(f"hpcai: warning: {said}", file=sys.stderr, flush=True)
+    warning = f"the best epoch, which ended after step {step:,}, has no checkpoint; {kept}"
+    print(f"hpcai: warning: {warning}", file=sys.stderr, flush=True)
     return None
 
 

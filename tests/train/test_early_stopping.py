@@ -153,7 +153,7 @@ def test_accuracy_of_quantities_is_refused(tmp_path):
     rng = np.random.default_rng(0)
     np.savez(tmp_path / "d.npz", x=rng.normal(size=(100, 3)), y=rng.normal(size=100))
     flags = ["--data", f"npz:{tmp_path / 'd.npz'}", "--epochs", "1", "--keep-best", "test_accuracy"]
-    with pytest.raises(UsageError, match="test_accuracy is for classes, but these targets are quantities; take test_loss"):
+    with pytest.raises(UsageError, match="test_accuracy is for classes, but these are regression targets; take test_loss"):
         train(2, options(tmp_path, *flags))
 
 

@@ -1,4 +1,4 @@
-"""Class weights: the options give one weight for each class of the data, and the model's loss uses these weights."""
+"""Class weights: turn --class-weights into a weight for each class of the data, and put the weights into the model's loss."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from hpcai.nn.models import Model
 from hpcai.train.options.options import Options
 
 TAKEN = 1024
-"""How many samples are read at a time to count targets that are not in memory."""
+"""The number of samples that are read at a time to count labels that are not in memory."""
 
 
 def decided(options: Options, dataset: Dataset, comm: Communicator) -> Dataset:
@@ -26,15 +26,15 @@ def decided(options: Options, dataset: Dataset, comm: Communicator) -> Dataset:
 
     Raises: UsageError, on all ranks alike.
     """
-    given = options.class_weights
-    if given is None:
+    requested = options.class_weights
+    if requested is None:
         return dataset
     if not dataset.classes or dataset.context:
         raise UsageError(f"--class-weights are for classes, but the targets of {dataset.name} are not classes; leave them out")
-    if given == "balanced":
+    if requested == "balanced":
         return dataset._replace(class_weights=balanced(_counts(dataset, comm)))
-    assert not isinstance(given, str)
-    return dataset._replace(class_weights=_of_each(given, dataset.class_names))
+    assert not isinstance(requested, str)
+    return dataset._replace(class_weights=_of_each(requested, dataset.class_names))
 
 
 def balanced(counts: Array) -> Array:
@@ -44,8 +44,8 @@ def balanced(counts: Array) -> Array:
     >>> balanced(np.array([3, 1]))
     array([0.66666667, 2.        ])
     """
-    found = counts > 0
-    return np.where(found, counts.sum() / (found.sum() * np.maximum(counts, 1)), 1.0)
+    present = counts > 0
+    return np.where(present, counts.sum() / (present.sum() * np.maximum(counts, 1)), 1.0)
 
 
 def weighing(model: Model, options: Options, dataset: Dataset) -> Model:
@@ -63,30 +63,30 @@ def weighing(model: Model, options: Options, dataset: Dataset) -> Model:
     return model if weights is None else model._replace(loss=losses.softmax_cross_entropy(weights))
 
 
-def _of_each(given: tuple[Any, ...], names: list[str]) -> Array:
+def _of_each(requested: tuple[Any, ...], names: list[str]) -> Array:
     """Return (classes,) f64 weights, from weights in the order of the classes or from pairs of a name and a weight."""
-    if not isinstance(given[0], tuple):
-        if len(given) != len(names):
+    if not isinstance(requested[0], tuple):
+        if len(requested) != len(names):
             raise UsageError(
-                f"--class-weights has {counted(len(given), 'weight')} for {counted(len(names), 'class', 'classes')} "
+                f"--class-weights has {counted(len(requested), 'weight')} for {counted(len(names), 'class', 'classes')} "
                 f"({name_list(names)}); give one for each, in that order, or NAME=W,..."
             )
-        return np.array(given, np.float64)
-    places, found = {name: i for i, name in enumerate(names)}, np.ones(len(names))
-    for name, weight in given:
-        if name not in places:
+        return np.array(requested, np.float64)
+    index_of, weights = {name: i for i, name in enumerate(names)}, np.ones(len(names))
+    for name, weight in requested:
+        if name not in index_of:
             raise UsageError(
                 f"--class-weights names {printable(name)!r}, which is not a class of the data{did_you_mean(name, names)}; "
                 f"classes are {name_list(names)}"
             )
-        found[places[name]] = weight
-    if not found.any():
+        weights[index_of[name]] = weight
+    if not weights.any():
         raise UsageError("--class-weights gives all classes the weight 0; give at least one class a larger weight")
-    return found
+    return weights
 
 
 def _counts(dataset: Dataset, comm: Communicator) -> Array:
-    """Return (classes,) int64 counts of training samples. If samples are not in memory, each rank reads its share. Collective."""
+    """Return (classes,) int64 counts of training samples. If samples are not in memory, each rank reads its shard. Collective."""
     if dataset.samples is None:
         return np.bincount(dataset.y_train, minlength=dataset.classes)
     counts, failure = np.zeros(dataset.classes, np.int64), None
@@ -97,7 +97,7 @@ def _counts(dataset: Dataset, comm: Communicator) -> Array:
     failures = comm.allgather_object(None if failure is None else f"{type(failure).__name__}: {failure}")
     if failure is not None:
         raise failure
-    if first := next((one for one in failures if one), None):
+    if first := next((message for message in failures if message), None):
         raise DataError(f"another rank could not count the classes: {first}")
     return comm.allreduce(counts)
 

@@ -1,4 +1,4 @@
-"""Where a rank trains: the device that --device names, and the data on it."""
+"""Choose the device that --device names, and move the data to it."""
 
 from __future__ import annotations
 
@@ -14,17 +14,18 @@ from hpcai.ops.gpu import device
 from hpcai.train.options.options import Options
 
 SHARE_OF_DATA = 4
-"""Data lie on the device if they take at most 1 / SHARE_OF_DATA of its free memory; else each batch is copied there."""
+"""The data set is kept on the device if it takes at most 1 / SHARE_OF_DATA of the free memory; else each batch is copied there.
+"""
 
 ARRAYS = ("x_train", "y_train", "x_test", "y_test", "x_validation", "y_validation")
 
 
 def library(options: Options, comm: Communicator) -> Any:
-    """Return the library whose arrays this rank trains on, numpy or cupy, and make the rank's device the current one. Collective.
+    """Return this rank's array library, numpy or cupy, and make the rank's device the current one. Collective.
 
-    The ranks of a node take its visible devices in turn. All ranks take numpy if --device auto finds one without a GPU: GPUs and
-    CPUs round differently, so the copies of the model would drift apart.
-    Raises: UsageError, on all ranks alike, if --device cuda is not possible on one of them.
+    The ranks of a node take its visible devices in turn. With --device auto, all ranks take numpy if any rank has no GPU: GPUs
+    and CPUs round differently, so the replicas would drift apart.
+    Raises: UsageError, on all ranks alike, if --device cuda is not possible on some rank.
     """
     if options.device == "cpu":
         return np
@@ -36,7 +37,7 @@ def library(options: Options, comm: Communicator) -> Any:
     except UsageError as error:
         problem = str(error)
     problems = comm.allgather_object(problem)
-    failed = [rank for rank, words in enumerate(problems) if words]
+    failed = [rank for rank, message in enumerate(problems) if message]
     if failed and options.device == "cuda":
         where = f" on rank {failed[0]}" if len(failed) < comm.size else ""
         raise UsageError(f"--device cuda{where}: {problems[failed[0]]}; to train on the CPU, take the device cpu")
@@ -44,11 +45,11 @@ def library(options: Options, comm: Communicator) -> Any:
 
 
 def placed(dataset: Dataset, xp: Any) -> Dataset:
-    """Return the data set with its arrays in the library `xp`, if there is room on the device; else as it is."""
+    """Return the data set with its arrays in the library `xp` if they fit on the device; else return it unchanged."""
     if xp is np or dataset.samples is not None:
         return dataset
     arrays: dict[str, Any] = {name: array for name in ARRAYS if (array := getattr(dataset, name)) is not None}
     if SHARE_OF_DATA * sum(array.nbytes for array in arrays.values()) > device.free_bytes(xp):
         return dataset
-    there: dict[str, Any] = {name: to_library(array, xp) for name, array in arrays.items()}
-    return dataset._replace(**there)
+    on_device: dict[str, Any] = {name: to_library(array, xp) for name, array in arrays.items()}
+    return dataset._replace(**on_device)

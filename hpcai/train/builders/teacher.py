@@ -1,4 +1,4 @@
-"""The teacher of a run (--teacher): another checkpoint's model, from whose probabilities the run's model learns."""
+"""Distillation (--teacher): load another checkpoint's model, and add its probabilities to the loss of the run's model."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ LOSSES = ("softmax_cross_entropy", "token_cross_entropy")
 """The losses of models that give a score for each class."""
 
 ENTERS = ("shape", "classes", "context", "scale", "shift")
-"""What must be equal in the data of teacher and student (see Dataset.inputs)."""
+"""The properties of the inputs that must be equal for teacher and student (see Dataset.inputs)."""
 
 
 def require(options: Options, dataset: Dataset, student: Model) -> None:
@@ -35,14 +35,16 @@ def require(options: Options, dataset: Dataset, student: Model) -> None:
         raise UsageError(
             f"{path}: a teacher is for models with a score for each class and the usual loss, without --class-weights"
         )
-    found = finding.newest(options.teacher)
-    meta = older.completed(found.meta, found.path)
+    checkpoint = finding.newest(options.teacher)
+    meta = older.completed(checkpoint.meta, checkpoint.path)
     weights.require_unquantised(path, meta, "a teacher")
-    theirs, ours = meta["inputs"], dataset.inputs
-    if theirs["own_model"]:
+    teacher_inputs, student_inputs = meta["inputs"], dataset.inputs
+    if teacher_inputs["own_model"]:
         raise CheckpointError(f"{path} has a model of your own; a teacher is one that --model names: {', '.join(table.MODELS)}")
-    if other := next((name for name in ENTERS if theirs[name] != ours[name]), None):
-        raise CheckpointError(f"{path} was trained on data with {other} {theirs[other]}, but this run has {other} {ours[other]}")
+    if key := next((name for name in ENTERS if teacher_inputs[name] != student_inputs[name]), None):
+        raise CheckpointError(
+            f"{path} was trained on data with {key} {teacher_inputs[key]}, but this run has {key} {student_inputs[key]}"
+        )
     if _meaning(meta.get("encoding")) != _meaning(json.loads(strict_json.dumps(dataset.encoding))):
         raise CheckpointError(
             f"{path} was trained on other columns, labels or scales than this run's data have; train both on the same rows"
@@ -50,26 +52,28 @@ def require(options: Options, dataset: Dataset, student: Model) -> None:
 
 
 def _meaning(encoding: dict[str, Any] | None) -> dict[str, Any] | None:
-    """Return the encoding without remarks on the rows that it was made of."""
+    """Return the encoding without the statistics of the rows from which it was derived."""
     return encoding and {key: value for key, value in encoding.items() if key not in ("names", "largest", "whole", "pixels")}
 
 
 def taught(student: Model, options: Options, comm: Communicator, dtype: np.dtype, xp: Any) -> tuple[Model, dict[str, str] | None]:
-    """Return the model with the teacher in its loss, and the teacher's checkpoint; without --teacher the model as it is, and
-    None. Collective. Each rank has the whole teacher. Raises: CheckpointError, on all ranks alike.
+    """Return the model with the teacher in its loss, and a record of the teacher's checkpoint. Collective.
+
+    Without --teacher, return the unchanged model and None. Each rank holds the whole teacher.
+    Raises: CheckpointError, on all ranks alike.
     """
     if options.teacher is None:
         return student, None
     path = options.teacher
-    found = comm.on_all(lambda: weights.read(path, older.completed))
-    model = table.build(SimpleNamespace(**found.identity), tuple(found.inputs["shape"]), found.inputs["classes"])
-    params = models.per_layer(model, to_library(_flat(model, found.arrays, dtype), xp))
+    checkpoint = comm.on_all(lambda: weights.read(path, older.completed))
+    model = table.build(SimpleNamespace(**checkpoint.identity), tuple(checkpoint.inputs["shape"]), checkpoint.inputs["classes"])
+    params = models.per_layer(model, to_library(_flat(model, checkpoint.arrays, dtype), xp))
 
     def scores(x: Array) -> Array:
         return models.forward(model, params, models.caches(model), x)
 
     loss = teacher.taught(student.loss, scores, options.temperature, options.teacher_weight)
-    parent = {"relation": "distil", "digest": format.digest(found.path), "path": found.path}
+    parent = {"relation": "distil", "digest": format.digest(checkpoint.path), "path": checkpoint.path}
     return student._replace(loss=loss), parent
 
 

@@ -47,7 +47,7 @@ def require_guard() -> None:
 
 
 PROBED = 3
-"""The number of parameters of a trial state of an optimizer, which is checked."""
+"""The number of parameters for which an optimizer's state is built once, to check it."""
 
 STATE_NAME = re.compile("[a-z][a-z0-9_]{0,99}")
 """Valid names of optimizer state in checkpoints (see manifest.schema.json)."""
@@ -56,16 +56,16 @@ STATE_NAME = re.compile("[a-z][a-z0-9_]{0,99}")
 def model(name: str, data: Dataset) -> Model:
     """Return the model of that name, for this data. Raises: UsageError."""
     flag = f"--model {name}"
-    found = _made(flag, name, data)
-    if is_module(found):
-        from hpcai.torch import modules  # needs PyTorch, which is there
+    built = _made(flag, name, data)
+    if is_module(built):
+        from hpcai.torch import modules  # needs PyTorch, which the user's module has imported
 
-        return modules.model(found)(data)
-    return of_object(flag, found)
+        return modules.model(built)(data)
+    return of_object(flag, built)
 
 
 def fitting(model: Model, recompute: bool, dtype: str, device: str) -> Model:
-    """Return the model if it allows these options. Raises: UsageError."""
+    """Return the model if it supports these options. Raises: UsageError."""
     if not is_external(model):
         return model
     if recompute:
@@ -78,11 +78,12 @@ def fitting(model: Model, recompute: bool, dtype: str, device: str) -> Model:
 
 
 def try_out(name: str, model: Model, dataset: Dataset, divided: bool = False) -> None:
-    """Raise UsageError if layers or the loss do not accept training samples. Runs before any file is written.
+    """Raise UsageError if the layers or the loss do not accept training samples. Runs before any file is written.
 
     divided: whether ranks or micro-batches divide a batch; then the loss must be a sum over samples.
 
-    All parameters are zeros, and only one layer's are in memory at a time. A model that computes its own gradients is not called.
+    All parameters are zeros, and only one layer's parameters are in memory at a time. A model that computes its own gradients is
+    not called.
     """
     if is_external(model):
         return
@@ -92,50 +93,51 @@ def try_out(name: str, model: Model, dataset: Dataset, divided: bool = False) ->
     for layer, cache in zip(model.layers, caches(model), strict=True):
         cache["moment"] = None
         zeros = {key: np.zeros(parameter.shape, np.float32) for key, parameter in layer.parameters.items()}
-        given = f"{x.dtype} of shape {x.shape[1:]} a sample"
-        x = _fitting(f"--model {name}: layer {layer.name!r} does not take {given}", layer.forward, zeros, cache, x)
-    words = f"--model {name}: its loss does not take outputs of shape {x.shape[1:]} and targets of {target.dtype} a sample"
-    _fitting(words, model.loss.evaluate, np.empty_like(x), x, target, 1.0)
-    rows = len(x) // len(samples)  # of a text there is one for each token
+        inputs = f"{x.dtype} of shape {x.shape[1:]} a sample"
+        x = _fitting(f"--model {name}: layer {layer.name!r} does not take {inputs}", layer.forward, zeros, cache, x)
+    problem = f"--model {name}: its loss does not take outputs of shape {x.shape[1:]} and targets of {target.dtype} a sample"
+    _fitting(problem, model.loss.evaluate, np.empty_like(x), x, target, 1.0)
+    rows = len(x) // len(samples)  # text has a row for each token
 
     def summed(part: slice) -> list[Array]:
         y = x[part.start * rows : part.stop * rows]
         dy = np.empty_like(y)
         return [np.asarray(model.loss.evaluate(dy, y, target[part], 1.0)[0], np.float64), dy.sum(0)]
 
-    if divided and (found := difference(summed, len(samples))) is not None:
+    if divided and (sums := difference(summed, len(samples))) is not None:
         raise UsageError(
-            f"--model {name}: expected a loss that returns the sum over samples, got {found[0]:.6g} for "
-            f"{counted(len(samples), 'sample')} and {found[1]:.6g} as the sum of theirs; return the sum, which hpcai "
+            f"--model {name}: expected a loss that returns the sum over samples, got {sums[0]:.6g} for "
+            f"{counted(len(samples), 'sample')} and {sums[1]:.6g} as the sum of theirs; return the sum, which hpcai "
             "divides by the number of samples in the batch"
         )
 
 
-def _fitting(words: str, call: Callable[..., Any], *arguments: Any) -> Any:
+def _fitting(problem: str, call: Callable[..., Any], *arguments: Any) -> Any:
+    """Return the result of the call; turn the errors of unsuitable arguments into a UsageError that begins with `problem`."""
     try:
         return call(*arguments)
     except (TypeError, ValueError, LookupError, AttributeError) as error:
-        raise UsageError(f"{words}: {' '.join(str(error).split())}") from error
+        raise UsageError(f"{problem}: {' '.join(str(error).split())}") from error
 
 
 def share(model: Model, initial: Array, comm: Communicator) -> None:
-    """Make a user's own model begin alike on all ranks. A model that computes its own gradients begins with rank 0's parameters.
+    """Give a user's own model the same start on all ranks: a model that computes its own gradients gets rank 0's parameters.
 
     Collective. Raises: UsageError, on all ranks, if names or shapes of parameters differ between ranks.
     """
     slots = [(slot.name, slot.shape) for slot in model.layout.slots]
-    for rank, theirs in enumerate(everyones := comm.allgather_object(slots)):
-        if theirs != everyones[0]:
-            ours, other = next(pair for pair in zip_longest(everyones[0], theirs) if pair[0] != pair[1])
+    for rank, rank_slots in enumerate(all_slots := comm.allgather_object(slots)):
+        if rank_slots != all_slots[0]:
+            expected, actual = next(pair for pair in zip_longest(all_slots[0], rank_slots) if pair[0] != pair[1])
             raise UsageError(
-                f"the model is not the same on all ranks: rank 0 has {_named(ours)} where rank {rank} has {_named(other)}"
+                f"the model is not the same on all ranks: rank 0 has {_named(expected)} where rank {rank} has {_named(actual)}"
             )
     if is_external(model):
         comm.broadcast(initial)
 
 
 TRIED = 32
-"""The number of samples on which a model's loss is tried."""
+"""The number of samples on which a model's loss is checked."""
 
 
 def require_sum(model: Model, initial: Array, dataset: Dataset, comm: Communicator) -> None:
@@ -152,8 +154,9 @@ def require_sum(model: Model, initial: Array, dataset: Dataset, comm: Communicat
 
 
 def _of_all_kinds(dataset: Dataset) -> Array:
-    """Return (at most TRIED,) i64, the numbers of training samples in the order of their targets, from the least target to the
-    largest: if some targets count less in a loss, these are probably neighbours.
+    """Return (at most TRIED,) i64 indices of training samples, spread over the range of targets and sorted by target.
+
+    If a loss gives some targets less weight, these targets are probably neighbours in this order.
     """
     if dataset.context or dataset.samples is not None:
         return np.linspace(0, dataset.train_samples - 1, min(TRIED, dataset.train_samples)).astype(np.int64)
@@ -161,7 +164,8 @@ def _of_all_kinds(dataset: Dataset) -> Array:
     order = np.argsort(labels, kind="stable")
     firsts = np.flatnonzero(np.r_[True, np.diff(labels[order]) != 0])
     chosen = [
-        some[np.linspace(0, len(some) - 1, min(TRIED // 2, len(some))).astype(int)] for some in (firsts, np.arange(len(order)))
+        positions[np.linspace(0, len(positions) - 1, min(TRIED // 2, len(positions))).astype(int)]
+        for positions in (firsts, np.arange(len(order)))
     ]
     return order[np.unique(np.concatenate(chosen))]
 
@@ -172,11 +176,11 @@ def _named(slot: tuple[str, tuple[int, ...]] | None) -> str:
 
 def optimizer(name: str, model: Model) -> Optimizer:
     """Return the optimizer of that name. Raises: UsageError."""
-    found = _made(f"--optimizer {name}", name, model)
-    if not isinstance(found, Optimizer):
-        raise UsageError(f"--optimizer {name} gave {type(found).__name__}; expected an hpcai.optim.Optimizer")
-    _require_state(name, found.init(np.zeros(PROBED, np.float32)))
-    return found
+    built = _made(f"--optimizer {name}", name, model)
+    if not isinstance(built, Optimizer):
+        raise UsageError(f"--optimizer {name} gave {type(built).__name__}; expected an hpcai.optim.Optimizer")
+    _require_state(name, built.init(np.zeros(PROBED, np.float32)))
+    return built
 
 
 def _require_state(name: str, state: Any) -> None:
@@ -189,66 +193,69 @@ def _require_state(name: str, state: Any) -> None:
                 f"--optimizer {name} has state of the name {key!r}; expected lower-case letters, digits and _, as in moment1"
             )
         if not isinstance(value, np.ndarray) or value.shape != (PROBED,) or value.dtype.kind != "f":
-            given = f"{value.dtype} of shape {value.shape}" if isinstance(value, np.ndarray) else type(value).__name__
+            actual = f"{value.dtype} of shape {value.shape}" if isinstance(value, np.ndarray) else type(value).__name__
             raise UsageError(
-                f"--optimizer {name} keeps {key} as {given} for {PROBED} parameters; expected an array of floats as long as the "
+                f"--optimizer {name} keeps {key} as {actual} for {PROBED} parameters; expected an array of floats as long as the "
                 "parameters, since ranks divide both"
             )
 
 
 def data(name: str, validation: Validation | None = None) -> Dataset:
     """Return the data set of that name, with samples held out if `validation` asks for it. Raises: UsageError, DataError."""
-    found = _made(f"--data {name}", name, None)
-    if isinstance(found, Dataset):
-        _require_none(name, found.validates, validation)
-        return split(found, validation)
-    theirs: Any = validation
-    if isinstance(found, dict) and {"x_validation", "y_validation"} <= set(found):
+    built = _made(f"--data {name}", name, None)
+    if isinstance(built, Dataset):
+        _require_none(name, built.validates, validation)
+        return split(built, validation)
+    held_out: Any = validation
+    if isinstance(built, dict) and {"x_validation", "y_validation"} <= set(built):
         _require_none(name, True, validation)
-        theirs = found["x_validation"], found["y_validation"]
-        found = {key: value for key, value in found.items() if not key.endswith("_validation")}
-    if isinstance(found, dict) and set(found) <= {"x", "y", "x_test", "y_test", "x_train", "y_train"}:
-        found = tuple(found.get(key, found.get(f"{key}_train")) for key in ("x", "y")) + tuple(
-            found[key] for key in ("x_test", "y_test") if key in found
+        held_out = built["x_validation"], built["y_validation"]
+        built = {key: value for key, value in built.items() if not key.endswith("_validation")}
+    if isinstance(built, dict) and set(built) <= {"x", "y", "x_test", "y_test", "x_train", "y_train"}:
+        built = tuple(built.get(key, built.get(f"{key}_train")) for key in ("x", "y")) + tuple(
+            built[key] for key in ("x_test", "y_test") if key in built
         )
-    if isinstance(found, (tuple, list)) and len(found) in (2, 4):
-        if all(hasattr(one, "take") and hasattr(one, "__len__") and not hasattr(one, "__array__") for one in found):
-            made = from_samples(*found, classes=getattr(found[0], "classes", 0), name=called(name))
-            return split(made, validation)
-        return from_arrays(*found, name=called(name), validation=theirs)
+    if isinstance(built, (tuple, list)) and len(built) in (2, 4):
+        if all(hasattr(part, "take") and hasattr(part, "__len__") and not hasattr(part, "__array__") for part in built):
+            dataset = from_samples(*built, classes=getattr(built[0], "classes", 0), name=called(name))
+            return split(dataset, validation)
+        return from_arrays(*built, name=called(name), validation=held_out)
     raise UsageError(
-        f"--data {name} gave {type(found).__name__}; expected (x, y), (x, y, x_test, y_test), a pair of objects with "
+        f"--data {name} gave {type(built).__name__}; expected (x, y), (x, y, x_test, y_test), a pair of objects with "
         "__len__ and take(index) for training and testing, or the result of hpcai.data.from_arrays or from_samples"
     )
 
 
-def _require_none(name: str, has: bool, wanted: Validation | None) -> None:
+def _require_none(name: str, has_validation: bool, validation: Validation | None) -> None:
     """Raise UsageError if --validation is given for data that have their own samples for validation."""
-    if has and wanted is not None:
+    if has_validation and validation is not None:
         raise UsageError(
-            f"--validation {wanted.fraction:g} would hold samples out, but --data {name} already has samples for validation; "
+            f"--validation {validation.fraction:g} would hold samples out, but --data {name} already has samples for validation; "
             "leave --validation out"
         )
 
 
 def _made(flag: str, name: str, argument: Any) -> Any:
-    """Return the object of a name, or the result if it is a function, which may take `argument`. Raises: UsageError."""
+    """Return the object that `name` names; if it is a function, call it, with `argument` if it takes one. Raises: UsageError."""
     value = name.value if isinstance(name, Own) else _found(flag, name)
     return called_with(flag, value, argument, "data set" if isinstance(argument, Dataset) else "model")
 
 
 @functools.cache
 def _found(flag: str, name: str) -> Any:
-    found = NAME.fullmatch(name)
-    if found is None:
+    """Import and return the object that `name` names. Raises: UsageError."""
+    match = NAME.fullmatch(name)
+    if match is None:
         raise UsageError(f"{flag} is an object of another process, and has no name by which this process could build it")
     module = (
-        _file(flag, Path(os.path.expanduser(found["place"]))) if found["place"].endswith(".py") else _module(flag, found["place"])
+        _file(flag, Path(os.path.expanduser(match["module"])))
+        if match["module"].endswith(".py")
+        else _module(flag, match["module"])
     )
-    if not hasattr(module, found["function"]):
-        near = did_you_mean(found["function"], [one for one in vars(module) if not one.startswith("_")])
-        raise UsageError(f"{flag}: {found['place']} has no {found['function']}{near}")
-    return getattr(module, found["function"])
+    if not hasattr(module, match["function"]):
+        near = did_you_mean(match["function"], [attribute for attribute in vars(module) if not attribute.startswith("_")])
+        raise UsageError(f"{flag}: {match['module']} has no {match['function']}{near}")
+    return getattr(module, match["function"])
 
 
 def _module(flag: str, name: str) -> ModuleType:

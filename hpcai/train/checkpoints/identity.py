@@ -1,5 +1,6 @@
-"""What tells a run from others: the options that make its model, its order of samples, and its data. A checkpoint has it, and
-only the same run resumes from there.
+"""The identity of a run: the options that determine its model and its order of samples, and its data.
+
+Each checkpoint stores the identity, and only a run with the same identity may resume from the checkpoint.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ IDENTITY_OF = {"gpt": tuple(MODELS["gpt"].options), "cnn": ("hidden_width",), "f
 
 
 def of(options: Options, replica: Replica) -> dict[str, Any]:
-    """Return what tells a run from others, JSON-able."""
+    """Return the identity of a run, as JSON values."""
     names = (*IDENTITY, *IDENTITY_OF.get(options.model or "", ()))
     values = {name: getattr(options, RENAMED.get(name, name)) for name in names}
     values = {name: list(value) if isinstance(value, tuple) else value for name, value in values.items()}
@@ -48,33 +49,37 @@ def of(options: Options, replica: Replica) -> dict[str, Any]:
     return values | {
         "optimizer": replica.optimizer_name,
         "teacher": replica.teacher and replica.teacher["digest"],
-        "parameters": [[s.name, list(s.shape)] for s in arrays.whole_layout(replica.whole).slots],
+        "parameters": [[slot.name, list(slot.shape)] for slot in arrays.whole_layout(replica.whole).slots],
     }
 
 
-def check(found: CheckpointReader, options: Options, replica: Replica) -> None:
-    """Raise CheckpointError if the checkpoint is of another run: one with another model, order of samples, or data."""
-    weights.require_unquantised(found.path, found.meta, "trained further")
-    weights.require_run(found.path, found.meta)
+def check(checkpoint: CheckpointReader, options: Options, replica: Replica) -> None:
+    """Raise CheckpointError if the checkpoint belongs to a run with another model, order of samples, or data."""
+    weights.require_unquantised(checkpoint.path, checkpoint.meta, "trained further")
+    weights.require_run(checkpoint.path, checkpoint.meta)
     new = of(options, replica)
     old = {name: MODELS[model].options[name] for model, names in IDENTITY_OF.items() if model == options.model for name in names}
-    old |= found.meta.get("identity", {})
+    old |= checkpoint.meta.get("identity", {})
     if old.get("validation") == new["validation"]:  # otherwise the message is about --validation, the cause of other data
-        _check_data(found, replica)
+        _check_data(checkpoint, replica)
     differing = [name for name in new if old.get(name) != new[name]]
     if differing:
         name = differing[0]
-        said = {"parameters": "other parameters", "teacher": "another --teacher, or with none"}.get(name, "")
-        if not said:
-            said = f"{_as_option(name, old.get(name))}, but this run has {_as_option(name, new[name])}"
+        difference = {"parameters": "other parameters", "teacher": "another --teacher, or with none"}.get(name, "")
+        if not difference:
+            difference = f"{_as_option(name, old.get(name))}, but this run has {_as_option(name, new[name])}"
         raise CheckpointError(
-            f"checkpoint {found.path} was made with {said}; give the same options, or start afresh without --resume"
+            f"checkpoint {checkpoint.path} was made with {difference}; give the same options, or start afresh without --resume"
         )
-    for one in replica.persistent():
-        if one.placement in ("replicated", "shard") and one.array is not None and one.name.startswith(("params", "optimizer.")):
-            name = arrays.name_in(found, one)
-            if found.dtypes.get(name, found.dtypes.get(f"{name}.0")) != one.array.dtype:
-                raise CheckpointError(f"checkpoint {found.path} has no array {one.name} of {one.array.dtype}")
+    for entry in replica.persistent():
+        if (
+            entry.placement in ("replicated", "shard")
+            and entry.array is not None
+            and entry.name.startswith(("params", "optimizer."))
+        ):
+            name = arrays.name_in(checkpoint, entry)
+            if checkpoint.dtypes.get(name, checkpoint.dtypes.get(f"{name}.0")) != entry.array.dtype:
+                raise CheckpointError(f"checkpoint {checkpoint.path} has no array {entry.name} of {entry.array.dtype}")
 
 
 def _as_option(name: str, value: Any) -> str:
@@ -86,12 +91,15 @@ def _as_option(name: str, value: Any) -> str:
     ).strip("'")
 
 
-def _check_data(found: CheckpointReader, replica: Replica) -> None:
+def _check_data(checkpoint: CheckpointReader, replica: Replica) -> None:
     """Raise CheckpointError if the contents of the data have changed; their location may change."""
-    then, now = found.meta.get("data"), replica.contents
-    if not isinstance(then, dict) or now is None:
-        print(f"hpcai: warning: {found.path} does not describe its data, so data are not compared", file=sys.stderr, flush=True)
-    elif said := changed_data(then, now):
+    before, now = checkpoint.meta.get("data"), replica.contents
+    if not isinstance(before, dict) or now is None:
+        print(
+            f"hpcai: warning: {checkpoint.path} does not describe its data, so data are not compared", file=sys.stderr, flush=True
+        )
+    elif difference := changed_data(before, now):
         raise CheckpointError(
-            f"checkpoint {found.path} was made with other data: {said}; give the same data, or start afresh without --resume"
+            f"checkpoint {checkpoint.path} was made with other data: {difference}; "
+            "give the same data, or start afresh without --resume"
         )

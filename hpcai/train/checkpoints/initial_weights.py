@@ -1,4 +1,4 @@
-"""The parameters with which a fresh run begins: random ones, or those of another run's checkpoint (--weights)."""
+"""The initial parameters of a fresh run: random, or from another run's checkpoint (--weights)."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from hpcai.train.state import arrays
 
 
 def begin(options: Options, replica: Replica, comm: Communicator) -> list[dict[str, str]]:
-    """Fill the parameters of a fresh replica from the checkpoint that --weights names, if any; return that parent. Collective.
+    """Fill a fresh replica's parameters from the checkpoint of --weights, if any; return the run's parent records. Collective.
 
-    Raises: CheckpointError, on all ranks alike, if there is none, or its parameters are not those of this run's model.
+    Raises: CheckpointError, on all ranks alike, if the checkpoint does not exist or its parameters do not match this run's model.
     """
     if options.weights is None:
         replica.strategy.restored(replica.state)
@@ -22,32 +22,32 @@ def begin(options: Options, replica: Replica, comm: Communicator) -> list[dict[s
     path = options.weights
 
     def find() -> CheckpointReader:
-        found = finding.newest(path)
-        weights.require_unquantised(found.path, found.meta, "trained further")
-        theirs = {name: tuple(shape) for name, shape in found.meta["identity"]["parameters"]}
-        ours = {slot.name: slot.shape for slot in arrays.whole_layout(replica.whole).slots}
-        if other := next((name for name in ours | theirs if ours.get(name) != theirs.get(name)), None):
+        checkpoint = finding.newest(path)
+        weights.require_unquantised(checkpoint.path, checkpoint.meta, "trained further")
+        stored = {name: tuple(shape) for name, shape in checkpoint.meta["identity"]["parameters"]}
+        expected = {slot.name: slot.shape for slot in arrays.whole_layout(replica.whole).slots}
+        if differing := next((name for name in expected | stored if expected.get(name) != stored.get(name)), None):
             raise CheckpointError(
-                f"--weights {path} has {_shape(theirs, other)}, but the model of this run {_shape(ours, other)}; give the "
-                "options that made the checkpoint's model"
+                f"--weights {path} has {_shape(stored, differing)}, but the model of this run {_shape(expected, differing)}; "
+                "give the options that made the checkpoint's model"
             )
-        return found
+        return checkpoint
 
-    found = comm.on_root(find)
-    keep_ends(replica, found)
-    arrays.restore(replica, comm.on_all(lambda: arrays.read(replica, found, only_parameters=True)), [], {})
-    return [comm.on_root(lambda: parent("weights", found))]
+    checkpoint = comm.on_root(find)
+    keep_ends(replica, checkpoint)
+    arrays.restore(replica, comm.on_all(lambda: arrays.read(replica, checkpoint, only_parameters=True)), [], {})
+    return [comm.on_root(lambda: parent("weights", checkpoint))]
 
 
-def keep_ends(replica: Replica, found: CheckpointReader) -> None:
-    """Keep the tokens that end a text, which a language model from another library may have."""
-    if ends := found.meta.get("inputs", {}).get("eos_token_ids"):
+def keep_ends(replica: Replica, checkpoint: CheckpointReader) -> None:
+    """Copy the checkpoint's end-of-text tokens to the replica; a language model from another library may have some."""
+    if ends := checkpoint.meta.get("inputs", {}).get("eos_token_ids"):
         replica.inputs["eos_token_ids"] = ends
 
 
-def parent(relation: str, found: CheckpointReader) -> dict[str, str]:
-    """Return what a checkpoint says of one that it came from."""
-    return {"relation": relation, "digest": format.digest(found.path), "path": found.path}
+def parent(relation: str, checkpoint: CheckpointReader) -> dict[str, str]:
+    """Return the record that later checkpoints keep of a checkpoint from which they descend."""
+    return {"relation": relation, "digest": format.digest(checkpoint.path), "path": checkpoint.path}
 
 
 def _shape(shapes: dict[str, tuple[int, ...]], name: str) -> str:

@@ -1,9 +1,9 @@
 """A lock that allows one run at a time in a folder. The lock is released if its holder dies, also on NFS, and names its holder.
 
-The lock is a record lock (fcntl) on the file .lock. That file is deleted only if the run wrote nothing beside it, as one that was
-refused; a run that locked the deleted file notices that and tries again. A record lock belongs to a process and a file, whatever
-the folder is called. *Any* close of that file in the process releases the lock. So this module never opens a held file a second
-time. URLs are not locked.
+The lock is a record lock (fcntl) on the file .lock. That file is deleted only if the run wrote nothing else into the folder, as
+when the run was refused; a run that has locked the deleted file notices this and tries again. A record lock belongs to a process
+and a file, whatever the folder is called. *Any* close of that file in the process releases the lock, so this module never opens a
+held file a second time. URLs are not locked.
 """
 
 from __future__ import annotations
@@ -57,19 +57,19 @@ class Locks:
 
     def __init__(self, folders: Sequence[Path], token: str = ""):
         self.folders, self.token = folders, token or uuid.uuid4().hex
-        self._mine: dict[Key, list[Path]] = {}
+        self._locked: dict[Key, list[Path]] = {}
         self._released = False
 
     def take(self, patience_s: float | None = None) -> None:
         """Take all locks. Raises: FolderTaken after `patience_s` seconds; OSError or UsageError if no lock is possible."""
-        began, said = time.monotonic(), False
+        began, announced = time.monotonic(), False
         patience_s = patience() if patience_s is None else patience_s
         while (refusal := self._attempt()) is not None:
             waited = time.monotonic() - began
             if waited >= patience_s:
                 raise FolderTaken(refusal)
-            if waited >= SAID_AFTER_S and not said:
-                said = True
+            if waited >= SAID_AFTER_S and not announced:
+                announced = True
                 print(f"hpcai: {refusal}; waiting for it, {patience_s:g} s at most", file=sys.stderr, flush=True)
             time.sleep(PAUSE_S)
 
@@ -95,10 +95,10 @@ class Locks:
             self._drop()
 
     def _drop(self) -> None:
-        while self._mine:
-            key, made = self._mine.popitem()
-            if made:
-                _remove_unused(made)
+        while self._locked:
+            key, created = self._locked.popitem()
+            if created:
+                _remove_unused(created)
             os.close(_held.pop(key).handle)
 
     def _go_on_trying(self) -> None:
@@ -117,16 +117,16 @@ class Locks:
         return None
 
     def _attempt_one(self, folder: Path) -> str | None:
-        made, path = _make(folder), folder / NAME
+        created, path = _make(folder), folder / NAME
         with contextlib.suppress(FileNotFoundError):
             key = _key(path.lstat())
-            if key in self._mine:  # the same folder under another name
+            if key in self._locked:  # the same folder under another name
                 return None
             if key in _held and _held[key].pid == os.getpid():
                 return f"{folder} is in use by another run in this process; give another --run-dir"
         try:
             handle = _opened(path)
-        except FileNotFoundError:  # another run had made the folder too, and was refused
+        except FileNotFoundError:  # another run created the folder too, was refused, and removed it
             return f"{folder} was removed"
         except PermissionError:
             raise UsageError(
@@ -137,10 +137,10 @@ class Locks:
             fcntl.lockf(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
             if error.errno in TAKEN:
-                said = described(os.pread(handle, MOST_BYTES, 0))
+                holder = described(os.pread(handle, MOST_BYTES, 0))
                 os.close(handle)
-                others = "wait for it, end it, or give another --run-dir or --checkpoint-dir"
-                return f"{folder} is in use by another run ({said}); {others}"
+                advice = "wait for it, end it, or give another --run-dir or --checkpoint-dir"
+                return f"{folder} is in use by another run ({holder}); {advice}"
             if error.errno not in NO_LOCKS:
                 os.close(handle)
                 raise
@@ -148,31 +148,31 @@ class Locks:
         key = _key(os.fstat(handle))
         _held[key] = _File(handle, os.getpid())
         if not _is(path, key):  # the file was deleted meanwhile, so this lock has no effect
-            self._mine[key] = []  # the file that may lie there now is another run's
+            self._locked[key] = []  # a file that is there now belongs to another run
             return f"{path} was replaced"
-        self._mine[key] = [path, *made]
+        self._locked[key] = [path, *created]
         _write(handle, self.token)
         return None
 
 
 def _make(folder: Path) -> list[Path]:
-    """Make a run's folder; returns it and those above it, as far as they were not there. Raises: UsageError."""
-    made = [one for one in (folder, *folder.parents) if not one.exists()]
+    """Create a run's folder; return the folders that were created, innermost first. Raises: UsageError."""
+    created = [path for path in (folder, *folder.parents) if not path.exists()]
     try:
         folder.mkdir(parents=True, exist_ok=True)
     except FileExistsError:
         raise UsageError(f"{folder} is a file, but a folder is needed; give another --run-dir or --checkpoint-dir") from None
     except OSError as error:
         raise UsageError(f"{folder} cannot be written to: {error.strerror}; give another --run-dir or --checkpoint-dir") from None
-    return made
+    return created
 
 
-def _remove_unused(made: list[Path]) -> None:
-    """Delete a lock's file, made[0], if nothing else is in its folder; then the folders that were made for it."""
+def _remove_unused(created: list[Path]) -> None:
+    """Delete the lock file, created[0], if its folder has nothing else; then delete the folders that were created for it."""
     with contextlib.suppress(OSError):
-        if os.listdir(made[0].parent) == [NAME]:
-            made[0].unlink()
-            for folder in made[1:]:
+        if os.listdir(created[0].parent) == [NAME]:
+            created[0].unlink()
+            for folder in created[1:]:
                 folder.rmdir()
 
 
@@ -201,12 +201,12 @@ def described(text: bytes) -> str:
     >>> described(b'{"host": "n1", "pid": 7, "job": "12", "since": "2026-01-01 00:00:00 UTC"}')
     'process 7 on n1, job 12, since 2026-01-01 00:00:00 UTC'
     """
-    found = _read(text)
-    if not found:
+    holder = _read(text)
+    if not holder:
         return "its lock file names no process"
-    job = f", job {found['job']}" if found.get("job") else ""
-    said = f"process {found.get('pid')} on {found.get('host')}{job}, since {found.get('since')}"
-    return "".join(one if one.isprintable() else "?" for one in said)[:300]
+    job = f", job {holder['job']}" if holder.get("job") else ""
+    description = f"process {holder.get('pid')} on {holder.get('host')}{job}, since {holder.get('since')}"
+    return "".join(character if character.isprintable() else "?" for character in description)[:300]
 
 
 def _warn(text: str) -> None:
@@ -226,8 +226,8 @@ def _write(handle: int, token: str) -> None:
     job = os.environ.get("SLURM_ARRAY_JOB_ID", os.environ.get("SLURM_JOB_ID", ""))
     task = os.environ.get("SLURM_ARRAY_TASK_ID", "")
     since = datetime.now(UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
-    who = {"host": socket.gethostname(), "pid": os.getpid(), "job": f"{job}_{task}" if task else job, "since": since}
-    text = strict_json.dumps(who | {"token": token}).encode() + b"\n"
+    holder = {"host": socket.gethostname(), "pid": os.getpid(), "job": f"{job}_{task}" if task else job, "since": since}
+    text = strict_json.dumps(holder | {"token": token}).encode() + b"\n"
     with contextlib.suppress(OSError):  # on a full disk the lock still holds
         os.pwrite(handle, text, 0)
         os.ftruncate(handle, len(text))
@@ -235,18 +235,18 @@ def _write(handle: int, token: str) -> None:
 
 def _read(text: bytes) -> dict[str, Any]:
     try:
-        found = json.loads(text)
+        holder = json.loads(text)
     except (ValueError, RecursionError):
         return {}
-    return found if isinstance(found, dict) else {}
+    return holder if isinstance(holder, dict) else {}
 
 
-def _key(found: os.stat_result) -> Key:
-    return found.st_dev, found.st_ino
+def _key(status: os.stat_result) -> Key:
+    return status.st_dev, status.st_ino
 
 
 def _is(path: Path, key: Key) -> bool:
-    """Whether that file lies there now."""
+    """Return whether the path still names the file with this key."""
     with contextlib.suppress(FileNotFoundError):
         return _key(path.lstat()) == key
     return False

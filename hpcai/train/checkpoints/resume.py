@@ -39,14 +39,14 @@ WRITTEN = (
 
 
 def place(options: Options) -> Store:
-    """Return the place of the run's checkpoints. Raises: CheckpointError for a URL that cannot be used."""
+    """Return the store of the run's checkpoints. Raises: CheckpointError for a URL that cannot be used."""
     return storage.open_store(_kept(options))
 
 
 def folders(options: Options) -> list[Path]:
-    """Return the local folders that a run writes into and locks: its own, and that of its checkpoints."""
-    kept = storage.local(_kept(options))
-    return [Path(options.run_dir or "runs"), *([] if kept is None else [kept])]
+    """Return the local folders that a run writes into and locks: the run's folder and the folder of its checkpoints."""
+    checkpoints = storage.local(_kept(options))
+    return [Path(options.run_dir or "runs"), *([] if checkpoints is None else [checkpoints])]
 
 
 def _kept(options: Options) -> str | Path:
@@ -54,61 +54,65 @@ def _kept(options: Options) -> str | Path:
 
 
 def prepare(options: Options, comm: Communicator) -> Store:
-    """Return the place of checkpoints, on all ranks. Rank 0 has checked that it can be written, and removed incomplete files of
-    an earlier run. Collective. Raises: CheckpointError or OSError, on all ranks alike.
+    """Return the store of checkpoints, on all ranks. Collective.
+
+    Rank 0 checks that the store is writable, and removes incomplete files of an earlier run.
+    Raises: CheckpointError or OSError, on all ranks alike.
     """
-    said = ""
+    problem = ""
     try:
-        where = place(options)
+        store = place(options)
     except CheckpointError as error:
-        said = str(error)
-    if refused := next((one for one in comm.allgather_object(said) if one), ""):
+        problem = str(error)
+    if refused := next((message for message in comm.allgather_object(problem) if message), ""):
         raise CheckpointError(refused)
 
-    def tried() -> None:
+    def probe() -> None:
         try:
-            where.probe()
-            where.discard()
+            store.probe()
+            store.discard()
         except OSError as error:
             raise CheckpointError(
                 f"checkpoints cannot be written to {options.checkpoint_dir or options.run_dir}: {error}"
             ) from None
 
     comm.on_root(lambda: require_there(options))
-    comm.on_root(tried)
-    return where
+    comm.on_root(probe)
+    return store
 
 
 def require_there(options: Options) -> None:
     """Raise CheckpointError if --resume names no checkpoint. Runs before any file is written."""
     if options.resume not in ("never", "auto"):
-        where, name = _named(options)
-        if name and (said := finding.why_absent(where, name)):
-            raise CheckpointError(f"--resume {options.resume} {said}; {finding.ADVICE}, or leave --resume out to start afresh")
+        store, name = _named(options)
+        if name and (problem := finding.why_absent(store, name)):
+            raise CheckpointError(f"--resume {options.resume} {problem}; {finding.ADVICE}, or leave --resume out to start afresh")
 
 
 def earlier(options: Options) -> dict[str, Any]:
     """Return the metadata of the checkpoint that the run resumes; empty if there is none. On one rank."""
-    for where, name in _candidates(options):
+    for store, name in _candidates(options):
         with contextlib.suppress(BrokenCheckpoint):
-            return format.open_checkpoint(where, name).meta
+            return format.open_checkpoint(store, name).meta
     return {}
 
 
-def is_outdated(options: Options, where: Store, step: int) -> bool:
-    """Return whether the resumed checkpoint is of an earlier version, and lacks what predictions need. Then it is written again,
-    also if no step is left. Elsewhere than in a folder a checkpoint cannot be replaced at one instant, so there it stays.
+def is_outdated(options: Options, store: Store, step: int) -> bool:
+    """Return whether the resumed checkpoint is from an earlier version and lacks what predictions need.
+
+    Such a checkpoint is written again, even if no step is left. Only a local folder can replace a checkpoint atomically, so in
+    other stores the old checkpoint stays.
     """
     meta = earlier(options)
-    return bool(meta) and "inputs" not in meta and (isinstance(where, Local) or naming.name_of(step) not in where.names())
+    return bool(meta) and "inputs" not in meta and (isinstance(store, Local) or naming.name_of(step) not in store.names())
 
 
 def changed(options: Options, step: int) -> str:
     """Describe the options that differ from those of the resumed checkpoint, which has this step. On one rank."""
     with contextlib.suppress(CheckpointError, OSError):
-        for where, name in _candidates(options):
+        for store, name in _candidates(options):
             if name == naming.name_of(step):
-                return remarks.changed(format.open_checkpoint(where, name).meta.get("options"), options)
+                return remarks.changed(format.open_checkpoint(store, name).meta.get("options"), options)
     return ""
 
 
@@ -151,9 +155,9 @@ def restored(options: Options, replica: Replica, comm: Communicator) -> Progress
         return None
     failures: list[str] = []
     for name in candidates:
-        found, failure = _tried(name, options, replica, comm)
-        if found is not None:
-            return _restored(found, replica, comm)
+        loaded, failure = _tried(name, options, replica, comm)
+        if loaded is not None:
+            return _restored(loaded, replica, comm)
         failures.append(failure)
         if comm.rank == 0 and len(candidates) > 1:
             print(f"hpcai: warning: {failure}; it is skipped", file=sys.stderr, flush=True)
@@ -163,13 +167,13 @@ def restored(options: Options, replica: Replica, comm: Communicator) -> Progress
 
 
 def _tried(name: str, options: Options, replica: Replica, comm: Communicator) -> tuple[_Found | None, str]:
-    """Return this rank's data of a checkpoint if all ranks can read their data; else None and the reason. Collective."""
+    """Return this rank's part of a checkpoint if all ranks can read their parts; else None and the reason. Collective."""
     opened: list[CheckpointReader] = []
 
     def find() -> tuple[dict[str, Any] | None, str]:
-        where, _ = _named(options)
+        store, _ = _named(options)
         try:
-            opened.append(format.open_checkpoint(where, name))
+            opened.append(format.open_checkpoint(store, name))
         except NewerCheckpoint as error:
             raise CheckpointError(f"{error}, or give an older checkpoint with --resume") from None
         except BrokenCheckpoint as error:
@@ -180,45 +184,46 @@ def _tried(name: str, options: Options, replica: Replica, comm: Communicator) ->
     manifest, failure = comm.on_root(find)
     if manifest is None:
         return None, failure
-    found = None
+    loaded = None
     try:
         source = opened[0] if opened else CheckpointReader(_named(options)[0], name, manifest)
-        found = _Found(source, arrays.read(replica, source))
+        loaded = _Found(source, arrays.read(replica, source))
     except (CheckpointError, OSError) as error:
         failure = str(error)
-    failure = next((one for one in comm.allgather_object(failure) if one), "")
-    return (None if failure else found), failure
+    failure = next((message for message in comm.allgather_object(failure) if message), "")
+    return (None if failure else loaded), failure
 
 
 class _Found(NamedTuple):
-    """The data that a rank has read of a checkpoint."""
+    """A checkpoint, and the arrays that this rank has read from it."""
 
     source: CheckpointReader
     read: arrays.Read
 
 
-def _restored(found: _Found, replica: Replica, comm: Communicator) -> Progress:
-    meta = found.source.meta
-    initial_weights.keep_ends(replica, found.source)
-    here, counters = arrays.number(replica), meta["counters"]
+def _restored(loaded: _Found, replica: Replica, comm: Communicator) -> Progress:
+    meta = loaded.source.meta
+    initial_weights.keep_ends(replica, loaded.source)
+    layout_index, counters = arrays.number(replica), meta["counters"]
     named = {"loss_scale": meta["loss_scale"]} | (meta.get("strategy") or {})
-    arrays.restore(replica, found.read, counters[here if here < len(counters) else 0], named)
+    arrays.restore(replica, loaded.read, counters[layout_index if layout_index < len(counters) else 0], named)
     progress, earlier = Progress.of(meta["progress"]), meta.get("parents") or []
-    resumed = comm.on_root(lambda: initial_weights.parent("resume", found.source))
-    progress.parents = [*(one for one in earlier if one["relation"] != "resume"), resumed]
+    resumed = comm.on_root(lambda: initial_weights.parent("resume", loaded.source))
+    progress.parents = [*(parent for parent in earlier if parent["relation"] != "resume"), resumed]
     return progress
 
 
-def leave_branch(place: Store, step: int) -> None:
-    """Set aside all checkpoints of steps later than `step`, after which a run continues. They are broken, or of a branch that
-    the run leaves, and --resume auto would use them. On rank 0.
+def leave_branch(store: Store, step: int) -> None:
+    """Set aside all checkpoints after `step`, the step from which a run continues. On rank 0.
+
+    These checkpoints are broken or belong to a branch that the run abandons, and --resume auto would use them.
     """
-    later = [name for name in place.names() if naming.step_of(name) > step]
+    later = [name for name in store.names() if naming.step_of(name) > step]
     if later:
-        aside = place.set_aside(later)
-        some = f"{counted(len(later), 'later checkpoint')} {'was' if len(later) == 1 else 'were'}"
-        said = f"the run continues after step {step:,}; {some} moved to {aside}"
-        print(f"hpcai: warning: {said}", file=sys.stderr, flush=True)
+        aside = store.set_aside(later)
+        checkpoints = f"{counted(len(later), 'later checkpoint')} {'was' if len(later) == 1 else 'were'}"
+        warning = f"the run continues after step {step:,}; {checkpoints} moved to {aside}"
+        print(f"hpcai: warning: {warning}", file=sys.stderr, flush=True)
 
 
 def save(options: Options, replica: Replica, progress: Progress, saver: Saver) -> None:
@@ -232,35 +237,35 @@ def save(options: Options, replica: Replica, progress: Progress, saver: Saver) -
     if replica.encoding is not None:
         meta["encoding"] = replica.encoding
     meta["inputs"] = replica.inputs | {"own_model": own_name.is_own(options.model or "")}
-    if saver.comm.rank == 0:  # whose manifest it is
+    if saver.comm.rank == 0:  # rank 0 writes the manifest
         meta |= {"provenance": provenance.of(options), "parents": progress.parents}
     saver.save(progress.step, meta)
 
 
 def newest(folder: Path) -> Path | None:
     """Return the newest checkpoint of a run's folder; None if there is none."""
-    found = format.all_in(folder / "checkpoints")
-    return found[-1] if found else None
+    checkpoints = format.all_in(folder / "checkpoints")
+    return checkpoints[-1] if checkpoints else None
 
 
 def _candidates(options: Options) -> list[tuple[Store, str]]:
-    """Return the checkpoints that --resume names, newest first: a single one, or all in a run's folder or another place."""
+    """Return the checkpoints that --resume names, newest first: a single one, or all in a run's folder or another store."""
     if options.resume == "never":
         return []
-    where, name = _named(options)
-    return [(where, one) for one in ([name] if name else where.names()[::-1])]
+    store, name = _named(options)
+    return [(store, candidate) for candidate in ([name] if name else store.names()[::-1])]
 
 
 def _named(options: Options) -> tuple[Store, str]:
-    """Return the place that --resume means, and the name of the checkpoint there; an empty name means any."""
+    """Return the store that --resume names, and the name of the checkpoint in it; "" means any checkpoint."""
     return (place(options), "") if options.resume == "auto" else finding.resolve(options.resume)
 
 
 def _set_aside_aloud(folder: Path) -> None:
-    """Before a fresh run, move an earlier run's files aside."""
+    """Before a fresh run, move an earlier run's files aside and print a notice."""
     if _set_aside(folder):
-        said = f"files of an earlier run in {folder} were moved to its previous-N folders; take --resume auto to continue a run"
-        print(f"hpcai: {said}", file=sys.stderr, flush=True)
+        notice = f"files of an earlier run in {folder} were moved to its previous-N folders; take --resume auto to continue a run"
+        print(f"hpcai: {notice}", file=sys.stderr, flush=True)
 
 
 def require_free(options: Options) -> None:
@@ -286,13 +291,15 @@ def _set_aside(folder: Path) -> bool:
             path.rename(old / path.name)
             continue
         (old / path.name).mkdir()
-        for one in sorted(path.iterdir(), reverse=True):  # the newest first, as in Local.set_aside
-            if one.name != lock.NAME:
-                one.rename(old / path.name / one.name)
+        for child in sorted(path.iterdir(), reverse=True):  # the newest first, as in Local.set_aside
+            if child.name != lock.NAME:
+                child.rename(old / path.name / child.name)
     return bool(present)
 
 
 def _has_files(folder: Path) -> bool:
     """Return whether a folder has files other than a lock; for a link, whether its target has a checkpoint."""
-    names = Local(folder).names() if folder.is_symlink() else [one.name for one in folder.iterdir() if one.name != lock.NAME]
+    names = (
+        Local(folder).names() if folder.is_symlink() else [child.name for child in folder.iterdir() if child.name != lock.NAME]
+    )
     return bool(names)

@@ -1,4 +1,4 @@
-"""The values that flags, environment variables and files give to options, in this order of precedence."""
+"""Collect the values of options from flags, environment variables and files, in this order of precedence."""
 
 from __future__ import annotations
 
@@ -28,50 +28,50 @@ def given(kind: type, description: str, arguments: Sequence[str], variables: Map
     Raises: UsageError, one line; SystemExit for --help.
     """
     flags = vars(_parser(kind, description).parse_args(list(arguments)))
-    printing, files = flags.pop("print_config"), flags.pop("config")
+    print_only, files = flags.pop("print_config"), flags.pop("config")
     flags = _by_new_names(flags, flag)
     if empty := [name for name, value in variables.items() if not value]:
         raise UsageError(f"${variable(empty[0])} is empty; give it a value or unset it")
     paths = [_path(flag("config"), path) for path in files or []]
     if not paths and "config" in variables:
         paths = [_path(f"${variable('config')}", variables["config"])]
-    found: dict[str, Any] = {}
+    values: dict[str, Any] = {}
     for path in paths:
-        found |= _from_file(kind, path)
-    rest = _by_new_names(
+        values |= _from_file(kind, path)
+    from_variables = _by_new_names(
         {name: value for name, value in variables.items() if name != "config"}, lambda name: f"${variable(name)}"
     )
-    found |= {name: _read(kind, name, value, f"${variable(name)}") for name, value in rest.items()}
-    found |= {name: _read(kind, name, value, flag(name)) for name, value in flags.items()}
-    return found, printing
+    values |= {name: _read(kind, name, value, f"${variable(name)}") for name, value in from_variables.items()}
+    values |= {name: _read(kind, name, value, flag(name)) for name, value in flags.items()}
+    return values, print_only
 
 
 def _by_new_names(values: Mapping[str, Any], as_written: Callable[[str], str]) -> dict[str, Any]:
     """Return the values with earlier names of options replaced by new names. A line on stderr reports each earlier name."""
-    found = dict(values)
+    renamed = dict(values)
     for old in [name for name in values if name in RENAMED]:
         new = RENAMED[old]
-        if new in found:
+        if new in renamed:
             raise _refusal(f"{as_written(old)} is the earlier name of {as_written(new)}; give one of them, not both")
         print(f"hpcai.train: {as_written(old)} is called {as_written(new)} now", file=sys.stderr, flush=True)
-        found[new] = found.pop(old)
-    return found
+        renamed[new] = renamed.pop(old)
+    return renamed
 
 
 @functools.cache
 def readers_of(kind: type) -> dict[str, Reader]:
     """Return each option's reader: the declared reader, else one for the option's type."""
     hints = typing.get_type_hints(kind)
-    return {one.name: one.metadata["reader"] or _reader_by_type(hints[one.name]) for one in dataclasses.fields(kind)}
+    return {field.name: field.metadata["reader"] or _reader_by_type(hints[field.name]) for field in dataclasses.fields(kind)}
 
 
 def _reader_by_type(hint: Any) -> Reader:
-    kinds = [one for one in (hint, *typing.get_args(hint)) if one is not type(None)]
-    words = [word for one in kinds if typing.get_origin(one) is Literal for word in typing.get_args(one)]
+    kinds = [member for member in (hint, *typing.get_args(hint)) if member is not type(None)]
+    words = [word for member in kinds if typing.get_origin(member) is Literal for word in typing.get_args(member)]
     if words:
         return readers.choice(*words)
     by_type = {bool: readers.flag, int: readers.whole(), float: readers.number(), str: readers.text}
-    return next(reader for one, reader in by_type.items() if one in kinds)
+    return next(reader for python_type, reader in by_type.items() if python_type in kinds)
 
 
 def variable(name: str) -> str:
@@ -90,10 +90,10 @@ def _parser(kind: type, description: str) -> Parser:
     groups = {name: parser.add_argument_group(name, about) for name, about in GROUPS.items()}
     for field in dataclasses.fields(kind):
         reader = readers_of(kind)[field.name]
-        of_flags: dict[str, Any] = {"nargs": "?", "const": "true"} if reader is readers.flag else {}
-        said = f"{field.metadata['help']}{in_brackets(reader, field.default)}".replace("%", "%%")
+        switch: dict[str, Any] = {"nargs": "?", "const": "true"} if reader is readers.flag else {}
+        help_text = f"{field.metadata['help']}{in_brackets(reader, field.default)}".replace("%", "%%")
         group = groups[field.metadata["group"]]
-        group.add_argument(flag(field.name), dest=field.name, metavar="X", default=SUPPRESS, help=said, **of_flags)
+        group.add_argument(flag(field.name), dest=field.name, metavar="X", default=SUPPRESS, help=help_text, **switch)
     for old in RENAMED:
         parser.add_argument(flag(old), dest=old, default=SUPPRESS, help=SUPPRESS)
     parser.add_argument("--config", action="append", metavar="FILE", help="YAML file of options; of several files the last wins")
@@ -103,7 +103,7 @@ def _parser(kind: type, description: str) -> Parser:
 
 def _from_file(kind: type, path: str) -> dict[str, Any]:
     """Return the options that a file gives. A null in the file means that the option is not given."""
-    found = {}
+    options = {}
     values = {key.replace("-", "_"): value for key, value in optionsfile.read(path).items()}
     for name, value in _by_new_names(values, lambda name: f"{name} in {path}").items():
         if name == "config":
@@ -113,8 +113,8 @@ def _from_file(kind: type, path: str) -> dict[str, Any]:
                 f"--config {path} has {short_repr(name)}, which is not an option{did_you_mean(name, readers_of(kind))}"
             )
         if value is not None:
-            found[name] = _read(kind, name, value, f"{name} in {path}")
-    return found
+            options[name] = _read(kind, name, value, f"{name} in {path}")
+    return options
 
 
 def from_python(kind: type, values: Mapping[str, Any]) -> dict[str, Any]:
@@ -122,18 +122,18 @@ def from_python(kind: type, values: Mapping[str, Any]) -> dict[str, Any]:
 
     Raises: UsageError, one line.
     """
-    found = {}
+    options = {}
     for name, value in _by_new_names(values, str).items():
         if name not in readers_of(kind):
             raise _refusal(f"there is no option {short_repr(name)}{did_you_mean(name, readers_of(kind))}")
         if value is not None:
             plain = value.item() if isinstance(value, np.generic) else str(value) if isinstance(value, os.PathLike) else value
-            found[name] = _read(kind, name, plain, name)
-    return found
+            options[name] = _read(kind, name, plain, name)
+    return options
 
 
 def _read(kind: type, name: str, value: Any, where: str) -> Any:
-    """Return the value of an option as its reader reads it. where: the place of the value, for error messages."""
+    """Return the value of an option, converted by its reader. where: the source of the value, for error messages."""
     reader = readers_of(kind)[name]
     try:
         return reader(value)
@@ -151,7 +151,7 @@ def _path(where: str, value: str) -> str:
 
 
 def in_brackets(reader: Reader, default: Any) -> str:
-    """Return, for --help, the accepted numbers or words and the default, in brackets."""
+    """Return the accepted values and the default in brackets, for --help."""
     plain = reader in (
         readers.flag,
         readers.text,
@@ -161,15 +161,15 @@ def in_brackets(reader: Reader, default: Any) -> str:
         readers.names,
         readers.patterns,
     )
-    by_itself = (
+    default_text = (
         ",".join(map(str, default))
         if isinstance(default, tuple)
         else ""
         if default in (None, "") or default is False
         else str(default)
     )
-    said = [reader.__doc__ or ""] * (not plain) + [f"default {by_itself}"] * bool(by_itself)
-    return f" [{'; '.join(said)}]" if said else ""
+    notes = [reader.__doc__ or ""] * (not plain) + [f"default {default_text}"] * bool(default_text)
+    return f" [{'; '.join(notes)}]" if notes else ""
 
 
 def _refusal(message: str) -> UsageError:

@@ -1,4 +1,4 @@
-"""A file of options: YAML whose size, depth and number of values are bounded, also after aliases are expanded."""
+"""Read a --config file: YAML with limits on its size, depth and number of values, which also hold after aliases are expanded."""
 
 from __future__ import annotations
 
@@ -16,15 +16,16 @@ _NULL, _STANDARD = "tag:yaml.org,2002:null", "tag:yaml.org,2002:"
 
 
 def read(path: str) -> dict[str, Any]:
-    """Return the file's contents by name: texts, lists and mappings of texts, and None for null. YAML's own types are not used,
-    since YAML would read `no` as false and 010 as 8. An option's reader decides the type of a text.
+    """Return the file's options by name: strings, lists and mappings of strings, and None for null.
+
+    YAML's own types are not used, since YAML would read `no` as false and 010 as 8. Each option's reader converts the string.
 
     Raises: UsageError, one line.
     """
-    said = _text(path)
+    text = _text(path)
     try:
-        _require_bounded(path, said)
-        root = yaml.compose(said, Loader=yaml.SafeLoader)
+        _require_bounded(path, text)
+        root = yaml.compose(text, Loader=yaml.SafeLoader)
     except yaml.YAMLError as error:
         where = getattr(error, "problem_mark", None)
         line = f" in line {where.line + 1}" if where else ""
@@ -35,7 +36,7 @@ def read(path: str) -> dict[str, Any]:
     if root is None:
         raise UsageError(f"--config {path} is empty; write one option per line, as in `lr: 0.1`")
     if not isinstance(root, yaml.MappingNode):
-        raise UsageError(f"--config wants a YAML file of options, got one that starts with {said[:40]!r}")
+        raise UsageError(f"--config: expected a YAML file of options, got a file that starts with {text[:40]!r}")
     return _value(path, root)
 
 
@@ -60,46 +61,46 @@ def _text(path: str) -> str:
         raise UsageError(f"--config {path} is not UTF-8 text") from None
 
 
-def _require_bounded(path: str, said: str) -> None:
+def _require_bounded(path: str, text: str) -> None:
     """Raise UsageError for too many values or too deep nesting, before any value is built. Aliases count as if written out."""
     anchored: dict[str, int] = {}
-    within: list[list[Any]] = [["", 0]]  # for each open collection: its anchor, and the number of values in it so far
-    for event in yaml.parse(said, Loader=yaml.SafeLoader):
+    open_collections: list[list[Any]] = [["", 0]]  # for each open collection: its anchor, and the number of values in it so far
+    for event in yaml.parse(text, Loader=yaml.SafeLoader):
         if isinstance(event, yaml.CollectionStartEvent):
-            within.append([event.anchor, 1])
+            open_collections.append([event.anchor, 1])
         elif isinstance(event, yaml.CollectionEndEvent):
-            _count(within, anchored, *within.pop())
+            _count(open_collections, anchored, *open_collections.pop())
         elif isinstance(event, yaml.AliasEvent):
             if event.anchor not in anchored:
                 raise UsageError(f"--config {path}: the alias *{event.anchor} has no anchor, or its value contains it")
-            _count(within, anchored, None, anchored[event.anchor])
+            _count(open_collections, anchored, None, anchored[event.anchor])
         elif isinstance(event, yaml.ScalarEvent):
-            _count(within, anchored, event.anchor, 1)
-        if len(within) > MOST_DEPTH + 1:
+            _count(open_collections, anchored, event.anchor, 1)
+        if len(open_collections) > MOST_DEPTH + 1:
             raise UsageError(f"--config {path} is nested deeper than {MOST_DEPTH} levels, the limit for a file of options")
-        if sum(values for _, values in within) > MOST_VALUES:
+        if sum(values for _, values in open_collections) > MOST_VALUES:
             raise UsageError(f"--config {path} has more than {MOST_VALUES:,} values, the limit for a file of options")
 
 
-def _count(within: list[list[Any]], anchored: dict[str, int], anchor: str | None, values: int) -> None:
+def _count(open_collections: list[list[Any]], anchored: dict[str, int], anchor: str | None, values: int) -> None:
     """Add the size of a completed value to the open collection that contains it."""
-    within[-1][1] += values
+    open_collections[-1][1] += values
     if anchor:
         anchored[anchor] = values
 
 
 def _value(path: str, node: yaml.Node) -> Any:
-    """Return a node as text, without YAML's types."""
+    """Return a node as strings, lists and dicts, without YAML's types."""
     if not node.tag.startswith(_STANDARD) or ":python/" in node.tag:
         raise UsageError(f"--config {path} has the tag {node.tag!r}; options are plain values")
     if isinstance(node, yaml.ScalarNode):
         return None if node.tag == _NULL else node.value
     if isinstance(node, yaml.SequenceNode):
-        return [_value(path, one) for one in node.value]
-    found: dict[str, Any] = {}
+        return [_value(path, child) for child in node.value]
+    mapping: dict[str, Any] = {}
     for key, value in node.value:
-        if not isinstance(key, yaml.ScalarNode) or key.value in found:
-            what = f"{key.value!r} twice" if isinstance(key, yaml.ScalarNode) else "a name that is not text"
-            raise UsageError(f"--config {path} has {what} (line {key.start_mark.line + 1})")
-        found[key.value] = _value(path, value)
-    return found
+        if not isinstance(key, yaml.ScalarNode) or key.value in mapping:
+            problem = f"{key.value!r} twice" if isinstance(key, yaml.ScalarNode) else "a name that is not text"
+            raise UsageError(f"--config {path} has {problem} (line {key.start_mark.line + 1})")
+        mapping[key.value] = _value(path, value)
+    return mapping

@@ -1,5 +1,6 @@
-"""The names of a user's own models, data and optimizers: package.module:function or file.py:function. An object without such a
-name is carried by a text for display (Own).
+"""Names of a user's own models, data and optimizers: package.module:function or file.py:function.
+
+An object that has no such name travels in a string subclass whose text is only for display.
 """
 
 from __future__ import annotations
@@ -13,22 +14,22 @@ from typing import Any
 
 from hpcai.errors import UsageError
 
-NAME = re.compile(r"(?P<place>[A-Za-z_][\w.]*|[^:]*\.py):(?P<function>[A-Za-z_]\w*)")
+NAME = re.compile(r"(?P<module>[A-Za-z_][\w.]*|[^:]*\.py):(?P<function>[A-Za-z_]\w*)")
 _KINDS = ("csv", "npz", "svmlight", "text")
 """Words before the colon of --data that are kinds of data, not modules."""
 
 
 class Own(str):
-    """The name of a user's own object, which carries the object as `value`. Pickle and JSON keep the name alone."""
+    """The name of a user's own object, which carries the object as `value`. Pickle and JSON keep only the name."""
 
     __slots__ = ("value",)
     value: Any
 
     def __new__(cls, name: str, value: Any) -> Own:
         """name: as written on a command line, or a text for display if the object has no such name. value: the object."""
-        made = super().__new__(cls, name)
-        made.value = value
-        return made
+        instance = super().__new__(cls, name)
+        instance.value = value
+        return instance
 
     def __reduce__(self) -> tuple[Any, ...]:
         return str, (str(self),)
@@ -45,8 +46,8 @@ def is_name(name: str) -> bool:
     >>> is_name("mine:model"), is_name("work/mine.py:model"), is_name("csv:table"), is_name("mlp")
     (True, True, False, False)
     """
-    found = NAME.fullmatch(name)
-    return found is not None and found["place"] not in _KINDS
+    match = NAME.fullmatch(name)
+    return match is not None and match["module"] not in _KINDS
 
 
 def called(name: str) -> str:
@@ -59,8 +60,8 @@ def called(name: str) -> str:
 
 
 def wrapped(value: Any, kind: str) -> str:
-    """Return a Python value as an option: a text as it is; a function under its name, if it has one; any other object under a
-    name for display.
+    """Return a Python value as the value of an option: a string unchanged, a function under its importable name if it has one,
+    and any other object under a name for display.
     """
     if isinstance(value, str):
         return value
@@ -69,7 +70,7 @@ def wrapped(value: Any, kind: str) -> str:
 
 
 def _name_of(function: Callable[..., Any]) -> str:
-    """Return the name by which another process finds the function; empty if there is none."""
+    """Return the name by which another process can import the function; "" if there is none."""
     if not function.__qualname__.isidentifier():  # within a function, a class, or a lambda
         return ""
     if function.__module__ != "__main__":

@@ -15,7 +15,7 @@ from hpcai.strategies import named as strategies
 from hpcai.train.options import compatibility, given, own_name
 from hpcai.train.options.options import OWN_LR, RENAMED, Options
 
-_DESCRIPTION = """Train a model on all ranks that the launcher started, synchronously and data-parallel:
+_DESCRIPTION = """Train a model on all ranks that the launcher started; by default synchronously and data-parallel:
 
   mpirun -n 4 python -m hpcai.train --data fashion-mnist --model cnn --epochs 5
 
@@ -24,13 +24,13 @@ Flags win over variables, and variables over files. $HPCAI_DATA is a data set, l
 
 
 def parse(arguments: Sequence[str]) -> Options:
-    """Return the options from flags, the environment and files. Each is checked; defaults that depend on others are filled in.
+    """Return the checked options from flags, variables and files, with the defaults that depend on other options filled in.
 
     Raises: UsageError, one line. `--help` and `--print_config` print and raise SystemExit(0).
     """
-    found, printing = given.given(Options, _DESCRIPTION, arguments, _variables())
-    options = Options(**found)
-    if printing:
+    values, print_only = given.given(Options, _DESCRIPTION, arguments, _variables())
+    options = Options(**values)
+    if print_only:
         print("\n".join(f"{name}: {json.dumps(value)}" for name, value in dataclasses.asdict(options).items()))
         raise SystemExit(0)
     return _filled(options)
@@ -43,7 +43,9 @@ def of(values: dict[str, Any]) -> Options:
 
 def asks_only(arguments: Sequence[str]) -> bool:
     """Return whether the arguments ask only for text (--help, --print_config), not for training."""
-    return any(a in ("-h", "--help") or a.startswith(("--print_config", "--print-config")) for a in arguments)
+    return any(
+        argument in ("-h", "--help") or argument.startswith(("--print_config", "--print-config")) for argument in arguments
+    )
 
 
 def _variables() -> dict[str, str]:
@@ -56,18 +58,24 @@ def _variables() -> dict[str, str]:
     return {name: os.environ[given.variable(name)] for name in names if given.variable(name) in os.environ}
 
 
-def _filled(o: Options) -> Options:
-    """Fill in defaults that depend on other options, and check all."""
+def _filled(options: Options) -> Options:
+    """Fill in the defaults that depend on other options, and check the combination."""
     by_data = {"text": "gpt", "svmlight": "logistic"}
-    model = o.model or by_data.get(o.data.partition(":")[0], "mlp")
+    model = options.model or by_data.get(options.data.partition(":")[0], "mlp")
     filled = dataclasses.replace(
-        o,
+        options,
         model=model,
-        epochs=o.epochs if o.epochs is not None or o.steps is not None else 20,
-        lr=o.lr if o.lr is not None else _default_lr(o.optimizer),
-        redundancy=o.redundancy if o.redundancy is not None else int(o.elastic != "never" and strategies.shards(o)),
-        pipeline_chunks=o.pipeline_chunks if o.pipeline_chunks is not None else 2 if o.pipeline_schedule == "interleaved" else 1,
-        run_dir=o.run_dir or f"runs/{own_name.called(o.data)}-{own_name.called(model)}",
+        epochs=options.epochs if options.epochs is not None or options.steps is not None else 20,
+        lr=options.lr if options.lr is not None else _default_lr(options.optimizer),
+        redundancy=options.redundancy
+        if options.redundancy is not None
+        else int(options.elastic != "never" and strategies.shards(options)),
+        pipeline_chunks=options.pipeline_chunks
+        if options.pipeline_chunks is not None
+        else 2
+        if options.pipeline_schedule == "interleaved"
+        else 1,
+        run_dir=options.run_dir or f"runs/{own_name.called(options.data)}-{own_name.called(model)}",
     )
     compatibility.check(filled)
     return filled

@@ -1,8 +1,8 @@
-"""Readers of options: the type and bounds of each option, the same for the command line, variables and files.
+"""Readers of options: each checks the type and bounds of a value, alike for the command line, variables and files.
 
-A reader turns a text, or a list or mapping from a file, into a value. It also accepts its own values, and raises ValueError for
-all else. Its docstring says, in error messages, which values it accepts. Digits are 0 to 9, without underscores or leading zeros,
-since other programs read these differently.
+A reader converts a string, or a list or mapping from a file, into a value. It also accepts the values that it returns, and raises
+ValueError for anything else. Its docstring describes the accepted values in error messages and --help. Numbers consist of the
+digits 0 to 9, without underscores or leading zeros, since other programs read those differently.
 """
 
 from __future__ import annotations
@@ -44,13 +44,13 @@ def choice(*words: str) -> Reader:
 
 
 def choice_or_own(*words: str) -> Reader:
-    """Return a reader of one of some words, or of the name of a user's own function."""
-    of_words = choice(*words)
+    """Return a reader of one of these words, or of the name of a user's own function."""
+    read_word = choice(*words)
 
     def read(value: Any) -> str:
-        return str(value) if isinstance(value, str) and own_name.is_own(value) else str(of_words(value))
+        return str(value) if isinstance(value, str) and own_name.is_own(value) else str(read_word(value))
 
-    return with_description(f"{of_words.__doc__}, or package.module:function", read)
+    return with_description(f"{read_word.__doc__}, or package.module:function", read)
 
 
 def flag(value: Any) -> bool:
@@ -65,7 +65,7 @@ def text(value: Any) -> str:
     """a text of one line, without control characters"""
     if not isinstance(value, str) or not 0 < len(value) <= LONGEST_TEXT:
         raise ValueError
-    if any(unicodedata.category(one) in ("Cc", "Cs", "Zl", "Zp") for one in value):
+    if any(unicodedata.category(character) in ("Cc", "Cs", "Zl", "Zp") for character in value):
         raise ValueError
     return value
 
@@ -102,8 +102,8 @@ def fraction_or_pattern(value: Any) -> float | str:
     """a number above 0 below 1, or how many weights of how many stay, such as 2:4"""
     if not isinstance(value, str) or ":" not in value:
         return float(number(above=0, below=1)(value))
-    among = whole(2, 64)(value.partition(":")[2])
-    return f"{whole(1, among - 1)(value.partition(':')[0])}:{among}"
+    group = whole(2, 64)(value.partition(":")[2])
+    return f"{whole(1, group - 1)(value.partition(':')[0])}:{group}"
 
 
 def pruned(value: Any) -> float | str:
@@ -138,7 +138,7 @@ def class_weights(value: Any) -> str | tuple[float, ...] | tuple[tuple[str, floa
     """balanced, NAME=W,NAME=W,... or W,W,..., where weights are numbers from 0 and not all are 0"""
     if isinstance(value, str) and value.strip() == "balanced":
         return "balanced"
-    parts = _parts([[key, one] for key, one in value.items()] if isinstance(value, dict) else _plain(value))
+    parts = _parts([[key, weight] for key, weight in value.items()] if isinstance(value, dict) else _plain(value))
     pairs = [part.rsplit("=", 1) if isinstance(part, str) and "=" in part else _plain(part) for part in parts]
     named = [isinstance(pair, (list, tuple)) and len(pair) == 2 for pair in pairs]
     weights = [_weight(pair[-1] if with_name else pair) for pair, with_name in zip(pairs, named, strict=True)]
@@ -162,8 +162,8 @@ def _plain(value: Any) -> Any:
 
 def signal_names(value: Any) -> tuple[str, ...]:
     """names of signals separated by commas, as in USR1,TERM, or none"""
-    given = tuple(name.upper().removeprefix("SIG") for name in names(value))
-    return () if given == ("NONE",) else given
+    signals = tuple(name.upper().removeprefix("SIG") for name in names(value))
+    return () if signals == ("NONE",) else signals
 
 
 def _parts(value: Any) -> list[Any]:
@@ -176,4 +176,4 @@ def _parts(value: Any) -> list[Any]:
 
 def known_signals() -> list[str]:
     """Return the names of all signals of this system without SIG, as in USR1."""
-    return sorted(one.name.removeprefix("SIG") for one in signal.valid_signals() if isinstance(one, signal.Signals))
+    return sorted(number.name.removeprefix("SIG") for number in signal.valid_signals() if isinstance(number, signal.Signals))

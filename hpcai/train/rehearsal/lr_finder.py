@@ -24,7 +24,7 @@ SMOOTHING, WORSE = 0.9, 4.0
 """The weight of the past in the running mean of losses; the test ends when this mean is more than WORSE times the best mean."""
 
 SKIPPED, FEWEST = 10, 20
-"""Steps at the start that are ignored, since the mean is not settled; the fewest steps that allow a suggestion."""
+"""The steps at the start that are ignored, since the mean has not settled; the fewest steps that allow a suggestion."""
 
 SHOWN = 12
 """About how many rows are printed."""
@@ -39,7 +39,7 @@ class Tried(NamedTuple):
 
 
 class Finder:
-    """The rate of each step, until the loss grows."""
+    """Gives the learning rate of each step, and records the losses until they diverge."""
 
     def __init__(self) -> None:
         self.tried: list[Tried] = []
@@ -71,7 +71,7 @@ def suggested(tried: list[Tried]) -> float | None:
     """
     if len(tried) < FEWEST:
         return None
-    losses = np.array([one.smoothed for one in tried])
+    losses = np.array([trial.smoothed for trial in tried])
     upto = SKIPPED + int(losses[SKIPPED:].argmin()) + 1
     centred, mean = np.empty(upto), losses[upto - 1]
     for i in reversed(range(upto)):
@@ -91,21 +91,21 @@ def _say(options: Options, tried: list[Tried]) -> None:
     if not tried:
         raise UsageError(f"the loss is not finite even at --lr {LOWEST:g}; check the data, or begin with other parameters")
     print(f"  {'lr':>9}  {'loss':>10}  smoothed")
-    for one in tried[:: max(1, len(tried) // SHOWN)]:
-        print(f"  {one.lr:9.2e}  {one.loss:10.4f}  {one.smoothed:.4f}")
+    for trial in tried[:: max(1, len(tried) // SHOWN)]:
+        print(f"  {trial.lr:9.2e}  {trial.loss:10.4f}  {trial.smoothed:.4f}")
     folder.mkdir(parents=True, exist_ok=True)
-    found = {
+    record = {
         "suggestion": rate,
         "optimizer": options.optimizer,
         "batch": options.batch,
-        "tried": [one._asdict() for one in tried],
+        "tried": [trial._asdict() for trial in tried],
     }
-    (folder / "find-lr.json").write_text(strict_json.dumps(found, indent=1) + "\n", encoding="utf-8")
+    (folder / "find-lr.json").write_text(strict_json.dumps(record, indent=1) + "\n", encoding="utf-8")
     written = [folder / "find-lr.json"]
     if options.plot:
         written.append(folder / "find-lr.png")
         rates, losses, smoothed = (list(column) for column in zip(*tried, strict=True))
         title = f"{options.optimizer}, batch {options.batch}"
         curve.range_test(rates, losses, smoothed, rate, folder / "find-lr.png", title)
-    said = "no suggestion: the loss does not fall at any rate" if rate is None else f"suggestion: --lr {rate:.2g}"
-    print(f"{said}   (written: {', '.join(map(str, written))})", flush=True)
+    verdict = "no suggestion: the loss does not fall at any rate" if rate is None else f"suggestion: --lr {rate:.2g}"
+    print(f"{verdict}   (written: {', '.join(map(str, written))})", flush=True)

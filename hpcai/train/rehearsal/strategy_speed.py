@@ -1,4 +1,4 @@
-"""How long a step takes with each --strategy on this machine, predicted from measured times of computing and exchanging."""
+"""Predict the time of a step with each --strategy on this machine, from measured times of computing and communicating."""
 
 from __future__ import annotations
 
@@ -21,27 +21,29 @@ from hpcai.train.replica import new_replica
 from hpcai.train.setup import auto_compress, memory_check
 
 ROUNDS = {"local:8": 8, "diloco:32": 32}
-"""Strategies whose replicas agree after so many steps."""
+"""Strategy -> the steps after which its replicas are averaged."""
 
 WORTH = 1.3
 """Local steps must be this many times as fast to be advised, since they may cost accuracy (bench/results/strategies.md)."""
 
 
 UNEVEN = 1.1
-"""Shares of a batch by speed are shown from this ratio on, of the slowest rank's time to the time that all would take then."""
+"""--balance auto is listed if the slowest rank takes more than this many times as long as all ranks would with balanced batches.
+"""
 
 
 class Measured(NamedTuple):
-    """Seconds on this machine. computing: of a step's part on each rank; reduced: how much longer each --compress makes a step;
-    agreed: of the mean of all replicas' parameters; mixed: of a round of gossip; told: of the sum of losses and votes that ends a
-    step of all ranks.
+    """Seconds measured on this machine.
+
+    computing: each rank's compute time in a step. reduced: how much longer each codec makes a step. agreed: averaging the
+    parameters of all replicas. mixed: a round of gossip. votes: the all-reduce of losses and votes that ends a synchronous step.
     """
 
     computing: Sequence[float]
     reduced: Sequence[Prediction]
     agreed: float
     mixed: float
-    told: float = 0.0
+    votes: float = 0.0
 
 
 def table(options: Options, dataset: Dataset, comm: Communicator) -> str:
@@ -55,14 +57,14 @@ def table(options: Options, dataset: Dataset, comm: Communicator) -> str:
     computing = comm.allgather_object(auto_compress.own_computing_s(replica, options, dataset, comm))
     reduced = auto_compress.predicted(options, replica, dataset, comm, auto_compress.CANDIDATES)
     params = np.zeros_like(replica.params)
-    around = peers(TOPOLOGIES["exp"].round(comm.size, 0, options.seed), comm.rank)
+    neighbours = peers(TOPOLOGIES["exp"].round(comm.size, 0, options.seed), comm.rank)
     agreed = measure_seconds(comm, partial(comm.allreduce, params, "mean", algorithm=options.allreduce_algorithm))
-    mixed = measure_seconds(comm, partial(mix_into, params, comm, around))
-    told = measure_seconds(comm, partial(comm.allreduce, np.zeros(2 + signals.COUNT)))
+    mixed = measure_seconds(comm, partial(mix_into, params, comm, neighbours))
+    votes = measure_seconds(comm, partial(comm.allreduce, np.zeros(2 + signals.COUNT)))
     lines = [
         f"{replica.model.name} on {dataset.name}, batch {options.batch} on {counted(comm.size, 'rank')}: "
         f"{params.nbytes:,} bytes of parameters; a rank computes for {1e3 * min(computing):.2f} to {1e3 * max(computing):.2f} ms",
-        *_rows(Measured(computing, reduced, agreed, mixed, told)),
+        *_rows(Measured(computing, reduced, agreed, mixed, votes)),
     ]
     return "\n".join(lines)
 
@@ -77,26 +79,26 @@ def _rows(measured: Measured) -> list[str]:
 
 
 def predicted(measured: Measured) -> dict[str, float]:
-    """Return the seconds of a step for each choice. All begin with --strategy sync, but for those whose replicas differ."""
-    computing, reduced, agreed, mixed, told = measured
-    slowest, even = max(computing), len(computing) / sum(1 / one for one in computing)
+    """Return the seconds of a step for each value of --strategy, some with further options."""
+    computing, reduced, agreed, mixed, votes = measured
+    slowest, even = max(computing), len(computing) / sum(1 / seconds for seconds in computing)
     compressed = best(reduced)
-    steps = {"sync": slowest + reduced[0].seconds + told}
+    steps = {"sync": slowest + reduced[0].seconds + votes}
     if compressed.name != reduced[0].name:
-        steps[f"sync --compress {compressed.name}"] = slowest + compressed.seconds + told
+        steps[f"sync --compress {compressed.name}"] = slowest + compressed.seconds + votes
     if slowest > UNEVEN * even:
-        steps["sync --balance auto"] = even + reduced[0].seconds + told
+        steps["sync --balance auto"] = even + reduced[0].seconds + votes
     steps |= {name: slowest + agreed / every for name, every in ROUNDS.items()}
     return steps | {"gossip:exp": slowest + mixed}
 
 
 def _advice(steps: dict[str, float]) -> str:
-    """Return the choice in words: one whose ranks agree after each step, unless local steps are much faster."""
-    equal = {name: step for name, step in steps.items() if name.startswith("sync")}
-    first = min(equal, key=equal.__getitem__)
+    """Return the advice: a synchronous strategy, unless local steps are much faster."""
+    synchronous = {name: step for name, step in steps.items() if name.startswith("sync")}
+    first = min(synchronous, key=synchronous.__getitem__)
     first = first if steps["sync"] > 1.05 * steps[first] else "sync"
-    apart = min(ROUNDS, key=steps.__getitem__)
-    gain = steps[first] / steps[apart]
+    local = min(ROUNDS, key=steps.__getitem__)
+    gain = steps[first] / steps[local]
     if gain < WORTH:
-        return f"--strategy {first}; steps without the others would be {gain:.2f}x as fast, which is not worth their accuracy"
-    return f"--strategy {apart}: {gain:.1f}x as fast as {first}; compare their losses, since replicas differ between rounds"
+        return f"--strategy {first}; local steps would be {gain:.2f}x as fast, which is not worth the risk to accuracy"
+    return f"--strategy {local}: {gain:.1f}x as fast as {first}; compare their losses, since replicas differ between rounds"

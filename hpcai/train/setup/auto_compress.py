@@ -1,4 +1,4 @@
-"""The choice of --compress for this model on this machine. The choice is predicted from measurements, and explained."""
+"""--compress auto: predict from measurements which codec is fastest for this model on this machine, and print why."""
 
 from __future__ import annotations
 
@@ -32,55 +32,55 @@ CANDIDATES = ("none", "bf16", "int8", "int4", "powersgd:4")
 """The choices that "auto" considers: no compression, and the codecs that cost no accuracy in bench/results/convergence.md."""
 
 BACKWARD = 2 / 3
-"""The part of a step's computing that is backward: each product of forward has two there."""
+"""The fraction of a step's compute time that backward takes: it has two matrix products for each one of forward."""
 
 ALL = ("none", "bf16", "fp16", "fp8", "int8", "int8sum", "int4", "sign", "topk:0.01", "randomk:0.01", "powersgd:4")
 
 
 def decided(options: Options, dataset: Dataset, comm: Communicator) -> Options:
-    """Return the options with "auto" replaced by a choice. A resumed run keeps its choice; else the best prediction wins.
-    Collective.
+    """Return the options with "auto" replaced by a codec: the resumed run's codec, else the best prediction. Collective.
 
-    Rank 0 prints the choice and the reason on stderr.
+    Rank 0 prints the codec and the reason on stderr.
     """
     if options.compress != "auto":
         return options
-    kept = comm.on_root(lambda: resume.compression(options))
-    if kept is not None:
-        why, name = "as in the run that is resumed", kept
+    resumed = comm.on_root(lambda: resume.compression(options))
+    if resumed is not None:
+        reason, name = "as in the run that is resumed", resumed
     elif comm.size == 1:
-        why, name = "there is only one rank", "none"
+        reason, name = "there is only one rank", "none"
     else:
         predictions = predicted(options, new_replica(_with(options, "none"), dataset, comm), dataset, comm, CANDIDATES)
         best = advice.best(predictions)
-        why, name = "; ".join(f"{one.name} {1e3 * one.seconds:.2f} ms" for one in predictions), best.name
+        reason, name = "; ".join(f"{prediction.name} {1e3 * prediction.seconds:.2f} ms" for prediction in predictions), best.name
     if comm.rank == 0:
-        print(f"--compress auto takes {name} ({why})", file=sys.stderr)
+        print(f"--compress auto takes {name} ({reason})", file=sys.stderr)
     chosen = _with(options, name)
     compatibility.check(chosen)
     return chosen
 
 
 def predicted(options: Options, plain: Replica, dataset: Dataset, comm: Communicator, names: tuple[str, ...]) -> list[Prediction]:
-    """Predict, for each choice, by how much exchanging gradients makes a step longer; with overlap, less what backward hides. The
-    same on all ranks. Changes the replica's parameters with overlap. Collective.
+    """Predict, for each codec, how much longer the exchange of gradients makes a step. Collective; the same on all ranks.
+
+    With overlap, the time that backward hides is subtracted, and measuring that time changes the replica's parameters.
     """
     largest = max(4 * (bucket.stop - bucket.start) for bucket in plain.buckets)
-    wire = advice.measure_link(comm, largest, options.allreduce_algorithm)
+    link = advice.measure_link(comm, largest, options.allreduce_algorithm)
     options = dataclasses.replace(options, compress_warmup_steps=0)
     sizes = [bucket.stop - bucket.start for bucket in plain.buckets]
-    found = []
+    predictions = []
     for name in names:
         reducers = build_reducers(_with(options, name), plain.model, plain.buckets, comm.size) or [exact()] * len(sizes)
-        found.append(advice.predict(list(zip(sizes, reducers, strict=True)), comm, wire)._replace(name=name))
+        predictions.append(advice.predict(list(zip(sizes, reducers, strict=True)), comm, link)._replace(name=name))
     if not isinstance(plain.carrier, Background) or len(sizes) == 1:
-        return found
+        return predictions
     backward_s = BACKWARD * computing_s(plain, options, dataset, comm, steps=5)
-    return advice.with_overlap(found, advice.measure_overlap(comm, largest), backward_s)
+    return advice.with_overlap(predictions, advice.measure_overlap(comm, largest), backward_s)
 
 
 def computing_s(replica: Replica, options: Options, dataset: Dataset, comm: Communicator, steps: int = 12) -> float:
-    """As `own_computing_s`, but the seconds of the slowest rank."""
+    """Return the largest `own_computing_s` of all ranks. Collective."""
     return max(comm.allgather_object(own_computing_s(replica, options, dataset, comm, steps)))
 
 
@@ -128,19 +128,22 @@ def table(options: Options, dataset: Dataset, comm: Communicator) -> str:
         "| --compress | sent by a rank | coding | wire | of it hidden by backward | step | speed |",
         "|---|---|---|---|---|---|---|",
     ]
-    for one in predictions:
-        step, plainly = computing + one.seconds, computing + predictions[0].seconds
+    for prediction in predictions:
+        step, uncompressed = computing + prediction.seconds, computing + predictions[0].seconds
         lines.append(
-            f"| {one.name} | {one.sent:,.0f} B | {1e3 * one.coding_s:.2f} ms | {1e3 * one.wire_s:.2f} ms | "
-            f"{1e3 * one.hidden_s:.2f} ms | {1e3 * step:.2f} ms | {plainly / step:.2f}x |"
+            f"| {prediction.name} | {prediction.sent:,.0f} B | {1e3 * prediction.coding_s:.2f} ms | "
+            f"{1e3 * prediction.wire_s:.2f} ms | {1e3 * prediction.hidden_s:.2f} ms | "
+            f"{1e3 * step:.2f} ms | {uncompressed / step:.2f}x |"
         )
-    best = advice.best([one for one in predictions if one.name in CANDIDATES])
-    said = "do not compress: no codec that keeps the accuracy is faster" if best.name == "none" else f"--compress {best.name}"
-    return "\n".join([*lines, "", f"advice: {said}"])
+    best = advice.best([candidate for candidate in predictions if candidate.name in CANDIDATES])
+    recommendation = (
+        "do not compress: no codec that keeps the accuracy is faster" if best.name == "none" else f"--compress {best.name}"
+    )
+    return "\n".join([*lines, "", f"advice: {recommendation}"])
 
 
 def require_plain(options: Options) -> None:
-    """Raise UsageError for options for which nothing is predicted."""
+    """Raise UsageError for options that the predictions do not cover."""
     if options.dtype != "f32":
         raise UsageError(f"codecs work on f32; leave --dtype {options.dtype} out")
     if options.mesh or options.zero:

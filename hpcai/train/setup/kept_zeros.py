@@ -1,4 +1,4 @@
-"""What becomes of the pruned weights of a checkpoint in a run that begins from it without --prune."""
+"""Decide whether pruned weights stay 0 in a run that starts from a pruned checkpoint without --prune."""
 
 from __future__ import annotations
 
@@ -16,16 +16,17 @@ from hpcai.train.options.options import Options
 
 
 def decided(options: Options, comm: Communicator) -> Options:
-    """Return the options; where a pruned run is resumed without a fraction to prune, with --prune keep and that run's arrays.
+    """Return the options, with --prune keep and the earlier run's arrays if a pruned run is resumed without a fraction to prune.
 
-    With --weights zeros learn again, unless --prune is given. Rank 0 says on stderr what was not asked for. Collective.
-    Raises: UsageError if the other options do not go with --prune.
+    With --weights the zeros are trained again, unless --prune is given. Rank 0 prints on stderr what happens to the zeros if the
+    user gave no --prune. Collective.
+    Raises: UsageError if the other options do not work with --prune.
     """
     if options.prune not in (None, "keep"):
         return options
-    before, said = comm.on_root(lambda: _found(options))
-    if said and options.prune is None and comm.rank == 0:
-        print(f"hpcai: {said}", file=sys.stderr, flush=True)
+    before, notice = comm.on_root(lambda: _found(options))
+    if notice and options.prune is None and comm.rank == 0:
+        print(f"hpcai: {notice}", file=sys.stderr, flush=True)
     if before.get("prune") is None:
         return options
     arrays = options.prune_arrays or tuple(before.get("prune_arrays") or ())
@@ -35,7 +36,7 @@ def decided(options: Options, comm: Communicator) -> Options:
 
 
 def _found(options: Options) -> tuple[dict[str, Any], str]:
-    """Return the options of the run that is resumed, empty if there is none, and a line about zeros, empty if there are few."""
+    """Return the options of the resumed run ({} if there is none), and a notice about zeros ("" if there are few)."""
     if meta := resume.earlier(options):
         before = meta.get("options") or {}
         if before.get("prune") is None:
@@ -45,14 +46,16 @@ def _found(options: Options) -> tuple[dict[str, Any], str]:
             "to train them too, begin a run with --weights"
         )
     if options.weights is not None:
-        with contextlib.suppress(CheckpointError, OSError):  # which the beginning of the run reports
-            if share := _share(options.weights):
-                return {}, f"{share:.0%} of the weights in {options.weights} are 0 and learn again; --prune keep keeps them 0"
+        with contextlib.suppress(CheckpointError, OSError):  # the start of the run reports these
+            if fraction := _share(options.weights):
+                return {}, f"{fraction:.0%} of the weights in {options.weights} are 0 and learn again; --prune keep keeps them 0"
     return {}, ""
 
 
 def _share(path: str) -> float:
-    """Return which part of a checkpoint's parameters is 0, by its manifest; 0 if there are too few zeros to be stored as such."""
+    """Return the fraction of a checkpoint's parameters that is 0, from its manifest; 0 if there are too few zeros for sparse
+    storage.
+    """
     runs = [run for _, runs in finding.newest(path).shards for run in runs if run.array == "params"]
     zeros = sum(run.stop - run.start - run.nonzero for run in runs if run.nonzero is not None)
     return zeros / max(1, sum(run.stop - run.start for run in runs))

@@ -36,7 +36,7 @@ ACTIVATIONS = "activations, about"
 
 
 class Pool(NamedTuple):
-    """Memory that some ranks share: its name in messages, a key that identifies the pool, and the number of free bytes."""
+    """Memory that some ranks share: its name in messages, a key that identifies the pool, and the free bytes."""
 
     name: str
     key: str
@@ -122,7 +122,7 @@ def _bytes_by_use(options: Options, elements: int, largest: int, axes: meshes.Si
 
 
 def ran_out(options: Options, steps: int, error: MemoryError) -> UsageError:
-    """Return the error of a run whose memory ran out after so many steps."""
+    """Return the error for a run whose memory ran out after this many steps."""
     advice = ", ".join([*_fewer_activations(options), "more ranks"])
     return UsageError(f"memory ran out after {counted(steps, 'step')} ({error}). What helps: {advice}")
 
@@ -133,34 +133,32 @@ def _fewer_activations(options: Options) -> list[str]:
 
 def pools() -> list[Pool]:
     """Return the pools of memory that limit this process: its machine, its control groups, and its own limit (ulimit -v)."""
-    node, booted, found = os.uname().nodename, host.boot_id(), []
+    node, boot, limits = os.uname().nodename, host.boot_id(), []
     if (free := memory.machine()) is not None:
-        found.append(Pool(f"node {node}", booted, free))
+        limits.append(Pool(f"node {node}", boot, free))
     for group, free in memory.control_groups():
-        found.append(Pool(f"the control group {group} on node {node}", f"{booted} {_number(group)}", free))
+        limits.append(Pool(f"the control group {group} on node {node}", f"{boot} {_number(group)}", free))
     if (free := memory.limit()) is not None:
-        found.append(Pool(f"the limit of process {os.getpid()} on node {node} (ulimit -v)", f"{booted} {os.getpid()}", free))
-    return found
+        limits.append(Pool(f"the limit of process {os.getpid()} on node {node} (ulimit -v)", f"{boot} {os.getpid()}", free))
+    return limits
 
 
 def _device(xp: Any) -> Pool:
     """Return the memory of this rank's device, which several ranks may share."""
-    one, node = xp.cuda.Device(), os.uname().nodename
-    return Pool(f"device {one.id} of node {node}", f"{host.boot_id()} {one.pci_bus_id}", device.free_bytes(xp))
+    gpu, node = xp.cuda.Device(), os.uname().nodename
+    return Pool(f"device {gpu.id} of node {node}", f"{host.boot_id()} {gpu.pci_bus_id}", device.free_bytes(xp))
 
 
 def _number(group: Path) -> str:
-    """Return text that identifies a control group on its machine. The path does not: containers may see different groups under
+    """Return a key that identifies a control group on its machine. Its path would not: containers may see different groups under
     one path.
     """
-    about = group.stat()
-    return f"{about.st_dev} {about.st_ino}"
+    status = group.stat()
+    return f"{status.st_dev} {status.st_ino}"
 
 
 def _parameters(options: Options, dataset: Dataset) -> tuple[int, int, int]:
-    """Return three numbers: all parameters, elements of the largest array, and arrays of optimizer state, each as long as the
-    parameters.
-    """
+    """Return the number of parameters, the size of the largest array, and the number of arrays of optimizer state."""
     model = parts.build_model(options, dataset)
     largest = max((slot.stop - slot.start for slot in model.layout.slots), default=0)
     return model.layout.size, largest, len(parts.build_optimizer(options, model).init(np.zeros(1, np.float32)))

@@ -29,8 +29,8 @@ def test_shares_by_speed_take_the_time_of_the_mean_speed():
 @pytest.mark.parametrize(
     "steps, words",
     [
-        (of([1.0, 1.0], sum_s=0.1, agreed=0.1), "--strategy sync; steps without the others would be 1.10x"),
-        (of([1.0, 1.0], sum_s=9.0, compressed_s=0.2, agreed=9.0), "--strategy sync --compress int8; steps"),
+        (of([1.0, 1.0], sum_s=0.1, agreed=0.1), "--strategy sync; local steps would be 1.10x"),
+        (of([1.0, 1.0], sum_s=9.0, compressed_s=0.2, agreed=9.0), "--strategy sync --compress int8; local steps"),
         (of([1.0, 1.0], sum_s=9.0, compressed_s=4.0, agreed=8.0), "--strategy diloco:32: 4.0x as fast as sync --compress int8"),
         (of([1.0, 4.0]), "--strategy sync --balance auto; "),
     ],
