@@ -9,10 +9,9 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.core.text import counted
+from hpcai.core.text import counted, printable
 from hpcai.core.xp import Array
 from hpcai.data.dataset import Dataset, Samples, hold_out, take_samples
-from hpcai.data.files import printable
 from hpcai.data.preprocessing import Targets, Task, class_targets, make_targets
 from hpcai.data.table.csv_text import list_columns
 from hpcai.data.table.featurize import MAX_ENCODED_COLUMNS
@@ -75,7 +74,7 @@ def array_dataset(name: str, parts: NamedArrays, task: Task | None = None, valid
         -1.0 if top else 0.0,
         y.unit,
         warnings=(*y.warnings, *(_coarse(x_train, both["x_train"]) or _unscaled(both["x_train"], top, pixels))),
-        notes=(*((f"x: {SCALED} from 0 to {top}",) if top else ()), f"y: {y.said}"),
+        notes=(*((f"x: {SCALED} from 0 to {top}",) if top else ()), f"y: {y.description}"),
         encoding={"label": y.encoding}
         | ({} if top else {"largest": _size(both["x_train"]), "whole": _are_whole(x_train)})
         | ({"pixels": True} if pixels else {}),
@@ -266,7 +265,7 @@ def _targets(name: str, train: Array, test: Array, task: Task | None) -> Targets
                 "y_train alone would be classes, but with y_test it is a quantity; give --task classification or regression"
             )
         if found.classes and not np.isin(found.test, found.train).any():
-            raise DataError(f"y_test has none of y_train's classes ({found.said}); do both number the classes alike?")
+            raise DataError(f"y_test has none of y_train's classes ({found.description}); do both number the classes alike?")
         return found
     except DataError as error:
         raise DataError(f"{name}: {error}") from None

@@ -12,7 +12,7 @@ from typing import IO
 import numpy as np
 
 from hpcai.core.memory import available
-from hpcai.core.text import counted
+from hpcai.core.text import counted, printable
 from hpcai.core.xp import Array
 from hpcai.data import arrays, files
 from hpcai.data.dataset import Dataset, hold_out
@@ -92,7 +92,7 @@ def _read(path: Path, sets: Sequence[Sequence[str]], more: Sequence[str] = ()) -
 def _listed(names: Sequence[str]) -> str:
     """Return the first names for a message."""
     more = ", ..." if len(names) > _MOST_NAMES else ""
-    return ", ".join(files.printable(name[:40]) for name in names[:_MOST_NAMES]) + more
+    return ", ".join(printable(name[:40]) for name in names[:_MOST_NAMES]) + more
 
 
 def _wanted(

@@ -1,13 +1,16 @@
-"""The data sets that `--data` can name."""
+"""The data sources that `--data` can name. A new source is a reader and a row of SOURCES.
+
+Option checks, --help, the default model and predictions all follow from the rows.
+"""
 
 from __future__ import annotations
 
 import gzip
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from importlib import resources
 from pathlib import Path
-from typing import Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
@@ -15,87 +18,144 @@ from hpcai.core.text import did_you_mean
 from hpcai.data import idx, npz, svmlight, text
 from hpcai.data.dataset import Dataset
 from hpcai.data.files import expand_user, first_existing
+from hpcai.data.options import DataOptions
 from hpcai.data.preprocessing import Task
-from hpcai.data.table import reader
+from hpcai.data.table.reader import read_table
 from hpcai.data.text import BYTES, Tokens
 from hpcai.data.validation import Validation, split
 from hpcai.errors import DataError, UsageError
 
-_ENDINGS = {".csv": "csv", ".tsv": "csv", ".tab": "csv", ".npz": "npz", ".txt": "text", ".md": "text"}
-_ENDINGS |= dict.fromkeys((".svm", ".svmlight", ".libsvm"), "svmlight")
+Form = Literal["images", "arrays", "table", "sparse", "text"]
+"""The form of a source's samples. It decides which models can learn from them, and how predictions read them.
 
-
-class Asked(NamedTuple):
-    """The options of a source: columns of tables, the length of a text's samples and its tokens, whether labels are classes,
-    validation.
-    """
-
-    label: str | None = None
-    ignore: Sequence[str] = ()
-    context: int = 128
-    categorical: Sequence[str] = ()
-    task: Task | None = None
-    validation: Validation | None = None
-    tokens: Tokens = BYTES
-    hash_bits: int = 0
-    impute: Literal["mean"] | None = None
+"images" is a fixed data set whose labels are class numbers. A "table" gives dense or, when hashed, sparse samples.
+"""
 
 
 class Source(NamedTuple):
-    """A row of SOURCES. files(spec, folder) finds a data set's files, unread; load(spec, files, asked) returns the data set."""
+    """A row of SOURCES.
+
+    Attributes:
+        about: a few words for the documentation.
+        files: files(spec, folder) finds the data set's files without reading them.
+        load: load(spec, files, options) returns the data set.
+        form: the form of its samples.
+        suffixes: file name endings that suggest this source.
+        options: the training options that it takes, among those that only some sources take.
+        read_raw: read_raw(path) returns the samples as they are in the file, for predictions: arrays by name for the form
+            "arrays", a CsrMatrix for "sparse".
+    """
 
     about: str
     files: Callable[[str, Path | None], list[Path]]
-    load: Callable[[str, list[Path], Asked], Dataset]
+    load: Callable[[str, list[Path], DataOptions], Dataset]
+    form: Form = "images"
+    suffixes: tuple[str, ...] = ()
+    options: tuple[str, ...] = ()
+    read_raw: Callable[[Path], Any] | None = None
 
 
 def _one_file(spec: str, folder: Path | None) -> list[Path]:
-    """Return the file that `spec` names after its kind: at this path, or below the folder. Raises: DataError if it is absent."""
-    place = expand_user(Path(spec.partition(":")[2]))
-    places = [place] if place.is_absolute() or folder is None else [place, folder / place]
-    if found := first_existing(places):
-        return [found]
-    raise DataError(f"{spec}: there is no file {' or '.join(str(place) for place in places)}")
-
-
-def _table(spec: str, found: list[Path], asked: Asked) -> Dataset:
-    columns = asked.label, asked.ignore, asked.categorical
-    return reader.load(found[0], *columns, asked.task, asked.validation, asked.hash_bits, asked.impute)
+    """Return the file of a spec KIND:PATH: at that path, or below the folder. Raises: DataError if it is absent."""
+    path = expand_user(Path(spec.partition(":")[2]))
+    candidates = [path] if path.is_absolute() or folder is None else [path, folder / path]
+    if existing := first_existing(candidates):
+        return [existing]
+    raise DataError(f"{spec}: there is no file {' or '.join(map(str, candidates))}")
 
 
 SOURCES = {
-    "digits": Source("8x8 digits, in the package", lambda spec, folder: [], lambda spec, found, asked: digits()),
-    "fashion-mnist": Source("28x28 clothes", idx.files, lambda spec, found, asked: idx.load(spec, found)),
-    "mnist": Source("28x28 digits", idx.files, lambda spec, found, asked: idx.load(spec, found)),
-    "csv:PATH": Source("a table, also .gz, with commas, semicolons or tabs", _one_file, _table),
-    "npz:PATH": Source("arrays of numpy", _one_file, lambda spec, found, asked: npz.load(found[0], asked.task, asked.validation)),
+    "digits": Source("8x8 digits, in the package", lambda spec, folder: [], lambda spec, paths, options: digits()),
+    "fashion-mnist": Source("28x28 clothes", idx.files, lambda spec, paths, options: idx.load(spec, paths)),
+    "mnist": Source("28x28 digits", idx.files, lambda spec, paths, options: idx.load(spec, paths)),
+    "csv:PATH": Source(
+        "a table, also .gz, with commas, semicolons or tabs",
+        _one_file,
+        lambda spec, paths, options: read_table(paths[0], options),
+        "table",
+        suffixes=(".csv", ".tsv", ".tab"),
+        options=("label_column", "ignore_columns", "categorical_columns", "impute", "hash_bits", "task"),
+    ),
+    "npz:PATH": Source(
+        "numpy arrays",
+        _one_file,
+        lambda spec, paths, options: npz.load(paths[0], options.task, options.validation),
+        "arrays",
+        suffixes=(".npz",),
+        options=("task",),
+        read_raw=lambda path: npz.read(path, (npz.UNSPLIT, ("x",), npz.SPLIT, npz.SPLIT_SHORT)),
+    ),
     "svmlight:PATH": Source(
         "sparse samples, label feature:value ...",
         _one_file,
-        lambda spec, found, asked: svmlight.load(found[0], asked.task, asked.validation),
+        lambda spec, paths, options: svmlight.load(paths[0], options.task, options.validation),
+        "sparse",
+        suffixes=(".svm", ".svmlight", ".libsvm"),
+        options=("task",),
+        read_raw=svmlight.matrix,
     ),
     "text:PATH": Source(
-        "text, byte by byte or as tokens", _one_file, lambda spec, found, asked: text.load(found[0], asked.context, asked.tokens)
+        "text, byte by byte or as tokens",
+        _one_file,
+        lambda spec, paths, options: text.load(paths[0], options.context, options.tokens),
+        "text",
+        suffixes=(".txt", ".md"),
+        options=("tokenizer",),
     ),
 }
-"""Rows by name. In a name with a colon a path takes the place of PATH."""
+"""Rows by name. In a spec, as --data takes it, a path replaces PATH. The part of a name before the colon is its kind."""
 
 NAMES = tuple(SOURCES)
-_KINDS = tuple(name.partition(":")[0] for name in NAMES)
+
+
+def find(spec: str) -> Source | None:
+    """Return the row for a spec such as "mnist" or "csv:table.csv"; None if there is none."""
+    kind, colon, _ = spec.partition(":")
+    return SOURCES.get(f"{kind}:PATH" if colon else spec)
+
+
+def form_of(spec: str) -> Form | None:
+    """Return the form of a spec's samples; None if the spec names no source."""
+    source = find(spec)
+    return source.form if source else None
+
+
+def names_with_form(*forms: Form) -> list[str]:
+    """Return the names of the sources whose samples have one of these forms.
+
+    >>> names_with_form("text", "table")
+    ['text:PATH', 'csv:PATH']
+    """
+    return [name for form in forms for name, source in SOURCES.items() if source.form == form]
+
+
+def names_with_option(option: str) -> list[str]:
+    """Return the names of the sources that take a training option."""
+    return [name for name, source in SOURCES.items() if option in source.options]
+
+
+def kinds(names: Iterable[str] = SOURCES) -> list[str]:
+    """Return the names without ":PATH"."""
+    return [name.partition(":")[0] for name in names]
 
 
 def read_environment() -> tuple[str | None, Path | None]:
     """Return the meaning of $HPCAI_DATA: (the name of a data set, None), or (None, the folder of data files).
 
-    Names of data sets come first, so a folder called mnist is written ./mnist. A value that is neither is taken for a name.
+    Names of data sets come first, so a folder called mnist is written ./mnist. A value that is neither counts as a name.
     Raises: UsageError for a path that is not a folder.
     """
     value = os.path.expanduser(os.environ.get("HPCAI_DATA", ""))
-    is_name = value in NAMES or value.lower().startswith(tuple(f"{kind}:" for kind in _KINDS))
+    is_name = value in SOURCES or value.lower().startswith(tuple(f"{kind}:" for kind in kinds()))
     is_folder = not is_name and ("/" in value or os.path.isdir(value))
     if is_folder and not os.path.isdir(value):
         raise UsageError(f"$HPCAI_DATA is {value!r}, which is no folder; wanted a folder, or a data set as in csv:{value}")
     return (None if is_folder else value or None), (Path(value) if is_folder else None)
+
+
+def load_dataset(spec: str, folder: Path | None, options: DataOptions) -> Dataset:
+    """Return the data set `spec`. Raises: as `load`."""
+    return split(_require_source(spec).load(spec, files(spec, folder), options), options.validation)
 
 
 def load(
@@ -111,30 +171,22 @@ def load(
     hash_bits: int = 0,
     impute: Literal["mean"] | None = None,
 ) -> Dataset:
-    """Load the data set `spec`: digits (embedded), fashion-mnist or mnist (see idx.py), csv:PATH (see table.py), npz:PATH
-    (see npz.py), svmlight:PATH (see svmlight.py), or text:PATH (see text.py), whose samples have `context` tokens.
+    """Load a data set by its name, as --data takes it.
 
-    Files are searched for in `folder`, else in the folder $HPCAI_DATA. validation: the share of the training samples to hold
-    out. hash_bits, impute: see table.load.
-
+    Args:
+        spec: digits, fashion-mnist, mnist, csv:PATH, npz:PATH, svmlight:PATH or text:PATH.
+        folder: where to look for files; by default the folder $HPCAI_DATA.
+        label, ignore, categorical: a table's column to predict, columns to leave out, and columns whose values are names.
+        context, tokens: the number of tokens in a sample of a text, and its tokenizer.
+        task: "classification" or "regression"; by default the labels' values decide.
+        validation: the fraction of the training samples to hold out, and the seed that draws them.
+        hash_bits: if not 0, a table becomes sparse samples whose features are hashed into 2**hash_bits buckets.
+        impute: "mean" accepts missing cells in a table, as --impute does.
     Raises: UsageError for an unknown name, DataError for data that is absent or damaged.
     """
-    found = files(spec, folder)
-    asked = Asked(label, ignore, context, categorical, task, validation, tokens, hash_bits, impute)
-    made = _named(spec).load(spec, found, asked)
-    return split(made, validation)
-
-
-def _named(spec: str) -> Source:
-    """Return the row of a data set. Raises: UsageError for an unknown name."""
-    kind, colon, path = spec.partition(":")
-    name = f"{kind}:PATH" if colon and path else spec
-    if name in SOURCES:
-        return SOURCES[name]
-    said = f" (is {whole} meant?)" if (whole := with_kind(spec)) else did_you_mean(kind, _KINDS)
-    for one, full in zip(_KINDS, NAMES, strict=True):
-        said = said.replace(f"is {one} meant", f"is {full} meant")
-    raise UsageError(f"unknown data set {spec!r}{said}; there are {', '.join(NAMES)}")
+    return load_dataset(
+        spec, folder, DataOptions(label, ignore, context, categorical, task, validation, tokens, hash_bits, impute)
+    )
 
 
 def files(spec: str, folder: Path | None = None) -> list[Path]:
@@ -142,22 +194,34 @@ def files(spec: str, folder: Path | None = None) -> list[Path]:
 
     Raises: UsageError for an unknown name, DataError for files that are absent.
     """
-    row = _named(spec)
-    return row.files(spec, expand_user(folder) if folder else read_environment()[1])
+    return _require_source(spec).files(spec, expand_user(folder) if folder else read_environment()[1])
+
+
+def _require_source(spec: str) -> Source:
+    """Return the row for a spec. Raises: UsageError for an unknown name, or a kind without its path."""
+    kind, colon, path = spec.partition(":")
+    if (source := find(spec)) and (path or not colon):
+        return source
+    hint = f" (is {completed} meant?)" if (completed := with_kind(spec)) else did_you_mean(kind, kinds())
+    for short, name in zip(kinds(), SOURCES, strict=True):
+        hint = hint.replace(f"is {short} meant", f"is {name} meant")
+    raise UsageError(f"unknown data set {spec!r}{hint}; there are {', '.join(SOURCES)}")
 
 
 def with_kind(spec: str, kind: str = "") -> str:
-    """Return the path with its kind in front, such as csv:PATH: the kind of its ending, else `kind` if there is such a file.
-    Empty if neither applies, or if `spec` has a kind already.
+    """Return a bare path as a spec KIND:PATH. Its suffix decides the kind; otherwise `kind` does, if the file exists.
+
+    The result is empty if neither applies, or if `spec` has a kind already.
 
     >>> with_kind("table.csv.gz"), with_kind("other"), with_kind("csv:table.csv")
     ('csv:table.csv.gz', '', '')
     """
-    if spec in NAMES or ":" in spec:
+    if spec in SOURCES or ":" in spec:
         return ""
-    endings = [ending for ending in Path(spec).suffixes[-2:] if ending in _ENDINGS]
-    if endings:
-        return f"{_ENDINGS[endings[-1]]}:{spec}"
+    for suffix in reversed(Path(spec).suffixes[-2:]):
+        for name, source in SOURCES.items():
+            if suffix in source.suffixes:
+                return name.removesuffix("PATH") + spec
     return f"{kind}:{spec}" if kind and expand_user(Path(spec)).is_file() else ""
 
 

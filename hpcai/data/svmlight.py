@@ -13,11 +13,10 @@ from pathlib import Path
 
 import numpy as np
 
-from hpcai.core.text import counted
+from hpcai.core.text import counted, printable
 from hpcai.core.xp import Array
 from hpcai.data import files, sparse
 from hpcai.data.dataset import Dataset, hold_out
-from hpcai.data.files import printable
 from hpcai.data.preprocessing import Task, make_targets
 from hpcai.data.sparse import CsrMatrix, RowSplit
 from hpcai.data.validation import Validation, validation_split
@@ -65,7 +64,7 @@ def dataset(name: str, matrix: CsrMatrix, task: Task | None = None, validation: 
     y = make_targets(labels[train], labels[others], task)
     features = int(cells.max() >> 32) + 1
     made = sparse.sparse_dataset(name, matrix, y, RowSplit(train, others, len(held)), features)
-    said = f"{counted(features, 'feature')}, {len(cells) / len(labels):.1f} of them in a sample; y: {y.said}"
+    said = f"{counted(features, 'feature')}, {len(cells) / len(labels):.1f} of them in a sample; y: {y.description}"
     return made._replace(notes=(said,), encoding={"label": y.encoding})
 
 

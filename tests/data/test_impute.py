@@ -99,7 +99,7 @@ def test_what_cannot_be_filled_is_refused(tmp_path, numbers):
     with pytest.raises(DataError, match="column 'y': 0 rows with a label, too few"):
         load(written(tmp_path / "t.csv", numbers, lambda i: ""))
     with pytest.raises(
-        DataError, match="line 2, column 'a': .* is not a number; fill it, .* --impute mean sees to missing cells"
+        DataError, match="line 2, column 'a': .* is not a number; fill it, .* --impute mean accepts missing cells"
     ):
         sources.load(written(tmp_path / "t.csv", numbers, lambda i: i % 2), label="y", categorical=["city"])
     with pytest.raises(DataError, match="line 2, column 'a': 'inf' is not a finite number"):

@@ -37,7 +37,7 @@ def test_few_whole_numbers_are_classes_by_their_exact_value(name):
     assert [values[i] for i in found.train] == train.tolist()
     assert [values[i] for i in found.test] == np.asarray(test).tolist()
     assert found.train.dtype == np.int64
-    assert found.said.startswith(f"classification with {len(values):,} classes")
+    assert found.description.startswith(f"classification with {len(values):,} classes")
     json.dumps(found.encoding)
 
 
@@ -67,8 +67,8 @@ def test_other_numbers_are_a_quantity_in_units_of_the_training_deviation(name):
     np.testing.assert_allclose(found.train[:, 0], ((exact - exact.mean()) / deviation).astype(float), rtol=1e-12, atol=1e-12)
     np.testing.assert_array_equal(found.test, found.train[:2])
     assert found.unit == pytest.approx(float(deviation), rel=1e-3 if name == "tiny" else 1e-12)
-    assert found.said.startswith("regression")
-    assert ("--task classification" in found.said) == (values.dtype.kind in "iu" and name != "u64")
+    assert found.description.startswith("regression")
+    assert ("--task classification" in found.description) == (values.dtype.kind in "iu" and name != "u64")
     assert json.loads(json.dumps(found.encoding))["kind"] == "number"
 
 
@@ -76,10 +76,10 @@ def test_the_task_may_be_given():
     ages = np.arange(18, 90)
     found = make_targets(ages, ages[:3], "classification")
     assert found.classes == len(ages)
-    assert "--task" not in found.said
+    assert "--task" not in found.description
     assert make_targets(np.array([0.5, 1.5]), np.array([0.5]), "classification").encoding["values"] == [0.5, 1.5]
     assert make_targets(np.array([0, 1]), np.array([1]), "regression").classes == 0
-    assert "--task regression" in make_targets(np.arange(6), np.arange(6)).said
+    assert "--task regression" in make_targets(np.arange(6), np.arange(6)).description
 
 
 @pytest.mark.parametrize(

@@ -1,254 +1,360 @@
-"""A table's cells, each of them checked: numbers as f64, texts as codes that number their values."""
+"""Parses and checks a table's cells in one pass: numbers become f64, and texts become integer codes."""
 
 from __future__ import annotations
 
 import csv
 import io
+import math
 import re
 import sys
 from array import array
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from itertools import chain
+from itertools import chain, islice
 from pathlib import Path
 from typing import Any, NamedTuple
-from weakref import proxy
 
 import numpy as np
 
-from hpcai.core.text import counted
+from hpcai.core.text import counted, printable
 from hpcai.core.xp import Array
-from hpcai.data.files import printable
 from hpcai.data.preprocessing import MAX_EXACT
 from hpcai.data.table.csv_text import BLOCK_CHARS, MAX_COLUMNS, TextBlock
-from hpcai.data.table.schema import CODE, CellChecks, LabelKindMismatch, Schema, is_missing, is_number
+from hpcai.data.table.schema import (
+    CODE,
+    MAX_NAME_CHARS,
+    CellChecks,
+    ColumnKind,
+    LabelKindMismatch,
+    Schema,
+    is_missing,
+    is_number,
+    parse_integer,
+)
 from hpcai.errors import DataError
 
-_OTHER_SPACE = re.compile(r"[^\S\x00-\x7f]")
-"""Spaces beyond ASCII, which numpy takes around a number."""
+_UNICODE_SPACE = re.compile(r"[^\S\x00-\x7f]")
+"""Spaces beyond ASCII. numpy accepts them around a number, but `is_number` does not."""
 
-_ROWS = 4096
-_CELL_BYTES = 15
-"""Bytes that a number takes, as measured: f64 here, f32 as a feature, and spare or temporary memory."""
+_BATCH_ROWS = 4096
+
+_SPELLINGS_PER_VALUE = 4
+"""A text column may have this many times as many different spellings as different values."""
+
+_NUMBER_BYTES = 15
+"""The measured memory of a number: f64 here, f32 as a feature, and spare or temporary memory."""
 
 _ROW_BYTES = 48
-"""Bytes of a row beside its features: label, place, and whether it is for testing."""
+"""The memory of a row beside its features: its label, its index, and whether it is for testing."""
+
+Batch = list[tuple[int, list[str]]]
+"""Rows of cells, each with its line number."""
 
 
 class Cells(NamedTuple):
-    """rows: their number; numbers: (rows, columns) f64, NaN where they are missing; codes: for each column of texts (rows,) i32,
-    indices of its `values`. has_codes: whether the label is whole numbers of which some are written as codes (numerals.CODE).
+    """The columns of `Schema.kinds`, and the label in training.
+
+    Attributes:
+        numbers: (rows, numeric columns) f64, NaN where a number is missing.
+        codes: for each text column (rows,) i32, indices into the column's list in `values`.
     """
 
     rows: int
     numbers: Array
     codes: list[Array]
     values: list[list[str]]
-    has_codes: bool = False
+    label: LabelColumn | None = None
 
 
 def read_cells(
-    path: Path, plan: Schema, blocks: Iterable[TextBlock], room: int = sys.maxsize, share: Callable[[], float] = lambda: 1.0
+    path: Path,
+    schema: Schema,
+    blocks: Iterable[TextBlock],
+    free_bytes: int = sys.maxsize,
+    fraction_read: Callable[[], float] = lambda: 1.0,
 ) -> Cells:
-    """Return all cells of the plan's columns. room: bytes of memory at hand; share(): the part of the table that has been read.
+    """Return the cells of the schema's columns. fraction_read() returns how much of the file has been read.
 
-    Blocks go through numpy's parser. Those that it refuses, or that need closer checks, are read cell by cell.
+    numpy's parser reads the blocks. A block that numpy rejects, or that needs closer checks, is read cell by cell.
 
-    Raises: DataError that names line and column; OtherLabel.
+    Raises: DataError that names line and column, or if the table will not fit into `free_bytes` of memory.
     """
-    reader, rest = _CellReader(path, plan, room), iter(blocks)
-    for block in rest:
-        reader.line, quoted = block.line, '"' in block.text
-        if quoted and not reader.add_quoted(block.text):  # a cell may go on in the next block
-            reader.add_rows(line for part in chain([block], rest) for line in io.StringIO(part.text, newline=""))
-            break
-        if not quoted:
-            reader.add(block.text)
-        reader.check_memory(share())
+    reader, remaining = _CellReader(CellChecks(path, schema), free_bytes), iter(blocks)
+    for block in remaining:
+        reader.add(block, remaining)
+        reader.check_memory(fraction_read())
     return reader.cells()
 
 
-class _Codes(dict[str, int]):
-    """The codes of a column's texts, as they are spelt. new(text): adds one, and returns its code."""
+class _Vocabulary(dict[str, int]):
+    """Maps each spelling in a text column to the code of its value. `by_value` maps the values to their codes."""
 
-    def __init__(self, new: Callable[[str], int]):
+    def __init__(self, checks: CellChecks, position: int, kind: ColumnKind):
         super().__init__()
-        self.new = new
+        self.checks, self.position, self.kind, self.by_value = checks, position, kind, dict[str, int]()
 
-    def __missing__(self, cell: str) -> int:
-        return self.new(cell)
+    def add(self, cell: str, line: int = 0) -> int:
+        """Check a new spelling, and return its code. Raises: DataError, LabelKindMismatch."""
+        value = self.checks.normalize_text(line, self.position, cell, self.kind)
+        code = self[cell] = self.by_value.setdefault(value, len(self.by_value))
+        limit = self.checks.schema.max_values[self.position]
+        if code >= limit or len(self) > _SPELLINGS_PER_VALUE * limit:
+            self.checks.reject_too_many(self.position)
+        return code
+
+    __missing__ = add
 
 
-class _Labels(dict[str, float]):
-    """The numbers of labels by their spelling, of which some are kept. has_codes: whether a label was written as a code, or a
-    fraction in two ways, as versions 1.1 and 1.10.
+class LabelColumn(dict[str, int]):
+    """The label column, whose kind is a guess until the last row: `7` is a number, but becomes a name if `007` follows.
+
+    The dict maps each spelling to an index, and each row stores that index. So `reinterpret` only has to go through the
+    spellings, and the file is never read twice. Once the labels cannot be classes any more, rows store their numbers instead.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, checks: CellChecks):
         super().__init__()
-        self.has_codes, self.fractions = False, dict[float, str]()
+        self.checks, self.kind, self.has_indices = checks, checks.schema.label_kind, True
+        self.vocabulary = _Vocabulary(checks, checks.schema.label, self.kind)
+        self._rows: array[Any] = array("i")
+        self._meanings = array("d")  # by index: the number, or the code in the vocabulary
+        self._flaws: dict[str, tuple[str, int]] = {}  # the first spelling with each flaw, and its line
+        self._inspected, self._has_code = 0, False
+        self._max_spellings = _SPELLINGS_PER_VALUE * checks.schema.max_values[checks.schema.label]
 
-    def __missing__(self, cell: str) -> float:
-        number, spelt = float(cell), cell.strip()
-        self.has_codes = self.has_codes or CODE.fullmatch(cell) is not None
-        if len(self) < _ROWS:
-            self[cell] = number
-            if number % 1:
-                self.has_codes = self.has_codes or self.fractions.setdefault(number, spelt) != spelt
-        return number
+    def __missing__(self, cell: str) -> int:
+        if self.kind == "number" and not is_number(cell):
+            raise ValueError(cell)
+        return self.add(cell)
+
+    def add(self, cell: str, line: int = 0) -> int:
+        """Return the index of a new spelling. Raises: DataError, LabelKindMismatch."""
+        if self.kind == "number":
+            self._meanings.append(math.nan if is_missing(cell) else float(cell))
+        else:
+            self._meanings.append(self.vocabulary.add(cell, line))
+        if len(self) <= self._max_spellings:  # one too many is enough for `reinterpret` to fail
+            self[cell] = len(self._meanings) - 1
+        return len(self._meanings) - 1
+
+    def meanings(self, stored: Array) -> Array:
+        """Return the numbers, or the codes in the vocabulary, for entries as rows store them."""
+        return np.asarray(self._meanings)[stored.astype(np.intp)] if self.has_indices else stored
+
+    def extend(self, stored: Array, line_of: Callable[[int], int]) -> None:
+        """Append rows: their indices if `has_indices`, else their numbers. line_of(i) returns the line of the i-th new row."""
+        self._rows.frombytes(stored.astype(self._rows.typecode).tobytes())
+        if self.kind == "number" and self.has_indices and not self._may_be_classes(stored, line_of):
+            self._rows, self.has_indices = array("d", self.to_array().tobytes()), False
+            self._meanings = self._meanings[: max(self.values()) + 1]
+
+    def to_array(self) -> Array:
+        """Return the labels, (rows,): f64 if the kind is "number", else i32 codes in the vocabulary."""
+        labels = self.meanings(np.frombuffer(self._rows, self._rows.typecode))
+        return labels if self.kind == "number" else labels.astype(np.int32)
+
+    def is_ambiguous(self) -> bool:
+        """Return whether numbers would lose what tells classes apart: codes such as 007, or versions such as 1.1 and 1.10."""
+        if self.kind != "number":
+            return False
+        fractions = {cell.strip(): self._meanings[index] for cell, index in self.items() if self._meanings[index] % 1 > 0}
+        return self._has_code or len(set(fractions.values())) < len(fractions)
+
+    def reinterpret(self, kind: ColumnKind) -> None:
+        """Change the column's kind. Raises: DataError for the first label so far that does not fit that kind."""
+        self.kind, self.vocabulary = kind, _Vocabulary(self.checks, self.checks.schema.label, kind)
+        lines = dict(self._flaws.values())
+        try:
+            for cell, index in self.items():
+                self._meanings[index] = self.vocabulary.add(cell, lines.get(cell, 0))
+        except LabelKindMismatch as mismatch:
+            self.reinterpret(mismatch.kind)
+        assert self.has_indices, "the spellings that ended the indices fit no other kind"
+
+    def _may_be_classes(self, indices: Array, line_of: Callable[[int], int]) -> bool:
+        """Inspect the new spellings, and note the lines that an error of `reinterpret` would name."""
+        for cell, index in islice(self.items(), self._inspected, None):
+            self._has_code = self._has_code or CODE.fullmatch(cell) is not None
+            flaws = {"long": len(cell) > MAX_NAME_CHARS, "no integer": bool(cell.strip()) and parse_integer(cell) is None}
+            for flaw, is_present in flaws.items():
+                if is_present and flaw not in self._flaws:
+                    self._flaws[flaw] = cell, line_of(int(np.argmax(indices == index)))
+            if self._meanings[index] % 1 > 0 and not (self._has_code or self.checks.schema.force_classes):
+                while self.popitem()[0] != cell:  # `reinterpret` would fail at this fraction, so later spellings can go
+                    pass
+                self[cell] = index
+                return False
+        self._inspected = len(self)
+        return len(self) <= self._max_spellings
 
 
 class _CellReader:
-    """Collects cells. line: how many lines come before what is added next."""
+    """Collects the cells of blocks."""
 
-    def __init__(self, path: Path, plan: Schema, room: int):
-        self.path, self.plan, self.line, self.check = path, plan, 0, CellChecks(path, plan)
-        self.number_places, self.text_places = plan.places(True), plan.places(False)
-        self.numbers = array("d")
-        self.codes = [array("i") for _ in self.text_places]
-        itself = proxy(self)  # of a reference to itself the cells' memory would be kept for a while
-        self.known = [_Codes(partial(_CellReader._new_value, itself, column)) for column in range(len(self.text_places))]
-        self.values: list[dict[str, int]] = [{} for _ in self.text_places]
-        self.quick, self.rows, self.taken, self.room = True, 0, 0, room
-        self.may_have_codes, self.labels = plan.kinds.get(plan.label) == "number", _Labels()
+    def __init__(self, checks: CellChecks, free_bytes: int):
+        self.checks, self.free_bytes = checks, free_bytes
+        self.path, self.schema = checks
+        self.numeric = self.schema.positions(numeric=True)
+        self.vocabularies = [_Vocabulary(checks, i, self.schema.kinds[i]) for i in self.schema.positions(numeric=False)]
+        self.label = LabelColumn(checks) if self.schema.label >= 0 else None
+        self.numbers, self.codes, self.rows = array("d"), [array("i") for _ in self.vocabularies], 0
+        self.tries_numpy, self.batch_chars, self.inside_row = True, 0, False
 
     def cells(self) -> Cells:
-        numbers = np.frombuffer(self.numbers, np.float64).reshape(self.rows, len(self.number_places))
-        codes, values = [np.frombuffer(one, np.int32) for one in self.codes], [list(one) for one in self.values]
-        return Cells(self.rows, numbers, codes, values, self.may_have_codes and self.labels.has_codes)
+        numbers = np.frombuffer(self.numbers, np.float64).reshape(self.rows, len(self.numeric))
+        codes = [np.frombuffer(column, np.int32) for column in self.codes]
+        return Cells(self.rows, numbers, codes, [list(vocabulary.by_value) for vocabulary in self.vocabularies], self.label)
 
-    def add(self, block: str) -> None:
-        """Add a block of lines without quotes."""
-        if not block.isspace() and not self._quickly(block):
-            self.add_rows(iter(io.StringIO(block, newline="")))
+    def add(self, block: TextBlock, remaining: Iterator[TextBlock]) -> None:
+        """Add a block. If it has quotes and numpy cannot read it, also add remaining blocks."""
+        if '"' in block.text:
+            self.tries_numpy = _has_plain_quotes(block.text, self.schema.delimiter) and self._add_with_numpy(block, '"')
+            if self.tries_numpy:
+                return
+        elif block.text.isspace() or self._add_with_numpy(block):
+            return
+        for batch in self._batches(block, remaining):
+            while True:
+                try:
+                    self._add_batch(batch)
+                    break
+                except LabelKindMismatch as mismatch:
+                    assert self.label is not None
+                    self.label.reinterpret(mismatch.kind)
+                    self.tries_numpy = True
+            self.check_memory()
 
-    def add_quoted(self, block: str) -> bool:
-        """Add a block with some cells in quotes, if all quotes are at the ends of cells. Else add nothing, and return False."""
-        cut = self.plan.delimiter
-        ends = sum(map(block.count, (cut + '"', '"' + cut, '\n"', '"\n', '"\r'))) + block.startswith('"') + block.endswith('"')
-        return block.count('"') % 2 == 0 and block.count('"') == ends and self._quickly(block, '"')
+    def check_memory(self, fraction_read: float = 1.0) -> None:
+        """Raise DataError if the table will not fit into memory."""
+        label_bytes = 0 if self.label is None else _NUMBER_BYTES if self.label.kind == "number" else 4
+        row_bytes = _NUMBER_BYTES * len(self.numeric) + 4 * len(self.codes) + label_bytes + _ROW_BYTES
+        rows = max(self.rows, self.rows / fraction_read / 2)  # half, as the first rows may be shorter than the others
+        if rows * row_bytes > self.free_bytes:
+            raise DataError(
+                f"{self.path} does not fit into memory: at least {counted(round(rows), 'row')} of {row_bytes} bytes are "
+                f"{rows * row_bytes:,.0f} bytes, and {self.free_bytes:,} are available; leave rows out, or columns with "
+                "--ignore-columns"
+            )
 
-    def _quickly(self, block: str, quote: str | None = None) -> bool:
-        """Add a block by numpy's parser, to which a text is the number that is its code. Else add nothing, and return False."""
-        if not self.quick or (not block.isascii() and _OTHER_SPACE.search(block)):
+    def _add_with_numpy(self, block: TextBlock, quote: str | None = None) -> bool:
+        """Add a block with numpy's parser, whose converters turn texts into codes. On failure add nothing and return False."""
+        if not self.tries_numpy or (not block.text.isascii() and _UNICODE_SPACE.search(block.text)):
             return False
-        codes: dict[int | str, Callable[[str], Any]] = dict.fromkeys(range(len(self.plan.names)), bool)  # for what is left out
-        for place in self.number_places:
-            del codes[place]
-        if self.may_have_codes and not self.labels.has_codes:
-            codes[self.plan.label] = self.labels.__getitem__
-        codes |= {place: texts.__getitem__ for place, texts in zip(self.text_places, self.known, strict=True)}
-        before = [(texts, len(texts)) for texts in chain(self.known, self.values)]
+        schema, label = self.schema, self.label
+        ignored = [i for i in range(len(schema.names)) if i not in schema.kinds and i != schema.label]
+        converters: dict[int | str, Callable[[str], Any]] = dict.fromkeys(ignored, bool)
+        converters |= {vocabulary.position: vocabulary.__getitem__ for vocabulary in self.vocabularies}
+        growing: list[dict[str, int]] = [*self.vocabularies, *(vocabulary.by_value for vocabulary in self.vocabularies)]
+        if label is not None and label.has_indices:
+            converters[schema.label] = label.__getitem__
+            growing += [label, label.vocabulary, label.vocabulary.by_value]
+        sizes = [len(mapping) for mapping in growing]
         try:
-            found = np.loadtxt(
-                io.StringIO(block, newline=""),
-                delimiter=self.plan.delimiter,
+            parsed = np.loadtxt(
+                io.StringIO(block.text, newline=""),
+                delimiter=schema.delimiter,
                 comments=None,
-                converters=codes,
+                converters=converters,
                 ndmin=2,
                 encoding=None,
                 quotechar=quote,
             )
         except (ValueError, DataError, LabelKindMismatch):
-            self.quick, found = False, np.empty((0, 0))
-        if found.shape[1] != len(self.plan.names) or not (np.abs(found) < MAX_EXACT).all():
-            for texts, count in before:
-                while len(texts) > count:
-                    texts.popitem()
+            self.tries_numpy, parsed = False, np.empty((0, 0))
+        is_plain = parsed.shape[1] == len(schema.names) and (np.abs(parsed) < MAX_EXACT).all()
+        if not is_plain or (label is not None and not (np.abs(label.meanings(parsed[:, schema.label])) < MAX_EXACT).all()):
+            for mapping, size in zip(growing, sizes, strict=True):
+                while len(mapping) > size:
+                    mapping.popitem()
             return False
-        self.numbers.frombytes(found[:, self.number_places].tobytes())
-        if self.may_have_codes:
-            self.may_have_codes = self.plan.classes or bool((found[:, self.plan.label] % 1 == 0).all())
-        for column, place in enumerate(self.text_places):
-            self.codes[column].frombytes(found[:, place].astype(np.int32).tobytes())
-        self.rows += len(found)
+        self.numbers.frombytes(parsed[:, self.numeric].tobytes())
+        for codes, vocabulary in zip(self.codes, self.vocabularies, strict=True):
+            codes.frombytes(parsed[:, vocabulary.position].astype(np.int32).tobytes())
+        if label is not None:
+            label.extend(parsed[:, schema.label], partial(_line_of_row, block, schema.delimiter))
+        self.rows += len(parsed)
         return True
 
-    def add_rows(self, lines: Iterator[str]) -> None:
-        """Add lines, cell by cell. Raises: DataError, OtherLabel."""
-        reader = csv.reader(map(self._bounded, lines), delimiter=self.plan.delimiter, strict=True)
+    def _batches(self, block: TextBlock, remaining: Iterator[TextBlock]) -> Iterator[Batch]:
+        """Yield the rows of a block in batches, which are smaller if rows are long. Raises: DataError."""
+        reader, batch = csv.reader(self._lines(block, remaining), delimiter=self.schema.delimiter, strict=True), Batch()
         try:
-            for batch in self._batches((self.line + reader.line_num, row) for row in reader if row):
-                self._add(batch)
-                self.check_memory()
+            for row in reader:
+                self.inside_row = False
+                if row:
+                    batch.append((block.line + reader.line_num, row))
+                    if len(batch) >= _BATCH_ROWS or self.batch_chars > BLOCK_CHARS:
+                        yield batch
+                        batch, self.batch_chars = [], 0
         except csv.Error as error:
             hint = "; is a quote missing?" if "limit" in str(error) or "end of data" in str(error) else ""
-            raise DataError(f"{self.path} line {self.line + reader.line_num}: {printable(str(error))}{hint}") from None
-
-    def check_memory(self, share: float = 1.0) -> None:
-        """Raise DataError if the table will not fit into memory. share: the part of the table that has been read."""
-        a_row = _CELL_BYTES * len(self.number_places) + 4 * len(self.codes) + _ROW_BYTES
-        rows = max(self.rows, self.rows / share / 2)  # half, as the first rows may be shorter than others
-        if rows * a_row > self.room:
-            raise DataError(
-                f"{self.path} does not fit into memory: at least {counted(round(rows), 'row')} of {a_row} bytes are "
-                f"{rows * a_row:,.0f} bytes, and {self.room:,} are at hand; leave rows out, or columns with --ignore-columns"
-            )
-
-    def _batches(self, rows: Iterator[tuple[int, list[str]]]) -> Iterator[list[tuple[int, list[str]]]]:
-        """Yield some rows at a time, fewer if rows are long."""
-        batch: list[tuple[int, list[str]]] = []
-        for row in rows:
-            batch.append(row)
-            if len(batch) >= _ROWS or self.taken > BLOCK_CHARS:
-                yield batch
-                batch, self.taken = [], 0
+            raise DataError(f"{self.path} line {block.line + reader.line_num}: {printable(str(error))}{hint}") from None
         yield batch
 
-    def _bounded(self, line: str) -> str:
-        self.taken += len(line)
-        if len(line) > MAX_COLUMNS and line.count(self.plan.delimiter) >= MAX_COLUMNS:
-            raise DataError(f"{self.path} has a line of more than {MAX_COLUMNS:,} cells where the header has fewer")
-        return line
+    def _lines(self, block: TextBlock, remaining: Iterator[TextBlock]) -> Iterator[str]:
+        """Yield the lines of a block. A quoted cell may continue in the next block, so after a block with quotes yield the
+        following blocks too, until numpy can take over again at the end of a row.
+        """
+        for _, text in chain([block], remaining):
+            for line in io.StringIO(text, newline=""):
+                if len(line) > MAX_COLUMNS and line.count(self.schema.delimiter) >= MAX_COLUMNS:
+                    raise DataError(f"{self.path} has a line of more than {MAX_COLUMNS:,} cells where the header has fewer")
+                self.batch_chars += len(line)
+                self.inside_row = True
+                yield line
+            if '"' not in block.text or (self.tries_numpy and not self.inside_row):
+                return
 
-    def _add(self, batch: list[tuple[int, list[str]]]) -> None:
+    def _add_batch(self, batch: Batch) -> None:
+        """Add all rows of a batch, cell by cell, or none. Raises: DataError, LabelKindMismatch."""
         for line, row in batch:
-            self.check.width(line, row)
-        self._add_numbers(batch)
-        for column, place in enumerate(self.text_places):
-            known, codes = self.known[column], self.codes[column]
-            for line, row in batch:
-                code = known.get(row[place])
-                codes.append(self._new_value(column, row[place], line) if code is None else code)
+            self.checks.check_width(line, row)
+        label, position = self.label, self.schema.label
+        numbers = self._parse_numbers(batch, self.numeric + [position] * (label is not None and label.kind == "number"))
+        columns = [_look_up(vocabulary, batch, vocabulary.position) for vocabulary in self.vocabularies]
+        if label is not None:
+            stored = np.array(_look_up(label, batch, position)) if label.has_indices else numbers[:, -1]
+            label.extend(stored, lambda row: batch[row][0])
+        self.numbers.frombytes(numbers[:, : len(self.numeric)].tobytes())
+        for codes, column in zip(self.codes, columns, strict=True):
+            codes.extend(column)
         self.rows += len(batch)
 
-    def _add_numbers(self, batch: list[tuple[int, list[str]]]) -> None:
-        cells = [row[place] for _, row in batch for place in self.number_places]
-        if not cells:
-            return
-        if self.plan.imputes:
+    def _parse_numbers(self, batch: Batch, positions: list[int]) -> Array:
+        """Return the numbers in these columns, (rows, positions) f64. Raises: DataError, LabelKindMismatch."""
+        cells = [row[position] for _, row in batch for position in positions]
+        if self.schema.imputes:
             cells = ["nan" if is_missing(cell) else cell for cell in cells]
-        together = "".join(cells)
+        joined = "".join(cells)
         try:
             numbers = np.array(list(map(float, cells)))
         except ValueError:
             numbers = None
-        if numbers is None or not together.isascii() or "_" in together:
-            for at, cell in enumerate(cells):
-                if not is_number(cell):
-                    row = at // len(self.number_places)
-                    self.check.no_number(*self._at(batch, at), batch[row][1], first=self.rows + row == 0)
-        assert numbers is not None
-        doubtful = ~(np.abs(numbers) < MAX_EXACT) & ~(self.plan.imputes & np.isnan(numbers))
-        for at in np.flatnonzero(doubtful).tolist():
-            self.check.number(*self._at(batch, at), cells[at], numbers[at])
-        self.numbers.frombytes(numbers.tobytes())
-        if self.may_have_codes:
-            for cell in {row[self.plan.label] for _, row in batch}:
-                if not is_missing(cell):
-                    self.labels[cell]
+        if numbers is None or not joined.isascii() or "_" in joined:
+            row, column = divmod(next(i for i, cell in enumerate(cells) if not is_number(cell)), len(positions))
+            self.checks.reject_non_number(batch[row][0], positions[column], batch[row][1], is_first_row=self.rows + row == 0)
+        doubtful = ~(np.abs(numbers) < MAX_EXACT) & ~(self.schema.imputes & np.isnan(numbers))
+        for i in np.flatnonzero(doubtful).tolist():
+            row, column = divmod(i, len(positions))
+            self.checks.check_number(batch[row][0], positions[column], cells[i], numbers[i])
+        return numbers.reshape(len(batch), len(positions))
 
-    def _at(self, batch: list[tuple[int, list[str]]], at: int) -> tuple[int, int]:
-        """Return the line and the column's position of a number in the batch."""
-        row, column = divmod(at, len(self.number_places))
-        return batch[row][0], self.number_places[column]
 
-    def _new_value(self, column: int, cell: str, line: int = 0) -> int:
-        """Return the code of a text that is new in this spelling. Raises: DataError, OtherLabel."""
-        place = self.text_places[column]
-        value = self.check.text(line, place, cell)
-        code = self.values[column].setdefault(value, len(self.values[column]))
-        self.known[column][cell] = code
-        if code >= self.plan.most[place] or len(self.known[column]) > 4 * self.plan.most[place]:
-            self.check.too_many(place)
-        return code
+def _look_up(spellings: _Vocabulary | LabelColumn, batch: Batch, position: int) -> list[int]:
+    """Return the entries for one column of a batch. New spellings are added with their line, which an error needs."""
+    return [spellings[row[position]] if row[position] in spellings else spellings.add(row[position], line) for line, row in batch]
+
+
+def _has_plain_quotes(text: str, delimiter: str) -> bool:
+    """Return whether the quotes come in pairs and stand only at the ends of cells."""
+    ends = sum(map(text.count, (delimiter + '"', '"' + delimiter, '\n"', '"\n', '"\r')))
+    return text.count('"') % 2 == 0 and text.count('"') == ends + text.startswith('"') + text.endswith('"')
+
+
+def _line_of_row(block: TextBlock, delimiter: str, row: int) -> int:
+    """Return the line on which a row of a block ends."""
+    reader = csv.reader(io.StringIO(block.text, newline=""), delimiter=delimiter)
+    try:
+        return block.line + next(islice((reader.line_num for cells in reader if cells), row, None), row + 1)
+    except csv.Error:  # a cell is longer than the csv module allows; numpy has no such limit
+        return block.line + row + 1

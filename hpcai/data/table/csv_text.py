@@ -1,4 +1,4 @@
-"""A table's text: its encoding, its first line, and the rest in blocks of whole lines."""
+"""A table as text: its character encoding, its header, and the remaining lines in blocks."""
 
 from __future__ import annotations
 
@@ -15,17 +15,18 @@ from typing import Any, BinaryIO, NamedTuple, TextIO, cast
 
 import numpy as np
 
-from hpcai.data.files import kind_of, printable
+from hpcai.core.text import printable
+from hpcai.data.files import kind_of
 from hpcai.errors import DataError
 
 BLOCK_CHARS = 1 << 20
-"""How many characters are read at a time, at most; the rest of the last line follows."""
+"""The most characters that are read at a time; a block also takes the rest of its last line."""
 
 BLOCK_DIVISOR = 4
-"""A block has at most this part of what is left of a plain file, and at least this part of BLOCK_CHARS."""
+"""A block takes at most 1/BLOCK_DIVISOR of the rest of a plain file, and at least 1/BLOCK_DIVISOR of BLOCK_CHARS."""
 
 MAX_LINE_CHARS = 64 << 20
-"""The limit for characters of a line. MAX_COLUMNS is that for its cells: enough for a million columns."""
+"""The longest line: enough for MAX_COLUMNS, a million."""
 
 MAX_COLUMNS = 1 << 20
 
@@ -36,7 +37,7 @@ _SHOWN, _SHOWN_OF_NAME = 30, 60
 
 
 class Header(NamedTuple):
-    """names: of the columns, "" for an index without a name; lines: how many lines the header takes; notes: for the user."""
+    """A table's first line. names: "" for an index without a name; lines: how many lines it takes; notes: for the user."""
 
     names: list[str]
     delimiter: str
@@ -45,7 +46,7 @@ class Header(NamedTuple):
 
 
 class TextBlock(NamedTuple):
-    """Whole lines of a text, and how many lines come before them."""
+    """Whole lines of a text. line: the number of lines before them."""
 
     line: int
     text: str
@@ -53,14 +54,14 @@ class TextBlock(NamedTuple):
 
 @contextmanager
 def open_text(path: Path, content: BinaryIO) -> Iterator[tuple[TextIO, tuple[str, ...]]]:
-    """Yield the text of a file, in UTF-8 or what its byte order mark says, and notes for the user.
+    """Yield the text of a file, and notes for the user. The encoding is UTF-8 unless a byte order mark names another.
 
     Raises: DataError, also from reads.
     """
     first = cast(Any, content).peek(4096)
     kind = kind_of(first)
     if kind not in _ENCODINGS:
-        raise DataError(f"{path} is not a table but {kind}; wanted CSV")
+        raise DataError(f"{path} is not a table but {kind}; expected CSV")
     if not kind and b"\0" in first:
         raise DataError(
             f"{path} has null bytes, so it is not a table, or is UTF-16 without a byte order mark: `iconv -f UTF-16LE -t UTF-8` "
@@ -77,27 +78,29 @@ def open_text(path: Path, content: BinaryIO) -> Iterator[tuple[TextIO, tuple[str
         text.detach()
 
 
-def read_header(path: Path, file: TextIO, wanted: Sequence[str]) -> Header:
-    """Read the names of the columns. The delimiter is the first that gives all wanted names, commas tried first; else the one
-    that gives most names. Raises: DataError.
+def read_header(path: Path, file: TextIO, required: Sequence[str]) -> Header:
+    """Read the column names. The delimiter is the first candidate, commas first, that yields all required names; otherwise the
+    candidate that yields the most names. Raises: DataError.
     """
-    text, lines, given = _first_line(path, file)
+    text, lines, declared = _first_line(path, file)
     if text.count(max(_DELIMITERS, key=text.count)) >= MAX_COLUMNS:
         raise DataError(f"{path} has more than {MAX_COLUMNS:,} columns; leave some out")
     if "\0" in text:
         raise DataError(f"{path} line 1 has a null character; is it a table?")
-    tried = [given] if given else [one for one in _DELIMITERS if one in text] or [","]
-    found = {delimiter: _names(path, text, delimiter) for delimiter in tried}
-    fits = [delimiter for delimiter, names in found.items() if len(names) > 1 and set(wanted) <= set(names)]
-    delimiter = fits[0] if fits and wanted else max(found, key=lambda one: len(found[one]))
-    said = (f"its cells are separated by {_DELIMITERS.get(delimiter, repr(delimiter))}",) if delimiter != "," and fits else ()
-    return Header(found[delimiter], delimiter, lines, said)
+    candidates = [declared] if declared else [candidate for candidate in _DELIMITERS if candidate in text] or [","]
+    names_by_delimiter = {delimiter: _names(path, text, delimiter) for delimiter in candidates}
+    fits = [delimiter for delimiter, names in names_by_delimiter.items() if len(names) > 1 and set(required) <= set(names)]
+    delimiter = (
+        fits[0] if fits and required else max(names_by_delimiter, key=lambda candidate: len(names_by_delimiter[candidate]))
+    )
+    notes = (f"its cells are separated by {_DELIMITERS.get(delimiter, repr(delimiter))}",) if delimiter != "," and fits else ()
+    return Header(names_by_delimiter[delimiter], delimiter, lines, notes)
 
 
 def read_blocks(path: Path, file: TextIO, begin: int) -> Iterator[TextBlock]:
-    """Yield the rest of a text as blocks of some BLOCK_CHARS characters each. begin: how many lines have been read.
+    """Yield the rest of a text in blocks of about BLOCK_CHARS characters. begin: the number of lines already read.
 
-    Blocks get smaller towards the end, so that ranks that share them end at about the same time: guided self-scheduling
+    Blocks get smaller towards the end, so that ranks that share them finish at about the same time: guided self-scheduling
     (Polychronopoulos and Kuck, 1987).
     """
     left = _size(file) or sys.maxsize
@@ -118,13 +121,13 @@ def read_blocks(path: Path, file: TextIO, begin: int) -> Iterator[TextBlock]:
 
 
 def fraction_read(file: TextIO) -> float:
-    """Return the share of a plain file that has been read; 1 if it is not known, as for one that is decompressed."""
+    """Return the fraction of a plain file that has been read; 1 if it is unknown, as for a compressed file."""
     size = _size(file)
     return min(1.0, file.buffer.tell() / size) if size else 1.0
 
 
 def _size(file: TextIO) -> int:
-    """Return the bytes of a plain file; 0 if they are not known."""
+    """Return the size of a plain file in bytes; 0 if it is unknown."""
     try:
         return os.fstat(file.buffer.fileno()).st_size
     except OSError:
@@ -147,7 +150,7 @@ def normalize_name(name: str) -> str:
 
 
 def list_columns(names: Sequence[str]) -> str:
-    """Return names for a message, the first _SHOWN of them."""
+    """Return the first column names, for a message."""
     more = f" and {len(names) - _SHOWN:,} more" if len(names) > _SHOWN else ""
     return ", ".join(printable(name[:_SHOWN_OF_NAME]) or "(no name)" for name in names[:_SHOWN]) + more
 
@@ -156,7 +159,7 @@ def _first_line(path: Path, file: TextIO) -> tuple[str, int, str]:
     """Return the header with its quoted line breaks, the number of lines read, and the delimiter of a line like `sep=;`."""
     parts: list[str] = []
     lines = size = quotes = 0
-    given = ""
+    delimiter = ""
     while line := file.readline(MAX_LINE_CHARS):
         lines += 1
         size += len(line)
@@ -164,14 +167,14 @@ def _first_line(path: Path, file: TextIO) -> tuple[str, int, str]:
             raise DataError(f"{path} begins with a line of more than {MAX_LINE_CHARS:,} characters; is it a table?")
         if not parts and line.isspace():
             continue
-        if not parts and (said := _SEP.fullmatch(line)):
-            given = said[1]
+        if not parts and (match := _SEP.fullmatch(line)):
+            delimiter = match[1]
             continue
         parts.append(line)
         quotes += line.count('"')
         if quotes % 2 == 0:
             break
-    return "".join(parts), lines, given
+    return "".join(parts), lines, delimiter
 
 
 def _names(path: Path, text: str, delimiter: str) -> list[str]:

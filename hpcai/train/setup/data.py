@@ -16,6 +16,7 @@ from hpcai.core.xp import Array
 from hpcai.data import sources
 from hpcai.data.dataset import Dataset
 from hpcai.data.fingerprint import as_checkpoint_read, changed, contents, with_checkpoint_scale
+from hpcai.data.options import DataOptions
 from hpcai.data.text import BYTES, FILE, Tokens, of_file
 from hpcai.data.validation import Validation
 from hpcai.errors import CheckpointError, DataError, UsageError
@@ -52,13 +53,21 @@ def load_local(options: Options) -> Dataset:
 
 def _load(options: Options, with_settings: bool = False) -> Dataset:
     """with_settings: see data.tokens.of_content."""
-    held = None if options.validation is None else Validation(options.validation, options.seed)
+    validation = None if options.validation is None else Validation(options.validation, options.seed)
     if own_name.is_own(options.data):
-        return user_objects.data(options.data, held)
-    where = Path(options.data_dir) if options.data_dir else None
-    o, known = options, tokens_of(options, with_settings)
-    columns, bits = (o.label_column, o.ignore_columns), o.hash_bits if o.model in SPARSE else 0
-    return sources.load(o.data, where, *columns, o.context, o.categorical_columns, o.task, held, known, bits, o.impute)
+        return user_objects.data(options.data, validation)
+    data_options = DataOptions(
+        label=options.label_column,
+        ignore=options.ignore_columns,
+        context=options.context,
+        categorical=options.categorical_columns,
+        task=options.task,
+        validation=validation,
+        tokens=tokens_of(options, with_settings),
+        hash_bits=options.hash_bits if options.model in SPARSE else 0,
+        impute=options.impute,
+    )
+    return sources.load_dataset(options.data, Path(options.data_dir) if options.data_dir else None, data_options)
 
 
 def tokens_of(options: Options, with_settings: bool = False) -> Tokens:
@@ -78,7 +87,7 @@ def tokens_of(options: Options, with_settings: bool = False) -> Tokens:
 
 def tokenizer(options: Options) -> Path | None:
     """Return the path of the run's tokenizer.json; None if tokens are bytes. Raises: UsageError if --tokenizer has none."""
-    if not options.data.startswith("text:"):
+    if sources.form_of(options.data) != "text":
         return None
     own = Path(options.run_dir or "runs") / FILE
     if options.tokenizer is None and options.resume == "auto" and own.is_file():

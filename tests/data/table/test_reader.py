@@ -175,7 +175,7 @@ ASKED = {
     "unknown category": ({"categorical": ["c"]}, "no column 'c'"),
     "label left out": ({"ignore": ["kind"]}, "--ignore-columns kind leaves out the column that --label-column is to predict"),
     "both": ({"ignore": ["a"], "categorical": ["a"]}, "'a' is given to both --categorical-columns and --ignore-columns"),
-    "nothing but a label": ({"ignore": ["a", "b"]}, "1 column; wanted 5 rows .* and a feature"),
+    "nothing but a label": ({"ignore": ["a", "b"]}, "1 column; expected at least 5 rows .* and a feature"),
 }
 
 
@@ -195,7 +195,7 @@ def test_what_is_asked_of_columns_must_make_sense(load, name):
     ],
 )
 def test_a_table_without_names_is_refused_instead_of_losing_a_row(load, content, label):
-    with pytest.raises(DataError, match="numbers, not names of columns; a table wants a line of names first"):
+    with pytest.raises(DataError, match="numbers, not names of columns; add a first line with the names"):
         load(content, label)
     with pytest.raises(DataError, match="no column 'kind'.*its first line must name them"):
         load(content, "kind")
@@ -214,7 +214,7 @@ BAD = {
     ),
     "two texts": ("\n0,0.5,", "\nfive,six,", "--categorical-columns a,b .*--ignore-columns a,b"),
     "empty": ("\n5,", "\n,", "line 7, column 'a': '' is not a number; fill it"),
-    "many cells": ("\n5,", "\n5,5,", "line 7: 4 cells where the header has 3.*wants quotes"),
+    "many cells": ("\n5,", "\n5,5,", "line 7: 4 cells where the header has 3.*needs quotes"),
     "few cells": ("\n5,", "\n", "line 7: 2 cells where the header has 3$"),
     "nan": ("\n5,", "\nnan,", "line 7, column 'a': 'nan' is not a finite number"),
     "infinity": ("\n5,", "\n1e999,", "line 7, column 'a': '1e999' is not a finite number"),
@@ -223,7 +223,7 @@ BAD = {
     "Arabic digits": ("\n5,", "\n\u0661,", "not a number in plain digits"),
     "null byte": ("\n5,", "\n5\0,", "null bytes"),
     "hexadecimal": ("\n5,", "\n0x5,", "'0x5' is not a number"),
-    "decimal comma": ("\n5,", '\n"5,5",', "decimals want a point, as in 5.5"),
+    "decimal comma": ("\n5,", '\n"5,5",', "write decimals with a point, as in 5.5"),
     "open quote": ("\n5,", '\n"5,', "unexpected end of data; is a quote missing"),
     "text after a quote": ("\n5,", '\n"5"6,', "line 7: ',' expected after '\"'"),
     "a long cell": ("\n5,", f"\n{'5' * 200_000},", "line 7: field larger than field limit"),
@@ -238,7 +238,7 @@ BAD = {
     "empty label": (
         "\n5,0.5,0",
         "\n5,0.5,",
-        "line 7, column 'kind': '' is not a number; fill it, or leave its row out; --impute mean sees",
+        "line 7, column 'kind': '' is not a number; fill it, or leave its row out; --impute mean accepts",
     ),
 }
 
@@ -281,7 +281,7 @@ def test_blocks_hold_the_same_as_one(load, monkeypatch):
     content = csv("a,t,y", lambda i: f'{i * 0.1},"u, {i % 3}\n{i % 2}",{i * i}', 200)
     whole = load(content, categorical=["t"])
     monkeypatch.setattr(csv_text, "BLOCK_CHARS", 10)
-    monkeypatch.setattr(cells, "_ROWS", 3)
+    monkeypatch.setattr(cells, "_BATCH_ROWS", 3)
     in_parts = load(content, categorical=["t"])
     assert (whole.x_train == in_parts.x_train).all()
     assert (whole.y_test == in_parts.y_test).all()
@@ -342,6 +342,47 @@ def test_labels_become_classes_by_their_exact_value(load, name):
     json.dumps(data.encoding)
 
 
+LATE_LABELS = {
+    "a code": (["1", "2"], "01", None, ["01", "1", "2"]),
+    "a name": (["1", "2.0"], "x", "classification", ["1", "2.0", "x"]),
+    "a large integer": (["1", "1.0"], str(BIG + 1), None, [1, BIG + 1]),
+    "a large integer, then a name": (["1.0", str(BIG + 1)], "x", "classification", ["1.0", str(BIG + 1), "x"]),
+    "a version": (["1.1", "1.2"], "1.10", "classification", ["1.1", "1.10", "1.2"]),
+}
+
+
+@pytest.mark.parametrize("quote", ["", '"'])
+@pytest.mark.parametrize("name", LATE_LABELS)
+def test_a_table_is_read_once_although_a_late_label_changes_the_kind(load, monkeypatch, name, quote):
+    early, late, task, classes = LATE_LABELS[name]
+    labels = [late if i == 150 else early[i % 2] for i in range(200)]
+    content = csv("a,y", lambda i: f"{i},{quote}{labels[i]}{quote}", 200)
+    texts, opens = [], []
+    monkeypatch.setattr(csv_text, "BLOCK_CHARS", 200)
+    monkeypatch.setattr(reader, "opened", lambda path: (opens.append(path), files.opened(path))[1])
+    monkeypatch.setattr(reader, "read_blocks", lambda *args: (texts.append(b.text) or b for b in csv_text.read_blocks(*args)))
+    data = load(content, task=task)
+    assert (len(opens), "a,y\n" + "".join(texts)) == (1, content)
+    assert data.encoding["label"]["values"] == classes
+    train, _ = dataset.hold_out(200)
+    parse = str if isinstance(classes[0], str) else Decimal
+    assert [classes[number] for number in data.y_train] == [parse(labels[i]) for i in train]
+
+
+@pytest.mark.parametrize("label, words", [("0.5", "'0.5' is beside whole numbers"), (" " * 200 + "1", ".* too long for a name")])
+def test_a_label_that_does_not_fit_the_corrected_kind_is_named_by_its_line(load, monkeypatch, label, words):
+    monkeypatch.setattr(csv_text, "BLOCK_CHARS", 200)
+    content = csv("a,y", lambda i: f"{i},{ {70: label, 150: BIG + 1}.get(i, i % 2) }" + "\n" * (i == 69), 200)
+    with pytest.raises(DataError, match=f"line 73, column 'y': {words}"):
+        load(content)
+
+
+@pytest.mark.parametrize("label", ["1_2", "\u0661"])
+def test_labels_that_only_python_takes_for_numbers_are_names(load, label):
+    data = load(csv("a,y", lambda i: f"{i},{['1', '12', label][i % 3]}"), task="classification")
+    assert data.encoding["label"]["values"] == ["1", "12", label]
+
+
 @pytest.mark.parametrize("write", [repr, "{:.17e}".format, "{:.18e}".format, "{:.3e}".format, "{:.1f}".format, "{:.20g}".format])
 def test_large_quantities_are_numbers_however_programs_write_them(load, write):
     data = load(csv("a,y", lambda i: f"{i * i},{write(6.02214076e23 * (i + 1) / 7)}", 60))
@@ -355,7 +396,7 @@ REFUSED_LABELS = {
         None,
         "line 3, column 'y': '1' is a number, but the labels before it are not",
     ),
-    "texts": (lambda i: "xy"[i % 2], "regression", "'x' is not a number.*--task regression wants"),
+    "texts": (lambda i: "xy"[i % 2], "regression", "'x' is not a number.*--task regression needs numbers"),
     "large, as a quantity": (lambda i: str(BIG + 1 + i % 2), "regression", "beyond what f64 holds.*--task classification"),
     "many large": (lambda i: str(BIG + 1 + 3 * i), None, "beyond what f64 holds.*--task classification"),
     "large and fractions": (lambda i: ["5.5", str(BIG + 1)][i % 2], None, "'5.5' is beside whole numbers beyond 2.53"),
@@ -435,14 +476,14 @@ def test_what_columns_cannot_say_is_warned_of(load):
 
 FILES = {
     "empty": (b"", "no column 'y'; its columns are .none: the file is empty"),
-    "header alone": (b"a,y\n", "0 rows and 2 columns; wanted 5 rows"),
-    "few rows": (b"a,y\n1,2\n2,3\n1,4\n5,6\n", "4 rows and 2 columns; wanted 5 rows .a fifth is for testing"),
+    "header alone": (b"a,y\n", "0 rows and 2 columns; expected at least 5 rows"),
+    "few rows": (b"a,y\n1,2\n2,3\n1,4\n5,6\n", "4 rows and 2 columns; expected at least 5 rows .a fifth is for testing"),
     "one column": (b"y\n1\n2\n3\n4\n5\n", "5 rows and 1 column"),
     "latin-1": ("größe,y\n1,2\n".encode("latin-1"), r"not UTF-8.*invalid start byte at b'gr\\xf6.*iconv -f latin1 -t utf-8"),
     "latin-1 behind": (csv("a,y", lambda i: f"{i},{i % 2}", 9000).encode() + "ß".encode("latin-1"), "not UTF-8.*iconv -f latin1"),
     "UTF-16 without a mark": (TABLE.encode("utf-16-le"), "null bytes.*iconv -f UTF-16LE -t UTF-8"),
     "UTF-16 cut off": (TABLE.replace("kind", "y").encode("utf-16")[:-1], "not UTF-16 as it should be: truncated data"),
-    "PDF": (b"%PDF-1.4 and so on", "not a table but PDF; wanted CSV"),
+    "PDF": (b"%PDF-1.4 and so on", "not a table but PDF; expected CSV"),
     "zip in gz": (gzip.compress(zipped("t.csv", TABLE)), "not a table but zip"),
     "npy": (b"\x93NUMPY\1\0", "not a table but npy"),
     "gz of 100 MB of zeros": (gzip.compress(bytes(100 << 20)), "null bytes"),
@@ -482,7 +523,7 @@ def test_memory_is_looked_at_before_it_is_taken(load, monkeypatch):
     assert len(load(content).x_train) == 16_000
     monkeypatch.setattr(reader, "available", lambda: needed // 2)
     added, add = [], cells._CellReader.add
-    monkeypatch.setattr(cells._CellReader, "add", lambda self, block: (added.append(block), add(self, block)))
+    monkeypatch.setattr(cells._CellReader, "add", lambda self, block, rest: (added.append(block), add(self, block, rest)))
     with pytest.raises(DataError, match=r"does not fit into memory: at least 1\d,\d\d\d rows of 93 bytes .*--ignore-columns"):
         load(content)
     assert len(added) < 20  # of some 300: it is foreseen
@@ -494,8 +535,8 @@ def test_memory_is_looked_at_before_it_is_taken(load, monkeypatch):
 def test_long_rows_are_taken_a_few_at_a_time(load, monkeypatch):
     """Rows of 100,000 cells, read one by one."""
     seen = []
-    add = cells._CellReader._add
-    monkeypatch.setattr(cells._CellReader, "_add", lambda self, batch: (seen.append(len(batch)), add(self, batch)))
+    add = cells._CellReader._add_batch
+    monkeypatch.setattr(cells._CellReader, "_add_batch", lambda self, batch: (seen.append(len(batch)), add(self, batch)))
     content = csv(",".join(f"c{i}" for i in range(100_000)) + ",y", lambda i: '"t""",' + "1," * 99_999 + f"{i % 2}", 20)
     assert load(content, ignore=["c0"]).shape == (99_999,)
     assert sum(seen) == 20
@@ -506,9 +547,9 @@ def test_a_manifest_takes_descriptions_of_some_size(load, monkeypatch):
     content = csv("a,c,y", lambda i: f"{i},n{i % 10},{i % 2}")
     whole = load(content, categorical=["c"]).encoding
     size = len(json.dumps(whole))
-    monkeypatch.setattr("hpcai.data.table.featurize._DESCRIBED_BYTES", size - 1)
+    monkeypatch.setattr("hpcai.data.table.featurize._MAX_ENCODING_BYTES", size - 1)
     assert load(content, categorical=["c"]).encoding == whole | {"columns": None}
-    monkeypatch.setattr("hpcai.data.table.featurize._DESCRIBED_BYTES", 40)
+    monkeypatch.setattr("hpcai.data.table.featurize._MAX_ENCODING_BYTES", 40)
     assert load(content, categorical=["c"]).encoding == {"columns": None, "label": None}
 
 
@@ -617,12 +658,13 @@ CELLS = [
 def test_numpys_parser_and_the_reading_cell_by_cell_agree(tmp_path, monkeypatch, seed):
     """Tables of which some columns are numbers, some texts, some left out; most have a few odd cells, or quotes."""
     rng = random.Random(seed)
-    kinds = {0: "number", 1: "any", 3: "number", 4: rng.choice(["text", "any", "number", "whole"])}
-    asked = schema.Schema([*"abcde"], ",", kinds, dict.fromkeys(kinds, rng.choice([4, 1000])), 4, rng.random() < 0.5)
+    kinds, label_kind = {0: "number", 1: "any", 3: "number"}, rng.choice(["text", "any", "number", "integer"])
+    limits = dict.fromkeys([*kinds, 4], rng.choice([4, 1000]))
+    table_schema = schema.Schema([*"abcde"], ",", kinds, limits, 4, label_kind, rng.random() < 0.5)
     quote = rng.choice(["", "", '"'])
 
     def row(i):
-        usual = [str(i), f"K{rng.randrange(4)}", "any text", repr(rng.random()), f"L{i % 3}" if kinds[4] != "number" else "5"]
+        usual = [str(i), f"K{rng.randrange(4)}", "any text", repr(rng.random()), f"L{i % 3}" if label_kind in "text any" else "5"]
         some = [rng.choice(CELLS) if rng.random() < 0.002 else cell for cell in usual]
         return ",".join(f"{quote}{cell}{quote}" if rng.random() < 0.5 else cell for cell in some)
 
@@ -630,11 +672,12 @@ def test_numpys_parser_and_the_reading_cell_by_cell_agree(tmp_path, monkeypatch,
 
     def read():
         try:
-            found = cells.read_cells(tmp_path, asked, blocks)
-        except (DataError, schema.LabelKindMismatch) as error:
+            table = cells.read_cells(tmp_path, table_schema, blocks)
+        except DataError as error:
             return str(error)
-        return found.rows, found.numbers.tolist(), [one.tolist() for one in found.codes], found.values
+        label = table.label.kind, table.label.to_array().tolist(), [*table.label.vocabulary.by_value]
+        return table.rows, table.numbers.tolist(), [codes.tolist() for codes in table.codes], table.values, label
 
     quickly = read()
-    monkeypatch.setattr(cells._CellReader, "_quickly", lambda *_: False)
+    monkeypatch.setattr(cells._CellReader, "_add_with_numpy", lambda *_: False)
     assert quickly == read()
