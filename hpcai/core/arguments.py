@@ -1,4 +1,4 @@
-"""Parts that the parsers of all commands share: messages of one line, numbers within bounds, files that can be written."""
+"""Parts that all commands' parsers share: one-line errors, readers of bounded numbers, and a check of output files."""
 
 from __future__ import annotations
 
@@ -35,11 +35,11 @@ class Parser(argparse.ArgumentParser):
 
     def parse_args(self, args=None, namespace=None):
         """Return the values of options. The error for unknown options suggests a name for the first one."""
-        found, others = self.parse_known_args(args, namespace)
-        if others:
-            is_option = others[0].startswith("-") or "=" in others[0]
-            self.error(f"unrecognized arguments: {shown_all(others)}{self.meant(others[0]) if is_option else ''}")
-        return found
+        options, unknown = self.parse_known_args(args, namespace)
+        if unknown:
+            is_option = unknown[0].startswith("-") or "=" in unknown[0]
+            self.error(f"unrecognized arguments: {shown_all(unknown)}{self.meant(unknown[0]) if is_option else ''}")
+        return options
 
     def meant(self, argument: str) -> str:
         """Return a suggestion of the option that an unknown argument may mean, to be appended to an error message."""
@@ -53,13 +53,13 @@ class Parser(argparse.ArgumentParser):
 
 
 def local_path(text: str) -> str:
-    """Return the path with the home folder for ~, which shells leave in --output=~/x, and files and variables always have."""
+    """Return the path with ~ expanded. Shells do not expand it in --output=~/x, in files or in variables."""
     return os.path.expanduser(text)
 
 
-def with_description(wanted: str, read: Reader) -> Reader:
-    """Return the reader with this docstring."""
-    read.__doc__ = wanted
+def with_description(description: str, read: Reader) -> Reader:
+    """Set a reader's docstring, which error messages quote as the expected value, and return the reader."""
+    read.__doc__ = description
     return read
 
 
@@ -85,16 +85,16 @@ def number(
 ) -> Reader:
     """Return a reader of a finite number within bounds: from `least` to `most`, greater than `above`, less than `below`."""
     bounds = ((least, "from"), (above, "above"), (most, "to"), (below, "below"))
-    said = " ".join(f"{word} {bound:g}" for bound, word in bounds if math.isfinite(bound))
+    bounds_text = " ".join(f"{word} {bound:g}" for bound, word in bounds if math.isfinite(bound))
 
     def read(value: Any) -> float:
         text = value.strip(" ") if isinstance(value, str) else repr(value) if type(value) in (int, float) else ""
-        found = float(text) if _NUMBER.fullmatch(text) else math.nan
-        if not (least <= found <= most and above < found < below):  # never true of NaN, nor of an infinity
+        parsed = float(text) if _NUMBER.fullmatch(text) else math.nan
+        if not (least <= parsed <= most and above < parsed < below):  # never true of NaN, nor of an infinity
             raise ValueError
-        return found
+        return parsed
 
-    return with_description(f"{what} {said}".strip(), read)
+    return with_description(f"{what} {bounds_text}".strip(), read)
 
 
 def whole_number(least: int, most: int) -> Callable[[str], int]:
@@ -116,23 +116,23 @@ def argument(reader: Reader) -> Reader:
 
 def usage_error(prog: str, message: str) -> UsageError:
     """Return a UsageError whose message is one printable line."""
-    said = "".join(one if one.isprintable() else " " for one in message)
-    return UsageError(f"{' '.join(said.split())[:LONGEST_MESSAGE]} (python -m {prog} --help lists the options)")
+    printable = "".join(character if character.isprintable() else " " for character in message)
+    return UsageError(f"{' '.join(printable.split())[:LONGEST_MESSAGE]} (python -m {prog} --help lists the options)")
 
 
 def shown_all(words: Sequence[str]) -> str:
-    """Return the values as they were given, shortened."""
-    said = " ".join(words)
-    return said if len(said) <= LONGEST_MESSAGE // 2 else f"{said[: LONGEST_MESSAGE // 2]}..."
+    """Return command-line arguments as one shortened text."""
+    text = " ".join(words)
+    return text if len(text) <= LONGEST_MESSAGE // 2 else f"{text[: LONGEST_MESSAGE // 2]}..."
 
 
 def require_file(path: Path) -> None:
-    """Raise UsageError if the file cannot be opened for writing. What exists is unchanged, and nothing is left."""
+    """Raise UsageError if the file cannot be opened for writing. The check changes no file and leaves nothing behind."""
     if path.exists() and not (path.is_file() or path.samefile(os.devnull)):
         raise UsageError(
             f"{path} is {'a folder' if path.is_dir() else 'not a regular file'}, but must be a file to write; give another path"
         )
-    made = [folder for folder in path.parents if not folder.exists()]
+    new_folders = [folder for folder in path.parents if not folder.exists()]
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         fresh = not path.exists()
@@ -140,7 +140,7 @@ def require_file(path: Path) -> None:
         if fresh:
             path.unlink()
         with contextlib.suppress(OSError):  # another run may have written into them
-            for folder in made:
+            for folder in new_folders:
                 folder.rmdir()
     except OSError as error:
         raise UsageError(f"{path} cannot be written to: {error.strerror}; give another path") from None

@@ -1,126 +1,55 @@
-"""The numerical verbs: each has one specification (reference.py) and one fast implementation per device.
+"""Numerical operations. Each has a short reference in numpy (reference/) and a fast implementation for CPUs.
 
-Verbs of collectives and codecs are C++ (native.py, blocks.py, integers.py). Verbs that dominate a transformer's time are C++
-(attention.py, rows.py, decoding.py) or BLAS (products.py), and steps on sparse samples are C++ (sparse.py). Other elementwise and
-row-wise verbs of `nn` and `optim` are Numba (fused.py, sequence.py), or numpy where that is as fast (elementwise.py). A verb's
-implementation is loaded at its first use, so that importing hpcai starts no compiler. Each verb declares its arguments, and
-rejects others before it computes anything (door.py).
+Operations of collectives and codecs are C++ (native.py, blocks.py, integers.py). The operations that dominate a transformer's
+time are C++ (attention.py, rows.py, packed.py) or BLAS (products.py), and so are steps on sparse samples (sparse.py). The other
+operations of `nn` and `optim` are Numba (fused.py, sequence.py), or numpy where that is as fast (products.py). On a GPU an
+operation runs its CUDA kernel if it has one (gpu/), else its reference.
+
+To add an operation, write its reference, and in one of `_MODULES` a function `NAME_into` that declares its arguments with
+`signature.takes`. `ops.NAME_into` finds that function at its first use, so that importing hpcai starts no compiler.
 """
 
 from __future__ import annotations
 
 import importlib
+from collections.abc import Iterator
 from typing import Any
 
 from hpcai import released
 
-_NATIVE = (
-    "fold_into",
-    "cast_into",
-    "cast_keeping_into",
-    "widen_scaled_into",
-    "divide_into",
-    "is_native",
-    "lanes",
-    "remedy",
-)
-_PRODUCTS = ("matmul_into", "orthonormalise_into")
-_ELEMENTWISE = ("add_bias_into", "relu_into", "mean_squared_error_into")
-_FUSED = (
-    "gather_into",
-    "relu_backward_into",
-    "gelu_into",
-    "gelu_backward_into",
-    "softmax_cross_entropy_into",
-    "weighted_softmax_cross_entropy_into",
-    "im2col_into",
-    "col2im_into",
-    "max_pool_into",
-    "max_pool_backward_into",
-    "sum_of_squares",
-    "sgd_into",
-    "momentum_into",
-    "nesterov_into",
-    "adam_into",
-    "lamb_direction_into",
-    "lamb_step_into",
-)
-_SEQUENCE = (
-    "embed_into",
-    "embed_gradients_into",
-    "dropout_into",
-    "cross_entropy_backward_into",
-)
-_SPARSE = ("put_first_into", "sparse_steps_into")
-_ROWS = (
-    "bias_gelu_into",
-    "multiply_and_sum_into",
-    "column_sums_into",
-    "row_max_into",
-    "exponentials_into",
-    "layer_norm_into",
-    "layer_norm_backward_into",
-    "layer_norm_gradients_into",
-)
-_ATTENTION = ("attention_into", "attention_backward_into")
-_DECODING = ("pack_into", "packed_product_into", "paged_attention_into")
-_LEVELS = ("pack_levels_into", "level_product_into", "packed_levels")
-_INT4 = ("pack_int4_into", "int4_product_into", "packed_int4")
-_PRUNED = ("pruned_product_into",)
-_RANKS = ("fold_ranks_into",)
-_BLOCKS = (
-    "encode_blocks_into",
-    "decode_blocks_into",
-    "add_blocks_into",
-    "select_above",
-    "scatter_add_into",
-    "scatter_zero_into",
-    "gather_rows_into",
-    "scatter_add_rows_into",
-    "scatter_zero_rows_into",
-    "block_count",
-    "packed_bytes",
-    "BLOCK",
-)
-_HOME = dict.fromkeys(_NATIVE, "hpcai.ops.native") | dict.fromkeys(_FUSED, "hpcai.ops.fused")
-_HOME |= dict.fromkeys(_SEQUENCE, "hpcai.ops.sequence") | dict.fromkeys(_BLOCKS, "hpcai.ops.blocks")
-_HOME |= (
-    dict.fromkeys(_RANKS, "hpcai.ops.gpu.device")
-    | dict.fromkeys(_PRODUCTS, "hpcai.ops.products")
-    | dict.fromkeys(_ELEMENTWISE, "hpcai.ops.products")
-    | dict.fromkeys(_ROWS, "hpcai.ops.rows")
-    | dict.fromkeys(_SPARSE, "hpcai.ops.sparse")
-    | dict.fromkeys(_ATTENTION, "hpcai.ops.attention")
-    | dict.fromkeys(_DECODING, "hpcai.ops.packed")
-    | dict.fromkeys(_LEVELS, "hpcai.ops.packed")
-    | dict.fromkeys(_INT4, "hpcai.ops.packed")
-    | dict.fromkeys(_PRUNED, "hpcai.ops.packed")
-)
-__all__ = [
-    *_NATIVE,
-    *_PRODUCTS,
-    *_ELEMENTWISE,
-    *_FUSED,
-    *_SEQUENCE,
-    *_SPARSE,
-    *_ROWS,
-    *_ATTENTION,
-    *_DECODING,
-    *_LEVELS,
-    *_INT4,
-    *_PRUNED,
-    *_RANKS,
-    *_BLOCKS,
-]
+_MODULES = ("native", "products", "blocks", "packed", "sparse", "attention", "fused", "sequence", "rows")
+"""Searched in this order. The last three import Numba, which takes a second."""
 
+_OTHER_NAMES = {
+    **dict.fromkeys(("is_native", "lanes", "remedy"), "native"),
+    **dict.fromkeys(("select_above", "block_count", "packed_bytes", "BLOCK"), "blocks"),
+    **dict.fromkeys(("packed_levels", "packed_int4"), "packed"),
+    "sum_of_squares": "fused",
+    "fold_ranks_into": "gpu.device",
+}
+"""The exported names that the search does not find, each with its module."""
 
 _EARLIER = {"cross_entropy_slope_into": "cross_entropy_backward_into"}
 
 
+def _operations() -> Iterator[tuple[str, Any]]:
+    """Yield the name and function of each operation, and import the modules on the way."""
+    for module in _MODULES:
+        for name, function in list(vars(importlib.import_module(f"{__name__}.{module}")).items()):
+            if name.endswith("_into") and hasattr(function, "rules"):
+                yield name, function
+
+
 def __getattr__(name: str) -> Any:
     name = _EARLIER.get(name, name)
-    if name not in _HOME:
+    attribute = None
+    if name == "__all__":
+        attribute = [*dict(_operations()), *_OTHER_NAMES]
+    elif name in _OTHER_NAMES:
+        attribute = getattr(importlib.import_module(f"{__name__}.{_OTHER_NAMES[name]}"), name)
+    elif name.endswith("_into"):
+        attribute = next((function for candidate, function in _operations() if candidate == name), None)
+    if attribute is None:
         return released.old_attribute(__name__, name)
-    value = getattr(importlib.import_module(_HOME[name]), name)
-    globals()[name] = value
-    return value
+    globals()[name] = attribute
+    return attribute

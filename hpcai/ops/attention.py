@@ -1,7 +1,7 @@
 """Causal self-attention: a C++ kernel for f32; for f64 numpy, with the whole matrix of probabilities.
 
 x: (rows, 3 * width), the queries, keys and values of each row, heads side by side. y: (rows, width). norms: (sequences, heads,
-context), the logarithm of the sum of exponentials of a query's scores, from which backward computes the probabilities again.
+context), the log-sum-exp of each query's scores, from which backward recomputes the probabilities.
 """
 
 from __future__ import annotations

@@ -10,13 +10,13 @@ from collections.abc import Iterator
 from typing import Any
 
 CORETYPE = "OPENBLAS_CORETYPE"
-"""The variable of the environment that makes OpenBLAS take another kernel than the processor's own."""
+"""The environment variable that overrides OpenBLAS's choice of a kernel."""
 
 THREADS = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS", "BLIS_NUM_THREADS")
-"""The variables of the environment that say how many threads a BLAS has."""
+"""The environment variables that set the number of BLAS threads."""
 
 threads: int | None = None
-"""How many threads numpy's BLAS has, once one of the functions below was called. With one, products.py may do without BLAS."""
+"""The number of BLAS threads, known after a function below was called. With one thread, products.py may use its own kernel."""
 
 
 def limit_threads(count: int) -> None:
@@ -30,7 +30,7 @@ def limit_threads(count: int) -> None:
 
 @contextlib.contextmanager
 def one_thread() -> Iterator[None]:
-    """Within this context numpy's BLAS has one thread, so that its sums have one order; afterwards as many as before."""
+    """Limit numpy's BLAS to one thread within this context, so that its sums have a fixed order."""
     global threads
     import threadpoolctl
 
@@ -44,7 +44,7 @@ def one_thread() -> Iterator[None]:
 
 
 def default_threads(count: int) -> None:
-    """The same, unless a variable of the environment says how many."""
+    """Limit numpy's BLAS to `count` threads, unless an environment variable sets the number."""
     global threads
     if any(name in os.environ for name in THREADS):
         threads = max((pool["num_threads"] for pool in _pools()), default=None)
@@ -53,21 +53,21 @@ def default_threads(count: int) -> None:
 
 
 def describe() -> str:
-    """Return numpy's BLAS in words: library, version and the kernel that it chose, such as "openblas 0.3.30 SkylakeX"."""
+    """Return the library, version and chosen kernel of numpy's BLAS, such as "openblas 0.3.30 SkylakeX"."""
     names = [f"{pool['internal_api']} {pool['version']} {pool.get('architecture', '')}".strip() for pool in _pools()]
     return "; ".join(names) or "unknown"
 
 
 def describe_unpinned() -> str:
-    """Return `describe()` as it would be if no variable of the environment named a kernel. Cost: 0.2 s, for another Python."""
+    """Return `describe()` as it would be without OPENBLAS_CORETYPE. Cost: 0.2 s, to start another Python."""
     program = f"from {__name__} import describe; print(describe())"
     environment = {name: value for name, value in os.environ.items() if name != CORETYPE}
-    done = subprocess.run([sys.executable, "-c", program], env=environment, capture_output=True, text=True, timeout=60)
-    return done.stdout.strip()
+    process = subprocess.run([sys.executable, "-c", program], env=environment, capture_output=True, text=True, timeout=60)
+    return process.stdout.strip()
 
 
 def _pools() -> list[dict[str, Any]]:
-    """Return what threadpoolctl knows of each BLAS that is loaded."""
+    """Return threadpoolctl's description of each loaded BLAS."""
     import numpy  # noqa: F401 (loads the library)
     import threadpoolctl
 

@@ -1,7 +1,8 @@
-"""The codecs' kernels behind their verbs, with checked arguments; where the kernels are not built, numpy's reference runs.
+"""The operations of codecs, in C++; without the kernels the references run.
 
 A *block* is 256 neighbouring elements of a flat f32 array; the last block may be shorter. A block has one f32 scale, and each
-element has a level of a few bits: value = scale * level.
+element has a level of a few bits: value = scale * level. `memory` is the residual of error feedback. The `*_rows_into` operations
+view x as rows of `width` elements, of which the last may be shorter; their row indices ascend.
 """
 
 from __future__ import annotations
@@ -20,17 +21,17 @@ BLOCK = codecs.BLOCK
 FORMATS = {"int8": 8, "int4": 4, "fp8": 8, "sign": 1}
 """Bits of a level. int8: -127..127; int4: -7..7; fp8: e4m3; sign: +1 or -1, with the block's mean magnitude as scale."""
 
-_kept = threading.local()
-_NOTHING = np.empty(0, np.uint32)
+_thread_buffers = threading.local()
+_EMPTY = np.empty(0, np.uint32)
 
 
 def block_count(n: int) -> int:
-    """The number of blocks in an array of n elements."""
+    """Return the number of blocks in an array of n elements."""
     return -(-n // BLOCK)
 
 
 def packed_bytes(n: int, form: str) -> int:
-    """The bytes that the levels of n elements take."""
+    """Return the bytes of the levels of n elements."""
     return -(-n * FORMATS[form] // 8)
 
 
@@ -57,10 +58,10 @@ def encode_blocks_into(
     kernels: Any = native.kernels()
     if kernels is None:
         return codecs.encode_blocks_into(scales, packed, x, form, memory, key)
-    kept = 0 if memory is None else native.address(memory)
+    residual = native.address_or_null(memory)
     number, stochastic = list(FORMATS).index(form), key is not None
     return kernels.encode_blocks(
-        number, native.address(x), kept, x.size, native.address(scales), native.address(packed), stochastic, key or 0
+        number, native.address(x), residual, x.size, native.address(scales), native.address(packed), stochastic, key or 0
     )
 
 
@@ -89,7 +90,7 @@ def _decode(out: Array, scales: Array, packed: Array, form: str, weight: float, 
     x="f32 n",
     memory="f32 n",
     writes="memory",
-    where={"threshold > 0": "a threshold above 0", "0 <= room": "room of at least 0", "n < 2**32": "fewer than 2**32 elements"},
+    where={"threshold > 0": "a threshold above 0", "0 <= room": "`room` of at least 0", "n < 2**32": "fewer than 2**32 elements"},
 )
 def select_above(x: Array, threshold: float, room: int, memory: Array | None = None) -> tuple[Array, Array, int]:
     """Return the indices (u32, ascending) and values (f32) of the elements with |x| >= threshold > 0, and their number.
@@ -101,13 +102,13 @@ def select_above(x: Array, threshold: float, room: int, memory: Array | None = N
     kernels: Any = native.kernels()
     if kernels is None:
         return codecs.select_above(x, threshold, room, memory)
-    index, value = getattr(_kept, "selected", (_NOTHING, _NOTHING))
+    index, value = getattr(_thread_buffers, "selected", (_EMPTY, _EMPTY))
     if index.size < room:
-        index, value = _kept.selected = np.empty(room, np.uint32), np.empty(room, np.float32)
+        index, value = _thread_buffers.selected = np.empty(room, np.uint32), np.empty(room, np.float32)
     bits = int(np.float32(threshold).view(np.uint32))
-    kept = 0 if memory is None else native.address(memory)
-    found = kernels.select_above(native.address(x), kept, x.size, bits, room, native.address(index), native.address(value))
-    return index[: min(found, room)], value[: min(found, room)], found
+    residual = native.address_or_null(memory)
+    count = kernels.select_above(native.address(x), residual, x.size, bits, room, native.address(index), native.address(value))
+    return index[: min(count, room)], value[: min(count, room)], count
 
 
 @takes(acc="f32 n", index="u32 k <n", value="f32 k", writes="acc")
@@ -125,20 +126,16 @@ def scatter_zero_into(out: Array, index: Array) -> Array:
 def _scatter(out: Array, index: Array, value: Array | None, weight: float) -> Array:
     kernels: Any = native.kernels()
     if kernels is None:
-        reference = codecs
-        return reference.scatter_zero_into(out, index) if value is None else reference.scatter_add_into(out, index, value, weight)
+        return codecs.scatter_zero_into(out, index) if value is None else codecs.scatter_add_into(out, index, value, weight)
     values = 0 if value is None else native.address(value)
     adding = value is not None
     kernels.scatter(adding, native.address(out), native.address(index), values, index.size, weight)
     return out
 
 
-# x as rows: its elements, `width` to a row; the last row may be shorter. Rows by ascending numbers are a part of x.
-
-
 @takes(rows="f32 k width", x="f32 n", index="u32 k <-(-n//width)", writes="rows", where={"width": "rows of at least one element"})
 def gather_rows_into(rows: Array, x: Array, index: Array) -> Array:
-    """rows[i] = row index[i] of x, with zeros behind the end of x. Returns rows."""
+    """rows[i] = row index[i] of x, with zeros past the end of x. Returns rows."""
     return codecs.gather_rows_into(rows, x, index)
 
 

@@ -1,4 +1,4 @@
-"""Elementwise and row-wise verbs in Numba. Each makes one pass over memory, and is compiled once and cached on disk.
+"""Elementwise and row-wise operations in Numba. Each makes one pass over memory, and is compiled once and cached on disk.
 
 Scalars are passed in the array's own dtype, so that f32 arithmetic stays f32; sums are in f64. There is no fast-math: every
 machine and every number of ranks computes the same bits from the same input.
@@ -138,7 +138,7 @@ def _weighted_softmax_cross_entropy(dlogits, logits, labels, weights, scale):
 def weighted_softmax_cross_entropy_into(
     dlogits: Array, logits: Array, labels: Array, weights: Array, scale: float
 ) -> tuple[float, int]:
-    """As softmax_cross_entropy_into, with each row's loss and gradient multiplied by the weight of its label."""
+    """Compute softmax_cross_entropy_into, with each row's loss and gradient multiplied by the weight of its label."""
     return _weighted_softmax_cross_entropy(dlogits, logits, labels, weights, float(scale))
 
 
@@ -148,8 +148,8 @@ def _im2col(cols, x, kernel, pad):
     out_h, out_w = h + 2 * pad - kernel + 1, w + 2 * pad - kernel + 1
     zero = x.dtype.type(0)
     for row in range(n * out_h * out_w):
-        image, place = divmod(row, out_h * out_w)
-        top, left = place // out_w - pad, place % out_w - pad
+        image, pixel = divmod(row, out_h * out_w)
+        top, left = pixel // out_w - pad, pixel % out_w - pad
         at = 0
         for i in range(top, top + kernel):
             for j in range(left, left + kernel):
@@ -183,8 +183,8 @@ def _col2im(dx, cols, kernel, pad):
     out_h, out_w = h + 2 * pad - kernel + 1, w + 2 * pad - kernel + 1
     dx[:] = dx.dtype.type(0)
     for row in range(n * out_h * out_w):
-        image, place = divmod(row, out_h * out_w)
-        top, left = place // out_w - pad, place % out_w - pad
+        image, pixel = divmod(row, out_h * out_w)
+        top, left = pixel // out_w - pad, pixel % out_w - pad
         at = 0
         for i in range(top, top + kernel):
             for j in range(left, left + kernel):
@@ -248,7 +248,7 @@ def max_pool_backward_into(dx: Array, dy: Array, winner: Array, size: int) -> Ar
     return dx
 
 
-# Optimizers: parameters p, gradient g and state are flat; each verb reads and writes every element once.
+# Optimizers: parameters p, gradient g and state are flat; each operation reads and writes every element once.
 
 
 @compiled
@@ -266,7 +266,7 @@ def _sum_of_squares(x):
 
 @takes(x="T n")
 def sum_of_squares(x: Array) -> float:
-    """The sum of x**2 in f64. It is NaN or infinite exactly when an element of x is, or is beyond 1e154."""
+    """Return the sum of x**2 in f64. It is NaN or infinite exactly if an element of x is, or is beyond 1e154."""
     if native.is_native() and x.dtype == np.float32:
         return native.kernels().sum_of_squares(native.address(x), x.size)
     return float(_sum_of_squares(x))
@@ -337,8 +337,8 @@ def adam_into(
     decoupled: bool,
 ) -> None:
     """Update p, m and v by Adam, or by AdamW if `decoupled`; fix1 and fix2 are 1 - beta**t at step t, from 1."""
-    coupled, apart = (0.0, decay) if decoupled else (decay, 0.0)
-    _adam(p, g, m, v, *_scalars(p, lr, beta1, beta2, 1 - beta1, 1 - beta2, eps, fix1, fix2, scale, coupled, apart))
+    coupled, separate = (0.0, decay) if decoupled else (decay, 0.0)
+    _adam(p, g, m, v, *_scalars(p, lr, beta1, beta2, 1 - beta1, 1 - beta2, eps, fix1, fix2, scale, coupled, separate))
 
 
 @compiled

@@ -1,5 +1,5 @@
-"""Functions that Numba compiles, kept on disk where there is room. Where there is none, as in a full home, each start compiles
-them anew.
+"""Compiles functions with Numba and caches them on disk. If the cache cannot be written, as in a full home, each start compiles
+them again.
 """
 
 from __future__ import annotations
@@ -10,8 +10,8 @@ from typing import Any
 import numba
 
 
-class _Kept:
-    """Numba's cache of one function, whose errors are no errors of the function."""
+class _OptionalCache:
+    """Numba's cache of one function, with I/O errors ignored."""
 
     def __init__(self, cache: Any):
         self._cache = cache
@@ -19,22 +19,22 @@ class _Kept:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._cache, name)
 
-    def load_overload(self, *given: Any) -> Any:
-        """Return what is kept for these types; None if nothing can be read."""
+    def load_overload(self, *args: Any) -> Any:
+        """Return the cached code for these types; None if it cannot be read."""
         with contextlib.suppress(OSError):
-            return self._cache.load_overload(*given)
+            return self._cache.load_overload(*args)
         return None
 
-    def save_overload(self, *given: Any) -> None:
-        """Keep what was compiled, if possible."""
+    def save_overload(self, *args: Any) -> None:
+        """Cache the compiled code, if possible."""
         with contextlib.suppress(OSError):
-            self._cache.save_overload(*given)
+            self._cache.save_overload(*args)
 
 
 def compiled(function: Any) -> Any:
-    """Return the function as Numba compiles it at its first call, without fast-math, and without Python's lock."""
-    made = numba.njit(nogil=True, error_model="numpy", boundscheck=False)(function)
+    """Return the function, compiled by Numba at its first call, without fast-math and without the GIL."""
+    dispatcher = numba.njit(nogil=True, error_model="numpy", boundscheck=False)(function)
     with contextlib.suppress(RuntimeError):  # neither the package's folder nor the user's may be written to
-        made.enable_caching()
-        made._cache = _Kept(made._cache)
-    return made
+        dispatcher.enable_caching()
+        dispatcher._cache = _OptionalCache(dispatcher._cache)
+    return dispatcher

@@ -1,4 +1,4 @@
-"""The C++ kernels behind their verbs, with checked arguments; where the kernels are not built, numpy's reference runs."""
+"""The elementwise operations of collectives, in C++, and access to the compiled module. Without the kernels the references run."""
 
 from __future__ import annotations
 
@@ -40,15 +40,17 @@ def kernels() -> Any:
 
 
 def remedy() -> str:
-    """Return what to do where the kernels are missing. In a checkout Python takes its package, not the installed one."""
-    here = Path(__file__).parents[1]
+    """Return advice for the case that the kernels are missing. In a checkout, Python imports the checkout's package, not the
+    installed one.
+    """
+    package = Path(__file__).parents[1]
     if _load_error:
         return f"they cannot be loaded: {_load_error}"
-    if (note := here / "build_error.txt").exists():  # written by setup.py
+    if (note := package / "build_error.txt").exists():  # written by setup.py
         return f"their build failed with {note.read_text(encoding='utf-8')}; correct that and reinstall"
     for folder in (Path(entry).absolute() / "hpcai" for entry in sys.path):
-        if folder != here and any(folder.glob("_native*.so")):
-            return f"the package in {folder} has them: start Python in another folder than {here.parent}"
+        if folder != package and any(folder.glob("_native*.so")):
+            return f"the package in {folder} has them: start Python in another folder than {package.parent}"
     return "reinstall with a C++17 compiler"
 
 
@@ -134,7 +136,7 @@ def divide_into(x: Array, divisor: int) -> Array:
 
 
 def fold_ranks_into(outs: list[int], xs: list[int], dtype: Any, op: str, start: int, stop: int) -> None:
-    """Elements start..stop of every array in outs = these elements of all arrays in xs, folded in order; outs may be xs.
+    """Fold elements start..stop of all arrays in xs, in order, and write the result to every array in outs; outs may be xs.
 
     outs, xs: addresses of contiguous arrays of one of the six dtypes; the caller has checked them. Cost: reads xs once, writes
     outs once.
@@ -150,12 +152,11 @@ def unify_nans(x: Array) -> None:
         fold_ranks_into([address(x)], [address(x)] * 2, x.dtype, "max", 0, x.size)
 
 
-def node(rank: int, size: int, desks: Array, timeout_s: float, crowded: bool) -> Any:
-    """Return the node collectives of one rank, on size * slot_bytes() zeroed bytes of shared memory.
-
-    See hpcai.comm.split_by_node().
+def node(rank: int, size: int, slots: Array, timeout_s: float, crowded: bool) -> Any:
+    """Return the node collectives of one rank, on size * slot_bytes() zeroed bytes of shared memory. See
+    hpcai.comm.split_by_node().
     """
-    return _native.Node(rank, size, address(desks), timeout_s, crowded)
+    return _native.Node(rank, size, address(slots), timeout_s, crowded)
 
 
 def slot_bytes() -> int:
@@ -166,6 +167,11 @@ def slot_bytes() -> int:
 def address(x: Array) -> int:
     """Return the address of the array's first byte."""
     return x.__array_interface__["data"][0]
+
+
+def address_or_null(x: Array | None) -> int:
+    """Return the address of an optional array; 0 for None."""
+    return 0 if x is None else address(x)
 
 
 if _native is not None:  # numpy takes 1 to 4 us to make the dict, several times in a call

@@ -1,23 +1,36 @@
-"""Verbs that answer requests for text: products with packed weights, and attention over a cache of keys and values in pages.
+"""Inference on CPUs: products with packed weights (f32, int4, int8, pruned), and attention over a paged key-value cache.
 
-Their law: a row gets the same bits whatever other rows are computed with it, and however many. C++ kernels run them, else numpy.
+With f32 weights and in attention, a row gets the same bits whatever other rows are in its batch. The int4 and int8 products also
+give the same bits on every processor and with numpy. C++ kernels run the operations; without the kernels the references do.
 """
 
 from __future__ import annotations
 
 from math import sqrt
 
-import numpy as np
-
-from hpcai.core.xp import Array, namespace
+from hpcai.core.xp import Array
 from hpcai.ops import native
-from hpcai.ops.reference import packed
-from hpcai.ops.reference import packed as decoding_reference
-from hpcai.ops.reference import packed as int4_reference
-from hpcai.ops.reference import packed as levels_reference
+from hpcai.ops.gpu.device import require_host
+from hpcai.ops.reference import packed as reference
 from hpcai.ops.signature import takes
 
-PAGE = decoding_reference.PAGE
+PAGE, STRIP, pack_pruned = reference.PAGE, reference.STRIP, reference.pack_pruned
+
+GROUPS = range(8, 4097, 8)
+"""The allowed numbers of inputs that share a scale in int4 weights."""
+
+MOST = 1 << 16
+"""The largest number of int8 products whose sum is exact in 32 bits."""
+
+_INT4_GROUPS = {"group in GROUPS": "groups of 8 to 4096 inputs, a multiple of 8"}
+_INT4_PACKED = "u8 -(-n//16) -(-k//group) 64+8*group"
+_INT8_LIMITS = {
+    "k <= MOST": "at most 65536 products in a sum",
+    "0 <= zero <= 255 and 0 < scale < float('inf')": "a scale above 0, and a zero from 0 to 255",
+}
+
+
+# f32 weights, and attention.
 
 
 def padded(n: int) -> int:
@@ -25,17 +38,12 @@ def padded(n: int) -> int:
     return -(-n // PAGE) * PAGE
 
 
-def _require_host(x: Array) -> None:
-    if namespace(x) is not np:
-        raise TypeError("verbs of generation want arrays of numpy, got some on a device; pass cupy.asnumpy of them")
-
-
 @takes(packed="f32 k*padded(n)", weight="f32 k n", writes="packed", strided="weight")
 def pack_into(packed: Array, weight: Array) -> Array:
     """packed = weight in the order in which `packed_product_into` reads it, which differs between processors. Returns packed."""
-    _require_host(packed)
+    require_host("pack_into", packed)
     if not native.is_native():
-        return decoding_reference.pack_into(packed, weight)
+        return reference.pack_into(packed, weight)
     k, n = weight.shape
     row, column = (stride // weight.itemsize for stride in weight.strides)
     native.kernels().pack(native.address(packed), native.address(weight), row, column, n, k)
@@ -45,11 +53,11 @@ def pack_into(packed: Array, weight: Array) -> Array:
 @takes(out="f32 m n", x="f32 m k", packed="f32 k*padded(n)", bias="f32 n", writes="out")
 def packed_product_into(out: Array, x: Array, packed: Array, bias: Array | None = None) -> Array:
     """out = x weight + bias, the bias added to each row. Returns out. Cost: for few rows, the time to read the weight."""
-    _require_host(x)
+    require_host("packed_product_into", x)
     if not native.is_native():
-        return decoding_reference.packed_product_into(out, x, packed, bias)
-    places = native.address(out), native.address(x), native.address(packed), 0 if bias is None else native.address(bias)
-    native.kernels().packed_product(*places, *out.shape, x.shape[1])
+        return reference.packed_product_into(out, x, packed, bias)
+    addresses = native.address(out), native.address(x), native.address(packed), native.address_or_null(bias)
+    native.kernels().packed_product(*addresses, *out.shape, x.shape[1])
     return out
 
 
@@ -64,30 +72,21 @@ def packed_product_into(out: Array, x: Array, packed: Array, bias: Array | None 
     writes="y keys values",
 )
 def paged_attention_into(y: Array, keys: Array, values: Array, x: Array, slots: Array, positions: Array, tables: Array) -> Array:
-    """Causal attention of single rows over all keys of their sequences so far. Returns y.
+    """Compute causal attention of single rows over all earlier keys of their sequences. Returns y.
 
-    x: queries, keys and values of each row, heads side by side. A row is at `positions` of the sequence `slots`, of which page i
-    is tables[slot, i]. Its key and value are written into the cache first; so rows of one sequence come in their order.
+    x: queries, keys and values of each row, heads side by side. Row r is at positions[r] of sequence slots[r], whose page i is
+    tables[slot, i]. A row's key and value are written into the cache first, so the rows of one sequence must be in order.
     """
-    _require_host(x)
+    require_host("paged_attention_into", x)
     if not native.is_native():
-        return decoding_reference.paged_attention_into(y, keys, values, x, slots, positions, tables)
+        return reference.paged_attention_into(y, keys, values, x, slots, positions, tables)
     (_, heads, each, _), longest = keys.shape, tables.shape[1]
-    places = map(native.address, (y, keys, values, x, slots, positions, tables))
-    native.kernels().paged_attention(*places, len(x), longest, heads, each, 1 / sqrt(each))
+    addresses = map(native.address, (y, keys, values, x, slots, positions, tables))
+    native.kernels().paged_attention(*addresses, len(x), longest, heads, each, 1 / sqrt(each))
     return y
 
 
-# Products of f32 with weights of 4 bits, which stay so in memory: a text's next token takes as long as memory needs for them.
-#
-# Their law: the same bits from every processor, and from numpy, for a row among any others. C++ kernels run them.
-
-
-GROUPS = range(8, 4097, 8)
-"""How many inputs may have a scale together."""
-
-_GROUPS = {"group in GROUPS": "groups of 8 to 4096 inputs, a multiple of 8"}
-_PACKED = "u8 -(-n//16) -(-k//group) 64+8*group"
+# int4 weights. They stay int4 in memory, since reading the weights limits the speed of decoding.
 
 
 def packed_int4(k: int, n: int, group: int) -> tuple[int, int, int]:
@@ -95,48 +94,39 @@ def packed_int4(k: int, n: int, group: int) -> tuple[int, int, int]:
     return -(-n // 16), -(-k // group), 64 + 8 * group
 
 
-def _require_host_int4(x: Array) -> None:
-    if namespace(x) is not np:
-        raise TypeError("verbs of quantised models want arrays of numpy, got some on a device; pass cupy.asnumpy of them")
-
-
-@takes(packed=_PACKED, levels="i8 k n", scales="f32 -(-k//group) n", writes="packed", strided="levels scales", where=_GROUPS)
+@takes(
+    packed=_INT4_PACKED,
+    levels="i8 k n",
+    scales="f32 -(-k//group) n",
+    writes="packed",
+    strided="levels scales",
+    where=_INT4_GROUPS,
+)
 def pack_int4_into(packed: Array, levels: Array, scales: Array, group: int) -> Array:
     """packed = the matrix levels * scales, as `int4_product_into` reads it. Returns packed.
 
     levels: from -8 to 7. scales: one for each `group` inputs of a column.
     """
-    _require_host_int4(packed)
-    return int4_reference.pack_int4_into(packed, levels, scales, group)
+    require_host("pack_int4_into", packed)
+    return reference.pack_int4_into(packed, levels, scales, group)
 
 
-@takes(out="f32 m n", x="f32 m k", packed=_PACKED, bias="f32 n", writes="out", where=_GROUPS)
+@takes(out="f32 m n", x="f32 m k", packed=_INT4_PACKED, bias="f32 n", writes="out", where=_INT4_GROUPS)
 def int4_product_into(out: Array, x: Array, packed: Array, group: int, bias: Array | None = None) -> Array:
     """out = x weight + bias, the weight as `pack_int4_into` packs it. Returns out.
 
-    x: is rounded to 16 bits, of which the largest input of a group has all; NaN or infinity make a row NaN. Cost: for few rows,
-    the time to read the weight: an eighth of its f32, and a scale for each group.
+    x is rounded to int16, scaled by the largest input of each group; NaN or infinity make a row NaN. Cost: for few rows, the time
+    to read the weight: an eighth of its f32 bytes, and a scale for each group.
     """
-    _require_host_int4(x)
+    require_host("int4_product_into", x)
     if not native.is_native():
-        return int4_reference.int4_product_into(out, x, packed, group, bias)
-    places = *map(native.address, (out, x, packed)), 0 if bias is None else native.address(bias)
-    native.kernels().int4_product(*places, *out.shape, x.shape[1], group)
+        return reference.int4_product_into(out, x, packed, group, bias)
+    addresses = *map(native.address, (out, x, packed)), native.address_or_null(bias)
+    native.kernels().int4_product(*addresses, *out.shape, x.shape[1], group)
     return out
 
 
-# Products of numbers rounded to 8 bits: those of activations with weights of 8 bits, packed once. Sums are whole and exact.
-#
-# Their law: the same bits from every processor, and from numpy. C++ kernels run them, with VNNI where the processor has it.
-
-
-MOST = 1 << 16
-"""The most products in a sum that is exact in 32 bits."""
-
-_WHOLE = {
-    "k <= MOST": "at most 65536 products in a sum",
-    "0 <= zero <= 255 and 0 < scale < float('inf')": "a scale above 0, and a zero from 0 to 255",
-}
+# int8 weights and activations. Sums are exact integers; the kernels use VNNI where the processor has it.
 
 
 def packed_levels(k: int, n: int) -> int:
@@ -144,45 +134,36 @@ def packed_levels(k: int, n: int) -> int:
     return -(-n // 16) * 16 * (-(-k // 4) * 4 + 4)
 
 
-def _require_host_levels(x: Array) -> None:
-    if namespace(x) is not np:
-        raise TypeError("verbs of quantised models want arrays of numpy, got some on a device; pass cupy.asnumpy of them")
-
-
 @takes(packed="u8 packed_levels(k,n)", weight="i8 k n", writes="packed", strided="weight")
 def pack_levels_into(packed: Array, weight: Array) -> Array:
     """packed = weight in the order in which `level_product_into` reads it, which differs between processors. Returns packed."""
-    _require_host_levels(packed)
+    require_host("pack_levels_into", packed)
     if not native.is_native():
-        return levels_reference.pack_levels_into(packed, weight)
+        return reference.pack_levels_into(packed, weight)
     k, n = weight.shape
     native.kernels().pack_levels(native.address(packed), native.address(weight), *weight.strides, n, k)
     return packed
 
 
-@takes(out="f32 m n", x="f32 m k", packed="u8 packed_levels(k,n)", scales="f32 n", bias="f32 n", writes="out", where=_WHOLE)
+@takes(out="f32 m n", x="f32 m k", packed="u8 packed_levels(k,n)", scales="f32 n", bias="f32 n", writes="out", where=_INT8_LIMITS)
 def level_product_into(
     out: Array, x: Array, packed: Array, scales: Array, scale: float, zero: int, bias: Array | None = None
 ) -> Array:
     """out = x weight + bias, where x and weight are rounded to 8 bits. Returns out.
 
-    x: becomes levels from 0 to 255, (level - zero) * scale, as by ONNX's QuantizeLinear; what lies beyond is cut off. packed: the
-    weight's levels, -128 to 127; a column's are multiplied by its element of `scales`. Cost: for few rows, the time to read the
-    weight, a quarter of that in f32.
+    x becomes levels from 0 to 255 that stand for (level - zero) * scale, as in ONNX's QuantizeLinear; values beyond are clipped.
+    packed: the weight's levels, -128 to 127; each column has its element of `scales`. Cost: for few rows, the time to read the
+    weight, a quarter of its f32 bytes.
     """
-    _require_host_levels(x)
+    require_host("level_product_into", x)
     if not native.is_native():
-        return levels_reference.level_product_into(out, x, packed, scales, scale, zero, bias)
-    places = *map(native.address, (out, x, packed, scales)), 0 if bias is None else native.address(bias)
-    native.kernels().level_product(*places, *out.shape, x.shape[1], scale, zero)
+        return reference.level_product_into(out, x, packed, scales, scale, zero, bias)
+    addresses = *map(native.address, (out, x, packed, scales)), native.address_or_null(bias)
+    native.kernels().level_product(*addresses, *out.shape, x.shape[1], scale, zero)
     return out
 
 
-# Products with matrices that are mostly zero. C++ kernels run them, else numpy.
-
-
-STRIP = packed.STRIP
-pack_pruned = packed.pack_pruned
+# Pruned weights, which are mostly zero.
 
 
 @takes(
@@ -199,11 +180,10 @@ pack_pruned = packed.pack_pruned
 def pruned_product_into(
     out: Array, x: Array, ends: Array, starts: Array, places: Array, values: Array, bias: Array | None = None
 ) -> Array:
-    """out = x weight + bias, the weight as `pack_pruned` returns it. Returns out. Cost: follows the weights that are not zero."""
-    if namespace(x) is not np:
-        raise TypeError("verbs of pruned models want arrays of numpy, got some on a device; pass cupy.asnumpy of them")
+    """out = x weight + bias, the weight as `pack_pruned` returns it. Returns out. Cost: linear in the nonzero weights."""
+    require_host("pruned_product_into", x)
     if not native.is_native():
-        return packed.pruned_product_into(out, x, ends, starts, places, values, bias)
-    given = *map(native.address, (out, x, ends, starts, places, values)), 0 if bias is None else native.address(bias)
-    native.kernels().pruned_product(*given, *out.shape, x.shape[1])
+        return reference.pruned_product_into(out, x, ends, starts, places, values, bias)
+    addresses = *map(native.address, (out, x, ends, starts, places, values)), native.address_or_null(bias)
+    native.kernels().pruned_product(*addresses, *out.shape, x.shape[1])
     return out

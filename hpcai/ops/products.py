@@ -1,4 +1,8 @@
-"""Matrix products, by numpy's BLAS or for f32 by a kernel of our own, and orthonormal columns."""
+"""Matrix products (numpy's BLAS, or hpcai's kernel for f32), orthonormalisation, and the other operations of an mlp for
+regression.
+
+This module uses no Numba, so a process that only predicts with such a model saves the second that importing Numba takes.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,9 @@ from hpcai.ops.reference import layers
 from hpcai.ops.signature import takes
 
 HAS_KERNEL = native.lanes() == "AVX-512"
-"""Whether products of f32 are the kernel's where BLAS has one thread, as the kernel has. On a Xeon with AVX-512 it is faster."""
+"""Whether f32 products use hpcai's single-threaded kernel if BLAS has one thread too. The kernel is faster on a Xeon with
+AVX-512.
+"""
 
 ROWS, COLUMNS = 8, 32
 """The smallest result that the kernel computes faster (bench/results/step.md)."""
@@ -32,13 +38,10 @@ def matmul_into(out: Array, a: Array, b: Array, bias: Array | None = None) -> Ar
 def orthonormalise_into(p: Array, lengths: Sequence[int]) -> Array:
     """Make the columns of each matrix orthonormal, or zero where it has lower rank, by Cholesky QR in f64, twice for accuracy.
 
-    p: the matrices below each other; lengths: their numbers of rows, whose sum is n. The columns of a matrix that is not finite
+    p: the matrices, stacked vertically; lengths: their numbers of rows, whose sum is n. The columns of a matrix that is not finite
     become NaN. Returns p. Raises: ValueError if the lengths do not fit.
     """
     return layers.orthonormalise_into(p, lengths)
-
-
-# Verbs with which an mlp predicts quantities, by numpy. So a process that only predicts loads no Numba, which takes a second.
 
 
 @takes(y="T b k", bias="T k", writes="y")

@@ -14,8 +14,8 @@ def check_seed(seed: int) -> int:
     except TypeError:
         raise TypeError(f"a seed is a whole number from 0 to 2^64-1, got {seed!r}") from None
     if not 0 <= number < 2**64:
-        shown = number if abs(number) < 10**30 else f"a number of {number.bit_length()} bits"
-        raise ValueError(f"a seed is a whole number from 0 to 2^64-1, got {shown}")
+        text = number if abs(number) < 10**30 else f"a number of {number.bit_length()} bits"
+        raise ValueError(f"a seed is a whole number from 0 to 2^64-1, got {text}")
     return number
 
 

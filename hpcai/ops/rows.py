@@ -1,4 +1,4 @@
-"""Row-wise verbs: C++ kernels for f32; Numba or numpy for f64. Arrays are (rows, columns)."""
+"""Row-wise operations: C++ kernels for f32; Numba or numpy for f64. Arrays are (rows, columns)."""
 
 from __future__ import annotations
 
@@ -76,9 +76,9 @@ def exponentials_into(out: Array, sums: Array, picked: Array, x: Array, top: Arr
         return
     native.kernels().row_exponentials(address(out), address(sums), address(x), address(top), *x.shape)
     column = labels - first
-    here = (column >= 0) & (column < x.shape[1])
-    found = x[np.arange(len(x)), np.where(here, column, 0)].astype(np.float64)
-    picked[:] = np.where(here, found - top, 0.0)
+    in_range = (column >= 0) & (column < x.shape[1])
+    logits = x[np.arange(len(x)), np.where(in_range, column, 0)].astype(np.float64)
+    picked[:] = np.where(in_range, logits - top, 0.0)
 
 
 @takes(
@@ -97,8 +97,8 @@ def layer_norm_into(y: Array, mean: Array, inverse: Array, x: Array, weight: Arr
     For backward, mean = each row's mean (RMSNorm: 0), and inverse = the factor of x - mean. Returns y.
     """
     if _by_kernel(x):
-        places = [address(array) for array in (y, mean, inverse, x, weight)]
-        native.kernels().layer_norm(*places, _place(bias), *x.shape, sequence.EPSILON)
+        addresses = [address(array) for array in (y, mean, inverse, x, weight)]
+        native.kernels().layer_norm(*addresses, native.address_or_null(bias), *x.shape, sequence.EPSILON)
         return y
     return sequence.layer_norm_into(y, mean, inverse, x, weight, bias)
 
@@ -135,14 +135,10 @@ def layer_norm_backward_into(
 def layer_norm_gradients_into(dweight: Array, dbias: Array | None, dy: Array, x: Array, mean: Array, inverse: Array) -> None:
     """Write the gradients of weight and bias (None for RMSNorm), summed over rows."""
     if _by_kernel(x):
-        places = [address(array) for array in (dy, x, mean, inverse)]
-        native.kernels().layer_norm_gradients(address(dweight), _place(dbias), *places, *dy.shape)
+        addresses = [address(array) for array in (dy, x, mean, inverse)]
+        native.kernels().layer_norm_gradients(address(dweight), native.address_or_null(dbias), *addresses, *dy.shape)
         return
     sequence.layer_norm_gradients_into(dweight, dbias, dy, x, mean, inverse)
-
-
-def _place(array: Array | None) -> int:
-    return 0 if array is None else address(array)
 
 
 def _by_kernel(x: Array) -> bool:

@@ -1,4 +1,4 @@
-"""Row-wise verbs of sequence models in Numba: norms, embeddings, dropout, cross-entropy over a vocabulary that ranks share.
+"""Row-wise operations of sequence models in Numba: norms, embeddings, dropout, cross-entropy over a sharded vocabulary.
 
 A row is a token. As in fused.py there is no fast-math: sums are in f64, in a fixed order. An exponential in f32 is a
 polynomial (Cephes' expf, relative error 1e-7), because loops that call the C library for each element are not vectorised. An
@@ -178,7 +178,7 @@ def layer_norm_gradients_into(dweight, dbias, dy, x, mean, inverse):
 @compiled
 def _embed(y, tokens, table, first, positions, begin):
     for i in range(tokens.size):
-        row, place = tokens[i] - first, (begin + i) % positions.shape[0]
+        row, position = tokens[i] - first, (begin + i) % positions.shape[0]
         if 0 <= row < table.shape[0]:
             for j in range(y.shape[1]):
                 y[i, j] = table[row, j]
@@ -187,7 +187,7 @@ def _embed(y, tokens, table, first, positions, begin):
                 y[i, j] = 0
         if positions.shape[1]:
             for j in range(y.shape[1]):
-                y[i, j] += positions[place, j]
+                y[i, j] += positions[position, j]
 
 
 @takes(
@@ -209,13 +209,13 @@ def _embed_backward(dtable, dpositions, dy, tokens, first):
     dtable[:] = 0
     dpositions[:] = 0
     for i in range(tokens.size):
-        row, place = tokens[i] - first, i % dpositions.shape[0]
+        row, position = tokens[i] - first, i % dpositions.shape[0]
         if 0 <= row < dtable.shape[0]:
             for j in range(dy.shape[1]):
                 dtable[row, j] += dy[i, j]
         if dpositions.shape[1]:
             for j in range(dy.shape[1]):
-                dpositions[place, j] += dy[i, j]
+                dpositions[position, j] += dy[i, j]
 
 
 @takes(
@@ -231,7 +231,7 @@ def embed_gradients_into(dtable: Array, dpositions: Array | None, dy: Array, tok
     _embed_backward(dtable, np.empty((1, 0), dy.dtype) if dpositions is None else dpositions, dy, tokens, first)
 
 
-# Dropout: a key and the element's number alone decide whether an element is zeroed, so the result does not depend on the rank.
+# Dropout: only a key and the element's number decide whether an element is zeroed, so the result does not depend on the rank.
 
 
 @_inline
@@ -253,7 +253,7 @@ def _dropout(y, x, key, first, limit, scale):
 
 @takes(y="T *", x="T *", writes="y", same="y x", where={"0 <= rate < 1": "a rate from 0 to below 1"})
 def dropout_into(y: Array, x: Array, key: U64, first: U64, rate: float) -> Array:
-    """y = x / (1 - rate), or 0 with probability `rate`; (key, first + i) alone decide for element i. Returns y.
+    """y = x / (1 - rate), or 0 with probability `rate`; only (key, first + i) decide for element i. Returns y.
 
     y may be x. Source: Srivastava et al., JMLR 15, 2014.
     """
@@ -262,7 +262,7 @@ def dropout_into(y: Array, x: Array, key: U64, first: U64, rate: float) -> Array
     return y
 
 
-# Cross-entropy where each rank has some columns of the logits: between the verbs, ranks combine `top`, `sums` and `picked`.
+# Cross-entropy where each rank has some columns of the logits: between the calls, ranks combine `top`, `sums` and `picked`.
 
 
 @compiled

@@ -1,4 +1,4 @@
-"""Checks that the dtypes and shapes of a call match the verb's declaration; door.py explains the notation."""
+"""Checks that the dtypes and shapes of a call match the operation's declaration; signature.py explains the notation."""
 
 from __future__ import annotations
 
@@ -36,43 +36,52 @@ def parse_rule(name: str, spec: str, written: bool, strided: bool, optional: boo
 def shape_checker(
     title: str, scope: dict[str, Any], rules: list[Rule], where: dict[str, str], scalars: list[str]
 ) -> tuple[Callable[..., tuple[int, ...]], list[str]]:
-    """Return the check of dtypes and shapes, which returns the limits of values, and the names of the scalars that it needs."""
+    """Return a function that checks dtypes and shapes and returns the limits of index arrays, and the names of the scalars that
+    the function needs.
+    """
     sizes = {dim for rule in rules for dim in rule.dims or () if dim.isidentifier()}
-    spelt = [*where, *(dim for rule in rules for dim in rule.dims or ()), *(rule.limit for rule in rules if rule.limit)]
-    wanted = {text: set(compile(text, title, "eval").co_names) for text in spelt}
-    shaping = [name for name in scalars if any(name in used for used in wanted.values())]
-    early = [text for text in where if not wanted[text] & (sizes | LETTERS.keys())]
+    expressions = [*where, *(dim for rule in rules for dim in rule.dims or ()), *(rule.limit for rule in rules if rule.limit)]
+    names_in = {text: set(compile(text, title, "eval").co_names) for text in expressions}
+    shaping = [name for name in scalars if any(name in used for used in names_in.values())]
+    early = [text for text in where if not names_in[text] & (sizes | LETTERS.keys())]
 
-    def fit(*key: Any) -> tuple[int, ...]:
+    def check(*key: Any) -> tuple[int, ...]:
         count = 2 * len(rules)
         bound: dict[str, Any] = dict(zip(shaping, key[count:], strict=True))
 
-        def conditions(texts: Any) -> None:
+        def check_conditions(texts: Any) -> None:
             for text in texts:
-                unbound = wanted[text] & (sizes | LETTERS.keys()) - bound.keys()  # names of arrays that are None
+                unbound = names_in[text] & (sizes | LETTERS.keys()) - bound.keys()  # names of arrays that are None
                 if not unbound and not eval(text, scope, bound):
-                    got = ", ".join(f"{name}={described(bound[name])}" for name in sorted(wanted[text] & bound.keys()))
-                    raise (TypeError if wanted[text] & LETTERS.keys() else ValueError)(f"{title} wants {where[text]}, got {got}")
+                    got = ", ".join(f"{name}={described(bound[name])}" for name in sorted(names_in[text] & bound.keys()))
+                    raise (TypeError if names_in[text] & LETTERS.keys() else ValueError)(
+                        f"{title}: expected {where[text]}, got {got}"
+                    )
 
-        conditions(early)
-        given = [one for one in zip(rules, key[:count:2], key[1:count:2], strict=True) if one[1] is not None]
-        for rule, dtype, _ in given:
+        check_conditions(early)
+        arrays = [array for array in zip(rules, key[:count:2], key[1:count:2], strict=True) if array[1] is not None]
+        for rule, dtype, _ in arrays:
             _bind_dtype(title, rule, dtype, bound)
         for plain in (True, False):
-            for rule, _, shape in given:
+            for rule, _, shape in arrays:
                 _bind_shape(title, rule, shape, bound, scope, plain)
-        conditions(text for text in where if text not in early)
+        check_conditions(text for text in where if text not in early)
         return tuple(eval(rule.limit, scope, bound) for rule in rules if rule.limit)
 
-    return fit, shaping
+    return check, shaping
+
+
+def accepted_dtypes(rule: Rule, bound: dict[str, Any]) -> list[np.dtype]:
+    """Return the dtypes that an array may have. bound: the dtypes that other arrays have given to capital letters."""
+    if rule.dtype in bound:
+        return [bound[rule.dtype]]
+    return [NAMES[name] for name in LETTERS.get(rule.dtype, rule.dtype).split("|")]
 
 
 def _bind_dtype(title: str, rule: Rule, dtype: np.dtype, bound: dict[str, Any]) -> None:
-    choices = (
-        [bound[rule.dtype]] if rule.dtype in bound else [NAMES[name] for name in LETTERS.get(rule.dtype, rule.dtype).split("|")]
-    )
+    choices = accepted_dtypes(rule, bound)
     if dtype not in choices:
-        raise TypeError(f"{title} wants {rule.name} of {' or '.join(map(str, choices))}, got {dtype}")
+        raise TypeError(f"{title}: expected {rule.name} of {' or '.join(map(str, choices))}, got {dtype}")
     if rule.dtype in LETTERS:
         bound[rule.dtype] = dtype
 
@@ -83,19 +92,19 @@ def _bind_shape(
     """Compare a shape with the sizes bound so far. plain: bind and compare names; otherwise compare expressions of names."""
     if rule.dims is None:
         if not shape or bound.setdefault("*", shape) != shape:
-            raise ValueError(f"{title} wants {rule.name} of shape {bound.get('*', '(n,)')}, got {shape}")
+            raise ValueError(f"{title}: expected {rule.name} of shape {bound.get('*', '(n,)')}, got {shape}")
         return
-    good = len(shape) == len(rule.dims)
+    matches = len(shape) == len(rule.dims)
     for dim, size in zip(rule.dims, shape, strict=False):
         if dim.isidentifier() == plain:
-            good &= (bound.setdefault(dim, size) if plain else eval(dim, scope, bound)) == size
-    if not good:
+            matches &= (bound.setdefault(dim, size) if plain else eval(dim, scope, bound)) == size
+    if not matches:
         known = {dim: bound[dim] for dim in rule.dims if dim in bound} if len(shape) == len(rule.dims) else {}
         sizes = [
             str(eval(dim, scope, bound)) if not (plain or dim.isidentifier()) else f"{dim}={known[dim]}" if dim in known else dim
             for dim in rule.dims
         ]
-        raise ValueError(f"{title} wants {rule.name} of shape ({', '.join(sizes)}), got {shape}")
+        raise ValueError(f"{title}: expected {rule.name} of shape ({', '.join(sizes)}), got {shape}")
 
 
 def described(x: Any) -> str:

@@ -1,19 +1,23 @@
-"""Declarations of a verb's arguments: a call is checked once, at the door, and kernels trust the arguments.
+"""Checks of arguments: the declared arrays and scalars of operations, and the ranges of hyper-parameters.
+
+A call is checked once, against the operation's declaration, and kernels trust their arguments:
 
     @takes(out="T b k", rows="u8|f32|f64 n k", index="i64 b <n", writes="out")
     def gather_into(out, rows, index, scale: float, shift: float): ...
 
 An array is declared by its dtypes and dims. A dim is a name, which means the same size wherever it occurs, or an expression of
 names and scalars; `*` is any shape, the same for all arrays declared so. A capital letter is one of several dtypes (see
-layouts.py), the same wherever it occurs. `<n`: every value is at least 0 and below n. Arrays must be aligned and contiguous. An
-array that a verb writes must be writable and must not overlap the others. Annotations declare scalars and arguments that may be
-None.
+shapes.py), the same wherever it occurs. `<n`: every value is at least 0 and below n. Arrays must be aligned and contiguous. An
+output must be writable and must not overlap other arrays. Annotations declare scalars and arguments that may be None.
 
-Arrays may lie on a device instead, all of a call on the same one. They are checked alike, but for the values of indices, since
-looking at these would wait for the device. Then cuda.py says which function runs the call.
+All arrays of a call may be on one GPU instead. They get the same checks, except for the values of indices, since reading these
+would wait for the device. gpu/dispatch.py then chooses the function that runs the call.
 
-Cost: each combination of dtypes and shapes is examined once. A call like an earlier accepted one goes through a native door
-(kernels/cpu/door.cpp), which accepts it in 1 us or leaves the decision to `check`. Without kernels a check takes 10 us.
+`call_converting` accepts a user's arrays in other forms too: int32 labels, lists, a strided gradient. The `require_*` functions
+check hyper-parameters, since training with a value out of range would run, but badly.
+
+Cost: each combination of dtypes and shapes is examined once. A native check (kernels/cpu/signature.cpp) accepts a call like an
+earlier accepted one in 1 us, or leaves the decision to the check in Python. Without kernels a check takes 10 us.
 """
 
 from __future__ import annotations
@@ -21,8 +25,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
-from collections.abc import Callable, Mapping
-from functools import wraps
+from collections.abc import Callable, Iterable, Mapping
 from itertools import combinations
 from math import inf
 from typing import Any, NamedTuple, NoReturn, TypeAlias, TypeVar
@@ -32,7 +35,7 @@ import numpy as np
 from hpcai.core.xp import Array, namespace
 from hpcai.ops import shapes
 from hpcai.ops.gpu import device
-from hpcai.ops.shapes import LETTERS, NAMES, Rule, described
+from hpcai.ops.shapes import Rule, described
 
 try:
     from hpcai._native import Door as _Door
@@ -40,7 +43,7 @@ except ImportError:  # not built
     _Door = None
 Door: Any = _Door
 
-Verb = TypeVar("Verb", bound=Callable[..., Any])
+Operation = TypeVar("Operation", bound=Callable[..., Any])
 U32: TypeAlias = int
 U64: TypeAlias = int
 """Annotations of whole numbers below 2**32 and 2**64."""
@@ -49,7 +52,7 @@ ARRAY_TYPES = {np.ndarray, np.memmap}
 """The accepted types. Other subclasses may give their values another meaning, as masked arrays do."""
 
 MAX_CACHED_SHAPES = 1024
-"""Combinations of dtypes and shapes that a verb remembers."""
+"""Combinations of dtypes and shapes that the check of one operation caches."""
 
 INTEGER_TYPES = {int, *(np.dtype(kind).type for kind in "bhilqBHILQ")}
 SCALARS: dict[str, tuple[str, set[type], str, int | None]] = {
@@ -60,11 +63,11 @@ SCALARS: dict[str, tuple[str, set[type], str, int | None]] = {
     "bool": ("b", {bool, np.bool_}, "True or False", None),
     "str": ("s", {str}, "a name", None),
 }
-"""Annotation -> the native door's letter for it, the accepted types, the words in messages, the exclusive upper limit."""
+"""Annotation -> the native check's letter for it, the accepted types, its description in messages, the exclusive upper limit."""
 
 
 class ArrayRule(NamedTuple):
-    """The native door's rule for one array; `place` is its position among the arguments."""
+    """The native check's rule for one array; `place` is its position among the arguments."""
 
     place: int
     written: bool
@@ -74,7 +77,7 @@ class ArrayRule(NamedTuple):
 
 
 class ScalarRule(NamedTuple):
-    """The native door's rule for one scalar. shaping: shapes depend on the scalar."""
+    """The native check's rule for one scalar. shaping: shapes depend on the scalar."""
 
     place: int
     letter: str
@@ -88,41 +91,44 @@ class _Scalar(NamedTuple):
     name: str
     letter: str
     kinds: set[type]
-    words: str
+    description: str
     limit: int | None
     optional: bool
 
 
 def takes(
     *, writes: str = "", same: str = "", strided: str = "", where: Mapping[str, str] | None = None, **arrays: str
-) -> Callable[[Verb], Verb]:
-    """Declare a verb's arguments; calls with other arguments raise an error.
+) -> Callable[[Operation], Operation]:
+    """Declare an operation's arguments. A call with other arguments raises TypeError (type or dtype) or ValueError (shape, memory
+    or values).
 
-    writes: names of arrays that are written. strided: names of arrays that need not be contiguous. same: names of arrays that may
-    be one and the same array, although it is written. where: conditions on dims, letters of dtypes and scalars, each with the
-    words that say what is wanted. A call raises TypeError (type or dtype) or ValueError (shape, memory or values).
+    writes: names of the outputs. strided: names of arrays that need not be contiguous. same: names of arrays that may be the same
+    array, although it is written. where: conditions on dims, dtype letters and scalars, each with the text that follows
+    "expected" in its error message.
     """
 
-    def declared(verb: Verb) -> Verb:
-        signature = inspect.signature(verb)
+    def decorate(operation: Operation) -> Operation:
+        signature = inspect.signature(operation)
         rules = [
             shapes.parse_rule(
                 name, spec, name in writes.split(), name in strided.split(), "None" in str(signature.parameters[name].annotation)
             )
             for name, spec in arrays.items()
         ]
-        return _guarded(verb, signature, rules, set(same.split()), dict(where or {}))
+        return _with_checks(operation, signature, rules, set(same.split()), dict(where or {}))
 
-    return declared
+    return decorate
 
 
-def _guarded(verb: Any, signature: inspect.Signature, rules: list[Rule], same: set[str], where: dict[str, str]) -> Any:
-    """Return the verb with its checks. For callers that have checked: `.unchecked` is the verb itself, for arrays of numpy, and
-    `.trusted` takes arrays of any library. `.rules` are for tests.
+def _with_checks(operation: Any, signature: inspect.Signature, rules: list[Rule], same: set[str], where: dict[str, str]) -> Any:
+    """Return the operation wrapped in its checks.
+
+    The wrapper has `.rules`, and two attributes for callers that have checked already: `.unchecked` is the operation itself, for
+    numpy arrays, and `.trusted` takes arrays of any library.
     """
     names = list(signature.parameters)
     scalars = _scalars(signature)
-    check, shaping = _check(verb, names, rules, scalars, same, where)
+    check, shaping = _make_check(operation, names, rules, scalars, same, where)
 
     def bind(*args: Any, **named: Any) -> tuple[Any, ...]:
         bound = signature.bind(*args, **named)
@@ -131,64 +137,78 @@ def _guarded(verb: Any, signature: inspect.Signature, rules: list[Rule], same: s
 
     def enter(*args: Any, **named: Any) -> Any:
         args = args if len(args) == len(names) and not named else bind(*args, **named)
-        found = check(args)
-        return found(*args) if callable(found) else verb(*args)
+        implementation = check(args)
+        return implementation(*args) if callable(implementation) else operation(*args)
 
     if Door is not None:
-        looks = [
+        array_rules = [
             ArrayRule(names.index(rule.name), rule.written, rule.strided, rule.optional, rule.limit is not None) for rule in rules
         ]
-        kinds = [ScalarRule(names.index(one.name), one.letter, one.optional, one.name in shaping) for one in scalars]
-        enter = Door(verb, check, bind, verb.__defaults__ or (), len(names), looks, kinds, _apart(names, rules))
-    entered: Any = wraps(verb)(enter)
-    entered.unchecked, entered.rules = verb, rules
-    entered.trusted = _trusted(verb, [(names.index(rule.name), rule.name) for rule in rules])
-    return entered
+        scalar_rules = [
+            ScalarRule(names.index(scalar.name), scalar.letter, scalar.optional, scalar.name in shaping) for scalar in scalars
+        ]
+        enter = Door(
+            operation,
+            check,
+            bind,
+            operation.__defaults__ or (),
+            len(names),
+            array_rules,
+            scalar_rules,
+            _disjoint_pairs(names, rules),
+        )
+    checked: Any = functools.wraps(operation)(enter)
+    checked.unchecked, checked.rules = operation, rules
+    checked.trusted = _trusted(operation, [(names.index(rule.name), rule.name) for rule in rules])
+    return checked
 
 
-def _trusted(verb: Any, places: list[tuple[int, str]]) -> Callable[..., Any]:
-    first = places[0][0]
+def _trusted(operation: Any, positions: list[tuple[int, str]]) -> Callable[..., Any]:
+    first = positions[0][0]
 
     def trusted(*args: Any) -> Any:
         if type(args[first]) is np.ndarray:
-            return verb(*args)
-        runs = device.implementation_for(verb, [name for _, name in places], [args[at] for at, _ in places])
-        return (runs or verb)(*args)
+            return operation(*args)
+        on_device = device.implementation_for(operation, [name for _, name in positions], [args[at] for at, _ in positions])
+        return (on_device or operation)(*args)
 
     return trusted
 
 
-def _check(
-    verb: Any, names: list[str], rules: list[Rule], scalars: list[_Scalar], same: set[str], where: dict[str, str]
+def _make_check(
+    operation: Any, names: list[str], rules: list[Rule], scalars: list[_Scalar], same: set[str], where: dict[str, str]
 ) -> tuple[Callable[[tuple[Any, ...]], Any], list[str]]:
-    """Return a function and the names of the scalars on which shapes depend. The function checks all arguments of a call in
-    order, and returns the limits of arrays' values; for arrays on a device, the function that runs the call there.
+    """Return a function that checks all arguments of a call in order, and the names of the scalars on which shapes depend.
+
+    The function returns the upper limits of index arrays; for GPU arrays, it returns the function that runs the call on the GPU.
     """
-    title = verb.__name__
-    fit, shaping = shapes.shape_checker(title, verb.__globals__, rules, where, [one.name for one in scalars])
-    places = [(names.index(rule.name), rule) for rule in rules]
-    scalar_places = [(names.index(one.name), one) for one in scalars]
-    shaping_places = [names.index(name) for name in shaping]
-    apart = [(a, b, {names[a], names[b]} <= same) for a, b in _apart(names, rules)]
-    seen: dict[tuple[Any, ...], tuple[int, ...]] = {}
+    title = operation.__name__
+    check_shapes, shaping = shapes.shape_checker(title, operation.__globals__, rules, where, [scalar.name for scalar in scalars])
+    positions = [(names.index(rule.name), rule) for rule in rules]
+    scalar_positions = [(names.index(scalar.name), one) for scalar in scalars]
+    shaping_positions = [names.index(name) for name in shaping]
+    disjoint = [(a, b, {names[a], names[b]} <= same) for a, b in _disjoint_pairs(names, rules)]
+    cache: dict[tuple[Any, ...], tuple[int, ...]] = {}
 
     def check(args: tuple[Any, ...]) -> Any:
         key: list[Any] = []
-        for at, rule in places:
-            key += _looked_at(title, rule, args[at])
-        for at, scalar in scalar_places:
-            _look_at_scalar(title, scalar, args[at])
-        key += [args[at] for at in shaping_places]
-        limits = seen.get(fitting := tuple(key))
+        for at, rule in positions:
+            key += _check_array(title, rule, args[at])
+        for at, scalar in scalar_positions:
+            _check_scalar(title, scalar, args[at])
+        key += [args[at] for at in shaping_positions]
+        limits = cache.get(cache_key := tuple(key))
         if limits is None:
-            if len(seen) >= MAX_CACHED_SHAPES:
-                seen.clear()
-            limits = seen[fitting] = fit(*key)
-        for a, b, may_be_same in apart:
-            _refuse_overlap(title, names[a], args[a], names[b], args[b], may_be_same)
-        if (runs := device.implementation_for(verb, [rule.name for rule in rules], [args[at] for at, _ in places])) is not None:
-            return runs
-        limited = [(rule.name, args[at]) for at, rule in places if rule.limit is not None and args[at] is not None]
+            if len(cache) >= MAX_CACHED_SHAPES:
+                cache.clear()
+            limits = cache[cache_key] = check_shapes(*key)
+        for a, b, may_be_same in disjoint:
+            _require_disjoint(title, names[a], args[a], names[b], args[b], may_be_same)
+        if (
+            on_device := device.implementation_for(operation, [rule.name for rule in rules], [args[at] for at, _ in positions])
+        ) is not None:
+            return on_device
+        limited = [(rule.name, args[at]) for at, rule in positions if rule.limit is not None and args[at] is not None]
         for (name, x), limit in zip(limited, limits, strict=True):
             require_indices(title, name, x, limit)
         return limits
@@ -196,12 +216,12 @@ def _check(
     return check, shaping
 
 
-def _apart(names: list[str], rules: list[Rule]) -> list[tuple[int, int]]:
-    """Pairs of positions of arrays that must not share memory."""
+def _disjoint_pairs(names: list[str], rules: list[Rule]) -> list[tuple[int, int]]:
+    """Return the positions of each pair of arrays that must not share memory."""
     return [(names.index(a.name), names.index(b.name)) for a, b in combinations(rules, 2) if a.written or b.written]
 
 
-def _looked_at(title: str, rule: Rule, x: Any) -> tuple[Any, Any]:
+def _check_array(title: str, rule: Rule, x: Any) -> tuple[Any, Any]:
     """Check an array's type and memory, and return its dtype and shape; (None, None) for None."""
     if x is None and rule.optional:
         return None, None
@@ -209,22 +229,22 @@ def _looked_at(title: str, rule: Rule, x: Any) -> tuple[Any, Any]:
         return device.check_array(title, rule, x)
     flags = x.flags
     if not (flags.carray if rule.written else flags.aligned and (rule.strided or flags.c_contiguous)):
-        _refuse_memory(title, rule.name, rule.written, x)
+        _raise_layout_error(title, rule.name, rule.written, x)
     return x.dtype, x.shape
 
 
 def _scalars(signature: inspect.Signature) -> list[_Scalar]:
     """Return the requirements on the annotated scalars; a scalar annotated with `| None` may be None."""
-    found = []
+    scalars = []
     for name, parameter in signature.parameters.items():
-        kind, _, more = str(parameter.annotation).partition(" | ")
+        kind, _, or_none = str(parameter.annotation).partition(" | ")
         if kind in SCALARS:
-            found.append(_Scalar(name, *SCALARS[kind], bool(more)))
-    return found
+            scalars.append(_Scalar(name, *SCALARS[kind], bool(or_none)))
+    return scalars
 
 
 def is_array(x: Any) -> bool:
-    """Return whether `x` is an array that verbs take, of numpy or on a device."""
+    """Return whether `x` is a numpy or GPU array that operations accept."""
     return type(x) in ARRAY_TYPES or namespace(x) is not np
 
 
@@ -234,145 +254,142 @@ def require_indices(title: str, name: str, x: Array, limit: int) -> None:
         return
     if np.maximum.reduce(x.view(f"u{x.itemsize}"), axis=None) >= limit:  # a negative number is large as unsigned
         bad = x[(x < 0) | (x >= limit)][0]
-        raise ValueError(f"{title} wants every {name} from 0 to below {limit}, got {bad}")
+        raise ValueError(f"{title}: expected every {name} from 0 to below {limit}, got {bad}")
 
 
-def _same(one: Array, two: Array) -> bool:
-    return one.shape == two.shape and one.dtype == two.dtype and device.address(one) == device.address(two)
+def _same_memory(x: Array, y: Array) -> bool:
+    return x.shape == y.shape and x.dtype == y.dtype and device.address(x) == device.address(y)
 
 
-def _refuse_overlap(title: str, name: str, x: Array | None, other: str, y: Array | None, may_be_same: bool) -> None:
-    if x is not None and y is not None and device.overlap(x, y) and not (may_be_same and _same(x, y)):
-        raise ValueError(f"{title} wants {name} and {other} not to overlap, got arrays that share memory")
+def _require_disjoint(title: str, name: str, x: Array | None, other: str, y: Array | None, may_be_same: bool) -> None:
+    if x is not None and y is not None and device.overlap(x, y) and not (may_be_same and _same_memory(x, y)):
+        raise ValueError(f"{title}: expected {name} and {other} not to overlap, got arrays that share memory")
 
 
-def _refuse_memory(title: str, name: str, written: bool, x: Array) -> NoReturn:
+def _raise_layout_error(title: str, name: str, written: bool, x: Array) -> NoReturn:
     flags = x.flags
     fault = "not contiguous" if not flags.c_contiguous else "not aligned" if not flags.aligned else "read-only"
     raise ValueError(
-        f"{title} wants {name} contiguous and aligned{', in memory that can be written' * written}, got {described(x)}, "
+        f"{title}: expected {name} to be contiguous and aligned{', in writable memory' * written}, got {described(x)}, "
         f"which is {fault}; pass a copy"
     )
 
 
-def _look_at_scalar(title: str, scalar: _Scalar, value: Any) -> None:
+def _check_scalar(title: str, scalar: _Scalar, value: Any) -> None:
     if (value is None and scalar.optional) or (
         type(value) in scalar.kinds and (scalar.limit is None or 0 <= value < scalar.limit)
     ):
         return
-    good = isinstance(value, (int, float, np.number)) and not isinstance(value, bool)
-    raise (ValueError if good else TypeError)(f"{title} wants {scalar.name} as {scalar.words}, got {described(value)}")
+    is_number = isinstance(value, (int, float, np.number)) and not isinstance(value, bool)
+    raise (ValueError if is_number else TypeError)(
+        f"{title}: expected {scalar.name} as {scalar.description}, got {described(value)}"
+    )
 
 
-# Arrays of programs in other forms than verbs take, as labels of 32 bits, lists, or a gradient with gaps.
+# Conversion of a user's arrays.
 
 
-def call_converting(verb: Callable[..., Any], *given: Any) -> Any:
-    """Call the verb for a program: if it refuses arrays that it only reads, convert them and call it again.
+def call_converting(operation: Callable[..., Any], *args: Any) -> Any:
+    """Call an operation with a user's arrays. If it rejects arrays that it only reads, convert them and call it again.
 
-    Integers may have any number of bits or be lists, and floats may have another precision than the arrays that the verb writes.
-    An array may have gaps, or be the one that is written. Raises: as the verb.
+    Integers may have any width or be lists, and floats may have another precision than the arrays that the operation writes.
+    An input may be strided, or be the output too. Raises: as the operation.
     """
     try:
-        return verb(*given)
+        return operation(*args)
     except (TypeError, ValueError):
-        converted = _converted(verb, given)
+        converted = _convert_inputs(operation, args)
         if converted is None:
             raise
-    return verb(*converted)
+    return operation(*converted)
 
 
-def converting(verb: Verb) -> Verb:
-    """Return a function that calls the verb by `call_converting`."""
+def converting(operation: Operation) -> Operation:
+    """Return a function that calls the operation through `call_converting`."""
 
-    @functools.wraps(verb)
-    def called(*given: Any) -> Any:
-        return call_converting(verb, *given)
+    @functools.wraps(operation)
+    def wrapper(*args: Any) -> Any:
+        return call_converting(operation, *args)
 
-    return called  # type: ignore[return-value]
+    return wrapper  # type: ignore[return-value]
 
 
-def _converted(verb: Any, given: tuple[Any, ...]) -> list[Any] | None:
-    """Return the arguments, converted as far as that loses no more than precision; None if there is nothing to convert."""
-    names = list(inspect.signature(verb).parameters)
-    arguments, rules = list(given), {names.index(rule.name): rule for rule in verb.rules if rule.name in names[: len(given)]}
-    written = [x for at, x in enumerate(given) if at in rules and rules[at].written and type(x) in ARRAY_TYPES]
-    letters = {rule.dtype: given[at].dtype for at, rule in rules.items() if rule.written and type(given[at]) in ARRAY_TYPES}
+def _convert_inputs(operation: Any, args: tuple[Any, ...]) -> list[Any] | None:
+    """Return the arguments, converted where that loses only precision; None if there is nothing to convert."""
+    names = list(inspect.signature(operation).parameters)
+    rules = {names.index(rule.name): rule for rule in operation.rules if rule.name in names[: len(args)]}
+    outputs = {at: args[at] for at, rule in rules.items() if rule.written and type(args[at]) in ARRAY_TYPES}
+    letters = {rules[at].dtype: x.dtype for at, x in outputs.items()}
+    converted = list(args)
     for at, rule in rules.items():
         if not rule.written:
-            arguments[at] = _fitted(given[at], rule, letters, written)
-    return None if all(a is b for a, b in zip(arguments, given, strict=True)) else arguments
+            converted[at] = _convert(args[at], rule, letters, outputs.values())
+    return None if all(a is b for a, b in zip(converted, args, strict=True)) else converted
 
 
-def _fitted(x: Any, rule: Rule, letters: dict[str, np.dtype], written: list[np.ndarray]) -> Any:
-    """Return `x` as an array that the rule takes; `x` itself if it fits, or if it is of another kind."""
-    wanted = [letters[rule.dtype]] if rule.dtype in letters else _dtypes(rule)
-    if isinstance(x, (list, tuple)) and wanted[-1].kind == "i":
+def _convert(x: Any, rule: Rule, letters: dict[str, np.dtype], outputs: Iterable[Array]) -> Any:
+    """Return `x` as an array that the rule accepts; `x` itself if it fits already or cannot be converted."""
+    accepted = shapes.accepted_dtypes(rule, letters)
+    if isinstance(x, (list, tuple)) and accepted[-1].kind == "i":
         with contextlib.suppress(ValueError):  # lists of different lengths
             x = np.asarray(x)
     if type(x) not in ARRAY_TYPES:
         return x
-    there = x
-    if there.dtype not in wanted:
-        wider = [dtype for dtype in wanted if there.dtype.kind in {"i": "iu", "f": "iuf"}.get(dtype.kind, "")]
-        if not wider or not there.dtype.isnative:
+    if x.dtype not in accepted:
+        wider = [dtype for dtype in accepted if x.dtype.kind in {"i": "iu", "f": "iuf"}.get(dtype.kind, "")]
+        if not wider or not x.dtype.isnative:
             return x
-        there = there.astype(wider[-1])
-    there = np.require(there, requirements=["C", "A"])
-    return there.copy() if any(_same(there, one) for one in written) else there
+        x = x.astype(wider[-1])
+    x = np.require(x, requirements=["C", "A"])
+    return x.copy() if any(_same_memory(x, output) for output in outputs) else x
 
 
-def _dtypes(rule: Rule) -> list[np.dtype]:
-    return [NAMES[name] for name in LETTERS.get(rule.dtype, rule.dtype).split("|")]
-
-
-# Checks of hyper-parameters, given by name: training with a value out of range would run, but badly.
-
+# Ranges of hyper-parameters. A message names `maker`, the function that got the value.
 
 Maker = Callable[..., Any]
 
 
 def require_below_one(maker: Maker, **values: float) -> None:
-    """Raise ValueError unless all are from 0 to below 1."""
-    _within(maker, values, lambda value: 0 <= value < 1, "from 0 to below 1")
+    """Raise ValueError unless all values are from 0 to below 1."""
+    _require(maker, values, lambda value: 0 <= value < 1, "from 0 to below 1")
 
 
 def require_not_negative(maker: Maker, **values: float) -> None:
-    """Raise ValueError unless all are finite and at least 0."""
-    _within(maker, values, lambda value: 0 <= value < inf, "finite and not negative")
+    """Raise ValueError unless all values are finite and at least 0."""
+    _require(maker, values, lambda value: 0 <= value < inf, "finite and not negative")
 
 
 def require_limit(maker: Maker, **values: float) -> None:
-    """Raise ValueError unless all are at least 0; infinity is allowed."""
-    _within(maker, values, lambda value: value >= 0, "of at least 0")
+    """Raise ValueError unless all values are at least 0; infinity is allowed."""
+    _require(maker, values, lambda value: value >= 0, "at least 0")
 
 
 def require_positive(maker: Maker, **values: float) -> None:
-    """Raise ValueError unless all are finite and above 0."""
-    _within(maker, values, lambda value: 0 < value < inf, "finite and above 0")
+    """Raise ValueError unless all values are finite and above 0."""
+    _require(maker, values, lambda value: 0 < value < inf, "finite and above 0")
 
 
 def require_counts(maker: Maker, least: int, **values: int) -> None:
-    """Raise ValueError unless all are whole numbers of at least `least`."""
-    _within(maker, values, lambda value: value >= least and value == int(value), f"a whole number of at least {least}")
+    """Raise ValueError unless all values are whole numbers of at least `least`."""
+    _require(maker, values, lambda value: value >= least and value == int(value), f"a whole number of at least {least}")
 
 
 def require_fraction(maker: Maker, **values: float) -> None:
-    """Raise ValueError unless all are above 0 and up to 1."""
-    _within(maker, values, lambda value: 0 < value <= 1, "above 0 and up to 1")
+    """Raise ValueError unless all values are above 0 and up to 1."""
+    _require(maker, values, lambda value: 0 < value <= 1, "above 0 and up to 1")
 
 
-def _within(maker: Maker, values: dict[str, Any], good: Callable[[Any], bool], words: str) -> None:
+def _require(maker: Maker, values: dict[str, Any], in_range: Callable[[Any], bool], expected: str) -> None:
     for name, value in values.items():
         try:
-            fine = not isinstance(value, (bool, np.bool_)) and bool(good(value))  # NaN is in no range
+            valid = not isinstance(value, (bool, np.bool_)) and bool(in_range(value))  # NaN is in no range
         except (TypeError, ValueError, OverflowError):  # text, an array or an infinite count
-            fine = False
-        if not fine:
-            raise ValueError(f"{maker.__name__} wants {name} {words}, got {_one_line_repr(value)}")
+            valid = False
+        if not valid:
+            raise ValueError(f"{maker.__name__}: expected {name} to be {expected}, got {_one_line_repr(value)}")
 
 
 def _one_line_repr(value: Any) -> str:
     """Return a value as text on one line, of at most 60 characters."""
-    said = " ".join(repr(value).split())
-    return said if len(said) <= 60 else f"{said[:57]}..."
+    text = " ".join(repr(value).split())
+    return text if len(text) <= 60 else f"{text[:57]}..."

@@ -1,8 +1,8 @@
-"""Steps of SGD on sparse samples, in C++, for parameters that several ranks change at once without locks (Hogwild!).
+"""SGD steps on sparse samples, in C++, for parameters that several ranks update at once without locks (Hogwild!).
 
-A step reads and writes the parameters of its own features alone, so two ranks seldom meet. Where they do, one change may be lost.
-A line of memory that two cores write in turn takes longer than a sample. So the parameters of frequent features lie side by side
-in a table of which each rank has a copy; see sparse_reference.py. Without the kernels numpy makes the steps.
+A step reads and writes only the parameters of its own features, so two ranks seldom collide. If they do, one update may be lost.
+A cache line that two cores write in turn costs more time than a sample. So the parameters of frequent features are in a table of
+which each rank has a copy; see reference/sparse.py. Without the kernels numpy makes the steps.
 Source: Recht et al., arXiv:1106.5730; factorisation machines: Rendle, ICDM 2010.
 """
 
@@ -10,42 +10,39 @@ from __future__ import annotations
 
 import numpy as np
 
-from hpcai.core.xp import Array, namespace
+from hpcai.core.xp import Array
 from hpcai.ops import native
+from hpcai.ops.gpu.device import require_host
 from hpcai.ops.reference import sparse
 from hpcai.ops.signature import takes
 
 POWER_OF_TWO = {"places > 0 and places & (places - 1) == 0": "a power of two of places"}
 
 
-def _require_host(x: Array) -> None:
-    if namespace(x) is not np:
-        raise TypeError("verbs of sparse samples want arrays of numpy, got some on a device; pass cupy.asnumpy of them")
-
-
-def _require_inside(name: str, last: int, what: str, size: int) -> None:
+def _require_inside(name: str, last: int, meaning: str, size: int) -> None:
     if last > size:
-        raise ValueError(f"{name} wants at most {size}, {what}, got {last}")
+        raise ValueError(f"{name}: expected at most {size}, {meaning}, got {last}")
 
 
 def read_samples(text: bytes) -> tuple[Array, Array, Array] | None:
-    """Read lines as data/svmlight.py has them: returns labels f64, numbers of cells, and all cells.
+    """Parse svmlight lines as data/svmlight.py does. Return the labels (f64), each sample's number of cells, and all cells.
 
-    None without the kernels, for a line that is no sample, and for numbers that want more care, such as 1e-400.
+    Return None without the kernels, for a line that is not a sample, and for numbers that need a more careful parser, such as
+    1e-400.
     """
     if not native.is_native():
         return None
-    given = np.frombuffer(text, np.uint8)
+    raw = np.frombuffer(text, np.uint8)
     labels, cells = np.empty(text.count(b"\n") + 1), np.empty(text.count(b":"), np.int64)
     lengths = np.empty(len(labels), np.int64)
-    count = native.kernels().read_samples(native.address(given), given.size, *map(native.address, (labels, lengths, cells)))
+    count = native.kernels().read_samples(native.address(raw), raw.size, *map(native.address, (labels, lengths, cells)))
     return None if count < 0 else (labels[:count], lengths[:count], cells[: lengths[:count].sum()])
 
 
 @takes(cells="i64 c", heads="i64 n", starts="i64 n+1", kept="i64 places", writes="cells heads", where=POWER_OF_TWO)
 def put_first_into(cells: Array, heads: Array, starts: Array, kept: Array) -> None:
-    """See sparse_reference. Starts must rise, which is not checked."""
-    _require_host(cells)
+    """See reference/sparse.py. Starts must rise, which is not checked."""
+    require_host("put_first_into", cells)
     _require_inside("starts", starts[-1], "the number of cells", cells.size)
     if not native.is_native():
         sparse.put_first_into(cells, heads, starts, kept)
@@ -91,21 +88,37 @@ def sparse_steps_into(
     share: int,
     factors: Array | None = None,
 ) -> None:
-    """See sparse_reference. Not checked: features are below f; starts and ends rise; heads are at most the lengths of rows.
+    """See reference/sparse.py. Not checked: features are below f; starts and ends rise; heads are at most the lengths of rows.
 
-    Raises: TypeError for arrays on a device; ValueError if the last sample or step would read behind the cells or rows.
+    Raises: TypeError for arrays on a device; ValueError if the last sample or step would read past the cells or rows.
     """
-    _require_host(cells)
+    require_host("sparse_steps_into", cells)
     _require_inside("starts", starts[-1], "the number of cells", cells.size)
     count = int(ends[-1]) if ends.size else 0
     _require_inside("ends", count, "the number of rows", rows.size)
     if factors is None and shared.shape[1] > 1:
-        raise ValueError(f"shared wants 1 column where there are no factors, got {shared.shape[1]}")
+        raise ValueError(f"shared: expected 1 column if there are no factors, got {shared.shape[1]}")
     if not native.is_native():
-        given = weight, shared, curvature, cells, starts, heads, labels, rows, ends, rates, losses, taken, ranks, share, factors
-        sparse.sparse_steps_into(*given)
+        arguments = (
+            weight,
+            shared,
+            curvature,
+            cells,
+            starts,
+            heads,
+            labels,
+            rows,
+            ends,
+            rates,
+            losses,
+            taken,
+            ranks,
+            share,
+            factors,
+        )
+        sparse.sparse_steps_into(*arguments)
         return
-    tables = [0 if one is None else native.address(one) for one in (weight, factors, shared, curvature)]
-    samples = [native.address(one) for one in (cells, starts, heads, labels)]
-    work = [native.address(one) for one in (rows, ends, rates, losses, taken)]
+    tables = [0 if array is None else native.address(array) for array in (weight, factors, shared, curvature)]
+    samples = [native.address(array) for array in (cells, starts, heads, labels)]
+    work = [native.address(array) for array in (rows, ends, rates, losses, taken)]
     native.kernels().sparse_steps(weight.itemsize, tables, shared.shape, samples, work, (count, share, ranks))

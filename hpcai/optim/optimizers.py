@@ -205,7 +205,7 @@ def _arrays(name: str, state: State, wanted: tuple[str, ...], step: int, lr: flo
     if not isinstance(step, (int, np.integer)) or step < 0:
         raise ValueError(f"{name} counts steps from 0, got step {step!r}")
     if not (0 <= lr < inf and isfinite(scale)):
-        raise ValueError(f"{name} wants a learning rate of at least 0 and a scale, both finite, got {lr} and {scale}")
+        raise ValueError(f"{name}: expected a learning rate of at least 0 and a scale, both finite, got {lr} and {scale}")
     if missing := [key for key in wanted if key not in state]:
-        raise ValueError(f"{name} wants the state that its init returned, with {', '.join(wanted)}; {missing[0]} is missing")
+        raise ValueError(f"{name}: expected the state that its init returned, with {', '.join(wanted)}; {missing[0]} is missing")
     return [state[key] for key in wanted]

@@ -1,7 +1,7 @@
-"""The CUDA kernels, compiled where they run, by NVRTC, and kept on disk.
+"""Compiles the CUDA kernels with NVRTC on the machine where they run, and caches them on disk.
 
-cupy.RawModule would compile text too. But it rounds subnormal numbers to zero, whatever one asks for (cupy/cupy#9576), so that a
-GPU would not give the CPU's bits, and its cache does not see that a header has changed.
+cupy.RawModule can compile source too. But it always flushes subnormal numbers to zero (cupy/cupy#9576), so a GPU would not give
+the CPU's bits, and its cache does not notice a changed header.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from hpcai.core import files
 from hpcai.core.version import PACKAGE_DIR
 
 FUSED = {"attention.cu"}
-"""Files with fused multiply-add: they compute more than they load, and promise no bits."""
+"""Files compiled with fused multiply-add: they are bound by arithmetic, and need not give the CPU's bits."""
 
 
 def source_folder() -> Path:
-    """Return the folder of the kernels' text: in the installed package, else in the checkout."""
+    """Return the folder of the kernels' source: in the installed package, else in the checkout."""
     installed = Path(PACKAGE_DIR) / "kernels"
     return installed if installed.is_dir() else Path(PACKAGE_DIR).parent / "kernels"
 
@@ -43,20 +43,20 @@ def kernel(xp: Any, device: int, file: str, name: str) -> Any:
 
 @functools.cache
 def _module(xp: Any, file: str, capability: str) -> Any:
-    folder, given = source_folder(), options(file)
-    texts = [path.read_bytes() for part in ("include", "cuda") for path in sorted((folder / part).rglob("*.hpp"))]
-    text = (folder / "cuda" / file).read_text()
-    known = repr((capability, xp.cuda.nvrtc.getVersion(), given, text, texts)).encode()
-    name = f"hpcai-{Path(file).stem}-{hashlib.sha256(known).hexdigest()[:24]}.cubin"
-    kept = Path(os.environ.get("CUPY_CACHE_DIR") or "~/.cupy/kernel_cache").expanduser() / name
-    if not kept.exists():
-        binary, _ = xp.cuda.compiler.compile_using_nvrtc(text, given, filename=file)
+    folder, flags = source_folder(), options(file)
+    headers = [path.read_bytes() for part in ("include", "cuda") for path in sorted((folder / part).rglob("*.hpp"))]
+    source = (folder / "cuda" / file).read_text()
+    cache_key = repr((capability, xp.cuda.nvrtc.getVersion(), flags, source, headers)).encode()
+    name = f"hpcai-{Path(file).stem}-{hashlib.sha256(cache_key).hexdigest()[:24]}.cubin"
+    cubin = Path(os.environ.get("CUPY_CACHE_DIR") or "~/.cupy/kernel_cache").expanduser() / name
+    if not cubin.exists():
+        binary, _ = xp.cuda.compiler.compile_using_nvrtc(source, flags, filename=file)
         try:
-            _write(kept, binary)
+            _write(cubin, binary)
         except OSError:  # a home that is read-only, or full
-            kept = Path(_folder_of_process().name) / name
-            _write(kept, binary)
-    return xp.RawModule(path=str(kept))
+            cubin = Path(_folder_of_process().name) / name
+            _write(cubin, binary)
+    return xp.RawModule(path=str(cubin))
 
 
 @functools.cache
@@ -65,7 +65,7 @@ def _folder_of_process() -> tempfile.TemporaryDirectory[str]:
 
 
 def _write(path: Path, binary: bytes) -> None:
-    """Write a file that other ranks write too: threads, and processes of other hosts."""
+    """Write a file atomically: other ranks, as threads or on other hosts, may write the same file."""
     path.parent.mkdir(parents=True, exist_ok=True)
-    with files.replacing(path) as beside:
-        beside.write_bytes(binary)
+    with files.replacing(path) as temporary:
+        temporary.write_bytes(binary)

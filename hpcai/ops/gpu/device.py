@@ -1,10 +1,8 @@
-"""Arrays of a device, and the choice of the device. What runs there is in cuda.py, which is loaded at the first such array."""
+"""GPU arrays, and the choice of a rank's GPU. This module works without cupy; it imports dispatch.py only when a GPU is used."""
 
 from __future__ import annotations
 
-import importlib
 from collections.abc import Callable, Sequence
-from importlib import import_module
 from typing import Any
 
 import numpy as np
@@ -24,32 +22,40 @@ BF16_NUMPY = "2.1.2"
 def check_array(title: str, rule: Rule, x: Any) -> tuple[np.dtype, tuple[int, ...]]:
     """Check the memory of an array that is not numpy's, and return its dtype and shape. Raises: TypeError if it is no array."""
     if namespace(x) is np:
-        raise TypeError(f"{title} wants {rule.name} as a numpy array, got {described(x)}")
-    whole, aligned = x.flags.c_contiguous or rule.strided, x.data.ptr % x.itemsize == 0
-    if not (whole and aligned):
+        raise TypeError(f"{title}: expected {rule.name} as a numpy array, got {described(x)}")
+    contiguous, aligned = x.flags.c_contiguous or rule.strided, x.data.ptr % x.itemsize == 0
+    if not (contiguous and aligned):
         raise ValueError(
-            f"{title} wants {rule.name} contiguous and aligned, got an array of {x.dtype}{list(x.shape)} on a device, which is "
-            f"not {'aligned' if whole else 'contiguous'}; pass a copy"
+            f"{title}: expected {rule.name} to be contiguous and aligned, got an array of {x.dtype}{list(x.shape)} on a device, which is "
+            f"not {'aligned' if contiguous else 'contiguous'}; pass a copy"
         )
     return x.dtype, x.shape
 
 
 def implementation_for(
-    verb: Callable[..., Any], names: Sequence[str], arrays: Sequence[Array | None]
+    operation: Callable[..., Any], names: Sequence[str], arrays: Sequence[Array | None]
 ) -> Callable[..., Any] | None:
-    """Return the function that runs a verb on these arrays if they lie on a device; None for arrays of numpy.
+    """Return the function that runs an operation on these arrays if they are on a GPU; None for numpy arrays.
 
-    Raises: TypeError if only some lie on a device.
+    Raises: TypeError if only some arrays are on a GPU.
     """
-    found = {name: namespace(x) for name, x in zip(names, arrays, strict=True) if x is not None}
-    if all(xp is np for xp in found.values()):
+    libraries = {name: namespace(x) for name, x in zip(names, arrays, strict=True) if x is not None}
+    if all(xp is np for xp in libraries.values()):
         return None
-    if host := [name for name, xp in found.items() if xp is np]:
+    if host := [name for name, xp in libraries.items() if xp is np]:
         raise TypeError(
-            f"{verb.__name__} wants all arrays on one device, got {host[0]} in the host's memory; pass cupy.asarray of it"
+            f"{operation.__name__}: expected all arrays on one device, got {host[0]} in the host's memory; "
+            "pass cupy.asarray of it"
         )
-    function: Callable[..., Any] = import_module("hpcai.ops.gpu.dispatch").implementation(verb)
-    return function
+    from hpcai.ops.gpu.dispatch import implementation
+
+    return implementation(operation)
+
+
+def require_host(title: str, x: Array) -> None:
+    """Raise TypeError for a GPU array, in an operation that runs on CPUs only."""
+    if namespace(x) is not np:
+        raise TypeError(f"{title}: expected numpy arrays, got arrays on a device; pass cupy.asnumpy of them")
 
 
 def overlap(x: Array, y: Array) -> bool:
@@ -64,14 +70,13 @@ def address(x: Array) -> int:
 
 
 def gpu(local_rank: int) -> Any:
-    """Return cupy, for a rank that trains on a GPU.
+    """Make this rank's GPU the current device, and return cupy.
 
-    The rank's device becomes the current one: the visible devices in turn, by the rank's number on its node. So nothing may have
-    been allocated on a device before. CUDA_VISIBLE_DEVICES is not changed.
-    Raises: UsageError, with the reason, if there is no GPU that works.
+    Ranks take the visible devices in turn, by their number on the node. Nothing may have been allocated on a device before.
+    CUDA_VISIBLE_DEVICES is not changed. Raises: UsageError, with the reason, if no GPU works.
     """
     try:
-        cupy = import_module("hpcai.ops.gpu.dispatch").library
+        from hpcai.ops.gpu.dispatch import library as cupy
     except ImportError as error:
         raise UsageError(
             f"cupy cannot be imported ({one_line(error)}); pip install 'cupy-cuda13x[ctk]', or cupy-cuda12x for older drivers"
@@ -87,7 +92,7 @@ def gpu(local_rank: int) -> Any:
     try:
         count = runtime.getDeviceCount()
         cupy.cuda.Device(local_rank % count).use()
-        one, capability = cupy.zeros(1), int(cupy.cuda.Device().compute_capability)
+        probe, capability = cupy.zeros(1), int(cupy.cuda.Device().compute_capability)
     except MemoryError as error:
         raise UsageError(f"expected free memory on the GPU, got none ({one_line(error)}); nvidia-smi lists its users") from None
     except (runtime.CUDARuntimeError, ZeroDivisionError) as error:
@@ -98,8 +103,8 @@ def gpu(local_rank: int) -> Any:
             f"pip uninstall cupy-cuda{built}x, then pip install 'cupy-cuda12x[ctk]'"
         )
     try:
-        cupy.add(one, 1)
-    except Exception as error:  # libraries or headers of CUDA that are not there, each by an error of its own kind
+        cupy.add(probe, 1)
+    except Exception as error:  # each missing library or header of CUDA raises another type of error
         raise UsageError(
             f"cupy cannot compile ({one_line(error)}); pip install 'cupy-cuda{built}x[ctk]' brings what it needs"
         ) from None
@@ -129,13 +134,13 @@ def enable_peer_access(xp: Any, peer: int) -> bool:
 
 
 def use_device_of(x: Array) -> None:
-    """Make the device of `x` the one on which this thread makes arrays; each thread begins with the first device."""
+    """Make the device of `x` this thread's current device; each thread starts with the first device."""
     if namespace(x) is not np:
         x.device.use()  # type: ignore[attr-defined]
 
 
 def synchronize(x: Array) -> None:
-    """Wait until the device of `x` has done all its work, as before a time is taken."""
+    """Wait until the device of `x` has finished all its work, for example before a time is measured."""
     if namespace(x) is not np:
         x.device.synchronize()  # type: ignore[attr-defined]
 
@@ -147,7 +152,7 @@ def free_bytes(xp: Any) -> int:
 
 
 def describe(xp: Any) -> str:
-    """Name the device that arrays of this library are made on; empty for the host.
+    """Return the name of the library's current device; empty for numpy.
 
     >>> describe(np)
     ''
@@ -159,13 +164,12 @@ def describe(xp: Any) -> str:
     return f"{name}, device {device.id} of {counted(xp.cuda.runtime.getDeviceCount(), 'device')}"
 
 
-# The fold of all ranks' arrays on a device. On CPUs kernels do it, which know where the arrays lie (hpcai/fold_ranks.hpp).
-
-
 def fold_ranks_into(targets: Sequence[Array], sources: Sequence[Array], op: str, divisor: int) -> None:
-    """Each of targets = (sources[0] OP sources[1] OP ...) / divisor, in this order.
+    """Set each of the targets to (sources[0] OP sources[1] OP ...) / divisor, in this order, on a GPU.
 
-    Arrays have one dimension, one length and one dtype, and may be the same ones. 16-bit values are folded in f32 and rounded
-    once. Cost: reads each source and writes each target once.
+    All arrays are flat, with one length and one dtype; targets may be sources. 16-bit values are folded in f32 and rounded once.
+    CPU arrays use `native.fold_ranks_into`. Cost: reads each source and writes each target once.
     """
-    importlib.import_module("hpcai.ops.gpu.dispatch").KERNELS["fold_ranks_into"](targets, sources, op, divisor)
+    from hpcai.ops.gpu.dispatch import KERNELS
+
+    KERNELS["fold_ranks_into"](targets, sources, op, divisor)

@@ -1,6 +1,6 @@
-"""Verbs on the arrays of a GPU, which cupy makes: a kernel where there is one, else the verb's specification.
+"""Chooses how an operation runs on cupy arrays: by its CUDA kernel if one is registered in KERNELS, else by its reference.
 
-This module alone imports cupy. All others ask an array for its library (xp.namespace).
+Only this module imports cupy. All other modules ask an array for its library (xp.namespace).
 """
 
 from __future__ import annotations
@@ -18,20 +18,21 @@ from hpcai.ops.gpu import layer_launches
 from hpcai.ops.gpu.launches import KERNELS
 from hpcai.ops.reference import codecs, layers, rows
 
-REFERENCES = (layers, codecs, codecs, rows, rows)
+REFERENCES = (layers, codecs, rows)
 
 library, erf = cupy, special.erf
+layers.ERF[cupy] = erf
 
 
 @functools.cache
-def implementation(verb: Callable[..., Any]) -> Callable[..., Any]:
-    """Return the function that computes a verb on device arrays. A verb without a specification is written for any library."""
-    name = verb.__name__
-    found = next((getattr(module, name) for module in REFERENCES if hasattr(module, name)), verb)
+def implementation(operation: Callable[..., Any]) -> Callable[..., Any]:
+    """Return the function that runs an operation on GPU arrays. An operation without a reference works with any library."""
+    name = operation.__name__
+    reference = next((getattr(module, name) for module in REFERENCES if hasattr(module, name)), operation)
     if name not in layer_launches.F32_ONLY:
-        return KERNELS.get(name, found)
+        return KERNELS.get(name, reference)
 
     def by_dtype(first: Array, *more: Any) -> Any:
-        return (KERNELS[name] if first.dtype == np.float32 else found)(first, *more)
+        return (KERNELS[name] if first.dtype == np.float32 else reference)(first, *more)
 
     return by_dtype

@@ -1,8 +1,8 @@
-"""The verbs that have a CUDA kernel; compiled.py makes the kernels of the text in kernels/cuda.
+"""Launches of the CUDA kernels of collectives and codecs; compiled.py compiles their source in kernels/cuda.
 
-The heads of the .cu files say what kernels take. A C++ `long` is an int here, a `double` a float. All other numbers
-are numpy's, of just the right size.
-Kernels run on the current device and stream, and nothing waits for them.
+Each function has the name and the arguments of its operation, and registers itself in KERNELS. The comment at the top of a .cu
+file lists its kernels' parameters. A C++ `long` is an int here, and a `double` is a float; all other numbers must be numpy scalars
+of the exact size. Kernels run asynchronously on the current device and stream.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from hpcai.ops.native import OPERATIONS
 from hpcai.ops.reference import layers
 
 KERNELS: dict[str, Callable[..., Any]] = {}
-"""Verb's name -> the function that launches its kernel, with the verb's own arguments, which the door has checked.
+"""Operation's name -> the function that launches its kernel, with arguments that signature.py has checked.
 
-Values of indices are not checked, since that would wait for the device: a kernel must not read or write beside its arrays.
+The values of indices are not checked, since that would wait for the device, so a kernel must check its own bounds.
 """
 
 THREADS = 256
@@ -42,7 +42,7 @@ def _resident(xp: Any, device: int) -> int:
 
 
 def launch(like: Array, file: str, name: str, threads: int, *arguments: Any, block: int = THREADS) -> None:
-    """Run a kernel with arrays of the library of `like`. threads: how many have something to do; fewer take several turns."""
+    """Launch a kernel with arrays of the library of `like`. threads: the number of work items; fewer threads loop over them."""
     if threads > 0:
         xp = namespace(like)
         device = xp.cuda.Device().id
@@ -57,19 +57,19 @@ def launch(like: Array, file: str, name: str, threads: int, *arguments: Any, blo
 
 
 def launch_rows(like: Array, file: str, name: str, rows: int, columns: int, *arguments: Any) -> None:
-    """The same for a kernel whose blocks take a row each, and whose threads take four columns at a time."""
+    """Launch a kernel in which each block takes a row, and each thread four columns at a time."""
     block = max(32, min(THREADS, -(-columns // 128) * 32))
     launch(like, file, name, rows * block, *arguments, block=block)
 
 
-def kernel(verb: Callable[..., Any]) -> Callable[..., Any]:
-    """Enter a function into KERNELS, under its name."""
-    KERNELS[verb.__name__] = verb
-    return verb
+def kernel(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Register a function in KERNELS under its name."""
+    KERNELS[function.__name__] = function
+    return function
 
 
 def _pieces(x: Array) -> int:
-    """The number of threads that hold x in 16 bytes each, and one more for an array that begins between two such pieces."""
+    """Return the number of threads for x at 16 bytes each, plus one for an array that is not aligned to 16 bytes."""
     return x.nbytes // 16 + 1 if x.size else 0
 
 
@@ -118,15 +118,15 @@ def fold_ranks_into(targets: Sequence[Array], sources: Sequence[Array], op: str,
 
 
 def _table(like: Any, *numbers: int) -> Array:
-    """Numbers on the device of `like`, such as addresses: gradients lie where they lay, so one copy serves all steps."""
+    """Return numbers, such as addresses, on the device of `like`. Gradients do not move, so one cached copy serves all steps."""
     return _numbers(namespace(like), like.device.id, *numbers)
 
 
 @functools.lru_cache(4096)
 def _numbers(xp: Any, device: int, *numbers: int) -> Array:
-    made = xp.asarray(np.array(numbers, np.uint64))
+    table = xp.asarray(np.array(numbers, np.uint64))
     xp.cuda.get_current_stream().synchronize()  # later calls may be on other streams
-    return made
+    return table
 
 
 # codecs.cu
@@ -134,11 +134,11 @@ def _numbers(xp: Any, device: int, *numbers: int) -> Array:
 
 @kernel
 def encode_blocks_into(scales: Array, packed: Array, x: Array, form: str, memory: Array | None, key: int | None) -> Array:
-    """As the verb. The number of blocks that are not finite stays on the device."""
+    """Launch the operation's kernel. The count of non-finite blocks stays on the device."""
     bad = namespace(x).zeros(1, np.uint32)
     rounding = np.bool_(key is not None), np.uint32(key or 0)
-    kept = NULL if memory is None else memory
-    launch(x, "codecs.cu", f"encode_{form}", 32 * scales.size, x, kept, x.size, scales, packed, *rounding, bad)
+    residual = NULL if memory is None else memory
+    launch(x, "codecs.cu", f"encode_{form}", 32 * scales.size, x, residual, x.size, scales, packed, *rounding, bad)
     return bad[0]
 
 
@@ -192,26 +192,26 @@ def from_fixed_into(out: Array, sums: Array, exponent: int) -> Array:  # noqa: D
 # select.cu
 
 SEARCH, TILE = 3 * 2048 + 6, 4096
-"""Unsigned numbers of a search, and elements of a tile."""
+"""The u32 words of a search's state, and the elements of a tile."""
 
 
 @kernel
 def largest(x: Array, k: int, memory: Array | None) -> tuple[Array, Array]:  # noqa: D103
     xp, n = namespace(x), x.size
     if n >= 2**32:
-        raise ValueError(f"top-k wants fewer than 2**32 elements, got {n}")
+        raise ValueError(f"top-k: expected fewer than 2**32 elements, got {n}")
     index, value = xp.empty(k, np.uint32), xp.empty(k, np.float32)
     if k == 0:
         if memory is not None:
             memory += x
         return index, value
     search, tiles = xp.zeros(SEARCH, np.uint32), xp.empty(-(-n // TILE), np.uint64)
-    where = x if memory is None else memory
+    source = x if memory is None else memory
     for level in range(3):
-        kept = NULL if memory is None else memory
-        launch(x, "select.cu", "find_largest", _pieces(x), search, x, kept, n, k, np.int32(level))
-    launch(x, "select.cu", "count_chosen", THREADS * tiles.size, search, where, tiles, n)
-    launch(x, "select.cu", "write_chosen", THREADS * tiles.size, search, where, tiles, n, index, value)
+        residual = NULL if memory is None else memory
+        launch(x, "select.cu", "find_largest", _pieces(x), search, x, residual, n, k, np.int32(level))
+    launch(x, "select.cu", "count_chosen", THREADS * tiles.size, search, source, tiles, n)
+    launch(x, "select.cu", "write_chosen", THREADS * tiles.size, search, source, tiles, n, index, value)
     return index, value
 
 
@@ -252,7 +252,7 @@ MAX_COLUMNS = 8
 
 @kernel
 def orthonormalise_into(p: Array, lengths: Sequence[int]) -> Array:
-    """As the verb. Wider matrices go one by one."""
+    """Launch the operation's kernel. The reference takes matrices that are too wide for it."""
     columns = p.shape[1]
     if columns > MAX_COLUMNS:
         return layers.orthonormalise_into(p, lengths)

@@ -1,5 +1,5 @@
-"""The CUDA kernels of layers and optimizers, by their verbs' names; see launches.py. They are for f32: cuda.py gives f64 to the
-specifications.
+"""Launches of the CUDA kernels of layers and optimizers; see launches.py. The kernels are for f32: dispatch.py gives f64 to the
+references.
 """
 
 from __future__ import annotations
@@ -15,16 +15,16 @@ from hpcai.ops.gpu.launches import NULL, THREADS, _pieces, kernel, launch, launc
 from hpcai.ops.reference import rows
 
 F32_ONLY: set[str] = set()
-"""Verbs whose kernel is for f32 alone."""
+"""The operations whose kernel is for f32 only."""
 
 ROWS_OF_PART, SQUARES_OF_PART = 128, 16384
-"""Rows whose sums of columns are one part of the whole sum, and elements whose squares are."""
+"""Rows in one partial sum of columns, and elements in one partial sum of squares."""
 
 
-def f32_kernel(verb: Callable[..., Any]) -> Callable[..., Any]:
-    """Enter a function into KERNELS and F32_ONLY."""
-    F32_ONLY.add(verb.__name__)
-    return kernel(verb)
+def f32_kernel(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Register a function in KERNELS and F32_ONLY."""
+    F32_ONLY.add(function.__name__)
+    return kernel(function)
 
 
 def _floats(*values: float) -> tuple[np.float32, ...]:
@@ -69,14 +69,14 @@ def lamb_direction_into(  # noqa: D103
 
 @f32_kernel
 def lamb_step_into(p: Array, u: Array, step: Any) -> None:
-    """As the verb. A step that follows from norms is on the device already, and stays there."""
-    there = namespace(p).full((), step, np.float32) if isinstance(step, float) else step.astype(np.float32)
-    launch(p, "optimizers.cu", "lamb_step", _pieces(p), p, u, p.size, there)
+    """Launch the operation's kernel. A step computed from norms is on the device already, and stays there."""
+    device_step = namespace(p).full((), step, np.float32) if isinstance(step, float) else step.astype(np.float32)
+    launch(p, "optimizers.cu", "lamb_step", _pieces(p), p, u, p.size, device_step)
 
 
 @kernel
 def sum_of_squares(x: Array) -> Array:
-    """As the verb; the sum stays on the device."""
+    """Launch the operation's kernels. The sum stays on the device."""
     parts = namespace(x).zeros(-(-x.size // SQUARES_OF_PART) + 1, np.float64)
     name = f"sum_of_squares_f{8 * x.itemsize}"
     launch(x, "optimizers.cu", name, THREADS * (parts.size - 1), parts[1:], x, x.size)
@@ -197,12 +197,12 @@ def layer_norm_gradients_into(  # noqa: D103
 
 
 def _columns(x: Array) -> tuple[int]:
-    """The threads that sum columns: a block for 128 columns of a part."""
+    """Return the number of threads that sum columns: one block for 128 columns of a part."""
     return (THREADS * -(-len(x) // ROWS_OF_PART) * -(-x.shape[1] // 128),)
 
 
 def _by_parts(x: Array, work: Callable[..., None], *sums: Array) -> None:
-    """work(an array for each of sums), whose rows are sums of parts of x's rows; then the sums of these."""
+    """Sum columns in two stages: `work` writes one row for each part of x into an array for each of `sums`; then add these rows."""
     count = -(-len(x) // ROWS_OF_PART)
     if count == 0:
         for out in sums:
@@ -221,8 +221,8 @@ def _by_parts(x: Array, work: Callable[..., None], *sums: Array) -> None:
 
 @f32_kernel
 def embed_into(y: Array, tokens: Array, table: Array, first: int, positions: Array | None) -> Array:  # noqa: D103
-    places, context = (NULL, 1) if positions is None else (positions, len(positions))
-    launch_rows(y, "sequence.cu", "embed", *y.shape, y, tokens, table, places, *y.shape, int(first), len(table), context)
+    position_table, context = (NULL, 1) if positions is None else (positions, len(positions))
+    launch_rows(y, "sequence.cu", "embed", *y.shape, y, tokens, table, position_table, *y.shape, int(first), len(table), context)
     return y
 
 
@@ -269,14 +269,14 @@ def attention_backward_into(dx: Array, dy: Array, y: Array, norms: Array, x: Arr
 
 
 def _attend(name: str, norms: Array, heads: int, y: Array, *arrays: Array) -> None:
-    """Launch an attention kernel of the least width that holds a head; blocks of 128 threads have 16 elements a thread."""
+    """Launch the narrowest attention kernel that holds a head. Blocks have 128 threads with 16 elements each."""
     sequences, _, context = norms.shape
     width = y.shape[1] // heads
-    held = next(size for size in WIDTHS if width <= size)
-    groups = -(-context // (128 * 16 // held)) * sequences * heads
+    kernel_width = next(size for size in WIDTHS if width <= size)
+    groups = -(-context // (128 * 16 // kernel_width)) * sequences * heads
     shape = sequences, context, int(heads), width, np.float32(1 / sqrt(width))
-    launch(y, "attention.cu", f"{name}_{held}", 128 * groups, *arrays, *shape, block=128)
+    launch(y, "attention.cu", f"{name}_{kernel_width}", 128 * groups, *arrays, *shape, block=128)
 
 
 WIDTHS = 32, 64, 128
-"""Widths of heads for which there are kernels; narrower ones are filled up."""
+"""The head widths that have kernels; narrower heads are padded."""

@@ -1,5 +1,6 @@
-"""Reference implementations of the verbs of blocks.py, on arrays of any library. kernels/include/hpcai/blocks.hpp has the same in
-C++.
+"""References of the operations in blocks.py and integers.py, on arrays of any library.
+
+kernels/include/hpcai/blocks.hpp and integers.hpp do the same in C++. `memory` is the residual of error feedback.
 """
 
 from __future__ import annotations
@@ -54,7 +55,7 @@ def add_blocks_into(acc, scales, packed, form, weight):
 
 
 def select_above(x, threshold, room, memory):
-    """Indices and values of elements whose magnitude is at least `threshold`, and their number."""
+    """Return the indices and values of the elements whose magnitude is at least `threshold`, and their number."""
     if memory is not None:
         memory += x
         x = memory
@@ -63,7 +64,7 @@ def select_above(x, threshold, room, memory):
 
 
 def largest(x, k, memory):
-    """The k elements of largest magnitude, by ascending index; of equal ones those of lowest index, NaN first."""
+    """Return the k elements of largest magnitude, by ascending index. NaN counts as largest; ties go to the lowest index."""
     xp = namespace(x)
     if memory is not None:
         memory += x
@@ -86,17 +87,17 @@ def scatter_zero_into(out, index):
 
 
 def gather_rows_into(rows, x, index):
-    """rows[i] = row index[i] of x, with zeros behind the end of x."""
-    flat, places = rows.reshape(-1), _elements(index, rows.shape[1], x.size)
-    flat[: places.size] = x[places]
-    flat[places.size :] = 0
+    """rows[i] = row index[i] of x, with zeros past the end of x."""
+    flat, positions = rows.reshape(-1), _elements(index, rows.shape[1], x.size)
+    flat[: positions.size] = x[positions]
+    flat[positions.size :] = 0
     return rows
 
 
 def scatter_add_rows_into(x, rows, index, weight):
     """Row index[i] of x += weight * rows[i]."""
-    places = _elements(index, rows.shape[1], x.size)
-    x[places] += np.float32(weight) * rows.reshape(-1)[: places.size]
+    positions = _elements(index, rows.shape[1], x.size)
+    x[positions] += np.float32(weight) * rows.reshape(-1)[: positions.size]
     return x
 
 
@@ -107,13 +108,13 @@ def scatter_zero_rows_into(x, index, width):
 
 
 def _elements(index, width, n):
-    """The places of the elements of ascending rows; only the last row of n elements can be shorter."""
-    places = (index[:, None].astype(np.int64) * width + namespace(index).arange(width)).reshape(-1)
-    return places[places < n]
+    """Return the positions of the elements of ascending rows; only the last row of the n elements can be shorter."""
+    positions = (index[:, None].astype(np.int64) * width + namespace(index).arange(width)).reshape(-1)
+    return positions[positions < n]
 
 
 def random_bits(key, counter):
-    """32 bits, a function of key and counter (u32 arrays)."""
+    """Return 32 random bits for each counter (a u32 array), as a function of key and counter."""
     h = counter ^ np.uint32(key)
     h = (h ^ h >> np.uint32(16)) * np.uint32(0x7FEB352D)
     h = (h ^ h >> np.uint32(15)) * np.uint32(0x846CA68B)
@@ -121,20 +122,20 @@ def random_bits(key, counter):
 
 
 def in_blocks(t):
-    """The elements as rows of BLOCK; zeros fill the last."""
+    """Return the elements as rows of BLOCK, the last padded with zeros."""
     padded = namespace(t).zeros(-(-t.size // BLOCK) * BLOCK, np.float32)
     padded[: t.size] = t
     return padded.reshape(-1, BLOCK)
 
 
 def _lengths(rows, n):
-    """How many elements each block has."""
+    """Return the number of elements in each block."""
     xp = namespace(rows)
     return xp.minimum(BLOCK, n - BLOCK * xp.arange(len(rows)))
 
 
 def _magnitude_sums(rows):
-    """Each row's sum of magnitudes divided by 256, which cannot overflow; sixteen partial sums fix the order of additions."""
+    """Return each row's sum of magnitudes divided by 256, which cannot overflow. Sixteen partial sums fix the order of additions."""
     rows = abs(rows) * np.float32(2.0**-8)
     part = rows[:, :16]
     for start in range(16, BLOCK, 16):
@@ -160,19 +161,19 @@ def _levels(rows, s, form, key):
 
 
 def _fp8(y, random, u):
-    """e4m3 by integers, which any library has: add random bits below the last bit of the mantissa, or round to nearest even, then
-    drop the lower bits.
+    """Encode e4m3 with integer arithmetic, which every library has: add random bits below the mantissa's last bit, or round to
+    nearest even, then drop the lower bits.
     """
     xp, bits = namespace(y), y.view(np.uint32)
     magnitude = bits & np.uint32(0x7FFFFFFF)
     small, scaled = magnitude < np.uint32(121 << 23), abs(y) * np.float32(512)
     if u is None:
-        more = np.uint32((1 << 19) - 1) + (magnitude >> np.uint32(20) & np.uint32(1))
+        increment = np.uint32((1 << 19) - 1) + (magnitude >> np.uint32(20) & np.uint32(1))
         subnormal = xp.rint(xp.where(small, scaled, np.float32(0)))
     else:
-        more = random >> np.uint32(12)
+        increment = random >> np.uint32(12)
         subnormal = xp.floor(xp.where(small, scaled, np.float32(0)) + u)
-    normal = (magnitude - np.uint32(120 << 23) + more) >> np.uint32(20)
+    normal = (magnitude - np.uint32(120 << 23) + increment) >> np.uint32(20)
     code = xp.minimum(xp.where(small, subnormal.astype(np.uint32), normal), np.uint32(0x7E))
     return (code | (bits >> np.uint32(24) & np.uint32(0x80))).astype(np.uint8).view(np.int8)
 
@@ -210,7 +211,7 @@ def _from_fp8(code):
     return xp.where(code >= 128, -value, value).astype(np.float32)
 
 
-# Reference implementations of the verbs of integers.py, on arrays of any library; see reference.py.
+# Integer sums.
 
 
 def block_tops_into(tops, x, memory):

@@ -1,24 +1,30 @@
-"""The verbs in a few lines each, on arrays of any library. Tests compare the fast implementations with these, bit for bit where
-the order of operations is fixed. On a device they run where there is no kernel yet (cuda.py), and results that are one number are
-arrays of no dimension there, so that nobody waits. The declarations in native.py and fused.py give shapes and dtypes.
+"""References of the operations in native.py, products.py and fused.py, on arrays of any library.
+
+Tests compare the fast implementations with these, bit for bit where the order of arithmetic is fixed. On a GPU a reference runs
+where there is no kernel; scalar results are 0-d arrays there, so that the host does not wait. The declarations of the fast
+implementations give shapes and dtypes.
 """
 
 from __future__ import annotations
 
-from importlib import import_module
+import math
+from collections.abc import Callable
 from itertools import accumulate, pairwise
 
 import numpy as np
 
 from hpcai.core.xp import Array, namespace
 
+ERF: dict[object, Callable[[Array], Array]] = {np: np.vectorize(math.erf, otypes=[np.float64])}
+"""The error function of each array library. gpu/dispatch.py registers cupy's."""
+
 
 def fold_into(acc, x, op):
     """acc = acc OP x; an x of 16 bits is widened first."""
     xp = namespace(acc)
-    verb = {"sum": xp.add, "max": xp.maximum, "min": xp.minimum}[op]
+    combine = {"sum": xp.add, "max": xp.maximum, "min": xp.minimum}[op]
     with np.errstate(all="ignore"):
-        return verb(acc, x.astype(acc.dtype, copy=False), out=acc)
+        return combine(acc, x.astype(acc.dtype, copy=False), out=acc)
 
 
 def cast_into(out, x):
@@ -72,9 +78,7 @@ def relu_backward_into(dx, dy, y):
 
 
 def _erf(x):
-    from math import erf
-
-    return np.vectorize(erf, otypes=[np.float64])(x) if namespace(x) is np else import_module("hpcai.ops.gpu.dispatch").erf(x)
+    return ERF[namespace(x)](x)
 
 
 def gelu_into(out, x):
@@ -105,7 +109,7 @@ def weighted_softmax_cross_entropy_into(dlogits, logits, labels, weights, scale)
 
 
 def _cross_entropy(dlogits, logits, labels, scale):
-    """The loss of each row. A label that is no class has the loss and the gradient NaN."""
+    """Return each row's loss and the number of correct rows. A label out of range gives NaN as loss and gradient."""
     xp, wide = namespace(logits), logits.astype(np.float64)
     classes = xp.arange(logits.shape[1])
     hit = classes == labels[:, None]
@@ -170,10 +174,10 @@ def max_pool_backward_into(dx, dy, winner, size):
 
 
 def orthonormalise_into(p, lengths):
-    """The columns of each matrix in p become orthonormal; the matrices lie below each other."""
+    """Make the columns of each matrix in p orthonormal; the matrices are stacked vertically."""
     for start, stop in pairwise(starts(lengths, len(p))):
         wide, xp = p[start:stop].astype(np.float64), namespace(p)
-        finite = xp.isfinite(wide).all()  # asked without a branch, for which a device would have to finish first
+        finite = xp.isfinite(wide).all()  # used without a branch, which would wait for a GPU
         wide = xp.where(finite, wide, 0)
         for _ in range(2):
             gram = wide.T @ wide
@@ -184,11 +188,11 @@ def orthonormalise_into(p, lengths):
 
 
 def starts(lengths, n):
-    """The first rows of matrices that lie below each other in n rows, and n. Raises: ValueError."""
-    found = [0, *accumulate(lengths)]
-    if found[-1] != n or min(lengths, default=0) < 0:
-        raise ValueError(f"orthonormalise_into wants lengths with the sum {n}, the rows of p, got {list(lengths)}")
-    return found
+    """Return the first row of each matrix in a stack of n rows, followed by n. Raises: ValueError if the lengths do not fit."""
+    first_rows = [0, *accumulate(lengths)]
+    if first_rows[-1] != n or min(lengths, default=0) < 0:
+        raise ValueError(f"orthonormalise_into: expected lengths with the sum {n}, the rows of p, got {list(lengths)}")
+    return first_rows
 
 
 def matmul_into(out, a, b, bias=None):
@@ -204,7 +208,7 @@ def add_bias_into(y, bias):
 
 
 def sum_of_squares(x: Array) -> Array:
-    """The sum of x**2 in f64."""
+    """Return the sum of x**2 in f64."""
     wide = x.astype(np.float64)
     return (wide * wide).sum()
 

@@ -1,7 +1,7 @@
-"""Reference implementations of the verbs of decoding.py, on numpy's arrays; see reference.py.
+"""References of the operations in packed.py, on numpy arrays.
 
-They obey the law of these verbs too: the order of a row's sums depends neither on other rows nor on their number. So they add
-products one after another, where numpy's BLAS would choose its way by the shape.
+The order of a row's sums does not depend on the other rows or on their number. So the f32 product adds its terms one by one,
+whereas numpy's BLAS would choose an order by the shape. The int4 and int8 products give the same bits as the kernels.
 """
 
 from __future__ import annotations
@@ -11,7 +11,19 @@ from math import sqrt
 import numpy as np
 
 PAGE = 16
-"""Positions of a page of the cache: the floats of a vector in the kernels."""
+"""Positions in a page of the key-value cache: as many as a vector in the kernels has floats."""
+
+SMALLEST = np.finfo(np.float32).tiny
+"""The smallest scale of the inputs of an int4 product."""
+
+STRIP = 8
+"""In pruned weights: the columns that take a step together, and the inputs among which each column chooses one."""
+
+BITS = np.arange(0, 3 * STRIP, 3, dtype=np.int32)
+"""In pruned weights: the first bit of each column's input offset in a step's element of `places`."""
+
+
+# f32 weights, and attention.
 
 
 def pack_into(packed, weight):
@@ -33,9 +45,9 @@ def paged_attention_into(y, keys, values, x, slots, positions, tables):
     """Write each row's key and value into the cache, then y = softmax(q k^T / sqrt(each)) v over the keys up to its position."""
     heads, each = keys.shape[1:3]
     for out, (q, k, v), slot, position in zip(y, x.reshape(len(x), 3, heads, each), slots, positions, strict=True):
-        page, place = divmod(position, PAGE)
-        keys[tables[slot, page], :, :, place] = k
-        values[tables[slot, page], :, place, :each] = v
+        page, offset = divmod(position, PAGE)
+        keys[tables[slot, page], :, :, offset] = k
+        values[tables[slot, page], :, offset, :each] = v
         pages = tables[slot, : page + 1]
         seen_keys = keys[pages].transpose(1, 2, 0, 3).reshape(heads, each, -1)[..., : position + 1]
         seen_values = values[pages].transpose(1, 0, 2, 3).reshape(heads, len(pages) * PAGE, -1)[:, : position + 1, :each]
@@ -45,11 +57,7 @@ def paged_attention_into(y, keys, values, x, slots, positions, tables):
     return y
 
 
-# Reference implementations of the verbs of int4.py, on numpy's arrays; see reference.py. Kernels give the same bits.
-
-
-SMALLEST = np.finfo(np.float32).tiny
-"""The smallest scale of inputs."""
+# int4 weights.
 
 
 def pack_int4_into(packed, levels, scales, group):
@@ -59,9 +67,9 @@ def pack_int4_into(packed, levels, scales, group):
     first of a pair in the low bits.
     """
     (panels, groups, _), (k, n) = packed.shape, levels.shape
-    whole = np.full((groups * group, panels * 16), 8, np.uint8)
-    whole[:k, :n] += levels.view(np.uint8)
-    parts = whole.reshape(groups, group // 8, 2, 2, 2, panels, 16).transpose(5, 0, 1, 6, 4, 2, 3)
+    padded_levels = np.full((groups * group, panels * 16), 8, np.uint8)
+    padded_levels[:k, :n] += levels.view(np.uint8)
+    parts = padded_levels.reshape(groups, group // 8, 2, 2, 2, panels, 16).transpose(5, 0, 1, 6, 4, 2, 3)
     packed[:, :, 64:] = (parts[..., 0] | parts[..., 1] << 4).reshape(panels, groups, -1)
     padded = np.zeros((groups, panels * 16), np.float32)
     padded[:, :n] = scales
@@ -79,22 +87,22 @@ def _unpacked(packed, group):
 
 
 def int4_product_into(out, x, packed, group, bias=None):
-    """out = x weight + bias. The inputs of a group become whole numbers of 16 bits, so that its sums are exact."""
+    """out = x weight + bias. The inputs of a group are rounded to int16, so that its sums are exact."""
     levels, scales = _unpacked(packed, group)
     out[...] = 0
     for i in range(len(levels)):
         inputs = x[:, i * group : (i + 1) * group]
         top = np.abs(inputs).max(1, keepdims=True)
         scale = np.where(np.isfinite(top), np.maximum(top / np.float32(32767), SMALLEST), np.float32(np.nan))
-        whole = np.rint(np.where(np.isfinite(top), inputs, 0) / np.where(np.isfinite(top), scale, np.float32(1)))
-        sums = whole.astype(np.float64) @ levels[i, : inputs.shape[1], : out.shape[1]]
+        integers = np.rint(np.where(np.isfinite(top), inputs, 0) / np.where(np.isfinite(top), scale, np.float32(1)))
+        sums = integers.astype(np.float64) @ levels[i, : inputs.shape[1], : out.shape[1]]
         out += sums.astype(np.float32) * (scale * scales[i, : out.shape[1]])
     if bias is not None:
         out += bias
     return out
 
 
-# Reference implementations of the verbs of levels.py, on numpy's arrays; see reference.py. Kernels give the same bits.
+# int8 weights and activations.
 
 
 def round_to_levels(x, scale, zero):
@@ -120,41 +128,36 @@ def level_product_into(out, x, packed, scales, scale, zero, bias=None):
     return out
 
 
-# Reference implementations of the verbs of pruned.py, on numpy's arrays; see reference.py.
-
-
-STRIP = 8
-"""The columns that take a step together, and the inputs among which each of them has one."""
-
-BITS = np.arange(0, 3 * STRIP, 3, dtype=np.int32)
-"""Where the place of each column's input begins in the number of a step."""
+# Pruned weights.
 
 
 def pack_pruned(weight):
-    """Return (ends, starts, places, values) of a matrix (k, n) that is mostly zero, k >= 8: the strips' last steps, and of each
-    step its first input, the places of its 8 inputs from there (3 bits each), and its 8 weights.
+    """Return (ends, starts, places, values) of a matrix (k, n) that is mostly zero, k >= 8.
+
+    ends: where each strip's steps end. For each step, starts has its first input, places the offsets of its 8 inputs from there
+    (3 bits each), and values its 8 weights.
 
     All strips of 8 columns go down the rows at the same time. A step begins at the first input for which a column of its strip
-    still has a weight; columns that have none among the next 8 inputs add 0 times the first of them.
+    still has a weight. A column without a weight among the next 8 inputs adds 0 times the first input.
     """
     k, n = weight.shape
-    whole = np.zeros((k + 1, -(-n // STRIP) * STRIP), np.float32)
-    whole[:k, :n] = weight
-    columns, rows = np.nonzero(whole.T)
+    padded = np.zeros((k + 1, -(-n // STRIP) * STRIP), np.float32)
+    padded[:k, :n] = weight
+    columns, rows = np.nonzero(padded.T)
     rows = np.append(rows, k).astype(np.int32)
-    following = np.searchsorted(columns, np.arange(whole.shape[1] + 1))
+    following = np.searchsorted(columns, np.arange(padded.shape[1] + 1))
     at, end = following[:-1].reshape(-1, STRIP), following[1:].reshape(-1, STRIP)
-    numbers, steps = np.arange(whole.shape[1]).reshape(-1, STRIP), []
+    numbers, steps = np.arange(padded.shape[1]).reshape(-1, STRIP), []
     while True:
         row = np.where(at < end, rows[at], k)
         start = np.minimum(row.min(1), k - STRIP)[:, None]
-        has = row < np.minimum(start + STRIP, k)
-        strips = np.flatnonzero(has.any(1))
+        has_weight = row < np.minimum(start + STRIP, k)
+        strips = np.flatnonzero(has_weight.any(1))
         if not len(strips):
             break
-        place, value = np.where(has, row - start, 0), np.where(has, whole[row, numbers], 0)
-        steps.append((strips, start[strips, 0], place[strips], value[strips]))
-        at = at + has
+        offset, value = np.where(has_weight, row - start, 0), np.where(has_weight, padded[row, numbers], 0)
+        steps.append((strips, start[strips, 0], offset[strips], value[strips]))
+        at = at + has_weight
     if not steps:
         steps = [(np.zeros(0, int), np.zeros(0, int), np.zeros((0, STRIP)), np.zeros((0, STRIP)))]
     strips, starts, places, values = (np.concatenate(parts) for parts in zip(*steps, strict=True))

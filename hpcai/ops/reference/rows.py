@@ -1,4 +1,4 @@
-"""Reference implementations of the verbs of rows.py and attention.py, on arrays of any library; see reference.py."""
+"""References of the operations in rows.py, attention.py and sequence.py, on arrays of any library."""
 
 from __future__ import annotations
 
@@ -11,6 +11,9 @@ from hpcai.ops.reference import layers
 
 EPSILON = 1e-5
 """Added to the variance of a row in norms."""
+
+MAX_HITS = 1 << 26
+"""Limits the elements of the one-hot matrix of embedding gradients; a larger table is done in parts."""
 
 
 def bias_gelu_into(y, slope, bias, by_tanh=False):
@@ -79,7 +82,7 @@ def layer_norm_backward_into(dx, dy, x, mean, inverse, weight, centred=True):
 
 
 def layer_norm_gradients_into(dweight, dbias, dy, x, mean, inverse):
-    """The gradients of weight and bias, summed over rows."""
+    """Write the gradients of weight and bias, summed over rows."""
     dweight[...] = (dy * ((x - mean[:, None]) * inverse[:, None])).sum(0)
     if dbias is not None:
         dbias[...] = dy.sum(0)
@@ -117,7 +120,7 @@ def attention_backward_into(dx, dy, y, norms, x, heads):
 
 
 def _parts(x, heads, context):
-    """Views of queries, keys and values: (3, sequences, heads, context, width / heads)."""
+    """Return views of queries, keys and values: (3, sequences, heads, context, width / heads)."""
     return x.reshape(len(x) // context, context, 3, heads, -1).transpose(2, 0, 3, 1, 4)
 
 
@@ -128,15 +131,11 @@ def _by_head(y, heads, context):
 def _scores(q, k):
     xp, context = namespace(q), q.shape[2]
     scores = xp.matmul(q, k.swapaxes(2, 3)) / sqrt(q.shape[-1])
-    place = xp.arange(context)
-    return xp.where(place > place[:, None], -np.inf, scores)
+    position = xp.arange(context)
+    return xp.where(position > position[:, None], -np.inf, scores)
 
 
-# Reference implementations of the verbs of sequence.py, on arrays of any library; see reference.py.
-
-
-MAX_HITS = 1 << 26
-"""Elements of the matrix that says which rows use an entry of a table; it is made for so many entries at a time."""
+# Embeddings, dropout and cross-entropy.
 
 
 def embed_into(y, tokens, table, first=0, positions=None):
@@ -150,7 +149,7 @@ def embed_into(y, tokens, table, first=0, positions=None):
 
 
 def embed_gradients_into(dtable, dpositions, dy, tokens, first=0):
-    """The gradients of table and positions: for each of their rows, the sum of the rows of dy that used it."""
+    """Write the gradients of table and positions: for each of their rows, the sum of the rows of dy that used it."""
     _sums_into(dtable, dy, tokens - first)
     if dpositions is not None:
         _sums_into(dpositions, dy, namespace(dy).arange(len(dy)) % len(dpositions))
@@ -160,9 +159,9 @@ def _sums_into(out, dy, index):
     """out[i] = the sum of the rows of dy whose index is i. A product adds in a fixed order, which atomic additions do not."""
     xp, step = namespace(out), max(1, MAX_HITS // max(1, len(dy)))
     for start in range(0, len(out), step):
-        some = out[start : start + step]
-        hits = xp.arange(start, start + len(some))[:, None] == index
-        some[...] = xp.matmul(hits.astype(dy.dtype), dy)
+        part = out[start : start + step]
+        hits = xp.arange(start, start + len(part))[:, None] == index
+        part[...] = xp.matmul(hits.astype(dy.dtype), dy)
 
 
 def _mix(value):
@@ -172,7 +171,7 @@ def _mix(value):
 
 
 def dropout_into(y, x, key, first, rate):
-    """y = x / (1 - rate), or 0 with probability `rate`; (key, first + i) alone decide for element i."""
+    """y = x / (1 - rate), or 0 with probability `rate`; only (key, first + i) decide for element i."""
     xp = namespace(x)
     number = xp.arange(x.size, dtype=np.uint64) + np.uint64(first)
     drawn = _mix(number * np.uint64(0x9E3779B97F4A7C15) + np.uint64(key)) >> np.uint64(32)

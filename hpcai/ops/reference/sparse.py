@@ -1,8 +1,7 @@
-"""Sparse samples, and the specification of what sparse.py computes on them.
+"""The format of sparse samples, and the references of the operations in sparse.py.
 
-A *cell* is the number of a feature, in the upper 32 bits, and its value as f32 in the lower ones. So the cells of a sample are
-integers in an array like any other; a cell of zeros changes nothing. Rows are those of a matrix in CSR form: row r has the cells
-from starts[r] to starts[r + 1].
+A *cell* is an i64 with a feature's number in the upper 32 bits and its f32 value in the lower 32. So a sample's cells are an
+ordinary integer array, and a cell of zeros has no effect. Rows are in CSR form: row r has the cells starts[r] to starts[r + 1].
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ from hpcai.core.xp import Array
 MAX_FEATURES = 1 << 31
 
 SLOTS = 1 << 13
-"""Places for the parameters of frequent features: as many as the caches near a core have room for."""
+"""Slots for the parameters of frequent features: as many as fit into a core's own caches."""
 
 
 def packed(features: Array, values: Array) -> Array:
@@ -43,24 +42,26 @@ def features_of(cells: Array) -> Array:
     return np.unique(cells[cells != 0] >> 32)
 
 
-def frequent_features(features: Array, places: int) -> Array:
-    """Return a table (places,) that has the most frequent of these features, each at its number modulo `places`; else -1.
+def frequent_features(features: Array, slots: int) -> Array:
+    """Return a table (slots,) with the most frequent features, each at its number modulo `slots`, and -1 elsewhere.
 
-    Half as many features as places are tried, so that few meet. The first place is left free. places: a power of two.
+    Only half as many features as slots are tried, so that few collide. Slot 0 stays free. slots: a power of two.
 
-    >>> frequent_features(np.array([5, 5, 9, 9, 9, 6, 8, 8]), 4)  # 5 and 9 meet, and 9 is more frequent; 8 has the first place
+    >>> frequent_features(np.array([5, 5, 9, 9, 9, 6, 8, 8]), 4)  # 5 and 9 collide, 9 wins; 8 would be in slot 0
     array([-1,  9, -1, -1])
     """
-    found, counts = np.unique(features, return_counts=True)
-    frequent = found[np.argsort(-counts, kind="stable")][: places // 2][::-1]  # the most frequent last, which takes the place
-    kept = np.full(places, -1)
-    kept[frequent % places] = frequent
-    kept[0] = -1
-    return kept
+    distinct, counts = np.unique(features, return_counts=True)
+    frequent = distinct[np.argsort(-counts, kind="stable")][: slots // 2][
+        ::-1
+    ]  # the most frequent last, so that it wins the slot
+    table = np.full(slots, -1)
+    table[frequent % slots] = frequent
+    table[0] = -1
+    return table
 
 
 def put_first_into(cells: Array, heads: Array, starts: Array, kept: Array) -> None:
-    """Put the cells of kept features first in each row, the order being as before otherwise; heads: how many these are."""
+    """Move the cells of the features in `kept` to the front of each row, in stable order, and write their number to `heads`."""
     features = cells >> 32
     others = kept[features % len(kept)] != features
     rows = np.repeat(np.arange(len(heads)), np.diff(starts))
@@ -85,19 +86,19 @@ def sparse_steps_into(
     share: int,
     factors: Array | None = None,
 ) -> None:
-    """For each row of `rows` make a step of SGD by itself on log(1 + exp(-z)) for the label 1, log(1 + exp(z)) for 0.
+    """Make one SGD step for each row in `rows`, on the loss log(1 + exp(-z)) for label 1 and log(1 + exp(z)) for label 0.
 
-    z = bias + sum of weight[feature] * value; with `factors` (f, k), those of a factorisation machine, also + the products of all
-    pairs of values, weighed by those of their features' factors. rates: of the rows up to each of `ends`; losses: to which those
-    before each step are added.
+    z = bias + sum of weight[feature] * value. With `factors` (f, k), of a factorisation machine, z also has the product of each
+    pair of values times the dot product of their features' factors. The rows up to ends[i] use the learning rate rates[i], and
+    add their losses before the step to losses[i].
 
-    shared (places, 1 + k) has the parameters of frequent features side by side: those of a row's first `heads` cells, each at its
-    feature's number modulo `places`, and first of all the bias. Each rank changes copies of its own. Whenever it has made `share`
-    steps, it adds its changes to `shared` and copies that anew. taken (1,): how many rows ranks have taken so far.
+    shared (slots, 1 + k) holds the bias, in slot 0, and the parameters of frequent features: those of a row's first `heads`
+    cells, each at its feature's number modulo `slots`. Each rank updates its own copy. After every `share` steps it adds its
+    changes to `shared` and copies the table again. taken (1,): the number of rows that all ranks have taken so far.
 
-    What `ranks` ranks have each learned of a rare feature adds up. Of a frequent one each has learned the same, so that a part of
-    the changes is enough, and the sum would go too far. `curvature` tells these apart: rate * share * curvature is how far a
-    rank goes towards a parameter's optimum.
+    For a rare feature, the updates of the `ranks` ranks add up. For a frequent feature all ranks have learned the same, so the
+    sum would overshoot, and only a part of it is added. `curvature` tells the two cases apart: rate * share * curvature is how
+    far one rank moves towards a parameter's optimum.
     """
     count = ends[-1] if len(ends) else 0
     while (first := int(taken[0])) < count:
@@ -112,7 +113,7 @@ def sparse_steps_into(
 
 
 def _step(weight: Array, factors: Array | None, own: Array, cells: Array, head: int, label: int, rate: float) -> float:
-    """Make the step of one sample, and return its loss before."""
+    """Make the step of one sample, and return its loss before the step."""
     features, values = unpacked(cells)
     copied, others = features[:head] % len(own), features[head:]
     z = own[0, 0] + (np.concatenate([own[copied, 0], weight[others]]) * values).sum()
