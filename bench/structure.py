@@ -30,7 +30,7 @@ LAYERS = {
             "strategies inference torch",
             "train predict export generate",
             "report shrink submit doctor registry",
-            "serve",
+            "serve __main__",
         ),
         1,
     )

@@ -14,7 +14,6 @@ import importlib
 from typing import TYPE_CHECKING, Any
 
 from hpcai import released
-from hpcai.core.version import __version__
 
 if TYPE_CHECKING:
     from hpcai import comm as comm
@@ -29,6 +28,7 @@ if TYPE_CHECKING:
     from hpcai.comm.communicator import Communicator as Communicator
     from hpcai.comm.job import init as init
     from hpcai.comm.threads import run as run_threads  # noqa: F401
+    from hpcai.core.version import __version__ as __version__
     from hpcai.errors import CheckpointError as CheckpointError
     from hpcai.errors import DataError as DataError
     from hpcai.errors import HpcaiError as HpcaiError
@@ -42,7 +42,9 @@ if TYPE_CHECKING:
     from hpcai.train.api import fit as fit
     from hpcai.train.api import load as load
 
+# core/__init__.py recognises this file by _HOME, so nothing above may import hpcai.core.
 _HOME = {
+    "__version__": "hpcai.core.version:__version__",
     "init": "hpcai.comm.job:init",
     "run_threads": "hpcai.comm.threads:run",
     "fit": "hpcai.train.api:fit",
@@ -61,10 +63,10 @@ _HOME = {
     "NonFiniteError": "hpcai.errors:NonFiniteError",
 }
 _PACKAGES = ("comm", "compress", "data", "errors", "monitor", "nn", "optim", "reduce", "registry")
-__all__ = ["__version__", *_HOME, *_PACKAGES]
+__all__ = [*_HOME, *_PACKAGES]
 
 
-if not TYPE_CHECKING:  # with it type checkers would accept any name
+if not TYPE_CHECKING:  # type checkers would accept any name of a module with __getattr__
 
     def __getattr__(name: str) -> Any:
         if name in _PACKAGES:

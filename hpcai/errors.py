@@ -1,4 +1,4 @@
-"""The project's exceptions. Each message says what was given, what was wanted, and what to do."""
+"""The exceptions of hpcai. A message says what was expected, what was given, and what to do."""
 
 from __future__ import annotations
 
@@ -6,8 +6,10 @@ from typing import Any
 
 
 class HpcaiError(Exception):
-    """The base of all errors of hpcai. `exit_code` is the exit code of a program that ends with the error. `everywhere` is True
-    where all ranks raise the error, so that they can end together.
+    """The base of all errors of hpcai.
+
+    `exit_code` is the exit code of a program that ends with the error. `everywhere` is True if all ranks raise the error, so that
+    they can end together.
     """
 
     exit_code = 1
@@ -21,7 +23,7 @@ class UsageError(HpcaiError):
 
 
 class DataError(HpcaiError):
-    """Data is absent, damaged, or of another form than was given."""
+    """Data is missing, damaged, or not in the stated format."""
 
 
 class CheckpointError(HpcaiError):
@@ -47,17 +49,17 @@ class RankFailed(HpcaiError):
 
 
 class RanksLost(HpcaiError):
-    """The ranks that failed had the only copies of some state: the run can go on from a checkpoint only."""
+    """The ranks that failed had the only copies of some state, so the run can continue only from a checkpoint."""
 
     exit_code = 85
 
 
 class StallError(HpcaiError):
-    """Another rank did not come to a collective, or send or receive a message, within the time limit."""
+    """Another rank did not enter a collective, or send or receive a message, within the time limit."""
 
 
 class Leave(HpcaiError):
-    """A run ended early because it was asked to, with everything written. `exit_code` says whether to start it again."""
+    """A run stopped early on request, after writing everything. `exit_code` says whether to restart it."""
 
     def __init__(self, message: str, exit_code: int):
         super().__init__(message)

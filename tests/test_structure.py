@@ -57,7 +57,7 @@ FILES = [path for path in PACKAGE.rglob("*.py") if path.parent != PACKAGE or pat
 def test_a_package_imports_only_lower_layers():
     assert {path.stem for path in PACKAGE.glob("[a-z]*") if path.is_dir() or path.suffix == ".py"} - {"kernels"} == {
         *structure.LAYERS
-    }
+    } - {"__main__"}
     assert structure.upward_imports(structure.parse(PACKAGE)) == []
 
 

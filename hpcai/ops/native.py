@@ -1,4 +1,4 @@
-"""The elementwise operations of collectives, in C++, and access to the compiled module. Without the kernels the references run."""
+"""The compiled module, and its elementwise operations for collectives. Without the kernels the references run."""
 
 from __future__ import annotations
 

@@ -38,7 +38,7 @@ def matmul_into(out: Array, a: Array, b: Array, bias: Array | None = None) -> Ar
 def orthonormalise_into(p: Array, lengths: Sequence[int]) -> Array:
     """Make the columns of each matrix orthonormal, or zero where it has lower rank, by Cholesky QR in f64, twice for accuracy.
 
-    p: the matrices, stacked vertically; lengths: their numbers of rows, whose sum is n. The columns of a matrix that is not finite
+    p: the matrices, stacked vertically; lengths: their numbers of rows, whose sum is n. The columns of a non-finite matrix
     become NaN. Returns p. Raises: ValueError if the lengths do not fit.
     """
     return layers.orthonormalise_into(p, lengths)

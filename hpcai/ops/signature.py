@@ -185,7 +185,7 @@ def _make_check(
     title = operation.__name__
     check_shapes, shaping = shapes.shape_checker(title, operation.__globals__, rules, where, [scalar.name for scalar in scalars])
     positions = [(names.index(rule.name), rule) for rule in rules]
-    scalar_positions = [(names.index(scalar.name), one) for scalar in scalars]
+    scalar_positions = [(names.index(scalar.name), scalar) for scalar in scalars]
     shaping_positions = [names.index(name) for name in shaping]
     disjoint = [(a, b, {names[a], names[b]} <= same) for a, b in _disjoint_pairs(names, rules)]
     cache: dict[tuple[Any, ...], tuple[int, ...]] = {}

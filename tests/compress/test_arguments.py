@@ -108,5 +108,5 @@ def test_hyper_parameters_have_names_and_ranges():
                 make(stochastic=True, seed=seed)
     for make in (top_k.top_k, random_k.random_k):
         for ratio in (0, -1, 1.5, np.nan, np.inf, "0.1", None, True):
-            with pytest.raises(ValueError, match="wants ratio above 0 and up to 1, got"):
+            with pytest.raises(ValueError, match="expected ratio to be above 0 and up to 1, got"):
                 make(ratio)

@@ -67,10 +67,10 @@ def test_windows_refuse_what_is_outside_the_text():
         right=right,
     )
     for index, context, phase in (([12], 4, 2), ([0], 0, 0), ([0], -1, 0), ([0], 4, -1), ([0], 60, 0), ([2**62], 4, 0)):
-        with pytest.raises(ValueError, match="windows wants"):
+        with pytest.raises(ValueError, match="windows: expected"):
             windows(content, np.array(index), context, phase)
     for train in (True, False):
-        with pytest.raises(ValueError, match="windows wants every index from 0 to below 12, got 12"):
+        with pytest.raises(ValueError, match="windows: expected every index from 0 to below 12, got 12"):
             take(TEXT, np.array([12]), np.empty((0, 4)), train, 1)
 
 

@@ -84,7 +84,7 @@ def test_attention_survives_large_scores_and_lets_nan_pass():
 
 def test_attention_wants_contiguous_arrays_of_one_dtype():
     x, norms = np.zeros((4, 6), np.float32), np.zeros((1, 1, 4), np.float32)
-    with pytest.raises(TypeError, match="wants norms of float64, got float32"):
+    with pytest.raises(TypeError, match="expected norms of float64, got float32"):
         attention.attention_into(np.zeros((4, 2)), norms, x, 1)
     with pytest.raises(ValueError, match="not contiguous"):
         attention.attention_into(np.zeros((2, 4), np.float32).T, norms, x, 1)
@@ -205,7 +205,7 @@ def test_loss_of_logits_that_are_not_finite_is_not_finite(columns):
 def test_rows_want_contiguous_arrays_that_fit():
     x = np.zeros((4, 6), np.float32)
     for sums in (np.zeros(6), np.zeros(5, np.float32), np.zeros(12, np.float32)[::2]):
-        with pytest.raises((TypeError, ValueError), match="column_sums_into wants"):
+        with pytest.raises((TypeError, ValueError), match="column_sums_into: expected"):
             rows.column_sums_into(sums, x)
 
 

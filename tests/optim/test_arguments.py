@@ -78,7 +78,7 @@ def test_updates_refuse_steps_rates_and_states_that_make_no_sense(name):
         (0, -0.1, 1.0),
         (0, 0.1, np.nan),
     ):
-        with pytest.raises(ValueError, match=f"{name} .* got"):
+        with pytest.raises(ValueError, match=f"{name}: expected .* got"):
             optimizer.update(params, params.copy(), state, step, lr, scale)
     if state:
         with pytest.raises(ValueError, match="is missing"):
@@ -111,7 +111,7 @@ def test_hyper_parameters_of_optimizers_have_names_and_ranges(name):
     assert checked
     for key in checked:
         for value in BAD[key]:
-            with pytest.raises(ValueError, match=f"wants {key} .* got"):
+            with pytest.raises(ValueError, match=f"expected {key} .* got"):
                 MAKERS[name](**{key: value})
 
 
@@ -120,7 +120,7 @@ def test_hyper_parameters_of_schedules_have_names_and_ranges(name):
     make, needed = SCHEDULES[name]
     for key in parameters(make):
         for value in BAD[key]:
-            with pytest.raises(ValueError, match=f"{name} wants {key} .* got"):
+            with pytest.raises(ValueError, match=f"{name}: expected {key} .* got"):
                 make(**{"lr": 0.1, **needed, key: value})
 
 
@@ -131,15 +131,15 @@ def test_schedules_count_steps_from_0(name):
         schedule = make(0.1, **needed, warmup=warmup)
         assert schedule(np.int64(3)) == schedule(3)
         for step in BAD["step"]:
-            with pytest.raises(ValueError, match="a schedule wants step a whole number of at least 0, got"):
+            with pytest.raises(ValueError, match="a schedule: expected step to be a whole number of at least 0, got"):
                 schedule(step)
 
 
 def test_clipping_refuses_norms_and_limits_that_are_none():
     for key, given in (("norm", {"limit": 1.0}), ("limit", {"norm": 1.0})):
         for value in BAD[key]:
-            with pytest.raises(ValueError, match=f"factor wants {key} .* got"):
+            with pytest.raises(ValueError, match=f"factor: expected {key} .* got"):
                 clip.factor(**given, **{key: value})
     assert clip.factor(2.0, np.inf) == 1.0
-    with pytest.raises(TypeError, match="sum_of_squares wants x"):
+    with pytest.raises(TypeError, match="sum_of_squares: expected x"):
         clip.norm([1.0])

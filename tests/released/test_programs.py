@@ -132,7 +132,7 @@ def test_labels_and_indices_are_any_integers(kind):
 def test_a_label_that_is_no_class_is_refused_in_any_form():
     y = np.zeros((2, 3), np.float32)
     for labels in ([0, 3], [0, -1], np.array([0, 3], np.int32), [0.0, 1.0], [[0], [1, 2]]):
-        with pytest.raises((TypeError, ValueError), match="softmax_cross_entropy_into wants"):
+        with pytest.raises((TypeError, ValueError), match="softmax_cross_entropy_into: expected"):
             losses.softmax_cross_entropy().evaluate(np.empty_like(y), y, labels, 1.0)
 
 

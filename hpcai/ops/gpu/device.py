@@ -26,8 +26,8 @@ def check_array(title: str, rule: Rule, x: Any) -> tuple[np.dtype, tuple[int, ..
     contiguous, aligned = x.flags.c_contiguous or rule.strided, x.data.ptr % x.itemsize == 0
     if not (contiguous and aligned):
         raise ValueError(
-            f"{title}: expected {rule.name} to be contiguous and aligned, got an array of {x.dtype}{list(x.shape)} on a device, which is "
-            f"not {'aligned' if contiguous else 'contiguous'}; pass a copy"
+            f"{title}: expected {rule.name} to be contiguous and aligned, got an array of {x.dtype}{list(x.shape)} "
+            f"on a device, which is not {'aligned' if contiguous else 'contiguous'}; pass a copy"
         )
     return x.dtype, x.shape
 

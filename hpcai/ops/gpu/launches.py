@@ -1,8 +1,8 @@
 """Launches of the CUDA kernels of collectives and codecs; compiled.py compiles their source in kernels/cuda.
 
 Each function has the name and the arguments of its operation, and registers itself in KERNELS. The comment at the top of a .cu
-file lists its kernels' parameters. A C++ `long` is an int here, and a `double` is a float; all other numbers must be numpy scalars
-of the exact size. Kernels run asynchronously on the current device and stream.
+file lists its kernels' parameters. A C++ `long` is an int here, and a `double` is a float; all other numbers must be numpy
+scalars of the exact size. Kernels run asynchronously on the current device and stream.
 """
 
 from __future__ import annotations

@@ -202,7 +202,7 @@ def _columns(x: Array) -> tuple[int]:
 
 
 def _by_parts(x: Array, work: Callable[..., None], *sums: Array) -> None:
-    """Sum columns in two stages: `work` writes one row for each part of x into an array for each of `sums`; then add these rows."""
+    """Sum columns in two stages: `work` writes one row for each part of x and each of `sums`; then add these rows."""
     count = -(-len(x) // ROWS_OF_PART)
     if count == 0:
         for out in sums:

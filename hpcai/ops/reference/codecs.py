@@ -135,7 +135,7 @@ def _lengths(rows, n):
 
 
 def _magnitude_sums(rows):
-    """Return each row's sum of magnitudes divided by 256, which cannot overflow. Sixteen partial sums fix the order of additions."""
+    """Return each row's sum of magnitudes divided by 256, which cannot overflow. 16 partial sums fix the order of additions."""
     rows = abs(rows) * np.float32(2.0**-8)
     part = rows[:, :16]
     for start in range(16, BLOCK, 16):

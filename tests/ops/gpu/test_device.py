@@ -32,8 +32,8 @@ LOOSE = {
 COPIES = {"select_above", "orthonormalise_into"}
 """A verb whose results have a length that depends on values, and one that copies the lengths of matrices once."""
 
-HOST_ROOMS = {"sparse", "decoding", "levels", "int4", "pruned"}
-HOST = {name for name in CASES if verb(name.split()[0]).__module__.split(".")[-1] in HOST_ROOMS}
+HOST_MODULES = {"sparse", "packed"}
+HOST = {name for name in CASES if verb(name.split()[0]).__module__.split(".")[-1] in HOST_MODULES}
 """Verbs whose many small steps, one after the other, are no work for a GPU, and those of the engine, which runs on CPUs."""
 
 
@@ -59,7 +59,7 @@ def assert_equal(found, wanted, exact):
 
 @pytest.mark.parametrize("name", sorted(HOST))
 def test_a_verb_for_the_host_refuses_what_is_on_a_device(name):
-    with pytest.raises(TypeError, match="want arrays of numpy, got some on a device"):
+    with pytest.raises(TypeError, match="expected numpy arrays, got arrays on a device"):
         called(name, devices.library("cupy"))
 
 
@@ -81,9 +81,9 @@ def test_what_a_verb_does_not_take_is_refused_on_a_device_too():
     x = xp.asarray(host)
     relu = verb("relu_into")
     for out, words in (
-        (host.copy(), "wants all arrays on one device, got out in the host's memory"),
-        (xp.asarray(host.astype(np.float64)), "wants x of float64, got float32"),
-        (xp.asarray(host[:2]), r"wants x of shape \(2, 4\), got \(3, 4\)"),
+        (host.copy(), "expected all arrays on one device, got out in the host's memory"),
+        (xp.asarray(host.astype(np.float64)), "expected x of float64, got float32"),
+        (xp.asarray(host[:2]), r"expected x of shape \(2, 4\), got \(3, 4\)"),
         (xp.zeros((4, 3), np.float32).T, "not contiguous"),
         (xp.zeros(49, np.uint8)[1:].view(np.float32).reshape(3, 4), "not aligned"),
         ([[1.0]], "as a numpy array, got list"),
