@@ -203,7 +203,7 @@ def _moments_within(maker: Callable[..., Optimizer], beta1: float, beta2: float,
 def _arrays(name: str, state: State, wanted: tuple[str, ...], step: int, lr: float, scale: float) -> list[Array]:
     """Check step, lr, scale and the names in the state, and return the state's arrays; the verb checks the arrays."""
     if not isinstance(step, (int, np.integer)) or step < 0:
-        raise ValueError(f"{name} counts steps from 0, got step {step!r}")
+        raise ValueError(f"{name}: expected a step counted from 0, got step {step!r}")
     if not (0 <= lr < inf and isfinite(scale)):
         raise ValueError(f"{name}: expected a learning rate of at least 0 and a scale, both finite, got {lr} and {scale}")
     if missing := [key for key in wanted if key not in state]:
