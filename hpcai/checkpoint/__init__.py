@@ -1,1 +1,1 @@
-"""Checkpoints: their format, their shards, and the places where they are kept. They know no ranks, options or trainer."""
+"""Checkpoints: their format, their shards, and the stores that keep them. This package knows no ranks, options or trainer."""

@@ -17,7 +17,7 @@ Box = tuple[tuple[int, int], ...]
 
 
 class ArrayPart(NamedTuple):
-    """A box of a whole array, which has this name and shape. start: the place in the flat array where the part begins."""
+    """A box of a whole array, which has this name and shape. start: the part's offset in the flat array."""
 
     name: str
     shape: tuple[int, ...]
@@ -47,17 +47,17 @@ class ArrayPart(NamedTuple):
         view: Array = own[(*cuts, ...)]  # type: ignore[arg-type]  # a view even where there is no dim
         return view
 
-    def rows(self, wanted: Sequence[slice]) -> Iterator[Box]:
-        """Yield the rows (along the first dim) that have wanted elements, as boxes. wanted: slices of the flat array."""
+    def rows(self, slices: Sequence[slice]) -> Iterator[Box]:
+        """Yield the rows (along the first dim) that have elements in these slices of the flat array, as boxes."""
         if not self.box:
-            yield from ((),) * any(want.start <= self.start < want.stop for want in wanted)
+            yield from ((),) * any(part.start <= self.start < part.stop for part in slices)
             return
         (top, bottom), *others = self.box
         length = prod(self.extent[1:])
-        for want in wanted:
-            if length and want.start < self.stop and want.stop > self.start:
-                first = (max(want.start, self.start) - self.start) // length
-                after = -(-(min(want.stop, self.stop) - self.start) // length)
+        for part in slices:
+            if length and part.start < self.stop and part.stop > self.start:
+                first = (max(part.start, self.start) - self.start) // length
+                after = -(-(min(part.stop, self.stop) - self.start) // length)
                 yield ((top + first, min(bottom, top + after)), *others)
 
     def _steps(self) -> list[int]:
@@ -66,20 +66,20 @@ class ArrayPart(NamedTuple):
 
 
 class Intersection(NamedTuple):
-    """The intersection of two parts, one of their layout and one of mine."""
+    """The box that a part in the writer's layout (source) and a part in the reader's layout (target) have in common."""
 
-    theirs: ArrayPart
-    mine: ArrayPart
+    source: ArrayPart
+    target: ArrayPart
     box: Box
 
     @property
     def run(self) -> slice:
-        """The shortest run of their flat array that contains the box."""
-        return self.theirs.run(self.box)
+        """The shortest run of the source's flat array that contains the box."""
+        return self.source.run(self.box)
 
-    def copy(self, theirs: Array, mine: Array) -> None:
-        """Copy the box from their flat array into mine."""
-        self.mine.view(mine, self.box)[...] = self.theirs.view(theirs, self.box)
+    def copy(self, source: Array, target: Array) -> None:
+        """Copy the box from the source's flat array into the target's."""
+        self.target.view(target, self.box)[...] = self.source.view(source, self.box)
 
 
 def part(name: str, shape: Sequence[int], box: Iterable[Sequence[int]], start: int) -> ArrayPart:
@@ -87,24 +87,24 @@ def part(name: str, shape: Sequence[int], box: Iterable[Sequence[int]], start: i
     return ArrayPart(name, tuple(shape), tuple((a, b) for a, b in box), start)
 
 
-def intersections(theirs: Sequence[ArrayPart], mine: Sequence[ArrayPart], wanted: Sequence[slice]) -> list[Intersection]:
-    """Return the intersections of their parts with mine, restricted to rows with wanted elements of my flat array.
+def intersections(sources: Sequence[ArrayPart], targets: Sequence[ArrayPart], slices: Sequence[slice]) -> list[Intersection]:
+    """Return the intersections of source and target parts, in the rows that have elements in these slices of the target's array.
 
     >>> four = part("w", (4, 2), [(0, 4), (0, 2)], 0)
     >>> below = part("w", (4, 2), [(2, 4), (0, 2)], 16)
-    >>> [(one.box, one.run) for one in intersections([four], [below], [slice(18, 20)])]
+    >>> [(piece.box, piece.run) for piece in intersections([four], [below], [slice(18, 20)])]
     [(((3, 4), (0, 2)), slice(6, 8, None))]
     """
     by_name: dict[str, list[ArrayPart]] = {}
-    for one in theirs:
-        by_name.setdefault(one.name, []).append(one)
-    found = []
-    for own in mine:
-        for rows, other in itertools.product(own.rows(wanted), by_name.get(own.name, [])):
+    for source in sources:
+        by_name.setdefault(source.name, []).append(source)
+    pieces = []
+    for target in targets:
+        for rows, other in itertools.product(target.rows(slices), by_name.get(target.name, [])):
             box = tuple((max(a, c), min(b, d)) for (a, b), (c, d) in zip(rows, other.box, strict=True))
             if all(a < b for a, b in box):
-                found.append(Intersection(other, own, box))
-    return found
+                pieces.append(Intersection(other, target, box))
+    return pieces
 
 
 def overlap(a: slice, b: slice) -> slice:
@@ -118,16 +118,16 @@ def merged(runs: Iterable[slice]) -> list[slice]:
     >>> merged([slice(4, 6), slice(0, 3), slice(2, 4), slice(8, 9)])
     [slice(0, 6, None), slice(8, 9, None)]
     """
-    found: list[slice] = []
+    joined: list[slice] = []
     for run in sorted((run for run in runs if run.start < run.stop), key=lambda run: run.start):
-        if found and run.start <= found[-1].stop:
-            found[-1] = slice(found[-1].start, max(found[-1].stop, run.stop))
+        if joined and run.start <= joined[-1].stop:
+            joined[-1] = slice(joined[-1].start, max(joined[-1].stop, run.stop))
         else:
-            found.append(run)
-    return found
+            joined.append(run)
+    return joined
 
 
-def covered(wanted: Iterable[slice], runs: Iterable[slice]) -> bool:
-    """Return whether every wanted element is in one of the runs."""
-    have = merged(runs)
-    return all(any(run.start <= want.start and want.stop <= run.stop for run in have) for want in merged(wanted))
+def covered(slices: Iterable[slice], runs: Iterable[slice]) -> bool:
+    """Return whether every element of the slices is in one of the runs."""
+    joined = merged(runs)
+    return all(any(run.start <= part.start and part.stop <= run.stop for run in joined) for part in merged(slices))

@@ -25,18 +25,18 @@ compared when it is read.
 """
 
 REQUIRED_FIELDS: dict[str, tuple[str, ...]] = {"number": ("mean", "deviation"), "hashed": ()}
-"""By the kind of a column or label what describes it beside its name; others have values."""
+"""The fields that describe a column or label of each kind, besides its name. Other kinds need "values"."""
 
 Runs = dict[tuple[int, str], list[tuple[int, StoredRun]]]
 """For each (layout, array): pairs of a rank and a run that the rank wrote."""
 
 
 def check(fields: dict[str, Any], name: str) -> None:
-    """Check that fields that fit the schema agree with each other. name: of the checkpoint. Raises: Refused, with the field."""
+    """Check that the fields of a manifest that fits the schema are consistent. name: the checkpoint's. Raises: SchemaError."""
     meta, layouts = fields["meta"], fields["layouts"]
     _steps(fields["step"], name, meta["progress"])
     _mesh(meta, len(layouts))
-    _meanings(meta.get("encoding") or {"label": None})
+    _encoding(meta.get("encoding") or {"label": None})
     shapes = _shapes(meta["identity"]["parameters"])
     shared: dict[str, set[Box]] = {name: set() for name in shapes}
     for i, (size, parts) in enumerate(layouts):
@@ -55,20 +55,20 @@ def check(fields: dict[str, Any], name: str) -> None:
         ranks.add(shard["rank"])
     _arrays(runs, [size for size, _ in layouts], meta["mesh"])
     _levels(runs, meta.get("levels", []))
-    _own(runs, learners(meta))
+    _per_rank_arrays(runs, learners(meta))
 
 
-def files(fields: dict[str, Any], there: dict[str, int]) -> str:
-    """Describe what is wrong with the shards' files; empty if they match the manifest. there: bytes by name (`Store.files`)."""
+def files(fields: dict[str, Any], sizes: dict[str, int]) -> str:
+    """Return what is wrong with the shards' files; empty if they match the manifest. sizes: bytes by name (`Store.files`)."""
     for shard in fields["shards"]:
-        file, wanted = shard["file"], shard["bytes"]
-        found = there.get(file)
-        if found is None:
+        file, expected = shard["file"], shard["bytes"]
+        size = sizes.get(file)
+        if size is None:
             return f"{file} is missing"
-        if found < 0:
+        if size < 0:
             return f"{file} is no regular file"
-        if found != wanted:
-            return f"{file} is cut short" if found < wanted else f"{file} is longer than it was"
+        if size != expected:
+            return f"{file} is cut short" if size < expected else f"{file} is longer than it was"
     return ""
 
 
@@ -81,7 +81,7 @@ def _steps(step: int, name: str, progress: dict[str, Any]) -> None:
     for i, record in enumerate(progress["history"]):
         if not before < record["step"] <= step:
             raise SchemaError(
-                f"is {record['step']}; wanted is one after {before}, up to {step}", f"meta.progress.history[{i}].step"
+                f"is {record['step']}; expected a step after {before}, up to {step}", f"meta.progress.history[{i}].step"
             )
         before = record["step"]
 
@@ -98,20 +98,20 @@ def _mesh(meta: dict[str, Any], layouts: int) -> None:
     end, cut = 0, meta.get("cut") or []
     for i, (start, stop) in enumerate(cut):
         if start != end or stop <= start:
-            raise SchemaError(f"is {[start, stop]}; wanted are layers from {end} on", f"meta.cut[{i}]")
+            raise SchemaError(f"is {[start, stop]}; expected layers from {end} on", f"meta.cut[{i}]")
         end = stop
     if len(cut) % mesh["pp"]:
         raise SchemaError(f"has {counted(len(cut), 'stage')}, where the mesh has pp={mesh['pp']}", "meta.cut")
 
 
-def _meanings(encoding: dict[str, Any]) -> None:
-    if any(one and one["kind"] == "hashed" for one in encoding.get("columns") or []) and "hash_bits" not in encoding:
+def _encoding(encoding: dict[str, Any]) -> None:
+    if any(column and column["kind"] == "hashed" for column in encoding.get("columns") or []) and "hash_bits" not in encoding:
         raise SchemaError("is missing, but there are hashed columns", "meta.encoding.hash_bits")
     columns = [(f"columns[{i}]", column) for i, column in enumerate(encoding.get("columns") or [])]
     for field, meaning in (*columns, *([("label", encoding["label"])] if encoding["label"] else [])):
-        wanted = REQUIRED_FIELDS.get((meaning or {}).get("kind", ""), ("values",))
-        if meaning is None or (field != "label" and "name" not in meaning) or not all(name in meaning for name in wanted):
-            raise SchemaError(f"is not described by {' and '.join(('a name', *wanted))}", f"meta.encoding.{field}")
+        required = REQUIRED_FIELDS.get((meaning or {}).get("kind", ""), ("values",))
+        if meaning is None or (field != "label" and "name" not in meaning) or not all(name in meaning for name in required):
+            raise SchemaError(f"is not described by {' and '.join(('a name', *required))}", f"meta.encoding.{field}")
 
 
 def _shapes(parameters: list[Any]) -> dict[str, list[int]]:
@@ -129,14 +129,16 @@ def _parts(field: str, size: int, parts: list[Any], shapes: dict[str, list[int]]
     """Check that a layout's parts are boxes of existing parameters, placed as an arena places them; add the boxes to `into`."""
     end = 0
     for i, (name, shape, box, start) in enumerate(parts):
-        here = f"{field}[1][{i}]"
+        part_field = f"{field}[1][{i}]"
         if shapes.get(name) != shape:
-            wanted = f"of shape {shapes[name]} " if name in shapes else "not "
-            raise SchemaError(f"is {describe_json(name)} of shape {shape}, which is {wanted}in meta.identity.parameters", here)
+            qualifier = f"of shape {shapes[name]} " if name in shapes else "not "
+            raise SchemaError(
+                f"is {describe_json(name)} of shape {shape}, which is {qualifier}in meta.identity.parameters", part_field
+            )
         if len(box) != len(shape) or not all(a <= b <= n for (a, b), n in zip(box, shape, strict=True)):
-            raise SchemaError(f"is {box}, of shape {shape}", f"{here}[2]")
+            raise SchemaError(f"is {box}, of shape {shape}", f"{part_field}[2]")
         if start != end:
-            raise SchemaError(f"is {start}; the part before ends at {end}", f"{here}[3]")
+            raise SchemaError(f"is {start}; the part before ends at {end}", f"{part_field}[3]")
         end += -(-prod(b - a for a, b in box) // ALIGN) * ALIGN
         into[name].add(tuple((a, b) for a, b in box))
     if size != end:
@@ -175,18 +177,18 @@ def _shard(field: str, shard: dict[str, Any], meta: dict[str, Any], into: Runs) 
         raise SchemaError(f"is {shard['layout']}; the layout of rank {rank} is {layout}", f"{field}.layout")
     runs = [StoredRun(*run) for run in shard["runs"]]
     end = shard["header"][0]
-    most = LARGEST_PADDING_BYTES + sum((LARGEST_ENTRY_BYTES + len(run.array)) * (1 + (run.nonzero is not None)) for run in runs)
-    if end > most:
-        raise SchemaError(f"is {counted(end, 'byte')}; wanted are {most} at most for its runs", f"{field}.header[0]")
+    limit = LARGEST_PADDING_BYTES + sum((LARGEST_ENTRY_BYTES + len(run.array)) * (1 + (run.nonzero is not None)) for run in runs)
+    if end > limit:
+        raise SchemaError(f"is {counted(end, 'byte')}; expected {limit} at most for its runs", f"{field}.header[0]")
     for i, run in enumerate(runs):
-        here = f"{field}.runs[{i}]"
+        run_field = f"{field}.runs[{i}]"
         nbytes = (run.stop - run.start) * itemsize(run.dtype)
         if not 0 < nbytes <= LONGEST_BYTES:
-            raise SchemaError(f"has elements {run.start} to {run.stop}; wanted are 1 to {LONGEST_BYTES:,} bytes", here)
+            raise SchemaError(f"has elements {run.start} to {run.stop}; expected 1 to {LONGEST_BYTES:,} bytes", run_field)
         if run.at != end:
-            raise SchemaError(f"is {run.at}; the run before ends at {end}", f"{here}[4]")
+            raise SchemaError(f"is {run.at}; the run before ends at {end}", f"{run_field}[4]")
         if run.nonzero is not None and run.nonzero > run.stop - run.start:
-            raise SchemaError(f"is {run.nonzero}, of {counted(run.stop - run.start, 'element')}", f"{here}[6]")
+            raise SchemaError(f"is {run.nonzero}, of {counted(run.stop - run.start, 'element')}", f"{run_field}[6]")
         end += run.nbytes
         into.setdefault((layout, run.array), []).append((rank, run))
     if shard["bytes"] != end:
@@ -198,9 +200,9 @@ def _arrays(runs: Runs, sizes: list[int], mesh: dict[str, int]) -> None:
     state are complete.
     """
     dtypes: dict[str, str] = {}
-    for (layout, array), found in runs.items():
+    for (layout, array), array_runs in runs.items():
         end, whole = 0, array.startswith(("params", "optimizer.", "reducer.", "replica.", "outer.", "levels"))
-        for _, run in sorted(found, key=lambda one: one[1].start):
+        for _, run in sorted(array_runs, key=lambda pair: pair[1].start):
             if run.start < end or (whole and run.start > end):
                 raise SchemaError(
                     f"have {array} of layout {layout} from element {run.start}, where the run before ends at {end}", "shards"
@@ -208,22 +210,22 @@ def _arrays(runs: Runs, sizes: list[int], mesh: dict[str, int]) -> None:
             if dtypes.setdefault(array, run.dtype) != run.dtype:
                 raise SchemaError(f"have {array} as {run.dtype} and as {dtypes[array]}", "shards")
             end = run.stop
-        for rank in {rank for rank, _ in found}:
+        for rank in {rank for rank, _ in array_runs}:
             _writer(array, rank // mesh["tp"] % mesh["dp"], rank)
         if not array.startswith(("reducer.", "levels")) and (end > sizes[layout] or (whole and end < sizes[layout])):
             raise SchemaError(f"have {counted(end, 'element')} of {array}, where layout {layout} has {sizes[layout]}", "shards")
-    found_in, filled = Counter(array for _, array in runs), sum(size > 0 for size in sizes)
+    layout_counts, filled = Counter(array for _, array in runs), sum(size > 0 for size in sizes)
     for array in {"params", *dtypes}:
-        if array.startswith(("params", "optimizer.")) and found_in[array] != filled:
-            raise SchemaError(f"have {array} of {found_in[array]} layouts instead of {filled}", "shards")
+        if array.startswith(("params", "optimizer.")) and layout_counts[array] != filled:
+            raise SchemaError(f"have {array} of {layout_counts[array]} layouts instead of {filled}", "shards")
 
 
 def _levels(runs: Runs, levels: list[Any]) -> None:
     """Check that the array `levels` has the bytes of the quantised parameters."""
-    wanted = sum(level_bytes(shape, dtype) for _, shape, dtype in levels)
-    found = sum(run.stop - run.start for (_, array), some in runs.items() if array == "levels" for _, run in some)
-    if found != wanted:
-        raise SchemaError(f"have {counted(found, 'byte')} of levels, where meta.levels has {wanted}", "shards")
+    expected = sum(level_bytes(shape, dtype) for _, shape, dtype in levels)
+    stored = sum(run.stop - run.start for (_, array), array_runs in runs.items() if array == "levels" for _, run in array_runs)
+    if stored != expected:
+        raise SchemaError(f"have {counted(stored, 'byte')} of levels, where meta.levels has {expected}", "shards")
 
 
 def level_bytes(shape: Sequence[int], dtype: str) -> int:
@@ -237,28 +239,28 @@ def learners(meta: dict[str, Any]) -> int:
     return count
 
 
-def _own(runs: Runs, ranks: int) -> None:
-    """Check arrays that data-parallel ranks have each for themselves, as memories: either no rank of a layout has such an array,
-    or all that compute gradients have it, of the same elements.
+def _per_rank_arrays(runs: Runs, ranks: int) -> None:
+    """Check per-rank arrays, such as residuals: either no rank of a layout has such an array, or all ranks that compute gradients
+    have it, with the same elements.
     """
     spans: dict[tuple[int, str], list[list[slice]]] = {}
-    for (layout, array), found in runs.items():
+    for (layout, array), array_runs in runs.items():
         if array.startswith(("memory.", "replica.")):
             name = "memories" if array.startswith("memory.") else array.rpartition(".")[0]
-            spans.setdefault((layout, name), []).append(boxes.merged(slice(run.start, run.stop) for _, run in found))
-    for (layout, name), all_of_them in spans.items():
-        if len(all_of_them) != ranks:
+            spans.setdefault((layout, name), []).append(boxes.merged(slice(run.start, run.stop) for _, run in array_runs))
+    for (layout, name), rank_spans in spans.items():
+        if len(rank_spans) != ranks:
             raise SchemaError(
-                f"have {name} of {counted(len(all_of_them), 'rank')} of layout {layout}, where {ranks} compute gradients",
+                f"have {name} of {counted(len(rank_spans), 'rank')} of layout {layout}, where {ranks} compute gradients",
                 "shards",
             )
-        if any(one != all_of_them[0] for one in all_of_them):
+        if any(span != rank_spans[0] for span in rank_spans):
             raise SchemaError(f"have {name} of layout {layout} that cover different elements on different ranks", "shards")
 
 
 def _writer(array: str, data_parallel: int, rank: int) -> None:
-    """Check that this rank may write the array: its own memory, or a reducer's state if its place along dp is 0."""
+    """Check that this rank may write the array: its own residual, or a reducer's state if its index along dp is 0."""
     kind, _, number = array.partition(".")
-    wanted = {"memory": number.split(".")[0], "reducer": "0", "replica": number.rpartition(".")[2]}.get(kind, str(data_parallel))
-    if wanted != str(data_parallel):
+    owner = {"memory": number.split(".")[0], "reducer": "0", "replica": number.rpartition(".")[2]}.get(kind, str(data_parallel))
+    if owner != str(data_parallel):
         raise SchemaError(f"have {array} from rank {rank}, which is rank {data_parallel} along dp", "shards")

@@ -1,8 +1,8 @@
 """The format of checkpoints: a folder step-N with a manifest, and a shard for each rank that had something to write.
 
-A shard (see shards.py) holds runs of its writer's flat arrays. The manifest (see manifest.py) says how the flat arrays were laid
-out (`layouts`, one for each place along the pipeline and tensor axes) and where each run lies. With it any number of ranks on any
-mesh finds what it needs. The manifest has checksums of all bytes, also of its own, so that a reader detects changed bytes.
+A shard (see shards.py) holds runs, that is contiguous ranges, of its writer's flat arrays. The manifest (see manifest.py) records
+the layout of the flat arrays (`layouts`, one for each position along the pipeline and tensor axes) and where each run is. So any
+number of ranks on any mesh can read the checkpoint. The manifest has checksums of all bytes, including its own.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class BrokenCheckpoint(CheckpointError):
 
 
 class NewerCheckpoint(BrokenCheckpoint):
-    """A checkpoint that a newer version has written. It is whole, so nobody should skip or delete it."""
+    """A checkpoint that a newer version has written. It is intact, so it must not be skipped or deleted."""
 
 
 class FlatLayout(NamedTuple):
@@ -51,11 +51,11 @@ class Checkpoint(NamedTuple):
 class CheckpointReader:
     """A checkpoint whose manifest was read; `read_into` and `whole` read runs from its shards."""
 
-    def __init__(self, place: Readable, name: str, manifest: dict[str, Any]):
-        self.place, self.name, self.manifest = place, name, manifest
+    def __init__(self, store: Readable, name: str, manifest: dict[str, Any]):
+        self.place, self.name, self.manifest = store, name, manifest
         self.step, self.meta = int(manifest["step"]), manifest["meta"]
-        self.layouts = [FlatLayout(size, tuple(boxes.part(*one) for one in parts)) for size, parts in manifest["layouts"]]
-        self.shards = [(one, [StoredRun(*run) for run in one["runs"]]) for one in manifest["shards"]]
+        self.layouts = [FlatLayout(size, tuple(boxes.part(*part) for part in parts)) for size, parts in manifest["layouts"]]
+        self.shards = [(shard, [StoredRun(*run) for run in shard["runs"]]) for shard in manifest["shards"]]
         self.dtypes = {run.array: np.dtype(run.dtype) for _, runs in self.shards for run in runs}
         self._runs: dict[tuple[int, str], list[tuple[dict[str, Any], StoredRun]]] = {}
         for shard, runs in self.shards:
@@ -68,30 +68,30 @@ class CheckpointReader:
         """The checkpoint's path or URL, for messages."""
         return self.place.path(self.name)
 
-    def read_into(self, into: Array, array: str, layout: int, wanted: Sequence[slice], partial: bool = False) -> None:
-        """Fill the wanted slices of `into`, a flat array of that layout. partial: elements in no run stay as they are.
+    def read_into(self, into: Array, array: str, layout: int, slices: Sequence[slice], partial: bool = False) -> None:
+        """Fill these slices of `into`, a flat array of that layout. partial: leave elements that no run has unchanged.
 
-        Raises: Broken if bytes are missing or differ from their checksum.
+        Raises: BrokenCheckpoint if bytes are missing or differ from their checksum.
         """
         filled = []
         for shard, run in self._runs.get((layout, array), []):
-            found = [boxes.overlap(slice(run.start, run.stop), want) for want in wanted]
-            found = [one for one in found if one.start < one.stop]
-            if found:
+            overlaps = [boxes.overlap(slice(run.start, run.stop), part) for part in slices]
+            overlaps = [overlap for overlap in overlaps if overlap.start < overlap.stop]
+            if overlaps:
                 values = self._values(shard, run)
-                for one in found:
-                    into[one] = values[one.start - run.start : one.stop - run.start]
-                filled += found
-        if not partial and not boxes.covered(wanted, filled):
+                for overlap in overlaps:
+                    into[overlap] = values[overlap.start - run.start : overlap.stop - run.start]
+                filled += overlaps
+        if not partial and not boxes.covered(slices, filled):
             raise self._broken(f"it lacks a part of {array}")
 
     def names(self, layout: int) -> set[str]:
         """Return the names of the arrays of which that layout's ranks wrote runs."""
-        return {array for where, array in self._runs if where == layout}
+        return {array for index, array in self._runs if index == layout}
 
     def whole(self, array: str, layout: int) -> Array:
         """Return an array that is not laid out like the parameters: its runs, joined. Raises: Broken."""
-        runs = sorted(self._runs[layout, array], key=lambda one: one[1].start)
+        runs = sorted(self._runs[layout, array], key=lambda pair: pair[1].start)
         return np.concatenate([self._values(shard, run) for shard, run in runs])
 
     def check(self) -> None:
@@ -104,12 +104,12 @@ class CheckpointReader:
         """Return a run's values, checked, and check its file's header the first time. Raises: Broken."""
         file = shard["file"]
         if file not in self._checked:
-            end, wanted = shard["header"]
+            end, header_checksum = shard["header"]
             raw = self._bytes(file, 0, end)
-            if checksum(raw) != wanted:
+            if checksum(raw) != header_checksum:
                 raise self._broken(f"{file} differs from its checksum")
-            said = header([StoredRun(*one) for one in shard["runs"]])
-            if int.from_bytes(raw[:8], "little") != end - 8 or raw[8:].rstrip(b" ") != said:
+            expected = header([StoredRun(*fields) for fields in shard["runs"]])
+            if int.from_bytes(raw[:8], "little") != end - 8 or raw[8:].rstrip(b" ") != expected:
                 raise self._broken(f"{file} has a header that differs from {MANIFEST}")
             self._checked.add(file)
         dtype, where = np.dtype(run.dtype), f"{run.array}[{run.start}:{run.stop}]"
@@ -134,24 +134,24 @@ class CheckpointReader:
             raise self._broken(f"{file} is cut short")
         return raw
 
-    def _broken(self, what: str) -> BrokenCheckpoint:
-        return BrokenCheckpoint(f"checkpoint {self.path} is corrupt: {what}")
+    def _broken(self, problem: str) -> BrokenCheckpoint:
+        return BrokenCheckpoint(f"checkpoint {self.path} is corrupt: {problem}")
 
 
-def open_checkpoint(place: Readable, name: str) -> CheckpointReader:
+def open_checkpoint(store: Readable, name: str) -> CheckpointReader:
     """Open the checkpoint of that name, and check its manifest as far as possible without reading shards.
 
     Raises: Broken, which names file and field, if it is absent, incomplete, damaged, or of another format; Newer if a newer
     version has written it.
     """
-    path = place.path(name)
+    path = store.path(name)
     try:
-        there = place.files(name)
-        if MANIFEST not in there:
+        sizes = store.files(name)
+        if MANIFEST not in sizes:
             raise BrokenCheckpoint(f"{path} is not a complete checkpoint ({MANIFEST} is missing)")
-        if there[MANIFEST] < 0:
+        if sizes[MANIFEST] < 0:
             raise BrokenCheckpoint(f"checkpoint {path} is corrupt: {MANIFEST} is no regular file")
-        raw = place.read(name, MANIFEST, 0, manifests.LARGEST_BYTES + 1)
+        raw = store.read(name, MANIFEST, 0, manifests.LARGEST_BYTES + 1)
     except OSError as error:
         raise BrokenCheckpoint(f"checkpoint {path} cannot be read: {error}") from None
     try:
@@ -162,9 +162,9 @@ def open_checkpoint(place: Readable, name: str) -> CheckpointReader:
         ) from None
     except SchemaError as refused:
         raise BrokenCheckpoint(f"checkpoint {path} is corrupt: {MANIFEST}{': ' if refused.field else ' '}{refused}") from None
-    if wrong := consistency.files(fields, there):
-        raise BrokenCheckpoint(f"checkpoint {path} is corrupt: {wrong}")
-    return CheckpointReader(place, name, fields)
+    if problem := consistency.files(fields, sizes):
+        raise BrokenCheckpoint(f"checkpoint {path} is corrupt: {problem}")
+    return CheckpointReader(store, name, fields)
 
 
 def complete(place: Store, name: str) -> bool:
@@ -179,34 +179,35 @@ def complete(place: Store, name: str) -> bool:
 def fill(
     into: Array,
     array: str,
-    mine: FlatLayout,
-    wanted: Sequence[slice],
+    target: FlatLayout,
+    slices: Sequence[slice],
     source: CheckpointReader,
     partial: bool = False,
     like: int = 0,
 ) -> None:
-    """Fill the wanted slices of `into`, a flat array laid out as `mine`, from a checkpoint's runs in any layout.
+    """Fill these slices of `into`, a flat array with the layout `target`, from a checkpoint's runs in any layout.
 
-    If a writer's layout equals `mine`, its bytes are copied, padding between arrays included; `like` is the layout to prefer if
-    several do. Otherwise each array is copied box by box, and the padding of `into` stays as it is. Raises: Broken.
+    If a writer's layout equals `target`, its bytes are copied, including the padding between arrays; `like` is the layout to
+    prefer if several are equal. Otherwise each array is copied box by box, and the padding of `into` is unchanged. Raises:
+    BrokenCheckpoint.
     """
-    same = [i for i, laid in enumerate(source.layouts) if laid == mine]
+    same = [i for i, layout in enumerate(source.layouts) if layout == target]
     if same:
-        source.read_into(into, array, like if like in same else same[0], wanted, partial)
+        source.read_into(into, array, like if like in same else same[0], slices, partial)
         return
-    for i, laid in enumerate(source.layouts):
-        shared = boxes.intersections(laid.parts, mine.parts, wanted)
-        theirs = np.zeros(laid.size, into.dtype)  # only the pages that are filled take memory
-        source.read_into(theirs, array, i, boxes.merged(one.run for one in shared), partial)
-        for one in shared:
-            one.copy(theirs, into)
+    for i, layout in enumerate(source.layouts):
+        pieces = boxes.intersections(layout.parts, target.parts, slices)
+        stored = np.zeros(layout.size, into.dtype)  # only the pages that are filled take memory
+        source.read_into(stored, array, i, boxes.merged(piece.run for piece in pieces), partial)
+        for piece in pieces:
+            piece.copy(stored, into)
 
 
 def digest(path: str) -> str:
     """Return the checksum of a checkpoint's manifest; empty if it cannot be read."""
-    place, name = storage.locate(path)
+    store, name = storage.locate(path)
     try:
-        return checksum(place.read(name, MANIFEST))
+        return checksum(store.read(name, MANIFEST))
     except OSError:
         return ""
 
@@ -214,38 +215,38 @@ def digest(path: str) -> str:
 def read(path: str | Path) -> tuple[int, Checkpoint]:
     """Return step and content of one checkpoint, a folder or a URL. Arrays of all ranks are joined, as one process lays them out.
 
-    Memories of compression are one array `memories` (ranks, n), a row for each data-parallel rank that computes gradients. What
-    replicas have each for themselves (`replica.*`) is left out.
+    The residuals of compression are one array `memories` (ranks, n), a row for each data-parallel rank that computes gradients.
+    Per-replica arrays (`replica.*`) are left out.
     Raises: CheckpointError if it is absent, incomplete, damaged, of another format, or does not fit into memory.
     """
-    where, name = storage.locate(str(path))
-    found = open_checkpoint(where, name)
+    store, name = storage.locate(str(path))
+    reader = open_checkpoint(store, name)
     try:
-        return found.step, Checkpoint(_joined_arrays(found), found.meta)
+        return reader.step, Checkpoint(_joined_arrays(reader), reader.meta)
     except MemoryError:
-        nbytes = sum(shard["bytes"] for shard, _ in found.shards)
+        nbytes = sum(shard["bytes"] for shard, _ in reader.shards)
         raise CheckpointError(
-            f"checkpoint {found.path} has {nbytes:,} bytes, for which there is not enough memory here"
+            f"checkpoint {reader.path} has {nbytes:,} bytes, for which there is not enough memory here"
         ) from None
 
 
-def _joined_arrays(found: CheckpointReader) -> dict[str, Array]:
+def _joined_arrays(reader: CheckpointReader) -> dict[str, Array]:
     """Return a checkpoint's arrays in the layout of one process."""
-    shapes = {name: tuple(shape) for name, shape in found.meta["identity"]["parameters"]}
+    shapes = {name: tuple(shape) for name, shape in reader.meta["identity"]["parameters"]}
     whole = whole_layout(arena.layout(shapes))
     arrays: dict[str, Array] = {}
-    memories = sorted((name for name in found.dtypes if name.startswith("memory.")), key=lambda name: int(name[7:]))
-    for name, dtype in found.dtypes.items():
+    residuals = sorted((name for name in reader.dtypes if name.startswith("memory.")), key=lambda name: int(name[7:]))
+    for name, dtype in reader.dtypes.items():
         if name.startswith(("reducer.", "levels")):
-            if len(found.layouts) == 1:
-                arrays[name] = found.whole(name, 0)
-        elif name not in memories and not name.startswith("replica."):
+            if len(reader.layouts) == 1:
+                arrays[name] = reader.whole(name, 0)
+        elif name not in residuals and not name.startswith("replica."):
             arrays[name] = np.zeros(whole.size, dtype)
-            fill(arrays[name], name, whole, [slice(0, whole.size)], found, partial=name == "owed")
-    if memories:
-        arrays["memories"] = np.zeros((len(memories), whole.size), found.dtypes[memories[0]])
-        for row, name in zip(arrays["memories"], memories, strict=True):
-            fill(row, name, whole, [slice(0, whole.size)], found, partial=True)
+            fill(arrays[name], name, whole, [slice(0, whole.size)], reader, partial=name == "owed")
+    if residuals:
+        arrays["memories"] = np.zeros((len(residuals), whole.size), reader.dtypes[residuals[0]])
+        for row, name in zip(arrays["memories"], residuals, strict=True):
+            fill(row, name, whole, [slice(0, whole.size)], reader, partial=True)
     return arrays
 
 
@@ -261,5 +262,5 @@ def all_in(folder: Path) -> list[Path]:
 
 def manifest(step: int, meta: dict[str, Any], layouts: Iterable[FlatLayout], shards: list[dict[str, Any]]) -> bytes:
     """Return the bytes of the manifest's file."""
-    laid = [[one.size, [list(part) for part in one.parts]] for one in layouts]
-    return manifests.write({"format": manifests.FORMAT, "step": step, "meta": meta, "layouts": laid, "shards": shards})
+    entries = [[layout.size, [list(part) for part in layout.parts]] for layout in layouts]
+    return manifests.write({"format": manifests.FORMAT, "step": step, "meta": meta, "layouts": entries, "shards": shards})

@@ -18,14 +18,17 @@ from hpcai.checkpoint.naming import MANIFEST, OWN_FILES, in_order, next_previous
 from hpcai.core.xp import Array
 
 ALIGNED, HUGE = 4096, 1 << 21
-"""Writes past the page cache have multiples of ALIGNED bytes, from memory at a multiple of it. HUGE: bytes of a huge page."""
+"""Direct writes (O_DIRECT) need lengths and addresses that are multiples of ALIGNED. HUGE: bytes of a huge page."""
 
 
 class Local:
-    """A folder of checkpoints. The files of the checkpoint that was removed last are kept in a hidden folder, and the next
-    checkpoint is written over them: for a file system, freeing and finding blocks costs more than writing them.
+    """A folder of checkpoints.
 
-    The folder may be a link. Within the folder no link is followed, as its target is not ours, and only regular files are opened.
+    The files of the last removed checkpoint stay in a hidden folder, and the next checkpoint overwrites them, since freeing and
+    allocating blocks costs a file system more than writing them.
+
+    The folder may be a link. Within the folder no link is followed, as its target may be somebody else's, and only regular files
+    are opened.
     """
 
     def __init__(self, folder: Path):
@@ -34,7 +37,7 @@ class Local:
     def names(self) -> list[str]:
         """List the names of all checkpoints, oldest first."""
         try:
-            return in_order(one.name for one in os.scandir(self.folder) if one.is_dir(follow_symlinks=False))
+            return in_order(entry.name for entry in os.scandir(self.folder) if entry.is_dir(follow_symlinks=False))
         except (FileNotFoundError, NotADirectoryError):
             return []
 
@@ -46,7 +49,7 @@ class Local:
         """List the checkpoint's files with their sizes in bytes; -1 for anything that is not a regular file."""
         try:
             with _opened(self.folder / name) as folder:
-                return {one.name: _regular_size(one.stat(follow_symlinks=False)) for one in os.scandir(folder)}
+                return {entry.name: _regular_size(entry.stat(follow_symlinks=False)) for entry in os.scandir(folder)}
         except FileNotFoundError:
             return {}
 
@@ -63,27 +66,27 @@ class Local:
 
     def write(self, name: str, file: str, content: memoryview) -> None:
         """Write a file of the checkpoint under way, in a hidden folder, and sync it."""
-        self._beside(name).mkdir(parents=True, exist_ok=True)
+        self._staging(name).mkdir(parents=True, exist_ok=True)
         self._write_over_spare(name, file, content)
 
     def sizes(self, name: str) -> dict[str, int]:
         """List the files of the checkpoint under way with their sizes in bytes."""
         try:
-            return {one.name: one.stat().st_size for one in os.scandir(self._beside(name))}
+            return {entry.name: entry.stat().st_size for entry in os.scandir(self._staging(name))}
         except FileNotFoundError:
             return {}
 
     def commit(self, name: str, manifest: bytes, superseded: Sequence[str] = ()) -> list[str]:
         """Write the manifest, sync, and rename. The same sync of the folder hides superseded checkpoints; returns their names."""
-        beside, path = self._beside(name), self.folder / name
+        staging, path = self._staging(name), self.folder / name
         self._write_over_spare(name, MANIFEST, memoryview(manifest))
-        _sync_folder(beside)
+        _sync_folder(staging)
         replaced = self.folder / f".replaced-{name}" if os.path.lexists(path) else None
         if replaced:
             if not _is_folder(path):
                 raise FileExistsError(errno.EEXIST, "something that is not a folder is in the way", str(path))
             _move(path, replaced)
-        beside.rename(path)
+        staging.rename(path)
         gone = []
         for old in superseded:
             with contextlib.suppress(OSError):
@@ -116,15 +119,15 @@ class Local:
         files, and put a checkpoint back if its replacement was not completed.
         """
         if name is not None:
-            _delete(self._beside(name))
+            _delete(self._staging(name))
             return
-        for old in self._left(".replaced-"):
+        for old in self._leftovers(".replaced-"):
             path = self.folder / old.name.removeprefix(".replaced-")
             if not os.path.lexists(path) and _is_folder(old):
                 old.rename(path)
-        for old in self._left(".replaced-"):
+        for old in self._leftovers(".replaced-"):
             self._delete_replaced(old)
-        for path in (*self._left(".writing-"), self._spare):
+        for path in (*self._leftovers(".writing-"), self._spare):
             _delete(path)
 
     def probe(self) -> None:
@@ -140,36 +143,36 @@ class Local:
             self.folder.rmdir()
 
     def _write_over_spare(self, name: str, file: str, content: memoryview) -> None:
-        beside, spare = self._beside(name) / file, self._spare / file
+        path, spare = self._staging(name) / file, self._spare / file
         with contextlib.suppress(OSError):
-            about = spare.lstat()
-            if stat.S_ISREG(about.st_mode) and about.st_nlink == 1:  # with more links it is somebody's backup too
-                spare.rename(beside)
-        _write_synced(beside, content)
+            status = spare.lstat()
+            if stat.S_ISREG(status.st_mode) and status.st_nlink == 1:  # with more links it is somebody's backup too
+                spare.rename(path)
+        _write_synced(path, content)
 
     def _drop(self, name: str) -> None:
-        """Hide a checkpoint among the spare files. If others put files of their own into it, delete ours alone; theirs stay."""
-        path, there = self.folder / name, self.files(name)
-        ours = [file for file in there if OWN_FILES.fullmatch(file)]
-        if len(ours) == len(there):
+        """Move a checkpoint to the spare folder. If it has files of other programs, delete only hpcai's files instead."""
+        path, files = self.folder / name, self.files(name)
+        ours = [file for file in files if OWN_FILES.fullmatch(file)]
+        if len(ours) == len(files):
             with contextlib.suppress(OSError):  # the spare files may be another user's, who lets nobody delete them
                 _move(path, self._spare)
                 return
         for file in sorted(ours, key=lambda file: file != MANIFEST):
             (path / file).unlink()
-        if len(ours) == len(there):
+        if len(ours) == len(files):
             path.rmdir()
 
     def _delete_replaced(self, old: Path) -> None:
         """Remove a checkpoint that another one has replaced; files that others put into it move to the new one."""
         path = self.folder / old.name.removeprefix(".replaced-")
         with contextlib.suppress(OSError):
-            for one in os.scandir(old) if _is_folder(old) and _is_folder(path) else ():
-                if not OWN_FILES.fullmatch(one.name) and not os.path.lexists(path / one.name):
-                    os.rename(one.path, path / one.name)
+            for entry in os.scandir(old) if _is_folder(old) and _is_folder(path) else ():
+                if not OWN_FILES.fullmatch(entry.name) and not os.path.lexists(path / entry.name):
+                    os.rename(entry.path, path / entry.name)
         _delete(old)
 
-    def _left(self, prefix: str) -> list[Path]:
+    def _leftovers(self, prefix: str) -> list[Path]:
         names = in_order(path.name.removeprefix(prefix) for path in self.folder.glob(f"{prefix}*"))
         return [self.folder / f"{prefix}{name}" for name in names]
 
@@ -177,7 +180,7 @@ class Local:
     def _spare(self) -> Path:
         return self.folder / ".spare"
 
-    def _beside(self, name: str) -> Path:
+    def _staging(self, name: str) -> Path:
         return self.folder / f".writing-{name}"
 
 
@@ -196,14 +199,14 @@ def _is_folder(path: Path) -> bool:
     return path.is_dir() and not path.is_symlink()
 
 
-def _regular_size(about: os.stat_result) -> int:
+def _regular_size(status: os.stat_result) -> int:
     """Return the bytes of a regular file; -1 for anything else."""
-    return about.st_size if stat.S_ISREG(about.st_mode) else -1
+    return status.st_size if stat.S_ISREG(status.st_mode) else -1
 
 
 def buffer(nbytes: int) -> Array:
-    """Return a u8 array of at least `nbytes` that can be written past the page cache: whole pages, huge ones where available,
-    since the kernel looks up each page that goes to disk.
+    """Return a u8 array of at least `nbytes` for direct writes: whole pages, and huge pages where available, since the kernel
+    looks up each page that goes to disk.
     """
     size = max(1, -(-nbytes // HUGE)) * HUGE
     mapped = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
@@ -213,24 +216,24 @@ def buffer(nbytes: int) -> Array:
 
 
 def _write_synced(path: Path, content: memoryview) -> None:
-    """Write and sync a file. Whole pages bypass the page cache where the file system allows: a fifth of the processor time, which
-    training steps need.
+    """Write and sync a file. Whole pages bypass the page cache if the file system allows it; that takes a fifth of the processor
+    time, which training steps need.
     """
     pages = len(content) // ALIGNED * ALIGNED
     handle = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK, 0o666)
     try:
         if os.fstat(handle).st_size > len(content):
             os.ftruncate(handle, len(content))
-        done = _written_past_cache(handle, content[:pages]) if pages else 0
+        done = _write_direct(handle, content[:pages]) if pages else 0
         while done < len(content):
             done += os.write(handle, content[done:])
-        getattr(os, "fdatasync", os.fsync)(handle)  # a file that is written over changes only its times besides
+        getattr(os, "fdatasync", os.fsync)(handle)  # overwriting changes no metadata except times
     finally:
         os.close(handle)
 
 
-def _written_past_cache(handle: int, content: memoryview) -> int:
-    """Return how many bytes could be written past the page cache: 0 if memory or the file system does not allow direct writes."""
+def _write_direct(handle: int, content: memoryview) -> int:
+    """Write past the page cache, and return the bytes written: 0 if memory or file system do not allow direct writes."""
     direct, done = getattr(os, "O_DIRECT", 0), 0
     try:
         fcntl.fcntl(handle, fcntl.F_SETFL, direct)
@@ -255,7 +258,7 @@ def _move(path: Path, to: Path) -> None:
 
 
 def _delete(path: Path) -> None:
-    """Delete a folder with its content, or the name of anything else. What cannot be deleted stays."""
+    """Delete a folder with its content, or unlink anything else. Errors are ignored."""
     with contextlib.suppress(OSError):
         if _is_folder(path):
             shutil.rmtree(path, ignore_errors=True)

@@ -1,6 +1,6 @@
 """The manifest of a checkpoint as a file. All of it is checked before any field is used.
 
-manifest.schema.json beside this file, a JSON Schema (draft 2020-12), defines the fields. `agreement` checks them against each
+manifest.schema.json beside this file, a JSON Schema (draft 2020-12), defines the fields. consistency.py checks them against each
 other. The last field is a checksum of all bytes before it, so that damage is found before the JSON is parsed.
 """
 
@@ -20,8 +20,8 @@ from hpcai.core.text import counted
 from hpcai.errors import CheckpointError
 
 FORMAT = 2
-"""The number of manifests that this version writes. It rises with any change after which the last released version could not read
-them (tests/released/test_data.py compares).
+"""The format that this version writes. Raise it with any change that the last released version cannot read
+(tests/released/test_data.py compares).
 """
 
 LARGEST_BYTES, MAX_VALUES = 1 << 24, 1_000_000
@@ -34,7 +34,7 @@ _BEGINNING = re.compile(rb'\s*\{\s*"format"\s*:\s*([0-9]{1,9})\b')
 
 
 class NewerFormat(SchemaError):
-    """The error of a manifest with a higher number than FORMAT. Nothing is wrong with it."""
+    """A manifest has a higher format than FORMAT. The manifest is not damaged."""
 
 
 def write(fields: dict[str, Any]) -> bytes:
@@ -96,7 +96,7 @@ def _parsed(raw: bytes) -> dict[str, Any]:
     if _values(raw) > MAX_VALUES:
         raise SchemaError(f"has more than {MAX_VALUES:,} values")
     try:
-        fields = json.loads(raw.decode("ascii"), object_pairs_hook=_once, parse_constant=str)
+        fields = json.loads(raw.decode("ascii"), object_pairs_hook=_unique_fields, parse_constant=str)
     except RecursionError:
         raise SchemaError("has too many levels of nested lists or objects") from None
     except SchemaError:
@@ -106,15 +106,15 @@ def _parsed(raw: bytes) -> dict[str, Any]:
     except ValueError:
         raise SchemaError("has a number of thousands of digits") from None
     if not isinstance(fields, dict) or fields.get("format") != FORMAT:
-        found = schema.describe_json(fields.get("format")) if isinstance(fields, dict) else schema.describe_json(fields)
-        raise SchemaError(f"is of another version: its manifest does not say format {FORMAT} but {found}")
+        stated = schema.describe_json(fields.get("format")) if isinstance(fields, dict) else schema.describe_json(fields)
+        raise SchemaError(f"is of another version: its manifest does not say format {FORMAT} but {stated}")
     return fields
 
 
-def _once(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+def _unique_fields(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     """Return a JSON object as a dict. Raises: Refused if a name comes twice."""
-    made = dict(pairs)
-    if len(made) != len(pairs):
+    fields = dict(pairs)
+    if len(fields) != len(pairs):
         names = [name for name, _ in pairs]
         raise SchemaError(f"has the field {schema.describe_json(next(name for name in names if names.count(name) > 1))} twice")
-    return made
+    return fields

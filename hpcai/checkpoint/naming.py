@@ -17,7 +17,7 @@ OWN_FILES = re.compile(r"shard-[0-9]{5,16}-of-[0-9]{5,16}\.safetensors|manifest\
 
 
 def split(where: str) -> tuple[str, str]:
-    """Return the place of a checkpoint and its name, the last part of the path or URL.
+    """Return the store's path or URL, and the checkpoint's name, which is the last part.
 
     >>> split("s3://bucket/run/step-000000020/")
     ('s3://bucket/run', 'step-000000020')
@@ -37,7 +37,7 @@ def shard(rank: int, ranks: int) -> str:
 
 
 def in_order(names: Iterable[str]) -> list[str]:
-    """Return those `names` that are names of checkpoints, sorted by step.
+    """Return the names of checkpoints among `names`, sorted by step.
 
     >>> in_order(["step-000000020", "step-000000003", "step-1000", ".writing-step-000000030"])
     ['step-000000003', 'step-000000020']

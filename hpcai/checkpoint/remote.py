@@ -30,7 +30,7 @@ class Remote:
 
     def names(self) -> list[str]:
         """List the checkpoints that have a manifest."""
-        return [name for name in in_order(self._within(self.root)) if self._do("exists", self._at(name, MANIFEST))]
+        return [name for name in in_order(self._names_in(self.root)) if self._call("exists", self._key(name, MANIFEST))]
 
     def path(self, name: str) -> str:
         """Return the checkpoint's URL, for messages."""
@@ -38,27 +38,27 @@ class Remote:
 
     def files(self, name: str) -> dict[str, int]:
         """List the checkpoint's objects with their sizes in bytes; -1 for anything that is not a file."""
-        found = self._listed(self._at(name))
-        return {file: about["size"] if _is_file(about) else -1 for file, about in found.items()}
+        entries = self._listed(self._key(name))
+        return {file: info["size"] if _is_file(info) else -1 for file, info in entries.items()}
 
     def read(self, name: str, file: str, start: int = 0, stop: int | None = None) -> bytes:
         """Return an object's bytes from start to stop (None: to its end). Raises: OSError."""
         if stop is not None and stop <= start:  # servers ignore an empty range, and send the whole object
             return b""
         try:
-            return self._do("cat_file", self._at(name, file), start=start or None, end=stop)
+            return self._call("cat_file", self._key(name, file), start=start or None, end=stop)
         except FileNotFoundError:
             raise
         except OSError:
-            if self._do("info", self._at(name, file))["size"] <= start:  # S3 refuses a range that begins at the object's end
+            if self._call("info", self._key(name, file))["size"] <= start:  # S3 refuses a range that begins at the object's end
                 return b""
             raise
 
     def write(self, name: str, file: str, content: memoryview) -> None:
         """Write an object of the checkpoint under way."""
         self._delete(name, MANIFEST)  # of an earlier checkpoint of that name
-        self._make_folder(self._at(name))
-        self._do("pipe_file", self._at(name, file), bytes(content))
+        self._make_folder(self._key(name))
+        self._call("pipe_file", self._key(name, file), bytes(content))
 
     def sizes(self, name: str) -> dict[str, int]:
         """List the objects of the checkpoint under way with their sizes in bytes."""
@@ -66,7 +66,7 @@ class Remote:
 
     def commit(self, name: str, manifest: bytes, superseded: Sequence[str] = ()) -> list[str]:
         """Write the manifest, which makes the checkpoint complete. Superseded ones are left to `remove`, so the list is empty."""
-        self._do("pipe_file", self._at(name, MANIFEST), manifest)
+        self._call("pipe_file", self._key(name, MANIFEST), manifest)
         return []
 
     def remove(self, name: str) -> None:
@@ -76,48 +76,48 @@ class Remote:
 
     def set_aside(self, names: list[str]) -> str:
         """Copy checkpoints to previous-N and delete the originals, the newest first. Others' objects stay. Returns that URL."""
-        aside = next_previous(self._within(self.root))
+        aside = next_previous(self._names_in(self.root))
         for name in reversed(in_order(names)):
-            self._make_folder(self._at(f"{aside}/{name}"))
-            for file in sorted(self._ours(name), key=lambda file: file == MANIFEST):
-                self._do("cp_file", self._at(name, file), self._at(f"{aside}/{name}", file))
+            self._make_folder(self._key(f"{aside}/{name}"))
+            for file in sorted(self._own_files(name), key=lambda file: file == MANIFEST):
+                self._call("cp_file", self._key(name, file), self._key(f"{aside}/{name}", file))
             self.remove(name)
         return self.path(aside)
 
     def discard(self, name: str | None = None) -> None:
-        """Delete shards that have no manifest, of one checkpoint or of all. Other objects may be somebody's, and stay."""
-        for one in in_order(self._within(self.root)) if name is None else [name]:
-            shards = self._ours(one)
+        """Delete the shards without a manifest, of one checkpoint or of all. Objects of other programs stay."""
+        for checkpoint in in_order(self._names_in(self.root)) if name is None else [name]:
+            shards = self._own_files(checkpoint)
             if shards and MANIFEST not in shards:
                 for file in shards:
-                    self._do("rm_file", self._at(one, file))
-                if self._has_folders() and not self._within(self._at(one)):
-                    self._do("rmdir", self._at(one))
+                    self._call("rm_file", self._key(checkpoint, file))
+                if self._has_folders() and not self._names_in(self._key(checkpoint)):
+                    self._call("rmdir", self._key(checkpoint))
 
     def probe(self) -> None:
         """Write and delete an object. Raises: OSError."""
         self._make_folder(self.root)
-        self._do("pipe_file", f"{self.root}/.writable", b"\n")
-        self._do("rm_file", f"{self.root}/.writable")
+        self._call("pipe_file", f"{self.root}/.writable", b"\n")
+        self._call("rm_file", f"{self.root}/.writable")
 
-    def _at(self, name: str, file: str = "") -> str:
+    def _key(self, name: str, file: str = "") -> str:
         return f"{self.root}/{name}/{file}".rstrip("/")
 
-    def _within(self, folder: str) -> list[str]:
+    def _names_in(self, folder: str) -> list[str]:
         """List the names in a folder."""
         return list(self._listed(folder))
 
     def _listed(self, folder: str) -> dict[str, dict[str, Any]]:
         """Return fsspec's description of each entry of a folder, by name; empty if there is no such folder."""
         try:
-            found = self._do("ls", folder, detail=True)
+            entries = self._call("ls", folder, detail=True)
         except FileNotFoundError:
             return {}
-        return {one["name"].rstrip("/").rpartition("/")[2]: one for one in found}
+        return {entry["name"].rstrip("/").rpartition("/")[2]: entry for entry in entries}
 
-    def _ours(self, name: str) -> list[str]:
-        """List the files of a checkpoint with names of hpcai's."""
-        return [file for file in self._within(self._at(name)) if OWN_FILES.fullmatch(file)]
+    def _own_files(self, name: str) -> list[str]:
+        """List the files of a checkpoint whose names hpcai uses."""
+        return [file for file in self._names_in(self._key(name)) if OWN_FILES.fullmatch(file)]
 
     def _has_folders(self) -> bool:
         protocols = self.system.protocol
@@ -125,27 +125,27 @@ class Remote:
 
     def _make_folder(self, folder: str) -> None:
         if self._has_folders():
-            self._do("makedirs", folder, exist_ok=True)
+            self._call("makedirs", folder, exist_ok=True)
 
     def _delete(self, name: str, file: str) -> None:
         with contextlib.suppress(FileNotFoundError):
-            if self._do("exists", self._at(name, file)):
-                self._do("rm_file", self._at(name, file))
+            if self._call("exists", self._key(name, file)):
+                self._call("rm_file", self._key(name, file))
 
-    def _do(self, verb: str, *arguments: Any, **more: Any) -> Any:
+    def _call(self, method: str, *arguments: Any, **keywords: Any) -> Any:
         """Call a method of the file system, without its cache of listings. Raises: OSError for any failure.
 
-        Only methods that take a path as it is: `rm`, `copy`, `get` and `cat` expand *, ? and [...] to other runs' objects.
+        Use only methods that take a path literally: `rm`, `copy`, `get` and `cat` expand *, ? and [...] to other runs' objects.
         """
         self.system.invalidate_cache()
         try:
-            return getattr(self.system, verb)(*arguments, **more)
+            return getattr(self.system, method)(*arguments, **keywords)
         except OSError:
             raise
         except Exception as error:  # from any library behind fsspec
             raise OSError(f"{self.url}: {type(error).__name__}: {error}") from error
 
 
-def _is_file(about: dict[str, Any]) -> bool:
+def _is_file(info: dict[str, Any]) -> bool:
     """Return whether fsspec describes a regular file whose size is known."""
-    return about.get("type") == "file" and not about.get("islink") and type(about.get("size")) is int
+    return info.get("type") == "file" and not info.get("islink") and type(info.get("size")) is int

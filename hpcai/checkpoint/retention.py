@@ -1,4 +1,4 @@
-"""The series of a run's checkpoints in one place: how the next checkpoint is completed, and which older ones are removed."""
+"""The series of a run's checkpoints in one store: completes the next checkpoint, and removes older ones."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ class PendingCheckpoint(NamedTuple):
 class Retention:
     """Completes and removes checkpoints on rank 0, mostly in a thread. It has no communicator, so it outlives lost ranks.
 
-    keep: how many checkpoints stay, beside the best; last: a message that names the last good checkpoint.
+    keep: how many checkpoints stay, besides the best; last: a message that names the last good checkpoint.
     """
 
-    def __init__(self, place: Store, keep: int):
-        self.place, self.keep = place, keep
+    def __init__(self, store: Store, keep: int):
+        self.place, self.keep = store, keep
         self.last = "no checkpoint was written yet"
-        self._whole: set[str] = set()
+        self._complete: set[str] = set()
         self._best = ""
 
     @property
@@ -43,18 +43,18 @@ class Retention:
 
     def look(self) -> None:
         """Find the last good checkpoint from before this process, and the best one that its manifest names."""
-        found = [name for name in self.place.names() if self.has(name)]
-        if found:
-            self._good(found[-1])
-            self._best = self._best or self._best_by(found[-1])
+        complete = [name for name in self.place.names() if self.has(name)]
+        if complete:
+            self._mark_good(complete[-1])
+            self._best = self._best or self._best_named_in(complete[-1])
 
-    def conclude(self, what: PendingCheckpoint, entries: list[dict[str, Any]], failed: list[tuple[int, str]]) -> None:
+    def conclude(self, pending: PendingCheckpoint, entries: list[dict[str, Any]], failed: list[tuple[int, str]]) -> None:
         """Write the manifest if all shards are there, and remove superseded checkpoints.
 
         entries: of the shards, for the manifest; failed: (rank, reason) for each rank that could not write.
         Raises: CheckpointError, after a warning.
         """
-        name = naming.name_of(what.step)
+        name = naming.name_of(pending.step)
         try:
             if failed:
                 others = f" (and {counted(len(failed) - 1, 'more rank')})" if len(failed) > 1 else ""
@@ -62,47 +62,47 @@ class Retention:
             self._check_sizes(name, entries)
             counters = {entry["layout"]: entry["counters"] for entry in entries if entry["counters"] is not None}
             shards = [{k: v for k, v in entry.items() if k != "counters"} for entry in entries if entry["runs"]]
-            best = attempt(lambda: self._best_beside(name, what.meta)) or ""
-            kept = {"best_kept": naming.step_of(best) if best else None} if what.meta.get("keeps_best") else {}
-            meta = what.meta | {"counters": [counters[i] for i in range(len(what.layouts))]} | kept
-            manifest = format.manifest(what.step, meta, what.layouts, shards)
+            best = attempt(lambda: self._best_after(name, pending.meta)) or ""
+            kept = {"best_kept": naming.step_of(best) if best else None} if pending.meta.get("keeps_best") else {}
+            meta = pending.meta | {"counters": [counters[i] for i in range(len(pending.layouts))]} | kept
+            manifest = format.manifest(pending.step, meta, pending.layouts, shards)
             superseded = attempt(lambda: self._superseded({name, best})) or []
             at_once = [old for old in superseded if old != self._best] if self.keep > 1 else []
             gone = self.place.commit(name, manifest, at_once)
         except BaseException as error:
             attempt(lambda: self.place.discard(name))
-            path, why = self.place.path(name), " ".join(str(error).split())
-            said = f"checkpoint {path} could not be written: {why}"
-            print(f"hpcai: warning: {said}; the run goes on; {self.last}", file=sys.stderr, flush=True)
-            raise CheckpointError(said) from None
-        self._good(name)
+            path, reason = self.place.path(name), " ".join(str(error).split())
+            message = f"checkpoint {path} could not be written: {reason}"
+            print(f"hpcai: warning: {message}; the run goes on; {self.last}", file=sys.stderr, flush=True)
+            raise CheckpointError(message) from None
+        self._mark_good(name)
         self._best = best
-        self._whole.difference_update(superseded)
+        self._complete.difference_update(superseded)
         for old in superseded:
             if old not in gone:
                 attempt(functools.partial(self.place.remove, old))
 
     def has(self, name: str) -> bool:
         """Return whether that checkpoint is complete: its manifest has this format, and all its shards have the right length."""
-        if name not in self._whole and format.complete(self.place, name):
-            self._whole.add(name)
-        return name in self._whole
+        if name not in self._complete and format.complete(self.place, name):
+            self._complete.add(name)
+        return name in self._complete
 
-    def _good(self, name: str) -> None:
+    def _mark_good(self, name: str) -> None:
         self.last = f"the last good checkpoint is {self.place.path(name)}"
-        self._whole.add(name)
+        self._complete.add(name)
 
     def _check_sizes(self, name: str, entries: list[dict[str, Any]]) -> None:
-        found = self.place.sizes(name)
+        sizes = self.place.sizes(name)
         for entry in entries:
             file, size = entry["file"], entry["bytes"]
-            if entry["runs"] and found.get(file) != size:
+            if entry["runs"] and sizes.get(file) != size:
                 raise CheckpointError(
                     f"rank 0 does not find the shard that rank {entry['rank']} wrote ({file}, {size:,} bytes); the folder must "
                     "be on a file system that all nodes share, see --checkpoint-dir"
                 )
 
-    def _best_beside(self, following: str, meta: dict[str, Any]) -> str:
+    def _best_after(self, following: str, meta: dict[str, Any]) -> str:
         """Return the name of the best checkpoint once `following` is complete; empty if none is kept. If the best epoch's
         checkpoint could not be written, the one that was kept before stays.
         """
@@ -112,7 +112,7 @@ class Retention:
         name = naming.name_of(best["step"])
         return name if name == following or self.has(name) else self._best
 
-    def _best_by(self, name: str) -> str:
+    def _best_named_in(self, name: str) -> str:
         """Return the name of the best checkpoint according to this one's manifest; empty if it is not there."""
         try:
             step = format.open_checkpoint(self.place, name).meta.get("best_kept")

@@ -18,7 +18,7 @@ Check = Callable[[Any], None]
 MAX_DEPTH = 32
 """The limit for levels of nested arrays and objects."""
 
-_SAYING_NOTHING = {"$schema", "$id", "$defs", "title", "description"}
+_ANNOTATIONS = {"$schema", "$id", "$defs", "title", "description"}
 _TYPES: dict[str, Callable[[Any], bool]] = {
     "null": lambda value: value is None,
     "boolean": lambda value: type(value) is bool,
@@ -32,29 +32,29 @@ _PLAIN = {"integer": "a whole number", "array": "a list", "string": "text"}
 
 
 class SchemaError(ValueError):
-    """The error of a value that does not fit. field: the value's place; what: what is wrong with it."""
+    """A value does not fit the schema. field: the value's path; problem: what is wrong with the value."""
 
-    def __init__(self, what: str, field: str = ""):
-        super().__init__(f"{field.lstrip('.')} {what}".lstrip())
-        self.what, self.field = what, field
+    def __init__(self, problem: str, field: str = ""):
+        super().__init__(f"{field.lstrip('.')} {problem}".lstrip())
+        self.problem, self.field = problem, field
 
     def within(self, outer: str) -> SchemaError:
         """Return the same error for a value that lies within the field `outer`."""
-        return SchemaError(self.what, outer + self.field)
+        return SchemaError(self.problem, outer + self.field)
 
 
 def check(schema: dict[str, Any]) -> Check:
     """Return a function that checks values against a schema. Raises: KeyError for an unknown keyword."""
-    made: dict[str, Check] = {}
-    return _compiled(schema, schema, made)
+    definitions: dict[str, Check] = {}
+    return _compiled(schema, schema, definitions)
 
 
-def depth(value: Any, most: int = MAX_DEPTH) -> int:
-    """Return how deep arrays and objects are nested, looking no deeper than most + 1."""
+def depth(value: Any, limit: int = MAX_DEPTH) -> int:
+    """Return how deep arrays and objects are nested, looking no deeper than limit + 1."""
     level, deep = [value], 0
-    while deep <= most and (level := [one for one in level if isinstance(one, (list, dict))]):
+    while deep <= limit and (level := [element for element in level if isinstance(element, (list, dict))]):
         deep += 1
-        level = [inner for one in level for inner in (one.values() if isinstance(one, dict) else one)]
+        level = [inner for element in level for inner in (element.values() if isinstance(element, dict) else element)]
     return deep
 
 
@@ -68,21 +68,21 @@ def describe_json(value: Any) -> str:
     return text if len(text) <= 60 else f"{text[:50]}... ({len(text)} characters)"
 
 
-def _compiled(schema: dict[str, Any], root: dict[str, Any], made: dict[str, Check]) -> Check:
-    """Return the check of a schema. made: the checks of `$defs` by name, which may refer to themselves."""
+def _compiled(schema: dict[str, Any], root: dict[str, Any], definitions: dict[str, Check]) -> Check:
+    """Return the check of a schema. definitions: the checks of `$defs` by name, which may refer to themselves."""
     if set(schema) == {"$ref"}:
-        return _referred(schema["$ref"], root, made)
+        return _referred(schema["$ref"], root, definitions)
     checks = [_typed(schema["type"])] if "type" in schema else []
     for keyword, rule in schema.items():
-        if keyword in _SAYING_NOTHING or keyword == "type":
+        if keyword in _ANNOTATIONS or keyword == "type":
             continue
         if keyword in _RULES:
             checks.append(_RULES[keyword](rule))
         elif keyword in ("items", "prefixItems"):
-            inner = [_compiled(one, root, made) for one in (rule if keyword == "prefixItems" else [rule])]
+            inner = [_compiled(subschema, root, definitions) for subschema in (rule if keyword == "prefixItems" else [rule])]
             checks.append(_each(inner, keyword == "items"))
         elif keyword == "properties":
-            checks.append(_fields({name: _compiled(one, root, made) for name, one in rule.items()}))
+            checks.append(_fields({name: _compiled(subschema, root, definitions) for name, subschema in rule.items()}))
         elif keyword == "additionalProperties" and rule is False:
             checks.append(_no_others(frozenset(schema["properties"])))
         else:
@@ -102,42 +102,42 @@ def _quick(schema: dict[str, Any], checks: list[Check]) -> Check:
 
 
 def _every(checks: list[Check], value: Any) -> None:
-    for one in checks:
-        one(value)
+    for check_value in checks:
+        check_value(value)
 
 
-def _referred(reference: str, root: dict[str, Any], made: dict[str, Check]) -> Check:
+def _referred(reference: str, root: dict[str, Any], definitions: dict[str, Check]) -> Check:
     name = reference.removeprefix("#/$defs/")
-    if name not in made:
-        made[name] = lambda value: made[name](value)  # until the check is made
-        made[name] = _compiled(root["$defs"][name], root, made)
-    return made[name]
+    if name not in definitions:
+        definitions[name] = lambda value: definitions[name](value)  # until the check is made
+        definitions[name] = _compiled(root["$defs"][name], root, definitions)
+    return definitions[name]
 
 
 def _typed(names: str | list[str]) -> Check:
-    wanted = [names] if isinstance(names, str) else names
-    kinds, said = [_TYPES[name] for name in wanted], " or ".join(_PLAIN.get(name, name) for name in wanted)
+    allowed = [names] if isinstance(names, str) else names
+    kinds, expected = [_TYPES[name] for name in allowed], " or ".join(_PLAIN.get(name, name) for name in allowed)
     only = kinds[0]
 
-    def one(value: Any) -> None:
+    def check_value(value: Any) -> None:
         if not only(value):
-            raise SchemaError(f"is {describe_json(value)}; wanted is {said}")
+            raise SchemaError(f"is {describe_json(value)}; expected {expected}")
 
-    def several(value: Any) -> None:
+    def check_any(value: Any) -> None:
         if not any(kind(value) for kind in kinds):
-            raise SchemaError(f"is {describe_json(value)}; wanted is {said}")
+            raise SchemaError(f"is {describe_json(value)}; expected {expected}")
 
-    return one if len(kinds) == 1 else several
+    return check_value if len(kinds) == 1 else check_any
 
 
-def _ruled(of: tuple[type, ...], holds: Callable[[Any], bool], said: str) -> Check:
+def _ruled(types: tuple[type, ...], holds: Callable[[Any], bool], expected: str) -> Check:
     """Return the check of a rule for values of these types, or of all types (empty). The keyword `type` refuses other types."""
 
-    def one(value: Any) -> None:
-        if (not of or type(value) in of) and not holds(value):
-            raise SchemaError(f"is {describe_json(value)}; wanted is {said}")
+    def check_value(value: Any) -> None:
+        if (not types or type(value) in types) and not holds(value):
+            raise SchemaError(f"is {describe_json(value)}; expected {expected}")
 
-    return one
+    return check_value
 
 
 def _patterned(rule: str) -> Check:
@@ -150,53 +150,53 @@ def _whole(rule: str) -> re.Pattern[str]:
 
 
 def _required(names: list[str]) -> Check:
-    def one(value: Any) -> None:
+    def check_value(value: Any) -> None:
         if type(value) is dict:
             for name in names:
                 if name not in value:
                     raise SchemaError("is missing", f".{name}")
 
-    return one
+    return check_value
 
 
 def _no_others(known: frozenset[str]) -> Check:
-    def one(value: Any) -> None:
+    def check_value(value: Any) -> None:
         if type(value) is dict and not value.keys() <= known:
             raise SchemaError(f"has the unknown field {describe_json(min(value.keys() - known))}")
 
-    return one
+    return check_value
 
 
 def _fields(checks: dict[str, Check]) -> Check:
-    def one(value: Any) -> None:
+    def check_value(value: Any) -> None:
         if type(value) is dict:
             for name, inner in value.items():
                 if name in checks:
                     _within(checks[name], inner, f".{name}")
 
-    return one
+    return check_value
 
 
-def _each(checks: list[Check], all_alike: bool) -> Check:
-    def one(value: Any) -> None:
+def _each(checks: list[Check], repeated: bool) -> Check:
+    def check_value(value: Any) -> None:
         if type(value) is not list:
             return
         at = 0
         try:
-            pairs: Iterable[tuple[Check, Any]] = zip(checks * len(value) if all_alike else checks, value, strict=False)
-            for at, (inner, item) in enumerate(pairs):  # noqa: B007
-                inner(item)
-        except SchemaError as refused:
-            raise refused.within(f"[{at}]") from None
+            pairs: Iterable[tuple[Check, Any]] = zip(checks * len(value) if repeated else checks, value, strict=False)
+            for at, (inner, element) in enumerate(pairs):  # noqa: B007
+                inner(element)
+        except SchemaError as error:
+            raise error.within(f"[{at}]") from None
 
-    return one
+    return check_value
 
 
 def _within(inner: Check, value: Any, where: str) -> None:
     try:
         inner(value)
-    except SchemaError as refused:
-        raise refused.within(where) from None
+    except SchemaError as error:
+        raise error.within(where) from None
 
 
 _NUMBERS = (int, float)

@@ -1,7 +1,10 @@
 """One rank's shard of a checkpoint: runs of its flat arrays, as a safetensors file that is made in memory.
 
 The next checkpoint uses the same memory. Arrays are copied into it once, and its bytes are written to disk unchanged. Each run
-has a checksum in the manifest, so that any reader can read any run alone. Runs that are mostly 0 may be smaller (see bitmask.py).
+has a checksum in the manifest, so that a reader can read and check a single run.
+
+A run that is mostly 0 may be stored as its nonzero elements, followed by one bit for each element. The bits have the order of
+compressed-tensors' format "sparse-bitmask". For the pattern 2:4 they take as much space as indices would: 4 bits for 4 weights.
 """
 
 from __future__ import annotations
@@ -19,6 +22,9 @@ from hpcai.core.xp import Array, copy_into
 
 LONGEST_BYTES = 1 << 26
 """Longer runs are cut, since a reader must read a whole run to check a part of it."""
+
+MAX_SPARSE_FRACTION = 15 / 16
+"""A run is stored with a bitmask if that takes at most this fraction of its bytes."""
 
 _TYPES = {
     "float64": ("F64", 8),
@@ -43,7 +49,7 @@ class ArrayRun(NamedTuple):
 class StoredRun(NamedTuple):
     """A run in a shard's file: elements `start` to `stop` of an array, from byte `at` of the file, and their checksum.
 
-    nonzero: how many elements the file has, with a bitmask; None: all of them, without one.
+    nonzero: the number of stored elements, if the run has a bitmask; None: all elements are stored.
     """
 
     array: str
@@ -73,17 +79,17 @@ def itemsize(dtype: str) -> int:
 
 def header(runs: list[StoredRun]) -> bytes:
     """Return the JSON at the beginning of a file that has these runs one after the other, in this order."""
-    made, begin = {}, runs[0].at if runs else 0
+    tensors, begin = {}, runs[0].at if runs else 0
     for run in runs:
         name, at, end = f"{run.array}/{run.start}", run.at - begin, run.at - begin + run.nbytes
         kind, each = _TYPES[run.dtype]
         if run.nonzero is None:
-            made[name] = _tensor(kind, run.stop - run.start, at, end)
+            tensors[name] = _tensor(kind, run.stop - run.start, at, end)
         else:
             bits = at + run.nonzero * each
-            made[f"{name}.compressed"] = _tensor(kind, run.nonzero, at, bits)
-            made[f"{name}.bitmask"] = _tensor("U8", end - bits, bits, end)
-    return json.dumps(made, separators=(",", ":")).encode()
+            tensors[f"{name}.compressed"] = _tensor(kind, run.nonzero, at, bits)
+            tensors[f"{name}.bitmask"] = _tensor("U8", end - bits, bits, end)
+    return json.dumps(tensors, separators=(",", ":")).encode()
 
 
 def _tensor(kind: str, size: int, at: int, end: int) -> dict[str, Any]:
@@ -105,18 +111,18 @@ class ShardBuffer:
         memory: Callable[[int], Array] = buffer,
         sparse: bool = False,
     ) -> None:
-        """Make the file from the arrays' present values, which copy(into, values) copies.
+        """Build the file from the arrays' current values, which copy(into, values) copies.
 
-        memory: returns an array of at least so many bytes. It is called if that of the last file is too short. sparse: whether
-        runs that are mostly 0 take fewer bytes; their arrays are of numpy.
+        memory: allocates an array of at least so many bytes; called if the previous file's memory is too short. sparse: store
+        runs that are mostly 0 with a bitmask; this needs numpy arrays.
         """
         runs = sorted((part for run in runs for part in _cut(run)), key=lambda run: -run.values.itemsize)  # aligns all runs
         contents = [(sparse and packed(run.values)) or (run.values, None) for run in runs]
-        places = list(itertools.accumulate((content.nbytes for content, _ in contents), initial=0))
-        at = places.pop()
+        offsets = list(itertools.accumulate((content.nbytes for content, _ in contents), initial=0))
+        at = offsets.pop()
         stored = [
-            StoredRun(run.array, run.start, run.start + run.values.size, str(run.values.dtype), place, "", count)
-            for run, (_, count), place in zip(runs, contents, places, strict=True)
+            StoredRun(run.array, run.start, run.start + run.values.size, str(run.values.dtype), offset, "", count)
+            for run, (_, count), offset in zip(runs, contents, offsets, strict=True)
         ]
         text = header(stored)
         text += b" " * (-len(text) % 8)
@@ -125,16 +131,16 @@ class ShardBuffer:
         if self._size > self._memory.size:
             self._memory = memory(self._size)
         self._memory[: self._begin] = np.frombuffer(len(text).to_bytes(8, "little") + text, np.uint8)
-        self._runs = [one._replace(at=self._begin + one.at) for one in stored]
-        for (content, _), one in zip(contents, self._runs, strict=True):
-            copy(self._memory[one.at : one.at + content.nbytes].view(content.dtype), content)
+        self._runs = [run._replace(at=self._begin + run.at) for run in stored]
+        for (content, _), run in zip(contents, self._runs, strict=True):
+            copy(self._memory[run.at : run.at + content.nbytes].view(content.dtype), content)
 
     def sparse(self) -> ShardBuffer:
-        """Return a file of the same runs, of which those that are mostly 0 take fewer bytes."""
-        made = ShardBuffer()
-        parts = [(one, self._memory[one.at : one.at + one.nbytes].view(one.dtype)) for one in self._runs]
-        made.fill([ArrayRun(one.array, one.start, values) for one, values in parts], sparse=True)
-        return made
+        """Return a file of the same runs, in which runs that are mostly 0 have a bitmask."""
+        shard = ShardBuffer()
+        parts = [(run, self._memory[run.at : run.at + run.nbytes].view(run.dtype)) for run in self._runs]
+        shard.fill([ArrayRun(run.array, run.start, values) for run, values in parts], sparse=True)
+        return shard
 
     @property
     def content(self) -> memoryview:
@@ -143,10 +149,10 @@ class ShardBuffer:
 
     def describe(self) -> dict[str, Any]:
         """Return the shard's entry in the manifest: bytes, the header's length and checksum, and each run with its checksum."""
-        checksums = [checksum(self.content[one.at : one.at + one.nbytes]) for one in self._runs]
+        checksums = [checksum(self.content[run.at : run.at + run.nbytes]) for run in self._runs]
         runs = [
-            [*one[:5], found, *([] if one.nonzero is None else [one.nonzero])]
-            for one, found in zip(self._runs, checksums, strict=True)
+            [*run[:5], digest, *([] if run.nonzero is None else [run.nonzero])]
+            for run, digest in zip(self._runs, checksums, strict=True)
         ]
         return {"bytes": self._size, "header": [self._begin, checksum(self.content[: self._begin])], "runs": runs}
 
@@ -157,19 +163,9 @@ def _cut(run: ArrayRun) -> list[ArrayRun]:
     return [ArrayRun(run.array, run.start + i, run.values[i : i + step]) for i in range(0, run.values.size, step)]
 
 
-# Runs that are mostly 0: the elements that are not 0, one after the other, and a bit for each element that says which these are.
-#
-# The bits are in the order of compressed-tensors' format "sparse-bitmask". For the pattern 2:4 they take as much as the places of
-# what is left would: 4 bits for 4 weights.
-
-
-MAX_SPARSE_FRACTION = 15 / 16
-"""Runs are stored so if that takes at most this part of their bytes."""
-
-
 def nbytes(size: int, itemsize: int, count: int) -> int:
-    """Return the bytes of a run with `count` of `size` elements that are not 0; the bits take whole elements, so that all that
-    follows is aligned.
+    """Return the bytes of a run with `count` nonzero elements of `size`. The bitmask is padded to whole elements, so that later
+    runs are aligned.
 
     >>> nbytes(64, 4, 32), nbytes(65, 4, 0)
     (136, 12)
@@ -178,27 +174,28 @@ def nbytes(size: int, itemsize: int, count: int) -> int:
 
 
 def packed(values: Array) -> tuple[Array, int] | None:
-    """Return the bytes of a run and how many of its elements they have; None if there are too few zeros. values: of numpy.
+    """Return a run's bytes with a bitmask, and its number of nonzero elements; None if there are too few zeros. values: a numpy
+    array.
 
-    -0.0 counts as not 0, so that all bits come back.
+    -0.0 counts as nonzero, so that all bits are restored.
     """
-    there = values.view(f"u{values.itemsize}") != 0
-    count = int(np.count_nonzero(there))
+    nonzero = values.view(f"u{values.itemsize}") != 0
+    count = int(np.count_nonzero(nonzero))
     size = nbytes(values.size, values.itemsize, count)
     if size > MAX_SPARSE_FRACTION * values.nbytes:
         return None
-    made, bits = np.zeros(size, np.uint8), np.packbits(there, bitorder="little")
+    content, bits = np.zeros(size, np.uint8), np.packbits(nonzero, bitorder="little")
     kept = count * values.itemsize
-    made[:kept] = values[there].view(np.uint8)
-    made[kept : kept + bits.size] = bits
-    return made, count
+    content[:kept] = values[nonzero].view(np.uint8)
+    content[kept : kept + bits.size] = bits
+    return content, count
 
 
 def unpacked(raw: bytes, size: int, dtype: np.dtype, count: int) -> Array:
     """Return the elements of a run. Raises: ValueError if its bits are not those of `count` elements."""
-    there = np.unpackbits(np.frombuffer(raw, np.uint8, offset=count * dtype.itemsize), count=size, bitorder="little")
-    if np.count_nonzero(there) != count:
+    nonzero = np.unpackbits(np.frombuffer(raw, np.uint8, offset=count * dtype.itemsize), count=size, bitorder="little")
+    if np.count_nonzero(nonzero) != count:
         raise ValueError
     values = np.zeros(size, dtype)
-    values[there.view(bool)] = np.frombuffer(raw, dtype, count)
+    values[nonzero.view(bool)] = np.frombuffer(raw, dtype, count)
     return values

@@ -1,7 +1,7 @@
-"""The places where checkpoints are kept: a folder, local or shared by nodes, or any URL that fsspec knows.
+"""Stores of checkpoints: a folder, local or shared by nodes, or any URL that fsspec knows.
 
-A place holds checkpoints by step, each of a few files. A checkpoint becomes complete at a single instant, `commit`. A local
-folder is renamed at that instant. Elsewhere nothing can be renamed, so the manifest is written last and deleted first.
+A store holds checkpoints by step, each of a few files. `commit` makes a checkpoint complete atomically. A local store renames the
+checkpoint's folder. A remote store cannot rename, so it writes the manifest last and deletes it first.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from hpcai.checkpoint.remote import Remote
 
 
 class Readable(Protocol):
-    """A place from which checkpoints are read, by name. Failures are raised as OSError."""
+    """A source from which checkpoints are read, by name. Failures are raised as OSError."""
 
     def path(self, name: str) -> str:
         """Return the checkpoint's path or URL, for messages."""
@@ -30,7 +30,7 @@ class Readable(Protocol):
 
 
 class Store(Readable, Protocol):
-    """A place for checkpoints, by name (`naming.name_of(step)`). Failures are raised as OSError."""
+    """A store of checkpoints, by name (`naming.name_of(step)`). Failures are raised as OSError."""
 
     def names(self) -> list[str]:
         """List the names of all checkpoints, oldest first."""
@@ -44,15 +44,15 @@ class Store(Readable, Protocol):
     def commit(self, name: str, manifest: bytes, superseded: Sequence[str] = ()) -> list[str]:
         """Make a checkpoint complete, durable on return. It replaces an older checkpoint of that name.
 
-        Superseded checkpoints are deleted, and returned, where the same sync does it. After a crash either of the two may have
-        happened without the other, so `superseded` must not name all checkpoints.
+        If the same sync can delete superseded checkpoints, delete them and return their names. After a crash either change may
+        have happened without the other, so `superseded` must not name all checkpoints.
         """
 
     def remove(self, name: str) -> None:
         """Delete a checkpoint."""
 
     def set_aside(self, names: list[str]) -> str:
-        """Move checkpoints to a new place, where `names` does not list them; returns that place."""
+        """Move checkpoints to a new folder that `names` does not list, and return its path or URL."""
 
     def discard(self, name: str | None = None) -> None:
         """Delete the files of the unfinished checkpoint `name`; None: of all unfinished ones, and files kept for reuse."""
@@ -62,7 +62,7 @@ class Store(Readable, Protocol):
 
 
 def open_store(where: str | Path) -> Store:
-    """Return the place of that name: Local for a folder, Remote for a URL elsewhere. Raises: CheckpointError (see Remote)."""
+    """Return the store at a path or URL: Local for a folder, else Remote. Raises: CheckpointError (see Remote)."""
     folder = local(where)
     return Remote(str(where)) if folder is None else Local(folder)
 
@@ -78,15 +78,16 @@ def local(where: str | Path) -> Path | None:
 
 
 def locate(where: str) -> tuple[Store, str]:
-    """Return the place and the name of one checkpoint. `where` may be a link to it; within a place no link is followed.
+    """Return the store and the name of one checkpoint. `where` may be a link to the checkpoint; within a store no link is
+    followed.
 
     >>> open_store, name = locate("s/run/step-000000020/")
     >>> open_store.path(name)
     's/run/step-000000020'
     """
     head, name = naming.split(where)
-    found = open_store(head)
-    if isinstance(found, Local) and (found.folder / name).is_symlink():
-        resolved = (found.folder / name).resolve()
+    store = open_store(head)
+    if isinstance(store, Local) and (store.folder / name).is_symlink():
+        resolved = (store.folder / name).resolve()
         return Local(resolved.parent), resolved.name
-    return found, name
+    return store, name

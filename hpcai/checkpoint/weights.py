@@ -19,10 +19,12 @@ from hpcai.errors import CheckpointError
 
 
 class Weights(NamedTuple):
-    """arrays: by name, in the shapes of the whole model; of a quantised one also levels, of int8 or int4 (nn/quantised.py).
-    identity: the options that make the model; inputs: see data.Dataset. path: of the checkpoint. encoding: what the numbers of
-    samples and targets mean, of a table; None if nothing is known. parents: what the checkpoint was made of: a list of
-    {"relation", "digest", "path"}. ranges: of the inputs of matrices, if training found them (nn/quantising.py).
+    """A model's parameters, with what is needed to rebuild the model.
+
+    arrays: by name, in the shapes of the whole model; a quantised model also has levels of int8 or int4 (nn/quantised.py).
+    identity: the options that define the model. inputs: see data.Dataset. path: the checkpoint's. encoding: how a table's columns
+    and label were encoded; None if unknown. parents: the checkpoints that this one was made from, each {"relation", "digest",
+    "path"}. ranges: the ranges of the matrices' inputs, if training measured them (nn/quantising.py).
     """
 
     arrays: dict[str, Array]
@@ -46,20 +48,20 @@ def read(path: str, completed: Callable[[Mapping[str, Any], str], Mapping[str, A
     completed: data.older.completed, which adds what manifests of earlier versions lack; without it these are refused.
     Raises: CheckpointError.
     """
-    found = finding.newest(path)
-    meta, arrays = completed(found.meta, found.path), arrays_of(found)
+    reader = finding.newest(path)
+    meta, arrays = completed(reader.meta, reader.path), arrays_of(reader)
     parents = tuple(meta.get("parents") or ())
     ranges = (meta.get("strategy") or {}).get("ranges", {})
-    return Weights(arrays, meta["identity"], meta["inputs"], found.path, meta.get("encoding"), parents, ranges)
+    return Weights(arrays, meta["identity"], meta["inputs"], reader.path, meta.get("encoding"), parents, ranges)
 
 
-def arrays_of(found: CheckpointReader) -> dict[str, Array]:
+def arrays_of(reader: CheckpointReader) -> dict[str, Array]:
     """Return the whole arrays of an opened checkpoint by name. Raises: CheckpointError."""
-    layout = arena.layout({name: tuple(shape) for name, shape in found.meta["identity"]["parameters"]})
-    flat = np.zeros(layout.size, found.dtypes["params"])
-    format.fill(flat, "params", format.whole_layout(layout), [slice(0, flat.size)], found)
-    levels = found.whole("levels", 0) if "levels" in found.dtypes else np.empty(0, np.int8)
-    return arena.views(flat, layout) | levels_of(found.meta, levels)
+    layout = arena.layout({name: tuple(shape) for name, shape in reader.meta["identity"]["parameters"]})
+    flat = np.zeros(layout.size, reader.dtypes["params"])
+    format.fill(flat, "params", format.whole_layout(layout), [slice(0, flat.size)], reader)
+    levels = reader.whole("levels", 0) if "levels" in reader.dtypes else np.empty(0, np.int8)
+    return arena.views(flat, layout) | levels_of(reader.meta, levels)
 
 
 def levels_of(meta: dict[str, Any], levels: Array) -> dict[str, Array]:
@@ -72,16 +74,16 @@ def levels_of(meta: dict[str, Any], levels: Array) -> dict[str, Array]:
     return arrays
 
 
-def require_unquantised(path: str, meta: Mapping[str, Any], what: str) -> None:
-    """Raise CheckpointError for a quantised model. meta: has `identity` and `parents`; what: the model cannot be."""
+def require_unquantised(path: str, meta: Mapping[str, Any], action: str) -> None:
+    """Raise CheckpointError for a quantised model. meta: has `identity` and `parents`. action: completes "which cannot be"."""
     if form := meta["identity"].get("quantized"):
         parents = meta.get("parents")
         source = parents[-1]["path"] if parents else "the checkpoint that it was made of"
-        raise CheckpointError(f"{path} has a model of {form}, which cannot be {what}; give {source}")
+        raise CheckpointError(f"{path} has a model of {form}, which cannot be {action}; give {source}")
 
 
 def require_run(path: str, meta: Mapping[str, Any]) -> None:
-    """Raise CheckpointError for a model that `write` has written: it has no state of a run that could go on."""
+    """Raise CheckpointError for a model that `write` has written, since it has no training state to resume."""
     if meta["progress"]["step"] == 0 and "options" not in meta:
         raise CheckpointError(
             f"{path} has parameters alone, as hpcai.shrink writes them, and no run to resume; begin one from it with --weights "
@@ -95,7 +97,7 @@ def stored_bytes(path: str) -> int:
 
 
 def _pack_levels(levels: Array) -> Array:
-    """Return levels as bytes; of 4 bits two are a byte, the first one in the low bits."""
+    """Return levels as bytes; two int4 levels share a byte, the first in the low bits."""
     flat = levels.reshape(-1).astype(np.int8)
     if levels.dtype != int4:
         return flat
@@ -104,7 +106,7 @@ def _pack_levels(levels: Array) -> Array:
 
 
 def _unpack_int4(packed: Array, count: int) -> Array:
-    """Return `count` levels of 4 bits from the bytes that `_pack_levels` made."""
+    """Return `count` int4 levels from the bytes that `_pack_levels` made."""
     return np.stack([packed << 4 >> 4, packed >> 4], 1).reshape(-1)[:count].astype(int4)
 
 
@@ -119,7 +121,7 @@ def write(weights: Weights, folder: Path) -> str:
     flat = np.zeros(layout.size, np.float64 if weights.identity["dtype"] == "f64" else np.float32)
     for name, view in arena.views(flat, layout).items():
         view[...] = weights.arrays[name]
-    place, name, shard = Local(folder / "checkpoints"), naming.name_of(0), ShardBuffer()
+    store, name, shard = Local(folder / "checkpoints"), naming.name_of(0), ShardBuffer()
     packed = np.concatenate([np.empty(0, np.int8), *map(_pack_levels, levels.values())])
     shard.fill([ArrayRun("params", 0, flat), ArrayRun("levels", 0, packed)], sparse=True)
     file = naming.shard(0, 1)
@@ -133,10 +135,10 @@ def write(weights: Weights, folder: Path) -> str:
         "counters": [[]],
     }
     described = [[key, list(array.shape), str(array.dtype)] for key, array in levels.items()]
-    more = {"encoding": weights.encoding, "parents": [*weights.parents], "levels": described}
-    meta |= {key: value for key, value in more.items() if value}
-    place.probe()
-    place.write(name, file, shard.content)
+    optional = {"encoding": weights.encoding, "parents": [*weights.parents], "levels": described}
+    meta |= {key: value for key, value in optional.items() if value}
+    store.probe()
+    store.write(name, file, shard.content)
     entry = {"file": file, "rank": 0, "layout": 0} | shard.describe()
-    place.commit(name, format.manifest(0, meta, [format.whole_layout(layout)], [entry]))
-    return place.path(name)
+    store.commit(name, format.manifest(0, meta, [format.whole_layout(layout)], [entry]))
+    return store.path(name)

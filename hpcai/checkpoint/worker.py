@@ -10,58 +10,59 @@ from typing import Any
 
 
 class WriteTask:
-    """A function that a daemon thread carries out. then: called with the task at its end, before it counts as done."""
+    """A function that the writer thread runs. then: called with the task after the function, before the task counts as done."""
 
-    def __init__(self, function: Callable[[], Any], then: Callable[[WriteTask], None] = lambda work: None):
+    def __init__(self, function: Callable[[], Any], then: Callable[[WriteTask], None] = lambda task: None):
         self.result: Any = None
         self.failure, self.function, self.then = "", function, then
-        self._over = threading.Event()
+        self._finished = threading.Event()
 
     @classmethod
     def none(cls) -> WriteTask:
         """Return a task that is done."""
-        made = cls(lambda: None)
-        made.carry_out()
-        return made
+        task = cls(lambda: None)
+        task.carry_out()
+        return task
 
     @property
     def done(self) -> bool:
-        """Return whether the task has ended."""
-        return self._over.is_set()
+        """Whether the task has ended."""
+        return self._finished.is_set()
 
     def wait(self) -> str:
         """Wait until the task is done; return the reason of its failure, empty if it did not fail."""
-        self._over.wait()
+        self._finished.wait()
         return self.failure
 
     def carry_out(self) -> None:
-        """Run the function, in the thread; keep its result, or its error's text in `failure`."""
+        """Run the function; keep its result, or its error's text in `failure`."""
         try:
             self.result = self.function()
-        except BaseException as error:  # the next exchange tells all ranks
+        except BaseException as error:  # the next exchange reports it to all ranks
             self.failure = " ".join(str(error).split()) or type(error).__name__
         self.then(self)
         del self.function, self.then
-        self._over.set()
+        self._finished.set()
 
 
 class WriterThread:
-    """A thread that carries out one task after another, until the Worker is deleted. It exists because waking a thread delays
-    training steps less than starting a thread.
+    """A daemon thread that runs tasks in order, until this object is deleted.
+
+    One thread serves all checkpoints, because waking a thread delays training steps less than starting one.
     """
 
     def __init__(self) -> None:
-        self._works: queue.SimpleQueue[WriteTask | None] = queue.SimpleQueue()
-        threading.Thread(target=_carry_out_all, args=(self._works,), daemon=True, name="hpcai checkpoint").start()
-        weakref.finalize(self, self._works.put, None)
+        self._tasks: queue.SimpleQueue[WriteTask | None] = queue.SimpleQueue()
+        threading.Thread(target=_run_tasks, args=(self._tasks,), daemon=True, name="hpcai checkpoint").start()
+        weakref.finalize(self, self._tasks.put, None)
 
-    def begin(self, work: WriteTask) -> WriteTask:
+    def begin(self, task: WriteTask) -> WriteTask:
         """Queue a task for the thread, and return it."""
-        self._works.put(work)
-        return work
+        self._tasks.put(task)
+        return task
 
 
-def _carry_out_all(works: queue.SimpleQueue[WriteTask | None]) -> None:
-    while (work := works.get()) is not None:
-        work.carry_out()
-        del work
+def _run_tasks(tasks: queue.SimpleQueue[WriteTask | None]) -> None:
+    while (task := tasks.get()) is not None:
+        task.carry_out()
+        del task

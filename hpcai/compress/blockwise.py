@@ -12,7 +12,7 @@ from hpcai.ops.signature import takes
 
 
 def blockwise(form: str, stochastic: bool, seed: int) -> Codec:
-    """Return a codec of format `form`. Its state counts the encoded arrays, so that different random bits round each array."""
+    """Return a codec of format `form`. Its state counts the encoded arrays, so that each array gets new random bits."""
     random.check_seed(seed)
 
     def size(n: int) -> int:
@@ -20,18 +20,18 @@ def blockwise(form: str, stochastic: bool, seed: int) -> Codec:
 
     def parts(payload: Payload, x: Array) -> tuple[Array, Array]:
         """Return views of scales and levels in the payload of an array like x."""
-        (said,), cut = opened(form, payload, (np.uint8, (size(x.size),)), into=x), 4 * ops.block_count(x.size)
-        return said[:cut].view(np.float32), said[cut:]
+        (buffer,), cut = opened(form, payload, (np.uint8, (size(x.size),)), into=x), 4 * ops.block_count(x.size)
+        return buffer[:cut].view(np.float32), buffer[cut:]
 
     @takes(x="f32 n", memory="f32 n", writes="memory")
-    def keyed(x: Array, memory: Array | None, state: State) -> tuple[Payload, State]:
+    def keep(x: Array, memory: Array | None, state: State) -> tuple[Payload, State]:
         payload = (namespace(x).empty(size(x.size), np.uint8),)
         key = int(random.sequence(seed, state).generate_state(1)[0]) if stochastic else None
         ops.encode_blocks_into.trusted(*parts(payload, x), x, form, memory, key)
         return payload, state + 1
 
     def encode(x: Array, state: State) -> tuple[Payload, State]:
-        return keyed(x, None, state)
+        return keep(x, None, state)
 
     def decode(payload: Payload, n: int) -> Array:
         return put(payload_library(payload).empty(n, np.float32), payload, 1.0)
@@ -44,4 +44,4 @@ def blockwise(form: str, stochastic: bool, seed: int) -> Codec:
     def add(acc: Array, payload: Payload, weight: float) -> Array:
         return ops.add_blocks_into.trusted(acc, *parts(payload, acc), form, weight)
 
-    return Codec(form, encode, decode, init=lambda x: 0, keep=keyed, add=add, put=put, cut=ops.BLOCK)
+    return Codec(form, encode, decode, init=lambda x: 0, keep=keep, add=add, put=put, cut=ops.BLOCK)

@@ -23,10 +23,10 @@ def fp16() -> Codec:
     return _cast("f16")
 
 
-def _cast(short: str) -> Codec:
-    dtype, name = DTYPES[short], "fp16" if short == "f16" else short
+def _cast(short_name: str) -> Codec:
+    dtype, name = DTYPES[short_name], "fp16" if short_name == "f16" else short_name
 
-    def said(payload: Payload, into: Array) -> Array:
+    def values(payload: Payload, into: Array) -> Array:
         return opened(name, payload, (dtype, into.shape), into=into)[0]
 
     @takes(x="f32 n")
@@ -35,7 +35,7 @@ def _cast(short: str) -> Codec:
 
     def decode(payload: Payload, n: int) -> Array:
         out = payload_library(payload).empty(n, np.float32)
-        return ops.cast_into.trusted(out, said(payload, out))
+        return ops.cast_into.trusted(out, values(payload, out))
 
     @takes(x="f32 n", memory="f32 n", writes="memory")
     def keep(x: Array, memory: Array, state: State) -> tuple[Payload, State]:
@@ -43,10 +43,10 @@ def _cast(short: str) -> Codec:
 
     @takes(out="f32 n", writes="out")
     def put(out: Array, payload: Payload, weight: float) -> Array:
-        return ops.widen_scaled_into.trusted(out, said(payload, out), weight, False)
+        return ops.widen_scaled_into.trusted(out, values(payload, out), weight, False)
 
     @takes(acc="f32 n", writes="acc")
     def add(acc: Array, payload: Payload, weight: float) -> Array:
-        return ops.widen_scaled_into.trusted(acc, said(payload, acc), weight, True)
+        return ops.widen_scaled_into.trusted(acc, values(payload, acc), weight, True)
 
     return Codec(name, encode, decode, summable=True, keep=keep, add=add, put=put, cut=1)

@@ -1,6 +1,6 @@
-"""The protocol of a codec: functions and visible state.
+"""The interface of a codec: functions and visible state.
 
-Two functions are enough for your own codec; the rest has defaults:
+Two functions are enough for your own codec; the other fields have defaults:
 
 >>> def encode(x, state):
 ...     return (np.round(x, 1),), state
@@ -26,7 +26,7 @@ from hpcai.ops import signature
 from hpcai.ops.gpu import device
 
 Payload = tuple[Array, ...]
-"""The arrays that travel: contiguous, with shapes and dtypes that depend on n alone."""
+"""The arrays that are sent: contiguous, with shapes and dtypes that depend only on n."""
 
 State = Any
 
@@ -37,16 +37,18 @@ def stateless(x: Array) -> State:
 
 
 class Codec(NamedTuple):
-    """A codec: it encodes an array in fewer bytes.
+    """A codec encodes an array in fewer bytes.
 
     encode(x, state) -> (payload, state): x is flat f32 and is not changed. decode(payload, n) -> (n,) f32.
     init(x) -> the state for arrays like x. summable: the payload's first array, summed over ranks, decodes to the sum of the
     ranks' decoded arrays, and the payload's other arrays are the same on all ranks.
 
-    keep(x, memory, state) -> (payload, state) encodes x + memory and leaves the residual in the memory, in one pass.
-    add(acc, payload, weight) adds weight * the decoded array to acc; put(out, payload, weight) writes that to out. Without
-    these, encode and decode are used. cut: an array may be cut at multiples of `cut` elements, and its parts encoded one by
-    one, with the same result except for random rounding; 0: it may not be cut.
+    Optional fused functions, for which encode and decode stand in: keep(x, memory, state) -> (payload, state) encodes x + memory
+    and leaves the new residual of error feedback in `memory`. add(acc, payload, weight) adds weight * the decoded array to acc.
+    put(out, payload, weight) writes weight * the decoded array to out.
+
+    cut: an array may be split at multiples of `cut` elements and encoded part by part, with the same result except for
+    stochastic rounding; 0: the array may not be split.
     """
 
     name: str
@@ -61,7 +63,7 @@ class Codec(NamedTuple):
 
 
 def encode_keeping(codec: Codec, x: Array, memory: Array, state: State) -> tuple[Payload, State]:
-    """Return the payload of x + memory and the new state; the memory becomes the residual."""
+    """Encode x + memory with error feedback: return the payload and the new state, and leave the new residual in `memory`."""
     if codec.keep is not None:
         return codec.keep(x, memory, state)
     memory += x
@@ -79,7 +81,7 @@ def add_decoded(codec: Codec, acc: Array, payload: Payload, weight: float) -> Ar
 
 
 def opened(name: str, payload: Payload, *form: tuple[Any, tuple[int, ...]], into: Array | None = None) -> Payload:
-    """Return a payload from elsewhere, after a check: its arrays have these dtypes and shapes and do not overlap `into`.
+    """Check a received payload and return it: its arrays must have these dtypes and shapes, and must not overlap `into`.
 
     Raises: TypeError (no such tuple, wrong dtype), ValueError (wrong shape or memory).
     """
@@ -99,7 +101,7 @@ def opened(name: str, payload: Payload, *form: tuple[Any, tuple[int, ...]], into
 
 
 def payload_library(payload: Payload) -> Any:
-    """Return the library of a payload's arrays, in which it is decoded; numpy for what is no payload."""
+    """Return the array library of a payload, which also decodes it; numpy for an invalid payload."""
     return namespace(payload[0]) if isinstance(payload, tuple) and payload else np
 
 

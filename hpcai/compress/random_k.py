@@ -27,14 +27,14 @@ def random_k(ratio: float, seed: int = 0) -> Codec:
     random.check_seed(seed)
     name = f"randomk:{ratio:g}"
 
-    def wanted(blocks: int) -> int:
+    def kept_count(blocks: int) -> int:
         return min(blocks, max(1, round(ratio * blocks)))
 
     @takes(x="f32 n")
     def encode(x: Array, state: State) -> tuple[Payload, State]:
         blocks = -(-x.size // BLOCK)
         rng = random.generator(seed, state)
-        chosen: Any = rng.choice(blocks, wanted(blocks), replace=False, shuffle=False) if blocks else []
+        chosen: Any = rng.choice(blocks, kept_count(blocks), replace=False, shuffle=False) if blocks else []
         drawn = to_library(np.sort(np.asarray(chosen, np.uint32)), namespace(x))
         values = namespace(x).empty((len(drawn), BLOCK), np.float32)
         return (ops.gather_rows_into.trusted(values, x, drawn), drawn), state + 1
@@ -52,7 +52,9 @@ def random_k(ratio: float, seed: int = 0) -> Codec:
     @takes(acc="f32 n", writes="acc")
     def add(acc: Array, payload: Payload, weight: float) -> Array:
         blocks = -(-acc.size // BLOCK)
-        values, drawn = opened(name, payload, (np.float32, (wanted(blocks), BLOCK)), (np.uint32, (wanted(blocks),)), into=acc)
+        values, drawn = opened(
+            name, payload, (np.float32, (kept_count(blocks), BLOCK)), (np.uint32, (kept_count(blocks),)), into=acc
+        )
         signature.require_indices(name, "block", drawn, blocks)
         return ops.scatter_add_rows_into.trusted(acc, values, drawn, weight)
 

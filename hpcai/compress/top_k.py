@@ -20,7 +20,7 @@ SAMPLE, LINE = 1 << 14, 16
 
 
 def top_k(ratio: float) -> Codec:
-    """The max(1, round(ratio * n)) elements of largest magnitude; of equal ones, those of lowest index. NaN counts as largest.
+    """Keep the max(1, round(ratio * n)) elements of largest magnitude. NaN counts as largest; ties go to the lowest index.
 
     A threshold estimated from a sample leaves a few candidates. The choice among these is exact, so the result does not depend
     on the estimate. Payload: 8 bytes for each sent element (index u32, value f32).
@@ -30,11 +30,11 @@ def top_k(ratio: float) -> Codec:
 
     @takes(x="f32 n")
     def encode(x: Array, state: State) -> tuple[Payload, State]:
-        return largest(x, wanted(x.size)), state
+        return largest(x, kept_count(x.size)), state
 
     @takes(x="f32 n", memory="f32 n", writes="memory")
     def keep(x: Array, memory: Array, state: State) -> tuple[Payload, State]:
-        payload = largest(x, wanted(x.size), memory)
+        payload = largest(x, kept_count(x.size), memory)
         ops.scatter_zero_into(memory, payload[0])
         return payload, state
 
@@ -43,12 +43,12 @@ def top_k(ratio: float) -> Codec:
 
     @takes(acc="f32 n", writes="acc")
     def add(acc: Array, payload: Payload, weight: float) -> Array:
-        k = wanted(acc.size)
+        k = kept_count(acc.size)
         index, value = opened(name, payload, (np.uint32, (k,)), (np.float32, (k,)), into=acc)
         signature.require_indices(name, "index", index, acc.size)
         return ops.scatter_add_into.trusted(acc, index, value, weight)
 
-    def wanted(n: int) -> int:
+    def kept_count(n: int) -> int:
         return min(n, max(1, round(ratio * n)))
 
     return Codec(name, encode, decode, keep=keep, add=add)
@@ -58,7 +58,7 @@ def top_k(ratio: float) -> Codec:
 def largest(x: Array, k: int, memory: Array | None = None) -> tuple[Array, Array]:
     """Return indices (k,) u32, ascending, and values (k,) f32 of the k elements of x (n,) f32 with the largest magnitudes.
 
-    With a memory, (n,) f32: memory += x, and elements of that sum are chosen.
+    With a residual `memory`, (n,) f32: memory += x, and elements of that sum are chosen.
     """
     index, value = _candidates(x, k, memory)
     if k == len(index):
@@ -77,18 +77,18 @@ def _candidates(x: Array, k: int, memory: Array | None) -> tuple[Array, Array]:
     """Return at least k elements, by ascending index, among them the k largest; few more than k if the sample is typical."""
     if x.size > max(4 * k, 1000):
         sample = np.abs(_sampled(x) if memory is None else _sampled(x) + _sampled(memory))
-        share = k / x.size
+        fraction = k / x.size
         # Four standard deviations above k: a sample of this size gives too few candidates once in many thousands.
-        aim = share + 4 * math.sqrt(share / sample.size)
-        while aim < 0.5:
-            place = sample.size - 1 - int(aim * sample.size)
-            threshold = float(np.partition(sample, place)[place])
+        target = fraction + 4 * math.sqrt(fraction / sample.size)
+        while target < 0.5:
+            position = sample.size - 1 - int(target * sample.size)
+            threshold = float(np.partition(sample, position)[position])
             if not threshold > 0:
                 break
-            index, value, found = ops.select_above(x, threshold, max(64, int(1.5 * aim * x.size)), memory)
-            if k <= found == len(index):
+            index, value, count = ops.select_above(x, threshold, max(64, int(1.5 * target * x.size)), memory)
+            if k <= count == len(index):
                 return index, value
-            x, memory, aim = x if memory is None else memory, None, 2 * aim
+            x, memory, target = x if memory is None else memory, None, 2 * target
     if memory is not None:
         memory += x
         x = memory

@@ -1,7 +1,7 @@
 """One flat buffer, named views, buckets as slices.
 
 Parameters, gradients and each array of optimizer state are flat and share one `Layout`. A layer's weight is a view, a bucket
-is a slice, so there is no pack and no unpack between backward, the wire and the optimizer.
+is a slice, so nothing is packed or unpacked between backward, the all-reduce and the optimizer.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ class Slot(NamedTuple):
 
 
 class Layout(NamedTuple):
-    """The order and place of all named arrays; `size` counts elements with the gaps that alignment leaves."""
+    """The order and position of all named arrays; `size` counts elements, including the gaps that alignment leaves."""
 
     slots: tuple[Slot, ...]
     size: int
 
 
 def layout(shapes: Mapping[str, tuple[int, ...]]) -> Layout:
-    """Place arrays of these shapes one behind the other, in the order given.
+    """Return the layout of arrays of these shapes, one after the other in the given order.
 
     >>> layout({"weight": (3, 2), "bias": (2,)})
     Layout(slots=(Slot(name='weight', shape=(3, 2), start=0, stop=6), Slot(name='bias', shape=(2,), start=16, stop=18)), size=32)
@@ -48,7 +48,7 @@ def layout(shapes: Mapping[str, tuple[int, ...]]) -> Layout:
 
 
 def views(flat: Array, where: Layout) -> dict[str, Array]:
-    """Named views of `flat`, which has shape `(where.size,)`; they share its memory."""
+    """Return named views of `flat`, which has shape `(where.size,)`."""
     return {slot.name: flat[slot.start : slot.stop].reshape(slot.shape) for slot in where.slots}
 
 
@@ -74,7 +74,7 @@ def buckets(where: Layout, itemsize: int, bucket_bytes: int, whole: Callable[[st
 
 
 def gaps(where: Layout) -> list[slice]:
-    """The slices that alignment leaves between arrays, whose elements belong to no array.
+    """Return the slices that alignment leaves between arrays.
 
     >>> gaps(layout({"weight": (3, 2), "bias": (16,)}))
     [slice(6, 16, None)]
@@ -84,5 +84,5 @@ def gaps(where: Layout) -> list[slice]:
 
 
 def named_slot(where: Layout, index: int) -> str:
-    """The name of the array that holds element `index` of the flat buffer."""
+    """Return the name of the array that holds element `index` of the flat buffer."""
     return next(slot.name for slot in reversed(where.slots) if slot.start <= index)

@@ -1,4 +1,4 @@
-"""Files that appear whole or not at all."""
+"""Atomic writing of files."""
 
 from __future__ import annotations
 
@@ -10,21 +10,20 @@ from pathlib import Path
 
 @contextlib.contextmanager
 def replacing(path: Path) -> Iterator[Path]:
-    """An empty file beside `path`, to be written in the body, at whose end it takes that name; an error removes it.
+    """Yield an empty temporary file next to `path`, and rename it to `path` after the body. An error removes the file.
 
-    Its own name is like no other, since processes of other hosts and containers, which may have the same number, write beside it.
-    Who may read new files may read it, also if a library makes it anew for its user alone.
-    Raises: OSError.
+    The temporary name is random, since processes on other hosts or in containers may have the same process id. The file gets the
+    default permissions, even if a library recreates it as private. Raises: OSError.
     """
-    beside = path.with_name(f".unfinished-{uuid.uuid4().hex}{path.suffix}")
-    beside.touch()
-    mode = beside.stat().st_mode
+    temporary = path.with_name(f".unfinished-{uuid.uuid4().hex}{path.suffix}")
+    temporary.touch()
+    mode = temporary.stat().st_mode
     try:
-        yield beside
-        if beside.stat().st_mode != mode:
-            beside.chmod(mode)
-        beside.replace(path)
+        yield temporary
+        if temporary.stat().st_mode != mode:
+            temporary.chmod(mode)
+        temporary.replace(path)
     except BaseException:
         with contextlib.suppress(OSError):
-            beside.unlink()
+            temporary.unlink()
         raise

@@ -19,7 +19,7 @@ def available() -> int:
 
 
 def machine() -> int | None:
-    """Return the bytes that the kernel would give without swapping; None if the kernel does not say."""
+    """Return the bytes that the kernel can give without swapping; None if the kernel does not report them."""
     for line in _lines("proc/meminfo"):
         if line.startswith("MemAvailable:"):
             return int(line.split()[1]) << 10
@@ -27,27 +27,29 @@ def machine() -> int | None:
 
 
 def control_groups() -> list[tuple[Path, int]]:
-    """Return this process's control groups with a limit, of version 2 or 1, and their parents, each with the bytes it leaves."""
-    found = []
+    """Return this process's control groups (version 2 or 1) and their parents that have a limit, each with its free bytes."""
+    groups = []
     for line in _lines("proc/self/cgroup"):
         _, controllers, path = line.split(":", 2)
         if controllers in ("", "memory"):
             top = _ROOT / ("sys/fs/cgroup/memory" if controllers else "sys/fs/cgroup")
-            most, used = ("memory.limit_in_bytes", "memory.usage_in_bytes") if controllers else ("memory.max", "memory.current")
+            limit_file, usage_file = (
+                ("memory.limit_in_bytes", "memory.usage_in_bytes") if controllers else ("memory.max", "memory.current")
+            )
             cached = "total_inactive_file" if controllers else "inactive_file"
             group = top / path.strip("/")
-            for place in [group, *group.parents][: len(group.parts) - len(top.parts) + 1]:
-                most_bytes, used_bytes = _number(place / most), _number(place / used)
-                if most_bytes is not None and used_bytes is not None:
-                    found.append((place, most_bytes - used_bytes + _reclaimable(place, cached)))
-    return found
+            for folder in [group, *group.parents][: len(group.parts) - len(top.parts) + 1]:
+                limit_bytes, used_bytes = _number(folder / limit_file), _number(folder / usage_file)
+                if limit_bytes is not None and used_bytes is not None:
+                    groups.append((folder, limit_bytes - used_bytes + _reclaimable(folder, cached)))
+    return groups
 
 
 def limit() -> int | None:
     """Return the bytes of address space that ulimit -v leaves to this process; None if there is no limit."""
-    most = resource.getrlimit(resource.RLIMIT_AS)[0]
+    limit_bytes = resource.getrlimit(resource.RLIMIT_AS)[0]
     used = next(iter(_lines("proc/self/statm")), "0").split()[0]
-    return None if most == resource.RLIM_INFINITY else most - int(used) * resource.getpagesize()
+    return None if limit_bytes == resource.RLIM_INFINITY else limit_bytes - int(used) * resource.getpagesize()
 
 
 def _reclaimable(group: Path, cached: str) -> int:

@@ -1,5 +1,5 @@
-"""Standard output and error that neither end nor halt a program: a terminal may be closed or stopped (Ctrl-S), a log's disk full,
-its reader gone or asleep.
+"""Standard output and error that never end or block a program: a terminal may be closed or stopped (Ctrl-S), a log's disk may be
+full, and a pipe's reader may be gone or asleep.
 """
 
 from __future__ import annotations
@@ -13,55 +13,56 @@ from pathlib import Path
 from typing import Any
 
 WRITE_TIMEOUT_S = 5.0
-"""How long a pipe or terminal may take to have room. Until it has, what follows is lost at once."""
+"""How long a write waits for a pipe or terminal. After a timeout, writes are dropped without waiting until the file is writable.
+"""
 
 PIECE = 1024
-"""Characters that are written at a time: a pipe that has room at all has room for as many."""
+"""Characters in one write: a writable pipe accepts this many without blocking."""
 
 
 class _Unfailing:
-    """A text file that takes all that is written. What the file behind it does not take is lost."""
+    """A text file whose writes never fail. Text that the underlying file does not accept is lost."""
 
     def __init__(self, file: Any):
         self._file = Path(os.devnull).open("w") if file is None else file  # noqa: SIM115 (None: it was closed)
-        self._patience_s = WRITE_TIMEOUT_S
+        self._timeout_s = WRITE_TIMEOUT_S
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._file, name)
 
     def write(self, text: str) -> int:
-        """Write what can be written."""
+        """Write as much of the text as the file accepts."""
         for start in range(0, len(text), PIECE):
-            if self._has_room():
+            if self._is_writable():
                 with contextlib.suppress(OSError):
                     self._file.write(text[start : start + PIECE])
                     self._file.flush()
         return len(text)
 
     def flush(self) -> None:
-        """Hand on what can be handed on."""
+        """Flush the file, and ignore errors."""
         with contextlib.suppress(OSError):
             self._file.flush()
 
-    def _has_room(self) -> bool:
+    def _is_writable(self) -> bool:
         try:
-            found = bool(select.select([], [self._file], [], self._patience_s)[1])
-        except (OSError, ValueError):  # it is in memory
+            writable = bool(select.select([], [self._file], [], self._timeout_s)[1])
+        except (OSError, ValueError):  # a file in memory
             return True
-        self._patience_s = WRITE_TIMEOUT_S if found else 0.0
-        return found
+        self._timeout_s = WRITE_TIMEOUT_S if writable else 0.0
+        return writable
 
 
 @contextlib.contextmanager
 def unfailing(*names: str) -> Iterator[None]:
-    """Within this context `print` does not fail on these, "stdout" or "stderr".
+    """Keep `print` from failing within this context. names: "stdout", "stderr" or both.
 
     >>> with unfailing("stdout"):
-    ...     print("said")
-    said
+    ...     print("hello")
+    hello
     """
     before = {name: getattr(sys, name) for name in names}
-    before = {name: file for name, file in before.items() if not isinstance(file, _Unfailing)}  # another rank's, as a thread
+    before = {name: file for name, file in before.items() if not isinstance(file, _Unfailing)}  # or another thread's rank did it
     for name, file in before.items():
         setattr(sys, name, _Unfailing(file))
     try:
@@ -72,7 +73,7 @@ def unfailing(*names: str) -> Iterator[None]:
 
 
 def flush() -> None:
-    """Hand on what was printed, before a process ends at once."""
+    """Flush stdout and stderr, before a process exits without cleanup."""
     with unfailing("stdout", "stderr"):
         sys.stdout.flush()
         sys.stderr.flush()

@@ -16,17 +16,19 @@ def dumps(value: Any, indent: int | None = None) -> str:
     try:
         return json.dumps(value, indent=indent, allow_nan=False)
     except ValueError:
-        found: dict[str, str] = {}
-        finite = _finite(value, (), found)
-        return json.dumps(finite | {"not_finite": found} if isinstance(finite, dict) else finite, indent=indent, allow_nan=False)
+        not_finite: dict[str, str] = {}
+        finite = _finite(value, (), not_finite)
+        return json.dumps(
+            finite | {"not_finite": not_finite} if isinstance(finite, dict) else finite, indent=indent, allow_nan=False
+        )
 
 
-def _finite(value: Any, where: tuple[str, ...], found: dict[str, str]) -> Any:
+def _finite(value: Any, path: tuple[str, ...], not_finite: dict[str, str]) -> Any:
     if isinstance(value, float) and not math.isfinite(value):
-        found[".".join(where)] = str(float(value))
+        not_finite[".".join(path)] = str(float(value))
         return None
     if isinstance(value, dict):
-        return {key: _finite(one, (*where, str(key)), found) for key, one in value.items()}
+        return {key: _finite(element, (*path, str(key)), not_finite) for key, element in value.items()}
     if isinstance(value, (list, tuple)):
-        return [_finite(one, (*where, str(i)), found) for i, one in enumerate(value)]
+        return [_finite(element, (*path, str(i)), not_finite) for i, element in enumerate(value)]
     return value

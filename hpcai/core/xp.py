@@ -1,4 +1,4 @@
-"""The library that an array belongs to. The core asks the array; it has no `if gpu`."""
+"""Array libraries (numpy and cupy) and dtypes. Code asks an array for its library, instead of testing for a GPU."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ CODES: dict[np.dtype, int] = {dtype: code for code, dtype in enumerate(DTYPES.va
 
 
 def namespace(x: Any) -> Any:
-    """The module that made `x`: numpy, or cupy when it is loaded and `x` is its own."""
+    """Return the library of `x`: cupy for a cupy array, else numpy."""
     if type(x) is np.ndarray:
         return np
     cupy = sys.modules.get("cupy")
@@ -38,12 +38,12 @@ def namespace(x: Any) -> Any:
 
 
 def to_host(x: Array) -> Array:
-    """`x` in the host's memory: `x` itself if it is numpy's, else a copy, for which the device finishes its work first."""
+    """Return `x` in host memory: `x` itself if it is a numpy array, else a copy, which waits for the device."""
     return x if namespace(x) is np else x.get()  # type: ignore[attr-defined]
 
 
 def to_library(x: Array, xp: Any) -> Array:
-    """`x` as an array of the library `xp`: `x` itself if it is one, else a copy between host and device."""
+    """Return `x` as an array of the library `xp`: `x` itself if possible, else a copy between host and device."""
     return x if namespace(x) is xp else to_host(x) if xp is np else xp.asarray(x)
 
 
@@ -56,5 +56,5 @@ def copy_into(out: Array, x: Array) -> None:
 
 
 def accumulation_dtype(dtype: np.dtype) -> np.dtype:
-    """The dtype in which values of `dtype` are summed: f32 for 16-bit floats, else the same."""
+    """Return the dtype in which values of `dtype` are summed: f32 for 16-bit floats, else the same."""
     return np.dtype(np.float32) if dtype.itemsize == 2 else dtype

@@ -1,4 +1,4 @@
-"""How far gradients drive each parameter away from 0, for pruning (strategies/wrappers/pruned.py)."""
+"""Movement scores for pruning: how far gradients drive each parameter away from 0 (strategies/wrappers/prunable.py)."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from hpcai.core.xp import Array, namespace
 from hpcai.optim.optimizers import Optimizer, State
 
 MOVEMENT = "movement"
-"""The array of the state that has the sums."""
+"""The name of the scores in the optimizer's state."""
 
 
 def with_movement(inner: Optimizer) -> Optimizer:
-    """Return `inner`, whose state also has the sum over steps of -g p for each parameter p with gradient g.
+    """Return an optimizer like `inner` whose state also has each parameter's score: the sum over steps of -gradient * parameter.
 
-    It is large for parameters that grow, and below 0 for those that shrink, whatever their size is.
+    The score is large for parameters that grow and negative for parameters that shrink, whatever their magnitude.
     Source: Sanh, Wolf & Rush, arXiv:2005.07683.
     """
 

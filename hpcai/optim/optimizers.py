@@ -22,11 +22,10 @@ State = dict[str, Array]
 
 
 class Moments(State):
-    """The moments that `init` returns, and the step of their first update, by which bias corrections count updates.
+    """The moments that `init` returns, with the step of their first update, from which bias correction counts.
 
-    first_step: 0 or 1; None before the first update. A copy by `copy` or `pickle` keeps it. A plain dict of the same arrays
-    counts from 0, and so do arrays that were saved and written into a new state: a loop that counts from 1 sets first_step to 1
-    there.
+    first_step: 0 or 1; None before the first update. `copy` and `pickle` keep it. A plain dict of the same arrays counts from 0,
+    and so does a new state that is filled with saved arrays; a loop that counts from 1 must then set first_step to 1.
     """
 
     first_step: int | None = None
@@ -86,7 +85,7 @@ def adam(
 ) -> Optimizer:
     """Adam (Kingma & Ba, arXiv:1412.6980). Weight decay is added to the gradient, or if `decoupled` to the step (AdamW)."""
     name = "adamw" if decoupled else "adam"
-    _moments_within(adam, beta1, beta2, eps, weight_decay)
+    _check_adam_values(adam, beta1, beta2, eps, weight_decay)
 
     def update(params: Array, grads: Array, state: State, step: int, lr: float, scale: float) -> None:
         m, v = _arrays(name, state, ("mean", "square"), step, lr, scale)
@@ -108,7 +107,7 @@ def lamb(layout: Layout, beta1: float = 0.9, beta2: float = 0.999, eps: float = 
     layout: the positions of the arrays. The trust ratio is |p| / |u|, or 1 if either norm is zero. It is not clamped (the
     paper's phi is the identity).
     """
-    _moments_within(lamb, beta1, beta2, eps, weight_decay)
+    _check_adam_values(lamb, beta1, beta2, eps, weight_decay)
 
     @takes(
         params="T n",
@@ -124,10 +123,12 @@ def lamb(layout: Layout, beta1: float = 0.9, beta2: float = 0.999, eps: float = 
     ) -> None:
         fix1, fix2 = 1 - beta1**count, 1 - beta2**count
         for slot in layout.slots:
-            at = slice(slot.start, slot.stop)
-            p, g, m, v, u = params[at], grads[at], mean[at], square[at], direction[at]
-            pp, uu = ops.lamb_direction_into.trusted(u, p, g, m, v, beta1, beta2, eps, fix1, fix2, scale, weight_decay)
-            ops.lamb_step_into.trusted(p, u, lr * _trust(pp, uu))
+            part = slice(slot.start, slot.stop)
+            p, g, m, v, u = params[part], grads[part], mean[part], square[part], direction[part]
+            p_squares, u_squares = ops.lamb_direction_into.trusted(
+                u, p, g, m, v, beta1, beta2, eps, fix1, fix2, scale, weight_decay
+            )
+            ops.lamb_step_into.trusted(p, u, lr * _trust(p_squares, u_squares))
 
     def update(params: Array, grads: Array, state: State, step: int, lr: float, scale: float) -> None:
         m, v, u = _arrays("lamb", state, ("mean", "square", "direction"), step, lr, scale)
@@ -158,8 +159,8 @@ def muon(layout: Layout, matrices: Sequence[Slot], *, mu: float = 0.95, weight_d
         where={"n == size": "params with as many elements as the layout"},
     )
     def muon_into(params: Array, grads: Array, mean: Array, square: Array, size: int, step: int, lr: float, scale: float) -> None:
-        for at in rest:
-            others.update(params[at], grads[at], {"mean": mean[at], "square": square[at]}, step, lr, scale)
+        for part in rest:
+            others.update(params[part], grads[part], {"mean": mean[part], "square": square[part]}, step, lr, scale)
         for slot in matrices:
             p, g, m = (array[slot.start : slot.stop].reshape(slot.shape) for array in (params, grads, mean))
             orthogonal.momentum_into(m, g, mu, scale)
@@ -173,12 +174,14 @@ def muon(layout: Layout, matrices: Sequence[Slot], *, mu: float = 0.95, weight_d
     return Optimizer("muon", _moments, update)
 
 
-def _trust(pp: Any, uu: Any) -> Any:
-    """Return |p| / |u| from the sums of squares, or 1 if either is zero. On a device these are arrays, for which nobody waits."""
-    xp = namespace(pp)
+def _trust(p_squares: Any, u_squares: Any) -> Any:
+    """Return |p| / |u| from the sums of squares, or 1 if either is zero. On a GPU all three are arrays, so the host does not
+    wait.
+    """
+    xp = namespace(p_squares)
     if xp is np:
-        return sqrt(pp / uu) if pp > 0 and uu > 0 else 1.0
-    return xp.where((pp > 0) & (uu > 0), xp.sqrt(pp / uu), 1.0)
+        return sqrt(p_squares / u_squares) if p_squares > 0 and u_squares > 0 else 1.0
+    return xp.where((p_squares > 0) & (u_squares > 0), xp.sqrt(p_squares / u_squares), 1.0)
 
 
 def _moments(params: Array, *names: str) -> State:
@@ -186,7 +189,7 @@ def _moments(params: Array, *names: str) -> State:
 
 
 def _update_count(state: State, step: int) -> int:
-    """Return the number of updates of this state, with the one at `step`."""
+    """Return the number of updates of this state, including the update at `step`."""
     first = getattr(state, "first_step", 0)
     if first is None:
         first = 1 if step == 1 and not any(array.any() for array in state.values()) else 0
@@ -194,18 +197,18 @@ def _update_count(state: State, step: int) -> int:
     return step + 1 - first if step else 1
 
 
-def _moments_within(maker: Callable[..., Optimizer], beta1: float, beta2: float, eps: float, weight_decay: float) -> None:
+def _check_adam_values(maker: Callable[..., Optimizer], beta1: float, beta2: float, eps: float, weight_decay: float) -> None:
     require_below_one(maker, beta1=beta1, beta2=beta2)
     require_positive(maker, eps=eps)
     require_not_negative(maker, weight_decay=weight_decay)
 
 
-def _arrays(name: str, state: State, wanted: tuple[str, ...], step: int, lr: float, scale: float) -> list[Array]:
-    """Check step, lr, scale and the names in the state, and return the state's arrays; the verb checks the arrays."""
+def _arrays(name: str, state: State, keys: tuple[str, ...], step: int, lr: float, scale: float) -> list[Array]:
+    """Check step, lr, scale and the state's keys, and return the state's arrays, which the operation then checks."""
     if not isinstance(step, (int, np.integer)) or step < 0:
         raise ValueError(f"{name}: expected a step counted from 0, got step {step!r}")
     if not (0 <= lr < inf and isfinite(scale)):
         raise ValueError(f"{name}: expected a learning rate of at least 0 and a scale, both finite, got {lr} and {scale}")
-    if missing := [key for key in wanted if key not in state]:
-        raise ValueError(f"{name}: expected the state that its init returned, with {', '.join(wanted)}; {missing[0]} is missing")
-    return [state[key] for key in wanted]
+    if missing := [key for key in keys if key not in state]:
+        raise ValueError(f"{name}: expected the state that its init returned, with {', '.join(keys)}; {missing[0]} is missing")
+    return [state[key] for key in keys]

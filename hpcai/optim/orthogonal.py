@@ -1,10 +1,10 @@
-"""The arithmetic of Muon (see optimizers.muon), in parts, since ranks may have parts of a matrix.
+"""The arithmetic of Muon (see optimizers.muon), in separate stages, since a matrix may be sharded over ranks.
 
     momentum    m = mu m + (1 - mu) g
     heading     h = mu m + (1 - mu) g                                     Nesterov's momentum
     step        p = (1 - lr weight_decay) p - lr RMS sqrt(max(rows, columns)) orthogonalised(h)
 
-Only `orthogonalised` wants the whole matrix; the rest is element by element. Sources: Jordan et al., "Muon: An optimizer for
+Only `orthogonalised` needs the whole matrix; the other stages are elementwise. Sources: Jordan et al., "Muon: An optimizer for
 hidden layers in neural networks", 2024; the size of steps from Liu et al., arXiv:2502.16982.
 """
 
@@ -30,7 +30,7 @@ def momentum_into(m: Array, g: Array, mu: float, scale: float) -> None:
 
 
 def heading(m: Array, g: Array, mu: float, scale: float) -> Array:
-    """Return Nesterov's momentum, from the momentum m that has this gradient already."""
+    """Return Nesterov's momentum. m: the momentum, already updated with this gradient."""
     return mu * m + ((1 - mu) * scale) * g
 
 
@@ -49,6 +49,6 @@ def orthogonalised(x: Array) -> Array:
 
 
 def step_into(p: Array, direction: Array, shape: tuple[int, ...], lr: float, weight_decay: float) -> None:
-    """Make the step of elements p of a matrix of this shape, along the same elements of its orthogonalised heading."""
+    """Update the elements p of a matrix of this shape along the same elements of its orthogonalised heading."""
     p *= 1 - lr * weight_decay
     p -= (lr * RMS * sqrt(max(shape))) * direction

@@ -20,7 +20,7 @@ def constant(lr: float, warmup: int = 0) -> Schedule:
 def cosine(lr: float, steps: int, warmup: int = 0, final: float = 0.0) -> Schedule:
     """Return half a cosine from `lr` to `final`, after a linear warm-up (Loshchilov & Hutter, arXiv:1608.03983).
 
-    steps: in all, with the warm-up; later steps have `final`.
+    steps: the total, including the warm-up; later steps have `final`.
 
     >>> [round(cosine(1.0, steps=4)(s), 3) for s in range(5)]
     [1.0, 0.854, 0.5, 0.146, 0.0]
@@ -38,7 +38,7 @@ def step(lr: float, every: int, factor: float = 0.1, warmup: int = 0) -> Schedul
     require_positive(step, factor=factor)
     require_counts(step, 1, every=every)
     require_counts(step, 0, warmup=warmup)
-    return _with_warmup(lambda at: lr * factor ** (at // every), warmup)
+    return _with_warmup(lambda index: lr * factor ** (index // every), warmup)
 
 
 def _with_warmup(schedule: Schedule, warmup: int) -> Schedule:

@@ -234,13 +234,13 @@ FALSE = {
     "another step done": (put("meta", "progress", "step", 1), "meta.progress.step is 1, where step is 2"),
     "epochs that were not": (
         put("meta", "progress", "history", [{"step": 3, "loss": 1.0, "test_loss": 1, "test_accuracy": None}]),
-        "meta.progress.history[0].step is 3; wanted is one after 0, up to 2",
+        "meta.progress.history[0].step is 3; expected a step after 0, up to 2",
     ),
     "ranks": (put("meta", "ranks", 9), "meta.ranks is 9, where the mesh is 2 x 2 x 2"),
     "a mesh of others": (another_mesh, "layouts do not have each element of the parameter"),
     "layouts": (one_layout_less, "layouts has 3, where the mesh has 2 x 2 places"),
     "no layouts": (put("layouts", []), "layouts is a list of 0"),
-    "cut": (put("meta", "cut", [[0, 3], [2, 6]]), "meta.cut[1] is [2, 6]; wanted are layers from 3 on"),
+    "cut": (put("meta", "cut", [[0, 3], [2, 6]]), "meta.cut[1] is [2, 6]; expected layers from 3 on"),
     "cut of three": (put("meta", "cut", [[0, 3], [3, 4], [4, 6]]), "meta.cut has 3 stages"),
     "parameter twice": (
         put("meta", "identity", "parameters", 0, ["embedding.position", [8, 16]]),
@@ -254,7 +254,7 @@ FALSE = {
     **{
         f"{field} {value}": (
             put("meta", "identity", field, value),
-            f"meta.identity.{field} is {schema.describe_json(value)}; wanted is ",
+            f"meta.identity.{field} is {schema.describe_json(value)}; expected ",
         )
         for field, values in {
             "group": ("x", 32.0, -64, 33, True, None, 10**40),
@@ -285,8 +285,8 @@ FALSE = {
     "a part that lies elsewhere": (put("layouts", 0, 1, 1, 3, 2049), "layouts[0][1][1][3] is 2049; the part before ends at 2048"),
     "a size of 4 G": (put("layouts", 0, 0, 1 << 32), "layouts[0][0] is 4294967296; its parts end at"),
     "boxes that overlap": (swapped_layouts, "layouts do not have each element of the parameter 'embedding.token'"),
-    "a path": (put("shards", 0, "file", "../../etc/passwd"), "shards[0].file is '../../etc/passwd'; wanted is text like shard-"),
-    "an absolute path": (put("shards", 0, "file", "/etc/passwd"), "shards[0].file is '/etc/passwd'; wanted is text like shard-"),
+    "a path": (put("shards", 0, "file", "../../etc/passwd"), "shards[0].file is '../../etc/passwd'; expected text like shard-"),
+    "an absolute path": (put("shards", 0, "file", "/etc/passwd"), "shards[0].file is '/etc/passwd'; expected text like shard-"),
     "another's file": (
         put("shards", 0, "file", "shard-00001-of-00008.safetensors"),
         "shards[0].file is 'shard-00001-of-00008.safetensors'; the file of rank 0 is shard-00000-of-00008.safetensors",
@@ -299,13 +299,13 @@ FALSE = {
     "a larger file": (put("shards", 0, "bytes", 1 << 40), "shards[0].bytes is 1099511627776; its runs end at"),
     "a longer header": (
         put("shards", 0, "header", 0, 1 << 40),
-        "shards[0].header[0] is 1,099,511,627,776 bytes; wanted are",
+        "shards[0].header[0] is 1,099,511,627,776 bytes; expected",
     ),
     "a run elsewhere": (put("shards", 0, "runs", 0, 4, 8), "shards[0].runs[0][4] is 8; the run before ends at"),
     "a run of nothing": (put("shards", 0, "runs", 0, 1, 1 << 30), "shards[0].runs[0] has elements 1073741824 to"),
     "a run of 4 TB": (
         put("shards", 0, "runs", 0, 2, 1 << 40),
-        "shards[0].runs[0] has elements 0 to 1099511627776; wanted are 1 to",
+        "shards[0].runs[0] has elements 0 to 1099511627776; expected 1 to",
     ),
     "runs that overlap": (overlapping, "shards have memory.0 of layout 1"),
     "another dtype": (another_dtype, "shards have params as"),
@@ -315,7 +315,7 @@ FALSE = {
     "optimizer state of some": (optimizer_of_some, "shards have optimizer."),
     "arrays of no kind": (
         put("shards", 0, "runs", 0, 0, "paramz"),
-        "shards[0].runs[0][0] is 'paramz'; wanted is text like (params|",
+        "shards[0].runs[0][0] is 'paramz'; expected text like (params|",
     ),
     "servers without workers": (put("meta", "servers", 2), "meta.servers is 2, where the mesh has dp=2"),
     "servers with memories": (
@@ -358,14 +358,14 @@ def test_bytes_that_are_no_manifest_are_refused(text):
         sealed("[1"): "is not JSON",
         sealed('{"format": 2' + "," * 10): "is not JSON",
         sealed(text + ', "more": ' + "9" * 5000): "has a number of thousands of digits",
-        sealed(re.sub('"loss_sum": [^,]*', '"loss_sum": 1e400', text)): "meta.progress.loss_sum is inf; wanted is number",
+        sealed(re.sub('"loss_sum": [^,]*', '"loss_sum": 1e400', text)): "meta.progress.loss_sum is inf; expected number",
         sealed(text + ', "step": 2'): "has the field 'step' twice",
         sealed(text + ', "more": 2'): "has the unknown field 'more'",
         sealed(text.replace('"format": 2', '"format": 1')): "does not say format 2 but 1",
         sealed(text.replace('"format": 2', '"format": 3')): "has format 3; this version reads formats up to 2",
         text.replace('"format": 2', '"format": 3').encode(): "has format 3; this version reads formats up to 2",
         sealed(text.replace('"format": 2', '"format": true')): "does not say format 2 but true",
-        sealed(text.replace('"format": 2', '"format": 2.0')): "format is 2.0; wanted is 2",
+        sealed(text.replace('"format": 2', '"format": 2.0')): "format is 2.0; expected 2",
         sealed(
             text.replace('"compress"', '"deep": ' + "[" * 40 + "]" * 40 + ', "compress"')
         ): "meta has more than 32 levels of nested lists",

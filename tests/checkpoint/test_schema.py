@@ -93,10 +93,10 @@ def test_a_message_has_the_field_what_it_is_and_what_is_wanted():
         "additionalProperties": False,
     }
     assert refused(rules, {}) == "a is missing"
-    assert refused(rules, {"a": [{}, {"b": 2}]}) == "a[1].b is 2; wanted is 3 or more"
+    assert refused(rules, {"a": [{}, {"b": 2}]}) == "a[1].b is 2; expected 3 or more"
     assert refused(rules, {"a": [{"b": "x" * 1000}]}).startswith("a[0].b is 'xxxx")
     assert len(refused(rules, {"a": [{"b": "x" * 1000}]})) < 150
-    assert refused(rules, {"a": 10**5000}) == f"a is a number of {(10**5000).bit_length()} bits; wanted is a list"
+    assert refused(rules, {"a": 10**5000}) == f"a is a number of {(10**5000).bit_length()} bits; expected a list"
     assert refused(rules, {"a": [], "new\n": 1}) == r"has the unknown field 'new\n'"
 
 
@@ -112,4 +112,4 @@ def test_a_schema_with_a_keyword_that_is_not_known_is_no_schema():
 
 @pytest.mark.parametrize("value, deep", [(1, 0), ([], 1), ({"a": [[], 1]}, 3), ([[[[[[[]]]]]]], 4)])
 def test_how_deep_lists_and_objects_lie_within_each_other(value, deep):
-    assert schema.depth(value, most=3) == deep
+    assert schema.depth(value, limit=3) == deep
