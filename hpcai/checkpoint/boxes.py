@@ -100,10 +100,10 @@ def intersections(sources: Sequence[ArrayPart], targets: Sequence[ArrayPart], sl
         by_name.setdefault(source.name, []).append(source)
     pieces = []
     for target in targets:
-        for rows, other in itertools.product(target.rows(slices), by_name.get(target.name, [])):
-            box = tuple((max(a, c), min(b, d)) for (a, b), (c, d) in zip(rows, other.box, strict=True))
+        for rows, source in itertools.product(target.rows(slices), by_name.get(target.name, [])):
+            box = tuple((max(a, c), min(b, d)) for (a, b), (c, d) in zip(rows, source.box, strict=True))
             if all(a < b for a, b in box):
-                pieces.append(Intersection(other, target, box))
+                pieces.append(Intersection(source, target, box))
     return pieces
 
 

@@ -81,8 +81,8 @@ def locate(where: str) -> tuple[Store, str]:
     """Return the store and the name of one checkpoint. `where` may be a link to the checkpoint; within a store no link is
     followed.
 
-    >>> open_store, name = locate("s/run/step-000000020/")
-    >>> open_store.path(name)
+    >>> store, name = locate("s/run/step-000000020/")
+    >>> store.path(name)
     's/run/step-000000020'
     """
     head, name = naming.split(where)
