@@ -1,6 +1,6 @@
-// Attention by tiles: all products of a head run on packed copies that lie in the first caches. Probabilities are computed again
-// in backward from the kept norms of their rows. Source: Dao et al., arXiv:2205.14135 (the idea; a head's keys fit a CPU's cache,
-// so rows are whole here and need no running maximum).
+// Tiled attention: all products of a head run on packed copies in the L1 and L2 caches. Backward recomputes the probabilities
+// from the saved norms of their rows. Source: Dao et al., arXiv:2205.14135 (the idea; a head's keys fit a CPU's cache, so rows
+// are whole here and need no running maximum).
 //
 // Names: t rows (queries or keys), d width of a head; padded to kRows and kLane with zeros. S scores, P probabilities, dP their
 // gradient, dS the scores'.
@@ -59,10 +59,10 @@ INLINE void pack_columns(float* out, std::size_t ld, const float* x, std::size_t
         for (std::size_t k = i < square_rows ? square_columns : 0; k < d; ++k) out[k * ld + i] = x[i * stride + k];
 }
 
-// What query i sees of the keys in the vector that begins at `first`: `seen`, and `hidden` in the other lanes.
+// The causal mask of query i for the vector of keys that begins at `first`: `seen` in visible lanes, `hidden` in the others.
 INLINE V causal(V seen, V hidden, std::size_t first, std::size_t i) { return until(int(i) - int(first), seen, hidden); }
 
-// Memory that one call uses, zeroed: the padding stays zero, since only true rows and columns are packed.
+// Zeroed scratch memory of one call. The padding stays zero, since only real rows and columns are packed.
 struct Scratch {
     float* memory;
     std::size_t used = 0;
@@ -180,7 +180,8 @@ void attention_backward(float* dx, const float* dy, const float* y, const float*
                 for (std::size_t r = 0; r < kRows && i0 + r < context; ++r)
                     std::memcpy(gx + (i0 + r) * stride, dq + r * d, width * sizeof(float));
             }
-            // Queries before a tile of keys do not see it; rows of the block that begin within it are zero where they do not.
+            // Queries before a tile of keys do not see that tile; rows that begin within the tile are zero for the keys they do
+            // not see.
             for (std::size_t j0 = 0; j0 < end; j0 += kRows) {
                 const std::size_t from = j0 > begin ? j0 : begin, rows = end - from;
                 strip(dk + j0 * d, d, ds + (from - begin) * tl + j0, 1, tl, q + from * d, d, rows, d, true);

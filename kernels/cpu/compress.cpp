@@ -7,7 +7,7 @@
 namespace hpcai::cpu {
 namespace {
 
-// The processor's own prefetching stops at each page, and a lone stream then waits for memory; ask for what is AHEAD elements on.
+// Hardware prefetching stops at each page, and a single stream then waits for memory; so prefetch AHEAD elements ahead.
 constexpr std::size_t kAhead = 1024;
 
 template <int kWrite = 0>
@@ -52,8 +52,8 @@ constexpr Codec kCodec = {vectorised<encode<Form>>, {vectorised<decode<Form, fal
 #define CODEC(NAME, FORM) kCodec<FORM>,
 constexpr Codec kCodecs[] = {HPCAI_FORMATS(CODEC)};
 
-// 64 comparisons become the bits of a word, whose set bits are the places: no branch for each element.
-HPCAI_TILE std::size_t select(const float* x, std::size_t n, std::uint32_t threshold, std::size_t room, std::uint32_t* index, float* value) {
+// 64 comparisons become the bits of a word, whose set bits are the indices: no branch for each element.
+HPCAI_TILE std::size_t select(const float* x, std::size_t n, std::uint32_t threshold, std::size_t capacity, std::uint32_t* index, float* value) {
     std::size_t found = 0, at = 0;
     for (; at + 64 <= n; at += 64) {
         prefetch(x + at + kAhead, 64);
@@ -67,12 +67,12 @@ HPCAI_TILE std::size_t select(const float* x, std::size_t n, std::uint32_t thres
         }
         for (; places; places &= places - 1, ++found) {
             const std::size_t i = at + std::size_t(__builtin_ctzll(places));
-            if (found < room) index[found] = std::uint32_t(i), value[found] = x[i];
+            if (found < capacity) index[found] = std::uint32_t(i), value[found] = x[i];
         }
     }
     for (; at < n; ++at)
         if ((bits_of(x[at]) & 0x7fffffffu) >= threshold) {
-            if (found < room) index[found] = std::uint32_t(at), value[found] = x[at];
+            if (found < capacity) index[found] = std::uint32_t(at), value[found] = x[at];
             ++found;
         }
     return found;
@@ -102,23 +102,23 @@ bool decode_blocks(int format, bool add, float* out, std::size_t n, const float*
     return true;
 }
 
-std::size_t select_above(const float* x, float* memory, std::size_t n, std::uint32_t threshold, std::size_t room, std::uint32_t* index,
+std::size_t select_above(const float* x, float* memory, std::size_t n, std::uint32_t threshold, std::size_t capacity, std::uint32_t* index,
                          float* value) {
     const auto chosen = folds().select ? folds().select : vectorised<select>;
-    if (!memory) return chosen(x, n, threshold, room, index, value);
+    if (!memory) return chosen(x, n, threshold, capacity, index, value);
     // In parts that stay in the cache between the addition and the selection.
     constexpr std::size_t kPart = 4096;
     std::size_t found = 0;
     for (std::size_t at = 0; at < n; at += kPart) {
-        const std::size_t count = n - at < kPart ? n - at : kPart, kept = found < room ? found : room;
+        const std::size_t count = n - at < kPart ? n - at : kPart, kept = found < capacity ? found : capacity;
         vectorised<add>(memory + at, x + at, count);
-        found += chosen(memory + at, count, threshold, room - kept, index + kept, value + kept);
-        for (std::size_t i = kept; i < found && i < room; ++i) index[i] += std::uint32_t(at);
+        found += chosen(memory + at, count, threshold, capacity - kept, index + kept, value + kept);
+        for (std::size_t i = kept; i < found && i < capacity; ++i) index[i] += std::uint32_t(at);
     }
     return found;
 }
 
-// Places far apart are asked for some time before they are needed.
+// Scattered addresses are prefetched.
 void scatter(bool adding, float* out, const std::uint32_t* index, const float* value, std::size_t count, float weight) {
     constexpr std::size_t kSoon = 32;
     for (std::size_t i = 0; i < count; ++i) {

@@ -17,11 +17,11 @@ const bool kAmd = __builtin_cpu_is("amd");
 constexpr bool kAmd = false;
 #endif
 
-// glibc copies long arrays by `rep movsb`. On AMD's Zen 3 that is twenty times slower to a target that lies up to 16 bytes behind the
-// source, by the place in their pages (glibc's bug 30994). Pieces of this many bytes are copied by vectors.
+// glibc copies long arrays by `rep movsb`. On AMD's Zen 3 that is twenty times slower if the target's page offset is up to 16
+// bytes after the source's (glibc's bug 30994). Pieces of this many bytes are copied by vectors.
 constexpr std::size_t kPiece = 2048;
 
-constexpr std::size_t kLong = 8 << 20;  // bytes from which a copy past the cache was faster than memcpy
+constexpr std::size_t kLong = 8 << 20;  // bytes from which a non-temporal copy was faster than memcpy
 
 #if defined(__x86_64__)
 void stream(unsigned char* out, const unsigned char* x, std::size_t bytes) {

@@ -1,4 +1,4 @@
-// Copies of long arrays that do not depend on where these lie in their pages.
+// Copies of long arrays whose speed does not depend on the arrays' page offsets.
 #pragma once
 
 #include <cstddef>
@@ -7,10 +7,10 @@ namespace hpcai::cpu {
 
 bool on_amd();
 
-// Copy bytes that soon are read again, as memcpy.
+// Copy bytes that will soon be read again, like memcpy.
 void copy(void* out, const void* x, std::size_t bytes);
 
-// The same for arrays of which most is not in the cache afterwards: on AMD's processors long ones go past it.
+// Copy an array that will mostly not stay in the cache. On AMD's processors long copies bypass the cache.
 void copy_past_cache(void* out, const void* x, std::size_t bytes);
 
 }  // namespace hpcai::cpu

@@ -1,5 +1,5 @@
-// Ends this process after a time, unless it is called off before. It needs no turn of Python's. It counts its naps, so that the
-// time in which the process was suspended does not pass.
+// Ends this process after a time, unless it is cancelled. It does not need the GIL. It counts short sleeps, so that time in which
+// the process was suspended does not count.
 #pragma once
 
 #include <unistd.h>
@@ -22,7 +22,7 @@ public:
                   const std::chrono::duration<double> nap(std::min(left, kNap));
                   if (changed_.wait_for(lock, nap, [this] { return off_; })) return;
               }
-              if (::write(STDERR_FILENO, words.data(), words.size()) < 0) {}  // nobody is left to be told
+              if (::write(STDERR_FILENO, words.data(), words.size()) < 0) {}  // a failure cannot be reported
               ::_exit(code);
           }) {}
 

@@ -4,8 +4,8 @@
 //
 // fold_ranks keeps a block of the result in registers while it goes through the ranks, so each element is read and written
 // once. The processor converts fp16 (F16C); bf16 is a shift one way and integer rounding the other, as in half.hpp. Where
-// the order within a block does not matter, the bf16 at even places are one vector and those at odd places the next: a shift
-// and a mask take them apart and put them together, and nothing has to cross from lane to lane.
+// the order within a block does not matter, the bf16 at even indices are one vector and those at odd indices the next: a shift
+// and a mask split and join them, and nothing has to cross from lane to lane.
 #include <immintrin.h>
 
 #include <cstdint>
@@ -162,7 +162,7 @@ __attribute__((always_inline)) inline void fold_block(T* const* outs, int n_outs
     store_block(outs, n_outs, at, canonical(acc));
 }
 
-// The last elements, fewer than a block, in copies that have room for one.
+// The last elements, fewer than a block, in copies that are padded to a block.
 template <class Op, class T>
 __attribute__((noinline)) void fold_rest(T* const* outs, int n_outs, const T* const* xs, int ranks, float divisor,
                                          std::size_t at, std::size_t n) {
@@ -181,7 +181,7 @@ __attribute__((noinline)) void fold_rest(T* const* outs, int n_outs, const T* co
     }
 }
 
-// The processor's own prefetching stops at each page; ask for what is a page on, but not for what another rank is writing.
+// Hardware prefetching stops at each page; prefetch one page ahead, but not memory that another rank is writing.
 template <class T>
 inline void prefetch_block(const T* const* xs, int ranks, std::size_t at, std::size_t to) {
     constexpr std::size_t ahead = 4096 / sizeof(T);
@@ -253,7 +253,7 @@ void cast(void* out_, const void* x_, std::size_t n) {
     std::memcpy(out + at, to, (n - at) * sizeof(Out));
 }
 
-// out = x + memory as 16-bit values; memory = what that leaves out.
+// out = x + memory as 16-bit values; memory = the rounding error.
 template <class Half>
 void keep_vector(Half* out, const float* x, float* memory) {
     const V t = add(load(x), load(memory));
@@ -313,17 +313,17 @@ inline std::uint64_t reaching(const float* x, I least, I magnitude) {
     return reach;
 }
 
-// Where the processor can, the places within a word move together without a branch, sixteen of them at most; values are fetched
-// when some thousand elements have been looked at, while these are in the cache. Stops where `room` is short; returns `at`.
+// If the processor can, it compresses up to sixteen indices of a word without a branch. Values are fetched after some thousand
+// elements, while these are in the cache. Stops when `capacity` runs short; returns `at`.
 __attribute__((target("avx512vbmi2,popcnt"))) std::size_t select_stretches(const float* x, std::size_t n, I least, I magnitude,
-                                                                          std::size_t room, std::uint32_t* index, float* value,
+                                                                          std::size_t capacity, std::uint32_t* index, float* value,
                                                                           std::size_t& found) {
     constexpr std::size_t kStretch = 2048, kWord = 4 * kWidth;
     std::uint8_t first[64];
     for (int i = 0; i < 64; ++i) first[i] = std::uint8_t(i);
     const I bytes = _mm512_loadu_si512(first);
     std::size_t at = 0;
-    while (at + kStretch <= n && found + kStretch <= room) {
+    while (at + kStretch <= n && found + kStretch <= capacity) {
         const std::size_t before = found;
         for (const std::size_t end = at + kStretch; at < end; at += kWord) {
             std::uint64_t reach = reaching(x + at, least, magnitude);
@@ -339,13 +339,13 @@ __attribute__((target("avx512vbmi2,popcnt"))) std::size_t select_stretches(const
     return at;
 }
 
-std::size_t select(const float* x, std::size_t n, std::uint32_t threshold, std::size_t room, std::uint32_t* index, float* value) {
+std::size_t select(const float* x, std::size_t n, std::uint32_t threshold, std::size_t capacity, std::uint32_t* index, float* value) {
     const I least = broadcast(int(threshold)), magnitude = broadcast(0x7fffffff);
     static const bool moves_bytes = __builtin_cpu_supports("avx512vbmi2") && __builtin_cpu_supports("popcnt");
     std::size_t found = 0;
-    std::size_t at = moves_bytes ? select_stretches(x, n, least, magnitude, room, index, value, found) : 0;
+    std::size_t at = moves_bytes ? select_stretches(x, n, least, magnitude, capacity, index, value, found) : 0;
     const auto keep = [&](std::size_t i) {
-        if (found < room) index[found] = std::uint32_t(i), value[found] = x[i];
+        if (found < capacity) index[found] = std::uint32_t(i), value[found] = x[i];
         ++found;
     };
     for (; at + 4 * kWidth <= n; at += 4 * kWidth) {

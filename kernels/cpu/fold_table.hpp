@@ -11,7 +11,7 @@ using Keep = void (*)(void*, const float*, float*, std::size_t);
 using Scaled = void (*)(float*, const void*, std::size_t, float);
 using Select = std::size_t (*)(const float*, std::size_t, std::uint32_t, std::size_t, std::uint32_t*, float*);
 
-// Elements as they lie in memory; distinct types, so that loads and stores are chosen by them.
+// Elements as they are stored; distinct types, so that overloads choose the loads and stores.
 using F32Bits = float;
 struct F16Bits { std::uint16_t bits; };
 struct BF16Bits { std::uint16_t bits; };
@@ -23,7 +23,7 @@ struct Reductions {
 
 struct Folds {
     Reductions reductions[3];    // [F16, BF16, F32]
-    Fold widen[2], narrow[2];    // [F16, BF16]: f32 from it, it from f32
+    Fold widen[2], narrow[2];    // [F16, BF16]: to f32, from f32
     Keep keep[2];                // [F16, BF16]: as cast_keeping of fold.hpp
     Scaled scaled[2][2];         // [written, added][F16, BF16]: as widen_scaled of fold.hpp
     Select select;               // as select_above of compress.hpp, or null

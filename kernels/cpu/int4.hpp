@@ -1,8 +1,8 @@
-// Products of rows of f32 with a matrix of 4 bits that was packed once; a column's weights have a scale for each `group` inputs.
+// Products of f32 rows with a packed int4 matrix; a column's weights have a scale for each `group` inputs.
 //
-// The inputs of a group become whole numbers of 16 bits, of which the largest is 32767. So sums within a group are whole and exact, and
-// every instruction set gives the same bits; sums of groups are f32, in their order. Few rows take as long as memory needs for the
-// matrix, which is never written out in f32.
+// The inputs of a group become int16, the largest 32767. So sums within a group are exact integers, and every instruction set
+// gives the same bits; groups are summed in f32, in order. For few rows, reading the matrix limits the speed; it is never
+// expanded to f32.
 //
 // Packed (ops/reference/packed.py): panels of 16 columns, of which each group has 16 scales, then 64 bytes for each 8 inputs: two words of
 // 16 bits for each column, one of the even and one of the odd inputs. A word has four levels plus 8, the first in its low bits.
@@ -14,7 +14,7 @@ namespace {
 
 constexpr std::size_t kStep = 8, kStepBytes = 64;  // inputs that are unpacked together, and the bytes of their weights
 
-// The inputs of a row in a group: levels of 16 bits behind this. eights: 8 times their sum, since weights are stored plus 8.
+// Header of a row's inputs in a group; int16 levels follow. eights: 8 times their sum, since weights are stored plus 8.
 struct Inputs {
     float scale;
     std::int32_t eights;
@@ -23,7 +23,7 @@ constexpr std::size_t kHead = sizeof(Inputs) / sizeof(std::int16_t);
 
 // n inputs of a group; the others are 0. With NaN or infinity among them all products are NaN.
 void round16_into(std::int16_t* out, const float* x, std::size_t n, std::size_t group) {
-    constexpr float kWhole = 0x1.8p23f, kSmallest = 0x1p-126f;  // see round_into; the smallest f32 that has all its bits
+    constexpr float kWhole = 0x1.8p23f, kSmallest = 0x1p-126f;  // see round_into; the smallest normal f32
     std::uint32_t top = 0;
     for (std::size_t i = 0; i < n; ++i) {
         std::uint32_t bits;
@@ -49,7 +49,7 @@ void round16_into(std::int16_t* out, const float* x, std::size_t n, std::size_t 
 }
 
 struct Panel4 {
-    const std::int16_t* left;  // rows of groups of inputs, `length` apart
+    const std::int16_t* left;  // rows of groups of inputs, with stride `length`
     const std::uint8_t* weights;
     const float* bias;
     std::size_t length, columns, k, group;
@@ -71,7 +71,7 @@ void panel4_into(float* out, std::size_t ld, const Panel4& panel) {
             if constexpr (ROWS == 1)
                 for (std::size_t pair = i; pair < i + kStep; pair += 2, words = shifted(words)) add(sums[0], left + kHead + pair, first_bits(words));
             else
-#pragma GCC unroll 1  // else sums leave their registers
+#pragma GCC unroll 1  // else sums spill from their registers
                 for (std::size_t pair = i; pair < i + kStep; pair += 2, words = shifted(words)) {
                     const Pairs right = first_bits(words);
                     for (std::size_t r = 0; r < ROWS; ++r) add(sums[r], left + r * panel.length + kHead + pair, right);

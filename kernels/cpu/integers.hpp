@@ -7,7 +7,7 @@
 
 namespace hpcai::cpu {
 
-// Types of lanes, which are told apart by their bytes.
+// Types of lanes, identified by their size in bytes.
 #define HPCAI_LANE_TYPES(EACH) EACH(u8, std::uint8_t) EACH(u16, std::uint16_t)
 
 // Scales for each block of 256 elements.

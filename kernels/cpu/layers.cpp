@@ -1,4 +1,4 @@
-// Layers for processors that have no file of their own, and the choice.
+// The baseline kernels of layers, and the choice of the instruction set.
 #define LAYERS layers_baseline
 #define LAYERS_REGISTER 4
 #include "layers.hpp"

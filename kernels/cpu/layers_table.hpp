@@ -37,11 +37,11 @@ struct Layers {
     // The sum of x**2.
     double (*sum_of_squares)(const float* x, std::size_t n);
     // Causal self-attention, one head of one sequence at a time, without ever writing the matrix of probabilities to memory.
-    // Sequences of `context` rows one behind the other: x (sequences * context, 3 * heads * width) holds queries, keys and values;
+    // Sequences of `context` rows are stacked: x (sequences * context, 3 * heads * width) holds queries, keys and values;
     // y (.., heads * width) gets the outputs, norms (sequences, heads, context) the logarithms of the rows' sums of exponentials.
     void (*attention)(float* y, float* norms, const float* x, std::size_t sequences, std::size_t context, std::size_t heads,
                       std::size_t width, float scale);
-    // dx (like x) from dy, and from what the forward pass read and wrote.
+    // dx (like x) from dy and the arrays of the forward pass.
     void (*attention_backward)(float* dx, const float* dy, const float* y, const float* norms, const float* x, std::size_t sequences,
                                std::size_t context, std::size_t heads, std::size_t width, float scale);
     // packed = the matrix (k, n) whose element (i, j) is weight[i * row + j * column], as packed_product reads it: k * round_up(n, 16)
@@ -62,7 +62,7 @@ struct Layers {
                            const float* values, const float* bias, std::size_t m, std::size_t n, std::size_t k);
 };
 
-// Those for the newest instruction set that this processor has and HPCAI_LANES allows.
+// The kernels for the newest instruction set that this processor has and HPCAI_LANES allows.
 const Layers& layers();
 
 }  // namespace hpcai::cpu

@@ -1,4 +1,4 @@
-// Products of levels for processors that have no file of their own, and the choice.
+// The baseline kernels of quantised products, and the choice of the instruction set.
 #define LEVELS levels_baseline
 #include <cstddef>
 #include <cstdint>
@@ -8,7 +8,7 @@ namespace hpcai::cpu::LEVELS {
 namespace {
 
 using Level = std::int16_t;
-constexpr std::size_t kDeep = 2, kRows = 1, kPanels = 1;  // GCC 12 makes of several rows vectors that read beyond the last one
+constexpr std::size_t kDeep = 2, kRows = 1, kPanels = 1;  // for several rows GCC 12 makes vector loads that read past the last row
 struct Sums { std::int32_t columns[16]; };
 
 inline Sums zeros() { return {}; }

@@ -1,7 +1,7 @@
-// Products of rows, rounded to levels of 8 bits, with a matrix of 8 bits that was packed once. Sums are whole numbers of 32 bits and
-// exact, so that every instruction set gives the same bits: instructions that saturate sums of 16 bits are not used.
+// Products of rows, rounded to 8 bits, with a packed int8 matrix. Sums are exact in int32, so that every instruction set gives
+// the same bits: instructions that saturate sums of 16 bits are not used.
 //
-// quantised.hpp says what the file that chooses the instruction set defines.
+// quantised.hpp lists the definitions that the including file must provide.
 //
 // Names: m rows and n columns of the result, k products in each sum. A panel: kColumns columns; their sums, then their weights.
 #pragma once
@@ -34,9 +34,9 @@ void pack(std::uint8_t* packed, const std::int8_t* weight, std::ptrdiff_t row, s
     }
 }
 
-// One row as levels; what lies beyond k is multiplied by zero.
+// Round one row to levels; elements beyond k are multiplied by zero.
 void round_into(Level* out, const float* x, std::size_t k, Scaled8 by) {
-    constexpr float kWhole = 0x1.8p23f;  // a sum with it has no room for fractions, and is rounded to even
+    constexpr float kWhole = 0x1.8p23f;  // adding it leaves no bits for fractions, and so rounds to even
     const float low = -by.zero, high = 255.0f - by.zero;
     for (std::size_t i = 0; i < k; ++i) {
         float level = x[i] / by.scale;
@@ -72,7 +72,7 @@ struct Tile {
     Scaled8 by;
 };
 
-// A panel's columns of one row: the levels' zero leaves the sum, and scales and bias enter.
+// Finish a panel's columns of one row: subtract the zero point's term, and apply scales and bias.
 inline void finish(float* out, const std::int32_t* sums, const std::int32_t* weights, const Tile& tile, std::size_t first) {
     const std::size_t columns = tile.n - first < kColumns ? tile.n - first : kColumns;
     const std::uint32_t zero = std::uint32_t(tile.by.zero);  // unsigned, as bytes that `pack` did not write may overflow

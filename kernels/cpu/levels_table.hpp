@@ -22,7 +22,7 @@ struct Levels {
                          std::size_t k, std::size_t group);
 };
 
-// Those for the newest instruction set that this processor has and HPCAI_LANES allows, and its name.
+// The kernels for the newest instruction set that this processor has and HPCAI_LANES allows, and that set's name.
 const Levels& levels();
 const char* levels_name();
 

@@ -26,7 +26,7 @@ struct Pairs { __m512i weights; };
 inline Pairs load_pairs(const std::uint8_t* from) { return {_mm512_loadu_si512(from)}; }
 inline Pairs first_bits(const Pairs& pairs) { return {_mm512_and_si512(pairs.weights, _mm512_set1_epi16(15))}; }
 inline Pairs shifted(const Pairs& pairs) { return {_mm512_srli_epi16(pairs.weights, 4)}; }
-// Not VNNI's instruction for 16 bits: the next one of a sum would wait for it.
+// Not VNNI's instruction for 16 bits: its latency would delay the next addition to the same sum.
 inline void add(Sums& sums, const std::int16_t* left, const Pairs& right) {
     std::int32_t two;
     std::memcpy(&two, left, sizeof two);

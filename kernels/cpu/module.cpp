@@ -54,10 +54,10 @@ static void product(nb::handle out, nb::handle a, nb::handle b, nb::handle bias)
                                  PyArray_DIM(array, 0), PyArray_DIM(array, 1), k);
 }
 
-// A parameter of a kernel as Python gives it: a pointer is an address.
-template <class T> using Given = std::conditional_t<std::is_pointer_v<T>, Address, T>;
+// A kernel's parameter as Python passes it: a pointer is an address.
+template <class T> using Passed = std::conditional_t<std::is_pointer_v<T>, Address, T>;
 template <class T>
-static T taken(Given<T> x) {
+static T taken(Passed<T> x) {
     if constexpr (std::is_pointer_v<T>) return reinterpret_cast<T>(x);
     else return x;
 }
@@ -65,7 +65,7 @@ static T taken(Given<T> x) {
 // `chosen` returns the table of this processor, which has the kernel.
 template <class Table, class Result, class... Parameters>
 static void add_kernel(nb::module_& m, const char* name, const Table& (*chosen)(), Result (*Table::*kernel)(Parameters...)) {
-    m.def(name, [chosen, kernel](Given<Parameters>... given) { return (chosen().*kernel)(taken<Parameters>(given)...); },
+    m.def(name, [chosen, kernel](Passed<Parameters>... arguments) { return (chosen().*kernel)(taken<Parameters>(arguments)...); },
           nb::call_guard<nb::gil_scoped_release>());
 }
 
@@ -74,7 +74,7 @@ static void add_layer(nb::module_& m, const char* name, Kernel hpcai::cpu::Layer
     add_kernel(m, name, &hpcai::cpu::layers, kernel);
 }
 
-// shape: places and columns; counts: of rows, of those that a rank takes at a time, of ranks.
+// shape: slots and columns; counts: of rows, of rows that a rank takes at a time, of ranks.
 template <class T>
 static void steps_of(const std::array<Address, 4>& tables, const std::array<std::size_t, 2>& shape, const std::array<Address, 4>& samples,
                          const std::array<Address, 5>& work, const std::array<std::int64_t, 3>& counts) {
@@ -92,14 +92,14 @@ static nb::tuple words(std::initializer_list<const char*> all) {
     return nb::tuple(out);
 }
 
-// A format's name, the bits of a level, and where there are more than one the largest level and the one that stands for NaN.
+// A format's name and bits of a level; with several bits also the largest level and the level that stands for NaN.
 template <class Form>
 static nb::tuple levels(const char* name) {
     if constexpr (Form::kBits > 1) return nb::make_tuple(name, int(Form::kBits), double(Form::kLargest), int(Form::kNone));
     else return nb::make_tuple(name, int(Form::kBits));
 }
 
-// What Python states too, by name, for tests/ops/test_tables.py; members of enumerations are numbered from 0.
+// Constants that Python defines too, by name, for tests/ops/test_tables.py; members of enumerations are numbered from 0.
 static nb::dict tables() {
     using namespace hpcai::cpu;
     nb::dict all, letters;
@@ -131,11 +131,11 @@ static nb::dict tables() {
 
 NB_MODULE(_native, m) {
     using namespace hpcai::cpu;
-#if defined(Py_GIL_DISABLED)  // Python turns the GIL on for this module, unless it was told not to
+#if defined(Py_GIL_DISABLED)  // Python turns the GIL on for this module, unless the user forbids that
     if (nb::getattr(nb::module_::import_("sys").attr("flags"), "gil", nb::none()).equal(nb::int_(0)))
         throw std::runtime_error("the kernels need the GIL; start Python without PYTHON_GIL=0 or -X gil=0");
 #endif
-    nb::set_leak_warnings(false);  // what a program still holds when it ends goes with its process
+    nb::set_leak_warnings(false);  // objects that a program still holds at exit are freed with its process
     if (!hpcai::cpu::add_door(m.ptr())) throw nb::python_error();
     m.def("address", [](nb::handle x) {
         void* found = address_of(x.ptr());
@@ -179,8 +179,8 @@ NB_MODULE(_native, m) {
         must(decode_blocks(format, add, reinterpret_cast<float*>(out), n, reinterpret_cast<const float*>(scales),
                            reinterpret_cast<const std::uint8_t*>(packed), weight));
     }, SameOnAllRanks());
-    m.def("select_above", [](Address x, Address memory, std::size_t n, std::uint32_t threshold, std::size_t room, Address index, Address value) {
-        return select_above(reinterpret_cast<const float*>(x), reinterpret_cast<float*>(memory), n, threshold, room,
+    m.def("select_above", [](Address x, Address memory, std::size_t n, std::uint32_t threshold, std::size_t capacity, Address index, Address value) {
+        return select_above(reinterpret_cast<const float*>(x), reinterpret_cast<float*>(memory), n, threshold, capacity,
                             reinterpret_cast<std::uint32_t*>(index), reinterpret_cast<float*>(value));
     }, SameOnAllRanks());
     m.def("cast_keeping", [](int to, Address out, Address x, Address memory, std::size_t n) {

@@ -1,13 +1,13 @@
-// Products with a right factor that was packed once, as weights are that answer many requests. Its panels lie in the order in which a
-// product reads them, so few rows take as long as memory needs for the factor. Each sum has the order of products.hpp, which depends
-// on k alone: a row has the same bits among any others.
+// Products with a right factor that was packed once, such as weights for inference. Its panels are in the order in which a
+// product reads them, so for few rows only reading the factor limits the speed. Each sum has the order of products.hpp, which
+// depends only on k: a row has the same bits in any batch.
 #pragma once
 #include "products.hpp"
 
 namespace hpcai::cpu::LAYERS {
 namespace {
 
-// Lines that will be needed, behind each other; LINES of them at a time.
+// Prefetches consecutive cache lines, LINES at a time.
 template <int LINES>
 struct Behind {
     const char *at, *end;

@@ -1,5 +1,5 @@
-// Attention over a cache of keys and values in pages, a row at a time. A page has as many positions as a vector has lanes, and keys
-// lie in it by columns, so that a vector holds the scores of a page. All sums have an order that depends on the row's position alone.
+// Attention over a paged key-value cache, a row at a time. A page has as many positions as a vector has lanes, and stores keys by
+// columns, so that a vector holds the scores of a page. The order of all sums depends only on the row's position.
 //
 // Names: p probabilities (scores before), d the width of a head in the cache's values, which is padded to kLane.
 #pragma once
@@ -30,7 +30,7 @@ INLINE void scores_into(float* p, const float* q, const Pages& pages, std::size_
     for (int i = 0; i < COUNT; ++i) store(p + (first + i) * kLane, sum[i]);
 }
 
-// Scores become exponentials, of which the sum is returned; `last`: the place of the last key in the last page.
+// Replace scores by exponentials and return their sum; `last`: the offset of the last key in the last page.
 INLINE float exponentials_into(float* p, std::size_t count, int last, float scale) {
     float* end = p + (count - 1) * kLane;
     V top = until(last, load(end), broadcast(-__builtin_inff()));

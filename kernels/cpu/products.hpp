@@ -1,6 +1,6 @@
-// Matrix products by tiles of sums that stay in registers. Both factors are copied into panels that a tile reads from end to end; a
-// panel of the right one is copied just before it is used, and memory is asked for the next one meanwhile, since the processor itself
-// does not look ahead over the ends of short rows. Source: Goto & van de Geijn, ACM TOMS 34(3), 2008, doi:10.1145/1356052.1356053.
+// Matrix products by tiles of sums that stay in registers. Both factors are copied into panels that a tile reads from end to end.
+// A panel of the right factor is copied just before it is used, and the next is prefetched meanwhile, since hardware prefetching
+// stops at the ends of short rows. Source: Goto & van de Geijn, ACM TOMS 34(3), 2008, doi:10.1145/1356052.1356053.
 //
 // Names: m rows and n columns of the result, k products in each sum.
 #pragma once
@@ -24,7 +24,7 @@ INLINE Matrix from(Matrix x, std::size_t i, std::size_t j) {
     return {x.at + std::ptrdiff_t(i) * x.row + std::ptrdiff_t(j) * x.column, x.row, x.column};
 }
 
-// Memory that will be needed: runs of lines, `stride` bytes apart.
+// Memory to prefetch: runs of cache lines, at a distance of `stride` bytes.
 struct Ahead {
     const char* at;
     std::size_t lines, runs;
@@ -112,7 +112,7 @@ void pack_right(float* out, Matrix b, std::size_t k, std::size_t n, std::size_t 
             out[i * wide + j] = j < n ? b.at[std::ptrdiff_t(i) * b.row + std::ptrdiff_t(j) * b.column] : 0.0f;
 }
 
-// Memory of a thread that products use again and again: 7 MB at most.
+// A thread's scratch memory, which products reuse: 7 MB at most.
 struct Panels {
     static constexpr std::align_val_t kPage{4096};
     float* memory = nullptr;
@@ -168,7 +168,7 @@ void panel_into(float* out, std::size_t ld, const Panel& panel, Next ahead) {
     }
 }
 
-// out = or += a b, for few enough products that panels of both factors stay in the second cache.
+// out = or += a b, for few enough products that panels of both factors stay in the L2 cache.
 void slice_into(float* out, std::size_t ld, Matrix a, Matrix b, const float* bias, std::size_t m, std::size_t n, std::size_t k, bool add) {
     static thread_local Panels panels;
     const std::size_t together = smaller(round_up(m, kHigh), kLeft / larger<std::size_t>(k, 1) / kHigh * kHigh);

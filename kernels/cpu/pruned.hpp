@@ -1,5 +1,6 @@
-// Products with a matrix that is mostly zero, for few rows. A strip of 8 columns takes a step for each window of 8 inputs in which it has
-// weights: each column gets one of the 8 inputs, by a permutation in a register, since memory gives scattered numbers one by one.
+// Products with a matrix that is mostly zero, for few rows. A strip of 8 columns takes a step for each window of 8 inputs in
+// which it has weights. A permutation in a register gives each column one of the 8 inputs, since a gather from memory loads them
+// one by one.
 #pragma once
 #include "layers_table.hpp"
 #include "vector.hpp"

@@ -1,4 +1,4 @@
-// Row-wise work: each row is read once from memory, and once or twice more from the first cache.
+// Row-wise kernels: each row is read once from memory, and once or twice more from the L1 cache.
 #pragma once
 #include "vector.hpp"
 
@@ -90,8 +90,8 @@ void layer_norm(float* y, float* mean, float* inverse, const float* x, const flo
         }
         V squares = {};
         for (std::size_t j = 0; j + kLane <= columns; j += kLane) {
-            const V apart = load(x + j) - middle;
-            squares += apart * apart;
+            const V deviation = load(x + j) - middle;
+            squares += deviation * deviation;
         }
         float square = sum_of(squares);
         for (std::size_t j = columns / kLane * kLane; j < columns; ++j) square += (x[j] - middle) * (x[j] - middle);

@@ -12,7 +12,7 @@
 namespace hpcai::cpu {
 namespace {
 
-// Asks for every extension that the compiler may use: virtual machines hide single ones.
+// Tests every extension that the compiler may use: virtual machines hide single extensions.
 Simd supported() {
 #if defined(HPCAI_AVX2)
     unsigned eax, ebx, ecx, edx;

@@ -6,7 +6,7 @@ namespace hpcai::cpu {
 
 enum class Simd { BASELINE, AVX2, AVX512 };
 
-// The variable that asks for an older instruction set, and its values.
+// The environment variable that selects an older instruction set, and its values.
 constexpr char kSimdVariable[] = "HPCAI_LANES", kAskAvx2[] = "v3", kAskBaseline[] = "none";
 
 // Throws std::invalid_argument if the variable has an unknown value.

@@ -8,11 +8,11 @@
 namespace hpcai::cpu {
 namespace {
 
-// Rows come in a drawn order, so most of what a step reads is in no cache. It is asked for some samples before: where a row begins
-// 2 kAhead, its cells kAhead, their parameters kSoon.
+// Rows come in random order, so most data of a step is in no cache. It is prefetched some samples ahead: a row's start by 2
+// kAhead, its cells by kAhead, their parameters by kSoon.
 constexpr std::int64_t kAhead = 8, kSoon = 2, kCellsInLine = 8;
 
-// A function that does nothing but ask for memory must be inlined, else GCC takes it for one without effect.
+// A function that only prefetches must be inlined, else GCC removes it as having no effect.
 #define HPCAI_ASKS [[gnu::always_inline]] inline
 
 // The sum of log(1 + odds) over samples. Their product is taken first, so that hundreds need one logarithm.
@@ -38,7 +38,7 @@ class SumOfLogs {
     double product_ = 1, sum_ = 0;
 };
 
-// A weight and, if kPairs, factors for each place. The place of a feature is its number, of which the shared table drops upper bits.
+// A weight and, if kPairs, factors for each slot. A feature's slot is its number; the shared table drops the upper bits.
 template <class T, bool kPairs>
 struct Table {
     T *weight, *factors;
@@ -97,7 +97,7 @@ class Steps {
         return losses.total();
     }
 
-    // Add to the sums over factors, and return that over weights.
+    // Add to the sums over factors, and return the sum over weights.
     double score(const Table<T, kPairs>& table, const Cell* cell, const Cell* end) {
         double z = 0, odd = 0;  // two sums, since an addition waits for the one before
         if constexpr (!kPairs) {
@@ -133,7 +133,7 @@ class Steps {
         }
     }
 
-    // Add a part of the changes of the copies to the shared table, and copy it anew.
+    // Add a part of the copy's changes to the shared table, and copy the table again.
     void exchange(double rate) {
         const std::size_t columns = kPairs ? model_.columns : 1;
         const T reach = T(rate * double(work_.share)), ranks = T(work_.ranks);

@@ -1,4 +1,4 @@
-// Steps of Hogwild! on sparse samples. hpcai/ops/reference/sparse.py says what they compute, and sparse.py why in this way.
+// Hogwild! steps on sparse samples. hpcai/ops/reference/sparse.py defines them, and hpcai/ops/sparse.py explains the design.
 #pragma once
 #include <cstddef>
 #include <cstdint>
@@ -26,7 +26,7 @@ struct SparseWork {
     std::int64_t count, share, ranks;
 };
 
-// weight: (features); factors: (features, columns - 1); shared: (places, columns), whose first row begins with the bias.
+// weight: (features); factors: (features, columns - 1); shared: (slots, columns), whose first row begins with the bias.
 template <class T>
 struct SparseModel {
     T *weight, *factors, *shared;
@@ -37,11 +37,11 @@ struct SparseModel {
 template <class T>
 void sparse_steps(const SparseModel<T>& model, const SparseSamples& samples, const SparseWork& work);
 
-// Put the cells of kept features first in each row, and count them. kept: (places).
+// Move the cells of the features in `kept` (slots) to the front of each row, and count them.
 void put_first(Cell* cells, std::int64_t* heads, const std::int64_t* starts, const std::int64_t* kept, std::size_t rows, std::size_t places);
 
-// Read lines of text, `label feature:value ...`. labels, lengths: room for as many samples as lines; cells: for as many as colons.
-// Returns the number of samples; -1 for a line that is none, or has a number that wants more care than is taken here.
+// Parse lines `label feature:value ...`. labels and lengths need an element for each line, cells for each colon. Returns the
+// number of samples; -1 for a line that is not a sample, or has a number that needs a more careful parser.
 std::int64_t read_samples(const char* text, std::size_t bytes, double* labels, std::int64_t* lengths, Cell* cells);
 
 }  // namespace hpcai::cpu

@@ -17,7 +17,7 @@ constexpr std::string_view kQuery = "qid:";
 
 bool is_blank(char c) { return c == ' ' || (c >= '\t' && c <= '\r'); }
 
-// Go to the next word of this line; false if there is none, and then behind the line.
+// Go to the next word of this line; if there is none, go past the line and return false.
 bool next_word(const char*& at, const char* end) {
     while (at < end && *at != '\n' && is_blank(*at)) ++at;
     if (at < end && *at == '#') at = std::find(at, end, '\n');
@@ -67,13 +67,13 @@ std::int64_t read_samples(const char* at, std::size_t bytes, double* labels, std
             if (skip_query(at, end)) continue;
             Cell found;
             if (!read_cell(at, end, found)) return -1;
-            *cells++ = found;  // for which there is room, since it had a colon
+            *cells++ = found;  // in bounds, since the cell had a colon
         }
         lengths[samples++] = cells - first;
     }
     return samples;
 }
-#else  // this C++ library reads no numbers of floating point
+#else  // this C++ library cannot parse floating-point numbers
 std::int64_t read_samples(const char*, std::size_t, double*, std::int64_t*, Cell*) { return -1; }
 #endif
 }  // namespace hpcai::cpu

@@ -1,5 +1,5 @@
-// Tables of which Python states the same (tests/ops/test_tables.py compares). Each is a list, LIST(EACH), written once: an
-// enumeration or a struct is made of it, and so are the names that module.cpp gives to Python.
+// Tables that Python defines too (tests/ops/test_tables.py compares them). Each is a list, LIST(EACH), written once. It generates
+// an enumeration or a struct, and the names that module.cpp gives to Python.
 #pragma once
 
 #define HPCAI_MEMBER(NAME, ...) NAME,

@@ -12,9 +12,9 @@
 namespace hpcai::cpu {
 
 constexpr std::size_t kFirst = ~std::size_t(0);
-constexpr std::size_t kAhead = 1 << 20;  // bytes that are sent before as many have come, in an exchange: what is folded is still in the cache
-constexpr double kLonger = 1e-3;  // seconds for which bytes that do move are moved beyond a wait's limit
-constexpr auto kEager = std::chrono::microseconds(500);  // after bytes have moved a wait does not sleep for so long, as to wake takes time
+constexpr std::size_t kAhead = 1 << 20;  // bytes that an exchange sends ahead of those received, so that the fold finds them in the cache
+constexpr double kLonger = 1e-3;  // seconds for which a transfer that makes progress continues past a wait's limit
+constexpr auto kEager = std::chrono::microseconds(500);  // after progress a wait spins for so long, since waking up takes time
 
 TcpRing::TcpRing(int right, int left, unsigned char* buffer, const unsigned char* first, std::size_t first_bytes,
                  std::vector<Arrival> arrivals)
@@ -54,7 +54,7 @@ TcpRing::State TcpRing::advance(double wait_s) {
     }
 }
 
-// Bytes of the current departure that can be sent now: of one that goes on, those that are finished.
+// Bytes of the current departure that can be sent now; of a forwarded arrival, only the finished bytes.
 std::size_t TcpRing::sendable() const {
     if (all_sent()) return 0;
     const Departure& one = departures_[leaving_];
@@ -123,14 +123,14 @@ void TcpRing::finish(const Arrival& arrival, std::size_t n) {
     if (arrival.rounded) cast(arrival.rounded_type, arrival.type, arrival.rounded + here_ * 2, at, n);
 }
 
-// Wait until something can be moved; false after the limit.
+// Wait until a socket is ready; false after the limit.
 bool TcpRing::await(double limit_s) const {
     pollfd ends[] = {{receivable() ? left_ : -1, POLLIN, 0}, {sendable() ? right_ : -1, POLLOUT, 0}};
     const timespec limit{time_t(limit_s), long((limit_s - double(time_t(limit_s))) * 1e9)};
     return ppoll(ends, 2, &limit, nullptr) > 0;
 }
 
-// Go on behind arrivals and departures that are complete, or empty from the start.
+// Skip arrivals and departures that are complete or empty.
 void TcpRing::skip_finished() {
     while (!all_here() && here_ == arrivals_[arriving_].n) {
         ++arriving_;

@@ -1,8 +1,8 @@
-// A ring over TCP connections, as one stream of bytes: a rank sends to the right what came from the left, folded or as it is.
+// A ring over TCP connections, as one byte stream: a rank forwards the data from its left to its right, folded or unchanged.
 //
-// The kernel copies bytes from an array into the connection. On the other side it copies them into a buffer that stays in the cache,
-// from which they are folded; in a lap that copies, right into the array. What is finished goes on at once, however little it is, so
-// there are no messages, and none to agree about.
+// Linux copies bytes from an array into the connection. The receiver gets them in a buffer that stays in the cache, and folds
+// them from there; in a lap that only copies, it receives right into the array. Finished bytes are forwarded at once, however
+// few, so ranks need not agree on message sizes.
 #pragma once
 #include <chrono>
 #include <cstddef>
@@ -13,13 +13,13 @@
 
 namespace hpcai::cpu {
 
-constexpr std::size_t kPiece = 128 << 10;  // bytes that are moved at a time: what is folded is still in the cache
+constexpr std::size_t kPiece = 128 << 10;  // bytes that are moved at a time, so that the fold finds them in the cache
 constexpr int kCopied = -1;
 
-// What comes from the left: n elements for the memory `at`, folded into it by `op` and divided; with kCopied as they are. Where `rounded`
-// is not null they are then rounded to 16 bits there, and go on from there. `forward`: they go on to the right.
-// `operand`: 0, but where two ranks exchange whole arrays, and both reduce them: 1 or 2, which operand of `op` this rank's element is.
-// Then no more is received than has been sent, since the result takes its place.
+// Data from the left: n elements for the memory `at`, folded into it by `op` and divided, or with kCopied unchanged. If `rounded`
+// is not null, they are then rounded to 16 bits into it, and forwarded from there. `forward`: send them on to the right.
+// `operand`: 0, unless two ranks exchange whole arrays and both reduce them; then 1 or 2, the operand of `op` that this rank's
+// element is. In that case no more is received than has been sent, since the result overwrites the input.
 struct Arrival {
     unsigned char* at;
     std::size_t n, itemsize;
@@ -39,11 +39,11 @@ class TcpRing {
   public:
     enum State : int { MOVING, FINISHED, BROKEN };
 
-    // right, left: sockets, which may be the same one. buffer: of kPiece bytes, for what is folded. first: what is sent before all that
-    // arrives.
+    // right, left: sockets, which may be the same. buffer: kPiece bytes, for data to fold. first: the data that is sent before
+    // any arrival is forwarded.
     TcpRing(int right, int left, unsigned char* buffer, const unsigned char* first, std::size_t first_bytes, std::vector<Arrival> arrivals);
 
-    // Begin anew, with the same memory, after all has been moved.
+    // Start again with the same memory, after the transfer has finished.
     void again();
 
     // Move bytes, and wait up to `wait_s` for more of them. Returns soon after that time at the latest. BROKEN: a neighbour is gone.
@@ -73,7 +73,7 @@ class TcpRing {
     unsigned char* buffer_;
     std::vector<Arrival> arrivals_;
     std::vector<Departure> departures_;
-    std::size_t arriving_ = 0, here_ = 0, held_ = 0;  // the arrival that comes now, its finished elements, the bytes behind them
+    std::size_t arriving_ = 0, here_ = 0, held_ = 0;  // the current arrival, its finished elements, the bytes after them
     std::size_t leaving_ = 0, gone_ = 0;              // the departure that is sent now, and its sent bytes
     std::size_t sent_ = 0, came_ = 0;                 // bytes in all
     bool broken_ = false, exchanges_ = false;

@@ -92,8 +92,7 @@ INLINE R interleaved(R a, R b, std::index_sequence<J...>) {
     return __builtin_shuffle(a, b, I{(J / 2 + J % 2 * kRegister + upper * kRegister / 2)...});
 #endif
 }
-// Rows behind each other, as long as a register, become columns behind each other: each round moves one bit of a float's place from
-// the front to the end.
+// Transpose rows as long as a register into columns: each round moves one bit of a float's index from the front to the end.
 constexpr int log2_of(std::size_t n) { return n == 1 ? 0 : 1 + log2_of(n / 2); }
 template <std::size_t ROWS, int ROUNDS = log2_of(ROWS)>
 INLINE void turn(R* rows) {
@@ -120,7 +119,7 @@ INLINE void store_part(float* x, V v, std::size_t n) {
     std::memcpy(x, part, n * sizeof(float));
 }
 
-// A row of n floats as vectors: each(load or load_part, store or store_part, place).
+// A row of n floats as vectors: each(load or load_part, store or store_part, offset).
 template <typename Each>
 INLINE void along(std::size_t n, Each each) {
     std::size_t j = 0;
@@ -129,7 +128,7 @@ INLINE void along(std::size_t n, Each each) {
         each(j, [rest](const float* x) INLINED { return load_part(x, rest); }, [rest](float* x, V v) INLINED { store_part(x, v, rest); });
 }
 
-// The text that GPUs run too, on each register.
+// The code that GPUs run too, on each register.
 INLINE R exponential(R x) { return hpcai::exponential<U>(x); }
 template <class H> INLINE Pair<H> exponential(Pair<H> x) { return {exponential(x.low), exponential(x.high)}; }
 template <bool kByTanh> INLINE void gelu(R x, R& y, R& slope) {

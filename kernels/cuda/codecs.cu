@@ -13,7 +13,7 @@ namespace hpcai {
 
 constexpr int kWarps = 8;
 
-// A lane's levels lie in pieces of a few bytes; those of signs are half a byte, and 8 lanes put theirs together.
+// A lane's levels are in pieces of a few bytes; a lane's signs are half a byte, and 8 lanes combine them.
 template <class Format>
 HPCAI_TILE void store_levels(std::uint8_t* packed, const std::uint8_t* own, long tile, long n) {
     constexpr int kBytes = Warp::kPiece * Format::kBits / 8;

@@ -18,8 +18,7 @@ namespace hpcai {
 template <class A, class B = A>
 constexpr int kTogether = 16 / int(sizeof(A) > sizeof(B) ? sizeof(A) : sizeof(B));
 
-// A pointer that was read from memory, of which the compiler must be told that it does not point to shared memory; else it stores
-// elements one by one.
+// Marks a pointer that was read from memory as not pointing to shared memory; else the compiler stores elements one by one.
 template <class T>
 HPCAI_TILE T* global(T* x) {
 #if defined(__CUDACC__)

@@ -67,7 +67,7 @@ namespace hpcai {
 
 constexpr long kOfPart = 16384;
 
-// The order of additions follows from n alone.
+// The order of additions depends only on n.
 template <class T>
 HPCAI_TILE void squares(double* parts, const T* x, long n) {
     const bool aligned = phase<4>(x) == 0;

@@ -2,7 +2,7 @@
 // hpcai/reduce/power_sgd.py. A block of 256 threads takes a matrix; a thread holds whole rows.
 //
 //   orthonormalise_RANK(float* p, const long* begin, long count, int columns)      columns <= RANK, which is 4 or 8
-//       matrices lie below each other in p; the i-th has rows begin[i] to begin[i + 1]
+//       the matrices are stacked vertically in p; the i-th has rows begin[i] to begin[i + 1]
 #include "pieces.hpp"
 
 namespace hpcai {
@@ -22,8 +22,8 @@ struct Triangle {  // a symmetric matrix, or a lower triangular one, of which of
     }
 };
 
-// One warp makes the inverse of a Gram matrix's Cholesky factor, which takes the matrix's place. Lane i has row i, then column i. A
-// little is added to the diagonal for columns that depend on others.
+// One warp replaces a Gram matrix by the inverse of its Cholesky factor. Lane i has row i, then column i. A small term on the
+// diagonal handles linearly dependent columns.
 template <int R>
 HPCAI_TILE void invert_factor(Triangle<R>& inverse, Triangle<R>& gram) {
     const int lane = int(threadIdx.x);
@@ -41,7 +41,7 @@ HPCAI_TILE void invert_factor(Triangle<R>& inverse, Triangle<R>& gram) {
         if (k < lane && lane < R)
             for (int j = k + 1; j <= lane; ++j) gram.of[lane][j] -= gram.of[lane][k] * gram.of[j][k];
     }
-    if (lane >= R) return;  // in the last turn nothing was written behind the last barrier
+    if (lane >= R) return;  // the last iteration wrote nothing after the last barrier
     for (int i = 0; i < R; ++i) {
         double sum = i == lane ? 1.0 : 0.0;
         for (int k = lane; k < i; ++k) sum -= gram.of[i][k] * inverse.of[k][lane];
@@ -90,7 +90,7 @@ HPCAI_TILE void orthonormalise(float* p, long rows, int columns) {
         }
         __syncthreads();
     }
-    // The next matrix writes `by` behind a barrier to which all threads come from here.
+    // The next matrix writes `by` after a barrier that all threads reach from here.
     for (long i = threadIdx.x; i < rows; i += blockDim.x) {
         double row[R];
         get(row, i);

@@ -1,6 +1,6 @@
-// Elementwise work on a GPU: a thread takes V neighbouring elements of each array into registers, works on them by the routines of
-// hpcai/, and writes what has changed. Loads and stores move 16 bytes where all arrays begin at the same place within V elements;
-// else, and at both ends, they move one element.
+// Elementwise work on a GPU: a thread loads V neighbouring elements of each array into registers, works on them with the routines
+// of hpcai/, and stores the outputs. Loads and stores move 16 bytes if all arrays have the same alignment modulo V elements;
+// otherwise, and at both ends, they move one element.
 #pragma once
 #include "hpcai/target.hpp"
 
@@ -14,7 +14,7 @@ HPCAI_TILE unsigned phase(const T* x) { return unsigned(reinterpret_cast<std::ui
 
 HPCAI_TILE bool within(long at, long n) { return (unsigned long)at < (unsigned long)n; }  // 0 <= at < n
 
-// own = x[at..at + V), with zeros for what is not in x[0..n).
+// own = x[at..at + V), with zeros outside x[0..n).
 template <int V, class T>
 HPCAI_TILE void load(T* own, const T* x, long at, long n, bool aligned) {
     if (aligned && at >= 0 && at + V <= n) {
@@ -31,7 +31,7 @@ HPCAI_TILE void store(T* x, const T* own, long at, long n, bool aligned) {
         Vector<T, V> all;
         for (int j = 0; j < V; ++j) all.element[j] = own[j];
 #if defined(__CUDACC__)
-        if constexpr (sizeof all == 16) {  // the compiler does not always find out that one store does
+        if constexpr (sizeof all == 16) {  // the compiler does not always see that one store suffices
             uint4 bits;
             memcpy(&bits, &all, 16);
             __stwb(reinterpret_cast<uint4*>(x + at), bits);
@@ -45,7 +45,7 @@ HPCAI_TILE void store(T* x, const T* own, long at, long n, bool aligned) {
     }
 }
 
-// What a kernel does with an array.
+// How a kernel accesses an array.
 template <class T, bool reads, bool writes>
 struct Role {
     using Element = T;
@@ -59,7 +59,7 @@ HPCAI_TILE Role<T, false, true> writes(T* x) { return {x}; }
 template <class T>
 HPCAI_TILE Role<T, true, true> updates(T* x) { return {x}; }
 
-// V elements in registers: read when this is made, written when it ends.
+// V elements in registers: loaded by the constructor, stored by the destructor.
 template <int V, class Array>
 struct Held {
     typename Array::Element element[V];

@@ -23,8 +23,8 @@ namespace hpcai {
 
 HPCAI_TILE float exponential_of(float x) { return exponential<std::uint32_t>(x); }
 
-// Sums over rows of what `terms` makes of each row's four columns. A block takes 128 columns of a part, and each of its warps every
-// so many-th row; the warps' sums are added in their order.
+// Sums of `terms` over rows, four columns a thread. A block takes 128 columns of a part, and its warps take the rows in turn; the
+// warps' sums are added in order.
 template <int kSums, class Terms>
 HPCAI_TILE void sum_columns(float* const* parts, long rows, long columns, long of_part, Terms terms) {
     __shared__ float of_warps[8][kSums][128];
@@ -49,7 +49,7 @@ HPCAI_TILE void sum_columns(float* const* parts, long rows, long columns, long o
     }
 }
 
-// A float as an integer of the same order, and a column behind it, of which the lower counts as larger. NaN is the largest.
+// A float as an integer of the same order, followed by a column, where the lower column counts as larger. NaN is the largest.
 HPCAI_TILE std::uint64_t ranked(float x, long column) {
     const std::uint32_t bits = bits_as<std::uint32_t>(x), key = bits >> 31 ? ~bits : bits | 0x80000000u;
     return std::uint64_t(key) << 32 | std::uint32_t(~column);

@@ -1,5 +1,5 @@
-// Row-wise work on a GPU: a block takes a row, a thread four neighbouring columns at a time. What a row needs twice comes from the cache
-// the second time. Blocks are of whole warps.
+// Row-wise work on a GPU: a block takes a row, a thread four neighbouring columns at a time. A second pass over a row reads from
+// the cache. Blocks consist of whole warps.
 #pragma once
 #include "pieces.hpp"
 
@@ -20,7 +20,7 @@ struct Row {
     HPCAI_TILE void put(const T* own, long at) const { store<kColumns>(x, own, at, columns, aligned); }
 };
 
-// work(row) for all rows; all threads of a block do the same ones.
+// work(row) for all rows; all threads of a block take the same rows.
 template <class Work>
 HPCAI_TILE void each_row(long rows, Work work) {
     for (long row = blockIdx.x; row < rows; row += gridDim.x) work(row);
@@ -35,13 +35,13 @@ HPCAI_TILE void each_column(long columns, Work work) {
 struct Add { template <class T> HPCAI_TILE T operator()(T a, T b) const { return a + b; } };
 struct Larger { template <class T> HPCAI_TILE T operator()(T a, T b) const { return a > b ? a : b; } };
 
-// What all threads of a block get of one value from each, always combined in the same order.
+// Combines one value from each thread of a block, always in the same order, and gives the result to all threads.
 template <class Fold, class T>
 HPCAI_TILE T over_block(T mine) {
     __shared__ T of_warps[32];
     const Fold fold;
     for (int other = 16; other; other /= 2) mine = fold(mine, __shfl_xor_sync(0xffffffffu, mine, other));
-    __syncthreads();  // somebody may still read what the last call left
+    __syncthreads();  // a thread may still be reading the last call's result
     if (threadIdx.x % 32 == 0) of_warps[threadIdx.x / 32] = mine;
     __syncthreads();
     T all = of_warps[0];

@@ -1,9 +1,9 @@
-// The k elements of largest magnitude, exactly, and places by index. Blocks are of 256 threads; n is below 2**32.
+// Exact top-k selection by magnitude, and gathers and scatters by index. Blocks have 256 threads; n is below 2**32.
 //
-// Magnitudes are ordered like their bits. Three histograms, of 11, 11 and 9 bits, find the k-th largest: each is of what has the bits
-// found before. Then each tile of 4,096 elements counts what is above it and what equals it, and when all tiles know what is before
-// them, they write their elements, in order; of equal ones the first. NaN counts as infinite. The block that ends last does what needs
-// all others: nothing waits, and integers have the same sums in any order.
+// Magnitudes are ordered like their bits. Three histograms, of 11, 11 and 9 bits, find the k-th largest; each counts the elements
+// that have the bits found so far. Then each tile of 4,096 elements counts its elements above and equal to that value. After a
+// prefix sum over the tiles, they write their elements in order; ties go to the first. NaN counts as infinite. The block that
+// finishes last does the work that needs all blocks, so no block waits, and integer sums are the same in any order.
 //
 //   find_largest(Search* search, const float* x, float* memory, long n, long k, int level)    levels 0, 1, 2. search: zeros, kSearch
 //       unsigned numbers. memory += x at level 0, and elements of that are searched; it may be null
@@ -14,7 +14,7 @@
 //   scatter_zero(float* out, long n, const unsigned* index, long count)
 //
 // Of x as rows of `width` elements, by their numbers:
-//   gather_rows(float* rows, const float* x, long n, const unsigned* index, long count, long width)      zeros behind the end of x
+//   gather_rows(float* rows, const float* x, long n, const unsigned* index, long count, long width)      zeros past the end of x
 //   scatter_add_rows(float* x, long n, const float* rows, const unsigned* index, long count, long width, float weight)
 //   scatter_zero_rows(float* x, long n, const unsigned* index, long count, long width)
 #include "hpcai/half.hpp"
@@ -38,7 +38,7 @@ HPCAI_TILE std::uint32_t key_of(float x) {
 }
 HPCAI_TILE int shift_of(int level) { return level == 0 ? 20 : level == 1 ? 9 : 0; }
 
-// Whether this block is the last to come here. What others wrote before they came, it sees by volatile reads.
+// Whether this block is the last to arrive here. Volatile reads show it the other blocks' earlier writes.
 HPCAI_TILE bool comes_last(unsigned* ended) {
     __shared__ bool last;
     __threadfence();
@@ -49,7 +49,7 @@ HPCAI_TILE bool comes_last(unsigned* ended) {
     return last;
 }
 
-// What the lanes, or threads, before this one have together; `all` becomes the sum of all.
+// The exclusive prefix sum over lanes or threads; `all` becomes the total.
 template <class T>
 HPCAI_TILE T before_in_warp(T mine, T& all) {
     T sum = mine;
@@ -208,7 +208,7 @@ extern "C" __global__ void scatter_zero(float* out, long n, const unsigned* inde
 
 namespace hpcai {
 
-// work(element of the rows, element of x) for all elements of the rows; the latter may lie behind the end of x.
+// work(element of the rows, element of x) for all elements of the rows; the latter may be past the end of x.
 template <class Work>
 HPCAI_TILE void each_of_rows(const unsigned* index, long count, long width, Work work) {
     for (long i = long(blockIdx.x) * blockDim.x + threadIdx.x; i < count * width; i += long(gridDim.x) * blockDim.x)

@@ -2,7 +2,7 @@
 //
 //   embed(y, const long* tokens, table, positions, rows, columns, long first, long entries, long context)       positions may be null
 //   starts(long* begin, const long* sorted, long count, long first, long entries)      where each entry's tokens begin among sorted ones
-//   embed_gradients(dtable, dy, const long* order, const long* begin, entries, columns)     order: the places of the sorted tokens
+//   embed_gradients(dtable, dy, const long* order, const long* begin, entries, columns)     order: the positions of the sorted tokens
 //   position_gradients(dpositions, dy, context, columns, long rows)
 //   dropout(y, x, long n, unsigned long key, unsigned long first, unsigned long limit, float scale)
 #include "hpcai/counter.hpp"
@@ -40,7 +40,7 @@ extern "C" __global__ void starts(long* begin, const long* sorted, long count, l
     }
 }
 
-// The rows of dy are added in the order of their places.
+// The rows of dy are added in the order of their positions.
 extern "C" __global__ void embed_gradients(float* dtable, const float* dy, const long* order, const long* begin, long entries,
                                            long columns) {
     each_row(entries, [&](long entry) {

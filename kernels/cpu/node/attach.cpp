@@ -25,8 +25,8 @@ Attach::Attach(int rank, int size, Slot* slots, const Barrier& barrier)
     slots_[rank_].probe_address = reinterpret_cast<std::uintptr_t>(&probe_);
 }
 
-// The value shows that a process number means the same process here. A rank writes only its own word: seccomp filters may deny
-// writes alone, whatever the process.
+// The value proves that a process id means the same process here. A rank writes only its own word: seccomp filters may deny just
+// writes, whatever the process.
 bool Attach::probe() {
     std::uint64_t value = 0;
     for (int r = 0; r < size_; ++r)
@@ -80,20 +80,20 @@ bool Attach::swap_rows(const Work& work, int other) {
     return true;
 }
 
-// Linux copies fastest between addresses that are aligned alike but lie at different places in their pages (see copy.cpp).
+// Linux copies fastest between addresses with the same alignment but different page offsets (see copy.cpp).
 unsigned char* Attach::scratch_for(int index, std::uint64_t source) const {
     unsigned char* begin = scratch_.get() + index * (kPiece + kPage);
     return begin + (source + kPage / 2 - reinterpret_cast<std::uintptr_t>(begin)) % kPage;
 }
 
-// Between the same bytes of x and of another rank's array.
+// Copy between the same bytes of x and of another rank's array.
 bool Attach::copy_range(Direction direction, int other, Range bytes, unsigned char* x) {
     for (std::size_t at = bytes.first; at < bytes.second; at += kLongest)
         if (!copy_piece(direction, other, array_of(other) + at, x + at, std::min(kLongest, bytes.second - at))) return false;
     return true;
 }
 
-// This rank writes the length and then looks who has left; a rank leaves and then zeroes the length. Linux reads the length when
+// This rank writes the length and then checks who has left; a rank leaves and then zeroes the length. Linux reads the length when
 // the system call begins, and stops a process only outside of this call.
 bool Attach::copy_piece(Direction direction, int other, std::uint64_t remote, void* local, std::size_t bytes) {
     iovec here{local, bytes}, &there = slots_[rank_].remote;

@@ -17,7 +17,8 @@ public:
 
     // Whether this rank may read and write all ranks' memory. All ranks must have been constructed.
     bool probe();
-    // Do this rank's share, in the arrays of the announcements with this index. False if a copy was denied or cancelled.
+    // Do this rank's part of the work, in the arrays of the announcements with this index. False if a copy was denied or
+    // cancelled.
     bool run(const Work& work, int announcement);
     // After this rank has left: empty the copies that other ranks have prepared, so that a rank that is frozen before its system
     // call copies nothing when it thaws.

@@ -21,8 +21,8 @@ namespace {
 constexpr int kFenceAllCores = 2, kRegisterForFences = 4;  // MEMBARRIER_CMD_GLOBAL_EXPEDITED, and its registration
 
 constexpr double kYielding = 0.001;  // seconds in which a rank yields its core before it sleeps
-constexpr double kSuspended = 1;     // seconds that count of a longer pause: all ranks were suspended, or this rank had no core
-constexpr double kSignals = 0.05;    // seconds between two looks for signals, each of which takes Python's lock
+constexpr double kSuspended = 1;     // a longer pause counts as this many seconds: all ranks were suspended, or this rank had no core
+constexpr double kSignals = 0.05;    // seconds between two checks for signals, each of which takes the GIL
 constexpr long kNap = 20'000'000, kShortNap = 200'000;  // nanoseconds
 
 inline void relax() {
@@ -81,7 +81,7 @@ void Barrier::publish(Word& counter) {
     if (slots_[rank_].sleepers.load(std::memory_order_relaxed)) futex_wake(counter);
 }
 
-// Spin for a microsecond in all: the others are usually about to come, and a rank that shares this core waits meanwhile.
+// Spin for a microsecond in all: the other ranks usually arrive soon, and a rank that shares this core waits meanwhile.
 bool Barrier::arrive_and_wait(int announcement) {
     const std::uint32_t epoch = ++epoch_;
     const bool announces = announcement != kNoAnnouncement;
@@ -115,8 +115,8 @@ Status Barrier::wait_for(Slot& owner, const Word& watched, Word& futex) {
         if (reached(watched, epoch_)) return DONE;
         sched_yield();
     }
-    double begin = now();  // shorter waits are not lateness, and are not worth a look at the clock
-    // On a busy core each yield may take milliseconds, in which nobody sees whether a rank has ended.
+    double begin = now();  // shorter waits are not lateness, and are not worth reading the clock
+    // On a busy core each yield may take milliseconds, in which the end of a rank goes unnoticed.
     for (int i = 3; i < 1000 && !reached(watched, epoch_) && now() < begin + kYielding; ++i) sched_yield();
     Status status = DONE;
     if (!reached(watched, epoch_)) {
@@ -150,8 +150,8 @@ Status Barrier::sleep(const Word& watched, Word& futex, double& begin) {
     return DONE;
 }
 
-// DONE while there is a reason to wait. A rank that is merely late is awaited also after others have left, so that every rank's
-// error names the late one.
+// DONE while there is a reason to wait. A late rank is awaited even after other ranks have left, so that every rank's error names
+// the late rank.
 Status Barrier::why_in_vain() const {
     if (revoked()) return STALLED;
     bool late = false;
@@ -170,7 +170,7 @@ bool Barrier::is_abandoned() const {
     return false;
 }
 
-// A rank arrives and then looks who has left; this rank leaves and then looks who has arrived. So one of them sees the other.
+// A rank arrives and then checks who has left; this rank leaves and then checks who has arrived. So one sees the other.
 bool Barrier::leave(Status reason) {
     failure_ = reason;
     slots_[rank_].left.store(reason, std::memory_order_seq_cst);

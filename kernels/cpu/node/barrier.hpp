@@ -19,8 +19,8 @@ public:
     // Arrive, and wait for all ranks. False: this rank has left, and failure() says why.
     bool pass() { return pass(kNoAnnouncement, [] {}); }
 
-    // The same at the start of a call, which is awaited at the announcements with this index: their cache lines bring all that the
-    // ranks must know. Where rank 0 gathers, it runs `lead` after all ranks have arrived and before any goes on.
+    // The barrier at the start of a call. It waits on the announcements with this index, whose cache lines bring all that the
+    // ranks must know. If rank 0 gathers, it runs `lead` after all ranks have arrived and before any continues.
     template <class Lead>
     bool pass(int announcement, Lead lead) {
         if (!arrive_and_wait(announcement)) return false;
@@ -52,8 +52,8 @@ public:
     void revoke() { slots_[0].revoked.store(1, std::memory_order_seq_cst); }
     bool revoked() const { return slots_[0].revoked.load(std::memory_order_acquire); }
 
-    // An arrival needs a fence before it looks for sleepers and for ranks that have left. Ranks seldom sleep or leave, so with
-    // `uses_membarrier` these have Linux make that fence on all cores. All ranks must have registered.
+    // An arrival needs a fence before it checks for sleepers and for ranks that have left. Ranks seldom sleep or leave, so with
+    // `uses_membarrier` those ranks make Linux run the fence on all cores. All ranks must have registered.
     static bool register_membarrier();
     bool uses_membarrier = false;
 

@@ -6,7 +6,7 @@
 
 namespace hpcai::cpu {
 
-constexpr int kPlaceBits = 40;  // a place is a block's id << 40 | an offset, so arrays have fewer than 2**40 bytes
+constexpr int kPlaceBits = 40;  // a `place` is a block's id << 40 | an offset, so arrays have fewer than 2**40 bytes
 
 class Heap {
 public:
@@ -17,9 +17,9 @@ public:
     void add_block(std::int64_t id, void* base, std::size_t stride, int file);
     void remove_block(std::int64_t id);
 
-    // The place of this rank's array; -1 if the array is private.
+    // The heap address (`place`) of this rank's array; -1 if the array is private.
     std::int64_t place_of(const void* x, std::size_t bytes) const;
-    // Do this rank's share, in all ranks' arrays at this place.
+    // Do this rank's part of the work, in all ranks' arrays at this heap address.
     void run(const Work& work, std::int64_t place);
     // Make the pages of this rank's array private, with their values and addresses, so that other ranks cannot change them any
     // more. False if that is impossible.

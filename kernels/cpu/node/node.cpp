@@ -20,12 +20,12 @@
 namespace hpcai::cpu {
 namespace {
 
-// Bytes up to which a symmetric array is copied like a private one, to save a barrier. To copy a longer one is slow, since other
-// cores have last written most of it.
+// Bytes up to which a symmetric array is copied like a private array, to save a barrier. Copying a longer array is slow, since
+// other cores have last written most of it.
 constexpr std::size_t kTiny = 512;
 static_assert(kInline <= kTiny, "all ranks send an inline message, wherever their arrays lie");
 
-// A call's key in one number. Keys that differ in one field never have the same, others with a chance of 2**-64.
+// A digest of a call's key. Keys that differ in one field never collide, others with a chance of 2**-64.
 std::uint64_t digest_of(const std::int64_t* key) {
     std::uint64_t digest = 0;
     for (int i = 0; i < kKey; ++i) {
@@ -54,8 +54,8 @@ Status Node::collective(const Work& work, const std::int64_t* key) {
     return status;
 }
 
-// Calls alternate between two announcements: a rank writes one again two calls later, after a barrier that all its readers had to
-// reach (announcements.pml). It is written right before the arrival: others spin on its line, and would fetch it twice.
+// Calls alternate between two announcements: a rank overwrites one two calls later, after a barrier that all its readers had to
+// reach (announcements.pml). It is written right before the arrival: other ranks spin on its line, and would fetch it twice.
 Status Node::run(const Work& work, const std::int64_t* key) {
     const std::int64_t place = work.bytes() <= kTiny ? -1 : heap.place_of(work.x, work.bytes());
     const Path expected = place < 0 ? private_path(work) : WORK_IN_PLACE;

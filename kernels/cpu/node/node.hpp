@@ -27,7 +27,7 @@ public:
     // Equal on all ranks: whether they use cross-memory attach, and by kind the bytes up to which arrays take the rings anyway.
     bool attaches = false;
     std::array<std::size_t, kKinds> staged_bytes{};
-    // For benches, equal on all ranks: false leaves out the comparison of calls.
+    // For benchmarks, equal on all ranks: false skips the comparison of calls.
     bool checks = true;
     // Seconds for which a rank that leaves a call waits for ranks that work in its array.
     double grace_s = 2;

@@ -24,9 +24,9 @@ struct PythonNode : Node {
     std::uint64_t fast_calls = 0;  // calls that took it
 };
 
-bool fast_path_open = true;  // closed while a thread carries calls beside another (see hpcai/comm/guard.py)
+bool fast_path_open = true;  // closed while a background thread makes calls (see hpcai/comm/guard.py)
 
-// Texts that Python gives, in the order of their numbers. They are interned, as the texts in a program are.
+// Strings from Python, in the order of their numbers. They are interned, like string literals in a program.
 template <int kCount>
 struct Names {
     PyObject* interned[kCount];
@@ -60,7 +60,7 @@ std::int64_t dtype_code(PyArrayObject* x) {
     return number >= 0 && number < NPY_NTYPES_LEGACY ? dtype_codes[number] : -1;
 }
 
-// An array's shape in one number, 0 for one dimension, of which the length says all; as shape_code in hpcai/comm/checks.py.
+// An array's shape in one number; 0 for one dimension, where the length suffices. Like shape_code in hpcai/comm/checks.py.
 std::int64_t shape_code(PyArrayObject* x) {
     if (PyArray_NDIM(x) == 1) return 0;
     std::uint64_t code = std::uint64_t(PyArray_NDIM(x)) + 1;

@@ -6,7 +6,7 @@
 namespace hpcai::cpu {
 namespace {
 
-// Ask for cache lines as this core's own, which it will write next.
+// Prefetch cache lines for writing.
 inline void claim(const unsigned char* x, std::size_t bytes) {
     for (std::size_t at = 0; at < bytes; at += 64) {
 #if defined(__x86_64__)
@@ -29,13 +29,13 @@ void copy_claiming(unsigned char* out, const unsigned char* x, std::size_t bytes
 
 constexpr std::size_t kTurn = 512;  // bytes that are copied one way before the other way has its turn
 
-// out = theirs and segment = x, in turn: the lines that another core has to give up travel while this core copies its own.
+// out = theirs and segment = x, in turn: the lines that another core must give up travel while this core copies its own.
 void copy_both_ways(unsigned char* out, const unsigned char* theirs, std::size_t taken, unsigned char* segment, const unsigned char* x,
-                    std::size_t given) {
+                    std::size_t outgoing) {
     claim(theirs, std::min(kTurn, taken));
-    for (std::size_t at = 0; at < std::max(taken, given); at += kTurn) {
+    for (std::size_t at = 0; at < std::max(taken, outgoing); at += kTurn) {
         if (at + kTurn < taken) claim(theirs + at + kTurn, std::min(kTurn, taken - at - kTurn));
-        if (at < given) std::memcpy(segment + at, x + at, std::min(kTurn, given - at));
+        if (at < outgoing) std::memcpy(segment + at, x + at, std::min(kTurn, outgoing - at));
         if (at < taken) std::memcpy(out + at, theirs + at, std::min(kTurn, taken - at));
     }
 }
@@ -80,26 +80,26 @@ bool Ring::gather_both_ways(const Work& work, bool has_first) {
     const std::size_t end = total_bytes(work), length = step(work);
     for (std::size_t at = 0, next = length; at < end; at = next, next += length) {
         const std::size_t bytes = segment_bytes(work, at), taken = theirs_end - std::min(theirs + at, theirs_end);
-        const std::size_t given = mine_end - std::min(mine + next, mine_end);
+        const std::size_t outgoing = mine_end - std::min(mine + next, mine_end);
         const unsigned char* segment_here = segment(1 - rank_, bytes);
         advance(bytes);
         unsigned char* segment_next = next < end ? segment(rank_, segment_bytes(work, next)) : nullptr;
         copy_both_ways(work.x + theirs + at, segment_here, std::min(length, taken), segment_next, work.x + mine + next,
-                       std::min(length, given));
+                       std::min(length, outgoing));
         if (next < end && !barrier_.pass()) return false;
     }
     return true;
 }
 
-// The bytes that go through a ring at a time (for each other rank, where each gets something else). Short segments let one of two ranks
-// copy in while the other copies out; among more the barriers between them cost more than that.
+// The bytes of a segment (for each other rank, if each gets different data). Short segments let one of two ranks copy in while
+// the other copies out; with more ranks the barriers between segments cost more than that saves.
 std::size_t Ring::step(const Work& work) const {
     if (work.scatters()) return kSegment / unsigned(size_) / kLine * kLine;
     if (size_ > 2) return kSegment;
     return work.kind == BROADCAST ? kSegment / 4 : work.kind == ALLGATHER && both_ways ? kSegment / 2 : kSegment;
 }
 
-// The bytes that go through a ring (for each other rank, where each gets something else).
+// The bytes that go through a ring in all (for each other rank, if each gets different data).
 std::size_t Ring::total_bytes(const Work& work) const {
     if (!work.scatters() && work.kind != ALLGATHER) return work.bytes();
     return (work.n + unsigned(size_) - 1) / unsigned(size_) * work.itemsize;
@@ -109,31 +109,30 @@ std::size_t Ring::segment_bytes(const Work& work, std::size_t at) const {
     return std::min(step(work), total_bytes(work) - at) * (work.scatters() ? unsigned(size_) : 1u);
 }
 
-// Where the next segment begins, in each ring: behind the one before, which others may still read, else at the start of the ring.
-// Lines that another core has in its first-level cache
-// take long to be written, so that short segments go round the ring too.
+// The next segment's offset in each ring: after the previous segment, which other ranks may still read, else at the ring's start.
+// Writing lines that are in another core's L1 cache is slow, so short segments go round the ring too.
 std::size_t Ring::next(std::size_t bytes) const {
     const std::size_t begin = (ring_end_ + kSegmentAlignment - 1) / kSegmentAlignment * kSegmentAlignment;
     return begin + bytes <= kRing ? begin : 0;
 }
 
-// A rank's next segment. Of two ranks each claims the lines that it reads, and writes its own segments there in the next lap: a line
-// crosses between the cores once for each message, where it would be read by one and then be taken back by the other.
+// A rank's next segment. With two ranks, each claims the lines that it reads, and writes its own segments there in the next lap.
+// So a line crosses between the cores once for each message, instead of being read by one core and taken back by the other.
 unsigned char* Ring::segment(int rank, std::size_t bytes) const {
     const std::size_t begin = next(bytes);
     const bool swapped = claims() && swapped_ != (begin == 0 && ring_end_ > 0);
     return slots_[swapped ? 1 - rank : rank].ring + begin;
 }
 
-// After a segment was read here, on all ranks alike. A rank that writes the next but one has come to a barrier after all had read
-// this one.
+// Called on all ranks after they have read a segment. A rank that writes the segment after next has passed a barrier after all
+// ranks had read this segment.
 void Ring::advance(std::size_t bytes) {
     const std::size_t begin = next(bytes);
     if (begin == 0 && ring_end_ > 0) swapped_ = !swapped_;
     ring_end_ = begin + bytes;
 }
 
-// Fold bytes from `from` to `to` of arrays_, of which the others' are segments.
+// Fold bytes `from` to `to` of arrays_, in which the other ranks' entries are segments.
 void Ring::fold_segments(const Work& work, void* const* outs, int n_outs, std::size_t from, std::size_t to) const {
     const int shift = __builtin_ctzl(work.itemsize);  // of the types that can be folded, all sizes are powers of two
     const auto fold = [&](std::size_t a, std::size_t b) {
@@ -161,18 +160,18 @@ void Ring::put(const Work& work, std::size_t at) {
     auto [from, to] = sent_by(work, rank_);
     from = std::min(from + at, to);
     to = std::min(from + step(work), to);
-    auto [kept, end] = shares_folds(work) ? share(bytes, rank_) : Range{};  // which nobody else needs
+    auto [kept, end] = shares_folds(work) ? share(bytes, rank_) : Range{};  // which no other rank needs
     copy(mine, work.x + from, kept < end ? kept : to - from);
     if (kept < end) copy(mine + end, work.x + from + end, to - from - end);
 }
 
-// The bytes of a segment that a rank folds for all. Shares are whole cache lines, so few ranks fold a short segment.
+// The bytes of a segment that a rank folds for all ranks. Parts are whole cache lines, so few ranks fold a short segment.
 Range Ring::share(std::size_t bytes, int rank) const {
     const auto [from, to] = chunk((bytes + kLine - 1) / kLine, size_, rank);
     return {from * kLine, std::min(to * kLine, bytes)};
 }
 
-// Copy from the others' segments what they put there for this rank.
+// Copy this rank's data from the other ranks' segments.
 void Ring::take(const Work& work, std::size_t at) {
     const std::size_t bytes = segment_bytes(work, at), each = bytes / unsigned(size_);
     for (int ahead = 1; ahead < size_; ++ahead) {
@@ -186,7 +185,7 @@ void Ring::take(const Work& work, std::size_t at) {
     }
 }
 
-// Few ranks each fold the whole segment. Of more, each folds its chunk of the segment in its own ring, for the others to copy.
+// With few ranks, each folds the whole segment. With more, each folds its chunk in its own ring, and the others copy it.
 bool Ring::reduce(const Work& work, std::size_t at) {
     const std::size_t bytes = segment_bytes(work, at), each = bytes / unsigned(size_);
     auto [first, last] = work.scatters() ? work.part(rank_) : Range{0, work.bytes()};

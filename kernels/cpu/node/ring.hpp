@@ -17,7 +17,7 @@ class Ring {
 public:
     Ring(int rank, int size, Slot* slots, Barrier& barrier) : rank_(rank), size_(size), slots_(slots), barrier_(barrier), arrays_(size) {}
 
-    // Copy into this rank's next segment what the others need of its array, from byte `at` on (of each part, if the work scatters).
+    // Copy the data that other ranks need into this rank's next segment, from byte `at` on (of each part, if the work scatters).
     void put(const Work& work, std::size_t at);
     // has_first: each rank has put its first segment before the opening barrier. False if a barrier failed.
     bool run(const Work& work, bool has_first);
@@ -27,7 +27,7 @@ public:
     bool both_ways = on_amd();
 
 private:
-    static constexpr int kFew = 3;  // so many ranks fold all of a segment each, instead of a share each for all
+    static constexpr int kFew = 3;  // up to so many ranks each fold a whole segment, instead of one part for all
 
     bool gather_both_ways(const Work& work, bool has_first);
     void take(const Work& work, std::size_t at);

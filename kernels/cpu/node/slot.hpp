@@ -11,7 +11,7 @@ namespace hpcai::cpu {
 constexpr std::size_t kInline = 32;          // bytes of a message that fit into the cache line of its announcement
 constexpr std::size_t kSegment = 128 << 10;  // bytes of a segment, at most
 constexpr std::size_t kSegmentAlignment = 128;
-constexpr std::size_t kRingOffset = 128;  // of the ring in its page: see copy.cpp
+constexpr std::size_t kRingOffset = 128;  // the ring's page offset: see copy.cpp
 constexpr std::size_t kRing = 3 * kSegment + 4096 - kRingOffset;
 
 using Word = std::atomic<std::uint32_t>;
@@ -26,7 +26,7 @@ struct alignas(2 * kLine) Announcement {
     unsigned char message[kInline];
 };
 
-// What the announcements of all ranks say together.
+// The summary of all ranks' announcements.
 struct Agreement {
     bool same_call, all_symmetric, none_symmetric;
 };

@@ -50,9 +50,9 @@ struct Work {
 
     std::size_t bytes() const { return n * itemsize; }
     bool reduces() const { return kind == ALLREDUCE || kind == REDUCE_SCATTER; }
-    bool scatters() const { return kind == ALLTOALL || kind == REDUCE_SCATTER; }  // each rank gets something else
+    bool scatters() const { return kind == ALLTOALL || kind == REDUCE_SCATTER; }  // each rank gets different data
 
-    // The rank `step` places further on. Each rank begins with another peer.
+    // The rank that is `step` after this rank. Each rank begins with a different peer.
     int peer(int step) const { return (rank + step) % ranks; }
 
     // The bytes that belong to a rank: its row in an all-to-all, else its chunk.

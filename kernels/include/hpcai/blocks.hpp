@@ -1,8 +1,8 @@
 // Codecs with one scale for each block of 256 elements: int8, int4, fp8 and sign. A block is a tile.
 //
-// With a memory (error feedback) the block's values are x + memory, and what the levels do not say goes back into the memory:
-// x and memory are read once, levels and memory written once. Values that are not finite decode to NaN: int8 and int4 keep
-// their lowest level for that, fp8 has a code; sign, which has no level to spare, makes the block's scale NaN.
+// With error feedback the block's values are x + memory, and the quantisation error goes back into `memory`, the residual: x and
+// memory are read once, levels and memory written once. Non-finite values decode to NaN: int8 and int4 reserve their lowest level
+// for that, fp8 has a code; sign, which has no level to spare, makes the block's scale NaN.
 #pragma once
 #include "hpcai/context.hpp"
 #include "hpcai/counter.hpp"
@@ -11,7 +11,7 @@
 namespace hpcai {
 
 constexpr std::uint32_t kInfinity = 0x7f800000u;
-constexpr float kSmallestScale = 0x1p-126f;  // below it a block counts as zero, and all of it stays in the memory
+constexpr float kSmallestScale = 0x1p-126f;  // below it a block counts as zero, and stays in the residual
 
 struct Rounding {
     bool stochastic;
@@ -132,7 +132,7 @@ HPCAI_TILE bool encode_block(Context context, const float* x, float* memory, int
     }
     top = context.max(top);
     const bool finite = top < kInfinity;
-    if (__builtin_expect(!finite, 0)) {  // scale by what is finite
+    if (__builtin_expect(!finite, 0)) {  // scale by the finite values
         top = 0;
         for (int j = 0; j < mine; ++j) {
             const std::uint32_t magnitude = bits_of(t[j]) & 0x7fffffffu;

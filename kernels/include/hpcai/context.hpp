@@ -1,6 +1,6 @@
-// Who works on a tile: one CPU lane that holds all of it, or the 32 lanes of a GPU's warp that share it. A tile routine is written
-// once, against this interface. Its arrays are what the lane holds: on a CPU the tile itself, in memory; on a GPU kPerLane elements in
-// registers, which kernels/cuda loads and stores. Where a tile is short, a warp's lanes hold zeros behind its end.
+// The workers of a tile: one CPU lane that holds all of it, or the 32 lanes of a GPU's warp that share it. A tile routine is
+// written once, against this interface. Its arrays are the lane's elements: on a CPU the tile itself, in memory; on a GPU
+// kPerLane elements in registers, which kernels/cuda loads and stores. A warp's lanes hold zeros past the end of a short tile.
 #pragma once
 #include "hpcai/target.hpp"
 
@@ -17,7 +17,7 @@ struct OneLane {
 
     HPCAI_TILE static std::uint32_t max(std::uint32_t mine) { return mine; }
 
-    // The sum of what `term` makes of the tile's elements, in sixteen parts, so that it has one order for any vectors and lanes.
+    // The sum of `term` over the tile's elements, in sixteen parts, so that its order is the same for any vectors and lanes.
     template <class Term>
     HPCAI_TILE static float sum(const float* x, int n, Term term) {
         float part[16] = {};

@@ -22,7 +22,7 @@ struct Sum {
 struct Max { template <class T> HPCAI_TILE static T apply(T a, T b) { return (a > b || a != a) ? a : b; } };
 struct Min { template <class T> HPCAI_TILE static T apply(T a, T b) { return (a < b || a != a) ? a : b; } };
 
-// Which of them is known when it runs, for kernels that wait for memory anyway.
+// The operation is chosen at run time, for kernels that wait for memory anyway.
 struct Chosen {
     int op;  // 0 sum, 1 max, 2 min
     template <class T>
@@ -39,7 +39,7 @@ HPCAI_TILE void cast(Out* __restrict out, const X* __restrict x, std::size_t n) 
     for (std::size_t i = 0; i < n; ++i) narrow(widen(x[i]), out[i]);
 }
 
-// out = x + memory in 16 bits; memory = what that leaves out.
+// out = x + memory in 16 bits; memory = the rounding error.
 template <class Half>
 HPCAI_TILE void cast_keeping(Half* __restrict out, const float* __restrict x, float* __restrict memory, std::size_t n) {
     for (std::size_t i = 0; i < n; ++i) {

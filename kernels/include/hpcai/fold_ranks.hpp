@@ -1,6 +1,6 @@
 // fold_ranks: one element range of P arrays reduced in rank order and written to one or all of them.
 // out[i] = (((x0[i] OP x1[i]) OP x2[i]) ...) [/ divisor]. The order is the ranks', whatever the range, so that results do not
-// depend on who reduces what. 16-bit values are accumulated in f32 and rounded once.
+// depend on which rank reduces which range. 16-bit values are accumulated in f32 and rounded once.
 #pragma once
 #include "hpcai/fold.hpp"
 

@@ -14,7 +14,7 @@ HPCAI_TILE float widen_fp8(std::uint32_t code) {
     return float_of(value | (code & 0x80u) << 24);
 }
 
-// To nearest, ties to even; what is beyond 448 becomes 448.
+// To nearest, ties to even; values beyond 448 become 448.
 HPCAI_TILE std::uint32_t narrow_fp8(float value) {
     const std::uint32_t bits = bits_of(value), magnitude = bits & 0x7fffffffu;
     const std::uint32_t normal = (magnitude - (120u << 23) + 0x7ffffu + ((magnitude >> 20) & 1u)) >> 20;

@@ -10,7 +10,7 @@
 
 namespace hpcai {
 
-// memory += x; returns the largest magnitude of the block, NaN if something in it is not finite.
+// memory += x; returns the largest magnitude of the block, NaN if an element is not finite.
 template <class Context>
 HPCAI_TILE float block_top(Context context, const float* x, float* memory, int n) {
     const int mine = context.held(n);
@@ -25,7 +25,7 @@ HPCAI_TILE float block_top(Context context, const float* x, float* memory, int n
     return float_of(top < kInfinity ? top : 0x7fc00000u);
 }
 
-// The block in `memory` becomes lanes; what they do not say stays. A scale that is NaN makes the memory NaN.
+// Encode the block in `memory` as lanes; the rounding error stays in `memory`. A scale that is NaN makes the memory NaN.
 template <class Lane, class Context>
 HPCAI_TILE void encode_lanes_block(Context context, Lane* lanes, float* memory, int n, float scale, int limit) {
     const int mine = context.held(n);

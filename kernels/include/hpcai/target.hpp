@@ -1,4 +1,4 @@
-// Who compiles this text: the host's compiler, nvcc, or NVRTC, which has no standard library but C's functions. HPCAI_TILE marks
+// Differences between the compilers: the host's, nvcc, and NVRTC, whose only standard library is C's functions. HPCAI_TILE marks
 // functions that run on CPU and GPU and are always inlined.
 #pragma once
 #if defined(__CUDACC_RTC__)
@@ -34,7 +34,7 @@ __device__ __forceinline__ double nearbyint(double x) { return ::nearbyint(x); }
 #define HPCAI_APART
 #else
 #define HPCAI_TILE inline __attribute__((always_inline))
-// Before a loop whose steps do not meet in memory.
+// Precedes a loop whose iterations access different memory.
 #if defined(__clang__)
 #define HPCAI_APART _Pragma("clang loop vectorize(assume_safety)")
 #else
