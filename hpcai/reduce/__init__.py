@@ -1,1 +1,4 @@
-"""Reducers join codecs and collectives: they compute the mean of an array over all ranks with fewer bytes."""
+"""Reducers join codecs and collectives: they compute the mean of an array over all ranks with fewer bytes.
+
+To add a codec to --compress, write it in hpcai/compress/ and give it a row in codec_table.py.
+"""

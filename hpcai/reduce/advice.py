@@ -1,8 +1,8 @@
-"""Predictions of the time that each way to reduce a gradient takes here: the times of wire and coding are measured and added.
+"""Predicts the time of each way to reduce a gradient on this machine, from the measured times of communication and of coding.
 
 For each collective, a curve of seconds over bytes is measured, up to sizes that take a tenth of a second. Beyond these sizes, a
-byte costs as much as in the curve's last stretch. Coding is timed on the real sizes, on all ranks at once, with nothing sent.
-The share of coding that is hidden behind the wire is measured too, since carrying bytes also needs the core.
+byte costs as much as in the curve's last segment. Coding is timed on the real sizes, on all ranks at once, with nothing sent. The
+fraction of coding that overlaps with communication is measured too, since moving bytes also needs the core.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ import numpy as np
 from hpcai.comm.background import Background
 from hpcai.comm.communicator import Communicator
 from hpcai.core.xp import Array
+from hpcai.reduce.bucket import BucketPart, BucketReducer
 from hpcai.reduce.counting import Counting, SilentRank, sent_bytes
 from hpcai.reduce.reducer import Reducer
 
@@ -48,8 +49,11 @@ class TimeCurve(NamedTuple):
 
 
 class LinkModel(NamedTuple):
-    """curves: for each kind of collective. For `allgather_each`: call_s, seconds of a call, in which the core is busy; byte_s,
-    seconds of a byte; hidden: the share of the bytes' time in which coding goes on."""
+    """The measured speed of the connection between ranks.
+
+    curves: one for each kind of collective. The other fields describe `allgather_each`. call_s: seconds of a call, in which the
+    core is busy. byte_s: seconds per byte. hidden: the fraction of the bytes' time that can overlap with coding.
+    """
 
     curves: dict[str, TimeCurve]
     call_s: float
@@ -58,9 +62,11 @@ class LinkModel(NamedTuple):
 
 
 class Prediction(NamedTuple):
-    """For one choice, over all buckets: seconds of coding that the wire does not hide, seconds on the wire, bytes sent by a rank.
+    """The predicted cost of one --compress choice, summed over all buckets.
 
-    last_s: the wire's seconds for the last bucket. hidden_s: the wire's seconds that backward hides (see `with_overlap`).
+    coding_s: seconds of coding that communication does not hide. wire_s: seconds of communication. sent: bytes that a rank sends.
+    last_s: seconds of communication for the last bucket. hidden_s: seconds of communication that the backward pass hides (see
+    `with_overlap`).
     """
 
     name: str
@@ -77,52 +83,55 @@ class Prediction(NamedTuple):
 
 
 def measure_link(comm: Communicator, largest: int, algorithm: str = "auto") -> LinkModel:
-    """Measure the wire, for arrays of up to `largest` bytes. The result is the same on all ranks. Collective.
+    """Measure the collectives on arrays of up to `largest` bytes. The result is the same on all ranks. Collective.
 
-    algorithm: of all-reduces. Gradients have their own curve, since they lie in symmetric arrays, which are faster on a node.
+    algorithm: used for all-reduces. Gradients have their own curve, since they are symmetric arrays, which are faster on a node.
     """
-    reduced = partial(comm.allreduce, algorithm=algorithm)
+    allreduce = partial(comm.allreduce, algorithm=algorithm)
     curves = {
-        "gradient": _measure_curve(comm, reduced, comm.symmetric_empty, largest),
-        "allreduce": _measure_curve(comm, reduced, np.empty, largest),
+        "gradient": _measure_curve(comm, allreduce, comm.symmetric_empty, largest),
+        "allreduce": _measure_curve(comm, allreduce, np.empty, largest),
         "allgather": _measure_curve(comm, comm.allgather, np.empty, largest),
         "alltoall": _measure_curve(comm, comm.alltoall, np.empty, largest),
     }
     return LinkModel(curves, *_measure_stream(comm))
 
 
-def predict(reducers: Sequence[tuple[int, Reducer]], comm: Communicator, wire: LinkModel) -> Prediction:
+def predict(reducers: Sequence[tuple[int, Reducer | BucketReducer]], comm: Communicator, link: LinkModel) -> Prediction:
     """Predict the cost of reducing arrays of these lengths with their reducers. Equal on all ranks. Collective."""
-    coding, on_wire, last, sent = 0.0, 0.0, 0.0, 0.0
+    coding_s, comm_s, last_s, sent = 0.0, 0.0, 0.0, 0.0
     for n, reducer in reducers:
         gradient = np.random.default_rng([comm.rank, n]).standard_normal(n, np.float32)
+        bucket = reducer if isinstance(reducer, BucketReducer) else BucketReducer([BucketPart(slice(0, n), reducer)])
         counting = Counting(SilentRank(comm.rank, comm.size), gradient=gradient)
-        turns = _measure_coding(reducer, gradient, comm, counting)
-        alone = sum(wire.curves[call.kind].at(call.nbytes) for call in counting.calls if not call.beside)
+        timings = _measure_coding(bucket, gradient, comm, counting)
+        blocking_s = sum(link.curves[call.kind].at(call.nbytes) for call in counting.calls if not call.beside)
         streamed = [call.nbytes for call in counting.calls if call.beside]
-        stream_s = wire.byte_s * sum(streamed)
-        coding += statistics.median(spent - wire.hidden * min(beside, stream_s) for spent, beside in turns)
-        last = alone + wire.call_s * len(streamed) + stream_s
-        on_wire += last
+        stream_s = link.byte_s * sum(streamed)
+        coding_s += statistics.median(spent - link.hidden * min(overlap_s, stream_s) for spent, overlap_s in timings)
+        last_s = blocking_s + link.call_s * len(streamed) + stream_s
+        comm_s += last_s
         sent += sum(sent_bytes(call, comm.size) for call in counting.calls)
-    return Prediction(reducers[0][1].name, coding, on_wire, sent, last)
+    return Prediction(reducers[0][1].name, coding_s, comm_s, sent, last_s)
 
 
 def with_overlap(predictions: Sequence[Prediction], share: float, backward_s: float) -> list[Prediction]:
-    """Return the predictions for a run in which buckets are reduced while backward computes the next ones.
+    """Return the predictions for a run that reduces buckets while the backward pass computes the next ones.
 
-    share: of the time during which both go on, how much is saved (see `measure_overlap`). The last bucket is full when backward
-    ends. Coding takes the core from backward, so that nothing is saved by doing both at once.
+    share: the fraction of the overlapping time that is saved (see `measure_overlap`). The last bucket is full only when the
+    backward pass ends. Coding takes the core from the backward pass, so overlapping these two saves nothing.
     """
-    return [one._replace(hidden_s=share * min(one.wire_s - one.last_s, backward_s)) for one in predictions]
+    return [
+        prediction._replace(hidden_s=share * min(prediction.wire_s - prediction.last_s, backward_s)) for prediction in predictions
+    ]
 
 
 def measure_overlap(comm: Communicator, nbytes: int) -> float:
-    """Measure all-reduces of so many bytes on a background thread beside matrix products that take as long. Collective.
+    """Time all-reduces of `nbytes` on a background thread while equally long matrix products run. Collective.
 
-    Returns: the saved part of the shorter of both times, 0 to 1; the same on all ranks.
+    Returns: the saved fraction of the shorter of both times, 0 to 1; the same on all ranks.
     """
-    x, factor, carrier = comm.symmetric_empty(max(1, nbytes // 4)), np.zeros((256, 256), np.float32), Background()
+    x, factor, background = comm.symmetric_empty(max(1, nbytes // 4)), np.zeros((256, 256), np.float32), Background()
     x[:] = 0
     reducing_s = measure_seconds(comm, partial(comm.allreduce, x))
     products = max(1, round(reducing_s / measure_seconds(comm, lambda: factor @ factor)))
@@ -132,9 +141,9 @@ def measure_overlap(comm: Communicator, nbytes: int) -> float:
             factor @ factor
 
     def both() -> None:
-        carrier.start(comm.allreduce, x)
+        background.start(comm.allreduce, x)
         compute()
-        carrier.wait()
+        background.wait()
 
     computing_s, both_s = measure_seconds(comm, compute), measure_seconds(comm, both)
     return float(np.clip((reducing_s + computing_s - both_s) / min(reducing_s, computing_s), 0.0, 1.0))
@@ -142,39 +151,41 @@ def measure_overlap(comm: Communicator, nbytes: int) -> float:
 
 def best(predictions: Sequence[Prediction], gain: float = 1.05) -> Prediction:
     """Return the fastest prediction if it is faster than the first by a factor of `gain`; otherwise the first."""
-    quickest = min(predictions, key=lambda one: one.seconds)
+    quickest = min(predictions, key=lambda prediction: prediction.seconds)
     return quickest if predictions[0].seconds > gain * quickest.seconds else predictions[0]
 
 
-def _measure_curve(comm: Communicator, call: Callable[[Array], object], make: Callable[..., Array], largest: int) -> TimeCurve:
+def _measure_curve(
+    comm: Communicator, call: Callable[[Array], object], allocate: Callable[..., Array], largest: int
+) -> TimeCurve:
     sizes: list[int] = []
     seconds: list[float] = []
-    width, most = 16, max(largest, 1024)
+    width, max_bytes = 16, max(largest, 1024)
     while True:
-        x = make((comm.size, width), np.float32)
+        x = allocate((comm.size, width), np.float32)
         x[:] = 0
         sizes.append(x.nbytes)
         seconds.append(measure_seconds(comm, partial(call, x)))
-        if x.nbytes >= most or seconds[-1] > LONGEST_S:
+        if x.nbytes >= max_bytes or seconds[-1] > LONGEST_S:
             return TimeCurve(tuple(sizes), tuple(seconds))
-        width = min(4 * width, max(width + 1, -(-most // (4 * comm.size))))
+        width = min(4 * width, max(width + 1, -(-max_bytes // (4 * comm.size))))
 
 
 def _measure_stream(comm: Communicator) -> tuple[float, float, float]:
-    """Measure streams of arrays. Return the seconds of a call and of a byte, and the share of copying that the bytes hide. The
-    streams are: long arrays, long arrays beside copies, short arrays beside copies.
+    """Return the seconds per call and per byte of a stream of all-gathers, and the fraction of copying that the bytes hide.
 
-    Copies beside an array take about as long as the array alone. That time is measured on long arrays: a curve of small arrays,
-    extended to long arrays, would turn a disturbance of its last points into thousands of copies.
+    Three streams are timed: long arrays, long arrays with copies, short arrays with copies. The copies for an array take about as
+    long as its all-gather. That time is measured on long arrays: a curve of small arrays, extended to long arrays, would turn a
+    disturbance of its last points into thousands of copies.
     """
     source = np.zeros(4 * PART_BYTES, np.uint8)
     target = np.empty_like(source)
     copy_s = measure_seconds(comm, lambda: np.copyto(target, source))
     part = np.zeros((comm.size, PART_BYTES // comm.size), np.uint8)
-    alone_s = measure_seconds(comm, partial(comm.allgather, part))
-    count, copies = int(np.clip(LONGEST_S / alone_s, 8, 64)), max(1, round(alone_s / copy_s))
+    allgather_s = measure_seconds(comm, partial(comm.allgather, part))
+    count, copies = int(np.clip(LONGEST_S / allgather_s, 8, 64)), max(1, round(allgather_s / copy_s))
 
-    def made(rows: list[Array], copies: int) -> Iterator[Array]:
+    def with_copies(rows: list[Array], copies: int) -> Iterator[Array]:
         for row in rows:
             for _ in range(copies):
                 np.copyto(target, source)
@@ -182,31 +193,32 @@ def _measure_stream(comm: Communicator) -> tuple[float, float, float]:
 
     def stream_s(row_bytes: int, copies: int) -> float:
         rows = [np.zeros((comm.size, row_bytes // comm.size), np.uint8) for _ in range(count)]
-        return measure_seconds(comm, lambda: sum(1 for _ in comm.allgather_each(made(rows, copies))))
+        return measure_seconds(comm, lambda: sum(1 for _ in comm.allgather_each(with_copies(rows, copies))))
 
-    copying_s = measure_seconds(comm, lambda: sum(1 for _ in made([source] * count, copies)))
+    copying_s = measure_seconds(comm, lambda: sum(1 for _ in with_copies([source] * count, copies)))
     calls_s = max(0.0, stream_s(8 * comm.size, copies) - copying_s)
     bytes_s = max(1e-9, stream_s(PART_BYTES, 0) - calls_s)
     hidden = (bytes_s + copying_s + calls_s - stream_s(PART_BYTES, copies)) / min(bytes_s, copying_s)
     return calls_s / count, bytes_s / (count * PART_BYTES), min(1.0, max(0.0, hidden))
 
 
-def _measure_coding(reducer: Reducer, gradient: Array, comm: Communicator, counting: Counting) -> list[tuple[float, float]]:
-    """Measure some reductions in which nothing is sent. Return for each the seconds of coding on the slowest rank, and how many
-    of these the wire could hide. `counting` keeps the calls of the last reduction.
+def _measure_coding(reducer: BucketReducer, gradient: Array, comm: Communicator, counting: Counting) -> list[tuple[float, float]]:
+    """Time a few reductions that send nothing. Return for each the seconds of coding on the slowest rank, and how many of these
+    seconds communication could hide. `counting` keeps the calls of the last reduction.
     """
-    fresh, state = gradient.copy(), reducer.init(gradient)
-    turns = np.zeros((1 + REPEATS, 2))
-    for turn in turns:
-        gradient[:] = fresh
+    original = gradient.copy()
+    reducer.init(gradient)
+    timings = np.zeros((1 + REPEATS, 2))
+    for timing in timings:
+        gradient[:] = original
         counting.calls.clear()
         counting.beside_s = 0.0
         comm.barrier()
         begin = perf_counter()
-        state = reducer.reduce(gradient, counting, state).state
-        turn[:] = perf_counter() - begin - sum(call.seconds for call in counting.calls), counting.beside_s
-    comm.allreduce(turns, "max")
-    return [(spent, min(spent, beside)) for spent, beside in turns[1:].tolist()]
+        reducer.reduce(gradient, counting)
+        timing[:] = perf_counter() - begin - sum(call.seconds for call in counting.calls), counting.beside_s
+    comm.allreduce(timings, "max")
+    return [(spent, min(spent, overlap_s)) for spent, overlap_s in timings[1:].tolist()]
 
 
 def measure_seconds(comm: Communicator, call: Callable[[], object]) -> float:

@@ -22,10 +22,12 @@ from hpcai.ops.signature import takes
 from hpcai.reduce.reducer import Reduced, Reducer, State, in_default_float_mode
 
 PART = 1 << 18
-"""Elements of a part that is encoded while another part travels: 1 MiB of f32, which stays in the cache."""
+"""Elements that `by_gather` encodes while it sends the previous part: 1 MiB of f32, which stays in the cache."""
 
 PIECE = 1 << 18
-"""Elements of a piece of a share in `by_scatter`. In shorter ones int4 took longer than whole (bench/results/compression.md)."""
+"""Elements that `by_scatter` sends of a chunk at a time. With shorter pieces int4 was slower than with whole chunks
+(bench/results/compression.md).
+"""
 
 PayloadLayout = list[tuple[np.dtype, tuple[int, ...], int]]
 """Dtype, shape and bytes of each array of a payload."""
@@ -53,12 +55,12 @@ def by_sum(codec: Codec) -> Reducer:
         comm.allreduce(payload[0], "mean")
         return Reduced(codec.decode(payload, x.size), residual, state)
 
-    @takes(x="f32 n", memory="f32 n", writes="x memory")
-    def keep(x: Array, memory: Array, comm: Collectives, state: State) -> Reduced:
-        payload, state = encode_keeping(codec, x, memory, state)
+    @takes(x="f32 n", residual="f32 n", writes="x residual")
+    def keep(x: Array, residual: Array, comm: Collectives, state: State) -> Reduced:
+        payload, state = encode_keeping(codec, x, residual, state)
         comm.allreduce(payload[0], "mean")
         x[:] = 0
-        return Reduced(add_decoded(codec, x, payload, 1.0), memory, state)
+        return Reduced(add_decoded(codec, x, payload, 1.0), residual, state)
 
     return in_default_float_mode(Reducer(codec.name, codec.init, reduce, keep))
 
@@ -66,49 +68,51 @@ def by_sum(codec: Codec) -> Reducer:
 def by_gather(codec: Codec) -> Reducer:
     """Return a reducer in which every rank gets every payload and adds the decoded arrays, in the order of ranks.
 
-    Suited to few ranks, and to payloads whose sum needs as many bytes as all of them. Arrays that the codec can cut are sent in
-    parts of 1 MiB, so that one part is encoded and another decoded while a third travels. Cost: P-1 payloads sent per rank.
+    It suits few ranks, and payloads whose sum needs as many bytes as all of them together. If the codec can cut arrays, they are
+    sent in parts of 1 MiB, so that encoding and decoding overlap with sending. Cost: P-1 payloads sent per rank.
     """
 
-    def encode(x: Array, memory: Array, state: State) -> tuple[Payload, State]:
+    def encode(x: Array, residual: Array, state: State) -> tuple[Payload, State]:
         payload, state = codec.encode(x, state)
-        np.subtract(x, codec.decode(payload, x.size), out=memory)
+        np.subtract(x, codec.decode(payload, x.size), out=residual)
         return payload, state
 
     @takes(x="f32 n", writes="x")
     def reduce(x: Array, comm: Collectives, state: State) -> Reduced:
         return gather(x, np.empty_like(x), comm, state, encode)
 
-    @takes(x="f32 n", memory="f32 n", writes="x memory")
-    def keep(x: Array, memory: Array, comm: Collectives, state: State) -> Reduced:
-        return gather(x, memory, comm, state, partial(encode_keeping, codec))
+    @takes(x="f32 n", residual="f32 n", writes="x residual")
+    def keep(x: Array, residual: Array, comm: Collectives, state: State) -> Reduced:
+        return gather(x, residual, comm, state, partial(encode_keeping, codec))
 
-    def gather(x: Array, memory: Array, comm: Collectives, state: State, encode: Callable[..., Any]) -> Reduced:
-        cuts = gather_parts(x.size, codec.cut)
-        forms: list[PayloadLayout] = []
+    def gather(x: Array, residual: Array, comm: Collectives, state: State, encode: Callable[..., Any]) -> Reduced:
+        parts = gather_parts(x.size, codec.cut)
+        layouts: list[PayloadLayout] = []
 
         def rows() -> Iterator[Array]:
             nonlocal state
-            for part in cuts:  # two buffers are enough: a part is decoded before the next but one is encoded
-                payload, state = encode(x[part], memory[part], state)
-                rows = _row_buffer(namespace(x), comm.size, payload_bytes(payload), turn=len(forms) % 2)
+            for part in parts:  # two buffers are enough: a part is decoded before the next but one is encoded
+                payload, state = encode(x[part], residual[part], state)
+                rows = _row_buffer(namespace(x), comm.size, payload_bytes(payload), turn=len(layouts) % 2)
                 _pack_into(rows[comm.rank], payload)
-                forms.append(_layout_of(payload))
+                layouts.append(_layout_of(payload))
                 del payload  # the next payload uses its memory
                 yield rows
                 if codec.put is None:
-                    x[part] = 0  # while the payload travels
+                    x[part] = 0  # overlaps with sending
 
-        for i, came in enumerate(comm.allgather_each(rows())):
-            _decode_mean(codec, x[cuts[i]], [_unpack(row, forms[i]) for row in came])
-        return Reduced(x, memory, state)
+        for i, received in enumerate(comm.allgather_each(rows())):
+            _decode_mean(codec, x[parts[i]], [_unpack(row, layouts[i]) for row in received])
+        return Reduced(x, residual, state)
 
     return in_default_float_mode(Reducer(codec.name, codec.init, reduce, keep))
 
 
 class ScatterState(NamedTuple):
-    """The state of `by_scatter`: the codec's states for the first and the second encoding, and this rank's residual as an owner,
-    (n,) f32, in units of the mean, zero outside its share.
+    """The state of `by_scatter`.
+
+    first, second: the codec's states for the first and the second encoding. owed: this rank's residual as the owner of a chunk,
+    (n,) f32, in units of the mean, zero outside that chunk.
     """
 
     first: State
@@ -117,12 +121,12 @@ class ScatterState(NamedTuple):
 
 
 def by_scatter(codec: Codec) -> Reducer:
-    """Return a reducer in which each rank owns a share: the owner decodes the share from all ranks, folds it in f32 and encodes
-    the mean, which all ranks get.
+    """Return a reducer in which each rank owns a chunk of the array. The owner decodes that chunk from all ranks, averages in
+    f32, encodes the mean and sends it to all ranks.
 
-    With a memory, the owner keeps the residual of the second encoding and adds it to its next mean. In the owner's gradient that
-    residual would count P times and be encoded once more. Shares that the codec can cut are exchanged in pieces, so that one
-    piece is encoded and another decoded while others travel. Cost: 2(P-1)/P payloads sent per rank.
+    With error feedback, the owner keeps the residual of the second encoding and adds it to its next mean. In the owner's gradient
+    that residual would count P times and be encoded once more. If the codec can cut arrays, chunks are exchanged in pieces, so
+    that encoding and decoding overlap with sending. Cost: 2(P-1)/P payloads sent per rank.
 
     Source: the two errors of Tang et al., arXiv:1905.05957.
     """
@@ -132,61 +136,63 @@ def by_scatter(codec: Codec) -> Reducer:
 
     @takes(x="f32 n", writes="x")
     def reduce(x: Array, comm: Collectives, state: State) -> Reduced:
-        memory, mine = np.zeros_like(x), owned_chunk(x.size, comm.size, comm.rank)
-        done = keep(x, memory, comm, state._replace(owed=np.zeros_like(x)))
-        memory[mine] += np.float32(comm.size) * done.state.owed[mine]
-        return Reduced(x, memory, done.state._replace(owed=state.owed))
+        residual, chunk = np.zeros_like(x), owned_chunk(x.size, comm.size, comm.rank)
+        reduced = keep(x, residual, comm, state._replace(owed=np.zeros_like(x)))
+        residual[chunk] += np.float32(comm.size) * reduced.state.owed[chunk]
+        return Reduced(x, residual, reduced.state._replace(owed=state.owed))
 
-    @takes(x="f32 n", memory="f32 n", writes="x memory")
-    def keep(x: Array, memory: Array, comm: Collectives, state: State) -> Reduced:
-        first, second, owed = state
-        steps = scatter_rounds(x.size, comm.size, codec.cut)
-        forms: list[list[PayloadLayout]] = []
-        turn = itertools.count()
+    @takes(x="f32 n", residual="f32 n", writes="x residual")
+    def keep(x: Array, residual: Array, comm: Collectives, state: State) -> Reduced:
+        first, second, owner_residual = state
+        rounds = scatter_rounds(x.size, comm.size, codec.cut)
+        layouts: list[list[PayloadLayout]] = []
+        round_numbers = itertools.count()
 
-        def encoded() -> Iterator[Array]:
+        def encode_rounds() -> Iterator[Array]:
             nonlocal first
-            for pieces in steps:
+            for pieces in rounds:
                 payloads = []
                 for piece in pieces:
-                    payload, first = encode_keeping(codec, x[piece], memory[piece], first)
+                    payload, first = encode_keeping(codec, x[piece], residual[piece], first)
                     payloads.append(payload)
-                forms.append([_layout_of(payload) for payload in payloads])
-                rows = _row_buffer(namespace(x), comm.size, max(map(payload_bytes, payloads)), turn=len(forms) % 2)
+                layouts.append([_layout_of(payload) for payload in payloads])
+                rows = _row_buffer(namespace(x), comm.size, max(map(payload_bytes, payloads)), turn=len(layouts) % 2)
                 for row, payload in zip(rows, payloads, strict=True):
                     _pack_into(row, payload)
                 yield rows
 
-        def own(came: Array) -> Array:
+        def average_owned(received: Array) -> Array:
             nonlocal second
-            step = next(turn)
-            mine = steps[step][comm.rank]
-            mean = x[mine]
+            step = next(round_numbers)
+            owned_piece = rounds[step][comm.rank]
+            mean = x[owned_piece]
             if codec.put is None:
                 mean[:] = 0
-            _decode_mean(codec, mean, [_unpack(row, forms[step][comm.rank]) for row in came])
-            payload, second = encode_keeping(codec, mean, owed[mine], second)
-            rows = _row_buffer(namespace(x), comm.size, came.shape[1], turn=2 + step % 2)
+            _decode_mean(codec, mean, [_unpack(row, layouts[step][comm.rank]) for row in received])
+            payload, second = encode_keeping(codec, mean, owner_residual[owned_piece], second)
+            rows = _row_buffer(namespace(x), comm.size, received.shape[1], turn=2 + step % 2)
             _pack_into(rows[comm.rank], payload)
             return rows
 
-        for step, rows in enumerate(comm.exchange_each(encoded(), own)):
-            for piece, row, form in zip(steps[step], rows, forms[step], strict=True):
-                decode_into(x[piece], codec, _unpack(row, form))
-        return Reduced(x, memory, ScatterState(first, second, owed))
+        for step, rows in enumerate(comm.exchange_each(encode_rounds(), average_owned)):
+            for piece, row, layout in zip(rounds[step], rows, layouts[step], strict=True):
+                decode_into(x[piece], codec, _unpack(row, layout))
+        return Reduced(x, residual, ScatterState(first, second, owner_residual))
 
     return in_default_float_mode(Reducer(codec.name, init, reduce, keep))
 
 
 class ErrorFeedbackState(NamedTuple):
-    """The state of `error_feedback`: this rank's memory, (n,) f32, and the inner reducer's state."""
+    """The state of `error_feedback`. memory: this rank's residual, (n,) f32. inner: the state of the wrapped reducer."""
 
     memory: Array
     inner: State
 
 
 def error_feedback(reducer: Reducer) -> Reducer:
-    """Return a reducer that adds the residual of one array to the next, so that over time nothing is lost. State: Remembered.
+    """Return a reducer that adds the residual of each array to the next array, so that nothing is lost over time.
+
+    State: ErrorFeedbackState.
 
     Source: Seide et al., Interspeech 2014; Karimireddy et al., arXiv:1901.09847.
     """
@@ -196,26 +202,32 @@ def error_feedback(reducer: Reducer) -> Reducer:
 
     @takes(x="f32 n", writes="x")
     def reduce(x: Array, comm: Collectives, state: State) -> Reduced:
-        memory, inner = state
-        if reducer.keep is not None:
-            done = reducer.keep(x, memory, comm, inner)
-            return Reduced(done.mean, memory, ErrorFeedbackState(memory, done.state))
-        x += memory
-        done = reducer.reduce(x, comm, inner)
-        memory[:] = 0 if done.residual is None else done.residual
-        return Reduced(done.mean, memory, ErrorFeedbackState(memory, done.state))
+        residual, inner = state
+        mean, _, inner = reduce_with_residual(reducer, x, residual, comm, inner)
+        return Reduced(mean, residual, ErrorFeedbackState(residual, inner))
 
     return Reducer(f"{reducer.name}, error feedback", init, reduce)
 
 
+def reduce_with_residual(reducer: Reducer, x: Array, residual: Array, comm: Collectives, state: State) -> Reduced:
+    """Reduce x + residual, and write the new residual to `residual`: one step of error feedback. Collective."""
+    if reducer.keep is not None:
+        return reducer.keep(x, residual, comm, state)
+    x += residual
+    reduced = reducer.reduce(x, comm, state)
+    residual[:] = 0 if reduced.residual is None else reduced.residual
+    return Reduced(reduced.mean, residual, reduced.state)
+
+
 def total_residual(state: ErrorFeedbackState, comm: Collectives) -> Array:
-    """Return the whole residual of this rank, (n,) f32: its memory and P times its residual as an owner. The mean of the result
-    over ranks is missing from the delivered means.
+    """Return this rank's residual plus P times its residual as the owner of a chunk, (n,) f32.
+
+    The mean of the result over ranks is the part of the gradient that the means so far have not delivered.
     """
     total = state.memory.copy()
     if isinstance(state.inner, ScatterState):
-        mine = owned_chunk(total.size, comm.size, comm.rank)
-        total[mine] += np.float32(comm.size) * state.inner.owed[mine]
+        chunk = owned_chunk(total.size, comm.size, comm.rank)
+        total[chunk] += np.float32(comm.size) * state.inner.owed[chunk]
     return total
 
 
@@ -228,7 +240,7 @@ def decode_into(x: Array, codec: Codec, payload: Payload) -> None:
 
 
 def _decode_mean(codec: Codec, x: Array, payloads: list[Payload]) -> None:
-    """x = the mean of the decoded payloads; for a codec without `put`, x must be zeros before."""
+    """Write the mean of the decoded payloads to x. For a codec without `put`, x must hold zeros."""
     weight = 1.0 / len(payloads)
     if codec.put is not None:
         codec.put(x, payloads[0], weight)
@@ -238,59 +250,63 @@ def _decode_mean(codec: Codec, x: Array, payloads: list[Payload]) -> None:
 
 
 def gather_parts(n: int, cut: int) -> list[slice]:
-    """Return the parts into which `by_gather` cuts n elements: PART elements or fewer, cut at multiples of `cut`; one part if
-    `cut` is 0.
+    """Return the parts into which `by_gather` cuts n elements: at most PART elements each, cut at multiples of `cut`. If `cut` is
+    0, there is one part.
     """
     step = max(cut, PART // cut * cut) if cut else max(1, n)
     return [slice(start, min(n, start + step)) for start in range(0, max(1, n), step)]
 
 
-def owned_chunk(n: int, parts: int, index: int) -> slice:
-    """Return the part of n elements that rank `index` of `gather_parts` owns in `by_scatter`. Cuts are between blocks, so that
-    shares
-    have the scales of the whole array.
+def owned_chunk(n: int, ranks: int, rank: int) -> slice:
+    """Return the chunk of n elements that `rank` owns in `by_scatter`. Chunks end at block boundaries, so that they have the same
+    scales as the whole array.
     """
-    cut = schedule.split(blocks.block_count(n), parts, index)
+    cut = schedule.split(blocks.block_count(n), ranks, rank)
     return slice(min(n, cut.start * blocks.BLOCK), min(n, cut.stop * blocks.BLOCK))
 
 
 def scatter_rounds(n: int, ranks: int, cut: int) -> list[list[slice]]:
-    """Return the exchanges in which `by_scatter` sends n elements: for each, a piece of every rank's share, PIECE elements or
-    fewer, cut at multiples of `cut`. If `cut` is 0, there is one exchange of whole shares.
+    """Return the rounds in which `by_scatter` sends n elements. A round has one piece of every rank's chunk: at most PIECE
+    elements, cut at multiples of `cut`. If `cut` is 0, there is one round of whole chunks.
     """
-    shares = [owned_chunk(n, ranks, rank) for rank in range(ranks)]
-    longest = max(one.stop - one.start for one in shares)
+    chunks = [owned_chunk(n, ranks, rank) for rank in range(ranks)]
+    longest = max(chunk.stop - chunk.start for chunk in chunks)
     step = max(cut, PIECE // cut * cut) if cut else max(1, longest)
     starts = range(0, max(1, longest), step)
-    return [[slice(min(one.stop, one.start + at), min(one.stop, one.start + at + step)) for one in shares] for at in starts]
+    return [
+        [slice(min(chunk.stop, chunk.start + offset), min(chunk.stop, chunk.start + offset + step)) for chunk in chunks]
+        for offset in starts
+    ]
 
 
 def _pack_into(row: Array, payload: Payload) -> None:
-    at = 0
+    offset = 0
     for part in payload:
-        row[at : at + part.nbytes] = part.reshape(-1).view(np.uint8)
-        at += part.nbytes
+        row[offset : offset + part.nbytes] = part.reshape(-1).view(np.uint8)
+        offset += part.nbytes
 
 
 def _layout_of(payload: Payload) -> PayloadLayout:
     return [(part.dtype, part.shape, part.nbytes) for part in payload]
 
 
-def _unpack(row: Array, form: PayloadLayout) -> Payload:
-    parts, at = [], 0
-    for dtype, shape, nbytes in form:
-        parts.append(row[at : at + nbytes].view(dtype).reshape(shape))
-        at += nbytes
+def _unpack(row: Array, layout: PayloadLayout) -> Payload:
+    parts, offset = [], 0
+    for dtype, shape, nbytes in layout:
+        parts.append(row[offset : offset + nbytes].view(dtype).reshape(shape))
+        offset += nbytes
     return tuple(parts)
 
 
 def _row_buffer(xp: Any, ranks: int, nbytes: int, turn: int) -> Array:
-    """Return (P, bytes) uint8, uninitialised: one of this thread's four buffers, reused, so pages and requests exist."""
-    row, kept = _padded(nbytes), _thread_buffers.__dict__.setdefault("rows", {})
-    buffer = kept.get((xp, turn))
-    if buffer is None or len(buffer) < ranks * row:
-        buffer = kept[xp, turn] = xp.empty(ranks * row, np.uint8)
-    return buffer[: ranks * row].reshape(ranks, row)
+    """Return (P, bytes) uint8, uninitialised. It is one of this thread's four buffers, which are reused so that their pages and
+    requests already exist.
+    """
+    row_bytes, buffers = _padded(nbytes), _thread_buffers.__dict__.setdefault("rows", {})
+    buffer = buffers.get((xp, turn))
+    if buffer is None or len(buffer) < ranks * row_bytes:
+        buffer = buffers[xp, turn] = xp.empty(ranks * row_bytes, np.uint8)
+    return buffer[: ranks * row_bytes].reshape(ranks, row_bytes)
 
 
 def _padded(nbytes: int) -> int:

@@ -1,4 +1,6 @@
-"""Communicators that measure reducers: one counts bytes and seconds of collectives, one sends nothing."""
+"""The cost of reducers. `Counting` records the bytes and seconds of collectives; `SilentRank` sends nothing, to time coding
+alone.
+"""
 
 from __future__ import annotations
 
@@ -17,8 +19,7 @@ from hpcai.core.xp import Array
 
 
 class Sent(NamedTuple):
-    """A call of a collective: its kind, the bytes of its array, its seconds, and whether coding went on at the same
-    time."""
+    """A call of a collective: its kind, the bytes of its array, its seconds, and whether coding overlapped with it (`beside`)."""
 
     kind: str
     nbytes: int
@@ -36,90 +37,93 @@ def sent_bytes(sent: Sent, ranks: int) -> float:
 
 
 class _Stopwatch:
-    """The seconds of making arrays: first, until an iterable's first; total, for all of them, its end, and other work."""
+    """Times the producer of a stream. first: seconds until the first array. total: all seconds, including `timed_call`."""
 
     def __init__(self) -> None:
         self.first, self.total = 0.0, 0.0
 
-    def each(self, items: Iterable[Array]) -> Iterator[Array]:
-        """Yield the items."""
-        iterator = iter(items)
+    def each(self, arrays: Iterable[Array]) -> Iterator[Array]:
+        """Yield the arrays, and add up the time that producing them takes."""
+        iterator = iter(arrays)
         while True:
             begin = perf_counter()
-            item = next(iterator, None)
+            array = next(iterator, None)
             self.total += perf_counter() - begin
             self.first = self.first or self.total
-            if item is None:
+            if array is None:
                 return
-            yield item
+            yield array
 
-    def during(self, work: Callable[[Array], Array], x: Array) -> Array:
-        """Return work(x), whose time counts too."""
+    def timed_call(self, work: Callable[[Array], Array], x: Array) -> Array:
+        """Return work(x), and add its time."""
         begin = perf_counter()
-        made = work(x)
+        output = work(x)
         self.total += perf_counter() - begin
-        return made
+        return output
 
 
 class Counting:
-    """`comm`, with a list of the calls, and beside_s: the seconds of coding during which a collective is in progress."""
+    """A wrapper of a communicator that records its calls in `calls`. beside_s: the seconds of coding that overlapped with a
+    collective.
+    """
 
     def __init__(self, comm: Collectives, algorithm: str = "auto", gradient: Array | None = None):
-        """algorithm: of all-reduces. gradient: all-reduces of this array or its parts are recorded as kind "gradient"."""
+        """algorithm: used for all-reduces. gradient: all-reduces of this array or its parts are recorded as kind "gradient"."""
         self.comm, self.rank, self.size = comm, comm.rank, comm.size
         self.algorithm, self.gradient = algorithm, gradient
         self.calls: list[Sent] = []
         self.beside_s = 0.0
 
     def allreduce(self, x: Array, op: str = "sum", *, algorithm: str = "auto") -> Array:
-        """As Communicator.allreduce."""
+        """Call Communicator.allreduce and record it."""
         begin = perf_counter()
         self.comm.allreduce(x, op, algorithm=self.algorithm)
-        plain = self.gradient is not None and np.may_share_memory(x, self.gradient)
-        return self._called("gradient" if plain else "allreduce", x, begin)
+        is_gradient = self.gradient is not None and np.may_share_memory(x, self.gradient)
+        return self._record("gradient" if is_gradient else "allreduce", x, begin)
 
     def allgather(self, x: Array) -> Array:
-        """As Communicator.allgather."""
+        """Call Communicator.allgather and record it."""
         begin = perf_counter()
         self.comm.allgather(x)
-        return self._called("allgather", x, begin)
+        return self._record("allgather", x, begin)
 
     def allgather_each(self, arrays: Iterable[Array]) -> Iterator[Array]:
-        """As Communicator.allgather_each; the recorded seconds exclude the time in which arrays are made and used."""
-        making = _Stopwatch()
-        yield from self._streamed(("allgather",), self.comm.allgather_each(making.each(arrays)), making)
+        """Call Communicator.allgather_each and record it, without the time of producing and consuming arrays."""
+        producer = _Stopwatch()
+        yield from self._record_stream(("allgather",), self.comm.allgather_each(producer.each(arrays)), producer)
 
     def exchange_each(self, arrays: Iterable[Array], own: Callable[[Array], Array]) -> Iterator[Array]:
-        """As Communicator.exchange_each; the recorded seconds exclude the time in which arrays are made, owned and used."""
-        making = _Stopwatch()
-        running = self.comm.exchange_each(making.each(arrays), partial(making.during, own))
-        yield from self._streamed(("alltoall", "allgather"), running, making)
+        """Call Communicator.exchange_each and record it, without the time of `own` and of producing and consuming arrays."""
+        producer = _Stopwatch()
+        stream = self.comm.exchange_each(producer.each(arrays), partial(producer.timed_call, own))
+        yield from self._record_stream(("alltoall", "allgather"), stream, producer)
 
-    def _streamed(self, kinds: tuple[str, ...], running: Iterator[Array], making: _Stopwatch) -> Iterator[Array]:
-        """Record the calls of each array. Work on an array is beside the others' way, but for the first's making, the last's use,
-        and all work on a single one."""
-        taking, count = 0.0, 0
+    def _record_stream(self, kinds: tuple[str, ...], stream: Iterator[Array], producer: _Stopwatch) -> Iterator[Array]:
+        """Yield the stream's arrays and record their calls. Work on an array overlaps with the sending of other arrays, except
+        for producing the first array and consuming the last one. Nothing overlaps in a stream of one array.
+        """
+        consume_s, count = 0.0, 0
         while True:
-            begin, before = perf_counter(), making.total
-            x = next(running, None)
-            spent = perf_counter() - begin - (making.total - before)
+            begin, before = perf_counter(), producer.total
+            x = next(stream, None)
+            spent = perf_counter() - begin - (producer.total - before)
             if x is None:
                 break
             self.calls += [Sent(kind, x.nbytes, spent / len(kinds), beside=True) for kind in kinds]
-            self.beside_s += taking
+            self.beside_s += consume_s
             count += 1
             begin = perf_counter()
             yield x
-            taking = perf_counter() - begin
-        self.beside_s += making.total - making.first if count > 1 else 0.0
+            consume_s = perf_counter() - begin
+        self.beside_s += producer.total - producer.first if count > 1 else 0.0
 
     def alltoall(self, x: Array) -> Array:
-        """As Communicator.alltoall."""
+        """Call Communicator.alltoall and record it."""
         begin = perf_counter()
         self.comm.alltoall(x)
-        return self._called("alltoall", x, begin)
+        return self._record("alltoall", x, begin)
 
-    def _called(self, kind: str, x: Array, begin: float) -> Array:
+    def _record(self, kind: str, x: Array, begin: float) -> Array:
         self.calls.append(Sent(kind, x.nbytes, perf_counter() - begin))
         return x
 
@@ -134,16 +138,12 @@ class CostRecord:
 
     @contextmanager
     def of(self, comm: Collectives, algorithm: str) -> Iterator[Counting]:
-        """Record one reduction on `comm`, done in the body."""
+        """Yield `comm` wrapped in `Counting`, and record the body of the `with` statement as one reduction."""
         counting, begin = Counting(comm, algorithm), perf_counter()
         yield counting
         self.count += 1
         self.coding_s += perf_counter() - begin - sum(call.seconds for call in counting.calls)
         self.calls = counting.calls
-
-
-Tally = CostRecord
-"""An earlier name of `CostRecord`."""
 
 
 class SilentRank:
@@ -169,14 +169,10 @@ class SilentRank:
         yield from pipelined.allgather_in_turn(self, arrays)
 
     def exchange_each(self, arrays: Iterable[Array], own: Callable[[Array], Array]) -> Iterator[Array]:
-        """Copy this rank's row of each array, and of what `own` makes of it, into all rows."""
+        """Copy this rank's row of each array, and then of the result of `own`, into all rows."""
         yield from pipelined.exchange_in_turn(self, arrays, own)
 
     def alltoall(self, x: Array) -> Array:
         """Copy this rank's row of x, (P, k), into all rows."""
         x[:] = x[self.rank]
         return x
-
-
-Mute = SilentRank
-"""An earlier name of `SilentRank`."""

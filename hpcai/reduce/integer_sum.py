@@ -30,18 +30,18 @@ def integer_sum() -> Reducer:
     def reduce(x: Array, comm: Collectives, state: State) -> Reduced:
         return keep(x, np.zeros_like(x), comm, state)
 
-    @takes(x="f32 n", memory="f32 n", writes="x memory")
-    def keep(x: Array, memory: Array, comm: Collectives, state: State) -> Reduced:
+    @takes(x="f32 n", residual="f32 n", writes="x residual")
+    def keep(x: Array, residual: Array, comm: Collectives, state: State) -> Reduced:
         xp, (limit, lane) = namespace(x), lanes_for(comm.size)
-        scales = integers.block_tops_into(xp.empty(block_count(x.size), np.float32), x, memory)
+        scales = integers.block_tops_into(xp.empty(block_count(x.size), np.float32), x, residual)
         comm.allreduce(scales, "max")
         scales /= np.float32(limit)
         scales[scales < SMALLEST_SCALE] = 0
         words = xp.zeros(-(-x.size * lane.itemsize // 4), np.int32)
         lanes = words.view(lane)[: x.size]
-        integers.encode_lanes_into(lanes, scales, memory, limit)
+        integers.encode_lanes_into(lanes, scales, residual, limit)
         comm.allreduce(words, "sum")
-        return Reduced(integers.decode_lanes_into(x, lanes, scales, limit, comm.size), memory, state)
+        return Reduced(integers.decode_lanes_into(x, lanes, scales, limit, comm.size), residual, state)
 
     return in_default_float_mode(Reducer("int8sum", lambda x: None, reduce, keep))
 

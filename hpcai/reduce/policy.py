@@ -1,5 +1,7 @@
-"""The policy of compression. Small arrays are not compressed, since only latency matters for them. The first steps are not
-compressed, since their gradients vary widely. Parts of an array may each be compressed in their own way.
+"""Reducers that decide when and where to compress, for programs that call reducers themselves. Training runs use `BucketReducer`.
+
+Small arrays are not compressed, since only latency matters for them. The first steps are not compressed, since their gradients
+vary widely. Each part of an array can have its own reducer.
 """
 
 from __future__ import annotations
@@ -34,8 +36,8 @@ def policy(reducer: Reducer, smallest: int = 0, warmup: int = 0) -> Reducer:
         count, inner = state
         if x.size < smallest or count < warmup:
             return plain.reduce(x, comm, None)._replace(state=(count + 1, inner))
-        done = reducer.reduce(x, comm, inner)
-        return done._replace(state=(count + 1, done.state))
+        reduced = reducer.reduce(x, comm, inner)
+        return reduced._replace(state=(count + 1, reduced.state))
 
     return Reducer(reducer.name, init, reduce)
 
@@ -55,7 +57,7 @@ def by_parts(parts: Sequence[tuple[slice, Reducer]]) -> Reducer:
     names = list(dict.fromkeys(reducer.name for _, reducer in parts))
     ends = [0, *(where.stop for where, _ in parts)]
     if not parts or [where.start for where, _ in parts] != ends[:-1]:
-        raise ValueError(f"by_parts wants consecutive slices from 0 on, got {[where for where, _ in parts]}")
+        raise ValueError(f"by_parts expected consecutive slices from 0 on, got {[where for where, _ in parts]}")
 
     def init(x: Array) -> State:
         return Parts(tuple(where.start for where, _ in parts), tuple(reducer.init(x[where]) for where, reducer in parts))
@@ -63,15 +65,15 @@ def by_parts(parts: Sequence[tuple[slice, Reducer]]) -> Reducer:
     @takes(x="f32 n", writes="x")
     def reduce(x: Array, comm: Collectives, state: State) -> Reduced:
         if ends[-1] not in (x.size, None):
-            raise ValueError(f"by_parts wants an array of {counted(ends[-1], 'element')}, got {x.size}")
+            raise ValueError(f"by_parts expected an array of {counted(ends[-1], 'element')}, got {x.size}")
         states, residual = [], None
         for (where, reducer), inner in zip(parts, state.states, strict=True):
-            done = reducer.reduce(x[where], comm, inner)
-            x[where] = done.mean
-            states.append(done.state)
-            if done.residual is not None:
+            reduced = reducer.reduce(x[where], comm, inner)
+            x[where] = reduced.mean
+            states.append(reduced.state)
+            if reduced.residual is not None:
                 residual = np.zeros_like(x) if residual is None else residual
-                residual[where] = done.residual
+                residual[where] = reduced.residual
         return Reduced(x, residual, Parts(state.starts, tuple(states)))
 
     return Reducer(" and ".join(names), init, reduce)

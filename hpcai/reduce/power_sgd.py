@@ -1,4 +1,4 @@
-"""PowerSGD: matrices travel as the two thin factors of a low-rank approximation, found by one step of subspace iteration.
+"""PowerSGD: matrices are sent as the two thin factors of a low-rank approximation, found by one step of subspace iteration.
 
 M is a gradient matrix (n, m), r the approximation rank. P = M Q (n, r) is averaged and orthonormalised. Then Q = M^T P (m, r) is
 averaged, and P Q^T is the mean that all ranks get. Q starts the next step, since the subspace changes little (warm start).
@@ -31,7 +31,7 @@ BLOCK_ELEMENTS = 1 << 16
 def power_sgd(approximation_rank: int, places: Sequence[ArraySpec], seed: int = 0) -> Reducer:
     """Return a reducer of two all-reduces: one of all P's, one of all Q's and of all elements that are not factored.
 
-    places: the arrays in the flat array; those with two dims and r(n+m) < nm travel as factors. Needs error feedback.
+    places: the arrays in the flat array; matrices with r(n+m) < nm are sent as factors. Needs error feedback.
     State: the Q's, the same on all ranks. Cost: 8(P-1)/P bytes sent per rank for each of the r(n+m) elements of factors.
     """
     signature.require_counts(power_sgd, 1, approximation_rank=approximation_rank)
@@ -46,16 +46,16 @@ def power_sgd(approximation_rank: int, places: Sequence[ArraySpec], seed: int = 
     def views(x: Array) -> list[Array]:
         return [x[start : start + prod(shape)].reshape(shape) for start, shape in matrices]
 
-    def others(n: int) -> list[slice]:
+    def unfactored(n: int) -> list[slice]:
         ends = [0, *(start + prod(shape) for start, shape in matrices)]
         starts = [*(start for start, _ in matrices), n]
         return [slice(end, start) for end, start in zip(ends, starts, strict=True) if end < start]
 
-    @takes(x="f32 n", memory="f32 n", writes="x memory")
-    def keep(x: Array, memory: Array, comm: Collectives, state: State) -> Reduced:
-        means, ms, rest = views(x), views(memory), others(x.size)
+    @takes(x="f32 n", residual="f32 n", writes="x residual")
+    def keep(x: Array, residual: Array, comm: Collectives, state: State) -> Reduced:
+        means, ms, rest = views(x), views(residual), unfactored(x.size)
         for s in rest:
-            memory[s] += x[s]
+            residual[s] += x[s]
 
         ps, flat = _allocate_factors(namespace(x), [(len(M), r) for M in ms])
         for X, M, Q, P in zip(means, ms, state, ps, strict=True):
@@ -69,20 +69,20 @@ def power_sgd(approximation_rank: int, places: Sequence[ArraySpec], seed: int = 
         for M, P, Q in zip(ms, ps, qs, strict=True):
             np.matmul(M.T, P, out=Q)
         tail = flat[flat.size - sum(s.stop - s.start for s in rest) :]
-        np.concatenate([memory[s] for s in rest], out=tail) if rest else None
+        np.concatenate([residual[s] for s in rest], out=tail) if rest else None
         comm.allreduce(flat, "mean")
 
         for mean, M, P, Q in zip(means, ms, ps, qs, strict=True):
             for rows in _row_blocks(M):
                 np.matmul(P[rows], Q.T, out=mean[rows])
                 M[rows] -= mean[rows]
-        at = 0
+        offset = 0
         for s in rest:
-            x[s] = tail[at : at + s.stop - s.start]
-            memory[s] = 0
-            at += s.stop - s.start
+            x[s] = tail[offset : offset + s.stop - s.start]
+            residual[s] = 0
+            offset += s.stop - s.start
         # A column of Q that became zero keeps its old value, since a zero column would stay zero.
-        return Reduced(x, memory, tuple(np.where(Q.any(0), Q, before) for Q, before in zip(qs, state, strict=True)))
+        return Reduced(x, residual, tuple(np.where(Q.any(0), Q, previous) for Q, previous in zip(qs, state, strict=True)))
 
     @takes(x="f32 n", writes="x")
     def reduce(x: Array, comm: Collectives, state: State) -> Reduced:
@@ -97,11 +97,13 @@ def _row_blocks(M: Array) -> list[slice]:
     return [slice(start, start + step) for start in range(0, len(M), step)]
 
 
-def _allocate_factors(xp: Any, shapes: list[tuple[int, int]], more: int = 0) -> tuple[list[Array], Array]:
-    """Return consecutive arrays of these shapes in a flat array, and the flat array, which ends with `more` further elements."""
-    flat = xp.empty(sum(map(prod, shapes)) + more, np.float32)
-    made, at = [], 0
+def _allocate_factors(xp: Any, shapes: list[tuple[int, int]], extra: int = 0) -> tuple[list[Array], Array]:
+    """Return consecutive views of these shapes, and the flat array that holds them. The flat array ends with `extra` further
+    elements.
+    """
+    flat = xp.empty(sum(map(prod, shapes)) + extra, np.float32)
+    factors, offset = [], 0
     for shape in shapes:
-        made.append(flat[at : at + prod(shape)].reshape(shape))
-        at += prod(shape)
-    return made, flat
+        factors.append(flat[offset : offset + prod(shape)].reshape(shape))
+        offset += prod(shape)
+    return factors, flat

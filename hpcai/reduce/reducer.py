@@ -14,7 +14,10 @@ State = Any
 
 
 class Reduced(NamedTuple):
-    """The mean over all ranks, with the same bytes on each; the residual of this rank's array (None: no residual); the state.
+    """The result of a reduction.
+
+    mean: the mean over all ranks, with the same bytes on each. residual: the part of this rank's array that compression left out,
+    or None. state: the reducer's next state.
 
     Nothing is lost: the mean over ranks of (x - residual) is `mean`.
     """
@@ -25,11 +28,11 @@ class Reduced(NamedTuple):
 
 
 class Reducer(NamedTuple):
-    """A reducer: it computes the mean of an array over all ranks.
+    """Functions that compute the mean of an array over all ranks.
 
     init(x) -> the state for arrays like x. reduce(x, comm, state) -> Reduced; x is flat f32, may be overwritten, and may become
-    the mean. keep(x, memory, comm, state) -> Reduced: the mean of x + memory; the same pass makes the memory the residual. If
-    `keep` is None, `error_feedback` adds the memory to x, calls `reduce` and copies the residual.
+    the mean. keep(x, residual, comm, state) -> Reduced: the mean of x + residual; the same pass writes the new residual to
+    `residual`. If `keep` is None, `error_feedback` adds the residual to x, calls `reduce` and copies the new residual.
     """
 
     name: str
@@ -39,7 +42,7 @@ class Reducer(NamedTuple):
 
 
 def in_default_float_mode(reducer: Reducer) -> Reducer:
-    """Return the reducer, independent of the rank's floating-point mode: every rank decodes the mean for itself."""
+    """Return a reducer that ignores the rank's floating-point mode, so that all ranks decode the same mean."""
 
     def wrapped(function: Callable[..., Reduced]) -> Callable[..., Reduced]:
         return wraps(function)(partial(native.in_default_float_mode, function))

@@ -2,7 +2,7 @@
 
 All contributions are rounded to whole units of one power of two and added as i64. The largest magnitude of all contributions
 decides the unit, so neither unit nor sum depends on order. A contribution is an array that is computed in one piece: one rank's,
-or that of a *grain* of a few samples, if the result must be the same for any number of ranks (see train/grains.py).
+or that of a *grain* (a fixed micro-batch), if the result must be the same for any number of ranks (see train/grains.py).
 
 Source: the idea of Demmel & Nguyen, ARITH 2013, doi:10.1109/ARITH.2013.9, with one bin, which the maximum chooses.
 """
@@ -23,11 +23,11 @@ BITS = 46
 """Bits of the largest magnitude; the sum of 2**16 contributions of this size stays below 2**62."""
 
 MAX_CONTRIBUTIONS = 1 << 16
-"""The most contributions to one sum."""
+"""The largest number of contributions to one sum."""
 
 
 def reproducible() -> Reducer:
-    """Return a reducer for one contribution a rank, in i64, exact to 2**-46 of the largest magnitude.
+    """Return a reducer that sums one contribution per rank in i64, exact to 2**-46 of the largest magnitude.
 
     Only that rounding and the last rounding to f32 lose anything, so there is no residual. A NaN or infinity makes the whole
     mean NaN. Cost: 16(P-1)/P bytes an element sent per rank.

@@ -19,8 +19,8 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
     ): "signs are not rounded",
     (
         "hpcai/reduce/combine.py",
-        "row[at : at + part.nbytes] = part.reshape(-1).view(np.uint8)",
-        "row[at : at + part.nbytes] = part.reshape(-2).view(np.uint8)",
+        "row[offset : offset + part.nbytes] = part.reshape(-1).view(np.uint8)",
+        "row[offset : offset + part.nbytes] = part.reshape(-2).view(np.uint8)",
     ): "numpy takes any negative length for the one that is to be found",
     (
         "hpcai/compress/quantize.py",

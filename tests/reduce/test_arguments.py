@@ -41,13 +41,13 @@ def test_arrays_that_are_not_flat_f32_are_refused(name):
         def reduce(x):
             reducer.reduce(x, comm, reducer.init(np.zeros(N, np.float32)))
 
-        def keep(x, memory):
-            reducer.keep(x, memory, comm, reducer.init(np.zeros(N, np.float32)))
+        def keep(x, residual):
+            reducer.keep(x, residual, comm, reducer.init(np.zeros(N, np.float32)))
 
         lengths = {("x", what) for what in ("first dim short", "first dim long", "empty")}
         assert_door(reduce, {"x": x}, writes=["x"], skip=lengths)
         if reducer.keep is not None:
-            assert_door(keep, {"x": x, "memory": x.copy()}, writes=["x", "memory"])
+            assert_door(keep, {"x": x, "residual": x.copy()}, writes=["x", "residual"])
 
     threads.run(1, program)
 
@@ -69,11 +69,11 @@ def test_parts_that_do_not_cover_the_array_are_refused():
         [(slice(0, 4), exact), (slice(3, 9), exact)],
         [],
     ):
-        with pytest.raises(ValueError, match="by_parts wants"):
+        with pytest.raises(ValueError, match="by_parts expected"):
             policy.by_parts(parts)
     short = policy.by_parts([(slice(0, 3), exact), (slice(3, 9), exact)])
     for n in (8, 10):
-        with pytest.raises(ValueError, match=r"by_parts wants .* got"):
+        with pytest.raises(ValueError, match=r"by_parts expected .* got"):
             threads.run(1, lambda comm, n=n: short.reduce(np.zeros(n, np.float32), comm, short.init(np.zeros(9, np.float32))))
 
 

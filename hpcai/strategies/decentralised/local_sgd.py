@@ -22,7 +22,7 @@ from hpcai.core.arena import Layout, Slot
 from hpcai.core.xp import Array, namespace
 from hpcai.optim.optimizers import Optimizer
 from hpcai.optim.optimizers import State as OptimizerState
-from hpcai.reduce.reducer import Reducer
+from hpcai.reduce.bucket import BucketReducer
 from hpcai.strategies.decentralised.replicas import DivergedReplicas
 from hpcai.strategies.strategy import PersistentArray, Setup, State, Strategy, Wrapped, find_state, wrapping
 from hpcai.strategies.wrappers.compressed import CompressionState, reduce_into, with_reducers
@@ -66,7 +66,7 @@ class Outer(Wrapped):
     gaps: list[slice]
 
 
-def outer(inner: Strategy, plan: Plan, optimizer: Optimizer, lr: float, reducers: Sequence[Reducer] = ()) -> Strategy:
+def outer(inner: Strategy, plan: Plan, optimizer: Optimizer, lr: float, reducers: Sequence[BucketReducer] = ()) -> Strategy:
     """Return `inner`, which is made by `apart`, with outer steps by this plan.
 
     reducers: for each fragment, how its changes are reduced; by default uncompressed.

@@ -8,7 +8,7 @@ from typing import Any
 from hpcai.strategies.strategy import PersistentArray, Strategy, Wrapped, wrapping
 
 LARGEST_EXPONENT = 256
-"""A restored exponent has this magnitude at most: more than any f32 gradient gives, with the margin of train/grains.py."""
+"""The largest magnitude of a restored exponent: more than any f32 gradient gives, with the margin of train/grains.py."""
 
 
 @dataclass
@@ -19,7 +19,10 @@ class Reproducible(Wrapped):
 
 
 def reproducible(inner: Strategy) -> Strategy:
-    """Return `inner` that also keeps the exponent. `filled` is never called: gradients are already summed before `settle`."""
+    """Return `inner` with the persistent exponent of --compress reproducible.
+
+    train/grains.py computes and sums these gradients before `finalize`, so `filled` is never called.
+    """
 
     def persistent(state: Reproducible) -> list[PersistentArray]:
         def put(counter: Any) -> None:

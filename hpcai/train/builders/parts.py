@@ -33,9 +33,8 @@ from hpcai.parallel.mesh import Mesh
 from hpcai.parallel.pipeline import Stages
 from hpcai.parallel.schedules import Plan
 from hpcai.parallel.stages import Cut, TiedParameter, divide
+from hpcai.reduce.bucket import BucketPart, BucketReducer
 from hpcai.reduce.named import by_name
-from hpcai.reduce.policy import by_parts, policy
-from hpcai.reduce.reducer import Reducer
 from hpcai.strategies import named as strategies
 from hpcai.strategies.decentralised.replicas import diverging
 from hpcai.strategies.strategy import Setup, Strategy
@@ -168,7 +167,7 @@ def orthogonalising(options: Options, model: Model, whole: Model, inner: Strateg
 
 def build_reducers(
     options: Options, model: Model, buckets: list[slice], ranks: int, tensor_parallel: bool = False
-) -> list[Reducer]:
+) -> list[BucketReducer]:
     """Return a reducer for each bucket; an empty list if gradients are summed uncompressed.
 
     Arrays that every tensor-parallel rank holds whole are sent uncompressed. A codec would mix such an array with neighbouring
@@ -180,7 +179,7 @@ def build_reducers(
     return [_reducer(options, model.layout, bucket, ranks, copies) for bucket in buckets]
 
 
-def _reducer(options: Options, layout: Layout, bucket: slice, ranks: int, copies: set[str]) -> Reducer:
+def _reducer(options: Options, layout: Layout, bucket: slice, ranks: int, copies: set[str]) -> BucketReducer:
     """Return one bucket's reducer. Neighbouring arrays with the same choice form one part, and a part is reduced together."""
     slots = [slot for slot in layout.slots if bucket.start <= slot.start and slot.stop <= bucket.stop]
     choices = ["none" if slot.name in copies else _choice(options, slot.name) for slot in slots]
@@ -189,10 +188,10 @@ def _reducer(options: Options, layout: Layout, bucket: slice, ranks: int, copies
     for first, after in zip(starts, [*starts[1:], len(slots)], strict=True):
         begin, end = slots[first].start, slots[after].start if after < len(slots) else bucket.stop
         places = [(slot.start - begin, slot.shape) for slot in slots[first:after]]
-        reducer = by_name(choices[first], ranks, places=places, seed=options.seed, feedback=not options.no_error_feedback)
-        one = policy(reducer, smallest=options.compress_smallest, warmup=options.compress_warmup_steps)
-        parts.append((slice(begin - bucket.start, end - bucket.start), one))
-    return parts[0][1] if len(parts) == 1 else by_parts(parts)
+        reducer = by_name(choices[first], ranks, places=places, seed=options.seed, feedback=False)
+        feedback = not options.no_error_feedback and choices[first] not in ("none", "reproducible")
+        parts.append(BucketPart(slice(begin - bucket.start, end - bucket.start), reducer, feedback))
+    return BucketReducer(parts, options.compress_smallest, options.compress_warmup_steps)
 
 
 def build_strategy(options: Options, setup: Setup, inner: Strategy, parameter: TiedParameter | None) -> Strategy:
@@ -202,7 +201,7 @@ def build_strategy(options: Options, setup: Setup, inner: Strategy, parameter: T
     if parameter is not None:
         inner = tied(inner, parameter, shards=False)
 
-    def reducers(layout: Layout, cuts: Sequence[slice]) -> list[Reducer]:
+    def reducers(layout: Layout, cuts: Sequence[slice]) -> list[BucketReducer]:
         model = setup.model._replace(layout=layout)
         return build_reducers(options, model, list(cuts), setup.mesh.dp.size, setup.mesh.tp.size > 1)
 

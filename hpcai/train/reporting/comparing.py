@@ -16,7 +16,6 @@ from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch import host
 from hpcai.core.xp import namespace
 from hpcai.monitor import energy, nvidia
-from hpcai.reduce import states
 from hpcai.strategies.strategy import find_state
 from hpcai.strategies.wrappers.compressed import CompressionState
 from hpcai.train.replica import Replica
@@ -80,6 +79,6 @@ class Comparing:
 def residual(replica: Replica, comm: Communicator) -> float | None:
     """Return the norm of the gradients that this rank's compression still owes; None without a memory."""
     reduced = find_state(replica.state, CompressionState)
-    norms = [] if reduced is None else [states.norm(state, comm) for state in reduced.states]
+    norms = [] if reduced is None else [reducer.residual_norm(comm) for reducer in reduced.reducers]
     known = [one for one in norms if one is not None]
     return math.hypot(*known) if known else None

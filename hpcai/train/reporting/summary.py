@@ -13,7 +13,6 @@ from hpcai.comm.communicator import Communicator
 from hpcai.core import strict_json
 from hpcai.core.text import counted
 from hpcai.inference.metrics import format_amount
-from hpcai.reduce import states
 from hpcai.reduce.counting import Sent, sent_bytes
 from hpcai.strategies.strategy import find_state
 from hpcai.strategies.wrappers.compressed import CompressionState
@@ -148,16 +147,16 @@ def compression(replica: Replica, comm: Communicator) -> dict[str, Any]:
     buckets, ranks = [], comm.size
     reduced = find_state(replica.state, CompressionState)
     assert reduced is not None
-    for where, tally, state in zip(reduced.buckets, reduced.tallies, reduced.states, strict=True):
-        sent = sum(sent_bytes(call, ranks) for call in tally.calls)
+    for where, reducer in zip(reduced.buckets, reduced.reducers, strict=True):
+        sent = sum(sent_bytes(call, ranks) for call in reducer.cost.calls)
         plain = sent_bytes(Sent("allreduce", 4 * (where.stop - where.start)), ranks)
-        owed, norm = states.norm(state, comm), float(np.linalg.norm(replica.buffers.grads[where]))
+        owed, norm = reducer.residual_norm(comm), float(np.linalg.norm(replica.buffers.grads[where]))
         buckets.append(
             {
                 "elements": where.stop - where.start,
                 "sent_bytes": sent,
                 "plain_bytes": plain,
-                "coding_ms": 1e3 * tally.coding_s / max(1, tally.count),
+                "coding_ms": 1e3 * reducer.cost.coding_s / max(1, reducer.cost.count),
                 "error": None if owed is None or not norm else owed / norm,
             }
         )

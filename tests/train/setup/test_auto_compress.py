@@ -8,7 +8,6 @@ from hpcai.comm import threads
 from hpcai.comm.communicator import Communicator
 from hpcai.data import sources
 from hpcai.reduce.advice import KINDS, LinkModel, TimeCurve
-from hpcai.reduce.policy import Parts
 from hpcai.strategies.strategy import find_state
 from hpcai.strategies.wrappers.compressed import CompressionState
 from hpcai.train.options import parser
@@ -109,7 +108,7 @@ def test_layers_can_have_their_own_choice(tmp_path):
     assert [reducer.name for reducer in find_state(mine.state, CompressionState).reducers] == [
         "none and bf16, error feedback and int8, error feedback and topk:0.5, error feedback"
     ]
-    assert isinstance(find_state(mine.state, CompressionState).states[0], Parts)
+    assert len(find_state(mine.state, CompressionState).reducers[0].parts) == 4
     flags += ["--checkpoint-steps", "10"]
     train(2, options(tmp_path, *flags, "--steps", "30", run="whole"))
     train(2, options(tmp_path, *flags, "--steps", "17", run="cut"))

@@ -4,8 +4,7 @@ import numpy as np
 import pytest
 
 from hpcai.comm import threads
-from hpcai.reduce import states
-from hpcai.reduce.combine import total_residual
+from hpcai.reduce.combine import ErrorFeedbackState, total_residual
 from hpcai.strategies.strategy import find_state
 from hpcai.strategies.wrappers.compressed import CompressionState
 from hpcai.train.replica import new_replica
@@ -20,9 +19,9 @@ CODECS = ["int8", "sign", "powersgd:2", "topk:0.1", "int8sum", "bf16"]
 def part_of_the_mean(mine):
     """What this rank owes to it."""
     flat, comm = np.zeros(mine.params.size), mine.mesh.dp
-    for bucket, state in zip(mine.buckets, find_state(mine.state, CompressionState).states, strict=True):
-        for start, kept in states.remembered(state, bucket.start):
-            flat[start : start + kept.memory.size] = total_residual(kept, comm) / comm.size
+    for bucket, reducer in zip(mine.buckets, find_state(mine.state, CompressionState).reducers, strict=True):
+        for part in reducer.parts:
+            flat[bucket][part.where] = total_residual(ErrorFeedbackState(part.residual, part.state), comm) / comm.size
     return flat
 
 

@@ -1,0 +1,132 @@
+"""`BucketReducer`: everything that a training run needs to compress one bucket of its gradient.
+
+It computes the same bits as `by_parts` of `policy(error_feedback(reducer))`, but its residuals, step count and cost are plain
+attributes, so that checkpoints, recovery and reports read them directly.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+
+from hpcai.comm.protocols import Collectives
+from hpcai.core.xp import Array
+from hpcai.ops.signature import is_array
+from hpcai.reduce.combine import ErrorFeedbackState, ScatterState, reduce_with_residual, total_residual
+from hpcai.reduce.counting import CostRecord
+from hpcai.reduce.reducer import Reducer, State
+
+
+@dataclass
+class BucketPart:
+    """Neighbouring arrays of a bucket that use the same codec and are reduced together.
+
+    where: the part's slice of the bucket. reducer: the codec and its collective, without error feedback. feedback: whether to
+    use error feedback. residual: this rank's residual; None without feedback or compression. state: the reducer's state.
+    """
+
+    where: slice
+    reducer: Reducer
+    feedback: bool = False
+    residual: Array | None = None
+    state: State = None
+
+    @property
+    def owner_residual(self) -> Array | None:
+        """This rank's residual as the owner of a chunk (see `by_scatter`); None if the part has no such residual."""
+        return self.state.owed if self.residual is not None and isinstance(self.state, ScatterState) else None
+
+
+class BucketReducer:
+    """Replaces one bucket of gradients by its mean over ranks, step after step.
+
+    parts: consecutive, they cover the bucket. smallest: parts with fewer elements are not compressed, since only latency matters
+    for them. warmup: the number of first steps that are not compressed, since their gradients vary widely.
+    """
+
+    def __init__(self, parts: Sequence[BucketPart], smallest: int = 0, warmup: int = 0):
+        self.parts, self.smallest, self.warmup = parts, smallest, warmup
+        self.name = " and ".join(dict.fromkeys(part.reducer.name + ", error feedback" * part.feedback for part in parts))
+        self.steps = 0
+        self.cost = CostRecord()
+
+    def init(self, x: Array) -> None:
+        """Allocate the residuals and states for buckets like x. Call it once, before the first step."""
+        for part in self.parts:
+            if x[part.where].size >= self.smallest:
+                part.state = part.reducer.init(x[part.where])
+                part.residual = np.zeros_like(x[part.where]) if part.feedback else None
+
+    def reduce(self, x: Array, comm: Collectives) -> None:
+        """Replace x, flat f32, by its mean over the ranks of `comm`. Collective."""
+        for part in self.parts:
+            values = x[part.where]
+            if values.size < self.smallest or self.steps < self.warmup:
+                comm.allreduce(values, "mean")
+                continue
+            if part.residual is None:
+                mean, _, part.state = part.reducer.reduce(values, comm, part.state)
+            else:
+                mean, _, part.state = reduce_with_residual(part.reducer, values, part.residual, comm, part.state)
+            if mean is not values:
+                values[:] = mean
+        self.steps += 1
+
+    def reduce_and_record(self, x: Array, comm: Collectives, algorithm: str) -> None:
+        """Call `reduce` with this all-reduce algorithm, and record its bytes and seconds in `cost`. Collective."""
+        with self.cost.of(comm, algorithm) as counting:
+            self.reduce(x, counting)
+
+    def residual_norm(self, comm: Collectives) -> float | None:
+        """Return the norm of this rank's total residual (see `total_residual`); None without error feedback."""
+        states = [ErrorFeedbackState(part.residual, part.state) for part in self.parts if part.residual is not None]
+        return math.sqrt(sum(float(np.linalg.norm(total_residual(state, comm))) ** 2 for state in states)) if states else None
+
+    def shared_arrays(self) -> list[Array]:
+        """Return the arrays of the reducers' states that are equal on all ranks, such as PowerSGD's factors."""
+        return [array for part in self.parts for array in shared_arrays(part.state)]
+
+    def counters(self) -> Any:
+        """Return the step count and the codecs' counters as JSON, in the format of a checkpoint's manifest."""
+        return counters(self._stored_form())
+
+    def load_counters(self, saved: Any) -> None:
+        """Continue from saved `counters`. Counters of another shape, as after another --compress, are ignored."""
+        restored = with_counters(self._stored_form(), saved)
+        for part, (steps, state) in zip(self.parts, restored if len(self.parts) > 1 else [restored], strict=True):
+            self.steps, part.state = steps, state if part.residual is None else state[1]
+
+    def _stored_form(self) -> tuple[Any, ...]:
+        """Return the states nested as manifests store them: (steps, state) for each part, or (steps, (None, state)) with error
+        feedback. A single part is not wrapped in a list of parts.
+        """
+        forms = tuple((self.steps, part.state if part.residual is None else (None, part.state)) for part in self.parts)
+        return forms if len(forms) > 1 else forms[0]
+
+
+def shared_arrays(state: State) -> list[Array]:
+    """Return the arrays in a reducer's state, which may be nested tuples, except for the owner's residual."""
+    if isinstance(state, ScatterState):
+        return shared_arrays((state.first, state.second))
+    if isinstance(state, tuple):
+        return [array for child in state for array in shared_arrays(child)]
+    return [state] if is_array(state) else []
+
+
+def counters(state: State) -> Any:
+    """Return a reducer's state as JSON, with None in place of each array."""
+    if isinstance(state, tuple):
+        return [counters(child) for child in state]
+    return None if is_array(state) else state
+
+
+def with_counters(state: State, saved: Any) -> State:
+    """Return `state` with its integers taken from `saved`, wherever both have the same shape."""
+    if isinstance(state, tuple) and isinstance(saved, list) and len(saved) == len(state):
+        children = [with_counters(child, saved_child) for child, saved_child in zip(state, saved, strict=True)]
+        return type(state)(*children) if hasattr(state, "_fields") else tuple(children)
+    return saved if type(state) is type(saved) is int else state

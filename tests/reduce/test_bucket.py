@@ -1,0 +1,90 @@
+"""`BucketReducer` computes what the public reducers compute, and its counters keep the format of released checkpoints."""
+
+from typing import Any, NamedTuple
+
+import numpy as np
+import pytest
+
+from hpcai.comm import threads
+from hpcai.reduce import bucket
+from hpcai.reduce.bucket import BucketPart, BucketReducer
+from hpcai.reduce.combine import ScatterState, exact
+from hpcai.reduce.named import by_name
+from hpcai.reduce.policy import by_parts, policy
+
+CHOICES = [
+    (slice(0, 600), "int8"),
+    (slice(600, 610), "int4"),
+    (slice(610, 1210), "powersgd:2"),
+    (slice(1210, 1500), "randomk:0.1"),
+]
+MATRIX = [(0, (20, 30))]
+
+
+def new_reducer(choices, ranks, feedback=True):
+    parts = [BucketPart(where, by_name(name, ranks, MATRIX, feedback=False), feedback) for where, name in choices]
+    reducer = BucketReducer(parts, smallest=100, warmup=2)
+    reducer.init(np.zeros(choices[-1][0].stop, np.float32))
+    return reducer
+
+
+@pytest.mark.parametrize("feedback", [True, False])
+@pytest.mark.parametrize("ranks", [3, 2, 1])
+def test_the_bits_and_counters_are_those_of_the_composed_public_reducers(ranks, feedback):
+    def program(comm):
+        reducer, rng = new_reducer(CHOICES, ranks, feedback), np.random.default_rng(comm.rank)
+        composed = by_parts([(where, policy(by_name(name, ranks, MATRIX, feedback=feedback), 100, 2)) for where, name in CHOICES])
+        state = composed.init(np.zeros(1500, np.float32))
+        assert reducer.name == composed.name
+        for _ in range(5):
+            x = rng.standard_normal(1500, np.float32)
+            mean, _, state = composed.reduce(x.copy(), comm, state)
+            reducer.reduce_and_record(x, comm, "auto")
+            assert x.tobytes() == mean.tobytes()
+            assert reducer.counters() == bucket.counters(state.states)
+        assert reducer.cost.count == 5
+        assert (reducer.residual_norm(comm) is not None) == feedback
+
+    threads.run(ranks, program)
+
+
+@pytest.mark.parametrize(
+    "choices, ranks, feedback, stored",
+    [
+        ([(slice(0, 200), "randomk:0.1")], 2, True, [7, [None, 5]]),
+        ([(slice(0, 200), "randomk:0.1")], 2, False, [7, 5]),
+        ([(slice(0, 200), "bf16")], 3, True, [7, [None, [None, None, None]]]),
+        ([(slice(0, 200), "randomk:0.1"), (slice(200, 210), "bf16")], 2, True, [[7, [None, 5]], [7, None]]),
+    ],
+)
+def test_counters_have_the_format_of_released_checkpoints(choices, ranks, feedback, stored):
+    reducer = new_reducer(choices, ranks, feedback)
+    reducer.load_counters(stored)
+    assert reducer.steps == 7
+    assert reducer.counters() == stored
+
+
+def test_counters_of_another_shape_are_ignored():
+    reducer = new_reducer(CHOICES[:2], 3)
+    before = reducer.counters()
+    for saved in (None, 5, [], [1, 2, 3], [[1]], "x", [["a", "b"], ["c", 2]]):
+        reducer.load_counters(saved)
+        assert reducer.counters() == before
+
+
+class CustomState(NamedTuple):
+    """The state of a user's codec."""
+
+    count: int
+    basis: Any
+
+
+def test_a_named_tuple_keeps_its_class_and_only_its_arrays_are_shared():
+    basis = np.ones(2)
+    state = ScatterState(CustomState(0, basis), (1,), np.zeros(3))
+    reducer = BucketReducer([BucketPart(slice(0, 3), exact(), True, np.zeros(3), state)])
+    reducer.load_counters([12, [None, [[10, None], [11], None]]])
+    first, second, owner_residual = reducer.parts[0].state
+    assert (type(first), first.count, second) == (CustomState, 10, (11,))
+    assert [array is basis for array in reducer.shared_arrays()] == [True]
+    assert reducer.parts[0].owner_residual is owner_residual is state.owed
