@@ -1,4 +1,4 @@
-"""`python -m hpcai.monitor FOLDER`: write files for Prometheus, Alertmanager and Grafana there.
+"""`python -m hpcai.monitor FOLDER`: write configuration files for Prometheus, Alertmanager and Grafana.
 
 alerts.yml has alerts and recorded series, prometheus.yml and alertmanager.yml are examples, and dashboard.json is for Grafana.
 """
@@ -33,10 +33,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def written(folder: Path) -> list[Path]:
-    """Copy the files there; return their paths. Raises: UsageError if one of them exists, since it may have been changed."""
+    """Copy the files into the folder and return their paths. Raises: UsageError if a file exists: it may have been edited."""
     copies = [folder / path.name for path in sorted(OPS.iterdir())]
-    if there := next((path for path in copies if path.exists()), None):
-        raise UsageError(f"{there} exists, and may have your changes; give another folder")
+    if existing := next((path for path in copies if path.exists()), None):
+        raise UsageError(f"{existing} exists, and may have your changes; give another folder")
     folder.mkdir(parents=True, exist_ok=True)
     try:
         return [Path(shutil.copyfile(OPS / path.name, path)) for path in copies]

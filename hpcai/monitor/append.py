@@ -1,5 +1,5 @@
-"""A file of lines that grows while a run goes on. Others may move it away or empty it meanwhile, as logrotate does, and its disk
-may be full or away for a while.
+"""An append-only file of lines that tolerates being moved or emptied, as by logrotate, and a disk that is full or unavailable for
+a while.
 """
 
 from __future__ import annotations
@@ -11,12 +11,12 @@ from pathlib import Path
 from typing import BinaryIO
 
 MOST_WAITING = 1 << 26
-"""The largest number of bytes that wait for a disk; later lines are dropped."""
+"""The largest number of bytes that are buffered for an unavailable disk; later lines are dropped."""
 
 
 class Appended:
-    """Lines are added, and written by `flush`. If the file cannot be written, one warning is printed, and they wait for the next
-    attempt.
+    """Buffers lines and writes them in `flush`. If the file cannot be written, one warning is printed, and the lines stay
+    buffered for the next attempt.
     """
 
     def __init__(self, path: Path):
@@ -26,7 +26,7 @@ class Appended:
         self._warned = self._closed = False
 
     def open(self) -> None:
-        """Open the file, and its folder if it has gone. Raises: OSError."""
+        """Open the file, and create its folder if it is missing. Raises: OSError."""
         self.path.parent.mkdir(parents=True, exist_ok=True)
         self._file = self.path.open("ab", buffering=0)
 
@@ -36,9 +36,9 @@ class Appended:
             self._waiting += lines
 
     def flush(self) -> None:
-        """Hand all waiting lines to the operating system, as many as it accepts."""
+        """Pass as many buffered lines to the operating system as it accepts."""
         try:
-            if self._file is None or not self._is_there(self._file):
+            if self._file is None or not self._is_current(self._file):
                 self.let_go()
                 self.open()
             assert self._file is not None
@@ -46,10 +46,10 @@ class Appended:
                 del self._waiting[: self._file.write(self._waiting)]
         except OSError as error:
             if not self._warned:
-                said = f"{self.path} cannot be written: {error.strerror or error}; the run continues, and its lines wait"
-                print(f"hpcai: warning: {said}", file=sys.stderr, flush=True)
+                warning = f"{self.path} cannot be written: {error.strerror or error}; the run continues, and its lines wait"
+                print(f"hpcai: warning: {warning}", file=sys.stderr, flush=True)
             self._warned = True
-            self.let_go()  # a file server that was away refuses what was opened before
+            self.let_go()  # after an outage, a file server rejects old file handles
 
     def close(self) -> None:
         """Flush and close. May be called again."""
@@ -59,8 +59,8 @@ class Appended:
             self.let_go()
         self._closed = True
 
-    def _is_there(self, file: BinaryIO) -> bool:
-        """Whether the path still names the open file."""
+    def _is_current(self, file: BinaryIO) -> bool:
+        """Return whether the path still names the open file."""
         try:
             return os.path.samestat(os.fstat(file.fileno()), self.path.stat())
         except FileNotFoundError:

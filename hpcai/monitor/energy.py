@@ -1,8 +1,8 @@
-"""Energy by the counters of processors, memory and GPUs.
+"""Energy measured by the hardware counters of processors, memory and GPUs.
 
-Linux has a counter for each package and for memory (RAPL, /sys/class/powercap), which begins again at its range. What is not
-known for certain is not measured: there is no estimate and no 0 in its place.
-Source: the kernel's Documentation/power/powercap/powercap.rst.
+Linux has a counter for each package and for memory (RAPL, /sys/class/powercap), which wraps around at its range. Energy that is
+not known for certain is reported as not measured, never as an estimate or as 0. Source: the kernel's
+Documentation/power/powercap/powercap.rst.
 """
 
 from __future__ import annotations
@@ -17,17 +17,17 @@ from typing import Any, NamedTuple
 POWERCAP = Path("/sys/class/powercap")
 
 READ_S = 20.0
-"""How often counters are read at least. The shortest ranges last a minute at full power."""
+"""The longest interval between two readings of the counters. The shortest ranges last a minute at full power."""
 
 MOST_W = 1000.0
-"""The largest power of a package. If a counter may have begun again twice between two readings, energy is not measured."""
+"""The largest power of a package. If a counter may have wrapped around twice between two readings, energy is not measured."""
 
 PACKAGE = re.compile(r"package-\d+(-die-\d+)?")
 
 
 class Counter(NamedTuple):
     """A counter of energy. source: "processors", "memory" or "gpus". name: unique on its machine. read: returns microjoules, or
-    raises OSError. range_uj: where it begins again; None if it does not.
+    raises OSError. range_uj: where the counter wraps around; None if it never does.
     """
 
     source: str
@@ -37,7 +37,7 @@ class Counter(NamedTuple):
 
 
 class Reading(NamedTuple):
-    """What a meter has counted. joules: by source and name of the counter. why_not: why nothing is measured; empty if it is."""
+    """A meter's totals. joules: by source and name of the counter. why_not: why energy is not measured; empty if it is."""
 
     joules: Mapping[tuple[str, str], float]
     why_not: str = ""
@@ -50,22 +50,24 @@ class Unmeasured(Exception):
 def rapl(folder: Path = POWERCAP) -> list[Counter]:
     """Return the counters of all packages and of memory. Other zones are parts of these, or contain them.
 
-    Raises: Unmeasured if there is none, or they may not be read.
+    Raises: Unmeasured if there are no counters, or if they cannot be read.
     """
-    kinds: dict[str, list[Counter]] = {}  # a machine may have two interfaces to the same counters
+    by_interface: dict[str, list[Counter]] = {}  # a machine may have two interfaces to the same counters
     for zone in sorted(folder.glob("*:*")) if folder.is_dir() else []:
         try:
             name = (zone / "name").read_text().strip()
             if PACKAGE.fullmatch(name) or name == "dram":
-                kinds.setdefault(zone.name.partition(":")[0], []).append(_counter(zone, name))
+                by_interface.setdefault(zone.name.partition(":")[0], []).append(_counter(zone, name))
         except PermissionError:
             raise Unmeasured(f"only root may read {zone}/energy_uj; an administrator can allow it: chmod a+r") from None
         except (OSError, ValueError) as error:
             raise Unmeasured(f"{zone} cannot be read: {error}") from None
-    found = next((some for _, some in sorted(kinds.items()) if any(one.source == "processors" for one in some)), None)
-    if found is None:
+    counters = next(
+        (group for _, group in sorted(by_interface.items()) if any(counter.source == "processors" for counter in group)), None
+    )
+    if counters is None:
         raise Unmeasured(f"this machine shows no counters of energy in {folder}, as is usual for virtual machines")
-    return found
+    return counters
 
 
 def _counter(zone: Path, name: str) -> Counter:
@@ -80,24 +82,24 @@ def _counter(zone: Path, name: str) -> Counter:
 
 
 class Meter:
-    """Counts from its beginning on, on a thread of its own, so that no range passes unseen."""
+    """Adds up energy from its creation on. A thread reads the counters, so that no wrap-around is missed."""
 
     def __init__(self, *kinds: Callable[[], Iterable[Counter]], clock: Callable[[], float] = time.monotonic):
         """kinds: functions that return counters, or raise Unmeasured."""
         self.clock, self.why_not = clock, ""
         self._counters = list[Counter]()
-        self._lock, self._over = threading.Lock(), threading.Event()
+        self._lock, self._closed = threading.Lock(), threading.Event()
         try:
             self._counters = [counter for find in kinds for counter in find()]
-            self._last, self._read_at = [one.read() for one in self._counters], clock()
+            self._last, self._read_at = [counter.read() for counter in self._counters], clock()
         except (Unmeasured, OSError, ValueError) as error:
             self.why_not = str(error)
             return
         self._used_uj = [0] * len(self._counters)
-        threading.Thread(target=self._go_on, daemon=True, name="hpcai energy").start()
+        threading.Thread(target=self._poll, daemon=True, name="hpcai energy").start()
 
     def read(self) -> Reading:
-        """Return the energy since the meter's beginning. Once a counter fails nothing is measured any more."""
+        """Return the energy since the meter was created. After a counter has failed, nothing more is measured."""
         with self._lock:
             if not self.why_not:
                 try:
@@ -109,33 +111,34 @@ class Meter:
             if self.why_not:
                 return Reading({}, self.why_not)
             pairs = zip(self._counters, self._used_uj, strict=True)
-            return Reading({(one.source, one.name): used / 1e6 for one, used in pairs})
+            return Reading({(counter.source, counter.name): used / 1e6 for counter, used in pairs})
 
     def close(self) -> None:
         """End the thread."""
-        self._over.set()
+        self._closed.set()
 
-    def _go_on(self) -> None:
-        while not self._over.wait(READ_S) and not self.read().why_not:
+    def _poll(self) -> None:
+        while not self._closed.wait(READ_S) and not self.read().why_not:
             pass
 
     def _advance(self) -> None:
         now = self.clock()
-        for i, one in enumerate(self._counters):
-            found, before = one.read(), self._last[i]
-            if one.range_uj is not None and (now - self._read_at) * MOST_W * 1e6 > one.range_uj:
-                raise Unmeasured(f"for {now - self._read_at:.0f} s no counter was read, so one may have begun again twice")
-            if found < before and one.range_uj is None:
-                raise Unmeasured(f"the counter of {one.name} was set back")
-            self._used_uj[i] += found - before + (one.range_uj or 0) * (found < before)
-            self._last[i] = found
+        for i, counter in enumerate(self._counters):
+            current, before = counter.read(), self._last[i]
+            if counter.range_uj is not None and (now - self._read_at) * MOST_W * 1e6 > counter.range_uj:
+                raise Unmeasured(f"for {now - self._read_at:.0f} s no counter was read, so one may have wrapped around twice")
+            if current < before and counter.range_uj is None:
+                raise Unmeasured(f"the counter of {counter.name} was set back")
+            self._used_uj[i] += current - before + (counter.range_uj or 0) * (current < before)
+            self._last[i] = current
         self._read_at = now
 
 
 def together(readings: Sequence[tuple[str, Reading]]) -> dict[str, Any]:
-    """Return the energy of all machines: "joules" by source, or "not_measured", the reason, if it is not known of one machine.
+    """Return the energy of all machines: "joules" by source, or the reason under "not_measured" if any machine has no
+    measurement.
 
-    readings: of each rank, with the name of its machine. Ranks of a machine read the same counters, which count once.
+    readings: each rank's machine name and reading. Ranks of a machine read the same counters, which count once.
 
     >>> one, other = Reading({("processors", "package-0"): 5.0}), Reading({}, "there are no counters")
     >>> together([("a", one), ("a", one), ("b", one)])
@@ -143,23 +146,23 @@ def together(readings: Sequence[tuple[str, Reading]]) -> dict[str, Any]:
     >>> together([("a", one), ("b", other)])
     {'not_measured': 'there are no counters'}
     """
-    if why_not := next((one.why_not for _, one in readings if one.why_not), ""):
+    if why_not := next((reading.why_not for _, reading in readings if reading.why_not), ""):
         return {"not_measured": why_not}
     counters: dict[tuple[str, str, str], float] = {}
-    for machine, one in readings:
-        for (source, name), joules in one.joules.items():
+    for machine, reading in readings:
+        for (source, name), joules in reading.joules.items():
             counters[source, machine, name] = max(joules, counters.get((source, machine, name), 0.0))
     sources = dict.fromkeys(source for source, _, _ in counters)
-    return {"joules": {one: sum(joules for (source, *_), joules in counters.items() if source == one) for one in sources}}
+    return {"joules": {kind: sum(joules for (source, *_), joules in counters.items() if source == kind) for kind in sources}}
 
 
-def shares(found: dict[str, Any], steps: int, samples: float, grams_per_kwh: float | None = None) -> dict[str, Any]:
-    """Return energy as `together` does, with joules of a step and of a sample, and with grams of carbon dioxide if the intensity
-    of the electricity is given.
+def shares(totals: dict[str, Any], steps: int, samples: float, grams_per_kwh: float | None = None) -> dict[str, Any]:
+    """Return the result of `together` with joules per step and per sample, and with grams of carbon dioxide if the carbon
+    intensity of the electricity is given.
     """
-    if "joules" not in found:
-        return found
-    whole = sum(found["joules"].values())
-    more = {"joules_per_step": whole / steps, "joules_per_sample": whole / samples} if steps and samples else {}
-    carbon = {} if grams_per_kwh is None else {"grams_co2": whole / 3.6e6 * grams_per_kwh}
-    return found | {"whole_joules": whole} | more | carbon
+    if "joules" not in totals:
+        return totals
+    joules = sum(totals["joules"].values())
+    rates = {"joules_per_step": joules / steps, "joules_per_sample": joules / samples} if steps and samples else {}
+    carbon = {} if grams_per_kwh is None else {"grams_co2": joules / 3.6e6 * grams_per_kwh}
+    return totals | {"whole_joules": joules} | rates | carbon

@@ -1,4 +1,4 @@
-"""Events of a run, and the protocol of those that hear them."""
+"""The events of a run, and the protocol of the sinks that receive them."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ class Event(NamedTuple):
     """An event of all ranks, reported on rank 0.
 
     Args:   kind: "step" (loss, lr, grad_norm, samples_per_s, step_ms, comm_ms, epoch), "epoch" (loss, test_loss, test_accuracy,
-                epoch; of quantities test_mae, test_rmse, test_r2), "ranks" (every few seconds: waiting_share, late_rank, waited_s
+                epoch; in regression test_mae, test_rmse, test_r2), "ranks" (every few seconds: waiting_share, late_rank, waited_s
                 by rank since the last such event, energy, residual, free_bytes), "checkpoint" (complete; its step is `saved`),
                 "recovery" (lost, of, ranks, seconds), "end" (the summary) or "failure" (error, its class; message).
             step: the number of steps done.
@@ -27,7 +27,9 @@ class Event(NamedTuple):
 
 
 class Wait(NamedTuple):
-    """What rank 0 waits for. seconds: for how long by now; 0 if it does not. missing: the ranks that have not come, if known."""
+    """Rank 0's current wait. seconds: its duration so far; 0 if rank 0 is not waiting. missing: the ranks that have not arrived,
+    if known.
+    """
 
     seconds: float
     missing: Sequence[int]
@@ -37,33 +39,33 @@ class Sink(Protocol):
     """Receives the events of a run, on rank 0. If rank 0 fails, the sink of the next rank 0 is opened."""
 
     def open(self, about: dict[str, Any], /) -> None:
-        """Called when the run begins, or goes on here.
+        """Prepare for events. Called when the run begins, or when this rank becomes rank 0.
 
         Args:   about: "options", the options of the run by name; "step", the number of steps done before; "ranks", their number;
-                "machine" and "mpi", what rank 0 runs on.
+                "machine" and "mpi", the machine and MPI library of rank 0.
         """
 
     def event(self, event: Event, /) -> None:
-        """Called with each event. Training waits until it returns, so a slow sink makes a slow run."""
+        """Receive one event. Training waits until this method returns, so a slow sink slows the run."""
 
     def close(self) -> None:
-        """Called when the run has ended here, well or not."""
+        """Release resources. Called when the run ends on this rank, even after an error."""
 
 
 Heard = Callable[[dict[str, Any]], object]
 
 
 def require(sinks: Any) -> None:
-    """Raise UsageError for what is not a list of sinks."""
+    """Raise UsageError unless `sinks` is a list of sinks."""
     if not isinstance(sinks, (list, tuple)):
-        raise UsageError(f"sinks is {type(sinks).__name__}; wanted is a list of objects with open, event and close")
+        raise UsageError(f"sinks is {type(sinks).__name__}; expected a list of objects with open, event and close")
     for sink in sinks:
         if not all(callable(getattr(sink, name, None)) for name in ("open", "event", "close")) or isinstance(sink, type):
-            raise UsageError(f"a sink is {type(sink).__name__}; wanted is an object with open(about), event(event) and close()")
+            raise UsageError(f"a sink is {type(sink).__name__}; expected an object with open(about), event(event) and close()")
 
 
 def functions(after_step: Heard | None = None, after_epoch: Heard | None = None) -> Sink:
-    """A sink that calls functions with the values of events.
+    """Return a sink that calls functions with the values of events.
 
     Args:   after_step, after_epoch: functions of the values of "step" and "epoch" events, a dict with the number of steps done
                 under "step".
@@ -71,7 +73,7 @@ def functions(after_step: Heard | None = None, after_epoch: Heard | None = None)
     """
     for name, function in (("after_step", after_step), ("after_epoch", after_epoch)):
         if function is not None and not callable(function):
-            raise UsageError(f"{name} is {type(function).__name__}; wanted is a function of a dict")
+            raise UsageError(f"{name} is {type(function).__name__}; expected a function of a dict")
     return _Functions({"step": after_step, "epoch": after_epoch})
 
 
@@ -80,7 +82,7 @@ class _Functions:
         self.by_kind = by_kind
 
     def open(self, about: dict[str, Any]) -> None:
-        """Nothing to open."""
+        """Do nothing."""
 
     def event(self, event: Event) -> None:
         """Call the function of this kind."""
@@ -89,4 +91,4 @@ class _Functions:
             function({"step": event.step, **event.values})
 
     def close(self) -> None:
-        """Nothing to close."""
+        """Do nothing."""

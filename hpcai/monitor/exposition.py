@@ -36,22 +36,22 @@ class Exposition:
 
     def __init__(self, table: Mapping[str, Metric], always: Mapping[str, str] | None = None):
         self.always, self.registry = tuple((always or {}).values()), CollectorRegistry()
-        self._metrics = {name: self._made(name, one, tuple(always or ())) for name, one in table.items()}
+        self._metrics = {name: self._register(name, metric, tuple(always or ())) for name, metric in table.items()}
         self._bound: dict[tuple[str, ...], Any] = {}
 
-    def _made(self, name: str, one: Metric, always: tuple[str, ...]) -> Any:
-        labels = (*always, *one.labels)
-        if one.kind == "histogram":
-            return Histogram(name, one.about, labels, buckets=SECONDS, registry=self.registry)
-        return {"counter": Counter, "gauge": Gauge}[one.kind](name, one.about, labels, registry=self.registry)
+    def _register(self, name: str, metric: Metric, always: tuple[str, ...]) -> Any:
+        labels = (*always, *metric.labels)
+        if metric.kind == "histogram":
+            return Histogram(name, metric.about, labels, buckets=SECONDS, registry=self.registry)
+        return {"counter": Counter, "gauge": Gauge}[metric.kind](name, metric.about, labels, registry=self.registry)
 
     def of(self, name: str, *labels: str) -> Any:
         """Return the metric with these values of its own labels."""
         key = (name, *labels)
-        if (found := self._bound.get(key)) is None:
+        if (metric := self._bound.get(key)) is None:
             values = (*self.always, *labels)
-            found = self._bound[key] = self._metrics[name].labels(*values) if values else self._metrics[name]
-        return found
+            metric = self._bound[key] = self._metrics[name].labels(*values) if values else self._metrics[name]
+        return metric
 
     def forget(self, name: str) -> None:
         """Make a metric absent again, with all its labels."""
@@ -65,11 +65,11 @@ class Exposition:
         return generate_latest(self.registry)
 
     def write(self, path: Path) -> None:
-        """Write all metrics into a file: first to a file beside it, which is then renamed. Raises: OSError."""
+        """Write all metrics to a file atomically, by renaming a temporary file. Raises: OSError."""
         write_to_textfile(str(path), self.registry)
 
     def listen(self, host: str, port: int) -> tuple[int, Any]:
-        """Answer Prometheus on a port, on a thread; 0: any free one. Returns the port, and a function that ends it.
+        """Serve the metrics on a thread. port: 0 for any free port. Returns the port, and a function that stops the server.
 
         Raises: UsageError if the port cannot be used.
         """
@@ -90,9 +90,9 @@ def require_free(host: str, port: int) -> None:
     """Raise UsageError if the port cannot be used."""
     try:
         family, kind, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)[0]
-        with socket.socket(family, kind) as tried:
-            tried.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            tried.bind(address)
+        with socket.socket(family, kind) as probe:
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            probe.bind(address)
     except OSError as error:
         raise refused(host, port, error) from None
 

@@ -1,6 +1,6 @@
-"""The journal of a run: events.jsonl, a JSON line for each event but steps, which have the metrics file.
+"""The journal of a run: events.jsonl has a JSON line for each event except steps, which go to the metrics file.
 
-A run that is resumed writes on, so the file tells what happened, also what a later start repeated.
+A resumed run appends to the file, so the journal also shows the events that a later start repeated.
 """
 
 from __future__ import annotations
@@ -15,17 +15,17 @@ from hpcai.monitor import Event
 from hpcai.monitor.append import Appended
 
 FORMAT = 1
-"""The number of the form of a run's files: metrics.jsonl, events.jsonl and summary.json. Files without a number have this one."""
+"""The format version of a run's metrics.jsonl, events.jsonl and summary.json. Files without a version have this format."""
 
 
 class Journal:
-    """A sink."""
+    """The sink that writes events.jsonl."""
 
     def __init__(self, path: Path):
         self._lines = Appended(path)
 
     def open(self, about: dict[str, Any]) -> None:
-        """Write where the run begins, with its options."""
+        """Write the "begin" event, with the run's first step and options."""
         if _is_cut(self._lines.path):
             self._lines.add(b"\n")
         self._write("begin", about["step"], {"format": FORMAT, **about})
@@ -36,7 +36,7 @@ class Journal:
             self._write(event.kind, event.step, {} if event.kind == "end" else event.values)
 
     def close(self) -> None:
-        """Write what still waits. The file is open only while lines are written."""
+        """Write the lines that are still buffered. The file is open only while lines are written."""
         self._lines.close()
 
     def _write(self, kind: str, step: int, values: dict[str, Any]) -> None:
@@ -46,7 +46,7 @@ class Journal:
 
 
 def _is_cut(path: Path) -> bool:
-    """Whether a process that was killed has left a part of a line at the file's end."""
+    """Return whether the file ends with an incomplete line, which a killed process has left."""
     try:
         with path.open("rb") as file:
             file.seek(-1, os.SEEK_END)

@@ -1,4 +1,6 @@
-"""The metrics of runs and servers by name: the one source for what is exported, for the rules' tests, and for the reference."""
+"""The Prometheus metrics of runs and servers, by name. The exporters, the tests of the alert rules and the reference use these
+tables.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +8,7 @@ from typing import Literal, NamedTuple
 
 
 class Metric(NamedTuple):
-    """A metric. kind: as Prometheus has it. about: its help text. labels: beside `run`, which all metrics of training have."""
+    """A metric. kind: its Prometheus type. about: its help text. labels: besides `run`, which all training metrics have."""
 
     kind: Literal["counter", "gauge", "histogram"]
     about: str
@@ -26,20 +28,20 @@ TRAINING = {
     "hpcai_train_communication_seconds_total": Metric("counter", "Part of the steps' time that went to communication"),
     "hpcai_train_ranks": Metric("gauge", "Ranks that train"),
     "hpcai_train_waiting_seconds_total": Metric("counter", "Time that a rank waited for others (of up to 64 ranks)", ("rank",)),
-    "hpcai_train_waiting_share": Metric("gauge", "Share of the last steps' time for which ranks waited for the latest one"),
+    "hpcai_train_waiting_share": Metric("gauge", "Share of the last steps' time for which ranks waited for the slowest"),
     "hpcai_train_late_rank": Metric("gauge", "Number of the rank for which the others waited"),
     "hpcai_train_stalled_seconds": Metric("gauge", "Time for which rank 0 has been waiting in its present call"),
     "hpcai_train_missing_rank": Metric("gauge", "1 for a rank that has not come to this call (of one node)", ("rank",)),
     "hpcai_train_recoveries_total": Metric("counter", "Recoveries from failed ranks"),
     "hpcai_train_lost_ranks_total": Metric("counter", "Ranks that failed"),
-    "hpcai_train_checkpoint_timestamp_seconds": Metric("gauge", "Time of the last complete checkpoint; before it, of the begin"),
+    "hpcai_train_checkpoint_timestamp_seconds": Metric("gauge", "Time of the last complete checkpoint; before it, of the start"),
     "hpcai_train_free_bytes": Metric("gauge", "Free space where the run writes"),
-    "hpcai_train_residual": Metric("gauge", "Norm of the gradients that compression still owes, of the rank that owes most"),
+    "hpcai_train_residual": Metric("gauge", "Norm of the residual of compression, on the rank where it is largest"),
     "hpcai_train_joules_total": Metric("counter", "Energy of all machines since this process began", ("source",)),
     "hpcai_train_failed": Metric("gauge", "1 once the run has ended by an error, with its class", ("error",)),
     "hpcai_train_updated_timestamp_seconds": Metric("gauge", "Time of these metrics; if it is long ago, the run is dead"),
 }
-"""Metrics of a training run. One that is not known, such as energy without counters, is absent."""
+"""Metrics of a training run. A metric without a value, such as energy without counters, is absent."""
 
 SERVING = {
     "hpcai_requests_total": Metric("counter", "Requests by route and status", ("route", "status")),

@@ -1,4 +1,4 @@
-"""The counters of energy of NVIDIA's GPUs, by nvidia-ml-py."""
+"""The energy counters of NVIDIA GPUs, read with nvidia-ml-py."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ def gpu(pci_bus_id: str) -> list[Counter]:
         handle = pynvml.nvmlDeviceGetHandleByPciBusId(pci_bus_id)
         pynvml.nvmlDeviceGetTotalEnergyConsumption(handle)
     except pynvml.NVMLError as error:
-        raise Unmeasured(f"GPU {pci_bus_id} tells no energy: {error}") from None
+        raise Unmeasured(f"GPU {pci_bus_id} reports no energy: {error}") from None
 
     def read() -> int:
-        """In microjoules; NVML has millijoules since the driver was loaded."""
+        """Return microjoules. NVML counts millijoules since the driver was loaded."""
         try:
             return 1000 * int(pynvml.nvmlDeviceGetTotalEnergyConsumption(handle))
         except pynvml.NVMLError as error:

@@ -20,31 +20,31 @@ rank 0 writes the lines that are missing in the file.
 """
 
 TAIL_BYTES = 1 << 16
-"""How many bytes at a file's end are first searched for its last step."""
+"""The number of bytes at a file's end in which the search for its last step begins."""
 
 
 class Metrics(Appended):
-    """The metrics file of a run. When a run resumes, lines of steps after `after_step` are cut off. Then those records of `owed`,
-    which hold the last steps up to there, are written that the file lacks.
+    """The metrics file of a run. When a run resumes, the lines of steps after `after_step` are cut off. `backlog` holds the
+    records of the last steps up to that step; the records that the file lacks are then written.
     """
 
     def __init__(self, path: Path, after_step: int, owed: Iterable[dict[str, Any]] = ()):
         super().__init__(path)
-        self.after_step, self._owed, self._begun = after_step, list(owed), False
+        self.after_step, self._backlog, self._begun = after_step, list(owed), False
         self.flushed = perf_counter()
 
     def open(self) -> None:
-        """Open the file; the first time cut off and add lines as above. Raises: OSError if the file cannot be opened."""
+        """Open the file. The first call truncates it and adds the backlog. Raises: OSError if the file cannot be opened."""
         if self._begun:
             super().open()
             return
-        kept, last = _kept(self.path, self.after_step) if self.after_step and self.path.is_file() else (0, 0)
+        valid_bytes, last = _kept(self.path, self.after_step) if self.after_step and self.path.is_file() else (0, 0)
         super().open()
-        if kept:
-            os.truncate(self.path, kept)
+        if valid_bytes:
+            os.truncate(self.path, valid_bytes)
         else:
             self.path.open("wb").close()
-        self._waiting[:0] = b"".join(_line(record) for record in self._owed if record["step"] > last)
+        self._waiting[:0] = b"".join(_line(record) for record in self._backlog if record["step"] > last)
         self._begun = True
 
     def write(self, record: dict[str, Any]) -> None:
@@ -54,7 +54,7 @@ class Metrics(Appended):
             self.flush()
 
     def flush(self) -> None:
-        """Flush as above, and note when."""
+        """Flush the lines, and record the time."""
         self.flushed = perf_counter()
         super().flush()
 
@@ -71,8 +71,8 @@ def _kept(path: Path, after_step: int) -> tuple[int, int]:
         size, tail = file.seek(0, os.SEEK_END), TAIL_BYTES
         while True:
             begin, end = file.seek(max(0, size - tail)), size
-            lines_there = file.read(size - begin).splitlines(keepends=True)
-            for line in reversed(lines_there[1 if begin else 0 :]):  # the first line may be incomplete
+            tail_lines = file.read(size - begin).splitlines(keepends=True)
+            for line in reversed(tail_lines[1 if begin else 0 :]):  # the first line may be incomplete
                 step = _step(line) if line.endswith(b"\n") else None
                 if step is not None and step <= after_step:
                     return end, step

@@ -1,5 +1,5 @@
-"""The sink that writes event files for TensorBoard. It takes tensorboardX's events, but not its writer: for that one a run waits
-forever once a disk is full.
+"""The sink that writes event files for TensorBoard. It uses tensorboardX's event classes but not its writer, which blocks a run
+forever once the disk is full.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from tensorboardX.record_writer import masked_crc32c
 from hpcai.monitor.event import Event
 
 STEP_S = 0.1
-"""Steps that follow each other faster are left out, since a curve does not show them. The metrics file has all."""
+"""The shortest interval between two written steps; a curve would not show more. The metrics file has all steps."""
 
 NAMES = {
     "step": {"loss": "train/loss", "lr": "train/learning_rate", "grad_norm": "train/gradient_norm"}
@@ -30,12 +30,12 @@ NAMES = {
     | {"validation_loss": "validation/loss", "validation_accuracy": "validation/accuracy"},
     "ranks": {"waiting_share": "speed/waiting_share", "residual": "train/residual"},
 }
-"""Names of scalars by events and their values."""
+"""Event kind -> key of a value -> the name of its scalar in TensorBoard."""
 
 
 class TensorBoard:
-    """A sink. A run that is resumed hides what earlier files have of later steps. If the file cannot be written, one warning is
-    printed, and the run continues.
+    """The sink that writes an event file. A resumed run hides the later steps of earlier files. If the file cannot be written,
+    one warning is printed, and the run continues.
     """
 
     def __init__(self, folder: Path):
@@ -63,8 +63,8 @@ class TensorBoard:
                 return
             self._shown = perf_counter()
         named = ((name, event.values.get(key)) for key, name in NAMES.get(event.kind, {}).items())
-        if found := [Summary.Value(tag=name, simple_value=float(value)) for name, value in named if value is not None]:
-            self._write(Record(step=event.step, summary=Summary(value=found)))
+        if scalars := [Summary.Value(tag=name, simple_value=float(number)) for name, number in named if number is not None]:
+            self._write(Record(step=event.step, summary=Summary(value=scalars)))
 
     def close(self) -> None:
         """Complete the file."""
@@ -72,7 +72,7 @@ class TensorBoard:
             self._file.close()
 
     def _write(self, record: Record) -> None:
-        """Add a record: its length, the checksum of that, the record, and its checksum."""
+        """Append a record: its length, the length's checksum, its content, and the content's checksum."""
         if self._file is None:
             return
         record.wall_time = time()
@@ -89,6 +89,6 @@ class TensorBoard:
 
     def _warn(self, path: Path, error: OSError) -> None:
         if not self._warned:
-            said = f"{path} cannot be written: {error.strerror or error}; the run continues"
-            print(f"hpcai: warning: {said}", file=sys.stderr, flush=True)
+            warning = f"{path} cannot be written: {error.strerror or error}; the run continues"
+            print(f"hpcai: warning: {warning}", file=sys.stderr, flush=True)
         self._warned = True

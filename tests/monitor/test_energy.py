@@ -133,7 +133,7 @@ def test_a_time_in_which_a_counter_may_have_begun_again_twice_is_no_measurement(
     now[0] = 50.0
     assert not meter.read().why_not
     now[0] += 3600.0  # the process was stopped
-    assert "begun again twice" in meter.read().why_not
+    assert "wrapped around twice" in meter.read().why_not
 
 
 @pytest.mark.parametrize("mapping", ["aabb", "abab", "aaab", "baaa"])
@@ -185,7 +185,7 @@ def test_gpus_are_measured_beside_processors(tree, nvml):
 
 
 def test_a_gpu_that_tells_no_energy_is_no_zero(tree, nvml, monkeypatch):
-    assert "tells no energy" in Meter(lambda: rapl(tree.folder), lambda: nvidia.gpu("0000:99:00.0")).read().why_not
+    assert "reports no energy" in Meter(lambda: rapl(tree.folder), lambda: nvidia.gpu("0000:99:00.0")).read().why_not
     monkeypatch.setitem(sys.modules, "pynvml", None)
     with pytest.raises(Unmeasured, match="nvidia-ml-py"):
         nvidia.gpu("0000:17:00.0")

@@ -136,7 +136,7 @@ def test_a_file_that_cannot_be_written_is_told_once_and_the_run_goes_on(tmp_path
     sink = Prometheus("a", tmp_path / "metrics" / "a.prom", None, lambda: Wait(0.0, ()))
     sink.open(ABOUT)
     wait_for(lambda: written(sink.textfile))
-    monkeypatch.setattr(sink._made, "write", refuse)
+    monkeypatch.setattr(sink._exposition, "write", refuse)
     time.sleep(0.2)
     sink.event(Event("step", 101, STEP))
     sink.close()

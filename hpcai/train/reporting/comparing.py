@@ -1,6 +1,6 @@
-"""The ranks' figures while a run goes on: how long each waited, the gradients that compression still owes, energy.
+"""Statistics of all ranks during a run: waiting times, the residual of compression, energy and free disk space.
 
-Rank 0 asks for them every few seconds by a vote (see votes.py), so that all ranks gather them after the same step.
+Rank 0 requests them every few seconds by a vote (see signals.py), so that all ranks gather them after the same step.
 """
 
 from __future__ import annotations
@@ -22,23 +22,23 @@ from hpcai.train.replica import Replica
 from hpcai.train.reporting import stragglers
 
 EVERY_S = 10.0
-"""How often ranks compare their figures."""
+"""Seconds between two gatherings of the statistics."""
 
 COST = 1e-3
-"""They do so less often if it takes more than this share of the time, as with very large residuals."""
+"""Statistics are gathered less often if they take more than this fraction of the time, as with very large residuals."""
 
 ENOUGH_S = 1.0
-"""Shares of a shorter time are noise, and are not told."""
+"""The waiting fraction of a shorter interval is noise, and is not reported."""
 
 MOST_RANKS = 64
-"""With more ranks than this only the latest one is named."""
+"""With more ranks than this, waiting times are not reported by rank; only the slowest rank is named."""
 
 
 class Comparing:
-    """This rank's figures, and when rank 0 asks for them again."""
+    """This rank's statistics. due: the time at which rank 0 requests them again."""
 
     def __init__(self, replica: Replica, folder: Path):
-        """folder: that of the run, whose free space is told."""
+        """folder: the run's folder, whose free space is reported."""
         self.folder, self.due = folder, perf_counter() + EVERY_S
         xp = namespace(replica.params)
         gpus = [] if xp.__name__ != "cupy" else [lambda: nvidia.gpu(xp.cuda.Device().pci_bus_id)]
@@ -46,21 +46,21 @@ class Comparing:
         self.machine, self.before = host.boot_id() or os.uname().nodename, (0.0, 0.0)
 
     def restart(self) -> None:
-        """Begin anew with the times of waiting, after the ranks have changed."""
+        """Reset the waiting times, after the set of ranks has changed."""
         self.before = 0.0, 0.0
 
     def compare(self, replica: Replica, comm: Communicator, waiting: stragglers.Waiting) -> dict[str, Any]:
-        """Return the figures of all ranks, as event "ranks" has them. Collective."""
+        """Return the statistics of all ranks, as the values of the event "ranks". Collective."""
         began, times = perf_counter(), (waiting.waited_s, waiting.spent_s)
         since, self.before = [now - before for now, before in zip(times, self.before, strict=True)], times
-        told = (*since, residual(replica, comm), (self.machine, self.meter.read()))
+        local = (*since, residual(replica, comm), (self.machine, self.meter.read()))
         spent_s = perf_counter() - began
-        found = comm.allgather_object(told)
+        by_rank = comm.allgather_object(local)
         self.due = perf_counter() + max(EVERY_S, spent_s / COST)
-        waited, spent, owed, readings = zip(*found, strict=True)
-        known = [one for one in owed if one is not None]
+        waited, spent, residuals, readings = zip(*by_rank, strict=True)
+        norms = [norm for norm in residuals if norm is not None]
         self.energy = energy.together(readings)
-        values = {"energy": self.energy, "residual": max(known, default=None), "free_bytes": self._free_bytes()}
+        values = {"energy": self.energy, "residual": max(norms, default=None), "free_bytes": self._free_bytes()}
         workers = comm.size - waiting.servers
         if 1 < workers <= MOST_RANKS:
             values["waited_s"] = list(waited[:workers])
@@ -77,8 +77,8 @@ class Comparing:
 
 
 def residual(replica: Replica, comm: Communicator) -> float | None:
-    """Return the norm of the gradients that this rank's compression still owes; None without a memory."""
-    reduced = find_state(replica.state, CompressionState)
-    norms = [] if reduced is None else [reducer.residual_norm(comm) for reducer in reduced.reducers]
-    known = [one for one in norms if one is not None]
+    """Return the norm of this rank's residual over all buckets; None without error feedback."""
+    compression = find_state(replica.state, CompressionState)
+    norms = [] if compression is None else [reducer.residual_norm(comm) for reducer in compression.reducers]
+    known = [norm for norm in norms if norm is not None]
     return math.hypot(*known) if known else None

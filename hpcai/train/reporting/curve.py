@@ -1,4 +1,4 @@
-"""The picture of a run: the loss over steps, and below it figures on test data."""
+"""Plots of a run: the loss over steps with test metrics below it, and the learning-rate range test."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ DECADE = 10.0
 
 
 def require_matplotlib() -> None:
-    """Raise UsageError if --plot is impossible, so that it is known before training, not after it."""
+    """Raise UsageError if matplotlib is missing, so that --plot fails before training instead of after it."""
     from importlib.util import find_spec
 
     if find_spec("matplotlib") is None:
@@ -38,34 +38,34 @@ def unit(loss: str, dataset: Dataset) -> str:
 
 
 def plot(metrics: Path, history: list[dict[str, Any]], path: Path, title: str, unit: str = "", target: str = "") -> None:
-    """Write a PNG with the loss of every step, its mean in every epoch, and the test loss. Test accuracy, or errors of quantities
-    in the target's unit, are drawn below if they are known.
+    """Write a PNG with the loss of every step, its mean in every epoch, and the test loss. Test accuracy, or regression errors in
+    the target's unit, are drawn below if they are known.
 
-    metrics: the metrics file. history: the records of epochs. unit: of the loss. target: the name of the predicted quantity.
+    metrics: the metrics file. history: the records of epochs. unit: the loss's unit. target: the name of the regression target.
     """
     import matplotlib
 
     matplotlib.use("Agg")
     from matplotlib import pyplot, ticker
 
-    below = _scores(history)
-    figure, every = pyplot.subplots(
-        1 + bool(below),
-        figsize=(7, 6 if below else 4),
+    scores = _scores(history)
+    figure, panels = pyplot.subplots(
+        1 + bool(scores),
+        figsize=(7, 6 if scores else 4),
         layout="constrained",
         sharex=True,
         squeeze=False,
-        height_ratios=[3, 2][: 1 + bool(below)],
+        height_ratios=[3, 2][: 1 + bool(scores)],
     )
     steps = [(record["step"], _number(record["loss"])) for record in map(json.loads, lines(metrics))]
-    _draw_losses(every[0, 0], steps, history)
-    every[0, 0].set(ylabel=f"loss ({unit})" if unit else "loss", title=escape_mathtext(title))
-    if below:
-        _draw_scores(every[1, 0], [record["step"] for record in history], below, target)
-    for axes in every[:, 0]:
+    _draw_losses(panels[0, 0], steps, history)
+    panels[0, 0].set(ylabel=f"loss ({unit})" if unit else "loss", title=escape_mathtext(title))
+    if scores:
+        _draw_scores(panels[1, 0], [record["step"] for record in history], scores, target)
+    for axes in panels[:, 0]:
         axes.grid(alpha=0.3, which="both")
-    every[-1, 0].set_xlabel("step")
-    every[-1, 0].xaxis.set_major_locator(ticker.MaxNLocator(integer=True))
+    panels[-1, 0].set_xlabel("step")
+    panels[-1, 0].xaxis.set_major_locator(ticker.MaxNLocator(integer=True))
     figure.savefig(path, dpi=150)
     pyplot.close(figure)
 
@@ -78,16 +78,16 @@ def _draw_losses(axes: Any, steps: list[tuple[int, float]], history: list[dict[s
     axes.plot([step for step, _ in steps], [loss for _, loss in steps], color="0.75", linewidth=0.8, label="step")
     axes.plot(middles, means, color="tab:blue", marker="o", markersize=4, label="mean of epoch")
     axes.plot(ends, tests, color="tab:orange", marker="s", markersize=4, label="test")
-    shown = [value for value in means + tests if isfinite(value)]
-    axes.set_yscale("log" if shown and min(shown) > 0 and max(shown) / min(shown) >= DECADE else "linear")
+    finite = [loss for loss in means + tests if isfinite(loss)]
+    axes.set_yscale("log" if finite and min(finite) > 0 and max(finite) / min(finite) >= DECADE else "linear")
     axes.legend()
 
 
 def _scores(history: list[dict[str, Any]]) -> dict[str, list[float]]:
-    """Return the epochs' figures on test data other than the loss, by key; a figure that no epoch has is left out."""
+    """Return the epochs' test metrics other than the loss, by key. A metric that no epoch has is left out."""
     keys = ("test_accuracy", "test_mae", "test_rmse")
-    found = {key: [_number(record.get(key)) for record in history] for key in keys}
-    return {key: values for key, values in found.items() if any(map(isfinite, values))}
+    series = {key: [_number(record.get(key)) for record in history] for key in keys}
+    return {key: values for key, values in series.items() if any(map(isfinite, values))}
 
 
 def _draw_scores(axes: Any, ends: list[int], scores: dict[str, list[float]], target: str) -> None:
@@ -95,8 +95,8 @@ def _draw_scores(axes: Any, ends: list[int], scores: dict[str, list[float]], tar
         axes.plot(ends, scores["test_accuracy"], color="tab:orange", marker="s", markersize=4)
         axes.set_ylabel("test accuracy (fraction)")
         return
-    for key, words, color in (("test_mae", "mean absolute", "tab:green"), ("test_rmse", "root mean square", "tab:orange")):
-        axes.plot(ends, scores.get(key, [nan] * len(ends)), color=color, marker="s", markersize=4, label=words)
+    for key, label, color in (("test_mae", "mean absolute", "tab:green"), ("test_rmse", "root mean square", "tab:orange")):
+        axes.plot(ends, scores.get(key, [nan] * len(ends)), color=color, marker="s", markersize=4, label=label)
     axes.set(ylabel=f"test error (unit of {escape_mathtext(target) or 'the target'})", ylim=(0, None))
     axes.yaxis.set_major_formatter("{x:,g}")
     axes.legend()

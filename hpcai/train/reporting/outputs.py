@@ -43,19 +43,19 @@ def address(port: str) -> tuple[str, int]:
 
 def require_packages(options: Options) -> None:
     """Raise UsageError if a package that an option needs is not installed."""
-    wanted = {
+    packages = {
         "prometheus_client": options.metrics_textfile or options.metrics_port,
         "tensorboardX": options.tensorboard,
     }
-    for package, asked in wanted.items():
-        if asked and find_spec(package) is None:
+    for package, needed in packages.items():
+        if needed and find_spec(package) is None:
             option = "--tensorboard" if package == "tensorboardX" else "--metrics-textfile and --metrics-port"
             raise UsageError(f"{option} needs {package}: pip install {package}")
 
 
 def require_writable(options: Options) -> None:
-    """Raise UsageError for a file that cannot be written, also for a file that is opened only at the run's end, and for a port
-    that cannot be used. On rank 0.
+    """Raise UsageError for a file that cannot be written, even if it is opened only at the run's end, and for a port that cannot
+    be used. Call it on rank 0.
     """
     require_packages(options)
     if options.metrics_port:
@@ -70,12 +70,12 @@ def require_writable(options: Options) -> None:
 
 
 def keep_tokenizer(path: Path | None, folders: Sequence[Path]) -> None:
-    """Copy the run's tokenizer.json, if it has one, into its folder, and into that of its checkpoints if it lies elsewhere: there
-    those look who read checkpoints. On rank 0.
+    """Copy the run's tokenizer.json, if it has one, into the run's folder, and next to its checkpoints if they lie elsewhere:
+    readers of checkpoints look there. Call it on rank 0.
     """
     for target in (folder / FILE for folder in folders):
         if path is not None and target.parent.parent != folders[0] and target.resolve() != path.resolve():
             target.parent.mkdir(parents=True, exist_ok=True)
-            beside = target.with_name(f".{FILE}.writing")
-            shutil.copyfile(path, beside)
-            beside.replace(target)
+            temporary = target.with_name(f".{FILE}.writing")
+            shutil.copyfile(path, temporary)
+            temporary.replace(target)

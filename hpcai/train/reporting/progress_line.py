@@ -24,11 +24,11 @@ class ProgressLine:
         self.unit = unit
         self.steps, self.epochs, self.steps_per_epoch = steps, -(-steps // steps_per_epoch), steps_per_epoch
         self.terminal = terminal()
-        self.drawn, self.is_there = perf_counter(), False
+        self.drawn, self.is_visible = perf_counter(), False
         self._first: tuple[int, float] | None = None
 
     def show(self, step: int, loss: float, samples_per_s: Callable[[], float]) -> None:
-        """Show the progress after step number `step` (from 1), if it is time to."""
+        """Show the progress after step number `step` (from 1), if the next update is due."""
         now = perf_counter()
         if self._first is None:  # the first step compiles or loads kernels, so its time does not predict the others
             self._first = step, now
@@ -38,14 +38,14 @@ class ProgressLine:
             self.drawn = now
 
     def lasting(self, text: str) -> None:
-        """Print a line that is not redrawn."""
+        """Print a permanent line, which is not redrawn."""
         self._write(text, lasting=True)
 
     def close(self) -> None:
-        """Erase the line that would have been redrawn."""
-        if self.is_there:
+        """Erase the progress line."""
+        if self.is_visible:
             self._write("")
-            self.is_there = False
+            self.is_visible = False
 
     def _parts(self, step: int, loss: float, samples_per_s: float, now: float) -> list[str]:
         assert self._first is not None
@@ -65,7 +65,7 @@ class ProgressLine:
             sys.stderr.write(text + "\n")
         else:  # write over the former text and erase the rest of it; erasing first would flicker
             sys.stderr.write(f"\r{text}\x1b[K" + ("\n" if lasting else ""))
-            self.is_there = not lasting
+            self.is_visible = not lasting
         sys.stderr.flush()
 
 
@@ -78,11 +78,11 @@ def fitted(parts: Sequence[str], done: float, width: int) -> str:
     >>> fitted(["epoch 1/2", "step 25/100", "loss 0.5"], 0.25, 30)
     'epoch 1/2  step 25/100'
     """
-    shown, room = list(parts), width - 1
-    while len(shown) > 1 and len(GAP.join(shown)) > room:
+    shown, available = list(parts), width - 1
+    while len(shown) > 1 and len(GAP.join(shown)) > available:
         shown.pop()
-    text = GAP.join(shown)[: max(0, room)]
-    bar = min(LONGEST_BAR, room - len(text) - len(GAP) - 2)
+    text = GAP.join(shown)[: max(0, available)]
+    bar = min(LONGEST_BAR, available - len(text) - len(GAP) - 2)
     if bar < SHORTEST_BAR:
         return text
     filled = int(bar * done)
@@ -92,7 +92,7 @@ def fitted(parts: Sequence[str], done: float, width: int) -> str:
 def terminal() -> int | str | None:
     """Return the terminal, as a descriptor or a path, on which a user watches the progress line; None if there is none.
 
-    Under a launcher a rank's own stderr does not tell: it may be a pipe although a user watches, or a terminal made by the
+    Under a launcher a rank's own stderr is misleading: it may be a pipe although a user watches, or a terminal made by the
     launcher although the output goes to a file. So this function looks at the launcher's stderr. Nobody watches a batch job, and
     a dumb terminal cannot redraw a line.
     """
@@ -124,18 +124,18 @@ def columns(terminal: int | str) -> int:
 
 
 def _launcher_pid() -> int:
-    """Return the process id of the launcher, the highest such ancestor of this rank; 0 if it runs on another node.
+    """Return the process id of this rank's topmost ancestor that is a launcher; 0 if the launcher runs on another node.
 
-    The launcher's helpers on this node may be between the launcher and the ranks.
+    The launcher's helper processes on this node may be between the launcher and the ranks.
     """
-    found, pid = 0, os.getppid()
+    launcher, pid = 0, os.getppid()
     while pid > 1:
         name = Path(f"/proc/{pid}/comm").read_text().strip()
-        found = pid if name.startswith(("mpirun", "mpiexec", "prterun", "orterun", "srun")) else found
+        launcher = pid if name.startswith(("mpirun", "mpiexec", "prterun", "orterun", "srun")) else launcher
         pid = int(Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[1])
-    return found
+    return launcher
 
 
 def _of(count: int, total: int) -> str:
-    """Return a count of a total, padded so that the text after it does not move."""
+    """Return "count/total", padded so that the text after it does not move."""
     return f"{count:>{len(f'{total:,}')},}/{total:,}"

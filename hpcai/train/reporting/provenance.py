@@ -1,4 +1,4 @@
-"""How a checkpoint came about: all options, the versions of packages and kernels, the code's commit, the machine."""
+"""The provenance of a checkpoint: all options, the versions of packages and kernels, the code's commit, the machine."""
 
 from __future__ import annotations
 
@@ -21,20 +21,20 @@ from hpcai.train.options.options import Options
 PACKAGES = ("numpy", "mpi4py", "numba", "ml_dtypes", "threadpoolctl", "cupy", "torch")
 
 GIT_S = 5.0
-"""How long git may take on a slow file system, after which the commit is not recorded."""
+"""The time limit of git, which is slow on some file systems. After it, the commit is not recorded."""
 
 
 @functools.lru_cache(maxsize=1)
 def of(options: Options) -> dict[str, Any]:
     """Return the provenance of a run with these options, as JSON. Only a run's first call takes time."""
-    given = json.loads(strict_json.dumps(dataclasses.asdict(options)))
-    return {"options": given} | surroundings()
+    option_values = json.loads(strict_json.dumps(dataclasses.asdict(options)))
+    return {"options": option_values} | surroundings()
 
 
 @functools.cache
 def surroundings() -> dict[str, Any]:
-    """Return versions, code and machine, which stay the same while a process lives. Cost: git's, some 10 ms."""
-    versions = {name: found for name in PACKAGES if (found := _version(name))}
+    """Return versions, code and machine, which do not change during a process. Cost: about 10 ms, for git."""
+    versions = {name: version for name in PACKAGES if (version := _version(name))}
     return {
         "versions": {"hpcai": __version__, "python": platform.python_version(), **versions, "kernels": native.digest()},
         "code": _code(),
@@ -51,7 +51,7 @@ def _version(package: str) -> str:
 
 
 def _code() -> dict[str, str] | None:
-    """Return the commit of the current folder, and the SHA-256 of what differs from it ("" for nothing); None without git."""
+    """Return the current folder's commit and the SHA-256 of its uncommitted changes ("" if none); None without git."""
     commit, changes = _git("rev-parse", "HEAD"), _git("diff", "HEAD", "--binary", "--no-ext-diff")
     if commit is None or changes is None:
         return None

@@ -10,14 +10,14 @@ from typing import Any
 from hpcai.comm.communicator import Communicator
 
 WORTH_SAYING = 0.05
-"""A cost below this share of the steps' time is not shown in the final table."""
+"""A cost below this fraction of the steps' time is not shown in the final table."""
 
 
 class Waiting:
     """The time that this rank waited in all steps so far except the first, which compiles kernels."""
 
     def __init__(self, comm: Communicator, servers: int = 0):
-        """servers: the number of ranks, the last ones, that wait for the others all the time."""
+        """servers: the number of parameter servers. They are the last ranks and always wait, so they are not compared."""
         self.comm, self.servers = comm, servers
         self.steps, self.waited_s, self.spent_s = 0, 0.0, 0.0
         self.summary: dict[str, Any] | None = None
@@ -34,18 +34,18 @@ class Waiting:
 
     def _waited_s(self) -> float:
         """Return the seconds that this rank has waited on all communicators of the run."""
-        return sum(one.waited_s for one in self.comm.family)
+        return sum(comm.waited_s for comm in self.comm.family)
 
     def settle(self) -> None:
         """Compare the ranks and set `summary`; it stays None with one rank or only one step. Collective."""
-        found = self.comm.allgather_object((self.waited_s, self.spent_s))[: self.comm.size - self.servers]
-        if len(found) > 1 and all(spent for _, spent in found):
-            self.summary = summarised([waited for waited, _ in found], max(spent for _, spent in found))
+        times = self.comm.allgather_object((self.waited_s, self.spent_s))[: self.comm.size - self.servers]
+        if len(times) > 1 and all(spent for _, spent in times):
+            self.summary = summarised([waited for waited, _ in times], max(spent for _, spent in times))
 
 
 def summarised(waited_s: list[float], spent_s: float) -> dict[str, Any]:
-    """Summarise which rank was late. The rank that waited least is the rank for which the others waited. Time that all ranks
-    waited equally does not count.
+    """Return the straggler and its cost. The straggler is the rank that waited least, since the others waited for it. Time that
+    all ranks waited equally does not count.
 
     >>> summarised([3.0, 1.0, 3.5], 20.0)
     {'waited_s': [3.0, 1.0, 3.5], 'late_rank': 1, 'cost_s': 2.25, 'share': 0.1125}
@@ -58,9 +58,9 @@ def summarised(waited_s: list[float], spent_s: float) -> dict[str, Any]:
 
 def row(summary: dict[str, Any]) -> list[tuple[str, str]]:
     """Return a row for the final table; an empty list if waiting cost less than WORTH_SAYING."""
-    said = summary.get("waiting")
-    if said is None or said["share"] < WORTH_SAYING:
+    waiting = summary.get("waiting")
+    if waiting is None or waiting["share"] < WORTH_SAYING:
         return []
-    cost_s = said["cost_s"]
+    cost_s = waiting["cost_s"]
     cost = f"{cost_s:.1f} s" if cost_s >= 1 else f"{1e3 * cost_s:.0f} ms"
-    return [("waiting", f"ranks waited {cost} ({said['share']:.0%} of the steps' time) for rank {said['late_rank']}")]
+    return [("waiting", f"ranks waited {cost} ({waiting['share']:.0%} of the steps' time) for rank {waiting['late_rank']}")]

@@ -24,29 +24,29 @@ SHOWN_BUCKETS = 8
 
 
 def write(path: Path, summary: dict[str, Any]) -> None:
-    """Write summary.json: first to a file beside it, which is then renamed."""
-    beside = path.with_name(f".{path.name}.writing")
-    beside.write_text(strict_json.dumps(summary, indent=1) + "\n", encoding="utf-8")
-    beside.replace(path)
+    """Write summary.json atomically, by renaming a temporary file."""
+    temporary = path.with_name(f".{path.name}.writing")
+    temporary.write_text(strict_json.dumps(summary, indent=1) + "\n", encoding="utf-8")
+    temporary.replace(path)
 
 
 def named(options: Options) -> dict[str, Any]:
-    """Return the options by name, with their earlier names besides, which programs may read."""
-    found = dataclasses.asdict(options)
-    return found | {earlier: found[name] for earlier, name in RENAMED.items()}
+    """Return the options by name, and also by their earlier names, which programs may still read."""
+    by_name = dataclasses.asdict(options)
+    return by_name | {earlier: by_name[name] for earlier, name in RENAMED.items()}
 
 
 def read(path: Path) -> dict[str, Any]:
     """Read an earlier summary.json; empty if it does not exist or cannot be read."""
     try:
-        found = json.loads(path.read_text(encoding="utf-8"))
+        summary = json.loads(path.read_text(encoding="utf-8"))
     except (OSError, ValueError):
         return {}
-    return found if isinstance(found, dict) else {}
+    return summary if isinstance(summary, dict) else {}
 
 
 def table(summary: dict[str, Any], written: list[Path], target: str = "") -> str:
-    """Return the final table, for stdout. target: the name of the predicted quantity, or ""."""
+    """Return the final table, for stdout. target: the name of the regression target, or ""."""
     rows = [
         ("ranks", f"{summary['ranks']}{_axes(summary['mesh'])} ({summary['mpi']})"),
         ("parameters", f"{summary['parameters']:,}"),
@@ -61,22 +61,22 @@ def table(summary: dict[str, Any], written: list[Path], target: str = "") -> str
         ("wall time", f"{summary['wall_s']:.1f} s"),
     ]
     if "recoveries" in summary:
-        worst = max(one["seconds"] for one in summary["recoveries"])
-        lost = sum(len(one["lost"]) for one in summary["recoveries"])
+        worst = max(recovery["seconds"] for recovery in summary["recoveries"])
+        lost = sum(len(recovery["lost"]) for recovery in summary["recoveries"])
         rows.append(("failures", f"{counted(lost, 'rank')} failed; the others continued after {worst:.2f} s at most"))
     if len(shares := summary.get("shares", ())) > 1:
-        apart = f"a rank takes {min(shares)} to {max(shares)} of {sum(shares)} parts of a batch, by its speed"
-        rows.append(("shares", apart if max(shares) - min(shares) > 1 else "equal: no rank is slower than the others"))
+        uneven = f"a rank takes {min(shares)} to {max(shares)} of {sum(shares)} parts of a batch, by its speed"
+        rows.append(("shares", uneven if max(shares) - min(shares) > 1 else "equal: no rank is slower than the others"))
     rows += stragglers.row(summary)
     if "bubble" in summary:
         rows.append(("pipeline", f"{summary['bubble']:.1%} idle in the last step, {summary['bubble_in_theory']:.1%} in theory"))
     if any(count > 1 for count in summary["mesh"].values()) and (summary["options"]["zero"] or not _only_dp(summary["mesh"])):
-        kept = {name: size for name, size in summary["memory"].items() if size}
-        rows.append(("memory of a rank", ", ".join(f"{name} {_size(size)}" for name, size in kept.items())))
+        memory = {name: size for name, size in summary["memory"].items() if size}
+        rows.append(("memory of a rank", ", ".join(f"{name} {_size(size)}" for name, size in memory.items())))
     rows += _of_compression(summary)
     rows += [("written" if i == 0 else "", str(path)) for i, path in enumerate(written)]
     width = max(len(name) for name, _ in rows)
-    return "\n".join(f"  {name:<{width}}  {value}" for name, value in rows)
+    return "\n".join(f"  {name:<{width}}  {text}" for name, text in rows)
 
 
 def _size(nbytes: int) -> str:
@@ -84,7 +84,7 @@ def _size(nbytes: int) -> str:
 
 
 def _of_quality(summary: dict[str, Any], target: str) -> list[tuple[str, str]]:
-    """Return rows for test figures that only some tasks have, for the best epoch, and for an early end."""
+    """Return rows for test metrics that only some tasks have, for the best epoch, and for early stopping."""
     rows = list[tuple[str, str]]()
     if summary.get("test_r2") is not None:
         rows.append(("test R2", f"{_format_metric(summary['test_r2'])}   (a constant predictor: 0)"))
@@ -93,8 +93,8 @@ def _of_quality(summary: dict[str, Any], target: str) -> list[tuple[str, str]]:
         rows.append(("test error", f"mean absolute {mae}, root mean square {rmse}   (in the unit of {target or 'the target'})"))
     if summary["test_accuracy"] is not None:
         constant = summary["constant_score"]
-        beside = "" if constant is None else f"   (a constant predictor: {constant:.4f})"
-        rows.append(("test accuracy", f"{summary['test_accuracy']:.4f}{beside}"))
+        baseline = "" if constant is None else f"   (a constant predictor: {constant:.4f})"
+        rows.append(("test accuracy", f"{summary['test_accuracy']:.4f}{baseline}"))
     if (best := summary.get("best")) is not None:
         rows.append(("best epoch", f"{best['metric'].replace('_', ' ')} {best['value']:.4f}, after step {best['step']:,}"))
     if "stopped_early" in summary:
@@ -104,21 +104,21 @@ def _of_quality(summary: dict[str, Any], target: str) -> list[tuple[str, str]]:
 
 def _of_compression(summary: dict[str, Any]) -> list[tuple[str, str]]:
     """Return rows about the bytes that compression saved, in all and by bucket."""
-    if (said := summary.get("compression")) is None:
+    if (report := summary.get("compression")) is None:
         return []
     smallest = summary["options"]["compress_smallest"]
-    if all(one["elements"] < smallest for one in said["buckets"]):
+    if all(bucket["elements"] < smallest for bucket in report["buckets"]):
         least = counted(smallest, "element")
         return [("compression", f"none: buckets of less than {least} are left as they are (--compress-smallest)")]
     unit = "a step" if summary["options"]["strategy"] == "sync" else "an exchange"
-    rows = [("compression", f"{said['name']}: {_compressed(said, unit)}")]
-    shown = said["buckets"][:SHOWN_BUCKETS] if len(said["buckets"]) > 1 else []
+    rows = [("compression", f"{report['name']}: {_compressed(report, unit)}")]
+    shown = report["buckets"][:SHOWN_BUCKETS] if len(report["buckets"]) > 1 else []
     rows += [
-        ("" if i else "  by bucket", f"{counted(one['elements'], 'element')}: {_compressed(one, unit)}")
-        for i, one in enumerate(shown)
+        ("" if i else "  by bucket", f"{counted(bucket['elements'], 'element')}: {_compressed(bucket, unit)}")
+        for i, bucket in enumerate(shown)
     ]
-    if len(shown) < len(said["buckets"]) and shown:
-        rows.append(("", f"and {len(said['buckets']) - len(shown)} more (in summary.json)"))
+    if len(shown) < len(report["buckets"]) and shown:
+        rows.append(("", f"and {len(report['buckets']) - len(shown)} more (in summary.json)"))
     return rows
 
 
@@ -140,34 +140,34 @@ def _only_dp(mesh: dict[str, int]) -> bool:
 
 
 def compression(replica: Replica, comm: Communicator) -> dict[str, Any]:
-    """Return the bytes of the last step and the mean coding time of compression, in all and for each bucket. Collective.
+    """Return the bytes of the last step and the mean coding time of compression, in all and for each bucket.
 
-    error: on this rank, the norm of its residual over the norm of the mean gradient; None without a memory.
+    error: on this rank, the norm of its residual over the norm of the mean gradient; None without error feedback.
     """
     buckets, ranks = [], comm.size
-    reduced = find_state(replica.state, CompressionState)
-    assert reduced is not None
-    for where, reducer in zip(reduced.buckets, reduced.reducers, strict=True):
+    state = find_state(replica.state, CompressionState)
+    assert state is not None
+    for where, reducer in zip(state.buckets, state.reducers, strict=True):
         sent = sum(sent_bytes(call, ranks) for call in reducer.cost.calls)
         plain = sent_bytes(Sent("allreduce", 4 * (where.stop - where.start)), ranks)
-        owed, norm = reducer.residual_norm(comm), float(np.linalg.norm(replica.buffers.grads[where]))
+        residual, norm = reducer.residual_norm(comm), float(np.linalg.norm(replica.buffers.grads[where]))
         buckets.append(
             {
                 "elements": where.stop - where.start,
                 "sent_bytes": sent,
                 "plain_bytes": plain,
                 "coding_ms": 1e3 * reducer.cost.coding_s / max(1, reducer.cost.count),
-                "error": None if owed is None or not norm else owed / norm,
+                "error": None if residual is None or not norm else residual / norm,
             }
         )
-    names = dict.fromkeys(reducer.name for reducer in reduced.reducers)
-    total = {key: sum(one[key] for one in buckets) for key in ("elements", "sent_bytes", "plain_bytes", "coding_ms")}
+    names = dict.fromkeys(reducer.name for reducer in state.reducers)
+    total = {key: sum(bucket[key] for bucket in buckets) for key in ("elements", "sent_bytes", "plain_bytes", "coding_ms")}
     return {"name": " and ".join(names), **total, "buckets": buckets}
 
 
-def _compressed(said: dict[str, Any], unit: str) -> str:
-    """Describe the bytes sent with compression and without, the coding time, and the memory. unit: what is sent at a time."""
-    ratio = f" ({said['plain_bytes'] / said['sent_bytes']:.1f}x)" if said["sent_bytes"] else ""
-    text = f"a rank sends {said['sent_bytes']:,.0f} bytes {unit} instead of {said['plain_bytes']:,.0f}{ratio}, "
-    owed = f", memory {said['error']:.0%} of the mean" if said.get("error") is not None else ""
-    return f"{text}coding {said['coding_ms']:.2f} ms{owed}"
+def _compressed(report: dict[str, Any], unit: str) -> str:
+    """Describe the bytes sent with and without compression, the coding time and the residual. unit: "a step" or "an exchange"."""
+    ratio = f" ({report['plain_bytes'] / report['sent_bytes']:.1f}x)" if report["sent_bytes"] else ""
+    text = f"a rank sends {report['sent_bytes']:,.0f} bytes {unit} instead of {report['plain_bytes']:,.0f}{ratio}, "
+    residual = f", residual {report['error']:.0%} of the mean" if report.get("error") is not None else ""
+    return f"{text}coding {report['coding_ms']:.2f} ms{residual}"

@@ -1,5 +1,5 @@
-"""The timeline of a step: when each rank worked on which micro-batch. It becomes a file in Chrome's trace format, a picture, and
-the fraction of idle time.
+"""The timeline of a step: when each rank worked on which micro-batch. It is reported as a file in Chrome's trace format, as a
+plot, and as the fraction of idle time.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ def gather(replica: Replica) -> list[list[TimedAction]]:
     """
     replica.mesh.world.barrier()
     now = perf_counter()
-    found = replica.mesh.world.allgather_object(
+    by_rank = replica.mesh.world.allgather_object(
         [(*work.action, work.start - now, work.end - now) for work in replica.pipeline.timeline]
     )
-    begin = min((work[3] for works in found for work in works), default=0.0)
-    return [[TimedAction(schedules.Action(*work[:3]), work[3] - begin, work[4] - begin) for work in works] for works in found]
+    begin = min((work[3] for works in by_rank for work in works), default=0.0)
+    return [[TimedAction(schedules.Action(*work[:3]), work[3] - begin, work[4] - begin) for work in works] for works in by_rank]
 
 
 def write(path: Path, timelines: list[list[TimedAction]], replica: Replica) -> None:
@@ -58,7 +58,7 @@ def write(path: Path, timelines: list[list[TimedAction]], replica: Replica) -> N
 
 
 def written(path: Path, timelines: list[list[TimedAction]], replica: Replica, options: Options) -> list[Path]:
-    """Write the timelines, and with --plot a picture beside them; return the paths, none if no step was made."""
+    """Write the trace file, and with --plot a PNG next to it. Return their paths; no paths if no step was made."""
     if not any(timelines):
         return []
     write(path, timelines, replica)
@@ -69,7 +69,7 @@ def written(path: Path, timelines: list[list[TimedAction]], replica: Replica, op
 
 
 def picture(path: Path, timelines: list[list[TimedAction]], title: str) -> None:
-    """Write a picture with bars for each rank. A bar has its micro-batch's number if there is room."""
+    """Write a plot with a row of bars for each rank. A bar shows its micro-batch's number if it is wide enough."""
     import matplotlib
 
     matplotlib.use("Agg")
@@ -88,7 +88,7 @@ def picture(path: Path, timelines: list[list[TimedAction]], title: str) -> None:
 
 
 def draw(axes: Any, timelines: list[list[TimedAction]], end: float) -> None:
-    """Draw the bars of one picture, which ends at `end` seconds."""
+    """Draw the bars of a timeline that ends at `end` seconds."""
     for rank, works in enumerate(timelines):
         for work in works:
             axes.barh(
@@ -107,21 +107,21 @@ def draw(axes: Any, timelines: list[list[TimedAction]], end: float) -> None:
 
 
 def bubbles(options: Options, replica: Replica, timelines: list[list[TimedAction]]) -> tuple[float, float]:
-    """Return the measured fraction of idle time in rank 0's pipeline, and the theoretical one for stages with this mean time."""
-    here = [works for rank, works in enumerate(timelines) if _place(replica, rank)[0] == (0, 0)]
+    """Return the fraction of idle time in rank 0's pipeline: as measured, and in theory for the measured mean times."""
+    pipeline = [works for rank, works in enumerate(timelines) if _place(replica, rank)[0] == (0, 0)]
     mean = {}
     for kind in "FBIW":
-        times = [work.end - work.start for works in here for work in works if work.action.kind == kind]
+        times = [work.end - work.start for works in pipeline for work in works if work.action.kind == kind]
         mean[kind] = fmean(times) if times else 0.0
     seconds = {"F": mean["F"], "I": mean["I"] + mean["B"] / 2, "W": mean["W"] + mean["B"] / 2}
     theory = schedules.bubble_in_theory(
         options.pipeline_schedule, replica.mesh.pp.size, replica.micro_batches, seconds, replica.chunks
     )
-    return schedules.bubble(here), theory
+    return schedules.bubble(pipeline), theory
 
 
 def _place(replica: Replica, rank: int) -> tuple[tuple[int, int], int]:
     """Return ((dp rank, tp rank), pp rank) of a rank of the world."""
-    at, tp = divmod(rank, replica.mesh.tp.size)
-    pp, dp = divmod(at, replica.mesh.dp.size)
+    rest, tp = divmod(rank, replica.mesh.tp.size)
+    pp, dp = divmod(rest, replica.mesh.dp.size)
     return (dp, tp), pp

@@ -1,1 +1,1 @@
-"""The state of a replica that survives its ranks, and its transfer into checkpoints and to other ranks."""
+"""The persistent state of a replica: writing it to checkpoints, reading it back, and moving it to another set of ranks."""

@@ -1,8 +1,8 @@
-"""The state that a rank keeps from step to step, as runs of flat arrays from which a checkpoint can be read on any mesh.
+"""A rank's persistent state as runs of flat arrays, from which a checkpoint can be read on any mesh.
 
 A whole array is flat, in the layout of the model on a single rank. Every rank's arrays are pieces of the whole array: some layers
-(pipeline), a part of each array (tensor), a shard of a part (ZeRO). Each entry of the state says which ranks have it
-(strategies.strategy.Kept), so that writing, reading and filling are one loop each.
+(pipeline), a part of each array (tensor), a shard of a part (ZeRO). Each entry of the state, a `PersistentArray`, has a placement
+that says which ranks hold it, so that writing, reading and filling are one loop each.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from hpcai.strategies.strategy import PersistentArray
 from hpcai.train.replica import Replica
 
 SMALLEST_SHARD_BYTES = 1 << 20
-"""Each data-parallel rank writes a chunk of the arrays that all have. Fewer ranks write if chunks would be smaller than this."""
+"""Each data-parallel rank writes a chunk of the replicated arrays. Fewer ranks write if chunks would be smaller than this."""
 
 
 def whole_layout(model: Model) -> Layout:
@@ -37,122 +37,131 @@ def whole_layout(model: Model) -> Layout:
 def laid(replica: Replica) -> FlatLayout:
     """Return the layout of this rank's flat arrays."""
     pieces = models.pieces(replica.model, replica.whole)
-    return FlatLayout(replica.model.layout.size, tuple(boxes.part(*one) for one in pieces))
+    return FlatLayout(replica.model.layout.size, tuple(boxes.part(*piece) for piece in pieces))
 
 
 def number(replica: Replica) -> int:
-    """Return the number of this rank's layout in the mesh. Ranks that differ only in dp have the same layout."""
+    """Return the index of this rank's layout in the mesh. Ranks that differ only in dp have the same layout."""
     return replica.mesh.pp.rank * replica.mesh.tp.size + replica.mesh.tp.rank
 
 
 def runs(replica: Replica) -> list[ArrayRun]:
     """Return the runs that this rank writes, without copies."""
-    dp, kept, found = replica.mesh.dp, replica.persistent(), list[ArrayRun]()
-    shared_bytes = sum(one.array.nbytes for one in kept if one.array is not None and one.placement == "replicated")
+    dp, entries, own_runs = replica.mesh.dp, replica.persistent(), list[ArrayRun]()
+    shared_bytes = sum(entry.array.nbytes for entry in entries if entry.array is not None and entry.placement == "replicated")
     writers = max(1, min(dp.size, shared_bytes // SMALLEST_SHARD_BYTES))
-    for one in kept:
-        array = one.array
+    for entry in entries:
+        array = entry.array
         if array is None:
             continue
-        if one.placement == "replicated" and dp.rank < writers:
+        if entry.placement == "replicated" and dp.rank < writers:
             chunk = schedule.split(array.size, writers, dp.rank)
-            found.append(ArrayRun(one.name, chunk.start, array[chunk]))
-        elif one.placement == "shard":
-            found += [ArrayRun(one.name, piece.flat.start, array[piece.shard]) for piece in one.pieces]
-        elif one.placement == "per_rank":
-            found.append(ArrayRun(f"{one.name}.{dp.rank}", one.start, array))
-        elif one.placement == "owner_share":
+            own_runs.append(ArrayRun(entry.name, chunk.start, array[chunk]))
+        elif entry.placement == "shard":
+            own_runs += [ArrayRun(entry.name, piece.flat.start, array[piece.shard]) for piece in entry.pieces]
+        elif entry.placement == "per_rank":
+            own_runs.append(ArrayRun(f"{entry.name}.{dp.rank}", entry.start, array))
+        elif entry.placement == "owner_share":
             chunk = owned_chunk(array.size, dp.size, dp.rank)
-            found.append(ArrayRun(one.name, one.start + chunk.start, array[chunk]))
-        elif one.placement == "global" and dp.rank == 0:
-            found.append(ArrayRun(one.name, 0, array.reshape(-1)))
-    return found
+            own_runs.append(ArrayRun(entry.name, entry.start + chunk.start, array[chunk]))
+        elif entry.placement == "global" and dp.rank == 0:
+            own_runs.append(ArrayRun(entry.name, 0, array.reshape(-1)))
+    return own_runs
 
 
 def counters(replica: Replica) -> list[Any]:
-    """Return the counters of reducers that a manifest keeps beside their arrays, as JSON."""
-    return [one.counter for one in replica.persistent() if one.placement == "counter" and not _is_named(one)]
+    """Return the reducers' counters, which a manifest stores as a list, as JSON."""
+    return [entry.counter for entry in replica.persistent() if entry.placement == "counter" and not _is_named(entry)]
 
 
 def named_counters(replica: Replica) -> dict[str, Any]:
-    """Return the counters that a manifest keeps by their names, as JSON."""
-    return {one.name: one.counter for one in replica.persistent() if _is_named(one)}
+    """Return the counters that a manifest stores by name, as JSON."""
+    return {entry.name: entry.counter for entry in replica.persistent() if _is_named(entry)}
 
 
-def _is_named(one: PersistentArray) -> bool:
-    return one.placement == "counter" and one.name.startswith(("loss_scale", "outer.", "gossip.", "server.", "shares", "ranges"))
+def _is_named(entry: PersistentArray) -> bool:
+    return entry.placement == "counter" and entry.name.startswith(
+        ("loss_scale", "outer.", "gossip.", "server.", "shares", "ranges")
+    )
 
 
-def name_in(source: CheckpointReader, one: PersistentArray) -> str:
-    """Return the name under which a checkpoint has an array, or another array to begin with; empty if it has neither.
+def name_in(source: CheckpointReader, entry: PersistentArray) -> str:
+    """Return the checkpoint's name for the entry, or for the entry's fallback array; empty if the checkpoint has neither.
 
-    If each replica has its own, the checkpoint has arrays NAME.0, NAME.1 and so on.
+    If each replica has its own array, the checkpoint has the arrays NAME.0, NAME.1 and so on.
     """
-    names = (one.name, f"replica.{one.name}", one.otherwise)
+    names = (entry.name, f"replica.{entry.name}", entry.otherwise)
     return next((name for name in names if name in source.dtypes or f"{name}.0" in source.dtypes), "")
 
 
 class Read(NamedTuple):
-    """The data that one rank has read of a checkpoint.
+    """The data that one rank has read from a checkpoint.
 
-    arrays: for each entry of the state an array, or None. owed: residuals of owners, flat; None without.
+    arrays: an array or None for each entry of the state. owner_residual: the residuals of all chunk owners, flat; None if no
+    residuals are restored.
     """
 
     arrays: list[Array | None]
-    owed: Array | None
+    owner_residual: Array | None
 
 
 def read(replica: Replica, source: CheckpointReader, only_parameters: bool = False) -> Read:
-    """Read from a checkpoint this rank's shards, its chunk of arrays that all ranks have, and its memory. The replica does not
+    """Read this rank's shards, its chunk of the replicated arrays and its residuals from a checkpoint. The replica does not
     change. Raises: CheckpointError.
     """
     reader = _Reader(replica, source)
     if only_parameters:
         names = ("params", "replica.params")
-        return Read([reader.array(one) if one.name in names else None for one in replica.persistent()], None)
-    return Read([reader.array(one) for one in replica.persistent()], reader.flat("owed") if reader.remembers else None)
+        return Read([reader.array(entry) if entry.name in names else None for entry in replica.persistent()], None)
+    return Read([reader.array(entry) for entry in replica.persistent()], reader.flat("owed") if reader.has_residuals else None)
 
 
 class _Reader:
     """Reads flat arrays for one rank, in its own layout."""
 
     def __init__(self, replica: Replica, source: CheckpointReader):
-        self.replica, self.source, self.laid, self.here = replica, source, laid(replica), number(replica)
-        self.remembers = self._writers("memory") > 0 and any(one.name == "memory" for one in replica.persistent())
+        self.replica, self.source, self.layout, self.index = replica, source, laid(replica), number(replica)
+        self.has_residuals = self._writers("memory") > 0 and any(entry.name == "memory" for entry in replica.persistent())
         self._flat: dict[str, Array] = {}
 
-    def array(self, one: PersistentArray) -> Array | None:
-        """Return the array with which to fill `one`; None if `one` stays as it is."""
-        if one.placement == "replicated" and name_in(self.source, one):
-            return self._pieces(one, [self.replica.mesh.dp.chunk(self.laid.size)])
-        if one.placement == "shard":
-            return self._pieces(one, [piece.flat for piece in one.pieces])
-        if one.placement == "global":
-            same = self.here < len(self.source.layouts) and self.source.layouts[self.here] == self.laid
-            return self.source.whole(one.name, self.here) if same and one.name in self.source.names(self.here) else None
-        if one.placement in ("per_rank", "owner_share") and (self.remembers or one.name not in ("memory", "owed")):
-            assert one.array is not None
-            flat = self._own(name_in(self.source, one), one.among) if one.placement == "per_rank" else self.flat(one.name)
-            return flat[one.start : one.start + one.array.size]
+    def array(self, entry: PersistentArray) -> Array | None:
+        """Return the values with which to fill the entry; None if the entry stays as it is."""
+        if entry.placement == "replicated" and name_in(self.source, entry):
+            return self._pieces(entry, [self.replica.mesh.dp.chunk(self.layout.size)])
+        if entry.placement == "shard":
+            return self._pieces(entry, [piece.flat for piece in entry.pieces])
+        if entry.placement == "global":
+            same_layout = self.index < len(self.source.layouts) and self.source.layouts[self.index] == self.layout
+            return (
+                self.source.whole(entry.name, self.index) if same_layout and entry.name in self.source.names(self.index) else None
+            )
+        if entry.placement in ("per_rank", "owner_share") and (self.has_residuals or entry.name not in ("memory", "owed")):
+            assert entry.array is not None
+            flat = (
+                self._per_rank(name_in(self.source, entry), entry.among)
+                if entry.placement == "per_rank"
+                else self.flat(entry.name)
+            )
+            return flat[entry.start : entry.start + entry.array.size]
         return None
 
-    def _pieces(self, one: PersistentArray, wanted: list[slice]) -> Array:
-        name = name_in(self.source, one)
+    def _pieces(self, entry: PersistentArray, slices: list[slice]) -> Array:
+        name = name_in(self.source, entry)
         if name not in self.source.dtypes and self._writers(name):
             flat = self._mean(name)
         else:
-            assert one.array is not None
-            flat = np.zeros(self.laid.size, one.array.dtype)  # only pages that are filled take memory
-            format.fill(flat, name or one.name, self.laid, wanted, self.source, like=self.here)
-        return np.concatenate([flat[:0], *(flat[where] for where in wanted)])
+            assert entry.array is not None
+            flat = np.zeros(self.layout.size, entry.array.dtype)  # only pages that are filled take memory
+            format.fill(flat, name or entry.name, self.layout, slices, self.source, like=self.index)
+        return np.concatenate([flat[:0], *(flat[where] for where in slices)])
 
     def _writers(self, name: str) -> int:
-        """Return how many data-parallel ranks have written an array of their own under this name."""
-        return sum(one.rpartition(".")[0] == name and one.rpartition(".")[2].isdigit() for one in self.source.dtypes)
+        """Return how many data-parallel ranks have written a per-rank array under this name."""
+        return sum(stored.rpartition(".")[0] == name and stored.rpartition(".")[2].isdigit() for stored in self.source.dtypes)
 
-    def _own(self, name: str, among: int) -> Array:
-        """Return this rank's own array if as many ranks have written one as have one now: `among`, or all if that is 0. Otherwise
-        return the mean of all ranks' arrays. For memories this keeps the total residual of the mean gradient.
+    def _per_rank(self, name: str, among: int) -> Array:
+        """Return this rank's array if the number of writers equals today's number of holders (`among`; 0: all ranks). Otherwise
+        return the mean of the writers' arrays. For residuals the mean keeps the total residual of the mean gradient.
         """
         dp = self.replica.mesh.dp
         if name in self.source.dtypes:
@@ -160,9 +169,9 @@ class _Reader:
         return self.flat(f"{name}.{dp.rank}") if self._writers(name) == (among or dp.size) else self._mean(name)
 
     def _mean(self, name: str) -> Array:
-        """Return the mean of the arrays that ranks have each for themselves."""
+        """Return the mean of the per-rank arrays of this name."""
         if name not in self._flat:
-            total, writers = np.zeros(self.laid.size), self._writers(name)
+            total, writers = np.zeros(self.layout.size), self._writers(name)
             for rank in range(writers):
                 total += self._read(f"{name}.{rank}")
             self._flat[name] = (total / writers).astype(self.source.dtypes[f"{name}.0"])
@@ -175,55 +184,57 @@ class _Reader:
         return self._flat[name]
 
     def _read(self, name: str) -> Array:
-        made = np.zeros(self.laid.size, self.source.dtypes.get(name, np.dtype(np.float32)))
+        flat = np.zeros(self.layout.size, self.source.dtypes.get(name, np.dtype(np.float32)))
         if name in self.source.dtypes:
-            format.fill(made, name, self.laid, [slice(0, made.size)], self.source, partial=True, like=self.here)
-        return made
+            format.fill(flat, name, self.layout, [slice(0, flat.size)], self.source, partial=True, like=self.index)
+        return flat
 
 
-def restore(replica: Replica, found: Read, counted: list[Any], named: dict[str, Any]) -> None:
+def restore(replica: Replica, loaded: Read, reducer_counters: list[Any], named: dict[str, Any]) -> None:
     """Fill this rank's state from the data that `read` returned, and from counters. Collective among data-parallel ranks."""
-    dp, kept = replica.mesh.dp, replica.persistent()
-    owners = {one.start for one in kept if one.placement == "owner_share"}
-    for one, array in zip(kept, found.arrays, strict=True):
-        if array is not None and one.array is not None:
-            _fill(one, array, dp)
-        if one.placement == "replicated" and one.array is not None:
-            dp.allgather(one.array)
-        elif one.name == "memory" and found.owed is not None and one.array is not None and one.start not in owners:
-            owed = found.owed[one.start : one.start + one.array.size]  # each rank adds the owners' residual
-            np.add(one.array, to_library(owed, namespace(one.array)), out=one.array)
-    put_counters(kept, counted, named)
+    dp, entries = replica.mesh.dp, replica.persistent()
+    owners = {entry.start for entry in entries if entry.placement == "owner_share"}
+    for entry, array in zip(entries, loaded.arrays, strict=True):
+        if array is not None and entry.array is not None:
+            _fill(entry, array, dp)
+        if entry.placement == "replicated" and entry.array is not None:
+            dp.allgather(entry.array)
+        elif (
+            entry.name == "memory" and loaded.owner_residual is not None and entry.array is not None and entry.start not in owners
+        ):
+            residual = loaded.owner_residual[entry.start : entry.start + entry.array.size]  # each rank adds the owners' residual
+            np.add(entry.array, to_library(residual, namespace(entry.array)), out=entry.array)
+    put_counters(entries, reducer_counters, named)
     replica.strategy.restored(replica.state)
 
 
-def _fill(one: PersistentArray, array: Array, dp: Communicator) -> None:
-    assert one.array is not None
-    array = to_library(array, namespace(one.array))
-    if one.placement == "replicated":
-        one.array[dp.chunk(one.array.size)] = array
-    elif one.placement == "owner_share":
-        own = owned_chunk(array.size, dp.size, dp.rank)
-        one.array[own] = array[own]
-    elif one.placement == "shard":
-        at = 0
-        for piece in one.pieces:
+def _fill(entry: PersistentArray, array: Array, dp: Communicator) -> None:
+    assert entry.array is not None
+    array = to_library(array, namespace(entry.array))
+    if entry.placement == "replicated":
+        entry.array[dp.chunk(entry.array.size)] = array
+    elif entry.placement == "owner_share":
+        chunk = owned_chunk(array.size, dp.size, dp.rank)
+        entry.array[chunk] = array[chunk]
+    elif entry.placement == "shard":
+        offset = 0
+        for piece in entry.pieces:
             size = piece.shard.stop - piece.shard.start
-            one.array[piece.shard] = array[at : at + size]
-            at += size
-    elif one.array.size == array.size:
-        one.array[...] = array.reshape(one.array.shape)
+            entry.array[piece.shard] = array[offset : offset + size]
+            offset += size
+    elif entry.array.size == array.size:
+        entry.array[...] = array.reshape(entry.array.shape)
 
 
-def put_counters(kept: list[PersistentArray], counted: list[Any], named: dict[str, Any]) -> None:
-    """Set the counters from those of a run of the same kind. Reducer i gets counter i, or the last one if there are fewer."""
-    reducers = [one for one in kept if one.placement == "counter" and not _is_named(one)]
-    for one, value in [*zip(reducers, _stretched(counted, len(reducers)), strict=False)]:
-        assert one.put is not None
-        one.put(value)
-    for one in kept:
-        if _is_named(one) and one.put is not None and one.name in named:
-            one.put(named[one.name])
+def put_counters(entries: list[PersistentArray], reducer_counters: list[Any], named: dict[str, Any]) -> None:
+    """Set the counters from saved ones. Reducer i gets counter i, or the last counter if there are fewer."""
+    reducers = [entry for entry in entries if entry.placement == "counter" and not _is_named(entry)]
+    for entry, counter in [*zip(reducers, _stretched(reducer_counters, len(reducers)), strict=False)]:
+        assert entry.put is not None
+        entry.put(counter)
+    for entry in entries:
+        if _is_named(entry) and entry.put is not None and entry.name in named:
+            entry.put(named[entry.name])
 
 
 def _stretched(values: list[Any], count: int) -> list[Any]:

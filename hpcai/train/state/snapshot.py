@@ -1,8 +1,8 @@
-"""Copies of a rank's arrays in the host's memory, as they were at one moment, from which a checkpoint is written.
+"""Copies of a rank's state at one moment: `Snapshot` for writing a checkpoint, `Undo` for repeating a step after a failure.
 
-A GPU copies its arrays on a stream of their own and computes meanwhile. Only work that changes an array waits for the copies, so
-the next step's forward pass does not.
-Source: the snapshots of CheckFreq (Mohan, Phanishayee & Chidambaram, FAST 2021).
+A GPU copies its arrays to the host on a separate stream and computes meanwhile. Only work that changes an array waits for the
+copies, so the next step's forward pass does not wait. Source: the snapshots of CheckFreq (Mohan, Phanishayee & Chidambaram, FAST
+2021).
 """
 
 from __future__ import annotations
@@ -22,32 +22,32 @@ from hpcai.core.xp import Array, copy_into
 from hpcai.strategies.strategy import PersistentArray
 
 WHAT = "the copies for a checkpoint"
-"""Named in the error of a GPU that does not end them."""
+"""Names the copies in the error message if a GPU does not finish them."""
 
 
 class Snapshot:
-    """What copies the arrays of one replica, time after time."""
+    """Copies the arrays of one replica to host memory, for each of its checkpoints."""
 
     def __init__(self, xp: Any, transport: Transport):
-        """xp: the library of the arrays; transport: has the time limit of waits."""
+        """xp: the library of the arrays. transport: provides the time limit of waits."""
         self._xp, self._transport = xp, transport
         self._stream: Any = None
         self._watched: streams.WatchedWork | None = None
         self._pinned: pinned.Pinned | None = None
         self._arrays: list[Array] = []
-        self._is_free = True
+        self._may_change = True
 
     def memory(self, nbytes: int) -> Array:
-        """Return memory for the copies, u8. The memory that was returned before is not used any more."""
-        made = local.buffer(nbytes)
+        """Return a u8 buffer for the copies. It replaces the buffer that was returned before."""
+        buffer = local.buffer(nbytes)
         if self._xp is not np:
-            self._pinned = pinned.Pinned(self._xp.cuda.runtime, made)
+            self._pinned = pinned.Pinned(self._xp.cuda.runtime, buffer)
             streams.run_cleanups()
-        return made
+        return buffer
 
     @contextlib.contextmanager
     def taking(self) -> Iterator[Callable[[Array, Array], None]]:
-        """Give the body a function copy(into, x), for contiguous arrays `x` and parts of `memory` that fit."""
+        """Yield a function copy(into, x), for a contiguous array `x` and an equally large part of the buffer."""
         if self._xp is np:
             yield copy_into
             return
@@ -57,63 +57,58 @@ class Snapshot:
         self._stream.wait_event(self._xp.cuda.get_current_stream().record())
         with self._watched.giving(WHAT, self._stream):
             yield self._copy
-        self._is_free = False
+        self._may_change = False
 
     def _copy(self, into: Array, x: Array) -> None:
         cuda, to = self._xp.cuda.runtime, into.__array_interface__["data"][0]
-        self._arrays.append(x)  # whose memory the GPU would otherwise use for others
+        self._arrays.append(x)  # keeps the GPU from reusing its memory
         cuda.memcpyAsync(to, x.data.ptr, x.nbytes, cuda.memcpyDefault, self._stream.ptr)  # type: ignore[attr-defined]
 
     def free(self) -> None:
-        """Let arrays change: what the current stream is given from now on waits for the copies, and so does all that waits for
-        that. Call it before the first change.
-        """
-        if not self._is_free:
+        """Make later work on the current stream wait for the copies. Call this before the first change of a copied array."""
+        if not self._may_change:
             assert self._watched is not None
-            self._is_free = True
+            self._may_change = True
             self._xp.cuda.get_current_stream().wait_event(self._watched.event)
 
     def here(self) -> Callable[[], None]:
-        """Return a function that returns when the copies are in `memory`. Any thread may call it, once."""
+        """Return a function that waits until the copies are in the buffer. Any thread may call that function, once."""
         arrays, self._arrays = self._arrays, []
         if not arrays or self._watched is None:
             return lambda: None
         return partial(_wait, self._watched.event, arrays, self._pinned)
 
 
-def _wait(event: Any, arrays: list[Array], kept: pinned.Pinned | None) -> None:
-    """Wait for the event. `kept` stays pinned until then, also if the replica is replaced by one among fewer ranks."""
+def _wait(event: Any, arrays: list[Array], pinning: pinned.Pinned | None) -> None:
+    """Wait for the event. `pinning` keeps the buffer pinned until then, even if a recovery replaces the replica."""
     arrays[0].device.use()  # type: ignore[attr-defined]
     event.synchronize()
     arrays.clear()
 
 
-# A copy of the state that a step changes before it is decided, the memory of reducers, so that the step can be repeated.
-
-
 @dataclass
 class Undo:
-    """The state before step `step`. The arrays are reused from step to step."""
+    """A copy of the state that step `step` changes before it is decided, such as residuals. Each step reuses the arrays."""
 
     step: int = -1
     _before: list[tuple[Array | None, Any]] = field(default_factory=list)
 
-    def remember(self, step: int, kept: list[PersistentArray]) -> None:
+    def remember(self, step: int, entries: list[PersistentArray]) -> None:
         """Copy the state with which step `step` begins."""
-        early = [one for one in kept if one.early]
+        early = [entry for entry in entries if entry.early]
         last = self._before if len(self._before) == len(early) else [(None, None)] * len(early)
-        self._before = [(_copied(one.array, into), one.counter) for one, (into, _) in zip(early, last, strict=True)]
+        self._before = [(_copied(entry.array, into), entry.counter) for entry, (into, _) in zip(early, last, strict=True)]
         self.step = step
 
-    def take_back(self, step: int, kept: list[PersistentArray]) -> None:
+    def take_back(self, step: int, entries: list[PersistentArray]) -> None:
         """Restore the state with which step `step` began, if it was copied, so that the step can be repeated."""
         if self.step != step:
             return
-        for one, (array, counter) in zip([one for one in kept if one.early], self._before, strict=True):
-            if one.array is not None:
-                one.array[...] = array
-            elif one.put is not None:
-                one.put(counter)
+        for entry, (array, counter) in zip([entry for entry in entries if entry.early], self._before, strict=True):
+            if entry.array is not None:
+                entry.array[...] = array
+            elif entry.put is not None:
+                entry.put(counter)
 
 
 def _copied(array: Array | None, into: Array | None) -> Array | None:

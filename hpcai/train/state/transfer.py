@@ -1,7 +1,7 @@
-"""A replica among other ranks, filled from this rank's former replica or from other ranks, in one loop over the state.
+"""Rebuilds a replica on another set of ranks, from this rank's former replica and from other ranks, in one loop over the state.
 
 Residuals of compression are kept. The mean divides by the number of ranks, so a residual is scaled by the ratio of the new number
-of ranks to the old one. The residual of a lost rank is lost.
+of ranks to the old number. The residual of a lost rank is lost.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from hpcai.train.replica import Decided, Replica, new_replica
 def rebuilt(
     options: Options, dataset: Dataset, comm: Communicator, old: Replica | None, alive: set[int], decided: Decided, joined: bool
 ) -> Replica:
-    """Return a replica among the ranks of `comm`, at the same step. Collective.
+    """Return a replica on the ranks of `comm`, at the same step. Collective.
 
-    old: this rank's former replica; None on a rank that joins. alive: ranks of `old` that are still here, the first in `comm`.
+    old: this rank's former replica; None on a rank that joins. alive: the surviving ranks of `old`, which come first in `comm`.
     decided: the last decided step. joined: whether any ranks join. Raises: RankFailed.
     """
     fresh = new_replica(among(options, comm.size), dataset, comm)
@@ -41,7 +41,7 @@ def rebuilt(
 
 
 def among(options: Options, ranks: int) -> Options:
-    """Return the options for so many ranks: one at least is a worker, and a single rank needs no parameter server."""
+    """Return the options for this number of ranks: at least one rank is a worker, and a single rank needs no parameter server."""
     options = dataclasses.replace(options, mesh="")
     if not strategies.pushes(options):
         return options
@@ -52,104 +52,117 @@ def among(options: Options, ranks: int) -> Options:
 
 def carry_over(old: Replica | None, fresh: Replica, alive: set[int]) -> None:
     """Fill the state of a fresh replica from this rank's former replica, if any, and from other ranks. Collective."""
-    dp, before = fresh.mesh.dp, [] if old is None else old.persistent()
-    by_name = {one.name: one for one in before if one.placement in ("replicated", "shard", "global", "counter")}
-    owed, alone = _owed(old, dp.size), {one.name: one for one in before if _is_alone(one)}
-    same = old is not None and old.buckets == fresh.buckets
-    for one in fresh.persistent():
-        known = by_name.get(one.name)
-        if one.placement == "shard":
-            _cut_anew(one, _whole(one, fresh.model.layout.size, before, alive, dp))
-        elif one.placement == "replicated" and known is not None and known.placement == "shard" and one.array is not None:
-            one.array[:] = _whole(one, fresh.model.layout.size, before, alive, dp)
-        elif one.placement == "replicated" and known is not None and one.array is not None:
-            one.array[:] = known.array
-        elif _is_alone(one):
-            mine = alone.get(one.name) or by_name.get(one.otherwise)
-            if mine is not None and one.array is not None:
-                one.array[...] = mine.array
-        elif one.placement == "per_rank" and owed is not None and one.array is not None:
-            one.array[:] = owed[one.start : one.start + one.array.size]
-        elif one.placement == "global" and same and known is not None and one.array is not None and known.array is not None:
-            if one.array.shape == known.array.shape:
-                one.array[...] = known.array
-        elif one.placement == "counter" and one.put is not None:
-            first = by_name.get("reducer.0") if one.name.startswith("reducer.") and not same else known
-            if first is not None:
-                one.put(first.counter)
+    dp, old_entries = fresh.mesh.dp, [] if old is None else old.persistent()
+    by_name = {entry.name: entry for entry in old_entries if entry.placement in ("replicated", "shard", "global", "counter")}
+    residual, replica_state = _owed(old, dp.size), {entry.name: entry for entry in old_entries if _is_alone(entry)}
+    same_buckets = old is not None and old.buckets == fresh.buckets
+    for entry in fresh.persistent():
+        old_entry = by_name.get(entry.name)
+        if entry.placement == "shard":
+            _cut_anew(entry, _whole(entry, fresh.model.layout.size, old_entries, alive, dp))
+        elif (
+            entry.placement == "replicated"
+            and old_entry is not None
+            and old_entry.placement == "shard"
+            and entry.array is not None
+        ):
+            entry.array[:] = _whole(entry, fresh.model.layout.size, old_entries, alive, dp)
+        elif entry.placement == "replicated" and old_entry is not None and entry.array is not None:
+            entry.array[:] = old_entry.array
+        elif _is_alone(entry):
+            source = replica_state.get(entry.name) or by_name.get(entry.otherwise)
+            if source is not None and entry.array is not None:
+                entry.array[...] = source.array
+        elif entry.placement == "per_rank" and residual is not None and entry.array is not None:
+            entry.array[:] = residual[entry.start : entry.start + entry.array.size]
+        elif (
+            entry.placement == "global"
+            and same_buckets
+            and old_entry is not None
+            and entry.array is not None
+            and old_entry.array is not None
+        ):
+            if entry.array.shape == old_entry.array.shape:
+                entry.array[...] = old_entry.array
+        elif entry.placement == "counter" and entry.put is not None:
+            counter_source = by_name.get("reducer.0") if entry.name.startswith("reducer.") and not same_buckets else old_entry
+            if counter_source is not None:
+                entry.put(counter_source.counter)
     if old is not None and old.balance is not None and fresh.balance is not None:
         fresh.balance.shares = old.balance.among(sorted(alive), fresh.mesh.dp.size)
 
 
-def _is_alone(one: PersistentArray) -> bool:
-    """Return whether an array is the state of a replica that differs from the others, not what a reducer remembers."""
-    return one.placement == "per_rank" and one.name.startswith("replica.")
+def _is_alone(entry: PersistentArray) -> bool:
+    """Return whether the entry is the state of a replica that differs from other replicas, rather than a residual."""
+    return entry.placement == "per_rank" and entry.name.startswith("replica.")
 
 
 def _join_at_the_mean(fresh: Replica, new: bool) -> None:
-    """Give new replicas the mean of what each of the others has for itself. So the next exchange is that of the others, and the
-    moments of the inner optimizer fit the number of the step. Collective. new: whether this rank joins.
+    """Give new replicas the mean of the other replicas' own state. The next exchange then has the same result as without them,
+    and the inner optimizer's moments fit the step number. Collective. new: whether this rank joins.
     """
     dp = fresh.mesh.dp
-    others = dp.allreduce(np.array([float(not new)]))[0]
-    for one in filter(_is_alone, fresh.persistent()):
-        assert one.array is not None
-        total = dp.allreduce(one.array * (not new))
+    survivors = dp.allreduce(np.array([float(not new)]))[0]
+    for entry in filter(_is_alone, fresh.persistent()):
+        assert entry.array is not None
+        total = dp.allreduce(entry.array * (not new))
         if new:
-            one.array[...] = total / others
+            entry.array[...] = total / survivors
 
 
 def _owed(old: Replica | None, ranks: int) -> Array | None:
-    """Return this rank's residual, also as an owner, flat, scaled for `ranks` ranks; None if the rank keeps none."""
-    if old is None or not (
-        remembered := [one for one in old.persistent() if one.placement in ("per_rank", "owner_share") and not _is_alone(one)]
-    ):
+    """Return this rank's total residual, flat and scaled for `ranks` ranks; None if the rank keeps no residual."""
+    entries = [] if old is None else old.persistent()
+    residuals = [entry for entry in entries if entry.placement in ("per_rank", "owner_share") and not _is_alone(entry)]
+    if old is None or not residuals:
         return None
     dp, flat = old.mesh.dp, namespace(old.params).zeros(old.model.layout.size, np.float32)
-    for one in remembered:
-        assert one.array is not None
-        part = flat[one.start : one.start + one.array.size]
-        if one.placement == "per_rank":
-            part[:] = one.array
+    for entry in residuals:
+        assert entry.array is not None
+        part = flat[entry.start : entry.start + entry.array.size]
+        if entry.placement == "per_rank":
+            part[:] = entry.array
         else:
-            own = owned_chunk(part.size, dp.size, dp.rank)
-            part[own] += np.float32(dp.size) * one.array[own]
+            chunk = owned_chunk(part.size, dp.size, dp.rank)
+            part[chunk] += np.float32(dp.size) * entry.array[chunk]
     flat *= np.float32(ranks / dp.size)
     return flat
 
 
-def _whole(one: PersistentArray, size: int, before: list[PersistentArray], alive: set[int], comm: Communicator) -> Array:
-    """Return a flat array assembled from the shards of the living ranks and their copies of lost shards, or from the one rank
-    that had all of it. Collective.
+def _whole(entry: PersistentArray, size: int, old_entries: list[PersistentArray], alive: set[int], comm: Communicator) -> Array:
+    """Return a flat array assembled from the survivors' shards and their mirrors of lost shards, or from the one rank that held
+    the whole array. Collective.
 
     The arrays are summed as integers, which keeps every bit: each element is zero on all ranks but one.
     """
-    assert one.array is not None
-    whole = namespace(one.array).zeros(size, one.array.dtype)
-    for known in before:
-        if known.name == one.name and known.placement == "replicated" and known.array is not None:
-            whole[:] = known.array
-        if known.name == one.name and (known.placement == "shard" or (known.placement == "mirror" and known.of not in alive)):
-            for piece in known.pieces:
-                assert known.array is not None
-                whole[piece.flat] = known.array[piece.shard]
+    assert entry.array is not None
+    whole = namespace(entry.array).zeros(size, entry.array.dtype)
+    for old_entry in old_entries:
+        if old_entry.name == entry.name and old_entry.placement == "replicated" and old_entry.array is not None:
+            whole[:] = old_entry.array
+        if old_entry.name == entry.name and (
+            old_entry.placement == "shard" or (old_entry.placement == "mirror" and old_entry.of not in alive)
+        ):
+            for piece in old_entry.pieces:
+                assert old_entry.array is not None
+                whole[piece.flat] = old_entry.array[piece.shard]
     comm.allreduce(whole.view(np.int32 if whole.itemsize == 4 else np.int64))
     return whole
 
 
-def _cut_anew(one: PersistentArray, whole: Array) -> None:
-    assert one.array is not None
-    for piece in one.pieces:
-        one.array[piece.shard] = whole[piece.flat]
+def _cut_anew(entry: PersistentArray, whole: Array) -> None:
+    assert entry.array is not None
+    for piece in entry.pieces:
+        entry.array[piece.shard] = whole[piece.flat]
 
 
 def equal(fresh: Replica) -> None:
-    """Send the state that all ranks have alike from rank 0 to the new ranks. Collective."""
-    dp, kept = fresh.mesh.dp, fresh.persistent()
-    for one in kept:
-        if one.placement in ("replicated", "global") and one.array is not None:
-            dp.broadcast(one.array)
-    counters = dp.allgather_object({one.name: one.counter for one in kept if one.placement == "counter"})[0]
-    for one in kept:
-        if one.put is not None:
-            one.put(counters[one.name])
+    """Send the state that is equal on all ranks from rank 0 to the new ranks. Collective."""
+    dp, entries = fresh.mesh.dp, fresh.persistent()
+    for entry in entries:
+        if entry.placement in ("replicated", "global") and entry.array is not None:
+            dp.broadcast(entry.array)
+    counters = dp.allgather_object({entry.name: entry.counter for entry in entries if entry.placement == "counter"})[0]
+    for entry in entries:
+        if entry.put is not None:
+            entry.put(counters[entry.name])
