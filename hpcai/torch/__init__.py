@@ -1,9 +1,9 @@
-"""PyTorch over MPI: a backend for torch.distributed. Importing this module makes it known.
+"""PyTorch over MPI: a backend for torch.distributed. Importing this module registers the backend.
 
     import torch, hpcai.torch
     torch.distributed.init_process_group("hpcai")
 
-Under mpirun or srun nothing else is to be set: ranks and their meeting point come from MPI.
+Under mpirun or srun you need to set nothing else: MPI provides the ranks and the rendezvous.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Collectives beside computation, where ranks span nodes: a thread carries them, in the order in which they were given.
+"""Collectives that overlap with computation when ranks span nodes: a background thread runs them in the order of submission.
 
-On a node a call is over before another thread would have begun it. Across nodes DistributedDataParallel computes the next
-gradients while the earlier ones travel.
+On one node a call finishes before another thread would have started it. Across nodes DistributedDataParallel computes the next
+gradients while the earlier gradients are sent.
 """
 
 from __future__ import annotations
@@ -20,48 +20,50 @@ from hpcai.torch.work import Done
 
 
 class Carried(Work):
-    """A call that a thread carries."""
+    """The handle of a call that runs on the background thread."""
 
     def __init__(self, future: torch.futures.Future):
         super().__init__()
         self._future = future
 
     def wait(self, timeout: timedelta | None = None) -> bool:
-        """Return when the call has ended. Raises: its error."""
+        """Wait until the call has finished. Raises: the call's error."""
         self._future.wait()
         return True
 
     def is_completed(self) -> bool:
-        """Whether the call has ended."""
+        """Return whether the call has finished."""
         return self._future.done()
 
     def is_success(self) -> bool:
-        """Whether the call has ended well. Raises: its error."""
+        """Return whether the call has finished successfully. Raises: the call's error."""
         return self.is_completed() and self.wait()
 
     def result(self) -> Any:
-        """The tensors that the call wrote."""
+        """Return the tensors that the call wrote."""
         return self._future.wait()
 
     def get_future(self) -> torch.futures.Future:
-        """The future of the tensors."""
+        """Return the future of the tensors."""
         return self._future
 
 
 def pays(comm: Communicator) -> bool:
-    """Whether calls are carried: between nodes, if MPI takes calls of several threads at once."""
+    """Return whether to run calls on the background thread: across nodes, if MPI allows concurrent calls from several threads."""
     transport: Any = comm.transport
     return comm.size > 1 and not comm.shares_memory and transport.MPI.Query_thread() == transport.MPI.THREAD_MULTIPLE
 
 
 def start(call: Callable[[], Any], tensors: Any) -> Work:
-    """Have the call carried, or make it now within one that is carried, which would wait for itself. tensors: what it writes."""
+    """Submit the call to the background thread. On that thread itself, run the call at once, since it would wait for itself.
+    tensors: the call's outputs.
+    """
     if background.acting_for(threading.current_thread()) is not threading.current_thread():
         call()
         return Done(tensors)
     future: torch.futures.Future = torch.futures.Future()
 
-    def carried() -> None:
+    def run() -> None:
         try:
             call()
         except BaseException as error:
@@ -69,11 +71,11 @@ def start(call: Callable[[], Any], tensors: Any) -> Work:
             raise
         future.set_result(tensors)
 
-    background.of_this_thread().start(carried)
+    background.of_this_thread().start(run)
     return Carried(future)
 
 
 def settle() -> None:
-    """Wait for the calls that this thread has given, before it makes one itself. Raises: the error of one that failed."""
+    """Wait for this thread's submitted calls, before the thread makes a call itself. Raises: the error of a failed call."""
     if threading.current_thread() in background.outstanding:
         background.of_this_thread().wait()

@@ -1,4 +1,7 @@
-"""Gradients by the reducers of hpcai: each parameter by itself, so that nothing depends on how gradients are cut into buckets."""
+"""Reduces PyTorch gradients with hpcai's reducers, each parameter separately, so that results do not depend on the buckets.
+
+A `state_dict` holds the reducers' states as tensors and numbers in tuples and dictionaries, without classes.
+"""
 
 from __future__ import annotations
 
@@ -15,25 +18,25 @@ from hpcai.reduce.reducer import Reducer
 from hpcai.torch import memories
 
 ReducerFactory = Callable[[str, tuple[int, ...]], Reducer]
-"""Makes the reducer of a parameter from its name and shape."""
+"""Returns the reducer of a parameter, from the parameter's name and shape."""
 
 
 def by_name(compress: str, ranks: int, *, seed: int = 0, feedback: bool = True) -> ReducerFactory:
-    """The maker of reducers that --compress of hpcai.train knows by this name. Raises: UsageError (no such name)."""
+    """Return the factory of the reducers that --compress of hpcai.train knows by this name. Raises: UsageError (no such name)."""
 
     def make(name: str, shape: tuple[int, ...]) -> Reducer:
         return named.by_name(compress, ranks, places=[(0, shape)], seed=seed, feedback=feedback)
 
-    make("", (1,))  # so that a name that does not exist is refused now
+    make("", (1,))  # rejects an unknown name now
     return make
 
 
 class ParameterReducers:
-    """The reducers of a model's parameters and their memories: what compression has left out of the gradients of this rank."""
+    """The reducers of a model's parameters, with this rank's residuals."""
 
     def __init__(self, enter: Callable[[], Communicator], names: Mapping[torch.Tensor, str], make: ReducerFactory, smallest: int):
-        """enter: gives the communicator for a call. names: of the parameters, to which more may come. smallest: parameters of
-        fewer elements are not compressed.
+        """enter: returns the communicator for a call. names: the parameters' names; more may be added later. smallest: parameters
+        with fewer elements are not compressed.
         """
         self._enter, self._names = enter, names
         self._make, self._smallest = make, smallest
@@ -41,30 +44,30 @@ class ParameterReducers:
         self._loaded: dict[str, list[Any]] = {}
 
     def reduce(self, x: Array, parameters: list[torch.Tensor]) -> None:
-        """Replace the gradients in `x`, f32 and one behind the other, by their means: those that are compressed one by one, and
-        those between them together.
+        """Replace the concatenated f32 gradients in `x` by their means. Large gradients are compressed one by one; each run of
+        small gradients between them is reduced by one all-reduce.
         """
-        comm, begin, at = self._enter(), 0, 0
+        comm, begin, offset = self._enter(), 0, 0
         for parameter in parameters:
-            end = at + parameter.numel()
+            end = offset + parameter.numel()
             if parameter.numel() >= max(1, self._smallest):
-                if begin < at:
-                    comm.allreduce(x[begin:at], "mean")
-                self._reduce_one(comm, x[at:end], parameter)
+                if begin < offset:
+                    comm.allreduce(x[begin:offset], "mean")
+                self._reduce_one(comm, x[offset:end], parameter)
                 begin = end
-            at = end
-        if begin < at:
-            comm.allreduce(x[begin:at], "mean")
+            offset = end
+        if begin < offset:
+            comm.allreduce(x[begin:offset], "mean")
 
     def _reduce_one(self, comm: Communicator, x: Array, parameter: torch.Tensor) -> None:
         name = self._names[parameter]
         if name not in self._reducers:
             self._reducers[name] = self._begin(comm, name, x, tuple(parameter.shape))
         reducer, state = self._reducers[name]
-        done = reducer.reduce(x, comm, state)
-        if done.mean is not x:
-            x[:] = done.mean
-        self._reducers[name] = reducer, done.state
+        reduced = reducer.reduce(x, comm, state)
+        if reduced.mean is not x:
+            x[:] = reduced.mean
+        self._reducers[name] = reducer, reduced.state
 
     def _begin(self, comm: Communicator, name: str, x: Array, shape: tuple[int, ...]) -> tuple[Reducer, Any]:
         reducer = self._make(name, shape)
@@ -73,7 +76,8 @@ class ParameterReducers:
         return reducer, state if saved is None else memories.loaded(state, saved, comm.rank, comm.size)
 
     def state_dict(self) -> dict[str, Any]:
-        """The memories of all ranks, by parameter, equal on all ranks, so that one rank can save them. Collective.
+        """Return the residuals of all ranks, by parameter. The result is equal on all ranks, so that one rank can save it.
+        Collective.
 
         Cost: as many elements as all ranks' gradients have together.
         """
@@ -84,10 +88,10 @@ class ParameterReducers:
         }
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
-        """Go on with memories that `state_dict` gave. On another number of ranks each begins with the mean of what is missing.
+        """Continue with the residuals from `state_dict`. On another number of ranks each rank starts with their mean.
 
-        Raises: CheckpointError (memories of parameters that the model does not have).
+        Raises: CheckpointError (residuals of parameters that the model does not have).
         """
-        if strange := sorted(set(saved) - set(self._names.values())):
-            raise CheckpointError(f"the memories are of {strange[0]!r}, which the model does not have")
+        if unknown := sorted(set(saved) - set(self._names.values())):
+            raise CheckpointError(f"the saved residuals belong to {unknown[0]!r}, which the model does not have")
         self._loaded, self._reducers = dict(saved), {}

@@ -1,5 +1,5 @@
-"""Reductions of tensors. The kernels know four operations on six dtypes; for the others all ranks' elements are gathered and
-folded in the order of the ranks, so that here too all ranks get the same bytes.
+"""Reductions of tensors. The kernels support four operations on six dtypes. For all other cases the elements of all ranks are
+gathered and folded in rank order, so that all ranks still get the same bytes.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from hpcai.errors import UsageError
 from hpcai.torch.tensors import DTYPES, array
 
 PIECE = 1 << 20
-"""So many elements are gathered at a time."""
+"""The number of elements that are gathered at a time."""
 
 OP = ReduceOp.RedOpType
 BY_KERNELS = {hash(ReduceOp(op)): name for op, name in ((OP.SUM, "sum"), (OP.AVG, "mean"), (OP.MIN, "min"), (OP.MAX, "max"))}
-"""Operations by their hashes, which are found faster than the operations themselves."""
+"""The kernels' names of operations, by the operation's hash, which is faster to look up than the operation itself."""
 
 BY_TORCH: dict[Any, Callable[..., torch.Tensor]] = {
     OP.SUM: torch.add,
@@ -33,11 +33,11 @@ BY_TORCH: dict[Any, Callable[..., torch.Tensor]] = {
     OP.BXOR: torch.bitwise_xor,
 }
 BITS = (OP.BAND, OP.BOR, OP.BXOR)
-KERNELS_TAKE = {dtype for dtype, same in DTYPES.items() if same in CODES}
+KERNELS_TAKE = {dtype for dtype, numpy_dtype in DTYPES.items() if numpy_dtype in CODES}
 
 
 def reduce(comm: Communicator, x: torch.Tensor, op: Any) -> None:
-    """Reduce a contiguous tensor in place. Raises: UsageError for an operation that its dtype does not have."""
+    """Reduce a contiguous tensor in place. Raises: UsageError for an operation that the dtype does not support."""
     if name := by_kernels(x, op):
         if comm.size > 1:
             comm.allreduce(array(x), name)
@@ -52,17 +52,17 @@ def reduce(comm: Communicator, x: torch.Tensor, op: Any) -> None:
 
 
 def reduce_sparse(comm: Communicator, x: torch.Tensor, op: Any) -> None:
-    """Sum sparse tensors, whose indices differ between ranks: gather all, and add them in the order of the ranks."""
+    """Sum sparse tensors, whose indices differ between ranks: gather all of them, and add them in rank order."""
     if by_kernels(x, op) != "sum":
         raise UsageError(f"sparse tensors of floats and integers can be summed; got {op.op.name} of {x.dtype}")
-    mine, total = x.coalesce(), torch.zeros_like(x)
-    for indices, values in comm.allgather_object((mine.indices(), mine.values())):
+    local, total = x.coalesce(), torch.zeros_like(x)
+    for indices, values in comm.allgather_object((local.indices(), local.values())):
         total = total + torch.sparse_coo_tensor(indices, values, x.shape, check_invariants=True)
     x.copy_(total.coalesce())
 
 
 def by_kernels(x: torch.Tensor, op: Any) -> str:
-    """The name by which the kernels know this operation; empty if they do not have it for tensors of this dtype."""
+    """Return the kernels' name of this operation; empty if they do not support it for this dtype."""
     return BY_KERNELS.get(hash(op), "") if x.dtype in KERNELS_TAKE else ""
 
 
@@ -71,7 +71,7 @@ def _fold(comm: Communicator, x: torch.Tensor, op: Any) -> None:
     rows[comm.rank] = x
     comm.allgather(array(rows))
     if op == OP.AVG and not x.is_floating_point():
-        rows = rows.long()  # in which the sum of shorter integers does not overflow
+        rows = rows.long()  # so that the sum of shorter integers does not overflow
     total = rows[0]
     for row in rows[1:]:
         total = BY_TORCH[op](total, row)

@@ -1,7 +1,7 @@
-"""A process group of PyTorch whose collectives are the communicator's.
+"""A PyTorch process group whose collectives run on hpcai's communicator.
 
-On a node calls run at once, on the thread that makes them, so a handle is of something that has ended; messages are under way.
-PyTorch 2.13 has new names for several collectives; the earlier ones stay, as aliases.
+On one node, collectives run at once on the calling thread, so their handles are already complete; only point-to-point messages
+stay in flight. PyTorch 2.13 has new names for several collectives; the earlier names stay as aliases.
 """
 
 from __future__ import annotations
@@ -16,16 +16,12 @@ import torch.distributed as dist
 from torch._C._dynamo import eval_frame
 from torch.distributed import ReduceOp, Work
 
-from hpcai.comm import background
+from hpcai.comm.background import outstanding
 from hpcai.comm.communicator import Communicator
-from hpcai.torch import background as beside
-from hpcai.torch import folds
+from hpcai.torch import background, folds
 from hpcai.torch.meeting import monitored_barrier
 from hpcai.torch.tensors import array, check, check_number, flat, plain, same_layout, spread
 from hpcai.torch.work import NOTHING, TO_ALL, Done, Mail
-
-# Methods that compiled programs call as they are: torch.compile does not look into them.
-
 
 CALLED_BY_TORCH = (
     "allreduce",
@@ -40,22 +36,19 @@ CALLED_BY_TORCH = (
     "send",
     "recv",
 )
-"""The methods of a process group that PyTorch's own C++ calls, also within compiled programs."""
+"""The methods of a process group that PyTorch's C++ code calls, even in compiled programs. torch.compile must not trace them."""
 
 
 def untraced(method: Any) -> None:
-    """As torch.compiler.disable, which takes seconds to import: mark a method, and what it calls, to run as it is."""
-    taken: Any = eval_frame
-    if hasattr(taken, "set_code_exec_strategy"):  # earlier versions of PyTorch
-        skip = taken._FrameAction.SKIP
-        taken.set_code_exec_strategy(method.__code__, taken._FrameExecStrategy(skip, skip))
-
-
-# By what PyTorch knows a process group: its backend, name, description and store.
+    """Exclude a method and its callees from tracing, like torch.compiler.disable, which takes seconds to import."""
+    frames: Any = eval_frame
+    if hasattr(frames, "set_code_exec_strategy"):  # earlier versions of PyTorch
+        skip = frames._FrameAction.SKIP
+        frames.set_code_exec_strategy(method.__code__, frames._FrameExecStrategy(skip, skip))
 
 
 class Identity(dist.ProcessGroup):
-    """A process group that makes no calls."""
+    """The part of a process group by which PyTorch identifies it: backend, name, description and store."""
 
     def __init__(self, rank: int, size: int, store: Any):
         super().__init__(rank, size)
@@ -63,27 +56,27 @@ class Identity(dist.ProcessGroup):
         self._name = self._description = ""
 
     def getBackendName(self) -> str:
-        """The name by which the backend is registered."""
+        """Return the name under which the backend is registered."""
         return "hpcai"
 
     def setGroupName(self, name: str) -> None:
-        """Keep the name by which compiled programs find the group."""
+        """Set the name by which compiled programs find the group."""
         self._name = name
 
     def getGroupName(self) -> str:
-        """That name."""
+        """Return the group's name."""
         return self._name
 
     def setGroupDesc(self, description: str) -> None:
-        """Keep what the program calls the group."""
+        """Set the program's description of the group."""
         self._description = description
 
     def getGroupDesc(self) -> str:
-        """That text."""
+        """Return the group's description."""
         return self._description
 
     def get_group_store(self) -> Any:
-        """The store of the group."""
+        """Return the group's store."""
         return self._store
 
 
@@ -92,22 +85,22 @@ Tensors = Sequence[torch.Tensor]
 SUM = ReduceOp(ReduceOp.SUM)
 
 TRAVELS_ALONE = 1 << 14
-"""So many elements are surely no short message."""
+"""A tensor of at least this many elements is certainly not sent as a short message."""
 
 
 class Group(Identity):
-    """The process group of a communicator. `comm` is the communicator, for calls beside PyTorch's; `carries` says whether a
-    thread carries reductions while the program computes.
+    """The process group of a communicator. comm: the communicator, for direct calls. uses_thread: whether a background thread
+    runs reductions while the program computes.
 
     Methods take PyTorch's arguments, as torch.distributed passes them: lists of tensors and an options object.
     """
 
     def __init__(self, comm: Communicator, store: Any, owns: bool):
-        """owns: whether the communicator ends with the group."""
+        """owns: whether the communicator is freed with the group."""
         super().__init__(comm.rank, comm.size, store)
         self.comm, self._owns = comm, owns
         self._mail = Mail(comm.transport, self.entered)
-        self.carries = beside.pays(comm)
+        self.carries = background.pays(comm)
 
     # In place.
 
@@ -126,12 +119,12 @@ class Group(Identity):
             elif same_layout(x):
                 folds.reduce(self.entered(), x, op)
             else:
-                self._in_place(x, lambda there: folds.reduce(self.entered(), there, op))
+                self._in_place(x, lambda buffer: folds.reduce(self.entered(), buffer, op))
 
     def beside(self, call: Callable[[], Any], tensors: Any) -> Work:
-        """The handle of a call that writes `tensors`: one that goes on beside computation where ranks span nodes."""
+        """Run a call that writes `tensors`, and return its handle. Across nodes the call overlaps with computation."""
         if self.carries:
-            return beside.start(call, tensors)
+            return background.start(call, tensors)
         call()
         return Done(tensors)
 
@@ -143,13 +136,13 @@ class Group(Identity):
         return Done(list(tensors))
 
     def broadcast(self, tensors: Tensors, opts: Any) -> Work:
-        """Copy a rank's tensor to all."""
+        """Copy one rank's tensor to all ranks."""
         for x in tensors:
-            self._in_place(x, lambda there: self.entered().broadcast(array(there), opts.rootRank))
+            self._in_place(x, lambda buffer: self.entered().broadcast(array(buffer), opts.rootRank))
         return Done(list(tensors))
 
     def reduce(self, tensors: Tensors, opts: Any) -> Work:
-        """Reduce a tensor to one rank. The others keep theirs."""
+        """Reduce a tensor to one rank. The other ranks' tensors do not change."""
         for x in tensors:
             total = plain(x).clone()
             folds.reduce(self.entered(), total, opts.reduceOp)
@@ -160,43 +153,43 @@ class Group(Identity):
     # From all to all.
 
     def all_gather_single(self, output: torch.Tensor, x: torch.Tensor, opts: Any = None) -> Work:
-        """Gather equal tensors into one, one behind the other."""
+        """Gather tensors of equal size, concatenated into one tensor."""
         check_number("elements to gather into", output.numel(), self.comm.size * x.numel())
-        self._in_place(output, lambda there: self._gather(there.view(self.comm.size, -1), x))
+        self._in_place(output, lambda buffer: self._gather(buffer.view(self.comm.size, -1), x))
         return Done([output])
 
     def all_gather_single_coalesced(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> Work:
-        """`all_gather_single` of several pairs."""
+        """Call `all_gather_single` for several pairs of tensors."""
         for output, x in zip(outputs, inputs, strict=True):
             self.all_gather_single(output, x)
         return Done(list(outputs))
 
     def allgather(self, outputs: Sequence[Tensors], inputs: Tensors, opts: Any = None) -> Work:
-        """Gather equal tensors into a list."""
-        for several, x in zip(outputs, inputs, strict=True):
-            check_number("tensors to gather into", len(several), self.comm.size)
-            rows = several[0].new_empty((self.comm.size, x.numel()), device=x.device)
+        """Gather tensors of equal size into a list."""
+        for by_rank, x in zip(outputs, inputs, strict=True):
+            check_number("tensors to gather into", len(by_rank), self.comm.size)
+            rows = by_rank[0].new_empty((self.comm.size, x.numel()), device=x.device)
             self._gather(rows, x)
-            for row, output in zip(rows, several, strict=True):
+            for row, output in zip(rows, by_rank, strict=True):
                 output.detach().copy_(row.view(output.shape))
-        return Done([list(several) for several in outputs])
+        return Done([list(by_rank) for by_rank in outputs])
 
     def allgather_coalesced(self, outputs: Sequence[Tensors], inputs: Tensors, opts: Any = None) -> Work:
-        """`allgather` of several tensors; outputs has a list for each rank."""
+        """Call `allgather` for several tensors; `outputs` has a list for each rank."""
         return self.allgather([[ranks[i] for ranks in outputs] for i in range(len(inputs))], inputs)
 
     def gather(self, outputs: Sequence[Tensors], inputs: Tensors, opts: Any) -> Work:
-        """Gather equal tensors on one rank."""
+        """Gather tensors of equal size on one rank."""
         for i, x in enumerate(inputs):
             rows = x.new_empty((self.comm.size, x.numel()))
             self._gather(rows, x)
             if opts.rootRank == self.comm.rank:
                 for row, output in zip(rows, outputs[i], strict=True):
                     output.detach().copy_(row.view(output.shape))
-        return Done([list(several) for several in outputs])
+        return Done([list(by_rank) for by_rank in outputs])
 
     def scatter(self, outputs: Tensors, inputs: Sequence[Tensors], opts: Any) -> Work:
-        """Give each rank one of a rank's tensors."""
+        """Send each rank one of the root's tensors."""
         for i, output in enumerate(outputs):
             rows = output.new_empty((self.comm.size, output.numel()))
             if opts.rootRank == self.comm.rank:
@@ -206,37 +199,37 @@ class Group(Identity):
         return Done(list(outputs))
 
     def reduce_scatter_single(self, output: torch.Tensor, x: torch.Tensor, opts: Any) -> Work:
-        """Reduce a tensor over all ranks; each gets its part."""
+        """Reduce a tensor over all ranks; each rank gets its part."""
         check_number("elements to reduce and scatter", x.numel(), self.comm.size * output.numel())
-        there = plain(x)
-        rows, mine = there.view(self.comm.size, -1), self.comm.rank
-        within = output.untyped_storage().data_ptr() == x.untyped_storage().data_ptr()  # as where the part takes its own place
-        if there.data_ptr() == x.data_ptr() and (within or not self._keeps_others(rows, opts.reduceOp)):
+        buffer = plain(x)
+        rows, rank = buffer.view(self.comm.size, -1), self.comm.rank
+        aliased = output.untyped_storage().data_ptr() == x.untyped_storage().data_ptr()  # as for an in-place reduce-scatter
+        if buffer.data_ptr() == x.data_ptr() and (aliased or not self._keeps_others(rows, opts.reduceOp)):
             rows = rows.clone()
-        own = rows[mine].clone()
+        own_row = rows[rank].clone()
         output.detach().copy_(self._reduced_part(rows, opts.reduceOp).view(output.shape))
-        rows[mine].copy_(own)
+        rows[rank].copy_(own_row)
         return Done([output])
 
     def reduce_scatter_single_coalesced(self, outputs: Tensors, inputs: Tensors, opts: Any) -> Work:
-        """`reduce_scatter_single` of several pairs."""
+        """Call `reduce_scatter_single` for several pairs of tensors."""
         for output, x in zip(outputs, inputs, strict=True):
             self.reduce_scatter_single(output, x, opts)
         return Done(list(outputs))
 
     def reduce_scatter(self, outputs: Tensors, inputs: Sequence[Tensors], opts: Any) -> Work:
-        """`reduce_scatter_single` of parts that are given as a list, and may differ in length."""
-        for output, several in zip(outputs, inputs, strict=True):
-            joined = flat(several).clone()
+        """Reduce and scatter parts that are given as a list and may differ in length."""
+        for output, parts in zip(outputs, inputs, strict=True):
+            joined = flat(parts).clone()
             folds.reduce(self.entered(), joined, opts.reduceOp)
-            mine = joined.split([x.numel() for x in several])[self.comm.rank]
-            output.detach().copy_(mine.view(output.shape))
+            own_part = joined.split([x.numel() for x in parts])[self.comm.rank]
+            output.detach().copy_(own_part.view(output.shape))
         return Done(list(outputs))
 
     def all_to_all_single(
         self, output: torch.Tensor, x: torch.Tensor, output_sizes: Sequence[int], sizes: Sequence[int], opts: Any = None
     ) -> Work:
-        """Send each rank a part of the rows of `x`: equal parts, or as many rows as `sizes` say."""
+        """Send each rank a part of the rows of `x`: equal parts, or the numbers of rows in `sizes`."""
         if not output_sizes and not sizes:
             output.detach().copy_(x.detach().view(output.shape))
             self._in_place(output, self._exchange)
@@ -265,16 +258,16 @@ class Group(Identity):
         return self._mail.receive(tensors[0], source, tag)
 
     def recv_anysource(self, tensors: Tensors, tag: int = 0) -> Work:
-        """Start to receive a tensor from whatever rank."""
+        """Start to receive a tensor from any rank."""
         return self._mail.receive(tensors[0], None, tag)
 
     def barrier(self, opts: Any = None) -> Work:
-        """Wait until all ranks have come."""
+        """Wait until all ranks have arrived."""
         self.entered().barrier()
         return NOTHING
 
     def monitored_barrier(self, timeout: timedelta | None = None, wait_all_ranks: bool = False) -> None:
-        """As torch.distributed.monitored_barrier."""
+        """Implement torch.distributed.monitored_barrier."""
         monitored_barrier(self._store, self.comm.rank, self.comm.size, timeout, wait_all_ranks)
 
     def set_timeout(self, timeout: timedelta) -> None:
@@ -282,7 +275,7 @@ class Group(Identity):
         self.comm.limit_waits(timeout.total_seconds())
 
     def shutdown(self) -> None:
-        """End the group. Collective, but for that of all ranks, whose communicator goes on."""
+        """End the group. Collective, except for the group of all ranks, whose communicator stays."""
         self.entered()
         if self._owns:
             self._owns = False
@@ -291,33 +284,33 @@ class Group(Identity):
     abort = shutdown
 
     def _start_coalescing(self, device: torch.device) -> None:
-        """Nothing: each call runs at once."""
+        """Do nothing: each call runs at once."""
 
     def _end_coalescing(self, device: torch.device) -> Work:
-        """The handle of calls that have ended."""
+        """Return a finished handle."""
         return NOTHING
 
     def entered(self) -> Communicator:
-        """The communicator, for a call of this thread: PyTorch's groups may be used by several, one at a time."""
-        if background.outstanding:
-            beside.settle()
+        """Return the communicator, ready for a call from this thread. Several threads may use a PyTorch group, one at a time."""
+        if outstanding:
+            background.settle()
         if self.comm.guard.ident != threading.get_ident():
             self.comm.guard.hand_over()
         return self.comm
 
     def _in_place(self, x: torch.Tensor, call: Callable[[torch.Tensor], Any]) -> None:
-        """Make the call with `x`, or with a copy of it that arrays can show."""
+        """Run the call on `x`, or on a contiguous copy that is then copied back."""
         if same_layout(x):
             call(x)
         else:
-            there = plain(x)
-            call(there)
-            x.detach().copy_(there)
+            buffer = plain(x)
+            call(buffer)
+            x.detach().copy_(buffer)
 
     def _gather(self, rows: torch.Tensor, x: torch.Tensor) -> None:
         check(x)
-        if (mine := rows[self.comm.rank]).data_ptr() != x.data_ptr():  # as fully_shard has it
-            mine.copy_(x.detach().reshape(-1))
+        if (own_row := rows[self.comm.rank]).data_ptr() != x.data_ptr():  # fully_shard gathers in place
+            own_row.copy_(x.detach().reshape(-1))
         self.entered().allgather(array(rows))
 
     def _exchange(self, x: torch.Tensor) -> None:
@@ -331,7 +324,7 @@ class Group(Identity):
         return rows[self.comm.rank]
 
     def _keeps_others(self, rows: torch.Tensor, op: Any) -> bool:
-        """Whether a reduce-scatter leaves the other ranks' rows as they were: in shared memory, but for short messages."""
+        """Return whether a reduce-scatter leaves the other ranks' rows unchanged: in shared memory, except for short messages."""
         return self.comm.shares_memory and rows.numel() >= TRAVELS_ALONE and bool(folds.by_kernels(rows, op))
 
     _allgather_base = all_gather_single

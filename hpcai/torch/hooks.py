@@ -1,7 +1,8 @@
-"""Gradients of DistributedDataParallel by the reducers of hpcai: compressed, with error feedback, in memory that the ranks share.
+"""A communication hook that reduces DistributedDataParallel's gradients with hpcai's reducers: compressed, with error feedback,
+in memory that the ranks share.
 
-DistributedDataParallel cuts gradients into buckets, and cuts them anew after the first step. `compressed` does not depend on it,
-so that a resumed run goes on bit for bit.
+DistributedDataParallel cuts gradients into buckets, and rebuilds the buckets after the first step. `ParameterReducers` does not
+depend on the buckets, so that a resumed run continues bit for bit.
 """
 
 from __future__ import annotations
@@ -27,53 +28,58 @@ def hook(
     feedback: bool = True,
     seed: int = 0,
 ) -> Hook:
-    """Have the gradients of `model` reduced by hpcai, as a communication hook of DistributedDataParallel.
+    """Register a communication hook with which hpcai reduces the gradients of `model`.
 
-    With "none" it is the mean that DistributedDataParallel computes by itself, without its copies: buckets move into memory that
+    With "none" the hook computes the same mean as DistributedDataParallel, without its copies: buckets move into memory that
     the ranks of a node share. Construct the model with gradient_as_bucket_view=True, so that gradients are not copied either.
 
     Args:   model: with a process group of the backend "hpcai".
             compress: as --compress of hpcai.train, such as "int8" or "powersgd:4"; or a function that returns a reducer (see
                 hpcai.reduce) for a parameter's name and shape.
             smallest: parameters of fewer elements are not compressed.
-            feedback: add to each gradient what compression has left out before.
+            feedback: use error feedback: add the residual of earlier steps to each gradient.
             seed: of random choices.
     Returns: the hook, whose `state_dict` goes into checkpoints.
     Raises: UsageError (another backend; no such compression; a model that has a hook).
     """
     if not isinstance(model, DistributedDataParallel) or not isinstance(model.process_group, Group):
-        raise UsageError('hook wants a DistributedDataParallel over the backend "hpcai": init_process_group("hpcai") comes first')
+        raise UsageError(
+            'hook expected a DistributedDataParallel over the backend "hpcai"; call init_process_group("hpcai") first'
+        )
     group: Group = model.process_group
-    make = compress if callable(compress) else by_name(compress, group.comm.size, seed=seed, feedback=feedback)
+    factory = compress if callable(compress) else by_name(compress, group.comm.size, seed=seed, feedback=feedback)
     names = {parameter: name for name, parameter in model.module.named_parameters()}
-    made = Hook(group, ParameterReducers(group.entered, names, make, 0 if callable(compress) else smallest), compress == "none")
+    new_hook = Hook(
+        group, ParameterReducers(group.entered, names, factory, 0 if callable(compress) else smallest), compress == "none"
+    )
     try:
-        model.register_comm_hook(None, lambda state, bucket: made.reduce(bucket))
+        model.register_comm_hook(None, lambda state, bucket: new_hook.reduce(bucket))
     except RuntimeError as error:
         raise UsageError(f"hook: {error}") from None
-    return made
+    return new_hook
 
 
 class Hook:
-    """A communication hook and its memories: what compression has left out of the gradients of this rank."""
+    """A communication hook, with this rank's residuals of compression."""
 
     def __init__(self, group: Group, compressed: ParameterReducers, plain: bool):
-        """plain: whether nothing is compressed."""
+        """plain: whether compression is off."""
         self._group, self._compressed, self._plain = group, compressed, plain
         self._buckets = Buckets()
         self._waiting: list[tuple[torch.futures.Future[torch.Tensor], torch.Tensor, list[torch.Tensor]]] = []
 
     def reduce(self, bucket: Any) -> torch.futures.Future[torch.Tensor]:
-        """Replace the gradients in a bucket by their mean over the ranks; DistributedDataParallel calls this.
+        """Replace the gradients in a bucket by their mean over the ranks; DistributedDataParallel calls this method.
 
-        Where calls run at once, buckets wait for the last one, so that the ranks wait for each other once a step.
+        Without a background thread, all buckets are reduced after the last one, so that ranks wait for each other only once a
+        step.
         """
         x, parameters = bucket.buffer(), bucket.parameters()
         self._buckets.move(self._group, x, bucket.is_last())
         if self._group.carries:
             return self._group.beside(lambda: self._reduce(x, parameters), x).get_future()
         if not bucket.index():
-            self._waiting = []  # of a backward pass that ended by an error
+            self._waiting = []  # left over from a backward pass that failed
         future: torch.futures.Future[torch.Tensor] = torch.futures.Future()
         self._waiting.append((future, x, parameters))
         if bucket.is_last():
@@ -96,15 +102,16 @@ class Hook:
                 x.copy_(wide)
 
     def state_dict(self) -> dict[str, Any]:
-        """The memories of all ranks, by parameter, equal on all ranks, so that one rank can save them. Collective.
+        """Return the residuals of all ranks, by parameter. The result is equal on all ranks, so that one rank can save it.
+        Collective.
 
         Cost: as many elements as all ranks' gradients have together.
         """
         return self._compressed.state_dict()
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
-        """Go on with memories that `state_dict` gave. On another number of ranks each begins with the mean of what is missing.
+        """Continue with the residuals from `state_dict`. On another number of ranks each rank starts with their mean.
 
-        Raises: CheckpointError (memories of parameters that the model does not have).
+        Raises: CheckpointError (residuals of parameters that the model does not have).
         """
         self._compressed.load_state_dict(saved)

@@ -1,4 +1,4 @@
-"""A barrier that says who did not come: through the store, so that ranks that are elsewhere in a collective do not disturb it."""
+"""A barrier that names the missing ranks. It uses the store, so that ranks that are in another collective do not disturb it."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ import torch.distributed as dist
 from hpcai.errors import StallError
 
 ANSWER_S = 5.0
-"""How much longer than rank 0 the others wait for its verdict."""
+"""How much longer than rank 0 the other ranks wait, for rank 0's verdict."""
 
 
 class NotAllCame(StallError, RuntimeError):
-    """Ranks did not come to `monitored_barrier`, for which programs of PyTorch expect a RuntimeError, in PyTorch's words."""
+    """Ranks did not reach `monitored_barrier`. PyTorch programs expect a RuntimeError with PyTorch's wording."""
 
 
 def monitored_barrier(store: Any, rank: int, size: int, timeout: timedelta | None, wait_all_ranks: bool) -> None:
-    """Return when all ranks have come. Rank 0 looks for each of the others in turn.
+    """Wait until all ranks have arrived. Rank 0 checks each of the other ranks in turn.
 
-    Raises: NotAllCame on all ranks that came, which names the first that did not come in time; all of them if `wait_all_ranks`.
+    Raises: NotAllCame on all ranks that arrived. It names the first rank that was late, or all late ranks if `wait_all_ranks`.
     """
     limit_s = (dist.default_pg_timeout if timeout is None else timeout).total_seconds()
     if not limit_s:
@@ -29,21 +29,21 @@ def monitored_barrier(store: Any, rank: int, size: int, timeout: timedelta | Non
     turn = store.add(f"barrier/{rank}", 1)
     if rank == 0:
         absent = _absent(store, size, turn, limit_s, wait_all_ranks)
-        said = f"{_ranks(absent)} failed to pass monitoredBarrier in {limit_s * 1000:.0f} ms" if absent else ""
-        store.set(f"barrier/{turn}/verdict", said or "fine")
-        if said:
-            raise NotAllCame(said)
+        verdict = f"{_ranks(absent)} failed to pass monitoredBarrier in {limit_s * 1000:.0f} ms" if absent else ""
+        store.set(f"barrier/{turn}/verdict", verdict or "fine")
+        if verdict:
+            raise NotAllCame(verdict)
     else:
         store.set(f"barrier/{turn}/{rank}", "here")
-        if (said := _verdict(store, turn, limit_s)) != "fine":
-            came = (
+        if (verdict := _verdict(store, turn, limit_s)) != "fine":
+            reached = (
                 f"Rank {rank} successfully reached monitoredBarrier, but received errors while waiting for send/recv from rank 0"
             )
-            raise NotAllCame(f"{came}: {said}")
+            raise NotAllCame(f"{reached}: {verdict}")
 
 
 def _verdict(store: Any, turn: int, limit_s: float) -> str:
-    """What rank 0 says."""
+    """Return rank 0's verdict: "fine", or the description of the failure."""
     try:
         store.wait([f"barrier/{turn}/verdict"], timedelta(seconds=limit_s + ANSWER_S))
     except dist.DistError:
@@ -52,7 +52,7 @@ def _verdict(store: Any, turn: int, limit_s: float) -> str:
 
 
 def _absent(store: Any, size: int, turn: int, limit_s: float, wait_all_ranks: bool) -> list[int]:
-    """The ranks that have not come within the limit; only the first if not all are waited for."""
+    """Return the ranks that did not arrive within the limit; only the first of them unless `wait_all_ranks`."""
     end, absent = time.monotonic() + limit_s, []
     for rank in range(1, size):
         left_s = max(0.001, end - time.monotonic())

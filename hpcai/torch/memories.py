@@ -14,70 +14,73 @@ from hpcai.reduce.combine import ErrorFeedbackState, ScatterState
 
 
 def plain(state: Any) -> Any:
-    """A state whose named tuples are dictionaries, and whose arrays are tensors."""
+    """Return a reducer's state with dictionaries for named tuples, and tensors for arrays."""
     if hasattr(state, "_asdict"):
-        return {name: plain(part) for name, part in state._asdict().items()}
+        return {name: plain(child) for name, child in state._asdict().items()}
     if isinstance(state, tuple):
-        return tuple(plain(part) for part in state)
+        return tuple(plain(child) for child in state)
     return torch.from_numpy(state.copy()) if isinstance(state, np.ndarray) else state
 
 
-def loaded(new: Any, saved: Sequence[Any], rank: int, ranks: int) -> Any:
-    """The state of a reducer that goes on with the saved states of all ranks.
+def loaded(initial: Any, saved: Sequence[Any], rank: int, ranks: int) -> Any:
+    """Return the state with which a reducer continues from the saved states of all ranks.
 
-    On as many ranks as before each gets its own. On another number each gets the mean of what the saved ones still owe.
+    On the same number of ranks each rank gets its own state. On another number each rank gets the mean of the saved residuals.
 
-    new: the reducer's state at the beginning, which has the form.
-    Raises: CheckpointError (the states are of another compression).
+    initial: the reducer's initial state, which provides the structure. Raises: CheckpointError (the states belong to another
+    compression).
     """
-    return _filled(new, saved[rank]) if len(saved) == ranks else _merged(new, saved)
+    return _filled(initial, saved[rank]) if len(saved) == ranks else _merged(initial, saved)
 
 
-def _filled(new: Any, saved: Any) -> Any:
-    """`new` with the values of `saved`."""
-    if isinstance(new, tuple):
-        parts = [_filled(one, other) for one, other in zip(new, _parts(new, saved), strict=True)]
-        return type(new)(*parts) if hasattr(new, "_fields") else tuple(parts)
-    if isinstance(new, np.ndarray) and isinstance(saved, torch.Tensor) and new.shape == tuple(saved.shape):
-        return saved.numpy().astype(new.dtype)
-    if type(new) is not type(saved) or isinstance(new, np.ndarray):
+def _filled(initial: Any, saved: Any) -> Any:
+    """Return `initial` with the values of `saved`."""
+    if isinstance(initial, tuple):
+        children = [_filled(child, saved_child) for child, saved_child in zip(initial, _parts(initial, saved), strict=True)]
+        return type(initial)(*children) if hasattr(initial, "_fields") else tuple(children)
+    if isinstance(initial, np.ndarray) and isinstance(saved, torch.Tensor) and initial.shape == tuple(saved.shape):
+        return saved.numpy().astype(initial.dtype)
+    if type(initial) is not type(saved) or isinstance(initial, np.ndarray):
         raise _other()
     return saved
 
 
-def _parts(new: tuple[Any, ...], saved: Any) -> list[Any]:
-    """The saved parts of a state that has parts."""
-    names = getattr(new, "_fields", None)
+def _parts(initial: tuple[Any, ...], saved: Any) -> list[Any]:
+    """Return the saved children of a state that is a tuple."""
+    names = getattr(initial, "_fields", None)
     kind = dict if names else (tuple, list)
-    if not isinstance(saved, kind) or len(saved) != len(new) or (names and tuple(saved) != names):
+    if not isinstance(saved, kind) or len(saved) != len(initial) or (names and tuple(saved) != names):
         raise _other()
     return list(saved.values() if isinstance(saved, dict) else saved)
 
 
-def _merged(new: Any, saved: Sequence[Any]) -> Any:
-    """One state for all ranks, from those of another number of ranks."""
-    if isinstance(new, ErrorFeedbackState):
-        inner = [_parts(new, one)[1] for one in saved]
-        scattered = isinstance(new.inner, ScatterState) or (
+def _merged(initial: Any, saved: Sequence[Any]) -> Any:
+    """Return one state for all ranks, from the states of another number of ranks."""
+    if isinstance(initial, ErrorFeedbackState):
+        inner = [_parts(initial, state)[1] for state in saved]
+        scattered = isinstance(initial.inner, ScatterState) or (
             isinstance(inner[0], dict) and tuple(inner[0]) == ScatterState._fields
         )
-        return ErrorFeedbackState(_owed(new.memory, saved), new.inner if scattered else _merged(new.inner, inner))
-    if isinstance(new, tuple):
-        parts = [_merged(one, others) for one, *others in zip(new, *(_parts(new, one) for one in saved), strict=True)]
-        return type(new)(*parts) if hasattr(new, "_fields") else tuple(parts)
-    return _filled(new, saved[0])
+        return ErrorFeedbackState(_owed(initial.memory, saved), initial.inner if scattered else _merged(initial.inner, inner))
+    if isinstance(initial, tuple):
+        children = [
+            _merged(child, saved_children)
+            for child, *saved_children in zip(initial, *(_parts(initial, state) for state in saved), strict=True)
+        ]
+        return type(initial)(*children) if hasattr(initial, "_fields") else tuple(children)
+    return _filled(initial, saved[0])
 
 
-def _owed(memory: Array, saved: Sequence[dict[str, Any]]) -> Array:
-    """The mean of the memories, and what owners of shares owe in units of the mean."""
-    total = np.zeros_like(memory)
-    for one in saved:
-        total += _filled(memory, one["memory"]) / np.float32(len(saved))
-    for one in saved:
-        if isinstance(one["inner"], dict) and "owed" in one["inner"]:
-            total += one["inner"]["owed"].numpy()
+def _owed(like: Array, saved: Sequence[dict[str, Any]]) -> Array:
+    """Return the mean of the saved residuals plus the chunk owners' residuals, which are in units of the mean."""
+    total = np.zeros_like(like)
+    for state in saved:
+        total += _filled(like, state["memory"]) / np.float32(len(saved))
+    for state in saved:
+        if isinstance(state["inner"], dict) and "owed" in state["inner"]:
+            total += state["inner"]["owed"].numpy()
     return total
 
 
 def _other() -> CheckpointError:
-    return CheckpointError("the memories of a hook are of another compression: load them with the one that they were saved with")
+    return CheckpointError("the saved residuals belong to another compression; load them with the compression that saved them")

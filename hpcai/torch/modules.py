@@ -1,4 +1,4 @@
-"""PyTorch's modules as models that hpcai trains: their parameters lie in hpcai's arena, PyTorch computes their gradients."""
+"""PyTorch modules as models that hpcai trains: their parameters lie in hpcai's arena, and PyTorch computes their gradients."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from hpcai.nn.models import Model
 Loss = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
 
 NAME = "module"
-"""What stands before the names of parameters in checkpoints."""
+"""The prefix of the parameters' names in checkpoints."""
 
 
 def model(
@@ -30,15 +30,15 @@ def model(
     reduction: str = "mean",
     weight: Callable[[torch.Tensor], Any] | None = None,
 ) -> Callable[[Any], Model]:
-    """Have `hpcai.fit` train a module: `hpcai.fit(hpcai.torch.model(net, loss), data)`.
+    """Wrap a module and its loss for `hpcai.fit`: `hpcai.fit(hpcai.torch.model(net, loss), data)`.
 
-    Args:   module: takes samples as the data have them, (b, ...). Parameters that want no gradient stay as they are.
+    Args:   module: takes samples in the shape of the data, (b, ...). Parameters without `requires_grad` do not change.
             loss: (outputs, targets) -> one number. Default: cross-entropy for classes and tokens, else the mean squared error;
-                `hpcai.fit(module, data)` means that too.
+                `hpcai.fit(module, data)` uses the same default.
             reduction: "mean", "sum" or "batch": how the loss combines targets (see `hpcai.nn.external`).
             weight: targets -> the number by which a mean was divided, if that is not the number of targets. Default: that of
                 torch.nn.CrossEntropyLoss and NLLLoss, with their class weights and ignore_index.
-    Returns: a function of the data that makes the model.
+    Returns: a function that builds the model from the data.
     Raises: UsageError (a module that keeps statistics of batches).
     """
     _require_no_statistics(module)
@@ -52,17 +52,17 @@ def model(
 
 
 def load(module: torch.nn.Module, parameters: Mapping[str, Array]) -> None:
-    """Put trained parameters into the module: those of what `hpcai.fit` or `hpcai.load` returns.
+    """Copy trained parameters into the module. `hpcai.fit` and `hpcai.load` return them as `.parameters`.
 
-    Raises: UsageError (they are of another module).
+    Raises: UsageError (the parameters belong to another module).
     """
-    there = {name.removeprefix(f"{NAME}."): value for name, value in parameters.items()}
-    wanted = _trained(module)
-    if {name: tuple(p.shape) for name, p in wanted.items()} != {name: value.shape for name, value in there.items()}:
-        raise UsageError(f"these parameters are of another module: {', '.join(there)}; this one has {', '.join(wanted)}")
+    arrays = {name.removeprefix(f"{NAME}."): array for name, array in parameters.items()}
+    trainable = _trained(module)
+    if {name: tuple(p.shape) for name, p in trainable.items()} != {name: array.shape for name, array in arrays.items()}:
+        raise UsageError(f"these parameters are of another module: {', '.join(arrays)}; this one has {', '.join(trainable)}")
     with torch.no_grad():
-        for name, p in wanted.items():
-            p.copy_(torch.from_numpy(there[name].copy()))
+        for name, p in trainable.items():
+            p.copy_(torch.from_numpy(arrays[name].copy()))
 
 
 def _weight(loss: torch.nn.CrossEntropyLoss | torch.nn.NLLLoss, target: torch.Tensor) -> Any:
@@ -76,21 +76,21 @@ def _weight(loss: torch.nn.CrossEntropyLoss | torch.nn.NLLLoss, target: torch.Te
 def _external(
     module: torch.nn.Module, loss: Loss, reduction: str, weight: Callable[[torch.Tensor], Any] | None, predicts: bool
 ) -> Model:
-    """The module as a model whose gradients another library computes."""
+    """Return the module as a model whose gradients an external library computes."""
 
     def outputs(parameters: Mapping[str, Array], x: Array, training: bool) -> tuple[dict[str, torch.Tensor], torch.Tensor]:
-        held = {name: torch.from_numpy(value).requires_grad_(training) for name, value in parameters.items()}
+        tensors = {name: torch.from_numpy(array).requires_grad_(training) for name, array in parameters.items()}
         module.train(training)
-        return held, functional_call(module, held, torch.from_numpy(x))
+        return tensors, functional_call(module, tensors, torch.from_numpy(x))
 
     def loss_and_gradients(parameters: Mapping[str, Array], x: Array, target: Array) -> tuple[float, dict[str, Array]]:
-        held, found = outputs(parameters, x, True)
-        value = loss(found, torch.from_numpy(target))
-        gradients = torch.autograd.grad(value, list(held.values()), allow_unused=True, materialize_grads=True)
-        return value.item(), {name: one.numpy() for name, one in zip(held, gradients, strict=True)}
+        tensors, y = outputs(parameters, x, True)
+        batch_loss = loss(y, torch.from_numpy(target))
+        gradients = torch.autograd.grad(batch_loss, list(tensors.values()), allow_unused=True, materialize_grads=True)
+        return batch_loss.item(), {name: gradient.numpy() for name, gradient in zip(tensors, gradients, strict=True)}
 
     @torch.no_grad()
-    def loss_alone(parameters: Mapping[str, Array], x: Array, target: Array) -> float:
+    def loss_only(parameters: Mapping[str, Array], x: Array, target: Array) -> float:
         return loss(outputs(parameters, x, False)[1], torch.from_numpy(target)).item()
 
     @torch.no_grad()
@@ -102,23 +102,23 @@ def _external(
         return weight(torch.from_numpy(target))
 
     def trial(parameters: Mapping[str, Array], x: Array, target: Array) -> None:
-        """Try the loss alone, since outputs may be random or depend on the batch, as after BatchNorm."""
+        """Check the loss without the module, whose outputs may be random or depend on the batch, as after BatchNorm."""
         with torch.no_grad():
-            found = outputs(parameters, x, False)[1]
+            y = outputs(parameters, x, False)[1]
 
-        def of_outputs(more: Mapping[str, Array], x: Array, target: Array) -> tuple[float, dict[str, Array]]:
-            added = torch.from_numpy(more["added"]).requires_grad_()
-            value = loss(torch.from_numpy(x) + added, torch.from_numpy(target))
-            return value.item(), {"added": torch.autograd.grad(value, added)[0].numpy()}
+        def of_outputs(offsets: Mapping[str, Array], x: Array, target: Array) -> tuple[float, dict[str, Array]]:
+            added = torch.from_numpy(offsets["added"]).requires_grad_()
+            batch_loss = loss(torch.from_numpy(x) + added, torch.from_numpy(target))
+            return batch_loss.item(), {"added": torch.autograd.grad(batch_loss, added)[0].numpy()}
 
         functions = Functions(of_outputs, None, None, reduction, weigh if weight else targets_in)
-        require_sum(functions, {"added": np.zeros((1, *found.shape[1:]), found.numpy().dtype)}, found.numpy(), target)
+        require_sum(functions, {"added": np.zeros((1, *y.shape[1:]), y.numpy().dtype)}, y.numpy(), target)
 
     initial = {name: p.detach().float().numpy() for name, p in _trained(module).items()}
-    more: dict[str, Any] = {"predict": predict} if predicts else {}
-    more |= {"weight": weigh} if weight else {}
-    made = external(initial, loss_and_gradients, loss=loss_alone, reduction=reduction, name=NAME, **more)
-    return made if reduction == "batch" else made._replace(loss=made.loss._replace(trial=trial))
+    optional: dict[str, Any] = {"predict": predict} if predicts else {}
+    optional |= {"weight": weigh} if weight else {}
+    wrapped = external(initial, loss_and_gradients, loss=loss_only, reduction=reduction, name=NAME, **optional)
+    return wrapped if reduction == "batch" else wrapped._replace(loss=wrapped.loss._replace(trial=trial))
 
 
 def _trained(module: torch.nn.Module) -> dict[str, torch.nn.Parameter]:
@@ -126,14 +126,14 @@ def _trained(module: torch.nn.Module) -> dict[str, torch.nn.Parameter]:
 
 
 def _usual(data: Any) -> Loss:
-    """The loss that fits these data."""
+    """Return the default loss for the data."""
     if data.classes or data.context:
         return lambda y, target: functional.cross_entropy(_scores(y, data.classes).flatten(0, -2), target.flatten())
     return lambda y, target: functional.mse_loss(y.reshape(target.shape), target.to(y.dtype))
 
 
 def _scores(y: torch.Tensor, classes: int) -> torch.Tensor:
-    """Return a module's outputs if each class has one. Raises: UsageError."""
+    """Return a module's outputs if there is one for each class. Raises: UsageError."""
     if y.ndim < 2 or y.shape[-1] < classes:
         raise UsageError(
             f"the module gives outputs of shape {tuple(y.shape)} for {classes} classes; end it with an output for each class, "
@@ -143,10 +143,10 @@ def _scores(y: torch.Tensor, classes: int) -> torch.Tensor:
 
 
 def _require_no_statistics(module: torch.nn.Module) -> None:
-    """Raise UsageError for running means, which are of one rank's samples, and which checkpoints do not have."""
-    for name, part in module.named_modules():
-        if getattr(part, "track_running_stats", False):
+    """Raise UsageError for running statistics: they describe only one rank's samples, and checkpoints do not store them."""
+    for name, layer in module.named_modules():
+        if getattr(layer, "track_running_stats", False):
             raise UsageError(
-                f"hpcai.fit trains parameters, but {name or 'the module'} ({type(part).__name__}) also keeps running statistics: "
+                f"hpcai.fit trains parameters, but {name or 'the module'} ({type(layer).__name__}) also keeps running statistics: "
                 "take GroupNorm or LayerNorm, or track_running_stats=False, or DistributedDataParallel (see hpcai.torch)"
             )

@@ -1,4 +1,6 @@
-"""How a process group of PyTorch starts from MPI: who is which rank, where the store is, and what is refused."""
+"""Registers the backend with PyTorch, and starts process groups from MPI: ranks, the store, and checks of the launcher. It also
+tunes malloc for PyTorch's steps.
+"""
 
 from __future__ import annotations
 
@@ -26,52 +28,52 @@ from hpcai.torch import background
 from hpcai.torch.group import Group
 
 NAMES = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE")
-"""Variables by which programs for PyTorch know their place."""
+"""The variables from which PyTorch programs read their rank and the number of ranks."""
 
 TAGS = 1 << 15
 
 
 def register() -> None:
-    """Make the backend known to PyTorch, have `env://` ask MPI unless MASTER_ADDR is set, and set NAMES under a launcher."""
+    """Register the backend, let `env://` use MPI unless MASTER_ADDR is set, and set NAMES under a launcher."""
     dist.Backend.register_backend("hpcai", _create, extended_api=True, devices=["cpu"])
     _rendezvous_handlers["env"] = _meet
     dist.monitored_barrier = distributed_c10d.monitored_barrier = _monitored_barrier(dist.monitored_barrier)
-    said = launch()
-    if said.name and "RANK" not in os.environ and "MASTER_ADDR" not in os.environ:
-        values = said.rank, said.size, said.local_rank, said.local_size
-        os.environ.update({name: str(value) for name, value in zip(NAMES, values, strict=True)})
+    launched = launch()
+    if launched.name and "RANK" not in os.environ and "MASTER_ADDR" not in os.environ:
+        values = launched.rank, launched.size, launched.local_rank, launched.local_size
+        os.environ.update({name: str(number) for name, number in zip(NAMES, values, strict=True)})
 
 
-def _monitored_barrier(earlier: Callable[..., None]) -> Callable[..., None]:
-    """torch.distributed.monitored_barrier, which asks for Gloo by its name, for groups of this backend too."""
+def _monitored_barrier(original: Callable[..., None]) -> Callable[..., None]:
+    """Return torch.distributed.monitored_barrier, which accepts only Gloo, extended to groups of this backend."""
 
-    @functools.wraps(earlier)
+    @functools.wraps(original)
     def called(group: Any = None, timeout: Any = None, wait_all_ranks: bool = False) -> None:
-        of = distributed_c10d._get_default_group() if group is None else group
-        if isinstance(of, Group):
-            of.monitored_barrier(timedelta(seconds=timeout) if isinstance(timeout, float) else timeout, wait_all_ranks)
+        process_group = distributed_c10d._get_default_group() if group is None else group
+        if isinstance(process_group, Group):
+            process_group.monitored_barrier(timedelta(seconds=timeout) if isinstance(timeout, float) else timeout, wait_all_ranks)
         else:
-            earlier(group, timeout, wait_all_ranks)
+            original(group, timeout, wait_all_ranks)
 
     return called
 
 
 def _create(options: Any, _: Any) -> Group:
-    """The process group with these options, for torch.distributed, which calls this on the members alone."""
+    """Return the process group with these options. torch.distributed calls this function only on the group's members."""
     world = job.init()
     members = options.global_ranks_in_group
     if not members:
         _compare(options.group_rank, options.group_size, world)
     comm = world.group(members, zlib.crc32(options.group_id.encode()) % TAGS) if members else world
-    given = options.timeout != dist.default_pg_timeout
-    comm.limit_waits(options.timeout.total_seconds() if given else timeouts.timeout_s())
+    has_timeout = options.timeout != dist.default_pg_timeout
+    comm.limit_waits(options.timeout.total_seconds() if has_timeout else timeouts.timeout_s())
     if not members:
         atexit.register(background.settle)  # runs before hpcai tells the others that this rank has ended
     return Group(comm, options.store, owns=bool(members))
 
 
 def _compare(rank: int, size: int, world: Communicator) -> None:
-    """Refuse what another launcher, or the program, says of this rank if MPI says something else."""
+    """Raise LaunchError if the rank or size from another launcher, or from the program, differs from MPI's."""
     if (rank, size) == (world.rank, world.size):
         return
     if world.size == 1:
@@ -86,23 +88,24 @@ def _compare(rank: int, size: int, world: Communicator) -> None:
 
 
 def _compare_said(arguments: Mapping[str, str], world: Communicator) -> None:
-    """`_compare` what `init_process_group` was given, else RANK and WORLD_SIZE."""
+    """Check the rank and size that `init_process_group` was given, or else RANK and WORLD_SIZE, against MPI."""
     rank = arguments.get("rank", os.environ.get("RANK", world.rank))
     size = arguments.get("world_size", os.environ.get("WORLD_SIZE", world.size))
     _compare(int(rank), int(size), world)
 
 
-def _meet(url: str, timeout: timedelta = dist.default_pg_timeout, **more: Any) -> Iterator[tuple[Any, int, int]]:
-    """As PyTorch's own way from `env://` to a store, unless MASTER_ADDR is not set: then rank 0 opens one, and MPI says where.
+def _meet(url: str, timeout: timedelta = dist.default_pg_timeout, **kwargs: Any) -> Iterator[tuple[Any, int, int]]:
+    """Yield the store, rank and size for `env://`. With MASTER_ADDR, use PyTorch's own handler. Without it, rank 0 opens a store
+    and sends its address through MPI.
 
-    Raises: LaunchError if variables say something else than MPI, for which ranks would wait in vain.
+    Raises: LaunchError if the variables contradict MPI, since ranks would then wait forever.
     """
     if "MASTER_ADDR" in os.environ:
         by_mpi = launch().name not in ("", "srun")  # srun may start torchrun, or ranks for NCCL without MPI
         if by_mpi and "TORCHELASTIC_RUN_ID" not in os.environ:
             world = job.init()  # also for other backends, so that an error on one rank ends the others, which would wait
             _compare_said({}, world)
-        yield from _env_rendezvous_handler(url, timeout, **more)
+        yield from _env_rendezvous_handler(url, timeout, **kwargs)
         return
     world = job.init()
     _compare_said(_query_to_dict(url.partition("?")[2]), world)
@@ -110,43 +113,43 @@ def _meet(url: str, timeout: timedelta = dist.default_pg_timeout, **more: Any) -
 
 
 def _store(world: Communicator, timeout: timedelta) -> Any:
-    """A store that rank 0 serves: on one host to that host alone."""
-    here = world.allgather_object(host.boot_id())
-    place, served = ("", 0), None
+    """Return a store that rank 0 serves. If all ranks are on one host, it listens only on loopback."""
+    hosts = world.allgather_object(host.boot_id())
+    endpoint, server = ("", 0), None
     if world.rank == 0:
-        address = "127.0.0.1" if len(set(here)) == 1 else (host.ipv4_addresses() or [socket.gethostname()])[0]
-        door = socket.create_server((address, 0))
-        place = door.getsockname()[:2]
-        served = dist.TCPStore(*place, world.size, True, timeout, False, master_listen_fd=door.detach(), use_libuv=False)
-    address, port = world.allgather_object(place)[0]
-    store = served or dist.TCPStore(address, port, world.size, False, timeout, False, use_libuv=False)
-    world.barrier()  # else rank 0 might be through with its work, and its store closed, before others have found it
+        address = "127.0.0.1" if len(set(hosts)) == 1 else (host.ipv4_addresses() or [socket.gethostname()])[0]
+        listener = socket.create_server((address, 0))
+        endpoint = listener.getsockname()[:2]
+        server = dist.TCPStore(*endpoint, world.size, True, timeout, False, master_listen_fd=listener.detach(), use_libuv=False)
+    address, port = world.allgather_object(endpoint)[0]
+    store = server or dist.TCPStore(address, port, world.size, False, timeout, False, use_libuv=False)
+    world.barrier()  # otherwise rank 0 might finish and close its store before the other ranks have connected
     return store
-
-
-# Memory that a step frees stays with the process, for the next step.
-#
-# Each step frees its gradients. By itself glibc's malloc gives free memory at its end back to the system, and the next step gets
-# it
-# anew, page by page: without DistributedDataParallel, whose buckets stay, a quarter of a small model's step on a virtual machine
-# (bench/results/torch.md).
 
 
 TRIM_THRESHOLD, MMAP_THRESHOLD = -1, -3
 """Numbers of mallopt's options, from malloc.h."""
 
 KEPT_BYTES = 1 << 30
-"""So much free memory at most is kept at the end."""
+"""The largest amount of free memory that malloc keeps at the top of the heap."""
 
 ALONE_BYTES = 32 << 20
-"""Longer arrays get memory of their own, which goes back when they are freed. To this length malloc goes by itself in time."""
+"""Larger arrays get their own mapping, which is returned when they are freed. malloc's own threshold grows to this size over
+time.
+"""
 
 SET_BY_USERS = ("MALLOC_TRIM_THRESHOLD_", "MALLOC_MMAP_THRESHOLD_", "GLIBC_TUNABLES")
-"""Variables by which people choose themselves."""
+"""The variables with which users tune malloc themselves."""
 
 
 def keep_freed() -> None:
-    """Have malloc keep what is freed, unless one of SET_BY_USERS is set. Other C libraries than glibc stay as they are."""
+    """Make glibc's malloc keep freed memory for the next step, unless one of SET_BY_USERS is set. Other C libraries are left
+    unchanged.
+
+    Each step frees its gradients. By default malloc returns free memory at the top of the heap to the system, and the next step
+    faults it in again page by page. Without DistributedDataParallel, whose buckets stay, that took a quarter of a small model's
+    step on a virtual machine (bench/results/torch.md).
+    """
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     if mallopt is not None and not any(name in os.environ for name in SET_BY_USERS):
         mallopt(MMAP_THRESHOLD, ALONE_BYTES)

@@ -1,4 +1,4 @@
-"""Buckets of gradients in memory that the ranks share, where collectives copy nothing."""
+"""Tensors and gradient buckets in symmetric memory, which the ranks of a node share, so that collectives copy nothing."""
 
 from __future__ import annotations
 
@@ -13,41 +13,43 @@ from hpcai.torch.tensors import array
 
 
 class Buckets:
-    """Moves buckets in the second step: DistributedDataParallel makes them anew after the first.
+    """Moves buckets into symmetric memory in the second step, since DistributedDataParallel rebuilds them after the first.
 
-    Views of a bucket go with it, since they share its storage, which gets other memory.
+    Views of a bucket move with it: they share its storage, whose memory is swapped.
     """
 
     def __init__(self) -> None:
         self._steps, self._full = 0, False
 
     def move(self, group: Group, x: torch.Tensor, is_last: bool) -> None:
-        """Move the memory of a bucket. Collective in the second step, also for a rank that has no more data and gives zeros."""
+        """Move the memory of a bucket. Collective in the second step, even on a rank without data, which contributes zeros."""
         step, self._steps, storage = self._steps, self._steps + is_last, x.untyped_storage()
-        if storage.nbytes() != x.numel() * x.element_size():  # of another version of PyTorch
+        if storage.nbytes() != x.numel() * x.element_size():  # in another version of PyTorch
             return
         if step != 1 or self._full or not group.comm.shares_memory:
             return
         comm = group.entered()
-        there = torch.from_numpy(comm.symmetric_empty(storage.nbytes(), "u1"))
-        self._full = comm.addresses(array(there)) is None  # on all ranks alike
+        shared = torch.from_numpy(comm.symmetric_empty(storage.nbytes(), "u1"))
+        self._full = comm.addresses(array(shared)) is None  # the same on all ranks
         if not self._full:
-            there.copy_(torch.from_numpy(array(x).view("u1")))
-            storage._swap_data_ptr_(there.untyped_storage())
+            shared.copy_(torch.from_numpy(array(x).view("u1")))
+            storage._swap_data_ptr_(shared.untyped_storage())
 
 
 def symmetric_empty(*shape: int, dtype: torch.dtype = torch.float32, group: Group | None = None) -> torch.Tensor:
-    """An uninitialised tensor in memory that the ranks share, on which collectives of its group copy nothing. Collective.
+    """Return an uninitialised tensor in memory that the ranks share, so that its group's collectives copy nothing. Collective.
 
     Args:   shape: its lengths.
-            dtype: one that numpy has too, or bfloat16.
-            group: a process group of the backend "hpcai". Default: that of all ranks.
-    Returns: the tensor; an ordinary one where ranks share no memory. It shares the array of `Communicator.symmetric_empty`.
+            dtype: a dtype that numpy also has, or bfloat16.
+            group: a process group of the backend "hpcai". Default: the group of all ranks.
+    Returns: the tensor; an ordinary tensor if the ranks share no memory. It shares the array of `Communicator.symmetric_empty`.
     Raises: UsageError (another backend); ValueError (no such shape).
     """
-    found = dist.group.WORLD if group is None else group
-    if not isinstance(found, Group):
-        raise UsageError('symmetric_empty wants a process group of the backend "hpcai": init_process_group("hpcai") comes first')
-    comm = found.entered()
-    made = torch.from_numpy(comm.symmetric_empty(math.prod(shape) * dtype.itemsize, "u1"))
-    return made.view(dtype).view(shape)
+    process_group = dist.group.WORLD if group is None else group
+    if not isinstance(process_group, Group):
+        raise UsageError(
+            'symmetric_empty expected a process group of the backend "hpcai"; call init_process_group("hpcai") first'
+        )
+    comm = process_group.entered()
+    raw = torch.from_numpy(comm.symmetric_empty(math.prod(shape) * dtype.itemsize, "u1"))
+    return raw.view(dtype).view(shape)

@@ -1,6 +1,6 @@
-"""The memory of PyTorch's tensors, as arrays that the communicator takes.
+"""Views of PyTorch tensors as the numpy arrays that the communicator takes.
 
-Arrays are made by address: `tensor.numpy()` would forbid for ever that the tensor's storage changes its size, which FSDP does.
+Arrays are created from the tensor's address: `tensor.numpy()` would permanently forbid resizing the storage, which FSDP does.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ DTYPES = {
     torch.complex64: np.dtype(np.complex64),
     torch.complex128: np.dtype(np.complex128),
 }
-"""The dtypes that both know. Tensors of others are moved as bytes."""
+"""The dtypes that PyTorch and numpy both have. Tensors of other dtypes are sent as bytes."""
 
 
 def array(x: torch.Tensor) -> Array:
-    """The elements of a contiguous tensor in the host's memory, flat. The array does not keep the tensor's memory alive."""
+    """Return a flat view of a contiguous CPU tensor. The array does not keep the tensor's memory alive."""
     dtype = DTYPES.get(x.dtype)
     if dtype is None:
         return _at(x.data_ptr(), x.numel() * x.element_size(), DTYPES[torch.uint8])
@@ -41,19 +41,19 @@ def array(x: torch.Tensor) -> Array:
 
 @functools.lru_cache(maxsize=4096)
 def _at(address: int, count: int, dtype: np.dtype) -> Array:
-    """Training reduces the same gradients again and again, so most arrays have been made before."""
+    """Return the array at this address. It is cached, since training reduces the same gradients in every step."""
     return np.asarray(_Memory(address, count * dtype.itemsize)).view(dtype) if count else np.empty(0, dtype)
 
 
 class _Memory:
-    """Bytes at an address, as numpy takes them."""
+    """Bytes at an address, with numpy's array interface."""
 
     def __init__(self, address: int, nbytes: int):
         self.__array_interface__ = {"data": (address, False), "shape": (nbytes,), "typestr": "|u1", "version": 3}
 
 
 def plain(x: torch.Tensor) -> torch.Tensor:
-    """`x` itself if its elements lie one behind the other in the host's memory, else a copy where they do."""
+    """Return `x`, detached, if it is a contiguous CPU tensor; otherwise a contiguous copy."""
     check(x)
     return x.detach().contiguous().resolve_conj().resolve_neg()
 
@@ -68,19 +68,19 @@ def check(x: torch.Tensor) -> None:
         )
 
 
-def check_number(what: str, given: int, wanted: int) -> None:
-    """Raise UsageError for so many tensors or elements where another number is wanted."""
-    if given != wanted:
-        raise UsageError(f"{what}: {wanted} wanted, one part for each rank, got {given}")
+def check_number(subject: str, count: int, expected: int) -> None:
+    """Raise UsageError if a number of tensors or elements is not the expected number."""
+    if count != expected:
+        raise UsageError(f"{subject}: expected {expected}, one part for each rank, got {count}")
 
 
 def same_layout(x: torch.Tensor) -> bool:
-    """Whether the array of `x` can take the place of `x`."""
+    """Return whether `array(x)` has the same elements as `x`, so that a collective can work on it in place."""
     return x.is_cpu and x.is_contiguous() and not x.is_conj() and not x.is_neg()
 
 
 def flat(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
-    """The elements of several tensors of one dtype, one behind the other."""
+    """Return the concatenated elements of several tensors of one dtype."""
     return torch.cat([plain(x).reshape(-1) for x in tensors]) if len(tensors) > 1 else plain(tensors[0]).reshape(-1)
 
 

@@ -1,4 +1,4 @@
-"""Horovod's names over MPI: a program for Horovod changes one import.
+"""Horovod's API over MPI: a Horovod program changes one import.
 
     import hpcai.torch.horovod as hvd
 
@@ -70,27 +70,27 @@ from hpcai.torch.horovod.states import broadcast_optimizer_state as broadcast_op
 from hpcai.torch.horovod.states import broadcast_parameters as broadcast_parameters
 
 mpi_ops = functions = sync_batch_norm = sys.modules[__name__]
-"""Modules of Horovod in which programs find names too: `hvd.mpi_ops.Sum`, `from hpcai.torch.horovod.mpi_ops import Sum`."""
+"""Horovod's submodules, which programs also use: `hvd.mpi_ops.Sum`, `from hpcai.torch.horovod.mpi_ops import Sum`."""
 sys.modules |= {f"{__name__}.{name}": mpi_ops for name in ("mpi_ops", "functions", "sync_batch_norm")}
 
 
 def mpi_built() -> bool:
-    """True: all goes over MPI."""
+    """Return True: all communication uses MPI."""
     return True
 
 
 def mpi_enabled() -> bool:
-    """True: all goes over MPI."""
+    """Return True: all communication uses MPI."""
     return True
 
 
 def mpi_threads_supported() -> bool:
-    """True: programs may use threads of their own beside."""
+    """Return True: programs may use their own threads."""
     return True
 
 
 def _not_built() -> bool:
-    """False: tensors lie in the host's memory, and MPI carries them."""
+    """Return False: tensors lie in host memory, and MPI sends them."""
     return False
 
 

@@ -1,4 +1,4 @@
-"""Adasum: a sum of gradients that point apart, a mean of those that agree, and what lies between for all others.
+"""Adasum: it sums orthogonal gradients, averages parallel gradients, and interpolates between these cases.
 
 Two vectors a and b become (1 - a.b / 2a.a) a + (1 - a.b / 2b.b) b; more are combined in pairs, and these again. Source: Maleki et
 al., "Scaling distributed training with adaptive summation", MLSys 2021, arXiv:2006.02924.
@@ -13,22 +13,22 @@ from hpcai.torch.tensors import array, plain
 
 
 def reduce(comm: Communicator, x: torch.Tensor) -> None:
-    """Replace `x` by the Adasum of all ranks' tensors. Cost: memory for all of them."""
+    """Replace `x` by the Adasum of all ranks' tensors. Cost: memory for the tensors of all ranks."""
     rows = x.new_empty((comm.size, x.numel()))
     rows[comm.rank] = plain(x).reshape(-1)
     comm.allgather(array(rows))
-    left = list(rows)
-    while len(left) > 1:
-        left = [_combined(a, b) for a, b in zip(left[::2], left[1::2], strict=False)] + left[len(left) & ~1 :]
-    x.detach().copy_(left[0].view(x.shape))
+    vectors = list(rows)
+    while len(vectors) > 1:
+        vectors = [_combined(a, b) for a, b in zip(vectors[::2], vectors[1::2], strict=False)] + vectors[len(vectors) & ~1 :]
+    x.detach().copy_(vectors[0].view(x.shape))
 
 
 def _combined(a: torch.Tensor, b: torch.Tensor) -> torch.Tensor:
     a, b = a.double(), b.double()
-    both = a @ b
-    return _share(both, a) * a + _share(both, b) * b
+    dot = a @ b
+    return _coefficient(dot, a) * a + _coefficient(dot, b) * b
 
 
-def _share(both: torch.Tensor, a: torch.Tensor) -> torch.Tensor:
-    """How much of `a` goes into the sum; all of it if it is zero."""
-    return 1 - both / (2 * (a @ a)).clamp(min=torch.finfo(a.dtype).tiny)
+def _coefficient(dot: torch.Tensor, a: torch.Tensor) -> torch.Tensor:
+    """Return the coefficient of `a` in the sum; 1 if `a` is zero."""
+    return 1 - dot / (2 * (a @ a)).clamp(min=torch.finfo(a.dtype).tiny)

@@ -1,7 +1,8 @@
-"""Horovod's collectives that return a handle or write their argument, and `synchronize` and `poll`.
+"""Horovod's collectives that return a handle or work in place, and `synchronize` and `poll`.
 
-Ranks may ask for them in different orders: they meet by their names, or in turn if they have none. Those that end in `_async`
-return a handle; those that end in `_` write their argument. `gradients` has those that let gradients through.
+Ranks may request collectives in different orders: calls are matched by name, or by order if they have no name. Functions that end
+in `_async` return a handle; functions that end in `_` overwrite their argument. The differentiable collectives are in
+`gradients`.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ Tensors = Sequence[torch.Tensor]
 
 
 class Handle(NamedTuple):
-    """A call under way. `finish` makes the result of its tensors."""
+    """A pending call. `finish` turns the call's output tensors into its result."""
 
     negotiation: Negotiation
     call: Call
@@ -32,17 +33,17 @@ class Handle(NamedTuple):
 
 
 def synchronize(handle: Handle) -> Any:
-    """Return the result of a call, once all ranks have asked for it. Raises: NotAlike (ranks ask for different things)."""
+    """Return the result of a call, once all ranks have requested it. Raises: NotAlike (the ranks' requests differ)."""
     return handle.finish(handle.negotiation.wait(handle.call))
 
 
 def poll(handle: Handle) -> bool:
-    """Whether a call has ended. It waits until the other ranks come to some call too."""
+    """Return whether a call has finished. Waits until the other ranks also reach some call."""
     return handle.negotiation.look(handle.call)
 
 
 def join(device: int = -1) -> int:
-    """Say that this rank has no more data: it adds zeros to the others' sums until all ranks have joined.
+    """Signal that this rank has no more data: it contributes zeros to the other ranks' sums until all ranks have joined.
 
     Returns: the rank that joined last.
     """
@@ -50,29 +51,31 @@ def join(device: int = -1) -> int:
 
 
 def barrier(process_set: ProcessSet = global_process_set) -> None:
-    """Wait until all ranks have come."""
+    """Wait until all ranks have arrived."""
     synchronize(_asked("barrier", None, [], None, process_set, list))
 
 
-def _asked(kind: str, how: Any, tensors: Tensors, name: str | None, of: ProcessSet, finish: Callable[[Any], Any]) -> Handle:
+def _asked(
+    kind: str, how: Any, tensors: Tensors, name: str | None, process_set: ProcessSet, finish: Callable[[Any], Any]
+) -> Handle:
     for x in tensors:
         check(x)
-    return Handle(of.negotiation, of.negotiation.ask(KINDS[kind], how, tensors, name), finish)
+    return Handle(process_set.negotiation, process_set.negotiation.ask(KINDS[kind], how, tensors, name), finish)
 
 
-def _first(found: Tensors) -> torch.Tensor:
-    return found[0]
+def _first(outputs: Tensors) -> torch.Tensor:
+    return outputs[0]
 
 
 def _rows(x: torch.Tensor, kind: str) -> torch.Tensor:
-    """Raise Refused unless a tensor has rows."""
+    """Return the detached tensor. Raises: Refused for a scalar, which has no rows."""
     if not x.dim():
         raise Refused(f"{kind} joins rows, and a number has none: pass x.reshape(1)")
     return x.detach()
 
 
 def reduction(op: str | None, average: bool | None, before: float = 1.0, after: float = 1.0) -> Reduction:
-    """Arguments of a reduction. Raises: Refused (no such operation, or both op and average)."""
+    """Return the checked arguments of a reduction. Raises: Refused (no such operation, or both op and average)."""
     if op is not None and average is not None:
         raise Refused("op and average are both given: leave out average, which is an earlier name")
     chosen = (Average if average is not False else Sum) if op is None else op
@@ -90,77 +93,77 @@ def grouped_allreduce_async_(
     postscale_factor: float = 1.0,
     process_set: ProcessSet = global_process_set,
 ) -> Handle:
-    """Begin to reduce tensors in place, all or none."""
+    """Start to reduce tensors in place, as one call."""
     how = reduction(op, average, prescale_factor, postscale_factor)
     if how.op == Adasum and not all(x.is_floating_point() and not x.is_sparse for x in tensors):
         raise Refused("op=hvd.Adasum is for dense tensors of floats")
     return _asked("allreduce", how, list(tensors), name, process_set, list)
 
 
-def grouped_allreduce_async(tensors: Tensors, *arguments: Any, **more: Any) -> Handle:
-    """`grouped_allreduce_async_` of copies."""
-    return grouped_allreduce_async_([x.detach().clone() for x in tensors], *arguments, **more)
+def grouped_allreduce_async(tensors: Tensors, *args: Any, **kwargs: Any) -> Handle:
+    """Call `grouped_allreduce_async_` on copies of the tensors."""
+    return grouped_allreduce_async_([x.detach().clone() for x in tensors], *args, **kwargs)
 
 
-def grouped_allreduce_(tensors: Tensors, *arguments: Any, **more: Any) -> list[torch.Tensor]:
+def grouped_allreduce_(tensors: Tensors, *args: Any, **kwargs: Any) -> list[torch.Tensor]:
     """Reduce tensors in place."""
-    return synchronize(grouped_allreduce_async_(tensors, *arguments, **more))
+    return synchronize(grouped_allreduce_async_(tensors, *args, **kwargs))
 
 
-def allreduce_async_(tensor: torch.Tensor, *arguments: Any, **more: Any) -> Handle:
-    """Begin to reduce a tensor in place; arguments as `grouped_allreduce_async_`."""
-    return grouped_allreduce_async_([tensor], *arguments, **more)._replace(finish=_first)
+def allreduce_async_(tensor: torch.Tensor, *args: Any, **kwargs: Any) -> Handle:
+    """Start to reduce a tensor in place; arguments as for `grouped_allreduce_async_`."""
+    return grouped_allreduce_async_([tensor], *args, **kwargs)._replace(finish=_first)
 
 
-def allreduce_async(tensor: torch.Tensor, *arguments: Any, **more: Any) -> Handle:
-    """Begin to reduce a copy of a tensor."""
-    return allreduce_async_(tensor.detach().clone(), *arguments, **more)
+def allreduce_async(tensor: torch.Tensor, *args: Any, **kwargs: Any) -> Handle:
+    """Start to reduce a copy of a tensor."""
+    return allreduce_async_(tensor.detach().clone(), *args, **kwargs)
 
 
-def allreduce_(tensor: torch.Tensor, *arguments: Any, **more: Any) -> torch.Tensor:
+def allreduce_(tensor: torch.Tensor, *args: Any, **kwargs: Any) -> torch.Tensor:
     """Reduce a tensor in place."""
-    return synchronize(allreduce_async_(tensor, *arguments, **more))
+    return synchronize(allreduce_async_(tensor, *args, **kwargs))
 
 
 def sparse_allreduce_async(
     tensor: torch.Tensor, name: str | None, op: str, process_set: ProcessSet = global_process_set
 ) -> Handle:
-    """Begin to sum a sparse tensor."""
+    """Start to sum a sparse tensor."""
     return allreduce_async(tensor, None, name, op, process_set=process_set)
 
 
 def allgather_async(tensor: torch.Tensor, name: str | None = None, process_set: ProcessSet = global_process_set) -> Handle:
-    """Begin to gather the rows of all ranks, which may have different numbers of them."""
+    """Start to gather the rows of all ranks, which may have different numbers of them."""
     return grouped_allgather_async([tensor], name, process_set)._replace(finish=_first)
 
 
 def grouped_allgather_async(tensors: Tensors, name: str | None = None, process_set: ProcessSet = global_process_set) -> Handle:
-    """`allgather_async` of several tensors."""
+    """Start `allgather_async` for several tensors, as one call."""
     return _asked("allgather", None, [_rows(x, "allgather") for x in tensors], name, process_set, list)
 
 
 def broadcast_async_(
     tensor: torch.Tensor, root_rank: int, name: str | None = None, process_set: ProcessSet = global_process_set
 ) -> Handle:
-    """Begin to replace a tensor by that of a rank."""
+    """Start to replace a tensor by the root rank's tensor."""
     return _asked("broadcast", process_set.number(root_rank), [tensor], name, process_set, _first)
 
 
-def broadcast_async(tensor: torch.Tensor, *arguments: Any, **more: Any) -> Handle:
-    """`broadcast_async_` of a copy."""
-    return broadcast_async_(tensor.detach().clone(), *arguments, **more)
+def broadcast_async(tensor: torch.Tensor, *args: Any, **kwargs: Any) -> Handle:
+    """Call `broadcast_async_` on a copy of the tensor."""
+    return broadcast_async_(tensor.detach().clone(), *args, **kwargs)
 
 
-def broadcast_(tensor: torch.Tensor, *arguments: Any, **more: Any) -> torch.Tensor:
-    """Replace a tensor by that of a rank."""
-    return synchronize(broadcast_async_(tensor, *arguments, **more))
+def broadcast_(tensor: torch.Tensor, *args: Any, **kwargs: Any) -> torch.Tensor:
+    """Replace a tensor by the root rank's tensor."""
+    return synchronize(broadcast_async_(tensor, *args, **kwargs))
 
 
 def rows_for_each(tensor: torch.Tensor, splits: Any, process_set: ProcessSet) -> torch.Tensor:
-    """How many rows of a tensor each rank gets. Raises: Refused (splits that are not for these ranks and rows)."""
+    """Return how many rows of a tensor each rank gets. Raises: Refused (splits that do not fit the ranks and rows)."""
     size, count = process_set.size(), len(_rows(tensor, "alltoall"))
     if splits is None and count % size:
-        raise Refused(f"alltoall of {counted(count, 'row')} wants splits, as they do not divide by the number of ranks, {size}")
+        raise Refused(f"alltoall of {counted(count, 'row')} needs splits, as they do not divide by the number of ranks, {size}")
     rows = torch.as_tensor([count // size] * size if splits is None else splits, device="cpu")
     if rows.is_floating_point() or rows.shape != (size,) or rows.sum() != count or (rows < 0).any():
         raise Refused(f"alltoall: splits are {rows.tolist()}; expected a number for each rank ({size}), {count} together")
@@ -170,7 +173,7 @@ def rows_for_each(tensor: torch.Tensor, splits: Any, process_set: ProcessSet) ->
 def alltoall_async(
     tensor: torch.Tensor, splits: Any = None, name: str | None = None, process_set: ProcessSet = global_process_set
 ) -> Handle:
-    """Begin to send each rank some rows; the result is the rows that came, and with `splits` how many came from each."""
+    """Start to send each rank some rows. The result is the received rows, and with `splits` also their number from each rank."""
     rows = rows_for_each(tensor, splits, process_set)
     return _asked("alltoall", None, [tensor, rows], name, process_set, _first if splits is None else tuple)
 
@@ -183,13 +186,13 @@ def grouped_reducescatter_async(
     prescale_factor: float = 1.0,
     postscale_factor: float = 1.0,
 ) -> Handle:
-    """Begin to reduce tensors, of which each rank gets a part of the rows."""
+    """Start to reduce tensors; each rank gets a part of the rows."""
     how = reduction(op, None, prescale_factor, postscale_factor)
     if op == Adasum:
         raise Refused("op=hvd.Adasum is for allreduce")
     return _asked("reducescatter", how, [_rows(x, "reducescatter") for x in tensors], name, process_set, list)
 
 
-def reducescatter_async(tensor: torch.Tensor, *arguments: Any, **more: Any) -> Handle:
-    """`grouped_reducescatter_async` of one tensor."""
-    return grouped_reducescatter_async([tensor], *arguments, **more)._replace(finish=_first)
+def reducescatter_async(tensor: torch.Tensor, *args: Any, **kwargs: Any) -> Handle:
+    """Call `grouped_reducescatter_async` for one tensor."""
+    return grouped_reducescatter_async([tensor], *args, **kwargs)._replace(finish=_first)

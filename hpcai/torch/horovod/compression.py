@@ -1,4 +1,4 @@
-"""How Horovod's programs name what travels in fewer bits: classes that change a tensor before and after the sum."""
+"""Horovod's compressors: classes that convert a tensor before and after the sum, so that fewer bits are sent."""
 
 from __future__ import annotations
 
@@ -8,35 +8,35 @@ import torch
 
 
 class NoneCompressor:
-    """Tensors as they are."""
+    """Leaves tensors unchanged."""
 
     @staticmethod
     def compress(tensor: torch.Tensor) -> tuple[torch.Tensor, Any]:
-        """The tensor that is summed, and what `decompress` needs."""
+        """Return the tensor to sum, and the context for `decompress`."""
         return tensor, None
 
     @staticmethod
     def decompress(tensor: torch.Tensor, ctx: Any) -> torch.Tensor:
-        """The sum in the form of the first tensor."""
+        """Return the sum in the form of the original tensor."""
         return tensor
 
 
 class FP16Compressor(NoneCompressor):
-    """Half precision on the wire; sums are made in single precision."""
+    """Sends half precision; sums are computed in single precision."""
 
     @staticmethod
     def compress(tensor: torch.Tensor) -> tuple[torch.Tensor, Any]:
-        """The tensor as float16, and its dtype."""
+        """Return the tensor as float16, and its original dtype."""
         return (tensor.half() if tensor.is_floating_point() else tensor), tensor.dtype
 
     @staticmethod
     def decompress(tensor: torch.Tensor, ctx: Any) -> torch.Tensor:
-        """The sum in the dtype of the first tensor."""
+        """Return the sum in the original dtype."""
         return tensor.to(ctx)
 
 
 class Compression:
-    """What `allreduce` and `DistributedOptimizer` take. `DistributedOptimizer` takes hpcai's names too, such as "int8"."""
+    """The compressors for `allreduce` and `DistributedOptimizer`. The optimizer also takes codec names, such as "int8"."""
 
     none = NoneCompressor
     fp16 = FP16Compressor

@@ -1,4 +1,4 @@
-"""Horovod's collectives through which gradients flow. Gradients are means over ranks, but those of sums are sums."""
+"""Horovod's differentiable collectives. Their gradients are means over ranks, except that the gradient of a sum is a sum."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ Tensors = Sequence[torch.Tensor]
 
 
 class _Through(torch.autograd.Function):
-    """A function of tensors with a gradient of its own."""
+    """A function of tensors with a custom gradient."""
 
     @staticmethod
     def forward(ctx: Any, forward: Callable[..., Tensors], backward: Callable[..., Tensors], *tensors: torch.Tensor) -> Any:
@@ -30,15 +30,15 @@ class _Through(torch.autograd.Function):
 
 
 def _through(forward: Callable[..., Tensors], backward: Callable[..., Tensors], *tensors: torch.Tensor) -> Any:
-    """`forward` of tensors, with `backward` as its gradient. Raises: Refused (something else than tensors)."""
+    """Return `forward` of the tensors, with `backward` as its gradient. Raises: Refused (an argument is not a tensor)."""
     for x in tensors:
         if not isinstance(x, torch.Tensor):
-            raise Refused(f"a tensor is wanted, got {type(x).__name__}: pass torch.tensor(x)")
+            raise Refused(f"expected a tensor, got {type(x).__name__}: pass torch.tensor(x)")
     return _Through.apply(forward, backward, *tensors)
 
 
 def _require_linear(op: str | None) -> None:
-    """Raise Refused for operations whose gradient is no such operation on gradients."""
+    """Raise Refused for operations whose gradient is not the same reduction of the gradients."""
     if op in (Min, Max, Product):
         raise Refused(f"op=hvd.{op} has no gradient here; reduce x.detach(), or take hvd.Sum or hvd.Average")
 
@@ -53,92 +53,92 @@ def grouped_allreduce(
     postscale_factor: float = 1.0,
     process_set: ProcessSet = global_process_set,
 ) -> list[torch.Tensor]:
-    """`allreduce` of several tensors by one call."""
+    """Return `allreduce` of several tensors, as one call."""
 
     def reduced(xs: Tensors, name: str | None = None) -> Tensors:
         factors = prescale_factor, postscale_factor
         return synchronize(calls.grouped_allreduce_async(xs, average, name, op, *factors, process_set))
 
-    def back(gradients: Tensors) -> Tensors:
+    def backward(gradients: Tensors) -> Tensors:
         _require_linear(op)
         return reduced(gradients)
 
     pairs = [compression.compress(x) for x in tensors]
-    found = _through(lambda xs: reduced(xs, name), back, *(x for x, _ in pairs))
-    return [compression.decompress(x, ctx) for x, (_, ctx) in zip(found, pairs, strict=True)]
+    outputs = _through(lambda xs: reduced(xs, name), backward, *(x for x, _ in pairs))
+    return [compression.decompress(x, ctx) for x, (_, ctx) in zip(outputs, pairs, strict=True)]
 
 
-def allreduce(tensor: torch.Tensor, *arguments: Any, **more: Any) -> torch.Tensor:
+def allreduce(tensor: torch.Tensor, *args: Any, **kwargs: Any) -> torch.Tensor:
     """Reduce a tensor over all ranks.
 
     Args:   tensor: of any shape, the same on all ranks.
             average: an earlier form of `op`.
-            name: by which ranks meet that make calls in different orders.
+            name: matches the call between ranks that make calls in different orders.
             compression: Compression.none or Compression.fp16.
             op: Average, Sum, Min, Max or Product; default Average.
-            prescale_factor, postscale_factor: of the tensor, and of the result.
+            prescale_factor, postscale_factor: factors of the tensor and of the result.
             process_set: the ranks that take part.
-    Returns: the result, a tensor of its own.
+    Returns: the result, as a new tensor.
     Raises: Refused (an invalid argument); NotAlike (ranks differ in shape, dtype or operation).
     """
-    return grouped_allreduce([tensor], *arguments, **more)[0]
+    return grouped_allreduce([tensor], *args, **kwargs)[0]
 
 
 def allgather(tensor: torch.Tensor, name: str | None = None, process_set: ProcessSet = global_process_set) -> torch.Tensor:
-    """The rows of all ranks in their order. Ranks may have different numbers of rows."""
+    """Return the rows of all ranks in rank order. Ranks may have different numbers of rows."""
     return grouped_allgather([tensor], name, process_set)[0]
 
 
 def grouped_allgather(
     tensors: Tensors, name: str | None = None, process_set: ProcessSet = global_process_set
 ) -> list[torch.Tensor]:
-    """`allgather` of several tensors by one call."""
+    """Return `allgather` of several tensors, as one call."""
 
-    def back(gradients: Tensors) -> Tensors:
-        mine = torch.tensor([[len(x) for x in tensors]])
-        lengths = synchronize(calls.allgather_async(mine, None, process_set)).T.tolist()
+    def backward(gradients: Tensors) -> Tensors:
+        own_lengths = torch.tensor([[len(x) for x in tensors]])
+        lengths = synchronize(calls.allgather_async(own_lengths, None, process_set)).T.tolist()
         means = grouped_allreduce(gradients, process_set=process_set)
         return [mean.split(rows)[process_set.rank()] for mean, rows in zip(means, lengths, strict=True)]
 
-    gathered = _through(lambda xs: synchronize(calls.grouped_allgather_async(xs, name, process_set)), back, *tensors)
+    gathered = _through(lambda xs: synchronize(calls.grouped_allgather_async(xs, name, process_set)), backward, *tensors)
     return list(gathered)
 
 
 def broadcast(
     tensor: torch.Tensor, root_rank: int, name: str | None = None, process_set: ProcessSet = global_process_set
 ) -> torch.Tensor:
-    """The tensor of the rank `root_rank`."""
+    """Return the tensor of the rank `root_rank`."""
 
     def forward(xs: Tensors) -> Tensors:
         return [synchronize(calls.broadcast_async(xs[0], root_rank, name, process_set))]
 
-    def back(gradients: Tensors) -> Tensors:
+    def backward(gradients: Tensors) -> Tensors:
         mean = allreduce(gradients[0], process_set=process_set)
         return [mean * (process_set.rank() == process_set.number(root_rank))]
 
-    return _through(forward, back, tensor)[0]
+    return _through(forward, backward, tensor)[0]
 
 
 def alltoall(
     tensor: torch.Tensor, splits: Any = None, name: str | None = None, process_set: ProcessSet = global_process_set
 ) -> Any:
-    """Send each rank a part of the rows: equal ones, or as many as `splits` say.
+    """Send each rank a part of the rows: equal parts, or the numbers of rows in `splits`.
 
-    Returns: the rows that came, in the order of the ranks; with `splits` also how many came from each.
+    Returns: the received rows in rank order; with `splits` also their number from each rank.
     """
     rows = calls.rows_for_each(tensor, splits, process_set)
-    came: list[torch.Tensor] = []
+    received_splits: list[torch.Tensor] = []
 
     def forward(xs: Tensors) -> Tensors:
         output, received = synchronize(calls.alltoall_async(xs[0], rows, name, process_set))
-        came.append(received)
+        received_splits.append(received)
         return [output]
 
-    def back(gradients: Tensors) -> Tensors:
-        return [synchronize(calls.alltoall_async(gradients[0], came[0], None, process_set))[0]]
+    def backward(gradients: Tensors) -> Tensors:
+        return [synchronize(calls.alltoall_async(gradients[0], received_splits[0], None, process_set))[0]]
 
-    output = _through(forward, back, tensor)[0]
-    return output if splits is None else (output, came[0])
+    output = _through(forward, backward, tensor)[0]
+    return output if splits is None else (output, received_splits[0])
 
 
 def grouped_reducescatter(
@@ -150,25 +150,25 @@ def grouped_reducescatter(
     prescale_factor: float = 1.0,
     postscale_factor: float = 1.0,
 ) -> list[torch.Tensor]:
-    """`reducescatter` of several tensors by one call."""
+    """Return `reducescatter` of several tensors, as one call."""
     factors = prescale_factor, postscale_factor
 
     def forward(xs: Tensors) -> Tensors:
         return synchronize(calls.grouped_reducescatter_async(xs, name, op, process_set, *factors))
 
-    def back(gradients: Tensors) -> Tensors:
+    def backward(gradients: Tensors) -> Tensors:
         _require_linear(op)
-        share = (process_set.size() if op == Sum else 1) * prescale_factor * postscale_factor
-        return synchronize(calls.grouped_allgather_async([x * share for x in gradients], None, process_set))
+        factor = (process_set.size() if op == Sum else 1) * prescale_factor * postscale_factor
+        return synchronize(calls.grouped_allgather_async([x * factor for x in gradients], None, process_set))
 
     pairs = [compression.compress(x) for x in tensors]
-    found = _through(forward, back, *(x for x, _ in pairs))
-    return [compression.decompress(x, ctx) for x, (_, ctx) in zip(found, pairs, strict=True)]
+    outputs = _through(forward, backward, *(x for x, _ in pairs))
+    return [compression.decompress(x, ctx) for x, (_, ctx) in zip(outputs, pairs, strict=True)]
 
 
-def reducescatter(tensor: torch.Tensor, *arguments: Any, **more: Any) -> torch.Tensor:
-    """Reduce a tensor; each rank gets its part of the rows, the first ranks one more if they do not divide.
+def reducescatter(tensor: torch.Tensor, *args: Any, **kwargs: Any) -> torch.Tensor:
+    """Reduce a tensor; each rank gets its part of the rows. If the rows do not divide evenly, the first ranks get one more.
 
-    Arguments as of `allreduce`, without `average`.
+    Arguments as for `allreduce`, without `average`.
     """
-    return grouped_reducescatter([tensor], *arguments, **more)[0]
+    return grouped_reducescatter([tensor], *args, **kwargs)[0]

@@ -1,4 +1,4 @@
-"""Collectives on several tensors at once, as Horovod has them: first dimensions may differ, sums have factors."""
+"""Implements Horovod's collectives. Each takes several tensors; first dimensions may differ, and sums have factors."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ Tensors = Sequence[torch.Tensor]
 
 BY_NAME = {"Average": ReduceOp.AVG, "Sum": ReduceOp.SUM, "Min": ReduceOp.MIN, "Max": ReduceOp.MAX, "Product": ReduceOp.PRODUCT}
 TOGETHER = 1 << 20
-"""So many elements of short tensors travel in one message at most."""
+"""The largest number of elements of short tensors that are fused into one message."""
 
 
 class Reduction(NamedTuple):
@@ -30,7 +30,7 @@ class Reduction(NamedTuple):
 
 
 class Kind(NamedTuple):
-    """A collective. `run(group, how, tensors)` returns a tensor for each. ragged: whether first dimensions may differ."""
+    """A collective. `run(group, how, tensors)` returns an output for each tensor. ragged: whether first dimensions may differ."""
 
     name: str
     run: Callable[[Group, Any, Tensors], Tensors]
@@ -38,19 +38,19 @@ class Kind(NamedTuple):
 
     @staticmethod
     def named(name: str) -> Kind:
-        """The kind with this name."""
+        """Return the collective with this name."""
         return KINDS[name]
 
     def takes_zeros(self, how: Any) -> bool:
-        """Whether it goes on when a rank has joined: zeros change no sum."""
+        """Return whether the collective can run after a rank has joined: zeros do not change a sum."""
         return self.name == "allreduce" and how.op in ("Sum", "Average")
 
 
 def allreduce(group: Group, how: Reduction, tensors: Tensors) -> Tensors:
-    """Reduce tensors in place, short ones together."""
+    """Reduce tensors in place; short tensors are fused."""
     _scale(tensors, how.before)
     for batch in _batches(tensors):
-        if how.op == "Adasum":  # which is one of each tensor
+        if how.op == "Adasum":  # Adasum is computed for each tensor separately
             for x in batch:
                 adasum.reduce(group.entered(), x)
         elif batch[0].is_sparse:
@@ -67,23 +67,23 @@ def allreduce(group: Group, how: Reduction, tensors: Tensors) -> Tensors:
 
 
 def allgather(group: Group, how: None, tensors: Tensors) -> Tensors:
-    """For each tensor the rows of all ranks, one behind the other."""
+    """Return for each tensor the concatenated rows of all ranks."""
     comm = group.entered()
     lengths = torch.zeros(comm.size, len(tensors), dtype=torch.int64)
     lengths[comm.rank] = torch.tensor([len(x) for x in tensors])
     comm.allgather(array(lengths))
-    found = []
+    outputs = []
     for x, rows in zip(tensors, lengths.T.tolist(), strict=True):
-        found.append(x.new_empty((sum(rows), *x.shape[1:])))
-        parts = found[-1].split(rows)
+        outputs.append(x.new_empty((sum(rows), *x.shape[1:])))
+        parts = outputs[-1].split(rows)
         parts[comm.rank].copy_(x.detach())
         for rank, part in enumerate(parts):
             comm.broadcast(array(part), rank)
-    return found
+    return outputs
 
 
 def broadcast(group: Group, root: int, tensors: Tensors) -> Tensors:
-    """Copy a rank's tensors into those of all, short ones together."""
+    """Copy the root's tensors to all ranks; short tensors are fused."""
     for batch in _batches(tensors):
         joined = batch[0].detach() if len(batch) == 1 and same_layout(batch[0]) else flat(batch)
         group.entered().broadcast(array(joined), root)
@@ -93,37 +93,37 @@ def broadcast(group: Group, root: int, tensors: Tensors) -> Tensors:
 
 
 def alltoall(group: Group, how: None, tensors: Tensors) -> Tensors:
-    """Of each pair of a tensor and numbers of rows: send each rank so many; returns what came, and how many rows from each."""
-    found: list[torch.Tensor] = []
+    """For each pair of a tensor and its splits, send each rank its rows. Return pairs of the received rows and their splits."""
+    outputs: list[torch.Tensor] = []
     for x, rows in zip(tensors[::2], tensors[1::2], strict=True):
-        came = torch.empty_like(rows)
-        group.all_to_all_single(came, rows, [], [])
-        output = x.new_empty((int(came.sum()), *x.shape[1:]))
-        group.alltoall(list(output.split(came.tolist())), list(x.detach().split(rows.tolist())))
-        found += [output, came]
-    return found
+        received_rows = torch.empty_like(rows)
+        group.all_to_all_single(received_rows, rows, [], [])
+        output = x.new_empty((int(received_rows.sum()), *x.shape[1:]))
+        group.alltoall(list(output.split(received_rows.tolist())), list(x.detach().split(rows.tolist())))
+        outputs += [output, received_rows]
+    return outputs
 
 
 def reducescatter(group: Group, how: Reduction, tensors: Tensors) -> Tensors:
-    """Reduce tensors; each rank gets its part of the rows. The first ranks get one more where rows do not divide."""
+    """Reduce tensors; each rank gets its part of the rows. If the rows do not divide evenly, the first ranks get one more."""
     size, rank = group.comm.size, group.comm.rank
-    found = []
+    outputs = []
     for x in tensors:
-        each, more = divmod(len(x), size)
+        rows_per_rank, remainder = divmod(len(x), size)
         whole = x.detach().clone(memory_format=torch.contiguous_format)
-        if more or how.after != 1 or how.before != 1:
+        if remainder or how.after != 1 or how.before != 1:
             allreduce(group, how, [whole])
-            found.append(whole.split([each + (r < more) for r in range(size)])[rank].clone())
+            outputs.append(whole.split([rows_per_rank + (r < remainder) for r in range(size)])[rank].clone())
         else:
             options = ReduceScatterOptions()
             options.reduceOp = ReduceOp(BY_NAME[how.op])
-            found.append(x.new_empty((each, *x.shape[1:])))
-            group.reduce_scatter_single(found[-1], whole, options)
-    return found
+            outputs.append(x.new_empty((rows_per_rank, *x.shape[1:])))
+            group.reduce_scatter_single(outputs[-1], whole, options)
+    return outputs
 
 
 def barrier(group: Group, how: None, tensors: Tensors) -> Tensors:
-    """Nothing: that all ranks have asked for it is enough."""
+    """Do nothing: the negotiation has already waited for all ranks."""
     return tensors
 
 
@@ -148,12 +148,14 @@ def _scale(tensors: Tensors, factor: float) -> None:
 
 
 def _batches(tensors: Tensors) -> Iterator[list[torch.Tensor]]:
-    """Neighbours of one dtype that are short, together; the others each alone. The same on all ranks."""
-    for (_, alone), several in itertools.groupby(tensors, key=lambda x: (x.dtype, x.is_sparse or x.numel() >= TRAVELS_ALONE)):
+    """Yield batches of neighbouring short tensors of one dtype, and each other tensor separately. The same on all ranks."""
+    for (_, separate), neighbours in itertools.groupby(
+        tensors, key=lambda x: (x.dtype, x.is_sparse or x.numel() >= TRAVELS_ALONE)
+    ):
         batch: list[torch.Tensor] = []
         count = 0
-        for x in several:
-            if batch and (alone or count + x.numel() > TOGETHER):
+        for x in neighbours:
+            if batch and (separate or count + x.numel() > TOGETHER):
                 yield batch
                 batch, count = [], 0
             batch.append(x)

@@ -37,22 +37,22 @@ def DistributedOptimizer(  # Horovod's name
     sparse_as_dense: bool = False,
     process_set: ProcessSet = global_process_set,
 ) -> Any:
-    """Make an optimizer whose `step` first reduces the gradients over all ranks.
+    """Return an optimizer whose `step` first reduces the gradients over all ranks.
 
-    It has the class, options and state of the given one, which is no longer to be used. Like that one it can be saved whole and
-    copied; memories of compression stay behind then.
+    It has the class, options and state of `optimizer`, which you must not use afterwards. It can be pickled and copied like
+    `optimizer`, but without the residuals of compression.
 
-    Args:   optimizer: any of PyTorch's form.
-            named_parameters: as model.named_parameters(), for messages and for memories of compression.
-            compression: Compression.none, Compression.fp16, or a name as of --compress of hpcai.train, such as "int8": with error
-                feedback, whose memories `memories` keeps.
-            backward_passes_per_step: how many gradients are summed before a step; any number may be.
-            op: as of `allreduce`. With Adasum each rank steps by its own gradients, and what the steps changed is reduced.
-            gradient_predivide_factor: by which gradients are divided before they are averaged, and multiplied after it.
-            num_groups, groups: are not needed: short gradients always travel together.
+    Args:   optimizer: any optimizer with PyTorch's interface.
+            named_parameters: as model.named_parameters(), for messages and for the residuals of compression.
+            compression: Compression.none, Compression.fp16, or a --compress name of hpcai.train, such as "int8". These use
+                error feedback; the attribute `residuals` holds its state.
+            backward_passes_per_step: how many gradients are summed before a step; any number works.
+            op: as for `allreduce`. With Adasum each rank steps with its own gradients, and the parameters' changes are reduced.
+            gradient_predivide_factor: gradients are divided by it before they are averaged, and multiplied by it afterwards.
+            num_groups, groups: ignored: short gradients are always fused.
             sparse_as_dense: whether gradients of embeddings become dense ones.
             process_set: the ranks that step together.
-    Raises: Refused (names that are not unique, or lack parameters; an optimizer that this made; other invalid arguments).
+    Raises: Refused (duplicate or missing names; an optimizer that is already wrapped; other invalid arguments).
     """
     if isinstance(optimizer, _Distributed):
         raise Refused("DistributedOptimizer was given an optimizer that it has made: wrap it once")
@@ -62,42 +62,44 @@ def DistributedOptimizer(  # Horovod's name
         raise Refused("gradient_predivide_factor is for op=hvd.Average")
     factors = 1 / gradient_predivide_factor, gradient_predivide_factor
     names = _names(optimizer, named_parameters)
-    optimizer._opt_called = True  # else schedules that were made for it would warn that it never steps
+    optimizer._opt_called = True  # otherwise its schedulers would warn that it never steps
     return _wrapped(optimizer, Gradients(names, compression, reduction(op, None, *factors), sparse_as_dense, process_set))
 
 
 def _wrapped(optimizer: torch.optim.Optimizer, gradients: Gradients) -> Any:
-    """An optimizer of this one's class and state, whose gradients are reduced."""
+    """Return an optimizer with this optimizer's class and state, whose gradients are reduced. Pickles name this function."""
     base = _StepsFirst if gradients.how.op == Adasum else _Distributed
     kind: Any = type(type(optimizer).__name__, (base, type(optimizer)), {})
-    made = kind.__new__(kind)
-    made.__dict__.update({key: value for key, value in vars(optimizer).items() if key != "step"})  # which schedulers wrap
-    made._gradients = gradients
-    return made
+    wrapped = kind.__new__(kind)
+    wrapped.__dict__.update(
+        {key: attribute for key, attribute in vars(optimizer).items() if key != "step"}
+    )  # which schedulers wrap
+    wrapped._gradients = gradients
+    return wrapped
 
 
 class _Distributed:
-    """What comes before the methods of an optimizer."""
+    """A mixin that overrides the methods of an optimizer."""
 
     param_groups: Groups
     _gradients: Gradients
     _skips = _reduced = False
 
     def __reduce__(self) -> Any:
-        """For pickle and copy, which find no such class by its name: the optimizer without it, and how gradients are reduced."""
+        """Pickle the plain optimizer and how its gradients are reduced, since pickle cannot find the generated class by name."""
         kind: Any = type(self).__bases__[1]
         plain = kind.__new__(kind)
         plain.__dict__.update(vars(self))
         return _wrapped, (plain, self._gradients)
 
     def synchronize(self) -> None:
-        """Reduce the gradients now, as before they are clipped; `step` then belongs into `skip_synchronize`."""
+        """Reduce the gradients now, for example before clipping them. Then call `step` inside `skip_synchronize`."""
         self._gradients.reduce(self.param_groups)
         self._reduced = True
 
     @contextlib.contextmanager
     def skip_synchronize(self) -> Iterator[None]:
-        """Within it `step` takes gradients as they are."""
+        """Make `step` use the gradients as they are, within this context."""
         self._skips = True
         try:
             yield
@@ -105,7 +107,7 @@ class _Distributed:
             self._skips = False
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
-        """Reduce the gradients, then step. With a closure those that it computes are reduced, and its loss."""
+        """Reduce the gradients, then step. With a closure, reduce the gradients and the loss that the closure computes."""
 
         def reduced() -> Any:
             assert closure is not None
@@ -121,25 +123,27 @@ class _Distributed:
         self._reduced = False
         return super().step(closure if closure is None or self._skips else reduced)  # type: ignore[misc]
 
-    step.hooked = True  # type: ignore[attr-defined]  # by the step of PyTorch's class, which else would call hooks twice
+    step.hooked = True  # type: ignore[attr-defined]  # PyTorch's step calls the hooks; do not call them twice
 
     def set_backward_passes_per_step(self, passes: int) -> None:
-        """Nothing: any number of gradients may be summed before a step."""
+        """Do nothing: any number of gradients may be summed before a step."""
 
     @property
-    def memories(self) -> ParameterReducers | None:
-        """What compression by one of hpcai's codecs has left out, for checkpoints: it has `state_dict` and `load_state_dict`."""
+    def residuals(self) -> ParameterReducers | None:
+        """The residuals of an hpcai codec, with `state_dict` and `load_state_dict` for checkpoints; None without a codec."""
         return self._gradients.compressed
+
+    memories = residuals  # the released name
 
 
 class _StepsFirst(_Distributed):
-    """An optimizer for Adasum, which is for steps rather than for gradients."""
+    """The mixin for Adasum, which reduces the changes of parameters rather than gradients."""
 
     def synchronize(self) -> None:
-        """Nothing: gradients stay those of this rank."""
+        """Do nothing: each rank keeps its own gradients."""
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
-        """Step, then reduce what the step changed."""
+        """Step, then reduce the changes of the parameters."""
         before = [(p, p.detach().clone(), p.grad) for p in trained(self.param_groups)]
         loss = super(_Distributed, self).step(closure)  # type: ignore[misc]
         for p, start, _ in before:
@@ -154,19 +158,19 @@ class _StepsFirst(_Distributed):
 
 
 SHOWN = 100
-"""So many letters of its parameters' names are the name of an optimizer's call."""
+"""The length at which the name of an optimizer's call, which lists its parameters, is cut."""
 
 
 def trained(groups: Groups) -> list[torch.Tensor]:
-    """The parameters that are not frozen now."""
+    """Return the parameters that are not frozen now."""
     return [p for group in groups for p in group["params"] if p.requires_grad]
 
 
 class Gradients:
-    """How the gradients of an optimizer's parameters are reduced."""
+    """Reduces the gradients of an optimizer's parameters. Pickled optimizers store its attributes by name."""
 
     def __init__(self, names: dict[torch.Tensor, str], compression: Any, how: Reduction, dense: bool, ranks: ProcessSet):
-        """names: of the parameters that there are; an optimizer may get more."""
+        """names: the names of the current parameters; an optimizer may get more parameters later."""
         self.how = how
         self._names, self._compression, self._dense, self._ranks = names, compression, dense, ranks
         if isinstance(compression, str) and how.op != Average:
@@ -175,18 +179,20 @@ class Gradients:
 
     @functools.cached_property
     def compressed(self) -> ParameterReducers | None:
-        """The codecs of hpcai, and their memories, if one was named."""
+        """The parameters' reducers with their residuals; None unless `compression` names an hpcai codec."""
         if not isinstance(self._compression, str):
             return None
-        made = by_name(self._compression, self._ranks.size())
-        return ParameterReducers(lambda: self._ranks.negotiation.group.entered(), self._names, made, SMALLEST)
+        factory = by_name(self._compression, self._ranks.size())
+        return ParameterReducers(lambda: self._ranks.negotiation.group.entered(), self._names, factory, SMALLEST)
 
     def __getstate__(self) -> dict[str, Any]:
-        """Without memories, which are other ones on each rank: they have a `state_dict`."""
-        return {key: value for key, value in vars(self).items() if key != "compressed"}
+        """Return the attributes without the residuals, which differ between ranks and have their own `state_dict`."""
+        return {key: attribute for key, attribute in vars(self).items() if key != "compressed"}
 
     def reduce(self, groups: Groups) -> None:
-        """Replace gradients by those of all ranks. A parameter that this rank did not use has a gradient of zeros."""
+        """Replace the gradients by their reduction over all ranks. A parameter that this rank did not use has a gradient of
+        zeros.
+        """
         parameters = trained(groups)
         for p in parameters:
             self._names.setdefault(p, f"parameter {len(self._names)}")
@@ -200,7 +206,7 @@ class Gradients:
             self._compress(self.compressed, parameters)
 
     def reduced_loss(self, loss: Any) -> Any:
-        """What a closure returned, reduced too: optimizers that compare losses would make different numbers of passes."""
+        """Reduce a closure's loss too; otherwise optimizers that compare losses would make different numbers of passes."""
         if not isinstance(loss, (torch.Tensor, float)):
             return loss
         total = allreduce_(torch.as_tensor(loss).detach().clone(), None, "loss", *self.how, self._ranks)
@@ -211,12 +217,12 @@ class Gradients:
         how = None, f"gradients of {', '.join(self._names[p] for p in parameters)}"[:SHOWN], *self.how
         sums = grouped_allreduce_([x for x, _ in pairs], *how, self._ranks)
         for p, x, (_, ctx) in zip(parameters, sums, pairs, strict=True):
-            result = self._compression.decompress(x, ctx)
-            if result is not p.grad:
-                p.grad.copy_(result)
+            gradient = self._compression.decompress(x, ctx)
+            if gradient is not p.grad:
+                p.grad.copy_(gradient)
 
     def _compress(self, compressed: ParameterReducers, parameters: list[torch.Tensor]) -> None:
-        """Meet the other ranks, then make the calls of the codecs, which all ranks make alike."""
+        """Meet the other ranks, then run the codecs, whose calls are the same on all ranks."""
         negotiation = self._ranks.negotiation
         gradients = [p.grad for p in parameters]
         negotiation.wait(negotiation.ask(KINDS["barrier"], self._compression, gradients))
@@ -226,16 +232,16 @@ class Gradients:
 
 
 def _names(optimizer: torch.optim.Optimizer, named: Iterable[tuple[str, torch.Tensor]] | None) -> dict[torch.Tensor, str]:
-    """The names of the optimizer's parameters. Raises: Refused."""
-    own = [p for group in optimizer.param_groups for p in group["params"]]
+    """Return the names of the optimizer's parameters. Raises: Refused."""
+    parameters = [p for group in optimizer.param_groups for p in group["params"]]
     if named is None:
-        return {p: f"parameter {i}" for i, p in enumerate(own)}
+        return {p: f"parameter {i}" for i, p in enumerate(parameters)}
     pairs = list(named)
-    if not all(isinstance(one, tuple) and len(one) == 2 for one in pairs):
-        raise Refused("named_parameters wants pairs of a name and a parameter, as model.named_parameters() gives")
+    if not all(isinstance(pair, tuple) and len(pair) == 2 for pair in pairs):
+        raise Refused("named_parameters expected pairs of a name and a parameter, as model.named_parameters() gives")
     if len({name for name, _ in pairs}) < len(pairs):
         raise Refused("named_parameters has a name twice")
     names = {p: name for name, p in pairs}
-    if lacking := sum(p not in names for p in own):
+    if lacking := sum(p not in names for p in parameters):
         raise Refused(f"named_parameters lacks {counted(lacking, 'parameter')} of the optimizer")
-    return {p: names[p] for p in own}
+    return {p: names[p] for p in parameters}

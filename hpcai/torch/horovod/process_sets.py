@@ -1,4 +1,4 @@
-"""Who is which rank, and groups of ranks with calls of their own."""
+"""Horovod's `init`, the queries of rank and size, and process sets: subsets of ranks with their own collectives."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from hpcai.torch.horovod.negotiation import Negotiation, Refused
 
 
 class NotInitialized(UsageError, ValueError):
-    """A call before `init`, for which programs for Horovod expect a ValueError."""
+    """A call before `init`. Horovod programs expect a ValueError."""
 
 
 class ProcessSet:
-    """Some ranks, which make calls among themselves. Ranks of several sets call these in one order."""
+    """A subset of ranks that run collectives among themselves. Ranks in several sets must use them in the same order."""
 
     def __init__(self, ranks: Iterable[int] | None = None):
-        """ranks: default all."""
+        """ranks: by default all ranks."""
         self.ranks = None if ranks is None else sorted(set(ranks))
         self.process_set_id: int | None = None
         self._negotiation: Negotiation | None = None
@@ -30,42 +30,42 @@ class ProcessSet:
         return f"ProcessSet(process_set_id={self.process_set_id}, ranks={self.ranks})"
 
     def __reduce__(self) -> Any:
-        """For pickle and copy, as of an optimizer: a set stays the one that was added with these ranks."""
+        """Pickle and copy by reference, as inside an optimizer: the copy is the set that was added with these ranks."""
         return "global_process_set" if self is global_process_set else (_of, (self.ranks,))
 
     def included(self) -> bool:
-        """Whether this rank belongs to the set."""
+        """Return whether this rank belongs to the set."""
         self._require()
         return self._negotiation is not None
 
     def size(self) -> int:
-        """How many ranks the set has."""
+        """Return the number of ranks in the set."""
         self._require()
         return len(self.ranks or ())
 
     def rank(self) -> int:
-        """This rank's number in the set. Raises: Refused (it does not belong to it)."""
+        """Return this rank's number in the set. Raises: Refused (this rank does not belong to the set)."""
         return self.negotiation.group.comm.rank
 
     @property
     def negotiation(self) -> Negotiation:
-        """The calls of the set. Raises: NotInitialized; Refused (this rank does not belong to the set)."""
+        """The pending calls of the set. Raises: NotInitialized; Refused (this rank does not belong to the set)."""
         self._require()
         if self._negotiation is None:
             raise Refused(f"rank {rank()} does not belong to {self}: only its ranks make its calls")
         return self._negotiation
 
-    def number(self, of_all: int) -> int:
-        """The number in the set of the rank that is `of_all` among all. Raises: Refused."""
+    def number(self, world_rank: int) -> int:
+        """Return the number that a rank of the world has in the set. Raises: Refused."""
         self._require()
-        if of_all not in (self.ranks or ()):
-            raise Refused(f"root_rank is {of_all!r}; expected one of the ranks {self.ranks}")
-        return (self.ranks or []).index(of_all)
+        if world_rank not in (self.ranks or ()):
+            raise Refused(f"root_rank is {world_rank!r}; expected one of the ranks {self.ranks}")
+        return (self.ranks or []).index(world_rank)
 
     def _begin(self, world: Communicator, number: int) -> None:
         self.ranks = list(range(world.size)) if self.ranks is None else self.ranks
-        if not self.ranks or not all(0 <= one < world.size for one in self.ranks):
-            raise Refused(f"a process set wants ranks from 0 to {world.size - 1}, got {self.ranks}")
+        if not self.ranks or not all(0 <= member < world.size for member in self.ranks):
+            raise Refused(f"a process set expected ranks from 0 to {world.size - 1}, got {self.ranks}")
         self.process_set_id = number
         if world.rank in self.ranks:
             self._negotiation = Negotiation(world.group(self.ranks, number) if number else world)
@@ -87,15 +87,15 @@ global_process_set = ProcessSet()
 _sets: dict[int, ProcessSet] = {}
 
 _nodes: list[tuple[int, ...]] = []
-"""For each rank the ranks of its node."""
+"""For each rank, the ranks of its node."""
 
 
 def init(comm: Any = None, process_sets: Sequence[ProcessSet] | str | None = None) -> None:
-    """Start MPI, unless it runs. Collective. HOROVOD_TIMELINE names a file for `start_timeline`.
+    """Start MPI if it is not running. Collective. HOROVOD_TIMELINE names a file for `start_timeline`.
 
-    Args:   comm: the ranks that there are to be, as numbers or as mpi4py's communicator, which alone call this; default all.
-            process_sets: to be added. "dynamic" is taken too: they can always be added later.
-    Raises: ValueError (this rank is none of them); LaunchError, as `hpcai.init`; UsageError (the timeline cannot be written).
+    Args:   comm: the ranks to use, as numbers or as an mpi4py communicator; only these ranks call `init`. Default: all.
+            process_sets: sets to add. "dynamic" is accepted too: sets can always be added later.
+    Raises: ValueError (this rank is not in `comm`); LaunchError, as `hpcai.init`; UsageError (the timeline cannot be written).
     """
     if not is_initialized():
         world = _chosen(comm)
@@ -104,12 +104,12 @@ def init(comm: Any = None, process_sets: Sequence[ProcessSet] | str | None = Non
         global_process_set.ranks = None
         global_process_set._begin(world, 0)
         _sets[0] = global_process_set
-    for one in () if isinstance(process_sets, str) else process_sets or ():
-        add_process_set(one)
+    for process_set in () if isinstance(process_sets, str) else process_sets or ():
+        add_process_set(process_set)
 
 
 def _chosen(comm: Any) -> Communicator:
-    """The communicator of the ranks that `comm` means."""
+    """Return the communicator of the ranks that `comm` selects."""
     world = job.init()
     ranks = comm.allgather(world.rank) if hasattr(comm, "allgather") else list(comm or range(world.size))
     return world if ranks == list(range(world.size)) else world.group(ranks)
@@ -122,9 +122,9 @@ def _timeline_of_environment() -> None:
 
 
 def start_timeline(file_path: str, mark_cycles: bool = False) -> None:
-    """Have rank 0 write a trace of all calls by name into a file, for chrome://tracing. On other ranks it does nothing.
+    """Make rank 0 write a trace of all calls to a file, for chrome://tracing. On other ranks, do nothing.
 
-    Args:   file_path: the file; what it held is lost.
+    Args:   file_path: the file, which is overwritten.
             mark_cycles: whether meetings of the ranks are events too.
     Raises: UsageError (the file cannot be written).
     """
@@ -133,44 +133,44 @@ def start_timeline(file_path: str, mark_cycles: bool = False) -> None:
 
 
 def stop_timeline() -> None:
-    """End the trace; the file is complete then. `shutdown` and the end of the program do it too."""
+    """End the trace and complete its file. `shutdown` and the end of the program do the same."""
     _world()
     timeline.end()
 
 
 def shutdown() -> None:
-    """Forget calls that have not run, and process sets. `init` may follow."""
-    for one in _sets.values():
-        one._end()
+    """Discard pending calls and process sets. `init` may be called again."""
+    for process_set in _sets.values():
+        process_set._end()
     _sets.clear()
     timeline.end()
 
 
 def is_initialized() -> bool:
-    """Whether `init` was called."""
+    """Return whether `init` was called."""
     return global_process_set.process_set_id is not None
 
 
 def add_process_set(process_set: ProcessSet | Sequence[int]) -> ProcessSet:
-    """Have these ranks make calls among themselves. Collective over all ranks. Raises: Refused (a set that exists)."""
+    """Add a process set. Collective over all ranks. Raises: Refused (the set exists)."""
     added = process_set if isinstance(process_set, ProcessSet) else ProcessSet(process_set)
     world = _world()
     number = max(_sets) + 1
-    told = world.allgather_object(added.ranks)
-    if any(ranks != told[0] for ranks in told) or any(one.ranks == added.ranks for one in _sets.values()):
-        raise Refused(f"add_process_set wants the same new ranks on all ranks, got {told}")
+    by_rank = world.allgather_object(added.ranks)
+    if any(ranks != by_rank[0] for ranks in by_rank) or any(existing.ranks == added.ranks for existing in _sets.values()):
+        raise Refused(f"add_process_set expected the same new ranks on all ranks, got {by_rank}")
     added._begin(world, number)
     _sets[number] = added
     return added
 
 
 def _of(ranks: list[int] | None) -> ProcessSet:
-    """The set with these ranks, or a new one, which is not added."""
-    return next((one for number, one in _sets.items() if number and one.ranks == ranks), ProcessSet(ranks))
+    """Return the set with these ranks, or a new set that is not added. Pickles name this function."""
+    return next((existing for number, existing in _sets.items() if number and existing.ranks == ranks), ProcessSet(ranks))
 
 
 def remove_process_set(process_set: ProcessSet) -> bool:
-    """Forget a process set; returns whether there was one. Collective over all ranks."""
+    """Remove a process set, and return whether it was added before. Collective over all ranks."""
     number = process_set.process_set_id
     if not number or _sets.get(number) is not process_set:
         return False
@@ -181,37 +181,37 @@ def remove_process_set(process_set: ProcessSet) -> bool:
 
 
 def size() -> int:
-    """How many ranks there are."""
+    """Return the number of ranks."""
     return _world().size
 
 
 def rank() -> int:
-    """This rank's number."""
+    """Return this rank's number."""
     return _world().rank
 
 
 def local_size() -> int:
-    """How many ranks this node has."""
+    """Return the number of ranks on this node."""
     return len(_nodes[rank()])
 
 
 def local_rank() -> int:
-    """This rank's number on its node."""
+    """Return this rank's number on its node."""
     return _nodes[rank()].index(rank())
 
 
 def cross_size() -> int:
-    """How many nodes have a rank with this rank's `local_rank`."""
-    return len(_alike())
+    """Return the number of nodes that have a rank with this rank's `local_rank`."""
+    return len(_cross_ranks())
 
 
 def cross_rank() -> int:
-    """Which of these nodes this one is."""
-    return _alike().index(rank())
+    """Return this node's index among the nodes that `cross_size` counts."""
+    return _cross_ranks().index(rank())
 
 
 def is_homogeneous() -> bool:
-    """Whether all nodes have as many ranks."""
+    """Return whether all nodes have the same number of ranks."""
     return len({len(ranks) for ranks in _nodes}) == 1
 
 
@@ -219,6 +219,6 @@ def _world() -> Communicator:
     return global_process_set.negotiation.group.comm
 
 
-def _alike() -> list[int]:
-    """The ranks that have this one's number on their nodes."""
+def _cross_ranks() -> list[int]:
+    """Return the ranks that have the same `local_rank` as this rank."""
     return [ranks[local_rank()] for ranks in sorted(set(_nodes)) if len(ranks) > local_rank()]

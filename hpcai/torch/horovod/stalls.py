@@ -1,4 +1,4 @@
-"""Tensors that some ranks do not ask for: after a time a line names them, as Horovod's variables say."""
+"""Horovod's stall check: it warns of tensors that some ranks have not requested, as set by HOROVOD_STALL_* variables."""
 
 from __future__ import annotations
 
@@ -20,19 +20,19 @@ _watched: weakref.WeakSet[Negotiation] = weakref.WeakSet()
 
 
 def watch(negotiation: Negotiation) -> None:
-    """Warn when ranks wait for too long in vain, and end the job after the second time if there is one. Raises: UsageError."""
+    """Warn when ranks wait longer than the check time, and end the job after the shutdown time, if any. Raises: UsageError."""
     warn_s, end_s = _seconds("CHECK_TIME_SECONDS", CHECK_S), _seconds("SHUTDOWN_TIME_SECONDS", SHUTDOWN_S)
     if end_s:
         negotiation.group.comm.limit_waits(end_s)
     if negotiation.group.comm.size == 1 or not warn_s or os.environ.get("HOROVOD_STALL_CHECK_DISABLE", "0") not in ("", "0"):
         return
     _watched.add(negotiation)
-    _begin(warn_s)
+    _start_thread(warn_s)
 
 
 @functools.cache
-def _begin(warn_s: float) -> None:
-    threading.Thread(target=_look, args=(warn_s,), daemon=True, name="hpcai warn of names").start()
+def _start_thread(warn_s: float) -> None:
+    threading.Thread(target=_watch_waits, args=(warn_s,), daemon=True, name="hpcai warn of names").start()
 
 
 def _seconds(name: str, default: float) -> float:
@@ -46,28 +46,28 @@ def _seconds(name: str, default: float) -> float:
     return seconds
 
 
-def _look(warn_s: float) -> None:
-    """Say once for each wait that it is too long."""
-    said: set[tuple[int, int]] = set()
+def _watch_waits(warn_s: float) -> None:
+    """Warn once for each wait that is too long."""
+    warned: set[tuple[int, int]] = set()
     while True:
         time.sleep(min(5.0, warn_s / 4))
-        for one in list(_watched):
-            comm = one.group.comm
-            since, this = comm.waiting_since, (id(comm), comm.calls)
-            if since and time.monotonic() - since > warn_s and this not in said:
-                said.add(this)
-                _warn(one, time.monotonic() - since)
+        for negotiation in list(_watched):
+            comm = negotiation.group.comm
+            since, call = comm.waiting_since, (id(comm), comm.calls)
+            if since and time.monotonic() - since > warn_s and call not in warned:
+                warned.add(call)
+                _warn(negotiation, time.monotonic() - since)
 
 
-def _warn(one: Negotiation, waited_s: float) -> None:
-    """Print the line, on the lowest rank that waits if that is known."""
-    comm = one.group.comm
+def _warn(negotiation: Negotiation, waited_s: float) -> None:
+    """Print the warning; only on the lowest waiting rank, if the missing ranks are known."""
+    comm = negotiation.group.comm
     missing = comm.missing()
     if missing and comm.rank != min(set(range(comm.size)) - set(missing)):
         return
-    whom = checks.name_ranks([comm.transport.ranks[rank] for rank in missing]) if missing else "another rank"
+    absent = checks.name_ranks([comm.transport.ranks[rank] for rank in missing]) if missing else "another rank"
     print(
-        f"hpcai: {one.wanted!r} has waited for {waited_s:.0f} s: {whom} did not ask for it, and came to no other call",
+        f"hpcai: {negotiation.awaited!r} has waited for {waited_s:.0f} s: {absent} did not ask for it, and came to no other call",
         file=sys.stderr,
         flush=True,
     )

@@ -1,6 +1,6 @@
-"""Horovod's elastic training: a function of a state that goes on with the ranks that are left when others fail.
+"""Horovod's elastic training: when ranks fail, the training function continues on the surviving ranks.
 
-That wants Open MPI's `mpirun --with-ft ulfm`. Elsewhere the function runs too, but a rank that fails ends the job.
+This needs Open MPI's `mpirun --with-ft ulfm`. Elsewhere the function runs too, but a failed rank ends the job.
 """
 
 from __future__ import annotations
@@ -22,30 +22,30 @@ from hpcai.torch.horovod.elastic.state import TorchState as TorchState
 
 
 def run(train: Callable[..., Any]) -> Callable[..., Any]:
-    """Make a function elastic. Its first argument is a TorchState, which begins alike on all ranks.
+    """Make a function elastic. Its first argument is a TorchState, which starts equal on all ranks.
 
-    When a rank fails, those that are left go back to the last commit, call the state's reset callbacks, take rank 0's state, and
-    call the function again. Process sets are gone then. All ranks return together.
+    When a rank fails, the survivors restore the last commit, call the state's reset callbacks, take rank 0's state, and call the
+    function again. Process sets are removed then. All ranks return together.
 
-    Raises: RankFailed where MPI ends all ranks when one fails; what the function raises.
+    Raises: RankFailed if MPI ends all ranks when one fails; the function's own errors.
     """
 
     @functools.wraps(train)
-    def through(state: TorchState, *arguments: Any, **more: Any) -> Any:
-        if _ends_with_a_rank(job.init()):
+    def elastic(state: TorchState, *args: Any, **kwargs: Any) -> Any:
+        if _failure_ends_job(job.init()):
             state.sync()
-            return train(state, *arguments, **more)
+            return train(state, *args, **kwargs)
         timeouts.survive_timeouts()
         try:
-            return _through(state, lambda: train(state, *arguments, **more))
+            return _run_with_recovery(state, lambda: train(state, *args, **kwargs))
         finally:
             timeouts.survive_timeouts(False)
 
-    return through
+    return elastic
 
 
-def _ends_with_a_rank(world: Communicator) -> bool:
-    """Whether the job ends when a rank fails, of which rank 0 tells."""
+def _failure_ends_job(world: Communicator) -> bool:
+    """Return whether the job ends when a rank fails. If so, rank 0 prints a warning."""
     ends = bool(world.transport.why_not_elastic(False)) or not world.notices_ends
     if ends and world.rank == 0 and world.size > 1:
         print(
@@ -57,37 +57,37 @@ def _ends_with_a_rank(world: Communicator) -> bool:
     return ends
 
 
-def _through(state: TorchState, train: Callable[[], Any]) -> Any:
-    given_up: list[RankFailed] = []  # whose frames keep arrays alive into which messages may still arrive
+def _run_with_recovery(state: TorchState, train: Callable[[], Any]) -> Any:
+    failures: list[RankFailed] = []  # their frames keep arrays alive into which messages may still arrive
     job.init().transport.connect_all()
     while True:
         try:
-            if given_up:
+            if failures:
                 state.restore()
                 state.on_reset()
             state.sync()
-            result = train()
+            output = train()
             with all_or_none(job.init().transport):
-                return result
+                return output
         except RankFailed as error:
-            given_up.append(error)
-        _go_on(given_up)
+            failures.append(error)
+        _continue_on_survivors(failures)
 
 
-def _go_on(given_up: list[RankFailed]) -> None:
-    """Make the ranks that live all ranks there are. Collective over them."""
-    before, reserve = job.init().size, Membership(job.init().transport, 0, given_up=given_up)
+def _continue_on_survivors(failures: list[RankFailed]) -> None:
+    """Make the surviving ranks the new world. Collective over them."""
+    before, membership = job.init().size, Membership(job.init().transport, 0, given_up=failures)
 
-    def begun() -> None:
-        job.adopt(Communicator(reserve.world))
+    def restart() -> None:
+        job.adopt(Communicator(membership.world))
         timeouts.start_watchdog(job.init())
         process_sets.shutdown()
         process_sets.init()
 
     with deadlines.collective_deadline("the recovery from a failure", RanksLost.exit_code):
-        reserve.shrink()
-        while run_and_vote(reserve.world, begun, given_up) is None:
-            reserve.shrink()
+        membership.shrink()
+        while run_and_vote(membership.world, restart, failures) is None:
+            membership.shrink()
     if process_sets.rank() == 0:
         print(
             f"hpcai: {before - process_sets.size()} of {counted(before, 'rank')} failed; the others go on",

@@ -1,4 +1,4 @@
-"""A sampler that goes on within an epoch when the number of ranks has changed."""
+"""A sampler that continues within an epoch after the number of ranks has changed."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from hpcai.torch.horovod.states import allgather_object
 
 
 class ElasticSampler(torch.utils.data.Sampler[int]):
-    """This rank's part of the samples that the epoch has left. Ranks get equally many, for which some samples may come twice.
+    """This rank's part of the epoch's remaining samples. All ranks get equally many, so some samples may occur twice.
 
-    A program tells it which samples are done, by `record_batch`, and calls `set_epoch` at the end of an epoch, not at its begin.
+    A program reports finished samples with `record_batch`, and calls `set_epoch` at the end of an epoch, not at its start.
     """
 
     def __init__(self, dataset: Sized, shuffle: bool = True, seed: int = 0):
-        """shuffle, seed: the order, which is another one in each epoch; equal on all ranks."""
+        """shuffle, seed: determine the order, which differs between epochs and is equal on all ranks."""
         self.dataset, self.shuffle, self.seed = dataset, shuffle, seed
         self.set_epoch(0)
 
@@ -28,7 +28,7 @@ class ElasticSampler(torch.utils.data.Sampler[int]):
         self.reset()
 
     def reset(self) -> None:
-        """Share out what is left among the ranks that there are."""
+        """Divide the remaining samples among the current ranks."""
         self.rank, self.num_replicas = process_sets.rank(), process_sets.size()
         self.remaining_indices = [i for i in range(len(self.dataset)) if i not in self.processed_indices]
         self.num_samples = -(-len(self.remaining_indices) // self.num_replicas)
@@ -40,27 +40,27 @@ class ElasticSampler(torch.utils.data.Sampler[int]):
         self.indices = [order[i % len(order)] for i in range(self.rank, self.total_size, self.num_replicas)]
 
     def record_batch(self, batch_idx: int, batch_size: int) -> None:
-        """Say that the batch with this number, of so many samples, is done."""
+        """Mark the samples of a batch as processed."""
         self.record_indices(self.get_indices(batch_idx, batch_size))
 
     def record_indices(self, indices: Iterable[int]) -> None:
-        """Say that samples are done."""
+        """Mark samples as processed."""
         self.processed_indices.update(indices)
 
     def get_indices(self, batch_idx: int, batch_size: int) -> list[int]:
-        """The samples of a batch."""
+        """Return the samples of a batch."""
         return self.indices[batch_idx * batch_size : (batch_idx + 1) * batch_size]
 
     def gather(self) -> None:
-        """Take over what the other ranks have done. What is left is shared out at the next `reset`. Collective."""
+        """Add the samples that other ranks have processed. The next `reset` divides the remaining samples. Collective."""
         self.processed_indices = set().union(*allgather_object(self.processed_indices))
 
     def state_dict(self) -> dict[str, Any]:
-        """The epoch, and what of it is done."""
+        """Return the epoch and its processed samples."""
         return {"epoch": self.epoch, "processed_indices": self.processed_indices}
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
-        """Go on from there."""
+        """Continue from a `state_dict`."""
         self.epoch, self.processed_indices = state_dict["epoch"], set(state_dict["processed_indices"])
         self.reset()
 
