@@ -144,9 +144,10 @@ def _scores(y: torch.Tensor, classes: int) -> torch.Tensor:
 
 def _require_no_statistics(module: torch.nn.Module) -> None:
     """Raise UsageError for running statistics: they describe only one rank's samples, and checkpoints do not store them."""
-    for name, layer in module.named_modules():
-        if getattr(layer, "track_running_stats", False):
+    for name, child in module.named_modules():
+        if getattr(child, "track_running_stats", False):
             raise UsageError(
-                f"hpcai.fit trains parameters, but {name or 'the module'} ({type(layer).__name__}) also keeps running statistics: "
-                "take GroupNorm or LayerNorm, or track_running_stats=False, or DistributedDataParallel (see hpcai.torch)"
+                f"hpcai.fit trains parameters, but {name or 'the module'} ({type(child).__name__}) also keeps running "
+                "statistics: take GroupNorm or LayerNorm, or track_running_stats=False, or DistributedDataParallel "
+                "(see hpcai.torch)"
             )
