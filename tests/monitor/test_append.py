@@ -14,14 +14,14 @@ from hpcai.monitor.steps import Metrics
 
 def added(path, disturb):
     """Two lines, between which a file of this path is disturbed."""
-    made = Metrics(path, 0)
-    made.open()
+    log = Metrics(path, 0)
+    log.open()
     for step in (1, 2):
-        made.write({"step": step})
-        made.flush()
+        log.write({"step": step})
+        log.flush()
         if step == 1:
             disturb()
-    made.close()
+    log.close()
     return path.read_text()
 
 
@@ -48,10 +48,10 @@ def test_a_folder_that_was_removed_is_made_again(tmp_path):
     assert added(tmp_path / "run" / "m.jsonl", lambda: shutil.rmtree(tmp_path / "run")) == '{"step": 2}\n'
 
 
-def test_what_a_file_server_has_forgotten_is_opened_again(tmp_path, capsys):
-    made = Appended(tmp_path / "lines")
-    made.open()
-    stale = made._file
+def test_a_stale_file_handle_is_reopened(tmp_path, capsys):
+    log = Appended(tmp_path / "lines")
+    log.open()
+    stale = log._file
 
     class Stale:
         fileno, close = stale.fileno, stale.close
@@ -59,14 +59,14 @@ def test_what_a_file_server_has_forgotten_is_opened_again(tmp_path, capsys):
         def write(self, content):
             raise OSError(116, "Stale file handle")
 
-    made._file = Stale()
-    made.add(b"one\n")
-    made.flush()
+    log._file = Stale()
+    log.add(b"one\n")
+    log.flush()
     assert (tmp_path / "lines").read_bytes() == b""
-    made.flush()
+    log.flush()
     assert (tmp_path / "lines").read_bytes() == b"one\n"
     assert "cannot be written: Stale file handle; the run continues" in capsys.readouterr().err
-    made.close()
+    log.close()
 
 
 def test_an_event_after_one_that_was_cut_short_has_a_line_of_its_own(tmp_path):

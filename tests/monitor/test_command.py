@@ -18,8 +18,8 @@ RANK = re.compile(rb"\0(?:PMI_RANK|OMPI_COMM_WORLD_RANK)=(\d+)\0")
 
 def number(pid):
     """The rank of a process, by what its launcher told it."""
-    found = RANK.search(b"\0" + Path(f"/proc/{pid}/environ").read_bytes())
-    return int(found[1])
+    match = RANK.search(b"\0" + Path(f"/proc/{pid}/environ").read_bytes())
+    return int(match[1])
 
 
 def named_once_frozen(pid, path):

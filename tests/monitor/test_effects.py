@@ -36,10 +36,10 @@ def test_every_metric_has_its_own_number(tmp_path, monkeypatch):
     sink.event(Event("recovery", 102, {"lost": [1, 2, 3], "of": 4, "ranks": 1, "seconds": 0.1}))
     sink.event(Event("failure", 102, {"error": "NonFiniteError", "message": "x"}))
     sink.close()
-    found = {name: one for name, one in numbers((tmp_path / "a.prom").read_text()).items() if "_created" not in name}
-    times = [found.pop(f"{name}_timestamp_seconds") for name in ("checkpoint", "updated")]
+    exported = {name: number for name, number in numbers((tmp_path / "a.prom").read_text()).items() if "_created" not in name}
+    times = [exported.pop(f"{name}_timestamp_seconds") for name in ("checkpoint", "updated")]
     assert before <= times[0] <= times[1] <= time.time()
-    assert found == pytest.approx(
+    assert exported == pytest.approx(
         {
             "steps_total": 102,
             "samples_total": 1500,
@@ -68,7 +68,7 @@ def test_every_metric_has_its_own_number(tmp_path, monkeypatch):
         }
     )
     known = {name.removeprefix("hpcai_train_") for name in metrics.TRAINING}
-    assert known == {name.partition(" ")[0] for name in found} | {"checkpoint_timestamp_seconds", "updated_timestamp_seconds"}
+    assert known == {name.partition(" ")[0] for name in exported} | {"checkpoint_timestamp_seconds", "updated_timestamp_seconds"}
 
 
 def test_energy_is_shared_out_to_steps_samples_and_carbon(tmp_path, monkeypatch):
@@ -86,15 +86,15 @@ def test_energy_is_shared_out_to_steps_samples_and_carbon(tmp_path, monkeypatch)
     monkeypatch.setattr(energy, "rapl", counters)
     options = {"steps": 6, "batch": 100, "run_dir": str(tmp_path), "carbon_intensity": 500.0}
     hpcai.run_threads(2, lambda comm: hpcai.fit("softmax", "digits", comm, **options))
-    found = json.loads((tmp_path / "summary.json").read_text())["energy"]
-    assert found["joules"] == {"processors": 7.2}
-    assert found["joules_per_step"] == pytest.approx(7.2 / 6)
-    assert found["joules_per_sample"] == pytest.approx(7.2 / 600)
-    assert found["grams_co2"] == pytest.approx(1e-3)  # 2e-6 kWh of 500 g each
+    reported = json.loads((tmp_path / "summary.json").read_text())["energy"]
+    assert reported["joules"] == {"processors": 7.2}
+    assert reported["joules_per_step"] == pytest.approx(7.2 / 6)
+    assert reported["joules_per_sample"] == pytest.approx(7.2 / 600)
+    assert reported["grams_co2"] == pytest.approx(1e-3)  # 2e-6 kWh of 500 g each
 
 
 def test_electricity_without_carbon_dioxide_has_0_grams():
-    found = {"joules": {"processors": 3.6e6}}
-    assert energy.shares(found, 2, 100, 0.0)["grams_co2"] == 0
-    assert energy.shares(found, 2, 100, 400.0)["grams_co2"] == pytest.approx(400)
-    assert "grams_co2" not in energy.shares(found, 2, 100)
+    totals = {"joules": {"processors": 3.6e6}}
+    assert energy.shares(totals, 2, 100, 0.0)["grams_co2"] == 0
+    assert energy.shares(totals, 2, 100, 400.0)["grams_co2"] == pytest.approx(400)
+    assert "grams_co2" not in energy.shares(totals, 2, 100)

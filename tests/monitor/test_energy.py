@@ -33,29 +33,29 @@ class Tree:
 @pytest.fixture
 def tree(tmp_path):
     """Two packages, each with parts and memory, the whole platform, and a second interface to the first package."""
-    made = Tree(tmp_path / "powercap")
+    powercap = Tree(tmp_path / "powercap")
     for i in range(2):
-        made.zone(f"intel-rapl:{i}", f"package-{i}", 1_000_000 * i)
-        made.zone(f"intel-rapl:{i}:0", "core", 77)
-        made.zone(f"intel-rapl:{i}:1", "dram", 500, 65_712_999_613)
-    made.zone("intel-rapl:2", "psys", 99)
-    made.zone("intel-rapl-mmio:0", "package-0", 99)
-    (made.folder / "intel-rapl").mkdir()
-    return made
+        powercap.zone(f"intel-rapl:{i}", f"package-{i}", 1_000_000 * i)
+        powercap.zone(f"intel-rapl:{i}:0", "core", 77)
+        powercap.zone(f"intel-rapl:{i}:1", "dram", 500, 65_712_999_613)
+    powercap.zone("intel-rapl:2", "psys", 99)
+    powercap.zone("intel-rapl-mmio:0", "package-0", 99)
+    (powercap.folder / "intel-rapl").mkdir()
+    return powercap
 
 
 @pytest.fixture
 def metered(tree):
     """Makes a meter of the tree's counters, and closes it."""
-    made = []
+    meters = []
 
     def meter(**more):
-        made.append(Meter(lambda: rapl(tree.folder), **more))
-        return made[-1]
+        meters.append(Meter(lambda: rapl(tree.folder), **more))
+        return meters[-1]
 
     yield meter
-    for one in made:
-        one.close()
+    for opened in meters:
+        opened.close()
 
 
 def joules(reading):
@@ -73,13 +73,13 @@ def test_packages_and_memory_count_once_and_exactly(tree, metered):
     assert joules(meter.read()) == {"processors": 3.500001, "memory": 2.0}
 
 
-def test_counters_begin_again_at_their_range(tree, metered):
+def test_counters_wrap_around_at_their_range(tree, metered):
     tree.set("intel-rapl:0", RANGE - 1_000_000)
     meter = metered()
     for value in (500_000, RANGE - 500_000, 250_000):
         tree.set("intel-rapl:0", value)
-        found = joules(meter.read())
-    assert found["processors"] == (1_000_000 + RANGE + 250_000) / 1e6
+        used = joules(meter.read())
+    assert used["processors"] == (1_000_000 + RANGE + 250_000) / 1e6
 
 
 def test_dies_of_a_package_are_counted(tmp_path):
@@ -127,7 +127,7 @@ def test_a_counter_that_vanishes_leaves_no_number(tree, metered):
     assert meter.read() == lost, "what it counted meanwhile is not known"
 
 
-def test_a_time_in_which_a_counter_may_have_begun_again_twice_is_no_measurement(tree, metered):
+def test_a_gap_in_which_a_counter_may_have_wrapped_twice_is_not_measured(tree, metered):
     now = [0.0]
     meter = metered(clock=lambda: now[0])
     now[0] = 50.0
@@ -149,9 +149,9 @@ def test_one_machine_without_counters_is_no_part_of_a_sum():
 
 
 def test_shares_of_steps_and_samples_and_carbon_only_if_its_intensity_is_given():
-    found = shares({"joules": {"processors": 3.0e6, "memory": 0.6e6}}, 100, 1000)
-    assert (found["whole_joules"], found["joules_per_step"], found["joules_per_sample"]) == (3.6e6, 3.6e4, 3.6e3)
-    assert "grams_co2" not in found
+    rates = shares({"joules": {"processors": 3.0e6, "memory": 0.6e6}}, 100, 1000)
+    assert (rates["whole_joules"], rates["joules_per_step"], rates["joules_per_sample"]) == (3.6e6, 3.6e4, 3.6e3)
+    assert "grams_co2" not in rates
     assert shares({"joules": {"processors": 3.6e6}}, 100, 1000, 380.0)["grams_co2"] == pytest.approx(380.0)
     assert shares({"joules": {"processors": 3.6e6}}, 0, 0) == {"joules": {"processors": 3.6e6}, "whole_joules": 3.6e6}
 
@@ -159,20 +159,20 @@ def test_shares_of_steps_and_samples_and_carbon_only_if_its_intensity_is_given()
 @pytest.fixture
 def nvml(monkeypatch):
     """A made-up pynvml: its GPUs' millijoules by address."""
-    made, there = types.ModuleType("pynvml"), {"0000:17:00.0": 1000}
+    module, gpus = types.ModuleType("pynvml"), {"0000:17:00.0": 1000}
 
     class NVMLError(Exception):
         pass
 
     def consumption(address):
-        if address not in there:
+        if address not in gpus:
             raise NVMLError("Not Supported")
-        return there[address]
+        return gpus[address]
 
-    made.NVMLError, made.nvmlInit = NVMLError, lambda: None
-    made.nvmlDeviceGetHandleByPciBusId, made.nvmlDeviceGetTotalEnergyConsumption = str, consumption
-    monkeypatch.setitem(sys.modules, "pynvml", made)
-    return there
+    module.NVMLError, module.nvmlInit = NVMLError, lambda: None
+    module.nvmlDeviceGetHandleByPciBusId, module.nvmlDeviceGetTotalEnergyConsumption = str, consumption
+    monkeypatch.setitem(sys.modules, "pynvml", module)
+    return gpus
 
 
 def test_gpus_are_measured_beside_processors(tree, nvml):
@@ -184,7 +184,7 @@ def test_gpus_are_measured_beside_processors(tree, nvml):
     assert "cannot be read any more" in meter.read().why_not
 
 
-def test_a_gpu_that_tells_no_energy_is_no_zero(tree, nvml, monkeypatch):
+def test_a_gpu_without_an_energy_counter_is_not_reported_as_zero(tree, nvml, monkeypatch):
     assert "reports no energy" in Meter(lambda: rapl(tree.folder), lambda: nvidia.gpu("0000:99:00.0")).read().why_not
     monkeypatch.setitem(sys.modules, "pynvml", None)
     with pytest.raises(Unmeasured, match="nvidia-ml-py"):

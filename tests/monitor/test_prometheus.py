@@ -36,10 +36,10 @@ def quick(monkeypatch):
 
 def numbers(text):
     """Numbers by name and the values of labels other than `run`."""
-    found = {}
+    samples = {}
     for name, labels, value in LINE.findall(text):
-        found[" ".join([name, *(one for key, one in re.findall(r'(\w+)="(.*?)"', labels) if key != "run")])] = float(value)
-    return found
+        samples[" ".join([name, *(label for key, label in re.findall(r'(\w+)="(.*?)"', labels) if key != "run")])] = float(value)
+    return samples
 
 
 def written(path):
@@ -60,13 +60,13 @@ def test_the_file_has_the_numbers_of_events(tmp_path):
     sink.event(Event("recovery", 102, {"lost": [1, 2], "of": 4, "ranks": 2, "seconds": 0.1}))
     for joules in (5.0, 8.0):
         sink.event(Event("ranks", 102, RANKS | {"energy": {"joules": {"processors": joules}}}))
-    wanted = {"steps_total": 102, "samples_total": 1000, "step_seconds_total": 1, "communication_seconds_total": 0.2}
-    wanted |= {"ranks": 2, "recoveries_total": 1, "lost_ranks_total": 2, "stalled_seconds": 31, "late_rank": 1, "loss": 0.5}
-    wanted |= {"missing_rank 2": 1, "missing_rank 3": 1, "waiting_seconds_total 0": 4, "waiting_seconds_total 1": 2}
-    wait_for(lambda: {name: value for name, value in written(path).items() if name in wanted} == pytest.approx(wanted))
-    found = written(path)
-    assert "joules_total processors" in found
-    assert not {"gradient_norm", "residual", "test_loss"} & found.keys(), "what is not known is absent"
+    expected = {"steps_total": 102, "samples_total": 1000, "step_seconds_total": 1, "communication_seconds_total": 0.2}
+    expected |= {"ranks": 2, "recoveries_total": 1, "lost_ranks_total": 2, "stalled_seconds": 31, "late_rank": 1, "loss": 0.5}
+    expected |= {"missing_rank 2": 1, "missing_rank 3": 1, "waiting_seconds_total 0": 4, "waiting_seconds_total 1": 2}
+    wait_for(lambda: {name: value for name, value in written(path).items() if name in expected} == pytest.approx(expected))
+    exported = written(path)
+    assert "joules_total processors" in exported
+    assert not {"gradient_norm", "residual", "test_loss"} & exported.keys(), "what is not known is absent"
     sink.event(Event("ranks", 102, RANKS | {"energy": {"not_measured": "gone"}}))
     wait_for(lambda: "joules_total processors" not in written(path))
     sink.close()
@@ -97,7 +97,7 @@ def test_a_run_that_ends_well_leaves_no_file_and_no_port(tmp_path, capsys, monke
         urllib.request.urlopen(url, timeout=10)
 
 
-def test_a_run_that_fails_leaves_why_and_one_that_leaves_does_not(tmp_path, monkeypatch):
+def test_a_failed_run_leaves_its_error_and_a_preempted_run_leaves_no_file(tmp_path, monkeypatch):
     path = tmp_path / "a.prom"
 
     def failing(error):
@@ -116,7 +116,7 @@ def test_a_run_that_fails_leaves_why_and_one_that_leaves_does_not(tmp_path, monk
     assert time.time() - written(path)["updated_timestamp_seconds"] < 60
 
 
-def test_a_folder_that_is_not_there_yet_or_no_more_is_made(tmp_path):
+def test_a_missing_folder_is_created(tmp_path):
     path, away = tmp_path / "folder" / "a.prom", tmp_path / "away"
     path.parent.touch()
     sink = Prometheus("a", path, None, lambda: Wait(0.0, []))
@@ -128,7 +128,7 @@ def test_a_folder_that_is_not_there_yet_or_no_more_is_made(tmp_path):
     sink.close()
 
 
-def test_a_file_that_cannot_be_written_is_told_once_and_the_run_goes_on(tmp_path, capsys, monkeypatch):
+def test_an_unwritable_file_warns_once_and_the_run_continues(tmp_path, capsys, monkeypatch):
     def refuse(path):
         raise OSError(28, "No space left on device")
 
@@ -154,13 +154,13 @@ def test_a_file_that_cannot_be_written_is_told_once_and_the_run_goes_on(tmp_path
         (["--carbon-intensity", "-1"], "a number from 0"),
     ],
 )
-def test_what_cannot_be_is_refused_before_anything_is_written(tmp_path, flags, said):
+def test_invalid_options_are_refused_before_anything_is_written(tmp_path, flags, said):
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
-        given = [one.replace("TAKEN", str(taken.getsockname()[1])) for one in flags]
+        arguments = [flag.replace("TAKEN", str(taken.getsockname()[1])) for flag in flags]
         with pytest.raises(HpcaiError, match=re.escape(said)) as refused:
-            run(tmp_path, *given)
+            run(tmp_path, *arguments)
     assert refused.value.exit_code == 2
     assert "\n" not in str(refused.value)
     assert not (tmp_path / "run" / "metrics.jsonl").exists()
@@ -171,9 +171,11 @@ def test_promtool_finds_no_fault_in_any_metric():
     from hpcai.monitor.exposition import Exposition
 
     for table, always in ((metrics.TRAINING, {"run": "a"}), (metrics.SERVING, {})):
-        made = Exposition(table, always)
-        for name, one in table.items():
-            of = made.of(name, *("x" for _ in one.labels))
-            {"counter": lambda of: of.inc(), "gauge": lambda of: of.set(1), "histogram": lambda of: of.observe(1)}[one.kind](of)
-        done = subprocess.run(["promtool", "check", "metrics"], input=made.page(), capture_output=True, timeout=60)
+        exposition = Exposition(table, always)
+        for name, metric in table.items():
+            of = exposition.of(name, *("x" for _ in metric.labels))
+            {"counter": lambda of: of.inc(), "gauge": lambda of: of.set(1), "histogram": lambda of: of.observe(1)}[metric.kind](
+                of
+            )
+        done = subprocess.run(["promtool", "check", "metrics"], input=exposition.page(), capture_output=True, timeout=60)
         assert (done.returncode, done.stdout + done.stderr) == (0, b"")

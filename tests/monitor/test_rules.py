@@ -76,7 +76,7 @@ def series(name, values):
     """A series as promtool reads it, of one run on one machine."""
     plain, _, labels = name.rstrip("}").partition("{")
     more = 'instance="a:9100"' + (', run="/runs/a"' if "train" in plain else "") + (f", {labels}" if labels else "")
-    return {"series": f"{plain}{{{more}}}", "values": " ".join("_" if one is None else repr(one) for one in values)}
+    return {"series": f"{plain}{{{more}}}", "values": " ".join("_" if number is None else repr(number) for number in values)}
 
 
 def judged(tmp_path, *checks):
@@ -131,7 +131,7 @@ def test_promtool_finds_no_fault_in_the_files():
 
 def test_rules_and_dashboard_name_only_metrics_that_there_are():
     kinds = {**metrics.TRAINING, **metrics.SERVING}
-    known = {f"{name}{end}" for name, one in kinds.items() for end in ("", *["_bucket", "_count"] * (one.kind == "histogram"))}
+    known = {f"{name}{end}" for name, kind in kinds.items() for end in ("", *["_bucket", "_count"] * (kind.kind == "histogram"))}
     for path in (RULES, OPS / "dashboard.json"):
         named = set(re.findall(r"(?<![:\w])hpcai_(?!train_alive)\w+", path.read_text()))
         assert len(named) > 5

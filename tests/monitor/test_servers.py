@@ -43,12 +43,12 @@ def started(log, *command):
 @contextlib.contextmanager
 def webhook():
     """A receiver of Alertmanager's messages: its URL, and the names of the alerts so far."""
-    heard = []
+    received = []
 
     class Handler(http.server.BaseHTTPRequestHandler):
         def do_POST(self):
-            told = json.loads(self.rfile.read(int(self.headers["content-length"])))
-            heard.extend(one["labels"]["alertname"] for one in told["alerts"])
+            body = json.loads(self.rfile.read(int(self.headers["content-length"])))
+            received.extend(alert["labels"]["alertname"] for alert in body["alerts"])
             self.send_response(200)
             self.end_headers()
 
@@ -58,7 +58,7 @@ def webhook():
     server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler)
     threading.Thread(target=server.serve_forever, daemon=True).start()
     try:
-        yield f"http://127.0.0.1:{server.server_port}/alerts", heard
+        yield f"http://127.0.0.1:{server.server_port}/alerts", received
     finally:
         server.shutdown()
         server.server_close()
@@ -89,10 +89,10 @@ def sink(tmp_path):
     from hpcai.monitor.prometheus import Prometheus
 
     (tmp_path / "textfiles").mkdir()
-    made = Prometheus("/runs/a", tmp_path / "textfiles" / "a.prom", ("127.0.0.1", *free_ports(1)), lambda: Wait(0.0, ()))
-    made.open({"step": 0, "ranks": 2, "options": {}})
-    yield made
-    made.close()
+    prometheus = Prometheus("/runs/a", tmp_path / "textfiles" / "a.prom", ("127.0.0.1", *free_ports(1)), lambda: Wait(0.0, ()))
+    prometheus.open({"step": 0, "ranks": 2, "options": {}})
+    yield prometheus
+    prometheus.close()
 
 
 def served():
@@ -100,12 +100,12 @@ def served():
     from hpcai.monitor.exposition import Exposition
     from hpcai.monitor.metrics import SERVING
 
-    made = Exposition(SERVING)
+    exposition = Exposition(SERVING)
     for name in ("hpcai_ready", "hpcai_open_requests", "hpcai_cache_pages_used", "hpcai_cache_pages_free"):
-        made.of(name).set(1)
-    made.of("hpcai_requests_total", "/v1/completions", "200").inc()
-    made.of("hpcai_request_seconds", "/v1/completions").observe(0.1)
-    return made.listen("127.0.0.1", 0)
+        exposition.of(name).set(1)
+    exposition.of("hpcai_requests_total", "/v1/completions", "200").inc()
+    exposition.of("hpcai_request_seconds", "/v1/completions").observe(0.1)
+    return exposition.listen("127.0.0.1", 0)
 
 
 def test_from_a_run_to_a_message(tmp_path, sink):
@@ -113,7 +113,7 @@ def test_from_a_run_to_a_message(tmp_path, sink):
     here = {name: f"127.0.0.1:{port}" for name, port in ports.items()}
     ports[8000], end = served()
     exporter = ["--collector.disable-defaults", "--collector.textfile", f"--collector.textfile.directory={tmp_path}/textfiles"]
-    with webhook() as (url, heard), contextlib.ExitStack() as programs:
+    with webhook() as (url, received), contextlib.ExitStack() as programs:
         programs.callback(end)
         quicker(tmp_path, ports, url)
         for name, *arguments in (
@@ -134,15 +134,15 @@ def test_from_a_run_to_a_message(tmp_path, sink):
         check_dashboard(ports[9090])
         sink.event(Event("failure", 3, {"error": "NonFiniteError", "message": "nan"}))
         sink.close()
-        wait_for(lambda: "HpcaiNotFinite" in heard)
-        assert set(heard) == {"HpcaiNotFinite"}
+        wait_for(lambda: "HpcaiNotFinite" in received)
+        assert set(received) == {"HpcaiNotFinite"}
         wait_for(lambda: not ask(ports[9090], 'hpcai_train_loss{job="hpcai-train"}'))
 
 
 def check_dashboard(port):
     """Each query has an answer."""
-    told = json.loads((OPS / "dashboard.json").read_text())
-    queries = [one["expr"] for panel in told["panels"] for one in panel.get("targets", ())]
+    dashboard = json.loads((OPS / "dashboard.json").read_text())
+    queries = [target["expr"] for panel in dashboard["panels"] for target in panel.get("targets", ())]
     assert len(queries) > 15
     time.sleep(2)  # rates want two values
     for query in queries:

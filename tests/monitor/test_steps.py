@@ -28,19 +28,19 @@ def steps(path):
 
 
 def begun(path, after_step=0):
-    made = Metrics(path, after_step)
-    made.open()
-    return made
+    metrics = Metrics(path, after_step)
+    metrics.open()
+    return metrics
 
 
-def test_going_on_keeps_the_whole_lines_of_steps_until_then(tmp_path):
+def test_resuming_keeps_the_complete_lines_up_to_its_step(tmp_path):
     path = tmp_path / "m.jsonl"
     path.write_text('{"step": 1}\n{"step": 2}\n{"step": 3}\n{"ste')
-    made = begun(path, after_step=2)
+    metrics = begun(path, after_step=2)
     assert steps(path) == [1, 2]
-    made.write({"step": 3})
-    made.close()
-    made.close()
+    metrics.write({"step": 3})
+    metrics.close()
+    metrics.close()
     assert steps(path) == [1, 2, 3]
     path.write_text('{"step": 1}\n{"step": 2}\n{"ste')
     begun(path, after_step=5).close()
@@ -50,21 +50,21 @@ def test_going_on_keeps_the_whole_lines_of_steps_until_then(tmp_path):
 
 
 def test_steps_that_a_checkpoint_has_are_in_the_metrics_before_it(tmp_path, monkeypatch):
-    found, real = [], saving.Saver.save
+    flushed, real = [], saving.Saver.save
 
     def save(self, step, meta):
         if self.comm.rank == 0:
-            found.append((step, steps(tmp_path / "run" / "metrics.jsonl")))
+            flushed.append((step, steps(tmp_path / "run" / "metrics.jsonl")))
         real(self, step, meta)
 
     monkeypatch.setattr(saving.Saver, "save", save)
     train(2, options(tmp_path, "--steps", "6", "--checkpoint-steps", "3"))
-    assert found == [(3, [1, 2, 3]), (6, [1, 2, 3, 4, 5, 6])]
+    assert flushed == [(3, [1, 2, 3]), (6, [1, 2, 3, 4, 5, 6])]
 
 
 def test_lines_that_could_not_be_written_follow_later_with_one_warning(tmp_path, capsys):
-    made = begun(tmp_path / "m.jsonl")
-    real = made._file
+    metrics = begun(tmp_path / "m.jsonl")
+    real = metrics._file
 
     class Full:
         left, fileno, close = 5, real.fileno, real.close
@@ -75,11 +75,11 @@ def test_lines_that_could_not_be_written_follow_later_with_one_warning(tmp_path,
             written, self.left = real.write(content[: self.left]), 0
             return written
 
-    made._file = Full()
+    metrics._file = Full()
     for step in range(3):
-        made.write({"step": step})
-        made.flush()
-    made.close()
+        metrics.write({"step": step})
+        metrics.flush()
+    metrics.close()
     assert steps(tmp_path / "m.jsonl") == [0, 1, 2]
     assert capsys.readouterr().err.count("warning") == 1
 
@@ -94,17 +94,17 @@ def test_a_run_whose_disk_is_full_goes_on_to_its_end(tmp_path, capsys, monkeypat
         train(2, options(disk, *flags, "--steps", "5"))
         (disk / "filler").write_bytes(b"x" * (os.statvfs(disk).f_bavail * os.statvfs(disk).f_frsize))
         capsys.readouterr()
-        chosen, made, real = options(disk, *flags, "--steps", "100", "--resume", "auto"), [], resume.save
-        monkeypatch.setattr(resume, "save", lambda o, m, progress, s: made.append(progress.step) or real(o, m, progress, s))
+        chosen, calls, real = options(disk, *flags, "--steps", "100", "--resume", "auto"), [], resume.save
+        monkeypatch.setattr(resume, "save", lambda o, m, progress, s: calls.append(progress.step) or real(o, m, progress, s))
 
         def program(comm):
             with pytest.raises(CheckpointError, match="step-000000100 could not be written: .*No space left on device"):
                 fit(chosen, comm)
 
         threads.run(2, program)
-        assert max(made) == 100
-        said = [line for line in capsys.readouterr().err.splitlines() if "metrics.jsonl cannot be written" in line]
-        assert len(said) == 1
+        assert max(calls) == 100
+        warnings = [line for line in capsys.readouterr().err.splitlines() if "metrics.jsonl cannot be written" in line]
+        assert len(warnings) == 1
         (disk / "filler").unlink()
         train(2, chosen)
         assert steps(disk / "run" / "metrics.jsonl") == list(range(1, 101))
@@ -159,24 +159,24 @@ def test_a_new_first_rank_writes_the_lines_that_the_file_lacks(tmp_path, monkeyp
     monkeypatch.setattr("hpcai.monitor.steps.TAIL_BYTES", tail_bytes)
     path = tmp_path / "m.jsonl"
     path.write_text(there)
-    made = Metrics(path, after_step, owed=[{"step": step} for step in range(2, after_step + 1)])
-    made.flush()
+    metrics = Metrics(path, after_step, owed=[{"step": step} for step in range(2, after_step + 1)])
+    metrics.flush()
     assert steps(path) == wanted
-    made.write({"step": after_step + 1})
-    made.close()
+    metrics.write({"step": after_step + 1})
+    metrics.close()
     assert steps(path) == [*wanted, after_step + 1]
 
 
-def test_where_the_disk_is_full_what_is_owed_waits_too(tmp_path, capsys):
+def test_the_backlog_waits_too_while_the_disk_is_full(tmp_path, capsys):
     path = tmp_path / "folder" / "m.jsonl"
     path.parent.write_text("a file where the folder should be")
-    made = Metrics(path, 2, owed=[{"step": 1}, {"step": 2}])
-    made.write({"step": 3})
-    made.flush()
+    metrics = Metrics(path, 2, owed=[{"step": 1}, {"step": 2}])
+    metrics.write({"step": 3})
+    metrics.flush()
     path.parent.unlink()
     path.parent.mkdir()
     path.write_text('{"step": 1}\n')
-    made.close()
+    metrics.close()
     assert steps(path) == [1, 2, 3]
     assert capsys.readouterr().err.count("warning") == 1
 
@@ -185,21 +185,21 @@ def test_ranks_keep_the_last_steps_until_they_are_the_first(tmp_path, monkeypatc
     """Rank 0 dies with all its lines in memory."""
     monkeypatch.setattr("hpcai.monitor.steps.FLUSH_S", 1e9)
     chosen = options(tmp_path, "--hidden", "16")
-    made = {}
+    reporters = {}
 
     def program(comm):
-        mine = reporter(tmp_path, comm, chosen, 0)
-        mine.progress.step = 0
+        own_reporter = reporter(tmp_path, comm, chosen, 0)
+        own_reporter.progress.step = 0
         if comm.rank == 0:
-            mine.open()
+            own_reporter.open()
         for number in range(1, 4):
-            mine.step(number, 0.1, StepReport(3.0, 2, 1.0, 0.01, 0.001, signals.no_votes()))
-            mine.progress.step = number
-        made[comm.rank] = mine
+            own_reporter.step(number, 0.1, StepReport(3.0, 2, 1.0, 0.01, 0.001, signals.no_votes()))
+            own_reporter.progress.step = number
+        reporters[comm.rank] = own_reporter
 
     threads.run(2, program)
     assert steps(tmp_path / "run" / "metrics.jsonl") == []
-    first, second = made[0], made[1]
+    first, second = reporters[0], reporters[1]
     first.metrics._waiting.clear()
     first.close()
     threads.run(1, lambda comm: second.moved(comm, second.replica, second.progress))

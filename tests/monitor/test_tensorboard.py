@@ -42,7 +42,7 @@ def test_a_full_disk_does_not_hold_a_run_up(tmp_path, monkeypatch, capsys):
     assert capsys.readouterr().err.count("cannot be written") == 1
 
 
-def test_a_file_that_cannot_be_begun_ends_no_run(tmp_path, capsys):
+def test_a_file_that_cannot_be_created_does_not_end_the_run(tmp_path, capsys):
     """As where a recovery has a new first rank while the disk is full."""
     (tmp_path / "file").touch()
     sink = TensorBoard(tmp_path / "file" / "tensorboard")
@@ -59,9 +59,9 @@ def test_scalars_are_those_of_the_events(tmp_path, monkeypatch):
     sink.event(Event("step", 11, STEP))
     sink.event(Event("epoch", 12, {"test_loss": 0.25, "test_accuracy": None}))
     sink.close()
-    found = list(records(tmp_path))
-    scalars = {value.tag: (event.step, value.simple_value) for event in found for value in event.summary.value}
+    events = list(records(tmp_path))
+    scalars = {value.tag: (event.step, value.simple_value) for event in events for value in event.summary.value}
     assert scalars["train/loss"] == (11, 0.5)
     assert scalars["test/loss"] == (12, 0.25)
     assert not {"train/gradient_norm", "test/accuracy"} & scalars.keys()
-    assert any(event.session_log.status == event_pb2.SessionLog.START and event.step == 11 for event in found)
+    assert any(event.session_log.status == event_pb2.SessionLog.START and event.step == 11 for event in events)

@@ -1,4 +1,4 @@
-"""Predictions: curves of the wire, coding with nothing sent, and the choice between them."""
+"""Predictions: time curves of collectives, coding with nothing sent, and the choice between codecs."""
 
 import itertools
 from types import SimpleNamespace
@@ -15,26 +15,26 @@ from hpcai.reduce.counting import Sent, SilentRank
 
 
 def test_curves_grow_and_are_the_same_on_all_ranks():
-    wires = threads.run(3, lambda comm: advice.measure_link(comm, 100_000))
-    assert wires[0] == wires[1] == wires[2]
-    assert 0 <= wires[0].hidden <= 1
-    assert set(wires[0].curves) == set(advice.KINDS)
-    for curve in wires[0].curves.values():
+    links = threads.run(3, lambda comm: advice.measure_link(comm, 100_000))
+    assert links[0] == links[1] == links[2]
+    assert 0 <= links[0].hidden <= 1
+    assert set(links[0].curves) == set(advice.KINDS)
+    for curve in links[0].curves.values():
         assert curve.sizes == tuple(sorted(set(curve.sizes)))
         assert 100_000 <= curve.sizes[-1] < 100_012
         assert min(curve.seconds) > 0
 
 
 @pytest.mark.parametrize("size", [2, 4])
-def test_a_prediction_adds_what_the_wire_takes_for_what_is_sent(size):
-    """On a wire of 1 us a byte coding does not matter."""
-    wire = LinkModel(dict.fromkeys(advice.KINDS, TimeCurve((0, 1000), (0.0, 1e-3))), call_s=0.0, byte_s=1e-6, hidden=1.0)
+def test_a_prediction_adds_the_link_s_time_for_the_bytes_sent(size):
+    """On a link of 1 us a byte coding does not matter."""
+    link = LinkModel(dict.fromkeys(advice.KINDS, TimeCurve((0, 1000), (0.0, 1e-3))), call_s=0.0, byte_s=1e-6, hidden=1.0)
     n, other = 10_240, 256
 
     def program(comm):
-        plain = advice.predict([(n, exact()), (other, exact())], comm, wire)
+        plain = advice.predict([(n, exact()), (other, exact())], comm, link)
         int8 = error_feedback(by_gather(quantize.int8()))
-        return plain, advice.predict([(n, int8), (other, int8)], comm, wire)
+        return plain, advice.predict([(n, int8), (other, int8)], comm, link)
 
     results = threads.run(size, program)
     assert all(result == results[0] for result in results)
@@ -45,28 +45,28 @@ def test_a_prediction_adds_what_the_wire_takes_for_what_is_sent(size):
     assert plain.sent == pytest.approx(2 * (size - 1) / size * 4 * (n + other))
 
 
-def test_the_best_must_be_better_than_staying():
+def test_the_best_choice_must_beat_the_first_by_a_margin():
     stay = Prediction("none", 0.0, 1.0, 0.0)
     assert advice.best([stay, Prediction("int8", 0.5, 0.48, 0.0)]).name == "none"
     assert advice.best([stay, Prediction("int8", 0.5, 0.4, 0.0), Prediction("int4", 0.5, 0.3, 0.0)]).name == "int4"
 
 
-def test_what_backward_hides_is_a_share_of_the_shorter_time_and_not_of_the_last_bucket():
+def test_backward_hides_a_fraction_of_the_shorter_time_but_not_the_last_bucket():
     slow, short = Prediction("none", 0.25, 1.0, 0.0, last_s=0.25), Prediction("int8", 0.5, 0.25, 0.0, last_s=0.125)
     long_backward = advice.with_overlap([slow, short], share=0.5, backward_s=10.0)
-    assert [one.hidden_s for one in long_backward] == [0.375, 0.0625]
-    assert [one.seconds for one in long_backward] == [0.875, 0.6875]
+    assert [prediction.hidden_s for prediction in long_backward] == [0.375, 0.0625]
+    assert [prediction.seconds for prediction in long_backward] == [0.875, 0.6875]
     assert advice.with_overlap([slow], share=1.0, backward_s=0.5)[0].seconds == 0.75
     assert advice.best(advice.with_overlap([slow, short], share=1.0, backward_s=10.0)).name == "none"
 
 
-def test_the_last_bucket_s_time_on_the_wire_is_known():
-    wire = LinkModel(dict.fromkeys(advice.KINDS, TimeCurve((0, 1000), (0.0, 1e-3))), call_s=0.0, byte_s=1e-6, hidden=1.0)
-    plain = threads.run(2, lambda comm: advice.predict([(1000, exact()), (50, exact())], comm, wire))[0]
+def test_the_last_bucket_s_communication_time_is_predicted():
+    link = LinkModel(dict.fromkeys(advice.KINDS, TimeCurve((0, 1000), (0.0, 1e-3))), call_s=0.0, byte_s=1e-6, hidden=1.0)
+    plain = threads.run(2, lambda comm: advice.predict([(1000, exact()), (50, exact())], comm, link))[0]
     assert (plain.wire_s, plain.last_s) == pytest.approx((4200e-6, 200e-6))
 
 
-def test_what_overlap_saves_here_is_a_share_that_all_ranks_agree_on():
+def test_measured_overlap_is_a_fraction_that_all_ranks_agree_on():
     shares = threads.run(2, lambda comm: advice.measure_overlap(comm, 1 << 16))
     assert shares[0] == shares[1]
     assert 0 <= shares[0] <= 1
@@ -98,24 +98,24 @@ def test_a_curve_has_straight_lines_and_does_not_fall_beyond_its_end():
     assert TimeCurve((100,), (2.0,)).at(1000) == 2.0
 
 
-def test_a_stream_is_measured_by_what_calls_and_bytes_take_alone_and_beside_copies(monkeypatch):
+def test_a_stream_is_timed_with_and_without_copies(monkeypatch):
     """Ten arrays with two copies each. Copying alone takes 0.1 s, short arrays 0.03 s more, so that bytes of long ones, 0.23 s
     without copies, take 0.2 s; both together 0.25 s instead of 0.33 s: of the 0.1 s of copying 0.08 s are hidden.
     """
     times = {"a copy": 5e-3, "alone": 1e-2, "copies": 0.1, "short": 0.13, "long": 0.23, "long, with copies": 0.25}
-    asked = iter(times.values())
-    monkeypatch.setattr(advice, "measure_seconds", lambda comm, call: next(asked))
+    seconds = iter(times.values())
+    monkeypatch.setattr(advice, "measure_seconds", lambda comm, call: next(seconds))
     part = advice.PART_BYTES
-    found = advice._measure_stream(SilentRank(0, 2))
-    assert found == pytest.approx((0.003, 0.2 / (10 * part), 0.8))
-    assert next(asked, None) is None
+    measured = advice._measure_stream(SilentRank(0, 2))
+    assert measured == pytest.approx((0.003, 0.2 / (10 * part), 0.8))
+    assert next(seconds, None) is None
 
 
 @pytest.mark.parametrize("alone_s, count", [(1.0, 8), (0.1 / 40, 40), (1e-6, 64)])
 def test_a_stream_has_as_many_arrays_as_take_a_tenth_of_a_second_within_bounds(monkeypatch, alone_s, count):
     """By what a call is said to cost: 0.1 s more than copying for all of them."""
-    asked = iter([1.0, alone_s, 0.1, 0.2, 0.5, 0.5])
-    monkeypatch.setattr(advice, "measure_seconds", lambda comm, call: next(asked))
+    seconds = iter([1.0, alone_s, 0.1, 0.2, 0.5, 0.5])
+    monkeypatch.setattr(advice, "measure_seconds", lambda comm, call: next(seconds))
     assert advice._measure_stream(SilentRank(0, 2))[0] == pytest.approx(0.1 / count)
 
 
@@ -132,12 +132,12 @@ def test_a_disturbed_measurement_of_short_arrays_makes_no_long_one_of_streams(mo
         inner(target, source)
 
     monkeypatch.setattr(advice.np, "copyto", copyto)
-    wire = threads.run(1, lambda comm: advice.measure_link(comm, 8))[0]
-    assert set(wire.curves) == set(advice.KINDS)
+    link = threads.run(1, lambda comm: advice.measure_link(comm, 8))[0]
+    assert set(link.curves) == set(advice.KINDS)
 
 
 @pytest.mark.parametrize("hidden, coding_s", [(0.0, 6.0), (0.5, 5.0), (1.0, 4.0)])
-def test_coding_hides_behind_a_stream_as_far_as_there_is_one_and_the_wire_lets_it(monkeypatch, hidden, coding_s):
+def test_coding_overlaps_with_a_stream_as_far_as_the_link_allows(monkeypatch, hidden, coding_s):
     """A stream of 3 arrays of 1000 bytes, 3 s in all: of 6 s of coding, of which 2 s could hide, those may. Median of three."""
     curves = {kind: TimeCurve((0, 1000), (0.0, s)) for kind, s in zip(advice.KINDS, (1.0, 2.0, 4.0, 8.0), strict=True)}
 
@@ -147,11 +147,11 @@ def test_coding_hides_behind_a_stream_as_far_as_there_is_one_and_the_wire_lets_i
         return [(60.0, 2.0), (6.0, 2.0), (0.6, 0.2)]
 
     monkeypatch.setattr(advice, "_measure_coding", coding)
-    found = advice.predict([(10, exact()), (20, exact())], SilentRank(0, 2), LinkModel(curves, 0.25, 1e-3, hidden))
-    assert found.coding_s == pytest.approx(2 * coding_s)
-    assert found.wire_s == pytest.approx(2 * (0.5 + 2.0 + 2.0 + 3 * 0.25 + 3.0))
-    assert found.seconds == found.coding_s + found.wire_s
-    assert found.sent == pytest.approx(2 * (500 + 1000 + 125 + 1500))
+    prediction = advice.predict([(10, exact()), (20, exact())], SilentRank(0, 2), LinkModel(curves, 0.25, 1e-3, hidden))
+    assert prediction.coding_s == pytest.approx(2 * coding_s)
+    assert prediction.wire_s == pytest.approx(2 * (0.5 + 2.0 + 2.0 + 3 * 0.25 + 3.0))
+    assert prediction.seconds == prediction.coding_s + prediction.wire_s
+    assert prediction.sent == pytest.approx(2 * (500 + 1000 + 125 + 1500))
 
 
 def test_no_more_coding_hides_than_the_stream_takes(monkeypatch):
@@ -165,5 +165,5 @@ def test_no_more_coding_hides_than_the_stream_takes(monkeypatch):
 
 
 @pytest.mark.parametrize("seconds, name", [(1.0, "none"), (0.96, "none"), (0.953, "none"), (0.952, "int8"), (0.5, "int8")])
-def test_staying_is_left_for_what_is_a_twentieth_quicker(seconds, name):
+def test_another_choice_must_be_five_percent_faster(seconds, name):
     assert advice.best([Prediction("none", 0.5, 0.5, 0.0), Prediction("int8", seconds, 0.0, 0.0)]).name == name

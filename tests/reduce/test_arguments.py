@@ -1,4 +1,4 @@
-"""What reducers do not take: found by introspection, so that a way of reducing without a case fails."""
+"""Reducers refuse invalid arguments. The reducers are found by introspection, so that a reducer without a case fails."""
 
 import inspect
 
@@ -23,13 +23,13 @@ ALONE = {("x", what) for what in ("first dim short", "first dim long", "empty")}
 
 
 def test_every_reducer_has_a_case():
-    made = {
+    factories = {
         name
         for module in (combine, integer_sum, policy, power_sgd, reproducible)
         for name, value in vars(module).items()
         if inspect.isfunction(value) and value.__module__ == module.__name__ and value.__annotations__.get("return") == "Reducer"
     }
-    assert made - {"exact"} == {name.split()[0] for name in ALL}  # exact is the communicator's all-reduce
+    assert factories - {"exact"} == {name.split()[0] for name in ALL}  # exact is the communicator's all-reduce
 
 
 @pytest.mark.parametrize("name", ALL)
@@ -44,7 +44,7 @@ def test_arrays_that_are_not_flat_f32_are_refused(name):
         def keep(x, residual):
             reducer.keep(x, residual, comm, reducer.init(np.zeros(N, np.float32)))
 
-        lengths = {("x", what) for what in ("first dim short", "first dim long", "empty")}
+        lengths = {("x", mistake) for mistake in ("first dim short", "first dim long", "empty")}
         assert_door(reduce, {"x": x}, writes=["x"], skip=lengths)
         if reducer.keep is not None:
             assert_door(keep, {"x": x, "residual": x.copy()}, writes=["x", "residual"])
@@ -56,9 +56,9 @@ def test_hyper_parameters_have_names_and_ranges():
     for rank in (0, -1, 1.5, np.nan, None, True):
         with pytest.raises(ValueError, match="power_sgd wants approximation_rank .* got"):
             power_sgd.power_sgd(rank, [])
-    for given in ({"smallest": -1}, {"warmup": -1}, {"warmup": np.nan}):
+    for arguments in ({"smallest": -1}, {"warmup": -1}, {"warmup": np.nan}):
         with pytest.raises(ValueError, match="policy wants"):
-            policy.policy(combine.exact(), **given)
+            policy.policy(combine.exact(), **arguments)
 
 
 def test_parts_that_do_not_cover_the_array_are_refused():

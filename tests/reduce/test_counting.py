@@ -9,37 +9,37 @@ from hpcai.reduce.counting import CostRecord, Sent, SilentRank
 
 def test_calls_and_the_time_of_coding_are_counted():
     def program(comm):
-        tally = CostRecord()
+        cost = CostRecord()
         for _ in range(2):
-            with tally.of(comm, "auto") as counting:
+            with cost.of(comm, "auto") as counting:
                 time.sleep(0.02)
                 counting.allreduce(np.ones(6, np.float32))
                 assert len(list(counting.allgather_each(np.zeros((2, 3), np.float32) for _ in range(2)))) == 2
-        return tally
+        return cost
 
-    for tally in threads.run(2, program):
-        assert tally.count == 2
-        assert tally.coding_s >= 0.04
-        assert [(call.kind, call.nbytes, call.beside) for call in tally.calls] == [
+    for cost in threads.run(2, program):
+        assert cost.count == 2
+        assert cost.coding_s >= 0.04
+        assert [(call.kind, call.nbytes, call.beside) for call in cost.calls] == [
             ("allreduce", 24, False),
             ("allgather", 24, True),
             ("allgather", 24, True),
         ]
-        assert all(call.seconds >= 0 for call in tally.calls)
+        assert all(call.seconds >= 0 for call in cost.calls)
 
 
-def test_a_rank_that_is_alone_hears_itself_from_all():
-    mute = SilentRank(1, 3)
-    for made in (mute.allgather, mute.alltoall):
+def test_a_silent_rank_receives_its_own_data_from_all_ranks():
+    silent = SilentRank(1, 3)
+    for collective in (silent.allgather, silent.alltoall):
         x = np.arange(6.0).reshape(3, 2)
-        assert made(x) is x
+        assert collective(x) is x
         assert x.tolist() == [[2.0, 3.0]] * 3
-    (x,) = mute.allgather_each([np.arange(6.0).reshape(3, 2)])
+    (x,) = silent.allgather_each([np.arange(6.0).reshape(3, 2)])
     assert x.tolist() == [[2.0, 3.0]] * 3
-    (x,) = mute.exchange_each([np.arange(6.0).reshape(3, 2)], lambda came: came + np.arange(3.0)[:, None])
+    (x,) = silent.exchange_each([np.arange(6.0).reshape(3, 2)], lambda came: came + np.arange(3.0)[:, None])
     assert x.tolist() == [[3.0, 4.0]] * 3
     whole = np.arange(3.0)
-    assert mute.allreduce(whole) is whole
+    assert silent.allreduce(whole) is whole
     assert whole.tolist() == [0.0, 1.0, 2.0]
 
 
@@ -56,12 +56,12 @@ class Clock:
         return x
 
 
-def test_seconds_are_told_apart_to_the_last(monkeypatch):
+def test_seconds_of_coding_and_communication_are_separated_exactly(monkeypatch):
     """Making an item takes 1 s, sending it 2, taking it 4, other coding 16; an all-reduce 8."""
     clock = Clock()
     monkeypatch.setattr(counting, "perf_counter", clock)
 
-    class Wire:
+    class FakeComm:
         rank, size = 0, 2
 
         def allreduce(self, x, op, *, algorithm):
@@ -71,26 +71,26 @@ def test_seconds_are_told_apart_to_the_last(monkeypatch):
             for x in items:
                 yield clock.passes(2, x)
 
-    tally, row = CostRecord(), np.zeros(2, np.float32)
-    assert (tally.count, tally.coding_s, Sent("allgather", 8).seconds) == (0, 0.0, 0.0)
+    cost, row = CostRecord(), np.zeros(2, np.float32)
+    assert (cost.count, cost.coding_s, Sent("allgather", 8).seconds) == (0, 0.0, 0.0)
     for turn in (1, 2):
-        with tally.of(Wire(), "auto") as counted:
+        with cost.of(FakeComm(), "auto") as counted:
             assert (counted.calls, counted.beside_s) == ([], 0.0)
             clock.passes(16, counted.allreduce(row))
             for x in counted.allgather_each(clock.passes(1, row) for _ in range(3)):
                 clock.passes(4, x)
-        assert [call.seconds for call in tally.calls] == [8.0, 2.0, 2.0, 2.0]
+        assert [call.seconds for call in cost.calls] == [8.0, 2.0, 2.0, 2.0]
         assert counted.beside_s == 2 * 4 + 2 * 1  # taking the first two, and making the last two
-        assert tally.count == turn
-        assert tally.coding_s == turn * (16 + 3 * (1 + 4))
+        assert cost.count == turn
+        assert cost.coding_s == turn * (16 + 3 * (1 + 4))
 
 
-def test_seconds_of_an_exchange_are_told_apart_too(monkeypatch):
+def test_seconds_of_an_exchange_are_separated_too(monkeypatch):
     """Making rows takes 1 s, sending them 2, owning them 32, sending that 3, taking it 4; coding of one exchange alone hides nothing."""
     clock = Clock()
     monkeypatch.setattr(counting, "perf_counter", clock)
 
-    class Wire:
+    class FakeComm:
         rank, size = 0, 2
 
         def exchange_each(self, items, own):
@@ -98,14 +98,14 @@ def test_seconds_of_an_exchange_are_told_apart_too(monkeypatch):
                 yield clock.passes(3, own(clock.passes(2, x)))
 
     for count, beside in ((3, 2 * 1 + 3 * 32 + 2 * 4), (1, 0)):
-        tally, row = CostRecord(), np.zeros(2, np.float32)
-        with tally.of(Wire(), "auto") as counted:
-            made = (clock.passes(1, row) for _ in range(count))
-            for x in counted.exchange_each(made, lambda came: clock.passes(32, came)):
+        cost, row = CostRecord(), np.zeros(2, np.float32)
+        with cost.of(FakeComm(), "auto") as counted:
+            rows = (clock.passes(1, row) for _ in range(count))
+            for x in counted.exchange_each(rows, lambda came: clock.passes(32, came)):
                 clock.passes(4, x)
-        assert [(call.kind, call.nbytes, call.seconds, call.beside) for call in tally.calls] == [
+        assert [(call.kind, call.nbytes, call.seconds, call.beside) for call in cost.calls] == [
             ("alltoall", 8, 2.5, True),
             ("allgather", 8, 2.5, True),
         ] * count
         assert counted.beside_s == beside
-        assert tally.coding_s == count * (1 + 32 + 4)
+        assert cost.coding_s == count * (1 + 32 + 4)

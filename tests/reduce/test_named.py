@@ -23,8 +23,8 @@ from hpcai.reduce.reproducible import reproducible
     ],
 )
 def test_a_name_is_the_reducer_that_is_cheapest_for_so_many_ranks(name, ranks, like):
-    found = by_name(name, ranks, feedback=False)
-    assert found.name == like.name
-    assert found.reduce.__qualname__ == like.reduce.__qualname__
+    reducer = by_name(name, ranks, feedback=False)
+    assert reducer.name == like.name
+    assert reducer.reduce.__qualname__ == like.reduce.__qualname__
     if name not in ("none", "reproducible"):
         assert by_name(name, ranks).name == error_feedback(like).name

@@ -77,13 +77,13 @@ def test_nothing_is_lost_and_all_ranks_have_the_same_bytes(name, size):
     for i, n in enumerate(SIZES):
         means = [result[i][0] for result in results]
         assert len({mean.tobytes() for mean in means}) == 1
-        said = np.mean([data(rank, n) - results[rank][i][1].astype(np.float64) for rank in range(size)], 0)
-        scale = 1 + np.abs(said).max(initial=0)
-        np.testing.assert_allclose(means[0], said, atol=tolerance(name) * scale, rtol=tolerance(name))
+        sent = np.mean([data(rank, n) - results[rank][i][1].astype(np.float64) for rank in range(size)], 0)
+        scale = 1 + np.abs(sent).max(initial=0)
+        np.testing.assert_allclose(means[0], sent, atol=tolerance(name) * scale, rtol=tolerance(name))
 
 
 @pytest.mark.parametrize("name, size", [(name, size) for name in EVERYWHERE for size in ((1, 3) if name in REDUCERS else (3,))])
-def test_over_time_delivered_means_and_memories_are_the_true_means(name, size):
+def test_over_time_delivered_means_plus_residuals_are_the_true_means(name, size):
     reducer, n, steps = error_feedback(EVERYWHERE[name]), 1000, 12
 
     def program(comm):
@@ -106,7 +106,7 @@ MORE = {"power_sgd": PLACED, "power_sgd on a device": device.across(PLACED)}
 
 @pytest.mark.parametrize("size", [1, 3])
 @pytest.mark.parametrize("name", [*EVERYWHERE, *MORE])
-def test_what_a_memory_holds_is_delivered_or_kept_once(name, size):
+def test_a_residual_is_delivered_or_kept_exactly_once(name, size):
     """Also a memory that another reducer left behind, as at a resume with another --compress: full of values everywhere."""
     inner, n = (EVERYWHERE | MORE)[name], 1000
     reducer = error_feedback(inner)
@@ -125,29 +125,29 @@ def test_what_a_memory_holds_is_delivered_or_kept_once(name, size):
         assert not left.any()
 
 
-def test_around_a_reducer_without_a_memory_of_its_own_feedback_is_the_sum_and_the_residual():
+def test_feedback_without_keep_adds_the_residual_and_copies_the_new_one():
     """By hand: whole numbers are said, and the residual is the memory, not more, not less; None is none."""
 
     def reduce(x, comm, state):
-        said = np.trunc(x)
-        return Reduced(said, x - said if state < 2 else None, state + 1)
+        sent = np.trunc(x)
+        return Reduced(sent, x - sent if state < 2 else None, state + 1)
 
     reducer = error_feedback(Reducer("whole", lambda x: 0, reduce))
     state = reducer.init(np.zeros(3, np.float32))
     state.memory[:] = [0.5, -0.25, -0.75]
-    for x, said, left in (
+    for x, sent, left in (
         ([1.25, -0.5, 3.0], [1, 0, 2], [0.75, -0.75, 0.25]),
         ([0.5, -0.5, 0.5], [1, -1, 0], [0.25, -0.25, 0.75]),
         ([0.0, 0.0, 8.5], [0, 0, 9], [0, 0, 0]),
     ):
         done = reducer.reduce(np.float32(x), SilentRank(0, 1), state)
         state = done.state
-        assert done.mean.tolist() == said
+        assert done.mean.tolist() == sent
         assert state.memory.tolist() == done.residual.tolist() == left
     assert state.inner == 3
 
 
-def test_feedback_says_later_what_was_too_small_to_be_said():
+def test_feedback_delivers_small_values_later():
     """A value that alone would never be among the largest arrives in the end."""
     reducer = error_feedback(by_gather(top_k.top_k(0.01)))
 
@@ -167,7 +167,7 @@ def test_feedback_says_later_what_was_too_small_to_be_said():
 
 @pytest.mark.parametrize("size", [1, 3])
 @pytest.mark.parametrize("codec", [quantize.int8(), cast.bf16(), OWN], ids=lambda codec: codec.name)
-def test_pieces_that_travel_one_after_the_other_come_to_the_same_as_whole_shares(size, codec, monkeypatch):
+def test_pieces_give_the_same_result_as_whole_chunks(size, codec, monkeypatch):
     """Over messages and in shared memory: the same bytes as in one exchange, for arrays of several pieces."""
     n = 2 * size * PIECE + 5 * blocks.BLOCK + 7
 
@@ -205,7 +205,7 @@ class Travelling(SilentRank):
 
 
 @pytest.mark.parametrize("way", [by_gather, by_scatter])
-def test_what_is_under_way_is_not_written(way):
+def test_buffers_in_flight_are_not_written(way):
     reducer, x = way(quantize.int8()), data(0, 9 * PIECE + 7)
     want = reducer.reduce(x.copy(), SilentRank(1, 3), reducer.init(x)).mean
     assert (reducer.reduce(x.copy(), Travelling(1, 3), reducer.init(x)).mean == want).all()
@@ -213,7 +213,7 @@ def test_what_is_under_way_is_not_written(way):
 
 @pytest.mark.parametrize("n", [0, 1, 255, 1000, 3 * PIECE, 3 * PIECE + 1, 7 * PIECE + 300])
 @pytest.mark.parametrize("cut", [0, 1, 256])
-def test_pieces_of_exchanges_are_all_elements_once_each_in_its_owner_s_share(n, cut):
+def test_rounds_cover_each_element_once_in_its_owner_s_chunk(n, cut):
     steps = scatter_rounds(n, 3, cut)
     assert cut or len(steps) == 1
     for rank in range(3):
@@ -241,7 +241,7 @@ def sent(reducer, x, size):
     return sum(sent_bytes(call, size) for call in mute.calls)
 
 
-def test_how_many_bytes_are_sent_and_foreseen():
+def test_sent_bytes_match_the_documented_cost():
     x = np.ones(1024, np.float32)
     assert sent(exact(), x, 4) == 2 * 3 / 4 * 4096
     assert sent(REDUCERS["by_gather int8"], x, 4) == 3 * (1024 + 16)
@@ -264,8 +264,8 @@ def test_sums_of_integers_are_those_of_the_levels_whoever_adds_them(size):
         return done.mean, done.residual
 
     results = threads.run(size, program)
-    said = np.mean([data(rank, n) - results[rank][1].astype(np.float64) for rank in range(size)], 0)
-    np.testing.assert_allclose(results[0][0], said, atol=1e-6)
+    sent = np.mean([data(rank, n) - results[rank][1].astype(np.float64) for rank in range(size)], 0)
+    np.testing.assert_allclose(results[0][0], sent, atol=1e-6)
     top = np.maximum.reduceat(np.max([np.abs(data(rank, n)) for rank in range(size)], 0), np.arange(0, n, 256))
     limit = 127 // size if size < 32 else 32767 // size
     true = np.mean([data(rank, n).astype(np.float64) for rank in range(size)], 0)
@@ -274,7 +274,7 @@ def test_sums_of_integers_are_those_of_the_levels_whoever_adds_them(size):
 
 @pytest.mark.parametrize("value", [np.nan, np.inf, -np.inf])
 @pytest.mark.parametrize("reducer", [integer_sum(), reproducible()], ids=lambda reducer: reducer.name)
-def test_integers_say_that_something_was_not_finite_on_any_rank(reducer, value):
+def test_integer_sums_propagate_non_finite_values_from_any_rank(reducer, value):
     def program(comm):
         x = np.ones(1000, np.float32)
         x[300] = value if comm.rank == 1 else 1
@@ -292,12 +292,12 @@ def test_reproducible_sums_do_not_depend_on_who_adds_what_in_which_order():
     def program(comm, order):
         return reproducible().reduce(contributions[order[comm.rank]].copy(), comm, None).mean
 
-    one, other = (threads.run(6, program, order)[0] for order in (range(6), [5, 2, 0, 4, 1, 3]))
-    assert one.tobytes() == other.tobytes()
-    np.testing.assert_allclose(one, np.mean(contributions, 0, dtype=np.float64), rtol=1e-6, atol=1e-9)
+    first_order, other = (threads.run(6, program, order)[0] for order in (range(6), [5, 2, 0, 4, 1, 3]))
+    assert first_order.tobytes() == other.tobytes()
+    np.testing.assert_allclose(first_order, np.mean(contributions, 0, dtype=np.float64), rtol=1e-6, atol=1e-9)
 
 
-def test_names_read_as_what_they_do():
+def test_names_describe_the_composition():
     assert error_feedback(by_gather(top_k.top_k(0.01))).name == "topk:0.01, error feedback"
 
 
@@ -325,8 +325,8 @@ def test_power_sgd_loses_nothing_and_is_exact_for_matrices_of_its_rank(size):
     true = np.mean([share(rank) for rank in range(size)], 0)
     assert len({mean.tobytes() for mean, _ in results}) == 1
     np.testing.assert_allclose(results[0][0], true, atol=1e-5)
-    said = np.mean([share(rank) - results[rank][1] for rank in range(size)], 0)
-    np.testing.assert_allclose(results[0][0], said, atol=1e-5)
+    sent = np.mean([share(rank) - results[rank][1] for rank in range(size)], 0)
+    np.testing.assert_allclose(results[0][0], sent, atol=1e-5)
 
 
 def test_power_sgd_with_feedback_delivers_all_in_the_end_and_knows_zero_and_nan():
@@ -362,9 +362,9 @@ def test_a_gradient_is_gathered_in_parts_that_are_cut_where_codecs_cut():
         (9, 4 * PART),
     ):
         cuts = gather_parts(n, cut)
-        assert [i for one in cuts for i in (one.start, one.stop)][1:-1:2] == [one.start for one in cuts][1:]
+        assert [i for cut in cuts for i in (cut.start, cut.stop)][1:-1:2] == [cut.start for cut in cuts][1:]
         assert (cuts[0].start, cuts[-1].stop) == (0, n)
         step = max(cut, PART // cut * cut) if cut else n
-        assert all(one.stop - one.start == step for one in cuts[:-1])
+        assert all(cut.stop - cut.start == step for cut in cuts[:-1])
     assert gather_parts(3 * PART, 0) == [slice(0, 3 * PART)]
     assert len(gather_parts(3 * PART + 5, 256)) == 4

@@ -56,14 +56,14 @@ def loaded(backend):
 
 def cases():
     """Test -> the class that has it, for all that run under Gloo or MPI."""
-    found = {}
+    by_name = {}
     for backend in ("mpi", "gloo"):
         module = loaded(backend)
         kind = type(backend, (module.TestDistBackend, module.DistributedTest._DistTestBase), {"module": module})
         for name in unittest.TestLoader().getTestCaseNames(kind):
             if not getattr(getattr(kind, name), "__unittest_skip__", False):
-                found[name] = kind
-    return dict(sorted(found.items()))
+                by_name[name] = kind
+    return dict(sorted(by_name.items()))
 
 
 def run(kind, name):
@@ -102,7 +102,7 @@ def ranks(names):
 
     world = hpcai.init()
     os.environ["WORLD_SIZE"] = str(world.size)
-    found = cases()
+    all_cases = cases()
     os.environ["BACKEND"] = "mpi" if world.size > 2 else "gloo"  # for which tests of groups want 3 ranks instead of 8
     for name in names:
         os.environ["TEMP_DIR"] = world.on_root(tempfile.mkdtemp)
@@ -111,7 +111,7 @@ def ranks(names):
         if world.rank == 0:
             print(f"begin {name}", flush=True)
         try:
-            why = run(found[name], name)
+            why = run(all_cases[name], name)
         except BaseException:
             os.write(2, f"[rank {world.rank}] {name}\n{traceback.format_exc()}".encode())
             time.sleep(1)
@@ -151,20 +151,20 @@ def main():
     parser.add_argument("--ranks", type=int, default=2)
     parser.add_argument("--names", default="")
     parser.add_argument("--log", type=Path, default=Path("build/torch-suite.log"))
-    given = parser.parse_args()
+    arguments = parser.parse_args()
     if launch().name:
-        ranks(given.names.split(","))
+        ranks(arguments.names.split(","))
         return
-    os.environ["WORLD_SIZE"] = str(given.ranks)  # which the tests read when they are loaded
-    names = given.names.split(",") if given.names else [name for name in cases() if name not in NOT_FOR_US]
-    given.log.parent.mkdir(exist_ok=True)
+    os.environ["WORLD_SIZE"] = str(arguments.ranks)  # which the tests read when they are loaded
+    names = arguments.names.split(",") if arguments.names else [name for name in cases() if name not in NOT_FOR_US]
+    arguments.log.parent.mkdir(exist_ok=True)
     ended = {}
     while left := [name for name in names if name not in ended]:
-        ended |= job(given.ranks, left, given.log)
-    for name, how in sorted(ended.items(), key=lambda one: one[1]):
+        ended |= job(arguments.ranks, left, arguments.log)
+    for name, how in sorted(ended.items(), key=lambda entry: entry[1]):
         print(f"{how:8} {name}")
     counts = {word: sum(how.startswith(word) for how in ended.values()) for word in ("ok", "skip", "FAILED")}
-    print(f"{given.ranks} ranks: {counts}")
+    print(f"{arguments.ranks} ranks: {counts}")
     sys.exit(counts["FAILED"] > 0)
 
 

@@ -31,9 +31,9 @@ def both(world, gloo, call, *tensors):
 
 def check_same(world, gloo, call, *tensors):
     ours, theirs = both(world, gloo, call, *tensors)
-    for mine, other in zip(ours, theirs, strict=True):
-        assert mine.dtype == other.dtype
-        torch.testing.assert_close(mine, other, rtol=0, atol=0)
+    for tensor, other in zip(ours, theirs, strict=True):
+        assert tensor.dtype == other.dtype
+        torch.testing.assert_close(tensor, other, rtol=0, atol=0)
 
 
 def reduction(name):
@@ -95,8 +95,8 @@ def test_broadcast_reduce_gather_and_scatter(world, gloo):
         def gather(group, x, *out, root=root):
             dist.gather(x, list(out) if dist.get_rank() == root else None, root, group)
 
-        def scatter(group, x, *given, root=root):
-            dist.scatter(x, list(given) if dist.get_rank() == root else None, root, group)
+        def scatter(group, x, *parts, root=root):
+            dist.scatter(x, list(parts) if dist.get_rank() == root else None, root, group)
 
         check_same(world, gloo, gather, x, *several)
         check_same(world, gloo, scatter, x, *several)
@@ -112,30 +112,30 @@ def test_gathers_scatters_and_exchanges_of_one_tensor(world, gloo, n):
     x, whole = drawn((n, 2), torch.float32), drawn((n * ranks, 2), torch.float32)
     check_same(world, gloo, lambda group, x, out: dist.all_gather_into_tensor(out, x, group=group), x, whole)
     check_same(world, gloo, lambda group, x, out: dist.all_to_all_single(out, x, group=group), whole, torch.empty_like(whole))
-    total, given = whole.clone(), whole.clone()
+    total, original = whole.clone(), whole.clone()
     dist.all_reduce(total, group=gloo)
-    dist.reduce_scatter_tensor(x, given)
+    dist.reduce_scatter_tensor(x, original)
     assert torch.equal(x, total.chunk(ranks)[dist.get_rank()])
-    assert torch.equal(given, whole)
+    assert torch.equal(original, whole)
     for place in range(ranks):  # of the input itself, as its own part
-        given = whole.clone()
-        dist.reduce_scatter_tensor(given.chunk(ranks)[place], given)
-        assert torch.equal(given.chunk(ranks)[place], x)
-        assert all(torch.equal(given.chunk(ranks)[i], whole.chunk(ranks)[i]) for i in range(ranks) if i != place)
+        original = whole.clone()
+        dist.reduce_scatter_tensor(original.chunk(ranks)[place], original)
+        assert torch.equal(original.chunk(ranks)[place], x)
+        assert all(torch.equal(original.chunk(ranks)[i], whole.chunk(ranks)[i]) for i in range(ranks) if i != place)
 
 
 def test_lists_of_any_lengths(world, gloo):
     ranks, rank = dist.get_world_size(), dist.get_rank()
     sizes = [[(3 * a + b) % 5 for b in range(ranks)] for a in range(ranks)]  # a sends b so many rows
-    mine, coming = sizes[rank], [row[rank] for row in sizes]
-    x = drawn((sum(mine), 3), torch.float32)
+    sending, coming = sizes[rank], [row[rank] for row in sizes]
+    x = drawn((sum(sending), 3), torch.float32)
     check_same(
-        world, gloo, lambda group, x, out: dist.all_to_all_single(out, x, coming, mine, group), x, torch.empty(sum(coming), 3)
+        world, gloo, lambda group, x, out: dist.all_to_all_single(out, x, coming, sending, group), x, torch.empty(sum(coming), 3)
     )
     out = [torch.empty(n, 3) for n in coming]
-    dist.all_to_all(out, list(x.split(mine)))
+    dist.all_to_all(out, list(x.split(sending)))
     expected = torch.empty(sum(coming), 3)
-    dist.all_to_all_single(expected, x, coming, mine, gloo)
+    dist.all_to_all_single(expected, x, coming, sending, gloo)
     assert torch.equal(torch.cat(out), expected)
     parts = [drawn((r + 1,), torch.float32, r) for r in range(ranks)]
     got = torch.empty(rank + 1)
@@ -191,15 +191,15 @@ def test_groups_of_members_alone_and_many_of_them(world):
 def test_other_threads_may_call(world):
     import threading
 
-    found = []
+    results = []
 
     def call():
         x = torch.ones(3)
         dist.all_reduce(x)
-        found.append(x)
+        results.append(x)
 
     thread = threading.Thread(target=call)
     thread.start()
     thread.join()
     call()
-    assert [x.tolist() for x in found] == [[dist.get_world_size()] * 3] * 2
+    assert [x.tolist() for x in results] == [[dist.get_world_size()] * 3] * 2

@@ -66,11 +66,11 @@ def test_buckets_move_into_memory_that_ranks_share(world):
     net, _, optimizer = started(world, "none")
     train(net, steps=range(3), optimizer=optimizer)
     where = [world.comm.addresses(p.grad.numpy()) for p in net.parameters()]
-    assert all((found is not None) == world.comm.shares_memory for found in where)
+    assert all((addresses is not None) == world.comm.shares_memory for addresses in where)
 
 
 @pytest.mark.mpi
-def test_what_a_hook_refuses(world, gloo):
+def test_a_hook_refuses_invalid_arguments(world, gloo):
     with pytest.raises(UsageError, match="one of none"):
         hpcai.torch.hook(data_parallel(world), "int9")
     with pytest.raises(UsageError, match='backend "hpcai"'):
@@ -84,23 +84,23 @@ def test_what_a_hook_refuses(world, gloo):
 
 @pytest.mark.parametrize("how", ["int8", "int4", "topk:0.1", "powersgd:2"])
 @pytest.mark.parametrize("before, after", [(2, 1), (2, 3), (3, 2), (4, 3)])
-def test_another_number_of_ranks_owes_the_same(how, before, after):
+def test_the_total_residual_survives_another_number_of_ranks(how, before, after):
     """What one more exact mean would deliver of the memories: the mean over ranks of what is owed."""
     n = 5000
 
     def program(comm):
         reducer = named.by_name(how, comm.size, places=[(0, (50, 100))])
         rng = np.random.default_rng(comm.rank)
-        state, delivered, given = reducer.init(np.zeros(n, np.float32)), np.zeros(n), np.zeros(n)
+        state, delivered, submitted = reducer.init(np.zeros(n, np.float32)), np.zeros(n), np.zeros(n)
         for _ in range(3):
             x = rng.normal(size=n).astype(np.float32)
-            given += x
+            submitted += x
             done = reducer.reduce(x, comm, state)
             state, delivered = done.state, delivered + done.mean
-        return memories.plain(state), delivered, given
+        return memories.plain(state), delivered, submitted
 
     results = threads.run(before, program)
-    owed = np.mean([given for _, _, given in results], 0) - results[0][1]
+    owed = np.mean([submitted for _, _, submitted in results], 0) - results[0][1]
     template = named.by_name(how, after, places=[(0, (50, 100))]).init(np.zeros(n, np.float32))
     state = memories.loaded(template, [state for state, _, _ in results], 0, after)
     np.testing.assert_allclose(state.memory, owed, atol=1e-4)

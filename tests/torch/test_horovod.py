@@ -37,28 +37,28 @@ TRUTH = {
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)
 def test_reductions(dtype):
     for op, shape in itertools.product(TRUTH, ((), (5,), (3, 0), (2, 3, 4), (200, 100))):
-        mine, truth = of_rank(hvd.rank(), *shape, dtype=dtype), TRUTH[op](of_all(*shape, dtype=dtype)).to(dtype)
-        kept = mine.clone()
-        torch.testing.assert_close(hvd.allreduce(mine, op=op), truth)
-        assert torch.equal(mine, kept)
-        assert hvd.allreduce_(mine, op=op) is mine
-        torch.testing.assert_close(mine, truth)
+        local, truth = of_rank(hvd.rank(), *shape, dtype=dtype), TRUTH[op](of_all(*shape, dtype=dtype)).to(dtype)
+        kept = local.clone()
+        torch.testing.assert_close(hvd.allreduce(local, op=op), truth)
+        assert torch.equal(local, kept)
+        assert hvd.allreduce_(local, op=op) is local
+        torch.testing.assert_close(local, truth)
 
 
 def test_tensors_whose_elements_do_not_lie_in_order():
-    mine, truth = of_rank(hvd.rank(), 300, 200).t(), of_all(300, 200).sum(0).t()
-    hvd.allreduce_(mine, op=hvd.Sum)
-    assert torch.equal(mine, truth)
-    mine = of_rank(hvd.rank(), 4, 3).t()
-    hvd.broadcast_(mine, hvd.size() - 1)
-    assert torch.equal(mine, of_rank(hvd.size() - 1, 4, 3).t())
+    local, truth = of_rank(hvd.rank(), 300, 200).t(), of_all(300, 200).sum(0).t()
+    hvd.allreduce_(local, op=hvd.Sum)
+    assert torch.equal(local, truth)
+    local = of_rank(hvd.rank(), 4, 3).t()
+    hvd.broadcast_(local, hvd.size() - 1)
+    assert torch.equal(local, of_rank(hvd.size() - 1, 4, 3).t())
 
 
 def test_factors_and_half_precision():
-    mine, total = of_rank(hvd.rank(), 50), of_all(50).sum(0)
-    torch.testing.assert_close(hvd.allreduce(mine, op=hvd.Sum, prescale_factor=0.5, postscale_factor=3.0), 1.5 * total)
-    assert torch.equal(hvd.allreduce(mine, average=False, compression=hvd.Compression.fp16), total)
-    torch.testing.assert_close(hvd.allreduce(mine), total / hvd.size())
+    local, total = of_rank(hvd.rank(), 50), of_all(50).sum(0)
+    torch.testing.assert_close(hvd.allreduce(local, op=hvd.Sum, prescale_factor=0.5, postscale_factor=3.0), 1.5 * total)
+    assert torch.equal(hvd.allreduce(local, average=False, compression=hvd.Compression.fp16), total)
+    torch.testing.assert_close(hvd.allreduce(local), total / hvd.size())
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -80,15 +80,15 @@ def test_ranks_make_calls_in_any_order(seed):
         "all": lambda x: x[:, rank],
     }
     names = [f"{kind} {i}" for kind in begin for i in range(6)]
-    wanted = {name: truth[name.split()[0]](of_all(20, 3, seed=i)) for i, name in enumerate(names)}
-    given = {name: of_rank(rank, 20, 3, seed=i) for i, name in enumerate(names)}
+    expected = {name: truth[name.split()[0]](of_all(20, 3, seed=i)) for i, name in enumerate(names)}
+    inputs = {name: of_rank(rank, 20, 3, seed=i) for i, name in enumerate(names)}
     under_way = {}
     for name in own.sample(names, len(names)):
-        under_way[name] = begin[name.split()[0]](given[name], name)
+        under_way[name] = begin[name.split()[0]](inputs[name], name)
         if own.random() < 0.2 and name.startswith("sum"):
             hvd.poll(under_way[name])
     for name in own.sample(names, len(names)):
-        assert torch.equal(hvd.synchronize(under_way[name]), wanted[name]), name
+        assert torch.equal(hvd.synchronize(under_way[name]), expected[name]), name
         assert hvd.poll(under_way[name])
 
 
@@ -102,7 +102,7 @@ def test_a_rank_that_needs_one_result_before_it_asks_for_the_next():
         under_way = [hvd.allreduce_async(torch.ones(2), name=name, op=hvd.Sum) for name in names]
         while not hvd.poll(under_way[0]) or not hvd.poll(under_way[1]):
             pass
-        assert [hvd.synchronize(one)[0].item() for one in under_way] == [hvd.size()] * 2
+        assert [hvd.synchronize(handle)[0].item() for handle in under_way] == [hvd.size()] * 2
 
 
 def test_objects_and_parts():
@@ -138,16 +138,16 @@ def test_adasum():
     assert hvd.allreduce(torch.eye(size)[rank], op=hvd.Adasum).tolist() == [1.0] * size
     a, b = torch.tensor([1.0, 2.0]), torch.tensor([3.0, -1.0])  # a.b = 1, a.a = 5, b.b = 10
     if size == 2:
-        found = hvd.grouped_allreduce([torch.zeros(2), b if rank else a], op=hvd.Adasum)
-        assert found[0].tolist() == [0.0, 0.0]
-        torch.testing.assert_close(found[1], 0.9 * a + 0.95 * b)
+        reduced = hvd.grouped_allreduce([torch.zeros(2), b if rank else a], op=hvd.Adasum)
+        assert reduced[0].tolist() == [0.0, 0.0]
+        torch.testing.assert_close(reduced[1], 0.9 * a + 0.95 * b)
 
 
 def test_gradients_flow():
     size, rank = hvd.size(), hvd.rank()
     x = torch.ones(2 * size, 3, requires_grad=True)
     scale = float(rank + 1)
-    for result, wanted in (
+    for result, expected in (
         (hvd.allreduce(x), (size + 1) / 2),
         (hvd.allreduce(x, op=hvd.Sum), size * (size + 1) / 2),
         (hvd.allgather(x), (size + 1) / 2),
@@ -160,7 +160,7 @@ def test_gradients_flow():
     ):
         x.grad = None
         (scale * result).sum().backward()
-        rows = torch.arange(1.0, size + 1).repeat_interleave(2) if wanted is None else torch.full((2 * size,), float(wanted))
+        rows = torch.arange(1.0, size + 1).repeat_interleave(2) if expected is None else torch.full((2 * size,), float(expected))
         assert torch.equal(x.grad, rows[:, None].expand(-1, 3))
 
 
@@ -186,14 +186,14 @@ def test_ranks_with_fewer_batches_join():
     for round_ in range(2):
         steps = [1 + (r + round_) % size for r in range(size)]
         for step in range(steps[rank]):
-            there = sum(step < one for one in steps)
-            assert hvd.allreduce(torch.ones(3), op=hvd.Sum).tolist() == [there] * 3
-            torch.testing.assert_close(hvd.allreduce(torch.ones(3)), torch.full((3,), there / size))
+            active = sum(step < count for count in steps)
+            assert hvd.allreduce(torch.ones(3), op=hvd.Sum).tolist() == [active] * 3
+            torch.testing.assert_close(hvd.allreduce(torch.ones(3)), torch.full((3,), active / size))
         assert hvd.join() == max(range(size), key=lambda r: steps[r])
     assert hvd.allreduce(torch.ones(1), op=hvd.Sum).item() == size
 
 
-def test_what_does_not_go_on_without_ranks_that_joined():
+def test_only_sums_and_averages_run_after_a_rank_has_joined():
     if hvd.size() == 1:
         return
     if hvd.rank():
@@ -213,9 +213,9 @@ def test_differences_are_an_error_of_that_call_alone():
         return
     rank = hvd.rank()
     fine = hvd.allreduce_async(torch.ones(2), name="fine", op=hvd.Sum)
-    for one in (torch.ones(3 + (rank == 1)), torch.ones(3, dtype=torch.float64 if rank == 1 else torch.float32)):
+    for tensor in (torch.ones(3 + (rank == 1)), torch.ones(3, dtype=torch.float64 if rank == 1 else torch.float32)):
         with pytest.raises(hvd.HorovodInternalError, match=r"by the name 'allreduce.other'.*rank 1: allreduce"):
-            hvd.allreduce(one, name="other")
+            hvd.allreduce(tensor, name="other")
     with pytest.raises(RuntimeError, match="broadcast 0 of.*broadcast 1 of"):
         hvd.broadcast(torch.ones(2), min(rank, 1), name="root")
     assert hvd.synchronize(fine).tolist() == [hvd.size()] * 2
@@ -252,17 +252,17 @@ def sgd():
 
 
 @pytest.mark.parametrize("what", REFUSED)
-def test_what_is_refused(what):
-    call, said = REFUSED[what]
-    with pytest.raises((ValueError, UsageError), match=said):
+def test_invalid_arguments_are_refused(what):
+    call, message = REFUSED[what]
+    with pytest.raises((ValueError, UsageError), match=message):
         call()
 
 
-def test_a_name_that_is_under_way():
-    one = hvd.allreduce_async(torch.ones(1), name="once")
+def test_a_pending_name_cannot_be_reused():
+    handle = hvd.allreduce_async(torch.ones(1), name="once")
     with pytest.raises(ValueError, match="'allreduce.once' has not ended"):
         hvd.allreduce_async(torch.ones(1), name="once")
-    hvd.synchronize(one)
+    hvd.synchronize(handle)
     other = hvd.allgather_async(torch.ones(1), name="once")  # kinds have names of their own
     hvd.allreduce(torch.ones(1), name="once")
     hvd.synchronize(other)

@@ -57,27 +57,27 @@ def test_ranks_begin_alike():
         assert (more, last) == (1, 2)
         return values(state)
 
-    found = hvd.allgather_object(train(state, 1, last=2))
-    assert set(found) == {hvd.broadcast_object(before)}
+    by_rank = hvd.allgather_object(train(state, 1, last=2))
+    assert set(by_rank) == {hvd.broadcast_object(before)}
     step(state)
     state.restore()
-    assert values(state) == found[0]
+    assert values(state) == by_rank[0]
 
 
 @pytest.mark.parametrize("shuffle", [True, False])
-def test_a_sampler_shares_out_what_is_left(shuffle):
+def test_a_sampler_divides_the_remaining_samples(shuffle):
     size, rank = hvd.size(), hvd.rank()
     sampler = hvd.elastic.ElasticSampler(range(50), shuffle=shuffle)
     whole = hvd.allgather_object(list(sampler))
     assert set().union(*whole) == set(range(50))
-    assert {len(one) for one in whole} == {len(sampler)} == {-(-50 // size)}
+    assert {len(indices) for indices in whole} == {len(sampler)} == {-(-50 // size)}
     state = hvd.elastic.TorchState(sampler=sampler)
     for batch in range(2):
         sampler.record_batch(batch, 4)
     state.commit()
     state.restore()
     left = hvd.allgather_object(list(sampler))
-    done = {i for one in whole for i in one[:8]}
+    done = {i for indices in whole for i in indices[:8]}
     assert set().union(*left) == set(range(50)) - done
     sampler.set_epoch(1)
     again = hvd.allgather_object(list(sampler))

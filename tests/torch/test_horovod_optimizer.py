@@ -29,7 +29,7 @@ def steps(net, optimizer, schedule, data):
 WAYS = {
     "plain": dict,
     "in half precision": lambda: {"compression": hvd.Compression.fp16},
-    "by a codec without memories": lambda: {"compression": "reproducible"},
+    "by a codec without residuals": lambda: {"compression": "reproducible"},
     "of steps": lambda: {"op": hvd.Adasum},
     "of some ranks": lambda: {"process_set": hvd.add_process_set([hvd.size() - 1])},
 }
@@ -46,22 +46,23 @@ def test_a_whole_optimizer_is_saved_and_copied(way):
     training = net, optimizer, torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
     steps(*training, batches(6)[:3])
     others = [make(training) for make in (saved_and_loaded, copy.deepcopy, copy.deepcopy)]
-    for one in (training, *others):
-        steps(*one, batches(6)[3:])
-        assert isinstance(one[1], torch.optim.Adam)
-        assert torch.equal(parameters(one[0]), parameters(net))
-        assert one[1].param_groups[0]["lr"] == 0.01 / 2**6
-    assert len({id(p) for one in (training, *others) for p in one[0].parameters()}) == 4 * 4
+    for replica in (training, *others):
+        steps(*replica, batches(6)[3:])
+        assert isinstance(replica[1], torch.optim.Adam)
+        assert torch.equal(parameters(replica[0]), parameters(net))
+        assert replica[1].param_groups[0]["lr"] == 0.01 / 2**6
+    assert len({id(p) for replica in (training, *others) for p in replica[0].parameters()}) == 4 * 4
 
 
-def test_a_copy_begins_without_memories_of_compression(monkeypatch):
+def test_a_copy_starts_without_residuals(monkeypatch):
     monkeypatch.setattr("hpcai.torch.horovod.optimizer.SMALLEST", 100)
     net = network()
     optimizer = hvd.DistributedOptimizer(adam(net), compression="topk:0.1")
     loss(net, mine(batches(1)[0])).backward()
     optimizer.step()
-    assert optimizer.memories.state_dict()
-    assert not copy.deepcopy(optimizer).memories.state_dict()
+    assert optimizer.residuals.state_dict()
+    assert optimizer.memories is optimizer.residuals  # the released name
+    assert not copy.deepcopy(optimizer).residuals.state_dict()
 
 
 def test_gradients_that_are_scaled():
@@ -113,7 +114,7 @@ def test_hooks_are_called_once_a_step():
     loss(net, mine(batches(1)[0])).backward()
     optimizer.step()
     assert len(calls) == 1
-    assert len({str(one) for one in hvd.allgather_object(calls)}) == 1  # they see gradients of all ranks
+    assert len({str(rank_calls) for rank_calls in hvd.allgather_object(calls)}) == 1  # they see gradients of all ranks
 
 
 def test_a_schedule_that_was_made_first():

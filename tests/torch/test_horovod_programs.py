@@ -36,10 +36,12 @@ def test_a_program_runs_and_learns_the_same_on_all_ranks(name, comm, monkeypatch
     losses = left["losses"]
     assert losses[-1] < PROGRAMS[name] * losses[0], losses
     modules = {
-        key: one.state_dict() for key, one in left.items() if isinstance(one, torch.nn.Module) and key not in ("table", "net")
+        key: variable.state_dict()
+        for key, variable in left.items()
+        if isinstance(variable, torch.nn.Module) and key not in ("table", "net")
     }
     assert modules
-    assert all(str(one) == str(modules) for one in hvd.allgather_object(modules))
+    assert all(str(variable) == str(modules) for variable in hvd.allgather_object(modules))
     out = capfd.readouterr().out
     assert bool(out) == (hvd.rank() == 0)
     hvd.shutdown()

@@ -15,15 +15,15 @@ from hpcai.errors import UsageError  # noqa: E402
 def rows_of(path):
     """The events of each name, as the format's readers put them together."""
     events = json.loads(path.read_text())
-    names = {one["pid"]: one["args"].get("name") for one in events if one["ph"] == "M"}
-    rows = {name: [one for one in events if names[one["pid"]] == name and one["ph"] != "M"] for name in names.values()}
+    names = {entry["pid"]: entry["args"].get("name") for entry in events if entry["ph"] == "M"}
+    rows = {name: [entry for entry in events if names[entry["pid"]] == name and entry["ph"] != "M"] for name in names.values()}
     assert "start_time_since_epoch_in_micros" in events[0]["args"]
     for row in rows.values():
-        assert [one["ts"] for one in row] == sorted(one["ts"] for one in row)
+        assert [entry["ts"] for entry in row] == sorted(entry["ts"] for entry in row)
     return rows
 
 
-def test_it_says_who_was_late(tmp_path):
+def test_the_timeline_shows_the_late_rank(tmp_path):
     path, late = tmp_path / "timeline.json", hvd.size() - 1
     hvd.start_timeline(str(path), mark_cycles=True)
     if hvd.rank() == late:
@@ -38,15 +38,15 @@ def test_it_says_who_was_late(tmp_path):
         assert set(rows) == {None, "allreduce.mine", "allgather.noname.0.1"}
         begin, *came, end, run, done = rows["allreduce.mine"]
         assert [begin["name"], run["name"]] == ["NEGOTIATE_ALLREDUCE", "ALLREDUCE"]
-        assert [one["ph"] for one in (begin, end, run, done)] == ["B", "E", "B", "E"]
-        assert sorted(one["name"] for one in came) == [str(rank) for rank in range(hvd.size())]
+        assert [entry["ph"] for entry in (begin, end, run, done)] == ["B", "E", "B", "E"]
+        assert sorted(entry["name"] for entry in came) == [str(rank) for rank in range(hvd.size())]
         assert "float32[3]" in done["args"]["call"]
         assert came[-1]["name"] == str(late)
         assert came[-1]["ts"] - begin["ts"] > 250_000 or hvd.size() == 1
-        assert {one["name"] for one in rows[None]} == {"CYCLE_START"}
+        assert {entry["name"] for entry in rows[None]} == {"CYCLE_START"}
 
 
-def test_a_variable_asks_for_it(tmp_path, monkeypatch):
+def test_an_environment_variable_starts_the_timeline(tmp_path, monkeypatch):
     hvd.shutdown()
     monkeypatch.setenv("HOROVOD_TIMELINE", str(tmp_path / "timeline.json"))
     hvd.init()

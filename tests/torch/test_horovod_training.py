@@ -97,8 +97,8 @@ def test_clipping_closures_and_several_passes():
 
 def test_parameters_that_only_some_ranks_use():
     net, other = torch.nn.Linear(2, 1), torch.nn.Linear(2, 1)
-    for one in (net, other):
-        hvd.broadcast_parameters(one.state_dict(), 0)
+    for module in (net, other):
+        hvd.broadcast_parameters(module.state_dict(), 0)
     optimizer = hvd.DistributedOptimizer(torch.optim.SGD([*net.parameters(), *other.parameters()], 1.0))
     before = other.bias.item()
     (net if hvd.rank() else other)(torch.ones(1, 2)).sum().backward()
@@ -121,7 +121,7 @@ def test_parameters_that_are_thawed_or_added_later_are_trained_too():
         (more(head(body(torch.randn(3, 2)))) ** 2).sum().backward()  # other samples on each rank
         optimizer.step()
     assert not torch.equal(parameters(body), start)
-    assert all(equal_on_all_ranks(one) for one in (body, head, more))
+    assert all(equal_on_all_ranks(module) for module in (body, head, more))
 
 
 def test_a_step_that_reduces_twice_is_warned_of():
@@ -133,7 +133,7 @@ def test_a_step_that_reduces_twice_is_warned_of():
         optimizer.step()
 
 
-def test_adasum_is_of_steps():
+def test_adasum_reduces_parameter_changes():
     """Of ranks that make the same step it is this step; of others the parameters stay alike."""
     net = network()
     optimizer = hvd.DistributedOptimizer(adam(net), op=hvd.Adasum)
@@ -158,9 +158,9 @@ def test_ranks_of_a_process_set_train_together():
     for x in batches(3):
         loss(net, mine(x)).backward()
         optimizer.step()
-    found = hvd.allgather_object(parameters(net).numpy().tobytes())
-    assert len(set(found)) == 2
-    assert {found[r] for r in own.ranks} == {found[rank]}
+    by_rank = hvd.allgather_object(parameters(net).numpy().tobytes())
+    assert len(set(by_rank)) == 2
+    assert {by_rank[r] for r in own.ranks} == {by_rank[rank]}
 
 
 def test_models_that_differ_are_told_by_the_parameter_that_does():
@@ -205,13 +205,13 @@ def test_states_of_optimizers_come_from_the_root():
         optimizer.step()
     hvd.broadcast_optimizer_state(optimizer, root_rank=0)
     hvd.broadcast_parameters(net.named_parameters(), root_rank=0)
-    found = hvd.allgather_object((optimizer.state_dict()["param_groups"], optimizer.state_dict()["state"], net.state_dict()))
-    assert all(str(one) == str(found[0]) for one in found)
-    assert found[0][0][0]["lr"] == 0.01
-    assert found[0][1][0]["step"] == 1
+    by_rank = hvd.allgather_object((optimizer.state_dict()["param_groups"], optimizer.state_dict()["state"], net.state_dict()))
+    assert all(str(rank_state) == str(by_rank[0]) for rank_state in by_rank)
+    assert by_rank[0][0][0]["lr"] == 0.01
+    assert by_rank[0][1][0]["step"] == 1
 
 
-def test_compression_has_memories_that_go_on(monkeypatch):
+def test_residuals_are_saved_and_restored(monkeypatch):
     monkeypatch.setattr("hpcai.torch.horovod.optimizer.SMALLEST", 100)
 
     def run(steps, saved=None):
@@ -220,12 +220,12 @@ def test_compression_has_memories_that_go_on(monkeypatch):
         if saved:
             net.load_state_dict(saved[0])
             optimizer.load_state_dict(saved[1])
-            optimizer.memories.load_state_dict(saved[2])
+            optimizer.residuals.load_state_dict(saved[2])
         for x in steps:
             optimizer.zero_grad()
             loss(net, mine(x)).backward()
             optimizer.step()
-        return net.state_dict(), optimizer.state_dict(), optimizer.memories.state_dict()
+        return net.state_dict(), optimizer.state_dict(), optimizer.residuals.state_dict()
 
     whole = run(batches(8))
     resumed = run(batches(8)[4:], run(batches(8)[:4]))
@@ -252,8 +252,8 @@ def test_batch_normalization_over_all_ranks():
 
 
 def equal_on_all_ranks(model):
-    found = hvd.allgather_object(parameters(model).numpy().tobytes())
-    return len(set(found)) == 1
+    by_rank = hvd.allgather_object(parameters(model).numpy().tobytes())
+    return len(set(by_rank)) == 1
 
 
 def test_the_program_of_digits():
@@ -278,9 +278,9 @@ def test_the_program_of_images_goes_on_from_its_checkpoint(tmp_path):
 
 def test_the_program_of_uneven_data():
     """Ranks that have joined add nothing to sparse sums either."""
-    found = {}
+    outcomes = {}
     for as_dense in (True, False):
-        found[as_dense], last = uneven.main(sparse_as_dense=as_dense)
+        outcomes[as_dense], last = uneven.main(sparse_as_dense=as_dense)
         assert last == hvd.size() - 1
-        assert len({x.numpy().tobytes() for x in hvd.allgather_object(found[as_dense])}) == 1
-    torch.testing.assert_close(found[True], found[False])
+        assert len({x.numpy().tobytes() for x in hvd.allgather_object(outcomes[as_dense])}) == 1
+    torch.testing.assert_close(outcomes[True], outcomes[False])

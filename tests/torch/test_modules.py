@@ -36,8 +36,8 @@ def by_torch(net, loss, x, y):
 
 
 def check_alike(ours, theirs):
-    for mine, other in zip(ours.parameters(), theirs.parameters(), strict=True):
-        torch.testing.assert_close(mine, other, atol=2e-5, rtol=1e-4)
+    for parameter, other in zip(ours.parameters(), theirs.parameters(), strict=True):
+        torch.testing.assert_close(parameter, other, atol=2e-5, rtol=1e-4)
 
 
 X = np.random.default_rng(1).normal(size=(64, 3)).astype(np.float32)
@@ -105,7 +105,7 @@ def written(folder):
     return path
 
 
-def test_what_is_refused(comm, folder):
+def test_invalid_arguments_are_refused(comm, folder):
     net = torch.nn.Sequential(torch.nn.Linear(3, 4), torch.nn.BatchNorm1d(4))
     with pytest.raises(UsageError, match=r"1 \(BatchNorm1d\) also keeps running statistics"):
         hpcai.fit(net, (X, DATA["classes"]), comm, steps=1, run_dir=folder)
@@ -122,5 +122,5 @@ def test_dropout_is_for_training_alone(comm, folder):
     trained = hpcai.fit(net, (X, DATA["classes"]), comm, steps=3, run_dir=folder)
     hpcai.torch.load(net, trained.parameters)
     with torch.no_grad():
-        wanted = net.eval()(torch.tensor(X, dtype=torch.float32))
-    np.testing.assert_allclose(trained.scores(X), wanted, atol=1e-5)
+        expected = net.eval()(torch.tensor(X, dtype=torch.float32))
+    np.testing.assert_allclose(trained.scores(X), expected, atol=1e-5)

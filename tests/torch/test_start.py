@@ -72,10 +72,10 @@ MOST = ("other shapes", "a rank that does not come", "an error on one rank")
 
 @pytest.mark.parametrize("mistake", WRONG if os.environ.get("HPCAI_ALL") else MOST)
 def test_mistakes_in_calls_end_the_job_with_an_error(mistake):
-    call, *said = WRONG[mistake]
+    call, *phrases = WRONG[mistake]
     code, _, err = run(2, START + call)
     assert code != 0
-    assert all(text in err for text in said), err
+    assert all(text in err for text in phrases), err
 
 
 PLACES = {
@@ -88,11 +88,11 @@ PLACES = {
 
 
 @pytest.mark.parametrize("what", PLACES)
-def test_places_that_are_not_those_of_mpi_are_refused(what):
-    variables, said = PLACES[what]
+def test_ranks_that_contradict_mpi_are_refused(what):
+    variables, phrases = PLACES[what]
     code, _, err = run(2, START, **variables)
     assert code != 0
-    assert said in err, err
+    assert phrases in err, err
 
 
 def test_torchrun_without_mpirun_is_refused(tmp_path):

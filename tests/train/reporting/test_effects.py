@@ -16,7 +16,7 @@ MIB = 2**20
 
 def told(**more):
     """The rows of a table of a run whose numbers all differ."""
-    given = {
+    defaults = {
         "ranks": 6,
         "mesh": {"dp": 6, "tp": 1, "pp": 1},
         "mpi": "an MPI",
@@ -34,7 +34,7 @@ def told(**more):
         "options": {"zero": 0, "compress_smallest": 100, "strategy": "sync"},
         "memory": {"parameters": 3 * MIB, "gradients": 51200, "optimizer": 0},
     }
-    lines = summary.table(given | more, [], "price").splitlines()
+    lines = summary.table(defaults | more, [], "price").splitlines()
     return [tuple(re.split(r"\s{2,}", line.strip(), maxsplit=1)) for line in lines]
 
 
@@ -92,9 +92,9 @@ ROWS = {
 
 @pytest.mark.parametrize("case", ROWS)
 def test_the_table_has_each_number_in_its_place_and_unit(case):
-    more, wanted = ROWS[case]
+    more, expected = ROWS[case]
     rows = told(**more)
-    assert [row for row in wanted if row not in rows] == []
+    assert [row for row in expected if row not in rows] == []
 
 
 @pytest.fixture(scope="module")
@@ -109,23 +109,23 @@ def ended(tmp_path_factory):
 
 def test_the_summary_is_that_of_the_steps(ended):
     run, steps, epochs = ended
-    found, (rows, tests) = run.summary, (1438, 359)
+    reported, (rows, tests) = run.summary, (1438, 359)
     sizes = [400, 400, 400, rows - 1200] * 2
-    assert [one["step"] for one in steps] == [*range(1, 9)]
-    assert [one["epoch"] for one in steps] == [1] * 4 + [2] * 4
-    assert [one["samples_per_s"] * one["step_ms"] / 1e3 for one in steps] == pytest.approx(sizes)
-    seconds = [one["step_ms"] / 1e3 for one in steps]
-    assert found["samples_per_s"] == pytest.approx(sum(sizes[1:]) / sum(seconds[1:]))  # the first one loads kernels
-    assert found["step_ms"] == pytest.approx(statistics.median(one["step_ms"] for one in steps))
-    assert found["comm_ms"] == pytest.approx(statistics.median(one["comm_ms"] for one in steps))
+    assert [record["step"] for record in steps] == [*range(1, 9)]
+    assert [record["epoch"] for record in steps] == [1] * 4 + [2] * 4
+    assert [record["samples_per_s"] * record["step_ms"] / 1e3 for record in steps] == pytest.approx(sizes)
+    seconds = [record["step_ms"] / 1e3 for record in steps]
+    assert reported["samples_per_s"] == pytest.approx(sum(sizes[1:]) / sum(seconds[1:]))  # the first one loads kernels
+    assert reported["step_ms"] == pytest.approx(statistics.median(record["step_ms"] for record in steps))
+    assert reported["comm_ms"] == pytest.approx(statistics.median(record["comm_ms"] for record in steps))
     for epoch, record in enumerate(epochs):
         part = slice(4 * epoch, 4 * epoch + 4)
-        assert record["loss"] == pytest.approx(np.average([one["loss"] for one in steps[part]], weights=sizes[part]))
-        assert found["epoch_losses"][epoch] == record["loss"]
-    assert (found["test_loss"], found["test_accuracy"]) == (epochs[1]["test_loss"], epochs[1]["test_accuracy"])
-    assert (found["parameters"], found["ranks"], found["steps"]) == (650, 2, 8)
-    assert sum(one["support"] for one in found["classes"]) == tests
-    assert found["weight_norm"] == pytest.approx(np.sqrt(sum((array**2).sum() for array in run.parameters.values())), rel=1e-5)
+        assert record["loss"] == pytest.approx(np.average([record["loss"] for record in steps[part]], weights=sizes[part]))
+        assert reported["epoch_losses"][epoch] == record["loss"]
+    assert (reported["test_loss"], reported["test_accuracy"]) == (epochs[1]["test_loss"], epochs[1]["test_accuracy"])
+    assert (reported["parameters"], reported["ranks"], reported["steps"]) == (650, 2, 8)
+    assert sum(record["support"] for record in reported["classes"]) == tests
+    assert reported["weight_norm"] == pytest.approx(np.sqrt(sum((array**2).sum() for array in run.parameters.values())), rel=1e-5)
 
 
 def test_the_picture_has_the_losses_of_steps_and_epochs(ended, tmp_path, monkeypatch):
@@ -139,12 +139,12 @@ def test_the_picture_has_the_losses_of_steps_and_epochs(ended, tmp_path, monkeyp
         curve.plot(Path(run.options.run_dir, "metrics.jsonl"), run.history, tmp_path / "loss.png", "title", "nats a sample")
     above, below = drawn[0].axes
     found = {line.get_label(): (line.get_xdata(), line.get_ydata()) for line in above.lines}
-    wanted = {
-        "step": ([*range(1, 9)], [one["loss"] for one in steps]),
-        "mean of epoch": ([2, 6], [one["loss"] for one in epochs]),
-        "test": ([4, 8], [one["test_loss"] for one in epochs]),
+    expected = {
+        "step": ([*range(1, 9)], [record["loss"] for record in steps]),
+        "mean of epoch": ([2, 6], [record["loss"] for record in epochs]),
+        "test": ([4, 8], [record["test_loss"] for record in epochs]),
     }
-    assert {name: [*map(list, both)] for name, both in found.items()} == {name: [*both] for name, both in wanted.items()}
+    assert {name: [*map(list, both)] for name, both in found.items()} == {name: [*both] for name, both in expected.items()}
     assert (above.get_ylabel(), below.get_ylabel()) == ("loss (nats a sample)", "test accuracy (fraction)")
-    assert [*below.lines[0].get_ydata()] == [one["test_accuracy"] for one in epochs]
+    assert [*below.lines[0].get_ydata()] == [record["test_accuracy"] for record in epochs]
     pyplot.close("all")

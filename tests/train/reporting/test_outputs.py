@@ -1,4 +1,4 @@
-"""What cannot be written is refused before the first step, also what only the run's end opens."""
+"""Outputs that cannot be written are refused before the first step, even if only the run's end opens them."""
 
 import os
 
@@ -60,14 +60,14 @@ def contents(root):
 
 
 @pytest.mark.parametrize("case", PLACES)
-def test_what_cannot_be_written_is_refused_before_the_first_step(tmp_path, monkeypatch, case):
+def test_unwritable_outputs_are_refused_before_the_first_step(tmp_path, monkeypatch, case):
     flags, name, make, words = PLACES[case]
     if "--plot" in flags:
         pytest.importorskip("matplotlib")
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(loop, "train_step", lambda *a: pytest.fail("a step was made"))
     make(tmp_path / name)
-    before = {path: what for path, what in contents(tmp_path).items() if what is not None}
+    before = {path: content for path, content in contents(tmp_path).items() if content is not None}
     options = parser.parse(["--run-dir", "run", "--hidden", "8", "--steps", "2", *flags])
 
     def program(comm):
@@ -75,11 +75,11 @@ def test_what_cannot_be_written_is_refused_before_the_first_step(tmp_path, monke
             fit(options, comm)
         return str(caught.value)
 
-    said = threads.run(3, program)
-    assert len(set(said)) == 1
-    assert words in said[0]
-    assert "\n" not in said[0]
-    assert {path: what for path, what in contents(tmp_path).items() if what is not None} == before
+    messages = threads.run(3, program)
+    assert len(set(messages)) == 1
+    assert words in messages[0]
+    assert "\n" not in messages[0]
+    assert {path: content for path, content in contents(tmp_path).items() if content is not None} == before
 
 
 def test_a_trial_leaves_files_links_and_other_runs_as_they_are(tmp_path, monkeypatch):

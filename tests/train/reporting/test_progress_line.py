@@ -39,10 +39,10 @@ def resize(handle, width):
 def seen(far):
     """All that was written until nothing more comes."""
     assert select.select([far], [], [], 10)[0], "nothing was drawn"
-    found = b""
+    output = b""
     while select.select([far], [], [], 0.2)[0]:
-        found += os.read(far, 1 << 16)
-    return found.decode()
+        output += os.read(far, 1 << 16)
+    return output.decode()
 
 
 def rate():
@@ -55,7 +55,7 @@ def test_on_a_terminal_one_line_is_drawn_again_and_never_deleted_first(screen):
     line.show(26, 0.25, rate)
     drawn = seen(screen[0]).split("\r")[1:]
     assert len(drawn) == 2
-    assert all(one.endswith("\x1b[K") and one.count("\x1b") == 1 and "\n" not in one for one in drawn)
+    assert all(frame.endswith("\x1b[K") and frame.count("\x1b") == 1 and "\n" not in frame for frame in drawn)
     assert re.fullmatch(r"\[####+\.+\]  epoch 1/2  step  26/100  loss 0\.2500  0 s left  12,345 samples/s", drawn[1][:-3])
     assert "--:-- left" in drawn[0]
 
@@ -69,16 +69,16 @@ def test_it_is_as_wide_as_the_terminal_is_now(screen):
 
 
 @pytest.mark.parametrize("done", [0.0, 0.5, 1.0])
-def test_what_does_not_fit_is_left_out_the_first_parts_last(done):
+def test_parts_that_do_not_fit_are_dropped_from_the_end(done):
     for width in range(300):
-        found = fitted(PARTS, done, width)
-        assert len(found) < max(1, width)
-        shown = [part for part in PARTS if part in found]
+        text = fitted(PARTS, done, width)
+        assert len(text) < max(1, width)
+        shown = [part for part in PARTS if part in text]
         assert shown == PARTS[: len(shown)]
     assert fitted(PARTS, done, 300).endswith(progress_line.GAP.join(PARTS))
 
 
-def test_a_line_that_stays_takes_its_place_and_the_end_leaves_nothing_of_it(screen):
+def test_a_permanent_line_replaces_the_progress_line_and_closing_erases_it(screen):
     line = ProgressLine(100, 50, 0, "samples")
     line.show(1, 0.5, rate)
     line.lasting("epoch 1")
@@ -108,8 +108,8 @@ def test_a_pipe_gets_a_plain_line_now_and_then(monkeypatch, capsys):
     assert capsys.readouterr().err == ""
     monkeypatch.setattr(progress_line, "LINE_S", 0.0)
     line.show(100, 0.5, rate)
-    (said,) = capsys.readouterr().err.splitlines()
-    assert said.startswith("epoch 2/2  step 100/100  loss 0.5000  0 s left")
+    (printed,) = capsys.readouterr().err.splitlines()
+    assert printed.startswith("epoch 2/2  step 100/100  loss 0.5000  0 s left")
 
 
 def test_under_a_launcher_its_terminal_counts(screen, monkeypatch):
@@ -118,9 +118,9 @@ def test_under_a_launcher_its_terminal_counts(screen, monkeypatch):
     sleeper = subprocess.Popen(["sleep", "60"], stderr=screen[1])
     try:
         monkeypatch.setattr(progress_line, "_launcher_pid", lambda: sleeper.pid)
-        found = terminal()
-        assert isinstance(found, str)
-        assert columns(found) == 100
+        watched = terminal()
+        assert isinstance(watched, str)
+        assert columns(watched) == 100
         monkeypatch.setattr(progress_line, "_launcher_pid", os.getpid)  # whose stderr is no terminal
         assert os.isatty(2) or terminal() is None
     finally:
@@ -128,7 +128,7 @@ def test_under_a_launcher_its_terminal_counts(screen, monkeypatch):
         sleeper.wait()
 
 
-def test_the_rate_is_computed_for_what_is_drawn_alone(capsys):
+def test_the_rate_is_computed_only_when_the_line_is_drawn(capsys):
     def never():
         raise AssertionError
 

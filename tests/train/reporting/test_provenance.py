@@ -1,4 +1,4 @@
-"""What a checkpoint says of how it came about."""
+"""The provenance that a checkpoint records."""
 
 import subprocess
 
@@ -16,18 +16,18 @@ pytestmark = pytest.mark.usefixtures("clean_environment")
 def train(folder, *flags, ranks=1):
     chosen = parser.parse(["--hidden", "4", "--run-dir", str(folder), *flags])
     threads.run(ranks, lambda comm: fit(chosen, comm))
-    found = finding.newest(str(folder))
-    return found.path, found.meta
+    newest = finding.newest(str(folder))
+    return newest.path, newest.meta
 
 
 def test_a_checkpoint_names_options_and_parents(tmp_path):
     first, meta = train(tmp_path / "first", "--steps", "2", "--lr", "0.25", ranks=2)
     assert meta["parents"] == []
-    said = meta["provenance"]
-    assert parser.of(said["options"]) == parser.parse(
+    provenance = meta["provenance"]
+    assert parser.of(provenance["options"]) == parser.parse(
         ["--hidden", "4", "--run-dir", str(tmp_path / "first"), "--steps", "2", "--lr", "0.25"]
     )
-    assert {"hpcai", "python", "numpy", "kernels"} <= said["versions"].keys()
+    assert {"hpcai", "python", "numpy", "kernels"} <= provenance["versions"].keys()
     begun = {"relation": "weights", "digest": format.digest(first), "path": first}
     second, meta = train(tmp_path / "second", "--steps", "1", "--weights", first)
     assert meta["parents"] == [begun]

@@ -30,9 +30,9 @@ def late(monkeypatch):
     monkeypatch.setattr(Communicator, "waited_s", waited_s)
     monkeypatch.setattr(stragglers, "perf_counter", lambda: counted.steps * STEP_S)
 
-    def train_step(mine, *arguments):
+    def train_step(replica, *arguments):
         counted.steps += 1
-        return inner(mine, *arguments)
+        return inner(replica, *arguments)
 
     monkeypatch.setattr(loop, "train_step", train_step)
 
@@ -40,10 +40,10 @@ def late(monkeypatch):
 @pytest.mark.parametrize("flags", ["", "--mesh dp=3", "--zero 1"])
 def test_a_late_rank_is_named_with_its_cost(tmp_path, late, flags):
     chosen = parser.parse(["--run-dir", str(tmp_path), "--steps", str(STEPS), "--hidden", "16", "--batch", "60", *flags.split()])
-    said = threads.run(3, lambda comm: fit(chosen, comm))[0]["waiting"]
+    summary = threads.run(3, lambda comm: fit(chosen, comm))[0]["waiting"]
     lost_s = LATE_S * (STEPS - 1)  # the first step does not count
-    assert said == {"waited_s": [lost_s, 0.0, lost_s], "late_rank": 1, "cost_s": lost_s, "share": LATE_S / STEP_S}
-    assert stragglers.row({"waiting": said})[0][1].endswith("for rank 1")
+    assert summary == {"waited_s": [lost_s, 0.0, lost_s], "late_rank": 1, "cost_s": lost_s, "share": LATE_S / STEP_S}
+    assert stragglers.row({"waiting": summary})[0][1].endswith("for rank 1")
 
 
 class Clock:
@@ -63,8 +63,8 @@ class Comm:
         self.others, self.size = others, 1 + len(others)
         self.waited_s, self.family = 3.0, [self, type("Split", (), {"waited_s": 4.0})()]
 
-    def allgather_object(self, mine):
-        return [mine, *self.others]
+    def allgather_object(self, own_times):
+        return [own_times, *self.others]
 
 
 @pytest.fixture
@@ -80,8 +80,8 @@ def made(comm, clock, *steps):
     for seconds, *waited in steps:
         with counting.counted():
             clock.now += seconds
-            for one, more in zip(comm.family, waited, strict=True):
-                one.waited_s += more
+            for member, more in zip(comm.family, waited, strict=True):
+                member.waited_s += more
         clock.now += 1.0
         comm.waited_s += 0.125
     return counting

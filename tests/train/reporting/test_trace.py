@@ -12,7 +12,7 @@ def test_a_bar_has_its_start_its_duration_in_microseconds_and_its_rank(tmp_path)
     timelines = [[TimedAction(Action("B", 5, 1), rank + 0.5, rank + 0.75)] for rank in range(12)]
     trace.write(tmp_path / "trace.json", timelines, SimpleNamespace(mesh=mesh))
     events = json.loads((tmp_path / "trace.json").read_text())["traceEvents"]
-    assert [(one["ts"], one["dur"]) for one in events] == [(1e6 * rank + 500_000, 250_000) for rank in range(12)]
-    assert [(one["tid"], one["pid"]) for one in events] == [divmod(rank, 6) for rank in range(12)]
-    assert {(one["name"], one["cat"]) for one in events} == {("B5", "backward")}
+    assert [(event["ts"], event["dur"]) for event in events] == [(1e6 * rank + 500_000, 250_000) for rank in range(12)]
+    assert [(event["tid"], event["pid"]) for event in events] == [divmod(rank, 6) for rank in range(12)]
+    assert {(event["name"], event["cat"]) for event in events} == {("B5", "backward")}
     assert events[7]["args"] == {"rank": 7, "micro_batch": 5, "chunk": 1}

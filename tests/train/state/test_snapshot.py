@@ -49,9 +49,9 @@ def test_a_step_beside_the_copies_changes_nothing_of_the_checkpoint(tmp_path, xp
         assert saver.finish() == ""
 
         xp.cuda.machine.queue_of(replica.snapshot._stream.ptr).give(begin.is_set)
-        with device.copies() as made:
+        with device.copies() as recorded:
             resume.save(chosen, replica, Progress(2), saver)
-        copied = [(one.way, one.nbytes) for one in made if one.thread == threading.get_ident()]
+        copied = [(transfer.way, transfer.nbytes) for transfer in recorded if transfer.thread == threading.get_ident()]
         assert sorted(copied) == sorted(("to host", run.values.nbytes) for run in arrays.runs(replica))
         threading.Timer(0.3, begin.set).start()
         train_step(replica, x, y, 16, 1, 0.1)
@@ -67,7 +67,7 @@ def test_a_step_beside_the_copies_changes_nothing_of_the_checkpoint(tmp_path, xp
 
 
 @pytest.mark.parametrize("fault", ["", "host_register"])
-def test_memory_that_cannot_be_pinned_does_too(xp, monkeypatch, fault):
+def test_memory_that_cannot_be_pinned_works_too(xp, monkeypatch, fault):
     monkeypatch.setenv("STANDIN_FAULTS", fault)
 
     def program(comm):

@@ -1,4 +1,4 @@
-"""What a step changes before it is decided, and how that is taken back."""
+"""`Undo` restores the state that a step changes before it is decided."""
 
 import numpy as np
 
@@ -19,7 +19,7 @@ def kept(memory, count):
     ]
 
 
-def test_a_step_that_is_repeated_begins_with_what_it_began_with():
+def test_a_repeated_step_starts_from_its_original_state():
     undo, memory, count = Undo(), np.arange(3.0), [7]
     for step in (4, 5):
         undo.remember(step, kept(memory, count))

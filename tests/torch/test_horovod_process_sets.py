@@ -1,4 +1,4 @@
-"""Horovod's names: who is which rank, and some ranks alone."""
+"""Horovod's queries of ranks, and process sets."""
 
 import pytest
 
@@ -55,8 +55,8 @@ def test_names_lie_where_programs_look_for_them():
     assert not hvd.nccl_built() > 0
 
 
-def test_places():
+def test_local_and_cross_ranks():
     assert (hvd.rank(), hvd.size()) == (hvd.global_process_set.rank(), hvd.global_process_set.size())
     assert hvd.size() == hvd.local_size() * hvd.cross_size() if hvd.is_homogeneous() else True
-    found = hvd.allgather_object((hvd.cross_rank(), hvd.local_rank()))
-    assert len(set(found)) == hvd.size()
+    by_rank = hvd.allgather_object((hvd.cross_rank(), hvd.local_rank()))
+    assert len(set(by_rank)) == hvd.size()
