@@ -23,7 +23,7 @@ from hpcai.core import environment
 from hpcai.data.sources import SOURCES
 from hpcai.monitor import metrics
 from hpcai.nn.table import MODELS
-from hpcai.optim.table import OPTIMIZERS
+from hpcai.optim.optimizers import OPTIMIZERS
 from hpcai.reduce.named import CODECS
 from hpcai.strategies.named import STRATEGIES
 from hpcai.train.options import given, readers

@@ -1,6 +1,6 @@
 """The law of doors: what is not as declared is refused by name, before anything is written, and nothing beside an array is touched.
 
-Every array of a call lies between guard bytes. `assert_door(call, arrays)` makes the right call and then, for each array, calls with
+Every array of a call lies between guard bytes. `assert_checked(call, arrays)` makes the right call and then, for each array, calls with
 that one wrong in every way that people report.
 """
 
@@ -102,7 +102,7 @@ def overlapping(x: np.ndarray, y: np.ndarray) -> tuple[np.ndarray, np.ndarray] |
     return one, two
 
 
-def assert_door(
+def assert_checked(
     call: Callable[..., Any],
     arrays: dict[str, np.ndarray],
     *,

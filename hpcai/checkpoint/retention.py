@@ -41,7 +41,7 @@ class Retention:
         """The path or URL of the checkpoint that is kept as the best; empty if there is none."""
         return self._best and self.place.path(self._best)
 
-    def look(self) -> None:
+    def scan(self) -> None:
         """Find the last good checkpoint from before this process, and the best one that its manifest names."""
         complete = [name for name in self.place.names() if self.has(name)]
         if complete:

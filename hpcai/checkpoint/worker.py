@@ -21,7 +21,7 @@ class WriteTask:
     def none(cls) -> WriteTask:
         """Return a task that is done."""
         task = cls(lambda: None)
-        task.carry_out()
+        task.run()
         return task
 
     @property
@@ -34,7 +34,7 @@ class WriteTask:
         self._finished.wait()
         return self.failure
 
-    def carry_out(self) -> None:
+    def run(self) -> None:
         """Run the function; keep its result, or its error's text in `failure`."""
         try:
             self.result = self.function()
@@ -64,5 +64,5 @@ class WriterThread:
 
 def _run_tasks(tasks: queue.SimpleQueue[WriteTask | None]) -> None:
     while (task := tasks.get()) is not None:
-        task.carry_out()
+        task.run()
         del task

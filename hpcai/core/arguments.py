@@ -38,10 +38,10 @@ class Parser(argparse.ArgumentParser):
         options, unknown = self.parse_known_args(args, namespace)
         if unknown:
             is_option = unknown[0].startswith("-") or "=" in unknown[0]
-            self.error(f"unrecognized arguments: {shown_all(unknown)}{self.meant(unknown[0]) if is_option else ''}")
+            self.error(f"unrecognized arguments: {shown_all(unknown)}{self.suggest_option(unknown[0]) if is_option else ''}")
         return options
 
-    def meant(self, argument: str) -> str:
+    def suggest_option(self, argument: str) -> str:
         """Return a suggestion of the option that an unknown argument may mean, to be appended to an error message."""
         names = [flag.removeprefix("--") for flag in self._option_string_actions if flag.startswith("--")]
         names = [name for name in names if self._option_string_actions[f"--{name}"].help != argparse.SUPPRESS]

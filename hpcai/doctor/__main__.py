@@ -69,7 +69,7 @@ def _parsed(arguments: Sequence[str] | None) -> tuple[argparse.Namespace, list[s
         chosen, training = parser.parse_known_args(arguments)
     if training and not (chosen.compress or chosen.strategy):
         parser.error(
-            f"unknown: {' '.join(training)}{parser.meant(training[0])} (options of hpcai.train follow --compress or --strategy)"
+            f"unknown: {' '.join(training)}{parser.suggest_option(training[0])} (options of hpcai.train follow --compress or --strategy)"
         )
     if chosen.largest and not chosen.tune:
         parser.error("--largest bounds what --tune measures; give that too")

@@ -14,8 +14,7 @@ from hpcai.core.xp import DTYPES
 from hpcai.errors import UsageError
 from hpcai.nn.table import SPARSE
 from hpcai.optim import optimizers
-from hpcai.optim.optimizers import Optimizer
-from hpcai.optim.table import ELEMENTWISE, OPTIMIZERS
+from hpcai.optim.optimizers import ELEMENTWISE, OPTIMIZERS, Optimizer
 from hpcai.reduce.named import codec_by_name
 from hpcai.reduce.reducer import Reducer
 from hpcai.strategies.decentralised import gossip

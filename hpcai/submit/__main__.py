@@ -55,10 +55,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
 class _Parser(Parser):
     """A parser that knows where options of training stand."""
 
-    def meant(self, argument: str) -> str:
+    def suggest_option(self, argument: str) -> str:
         """Return what an unknown argument may mean, to be appended to an error message."""
         name = argument.removeprefix("--").partition("=")[0].replace("-", "_")
-        return " (options of hpcai.train stand behind --)" if name in Options.__dataclass_fields__ else super().meant(argument)
+        return (
+            " (options of hpcai.train stand behind --)"
+            if name in Options.__dataclass_fields__
+            else super().suggest_option(argument)
+        )
 
 
 def _parser() -> argparse.ArgumentParser:

@@ -9,7 +9,7 @@ import pytest
 from hpcai import compress
 from hpcai.compress import cast, codec, quantize, random_k, sign, top_k
 from tests.compress.test_codecs import CODECS
-from tests.guarded import assert_door
+from tests.guarded import assert_checked
 
 N = 700
 
@@ -44,10 +44,10 @@ def gathered(arrays):
 def test_arrays_that_are_not_flat_f32_are_refused(name):
     one = CODECS[name]
     alone = {("x", what) for what in ("first dim short", "first dim long", "empty")}
-    assert_door(lambda x: one.encode(x, one.init(np.zeros(N, np.float32))), {"x": x()}, right=alone)
+    assert_checked(lambda x: one.encode(x, one.init(np.zeros(N, np.float32))), {"x": x()}, right=alone)
     if one.keep is not None:
         state = one.init(x())
-        assert_door(lambda x, memory: one.keep(x, memory, state), {"x": x(), "memory": x(1)}, writes=["memory"])
+        assert_checked(lambda x, memory: one.keep(x, memory, state), {"x": x(), "memory": x(1)}, writes=["memory"])
 
 
 @pytest.mark.parametrize("name", CODECS)
@@ -59,11 +59,11 @@ def test_payloads_of_another_form_are_refused(name):
         for part, value in payload.items()
         if value.dtype == np.uint32
     }
-    assert_door(lambda **given: one.decode(gathered(given), N), payload, limits=limits)
+    assert_checked(lambda **given: one.decode(gathered(given), N), payload, limits=limits)
     for way in (one.put, one.add):
         if way is not None:
             call = partial(with_payload, way)
-            assert_door(call, {"out": x(), **payload}, writes=["out"], limits=limits, right=as_long(one))
+            assert_checked(call, {"out": x(), **payload}, writes=["out"], limits=limits, right=as_long(one))
 
 
 @pytest.mark.parametrize("name", CODECS)

@@ -5,7 +5,7 @@ import pytest
 
 from hpcai.data import dataset
 from hpcai.data.dataset import Dataset, batch_into, take, windows
-from tests.guarded import assert_door
+from tests.guarded import assert_checked
 
 X = np.arange(40, dtype=np.uint8).reshape(10, 4)
 Y = np.arange(10) % 3
@@ -44,7 +44,7 @@ def test_batch_into_refuses_what_does_not_fit():
         ("index", "list"),
     }
     arrays = {"out": np.empty((3, 4), np.float32), "rows": X, "index": INDEX}
-    assert_door(call, arrays, writes=["out"], limits={"index": 10}, right=right | {("index", "empty")})
+    assert_checked(call, arrays, writes=["out"], limits={"index": 10}, right=right | {("index", "empty")})
 
 
 def test_take_refuses_an_index_beyond_the_data_and_labels_that_are_too_few():
@@ -60,7 +60,7 @@ def test_windows_refuse_what_is_outside_the_text():
     content, index = TEXT.x_train, np.array([0, 11, 3])
     right = {(key, what) for key in ("content", "index") for what in ("not contiguous", "not aligned")} | {("index", "list")}
     right |= {("content", "first dim long"), ("index", "first dim short"), ("index", "first dim long"), ("index", "empty")}
-    assert_door(
+    assert_checked(
         lambda content, index: windows(content, index, 4),
         {"content": content[:49], "index": index},
         limits={"index": 12},

@@ -8,7 +8,7 @@ import pytest
 from hpcai.nn import layers, losses, sequence
 from hpcai.nn.layers import Parameter
 from hpcai.nn.sequence import BatchPosition
-from tests.guarded import FORMS, assert_door
+from tests.guarded import FORMS, assert_checked
 
 ROWS, WIDTH, CONTEXT = 6, 4, 3
 IMAGE = (2, 5, 4, 2)
@@ -81,7 +81,7 @@ def test_forward(name):
     right = RIGHT.get(name, ANY_ROWS - {("x", "empty")}) | strided(name, "x", *params)
     if name == "embedding":
         right |= {("x", what) for what in ("not contiguous", "not aligned", "list")}
-    assert_door(
+    assert_checked(
         forward,
         {"x": x, **params},
         limits={"x": 9} if name == "embedding" else {},
@@ -108,12 +108,12 @@ def test_backward(name):
 
     if name != "embedding":
         right = RIGHT[name] if name == "dropout" else {("x", "other dtype")} if name == "max_pool" else ()
-        assert_door(backward, {"dy": y.copy()}, right={("dy", what) for _, what in right} | strided(name, "dy"))
+        assert_checked(backward, {"dy": y.copy()}, right={("dy", what) for _, what in right} | strided(name, "dy"))
     if layer.gradients is not None:
         right = {"unembedding": {("dy", "not contiguous")}, "product_gelu": {("weight", "overlaps dy")}}.get(name, set())
         skip = A_PART | {(key, f"overlaps {other}") for key in grads for other in grads} | {(key, "0-d") for key in grads}
         tried = {key: value for key, value in grads.items() if (name, key) != ("product_gelu", "bias")}  # which numpy copies
-        assert_door(gradients, {"dy": y.copy(), **tried}, writes=list(tried), right=right, skip=skip, partly=True)
+        assert_checked(gradients, {"dy": y.copy(), **tried}, writes=list(tried), right=right, skip=skip, partly=True)
 
 
 def strided(name, *arrays):
@@ -147,4 +147,4 @@ def test_losses(name):
     if limit is not None:
         right = right - {("target", "other dtype")} | {("target", "list")}
     limits = {} if limit is None else {"target": limit}
-    assert_door(evaluate, {"dy": f(3, 4), "y": f(3, 4), "target": target}, writes=["dy"], limits=limits, right=right)
+    assert_checked(evaluate, {"dy": f(3, 4), "y": f(3, 4), "target": target}, writes=["dy"], limits=limits, right=right)

@@ -13,7 +13,7 @@ from hpcai.core.xp import bfloat16
 from hpcai.ops import integers
 from hpcai.ops.reference.sparse import packed
 from tests import device as devices
-from tests.guarded import assert_door
+from tests.guarded import assert_checked
 
 RNG = np.random.default_rng(0)
 
@@ -328,4 +328,4 @@ def test_what_a_verb_does_not_take_is_refused(name):
     changed = {key for key, x in arrays.items() if x.tobytes() != before[key].tobytes()}
     assert changed <= set(writes), f"{name} writes {changed - set(writes)}, which it does not declare"
     limits = LIMITS.get(name.split()[0], {})
-    assert assert_door(by_name, arrays, writes=writes, limits=limits, right=right) > 5
+    assert assert_checked(by_name, arrays, writes=writes, limits=limits, right=right) > 5

@@ -7,7 +7,7 @@ import pytest
 
 from hpcai.core import arena
 from hpcai.optim import clip, optimizers, schedules
-from tests.guarded import FORMS, assert_door
+from tests.guarded import FORMS, assert_checked
 
 LAYOUT = arena.layout({"a": (5, 3), "b": (4,)})
 MAKERS = {
@@ -62,7 +62,7 @@ def test_updates_refuse_arrays_that_do_not_fit(name):
         optimizer.update(params, grads, state, 0, 0.1, 1.0)
 
     right = {("grads", what) for what in FORMS} | ({("params", "other dtype")} if not state else set())
-    assert_door(update, {"params": params, "grads": params.copy(), **state}, writes=("params", *state), right=right)
+    assert_checked(update, {"params": params, "grads": params.copy(), **state}, writes=("params", *state), right=right)
 
 
 @pytest.mark.parametrize("name", MAKERS)

@@ -8,7 +8,7 @@ import pytest
 from hpcai.comm import threads
 from hpcai.compress import cast
 from hpcai.reduce import combine, integer_sum, policy, power_sgd, reproducible
-from tests.guarded import assert_door
+from tests.guarded import assert_checked
 from tests.reduce.test_reducers import REDUCERS
 
 N = 300
@@ -45,9 +45,9 @@ def test_arrays_that_are_not_flat_f32_are_refused(name):
             reducer.keep(x, residual, comm, reducer.init(np.zeros(N, np.float32)))
 
         lengths = {("x", mistake) for mistake in ("first dim short", "first dim long", "empty")}
-        assert_door(reduce, {"x": x}, writes=["x"], skip=lengths)
+        assert_checked(reduce, {"x": x}, writes=["x"], skip=lengths)
         if reducer.keep is not None:
-            assert_door(keep, {"x": x, "residual": x.copy()}, writes=["x", "residual"])
+            assert_checked(keep, {"x": x, "residual": x.copy()}, writes=["x", "residual"])
 
     threads.run(1, program)
 

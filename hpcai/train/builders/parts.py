@@ -22,9 +22,8 @@ from hpcai.nn.split import WHOLE, Split
 from hpcai.nn.table import MODELS
 from hpcai.optim import schedules
 from hpcai.optim.movement import with_movement
-from hpcai.optim.optimizers import Optimizer
+from hpcai.optim.optimizers import OPTIMIZERS, Optimizer
 from hpcai.optim.schedules import Schedule
-from hpcai.optim.table import OPTIMIZERS
 from hpcai.parallel import matrices
 from hpcai.parallel import mesh as meshes
 from hpcai.parallel import schedules as plans

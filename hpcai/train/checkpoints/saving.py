@@ -142,7 +142,7 @@ class Saver:
 
         def tidied() -> bool:
             attempt(place.discard)
-            attempt(retention.look)
+            attempt(retention.scan)
             return recovered and retention.has(name)
 
         work = self._tidying = self._thread.begin(WriteTask(tidied)) if self.comm.rank == 0 else WriteTask.none()

@@ -1,6 +1,6 @@
 """Which options work together. Every refusal of a combination of options is raised here, and has one of three sources:
 
-1. `requires` in the row of the chosen optimizer (optim/table.py), model (nn/table.py), codec (reduce/named.py) or strategy
+1. `requires` in the row of the chosen optimizer (optim/optimizers.py), model (nn/table.py), codec (reduce/named.py) or strategy
    (strategies/named.py);
 2. RULES below, for plain options and for requirements that hold only if several options meet;
 3. `_check_numbers` and `_check_numbers_on_mesh`, which compare numbers.
@@ -19,7 +19,7 @@ from hpcai.core.text import counted
 from hpcai.data import sources
 from hpcai.errors import UsageError
 from hpcai.nn.table import MODELS, SPARSE
-from hpcai.optim.table import OPTIMIZERS
+from hpcai.optim.optimizers import OPTIMIZERS
 from hpcai.parallel.mesh import Sizes
 from hpcai.reduce import named as codecs
 from hpcai.reduce.reproducible import MAX_CONTRIBUTIONS

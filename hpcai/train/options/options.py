@@ -12,7 +12,7 @@ from hpcai.core import environment
 from hpcai.core.choices import defaults
 from hpcai.data.sources import SOURCES
 from hpcai.nn.table import MODELS
-from hpcai.optim.table import OPTIMIZERS
+from hpcai.optim.optimizers import OPTIMIZERS
 from hpcai.reduce.named import CHOICES
 from hpcai.strategies import named as strategies
 from hpcai.train.options.readers import (

@@ -10,7 +10,7 @@ from typing import Any
 
 from hpcai.core import environment
 from hpcai.data import sources
-from hpcai.optim.table import OPTIMIZERS
+from hpcai.optim.optimizers import OPTIMIZERS
 from hpcai.strategies import named as strategies
 from hpcai.train.options import compatibility, given, own_name
 from hpcai.train.options.options import OWN_LR, RENAMED, Options

@@ -24,7 +24,7 @@ from hpcai.data.dataset import Dataset
 from hpcai.errors import UsageError
 from hpcai.nn import rounding
 from hpcai.ops.gpu import device
-from hpcai.optim.table import OPTIMIZERS
+from hpcai.optim.optimizers import OPTIMIZERS
 from hpcai.parallel import mesh as meshes
 from hpcai.strategies import named as strategies
 from hpcai.train.builders import device as placement

@@ -6,7 +6,7 @@ import pytest
 
 from hpcai.errors import UsageError
 from hpcai.nn.table import MODELS
-from hpcai.optim.table import OPTIMIZERS
+from hpcai.optim.optimizers import OPTIMIZERS
 from hpcai.parallel.mesh import Sizes
 from hpcai.reduce.named import CODECS
 from hpcai.strategies.named import STRATEGIES
