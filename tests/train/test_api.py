@@ -397,8 +397,8 @@ def test_events_are_heard_in_order_on_rank_0(tmp_path):
         ({"data": 7}, "gave int; expected (x, y)"),
         ({"zero": 2, "compress": "int8"}, "--zero 1 works with compression"),
         ({"sinks": [3]}, "a sink is int; wanted is an object with open(about)"),
-        ({"sinks": print}, "sinks is builtin_function_or_method; wanted is a list"),
-        ({"after_step": "print"}, "after_step is str; wanted is a function of a dict"),
+        ({"sinks": print}, "sinks is builtin_function_or_method; expected a list"),
+        ({"after_step": "print"}, "after_step is str; expected a function of a dict"),
         ({"elastic": "shrink"}, "elastic='shrink' is for all ranks that the launcher started; leave comm out"),
     ],
 )
