@@ -20,7 +20,7 @@ from bench.versions import interval
 from hpcai.monitor import energy
 from hpcai.monitor.event import Wait
 from hpcai.monitor.prometheus import WRITE_S, Prometheus
-from hpcai.train.reporting.comparing import EVERY_S, Comparing
+from hpcai.train.reporting.comparing import INTERVAL_S, RankStats
 
 BLOCK = 20
 """Steps with, and then without the sink."""
@@ -76,7 +76,7 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=6000, help="of the run (6000)")
     chosen, comm = parser.parse_args(), hpcai.init()
     heard, compared = Alternating(), list[float]()
-    inner = Comparing.compare
+    inner = RankStats.compare
 
     def compare(*arguments: Any) -> Any:
         began = perf_counter()
@@ -88,7 +88,7 @@ def main() -> None:
         folder = Path(place)
         options: dict[str, Any] = {"steps": chosen.steps, "run_dir": comm.on_root(lambda: str(folder / "run"))}
         told = mock.patch.object(Prometheus, "event", lambda sink, event: heard(sink, event))
-        with told, mock.patch.object(Comparing, "compare", compare):
+        with told, mock.patch.object(RankStats, "compare", compare):
             hpcai.fit(comm=comm, metrics_textfile=comm.on_root(lambda: str(folder / "run.prom")), **options)
         if comm.rank:
             return
@@ -109,8 +109,8 @@ def main() -> None:
     print(f"within the sink: {1e6 * within:.1f} us a step, {within / off:.3%}")
     print(f"the thread that writes: {1e3 * writing:.2f} ms every {WRITE_S:g} s, {writing / WRITE_S:.4%} of a core")
     comparing = statistics.median(compared)
-    print(f"comparing ranks: {1e3 * comparing:.2f} ms every {EVERY_S:g} s, {comparing / EVERY_S:.4%}")
-    print(f"reading energy: {1e6 * reading:.0f} us every {EVERY_S:g} s, {reading / EVERY_S:.4%}")
+    print(f"comparing ranks: {1e3 * comparing:.2f} ms every {INTERVAL_S:g} s, {comparing / INTERVAL_S:.4%}")
+    print(f"reading energy: {1e6 * reading:.0f} us every {INTERVAL_S:g} s, {reading / INTERVAL_S:.4%}")
 
 
 if __name__ == "__main__":

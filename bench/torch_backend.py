@@ -29,7 +29,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import hpcai.torch
 from bench.harness import interleaved, machine
-from hpcai.torch.work import Done
+from hpcai.torch.work import CompletedWork
 
 SIZES = {"1 KiB": 1 << 10, "64 KiB": 1 << 16, "1 MiB": 1 << 20, "16 MiB": 1 << 24, "64 MiB": 1 << 26}
 WIDTHS = (784, 1024, 1024, 10)
@@ -120,7 +120,7 @@ def step_of(net: Any, keep: bool = False) -> Callable[[], float]:
 def reducing_nothing(views: bool) -> Any:
     """DistributedDataParallel without its reductions: what it costs over any backend."""
     net = DistributedDataParallel(network(), gradient_as_bucket_view=views)
-    net.register_comm_hook(None, lambda state, bucket: Done(bucket.buffer()).get_future())
+    net.register_comm_hook(None, lambda state, bucket: CompletedWork(bucket.buffer()).get_future())
     return net
 
 

@@ -24,7 +24,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         "folder", type=lambda text: Path(local_path(text)), help="the folder to write, which is made if it does not exist"
     )
     try:
-        for path in written(parser.parse_args(arguments).folder):
+        for path in copy_files(parser.parse_args(arguments).folder):
             print(path)
     except (HpcaiError, OSError) as error:
         print(f"hpcai.monitor: error: {one_line(error)}", file=sys.stderr, flush=True)
@@ -32,7 +32,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return 0
 
 
-def written(folder: Path) -> list[Path]:
+def copy_files(folder: Path) -> list[Path]:
     """Copy the files into the folder and return their paths. Raises: UsageError if a file exists: it may have been edited."""
     copies = [folder / path.name for path in sorted(OPS.iterdir())]
     if existing := next((path for path in copies if path.exists()), None):

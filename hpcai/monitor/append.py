@@ -10,11 +10,11 @@ import sys
 from pathlib import Path
 from typing import BinaryIO
 
-MOST_WAITING = 1 << 26
+MAX_BUFFERED_BYTES = 1 << 26
 """The largest number of bytes that are buffered for an unavailable disk; later lines are dropped."""
 
 
-class Appended:
+class AppendFile:
     """Buffers lines and writes them in `flush`. If the file cannot be written, one warning is printed, and the lines stay
     buffered for the next attempt.
     """
@@ -32,7 +32,7 @@ class Appended:
 
     def add(self, lines: bytes) -> None:
         """Add whole lines."""
-        if len(self._waiting) < MOST_WAITING:
+        if len(self._waiting) < MAX_BUFFERED_BYTES:
             self._waiting += lines
 
     def flush(self) -> None:

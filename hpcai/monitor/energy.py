@@ -19,7 +19,7 @@ POWERCAP = Path("/sys/class/powercap")
 READ_S = 20.0
 """The longest interval between two readings of the counters. The shortest ranges last a minute at full power."""
 
-MOST_W = 1000.0
+MAX_WATTS = 1000.0
 """The largest power of a package. If a counter may have wrapped around twice between two readings, energy is not measured."""
 
 PACKAGE = re.compile(r"package-\d+(-die-\d+)?")
@@ -125,7 +125,7 @@ class Meter:
         now = self.clock()
         for i, counter in enumerate(self._counters):
             current, before = counter.read(), self._last[i]
-            if counter.range_uj is not None and (now - self._read_at) * MOST_W * 1e6 > counter.range_uj:
+            if counter.range_uj is not None and (now - self._read_at) * MAX_WATTS * 1e6 > counter.range_uj:
                 raise Unmeasured(f"for {now - self._read_at:.0f} s no counter was read, so one may have wrapped around twice")
             if current < before and counter.range_uj is None:
                 raise Unmeasured(f"the counter of {counter.name} was set back")
@@ -134,16 +134,16 @@ class Meter:
         self._read_at = now
 
 
-def together(readings: Sequence[tuple[str, Reading]]) -> dict[str, Any]:
+def sum_over_machines(readings: Sequence[tuple[str, Reading]]) -> dict[str, Any]:
     """Return the energy of all machines: "joules" by source, or the reason under "not_measured" if any machine has no
     measurement.
 
     readings: each rank's machine name and reading. Ranks of a machine read the same counters, which count once.
 
     >>> one, other = Reading({("processors", "package-0"): 5.0}), Reading({}, "there are no counters")
-    >>> together([("a", one), ("a", one), ("b", one)])
+    >>> sum_over_machines([("a", one), ("a", one), ("b", one)])
     {'joules': {'processors': 10.0}}
-    >>> together([("a", one), ("b", other)])
+    >>> sum_over_machines([("a", one), ("b", other)])
     {'not_measured': 'there are no counters'}
     """
     if why_not := next((reading.why_not for _, reading in readings if reading.why_not), ""):
@@ -156,8 +156,9 @@ def together(readings: Sequence[tuple[str, Reading]]) -> dict[str, Any]:
     return {"joules": {kind: sum(joules for (source, *_), joules in counters.items() if source == kind) for kind in sources}}
 
 
-def shares(totals: dict[str, Any], steps: int, samples: float, grams_per_kwh: float | None = None) -> dict[str, Any]:
-    """Return the result of `together` with joules per step and per sample, and with grams of carbon dioxide if the carbon
+def with_rates(totals: dict[str, Any], steps: int, samples: float, grams_per_kwh: float | None = None) -> dict[str, Any]:
+    """Return the result of `sum_over_machines` with joules per step and per sample, and with grams of carbon dioxide if the
+    carbon
     intensity of the electricity is given.
     """
     if "joules" not in totals:

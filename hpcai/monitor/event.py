@@ -52,10 +52,10 @@ class Sink(Protocol):
         """Release resources. Called when the run ends on this rank, even after an error."""
 
 
-Heard = Callable[[dict[str, Any]], object]
+Callback = Callable[[dict[str, Any]], object]
 
 
-def require(sinks: Any) -> None:
+def require_sinks(sinks: Any) -> None:
     """Raise UsageError unless `sinks` is a list of sinks."""
     if not isinstance(sinks, (list, tuple)):
         raise UsageError(f"sinks is {type(sinks).__name__}; expected a list of objects with open, event and close")
@@ -64,7 +64,7 @@ def require(sinks: Any) -> None:
             raise UsageError(f"a sink is {type(sink).__name__}; expected an object with open(about), event(event) and close()")
 
 
-def functions(after_step: Heard | None = None, after_epoch: Heard | None = None) -> Sink:
+def functions(after_step: Callback | None = None, after_epoch: Callback | None = None) -> Sink:
     """Return a sink that calls functions with the values of events.
 
     Args:   after_step, after_epoch: functions of the values of "step" and "epoch" events, a dict with the number of steps done
@@ -74,11 +74,11 @@ def functions(after_step: Heard | None = None, after_epoch: Heard | None = None)
     for name, function in (("after_step", after_step), ("after_epoch", after_epoch)):
         if function is not None and not callable(function):
             raise UsageError(f"{name} is {type(function).__name__}; expected a function of a dict")
-    return _Functions({"step": after_step, "epoch": after_epoch})
+    return _CallbackSink({"step": after_step, "epoch": after_epoch})
 
 
-class _Functions:
-    def __init__(self, by_kind: dict[str, Heard | None]):
+class _CallbackSink:
+    def __init__(self, by_kind: dict[str, Callback | None]):
         self.by_kind = by_kind
 
     def open(self, about: dict[str, Any]) -> None:

@@ -76,7 +76,7 @@ class Exposition:
         try:
             server, thread = start_http_server(port, host, self.registry)
         except OSError as error:
-            raise refused(host, port, error) from None
+            raise port_error(host, port, error) from None
 
         def end() -> None:
             server.shutdown()
@@ -94,10 +94,10 @@ def require_free(host: str, port: int) -> None:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             probe.bind(address)
     except OSError as error:
-        raise refused(host, port, error) from None
+        raise port_error(host, port, error) from None
 
 
-def refused(host: str, port: int, error: OSError) -> UsageError:
+def port_error(host: str, port: int, error: OSError) -> UsageError:
     """Return the error for a port that cannot be used."""
     why = "another program listens there" if error.errno == errno.EADDRINUSE else error.strerror or str(error)
     return UsageError(f"--metrics-port {host}:{port} cannot be used: {why}; choose another port, or 0 for any")

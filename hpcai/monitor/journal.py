@@ -12,7 +12,7 @@ from typing import Any
 
 from hpcai.core import strict_json
 from hpcai.monitor import Event
-from hpcai.monitor.append import Appended
+from hpcai.monitor.append import AppendFile
 
 FORMAT = 1
 """The format version of a run's metrics.jsonl, events.jsonl and summary.json. Files without a version have this format."""
@@ -22,11 +22,11 @@ class Journal:
     """The sink that writes events.jsonl."""
 
     def __init__(self, path: Path):
-        self._lines = Appended(path)
+        self._lines = AppendFile(path)
 
     def open(self, about: dict[str, Any]) -> None:
         """Write the "begin" event, with the run's first step and options."""
-        if _is_cut(self._lines.path):
+        if _ends_mid_line(self._lines.path):
             self._lines.add(b"\n")
         self._write("begin", about["step"], {"format": FORMAT, **about})
 
@@ -45,7 +45,7 @@ class Journal:
         self._lines.let_go()
 
 
-def _is_cut(path: Path) -> bool:
+def _ends_mid_line(path: Path) -> bool:
     """Return whether the file ends with an incomplete line, which a killed process has left."""
     try:
         with path.open("rb") as file:

@@ -19,10 +19,10 @@ from hpcai.monitor.metrics import TRAINING
 WRITE_S = 5.0
 """How often metrics are written."""
 
-MOST_STEPS = 10_000
+MAX_QUEUED_STEPS = 10_000
 """The largest number of queued steps. The queue grows this long only while the writer thread hangs on a disk."""
 
-MOST_MISSING = 16
+MAX_MISSING_RANKS = 16
 """The largest number of missing ranks that are named."""
 
 
@@ -65,7 +65,7 @@ class Prometheus:
         """Update the metrics. A step is only queued, to keep it fast; the writer thread counts it."""
         if event.kind == "step":
             self._steps.append(event)
-            if len(self._steps) >= MOST_STEPS:
+            if len(self._steps) >= MAX_QUEUED_STEPS:
                 self._count()
         elif (handler := self._handlers.get(event.kind)) is not None:
             handler(event.step, event.values)
@@ -106,7 +106,7 @@ class Prometheus:
         waited = self.wait()
         self._metric("stalled_seconds").set(waited.seconds)
         self._exposition.forget("hpcai_train_missing_rank")
-        for rank in waited.missing[:MOST_MISSING]:
+        for rank in waited.missing[:MAX_MISSING_RANKS]:
             self._metric("missing_rank", str(rank)).set(1)
         self._metric("updated_timestamp_seconds").set(time.time())
 

@@ -10,7 +10,7 @@ from time import perf_counter
 from typing import Any
 
 from hpcai.core import strict_json
-from hpcai.monitor.append import Appended
+from hpcai.monitor.append import AppendFile
 
 FLUSH_S = 1.0
 
@@ -23,7 +23,7 @@ TAIL_BYTES = 1 << 16
 """The number of bytes at a file's end in which the search for its last step begins."""
 
 
-class Metrics(Appended):
+class MetricsFile(AppendFile):
     """The metrics file of a run. When a run resumes, the lines of steps after `after_step` are cut off. `backlog` holds the
     records of the last steps up to that step; the records that the file lacks are then written.
     """
@@ -38,7 +38,7 @@ class Metrics(Appended):
         if self._begun:
             super().open()
             return
-        valid_bytes, last = _kept(self.path, self.after_step) if self.after_step and self.path.is_file() else (0, 0)
+        valid_bytes, last = _find_resume_point(self.path, self.after_step) if self.after_step and self.path.is_file() else (0, 0)
         super().open()
         if valid_bytes:
             os.truncate(self.path, valid_bytes)
@@ -63,7 +63,7 @@ def _line(record: dict[str, Any]) -> bytes:
     return strict_json.dumps(record).encode() + b"\n"
 
 
-def _kept(path: Path, after_step: int) -> tuple[int, int]:
+def _find_resume_point(path: Path, after_step: int) -> tuple[int, int]:
     """Return where the last complete line of a step up to `after_step` ends, in bytes, and its step; (0, 0) if there is none.
     The search begins at the end, since a long run has a long file.
     """

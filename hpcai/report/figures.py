@@ -82,7 +82,7 @@ def energy_of(run: Run) -> dict[str, Any]:
         return unknown if starts and unknown else {"not_measured": "the run has no events"}
     joules = {source: sum(one["joules"].get(source, 0.0) for one in starts) for source in starts[-1]["joules"]}
     samples = float(np.nansum(run.steps["samples_per_s"] * run.steps["step_ms"])) / 1e3
-    return energy.shares({"joules": joules}, len(run.steps["step"]), samples, run.options.get("carbon_intensity"))
+    return energy.with_rates({"joules": joules}, len(run.steps["step"]), samples, run.options.get("carbon_intensity"))
 
 
 def ranked(runs: Sequence[Run]) -> tuple[list[Run], str]:

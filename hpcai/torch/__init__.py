@@ -12,8 +12,8 @@ from hpcai.torch.hooks import Hook as Hook
 from hpcai.torch.hooks import hook as hook
 from hpcai.torch.modules import load as load
 from hpcai.torch.modules import model as model
-from hpcai.torch.start import keep_freed, register
+from hpcai.torch.start import keep_freed_memory, register
 from hpcai.torch.symmetric import symmetric_empty as symmetric_empty
 
 register()
-keep_freed()
+keep_freed_memory()

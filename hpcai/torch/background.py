@@ -16,10 +16,10 @@ from torch.distributed import Work
 
 from hpcai.comm import background
 from hpcai.comm.communicator import Communicator
-from hpcai.torch.work import Done
+from hpcai.torch.work import CompletedWork
 
 
-class Carried(Work):
+class BackgroundWork(Work):
     """The handle of a call that runs on the background thread."""
 
     def __init__(self, future: torch.futures.Future):
@@ -48,7 +48,7 @@ class Carried(Work):
         return self._future
 
 
-def pays(comm: Communicator) -> bool:
+def should_overlap(comm: Communicator) -> bool:
     """Return whether to run calls on the background thread: across nodes, if MPI allows concurrent calls from several threads."""
     transport: Any = comm.transport
     return comm.size > 1 and not comm.shares_memory and transport.MPI.Query_thread() == transport.MPI.THREAD_MULTIPLE
@@ -60,7 +60,7 @@ def start(call: Callable[[], Any], tensors: Any) -> Work:
     """
     if background.acting_for(threading.current_thread()) is not threading.current_thread():
         call()
-        return Done(tensors)
+        return CompletedWork(tensors)
     future: torch.futures.Future = torch.futures.Future()
 
     def run() -> None:
@@ -72,10 +72,10 @@ def start(call: Callable[[], Any], tensors: Any) -> Work:
         future.set_result(tensors)
 
     background.of_this_thread().start(run)
-    return Carried(future)
+    return BackgroundWork(future)
 
 
-def settle() -> None:
+def wait_for_submitted() -> None:
     """Wait for this thread's submitted calls, before the thread makes a call itself. Raises: the error of a failed call."""
     if threading.current_thread() in background.outstanding:
         background.of_this_thread().wait()

@@ -73,7 +73,7 @@ class ParameterReducers:
         reducer = self._make(name, shape)
         state = reducer.init(x)
         saved = self._loaded.pop(name, None)
-        return reducer, state if saved is None else memories.loaded(state, saved, comm.rank, comm.size)
+        return reducer, state if saved is None else memories.from_state_dicts(state, saved, comm.rank, comm.size)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the residuals of all ranks, by parameter. The result is equal on all ranks, so that one rank can save it.
@@ -84,7 +84,7 @@ class ParameterReducers:
         comm = self._enter()
         return {
             **self._loaded,
-            **{name: comm.allgather_object(memories.plain(state)) for name, (_, state) in sorted(self._reducers.items())},
+            **{name: comm.allgather_object(memories.to_state_dict(state)) for name, (_, state) in sorted(self._reducers.items())},
         }
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:

@@ -19,10 +19,10 @@ PIECE = 1 << 20
 """The number of elements that are gathered at a time."""
 
 OP = ReduceOp.RedOpType
-BY_KERNELS = {hash(ReduceOp(op)): name for op, name in ((OP.SUM, "sum"), (OP.AVG, "mean"), (OP.MIN, "min"), (OP.MAX, "max"))}
+KERNEL_OPS = {hash(ReduceOp(op)): name for op, name in ((OP.SUM, "sum"), (OP.AVG, "mean"), (OP.MIN, "min"), (OP.MAX, "max"))}
 """The kernels' names of operations, by the operation's hash, which is faster to look up than the operation itself."""
 
-BY_TORCH: dict[Any, Callable[..., torch.Tensor]] = {
+TORCH_OPS: dict[Any, Callable[..., torch.Tensor]] = {
     OP.SUM: torch.add,
     OP.AVG: torch.add,
     OP.MIN: torch.minimum,
@@ -32,13 +32,13 @@ BY_TORCH: dict[Any, Callable[..., torch.Tensor]] = {
     OP.BOR: torch.bitwise_or,
     OP.BXOR: torch.bitwise_xor,
 }
-BITS = (OP.BAND, OP.BOR, OP.BXOR)
-KERNELS_TAKE = {dtype for dtype, numpy_dtype in DTYPES.items() if numpy_dtype in CODES}
+BITWISE_OPS = (OP.BAND, OP.BOR, OP.BXOR)
+KERNEL_DTYPES = {dtype for dtype, numpy_dtype in DTYPES.items() if numpy_dtype in CODES}
 
 
 def reduce(comm: Communicator, x: torch.Tensor, op: Any) -> None:
     """Reduce a contiguous tensor in place. Raises: UsageError for an operation that the dtype does not support."""
-    if name := by_kernels(x, op):
+    if name := kernel_op(x, op):
         if comm.size > 1:
             comm.allreduce(array(x), name)
     elif op.op == OP.PREMUL_SUM:
@@ -53,7 +53,7 @@ def reduce(comm: Communicator, x: torch.Tensor, op: Any) -> None:
 
 def reduce_sparse(comm: Communicator, x: torch.Tensor, op: Any) -> None:
     """Sum sparse tensors, whose indices differ between ranks: gather all of them, and add them in rank order."""
-    if by_kernels(x, op) != "sum":
+    if kernel_op(x, op) != "sum":
         raise UsageError(f"sparse tensors of floats and integers can be summed; got {op.op.name} of {x.dtype}")
     local, total = x.coalesce(), torch.zeros_like(x)
     for indices, values in comm.allgather_object((local.indices(), local.values())):
@@ -61,9 +61,9 @@ def reduce_sparse(comm: Communicator, x: torch.Tensor, op: Any) -> None:
     x.copy_(total.coalesce())
 
 
-def by_kernels(x: torch.Tensor, op: Any) -> str:
+def kernel_op(x: torch.Tensor, op: Any) -> str:
     """Return the kernels' name of this operation; empty if they do not support it for this dtype."""
-    return BY_KERNELS.get(hash(op), "") if x.dtype in KERNELS_TAKE else ""
+    return KERNEL_OPS.get(hash(op), "") if x.dtype in KERNEL_DTYPES else ""
 
 
 def _fold(comm: Communicator, x: torch.Tensor, op: Any) -> None:
@@ -74,10 +74,10 @@ def _fold(comm: Communicator, x: torch.Tensor, op: Any) -> None:
         rows = rows.long()  # so that the sum of shorter integers does not overflow
     total = rows[0]
     for row in rows[1:]:
-        total = BY_TORCH[op](total, row)
+        total = TORCH_OPS[op](total, row)
     x.copy_(torch.div(total, comm.size, rounding_mode="trunc") if op == OP.AVG else total)
 
 
 def _check(dtype: torch.dtype, op: Any) -> None:
-    if op not in BY_TORCH or (op in BITS and (dtype.is_floating_point or dtype.is_complex)):
+    if op not in TORCH_OPS or (op in BITWISE_OPS and (dtype.is_floating_point or dtype.is_complex)):
         raise UsageError(f"there is no reduction {op.name} of {dtype}")

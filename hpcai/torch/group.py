@@ -20,8 +20,8 @@ from hpcai.comm.background import outstanding
 from hpcai.comm.communicator import Communicator
 from hpcai.torch import background, folds
 from hpcai.torch.meeting import monitored_barrier
-from hpcai.torch.tensors import array, check, check_number, flat, plain, same_layout, spread
-from hpcai.torch.work import NOTHING, TO_ALL, Done, Mail
+from hpcai.torch.tensors import array, contiguous, flatten, is_viewable, require_count, require_cpu, unflatten_into
+from hpcai.torch.work import COMPLETED, TO_ALL, CompletedWork, PointToPoint
 
 CALLED_BY_TORCH = (
     "allreduce",
@@ -39,7 +39,7 @@ CALLED_BY_TORCH = (
 """The methods of a process group that PyTorch's C++ code calls, even in compiled programs. torch.compile must not trace them."""
 
 
-def untraced(method: Any) -> None:
+def exclude_from_tracing(method: Any) -> None:
     """Exclude a method and its callees from tracing, like torch.compiler.disable, which takes seconds to import."""
     frames: Any = eval_frame
     if hasattr(frames, "set_code_exec_strategy"):  # earlier versions of PyTorch
@@ -47,7 +47,7 @@ def untraced(method: Any) -> None:
         frames.set_code_exec_strategy(method.__code__, frames._FrameExecStrategy(skip, skip))
 
 
-class Identity(dist.ProcessGroup):
+class ProcessGroupIdentity(dist.ProcessGroup):
     """The part of a process group by which PyTorch identifies it: backend, name, description and store."""
 
     def __init__(self, rank: int, size: int, store: Any):
@@ -84,11 +84,11 @@ Tensors = Sequence[torch.Tensor]
 
 SUM = ReduceOp(ReduceOp.SUM)
 
-TRAVELS_ALONE = 1 << 14
+LONG_MESSAGE_ELEMENTS = 1 << 14
 """A tensor of at least this many elements is certainly not sent as a short message."""
 
 
-class Group(Identity):
+class ProcessGroupHpcai(ProcessGroupIdentity):
     """The process group of a communicator. comm: the communicator, for direct calls. uses_thread: whether a background thread
     runs reductions while the program computes.
 
@@ -99,8 +99,8 @@ class Group(Identity):
         """owns: whether the communicator is freed with the group."""
         super().__init__(comm.rank, comm.size, store)
         self.comm, self._owns = comm, owns
-        self._mail = Mail(comm.transport, self.entered)
-        self.carries = background.pays(comm)
+        self._mail = PointToPoint(comm.transport, self.entered)
+        self.carries = background.should_overlap(comm)
 
     # In place.
 
@@ -110,13 +110,13 @@ class Group(Identity):
         if getattr(opts, "asyncOp", True):
             return self.beside(lambda: self._allreduce(tensors, op), list(tensors))
         self._allreduce(tensors, op)
-        return NOTHING
+        return COMPLETED
 
     def _allreduce(self, tensors: Tensors, op: Any) -> None:
         for x in tensors:
             if x.is_sparse:
                 folds.reduce_sparse(self.entered(), x, op)
-            elif same_layout(x):
+            elif is_viewable(x):
                 folds.reduce(self.entered(), x, op)
             else:
                 self._in_place(x, lambda buffer: folds.reduce(self.entered(), buffer, op))
@@ -126,53 +126,53 @@ class Group(Identity):
         if self.carries:
             return background.start(call, tensors)
         call()
-        return Done(tensors)
+        return CompletedWork(tensors)
 
     def allreduce_coalesced(self, tensors: Tensors, opts: Any = None) -> Work:
         """Reduce tensors of one dtype by one call."""
-        joined = flat(tensors)
+        joined = flatten(tensors)
         folds.reduce(self.entered(), joined, opts.reduceOp)
-        spread(joined, tensors)
-        return Done(list(tensors))
+        unflatten_into(joined, tensors)
+        return CompletedWork(list(tensors))
 
     def broadcast(self, tensors: Tensors, opts: Any) -> Work:
         """Copy one rank's tensor to all ranks."""
         for x in tensors:
             self._in_place(x, lambda buffer: self.entered().broadcast(array(buffer), opts.rootRank))
-        return Done(list(tensors))
+        return CompletedWork(list(tensors))
 
     def reduce(self, tensors: Tensors, opts: Any) -> Work:
         """Reduce a tensor to one rank. The other ranks' tensors do not change."""
         for x in tensors:
-            total = plain(x).clone()
+            total = contiguous(x).clone()
             folds.reduce(self.entered(), total, opts.reduceOp)
             if opts.rootRank == self.comm.rank:
                 x.detach().copy_(total)
-        return Done(list(tensors))
+        return CompletedWork(list(tensors))
 
     # From all to all.
 
     def all_gather_single(self, output: torch.Tensor, x: torch.Tensor, opts: Any = None) -> Work:
         """Gather tensors of equal size, concatenated into one tensor."""
-        check_number("elements to gather into", output.numel(), self.comm.size * x.numel())
+        require_count("elements to gather into", output.numel(), self.comm.size * x.numel())
         self._in_place(output, lambda buffer: self._gather(buffer.view(self.comm.size, -1), x))
-        return Done([output])
+        return CompletedWork([output])
 
     def all_gather_single_coalesced(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> Work:
         """Call `all_gather_single` for several pairs of tensors."""
         for output, x in zip(outputs, inputs, strict=True):
             self.all_gather_single(output, x)
-        return Done(list(outputs))
+        return CompletedWork(list(outputs))
 
     def allgather(self, outputs: Sequence[Tensors], inputs: Tensors, opts: Any = None) -> Work:
         """Gather tensors of equal size into a list."""
         for by_rank, x in zip(outputs, inputs, strict=True):
-            check_number("tensors to gather into", len(by_rank), self.comm.size)
+            require_count("tensors to gather into", len(by_rank), self.comm.size)
             rows = by_rank[0].new_empty((self.comm.size, x.numel()), device=x.device)
             self._gather(rows, x)
             for row, output in zip(rows, by_rank, strict=True):
                 output.detach().copy_(row.view(output.shape))
-        return Done([list(by_rank) for by_rank in outputs])
+        return CompletedWork([list(by_rank) for by_rank in outputs])
 
     def allgather_coalesced(self, outputs: Sequence[Tensors], inputs: Tensors, opts: Any = None) -> Work:
         """Call `allgather` for several tensors; `outputs` has a list for each rank."""
@@ -186,22 +186,22 @@ class Group(Identity):
             if opts.rootRank == self.comm.rank:
                 for row, output in zip(rows, outputs[i], strict=True):
                     output.detach().copy_(row.view(output.shape))
-        return Done([list(by_rank) for by_rank in outputs])
+        return CompletedWork([list(by_rank) for by_rank in outputs])
 
     def scatter(self, outputs: Tensors, inputs: Sequence[Tensors], opts: Any) -> Work:
         """Send each rank one of the root's tensors."""
         for i, output in enumerate(outputs):
             rows = output.new_empty((self.comm.size, output.numel()))
             if opts.rootRank == self.comm.rank:
-                rows.copy_(torch.stack([plain(x).view(-1) for x in inputs[i]]))
+                rows.copy_(torch.stack([contiguous(x).view(-1) for x in inputs[i]]))
             self._exchange(rows)
             output.detach().copy_(rows[opts.rootRank].view(output.shape))
-        return Done(list(outputs))
+        return CompletedWork(list(outputs))
 
     def reduce_scatter_single(self, output: torch.Tensor, x: torch.Tensor, opts: Any) -> Work:
         """Reduce a tensor over all ranks; each rank gets its part."""
-        check_number("elements to reduce and scatter", x.numel(), self.comm.size * output.numel())
-        buffer = plain(x)
+        require_count("elements to reduce and scatter", x.numel(), self.comm.size * output.numel())
+        buffer = contiguous(x)
         rows, rank = buffer.view(self.comm.size, -1), self.comm.rank
         aliased = output.untyped_storage().data_ptr() == x.untyped_storage().data_ptr()  # as for an in-place reduce-scatter
         if buffer.data_ptr() == x.data_ptr() and (aliased or not self._keeps_others(rows, opts.reduceOp)):
@@ -209,22 +209,22 @@ class Group(Identity):
         own_row = rows[rank].clone()
         output.detach().copy_(self._reduced_part(rows, opts.reduceOp).view(output.shape))
         rows[rank].copy_(own_row)
-        return Done([output])
+        return CompletedWork([output])
 
     def reduce_scatter_single_coalesced(self, outputs: Tensors, inputs: Tensors, opts: Any) -> Work:
         """Call `reduce_scatter_single` for several pairs of tensors."""
         for output, x in zip(outputs, inputs, strict=True):
             self.reduce_scatter_single(output, x, opts)
-        return Done(list(outputs))
+        return CompletedWork(list(outputs))
 
     def reduce_scatter(self, outputs: Tensors, inputs: Sequence[Tensors], opts: Any) -> Work:
         """Reduce and scatter parts that are given as a list and may differ in length."""
         for output, parts in zip(outputs, inputs, strict=True):
-            joined = flat(parts).clone()
+            joined = flatten(parts).clone()
             folds.reduce(self.entered(), joined, opts.reduceOp)
             own_part = joined.split([x.numel() for x in parts])[self.comm.rank]
             output.detach().copy_(own_part.view(output.shape))
-        return Done(list(outputs))
+        return CompletedWork(list(outputs))
 
     def all_to_all_single(
         self, output: torch.Tensor, x: torch.Tensor, output_sizes: Sequence[int], sizes: Sequence[int], opts: Any = None
@@ -233,11 +233,11 @@ class Group(Identity):
         if not output_sizes and not sizes:
             output.detach().copy_(x.detach().view(output.shape))
             self._in_place(output, self._exchange)
-            return Done([output])
+            return CompletedWork([output])
         even = [len(output) // self.comm.size] * self.comm.size, [len(x) // self.comm.size] * self.comm.size
         parts = list(x.detach().split(list(sizes) or even[1]))
         self.alltoall(list(output.detach().split(list(output_sizes) or even[0])), parts)
-        return Done([output])
+        return CompletedWork([output])
 
     def alltoall(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> Work:
         """Send each rank a tensor, of any length."""
@@ -247,7 +247,7 @@ class Group(Identity):
             pending += [self._mail.receive(outputs[source], source, TO_ALL), self._mail.send(inputs[to], to, TO_ALL)]
         for work in pending:
             work.wait()
-        return Done(list(outputs))
+        return CompletedWork(list(outputs))
 
     def send(self, tensors: Tensors, to: int, tag: int = 0) -> Work:
         """Start to send a tensor."""
@@ -264,7 +264,7 @@ class Group(Identity):
     def barrier(self, opts: Any = None) -> Work:
         """Wait until all ranks have arrived."""
         self.entered().barrier()
-        return NOTHING
+        return COMPLETED
 
     def monitored_barrier(self, timeout: timedelta | None = None, wait_all_ranks: bool = False) -> None:
         """Implement torch.distributed.monitored_barrier."""
@@ -288,27 +288,27 @@ class Group(Identity):
 
     def _end_coalescing(self, device: torch.device) -> Work:
         """Return a finished handle."""
-        return NOTHING
+        return COMPLETED
 
     def entered(self) -> Communicator:
         """Return the communicator, ready for a call from this thread. Several threads may use a PyTorch group, one at a time."""
         if outstanding:
-            background.settle()
+            background.wait_for_submitted()
         if self.comm.guard.ident != threading.get_ident():
             self.comm.guard.hand_over()
         return self.comm
 
     def _in_place(self, x: torch.Tensor, call: Callable[[torch.Tensor], Any]) -> None:
         """Run the call on `x`, or on a contiguous copy that is then copied back."""
-        if same_layout(x):
+        if is_viewable(x):
             call(x)
         else:
-            buffer = plain(x)
+            buffer = contiguous(x)
             call(buffer)
             x.detach().copy_(buffer)
 
     def _gather(self, rows: torch.Tensor, x: torch.Tensor) -> None:
-        check(x)
+        require_cpu(x)
         if (own_row := rows[self.comm.rank]).data_ptr() != x.data_ptr():  # fully_shard gathers in place
             own_row.copy_(x.detach().reshape(-1))
         self.entered().allgather(array(rows))
@@ -317,7 +317,7 @@ class Group(Identity):
         self.entered().alltoall(array(x).reshape(self.comm.size, -1))
 
     def _reduced_part(self, rows: torch.Tensor, op: Any) -> torch.Tensor:
-        if name := folds.by_kernels(rows, op):
+        if name := folds.kernel_op(rows, op):
             self.entered().reduce_scatter(array(rows), name)
         else:
             folds.reduce(self.entered(), rows, op)
@@ -325,7 +325,7 @@ class Group(Identity):
 
     def _keeps_others(self, rows: torch.Tensor, op: Any) -> bool:
         """Return whether a reduce-scatter leaves the other ranks' rows unchanged: in shared memory, except for short messages."""
-        return self.comm.shares_memory and rows.numel() >= TRAVELS_ALONE and bool(folds.by_kernels(rows, op))
+        return self.comm.shares_memory and rows.numel() >= LONG_MESSAGE_ELEMENTS and bool(folds.kernel_op(rows, op))
 
     _allgather_base = all_gather_single
     allgather_into_tensor_coalesced = all_gather_single_coalesced
@@ -335,4 +335,4 @@ class Group(Identity):
 
 
 for _name in CALLED_BY_TORCH:
-    untraced(getattr(Group, _name))
+    exclude_from_tracing(getattr(ProcessGroupHpcai, _name))

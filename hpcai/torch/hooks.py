@@ -15,8 +15,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 from hpcai.errors import UsageError
 from hpcai.torch.compressed import ParameterReducers, ReducerFactory, by_name
-from hpcai.torch.group import Group
-from hpcai.torch.symmetric import Buckets
+from hpcai.torch.group import ProcessGroupHpcai
+from hpcai.torch.symmetric import BucketMover
 from hpcai.torch.tensors import array
 
 
@@ -42,11 +42,11 @@ def hook(
     Returns: the hook, whose `state_dict` goes into checkpoints.
     Raises: UsageError (another backend; no such compression; a model that has a hook).
     """
-    if not isinstance(model, DistributedDataParallel) or not isinstance(model.process_group, Group):
+    if not isinstance(model, DistributedDataParallel) or not isinstance(model.process_group, ProcessGroupHpcai):
         raise UsageError(
             'hook expected a DistributedDataParallel over the backend "hpcai"; call init_process_group("hpcai") first'
         )
-    group: Group = model.process_group
+    group: ProcessGroupHpcai = model.process_group
     factory = compress if callable(compress) else by_name(compress, group.comm.size, seed=seed, feedback=feedback)
     names = {parameter: name for name, parameter in model.module.named_parameters()}
     new_hook = Hook(
@@ -62,10 +62,10 @@ def hook(
 class Hook:
     """A communication hook, with this rank's residuals of compression."""
 
-    def __init__(self, group: Group, compressed: ParameterReducers, plain: bool):
+    def __init__(self, group: ProcessGroupHpcai, compressed: ParameterReducers, plain: bool):
         """plain: whether compression is off."""
         self._group, self._compressed, self._plain = group, compressed, plain
-        self._buckets = Buckets()
+        self._buckets = BucketMover()
         self._waiting: list[tuple[torch.futures.Future[torch.Tensor], torch.Tensor, list[torch.Tensor]]] = []
 
     def reduce(self, bucket: Any) -> torch.futures.Future[torch.Tensor]:

@@ -10,42 +10,43 @@ import torch.distributed as dist
 
 from hpcai.errors import StallError
 
-ANSWER_S = 5.0
+VERDICT_GRACE_S = 5.0
 """How much longer than rank 0 the other ranks wait, for rank 0's verdict."""
 
 
-class NotAllCame(StallError, RuntimeError):
+class BarrierTimeout(StallError, RuntimeError):
     """Ranks did not reach `monitored_barrier`. PyTorch programs expect a RuntimeError with PyTorch's wording."""
 
 
 def monitored_barrier(store: Any, rank: int, size: int, timeout: timedelta | None, wait_all_ranks: bool) -> None:
     """Wait until all ranks have arrived. Rank 0 checks each of the other ranks in turn.
 
-    Raises: NotAllCame on all ranks that arrived. It names the first rank that was late, or all late ranks if `wait_all_ranks`.
+    Raises: BarrierTimeout on all ranks that arrived. It names the first rank that was late, or all late ranks if
+    `wait_all_ranks`.
     """
     limit_s = (dist.default_pg_timeout if timeout is None else timeout).total_seconds()
     if not limit_s:
-        raise NotAllCame(f"Rank {rank} timed out in monitoredBarrier: its time limit is 0")
+        raise BarrierTimeout(f"Rank {rank} timed out in monitoredBarrier: its time limit is 0")
     turn = store.add(f"barrier/{rank}", 1)
     if rank == 0:
         absent = _absent(store, size, turn, limit_s, wait_all_ranks)
         verdict = f"{_ranks(absent)} failed to pass monitoredBarrier in {limit_s * 1000:.0f} ms" if absent else ""
         store.set(f"barrier/{turn}/verdict", verdict or "fine")
         if verdict:
-            raise NotAllCame(verdict)
+            raise BarrierTimeout(verdict)
     else:
         store.set(f"barrier/{turn}/{rank}", "here")
         if (verdict := _verdict(store, turn, limit_s)) != "fine":
             reached = (
                 f"Rank {rank} successfully reached monitoredBarrier, but received errors while waiting for send/recv from rank 0"
             )
-            raise NotAllCame(f"{reached}: {verdict}")
+            raise BarrierTimeout(f"{reached}: {verdict}")
 
 
 def _verdict(store: Any, turn: int, limit_s: float) -> str:
     """Return rank 0's verdict: "fine", or the description of the failure."""
     try:
-        store.wait([f"barrier/{turn}/verdict"], timedelta(seconds=limit_s + ANSWER_S))
+        store.wait([f"barrier/{turn}/verdict"], timedelta(seconds=limit_s + VERDICT_GRACE_S))
     except dist.DistError:
         return f"it did not come within {limit_s:g} s"
     return store.get(f"barrier/{turn}/verdict").decode()

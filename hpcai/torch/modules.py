@@ -48,7 +48,7 @@ def model(
         and reduction == loss.reduction == "mean"
     ):
         weight = functools.partial(_weight, loss)
-    return lambda data: _external(module, loss or _usual(data), reduction, weight, predicts=not data.context)
+    return lambda data: _external(module, loss or _default_loss(data), reduction, weight, predicts=not data.context)
 
 
 def load(module: torch.nn.Module, parameters: Mapping[str, Array]) -> None:
@@ -125,7 +125,7 @@ def _trained(module: torch.nn.Module) -> dict[str, torch.nn.Parameter]:
     return {name: p for name, p in module.named_parameters() if p.requires_grad}
 
 
-def _usual(data: Any) -> Loss:
+def _default_loss(data: Any) -> Loss:
     """Return the default loss for the data."""
     if data.classes or data.context:
         return lambda y, target: functional.cross_entropy(_scores(y, data.classes).flatten(0, -2), target.flatten())

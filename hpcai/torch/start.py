@@ -25,23 +25,23 @@ from hpcai.comm.launch.launcher import launch
 from hpcai.comm.watchdog import timeouts
 from hpcai.errors import LaunchError
 from hpcai.torch import background
-from hpcai.torch.group import Group
+from hpcai.torch.group import ProcessGroupHpcai
 
-NAMES = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE")
+RANK_VARIABLES = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE")
 """The variables from which PyTorch programs read their rank and the number of ranks."""
 
 TAGS = 1 << 15
 
 
 def register() -> None:
-    """Register the backend, let `env://` use MPI unless MASTER_ADDR is set, and set NAMES under a launcher."""
+    """Register the backend, let `env://` use MPI unless MASTER_ADDR is set, and set RANK_VARIABLES under a launcher."""
     dist.Backend.register_backend("hpcai", _create, extended_api=True, devices=["cpu"])
-    _rendezvous_handlers["env"] = _meet
+    _rendezvous_handlers["env"] = _rendezvous
     dist.monitored_barrier = distributed_c10d.monitored_barrier = _monitored_barrier(dist.monitored_barrier)
     launched = launch()
     if launched.name and "RANK" not in os.environ and "MASTER_ADDR" not in os.environ:
         values = launched.rank, launched.size, launched.local_rank, launched.local_size
-        os.environ.update({name: str(number) for name, number in zip(NAMES, values, strict=True)})
+        os.environ.update({name: str(number) for name, number in zip(RANK_VARIABLES, values, strict=True)})
 
 
 def _monitored_barrier(original: Callable[..., None]) -> Callable[..., None]:
@@ -50,7 +50,7 @@ def _monitored_barrier(original: Callable[..., None]) -> Callable[..., None]:
     @functools.wraps(original)
     def called(group: Any = None, timeout: Any = None, wait_all_ranks: bool = False) -> None:
         process_group = distributed_c10d._get_default_group() if group is None else group
-        if isinstance(process_group, Group):
+        if isinstance(process_group, ProcessGroupHpcai):
             process_group.monitored_barrier(timedelta(seconds=timeout) if isinstance(timeout, float) else timeout, wait_all_ranks)
         else:
             original(group, timeout, wait_all_ranks)
@@ -58,21 +58,21 @@ def _monitored_barrier(original: Callable[..., None]) -> Callable[..., None]:
     return called
 
 
-def _create(options: Any, _: Any) -> Group:
+def _create(options: Any, _: Any) -> ProcessGroupHpcai:
     """Return the process group with these options. torch.distributed calls this function only on the group's members."""
     world = job.init()
     members = options.global_ranks_in_group
     if not members:
-        _compare(options.group_rank, options.group_size, world)
+        _require_same_rank(options.group_rank, options.group_size, world)
     comm = world.group(members, zlib.crc32(options.group_id.encode()) % TAGS) if members else world
     has_timeout = options.timeout != dist.default_pg_timeout
     comm.limit_waits(options.timeout.total_seconds() if has_timeout else timeouts.timeout_s())
     if not members:
-        atexit.register(background.settle)  # runs before hpcai tells the others that this rank has ended
-    return Group(comm, options.store, owns=bool(members))
+        atexit.register(background.wait_for_submitted)  # runs before hpcai tells the others that this rank has ended
+    return ProcessGroupHpcai(comm, options.store, owns=bool(members))
 
 
-def _compare(rank: int, size: int, world: Communicator) -> None:
+def _require_same_rank(rank: int, size: int, world: Communicator) -> None:
     """Raise LaunchError if the rank or size from another launcher, or from the program, differs from MPI's."""
     if (rank, size) == (world.rank, world.size):
         return
@@ -87,14 +87,14 @@ def _compare(rank: int, size: int, world: Communicator) -> None:
     )
 
 
-def _compare_said(arguments: Mapping[str, str], world: Communicator) -> None:
+def _check_rank_arguments(arguments: Mapping[str, str], world: Communicator) -> None:
     """Check the rank and size that `init_process_group` was given, or else RANK and WORLD_SIZE, against MPI."""
     rank = arguments.get("rank", os.environ.get("RANK", world.rank))
     size = arguments.get("world_size", os.environ.get("WORLD_SIZE", world.size))
-    _compare(int(rank), int(size), world)
+    _require_same_rank(int(rank), int(size), world)
 
 
-def _meet(url: str, timeout: timedelta = dist.default_pg_timeout, **kwargs: Any) -> Iterator[tuple[Any, int, int]]:
+def _rendezvous(url: str, timeout: timedelta = dist.default_pg_timeout, **kwargs: Any) -> Iterator[tuple[Any, int, int]]:
     """Yield the store, rank and size for `env://`. With MASTER_ADDR, use PyTorch's own handler. Without it, rank 0 opens a store
     and sends its address through MPI.
 
@@ -104,11 +104,11 @@ def _meet(url: str, timeout: timedelta = dist.default_pg_timeout, **kwargs: Any)
         by_mpi = launch().name not in ("", "srun")  # srun may start torchrun, or ranks for NCCL without MPI
         if by_mpi and "TORCHELASTIC_RUN_ID" not in os.environ:
             world = job.init()  # also for other backends, so that an error on one rank ends the others, which would wait
-            _compare_said({}, world)
+            _check_rank_arguments({}, world)
         yield from _env_rendezvous_handler(url, timeout, **kwargs)
         return
     world = job.init()
-    _compare_said(_query_to_dict(url.partition("?")[2]), world)
+    _check_rank_arguments(_query_to_dict(url.partition("?")[2]), world)
     yield _store(world, timeout), world.rank, world.size
 
 
@@ -130,20 +130,20 @@ def _store(world: Communicator, timeout: timedelta) -> Any:
 TRIM_THRESHOLD, MMAP_THRESHOLD = -1, -3
 """Numbers of mallopt's options, from malloc.h."""
 
-KEPT_BYTES = 1 << 30
+TRIM_THRESHOLD_BYTES = 1 << 30
 """The largest amount of free memory that malloc keeps at the top of the heap."""
 
-ALONE_BYTES = 32 << 20
+MMAP_THRESHOLD_BYTES = 32 << 20
 """Larger arrays get their own mapping, which is returned when they are freed. malloc's own threshold grows to this size over
 time.
 """
 
-SET_BY_USERS = ("MALLOC_TRIM_THRESHOLD_", "MALLOC_MMAP_THRESHOLD_", "GLIBC_TUNABLES")
+MALLOC_VARIABLES = ("MALLOC_TRIM_THRESHOLD_", "MALLOC_MMAP_THRESHOLD_", "GLIBC_TUNABLES")
 """The variables with which users tune malloc themselves."""
 
 
-def keep_freed() -> None:
-    """Make glibc's malloc keep freed memory for the next step, unless one of SET_BY_USERS is set. Other C libraries are left
+def keep_freed_memory() -> None:
+    """Make glibc's malloc keep freed memory for the next step, unless one of MALLOC_VARIABLES is set. Other C libraries are left
     unchanged.
 
     Each step frees its gradients. By default malloc returns free memory at the top of the heap to the system, and the next step
@@ -151,6 +151,6 @@ def keep_freed() -> None:
     step on a virtual machine (bench/results/torch.md).
     """
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
-    if mallopt is not None and not any(name in os.environ for name in SET_BY_USERS):
-        mallopt(MMAP_THRESHOLD, ALONE_BYTES)
-        mallopt(TRIM_THRESHOLD, KEPT_BYTES)
+    if mallopt is not None and not any(name in os.environ for name in MALLOC_VARIABLES):
+        mallopt(MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES)
+        mallopt(TRIM_THRESHOLD, TRIM_THRESHOLD_BYTES)

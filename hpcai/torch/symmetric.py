@@ -8,11 +8,11 @@ import torch
 import torch.distributed as dist
 
 from hpcai.errors import UsageError
-from hpcai.torch.group import Group
+from hpcai.torch.group import ProcessGroupHpcai
 from hpcai.torch.tensors import array
 
 
-class Buckets:
+class BucketMover:
     """Moves buckets into symmetric memory in the second step, since DistributedDataParallel rebuilds them after the first.
 
     Views of a bucket move with it: they share its storage, whose memory is swapped.
@@ -21,7 +21,7 @@ class Buckets:
     def __init__(self) -> None:
         self._steps, self._full = 0, False
 
-    def move(self, group: Group, x: torch.Tensor, is_last: bool) -> None:
+    def move(self, group: ProcessGroupHpcai, x: torch.Tensor, is_last: bool) -> None:
         """Move the memory of a bucket. Collective in the second step, even on a rank without data, which contributes zeros."""
         step, self._steps, storage = self._steps, self._steps + is_last, x.untyped_storage()
         if storage.nbytes() != x.numel() * x.element_size():  # in another version of PyTorch
@@ -36,7 +36,7 @@ class Buckets:
             storage._swap_data_ptr_(shared.untyped_storage())
 
 
-def symmetric_empty(*shape: int, dtype: torch.dtype = torch.float32, group: Group | None = None) -> torch.Tensor:
+def symmetric_empty(*shape: int, dtype: torch.dtype = torch.float32, group: ProcessGroupHpcai | None = None) -> torch.Tensor:
     """Return an uninitialised tensor in memory that the ranks share, so that its group's collectives copy nothing. Collective.
 
     Args:   shape: its lengths.
@@ -46,7 +46,7 @@ def symmetric_empty(*shape: int, dtype: torch.dtype = torch.float32, group: Grou
     Raises: UsageError (another backend); ValueError (no such shape).
     """
     process_group = dist.group.WORLD if group is None else group
-    if not isinstance(process_group, Group):
+    if not isinstance(process_group, ProcessGroupHpcai):
         raise UsageError(
             'symmetric_empty expected a process group of the backend "hpcai"; call init_process_group("hpcai") first'
         )

@@ -42,23 +42,23 @@ def array(x: torch.Tensor) -> Array:
 @functools.lru_cache(maxsize=4096)
 def _at(address: int, count: int, dtype: np.dtype) -> Array:
     """Return the array at this address. It is cached, since training reduces the same gradients in every step."""
-    return np.asarray(_Memory(address, count * dtype.itemsize)).view(dtype) if count else np.empty(0, dtype)
+    return np.asarray(_RawBytes(address, count * dtype.itemsize)).view(dtype) if count else np.empty(0, dtype)
 
 
-class _Memory:
+class _RawBytes:
     """Bytes at an address, with numpy's array interface."""
 
     def __init__(self, address: int, nbytes: int):
         self.__array_interface__ = {"data": (address, False), "shape": (nbytes,), "typestr": "|u1", "version": 3}
 
 
-def plain(x: torch.Tensor) -> torch.Tensor:
+def contiguous(x: torch.Tensor) -> torch.Tensor:
     """Return `x`, detached, if it is a contiguous CPU tensor; otherwise a contiguous copy."""
-    check(x)
+    require_cpu(x)
     return x.detach().contiguous().resolve_conj().resolve_neg()
 
 
-def check(x: torch.Tensor) -> None:
+def require_cpu(x: torch.Tensor) -> None:
     """Raise UsageError for a tensor that is not in the host's memory."""
     if not x.is_cpu:
         raise UsageError(
@@ -68,23 +68,23 @@ def check(x: torch.Tensor) -> None:
         )
 
 
-def check_number(subject: str, count: int, expected: int) -> None:
+def require_count(subject: str, count: int, expected: int) -> None:
     """Raise UsageError if a number of tensors or elements is not the expected number."""
     if count != expected:
         raise UsageError(f"{subject}: expected {expected}, one part for each rank, got {count}")
 
 
-def same_layout(x: torch.Tensor) -> bool:
+def is_viewable(x: torch.Tensor) -> bool:
     """Return whether `array(x)` has the same elements as `x`, so that a collective can work on it in place."""
     return x.is_cpu and x.is_contiguous() and not x.is_conj() and not x.is_neg()
 
 
-def flat(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
+def flatten(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
     """Return the concatenated elements of several tensors of one dtype."""
-    return torch.cat([plain(x).reshape(-1) for x in tensors]) if len(tensors) > 1 else plain(tensors[0]).reshape(-1)
+    return torch.cat([contiguous(x).reshape(-1) for x in tensors]) if len(tensors) > 1 else contiguous(tensors[0]).reshape(-1)
 
 
-def spread(joined: torch.Tensor, tensors: Sequence[torch.Tensor]) -> None:
+def unflatten_into(joined: torch.Tensor, tensors: Sequence[torch.Tensor]) -> None:
     """Copy the elements of `joined` into these tensors in turn."""
     for part, x in zip(joined.split([x.numel() for x in tensors]), tensors, strict=True):
         x.detach().copy_(part.view(x.shape))

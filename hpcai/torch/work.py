@@ -10,10 +10,10 @@ import torch
 from torch.distributed import Work
 
 from hpcai.comm.transport.mpi import tagged
-from hpcai.torch.tensors import array, plain, same_layout
+from hpcai.torch.tensors import array, contiguous, is_viewable
 
 
-class Done(Work):
+class CompletedWork(Work):
     """A finished call. Its future holds the tensors, as DistributedDataParallel expects."""
 
     def __init__(self, tensors: Any = ()):
@@ -46,11 +46,11 @@ class Done(Work):
         return future
 
 
-NOTHING = Done()
+COMPLETED = CompletedWork()
 """The handle of a blocking call, whose tensors nobody requests."""
 
 
-class UnderWay(Done):
+class MessageWork(CompletedWork):
     """A message in flight. `finish` is called once, when the message is complete, and copies received data to its destination."""
 
     def __init__(self, request: Any, tensors: Sequence[torch.Tensor], finish: Callable[[], None]):
@@ -97,31 +97,31 @@ class UnderWay(Done):
 TO_ALL = tagged.TO_ALL
 
 
-class Mail:
+class PointToPoint:
     """Sends and receives a group's point-to-point messages. It keeps their tensors alive, since programs may drop the handles."""
 
     def __init__(self, transport: Any, enter: Callable[[], Any]):
         """enter: called before each message, so that this thread may use the communicator."""
         self.transport, self._enter = transport, enter
-        self._messages: list[UnderWay] = []
+        self._messages: list[MessageWork] = []
 
     def send(self, x: torch.Tensor, to: int, tag: int) -> Work:
         """Start to send a tensor."""
-        buffer = plain(x)
+        buffer = contiguous(x)
         self._begin()
-        return self._track(UnderWay(tagged.send(self.transport, array(buffer), to, tag), [buffer], lambda: None))
+        return self._track(MessageWork(tagged.send(self.transport, array(buffer), to, tag), [buffer], lambda: None))
 
     def receive(self, x: torch.Tensor, source: int | None, tag: int) -> Work:
         """Start to receive a tensor, from any rank if `source` is None."""
-        buffer = x if same_layout(x) else plain(x)
+        buffer = x if is_viewable(x) else contiguous(x)
         finish = (lambda: None) if buffer is x else lambda: x.detach().copy_(buffer)
         self._begin()
-        return self._track(UnderWay(tagged.receive(self.transport, array(buffer), source, tag), [x, buffer], finish))
+        return self._track(MessageWork(tagged.receive(self.transport, array(buffer), source, tag), [x, buffer], finish))
 
     def _begin(self) -> None:
         self._enter()
         self._messages = [message for message in self._messages if not message.is_completed()]
 
-    def _track(self, message: UnderWay) -> Work:
+    def _track(self, message: MessageWork) -> Work:
         self._messages.append(message)
         return message

@@ -249,7 +249,7 @@ def fit(
     Raises: UsageError, DataError, FolderTaken, CheckpointError, NonFiniteError, RanksLost, Leave, OSError, on all ranks alike.
     """
     user_objects.require_guard()
-    event.require(sinks)
+    event.require_sinks(sinks)
     if comm is not None and not isinstance(comm, Communicator):
         raise UsageError(
             f"comm is {type(comm).__name__}; expected an hpcai.Communicator from hpcai.init(), or one split "

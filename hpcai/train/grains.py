@@ -21,7 +21,7 @@ from hpcai.nn.sequence import BatchPosition
 from hpcai.ops import integers
 from hpcai.reduce import reproducible
 from hpcai.strategies.strategy import find_state
-from hpcai.strategies.wrappers.reproducible import Reproducible
+from hpcai.strategies.wrappers.reproducible import ReproducibleState
 from hpcai.train.replica import Replica
 
 MARGIN = 8
@@ -36,7 +36,7 @@ def sum_into(replica: Replica, x: Array, target: Array, batch: int, scale: float
     Returns: a list [loss, votes..., and the weight of the targets if targets have weights], and the seconds of communication;
     None if a gradient is not finite.
     """
-    comm, kept = replica.mesh.dp, find_state(replica.state, Reproducible)
+    comm, kept = replica.mesh.dp, find_state(replica.state, ReproducibleState)
     assert kept is not None
     first = sharding.shard_start(batch, comm.rank, comm.size, replica.grain, replica.shares)
     while True:

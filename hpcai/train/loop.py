@@ -94,10 +94,10 @@ def _begin(
     options = kept_zeros.decided(options, comm)
     memory_check.require(options, dataset, comm)
     options = auto_compress.decided(options, dataset, comm)
-    comm.on_root(lambda: provenance.of(options))  # takes time at the first call, which should not be in a step
+    comm.on_root(lambda: provenance.for_options(options))  # takes time at the first call, which should not be in a step
     replica = new_replica(options, dataset, comm, resume.cut(options, comm))
     progress = resume.start(options, replica, comm, folder)
-    comm.on_root(lambda: outputs.keep_tokenizer(data.tokenizer(options), resume.folders(options)))
+    comm.on_root(lambda: outputs.copy_tokenizer(data.tokenizer(options), resume.folders(options)))
 
     run = _run(options, dataset, progress, Saver(replica, comm, place, options.keep_checkpoints), reserve, locks, sinks)
     run.in_script = in_script

@@ -10,7 +10,7 @@ import pytest
 import hpcai
 from hpcai.comm import threads
 from hpcai.core import strict_json
-from hpcai.monitor.steps import Metrics
+from hpcai.monitor.steps import MetricsFile
 from hpcai.train import epoch
 from hpcai.train.history import Evaluation
 from hpcai.train.loop import fit
@@ -44,7 +44,7 @@ def test_others_are_null_and_named(bad):
 
 
 def test_a_line_of_metrics(tmp_path):
-    metrics = Metrics(tmp_path / "m.jsonl", after_step=0)
+    metrics = MetricsFile(tmp_path / "m.jsonl", after_step=0)
     metrics.write({"step": 1, "loss": float("inf")})
     metrics.close()
     (line,) = (tmp_path / "m.jsonl").read_text().splitlines()

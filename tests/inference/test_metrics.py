@@ -267,4 +267,4 @@ def test_the_picture_has_a_panel_of_what_is_tested_with_units(tmp_path, monkeypa
 
 def test_a_loss_of_ones_own_has_no_unit():
     dataset = Dataset("made", *[np.zeros((0, 1))] * 4, (1,), 0)
-    assert curve.unit("mine", dataset) == curve.unit("mean_squared_error", dataset) == ""
+    assert curve.loss_unit("mine", dataset) == curve.loss_unit("mean_squared_error", dataset) == ""

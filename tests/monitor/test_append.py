@@ -7,14 +7,14 @@ import shutil
 import pytest
 
 from hpcai.monitor import Event
-from hpcai.monitor.append import Appended
+from hpcai.monitor.append import AppendFile
 from hpcai.monitor.journal import Journal
-from hpcai.monitor.steps import Metrics
+from hpcai.monitor.steps import MetricsFile
 
 
 def added(path, disturb):
     """Two lines, between which a file of this path is disturbed."""
-    log = Metrics(path, 0)
+    log = MetricsFile(path, 0)
     log.open()
     for step in (1, 2):
         log.write({"step": step})
@@ -49,7 +49,7 @@ def test_a_folder_that_was_removed_is_made_again(tmp_path):
 
 
 def test_a_stale_file_handle_is_reopened(tmp_path, capsys):
-    log = Appended(tmp_path / "lines")
+    log = AppendFile(tmp_path / "lines")
     log.open()
     stale = log._file
 

@@ -95,6 +95,6 @@ def test_energy_is_shared_out_to_steps_samples_and_carbon(tmp_path, monkeypatch)
 
 def test_electricity_without_carbon_dioxide_has_0_grams():
     totals = {"joules": {"processors": 3.6e6}}
-    assert energy.shares(totals, 2, 100, 0.0)["grams_co2"] == 0
-    assert energy.shares(totals, 2, 100, 400.0)["grams_co2"] == pytest.approx(400)
-    assert "grams_co2" not in energy.shares(totals, 2, 100)
+    assert energy.with_rates(totals, 2, 100, 0.0)["grams_co2"] == 0
+    assert energy.with_rates(totals, 2, 100, 400.0)["grams_co2"] == pytest.approx(400)
+    assert "grams_co2" not in energy.with_rates(totals, 2, 100)

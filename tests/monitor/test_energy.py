@@ -7,7 +7,7 @@ import types
 import pytest
 
 from hpcai.monitor import energy, nvidia
-from hpcai.monitor.energy import Meter, Reading, Unmeasured, rapl, shares, together
+from hpcai.monitor.energy import Meter, Reading, Unmeasured, rapl, sum_over_machines, with_rates
 
 RANGE = 262_143_328_850
 
@@ -60,7 +60,7 @@ def metered(tree):
 
 def joules(reading):
     assert not reading.why_not
-    return together([("here", reading)])["joules"]
+    return sum_over_machines([("here", reading)])["joules"]
 
 
 def test_packages_and_memory_count_once_and_exactly(tree, metered):
@@ -139,21 +139,21 @@ def test_a_gap_in_which_a_counter_may_have_wrapped_twice_is_not_measured(tree, m
 @pytest.mark.parametrize("mapping", ["aabb", "abab", "aaab", "baaa"])
 def test_ranks_of_a_machine_count_its_energy_once(mapping):
     of = {"a": Reading({("processors", "p0"): 3.0, ("memory", "m0"): 1.0}), "b": Reading({("processors", "p0"): 5.0})}
-    assert together([(machine, of[machine]) for machine in mapping]) == {"joules": {"processors": 8.0, "memory": 1.0}}
+    assert sum_over_machines([(machine, of[machine]) for machine in mapping]) == {"joules": {"processors": 8.0, "memory": 1.0}}
 
 
 def test_one_machine_without_counters_is_no_part_of_a_sum():
     known, unknown = Reading({("processors", "p0"): 3.0}), Reading({}, "no rights")
-    assert together([("a", known), ("b", unknown)]) == {"not_measured": "no rights"}
-    assert shares({"not_measured": "no rights"}, 10, 100, 400.0) == {"not_measured": "no rights"}
+    assert sum_over_machines([("a", known), ("b", unknown)]) == {"not_measured": "no rights"}
+    assert with_rates({"not_measured": "no rights"}, 10, 100, 400.0) == {"not_measured": "no rights"}
 
 
 def test_shares_of_steps_and_samples_and_carbon_only_if_its_intensity_is_given():
-    rates = shares({"joules": {"processors": 3.0e6, "memory": 0.6e6}}, 100, 1000)
+    rates = with_rates({"joules": {"processors": 3.0e6, "memory": 0.6e6}}, 100, 1000)
     assert (rates["whole_joules"], rates["joules_per_step"], rates["joules_per_sample"]) == (3.6e6, 3.6e4, 3.6e3)
     assert "grams_co2" not in rates
-    assert shares({"joules": {"processors": 3.6e6}}, 100, 1000, 380.0)["grams_co2"] == pytest.approx(380.0)
-    assert shares({"joules": {"processors": 3.6e6}}, 0, 0) == {"joules": {"processors": 3.6e6}, "whole_joules": 3.6e6}
+    assert with_rates({"joules": {"processors": 3.6e6}}, 100, 1000, 380.0)["grams_co2"] == pytest.approx(380.0)
+    assert with_rates({"joules": {"processors": 3.6e6}}, 0, 0) == {"joules": {"processors": 3.6e6}, "whole_joules": 3.6e6}
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ import pytest
 torch = pytest.importorskip("torch")
 
 import hpcai.torch  # noqa: E402, F401
-from hpcai.torch.start import SET_BY_USERS  # noqa: E402
+from hpcai.torch.start import MALLOC_VARIABLES  # noqa: E402
 
 MIB = 1 << 18
 """Elements."""
@@ -23,6 +23,6 @@ def new_pages(lengths):
     return resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before
 
 
-@pytest.mark.skipif(any(name in os.environ for name in SET_BY_USERS), reason="a variable says how malloc is to be")
+@pytest.mark.skipif(any(name in os.environ for name in MALLOC_VARIABLES), reason="a variable says how malloc is to be")
 def test_gradients_of_a_step_get_the_memory_of_the_last_one():
     assert new_pages([4 * MIB] * 20) < 10_000  # of 20,480; one of the arrays may lie elsewhere

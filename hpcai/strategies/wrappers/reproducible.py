@@ -12,7 +12,7 @@ LARGEST_EXPONENT = 256
 
 
 @dataclass
-class Reproducible(Wrapped):
+class ReproducibleState(Wrapped):
     """The state of `reproducible`. exponent: the next step's gradients are expected below 2^exponent; None before the first."""
 
     exponent: int | None = None
@@ -24,7 +24,7 @@ def reproducible(inner: Strategy) -> Strategy:
     train/grains.py computes and sums these gradients before `finalize`, so `filled` is never called.
     """
 
-    def persistent(state: Reproducible) -> list[PersistentArray]:
+    def persistent(state: ReproducibleState) -> list[PersistentArray]:
         def put(counter: Any) -> None:
             if counter is None or (type(counter) is int and abs(counter) <= LARGEST_EXPONENT):
                 state.exponent = counter
@@ -34,4 +34,4 @@ def reproducible(inner: Strategy) -> Strategy:
             PersistentArray("exponent", "counter", counter=state.exponent, put=put, early=True),
         ]
 
-    return wrapping(inner, lambda inner_state, setup: Reproducible(inner_state))._replace(persistent=persistent)
+    return wrapping(inner, lambda inner_state, setup: ReproducibleState(inner_state))._replace(persistent=persistent)

@@ -13,26 +13,26 @@ from hpcai.comm import job
 from hpcai.errors import UsageError
 from hpcai.torch import horovod
 
-ALSO = ("horovod.common", "horovod.common.exceptions", "horovod.common.util")
+OTHER_MODULES = ("horovod.common", "horovod.common.exceptions", "horovod.common.util")
 """Other Horovod modules from which programs import names that `horovod.torch` provides here."""
 
 
 def main() -> None:
     """Run the program that the command line names, with the arguments that follow. Raises: UsageError (no such file)."""
     job.init().on_root(_check)
-    stand_in()
+    install_as_horovod()
     del sys.argv[0]
     sys.path[0] = os.path.dirname(os.path.abspath(sys.argv[0]))
     runpy.run_path(sys.argv[0], run_name="__main__")
 
 
-def stand_in() -> None:
+def install_as_horovod() -> None:
     """Make `import horovod.torch` return hpcai's module in this process, also inside libraries."""
     package: Any = module_from_spec(ModuleSpec("horovod", None, is_package=True))
     package.torch = package.common = horovod
     modules = {name: module for name, module in sys.modules.items() if name.split(".")[:3] == horovod.__name__.split(".")}
     aliases = {name.replace(horovod.__name__, "horovod.torch"): module for name, module in modules.items()}
-    sys.modules |= {"horovod": package, **aliases, **dict.fromkeys(ALSO, horovod)}
+    sys.modules |= {"horovod": package, **aliases, **dict.fromkeys(OTHER_MODULES, horovod)}
 
 
 def _check() -> None:

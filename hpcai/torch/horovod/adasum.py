@@ -9,26 +9,26 @@ from __future__ import annotations
 import torch
 
 from hpcai.comm.communicator import Communicator
-from hpcai.torch.tensors import array, plain
+from hpcai.torch.tensors import array, contiguous
 
 
-def reduce(comm: Communicator, x: torch.Tensor) -> None:
+def adasum(comm: Communicator, x: torch.Tensor) -> None:
     """Replace `x` by the Adasum of all ranks' tensors. Cost: memory for the tensors of all ranks."""
     rows = x.new_empty((comm.size, x.numel()))
-    rows[comm.rank] = plain(x).reshape(-1)
+    rows[comm.rank] = contiguous(x).reshape(-1)
     comm.allgather(array(rows))
     vectors = list(rows)
     while len(vectors) > 1:
-        vectors = [_combined(a, b) for a, b in zip(vectors[::2], vectors[1::2], strict=False)] + vectors[len(vectors) & ~1 :]
+        vectors = [_adasum_pair(a, b) for a, b in zip(vectors[::2], vectors[1::2], strict=False)] + vectors[len(vectors) & ~1 :]
     x.detach().copy_(vectors[0].view(x.shape))
 
 
-def _combined(a: torch.Tensor, b: torch.Tensor) -> torch.Tensor:
+def _adasum_pair(a: torch.Tensor, b: torch.Tensor) -> torch.Tensor:
     a, b = a.double(), b.double()
     dot = a @ b
-    return _coefficient(dot, a) * a + _coefficient(dot, b) * b
+    return _adasum_coefficient(dot, a) * a + _adasum_coefficient(dot, b) * b
 
 
-def _coefficient(dot: torch.Tensor, a: torch.Tensor) -> torch.Tensor:
+def _adasum_coefficient(dot: torch.Tensor, a: torch.Tensor) -> torch.Tensor:
     """Return the coefficient of `a` in the sum; 1 if `a` is zero."""
     return 1 - dot / (2 * (a @ a)).clamp(min=torch.finfo(a.dtype).tiny)

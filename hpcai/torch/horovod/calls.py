@@ -13,10 +13,10 @@ from typing import Any, NamedTuple
 import torch
 
 from hpcai.core.text import counted
-from hpcai.torch.horovod.kinds import BY_NAME, KINDS, Reduction
-from hpcai.torch.horovod.negotiation import Call, Negotiation, Refused
+from hpcai.torch.horovod.kinds import COLLECTIVES, REDUCE_OPS, Reduction
+from hpcai.torch.horovod.negotiation import HorovodArgumentError, Negotiation, PendingCall
 from hpcai.torch.horovod.process_sets import ProcessSet, global_process_set
-from hpcai.torch.tensors import check
+from hpcai.torch.tensors import require_cpu
 
 Average, Sum, Min, Max, Product, Adasum = "Average", "Sum", "Min", "Max", "Product", "Adasum"
 """Operations."""
@@ -28,7 +28,7 @@ class Handle(NamedTuple):
     """A pending call. `finish` turns the call's output tensors into its result."""
 
     negotiation: Negotiation
-    call: Call
+    call: PendingCall
     finish: Callable[[Any], Any]
 
 
@@ -52,15 +52,15 @@ def join(device: int = -1) -> int:
 
 def barrier(process_set: ProcessSet = global_process_set) -> None:
     """Wait until all ranks have arrived."""
-    synchronize(_asked("barrier", None, [], None, process_set, list))
+    synchronize(_request("barrier", None, [], None, process_set, list))
 
 
-def _asked(
+def _request(
     kind: str, how: Any, tensors: Tensors, name: str | None, process_set: ProcessSet, finish: Callable[[Any], Any]
 ) -> Handle:
     for x in tensors:
-        check(x)
-    return Handle(process_set.negotiation, process_set.negotiation.ask(KINDS[kind], how, tensors, name), finish)
+        require_cpu(x)
+    return Handle(process_set.negotiation, process_set.negotiation.ask(COLLECTIVES[kind], how, tensors, name), finish)
 
 
 def _first(outputs: Tensors) -> torch.Tensor:
@@ -70,17 +70,17 @@ def _first(outputs: Tensors) -> torch.Tensor:
 def _rows(x: torch.Tensor, kind: str) -> torch.Tensor:
     """Return the detached tensor. Raises: Refused for a scalar, which has no rows."""
     if not x.dim():
-        raise Refused(f"{kind} joins rows, and a number has none: pass x.reshape(1)")
+        raise HorovodArgumentError(f"{kind} joins rows, and a number has none: pass x.reshape(1)")
     return x.detach()
 
 
 def reduction(op: str | None, average: bool | None, before: float = 1.0, after: float = 1.0) -> Reduction:
     """Return the checked arguments of a reduction. Raises: Refused (no such operation, or both op and average)."""
     if op is not None and average is not None:
-        raise Refused("op and average are both given: leave out average, which is an earlier name")
+        raise HorovodArgumentError("op and average are both given: leave out average, which is an earlier name")
     chosen = (Average if average is not False else Sum) if op is None else op
-    if chosen not in (*BY_NAME, Adasum):
-        raise Refused(f"op is {chosen!r}; expected hvd.{', hvd.'.join((*BY_NAME, Adasum))}")
+    if chosen not in (*REDUCE_OPS, Adasum):
+        raise HorovodArgumentError(f"op is {chosen!r}; expected hvd.{', hvd.'.join((*REDUCE_OPS, Adasum))}")
     return Reduction(chosen, float(before), float(after))
 
 
@@ -96,8 +96,8 @@ def grouped_allreduce_async_(
     """Start to reduce tensors in place, as one call."""
     how = reduction(op, average, prescale_factor, postscale_factor)
     if how.op == Adasum and not all(x.is_floating_point() and not x.is_sparse for x in tensors):
-        raise Refused("op=hvd.Adasum is for dense tensors of floats")
-    return _asked("allreduce", how, list(tensors), name, process_set, list)
+        raise HorovodArgumentError("op=hvd.Adasum is for dense tensors of floats")
+    return _request("allreduce", how, list(tensors), name, process_set, list)
 
 
 def grouped_allreduce_async(tensors: Tensors, *args: Any, **kwargs: Any) -> Handle:
@@ -139,14 +139,14 @@ def allgather_async(tensor: torch.Tensor, name: str | None = None, process_set: 
 
 def grouped_allgather_async(tensors: Tensors, name: str | None = None, process_set: ProcessSet = global_process_set) -> Handle:
     """Start `allgather_async` for several tensors, as one call."""
-    return _asked("allgather", None, [_rows(x, "allgather") for x in tensors], name, process_set, list)
+    return _request("allgather", None, [_rows(x, "allgather") for x in tensors], name, process_set, list)
 
 
 def broadcast_async_(
     tensor: torch.Tensor, root_rank: int, name: str | None = None, process_set: ProcessSet = global_process_set
 ) -> Handle:
     """Start to replace a tensor by the root rank's tensor."""
-    return _asked("broadcast", process_set.number(root_rank), [tensor], name, process_set, _first)
+    return _request("broadcast", process_set.number(root_rank), [tensor], name, process_set, _first)
 
 
 def broadcast_async(tensor: torch.Tensor, *args: Any, **kwargs: Any) -> Handle:
@@ -163,10 +163,14 @@ def rows_for_each(tensor: torch.Tensor, splits: Any, process_set: ProcessSet) ->
     """Return how many rows of a tensor each rank gets. Raises: Refused (splits that do not fit the ranks and rows)."""
     size, count = process_set.size(), len(_rows(tensor, "alltoall"))
     if splits is None and count % size:
-        raise Refused(f"alltoall of {counted(count, 'row')} needs splits, as they do not divide by the number of ranks, {size}")
+        raise HorovodArgumentError(
+            f"alltoall of {counted(count, 'row')} needs splits, as they do not divide by the number of ranks, {size}"
+        )
     rows = torch.as_tensor([count // size] * size if splits is None else splits, device="cpu")
     if rows.is_floating_point() or rows.shape != (size,) or rows.sum() != count or (rows < 0).any():
-        raise Refused(f"alltoall: splits are {rows.tolist()}; expected a number for each rank ({size}), {count} together")
+        raise HorovodArgumentError(
+            f"alltoall: splits are {rows.tolist()}; expected a number for each rank ({size}), {count} together"
+        )
     return rows.to(torch.int64)
 
 
@@ -175,7 +179,7 @@ def alltoall_async(
 ) -> Handle:
     """Start to send each rank some rows. The result is the received rows, and with `splits` also their number from each rank."""
     rows = rows_for_each(tensor, splits, process_set)
-    return _asked("alltoall", None, [tensor, rows], name, process_set, _first if splits is None else tuple)
+    return _request("alltoall", None, [tensor, rows], name, process_set, _first if splits is None else tuple)
 
 
 def grouped_reducescatter_async(
@@ -189,8 +193,8 @@ def grouped_reducescatter_async(
     """Start to reduce tensors; each rank gets a part of the rows."""
     how = reduction(op, None, prescale_factor, postscale_factor)
     if op == Adasum:
-        raise Refused("op=hvd.Adasum is for allreduce")
-    return _asked("reducescatter", how, [_rows(x, "reducescatter") for x in tensors], name, process_set, list)
+        raise HorovodArgumentError("op=hvd.Adasum is for allreduce")
+    return _request("reducescatter", how, [_rows(x, "reducescatter") for x in tensors], name, process_set, list)
 
 
 def reducescatter_async(tensor: torch.Tensor, *args: Any, **kwargs: Any) -> Handle:

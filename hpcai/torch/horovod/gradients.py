@@ -10,13 +10,13 @@ import torch
 from hpcai.torch.horovod import calls
 from hpcai.torch.horovod.calls import Average, Max, Min, Product, Sum, synchronize
 from hpcai.torch.horovod.compression import Compression
-from hpcai.torch.horovod.negotiation import Refused
+from hpcai.torch.horovod.negotiation import HorovodArgumentError
 from hpcai.torch.horovod.process_sets import ProcessSet, global_process_set
 
 Tensors = Sequence[torch.Tensor]
 
 
-class _Through(torch.autograd.Function):
+class _CustomGradient(torch.autograd.Function):
     """A function of tensors with a custom gradient."""
 
     @staticmethod
@@ -29,18 +29,18 @@ class _Through(torch.autograd.Function):
         return None, None, *ctx.back(list(gradients))
 
 
-def _through(forward: Callable[..., Tensors], backward: Callable[..., Tensors], *tensors: torch.Tensor) -> Any:
+def _with_gradient(forward: Callable[..., Tensors], backward: Callable[..., Tensors], *tensors: torch.Tensor) -> Any:
     """Return `forward` of the tensors, with `backward` as its gradient. Raises: Refused (an argument is not a tensor)."""
     for x in tensors:
         if not isinstance(x, torch.Tensor):
-            raise Refused(f"expected a tensor, got {type(x).__name__}: pass torch.tensor(x)")
-    return _Through.apply(forward, backward, *tensors)
+            raise HorovodArgumentError(f"expected a tensor, got {type(x).__name__}: pass torch.tensor(x)")
+    return _CustomGradient.apply(forward, backward, *tensors)
 
 
 def _require_linear(op: str | None) -> None:
     """Raise Refused for operations whose gradient is not the same reduction of the gradients."""
     if op in (Min, Max, Product):
-        raise Refused(f"op=hvd.{op} has no gradient here; reduce x.detach(), or take hvd.Sum or hvd.Average")
+        raise HorovodArgumentError(f"op=hvd.{op} has no gradient here; reduce x.detach(), or take hvd.Sum or hvd.Average")
 
 
 def grouped_allreduce(
@@ -64,7 +64,7 @@ def grouped_allreduce(
         return reduced(gradients)
 
     pairs = [compression.compress(x) for x in tensors]
-    outputs = _through(lambda xs: reduced(xs, name), backward, *(x for x, _ in pairs))
+    outputs = _with_gradient(lambda xs: reduced(xs, name), backward, *(x for x, _ in pairs))
     return [compression.decompress(x, ctx) for x, (_, ctx) in zip(outputs, pairs, strict=True)]
 
 
@@ -100,7 +100,7 @@ def grouped_allgather(
         means = grouped_allreduce(gradients, process_set=process_set)
         return [mean.split(rows)[process_set.rank()] for mean, rows in zip(means, lengths, strict=True)]
 
-    gathered = _through(lambda xs: synchronize(calls.grouped_allgather_async(xs, name, process_set)), backward, *tensors)
+    gathered = _with_gradient(lambda xs: synchronize(calls.grouped_allgather_async(xs, name, process_set)), backward, *tensors)
     return list(gathered)
 
 
@@ -116,7 +116,7 @@ def broadcast(
         mean = allreduce(gradients[0], process_set=process_set)
         return [mean * (process_set.rank() == process_set.number(root_rank))]
 
-    return _through(forward, backward, tensor)[0]
+    return _with_gradient(forward, backward, tensor)[0]
 
 
 def alltoall(
@@ -137,7 +137,7 @@ def alltoall(
     def backward(gradients: Tensors) -> Tensors:
         return [synchronize(calls.alltoall_async(gradients[0], received_splits[0], None, process_set))[0]]
 
-    output = _through(forward, backward, tensor)[0]
+    output = _with_gradient(forward, backward, tensor)[0]
     return output if splits is None else (output, received_splits[0])
 
 
@@ -162,7 +162,7 @@ def grouped_reducescatter(
         return synchronize(calls.grouped_allgather_async([x * factor for x in gradients], None, process_set))
 
     pairs = [compression.compress(x) for x in tensors]
-    outputs = _through(forward, backward, *(x for x, _ in pairs))
+    outputs = _with_gradient(forward, backward, *(x for x, _ in pairs))
     return [compression.decompress(x, ctx) for x, (_, ctx) in zip(outputs, pairs, strict=True)]
 
 

@@ -10,14 +10,14 @@ import torch
 from torch.distributed import ReduceOp, ReduceScatterOptions
 
 from hpcai.torch import folds
-from hpcai.torch.group import TRAVELS_ALONE, Group
+from hpcai.torch.group import LONG_MESSAGE_ELEMENTS, ProcessGroupHpcai
 from hpcai.torch.horovod import adasum
-from hpcai.torch.tensors import array, flat, same_layout, spread
+from hpcai.torch.tensors import array, flatten, is_viewable, unflatten_into
 
 Tensors = Sequence[torch.Tensor]
 
-BY_NAME = {"Average": ReduceOp.AVG, "Sum": ReduceOp.SUM, "Min": ReduceOp.MIN, "Max": ReduceOp.MAX, "Product": ReduceOp.PRODUCT}
-TOGETHER = 1 << 20
+REDUCE_OPS = {"Average": ReduceOp.AVG, "Sum": ReduceOp.SUM, "Min": ReduceOp.MIN, "Max": ReduceOp.MAX, "Product": ReduceOp.PRODUCT}
+FUSION_ELEMENTS = 1 << 20
 """The largest number of elements of short tensors that are fused into one message."""
 
 
@@ -29,44 +29,44 @@ class Reduction(NamedTuple):
     after: float = 1.0
 
 
-class Kind(NamedTuple):
+class HorovodCollective(NamedTuple):
     """A collective. `run(group, how, tensors)` returns an output for each tensor. ragged: whether first dimensions may differ."""
 
     name: str
-    run: Callable[[Group, Any, Tensors], Tensors]
+    run: Callable[[ProcessGroupHpcai, Any, Tensors], Tensors]
     ragged: bool = False
 
     @staticmethod
-    def named(name: str) -> Kind:
+    def named(name: str) -> HorovodCollective:
         """Return the collective with this name."""
-        return KINDS[name]
+        return COLLECTIVES[name]
 
     def takes_zeros(self, how: Any) -> bool:
         """Return whether the collective can run after a rank has joined: zeros do not change a sum."""
         return self.name == "allreduce" and how.op in ("Sum", "Average")
 
 
-def allreduce(group: Group, how: Reduction, tensors: Tensors) -> Tensors:
+def allreduce(group: ProcessGroupHpcai, how: Reduction, tensors: Tensors) -> Tensors:
     """Reduce tensors in place; short tensors are fused."""
     _scale(tensors, how.before)
     for batch in _batches(tensors):
         if how.op == "Adasum":  # Adasum is computed for each tensor separately
             for x in batch:
-                adasum.reduce(group.entered(), x)
+                adasum.adasum(group.entered(), x)
         elif batch[0].is_sparse:
             folds.reduce_sparse(group.entered(), batch[0], ReduceOp(ReduceOp.SUM))
             _scale(batch, 1 / group.comm.size if how.op == "Average" else 1.0)
-        elif len(batch) == 1 and same_layout(batch[0]):
-            folds.reduce(group.entered(), batch[0].detach(), ReduceOp(BY_NAME[how.op]))
+        elif len(batch) == 1 and is_viewable(batch[0]):
+            folds.reduce(group.entered(), batch[0].detach(), ReduceOp(REDUCE_OPS[how.op]))
         else:
-            joined = flat(batch)
-            folds.reduce(group.entered(), joined, ReduceOp(BY_NAME[how.op]))
-            spread(joined, batch)
+            joined = flatten(batch)
+            folds.reduce(group.entered(), joined, ReduceOp(REDUCE_OPS[how.op]))
+            unflatten_into(joined, batch)
     _scale(tensors, how.after)
     return tensors
 
 
-def allgather(group: Group, how: None, tensors: Tensors) -> Tensors:
+def allgather(group: ProcessGroupHpcai, how: None, tensors: Tensors) -> Tensors:
     """Return for each tensor the concatenated rows of all ranks."""
     comm = group.entered()
     lengths = torch.zeros(comm.size, len(tensors), dtype=torch.int64)
@@ -82,17 +82,17 @@ def allgather(group: Group, how: None, tensors: Tensors) -> Tensors:
     return outputs
 
 
-def broadcast(group: Group, root: int, tensors: Tensors) -> Tensors:
+def broadcast(group: ProcessGroupHpcai, root: int, tensors: Tensors) -> Tensors:
     """Copy the root's tensors to all ranks; short tensors are fused."""
     for batch in _batches(tensors):
-        joined = batch[0].detach() if len(batch) == 1 and same_layout(batch[0]) else flat(batch)
+        joined = batch[0].detach() if len(batch) == 1 and is_viewable(batch[0]) else flatten(batch)
         group.entered().broadcast(array(joined), root)
         if joined.data_ptr() != batch[0].data_ptr():
-            spread(joined, batch)
+            unflatten_into(joined, batch)
     return tensors
 
 
-def alltoall(group: Group, how: None, tensors: Tensors) -> Tensors:
+def alltoall(group: ProcessGroupHpcai, how: None, tensors: Tensors) -> Tensors:
     """For each pair of a tensor and its splits, send each rank its rows. Return pairs of the received rows and their splits."""
     outputs: list[torch.Tensor] = []
     for x, rows in zip(tensors[::2], tensors[1::2], strict=True):
@@ -104,7 +104,7 @@ def alltoall(group: Group, how: None, tensors: Tensors) -> Tensors:
     return outputs
 
 
-def reducescatter(group: Group, how: Reduction, tensors: Tensors) -> Tensors:
+def reducescatter(group: ProcessGroupHpcai, how: Reduction, tensors: Tensors) -> Tensors:
     """Reduce tensors; each rank gets its part of the rows. If the rows do not divide evenly, the first ranks get one more."""
     size, rank = group.comm.size, group.comm.rank
     outputs = []
@@ -116,26 +116,26 @@ def reducescatter(group: Group, how: Reduction, tensors: Tensors) -> Tensors:
             outputs.append(whole.split([rows_per_rank + (r < remainder) for r in range(size)])[rank].clone())
         else:
             options = ReduceScatterOptions()
-            options.reduceOp = ReduceOp(BY_NAME[how.op])
+            options.reduceOp = ReduceOp(REDUCE_OPS[how.op])
             outputs.append(x.new_empty((rows_per_rank, *x.shape[1:])))
             group.reduce_scatter_single(outputs[-1], whole, options)
     return outputs
 
 
-def barrier(group: Group, how: None, tensors: Tensors) -> Tensors:
+def barrier(group: ProcessGroupHpcai, how: None, tensors: Tensors) -> Tensors:
     """Do nothing: the negotiation has already waited for all ranks."""
     return tensors
 
 
-KINDS = {
+COLLECTIVES = {
     kind.name: kind
     for kind in (
-        Kind("allreduce", allreduce),
-        Kind("allgather", allgather, ragged=True),
-        Kind("broadcast", broadcast),
-        Kind("alltoall", alltoall, ragged=True),
-        Kind("reducescatter", reducescatter),
-        Kind("barrier", barrier),
+        HorovodCollective("allreduce", allreduce),
+        HorovodCollective("allgather", allgather, ragged=True),
+        HorovodCollective("broadcast", broadcast),
+        HorovodCollective("alltoall", alltoall, ragged=True),
+        HorovodCollective("reducescatter", reducescatter),
+        HorovodCollective("barrier", barrier),
     )
 }
 
@@ -150,12 +150,12 @@ def _scale(tensors: Tensors, factor: float) -> None:
 def _batches(tensors: Tensors) -> Iterator[list[torch.Tensor]]:
     """Yield batches of neighbouring short tensors of one dtype, and each other tensor separately. The same on all ranks."""
     for (_, separate), neighbours in itertools.groupby(
-        tensors, key=lambda x: (x.dtype, x.is_sparse or x.numel() >= TRAVELS_ALONE)
+        tensors, key=lambda x: (x.dtype, x.is_sparse or x.numel() >= LONG_MESSAGE_ELEMENTS)
     ):
         batch: list[torch.Tensor] = []
         count = 0
         for x in neighbours:
-            if batch and (separate or count + x.numel() > TOGETHER):
+            if batch and (separate or count + x.numel() > FUSION_ELEMENTS):
                 yield batch
                 batch, count = [], 0
             batch.append(x)

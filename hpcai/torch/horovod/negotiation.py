@@ -20,36 +20,36 @@ import torch
 from hpcai.comm import checks, job
 from hpcai.comm.communicator import Communicator
 from hpcai.errors import HpcaiError, RankFailed, RankMismatch, StallError, UsageError
-from hpcai.torch.group import Group
+from hpcai.torch.group import ProcessGroupHpcai
 from hpcai.torch.horovod import timeline
-from hpcai.torch.horovod.kinds import Kind
+from hpcai.torch.horovod.kinds import HorovodCollective
 
-WAITS, LOOKS, JOINED = "waits", "looks", "joined"
+WAITS, POLLS, JOINED = "waits", "looks", "joined"
 """Why a rank meets the others: it waits for a result, polls for a result, or has no more calls of its own."""
 
 
-class Refused(UsageError, ValueError):
+class HorovodArgumentError(UsageError, ValueError):
     """An invalid argument. Horovod programs expect a ValueError."""
 
 
-class NotAlike(RankMismatch, RuntimeError):
+class HorovodInternalError(RankMismatch, RuntimeError):
     """Ranks request different calls under one name, or wait for different calls. Horovod programs expect a RuntimeError."""
 
 
-class Call:
+class PendingCall:
     """A collective that this rank has requested, and its outcome: `results`, with a tensor for each of `tensors`, or `error`.
 
     how: the arguments that are the same on all ranks, such as the operation. form: the signature that ranks compare.
     """
 
-    def __init__(self, name: str, kind: Kind, how: Any, tensors: Sequence[torch.Tensor]):
+    def __init__(self, name: str, kind: HorovodCollective, how: Any, tensors: Sequence[torch.Tensor]):
         self.name, self.kind, self.how, self.tensors, self.asked_ns = name, kind, how, tensors, time.time_ns()
         self.form = (kind.name, how, tuple((x.dtype, tuple(x.shape[kind.ragged :]), _sparse(x)) for x in tensors))
         self.results: Sequence[torch.Tensor] | None = None
         self.error: HpcaiError | None = None
 
 
-class Told(NamedTuple):
+class RankStatus(NamedTuple):
     """A rank's message in a meeting: why it came, the call that it waits for, and the signatures of its pending calls by name."""
 
     why: str
@@ -63,7 +63,7 @@ def _sparse(x: torch.Tensor) -> int:
 
 
 @functools.lru_cache(maxsize=1 << 14)
-def _mark(name: str, form: Any) -> int:
+def _digest(name: str, form: Any) -> int:
     """Return a hash of a call, which is equal on all ranks that request the same call."""
     return int.from_bytes(hashlib.blake2b(repr((name, form)).encode(), digest_size=8).digest(), "little")
 
@@ -72,14 +72,14 @@ class Negotiation:
     """The pending calls of a group of ranks."""
 
     def __init__(self, comm: Communicator):
-        self.group = Group(comm, None, owns=False)
+        self.group = ProcessGroupHpcai(comm, None, owns=False)
         self.awaited = ""
-        self._calls: dict[str, Call] = {}
+        self._calls: dict[str, PendingCall] = {}
         self._unnamed: Counter[str] = Counter()
         self._joins, self._active = 0, list(range(comm.size))
         self._arrival_ns = np.zeros(comm.size, np.uint64)
 
-    def ask(self, kind: Kind, how: Any, tensors: Sequence[torch.Tensor], name: str | None = None) -> Call:
+    def ask(self, kind: HorovodCollective, how: Any, tensors: Sequence[torch.Tensor], name: str | None = None) -> PendingCall:
         """Add a call to the table. Calls without a name are matched by their order. Calls of different kinds may share a name.
         Raises: Refused.
         """
@@ -88,11 +88,13 @@ class Negotiation:
             name = f"noname.{self._joins}.{self._unnamed[kind.name]}"
         name = f"{kind.name}.{name}"
         if name in self._calls:
-            raise Refused(f"{kind.name}: a call named {name!r} has not ended; give another name, or synchronize it first")
-        call = self._calls[name] = Call(name, kind, how, tensors)
+            raise HorovodArgumentError(
+                f"{kind.name}: a call named {name!r} has not ended; give another name, or synchronize it first"
+            )
+        call = self._calls[name] = PendingCall(name, kind, how, tensors)
         return call
 
-    def wait(self, call: Call) -> Sequence[torch.Tensor]:
+    def wait(self, call: PendingCall) -> Sequence[torch.Tensor]:
         """Return the results of a call, once all ranks have requested it. Raises: the call's error."""
         while not self._ended(call):
             self._meet(WAITS, call.name)
@@ -101,10 +103,10 @@ class Negotiation:
         assert call.results is not None
         return call.results
 
-    def look(self, call: Call) -> bool:
+    def look(self, call: PendingCall) -> bool:
         """Return whether a call has finished, after at most one meeting with the other ranks."""
         if not self._ended(call):
-            self._meet(LOOKS, call.name)
+            self._meet(POLLS, call.name)
         return self._ended(call)
 
     def join(self) -> int:
@@ -114,30 +116,30 @@ class Negotiation:
             last = self._meet(JOINED, "join")
         return last
 
-    def _ended(self, call: Call) -> bool:
+    def _ended(self, call: PendingCall) -> bool:
         return call.results is not None or call.error is not None
 
     def _meet(self, why: str, awaited: str) -> int:
         """Meet the other ranks, and run the calls that all have requested. Return the last rank to join, or -1 until all have."""
         comm, self.awaited = self.group.entered(), awaited
         try:
-            digest = 0 if why == JOINED else sum(_mark(*entry) for entry in self._pending_forms().items()) % (1 << 64)
+            digest = 0 if why == JOINED else sum(_digest(*entry) for entry in self._pending_forms().items()) % (1 << 64)
             rows = np.zeros((comm.size, 2), np.uint64)
             rows[comm.rank] = digest, time.time_ns()
             comm.allgather(rows)
             digests, self._arrival_ns = rows.T
-            timeline.met()
+            timeline.record_meeting()
             if digests[0] and (digests == digests[0]).all():
                 self._run([self._calls.pop(name) for name in sorted(self._calls)])
                 return -1
-            return self._compare(comm.allgather_object(Told(why, awaited, self._pending_forms())))
+            return self._compare(comm.allgather_object(RankStatus(why, awaited, self._pending_forms())))
         except (StallError, RankFailed) as error:
             raise type(error)(f"in need of {awaited!r}: {error}") from error
 
     def _pending_forms(self) -> dict[str, Any]:
         return {name: call.form for name, call in self._calls.items()}
 
-    def _compare(self, statuses: list[Told]) -> int:
+    def _compare(self, statuses: list[RankStatus]) -> int:
         """Run the calls that all ranks have requested, except ranks that have joined, in the order of the first active rank."""
         active = [rank for rank, status in enumerate(statuses) if status.why != JOINED]
         if not active:
@@ -148,23 +150,23 @@ class Negotiation:
         self._active = active
         ready = [name for name in statuses[active[0]].forms if all(name in statuses[rank].forms for rank in active)]
         if not ready and all(statuses[rank].why == WAITS for rank in active):
-            raise self._mark_shared(NotAlike(_in_vain(statuses, active)))
+            raise self._mark_shared(HorovodInternalError(_describe_deadlock(statuses, active)))
         run = []
         for name in ready:
-            call = self._calls.pop(name, None) or _in_place_of(name, statuses[active[0]].forms[name])
-            if (problem := _problem(name, statuses)) is None:
+            call = self._calls.pop(name, None) or _zero_call(name, statuses[active[0]].forms[name])
+            if (problem := _mismatch(name, statuses)) is None:
                 run.append(call)
             else:
                 call.error = self._mark_shared(problem)
         self._run(run)
         return -1
 
-    def _mark_shared(self, error: NotAlike) -> NotAlike:
+    def _mark_shared(self, error: HorovodInternalError) -> HorovodInternalError:
         """Return an error that the whole group raises, marked with whether the group is the whole job and may end together."""
         error.everywhere = job.has_all(self.group.comm)
         return error
 
-    def _run(self, ready: list[Call]) -> None:
+    def _run(self, ready: list[PendingCall]) -> None:
         """Run calls; neighbouring calls of one kind run together."""
         for _, group in itertools.groupby(ready, key=lambda call: (call.kind.name, call.how)):
             batch, begun_ns = list(group), time.time_ns()
@@ -176,14 +178,14 @@ class Negotiation:
                 continue
             for call in batch:
                 call.results, outputs = outputs[: len(call.tensors)], outputs[len(call.tensors) :]
-                describe = functools.partial(_words, call.form)
-                timeline.ran(call.name, call.kind.name, describe, call.asked_ns, begun_ns, self._arrival_ns)
+                describe = functools.partial(_describe, call.form)
+                timeline.record_call(call.name, call.kind.name, describe, call.asked_ns, begun_ns, self._arrival_ns)
 
 
-def _in_place_of(name: str, form: Any) -> Call:
+def _zero_call(name: str, form: Any) -> PendingCall:
     """Return the call that a rank makes after it has joined: with zeros."""
     kind, how, tensors = form
-    return Call(name, Kind.named(kind), how, [_zeros(*form) for form in tensors])
+    return PendingCall(name, HorovodCollective.named(kind), how, [_zeros(*form) for form in tensors])
 
 
 def _zeros(dtype: torch.dtype, shape: tuple[int, ...], sparse: int) -> torch.Tensor:
@@ -194,24 +196,26 @@ def _zeros(dtype: torch.dtype, shape: tuple[int, ...], sparse: int) -> torch.Ten
     return torch.sparse_coo_tensor(indices, values, shape, check_invariants=True)
 
 
-def _problem(name: str, statuses: list[Told]) -> NotAlike | None:
+def _mismatch(name: str, statuses: list[RankStatus]) -> HorovodInternalError | None:
     """Return the error of a call that differs between ranks, or that cannot run without a rank that has joined; else None."""
     sides: dict[Any, list[int]] = {}
     for rank, status in enumerate(statuses):
         if name in status.forms:
             sides.setdefault(status.forms[name], []).append(rank)
     if len(sides) > 1:
-        differing = _apart([tensors for _, _, tensors in sides])
-        shown = "; ".join(f"{checks.name_ranks(ranks)}: {_words(form, differing)}" for form, ranks in sides.items())
-        return NotAlike(f"ranks ask for different things by the name {name!r}. {shown}")
+        differing = _differing_tensors([tensors for _, _, tensors in sides])
+        shown = "; ".join(f"{checks.name_ranks(ranks)}: {_describe(form, differing)}" for form, ranks in sides.items())
+        return HorovodInternalError(f"ranks ask for different things by the name {name!r}. {shown}")
     form, ranks = next(iter(sides.items()))
-    if len(ranks) < len(statuses) and not Kind.named(form[0]).takes_zeros(form[1]):
+    if len(ranks) < len(statuses) and not HorovodCollective.named(form[0]).takes_zeros(form[1]):
         joined = checks.name_ranks([rank for rank in range(len(statuses)) if rank not in ranks])
-        return NotAlike(f"{name!r} is {_words(form)}, which needs all ranks, but {joined} joined: only sums and averages go on")
+        return HorovodInternalError(
+            f"{name!r} is {_describe(form)}, which needs all ranks, but {joined} joined: only sums and averages go on"
+        )
     return None
 
 
-def _apart(sides: list[Any]) -> list[int]:
+def _differing_tensors(sides: list[Any]) -> list[int]:
     """Return the indices of the tensors that differ; all indices if the sides have different numbers of tensors, or equal
     tensors.
     """
@@ -219,7 +223,7 @@ def _apart(sides: list[Any]) -> list[int]:
     return differing if differing and len({len(side) for side in sides}) == 1 else list(range(max(map(len, sides))))
 
 
-def _words(form: Any, indices: Sequence[int] = ()) -> str:
+def _describe(form: Any, indices: Sequence[int] = ()) -> str:
     """Describe a call's signature with the tensors at these indices; by default with the first tensors."""
     kind, how, tensors = form
     picked = [tensors[i] for i in indices or range(len(tensors)) if i < len(tensors)]
@@ -232,7 +236,7 @@ def _words(form: Any, indices: Sequence[int] = ()) -> str:
     )
 
 
-def _in_vain(statuses: list[Told], active: list[int]) -> str:
+def _describe_deadlock(statuses: list[RankStatus], active: list[int]) -> str:
     """Describe a deadlock: every rank waits for a call that some other rank has not requested."""
     waiters: dict[str, list[int]] = {}
     for rank in active:

@@ -14,10 +14,10 @@ from hpcai.core.text import counted
 from hpcai.torch.compressed import ParameterReducers, by_name
 from hpcai.torch.horovod.calls import Adasum, Average, allreduce_, grouped_allreduce_, reduction
 from hpcai.torch.horovod.compression import Compression
-from hpcai.torch.horovod.kinds import KINDS, Reduction
-from hpcai.torch.horovod.negotiation import Refused
+from hpcai.torch.horovod.kinds import COLLECTIVES, Reduction
+from hpcai.torch.horovod.negotiation import HorovodArgumentError
 from hpcai.torch.horovod.process_sets import ProcessSet, global_process_set
-from hpcai.torch.tensors import array, flat, spread
+from hpcai.torch.tensors import array, flatten, unflatten_into
 
 Groups = list[dict[str, Any]]
 
@@ -55,20 +55,20 @@ def DistributedOptimizer(  # Horovod's name
     Raises: Refused (duplicate or missing names; an optimizer that is already wrapped; other invalid arguments).
     """
     if isinstance(optimizer, _Distributed):
-        raise Refused("DistributedOptimizer was given an optimizer that it has made: wrap it once")
+        raise HorovodArgumentError("DistributedOptimizer was given an optimizer that it has made: wrap it once")
     if backward_passes_per_step < 1:
-        raise Refused(f"backward_passes_per_step is {backward_passes_per_step!r}; expected at least 1")
+        raise HorovodArgumentError(f"backward_passes_per_step is {backward_passes_per_step!r}; expected at least 1")
     if gradient_predivide_factor != 1 and op != Average:
-        raise Refused("gradient_predivide_factor is for op=hvd.Average")
+        raise HorovodArgumentError("gradient_predivide_factor is for op=hvd.Average")
     factors = 1 / gradient_predivide_factor, gradient_predivide_factor
     names = _names(optimizer, named_parameters)
     optimizer._opt_called = True  # otherwise its schedulers would warn that it never steps
-    return _wrapped(optimizer, Gradients(names, compression, reduction(op, None, *factors), sparse_as_dense, process_set))
+    return _wrapped(optimizer, GradientReducer(names, compression, reduction(op, None, *factors), sparse_as_dense, process_set))
 
 
-def _wrapped(optimizer: torch.optim.Optimizer, gradients: Gradients) -> Any:
+def _wrapped(optimizer: torch.optim.Optimizer, gradients: GradientReducer) -> Any:
     """Return an optimizer with this optimizer's class and state, whose gradients are reduced. Pickles name this function."""
-    base = _StepsFirst if gradients.how.op == Adasum else _Distributed
+    base = _DistributedAdasum if gradients.how.op == Adasum else _Distributed
     kind: Any = type(type(optimizer).__name__, (base, type(optimizer)), {})
     wrapped = kind.__new__(kind)
     wrapped.__dict__.update(
@@ -82,7 +82,7 @@ class _Distributed:
     """A mixin that overrides the methods of an optimizer."""
 
     param_groups: Groups
-    _gradients: Gradients
+    _gradients: GradientReducer
     _skips = _reduced = False
 
     def __reduce__(self) -> Any:
@@ -136,7 +136,7 @@ class _Distributed:
     memories = residuals  # the released name
 
 
-class _StepsFirst(_Distributed):
+class _DistributedAdasum(_Distributed):
     """The mixin for Adasum, which reduces the changes of parameters rather than gradients."""
 
     def synchronize(self) -> None:
@@ -144,7 +144,7 @@ class _StepsFirst(_Distributed):
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         """Step, then reduce the changes of the parameters."""
-        before = [(p, p.detach().clone(), p.grad) for p in trained(self.param_groups)]
+        before = [(p, p.detach().clone(), p.grad) for p in trainable(self.param_groups)]
         loss = super(_Distributed, self).step(closure)  # type: ignore[misc]
         for p, start, _ in before:
             p.grad = p.detach() - start
@@ -157,16 +157,16 @@ class _StepsFirst(_Distributed):
     step.hooked = True  # type: ignore[attr-defined]
 
 
-SHOWN = 100
+MAX_NAME_LENGTH = 100
 """The length at which the name of an optimizer's call, which lists its parameters, is cut."""
 
 
-def trained(groups: Groups) -> list[torch.Tensor]:
+def trainable(groups: Groups) -> list[torch.Tensor]:
     """Return the parameters that are not frozen now."""
     return [p for group in groups for p in group["params"] if p.requires_grad]
 
 
-class Gradients:
+class GradientReducer:
     """Reduces the gradients of an optimizer's parameters. Pickled optimizers store its attributes by name."""
 
     def __init__(self, names: dict[torch.Tensor, str], compression: Any, how: Reduction, dense: bool, ranks: ProcessSet):
@@ -174,7 +174,7 @@ class Gradients:
         self.how = how
         self._names, self._compression, self._dense, self._ranks = names, compression, dense, ranks
         if isinstance(compression, str) and how.op != Average:
-            raise Refused(f"compression={compression!r} is for op=hvd.Average")
+            raise HorovodArgumentError(f"compression={compression!r} is for op=hvd.Average")
         self.compressed  # noqa: B018  # refuses names that no codec has
 
     @functools.cached_property
@@ -193,7 +193,7 @@ class Gradients:
         """Replace the gradients by their reduction over all ranks. A parameter that this rank did not use has a gradient of
         zeros.
         """
-        parameters = trained(groups)
+        parameters = trainable(groups)
         for p in parameters:
             self._names.setdefault(p, f"parameter {len(self._names)}")
             if p.grad is None:
@@ -214,7 +214,7 @@ class Gradients:
 
     def _reduce_together(self, parameters: list[torch.Tensor]) -> None:
         pairs = [self._compression.compress(p.grad) for p in parameters]
-        how = None, f"gradients of {', '.join(self._names[p] for p in parameters)}"[:SHOWN], *self.how
+        how = None, f"gradients of {', '.join(self._names[p] for p in parameters)}"[:MAX_NAME_LENGTH], *self.how
         sums = grouped_allreduce_([x for x, _ in pairs], *how, self._ranks)
         for p, x, (_, ctx) in zip(parameters, sums, pairs, strict=True):
             gradient = self._compression.decompress(x, ctx)
@@ -225,10 +225,10 @@ class Gradients:
         """Meet the other ranks, then run the codecs, whose calls are the same on all ranks."""
         negotiation = self._ranks.negotiation
         gradients = [p.grad for p in parameters]
-        negotiation.wait(negotiation.ask(KINDS["barrier"], self._compression, gradients))
-        joined = flat([x.float() for x in gradients])
+        negotiation.wait(negotiation.ask(COLLECTIVES["barrier"], self._compression, gradients))
+        joined = flatten([x.float() for x in gradients])
         compressed.reduce(array(joined), parameters)
-        spread(joined, gradients)
+        unflatten_into(joined, gradients)
 
 
 def _names(optimizer: torch.optim.Optimizer, named: Iterable[tuple[str, torch.Tensor]] | None) -> dict[torch.Tensor, str]:
@@ -238,10 +238,10 @@ def _names(optimizer: torch.optim.Optimizer, named: Iterable[tuple[str, torch.Te
         return {p: f"parameter {i}" for i, p in enumerate(parameters)}
     pairs = list(named)
     if not all(isinstance(pair, tuple) and len(pair) == 2 for pair in pairs):
-        raise Refused("named_parameters expected pairs of a name and a parameter, as model.named_parameters() gives")
+        raise HorovodArgumentError("named_parameters expected pairs of a name and a parameter, as model.named_parameters() gives")
     if len({name for name, _ in pairs}) < len(pairs):
-        raise Refused("named_parameters has a name twice")
+        raise HorovodArgumentError("named_parameters has a name twice")
     names = {p: name for name, p in pairs}
     if lacking := sum(p not in names for p in parameters):
-        raise Refused(f"named_parameters lacks {counted(lacking, 'parameter')} of the optimizer")
+        raise HorovodArgumentError(f"named_parameters lacks {counted(lacking, 'parameter')} of the optimizer")
     return {p: names[p] for p in parameters}

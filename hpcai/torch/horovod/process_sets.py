@@ -10,7 +10,7 @@ from hpcai.comm import job
 from hpcai.comm.communicator import Communicator
 from hpcai.errors import UsageError
 from hpcai.torch.horovod import stalls, timeline
-from hpcai.torch.horovod.negotiation import Negotiation, Refused
+from hpcai.torch.horovod.negotiation import HorovodArgumentError, Negotiation
 
 
 class NotInitialized(UsageError, ValueError):
@@ -52,20 +52,20 @@ class ProcessSet:
         """The pending calls of the set. Raises: NotInitialized; Refused (this rank does not belong to the set)."""
         self._require()
         if self._negotiation is None:
-            raise Refused(f"rank {rank()} does not belong to {self}: only its ranks make its calls")
+            raise HorovodArgumentError(f"rank {rank()} does not belong to {self}: only its ranks make its calls")
         return self._negotiation
 
     def number(self, world_rank: int) -> int:
         """Return the number that a rank of the world has in the set. Raises: Refused."""
         self._require()
         if world_rank not in (self.ranks or ()):
-            raise Refused(f"root_rank is {world_rank!r}; expected one of the ranks {self.ranks}")
+            raise HorovodArgumentError(f"root_rank is {world_rank!r}; expected one of the ranks {self.ranks}")
         return (self.ranks or []).index(world_rank)
 
     def _begin(self, world: Communicator, number: int) -> None:
         self.ranks = list(range(world.size)) if self.ranks is None else self.ranks
         if not self.ranks or not all(0 <= member < world.size for member in self.ranks):
-            raise Refused(f"a process set expected ranks from 0 to {world.size - 1}, got {self.ranks}")
+            raise HorovodArgumentError(f"a process set expected ranks from 0 to {world.size - 1}, got {self.ranks}")
         self.process_set_id = number
         if world.rank in self.ranks:
             self._negotiation = Negotiation(world.group(self.ranks, number) if number else world)
@@ -158,7 +158,7 @@ def add_process_set(process_set: ProcessSet | Sequence[int]) -> ProcessSet:
     number = max(_sets) + 1
     by_rank = world.allgather_object(added.ranks)
     if any(ranks != by_rank[0] for ranks in by_rank) or any(existing.ranks == added.ranks for existing in _sets.values()):
-        raise Refused(f"add_process_set expected the same new ranks on all ranks, got {by_rank}")
+        raise HorovodArgumentError(f"add_process_set expected the same new ranks on all ranks, got {by_rank}")
     added._begin(world, number)
     _sets[number] = added
     return added

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 
 from hpcai.torch.horovod.calls import allgather_async, broadcast_, broadcast_async_, synchronize
-from hpcai.torch.horovod.negotiation import Refused
+from hpcai.torch.horovod.negotiation import HorovodArgumentError
 from hpcai.torch.horovod.process_sets import ProcessSet, global_process_set
 
 
@@ -25,7 +25,7 @@ def broadcast_parameters(params: Any, root_rank: int, process_set: ProcessSet = 
     elif isinstance(params, Iterable) and not isinstance(params, (str, torch.Tensor)):
         pairs = [entry if isinstance(entry, tuple) else (None, entry) for entry in params]
     else:
-        raise Refused(f"broadcast_parameters expected model.state_dict() or parameters, got {type(params).__name__}")
+        raise HorovodArgumentError(f"broadcast_parameters expected model.state_dict() or parameters, got {type(params).__name__}")
     tensors = [(name, x) for name, x in pairs if isinstance(x, torch.Tensor)]
     for handle in [broadcast_async_(x, root_rank, name, process_set) for name, x in tensors]:
         synchronize(handle)
@@ -69,4 +69,4 @@ def _pickled(obj: Any) -> torch.Tensor:
     try:
         return torch.frombuffer(bytearray(pickle.dumps(obj)), dtype=torch.uint8)
     except (pickle.PicklingError, TypeError, AttributeError) as error:
-        raise Refused(f"an object of type {type(obj).__name__} cannot be sent: {error}") from None
+        raise HorovodArgumentError(f"an object of type {type(obj).__name__} cannot be sent: {error}") from None

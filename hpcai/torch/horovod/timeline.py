@@ -81,14 +81,16 @@ if hasattr(os, "register_at_fork"):  # otherwise a forked child would write the 
     os.register_at_fork(before=_flush, after_in_child=_traces.clear)
 
 
-def met() -> None:
+def record_meeting() -> None:
     """Record that the ranks have met."""
     for trace in _traces:
         if trace.marks_meetings:
             trace.put(0, "i", time.time_ns(), name="CYCLE_START", s="g")
 
 
-def ran(name: str, kind: str, describe: Callable[[], str], asked_ns: int, begun_ns: int, arrival_ns: Iterable[int]) -> None:
+def record_call(
+    name: str, kind: str, describe: Callable[[], str], asked_ns: int, begun_ns: int, arrival_ns: Iterable[int]
+) -> None:
     """Record a call that has just finished: when this rank requested it, when each rank arrived, and when the call began."""
     for trace in _traces:
         row = trace.row(name)

@@ -77,7 +77,7 @@ def check(checkpoint: CheckpointReader, options: Options, replica: Replica) -> N
             and entry.array is not None
             and entry.name.startswith(("params", "optimizer."))
         ):
-            name = arrays.name_in(checkpoint, entry)
+            name = arrays.stored_name(checkpoint, entry)
             if checkpoint.dtypes.get(name, checkpoint.dtypes.get(f"{name}.0")) != entry.array.dtype:
                 raise CheckpointError(f"checkpoint {checkpoint.path} has no array {entry.name} of {entry.array.dtype}")
 

@@ -198,13 +198,13 @@ class _Found(NamedTuple):
     """A checkpoint, and the arrays that this rank has read from it."""
 
     source: CheckpointReader
-    read: arrays.Read
+    read: arrays.LoadedState
 
 
 def _restored(loaded: _Found, replica: Replica, comm: Communicator) -> Progress:
     meta = loaded.source.meta
     initial_weights.keep_ends(replica, loaded.source)
-    layout_index, counters = arrays.number(replica), meta["counters"]
+    layout_index, counters = arrays.layout_index(replica), meta["counters"]
     named = {"loss_scale": meta["loss_scale"]} | (meta.get("strategy") or {})
     arrays.restore(replica, loaded.read, counters[layout_index if layout_index < len(counters) else 0], named)
     progress, earlier = Progress.of(meta["progress"]), meta.get("parents") or []
@@ -238,7 +238,7 @@ def save(options: Options, replica: Replica, progress: Progress, saver: Saver) -
         meta["encoding"] = replica.encoding
     meta["inputs"] = replica.inputs | {"own_model": own_name.is_own(options.model or "")}
     if saver.comm.rank == 0:  # rank 0 writes the manifest
-        meta |= {"provenance": provenance.of(options), "parents": progress.parents}
+        meta |= {"provenance": provenance.for_options(options), "parents": progress.parents}
     saver.save(progress.step, meta)
 
 

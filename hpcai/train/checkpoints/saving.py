@@ -79,7 +79,7 @@ class Saver:
         with snapshot.taking() as copy:
             self._image.fill(runs, copy, snapshot.memory)
         counters = arrays.counters(self.replica) if self.replica.mesh.dp.rank == 0 else None
-        entry = {"rank": self.comm.rank, "layout": arrays.number(self.replica), "counters": counters}
+        entry = {"rank": self.comm.rank, "layout": arrays.layout_index(self.replica), "counters": counters}
         self.replica.votes[signals.OF_CHECKPOINTS] = 0
         image, prunes = self._image, any(one.name == "pruned" and one.counter for one in self.replica.persistent())
         write = functools.partial(_write, self.place, naming.name_of(step), image, prunes, snapshot.here(), entry, self.comm.size)
@@ -131,10 +131,12 @@ class Saver:
         """Prepare the first checkpoint: gather the manifest's layouts, and remove incomplete files, also of failed ranks. Return,
         on all ranks, whether this checkpoint already exists after a recovery. Collective.
         """
-        number, first = arrays.number(self.replica), self.replica.mesh.dp.rank == 0
+        number, first = arrays.layout_index(self.replica), self.replica.mesh.dp.rank == 0
         _all_done(self.comm, self._before or [])  # threads of the former saver may still be writing
         told = [
-            one for one in self.comm.allgather_object((number, arrays.laid(self.replica)) if first else None) if one is not None
+            one
+            for one in self.comm.allgather_object((number, arrays.flat_layout(self.replica)) if first else None)
+            if one is not None
         ]
         self._layouts = [laid for _, laid in sorted(told, key=lambda one: one[0])]
         recovered, self._before = self._before is not None, None

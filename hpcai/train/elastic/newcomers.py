@@ -94,7 +94,7 @@ def _welcomed(run: TrainingRun, comm: Communicator, with_data: bool = False) -> 
     if with_data:
         broadcast_dataset(comm, lambda: run.dataset)
     alive = set(range(run.comm.size))
-    fresh = transfer.rebuilt(run.options, run.dataset, comm, run.replica, alive, run.replica.decided, joined=True)
+    fresh = transfer.rebuild_replica(run.options, run.dataset, comm, run.replica, alive, run.replica.decided, joined=True)
     return RankState(comm, fresh, run.progress)
 
 
@@ -126,4 +126,4 @@ def join(comm: Communicator, dataset: Dataset | None = None) -> tuple[Invitation
     blas.limit_threads(told.cores)
     if dataset is None:
         dataset = broadcast_dataset(comm, lambda: None, lambda: load_local(told.options))
-    return told, dataset, transfer.rebuilt(told.options, dataset, comm, None, set(), told.decided, joined=True)
+    return told, dataset, transfer.rebuild_replica(told.options, dataset, comm, None, set(), told.decided, joined=True)

@@ -149,7 +149,7 @@ def _rebuilt(run: TrainingRun, comm: Communicator, reports: list[SurvivorReport]
             f"a single rank is left, but --strategy {run.options.strategy} wants a worker and a server; start again with "
             "--resume auto to continue from the last checkpoint"
         )
-    fresh = transfer.rebuilt(run.options, run.dataset, comm, old, alive, old.decided, joined=False)
+    fresh = transfer.rebuild_replica(run.options, run.dataset, comm, old, alive, old.decided, joined=False)
     if fresh.stale is not None and old.stale is not None:
         fresh.stale.go_on_from(old.stale, shards)
     return RankState(comm, fresh, progress)

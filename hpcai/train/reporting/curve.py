@@ -31,7 +31,7 @@ def require_matplotlib() -> None:
         raise UsageError("--plot needs matplotlib: pip install matplotlib")
 
 
-def unit(loss: str, dataset: Dataset) -> str:
+def loss_unit(loss: str, dataset: Dataset) -> str:
     """Return the unit of a loss of that name; empty if it is not known."""
     known = loss != "mean_squared_error" or ((dataset.encoding or {}).get("label") or {}).get("kind") == "number"
     return UNITS.get(loss, "") if known else ""

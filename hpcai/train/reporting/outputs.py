@@ -69,7 +69,7 @@ def require_writable(options: Options) -> None:
         require_file(path)
 
 
-def keep_tokenizer(path: Path | None, folders: Sequence[Path]) -> None:
+def copy_tokenizer(path: Path | None, folders: Sequence[Path]) -> None:
     """Copy the run's tokenizer.json, if it has one, into the run's folder, and next to its checkpoints if they lie elsewhere:
     readers of checkpoints look there. Call it on rank 0.
     """

@@ -34,7 +34,7 @@ class ProgressLine:
             self._first = step, now
         if now - self.drawn >= (LINE_S if self.terminal is None else REDRAW_S):
             parts = self._parts(step, loss, samples_per_s(), now)
-            self._write(GAP.join(parts) if self.terminal is None else fitted(parts, step / self.steps, columns(self.terminal)))
+            self._write(GAP.join(parts) if self.terminal is None else fit_line(parts, step / self.steps, columns(self.terminal)))
             self.drawn = now
 
     def lasting(self, text: str) -> None:
@@ -53,8 +53,8 @@ class ProgressLine:
         left = "--:--" if step == first else duration((now - began) / (step - first) * (self.steps - step))
         epoch = min(self.epochs, (step - 1) // self.steps_per_epoch + 1)
         return [
-            f"epoch {_of(epoch, self.epochs)}",
-            f"step {_of(step, self.steps)}",
+            f"epoch {_padded_count(epoch, self.epochs)}",
+            f"step {_padded_count(step, self.steps)}",
             f"loss {loss:.4f}",
             f"{left} left",
             f"{samples_per_s:,.0f} {self.unit}/s",
@@ -69,13 +69,13 @@ class ProgressLine:
         sys.stderr.flush()
 
 
-def fitted(parts: Sequence[str], done: float, width: int) -> str:
+def fit_line(parts: Sequence[str], done: float, width: int) -> str:
     """Return one line of less than `width` columns: as many of the first parts as fit, and before them a bar of the fraction
     `done`, if it fits.
 
-    >>> fitted(["epoch 1/2", "step 25/100", "loss 0.5"], 0.25, 45)
+    >>> fit_line(["epoch 1/2", "step 25/100", "loss 0.5"], 0.25, 45)
     '[##......]  epoch 1/2  step 25/100  loss 0.5'
-    >>> fitted(["epoch 1/2", "step 25/100", "loss 0.5"], 0.25, 30)
+    >>> fit_line(["epoch 1/2", "step 25/100", "loss 0.5"], 0.25, 30)
     'epoch 1/2  step 25/100'
     """
     shown, available = list(parts), width - 1
@@ -136,6 +136,6 @@ def _launcher_pid() -> int:
     return launcher
 
 
-def _of(count: int, total: int) -> str:
+def _padded_count(count: int, total: int) -> str:
     """Return "count/total", padded so that the text after it does not move."""
     return f"{count:>{len(f'{total:,}')},}/{total:,}"

@@ -25,7 +25,7 @@ GIT_S = 5.0
 
 
 @functools.lru_cache(maxsize=1)
-def of(options: Options) -> dict[str, Any]:
+def for_options(options: Options) -> dict[str, Any]:
     """Return the provenance of a run with these options, as JSON. Only a run's first call takes time."""
     option_values = json.loads(strict_json.dumps(dataclasses.asdict(options)))
     return {"options": option_values} | surroundings()

@@ -26,7 +26,7 @@ from hpcai.data.dataset import Dataset, constant_score
 from hpcai.inference import metrics
 from hpcai.monitor import Sink, energy, journal
 from hpcai.monitor.event import Kind
-from hpcai.monitor.steps import KEPT_STEPS, Metrics
+from hpcai.monitor.steps import KEPT_STEPS, MetricsFile
 from hpcai.parallel.schedules import TimedAction
 from hpcai.strategies.sharded import memory_bytes
 from hpcai.strategies.strategy import StepReport, find_state
@@ -39,10 +39,10 @@ from hpcai.train.options.options import Options
 from hpcai.train.replica import Replica
 from hpcai.train.reporting import curve, outputs, trace
 from hpcai.train.reporting import summary as summaries
-from hpcai.train.reporting.comparing import Comparing
+from hpcai.train.reporting.comparing import RankStats
 from hpcai.train.reporting.progress_line import ProgressLine
 from hpcai.train.reporting.sinks import Sinks
-from hpcai.train.reporting.stragglers import Waiting
+from hpcai.train.reporting.stragglers import WaitTimer
 from hpcai.train.state.arrays import whole_layout
 
 
@@ -69,9 +69,9 @@ class Reporter:
         self.started = self.epoch_started = perf_counter()
         self.reports: list[StepReport] = []
         self.last: deque[tuple[int, float, StepReport]] = deque(maxlen=KEPT_STEPS)
-        self.metrics: Metrics | None = None
+        self.metrics: MetricsFile | None = None
         self.recoveries: list[dict[str, Any]] = []
-        self.waiting, self.comparing = Waiting(comm, replica.servers), Comparing(replica, self.folder)
+        self.waiting, self.comparing = WaitTimer(comm, replica.servers), RankStats(replica, self.folder)
         self.saved = progress.step
 
     def open(self) -> None:
@@ -83,9 +83,9 @@ class Reporter:
         ):
             self.line.lasting(f"hpcai: {words}")
 
-    def _begin(self, changed: str = "") -> Metrics:
+    def _begin(self, changed: str = "") -> MetricsFile:
         owed = [self._record(*one) for one in self.last]
-        self.metrics = Metrics(self.metrics_path, after_step=self.progress.step, owed=owed)
+        self.metrics = MetricsFile(self.metrics_path, after_step=self.progress.step, owed=owed)
         self.line = ProgressLine(self.total, self.per_epoch, self.progress.step, self.dataset.unit)
         if self.progress.step:
             self.line.lasting(f"continuing after step {self.progress.step:,} of {self.total:,}{changed}")
@@ -120,7 +120,7 @@ class Reporter:
         """Continue among other ranks. A new rank 0 takes over lock, files and messages, and writes metrics that are missing.
         Afterwards the file has all steps so far, so that ranks that join need no earlier steps.
         """
-        self.comm, self.replica, self.progress, self.waiting = comm, replica, progress, Waiting(comm, replica.servers)
+        self.comm, self.replica, self.progress, self.waiting = comm, replica, progress, WaitTimer(comm, replica.servers)
         self.comparing.restart()
         if self.silent and comm.rank == 0:
             self.silent = False
@@ -219,11 +219,11 @@ class Reporter:
         written = [path, self.metrics_path, self.folder / "checkpoints"]
         if self.options.plot:
             title = f"{self.dataset.name}, {self.replica.model.name}, {counted(self.comm.size, 'rank')}"
-            unit, target = curve.unit(self.replica.whole.loss.name, self.dataset), self.dataset.target_name
+            unit, target = curve.loss_unit(self.replica.whole.loss.name, self.dataset), self.dataset.target_name
             curve.plot(self.metrics_path, self.progress.history, self.folder / "loss.png", title, unit, target)
             written.append(self.folder / "loss.png")
         if self.options.trace_file:
-            written += trace.written(Path(self.options.trace_file), timelines, self.replica, self.options)
+            written += trace.write_outputs(Path(self.options.trace_file), timelines, self.replica, self.options)
             if not any(timelines):
                 self.line.lasting("no step was made, so there is no trace")
         print(summaries.table(summary, written, self.dataset.target_name), flush=True)
@@ -271,11 +271,11 @@ class Reporter:
             "step_ms": 1e3 * self._median("step_s"),
             "comm_ms": 1e3 * self._median("comm_s"),
             "wall_s": perf_counter() - self.started,
-            "options": summaries.named(self.options),
+            "options": summaries.options_by_name(self.options),
             "format": journal.FORMAT,
         }
         samples = sum(report.targets for report in self.reports)
-        summary["energy"] = energy.shares(self.comparing.energy, len(self.reports), samples, self.options.carbon_intensity)
+        summary["energy"] = energy.with_rates(self.comparing.energy, len(self.reports), samples, self.options.carbon_intensity)
         if self.replica.balance is not None:
             summary["shares"] = list(self.replica.shares)
         if self.dataset.encoding is not None:

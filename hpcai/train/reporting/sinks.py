@@ -66,7 +66,9 @@ class Sinks:
 
             textfile = Path(options.metrics_textfile) if options.metrics_textfile else None
             address = outputs.address(options.metrics_port) if options.metrics_port else None
-            sinks.append(Prometheus(os.path.abspath(options.run_dir or "runs"), textfile, address, lambda: waiting(self.comm())))
+            sinks.append(
+                Prometheus(os.path.abspath(options.run_dir or "runs"), textfile, address, lambda: current_wait(self.comm()))
+            )
         if options.tensorboard:
             from hpcai.monitor.tensorboard import TensorBoard
 
@@ -74,7 +76,7 @@ class Sinks:
         return sinks
 
 
-def waiting(comm: Communicator) -> Wait:
+def current_wait(comm: Communicator) -> Wait:
     """Return this rank's longest current wait on any communicator of the job. May be called on any thread."""
     calls = [(member.waiting_since, member) for member in _family(comm)]
     since, blocked = min(((since, member) for since, member in calls if since), key=lambda call: call[0], default=(0.0, None))

@@ -9,11 +9,11 @@ from typing import Any
 
 from hpcai.comm.communicator import Communicator
 
-WORTH_SAYING = 0.05
+MIN_SHOWN_FRACTION = 0.05
 """A cost below this fraction of the steps' time is not shown in the final table."""
 
 
-class Waiting:
+class WaitTimer:
     """The time that this rank waited in all steps so far except the first, which compiles kernels."""
 
     def __init__(self, comm: Communicator, servers: int = 0):
@@ -40,14 +40,14 @@ class Waiting:
         """Compare the ranks and set `summary`; it stays None with one rank or only one step. Collective."""
         times = self.comm.allgather_object((self.waited_s, self.spent_s))[: self.comm.size - self.servers]
         if len(times) > 1 and all(spent for _, spent in times):
-            self.summary = summarised([waited for waited, _ in times], max(spent for _, spent in times))
+            self.summary = find_straggler([waited for waited, _ in times], max(spent for _, spent in times))
 
 
-def summarised(waited_s: list[float], spent_s: float) -> dict[str, Any]:
+def find_straggler(waited_s: list[float], spent_s: float) -> dict[str, Any]:
     """Return the straggler and its cost. The straggler is the rank that waited least, since the others waited for it. Time that
     all ranks waited equally does not count.
 
-    >>> summarised([3.0, 1.0, 3.5], 20.0)
+    >>> find_straggler([3.0, 1.0, 3.5], 20.0)
     {'waited_s': [3.0, 1.0, 3.5], 'late_rank': 1, 'cost_s': 2.25, 'share': 0.1125}
     """
     least = min(waited_s)
@@ -57,9 +57,9 @@ def summarised(waited_s: list[float], spent_s: float) -> dict[str, Any]:
 
 
 def row(summary: dict[str, Any]) -> list[tuple[str, str]]:
-    """Return a row for the final table; an empty list if waiting cost less than WORTH_SAYING."""
+    """Return a row for the final table; an empty list if waiting cost less than MIN_SHOWN_FRACTION."""
     waiting = summary.get("waiting")
-    if waiting is None or waiting["share"] < WORTH_SAYING:
+    if waiting is None or waiting["share"] < MIN_SHOWN_FRACTION:
         return []
     cost_s = waiting["cost_s"]
     cost = f"{cost_s:.1f} s" if cost_s >= 1 else f"{1e3 * cost_s:.0f} ms"

@@ -30,7 +30,7 @@ def write(path: Path, summary: dict[str, Any]) -> None:
     temporary.replace(path)
 
 
-def named(options: Options) -> dict[str, Any]:
+def options_by_name(options: Options) -> dict[str, Any]:
     """Return the options by name, and also by their earlier names, which programs may still read."""
     by_name = dataclasses.asdict(options)
     return by_name | {earlier: by_name[name] for earlier, name in RENAMED.items()}
@@ -54,7 +54,7 @@ def table(summary: dict[str, Any], written: list[Path], target: str = "") -> str
         ("training loss", _format_metric(summary["epoch_losses"][-1]) if summary["epoch_losses"] else "-"),
         ("test loss", f"{_format_metric(summary['test_loss'])}{_bits(summary)}"),
     ]
-    rows += _of_quality(summary, target)
+    rows += _quality_rows(summary, target)
     rows += [
         ("throughput", f"{summary['samples_per_s']:,.0f} {summary['unit']}/s"),
         ("step", f"{summary['step_ms']:.2f} ms, of which communication {summary['comm_ms']:.2f} ms"),
@@ -73,7 +73,7 @@ def table(summary: dict[str, Any], written: list[Path], target: str = "") -> str
     if any(count > 1 for count in summary["mesh"].values()) and (summary["options"]["zero"] or not _only_dp(summary["mesh"])):
         memory = {name: size for name, size in summary["memory"].items() if size}
         rows.append(("memory of a rank", ", ".join(f"{name} {_size(size)}" for name, size in memory.items())))
-    rows += _of_compression(summary)
+    rows += _compression_rows(summary)
     rows += [("written" if i == 0 else "", str(path)) for i, path in enumerate(written)]
     width = max(len(name) for name, _ in rows)
     return "\n".join(f"  {name:<{width}}  {text}" for name, text in rows)
@@ -83,7 +83,7 @@ def _size(nbytes: int) -> str:
     return f"{nbytes / 2**20:,.1f} MiB" if nbytes >= 2**20 / 10 else f"{nbytes / 2**10:.1f} KiB"
 
 
-def _of_quality(summary: dict[str, Any], target: str) -> list[tuple[str, str]]:
+def _quality_rows(summary: dict[str, Any], target: str) -> list[tuple[str, str]]:
     """Return rows for test metrics that only some tasks have, for the best epoch, and for early stopping."""
     rows = list[tuple[str, str]]()
     if summary.get("test_r2") is not None:
@@ -102,7 +102,7 @@ def _of_quality(summary: dict[str, Any], target: str) -> list[tuple[str, str]]:
     return rows
 
 
-def _of_compression(summary: dict[str, Any]) -> list[tuple[str, str]]:
+def _compression_rows(summary: dict[str, Any]) -> list[tuple[str, str]]:
     """Return rows about the bytes that compression saved, in all and by bucket."""
     if (report := summary.get("compression")) is None:
         return []
@@ -111,10 +111,10 @@ def _of_compression(summary: dict[str, Any]) -> list[tuple[str, str]]:
         least = counted(smallest, "element")
         return [("compression", f"none: buckets of less than {least} are left as they are (--compress-smallest)")]
     unit = "a step" if summary["options"]["strategy"] == "sync" else "an exchange"
-    rows = [("compression", f"{report['name']}: {_compressed(report, unit)}")]
+    rows = [("compression", f"{report['name']}: {_describe_compression(report, unit)}")]
     shown = report["buckets"][:SHOWN_BUCKETS] if len(report["buckets"]) > 1 else []
     rows += [
-        ("" if i else "  by bucket", f"{counted(bucket['elements'], 'element')}: {_compressed(bucket, unit)}")
+        ("" if i else "  by bucket", f"{counted(bucket['elements'], 'element')}: {_describe_compression(bucket, unit)}")
         for i, bucket in enumerate(shown)
     ]
     if len(shown) < len(report["buckets"]) and shown:
@@ -165,7 +165,7 @@ def compression(replica: Replica, comm: Communicator) -> dict[str, Any]:
     return {"name": " and ".join(names), **total, "buckets": buckets}
 
 
-def _compressed(report: dict[str, Any], unit: str) -> str:
+def _describe_compression(report: dict[str, Any], unit: str) -> str:
     """Describe the bytes sent with and without compression, the coding time and the residual. unit: "a step" or "an exchange"."""
     ratio = f" ({report['plain_bytes'] / report['sent_bytes']:.1f}x)" if report["sent_bytes"] else ""
     text = f"a rank sends {report['sent_bytes']:,.0f} bytes {unit} instead of {report['plain_bytes']:,.0f}{ratio}, "

@@ -39,7 +39,7 @@ def write(path: Path, timelines: list[list[TimedAction]], replica: Replica) -> N
     """
     events: list[dict[str, Any]] = []
     for rank, works in enumerate(timelines):
-        (dp, tp), stage = _place(replica, rank)
+        (dp, tp), stage = _mesh_coordinates(replica, rank)
         for work in works:
             events.append(
                 {
@@ -57,18 +57,18 @@ def write(path: Path, timelines: list[list[TimedAction]], replica: Replica) -> N
     path.write_text(strict_json.dumps({"traceEvents": events, "displayTimeUnit": "ms"}) + "\n", encoding="utf-8")
 
 
-def written(path: Path, timelines: list[list[TimedAction]], replica: Replica, options: Options) -> list[Path]:
+def write_outputs(path: Path, timelines: list[list[TimedAction]], replica: Replica, options: Options) -> list[Path]:
     """Write the trace file, and with --plot a PNG next to it. Return their paths; no paths if no step was made."""
     if not any(timelines):
         return []
     write(path, timelines, replica)
     if not options.plot:
         return [path]
-    picture(path.with_suffix(".png"), timelines, f"{replica.model.name}, {options.pipeline_schedule}, one step")
+    plot(path.with_suffix(".png"), timelines, f"{replica.model.name}, {options.pipeline_schedule}, one step")
     return [path, path.with_suffix(".png")]
 
 
-def picture(path: Path, timelines: list[list[TimedAction]], title: str) -> None:
+def plot(path: Path, timelines: list[list[TimedAction]], title: str) -> None:
     """Write a plot with a row of bars for each rank. A bar shows its micro-batch's number if it is wide enough."""
     import matplotlib
 
@@ -108,7 +108,7 @@ def draw(axes: Any, timelines: list[list[TimedAction]], end: float) -> None:
 
 def bubbles(options: Options, replica: Replica, timelines: list[list[TimedAction]]) -> tuple[float, float]:
     """Return the fraction of idle time in rank 0's pipeline: as measured, and in theory for the measured mean times."""
-    pipeline = [works for rank, works in enumerate(timelines) if _place(replica, rank)[0] == (0, 0)]
+    pipeline = [works for rank, works in enumerate(timelines) if _mesh_coordinates(replica, rank)[0] == (0, 0)]
     mean = {}
     for kind in "FBIW":
         times = [work.end - work.start for works in pipeline for work in works if work.action.kind == kind]
@@ -120,7 +120,7 @@ def bubbles(options: Options, replica: Replica, timelines: list[list[TimedAction
     return schedules.bubble(pipeline), theory
 
 
-def _place(replica: Replica, rank: int) -> tuple[tuple[int, int], int]:
+def _mesh_coordinates(replica: Replica, rank: int) -> tuple[tuple[int, int], int]:
     """Return ((dp rank, tp rank), pp rank) of a rank of the world."""
     rest, tp = divmod(rank, replica.mesh.tp.size)
     pp, dp = divmod(rest, replica.mesh.dp.size)

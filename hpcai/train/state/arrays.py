@@ -34,13 +34,13 @@ def whole_layout(model: Model) -> Layout:
     return arena.layout({name: p.whole or p.shape for name, p in models.parameters(model).items()})
 
 
-def laid(replica: Replica) -> FlatLayout:
+def flat_layout(replica: Replica) -> FlatLayout:
     """Return the layout of this rank's flat arrays."""
     pieces = models.pieces(replica.model, replica.whole)
     return FlatLayout(replica.model.layout.size, tuple(boxes.part(*piece) for piece in pieces))
 
 
-def number(replica: Replica) -> int:
+def layout_index(replica: Replica) -> int:
     """Return the index of this rank's layout in the mesh. Ranks that differ only in dp have the same layout."""
     return replica.mesh.pp.rank * replica.mesh.tp.size + replica.mesh.tp.rank
 
@@ -85,7 +85,7 @@ def _is_named(entry: PersistentArray) -> bool:
     )
 
 
-def name_in(source: CheckpointReader, entry: PersistentArray) -> str:
+def stored_name(source: CheckpointReader, entry: PersistentArray) -> str:
     """Return the checkpoint's name for the entry, or for the entry's fallback array; empty if the checkpoint has neither.
 
     If each replica has its own array, the checkpoint has the arrays NAME.0, NAME.1 and so on.
@@ -94,7 +94,7 @@ def name_in(source: CheckpointReader, entry: PersistentArray) -> str:
     return next((name for name in names if name in source.dtypes or f"{name}.0" in source.dtypes), "")
 
 
-class Read(NamedTuple):
+class LoadedState(NamedTuple):
     """The data that one rank has read from a checkpoint.
 
     arrays: an array or None for each entry of the state. owner_residual: the residuals of all chunk owners, flat; None if no
@@ -105,28 +105,30 @@ class Read(NamedTuple):
     owner_residual: Array | None
 
 
-def read(replica: Replica, source: CheckpointReader, only_parameters: bool = False) -> Read:
+def read(replica: Replica, source: CheckpointReader, only_parameters: bool = False) -> LoadedState:
     """Read this rank's shards, its chunk of the replicated arrays and its residuals from a checkpoint. The replica does not
     change. Raises: CheckpointError.
     """
-    reader = _Reader(replica, source)
+    reader = _StateReader(replica, source)
     if only_parameters:
         names = ("params", "replica.params")
-        return Read([reader.array(entry) if entry.name in names else None for entry in replica.persistent()], None)
-    return Read([reader.array(entry) for entry in replica.persistent()], reader.flat("owed") if reader.has_residuals else None)
+        return LoadedState([reader.array(entry) if entry.name in names else None for entry in replica.persistent()], None)
+    return LoadedState(
+        [reader.array(entry) for entry in replica.persistent()], reader.flat("owed") if reader.has_residuals else None
+    )
 
 
-class _Reader:
+class _StateReader:
     """Reads flat arrays for one rank, in its own layout."""
 
     def __init__(self, replica: Replica, source: CheckpointReader):
-        self.replica, self.source, self.layout, self.index = replica, source, laid(replica), number(replica)
+        self.replica, self.source, self.layout, self.index = replica, source, flat_layout(replica), layout_index(replica)
         self.has_residuals = self._writers("memory") > 0 and any(entry.name == "memory" for entry in replica.persistent())
         self._flat: dict[str, Array] = {}
 
     def array(self, entry: PersistentArray) -> Array | None:
         """Return the values with which to fill the entry; None if the entry stays as it is."""
-        if entry.placement == "replicated" and name_in(self.source, entry):
+        if entry.placement == "replicated" and stored_name(self.source, entry):
             return self._pieces(entry, [self.replica.mesh.dp.chunk(self.layout.size)])
         if entry.placement == "shard":
             return self._pieces(entry, [piece.flat for piece in entry.pieces])
@@ -138,7 +140,7 @@ class _Reader:
         if entry.placement in ("per_rank", "owner_share") and (self.has_residuals or entry.name not in ("memory", "owed")):
             assert entry.array is not None
             flat = (
-                self._per_rank(name_in(self.source, entry), entry.among)
+                self._per_rank(stored_name(self.source, entry), entry.among)
                 if entry.placement == "per_rank"
                 else self.flat(entry.name)
             )
@@ -146,7 +148,7 @@ class _Reader:
         return None
 
     def _pieces(self, entry: PersistentArray, slices: list[slice]) -> Array:
-        name = name_in(self.source, entry)
+        name = stored_name(self.source, entry)
         if name not in self.source.dtypes and self._writers(name):
             flat = self._mean(name)
         else:
@@ -190,7 +192,7 @@ class _Reader:
         return flat
 
 
-def restore(replica: Replica, loaded: Read, reducer_counters: list[Any], named: dict[str, Any]) -> None:
+def restore(replica: Replica, loaded: LoadedState, reducer_counters: list[Any], named: dict[str, Any]) -> None:
     """Fill this rank's state from the data that `read` returned, and from counters. Collective among data-parallel ranks."""
     dp, entries = replica.mesh.dp, replica.persistent()
     owners = {entry.start for entry in entries if entry.placement == "owner_share"}
@@ -229,7 +231,7 @@ def _fill(entry: PersistentArray, array: Array, dp: Communicator) -> None:
 def put_counters(entries: list[PersistentArray], reducer_counters: list[Any], named: dict[str, Any]) -> None:
     """Set the counters from saved ones. Reducer i gets counter i, or the last counter if there are fewer."""
     reducers = [entry for entry in entries if entry.placement == "counter" and not _is_named(entry)]
-    for entry, counter in [*zip(reducers, _stretched(reducer_counters, len(reducers)), strict=False)]:
+    for entry, counter in [*zip(reducers, _repeat_last(reducer_counters, len(reducers)), strict=False)]:
         assert entry.put is not None
         entry.put(counter)
     for entry in entries:
@@ -237,5 +239,5 @@ def put_counters(entries: list[PersistentArray], reducer_counters: list[Any], na
             entry.put(named[entry.name])
 
 
-def _stretched(values: list[Any], count: int) -> list[Any]:
+def _repeat_last(values: list[Any], count: int) -> list[Any]:
     return [values[min(i, len(values) - 1)] for i in range(count)] if values else []

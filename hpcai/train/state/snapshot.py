@@ -21,7 +21,7 @@ from hpcai.comm.protocols import Transport
 from hpcai.core.xp import Array, copy_into
 from hpcai.strategies.strategy import PersistentArray
 
-WHAT = "the copies for a checkpoint"
+COPIES_LABEL = "the copies for a checkpoint"
 """Names the copies in the error message if a GPU does not finish them."""
 
 
@@ -55,7 +55,7 @@ class Snapshot:
             self._stream = self._xp.cuda.Stream(non_blocking=True)
             self._watched = streams.WatchedWork(self._transport, self._xp.cuda.Event(block=True, disable_timing=True))
         self._stream.wait_event(self._xp.cuda.get_current_stream().record())
-        with self._watched.giving(WHAT, self._stream):
+        with self._watched.giving(COPIES_LABEL, self._stream):
             yield self._copy
         self._may_change = False
 

@@ -20,7 +20,7 @@ from hpcai.train.options.options import Options
 from hpcai.train.replica import Decided, Replica, new_replica
 
 
-def rebuilt(
+def rebuild_replica(
     options: Options, dataset: Dataset, comm: Communicator, old: Replica | None, alive: set[int], decided: Decided, joined: bool
 ) -> Replica:
     """Return a replica on the ranks of `comm`, at the same step. Collective.
@@ -28,11 +28,11 @@ def rebuilt(
     old: this rank's former replica; None on a rank that joins. alive: the surviving ranks of `old`, which come first in `comm`.
     decided: the last decided step. joined: whether any ranks join. Raises: RankFailed.
     """
-    fresh = new_replica(among(options, comm.size), dataset, comm)
+    fresh = new_replica(options_for_ranks(options, comm.size), dataset, comm)
     carry_over(old, fresh, alive)
     if joined:
-        equal(fresh)
-        _join_at_the_mean(fresh, old is None)
+        broadcast_state(fresh)
+        _start_newcomers_at_mean(fresh, old is None)
     fresh.strategy.restored(fresh.state)
     fresh.decided, fresh.updated = decided, True
     if old is not None:
@@ -40,7 +40,7 @@ def rebuilt(
     return fresh
 
 
-def among(options: Options, ranks: int) -> Options:
+def options_for_ranks(options: Options, ranks: int) -> Options:
     """Return the options for this number of ranks: at least one rank is a worker, and a single rank needs no parameter server."""
     options = dataclasses.replace(options, mesh="")
     if not strategies.pushes(options):
@@ -54,22 +54,25 @@ def carry_over(old: Replica | None, fresh: Replica, alive: set[int]) -> None:
     """Fill the state of a fresh replica from this rank's former replica, if any, and from other ranks. Collective."""
     dp, old_entries = fresh.mesh.dp, [] if old is None else old.persistent()
     by_name = {entry.name: entry for entry in old_entries if entry.placement in ("replicated", "shard", "global", "counter")}
-    residual, replica_state = _owed(old, dp.size), {entry.name: entry for entry in old_entries if _is_alone(entry)}
+    residual, replica_state = (
+        _rescaled_residual(old, dp.size),
+        {entry.name: entry for entry in old_entries if _is_replica_state(entry)},
+    )
     same_buckets = old is not None and old.buckets == fresh.buckets
     for entry in fresh.persistent():
         old_entry = by_name.get(entry.name)
         if entry.placement == "shard":
-            _cut_anew(entry, _whole(entry, fresh.model.layout.size, old_entries, alive, dp))
+            _take_shard(entry, _assemble(entry, fresh.model.layout.size, old_entries, alive, dp))
         elif (
             entry.placement == "replicated"
             and old_entry is not None
             and old_entry.placement == "shard"
             and entry.array is not None
         ):
-            entry.array[:] = _whole(entry, fresh.model.layout.size, old_entries, alive, dp)
+            entry.array[:] = _assemble(entry, fresh.model.layout.size, old_entries, alive, dp)
         elif entry.placement == "replicated" and old_entry is not None and entry.array is not None:
             entry.array[:] = old_entry.array
-        elif _is_alone(entry):
+        elif _is_replica_state(entry):
             source = replica_state.get(entry.name) or by_name.get(entry.otherwise)
             if source is not None and entry.array is not None:
                 entry.array[...] = source.array
@@ -92,28 +95,28 @@ def carry_over(old: Replica | None, fresh: Replica, alive: set[int]) -> None:
         fresh.balance.shares = old.balance.among(sorted(alive), fresh.mesh.dp.size)
 
 
-def _is_alone(entry: PersistentArray) -> bool:
+def _is_replica_state(entry: PersistentArray) -> bool:
     """Return whether the entry is the state of a replica that differs from other replicas, rather than a residual."""
     return entry.placement == "per_rank" and entry.name.startswith("replica.")
 
 
-def _join_at_the_mean(fresh: Replica, new: bool) -> None:
+def _start_newcomers_at_mean(fresh: Replica, new: bool) -> None:
     """Give new replicas the mean of the other replicas' own state. The next exchange then has the same result as without them,
     and the inner optimizer's moments fit the step number. Collective. new: whether this rank joins.
     """
     dp = fresh.mesh.dp
     survivors = dp.allreduce(np.array([float(not new)]))[0]
-    for entry in filter(_is_alone, fresh.persistent()):
+    for entry in filter(_is_replica_state, fresh.persistent()):
         assert entry.array is not None
         total = dp.allreduce(entry.array * (not new))
         if new:
             entry.array[...] = total / survivors
 
 
-def _owed(old: Replica | None, ranks: int) -> Array | None:
+def _rescaled_residual(old: Replica | None, ranks: int) -> Array | None:
     """Return this rank's total residual, flat and scaled for `ranks` ranks; None if the rank keeps no residual."""
     entries = [] if old is None else old.persistent()
-    residuals = [entry for entry in entries if entry.placement in ("per_rank", "owner_share") and not _is_alone(entry)]
+    residuals = [entry for entry in entries if entry.placement in ("per_rank", "owner_share") and not _is_replica_state(entry)]
     if old is None or not residuals:
         return None
     dp, flat = old.mesh.dp, namespace(old.params).zeros(old.model.layout.size, np.float32)
@@ -129,7 +132,9 @@ def _owed(old: Replica | None, ranks: int) -> Array | None:
     return flat
 
 
-def _whole(entry: PersistentArray, size: int, old_entries: list[PersistentArray], alive: set[int], comm: Communicator) -> Array:
+def _assemble(
+    entry: PersistentArray, size: int, old_entries: list[PersistentArray], alive: set[int], comm: Communicator
+) -> Array:
     """Return a flat array assembled from the survivors' shards and their mirrors of lost shards, or from the one rank that held
     the whole array. Collective.
 
@@ -150,13 +155,13 @@ def _whole(entry: PersistentArray, size: int, old_entries: list[PersistentArray]
     return whole
 
 
-def _cut_anew(entry: PersistentArray, whole: Array) -> None:
+def _take_shard(entry: PersistentArray, whole: Array) -> None:
     assert entry.array is not None
     for piece in entry.pieces:
         entry.array[piece.shard] = whole[piece.flat]
 
 
-def equal(fresh: Replica) -> None:
+def broadcast_state(fresh: Replica) -> None:
     """Send the state that is equal on all ranks from rank 0 to the new ranks. Collective."""
     dp, entries = fresh.mesh.dp, fresh.persistent()
     for entry in entries:

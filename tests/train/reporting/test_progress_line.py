@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import pytest
 
 from hpcai.train.reporting import progress_line
-from hpcai.train.reporting.progress_line import ProgressLine, columns, fitted, terminal
+from hpcai.train.reporting.progress_line import ProgressLine, columns, fit_line, terminal
 
 PARTS = ["epoch  1/20", "step    25/100", "loss 0.5000", "1:23 left", "12,345 samples/s"]
 
@@ -71,11 +71,11 @@ def test_it_is_as_wide_as_the_terminal_is_now(screen):
 @pytest.mark.parametrize("done", [0.0, 0.5, 1.0])
 def test_parts_that_do_not_fit_are_dropped_from_the_end(done):
     for width in range(300):
-        text = fitted(PARTS, done, width)
+        text = fit_line(PARTS, done, width)
         assert len(text) < max(1, width)
         shown = [part for part in PARTS if part in text]
         assert shown == PARTS[: len(shown)]
-    assert fitted(PARTS, done, 300).endswith(progress_line.GAP.join(PARTS))
+    assert fit_line(PARTS, done, 300).endswith(progress_line.GAP.join(PARTS))
 
 
 def test_a_permanent_line_replaces_the_progress_line_and_closing_erases_it(screen):

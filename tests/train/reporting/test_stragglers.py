@@ -76,7 +76,7 @@ def clock(monkeypatch):
 
 def made(comm, clock, *steps):
     """Counted steps, each (seconds, waited in the world, waited in the other communicator), with a second between them."""
-    counting = stragglers.Waiting(comm)
+    counting = stragglers.WaitTimer(comm)
     for seconds, *waited in steps:
         with counting.counted():
             clock.now += seconds
@@ -133,9 +133,14 @@ def test_one_rank_or_one_step_leaves_nothing_to_say(clock, others, steps):
 
 
 def test_ranks_that_wait_alike_cost_nothing_and_the_lowest_is_named():
-    assert stragglers.summarised([2.0, 2.0, 2.0], 10.0) == {"waited_s": [2.0] * 3, "late_rank": 0, "cost_s": 0.0, "share": 0.0}
-    assert stragglers.summarised([0.0, 0.0], 10.0)["cost_s"] == 0.0
-    tied = stragglers.summarised([4.0, 1.0, 1.0], 10.0)
+    assert stragglers.find_straggler([2.0, 2.0, 2.0], 10.0) == {
+        "waited_s": [2.0] * 3,
+        "late_rank": 0,
+        "cost_s": 0.0,
+        "share": 0.0,
+    }
+    assert stragglers.find_straggler([0.0, 0.0], 10.0)["cost_s"] == 0.0
+    tied = stragglers.find_straggler([4.0, 1.0, 1.0], 10.0)
     assert (tied["late_rank"], tied["cost_s"], tied["share"]) == (1, 1.5, 0.15)
 
 
@@ -153,11 +158,11 @@ def test_one_rank_waits_for_nobody(tmp_path):
 
 
 def test_little_waiting_is_not_shown():
-    assert stragglers.row({"waiting": stragglers.summarised([0.5, 0.4], 100.0)}) == []
+    assert stragglers.row({"waiting": stragglers.find_straggler([0.5, 0.4], 100.0)}) == []
     assert stragglers.row({}) == []
-    assert stragglers.row({"waiting": stragglers.summarised([30.0, 0.4], 100.0)}) == [
+    assert stragglers.row({"waiting": stragglers.find_straggler([30.0, 0.4], 100.0)}) == [
         ("waiting", "ranks waited 29.6 s (30% of the steps' time) for rank 1")
     ]
-    assert stragglers.row({"waiting": stragglers.summarised([0.008, 0.0], 0.1)}) == [
+    assert stragglers.row({"waiting": stragglers.find_straggler([0.008, 0.0], 0.1)}) == [
         ("waiting", "ranks waited 8 ms (8% of the steps' time) for rank 1")
     ]
