@@ -97,10 +97,7 @@ def _layers_if_memory_suffices(options: Options, dataset: Dataset, comm: Communi
         problem = memory_check.shortage(options, need, comm)
         if not problem:
             return layers, activation_bytes
-    if comm.rank == 0:
-        _print_fact("model", f"{options.model}, {need.elements:,} parameters, {options.dtype}")
-        _print_fact("memory of a rank", _memory_text(need.by_use))
-        print("no step was made: this is more than the free memory", flush=True)
+    comm.on_root(lambda: _print_prediction(options, need))
     raise UsageError(problem)
 
 
@@ -170,6 +167,12 @@ def _print_plan(
         _print_fact(name, text)
     resumed = f", {done:,} of them done, by {options.resume if options.resume != 'auto' else options.run_dir}" if done else ""
     _print_fact("steps", f"{total:,} ({per_epoch:,} an epoch{resumed})")
+
+
+def _print_prediction(options: Options, need: memory_check.MemoryNeed) -> None:
+    _print_fact("model", f"{options.model}, {need.elements:,} parameters, {options.dtype}")
+    _print_fact("memory of a rank", _memory_text(need.by_use))
+    print("no step was made: this is more than the free memory", flush=True)
 
 
 def _print_time(step_s: float, steps_left: int) -> None:
