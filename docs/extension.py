@@ -26,7 +26,7 @@ from hpcai.nn.table import MODELS
 from hpcai.optim.optimizers import OPTIMIZERS
 from hpcai.reduce.named import CODECS
 from hpcai.strategies.named import STRATEGIES
-from hpcai.train.options import given, readers
+from hpcai.train.options import readers, sources
 from hpcai.train.options.options import GROUPS, RENAMED, Options
 
 
@@ -91,7 +91,7 @@ class OptionsTable(Table):
 
 
 def _option_row(field: Any) -> tuple[str, ...]:
-    reader = given.readers_of(Options)[field.name]
+    reader = sources.readers_of(Options)[field.name]
     return (
         f"`--{field.name.replace('_', '-')}`",
         as_markdown(field.metadata["help"]),
@@ -109,7 +109,7 @@ def _default(value: Any) -> str:
 def _values(field: Any, reader: Any) -> str:
     if typing.get_type_hints(Options)[field.name] is bool:
         return "true or false"
-    return "" if reader in (readers.text, readers.text_or_nothing) else reader.__doc__ or ""
+    return "" if reader in (readers.text, readers.optional_text) else reader.__doc__ or ""
 
 
 def as_markdown(text: str) -> str:

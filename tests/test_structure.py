@@ -21,7 +21,7 @@ LIBRARIES = {
     "cupy": {"ops/gpu/dispatch.py"},
     "ml_dtypes": {"core/xp.py"},
     "threadpoolctl": {"ops/blas.py"},
-    "yaml": {"train/options/optionsfile.py"},
+    "yaml": {"train/options/config_file.py"},
     "xxhash": {"data/fingerprint.py", "checkpoint/shards.py"},
     "fsspec": {"checkpoint/remote.py"},
     "s3fs": set(),

@@ -87,7 +87,7 @@ def _start() -> Communicator:
             file=sys.stderr,
         )
     if world.rank == 0:
-        environment.say_unknown("hpcai")
+        environment.warn_unknown("hpcai")
     return world
 
 

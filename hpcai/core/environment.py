@@ -1,7 +1,7 @@
 """The HPCAI_ environment variables: their valid values, which a program checks at its start, and a warning about unknown ones.
 
 Code that reads a variable may rely on a valid value. An empty variable counts as not set, except that an empty variable for a
-training option is an error (see train/options/given.py).
+training option is an error (see train/options/sources.py).
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from hpcai.errors import UsageError
 
 PREFIX = "HPCAI_"
 
-MOST_S = 1e7
+MAX_TIMEOUT_S = 1e7
 """The longest time limit: a third of a year."""
 
 ALGORITHMS = ("auto", "node", "hierarchical", "ring", "halving_doubling", "mpi", "nccl")
@@ -42,19 +42,19 @@ def _count(least: int) -> Variable:
     return Variable(lambda text: text.isascii() and text.isdigit() and int(text) >= least, f"a whole number from {least}")
 
 
-def _is_limit(text: str) -> bool:
+def _is_timeout(text: str) -> bool:
     try:
-        return limit_fits(float(text))
+        return is_valid_timeout(float(text))
     except ValueError:
         return False
 
 
-def limit_fits(seconds: float) -> bool:
-    """Return whether a time limit is valid: above 0 and at most MOST_S."""
-    return 0 < seconds <= MOST_S  # false for NaN
+def is_valid_timeout(seconds: float) -> bool:
+    """Return whether a time limit is valid: above 0 and at most MAX_TIMEOUT_S."""
+    return 0 < seconds <= MAX_TIMEOUT_S  # false for NaN
 
 
-LIMIT_WORDS = f"a number of seconds above 0, {MOST_S:.0f} at most"
+VALID_TIMEOUTS = f"a number of seconds above 0, {MAX_TIMEOUT_S:.0f} at most"
 
 _TEXT = Variable(lambda text: "\0" not in text, "a text")
 
@@ -73,7 +73,7 @@ VARIABLES: dict[str, Variable] = {
     "REACH": _one_of("0", "1"),
     "SITE": _TEXT,
     "STAGED_BYTES": _count(0),
-    "TIMEOUT_S": Variable(_is_limit, LIMIT_WORDS),
+    "TIMEOUT_S": Variable(_is_timeout, VALID_TIMEOUTS),
     # For the project's own tests.
     "ALL": _TEXT,
     "CUPY": _one_of("real"),
@@ -135,7 +135,7 @@ def unknown(environment: Mapping[str, str] = os.environ) -> str:
 
 
 @functools.cache
-def say_unknown(program: str) -> None:
+def warn_unknown(program: str) -> None:
     """Print the line of `unknown()`, if any, on stderr, once per process."""
     if text := unknown():
         print(f"{program}: {text}", file=sys.stderr, flush=True)

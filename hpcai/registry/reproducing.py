@@ -51,7 +51,7 @@ def reproduce(registry: Registry, wanted: str, comm: Communicator, run_dir: str 
     card = comm.on_root(lambda: registry.card(version))
     values = comm.on_root(lambda: _options(card, version, comm.size, _given(others)))
     values["run_dir"] = run_dir or f"runs/{version.name}-{version.number}-again"
-    options = comm.on_root(lambda: parser.of(values))
+    options = comm.on_root(lambda: parser.from_values(values))
     loop.fit(options, comm)
 
     def compare() -> Reproduced:

@@ -19,7 +19,7 @@ from hpcai.core.arguments import Parser, local_path
 from hpcai.inference.metrics import format_regression
 from hpcai.shrink.methods import METHODS, OPTIONS
 from hpcai.shrink.smaller import Stage, smaller
-from hpcai.train.options.given import in_brackets
+from hpcai.train.options.sources import help_suffix
 
 PROGRAM = "hpcai.shrink"
 
@@ -91,7 +91,7 @@ def _parser() -> Parser:
         flag = f"--{name.replace('_', '-')}"
         parser.add_argument(flag, dest=name, action=_Method, metavar=method.form, help=method.about, default=argparse.SUPPRESS)
     for name, option in OPTIONS.items():
-        about = option.about + in_brackets(option.read, option.default)
+        about = option.about + help_suffix(option.read, option.default)
         parser.add_argument(f"--{name.replace('_', '-')}", metavar="X", help=about)
     return parser
 

@@ -28,7 +28,7 @@ from hpcai.errors import HpcaiError, UsageError
 from hpcai.submit import checks, parts, script, slurm, sweep
 from hpcai.submit.walltime import seconds
 from hpcai.train.options.options import Options
-from hpcai.train.options.parser import asks_only, parse
+from hpcai.train.options.parser import only_prints, parse
 
 MANY = 1_000_000
 """The upper limit of the numbers of nodes, of ranks on a node, and of restarts."""
@@ -43,7 +43,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     cut = given.index("--") if "--" in given else len(given)
     try:
         chosen, training = _parser().parse_args(given[:cut]), given[cut + 1 :]
-        if not _is_program(training) and asks_only(training):
+        if not _is_program(training) and only_prints(training):
             parse(training)
             return 0
         return _submit(chosen, training)
@@ -135,7 +135,7 @@ def _program(chosen: argparse.Namespace, command: list[str]) -> _Submission:
 
 def _submit(chosen: argparse.Namespace, words: list[str]) -> int:
     environment.check()
-    environment.say_unknown("hpcai.submit")
+    environment.warn_unknown("hpcai.submit")
     seconds(chosen.time)
     checks.check_further(chosen.sbatch)
     if chosen.max_parallel and not chosen.sweep:

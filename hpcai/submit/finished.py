@@ -27,7 +27,7 @@ BOUNDS = ("data", "batch", "epochs", "steps", "validation", "patience")
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run with these arguments (default: the command line's); returns the exit code."""
     given = sys.argv[1:] if arguments is None else arguments
-    if parser.asks_only(given):
+    if parser.only_prints(given):
         return 0
     try:
         return 0 if finished(parser.parse(given)) else NOT_FINISHED
@@ -55,7 +55,7 @@ def finished(options: Options) -> bool:
     total = checks.total_steps(options, checks.data(options) if options.epochs else None)
     if total is None:
         raise UsageError(f"{options.data} is too large to count the steps of --epochs {options.epochs}")
-    names = resume.place(options).names()
+    names = resume.open_store(options).names()
     return max(steps, naming.step_of(names[-1]) if names else 0) >= total
 
 

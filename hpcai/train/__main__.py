@@ -12,7 +12,7 @@ from hpcai.train.options import parser
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command with these arguments (default: those of the command line); return the exit code."""
-    return run_main("hpcai.train", arguments, _train, parser.parse, parser.asks_only)
+    return run_main("hpcai.train", arguments, _train, parser.parse, parser.only_prints)
 
 
 def _train(comm: Communicator, arguments: Sequence[str]) -> None:

@@ -292,21 +292,21 @@ def _restore_timeout(comm: Communicator) -> Iterator[None]:
 
 def _resolve_options(comm: Communicator, own_ones: dict[str, Any], options: dict[str, Any]) -> Options:
     """Return the options, the same on all ranks. Only the user's own objects are those of each rank. Collective."""
-    wrapped = {kind: own_name.wrapped(value, kind) for kind, value in own_ones.items() if value is not None}
-    chosen = comm.on_root(lambda: parser.of(wrapped | options))
-    named = comm.allgather_object({kind: "" if isinstance(one, own_name.Own) else one for kind, one in wrapped.items()})
+    wrapped = {kind: own_name.as_option(value, kind) for kind, value in own_ones.items() if value is not None}
+    chosen = comm.on_root(lambda: parser.from_values(wrapped | options))
+    named = comm.allgather_object({kind: "" if isinstance(one, own_name.UserObject) else one for kind, one in wrapped.items()})
     for rank, theirs in enumerate(named):
         if theirs.keys() != named[0].keys() or any(bool(theirs[kind]) != bool(named[0][kind]) for kind in theirs):
             raise UsageError(
                 f"model, data or optimizer are not given in the same way on rank {rank} as on rank 0; give the same on all ranks"
             )
-    if isinstance(wrapped.get("data"), own_name.Own):
+    if isinstance(wrapped.get("data"), own_name.UserObject):
         require_same(comm, own_ones["data"], SHARDING_ADVICE)
     _require_all_ranks(comm, chosen)
     if chosen.dry_run or chosen.find_lr:
         name = "dry_run" if chosen.dry_run else "find_lr"
         raise UsageError(f"{name} is for the command: python -m hpcai.train --{name.replace('_', '-')} --model module:function")
-    given: dict[str, Any] = {kind: name for kind, name in wrapped.items() if isinstance(name, own_name.Own)}
+    given: dict[str, Any] = {kind: name for kind, name in wrapped.items() if isinstance(name, own_name.UserObject)}
     return dataclasses.replace(chosen, **given)
 
 

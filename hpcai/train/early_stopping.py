@@ -15,7 +15,7 @@ from hpcai.nn.models import Model
 from hpcai.train.history import Progress
 from hpcai.train.options.options import Options
 
-RISING = ("validation_accuracy", "test_accuracy")
+HIGHER_IS_BETTER = ("validation_accuracy", "test_accuracy")
 """The metrics for which a larger value is better; for all other metrics a smaller value is better."""
 
 
@@ -34,20 +34,20 @@ def require(options: Options, dataset: Dataset) -> None:
     name = metric(options, dataset.validates)
     if name.startswith("validation_") and not dataset.validates:
         raise UsageError(f"--keep-best {name} needs data for validation; give --validation FRACTION, as in --validation 0.1")
-    if name in RISING and not dataset.classes:
+    if name in HIGHER_IS_BETTER and not dataset.classes:
         raise UsageError(f"--keep-best {name} is for classes, but these are regression targets; take {name.split('_')[0]}_loss")
 
 
-def require_counted(options: Options, model: Model) -> None:
+def require_accuracy(options: Options, model: Model) -> None:
     """Raise UsageError if accuracy is asked for and the model's loss does not count correct rows."""
     name = options.keep_best or ""
-    if name in RISING and not model.loss.counts:
+    if name in HIGHER_IS_BETTER and not model.loss.counts:
         raise UsageError(
             f"--keep-best {name} needs a model that predicts; {model.name} has no accuracy; take {name.split('_')[0]}_loss"
         )
 
 
-def judge(progress: Progress, record: Mapping[str, Any], options: Options, whole: bool = True) -> None:
+def update_best(progress: Progress, record: Mapping[str, Any], options: Options, whole: bool = True) -> None:
     """Compare an epoch's metrics with the best so far. whole: whether the epoch is complete and counts for --patience."""
     name = metric(options, "validation_loss" in record)
     if not name:
@@ -55,21 +55,23 @@ def judge(progress: Progress, record: Mapping[str, Any], options: Options, whole
     if progress.best is not None and progress.best["metric"] != name:
         progress.best, progress.waited = None, 0
     value, best = record.get(name), None if progress.best is None else progress.best["value"]
-    better = value is not None and value == value and (best is None or (value > best if name in RISING else value < best))
+    better = (
+        value is not None and value == value and (best is None or (value > best if name in HIGHER_IS_BETTER else value < best))
+    )
     if better:
         progress.best = {"metric": name, "step": progress.step, "value": value}
     if whole:
         progress.waited = 0 if better else progress.waited + 1
 
 
-def waits_in_vain(progress: Progress, options: Options) -> bool:
+def patience_exhausted(progress: Progress, options: Options) -> bool:
     """Return whether the run ends early: --patience epochs have passed without a better one (Prechelt,
     doi:10.1007/3-540-49430-8_3).
     """
     return options.patience is not None and progress.waited >= options.patience
 
 
-def is_here(progress: Progress, options: Options) -> bool:
+def just_improved(progress: Progress, options: Options) -> bool:
     """Return whether the best epoch has just ended, so that its checkpoint is due."""
     return options.keep_best is not None and progress.best is not None and progress.best["step"] == progress.step
 
@@ -89,7 +91,7 @@ def checkpoint(retention: Retention, step: int) -> str | None:
     return None
 
 
-def stopped(progress: Progress) -> str:
+def stop_reason(progress: Progress) -> str:
     """Describe why a run has ended early."""
     assert progress.best is not None or progress.waited
     best = progress.best

@@ -38,7 +38,7 @@ def between(run: TrainingRun) -> None:
     """
     due = run.is_due(run.progress.step) or signals.check(run.counted, run.progress.step)
     with run.replica.together():
-        run.saver.heard(run.counted)
+        run.saver.process_votes(run.counted)
         run.reporter.checkpointed(run.saver.durable)
         if run.counted[signals.COMPARE]:
             run.reporter.compare()
@@ -53,14 +53,14 @@ def _evaluate_and_checkpoint(run: TrainingRun) -> None:
     if epoch_ends and progress.samples:
         _require_equal_replicas(run)
         whole = _epoch_record(run)
-        early_stopping.judge(progress, whole, options)
+        early_stopping.update_best(progress, whole, options)
         _close_epoch(run, whole)
-    run_ends = progress.step == run.total or early_stopping.waits_in_vain(progress, options)
+    run_ends = progress.step == run.total or early_stopping.patience_exhausted(progress, options)
     if run_ends and progress.samples:  # the run ends within an epoch: in the checkpoint that epoch is still open
         record = _epoch_record(run)
     leave = None if run_ends else signals.check(run.counted, progress.step)
     due = options.checkpoint_steps and (epoch_ends or progress.step % options.checkpoint_steps == 0)
-    if (run_ends or leave or due or early_stopping.is_here(progress, options)) and run.written < progress.step:
+    if (run_ends or leave or due or early_stopping.just_improved(progress, options)) and run.written < progress.step:
         run.reporter.flush()
         resume.save(options, run.replica, progress, run.saver)
         run.written = progress.step
@@ -70,7 +70,7 @@ def _evaluate_and_checkpoint(run: TrainingRun) -> None:
     if leave and run.saver.finish():  # the failed write was reported already; older checkpoints remain
         leave = signals.check(run.counted, progress.step, written=False)
     if record is not None:
-        early_stopping.judge(progress, record, options, whole=False)  # the checkpoint does not contain this either
+        early_stopping.update_best(progress, record, options, whole=False)  # the checkpoint does not contain this either
         _close_epoch(run, record)
     if leave is not None:
         raise leave
@@ -163,8 +163,8 @@ def _early_stopping_summary(run: TrainingRun) -> dict[str, Any]:
         if options.keep_best is not None:
             step = progress.best["step"]
             found["best"]["checkpoint"] = run.comm.on_root(lambda: early_stopping.checkpoint(run.saver.retention, step))
-    if early_stopping.waits_in_vain(progress, options):
-        found["stopped_early"] = early_stopping.stopped(progress)
+    if early_stopping.patience_exhausted(progress, options):
+        found["stopped_early"] = early_stopping.stop_reason(progress)
     return found
 
 

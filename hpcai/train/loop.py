@@ -22,7 +22,7 @@ from hpcai.train.asynchronous import choose
 from hpcai.train.builders import class_weights, device, parts
 from hpcai.train.checkpoints import resume
 from hpcai.train.checkpoints.lock import Locks
-from hpcai.train.checkpoints.saving import Saver, on_root_beside
+from hpcai.train.checkpoints.saving import Saver, on_root_in_thread
 from hpcai.train.elastic import newcomers, recover, spares
 from hpcai.train.epoch import RunResult, between, finish
 from hpcai.train.history import Progress
@@ -63,7 +63,7 @@ def _started(options: Options, comm: Communicator, sinks: Sequence[Sink], in_scr
         reserve.prepare()
     device.library(options, comm)  # raises, before any file is written
     dataset = data.broadcast_dataset(comm, lambda: data.prepare(options, reserve.target_size), lambda: data.load_local(options))
-    dataset = class_weights.decided(options, dataset, comm)
+    dataset = class_weights.resolve(options, dataset, comm)
     if options.elastic == "grow" and dataset.samples is not None:
         own_name.require_names({"--data": options.data})
     if options.spare_ranks:
@@ -91,9 +91,9 @@ def _begin(
     _hold(locks, comm)
     comm.on_root(lambda: outputs.require_writable(options))
     place = resume.prepare(options, comm)
-    options = kept_zeros.decided(options, comm)
+    options = kept_zeros.resolve(options, comm)
     memory_check.require(options, dataset, comm)
-    options = auto_compress.decided(options, dataset, comm)
+    options = auto_compress.resolve(options, dataset, comm)
     comm.on_root(lambda: provenance.for_options(options))  # takes time at the first call, which should not be in a step
     replica = new_replica(options, dataset, comm, resume.cut(options, comm))
     progress = resume.start(options, replica, comm, folder)
@@ -106,7 +106,7 @@ def _begin(
     with run.reporter.ending():
         comm.on_root(run.reporter.open)
         if progress.step < run.total:
-            on_root_beside(comm, lambda: resume.leave_branch(place, progress.step))
+            on_root_in_thread(comm, lambda: resume.leave_branch(place, progress.step))
         return _run_with_recovery(run)
 
 
@@ -120,7 +120,7 @@ def _hold(locks: Locks, comm: Communicator) -> None:
             return error
         return None
 
-    error, locks.token = on_root_beside(comm, lambda: (taken(), locks.token), "the run's folders are still not locked")
+    error, locks.token = on_root_in_thread(comm, lambda: (taken(), locks.token), "the run's folders are still not locked")
     if error is not None:
         raise error
 
@@ -140,7 +140,7 @@ def continue_run(
     """
     if told.options.stall_timeout is not None:
         comm.set_timeout(told.options.stall_timeout)
-    saver = Saver(replica, comm, resume.place(told.options), told.options.keep_checkpoints)
+    saver = Saver(replica, comm, resume.open_store(told.options), told.options.keep_checkpoints)
     locks = Locks(resume.folders(told.options), told.token)
     run = _run(told.options, dataset, told.progress, saver, reserve, locks, sinks)
     run.counted, run.lost, run.failed, run.came_later = told.counted, told.lost, told.failed, came_later
@@ -163,7 +163,7 @@ def _run(
 ) -> TrainingRun:
     replica, comm = saver.replica, saver.comm
     per_epoch = sharding.steps_per_epoch(dataset.train_samples, options.batch)
-    total = parts.steps(options, dataset)
+    total = parts.total_steps(options, dataset)
     reporter = Reporter(options, comm, dataset, replica, progress, total, per_epoch, locks, sinks)
     return TrainingRun(
         options,
@@ -239,12 +239,12 @@ def _train(run: TrainingRun) -> None:
     """Make all remaining steps, with the work between them."""
     try:
         between(run)
-        while run.progress.step < run.total and not early_stopping.waits_in_vain(run.progress, run.options):
+        while run.progress.step < run.total and not early_stopping.patience_exhausted(run.progress, run.options):
             _step(run)
             run.reserve.given_up.clear()
             between(run)
     except MemoryError as error:
-        raise memory_check.ran_out(run.options, run.progress.step, error) from None
+        raise memory_check.out_of_memory(run.options, run.progress.step, error) from None
 
 
 def _step(run: TrainingRun) -> None:

@@ -188,7 +188,7 @@ def new_replica(options: Options, dataset: Dataset, comm: Communicator, cut: Cut
     mesh, xp = parts.build_mesh(options, comm), device.library(options, comm)
     storage = np.dtype(DTYPES[options.dtype])
     dtype = np.dtype(np.float32) if options.dtype in rounding.STORAGE else storage
-    whole, parent = teacher.taught(parts.build_model(options, dataset, tensor.split(mesh.tp)), options, comm, dtype, xp)
+    whole, parent = teacher.with_teacher(parts.build_model(options, dataset, tensor.split(mesh.tp)), options, comm, dtype, xp)
     if storage != dtype:
         whole = rounding.rounding(whole, storage)
     whole, ranges = quantising.quantising(whole, options.quantize)
@@ -198,7 +198,7 @@ def new_replica(options: Options, dataset: Dataset, comm: Communicator, cut: Cut
     buckets, units = _travelling(options, model, dtype, storage, overlap)
     initial = models.initialise(model, options.seed, dtype)
     if own_name.is_own(options.model or ""):
-        user_objects.share(model, initial, mesh.dp)
+        user_objects.synchronize_model(model, initial, mesh.dp)
         if mesh.dp.size * options.micro_batches > 1 or options.compress == "reproducible":
             user_objects.require_sum(model, initial, dataset, mesh.dp)
     initial = to_library(initial, xp)
@@ -206,7 +206,7 @@ def new_replica(options: Options, dataset: Dataset, comm: Communicator, cut: Cut
     parameter = parallel_stages.tied_parameter(model, whole, mesh)
     strategy = _strategy(options, setup, whole, parameter)
     if options.prune is not None:
-        plan = parts.build_pruning(options, parts.steps(options, dataset))
+        plan = parts.build_pruning(options, parts.total_steps(options, dataset))
         strategy = pruned(strategy, plan, whole, _left_out(model, mesh, parameter))
     if ranges is not None:
         strategy = calibrated(strategy, ranges)
@@ -270,7 +270,7 @@ def _strategy(options: Options, setup: Setup, whole: Model, parameter: TiedParam
     if summed and (reducers := parts.build_reducers(options, model, setup.buckets, mesh.dp.size, mesh.tp.size > 1)):
         strategy = compressed(strategy, reducers)
     if options.optimizer == "muon":
-        strategy = parts.orthogonalising(options, model, whole, strategy)
+        strategy = parts.with_muon(options, model, whole, strategy)
     if not summed:
         return parts.build_strategy(options, setup, strategy, parameter)
     if options.compress == "reproducible":

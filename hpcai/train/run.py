@@ -74,7 +74,7 @@ class TrainingRun:
     """The data set, on the replica's device if there is room for it."""
 
     def __post_init__(self) -> None:
-        self.placed = device.placed(self.dataset, namespace(self.replica.params))
+        self.placed = device.to_device(self.dataset, namespace(self.replica.params))
         self.resized()
 
     @property

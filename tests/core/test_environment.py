@@ -100,7 +100,7 @@ def test_a_switch_that_is_neither_is_named(clean_environment, monkeypatch):
 def test_programs_refuse_and_name_them(clean_environment, monkeypatch, capsys):
     monkeypatch.setenv("HPCAI_LANE", "v3")
     monkeypatch.setenv("HPCAI_LANES", "x")
-    environment.say_unknown.cache_clear()
+    environment.warn_unknown.cache_clear()
     assert submit(["--dry-run"]) == 2
     assert capsys.readouterr().err == "hpcai.submit: error: HPCAI_LANES is 'x'; expected v3 or none\n"
     for program in ("hpcai.train", "hpcai.doctor"):

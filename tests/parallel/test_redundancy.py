@@ -19,7 +19,7 @@ def test_a_backup_has_the_bits_of_the_shard(tmp_path, optimizer, more):
     chosen = options(tmp_path, *FLAGS, "--zero", "1", "--redundancy", "1", "--optimizer", optimizer, "--clip-norm", "0.5", *more)
 
     def program(comm):
-        dataset = class_weights.decided(chosen, load(chosen, comm), comm)
+        dataset = class_weights.resolve(chosen, load(chosen, comm), comm)
         mine = new_replica(chosen, dataset, comm)
         for at in range(5):
             share = slice(10 * comm.rank, 10 * comm.rank + 10)

@@ -13,7 +13,7 @@ from hpcai.errors import UsageError
 from hpcai.nn import external
 from hpcai.train import loop
 from hpcai.train.builders import device as placement
-from hpcai.train.builders.user_objects import fitting
+from hpcai.train.builders.user_objects import require_supported
 from hpcai.train.loop import fit
 from tests import device
 from tests.command import environment
@@ -145,7 +145,7 @@ def test_auto_takes_gpus_only_where_every_rank_has_one(tmp_path, monkeypatch):
 
 @device.only_standin
 def test_data_that_do_not_fit_on_the_device_come_in_batches(tmp_path, monkeypatch, copied):
-    monkeypatch.setattr(placement, "SHARE_OF_DATA", 10**9)
+    monkeypatch.setattr(placement, "FREE_TO_DATA_RATIO", 10**9)
     losses = run(tmp_path, "--model softmax", 1, "run", "--device", "cuda")
     np.testing.assert_allclose(losses, run(tmp_path, "--model softmax", 1, "cpu"), rtol=1e-5)
     assert [way for way, _ in copied[1]] == ["to device"] * 2 + ["to host"] * 2
@@ -263,4 +263,4 @@ def test_what_does_not_run_on_a_device_is_refused_by_name(tmp_path):
         options(tmp_path, "--device", "cuda", "--compress", "auto")
     own = external({"w": np.zeros((3, 1))}, lambda p, x, target: (0.0, {"w": p["w"]}))
     with pytest.raises(UsageError, match="--device cuda is for layers of hpcai; model external has its own device"):
-        fitting(own, False, "f32", "cuda")
+        require_supported(own, False, "f32", "cuda")

@@ -43,8 +43,8 @@ def test_it_ends_where_the_textbook_ends(metric, rising, patience):
         progress = Progress()
         for at, value in enumerate(values, 1):
             progress.step = at
-            early_stopping.judge(progress, {metric: value}, chosen)
-            if early_stopping.waits_in_vain(progress, chosen):
+            early_stopping.update_best(progress, {metric: value}, chosen)
+            if early_stopping.patience_exhausted(progress, chosen):
                 break
         wanted = textbook(values, patience, rising)
         assert (progress.step, progress.best["step"] if progress.best else 0) == wanted

@@ -69,7 +69,7 @@ def child(folder, options, seed, said):
             if step % 2:  # as steps do; else as at the end
                 while saver._writing is not None:
                     counted = mine.votes.copy()
-                    saver.heard(comm.allreduce(counted))
+                    saver.process_votes(comm.allreduce(counted))
             assert not saver.finish()
             if comm.rank == 0:
                 os.write(said, f"{step}\n".encode())

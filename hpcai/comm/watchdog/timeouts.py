@@ -58,8 +58,8 @@ def timeout_s() -> float:
 def set_timeout(seconds: float) -> float:
     """Limit the waits of communicators that are made from now on; returns the limit. See Communicator.set_timeout."""
     number = isinstance(seconds, (int, float, np.integer, np.floating)) and not isinstance(seconds, bool)
-    if not number or not environment.limit_fits(seconds):
-        raise UsageError(f"set_timeout wants {environment.LIMIT_WORDS}, got {seconds!r}")
+    if not number or not environment.is_valid_timeout(seconds):
+        raise UsageError(f"set_timeout wants {environment.VALID_TIMEOUTS}, got {seconds!r}")
     policy.limit_s = float(seconds)
     return policy.limit_s
 

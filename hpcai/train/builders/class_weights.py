@@ -17,11 +17,11 @@ from hpcai.nn import losses
 from hpcai.nn.models import Model
 from hpcai.train.options.options import Options
 
-TAKEN = 1024
+COUNT_BATCH = 1024
 """The number of samples that are read at a time to count labels that are not in memory."""
 
 
-def decided(options: Options, dataset: Dataset, comm: Communicator) -> Dataset:
+def resolve(options: Options, dataset: Dataset, comm: Communicator) -> Dataset:
     """Return the data set with the class weights that the options give, if any. Collective.
 
     Raises: UsageError, on all ranks alike.
@@ -34,7 +34,7 @@ def decided(options: Options, dataset: Dataset, comm: Communicator) -> Dataset:
     if requested == "balanced":
         return dataset._replace(class_weights=balanced(_counts(dataset, comm)))
     assert not isinstance(requested, str)
-    return dataset._replace(class_weights=_of_each(requested, dataset.class_names))
+    return dataset._replace(class_weights=_per_class(requested, dataset.class_names))
 
 
 def balanced(counts: Array) -> Array:
@@ -48,7 +48,7 @@ def balanced(counts: Array) -> Array:
     return np.where(present, counts.sum() / (present.sum() * np.maximum(counts, 1)), 1.0)
 
 
-def weighing(model: Model, options: Options, dataset: Dataset) -> Model:
+def with_weighted_loss(model: Model, options: Options, dataset: Dataset) -> Model:
     """Return the model with the data's class weights in its loss. Raises: UsageError for a loss that takes no weights."""
     loss, weights = model.loss, dataset.class_weights
     if options.class_weights is None:
@@ -63,7 +63,7 @@ def weighing(model: Model, options: Options, dataset: Dataset) -> Model:
     return model if weights is None else model._replace(loss=losses.softmax_cross_entropy(weights))
 
 
-def _of_each(requested: tuple[Any, ...], names: list[str]) -> Array:
+def _per_class(requested: tuple[Any, ...], names: list[str]) -> Array:
     """Return (classes,) f64 weights, from weights in the order of the classes or from pairs of a name and a weight."""
     if not isinstance(requested[0], tuple):
         if len(requested) != len(names):
@@ -104,8 +104,8 @@ def _counts(dataset: Dataset, comm: Communicator) -> Array:
 
 def _count_into(counts: Array, dataset: Dataset, index: Array) -> None:
     assert dataset.samples is not None
-    for begin in range(0, len(index), TAKEN):
-        _, target = take_samples(dataset.samples, index[begin : begin + TAKEN], np.float32)
+    for begin in range(0, len(index), COUNT_BATCH):
+        _, target = take_samples(dataset.samples, index[begin : begin + COUNT_BATCH], np.float32)
         if target.ndim != 1 or target.dtype.kind != "i" or not ((target >= 0) & (target < dataset.classes)).all():
             raise DataError(
                 f"--class-weights balanced counts targets: whole numbers at least 0 and below {dataset.classes}; "

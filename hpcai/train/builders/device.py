@@ -13,8 +13,9 @@ from hpcai.errors import UsageError
 from hpcai.ops.gpu import device
 from hpcai.train.options.options import Options
 
-SHARE_OF_DATA = 4
-"""The data set is kept on the device if it takes at most 1 / SHARE_OF_DATA of the free memory; else each batch is copied there.
+FREE_TO_DATA_RATIO = 4
+"""The data set is kept on the device if it takes at most 1 / FREE_TO_DATA_RATIO of the free memory; else each batch is copied
+there.
 """
 
 ARRAYS = ("x_train", "y_train", "x_test", "y_test", "x_validation", "y_validation")
@@ -44,12 +45,12 @@ def library(options: Options, comm: Communicator) -> Any:
     return np if failed else xp
 
 
-def placed(dataset: Dataset, xp: Any) -> Dataset:
+def to_device(dataset: Dataset, xp: Any) -> Dataset:
     """Return the data set with its arrays in the library `xp` if they fit on the device; else return it unchanged."""
     if xp is np or dataset.samples is not None:
         return dataset
     arrays: dict[str, Any] = {name: array for name in ARRAYS if (array := getattr(dataset, name)) is not None}
-    if SHARE_OF_DATA * sum(array.nbytes for array in arrays.values()) > device.free_bytes(xp):
+    if FREE_TO_DATA_RATIO * sum(array.nbytes for array in arrays.values()) > device.free_bytes(xp):
         return dataset
     on_device: dict[str, Any] = {name: to_library(array, xp) for name, array in arrays.items()}
     return dataset._replace(**on_device)

@@ -45,7 +45,7 @@ from hpcai.train.builders import class_weights, user_objects
 from hpcai.train.options import compatibility, own_name
 from hpcai.train.options.options import Options
 
-PRUNINGS = 20
+PRUNING_STEPS = 20
 """In about how many steps weights are pruned, one after another, if --prune-every does not say it."""
 
 
@@ -128,13 +128,15 @@ def build_model(options: Options, dataset: Dataset, split: Split = WHOLE) -> Mod
 
     split: the tensor-parallel part of a gpt that this rank holds. Raises: UsageError.
     """
-    return class_weights.weighing(_build_model(options, dataset, split), options, dataset)
+    return class_weights.with_weighted_loss(_build_model(options, dataset, split), options, dataset)
 
 
 def _build_model(options: Options, dataset: Dataset, split: Split) -> Model:
     assert options.model is not None
     if own_name.is_own(options.model):
-        return user_objects.fitting(user_objects.model(options.model, dataset), options.recompute, options.dtype, options.device)
+        return user_objects.require_supported(
+            user_objects.model(options.model, dataset), options.recompute, options.dtype, options.device
+        )
     return table.build(options, (dataset.features,) if dataset.features else dataset.shape, dataset.classes, split)
 
 
@@ -158,7 +160,7 @@ def require_matrices(model: Model) -> None:
         )
 
 
-def orthogonalising(options: Options, model: Model, whole: Model, inner: Strategy) -> Strategy:
+def with_muon(options: Options, model: Model, whole: Model, inner: Strategy) -> Strategy:
     """Return `inner` with steps of Muon for the hidden matrices of `model`, a part of `whole`."""
     given = choices.values(OPTIMIZERS["muon"], options)
     return orthogonalised(inner, matrices.hidden(model, whole), given["momentum"], given["weight_decay"])
@@ -217,7 +219,7 @@ def _choice(options: Options, name: str) -> str:
     return next((choice for pattern, choice in options.compress_layers if fnmatch(name, pattern)), options.compress)
 
 
-def steps(options: Options, dataset: Dataset) -> int:
+def total_steps(options: Options, dataset: Dataset) -> int:
     """Return the number of steps of a whole run."""
     per_epoch = sharding.steps_per_epoch(dataset.train_samples, options.batch)
     return min(options.steps or sys.maxsize, (options.epochs or sys.maxsize) * per_epoch)
@@ -235,13 +237,13 @@ def build_pruning(options: Options, total: int) -> Pruning:
             f"--prune {given} is reached after {counted(end, 'step')}, but the run ends after {counted(total, 'step')}; give "
             f"{'--prune-begin' if options.prune_end is None else '--prune-end'} an earlier step, or train longer"
         )
-    every = options.prune_every or max(1, (end - begin) // PRUNINGS)
+    every = options.prune_every or max(1, (end - begin) // PRUNING_STEPS)
     held = options.weights is not None
     return Pruning(fraction, begin, end, every, options.prune_ranking, options.prune_arrays, held, among)
 
 
 def build_schedule(options: Options, steps: int) -> Schedule:
-    """Return the schedule of the learning rate over `steps` steps."""
+    """Return the schedule of the learning rate over `total_steps` steps."""
     assert options.lr is not None
     if options.lr_schedule == "cosine":
         return schedules.cosine(options.lr, steps=steps, warmup=options.lr_warmup_steps)

@@ -22,7 +22,7 @@ from hpcai.train.options.options import Options
 LOSSES = ("softmax_cross_entropy", "token_cross_entropy")
 """The losses of models that give a score for each class."""
 
-ENTERS = ("shape", "classes", "context", "scale", "shift")
+INPUT_KEYS = ("shape", "classes", "context", "scale", "shift")
 """The properties of the inputs that must be equal for teacher and student (see Dataset.inputs)."""
 
 
@@ -41,22 +41,24 @@ def require(options: Options, dataset: Dataset, student: Model) -> None:
     teacher_inputs, student_inputs = meta["inputs"], dataset.inputs
     if teacher_inputs["own_model"]:
         raise CheckpointError(f"{path} has a model of your own; a teacher is one that --model names: {', '.join(table.MODELS)}")
-    if key := next((name for name in ENTERS if teacher_inputs[name] != student_inputs[name]), None):
+    if key := next((name for name in INPUT_KEYS if teacher_inputs[name] != student_inputs[name]), None):
         raise CheckpointError(
             f"{path} was trained on data with {key} {teacher_inputs[key]}, but this run has {key} {student_inputs[key]}"
         )
-    if _meaning(meta.get("encoding")) != _meaning(json.loads(strict_json.dumps(dataset.encoding))):
+    if _without_statistics(meta.get("encoding")) != _without_statistics(json.loads(strict_json.dumps(dataset.encoding))):
         raise CheckpointError(
             f"{path} was trained on other columns, labels or scales than this run's data have; train both on the same rows"
         )
 
 
-def _meaning(encoding: dict[str, Any] | None) -> dict[str, Any] | None:
+def _without_statistics(encoding: dict[str, Any] | None) -> dict[str, Any] | None:
     """Return the encoding without the statistics of the rows from which it was derived."""
     return encoding and {key: value for key, value in encoding.items() if key not in ("names", "largest", "whole", "pixels")}
 
 
-def taught(student: Model, options: Options, comm: Communicator, dtype: np.dtype, xp: Any) -> tuple[Model, dict[str, str] | None]:
+def with_teacher(
+    student: Model, options: Options, comm: Communicator, dtype: np.dtype, xp: Any
+) -> tuple[Model, dict[str, str] | None]:
     """Return the model with the teacher in its loss, and a record of the teacher's checkpoint. Collective.
 
     Without --teacher, return the unchanged model and None. Each rank holds the whole teacher.

@@ -30,7 +30,7 @@ from hpcai.errors import UsageError
 from hpcai.nn.external import called_with, difference, is_external, is_module, of_object
 from hpcai.nn.models import Model, caches, per_layer
 from hpcai.optim.optimizers import Optimizer
-from hpcai.train.options.own_name import NAME, Own, called
+from hpcai.train.options.own_name import NAME, UserObject, short_name
 
 _ALIAS = "hpcai_own_"
 """The prefix of the names of modules that are read from a file."""
@@ -46,7 +46,7 @@ def require_guard() -> None:
         )
 
 
-PROBED = 3
+PROBE_SIZE = 3
 """The number of parameters for which an optimizer's state is built once, to check it."""
 
 STATE_NAME = re.compile("[a-z][a-z0-9_]{0,99}")
@@ -56,7 +56,7 @@ STATE_NAME = re.compile("[a-z][a-z0-9_]{0,99}")
 def model(name: str, data: Dataset) -> Model:
     """Return the model of that name, for this data. Raises: UsageError."""
     flag = f"--model {name}"
-    built = _made(flag, name, data)
+    built = _build(flag, name, data)
     if is_module(built):
         from hpcai.torch import modules  # needs PyTorch, which the user's module has imported
 
@@ -64,7 +64,7 @@ def model(name: str, data: Dataset) -> Model:
     return of_object(flag, built)
 
 
-def fitting(model: Model, recompute: bool, dtype: str, device: str) -> Model:
+def require_supported(model: Model, recompute: bool, dtype: str, device: str) -> Model:
     """Return the model if it supports these options. Raises: UsageError."""
     if not is_external(model):
         return model
@@ -77,7 +77,7 @@ def fitting(model: Model, recompute: bool, dtype: str, device: str) -> Model:
     return model
 
 
-def try_out(name: str, model: Model, dataset: Dataset, divided: bool = False) -> None:
+def check_forward(name: str, model: Model, dataset: Dataset, divided: bool = False) -> None:
     """Raise UsageError if the layers or the loss do not accept training samples. Runs before any file is written.
 
     divided: whether ranks or micro-batches divide a batch; then the loss must be a sum over samples.
@@ -94,9 +94,9 @@ def try_out(name: str, model: Model, dataset: Dataset, divided: bool = False) ->
         cache["moment"] = None
         zeros = {key: np.zeros(parameter.shape, np.float32) for key, parameter in layer.parameters.items()}
         inputs = f"{x.dtype} of shape {x.shape[1:]} a sample"
-        x = _fitting(f"--model {name}: layer {layer.name!r} does not take {inputs}", layer.forward, zeros, cache, x)
+        x = _call_or_refuse(f"--model {name}: layer {layer.name!r} does not take {inputs}", layer.forward, zeros, cache, x)
     problem = f"--model {name}: its loss does not take outputs of shape {x.shape[1:]} and targets of {target.dtype} a sample"
-    _fitting(problem, model.loss.evaluate, np.empty_like(x), x, target, 1.0)
+    _call_or_refuse(problem, model.loss.evaluate, np.empty_like(x), x, target, 1.0)
     rows = len(x) // len(samples)  # text has a row for each token
 
     def summed(part: slice) -> list[Array]:
@@ -112,7 +112,7 @@ def try_out(name: str, model: Model, dataset: Dataset, divided: bool = False) ->
         )
 
 
-def _fitting(problem: str, call: Callable[..., Any], *arguments: Any) -> Any:
+def _call_or_refuse(problem: str, call: Callable[..., Any], *arguments: Any) -> Any:
     """Return the result of the call; turn the errors of unsuitable arguments into a UsageError that begins with `problem`."""
     try:
         return call(*arguments)
@@ -120,7 +120,7 @@ def _fitting(problem: str, call: Callable[..., Any], *arguments: Any) -> Any:
         raise UsageError(f"{problem}: {' '.join(str(error).split())}") from error
 
 
-def share(model: Model, initial: Array, comm: Communicator) -> None:
+def synchronize_model(model: Model, initial: Array, comm: Communicator) -> None:
     """Give a user's own model the same start on all ranks: a model that computes its own gradients gets rank 0's parameters.
 
     Collective. Raises: UsageError, on all ranks, if names or shapes of parameters differ between ranks.
@@ -130,13 +130,13 @@ def share(model: Model, initial: Array, comm: Communicator) -> None:
         if rank_slots != all_slots[0]:
             expected, actual = next(pair for pair in zip_longest(all_slots[0], rank_slots) if pair[0] != pair[1])
             raise UsageError(
-                f"the model is not the same on all ranks: rank 0 has {_named(expected)} where rank {rank} has {_named(actual)}"
+                f"the model is not the same on all ranks: rank 0 has {_describe_slot(expected)} where rank {rank} has {_describe_slot(actual)}"
             )
     if is_external(model):
         comm.broadcast(initial)
 
 
-TRIED = 32
+LOSS_CHECK_SAMPLES = 32
 """The number of samples on which a model's loss is checked."""
 
 
@@ -147,44 +147,45 @@ def require_sum(model: Model, initial: Array, dataset: Dataset, comm: Communicat
     trial = model.loss.trial
     if trial is None or dataset.train_samples < 2:
         return
-    index = _of_all_kinds(dataset)
+    index = _spread_over_targets(dataset)
     rows = np.empty((0 if dataset.context else len(index), dataset.x_train.shape[-1]), initial.dtype)
     (params,) = per_layer(model, initial)
     comm.on_all(lambda: trial(params, *take(dataset, index, rows)))
 
 
-def _of_all_kinds(dataset: Dataset) -> Array:
-    """Return (at most TRIED,) i64 indices of training samples, spread over the range of targets and sorted by target.
+def _spread_over_targets(dataset: Dataset) -> Array:
+    """Return (at most LOSS_CHECK_SAMPLES,) i64 indices of training samples, spread over the range of targets and sorted by
+    target.
 
     If a loss gives some targets less weight, these targets are probably neighbours in this order.
     """
     if dataset.context or dataset.samples is not None:
-        return np.linspace(0, dataset.train_samples - 1, min(TRIED, dataset.train_samples)).astype(np.int64)
+        return np.linspace(0, dataset.train_samples - 1, min(LOSS_CHECK_SAMPLES, dataset.train_samples)).astype(np.int64)
     labels = dataset.y_train.reshape(dataset.train_samples, -1)[:, 0]
     order = np.argsort(labels, kind="stable")
     firsts = np.flatnonzero(np.r_[True, np.diff(labels[order]) != 0])
     chosen = [
-        positions[np.linspace(0, len(positions) - 1, min(TRIED // 2, len(positions))).astype(int)]
+        positions[np.linspace(0, len(positions) - 1, min(LOSS_CHECK_SAMPLES // 2, len(positions))).astype(int)]
         for positions in (firsts, np.arange(len(order)))
     ]
     return order[np.unique(np.concatenate(chosen))]
 
 
-def _named(slot: tuple[str, tuple[int, ...]] | None) -> str:
+def _describe_slot(slot: tuple[str, tuple[int, ...]] | None) -> str:
     return "nothing" if slot is None else f"{slot[0]} of shape {slot[1]}"
 
 
 def optimizer(name: str, model: Model) -> Optimizer:
     """Return the optimizer of that name. Raises: UsageError."""
-    built = _made(f"--optimizer {name}", name, model)
+    built = _build(f"--optimizer {name}", name, model)
     if not isinstance(built, Optimizer):
         raise UsageError(f"--optimizer {name} gave {type(built).__name__}; expected an hpcai.optim.Optimizer")
-    _require_state(name, built.init(np.zeros(PROBED, np.float32)))
+    _require_state(name, built.init(np.zeros(PROBE_SIZE, np.float32)))
     return built
 
 
 def _require_state(name: str, state: Any) -> None:
-    """Raise UsageError if checkpoints could not hold this state, which an optimizer made for PROBED parameters."""
+    """Raise UsageError if checkpoints could not hold this state, which an optimizer made for PROBE_SIZE parameters."""
     if not isinstance(state, dict):
         raise UsageError(f"the state of --optimizer {name} is {type(state).__name__}; expected a dict of arrays by name")
     for key, value in state.items():
@@ -192,23 +193,23 @@ def _require_state(name: str, state: Any) -> None:
             raise UsageError(
                 f"--optimizer {name} has state of the name {key!r}; expected lower-case letters, digits and _, as in moment1"
             )
-        if not isinstance(value, np.ndarray) or value.shape != (PROBED,) or value.dtype.kind != "f":
+        if not isinstance(value, np.ndarray) or value.shape != (PROBE_SIZE,) or value.dtype.kind != "f":
             actual = f"{value.dtype} of shape {value.shape}" if isinstance(value, np.ndarray) else type(value).__name__
             raise UsageError(
-                f"--optimizer {name} keeps {key} as {actual} for {PROBED} parameters; expected an array of floats as long as the "
+                f"--optimizer {name} keeps {key} as {actual} for {PROBE_SIZE} parameters; expected an array of floats as long as the "
                 "parameters, since ranks divide both"
             )
 
 
 def data(name: str, validation: Validation | None = None) -> Dataset:
     """Return the data set of that name, with samples held out if `validation` asks for it. Raises: UsageError, DataError."""
-    built = _made(f"--data {name}", name, None)
+    built = _build(f"--data {name}", name, None)
     if isinstance(built, Dataset):
-        _require_none(name, built.validates, validation)
+        _require_single_validation(name, built.validates, validation)
         return split(built, validation)
     held_out: Any = validation
     if isinstance(built, dict) and {"x_validation", "y_validation"} <= set(built):
-        _require_none(name, True, validation)
+        _require_single_validation(name, True, validation)
         held_out = built["x_validation"], built["y_validation"]
         built = {key: value for key, value in built.items() if not key.endswith("_validation")}
     if isinstance(built, dict) and set(built) <= {"x", "y", "x_test", "y_test", "x_train", "y_train"}:
@@ -217,16 +218,16 @@ def data(name: str, validation: Validation | None = None) -> Dataset:
         )
     if isinstance(built, (tuple, list)) and len(built) in (2, 4):
         if all(hasattr(part, "take") and hasattr(part, "__len__") and not hasattr(part, "__array__") for part in built):
-            dataset = from_samples(*built, classes=getattr(built[0], "classes", 0), name=called(name))
+            dataset = from_samples(*built, classes=getattr(built[0], "classes", 0), name=short_name(name))
             return split(dataset, validation)
-        return from_arrays(*built, name=called(name), validation=held_out)
+        return from_arrays(*built, name=short_name(name), validation=held_out)
     raise UsageError(
         f"--data {name} gave {type(built).__name__}; expected (x, y), (x, y, x_test, y_test), a pair of objects with "
         "__len__ and take(index) for training and testing, or the result of hpcai.data.from_arrays or from_samples"
     )
 
 
-def _require_none(name: str, has_validation: bool, validation: Validation | None) -> None:
+def _require_single_validation(name: str, has_validation: bool, validation: Validation | None) -> None:
     """Raise UsageError if --validation is given for data that have their own samples for validation."""
     if has_validation and validation is not None:
         raise UsageError(
@@ -235,22 +236,22 @@ def _require_none(name: str, has_validation: bool, validation: Validation | None
         )
 
 
-def _made(flag: str, name: str, argument: Any) -> Any:
+def _build(flag: str, name: str, argument: Any) -> Any:
     """Return the object that `name` names; if it is a function, call it, with `argument` if it takes one. Raises: UsageError."""
-    value = name.value if isinstance(name, Own) else _found(flag, name)
+    value = name.value if isinstance(name, UserObject) else _import_object(flag, name)
     return called_with(flag, value, argument, "data set" if isinstance(argument, Dataset) else "model")
 
 
 @functools.cache
-def _found(flag: str, name: str) -> Any:
+def _import_object(flag: str, name: str) -> Any:
     """Import and return the object that `name` names. Raises: UsageError."""
     match = NAME.fullmatch(name)
     if match is None:
         raise UsageError(f"{flag} is an object of another process, and has no name by which this process could build it")
     module = (
-        _file(flag, Path(os.path.expanduser(match["module"])))
+        _import_file(flag, Path(os.path.expanduser(match["module"])))
         if match["module"].endswith(".py")
-        else _module(flag, match["module"])
+        else _import_module(flag, match["module"])
     )
     if not hasattr(module, match["function"]):
         near = did_you_mean(match["function"], [attribute for attribute in vars(module) if not attribute.startswith("_")])
@@ -258,7 +259,7 @@ def _found(flag: str, name: str) -> Any:
     return getattr(module, match["function"])
 
 
-def _module(flag: str, name: str) -> ModuleType:
+def _import_module(flag: str, name: str) -> ModuleType:
     try:
         return importlib.import_module(name)
     except ModuleNotFoundError as error:
@@ -269,7 +270,7 @@ def _module(flag: str, name: str) -> ModuleType:
         ) from None
 
 
-def _file(flag: str, path: Path) -> ModuleType:
+def _import_file(flag: str, path: Path) -> ModuleType:
     if not path.is_file():
         raise UsageError(f"{flag}: there is no file {path}")
     alias = f"{_ALIAS}{re.sub(r'[^0-9A-Za-z]', '_', str(path.absolute()))}"

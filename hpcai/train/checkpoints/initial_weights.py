@@ -11,7 +11,7 @@ from hpcai.train.replica import Replica
 from hpcai.train.state import arrays
 
 
-def begin(options: Options, replica: Replica, comm: Communicator) -> list[dict[str, str]]:
+def initialize(options: Options, replica: Replica, comm: Communicator) -> list[dict[str, str]]:
     """Fill a fresh replica's parameters from the checkpoint of --weights, if any; return the run's parent records. Collective.
 
     Raises: CheckpointError, on all ranks alike, if the checkpoint does not exist or its parameters do not match this run's model.
@@ -34,12 +34,12 @@ def begin(options: Options, replica: Replica, comm: Communicator) -> list[dict[s
         return checkpoint
 
     checkpoint = comm.on_root(find)
-    keep_ends(replica, checkpoint)
+    keep_eos_tokens(replica, checkpoint)
     arrays.restore(replica, comm.on_all(lambda: arrays.read(replica, checkpoint, only_parameters=True)), [], {})
     return [comm.on_root(lambda: parent("weights", checkpoint))]
 
 
-def keep_ends(replica: Replica, checkpoint: CheckpointReader) -> None:
+def keep_eos_tokens(replica: Replica, checkpoint: CheckpointReader) -> None:
     """Copy the checkpoint's end-of-text tokens to the replica; a language model from another library may have some."""
     if ends := checkpoint.meta.get("inputs", {}).get("eos_token_ids"):
         replica.inputs["eos_token_ids"] = ends

@@ -35,7 +35,7 @@ PATIENCE_S, PATIENCE_IN_JOB_S = 5.0, 150.0
 nobody watches it, and an NFS server releases the lock of a lost node only after 90 s.
 """
 
-SAID_AFTER_S, PAUSE_S, MOST_BYTES = 1.0, 0.1, 4096
+ANNOUNCE_AFTER_S, PAUSE_S, MAX_BYTES = 1.0, 0.1, 4096
 
 TAKEN = (errno.EACCES, errno.EAGAIN)
 NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP)
@@ -43,12 +43,12 @@ NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP)
 Key = tuple[int, int]
 
 
-class _File(NamedTuple):
+class _HeldFile(NamedTuple):
     handle: int
     pid: int
 
 
-_held: dict[Key, _File] = {}
+_held: dict[Key, _HeldFile] = {}
 _guard = threading.Lock()
 
 
@@ -68,7 +68,7 @@ class Locks:
             waited = time.monotonic() - began
             if waited >= patience_s:
                 raise FolderTaken(refusal)
-            if waited >= SAID_AFTER_S and not announced:
+            if waited >= ANNOUNCE_AFTER_S and not announced:
                 announced = True
                 print(f"hpcai: {refusal}; waiting for it, {patience_s:g} s at most", file=sys.stderr, flush=True)
             time.sleep(PAUSE_S)
@@ -125,7 +125,7 @@ class Locks:
             if key in _held and _held[key].pid == os.getpid():
                 return f"{folder} is in use by another run in this process; give another --run-dir"
         try:
-            handle = _opened(path)
+            handle = _open(path)
         except FileNotFoundError:  # another run created the folder too, was refused, and removed it
             return f"{folder} was removed"
         except PermissionError:
@@ -137,7 +137,7 @@ class Locks:
             fcntl.lockf(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
             if error.errno in TAKEN:
-                holder = described(os.pread(handle, MOST_BYTES, 0))
+                holder = describe_holder(os.pread(handle, MAX_BYTES, 0))
                 os.close(handle)
                 advice = "wait for it, end it, or give another --run-dir or --checkpoint-dir"
                 return f"{folder} is in use by another run ({holder}); {advice}"
@@ -146,8 +146,8 @@ class Locks:
                 raise
             _warn(f"{folder} cannot be locked ({error.strerror or error}): make sure that no other run uses it")
         key = _key(os.fstat(handle))
-        _held[key] = _File(handle, os.getpid())
-        if not _is(path, key):  # the file was deleted meanwhile, so this lock has no effect
+        _held[key] = _HeldFile(handle, os.getpid())
+        if not _still_names(path, key):  # the file was deleted meanwhile, so this lock has no effect
             self._locked[key] = []  # a file that is there now belongs to another run
             return f"{path} was replaced"
         self._locked[key] = [path, *created]
@@ -186,19 +186,19 @@ def token_of(folder: Path) -> str:
     folder must not call this.
     """
     try:
-        handle = _opened(folder / NAME, os.O_RDONLY)
+        handle = _open(folder / NAME, os.O_RDONLY)
     except (OSError, UsageError):
         return ""
     try:
-        return str(_read(os.pread(handle, MOST_BYTES, 0)).get("token", ""))
+        return str(_read(os.pread(handle, MAX_BYTES, 0)).get("token", ""))
     finally:
         os.close(handle)
 
 
-def described(text: bytes) -> str:
+def describe_holder(text: bytes) -> str:
     """Describe the process that wrote a lock file.
 
-    >>> described(b'{"host": "n1", "pid": 7, "job": "12", "since": "2026-01-01 00:00:00 UTC"}')
+    >>> describe_holder(b'{"host": "n1", "pid": 7, "job": "12", "since": "2026-01-01 00:00:00 UTC"}')
     'process 7 on n1, job 12, since 2026-01-01 00:00:00 UTC'
     """
     holder = _read(text)
@@ -213,7 +213,7 @@ def _warn(text: str) -> None:
     print(f"hpcai: warning: {text}", file=sys.stderr, flush=True)
 
 
-def _opened(path: Path, access: int = os.O_RDWR | os.O_CREAT) -> int:
+def _open(path: Path, access: int = os.O_RDWR | os.O_CREAT) -> int:
     handle = os.open(path, access | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK, 0o666)
     if not stat.S_ISREG(os.fstat(handle).st_mode):
         os.close(handle)
@@ -245,7 +245,7 @@ def _key(status: os.stat_result) -> Key:
     return status.st_dev, status.st_ino
 
 
-def _is(path: Path, key: Key) -> bool:
+def _still_names(path: Path, key: Key) -> bool:
     """Return whether the path still names the file with this key."""
     with contextlib.suppress(FileNotFoundError):
         return _key(path.lstat()) == key

@@ -38,18 +38,18 @@ WRITTEN = (
 """The names of the files and folders that a run writes into its folder."""
 
 
-def place(options: Options) -> Store:
+def open_store(options: Options) -> Store:
     """Return the store of the run's checkpoints. Raises: CheckpointError for a URL that cannot be used."""
-    return storage.open_store(_kept(options))
+    return storage.open_store(_location(options))
 
 
 def folders(options: Options) -> list[Path]:
     """Return the local folders that a run writes into and locks: the run's folder and the folder of its checkpoints."""
-    checkpoints = storage.local(_kept(options))
+    checkpoints = storage.local(_location(options))
     return [Path(options.run_dir or "runs"), *([] if checkpoints is None else [checkpoints])]
 
 
-def _kept(options: Options) -> str | Path:
+def _location(options: Options) -> str | Path:
     return options.checkpoint_dir or Path(options.run_dir or "runs") / "checkpoints"
 
 
@@ -61,7 +61,7 @@ def prepare(options: Options, comm: Communicator) -> Store:
     """
     problem = ""
     try:
-        store = place(options)
+        store = open_store(options)
     except CheckpointError as error:
         problem = str(error)
     if refused := next((message for message in comm.allgather_object(problem) if message), ""):
@@ -76,20 +76,20 @@ def prepare(options: Options, comm: Communicator) -> Store:
                 f"checkpoints cannot be written to {options.checkpoint_dir or options.run_dir}: {error}"
             ) from None
 
-    comm.on_root(lambda: require_there(options))
+    comm.on_root(lambda: require_checkpoint(options))
     comm.on_root(probe)
     return store
 
 
-def require_there(options: Options) -> None:
+def require_checkpoint(options: Options) -> None:
     """Raise CheckpointError if --resume names no checkpoint. Runs before any file is written."""
     if options.resume not in ("never", "auto"):
-        store, name = _named(options)
+        store, name = _resume_target(options)
         if name and (problem := finding.why_absent(store, name)):
             raise CheckpointError(f"--resume {options.resume} {problem}; {finding.ADVICE}, or leave --resume out to start afresh")
 
 
-def earlier(options: Options) -> dict[str, Any]:
+def resumed_meta(options: Options) -> dict[str, Any]:
     """Return the metadata of the checkpoint that the run resumes; empty if there is none. On one rank."""
     for store, name in _candidates(options):
         with contextlib.suppress(BrokenCheckpoint):
@@ -103,7 +103,7 @@ def is_outdated(options: Options, store: Store, step: int) -> bool:
     Such a checkpoint is written again, even if no step is left. Only a local folder can replace a checkpoint atomically, so in
     other stores the old checkpoint stays.
     """
-    meta = earlier(options)
+    meta = resumed_meta(options)
     return bool(meta) and "inputs" not in meta and (isinstance(store, Local) or naming.name_of(step) not in store.names())
 
 
@@ -118,14 +118,14 @@ def changed(options: Options, step: int) -> str:
 
 def compression(options: Options) -> str | None:
     """Return the choice of --compress in the checkpoint that the run resumes; None if there is none."""
-    return earlier(options).get("compress")
+    return resumed_meta(options).get("compress")
 
 
 def cut(options: Options, comm: Communicator) -> Cut:
     """Return the cut of pipeline stages in the resumed checkpoint, if it has as many stages; else None. Collective."""
 
     def find() -> Cut:
-        meta = earlier(options) if options.mesh else {}
+        meta = resumed_meta(options) if options.mesh else {}
         same = meta.get("cut") and meta["mesh"]["pp"] == sizes(options.mesh, comm.size).pp
         return meta["cut"] if same and len(meta["cut"]) == meta["mesh"]["pp"] * (options.pipeline_chunks or 1) else None
 
@@ -142,8 +142,8 @@ def start(options: Options, replica: Replica, comm: Communicator, folder: Path) 
     progress = restored(options, replica, comm)
     if progress is None:
         comm.on_root(lambda: require_free(options))
-        parents = [*initial_weights.begin(options, replica, comm), *([replica.teacher] if replica.teacher else [])]
-        comm.on_root(lambda: _set_aside_aloud(folder))
+        parents = [*initial_weights.initialize(options, replica, comm), *([replica.teacher] if replica.teacher else [])]
+        comm.on_root(lambda: _set_aside_with_notice(folder))
         return Progress(parents=parents)
     return progress
 
@@ -155,9 +155,9 @@ def restored(options: Options, replica: Replica, comm: Communicator) -> Progress
         return None
     failures: list[str] = []
     for name in candidates:
-        loaded, failure = _tried(name, options, replica, comm)
+        loaded, failure = _try_read(name, options, replica, comm)
         if loaded is not None:
-            return _restored(loaded, replica, comm)
+            return _restore(loaded, replica, comm)
         failures.append(failure)
         if comm.rank == 0 and len(candidates) > 1:
             print(f"hpcai: warning: {failure}; it is skipped", file=sys.stderr, flush=True)
@@ -166,12 +166,12 @@ def restored(options: Options, replica: Replica, comm: Communicator) -> Progress
     raise CheckpointError(f"all {len(failures)} checkpoints are broken; the newest: {failures[0]}; start afresh without --resume")
 
 
-def _tried(name: str, options: Options, replica: Replica, comm: Communicator) -> tuple[_Found | None, str]:
+def _try_read(name: str, options: Options, replica: Replica, comm: Communicator) -> tuple[_Loaded | None, str]:
     """Return this rank's part of a checkpoint if all ranks can read their parts; else None and the reason. Collective."""
     opened: list[CheckpointReader] = []
 
     def find() -> tuple[dict[str, Any] | None, str]:
-        store, _ = _named(options)
+        store, _ = _resume_target(options)
         try:
             opened.append(format.open_checkpoint(store, name))
         except NewerCheckpoint as error:
@@ -186,24 +186,24 @@ def _tried(name: str, options: Options, replica: Replica, comm: Communicator) ->
         return None, failure
     loaded = None
     try:
-        source = opened[0] if opened else CheckpointReader(_named(options)[0], name, manifest)
-        loaded = _Found(source, arrays.read(replica, source))
+        source = opened[0] if opened else CheckpointReader(_resume_target(options)[0], name, manifest)
+        loaded = _Loaded(source, arrays.read(replica, source))
     except (CheckpointError, OSError) as error:
         failure = str(error)
     failure = next((message for message in comm.allgather_object(failure) if message), "")
     return (None if failure else loaded), failure
 
 
-class _Found(NamedTuple):
+class _Loaded(NamedTuple):
     """A checkpoint, and the arrays that this rank has read from it."""
 
     source: CheckpointReader
     read: arrays.LoadedState
 
 
-def _restored(loaded: _Found, replica: Replica, comm: Communicator) -> Progress:
+def _restore(loaded: _Loaded, replica: Replica, comm: Communicator) -> Progress:
     meta = loaded.source.meta
-    initial_weights.keep_ends(replica, loaded.source)
+    initial_weights.keep_eos_tokens(replica, loaded.source)
     layout_index, counters = arrays.layout_index(replica), meta["counters"]
     named = {"loss_scale": meta["loss_scale"]} | (meta.get("strategy") or {})
     arrays.restore(replica, loaded.read, counters[layout_index if layout_index < len(counters) else 0], named)
@@ -252,16 +252,16 @@ def _candidates(options: Options) -> list[tuple[Store, str]]:
     """Return the checkpoints that --resume names, newest first: a single one, or all in a run's folder or another store."""
     if options.resume == "never":
         return []
-    store, name = _named(options)
+    store, name = _resume_target(options)
     return [(store, candidate) for candidate in ([name] if name else store.names()[::-1])]
 
 
-def _named(options: Options) -> tuple[Store, str]:
+def _resume_target(options: Options) -> tuple[Store, str]:
     """Return the store that --resume names, and the name of the checkpoint in it; "" means any checkpoint."""
-    return (place(options), "") if options.resume == "auto" else finding.resolve(options.resume)
+    return (open_store(options), "") if options.resume == "auto" else finding.resolve(options.resume)
 
 
-def _set_aside_aloud(folder: Path) -> None:
+def _set_aside_with_notice(folder: Path) -> None:
     """Before a fresh run, move an earlier run's files aside and print a notice."""
     if _set_aside(folder):
         notice = f"files of an earlier run in {folder} were moved to its previous-N folders; take --resume auto to continue a run"
@@ -270,7 +270,7 @@ def _set_aside_aloud(folder: Path) -> None:
 
 def require_free(options: Options) -> None:
     """Raise CheckpointError if a fresh run would mix its checkpoints with those of another run."""
-    if options.checkpoint_dir and place(options).names():
+    if options.checkpoint_dir and open_store(options).names():
         raise CheckpointError(
             f"{options.checkpoint_dir} has checkpoints of an earlier run; continue that run with --resume auto, "
             "or give another --checkpoint-dir"

@@ -28,10 +28,10 @@ from hpcai.train import signals
 from hpcai.train.replica import Replica
 from hpcai.train.state import arrays
 
-LONGEST_PAUSE_S = 0.05
+MAX_PAUSE_S = 0.05
 """The longest pause between two checks of whether all ranks' threads are done."""
 
-SAID_AFTER_S = 60.0
+WARN_AFTER_S = 60.0
 """A warning is printed if threads take longer than this."""
 
 NOT_ON_DISK = "checkpoints are still not on disk"
@@ -83,9 +83,9 @@ class Saver:
         self.replica.votes[signals.OF_CHECKPOINTS] = 0
         image, prunes = self._image, any(one.name == "pruned" and one.counter for one in self.replica.persistent())
         write = functools.partial(_write, self.place, naming.name_of(step), image, prunes, snapshot.here(), entry, self.comm.size)
-        self._writing = self._thread.begin(WriteTask(write, functools.partial(_cast, self.replica.votes, signals.WRITTEN)))
+        self._writing = self._thread.begin(WriteTask(write, functools.partial(_vote, self.replica.votes, signals.WRITTEN)))
 
-    def heard(self, counted: Array) -> None:
+    def process_votes(self, counted: Array) -> None:
         """Process a step's votes. If all ranks have finished writing, the checkpoint is committed. Later votes tell that the
         commit is done; a failed commit is reported by `finish`. Collective.
         """
@@ -113,11 +113,11 @@ class Saver:
         """
         failure = self.finish()
         if self._layouts:
-            on_root_beside(self.comm, lambda: attempt(self.place.discard))
+            on_root_in_thread(self.comm, lambda: attempt(self.place.discard))
         if failure:
             raise CheckpointError(self._failure)
 
-    def moved(self, replica: Replica, comm: Communicator) -> Saver:
+    def for_new_group(self, replica: Replica, comm: Communicator) -> Saver:
         """Return a saver for a new group of ranks, after some have failed. Only the next save waits for a checkpoint under way,
         and may remove it. Not collective.
         """
@@ -165,11 +165,11 @@ class Saver:
         entries = [entry for entry, _ in told if entry is not None]
         what = PendingCheckpoint(self._step, self._meta, self._layouts)
         conclude = functools.partial(self.retention.conclude, what, entries, failed)
-        commit = WriteTask(conclude, functools.partial(_cast, self.replica.votes, signals.COMMITTED))
+        commit = WriteTask(conclude, functools.partial(_vote, self.replica.votes, signals.COMMITTED))
         self._committing = self._thread.begin(commit) if self.comm.rank == 0 else WriteTask.none()
 
 
-def on_root_beside(comm: Communicator, work: Callable[[], Any], late: str = NOT_ON_DISK) -> Any:
+def on_root_in_thread(comm: Communicator, work: Callable[[], Any], late: str = NOT_ON_DISK) -> Any:
     """Do as `comm.on_root`, for work that may take longer than ranks wait for each other; `late` is the warning after a while.
     Collective. Raises: CheckpointError if the work fails.
     """
@@ -188,11 +188,11 @@ def _all_done(comm: Communicator, works: Iterable[WriteTask], late: str = NOT_ON
         done[0] = all(work.done for work in works)
         if comm.allreduce(done, "min")[0]:
             return
-        if comm.rank == 0 and not said and time.monotonic() - began > SAID_AFTER_S:
+        if comm.rank == 0 and not said and time.monotonic() - began > WARN_AFTER_S:
             said = True
-            print(f"hpcai: warning: {late}, {SAID_AFTER_S:.0f} s later", file=sys.stderr, flush=True)
+            print(f"hpcai: warning: {late}, {WARN_AFTER_S:.0f} s later", file=sys.stderr, flush=True)
         time.sleep(pause)
-        pause = min(2 * pause, LONGEST_PAUSE_S)
+        pause = min(2 * pause, MAX_PAUSE_S)
 
 
 def _write(
@@ -207,5 +207,5 @@ def _write(
     return {"file": file, **entry, **about}
 
 
-def _cast(into: Array, good: int, work: WriteTask) -> None:
+def _vote(into: Array, good: int, work: WriteTask) -> None:
     into[signals.FAILED if work.failure else good] = 1

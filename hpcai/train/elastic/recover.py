@@ -84,7 +84,7 @@ def finish_recovery(run: TrainingRun, names: list[int]) -> None:
         _find_others(run, names)
     job.adopt(run.comm)
     timeouts.start_watchdog(run.comm)
-    run.saver, run.written = run.saver.moved(run.replica, run.comm), 0  # all write a checkpoint due now, unless it exists
+    run.saver, run.written = run.saver.for_new_group(run.replica, run.comm), 0  # all write a checkpoint due now, unless it exists
     run.resized()
     run.reporter.moved(run.comm, run.replica, run.progress)
 

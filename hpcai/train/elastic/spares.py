@@ -45,7 +45,7 @@ def rehearse(options: Options, dataset: Dataset) -> None:
 
     A model of the user's own is only made, since a step may change what it keeps.
     """
-    if memory_check.leaves_room(options, dataset) and not own_name.is_own(options.model or ""):
+    if memory_check.whole_model_fits(options, dataset) and not own_name.is_own(options.model or ""):
         options = dataclasses.replace(transfer.options_for_ranks(options, 1), batch=1, device="cpu")
         with contextlib.suppress(Exception):  # the run itself meets and reports it
             replica = new_replica(options, dataset, threads.alone())

@@ -16,7 +16,7 @@ from hpcai.optim.optimizers import OPTIMIZERS
 from hpcai.reduce.named import CHOICES
 from hpcai.strategies import named as strategies
 from hpcai.train.options.readers import (
-    MOST_F32,
+    MAX_F32,
     Reader,
     address,
     choice,
@@ -24,12 +24,12 @@ from hpcai.train.options.readers import (
     class_weights,
     names,
     number,
+    optional_text,
     path,
     patterns,
-    pruned,
-    resumed,
+    prune_target,
+    resume_source,
     signal_names,
-    text_or_nothing,
     textfile,
     whole,
     widths,
@@ -209,11 +209,11 @@ class Options:
     lr: float | None = _optimizer(
         None,
         f"learning rate (default: {defaults(OPTIMIZERS, 'lr')}; your own optimizer {OWN_LR})",
-        number(above=0, most=MOST_F32),
+        number(above=0, most=MAX_F32),
     )
     momentum: float | None = _optimizer(None, f"momentum (default: {defaults(OPTIMIZERS, 'momentum')})", number(least=0, below=1))
     weight_decay: float | None = _optimizer(
-        None, f"weight decay (default: {defaults(OPTIMIZERS, 'weight_decay')})", number(least=0, most=MOST_F32)
+        None, f"weight decay (default: {defaults(OPTIMIZERS, 'weight_decay')})", number(least=0, most=MAX_F32)
     )
     find_lr: bool = _optimizer(
         False,
@@ -223,14 +223,14 @@ class Options:
     lr_schedule: Literal["constant", "cosine", "step"] = _optimizer("constant", "learning-rate schedule")
     lr_warmup_steps: int = _optimizer(0, "steps over which the learning rate rises linearly at the start")
     lr_decay_steps: int = _optimizer(1000, "with --lr-schedule step: multiply the learning rate by 0.1 every X steps", whole(1))
-    clip_norm: float = _optimizer(0.0, "clip the gradient to this global norm (0: no clipping)", number(least=0, most=MOST_F32))
+    clip_norm: float = _optimizer(0.0, "clip the gradient to this global norm (0: no clipping)", number(least=0, most=MAX_F32))
 
     # pruning
     prune: float | str | None = _pruning(
         None,
         "set this fraction of the weights to 0 during training, the smallest first; 2:4 keeps 2 of every 4 input weights of an "
         "output; keep only preserves the zeros of the checkpoint of --weights or --resume",
-        pruned,
+        prune_target,
     )
     prune_importance: Literal["magnitude", "movement"] = _pruning(
         "magnitude",
@@ -274,7 +274,7 @@ class Options:
         "",
         "ranks on the data-, tensor- and pipeline-parallel axes, as dp=N,tp=N,pp=N; the first missing axis takes the remaining "
         "ranks (default: all ranks are dp)",
-        text_or_nothing,
+        optional_text,
     )
     micro_batches: int = _parallelism(
         1, "split a rank's batch into this many micro-batches, for pipelining or gradient accumulation", whole(1, 4096)
@@ -337,7 +337,7 @@ class Options:
     outer_lr: float | None = _strategy(
         None,
         f"diloco: learning rate of the outer optimizer (default: {_DILOCO['outer_lr']})",
-        number(above=0, most=MOST_F32),
+        number(above=0, most=MAX_F32),
     )
     outer_momentum: float | None = _strategy(
         None,
@@ -405,7 +405,7 @@ class Options:
     resume: str = _checkpoints(
         "never",
         "continue a run: never, auto (from the newest complete checkpoint, if there is one), or a checkpoint's path or URL",
-        resumed,
+        resume_source,
     )
     checkpoint_steps: int = _checkpoints(
         500, "write a checkpoint every X steps and after each epoch (0: only at the end of the run)"
@@ -441,7 +441,7 @@ class Options:
     stall_timeout: float | None = _failures(
         None,
         "seconds that ranks wait for a missing rank before they report what that rank is doing and end the job (default: 300)",
-        number(above=0, most=environment.MOST_S, what="seconds"),
+        number(above=0, most=environment.MAX_TIMEOUT_S, what="seconds"),
     )
 
     def __getattr__(self, name: str) -> Any:

@@ -19,13 +19,13 @@ _KINDS = ("csv", "npz", "svmlight", "text")
 """Words before the colon of --data that are kinds of data, not modules."""
 
 
-class Own(str):
+class UserObject(str):
     """The name of a user's own object, which carries the object as `value`. Pickle and JSON keep only the name."""
 
     __slots__ = ("value",)
     value: Any
 
-    def __new__(cls, name: str, value: Any) -> Own:
+    def __new__(cls, name: str, value: Any) -> UserObject:
         """name: as written on a command line, or a text for display if the object has no such name. value: the object."""
         instance = super().__new__(cls, name)
         instance.value = value
@@ -37,7 +37,7 @@ class Own(str):
 
 def is_own(name: str) -> bool:
     """Return whether the value is the user's own object, not a name that hpcai knows."""
-    return isinstance(name, Own) or is_name(name)
+    return isinstance(name, UserObject) or is_name(name)
 
 
 def is_name(name: str) -> bool:
@@ -50,23 +50,23 @@ def is_name(name: str) -> bool:
     return match is not None and match["module"] not in _KINDS
 
 
-def called(name: str) -> str:
+def short_name(name: str) -> str:
     """Return the last part of a name, for the name of a folder.
 
-    >>> called("package.mine:model"), called("csv:data/table.csv.gz"), called("mlp")
+    >>> short_name("package.mine:model"), short_name("csv:data/table.csv.gz"), short_name("mlp")
     ('model', 'table', 'mlp')
     """
     return Path(name.split(":")[-1]).name.split(".")[0]
 
 
-def wrapped(value: Any, kind: str) -> str:
+def as_option(value: Any, kind: str) -> str:
     """Return a Python value as the value of an option: a string unchanged, a function under its importable name if it has one,
     and any other object under a name for display.
     """
     if isinstance(value, str):
         return value
     name = _name_of(value) if inspect.isfunction(value) else ""
-    return Own(name or f"own-{kind}", value)
+    return UserObject(name or f"own-{kind}", value)
 
 
 def _name_of(function: Callable[..., Any]) -> str:
@@ -85,7 +85,7 @@ def _name_of(function: Callable[..., Any]) -> str:
 def require_names(kinds: dict[str, str]) -> None:
     """Raise UsageError for objects that ranks started later could not find. kinds: values of options by their flags."""
     for flag, name in kinds.items():
-        if isinstance(name, Own) and not is_name(name):
+        if isinstance(name, UserObject) and not is_name(name):
             raise UsageError(
                 f"--elastic grow starts ranks that must build the {flag.strip('-')} too; give a function at the top level of a "
                 f"module, or its name: {flag} package.module:function"

@@ -12,7 +12,8 @@ from hpcai.core import environment
 from hpcai.data import sources
 from hpcai.optim.optimizers import OPTIMIZERS
 from hpcai.strategies import named as strategies
-from hpcai.train.options import compatibility, given, own_name
+from hpcai.train.options import compatibility, own_name
+from hpcai.train.options import sources as given
 from hpcai.train.options.options import OWN_LR, RENAMED, Options
 
 _DESCRIPTION = """Train a model on all ranks that the launcher started; by default synchronously and data-parallel:
@@ -28,20 +29,20 @@ def parse(arguments: Sequence[str]) -> Options:
 
     Raises: UsageError, one line. `--help` and `--print_config` print and raise SystemExit(0).
     """
-    values, print_only = given.given(Options, _DESCRIPTION, arguments, _variables())
+    values, print_only = given.collect(Options, _DESCRIPTION, arguments, _variables())
     options = Options(**values)
     if print_only:
         print("\n".join(f"{name}: {json.dumps(value)}" for name, value in dataclasses.asdict(options).items()))
         raise SystemExit(0)
-    return _filled(options)
+    return _with_defaults(options)
 
 
-def of(values: dict[str, Any]) -> Options:
+def from_values(values: dict[str, Any]) -> Options:
     """Return options from Python values, checked and filled in as in `parse`. None means not given. Raises: UsageError."""
-    return _filled(Options(**given.from_python(Options, values)))
+    return _with_defaults(Options(**given.from_python(Options, values)))
 
 
-def asks_only(arguments: Sequence[str]) -> bool:
+def only_prints(arguments: Sequence[str]) -> bool:
     """Return whether the arguments ask only for text (--help, --print_config), not for training."""
     return any(
         argument in ("-h", "--help") or argument.startswith(("--print_config", "--print-config")) for argument in arguments
@@ -58,7 +59,7 @@ def _variables() -> dict[str, str]:
     return {name: os.environ[given.variable(name)] for name in names if given.variable(name) in os.environ}
 
 
-def _filled(options: Options) -> Options:
+def _with_defaults(options: Options) -> Options:
     """Fill in the defaults that depend on other options, and check the combination."""
     by_data = {"text": "gpt", "svmlight": "logistic"}
     model = options.model or by_data.get(options.data.partition(":")[0], "mlp")
@@ -75,7 +76,7 @@ def _filled(options: Options) -> Options:
         else 2
         if options.pipeline_schedule == "interleaved"
         else 1,
-        run_dir=options.run_dir or f"runs/{own_name.called(options.data)}-{own_name.called(model)}",
+        run_dir=options.run_dir or f"runs/{own_name.short_name(options.data)}-{own_name.short_name(model)}",
     )
     compatibility.check(filled)
     return filled

@@ -16,15 +16,15 @@ from hpcai.core.arguments import Reader, number, whole, with_description
 from hpcai.core.text import did_you_mean
 from hpcai.train.options import own_name
 
-MOST_F32 = 3e38
+MAX_F32 = 3e38
 """The upper bound of numbers that become f32."""
 
-LONGEST_TEXT, MOST_NAMES = 4096, 1000
+MAX_TEXT_LENGTH, MAX_NAMES = 4096, 1000
 
 _ON, _OFF = ("true", "yes", "on", "1"), ("false", "no", "off", "0")
 
 
-class NoChoice(ValueError):
+class UnknownChoice(ValueError):
     """The error for a word that is not among the choices; its text suggests a choice."""
 
 
@@ -37,7 +37,7 @@ def choice(*words: str) -> Reader:
         if value in words:
             return str(value)
         if word not in words:
-            raise NoChoice(did_you_mean(str(value), words))
+            raise UnknownChoice(did_you_mean(str(value), words))
         return str(word)
 
     return with_description(f"one of {', '.join(words)}", read)
@@ -53,7 +53,7 @@ def choice_or_own(*words: str) -> Reader:
     return with_description(f"{read_word.__doc__}, or package.module:function", read)
 
 
-def flag(value: Any) -> bool:
+def boolean(value: Any) -> bool:
     """true or false (or yes and no, on and off, 1 and 0)"""
     word = str(value).lower().strip(" ") if isinstance(value, (str, bool)) else ""
     if word not in (*_ON, *_OFF):
@@ -63,14 +63,14 @@ def flag(value: Any) -> bool:
 
 def text(value: Any) -> str:
     """a text of one line, without control characters"""
-    if not isinstance(value, str) or not 0 < len(value) <= LONGEST_TEXT:
+    if not isinstance(value, str) or not 0 < len(value) <= MAX_TEXT_LENGTH:
         raise ValueError
     if any(unicodedata.category(character) in ("Cc", "Cs", "Zl", "Zp") for character in value):
         raise ValueError
     return value
 
 
-def text_or_nothing(value: Any) -> str:
+def optional_text(value: Any) -> str:
     """a text of one line, without control characters"""
     return "" if value == "" else text(value)
 
@@ -93,7 +93,7 @@ def address(value: Any) -> str:
     return f"{text(host or '127.0.0.1')}:{whole(0, 65535)(port)}"
 
 
-def resumed(value: Any) -> str:
+def resume_source(value: Any) -> str:
     """never, auto, or the path or URL of a checkpoint"""
     return "never" if str(value).lower() in _OFF[:3] else path(value)
 
@@ -106,7 +106,7 @@ def fraction_or_pattern(value: Any) -> float | str:
     return f"{whole(1, group - 1)(value.partition(':')[0])}:{group}"
 
 
-def pruned(value: Any) -> float | str:
+def prune_target(value: Any) -> float | str:
     """a number above 0 below 1, how many weights of how many stay, such as 2:4, or keep"""
     return "keep" if value == "keep" else fraction_or_pattern(value)
 
@@ -125,7 +125,7 @@ def names(value: Any) -> tuple[str, ...]:
 def patterns(value: Any) -> tuple[tuple[str, str], ...]:
     """pattern=choice pairs separated by commas, or a mapping of patterns to choices"""
     pairs = list(value.items()) if isinstance(value, dict) else [_pair(part) for part in _parts(value) if part != ""]
-    if len(pairs) > MOST_NAMES or any(len(pair) != 2 for pair in pairs):
+    if len(pairs) > MAX_NAMES or any(len(pair) != 2 for pair in pairs):
         raise ValueError
     return tuple((text(pattern).strip(), text(kind).strip()) for pattern, kind in pairs)
 
@@ -152,7 +152,7 @@ def class_weights(value: Any) -> str | tuple[float, ...] | tuple[tuple[str, floa
     return tuple(zip(labels, weights, strict=True))
 
 
-_weight = number(least=0, most=MOST_F32)
+_weight = number(least=0, most=MAX_F32)
 
 
 def _plain(value: Any) -> Any:
@@ -169,7 +169,7 @@ def signal_names(value: Any) -> tuple[str, ...]:
 def _parts(value: Any) -> list[Any]:
     """Return the parts of a list, or of a text separated by commas."""
     parts = value.strip(" []").split(",") if isinstance(value, str) else value
-    if not isinstance(parts, (list, tuple)) or len(parts) > MOST_NAMES:
+    if not isinstance(parts, (list, tuple)) or len(parts) > MAX_NAMES:
         raise ValueError
     return list(parts)
 

@@ -54,7 +54,7 @@ EFFECTIVE_WITH: dict[str, Requirements] = {
 }
 """Option -> the conditions under which it has an effect. Any other option always has one, or compatibility.py refuses it."""
 
-MATTER = (
+AFFECT_RESULTS = (
     "lr",
     "momentum",
     "weight_decay",
@@ -92,11 +92,11 @@ MATTER = (
 )
 """Options that may differ from a checkpoint's and change the results. Other options change the last bits, or nothing."""
 
-LENGTH = ("epochs", "steps")
+AFFECT_COSINE = ("epochs", "steps")
 """Options that change the learning rates of --lr-schedule cosine."""
 
 
-def beforehand(
+def at_start(
     options: Options, axes: Sizes, samples: int, per_epoch: int, total: int, validates: bool, arrays: Sequence[str] = ()
 ) -> list[str]:
     """Return a line for each option that has no effect, or a surprising one, on this mesh in a run of `total` steps.
@@ -166,7 +166,7 @@ def _surprises(options: Options, samples: int, per_epoch: int, total: int, valid
 
 def recorded(options: Options) -> dict[str, Any]:
     """Return the options that a checkpoint stores for a later comparison, as JSON values."""
-    return dict(json.loads(strict_json.dumps({name: getattr(options, name) for name in (*MATTER, *LENGTH)})))
+    return dict(json.loads(strict_json.dumps({name: getattr(options, name) for name in (*AFFECT_RESULTS, *AFFECT_COSINE)})))
 
 
 def changed(before: Any, options: Options) -> str:
@@ -179,7 +179,7 @@ def changed(before: Any, options: Options) -> str:
     if not isinstance(before, Mapping):
         return ""
     now, before = recorded(options), {RENAMED.get(name, name): value for name, value in before.items()}
-    names = (*MATTER, *LENGTH) if options.lr_schedule == "cosine" else MATTER
+    names = (*AFFECT_RESULTS, *AFFECT_COSINE) if options.lr_schedule == "cosine" else AFFECT_RESULTS
     changes = [
         f"{flag(name)} {_short_text(now[name])} (was {_short_text(before[name])})"
         for name in names

@@ -41,10 +41,10 @@ from hpcai.train.run import batch_of, sample_buffer
 from hpcai.train.setup import auto_compress, data, kept_zeros, memory_check
 from hpcai.train.step import train_step
 
-TIMED = 6
+TIMED_STEPS = 6
 """Steps that --dry-run makes to measure the time of one. The first does not count, since it loads the kernels."""
 
-LISTED = 60
+MAX_LISTED_LAYERS = 60
 """The largest number of layers that are listed."""
 
 
@@ -53,34 +53,34 @@ def run(options: Options, comm: Communicator) -> None:
     try:
         _rehearse(options, comm)
     except MemoryError as error:
-        raise memory_check.ran_out(options, 0, error) from None
+        raise memory_check.out_of_memory(options, 0, error) from None
 
 
 def _rehearse(options: Options, comm: Communicator) -> None:
     placement.library(options, comm)
     dataset = data.broadcast_dataset(comm, lambda: data.prepare(options, comm.size), lambda: data.load_local(options))
-    dataset = class_weights.decided(options, dataset, comm)
-    comm.on_root(lambda: resume.require_there(options))
+    dataset = class_weights.resolve(options, dataset, comm)
+    comm.on_root(lambda: resume.require_checkpoint(options))
     if options.find_lr:
         comm.on_root(lambda: outputs.require_writable(options))
-    options = kept_zeros.decided(options, comm)
-    layers, activation_bytes = list[Described](), 0
+    options = kept_zeros.resolve(options, comm)
+    layers, activation_bytes = list[LayerSummary](), 0
     if options.find_lr:
         memory_check.require(options, dataset, comm)
     else:
         layers, activation_bytes = _layers_if_memory_suffices(options, dataset, comm)
-    options = auto_compress.decided(options, dataset, comm)
+    options = auto_compress.resolve(options, dataset, comm)
     if strategies.pushes(options) or options.strategy == "hogwild":
         # Ranks that do not wait for each other have no common step time, so a rehearsal makes synchronous steps.
         options = dataclasses.replace(options, strategy="ps" if strategies.pushes(options) else "sync", pulls="exact")
     replica = new_replica(options, dataset, comm, resume.cut(options, comm))
     if options.find_lr:
-        lr_finder.say(options, _range_test(options, dataset, replica), comm)
+        lr_finder.report(options, _range_test(options, dataset, replica), comm)
     else:
         _describe(options, dataset, replica, comm, layers, activation_bytes)
 
 
-def _layers_if_memory_suffices(options: Options, dataset: Dataset, comm: Communicator) -> tuple[list[Described], int]:
+def _layers_if_memory_suffices(options: Options, dataset: Dataset, comm: Communicator) -> tuple[list[LayerSummary], int]:
     """Return the model's layers and the estimated bytes of a rank's activations. Allocates no replica. Collective.
 
     Raises: UsageError, on all ranks, if the predicted memory exceeds the free memory. Rank 0 prints the prediction first.
@@ -104,39 +104,39 @@ def _layers_if_memory_suffices(options: Options, dataset: Dataset, comm: Communi
 def _steps(options: Options, dataset: Dataset, replica: Replica) -> Iterator[tuple[Array, Array, int, int]]:
     """Yield the inputs of each step, without end: x, target, samples of the global batch, and the step's number."""
     samples = min(options.batch, dataset.train_samples)
-    dataset = placement.placed(dataset, namespace(replica.params))
+    dataset = placement.to_device(dataset, namespace(replica.params))
     rows, at = sample_buffer(dataset, samples, replica), 0
     while True:
         yield *batch_of(dataset, options, replica, at, rows), at
         at += 1
 
 
-def _range_test(options: Options, dataset: Dataset, replica: Replica) -> list[lr_finder.Tried]:
+def _range_test(options: Options, dataset: Dataset, replica: Replica) -> list[lr_finder.RateTrial]:
     """Train fresh parameters while the learning rate grows; return the loss at each rate. Collective."""
-    finder = lr_finder.Finder()
+    finder = lr_finder.RangeTest()
     for x, target, count, at in _steps(options, dataset, replica):
         with contextlib.suppress(NonFiniteError):
             done = train_step(replica, x, target, count, at, finder.lr)
-            if finder.goes_on(done.loss_sum / done.targets):
+            if finder.record(done.loss_sum / done.targets):
                 continue
         return finder.tried
     raise AssertionError("steps have no end")
 
 
 def _describe(
-    options: Options, dataset: Dataset, replica: Replica, comm: Communicator, layers: list[Described], activation_bytes: int
+    options: Options, dataset: Dataset, replica: Replica, comm: Communicator, layers: list[LayerSummary], activation_bytes: int
 ) -> None:
     """Print what would be trained, then time some steps. Collective. Raises: the errors of a run before its first step."""
     progress = resume.restored(options, replica, comm)
     if progress is None:
         comm.on_root(lambda: resume.require_free(options))
         replica.strategy.restored(replica.state)
-    done, total = 0 if progress is None else progress.step, parts.steps(options, dataset)
+    done, total = 0 if progress is None else progress.step, parts.total_steps(options, dataset)
     by_rank = comm.allgather_object(_persistent_bytes(replica))
     by_use = {use: max(rank_bytes[use] for rank_bytes in by_rank) for use in by_rank[0]}
     by_use[memory_check.ACTIVATIONS] = activation_bytes
     comm.on_root(lambda: _print_plan(options, dataset, replica, layers, by_use, done, total))
-    times = [_step_seconds(replica, *inputs) for inputs in islice(_steps(options, dataset, replica), TIMED)]
+    times = [_step_seconds(replica, *inputs) for inputs in islice(_steps(options, dataset, replica), TIMED_STEPS)]
     with replica.agreed():  # waits for exchanges that are still under way
         step_s = float(comm.allreduce(np.array([statistics.median(times[1:])]), "max")[0])
         comm.on_root(lambda: _print_time(step_s, max(0, total - done)))
@@ -153,12 +153,18 @@ def _persistent_bytes(replica: Replica) -> dict[str, int]:
 
 
 def _print_plan(
-    options: Options, dataset: Dataset, replica: Replica, layers: list[Described], by_use: dict[str, int], done: int, total: int
+    options: Options,
+    dataset: Dataset,
+    replica: Replica,
+    layers: list[LayerSummary],
+    by_use: dict[str, int],
+    done: int,
+    total: int,
 ) -> None:
     """Print the remarks on options, the layers, the memory and other facts, and the number of steps. On rank 0."""
     per_epoch = sharding.steps_per_epoch(dataset.train_samples, options.batch)
     arrays = [slot.name for slot in replica.whole.layout.slots]
-    for remark in remarks.beforehand(
+    for remark in remarks.at_start(
         options, replica.mesh.sizes, dataset.train_samples, per_epoch, total, dataset.validates, arrays
     ):
         print(f"hpcai: {remark}", file=sys.stderr, flush=True)
@@ -177,7 +183,7 @@ def _print_prediction(options: Options, need: memory_check.MemoryNeed) -> None:
 
 def _print_time(step_s: float, steps_left: int) -> None:
     remaining = f"{duration(steps_left * step_s)} for {counted(steps_left, 'step')}, without evaluation and checkpoints"
-    _print_fact("time", f"{1e3 * step_s:.2f} ms a step, measured over {TIMED - 1}; {remaining}")
+    _print_fact("time", f"{1e3 * step_s:.2f} ms a step, measured over {TIMED_STEPS - 1}; {remaining}")
     print("nothing was written: leave --dry-run out to train", flush=True)
 
 
@@ -196,7 +202,7 @@ def _step_seconds(replica: Replica, x: Array, target: Array, count: int, step: i
     return perf_counter() - begin
 
 
-class Described(NamedTuple):
+class LayerSummary(NamedTuple):
     """A layer: its name, the shape and number of elements of its output for one sample, and its number of parameters."""
 
     name: str
@@ -205,7 +211,7 @@ class Described(NamedTuple):
     parameters: int
 
 
-def _layers(model: Model, dataset: Dataset) -> list[Described]:
+def _layers(model: Model, dataset: Dataset) -> list[LayerSummary]:
     """Return the model's layers, from a forward pass on one sample of zeros. Only one layer's parameters are in memory at a time,
     since the whole model may not fit into a rank's memory.
     """
@@ -221,17 +227,17 @@ def _layers(model: Model, dataset: Dataset) -> list[Described]:
         for layer in model.layers
     ]
     return [
-        Described(layer.name, shape[1:], int(np.prod(shape)), count)
+        LayerSummary(layer.name, shape[1:], int(np.prod(shape)), count)
         for layer, shape, count in zip(model.layers, shapes, counts, strict=True)
     ]
 
 
-def _table(layers: list[Described]) -> list[str]:
+def _table(layers: list[LayerSummary]) -> list[str]:
     """Return a table with a row for each layer; of many layers, the first ones."""
     rows = [("layer", "output", "parameters")]
-    rows += [(one.name, " x ".join(map(str, one.shape)) or "1", f"{one.parameters:,}") for one in layers[:LISTED]]
-    if len(layers) > LISTED:
-        more = layers[LISTED:]
+    rows += [(one.name, " x ".join(map(str, one.shape)) or "1", f"{one.parameters:,}") for one in layers[:MAX_LISTED_LAYERS]]
+    if len(layers) > MAX_LISTED_LAYERS:
+        more = layers[MAX_LISTED_LAYERS:]
         rows.append((f"and {len(more)} more", "", f"{sum(one.parameters for one in more):,}"))
     widths = [max(len(row[i]) for row in rows) for i in range(3)]
     return [f"  {a:<{widths[0]}}  {b:<{widths[1]}}  {c:>{widths[2]}}" for a, b, c in rows]
@@ -251,10 +257,10 @@ def _facts(options: Options, dataset: Dataset, replica: Replica, by_use: dict[st
     yield "ranks", f"{replica.mesh.world.size} ({axes}; {replica.mesh.world.transport.describe()})"
     if device_words := device.describe(namespace(replica.params)):
         yield "device", device_words
-    yield "gradients", _travel(options, replica)
+    yield "gradients", _gradient_exchange(options, replica)
 
 
-def _travel(options: Options, replica: Replica) -> str:
+def _gradient_exchange(options: Options, replica: Replica) -> str:
     """Describe how the gradients of data-parallel ranks are combined."""
     dp = replica.mesh.dp
     if dp.size == 1:

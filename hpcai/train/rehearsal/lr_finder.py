@@ -20,17 +20,19 @@ from hpcai.train.reporting import curve
 LOWEST, HIGHEST, STEPS = 1e-7, 10.0, 120
 """The first rate, the last rate, and the number of steps."""
 
-SMOOTHING, WORSE = 0.9, 4.0
-"""The weight of the past in the running mean of losses; the test ends when this mean is more than WORSE times the best mean."""
+SMOOTHING, DIVERGENCE_RATIO = 0.9, 4.0
+"""The weight of the past in the running mean of losses; the test ends when this mean is more than DIVERGENCE_RATIO times the
+best mean.
+"""
 
-SKIPPED, FEWEST = 10, 20
+SKIPPED, MIN_STEPS = 10, 20
 """The steps at the start that are ignored, since the mean has not settled; the fewest steps that allow a suggestion."""
 
-SHOWN = 12
+PRINTED_ROWS = 12
 """About how many rows are printed."""
 
 
-class Tried(NamedTuple):
+class RateTrial(NamedTuple):
     """A step: its rate, its loss, and the running mean of losses."""
 
     lr: float
@@ -38,11 +40,11 @@ class Tried(NamedTuple):
     smoothed: float
 
 
-class Finder:
+class RangeTest:
     """Gives the learning rate of each step, and records the losses until they diverge."""
 
     def __init__(self) -> None:
-        self.tried: list[Tried] = []
+        self.tried: list[RateTrial] = []
         self._mean, self._best = 0.0, math.inf
 
     @property
@@ -50,26 +52,26 @@ class Finder:
         """Return the learning rate of the next step."""
         return LOWEST * (HIGHEST / LOWEST) ** (len(self.tried) / (STEPS - 1))
 
-    def goes_on(self, loss: float) -> bool:
+    def record(self, loss: float) -> bool:
         """Record the loss of a step made with `lr`; return whether to make another step."""
         if not math.isfinite(loss):
             return False
         self._mean = SMOOTHING * self._mean + (1 - SMOOTHING) * loss
         smoothed = self._mean / (1 - SMOOTHING ** (len(self.tried) + 1))
-        self.tried.append(Tried(self.lr, loss, smoothed))
+        self.tried.append(RateTrial(self.lr, loss, smoothed))
         if len(self.tried) > SKIPPED:
             self._best = min(self._best, smoothed)
-        return len(self.tried) < STEPS and smoothed <= WORSE * self._best
+        return len(self.tried) < STEPS and smoothed <= DIVERGENCE_RATIO * self._best
 
 
-def suggested(tried: list[Tried]) -> float | None:
+def suggested(tried: list[RateTrial]) -> float | None:
     """Return the rate at which the smoothed loss falls steepest over the rate's logarithm; None if the loss falls nowhere, or
-    there are fewer than FEWEST steps.
+    there are fewer than MIN_STEPS steps.
 
     A running mean lags behind by SMOOTHING / (1 - SMOOTHING) steps, in which the rate grows several times. So the mean is
     smoothed once more backwards, from its lowest point.
     """
-    if len(tried) < FEWEST:
+    if len(tried) < MIN_STEPS:
         return None
     losses = np.array([trial.smoothed for trial in tried])
     upto = SKIPPED + int(losses[SKIPPED:].argmin()) + 1
@@ -81,17 +83,17 @@ def suggested(tried: list[Tried]) -> float | None:
     return tried[SKIPPED + int(slopes.argmin())].lr if len(slopes) and slopes.min() < 0 else None
 
 
-def say(options: Options, tried: list[Tried], comm: Communicator) -> None:
+def report(options: Options, tried: list[RateTrial], comm: Communicator) -> None:
     """Print the rates and the suggestion. Write find-lr.json, and with --plot find-lr.png. Collective."""
-    comm.on_root(lambda: _say(options, tried))
+    comm.on_root(lambda: _report(options, tried))
 
 
-def _say(options: Options, tried: list[Tried]) -> None:
+def _report(options: Options, tried: list[RateTrial]) -> None:
     rate, folder = suggested(tried), Path(options.run_dir or "runs")
     if not tried:
         raise UsageError(f"the loss is not finite even at --lr {LOWEST:g}; check the data, or begin with other parameters")
     print(f"  {'lr':>9}  {'loss':>10}  smoothed")
-    for trial in tried[:: max(1, len(tried) // SHOWN)]:
+    for trial in tried[:: max(1, len(tried) // PRINTED_ROWS)]:
         print(f"  {trial.lr:9.2e}  {trial.loss:10.4f}  {trial.smoothed:.4f}")
     folder.mkdir(parents=True, exist_ok=True)
     record = {

@@ -23,7 +23,7 @@ from hpcai.train.setup import auto_compress, memory_check
 ROUNDS = {"local:8": 8, "diloco:32": 32}
 """Strategy -> the steps after which its replicas are averaged."""
 
-WORTH = 1.3
+MIN_SPEEDUP = 1.3
 """Local steps must be this many times as fast to be advised, since they may cost accuracy (bench/results/strategies.md)."""
 
 
@@ -32,7 +32,7 @@ UNEVEN = 1.1
 """
 
 
-class Measured(NamedTuple):
+class StepTimes(NamedTuple):
     """Seconds measured on this machine.
 
     computing: each rank's compute time in a step. reduced: how much longer each codec makes a step. agreed: averaging the
@@ -64,12 +64,12 @@ def table(options: Options, dataset: Dataset, comm: Communicator) -> str:
     lines = [
         f"{replica.model.name} on {dataset.name}, batch {options.batch} on {counted(comm.size, 'rank')}: "
         f"{params.nbytes:,} bytes of parameters; a rank computes for {1e3 * min(computing):.2f} to {1e3 * max(computing):.2f} ms",
-        *_rows(Measured(computing, reduced, agreed, mixed, votes)),
+        *_rows(StepTimes(computing, reduced, agreed, mixed, votes)),
     ]
     return "\n".join(lines)
 
 
-def _rows(measured: Measured) -> list[str]:
+def _rows(measured: StepTimes) -> list[str]:
     """Return the table's lines, and the advice."""
     steps = predicted(measured)
     sync = steps["sync"]
@@ -78,7 +78,7 @@ def _rows(measured: Measured) -> list[str]:
     return [*lines, "", f"advice: {_advice(steps)}"]
 
 
-def predicted(measured: Measured) -> dict[str, float]:
+def predicted(measured: StepTimes) -> dict[str, float]:
     """Return the seconds of a step for each value of --strategy, some with further options."""
     computing, reduced, agreed, mixed, votes = measured
     slowest, even = max(computing), len(computing) / sum(1 / seconds for seconds in computing)
@@ -99,6 +99,6 @@ def _advice(steps: dict[str, float]) -> str:
     first = first if steps["sync"] > 1.05 * steps[first] else "sync"
     local = min(ROUNDS, key=steps.__getitem__)
     gain = steps[first] / steps[local]
-    if gain < WORTH:
+    if gain < MIN_SPEEDUP:
         return f"--strategy {first}; local steps would be {gain:.2f}x as fast, which is not worth the risk to accuracy"
     return f"--strategy {local}: {gain:.1f}x as fast as {first}; compare their losses, since replicas differ between rounds"

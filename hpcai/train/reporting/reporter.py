@@ -78,7 +78,7 @@ class Reporter:
         """Open the metrics file; print where the run begins and remarks on its options. Raises: OSError."""
         self._begin(resume.changed(self.options, self.progress.step)).open()
         axes, arrays = self.replica.mesh.sizes, [slot.name for slot in self.replica.whole.layout.slots]
-        for words in remarks.beforehand(
+        for words in remarks.at_start(
             self.options, axes, self.dataset.train_samples, self.per_epoch, self.total, self.dataset.validates, arrays
         ):
             self.line.lasting(f"hpcai: {words}")

@@ -31,13 +31,13 @@ from hpcai.train.step import cut_micro_batches
 CANDIDATES = ("none", "bf16", "int8", "int4", "powersgd:4")
 """The choices that "auto" considers: no compression, and the codecs that cost no accuracy in bench/results/convergence.md."""
 
-BACKWARD = 2 / 3
+BACKWARD_FRACTION = 2 / 3
 """The fraction of a step's compute time that backward takes: it has two matrix products for each one of forward."""
 
-ALL = ("none", "bf16", "fp16", "fp8", "int8", "int8sum", "int4", "sign", "topk:0.01", "randomk:0.01", "powersgd:4")
+TABLE_CODECS = ("none", "bf16", "fp16", "fp8", "int8", "int8sum", "int4", "sign", "topk:0.01", "randomk:0.01", "powersgd:4")
 
 
-def decided(options: Options, dataset: Dataset, comm: Communicator) -> Options:
+def resolve(options: Options, dataset: Dataset, comm: Communicator) -> Options:
     """Return the options with "auto" replaced by a codec: the resumed run's codec, else the best prediction. Collective.
 
     Rank 0 prints the codec and the reason on stderr.
@@ -50,12 +50,12 @@ def decided(options: Options, dataset: Dataset, comm: Communicator) -> Options:
     elif comm.size == 1:
         reason, name = "there is only one rank", "none"
     else:
-        predictions = predicted(options, new_replica(_with(options, "none"), dataset, comm), dataset, comm, CANDIDATES)
+        predictions = predicted(options, new_replica(_with_codec(options, "none"), dataset, comm), dataset, comm, CANDIDATES)
         best = advice.best(predictions)
         reason, name = "; ".join(f"{prediction.name} {1e3 * prediction.seconds:.2f} ms" for prediction in predictions), best.name
     if comm.rank == 0:
         print(f"--compress auto takes {name} ({reason})", file=sys.stderr)
-    chosen = _with(options, name)
+    chosen = _with_codec(options, name)
     compatibility.check(chosen)
     return chosen
 
@@ -71,11 +71,11 @@ def predicted(options: Options, plain: Replica, dataset: Dataset, comm: Communic
     sizes = [bucket.stop - bucket.start for bucket in plain.buckets]
     predictions = []
     for name in names:
-        reducers = build_reducers(_with(options, name), plain.model, plain.buckets, comm.size) or [exact()] * len(sizes)
+        reducers = build_reducers(_with_codec(options, name), plain.model, plain.buckets, comm.size) or [exact()] * len(sizes)
         predictions.append(advice.predict(list(zip(sizes, reducers, strict=True)), comm, link)._replace(name=name))
     if not isinstance(plain.carrier, Background) or len(sizes) == 1:
         return predictions
-    backward_s = BACKWARD * computing_s(plain, options, dataset, comm, steps=5)
+    backward_s = BACKWARD_FRACTION * computing_s(plain, options, dataset, comm, steps=5)
     return advice.with_overlap(predictions, advice.measure_overlap(comm, largest), backward_s)
 
 
@@ -117,9 +117,9 @@ def table(options: Options, dataset: Dataset, comm: Communicator) -> str:
     """
     require_plain(options)
     memory_check.require(options, dataset, comm)
-    plain = new_replica(_with(options, "none"), dataset, comm)
+    plain = new_replica(_with_codec(options, "none"), dataset, comm)
     computing = computing_s(plain, options, dataset, comm)
-    predictions = predicted(options, plain, dataset, comm, ALL)
+    predictions = predicted(options, plain, dataset, comm, TABLE_CODECS)
     lines = [
         f"{plain.model.name} on {dataset.name}, batch {options.batch} on {counted(comm.size, 'rank')}: "
         f"{plain.buffers.grads.nbytes:,} bytes of gradient in {counted(len(plain.buckets), 'bucket')}; "
@@ -150,5 +150,5 @@ def require_plain(options: Options) -> None:
         raise UsageError("predictions are only for data parallelism; leave --mesh and --zero out")
 
 
-def _with(options: Options, compress: str) -> Options:
+def _with_codec(options: Options, compress: str) -> Options:
     return dataclasses.replace(options, compress=compress, compress_layers=() if compress == "none" else options.compress_layers)

@@ -43,7 +43,7 @@ def load_local(options: Options) -> Dataset:
     if options.resume == "never" or found.samples is not None:
         return found
     with contextlib.suppress(CheckpointError, OSError):  # what is wrong with the checkpoint is said when it is resumed
-        earlier = resume.earlier(options)
+        earlier = resume.resumed_meta(options)
         if tokenizer(options) and earlier.get("data") and changed(earlier["data"], contents(found)):
             read_before = _load(options, with_settings=True)
             found = found if changed(earlier["data"], contents(read_before)) else read_before
@@ -166,9 +166,9 @@ def prepare(options: Options, ranks: int) -> Dataset:
         parts.require_matrices(parts.build_model(options, dataset))
     if own_name.is_own(options.model or "") or own_name.is_own(options.optimizer):
         model = parts.build_model(options, dataset)
-        early_stopping.require_counted(options, model)
+        early_stopping.require_accuracy(options, model)
         if own_name.is_own(options.model or ""):
-            user_objects.try_out(options.model or "", model, dataset, divided=ranks * options.micro_batches > 1)
+            user_objects.check_forward(options.model or "", model, dataset, divided=ranks * options.micro_batches > 1)
         parts.build_optimizer(options, model)
     if options.teacher:
         teacher.require(options, dataset, parts.build_model(options, dataset))

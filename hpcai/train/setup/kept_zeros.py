@@ -15,7 +15,7 @@ from hpcai.train.options import compatibility
 from hpcai.train.options.options import Options
 
 
-def decided(options: Options, comm: Communicator) -> Options:
+def resolve(options: Options, comm: Communicator) -> Options:
     """Return the options, with --prune keep and the earlier run's arrays if a pruned run is resumed without a fraction to prune.
 
     With --weights the zeros are trained again, unless --prune is given. Rank 0 prints on stderr what happens to the zeros if the
@@ -24,7 +24,7 @@ def decided(options: Options, comm: Communicator) -> Options:
     """
     if options.prune not in (None, "keep"):
         return options
-    before, notice = comm.on_root(lambda: _found(options))
+    before, notice = comm.on_root(lambda: _inspect_checkpoint(options))
     if notice and options.prune is None and comm.rank == 0:
         print(f"hpcai: {notice}", file=sys.stderr, flush=True)
     if before.get("prune") is None:
@@ -35,9 +35,9 @@ def decided(options: Options, comm: Communicator) -> Options:
     return chosen
 
 
-def _found(options: Options) -> tuple[dict[str, Any], str]:
+def _inspect_checkpoint(options: Options) -> tuple[dict[str, Any], str]:
     """Return the options of the resumed run ({} if there is none), and a notice about zeros ("" if there are few)."""
-    if meta := resume.earlier(options):
+    if meta := resume.resumed_meta(options):
         before = meta.get("options") or {}
         if before.get("prune") is None:
             return before, ""
@@ -47,12 +47,12 @@ def _found(options: Options) -> tuple[dict[str, Any], str]:
         )
     if options.weights is not None:
         with contextlib.suppress(CheckpointError, OSError):  # the start of the run reports these
-            if fraction := _share(options.weights):
+            if fraction := _zero_fraction(options.weights):
                 return {}, f"{fraction:.0%} of the weights in {options.weights} are 0 and learn again; --prune keep keeps them 0"
     return {}, ""
 
 
-def _share(path: str) -> float:
+def _zero_fraction(path: str) -> float:
     """Return the fraction of a checkpoint's parameters that is 0, from its manifest; 0 if there are too few zeros for sparse
     storage.
     """

@@ -1,7 +1,8 @@
 """Check that a model fits into free memory before any of it is allocated.
 
 Without the check, the operating system would kill a process that runs out of memory, without a message. A run does not predict
-its activations: their lack shows as a MemoryError in a step, mostly on a GPU (see `ran_out`). A dry run adds an estimate of them.
+its activations: their lack shows as a MemoryError in a step, mostly on a GPU (see `out_of_memory`). A dry run adds an estimate
+of them.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ ACTIVATIONS = "activations, about"
 """The key of `MemoryNeed.by_use` under which a dry run adds its estimate."""
 
 
-class Pool(NamedTuple):
+class MemoryPool(NamedTuple):
     """Memory that some ranks share: its name in messages, a key that identifies the pool, and the free bytes."""
 
     name: str
@@ -85,7 +86,7 @@ def shortage(options: Options, need: MemoryNeed, comm: Communicator) -> str:
     return ""
 
 
-def leaves_room(options: Options, dataset: Dataset) -> bool:
+def whole_model_fits(options: Options, dataset: Dataset) -> bool:
     """Return whether each rank of this node could hold the whole model in the memory that is free now, by the same bound."""
     elements, largest, states = _parameters(options, dataset)
     node_bytes = launch().local_size * needed(options, elements, largest, meshes.Sizes(), states)
@@ -121,7 +122,7 @@ def _bytes_by_use(options: Options, elements: int, largest: int, axes: meshes.Si
     return {use: int(size) for use, size in by_use.items()}
 
 
-def ran_out(options: Options, steps: int, error: MemoryError) -> UsageError:
+def out_of_memory(options: Options, steps: int, error: MemoryError) -> UsageError:
     """Return the error for a run whose memory ran out after this many steps."""
     advice = ", ".join([*_fewer_activations(options), "more ranks"])
     return UsageError(f"memory ran out after {counted(steps, 'step')} ({error}). What helps: {advice}")
@@ -131,25 +132,25 @@ def _fewer_activations(options: Options) -> list[str]:
     return ["a smaller --batch", "more --micro-batches", *["--recompute"] * (options.model == "gpt")]
 
 
-def pools() -> list[Pool]:
+def pools() -> list[MemoryPool]:
     """Return the pools of memory that limit this process: its machine, its control groups, and its own limit (ulimit -v)."""
     node, boot, limits = os.uname().nodename, host.boot_id(), []
     if (free := memory.machine()) is not None:
-        limits.append(Pool(f"node {node}", boot, free))
+        limits.append(MemoryPool(f"node {node}", boot, free))
     for group, free in memory.control_groups():
-        limits.append(Pool(f"the control group {group} on node {node}", f"{boot} {_number(group)}", free))
+        limits.append(MemoryPool(f"the control group {group} on node {node}", f"{boot} {_group_key(group)}", free))
     if (free := memory.limit()) is not None:
-        limits.append(Pool(f"the limit of process {os.getpid()} on node {node} (ulimit -v)", f"{boot} {os.getpid()}", free))
+        limits.append(MemoryPool(f"the limit of process {os.getpid()} on node {node} (ulimit -v)", f"{boot} {os.getpid()}", free))
     return limits
 
 
-def _device(xp: Any) -> Pool:
+def _device(xp: Any) -> MemoryPool:
     """Return the memory of this rank's device, which several ranks may share."""
     gpu, node = xp.cuda.Device(), os.uname().nodename
-    return Pool(f"device {gpu.id} of node {node}", f"{host.boot_id()} {gpu.pci_bus_id}", device.free_bytes(xp))
+    return MemoryPool(f"device {gpu.id} of node {node}", f"{host.boot_id()} {gpu.pci_bus_id}", device.free_bytes(xp))
 
 
-def _number(group: Path) -> str:
+def _group_key(group: Path) -> str:
     """Return a key that identifies a control group on its machine. Its path would not: containers may see different groups under
     one path.
     """

@@ -229,7 +229,7 @@ def test_a_resumed_run_says_that_weights_changed(tmp_path, capfd):
 
 
 def test_objects_are_counted_in_parts_as_arrays_are(tmp_path, monkeypatch):
-    monkeypatch.setattr(class_weights, "TAKEN", 16)
+    monkeypatch.setattr(class_weights, "COUNT_BATCH", 16)
     x, y = mine.points()
     y = np.where(np.arange(len(y)) < 40, y, 0)
     chosen = {"class_weights": "balanced", "steps": 1, "run_dir": str(tmp_path / "run")}

@@ -78,7 +78,7 @@ def test_a_job_of_slurm_is_said_and_waited_for_longer(tmp_path, monkeypatch):
     (tmp_path / "written").touch()
     locks.take()
     locks.close()
-    assert "job 40_2, since" in lock.described((tmp_path / lock.NAME).read_bytes())
+    assert "job 40_2, since" in lock.describe_holder((tmp_path / lock.NAME).read_bytes())
 
 
 def test_a_run_that_writes_nothing_leaves_nothing(tmp_path):
@@ -191,14 +191,14 @@ def test_a_lock_file_of_another_user_is_refused_with_advice(tmp_path, monkeypatc
     def refuse(path, *given):
         raise PermissionError(13, "Permission denied", str(path))
 
-    monkeypatch.setattr(lock, "_opened", refuse)
+    monkeypatch.setattr(lock, "_open", refuse)
     with pytest.raises(UsageError, match="belongs to another user, or may not be written to; make .* yours"):
         lock.Locks([tmp_path]).take()
 
 
 def test_a_lock_file_of_anything_is_read_with_care(tmp_path):
     for text in (b"", b"[]", b"{", b"\xff\xfe", b'{"host": "\\u001b[2J\\n", "pid": {}}', b"[" * 4096):
-        said = lock.described(text)
+        said = lock.describe_holder(text)
         assert said.isprintable()
 
 
@@ -350,7 +350,7 @@ def test_a_folder_of_checkpoints_is_locked_whatever_its_spelling(tmp_path):
 
 
 def test_who_waits_for_a_lock_says_so_once_and_not_at_once(tmp_path, monkeypatch, capsys):
-    monkeypatch.setattr(lock, "SAID_AFTER_S", 5.0)
+    monkeypatch.setattr(lock, "ANNOUNCE_AFTER_S", 5.0)
     monkeypatch.setattr(lock, "PAUSE_S", 0.0)
     clock = iter([0.0, 1.0, 4.0, 5.0, 6.0, 7.0])
     monkeypatch.setattr(lock.time, "monotonic", lambda: next(clock))

@@ -75,19 +75,19 @@ def test_a_checkpoint_is_committed_in_the_step_in_which_all_have_spoken(tmp_path
         resume.save(chosen, mine, Progress(5), saver)
         counted = signals.no_votes()
         for _ in range(2):  # so many have spoken before this step
-            saver.heard(counted)
+            saver.process_votes(counted)
             assert saver._writing is not None
             assert Local(tmp_path / "there").names() == []
             counted[list(spoken)] += 1
-        saver.heard(counted)
+        saver.process_votes(counted)
         assert saver._writing is None
         assert saver.under_way
-        saver.heard(signals.no_votes())
+        saver.process_votes(signals.no_votes())
         assert saver.under_way
         counted[signals.COMMITTED] = 1
         if comm.rank == 0:
             wait_for(lambda: mine.votes[signals.COMMITTED])
-        saver.heard(counted)
+        saver.process_votes(counted)
         assert not saver.under_way
         saver.close()
 
@@ -166,7 +166,7 @@ def test_a_step_that_is_complete_is_not_written_again_after_a_recovery(tmp_path,
         resume.save(chosen, mine, Progress(5), saver)
         saver.close()
         before = comm.on_root(lambda: len(written))
-        saver = saver.moved(mine, comm)
+        saver = saver.for_new_group(mine, comm)
         resume.save(chosen, mine, Progress(5), saver)
         saver.close()
         assert comm.on_root(lambda: len(written)) == before
@@ -197,7 +197,7 @@ def test_the_votes_of_a_step_say_when_a_checkpoint_is_durable(tmp_path, monkeypa
         counted = signals.no_votes()
         while saver.under_way and not counted[signals.FAILED]:
             counted = comm.allreduce(mine.votes.copy())
-            saver.heard(counted)
+            saver.process_votes(counted)
         calls = comm.calls
         assert bool(saver.finish()) == fails
         assert (comm.calls == calls) != fails
@@ -228,7 +228,7 @@ def test_of_ranks_that_failed_only_the_threads_are_kept(tmp_path):
         resume.save(chosen, mine, Progress(5), saver)
         was, other = weakref.ref(saver), new_replica(chosen, load(chosen, comm), comm)
         gone = weakref.ref(mine)
-        saver, mine = saver.moved(other, comm), other
+        saver, mine = saver.for_new_group(other, comm), other
         gc.collect()
         assert (was(), gone()) == (None, None)
         Slow.go.set()
@@ -274,14 +274,14 @@ def test_a_disk_that_is_slower_than_ranks_wait_for_each_other_is_waited_for(tmp_
 @pytest.mark.parametrize("vote, code", [(signals.LEAVE, signals.REQUEUE), (signals.INTERRUPT, signals.INTERRUPTED)])
 def test_leaving_with_a_checkpoint_that_cannot_be_written_keeps_its_code(tmp_path, vote, code, monkeypatch, capsys):
     failing(monkeypatch, 28, {4})
-    real, chosen = saving.Saver.heard, options(tmp_path, *SMALL, "--steps", "9")
+    real, chosen = saving.Saver.process_votes, options(tmp_path, *SMALL, "--steps", "9")
 
     def heard(self, counted):
         real(self, counted)
         if (self.replica.decided or [0])[0] == 2:
             self.replica.votes[vote] = 1
 
-    monkeypatch.setattr(saving.Saver, "heard", heard)
+    monkeypatch.setattr(saving.Saver, "process_votes", heard)
 
     def program(comm):
         with pytest.raises(Leave, match="left after step 4 without a checkpoint of it") as left:
@@ -312,17 +312,17 @@ def test_who_is_asked_to_leave_while_a_run_starts_leaves_after_a_step(tmp_path, 
 
 
 def test_what_takes_long_beside_is_named_for_what_it_is(monkeypatch, capsys):
-    monkeypatch.setattr(saving, "SAID_AFTER_S", 0.0)
+    monkeypatch.setattr(saving, "WARN_AFTER_S", 0.0)
     heard = []
 
     def slow():
         wait_for(lambda: heard.append(capsys.readouterr().err) or heard[-1])
         time.sleep(0.05)  # it is not said again
 
-    threads.run(2, lambda comm: saving.on_root_beside(comm, slow, "the folders are still not locked"))
+    threads.run(2, lambda comm: saving.on_root_in_thread(comm, slow, "the folders are still not locked"))
     assert "".join([*heard, capsys.readouterr().err]).count("the folders are still not locked") == 1
     heard.clear()
-    threads.run(2, lambda comm: saving.on_root_beside(comm, slow))
+    threads.run(2, lambda comm: saving.on_root_in_thread(comm, slow))
     assert "checkpoints are still not on disk" in "".join(heard)
 
 

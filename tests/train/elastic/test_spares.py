@@ -38,6 +38,6 @@ def test_there_is_none_where_memory_is_short(tmp_path, monkeypatch):
     dataset = data.load_local(chosen)
     monkeypatch.setattr(spares, "new_replica", lambda *arguments: made.append(arguments))
     for free, rehearsed in ((1 << 40, 1), (1 << 10, 1)):
-        monkeypatch.setattr(memory_check, "pools", lambda free=free: [memory_check.Pool("here", "here", free)])
+        monkeypatch.setattr(memory_check, "pools", lambda free=free: [memory_check.MemoryPool("here", "here", free)])
         spares.rehearse(chosen, dataset)
         assert len(made) == rehearsed

@@ -52,10 +52,10 @@ def test_of_every_option_it_is_known_whether_it_may_change():
         *[RENAMED.get(name, name) for name in identity.IDENTITY],
         *(name for names in identity.IDENTITY_OF.values() for name in names),
     } | words(DATA)
-    groups = [fixed, set(remarks.MATTER), words(*AROUND), words(LAST_BITS)]
+    groups = [fixed, set(remarks.AFFECT_RESULTS), words(*AROUND), words(LAST_BITS)]
     assert names == set().union(*groups)
     assert len(names) == sum(map(len, groups))
-    assert set(remarks.LENGTH) <= names
+    assert set(remarks.AFFECT_COSINE) <= names
 
 
 @pytest.mark.parametrize(
@@ -331,7 +331,7 @@ def test_a_grain_or_batch_beyond_the_data_takes_no_memory(tmp_path, capsys):
 
 def test_patterns_that_decide_for_no_array_are_named():
     flags = ["--compress", "int8", "--compress-layers", "nosuch*=int4,a.*=int4,a.b=int8,c=none"]
-    told = remarks.beforehand(parser.parse(flags), ALONE, 999, 9, 99, False, ["a.b", "c"])
+    told = remarks.at_start(parser.parse(flags), ALONE, 999, 9, 99, False, ["a.b", "c"])
     assert [line for line in told if "layers" in line] == [
         "--compress-layers nosuch* matches no array of the model; it has a.b, c",
         "--compress-layers a.b does nothing, since patterns before it match all its arrays",

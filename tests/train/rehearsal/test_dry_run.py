@@ -13,7 +13,7 @@ from hpcai.errors import CheckpointError, UsageError
 from hpcai.train.builders import parts
 from hpcai.train.options import parser
 from hpcai.train.rehearsal import dry_run, lr_finder
-from hpcai.train.rehearsal.lr_finder import Finder, Tried, suggested
+from hpcai.train.rehearsal.lr_finder import RangeTest, RateTrial, suggested
 from hpcai.train.setup import data, memory_check
 from tests.train import mine
 from tests.train.test_loop import options, train
@@ -103,31 +103,31 @@ def test_a_picture_of_it(tmp_path):
 
 
 def test_rates_grow_by_the_same_factor_until_the_loss_does():
-    finder = Finder()
+    finder = RangeTest()
     rates = []
     while True:
         rates.append(finder.lr)
-        if not finder.goes_on(1.0):
+        if not finder.record(1.0):
             break
     np.testing.assert_allclose(rates, np.geomspace(lr_finder.LOWEST, lr_finder.HIGHEST, lr_finder.STEPS))
-    finder = Finder()
+    finder = RangeTest()
     losses = [1.0] * 30 + [1e9]
-    assert [finder.goes_on(loss) for loss in losses] == [True] * 30 + [False]
+    assert [finder.record(loss) for loss in losses] == [True] * 30 + [False]
     for bad in (float("nan"), float("inf")):
-        finder = Finder()
-        assert not finder.goes_on(bad)
+        finder = RangeTest()
+        assert not finder.record(bad)
         assert finder.tried == []
 
 
 def test_the_steepest_place_is_suggested_and_none_where_nothing_falls():
     rates = np.geomspace(1e-7, 10, 120)
-    finder = Finder()
+    finder = RangeTest()
     for rate in rates:  # the loss falls around 1e-3, and rises beyond 1
-        finder.goes_on(float(2.3 - 2 / (1 + np.exp(-5 * (np.log10(rate) + 3))) + (rate > 1) * rate))
+        finder.record(float(2.3 - 2 / (1 + np.exp(-5 * (np.log10(rate) + 3))) + (rate > 1) * rate))
     assert 10**-3.4 < suggested(finder.tried) < 10**-2.6
-    assert suggested([Tried(float(i), 1.0, 1.0) for i in range(30)]) is None
-    assert suggested([Tried(float(i), i, i) for i in range(30)]) is None
-    assert suggested([Tried(float(i), -i, -i) for i in range(5)]) is None
+    assert suggested([RateTrial(float(i), 1.0, 1.0) for i in range(30)]) is None
+    assert suggested([RateTrial(float(i), i, i) for i in range(30)]) is None
+    assert suggested([RateTrial(float(i), -i, -i) for i in range(5)]) is None
 
 
 @pytest.mark.parametrize(
@@ -223,7 +223,7 @@ def test_the_memory_table_is_printed_before_the_first_step(tmp_path, monkeypatch
 def test_a_prediction_above_the_free_memory_is_printed_and_nothing_is_allocated(
     tmp_path, monkeypatch, capsys, ranks, free, flags, uses, error
 ):
-    monkeypatch.setattr(memory_check, "pools", lambda: [memory_check.Pool("node n", "n", ranks * free)])
+    monkeypatch.setattr(memory_check, "pools", lambda: [memory_check.MemoryPool("node n", "n", ranks * free)])
     for name in ("new_replica", "train_step", *["_layers"] * (not flags)):
         monkeypatch.setattr(dry_run, name, None)
     with pytest.raises(UsageError, match=error):

@@ -3,12 +3,12 @@
 import numpy as np
 import pytest
 
-from hpcai.train.rehearsal.lr_finder import HIGHEST, LOWEST, SMOOTHING, STEPS, Finder
+from hpcai.train.rehearsal.lr_finder import HIGHEST, LOWEST, SMOOTHING, STEPS, RangeTest
 
 
 def test_smoothed_losses_are_weighted_means_from_the_first_step_on():
-    finder, losses = Finder(), np.random.default_rng(0).uniform(2, 3, STEPS).tolist()
-    assert [finder.goes_on(loss) for loss in losses] == [True] * (STEPS - 1) + [False]
+    finder, losses = RangeTest(), np.random.default_rng(0).uniform(2, 3, STEPS).tolist()
+    assert [finder.record(loss) for loss in losses] == [True] * (STEPS - 1) + [False]
     means = [np.average(losses[:n], weights=SMOOTHING ** np.arange(n)[::-1]) for n in range(1, STEPS + 1)]
     assert [one.smoothed for one in finder.tried] == pytest.approx(means)
     assert [one.lr for one in finder.tried] == pytest.approx(np.geomspace(LOWEST, HIGHEST, STEPS))

@@ -4,12 +4,12 @@ import pytest
 
 from hpcai.reduce.advice import Prediction
 from hpcai.train.rehearsal import strategy_speed
-from hpcai.train.rehearsal.strategy_speed import Measured
+from hpcai.train.rehearsal.strategy_speed import StepTimes
 
 
 def of(computing, sum_s=0.0, compressed_s=1.0, agreed=0.0, mixed=0.0, told=0.0):
     reduced = [Prediction("none", 0.0, sum_s, 0.0), Prediction("int8", 0.0, compressed_s, 0.0)]
-    return strategy_speed.predicted(Measured(computing, reduced, agreed, mixed, told))
+    return strategy_speed.predicted(StepTimes(computing, reduced, agreed, mixed, told))
 
 
 def test_all_wait_for_the_slowest_rank_and_exchanges_are_shared_by_the_steps_of_a_round():

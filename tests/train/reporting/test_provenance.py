@@ -24,7 +24,7 @@ def test_a_checkpoint_names_options_and_parents(tmp_path):
     first, meta = train(tmp_path / "first", "--steps", "2", "--lr", "0.25", ranks=2)
     assert meta["parents"] == []
     provenance = meta["provenance"]
-    assert parser.of(provenance["options"]) == parser.parse(
+    assert parser.from_values(provenance["options"]) == parser.parse(
         ["--hidden", "4", "--run-dir", str(tmp_path / "first"), "--steps", "2", "--lr", "0.25"]
     )
     assert {"hpcai", "python", "numpy", "kernels"} <= provenance["versions"].keys()

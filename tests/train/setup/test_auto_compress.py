@@ -77,7 +77,7 @@ def test_the_table_has_a_row_for_every_choice(tmp_path):
         return auto_compress.table(chosen, broadcast_dataset(comm, lambda: sources.load("digits", None, None, ())), comm)
 
     text = threads.run(2, program)[0]
-    for name in auto_compress.ALL:
+    for name in auto_compress.TABLE_CODECS:
         assert f"\n| {name} |" in text
     assert text.splitlines()[-1].startswith("advice: ")
 

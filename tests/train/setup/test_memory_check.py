@@ -101,7 +101,9 @@ def test_ranks_of_a_node_are_counted_together_and_groups_apart(tmp_path, monkeyp
     def where(nodes):
         """threads.run gives ranks no place of their own: they take turns."""
         turn = iter(range(100))
-        monkeypatch.setattr(memory_check, "pools", lambda: [memory_check.Pool("node n", f"n{next(turn) * nodes // 4}", 3 * one)])
+        monkeypatch.setattr(
+            memory_check, "pools", lambda: [memory_check.MemoryPool("node n", f"n{next(turn) * nodes // 4}", 3 * one)]
+        )
         return threads.run(4, lambda comm: memory_check.require(options, broadcast_dataset(comm, sources.digits), comm))
 
     where(2)

@@ -10,7 +10,7 @@ import yaml
 
 from hpcai.errors import UsageError
 
-MOST_BYTES, MOST_VALUES, MOST_DEPTH = 1 << 16, 2000, 5
+MAX_BYTES, MAX_VALUES, MAX_DEPTH = 1 << 16, 2000, 5
 
 _NULL, _STANDARD = "tag:yaml.org,2002:null", "tag:yaml.org,2002:"
 
@@ -48,13 +48,13 @@ def _text(path: str) -> str:
             if not stat.S_ISREG(os.fstat(handle).st_mode):
                 raise UsageError(f"--config {path} is not a regular file; write the options into a regular file")
             with open(handle, "rb", closefd=False) as file:
-                content = file.read(MOST_BYTES + 1)
+                content = file.read(MAX_BYTES + 1)
         finally:
             os.close(handle)
     except OSError as error:
         raise UsageError(f"--config {path} cannot be read: {error.strerror or error}") from None
-    if len(content) > MOST_BYTES:
-        raise UsageError(f"--config {path} has more than {MOST_BYTES:,} bytes, the limit for a file of options")
+    if len(content) > MAX_BYTES:
+        raise UsageError(f"--config {path} has more than {MAX_BYTES:,} bytes, the limit for a file of options")
     try:
         return content.decode("utf-8-sig")
     except UnicodeDecodeError:
@@ -76,10 +76,10 @@ def _require_bounded(path: str, text: str) -> None:
             _count(open_collections, anchored, None, anchored[event.anchor])
         elif isinstance(event, yaml.ScalarEvent):
             _count(open_collections, anchored, event.anchor, 1)
-        if len(open_collections) > MOST_DEPTH + 1:
-            raise UsageError(f"--config {path} is nested deeper than {MOST_DEPTH} levels, the limit for a file of options")
-        if sum(values for _, values in open_collections) > MOST_VALUES:
-            raise UsageError(f"--config {path} has more than {MOST_VALUES:,} values, the limit for a file of options")
+        if len(open_collections) > MAX_DEPTH + 1:
+            raise UsageError(f"--config {path} is nested deeper than {MAX_DEPTH} levels, the limit for a file of options")
+        if sum(values for _, values in open_collections) > MAX_VALUES:
+            raise UsageError(f"--config {path} has more than {MAX_VALUES:,} values, the limit for a file of options")
 
 
 def _count(open_collections: list[list[Any]], anchored: dict[str, int], anchor: str | None, values: int) -> None:

@@ -16,12 +16,12 @@ import numpy as np
 from hpcai.core.arguments import Parser, usage_error
 from hpcai.core.text import did_you_mean, short_repr
 from hpcai.errors import UsageError
-from hpcai.train.options import optionsfile, readers
+from hpcai.train.options import config_file, readers
 from hpcai.train.options.options import GROUPS, RENAMED, flag
 from hpcai.train.options.readers import Reader
 
 
-def given(kind: type, description: str, arguments: Sequence[str], variables: Mapping[str, str]) -> tuple[dict[str, Any], bool]:
+def collect(kind: type, description: str, arguments: Sequence[str], variables: Mapping[str, str]) -> tuple[dict[str, Any], bool]:
     """Return the values of the given options by name, and whether to print them only (--print_config).
 
     kind: the dataclass whose fields are the options. variables: values of environment variables by option name.
@@ -70,7 +70,7 @@ def _reader_by_type(hint: Any) -> Reader:
     words = [word for member in kinds if typing.get_origin(member) is Literal for word in typing.get_args(member)]
     if words:
         return readers.choice(*words)
-    by_type = {bool: readers.flag, int: readers.whole(), float: readers.number(), str: readers.text}
+    by_type = {bool: readers.boolean, int: readers.whole(), float: readers.number(), str: readers.text}
     return next(reader for python_type, reader in by_type.items() if python_type in kinds)
 
 
@@ -90,8 +90,8 @@ def _parser(kind: type, description: str) -> Parser:
     groups = {name: parser.add_argument_group(name, about) for name, about in GROUPS.items()}
     for field in dataclasses.fields(kind):
         reader = readers_of(kind)[field.name]
-        switch: dict[str, Any] = {"nargs": "?", "const": "true"} if reader is readers.flag else {}
-        help_text = f"{field.metadata['help']}{in_brackets(reader, field.default)}".replace("%", "%%")
+        switch: dict[str, Any] = {"nargs": "?", "const": "true"} if reader is readers.boolean else {}
+        help_text = f"{field.metadata['help']}{help_suffix(reader, field.default)}".replace("%", "%%")
         group = groups[field.metadata["group"]]
         group.add_argument(flag(field.name), dest=field.name, metavar="X", default=SUPPRESS, help=help_text, **switch)
     for old in RENAMED:
@@ -104,7 +104,7 @@ def _parser(kind: type, description: str) -> Parser:
 def _from_file(kind: type, path: str) -> dict[str, Any]:
     """Return the options that a file gives. A null in the file means that the option is not given."""
     options = {}
-    values = {key.replace("-", "_"): value for key, value in optionsfile.read(path).items()}
+    values = {key.replace("-", "_"): value for key, value in config_file.read(path).items()}
     for name, value in _by_new_names(values, lambda name: f"{name} in {path}").items():
         if name == "config":
             raise UsageError(f"--config {path} names another file of options; give each file with its own --config")
@@ -137,7 +137,7 @@ def _read(kind: type, name: str, value: Any, where: str) -> Any:
     reader = readers_of(kind)[name]
     try:
         return reader(value)
-    except readers.NoChoice as error:
+    except readers.UnknownChoice as error:
         raise _refusal(f"{where} wants {reader.__doc__}, got {short_repr(value)}{error}") from None
     except (ValueError, TypeError):
         raise _refusal(f"{where} wants {reader.__doc__}, got {short_repr(value)}") from None
@@ -150,14 +150,14 @@ def _path(where: str, value: str) -> str:
         raise _refusal(f"{where} wants a file of options, got {short_repr(value)}") from None
 
 
-def in_brackets(reader: Reader, default: Any) -> str:
+def help_suffix(reader: Reader, default: Any) -> str:
     """Return the accepted values and the default in brackets, for --help."""
     plain = reader in (
-        readers.flag,
+        readers.boolean,
         readers.text,
         readers.path,
-        readers.text_or_nothing,
-        readers.resumed,
+        readers.optional_text,
+        readers.resume_source,
         readers.names,
         readers.patterns,
     )

@@ -13,7 +13,7 @@ import pytest
 
 from hpcai.errors import UsageError
 from hpcai.train.__main__ import main
-from hpcai.train.options import given, optionsfile, parser, readers
+from hpcai.train.options import config_file, parser, readers, sources
 from hpcai.train.options.options import GROUPS, RENAMED, Options
 from tests.train.valid_configs import VALID
 
@@ -38,7 +38,7 @@ def refused(arguments):
 
 
 def refused_value(name, value):
-    return refused_by(lambda: given._read(Options, name, value, flag(name, value)[0].partition("=")[0]))
+    return refused_by(lambda: sources._read(Options, name, value, flag(name, value)[0].partition("=")[0]))
 
 
 def refused_by(parse):
@@ -96,7 +96,7 @@ def test_numbers_that_are_cast_fit():
 def test_flags_take_words(name, monkeypatch):
     for words, wanted in ((("", "=true", "=1", "=Yes", "=on"), True), (("=false", "=0", "=no", "=OFF"), False)):
         for word in words:
-            found, _ = given.given(Options, "", [f"--{name.replace('_', '-')}{word}"], {})
+            found, _ = sources.collect(Options, "", [f"--{name.replace('_', '-')}{word}"], {})
             assert found == {name: wanted}
     for value in ("2", "maybe", "\uff10", "1\n"):
         assert "wants true or false" in refused_value(name, value)
@@ -131,7 +131,7 @@ def test_choices_are_words():
 
 def test_every_option_has_a_reader_that_takes_its_default_and_own_values():
     for field in dataclasses.fields(Options):
-        reader = given.readers_of(Options)[field.name]
+        reader = sources.readers_of(Options)[field.name]
         assert reader.__doc__
         assert "\n" not in reader.__doc__
         if field.default is not None:
@@ -141,7 +141,7 @@ def test_every_option_has_a_reader_that_takes_its_default_and_own_values():
 @pytest.mark.parametrize("value", [{"a": "1"}, ["x", ["y"]], [{}], b"1", 1.5j, float("nan"), float("inf"), -1, 10**400, object()])
 def test_values_of_any_type_are_a_value_error_or_right(value):
     for name in NAMES:
-        reader = given.readers_of(Options)[name]
+        reader = sources.readers_of(Options)[name]
         with contextlib.suppress(ValueError, TypeError):
             found = reader(value)
             assert reader(found) == found
@@ -271,8 +271,8 @@ def test_a_huge_file_is_not_read(tmp_path):
 
 
 def test_a_list_may_be_as_long_as_names_may_be_many(tmp_path):
-    assert len(optionsfile.read(written(tmp_path, f"ignore: {json.dumps(['c'] * 1000)}\n")[1])["ignore"]) == 1000
-    assert readers.MOST_NAMES < optionsfile.MOST_VALUES
+    assert len(config_file.read(written(tmp_path, f"ignore: {json.dumps(['c'] * 1000)}\n")[1])["ignore"]) == 1000
+    assert readers.MAX_NAMES < config_file.MAX_VALUES
 
 
 def test_what_is_wrong_is_said_in_one_line_where_options_are_only_printed_too(capsys):
@@ -336,7 +336,7 @@ def test_an_earlier_name_is_read_and_the_new_one_said(old, capsys, tmp_path, mon
     assert capsys.readouterr().err == f"hpcai.train: {flag} is called --{new.replace('_', '-')} now\n"
     (tmp_path / "options.yaml").write_text(f"{old}: {value}\n")
     assert getattr(parser.parse(["--config", str(tmp_path / "options.yaml")]), new) == wanted
-    assert getattr(parser.of({old: value}), new) == wanted
+    assert getattr(parser.from_values({old: value}), new) == wanted
     assert len(re.findall(rf"hpcai.train: {old} .*is called {new}", capsys.readouterr().err)) == 2
     if old != "algorithm":  # a variable of its own, which communicators read
         monkeypatch.setenv(f"HPCAI_{old.upper()}", value)
@@ -383,9 +383,9 @@ def test_paths_may_begin_in_the_home_folder(tmp_path, monkeypatch):
         for path in ("~/run.prom", "file.prom", "./~/run.prom", "s3://bucket/~/run.prom"):
             wanted = path.replace("~", "/home/somebody") if path[0] == "~" else path
             (tmp_path / "options.yaml").write_text(f"{name}: {path}")
-            monkeypatch.setenv(given.variable(name), path)
+            monkeypatch.setenv(sources.variable(name), path)
             assert getattr(parser.parse([]), name) == wanted
-            monkeypatch.delenv(given.variable(name))
+            monkeypatch.delenv(sources.variable(name))
             assert getattr(parser.parse([f"--{name.replace('_', '-')}={path}"]), name) == wanted
             assert getattr(parser.parse(["--config", str(tmp_path / "options.yaml")]), name) == wanted
-            assert getattr(parser.of({name: path}), name) == wanted
+            assert getattr(parser.from_values({name: path}), name) == wanted
