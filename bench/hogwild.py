@@ -119,8 +119,7 @@ def learning(comm: Communicator, dataset: Any, seed: int = 0, parts: int = 1) ->
 
     The function takes the learning rates before and after the epoch. parts: it learns one of so many parts of the samples.
     """
-    from hpcai.strategies.hogwild import EpochOrders
-    from hpcai.train.asynchronous.hogwild import learn
+    from hpcai.strategies.hogwild import EpochOrders, learn
 
     replica, rows = made(comm, dataset), dataset.samples[0]
     ends = np.linspace(0, len(rows) // parts, PARTS + 1).astype(int)[1:]
@@ -129,7 +128,7 @@ def learning(comm: Communicator, dataset: Any, seed: int = 0, parts: int = 1) ->
 
     def epoch(begin: float = RATE, end: float = RATE) -> None:
         number = next(numbers)
-        learn(replica, rows, orders.of(number), ends, np.linspace(begin, end, PARTS), lambda: orders.draw(number + 1))
+        learn(replica.state, rows, orders.of(number), ends, np.linspace(begin, end, PARTS), lambda: orders.draw(number + 1))
 
     return replica, epoch
 

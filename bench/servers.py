@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from bench.harness import interleaved
+from bench.strategies import make_steps
 
 if TYPE_CHECKING:
     from hpcai.comm.communicator import Communicator
@@ -59,12 +60,11 @@ def timed(comm: Communicator, work: Callable[[], object]) -> float:
 def carry(comm: Communicator) -> None:
     """Print the bytes a second that workers push and pull, and the ratio to whole arrays by MPI."""
     from hpcai.strategies.strategy import StepReport
-    from hpcai.train.asynchronous import parameter_server
 
     _, _, replica = replica_of("--strategy ps:async", comm, ELEMENTS // 75)
-    side, params, grads = replica.stale.side, replica.params, replica.buffers.grads
+    side, params, grads = replica.state.side, replica.params, replica.buffers.grads
     workers, server, raw = comm.size - 1, comm.size - 1, comm.transport.comm  # type: ignore[attr-defined]
-    optimizer, came = replica.stale.served.base.optimizer, np.zeros_like(params)
+    optimizer, came = replica.state.served.base.optimizer, np.zeros_like(params)
 
     def push(at: int) -> StepReport:
         for i in range(len(replica.buckets)):
@@ -86,8 +86,7 @@ def carry(comm: Communicator) -> None:
                 raw.Recv(params, server)
 
     def ours() -> None:
-        replica.stale.begin(0, EXCHANGES)
-        parameter_server.steps(replica, push, [1] * EXCHANGES)
+        make_steps(replica, push, range(EXCHANGES))
 
     sides = {"hpcai": ours, "whole arrays by MPI": whole}
     found = interleaved(comm, sides, ROUNDS, 1)
@@ -101,7 +100,6 @@ def carry(comm: Communicator) -> None:
 
 def steps_of(begun: tuple[Any, Any, Any], sample_s: float = 0.0) -> Callable[[int], None]:
     """Return a function that makes so many steps. begun: from `replica_of`; sample_s: seconds that a sample takes besides."""
-    from hpcai.train.asynchronous import parameter_server, push_sum
     from hpcai.train.run import batch_of, sample_buffer
     from hpcai.train.step import train_step
 
@@ -113,17 +111,7 @@ def steps_of(begun: tuple[Any, Any, Any], sample_s: float = 0.0) -> Callable[[in
         time.sleep(sample_s * len(x))
         return train_step(replica, x, target, samples, at, options.lr)
 
-    def work(count: int) -> None:
-        if replica.stale is not None:
-            replica.stale.begin(0, count)
-            parameter_server.steps(replica, compute, [options.batch] * count)
-        elif replica.push_sum is not None:
-            push_sum.steps(replica, compute, 0, [options.batch] * count)
-        else:
-            for at in range(count):
-                compute(at)
-
-    return work
+    return lambda count: make_steps(replica, compute, range(count))
 
 
 def copies(comm: Communicator) -> None:

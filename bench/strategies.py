@@ -16,7 +16,7 @@ import json
 import math
 import os
 import statistics
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 from time import perf_counter
@@ -70,7 +70,8 @@ def begun(flags: str, comm: Communicator) -> tuple[Any, Any, Any]:
 
 def steps(options: Any, dataset: Any, replica: Any, numbers: range) -> None:
     """Make these steps."""
-    from hpcai.train.asynchronous import parameter_server, push_sum
+    from hpcai.strategies.decentralised.replicas import DivergedReplicas
+    from hpcai.strategies.strategy import find_state
     from hpcai.train.run import batch_of, sample_buffer
     from hpcai.train.step import train_step
 
@@ -80,20 +81,28 @@ def steps(options: Any, dataset: Any, replica: Any, numbers: range) -> None:
         x, target, samples = batch_of(dataset, options, replica, at, rows)
         return train_step(replica, x, target, samples, at, options.lr)
 
-    if replica.stale is not None or replica.push_sum is not None:
-        targets = [options.batch] * len(numbers)
-        if replica.stale is not None:
-            replica.stale.begin(numbers.start, len(numbers))
-            _, failure = parameter_server.steps(replica, compute, targets)
-        else:
-            _, failure = push_sum.steps(replica, compute, numbers.start, targets)
-        if failure is not None:
-            raise failure
-        return
-    for at in numbers:
-        compute(at)
-    if replica.apart is not None:
-        replica.apart.carrier.wait()
+    make_steps(replica, compute, numbers)
+    if (replicas := find_state(replica.state, DivergedReplicas)) is not None:
+        replicas.carrier.wait()
+
+
+def make_steps(replica: Any, compute: Callable[[int], Any], numbers: range) -> None:
+    """Make these steps without a training loop. compute(step): makes a step on this rank's part of the batch."""
+    from hpcai.strategies.decentralised.push_sum import PushSum
+    from hpcai.strategies.parameter_server.asynchronous import Stale
+    from hpcai.strategies.strategy import find_state
+
+    failure = None
+    if (servers := find_state(replica.state, Stale)) is not None:
+        servers.begin(numbers.start, len(numbers))
+        failure = servers.make_steps(compute).failure
+    elif (gossip := find_state(replica.state, PushSum)) is not None:
+        failure = gossip.make_steps(numbers, compute).failure
+    else:
+        for at in numbers:
+            compute(at)
+    if failure is not None:
+        raise failure
 
 
 def learn(comm: Communicator, choice: str, seed: int, data: str, epochs: int) -> dict[str, Any]:

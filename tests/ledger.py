@@ -8,8 +8,7 @@ import hashlib
 import itertools
 import os
 
-from hpcai.strategies.decentralised import local_sgd
-from hpcai.train.asynchronous import replicas
+from hpcai.strategies.decentralised import local_sgd, replicas
 from hpcai.train.run import TrainingRun
 
 LEDGER = "ledger-"
@@ -19,24 +18,24 @@ def keep(folder):
     """Have this process keep its ledger in this folder."""
     folder.mkdir(parents=True, exist_ok=True)
     file = os.open(folder / f"{LEDGER}{os.getpid()}", os.O_CREAT | os.O_APPEND | os.O_WRONLY)
-    step_alone, apply, completed = replicas._step_alone, local_sgd._apply, TrainingRun.completed
+    local_step, apply, completed = replicas._local_step, local_sgd._apply, TrainingRun.completed
 
     def note(*words):
         os.write(file, (" ".join(map(str, words)) + "\n").encode())
 
-    def step(run, at):
-        change = replicas.step.change
+    def step(state, trainer, at):
+        compute = trainer.compute_and_update
 
-        def changed(*arguments):
-            report = change(*arguments)
-            note("made", at, len(arguments[1]))
+        def noted(batch):
+            report = compute(batch)
+            note("made", at, len(batch.x))
             return report
 
-        replicas.step.change = changed
+        trainer.compute_and_update = noted
         try:
-            step_alone(run, at)
+            local_step(state, trainer, at)
         finally:
-            replicas.step.change = change
+            del trainer.compute_and_update
 
     def applied(state, plan, i, *arguments):
         apply(state, plan, i, *arguments)
@@ -47,7 +46,7 @@ def keep(folder):
         note("counted", run.progress.step, outcome.targets)
         completed(run, outcome)
 
-    replicas._step_alone, local_sgd._apply, TrainingRun.completed = step, applied, counted
+    replicas._local_step, local_sgd._apply, TrainingRun.completed = step, applied, counted
 
 
 def wrong(folder, steps):

@@ -1,6 +1,7 @@
 """Hogwild!: the ranks of a node change the same parameters at once, without locks.
 
-For models of sparse samples, whose steps touch few parameters; train/asynchronous/hogwild.py makes them.
+It is for models of sparse samples, whose steps touch few parameters. Ranks make an SGD step for each sample of a batch. A rank
+claims a chunk of samples at a time, so that a fast rank makes more steps than a slow one.
 Source: Recht et al., arXiv:1106.5730.
 """
 
@@ -9,18 +10,28 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import numpy as np
 
+from hpcai import ops
 from hpcai.comm.communicator import Communicator
 from hpcai.core.xp import Array
+from hpcai.data import sharding
+from hpcai.data.sparse import SparseRows
 from hpcai.errors import UsageError
 from hpcai.nn import models
 from hpcai.ops import native
 from hpcai.ops.reference.sparse import SLOTS
 from hpcai.strategies.sharded import sharded
-from hpcai.strategies.strategy import Setup, State, Strategy, Wrapped, wrapping
+from hpcai.strategies.strategy import Setup, State, Strategy, Trainer, Wrapped, wrapping
+from hpcai.strategies.sync_points import LocalSums, run_to_sync_point
+
+MIN_CHUNK, MAX_CHUNK, MAX_CLAIMED, CHUNKS_PER_RANK = 64, 2048, 16384, 32
+"""The least and the most samples that a rank claims at a time; the most that all ranks claim together; and about how many chunks
+each rank claims between two sync points.
+"""
 
 
 def everyones(comm: Communicator, shape: tuple[int, ...], dtype: Any) -> list[Array]:
@@ -128,7 +139,57 @@ def hogwild() -> Strategy:
         _all_here(state)  # else a rank would change parameters that another still evaluates or saves
 
     inner = sharded(0)
-    return wrapping(inner, init)._replace(restored=restored, agreed=agreed)
+    return wrapping(inner, init)._replace(
+        restored=restored, agreed=agreed, role=lambda state: inner.role(state.inner)._replace(lockstep=False), run=_run
+    )
+
+
+def _run(state: Hogwild, trainer: Trainer) -> bool:
+    """Make the steps up to the next sync point. Raises: NonFiniteError, on all ranks alike."""
+    assert trainer.dataset.samples is not None
+    samples: SparseRows = trainer.dataset.samples[0]
+    steps, batch = trainer.next_steps(), trainer.batch_size
+    per_epoch = sharding.steps_per_epoch(trainer.dataset.train_samples, batch)
+    epoch, first = divmod(steps.start, per_epoch)
+    orders = state.orders_of(len(samples), lambda epoch: samples.index[sharding.order(len(samples), trainer.seed, epoch)])
+    rows = orders.of(epoch)[first * batch : (first + len(steps)) * batch]
+    ends = np.minimum(batch * np.arange(1, len(steps) + 1), len(rows))
+    draw_next = partial(orders.draw, epoch + 1) if first == 0 and steps.start + per_epoch < trainer.total_steps else None
+
+    def work() -> LocalSums:
+        losses = learn(state, samples, rows, ends, np.array([trainer.learning_rate(step) for step in steps]), draw_next)
+        return LocalSums(np.stack([losses, np.zeros(len(steps))], 1))  # there is no gradient of a batch, so its norm is 0
+
+    run_to_sync_point(trainer, steps, work, trainer.mesh.dp.size)
+    return True
+
+
+def learn(
+    state: Hogwild, samples: SparseRows, rows: Array, ends: Array, rates: Array, side_job: Callable[[], None] | None = None
+) -> Array:
+    """Make a step for each of these samples, on the rank that claims the sample first. Collective.
+
+    rows: the samples' rows in the matrix. rates: (parts,) f64, the learning rates of the samples up to each of `ends`.
+    side_job(): work for one rank, while the other ranks make steps. Returns: (parts,), the sums of the losses of this rank's
+    samples. The parameters are complete after the next collective.
+    """
+    comm = state.inner.setup.mesh.dp
+    (own,) = (one for one in state.buffers.weights if one)
+    frequent, (cells, starts, labels) = samples.frequent, samples.matrix
+    if comm.rank == 0:
+        state.taken[0] = 0
+        state.lend(frequent.features)
+    comm.barrier()
+    if side_job is not None:
+        side_job()
+    losses, tables = np.zeros(len(ends)), (own["weight"], state.shared, frequent.curvature.astype(state.shared.dtype))
+    work = rows, ends, rates, losses, state.taken
+    chunk = max(MIN_CHUNK, min(MAX_CHUNK, MAX_CLAIMED // comm.size, len(rows) // (CHUNKS_PER_RANK * comm.size)))
+    ops.sparse_steps_into(*tables, cells, starts, frequent.heads, labels, *work, comm.size, chunk, own.get("factors"))
+    comm.barrier()
+    if comm.rank == 0:
+        state.take_back(frequent.features)
+    return losses
 
 
 def _all_here(state: Hogwild) -> None:

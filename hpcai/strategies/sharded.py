@@ -19,7 +19,7 @@ from hpcai.optim import clip
 from hpcai.optim.optimizers import Optimizer
 from hpcai.parallel import zero
 from hpcai.parallel.zero import GatheredParameters, Piece, ShardedGradients, WholeGradients
-from hpcai.strategies.strategy import Buffers, PersistentArray, Segment, Setup, Strategy, Totals
+from hpcai.strategies.strategy import Buffers, PersistentArray, Role, Segment, Setup, Strategy, Totals
 
 
 @dataclass
@@ -41,6 +41,7 @@ class Sharded:
     counted: list[slice]
     counted_params: list[slice]
     updated: list[Segment]
+    role: Role
     unscale: float = 1.0
 
 
@@ -63,6 +64,7 @@ def sharded(stage: int, left_out: Sequence[slice] = (), owned: Callable[[Setup, 
         persistent=lambda state: _kept(state, stage),
         restored=(_nothing, _gathered, _gathered, _forgotten)[stage],
         agreed=lambda state: contextlib.nullcontext(),
+        role=lambda state: state.role,
     )
 
 
@@ -103,7 +105,8 @@ def _init(setup: Setup, stage: int, left_out: Sequence[slice], owned_at: Callabl
     buffers = Buffers(params, stored, computed, grads, state, weights, gradients, places)
     counted = _counted([(place.flat, place.grads) for place in places], left_out)
     counted_params = _counted([(place.flat, place.params) for place in places], left_out)
-    return Sharded(setup, buffers, setup.optimizer, owned, owned_by, stage > 0, counted, counted_params, places)
+    role = Role(setup.mesh.world, 1.0, (dp.rank, dp.size))
+    return Sharded(setup, buffers, setup.optimizer, owned, owned_by, stage > 0, counted, counted_params, places, role)
 
 
 def _counted(places: list[tuple[slice, slice]], left_out: Sequence[slice]) -> list[slice]:

@@ -7,13 +7,15 @@ Wrappers return the same type, so strategies compose: `redundant(compressed(shar
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
-from typing import Any, Literal, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple, Protocol, TypeVar
 
 import numpy as np
 
+from hpcai.comm.communicator import Communicator
 from hpcai.core.xp import Array
+from hpcai.data.dataset import Dataset
 from hpcai.nn.layers import Params
 from hpcai.nn.models import Model
 from hpcai.optim.optimizers import Optimizer
@@ -127,15 +129,106 @@ class Setup(NamedTuple):
     clip: float
 
 
-class Strategy(NamedTuple):
-    """How replicas of one model agree. All functions but `scale`, `update` and `kept` are collective.
+class StepReport(NamedTuple):
+    """The result of one step: sums over the global batch, gradient norm, seconds, votes. Only the times differ between ranks."""
 
-    init(setup) returns the state. scale(state, step) returns the factor of the loss's gradient before backward. filled(state, i)
-    reduces bucket i of the gradients in place, once the bucket is full. settle(state, totals) is called when all buckets and the
-    loss are summed, so that the step is decided; it returns the totals with the norm of the gradient. update(state, totals,
-    step, lr) updates this rank's part, without other ranks. share(state) then exchanges updated parameters. kept(state) lists
-    what outlives a step. restored(state) derives the rest of the state after the kept arrays were filled from elsewhere. Within
-    the context agreed(state) all replicas have the parameters on which they agree: to evaluate them, and for a checkpoint.
+    loss_sum: float
+    targets: int
+    grad_norm: float
+    step_s: float
+    comm_s: float
+    votes: Array
+
+
+class Role(NamedTuple):
+    """This rank's role in the current step.
+
+    group: the ranks that sum gradients and losses; groups: the number of such groups that divide a global batch; portion: the
+    index of this rank's part of a global batch, and the number of parts; servers: how many ranks, the last ones, are parameter
+    servers; lockstep: whether all ranks make each step together.
+    """
+
+    group: Communicator
+    groups: float
+    portion: tuple[int, int]
+    servers: int = 0
+    lockstep: bool = True
+
+
+class Batch(NamedTuple):
+    """This rank's samples and targets of a step. samples: the number of samples in the global batch."""
+
+    step: int
+    x: Array
+    target: Array
+    samples: int
+
+
+class Trainer(Protocol):
+    """The services of the training loop for a strategy that makes its own steps. train/run.py implements them.
+
+    mesh: of all ranks; dataset: on the replica's device if it fits; batch_size, seed: of the global batches; step: the number of
+    completed steps; total_steps: of the whole run; votes: this rank's votes, for example to leave after a signal.
+    """
+
+    mesh: Mesh
+    dataset: Dataset
+    batch_size: int
+    seed: int
+    step: int
+    total_steps: int
+    votes: Array
+
+    def next_steps(self) -> range:
+        """Return the steps up to the next sync point, where the loop evaluates, saves checkpoints and handles signals."""
+
+    def batch(self, step: int) -> Batch:
+        """Return the part of a step's global batch that `Role.portion` names. The next call overwrites the samples."""
+
+    def allocate(self) -> None:
+        """Allocate the buffer of `batch` again, after the number of parts has changed."""
+
+    def learning_rate(self, step: int) -> float:
+        """Return the learning rate of a step."""
+
+    def compute_and_update(self, batch: Batch) -> StepReport:
+        """Run forward and backward, with the whole strategy's `scale`, `filled`, `finalize` and `update`."""
+
+    def publish(self, report: StepReport) -> StepReport:
+        """Call the whole strategy's `publish`, and return the report with the seconds added."""
+
+    def timed(self) -> AbstractContextManager[None]:
+        """Return a context in which the run measures how long this rank waits for other ranks."""
+
+    def complete(self, reports: Sequence[StepReport], step_s: float) -> None:
+        """Count and report the steps before a sync point. reports: summed over ranks; step_s: the mean seconds of a step."""
+
+
+class Strategy(NamedTuple):
+    """The functions by which replicas of one model agree. All but `init` take the state as their first argument.
+
+    A step calls these, in this order:
+
+        scale(step)               returns the factor of the loss's gradient, before backward
+        filled(i)                 reduces bucket i of the gradients in place, once the bucket is full
+        finalize(totals)          runs when all buckets and the loss are summed; returns the totals with the gradient's norm
+        update(totals, step, lr)  updates this rank's part of the parameters
+        publish()                 exchanges the updated parameters
+
+    The loop, checkpoints and recovery call these:
+
+        role()        returns this rank's Role in the current step
+        persistent()  lists the state that outlives a step
+        restored()    derives the rest of the state, after the persistent arrays were filled from elsewhere
+        agreed()      a context in which all replicas have the parameters that they agree on, for evaluations and checkpoints
+        together()    a context for collective work between steps. Where ranks are not in lockstep but continue after
+                      failures, the work counts on all ranks or on none, so that a failure finds them all at the same point
+        run(trainer)  makes and completes the steps up to the next sync point (see sync_points.py) and returns True; returns
+                      False if the loop should make one synchronous step instead
+        hand_over(new_state, trainer)  after a failure, passes unfinished work to the state among the surviving ranks, to which
+                      `trainer` belongs; returns the summed reports of the steps that this completes
+
+    All functions but `scale`, `update`, `role` and `persistent` are collective.
     """
 
     init: Callable[[Setup], State]
@@ -147,6 +240,10 @@ class Strategy(NamedTuple):
     persistent: Callable[[State], list[PersistentArray]]
     restored: Callable[[State], None]
     agreed: Callable[[State], AbstractContextManager[None]]
+    role: Callable[[State], Role]
+    together: Callable[[State], AbstractContextManager[None]] = lambda state: nullcontext()
+    run: Callable[[State, Trainer], bool] = lambda state, trainer: False
+    hand_over: Callable[[State, State, Trainer], list[StepReport]] = lambda state, new_state, trainer: []
 
 
 @dataclass
@@ -171,6 +268,13 @@ def find_state(state: State, kind: type[T]) -> T | None:
     return None
 
 
+def get_state(state: State, kind: type[T]) -> T:
+    """Return the state of class `kind` among `state` and the states that it wraps. There must be one."""
+    match = find_state(state, kind)
+    assert match is not None
+    return match
+
+
 def wrapping(inner: Strategy, make: Callable[[State, Setup], State]) -> Strategy:
     """Return a strategy that does what `inner` does, with its state wrapped by `make`. Callers replace functions that differ."""
     return Strategy(
@@ -183,15 +287,8 @@ def wrapping(inner: Strategy, make: Callable[[State, Setup], State]) -> Strategy
         persistent=lambda state: inner.persistent(state.inner),
         restored=lambda state: inner.restored(state.inner),
         agreed=lambda state: inner.agreed(state.inner),
+        role=lambda state: inner.role(state.inner),
+        together=lambda state: inner.together(state.inner),
+        run=lambda state, trainer: inner.run(state.inner, trainer),
+        hand_over=lambda state, new_state, trainer: inner.hand_over(state.inner, new_state, trainer),
     )
-
-
-class StepReport(NamedTuple):
-    """The result of one step: sums over the global batch, gradient norm, seconds, votes. Only the times differ between ranks."""
-
-    loss_sum: float
-    targets: int
-    grad_norm: float
-    step_s: float
-    comm_s: float
-    votes: Array

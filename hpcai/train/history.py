@@ -9,7 +9,6 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from hpcai.core.xp import Array
-from hpcai.strategies.strategy import StepReport
 
 
 @dataclass
@@ -69,22 +68,6 @@ def _as_json(value: Any) -> Any:
     if not isinstance(value, float) or math.isfinite(value):
         return value
     return "NaN" if math.isnan(value) else "Infinity" if value > 0 else "-Infinity"
-
-
-# The results of a step and of an evaluation, as all ranks know them.
-
-
-@dataclass
-class Alone:
-    """What a replica that differs from the others has done since ranks last met (see apart.py).
-
-    reports: one for each step, of its own samples; owes: whether the exchange after the last step is still to be made; failure:
-    why the replica makes no more steps.
-    """
-
-    reports: list[StepReport] = field(default_factory=list)
-    owes: bool = False
-    failure: Exception | None = None
 
 
 class Evaluation(NamedTuple):

@@ -18,7 +18,6 @@ from hpcai.data.dataset import Dataset
 from hpcai.errors import HpcaiError, NonFiniteError, RankFailed, RankMismatch, RanksLost, StallError
 from hpcai.monitor import Sink
 from hpcai.train import early_stopping, signals
-from hpcai.train.asynchronous import choose
 from hpcai.train.builders import class_weights, device, parts
 from hpcai.train.checkpoints import resume
 from hpcai.train.checkpoints.lock import Locks
@@ -31,7 +30,7 @@ from hpcai.train.options.options import Options
 from hpcai.train.replica import Replica, new_replica
 from hpcai.train.reporting import outputs, provenance
 from hpcai.train.reporting.reporter import Reporter
-from hpcai.train.run import TrainingRun, batch_of
+from hpcai.train.run import RunTrainer, TrainingRun, batch_of
 from hpcai.train.setup import auto_compress, data, kept_zeros, memory_check
 from hpcai.train.step import train_step
 
@@ -249,9 +248,9 @@ def _train(run: TrainingRun) -> None:
 
 def _step(run: TrainingRun) -> None:
     """Make one step on this rank's samples of the next global batch, or several steps if ranks do not wait for each other."""
-    if choose.made_steps(run):
-        return
     options, replica, at = run.options, run.replica, run.progress.step
+    if replica.strategy.run(replica.state, RunTrainer(run, replica)):
+        return
     before = perf_counter()
     x, target, samples = batch_of(run.placed, options, replica, at, run.rows)
     run.taken_s = perf_counter() - before

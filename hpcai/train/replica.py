@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -26,12 +26,8 @@ from hpcai.parallel.pipeline import Pipeline
 from hpcai.parallel.schedules import Plan
 from hpcai.parallel.stages import Cut, TiedParameter
 from hpcai.parallel.zero import ShardedGradients, WholeGradients
-from hpcai.strategies.decentralised.push_sum import PushSum
-from hpcai.strategies.decentralised.replicas import DivergedReplicas
-from hpcai.strategies.parameter_server.asynchronous import Stale
-from hpcai.strategies.parameter_server.synchronous import Served
 from hpcai.strategies.sharded import sharded
-from hpcai.strategies.strategy import Buffers, PersistentArray, Setup, State, Strategy, Totals, find_state
+from hpcai.strategies.strategy import Buffers, PersistentArray, Role, Setup, State, Strategy, Totals
 from hpcai.strategies.wrappers.calibrated import calibrated
 from hpcai.strategies.wrappers.compressed import compressed
 from hpcai.strategies.wrappers.mixed import mixed
@@ -120,51 +116,17 @@ class Replica:
         return self.buffers.gradients
 
     @property
-    def apart(self) -> DivergedReplicas | None:
-        """The state of a replica that differs from the others; None if all are equal after each step."""
-        return find_state(self.state, DivergedReplicas)
-
-    @property
-    def stale(self) -> Stale | None:
-        """The state of a rank whose parameter servers wait for no worker; None without."""
-        return find_state(self.state, Stale)
-
-    @property
-    def push_sum(self) -> PushSum | None:
-        """The state of a replica whose gossip waits for nobody; None without."""
-        return find_state(self.state, PushSum)
-
-    @property
-    def group(self) -> Communicator:
-        """The ranks that sum gradients and losses in the step under way: all, unless replicas differ."""
-        found = self.apart or self.stale
-        return self.mesh.world if found is None else found.group
-
-    @property
-    def groups(self) -> float:
-        """Among how many such groups a global batch is divided."""
-        return self.mesh.world.size / self.group.size if self.stale is None else self.portion[1]
-
-    @property
-    def portion(self) -> tuple[int, int]:
-        """The number of this rank's part of a global batch, and of all parts: one for each rank that computes gradients."""
-        found = self.stale or self.push_sum or find_state(self.state, Served)
-        return (self.mesh.dp.rank, self.mesh.dp.size) if found is None else found.portion
-
-    @property
-    def servers(self) -> int:
-        """How many ranks, the last ones, compute no gradients but keep parameters for the others."""
-        found = find_state(self.state, Served)
-        return 0 if found is None else len(found.who.pieces)
+    def role(self) -> Role:
+        """This rank's role in the current step: its group, its part of the batch, and the number of parameter servers."""
+        return self.strategy.role(self.state)
 
     def agreed(self) -> AbstractContextManager[None]:
         """Return a context in which this replica has the parameters on which all agree. Collective."""
         return self.strategy.agreed(self.state)
 
     def together(self) -> AbstractContextManager[None]:
-        """Return a context for what ranks do together between steps (see Apart.together)."""
-        found = self.apart or self.stale
-        return nullcontext() if found is None else found.together()
+        """Return a context for collective work between steps (see Strategy.together)."""
+        return self.strategy.together(self.state)
 
     @property
     def shares(self) -> tuple[int, ...]:

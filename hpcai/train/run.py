@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
@@ -14,15 +15,19 @@ from hpcai.comm.rank_failure import Membership
 from hpcai.core.xp import Array, namespace, to_library
 from hpcai.data import sharding
 from hpcai.data.dataset import Dataset, take
+from hpcai.monitor.steps import KEPT_STEPS
 from hpcai.optim.schedules import Schedule
-from hpcai.strategies.strategy import StepReport
-from hpcai.train import signals
+from hpcai.strategies.strategy import Batch, StepReport
+from hpcai.train import signals, step
 from hpcai.train.builders import device
 from hpcai.train.checkpoints.saving import Saver
-from hpcai.train.history import Alone, Evaluation, Progress
+from hpcai.train.history import Evaluation, Progress
 from hpcai.train.options.options import Options
 from hpcai.train.replica import Replica
 from hpcai.train.reporting.reporter import Reporter
+
+SYNC_INTERVAL_S = 5.0
+"""About the longest time between two sync points, so that metrics, signals and errors wait no longer."""
 
 
 class RankState(NamedTuple):
@@ -55,10 +60,8 @@ class TrainingRun:
     """The ranks that failed before the last recovery."""
     failed: float = 0.0
     """The time at which this failure was noticed, in seconds since 1970."""
-    until_meeting: int = 1
-    """After how many steps ranks meet whose replicas differ (see apart.py)."""
-    alone: Alone = field(default_factory=Alone)
-    """What this replica has done since then."""
+    steps_until_sync: int = 1
+    """The most steps between two sync points, for a strategy that makes its own steps."""
     repeated: int = -1
     """The step after which ranks last stalled and began again although none had failed."""
     evaluated: Evaluation | None = None
@@ -98,21 +101,15 @@ class TrainingRun:
 
     def resized(self) -> None:
         """Drop the last evaluation, and allocate the buffer for this rank's samples, after the ranks have changed."""
-        self.evaluated, self.until_meeting = None, 1
+        self.evaluated, self.steps_until_sync = None, 1
         self.allocate()
 
     def allocate(self) -> None:
         """Allocate the buffer for this rank's samples of a batch."""
         batch, grain, shares = min(self.options.batch, self.dataset.train_samples), self.replica.grain or 1, self.replica.shares
-        grains, (rank, parts) = -(-batch // grain), self.replica.portion
+        grains, (rank, parts) = -(-batch // grain), self.replica.role.portion
         most = -(-grains * shares[rank] // sum(shares)) if shares else -(-grains // parts)
         self.rows = sample_buffer(self.placed, min(batch, most * grain), self.replica)
-
-    def count(self, reports: Iterable[StepReport]) -> None:
-        """Count and report steps that replicas have made alone, now that ranks have met."""
-        for report in reports:
-            self.completed(report)
-        self.alone = Alone()
 
     def completed(self, outcome: StepReport) -> None:
         """Count and report a step."""
@@ -127,13 +124,62 @@ class TrainingRun:
         self.reporter.step(self.progress.step, self.schedule(self.progress.step - 1), outcome)
 
 
+class RunTrainer:
+    """The Trainer of strategies/strategy.py, for a run at its current step.
+
+    replica: the run's replica, or during a recovery its successor.
+    """
+
+    def __init__(self, run: TrainingRun, replica: Replica):
+        self._run, self._replica = run, replica
+        self.mesh, self.votes, self.dataset = replica.mesh, replica.votes, run.placed
+        self.batch_size, self.seed = run.options.batch, run.options.seed
+        self.step, self.total_steps = run.progress.step, run.total
+
+    def next_steps(self) -> range:
+        """Return the steps until an evaluation, a checkpoint or the end is due, or until about SYNC_INTERVAL_S have passed."""
+        latest = self.step + self._run.steps_until_sync
+        return range(self.step, next((end for end in range(self.step + 1, latest) if self._run.is_due(end)), latest))
+
+    def batch(self, step: int) -> Batch:
+        """Return this rank's part of a step's global batch."""
+        return Batch(step, *batch_of(self.dataset, self._run.options, self._replica, step, self._run.rows))
+
+    def allocate(self) -> None:
+        """Allocate the buffer for this rank's samples again."""
+        self._run.allocate()
+
+    def learning_rate(self, step: int) -> float:
+        """Return the learning rate of a step."""
+        return self._run.schedule(step)
+
+    def compute_and_update(self, batch: Batch) -> StepReport:
+        """Make a step up to the update."""
+        lr = self.learning_rate(batch.step)
+        return step.compute_and_update(self._replica, batch.x, batch.target, batch.samples, batch.step, lr)
+
+    def publish(self, report: StepReport) -> StepReport:
+        """Make the exchange that ends a step."""
+        return step.publish_parameters(self._replica, report)
+
+    def timed(self) -> AbstractContextManager[None]:
+        """Return the context that measures waiting."""
+        return self._run.reporter.waiting.counted()
+
+    def complete(self, reports: Sequence[StepReport], step_s: float) -> None:
+        """Count and report these steps, and set the distance to the next sync point."""
+        self._run.steps_until_sync = max(1, min(int(SYNC_INTERVAL_S / max(step_s, 1e-6)), KEPT_STEPS // 2))
+        for report in reports:
+            self._run.completed(report)
+
+
 def batch_of(dataset: Dataset, options: Options, replica: Replica, at: int, rows: Array) -> tuple[Array, Array, int]:
     """Return this rank's samples and targets of step `at`, where the replica's arrays are, and the number of samples in the
     global batch. rows: see `sample_buffer`.
     """
     xp = namespace(replica.params)
     batch = sharding.global_batch(dataset.train_samples, options.batch, options.seed, at, namespace(dataset.x_train))
-    index = sharding.shard(batch, *replica.portion, replica.grain or 1, replica.shares)
+    index = sharding.shard(batch, *replica.role.portion, replica.grain or 1, replica.shares)
     epoch = at // sharding.steps_per_epoch(dataset.train_samples, options.batch)
     x, target = take(dataset, index, rows, phase=sharding.phase(dataset.context, options.seed, epoch))
     return to_library(x, xp), to_library(target, xp), len(batch)

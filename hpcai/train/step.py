@@ -62,7 +62,7 @@ def _by_weight(replica: Replica, loss_sum: float, counted: list[float], targets:
     """
     if not replica.model.loss.is_weighted:
         return loss_sum, 1.0
-    weight = counted.pop() * replica.groups  # a replica's targets stand for those of all
+    weight = counted.pop() * replica.role.groups  # a replica's targets stand for those of all
     factor = targets / weight if weight else 0.0
     return loss_sum * factor, 1.0 if replica.reduction == "sum" else factor
 
@@ -98,7 +98,7 @@ def _sum_into(replica: Replica, x: Array, target: Array, batch: int, scale: floa
 
     # Buckets are cut from the end of the gradient, as backward fills it, and are reduced as soon as they are full.
     eager = reduce_filled if mesh.only_dp else lambda layer: None
-    first = sharding.shard_start(batch, *replica.portion, shares=replica.shares)
+    first = sharding.shard_start(batch, *replica.role.portion, shares=replica.shares)
     try:
         with np.errstate(all="ignore"):  # a later check reports overflow
             micros = cut_micro_batches(x, target, first, replica.micro_batches)
@@ -110,7 +110,7 @@ def _sum_into(replica: Replica, x: Array, target: Array, batch: int, scale: floa
         total[0] *= mesh.tp.rank == 0  # tensor-parallel ranks all have the sum
         if mesh.tp.rank == mesh.pp.rank == 0:  # all ranks of a model have the same targets
             total[len(told) + 1 :] = losses.weights_of(replica.model.loss, target)
-        replica.carrier.start(replica.group.allreduce, total)
+        replica.carrier.start(replica.role.group.allreduce, total)
         replica.carrier.wait()
     except BaseException as error:
         replica.carrier.abandon(error)
@@ -138,8 +138,8 @@ def _non_finite_loss(replica: Replica, x: Array, step: int, loss: float) -> NonF
     message = f"the loss became {loss} in step {step + 1}"
     if not replica.mesh.only_dp or isinstance(replica.weights, GatheredParameters):
         return NonFiniteError(message)
-    found = replica.group.allgather_object(
+    found = replica.role.group.allgather_object(
         models.first_non_finite(replica.model, replica.weights, models.caches(replica.model), x)
     )
     rank, where = next(((r, w) for r, w in enumerate(found) if w), (0, f"the loss ({replica.model.loss.name})"))
-    return NonFiniteError(f"{message}; it was first produced by {where} on rank {replica.group.transport.ranks[rank]}")
+    return NonFiniteError(f"{message}; it was first produced by {where} on rank {replica.role.group.transport.ranks[rank]}")

@@ -11,7 +11,7 @@ from hpcai.comm.transport.shared_memory.node import Node
 from hpcai.data import sharding
 from hpcai.errors import NonFiniteError, UsageError
 from hpcai.ops.reference import sparse
-from hpcai.train.asynchronous import hogwild, replicas
+from hpcai.strategies import hogwild
 from hpcai.train.replica import new_replica
 from hpcai.train.setup.data import load
 from hpcai.train.state import arrays
@@ -58,15 +58,16 @@ def test_all_ranks_take_their_samples_from_the_global_batches(tmp_path, clicks, 
     """Also where an epoch ends within a batch, ranks meet in each step, and a run goes on within an epoch."""
     learn, order, batches, drawn = hogwild.learn, sharding.order, {}, []
 
-    def seen(replica, samples, rows, ends, *more):
-        at = len(batches.setdefault(replica.mesh.dp.rank, []))
+    def seen(state, samples, rows, ends, *more):
+        rank = state.inner.setup.mesh.dp.rank
+        at = len(batches.setdefault(rank, []))
         wanted = [sharding.global_batch(len(samples), 500, 0, at + i) for i in range(len(ends))]
-        batches[replica.mesh.dp.rank] += [
+        batches[rank] += [
             np.array_equal(one, samples.index[other]) for one, other in zip(np.split(rows, ends[:-1]), wanted, strict=True)
         ]
-        return learn(replica, samples, rows, ends, *more)
+        return learn(state, samples, rows, ends, *more)
 
-    monkeypatch.setattr(replicas, "MEETING_S", 0.0)
+    monkeypatch.setattr("hpcai.train.run.SYNC_INTERVAL_S", 0.0)
     monkeypatch.setattr(hogwild, "learn", seen)
     monkeypatch.setattr(sharding, "order", lambda *given: drawn.append(given[2]) or order(*given))
     for steps in ("7", "15"):  # 2,400 samples are 5 steps an epoch

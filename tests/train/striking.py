@@ -15,13 +15,13 @@ from hpcai.comm.rank_failure import Membership
 from hpcai.comm.transport.mpi.survivors import SurvivorTransport
 from hpcai.comm.watchdog import watch
 from hpcai.errors import RankFailed
+from hpcai.strategies import sync_points
 from hpcai.strategies.decentralised import local_sgd
 from hpcai.strategies.parameter_server.replicas import Copies
 from hpcai.strategies.parameter_server.server import Server
 from hpcai.strategies.parameter_server.worker import ParameterWorker
 from hpcai.train import epoch, loop, run, step
 from hpcai.train.__main__ import main
-from hpcai.train.asynchronous import parameter_server, replicas
 from hpcai.train.elastic import newcomers
 from hpcai.train.state import transfer
 
@@ -71,7 +71,7 @@ PLACES = {
     "taking": (Server, "_update"),
     "copying": (Copies, "_follow"),
     "answering": (Server, "answer"),
-    "meeting": (replicas, "_summed"),
+    "meeting": (sync_points, "sum_reports"),
     "evaluating": (epoch, "evaluate"),
     "saving": (loop.resume, "save"),
     "recovering": (transfer, "carry_over"),
@@ -104,7 +104,7 @@ if __name__ == "__main__":
 
         return noted
 
-    loop.batch_of = replicas.batch_of = parameter_server.batch_of = note
+    loop.batch_of = run.batch_of = note
     Server.take, Copies._follow = note_word(take), note_word(follow)
     if "--strategy" in sys.argv and any(name in sys.argv for name in ("ps:async", "ps:ssp:2")):
         marks.leave(Path(os.environ["STRIKES"]).parent / "marks")

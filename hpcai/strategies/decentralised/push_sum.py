@@ -5,10 +5,9 @@ weight. So the sum over replicas of weight times parameters, messages under way 
 however late a message is. The learning rate is divided by the weight, so that each gradient changes the sum alike. Nobody needs
 an answer, so replicas cannot wait for each other in a circle.
 
-Replicas that wait for nobody make unequal numbers of steps. The batches of some steps are therefore cut into parts, one for each
-replica and step, and are shared out by the replicas' speeds (train/asynchronous/push_sum.py). When all parts are done ranks
-meet, and take the
-mean of all by weight.
+Replicas that wait for nobody make unequal numbers of steps. The batches up to the next sync point are therefore cut into parts,
+one for each replica and step, and the parts are assigned by the replicas' speeds. At the sync point all replicas take their
+weighted mean.
 
 Source: stochastic gradient push, Assran et al., arXiv:1811.10792, without its rounds, as in GoSGD, Blot et al., arXiv:1611.09726.
 """
@@ -16,15 +15,20 @@ Source: stochastic gradient push, Assran et al., arXiv:1811.10792, without its r
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+import heapq
+import math
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from time import perf_counter
 
 import numpy as np
 
+from hpcai.errors import HpcaiError, RankFailed, StallError
 from hpcai.strategies.decentralised.messages import Passing
 from hpcai.strategies.decentralised.replicas import DivergedReplicas
 from hpcai.strategies.parameter_server.ledger import BatchPart
-from hpcai.strategies.strategy import Setup, State, Strategy, Totals, Wrapped, find_state, wrapping
+from hpcai.strategies.strategy import Role, Setup, State, StepReport, Strategy, Totals, Trainer, Wrapped, find_state, wrapping
+from hpcai.strategies.sync_points import LocalSums, run_to_sync_point, train_step
 
 
 @dataclass
@@ -40,13 +44,27 @@ class PushSum(Wrapped):
     part_s: list[float]
     task: BatchPart
 
-    @property
-    def portion(self) -> tuple[int, int]:
-        """The number of the part under way, and the number of parts of a batch."""
-        return self.task.part, self.apart.across.size
+    def make_steps(self, steps: range, compute: Callable[[int], StepReport]) -> LocalSums:
+        """Make these steps with the other replicas. compute(step): makes a step on the part `task` of the batch. Collective."""
+        began, comm, sums, failure = perf_counter(), self.apart.across, np.zeros((len(steps), 2)), None
+        parts = assign_parts(steps.start, len(steps), self.part_s)[comm.rank]
+        with self._gossiping():
+            try:
+                for self.task in parts:
+                    report = compute(self.task.step)
+                    sums[self.task.step - steps.start] += report.loss_sum, report.grad_norm
+            except (RankFailed, StallError):
+                raise
+            except (HpcaiError, OSError) as error:
+                sums[0, 0], failure = math.nan, error
+            computed_s = perf_counter() - began
+        part_s = np.zeros(comm.size)
+        part_s[comm.rank] = computed_s / len(parts)
+        self.part_s = comm.allreduce(part_s).tolist()
+        return LocalSums(sums, perf_counter() - began - computed_s, failure)
 
     @contextlib.contextmanager
-    def alone(self) -> Iterator[None]:
+    def _gossiping(self) -> Iterator[None]:
         """Return a context in which replicas make steps of their own. All have the same parameters afterwards."""
         self.passing.begin()
         self.go_on()
@@ -72,12 +90,6 @@ class PushSum(Wrapped):
         """Let this thread have the messages again."""
         self.passing.still.set()
         self.apart.carrier.wait()
-
-    def met(self, part_s: float) -> None:
-        """Tell the others in how many seconds this replica made a part. Collective."""
-        seconds = np.zeros(self.apart.across.size)
-        seconds[self.apart.across.rank] = part_s
-        self.part_s = self.apart.across.allreduce(seconds).tolist()
 
 
 def push_sum(inner: Strategy) -> Strategy:
@@ -106,4 +118,41 @@ def push_sum(inner: Strategy) -> Strategy:
         inner.publish(state.inner)
         state.go_on()
 
-    return wrapping(inner, init)._replace(update=update, publish=publish, agreed=lambda state: contextlib.nullcontext())
+    def role(state: PushSum) -> Role:
+        return inner.role(state.inner)._replace(portion=(state.task.part, state.apart.across.size))
+
+    def run(state: PushSum, trainer: Trainer) -> bool:
+        if trainer.step < state.apart.warmup:
+            return False
+        steps = trainer.next_steps()
+
+        def work() -> LocalSums:
+            sums = state.make_steps(steps, lambda step: train_step(trainer, trainer.batch(step)))
+            inner.restored(state.inner)
+            return sums
+
+        run_to_sync_point(trainer, steps, work, state.apart.across.size)
+        return True
+
+    return wrapping(inner, init)._replace(
+        update=update, publish=publish, agreed=lambda state: contextlib.nullcontext(), role=role, run=run
+    )
+
+
+def assign_parts(first: int, count: int, part_s: Sequence[float]) -> list[list[BatchPart]]:
+    """Return each replica's parts of the batches of `count` steps. Each replica gets one part, and each further part goes to the
+    replica that would finish it first. part_s: for each replica, the seconds that a part takes.
+
+    >>> [len(parts) for parts in assign_parts(0, 11, [1.0, 1.0, 2.0, 4.0])]
+    [16, 16, 8, 4]
+    """
+    ranks = len(part_s)
+    tasks = [BatchPart(first + i, part) for i in range(count) for part in range(ranks)]
+    assigned = [[task] for task in tasks[:ranks]]
+    ends = [(2 * seconds, rank) for rank, seconds in enumerate(part_s)]
+    heapq.heapify(ends)
+    for task in tasks[ranks:]:
+        end, rank = ends[0]
+        assigned[rank].append(task)
+        heapq.heapreplace(ends, (end + part_s[rank], rank))
+    return assigned

@@ -8,16 +8,43 @@ that of synchronous training.
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from hpcai.comm.background import Background, Deferred
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.rank_failure import all_or_none
 from hpcai.core.xp import Array
+from hpcai.errors import NonFiniteError
 from hpcai.parallel.mesh import of_replica
-from hpcai.strategies.strategy import PersistentArray, Setup, State, Strategy, Wrapped, wrapping
+from hpcai.strategies import sync_points
+from hpcai.strategies.strategy import (
+    PersistentArray,
+    Role,
+    Setup,
+    State,
+    StepReport,
+    Strategy,
+    Trainer,
+    Wrapped,
+    get_state,
+    wrapping,
+)
+
+
+@dataclass
+class LocalProgress:
+    """The steps that a replica has made since the last sync point.
+
+    reports: one for each step, of the replica's own samples; exchange_pending: whether the exchange after the last step is still
+    to be made; failure: the error that stopped the replica.
+    """
+
+    reports: list[StepReport] = field(default_factory=list)
+    exchange_pending: bool = False
+    failure: Exception | None = None
 
 
 @dataclass
@@ -40,6 +67,7 @@ class DivergedReplicas(Wrapped):
     own: Array | None
     outlives: bool
     step: int = 0
+    progress: LocalProgress = field(default_factory=LocalProgress)
 
     @property
     def done(self) -> int:
@@ -47,14 +75,13 @@ class DivergedReplicas(Wrapped):
         return self.step + 1 - self.warmup
 
     @property
-    def group(self) -> Communicator:
-        """The ranks that sum gradients and losses in the step under way."""
-        return self.replica if self.done > 0 else self.world
+    def role(self) -> Role:
+        """This rank's role. All ranks sum gradients and losses during the warm-up, afterwards only the ranks of a replica."""
+        group = self.replica if self.done > 0 else self.world
+        return Role(group, self.world.size / group.size, (self.across.rank, self.across.size), lockstep=False)
 
     def together(self) -> AbstractContextManager[None]:
-        """Return a context for what all ranks do together. Where ranks go on without those that fail, it counts for all or for
-        none, so that a failure finds them all at the same place.
-        """
+        """See Strategy.together."""
         return all_or_none(self.world.transport) if self.outlives else contextlib.nullcontext()
 
 
@@ -108,7 +135,61 @@ def diverging(inner: Strategy, warmup: int = 0, beside: bool = False, outlives: 
         persistent=lambda state: _kept(state, inner.persistent(state.inner)),
         restored=restored,
         agreed=agreed,
+        role=lambda state: state.role,
+        together=DivergedReplicas.together,
+        run=_run,
+        hand_over=_hand_over,
     )
+
+
+def _run(state: DivergedReplicas, trainer: Trainer) -> bool:
+    """Make steps on this replica's samples up to the next sync point, unless the warm-up still lasts.
+
+    Raises: NonFiniteError, on all ranks alike, if the loss or a gradient of any replica is NaN or infinite.
+    """
+    if trainer.step < state.warmup:
+        return False
+    progress = state.progress
+    for step in trainer.next_steps():
+        with trainer.timed():
+            _local_step(state, trainer, step)
+    state.carrier.wait()
+    with state.together():
+        reports, step_s = sync_points.sum_reports(trainer.mesh, progress.reports, state.across.size, progress.failure)
+    trainer.complete(reports, step_s)
+    state.progress = LocalProgress()
+    return True
+
+
+def _local_step(state: DivergedReplicas, trainer: Trainer, step: int) -> None:
+    """Make a step, and record its report. A replica that has failed computes no more. It still takes part in the exchanges up to
+    the next sync point, since the other replicas wait for it.
+    """
+    progress, batch = state.progress, trainer.batch(step)
+    report = StepReport(math.nan, 1, math.nan, 0.0, 0.0, trainer.votes.copy())
+    state.step = step
+    if progress.failure is None:
+        try:
+            report = trainer.compute_and_update(batch)
+        except NonFiniteError as error:
+            progress.failure = error
+    progress.reports.append(report._replace(targets=len(batch.x) * trainer.dataset.targets_a_sample))
+    progress.exchange_pending = True
+    progress.reports[-1] = trainer.publish(progress.reports[-1])
+    progress.exchange_pending = False
+
+
+def _hand_over(state: DivergedReplicas, new_state: State, trainer: Trainer) -> list[StepReport]:
+    """Make the exchange that a failure prevented, if any, among the surviving ranks. Return the reports since the last sync
+    point, summed over these ranks. `state` does not change. Raises: as `_run`.
+    """
+    progress, mesh = state.progress, trainer.mesh
+    if not progress.reports:
+        return []
+    if progress.exchange_pending:
+        get_state(new_state, DivergedReplicas).step = trainer.step + len(progress.reports) - 1
+        trainer.publish(progress.reports[-1])
+    return sync_points.sum_reports(mesh, progress.reports, mesh.dp.size, progress.failure)[0]
 
 
 def _no_state(inner_state: State, setup: Setup) -> State:

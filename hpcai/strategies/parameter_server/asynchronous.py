@@ -18,15 +18,22 @@ too (copies.py), and ledger.py says which gradients count already. A push is ack
 from __future__ import annotations
 
 import contextlib
+import functools
+import itertools
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
+from time import perf_counter
+
+import numpy as np
 
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.rank_failure import all_or_none
 from hpcai.core.xp import Array
+from hpcai.errors import HpcaiError, RankFailed, StallError
 from hpcai.nn.table import SPARSE
+from hpcai.ops.reference.sparse import features_of
 from hpcai.optim.optimizers import Optimizer
 from hpcai.parallel.mesh import of_replica
 from hpcai.parallel.zero import Piece
@@ -37,7 +44,22 @@ from hpcai.strategies.parameter_server.sparse_rows import Places, RowServer, Row
 from hpcai.strategies.parameter_server.synchronous import Served, pulled
 from hpcai.strategies.parameter_server.worker import ParameterWorker
 from hpcai.strategies.sharded import Sharded, sharded
-from hpcai.strategies.strategy import PersistentArray, Segment, Setup, Strategy, Totals, Wrapped, wrapping
+from hpcai.strategies.strategy import (
+    Batch,
+    PersistentArray,
+    Role,
+    Segment,
+    Setup,
+    State,
+    StepReport,
+    Strategy,
+    Totals,
+    Trainer,
+    Wrapped,
+    get_state,
+    wrapping,
+)
+from hpcai.strategies.sync_points import LocalSums, run_to_sync_point, train_step
 
 
 @dataclass
@@ -56,10 +78,11 @@ class Stale(Wrapped):
     outlives: bool
 
     @property
-    def portion(self) -> tuple[int, int]:
-        """The number of the part under way, and the number of parts of a batch. A server's part is empty, behind the last."""
+    def role(self) -> Role:
+        """This rank's role. Each worker is a group of its own; a server's part of a batch is empty, behind the last."""
         parts = self.ledger.parts
-        return self.side.task.part if isinstance(self.side, ParameterWorker) else parts, parts
+        part = self.side.task.part if isinstance(self.side, ParameterWorker) else parts
+        return Role(self.group, parts, (part, parts), self.served.role.servers, lockstep=False)
 
     @property
     def copies(self) -> Copies | None:
@@ -73,24 +96,33 @@ class Stale(Wrapped):
         return found if self.copies is None else {self.copies.left: self.copies.applied, **found}
 
     def together(self) -> AbstractContextManager[None]:
-        """As Apart.together."""
+        """See Strategy.together."""
         return all_or_none(self.served.who.comm.transport) if self.outlives else contextlib.nullcontext()
 
     def begin(self, first: int, count: int) -> None:
         """Begin with `count` steps from step `first` on."""
         self.ledger.begin(first, count, self.served.who.workers)
 
-    def go_on_from(self, before: Stale, applied: Mapping[int, Applied]) -> None:
-        """Go on where ranks were when some of them failed. before: this rank's state then; applied: for each server of then the
-        gradients that its slices have.
+    def make_steps(self, compute: Callable[[int], object]) -> LocalSums:
+        """Make the ledger's steps with the other ranks: workers take parts of batches until none are left, and servers serve.
+
+        compute(step): makes a step on the part that this worker has taken. A worker that fails gives its part up. The servers
+        then hand out no more parts.
         """
-        pieces = {server: before.served.base.owned_by(server) for server in applied}
-        self.ledger.take(merged(before.ledger, applied, pieces).told())
+        sums = np.zeros((self.ledger.count, 2))
+        if isinstance(self.side, ParameterWorker):
+            failure, waited_s = _work(self.side, compute)
+            sums[0, 0] = math.nan if failure else 0.0
+            return LocalSums(sums, waited_s, failure)
+        self.side.serve()
+        if self.served.who.comm.rank == self.served.who.workers:  # the first server reports the metrics of all parts
+            for task, metrics in itertools.chain(self.ledger.done.items(), self.side.applied.items()):
+                sums[task.step - self.ledger.first] += metrics
+        return LocalSums(sums)
 
 
 def stale(inner: Strategy, bound: float = math.inf, copied: bool = False, outlives: bool = False) -> Strategy:
-    """Return `inner`, which is made by `served`, without waits for other workers. train/asynchronous/parameter_server.py makes
-    its steps.
+    """Return `inner`, which is made by `served`, without waits for other workers.
 
     bound: by how many steps parameters may lack gradients; see above. copied: whether servers keep copies of each other's slices,
     if there are several; outlives: see Stale.
@@ -161,7 +193,69 @@ def stale(inner: Strategy, bound: float = math.inf, copied: bool = False, outliv
         agreed=agreed,
         persistent=persistent,
         restored=restored,
+        role=lambda state: state.role,
+        together=Stale.together,
+        run=_run,
+        hand_over=_hand_over,
     )
+
+
+def _run(state: Stale, trainer: Trainer) -> bool:
+    """Make the steps up to the next sync point. After a failure of ranks, first complete the steps that were under way."""
+    ledger = state.ledger
+    if not ledger.count:
+        state.begin(trainer.step, len(trainer.next_steps()))
+        trainer.allocate()
+
+    @functools.lru_cache(maxsize=1)
+    def batch(step: int, portion: tuple[int, int]) -> Batch:
+        return trainer.batch(step)
+
+    def work() -> LocalSums:
+        return state.make_steps(lambda step: train_step(trainer, batch(step, state.role.portion)))
+
+    if isinstance(state.side, RowWorker):
+        state.side.look = lambda step: features_of(batch(step, state.role.portion).x)
+    run_to_sync_point(trainer, range(ledger.first, ledger.first + ledger.count), work, ledger.parts, state.together)
+    ledger.end()
+    return True
+
+
+def _work(worker: ParameterWorker, compute: Callable[[int], object]) -> tuple[Exception | None, float]:
+    """Compute parts of batches until none are left.
+
+    Returns: the error that stopped this worker, or None; and the seconds for which the worker waited for parameters.
+    """
+    failure: Exception | None = None
+    waited_s = 0.0
+    while failure is None:
+        before = perf_counter()
+        if not worker.pull():
+            break
+        waited_s += perf_counter() - before
+        try:
+            compute(worker.task.step)
+        except (RankFailed, StallError):
+            raise
+        except (HpcaiError, OSError) as error:
+            worker.skip()
+            failure = error
+    worker.end()
+    return failure, waited_s
+
+
+def _hand_over(state: Stale, new_state: State, trainer: Trainer) -> list[StepReport]:
+    """Merge the surviving ranks' records of applied gradients into the new ledger. The next `run` completes the steps."""
+    survivors = dict(trainer.mesh.dp.allgather_object((state.served.who.comm.rank, state.applied)))
+    applied = {
+        server: parts
+        for rank, records in survivors.items()
+        for server, parts in records.items()
+        if server == rank or server not in survivors  # a copy counts only if its server has failed
+    }
+    pieces = {server: state.served.base.owned_by(server) for server in applied}
+    get_state(new_state, Stale).ledger.take(merged(state.ledger, applied, pieces).told())
+    return []
 
 
 def _pushing(side: ParameterWorker | Server) -> Optimizer:

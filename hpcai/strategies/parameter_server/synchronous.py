@@ -16,7 +16,7 @@ from hpcai.core.xp import Array
 from hpcai.parallel.zero import Piece
 from hpcai.strategies.parameter_server.pushes import Coding, Pushes, Servers, divided
 from hpcai.strategies.sharded import Sharded, sharded
-from hpcai.strategies.strategy import Setup, Strategy, Wrapped, wrapping
+from hpcai.strategies.strategy import Role, Setup, Strategy, Wrapped, wrapping
 
 
 @dataclass
@@ -31,11 +31,7 @@ class Served(Wrapped):
     who: Servers
     pushes: Pushes
     sent_as: np.dtype
-
-    @property
-    def portion(self) -> tuple[int, int]:
-        """The number of this rank's part of a batch, and the number of parts. A server's part is empty, behind the last."""
-        return min(self.who.comm.rank, self.who.workers), self.who.workers
+    role: Role
 
 
 def served(servers: int, coding: Coding | None = None, sent_as: np.dtype | None = None) -> Strategy:
@@ -56,7 +52,9 @@ def served(servers: int, coding: Coding | None = None, sent_as: np.dtype | None 
 
     def init(base: Sharded, setup: Setup) -> Served:
         who = Servers(setup.mesh.dp, divided(setup.buckets, servers))
-        return Served(base, base, who, Pushes(who, base.buffers.grads, coding), sent_as or base.buffers.params.dtype)
+        portion = min(who.comm.rank, who.workers), who.workers  # a server's part is empty, behind the last
+        role = base.role._replace(portion=portion, servers=servers)
+        return Served(base, base, who, Pushes(who, base.buffers.grads, coding), sent_as or base.buffers.params.dtype, role)
 
     def scale(state: Served, step: int) -> float:
         return state.who.workers if coding else 1.0  # residuals are those of a mean of gradients, as in compressed.py
@@ -67,6 +65,7 @@ def served(servers: int, coding: Coding | None = None, sent_as: np.dtype | None 
         filled=_pushed,
         publish=pulled,
         restored=pulled,
+        role=lambda state: state.role,
         persistent=lambda state: [*inner.persistent(state.inner), *state.pushes.persistent()],
     )
 

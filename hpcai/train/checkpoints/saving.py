@@ -73,8 +73,8 @@ class Saver:
         if not self._layouts and self._begin(naming.name_of(step)):
             return
         self._step, self._meta = step, meta | {"mesh": self.replica.mesh.sizes._asdict(), "ranks": self.comm.size}
-        if self.replica.servers:
-            self._meta["servers"] = self.replica.servers
+        if self.replica.role.servers:
+            self._meta["servers"] = self.replica.role.servers
         runs, snapshot = arrays.runs(self.replica), self.replica.snapshot
         with snapshot.taking() as copy:
             self._image.fill(runs, copy, snapshot.memory)

@@ -24,31 +24,28 @@ from hpcai.comm.communicator import Communicator
 from hpcai.comm.rank_failure import run_and_vote
 from hpcai.comm.watchdog import timeouts
 from hpcai.errors import NonFiniteError, RanksLost, StallError, UsageError
-from hpcai.strategies.parameter_server.ledger import Applied
 from hpcai.strategies.sharded import Sharded
 from hpcai.strategies.strategy import StepReport, find_state
 from hpcai.strategies.wrappers.mixed import skips_overflow
 from hpcai.train import step
-from hpcai.train.asynchronous import replicas
 from hpcai.train.elastic import newcomers
 from hpcai.train.history import Progress
 from hpcai.train.options import own_name
 from hpcai.train.options.options import Options
 from hpcai.train.replica import Decided, Replica
-from hpcai.train.run import RankState, TrainingRun
+from hpcai.train.run import RankState, RunTrainer, TrainingRun
 from hpcai.train.state import transfer
 
 
 class SurvivorReport(NamedTuple):
     """A survivor's message to the others: its former rank, and the last step that it saw decided.
 
-    shards: the former ranks whose shards it has, itself or as a copy, and which gradients these have, if that is not the same for
-    all (see strategies/parameter_server/ledger.py).
+    shards: the former ranks whose shards the survivor has, as their owner or as a mirror.
     """
 
     rank: int
     decided: Decided
-    shards: dict[int, Applied]
+    shards: list[int]
 
 
 def recover(run: TrainingRun) -> None:
@@ -119,7 +116,8 @@ def _shrink(run: TrainingRun) -> list[int]:
         try:
             reports = comm.allgather_object(SurvivorReport(run.comm.rank, run.replica.decided, _shards(run.replica)))
             part = _rebuilt(run, comm, reports)
-            return part, reports, replicas.make_up(run, part.replica)
+            old, new = run.replica, part.replica
+            return part, reports, old.strategy.hand_over(old.state, new.state, RunTrainer(run, new))
         except (RanksLost, NonFiniteError):
             job.adopt(comm)
             reserve.spares = 0  # spare ranks are told nothing, and end when no training rank is left
@@ -132,34 +130,30 @@ def _shrink(run: TrainingRun) -> list[int]:
     failed = sorted(set(range(run.comm.size)) - {one.rank for one in reports})
     run.switch_to(part)
     run.reporter.moved(run.comm, run.replica, run.progress)
-    run.count(steps)
+    for report in steps:
+        run.completed(report)
     return failed
 
 
 def _rebuilt(run: TrainingRun, comm: Communicator, reports: list[SurvivorReport]) -> RankState:
     """Return this rank's part among fewer ranks, at the same step. Collective. `run` stays usable for another attempt."""
     alive, old = {one.rank for one in reports}, run.replica
-    shards = {rank: found for one in reports for rank, found in one.shards.items() if rank == one.rank or rank not in alive}
-    _require_shards(run, shards)
+    _require_shards(run, {rank for report in reports for rank in report.shards})
     _level(run, reports)
     histories = comm.allgather_object(dataclasses.asdict(run.progress))
     progress = Progress(**max(histories, key=lambda one: len(one["history"])))
-    if old.stale is not None and comm.size == 1:
+    if old.role.servers and not old.role.lockstep and comm.size == 1:
         raise RanksLost(
             f"a single rank is left, but --strategy {run.options.strategy} wants a worker and a server; start again with "
             "--resume auto to continue from the last checkpoint"
         )
     fresh = transfer.rebuild_replica(run.options, run.dataset, comm, old, alive, old.decided, joined=False)
-    if fresh.stale is not None and old.stale is not None:
-        fresh.stale.go_on_from(old.stale, shards)
     return RankState(comm, fresh, progress)
 
 
-def _shards(replica: Replica) -> dict[int, Applied]:
-    """Return what this rank has of shards: see SurvivorReport."""
-    if replica.stale is not None:
-        return replica.stale.applied
-    return {rank: {} for rank in (replica.mesh.dp.rank, *(one.of for one in replica.persistent() if one.placement == "mirror"))}
+def _shards(replica: Replica) -> list[int]:
+    """Return the ranks whose shards this rank has."""
+    return [replica.mesh.dp.rank, *(entry.of for entry in replica.persistent() if entry.placement == "mirror")]
 
 
 def _require_shards(run: TrainingRun, shards: Collection[int]) -> None:
@@ -178,7 +172,7 @@ def _require_shards(run: TrainingRun, shards: Collection[int]) -> None:
 def _level(run: TrainingRun, reports: list[SurvivorReport]) -> None:
     """Bring this rank to the step of the others: finish a decided step, or undo the changes of an undecided one."""
     replica, at = run.replica, run.progress.step
-    if replica.apart is not None or replica.stale is not None:  # they are at the same place when one fails: see Apart.together
+    if not replica.role.lockstep:  # a failure finds such ranks at the same point: see Strategy.together
         return
     decided = max((one.decided for one in reports if one.decided is not None), key=lambda one: one[0], default=None)
     if decided is not None and decided[0] == at:

@@ -265,15 +265,15 @@ def _gradient_exchange(options: Options, replica: Replica) -> str:
     dp = replica.mesh.dp
     if dp.size == 1:
         return "not sent: there is one data-parallel rank"
-    if replica.apart is not None:
+    if not replica.role.lockstep:
         size = f"{replica.params.nbytes / 2**20:,.1f} MiB"
         return f"not sent: with --strategy {options.strategy} replicas exchange {size} of parameters"
     shards = f", --zero {options.zero}" if options.zero else ""
     if options.zero > 1:
         return f"reduce-scatter while backward computes them{shards}"
-    if replica.servers:
+    if replica.role.servers:
         coded = f", --compress {options.compress}" if options.compress != "none" else ""
-        return f"pushed to {counted(replica.servers, 'server')}, {replica.buffers.grads.nbytes / 2**20:,.1f} MiB{coded}"
+        return f"pushed to {counted(replica.role.servers, 'server')}, {replica.buffers.grads.nbytes / 2**20:,.1f} MiB{coded}"
     how = f"--compress {options.compress}" if options.compress != "none" else "reduce-scatter" if options.zero else "all-reduce"
     where = "through shared memory" if dp.shares_memory and options.allreduce_algorithm in ("auto", "node") else "by messages"
     beside = ", during backward" if isinstance(replica.carrier, Background) else ""

@@ -71,7 +71,7 @@ class Reporter:
         self.last: deque[tuple[int, float, StepReport]] = deque(maxlen=KEPT_STEPS)
         self.metrics: MetricsFile | None = None
         self.recoveries: list[dict[str, Any]] = []
-        self.waiting, self.comparing = WaitTimer(comm, replica.servers), RankStats(replica, self.folder)
+        self.waiting, self.comparing = WaitTimer(comm, replica.role.servers), RankStats(replica, self.folder)
         self.saved = progress.step
 
     def open(self) -> None:
@@ -120,7 +120,7 @@ class Reporter:
         """Continue among other ranks. A new rank 0 takes over lock, files and messages, and writes metrics that are missing.
         Afterwards the file has all steps so far, so that ranks that join need no earlier steps.
         """
-        self.comm, self.replica, self.progress, self.waiting = comm, replica, progress, WaitTimer(comm, replica.servers)
+        self.comm, self.replica, self.progress, self.waiting = comm, replica, progress, WaitTimer(comm, replica.role.servers)
         self.comparing.restart()
         if self.silent and comm.rank == 0:
             self.silent = False

@@ -7,6 +7,8 @@ from hpcai.comm import threads
 from hpcai.core.arena import layout
 from hpcai.data import sharding
 from hpcai.strategies.decentralised.local_sgd import fragmented
+from hpcai.strategies.decentralised.replicas import DivergedReplicas
+from hpcai.strategies.strategy import get_state
 from hpcai.train.replica import new_replica
 from hpcai.train.run import batch_of
 from hpcai.train.setup.data import load
@@ -110,7 +112,7 @@ def test_streaming_is_what_ten_lines_in_one_process_say(tmp_path, every, count, 
         for step in range(steps):
             x, target, batch = batch_of(dataset, chosen, replica, step, np.empty((30, dataset.x_train.shape[-1])))
             train_step(replica, x, target, batch, step, lr)
-        replica.apart.carrier.wait()
+        get_state(replica.state, DivergedReplicas).carrier.wait()
         return dataset, replica.model.layout, start, replica.params.copy()
 
     dataset, where, start, _ = (found := threads.run(ranks, program))[0]

@@ -12,8 +12,10 @@ from hpcai.comm.transport.threads import ThreadTransport
 from hpcai.errors import NonFiniteError, UsageError
 from hpcai.optim.optimizers import Optimizer
 from hpcai.parallel.zero import WholeGradients
+from hpcai.strategies import sync_points
+from hpcai.strategies.decentralised import push_sum
 from hpcai.strategies.decentralised.messages import Passing
-from hpcai.train.asynchronous import push_sum
+from hpcai.train import run
 from hpcai.train.builders import parts as build
 from hpcai.train.loop import fit
 from hpcai.train.options import parser
@@ -53,16 +55,17 @@ def test_the_sum_by_weight_is_kept_however_often_each_rank_gives(ranks):
 
 def slow_rank_0(monkeypatch, factor, parts):
     """Give each rank a made-up clock, on which a part takes 1 s, and on rank 0 `factor` s. parts: gets (rank, step, part) of each."""
-    inner, clocks = push_sum.batch_of, Counter()
+    inner, clocks = run.batch_of, Counter()
 
     def batch_of(dataset, chosen, replica, at, rows):
         rank = replica.mesh.world.rank
-        parts.append((rank, at, replica.portion[0]))
+        parts.append((rank, at, replica.role.portion[0]))
         clocks[threading.get_ident()] += factor if rank == 0 else 1
         return inner(dataset, chosen, replica, at, rows)
 
-    monkeypatch.setattr(push_sum, "batch_of", batch_of)
-    monkeypatch.setattr(push_sum, "perf_counter", lambda: float(clocks[threading.get_ident()]))
+    monkeypatch.setattr(run, "batch_of", batch_of)
+    for module in (push_sum, sync_points):
+        monkeypatch.setattr(module, "perf_counter", lambda: float(clocks[threading.get_ident()]))
 
 
 def test_each_part_is_made_once_and_counts_alike_and_a_slow_rank_makes_fewer(tmp_path, monkeypatch):
@@ -85,7 +88,7 @@ def test_each_part_is_made_once_and_counts_alike_and_a_slow_rank_makes_fewer(tmp
 
 def test_parts_are_shared_out_so_that_all_are_done_at_about_the_same_time():
     for part_s in ([1.0], [1.0, 1.0], [0.3, 1.0, 0.5], [4.0, 1.0, 1.0, 1.0], [1e-3, 5.0]):
-        found = push_sum.shared_out(7, 40, part_s)
+        found = push_sum.assign_parts(7, 40, part_s)
         assert sorted(task for parts in found for task in parts) == [
             (7 + i, part) for i in range(40) for part in range(len(part_s))
         ]
@@ -151,7 +154,7 @@ def test_all_ranks_raise_what_one_replica_meets_and_can_begin_again(tmp_path, mo
 
 
 def test_a_rank_that_fails_otherwise_releases_the_others(tmp_path, monkeypatch):
-    monkeypatch.setattr(push_sum, "batch_of", lambda *arguments: 1 / 0)
+    monkeypatch.setattr(run, "batch_of", lambda *arguments: 1 / 0)
     with pytest.raises(ZeroDivisionError):
         train(4, options(tmp_path, "--steps", "20", "--strategy", "gossip:async"))
 

@@ -13,7 +13,6 @@ from hpcai.parallel.mesh import Sizes
 from hpcai.parallel.zero import WholeGradients
 from hpcai.strategies.decentralised.topology import TOPOLOGIES
 from hpcai.strategies.named import STRATEGIES
-from hpcai.train.asynchronous import replicas
 from hpcai.train.checkpoints import resume
 from hpcai.train.options import compatibility, parser
 from tests.train.test_loop import final, options, train
@@ -49,7 +48,7 @@ def test_going_on_is_bitwise_the_undisturbed_run(tmp_path, strategy, monkeypatch
     """17 steps end within a round, and where there is a delay while fragments are under way. When ranks meet changes nothing."""
     flags = ["--hidden", "16", "--checkpoint-steps", "10", "--strategy", *strategy.split()]
     whole = train(3, options(tmp_path, *flags, "--steps", "30", run="whole"))
-    monkeypatch.setattr(replicas, "MEETING_S", 0.0)
+    monkeypatch.setattr("hpcai.train.run.SYNC_INTERVAL_S", 0.0)
     train(3, options(tmp_path, *flags, "--steps", "17", run="cut"))
     assert any(not np.array_equal(one, own(tmp_path / "cut", "params")[0]) for one in own(tmp_path / "cut", "params"))
     went_on = train(3, options(tmp_path, *flags, "--steps", "30", "--resume", "auto", run="cut"))

@@ -14,7 +14,7 @@ from hpcai.errors import NonFiniteError
 from hpcai.optim.optimizers import Optimizer
 from hpcai.parallel.zero import WholeGradients
 from hpcai.strategies.parameter_server.server import Server
-from hpcai.train.asynchronous import parameter_server
+from hpcai.train import run
 from hpcai.train.builders import parts as build
 from hpcai.train.loop import fit
 from hpcai.train.replica import new_replica
@@ -81,7 +81,7 @@ def checked(log, workers, steps, lr):
 
 def slowed(monkeypatch, seconds, seen=None):
     """Rank 0 takes so much longer for each part. seen: gets (step, parameters) of each part as it begins."""
-    inner = parameter_server.batch_of
+    inner = run.batch_of
 
     def batch_of(dataset, chosen, replica, at, rows):
         if seen is not None:
@@ -90,7 +90,7 @@ def slowed(monkeypatch, seconds, seen=None):
             time.sleep(seconds)
         return inner(dataset, chosen, replica, at, rows)
 
-    monkeypatch.setattr(parameter_server, "batch_of", batch_of)
+    monkeypatch.setattr(run, "batch_of", batch_of)
 
 
 @pytest.mark.parametrize("mode, bound", [("ssp:2", 2), ("async", None)])
@@ -158,14 +158,14 @@ def not_finite(monkeypatch):
 
 
 def unreadable(monkeypatch):
-    inner = parameter_server.batch_of
+    inner = run.batch_of
 
     def batch_of(dataset, chosen, replica, at, rows):
         if replica.mesh.world.rank == 1 and at > 5:
             raise OSError("the disk is gone")
         return inner(dataset, chosen, replica, at, rows)
 
-    monkeypatch.setattr(parameter_server, "batch_of", batch_of)
+    monkeypatch.setattr(run, "batch_of", batch_of)
 
 
 @pytest.mark.parametrize(
@@ -197,7 +197,7 @@ def test_all_ranks_raise_what_one_worker_meets_and_can_begin_again(tmp_path, way
 
 
 def test_a_rank_that_fails_otherwise_releases_the_others(tmp_path, way, monkeypatch):
-    for where, name in ((parameter_server, "batch_of"), (Server, "_update")):
+    for where, name in ((run, "batch_of"), (Server, "_update")):
         with monkeypatch.context() as faulty, pytest.raises(ZeroDivisionError):
             faulty.setattr(where, name, lambda *arguments: 1 / 0)
             train(4, options(tmp_path, "--hidden", "16", "--steps", "20", "--strategy", "ps:async", run=name))

@@ -49,7 +49,7 @@ def test_servers_alone_keep_the_optimizer_and_workers_alone_have_samples(tmp_pat
 
     def program(comm):
         replica = new_replica(chosen, load(chosen, comm), comm)
-        return replica.portion, replica.buffers.optimizer["mean"].size, replica.params.size
+        return replica.role.portion, replica.buffers.optimizer["mean"].size, replica.params.size
 
     found = threads.run(5, program)
     assert [portion for portion, *_ in found] == [(0, 3), (1, 3), (2, 3), (3, 3), (3, 3)]

@@ -1,1 +1,0 @@
-"""Training with strategies whose ranks do not step together."""
