@@ -39,7 +39,7 @@ class AppendFile:
         """Pass as many buffered lines to the operating system as it accepts."""
         try:
             if self._file is None or not self._is_current(self._file):
-                self.let_go()
+                self.release()
                 self.open()
             assert self._file is not None
             while self._waiting:
@@ -49,14 +49,14 @@ class AppendFile:
                 warning = f"{self.path} cannot be written: {error.strerror or error}; the run continues, and its lines wait"
                 print(f"hpcai: warning: {warning}", file=sys.stderr, flush=True)
             self._warned = True
-            self.let_go()  # after an outage, a file server rejects old file handles
+            self.release()  # after an outage, a file server rejects old file handles
 
     def close(self) -> None:
         """Flush and close. May be called again."""
         if not self._closed:
             self.flush()
             self._waiting.clear()
-            self.let_go()
+            self.release()
         self._closed = True
 
     def _is_current(self, file: BinaryIO) -> bool:
@@ -66,7 +66,7 @@ class AppendFile:
         except FileNotFoundError:
             return False
 
-    def let_go(self) -> None:
+    def release(self) -> None:
         """Close the file until the next flush."""
         if self._file is not None:
             with contextlib.suppress(OSError):

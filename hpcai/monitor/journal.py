@@ -42,7 +42,7 @@ class Journal:
     def _write(self, kind: str, step: int, values: dict[str, Any]) -> None:
         self._lines.add(strict_json.dumps({"kind": kind, "at": time(), **values, "step": step}).encode() + b"\n")
         self._lines.flush()
-        self._lines.let_go()
+        self._lines.release()
 
 
 def _ends_mid_line(path: Path) -> bool:

@@ -99,8 +99,8 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         """owns: whether the communicator is freed with the group."""
         super().__init__(comm.rank, comm.size, store)
         self.comm, self._owns = comm, owns
-        self._mail = PointToPoint(comm.transport, self.entered)
-        self.carries = background.should_overlap(comm)
+        self._mail = PointToPoint(comm.transport, self.enter)
+        self.uses_thread = background.should_overlap(comm)
 
     # In place.
 
@@ -108,22 +108,22 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         """Reduce a tensor over all ranks."""
         op = SUM if opts is None else opts.reduceOp
         if getattr(opts, "asyncOp", True):
-            return self.beside(lambda: self._allreduce(tensors, op), list(tensors))
+            return self.submit(lambda: self._allreduce(tensors, op), list(tensors))
         self._allreduce(tensors, op)
         return COMPLETED
 
     def _allreduce(self, tensors: Tensors, op: Any) -> None:
         for x in tensors:
             if x.is_sparse:
-                folds.reduce_sparse(self.entered(), x, op)
+                folds.reduce_sparse(self.enter(), x, op)
             elif is_viewable(x):
-                folds.reduce(self.entered(), x, op)
+                folds.reduce(self.enter(), x, op)
             else:
-                self._in_place(x, lambda buffer: folds.reduce(self.entered(), buffer, op))
+                self._in_place(x, lambda buffer: folds.reduce(self.enter(), buffer, op))
 
-    def beside(self, call: Callable[[], Any], tensors: Any) -> Work:
+    def submit(self, call: Callable[[], Any], tensors: Any) -> Work:
         """Run a call that writes `tensors`, and return its handle. Across nodes the call overlaps with computation."""
-        if self.carries:
+        if self.uses_thread:
             return background.start(call, tensors)
         call()
         return CompletedWork(tensors)
@@ -131,21 +131,21 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
     def allreduce_coalesced(self, tensors: Tensors, opts: Any = None) -> Work:
         """Reduce tensors of one dtype by one call."""
         joined = flatten(tensors)
-        folds.reduce(self.entered(), joined, opts.reduceOp)
+        folds.reduce(self.enter(), joined, opts.reduceOp)
         unflatten_into(joined, tensors)
         return CompletedWork(list(tensors))
 
     def broadcast(self, tensors: Tensors, opts: Any) -> Work:
         """Copy one rank's tensor to all ranks."""
         for x in tensors:
-            self._in_place(x, lambda buffer: self.entered().broadcast(array(buffer), opts.rootRank))
+            self._in_place(x, lambda buffer: self.enter().broadcast(array(buffer), opts.rootRank))
         return CompletedWork(list(tensors))
 
     def reduce(self, tensors: Tensors, opts: Any) -> Work:
         """Reduce a tensor to one rank. The other ranks' tensors do not change."""
         for x in tensors:
             total = contiguous(x).clone()
-            folds.reduce(self.entered(), total, opts.reduceOp)
+            folds.reduce(self.enter(), total, opts.reduceOp)
             if opts.rootRank == self.comm.rank:
                 x.detach().copy_(total)
         return CompletedWork(list(tensors))
@@ -221,7 +221,7 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         """Reduce and scatter parts that are given as a list and may differ in length."""
         for output, parts in zip(outputs, inputs, strict=True):
             joined = flatten(parts).clone()
-            folds.reduce(self.entered(), joined, opts.reduceOp)
+            folds.reduce(self.enter(), joined, opts.reduceOp)
             own_part = joined.split([x.numel() for x in parts])[self.comm.rank]
             output.detach().copy_(own_part.view(output.shape))
         return CompletedWork(list(outputs))
@@ -263,7 +263,7 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
 
     def barrier(self, opts: Any = None) -> Work:
         """Wait until all ranks have arrived."""
-        self.entered().barrier()
+        self.enter().barrier()
         return COMPLETED
 
     def monitored_barrier(self, timeout: timedelta | None = None, wait_all_ranks: bool = False) -> None:
@@ -276,7 +276,7 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
 
     def shutdown(self) -> None:
         """End the group. Collective, except for the group of all ranks, whose communicator stays."""
-        self.entered()
+        self.enter()
         if self._owns:
             self._owns = False
             self._mail.transport.free()
@@ -290,7 +290,7 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         """Return a finished handle."""
         return COMPLETED
 
-    def entered(self) -> Communicator:
+    def enter(self) -> Communicator:
         """Return the communicator, ready for a call from this thread. Several threads may use a PyTorch group, one at a time."""
         if outstanding:
             background.wait_for_submitted()
@@ -311,16 +311,16 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         require_cpu(x)
         if (own_row := rows[self.comm.rank]).data_ptr() != x.data_ptr():  # fully_shard gathers in place
             own_row.copy_(x.detach().reshape(-1))
-        self.entered().allgather(array(rows))
+        self.enter().allgather(array(rows))
 
     def _exchange(self, x: torch.Tensor) -> None:
-        self.entered().alltoall(array(x).reshape(self.comm.size, -1))
+        self.enter().alltoall(array(x).reshape(self.comm.size, -1))
 
     def _reduced_part(self, rows: torch.Tensor, op: Any) -> torch.Tensor:
         if name := folds.kernel_op(rows, op):
-            self.entered().reduce_scatter(array(rows), name)
+            self.enter().reduce_scatter(array(rows), name)
         else:
-            folds.reduce(self.entered(), rows, op)
+            folds.reduce(self.enter(), rows, op)
         return rows[self.comm.rank]
 
     def _keeps_others(self, rows: torch.Tensor, op: Any) -> bool:

@@ -50,7 +50,7 @@ def hook(
     factory = compress if callable(compress) else by_name(compress, group.comm.size, seed=seed, feedback=feedback)
     names = {parameter: name for name, parameter in model.module.named_parameters()}
     new_hook = Hook(
-        group, ParameterReducers(group.entered, names, factory, 0 if callable(compress) else smallest), compress == "none"
+        group, ParameterReducers(group.enter, names, factory, 0 if callable(compress) else smallest), compress == "none"
     )
     try:
         model.register_comm_hook(None, lambda state, bucket: new_hook.reduce(bucket))
@@ -76,8 +76,8 @@ class Hook:
         """
         x, parameters = bucket.buffer(), bucket.parameters()
         self._buckets.move(self._group, x, bucket.is_last())
-        if self._group.carries:
-            return self._group.beside(lambda: self._reduce(x, parameters), x).get_future()
+        if self._group.uses_thread:
+            return self._group.submit(lambda: self._reduce(x, parameters), x).get_future()
         if not bucket.index():
             self._waiting = []  # left over from a backward pass that failed
         future: torch.futures.Future[torch.Tensor] = torch.futures.Future()
@@ -94,7 +94,7 @@ class Hook:
 
     def _reduce(self, x: torch.Tensor, parameters: list[torch.Tensor]) -> None:
         if self._plain or x.dtype not in (torch.float32, torch.float16, torch.bfloat16):
-            self._group.entered().allreduce(array(x), "mean")
+            self._group.enter().allreduce(array(x), "mean")
         else:
             wide = x.float()
             self._compressed.reduce(array(wide), parameters)

@@ -28,7 +28,7 @@ class BucketMover:
             return
         if step != 1 or self._full or not group.comm.shares_memory:
             return
-        comm = group.entered()
+        comm = group.enter()
         shared = torch.from_numpy(comm.symmetric_empty(storage.nbytes(), "u1"))
         self._full = comm.addresses(array(shared)) is None  # the same on all ranks
         if not self._full:
@@ -50,6 +50,6 @@ def symmetric_empty(*shape: int, dtype: torch.dtype = torch.float32, group: Proc
         raise UsageError(
             'symmetric_empty expected a process group of the backend "hpcai"; call init_process_group("hpcai") first'
         )
-    comm = process_group.entered()
+    comm = process_group.enter()
     raw = torch.from_numpy(comm.symmetric_empty(math.prod(shape) * dtype.itemsize, "u1"))
     return raw.view(dtype).view(shape)

@@ -255,7 +255,7 @@ def _step(run: TrainingRun) -> None:
     x, target, samples = batch_of(run.placed, options, replica, at, run.rows)
     run.taken_s = perf_counter() - before
     if options.elastic != "never":
-        replica.undo.remember(at, replica.persistent())
+        replica.undo.save(at, replica.persistent())
     with run.reporter.waiting.counted():
         outcome = train_step(replica, x, target, samples, at, run.schedule(at))
     run.completed(outcome)

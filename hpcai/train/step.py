@@ -69,7 +69,7 @@ def _by_weight(replica: Replica, loss_sum: float, counted: list[float], targets:
 
 def update(replica: Replica, totals: Totals, step: int, lr: float) -> None:
     """Update the parameters, or this rank's share of them, in a decided step. Not collective unless it raises."""
-    replica.snapshot.free()
+    replica.snapshot.wait_before_change()
     before = perf_counter()
     replica.strategy.update(replica.state, totals, step, lr)
     replica.updated, replica.update_s = True, perf_counter() - before
@@ -121,7 +121,7 @@ def _sum_into(replica: Replica, x: Array, target: Array, batch: int, scale: floa
 def _reduce(replica: Replica, i: int) -> None:
     """Tell the strategy that bucket `i` of the gradients is full. May be called on a thread of its own."""
     device.use_device_of(replica.params)
-    replica.snapshot.free()
+    replica.snapshot.wait_before_change()
     replica.strategy.filled(replica.state, i)
 
 

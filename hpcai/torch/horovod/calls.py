@@ -39,7 +39,7 @@ def synchronize(handle: Handle) -> Any:
 
 def poll(handle: Handle) -> bool:
     """Return whether a call has finished. Waits until the other ranks also reach some call."""
-    return handle.negotiation.look(handle.call)
+    return handle.negotiation.poll(handle.call)
 
 
 def join(device: int = -1) -> int:
@@ -60,7 +60,7 @@ def _request(
 ) -> Handle:
     for x in tensors:
         require_cpu(x)
-    return Handle(process_set.negotiation, process_set.negotiation.ask(COLLECTIVES[kind], how, tensors, name), finish)
+    return Handle(process_set.negotiation, process_set.negotiation.request(COLLECTIVES[kind], how, tensors, name), finish)
 
 
 def _first(outputs: Tensors) -> torch.Tensor:

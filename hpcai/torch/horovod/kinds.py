@@ -52,15 +52,15 @@ def allreduce(group: ProcessGroupHpcai, how: Reduction, tensors: Tensors) -> Ten
     for batch in _batches(tensors):
         if how.op == "Adasum":  # Adasum is computed for each tensor separately
             for x in batch:
-                adasum.adasum(group.entered(), x)
+                adasum.adasum(group.enter(), x)
         elif batch[0].is_sparse:
-            folds.reduce_sparse(group.entered(), batch[0], ReduceOp(ReduceOp.SUM))
+            folds.reduce_sparse(group.enter(), batch[0], ReduceOp(ReduceOp.SUM))
             _scale(batch, 1 / group.comm.size if how.op == "Average" else 1.0)
         elif len(batch) == 1 and is_viewable(batch[0]):
-            folds.reduce(group.entered(), batch[0].detach(), ReduceOp(REDUCE_OPS[how.op]))
+            folds.reduce(group.enter(), batch[0].detach(), ReduceOp(REDUCE_OPS[how.op]))
         else:
             joined = flatten(batch)
-            folds.reduce(group.entered(), joined, ReduceOp(REDUCE_OPS[how.op]))
+            folds.reduce(group.enter(), joined, ReduceOp(REDUCE_OPS[how.op]))
             unflatten_into(joined, batch)
     _scale(tensors, how.after)
     return tensors
@@ -68,7 +68,7 @@ def allreduce(group: ProcessGroupHpcai, how: Reduction, tensors: Tensors) -> Ten
 
 def allgather(group: ProcessGroupHpcai, how: None, tensors: Tensors) -> Tensors:
     """Return for each tensor the concatenated rows of all ranks."""
-    comm = group.entered()
+    comm = group.enter()
     lengths = torch.zeros(comm.size, len(tensors), dtype=torch.int64)
     lengths[comm.rank] = torch.tensor([len(x) for x in tensors])
     comm.allgather(array(lengths))
@@ -86,7 +86,7 @@ def broadcast(group: ProcessGroupHpcai, root: int, tensors: Tensors) -> Tensors:
     """Copy the root's tensors to all ranks; short tensors are fused."""
     for batch in _batches(tensors):
         joined = batch[0].detach() if len(batch) == 1 and is_viewable(batch[0]) else flatten(batch)
-        group.entered().broadcast(array(joined), root)
+        group.enter().broadcast(array(joined), root)
         if joined.data_ptr() != batch[0].data_ptr():
             unflatten_into(joined, batch)
     return tensors

@@ -79,7 +79,7 @@ class Negotiation:
         self._joins, self._active = 0, list(range(comm.size))
         self._arrival_ns = np.zeros(comm.size, np.uint64)
 
-    def ask(self, kind: HorovodCollective, how: Any, tensors: Sequence[torch.Tensor], name: str | None = None) -> PendingCall:
+    def request(self, kind: HorovodCollective, how: Any, tensors: Sequence[torch.Tensor], name: str | None = None) -> PendingCall:
         """Add a call to the table. Calls without a name are matched by their order. Calls of different kinds may share a name.
         Raises: Refused.
         """
@@ -103,7 +103,7 @@ class Negotiation:
         assert call.results is not None
         return call.results
 
-    def look(self, call: PendingCall) -> bool:
+    def poll(self, call: PendingCall) -> bool:
         """Return whether a call has finished, after at most one meeting with the other ranks."""
         if not self._ended(call):
             self._meet(POLLS, call.name)
@@ -121,7 +121,7 @@ class Negotiation:
 
     def _meet(self, why: str, awaited: str) -> int:
         """Meet the other ranks, and run the calls that all have requested. Return the last rank to join, or -1 until all have."""
-        comm, self.awaited = self.group.entered(), awaited
+        comm, self.awaited = self.group.enter(), awaited
         try:
             digest = 0 if why == JOINED else sum(_digest(*entry) for entry in self._pending_forms().items()) % (1 << 64)
             rows = np.zeros((comm.size, 2), np.uint64)

@@ -183,7 +183,7 @@ class GradientReducer:
         if not isinstance(self._compression, str):
             return None
         factory = by_name(self._compression, self._ranks.size())
-        return ParameterReducers(lambda: self._ranks.negotiation.group.entered(), self._names, factory, SMALLEST)
+        return ParameterReducers(lambda: self._ranks.negotiation.group.enter(), self._names, factory, SMALLEST)
 
     def __getstate__(self) -> dict[str, Any]:
         """Return the attributes without the residuals, which differ between ranks and have their own `state_dict`."""
@@ -225,7 +225,7 @@ class GradientReducer:
         """Meet the other ranks, then run the codecs, whose calls are the same on all ranks."""
         negotiation = self._ranks.negotiation
         gradients = [p.grad for p in parameters]
-        negotiation.wait(negotiation.ask(COLLECTIVES["barrier"], self._compression, gradients))
+        negotiation.wait(negotiation.request(COLLECTIVES["barrier"], self._compression, gradients))
         joined = flatten([x.float() for x in gradients])
         compressed.reduce(array(joined), parameters)
         unflatten_into(joined, gradients)

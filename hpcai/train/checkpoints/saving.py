@@ -76,13 +76,15 @@ class Saver:
         if self.replica.role.servers:
             self._meta["servers"] = self.replica.role.servers
         runs, snapshot = arrays.runs(self.replica), self.replica.snapshot
-        with snapshot.taking() as copy:
-            self._image.fill(runs, copy, snapshot.memory)
+        with snapshot.copying() as copy:
+            self._image.fill(runs, copy, snapshot.allocate)
         counters = arrays.counters(self.replica) if self.replica.mesh.dp.rank == 0 else None
         entry = {"rank": self.comm.rank, "layout": arrays.layout_index(self.replica), "counters": counters}
         self.replica.votes[signals.OF_CHECKPOINTS] = 0
         image, prunes = self._image, any(one.name == "pruned" and one.counter for one in self.replica.persistent())
-        write = functools.partial(_write, self.place, naming.name_of(step), image, prunes, snapshot.here(), entry, self.comm.size)
+        write = functools.partial(
+            _write, self.place, naming.name_of(step), image, prunes, snapshot.waiter(), entry, self.comm.size
+        )
         self._writing = self._thread.begin(WriteTask(write, functools.partial(_vote, self.replica.votes, signals.WRITTEN)))
 
     def process_votes(self, counted: Array) -> None:

@@ -185,7 +185,7 @@ def _level(run: TrainingRun, reports: list[SurvivorReport]) -> None:
             step.update(replica, totals, at, run.schedule(at))
         run.completed(StepReport(totals.loss_sum, totals.targets, totals.grad_norm, totals.comm_s, totals.comm_s, totals.votes))
     else:
-        replica.undo.take_back(at, replica.persistent())
+        replica.undo.restore(at, replica.persistent())
 
 
 def check(options: Options, comm: Communicator) -> None:

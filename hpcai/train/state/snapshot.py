@@ -37,7 +37,7 @@ class Snapshot:
         self._arrays: list[Array] = []
         self._may_change = True
 
-    def memory(self, nbytes: int) -> Array:
+    def allocate(self, nbytes: int) -> Array:
         """Return a u8 buffer for the copies. It replaces the buffer that was returned before."""
         buffer = local.buffer(nbytes)
         if self._xp is not np:
@@ -46,7 +46,7 @@ class Snapshot:
         return buffer
 
     @contextlib.contextmanager
-    def taking(self) -> Iterator[Callable[[Array, Array], None]]:
+    def copying(self) -> Iterator[Callable[[Array, Array], None]]:
         """Yield a function copy(into, x), for a contiguous array `x` and an equally large part of the buffer."""
         if self._xp is np:
             yield copy_into
@@ -64,14 +64,14 @@ class Snapshot:
         self._arrays.append(x)  # keeps the GPU from reusing its memory
         cuda.memcpyAsync(to, x.data.ptr, x.nbytes, cuda.memcpyDefault, self._stream.ptr)  # type: ignore[attr-defined]
 
-    def free(self) -> None:
+    def wait_before_change(self) -> None:
         """Make later work on the current stream wait for the copies. Call this before the first change of a copied array."""
         if not self._may_change:
             assert self._watched is not None
             self._may_change = True
             self._xp.cuda.get_current_stream().wait_event(self._watched.event)
 
-    def here(self) -> Callable[[], None]:
+    def waiter(self) -> Callable[[], None]:
         """Return a function that waits until the copies are in the buffer. Any thread may call that function, once."""
         arrays, self._arrays = self._arrays, []
         if not arrays or self._watched is None:
@@ -93,14 +93,14 @@ class Undo:
     step: int = -1
     _before: list[tuple[Array | None, Any]] = field(default_factory=list)
 
-    def remember(self, step: int, entries: list[PersistentArray]) -> None:
+    def save(self, step: int, entries: list[PersistentArray]) -> None:
         """Copy the state with which step `step` begins."""
         early = [entry for entry in entries if entry.early]
         last = self._before if len(self._before) == len(early) else [(None, None)] * len(early)
         self._before = [(_copied(entry.array, into), entry.counter) for entry, (into, _) in zip(early, last, strict=True)]
         self.step = step
 
-    def take_back(self, step: int, entries: list[PersistentArray]) -> None:
+    def restore(self, step: int, entries: list[PersistentArray]) -> None:
         """Restore the state with which step `step` began, if it was copied, so that the step can be repeated."""
         if self.step != step:
             return

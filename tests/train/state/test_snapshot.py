@@ -74,11 +74,11 @@ def test_memory_that_cannot_be_pinned_works_too(xp, monkeypatch, fault):
         snapshot, x = Snapshot(xp, comm.transport), xp.arange(1000)
         for turn in range(2):
             x += 1
-            memory = snapshot.memory(x.nbytes)[: x.nbytes].view(x.dtype)
-            with snapshot.taking() as copy:
+            memory = snapshot.allocate(x.nbytes)[: x.nbytes].view(x.dtype)
+            with snapshot.copying() as copy:
                 copy(memory, x)
-            copied = snapshot.here()
-            snapshot.free()
+            copied = snapshot.waiter()
+            snapshot.wait_before_change()
             x += 1
             copied()
             assert (memory == np.arange(1000) + 2 * turn + 1).all()

@@ -22,11 +22,11 @@ def kept(memory, count):
 def test_a_repeated_step_starts_from_its_original_state():
     undo, memory, count = Undo(), np.arange(3.0), [7]
     for step in (4, 5):
-        undo.remember(step, kept(memory, count))
+        undo.save(step, kept(memory, count))
         before = memory.copy()
         memory += 1
         count[0] += 1
-        undo.take_back(step, kept(memory, count))
+        undo.restore(step, kept(memory, count))
         assert memory.tolist() == before.tolist()
         assert count == [7]
         memory += 1
@@ -34,19 +34,19 @@ def test_a_repeated_step_starts_from_its_original_state():
 
 def test_another_step_is_left_as_it_is():
     undo, memory, count = Undo(), np.arange(3.0), [7]
-    undo.remember(4, kept(memory, count))
+    undo.save(4, kept(memory, count))
     memory += 1
-    undo.take_back(5, kept(memory, count))
-    Undo().take_back(4, kept(memory, count))
+    undo.restore(5, kept(memory, count))
+    Undo().restore(4, kept(memory, count))
     assert memory.tolist() == [1.0, 2.0, 3.0]
 
 
 def test_the_copies_are_used_again():
     undo, memory, count = Undo(), np.arange(3.0), [7]
-    undo.remember(1, kept(memory, count))
+    undo.save(1, kept(memory, count))
     first = undo._before[0][0]
-    undo.remember(2, kept(memory + 1, count))
+    undo.save(2, kept(memory + 1, count))
     assert undo._before[0][0] is first
     assert first.tolist() == [1.0, 2.0, 3.0]
-    undo.remember(3, kept(np.zeros(5), count))
+    undo.save(3, kept(np.zeros(5), count))
     assert undo._before[0][0].shape == (5,)
