@@ -26,7 +26,7 @@ from hpcai.nn.table import MODELS
 from hpcai.optim.optimizers import OPTIMIZERS
 from hpcai.reduce.named import CODECS
 from hpcai.strategies.named import STRATEGIES
-from hpcai.train.options import readers, sources
+from hpcai.train.options import parser, readers
 from hpcai.train.options.options import GROUPS, RENAMED, Options
 
 
@@ -91,7 +91,7 @@ class OptionsTable(Table):
 
 
 def _option_row(field: Any) -> tuple[str, ...]:
-    reader = sources.readers_of(Options)[field.name]
+    reader = parser.readers_of(Options)[field.name]
     return (
         f"`--{field.name.replace('_', '-')}`",
         as_markdown(field.metadata["help"]),

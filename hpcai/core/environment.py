@@ -1,7 +1,7 @@
 """The HPCAI_ environment variables: their valid values, which a program checks at its start, and a warning about unknown ones.
 
 Code that reads a variable may rely on a valid value. An empty variable counts as not set, except that an empty variable for a
-training option is an error (see train/options/sources.py).
+training option is an error (see train/options/parser.py).
 """
 
 from __future__ import annotations

@@ -3,18 +3,27 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 import json
 import os
-from collections.abc import Sequence
-from typing import Any
+import sys
+import typing
+from argparse import SUPPRESS
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Literal
+
+import numpy as np
 
 from hpcai.core import environment
+from hpcai.core.arguments import Parser, usage_error
+from hpcai.core.text import did_you_mean, short_repr
 from hpcai.data import sources
+from hpcai.errors import UsageError
 from hpcai.optim.optimizers import OPTIMIZERS
 from hpcai.strategies import named as strategies
-from hpcai.train.options import compatibility, own_name
-from hpcai.train.options import sources as given
-from hpcai.train.options.options import OWN_LR, RENAMED, Options
+from hpcai.train.options import compatibility, config_file, own_name, readers
+from hpcai.train.options.options import GROUPS, OWN_LR, RENAMED, Options, flag
+from hpcai.train.options.readers import Reader
 
 _DESCRIPTION = """Train a model on all ranks that the launcher started; by default synchronously and data-parallel:
 
@@ -29,7 +38,7 @@ def parse(arguments: Sequence[str]) -> Options:
 
     Raises: UsageError, one line. `--help` and `--print_config` print and raise SystemExit(0).
     """
-    values, print_only = given.collect(Options, _DESCRIPTION, arguments, _variables())
+    values, print_only = collect(Options, _DESCRIPTION, arguments, _variables())
     options = Options(**values)
     if print_only:
         print("\n".join(f"{name}: {json.dumps(value)}" for name, value in dataclasses.asdict(options).items()))
@@ -39,7 +48,7 @@ def parse(arguments: Sequence[str]) -> Options:
 
 def from_values(values: dict[str, Any]) -> Options:
     """Return options from Python values, checked and filled in as in `parse`. None means not given. Raises: UsageError."""
-    return _with_defaults(Options(**given.from_python(Options, values)))
+    return _with_defaults(Options(**from_python(Options, values)))
 
 
 def only_prints(arguments: Sequence[str]) -> bool:
@@ -56,7 +65,7 @@ def _variables() -> dict[str, str]:
         *(field.name for field in dataclasses.fields(Options) if field.name != "data" or sources.read_environment()[0]),
     ]
     names += [name for name in RENAMED if name.upper() not in environment.VARIABLES]
-    return {name: os.environ[given.variable(name)] for name in names if given.variable(name) in os.environ}
+    return {name: os.environ[variable(name)] for name in names if variable(name) in os.environ}
 
 
 def _with_defaults(options: Options) -> Options:
@@ -85,3 +94,161 @@ def _with_defaults(options: Options) -> Options:
 def _default_lr(optimizer: str) -> float:
     row = OPTIMIZERS.get(optimizer)
     return OWN_LR if row is None else float(row.options["lr"])
+
+
+# Collect the values of options from flags, environment variables and files, in this order of precedence.
+
+
+def collect(kind: type, description: str, arguments: Sequence[str], variables: Mapping[str, str]) -> tuple[dict[str, Any], bool]:
+    """Return the values of the given options by name, and whether to print them only (--print_config).
+
+    kind: the dataclass whose fields are the options. variables: values of environment variables by option name.
+    Raises: UsageError, one line; SystemExit for --help.
+    """
+    flags = vars(_parser(kind, description).parse_args(list(arguments)))
+    print_only, files = flags.pop("print_config"), flags.pop("config")
+    flags = _by_new_names(flags, flag)
+    if empty := [name for name, value in variables.items() if not value]:
+        raise UsageError(f"${variable(empty[0])} is empty; give it a value or unset it")
+    paths = [_path(flag("config"), path) for path in files or []]
+    if not paths and "config" in variables:
+        paths = [_path(f"${variable('config')}", variables["config"])]
+    values: dict[str, Any] = {}
+    for path in paths:
+        values |= _from_file(kind, path)
+    from_variables = _by_new_names(
+        {name: value for name, value in variables.items() if name != "config"}, lambda name: f"${variable(name)}"
+    )
+    values |= {name: _read(kind, name, value, f"${variable(name)}") for name, value in from_variables.items()}
+    values |= {name: _read(kind, name, value, flag(name)) for name, value in flags.items()}
+    return values, print_only
+
+
+def _by_new_names(values: Mapping[str, Any], as_written: Callable[[str], str]) -> dict[str, Any]:
+    """Return the values with earlier names of options replaced by new names. A line on stderr reports each earlier name."""
+    renamed = dict(values)
+    for old in [name for name in values if name in RENAMED]:
+        new = RENAMED[old]
+        if new in renamed:
+            raise _refusal(f"{as_written(old)} is the earlier name of {as_written(new)}; give one of them, not both")
+        print(f"hpcai.train: {as_written(old)} is called {as_written(new)} now", file=sys.stderr, flush=True)
+        renamed[new] = renamed.pop(old)
+    return renamed
+
+
+@functools.cache
+def readers_of(kind: type) -> dict[str, Reader]:
+    """Return each option's reader: the declared reader, else one for the option's type."""
+    hints = typing.get_type_hints(kind)
+    return {field.name: field.metadata["reader"] or _reader_by_type(hints[field.name]) for field in dataclasses.fields(kind)}
+
+
+def _reader_by_type(hint: Any) -> Reader:
+    kinds = [member for member in (hint, *typing.get_args(hint)) if member is not type(None)]
+    words = [word for member in kinds if typing.get_origin(member) is Literal for word in typing.get_args(member)]
+    if words:
+        return readers.choice(*words)
+    by_type = {bool: readers.boolean, int: readers.whole(), float: readers.number(), str: readers.text}
+    return next(reader for python_type, reader in by_type.items() if python_type in kinds)
+
+
+def variable(name: str) -> str:
+    """Return the name of an option's environment variable.
+
+    >>> variable("data_dir")
+    'HPCAI_DATA_DIR'
+    """
+    return f"HPCAI_{name.upper()}"
+
+
+def _parser(kind: type, description: str) -> Parser:
+    """Return a parser that leaves all values as text. Readers read values from any source in the same way."""
+    parser = Parser("hpcai.train", description)
+    parser.usage = "mpirun -n RANKS python -m hpcai.train [--OPTION VALUE ...]"
+    groups = {name: parser.add_argument_group(name, about) for name, about in GROUPS.items()}
+    for field in dataclasses.fields(kind):
+        reader = readers_of(kind)[field.name]
+        switch: dict[str, Any] = {"nargs": "?", "const": "true"} if reader is readers.boolean else {}
+        help_text = f"{field.metadata['help']}{help_suffix(reader, field.default)}".replace("%", "%%")
+        group = groups[field.metadata["group"]]
+        group.add_argument(flag(field.name), dest=field.name, metavar="X", default=SUPPRESS, help=help_text, **switch)
+    for old in RENAMED:
+        parser.add_argument(flag(old), dest=old, default=SUPPRESS, help=SUPPRESS)
+    parser.add_argument("--config", action="append", metavar="FILE", help="YAML file of options; of several files the last wins")
+    parser.add_argument("--print_config", "--print-config", action="store_true", help="print the options as such a file and end")
+    return parser
+
+
+def _from_file(kind: type, path: str) -> dict[str, Any]:
+    """Return the options that a file gives. A null in the file means that the option is not given."""
+    options = {}
+    values = {key.replace("-", "_"): value for key, value in config_file.read(path).items()}
+    for name, value in _by_new_names(values, lambda name: f"{name} in {path}").items():
+        if name == "config":
+            raise UsageError(f"--config {path} names another file of options; give each file with its own --config")
+        if name not in readers_of(kind):
+            raise _refusal(
+                f"--config {path} has {short_repr(name)}, which is not an option{did_you_mean(name, readers_of(kind))}"
+            )
+        if value is not None:
+            options[name] = _read(kind, name, value, f"{name} in {path}")
+    return options
+
+
+def from_python(kind: type, values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options that a program gives as Python values, also as path objects and numpy numbers. None means not given.
+
+    Raises: UsageError, one line.
+    """
+    options = {}
+    for name, value in _by_new_names(values, str).items():
+        if name not in readers_of(kind):
+            raise _refusal(f"there is no option {short_repr(name)}{did_you_mean(name, readers_of(kind))}")
+        if value is not None:
+            plain = value.item() if isinstance(value, np.generic) else str(value) if isinstance(value, os.PathLike) else value
+            options[name] = _read(kind, name, plain, name)
+    return options
+
+
+def _read(kind: type, name: str, value: Any, where: str) -> Any:
+    """Return the value of an option, converted by its reader. where: the source of the value, for error messages."""
+    reader = readers_of(kind)[name]
+    try:
+        return reader(value)
+    except readers.UnknownChoice as error:
+        raise _refusal(f"{where} wants {reader.__doc__}, got {short_repr(value)}{error}") from None
+    except (ValueError, TypeError):
+        raise _refusal(f"{where} wants {reader.__doc__}, got {short_repr(value)}") from None
+
+
+def _path(where: str, value: str) -> str:
+    try:
+        return readers.path(value)
+    except ValueError:
+        raise _refusal(f"{where} wants a file of options, got {short_repr(value)}") from None
+
+
+def help_suffix(reader: Reader, default: Any) -> str:
+    """Return the accepted values and the default in brackets, for --help."""
+    plain = reader in (
+        readers.boolean,
+        readers.text,
+        readers.path,
+        readers.optional_text,
+        readers.resume_source,
+        readers.names,
+        readers.patterns,
+    )
+    default_text = (
+        ",".join(map(str, default))
+        if isinstance(default, tuple)
+        else ""
+        if default in (None, "") or default is False
+        else str(default)
+    )
+    notes = [reader.__doc__ or ""] * (not plain) + [f"default {default_text}"] * bool(default_text)
+    return f" [{'; '.join(notes)}]" if notes else ""
+
+
+def _refusal(message: str) -> UsageError:
+    return usage_error("hpcai.train", message)

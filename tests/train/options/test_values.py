@@ -13,7 +13,7 @@ import pytest
 
 from hpcai.errors import UsageError
 from hpcai.train.__main__ import main
-from hpcai.train.options import config_file, parser, readers, sources
+from hpcai.train.options import config_file, parser, readers
 from hpcai.train.options.options import GROUPS, RENAMED, Options
 from tests.train.valid_configs import VALID
 
@@ -38,7 +38,7 @@ def refused(arguments):
 
 
 def refused_value(name, value):
-    return refused_by(lambda: sources._read(Options, name, value, flag(name, value)[0].partition("=")[0]))
+    return refused_by(lambda: parser._read(Options, name, value, flag(name, value)[0].partition("=")[0]))
 
 
 def refused_by(parse):
@@ -96,7 +96,7 @@ def test_numbers_that_are_cast_fit():
 def test_flags_take_words(name, monkeypatch):
     for words, wanted in ((("", "=true", "=1", "=Yes", "=on"), True), (("=false", "=0", "=no", "=OFF"), False)):
         for word in words:
-            found, _ = sources.collect(Options, "", [f"--{name.replace('_', '-')}{word}"], {})
+            found, _ = parser.collect(Options, "", [f"--{name.replace('_', '-')}{word}"], {})
             assert found == {name: wanted}
     for value in ("2", "maybe", "\uff10", "1\n"):
         assert "wants true or false" in refused_value(name, value)
@@ -131,7 +131,7 @@ def test_choices_are_words():
 
 def test_every_option_has_a_reader_that_takes_its_default_and_own_values():
     for field in dataclasses.fields(Options):
-        reader = sources.readers_of(Options)[field.name]
+        reader = parser.readers_of(Options)[field.name]
         assert reader.__doc__
         assert "\n" not in reader.__doc__
         if field.default is not None:
@@ -141,7 +141,7 @@ def test_every_option_has_a_reader_that_takes_its_default_and_own_values():
 @pytest.mark.parametrize("value", [{"a": "1"}, ["x", ["y"]], [{}], b"1", 1.5j, float("nan"), float("inf"), -1, 10**400, object()])
 def test_values_of_any_type_are_a_value_error_or_right(value):
     for name in NAMES:
-        reader = sources.readers_of(Options)[name]
+        reader = parser.readers_of(Options)[name]
         with contextlib.suppress(ValueError, TypeError):
             found = reader(value)
             assert reader(found) == found
@@ -383,9 +383,9 @@ def test_paths_may_begin_in_the_home_folder(tmp_path, monkeypatch):
         for path in ("~/run.prom", "file.prom", "./~/run.prom", "s3://bucket/~/run.prom"):
             wanted = path.replace("~", "/home/somebody") if path[0] == "~" else path
             (tmp_path / "options.yaml").write_text(f"{name}: {path}")
-            monkeypatch.setenv(sources.variable(name), path)
+            monkeypatch.setenv(parser.variable(name), path)
             assert getattr(parser.parse([]), name) == wanted
-            monkeypatch.delenv(sources.variable(name))
+            monkeypatch.delenv(parser.variable(name))
             assert getattr(parser.parse([f"--{name.replace('_', '-')}={path}"]), name) == wanted
             assert getattr(parser.parse(["--config", str(tmp_path / "options.yaml")]), name) == wanted
             assert getattr(parser.from_values({name: path}), name) == wanted
