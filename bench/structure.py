@@ -61,16 +61,25 @@ WALKS = {
         "from hpcai.train.options.parser import parse\n"
         "comm = hpcai.init()\n"
         "options = parse(['--hidden=256', '--compress=int8'])\n"
-        "call = step.hpcai_side(options, comm, *step.random_batch(comm, 8, 0))[0]",
+        "call = step.hpcai_side(options, comm, *step.random_batch(comm, 8, 0))[0]\n"
+        "def starts_after(file): return '/hpcai/nn/' in file and not any('/hpcai/reduce/' in seen for seen in files)",
     ),
 }
-"""Title -> the folder whose files count, and a program that defines `call`."""
+"""Title -> the folder whose files count, and a program that defines `call`.
+
+A program may define `starts_after(file)`: if it is true when a function of that file returns, the count starts anew. The
+gradient's walk starts when the backward pass has written the flat buffer, and ends with the step, at the updated parameters.
+"""
 
 TRACE = """
 import sys, threading
 files = set()
+def starts_after(file): return False
 def record(frame, event, argument):
-    files.add(frame.f_code.co_filename)
+    if event == "call":
+        files.add(frame.f_code.co_filename)
+    elif event == "return" and starts_after(frame.f_code.co_filename):
+        files.clear()
 threading.setprofile(record)
 {program}
 call()

@@ -15,8 +15,8 @@ from hpcai.errors import UsageError
 from hpcai.nn.table import SPARSE
 from hpcai.optim import optimizers
 from hpcai.optim.optimizers import ELEMENTWISE, OPTIMIZERS, Optimizer
+from hpcai.reduce.bucket import BucketReducer
 from hpcai.reduce.named import codec_by_name
-from hpcai.reduce.reducer import Reducer
 from hpcai.strategies.decentralised import gossip
 from hpcai.strategies.decentralised.local_sgd import Plan, fragmented, outer
 from hpcai.strategies.decentralised.push_sum import push_sum
@@ -28,7 +28,7 @@ from hpcai.strategies.parameter_server.synchronous import served
 from hpcai.strategies.strategy import Strategy
 from hpcai.strategies.wrappers.redundant import redundant
 
-Reducers = Callable[[Layout, Sequence[slice]], list[Reducer]]
+Reducers = Callable[[Layout, Sequence[slice]], list[BucketReducer]]
 """Returns a reducer for each slice of a layout; none if nothing is compressed."""
 
 
