@@ -1,1 +1,13 @@
-"""Bytes between ranks: a communicator on a transport, collectives as schedule + fold + transport."""
+"""Communication between ranks: a communicator checks each call, an algorithm schedules it, and a transport moves the bytes.
+
+communicator.py    the public collectives and messages; checks.py validates the arguments, guard.py the calling thread
+message.py         point-to-point messages; pipelined.py and background.py overlap collectives with computation
+algorithms/        ring, halving-doubling, hierarchical, all-to-all; cost_model.py chooses, from tuning_cache.py's constants
+transport/         MPI, shared memory, a TCP ring and threads; protocols.py is their interface; gpu/ adds GPU arrays
+job.py             `hpcai.init()`, and the abort of all ranks on an uncaught error; command.py: a command's exit code
+rank_failure.py    what a rank does when a peer dies: RankFailed, votes, the surviving ranks, spare ranks
+watchdog/          timeouts.py has the timeout of every wait (HPCAI_TIMEOUT_S); the other files report which rank is late
+deadlines.py       hard deadlines that end the process, for blocking MPI calls that no timeout can interrupt
+launch/            the launcher, the host and its cores, before MPI starts; handlers.py: signal handlers and fork
+threads.py         ranks as threads of one process, for tests and debugging
+"""

@@ -1,7 +1,7 @@
-"""Collectives beside computation: a background thread runs them, in the order in which they were given.
+"""Collectives that overlap with computation: a background thread runs them in the order in which they were started.
 
-Meanwhile the thread that gave them makes no calls on communicators (door.py enforces that), so MPI_THREAD_SERIALIZED is enough.
-Every rank gives its calls in the same order, so they meet as they would without threads.
+Meanwhile the calling thread makes no calls on communicators (guard.py enforces that), so MPI_THREAD_SERIALIZED is enough.
+Every rank starts its calls in the same order, so they match as they would without threads.
 """
 
 from __future__ import annotations
@@ -19,15 +19,13 @@ from hpcai.errors import UsageError
 from hpcai.ops import native
 
 computing = False
-"""True while a thread of this process computes beside its collectives: waits then leave the core to it
-(transport/mpi/requests.py).
-"""
+"""True while a thread computes during its background collectives. Waits then leave it the core (transport/mpi/requests.py)."""
 
 ABANDON_TIMEOUT_S = 3.0
-"""Seconds for which `abandon` waits for the calls that were given: ranks that failed may never take part in them."""
+"""How long `abandon` waits for the started calls. Ranks that failed may never join them."""
 
 outstanding: dict[threading.Thread, Background] = {}
-"""Threads that have given calls and not waited for them, each with its Background. There are several where ranks are threads."""
+"""Threads that have started calls and not waited for them, each with its Background. There are several if ranks are threads."""
 
 _workers: weakref.WeakValueDictionary[threading.Thread, Background] = weakref.WeakValueDictionary()
 
@@ -35,9 +33,9 @@ _workers: weakref.WeakValueDictionary[threading.Thread, Background] = weakref.We
 class Background:
     """Runs calls one after the other on a thread of its own, which starts with the first call and ends with this object.
 
-    From `start` until `wait` returns, the thread that gave the calls makes no calls on communicators itself, and gives none to
-    another Background. On a GPU calls run on a stream of their own: after what the thread had given the GPU at `start`, and
-    before what it gives it after `wait`.
+    From `start` until `wait` returns, the calling thread must not call communicators itself, or start calls on another
+    Background. On a GPU the calls run on a stream of their own: after the work that the calling thread queued before `start`, and
+    before the work that it queues after `wait`.
 
     >>> done = []
     >>> background = Background()
@@ -56,21 +54,21 @@ class Background:
         self._error: BaseException | None = None
         self.abandoned: BaseException | None = None
         self._thread: threading.Thread | None = None
-        self._giver: threading.Thread | None = None
+        self._caller: threading.Thread | None = None
         self._pid = os.getpid()
 
     def start(self, call: Callable[..., Any], *arguments: Any) -> None:
-        """Run `call(*arguments)` on the background thread, after the calls that were given before. Its result is dropped.
+        """Run `call(*arguments)` on the background thread, after the calls that were started before. Its result is dropped.
 
-        Raises: UsageError if `call` cannot be called; while calls of another thread, or of this thread to another Background,
-                have not been waited for; after `abandon`, until its calls end; in a forked child.
+        Raises: UsageError if `call` is not callable; while calls of another thread, or of this thread on another Background,
+                have not been waited for; after `abandon`, until the abandoned calls end; in a forked child.
         """
         global computing
         self._check_start(call)
         computing = True
         if self._thread is None:
-            given = self._calls, weakref.ref(self)
-            self._thread = threading.Thread(target=_run_calls, args=given, daemon=True, name="hpcai background")
+            thread_args = self._calls, weakref.ref(self)
+            self._thread = threading.Thread(target=_run_calls, args=thread_args, daemon=True, name="hpcai background")
             weakref.finalize(self, self._calls.put, None).atexit = False
             _workers[self._thread] = self
             self._thread.start()
@@ -79,7 +77,7 @@ class Background:
         self._calls.put((call, arguments, streams.mark()))
 
     def wait(self) -> None:
-        """Wait until all calls have run. After a call that failed the later ones are left out.
+        """Wait until all calls have run. If a call fails, the later calls are skipped.
 
         Raises: the error of the call that failed; UsageError within a call that a Background runs, which would wait for itself,
                 and in a forked child.
@@ -93,7 +91,7 @@ class Background:
             with self._idle:
                 self._idle.wait_for(lambda: self._pending == 0)
                 error, self._error = self._error, None
-                self._free_giver()
+                self._free_caller()
             self._side.join()
         except BaseException as interrupt:
             self.abandon(interrupt)
@@ -102,14 +100,15 @@ class Background:
             raise error
 
     def idle(self) -> bool:
-        """Whether all calls have ended or were left out."""
+        """Return whether all calls have ended or were skipped."""
         return self._pending == 0
 
     def abandon(self, error: BaseException) -> None:
-        """Replaces `wait` after an error between `start` and `wait`: waits ABANDON_TIMEOUT_S at most, and raises nothing.
+        """Use instead of `wait` after an error between `start` and `wait`: wait at most ABANDON_TIMEOUT_S, and raise nothing.
 
-        If all ranks have the error, they have given the same calls, and these end. If other ranks do not come, the call under way
-        goes on and the calls behind it are left out; until it ends, other calls of this thread raise UsageError with this error.
+        If all ranks have the error, they have started the same calls, and these calls end. If other ranks do not arrive, the
+        running call continues and the later calls are skipped. Until it ends, other calls of this thread raise UsageError with
+        this error.
         """
         global computing
         computing = False
@@ -120,29 +119,31 @@ class Background:
                 self._error, self.abandoned = self._error or error, error
                 return
             self._error = None
-            self._free_giver()
+            self._free_caller()
 
-    def _free_giver(self) -> None:
-        """Let the thread that gave calls make its own again."""
+    def _free_caller(self) -> None:
+        """Let the calling thread make its own calls again."""
         self.abandoned = None
-        if self._giver is not None:
-            outstanding.pop(self._giver, None)
-            self._giver = None
+        if self._caller is not None:
+            outstanding.pop(self._caller, None)
+            self._caller = None
             _open_fast_path()
 
     def _check_start(self, call: Any) -> None:
-        """Refuse a call that could be made in another order on other ranks, or take this thread for its giver."""
+        """Register this thread as the caller. Raises: UsageError if other ranks could make the call in another order."""
         self._check_process("start")
         if not callable(call):
-            raise UsageError(f"start() wants a callable and its arguments, got {call!r}, as in start(comm.allreduce, x)")
+            raise UsageError(
+                f"start() expected a callable and its arguments, got {call!r}; call it as in start(comm.allreduce, x)"
+            )
         thread = threading.current_thread()
         if thread is self._thread:
-            return  # a call that gives more of them
+            return  # a running call starts further calls
         if thread in _workers:
             raise UsageError("start() within a call that another Background runs: give all calls to one Background")
-        if self._giver is not None and self._giver is not thread:
+        if self._caller is not None and self._caller is not thread:
             raise UsageError(
-                f"start() on thread {thread.name!r} while calls of thread {self._giver.name!r} are under way: wait() there first"
+                f"start() on thread {thread.name!r} while calls of thread {self._caller.name!r} are under way: wait() there first"
             )
         if self.abandoned is not None:
             raise UsageError(f"start() {why_abandoned(self.abandoned)}") from self.abandoned
@@ -150,19 +151,19 @@ class Background:
             raise UsageError(
                 "start() while another Background carries calls of this thread: wait() for it first, or give it this call too"
             )
-        self._giver = thread
+        self._caller = thread
         outstanding[thread] = self
         _open_fast_path()
 
-    def _check_process(self, what: str) -> None:
+    def _check_process(self, method_name: str) -> None:
         if self._pid != os.getpid():
-            raise UsageError(f"{what}() in a forked child, which has no thread to run calls: make a Background there")
+            raise UsageError(f"{method_name}() in a forked child, which has no thread to run calls: make a Background there")
 
-    def _make(self, call: Callable[..., Any], arguments: tuple[Any, ...], given: streams.Mark | None) -> BaseException | None:
-        """Run a call, unless an earlier one has failed; returns its error."""
+    def _make(self, call: Callable[..., Any], arguments: tuple[Any, ...], mark: streams.Mark | None) -> BaseException | None:
+        """Run a call, unless an earlier call has failed, and return its error or None."""
         if self._error is None:
             try:
-                with self._side.after(given, arguments):
+                with self._side.after(mark, arguments):
                     call(*arguments)
             except BaseException as error:
                 return _mark_call_error(error)
@@ -175,23 +176,23 @@ class Background:
             self._pending -= 1
             if self.abandoned is not None and not self._pending:
                 self._error = None
-                self._free_giver()
+                self._free_caller()
             self._idle.notify_all()
 
 
 Calls = queue.SimpleQueue[tuple[Callable[..., Any], tuple[Any, ...], streams.Mark | None] | None]
-"""What a thread is to run; None ends it."""
+"""The queue of a background thread; None ends the thread."""
 
 
-def _run_calls(calls: Calls, found: weakref.ref[Background]) -> None:
-    """Run the calls of a Background, which is not kept alive between them."""
-    while (given := calls.get()) is not None:
-        carrier = found()
-        assert carrier is not None, "who has given calls has it in `outstanding`"
-        error = carrier._make(*given)
-        del given  # what was reduced is not kept alive by a thread that waits for more
-        carrier._end(error)
-        del carrier, error
+def _run_calls(calls: Calls, background_ref: weakref.ref[Background]) -> None:
+    """Run the calls of a Background, without keeping it alive between calls."""
+    while (entry := calls.get()) is not None:
+        background = background_ref()
+        assert background is not None, "`outstanding` keeps a Background with queued calls alive"
+        error = background._make(*entry)
+        del entry  # an idle thread must not keep the reduced arrays alive
+        background._end(error)
+        del background, error
 
 
 class Deferred:
@@ -211,13 +212,13 @@ class Deferred:
             call(*arguments)
 
     def idle(self) -> bool:
-        """True, after running the calls: a program that asks until they have ended may never come to `wait`."""
-        with contextlib.suppress(Exception):  # which the failed call's `wait` raises
+        """Run the calls and return True: a program that polls until they have ended may never call `wait`."""
+        with contextlib.suppress(Exception):  # the failed call's own `wait` raises it
             self.wait()
         return True
 
     def abandon(self, error: BaseException) -> None:
-        """Leave the calls out, after an error before `wait`."""
+        """Drop the calls, after an error before `wait`."""
         self._calls = []
 
 
@@ -226,8 +227,9 @@ Foreground = Deferred
 
 
 class Request:
-    """A collective under way, as `Communicator.iallreduce` returns it. Call `wait` before you use the array or make another call
-    on a communicator.
+    """A collective in flight, as `Communicator.iallreduce` returns it.
+
+    Call `wait` before you use the array or make another call on a communicator.
     """
 
     def __init__(self, carrier: Background | Deferred, call: Callable[..., Any], *arguments: Any):
@@ -242,18 +244,18 @@ class Request:
             raise
 
     def done(self) -> bool:
-        """True if this call has ended, well or with an error, or was left out after an earlier one that failed."""
+        """Return whether this call has ended, with or without an error, or was skipped because an earlier call failed."""
         return bool(self._outcome or self._error) or self._carrier.idle()
 
     def wait(self) -> Any:
         """Wait for all collectives that this thread has started until now, and return the result of this one.
 
-        Raises: the error of this call; UsageError if this call was left out because an earlier one failed.
+        Raises: the error of this call; UsageError if this call was skipped because an earlier one failed.
         """
         try:
             self._carrier.wait()
         except BaseException as error:
-            # The error of a later call is for its own `wait`; that of a signal handler is for the caller.
+            # A later call's error belongs to that call's `wait`; a signal handler's error is raised here.
             if not (self._outcome or self._error) or not getattr(error, "_of_a_call", False):
                 raise
         if self._error:
@@ -264,46 +266,46 @@ class Request:
 
 
 def _mark_call_error(error: BaseException) -> BaseException:
-    """Mark an error as raised by a carried call, not by a signal handler during a wait."""
+    """Mark an error as raised by a background call, not by a signal handler during a wait."""
     vars(error)["_of_a_call"] = True
     return error
 
 
 def of_this_thread() -> Background:
-    """The Background that runs this thread's requests."""
-    found: Background | None = getattr(_thread_local, "carrier", None)
-    if found is None or found._pid != os.getpid():
-        found = _thread_local.carrier = Background()
-    return found
+    """Return the Background that runs this thread's requests."""
+    background: Background | None = getattr(_thread_local, "carrier", None)
+    if background is None or background._pid != os.getpid():
+        background = _thread_local.carrier = Background()
+    return background
 
 
 _thread_local = threading.local()
 
 
 def why_abandoned(error: BaseException) -> str:
-    """Why a call is refused while an abandoned one is still under way.
+    """Return the reason for refusing a call while an abandoned call is still running.
 
     >>> why_abandoned(ValueError("no"))
     'after ValueError: no; a call that a Background carries still waits for the other ranks, so end this rank'
     """
-    said = f"{type(error).__name__}: {error}".removesuffix(": ")
-    return f"after {said}; a call that a Background carries still waits for the other ranks, so end this rank"
+    summary = f"{type(error).__name__}: {error}".removesuffix(": ")
+    return f"after {summary}; a call that a Background carries still waits for the other ranks, so end this rank"
 
 
 def acting_for(thread: threading.Thread) -> threading.Thread:
-    """The thread for which `thread` makes calls: the one that gave them if `thread` is a Background's, else `thread` itself."""
-    carrier = _workers.get(thread)
-    return thread if carrier is None or carrier._giver is None else carrier._giver
+    """Return the thread on whose behalf `thread` calls: the caller if `thread` belongs to a Background, else `thread` itself."""
+    background = _workers.get(thread)
+    return thread if background is None or background._caller is None else background._caller
 
 
 def _open_fast_path() -> None:
-    """Let the kernels skip the checks of door.py, but not while a Background carries calls: they compare only thread numbers."""
+    """Let the kernels skip guard.py's checks, unless a Background has calls: the kernels compare only thread identifiers."""
     if (kernels := native.kernels()) is not None:
         kernels.open_fast_path(not outstanding)
 
 
 def _reset_after_fork() -> None:
-    """A forked child has none of the threads."""
+    """Forget the background threads, which a forked child does not inherit."""
     global computing
     computing = False
     outstanding.clear()

@@ -1,4 +1,4 @@
-"""A collective call in numbers, which ranks compare, and in words, which errors show when the calls differ."""
+"""Checks of a collective call: its arguments, the key that ranks compare, and its description for error messages."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from hpcai.errors import HpcaiError, UsageError
 from hpcai.ops import native
 
 NATIVE_KINDS = ("agree", "allreduce", "reduce_scatter", "allgather", "broadcast", "alltoall")
-"""Kinds that the kernels know too, by the same numbers."""
+"""The kinds of calls that the kernels also know, under the same numbers."""
 
 KINDS = (
     *NATIVE_KINDS,
@@ -35,45 +35,47 @@ OPERATIONS = ("", "sum", "mean", "max", "min")
 FOLDS = {"": native.OPERATIONS["sum"], "mean": native.OPERATIONS["sum"], **native.OPERATIONS}
 BYTES = len(CODES)
 FIELDS = ("valid", "kind", "count", "dtype", "operation", "choice", "shape", "algorithm")
-"""What the numbers of a key stand for, in order."""
+"""The meaning of each number of a key, in order."""
 
 FAST_PATH_DTYPES = "?bBhHiIlLqQefdFD"
-"""The dtypes, by numpy's letters, beside bf16 whose arrays may take the fast path (kernels/cpu/node/python.cpp)."""
+"""The dtypes, as numpy's type characters, that may take the fast path in addition to bf16 (kernels/cpu/node/python.cpp)."""
 
 SHAPE_FACTOR, SHAPE_BITS = 1000003, 61
 OFFSET_BITS = 40
 """A symmetric array has fewer than 2**40 bytes."""
 
 ON_DEVICE, THREAD = 64, 128
-"""Added to the number of an algorithm: ON_DEVICE where the array lies on a GPU, THREAD times the number of the thread that calls
-(see door.py)."""
+"""Added to the number of an algorithm: ON_DEVICE for an array on a GPU, and THREAD times the calling thread's number (guard.py).
+"""
 
 MAX_NAMED_RANKS = 8
-"""How many ranks a message names at most."""
+"""The maximum number of ranks that an error message lists."""
 
 
 def key(
     rank: int, kind: str, x: Array | None, op: str, choice: int, algorithm: str, problem: Exception | None, thread: int = 0
 ) -> tuple[int, ...]:
-    """A call in numbers; those of two ranks differ if their calls do. See kernels/cpu/node/python.cpp.
+    """Encode a call as numbers. The keys of two ranks differ if their calls differ. See kernels/cpu/node/python.cpp.
 
     The algorithms "auto" and "node" have the same number: both are shared memory if the ranks have it.
     """
     if problem is not None:
         return (0, rank, 0, 0, 0, 0, 0, 0)
     n, dtype, shape = (0, 0, 0) if x is None else (x.size, dtype_code(x.dtype), shape_code(x.shape))
-    way = (0 if algorithm == "node" else ALGORITHMS.index(algorithm)) + ON_DEVICE * (namespace(x) is not np) + THREAD * thread
-    return (1, KINDS.index(kind), n, dtype, OPERATIONS.index(op), choice, shape, way)
+    algorithm_code = (
+        (0 if algorithm == "node" else ALGORITHMS.index(algorithm)) + ON_DEVICE * (namespace(x) is not np) + THREAD * thread
+    )
+    return (1, KINDS.index(kind), n, dtype, OPERATIONS.index(op), choice, shape, algorithm_code)
 
 
 def without_device(key: tuple[int, ...]) -> tuple[int, ...]:
-    """The key of the same call of an array of the host."""
+    """Return the key that the same call would have with a host array."""
     return (*key[:-1], key[-1] & ~ON_DEVICE)
 
 
 @functools.lru_cache(maxsize=256)
 def dtype_code(dtype: np.dtype) -> int:
-    """The number of a dtype, equal on all ranks; byte order and fields count."""
+    """Return a number for the dtype that is equal on all ranks; byte order and fields count."""
     return CODES[dtype] if dtype in CODES else 256 + zlib.crc32(repr(dtype).encode())
 
 
@@ -82,7 +84,7 @@ if (kernels := native.kernels()) is not None:
 
 
 def shape_code(shape: tuple[int, ...]) -> int:
-    """An array's shape as one number; 0 for one dimension, since the length is compared too."""
+    """Return an array's shape as one number; 0 for one dimension, since the key has the length too."""
     if len(shape) == 1:
         return 0
     code = len(shape) + 1
@@ -92,7 +94,7 @@ def shape_code(shape: tuple[int, ...]) -> int:
 
 
 def describe(kind: str, x: Array | None, op: str, choice: int, calls: int, algorithm: str = "auto") -> str:
-    """A call in words; `calls` counts this one and those before it."""
+    """Describe a call in words. calls: the number of calls so far, including this call."""
     if kind == "leave":
         return "left (its program ended)"
     parts = [kind]
@@ -108,7 +110,7 @@ def describe(kind: str, x: Array | None, op: str, choice: int, calls: int, algor
 
 
 def name_ranks(ranks: list[int]) -> str:
-    """Ranks in words; numbers beyond the first MAX_NAMED_RANKS are only counted."""
+    """Return the ranks as text, such as "ranks 1, 2". Ranks beyond the first MAX_NAMED_RANKS are only counted."""
     shown = ", ".join(map(str, ranks[:MAX_NAMED_RANKS])) + (
         f" and {len(ranks) - MAX_NAMED_RANKS} more" if len(ranks) > MAX_NAMED_RANKS else ""
     )
@@ -116,72 +118,75 @@ def name_ranks(ranks: list[int]) -> str:
 
 
 def array_problem(kind: str, x: Array, op: str) -> Exception | None:
-    """The error of a call whose array or operation is invalid, else None."""
+    """Return the error for an invalid array or operation, else None."""
     if (problem := memory_problem(kind, x)) is not None:
         return problem
     if kind in REDUCING:
         if not isinstance(op, str) or op not in OPERATIONS[1:]:
             return ValueError(f"{kind}: unknown op {op!r}; there are sum, mean, max, min")
         if x.dtype == bool and op in ("sum", "mean"):
-            return TypeError(f'{kind} of bool wants op "max" (or) or "min" (and); to count, convert by x.astype(np.int64) first')
+            return TypeError(
+                f'{kind} of bool expected op "max" (or) or "min" (and); to count, convert by x.astype(np.int64) first'
+            )
         if x.dtype not in CODES and x.dtype != bool:
             return TypeError(f"{kind} supports f16, bf16, f32, f64, i32, i64; got {x.dtype}: convert with x.astype first")
-    if not getattr(x.flags, "writeable", True):  # GPUs' memory always is
-        return ValueError(f"{kind} works in place and wants a writeable array; pass x.copy()")
+    if not getattr(x.flags, "writeable", True):  # GPU memory is always writeable
+        return ValueError(f"{kind} works in place: expected a writeable array, got a read-only one; pass x.copy()")
     return None
 
 
 def rows_problem(kind: str, x: Array, size: int) -> Exception | None:
-    """The error of an alltoall whose array has not a row for each rank, else None."""
+    """Return the error for an alltoall whose array does not have one row per rank, else None."""
     if kind == "alltoall" and (x.ndim == 0 or len(x) != size):
-        return ValueError(f"alltoall wants a row for each of {counted(size, 'rank')}, got shape {x.shape}")
+        return ValueError(f"alltoall expected a row for each of {counted(size, 'rank')}, got shape {x.shape}")
     return None
 
 
 def memory_problem(kind: str, x: Array) -> Exception | None:
-    """The error of an array that cannot be sent as plain bytes, else None."""
+    """Return the error for an array that cannot be sent as plain bytes, else None."""
     library = namespace(x)
     if not isinstance(x, library.ndarray):
-        return TypeError(f"{kind} wants a numpy array, got {type(x).__module__}.{type(x).__qualname__}")
+        return TypeError(f"{kind} expected a numpy array, got {type(x).__module__}.{type(x).__qualname__}")
     if type(x) not in (library.ndarray, np.memmap):  # a mask or other rules for its elements would be lost
-        return TypeError(f"{kind} wants a plain numpy array, got {type(x).__qualname__}; pass x.view(np.ndarray)")
+        return TypeError(f"{kind} expected a plain numpy array, got {type(x).__qualname__}; pass x.view(np.ndarray)")
     if x.dtype.hasobject:
         return TypeError(f"{kind} moves bytes and cannot move Python objects (dtype {x.dtype}); use allgather_object")
     if not x.flags.c_contiguous:
-        return ValueError(f"{kind} works in place and wants a contiguous array; pass x.copy() or a view without gaps")
+        return ValueError(f"{kind} works in place: expected a contiguous array; pass x.copy() or a view without gaps")
     return None
 
 
 def reducible_copy(flat: Array, op: str) -> Array:
-    """The array that is sent in place of `flat`: kernels reduce aligned numbers only."""
-    if op and flat.dtype == bool:  # as numbers "max" is or, and "min" is and
+    """Return an aligned numeric copy of `flat` if the kernels cannot reduce it as it is, else `flat` itself."""
+    if op and flat.dtype == bool:  # on 0 and 1, "max" is logical or, and "min" is logical and
         return flat.astype(np.int32)
     return flat.copy() if op and not getattr(flat.flags, "aligned", True) else flat
 
 
 def may_overflow(x: Array, size: int) -> bool:
     """Return whether the sum of `size` arrays with integers as large as these may exceed their type."""
-    most = np.iinfo(x.dtype).max // size
-    return x.size > 0 and not (-most <= x.min() and x.max() <= most)
+    largest = np.iinfo(x.dtype).max // size
+    return x.size > 0 and not (-largest <= x.min() and x.max() <= largest)
 
 
 def integer_mean_into(x: Array, size: int, sum_up: Callable[[Array], None]) -> None:
-    """x = its mean over `size` ranks, truncated towards zero. `sum_up` sums an array over them in place. The shares and the rests
-    of their division are summed apart: the sum of x itself might overflow.
+    """Replace x by its mean over `size` ranks, truncated towards zero. `sum_up` sums an array over the ranks in place.
+
+    Quotients and remainders are summed separately, since the sum of x itself might overflow.
     """
-    rest = x.copy()  # also of an array without dims, whose remainder would be a number
-    rest %= size
+    remainder = x.copy()  # `x % size` would be a scalar for a 0-d array
+    remainder %= size
     x //= size
     sum_up(x)
-    sum_up(rest)
-    x += rest // size
-    x += (x < 0) & (rest % size > 0)
+    sum_up(remainder)
+    x += remainder // size
+    x += (x < 0) & (remainder % size > 0)
 
 
 def choice_problem(
     kind: str, root: Any, algorithm: Any, transport: Transport, in_memory: bool, on_gpu: bool = False
 ) -> Exception | None:
-    """The error of a collective whose root or algorithm is invalid, else None. in_memory: whether the ranks share memory."""
+    """Return the error for an invalid root or algorithm, else None. in_memory: whether the ranks share memory."""
     if not is_integer(root) or not 0 <= root < transport.size:
         return ValueError(f"{kind}: root {root!r} is not one of {counted(transport.size, 'rank')}, 0 to {transport.size - 1}")
     known = [name for name in ALGORITHMS if kind == "allreduce" or name in ("auto", "node", "ring")]
@@ -197,84 +202,90 @@ def choice_problem(
 
 
 def is_integer(value: Any) -> bool:
-    """True for integers of Python or numpy; False for bools, which are a mistake where a rank is wanted."""
+    """Return whether the value is a Python or numpy integer. Bools are not: as a rank they are a mistake."""
     return isinstance(value, (int, np.integer)) and not isinstance(value, bool)
 
 
 def peer_problem(kind: str, peer: Any, lane: Any, rank: int, size: int) -> Exception | None:
-    """The error of a message whose other rank or lane is invalid, else None. Who does not wait may send to this rank itself."""
+    """Return the error for an invalid peer or lane, else None. Only `send` and `receive` accept this rank itself as the peer."""
     if not is_integer(peer) or not 0 <= peer < size or (peer == rank and kind not in ("send", "receive")):
         others = "there are no others" if size == 1 else f"the others are 0 to {size - 1}"
-        return ValueError(f"{kind} wants the number of another rank, got {peer!r}; this is rank {rank} of {size}, {others}")
+        return ValueError(f"{kind} expected the number of another rank, got {peer!r}; this is rank {rank} of {size}, {others}")
     if not is_integer(lane) or lane not in (0, 1):
         return ValueError(f"{kind} has lanes 0 and 1, got {lane!r}")
     return None
 
 
 def split_problem(color: Any, order: Any) -> Exception | None:
-    """The error of a split whose color (None, a bool or an integer from 0 that MPI can carry) or key is invalid, else None."""
+    """Return the error for an invalid color or key, else None. A color is None, a bool, or a non-negative 32-bit integer."""
     if color is not None and not (isinstance(color, (bool, np.bool_)) or (is_integer(color) and 0 <= color < 1 << 31)):
-        return ValueError(f"split wants a color from 0 to 2**31 - 1, or None for a rank that wants no group, got {color!r}")
+        return ValueError(f"split expected a color from 0 to 2**31 - 1, or None for a rank that joins no group, got {color!r}")
     if order is not None and not (is_integer(order) and -(1 << 31) <= order < 1 << 31):
-        return ValueError(f"split wants a whole number of 32 bits as key, or None for the rank, got {order!r}")
+        return ValueError(f"split expected a whole number of 32 bits as key, or None for the rank, got {order!r}")
     return None
 
 
 def group_problem(ranks: Any, tag: Any, rank: int, size: int) -> Exception | None:
-    """The error of a group whose members or tag are invalid, else None."""
+    """Return the error for invalid members or an invalid tag of a group, else None."""
     members = list(ranks) if isinstance(ranks, Sequence) else []
-    if not members or not all(is_integer(one) and 0 <= one < size for one in members) or len(set(members)) < len(members):
-        return ValueError(f"group wants different ranks from 0 to {size - 1}, got {ranks!r}")
+    if (
+        not members
+        or not all(is_integer(member) and 0 <= member < size for member in members)
+        or len(set(members)) < len(members)
+    ):
+        return ValueError(f"group expected different ranks from 0 to {size - 1}, got {ranks!r}")
     if rank not in members:
         return ValueError(
-            f"group is called by its members alone: rank {rank} is none of {name_ranks([int(one) for one in members])}"
+            f"only its members call group, but rank {rank} is not among {name_ranks([int(member) for member in members])}"
         )
     if not is_integer(tag) or not 0 <= tag < 1 << 15:
-        return ValueError(f"group wants a tag from 0 to 32767, got {tag!r}")
+        return ValueError(f"group expected a tag from 0 to 32767, got {tag!r}")
     return None
 
 
 def empty_problem(shape: Any, dtype: Any) -> Exception | None:
-    """The error of a symmetric array whose shape or dtype is invalid, else None."""
+    """Return the error for an invalid shape or dtype of a symmetric array, else None."""
     try:
         kind = np.dtype(dtype)
     except TypeError:
-        return TypeError(f"symmetric_empty wants a dtype, got {dtype!r}")
+        return TypeError(f"symmetric_empty expected a dtype, got {dtype!r}")
     if kind.hasobject or kind.itemsize == 0 or kind.subdtype is not None:
         return TypeError(f"symmetric_empty makes arrays of numbers and other fixed bytes, got dtype {kind}")
     lengths = tuple(shape) if isinstance(shape, Sequence) and not isinstance(shape, str) else (shape,)
     if not all(is_integer(length) for length in lengths):
-        return TypeError(f"symmetric_empty wants a shape of whole numbers, got {shape!r}")
+        return TypeError(f"symmetric_empty expected a shape of whole numbers, got {shape!r}")
     if any(length < 0 for length in lengths) or math.prod(lengths) * kind.itemsize >= 1 << OFFSET_BITS or len(lengths) > 32:
         return ValueError(
-            f"symmetric_empty wants lengths from 0, less than 2**{OFFSET_BITS} bytes and 32 dimensions at most, got {shape!r}"
+            f"symmetric_empty expected lengths from 0, less than 2**{OFFSET_BITS} bytes and 32 dimensions at most, got {shape!r}"
         )
     return None
 
 
 def pickled(value: Any, size: int) -> tuple[bytes, Exception | None]:
-    """A value as bytes for an exchange among `size` ranks, and the error if it cannot be exchanged, else None."""
+    """Pickle a value for an exchange among `size` ranks. Return the bytes, and the error if it cannot be exchanged, else None."""
     try:
         raw = pickle.dumps(value)
-    except Exception as error:  # whatever the value's own way of being pickled raises
-        return b"", UsageError(f"allgather_object wants a value that pickle can carry, got {type(value).__qualname__}: {error}")
+    except Exception as error:  # a value's own __reduce__ may raise anything
+        return b"", UsageError(
+            f"allgather_object expected a value that pickle can carry, got {type(value).__qualname__}: {error}"
+        )
     if len(raw) * size >= 1 << 31:
         return b"", UsageError(f"allgather_object takes 2 GiB over all ranks at most, got {len(raw)} bytes of one: use arrays")
     return raw, None
 
 
 def picklable_error(error: Exception) -> Exception:
-    """The error as other ranks can have it: itself, if pickle makes the same anew."""
+    """Return the error itself if it survives pickling, else an HpcaiError with its text, to send to other ranks."""
     try:
         if type(pickle.loads(pickle.dumps(error))) is type(error):
             return error
-    except Exception:  # whatever its own way of being pickled raises
+    except Exception:  # an error's own __reduce__ may raise anything
         pass
     return HpcaiError(f"{type(error).__name__}: {error}")
 
 
 def unpickled(raw: bytes, rank: int) -> Any:
-    """The value in the bytes that `rank` has pickled."""
+    """Return the value that `rank` has pickled. Raises: UsageError if it cannot be unpickled on this rank."""
     try:
         return pickle.loads(raw)
     except Exception as error:

@@ -1,4 +1,4 @@
-"""A command on all ranks, from its arguments to its exit code."""
+"""Running a command on all ranks. At its end rank 0 prints at most one line, and every rank returns the same exit code."""
 
 from __future__ import annotations
 
@@ -28,33 +28,30 @@ def run_main(
     tell: Callable[[Arguments], object],
     asks_only: Callable[[Arguments], bool] = asks_help,
 ) -> int:
-    """Do `work` on all ranks, and return the exit code, the same on all ranks.
+    """Run `work` on all ranks, and return the exit code, which is the same on all ranks.
 
-    arguments: None: those of the command line. tell: answers on rank 0, without MPI, arguments that only ask something.
+    arguments: None: sys.argv[1:]. If `asks_only(arguments)`, as for --help, rank 0 runs `tell` instead, and MPI is not started.
     """
-    given = sys.argv[1:] if arguments is None else arguments
+    argv = sys.argv[1:] if arguments is None else arguments
     with unfailing("stderr"):
         try:
-            if asks_only(given):
+            if asks_only(argv):
                 if launch().rank == 0:
-                    tell(given)
+                    tell(argv)
                 return 0
             comm = job.init()
         except (HpcaiError, OSError) as error:
             print(f"{program}: error: {one_line(error)}", file=sys.stderr, flush=True)
             return job.exit_code(error)
-        return run_command(program, lambda: work(comm, given))
-
-
-# The end of a command, the same on all ranks: rank 0 prints one line, and every rank returns the same exit code.
+        return run_command(program, lambda: work(comm, argv))
 
 
 def run_command(program: str, work: Callable[[], object]) -> int:
-    """Call `work`, print on rank 0 why it ended early, if it did, behind the program's name, and return the exit code."""
+    """Call `work` and return the exit code. If it ends early, rank 0 prints the program's name and the reason."""
     try:
         work()
-    except Leave as left:
-        return _end(left.exit_code, f"{program}: {left}")
+    except Leave as leave:
+        return _end(leave.exit_code, f"{program}: {leave}")
     except (HpcaiError, OSError, MemoryError) as error:
         _raise_unless_on_all_ranks(error)
         try:
@@ -67,7 +64,7 @@ def run_command(program: str, work: Callable[[], object]) -> int:
 def _raise_unless_on_all_ranks(error: HpcaiError | OSError | MemoryError) -> None:
     """Return if all ranks have the error. Raise an error that only some ranks have; the excepthook then ends the job."""
     if isinstance(error, MemoryError):
-        error = HpcaiError(one_line(error))  # of which the excepthook prints one line, not a traceback
+        error = HpcaiError(one_line(error))  # so that the excepthook prints one line, not a traceback
     if isinstance(error, (StallError, RankFailed)):
         raise error  # asking the other ranks would mean waiting for them again
     if job.survives_failures():
@@ -79,9 +76,9 @@ def _raise_unless_on_all_ranks(error: HpcaiError | OSError | MemoryError) -> Non
 
 
 def _end(code: int, text: str = "") -> int:
-    """Print the text on rank 0 of the ranks that are left (job.init() returns them), and end with this code."""
+    """Print the text on rank 0 of the surviving ranks, which job.init() returns, and end with this exit code."""
     if text and job.init().rank == 0:
         print(text, file=sys.stderr, flush=True)
     for number in (signal.SIGUSR1, signal.SIGTERM):
-        signal.signal(number, signal.SIG_IGN)  # a signal has no effect any more
+        signal.signal(number, signal.SIG_IGN)  # it is too late to react to a signal
     return job.end(code)

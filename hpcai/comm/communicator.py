@@ -35,23 +35,23 @@ T = TypeVar("T")
 
 
 BARRIER_KEY = checks.key(0, "barrier", None, "", 0, "auto", None)
-"""The key of a meeting within a call."""
+"""The key of a barrier inside a call."""
 
 
 def _no_fast_path(kind: str, x: Array, op: str, root: int) -> int:
-    """The fast path of ranks that do not share memory."""
+    """Stand in for the fast path if the ranks do not share memory."""
     return node.NOT_HERE
 
 
 @stacks.communicator
 class Communicator:
-    """A group of ranks. `hpcai.init()` gives the one of all ranks; `split` makes smaller ones.
+    """A group of ranks. `hpcai.init()` returns the communicator of all ranks; `split` makes smaller communicators.
 
-    Threads of a program may call one at a time: while one calls, the others compute or wait for it. Calls raise UsageError while
-    another thread makes calls, in a forked child, within another call (as from a signal handler), while a `Background` carries
-    this thread's calls, and after a call that ended half-way, as by an exception of a signal handler or a StallError. What needs
-    no other rank (rank, size, chunk) never does. An invalid argument of a collective on one rank raises its error there, and
-    RankMismatch on the others.
+    Threads of a program may call one at a time: while one thread calls, the others compute or wait for it. Calls raise UsageError
+    while another thread makes calls, in a forked child, within another call (as from a signal handler), while a `Background` runs
+    this thread's calls, and after a call was interrupted half-way, as by a signal handler's exception or a StallError. `rank`,
+    `size` and `chunk` need no other rank and always work. If one rank passes an invalid argument to a collective, that rank
+    raises the argument's error, and the other ranks raise RankMismatch.
 
     >>> from hpcai.comm import threads
     >>> def program(comm):
@@ -62,7 +62,7 @@ class Communicator:
     """
 
     def __init__(self, transport: Transport, parent: Communicator | None = None, number: int | None = None):
-        """number: by which the ranks know this one among those of `parent`; default: the number of the parent's splits."""
+        """Collective. number: identifies this communicator among the children of `parent`; default: its count of splits."""
         self.transport = transport
         self.rank, self.size = transport.rank, transport.size
         self._calls = self._splits = 0
@@ -97,7 +97,7 @@ class Communicator:
     # Groups and memory.
 
     def split_by_node(self) -> Communicator:
-        """The communicator of the ranks on this rank's node, the same object at each call. The first call is collective."""
+        """Return the communicator of the ranks on this node, the same object at each call. The first call is collective."""
         return self._node or self._split_by_node()
 
     @property
@@ -131,10 +131,10 @@ class Communicator:
         return None if transport is None else Communicator(transport, self)
 
     def group(self, ranks: Sequence[int], tag: int = 0) -> Communicator:
-        """Make a communicator of some ranks. Only these call it, where `split` is called by all.
+        """Make a communicator of some ranks. Only the members call it, whereas all ranks call `split`.
 
-        Args:   ranks: the members, by their ranks here, in the order of their new ranks; this rank is one of them.
-                tag: from 0 to 32767, equal on the members; another one for groups that several threads make at once.
+        Args:   ranks: the members' ranks in this communicator, in their new order; this rank must be among them.
+                tag: from 0 to 32767, equal on the members. Groups that several threads make at once need different tags.
         Returns: the communicator of these ranks.
         Raises: ValueError (no such ranks or tag; this rank is no member).
         """
@@ -145,7 +145,7 @@ class Communicator:
 
     @exclusive
     def symmetric_empty(self, shape: int | Sequence[int], dtype: Any = np.float32, xp: Any = np) -> Array:
-        """An uninitialised *symmetric* array: collectives on it and on its slices need no copy where ranks share memory.
+        """Return an uninitialised *symmetric* array: if ranks share memory, collectives on it and on its slices copy nothing.
 
         Collective: every rank makes one of the same shape and dtype. Its memory is freed when the array and all its views are
         gone on all ranks, which may be after the communicator.
@@ -157,15 +157,19 @@ class Communicator:
         Raises: ValueError (negative lengths, 2**40 bytes or more), TypeError (dtype of objects or without bytes).
         """
         problem = checks.empty_problem(shape, dtype)
-        wanted = np.broadcast_to(np.empty((), dtype), shape) if problem is None else None  # shape and dtype without the memory
-        if xp is not np and wanted is not None and (found := device.symmetric_empty(self, xp, wanted.shape, dtype)) is not None:
-            return found
-        self._agree("symmetric_empty", wanted, problem=problem)
-        made = None if self._memory is None else self._memory.empty(shape, dtype)
-        return xp.empty(shape, dtype) if made is None or xp is not np else made
+        template = np.broadcast_to(np.empty((), dtype), shape) if problem is None else None  # shape and dtype without the memory
+        if (
+            xp is not np
+            and template is not None
+            and (on_gpu := device.symmetric_empty(self, xp, template.shape, dtype)) is not None
+        ):
+            return on_gpu
+        self._agree("symmetric_empty", template, problem=problem)
+        shared = None if self._memory is None else self._memory.empty(shape, dtype)
+        return xp.empty(shape, dtype) if shared is None or xp is not np else shared
 
     def adopt(self, x: Array) -> Array:
-        """Return a *symmetric* copy of `x`, to take its place where the same array is reduced again and again.
+        """Return a *symmetric* copy of `x`, to use instead of `x` if the same array is reduced repeatedly.
 
         Collective: every rank gives an array of the same shape and dtype. `x` itself stays as it is and may be dropped. As with
         `symmetric_empty` the copy is an ordinary array where the ranks do not share memory. It is C-contiguous; torch.from_numpy
@@ -179,10 +183,10 @@ class Communicator:
         """
         xp = namespace(x)
         if not isinstance(x, xp.ndarray):
-            raise TypeError(f"adopt wants a numpy array, got {type(x).__name__}")
-        made = self.symmetric_empty(x.shape, x.dtype, xp)
-        made[...] = x
-        return made
+            raise TypeError(f"adopt expected a numpy array, got {type(x).__name__}")
+        symmetric = self.symmetric_empty(x.shape, x.dtype, xp)
+        symmetric[...] = x
+        return symmetric
 
     def empty(self, shape: int | Sequence[int], dtype: Any = np.float32) -> Array:
         """Deprecated: the earlier name of `symmetric_empty`."""
@@ -201,24 +205,24 @@ class Communicator:
 
     @property
     def staged_bytes(self) -> staging.Limits:
-        """Up to so many bytes ordinary arrays pass through shared segments; zeros where the ranks do not share memory."""
+        """The sizes up to which ordinary arrays pass through shared segments; zeros if the ranks do not share memory."""
         return staging.uniform_limits(0) if self._memory is None else self._memory.staged
 
     @contextlib.contextmanager
     def staged_up_to(self, limit_bytes: int) -> Iterator[None]:
-        """Have ordinary arrays up to this size pass through shared segments meanwhile (see shared_memory/staging.py). Equal on
-        all ranks.
+        """Within this context, pass ordinary arrays up to this size through shared segments (see shared_memory/staging.py). The
+        limit must be equal on all ranks.
 
         Raises: ValueError where the ranks do not share memory.
         """
         if self._memory is None:
             raise ValueError("staged_up_to is for ranks that share memory")
-        before = self._memory.staged
+        previous = self._memory.staged
         self._memory.stage(staging.uniform_limits(limit_bytes))
         try:
             yield
         finally:
-            self._memory.stage(before)
+            self._memory.stage(previous)
 
     @property
     def notices_ends(self) -> bool:
@@ -226,28 +230,28 @@ class Communicator:
         return self._memory is None or self._memory.notices_ends
 
     def addresses(self, x: Array) -> list[int] | None:
-        """The address in this process of each rank's part of the symmetric array `x`, by rank; None if `x` is not symmetric."""
+        """Return the address in this process of each rank's part of the symmetric array `x`; None if `x` is not symmetric."""
         return None if self._memory is None or namespace(x) is not np else self._memory.addresses(x)
 
     def parts(self, x: Array) -> list[Array] | None:
-        """Each rank's part of the symmetric array `x`, by rank, as arrays of this process; None if `x` is not symmetric.
+        """Return each rank's part of the symmetric array `x`, as arrays of this process; None if `x` is not symmetric.
 
-        What another rank writes there can be read once a message of that rank, or a collective, has come after it. These arrays
-        keep the memory in use, as `x` does.
+        Another rank's writes are visible after a later message from that rank, or a later collective. These arrays keep the
+        memory in use, as `x` does.
         """
         return None if self._memory is None or namespace(x) is not np else self._memory.parts(x)
 
     def chunk(self, n: int, rank: int | None = None) -> slice:
-        """The slice of an array of n elements that `reduce_scatter` leaves with `rank` (default: this rank).
+        """Return the slice of an array of n elements that `reduce_scatter` leaves with `rank` (default: this rank).
 
         Chunks are contiguous, in rank order, and differ in length by one element at most. Raises: ValueError (n is negative or no
         integer; there is no such rank).
         """
         rank = self.rank if rank is None else rank
         if not checks.is_integer(n) or n < 0:
-            raise ValueError(f"chunk wants a number of elements from 0, got {n!r}")
+            raise ValueError(f"chunk expected a number of elements from 0, got {n!r}")
         if not checks.is_integer(rank) or not 0 <= rank < self.size:
-            raise ValueError(f"chunk wants a rank from 0 to {self.size - 1}, got {rank!r}")
+            raise ValueError(f"chunk expected a rank from 0 to {self.size - 1}, got {rank!r}")
         return schedule.split(int(n), self.size, int(rank))
 
     # Waiting.
@@ -259,38 +263,39 @@ class Communicator:
 
     @property
     def waiting_since(self) -> float:
-        """When this rank began to wait for others in a call here, by time.monotonic(), in seconds; 0 while it does not wait."""
+        """The time.monotonic() at which this rank began its current wait on this communicator; 0 while it does not wait."""
         return max(self.transport.waiting_since, self._memory.native.waiting_since if self._memory is not None else 0.0)
 
     @property
     def waited_s(self) -> float:
-        """Seconds that this rank has waited for others to come to collectives here, in all. The first microseconds of a wait do
-        not count, nor does the transfer of data by messages. The slowest rank waits least.
+        """The total seconds that this rank has waited for other ranks to arrive in this communicator's collectives.
+
+        The first microseconds of a wait do not count, nor does the transfer of data by messages. The slowest rank waits least.
         """
         return self.transport.waited_s + (self._memory.native.waited_s if self._memory is not None else 0.0)
 
     def missing(self) -> list[int] | None:
-        """The ranks for which this rank waits; None without shared memory, where they must be asked (see watchdog/watch.py).
+        """Return the ranks that this rank waits for; None without shared memory, where only watchdog/watch.py can find them.
 
         May be called on any thread.
         """
         return None if self._memory is None else self._memory.native.missing()
 
     def set_timeout(self, seconds: float) -> None:
-        """Set how long this rank waits for others in a call before StallError ends the job.
+        """Set the timeout: how long this rank waits for other ranks in a call before StallError ends the job.
 
-        The limit is that of this communicator and of all that were or will be split from the same one. By default it is
+        The timeout applies to this communicator and to all that were or will be split from the same world. By default it is
         $HPCAI_TIMEOUT_S, else 300 s.
 
         Args:   seconds: above 0, 1e7 at most.
         Raises: UsageError (other values).
         """
         seconds = timeouts.set_timeout(seconds)
-        for one in self.family:
-            one.limit_waits(seconds)
+        for comm in self.family:
+            comm.limit_waits(seconds)
 
     def limit_waits(self, seconds: float) -> None:
-        """Set the limit of `set_timeout` for this communicator alone."""
+        """Set the timeout of this communicator only."""
         self.transport.timeout_s = seconds
         if self._memory is not None:
             self._memory.native.timeout_s = seconds
@@ -308,10 +313,10 @@ class Communicator:
                 algorithm: "node" (shared memory, see node.py), "hierarchical" (shared memory on each node, a ring between
                 them), "ring" or "halving_doubling" (messages, see ring.py, halving.py), "mpi" for the library's own
                 MPI_Allreduce, "nccl" for NVIDIA's library; "auto" is $HPCAI_ALGORITHM if set, else "node" where the ranks share
-                memory, else the algorithm that the cost model predicts to be fastest (see select.py).
+                memory, else the algorithm that the cost model predicts to be fastest (see cost_model.py).
         Returns: `x`.
         Raises: TypeError (no plain numpy array, or a dtype that is not listed), ValueError (not contiguous, read-only, unknown op
-                or algorithm), RankMismatch (ranks disagree), StallError (a rank did not come in time), RankFailed (a rank ended).
+                or algorithm), RankMismatch (ranks disagree), StallError (a rank missed the timeout), RankFailed (a rank ended).
         Cost:   node: P reads and P writes of every element in all for symmetric arrays, 3 + P passes through the cache for
                 others, 1 barrier for short messages, else 2. Ring: 2(P-1)/P n elements sent per rank.
         """
@@ -321,12 +326,12 @@ class Communicator:
     def iallreduce(self, x: Array, op: str = "sum", *, algorithm: str = "auto") -> Request:
         """Start an `allreduce` on a background thread, so that this thread can compute meanwhile.
 
-        Several may be under way, also on other communicators; they run in the order in which they were started. Until they are
+        Several may be in flight, also on other communicators; they run in the order in which they were started. Until they are
         waited for, other calls of this thread on communicators raise UsageError. Where MPI serves the main thread only (below
-        MPI_THREAD_SERIALIZED), `wait` runs them, or `done`.
+        MPI_THREAD_SERIALIZED), `wait` or `done` runs them.
 
-        Args:   x, op, algorithm: as of `allreduce`; do not use `x` before `wait`.
-        Returns: a request, whose `wait()` gives `x`.
+        Args:   x, op, algorithm: as for `allreduce`; do not use `x` before `wait`.
+        Returns: a request, whose `wait()` returns `x`.
         Raises: by `wait`, as `allreduce`.
         """
         carrier = of_this_thread() if self.transport.serves_threads() else Deferred()
@@ -335,7 +340,7 @@ class Communicator:
     def reduce_scatter(self, x: Array, op: str = "sum", *, algorithm: str = "auto") -> Array:
         """Reduce `x` over all ranks and keep only this rank's chunk; the rest of `x` is undefined afterwards.
 
-        Args:   x, op: as of `allreduce`.
+        Args:   x, op: as for `allreduce`.
                 algorithm: "auto", "node" or "ring".
         Returns: the view `x.reshape(-1)[comm.chunk(x.size)]`.
         Raises: as `allreduce`.
@@ -359,37 +364,37 @@ class Communicator:
         return x
 
     def allgather_each(self, arrays: Iterable[Array]) -> Iterator[Array]:
-        """`allgather` of several arrays in turn: while one is under way, the next is taken from `arrays`, which may take time.
+        """Run `allgather` on several arrays in turn. While one array is in flight, `arrays` can compute the next.
 
         Args:   arrays: yields arrays in which this rank has written its chunk; on all ranks equally many, of equal shapes and
-                dtypes. One may be written anew when the next but one is taken.
-        Returns: an iterator over the gathered arrays, in order; each comes after the next one was taken.
+                dtypes. The memory of array i may be reused for array i + 2.
+        Returns: an iterator over the gathered arrays, in order; it yields array i after taking array i + 1.
         Raises: as `allgather`; the ranks' calls are compared at the first array only.
         """
-        if self._travels:
+        if self._uses_messages:
             yield from pipelined.through_host(arrays, partial(pipelined.allgather_each, self, self._agree_on))
         else:
             yield from pipelined.allgather_in_turn(self, arrays)
 
     def exchange_each(self, arrays: Iterable[Array], own: Callable[[Array], Array]) -> Iterator[Array]:
-        """`alltoall` of several arrays in turn, and after each `allgather` of what `own` makes of it: while arrays are under way
-        the next is taken from `arrays`, and the one before is used.
+        """For several arrays in turn, run `alltoall`, apply `own` to the received rows, and `allgather` its result. While arrays
+        are in flight, `arrays` can compute the next array, and the caller can use the previous result.
 
-        Args:   arrays: yields arrays as for `alltoall`; on all ranks equally many, of equal shapes and dtypes. One may be written
-                anew when the next but one is taken.
-                own: gets the rows that all ranks sent here, in an array like the one sent, valid until the next call; returns an
-                array in which this rank has written its chunk, as for `allgather`. It may write there anew in the next call but
-                one.
+        Args:   arrays: yields arrays as for `alltoall`; on all ranks equally many, of equal shapes and dtypes. The memory of
+                array i may be reused for array i + 2.
+                own: takes the rows that this rank received, in an array like the sent array, valid until its next call. It
+                    returns
+                an array in which this rank has written its chunk, as for `allgather`; call i + 2 may reuse the array of call i.
         Returns: an iterator over the gathered arrays, in order.
         Raises: as `allgather`; the ranks' calls are compared at the first array only.
         """
-        if self._travels:
+        if self._uses_messages:
             yield from pipelined.through_host(arrays, partial(pipelined.exchange_each, self, self._agree_on), own)
         else:
             yield from pipelined.exchange_in_turn(self, arrays, own)
 
     @property
-    def _travels(self) -> bool:
+    def _uses_messages(self) -> bool:
         """Whether arrays go to the other ranks by messages."""
         return self.size > 1 and self._memory is None
 
@@ -414,7 +419,7 @@ class Communicator:
 
         Args:   x: contiguous array (size, ...) of any dtype without Python objects; equal shape and dtype on all ranks.
         Returns: `x`.
-        Raises: as `allreduce`; ValueError (not a row for each rank).
+        Raises: as `allreduce`; ValueError (not one row per rank).
         Cost:   x.nbytes (P-1)/P sent per rank; through shared memory where the ranks share it, else by messages.
         """
         self._collective("alltoall", x, "", 0, "auto")
@@ -426,30 +431,30 @@ class Communicator:
         Args:   x: contiguous array of any dtype without Python objects, 2**30 bytes at most; do not change it before `wait()`.
                 to: another rank.
                 lane: 0 or 1; messages from one rank to another arrive in order within a lane.
-        Returns: the message under way, with `wait()` and `done()`.
+        Returns: the message in flight, with `wait()` and `done()`.
         Raises: ValueError (no other rank, no lane, not contiguous, too long), TypeError (dtype of objects, no plain array).
         """
-        return self._under_way(message.isend, x, to, lane)
+        return self._start_message(message.isend, x, to, lane)
 
     def irecv(self, x: Array, source: int, lane: int = 0) -> Pending:
         """Start to receive into `x` from rank `source`.
 
-        Args:   x: contiguous, writeable array of the sender's shape and dtype; its values are there after `wait()`.
+        Args:   x: contiguous, writeable array of the sender's shape and dtype; it holds the values after `wait()`.
                 source: another rank.
                 lane: 0 or 1, as the sender's.
-        Returns: the message under way, with `wait()` and `done()`.
+        Returns: the message in flight, with `wait()` and `done()`.
         Raises: as `isend`; ValueError (read-only); by `wait`, RankMismatch if the sender's array has another dtype or shape.
         """
-        return self._under_way(message.irecv, x, source, lane)
+        return self._start_message(message.irecv, x, source, lane)
 
     def send(self, x: Array, to: int, lane: int = 0) -> Pending:
         """Send a copy of `x` to rank `to`, and return at once: `x` may be changed, and all ranks may send before they receive.
 
-        Args:   as of `isend`; `to` may be this rank.
-        Returns: the message under way; you need not wait for it.
+        Args:   as for `isend`; `to` may be this rank.
+        Returns: the message in flight; you need not wait for it.
         Raises: as `isend`.
         """
-        return self._under_way(message.send, x, to, lane)
+        return self._start_message(message.send, x, to, lane)
 
     def recv(self, x: Array, source: int, lane: int = 0) -> Array:
         """Receive into `x` from rank `source`, and return `x`. Arguments and errors as `irecv` and its `wait`."""
@@ -457,16 +462,16 @@ class Communicator:
         return x
 
     def receive(self, x: Array, source: int, lane: int = 0) -> Pending:
-        """As `irecv`, for an array of any dtype and shape with as many bytes as the sender's; `source` may be this rank."""
-        return self._under_way(message.receive, x, source, lane)
+        """Start to receive like `irecv`, into any dtype and shape with as many bytes as were sent; `source` may be this rank."""
+        return self._start_message(message.receive, x, source, lane)
 
-    def _under_way(self, begin: Callable[..., message.Message], x: Array, peer: int, lane: int) -> message.Message:
-        """Begin a message, and keep it until it has ended, since its array may have no other owner."""
-        self.guard.check(begin.__name__)
-        self._messages = [one for one in self._messages if not one.advance()]
-        made = begin(self, x, peer, lane)
-        self._messages.append(made)
-        return made
+    def _start_message(self, start: Callable[..., message.Message], x: Array, peer: int, lane: int) -> message.Message:
+        """Start a message, and keep it until it has ended, since nothing else may keep its array alive."""
+        self.guard.check(start.__name__)
+        self._messages = [request for request in self._messages if not request.advance()]
+        started = start(self, x, peer, lane)
+        self._messages.append(started)
+        return started
 
     @exclusive
     def barrier(self) -> None:
@@ -485,7 +490,7 @@ class Communicator:
         """
         raw, problem = checks.pickled(value, self.size)
         self._agree("allgather_object", problem=problem)
-        return [checks.unpickled(one, self.transport.ranks[rank]) for rank, one in enumerate(self.transport.exchange(raw))]
+        return [checks.unpickled(pickle, self.transport.ranks[rank]) for rank, pickle in enumerate(self.transport.exchange(raw))]
 
     exchange = allgather_object
     """An earlier name of `allgather_object`."""
@@ -505,10 +510,10 @@ class Communicator:
                     outcome = (work(), None)
             except Exception as error:
                 raised, outcome = error, (None, checks.picklable_error(error))
-        result, failure = self.allgather_object(outcome)[0]
+        root_result, failure = self.allgather_object(outcome)[0]
         if raised is not None or failure is not None:
             raise raised or failure
-        return result
+        return root_result
 
     def on_all(self, work: Callable[[], T]) -> T:
         """Run `work` on every rank, and raise on all ranks if it fails on any. Collective.
@@ -537,8 +542,10 @@ class Communicator:
         self._agree("leave")
 
     def _leave_after_interruption(self) -> bool:
-        """If a signal handler has ended a call in shared memory on any rank, wait by messages until all ranks' programs have
-        ended, and return True. So the handlers can finish their checkpoints, and the job has the program's exit code.
+        """If a signal handler has interrupted a shared-memory call on any rank, wait until all ranks' programs have ended, and
+        return True.
+
+        The wait uses messages. It lets the handlers finish their checkpoints, and the job end with the program's exit code.
         """
         if self._memory is None or self._memory.native.first_to_leave()[1] != node.INTERRUPTED:
             return False
@@ -547,25 +554,25 @@ class Communicator:
             return self.transport.agree(BARRIER_KEY)
         return False
 
-    # Checks, and the way to an algorithm.
+    # Checks, and the dispatch to an algorithm.
 
     def _collective(self, kind: str, x: Array, op: str, root: int, algorithm: str) -> None:
-        """Run the call on `x`: in shared memory by one native call, else after the checks here and against the other ranks."""
+        """Run the collective on `x`: by one native call on the shared-memory fast path, else by `_checked_collective`."""
         if algorithm == "auto":
             try:
                 status = self._fast_path(kind, x, op, root)
-            except BaseException as error:  # of a signal handler, within the call or right after it
+            except BaseException as error:  # from a signal handler, within the call or right after it
                 if self._memory is not None and self._memory.native.interrupted:
                     self.guard.failed(error)
                 raise
             if status == node.DONE:
                 return
             if status != node.NOT_HERE:
-                self._refuse(status, kind, x, op, root, algorithm, None)
+                self._handle_failure(status, kind, x, op, root, algorithm, None)
         self._checked_collective(kind, x, op, root, algorithm)
 
     def _checked_collective(self, kind: str, x: Array, op: str, root: int, algorithm: str) -> None:
-        """Check the call here and against the other ranks', then run it."""
+        """Check the arguments, compare the call with the other ranks' calls, and run it."""
         if self.size > 1:
             self.guard.enter(kind)
         try:
@@ -586,13 +593,13 @@ class Communicator:
             if problem is not None or self._memory is None or algorithm not in ("auto", "node"):
                 self._agree(kind, x, op, root, problem, algorithm)
             flat = x.reshape(-1)
-            moved = checks.reducible_copy(flat, op)
+            reducible = checks.reducible_copy(flat, op)
             if self._memory is not None and algorithm in ("auto", "node"):
-                self._in_memory(kind, x, moved, op, root, algorithm)
+                self._in_memory(kind, x, reducible, op, root, algorithm)
             elif self.size > 1 and flat.size:
-                self._over_transport(kind, moved, op, root, algorithm)
-            if moved is not flat:
-                flat[...] = moved
+                self._over_transport(kind, reducible, op, root, algorithm)
+            if reducible is not flat:
+                flat[...] = reducible
         except BaseException as error:
             if self.size > 1:
                 self.guard.failed(error)
@@ -602,14 +609,14 @@ class Communicator:
                 self.guard.leave()
 
     def _meet(self, kind: str) -> None:
-        """Return when the hosts of all ranks have come, within a call of this kind that they have compared."""
+        """Wait for the hosts of all ranks: a barrier inside a call of this kind, which the ranks have already compared."""
         assert self._memory is not None
         status = self._memory.native.agree(BARRIER_KEY)
         if status != node.DONE:
-            self._refuse(status, kind, None, "", 0, "auto", None)
+            self._handle_failure(status, kind, None, "", 0, "auto", None)
 
     def _in_memory(self, kind: str, x: Array, flat: Array, op: str, root: int, algorithm: str) -> None:
-        """Run this call of `x` on its elements `flat` in shared memory, which compares the ranks' calls too."""
+        """Run the collective on `flat`, the elements of `x`, in shared memory. The kernel also compares the ranks' calls."""
         assert self._memory is not None
         self._calls += 1
         status = self._memory.native.collective(
@@ -622,7 +629,7 @@ class Communicator:
             checks.key(self.rank, kind, x, op, root, algorithm, None, self.guard.thread),
         )
         if status != node.DONE:
-            self._refuse(status, kind, x, op, root, algorithm, None)
+            self._handle_failure(status, kind, x, op, root, algorithm, None)
             self._in_memory(kind, x, flat, op, root, algorithm)
 
     def _over_transport(self, kind: str, flat: Array, op: str, root: int, algorithm: str) -> None:
@@ -643,7 +650,7 @@ class Communicator:
         ALGORITHMS["ring" if algorithm == "node" else algorithm].run(flat, self.transport, self._two_levels, op)
 
     def selection(self) -> cost_model.Selection:
-        """The shape and constants by which "auto" chooses an algorithm over the transport. The first call is collective."""
+        """Return the shape and constants by which "auto" chooses an algorithm over messages. The first call is collective."""
         if self._choice is None:
             self._choice = cost_model.agree(self.transport)
         return self._choice
@@ -654,7 +661,7 @@ class Communicator:
         return self.selection()
 
     def _two_levels(self) -> hierarchical.Levels | None:
-        """The levels of nodes and rails, or None where there are not two. The first call is collective."""
+        """Return the nodes and rails, or None if the ranks do not form both levels. The first call is collective."""
         if not self._asked_levels:
             with self.guard.nested():
                 self._levels, self._asked_levels = hierarchical.split_levels(self), True
@@ -669,7 +676,7 @@ class Communicator:
         problem: Exception | None = None,
         algorithm: str = "auto",
     ) -> None:
-        """Compare this call with the other ranks'; all raise if they differ or if one of them has a `problem`."""
+        """Compare this call with the other ranks' calls. All ranks raise if the calls differ or if any rank has a `problem`."""
         self._calls += 1
         if self.size > 1:
             key = checks.key(self.rank, kind, x, op, choice, algorithm, problem, self.guard.thread)
@@ -678,19 +685,20 @@ class Communicator:
             else:
                 status = node.DONE if self.transport.agree(key) else node.MISMATCH
             if status != node.DONE:
-                self._refuse(status, kind, x, op, choice, algorithm, problem)
+                self._handle_failure(status, kind, x, op, choice, algorithm, problem)
                 if problem is None and namespace(x) is np:
                     self._agree(kind, x, op, choice, problem, algorithm)
         if problem is not None:
             self.guard.agreed(problem)
             raise problem
 
-    def _refuse(
+    def _handle_failure(
         self, status: int, kind: str, x: Array | None, op: str, choice: int, algorithm: str, problem: Exception | None
     ) -> None:
-        """Raise the error of a call that ended with this status, but not its own `problem`.
+        """Raise the error of a call that ended with this status, except this rank's own `problem`, which the caller raises.
 
-        Returns if all ranks make the same call, but only some on GPUs. Then arrays go by the hosts from now on, this call's too.
+        If all ranks make the same call, but only some on GPUs, return instead. From then on arrays go through host memory,
+        including this call's array.
         """
         if status == node.NESTED:
             self._calls -= 1
@@ -699,21 +707,21 @@ class Communicator:
             assert self._memory is not None
             try:
                 self._memory.raise_failure(status, kind)
-            except BaseException as error:  # here also of a call that took the fast path
+            except BaseException as error:  # the fast path has not entered the guard, so record the failure here
                 self.guard.failed(error)
                 raise
-        mine = (
+        description = (
             f"{kind}, which failed there: {problem}" if problem else checks.describe(kind, x, op, choice, self.calls, algorithm)
         )
         if self.guard.thread:
-            mine += f" on thread {threading.current_thread().name!r}"
+            description += f" on thread {threading.current_thread().name!r}"
         key = checks.key(0, kind, x, op, choice, algorithm, problem, self.guard.thread)
-        told = self.transport.exchange((mine, key, checks.without_device(key)))
-        self._mixed = len({one[1] for one in told}) > len({one[2] for one in told}) == 1
+        calls = self.transport.exchange((description, key, checks.without_device(key)))
+        self._mixed = len({call[1] for call in calls}) > len({call[2] for call in calls}) == 1
         if not self._mixed:
-            self._disagree([one[0] for one in told], problem)
+            self._raise_mismatch([call[0] for call in calls], problem)
 
-    def _disagree(self, calls: list[str], problem: Exception | None) -> None:
+    def _raise_mismatch(self, calls: list[str], problem: Exception | None) -> None:
         if problem is None:
             if ulfm.enabled() and len(set(calls)) == 1:
                 raise RankFailed("all ranks make the same call, but their comparison came out wrong: a rank failed in it")

@@ -27,8 +27,9 @@ FILE = "allreduce"
 
 
 class Constants(NamedTuple):
-    """Seconds of a message, of a byte over the network and of a byte folded; of a collective on a node and of a byte in it; of
-    the library's MPI_Allreduce and of a byte in it (0: not measured)."""
+    """The seconds of a message, of a byte over the network, of a folded byte, of a collective on a node and of each byte in it,
+    and of the library's MPI_Allreduce and of each byte in it (0: not measured).
+    """
 
     message_s: float = 30e-6
     network_byte_s: float = 0.5e-9
@@ -40,7 +41,7 @@ class Constants(NamedTuple):
 
 
 def terms(algorithm: str, nbytes: int, shape: WorldShape) -> list[float]:
-    """The factors of `Constants`, in their order, in the time of an all-reduce of `nbytes` bytes.
+    """Return the factor of each field of `Constants`, in order, in the time of an all-reduce of `nbytes` bytes.
 
     >>> terms("ring", 1000, Shape(nodes=2, per_node=1, ranks=2))
     [2, 1000.0, 0, 0, 0, 0, 0]
@@ -49,19 +50,19 @@ def terms(algorithm: str, nbytes: int, shape: WorldShape) -> list[float]:
 
 
 def predict(algorithm: str, nbytes: int, shape: WorldShape, constants: Constants) -> float:
-    """The predicted seconds of an all-reduce of `nbytes` bytes."""
+    """Return the predicted seconds of an all-reduce of `nbytes` bytes."""
     return float(np.dot(terms(algorithm, nbytes, shape), constants))
 
 
 def candidates(shape: WorldShape, constants: Constants) -> list[str]:
-    """Names of the algorithms that can run on this shape; "mpi" only if it was measured."""
+    """Return the names of the algorithms that can run on this shape; "mpi" only if it was measured."""
     known = [name for name in ALGORITHMS if name != "mpi" or constants.library_byte_s]
     return [name for name in known if ALGORITHMS[name].supports(shape)]
 
 
 @lru_cache(maxsize=256)
 def choose(nbytes: int, shape: WorldShape, constants: Constants) -> str:
-    """The name of the algorithm with the shortest predicted time.
+    """Return the name of the algorithm with the shortest predicted time.
 
     >>> [choose(nbytes, Shape(16, 1, 16), Constants()) for nbytes in (8, 1 << 30)]
     ['halving_doubling', 'ring']
@@ -70,7 +71,7 @@ def choose(nbytes: int, shape: WorldShape, constants: Constants) -> str:
 
 
 def fit(measured: Sequence[tuple[str, int, float]], shape: WorldShape) -> Constants:
-    """The non-negative constants that fit measurements (algorithm, bytes, seconds) best, by least squares of relative errors."""
+    """Fit non-negative constants to measurements (algorithm, bytes, seconds), by least squares of the relative errors."""
     seconds = np.array([row[2] for row in measured])
     rows = np.array([terms(name, nbytes, shape) for name, nbytes, _ in measured]) / seconds[:, None]
     known = rows.any(0)
@@ -80,7 +81,7 @@ def fit(measured: Sequence[tuple[str, int, float]], shape: WorldShape) -> Consta
 
 
 def _nonnegative(rows: Array) -> Array:
-    """Least squares of rows @ values = 1 with values >= 0: while values are negative, the most negative one is set to 0."""
+    """Solve rows @ values = 1 by least squares with values >= 0: fix the most negative value at 0 until none is negative."""
     scale = np.abs(rows).max(0)
     active = np.arange(rows.shape[1])
     while len(active):
@@ -103,41 +104,41 @@ class Selection(NamedTuple):
 
 
 def agree(transport: Transport) -> Selection:
-    """The choice of all ranks of `transport`: rank 0 reads the cache. Collective."""
+    """Return the same selection on all ranks of `transport`; rank 0 reads the cache. Collective."""
     on_node = Counter(transport.exchange(transport.node_color()))
     sizes = set(on_node.values())
     shape = WorldShape(len(on_node), sizes.pop() if len(sizes) == 1 else 0, transport.size)
     constants, source = transport.exchange(load(transport.describe(), shape) if transport.rank == 0 else None)[0]
-    if ulfm.enabled():  # the library's sums are not to be trusted when a rank fails in them
+    if ulfm.enabled():  # the library's sums may be wrong if a rank fails during them
         constants = constants._replace(library_call_s=0.0, library_byte_s=0.0)
     return Selection(shape, constants, source)
 
 
 def key(library: str, shape: WorldShape) -> str:
-    """The cache's key: machine, MPI library and world shape in words."""
+    """Return the cache's key, which names the world shape, the machine and the MPI library."""
     return f"{shape.ranks} ranks, {shape.nodes} nodes on {tuning_cache.machine()}; {library}"
 
 
 def load(library: str, shape: WorldShape) -> tuple[Constants, str]:
-    """Constants for this machine, and their source: "tuned" (for this shape), "tuned for another shape", or "untuned".
+    """Return the constants for this machine, and their source: "tuned" (for this shape), "tuned for another shape", or "untuned".
 
-    A shape that was not tuned takes the constants of one that was, except those of the library, which hold for one shape only.
+    An untuned shape takes the constants of a tuned shape, except the library's constants, which hold for one shape only.
     """
-    wanted = key(library, shape)
-    known = _read()
-    if wanted in known:
-        return known[wanted], "tuned"
-    machine = wanted.split(" on ", 1)[1]
-    for name in sorted(known):
+    cache_key = key(library, shape)
+    tuned = _read()
+    if cache_key in tuned:
+        return tuned[cache_key], "tuned"
+    machine = cache_key.split(" on ", 1)[1]
+    for name in sorted(tuned):
         if name.split(" on ", 1)[-1] == machine:
-            return known[name]._replace(library_call_s=0.0, library_byte_s=0.0), "tuned for another shape"
+            return tuned[name]._replace(library_call_s=0.0, library_byte_s=0.0), "tuned for another shape"
     return Constants(), "untuned"
 
 
 def save(constants: Constants, library: str, shape: WorldShape) -> Path:
     """Add or replace the constants of this machine and shape in the cache; returns its path. Raises: OSError."""
-    known = {name: entry._asdict() for name, entry in _read().items()}
-    return tuning_cache.write(FILE, known | {key(library, shape): constants._asdict()})
+    entries = {name: entry._asdict() for name, entry in _read().items()}
+    return tuning_cache.write(FILE, entries | {key(library, shape): constants._asdict()})
 
 
 def _read() -> dict[str, Constants]:

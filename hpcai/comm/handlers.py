@@ -1,5 +1,6 @@
-"""Signal handlers that forked children do not inherit: a `multiprocessing.Pool` ends its processes by TERM, and hpcai's handlers
-would only note that signal.
+"""Signal handlers that forked children do not inherit.
+
+A `multiprocessing.Pool` ends its processes by SIGTERM, and hpcai's handlers would only record that signal.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from typing import Any
 Handler = Callable[[int, Any], object]
 
 _installed = list[tuple[int, Handler, Any]]()
-"""The handlers that hpcai has set, in that order: the signal, the handler, and the handler before it."""
+"""The handlers that hpcai has set, in order: the signal, the handler, and the previous handler."""
 
 _mask = threading.local()
 
@@ -34,8 +35,8 @@ def handling(handlers: Mapping[int, Handler]) -> Iterator[None]:
         yield
     finally:
         while len(_installed) > count:
-            number, _, before = _installed.pop()
-            signal.signal(number, before)
+            number, _, previous = _installed.pop()
+            signal.signal(number, previous)
 
 
 def ignore(numbers: Iterable[int]) -> None:
@@ -61,9 +62,9 @@ def _release() -> None:
 def _reset() -> None:
     """In a forked child, restore the handlers from before hpcai's. A handler that the program has set since then stays."""
     while _installed:
-        number, handler, before = _installed.pop()
+        number, handler, previous = _installed.pop()
         if signal.getsignal(number) is handler:
-            signal.signal(number, before)
+            signal.signal(number, previous)
     _release()
 
 

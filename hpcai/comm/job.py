@@ -1,4 +1,8 @@
-"""A job under MPI: its start, the refusal of ranks that do not see each other, and its end, also when a rank fails."""
+"""The start and the end of a job under MPI.
+
+`init` starts MPI, refuses ranks that cannot see each other, and installs the hooks that abort all ranks when one rank has an
+uncaught error. rank_failure.py describes how ranks can continue without a failed peer instead.
+"""
 
 from __future__ import annotations
 
@@ -27,24 +31,24 @@ from hpcai.errors import HpcaiError, LaunchError, RankFailed, RanksLost, StallEr
 from hpcai.ops import blas
 
 JOIN_TIMEOUT_S = 30.0
-"""How long the start of new ranks may take, and again: where one fails meanwhile Open MPI may wait, and print, for ever."""
+"""The timeout for new ranks to start, and again to join. If a rank fails meanwhile, Open MPI may wait and print for ever."""
 
 ENDED = (
     "after this rank has told the others that its program ends, as in a function that atexit got before hpcai.init(), or in "
     "__del__ of an object that lives until the end: call it earlier"
 )
-"""Why there are no calls any more when a program ends."""
+"""The reason for refusing calls after the program has ended."""
 
 _starting = threading.RLock()
 
 
 class _Job:
-    """What this process knows of its job; MPI allows one in a process.
+    """The state of this process's job; MPI allows one job per process.
 
-    world: the communicator of all ranks, once `init` or `join` made it.
-    replaced: whether `world` is no longer the one that MPI started with, since ranks failed or may.
-    parted: whether this rank came later, and the others go on without it.
-    ending: whether a command of hpcai ends, all of whose ranks end together.
+    world: the communicator of all ranks, once `init` or `join` has made it.
+    replaced: whether `world` has replaced MPI's initial communicator, because ranks failed or may fail.
+    parted: whether this rank joined later, and the original ranks continue without it.
+    ending: whether a command of hpcai is ending, which all its ranks do together.
     """
 
     world: Communicator | None = None
@@ -58,7 +62,7 @@ def init() -> Communicator:
     """Start MPI at the first call, and return the communicator of all ranks.
 
     From here on an uncaught exception ends the job on all ranks, with a traceback that names its rank. A rank that ends while
-    others wait for it in a collective is an error there. numpy's BLAS uses this rank's share of the cores (unless
+    others wait for it in a collective causes an error on them. numpy's BLAS uses this rank's share of the cores (unless
     OMP_NUM_THREADS or its like is set).
 
     Returns: the communicator of all ranks, or of one rank without a launcher. It belongs to the thread that called first.
@@ -92,7 +96,7 @@ def _start() -> Communicator:
 
 
 def _check_environment() -> None:
-    """Raise UsageError if a variable is invalid; other ranks raise it after rank 0, whose end normally ends them before."""
+    """Raise UsageError if a variable is invalid. Other ranks wait a second first, so that normally only rank 0 prints it."""
     try:
         environment.check()
     except HpcaiError:
@@ -101,18 +105,18 @@ def _check_environment() -> None:
 
 
 def merge_with_parents() -> MpiTransport:
-    """In a process that `MpiTransport.grow` started: the transport of the earlier ranks and, behind them, the new ones."""
+    """In a process that `MpiTransport.grow` started, return the transport of the earlier ranks followed by the new ranks."""
     try:
-        with deadlines.deadline(2 * JOIN_TIMEOUT_S, code=0):  # nobody waits any more: no failure of the job
+        with deadlines.deadline(2 * JOIN_TIMEOUT_S, code=0):  # no rank waits any more, so the job has not failed
             MPI = library.load()
-    except LaunchError:  # the others failed meanwhile, or go on without
+    except LaunchError:  # the earlier ranks have failed, or continue without this rank
         deadlines.quit()
     with deadlines.collective_deadline("joining the others", RanksLost.exit_code, JOIN_TIMEOUT_S):
         return MpiTransport(MPI.Comm.Get_parent().Merge(high=True))
 
 
 def join(transport: MpiTransport) -> Communicator:
-    """Make a communicator of this transport the one of all ranks, with what `init` does besides; returns it."""
+    """Return a communicator on this transport, after making it the world and installing the hooks, as `init` does."""
     world = Communicator(transport)
     adopt(world)
     _install_hooks(world)
@@ -120,56 +124,55 @@ def join(transport: MpiTransport) -> Communicator:
 
 
 def adopt(world: Communicator) -> None:
-    """Make this communicator, of the ranks that live, the one that `init` returns."""
+    """Make `init` return this communicator of the surviving ranks from now on."""
     _job.world, _job.replaced = world, True
 
 
 def has_all(comm: Communicator) -> bool:
-    """Whether no rank of the job is outside this communicator."""
+    """Return whether this communicator has all ranks of the job."""
     return _job.world is None or comm.size >= _job.world.size
 
 
 def survives_failures() -> bool:
-    """Whether this program goes on without ranks that have failed, or may fail."""
+    """Return whether this program continues without ranks that have failed or may fail."""
     return _job.replaced or ulfm.enabled()
 
 
 def release_newcomers(world: Communicator, came_later: bool) -> Communicator | None:
-    """Separate the ranks that were there from the start from those that came later (train/elastic/join.py), after their common
-    work.
+    """Separate the original ranks from the ranks that joined later (train/elastic/join.py), after their common work. Collective.
 
-    Earlier ranks go on with their program; later ones end. Collective.
-
-    Returns: the communicator of the ranks of the same kind; None on later ranks, unless no earlier rank is left.
-    Raises: RankFailed, on all ranks alike.
+    The original ranks continue their program; the newcomers end.
+    Returns: the communicator of the original ranks; None on newcomers, unless no original rank is left.
+    Raises: RankFailed, on all ranks.
     """
-    ours = None
+    group = None
     with deadlines.collective_deadline("the parting from ranks that came later", RanksLost.exit_code):
         try:
-            ours = world.split(int(came_later))
+            group = world.split(int(came_later))
         except RankFailed:
-            world.transport.revoke()  # who is through would wait in the vote for those who are not
-        if not world.transport.all_agree(ours is not None) or ours is None:
+            world.transport.revoke()  # else ranks that finished the split would wait in the vote for the rest
+        if not world.transport.all_agree(group is not None) or group is None:
             raise RankFailed("another rank failed while the ranks that came later were separated")
-    _job.parted = came_later and ours.size < world.size
+    _job.parted = came_later and group.size < world.size
     if _job.parted:
         return None
-    adopt(ours)
-    return ours
+    adopt(group)
+    return group
 
 
 def end(code: int) -> int:
-    """Call before a program ends with this exit code. Where ranks have failed or may fail, it ends the process here, since
-    MPI_Finalize may hang then; else it returns the code.
+    """Prepare the program's end with this exit code, and return the code.
+
+    If ranks have failed or may fail, exit the process here instead, since MPI_Finalize may hang.
     """
     _job.ending = True
-    if _job.parted:  # how it ended the others say, whose program may make of it what it likes
+    if _job.parted:  # the original ranks' program decides the job's exit code
         deadlines.quit()
     if survives_failures():
         assert _job.world is not None
         try:
             _job.world.leave()
-        except RankFailed:  # the others may be in a recovery, which comes to the others' end or to their going on
+        except RankFailed:  # the other ranks may be in a recovery, after which they end or continue
             deadlines.quit(code)
         flush()
         with deadlines.collective_deadline("the vote to end", code):
@@ -179,32 +182,32 @@ def end(code: int) -> int:
 
 
 def _deadline_of_start() -> contextlib.AbstractContextManager[None]:
-    """Limit the time of MPI's start; the lowest rank that waits prints the error."""
-    said, limit_s = launch(), max(deadlines.MIN_START_TIMEOUT_S, timeouts.timeout_s())
-    if said.size == 1:
+    """Return the deadline for MPI's start; the lowest rank that waits prints the error."""
+    launched, limit_s = launch(), max(deadlines.MIN_START_TIMEOUT_S, timeouts.timeout_s())
+    if launched.size == 1:
         return contextlib.nullcontext()
-    words = (
-        f"[rank {said.rank}] StallError: MPI did not start on all {said.size} ranks within {limit_s:g} s. "
+    message = (
+        f"[rank {launched.rank}] StallError: MPI did not start on all {launched.size} ranks within {limit_s:g} s. "
         "A rank may not have been started, be frozen, or be out of the network's reach; $HPCAI_TIMEOUT_S sets the limit\n"
     )
-    return deadlines.deadline(limit_s + min(said.rank, 5), RanksLost.exit_code if ulfm.enabled() else 1, words)
+    return deadlines.deadline(limit_s + min(launched.rank, 5), RanksLost.exit_code if ulfm.enabled() else 1, message)
 
 
 def _refuse_singletons(MPI: Any) -> None:
-    said = launch()
-    if said.size > 1 and MPI.COMM_WORLD.size == 1:
+    launched = launch()
+    if launched.size > 1 and MPI.COMM_WORLD.size == 1:
         library.refuse_launcher(MPI, "each process is rank 0 of 1")
 
 
 def _install_hooks(world: Communicator) -> None:
-    """End the whole job when one rank fails: without this the others wait for it for ever."""
+    """Abort the whole job on a rank failure: otherwise the other ranks would wait for the failed rank for ever."""
     ending = threading.Event()
 
     def abort(kind: type[BaseException], error: BaseException, trace: Any) -> None:
         if isinstance(error, HpcaiError) and error.everywhere:
-            with contextlib.suppress(HpcaiError):  # of which not all ranks have it after all
+            with contextlib.suppress(HpcaiError):  # raised if not all ranks have the error after all
                 _end_together(error)
-        # The lowest failing rank speaks; the others give it the time to end them, so that one traceback is seen.
+        # Higher ranks sleep, so that the lowest failing rank aborts them first and only its traceback is printed.
         rank = init().rank
         time.sleep(min(0.4 * rank, 4.0))
         if kind is KeyboardInterrupt:
@@ -236,12 +239,12 @@ def _install_hooks(world: Communicator) -> None:
         if library.load().Is_finalized():  # by the program, on all ranks
             return
         init().guard.take_over()
-        if not (_job.ending or survives_failures()):  # others may work for as long as they like, as rank 0 that evaluates alone
+        if not (_job.ending or survives_failures()):  # other ranks may work on for any time, as when only rank 0 evaluates
             init().limit_waits(timeouts.ENDLESS_S)
         try:
             init().leave()
         except HpcaiError as error:
-            # Where ranks outlive failures, the others may be in a recovery.
+            # If ranks survive failures, the other ranks may be in a recovery.
             if not (isinstance(error, RankFailed) if survives_failures() else init()._leave_after_interruption()):
                 abort(type(error), error, None)
             return
@@ -251,7 +254,7 @@ def _install_hooks(world: Communicator) -> None:
                 init().transport.all_agree(True)
 
     def forked() -> None:
-        """In a forked child, which is no rank: its end concerns no other process."""
+        """Remove the hooks in a forked child, which is not a rank: its end concerns no other process."""
         atexit.unregister(leave)
         sys.excepthook, threading.excepthook = sys.__excepthook__, threading.__excepthook__
 
@@ -260,14 +263,15 @@ def _install_hooks(world: Communicator) -> None:
 
 
 def _comm_to_abort() -> Any:
-    """MPI's communicator of all ranks, to end the job: the world itself, unless ranks have failed. If a copy of it is aborted,
-    Intel MPI's launcher ends with 255 instead of the exit code.
+    """Return the MPI communicator on which to abort the job: COMM_WORLD itself, unless ranks have failed.
+
+    After an abort on a duplicate, Intel MPI's launcher exits with 255 instead of the exit code.
     """
     return init().transport.comm if survives_failures() else library.load().COMM_WORLD  # type: ignore[attr-defined]
 
 
 def _single_rank_excepthook(kind: type[BaseException], error: BaseException, trace: Any) -> None:
-    """On a rank that is alone errors of hpcai are one line and their exit code too; all others stay as Python shows them."""
+    """On a single rank, print an HpcaiError as one line and exit with its code. Leave other errors to Python."""
     if not issubclass(kind, HpcaiError) or hasattr(sys, "ps1") or sys.flags.interactive:
         sys.__excepthook__(kind, error, trace)
         return
@@ -276,7 +280,7 @@ def _single_rank_excepthook(kind: type[BaseException], error: BaseException, tra
 
 
 def _exit_on_gpu_stall(args: threading.ExceptHookArgs) -> None:
-    """On a rank that is alone: end the program if a thread finds that the GPU does not go on, for which the others wait."""
+    """On a single rank, exit if a thread reports a stalled GPU, which the other threads would keep waiting for."""
     if not issubclass(args.exc_type, StallError) or args.exc_value is None:
         threading.__excepthook__(args)
         return
@@ -285,17 +289,18 @@ def _exit_on_gpu_stall(args: threading.ExceptHookArgs) -> None:
 
 
 def _end_together(error: HpcaiError) -> None:
-    """End the program of a job whose ranks all have this error, which rank 0 prints. Raises: HpcaiError if not all have it."""
-    if not survives_failures():  # where they do `end` asks all ranks, as it does in programs that have joined
+    """Exit on an error that all ranks have; rank 0 prints it. Raises: HpcaiError if not all ranks have it."""
+    if not survives_failures():  # otherwise `end` asks all ranks, as it does on ranks that joined later
         init().leave()
     if init().rank == 0:
         _write_stderr(f"{type(error).__name__}: {one_line(error)}\n")
-    raise SystemExit(end(exit_code(error)))  # which Python takes from an excepthook too
+    raise SystemExit(end(exit_code(error)))  # Python honours SystemExit from an excepthook
 
 
 def _write_stderr(text: str) -> None:
-    """Write to stderr. If a text in memory has its place, which would be lost with the process, write to where stderr began:
-    torch.distributed has it so while an excepthook runs.
+    """Write to stderr, or to the original stderr if a StringIO has replaced it, whose text would be lost with the process.
+
+    torch.distributed replaces stderr that way while an excepthook runs.
     """
     flush()
     out = sys.__stderr__ if isinstance(sys.stderr, io.StringIO) else sys.stderr
@@ -304,5 +309,5 @@ def _write_stderr(text: str) -> None:
 
 
 def exit_code(error: BaseException) -> int:
-    """The exit code of a program that ends with this error. Where ranks may outlive others, a StallError asks for a restart."""
+    """Return the exit code for this error. If ranks may survive failures, a StallError has the code that requests a restart."""
     return RanksLost.exit_code if isinstance(error, StallError) and ulfm.enabled() else getattr(error, "exit_code", 1)

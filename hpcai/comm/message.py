@@ -1,7 +1,7 @@
-"""Messages between two ranks. A header tells dtype and shape of the array, so that a receiver that expects others gets an error.
+"""Messages between two ranks. A header carries the array's dtype and shape, so a receiver that expects others gets an error.
 
-The array is received once its header is here: Open MPI 5 crashes where a long message comes to a shorter array. Messages are kept
-until they have ended, also where nobody waits for them.
+The array's receive starts only after its header has arrived: Open MPI 5 crashes if a long message meets a shorter array. The
+communicator keeps messages until they have ended, even if nobody waits for them.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import numpy as np
 from hpcai.comm import checks
 from hpcai.comm.guard import CallGuard
 from hpcai.comm.pipelined import StagedReceive, StagedSend
-from hpcai.comm.protocols import Pending, Transport, begin
+from hpcai.comm.protocols import Pending, Transport, start_expected
 from hpcai.comm.transport.mpi import requests
 from hpcai.comm.transport.mpi.requests import NAP_S, YIELD_S
 from hpcai.comm.watchdog import stacks, timeouts
@@ -33,14 +33,14 @@ ARRAYS, HEADERS = 3, 5
 """The first of the transport's lanes for the arrays and for the headers of messages; collectives use the lanes below."""
 
 QUICK_POLLS = 20
-"""`send` looks so often whether a message has gone before it leaves the rest to a thread."""
+"""How often `send` polls a message before it leaves the message to a thread."""
 
 _HEADER = struct.Struct("<q56s")
-"""The number of bytes; dtype and shape in words."""
+"""The number of bytes, then dtype and shape as text."""
 
 
 class MessageComm(Protocol):
-    """What a message needs of its communicator."""
+    """The part of a communicator that messages use."""
 
     rank: int
     size: int
@@ -49,15 +49,15 @@ class MessageComm(Protocol):
 
 
 class SendRequest:
-    """An array on its way to another rank; call `wait()` before you change it."""
+    """An array in flight to another rank; call `wait()` before you change the array."""
 
     def __init__(self, comm: MessageComm, x: Array, to: int, lane: int):
-        self._guard, self._told = comm.guard, np.frombuffer(header(x), np.uint8)
-        self._x: Array | None = x  # kept while it is under way
-        self._parts = comm.transport.send(self._told, to, HEADERS + lane), comm.transport.send(_bytes(x), to, ARRAYS + lane)
+        self._guard, self._header = comm.guard, np.frombuffer(header(x), np.uint8)
+        self._x: Array | None = x  # kept alive while in flight
+        self._parts = comm.transport.send(self._header, to, HEADERS + lane), comm.transport.send(_bytes(x), to, ARRAYS + lane)
 
     def done(self) -> bool:
-        """True if `wait` would return at once."""
+        """Return whether `wait` would return at once."""
         self._guard.check("done")
         return self.advance()
 
@@ -69,35 +69,35 @@ class SendRequest:
         self._x = None
 
     def advance(self) -> bool:
-        """`done`, without the check who calls."""
+        """Return `done()`, without checking the calling thread."""
         if not all(part.done() for part in self._parts):
             return False
         self._x = None
         return True
 
     def move(self) -> None:
-        """Have the message move also while this rank makes no calls, as far as MPI serves several threads at once."""
+        """Keep the message moving while this rank makes no calls, if MPI supports several threads at once."""
         if not any(self.advance() for _ in range(QUICK_POLLS)):
             requests.progress_in_background(self._parts[1])
 
 
 class ReceiveRequest:
-    """An array that comes from another rank; it is there after `wait()`."""
+    """An array in flight from another rank; its values are valid after `wait()`."""
 
     def __init__(self, comm: MessageComm, x: Array, source: int, lane: int, as_bytes: bool = False):
         """as_bytes: take an array of another dtype or shape that has as many bytes."""
         self._comm, self._source, self._lane, self._as_bytes = comm, source, lane, as_bytes
-        self._x: Array | None = x  # this and the next are kept while it is under way
+        self._x: Array | None = x  # _x and _target are kept alive while in flight
         self._target: Array | None = None
-        self._told = np.zeros(_HEADER.size, np.uint8)
-        self.header_here = comm.transport.receive(self._told, source, HEADERS + lane)
+        self._header = np.zeros(_HEADER.size, np.uint8)
+        self.header_here = comm.transport.receive(self._header, source, HEADERS + lane)
         self._array: Pending | None = None
         self._problem: RankMismatch | None = None
-        self._place = (id(comm.transport), source, lane)
-        comm.transport.expected.setdefault(self._place, []).append(self)
+        self._channel = (id(comm.transport), source, lane)
+        comm.transport.expected.setdefault(self._channel, []).append(self)
 
     def done(self) -> bool:
-        """True if `wait` would return at once. Raises: RankMismatch, as `wait`."""
+        """Return whether `wait` would return at once. Raises: RankMismatch, as `wait`."""
         self._comm.guard.check("done")
         if not self.advance():
             return False
@@ -106,37 +106,37 @@ class ReceiveRequest:
         return True
 
     def wait(self) -> None:
-        """Return when the array is there.
+        """Wait until the array has arrived.
 
-        Raises: RankMismatch if the sender's has another dtype or shape; StallError after the time limit.
+        Raises: RankMismatch if the sender's array has another dtype or shape; StallError at the timeout.
         """
         self._comm.guard.check("wait")
         while self._array is None:
-            self._comm.transport.expected[self._place][0].header_here.wait()
-            begin(self._comm.transport.expected)
+            self._comm.transport.expected[self._channel][0].header_here.wait()
+            start_expected(self._comm.transport.expected)
         self._array.wait()
         self._x = self._target = None
         if self._problem is not None:
             raise self._problem
 
     def advance(self) -> bool:
-        """`done`, without the check who calls and without the error of a mismatch."""
-        begin(self._comm.transport.expected)
+        """Return `done()`, without checking the calling thread and without raising a mismatch."""
+        start_expected(self._comm.transport.expected)
         if self._array is None or not self._array.done():
             return False
         self._x = self._target = None
         return True
 
     def take_array(self) -> None:
-        """Receive the array, once its header is here; one that does not match goes into another buffer."""
+        """Start to receive the array, after its header has arrived. An array that does not match goes into a scratch buffer."""
         assert self._x is not None
         target = _bytes(self._x)
-        nbytes, text = _HEADER.unpack(self._told.tobytes())
-        if self._told.tobytes() != header(self._x) and not (self._as_bytes and nbytes == self._x.nbytes):
-            rank, source = (self._comm.transport.ranks[one] for one in (self._comm.rank, self._source))
-            wanted = f"{counted(self._x.nbytes, 'byte')}, {self._x.dtype}{list(self._x.shape)}"
+        nbytes, text = _HEADER.unpack(self._header.tobytes())
+        if self._header.tobytes() != header(self._x) and not (self._as_bytes and nbytes == self._x.nbytes):
+            rank, source = (self._comm.transport.ranks[local_rank] for local_rank in (self._comm.rank, self._source))
+            expected = f"{counted(self._x.nbytes, 'byte')}, {self._x.dtype}{list(self._x.shape)}"
             self._problem = RankMismatch(
-                f"rank {rank} receives {wanted}, from rank {source}, which sent {counted(nbytes, 'byte')}, "
+                f"rank {rank} receives {expected}, from rank {source}, which sent {counted(nbytes, 'byte')}, "
                 f"{text.rstrip(bytes(1)).decode(errors='replace')}: dtype and shape must be the same"
             )
             target = np.empty(nbytes, np.uint8)
@@ -148,16 +148,16 @@ Message = SendRequest | ReceiveRequest | StagedReceive
 
 
 def header(x: Array) -> bytes:
-    """The header of an array's message. Headers are cached, since training sends few kinds of arrays."""
+    """Return the header of an array's message. Headers are cached, since training sends few kinds of arrays."""
     return _header(x.nbytes, x.dtype, x.shape)
 
 
 @functools.lru_cache(maxsize=256)
 def _header(nbytes: int, dtype: np.dtype, shape: tuple[int, ...]) -> bytes:
-    words = f"{dtype}{list(shape)}"
-    if len(words) > 56:
-        words = f"{words[:40]}... {zlib.crc32(words.encode()):08x}"
-    return _HEADER.pack(nbytes, words.encode())
+    text = f"{dtype}{list(shape)}"
+    if len(text) > 56:
+        text = f"{text[:40]}... {zlib.crc32(text.encode()):08x}"
+    return _HEADER.pack(nbytes, text.encode())
 
 
 def isend(comm: MessageComm, x: Array, to: int, lane: int) -> SendRequest:
@@ -187,9 +187,9 @@ def receive(comm: MessageComm, x: Array, source: int, lane: int) -> Message:
 def _receive(kind: str, comm: MessageComm, x: Array, source: int, lane: int) -> Message:
     _check(kind, comm, x, source, lane)
     if namespace(x) is not np:
-        return StagedReceive(lambda there: ReceiveRequest(comm, there, int(source), int(lane), kind == "receive"), x)
+        return StagedReceive(lambda host_copy: ReceiveRequest(comm, host_copy, int(source), int(lane), kind == "receive"), x)
     if not x.flags.writeable:
-        raise ValueError(f"{kind} wants a writeable array; this one is read-only")
+        raise ValueError(f"{kind} expected a writeable array, got a read-only one")
     return ReceiveRequest(comm, x, int(source), int(lane), kind == "receive")
 
 
@@ -220,47 +220,44 @@ def _bytes(x: Array) -> Array:
     return x.reshape(-1).view(np.uint8)
 
 
-# Messages of which any may come first, as for a rank that serves others.
-
-
 class Inbox:
-    """The next message of each of several ranks. Messages are bare: see message.send_bare."""
+    """The next message from each of several ranks, in any order, as a server needs them. They have no header: see `send_bare`."""
 
     key = None
-    """No single rank is waited for; a message under way has its rank here, for the report of a stall."""
+    """The watchdog reads the peer from a request's `key`. An inbox waits for no single peer."""
 
-    def __init__(self, comm: MessageComm, what: str, lane: int):
-        """what: the messages in words, for the report of a stall."""
-        self.comm, self.transport, self.what, self.lane = comm, comm.transport, what, lane
+    def __init__(self, comm: MessageComm, activity: str, lane: int):
+        """activity: describes the messages in the report of a stall."""
+        self.comm, self.transport, self.activity, self.lane = comm, comm.transport, activity, lane
         self.expected: dict[int, Pending] = {}
 
     def expect(self, x: Array, source: int) -> None:
-        """Receive the next message of rank `source` into `x`, which is the inbox's until `wait` returns that rank."""
+        """Receive the next message of rank `source` into `x`, which belongs to the inbox until `wait` returns that rank."""
         self.expected[source] = receive_bare(self.comm, x, source, self.lane)
 
     @stacks.waits
     def wait(self) -> list[int]:
-        """Return the ranks whose messages have come, one at least. They are not expected any more.
+        """Wait for at least one message, and return the ranks whose messages have arrived. They are no longer expected.
 
-        Raises: StallError after the time limit; RankFailed.
+        Raises: StallError at the timeout; RankFailed.
         """
         for _ in range(requests.POLLS):
-            if came := self.came():
-                return came
+            if arrived := self.came():
+                return arrived
         with timeouts.TimedWait(self.transport) as wait:
-            while not (came := self.came()):
+            while not (arrived := self.came()):
                 waited = wait.seconds()
                 if waited < YIELD_S:
                     os.sched_yield()
                 else:
                     time.sleep(NAP_S)
                 if waited > self.transport.timeout_s:
-                    raise timeouts.stall_error(self.transport, self.what, lambda: list(self.expected))
-            return came
+                    raise timeouts.stall_error(self.transport, self.activity, lambda: list(self.expected))
+            return arrived
 
     def came(self) -> list[int]:
-        """Return the ranks whose messages are here, perhaps none. They are not expected any more."""
-        came = [source for source, pending in self.expected.items() if pending.done()]
-        for source in came:
+        """Return the ranks whose messages have arrived, possibly none. They are no longer expected."""
+        arrived = [source for source, pending in self.expected.items() if pending.done()]
+        for source in arrived:
             del self.expected[source]
-        return came
+        return arrived

@@ -1,6 +1,7 @@
-"""Collectives of several arrays in turn: while one array travels, the caller makes the next and uses the last.
+"""Collectives on several arrays in turn: while one array is in flight, the caller computes the next and uses the previous.
 
-Where ranks share memory, nothing travels: there the arrays are exchanged one by one.
+Ranks that share memory have nothing in flight and exchange the arrays one by one. Without shared memory, GPU arrays are staged in
+host memory, both for these collectives and for point-to-point messages.
 """
 
 from __future__ import annotations
@@ -19,55 +20,55 @@ from hpcai.core.xp import Array, copy_into, namespace, to_host, to_library
 
 
 class StreamComm(Collectives, Protocol):
-    """What a stream needs of its communicator."""
+    """The part of a communicator that a stream of arrays uses."""
 
     transport: Transport
     guard: CallGuard
 
 
 Agree = Callable[[str, Array, Exception | None], None]
-"""Compares a call's kind and array with those of the other ranks; all raise if they differ or if one has a problem."""
+"""Compares a call's kind and array across the ranks; all ranks raise if they differ or if any rank has a problem."""
 
 
 def allgather_each(comm: StreamComm, agree: Agree, arrays: Iterable[Array]) -> Iterator[Array]:
-    """Over messages, as Communicator.allgather_each."""
+    """Run Communicator.allgather_each over messages."""
     checked = _checked("allgather", _from_program(comm, arrays), comm, agree)
     yield from _guarded(comm, "allgather_each", ring.allgather_each(checked, comm.transport))
 
 
 def exchange_each(comm: StreamComm, agree: Agree, arrays: Iterable[Array], own: Callable[[Array], Array]) -> Iterator[Array]:
-    """Over messages, as Communicator.exchange_each."""
+    """Run Communicator.exchange_each over messages."""
 
-    def used(x: Array) -> Array:
+    def run_own(x: Array) -> Array:
         with comm.guard.of_program():
             return own(x)
 
-    came = pairwise.alltoall_each(_checked("alltoall", _from_program(comm, arrays), comm, agree), comm.transport)
-    yield from _guarded(comm, "exchange_each", ring.allgather_each(map(used, came), comm.transport))
+    received = pairwise.alltoall_each(_checked("alltoall", _from_program(comm, arrays), comm, agree), comm.transport)
+    yield from _guarded(comm, "exchange_each", ring.allgather_each(map(run_own, received), comm.transport))
 
 
 def allgather_in_turn(comm: Collectives, arrays: Iterable[Array]) -> Iterator[Array]:
-    """One `allgather` after the other, each yielded after the next array was taken, as over messages."""
-    before = None
+    """Run one `allgather` after the other. Yield each array after taking the next, as over messages."""
+    previous = None
     for x in arrays:
-        if before is not None:
-            yield before
-        before = comm.allgather(x)
-    if before is not None:
-        yield before
+        if previous is not None:
+            yield previous
+        previous = comm.allgather(x)
+    if previous is not None:
+        yield previous
 
 
 def exchange_in_turn(comm: Collectives, arrays: Iterable[Array], own: Callable[[Array], Array]) -> Iterator[Array]:
-    """One `alltoall` and `allgather` after the other."""
+    """Run `alltoall`, `own` and `allgather` on one array after the other."""
     for x in arrays:
         yield comm.allgather(own(comm.alltoall(x)))
 
 
-def _guarded(comm: StreamComm, what: str, running: Iterator[Array]) -> Iterator[Array]:
-    comm.guard.enter(what)
+def _guarded(comm: StreamComm, call_name: str, running: Iterator[Array]) -> Iterator[Array]:
+    comm.guard.enter(call_name)
     try:
         yield from running
-    except GeneratorExit:  # who takes no more arrays leaves none half-way
+    except GeneratorExit:  # a caller that stops iterating has not left a collective half-way
         raise
     except BaseException as error:
         comm.guard.failed(error)
@@ -92,75 +93,72 @@ def _checked(kind: str, arrays: Iterable[Array], comm: StreamComm, agree: Agree)
         yield x
 
 
-# Messages of device arrays, and collectives of several in turn, by copies in the host's memory.
-
-
 def through_host(
     arrays: Iterable[Array], run: Callable[..., Iterator[Array]], own: Callable[[Array], Array] | None = None
 ) -> Iterator[Array]:
-    """Call `run`, a collective of several arrays in turn, with copies of device arrays, and copy its results back into them.
+    """Call `run`, a collective on several arrays in turn, with host copies of GPU arrays, and copy its results back.
 
-    own: what `run` calls with each array that came (see Communicator.exchange_each); it gets an array of the library of the one
-    that was sent.
+    own: the function that `run` applies to each received array (see Communicator.exchange_each). It gets an array of the same
+    library as the sent array.
     """
-    taken, sent = deque[Array](), deque[Any]()
+    taken, libraries = deque[Array](), deque[Any]()
 
     def on_host() -> Iterator[Array]:
         for x in arrays:
             taken.append(x)
-            sent.append(namespace(x))
+            libraries.append(namespace(x))
             yield to_host(x)
 
-    def owned(came: Array) -> Array:
+    def run_own(received: Array) -> Array:
         assert own is not None
-        return to_host(own(to_library(came, sent.popleft())))
+        return to_host(own(to_library(received, libraries.popleft())))
 
-    for there in run(on_host()) if own is None else run(on_host(), owned):
-        yield _copy_back(taken.popleft(), there)
+    for gathered in run(on_host()) if own is None else run(on_host(), run_own):
+        yield _copy_back(taken.popleft(), gathered)
 
 
-def _copy_back(x: Array, there: Array) -> Array:
-    """Return `x` with the values that came; the array that came, if there was no need to copy."""
+def _copy_back(x: Array, gathered: Array) -> Array:
+    """Return the GPU array `x`, filled with the gathered values; for a host array return `gathered` itself."""
     if namespace(x) is np:
-        return there
-    copy_into(x, there)
+        return gathered
+    copy_into(x, gathered)
     return x
 
 
 class StagedSend:
-    """A message under way from a copy, which is kept until it has left."""
+    """A message in flight from a host copy of a GPU array. The copy is kept until it has been sent."""
 
     def __init__(self, send: Callable[[Array], Pending], x: Array):
-        self._there = to_host(x)
-        self._going = send(self._there)
+        self._host_copy = to_host(x)
+        self._request = send(self._host_copy)
 
     def wait(self) -> None:
-        """Return when the copy has left."""
-        self._going.wait()
+        """Wait until the copy has been sent."""
+        self._request.wait()
 
     def done(self) -> bool:
-        """True if `wait` would return at once."""
-        return self._going.done()
+        """Return whether `wait` would return at once."""
+        return self._request.done()
 
 
 class StagedReceive:
-    """A message that comes into the host's memory; `wait` copies it to the device."""
+    """A message that arrives in host memory; `wait` copies it to the GPU."""
 
     def __init__(self, receive: Callable[[Array], Any], x: Array):
-        self._x, self._there = x, np.empty(x.shape, x.dtype)
-        self._coming = receive(self._there)
+        self._x, self._host_copy = x, np.empty(x.shape, x.dtype)
+        self._request = receive(self._host_copy)
 
     def wait(self) -> None:
         """Return when the values are in the device array."""
-        self._coming.wait()
-        copy_into(self._x, self._there)
+        self._request.wait()
+        copy_into(self._x, self._host_copy)
 
     def done(self) -> bool:
-        """True if the message is here."""
-        here: bool = self._coming.done()
-        return here
+        """Return whether the message has arrived in host memory."""
+        arrived: bool = self._request.done()
+        return arrived
 
     def advance(self) -> bool:
-        """`done`, without the check who calls (see message.py)."""
-        here: bool = self._coming.advance()
-        return here
+        """Return `done()`, without checking the calling thread (see message.py)."""
+        arrived: bool = self._request.advance()
+        return arrived

@@ -1,4 +1,7 @@
-"""The protocol of a transport, which carries bytes between ranks. transport/ has two: MPI, and queues between threads."""
+"""Interfaces: a transport, which moves bytes between ranks, and the parts of a communicator that reducers and algorithms call.
+
+MpiTransport and ThreadTransport, in transport/, implement the transport.
+"""
 
 from __future__ import annotations
 
@@ -9,36 +12,36 @@ from typing import Any, NamedTuple, Protocol
 from hpcai.core.xp import Array
 
 ALIGNMENT = 4096
-"""Memory that ranks share begins at a multiple of this many bytes: a page."""
+"""Shared memory begins at a multiple of this many bytes: a page."""
 
 
 class Pending(Protocol):
-    """A send or receive under way; the buffer belongs to the transport until `wait` returns."""
+    """A send or receive in flight; the buffer belongs to the transport until `wait` returns."""
 
     def wait(self) -> None:
         """Return when the buffer may be used again."""
 
     def done(self) -> bool:
-        """True if `wait` would return at once."""
+        """Return whether `wait` would return at once."""
 
 
 class Expected(Protocol):
-    """A message whose array can be received only when its header is here."""
+    """A message whose array can be received only after its header has arrived."""
 
     header_here: Pending
 
     def take_array(self) -> None:
-        """Receive the array, once its header is here."""
+        """Start to receive the array, after its header has arrived."""
 
 
 class Arrival(NamedTuple):
-    """What comes from the left neighbour on a ring, and what becomes of it.
+    """A piece that arrives from the left neighbour on a ring, and what to do with it.
 
-    target: the array into which it is folded by `op` ("sum", "max" or "min"), and which is then divided by `divisor`; op "": into
-    which it is copied.
-    rounded: an array of 16-bit floats that the result is rounded into. forward: whether the result goes on to the right.
-    operand: 0; 1 or 2 where two ranks exchange whole arrays over connections and both reduce them: which operand of `op` this
-    rank's element is. It differs between the two, so that both get the same bytes, of zeros and NaNs too.
+    target: the array into which `op` ("sum", "max" or "min") folds the piece, and which is then divided by `divisor`. With op ""
+    the piece is copied into it.
+    rounded: an array of 16-bit floats that receives the rounded result. forward: whether to send the result on to the right.
+    operand: normally 0. If two ranks exchange whole arrays over connections and both reduce them, 1 or 2: which operand of `op`
+    this rank's element is. It differs between the two ranks, so that both get the same bytes, even for zeros and NaNs.
     """
 
     target: Array
@@ -55,10 +58,10 @@ class Arrival(NamedTuple):
 
 
 class RingConnections(Protocol):
-    """Connections to the neighbours on a ring, beside messages (see transport/tcp_ring.py)."""
+    """Connections to the neighbours on a ring, in addition to messages (see transport/tcp_ring.py)."""
 
     def carry(self, first: Array | None, arrivals: Sequence[Arrival], lane: int = 0) -> Iterator[Pending]:
-        """Send `first` to the right, receive the arrivals in turn, send on those that go on; yields what to wait for."""
+        """Send `first` to the right, receive the arrivals in turn, and forward the marked ones. Yield what to wait for."""
 
     def agree(self, key: Sequence[int]) -> bool:
         """As Transport.agree."""
@@ -70,19 +73,19 @@ class Transport(Protocol):
     rank: int
     size: int
     ranks: Sequence[int]
-    """The numbers of these ranks in the world, by which messages to people name them."""
+    """The world rank of each rank, by which error messages name it."""
     timeout_s: float
-    """How many seconds a wait for another rank may take."""
+    """The timeout of a wait for another rank, in seconds (see watchdog/timeouts.py)."""
     waiting_since: float
     """When this rank began to wait for a message, by time.monotonic(); 0 while it does not wait."""
     expected: dict[Any, list[Expected]]
-    """Messages whose headers are not here yet, by transport, source and lane (see message.py)."""
+    """Messages whose headers have not arrived, by transport, source and lane (see message.py)."""
     waited_s: float
-    """Seconds that this rank has waited in `agree`, for others to come."""
+    """Seconds that this rank has waited in `agree` for other ranks to arrive."""
 
     @property
     def under_way(self) -> array[int] | None:
-        """How many messages move only while this rank waits for a message or calls `progress`; None if all move by themselves."""
+        """The count of messages in flight, which move only in waits and in `progress`; None if messages move by themselves."""
 
     def send(self, x: Array, to: int, lane: int = 0) -> Pending:
         """Start to send a contiguous array of at most 2**30 bytes. Messages are in order within a lane (0 to 6)."""
@@ -91,78 +94,76 @@ class Transport(Protocol):
         """Start to receive into a contiguous array, which has as many bytes as the sender's."""
 
     def progress(self) -> None:
-        """Move the messages that are under way, while this rank waits elsewhere."""
+        """Move the messages in flight, while this rank waits elsewhere."""
 
-    def connected(self, pay: Callable[[RingConnections], bool]) -> RingConnections | None:
-        """Connections along the ring, made at the first call and kept if they `pay`; None on all ranks without. Collective."""
+    def connected(self, are_faster: Callable[[RingConnections], bool]) -> RingConnections | None:
+        """Return the ring's connections, made at the first call and kept if they `are_faster`; else None on all ranks.
+        Collective.
+        """
 
     def agree(self, key: Sequence[int]) -> bool:
-        """True on all ranks if `key` (integers below 2**62) is the same on all, else False on all."""
+        """Return, on all ranks, whether `key` (integers below 2**62) is the same on all ranks."""
 
     def exchange(self, value: Any) -> list[Any]:
-        """Every rank's `value` (small, pickled), in rank order."""
+        """Return every rank's `value` (small, pickled), in rank order."""
 
     def split(self, color: int | None, key: int) -> Transport | None:
-        """A transport among the ranks with the same color, ordered by (key, rank); None where color is None."""
+        """Return a transport among the ranks with the same color, ordered by (key, rank); None if color is None."""
 
     def among(self, members: Sequence[int], tag: int) -> Transport:
-        """A transport among these ranks, in this order, which alone call it, with a tag that is equal on them."""
+        """Return a transport among these ranks, in this order. Only the members call it, all with the same tag."""
 
     def node_color(self) -> int:
-        """An integer that is equal on ranks which share memory."""
+        """Return an integer that is equal on ranks that share memory."""
 
     def shared(self, bytes_per_rank: int) -> Array | None:
-        """Zeroed memory of size * bytes_per_rank bytes, aligned, that all ranks address; None on all if it cannot be had."""
+        """Return size * bytes_per_rank zeroed, aligned bytes that all ranks address; None on all ranks if that is impossible."""
 
     def on_failure(self, release: Callable[[], None]) -> None:
         """Register `release`, which is called when this transport finds that another rank has failed."""
 
     def revoke(self) -> None:
-        """End all waits of all ranks on this transport, and on the transports split from it that this rank is in, with
-        RankFailed. Only for
-        transports whose ranks may outlive others.
+        """End all ranks' waits with RankFailed, on this transport and on the transports split from it that include this rank.
+
+        Only transports whose ranks may survive failures support it.
         """
 
     def shrink(self) -> Transport:
-        """A transport among the ranks that live, in their old order. All of them call it, after `revoke`."""
+        """Return a transport among the surviving ranks, in their old order. All survivors call it, after `revoke`."""
 
     def grow(self, count: int, command: Sequence[str]) -> Transport:
-        """A transport of all ranks and, behind them, `count` new ranks, which are started with this command."""
+        """Start `count` new ranks with this command, and return a transport of all ranks followed by the new ranks."""
 
     def connect_all(self) -> None:
-        """Exchange an empty message with every other rank, after `grow`, so that each can tell all others of a failure later."""
+        """Exchange an empty message with every other rank, after `grow`, so that any rank can report a failure to all later."""
 
     def all_agree(self, fine: bool) -> bool:
-        """True on all ranks that live if `fine` is True on all of them and no rank has failed. Works on a revoked transport
-        too.
-        """
+        """Return, on all survivors, whether `fine` is True on all of them and no rank has failed. It works after `revoke` too."""
 
     def why_not_elastic(self, growing: bool) -> str:
-        """Why ranks cannot outlive others on this transport, or (`growing`) new ranks cannot be started; empty if they can."""
+        """Return why ranks cannot survive failures, or (`growing`) why new ranks cannot be started; empty if they can."""
 
     def serves_threads(self) -> bool:
-        """True if any thread may use the transport, one at a time."""
+        """Return whether any thread may use the transport, one at a time."""
 
     def describe(self) -> str:
-        """The name and version of the library that carries the bytes."""
+        """Return the name and version of the library that moves the bytes."""
 
 
-def begin(expected: dict[Any, list[Expected]]) -> None:
-    """Start to receive the arrays whose headers are here, in order for each source and lane. Waits for messages call this, since
-    the rank at the other end may wait until its array is received.
+def start_expected(expected: dict[Any, list[Expected]]) -> None:
+    """Start to receive the arrays whose headers have arrived, in order for each source and lane.
+
+    Every wait for a message calls it, since the sender may wait until its array is received.
     """
-    for place, ahead in list(expected.items()):
-        while ahead and ahead[0].header_here.done():
-            ahead.pop(0).take_array()
-        if not ahead:
-            expected.pop(place, None)
-
-
-# The methods of a communicator that reducers and algorithms call.
+    for channel, waiting in list(expected.items()):
+        while waiting and waiting[0].header_here.done():
+            waiting.pop(0).take_array()
+        if not waiting:
+            expected.pop(channel, None)
 
 
 class Collectives(Protocol):
-    """Collectives on arrays, as Communicator has them: what a reducer needs."""
+    """The collectives of a communicator that a reducer needs."""
 
     rank: int
     size: int
@@ -184,7 +185,7 @@ class Collectives(Protocol):
 
 
 class SplittableComm(Collectives, Protocol):
-    """Ranks that can be split into smaller groups, on a transport: what an algorithm of several levels needs."""
+    """A communicator that can be split into smaller groups, as a hierarchical algorithm needs it."""
 
     transport: Transport
 

@@ -1,4 +1,10 @@
-"""All ranks that live: the ranks that train and, behind them, spare ranks that wait.
+"""Rank failure: what the surviving ranks do when a peer dies, and the spare ranks that replace it.
+
+1. A wait for the dead peer raises RankFailed (transport/mpi/requests.py, transport/shared_memory/node.py, transport/tcp_ring.py).
+   A frozen peer shows only at the timeout (watchdog/timeouts.py).
+2. By default the error is not caught, and job.py aborts all ranks.
+3. Under ULFM (transport/mpi/ulfm.py) the survivors revoke their transport, vote (`run_and_vote`, `all_or_none`) and continue on a
+   transport of the surviving ranks (`Membership.shrink`). train/elastic/recover.py then restores the training state.
 
 The training ranks are always the first and the spare ranks the last: MPI_Comm_shrink keeps the order, and the lowest spare ranks
 replace ranks that failed.
@@ -25,11 +31,13 @@ from hpcai.errors import RankFailed, RanksLost, UsageError
 T = TypeVar("T")
 
 POLL_S, ANSWER_S = 0.005, 5.0
-"""Seconds that a spare rank sleeps between two looks whether it is needed, and that its answer at the end may take."""
+"""The interval at which a spare rank checks whether it is needed, and the timeout of its answer at the end of the run."""
 
 
 def training_ranks(ranks: int, spares: int) -> int:
-    """How many of `ranks` train if `spares` wait. Raises: UsageError if fewer than 2 would train beside spare ranks."""
+    """Return how many of `ranks` train if `spares` wait. Raises: UsageError if there are spares and fewer than 2 ranks would
+    train.
+    """
     if spares and ranks - spares < 2:
         raise UsageError(
             f"--spare-ranks {spares} of {counted(ranks, 'rank')}: 2 at least must train, so that a spare rank can copy the "
@@ -40,12 +48,12 @@ def training_ranks(ranks: int, spares: int) -> int:
 
 @dataclass
 class Membership:
-    """Who trains and who waits.
+    """The surviving ranks: the ranks that train, followed by the spare ranks that wait.
 
-    world: the transport of all ranks that live. wanted: how many ranks are to train. at_first, spares: how many ranks waited at
-    the
-    start, and how many wait now. given_up: the errors of failed waits, kept until a step is done. Their frames keep arrays alive
-    into which a message may still arrive: MPI drops late messages, but not the rest of one that is too long for a packet.
+    world: the transport of all surviving ranks. target_size: how many ranks should train.
+    initial_spares, spares: how many ranks waited at the start, and how many wait now.
+    given_up: the errors of failed waits, kept until a step is done. Their frames keep arrays alive into which a message may still
+    arrive: MPI drops late messages, but not the rest of a message that is longer than a packet.
     """
 
     world: Transport
@@ -55,39 +63,39 @@ class Membership:
     given_up: list[RankFailed] = field(default_factory=list)
 
     def prepare(self) -> None:
-        """Make now what recoveries need of MPI. Collective over all ranks."""
+        """Create in advance the MPI communicators that recoveries need. Collective over all ranks."""
         survivors.prepare(self.world, self.target_size)
 
     def shrink(self) -> None:
-        """Replace `world` by a transport of the ranks that live. Collective over them."""
+        """Replace `world` by a transport of the surviving ranks. Collective over the survivors."""
         self.world.revoke()
         self.world = survivors.shrink(self.world)
 
     def training(self, spare: bool = False) -> Transport | None:
-        """The transport of the training ranks, or None on a spare rank (`spare`); counts the spare ranks. Collective.
+        """Count the spare ranks, and return the transport of the training ranks; None on a spare rank (`spare`). Collective.
 
-        Raises: RankFailed, on all ranks alike.
+        Raises: RankFailed, on all ranks.
         """
         if not self.initial_spares:
             return self.world
 
-        def counted() -> Transport | None:
-            told = self.world.exchange(host.this_process(0) if spare else None)
-            watch.spare_processes[:] = [place for place in told if place is not None]
+        def count_spares() -> Transport | None:
+            processes = self.world.exchange(host.this_process(0) if spare else None)
+            watch.spare_processes[:] = [process for process in processes if process is not None]
             self.spares = len(watch.spare_processes)
             return self._first(self.world.size - self.spares)
 
-        return self._voted(counted)
+        return self._voted(count_spares)
 
     @property
     def spares_needed(self) -> int:
-        """How many spare ranks are needed for `wanted` ranks to train."""
+        """The number of spare ranks that are needed for `target_size` ranks to train."""
         return min(self.spares, self.target_size - (self.world.size - self.spares))
 
     def with_spares(self) -> Transport | None:
-        """The transport of the training ranks and of the spare ranks that are needed; None on the other spare ranks. Collective.
+        """Return the transport of the training ranks and the needed spare ranks; None on the other spare ranks. Collective.
 
-        Raises: RankFailed, on all ranks alike.
+        Raises: RankFailed, on all ranks.
         """
         return self._voted(lambda: self._first(self.world.size - self.spares + self.spares_needed))
 
@@ -97,36 +105,37 @@ class Membership:
         return self.world.split(0 if self.world.rank < count else None, self.world.rank)
 
     def _voted(self, make: Callable[[], Transport | None]) -> Transport | None:
-        """What `make` gives. Raises: RankFailed on all ranks if it failed on one, since others would wait for that one."""
-        made = run_and_vote(self.world, make, self.given_up)
-        if made is None:
+        """Return the result of `make`. Raises: RankFailed on all ranks if it failed on any, for which the others would wait."""
+        outcome = run_and_vote(self.world, make, self.given_up)
+        if outcome is None:
             raise RankFailed("another rank failed while the ranks agreed on who trains")
-        return made[0]
+        return outcome[0]
 
     def run_ended(self) -> bool:
-        """On a spare rank: wait until the run has ended (True) or a rank has failed (False)."""
-        word = np.zeros(1, np.int64)
+        """On a spare rank, wait until the run has ended (True) or a rank has failed (False)."""
+        flag = np.zeros(1, np.int64)
         try:
-            pending = self.world.receive(word, 0)
+            pending = self.world.receive(flag, 0)
             while not pending.done():
                 time.sleep(POLL_S)
-            self.world.send(word, 0).wait()
+            self.world.send(flag, 0).wait()
         except RankFailed:
-            return bool(word[0])
+            return bool(flag[0])
         return True
 
     def close(self) -> None:
-        """On training ranks, when the run has ended, well or not: let the spare ranks end too. Rank 0 waits ANSWER_S at most for
-        their answers, since they would take its end for a failure.
+        """On training ranks, let the spare ranks end too, after the run has ended with or without an error.
+
+        Rank 0 waits at most ANSWER_S for their answers, since they would take its end for a failure.
         """
-        words, answers = np.ones((self.spares, 1), np.int64), list[Pending]()
-        for word, rank in zip(words, range(self.world.size - self.spares, self.world.size), strict=True):
+        flags, answers = np.ones((self.spares, 1), np.int64), list[Pending]()
+        for flag, rank in zip(flags, range(self.world.size - self.spares, self.world.size), strict=True):
             with contextlib.suppress(RankFailed):
                 if self.world.rank == 0:
-                    self.world.send(word, rank).wait()
-                    answers.append(self.world.receive(word, rank))
-        end = time.monotonic() + ANSWER_S
-        while answers and time.monotonic() < end:
+                    self.world.send(flag, rank).wait()
+                    answers.append(self.world.receive(flag, rank))
+        deadline = time.monotonic() + ANSWER_S
+        while answers and time.monotonic() < deadline:
             answers = [answer for answer in answers if not _has_ended(answer)]
             time.sleep(POLL_S)
         if answers:
@@ -134,34 +143,35 @@ class Membership:
 
 
 def run_and_vote(transport: Transport, make: Callable[[], T], given_up: list[RankFailed]) -> tuple[T] | None:
-    """What `make` gives, in a tuple; None on all ranks alike if it met a failed rank on one of them. Collective.
+    """Return the result of `make` in a tuple; None on all ranks if it raised RankFailed on any rank. Collective.
 
-    Without the vote a rank on which `make` succeeded would wait for one on which it failed. given_up: receives the error, whose
-    arrays must live on (see Membership).
+    Without the vote, a rank on which `make` succeeded would wait for a rank on which it failed. given_up: receives the error,
+    whose arrays must stay alive (see Membership).
     """
-    made = None
+    outcome = None
     try:
-        made = (make(),)
+        outcome = (make(),)
     except RankFailed as error:
         given_up.append(error)
         transport.revoke()
-    return made if transport.all_agree(made is not None) else None
+    return outcome if transport.all_agree(outcome is not None) else None
 
 
 @contextlib.contextmanager
 def all_or_none(transport: Transport) -> Iterator[None]:
-    """Let the body, which is collective, count for all ranks or for none: if a rank fails in it, all others raise RankFailed,
-    also those that came to its end. Frozen ranks of this node are ended at once.
+    """Run a collective body. If a rank fails in it, all ranks raise RankFailed, even ranks that finished the body.
+
+    Frozen ranks of this node are killed promptly.
     """
     try:
-        with deadlines.killing_frozen_ranks("what counts for all ranks or for none"):
+        with deadlines.killing_frozen_ranks("an all-or-none operation"):
             yield
     except RankFailed:
         transport.revoke()  # others may still wait for this rank
         _agreed(transport, False)
         raise
     if not _agreed(transport, True):
-        raise RankFailed("another rank failed in what all ranks were to have or none")
+        raise RankFailed("another rank failed in an all-or-none operation")
 
 
 def _agreed(transport: Transport, fine: bool) -> bool:

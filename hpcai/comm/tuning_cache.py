@@ -1,4 +1,4 @@
-"""What `python -m hpcai.doctor --tune` has measured: files of the cache, each with values for machines by their names."""
+"""The cache of what `python -m hpcai.doctor` has measured: one JSON file per topic, with an entry per machine."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def cache_file(name: str) -> Path:
 
 
 def machine() -> str:
-    """Return the processor and the number of its cores, in words."""
+    """Return the processor's name and its number of cores, as text."""
     return f"{_cpuinfo('model name') or platform.machine()}, {os.cpu_count()} cores"
 
 
@@ -34,34 +34,34 @@ def vendor() -> str:
 
 def _cpuinfo(field: str) -> str:
     try:
-        found = re.search(rf"{field}\s*: (.*)", Path("/proc/cpuinfo").read_text())
+        match = re.search(rf"{field}\s*: (.*)", Path("/proc/cpuinfo").read_text())
     except OSError:
         return ""
-    return found[1] if found else ""
+    return match[1] if match else ""
 
 
-def read(name: str, made: Callable[[Mapping[str, Any]], T]) -> dict[str, T]:
-    """Return the entries of a file that can be understood. Others may be a newer version's, whose entries have further fields."""
-    found = {}
+def read(name: str, parse: Callable[[Mapping[str, Any]], T]) -> dict[str, T]:
+    """Return the entries of a file that `parse` accepts. Other entries may come from a newer version and have more fields."""
+    parsed = {}
     for key, entry in _entries(name).items():
         with contextlib.suppress(ValueError, TypeError, AttributeError, KeyError):
-            found[key] = made(entry)
-    return found
+            parsed[key] = parse(entry)
+    return parsed
 
 
 def write(name: str, entries: Mapping[str, Mapping[str, Any]]) -> Path:
     """Add or replace entries of a file; the others stay. Returns its path. Raises: OSError."""
     path = cache_file(name)
     path.parent.mkdir(parents=True, exist_ok=True)
-    with files.replacing(path) as beside:
-        beside.write_text(json.dumps({**_entries(name), **entries}, indent=1, sort_keys=True))
+    with files.replacing(path) as temporary:
+        temporary.write_text(json.dumps({**_entries(name), **entries}, indent=1, sort_keys=True))
     return path
 
 
 def _entries(name: str) -> dict[str, Any]:
     """Return a file's entries as they are; none if the file is absent or damaged."""
     try:
-        found = json.loads(cache_file(name).read_text())
+        content = json.loads(cache_file(name).read_text())
     except (OSError, ValueError, RecursionError):
         return {}
-    return {key: entry for key, entry in found.items() if isinstance(entry, dict)} if isinstance(found, dict) else {}
+    return {key: entry for key, entry in content.items() if isinstance(entry, dict)} if isinstance(content, dict) else {}

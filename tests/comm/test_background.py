@@ -144,7 +144,7 @@ def test_calls_that_could_come_in_another_order_are_refused():
         thread.start()
         thread.join()
 
-    with pytest.raises(UsageError, match="wants a callable and its arguments, got 3"):
+    with pytest.raises(UsageError, match="expected a callable and its arguments, got 3"):
         mine.start(3)
     mine.start(try_it, other.start, list)
     mine.start(try_it, mine.wait)

@@ -27,14 +27,14 @@ class Library(Transport):
 @pytest.mark.parametrize(
     "x, error, words",
     [
-        ([1.0], TypeError, "wants a numpy array, got builtins.list"),
-        (np.float32(1), TypeError, "wants a numpy array, got numpy.float32"),
+        ([1.0], TypeError, "expected a numpy array, got builtins.list"),
+        (np.float32(1), TypeError, "expected a numpy array, got numpy.float32"),
         (np.ma.zeros(3), TypeError, "plain numpy array, got MaskedArray"),
         (np.zeros((2, 2)).view(np.matrix), TypeError, "plain numpy array, got matrix"),
         (np.zeros(3, object), TypeError, "cannot move Python objects"),
         (np.zeros(3, [("a", object)]), TypeError, "cannot move Python objects"),
-        (GAPS, ValueError, "wants a contiguous array"),
-        (np.zeros((3, 4)).T, ValueError, "wants a contiguous array"),
+        (GAPS, ValueError, "expected a contiguous array"),
+        (np.zeros((3, 4)).T, ValueError, "expected a contiguous array"),
     ],
 )
 def test_memory_that_cannot_be_moved(x, error, words):
@@ -191,7 +191,7 @@ def test_values_that_pickle_cannot_carry_or_that_are_too_many():
     assert checks.unpickled(raw, 0) == {"a": 1}
     for value in (lambda: 0, (i for i in ())):
         assert checks.pickled(value, 4)[0] == b""
-        assert "wants a value that pickle can carry" in str(checks.pickled(value, 4)[1])
+        assert "expected a value that pickle can carry" in str(checks.pickled(value, 4)[1])
     assert checks.pickled(b"x" * 2**20, 2047)[1] is None
     assert "2 GiB over all ranks" in str(checks.pickled(b"x" * 2**20, 2048)[1])
     with pytest.raises(UsageError, match="rank 3 gave"):

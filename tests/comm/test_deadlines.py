@@ -27,7 +27,7 @@ def test_what_mpi_does_not_limit_ends_those_that_are_frozen_and_then_this_proces
     err = capsys.readouterr().err
     assert err.startswith(f"StallError: the vote to end did not end within {whole} s; a rank may be frozen")
     assert err.count(" called by ") == deadlines.SHOWN_FRAMES - 1 == 3
-    assert "test_limits.py" in err
+    assert "test_deadlines.py" in err
     assert "--resume auto" not in err
 
 

@@ -93,9 +93,9 @@ FAULTS = {
 def test_where_a_driver_refuses_arrays_go_by_the_hosts_and_one_line_says_so(comm, fault, monkeypatch, capfd):
     monkeypatch.setenv("STANDIN_FAULTS", fault)
     monkeypatch.setattr(peers, "PROOF_S", 0.3)
-    from hpcai.comm.gpu import device as devices
+    from hpcai.comm.gpu import device as gpu_device
 
-    devices._print_once.cache_clear()
+    gpu_device._print_once.cache_clear()
     part = comm.split(0)
     all_are_right(part)
     all_are_right(part.split(0))

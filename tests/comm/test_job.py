@@ -181,7 +181,7 @@ def hooks(monkeypatch):
         rank=2,
         size=3,
         transport=SimpleNamespace(comm=comm),
-        door=SimpleNamespace(take_over=lambda: None),
+        guard=SimpleNamespace(take_over=lambda: None),
         leave=lambda: None,
         limit_waits=lambda seconds: None,
         _leave_after_interruption=lambda: False,
@@ -338,7 +338,7 @@ def test_a_start_gives_the_world_and_rank_0_says_what_is_slow(monkeypatch, capsy
     monkeypatch.setattr(job, "Communicator", lambda transport: transport)
     monkeypatch.setattr(timeouts, "start_watchdog", lambda world: did.append("watch"))
     monkeypatch.setattr(job, "_install_hooks", lambda world: did.append("hooks"))
-    monkeypatch.setattr(job.blas, "share_threads", lambda count: did.append("cores"))
+    monkeypatch.setattr(job.blas, "default_threads", lambda count: did.append("cores"))
     monkeypatch.setattr(job.ops, "is_native", lambda: native)
     monkeypatch.setattr(job.environment, "say_unknown", lambda who: did.append("unknown"))
     monkeypatch.setattr(job._job, "world", None)

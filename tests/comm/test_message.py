@@ -49,7 +49,7 @@ def test_wrong_messages_are_refused_at_once_and_the_next_goes_on(verb):
 
     def program(comm):
         for x, peer in wrong + [(fixed, 1)] * (verb == "irecv"):
-            with pytest.raises((TypeError, ValueError), match="wants|moves|works"):
+            with pytest.raises((TypeError, ValueError), match="expected|moves|works"):
                 getattr(comm, verb)(x, 1 - comm.rank if peer == 1 else peer)
         with pytest.raises(ValueError, match="number of another rank"):
             getattr(comm, verb)(np.zeros(3), comm.rank)

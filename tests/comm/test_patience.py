@@ -27,7 +27,7 @@ def test_the_limit_is_what_was_set_last_else_the_environments_else_five_minutes(
         assert timeouts.set_timeout(seconds) == timeouts.timeout_s() == seconds
         assert type(timeouts.timeout_s()) is float
     for wrong in (True, "3", None, 0, -1, float("nan"), float("inf"), 1e12):
-        with pytest.raises(UsageError, match="set_timeout wants"):
+        with pytest.raises(UsageError, match="set_timeout expected"):
             timeouts.set_timeout(wrong)
     assert timeouts.timeout_s() == 9
 
@@ -55,7 +55,7 @@ class Watched:
 
     def __init__(self, rank, comm, answers=()):
         self.rank, self.size, self.comm, self.answers, self.asked = rank, 8, comm, dict(answers), []
-        self.places = [self.answers.get(one, WORKS).place for one in range(8)]
+        self.processes = [self.answers.get(one, WORKS).process for one in range(8)]
         self.family = [comm]
 
     def ask_twice(self, ranks):
@@ -258,8 +258,8 @@ def test_where_nobody_can_be_asked_the_transport_tells(at_limit):
     watched = Watched(0, comm, dict.fromkeys(range(1, 8), SILENT))
     error, _ = at_limit(comm, watched, missing=lambda: [1, 2])
     assert "for ranks 2, 4, which did not come" in str(error)
-    watched.places[0] = SimpleNamespace(port=0)
-    watched.places[5] = PLACE
+    watched.processes[0] = SimpleNamespace(port=0)
+    watched.processes[5] = PLACE
     assert "for rank 6, which did not come" in str(at_limit(comm, watched)[0])
 
 
@@ -289,7 +289,7 @@ def test_where_failures_are_outlived_those_that_are_frozen_are_ended_and_it_is_o
     timeouts.survive_timeouts()
     error, _ = at_limit(member(2), None, found=found)
     assert type(error) is RankFailed
-    assert str(error) == f"rank 2 waited 8 s in vain in {where}"
+    assert str(error) == f"rank 2 timed out after 8 s in {where}"
     assert ended == [where]
 
 
@@ -302,14 +302,14 @@ def test_a_world_of_one_is_not_watched(monkeypatch):
     assert did == ["stop"]
     timeouts.start_watchdog(SimpleNamespace(size=2))
     assert did == ["stop", "start"]
-    assert watched.look.__self__.watched is watched
+    assert watched.look.__self__.watcher is watched
     assert watched.look.__func__ is timeouts._Warnings.look
 
 
 @pytest.mark.parametrize("outlived", [False, True])
 def test_where_failures_are_outlived_ranks_that_learnt_nothing_of_each_other_fail_together(monkeypatch, outlived):
     def start(world):
-        raise RankFailed("rank 0 waited 8 s in vain")
+        raise RankFailed("rank 0 timed out after 8 s")
 
     revoked = []
     monkeypatch.setattr(timeouts.watch, "start", start)

@@ -1,4 +1,4 @@
-"""Across a real link: two network namespaces with a slow transport between them, under Open MPI. Needs root and iproute2."""
+"""Across a real link: two network namespaces with a slow link between them, under Open MPI. Needs root and iproute2."""
 
 import os
 import shutil
@@ -33,9 +33,9 @@ print("fine", comm.rank)
 
 def refused():
     if not MPIRUN.exists() or "Open MPI" not in subprocess.run([MPIRUN, "--version"], capture_output=True, text=True).stdout:
-        return "wants Open MPI"
+        return "needs Open MPI"
     if os.geteuid() or not shutil.which("ip") or not shutil.which("tc"):
-        return "wants root and iproute2"
+        return "needs root and iproute2"
     made = subprocess.run(["unshare", "--net", "--uts", "ip", "link", "add", "hp0", "type", "veth", "peer", "name", "hp1"])
     return "" if made.returncode == 0 else "network namespaces are not allowed here"
 

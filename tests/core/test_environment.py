@@ -115,7 +115,7 @@ def test_programs_refuse_and_name_them(clean_environment, monkeypatch, capsys):
 @pytest.mark.parametrize("seconds", [math.nan, math.inf, -math.inf, -1, 0, 1e300, "3", True, None, [3]])
 def test_a_time_limit_that_is_none_is_refused(seconds, monkeypatch):
     monkeypatch.setattr(timeouts.policy, "limit_s", None)
-    with pytest.raises(UsageError, match="set_timeout wants a number of seconds above 0"):
+    with pytest.raises(UsageError, match="set_timeout expected a number of seconds above 0"):
         timeouts.set_timeout(seconds)
     assert timeouts.timeout_s() == timeouts.TIMEOUT_S
 

@@ -1,1 +1,1 @@
-"""Collectives by messages: short loops that join a schedule, a fold and a transport."""
+"""Collectives over messages. Each algorithm is a short loop that joins a schedule, a fold and a transport."""

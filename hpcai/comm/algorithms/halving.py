@@ -34,44 +34,46 @@ def _allreduce_block(x: Array, transport: Transport, op: str) -> None:
     power = 1 << (transport.size.bit_length() - 1)
     narrow = accumulation_dtype(x.dtype) != x.dtype
     acc = ops.cast_into.unchecked(np.empty(x.shape, np.float32), x) if narrow else x
-    verb = "sum" if op == "mean" else op
+    fold_op = "sum" if op == "mean" else op
 
     if transport.rank >= power:
-        _exchange(transport, transport.rank - power, acc, None, None, verb)
-        _exchange(transport, transport.rank - power, None, x, None, verb)
+        _exchange(transport, transport.rank - power, acc, None, None, fold_op)
+        _exchange(transport, transport.rank - power, None, x, None, fold_op)
         return
-    beyond = transport.rank + power if transport.rank + power < transport.size else None
-    if beyond is not None:
-        _exchange(transport, beyond, None, None, acc, verb)
+    extra_rank = transport.rank + power if transport.rank + power < transport.size else None
+    if extra_rank is not None:
+        _exchange(transport, extra_rank, None, None, acc, fold_op)
 
     steps = schedule.halving(transport.rank, power)
     for step in steps:
-        _exchange(transport, step.partner, _part(acc, power, step.give), None, _part(acc, power, step.keep), verb)
+        _exchange(transport, step.partner, _part(acc, power, step.give), None, _part(acc, power, step.keep), fold_op)
     own = steps[-1].keep
     if op == "mean":
         ops.divide_into.unchecked(_part(acc, power, own), transport.size)
     if narrow:
         ops.cast_into.unchecked(_part(x, power, own), _part(acc, power, own))
     for step in reversed(steps):
-        _exchange(transport, step.partner, _part(x, power, step.keep), _part(x, power, step.give), None, verb)
+        _exchange(transport, step.partner, _part(x, power, step.keep), _part(x, power, step.give), None, fold_op)
 
-    if beyond is not None:
-        _exchange(transport, beyond, x, None, None, verb)
+    if extra_rank is not None:
+        _exchange(transport, extra_rank, x, None, None, fold_op)
 
 
 def _part(x: Array, parts: int, chunks: range) -> Array:
     return x[schedule.split(x.size, parts, chunks[0]).start : schedule.split(x.size, parts, chunks[-1]).stop]
 
 
-def _exchange(transport: Transport, partner: int, give: Array | None, take: Array | None, fold: Array | None, op: str) -> None:
-    """Send `give`; receive into `take`, or receive and fold into `fold`."""
-    came = None if fold is None else np.empty_like(fold)
-    receives = [transport.receive(piece, partner) for x in (take, came) if x is not None for piece in _messages(x)]
-    sends = [transport.send(piece, partner) for piece in _messages(give)] if give is not None else []
+def _exchange(
+    transport: Transport, partner: int, outgoing: Array | None, incoming: Array | None, accumulator: Array | None, op: str
+) -> None:
+    """Send `outgoing`; receive into `incoming`, or receive and fold into `accumulator`."""
+    received = None if accumulator is None else np.empty_like(accumulator)
+    receives = [transport.receive(piece, partner) for x in (incoming, received) if x is not None for piece in _messages(x)]
+    sends = [transport.send(piece, partner) for piece in _messages(outgoing)] if outgoing is not None else []
     for i, pending in enumerate(receives):
         pending.wait()
-        if fold is not None and came is not None:
-            ops.fold_into.unchecked(_messages(fold)[i], _messages(came)[i], op)
+        if accumulator is not None and received is not None:
+            ops.fold_into.unchecked(_messages(accumulator)[i], _messages(received)[i], op)
     for pending in sends:
         pending.wait()
 

@@ -1,7 +1,7 @@
 """Across nodes: reduce-scatter on each node, a ring along each *rail*, all-gather on each node.
 
-A rail is the ranks with the same place on each of N nodes of L ranks. Each rail reduces its share of the array, so every rank
-handles 1/L of the elements on the network, and each element crosses it 2(N-1)/N times, however many ranks a node has.
+A rail consists of the ranks that have the same local rank on each of N nodes of L ranks. Each rail reduces one chunk of the
+array, so every rank handles 1/L of the elements on the network, and each element crosses it 2(N-1)/N times, for any L.
 
 Source: the two-level scheme of Jia et al., arXiv:1807.11205, with reduce-scatter and all-gather in place of its master rank.
 """
@@ -23,14 +23,17 @@ BYTES_PER_PEER = 8 * ring.SEGMENT_BYTES
 
 
 class Levels(NamedTuple):
-    """The ranks on this node, and those with this rank's place on every node."""
+    """The ranks on this node, and the ranks with this rank's local rank on every node."""
 
     node: SplittableComm
     rail: SplittableComm
 
 
 def split_levels(comm: SplittableComm) -> Levels | None:
-    """The two levels of `comm`, or None where a node has one rank only or nodes have different numbers. Collective."""
+    """Split `comm` into nodes and rails. Collective.
+
+    Returns: None for one node, for one rank per node, and for nodes with different numbers of ranks.
+    """
     node = comm.split_by_node()
     if len(set(comm.allgather_object(node.size))) > 1 or node.size in (1, comm.size):
         return None
@@ -39,7 +42,7 @@ def split_levels(comm: SplittableComm) -> Levels | None:
     return Levels(node, rail)
 
 
-def allreduce(x: Array, two: Levels, op: str) -> Array:
+def allreduce(x: Array, levels: Levels, op: str) -> Array:
     """Reduce `x` (n,) over all ranks in place; arguments as `ring.allreduce`; the same bytes on every rank.
 
     The array is cut into blocks, so that the node reduces one block while the network carries another: a block's ring is under
@@ -47,25 +50,25 @@ def allreduce(x: Array, two: Levels, op: str) -> Array:
 
     Cost: 2n(N-1)/(N L) elements sent by each of the L ranks of N nodes; 16-bit values go as f32 and are rounded once.
     """
-    beside = ring.connections(two.rail.transport, x.nbytes // two.node.size)
-    count = -(-x.size * accumulation_dtype(x.dtype).itemsize // (BYTES_PER_PEER * two.node.size * two.rail.size))
-    before: tuple[Iterator[Pending], Array, Array] | None = None
+    tcp = ring.connections(levels.rail.transport, x.nbytes // levels.node.size)
+    count = -(-x.size * accumulation_dtype(x.dtype).itemsize // (BYTES_PER_PEER * levels.node.size * levels.rail.size))
+    previous: tuple[Iterator[Pending], Array, Array] | None = None
     for i, block in enumerate(ring.segments(x, max(1, count))):
         acc = ops.cast_into.unchecked(np.empty(block.shape, np.float32), block) if block.dtype.itemsize == 2 else block
-        own = two.node.reduce_scatter(acc, "sum" if op == "mean" else op)
-        running = ring.stream(own, two.rail.transport, op, two.node.size * two.rail.size, i % 2, beside)
-        next(running, None)  # begun: its first messages are on their way
-        if before is not None:
-            _complete(*before, two)
-        before = (running, acc, block)
-    assert before is not None
-    _complete(*before, two)
+        own = levels.node.reduce_scatter(acc, "sum" if op == "mean" else op)
+        running = ring.stream(own, levels.rail.transport, op, levels.node.size * levels.rail.size, i % 2, tcp)
+        next(running, None)  # start its first messages
+        if previous is not None:
+            _complete(*previous, levels)
+        previous = (running, acc, block)
+    assert previous is not None
+    _complete(*previous, levels)
     return x
 
 
-def _complete(running: Iterator[Pending], acc: Array, block: Array, two: Levels) -> None:
+def _complete(running: Iterator[Pending], acc: Array, block: Array, levels: Levels) -> None:
     for pending in running:
         pending.wait()
-    two.node.allgather(acc)
+    levels.node.allgather(acc)
     if acc is not block:
         ops.cast_into.unchecked(block, acc)

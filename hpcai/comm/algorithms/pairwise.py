@@ -12,59 +12,60 @@ from hpcai.comm.protocols import Pending, Transport
 from hpcai.core.xp import Array
 
 LANE = 2
-"""The lane of `alltoall_each`, beside which the ring carries other arrays in lanes 0 and 1."""
+"""The lane of `alltoall_each`. Meanwhile the ring can carry other arrays in lanes 0 and 1."""
 
 _kept = threading.local()
-"""Each thread keeps the memory for what comes, with its pages and the requests on it, from one `alltoall_each` to the next."""
+"""Each thread's receive buffers. They are kept between calls of `alltoall_each`, to reuse their pages and persistent requests."""
 
 
 def alltoall(x: Array, transport: Transport) -> Array:
-    """Row r of `x` (P, k) goes to rank r and is replaced by what rank r sent here, in place.
+    """Send row r of `x` (P, k) to rank r, and replace it in place by the row that rank r sends to this rank.
 
     Any dtype. Cost: (P-1)k elements sent per rank, in messages of `ring.SEGMENT_BYTES`; scratch: one more `x`.
     """
     rows = x.reshape(transport.size, -1).view(np.uint8)
-    came = np.empty_like(rows)
-    came[transport.rank] = rows[transport.rank]
+    received = np.empty_like(rows)
+    received[transport.rank] = rows[transport.rank]
     for step in range(1, transport.size):
-        for one in _start_step(rows, came, transport, step, lane=0):
-            one.wait()
-    rows[...] = came
+        for request in _start_step(rows, received, transport, step, lane=0):
+            request.wait()
+    rows[...] = received
     return x
 
 
 def alltoall_each(arrays: Iterable[Array], transport: Transport) -> Iterator[Array]:
-    """`alltoall` of several arrays (P, ...) in turn, not in place. The next array is taken and its messages are started before
-    what came for an array is yielded. What came stays until the next but one is taken.
+    """Run `alltoall` on several arrays (P, ...) in turn, not in place, and yield the received arrays.
+
+    The next array's messages start before a result is yielded. A result stays valid until two more arrays have been taken.
     """
-    rooms = _kept.__dict__.pop("rooms", None)  # which nobody else may use now: another may run between our arrays
-    rooms = rooms or [np.empty(0, np.uint8) for _ in range(2)]
-    before: tuple[Array, list[Pending]] | None = None
+    buffers = _kept.__dict__.pop("buffers", None)  # taken out, since another call may run between two of these arrays
+    buffers = buffers or [np.empty(0, np.uint8) for _ in range(2)]
+    previous: tuple[Array, list[Pending]] | None = None
     for i, x in enumerate(arrays):
         rows = x.reshape(transport.size, -1).view(np.uint8)
-        if rooms[i % 2].size < x.nbytes:
-            rooms[i % 2] = np.empty(x.nbytes, np.uint8)
-        came = rooms[i % 2][: x.nbytes].reshape(rows.shape)
-        came[transport.rank] = rows[transport.rank]
-        pending = [one for step in range(1, transport.size) for one in _start_step(rows, came, transport, step, LANE)]
-        if before is not None:
-            yield _wait_for(*before)
-        before = came.view(x.dtype).reshape(x.shape), pending
-    if before is not None:
-        yield _wait_for(*before)
-    _kept.rooms = rooms
+        if buffers[i % 2].size < x.nbytes:
+            buffers[i % 2] = np.empty(x.nbytes, np.uint8)
+        received = buffers[i % 2][: x.nbytes].reshape(rows.shape)
+        received[transport.rank] = rows[transport.rank]
+        pending = [request for step in range(1, transport.size) for request in _start_step(rows, received, transport, step, LANE)]
+        if previous is not None:
+            yield _wait_for(*previous)
+        previous = received.view(x.dtype).reshape(x.shape), pending
+    if previous is not None:
+        yield _wait_for(*previous)
+    _kept.buffers = buffers
 
 
-def _start_step(rows: Array, came: Array, transport: Transport, step: int, lane: int) -> list[Pending]:
+def _start_step(rows: Array, received: Array, transport: Transport, step: int, lane: int) -> list[Pending]:
     to, source = (transport.rank + step) % transport.size, (transport.rank - step) % transport.size
-    pending = [transport.receive(piece, source, lane) for piece in _messages(came[source])]
+    pending = [transport.receive(piece, source, lane) for piece in _messages(received[source])]
     return pending + [transport.send(piece, to, lane) for piece in _messages(rows[to])]
 
 
-def _wait_for(came: Array, pending: list[Pending]) -> Array:
-    for one in pending:
-        one.wait()
-    return came
+def _wait_for(received: Array, pending: list[Pending]) -> Array:
+    for request in pending:
+        request.wait()
+    return received
 
 
 def _messages(row: Array) -> list[Array]:

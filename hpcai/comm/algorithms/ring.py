@@ -1,9 +1,9 @@
-"""The ring: schedule + fold + transport, as one stream.
+"""Ring collectives, each as one stream of sends, receives and folds.
 
-A rank sends at each step what it received at the step before, also from the first lap into the second, so an all-reduce is one
-stream without a pause. Connections of a rank to its neighbours carry it byte by byte (see transport/tcp_ring.py); over them two
-ranks exchange whole arrays instead. Messages carry it in segments: a rank folds segment k of one step while segment k+1 is on its
-way, and passes k on at once, so folds overlap with transfers and messages never exceed SEGMENT_BYTES, however long the array.
+At each step a rank sends the chunk that it received at the step before, also from the first lap into the second, so an all-reduce
+has no pause. TCP connections between neighbours carry the stream byte by byte (see transport/tcp_ring.py); if there are only two
+ranks, they exchange whole arrays over them instead. Messages carry the stream in segments: a rank folds segment k while segment
+k+1 is in flight, and forwards k at once. So folds overlap with transfers, and no message exceeds SEGMENT_BYTES.
 """
 
 from __future__ import annotations
@@ -21,22 +21,24 @@ from hpcai.comm.protocols import Arrival, Pending, RingConnections, Transport
 from hpcai.core.xp import Array, accumulation_dtype
 
 SEGMENT_BYTES = 60 << 10
-"""The longest message: shorter than those for which MPIs use a handshake over TCP (64 KiB), which waits behind queued data."""
+"""The longest message. From 64 KiB on, MPI libraries use a handshake over TCP, which would wait behind queued data."""
 
 WIDE_ELEMENTS = 1 << 24
 """16-bit arrays are reduced in blocks of this many elements, which bounds the f32 scratch to 64 MiB."""
 
 IN_FLIGHT = 256
-"""How many messages are under way at a time in each direction."""
+"""The maximum number of messages in flight in each direction."""
 
 CONNECTED_BYTES = 256 << 10
-"""Connections beside MPI carry arrays of which each rank has so many bytes, if they are faster than messages."""
+"""From this many bytes per rank on, an array uses hpcai's own TCP connections, if they are faster than messages."""
 
 TURNS, LONG_S = 4, 0.02
-"""Both ways take so many turns to show which is faster, two if one takes so many seconds: then the link limits both."""
+"""Connections and messages are timed TURNS times each; only twice if both take over LONG_S seconds, since the link then limits
+both.
+"""
 
 _kept = threading.local()
-"""Each thread keeps its scratch between calls: its pages are mapped, and requests on it can be used again."""
+"""Each thread's scratch buffers. They are kept between calls, to reuse their pages and persistent requests."""
 
 
 def allreduce(x: Array, transport: Transport, op: str = "sum") -> Array:
@@ -49,61 +51,67 @@ def allreduce(x: Array, transport: Transport, op: str = "sum") -> Array:
             scratch: 256 segments, 15 MiB, at most (16-bit: 4n bytes, 64 MiB at most).
     Source: Patarasuk & Yuan, JPDC 69(2), 2009, doi:10.1016/j.jpdc.2008.09.002.
     """
-    beside = connections(transport, x.nbytes)
+    tcp = connections(transport, x.nbytes)
     for block in blocks(x):
-        _finish(stream(block, transport, op, beside=beside))
+        _finish(stream(block, transport, op, tcp=tcp))
     return x
 
 
 def connections(transport: Transport, nbytes: int) -> RingConnections | None:
-    """What carries an array of so many bytes: connections along the ring, or messages (None). Collective.
+    """Return the TCP connections that carry an array of `nbytes` bytes, or None if messages carry it. Collective.
 
-    The first long array has the ranks connect and try both ways. Not to be called while a stream is under way.
+    At the first long array the ranks connect and time both ways. Do not call it while a stream is in flight.
     """
     if transport.size == 1 or nbytes < CONNECTED_BYTES * transport.size:
         return None
     return transport.connected(partial(_are_faster, transport))
 
 
-def _are_faster(transport: Transport, made: RingConnections) -> bool:
-    """Whether connections carry an all-reduce faster than messages, for the slowest rank. The same on all ranks."""
-    x, least = np.zeros(CONNECTED_BYTES * transport.size // 4, np.float32), np.full(2, np.inf)
+def _are_faster(transport: Transport, candidate: RingConnections) -> bool:
+    """Return whether the connections carry an all-reduce faster than messages, on the slowest rank. All ranks get the same
+    answer.
+    """
+    x, best = np.zeros(CONNECTED_BYTES * transport.size // 4, np.float32), np.full(2, np.inf)
     for turn in range(TURNS):
         times = np.zeros(2)
-        for i, beside in enumerate((made, None)):
+        for i, tcp in enumerate((candidate, None)):
             begin = perf_counter()
-            _finish(stream(x, transport, "sum", beside=beside))
+            _finish(stream(x, transport, "sum", tcp=tcp))
             times[i] = perf_counter() - begin
         _finish(stream(times, transport, "max"))
-        least = np.minimum(least, times) if turn > 1 else times  # the first turn does not count: MPI may connect there
-        if turn and least.min() > LONG_S:
+        best = np.minimum(best, times) if turn > 1 else times  # skip the first turn, in which MPI may connect
+        if turn and best.min() > LONG_S:
             break
-    return bool(least[0] < least[1])
+    return bool(best[0] < best[1])
 
 
 def stream(
-    x: Array, transport: Transport, op: str, divisor: int = 0, lane: int = 0, beside: RingConnections | None = None
+    x: Array, transport: Transport, op: str, divisor: int = 0, lane: int = 0, tcp: RingConnections | None = None
 ) -> Iterator[Pending]:
-    """`allreduce` of one block as a generator: it yields what it waits for, so that the caller can do other work.
+    """Run `allreduce` on one block, and yield each request to wait for, so that the caller can do other work.
 
     divisor: of a mean, if it is not the number of ranks. lane: 0 or 1; two streams may run at a time, one in each lane.
-    beside: the connections that carry it; None: messages do.
+    tcp: the connections that carry the block; None: use messages.
     """
-    if beside is not None and transport.size == 2:
-        yield from beside.carry(x, _exchange(x, transport, op, divisor or 2), lane)
+    if tcp is not None and transport.size == 2:
+        yield from tcp.carry(x, _exchange(x, transport, op, divisor or 2), lane)
         return
-    first, folded = _folding_lap(x, transport, op, divisor or transport.size, True, beside)
-    _, copied = _copying_lap(x, transport, beside)
-    yield from _stream(transport, first, folded + copied, lane, beside)
+    first, folded = _folding_lap(x, transport, op, divisor or transport.size, True, tcp)
+    _, copied = _copying_lap(x, transport, tcp)
+    yield from _stream(transport, first, folded + copied, lane, tcp)
 
 
 def _exchange(x: Array, transport: Transport, op: str, divisor: int) -> list[Arrival]:
-    """The arrivals where two ranks send each other all of `x` and both reduce it: as many bytes as in two laps, without a wait
-    between these, and 16-bit values travel as they are. The owner of a chunk has the first operand, as in the laps.
+    """Return the arrivals for two ranks that send each other all of `x` and both reduce it.
+
+    That moves as many bytes as two laps, without the wait between the laps, and 16-bit values are not widened. The owner of a
+    chunk supplies the first operand, as in the laps.
     """
-    verb, divisor = ("sum", divisor) if op == "mean" else (op, 1)
+    fold_op, divisor = ("sum", divisor) if op == "mean" else (op, 1)
     chunks = [x[schedule.split(x.size, 2, chunk)] for chunk in range(2)]
-    return [Arrival(one, verb, divisor, None, False, 1 if chunk == transport.rank else 2) for chunk, one in enumerate(chunks)]
+    return [
+        Arrival(part, fold_op, divisor, None, False, 1 if chunk == transport.rank else 2) for chunk, part in enumerate(chunks)
+    ]
 
 
 def _finish(running: Iterator[Pending]) -> None:
@@ -112,40 +120,40 @@ def _finish(running: Iterator[Pending]) -> None:
 
 
 def reduce_scatter(x: Array, transport: Transport, op: str = "sum") -> Array:
-    """The first lap alone: rank r's chunk of `x` is reduced over all ranks, the rest of `x` is left undefined.
+    """Run only the first lap: reduce rank r's chunk of `x` over all ranks, and leave the rest of `x` undefined.
 
     Arguments as `allreduce`. Returns the rank's own chunk, a view. Cost: n(P-1)/P elements sent per rank.
     """
-    beside = connections(transport, x.nbytes)
-    _finish(_stream(transport, *_folding_lap(x, transport, op, transport.size, False, beside), 0, beside))
+    tcp = connections(transport, x.nbytes)
+    _finish(_stream(transport, *_folding_lap(x, transport, op, transport.size, False, tcp), 0, tcp))
     return x[schedule.split(x.size, transport.size, transport.rank)]
 
 
 def allgather(x: Array, transport: Transport) -> Array:
-    """The second lap alone: every rank gives its own chunk of `x` and receives the others', in place.
+    """Run only the second lap: every rank sends its own chunk of `x` and receives the other chunks, in place.
 
     Any dtype. Cost: n(P-1)/P elements sent per rank.
     """
-    beside = connections(transport, x.nbytes)
-    _finish(_stream(transport, *_copying_lap(x, transport, beside), 0, beside))
+    tcp = connections(transport, x.nbytes)
+    _finish(_stream(transport, *_copying_lap(x, transport, tcp), 0, tcp))
     return x
 
 
 def allgather_each(arrays: Iterable[Array], transport: Transport) -> Iterator[Array]:
-    """`allgather` of several arrays in turn; the next array is taken and its transfer started before an array is yielded."""
-    before: tuple[Array, Iterator[Pending]] | None = None
-    beside: RingConnections | None = None
+    """Run `allgather` on several arrays in turn. The next array's transfer starts before an array is yielded."""
+    previous: tuple[Array, Iterator[Pending]] | None = None
+    tcp: RingConnections | None = None
     for i, x in enumerate(arrays):
-        beside = connections(transport, x.nbytes) if i == 0 else beside
-        running = _stream(transport, *_copying_lap(x.reshape(-1), transport, beside), i % 2, beside)
-        next(running, None)  # begun: its first messages are on their way
-        if before is not None:
-            _finish(before[1])
-            yield before[0]
-        before = x, running
-    if before is not None:
-        _finish(before[1])
-        yield before[0]
+        tcp = connections(transport, x.nbytes) if i == 0 else tcp
+        running = _stream(transport, *_copying_lap(x.reshape(-1), transport, tcp), i % 2, tcp)
+        next(running, None)  # start its first messages
+        if previous is not None:
+            _finish(previous[1])
+            yield previous[0]
+        previous = x, running
+    if previous is not None:
+        _finish(previous[1])
+        yield previous[0]
 
 
 def broadcast(x: Array, transport: Transport, root: int = 0) -> Array:
@@ -153,23 +161,23 @@ def broadcast(x: Array, transport: Transport, root: int = 0) -> Array:
 
     Any dtype. Cost: n elements received and sent per rank, P-1+k message times for k segments.
     """
-    beside = connections(transport, x.nbytes)
-    place, right, left = (
+    tcp = connections(transport, x.nbytes)
+    position, right, left = (
         (transport.rank - root) % transport.size,
         (transport.rank + 1) % transport.size,
         (transport.rank - 1) % transport.size,
     )
-    if beside is not None:
-        _finish(beside.carry(None, [Arrival(x, forward=place < transport.size - 1)]) if place else beside.carry(x, []))
+    if tcp is not None:
+        _finish(tcp.carry(None, [Arrival(x, forward=position < transport.size - 1)]) if position else tcp.carry(x, []))
         return x
     pieces = segments(x, -(-x.nbytes // SEGMENT_BYTES))
     receives: list[Pending] = []
     sends: list[Pending] = []
     for i, piece in enumerate(pieces):
-        if place > 0:
+        if position > 0:
             receives += [transport.receive(ahead, left) for ahead in pieces[len(receives) : i + IN_FLIGHT]]
             receives[i].wait()
-        if place < transport.size - 1:
+        if position < transport.size - 1:
             sends.append(transport.send(piece, right))
     for pending in sends:
         pending.wait()
@@ -177,30 +185,31 @@ def broadcast(x: Array, transport: Transport, root: int = 0) -> Array:
 
 
 def _folding_lap(
-    x: Array, transport: Transport, op: str, divisor: int, forward: bool, beside: RingConnections | None
+    x: Array, transport: Transport, op: str, divisor: int, forward: bool, tcp: RingConnections | None
 ) -> tuple[list[Array], list[Arrival]]:
-    """The reduce-scatter: the segments to send first, and the arrivals. With `forward` reduced segments go on into lap two.
+    """Plan the reduce-scatter: return the segments to send first, and the arrivals. forward: send reduced segments on, as lap
+    two.
 
     16-bit values travel and are folded as f32, and are rounded once, after the mean's division, when a segment is reduced.
     """
     narrow = accumulation_dtype(x.dtype) != x.dtype
     acc = ops.cast_into.unchecked(np.empty(x.shape, np.float32), x) if narrow else x
-    verb, divisor = ("sum", divisor) if op == "mean" else (op, 1)
+    fold_op, divisor = ("sum", divisor) if op == "mean" else (op, 1)
     steps = schedule.reduce_scatter(transport.rank, transport.size)
-    count = 1 if beside is not None else _segment_count(x, transport)
-    arrivals = [Arrival(piece, verb) for step in steps[:-1] for piece in _pieces(acc, transport, step.receive, count)]
+    count = 1 if tcp is not None else _segment_count(x, transport)
+    arrivals = [Arrival(piece, fold_op) for step in steps[:-1] for piece in _pieces(acc, transport, step.receive, count)]
     for step in steps[-1:]:
         for wide, result in zip(
             _pieces(acc, transport, step.receive, count), _pieces(x, transport, step.receive, count), strict=True
         ):
-            arrivals.append(Arrival(wide, verb, divisor, result if narrow else None, forward))
+            arrivals.append(Arrival(wide, fold_op, divisor, result if narrow else None, forward))
     return _pieces(acc, transport, steps[0].send, count) if steps else [], arrivals
 
 
-def _copying_lap(x: Array, transport: Transport, beside: RingConnections | None) -> tuple[list[Array], list[Arrival]]:
-    """The all-gather: the segments to send first, and the arrivals."""
+def _copying_lap(x: Array, transport: Transport, tcp: RingConnections | None) -> tuple[list[Array], list[Arrival]]:
+    """Plan the all-gather: return the segments to send first, and the arrivals."""
     steps = schedule.allgather(transport.rank, transport.size)
-    count = 1 if beside is not None else _segment_count(x, transport)
+    count = 1 if tcp is not None else _segment_count(x, transport)
     arrivals = [
         Arrival(piece, forward=step is not steps[-1]) for step in steps for piece in _pieces(x, transport, step.receive, count)
     ]
@@ -208,17 +217,17 @@ def _copying_lap(x: Array, transport: Transport, beside: RingConnections | None)
 
 
 def _stream(
-    transport: Transport, first: list[Array], arrivals: list[Arrival], lane: int, beside: RingConnections | None
+    transport: Transport, first: list[Array], arrivals: list[Arrival], lane: int, tcp: RingConnections | None
 ) -> Iterator[Pending]:
-    """Send the segments of `first`; receive the arrivals in turn and send on those that go on. Yields what to wait for."""
-    if beside is None:
+    """Send the segments of `first`, receive the arrivals in turn, and forward the marked ones. Yield each request to wait for."""
+    if tcp is None:
         yield from _by_messages(transport, first, arrivals, lane)
     else:
-        yield from beside.carry(first[0], arrivals, lane)
+        yield from tcp.carry(first[0], arrivals, lane)
 
 
 def _by_messages(transport: Transport, first: list[Array], arrivals: list[Arrival], lane: int) -> Iterator[Pending]:
-    """`_stream` in messages.
+    """Run `_stream` over messages.
 
     A segment of the second lap is received into memory from which a segment of the first lap was sent: that send must have ended.
     """
@@ -233,7 +242,7 @@ def _by_messages(transport: Transport, first: list[Array], arrivals: list[Arriva
         while len(sends) < min(limit, len(outgoing)):
             sends.append(transport.send(outgoing[len(sends)], right, lane))
 
-    def landing(i: int) -> Array:
+    def receive_buffer(i: int) -> Array:
         target = arrivals[i].target
         return buffers[i % IN_FLIGHT][: target.nbytes].view(target.dtype) if arrivals[i].op else target
 
@@ -245,10 +254,10 @@ def _by_messages(transport: Transport, first: list[Array], arrivals: list[Arriva
                 if i > at and not (i - folds < len(sends) and sends[i - folds].done()):
                     break
                 yield from _until_done(sends[i - folds])
-            receives.append(transport.receive(landing(i), left, lane))
+            receives.append(transport.receive(receive_buffer(i), left, lane))
         yield from _until_done(receives[at])
         if arrival.op:
-            _fold(arrival, landing(at))
+            _fold(arrival, receive_buffer(at))
         if arrival.forward:
             outgoing.append(arrival.result)
     send(len(outgoing))
@@ -256,8 +265,8 @@ def _by_messages(transport: Transport, first: list[Array], arrivals: list[Arriva
         yield from _until_done(pending)
 
 
-def _fold(arrival: Arrival, came: Array) -> None:
-    ops.fold_into.unchecked(arrival.target, came, arrival.op)
+def _fold(arrival: Arrival, received: Array) -> None:
+    ops.fold_into.unchecked(arrival.target, received, arrival.op)
     if arrival.divisor > 1:
         ops.divide_into.unchecked(arrival.target, arrival.divisor)
     if arrival.rounded is not None:
@@ -270,16 +279,16 @@ def _until_done(pending: Pending) -> Iterator[Pending]:
 
 
 def scratch(lane: int, count: int, nbytes: int) -> list[Array]:
-    """`count` buffers of at least `nbytes` bytes each, kept for this thread and lane."""
-    room = -(-nbytes // 64) * 64
+    """Return `count` buffers of at least `nbytes` bytes each, which are kept for this thread and lane."""
+    stride = -(-nbytes // 64) * 64
     kept: dict[int, Array] = _kept.__dict__.setdefault("lanes", {})
-    if lane not in kept or kept[lane].size < count * room:
-        kept[lane] = np.empty(count * room, np.uint8)
-    return [kept[lane][k * room : (k + 1) * room] for k in range(count)]
+    if lane not in kept or kept[lane].size < count * stride:
+        kept[lane] = np.empty(count * stride, np.uint8)
+    return [kept[lane][k * stride : (k + 1) * stride] for k in range(count)]
 
 
 def _segment_count(x: Array, transport: Transport) -> int:
-    """Into how many segments each chunk of `x` is cut, in both laps: enough for the longest chunk in the dtype of the folds."""
+    """Return the number of segments per chunk in both laps: enough for the longest chunk in the dtype of the folds."""
     return max(1, -(-(-(-x.size // transport.size) * accumulation_dtype(x.dtype).itemsize) // SEGMENT_BYTES))
 
 
@@ -288,12 +297,12 @@ def _pieces(x: Array, transport: Transport, chunk: int, count: int) -> list[Arra
 
 
 def segments(x: Array, count: int) -> list[Array]:
-    """`x` cut into `count` contiguous pieces."""
+    """Cut `x` into `count` contiguous pieces."""
     return [x[schedule.split(x.size, count, k)] for k in range(count)]
 
 
 def blocks(x: Array) -> list[Array]:
-    """`x` in one block; a long 16-bit array in blocks of at most WIDE_ELEMENTS, which bounds the f32 scratch."""
+    """Return `x` as one block, or a long 16-bit array in blocks of at most WIDE_ELEMENTS, which bounds the f32 scratch."""
     if x.dtype.itemsize != 2 or x.size <= WIDE_ELEMENTS:
         return [x]
     return segments(x, -(-x.size // WIDE_ELEMENTS))

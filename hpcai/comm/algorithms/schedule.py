@@ -2,7 +2,7 @@
 
 The ring. An array is cut into P chunks; chunk c belongs to rank c. In the reduce-scatter lap chunk c starts at rank c+1 and
 goes right; every rank folds its own values into it, so after P-1 steps rank c holds the whole sum of chunk c. In the
-all-gather lap the reduced chunks go round once more and are copied. The order of additions depends on c alone, so the result
+all-gather lap the reduced chunks go round once more and are copied. The order of additions depends only on c, so the result
 is the same from run to run, and since reduced chunks are copied it has the same bytes on all ranks.
 
 Source: Patarasuk & Yuan, JPDC 69(2), 2009, doi:10.1016/j.jpdc.2008.09.002.
@@ -22,7 +22,7 @@ class Step(NamedTuple):
 
 
 def split(n: int, parts: int, index: int) -> slice:
-    """Part `index` of `range(n)` cut into `parts` contiguous pieces whose lengths differ by one at most.
+    """Return part `index` of `range(n)`, cut into `parts` contiguous pieces whose lengths differ by at most one.
 
     >>> [split(10, 4, i) for i in range(4)]
     [slice(0, 2, None), slice(2, 5, None), slice(5, 7, None), slice(7, 10, None)]
@@ -30,22 +30,22 @@ def split(n: int, parts: int, index: int) -> slice:
     return slice(n * index // parts, n * (index + 1) // parts)
 
 
-def pieces(n: int, parts: int, most: int) -> Iterator[list[slice]]:
-    """Cut `range(n)` into pieces that hold the same share of every part: `most` elements at most, but at least one of each part.
+def pieces(n: int, parts: int, max_elements: int) -> Iterator[list[slice]]:
+    """Cut `range(n)` into pieces with an equal slice of every part: at most `max_elements` elements, but at least one per part.
 
-    Laid side by side, the slices of a piece are an array whose own parts are these slices, so a collective that gives each rank
-    its part can be made piece by piece.
+    Concatenated, the slices of a piece form an array whose own parts are these slices. So a collective that gives each rank its
+    part can run piece by piece.
 
     >>> list(pieces(10, 2, 6))
     [[slice(0, 3, None), slice(5, 8, None)], [slice(3, 5, None), slice(8, 10, None)]]
     """
-    step, whole = max(1, most // parts), [split(n, parts, i) for i in range(parts)]
-    for at in range(0, max(part.stop - part.start for part in whole), step):
-        yield [slice(min(part.start + at, part.stop), min(part.start + at + step, part.stop)) for part in whole]
+    step, chunks = max(1, max_elements // parts), [split(n, parts, i) for i in range(parts)]
+    for at in range(0, max(part.stop - part.start for part in chunks), step):
+        yield [slice(min(part.start + at, part.stop), min(part.start + at + step, part.stop)) for part in chunks]
 
 
 def reduce_scatter(rank: int, size: int) -> list[Step]:
-    """The steps of the first lap, at whose end rank r holds chunk r reduced.
+    """Return the steps of the first lap, after which rank r holds the reduced chunk r.
 
     >>> reduce_scatter(rank=0, size=3)
     [Step(send=2, receive=1), Step(send=1, receive=0)]
@@ -54,7 +54,7 @@ def reduce_scatter(rank: int, size: int) -> list[Step]:
 
 
 def allgather(rank: int, size: int) -> list[Step]:
-    """The steps of the second lap, which begins with chunk r on rank r and ends with all chunks on every rank.
+    """Return the steps of the second lap, which begins with chunk r on rank r and ends with all chunks on every rank.
 
     >>> allgather(rank=0, size=3)
     [Step(send=0, receive=2), Step(send=2, receive=1)]
@@ -63,7 +63,7 @@ def allgather(rank: int, size: int) -> list[Step]:
 
 
 class Exchange(NamedTuple):
-    """One step of recursive halving: the partner, the chunks that this rank keeps, and those that it gives to the partner."""
+    """One step of recursive halving: the partner, the chunks that this rank keeps, and the chunks that it sends."""
 
     partner: int
     keep: range
@@ -71,7 +71,7 @@ class Exchange(NamedTuple):
 
 
 def halving(rank: int, size: int) -> list[Exchange]:
-    """The steps of recursive halving among `size` ranks, a power of two. Near partners come first, since they exchange most.
+    """Return the steps of recursive halving among `size` ranks, a power of two. Near partners exchange most and come first.
 
     At the end each rank has one chunk, reduced. The steps backwards, with keep and give exchanged, are the all-gather.
 

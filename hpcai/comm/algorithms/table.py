@@ -14,7 +14,7 @@ from hpcai.ops import native
 
 
 class WorldShape(NamedTuple):
-    """The number of nodes, of ranks on each node (0: nodes differ), and of ranks in all."""
+    """The number of nodes, of ranks on each node (0: nodes differ), and of all ranks."""
 
     nodes: int
     per_node: int
@@ -24,9 +24,9 @@ class WorldShape(NamedTuple):
 class Algorithm(NamedTuple):
     """A row of the table.
 
-    run(x, transport, levels, op): reduces the flat array x in place; levels() gives the levels of nodes and rails, or None where
-    there
-    are not two. cost(nbytes, shape): the factors of select.Constants in its time. can(shape): whether it can run on this shape.
+    run(x, transport, levels, op): reduces the flat array x in place; levels() returns the nodes and rails, or None without them.
+    cost(nbytes, shape): the factors of cost_model.Constants in the algorithm's time.
+    supports(shape): whether the algorithm can run on this shape.
     """
 
     about: str
@@ -37,19 +37,19 @@ class Algorithm(NamedTuple):
 
 
 def _ring_cost(nbytes: int, shape: WorldShape) -> list[float]:
-    moved = 2 * nbytes * (shape.ranks - 1) / shape.ranks
-    return [2 * (shape.ranks - 1), moved, 0, 0, 0, 0, 0]  # folds overlap with transfers
+    sent_bytes = 2 * nbytes * (shape.ranks - 1) / shape.ranks
+    return [2 * (shape.ranks - 1), sent_bytes, 0, 0, 0, 0, 0]  # folds overlap with transfers
 
 
 def _halving_cost(nbytes: int, shape: WorldShape) -> list[float]:
     power = 1 << (shape.ranks.bit_length() - 1)
-    beyond = shape.ranks > power
+    has_extra_ranks = shape.ranks > power
     # Near ranks exchange most; only exchanges with a partner on another node go over the network.
     local = min(power, shape.per_node & -shape.per_node or 1)
-    network = 2 * nbytes * (power / local - 1) / (power / local) + 2 * nbytes * beyond
-    folded = nbytes * (power - 1) / power + nbytes * beyond
+    network = 2 * nbytes * (power / local - 1) / (power / local) + 2 * nbytes * has_extra_ranks
+    folded = nbytes * (power - 1) / power + nbytes * has_extra_ranks
     on_node = 2 * nbytes * (local - 1) / local  # by messages, which copy twice
-    return [2 * log2(power) + 2 * beyond, network, folded, 0, on_node, 0, 0]
+    return [2 * log2(power) + 2 * has_extra_ranks, network, folded, 0, on_node, 0, 0]
 
 
 def _hierarchical_cost(nbytes: int, shape: WorldShape) -> list[float]:
@@ -57,13 +57,13 @@ def _hierarchical_cost(nbytes: int, shape: WorldShape) -> list[float]:
     return [rail, nbytes * rail / shape.nodes, 0, 2, nbytes, 0, 0]
 
 
-def _run_hierarchical(x: Array, transport: Transport, levels: Callable[[], Levels | None], op: str) -> object:
-    two = levels()
-    return ring.allreduce(x, transport, op) if two is None else hierarchical.allreduce(x, two, op)
+def _run_hierarchical(x: Array, transport: Transport, get_levels: Callable[[], Levels | None], op: str) -> object:
+    levels = get_levels()
+    return ring.allreduce(x, transport, op) if levels is None else hierarchical.allreduce(x, levels, op)
 
 
 def _run_library(x: Array, transport: Transport, levels: Callable[[], Levels | None], op: str) -> None:
-    """The library may compute a sum on every rank, each with the operands in another order, and so with another NaN."""
+    """Run MPI_Allreduce and unify NaNs: the library may add in another order on each rank, and so produce different NaNs."""
     native.in_default_float_mode(transport.library_allreduce, x, op)  # type: ignore[attr-defined]
     if op in ("sum", "mean") and x.dtype.kind != "i":
         native.unify_nans(x)

@@ -1,8 +1,8 @@
-"""Arrays of GPUs between ranks. A communicator makes its `Device` in the first collective of such an array, on all ranks.
+"""Collectives on GPU arrays. A communicator makes its `Device` in its first collective on such an array, on all ranks.
 
-On a node ranks address each other's GPUs and work there (algorithms/direct.py): symmetric arrays where they lie, others piece by
-piece through a segment of each rank. Between nodes, and where ranks cannot address each other's GPUs, pieces go through pinned
-memory of the hosts, whose own collectives carry them.
+On a node, ranks address each other's GPUs and work there (direct.py): on symmetric arrays in place, on other arrays piece by
+piece through a segment of each rank. Between nodes, and without peer access, pieces go through pinned host memory, and the
+collectives for host arrays carry them.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ ELEMENTWISE = ("allreduce", "broadcast")
 
 
 class DeviceComm(SplittableComm, Protocol):
-    """What a Device needs of its communicator."""
+    """The part of a communicator that a Device uses."""
 
     guard: CallGuard
     _device: Device | None
@@ -41,13 +41,13 @@ class DeviceComm(SplittableComm, Protocol):
         """As Communicator.shares_memory."""
 
     def _meet(self, kind: str) -> None:
-        """Return when all ranks have called it, within a call of this kind."""
+        """Wait for all ranks: a barrier inside a call of this kind."""
 
     def _collective(self, kind: str, x: Array, op: str, root: int, algorithm: str) -> None:
-        """Run a collective of an array of the host."""
+        """Run a collective on a host array."""
 
     def _two_levels(self) -> hierarchical.Levels | None:
-        """The levels of nodes and rails."""
+        """Return the nodes and rails."""
 
     def _agree(self, kind: str, x: Array, op: str = ..., choice: int = ..., problem: None = ..., algorithm: str = ...) -> None:
         """Compare this call with the other ranks'."""
@@ -57,17 +57,19 @@ class DeviceComm(SplittableComm, Protocol):
 
 
 class Device:
-    """How one communicator's ranks exchange arrays of GPUs."""
+    """Exchanges GPU arrays between the ranks of one communicator."""
 
     def __init__(self, comm: DeviceComm, xp: Any):
-        """Collective. xp: the arrays' library. `peers` is None where ranks do not address each other's GPUs, by `why`."""
+        """Collective. xp: the arrays' library. If ranks cannot address each other's GPUs, `peers` is None and `why` has the
+        reason.
+        """
         self.comm, self.xp = comm, xp
         self.peers, self.why = None, "the hosts share no memory"
         if os.environ.get("HPCAI_REACH") == "0":
             self.why = "$HPCAI_REACH says so"
         elif comm.shares_memory:
             self.peers, self.why = peers.attach(comm.transport, xp)
-            self._say(self.why)
+            self._warn_no_peer_access(self.why)
         self.mpi_takes_gpus = self.peers is None and mpi_aware.takes_gpus(comm.transport)
         self._bounce: pinned.BounceBuffer | None = None
         self._nccl: nccl.Nccl | None = None
@@ -75,74 +77,78 @@ class Device:
         self._asked_levels = False
 
     def _two_levels(self) -> hierarchical.Levels | None:
-        """The levels of nodes and rails, if the ranks of each node address each other's GPUs. The first call is collective."""
+        """Return the nodes and rails if the ranks of each node address each other's GPUs, else None. The first call is
+        collective.
+        """
         if not self._asked_levels:
-            two = self.comm._two_levels()
-            fine = two is not None and device_of(two.node, self.xp).peers is not None  # type: ignore[arg-type]
-            self._levels, self._asked_levels = two if all(self.comm.transport.exchange(fine)) else None, True
+            levels = self.comm._two_levels()
+            has_peers = levels is not None and device_of(levels.node, self.xp).peers is not None  # type: ignore[arg-type]
+            self._levels, self._asked_levels = levels if all(self.comm.transport.exchange(has_peers)) else None, True
         return self._levels
 
-    def _say(self, why: str) -> None:
+    def _warn_no_peer_access(self, why: str) -> None:
         if why and self.comm.rank == 0:
             _print_once(f"GPUs of this node do not reach each other's memory ({why}): arrays go through the hosts, more slowly")
 
-    def tell(self, x: Array) -> None:
-        """Call it before the ranks compare their calls of a collective of `x`."""
+    def publish(self, x: Array) -> None:
+        """Publish the location of `x` to the peers. Call it before the ranks compare their calls of a collective on `x`."""
         if self.peers is not None:
-            self.peers.tell(x)
+            self.peers.publish(x)
 
     def carry(self, kind: str, flat: Array, op: str, root: int, algorithm: str) -> None:
-        """The collective of a contiguous array of one dimension, whose call all ranks have compared."""
+        """Run the collective on a contiguous 1-d array, after all ranks have compared their calls."""
         if algorithm == "nccl":
             self._by_nccl(flat, op)
             return
-        if self.peers is not None and algorithm in ("auto", "node") and self._directly(self.peers, kind, flat, op, root):
+        if self.peers is not None and algorithm in ("auto", "node") and self._run_direct(self.peers, kind, flat, op, root):
             return
-        if kind == "allreduce" and algorithm in ("auto", "hierarchical") and (two := self._two_levels()) is not None:
-            between_nodes(flat, two, op, self.comm.size)
+        if kind == "allreduce" and algorithm in ("auto", "hierarchical") and (levels := self._two_levels()) is not None:
+            between_nodes(flat, levels, op, self.comm.size)
         elif kind == "allreduce" and algorithm in ("auto", "ring") and self.mpi_takes_gpus:
-            gpu_ring.allreduce(flat, self.comm.transport, op, functools.partial(self._settle, kind))
+            gpu_ring.allreduce(flat, self.comm.transport, op, functools.partial(self._synchronize, kind))
         else:
             self._by_hosts(kind, flat, op, root, algorithm)
 
-    def _directly(self, of_node: peers.Peers, kind: str, flat: Array, op: str, root: int) -> bool:
-        """Have ranks work on each other's arrays. False, with nothing done, if there is no memory for segments."""
-        work = functools.partial(self._in_turn, of_node, kind, op=op, root=root, dtype=flat.dtype)
-        if (symmetric := of_node.told()) is not None:
-            with of_node.last.giving(kind):
+    def _run_direct(self, node_peers: peers.Peers, kind: str, flat: Array, op: str, root: int) -> bool:
+        """Let the ranks work on each other's arrays. Return False, with nothing done, if there is no memory for segments."""
+        work = functools.partial(self._run_between_events, node_peers, kind, op=op, root=root, dtype=flat.dtype)
+        if (symmetric := node_peers.published_addresses()) is not None:
+            with node_peers.last.giving(kind):
                 work(symmetric, n=flat.size)
-        elif (segments := of_node.segments()) is not None:
-            with of_node.last.giving(kind):
-                self._by_segments(of_node, segments, kind, flat, work)
+        elif (segments := node_peers.segments()) is not None:
+            with node_peers.last.giving(kind):
+                self._by_segments(node_peers, segments, kind, flat, work)
         else:
-            self._say(of_node.refusal)
+            self._warn_no_peer_access(node_peers.refusal)
             return False
         return True
 
     def _by_segments(
-        self, of_node: peers.Peers, segments: Sequence[int], kind: str, flat: Array, work: Callable[..., None]
+        self, node_peers: peers.Peers, segments: Sequence[int], kind: str, flat: Array, work: Callable[..., None]
     ) -> None:
         """Work on copies of the arrays, piece by piece."""
-        mine, at = segments[self.comm.rank], flat.data.ptr  # type: ignore[attr-defined]
+        own_segment, address = segments[self.comm.rank], flat.data.ptr  # type: ignore[attr-defined]
         for piece in self._pieces(kind, flat, peers.SEGMENT_BYTES):
-            places = list(_byte_ranges(piece, flat.itemsize))
-            for offset, start, nbytes in places:
-                of_node.copy(mine + offset, at + start, nbytes)
-            of_node.here.give()
+            ranges = list(_byte_ranges(piece, flat.itemsize))
+            for offset, start, nbytes in ranges:
+                node_peers.copy(own_segment + offset, address + start, nbytes)
+            node_peers.ready.record()
             self.comm._meet(kind)
             work(segments, n=sum(part.stop - part.start for part in piece))
-            for offset, start, nbytes in places:
-                of_node.copy(at + start, mine + offset, nbytes)
+            for offset, start, nbytes in ranges:
+                node_peers.copy(address + start, own_segment + offset, nbytes)
 
-    def _in_turn(self, of_node: peers.Peers, kind: str, at: Sequence[int], *, n: int, dtype: Any, op: str, root: int) -> None:
-        """Work when all ranks' arrays are written, and leave them when all have worked."""
-        of_node.here.take()
-        direct.COLLECTIVES[kind](direct.PeerArrays(at, self.comm.rank, n, dtype), of_node, op, root)
-        of_node.through.give()
+    def _run_between_events(
+        self, node_peers: peers.Peers, kind: str, addresses: Sequence[int], *, n: int, dtype: Any, op: str, root: int
+    ) -> None:
+        """Run the collective after all ranks' arrays are written, and make the stream wait until all ranks have finished it."""
+        node_peers.ready.wait_on_stream()
+        direct.COLLECTIVES[kind](direct.PeerArrays(addresses, self.comm.rank, n, dtype), node_peers, op, root)
+        node_peers.finished.record()
         self.comm._meet(kind)
-        of_node.through.take()
+        node_peers.finished.wait_on_stream()
 
-    def _settle(self, kind: str) -> None:
+    def _synchronize(self, kind: str) -> None:
         streams.synchronize(self.xp.cuda.get_current_stream(), self.comm.transport, kind)
 
     def _by_nccl(self, flat: Array, op: str) -> None:
@@ -164,13 +170,13 @@ class Device:
 
         self._bounce.carry(flat, self._pieces(kind, flat, pinned.HALF_BYTES), work, kind)
 
-    def _pieces(self, kind: str, flat: Array, most_bytes: int) -> list[list[slice]]:
-        most = most_bytes // flat.itemsize
-        return list(schedule.pieces(flat.size, 1 if kind in ELEMENTWISE else self.comm.size, most))
+    def _pieces(self, kind: str, flat: Array, max_bytes: int) -> list[list[slice]]:
+        max_elements = max_bytes // flat.itemsize
+        return list(schedule.pieces(flat.size, 1 if kind in ELEMENTWISE else self.comm.size, max_elements))
 
 
 def device_of(comm: DeviceComm, xp: Any) -> Device:
-    """The Device of a communicator. The first call is collective."""
+    """Return the Device of a communicator. The first call is collective."""
     if comm._device is None:
         with comm.guard.nested():
             comm._device = Device(comm, xp)
@@ -178,55 +184,56 @@ def device_of(comm: DeviceComm, xp: Any) -> Device:
 
 
 def collective(comm: DeviceComm, xp: Any, kind: str, x: Array, op: str, root: int, algorithm: str) -> None:
-    """Run a call whose arguments are valid here, after its comparison with the other ranks' calls."""
+    """Compare a call, whose arguments are valid on this rank, with the other ranks' calls, and run it."""
     if comm.size == 1:
         return
-    if op == "mean" and x.dtype.kind == "i":  # whose sum may overflow (see call.integer_mean_into)
+    if op == "mean" and x.dtype.kind == "i":  # the sum may overflow (see checks.integer_mean_into)
         _on_host_copy(comm, kind, x, op, root, "auto" if algorithm == "nccl" else algorithm)
         return
     if comm._device is None and not comm._mixed:
         comm._agree(kind, x, op, root, None, algorithm)
     if not comm._mixed:
         flat = x.reshape(-1)
-        moved, here = checks.reducible_copy(flat, op), device_of(comm, xp)
-        here.tell(moved)
+        reducible, device = checks.reducible_copy(flat, op), device_of(comm, xp)
+        device.publish(reducible)
         comm._agree(kind, x, op, root, None, algorithm)
     if comm._mixed:
         _on_host_copy(comm, kind, x, op, root, algorithm)
         return
     if flat.size:
         with comm.guard.nested():
-            here.carry(kind, moved, op, root, algorithm)
-    if moved is not flat:
-        flat[...] = moved.astype(flat.dtype)
+            device.carry(kind, reducible, op, root, algorithm)
+    if reducible is not flat:
+        flat[...] = reducible.astype(flat.dtype)
 
 
 def _on_host_copy(comm: DeviceComm, kind: str, x: Array, op: str, root: int, algorithm: str) -> None:
-    """A call that some ranks make on GPUs and others on arrays of the host, or a mean of integers: as on arrays of the host."""
-    there = to_host(x)
+    """Run the collective on a host copy: for a mean of integers, or if only some ranks' arrays are on GPUs."""
+    host_copy = to_host(x)
     with comm.guard.nested():
-        comm._collective(kind, there, op, root, algorithm)
-    copy_into(x, there)
+        comm._collective(kind, host_copy, op, root, algorithm)
+    copy_into(x, host_copy)
 
 
 def symmetric_empty(comm: DeviceComm, xp: Any, shape: tuple[int, ...], dtype: Any) -> Array | None:
-    """A symmetric array on the GPU, or an ordinary one where ranks do not address each other's GPUs. None, with nothing done, if
-    others want one of the host.
+    """Return a symmetric GPU array, or an ordinary GPU array if the ranks cannot address each other's GPUs.
+
+    Return None, with nothing done, if other ranks ask for a host array.
     """
     if comm._mixed:
         return None
     if comm.size > 1:
-        one = xp.empty(1, dtype)
-        comm._agree("symmetric_empty", xp.ndarray(shape, dtype, one.data, (0,) * len(shape)))  # without the memory
+        element = xp.empty(1, dtype)
+        comm._agree("symmetric_empty", xp.ndarray(shape, dtype, element.data, (0,) * len(shape)))  # without the memory
         if comm._mixed:
             return None
-    shared = None if comm.size == 1 else device_of(comm, xp).peers
-    made = None if shared is None else shared.empty(shape, dtype)
-    return xp.empty(shape, dtype) if made is None else made
+    node_peers = None if comm.size == 1 else device_of(comm, xp).peers
+    symmetric = None if node_peers is None else node_peers.empty(shape, dtype)
+    return xp.empty(shape, dtype) if symmetric is None else symmetric
 
 
 def _byte_ranges(piece: Sequence[slice], itemsize: int) -> Any:
-    """For each slice of a piece: its offset among the others, where it begins in the array, and its length, in bytes."""
+    """Yield for each slice of a piece, in bytes: its offset in the packed piece, its start in the array, and its length."""
     offset = 0
     for part in piece:
         nbytes = (part.stop - part.start) * itemsize
@@ -234,24 +241,25 @@ def _byte_ranges(piece: Sequence[slice], itemsize: int) -> Any:
         offset += nbytes
 
 
-def between_nodes(x: Array, two: hierarchical.Levels, op: str, ranks: int) -> None:
-    """As algorithms/hierarchical.py: reduce-scatter on each node, all-reduce along each rail, all-gather on each node.
+def between_nodes(x: Array, levels: hierarchical.Levels, op: str, ranks: int) -> None:
+    """Reduce as algorithms/hierarchical.py does: reduce-scatter on each node, all-reduce along each rail, all-gather on each
+    node.
 
     16-bit values go as f32 and are rounded once.
     """
-    verb = "sum" if op == "mean" else op
+    fold_op = "sum" if op == "mean" else op
     for block in ring.blocks(x):
         wide = block.astype(accumulation_dtype(block.dtype), copy=False)
-        own = two.node.reduce_scatter(wide, verb)
-        two.rail.allreduce(own, verb)
+        own = levels.node.reduce_scatter(wide, fold_op)
+        levels.rail.allreduce(own, fold_op)
         if op == "mean":
             ops.divide_into(own, ranks)
-        two.node.allgather(wide)
+        levels.node.allgather(wide)
         if wide is not block:
             block[...] = wide.astype(block.dtype)
 
 
 @functools.cache
 def _print_once(text: str) -> None:
-    """Print a line once a process."""
+    """Print a line once per process."""
     print(f"hpcai: {text}", file=sys.stderr, flush=True)

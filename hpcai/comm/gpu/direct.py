@@ -1,7 +1,7 @@
-"""Collectives of arrays in memory that every rank addresses, as on GPUs with peer access. Each rank works for its own chunk.
+"""Collectives of arrays in memory that every rank addresses, as on GPUs with peer access. Each rank handles its own chunk.
 
 Chunks are folded in the order of the ranks, so the result has the same bytes as on CPUs. All other ranks' arrays must be written
-before a rank begins, and all ranks must have ended before one reads its array.
+before a rank begins, and all ranks must have finished before any rank reads its array.
 """
 
 from __future__ import annotations
@@ -17,20 +17,20 @@ from hpcai.core.xp import Array
 
 
 class AddressSpace(Protocol):
-    """Memory by its addresses."""
+    """Memory that is accessed by address."""
 
     def view(self, address: int, shape: tuple[int, ...], dtype: Any) -> Array:
-        """An array at an address."""
+        """Return an array at an address."""
 
     def copy(self, to: int, source: int, nbytes: int) -> None:
         """Copy between addresses."""
 
     def scratch(self, nbytes: int) -> Any:
-        """Memory for this rank alone, whose address is its `ptr`."""
+        """Return memory that is private to this rank; its `ptr` is the address."""
 
 
 class PeerArrays(NamedTuple):
-    """Arrays of `n` elements, one of each rank: `addresses` by rank, of which `rank` is this one."""
+    """One array of `n` elements on each rank. addresses: by rank. rank: this rank."""
 
     addresses: Sequence[int]
     rank: int
@@ -38,12 +38,12 @@ class PeerArrays(NamedTuple):
     dtype: np.dtype
 
     def chunk(self, rank: int) -> tuple[int, int]:
-        """Where a rank's chunk begins, and its length, in bytes."""
+        """Return the start and the length of a rank's chunk, in bytes."""
         part = schedule.split(self.n, len(self.addresses), rank)
         return part.start * self.dtype.itemsize, (part.stop - part.start) * self.dtype.itemsize
 
     def others(self) -> Iterator[int]:
-        """The other ranks, beginning with the next one, so that all ranks begin elsewhere."""
+        """Return the other ranks, beginning with the next rank, so that each rank begins with a different peer."""
         ranks = len(self.addresses)
         return ((self.rank + step) % ranks for step in range(1, ranks))
 
@@ -89,13 +89,13 @@ def alltoall(parts: PeerArrays, memory: AddressSpace, op: str, root: int) -> Non
         start, nbytes = parts.chunk(rank)
         half = nbytes // 2
         begin, length = (0, half) if parts.rank < rank else (half, nbytes - half)
-        mine = parts.addresses[parts.rank] + start + begin
-        theirs = parts.addresses[rank] + parts.chunk(parts.rank)[0] + begin
-        held = memory.scratch(length)
-        for to, source in ((held.ptr, mine), (mine, theirs), (theirs, held.ptr)):
+        own_half = parts.addresses[parts.rank] + start + begin
+        peer_half = parts.addresses[rank] + parts.chunk(parts.rank)[0] + begin
+        scratch = memory.scratch(length)
+        for to, source in ((scratch.ptr, own_half), (own_half, peer_half), (peer_half, scratch.ptr)):
             memory.copy(to, source, length)
 
 
 Collective = Callable[[PeerArrays, AddressSpace, str, int], None]
-COLLECTIVES: dict[str, Collective] = {one.__name__: one for one in (allreduce, reduce_scatter, allgather, broadcast, alltoall)}
-"""By their names; op and root are those of the call."""
+COLLECTIVES: dict[str, Collective] = {run.__name__: run for run in (allreduce, reduce_scatter, allgather, broadcast, alltoall)}
+"""The collectives by name. The last two arguments are the call's op and root."""

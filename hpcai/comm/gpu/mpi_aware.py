@@ -1,7 +1,7 @@
-"""Whether the MPI library takes addresses of GPUs.
+"""Whether the MPI library accepts GPU addresses (CUDA-aware MPI).
 
-Libraries answer this question wrongly in both directions, and a wrong yes is a crash. So addresses are given to MPI only where
-`python -m hpcai.doctor` has tried it in a job of its own, and kept what it found, or where HPCAI_GPU_MPI=1 says so.
+Libraries answer this question wrongly in both directions, and a wrong yes is a crash. So MPI gets GPU addresses only if
+`python -m hpcai.doctor` has tried that in a separate job and cached the result, or if HPCAI_GPU_MPI=1.
 """
 
 from __future__ import annotations
@@ -13,25 +13,27 @@ from hpcai.comm import tuning_cache
 from hpcai.comm.protocols import Transport
 
 FILE = "gpu_mpi"
-"""The file of the cache with what was found."""
+"""The name of the cache file with the results."""
 
 
 def takes_gpus(transport: Transport) -> bool:
-    """Whether MPI may be given addresses of GPUs, on all ranks alike. Collective."""
-    said = os.environ.get("HPCAI_GPU_MPI") or "auto"
-    fine = hasattr(transport, "library_allreduce") and (said == "1" or (said == "auto" and bool(known(transport.describe()))))
-    return all(transport.exchange(fine))
+    """Return whether MPI may get GPU addresses; all ranks get the same answer. Collective."""
+    setting = os.environ.get("HPCAI_GPU_MPI") or "auto"
+    allowed = hasattr(transport, "library_allreduce") and (
+        setting == "1" or (setting == "auto" and bool(known(transport.describe())))
+    )
+    return all(transport.exchange(allowed))
 
 
 def known(library: str) -> bool | None:
-    """What was found for this MPI library on this machine; None if nobody has tried."""
+    """Return the cached result for this MPI library on this machine; None if it has not been tried."""
     return tuning_cache.read(FILE, lambda entry: bool(entry["works"])).get(_key(library))
 
 
 def keep(library: str, works: bool) -> Path:
-    """Keep what was found; returns the file. Raises: OSError."""
-    found = tuning_cache.read(FILE, lambda entry: bool(entry["works"])) | {_key(library): works}
-    return tuning_cache.write(FILE, {name: {"works": one} for name, one in found.items()})
+    """Cache the result, and return the file's path. Raises: OSError."""
+    results = tuning_cache.read(FILE, lambda entry: bool(entry["works"])) | {_key(library): works}
+    return tuning_cache.write(FILE, {name: {"works": outcome} for name, outcome in results.items()})
 
 
 def _key(library: str) -> str:

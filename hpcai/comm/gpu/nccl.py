@@ -1,4 +1,4 @@
-"""NVIDIA's library of collectives, through cupy: `algorithm="nccl"`. It wants a GPU for each rank."""
+"""NVIDIA's library of collectives, through cupy: `algorithm="nccl"`. It needs one GPU per rank."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ TYPES = {"int32": 2, "int64": 4, "float32": 7, "float64": 8}
 """The library's numbers of element types (ncclDataType_t)."""
 
 OPERATIONS = {"sum": 0, "mean": 0, "max": 2, "min": 3}
-"""Its numbers of operations (ncclRedOp_t)."""
+"""The library's numbers of operations (ncclRedOp_t)."""
 
 
 class Nccl:
     """The library's communicator of a transport's ranks."""
 
     def __init__(self, transport: Transport, xp: Any):
-        """Collective. Raises: Refused, on all ranks, if the library is absent or refuses."""
+        """Collective. Raises: GpuSetupError, on all ranks, if the library is absent or fails."""
         self._xp, self._size = xp, transport.size
         library = run_on_all(transport, lambda: _library(xp))
         name = transport.exchange(run_on_all(transport, lambda: library.get_unique_id() if transport.rank == 0 else None))[0]
@@ -38,7 +38,7 @@ class Nccl:
 
 
 def _library(xp: Any) -> Any:
-    found = importlib.import_module(f"{xp.__name__}.cuda.nccl")
-    if not found.available:
+    module = importlib.import_module(f"{xp.__name__}.cuda.nccl")
+    if not module.available:
         raise RuntimeError("cupy finds no NCCL; pip install nvidia-nccl-cu13, or -cu12")
-    return found
+    return module

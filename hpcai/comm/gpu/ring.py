@@ -1,7 +1,7 @@
-"""The ring between GPUs, where the MPI library takes their addresses.
+"""The ring between GPUs, for an MPI library that accepts GPU addresses.
 
-The schedule is that of ring.py, but a message is a whole chunk: a GPU folds much faster than a network carries, so nothing is
-gained by folding beside a transfer, and each message costs a wait for the GPU, since MPI knows nothing of streams.
+The schedule is that of algorithms/ring.py, but a message is a whole chunk. A GPU folds much faster than a network transfers, so
+overlapping the two gains nothing, and each message costs a wait for the GPU, since MPI knows nothing of streams.
 """
 
 from __future__ import annotations
@@ -18,47 +18,47 @@ CHUNK_BYTES = 16 << 20
 
 
 class Bytes:
-    """The memory of a GPU's array, in the form in which transports take that of a host."""
+    """The memory of a GPU array, with the interface of a host array that transports expect."""
 
     def __init__(self, x: Array):
         self.__array_interface__ = {"data": (x.data.ptr, False)}  # type: ignore[attr-defined]
         self.nbytes = x.nbytes
 
 
-def allreduce(x: Array, transport: Transport, op: str, settle: Callable[[], None]) -> None:
+def allreduce(x: Array, transport: Transport, op: str, synchronize: Callable[[], None]) -> None:
     """Reduce `x` (n,) over all ranks in place; arguments as `ring.allreduce`; the same bytes on every rank.
 
-    settle: returns when the GPU has done what the current stream has.
+    synchronize: waits until the GPU has finished the work on the current stream.
 
     Cost: 2(P-1) messages a block and 2n(P-1)/P elements sent per rank (16-bit: the first lap carries f32); scratch: CHUNK_BYTES,
     for 16 bits P times as much more.
     """
     for block in ring.segments(x, max(1, -(-x.size * accumulation_dtype(x.dtype).itemsize // (CHUNK_BYTES * transport.size)))):
-        _allreduce_block(block, transport, op, settle)
+        _allreduce_block(block, transport, op, synchronize)
 
 
-def _allreduce_block(x: Array, transport: Transport, op: str, settle: Callable[[], None]) -> None:
+def _allreduce_block(x: Array, transport: Transport, op: str, synchronize: Callable[[], None]) -> None:
     acc = x.astype(accumulation_dtype(x.dtype), copy=False)
-    wide, parts = ([one[schedule.split(x.size, transport.size, rank)] for rank in range(transport.size)] for one in (acc, x))
-    came = namespace(x).empty(max(part.size for part in wide), acc.dtype)
+    wide, parts = ([array[schedule.split(x.size, transport.size, rank)] for rank in range(transport.size)] for array in (acc, x))
+    received = namespace(x).empty(max(part.size for part in wide), acc.dtype)
     for step in schedule.reduce_scatter(transport.rank, transport.size):
         own = wide[step.receive]
-        _swap(transport, wide[step.send], came[: own.size], settle)
+        _swap(transport, wide[step.send], received[: own.size], synchronize)
         if own.size:
-            ops.fold_into(own, came[: own.size], "sum" if op == "mean" else op)
+            ops.fold_into(own, received[: own.size], "sum" if op == "mean" else op)
     own = wide[transport.rank]
     if op == "mean" and own.size:
         ops.divide_into(own, transport.size)
     if acc is not x:
         parts[transport.rank][...] = own.astype(x.dtype)
     for step in schedule.allgather(transport.rank, transport.size):
-        _swap(transport, parts[step.send], parts[step.receive], settle)
+        _swap(transport, parts[step.send], parts[step.receive], synchronize)
 
 
-def _swap(transport: Transport, give: Array, take: Array, settle: Callable[[], None]) -> None:
+def _swap(transport: Transport, outgoing: Array, incoming: Array, synchronize: Callable[[], None]) -> None:
     """Send to the right and receive from the left."""
-    settle()
-    pending = [transport.receive(Bytes(take), (transport.rank - 1) % transport.size)] if take.size else []  # type: ignore[arg-type]
-    pending += [transport.send(Bytes(give), (transport.rank + 1) % transport.size)] if give.size else []  # type: ignore[arg-type]
-    for one in pending:
-        one.wait()
+    synchronize()
+    pending = [transport.receive(Bytes(incoming), (transport.rank - 1) % transport.size)] if incoming.size else []  # type: ignore[arg-type]
+    pending += [transport.send(Bytes(outgoing), (transport.rank + 1) % transport.size)] if outgoing.size else []  # type: ignore[arg-type]
+    for request in pending:
+        request.wait()

@@ -1,6 +1,6 @@
-"""The order of hosts and GPUs. Streams wait for each other by events; a host waits for a GPU at one door, `synchronize`.
+"""Synchronisation of hosts and GPUs. Streams wait for each other by events; a host waits for a GPU only in `synchronize`.
 
-MPI and the CPU's kernels know nothing of streams, so what a GPU still writes is waited for here before they read it.
+MPI and the CPU kernels know nothing of streams, so the host must wait for a GPU's writes before they read the memory.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from hpcai.comm.watchdog import timeouts
 from hpcai.errors import StallError
 
 POLLS, NAP_S = 200, 5e-5
-"""A host asks so often whether a GPU is done, then sleeps so many seconds between two questions."""
+"""A host polls a GPU POLLS times, and then sleeps NAP_S seconds between polls."""
 
 WATCH_INTERVAL_S = 1.0
-"""How often work is looked at for which no host waits."""
+"""The interval at which a thread checks the work that no host waits for."""
 
 NOT_READY = 600
 """cudaErrorNotReady, the status of an event or a stream whose work is still pending."""
@@ -61,10 +61,10 @@ def is_done(work: Pollable) -> bool:
     return completed(cuda.runtime, query(handle))
 
 
-def synchronize(work: Pollable, transport: Transport, what: str, limit_s: float = 0.0) -> None:
-    """Wait on the host for a stream or an event, in the collective `what`.
+def synchronize(work: Pollable, transport: Transport, activity: str, limit_s: float = 0.0) -> None:
+    """Wait on the host for a stream or an event. activity: names the collective in the error.
 
-    Raises: StallError after the limit, by default that of the transport; CUDARuntimeError at once if the GPU has failed.
+    Raises: StallError after `limit_s`, by default the transport's timeout; CUDARuntimeError at once if the GPU has failed.
     """
     for _ in range(POLLS):
         if is_done(work):
@@ -72,27 +72,27 @@ def synchronize(work: Pollable, transport: Transport, what: str, limit_s: float 
     with timeouts.TimedWait(transport) as wait:
         while not is_done(work):
             if wait.seconds() > (limit_s or transport.timeout_s):
-                raise gpu_stalled(transport, what, limit_s)
+                raise gpu_stalled(transport, activity, limit_s)
             time.sleep(NAP_S)
 
 
-def gpu_stalled(transport: Transport, what: str, limit_s: float = 0.0) -> StallError:
-    """The error of work that a GPU does not end."""
+def gpu_stalled(transport: Transport, activity: str, limit_s: float = 0.0) -> StallError:
+    """Return the error for work that a GPU has not finished in time."""
     return StallError(
-        f"the GPU of rank {transport.ranks[transport.rank]} did not end {what} within {limit_s or transport.timeout_s:g} s: "
+        f"the GPU of rank {transport.ranks[transport.rank]} did not end {activity} within {limit_s or transport.timeout_s:g} s: "
         "another rank's GPU may hang, or an event between processes was lost; with HPCAI_REACH=0 arrays go through the host"
     )
 
 
 class Mark(NamedTuple):
-    """Where a thread's stream has come."""
+    """A position in a thread's stream."""
 
     device: Any
     event: Any
 
 
 def mark() -> Mark | None:
-    """Where this thread's stream is now; None where no GPU is in use."""
+    """Return the present position of this thread's stream; None if no GPU is in use."""
     xp = sys.modules.get("cupy")
     if xp is None or not xp.cuda.is_available():
         return None
@@ -102,32 +102,32 @@ def mark() -> Mark | None:
 
 
 class SideStream:
-    """The stream of a background thread, whose calls run on the GPU beside what the thread that gives them does there."""
+    """The stream of a background thread. Its work overlaps on the GPU with the work of the calling thread."""
 
     def __init__(self) -> None:
         self._stream: Any = None
         self._used: list[Any] = []
 
     @contextlib.contextmanager
-    def after(self, given: Mark | None, used: Any) -> Iterator[None]:
-        """Have the GPU do what this thread gives it within the body when it has come to the mark.
+    def after(self, start: Mark | None, used: Any) -> Iterator[None]:
+        """Make the GPU work that the body queues wait for the mark `start`.
 
-        used: arrays of the thread that made the mark. They are kept until `join`, since their memory, once free, is that thread's
-        for new arrays at once, while the GPU may still work on the old ones here.
+        used: arrays of the thread that made the mark. They are kept until `join`: that thread would reuse freed memory at once,
+        while this stream may still work on it.
         """
-        if given is None:
+        if start is None:
             yield
             return
-        given.device.use()
+        start.device.use()
         if self._stream is None:
             self._stream = sys.modules["cupy"].cuda.Stream(non_blocking=True)
-        self._stream.wait_event(given.event)
+        self._stream.wait_event(start.event)
         self._used.append(used)
         with self._stream:
             yield
 
     def join(self) -> None:
-        """Have this thread's stream wait for all that was given here."""
+        """Make this thread's stream wait for all work on the side stream."""
         if self._stream is not None:
             sys.modules["cupy"].cuda.get_current_stream().wait_event(self._stream.record())
             self._used.clear()
@@ -137,14 +137,12 @@ _cleanups: deque[Callable[[], bool]] = deque()
 
 
 def defer_cleanup(call: Callable[[], bool]) -> None:
-    """Have `run_cleanups` call this until it returns True. What is collected asks for it, since that may happen within any
-    call.
-    """
+    """Have `run_cleanups` call `call` until it returns True. Finalizers use it, since they may run in the middle of any call."""
     _cleanups.append(call)
 
 
 def run_cleanups() -> None:
-    """Give back what belonged to communicators that are gone."""
+    """Free the resources of communicators that have been collected."""
     for _ in range(len(_cleanups)):
         with contextlib.suppress(IndexError):  # ranks may be threads
             if not (call := _cleanups.popleft())():
@@ -152,44 +150,46 @@ def run_cleanups() -> None:
 
 
 class WatchedWork:
-    """The last work of one kind that a GPU was given, as a communicator's collectives. Its host may wait for it in cupy, without
-    a time limit.
+    """The latest GPU work of one kind, such as a communicator's collectives, for which a thread enforces the timeout.
+
+    The host itself may wait for the work in cupy, which has no timeout.
     """
 
     def __init__(self, transport: Transport, event: Any):
-        """event: comes when the GPU has done the work."""
-        self.transport, self.event, self.what = transport, event, ""
-        self._since, self._is_given = 0.0, True
+        """event: completes when the GPU has finished the work."""
+        self.transport, self.event, self.activity = transport, event, ""
+        self._since, self._is_queued = 0.0, True
         self._device = sys.modules["cupy"].cuda.Device()
         self._started = self._finished = 0
         _watched.add(self)
         _start_watcher()
 
     @contextlib.contextmanager
-    def giving(self, what: str, stream: Any = None) -> Iterator[None]:
-        """Within the body the GPU is given the work `what`, on this stream, by default the current one."""
-        self.what, self._since, self._is_given = what, time.monotonic(), False
+    def giving(self, activity: str, stream: Any = None) -> Iterator[None]:
+        """Watch the work that the body queues on this stream, by default the current stream. activity: names the work in the
+        error.
+        """
+        self.activity, self._since, self._is_queued = activity, time.monotonic(), False
         self._started += 1
         try:
             yield
             self.event.record(stream)
         finally:
-            self._is_given = True
+            self._is_queued = True
 
     def forgive(self, seconds: float) -> None:
-        """Do not count so many seconds, in which the job was suspended."""
+        """Extend the timeout by the seconds for which the job was suspended."""
         self._since += seconds if self._since else 0.0
 
     def is_late(self) -> bool:
-        """Return whether the work has exceeded the time limit by WATCH_INTERVAL_S, which lets hosts that wait report the stall
-        first.
+        """Return whether the work has exceeded the timeout by WATCH_INTERVAL_S, which lets waiting hosts report the stall first.
 
         Raises: CUDARuntimeError as soon as the GPU has failed, since other ranks' GPUs would wait for it until the limit.
         """
         started = self._started
         if started == self._finished:
             return False
-        if self._is_given and self._poll():
+        if self._is_queued and self._poll():
             self._finished = started
             return False
         return time.monotonic() - self._since > self.transport.timeout_s + WATCH_INTERVAL_S
@@ -218,7 +218,7 @@ def _watch_loop() -> None:
         before = time.monotonic()
         time.sleep(WATCH_INTERVAL_S)
         suspended_s = max(0.0, time.monotonic() - before - WATCH_INTERVAL_S - timeouts.SUSPENDED_S)
-        for one in list(_watched):
-            one.forgive(suspended_s)
-            if one.is_late():
-                raise gpu_stalled(one.transport, one.what)
+        for work in list(_watched):
+            work.forgive(suspended_s)
+            if work.is_late():
+                raise gpu_stalled(work.transport, work.activity)

@@ -1,1 +1,1 @@
-"""What does not need MPI: launchers, hosts, cores, and the search for an MPI library."""
+"""The parts that work without MPI: launchers, hosts, cores, and the search for an MPI library."""

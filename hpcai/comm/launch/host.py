@@ -1,4 +1,4 @@
-"""Where a process is: the addresses of its host, and its state as the kernel reports it."""
+"""The host of a process: its addresses, the process's state as the kernel reports it, and the number of cores per rank."""
 
 from __future__ import annotations
 
@@ -17,9 +17,13 @@ from hpcai.comm.launch.launcher import knows_local_size, launch
 SIOCGIFADDR = 0x8915
 """The ioctl request for the IPv4 address of a network interface (Linux)."""
 
+_ROOT = Path("/")
+
 
 class Process(NamedTuple):
-    """A process as others may reach it. Its number is valid where `boot` and `pids` are the same; port 0: it answers nobody."""
+    """How to reach a process. `pid` is valid on hosts with the same `boot` and `pids` (its pid namespace). port 0: it does not
+    listen.
+    """
 
     host: str
     boot: str
@@ -30,29 +34,29 @@ class Process(NamedTuple):
     addresses: tuple[str, ...]
 
     def seen_from(self, other: Process) -> list[str]:
-        """Addresses at which `other` can try to reach this process: loopback on the same host, then those of a common network."""
+        """Return the addresses at which `other` can try this process: loopback on the same host, then a common network first."""
         nets = {address.rsplit(".", 2)[0] for address in other.addresses}
         likely = sorted(self.addresses, key=lambda address: address.rsplit(".", 2)[0] not in nets)
         return ["127.0.0.1", *likely] if self.boot == other.boot else likely
 
 
 def this_process(port: int) -> Process:
-    """The record of this process, which answers on `port`."""
+    """Return the record of this process, which listens on `port`."""
     return Process(
         socket.gethostname(), boot_id(), namespace(), os.getpid(), _stat(os.getpid())[1], port, tuple(ipv4_addresses())
     )
 
 
-def process_state(there: Process) -> str:
-    """The kernel's letter for the state of a process (R, S, D, T, Z...), "gone", or "" if it is not visible from here."""
-    if not there.pids or (there.boot, there.pids) != (boot_id(), namespace()):
+def process_state(process: Process) -> str:
+    """Return the kernel's letter for a process's state (R, S, D, T, Z...), "gone", or "" if this process cannot see it."""
+    if not process.pids or (process.boot, process.pids) != (boot_id(), namespace()):
         return ""
-    state, started = _stat(there.pid)
-    return state if started == there.started else "gone"
+    state, started = _stat(process.pid)
+    return state if started == process.started else "gone"
 
 
 def name(pid: int) -> str:
-    """A process's name; empty if there is none."""
+    """Return a process's name; empty if there is no such process."""
     try:
         with open(f"/proc/{pid}/comm", encoding="utf-8", errors="replace") as file:
             return file.read().strip()
@@ -61,13 +65,13 @@ def name(pid: int) -> str:
 
 
 def started(pid: int) -> str:
-    """When a process was started, in clock ticks since boot as in /proc; empty if there is none."""
+    """Return a process's start time, in clock ticks since boot as in /proc; empty if there is no such process."""
     return _stat(pid)[1]
 
 
 def ipv4_addresses() -> list[str]:
-    """The IPv4 addresses of this host's interfaces, the fastest first, without loopback; empty if they cannot be read."""
-    found: list[str] = []
+    """Return the IPv4 addresses of this host's interfaces, the fastest first, without loopback; empty if they cannot be read."""
+    addresses: list[str] = []
     with contextlib.suppress(ImportError, OSError):
         import fcntl
 
@@ -75,12 +79,12 @@ def ipv4_addresses() -> list[str]:
             for name in sorted((name for _, name in socket.if_nameindex()), key=_speed, reverse=True):
                 with contextlib.suppress(OSError):  # an interface without an address
                     request = struct.pack("256s", name.encode()[:15])
-                    found.append(socket.inet_ntoa(fcntl.ioctl(probe.fileno(), SIOCGIFADDR, request)[20:24]))
-    return [address for address in dict.fromkeys(found) if not address.startswith("127.")]
+                    addresses.append(socket.inet_ntoa(fcntl.ioctl(probe.fileno(), SIOCGIFADDR, request)[20:24]))
+    return [address for address in dict.fromkeys(addresses) if not address.startswith("127.")]
 
 
 def _speed(interface: str) -> int:
-    """The speed of a network interface in Mbit/s; 0 if it is not known, and of bridges, which lead to this host's guests."""
+    """Return a network interface's speed in Mbit/s; 0 if it is unknown, and for bridges, which lead to this host's guests."""
     folder = f"/sys/class/net/{interface}"
     try:
         with open(f"{folder}/speed", encoding="ascii") as file:
@@ -90,7 +94,7 @@ def _speed(interface: str) -> int:
 
 
 def boot_id() -> str:
-    """An identifier that differs between machines, and between boots of one machine."""
+    """Return an identifier that differs between machines, and between boots of one machine."""
     try:
         with open("/proc/sys/kernel/random/boot_id", encoding="ascii") as file:
             return file.read().strip()
@@ -99,7 +103,7 @@ def boot_id() -> str:
 
 
 def namespace() -> str:
-    """The namespace of this process's number; "" without /proc."""
+    """Return this process's pid namespace; "" without /proc."""
     try:
         return os.readlink("/proc/self/ns/pid")
     except OSError:
@@ -107,19 +111,13 @@ def namespace() -> str:
 
 
 def _stat(pid: int) -> tuple[str, str]:
-    """State and start time of a process; empty if there is none."""
+    """Return the state and the start time of a process; empty if there is no such process."""
     try:
         with open(f"/proc/{pid}/stat", encoding="utf-8", errors="replace") as file:
             fields = file.read().rsplit(")", 1)[1].split()
     except OSError:
         return "", ""
     return fields[0], fields[19]
-
-
-# The number of cores of a rank.
-
-
-_ROOT = Path("/")
 
 
 def cores_per_rank() -> int:
@@ -139,8 +137,8 @@ def _quotas() -> Iterator[int]:
     """Yield each CPU quota in cores. It is rounded down, since the kernel pauses all threads of a cgroup that exceeds it."""
     for group in _cgroups("cpu"):
         text = _read(group / "cpu.max") or f"{_read(group / 'cpu.cfs_quota_us')} {_read(group / 'cpu.cfs_period_us')}"
-        if found := re.fullmatch(r"([0-9]+) ([1-9][0-9]*)", text):  # no quota is "max" in version 2 and -1 in version 1
-            yield int(found[1]) // int(found[2])
+        if match := re.fullmatch(r"([0-9]+) ([1-9][0-9]*)", text):  # no quota is "max" in version 2 and -1 in version 1
+            yield int(match[1]) // int(match[2])
 
 
 def _cpusets() -> Iterator[int]:
@@ -171,5 +169,5 @@ def _read(path: Path) -> str:
 
 @functools.cache
 def has_spare_core() -> bool:
-    """True if one thread can compute while another waits."""
+    """Return whether one thread can compute while another polls."""
     return cores_per_rank() > 1

@@ -1,4 +1,4 @@
-"""Connections between the processes of a job. Who does not know the job's key gets no answer."""
+"""Helpers for TCP connections between the processes of a job, which authenticate each other by a shared key."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ DIGEST_BYTES = 32
 
 
 def listener(backlog: int) -> socket.socket | None:
-    """A socket that listens on a port of the system's choice; None if that is forbidden."""
+    """Return a socket that listens on a port that the system chooses; None if listening is forbidden."""
     try:
         return socket.create_server(("", 0), backlog=backlog)
     except OSError:
@@ -18,18 +18,18 @@ def listener(backlog: int) -> socket.socket | None:
 
 
 def digest(key: bytes, text: bytes) -> bytes:
-    """What only who knows the key can tell about the text."""
+    """Return the HMAC of the text, which only a holder of the key can compute."""
     return hmac.digest(key, text, "sha256")
 
 
 def receive(peer: socket.socket, count: int, limit_s: float, whole: bool = True) -> bytes:
-    """`count` bytes, or what comes until the other side ends, at most so many and all within `limit_s`. Raises OSError."""
-    end, got = time.monotonic() + limit_s, b""
-    while len(got) < count:
-        piece = peer.recv(min(4096, count - len(got)))
+    """Receive `count` bytes, or fewer if `limit_s` passes first or, unless `whole`, the peer closes. Raises: OSError."""
+    deadline, received = time.monotonic() + limit_s, b""
+    while len(received) < count:
+        piece = peer.recv(min(4096, count - len(received)))
         if not piece and whole:
             raise ConnectionError("the other side ended")
-        if not piece or time.monotonic() > end:
+        if not piece or time.monotonic() > deadline:
             break
-        got += piece
-    return got
+        received += piece
+    return received

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 
 class Launch(NamedTuple):
-    """This process among those that the launcher started; `name` is empty when there is no launcher."""
+    """This process's position among the processes that the launcher started; `name` is empty without a launcher."""
 
     name: str
     rank: int
@@ -45,9 +45,9 @@ def launch(environment: Mapping[str, str] = os.environ) -> Launch:
         if environment.get(rank, "").isdigit() and environment.get(size, "").isdigit():
             local = _tasks_on_node(environment.get(local_size, ""), environment.get("SLURM_NODEID", ""))
             count = int(environment[size])
-            place = environment.get(local_rank, "")
-            mine = int(place) if place.isdigit() else int(environment[rank])
-            return Launch(name, int(environment[rank]), count, local or count, mine)
+            local_text = environment.get(local_rank, "")
+            rank_on_node = int(local_text) if local_text.isdigit() else int(environment[rank])
+            return Launch(name, int(environment[rank]), count, local or count, rank_on_node)
     return Launch("", 0, 1, 1)
 
 
@@ -67,19 +67,19 @@ def _tasks_on_node(counts: str, node: str) -> int | None:
 
 
 def knows_local_size(environment: Mapping[str, str] = os.environ) -> bool:
-    """True if the launcher tells the number of ranks on this node. Otherwise `Launch.local_size` is the number of all ranks."""
+    """Return whether the launcher sets the number of ranks on this node. If not, `Launch.local_size` counts all ranks."""
     started_by = launch(environment).name
     return any(name == started_by and local_size in environment for name, _, _, local_size, _ in _LAUNCHERS)
 
 
 def srun_pmi2(environment: Mapping[str, str]) -> bool:
-    """True under srun --mpi=pmi2, which sets mpiexec's variables as well, but not how many ranks are on the node."""
+    """Return whether srun --mpi=pmi2 started this process. It sets mpiexec's variables too, except the number of local ranks."""
     both = (("PMI_RANK", "SLURM_PROCID"), ("PMI_SIZE", "SLURM_STEP_NUM_TASKS"))
     same = all(pmi in environment and environment[pmi] == environment.get(slurm) for pmi, slurm in both)
     return same and "MPI_LOCALNRANKS" not in environment
 
 
 def pretended_node(rank: int) -> int | None:
-    """The node of `rank` if $HPCAI_RANKS_PER_NODE pretends, for tests, that a node has so many ranks; None if it is not set."""
+    """Return the simulated node of `rank` under $HPCAI_RANKS_PER_NODE, a setting for tests; None if it is not set."""
     per_node = os.environ.get("HPCAI_RANKS_PER_NODE", "")
     return rank // int(per_node) if per_node.isdigit() and int(per_node) > 0 else None

@@ -1,11 +1,11 @@
 """A workaround for starts by `srun --mpi=pmi2`, where MPICH over UCX fails or waits for ever with some layouts of memory.
 
-While MPI starts, every rank tells Slurm its address, in lines of PMI-1. Slurm lets values have 1,024 characters, but reads 1,024
-of a line (handle_pmi1_cmd in its pmi1.c) and takes the rest for another request, which it does not answer. MPICH sends the 4 KiB
-of memory that begin at the address, without zeros: lines are too long wherever few of these bytes are zero.
+While MPI starts, every rank sends Slurm its address, in lines of PMI-1. Slurm allows values of 1,024 characters, but reads only
+1,024 characters of a line (handle_pmi1_cmd in its pmi1.c) and takes the rest for another request, which it never answers. MPICH
+sends the 4 KiB of memory that begin at the address, leaving out zeros, so lines are too long if few of these bytes are zero.
 
-So until MPI has started, a process between MPICH and Slurm passes their lines on, and tells MPICH that values are shorter.
-It is a process, since no Python thread can run while MPI starts.
+Until MPI has started, a relay therefore forwards the lines between MPICH and Slurm, and announces a lower limit to MPICH.
+The relay is a process, since no Python thread can run while MPI starts.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from hpcai.errors import LaunchError
 
 def require_launcher() -> None:
     """Raise LaunchError in a process that a rank started: it has the rank's environment, but no connection to the launcher."""
-    named = os.environ.get("PMI_FD", "")
-    if not named.isdigit():
+    fd_text = os.environ.get("PMI_FD", "")
+    if not fd_text.isdigit():
         return
     try:
-        os.fstat(int(named))
+        os.fstat(int(fd_text))
     except OSError:
         raise LaunchError(
             "a rank started this process, not mpirun, so it is no rank: have it do without hpcai.init(), as with the program's "
@@ -38,12 +38,12 @@ def require_launcher() -> None:
 
 @contextlib.contextmanager
 def short_lines() -> Iterator[None]:
-    """A context in which to start MPI. It does nothing unless under `srun --mpi=pmi2`. Cost: the start of a bare Python."""
-    named = os.environ.get("PMI_FD", "")
-    if not srun_pmi2(os.environ) or not named.isdigit():
+    """Return a context in which to start MPI. It acts only under `srun --mpi=pmi2`. Cost: the start of a bare Python."""
+    fd_text = os.environ.get("PMI_FD", "")
+    if not srun_pmi2(os.environ) or not fd_text.isdigit():
         yield
         return
-    fd = int(named)
+    fd = int(fd_text)
     slurm = os.dup(fd)
     near, far = socket.socketpair()
     with near, far:
@@ -51,7 +51,7 @@ def short_lines() -> Iterator[None]:
         os.dup2(near.fileno(), fd)
     try:
         yield
-    finally:  # every request was answered before the next, so nothing is under way
+    finally:  # every request was answered before the next, so nothing is in flight
         os.dup2(slurm, fd)
         os.close(slurm)
         process.wait()

@@ -1,4 +1,4 @@
-"""The process that passes lines between MPICH and Slurm; hpcai.comm.launch.pmi starts it, and says why.
+"""The process that forwards lines between MPICH and Slurm. pmi.py starts it and explains why.
 
 It is run by path, so that it starts in milliseconds, and imports nothing of hpcai.
 """
@@ -8,20 +8,20 @@ import select
 import sys
 
 LONGEST, SHORTER = b" vallen_max=1024", b" vallen_max=900"
-"""Slurm's limit for values, and one with which `cmd=put kvsname=... key=... value=...` fits into 1,024 characters."""
+"""Slurm's limit for values, and a lower limit with which `cmd=put kvsname=... key=... value=...` fits into 1,024 characters."""
 
 
 def forward_lines(rank: int, slurm: int) -> None:
-    """Pass lines between the sockets of these descriptors until one is closed, each in one piece."""
+    """Forward lines between these two socket descriptors, each line in one piece, until either socket is closed."""
     other = {rank: slurm, slurm: rank}
     while True:
         for fd in select.select([rank, slurm], [], [])[0]:
-            said = os.read(fd, 1 << 16)
-            if not said:
+            line = os.read(fd, 1 << 16)
+            if not line:
                 return
-            said = said.replace(LONGEST, SHORTER) if fd == slurm else said
-            while said:
-                said = said[os.write(other[fd], said) :]
+            line = line.replace(LONGEST, SHORTER) if fd == slurm else line
+            while line:
+                line = line[os.write(other[fd], line) :]
 
 
 if __name__ == "__main__":

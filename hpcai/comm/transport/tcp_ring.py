@@ -1,12 +1,12 @@
-"""TCP connections of each rank to its neighbours on a ring, beside MPI, which carry long arrays between hosts.
+"""hpcai's own TCP connections between the neighbours on a ring, which carry long arrays between hosts instead of MPI.
 
-Over TCP an MPI copies each message, matches it and polls, which takes a core's whole time at 10 Gbit/s. Here the kernel copies,
-and the fold is all else that there is (kernels/cpu/tcp_ring.cpp). All ranks of a transport have connections, or none has: then
-messages carry the ring.
+Over TCP an MPI library copies each message, matches it and polls, which takes a whole core at 10 Gbit/s. With these connections
+the kernel copies, and only the fold remains (kernels/cpu/tcp_ring.cpp). Either all ranks of a transport have connections, or none
+has and messages carry the ring.
 
-They are made in steps, so that no rank waits for a call that never comes: all ranks listen, and tell where; all call their right
-neighbours; only if all calls went through, they are answered. Who does not know the key, which rank 0 draws for these connections
-alone, is turned away.
+The ranks connect in steps, so that no rank waits for a connection that never comes. All ranks listen and exchange their
+addresses; all dial their right neighbours; they accept only if every dial succeeded. Rank 0 draws a key for these connections
+only, and a peer without the key is rejected.
 """
 
 from __future__ import annotations
@@ -35,33 +35,34 @@ from hpcai.errors import RankFailed, UsageError
 from hpcai.ops import native
 
 LANES, AGREEING = 3, 2
-"""How many transfers may be under way at a time, each on connections of its own; the lane of those by which ranks agree."""
+"""The number of transfers that may be in flight at once, each on its own connections; the lane on which ranks compare calls."""
 
 FEW = 3
-"""Up to so many ranks agree along the ring: each step is a journey, and MPI needs fewer of them on many ranks."""
+"""Up to this many ranks compare calls along the ring. Each step costs a latency, and MPI needs fewer steps on many ranks."""
 
 CONNECT_S, ADDRESSES = 1.5, 2
-"""How long a neighbour is called at each of so many addresses; a lost packet is sent again after 1 s."""
+"""The timeout of a connect, and the number of a neighbour's addresses to try. A lost packet is resent after 1 s."""
 
 HELLO_S, HANDSHAKE_S, BACKLOG = 0.3, 2.0, 64
-"""Limits of a caller's first words, and of the answers to all; how many callers may wait."""
+"""The timeouts of one peer's hello and of the whole handshake; the listener's backlog."""
 
 KEY_NUMBERS = 8
-"""So many integers, at most, ranks compare in `agree`."""
+"""The maximum number of integers that ranks compare in `agree`."""
 
 KEPT_ALIVE_S = 60
-"""After so long without data the kernel sends an empty packet, since firewalls forget connections that are silent."""
+"""The idle time after which the kernel sends a keep-alive packet, since firewalls forget silent connections."""
 
 MAX_PAUSE_S, PROGRESS_S, NAP_S = 0.01, 0.0002, 0.0004
-"""How long a wait leaves MPI alone in the end; how long at first, and while messages of this rank are under way; and how long it
-sleeps between looks beside a computation that needs the core."""
+"""The longest time that a wait goes without MPI progress; that time at first, and while this rank has messages in flight; and the
+sleep between polls while a computation needs the core.
+"""
 
 ENDING_S = 1.0
-"""How long the end of the job is waited for after a neighbour's end: the neighbour may have reported why."""
+"""How long to wait for the job's abort after a neighbour has ended, since the neighbour may have reported the reason."""
 
 
 class Reach:
-    """What this process knows of its network. closed: neighbours were called in vain once, and no communicator tries again."""
+    """The state of this process's network. closed: connecting has failed once, so no communicator tries again."""
 
     closed = False
 
@@ -70,32 +71,33 @@ reach = Reach()
 
 
 class TcpConnections:
-    """One rank's connections: in each lane one to the right neighbour and one from the left. They are closed when the transport,
-    which
-    owns this object, is gone. At exit the kernel closes them, since a thread may still use them.
+    """One rank's connections: in each lane one to the right neighbour and one from the left.
+
+    They are closed when the transport, which owns this object, is collected. At exit the kernel closes them, since a thread may
+    still use them.
     """
 
     def __init__(self, transport: RequestTransport, right: Sequence[socket.socket], left: Sequence[socket.socket]):
         self.transport, self.busy = weakref.ref(transport), set[int]()
-        self.right, self.left = [one.detach() for one in right], [one.detach() for one in left]
+        self.right, self.left = [connection.detach() for connection in right], [connection.detach() for connection in left]
         self.buffers = [np.empty(native.kernels().TcpRing.PIECE_BYTES, np.uint8) for _ in right]
         self.keys = np.zeros((transport.size, KEY_NUMBERS), np.int64)
-        to_come = [Arrival(one, forward=i + 2 < transport.size) for i, one in enumerate(self.keys[1:])]
-        self.agreeing = self._laps(self.keys[0], to_come, AGREEING)
+        arrivals = [Arrival(key, forward=i + 2 < transport.size) for i, key in enumerate(self.keys[1:])]
+        self.agreeing = self._laps(self.keys[0], arrivals, AGREEING)
         self.close = weakref.finalize(self, _close, [*self.right, *self.left])
         self.close.atexit = False
         _open_connections.add(self)
 
     def _laps(self, first: Array | None, arrivals: Sequence[Arrival], lane: int) -> Any:
         start, nbytes = (0, 0) if first is None else (native.address(first), first.nbytes)
-        places = self.right[lane], self.left[lane], native.address(self.buffers[lane]), start, nbytes
-        return native.kernels().TcpRing(*places, [_native_arrival(one) for one in arrivals])
+        endpoints = self.right[lane], self.left[lane], native.address(self.buffers[lane]), start, nbytes
+        return native.kernels().TcpRing(*endpoints, [_native_arrival(arrival) for arrival in arrivals])
 
     def carry(self, first: Array | None, arrivals: Sequence[Arrival], lane: int = 0) -> Iterator[Pending]:
-        """Send `first` to the right, receive the arrivals from the left in turn, and send on those that are to go on.
+        """Send `first` to the right, receive the arrivals from the left in turn, and forward the marked ones.
 
-        Yields the transfer for as long as it has to be waited for. Raises: RankFailed; UsageError after a transfer that was left
-        before its end, whose bytes would be taken for those of this one.
+        Yields the transfer until it is done. Raises: RankFailed; UsageError if an earlier transfer was abandoned, whose bytes
+        would be mistaken for this transfer's.
         """
         self._begin(lane)
         transfer = Transfer(self, self._laps(first, arrivals, lane), "a transfer along the ring", (first, arrivals))
@@ -109,7 +111,7 @@ class TcpConnections:
         self.busy.add(lane)
 
     def agree(self, key: Sequence[int]) -> bool:
-        """True on all ranks if `key` is the same on all: each rank gets the keys of all others."""
+        """Return, on all ranks, whether `key` is the same on all ranks. Each rank receives the keys of all others."""
         self._begin(AGREEING)
         self.keys[0, : len(key)] = key
         self.agreeing.again()
@@ -119,18 +121,18 @@ class TcpConnections:
 
 
 class Transfer:
-    """A transfer along the ring. `transport`, `what` and `key` are what watchdog/stacks.py reads of a wait."""
+    """A transfer along the ring. watchdog/stacks.py reads `transport`, `activity` and `key` of a wait."""
 
     key = None
 
-    def __init__(self, ring: TcpConnections, laps: Any, what: str, kept: object = None):
-        """laps: the kernels' part. kept: what owns the memory that they use."""
+    def __init__(self, ring: TcpConnections, laps: Any, activity: str, kept: object = None):
+        """laps: the native TcpRing. kept: the owner of the memory that it uses."""
         transport = ring.transport()
-        assert transport is not None  # who calls has it
-        self.transport, self.what, self.complete, self._laps, self._kept = transport, what, False, laps, (ring, kept)
+        assert transport is not None  # the caller holds a reference
+        self.transport, self.activity, self.complete, self._laps, self._kept = transport, activity, False, laps, (ring, kept)
 
     def done(self) -> bool:
-        """Move what can be moved at once; True if nothing is left to move."""
+        """Move the bytes that can move without waiting, and return whether the transfer is complete."""
         return self._advance(0.0)
 
     def _advance(self, wait_s: float) -> bool:
@@ -139,29 +141,30 @@ class Transfer:
             if state == self._laps.BROKEN:
                 time.sleep(ENDING_S)
                 raise RankFailed(
-                    f"another rank failed while rank {self.transport.ranks[self.transport.rank]} waited in {self.what}"
+                    f"another rank failed while rank {self.transport.ranks[self.transport.rank]} waited in {self.activity}"
                 )
             self.complete = state == self._laps.FINISHED
         return self.complete
 
     @stacks.waits
     def wait(self) -> None:
-        """Move bytes until nothing is left to move. Raises: RankFailed; StallError if none has moved for the time limit."""
+        """Move bytes until the transfer is complete. Raises: RankFailed; StallError if no byte has moved within the timeout."""
         if not background.computing and self._advance(PROGRESS_S):
             return
         transport, moved, pause_s = self.transport, self._laps.moved, PROGRESS_S
-        with timeouts.TimedWait(transport, for_late=self.what == AGREEMENT) as wait:
+        with timeouts.TimedWait(transport, for_late=self.activity == AGREEMENT) as wait:
             while not self._advance(self._pause_s(pause_s)):
                 pause_s = min(2 * pause_s, MAX_PAUSE_S)
                 if self._laps.moved != moved:
                     moved = self._laps.moved
                     wait.moved()
                 elif wait.seconds() > transport.timeout_s:
-                    raise timeouts.stall_error(transport, self.what, transport.missing)
+                    raise timeouts.stall_error(transport, self.activity, transport.missing)
 
     def _pause_s(self, longest_s: float) -> float:
-        """For how long the kernels may wait now, after MPI has moved its messages: a neighbour may need one to come here, even
-        one that is complete on this rank.
+        """Let MPI move its messages, and return how long the kernels may wait next.
+
+        A neighbour may need one of the messages to reach this transfer, even a message that is complete on this rank.
         """
         self.transport.progress()
         if background.computing and not host.has_spare_core():
@@ -170,57 +173,58 @@ class Transfer:
         return PROGRESS_S if self.transport.under_way is not None and self.transport.under_way[0] else longest_s
 
 
-def _native_arrival(one: Arrival) -> tuple[int, ...]:
-    """An arrival as kernels/cpu/tcp_ring.hpp has it."""
-    x, rounded, forward = one.target, one.rounded, int(one.forward)
-    if not one.op:
+def _native_arrival(arrival: Arrival) -> tuple[int, ...]:
+    """Return an arrival in the layout of kernels/cpu/tcp_ring.hpp."""
+    x, rounded, forward = arrival.target, arrival.rounded, int(arrival.forward)
+    if not arrival.op:
         return native.address(x), x.nbytes, 1, 0, -1, 1, 0, 0, forward, 0
-    result = (0, 0) if rounded is None else (native.address(rounded), CODES[rounded.dtype])
+    rounded_fields = (0, 0) if rounded is None else (native.address(rounded), CODES[rounded.dtype])
     return (
         native.address(x),
         x.size,
         x.itemsize,
         CODES[x.dtype],
-        native.OPERATIONS[one.op],
-        one.divisor,
-        *result,
+        native.OPERATIONS[arrival.op],
+        arrival.divisor,
+        *rounded_fields,
         forward,
-        one.operand,
+        arrival.operand,
     )
 
 
 def connect(transport: RequestTransport) -> TcpConnections | None:
-    """Connect each rank of the transport with its neighbours. Collective, and over in some seconds, however many ranks there are.
+    """Connect each rank of the transport with its neighbours. Collective; it takes a few seconds at most, for any number of
+    ranks.
 
-    None on all ranks if one of them cannot or may not; under --elastic, where a failure would have to be told along these
-    connections too.
+    Returns: None on all ranks if any rank cannot or may not connect, and under --elastic, where these connections would have to
+        report failures too.
     """
     if ulfm.enabled():
         return None
-    wanted = native.is_native() and os.environ.get("HPCAI_CONNECTIONS") != "0" and not reach.closed
-    door = keyed.listener(BACKLOG) if wanted else None
-    with door or contextlib.nullcontext(), contextlib.ExitStack() as opened:
-        known = transport.exchange(
-            (host.this_process(door.getsockname()[1] if door else 0), secrets.token_bytes(keyed.DIGEST_BYTES))
+    enabled = native.is_native() and os.environ.get("HPCAI_CONNECTIONS") != "0" and not reach.closed
+    listener = keyed.listener(BACKLOG) if enabled else None
+    with listener or contextlib.nullcontext(), contextlib.ExitStack() as opened:
+        records = transport.exchange(
+            (host.this_process(listener.getsockname()[1] if listener else 0), secrets.token_bytes(keyed.DIGEST_BYTES))
         )
-        if door is None or not all(place.port for place, _ in known):
+        if listener is None or not all(process.port for process, _ in records):
             return None
-        places, key, rank = [place for place, _ in known], known[0][1], transport.rank
+        processes, key, rank = [process for process, _ in records], records[0][1], transport.rank
         right, left = (rank + 1) % transport.size, (rank - 1) % transport.size
-        called = _dial(places[right], places[rank], _hellos(key, rank, right), opened)
-        if not all(transport.exchange(len(called) == LANES)):
+        outgoing = _dial(processes[right], processes[rank], _hellos(key, rank, right), opened)
+        if not all(transport.exchange(len(outgoing) == LANES)):
             _give_up(transport)
             return None
-        came = _accept(door, key, _hellos(key, left, rank), opened)
-        if not all(transport.exchange(len(came) == LANES and _verify_replies(called, key, _hellos(key, rank, right)))):
+        incoming = _accept(listener, key, _hellos(key, left, rank), opened)
+        if not all(transport.exchange(len(incoming) == LANES and _verify_replies(outgoing, key, _hellos(key, rank, right)))):
             _give_up(transport)
             return None
         opened.pop_all()
-    return TcpConnections(transport, called, came)
+    return TcpConnections(transport, outgoing, incoming)
 
 
 def _give_up(transport: RequestTransport) -> None:
-    """Leave long arrays to messages for the rest of the job; its first rank says so."""
+    """Use messages for long arrays for the rest of the job; world rank 0 prints a notice."""
     reach.closed = True
     if transport.ranks[transport.rank] == 0:
         sys.stderr.write(
@@ -230,52 +234,55 @@ def _give_up(transport: RequestTransport) -> None:
 
 
 def _hellos(key: bytes, source: int, to: int) -> list[bytes]:
-    """What a rank says first to another one, by lane."""
+    """Return the first bytes that rank `source` sends to rank `to`, for each lane."""
     return [keyed.digest(key, f"from {source} to {to} in lane {lane}".encode()) for lane in range(LANES)]
 
 
-def _dial(there: host.Process, here: host.Process, hellos: Sequence[bytes], opened: contextlib.ExitStack) -> list[socket.socket]:
-    """A connection to a process for each of these hellos, which are said; none if it cannot be reached. Addresses that this host
-    has too, as bridges of containers, would lead back to it.
+def _dial(
+    remote: host.Process, local: host.Process, hellos: Sequence[bytes], opened: contextlib.ExitStack
+) -> list[socket.socket]:
+    """Open one connection to `remote` per hello and send the hello; return no connections if it is unreachable.
+
+    Addresses that this host has too, such as bridges of containers, are skipped, since they would lead back to this host.
     """
-    same = there.boot == here.boot and there.addresses == here.addresses
-    others = [address for address in there.seen_from(here) if address not in (*here.addresses, "127.0.0.1")]
+    same = remote.boot == local.boot and remote.addresses == local.addresses
+    others = [address for address in remote.seen_from(local) if address not in (*local.addresses, "127.0.0.1")]
     for address in ["127.0.0.1"] if same else others[:ADDRESSES]:
         with contextlib.suppress(OSError), contextlib.ExitStack() as tried:
-            called = []
+            connections = []
             for hello in hellos:
-                called.append(tried.enter_context(socket.create_connection((address, there.port), timeout=CONNECT_S)))
-                called[-1].setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                called[-1].setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEPT_ALIVE_S)
-                called[-1].setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-                called[-1].sendall(hello)
+                connections.append(tried.enter_context(socket.create_connection((address, remote.port), timeout=CONNECT_S)))
+                connections[-1].setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                connections[-1].setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEPT_ALIVE_S)
+                connections[-1].setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+                connections[-1].sendall(hello)
             opened.push(tried.pop_all())
-            return called
+            return connections
     return []
 
 
-def _accept(door: socket.socket, key: bytes, hellos: Sequence[bytes], opened: contextlib.ExitStack) -> list[socket.socket]:
-    """The connections of those who say these hellos, in their order; they are answered, and others turned away."""
-    found: dict[bytes, socket.socket] = {}
-    end = time.monotonic() + HANDSHAKE_S
+def _accept(listener: socket.socket, key: bytes, hellos: Sequence[bytes], opened: contextlib.ExitStack) -> list[socket.socket]:
+    """Accept and answer the connections that send these hellos, and return them in the hellos' order. Reject other peers."""
+    accepted: dict[bytes, socket.socket] = {}
+    deadline = time.monotonic() + HANDSHAKE_S
     with contextlib.suppress(OSError):
-        while len(found) < len(hellos) and time.monotonic() < end:
-            door.settimeout(max(0.001, end - time.monotonic()))
-            peer, _ = door.accept()
+        while len(accepted) < len(hellos) and time.monotonic() < deadline:
+            listener.settimeout(max(0.001, deadline - time.monotonic()))
+            peer, _ = listener.accept()
             with contextlib.ExitStack() as tried, contextlib.suppress(OSError):
                 tried.enter_context(peer).settimeout(HELLO_S)
-                said = keyed.receive(peer, keyed.DIGEST_BYTES, HELLO_S)
-                if said not in found and any(hmac.compare_digest(said, hello) for hello in hellos):
-                    peer.sendall(keyed.digest(key, said))
-                    found[said] = peer
+                greeting = keyed.receive(peer, keyed.DIGEST_BYTES, HELLO_S)
+                if greeting not in accepted and any(hmac.compare_digest(greeting, hello) for hello in hellos):
+                    peer.sendall(keyed.digest(key, greeting))
+                    accepted[greeting] = peer
                     opened.push(tried.pop_all())
-    return [found[hello] for hello in hellos if hello in found]
+    return [accepted[hello] for hello in hellos if hello in accepted]
 
 
-def _verify_replies(called: Sequence[socket.socket], key: bytes, hellos: Sequence[bytes]) -> bool:
-    """Whether those who were called know the key too."""
+def _verify_replies(connections: Sequence[socket.socket], key: bytes, hellos: Sequence[bytes]) -> bool:
+    """Return whether the replies on these connections prove that the neighbour has the key too."""
     with contextlib.suppress(OSError):
-        for peer, hello in zip(called, hellos, strict=True):
+        for peer, hello in zip(connections, hellos, strict=True):
             peer.settimeout(HANDSHAKE_S)
             if not hmac.compare_digest(keyed.receive(peer, keyed.DIGEST_BYTES, HANDSHAKE_S), keyed.digest(key, hello)):
                 return False
@@ -284,17 +291,17 @@ def _verify_replies(called: Sequence[socket.socket], key: bytes, hellos: Sequenc
 
 
 def _close(connections: Sequence[int]) -> None:
-    for one in connections:
-        os.close(one)
+    for descriptor in connections:
+        os.close(descriptor)
 
 
 _open_connections = weakref.WeakSet[TcpConnections]()
 
 
 def close_after_fork() -> None:
-    """Close the connections in a forked child, which is no rank: it would hide this rank's end from the neighbours."""
-    for one in list(_open_connections):
-        one.close()
+    """Close the connections in a forked child, which would otherwise hide this rank's end from the neighbours."""
+    for connections in list(_open_connections):
+        connections.close()
 
 
 if hasattr(os, "register_at_fork"):

@@ -23,7 +23,7 @@ LANES = 7
 
 
 class World:
-    """What all threads of a run share: whether one of them has failed, and how to release the threads that wait for it."""
+    """The state that all threads of a run share: whether any has failed, and how to release the threads that wait for it."""
 
     def __init__(self) -> None:
         self.failed = threading.Event()
@@ -53,10 +53,10 @@ class ThreadGroup:
         self.started: dict[tuple[int, ...], list[_Receive]] = {pair: [] for pair in pairs}
         self.barrier = threading.Barrier(size)
         world.on_failure(self.barrier.abort)
-        self.met = [0] * size  # how often each rank has come to the barrier
+        self.met = [0] * size  # how often each rank has reached the barrier
         self.table: list[Any] = [None] * size
         self.children: dict[int, ThreadGroup] = {}
-        self.made: dict[tuple[Any, ...], ThreadGroup] = {}
+        self.subgroups: dict[tuple[Any, ...], ThreadGroup] = {}
 
 
 class _Sent:
@@ -64,20 +64,20 @@ class _Sent:
         """Return at once: the array was copied when the send began."""
 
     def done(self) -> bool:
-        """True: the array was copied when the send began."""
+        """Return True: the array was copied when the send began."""
         return True
 
 
 class _Receive:
     def __init__(self, transport: ThreadTransport, source: int, lane: int, x: Array):
-        """Add this receive to those of its mailbox that are not complete, which get the messages in order."""
+        """Append this receive to its mailbox's incomplete receives, which get the messages in order."""
         self.transport, self.source, self.x, self.complete = transport, source, x, False
         pair = source, transport.rank, lane
         self.mail, self.started = transport.group.mail[pair], transport.group.started[pair]
         self.started.append(self)
 
     def done(self) -> bool:
-        """True if the message is here; takes it. Raises: RankFailed if another rank has failed before it came."""
+        """Take the message if it has arrived, and return whether it has. Raises: RankFailed if another rank failed first."""
         while not self.complete and not self.mail.empty():
             self._take(0)
         if not self.complete:
@@ -85,7 +85,7 @@ class _Receive:
         return self.complete
 
     def wait(self) -> None:
-        """Wait for the message. Raises: RankFailed if another rank fails meanwhile; StallError after the time limit."""
+        """Wait for the message. Raises: RankFailed if another rank fails meanwhile; StallError at the timeout."""
         with timeouts.TimedWait(self.transport) as wait:
             while not self.complete and not self._take(0.05):
                 self._raise_if_failed()
@@ -98,11 +98,11 @@ class _Receive:
 
     def _take(self, timeout_s: float) -> bool:
         try:
-            came = self.mail.get(timeout=timeout_s) if timeout_s else self.mail.get_nowait()
+            message = self.mail.get(timeout=timeout_s) if timeout_s else self.mail.get_nowait()
         except queue.Empty:
             return False
         first = self.started.pop(0)
-        first.x[...], first.complete = came, True
+        first.x[...], first.complete = message, True
         return self.complete
 
 
@@ -126,54 +126,54 @@ class ThreadTransport:
         return _Receive(self, source, lane, x)
 
     def exchange(self, value: Any) -> list[Any]:
-        """Every rank's value, pickled as over MPI, so that ranks share no objects."""
+        """Return every rank's value, pickled as over MPI, so that ranks share no objects."""
         return [pickle.loads(other) for other in self._gather(pickle.dumps(value))]
 
     def progress(self) -> None:
-        """Nothing: messages between threads move by themselves."""
+        """Do nothing: messages between threads need no progress."""
 
-    def connected(self, pay: Callable[[RingConnections], bool]) -> RingConnections | None:
-        """None: messages between threads are copies in memory."""
+    def connected(self, are_faster: Callable[[RingConnections], bool]) -> RingConnections | None:
+        """Return None: messages between threads are copies in memory."""
         return None
 
     def agree(self, key: Sequence[int]) -> bool:
-        """True on all ranks if all have this key."""
+        """Return, on all ranks, whether all ranks have this key."""
         keys = self._gather(tuple(key))
         return all(other == keys[0] for other in keys)
 
     def split(self, color: int | None, key: int) -> ThreadTransport | None:
-        """The ranks with this color get a group of their own."""
-        places = self._gather((color, key, self.rank))
+        """Return a transport on a new group of the ranks with this color."""
+        entries = self._gather((color, key, self.rank))
         if self.rank == 0:
             self.group.children = {}
-            for c in {place[0] for place in places if place[0] is not None}:
-                ranks = [self.ranks[rank] for _, rank in sorted(p[1:] for p in places if p[0] == c)]
+            for c in {entry[0] for entry in entries if entry[0] is not None}:
+                ranks = [self.ranks[rank] for _, rank in sorted(p[1:] for p in entries if p[0] == c)]
                 self.group.children[c] = ThreadGroup(len(ranks), self.group.world, ranks)
         self._meet()
         if color is None:
             return None
-        members = sorted((p[1], p[2]) for p in places if p[0] == color)
+        members = sorted((p[1], p[2]) for p in entries if p[0] == color)
         return ThreadTransport(members.index((key, self.rank)), self.group.children[color])
 
     def among(self, members: Sequence[int], tag: int) -> ThreadTransport:
-        """The member that comes first makes the group; each group is made once, however often a member calls this."""
+        """Return a transport on a new group of these members. The first member to arrive makes the group for the others."""
         key = (*members, tag)
         turn = self.turns[key] = self.turns.get(key, 0) + 1
         with self.group.world.lock:
-            if (*key, turn) not in self.group.made:
+            if (*key, turn) not in self.group.subgroups:
                 ranks = [self.ranks[rank] for rank in members]
-                self.group.made[*key, turn] = ThreadGroup(len(members), self.group.world, ranks)
-            made = self.group.made[*key, turn]
-        return ThreadTransport(list(members).index(self.rank), made)
+                self.group.subgroups[*key, turn] = ThreadGroup(len(members), self.group.world, ranks)
+            subgroup = self.group.subgroups[*key, turn]
+        return ThreadTransport(list(members).index(self.rank), subgroup)
 
     def node_color(self) -> int:
-        """0, since all threads share memory, unless HPCAI_RANKS_PER_NODE pretends that there are several nodes."""
+        """Return 0, since all threads share memory, unless HPCAI_RANKS_PER_NODE simulates several nodes."""
         return pretended_node(self.rank) or 0
 
     def shared(self, bytes_per_rank: int) -> Array:
-        """Zeroed memory that rank 0 allocates, since threads share all memory."""
-        made = np.zeros(self.size * bytes_per_rank + ALIGNMENT, np.uint8) if self.rank == 0 else None
-        memory = self._gather(made)[0]
+        """Return zeroed memory that rank 0 allocates, since threads share all memory."""
+        allocation = np.zeros(self.size * bytes_per_rank + ALIGNMENT, np.uint8) if self.rank == 0 else None
+        memory = self._gather(allocation)[0]
         start = -memory.ctypes.data % ALIGNMENT
         return memory[start : start + self.size * bytes_per_rank]
 
@@ -202,15 +202,15 @@ class ThreadTransport:
         raise UsageError(self.why_not_elastic())
 
     def why_not_elastic(self, growing: bool = False) -> str:
-        """The reason: all threads end with their process."""
+        """Return the reason: all threads end with their process."""
         return "ranks that are threads end together; start the program with mpirun"
 
     def serves_threads(self) -> bool:
-        """True: queues serve any thread."""
+        """Return True: queues serve any thread."""
         return True
 
     def describe(self) -> str:
-        """The name of this transport, which has no version."""
+        """Return the name of this transport, which has no version."""
         return "threads"
 
     def _gather(self, value: Any) -> list[Any]:

@@ -1,1 +1,1 @@
-"""Who waits for whom: how ranks report what they are doing, and the warnings and errors when a rank does not come."""
+"""The timeout of waits, and the watchdog that finds out which rank is late and what it is doing."""

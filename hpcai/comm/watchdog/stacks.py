@@ -1,7 +1,6 @@
-"""What the threads of this process are doing, read from their Python frames.
+"""Inspection of this process's threads through their Python frames.
 
-A collective under way is on the stack of its thread, with its communicator and its arguments; so the calls themselves record
-nothing, which costs nothing.
+A running collective is on its thread's stack, with its communicator and its arguments. So calls record nothing and pay nothing.
 """
 
 from __future__ import annotations
@@ -29,16 +28,16 @@ _methods, _waits = set[CodeType](), set[CodeType]()
 """The code of communicators' methods, and of methods that wait for one message, by which a stack's frames are recognised."""
 
 _STREAMS = {"allgather_each": "allgather", "exchange_each": "exchange_each"}
-"""Collectives of several arrays, and by what name their calls are compared or reported."""
+"""The collectives on several arrays, each with the name under which its calls are compared or reported."""
 
 INNERMOST = 8
 """How many frames of a stack are reported, from the innermost."""
 
 WATCHDOG_THREADS = ("hpcai watch", "hpcai ask", "hpcai warn")
-"""The first words of the names of threads that watch, which are not reported."""
+"""The name prefixes of the watchdog's own threads, which are not reported."""
 
 REPORT_TIMEOUT_FOR_S = 20.0
-"""Seconds for which a rank reports that it has waited in vain: its end may take that long."""
+"""How long a rank keeps reporting a call after its timeout: the rank may take that long to end."""
 
 _CALLERS = {"threads.py", "background.py", "command.py", "on_all"}
 """Files and methods of this package that run the program's own code. Their frames do not count as a call of a communicator."""
@@ -51,25 +50,27 @@ THREADS = 4
 
 
 def communicator(kind: type[T]) -> type[T]:
-    """Decorates a class of communicators, whose methods are then recognised on stacks."""
+    """Decorate a communicator class, so that its methods are recognised on stacks."""
     functions = [inspect.unwrap(method) for method in vars(kind).values() if isinstance(method, FunctionType)]
     _methods.update(function.__code__ for function in functions)
     return kind
 
 
 def waits(method: Callable[..., T]) -> Callable[..., T]:
-    """Decorates a method that waits for a message, which is then recognised on stacks."""
+    """Decorate a method that waits for a message, so that it is recognised on stacks."""
     _waits.add(method.__code__)
     return method
 
 
 class ActiveCall(NamedTuple):
-    """A collective or message that a thread is in: in words and with its place, as the program called it; the communicator and
-    transport on which it is now (a collective may be made of others); the other rank if it is a message.
+    """The collective or message that a thread is in.
+
+    text, location: the call as the program made it. peer: the other rank of a message.
+    comm, transport: where the call is now, since a collective may consist of other collectives.
     """
 
     text: str
-    place: str
+    location: str
     comm: Any
     transport: Any
     peer: int | None = None
@@ -90,26 +91,26 @@ def current(frame: FrameType | None, family: list[Any]) -> ActiveCall | None:
                 outer = frame
         elif code in _waits and comm is None:
             request = frame.f_locals["self"]
-            transport, message = request.transport, request.what
+            transport, message = request.transport, request.activity
             peer = request.key[3] if request.key else None
         frame = frame.f_back
     if outer is not None:
         return ActiveCall(_describe_call(outer, comm), location(frame), comm, comm.transport)
     if transport is None:
         return None
-    comm = next((one for one in family if one.transport is transport), None)
+    comm = next((member for member in family if member.transport is transport), None)
     side = "" if peer is None else f" {'to' if 'send' in message else 'from'} rank {transport.ranks[peer]}"
     return ActiveCall(message + side, location(frame), comm, transport, peer)
 
 
 def is_calling(thread: threading.Thread) -> bool:
-    """Whether this thread is in a call of a communicator or of a message."""
+    """Return whether the thread is in a call of a communicator or of a message."""
     codes = (frame.f_code for frame in _frames(thread) if frame.f_code.co_filename.startswith(COMM))
     return any(_CALLERS.isdisjoint((os.path.basename(code.co_filename), code.co_name)) for code in codes)
 
 
 def is_blocked(thread: threading.Thread) -> bool:
-    """Whether this thread has ended, or waits for other threads, as in `join`. It does not while it starts one."""
+    """Return whether the thread has ended or waits for other threads, as in `join`. Starting a thread does not count."""
     frames = list(_frames(thread))
     inner = list(itertools.takewhile(lambda frame: frame.f_globals.get("__name__", "").partition(".")[0] in _BLOCKING, frames))
     return not frames or (bool(inner) and all(frame.f_code is not threading.Thread.start.__code__ for frame in inner))
@@ -124,7 +125,7 @@ def _frames(thread: threading.Thread) -> Iterator[FrameType]:
 
 
 def _describe_call(frame: FrameType, inner: Any) -> str:
-    """The call of this frame of a communicator's method, in words; `inner` is the communicator on which it is now."""
+    """Describe the call in this frame of a communicator's method; `inner` is the communicator on which the call is now."""
     values, name = frame.f_locals, frame.f_code.co_name
     kind = _STREAMS.get(name, name)
     comm, x = values["self"], values.get("x")
@@ -135,32 +136,31 @@ def _describe_call(frame: FrameType, inner: Any) -> str:
 
 
 def location(frame: FrameType | None) -> str:
-    """The place of a frame: "file:line function"; empty without one."""
+    """Return a frame's "file:line function"; empty for None."""
     return "" if frame is None else f"{_short(frame.f_code.co_filename)}:{frame.f_lineno} {frame.f_code.co_name}"
 
 
 def _short(file: str) -> str:
-    """A file's path relative to the package's parent, the working directory, or where Python or other packages are installed."""
-    here = os.getcwd() + os.sep
-    for start in (PACKAGE, here, LIBRARY):
+    """Return a file's path relative to the package's parent, the working directory, the standard library or site-packages."""
+    cwd = os.getcwd() + os.sep
+    for start in (PACKAGE, cwd, LIBRARY):
         file = file.removeprefix(start)
     return file.split("site-packages" + os.sep)[-1]
 
 
 timed_out: dict[int, tuple[float, dict[str, Any]]] = {}
-"""For each thread (by its number) that has waited in vain: when it gave up, and its call."""
+"""For each thread whose wait has timed out, by identifier: the time of the timeout, and the call."""
 
 
-def record_timeout(found: ActiveCall) -> None:
-    """Record that this thread stops waiting in `found` and will end its program; for REPORT_TIMEOUT_FOR_S it is still reported
-    as waiting.
-    """
-    timed_out[threading.get_ident()] = (time.monotonic(), _as_json(found, found.transport.timeout_s))
+def record_timeout(call: ActiveCall) -> None:
+    """Record that this thread's call has timed out. For REPORT_TIMEOUT_FOR_S the thread is still reported as waiting."""
+    timed_out[threading.get_ident()] = (time.monotonic(), _as_json(call, call.transport.timeout_s))
 
 
 def snapshot(family: list[Any]) -> dict[str, Any]:
-    """This process as JSON values: its calls under way, its stacks (innermost frame first), and the number of calls made; without
-    the watch's threads.
+    """Return this process's running calls, its stacks (innermost frame first) and its count of calls, as JSON values.
+
+    The watchdog's own threads are left out.
     """
     names = {thread.ident: thread.name for thread in threading.enumerate()}
     calls, stacks = [], []
@@ -168,13 +168,13 @@ def snapshot(family: list[Any]) -> dict[str, Any]:
         name = names.get(ident, "a thread")
         if name.startswith(WATCHDOG_THREADS):
             continue
-        found = current(frame, family)
-        since, vain = timed_out.get(ident, (0.0, None))
-        if vain is not None and time.monotonic() - since < REPORT_TIMEOUT_FOR_S:
-            calls.append(vain)
-        elif found is not None:
-            calls.append(_as_json(found, _waited_s(found)))
-        stacks.append((found is None, name != "MainThread", name, lines(frame)))
+        call = current(frame, family)
+        since, expired = timed_out.get(ident, (0.0, None))
+        if expired is not None and time.monotonic() - since < REPORT_TIMEOUT_FOR_S:
+            calls.append(expired)
+        elif call is not None:
+            calls.append(_as_json(call, _waited_s(call)))
+        stacks.append((call is None, name != "MainThread", name, lines(frame)))
     return {
         "calls": calls,
         "stacks": [[name, lines] for _, _, name, lines in sorted(stacks)[:THREADS]],
@@ -182,29 +182,29 @@ def snapshot(family: list[Any]) -> dict[str, Any]:
     }
 
 
-def _as_json(found: ActiveCall, waited_s: float) -> dict[str, Any]:
-    """A call as JSON values, for an answer."""
-    path = None if found.comm is None else list(found.comm.path)
+def _as_json(call: ActiveCall, waited_s: float) -> dict[str, Any]:
+    """Return a call as JSON values, for an answer."""
+    path = None if call.comm is None else list(call.comm.path)
     return {
-        "text": found.text,
-        "place": found.place,
+        "text": call.text,
+        "place": call.location,
         "path": path,
-        "ranks": list(found.transport.ranks[:64]),
+        "ranks": list(call.transport.ranks[:64]),
         "waited_s": waited_s,
     }
 
 
-def _waited_s(found: ActiveCall) -> float:
-    """Seconds since this call began to wait for others; 0 while it does not wait."""
-    since = found.transport.waiting_since if found.comm is None else found.comm.waiting_since
+def _waited_s(call: ActiveCall) -> float:
+    """Return the seconds since the call began to wait for other ranks; 0 while it does not wait."""
+    since = call.transport.waiting_since if call.comm is None else call.comm.waiting_since
     return time.monotonic() - since if since else 0.0
 
 
 def lines(frame: FrameType | None) -> list[str]:
-    """The places of a stack's innermost frames, innermost first, INNERMOST at most."""
-    found: list[str] = []
-    while frame is not None and len(found) < INNERMOST:
+    """Return the locations of a stack's INNERMOST innermost frames, innermost first."""
+    locations: list[str] = []
+    while frame is not None and len(locations) < INNERMOST:
         if "<frozen " not in frame.f_code.co_filename:
-            found.append(location(frame)[:200])
+            locations.append(location(frame)[:200])
         frame = frame.f_back
-    return found
+    return locations

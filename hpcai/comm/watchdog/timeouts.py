@@ -1,4 +1,8 @@
-"""Limits of waits, and the reports of waits that are too long: first one line, at the limit a full report."""
+"""The timeout: the time limit of every wait for another rank, and the reports of a wait that takes too long.
+
+`timeout_s` returns the limit, and `TimedWait` measures a wait. A long wait prints a warning of one line; at the timeout
+`stall_error` makes the full report. deadlines.py limits the blocking MPI calls that cannot poll.
+"""
 
 from __future__ import annotations
 
@@ -16,31 +20,31 @@ from hpcai.core import environment
 from hpcai.errors import RankFailed, StallError, UsageError
 
 TIMEOUT_S = 300.0
-"""How long a rank waits for the others; $HPCAI_TIMEOUT_S overrides it, and `set_timeout` that."""
+"""The default timeout in seconds. $HPCAI_TIMEOUT_S overrides it, and `set_timeout` overrides both."""
 
 WARNING_S = 30.0
-"""After a tenth of the limit, but at most after so long, a person is told who keeps the others waiting."""
+"""A warning names the late ranks after a tenth of the timeout, but after this many seconds at the latest."""
 
 ENDLESS_S = 1e7
-"""The limit of a wait that may take as long as others like. No one is warned of it."""
+"""The timeout of a wait that may take any time. Such a wait prints no warning."""
 
 PATIENCE_S = 10.0
-"""How long a waiting rank leaves the report to a lower one that waits too."""
+"""How long a waiting rank leaves the report to a lower rank that also waits."""
 
 LOWER = 8
-"""So many of the lower ranks are asked whether they wait too."""
+"""The number of lower ranks that a rank asks whether they also wait."""
 
 SUSPENDED_S = 1.0
-"""A wait looks for the others many times a second. Of a longer pause between two looks only so much counts as waiting: all ranks
-were suspended, or this one had no core.
+"""The most that one pause between two polls counts as waiting. A wait polls many times a second, so a longer pause means that the
+job was suspended, or that this rank had no core.
 """
 
 
 class WaitPolicy:
     """How the waits of this process end.
 
-    limit_s: their limit in seconds, once `set_timeout` was called.
-    fail: whether a wait in vain is a failure that the ranks that wait outlive, instead of the job's end.
+    limit_s: their timeout in seconds, once `set_timeout` was called.
+    fail: whether a timeout counts as a rank failure that the waiting ranks survive, instead of ending the job.
     """
 
     limit_s: float | None = None
@@ -51,33 +55,33 @@ policy = WaitPolicy()
 
 
 def timeout_s() -> float:
-    """The time limit of a wait in seconds."""
+    """Return the timeout of a wait, in seconds."""
     return policy.limit_s or float(environment.value_of("TIMEOUT_S") or TIMEOUT_S)
 
 
 def set_timeout(seconds: float) -> float:
-    """Limit the waits of communicators that are made from now on; returns the limit. See Communicator.set_timeout."""
-    number = isinstance(seconds, (int, float, np.integer, np.floating)) and not isinstance(seconds, bool)
-    if not number or not environment.is_valid_timeout(seconds):
-        raise UsageError(f"set_timeout wants {environment.VALID_TIMEOUTS}, got {seconds!r}")
+    """Set and return the timeout of communicators that are made from now on. See Communicator.set_timeout."""
+    is_number = isinstance(seconds, (int, float, np.integer, np.floating)) and not isinstance(seconds, bool)
+    if not is_number or not environment.is_valid_timeout(seconds):
+        raise UsageError(f"set_timeout expected {environment.VALID_TIMEOUTS}, got {seconds!r}")
     policy.limit_s = float(seconds)
     return policy.limit_s
 
 
 def survive_timeouts(failures: bool = True) -> None:
-    """Whether from now on a wait in vain counts as a rank's failure, which the waiting ranks outlive."""
+    """Set whether a timeout counts as a rank failure from now on, which the waiting ranks survive."""
     policy.fail = failures
 
 
 class TimedWait:
-    """A wait of this rank for others on a transport, as a context. It does not count the time in which the job was suspended."""
+    """A context that times this rank's wait on a transport. Time in which the job was suspended does not count."""
 
     def __init__(self, transport: Any, for_late: bool = False):
-        """for_late: whether it waits for others to come, and not for the transfer of data: `transport.waited_s` counts that."""
+        """for_late: whether the wait is for other ranks to arrive, not for a transfer; `transport.waited_s` sums such waits."""
         self.transport, self.for_late = transport, for_late
 
     def __enter__(self) -> TimedWait:
-        self._looked = self._began = self.transport.waiting_since = time.monotonic()
+        self._polled = self._began = self.transport.waiting_since = time.monotonic()
         return self
 
     def __exit__(self, *error: object) -> None:
@@ -86,59 +90,58 @@ class TimedWait:
         self.transport.waiting_since = 0.0
 
     def seconds(self) -> float:
-        """For how long this rank has waited in vain by now. To be called at each look for the others."""
+        """Return how long this rank has waited without progress. Call it at each poll."""
         now = time.monotonic()
-        if (suspended_s := now - self._looked - SUSPENDED_S) > 0:
+        if (suspended_s := now - self._polled - SUSPENDED_S) > 0:
             self._began += suspended_s
             self.transport.waiting_since += suspended_s
-        self._looked = now
+        self._polled = now
         return now - self.transport.waiting_since
 
     def moved(self) -> None:
-        """Count from this look on: this rank has not waited in vain."""
+        """Restart the timeout at this poll, since the wait has made progress."""
         self.seconds()
-        self.transport.waiting_since = self._looked
+        self.transport.waiting_since = self._polled
 
 
-def stall_error(transport: Any, what: str, missing: Callable[[], Sequence[int]]) -> StallError | RankFailed:
-    """The error of a rank that waited in vain, for the thread that waited. Takes some seconds.
+def stall_error(transport: Any, activity: str, missing: Callable[[], Sequence[int]]) -> StallError | RankFailed:
+    """Return the error for a wait that has timed out. Call it on the thread that waited; it takes some seconds.
 
-    If ranks outlive failures, the frozen ranks of this node are ended. All others, slow ones too, are to meet in the recovery,
-    since no rank may go on while another that lives could still write into its memory.
+    If ranks survive failures, the frozen ranks of this node are killed. All other ranks, slow ranks too, must meet in the
+    recovery, since no rank may continue while a live rank could still write into its memory.
 
-    Otherwise the lowest rank that waits asks all ranks what they are doing. The other waiting ranks leave it to the lowest one to
-    end the job, and ask only if it does not. So they do where that one has ended already: its own report may have ended it.
-
-    missing: gives the ranks of the transport that did not come, for when no rank can be asked.
+    Otherwise the lowest waiting rank asks all ranks what they are doing, and ends the job. The other waiting ranks ask only if it
+    has not done so after PATIENCE_S. A rank also waits that long if a lower rank has already ended, perhaps after its own report.
+    missing: returns the transport's ranks that did not arrive; it is used if no rank can be asked.
     """
-    watched, family = watch.watch, _family()
-    found = stacks.current(sys._getframe(1), family)
+    watcher, family = watch.watch, _family()
+    call = stacks.current(sys._getframe(1), family)
     if policy.fail:
-        where = what if found is None else f"{found.text} at {found.place}"
+        where = activity if call is None else f"{call.text} at {call.location}"
         watch.kill_frozen(where)
-        return RankFailed(f"rank {transport.ranks[transport.rank]} waited {transport.timeout_s:g} s in vain in {where}")
-    if watched is None or found is None or found.comm is None:
-        return StallError(_headline(transport, what, found, [transport.ranks[rank] for rank in missing()]))
-    stacks.record_timeout(found)
-    late = _missing_in_memory(found.comm)
-    leads = _leads(watched, found.comm, late)
+        return RankFailed(f"rank {transport.ranks[transport.rank]} timed out after {transport.timeout_s:g} s in {where}")
+    if watcher is None or call is None or call.comm is None:
+        return StallError(_headline(transport, activity, call, [transport.ranks[rank] for rank in missing()]))
+    stacks.record_timeout(call)
+    late = _missing_in_memory(call.comm)
+    leads = _leads(watcher, call.comm, late)
     if not leads:
         time.sleep(PATIENCE_S)
-    answers = watched.ask_twice(range(watched.size))
-    if leads and any(findings.seems_ended(answers[rank]) for rank in range(watched.rank)):
-        time.sleep(PATIENCE_S)  # that rank may have reported, so that the end of the job is on its way
-    if found.peer is not None:
-        late = [transport.ranks[found.peer]]
-    elif not late:  # without shared memory, or all have come there, and one has stopped since
-        late = findings.late(answers, found.comm)
-    if not any(watched.places[rank].port for rank in answers if rank != watched.rank):
+    answers = watcher.ask_twice(range(watcher.size))
+    if leads and any(findings.seems_ended(answers[rank]) for rank in range(watcher.rank)):
+        time.sleep(PATIENCE_S)  # that rank may have reported, and the job may be about to end
+    if call.peer is not None:
+        late = [transport.ranks[call.peer]]
+    elif not late:  # no shared memory, or all ranks arrived and one has stopped since
+        late = findings.late(answers, call.comm)
+    if not any(watcher.processes[rank].port for rank in answers if rank != watcher.rank):
         late = [transport.ranks[rank] for rank in missing()]  # nobody could be asked
-    lines = [_headline(transport, what, found, late), *findings.report(answers, late, transport.timeout_s)]
+    lines = [_headline(transport, activity, call, late), *findings.report(answers, late, transport.timeout_s)]
     return StallError("\n".join(lines))
 
 
-def _headline(transport: Any, what: str, found: stacks.ActiveCall | None, late: Sequence[int]) -> str:
-    where = what if found is None else f"{found.text} at {found.place}"
+def _headline(transport: Any, activity: str, call: stacks.ActiveCall | None, late: Sequence[int]) -> str:
+    where = activity if call is None else f"{call.text} at {call.location}"
     whom = f"{checks.name_ranks(list(late))}, which did not come" if late else "a message, though all ranks wait"
     return f"rank {transport.ranks[transport.rank]} waited {transport.timeout_s:g} s in {where} for {whom}"
 
@@ -148,77 +151,78 @@ def _family() -> list[Any]:
 
 
 def _missing_in_memory(comm: Any) -> list[int] | None:
-    """The ranks that have not come, by their numbers in the world; None without shared memory."""
+    """Return the world ranks that have not arrived; None without shared memory."""
     missing = comm.missing()
     return None if missing is None else [comm.transport.ranks[rank] for rank in missing]
 
 
-def _leads(watched: watch.Watch, comm: Any, late: Sequence[int] | None) -> bool:
-    """Whether this rank is the lowest that waits in this communicator. If the LOWER lowest ranks are all late, no rank above them
-    leads, so that not every rank asks them.
+def _leads(watcher: watch.Watch, comm: Any, late: Sequence[int] | None) -> bool:
+    """Return whether this rank is the lowest that waits in this communicator.
+
+    If the LOWER lowest ranks are all late, no higher rank leads, so that not every rank has to ask the lower ranks.
     """
-    lower = sorted(rank for rank in comm.transport.ranks if rank < watched.rank)
+    lower = sorted(rank for rank in comm.transport.ranks if rank < watcher.rank)
     if late is not None:
         return all(rank in late for rank in lower)
-    answers = watched.ask(lower[:LOWER])
+    answers = watcher.ask(lower[:LOWER])
     return len(findings.late(answers, comm)) == len(lower)
 
 
 def start_watchdog(world: Any) -> None:
-    """Have the ranks of this communicator watch each other, and warn when a rank keeps others waiting. Collective."""
+    """Make the ranks of this communicator watch each other, and warn when a rank keeps others waiting. Collective."""
     if world.size == 1:
         watch.stop()
         return
     try:
-        watched = watch.start(world)
+        watcher = watch.start(world)
     except RankFailed:
-        if policy.fail:  # if all live, and one was slow, the next collective would not fail by itself
+        if policy.fail:  # if a rank was only slow, the next collective would not fail without this
             world.transport.revoke()
         return
-    watched.look = _Warnings(watched).look
+    watcher.look = _Warnings(watcher).look
 
 
 class _Warnings:
     """Prints one line for each stall, on the lowest rank that waits."""
 
-    def __init__(self, watched: watch.Watch):
-        self.watched, self.said, self._looked = watched, set[tuple[Any, ...]](), time.monotonic()
+    def __init__(self, watcher: watch.Watch):
+        self.watcher, self.warned, self._polled = watcher, set[tuple[Any, ...]](), time.monotonic()
 
     def look(self) -> float:
-        """Warn of waits that are too long; returns the seconds after which to look again."""
+        """Warn of waits that take too long, and return the seconds until the next check."""
         limit_s = max(1.0, min(WARNING_S, timeout_s() / 10))
-        pause_s, before_s = min(5.0, limit_s / 4), self._looked
-        self._looked = time.monotonic()
-        if self._looked - before_s > pause_s + SUSPENDED_S:
+        pause_s, before_s = min(5.0, limit_s / 4), self._polled
+        self._polled = time.monotonic()
+        if self._polled - before_s > pause_s + SUSPENDED_S:
             return pause_s  # the waits do not know yet that they were suspended
-        for comm in list(self.watched.family):
+        for comm in list(self.watcher.family):
             since = comm.waiting_since
             stalled = (comm.path, comm.calls)
             awaited = since and comm.transport.timeout_s < ENDLESS_S
-            if awaited and time.monotonic() - since > limit_s and stalled not in self.said:
-                self.said.add(stalled)
-                # On a thread of its own: this one must answer those who ask at the same time.
+            if awaited and time.monotonic() - since > limit_s and stalled not in self.warned:
+                self.warned.add(stalled)
+                # On a thread of its own: this thread must keep answering other ranks meanwhile.
                 threading.Thread(target=self._warn, args=(comm,), daemon=True, name="hpcai warn").start()
         return pause_s
 
     def _warn(self, comm: Any) -> None:
         late = _missing_in_memory(comm)
-        if not _leads(self.watched, comm, late):
+        if not _leads(self.watcher, comm, late):
             return
-        answers = self.watched.ask(comm.transport.ranks if late is None else late)
+        answers = self.watcher.ask(comm.transport.ranks if late is None else late)
         if late is None:
-            late = [rank for rank in findings.late(answers, comm) if self.watched.places[rank].port]
-        since, found = comm.waiting_since, self._call(comm)
-        if not late or not since or found is None:
-            return  # they came
-        what = "; ".join(
+            late = [rank for rank in findings.late(answers, comm) if self.watcher.processes[rank].port]
+        since, call = comm.waiting_since, self._call(comm)
+        if not late or not since or call is None:
+            return  # the late ranks have arrived
+        details = "; ".join(
             f"{checks.name_ranks(ranks)}: {text}"
             for text, ranks in findings.grouped(answers, late, short=True)[: checks.MAX_NAMED_RANKS]
         )
         waited_s = time.monotonic() - since
         print(
-            f"hpcai: {checks.name_ranks(late)} kept others waiting for {waited_s:.0f} s in {found.text} at {found.place}. "
-            f"{what}. {'It counts as failed' if policy.fail else 'The job ends'} when a wait reaches {timeout_s():g} s.",
+            f"hpcai: {checks.name_ranks(late)} kept others waiting for {waited_s:.0f} s in {call.text} at {call.location}. "
+            f"{details}. {'It counts as failed' if policy.fail else 'The job ends'} when a wait reaches {timeout_s():g} s.",
             file=sys.stderr,
             flush=True,
         )
@@ -226,4 +230,4 @@ class _Warnings:
     def _call(self, comm: Any) -> stacks.ActiveCall | None:
         family = _family()
         calls = [stacks.current(frame, family) for frame in sys._current_frames().values()]
-        return next((found for found in calls if found is not None and found.comm is comm), None)
+        return next((call for call in calls if call is not None and call.comm is comm), None)

@@ -1,9 +1,9 @@
-"""The watch: a thread in every process that answers what this rank is doing, so that one which waits in vain can say why.
+"""The watchdog's thread: in every process it answers what this rank is doing, so that a rank that times out can report the cause.
 
-Answers go over TCP beside MPI, whose calls may be just what hangs. A question is 32 bytes, a digest of the answering side's
-challenge under a key that rank 0 draws and MPI distributes; who does not know the key gets no answer. An answer is JSON of
-limited length. Every step has a time limit, so a report takes seconds also when ranks are dead. Between questions the thread
-sleeps; it wakes every few seconds to see whether this rank has waited so long that a person should be warned.
+Answers go over TCP, not MPI, since MPI may be what hangs. A question is 32 bytes: a digest of the answering side's challenge
+under a key that rank 0 draws and MPI distributes. A peer without the key gets no answer. An answer is JSON of limited length.
+Every step has a timeout, so a report takes seconds even if ranks are dead. Between questions the thread sleeps; every few seconds
+it checks whether this rank has waited long enough for a warning.
 """
 
 from __future__ import annotations
@@ -28,38 +28,40 @@ from hpcai.comm.launch.host import Process, process_state, this_process
 from hpcai.comm.watchdog import stacks
 
 CONNECT_S, ANSWER_S, QUESTION_S, REPORT_S = 0.5, 1.0, 0.3, 3.0
-"""Limits of connecting to an address, of an answer, of a question that has begun, and of asking all ranks."""
+"""The timeouts of connecting to an address, of an answer, of a question that has begun, and of asking all ranks."""
 
 AGAIN_S = 4.0
-"""Limit of asking once more those that live and gave no answer: on a busy machine a second is short."""
+"""The timeout of the second question to live ranks that gave no answer: on a busy machine a second is short."""
 
 ASKERS, BACKLOG = 32, 128
-"""Ranks that are asked at the same time, and questions that may wait for this one."""
+"""The number of ranks that are asked at the same time, and the listener's backlog."""
 
 ANSWER_BYTES = 1 << 16
 STOPPED = ("T", "t")
 """The kernel's letters for a process that was stopped, as by SIGSTOP or a debugger."""
 
 RECHECK_S, ENDING_S = 1.0, 2.0
-"""After how long frozen ranks are looked at once more, and how long the end of those that are killed is waited for."""
+"""The delay before frozen ranks are checked again, and how long to wait for killed ranks to end."""
 
 LATE_S = 0.25
-"""A process that wakes so much later than it wanted may have been stopped itself."""
+"""A process that oversleeps by this many seconds may have been stopped itself."""
 
 
 class RankAnswer(NamedTuple):
-    """The outcome of asking a rank: its answer or None; whether its host accepted the connection; its process's state if known,
-    and its process.
+    """The outcome of asking a rank.
+
+    snapshot: its answer (stacks.snapshot), or None. reached: whether its host accepted the connection. state: its process's
+    state, if known.
     """
 
-    told: dict[str, Any] | None
+    snapshot: dict[str, Any] | None
     reached: bool = False
     state: str = ""
-    place: Process | None = None
+    process: Process | None = None
 
 
 class Watch:
-    """One process among those that watch each other."""
+    """The watchdog of one process: it answers other ranks' questions, and asks them."""
 
     def __init__(self, world: Any):
         """Collective over `world`, a communicator."""
@@ -67,10 +69,13 @@ class Watch:
         self.family = world.family  # weak: a thread that outlives the program must not keep communicators
         self.listener = keyed.listener(BACKLOG)
         self.pid = os.getpid()
-        mine = (this_process(self.listener.getsockname()[1] if self.listener else 0), secrets.token_bytes(keyed.DIGEST_BYTES))
-        known = world.transport.exchange(mine)
-        self.places: list[Process] = [place for place, _ in known]
-        self.key: bytes = known[0][1]
+        own_record = (
+            this_process(self.listener.getsockname()[1] if self.listener else 0),
+            secrets.token_bytes(keyed.DIGEST_BYTES),
+        )
+        records = world.transport.exchange(own_record)
+        self.processes: list[Process] = [process for process, _ in records]
+        self.key: bytes = records[0][1]
         self.look: Callable[[], float] = lambda: 0.2
         self.thread = threading.Thread(target=self._serve, daemon=True, name="hpcai watch")
         self.thread.start()
@@ -96,10 +101,10 @@ class Watch:
             if self.listener is None:
                 self.closed.wait(pause_s)
                 continue
-            end = time.monotonic() + pause_s
-            while not self.closed.is_set() and (left := end - time.monotonic()) > 0:
+            next_check = time.monotonic() + pause_s
+            while not self.closed.is_set() and (remaining_s := next_check - time.monotonic()) > 0:
                 try:
-                    self.listener.settimeout(left)
+                    self.listener.settimeout(remaining_s)
                     peer, _ = self.listener.accept()
                 except TimeoutError:
                     break
@@ -114,53 +119,53 @@ class Watch:
         challenge = secrets.token_bytes(keyed.DIGEST_BYTES)
         peer.sendall(challenge)
         if hmac.compare_digest(keyed.receive(peer, keyed.DIGEST_BYTES, ANSWER_S), keyed.digest(self.key, challenge)):
-            told = {"rank": self.rank, **stacks.snapshot(list(self.family))}
-            peer.sendall(json.dumps(told).encode()[:ANSWER_BYTES])
+            snapshot = {"rank": self.rank, **stacks.snapshot(list(self.family))}
+            peer.sendall(json.dumps(snapshot).encode()[:ANSWER_BYTES])
 
     def ask(self, ranks: Iterable[int], limit_s: float = REPORT_S) -> dict[int, RankAnswer]:
-        """Ask these ranks of the world, at the same time; within `limit_s` every one has its answer, if an empty one."""
+        """Ask these world ranks at the same time, and return within `limit_s` an answer for each, which may be empty."""
         ranks = list(ranks)
-        answers = {rank: RankAnswer(None, place=self.places[rank]) for rank in ranks}
+        answers = {rank: RankAnswer(None, process=self.processes[rank]) for rank in ranks}
         with contextlib.suppress(RuntimeError):  # the interpreter is ending
             pool = ThreadPoolExecutor(min(ASKERS, max(1, len(ranks))), thread_name_prefix="hpcai ask")
-            asked = {pool.submit(self._ask, rank, limit_s / 3): rank for rank in ranks}
-            for future in wait(asked, timeout=limit_s).done:
-                answers[asked[future]] = future.result()
+            futures = {pool.submit(self._ask, rank, limit_s / 3): rank for rank in ranks}
+            for future in wait(futures, timeout=limit_s).done:
+                answers[futures[future]] = future.result()
             pool.shutdown(wait=False, cancel_futures=True)
         return answers
 
     def ask_twice(self, ranks: Iterable[int]) -> dict[int, RankAnswer]:
-        """`ask`, and once more, for AGAIN_S, those that live and gave no answer."""
+        """Ask these ranks, and ask the live ranks that gave no answer once more, for AGAIN_S."""
         answers = self.ask(ranks)
         silent = [rank for rank, answer in answers.items() if self._lives(answer)]
         return answers | self.ask(silent, AGAIN_S) if silent else answers
 
     def _lives(self, answer: RankAnswer) -> bool:
         """Return whether a rank that gave no answer may still give one."""
-        if answer.told is not None or answer.place is None or not answer.place.port:
+        if answer.snapshot is not None or answer.process is None or not answer.process.port:
             return False
-        return answer.reached or process_state(answer.place) not in ("", *STOPPED, "D", "X", "Z", "gone")
+        return answer.reached or process_state(answer.process) not in ("", *STOPPED, "D", "X", "Z", "gone")
 
     def _ask(self, rank: int, answer_s: float = ANSWER_S) -> RankAnswer:
-        there, end, reached = self.places[rank], time.monotonic() + 2 * answer_s, False
-        if process_state(there) in (*STOPPED, "Z", "gone"):
-            return RankAnswer(None, False, process_state(there), there)
+        process, deadline, reached = self.processes[rank], time.monotonic() + 2 * answer_s, False
+        if process_state(process) in (*STOPPED, "Z", "gone"):
+            return RankAnswer(None, False, process_state(process), process)
         if rank == self.rank:
-            return RankAnswer({"rank": rank, **stacks.snapshot(list(self.family))}, True, "", there)
-        for address in there.seen_from(self.places[self.rank]) if there.port else ():
-            if reached or time.monotonic() > end:
+            return RankAnswer({"rank": rank, **stacks.snapshot(list(self.family))}, True, "", process)
+        for address in process.seen_from(self.processes[self.rank]) if process.port else ():
+            if reached or time.monotonic() > deadline:
                 break
             with contextlib.suppress(OSError, ValueError):
-                with socket.create_connection((address, there.port), timeout=CONNECT_S) as peer:
+                with socket.create_connection((address, process.port), timeout=CONNECT_S) as peer:
                     peer.settimeout(answer_s)
-                    reached = True  # and is not asked again if it lets the time pass
+                    reached = True  # if it times out now, its other addresses are not tried
                     challenge = keyed.receive(peer, keyed.DIGEST_BYTES, answer_s)
                     reached = False
                     peer.sendall(keyed.digest(self.key, challenge))
-                    told = json.loads(keyed.receive(peer, ANSWER_BYTES, answer_s, whole=False))
-                if told["rank"] == rank:
-                    return RankAnswer(told, True, "", there)
-        return RankAnswer(None, reached, process_state(there), there)
+                    snapshot = json.loads(keyed.receive(peer, ANSWER_BYTES, answer_s, whole=False))
+                if snapshot["rank"] == rank:
+                    return RankAnswer(snapshot, True, "", process)
+        return RankAnswer(None, reached, process_state(process), process)
 
 
 watch: Watch | None = None
@@ -168,38 +173,42 @@ watch: Watch | None = None
 
 
 spare_processes: list[Process] = []
-"""Processes that are not watched, but for which the others wait when they recover."""
+"""The processes of spare ranks. They are not watched, but a recovery waits for them."""
 
 
 def frozen() -> list[Process]:
-    """The processes of `watch` and `spare_processes` on this node that are stopped."""
-    return [place for place in (*([] if watch is None else watch.places), *spare_processes) if process_state(place) in STOPPED]
+    """Return the stopped processes on this node, among the watched processes and `spare_processes`."""
+    return [
+        process
+        for process in (*([] if watch is None else watch.processes), *spare_processes)
+        if process_state(process) in STOPPED
+    ]
 
 
-def kill_frozen(what: str) -> list[Process]:
-    """Kill the stopped processes of this node, which keep others waiting in `what`, and wait until they have ended; returns them.
+def kill_frozen(activity: str) -> list[Process]:
+    """Kill the stopped processes of this node, which keep others waiting in `activity`; wait for their end, and return them.
 
-    They are checked twice: if a whole job was stopped, the first process that goes on sees the others still stopped for a moment.
+    They are checked twice: if a whole job was stopped, the first process that resumes sees the others still stopped for a moment.
     """
-    if not (found := frozen()):
+    if not (stopped := frozen()):
         return []
     _sleep_awake(RECHECK_S)
     ended = list[Process]()
-    for place in found:
-        if process_state(place) not in STOPPED:
+    for process in stopped:
+        if process_state(process) not in STOPPED:
             continue
-        ended.append(place)
-        sys.stderr.write(f"hpcai: process {place.pid} is frozen and keeps others waiting in {what}; it is ended\n")
+        ended.append(process)
+        sys.stderr.write(f"hpcai: process {process.pid} is frozen and keeps others waiting in {activity}; it is ended\n")
         with contextlib.suppress(ProcessLookupError):  # another rank ended it
-            os.kill(place.pid, signal.SIGKILL)
-    end = time.monotonic() + ENDING_S
-    while any(process_state(place) in STOPPED for place in ended) and time.monotonic() < end:
+            os.kill(process.pid, signal.SIGKILL)
+    deadline = time.monotonic() + ENDING_S
+    while any(process_state(process) in STOPPED for process in ended) and time.monotonic() < deadline:
         time.sleep(0.001)
     return ended
 
 
 def _sleep_awake(seconds: float) -> None:
-    """Sleep, and once more if this process was stopped meanwhile, with the others."""
+    """Sleep, and sleep again if this process was stopped meanwhile together with the other ranks."""
     end = float("-inf")
     while time.monotonic() > end + LATE_S:
         end = time.monotonic() + seconds
@@ -207,7 +216,7 @@ def _sleep_awake(seconds: float) -> None:
 
 
 def start(world: Any) -> Watch:
-    """Watch the ranks of this communicator, instead of any watched before; returns the watch. Collective."""
+    """Start and return the watch of this communicator's ranks, which replaces any earlier watch. Collective."""
     global watch
     stop()
     watch = Watch(world)

@@ -288,7 +288,7 @@ def test_who_does_not_know_the_key_is_turned_away(side, monkeypatch):
         monkeypatch.setattr(tcp_ring, "_dial", lambda there, here, hellos, opened: inner(there, here, false, opened))
     else:
         inner = tcp_ring._accept
-        monkeypatch.setattr(tcp_ring, "_accept", lambda door, key, hellos, opened: inner(door, bytes(32), hellos, opened))
+        monkeypatch.setattr(tcp_ring, "_accept", lambda listener, key, hellos, opened: inner(listener, bytes(32), hellos, opened))
     assert connected(2, fallen_back) == [True] * 2
 
 
@@ -299,10 +299,10 @@ def test_a_crowd_of_strangers_holds_nobody_up_for_long(monkeypatch):
     served, inner = [], keyed.receive
     monkeypatch.setattr(tcp_ring.keyed, "receive", lambda *limits: served.append(0) or inner(*limits))
     with contextlib.ExitStack() as opened:
-        door = opened.enter_context(keyed.listener(tcp_ring.BACKLOG))
+        listener = opened.enter_context(keyed.listener(tcp_ring.BACKLOG))
         for _ in range(20):
-            opened.enter_context(socket.create_connection(("127.0.0.1", door.getsockname()[1])))
-        assert tcp_ring._accept(door, bytes(32), [bytes(32)], opened) == []
+            opened.enter_context(socket.create_connection(("127.0.0.1", listener.getsockname()[1])))
+        assert tcp_ring._accept(listener, bytes(32), [bytes(32)], opened) == []
     assert 0 < len(served) <= 4
 
 

@@ -12,7 +12,10 @@ import pytest
 from hpcai.comm.watchdog import stacks
 
 PROGRAM = "/home/someone/program.py"
-DOOR, TRANSPORT = os.path.join(stacks.COMM, "communicator.py"), os.path.join(stacks.COMM, "transports", "requests.py")
+COMMUNICATOR, TRANSPORT = (
+    os.path.join(stacks.COMM, "communicator.py"),
+    os.path.join(stacks.COMM, "transport", "mpi", "requests.py"),
+)
 
 
 def standing(*frames, **names):
@@ -24,7 +27,7 @@ def standing(*frames, **names):
         head = f"def {name}(self):" if this is not None else f"def {name}(this):"
         space = {**names, "sys": sys}
         exec(compile(f"{head}\n return {inner}", file, "exec"), space)
-        if file == DOOR and this is not None:
+        if file == COMMUNICATOR and this is not None:
             stacks._methods.add(space[name].__code__)
         if file == TRANSPORT and name == "wait":
             stacks._waits.add(space[name].__code__)
@@ -39,7 +42,7 @@ def comm(ranks=(0, 1, 2), transport=None, **more):
 
 
 def request(transport, what="a send", key=("a send", 0, 0, 2, 0)):
-    return SimpleNamespace(transport=transport, what=what, key=key)
+    return SimpleNamespace(transport=transport, activity=what, key=key)
 
 
 WHERE = "/home/someone/program.py:2 main"
@@ -52,15 +55,15 @@ def test_a_thread_in_no_call():
     assert stacks.current(None, []) is None
     assert stacks.current(standing(MAIN), []) is None
     assert stacks.current(standing(MAIN, (MESSAGE, "wait", "a message")), []) is None
-    assert stacks.current(standing(MAIN, (DOOR, "split_by_node", comm())), []) is not None
-    assert stacks.current(standing(MAIN, (DOOR, "send", comm())), []) is None
-    assert stacks.current(standing(MAIN, (DOOR, "allreduce", None)), []) is None
+    assert stacks.current(standing(MAIN, (COMMUNICATOR, "split_by_node", comm())), []) is not None
+    assert stacks.current(standing(MAIN, (COMMUNICATOR, "send", comm())), []) is None
+    assert stacks.current(standing(MAIN, (COMMUNICATOR, "allreduce", None)), []) is None
 
 
 @pytest.mark.parametrize("kind", ["allreduce", "barrier", "split", "split_by_node", "leave", "allgather_each"])
 def test_a_collective_is_named_as_its_program_called_it(kind):
     outer = comm()
-    found = stacks.current(standing(MAIN, (DOOR, kind, outer), (DOOR, "_collective", outer)), [])
+    found = stacks.current(standing(MAIN, (COMMUNICATOR, kind, outer), (COMMUNICATOR, "_collective", outer)), [])
     said = "left (its program ended)" if kind == "leave" else f"{kind.removesuffix('_each')} (call 5)"
     assert found == stacks.ActiveCall(said, WHERE, outer, outer.transport)
 
@@ -68,7 +71,9 @@ def test_a_collective_is_named_as_its_program_called_it(kind):
 @pytest.mark.parametrize("kind, more", [("allreduce", ", now among ranks 1, 2 of them"), ("split", ""), ("split_by_node", "")])
 def test_a_collective_made_of_others_is_where_it_has_come_to(kind, more):
     outer, inner = comm(), comm([1, 2])
-    frame = standing(MAIN, (DOOR, kind, outer), (MPI, "anything", None), (DOOR, "allgather", inner), (MPI, "agree", None))
+    frame = standing(
+        MAIN, (COMMUNICATOR, kind, outer), (MPI, "anything", None), (COMMUNICATOR, "allgather", inner), (MPI, "agree", None)
+    )
     found = stacks.current(frame, [])
     assert found == stacks.ActiveCall(f"{kind} (call 5){more}", WHERE, inner, inner.transport)
 
@@ -107,14 +112,14 @@ def test_a_request_that_is_only_looked_at_is_no_wait():
 
 def test_a_wait_within_a_collective_is_the_collectives():
     outer = comm()
-    frame = standing(MAIN, (DOOR, "allreduce", outer), (TRANSPORT, "wait", request(outer.transport)))
+    frame = standing(MAIN, (COMMUNICATOR, "allreduce", outer), (TRANSPORT, "wait", request(outer.transport)))
     assert stacks.current(frame, [outer]) == stacks.ActiveCall("allreduce (call 5)", WHERE, outer, outer.transport)
 
 
 def test_a_call_that_has_ended_further_out_is_none():
     """As a collective whose array's finalizer runs, which is the program's again."""
     outer = comm()
-    assert stacks.current(standing(MAIN, (DOOR, "allreduce", outer), MAIN), [outer]) is None
+    assert stacks.current(standing(MAIN, (COMMUNICATOR, "allreduce", outer), MAIN), [outer]) is None
 
 
 @pytest.mark.parametrize(
@@ -161,7 +166,7 @@ def running(monkeypatch):
 
 def test_threads_in_collectives_come_first_then_the_main_one_and_the_watchs_own_do_not(running):
     mine = comm()
-    waits = standing(MAIN, (DOOR, "allreduce", mine))
+    waits = standing(MAIN, (COMMUNICATOR, "allreduce", mine))
     idle = standing(MAIN)
     running(b=idle, MainThread=idle, hpcai_watch=idle, hpcai_ask_3=idle, hpcai_warn=idle, ended=idle, a=idle, z=waits, y=idle)
     told = stacks.snapshot([mine, comm()])
@@ -175,7 +180,7 @@ def test_threads_in_collectives_come_first_then_the_main_one_and_the_watchs_own_
 def test_how_long_it_waits_is_told(running):
     mine, now = comm(range(100)), time.monotonic()
     mine.waiting_since = now - 5
-    running(MainThread=standing(MAIN, (DOOR, "allreduce", mine)))
+    running(MainThread=standing(MAIN, (COMMUNICATOR, "allreduce", mine)))
     told = stacks.snapshot([])["calls"][0]
     assert 5 <= told["waited_s"] < 60
     assert told["ranks"] == list(range(64))
@@ -194,7 +199,7 @@ def test_a_rank_that_gave_up_says_for_some_seconds_that_it_waited(running, monke
     assert list(stacks.timed_out) == [threading.get_ident()]
     assert 0 <= time.monotonic() - since < 60
     stacks.timed_out = {1: (time.monotonic() - ago_s, told)}
-    idle, waits = standing(MAIN), standing(MAIN, (DOOR, "allreduce", mine))
+    idle, waits = standing(MAIN), standing(MAIN, (COMMUNICATOR, "allreduce", mine))
     for frame, said in ((idle, []), (waits, ["allreduce (call 5)"])):
         running(MainThread=frame)
         found = stacks.snapshot([])["calls"]

@@ -132,7 +132,7 @@ comm = hpcai.init()
 x, inner = np.ones(1 << 20), neighbours.Transfer.wait
 comm.allreduce(x, algorithm="ring")
 def struck(transfer):
-    if (transfer.what == "a collective") == {agreeing}:
+    if (transfer.activity == "a collective") == {agreeing}:
         {strike}
     inner(transfer)
 if comm.rank == 1:
@@ -275,10 +275,10 @@ def test_a_rank_whose_lower_rank_has_ended_leaves_the_report_to_that_one_for_a_w
     answers = {0: RankAnswer(None, False, state), 1: RankAnswer({"calls": [], "stacks": [], "made": 0}, True)}
     places = [SimpleNamespace(port=1)] * 2
     watched = SimpleNamespace(
-        rank=1, size=2, family=(), places=places, ask=lambda lower: {0: answers[0]}, ask_twice=lambda _: answers
+        rank=1, size=2, family=(), processes=places, ask=lambda lower: {0: answers[0]}, ask_twice=lambda _: answers
     )
     comm = SimpleNamespace(path=(), transport=SimpleNamespace(ranks=(0, 1), rank=1, timeout_s=3.0), missing=lambda: None)
-    found = SimpleNamespace(comm=comm, peer=None, text="allreduce", place="program.py:1")
+    found = SimpleNamespace(comm=comm, peer=None, text="allreduce", location="program.py:1")
     slept = []
     monkeypatch.setattr(timeouts.watch, "watch", watched)
     monkeypatch.setattr(timeouts, "stacks", SimpleNamespace(current=lambda *_: found, give_up=lambda _: None))
@@ -292,7 +292,7 @@ def test_a_rank_whose_lower_rank_has_ended_leaves_the_report_to_that_one_for_a_w
 @pytest.mark.parametrize("outlived", [False, True])
 def test_where_failures_are_outlived_ranks_that_learnt_nothing_of_each_other_fail_together(monkeypatch, outlived):
     def start(world):
-        raise RankFailed("rank 0 waited 8 s in vain")
+        raise RankFailed("rank 0 timed out after 8 s")
 
     revoked = []
     monkeypatch.setattr(timeouts.watch, "start", start)

@@ -51,9 +51,9 @@ def test_a_rank_tells_its_collectives_and_its_stack():
 
     answer = watching(2, program)[0]
     assert answer.reached
-    assert answer.told["rank"] == 1
-    assert answer.told["made"] >= 2
-    assert any("test_watch.py" in line for _, lines in answer.told["stacks"] for line in lines)
+    assert answer.snapshot["rank"] == 1
+    assert answer.snapshot["made"] >= 2
+    assert any("test_watch.py" in line for _, lines in answer.snapshot["stacks"] for line in lines)
 
 
 def test_who_does_not_know_the_key_gets_no_answer():
@@ -69,8 +69,8 @@ def test_a_caller_that_says_nothing_holds_nobody_up():
     def program(comm, mine):
         if comm.rank:
             return None
-        with socket.create_connection(("127.0.0.1", mine.places[1].port)):
-            return mine.ask_twice([1])[1].told["rank"]
+        with socket.create_connection(("127.0.0.1", mine.processes[1].port)):
+            return mine.ask_twice([1])[1].snapshot["rank"]
 
     assert watching(2, program)[0] == 1
 
@@ -89,7 +89,7 @@ def test_a_rank_that_answers_too_late_is_asked_once_more(monkeypatch):
 
     monkeypatch.setattr(stacks, "snapshot", slowly)
     monkeypatch.setattr(watch, "AGAIN_S", 60.0)
-    assert watching(2, program)[0].told["rank"] == 1
+    assert watching(2, program)[0].snapshot["rank"] == 1
 
 
 @pytest.mark.parametrize(
@@ -100,14 +100,14 @@ def test_a_rank_that_answers_too_late_is_asked_once_more(monkeypatch):
         ({}, "gone", False),
         ({"reached": True}, "", True),
         ({}, "", False),
-        ({"place": None}, "R", False),
-        ({"told": {}}, "R", False),
+        ({"process": None}, "R", False),
+        ({"snapshot": {}}, "R", False),
     ],
 )
 def test_asked_once_more_are_those_that_may_yet_answer(changes, state, twice, monkeypatch):
     asking = SimpleNamespace(ask=lambda ranks, limit_s=0.0: asked.append(ranks) or dict.fromkeys(ranks, answer))
     asking._lives = lambda one: watch.Watch._lives(asking, one)
-    answer, asked = watch.RankAnswer(None, place=host.this_process(1))._replace(**changes), []
+    answer, asked = watch.RankAnswer(None, process=host.this_process(1))._replace(**changes), []
     monkeypatch.setattr(watch, "process_state", lambda place: state)
     assert watch.Watch.ask_twice(asking, [3]) == {3: answer}
     assert asked == ([[3], [3]] if twice else [[3]])
@@ -119,8 +119,8 @@ def test_where_no_socket_can_be_opened_the_rank_is_silent(monkeypatch):
 
     monkeypatch.setattr(socket, "create_server", refuse)
     answer = watching(2, lambda comm, mine: mine.ask([1 - comm.rank]))[0][1]
-    assert answer.told is None
-    assert not answer.place.port
+    assert answer.snapshot is None
+    assert not answer.process.port
     assert answer.state in ("R", "S", "D", "")
 
 
@@ -216,7 +216,7 @@ def test_who_ended_meanwhile_is_no_error(monkeypatch):
     place = host.this_process(1)
     monkeypatch.setattr(watch, "time", SimpleNamespace(monotonic=time.monotonic, sleep=lambda s: None))
     monkeypatch.setattr(watch, "process_state", lambda place: next(states, "gone"))
-    monkeypatch.setattr(watch, "watch", SimpleNamespace(places=[place]))
+    monkeypatch.setattr(watch, "watch", SimpleNamespace(processes=[place]))
     monkeypatch.setattr(watch, "spare_processes", [])
     monkeypatch.setattr(watch.os, "kill", kill)
     assert watch.kill_frozen("a try") == [place]
@@ -292,15 +292,15 @@ def test_between_two_looks_it_answers_and_survives_what_fails(serving):
 
 def test_ranks_of_a_dead_host_cost_a_report_seconds_not_minutes():
     def program(comm, mine):
-        nowhere = mine.places[0]._replace(boot="elsewhere", addresses=("192.0.2.1", "192.0.2.2"))  # kept for documentation
-        mine.places = [nowhere] * 100
+        nowhere = mine.processes[0]._replace(boot="elsewhere", addresses=("192.0.2.1", "192.0.2.2"))  # kept for documentation
+        mine.processes = [nowhere] * 100
         mine.rank = -1
         begin = time.monotonic()
         answers = mine.ask(range(100))
         return answers, time.monotonic() - begin
 
     answers, seconds = watching(1, program)[0]
-    assert all(answer.told is None for answer in answers.values())
+    assert all(answer.snapshot is None for answer in answers.values())
     assert seconds < watch.REPORT_S + 30  # of 100 s, if they were called one after the other
 
 
@@ -315,7 +315,7 @@ def program(comm):
     if pid == 0:
         os._exit(0 if watch.watch is None else 1)
     assert os.waitpid(pid, 0)[1] == 0
-    with socket.create_connection(("127.0.0.1", watch.watch.places[0].port), timeout=20) as peer:
+    with socket.create_connection(("127.0.0.1", watch.watch.processes[0].port), timeout=20) as peer:
         peer.sendall(keyed.digest(watch.watch.key, keyed.receive(peer, keyed.DIGEST_BYTES, 5)))
         assert keyed.receive(peer, watch.ANSWER_BYTES, 5, whole=False)
 threads.run(1, program)

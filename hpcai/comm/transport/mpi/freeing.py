@@ -1,7 +1,8 @@
-"""Communicators of MPI that a program has dropped. MPI has some 2,000 at a time, and all ranks of one free it together.
+"""Freeing the MPI communicators that a program has dropped. MPI allows some 2,000 at a time, and all ranks must free one
+together.
 
-Python collects an object on each rank at another time. So ranks note what they have dropped, and tell each other when they make
-the next communicator; those that all their ranks have dropped are freed then.
+Python collects an object at a different time on each rank. So ranks record their dropped communicators and exchange these records
+when they make the next communicator. A communicator is freed then if all its ranks have dropped it.
 """
 
 from __future__ import annotations
@@ -12,49 +13,51 @@ from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
 Name = tuple[int, int]
-"""A hash of a communicator's tag and ranks, by their numbers in the world, and how many with the same were made until then."""
+"""A hash of a communicator's tag and world ranks, and the count of communicators made so far with the same hash."""
 
 
 class RankGroup(Protocol):
-    """The transport of a communicator."""
+    """The part of a transport that this module uses."""
 
     @property
     def ranks(self) -> Sequence[int]:
-        """The numbers of its ranks in the world."""
+        """The world rank of each rank."""
 
     @property
     def rank(self) -> int:
-        """This rank, by its number on the transport."""
+        """This rank's number on the transport."""
 
     def exchange(self, value: Any) -> list[Any]:
-        """The values of all ranks."""
+        """Return the values of all ranks."""
 
 
 _FREED: tuple[Sequence[int], Callable[[], object]] = ((), lambda: None)
-"""In place of a communicator that another thread has freed meanwhile."""
+"""Placeholder for a communicator that another thread has already freed."""
 
 
 class DroppedCommunicators:
-    """The communicators that this process has made, and those of them that it has dropped."""
+    """Counts the communicators that this process has made, and records which of them it has dropped."""
 
     def __init__(self) -> None:
-        self._made: Counter[int] = Counter()
+        self._counts: Counter[int] = Counter()
         self._dropped: dict[Name, tuple[Sequence[int], Callable[[], object]]] = {}
 
     def watch(self, transport: RankGroup, free: Callable[[], object], tag: int = -1) -> weakref.finalize:
-        """Have `free`, which does not keep the transport alive, called on all its ranks once all have dropped the transport.
+        """Have all ranks of the transport call `free` once all have dropped the transport. `free` must not keep it alive.
 
-        tag: of a group, since groups of several threads may be made in another order on each rank.
+        tag: a group's tag, since several threads may make their groups in a different order on each rank.
         """
-        which = hash((tag, *transport.ranks))  # of integers, which have the same on all ranks
-        self._made[which] += 1
-        watched = weakref.finalize(transport, self._dropped.__setitem__, (which, self._made[which]), (transport.ranks, free))
-        watched.atexit = False
-        return watched
+        digest = hash((tag, *transport.ranks))  # hashes of integers are equal on all ranks
+        self._counts[digest] += 1
+        finalizer = weakref.finalize(
+            transport, self._dropped.__setitem__, (digest, self._counts[digest]), (transport.ranks, free)
+        )
+        finalizer.atexit = False
+        return finalizer
 
     def free(self, transport: RankGroup) -> None:
-        """Free what all ranks concerned have dropped, as far as they are ranks of this transport. Collective."""
-        told = dict(zip(transport.ranks, transport.exchange(set(self._dropped)), strict=True))
-        for name in sorted(told[transport.ranks[transport.rank]]):
-            if all(name in told.get(rank, ()) for rank in self._dropped.get(name, _FREED)[0]):
+        """Free each communicator whose ranks all belong to this transport and have all dropped it. Collective."""
+        dropped_by = dict(zip(transport.ranks, transport.exchange(set(self._dropped)), strict=True))
+        for name in sorted(dropped_by[transport.ranks[transport.rank]]):
+            if all(name in dropped_by.get(rank, ()) for rank in self._dropped.get(name, _FREED)[0]):
                 self._dropped.pop(name, _FREED)[1]()

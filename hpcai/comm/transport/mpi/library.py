@@ -17,7 +17,7 @@ from hpcai.errors import LaunchError
 
 
 def name() -> str:
-    """The MPI library's own name and version, such as "Open MPI v5.0.11"."""
+    """Return the MPI library's own name and version, such as "Open MPI v5.0.11"."""
     return _name(load())
 
 
@@ -28,8 +28,9 @@ def _name(MPI: Any) -> str:
 
 @functools.cache
 def load() -> Any:
-    """Import mpi4py.MPI, which starts MPI, at the first call. Returns the module. Raises: LaunchError if MPI cannot be loaded, or
-    has ended already.
+    """Import and return mpi4py.MPI, which starts MPI at the first call.
+
+    Raises: LaunchError if MPI cannot be loaded, or has already ended.
     """
     # Open MPI's one-sided component over UCX prints errors on machines without its devices; hpcai does not use it.
     os.environ.setdefault("OMPI_MCA_osc", "^ucx")
@@ -40,24 +41,24 @@ def load() -> Any:
         with pmi.short_lines():
             import mpi4py
 
-            ends_here = "mpi4py.MPI" not in sys.modules and mpi4py.rc.finalize is None  # else who imported it has decided
-            if ends_here:
+            finalizes = "mpi4py.MPI" not in sys.modules and mpi4py.rc.finalize is None  # else the importer has decided
+            if finalizes:
                 mpi4py.rc.finalize = False
-            # MPICH without PMIx aborts the process if it starts under a launcher for PMIx: look at the library before.
-            looks = ends_here and "PMIX_NAMESPACE" in os.environ and _is_default(mpi4py.rc)
-            if looks:
+            # MPICH without PMIx aborts the process if it starts under a launcher for PMIx: check the library first.
+            checks_pmix = finalizes and "PMIX_NAMESPACE" in os.environ and _is_default(mpi4py.rc)
+            if checks_pmix:
                 mpi4py.rc.initialize = False
             from mpi4py import MPI
 
-            if looks:
+            if checks_pmix:
                 mpi4py.rc.initialize = True
                 _require_pmix(MPI)
             if MPI.Is_finalized():
                 raise LaunchError("MPI has ended in this process and cannot start again: call hpcai.init() before MPI.Finalize()")
             if not MPI.Is_initialized():  # as with mpi4py.rc.initialize = False
                 MPI.Init_thread()
-                ends_here = True
-            if ends_here:
+                finalizes = True
+            if finalizes:
                 _end_by(os.getpid())
     except (ImportError, RuntimeError) as error:
         raise LaunchError(library_search.explain_load_error(str(error))) from None
@@ -72,22 +73,22 @@ def _is_default(rc: Any) -> bool:
 def _require_pmix(MPI: Any) -> None:
     """Raise LaunchError if the launcher speaks PMIx and the library does not."""
     about = MPI.Get_library_version()
-    aborts = launch().size > 1 or MPI.Get_version() >= (5, 0)  # earlier ones start as a rank that is alone
+    aborts = launch().size > 1 or MPI.Get_version() >= (5, 0)  # earlier versions start as a single rank
     if "MPICH" in about and "pmix" not in about.lower() and aborts:
         refuse_launcher(MPI, "it does not speak PMIx, as this launcher does")
 
 
 def refuse_launcher(MPI: Any, why: str) -> NoReturn:
-    """Raise LaunchError on rank 0, with the launcher to use, and end the other processes. why: what is wrong with this one."""
-    said, name = launch(), _name(MPI)
-    if said.rank:
-        time.sleep(1.0)  # let rank 0 speak
+    """Raise LaunchError on rank 0, naming the launcher to use, and end the other processes. why: the present launcher's fault."""
+    launched, name = launch(), _name(MPI)
+    if launched.rank:
+        time.sleep(1.0)  # let rank 0 print first
         raise SystemExit(1)
-    hint = f"srun --mpi={'pmix' if 'Open MPI' in name else 'pmi2'}" if said.name == "srun" else f"the launcher of {name}"
-    beside = os.path.join(os.path.dirname(sys.executable), "mpirun")
-    hint += f", here {beside} -n {said.size} ..." if os.path.exists(beside) and said.name != "srun" else ""
+    hint = f"srun --mpi={'pmix' if 'Open MPI' in name else 'pmi2'}" if launched.name == "srun" else f"the launcher of {name}"
+    own_mpirun = os.path.join(os.path.dirname(sys.executable), "mpirun")
+    hint += f", here {own_mpirun} -n {launched.size} ..." if os.path.exists(own_mpirun) and launched.name != "srun" else ""
     raise LaunchError(
-        f"{said.name} started {counted(said.size, 'process', 'processes')}, but this Python's MPI is {name} and {why}. "
+        f"{launched.name} started {counted(launched.size, 'process', 'processes')}, but this Python's MPI is {name} and {why}. "
         f"Start with {hint}, or install the mpi library that belongs to your launcher."
     )
 

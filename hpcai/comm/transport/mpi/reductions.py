@@ -1,4 +1,4 @@
-"""Floats as integers of the same order, so that a maximum of any library propagates NaN and tells signed zeros apart.
+"""Reductions by a library. Floats go as integers of the same order, so that max and min propagate NaN and order signed zeros.
 
 The bits of positive floats, read as integers, have the order of the floats; the bits of negative floats have the reverse order.
 """
@@ -14,10 +14,10 @@ from hpcai.core.xp import Array, accumulation_dtype, namespace
 
 
 def reduce_by(reduce: Callable[[Array], object], x: Array, op: str, ranks: int) -> None:
-    """Reduce `x` in place by a library, which does so with the numbers that `reduce` gets.
+    """Reduce `x` in place by `reduce`, a library's in-place reduction, after converting the values for it.
 
-    Those of 16 bits are f32, and rounded once. For "max" and "min" floats are integers of the same order, since libraries do not
-    define the result of NaN and signed zeros there, and ranks got different ones. The library sums for "mean".
+    16-bit values go as f32 and are rounded once. For "max" and "min", floats go as integers of the same order: libraries leave
+    the result for NaN and signed zeros undefined, and ranks got different results. For "mean" the library sums.
     """
     wide = accumulation_dtype(x.dtype)
     acc = x if wide == x.dtype else ops.cast_into.trusted(namespace(x).empty(x.shape, wide), x)
@@ -33,7 +33,7 @@ def reduce_by(reduce: Callable[[Array], object], x: Array, op: str, ranks: int) 
 
 
 def of_floats(x: Array, op: str) -> Array:
-    """Integers whose "max" or "min" corresponds to that of `x` (f32 or f64); NaN wins against all other values.
+    """Return integers whose "max" or "min" corresponds to that of `x` (f32 or f64); NaN wins against all other values.
 
     >>> of_floats(np.array([0.0, -0.0, 1e-45, -np.inf], np.float32), "max").tolist()
     [0, -1, 1, -2139095041]
@@ -46,7 +46,7 @@ def of_floats(x: Array, op: str) -> Array:
 
 
 def floats_into(out: Array, order: Array) -> Array:
-    """out = the floats of these integers, with one and the same NaN for all NaNs."""
+    """Convert these integers back to floats in `out`, with the same bits for every NaN."""
     limits = np.iinfo(order.dtype)
     out.view(order.dtype)[...] = np.where(order < 0, order ^ limits.max, order)
     out[(order == limits.max) | (order == limits.min)] = np.nan

@@ -1,4 +1,4 @@
-"""Waiting for MPI requests: with a time limit, and without keeping a core from ranks or threads that share it."""
+"""Waiting for MPI requests: with a timeout, and without taking the core from ranks or threads that share it."""
 
 from __future__ import annotations
 
@@ -13,21 +13,22 @@ from typing import Any, Protocol
 
 from hpcai.comm import background
 from hpcai.comm.launch import host
-from hpcai.comm.protocols import Pending, Transport, begin
+from hpcai.comm.protocols import Pending, Transport, start_expected
 from hpcai.comm.transport.mpi import ulfm
 from hpcai.comm.watchdog import stacks, timeouts
 from hpcai.errors import RankFailed
 
 POLLS, YIELD_S, NAP_S, OVERLAP_NAP_S = 200, 0.001, 0.0001, 0.0004
-"""A wait polls POLLS times, then yields the core between polls for YIELD_S, then sleeps NAP_S between polls. Beside computation
-it sleeps up to OVERLAP_NAP_S."""
+"""A wait polls POLLS times, then yields the core between polls for YIELD_S, then sleeps NAP_S between polls. While another thread
+computes, it sleeps up to OVERLAP_NAP_S.
+"""
 
 AGREEMENT = "a collective"
-"""The name of a wait in `agree`, which ends when all ranks have come, so its time is spent on late ranks, not on transfer."""
+"""The name of a wait in `agree`. It ends when all ranks have arrived, so its time measures late ranks, not transfer."""
 
 
 _abandoned_buffers: list[object] = []
-"""Arrays of requests that were never completed, which MPI may still use."""
+"""The arrays of requests that never completed, which MPI may still use."""
 
 
 def progress_in_background(pending: Pending) -> None:
@@ -46,7 +47,7 @@ def _mover(MPI: Any) -> queue.SimpleQueue[Any]:
 
     def body() -> None:
         while (request := requests.get()) is not None:
-            with contextlib.suppress(MPI.Exception):  # which the message's own wait meets too
+            with contextlib.suppress(MPI.Exception):  # the message's own wait raises it
                 while not request.Get_status() and not ending.is_set():
                     time.sleep(NAP_S)
 
@@ -63,35 +64,35 @@ def _mover(MPI: Any) -> queue.SimpleQueue[Any]:
 
 
 class RequestTransport(Transport, Protocol):
-    """The transport of a request."""
+    """The part of a transport that a request uses."""
 
     MPI: Any
 
     @property
     def advice(self) -> str:
-        """The end of an error message where the other ranks went on without this transport; else empty."""
+        """The end of an error message if the other ranks continued without this transport; else empty."""
 
     def keep(self, request: Any, key: tuple[Any, ...]) -> None:
         """Keep a completed persistent request for the next message like it."""
 
     def missing(self) -> list[int]:
-        """The ranks that have not come, after a wait in vain."""
+        """Return the ranks that have not arrived, after a timeout."""
 
 
 class MpiRequest:
-    """An MPI request with a time limit, whose wait leaves the core to ranks and threads that share it.
+    """An MPI request with a timeout, whose wait leaves the core to ranks and threads that share it.
 
-    x: the memory whose address MPI has. It is kept until the request is complete, since the caller may have no other use for
-    it; and for good if an error ends the wait, since MPI may still write there. A signal handler may raise at any time, so make
-    this object before MPI gets the address.
+    x: the memory whose address MPI has. It is kept until the request completes, since the caller may drop it, and for ever if an
+    error ends the wait, since MPI may still write to it. A signal handler may raise at any time, so make this object before MPI
+    gets the address.
     """
 
     _x: object = None  # for a request whose construction is interrupted
 
     def __init__(
-        self, request: Any, transport: RequestTransport, what: str, key: tuple[Any, ...] | None = None, x: object = None
+        self, request: Any, transport: RequestTransport, activity: str, key: tuple[Any, ...] | None = None, x: object = None
     ):
-        self.request, self.transport, self.what, self.key, self.complete = request, transport, what, key, False
+        self.request, self.transport, self.activity, self.key, self.complete = request, transport, activity, key, False
         self._x = x
 
     def __del__(self) -> None:
@@ -99,7 +100,7 @@ class MpiRequest:
             _abandoned_buffers.append(self._x)
 
     def done(self) -> bool:
-        """True if the request is complete, by MPI_Test until that gives True once."""
+        """Return whether the request is complete. MPI_Test is called until it has returned True once."""
         if not self.complete and self._test():
             self.complete, self._x = True, None
             if self.key:
@@ -113,32 +114,32 @@ class MpiRequest:
             if not ulfm.is_failure(self.transport.MPI, error):
                 raise
             raise RankFailed(
-                f"another rank failed while rank {self.transport.rank} waited in {self.what}{self.transport.advice}"
+                f"another rank failed while rank {self.transport.rank} waited in {self.activity}{self.transport.advice}"
             ) from None
 
-    def _done_beside(self) -> bool:
-        """`done`, after receiving arrays whose headers are here, since other ranks may wait until they are received."""
+    def _poll(self) -> bool:
+        """Return `done()`, after starting to receive arrays whose headers have arrived, since their senders may wait for that."""
         if self.transport.expected:
-            begin(self.transport.expected)
+            start_expected(self.transport.expected)
         return self.done()
 
     @stacks.waits
     def wait(self) -> None:
-        """Poll, then poll and yield, then poll and nap; raise StallError after the time limit.
+        """Poll, then poll and yield, then poll and sleep; raise StallError at the timeout.
 
-        While another thread computes it naps from the start, unless there is a core for both.
+        While another thread computes, sleep from the start, unless there is a core for each thread.
         """
         for _ in range(POLLS):
-            if self._done_beside():
+            if self._poll():
                 return
             if background.computing and not host.has_spare_core():
                 break
-        with timeouts.TimedWait(self.transport, for_late=self.what == AGREEMENT) as wait:
+        with timeouts.TimedWait(self.transport, for_late=self.activity == AGREEMENT) as wait:
             self._wait_long(wait)
 
     def _wait_long(self, wait: timeouts.TimedWait) -> None:
         nap = OVERLAP_NAP_S / 16
-        while not self._done_beside():
+        while not self._poll():
             waited = wait.seconds()
             if background.computing and not host.has_spare_core():
                 time.sleep(nap)
@@ -149,4 +150,4 @@ class MpiRequest:
             else:
                 time.sleep(NAP_S)
             if waited > self.transport.timeout_s:
-                raise timeouts.stall_error(self.transport, self.what, self.transport.missing)
+                raise timeouts.stall_error(self.transport, self.activity, self.transport.missing)

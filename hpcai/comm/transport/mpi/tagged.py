@@ -11,14 +11,14 @@ from hpcai.core.xp import Array
 from hpcai.errors import RankMismatch, UsageError
 
 FIRST = 1 << 15
-"""The tag of MPI for tag 0 here; lower ones are those of collectives and of messages with headers."""
+"""The MPI tag for this module's tag 0. Collectives and messages with headers use the lower tags."""
 
 TO_ALL = -1
 """The tag of messages that are parts of a collective."""
 
 
 class Tagged:
-    """A message under way, in pieces that MPI can carry. `source` is the rank that it came from, once it has come."""
+    """A message in flight, in pieces that MPI can carry. After it has arrived, `source` is the sender."""
 
     def __init__(self, transport: MpiTransport, pieces: list[_Piece], length: int, source: int | None):
         self._transport, self._pieces, self._length, self._source = transport, pieces, length, source
@@ -31,13 +31,13 @@ class Tagged:
         return self._transport.members.index(self._pieces[0].status.Get_source()) if self._source is None else self._source
 
     def done(self) -> bool:
-        """True if `wait` would return at once."""
+        """Return whether `wait` would return at once."""
         if not self._ended and all(piece.request.done() for piece in self._pieces):
             self._end()
         return self._ended
 
     def wait(self) -> None:
-        """Return when the message has ended. Raises: RankMismatch (it has another length); StallError after the time limit."""
+        """Wait until the message has ended. Raises: RankMismatch (it has another length); StallError at the timeout."""
         for piece in self._pieces:
             piece.request.wait()
         if not self._ended:
@@ -46,35 +46,35 @@ class Tagged:
     def _end(self) -> None:
         self._ended = True
         self._transport.under_way[0] -= 1
-        came = sum(piece.came() for piece in self._pieces)
-        if came != self._length:
-            rank, source = (self._transport.ranks[one] for one in (self._transport.rank, self.source))
+        nbytes = sum(piece.transferred_bytes() for piece in self._pieces)
+        if nbytes != self._length:
+            rank, source = (self._transport.ranks[local_rank] for local_rank in (self._transport.rank, self.source))
             raise RankMismatch(
-                f"rank {rank} receives {counted(self._length, 'byte')} from rank {source}, which sent {counted(came, 'byte')}"
+                f"rank {rank} receives {counted(self._length, 'byte')} from rank {source}, which sent {counted(nbytes, 'byte')}"
             )
 
 
 class _Piece:
-    """A request of MPI, which keeps the status of its message."""
+    """An MPI request that keeps the status of its message."""
 
     def __init__(self, transport: MpiTransport, x: Array, peer: int, tag: int, receives: bool):
         self._transport, self._nbytes, self._receives = transport, x.nbytes, receives
         self.status = transport.MPI.Status()
         self.request = MpiRequest(self, transport, "a receive" if receives else "a send", None, x)
-        self._made = (transport.comm.Irecv if receives else transport.comm.Isend)([x, transport.MPI.BYTE], peer, tag)
+        self._mpi_request = (transport.comm.Irecv if receives else transport.comm.Isend)([x, transport.MPI.BYTE], peer, tag)
 
     def Test(self) -> bool:
-        """MPI_Test, with the status; as the request of mpi4py that waits take."""
+        """Call MPI_Test and keep the status. MpiRequest calls this method as if the piece were mpi4py's request."""
         try:
-            return self._made.Test(self.status)
+            return self._mpi_request.Test(self.status)
         except self._transport.MPI.Exception as error:
             if error.Get_error_class() != self._transport.MPI.ERR_TRUNCATE:
                 raise
             rank = self._transport.ranks[self._transport.rank]
             raise RankMismatch(f"rank {rank} receives {counted(self._nbytes, 'byte')}, but a longer message came") from None
 
-    def came(self) -> int:
-        """The number of bytes that were carried."""
+    def transferred_bytes(self) -> int:
+        """Return the number of bytes that were sent or received."""
         return self.status.Get_count(self._transport.MPI.BYTE) if self._receives else self._nbytes
 
 
@@ -90,8 +90,8 @@ def receive(transport: MpiTransport, x: Array, source: int | None, tag: int) -> 
     number, parts = _number(transport, tag), _cut(x)
     if source is None and len(parts) > 1:
         raise UsageError(f"a message from any rank has 2**30 bytes at most, got {x.nbytes}: name the source, or send slices")
-    whom = transport.MPI.ANY_SOURCE if source is None else transport.members[source]
-    pieces = [_Piece(transport, part, whom, number, receives=True) for part in parts]
+    peer = transport.MPI.ANY_SOURCE if source is None else transport.members[source]
+    pieces = [_Piece(transport, part, peer, number, receives=True) for part in parts]
     return Tagged(transport, pieces, x.nbytes, source)
 
 
@@ -101,7 +101,7 @@ def _cut(x: Array) -> list[Array]:
 
 
 def _number(transport: MpiTransport, tag: int) -> int:
-    most = (transport.last_tag or transport.MPI.COMM_WORLD.Get_attr(transport.MPI.TAG_UB)) - FIRST
-    if not TO_ALL <= tag <= most:
-        raise UsageError(f"a message has a tag from 0 to {most} here, got {tag}")
+    max_tag = (transport.last_tag or transport.MPI.COMM_WORLD.Get_attr(transport.MPI.TAG_UB)) - FIRST
+    if not TO_ALL <= tag <= max_tag:
+        raise UsageError(f"a message has a tag from 0 to {max_tag} here, got {tag}")
     return transport.first_tag + FIRST + tag

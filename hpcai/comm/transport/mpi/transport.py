@@ -1,4 +1,4 @@
-"""MPI as a transport."""
+"""The transport over MPI."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import numpy as np
 
 from hpcai.comm.launch.host import boot_id
 from hpcai.comm.launch.launcher import pretended_node
-from hpcai.comm.protocols import RingConnections, begin
+from hpcai.comm.protocols import RingConnections, start_expected
 from hpcai.comm.transport import tcp_ring
 from hpcai.comm.transport.mpi import library, reductions, ulfm
 from hpcai.comm.transport.mpi.freeing import DroppedCommunicators
@@ -30,24 +30,24 @@ MESSAGE_BYTES = 1 << 30
 """Bytes of the longest library call: longer arrays are cut into pieces, since Open MPI rejects counts from 2**31 on."""
 
 INLINE_BYTES = 1024
-"""Up to so many bytes a value of an exchange is one message."""
+"""An exchanged value of up to this many bytes takes one message."""
 
 IDLE_REQUESTS = 1024
 """How many persistent requests are kept, each for the next message between the same buffer and peer."""
 
 ALARM_TAG, EXCHANGE_TAG, CONNECTING_TAG, ALARM_S = 32000, 31999, 31998, 3.0
-"""Tags of messages: by which waiting ranks find out who does not wait, of exchanges, of first contact; seconds of listening."""
+"""The tags of the messages that find the missing ranks, of exchanges and of first contact; the seconds that `missing` listens."""
 
 
 class MpiTransport:
     """A transport on an mpi4py communicator, which it owns.
 
-    members: its ranks in the communicator; first_tag, last_tag: the tags that it has for itself (None: up to the library's last);
-    voters: a communicator for agreements; reserves, first: communicators for recoveries. See living.py.
+    members: its ranks in the communicator. first_tag, last_tag: the range of its tags (None: up to the library's last tag).
+    voters: the communicator for votes. reserves, first: the communicators for recoveries. See survivors.py.
     """
 
     def __init__(self, comm: Any, family: Family | None = None, ranks: Sequence[int] = ()):
-        """family: that of the transport from which this one was split. ranks: the numbers of its ranks in the world."""
+        """family: shared with the transport from which this one was split. ranks: the world rank of each rank."""
         self.comm = comm
         comm.Set_errhandler(library.load().ERRORS_RETURN)  # errors become exceptions
         self.family = family or Family()
@@ -75,33 +75,33 @@ class MpiTransport:
         """Start a persistent receive (MPI_Recv_init) into the array's bytes."""
         return self._start(self.comm.Recv_init, x, source, lane, "a receive")
 
-    def _start(self, init: Callable[..., Any], x: Array, peer: int, lane: int, what: str) -> MpiRequest:
+    def _start(self, init: Callable[..., Any], x: Array, peer: int, lane: int, activity: str) -> MpiRequest:
         """Start a new or an idle request. Gradients stay at the same addresses, so most requests can be started again."""
         address = x.__array_interface__["data"][0]
-        key = (what, address, x.nbytes, peer, lane)
+        key = (activity, address, x.nbytes, peer, lane)
         request = self.idle.pop(key, None)
-        with self.failing(what):
+        with self.failing(activity):
             if request is None:  # by address: an idle request keeps no array alive
                 memory = [self.MPI.buffer.fromaddress(address, x.nbytes), self.MPI.BYTE]
                 request = init(memory, self.members[peer], self.first_tag + lane)
-            pending = MpiRequest(request, self, what, key, x)
+            pending = MpiRequest(request, self, activity, key, x)
             request.Start()
         self.under_way[0] += 1
         return pending
 
     @contextlib.contextmanager
-    def failing(self, what: str) -> Iterator[None]:
+    def failing(self, activity: str) -> Iterator[None]:
         """Turn MPI's errors about failed processes into RankFailed."""
         try:
             yield
         except self.MPI.Exception as error:
             if not ulfm.is_failure(self.MPI, error):
                 raise
-            raise RankFailed(f"another rank failed while rank {self.rank} waited in {what}{self.advice}") from None
+            raise RankFailed(f"another rank failed while rank {self.rank} waited in {activity}{self.advice}") from None
 
     @property
     def advice(self) -> str:
-        """The end of an error message where the other ranks went on without this transport; else empty."""
+        """The end of an error message if the other ranks continued without this transport; else empty."""
         return ulfm.GIVEN_UP if self.family.given_up else ""
 
     def keep(self, request: Any, key: tuple[Any, ...]) -> None:
@@ -112,20 +112,20 @@ class MpiTransport:
             self.idle.pop(next(iter(self.idle))).Free()
 
     def progress(self) -> None:
-        """Move the messages that are under way: MPI does so in each of its calls, such as MPI_Iprobe."""
-        with contextlib.suppress(self.MPI.Exception, RankFailed):  # which the message's own wait meets too
-            begin(self.expected)
+        """Move the messages in flight: MPI does so in each of its calls, such as MPI_Iprobe."""
+        with contextlib.suppress(self.MPI.Exception, RankFailed):  # the message's own wait raises it
+            start_expected(self.expected)
             self.comm.Iprobe(self.members[self.rank], ALARM_TAG)
 
-    def connected(self, pay: Callable[[RingConnections], bool]) -> RingConnections | None:
-        """TCP connections of this package's own (see neighbours.py)."""
+    def connected(self, are_faster: Callable[[RingConnections], bool]) -> RingConnections | None:
+        """Return hpcai's own TCP connections along the ring, if they `are_faster` (see tcp_ring.py)."""
         if not self._connected:
-            self._connected, made = True, tcp_ring.connect(self)
-            self._neighbours = made if made is not None and pay(made) else None
+            self._connected, connections = True, tcp_ring.connect(self)
+            self._neighbours = connections if connections is not None and are_faster(connections) else None
         return self._neighbours
 
     def agree(self, key: Sequence[int]) -> bool:
-        """Compare the key on all ranks: its maximum equals its minimum. A few ranks with connections compare it along these."""
+        """Return whether the key's maximum over the ranks equals its minimum. A few connected ranks compare it over TCP."""
         if self._neighbours is not None and self.size <= tcp_ring.FEW:
             return self._neighbours.agree(key)
         n = len(key)
@@ -142,55 +142,57 @@ class MpiTransport:
         pending.wait()
 
     def missing(self) -> list[int]:
-        """The ranks that do not wait, for a wait in vain where the watch got no answer: tells all ranks that this one waits, and
-        listens ALARM_S for others that say the same.
+        """Return the ranks that do not wait, after a timeout at which the watchdog got no answers.
+
+        This rank announces to all ranks that it waits, and listens for ALARM_S for the same announcement from others.
         """
-        word, status, tag = bytearray(1), self.MPI.Status(), self.first_tag + ALARM_TAG
+        token, status, tag = bytearray(1), self.MPI.Status(), self.first_tag + ALARM_TAG
         for rank in self.members:
-            self.comm.Isend([word, self.MPI.BYTE], rank, tag)
-        heard: set[int] = set()
-        end = time.monotonic() + ALARM_S
-        while len(heard) < self.size and time.monotonic() < end:
+            self.comm.Isend([token, self.MPI.BYTE], rank, tag)
+        waiting: set[int] = set()
+        deadline = time.monotonic() + ALARM_S
+        while len(waiting) < self.size and time.monotonic() < deadline:
             if self.comm.Iprobe(self.MPI.ANY_SOURCE, tag, status):
-                self.comm.Recv([word, self.MPI.BYTE], status.Get_source(), tag)
-                heard.add(self.members.index(status.Get_source()))
+                self.comm.Recv([token, self.MPI.BYTE], status.Get_source(), tag)
+                waiting.add(self.members.index(status.Get_source()))
             else:
                 time.sleep(0.01)
-        return sorted(set(range(self.size)) - heard)
+        return sorted(set(range(self.size)) - waiting)
 
     def exchange(self, value: Any) -> list[Any]:
-        """MPI_Iallgatherv of pickled values."""
+        """Gather the pickled values by MPI_Iallgatherv."""
         if ulfm.enabled():
             return self._exchange_by_messages(value)
         raw = np.frombuffer(pickle.dumps(value), np.uint8)
         lengths = np.empty(self.size, np.int64)
-        self._together(self.comm.Iallgather, np.array([raw.size]), lengths)
-        whole = np.empty(int(lengths.sum()), np.uint8)
-        self._together(self.comm.Iallgatherv, raw, [whole, lengths.tolist()])
-        return [pickle.loads(one.tobytes()) for one in np.split(whole, np.cumsum(lengths)[:-1])]
+        self._run_collective(self.comm.Iallgather, np.array([raw.size]), lengths)
+        gathered = np.empty(int(lengths.sum()), np.uint8)
+        self._run_collective(self.comm.Iallgatherv, raw, [gathered, lengths.tolist()])
+        return [pickle.loads(part.tobytes()) for part in np.split(gathered, np.cumsum(lengths)[:-1])]
 
-    def _together(self, begin: Callable[..., Any], sent: Array, come: Any) -> None:
-        """Run a collective of the library with a time limit, which its blocking form has not."""
-        kept = [sent, come]
+    def _run_collective(self, start: Callable[..., Any], sent: Array, received: Any) -> None:
+        """Run a non-blocking collective of the library and wait with a timeout, which the blocking form lacks."""
+        kept = [sent, received]
         pending = MpiRequest(None, self, "an exchange", x=kept)
         with self.failing("an exchange"):
-            pending.request = begin(sent, come)
-        kept.append(pending.request)  # which owns the counts
+            pending.request = start(sent, received)
+        kept.append(pending.request)  # the request owns the counts
         pending.wait()
 
     def _exchange_by_messages(self, value: Any) -> list[Any]:
-        """Exchange by way of rank 0, which pickles all values once, so that all ranks get the same. If a rank fails in a
-        collective of the library, the others may get garbage without an error.
+        """Exchange through rank 0, which pickles all values once, so that all ranks get the same list.
+
+        If a rank fails in a collective of the library, the other ranks may get garbage without an error.
         """
         raw = pickle.dumps(value)
         if self.rank:
             self._post(raw, 0)
             return pickle.loads(self._take(0))
         others = [pickle.loads(self._take(rank)) for rank in range(1, self.size)]
-        whole = pickle.dumps([pickle.loads(raw), *others])
+        gathered = pickle.dumps([pickle.loads(raw), *others])
         for rank in range(1, self.size):
-            self._post(whole, rank)
-        return pickle.loads(whole)
+            self._post(gathered, rank)
+        return pickle.loads(gathered)
 
     def _post(self, raw: bytes, to: int) -> None:
         """Send the length and the first INLINE_BYTES bytes, and then the rest, if there is any."""
@@ -209,52 +211,50 @@ class MpiTransport:
         return (first[8:].tobytes() + rest.tobytes())[:length]
 
     def split(self, color: int | None, key: int) -> MpiTransport | None:
-        """MPI_Comm_split; where ranks may fail, the group that it makes is compared with the colors and keys of the ranks."""
+        """Split by MPI_Comm_split. If ranks may fail, check the resulting group against the ranks' colors and keys."""
         if ulfm.enabled():
             return self._split_after_exchange(color, key)
-        if self._was_split:  # alike on all ranks
+        if self._was_split:  # equal on all ranks
             self.family.dropped.free(self)
         self._was_split = True
         with self.failing("a split"):
-            made = self.comm.Split(self.MPI.UNDEFINED if color is None else color, key)
-            ranks = () if color is None else made.allgather(self.ranks[self.rank])
-        return None if color is None else self._watched(made, ranks)
+            new_comm = self.comm.Split(self.MPI.UNDEFINED if color is None else color, key)
+            ranks = () if color is None else new_comm.allgather(self.ranks[self.rank])
+        return None if color is None else self._watched(new_comm, ranks)
 
-    def _watched(self, made: Any, ranks: Sequence[int], tag: int = -1) -> MpiTransport:
-        """The transport of a part of these ranks, whose communicator is freed when all of them have dropped the transport."""
-        transport = MpiTransport(made, self.family, ranks)
-        transport.dropping = self.family.dropped.watch(transport, partial(_free, made, transport.idle), tag)
+    def _watched(self, new_comm: Any, ranks: Sequence[int], tag: int = -1) -> MpiTransport:
+        """Return a transport on a new communicator, which is freed when all its ranks have dropped the transport."""
+        transport = MpiTransport(new_comm, self.family, ranks)
+        transport.dropping = self.family.dropped.watch(transport, partial(_free, new_comm, transport.idle), tag)
         return transport
 
     def _split_after_exchange(self, color: int | None, key: int) -> MpiTransport | None:
-        return self._split_as_told(self.exchange((color, key)), color, key)
-
-    def _split_as_told(self, told: list[tuple[int | None, int]], color: int | None, key: int) -> MpiTransport | None:
-        members = ranks_of_color(told, color)
+        entries = self.exchange((color, key))
+        members = ranks_of_color(entries, color)
         group = self.comm.Get_group().Incl(members)
-        colors = [place[0] for place in told if place[0] is not None]
+        colors = [entry[0] for entry in entries if entry[0] is not None]
         with self.failing("a split"):
             if len(colors) > len(set(colors)):
-                made = self.comm.Split(self.MPI.UNDEFINED if color is None else color, key)
-            else:  # groups of one rank, made alone: Split would wait for ever if another rank failed, revoked or not
-                made = None if color is None else self.comm.Create_group(group)
+                new_comm = self.comm.Split(self.MPI.UNDEFINED if color is None else color, key)
+            else:  # groups of one rank, made locally: Split would wait for ever if another rank failed, revoked or not
+                new_comm = None if color is None else self.comm.Create_group(group)
         if color is None:
             return None
-        if self.MPI.Group.Compare(made.Get_group(), group) != self.MPI.IDENT:
+        if self.MPI.Group.Compare(new_comm.Get_group(), group) != self.MPI.IDENT:
             raise RankFailed(f"another rank failed in a split, which came out wrong on rank {self.rank}")
-        return MpiTransport(made, self.family, [self.ranks[rank] for rank in members])
+        return MpiTransport(new_comm, self.family, [self.ranks[rank] for rank in members])
 
     def among(self, members: Sequence[int], tag: int) -> MpiTransport:
-        """MPI_Comm_create_group."""
+        """Make the group by MPI_Comm_create_group."""
         with self.failing("the making of a group"):
-            made = self.comm.Create_group(self.comm.Get_group().Incl(members), tag)
-        transport = self._watched(made, [self.ranks[rank] for rank in members], tag)
+            new_comm = self.comm.Create_group(self.comm.Get_group().Incl(members), tag)
+        transport = self._watched(new_comm, [self.ranks[rank] for rank in members], tag)
         if not ulfm.enabled():
             self.family.dropped.free(transport)
         return transport
 
     def free(self) -> None:
-        """Give the communicator back to MPI, which has some 2,000 at a time. Collective; the transport is not used afterwards."""
+        """Free the communicator, of which MPI allows some 2,000 at a time. Collective; do not use the transport afterwards."""
         if self.dropping is not None:
             self.dropping.detach()
         self.family.transports.discard(self)
@@ -265,7 +265,7 @@ class MpiTransport:
         _free_all(self.idle)
 
     def node_color(self) -> int:
-        """The lowest rank that shares memory with this one."""
+        """Return the lowest rank that shares memory with this rank."""
         pretended = pretended_node(self.rank)
         if pretended is not None:
             return pretended
@@ -279,7 +279,7 @@ class MpiTransport:
         return lowest
 
     def shared(self, bytes_per_rank: int) -> Array | None:
-        """Memory without a name, mapped by all ranks (see mapping.py)."""
+        """Return anonymous memory that all ranks map (see shared_memory/mapping.py)."""
         return mapping.shared(self, bytes_per_rank)
 
     def on_failure(self, release: Callable[[], None]) -> None:
@@ -297,16 +297,17 @@ class MpiTransport:
                 transport.comm.Revoke()
 
     def shrink(self) -> MpiTransport:
-        """A transport among the ranks that live, in their old order. All of them call it, after `revoke`."""
+        """Return a transport among the surviving ranks, in their old order. All survivors call it, after `revoke`."""
         return MpiTransport(self.comm.Shrink())
 
     def grow(self, count: int, command: Sequence[str]) -> MpiTransport:
-        """MPI_Comm_spawn and MPI_Intercomm_merge; the new ranks call `job.merge_with_parents`. Raises: LaunchError if they
-        cannot start.
+        """Start ranks by MPI_Comm_spawn and MPI_Intercomm_merge; the new ranks call `job.merge_with_parents`.
+
+        Raises: LaunchError if they cannot start.
         """
         try:
-            between = self.comm.Spawn(command[0], list(command[1:]), maxprocs=count, info=self._init_returns(), root=0)
-            return MpiTransport(between.Merge(high=False))
+            intercomm = self.comm.Spawn(command[0], list(command[1:]), maxprocs=count, info=self._init_returns(), root=0)
+            return MpiTransport(intercomm.Merge(high=False))
         except self.MPI.Exception as error:
             raise LaunchError(f"{counted(count, 'rank')} could not be started: {error}") from None
 
@@ -327,12 +328,12 @@ class MpiTransport:
                 request.Wait()
 
     def why_not_elastic(self, growing: bool) -> str:
-        """Why ranks cannot outlive others here, or (`growing`) new ranks cannot be started; empty if they can."""
+        """Return why ranks cannot survive failures, or (`growing`) why new ranks cannot be started; empty if they can."""
         return ulfm.why_not(library.name(), growing)
 
     def all_agree(self, fine: bool) -> bool:
-        """MPIX_Comm_agree: True on all ranks that live if `fine` is True on all and no rank has failed; on a revoked transport
-        too.
+        """Vote by MPIX_Comm_agree: return whether `fine` is True on all survivors and no rank has failed. It works after
+        `revoke`.
         """
         try:
             return bool(self.voters.Agree(int(fine)))
@@ -340,28 +341,28 @@ class MpiTransport:
             return False
 
     def serves_threads(self) -> bool:
-        """True if MPI_Query_thread gives MPI_THREAD_SERIALIZED or more."""
+        """Return whether MPI_Query_thread gives at least MPI_THREAD_SERIALIZED."""
         return self.MPI.Query_thread() >= self.MPI.THREAD_SERIALIZED
 
     def describe(self) -> str:
-        """The MPI library's name and version."""
+        """Return the MPI library's name and version."""
         return library.name()
 
     def library_allreduce(self, x: Array, op: str) -> None:
-        """The library's own MPI_Allreduce, in place, in pieces of at most 2**30 bytes (see ordinals.py)."""
-        verb = {"sum": self.MPI.SUM, "mean": self.MPI.SUM, "max": self.MPI.MAX, "min": self.MPI.MIN}[op]
+        """Run the library's own MPI_Allreduce, in place, in pieces of at most 2**30 bytes (see reductions.py)."""
+        mpi_op = {"sum": self.MPI.SUM, "mean": self.MPI.SUM, "max": self.MPI.MAX, "min": self.MPI.MIN}[op]
         step = MESSAGE_BYTES // accumulation_dtype(x.dtype).itemsize
 
         def reduce(sent: Array) -> None:
             with self.failing("MPI_Allreduce"):
-                self.comm.Allreduce(self.MPI.IN_PLACE, sent, verb)
+                self.comm.Allreduce(self.MPI.IN_PLACE, sent, mpi_op)
 
         for start in range(0, x.size, step):
             reductions.reduce_by(reduce, x[start : start + step], op, self.size)
 
 
 def _free(comm: Any, idle: dict[Any, Any]) -> None:
-    """Free a communicator and its idle requests, without which MPI keeps it."""
+    """Free a communicator and its idle requests, which would otherwise keep it allocated."""
     _free_all(idle)
     comm.Free()
 
@@ -372,15 +373,16 @@ def _free_all(idle: dict[Any, Any]) -> None:
     idle.clear()
 
 
-def ranks_of_color(told: Sequence[tuple[Any, ...]], color: int | None) -> list[int]:
-    """The ranks that told this color, in the order of the keys that they told with it."""
-    return [rank for _, rank in sorted((place[1], rank) for rank, place in enumerate(told) if place[0] == color)]
+def ranks_of_color(entries: Sequence[tuple[Any, ...]], color: int | None) -> list[int]:
+    """Return the ranks with this color, ordered by key. entries: each rank's (color, key, ...)."""
+    return [rank for _, rank in sorted((entry[1], rank) for rank, entry in enumerate(entries) if entry[0] == color)]
 
 
 class Family:
-    """What a transport and the transports split from it share: the transports, and the methods to call when they are revoked.
-    numbers: see
-    living.py. dropped: transports that the program has dropped.
+    """The state that a transport shares with the transports split from it.
+
+    releases: the methods to call at `revoke`. numbers: the highest transport number in use (see survivors.py).
+    dropped: the communicators that the program has dropped.
     """
 
     def __init__(self) -> None:

@@ -23,7 +23,7 @@ FOLDER = "/dev/shm"
 
 
 def shared(transport: Transport, bytes_per_rank: int) -> Array | None:
-    """Zeroed memory of size * bytes_per_rank bytes that all ranks of `transport` address; None on all if there is none.
+    """Return size * bytes_per_rank zeroed bytes that all ranks of `transport` address; None on all ranks if that fails.
     Collective.
 
     Each rank reserves its own part, so that it lies near the rank, and a lack of memory shows now, not as a bus error later.
@@ -33,8 +33,8 @@ def shared(transport: Transport, bytes_per_rank: int) -> Array | None:
         os.posix_fallocate(handle, transport.rank * bytes_per_rank, bytes_per_rank)
         return 0
 
-    for open_it in (_without_name, _with_name):
-        handle = open_it(transport)
+    for open_file in (_without_name, _with_name):
+        handle = open_file(transport)
         try:
             opened, refused = zip(*transport.exchange((handle >= 0, handle >= 0 and _tried(reserve))), strict=True)
             if all(opened):
@@ -71,25 +71,25 @@ def _mapped(transport: Transport, handle: int, bytes_per_rank: int) -> Array:
 
 
 def _without_name(transport: Transport) -> int:
-    """A descriptor of the same new file on all ranks, or -1 on ranks that cannot open it."""
+    """Return a descriptor of the same new file on all ranks, or -1 on ranks that cannot open it."""
     handle = _tried(lambda: os.open(FOLDER, os.O_TMPFILE | os.O_RDWR, 0o600)) if transport.rank == 0 else -1
     try:
-        machine, pid, number, *file = transport.exchange((boot_id(), os.getpid(), handle, *_file(handle)))[0]
+        machine, pid, root_handle, *file = transport.exchange((boot_id(), os.getpid(), handle, *_file(handle)))[0]
     except BaseException:
         if handle >= 0:
             os.close(handle)
         raise
-    if transport.rank == 0 or number < 0:
+    if transport.rank == 0 or root_handle < 0:
         return handle
-    mine = _tried(lambda: os.open(f"/proc/{pid}/fd/{number}", os.O_RDWR)) if machine == boot_id() else -1
-    if mine >= 0 and _file(mine) != tuple(file):  # another process's: rank 0 has another /proc
-        os.close(mine)
+    own_handle = _tried(lambda: os.open(f"/proc/{pid}/fd/{root_handle}", os.O_RDWR)) if machine == boot_id() else -1
+    if own_handle >= 0 and _file(own_handle) != tuple(file):  # another process's file: rank 0 has a different /proc
+        os.close(own_handle)
         return -1
-    return mine
+    return own_handle
 
 
 def _with_name(transport: Transport) -> int:
-    """As `_without_name`, by a name, which is removed before this returns."""
+    """Open the file as `_without_name` does, but by a name, which is removed before returning."""
     handle, name = -1, ""
     if transport.rank == 0:
         with contextlib.suppress(OSError):
@@ -110,7 +110,7 @@ def _with_name(transport: Transport) -> int:
 
 
 def _file(handle: int) -> tuple[int, int]:
-    """The device and inode of the file of a descriptor; zeros without one."""
+    """Return the device and inode of a descriptor's file; zeros for a negative descriptor."""
     return (os.fstat(handle).st_dev, os.fstat(handle).st_ino) if handle >= 0 else (0, 0)
 
 

@@ -1,4 +1,4 @@
-"""Blocks of memory that the ranks of a node make together, and use again when all ranks have dropped them."""
+"""A pool of memory blocks that the ranks of a node allocate together, and reuse when all ranks have dropped them."""
 
 from __future__ import annotations
 
@@ -32,24 +32,24 @@ class BlockPool(Generic[B]):
     def __init__(
         self, transport: Transport, allocate: Callable[[int, int], B | None], give_back: Callable[[Sequence[int]], None]
     ):
-        """allocate(number, stride): a new block, None on all ranks if there is none. give_back(numbers): called before blocks are
-        forgotten. Both are collective.
+        """allocate(number, stride): returns a new block, or None on all ranks. give_back(numbers): is called before blocks are
+        removed from the pool. Both are collective.
         """
         self._transport, self._new, self._give_back = transport, allocate, give_back
         self.blocks: dict[int, B] = {}
         self.dropped: set[int] = set()
-        self.made = 0
+        self.allocations = 0
 
     def take(self, nbytes: int) -> tuple[int, B] | None:
-        """A block with at least so many bytes for each rank, and its number; None if memory has run out. Collective."""
+        """Return the number and a block with at least `nbytes` bytes per rank; None if memory has run out. Collective."""
         stride = max(1, -(-nbytes // PAGE)) * PAGE
         number = self._reused(stride)
         if number is None:
-            made = self._new(self.made + 1, stride)
-            if made is None:
+            block = self._new(self.allocations + 1, stride)
+            if block is None:
                 return None
-            self.made = number = self.made + 1
-            self.blocks[number] = made
+            self.allocations = number = self.allocations + 1
+            self.blocks[number] = block
         return number, self.blocks[number]
 
     def drop_with(self, owner: object, number: int) -> None:
@@ -57,20 +57,20 @@ class BlockPool(Generic[B]):
         weakref.finalize(owner, self.dropped.add, number)
 
     def _reused(self, stride: int) -> int | None:
-        """The number of a block that all ranks have dropped and that is large enough, or None. Frees blocks beyond POOL_BYTES."""
+        """Return the number of a fitting block that all ranks have dropped, or None. Free the unused blocks beyond POOL_BYTES."""
         if not self.blocks:
             return None
         free = frozenset.intersection(*self._transport.exchange(frozenset(self.dropped)))
         fits = sorted((self.blocks[i].stride, i) for i in free if stride <= self.blocks[i].stride <= 2 * stride)
         chosen = fits[0][1] if fits else None
-        pooled, beyond = 0, []
+        pooled, surplus = 0, []
         for i in sorted(free - {chosen}):
             pooled += self.blocks[i].stride * self._transport.size
             if pooled > POOL_BYTES:
-                beyond.append(i)
-        if beyond:
-            self._give_back(beyond)
-        for i in beyond:
+                surplus.append(i)
+        if surplus:
+            self._give_back(surplus)
+        for i in surplus:
             self.dropped.discard(i)
             del self.blocks[i]
         if chosen is not None:

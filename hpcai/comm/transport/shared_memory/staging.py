@@ -1,8 +1,8 @@
 """The limits up to which ordinary arrays of a node's ranks pass through shared segments, instead of by cross-memory attach.
 
-A copy through a segment that stays in the cache needs no system call; cross-memory attach moves each element once. The faster of
-them depends on the collective, the size and the processor. Limits are tuned by `python -m hpcai.doctor --tune`; until then they
-are the vendor's.
+A copy through a segment that stays in the cache needs no system call; cross-memory attach moves each element once. Which is
+faster depends on the collective, the size and the processor. `python -m hpcai.doctor --tune` measures the limits; until then the
+defaults for the processor's vendor apply.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from hpcai.comm import tuning_cache
 from hpcai.core.text import counted
 
 FILE = "node"
-"""The file of the cache with the limits."""
+"""The name of the cache file with the limits."""
 
 
 class Limits(NamedTuple):
@@ -29,7 +29,7 @@ class Limits(NamedTuple):
 
 
 FEW = 3
-"""The ranks up to which the first limits of a vendor hold; the second ones were measured on 4 ranks on 2 cores."""
+"""Up to this many ranks a vendor's first set of limits applies. The second set was measured with 4 ranks on 2 cores."""
 
 VENDOR_LIMITS = {
     "AuthenticAMD": (
@@ -41,22 +41,22 @@ VENDOR_LIMITS = {
         Limits(allreduce=128 << 10, reduce_scatter=256 << 10, allgather=256 << 10, broadcast=32 << 10, alltoall=128 << 10),
     ),
 }
-"""Limits where nothing was tuned, for few ranks and for more (AMD's: bench/results/rivals_epyc.md)."""
+"""The untuned limits of each vendor, for few ranks and for more (AMD's: bench/results/rivals_epyc.md)."""
 
 DEFAULT_LIMITS = (Limits(1 << 20, 1 << 20, 256 << 10, 128 << 10, 512 << 10), VENDOR_LIMITS["GenuineIntel"][1])
 
 
 def key(ranks: int) -> str:
-    """Return machine and ranks in words: a limit holds for these."""
+    """Return the cache's key, which names the number of ranks and the machine."""
     return f"{counted(ranks, 'rank')} on {tuning_cache.machine()}"
 
 
 def limits(ranks: int) -> tuple[Limits, str]:
     """Return the limits, and their origin: "$HPCAI_STAGED_BYTES", "tuned" or "untuned"."""
-    if given := os.environ.get("HPCAI_STAGED_BYTES"):
-        return uniform_limits(int(given)), "$HPCAI_STAGED_BYTES"
-    if (known := _read().get(key(ranks))) is not None:
-        return known, "tuned"
+    if setting := os.environ.get("HPCAI_STAGED_BYTES"):
+        return uniform_limits(int(setting)), "$HPCAI_STAGED_BYTES"
+    if (tuned := _read().get(key(ranks))) is not None:
+        return tuned, "tuned"
     return VENDOR_LIMITS.get(tuning_cache.vendor(), DEFAULT_LIMITS)[ranks > FEW], "untuned"
 
 
@@ -79,17 +79,17 @@ def best_limit(sizes: Sequence[int], staged: Sequence[float], reached: Sequence[
     return sizes[chosen - 1] if chosen else 0
 
 
-def save(found: Limits, ranks: int) -> str:
+def save(tuned: Limits, ranks: int) -> str:
     """Add or replace the limits of this machine in the cache; returns the file's path. Raises: OSError."""
-    entries = _read() | {key(ranks): found}
+    entries = _read() | {key(ranks): tuned}
     return str(tuning_cache.write(FILE, {name: limits._asdict() for name, limits in entries.items()}))
 
 
 def _read() -> dict[str, Limits]:
-    def made(entry: Mapping[str, Any]) -> Limits:
+    def parse(entry: Mapping[str, Any]) -> Limits:
         values = [entry[name] for name in Limits._fields]
         if not all(type(value) is int and value >= 0 for value in values):
             raise ValueError(values)
         return Limits(*values)
 
-    return tuning_cache.read(FILE, made)
+    return tuning_cache.read(FILE, parse)

@@ -121,7 +121,7 @@ def test_a_message_between_the_same_places_takes_the_same_request_again():
         assert len(made) == before + 1
     assert made[-1][:2] == ("receive", ([(address, 48), "byte"], 1, 2))
     assert made[-2][1][2] == 0
-    assert (transport.send(x, 1).what, transport.receive(x, 1).what) == ("a send", "a receive")
+    assert (transport.send(x, 1).activity, transport.receive(x, 1).activity) == ("a send", "a receive")
     assert [one[1][2] for one in made[-2:]] == [2, 0]
     assert (transport.waiting_since, transport.waited_s) == (0, 0)
 

@@ -126,7 +126,7 @@ def test_after_the_time_limit_it_is_an_error(did, monkeypatch, beside):
 
 def test_while_it_waits_messages_that_are_expected_go_on(did, monkeypatch):
     begun = []
-    monkeypatch.setattr(requests, "begin", begun.append)
+    monkeypatch.setattr(requests, "start_expected", begun.append)
     transport = Transport()
     transport.expected = {"place": ["ahead"]}
     MpiRequest(Late(POLLS + 2), transport, "a send").wait()

@@ -214,7 +214,7 @@ def test_a_rank_that_never_comes_is_named_within_the_time_limit(late, monkeypatc
 COMPUTES = "import os, sys; os.sched_setaffinity(0, {int(sys.argv[1])}); print(flush=True)\nwhile True: pass"
 
 
-@pytest.mark.skipif(not hasattr(os, "sched_setaffinity"), reason="wants Linux")
+@pytest.mark.skipif(not hasattr(os, "sched_setaffinity"), reason="needs Linux")
 def test_a_rank_that_waits_soon_sees_that_others_have_given_up_though_its_core_is_busy():
     """Each time that it yields the core it gets it back milliseconds later, which must not go on for seconds."""
     core, waiting = min(os.sched_getaffinity(0)), queue.Queue()
@@ -269,7 +269,7 @@ def test_an_adopted_array_is_a_symmetric_copy():
         return made[3, 0] - x[3, 0]
 
     assert threads.run(2, program) == [4.0, 3.0]
-    with pytest.raises(TypeError, match="adopt wants a numpy array, got list"):
+    with pytest.raises(TypeError, match="adopt expected a numpy array, got list"):
         threads.run(1, lambda comm: comm.adopt([1.0]))
     with pytest.raises(TypeError, match="object"):
         threads.run(2, lambda comm: comm.adopt(np.array([None])))
