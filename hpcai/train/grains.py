@@ -21,7 +21,7 @@ from hpcai.nn.sequence import BatchPosition
 from hpcai.ops import integers
 from hpcai.reduce import reproducible
 from hpcai.strategies.strategy import find_state
-from hpcai.strategies.wrappers.reproducible import ReproducibleState
+from hpcai.strategies.wrappers.compressed import ReproducibleState
 from hpcai.train.replica import Replica
 
 MARGIN = 8

@@ -29,11 +29,10 @@ from hpcai.parallel.zero import ShardedGradients, WholeGradients
 from hpcai.strategies.sharded import sharded
 from hpcai.strategies.strategy import Buffers, PersistentArray, Role, Setup, State, Strategy, Totals
 from hpcai.strategies.wrappers.calibrated import calibrated
-from hpcai.strategies.wrappers.compressed import compressed
+from hpcai.strategies.wrappers.compressed import compressed, reproducible
 from hpcai.strategies.wrappers.mixed import mixed
 from hpcai.strategies.wrappers.pruned import pruned
 from hpcai.strategies.wrappers.redundant import redundant
-from hpcai.strategies.wrappers.reproducible import reproducible
 from hpcai.strategies.wrappers.tied import tied
 from hpcai.train.balance import Balance
 from hpcai.train.builders import device, parts, teacher, user_objects

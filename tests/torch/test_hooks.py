@@ -12,7 +12,7 @@ import hpcai.torch  # noqa: E402
 from hpcai.comm import threads  # noqa: E402
 from hpcai.errors import CheckpointError, UsageError  # noqa: E402
 from hpcai.reduce import named  # noqa: E402
-from hpcai.torch import memories  # noqa: E402
+from hpcai.torch import compressed  # noqa: E402
 from tests.torch.test_training import data_parallel, parameters, train  # noqa: E402
 
 CODECS = (
@@ -97,15 +97,15 @@ def test_the_total_residual_survives_another_number_of_ranks(how, before, after)
             submitted += x
             done = reducer.reduce(x, comm, state)
             state, delivered = done.state, delivered + done.mean
-        return memories.to_state_dict(state), delivered, submitted
+        return compressed.to_state_dict(state), delivered, submitted
 
     results = threads.run(before, program)
     owed = np.mean([submitted for _, _, submitted in results], 0) - results[0][1]
     template = named.by_name(how, after, places=[(0, (50, 100))]).init(np.zeros(n, np.float32))
-    state = memories.from_state_dicts(template, [state for state, _, _ in results], 0, after)
+    state = compressed.from_state_dicts(template, [state for state, _, _ in results], 0, after)
     np.testing.assert_allclose(state.memory, owed, atol=1e-4)
     with pytest.raises(CheckpointError, match="another compression"):
-        memories.from_state_dicts((template,), [state for state, _, _ in results], 0, after)
+        compressed.from_state_dicts((template,), [state for state, _, _ in results], 0, after)
 
 
 @pytest.mark.mpi
