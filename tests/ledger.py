@@ -40,7 +40,7 @@ def keep(folder):
     def applied(state, plan, i, *arguments):
         apply(state, plan, i, *arguments)
         where = plan.fragments[i]
-        note("outer", state.apart.step, where.start, hashlib.sha256(state.anchor[where].tobytes()).hexdigest()[:16])
+        note("outer", state.replicas.step, where.start, hashlib.sha256(state.anchor[where].tobytes()).hexdigest()[:16])
 
     def counted(run, outcome):
         note("counted", run.progress.step, outcome.targets)

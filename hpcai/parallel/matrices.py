@@ -74,13 +74,13 @@ def owners(shapes: Sequence[tuple[int, int]], ranks: int) -> list[int]:
     return found
 
 
-def gathering(held: Sequence[Sequence[Elements]], owned_by: Sequence[int]) -> list[Message]:
+def gather_messages(held: Sequence[Sequence[Elements]], owned_by: Sequence[int]) -> list[Message]:
     """Return the messages by which every owner gets its whole matrices, in an order that all ranks know.
 
     held: for each rank the elements that it has; several ranks may have the same. owned_by: the owner of each matrix.
 
     >>> half, rest = Elements(0, 0, 8), Elements(0, 8, 16)
-    >>> [(one.elements.start, one.source, one.to) for one in gathering([[half], [rest], [half], [rest]], [2])]
+    >>> [(one.elements.start, one.source, one.to) for one in gather_messages([[half], [rest], [half], [rest]], [2])]
     [(0, 2, 2), (8, 3, 2)]
     """
     holders: dict[Elements, list[int]] = {}

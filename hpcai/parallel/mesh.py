@@ -62,7 +62,7 @@ def sizes(text: str, ranks: int) -> Sizes:
     missing = [axis for axis in AXES if axis not in given]
     if ranks % known or (not missing and known != ranks):
         raise UsageError(
-            f"--mesh {text} needs {_multiples(known, bool(missing))}, but there {_are(ranks)}; {_fitting(given, ranks)}"
+            f"--mesh {text} needs {_multiples(known, bool(missing))}, but there {_are(ranks)}; {_suggestion(given, ranks)}"
         )
     if missing:
         given[missing[0]] = ranks // known
@@ -77,7 +77,7 @@ def _are(ranks: int) -> str:
     return f"{'is' if ranks == 1 else 'are'} {ranks}"
 
 
-def _fitting(given: dict[str, int], ranks: int) -> str:
+def _suggestion(given: dict[str, int], ranks: int) -> str:
     """Suggest a mesh near the given one for `ranks` ranks, or the number of ranks that fits the given mesh."""
     for axis in ("dp", "pp", "tp"):
         rest = prod(count for name, count in given.items() if name != axis)
@@ -103,7 +103,7 @@ def mesh(comm: Communicator, axes: Sizes) -> Mesh:
     return Mesh(comm, *groups)
 
 
-def of_replica(mesh: Mesh) -> Mesh:
+def replica_mesh(mesh: Mesh) -> Mesh:
     """Return the mesh of the ranks that hold this rank's replica of the model: as `mesh`, with dp=1. Collective."""
     alone = mesh.dp.group([mesh.dp.rank])
     world = alone if mesh.only_dp else mesh.world.split(mesh.dp.rank)

@@ -106,10 +106,10 @@ class Pipeline:
         called on the last stage's rank with the predictions for a micro-batch. On a device the sums may be arrays of no
         dimension. Collective.
         """
-        return _Run(self, plan, micros, params, grads, scale, step, filled, seen).all()
+        return _Pass(self, plan, micros, params, grads, scale, step, filled, seen).run()
 
 
-class _Run:
+class _Pass:
     """One pass through a plan."""
 
     def __init__(self, pipeline, plan, micros, params, grads, scale, step, filled, seen):
@@ -124,7 +124,7 @@ class _Run:
         self.left = [len(micros)] * len(self.model.layers)
         self.inbox = {lane: _Inbox(self, lane) for lane in (ACTIVATIONS, GRADIENTS)}
 
-    def all(self) -> tuple[float, int]:
+    def run(self) -> tuple[float, int]:
         """Run every action of this rank."""
         if self.grads is not None:
             self.grads.begin()
@@ -249,7 +249,7 @@ def _inside(groups: Sequence[slice], span: slice) -> list[slice]:
 class _Inbox:
     """Receives the messages of one lane to this rank, in the order in which they are sent."""
 
-    def __init__(self, run: _Run, lane: int):
+    def __init__(self, run: _Pass, lane: int):
         self.run, self.lane = run, lane
         self.rank, self.size = run.comm.rank, run.comm.size
         self.source = (self.rank - 1 if lane == ACTIVATIONS else self.rank + 1) % self.size

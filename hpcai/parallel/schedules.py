@@ -90,10 +90,10 @@ def zb_h1(ranks: int, micros: int, chunks: int = 1) -> Plan:
     Rank r runs ranks - r forwards. Then it runs in turn an input's gradient, the weights' gradient of the micro-batch r before
     that one, and a forward. Source: Qi et al., arXiv:2401.10241.
     """
-    return tuple(_putting_off(rank, ranks, micros) for rank in range(ranks))
+    return tuple(_deferring(rank, ranks, micros) for rank in range(ranks))
 
 
-def _putting_off(rank: int, ranks: int, micros: int) -> tuple[Action, ...]:
+def _deferring(rank: int, ranks: int, micros: int) -> tuple[Action, ...]:
     ahead = min(micros, ranks - rank)
     order = [Action("F", micro) for micro in range(ahead)]
     for micro in range(micros):

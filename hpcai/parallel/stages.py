@@ -65,12 +65,12 @@ def measure(model: Model, x: Array, dtype: np.dtype) -> list[LayerGroup]:
         if key not in known:
             known[key] = _time(models.parts(model, [span]), x, dtype, need_input_grad=span.start > 0)
         seconds, shape = known[key]
-        found.append(LayerGroup(span, seconds, _of_a_sample(x.shape, samples), _of_a_sample(shape, samples)))
+        found.append(LayerGroup(span, seconds, _sample_shape(x.shape, samples), _sample_shape(shape, samples)))
         x = namespace(x).zeros(shape, dtype)
     return found
 
 
-def _of_a_sample(shape: tuple[int, ...], samples: int) -> tuple[int, ...]:
+def _sample_shape(shape: tuple[int, ...], samples: int) -> tuple[int, ...]:
     return (shape[0] // samples, *shape[1:])
 
 

@@ -14,7 +14,7 @@ from hpcai.inference.metrics import MetricAccumulator
 from hpcai.inference.model import Restored
 from hpcai.inference.rows import PartedData
 from hpcai.inference.scores import TOGETHER, all_columns, run
-from hpcai.parallel.mesh import of_replica
+from hpcai.parallel.mesh import replica_mesh
 from hpcai.predict.formats import OutputColumn
 from hpcai.predict.tally import PartStore, PredictedPart, Tally
 
@@ -28,7 +28,7 @@ class PredictionJob:
     def __init__(self, restored: Restored, given: PartedData, top: int):
         self.restored, self.given, self.top = restored, given, top
         self.comm = restored.mesh.world
-        self.replica = of_replica(restored.mesh).world
+        self.replica = replica_mesh(restored.mesh).world
         encoding = restored.encoding
         self.classes, self.context, self.label = encoding["classes"], encoding["context"], encoding.get("label") or {}
 

@@ -50,7 +50,7 @@ def serve(
     ranks of one replica have it; collective over them. Raises: HpcaiError.
     """
     mesh = meshes.mesh(comm, meshes.sizes(settings.mesh, comm.size))
-    replica = meshes.of_replica(mesh)
+    replica = meshes.replica_mesh(mesh)
     opened = list[tuple[Mailbox, listener.Listener]]()
     comm.on_root(lambda: opened.append(_open_http(settings, mesh.dp.size)))
     path = comm.on_root(newest)

@@ -34,7 +34,7 @@ each rank claims between two sync points.
 """
 
 
-def everyones(comm: Communicator, shape: tuple[int, ...], dtype: Any) -> list[Array]:
+def shared_arrays(comm: Communicator, shape: tuple[int, ...], dtype: Any) -> list[Array]:
     """Return an array of each rank, which all ranks can write. Collective. Raises: UsageError if they share no memory."""
     return _parts(comm, comm.symmetric_empty(shape, dtype))
 
@@ -44,13 +44,13 @@ def _parts(comm: Communicator, own: Array) -> list[Array]:
     parts = [own] if comm.size == 1 else comm.parts(own)
     if parts is None:
         raise UsageError(
-            f"--strategy hogwild {_why_apart(comm, own.nbytes)}, or take ps:async, in which ranks of several nodes exchange what "
+            f"--strategy hogwild {_why_unshared(comm, own.nbytes)}, or take ps:async, in which ranks of several nodes exchange what "
             "their samples change"
         )
     return parts
 
 
-def _why_apart(comm: Communicator, nbytes: int) -> str:
+def _why_unshared(comm: Communicator, nbytes: int) -> str:
     if comm.shares_memory:
         return f"wants {nbytes / 1e6:,.1f} MB more of shared memory for each rank, which has run out: start fewer ranks"
     if not native.is_native():
@@ -64,7 +64,7 @@ class EpochOrders:
     def __init__(self, comm: Communicator, samples: int, draw: Callable[[int], Array]):
         """Collective. draw(epoch): returns an order, (samples,) i64."""
         self.comm, self._draw = comm, draw
-        self.drawn = [one for part in everyones(comm, (2 if comm.size == 1 else 1, samples), np.int64) for one in part]
+        self.drawn = [one for part in shared_arrays(comm, (2 if comm.size == 1 else 1, samples), np.int64) for one in part]
         self.known = [-1] * len(self.drawn)
 
     def of(self, epoch: int) -> Array:
@@ -99,7 +99,7 @@ class Hogwild(Wrapped):
             self.orders = EpochOrders(self.inner.setup.mesh.dp, samples, draw)
         return self.orders
 
-    def lend(self, features: Array) -> None:
+    def copy_to_shared(self, features: Array) -> None:
         """Copy the bias and the parameters of these features to `shared`. features: (places,), or -1."""
         (own,), places = (one for one in self.buffers.weights if one), np.flatnonzero(features >= 0)
         self.shared[:] = 0
@@ -108,7 +108,7 @@ class Hogwild(Wrapped):
         if "factors" in own:
             self.shared[places, 1:] = own["factors"][features[places]]
 
-    def take_back(self, features: Array) -> None:
+    def copy_from_shared(self, features: Array) -> None:
         """Copy the parameters that `lend` has copied back to where they belong."""
         (own,), places = (one for one in self.buffers.weights if one), np.flatnonzero(features >= 0)
         own["bias"][0] = self.shared[0, 0]
@@ -127,16 +127,16 @@ def hogwild() -> Strategy:
             buffers.weights = models.per_layer(setup.model, buffers.params)
         (own,) = (one for one in buffers.weights if one)
         columns = 1 + (own["factors"].shape[1] if "factors" in own else 0)
-        return Hogwild(inner, everyones(comm, (SLOTS, columns), setup.dtype)[0], everyones(comm, (1,), np.int64)[0])
+        return Hogwild(inner, shared_arrays(comm, (SLOTS, columns), setup.dtype)[0], shared_arrays(comm, (1,), np.int64)[0])
 
     def restored(state: Hogwild) -> None:
         inner.restored(state.inner)
-        _all_here(state)  # else a rank would write initial values over what others have learned
+        _barrier(state)  # else a rank would write initial values over what others have learned
 
     @contextlib.contextmanager
     def agreed(state: Hogwild) -> Iterator[None]:
         yield
-        _all_here(state)  # else a rank would change parameters that another still evaluates or saves
+        _barrier(state)  # else a rank would change parameters that another still evaluates or saves
 
     inner = sharded(0)
     return wrapping(inner, init)._replace(
@@ -178,7 +178,7 @@ def learn(
     frequent, (cells, starts, labels) = samples.frequent, samples.matrix
     if comm.rank == 0:
         state.taken[0] = 0
-        state.lend(frequent.features)
+        state.copy_to_shared(frequent.features)
     comm.barrier()
     if side_job is not None:
         side_job()
@@ -188,9 +188,9 @@ def learn(
     ops.sparse_steps_into(*tables, cells, starts, frequent.heads, labels, *work, comm.size, chunk, own.get("factors"))
     comm.barrier()
     if comm.rank == 0:
-        state.take_back(frequent.features)
+        state.copy_from_shared(frequent.features)
     return losses
 
 
-def _all_here(state: Hogwild) -> None:
+def _barrier(state: Hogwild) -> None:
     state.inner.setup.mesh.dp.barrier()

@@ -18,12 +18,12 @@ from hpcai.optim.optimizers import ELEMENTWISE, OPTIMIZERS, Optimizer
 from hpcai.reduce.bucket import BucketReducer
 from hpcai.reduce.named import codec_by_name
 from hpcai.strategies.decentralised import gossip
-from hpcai.strategies.decentralised.local_sgd import Plan, fragmented, outer
+from hpcai.strategies.decentralised.local_sgd import ExchangePlan, fragment_layout, outer
 from hpcai.strategies.decentralised.push_sum import push_sum
 from hpcai.strategies.decentralised.topology import TOPOLOGIES, spectral_gap
 from hpcai.strategies.hogwild import hogwild
 from hpcai.strategies.parameter_server.asynchronous import stale
-from hpcai.strategies.parameter_server.pushes import Coding
+from hpcai.strategies.parameter_server.pushes import PushCompression
 from hpcai.strategies.parameter_server.synchronous import served
 from hpcai.strategies.strategy import Strategy
 from hpcai.strategies.wrappers.redundant import redundant
@@ -32,7 +32,7 @@ Reducers = Callable[[Layout, Sequence[slice]], list[BucketReducer]]
 """Returns a reducer for each slice of a layout; none if nothing is compressed."""
 
 
-class Coded(NamedTuple):
+class MessageCompression(NamedTuple):
     """How messages between two ranks are compressed: the options --compress, --seed, --compress-smallest, and whether residuals
     are kept.
     """
@@ -43,7 +43,7 @@ class Coded(NamedTuple):
     feedback: bool
 
 
-class Made(NamedTuple):
+class StrategyInputs(NamedTuple):
     """What a strategy is made for: `inner`, made by `apart`; the model's layout; reducers; how messages are compressed; whether
     shards have copies, and whether ranks go on without those that fail.
     """
@@ -51,27 +51,31 @@ class Made(NamedTuple):
     inner: Strategy
     layout: Layout
     reducers: Reducers
-    coded: Coded
+    coded: MessageCompression
     copied: bool = False
     outlives: bool = False
 
 
-def _by_rounds(made: Made, value: str, optimizer: Optimizer, lr: float, count: int, delay: int, alpha: float) -> Strategy:
-    layout, cuts = fragmented(made.layout, count)
-    plan = Plan(int(value), cuts, delay, alpha if delay else 0.0)
+def _by_rounds(
+    made: StrategyInputs, value: str, optimizer: Optimizer, lr: float, count: int, delay: int, alpha: float
+) -> Strategy:
+    layout, cuts = fragment_layout(made.layout, count)
+    plan = ExchangePlan(int(value), cuts, delay, alpha if delay else 0.0)
     return outer(made.inner, plan, optimizer, lr, made.reducers(layout, cuts))
 
 
-def _local(made: Made, value: str, fragments: int, delay: int, alpha: float) -> Strategy:
+def _local(made: StrategyInputs, value: str, fragments: int, delay: int, alpha: float) -> Strategy:
     return _by_rounds(made, value, optimizers.sgd(), 1.0, fragments, delay, alpha)
 
 
-def _diloco(made: Made, value: str, outer_lr: float, outer_momentum: float, fragments: int, delay: int, alpha: float) -> Strategy:
+def _diloco(
+    made: StrategyInputs, value: str, outer_lr: float, outer_momentum: float, fragments: int, delay: int, alpha: float
+) -> Strategy:
     optimizer = optimizers.nesterov(mu=outer_momentum) if outer_momentum else optimizers.sgd()
     return _by_rounds(made, value, optimizer, outer_lr, fragments, delay, alpha)
 
 
-def _gossip(made: Made, value: str, global_every: int, gossip_rate: float | None) -> Strategy:
+def _gossip(made: StrategyInputs, value: str, global_every: int, gossip_rate: float | None) -> Strategy:
     compress, seed = made.coded.compress, made.coded.seed
     codec = codec_by_name(compress, seed=seed)
     if codec is None:
@@ -80,10 +84,10 @@ def _gossip(made: Made, value: str, global_every: int, gossip_rate: float | None
     return gossip.choco(made.inner, TOPOLOGIES[value], codec, rate, global_every)
 
 
-def _servers(made: Made, value: str, servers: int, pulls: str) -> Strategy:
+def _servers(made: StrategyInputs, value: str, servers: int, pulls: str) -> Strategy:
     compress, seed, smallest, feedback = made.coded
     codec = codec_by_name(compress, seed=seed)
-    coding = None if codec is None else Coding(codec, smallest, feedback)
+    coding = None if codec is None else PushCompression(codec, smallest, feedback)
     strategy = served(servers, coding, None if pulls == "exact" else DTYPES[pulls])
     mode, _, bound = value.partition(":")
     if mode in ("", "sync"):
@@ -102,7 +106,7 @@ def stable_rate(compress: str) -> float:
     return min(1.0, {"topk": 2.0, "randomk": 0.5}[base] * float(ratio)) if base in ("topk", "randomk") else 1.0
 
 
-def _hogwild(made: Made, value: str) -> Strategy:
+def _hogwild(made: StrategyInputs, value: str) -> Strategy:
     return hogwild()
 
 
@@ -187,7 +191,7 @@ STRATEGIES = {
         source="arXiv:1106.5730",
     ),
 }
-"""Name, with its argument in capitals -> entry. `make(made, value, **values)` returns a Strategy; see `Made`."""
+"""Name, with its argument in capitals -> entry. `make(made, value, **values)` returns a Strategy; see `StrategyInputs`."""
 
 CHOICES = tuple(STRATEGIES)
 _BY_BASE = {name.partition(":")[0]: name for name in STRATEGIES}
@@ -213,27 +217,27 @@ def row(name: str) -> Choice:
     return STRATEGIES[full]
 
 
-def pushes(options: Any) -> bool:
+def has_servers(options: Any) -> bool:
     """Return whether gradients go to parameter servers."""
     return row(options.strategy) is STRATEGIES["ps:MODE"]
 
 
 def shards(options: Any) -> bool:
     """Return whether ranks own different parts of the optimizer's state."""
-    return options.zero > 0 or pushes(options)
+    return options.zero > 0 or has_servers(options)
 
 
 def workers(options: Any, ranks: int) -> int:
     """Return how many of the data-parallel ranks compute gradients."""
-    return max(1, ranks - options.servers) if pushes(options) else ranks
+    return max(1, ranks - options.servers) if has_servers(options) else ranks
 
 
-def taking(option: str) -> list[str]:
+def affected_by(option: str) -> list[str]:
     """Return the names of the strategies that an option affects."""
     return [name for name, entry in STRATEGIES.items() if option in entry.options]
 
 
-def made(options: Any, what: Made) -> Strategy:
+def build(options: Any, what: StrategyInputs) -> Strategy:
     """Return the strategy that the options name, around `what.inner`."""
     entry = row(options.strategy)
     given = {name: value for name, value in values(entry, options).items() if name != "strategy_warmup_steps"}
@@ -241,7 +245,7 @@ def made(options: Any, what: Made) -> Strategy:
     return found
 
 
-MOST_RANKS = 256
+MAX_GAP_RANKS = 256
 """For more ranks the spectral gap is not computed, which takes the cube of their number."""
 
 
@@ -249,20 +253,20 @@ def remark(options: Any, replicas: int) -> str:
     """Return what a run should say about replicas that differ; empty for sync, and for a single replica."""
     if options.strategy in ("sync", "hogwild") or replicas == 1:
         return ""
-    if pushes(options):
+    if has_servers(options):
         count, rest = options.servers, replicas - options.servers
         alone = count == 1 and options.elastic != "never" and options.strategy not in ("ps", "ps:sync")
         lost = ", whose loss would end the run; of --servers 2 each has a copy of the other's part" * alone
         return f"--strategy {options.strategy}: {counted(rest, 'worker')}, and {counted(count, 'server')} behind them{lost}"
     said = f"--strategy {options.strategy}: evaluations and checkpoints are of the mean of {counted(replicas, 'replica')}"
     topology = TOPOLOGIES.get(options.strategy.partition(":")[2])
-    if topology is None or replicas > MOST_RANKS:
+    if topology is None or replicas > MAX_GAP_RANKS:
         return said
     gap = spectral_gap(topology, replicas, options.seed)
     return f"{said}; gossip brings them {gap:.1%} nearer to it in a step (the spectral gap)"
 
 
-def arrays_kept(options: Any) -> int:
+def extra_arrays(options: Any) -> int:
     """Return how many arrays as long as the parameters a strategy needs on each rank, beside those of sync. One of them has the
     replica's own parameters while all evaluate the agreed ones.
     """

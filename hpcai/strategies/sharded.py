@@ -55,14 +55,14 @@ def sharded(stage: int, left_out: Sequence[slice] = (), owned: Callable[[Setup, 
     return Strategy(
         init=lambda setup: _init(setup, stage, left_out, owned or _owned),
         scale=lambda state, step: 1.0,
-        filled=(_summed, _scattered, _left_alone, _left_alone)[stage],
+        filled=(_allreduce_bucket, _reduce_scatter_bucket, _skip_bucket, _skip_bucket)[stage],
         finalize=lambda state, totals: totals._replace(
             grad_norm=totals.factor * _norm(state, state.buffers.grads, state.counted)
         ),
         update=update,
-        publish=(_nothing, _gathered, _gathered, _forgotten)[stage],
-        persistent=lambda state: _kept(state, stage),
-        restored=(_nothing, _gathered, _gathered, _forgotten)[stage],
+        publish=(_nothing, _gather_parameters, _gather_parameters, _forget_parameters)[stage],
+        persistent=lambda state: _persistent(state, stage),
+        restored=(_nothing, _gather_parameters, _gather_parameters, _forget_parameters)[stage],
         agreed=lambda state: contextlib.nullcontext(),
         role=lambda state: state.role,
     )
@@ -103,13 +103,13 @@ def _init(setup: Setup, stage: int, left_out: Sequence[slice], owned_at: Callabl
     flat = stage < 3 and not mixed
     places = [Segment(p.flat if flat else p.shard, p.flat if stage < 2 else p.shard, p.shard, p.flat) for p in owned]
     buffers = Buffers(params, stored, computed, grads, state, weights, gradients, places)
-    counted = _counted([(place.flat, place.grads) for place in places], left_out)
-    counted_params = _counted([(place.flat, place.params) for place in places], left_out)
+    counted = _counted_slices([(place.flat, place.grads) for place in places], left_out)
+    counted_params = _counted_slices([(place.flat, place.params) for place in places], left_out)
     role = Role(setup.mesh.world, 1.0, (dp.rank, dp.size))
     return Sharded(setup, buffers, setup.optimizer, owned, owned_by, stage > 0, counted, counted_params, places, role)
 
 
-def _counted(places: list[tuple[slice, slice]], left_out: Sequence[slice]) -> list[slice]:
+def _counted_slices(places: list[tuple[slice, slice]], left_out: Sequence[slice]) -> list[slice]:
     """Return the parts of runs that are not left out. places: for each run its slice of the flat layout, and the run."""
     runs = []
     for flat, run in places:
@@ -122,23 +122,23 @@ def _counted(places: list[tuple[slice, slice]], left_out: Sequence[slice]) -> li
     return [run for run in runs if run.start < run.stop]
 
 
-def _summed(state: Sharded, i: int) -> None:
+def _allreduce_bucket(state: Sharded, i: int) -> None:
     setup = state.setup
     setup.mesh.dp.allreduce(state.buffers.grads[setup.buckets[i]], algorithm=setup.algorithm)
 
 
-def _scattered(state: Sharded, i: int) -> None:
+def _reduce_scatter_bucket(state: Sharded, i: int) -> None:
     state.setup.mesh.dp.reduce_scatter(state.buffers.grads[state.setup.buckets[i]])
 
 
-def _left_alone(state: Sharded, i: int) -> None:
+def _skip_bucket(state: Sharded, i: int) -> None:
     """Do nothing: ShardedGradients reduces its units while backward writes them."""
 
 
 def _norm(state: Sharded, values: Array, counted: list[slice]) -> float:
     """Return the global norm of an array that ranks may hold in parts. Collective, unless all ranks hold all of it."""
     mesh = state.setup.mesh
-    square = np.array([float(sum(ops.sum_of_squares(wide(values[run])) for run in counted))], np.float64)
+    square = np.array([float(sum(ops.sum_of_squares(widen(values[run])) for run in counted))], np.float64)
     if state.shards or not mesh.only_dp:
         mesh.world.allreduce(square)
         square /= 1 if state.shards else mesh.dp.size
@@ -150,7 +150,7 @@ def weight_norm(state: Sharded) -> float:
     return _norm(state, state.buffers.params, state.counted_params)
 
 
-def wide(x: Array) -> Array:
+def widen(x: Array) -> Array:
     """Return 16-bit values as a new f32 array, and any other array as it is."""
     return ops.cast_into(namespace(x).empty(x.shape, np.float32), x) if x.dtype.itemsize == 2 else x
 
@@ -166,15 +166,15 @@ def update(state: Sharded, totals: Totals, step: int, lr: float) -> None:
     factor = clip.factor(totals.grad_norm, state.setup.clip) * state.unscale * totals.factor
     for place in state.updated:
         own = {name: array[place.state] for name, array in buffers.optimizer.items()}
-        state.optimizer.update(buffers.params[place.params], wide(buffers.grads[place.grads]), own, step, lr, factor)
+        state.optimizer.update(buffers.params[place.params], widen(buffers.grads[place.grads]), own, step, lr, factor)
 
 
 def _non_finite_gradient(state: Sharded, step: int) -> NonFiniteError:
     """Return the error that names a parameter whose gradient is not finite, on whichever rank it is. Collective."""
 
     def broken() -> str | None:
-        for place in state.buffers.places:
-            values = wide(state.buffers.grads[place.grads])
+        for place in state.buffers.segments:
+            values = widen(state.buffers.grads[place.grads])
             found = np.flatnonzero(~np.isfinite(values))
             if len(found):
                 last = int(found[-1])
@@ -190,22 +190,22 @@ def _nothing(state: Sharded) -> None:
     """Do nothing: every rank has updated all parameters."""
 
 
-def _gathered(state: Sharded) -> None:
+def _gather_parameters(state: Sharded) -> None:
     for unit in state.setup.units:
         state.setup.mesh.dp.allgather(state.buffers.stored[unit])
 
 
-def _forgotten(state: Sharded) -> None:
+def _forget_parameters(state: Sharded) -> None:
     """Forget gathered parameters: they are gathered again when layers ask for them."""
     assert isinstance(state.buffers.weights, GatheredParameters)
     state.buffers.weights.forget()
 
 
-def _kept(state: Sharded, stage: int) -> list[PersistentArray]:
+def _persistent(state: Sharded, stage: int) -> list[PersistentArray]:
     buffers = state.buffers
     if not stage:
         return [PersistentArray(name, "replicated", array) for name, array in named_arrays(buffers.params, buffers.optimizer)]
-    pieces = {"params": [Piece(place.flat, place.params) for place in buffers.places]}
+    pieces = {"params": [Piece(place.flat, place.params) for place in buffers.segments]}
     return [
         PersistentArray(name, "shard", array, pieces.get(name, state.owned))
         for name, array in named_arrays(buffers.params, buffers.optimizer)

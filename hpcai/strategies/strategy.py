@@ -106,7 +106,7 @@ class Buffers:
     optimizer: OptimizerState
     weights: Sequence[Params]
     gradients: WholeGradients | ShardedGradients
-    places: list[Segment]
+    segments: list[Segment]
 
 
 class Setup(NamedTuple):

@@ -36,11 +36,11 @@ def between(run: TrainingRun) -> None:
     Evaluations and checkpoints are of the parameters on which all replicas agree.
     Collective. Raises: Leave if a signal asked for it; RankMismatch if replicas differ that should not.
     """
-    due = run.is_due(run.progress.step) or signals.check(run.counted, run.progress.step)
+    due = run.is_due(run.progress.step) or signals.check(run.summed_votes, run.progress.step)
     with run.replica.together():
-        run.saver.process_votes(run.counted)
+        run.saver.process_votes(run.summed_votes)
         run.reporter.checkpointed(run.saver.durable)
-        if run.counted[signals.COMPARE]:
+        if run.summed_votes[signals.COMPARE]:
             run.reporter.compare()
         run.replica.votes[signals.COMPARE] = run.comm.rank == 0 and run.reporter.comparing.due < perf_counter()
         with run.replica.agreed() if due else contextlib.nullcontext():
@@ -58,7 +58,7 @@ def _evaluate_and_checkpoint(run: TrainingRun) -> None:
     run_ends = progress.step == run.total or early_stopping.patience_exhausted(progress, options)
     if run_ends and progress.samples:  # the run ends within an epoch: in the checkpoint that epoch is still open
         record = _epoch_record(run)
-    leave = None if run_ends else signals.check(run.counted, progress.step)
+    leave = None if run_ends else signals.check(run.summed_votes, progress.step)
     due = options.checkpoint_steps and (epoch_ends or progress.step % options.checkpoint_steps == 0)
     if (run_ends or leave or due or early_stopping.just_improved(progress, options)) and run.written < progress.step:
         run.reporter.flush()
@@ -68,7 +68,7 @@ def _evaluate_and_checkpoint(run: TrainingRun) -> None:
         run.saver.close()
         run.reporter.checkpointed(run.saver.durable)
     if leave and run.saver.finish():  # the failed write was reported already; older checkpoints remain
-        leave = signals.check(run.counted, progress.step, written=False)
+        leave = signals.check(run.summed_votes, progress.step, written=False)
     if record is not None:
         early_stopping.update_best(progress, record, options, whole=False)  # the checkpoint does not contain this either
         _close_epoch(run, record)

@@ -57,7 +57,7 @@ def sum_into(replica: Replica, x: Array, target: Array, batch: int, scale: float
     integers.from_fixed_into(replica.buffers.grads, sums, reproducible.unit_for(guess))
     grains = [target[start : start + replica.grain] for start in range(0, len(x), replica.grain)]
     weights = [weight for grain in grains for weight in weights_of(replica.model.loss, grain)]
-    every = comm.allgather_object((losses, np.array(replica.told(step)), weights))
+    every = comm.allgather_object((losses, np.array(replica.extra_sums(step)), weights))
     counted = np.sum([cast for _, cast, _ in every], axis=0).tolist()
     if replica.model.loss.is_weighted:
         counted.append(math.fsum(weight for *_, some in every for weight in some))

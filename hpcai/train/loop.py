@@ -47,11 +47,11 @@ def run_to_end(options: Options, comm: Communicator, sinks: Sequence[Sink] = (),
     the run's events on rank 0.
     Raises: UsageError, DataError, FolderTaken, CheckpointError, NonFiniteError, RanksLost, Leave, OSError.
     """
-    with signals.noted(options.signals), unfailing("stdout", "stderr"):
-        return _started(options, comm, sinks, in_script)
+    with signals.recording(options.signals), unfailing("stdout", "stderr"):
+        return _prepare(options, comm, sinks, in_script)
 
 
-def _started(options: Options, comm: Communicator, sinks: Sequence[Sink], in_script: bool) -> RunResult:
+def _prepare(options: Options, comm: Communicator, sinks: Sequence[Sink], in_script: bool) -> RunResult:
     """Prepare the run, and train."""
     if options.stall_timeout is not None:
         comm.set_timeout(options.stall_timeout)
@@ -66,7 +66,7 @@ def _started(options: Options, comm: Communicator, sinks: Sequence[Sink], in_scr
     if options.elastic == "grow" and dataset.samples is not None:
         own_name.require_names({"--data": options.data})
     if options.spare_ranks:
-        spares.rehearse(options, dataset)
+        spares.warm_up(options, dataset)
     training = comm.split(0 if comm.rank < reserve.target_size else None) if options.spare_ranks else comm
     if training is None:
         return continue_run(*spares.stand_by(options, dataset, reserve), sinks)
@@ -87,7 +87,7 @@ def _begin(
     in_script: bool,
 ) -> RunResult:
     folder = Path(options.run_dir or "runs")
-    _hold(locks, comm)
+    _lock_folders(locks, comm)
     comm.on_root(lambda: outputs.require_writable(options))
     place = resume.prepare(options, comm)
     options = kept_zeros.resolve(options, comm)
@@ -98,7 +98,7 @@ def _begin(
     progress = resume.start(options, replica, comm, folder)
     comm.on_root(lambda: outputs.copy_tokenizer(data.tokenizer(options), resume.folders(options)))
 
-    run = _run(options, dataset, progress, Saver(replica, comm, place, options.keep_checkpoints), reserve, locks, sinks)
+    run = _new_run(options, dataset, progress, Saver(replica, comm, place, options.keep_checkpoints), reserve, locks, sinks)
     run.in_script = in_script
     if comm.on_root(lambda: resume.is_outdated(options, place, progress.step)):
         run.written = -1
@@ -109,7 +109,7 @@ def _begin(
         return _run_with_recovery(run)
 
 
-def _hold(locks: Locks, comm: Communicator) -> None:
+def _lock_folders(locks: Locks, comm: Communicator) -> None:
     """Let rank 0 lock the run's folders. Collective. Raises: FolderTaken, UsageError, OSError, on all ranks."""
 
     def taken() -> Exception | None:
@@ -141,17 +141,17 @@ def continue_run(
         comm.set_timeout(told.options.stall_timeout)
     saver = Saver(replica, comm, resume.open_store(told.options), told.options.keep_checkpoints)
     locks = Locks(resume.folders(told.options), told.token)
-    run = _run(told.options, dataset, told.progress, saver, reserve, locks, sinks)
-    run.counted, run.lost, run.failed, run.came_later = told.counted, told.lost, told.failed, came_later
+    run = _new_run(told.options, dataset, told.progress, saver, reserve, locks, sinks)
+    run.summed_votes, run.lost, run.failed_at, run.is_replacement = told.summed_votes, told.lost, told.failed_at, came_later
     run.in_script = told.in_script
     run.reporter.recoveries += told.recoveries
     recover.finish_recovery(run, [])
-    run.reporter.note_recovery(run.lost, reserve.target_size, time() - run.failed)
+    run.reporter.note_recovery(run.lost, reserve.target_size, time() - run.failed_at)
     with contextlib.closing(reserve), contextlib.closing(locks):
         return _run_with_recovery(run)
 
 
-def _run(
+def _new_run(
     options: Options,
     dataset: Dataset,
     progress: Progress,
@@ -183,7 +183,7 @@ def _run_with_recovery(run: TrainingRun) -> RunResult:
     """Continue the run to its end. With --elastic it continues after ranks fail, if it can."""
     if run.options.elastic != "never":
         timeouts.survive_timeouts()
-    watched = signals.cast_into(run.replica.votes, run.options.signals, run.comm.rank == 0)
+    watched = signals.voting(run.replica.votes, run.options.signals, run.comm.rank == 0)
     with run.reporter.ending(), _naming_last_checkpoint(run), watched:
         while True:
             try:
@@ -191,7 +191,7 @@ def _run_with_recovery(run: TrainingRun) -> RunResult:
             except RankFailed as error:
                 if run.options.elastic == "never":
                     raise
-                run.reserve.given_up.append(error)
+                run.membership.given_up.append(error)
                 _recover(run)
 
 
@@ -201,7 +201,7 @@ def _recover(run: TrainingRun) -> None:
         recover.recover(run)
     except (RanksLost, NonFiniteError):
         with contextlib.suppress(RankFailed):
-            _part(run, job.init())
+            _release_replacements(run, job.init())
         raise
 
 
@@ -216,12 +216,12 @@ def _train_and_finish(run: TrainingRun) -> RunResult:
         raise
     except HpcaiError as error:
         try:
-            _part(run, run.comm)
+            _release_replacements(run, run.comm)
         except RankMismatch:  # not all ranks have this error
             raise error from None
         raise
-    comm = _part(run, run.comm)
-    if run.in_script and run.came_later and comm is not None:
+    comm = _release_replacements(run, run.comm)
+    if run.in_script and run.is_replacement and comm is not None:
         raise RanksLost(
             "the training is done, but all ranks that ran the script have failed, so the code after fit was not run; "
             'start the script again with resume="auto"'
@@ -229,9 +229,9 @@ def _train_and_finish(run: TrainingRun) -> RunResult:
     return ended if comm is None else ended._replace(comm=comm)
 
 
-def _part(run: TrainingRun, comm: Communicator) -> Communicator | None:
+def _release_replacements(run: TrainingRun, comm: Communicator) -> Communicator | None:
     """Return a communicator of the ranks that continue with their program; None on a rank that does not."""
-    return comm if run.options.elastic != "grow" else job.release_newcomers(comm, run.came_later)
+    return comm if run.options.elastic != "grow" else job.release_newcomers(comm, run.is_replacement)
 
 
 def _train(run: TrainingRun) -> None:
@@ -240,7 +240,7 @@ def _train(run: TrainingRun) -> None:
         between(run)
         while run.progress.step < run.total and not early_stopping.patience_exhausted(run.progress, run.options):
             _step(run)
-            run.reserve.given_up.clear()
+            run.membership.given_up.clear()
             between(run)
     except MemoryError as error:
         raise memory_check.out_of_memory(run.options, run.progress.step, error) from None

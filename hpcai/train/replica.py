@@ -132,9 +132,9 @@ class Replica:
         """The shares of data-parallel ranks in a global batch (see data/sharding.py); empty if they are equal."""
         return () if self.balance is None else self.balance.shares
 
-    def told(self, step: int) -> list[float]:
+    def extra_sums(self, step: int) -> list[float]:
         """Return what this rank tells all others beside the loss of a step: its votes, and in some steps its speed."""
-        return [*self.votes, *([] if self.balance is None else self.balance.told(step))]
+        return [*self.votes, *([] if self.balance is None else self.balance.timings(step))]
 
     def persistent(self) -> list[PersistentArray]:
         """Return a list of the state that outlives a step."""
@@ -156,7 +156,7 @@ def new_replica(options: Options, dataset: Dataset, comm: Communicator, cut: Cut
     model, stages, cut = parts.build_stages(options, dataset, whole, mesh, dtype, cut, xp)
     optimizer = parts.build_optimizer(options, model)
     overlap = parts.overlaps(options, mesh)
-    buckets, units = _travelling(options, model, dtype, storage, overlap)
+    buckets, units = _buckets_and_units(options, model, dtype, storage, overlap)
     initial = models.initialise(model, options.seed, dtype)
     if own_name.is_own(options.model or ""):
         user_objects.synchronize_model(model, initial, mesh.dp)
@@ -210,7 +210,7 @@ def _balance(options: Options, dataset: Dataset, mesh: Mesh, grain: int) -> Bala
     return Balance(dp.rank, dp.size, -(-samples // grain), samples * dataset.targets_a_sample, mesh.world.size // dp.size)
 
 
-def _travelling(
+def _buckets_and_units(
     options: Options, model: Model, dtype: np.dtype, storage: np.dtype, overlap: bool
 ) -> tuple[list[slice], list[slice]]:
     """Return two lists of slices of the flat layout: buckets to reduce gradients, and units in which shards are sent."""

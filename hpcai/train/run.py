@@ -44,7 +44,7 @@ class TrainingRun:
 
     options: Options
     dataset: Dataset
-    reserve: Membership
+    membership: Membership
     comm: Communicator
     replica: Replica
     progress: Progress
@@ -54,11 +54,11 @@ class TrainingRun:
     saver: Saver
     written: int
     """The step of the last checkpoint."""
-    counted: Array = field(default_factory=signals.no_votes)
+    summed_votes: Array = field(default_factory=signals.no_votes)
     """The sums of all ranks' votes in the last step."""
     lost: list[int] = field(default_factory=list)
     """The ranks that failed before the last recovery."""
-    failed: float = 0.0
+    failed_at: float = 0.0
     """The time at which this failure was noticed, in seconds since 1970."""
     steps_until_sync: int = 1
     """The most steps between two sync points, for a strategy that makes its own steps."""
@@ -66,7 +66,7 @@ class TrainingRun:
     """The step after which ranks last stalled and began again although none had failed."""
     evaluated: Evaluation | None = None
     """The last evaluation by the present ranks; None after ranks have failed or joined."""
-    came_later: bool = False
+    is_replacement: bool = False
     """Whether this rank was started in place of a failed rank."""
     in_script: bool = False
     """Whether a program continues after the run, on ranks that were there from the start."""
@@ -114,12 +114,12 @@ class TrainingRun:
     def completed(self, outcome: StepReport) -> None:
         """Count and report a step."""
         self.progress.add(outcome.loss_sum, outcome.targets)
-        self.counted = outcome.votes
+        self.summed_votes = outcome.votes
         if (balance := self.replica.balance) is not None:
             update_s = self.replica.update_s
             if (samples_s := outcome.step_s - outcome.comm_s - update_s) > 0:  # unknown of a step in which a rank failed
-                balance.measured(samples_s + self.taken_s, update_s, outcome.targets)
-            if balance.heard(outcome.votes[signals.COUNT :].tolist()):
+                balance.record(samples_s + self.taken_s, update_s, outcome.targets)
+            if balance.rebalance(outcome.votes[signals.COUNT :].tolist()):
                 self.allocate()
         self.reporter.step(self.progress.step, self.schedule(self.progress.step - 1), outcome)
 

@@ -25,8 +25,8 @@ _early = set[int]()
 
 
 @contextlib.contextmanager
-def noted(names: Sequence[str]) -> Iterator[None]:
-    """Within this context, the whole of a run, the named signals are noted for `cast_into`, since a start may take minutes.
+def recording(names: Sequence[str]) -> Iterator[None]:
+    """Within this context, the whole of a run, the named signals are noted for `voting`, since a start may take minutes.
     Without it TERM would end the process, and MPICH, which has a handler of its own, would swallow USR1.
     """
     _early.clear()
@@ -35,7 +35,7 @@ def noted(names: Sequence[str]) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def cast_into(cast: Array, names: Sequence[str], speaks: bool) -> Iterator[None]:
+def voting(cast: Array, names: Sequence[str], speaks: bool) -> Iterator[None]:
     """Within this context each of the named signals, and Ctrl-C, casts this rank's vote to leave. speaks: whether Ctrl-C prints
     a line on stderr. Signals that were noted before count too.
     """
@@ -88,7 +88,7 @@ the checkpoint is on disk. FAILED: it could not be written. COMMITTED: rank 0 ha
 0 asks all for their figures (see report/comparing.py).
 """
 
-OF_CHECKPOINTS = [WRITTEN, FAILED, COMMITTED]
+CHECKPOINT_VOTES = [WRITTEN, FAILED, COMMITTED]
 """The votes about one checkpoint, which are reset before the next checkpoint."""
 
 

@@ -89,7 +89,7 @@ def _sum_into(replica: Replica, x: Array, target: Array, batch: int, scale: floa
     Returns: a list [loss, votes..., and the weight of the targets if targets have weights], and the seconds of communication
     after backward and of waiting for other shards before.
     """
-    mesh, waiting, told = replica.mesh, list(range(len(replica.buckets))), replica.told(step)
+    mesh, waiting, told = replica.mesh, list(range(len(replica.buckets))), replica.extra_sums(step)
     total, waited_s = np.array([0.0, *told, *[0.0] * replica.model.loss.is_weighted]), mesh.dp.waited_s
 
     def reduce_filled(layer: int) -> None:

@@ -17,7 +17,7 @@ from hpcai.comm.watchdog import watch
 from hpcai.errors import RankFailed
 from hpcai.strategies import sync_points
 from hpcai.strategies.decentralised import local_sgd
-from hpcai.strategies.parameter_server.replicas import Copies
+from hpcai.strategies.parameter_server.replicas import ServerMirror
 from hpcai.strategies.parameter_server.server import Server
 from hpcai.strategies.parameter_server.worker import ParameterWorker
 from hpcai.train import epoch, loop, run, step
@@ -69,7 +69,7 @@ PLACES = {
     "agreeing": (rank_failure, "_agreed"),
     "pushing": (ParameterWorker, "push"),
     "taking": (Server, "_update"),
-    "copying": (Copies, "_follow"),
+    "copying": (ServerMirror, "_follow"),
     "answering": (Server, "answer"),
     "meeting": (sync_points, "sum_reports"),
     "evaluating": (epoch, "evaluate"),
@@ -95,7 +95,7 @@ if __name__ == "__main__":
         begun["at"] = at
         return batch_of(data, options, replica, at, rows)
 
-    take, follow = Server.take, Copies._follow
+    take, follow = Server.take, ServerMirror._follow
 
     def note_word(original):
         def noted(side, *told):
@@ -105,7 +105,7 @@ if __name__ == "__main__":
         return noted
 
     loop.batch_of = run.batch_of = note
-    Server.take, Copies._follow = note_word(take), note_word(follow)
+    Server.take, ServerMirror._follow = note_word(take), note_word(follow)
     if "--strategy" in sys.argv and any(name in sys.argv for name in ("ps:async", "ps:ssp:2")):
         marks.leave(Path(os.environ["STRIKES"]).parent / "marks")
     ledger.keep(Path(os.environ["STRIKES"]).parent / "ledgers")

@@ -9,7 +9,7 @@ import pytest
 from hpcai.comm import threads
 from hpcai.errors import UsageError
 from hpcai.train import balance
-from hpcai.train.balance import Balance, divided, proportional, step_s
+from hpcai.train.balance import Balance, optimal_shares, proportional_shares, step_s
 from hpcai.train.checkpoints import resume
 from hpcai.train.options import compatibility, parser
 from hpcai.train.replica import new_replica
@@ -33,12 +33,12 @@ def ratios(speed_of, steps, noise, seed):
     balances = [Balance(rank, ranks, UNITS, UNITS) for rank in range(ranks)]
     for step in range(steps):
         speeds, shares = speed_of(step), balances[0].shares
-        told = [one.told(step) for one in balances]
+        told = [one.timings(step) for one in balances]
         for speed, share, one in zip(speeds, shares, balances, strict=True):
             of_samples = share * each / speed * rng.lognormvariate(0, noise) * (5 if rng.random() < 0.02 else 1)
             of_update = FIXED / speed * rng.lognormvariate(0, noise)
-            one.measured(of_samples, of_update, UNITS)
-        heard = {one.heard([sum(some) for some in zip(*told, strict=True)]) for one in balances}
+            one.record(of_samples, of_update, UNITS)
+        heard = {one.rebalance([sum(some) for some in zip(*told, strict=True)]) for one in balances}
         changed += [step] if heard == {True} else []
         assert len({one.shares for one in balances}) == 1
         assert sum(balances[0].shares) == UNITS
@@ -70,7 +70,7 @@ def test_the_division_is_the_best_there_is():
     for _ in range(100):
         ranks, units = rng.randint(1, 4), rng.randint(4, 9)
         times = [[rng.choice((0.5, 1, 1.5, 3)) for _ in range(ranks)], [rng.choice((0, 0, 1, 5)) for _ in range(ranks)]]
-        found = divided(units, *times)
+        found = optimal_shares(units, *times)
         possible = [some for some in itertools.product(range(1, units + 1), repeat=ranks) if sum(some) == units]
         assert found in possible
         assert step_s(found, *times) == pytest.approx(min(step_s(some, *times) for some in possible))
@@ -85,7 +85,7 @@ def moving(monkeypatch):
         one.shares = tuple(np.random.default_rng(one.changes).integers(1, 20, len(one.shares)).tolist())
         return True
 
-    monkeypatch.setattr(Balance, "heard", heard)
+    monkeypatch.setattr(Balance, "rebalance", heard)
 
 
 TEXT = "--layers 1 --width 8 --heads 2 --context 8 --dropout 0.4 --batch 24"
@@ -122,7 +122,7 @@ def test_shares_go_on_with_as_many_ranks_and_begin_equal_with_others(tmp_path, m
         one.shares = (40, 24)
         return True
 
-    monkeypatch.setattr(Balance, "heard", heard)
+    monkeypatch.setattr(Balance, "rebalance", heard)
     flags = ["--hidden", "8", "--balance", "auto", "--steps", "3"]
     assert train(2, options(tmp_path, *flags))["shares"] == [40, 24]
 
@@ -167,9 +167,9 @@ def test_shares_in_proportion_fill_the_batch_and_stay_if_they_do_already():
     rng = random.Random(0)
     for _ in range(1000):
         parts = [rng.randint(1, 200) for _ in range(rng.randint(1, 9))]
-        assert proportional(sum(parts), parts) == tuple(parts)
+        assert proportional_shares(sum(parts), parts) == tuple(parts)
         units = rng.randint(len(parts), 2000)
-        found = proportional(units, parts)
+        found = proportional_shares(units, parts)
         assert sum(found) == units
         assert all(abs(one - units * part / sum(parts)) < len(parts) for one, part in zip(found, parts, strict=True))
 
@@ -180,7 +180,7 @@ def test_shares_of_another_batch_go_on_to_follow_speeds():
     one.persistent().put([40, 24])
     assert one.shares == (80, 48)
     for _ in range(2):
-        one.heard([1.0, 1.0, 0.0, 0.0])
+        one.rebalance([1.0, 1.0, 0.0, 0.0])
     assert one.shares == (64, 64)
 
 
@@ -192,8 +192,8 @@ def test_a_disturbance_of_a_few_steps_moves_no_shares():
 
 def test_speeds_travel_with_the_votes(tmp_path, monkeypatch):
     """Ranks tell each other where `measured` says that rank 1 is three times slower."""
-    plain = Balance.measured
-    monkeypatch.setattr(Balance, "measured", lambda one, *_: plain(one, 3.0 if one.rank else 1.0, 0.0, one.targets))
+    plain = Balance.record
+    monkeypatch.setattr(Balance, "record", lambda one, *_: plain(one, 3.0 if one.rank else 1.0, 0.0, one.targets))
     summary = train(2, options(tmp_path, "--hidden", "8", "--balance", "auto", "--steps", str(balance.EVERY)))
     assert summary["shares"] == [48, 16]
 

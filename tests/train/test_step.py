@@ -36,7 +36,7 @@ def steps(comm, chosen):
         x, target = take(dataset, index, np.empty((len(index), dataset.x_train.shape[-1]), mine.params.dtype))
         before, scale = mine.params.copy(), getattr(find_state(mine.state, Mixed), "scale", 1.0)
         reported = train_step(mine, x, target, BATCH, step, LR).grad_norm
-        places, shards = mine.buffers.places, chosen.zero > 0
+        places, shards = mine.buffers.segments, chosen.zero > 0
         gradients = [mine.buffers.grads[place.grads].astype(np.float64) / scale for place in places]
         changes = [(before[place.params].astype(np.float64) - mine.params[place.params]) / LR for place in places]
         length, moved = norm(mine, gradients, shards), norm(mine, changes, shards)

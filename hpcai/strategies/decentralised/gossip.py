@@ -18,7 +18,7 @@ from hpcai.strategies.decentralised.replicas import DivergedReplicas
 from hpcai.strategies.decentralised.topology import Round, Topology
 from hpcai.strategies.strategy import PersistentArray, Setup, State, Strategy, Wrapped, find_state, wrapping
 
-PIECE = 1 << 20
+CHUNK_ELEMENTS = 1 << 20
 """Elements of a piece of the parameters that is sent and mixed at a time."""
 
 
@@ -43,9 +43,9 @@ def gossip(inner: Strategy, topology: Topology, seed: int, global_every: int = 0
 
     def publish(state: State) -> None:
         replica, params = _apart(state), state.buffers.params
-        if replica.done > 0:
-            terms = topology.round(replica.across.size, replica.done - 1, seed)
-            if _is_global(replica.done, global_every) or len(terms) == replica.across.size:  # each rank gets from all
+        if replica.local_steps > 0:
+            terms = topology.round(replica.across.size, replica.local_steps - 1, seed)
+            if _is_global(replica.local_steps, global_every) or len(terms) == replica.across.size:  # each rank gets from all
                 replica.across.allreduce(params, "mean", algorithm=replica.algorithm)
             else:
                 mix_into(params, replica.across, peers(terms, replica.across.rank))
@@ -67,15 +67,15 @@ def _is_global(done: int, every: int) -> bool:
 def mix_into(params: Array, comm: Communicator, others: Sequence[Peer]) -> None:
     """Replace `params` by its weighted sum with those of other ranks, which make the matching calls."""
     own = 1 - sum(other.weight for other in others)
-    for start in range(0, params.size if others else 0, PIECE):
-        piece = params[start : start + PIECE]
-        came = exchanged([piece], comm, others)
+    for start in range(0, params.size if others else 0, CHUNK_ELEMENTS):
+        piece = params[start : start + CHUNK_ELEMENTS]
+        came = exchange([piece], comm, others)
         piece *= own
         for other, (theirs,) in zip(others, came, strict=True):
             piece += other.weight * theirs
 
 
-def exchanged(arrays: Sequence[Array], comm: Communicator, others: Sequence[Peer]) -> list[list[Array]]:
+def exchange(arrays: Sequence[Array], comm: Communicator, others: Sequence[Peer]) -> list[list[Array]]:
     """Send these arrays to the ranks that wait for them; return for each other rank its arrays, of the same shapes."""
     came = [[namespace(one).empty_like(one) for one in arrays] for _ in others]
     under_way = [comm.irecv(one, other.source) for other, into in zip(others, came, strict=True) for one in into]
@@ -118,18 +118,18 @@ def choco(inner: Strategy, topology: Topology, codec: Codec, rate: float, global
 
     def publish(state: Choco) -> None:
         replica, params = _apart(state), state.buffers.params
-        if replica.done == 0:  # replicas go apart after this step, and know each other's parameters
+        if replica.local_steps == 0:  # replicas go apart after this step, and know each other's parameters
             for copy in (state.public, *state.known):
                 copy[...] = params
-        elif replica.done > 0:
+        elif replica.local_steps > 0:
             _approach(state, codec, rate, replica.across, around(state))
-            if _is_global(replica.done, global_every):
+            if _is_global(replica.local_steps, global_every):
                 replica.across.allreduce(params, "mean", algorithm=replica.algorithm)
         inner.publish(state.inner)
 
     def restored(state: Choco) -> None:
         inner.restored(state.inner)
-        state.known = [copy for (copy,) in exchanged([state.public], _apart(state).across, around(state))]
+        state.known = [copy for (copy,) in exchange([state.public], _apart(state).across, around(state))]
 
     def persistent(state: Choco) -> list[PersistentArray]:
         def put(counter: Any) -> None:
@@ -146,6 +146,6 @@ def _approach(state: Choco, codec: Codec, rate: float, comm: Communicator, other
     params = state.buffers.params
     payload, state.coding = codec.encode(params - state.public, state.coding)
     add_decoded(codec, state.public, payload, 1.0)
-    for other, copy, came in zip(others, state.known, exchanged(payload, comm, others), strict=True):
+    for other, copy, came in zip(others, state.known, exchange(payload, comm, others), strict=True):
         add_decoded(codec, copy, tuple(came), 1.0)
         params += rate * other.weight * (copy - state.public)

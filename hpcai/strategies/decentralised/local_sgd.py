@@ -28,7 +28,7 @@ from hpcai.strategies.strategy import PersistentArray, Setup, State, Strategy, W
 from hpcai.strategies.wrappers.compressed import CompressionState, reduce_into, with_reducers
 
 
-class Plan(NamedTuple):
+class ExchangePlan(NamedTuple):
     """When fragments travel.
 
     every: the steps of a round, H. fragments: slices of the flat layout, one after the other. delay: steps between the start of a
@@ -58,7 +58,7 @@ class Outer(Wrapped):
     optimizer: of the outer optimizer; under_way: for each fragment whether its outer step is still to come.
     """
 
-    apart: DivergedReplicas
+    replicas: DivergedReplicas
     anchor: Array
     sent: Array
     optimizer: OptimizerState
@@ -66,7 +66,9 @@ class Outer(Wrapped):
     gaps: list[slice]
 
 
-def outer(inner: Strategy, plan: Plan, optimizer: Optimizer, lr: float, reducers: Sequence[BucketReducer] = ()) -> Strategy:
+def outer(
+    inner: Strategy, plan: ExchangePlan, optimizer: Optimizer, lr: float, reducers: Sequence[BucketReducer] = ()
+) -> Strategy:
     """Return `inner`, which is made by `apart`, with outer steps by this plan.
 
     reducers: for each fragment, how its changes are reduced; by default uncompressed.
@@ -85,26 +87,26 @@ def outer(inner: Strategy, plan: Plan, optimizer: Optimizer, lr: float, reducers
         return Outer(inner_state, replica, anchor, sent, optimizer.init(anchor), under_way, arena.gaps(setup.model.layout))
 
     def publish(state: Outer) -> None:
-        done = state.apart.done
+        done = state.replicas.local_steps
         if done == 0:  # replicas go apart after this step
             state.anchor[...] = state.buffers.params
         for i in range(len(plan.fragments)):
             if plan.leaves(i, done):
                 _send(state, plan, i)
             if state.under_way[i] and plan.arrives(i, done):
-                with state.apart.together():
-                    state.apart.carrier.wait()
+                with state.replicas.together():
+                    state.replicas.carrier.wait()
                 _apply(state, plan, i, optimizer, lr)
         inner.publish(state.inner)
 
     return wrapping(inner, init)._replace(
-        publish=publish, persistent=lambda state: [*inner.persistent(state.inner), *_kept(state, plan)]
+        publish=publish, persistent=lambda state: [*inner.persistent(state.inner), *_persistent(state, plan)]
     )
 
 
-def _send(state: Outer, plan: Plan, i: int) -> None:
+def _send(state: Outer, plan: ExchangePlan, i: int) -> None:
     """Start to reduce the changes of fragment i."""
-    where, replica = plan.fragments[i], state.apart
+    where, replica = plan.fragments[i], state.replicas
     change = state.sent[where]
     namespace(change).subtract(state.anchor[where], state.buffers.params[where], out=change)
     state.under_way[i] = True
@@ -119,7 +121,7 @@ def _mean_into(replica: DivergedReplicas, change: Array) -> None:
     replica.across.allreduce(change, "mean", algorithm=replica.algorithm)
 
 
-def _apply(state: Outer, plan: Plan, i: int, optimizer: Optimizer, lr: float) -> None:
+def _apply(state: Outer, plan: ExchangePlan, i: int, optimizer: Optimizer, lr: float) -> None:
     """Make the outer step of fragment i, and mix its result with this replica's parameters."""
     where = plan.fragments[i]
     for gap in state.gaps:
@@ -136,7 +138,7 @@ def _apply(state: Outer, plan: Plan, i: int, optimizer: Optimizer, lr: float) ->
         params[...] = anchor
 
 
-def _kept(state: Outer, plan: Plan) -> list[PersistentArray]:
+def _persistent(state: Outer, plan: ExchangePlan) -> list[PersistentArray]:
     """Return what outlives a step: outer parameters and momentum, and with a delay the changes whose outer step is to come."""
     found = [PersistentArray("outer.params", "replicated", state.anchor, otherwise="params")]
     found += [PersistentArray(f"outer.{name}", "replicated", array) for name, array in state.optimizer.items()]
@@ -156,12 +158,12 @@ def _kept(state: Outer, plan: Plan) -> list[PersistentArray]:
     ]
 
 
-def fragmented(layout: Layout, count: int) -> tuple[Layout, list[slice]]:
+def fragment_layout(layout: Layout, count: int) -> tuple[Layout, list[slice]]:
     """Cut a flat layout into `count` slices of nearly equal length, between rows of arrays; into fewer if there are fewer rows.
 
     Returns: the layout with arrays cut in the same places, and the slices.
 
-    >>> where, cuts = fragmented(arena.layout({"weight": (6, 16), "bias": (16,)}), 2)
+    >>> where, cuts = fragment_layout(arena.layout({"weight": (6, 16), "bias": (16,)}), 2)
     >>> cuts, [(slot.name, slot.shape) for slot in where.slots]
     ([slice(0, 64, None), slice(64, 112, None)], [('weight', (4, 16)), ('weight', (2, 16)), ('bias', (16,))])
     """

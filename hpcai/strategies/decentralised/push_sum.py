@@ -24,7 +24,7 @@ from time import perf_counter
 import numpy as np
 
 from hpcai.errors import HpcaiError, RankFailed, StallError
-from hpcai.strategies.decentralised.messages import Passing
+from hpcai.strategies.decentralised.messages import GossipChannel
 from hpcai.strategies.decentralised.replicas import DivergedReplicas
 from hpcai.strategies.parameter_server.ledger import BatchPart
 from hpcai.strategies.strategy import Role, Setup, State, StepReport, Strategy, Totals, Trainer, Wrapped, find_state, wrapping
@@ -39,14 +39,14 @@ class PushSum(Wrapped):
     seconds in which it made a part before ranks last met; task: the part under way.
     """
 
-    apart: DivergedReplicas
-    passing: Passing
+    replicas: DivergedReplicas
+    channel: GossipChannel
     part_s: list[float]
     task: BatchPart
 
     def make_steps(self, steps: range, compute: Callable[[int], StepReport]) -> LocalSums:
         """Make these steps with the other replicas. compute(step): makes a step on the part `task` of the batch. Collective."""
-        began, comm, sums, failure = perf_counter(), self.apart.across, np.zeros((len(steps), 2)), None
+        began, comm, sums, failure = perf_counter(), self.replicas.across, np.zeros((len(steps), 2)), None
         parts = assign_parts(steps.start, len(steps), self.part_s)[comm.rank]
         with self._gossiping():
             try:
@@ -66,30 +66,30 @@ class PushSum(Wrapped):
     @contextlib.contextmanager
     def _gossiping(self) -> Iterator[None]:
         """Return a context in which replicas make steps of their own. All have the same parameters afterwards."""
-        self.passing.begin()
-        self.go_on()
+        self.channel.begin()
+        self.resume_messages()
         try:
             yield
-            self.rest()
+            self.pause_messages()
         except BaseException as error:
-            self.passing.still.set()
-            self.apart.carrier.abandon(error)
+            self.channel.paused.set()
+            self.replicas.carrier.abandon(error)
             raise
-        self.passing.end()
+        self.channel.end()
         params = self.buffers.params
-        params *= self.passing.weight
-        self.apart.across.allreduce(params, "mean", algorithm=self.apart.algorithm)
-        self.passing.weight = 1.0
+        params *= self.channel.weight
+        self.replicas.across.allreduce(params, "mean", algorithm=self.replicas.algorithm)
+        self.channel.weight = 1.0
 
-    def go_on(self) -> None:
+    def resume_messages(self) -> None:
         """Let messages move beside computation."""
-        self.passing.still.clear()
-        self.apart.carrier.start(self.passing.move)
+        self.channel.paused.clear()
+        self.replicas.carrier.start(self.channel.progress)
 
-    def rest(self) -> None:
+    def pause_messages(self) -> None:
         """Let this thread have the messages again."""
-        self.passing.still.set()
-        self.apart.carrier.wait()
+        self.channel.paused.set()
+        self.replicas.carrier.wait()
 
 
 def push_sum(inner: Strategy) -> Strategy:
@@ -102,27 +102,27 @@ def push_sum(inner: Strategy) -> Strategy:
         replica = find_state(inner_state, DivergedReplicas)
         assert replica is not None
         comm = replica.across
-        passing = Passing(comm, inner_state.buffers.params)
+        passing = GossipChannel(comm, inner_state.buffers.params)
         return PushSum(inner_state, replica, passing, [1.0] * comm.size, BatchPart(0, comm.rank))
 
     def update(state: PushSum, totals: Totals, step: int, lr: float) -> None:
-        inner.update(state.inner, totals, step, lr / state.passing.weight)
+        inner.update(state.inner, totals, step, lr / state.channel.weight)
 
     def publish(state: PushSum) -> None:
-        if state.apart.done <= 0:
+        if state.replicas.local_steps <= 0:
             inner.publish(state.inner)
             return
-        state.rest()
-        state.passing.take()
-        state.passing.give()
+        state.pause_messages()
+        state.channel.absorb()
+        state.channel.send_half()
         inner.publish(state.inner)
-        state.go_on()
+        state.resume_messages()
 
     def role(state: PushSum) -> Role:
-        return inner.role(state.inner)._replace(portion=(state.task.part, state.apart.across.size))
+        return inner.role(state.inner)._replace(portion=(state.task.part, state.replicas.across.size))
 
     def run(state: PushSum, trainer: Trainer) -> bool:
-        if trainer.step < state.apart.warmup:
+        if trainer.step < state.replicas.warmup:
             return False
         steps = trainer.next_steps()
 
@@ -131,7 +131,7 @@ def push_sum(inner: Strategy) -> Strategy:
             inner.restored(state.inner)
             return sums
 
-        run_to_sync_point(trainer, steps, work, state.apart.across.size)
+        run_to_sync_point(trainer, steps, work, state.replicas.across.size)
         return True
 
     return wrapping(inner, init)._replace(

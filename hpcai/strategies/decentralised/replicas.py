@@ -18,7 +18,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.comm.rank_failure import all_or_none
 from hpcai.core.xp import Array
 from hpcai.errors import NonFiniteError
-from hpcai.parallel.mesh import of_replica
+from hpcai.parallel.mesh import replica_mesh
 from hpcai.strategies import sync_points
 from hpcai.strategies.strategy import (
     PersistentArray,
@@ -64,25 +64,25 @@ class DivergedReplicas(Wrapped):
     algorithm: str
     warmup: int
     carrier: Background | Deferred
-    own: Array | None
-    outlives: bool
+    local_params: Array | None
+    elastic: bool
     step: int = 0
     progress: LocalProgress = field(default_factory=LocalProgress)
 
     @property
-    def done(self) -> int:
+    def local_steps(self) -> int:
         """The number of steps apart, with the one under way; 0 or less while gradients are summed."""
         return self.step + 1 - self.warmup
 
     @property
     def role(self) -> Role:
         """This rank's role. All ranks sum gradients and losses during the warm-up, afterwards only the ranks of a replica."""
-        group = self.replica if self.done > 0 else self.world
+        group = self.replica if self.local_steps > 0 else self.world
         return Role(group, self.world.size / group.size, (self.across.rank, self.across.size), lockstep=False)
 
     def together(self) -> AbstractContextManager[None]:
         """See Strategy.together."""
-        return all_or_none(self.world.transport) if self.outlives else contextlib.nullcontext()
+        return all_or_none(self.world.transport) if self.elastic else contextlib.nullcontext()
 
 
 def diverging(inner: Strategy, warmup: int = 0, beside: bool = False, outlives: bool = False) -> Strategy:
@@ -93,7 +93,7 @@ def diverging(inner: Strategy, warmup: int = 0, beside: bool = False, outlives: 
     """
 
     def init(setup: Setup) -> DivergedReplicas:
-        whole, here = setup.mesh, of_replica(setup.mesh)
+        whole, here = setup.mesh, replica_mesh(setup.mesh)
         inner_state, across = inner.init(setup._replace(mesh=here)), whole.dp
         carrier = Background() if beside and all(across.allgather_object(across.transport.serves_threads())) else Deferred()
         own = inner_state.buffers.params.copy()
@@ -103,24 +103,24 @@ def diverging(inner: Strategy, warmup: int = 0, beside: bool = False, outlives: 
 
     def scale(state: DivergedReplicas, step: int) -> float:
         state.step = step
-        return inner.scale(state.inner, step) * (state.across.size if state.done > 0 else 1)
+        return inner.scale(state.inner, step) * (state.across.size if state.local_steps > 0 else 1)
 
     def filled(state: DivergedReplicas, i: int) -> None:
         inner.filled(state.inner, i)
-        if state.done <= 0:
+        if state.local_steps <= 0:
             state.across.allreduce(state.buffers.grads[state.buckets[i]], algorithm=state.algorithm)
 
     def restored(state: DivergedReplicas) -> None:
-        if state.own is not None:
-            state.buffers.params[...] = state.own
-            state.own = None
+        if state.local_params is not None:
+            state.buffers.params[...] = state.local_params
+            state.local_params = None
         inner.restored(state.inner)
 
     @contextlib.contextmanager
     def agreed(state: DivergedReplicas) -> Iterator[None]:
         state.carrier.wait()
         params = state.buffers.params
-        state.own = params.copy()
+        state.local_params = params.copy()
         state.across.allreduce(params, "mean", algorithm=state.algorithm)
         inner.restored(state.inner)
         try:
@@ -132,7 +132,7 @@ def diverging(inner: Strategy, warmup: int = 0, beside: bool = False, outlives: 
         init=init,
         scale=scale,
         filled=filled,
-        persistent=lambda state: _kept(state, inner.persistent(state.inner)),
+        persistent=lambda state: _persistent(state, inner.persistent(state.inner)),
         restored=restored,
         agreed=agreed,
         role=lambda state: state.role,
@@ -196,7 +196,7 @@ def _no_state(inner_state: State, setup: Setup) -> State:
     raise AssertionError("apart has an init of its own")
 
 
-def _kept(state: DivergedReplicas, inner: list[PersistentArray]) -> list[PersistentArray]:
+def _persistent(state: DivergedReplicas, inner: list[PersistentArray]) -> list[PersistentArray]:
     """Return what outlives a step: the agreed parameters, and for each replica its own parameters and optimizer state."""
     found = [
         one._replace(name=f"replica.{one.name}", placement="per_rank", otherwise=one.name)
@@ -204,4 +204,8 @@ def _kept(state: DivergedReplicas, inner: list[PersistentArray]) -> list[Persist
         else one
         for one in inner
     ]
-    return found if state.own is None else [*found, PersistentArray("replica.params", "per_rank", state.own, otherwise="params")]
+    return (
+        found
+        if state.local_params is None
+        else [*found, PersistentArray("replica.params", "per_rank", state.local_params, otherwise="params")]
+    )

@@ -42,7 +42,7 @@ def _shifted(ranks: int, offset: int) -> Array:
     return (np.arange(ranks) + offset) % ranks
 
 
-def _halves(sources: Array) -> Round:
+def _pairwise_mean(sources: Array) -> Round:
     """Return the round in which each rank takes the mean of itself and its source."""
     return [Term(0.5, np.arange(len(sources))), Term(0.5, sources)]
 
@@ -54,7 +54,7 @@ def _ring(ranks: int, number: int, seed: int) -> Round:
 
 
 def _exponential(ranks: int, number: int, seed: int) -> Round:
-    return _halves(_shifted(ranks, 2 ** (number % _doublings(ranks))))
+    return _pairwise_mean(_shifted(ranks, 2 ** (number % _doublings(ranks))))
 
 
 def _doublings(ranks: int) -> int:
@@ -67,7 +67,7 @@ def _matching(ranks: int, number: int, seed: int) -> Round:
     sources = np.arange(ranks)
     first, second = drawn[0 : ranks - 1 : 2], drawn[1::2]
     sources[first], sources[second] = second, first
-    return _halves(sources)
+    return _pairwise_mean(sources)
 
 
 def _complete(ranks: int, number: int, seed: int) -> Round:

@@ -35,13 +35,13 @@ from hpcai.errors import HpcaiError, RankFailed, StallError
 from hpcai.nn.table import SPARSE
 from hpcai.ops.reference.sparse import features_of
 from hpcai.optim.optimizers import Optimizer
-from hpcai.parallel.mesh import of_replica
+from hpcai.parallel.mesh import replica_mesh
 from hpcai.parallel.zero import Piece
-from hpcai.strategies.parameter_server.ledger import Applied, Ledger, PartMetrics, merged
-from hpcai.strategies.parameter_server.replicas import Copies
+from hpcai.strategies.parameter_server.ledger import Applied, Ledger, PartMetrics, merge_ledgers
+from hpcai.strategies.parameter_server.replicas import ServerMirror
 from hpcai.strategies.parameter_server.server import Server
-from hpcai.strategies.parameter_server.sparse_rows import Places, RowServer, RowWorker, leaves_alone
-from hpcai.strategies.parameter_server.synchronous import Served, pulled
+from hpcai.strategies.parameter_server.sparse_rows import RowIndex, RowServer, RowWorker, ignores_zero_gradients
+from hpcai.strategies.parameter_server.synchronous import ParameterServerState, pull_parameters
 from hpcai.strategies.parameter_server.worker import ParameterWorker
 from hpcai.strategies.sharded import Sharded, sharded
 from hpcai.strategies.strategy import (
@@ -70,12 +70,12 @@ class Stale(Wrapped):
     this rank does between two meetings; ledger: see Ledger; outlives: whether ranks go on without those that fail.
     """
 
-    served: Served
-    alone: Sharded
+    served: ParameterServerState
+    local: Sharded
     group: Communicator
     side: ParameterWorker | Server
     ledger: Ledger
-    outlives: bool
+    elastic: bool
 
     @property
     def role(self) -> Role:
@@ -85,23 +85,23 @@ class Stale(Wrapped):
         return Role(self.group, parts, (part, parts), self.served.role.servers, lockstep=False)
 
     @property
-    def copies(self) -> Copies | None:
+    def mirror(self) -> ServerMirror | None:
         """The copy that this server keeps of another one's slices; None without."""
-        return self.side.copies if isinstance(self.side, Server) else None
+        return self.side.mirror if isinstance(self.side, Server) else None
 
     @property
     def applied(self) -> dict[int, Applied]:
         """For the servers whose slices are here, by themselves or as a copy: the gradients that these have."""
-        found = {self.served.who.comm.rank: self.side.applied} if isinstance(self.side, Server) else {}
-        return found if self.copies is None else {self.copies.left: self.copies.applied, **found}
+        found = {self.served.cluster.comm.rank: self.side.applied} if isinstance(self.side, Server) else {}
+        return found if self.mirror is None else {self.mirror.left: self.mirror.applied, **found}
 
     def together(self) -> AbstractContextManager[None]:
         """See Strategy.together."""
-        return all_or_none(self.served.who.comm.transport) if self.outlives else contextlib.nullcontext()
+        return all_or_none(self.served.cluster.comm.transport) if self.elastic else contextlib.nullcontext()
 
     def begin(self, first: int, count: int) -> None:
         """Begin with `count` steps from step `first` on."""
-        self.ledger.begin(first, count, self.served.who.workers)
+        self.ledger.begin(first, count, self.served.cluster.workers)
 
     def make_steps(self, compute: Callable[[int], object]) -> LocalSums:
         """Make the ledger's steps with the other ranks: workers take parts of batches until none are left, and servers serve.
@@ -115,7 +115,7 @@ class Stale(Wrapped):
             sums[0, 0] = math.nan if failure else 0.0
             return LocalSums(sums, waited_s, failure)
         self.side.serve()
-        if self.served.who.comm.rank == self.served.who.workers:  # the first server reports the metrics of all parts
+        if self.served.cluster.comm.rank == self.served.cluster.workers:  # the first server reports the metrics of all parts
             for task, metrics in itertools.chain(self.ledger.done.items(), self.side.applied.items()):
                 sums[task.step - self.ledger.first] += metrics
         return LocalSums(sums)
@@ -129,17 +129,22 @@ def stale(inner: Strategy, bound: float = math.inf, copied: bool = False, outliv
     """
     replica = sharded(0)
 
-    def init(served: Served, setup: Setup) -> Stale:
-        base, whole, here = served.base, slice(0, setup.model.layout.size), of_replica(setup.mesh)
-        places, ledger = [Segment(whole, whole, whole, whole)], Ledger(parts=served.who.workers)
-        group = setup.mesh.dp.split(0 if served.who.own else None) if copied and len(served.who.pieces) > 1 else None
-        copies = None if group is None else Copies(served, setup, group, ledger)
+    def init(served: ParameterServerState, setup: Setup) -> Stale:
+        base, whole, here = served.base, slice(0, setup.model.layout.size), replica_mesh(setup.mesh)
+        places, ledger = [Segment(whole, whole, whole, whole)], Ledger(parts=served.cluster.workers)
+        group = setup.mesh.dp.split(0 if served.cluster.own else None) if copied and len(served.cluster.pieces) > 1 else None
+        copies = None if group is None else ServerMirror(served, setup, group, ledger)
         side: ParameterWorker | Server
-        if setup.model.name in SPARSE and served.pushes.coding is None and not outlives and leaves_alone(setup.optimizer):
-            rows = Places(setup.model.layout, served.who.pieces)
-            side = RowServer(served, bound, ledger, rows) if served.who.own else RowWorker(served, ledger, rows)
+        if (
+            setup.model.name in SPARSE
+            and served.pushes.coding is None
+            and not outlives
+            and ignores_zero_gradients(setup.optimizer)
+        ):
+            rows = RowIndex(setup.model.layout, served.cluster.pieces)
+            side = RowServer(served, bound, ledger, rows) if served.cluster.own else RowWorker(served, ledger, rows)
         else:
-            side = Server(served, bound, ledger, copies) if served.who.own else ParameterWorker(served, ledger)
+            side = Server(served, bound, ledger, copies) if served.cluster.own else ParameterWorker(served, ledger)
         alone = replace(
             base,
             setup=setup._replace(mesh=here),
@@ -161,28 +166,30 @@ def stale(inner: Strategy, bound: float = math.inf, copied: bool = False, outliv
         state.side.fill(i)
 
     def finalize(state: Stale, totals: Totals) -> Totals:
-        return replica.finalize(state.alone, totals)
+        return replica.finalize(state.local, totals)
 
     def update(state: Stale, totals: Totals, step: int, lr: float) -> None:
         assert isinstance(state.side, ParameterWorker)
-        state.side.figures = PartMetrics(totals.loss_sum, totals.grad_norm)
-        replica.update(state.alone, totals, step, lr)
+        state.side.metrics = PartMetrics(totals.loss_sum, totals.grad_norm)
+        replica.update(state.local, totals, step, lr)
 
     @contextlib.contextmanager
     def agreed(state: Stale) -> Iterator[None]:
-        pulled(state.served)
+        pull_parameters(state.served)
         yield
 
     def persistent(state: Stale) -> list[PersistentArray]:
         ledger = (
-            [PersistentArray("server.ledger", "counter", counter=state.ledger.told(), put=state.ledger.take)] if outlives else []
+            [PersistentArray("server.ledger", "counter", counter=state.ledger.to_json(), put=state.ledger.load_json)]
+            if outlives
+            else []
         )
-        return [*inner.persistent(state.served), *(state.copies.persistent() if state.copies else []), *ledger]
+        return [*inner.persistent(state.served), *(state.mirror.persistent() if state.mirror else []), *ledger]
 
     def restored(state: Stale) -> None:
         inner.restored(state.served)
-        if state.copies:
-            state.copies.backup.renew(state.buffers.optimizer)
+        if state.mirror:
+            state.mirror.backup.renew(state.buffers.optimizer)
 
     return wrapping(inner, init)._replace(
         scale=scale,
@@ -215,7 +222,7 @@ def _run(state: Stale, trainer: Trainer) -> bool:
         return state.make_steps(lambda step: train_step(trainer, batch(step, state.role.portion)))
 
     if isinstance(state.side, RowWorker):
-        state.side.look = lambda step: features_of(batch(step, state.role.portion).x)
+        state.side.features_of_step = lambda step: features_of(batch(step, state.role.portion).x)
     run_to_sync_point(trainer, range(ledger.first, ledger.first + ledger.count), work, ledger.parts, state.together)
     ledger.end()
     return True
@@ -246,7 +253,7 @@ def _work(worker: ParameterWorker, compute: Callable[[int], object]) -> tuple[Ex
 
 def _hand_over(state: Stale, new_state: State, trainer: Trainer) -> list[StepReport]:
     """Merge the surviving ranks' records of applied gradients into the new ledger. The next `run` completes the steps."""
-    survivors = dict(trainer.mesh.dp.allgather_object((state.served.who.comm.rank, state.applied)))
+    survivors = dict(trainer.mesh.dp.allgather_object((state.served.cluster.comm.rank, state.applied)))
     applied = {
         server: parts
         for rank, records in survivors.items()
@@ -254,7 +261,7 @@ def _hand_over(state: Stale, new_state: State, trainer: Trainer) -> list[StepRep
         if server == rank or server not in survivors  # a copy counts only if its server has failed
     }
     pieces = {server: state.served.base.owned_by(server) for server in applied}
-    get_state(new_state, Stale).ledger.take(merged(state.ledger, applied, pieces).told())
+    get_state(new_state, Stale).ledger.load_json(merge_ledgers(state.ledger, applied, pieces).to_json())
     return []
 
 

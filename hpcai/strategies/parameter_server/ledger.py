@@ -21,7 +21,7 @@ class BatchPart(NamedTuple):
     part: int
 
 
-NOTHING = BatchPart(-1, 0)
+NO_PART = BatchPart(-1, 0)
 
 
 class PartMetrics(NamedTuple):
@@ -47,51 +47,51 @@ class Ledger:
     count: int = 0
     parts: int = 1
     done: Applied = field(default_factory=dict)
-    begun: dict[BatchPart, list[slice]] = field(default_factory=dict)
+    partial: dict[BatchPart, list[slice]] = field(default_factory=dict)
 
     def begin(self, first: int, count: int, parts: int) -> None:
         """Begin with other steps."""
         self.first, self.count, self.parts = first, count, parts
         self.done.clear()
-        self.begun.clear()
+        self.partial.clear()
 
     def end(self) -> None:
         """Note that ranks have met, so that all parts are done."""
         self.begin(0, 0, self.parts)
 
-    def left(self) -> Iterator[BatchPart]:
+    def remaining(self) -> Iterator[BatchPart]:
         """Return the parts that are still to be handed out, in order."""
         tasks = (BatchPart(self.first + i, part) for i in range(self.count) for part in range(self.parts))
         return (task for task in tasks if task not in self.done)
 
-    def lacking(self, task: BatchPart, pieces: Sequence[Piece]) -> list[Piece]:
+    def missing(self, task: BatchPart, pieces: Sequence[Piece]) -> list[Piece]:
         """Return what lacks the gradient of a part that is not done, of the pieces of a server."""
-        if task not in self.begun:
+        if task not in self.partial:
             return list(pieces)
         return [
             Piece(run, slice(run.start + shift, run.stop + shift))
             for piece in pieces
             for shift in [piece.shard.start - piece.flat.start]
-            for run in outside(piece.flat, self.begun[task])
+            for run in subtract_slices(piece.flat, self.partial[task])
         ]
 
-    def told(self) -> list[Any]:
+    def to_json(self) -> list[Any]:
         """Return the ledger as JSON."""
         done = [[*task, *figures] for task, figures in self.done.items()]
-        begun = [[*task, [[one.start, one.stop] for one in slices]] for task, slices in self.begun.items()]
+        begun = [[*task, [[one.start, one.stop] for one in slices]] for task, slices in self.partial.items()]
         return [self.first, self.count, self.parts, done, begun]
 
-    def take(self, told: list[Any]) -> None:
+    def load_json(self, told: list[Any]) -> None:
         """Become the ledger that `told` returned."""
         self.begin(*told[:3])
         self.done |= {BatchPart(step, part): PartMetrics(*figures) for step, part, *figures in told[3]}
-        self.begun |= {BatchPart(step, part): [slice(*one) for one in slices] for step, part, slices in told[4]}
+        self.partial |= {BatchPart(step, part): [slice(*one) for one in slices] for step, part, slices in told[4]}
 
 
-def outside(run: slice, holes: Sequence[slice]) -> list[slice]:
+def subtract_slices(run: slice, holes: Sequence[slice]) -> list[slice]:
     """Return the parts of a run that are in no hole. Holes may overlap.
 
-    >>> outside(slice(0, 10), [slice(7, 12), slice(2, 4), slice(3, 5)])
+    >>> subtract_slices(slice(0, 10), [slice(7, 12), slice(2, 4), slice(3, 5)])
     [slice(0, 2, None), slice(5, 7, None)]
     """
     found, start = [], run.start
@@ -101,14 +101,14 @@ def outside(run: slice, holes: Sequence[slice]) -> list[slice]:
     return [one for one in [*found, slice(start, run.stop)] if one.start < one.stop]
 
 
-def merged(ledger: Ledger, held: Mapping[int, Applied], pieces: Mapping[int, Sequence[Piece]]) -> Ledger:
+def merge_ledgers(ledger: Ledger, held: Mapping[int, Applied], pieces: Mapping[int, Sequence[Piece]]) -> Ledger:
     """Return what ranks know after a failure.
 
     ledger: what all knew before; held: for each server the gradients that its slices have, by itself or by its copy; pieces: the
     slices of each server.
     """
     everywhere, seen = dict(ledger.done), {task: figures for applied in held.values() for task, figures in applied.items()}
-    begun = {task: list(slices) for task, slices in ledger.begun.items()}
+    begun = {task: list(slices) for task, slices in ledger.partial.items()}
     for task, figures in seen.items():
         having = [server for server, applied in held.items() if task in applied]
         if len(having) == len(held):

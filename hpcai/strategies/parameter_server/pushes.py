@@ -25,11 +25,11 @@ from hpcai.parallel.zero import Piece
 from hpcai.reduce.combine import decode_into
 from hpcai.strategies.strategy import PersistentArray
 
-WORDS, ARRAYS = 0, 1
+HEADERS, ARRAYS = 0, 1
 """Lanes of messages between workers and servers."""
 
 
-class Servers(NamedTuple):
+class ServerCluster(NamedTuple):
     """The ranks that serve: the last ones of `comm`. The others are workers.
 
     pieces: for each server, its slice of each bucket; the slices of all servers cover the flat layout once.
@@ -53,10 +53,10 @@ class Servers(NamedTuple):
         return self.pieces[rank - self.workers] if rank >= self.workers else []
 
 
-def divided(buckets: Sequence[slice], servers: int) -> list[list[slice]]:
+def divide_buckets(buckets: Sequence[slice], servers: int) -> list[list[slice]]:
     """Divide every bucket among the servers, between cache lines, so that all of them work on each one.
 
-    >>> divided([slice(64, 112), slice(0, 64)], 2)
+    >>> divide_buckets([slice(64, 112), slice(0, 64)], 2)
     [[slice(64, 80, None), slice(0, 32, None)], [slice(80, 112, None), slice(32, 64, None)]]
     """
 
@@ -67,7 +67,7 @@ def divided(buckets: Sequence[slice], servers: int) -> list[list[slice]]:
     return [[piece(bucket, server) for bucket in buckets] for server in range(servers)]
 
 
-class Coding(NamedTuple):
+class PushCompression(NamedTuple):
     """How pushes are encoded. smallest: pieces with fewer elements are sent as they are. feedback: whether a worker keeps the
     residual for its next push.
     """
@@ -84,19 +84,19 @@ class Pushes:
     it has heard from the worker. came: on a server, for each worker and bucket the worker's gradient of this server's piece.
     """
 
-    def __init__(self, who: Servers, grads: Array, coding: Coding | None):
+    def __init__(self, who: ServerCluster, grads: Array, coding: PushCompression | None):
         parts = None if coding else who.comm.parts(grads)
-        self.who, self.grads, self.coding, self.in_memory = who, grads, coding, parts is not None
+        self.cluster, self.grads, self.coding, self.in_memory = who, grads, coding, parts is not None
         size = sum(one.stop - one.start for one in who.own)
         self._sources = parts or [np.zeros(size, grads.dtype) for _ in range(who.workers if who.own else 0)]
         ends = list(itertools.accumulate((one.stop - one.start for one in who.own), initial=0))
         pieces = [Piece(one, slice(*cut)) for one, cut in zip(who.own, itertools.pairwise(ends), strict=True)]
-        self.came = [[self.of(worker, piece) for piece in pieces] for worker in range(who.workers if who.own else 0)]
+        self.gradients = [[self.of(worker, piece) for piece in pieces] for worker in range(who.workers if who.own else 0)]
         self.residual = np.zeros_like(grads) if coding and coding.feedback and not who.own else None
         count = len(who.pieces[0])
         self.states = [coding.codec.init(grads) if coding else None for _ in range(count * len(who.pieces))]
-        self._coming: dict[tuple[int, int], tuple[Payload, list[Pending]]] = {}
-        self._room: dict[tuple[int, int], Payload] = {}
+        self._incoming: dict[tuple[int, int], tuple[Payload, list[Pending]]] = {}
+        self._payloads: dict[tuple[int, int], Payload] = {}
 
     def of(self, worker: int, piece: Piece) -> Array:
         """Return a worker's gradient of a piece that this server owns; in memory, of any piece."""
@@ -107,28 +107,28 @@ class Pushes:
         if self.in_memory:
             return
         under_way = []
-        for server, pieces in enumerate(self.who.pieces):
-            for array in self._encoded(pieces[i], i * len(self.who.pieces) + server):
-                under_way += sent(self.who.comm, array, self.who.workers + server)
+        for server, pieces in enumerate(self.cluster.pieces):
+            for array in self._encoded(pieces[i], i * len(self.cluster.pieces) + server):
+                under_way += sent(self.cluster.comm, array, self.cluster.workers + server)
         for one in under_way:
             one.wait()
 
     def expect(self, worker: int, i: int) -> None:
         """On a server: begin to receive bucket i of a worker's gradient."""
         if not self.in_memory:
-            into = self.came[worker][i]
-            payload = self._room.setdefault((worker, i), self._form(into)) if self._encodes(into.size) else (into,)
-            pending = [one for array in payload for one in received(self.who.comm, array, worker)]
-            self._coming[worker, i] = payload, pending
+            into = self.gradients[worker][i]
+            payload = self._payloads.setdefault((worker, i), self._empty_payload(into)) if self._encodes(into.size) else (into,)
+            pending = [one for array in payload for one in start_receive(self.cluster.comm, array, worker)]
+            self._incoming[worker, i] = payload, pending
 
-    def land(self, worker: int, i: int) -> None:
+    def wait(self, worker: int, i: int) -> None:
         """On a server: wait for bucket i of a worker's gradient, after which it is in `came`."""
         if self.in_memory:
             return
-        payload, pending = self._coming.pop((worker, i))
+        payload, pending = self._incoming.pop((worker, i))
         for one in pending:
             one.wait()
-        into = self.came[worker][i]
+        into = self.gradients[worker][i]
         if self.coding and self._encodes(into.size):
             decode_into(into, self.coding.codec, payload)
 
@@ -143,7 +143,7 @@ class Pushes:
 
         found = [PersistentArray("server.coding", "counter", counter=list(self.states), put=put)]
         if self.residual is not None:
-            found.append(PersistentArray("memory", "per_rank", self.residual, among=self.who.workers))
+            found.append(PersistentArray("memory", "per_rank", self.residual, among=self.cluster.workers))
         return found
 
     def _encodes(self, size: int) -> bool:
@@ -161,7 +161,7 @@ class Pushes:
             payload, self.states[number] = encode_keeping(codec, x, self.residual[where], state)
         return payload
 
-    def _form(self, x: Array) -> Payload:
+    def _empty_payload(self, x: Array) -> Payload:
         """Return uninitialised arrays like those that travel for an array like x."""
         assert self.coding is not None
         payload, _ = self.coding.codec.encode(np.zeros_like(x), self.coding.codec.init(x))
@@ -181,7 +181,7 @@ def sent(comm: Communicator, x: Array, to: int) -> list[Pending]:
     return [message.send_bare(comm, part, to, ARRAYS) for part in _parts(x)]
 
 
-def received(comm: Communicator, x: Array, source: int) -> list[Pending]:
+def start_receive(comm: Communicator, x: Array, source: int) -> list[Pending]:
     """Start to receive an array that `sent` sends."""
     return [message.receive_bare(comm, part, source, ARRAYS) for part in _parts(x)]
 

@@ -14,13 +14,13 @@ import numpy as np
 
 from hpcai.core.xp import Array
 from hpcai.parallel.zero import Piece
-from hpcai.strategies.parameter_server.pushes import Coding, Pushes, Servers, divided
+from hpcai.strategies.parameter_server.pushes import PushCompression, Pushes, ServerCluster, divide_buckets
 from hpcai.strategies.sharded import Sharded, sharded
 from hpcai.strategies.strategy import Role, Setup, Strategy, Wrapped, wrapping
 
 
 @dataclass
-class Served(Wrapped):
+class ParameterServerState(Wrapped):
     """The state of `served`.
 
     base: the innermost state, where servers own pieces; who: the ranks that serve; sent_as: the dtype in which parameters go over
@@ -28,13 +28,13 @@ class Served(Wrapped):
     """
 
     base: Sharded
-    who: Servers
+    cluster: ServerCluster
     pushes: Pushes
     sent_as: np.dtype
     role: Role
 
 
-def served(servers: int, coding: Coding | None = None, sent_as: np.dtype | None = None) -> Strategy:
+def served(servers: int, coding: PushCompression | None = None, sent_as: np.dtype | None = None) -> Strategy:
     """Return a strategy in which the last `servers` ranks keep parameters for the others.
 
     coding: how pushes are encoded; by default not at all. sent_as: see Served; by default the parameters' own dtype.
@@ -44,44 +44,46 @@ def served(servers: int, coding: Coding | None = None, sent_as: np.dtype | None 
 
     def owned(setup: Setup, rank: int) -> list[Piece]:
         found, at = list[Piece](), 0
-        for one in Servers(setup.mesh.dp, divided(setup.buckets, servers)).of(rank):
+        for one in ServerCluster(setup.mesh.dp, divide_buckets(setup.buckets, servers)).of(rank):
             size = one.stop - one.start
             found += [Piece(one, slice(at, at + size))] if size else []
             at += size
         return found
 
-    def init(base: Sharded, setup: Setup) -> Served:
-        who = Servers(setup.mesh.dp, divided(setup.buckets, servers))
+    def init(base: Sharded, setup: Setup) -> ParameterServerState:
+        who = ServerCluster(setup.mesh.dp, divide_buckets(setup.buckets, servers))
         portion = min(who.comm.rank, who.workers), who.workers  # a server's part is empty, behind the last
         role = base.role._replace(portion=portion, servers=servers)
-        return Served(base, base, who, Pushes(who, base.buffers.grads, coding), sent_as or base.buffers.params.dtype, role)
+        return ParameterServerState(
+            base, base, who, Pushes(who, base.buffers.grads, coding), sent_as or base.buffers.params.dtype, role
+        )
 
-    def scale(state: Served, step: int) -> float:
-        return state.who.workers if coding else 1.0  # residuals are those of a mean of gradients, as in compressed.py
+    def scale(state: ParameterServerState, step: int) -> float:
+        return state.cluster.workers if coding else 1.0  # residuals are those of a mean of gradients, as in compressed.py
 
     inner = sharded(1, owned=owned)
     return wrapping(inner, init)._replace(
         scale=scale,
-        filled=_pushed,
-        publish=pulled,
-        restored=pulled,
+        filled=_push_bucket,
+        publish=pull_parameters,
+        restored=pull_parameters,
         role=lambda state: state.role,
         persistent=lambda state: [*inner.persistent(state.inner), *state.pushes.persistent()],
     )
 
 
-def _pushed(state: Served, i: int) -> None:
+def _push_bucket(state: ParameterServerState, i: int) -> None:
     """Push bucket i, or on a server sum its piece of the bucket."""
-    who, pushes = state.who, state.pushes
+    who, pushes = state.cluster, state.pushes
     who.comm.barrier()  # compares the ranks' calls, so that a server does not wait for a worker that has failed
     if not who.own:
         pushes.send(i)
         return
-    for act in (pushes.expect, pushes.land):
+    for act in (pushes.expect, pushes.wait):
         for worker in range(who.workers):
             act(worker, i)
     total = state.buffers.grads[who.own[i]]
-    sum_into(total, [came[i] for came in pushes.came])
+    sum_into(total, [came[i] for came in pushes.gradients])
     if pushes.coding:
         total /= who.workers
 
@@ -96,9 +98,9 @@ def sum_into(out: Array, arrays: Sequence[Array]) -> None:
         out += more
 
 
-def pulled(state: Served) -> None:
+def pull_parameters(state: ParameterServerState) -> None:
     """Copy every server's slices of the parameters to all ranks. Collective."""
-    who = state.who
+    who = state.cluster
     for i in range(len(who.pieces[0])):
         for server, pieces in enumerate(who.pieces):
             who.comm.broadcast(state.buffers.params[pieces[i]], who.workers + server)

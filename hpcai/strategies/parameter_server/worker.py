@@ -11,15 +11,15 @@ from hpcai.comm import message
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.protocols import Pending
 from hpcai.core.xp import Array
-from hpcai.strategies.parameter_server.ledger import NOTHING, BatchPart, Ledger, PartMetrics
-from hpcai.strategies.parameter_server.pushes import WORDS, cast_into, received
-from hpcai.strategies.parameter_server.synchronous import Served
+from hpcai.strategies.parameter_server.ledger import NO_PART, BatchPart, Ledger, PartMetrics
+from hpcai.strategies.parameter_server.pushes import HEADERS, cast_into, start_receive
+from hpcai.strategies.parameter_server.synchronous import ParameterServerState
 
 PULL, PUSH, SKIP, END, COPY, COPIED, LAST = range(7)
 """Kinds of words. The last three are from one server to another: see copies.py."""
 
 
-class Word(NamedTuple):
+class ServerRequest(NamedTuple):
     """What a rank tells a server: a kind, and what belongs to it.
 
     step, part: of a batch; rate: the learning rate; factor: for the gradient; loss_sum, grad_norm: of the part; worker: whose
@@ -27,8 +27,8 @@ class Word(NamedTuple):
     """
 
     kind: float
-    step: float = NOTHING.step
-    part: float = NOTHING.part
+    step: float = NO_PART.step
+    part: float = NO_PART.part
     rate: float = 0.0
     factor: float = 1.0
     loss_sum: float = 0.0
@@ -43,39 +43,39 @@ class Word(NamedTuple):
         return BatchPart(int(self.step), int(self.part))
 
 
-def room() -> Array:
+def request_buffer() -> Array:
     """Return an array for a word."""
-    return np.zeros(len(Word._fields))
+    return np.zeros(len(ServerRequest._fields))
 
 
-def tell(comm: Communicator, server: int, word: Word, through: Array) -> Pending:
+def send_request(comm: Communicator, server: int, word: ServerRequest, through: Array) -> Pending:
     """Start to send a word, in an array that is free for it."""
     through[:] = word
-    return message.send_bare(comm, through, server, WORDS)
+    return message.send_bare(comm, through, server, HEADERS)
 
 
 class ParameterWorker:
     """A worker's side: what it tells the servers and copies from them. task: the part under way; figures: its own."""
 
-    def __init__(self, served: Served, ledger: Ledger):
-        self.served, self.who, self.ledger = served, served.who, ledger
-        self.task, self.figures = NOTHING, PartMetrics(0.0, 0.0)
+    def __init__(self, served: ParameterServerState, ledger: Ledger):
+        self.served, self.cluster, self.ledger = served, served.cluster, ledger
+        self.task, self.metrics = NO_PART, PartMetrics(0.0, 0.0)
         self.params = served.buffers.params
-        self._there = self.who.comm.parts(self.params)
-        rounded = self._there is None and served.sent_as != self.params.dtype
-        self._came = np.empty(self.params.size, served.sent_as) if rounded else self.params
-        self._word, self._answer, self._filled = room(), np.zeros(2), 0
+        self._shared = self.cluster.comm.parts(self.params)
+        rounded = self._shared is None and served.sent_as != self.params.dtype
+        self._received = np.empty(self.params.size, served.sent_as) if rounded else self.params
+        self._header, self._answer, self._filled = request_buffer(), np.zeros(2), 0
 
     def pull(self) -> bool:
         """Take the next part and the parameters for it; return whether there was one."""
-        first, *others = range(self.who.workers, self.who.comm.size)
-        self._tell([first], Word(PULL))
-        self.task, self._filled = self._pulled(first), 0
-        if self.task != NOTHING:
-            self._tell(others, Word(PULL, *self.task))
+        first, *others = range(self.cluster.workers, self.cluster.comm.size)
+        self._send([first], ServerRequest(PULL))
+        self.task, self._filled = self._receive_parameters(first), 0
+        if self.task != NO_PART:
+            self._send(others, ServerRequest(PULL, *self.task))
             for server in others:
-                self._pulled(server)
-        return self.task != NOTHING
+                self._receive_parameters(server)
+        return self.task != NO_PART
 
     def fill(self, i: int) -> None:
         """Send bucket i of the gradient."""
@@ -84,38 +84,40 @@ class ParameterWorker:
 
     def push(self, lr: float, factor: float) -> None:
         """Have the servers apply the gradient, which must not change before the next `pull`."""
-        self._tell(range(self.who.workers, self.who.comm.size), Word(PUSH, *self.task, lr, factor, *self.figures))
+        self._send(
+            range(self.cluster.workers, self.cluster.comm.size), ServerRequest(PUSH, *self.task, lr, factor, *self.metrics)
+        )
 
     def skip(self) -> None:
         """Give the part up. The servers then hand out no more parts."""
-        for i in range(self._filled, len(self.who.pieces[0])):  # for which they wait
+        for i in range(self._filled, len(self.cluster.pieces[0])):  # for which they wait
             self.served.pushes.send(i)
-        self._tell(range(self.who.workers, self.who.comm.size), Word(SKIP, *self.task))
+        self._send(range(self.cluster.workers, self.cluster.comm.size), ServerRequest(SKIP, *self.task))
 
     def end(self) -> None:
         """Let the servers go on without this worker."""
-        self._tell(range(self.who.workers, self.who.comm.size), Word(END))
+        self._send(range(self.cluster.workers, self.cluster.comm.size), ServerRequest(END))
 
-    def _tell(self, servers: Sequence[int], word: Word) -> None:
+    def _send(self, servers: Sequence[int], word: ServerRequest) -> None:
         for server in servers:
-            tell(self.who.comm, server, word, self._word).wait()
+            send_request(self.cluster.comm, server, word, self._header).wait()
 
-    def _pulled(self, server: int) -> BatchPart:
+    def _receive_parameters(self, server: int) -> BatchPart:
         """Wait for a server's answer, and copy its slices of the parameters."""
-        task, under_way = self._named(server), list[tuple[slice, list[Pending]]]()
-        for one in self.who.pieces[server - self.who.workers] if task != NOTHING else ():
-            if self._there is not None:
-                self.params[one] = self._there[server][one]
+        task, under_way = self._receive_part(server), list[tuple[slice, list[Pending]]]()
+        for one in self.cluster.pieces[server - self.cluster.workers] if task != NO_PART else ():
+            if self._shared is not None:
+                self.params[one] = self._shared[server][one]
             else:
-                under_way.append((one, received(self.who.comm, self._came[one], server)))
+                under_way.append((one, start_receive(self.cluster.comm, self._received[one], server)))
         for one, parts in under_way:
             for pending in parts:
                 pending.wait()
-            if self._came is not self.params:
-                cast_into(self.params[one], self._came[one])
+            if self._received is not self.params:
+                cast_into(self.params[one], self._received[one])
         return task
 
-    def _named(self, server: int) -> BatchPart:
+    def _receive_part(self, server: int) -> BatchPart:
         """Wait until a server says which part it answers for."""
-        message.receive_bare(self.who.comm, self._answer, server, WORDS).wait()
+        message.receive_bare(self.cluster.comm, self._answer, server, HEADERS).wait()
         return BatchPart(*map(int, self._answer))

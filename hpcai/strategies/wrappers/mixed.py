@@ -26,24 +26,24 @@ class Mixed(Wrapped):
     """The state of `mixed`. scale: of the loss; good: the number of steps with finite gradients since the scale changed."""
 
     scale: float = 1.0
-    good: int = 0
+    finite_steps: int = 0
 
-    def settle(self, finite: bool, step: int) -> bool:
+    def adapt_scale(self, finite: bool, step: int) -> bool:
         """Adapt f16's scale after a step; return whether the gradients can be used. bf16 has f32's range, so its scale stays 1.
 
         Raises: NonFiniteError if the scale falls below 2^-14.
         """
         if self.buffers.stored.dtype != np.float16:
             return True
-        self.good = self.good + 1 if finite else 0
+        self.finite_steps = self.finite_steps + 1 if finite else 0
         if not finite:
             self.scale /= 2
             if self.scale < 2.0**-14:
                 raise NonFiniteError(
                     f"gradients in f16 overflow even at the smallest scale of the loss, in step {step + 1}; try --dtype bf16"
                 )
-        elif self.good == GROW_AFTER:
-            self.scale, self.good = min(2 * self.scale, 2.0**24), 0
+        elif self.finite_steps == GROW_AFTER:
+            self.scale, self.finite_steps = min(2 * self.scale, 2.0**24), 0
         return finite
 
 
@@ -69,12 +69,12 @@ def mixed(inner: Strategy) -> Strategy:
 
     def update(state: Mixed, totals: Totals, step: int, lr: float) -> None:
         _base(state).unscale = 1.0 / state.scale
-        if state.settle(math.isfinite(totals.grad_norm), step):
+        if state.adapt_scale(math.isfinite(totals.grad_norm), step):
             inner.update(state.inner, totals, step, lr)
 
     def published(state: Mixed, share: Any) -> None:
         buffers = state.buffers
-        for place in buffers.places:
+        for place in buffers.segments:
             flat = buffers.computed is not None
             ops.cast_into(buffers.stored[place.flat if flat else place.state], buffers.params[place.params])
         share(state.inner)
@@ -87,11 +87,11 @@ def mixed(inner: Strategy) -> Strategy:
     def persistent(state: Mixed) -> list[PersistentArray]:
         def put(counter: Any) -> None:
             if counter:
-                state.scale, state.good = counter
+                state.scale, state.finite_steps = counter
 
         return [
             *inner.persistent(state.inner),
-            PersistentArray("loss_scale", "counter", counter=[state.scale, state.good], put=put),
+            PersistentArray("loss_scale", "counter", counter=[state.scale, state.finite_steps], put=put),
         ]
 
     return wrapping(inner, init)._replace(

@@ -16,11 +16,11 @@ from math import prod
 from hpcai.comm.communicator import Communicator
 from hpcai.core.xp import Array, namespace
 from hpcai.optim import clip, orthogonal
-from hpcai.parallel.matrices import Elements, HiddenMatrix, Message, gathering, owners
-from hpcai.strategies.sharded import Sharded, wide
+from hpcai.parallel.matrices import Elements, HiddenMatrix, Message, gather_messages, owners
+from hpcai.strategies.sharded import Sharded, widen
 from hpcai.strategies.strategy import Segment, Setup, State, Strategy, Totals, Wrapped, find_state, wrapping
 
-LONGEST = 1 << 27
+MAX_MESSAGE_ELEMENTS = 1 << 27
 """The most elements of a message: 2**30 bytes of f64."""
 
 
@@ -34,7 +34,7 @@ class Orthogonalised(Wrapped):
 
     base: Sharded
     comm: Communicator
-    places: list[dict[Elements, Segment]]
+    segments: list[dict[Elements, Segment]]
     owned_by: list[int]
     messages: list[Message]
 
@@ -50,38 +50,38 @@ def orthogonalised(inner: Strategy, matrices: Sequence[HiddenMatrix], mu: float,
         assert base is not None
         comm = mesh.world if mesh.pp.size == 1 else mesh.world.split(mesh.pp.rank)
         assert comm is not None
-        places, base.updated = divided(base.buffers.places, matrices)
+        places, base.updated = split_segments(base.buffers.segments, matrices)
         owned_by = owners([matrix.shape for matrix in matrices], comm.size)
-        messages = gathering(comm.allgather_object([one for some in places for one in some]), owned_by)
+        messages = gather_messages(comm.allgather_object([one for some in places for one in some]), owned_by)
         return Orthogonalised(inner_state, base, comm, places, owned_by, messages)
 
     def update(state: Orthogonalised, totals: Totals, step: int, lr: float) -> None:
         inner.update(state.inner, totals, step, lr)  # raises, before anything has changed, if the gradient is not finite
         base, buffers = state.base, state.buffers
         scale = clip.factor(totals.grad_norm, base.setup.clip) * base.unscale * totals.factor
-        for place in (place for some in state.places for place in some.values()):
-            orthogonal.momentum_into(buffers.optimizer["mean"][place.state], wide(buffers.grads[place.grads]), mu, scale)
-        whole = _gathered(state, matrices, mu, scale)
+        for place in (place for some in state.segments for place in some.values()):
+            orthogonal.momentum_into(buffers.optimizer["mean"][place.state], widen(buffers.grads[place.grads]), mu, scale)
+        whole = _gather_momentum(state, matrices, mu, scale)
         found = {i: orthogonal.orthogonalised(x.reshape(matrices[i].shape)).reshape(-1) for i, x in whole.items()}
         for i, matrix in enumerate(matrices):
             direction = found.pop(i) if i in found else namespace(buffers.params).empty(prod(matrix.shape), buffers.params.dtype)
             state.comm.broadcast(direction, state.owned_by[i])
-            for one, place in state.places[i].items():
+            for one, place in state.segments[i].items():
                 here = direction[one.start : one.stop]
                 orthogonal.step_into(buffers.params[place.params], here, matrix.shape, lr, weight_decay)
 
     return wrapping(inner, init)._replace(update=update)
 
 
-def _gathered(state: Orthogonalised, matrices: Sequence[HiddenMatrix], mu: float, scale: float) -> dict[int, Array]:
+def _gather_momentum(state: Orthogonalised, matrices: Sequence[HiddenMatrix], mu: float, scale: float) -> dict[int, Array]:
     """Return Nesterov's momentum of the matrices that this rank owns, flat, by their indices. Collective."""
     comm, buffers, pending = state.comm, state.buffers, []
     mine = [i for i, owner in enumerate(state.owned_by) if owner == comm.rank]
     found = {i: namespace(buffers.params).empty(prod(matrices[i].shape), buffers.params.dtype) for i in mine}
     for one, source, owner in state.messages:
         if comm.rank == source:
-            place = state.places[one.matrix][one]
-            mean, grads = buffers.optimizer["mean"][place.state], wide(buffers.grads[place.grads])
+            place = state.segments[one.matrix][one]
+            mean, grads = buffers.optimizer["mean"][place.state], widen(buffers.grads[place.grads])
             heading = orthogonal.heading(mean, grads, mu, scale)
             if owner == source:
                 found[one.matrix][one.start : one.stop] = heading
@@ -94,7 +94,9 @@ def _gathered(state: Orthogonalised, matrices: Sequence[HiddenMatrix], mu: float
     return found
 
 
-def divided(places: Sequence[Segment], matrices: Sequence[HiddenMatrix]) -> tuple[list[dict[Elements, Segment]], list[Segment]]:
+def split_segments(
+    places: Sequence[Segment], matrices: Sequence[HiddenMatrix]
+) -> tuple[list[dict[Elements, Segment]], list[Segment]]:
     """Divide places into those of elements of each matrix, and the rest. matrices: in the order of the layout."""
     inside, rest = [dict[Elements, Segment]() for _ in matrices], list[Segment]()
     for place in places:
@@ -104,8 +106,8 @@ def divided(places: Sequence[Segment], matrices: Sequence[HiddenMatrix]) -> tupl
             if start >= stop:
                 continue
             before = matrix.where.start - matrix.first
-            for begin in range(start, stop, LONGEST):
-                end = min(begin + LONGEST, stop)
+            for begin in range(start, stop, MAX_MESSAGE_ELEMENTS):
+                end = min(begin + MAX_MESSAGE_ELEMENTS, stop)
                 inside[i][Elements(i, begin - before, end - before)] = _within(place, begin, end)
             rest.append(_within(place, at, start))
             at = stop

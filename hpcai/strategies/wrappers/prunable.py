@@ -43,7 +43,7 @@ class Prunable(NamedTuple):
     parts: list[PrunedArray]
     matrices: dict[str, tuple[tuple[int, ...], bool]]
     groups: int
-    alone: bool
+    local: bool
 
 
 def prunable(
@@ -63,7 +63,9 @@ def prunable(
     for slot, (name, _, box, _) in zip(model.layout.slots, models.pieces(model, whole), strict=True):
         if name in names:
             where = slice(slot.start, slot.stop)
-            updated = [run for run in (_within(place, where) for place in base.buffers.places) if run.flat.start < run.flat.stop]
+            updated = [
+                run for run in (_within(place, where) for place in base.buffers.segments) if run.flat.start < run.flat.stop
+            ]
             here = [Segment(where, where, where, where)] if complete else updated
             counted = here if only_dp and complete else [] if where in left_out else updated
             group = names.index(name) if by_layer else 0
@@ -100,7 +102,7 @@ def prune(weights: Prunable, fraction: float) -> None:
     copies = 1 if base.shards else mesh.dp.size
 
     def sum_up(counts: Array) -> Array:
-        return counts if weights.alone else mesh.world.allreduce(counts) // copies
+        return counts if weights.local else mesh.world.allreduce(counts) // copies
 
     groups = [[run for one in weights.parts if one.group == i for run in one.counted] for i in range(weights.groups)]
     bounds = pruning.bounds(groups, fraction, params.dtype, importance, sum_up)
@@ -122,7 +124,7 @@ def prune_inputs(weights: Prunable, left: int, among: int) -> None:
             for run in one.here:
                 box.reshape(-1)[_inside(one, run)] = importance(run)
             whole[one.box] = box
-        if not weights.alone:
+        if not weights.local:
             base.setup.mesh.world.allreduce(whole, "max")
         goes = pruning.beyond(whole, left, among, inputs_last)
         for one in own:

@@ -95,11 +95,11 @@ def pruned(inner: Strategy, plan: PruningPlan, whole: Model, left_out: Sequence[
 
         return [*inner.persistent(state.inner), PersistentArray("pruned", "counter", counter=int(state.begun), put=put)]
 
-    made = wrapping(inner, lambda inner_state, setup: _begun(inner_state, plan, whole, left_out))
+    made = wrapping(inner, lambda inner_state, setup: _init(inner_state, plan, whole, left_out))
     return made._replace(finalize=finalize, update=update, persistent=persistent)
 
 
-def _begun(inner_state: State, plan: PruningPlan, whole: Model, left_out: Sequence[slice]) -> Pruned:
+def _init(inner_state: State, plan: PruningPlan, whole: Model, left_out: Sequence[slice]) -> Pruned:
     base = find_state(inner_state, Sharded)
     assert base is not None
     weights = prunable(base, whole, plan.arrays, plan.ranking == "layer", plan.among > 0, left_out)

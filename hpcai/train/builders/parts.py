@@ -111,7 +111,7 @@ def overlaps(options: Options, mesh: Mesh) -> bool:
     communicate during backward, a thread would interfere. Raises: UsageError if MPI does not allow the thread.
     """
     comm = mesh.world
-    in_buckets = strategies.pushes(options) or options.strategy == "sync"
+    in_buckets = strategies.has_servers(options) or options.strategy == "sync"
     if options.overlap == "never" or comm.size == 1 or not mesh.only_dp or options.zero > 1 or not in_buckets:
         return False
     if not all(comm.allgather_object(comm.transport.serves_threads())):
@@ -209,9 +209,11 @@ def build_strategy(options: Options, setup: Setup, inner: Strategy, parameter: T
     outlives = options.elastic != "never"
     beside = options.delay > 0 or options.strategy == "gossip:async"
     replicas = diverging(inner, options.strategy_warmup_steps, beside, outlives)
-    coding = strategies.Coded(options.compress, options.seed, options.compress_smallest, not options.no_error_feedback)
-    what = strategies.Made(replicas, setup.model.layout, reducers, coding, bool(options.redundancy), outlives)
-    return strategies.made(options, what)
+    coding = strategies.MessageCompression(
+        options.compress, options.seed, options.compress_smallest, not options.no_error_feedback
+    )
+    what = strategies.StrategyInputs(replicas, setup.model.layout, reducers, coding, bool(options.redundancy), outlives)
+    return strategies.build(options, what)
 
 
 def _choice(options: Options, name: str) -> str:

@@ -80,7 +80,7 @@ class Saver:
             self._image.fill(runs, copy, snapshot.allocate)
         counters = arrays.counters(self.replica) if self.replica.mesh.dp.rank == 0 else None
         entry = {"rank": self.comm.rank, "layout": arrays.layout_index(self.replica), "counters": counters}
-        self.replica.votes[signals.OF_CHECKPOINTS] = 0
+        self.replica.votes[signals.CHECKPOINT_VOTES] = 0
         image, prunes = self._image, any(one.name == "pruned" and one.counter for one in self.replica.persistent())
         write = functools.partial(
             _write, self.place, naming.name_of(step), image, prunes, snapshot.waiter(), entry, self.comm.size
@@ -162,7 +162,7 @@ class Saver:
         reason = self._writing.wait()
         told = self.comm.allgather_object((self._writing.result, reason))
         self._writing = None
-        self.replica.votes[signals.OF_CHECKPOINTS] = 0
+        self.replica.votes[signals.CHECKPOINT_VOTES] = 0
         failed = [(rank, why) for rank, (_, why) in enumerate(told) if why]
         entries = [entry for entry, _ in told if entry is not None]
         what = PendingCheckpoint(self._step, self._meta, self._layouts)

@@ -35,8 +35,8 @@ def main() -> int:
         if made is None:
             return deadlines.quit()  # the other ranks continue without this one
     comm, (told, dataset, replica) = made[0]
-    reserve = Membership(transport, told.wanted, told.options.spare_ranks, given_up=given_up)
-    return run_command("hpcai.train", lambda: continue_run(reserve, comm, told, dataset, replica, came_later=True))
+    reserve = Membership(transport, told.target_ranks, told.options.spare_ranks, given_up=given_up)
+    return run_command("hpcai.train", lambda: continue_run(reserve, comm, told, dataset, replica, is_replacement=True))
 
 
 if __name__ == "__main__":

@@ -34,14 +34,14 @@ def use_spares(run: TrainingRun) -> bool:
 
     Return False, on all ranks, if another rank failed meanwhile. The caller must then find the living ranks again.
     """
-    reserve = run.reserve
+    reserve = run.membership
     if not reserve.spares_needed:
         return True
 
     def welcomed() -> RankState:
         transport = reserve.with_spares()
         assert transport is not None
-        return _welcomed(run, Communicator(transport))
+        return _welcome(run, Communicator(transport))
 
     part = run_and_vote(reserve.world, welcomed, reserve.given_up)
     if part is None:
@@ -56,12 +56,12 @@ def spawn_ranks(run: TrainingRun) -> bool:
 
     Return False, on all ranks, if one of the earlier ranks failed meanwhile. The caller must then find the living ranks again.
     """
-    transport, larger, failure = run.reserve.world, None, "a new one failed"
+    transport, larger, failure = run.membership.world, None, "a new one failed"
     time.sleep(QUIET_S)
     if not transport.all_agree(True):
         return False
     try:
-        larger = transport.grow(run.reserve.target_size - run.comm.size, [sys.executable, "-m", "hpcai.train.elastic.join"])
+        larger = transport.grow(run.membership.target_size - run.comm.size, [sys.executable, "-m", "hpcai.train.elastic.join"])
     except (RankFailed, LaunchError) as error:
         failure = str(error)
     if not transport.all_agree(
@@ -70,9 +70,9 @@ def spawn_ranks(run: TrainingRun) -> bool:
         if larger is not None:
             larger.revoke()
     elif larger is not None:
-        part = run_and_vote(larger, lambda: _welcomed(run, Communicator(larger), with_data=True), run.reserve.given_up)
+        part = run_and_vote(larger, lambda: _welcome(run, Communicator(larger), with_data=True), run.membership.given_up)
         if part is not None:
-            run.reserve.world = larger
+            run.membership.world = larger
             run.switch_to(*part)
             return True
     if not transport.all_agree(True):
@@ -81,15 +81,15 @@ def spawn_ranks(run: TrainingRun) -> bool:
     return True
 
 
-def _welcomed(run: TrainingRun, comm: Communicator, with_data: bool = False) -> RankState:
+def _welcome(run: TrainingRun, comm: Communicator, with_data: bool = False) -> RankState:
     """Send options and state to the replacements, the last ranks of `comm`, and the data if they lack them. Collective; the
     replacements call `join`.
     """
     comm.transport.connect_all()
-    now = run.progress, run.replica.decided, run.counted
-    before = run.reporter.recoveries, run.lost, run.failed
+    now = run.progress, run.replica.decided, run.summed_votes
+    before = run.reporter.recoveries, run.lost, run.failed_at
     share_of_cores, token = host.cores_per_rank(), run.reporter.token
-    told = Invitation(run.options, *now, run.reserve.target_size, share_of_cores, *before, token, run.in_script)
+    told = Invitation(run.options, *now, run.membership.target_size, share_of_cores, *before, token, run.in_script)
     comm.allgather_object(told)
     if with_data:
         broadcast_dataset(comm, lambda: run.dataset)
@@ -104,12 +104,12 @@ class Invitation(NamedTuple):
     options: Options
     progress: Progress
     decided: Decided
-    counted: Array
-    wanted: int
+    summed_votes: Array
+    target_ranks: int
     cores: int
     recoveries: list[dict[str, Any]]
     lost: list[int]
-    failed: float
+    failed_at: float
     token: str
     """The token of the run's locks."""
     in_script: bool

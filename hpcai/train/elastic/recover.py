@@ -56,16 +56,16 @@ def recover(run: TrainingRun) -> None:
     Raises, on all ranks alike: RanksLost if the only copies of a shard were on failed ranks; StallError if the same step has
     stalled twice although no rank failed.
     """
-    began, before, run.failed = perf_counter(), run.comm.size, time.time()
+    began, before, run.failed_at = perf_counter(), run.comm.size, time.time()
     names, run.lost = list(range(before)), []
-    _find_others(run, names)
+    _regroup(run, names)
     if not run.lost:
-        _require_hope(run)
+        _require_recoverable(run)
     finish_recovery(run, names)
-    run.reporter.recovered(run.lost, before, perf_counter() - began, run.reserve.spares)
+    run.reporter.recovered(run.lost, before, perf_counter() - began, run.membership.spares)
 
 
-def _require_hope(run: TrainingRun) -> None:
+def _require_recoverable(run: TrainingRun) -> None:
     at = run.progress.step
     if run.repeated == at:
         job.adopt(run.comm)
@@ -77,8 +77,8 @@ def finish_recovery(run: TrainingRun, names: list[int]) -> None:
     """Complete a recovery, on surviving and joining ranks, once the surviving ranks have found each other. Start new ranks if
     some are still missing, and rebuild all that depends on the ranks. Collective. names: the former numbers of the ranks.
     """
-    while not _complete(run):
-        _find_others(run, names)
+    while not _replace_missing(run):
+        _regroup(run, names)
     job.adopt(run.comm)
     timeouts.start_watchdog(run.comm)
     run.saver, run.written = run.saver.for_new_group(run.replica, run.comm), 0  # all write a checkpoint due now, unless it exists
@@ -86,15 +86,15 @@ def finish_recovery(run: TrainingRun, names: list[int]) -> None:
     run.reporter.moved(run.comm, run.replica, run.progress)
 
 
-def _complete(run: TrainingRun) -> bool:
+def _replace_missing(run: TrainingRun) -> bool:
     """Start missing ranks. Return False, on all ranks, if another rank failed meanwhile."""
-    if run.options.elastic != "grow" or run.comm.size >= run.reserve.target_size:
+    if run.options.elastic != "grow" or run.comm.size >= run.membership.target_size:
         return True
     with deadlines.collective_deadline("the start of new ranks", RanksLost.exit_code, job.JOIN_TIMEOUT_S):
         return newcomers.spawn_ranks(run)
 
 
-def _find_others(run: TrainingRun, names: list[int]) -> None:
+def _regroup(run: TrainingRun, names: list[int]) -> None:
     """Continue on the living ranks, with spare ranks in the places of failed ones. Move the names of failed ranks to run.lost."""
     with deadlines.collective_deadline("the recovery from a failure", RanksLost.exit_code):
         while True:
@@ -107,7 +107,7 @@ def _find_others(run: TrainingRun, names: list[int]) -> None:
 
 def _shrink(run: TrainingRun) -> list[int]:
     """Continue on the living ranks; return the failed ones."""
-    reserve, made = run.reserve, None
+    reserve, made = run.membership, None
 
     def among_those_that_live() -> tuple[RankState, list[SurvivorReport], list[StepReport]]:
         transport = reserve.training()
@@ -115,7 +115,7 @@ def _shrink(run: TrainingRun) -> list[int]:
         comm = Communicator(transport)
         try:
             reports = comm.allgather_object(SurvivorReport(run.comm.rank, run.replica.decided, _shards(run.replica)))
-            part = _rebuilt(run, comm, reports)
+            part = _rebuild(run, comm, reports)
             old, new = run.replica, part.replica
             return part, reports, old.strategy.hand_over(old.state, new.state, RunTrainer(run, new))
         except (RanksLost, NonFiniteError):
@@ -135,11 +135,11 @@ def _shrink(run: TrainingRun) -> list[int]:
     return failed
 
 
-def _rebuilt(run: TrainingRun, comm: Communicator, reports: list[SurvivorReport]) -> RankState:
+def _rebuild(run: TrainingRun, comm: Communicator, reports: list[SurvivorReport]) -> RankState:
     """Return this rank's part among fewer ranks, at the same step. Collective. `run` stays usable for another attempt."""
     alive, old = {one.rank for one in reports}, run.replica
     _require_shards(run, {rank for report in reports for rank in report.shards})
-    _level(run, reports)
+    _align_step(run, reports)
     histories = comm.allgather_object(dataclasses.asdict(run.progress))
     progress = Progress(**max(histories, key=lambda one: len(one["history"])))
     if old.role.servers and not old.role.lockstep and comm.size == 1:
@@ -169,7 +169,7 @@ def _require_shards(run: TrainingRun, shards: Collection[int]) -> None:
         )
 
 
-def _level(run: TrainingRun, reports: list[SurvivorReport]) -> None:
+def _align_step(run: TrainingRun, reports: list[SurvivorReport]) -> None:
     """Bring this rank to the step of the others: finish a decided step, or undo the changes of an undecided one."""
     replica, at = run.replica, run.progress.step
     if not replica.role.lockstep:  # a failure finds such ranks at the same point: see Strategy.together

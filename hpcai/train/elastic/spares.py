@@ -29,17 +29,17 @@ from hpcai.train.state import transfer
 from hpcai.train.step import train_step
 
 
-class Seat(NamedTuple):
+class Takeover(NamedTuple):
     """The state with which a spare rank continues as a training rank."""
 
-    reserve: Membership
+    membership: Membership
     comm: Communicator
-    told: newcomers.Invitation
+    invitation: newcomers.Invitation
     dataset: Dataset
     replica: Replica
 
 
-def rehearse(options: Options, dataset: Dataset) -> None:
+def warm_up(options: Options, dataset: Dataset) -> None:
     """Make a step alone, on one sample, and drop its result. That loads the code of model and kernels, which takes half a second.
     Else the others would wait for it: for a spare rank in a recovery, and for a server in the first evaluation.
 
@@ -53,33 +53,33 @@ def rehearse(options: Options, dataset: Dataset) -> None:
             train_step(replica, x, target, samples, 0, 0.0)
 
 
-def stand_by(options: Options, dataset: Dataset, reserve: Membership) -> Seat:
+def stand_by(options: Options, dataset: Dataset, reserve: Membership) -> Takeover:
     """Wait until this rank is needed, and return its state. If the run ends first, the process exits here."""
     handlers.ignore(signal.Signals[f"SIG{name}"] for name in (*options.signals, "INT"))  # training ranks handle signals for all
     timeouts.survive_timeouts()
     while not reserve.run_ended():
         with deadlines.collective_deadline("the recovery from a failure", RanksLost.exit_code):
-            seat = _recovered(reserve, dataset)
+            seat = _join_recovery(reserve, dataset)
         if seat is not None:
             return seat
     raise SystemExit(deadlines.quit())
 
 
-def _recovered(reserve: Membership, dataset: Dataset) -> Seat | None:
+def _join_recovery(reserve: Membership, dataset: Dataset) -> Takeover | None:
     """Return this rank's place among the training ranks after a failure; None if it stays spare."""
     while True:
         reserve.shrink()
-        if not _stood_aside(reserve):
+        if not _attend_shrink(reserve):
             continue
         if not reserve.spares_needed:
             return None
-        seat = run_and_vote(reserve.world, lambda: _seat(reserve, dataset), reserve.given_up)
+        seat = run_and_vote(reserve.world, lambda: _take_over(reserve, dataset), reserve.given_up)
         if seat is not None:
             reserve.spares -= reserve.spares_needed
             return seat[0]
 
 
-def _stood_aside(reserve: Membership) -> bool:
+def _attend_shrink(reserve: Membership) -> bool:
     """Take part while the training ranks leave out failed ranks. Return whether no further rank failed meanwhile."""
 
     def counted() -> None:
@@ -90,13 +90,13 @@ def _stood_aside(reserve: Membership) -> bool:
     return run_and_vote(reserve.world, counted, reserve.given_up) is not None
 
 
-def _seat(reserve: Membership, dataset: Dataset) -> Seat | None:
+def _take_over(reserve: Membership, dataset: Dataset) -> Takeover | None:
     """Return a place among the training ranks; None if this rank is not needed. Raises: RankFailed."""
     transport = reserve.with_spares()
     if transport is None:
         return None
     comm = Communicator(transport)
-    return Seat(reserve, comm, *newcomers.join(comm, dataset))
+    return Takeover(reserve, comm, *newcomers.join(comm, dataset))
 
 
 def _end(reserve: Membership) -> None:

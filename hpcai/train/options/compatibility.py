@@ -220,7 +220,7 @@ def _check_numbers(options: Options) -> None:
 def _check_numbers_on_mesh(options: Options, axes: Sizes) -> None:
     """Raise UsageError for numbers that do not fit the number of data-parallel ranks."""
     batch, workers = options.batch, strategies.workers(options, axes.dp)
-    if strategies.pushes(options) and axes.dp <= options.servers:
+    if strategies.has_servers(options) and axes.dp <= options.servers:
         raise UsageError(
             f"--strategy {options.strategy} with {counted(options.servers, 'server')} needs workers too: start "
             f"{counted(options.servers + 1, 'rank')} at least, not {axes.dp}, or give fewer --servers"

@@ -23,7 +23,7 @@ from hpcai.train.options.options import RENAMED, Options, flag
 
 def _strategy_taking(option: str) -> Requirements:
     """Return the condition that --strategy names a strategy which this option configures."""
-    names = allowed(tuple(strategies.taking(option))).words
+    names = allowed(tuple(strategies.affected_by(option))).words
     return {"strategy": Allowed(lambda strategy: option in strategies.row(strategy).options, names)}
 
 

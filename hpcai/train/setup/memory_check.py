@@ -115,7 +115,7 @@ def _bytes_by_use(options: Options, elements: int, largest: int, axes: meshes.Si
         "optimizer": state_shard * (states * computed_size + 4 * half),  # with the master copy
         "buffers": local * 4 * half * ((zero < 3) + (zero < 2)),  # f32 copies of 16-bit parameters and gradients
         "compression": local * (4 * has_residuals + 8 * (options.compress == "reproducible")),
-        "strategy": local * computed_size * strategies.arrays_kept(options),
+        "strategy": local * computed_size * strategies.extra_arrays(options),
         "copies of shards": local / dp * (states + 1) * computed_size * bool(options.redundancy and zero and dp > 1),
         "initial values": local * computed_size * (zero > 2) + min(largest, local) * 8,  # drawn in f64, an array at a time
     }

@@ -43,7 +43,7 @@ def rebuild_replica(
 def options_for_ranks(options: Options, ranks: int) -> Options:
     """Return the options for this number of ranks: at least one rank is a worker, and a single rank needs no parameter server."""
     options = dataclasses.replace(options, mesh="")
-    if not strategies.pushes(options):
+    if not strategies.has_servers(options):
         return options
     if ranks == 1:
         return dataclasses.replace(options, strategy="sync", redundancy=0)

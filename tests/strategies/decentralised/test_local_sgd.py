@@ -6,7 +6,7 @@ import pytest
 from hpcai.comm import threads
 from hpcai.core.arena import layout
 from hpcai.data import sharding
-from hpcai.strategies.decentralised.local_sgd import fragmented
+from hpcai.strategies.decentralised.local_sgd import fragment_layout
 from hpcai.strategies.decentralised.replicas import DivergedReplicas
 from hpcai.strategies.strategy import get_state
 from hpcai.train.replica import new_replica
@@ -120,7 +120,7 @@ def test_streaming_is_what_ten_lines_in_one_process_say(tmp_path, every, count, 
     def gradient(rank, params, step):
         return of_softmax(dataset, where, params, step, rank, ranks)
 
-    cuts = fragmented(where, count)[1]
+    cuts = fragment_layout(where, count)[1]
     wanted = reference(start, gradient, ranks, steps, lr, every, cuts, delay, alpha, 0.7, 0.9)
     for (*_, mine), own in zip(found, wanted, strict=True):
         np.testing.assert_allclose(mine, own, rtol=1e-9, atol=1e-12)
@@ -129,7 +129,7 @@ def test_streaming_is_what_ten_lines_in_one_process_say(tmp_path, every, count, 
 @pytest.mark.parametrize("count", [1, 2, 3, 5, 16])
 def test_fragments_cover_the_arrays_once_and_are_nearly_equal(count):
     where = layout({"weight": (784, 64), "bias": (64,), "scores": (64, 10), "last": (10,)})
-    cut, found = fragmented(where, count)
+    cut, found = fragment_layout(where, count)
     assert [0, *(one.stop for one in found)] == [*(one.start for one in found), where.size]
     assert max(one.stop - one.start for one in found) <= 1.1 * where.size / count
     assert sum(slot.stop - slot.start for slot in cut.slots) == sum(slot.stop - slot.start for slot in where.slots)
@@ -138,4 +138,4 @@ def test_fragments_cover_the_arrays_once_and_are_nearly_equal(count):
 
 def test_fragments_are_whole_rows_so_that_there_are_no_more_than_rows():
     where = layout({"weight": (3, 64), "scalar": ()})
-    assert fragmented(where, 900)[1] == [slice(0, 64), slice(64, 128), slice(128, 192), slice(192, where.size)]
+    assert fragment_layout(where, 900)[1] == [slice(0, 64), slice(64, 128), slice(128, 192), slice(192, where.size)]

@@ -14,7 +14,7 @@ from hpcai.optim.optimizers import Optimizer
 from hpcai.parallel.zero import WholeGradients
 from hpcai.strategies import sync_points
 from hpcai.strategies.decentralised import push_sum
-from hpcai.strategies.decentralised.messages import Passing
+from hpcai.strategies.decentralised.messages import GossipChannel
 from hpcai.train import run
 from hpcai.train.builders import parts as build
 from hpcai.train.loop import fit
@@ -32,14 +32,14 @@ def test_the_sum_by_weight_is_kept_however_often_each_rank_gives(ranks):
     def program(comm):
         drawn = np.random.default_rng(comm.rank)
         params = drawn.normal(size=50)
-        before, passing, least = params.copy(), Passing(comm, params), 1.0
+        before, passing, least = params.copy(), GossipChannel(comm, params), 1.0
         for _ in range(2):  # a second meeting finds nothing left of the first
             passing.begin()
             for _ in range(drawn.integers(60)):
-                passing.still.set()
-                passing.move()
-                passing.take()
-                passing.give()
+                passing.paused.set()
+                passing.progress()
+                passing.absorb()
+                passing.send_half()
                 least = min(least, passing.weight)
                 time.sleep(drawn.uniform(0, 0.002))
             passing.end()

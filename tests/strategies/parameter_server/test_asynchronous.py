@@ -43,15 +43,15 @@ def logs(monkeypatch):
     take, answer, update = Server.take, Server.answer, Server._update
 
     def taking(server, worker, word):
-        found[server.who.comm.rank].append(("took", worker, word.step))
+        found[server.cluster.comm.rank].append(("took", worker, word.step))
         take(server, worker, word)
 
     def answering(server, worker, task):
-        found[server.who.comm.rank].append(("answered", worker, task.step))
+        found[server.cluster.comm.rank].append(("answered", worker, task.step))
         answer(server, worker, task)
 
     def updating(server, word):
-        found[server.who.comm.rank].append(("rate", None, word.rate))
+        found[server.cluster.comm.rank].append(("rate", None, word.rate))
         update(server, word)
 
     monkeypatch.setattr(Server, "take", taking)

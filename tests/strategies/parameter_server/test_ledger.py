@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from hpcai.parallel.zero import Piece
-from hpcai.strategies.parameter_server.ledger import BatchPart, Ledger, PartMetrics, merged
+from hpcai.strategies.parameter_server.ledger import BatchPart, Ledger, PartMetrics, merge_ledgers
 
 SIZE, STEPS, PARTS = 60, 3, 4
 
@@ -27,17 +27,17 @@ def test_failures_neither_lose_nor_repeat_a_gradient(seed):
     for last in (False, False, False, True):
         pieces = cut(rng, rng.choice([1, 2, 3]))
         applied = {server: {} for server in pieces}
-        for task in ledger.left():
+        for task in ledger.remaining():
             figures[task] = PartMetrics(rng.random(), 1.0)
             for server, own in pieces.items():
                 if last or rng.random() < 0.6:
-                    for piece in ledger.lacking(task, own):
+                    for piece in ledger.missing(task, own):
                         assert piece.shard.stop - piece.shard.start == piece.flat.stop - piece.flat.start
                         counts[task.step - 5, task.part, piece.flat] += 1
                     applied[server][task] = figures[task]
         fresh = Ledger()
-        fresh.take(json.loads(json.dumps(merged(ledger, applied, pieces).told())))
+        fresh.load_json(json.loads(json.dumps(merge_ledgers(ledger, applied, pieces).to_json())))
         ledger = fresh
     assert (counts == 1).all()
-    assert not list(ledger.left())
+    assert not list(ledger.remaining())
     assert ledger.done == {BatchPart(5 + i, part): figures[BatchPart(5 + i, part)] for i in range(STEPS) for part in range(PARTS)}

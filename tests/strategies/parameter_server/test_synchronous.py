@@ -8,7 +8,7 @@ import pytest
 from hpcai.comm import threads
 from hpcai.errors import NonFiniteError, UsageError
 from hpcai.parallel.zero import WholeGradients
-from hpcai.strategies.parameter_server.pushes import divided
+from hpcai.strategies.parameter_server.pushes import divide_buckets
 from hpcai.train.builders import parts
 from hpcai.train.checkpoints import resume
 from hpcai.train.replica import new_replica
@@ -62,7 +62,7 @@ def test_servers_alone_keep_the_optimizer_and_workers_alone_have_samples(tmp_pat
 @pytest.mark.parametrize("servers", [1, 2, 3, 7])
 def test_buckets_are_divided_without_gap_or_overlap(servers):
     buckets = [slice(1008, 1616), slice(16, 1008), slice(0, 16)]
-    found = divided(buckets, servers)
+    found = divide_buckets(buckets, servers)
     for i, bucket in enumerate(buckets):
         pieces = [pieces[i] for pieces in found]
         assert [bucket.start, *(one.stop for one in pieces)] == [*(one.start for one in pieces), bucket.stop]

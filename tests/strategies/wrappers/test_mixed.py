@@ -11,6 +11,6 @@ def test_good_steps_are_counted_anew_after_each_change_of_the_scale(monkeypatch)
     monkeypatch.setattr(mixed, "GROW_AFTER", 3)
     state, scales = mixed.Mixed(SimpleNamespace(buffers=SimpleNamespace(stored=np.zeros(1, np.float16))), scale=8.0), []
     for step, finite in enumerate([True, True, False, *[True] * 6]):
-        assert state.settle(finite, step) == finite
+        assert state.adapt_scale(finite, step) == finite
         scales.append(state.scale)
     assert scales == [8, 8, 4, 4, 4, 8, 8, 8, 16]

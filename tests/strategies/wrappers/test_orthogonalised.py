@@ -8,7 +8,7 @@ from hpcai.optim import optimizers, orthogonal
 from hpcai.parallel import matrices
 from hpcai.parallel.matrices import Elements, HiddenMatrix
 from hpcai.strategies.strategy import Segment
-from hpcai.strategies.wrappers.orthogonalised import divided
+from hpcai.strategies.wrappers.orthogonalised import split_segments
 from hpcai.train.builders import parts
 from hpcai.train.options import parser
 from hpcai.train.setup import data
@@ -114,7 +114,7 @@ def test_places_are_divided_between_matrices_and_the_rest():
         Segment(*[slice(0, 20)] * 3, slice(0, 20)),
         Segment(slice(100, 120), slice(20, 40), slice(20, 40), slice(20, 40)),
     ]
-    inside, rest = divided(places, found)
+    inside, rest = split_segments(places, found)
     assert inside == [
         {Elements(0, 0, 4): Segment(*[slice(16, 20)] * 4), Elements(0, 4, 8): Segment(slice(100, 104), *[slice(20, 24)] * 3)},
         {Elements(1, 8, 16): Segment(slice(112, 120), *[slice(32, 40)] * 3)},

@@ -39,5 +39,5 @@ def test_there_is_none_where_memory_is_short(tmp_path, monkeypatch):
     monkeypatch.setattr(spares, "new_replica", lambda *arguments: made.append(arguments))
     for free, rehearsed in ((1 << 40, 1), (1 << 10, 1)):
         monkeypatch.setattr(memory_check, "pools", lambda free=free: [memory_check.MemoryPool("here", "here", free)])
-        spares.rehearse(chosen, dataset)
+        spares.warm_up(chosen, dataset)
         assert len(made) == rehearsed
