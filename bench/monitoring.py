@@ -20,7 +20,7 @@ from bench.versions import interval
 from hpcai.monitor import energy
 from hpcai.monitor.event import Wait
 from hpcai.monitor.prometheus import WRITE_S, Prometheus
-from hpcai.train.reporting.comparing import INTERVAL_S, RankStats
+from hpcai.train.reporting.rank_stats import INTERVAL_S, RankStats
 
 BLOCK = 20
 """Steps with, and then without the sink."""

@@ -18,8 +18,8 @@ from torch.distributed import ReduceOp, Work
 
 from hpcai.comm.background import outstanding
 from hpcai.comm.communicator import Communicator
-from hpcai.torch import background, folds
-from hpcai.torch.meeting import monitored_barrier
+from hpcai.torch import background, reductions
+from hpcai.torch.barrier import monitored_barrier
 from hpcai.torch.tensors import array, contiguous, flatten, is_viewable, require_count, require_cpu, unflatten_into
 from hpcai.torch.work import COMPLETED, TO_ALL, CompletedWork, PointToPoint
 
@@ -115,11 +115,11 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
     def _allreduce(self, tensors: Tensors, op: Any) -> None:
         for x in tensors:
             if x.is_sparse:
-                folds.reduce_sparse(self.enter(), x, op)
+                reductions.reduce_sparse(self.enter(), x, op)
             elif is_viewable(x):
-                folds.reduce(self.enter(), x, op)
+                reductions.reduce(self.enter(), x, op)
             else:
-                self._in_place(x, lambda buffer: folds.reduce(self.enter(), buffer, op))
+                self._in_place(x, lambda buffer: reductions.reduce(self.enter(), buffer, op))
 
     def submit(self, call: Callable[[], Any], tensors: Any) -> Work:
         """Run a call that writes `tensors`, and return its handle. Across nodes the call overlaps with computation."""
@@ -131,7 +131,7 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
     def allreduce_coalesced(self, tensors: Tensors, opts: Any = None) -> Work:
         """Reduce tensors of one dtype by one call."""
         joined = flatten(tensors)
-        folds.reduce(self.enter(), joined, opts.reduceOp)
+        reductions.reduce(self.enter(), joined, opts.reduceOp)
         unflatten_into(joined, tensors)
         return CompletedWork(list(tensors))
 
@@ -145,7 +145,7 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         """Reduce a tensor to one rank. The other ranks' tensors do not change."""
         for x in tensors:
             total = contiguous(x).clone()
-            folds.reduce(self.enter(), total, opts.reduceOp)
+            reductions.reduce(self.enter(), total, opts.reduceOp)
             if opts.rootRank == self.comm.rank:
                 x.detach().copy_(total)
         return CompletedWork(list(tensors))
@@ -221,7 +221,7 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         """Reduce and scatter parts that are given as a list and may differ in length."""
         for output, parts in zip(outputs, inputs, strict=True):
             joined = flatten(parts).clone()
-            folds.reduce(self.enter(), joined, opts.reduceOp)
+            reductions.reduce(self.enter(), joined, opts.reduceOp)
             own_part = joined.split([x.numel() for x in parts])[self.comm.rank]
             output.detach().copy_(own_part.view(output.shape))
         return CompletedWork(list(outputs))
@@ -317,15 +317,15 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         self.enter().alltoall(array(x).reshape(self.comm.size, -1))
 
     def _reduced_part(self, rows: torch.Tensor, op: Any) -> torch.Tensor:
-        if name := folds.kernel_op(rows, op):
+        if name := reductions.kernel_op(rows, op):
             self.enter().reduce_scatter(array(rows), name)
         else:
-            folds.reduce(self.enter(), rows, op)
+            reductions.reduce(self.enter(), rows, op)
         return rows[self.comm.rank]
 
     def _keeps_others(self, rows: torch.Tensor, op: Any) -> bool:
         """Return whether a reduce-scatter leaves the other ranks' rows unchanged: in shared memory, except for short messages."""
-        return self.comm.shares_memory and rows.numel() >= LONG_MESSAGE_ELEMENTS and bool(folds.kernel_op(rows, op))
+        return self.comm.shares_memory and rows.numel() >= LONG_MESSAGE_ELEMENTS and bool(reductions.kernel_op(rows, op))
 
     _allgather_base = all_gather_single
     allgather_into_tensor_coalesced = all_gather_single_coalesced

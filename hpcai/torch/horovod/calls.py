@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import torch
 
 from hpcai.core.text import counted
-from hpcai.torch.horovod.kinds import COLLECTIVES, REDUCE_OPS, Reduction
+from hpcai.torch.horovod.collectives import COLLECTIVES, REDUCE_OPS, Reduction
 from hpcai.torch.horovod.negotiation import HorovodArgumentError, Negotiation, PendingCall
 from hpcai.torch.horovod.process_sets import ProcessSet, global_process_set
 from hpcai.torch.tensors import require_cpu

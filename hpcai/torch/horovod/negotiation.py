@@ -22,7 +22,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.errors import HpcaiError, RankFailed, RankMismatch, StallError, UsageError
 from hpcai.torch.group import ProcessGroupHpcai
 from hpcai.torch.horovod import timeline
-from hpcai.torch.horovod.kinds import HorovodCollective
+from hpcai.torch.horovod.collectives import HorovodCollective
 
 WAITS, POLLS, JOINED = "waits", "looks", "joined"
 """Why a rank meets the others: it waits for a result, polls for a result, or has no more calls of its own."""

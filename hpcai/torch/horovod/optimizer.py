@@ -13,8 +13,8 @@ import torch
 from hpcai.core.text import counted
 from hpcai.torch.compressed import ParameterReducers, by_name
 from hpcai.torch.horovod.calls import Adasum, Average, allreduce_, grouped_allreduce_, reduction
+from hpcai.torch.horovod.collectives import COLLECTIVES, Reduction
 from hpcai.torch.horovod.compression import Compression
-from hpcai.torch.horovod.kinds import COLLECTIVES, Reduction
 from hpcai.torch.horovod.negotiation import HorovodArgumentError
 from hpcai.torch.horovod.process_sets import ProcessSet, global_process_set
 from hpcai.torch.tensors import array, flatten, unflatten_into

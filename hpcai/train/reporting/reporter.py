@@ -39,8 +39,8 @@ from hpcai.train.options.options import Options
 from hpcai.train.replica import Replica
 from hpcai.train.reporting import curve, outputs, trace
 from hpcai.train.reporting import summary as summaries
-from hpcai.train.reporting.comparing import RankStats
 from hpcai.train.reporting.progress_line import ProgressLine
+from hpcai.train.reporting.rank_stats import RankStats
 from hpcai.train.reporting.sinks import Sinks
 from hpcai.train.reporting.stragglers import WaitTimer
 from hpcai.train.state.arrays import whole_layout

@@ -10,7 +10,7 @@ import torch
 from torch.distributed import ReduceOp, ReduceScatterOptions
 
 from hpcai.comm.communicator import Communicator
-from hpcai.torch import folds
+from hpcai.torch import reductions
 from hpcai.torch.group import LONG_MESSAGE_ELEMENTS, ProcessGroupHpcai
 from hpcai.torch.tensors import array, contiguous, flatten, is_viewable, unflatten_into
 
@@ -54,13 +54,13 @@ def allreduce(group: ProcessGroupHpcai, how: Reduction, tensors: Tensors) -> Ten
             for x in batch:
                 adasum(group.enter(), x)
         elif batch[0].is_sparse:
-            folds.reduce_sparse(group.enter(), batch[0], ReduceOp(ReduceOp.SUM))
+            reductions.reduce_sparse(group.enter(), batch[0], ReduceOp(ReduceOp.SUM))
             _scale(batch, 1 / group.comm.size if how.op == "Average" else 1.0)
         elif len(batch) == 1 and is_viewable(batch[0]):
-            folds.reduce(group.enter(), batch[0].detach(), ReduceOp(REDUCE_OPS[how.op]))
+            reductions.reduce(group.enter(), batch[0].detach(), ReduceOp(REDUCE_OPS[how.op]))
         else:
             joined = flatten(batch)
-            folds.reduce(group.enter(), joined, ReduceOp(REDUCE_OPS[how.op]))
+            reductions.reduce(group.enter(), joined, ReduceOp(REDUCE_OPS[how.op]))
             unflatten_into(joined, batch)
     _scale(tensors, how.after)
     return tensors
