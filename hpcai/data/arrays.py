@@ -1,4 +1,4 @@
-"""Arrays as a data set: checks that they belong together, and the values that a model sees."""
+"""Data sets from arrays, DataFrames and objects that produce samples: their checks, and the values that a model sees."""
 
 from __future__ import annotations
 
@@ -21,152 +21,157 @@ from hpcai.errors import DataError
 NamedArrays = dict[str, Array]
 
 LARGE, SMALL = 10, 0.01
-"""Features whose numbers are larger on average, or all smaller, than these are hard to learn from."""
+"""A feature is hard to learn from if its mean magnitude is above LARGE, or its largest magnitude below SMALL."""
 
 MAX_PIXEL = 255
-"""The largest pixel."""
 
 MIN_IMAGE_PIXELS = 16
-"""The least number of pixels by which whole numbers are taken for an image."""
+"""Integer samples count as images only if they have at least this many values."""
 
 MAX_SCALED = 10
-"""The limit for numbers of training rows that are scaled."""
+"""Training data count as already scaled if no magnitude exceeds this."""
 
 SCALED = "bytes are scaled to [-1, 1]"
-"""How a note on that begins."""
+"""The beginning of the note that bytes are scaled."""
 
 MIN_NEGATIVE_FRACTION = 0.2
-"""The share of negative numbers in standardised ones; less of them comes of enlarging or turning an image."""
+"""Samples count as standardised if more of their values are negative. Enlarging or rotating an image produces fewer."""
 
-_SOME = 1024
-"""How many rows are looked at for that."""
+_INSPECTED_ROWS = 1024
+"""The number of rows on which the warning about unscaled features is based."""
+
+_PROBED = 64
+"""Ranks compare about this many rows of their arrays, and this many values of each row."""
 
 
 def array_dataset(name: str, parts: NamedArrays, task: Task | None = None, validation: Validation | None = None) -> Dataset:
-    """Return a data set of arrays by name. name: of the data set, also for errors.
+    """Return a data set of named arrays.
 
-    parts: x_train, x_test: (n, ...) numbers or booleans; y_train, y_test: (n,) numbers, booleans or texts; texts are classes.
-    Bytes (uint8) are scaled to [-1, 1], see _largest_byte; other numbers become f32 as they are, and booleans 0 and 1. task: see
-    targets.py.
-    validation: the share of the training rows that is held out, before anything is measured on them. Instead, `parts` may have
-    x_validation and y_validation, on which nothing is measured either.
-
-    Raises: DataError that names arrays that do not belong together, or a value that a model cannot use.
+    Args:
+        name: the name of the data set, also used in errors.
+        parts: x_train, x_test: (n, ...) numbers or booleans; y_train, y_test: (n,) numbers, booleans or texts, which are classes;
+            optionally x_validation and y_validation. Bytes (uint8) are scaled to [-1, 1], see `_largest_byte`; other numbers
+            become f32 unscaled, and booleans 0 and 1.
+        task: see `make_targets`.
+        validation: the fraction of the training rows to hold out. No scale is ever fitted on validation rows.
+    Raises: DataError that names arrays that do not match, or a value that a model cannot use.
     """
     check_pair(name, {key: parts[key] for key in ("x_train", "y_train")})
     for side in ("test", "validation") if "x_validation" in parts else ("test",):
-        _require_alike(name, parts, side)
-    parts, held = _held_out(parts, task, validation)
+        _require_like_training(name, parts, side)
+    parts, held = _with_validation(parts, task, validation)
     x_train = parts["x_train"]
-    y = _targets(name, parts["y_train"].reshape(-1), parts["y_test"].reshape(-1), task)
+    y = _encode_labels(name, parts["y_train"].reshape(-1), parts["y_test"].reshape(-1), task)
     top = _largest_byte(x_train) if x_train.dtype == np.uint8 else 0
     pixels = not top and _are_pixels(x_train)
-    both = {key: flat_rows(name, key, parts[key]) for key in ("x_train", "x_test")}
-    made = Dataset(
+    flat = {key: flat_rows(name, key, parts[key]) for key in ("x_train", "x_test")}
+    dataset = Dataset(
         name,
-        both["x_train"],
+        flat["x_train"],
         y.train,
-        both["x_test"],
+        flat["x_test"],
         y.test,
         x_train.shape[1:] or (1,),
         y.classes,
         2 / top if top else 1.0,
         -1.0 if top else 0.0,
         y.unit,
-        warnings=(*y.warnings, *(_coarse(x_train, both["x_train"]) or _unscaled(both["x_train"], top, pixels))),
+        warnings=(*y.warnings, *(_rounding_warning(x_train, flat["x_train"]) or _scale_warning(flat["x_train"], top, pixels))),
         notes=(*((f"x: {SCALED} from 0 to {top}",) if top else ()), f"y: {y.description}"),
         encoding={"label": y.encoding}
-        | ({} if top else {"largest": _size(both["x_train"]), "whole": _are_whole(x_train)})
+        | ({} if top else {"largest": _magnitude(flat["x_train"]), "whole": _are_integers(x_train)})
         | ({"pixels": True} if pixels else {}),
     )
-    require_scale(f"{name}: x_test", parts["x_test"], made.scale, made.encoding or {})
-    return split_off_validation(made, held)
+    require_scale(f"{name}: x_test", parts["x_test"], dataset.scale, dataset.encoding or {})
+    return split_off_validation(dataset, held)
 
 
 def _largest_byte(x: Array) -> int:
-    """Return the byte that becomes 1: 255 for pixels; if no training value is above 127, the largest of them."""
+    """Return the byte that is scaled to 1: 255 for pixels, or the largest training value if none is above 127."""
     largest = int(x.max())
     return MAX_PIXEL if largest > MAX_PIXEL // 2 else max(1, largest)
 
 
 def require_scale(where: str, x: Array, scale: float, encoding: Mapping[str, Any]) -> None:
-    """Raise DataError for samples that are in another unit than those for training, as pixels from 0 to 1 beside those to 255.
+    """Raise DataError for samples on another scale than the training samples, such as pixels up to 1 instead of 255.
 
-    where: names the samples; scale, encoding: of the data set for training.
+    where: names the samples in the message; scale, encoding: those of the training data set.
     """
     if not x.size or x.dtype.kind not in "buif":
         return
-    most, top = _size(x), round(2 / scale) if scale != 1 else MAX_PIXEL if encoding.get("pixels") else 0
+    magnitude, top = _magnitude(x), round(2 / scale) if scale != 1 else MAX_PIXEL if encoding.get("pixels") else 0
     largest = top or encoding.get("largest", 1.0 if "columns" in encoding else np.inf)
-    if top > 1 and most > 0 and _are_parts(x, top):
+    if top > 1 and magnitude > 0 and _look_normalized(x, top):
         raise DataError(
             f"{where} has numbers from {x.min():.3g} to {x.max():.3g}, but those for training are whole ones from 0 to {top}; "
             f"give numbers of the same scale{', which hpcai scales itself' if scale != 1 else ''}"
         )
-    fractions = x.dtype == np.uint8 and most > 1 and not encoding.get("whole", True)
+    fractions = x.dtype == np.uint8 and magnitude > 1 and not encoding.get("whole", True)
     if fractions or (largest <= MAX_SCALED and _are_pixels(x) and np.median(x[x > 0]) > MAX_SCALED):
         raise DataError(
-            f"{where} has whole numbers up to {most:.3g}, but those for training {'have fractions and ' * fractions}reach "
+            f"{where} has whole numbers up to {magnitude:.3g}, but those for training {'have fractions and ' * fractions}reach "
             f"{largest:.3g}; give numbers of the same scale{' (if these are, as float32)' * fractions}"
         )
 
 
-def _are_parts(x: Array, top: int) -> bool:
-    """Return whether numbers are parts of `top`, which reach 1 or have fractions, or are standardised: many are negative."""
+def _look_normalized(x: Array, top: int) -> bool:
+    """Return whether values look divided by `top` (they end at 1 or have fractions) or standardised (many are negative)."""
     if x.dtype == np.uint8:
         return False
-    if x.max() <= max(1, top / 50) and ((top > MAX_PIXEL // 2 and x.max() == 1) or not _are_whole(x)):
+    if x.max() <= max(1, top / 50) and ((top > MAX_PIXEL // 2 and x.max() == 1) or not _are_integers(x)):
         return True
     return x.dtype.kind == "f" and bool((x < 0).mean() > MIN_NEGATIVE_FRACTION)
 
 
-def _are_whole(x: Array) -> bool:
-    """Return whether all numbers are whole; a few are looked at first."""
+def _are_integers(x: Array) -> bool:
+    """Return whether all values are integers. The first row is checked first, which mostly decides."""
     return x.dtype.kind != "f" or all(bool((part % 1 == 0).all()) for part in (x[:1], x))
 
 
 def _are_pixels(x: Array) -> bool:
-    """Return whether numbers are pixels, though not bytes."""
+    """Return whether values look like pixels, although they are not uint8."""
     return (
-        prod(x.shape[1:]) >= MIN_IMAGE_PIXELS and bool(x.min() >= 0 and MAX_PIXEL // 2 < x.max() <= MAX_PIXEL) and _are_whole(x)
+        prod(x.shape[1:]) >= MIN_IMAGE_PIXELS
+        and bool(x.min() >= 0 and MAX_PIXEL // 2 < x.max() <= MAX_PIXEL)
+        and _are_integers(x)
     )
 
 
-def _size(x: Array) -> float:
-    """Return the largest distance from 0."""
+def _magnitude(x: Array) -> float:
+    """Return the largest absolute value."""
     return max(abs(float(x.min())), abs(float(x.max())))
 
 
-def _require_alike(name: str, parts: NamedArrays, side: str) -> None:
-    """Raise DataError if x and y of that side do not match each other, or differ from the training rows in shape or kind."""
+def _require_like_training(name: str, parts: NamedArrays, side: str) -> None:
+    """Raise DataError if x and y of a split do not match each other, or differ from the training arrays in shape or dtype."""
     check_pair(name, {f"{kind}_{side}": parts[f"{kind}_{side}"] for kind in "xy"}, least=2 if side == "test" else 1)
     x_train, x = parts["x_train"], parts[f"x_{side}"]
     if x_train.shape[1:] != x.shape[1:]:
-        raise DataError(f"{name}: x_train has rows of shape {x_train.shape[1:]}, x_{side} of {x.shape[1:]}; wanted one shape")
+        raise DataError(f"{name}: x_train has rows of shape {x_train.shape[1:]}, x_{side} of {x.shape[1:]}; expected one shape")
     if (x_train.dtype == np.uint8) != (x.dtype == np.uint8):
         raise DataError(
             f"{name}: x_train is {x_train.dtype}, x_{side} {x.dtype}, but bytes (uint8) are scaled and others are not; "
             "give both the same dtype"
         )
     y_train, y = parts["y_train"], parts[f"y_{side}"]
-    texts = [one.dtype.kind if one.dtype.kind in "US" else "" for one in (y_train, y)]
+    texts = [labels.dtype.kind if labels.dtype.kind in "US" else "" for labels in (y_train, y)]
     if side == "validation" and texts[0] != texts[1]:
-        raise DataError(f"{name}: y_train is {y_train.dtype}, y_{side} is {y.dtype}; wanted texts in both, or numbers in both")
+        raise DataError(f"{name}: y_train is {y_train.dtype}, y_{side} is {y.dtype}; expected texts in both, or numbers in both")
 
 
-def _held_out(parts: NamedArrays, task: Task | None, wanted: Validation | None) -> tuple[NamedArrays, int]:
-    """Return the four arrays, in which rows for validation follow those for testing, and the number of rows for validation."""
+def _with_validation(parts: NamedArrays, task: Task | None, validation: Validation | None) -> tuple[NamedArrays, int]:
+    """Return the training and test arrays, with the validation rows after the test rows, and the number of validation rows."""
     if "x_validation" in parts:
-        return _behind_tests(parts, parts["x_validation"], parts["y_validation"]), len(parts["x_validation"])
-    if wanted is None:
+        return _append_to_test(parts, parts["x_validation"], parts["y_validation"]), len(parts["x_validation"])
+    if validation is None:
         return parts, 0
     labels = parts["y_train"].reshape(-1)
-    train, held = validation_split(len(labels), wanted, None if task == "regression" else labels)
-    found = {f"{key}_train": parts[f"{key}_train"][train] for key in "xy"}
-    return _behind_tests(parts | found, parts["x_train"][held], parts["y_train"][held]), len(held)
+    train, held = validation_split(len(labels), validation, None if task == "regression" else labels)
+    kept = {f"{key}_train": parts[f"{key}_train"][train] for key in "xy"}
+    return _append_to_test(parts | kept, parts["x_train"][held], parts["y_train"][held]), len(held)
 
 
-def _behind_tests(parts: NamedArrays, x: Array, y: Array) -> NamedArrays:
+def _append_to_test(parts: NamedArrays, x: Array, y: Array) -> NamedArrays:
     return {
         "x_train": parts["x_train"],
         "y_train": parts["y_train"],
@@ -176,27 +181,27 @@ def _behind_tests(parts: NamedArrays, x: Array, y: Array) -> NamedArrays:
 
 
 def check_pair(name: str, pair: NamedArrays, least: int = 2) -> None:
-    """Check a pair of x and y: `least` rows or more, one y for each row, finite values of kinds in use. Raises: DataError."""
+    """Check x and y: at least `least` rows, one y for each row, supported dtypes and finite values. Raises: DataError."""
     (x_name, x), (y_name, y) = pair.items()
     one_hot = f"; if rows are one-hot, give {y_name}.argmax(1)" if y.ndim == 2 and y.shape[1] > 1 else ""
-    for key, array, kinds, wanted in ((x_name, x, "buif", "numbers"), (y_name, y, "buifUS", "numbers or texts")):
+    for key, array, kinds, expected in ((x_name, x, "buif", "numbers"), (y_name, y, "buifUS", "numbers or texts")):
         if array.dtype.kind not in kinds:
-            raise DataError(f"{name}: {key} is {str(array.dtype)[:60]}; wanted {wanted}")
+            raise DataError(f"{name}: {key} is {str(array.dtype)[:60]}; expected {expected}")
     if x.ndim < 1 or y.ndim < 1 or len(x) != len(y) or y.size != len(y):
         raise DataError(
             f"{name}: {x_name} of shape {x.shape} and {y_name} of shape {y.shape} do not belong together; "
-            f"wanted (n, ...) and (n,){one_hot}"
+            f"expected (n, ...) and (n,){one_hot}"
         )
     if len(x) < least:
         held_out = ", of which two are for testing" if least > 2 else ""
-        raise DataError(f"{name}: {x_name} has {len(x)} row{'s' * (len(x) != 1)}; wanted {least} at least{held_out}")
+        raise DataError(f"{name}: {x_name} has {len(x)} row{'s' * (len(x) != 1)}; expected at least {least}{held_out}")
     if not prod(x.shape[1:]):
-        raise DataError(f"{name}: {x_name} of shape {x.shape} has no features; wanted at least one number in each row")
+        raise DataError(f"{name}: {x_name} of shape {x.shape} has no features; expected at least one number in each row")
     for key, array in pair.items():
         if array.dtype.kind == "f" and not np.isfinite(array).all():
             where = np.argwhere(~np.isfinite(array))[0]
             raise DataError(
-                f"{name}: {key} has {array[tuple(where)]} in row {where[0]:,} (from 0); wanted finite numbers: "
+                f"{name}: {key} has {array[tuple(where)]} in row {where[0]:,} (from 0); expected finite numbers: "
                 "fill it, or leave its row out"
             )
 
@@ -215,7 +220,7 @@ def flat_rows(name: str, key: str, x: Array) -> Array:
     return rows
 
 
-def _coarse(x: Array, rows: Array) -> tuple[str, ...]:
+def _rounding_warning(x: Array, rows: Array) -> tuple[str, ...]:
     """Return a warning if f32 rounds away differences within features, such as times in seconds since 1970."""
     if rows.dtype != np.float32 or np.can_cast(x.dtype, np.float32):
         return ()
@@ -231,22 +236,22 @@ def _coarse(x: Array, rows: Array) -> tuple[str, ...]:
     )
 
 
-def _unscaled(rows: Array, top: int, pixels: bool) -> tuple[str, ...]:
-    """Return a warning if features are far from 1 in size, as where columns of a table are given as they are. top: of bytes."""
+def _scale_warning(rows: Array, top: int, pixels: bool) -> tuple[str, ...]:
+    """Return a warning if features are far from 1 in size, as the raw columns of a table are. top: see `_largest_byte`."""
     if pixels:
         return (f"x are whole numbers up to {rows.max():.0f}, from which models learn badly; as uint8 hpcai scales them",)
-    some = np.abs(rows[:: -(-len(rows) // _SOME)])
-    mean, most = some.mean(0, np.float64), some.max(0)
+    inspected = np.abs(rows[:: -(-len(rows) // _INSPECTED_ROWS)])
+    mean, largest = inspected.mean(0, np.float64), inspected.max(0)
     if top:
-        faint = (most < top / 50) & (mean > most / 10) & (some.min(0) < most)
-        said = (
+        faint = (largest < top / 50) & (mean > largest / 10) & (inspected.min(0) < largest)
+        warning = (
             f"x has features that hardly differ beside others ({np.count_nonzero(faint):,} of {rows.shape[1]:,}), since all "
             f"bytes from 0 to {top} are scaled alike; if x is no image, subtract each feature's mean and divide by its deviation"
         )
-        return (said,) if faint.any() else ()
+        return (warning,) if faint.any() else ()
     if rows.dtype != np.float32:
         return ()
-    far = (mean > LARGE) | ((most < SMALL) & (most > 0))
+    far = (mean > LARGE) | ((largest < SMALL) & (largest > 0))
     if not far.any():
         return ()
     return (
@@ -255,33 +260,36 @@ def _unscaled(rows: Array, top: int, pixels: bool) -> tuple[str, ...]:
     )
 
 
-def _targets(name: str, train: Array, test: Array, task: Task | None) -> Targets:
+def _encode_labels(name: str, train: Array, test: Array, task: Task | None) -> Targets:
     try:
-        found = (
-            _named(train, test, task) if train.dtype.kind in "US" or test.dtype.kind in "US" else make_targets(train, test, task)
+        targets = (
+            _text_targets(train, test, task)
+            if train.dtype.kind in "US" or test.dtype.kind in "US"
+            else make_targets(train, test, task)
         )
-        if task is None and not found.classes and make_targets(train, train).classes:
+        if task is None and not targets.classes and make_targets(train, train).classes:
             raise DataError(
-                "y_train alone would be classes, but with y_test it is a quantity; give --task classification or regression"
+                "y_train alone would be classes, but with y_test it is a regression target; "
+                "give --task classification or regression"
             )
-        if found.classes and not np.isin(found.test, found.train).any():
-            raise DataError(f"y_test has none of y_train's classes ({found.description}); do both number the classes alike?")
-        return found
+        if targets.classes and not np.isin(targets.test, targets.train).any():
+            raise DataError(f"y_test has none of y_train's classes ({targets.description}); do both number the classes alike?")
+        return targets
     except DataError as error:
         raise DataError(f"{name}: {error}") from None
 
 
-def _named(train: Array, test: Array, task: Task | None) -> Targets:
-    """Return targets of texts, which are classes. Raises: DataError if one array has numbers, or if `task` is regression."""
+def _text_targets(train: Array, test: Array, task: Task | None) -> Targets:
+    """Encode texts as classes. Raises: DataError if one array has numbers, or if `task` is regression."""
     if task == "regression" or {train.dtype.kind, test.dtype.kind} - {"U", "S"}:
         raise DataError(
-            f"y_train is {train.dtype}, y_test {test.dtype}; texts are classes: wanted texts in both, or numbers in both"
+            f"y_train is {train.dtype}, y_test {test.dtype}; texts are classes: expected texts in both, or numbers in both"
         )
-    values, labels = np.unique(np.concatenate([_texts(train), _texts(test)]), return_inverse=True)
+    values, labels = np.unique(np.concatenate([_as_unicode(train), _as_unicode(test)]), return_inverse=True)
     return class_targets(labels[: len(train)], labels[len(train) :], values.tolist())
 
 
-def _texts(y: Array) -> Array:
+def _as_unicode(y: Array) -> Array:
     """Return an array of texts as Unicode. Raises: DataError for values that are not texts."""
     try:
         if y.dtype.kind == "S":
@@ -291,13 +299,6 @@ def _texts(y: Array) -> Array:
         return y
     except UnicodeDecodeError as error:
         raise DataError(f"y has a text that is not Unicode ({error.reason}); write texts as str") from None
-
-
-# Data sets from a program's own objects: arrays, or objects that hand out samples.
-
-
-_SAMPLED = 64
-"""About how many rows, and values of each, ranks compare."""
 
 
 def from_arrays(
@@ -314,16 +315,16 @@ def from_arrays(
 
     Args:
         x: (n, ...) numbers or booleans. Bytes (uint8) are scaled to [-1, 1]; other numbers become f32 as they are.
-        y: (n,) labels or quantities: numbers, booleans or texts.
+        y: (n,) classes or regression targets: numbers, booleans or texts.
         x_test, y_test: the same for testing. Without them a fixed fifth of the rows is for testing, and n must be 10 or more.
-        task: "classification" or "regression". Without it texts, and whole numbers with few different values, are classes.
+        task: "classification" or "regression". By default texts, and integers with few different values, are classes.
         name: the name of the data set in a run's output and in errors.
-        validation: (x, y) for validation; or hpcai.data.validation.Validation(fraction, seed), the share of the rows for training
+        validation: (x, y) for validation; or hpcai.data.validation.Validation(fraction, seed), the fraction of the training rows
             to hold out, as `fit` does with its option `validation`.
     Raises: DataError that names arrays that do not belong together, or a value that a model cannot use.
 
-    >>> found = from_arrays(np.arange(40.0).reshape(20, 2), np.arange(20) % 2)
-    >>> found.x_train.shape, found.x_test.shape, found.classes
+    >>> data = from_arrays(np.arange(40.0).reshape(20, 2), np.arange(20) % 2)
+    >>> data.x_train.shape, data.x_test.shape, data.classes
     ((16, 2), (4, 2), 2)
     """
     if (x_test is None) != (y_test is None):
@@ -331,29 +332,29 @@ def from_arrays(
     columns = column_names(x)
     pair = {"x": as_array(name, "x", x), "y": as_array(name, "y", y)}
     held = validation if isinstance(validation, Validation) else None
-    theirs = {} if held is validation else _pair(name, validation, columns or ())
+    validation_arrays = {} if held is validation else _validation_arrays(name, validation, columns or ())
     if x_test is not None:
         tests = {"x_test": as_array(name, "x_test", x_test, columns or ()), "y_test": as_array(name, "y_test", y_test)}
         parts = {"x_train": pair["x"], "y_train": pair["y"], **tests}
-        return _named_columns(array_dataset(name, parts | theirs, task, held), columns)
+        return _with_column_names(array_dataset(name, parts | validation_arrays, task, held), columns)
     check_pair(name, pair, least=10)
     train, test = hold_out(len(pair["x"]))
     parts = {f"{key}_{side}": array[index] for side, index in (("train", train), ("test", test)) for key, array in pair.items()}
-    return _named_columns(array_dataset(name, parts | theirs, task, held), columns)
+    return _with_column_names(array_dataset(name, parts | validation_arrays, task, held), columns)
 
 
-def _named_columns(made: Dataset, columns: list[str] | None) -> Dataset:
-    """Return the data set, whose description has the names of the columns, if there are any and not too many."""
+def _with_column_names(dataset: Dataset, columns: list[str] | None) -> Dataset:
+    """Return the data set with the column names in its encoding, if there are any and not too many."""
     if columns is None or len(columns) > MAX_ENCODED_COLUMNS:
-        return made
-    return made._replace(encoding=(made.encoding or {}) | {"names": columns})
+        return dataset
+    return dataset._replace(encoding=(dataset.encoding or {}) | {"names": columns})
 
 
-def _pair(name: str, validation: Any, columns: Sequence[str]) -> dict[str, Any]:
+def _validation_arrays(name: str, validation: Any, columns: Sequence[str]) -> dict[str, Any]:
     """Return x_validation and y_validation by name. Raises: DataError if `validation` is not a pair."""
     if not isinstance(validation, (tuple, list)) or len(validation) != 2:
         raise DataError(
-            f"{name}: validation wants a pair (x, y), or hpcai.data.validation.Validation(fraction, seed), got "
+            f"{name}: validation must be a pair (x, y), or hpcai.data.validation.Validation(fraction, seed), got "
             f"{type(validation).__name__}"
         )
     x, y = validation
@@ -364,9 +365,10 @@ def _pair(name: str, validation: Any, columns: Sequence[str]) -> dict[str, Any]:
 
 
 def as_samples(name: str, x: Any, encoding: dict[str, Any]) -> Array:
-    """Return samples to be predicted as an array, with the columns of training in their order. encoding: of the data set.
+    """Return samples to be predicted as an array, with the columns in the order of training. encoding: of the training data.
 
-    Warns of an array for a model of a table unless it is f32, as features are: columns as they are would be taken for features.
+    For a model of a table an array counts as standardised features, which are f32. Another dtype suggests raw columns, and gives
+    a warning.
     """
     if encoding.get("columns") and getattr(x, "dtype", None) != np.float32:
         warnings.warn(f"{name}: x is taken for standardised features; give the table's own columns as a DataFrame", stacklevel=5)
@@ -374,45 +376,45 @@ def as_samples(name: str, x: Any, encoding: dict[str, Any]) -> Array:
 
 
 def is_frame(value: Any) -> bool:
-    """Return whether the value is a DataFrame, as of pandas or polars."""
+    """Return whether the value is a DataFrame of pandas, polars or the like."""
     return hasattr(value, "columns") and hasattr(value, "__getitem__")
 
 
 def column_names(value: Any) -> list[str] | None:
-    """Return the names of the columns of a DataFrame; None for other values, and for columns that are only numbered."""
+    """Return the column names of a DataFrame; None for other values, and for columns that are only numbered."""
     if not is_frame(value):
         return None
-    names = [str(one) for one in value.columns]
-    return None if names == _numbered(names) or len(set(names)) < len(names) else names
+    names = [str(column) for column in value.columns]
+    return None if names == _default_names(names) or len(set(names)) < len(names) else names
 
 
-def _numbered(columns: Sequence[Any]) -> list[str]:
+def _default_names(columns: Sequence[Any]) -> list[str]:
     """Return the names that pandas gives to columns without names."""
     return [str(i) for i in range(len(columns))]
 
 
 def as_array(name: str, key: str, value: Any, columns: Sequence[str] | None = None) -> Array:
-    """Return the value as an array. columns: the names of the columns that are wanted, in this order, if the value is a
-    DataFrame; () for columns that are only numbered, None for all columns as they are.
+    """Return the value as an array. columns: for a DataFrame, the columns to take, in order; () for columns that are only
+    numbered, None for all columns as they are.
 
-    Raises: DataError for masked values, rows of different lengths, what numpy cannot take, and columns that are missing.
+    Raises: DataError for masked values, rows of different lengths, missing columns, and values that numpy cannot convert.
     """
     if columns is not None and is_frame(value):
-        theirs = {str(one): one for one in value.columns}
-        wanted = [*columns] or _numbered(value.columns)
-        lacking = [one for one in wanted if one not in theirs]
-        if columns and lacking and column_names(value) is not None:
+        by_name = {str(column): column for column in value.columns}
+        required = [*columns] or _default_names(value.columns)
+        missing = [column for column in required if column not in by_name]
+        if columns and missing and column_names(value) is not None:
             raise DataError(
-                f"{name}: {key} has no column {printable(lacking[0])!r}, which the rows for training have; its columns are "
-                f"{list_columns([*theirs])}"
+                f"{name}: {key} has no column {printable(missing[0])!r}, which the rows for training have; its columns are "
+                f"{list_columns([*by_name])}"
             )
-        if not lacking and [*theirs] != wanted:
-            value = value[[theirs[one] for one in wanted]]
+        if not missing and [*by_name] != required:
+            value = value[[by_name[column] for column in required]]
     if isinstance(value, np.ma.MaskedArray) and np.ma.is_masked(value):
-        raise DataError(f"{name}: {key} has masked values; wanted is a value in each place: fill them or leave their rows out")
+        raise DataError(f"{name}: {key} has masked values; fill them or leave their rows out")
     try:
-        found = np.asarray(value)
-        return found if found.dtype.kind != "O" else _of_objects(found)
+        array = np.asarray(value)
+        return array if array.dtype.kind != "O" else _from_objects(array)
     except (TypeError, ValueError, RuntimeError) as error:
         raise DataError(f"{name}: {key} is {type(value).__name__}, not an array, nor rows of one length: {error}") from None
 
@@ -420,40 +422,40 @@ def as_array(name: str, key: str, value: Any, columns: Sequence[str] | None = No
 def from_samples(
     train: Samples, test: Samples, *, classes: int = 0, name: str = "samples", validation: Samples | None = None
 ) -> Dataset:
-    """Return a data set of objects with `__len__` and `take(index)`, which hand out samples.
+    """Return a data set of objects with `__len__` and `take(index)`, which produce samples on request.
 
     Args:
-        train, test, validation: see samples.Samples. Every rank has its own objects, and asks them for its share of each batch.
-        classes: the number of classes if targets are classes, numbered from 0; 0 if targets are quantities.
+        train, test, validation: see Samples. Every rank has its own objects, and asks them for its shard of each batch.
+        classes: the number of classes, which are numbered from 0; 0 for regression.
         name: the name of the data set in a run's output and in errors.
     Raises: DataError for an object without these methods or without samples, or whose first sample does not fit the protocol.
     """
     named = {"train": train, "test": test} | ({} if validation is None else {"validation": validation})
     for side, samples in named.items():
         if not hasattr(samples, "take") or not hasattr(samples, "__len__"):
-            raise DataError(f"{name}: {side} is {type(samples).__name__}; wanted is an object with __len__ and take(index)")
+            raise DataError(f"{name}: {side} is {type(samples).__name__}; expected an object with __len__ and take(index)")
         if not len(samples):
-            raise DataError(f"{name}: {side} has no samples; wanted is one at least")
+            raise DataError(f"{name}: {side} has no samples; expected at least one")
     x, _ = take_samples((train, test), np.zeros(1, np.int64), np.float64)
     rows, labels = np.zeros((0, int(np.prod(x.shape[1:])))), np.zeros(0, np.int64)
     return Dataset(name, rows, labels, rows, labels, x.shape[1:], classes, samples=tuple(named.values()))
 
 
 def require_same(comm: Any, data: Any, advice: str) -> None:
-    """Raise DataError on all ranks if a rank has other arrays than rank 0, judged by some of their rows. Collective.
+    """Raise DataError on all ranks if a rank's arrays differ from rank 0's, judged by some of their rows. Collective.
 
-    comm: a Communicator; data: arrays in a tuple, list, dict or Dataset, or None in their place on other ranks than 0. Objects
-    that hand out samples, and functions, are not compared.
+    comm: a Communicator; data: arrays in a tuple, list, dict or Dataset; ranks other than 0 may have None in their place.
+    Functions and objects that produce samples are not compared.
     """
     if comm.size == 1:
         return
-    first, own = comm.on_root(lambda: _sample(data)), _sample(data)
-    differs = comm.allgather_object(bool(first) and any(rows for rows, _ in own) and not _alike(first, own))
+    first, own = comm.on_root(lambda: _probes(data)), _probes(data)
+    differs = comm.allgather_object(bool(first) and any(rows for rows, _ in own) and not _probes_match(first, own))
     if any(differs):
         raise DataError(f"rank {differs.index(True)} has other arrays than rank 0; {advice}")
 
 
-def _sample(data: Any) -> list[tuple[int, Array]]:
+def _probes(data: Any) -> list[tuple[int, Array]]:
     """Return the length and some values of each array; an empty list if there are none that can be compared."""
     if isinstance(data, Dataset):
         data = () if data.samples else (data.x_train, data.y_train, data.x_test, data.y_test)
@@ -462,42 +464,44 @@ def _sample(data: Any) -> list[tuple[int, Array]]:
     if not isinstance(data, (tuple, list)):
         return []
     try:
-        return [_some(one) for one in data]
-    except (TypeError, ValueError, RuntimeError):  # no arrays, or such as from_arrays refuses
+        return [_probe(array) for array in data]
+    except (TypeError, ValueError, RuntimeError):  # not arrays, or arrays that from_arrays rejects
         return []
 
 
-def _some(value: Any) -> tuple[int, Array]:
-    """Return the length of an array, and some values of some rows. Raises: TypeError for what is no array."""
+def _probe(value: Any) -> tuple[int, Array]:
+    """Return the length of an array, and some values of some rows. Raises: TypeError if the value is not an array."""
     rows = 0 if value is None else len(value)
     if not rows:
         return 0, np.zeros(0)
     if not isinstance(value, (tuple, list)) and not hasattr(value, "__array__"):
         raise TypeError(type(value).__name__)
-    value = getattr(value, "iloc", value)  # of pandas, by place
-    some = [np.asarray(value[at : at + 1]).reshape(-1) for at in range(0, rows, max(1, rows // _SAMPLED))]
-    found = np.concatenate([row[:: max(1, len(row) // _SAMPLED)] for row in some])
-    return rows, found.astype(str) if found.dtype.kind in "OS" else found
+    value = getattr(value, "iloc", value)  # pandas selects by position only with iloc
+    picked = [
+        np.asarray(value[row_number : row_number + 1]).reshape(-1) for row_number in range(0, rows, max(1, rows // _PROBED))
+    ]
+    values = np.concatenate([row[:: max(1, len(row) // _PROBED)] for row in picked])
+    return rows, values.astype(str) if values.dtype.kind in "OS" else values
 
 
-def _alike(one: list[tuple[int, Array]], other: list[tuple[int, Array]]) -> bool:
-    """Return whether two samples are equal, but for rounding, which differs between processors."""
-    if [rows for rows, _ in one] != [rows for rows, _ in other]:
+def _probes_match(first: list[tuple[int, Array]], second: list[tuple[int, Array]]) -> bool:
+    """Return whether two ranks' probes are equal except for rounding, which differs between processors."""
+    if [rows for rows, _ in first] != [rows for rows, _ in second]:
         return False
-    for (_, ours), (_, theirs) in zip(one, other, strict=True):
-        if ours.shape != theirs.shape or ours.dtype.kind != theirs.dtype.kind:
+    for (_, left), (_, right) in zip(first, second, strict=True):
+        if left.shape != right.shape or left.dtype.kind != right.dtype.kind:
             return False
-        close = np.sqrt(np.finfo(ours.dtype).eps) if ours.dtype.kind == "f" else 0
-        if not (np.allclose(ours, theirs, close, close, equal_nan=True) if close else (ours == theirs).all()):
+        tolerance = np.sqrt(np.finfo(left.dtype).eps) if left.dtype.kind == "f" else 0
+        if not (np.allclose(left, right, tolerance, tolerance, equal_nan=True) if tolerance else (left == right).all()):
             return False
     return True
 
 
-def _of_objects(found: Array) -> Array:
-    """Return an array of objects, as pandas makes them, as texts, booleans or f64 if all of it is one kind; else unchanged."""
-    kinds = {type(one) for one in found.flat}
+def _from_objects(objects: Array) -> Array:
+    """Convert an array of objects, as pandas makes them, to texts, booleans or f64 if all are of that kind."""
+    kinds = {type(element) for element in objects.flat}
     if kinds == {str}:
-        return found.astype(np.str_)
+        return objects.astype(np.str_)
     if kinds == {bool}:
-        return found.astype(np.bool_)
-    return found.astype(np.float64) if kinds and kinds <= {int, float} else found
+        return objects.astype(np.bool_)
+    return objects.astype(np.float64) if kinds and kinds <= {int, float} else objects

@@ -1,4 +1,4 @@
-"""Opening data files for reading: only regular files, compressed or not, and never more content than memory can take."""
+"""Finds and opens data files: only regular files, compressed or not, and never more content than fits into memory."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from hpcai.core.text import printable
 from hpcai.errors import DataError
 
 MAX_EXPANSION = 200
-"""A compressed file may expand to MAX_EXPANSION times its size, or to FREE_BYTES if that is more."""
+"""A compressed file may expand to this many times its size, or to FREE_BYTES if that is more."""
 
 FREE_BYTES = 16 << 20
 
-_FIRST_BYTES = {
+_MAGIC_NUMBERS = {
     b"\x1f\x8b\x08": "gz",
     **{b"BZh%d%b" % (level, block): "bz2" for level in range(1, 10) for block in (b"1AY&SY", b"\x17rE8P\x90")},
     b"\xfd7zXZ\0": "xz",
@@ -45,18 +45,18 @@ _FIRST_BYTES = {
     b"\xfe\xff": "UTF-16",
 }
 _READERS = {"gz": "gzip", "bz2": "bz2", "xz": "lzma"}
-"""Kinds of compression, and the modules that read them; a Python may lack some."""
+"""The module that reads each compression format. A build of Python may lack some."""
 
-_KINDS = {stat.S_IFDIR: "a folder", stat.S_IFIFO: "a FIFO", stat.S_IFSOCK: "a socket"}
+_FILE_TYPES = {stat.S_IFDIR: "a folder", stat.S_IFIFO: "a FIFO", stat.S_IFSOCK: "a socket"}
 
 
 def open_regular(path: Path) -> BinaryIO:
     """Open a regular file; refuse anything else, such as a FIFO, without waiting for it. Raises: DataError."""
     try:
-        _refuse_others(path, os.stat(path).st_mode)
+        _require_regular(path, os.stat(path).st_mode)
         descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
         try:
-            _refuse_others(path, os.fstat(descriptor).st_mode)
+            _require_regular(path, os.fstat(descriptor).st_mode)
         except DataError:
             os.close(descriptor)
             raise
@@ -65,20 +65,20 @@ def open_regular(path: Path) -> BinaryIO:
         raise DataError(f"{str(path)!r} cannot be opened: {getattr(error, 'strerror', None) or error}") from None
 
 
-def _refuse_others(path: Path, mode: int) -> None:
+def _require_regular(path: Path, mode: int) -> None:
     if not stat.S_ISREG(mode):
-        raise DataError(f"{path} is {_KINDS.get(stat.S_IFMT(mode), 'a device')}; wanted a regular file")
+        raise DataError(f"{path} is {_FILE_TYPES.get(stat.S_IFMT(mode), 'a device')}; expected a regular file")
 
 
 @contextmanager
 def opened(path: Path) -> Iterator[BinaryIO]:
-    """Yield the content of a file, to be read once from its beginning; gz, bz2, xz, and zip of one file are decompressed.
+    """Yield the content of a file as a stream, to be read once. Decompress gz, bz2, xz, and a zip archive of one file.
 
-    The first bytes of a file tell its kind, not its name. Decompressed content is limited to MAX_EXPANSION times the compressed
-    bytes,
-    and to the memory at hand.
+    The first bytes decide the format, not the file's name. Decompressed content is limited to MAX_EXPANSION times the compressed
+    size, and to the available memory.
 
-    Raises: DataError, also from reads within the `with`: not a regular file, damaged, cut off, encrypted, beyond the limits.
+    Raises: DataError, also from reads within the `with`, for a file that is not regular, damaged, truncated, encrypted or beyond
+        the limits.
     """
     with open_regular(path) as file:
         try:
@@ -92,34 +92,37 @@ def opened(path: Path) -> Iterator[BinaryIO]:
             else:
                 yield file
         except MemoryError:
-            raise DataError(f"{path} does not fit into memory, of which {available():,} bytes are at hand") from None
+            raise DataError(f"{path} does not fit into memory, of which {available():,} bytes are available") from None
         except OSError as error:
             raise DataError(f"{path} cannot be read: {error.strerror or error}") from None
 
 
-def read_bytes(path: Path, most: int | None = None) -> bytes:
-    """Return the whole content of a file, decompressed. most: the limit for its bytes; None: half of the memory at hand.
+def read_bytes(path: Path, max_bytes: int | None = None) -> bytes:
+    """Return the whole content of a file, decompressed. max_bytes: the limit; by default half of the available memory.
 
     Raises: DataError, as `opened` does, and for longer content.
     """
-    most, limit = available() // 2 if most is None else most, "memory at hand" if most is None else "what was expected"
+    max_bytes, limit = (
+        available() // 2 if max_bytes is None else max_bytes,
+        "the available memory" if max_bytes is None else "what was expected",
+    )
     parts, size = [], 0
     with opened(path) as content:
         while part := content.read(1 << 20):
             size += len(part)
-            if size > most:
-                raise DataError(f"{path} holds more than {most:,} bytes, which is {limit}")
+            if size > max_bytes:
+                raise DataError(f"{path} holds more than {max_bytes:,} bytes, which is {limit}")
             parts.append(part)
     return b"".join(parts)
 
 
 def kind_of(first: bytes) -> str:
-    """Return the kind of a file by its first 16 bytes; empty if they are unknown.
+    """Return the format of a file by its first 16 bytes; empty if they are unknown.
 
     >>> kind_of(b"%PDF-1.7"), kind_of(b"a,b,c")
     ('PDF', '')
     """
-    return next((kind for begin, kind in _FIRST_BYTES.items() if first.startswith(begin)), "")
+    return next((kind for begin, kind in _MAGIC_NUMBERS.items() if first.startswith(begin)), "")
 
 
 def _decompressed(path: Path, file: BinaryIO, kind: str) -> BinaryIO:
@@ -130,13 +133,13 @@ def _decompressed(path: Path, file: BinaryIO, kind: str) -> BinaryIO:
 
 
 def _member(path: Path, file: BinaryIO) -> tuple[BinaryIO, int]:
-    """Return the one file of a zip archive, and the byte where it begins. Files that macOS adds do not count."""
+    """Return the only file of a zip archive, and the byte at which it begins. Metadata that macOS adds does not count."""
     with reporting_damage(path):
         archive = zipfile.ZipFile(file)
-        members = [one for one in archive.infolist() if not one.is_dir() and not _of_macos(one.filename)]
+        members = [member for member in archive.infolist() if not member.is_dir() and not _is_macos_metadata(member.filename)]
         if len(members) != 1:
-            names = ", ".join(repr(one.filename) for one in members[:3])
-            raise DataError(f"{path} holds {len(members)} files{f' ({names}, ...)' if names else ''}; wanted one")
+            names = ", ".join(repr(member.filename) for member in members[:3])
+            raise DataError(f"{path} holds {len(members)} files{f' ({names}, ...)' if names else ''}; expected one")
         if members[0].flag_bits & 1:
             raise DataError(f"{path}: {members[0].filename!r} in it is encrypted; extract it and give the file itself")
         try:
@@ -147,36 +150,36 @@ def _member(path: Path, file: BinaryIO) -> tuple[BinaryIO, int]:
             ) from None
 
 
-def _of_macos(name: str) -> bool:
+def _is_macos_metadata(name: str) -> bool:
     parts = name.split("/")
     return parts[0] == "__MACOSX" or parts[-1] == ".DS_Store"
 
 
 @contextmanager
 def reporting_damage(path: Path | str) -> Iterator[None]:
-    """Turn errors within the `with` into DataError: for damaged data decompressors raise about anything, also struct.error,
-    ValueError and UnicodeDecodeError.
+    """Turn errors within the `with` into DataError. For damaged data, decompressors raise almost any exception, including
+    struct.error, ValueError and UnicodeDecodeError.
     """
     try:
         yield
     except (DataError, MemoryError):
         raise
     except Exception as error:
-        said = printable(" ".join(str(error).split())[:100]) or type(error).__name__
-        raise DataError(f"{path} is damaged or truncated ({said}); get the file again") from None
+        reason = printable(" ".join(str(error).split())[:100]) or type(error).__name__
+        raise DataError(f"{path} is damaged or truncated ({reason}); get the file again") from None
 
 
 def bounded(path: Path, file: BinaryIO, content: BinaryIO, begin: int = 0) -> BinaryIO:
-    """Return a reader of `content`, the decompressed bytes of `file` from byte `begin` on, which is limited as in `opened`."""
-    return cast(BinaryIO, io.BufferedReader(_Bounded(path, file, content, begin), 1 << 16))
+    """Return a reader of `content` with the limits of `opened`. content: the decompressed bytes of `file` from byte `begin`."""
+    return cast(BinaryIO, io.BufferedReader(_BoundedStream(path, file, content, begin), 1 << 16))
 
 
-class _Bounded(io.RawIOBase):
-    """A decompressed stream that ends with a DataError once too much has come out."""
+class _BoundedStream(io.RawIOBase):
+    """A decompressed stream that raises DataError once it has expanded too much."""
 
     def __init__(self, path: Path, file: BinaryIO, content: BinaryIO, begin: int):
         self.path, self.file, self.content, self.begin = path, file, content, begin
-        self.size, self.most = 0, available()
+        self.size, self.max_bytes = 0, available()
 
     def readable(self) -> bool:
         return True
@@ -185,25 +188,23 @@ class _Bounded(io.RawIOBase):
         with reporting_damage(self.path):
             part = self.content.read(len(buffer))
         self.size += len(part)
-        if self.size > self.most:
+        if self.size > self.max_bytes:
             raise DataError(
-                f"{self.path} expands to more than {self.most:,} bytes, the memory at hand; take a part of it, or more memory"
+                f"{self.path} expands to more than {self.max_bytes:,} bytes, the available memory; "
+                "take a part of it, or more memory"
             )
-        taken = max(1, self.file.tell() - self.begin)
-        if self.size > max(FREE_BYTES, MAX_EXPANSION * taken):
+        compressed = max(1, self.file.tell() - self.begin)
+        if self.size > max(FREE_BYTES, MAX_EXPANSION * compressed):
             raise DataError(
-                f"{self.path} expands to more than {MAX_EXPANSION} times its size ({self.size:,} bytes from {taken:,} so far); "
-                "if that is right, decompress it and give the file itself"
+                f"{self.path} expands to more than {MAX_EXPANSION} times its size ({self.size:,} bytes from {compressed:,} "
+                "so far); if that is right, decompress it and give the file itself"
             )
         buffer[: len(part)] = part
         return len(part)
 
 
-# The search for data files.
-
-
 def expand_user(path: Path) -> Path:
-    """Return the path with the home folder for ~. Raises: DataError if there is no such user."""
+    """Return the path with ~ replaced by the home folder. Raises: DataError if there is no such user."""
     try:
         return path.expanduser()
     except RuntimeError:

@@ -1,4 +1,4 @@
-"""MNIST's IDX files, gz or raw: finds the files, checks them against the published content, and reads them."""
+"""Finds MNIST's IDX files, gz or raw, checks them against the published content, and reads them."""
 
 from __future__ import annotations
 
@@ -12,9 +12,8 @@ from typing import Any
 import numpy as np
 
 from hpcai.core.xp import Array
-from hpcai.data import files as opening
 from hpcai.data.dataset import Dataset
-from hpcai.data.files import first_existing
+from hpcai.data.files import first_existing, read_bytes
 from hpcai.errors import DataError
 
 DEBIAN = Path("/usr/share/datasets")
@@ -39,9 +38,9 @@ SHA256 = {
     ),
 }
 FORM: dict[str, Any] = {"shape": (28, 28), "classes": 10, "scale": 2 / 255, "shift": -1.0}
-"""The images of both data sets, as a model takes them."""
+"""The form of both data sets' images, as a model takes them."""
 
-_HOW = {
+_HOW_TO_GET = {
     "fashion-mnist": "On Debian and Ubuntu `apt-get install dataset-fashion-mnist` puts it there; elsewhere copy the four files "
     "of github.com/zalandoresearch/fashion-mnist into a folder and name it with --data-dir",
     "mnist": "Copy its four files (train-images-idx3-ubyte.gz and so on) into a folder and name that with --data-dir",
@@ -51,7 +50,7 @@ _HOW = {
 def load(name: str, paths: Sequence[Path] | Path | None = None, *, folder: Path | None = None) -> Dataset:
     """Return the data set `name` ("mnist" or "fashion-mnist") from its four files, with pixels scaled to [-1, 1].
 
-    paths: the files, or the folder in which `files` finds them, as `folder`.
+    paths: the four files, or a folder to search, which is the same as `folder`.
 
     Raises: DataError if a file is truncated, or not the published one.
     """
@@ -74,17 +73,19 @@ def files(name: str, folder: Path | None) -> list[Path]:
 
 def _find(name: str, file: str, folder: Path | None) -> Path:
     roots = [*([folder] if folder else []), DEBIAN]
-    found = first_existing([place / form for root in roots for place in (root / name, root) for form in (f"{file}.gz", file)])
-    if found is None:
-        looked = ", ".join(str(root) for root in [*roots[:-1], DEBIAN / name])
-        raise DataError(f"data set {name} was not found: no {file}[.gz] in {looked}. {_HOW[name]}")
-    return found
+    path = first_existing(
+        [directory / file_name for root in roots for directory in (root / name, root) for file_name in (f"{file}.gz", file)]
+    )
+    if path is None:
+        searched = ", ".join(str(root) for root in [*roots[:-1], DEBIAN / name])
+        raise DataError(f"data set {name} was not found: no {file}[.gz] in {searched}. {_HOW_TO_GET[name]}")
+    return path
 
 
 def _read(path: Path, digest: str) -> Array:
-    raw = opening.read_bytes(path, MAX_BYTES)
-    if (found := hashlib.sha256(raw).hexdigest()) != digest:
-        raise DataError(f"{path} {_unlike(raw, found)}")
+    raw = read_bytes(path, MAX_BYTES)
+    if (actual := hashlib.sha256(raw).hexdigest()) != digest:
+        raise DataError(f"{path} {_explain_mismatch(raw, actual)}")
     shape = _shape(raw)
     return np.frombuffer(raw, np.uint8, offset=4 + 4 * len(shape)).reshape(shape)
 
@@ -95,15 +96,17 @@ def _shape(raw: bytes) -> tuple[int, ...]:
     return struct.unpack(f">{dims}I", raw[4 : 4 + 4 * dims]) if len(raw) >= 4 + 4 * dims else ()
 
 
-def _unlike(raw: bytes, digest: str) -> str:
+def _explain_mismatch(raw: bytes, digest: str) -> str:
     """Return why a file is not the published one, as the end of a message."""
     for name, digests in SHA256.items():
         if digest in digests:
             return f"has the content of {name}'s {_FILES[digests.index(digest)]}; give each file its own name and folder"
     shape = _shape(raw)
     if not shape:
-        return f"is not an IDX file of bytes: it starts with {raw[:4].hex(' ') or 'nothing'}, wanted 00 00 08 and a count of dims"
-    wanted = 4 + 4 * len(shape) + math.prod(shape)
-    if len(raw) != wanted:
-        return f"is truncated or too long: its header promises {wanted:,} bytes, it has {len(raw):,}; get the file again"
+        return (
+            f"is not an IDX file of bytes: it starts with {raw[:4].hex(' ') or 'nothing'}, expected 00 00 08 and a count of dims"
+        )
+    expected = 4 + 4 * len(shape) + math.prod(shape)
+    if len(raw) != expected:
+        return f"is truncated or too long: its header promises {expected:,} bytes, it has {len(raw):,}; get the file again"
     return "differs from the published file (in its SHA-256); get the file again, or use npz: for data of your own"

@@ -1,4 +1,4 @@
-"""npz archives, read without trust: nothing is unpickled, and a header alone cannot make the reader take memory."""
+"""Reads untrusted npz archives: nothing is unpickled, and a header alone cannot make the reader allocate memory."""
 
 from __future__ import annotations
 
@@ -25,50 +25,52 @@ SPLIT_SHORT = ("x", "y", "x_test", "y_test")
 """Another spelling of SPLIT."""
 
 VALIDATION = ("x_validation", "y_validation")
-"""Arrays that may lie beside those."""
+"""Optional arrays beside any of these sets."""
 
 _HEADERS = {(1, 0): np.lib.format.read_array_header_1_0, (2, 0): np.lib.format.read_array_header_2_0}
 
 _PART_BYTES = 1 << 20
 
-_MOST_NAMES = 10
+_LISTED_NAMES = 10
 
 
 def load(path: Path, task: Task | None = None, validation: Validation | None = None) -> Dataset:
-    """Return the data set of an archive of x (n, ...) and y (n,), of which a fifth is for testing unless x_test and y_test are
-    there; or of x_train, y_train, x_test and y_test (see arrays.py). x_validation and y_validation may be there too.
+    """Return the data set in an archive, with the rules of `arrays.array_dataset`.
 
-    Raises: DataError for a file that is not such an archive, is damaged, or has arrays that do not belong together.
+    The archive has x (n, ...) and y (n,), of which a fifth is for testing unless it also has x_test and y_test; or it has
+    x_train, y_train, x_test and y_test. x_validation and y_validation are optional.
+
+    Raises: DataError for a file that is not such an archive, is damaged, or has arrays that do not match.
     """
     try:
-        found, unread = _read(path, (UNSPLIT, SPLIT, SPLIT_SHORT), VALIDATION)
-        held = {key: found.pop(key) for key in VALIDATION if key in found}
+        named, unread = _read(path, (UNSPLIT, SPLIT, SPLIT_SHORT), VALIDATION)
+        held = {key: named.pop(key) for key in VALIDATION if key in named}
         if held and validation is not None:
             raise DataError(f"{path} has x_validation and y_validation; leave --validation out, or these arrays")
-        if "x" in found:
-            arrays.check_pair(f"npz:{path}", found, least=10)
-            found = _parted(**found)
-        made = arrays.array_dataset(f"npz:{path}", found | held, task, validation)
-        return made._replace(notes=(*made.notes, f"arrays that are not read: {_listed(unread)}")) if unread else made
+        if "x" in named:
+            arrays.check_pair(f"npz:{path}", named, least=10)
+            named = _split(**named)
+        dataset = arrays.array_dataset(f"npz:{path}", named | held, task, validation)
+        return dataset._replace(notes=(*dataset.notes, f"arrays that are not read: {_list_names(unread)}")) if unread else dataset
     except MemoryError:
-        raise DataError(f"{path} does not fit into memory, of which {available():,} bytes are at hand") from None
+        raise DataError(f"{path} does not fit into memory, of which {available():,} bytes are available") from None
 
 
-def _parted(x: Array, y: Array) -> dict[str, Array]:
+def _split(x: Array, y: Array) -> dict[str, Array]:
     train, test = hold_out(len(x))
     return {"x_train": x[train], "y_train": y[train], "x_test": x[test], "y_test": y[test]}
 
 
 def read(path: Path, sets: Sequence[Sequence[str]] = (UNSPLIT, SPLIT, SPLIT_SHORT)) -> dict[str, Array]:
-    """Return the arrays of that one of the sets of names that is there, by name, those of SPLIT_SHORT by the names of SPLIT.
+    """Return, by name, the arrays of the one set of names that the archive has. SPLIT_SHORT gets the names of SPLIT.
 
     Raises: DataError.
     """
     return _read(path, sets)[0]
 
 
-def _read(path: Path, sets: Sequence[Sequence[str]], more: Sequence[str] = ()) -> tuple[dict[str, Array], list[str]]:
-    """Return the arrays as `read` does, with those of `more` if all of these are there, and the names of all other arrays."""
+def _read(path: Path, sets: Sequence[Sequence[str]], optional: Sequence[str] = ()) -> tuple[dict[str, Array], list[str]]:
+    """Return the arrays as `read` does, with the optional ones if all are present, and the names of the unread arrays."""
     with files.open_regular(path) as file:
         kind = files.kind_of(file.read(16))
         if kind == "npy":
@@ -77,43 +79,46 @@ def _read(path: Path, sets: Sequence[Sequence[str]], more: Sequence[str] = ()) -
             raise DataError(f"{path} is {f'{kind}, ' if kind else ''}not an npz archive; np.savez(file, x=x, y=y) writes one")
         with files.reporting_damage(path):
             archive = zipfile.ZipFile(file)
-            wanted = _wanted(path, archive.infolist(), sets, more)
-        sizes = sum(info.file_size for info in wanted.values())
+            members = _select_members(path, archive.infolist(), sets, optional)
+        sizes = sum(info.file_size for info in members.values())
         if sizes > available():
-            raise DataError(f"{path} holds {sizes:,} bytes of arrays, more than the memory at hand ({available():,} bytes)")
+            raise DataError(f"{path} holds {sizes:,} bytes of arrays, more than the available memory ({available():,} bytes)")
         size = os.fstat(file.fileno()).st_size
-        found = {name: _array(f"{path}: {name}", archive, info, size) for name, info in wanted.items()}
-        unread = sorted({info.filename.removesuffix(".npy") for info in archive.infolist()} - set(found))
-    if "x_test" in found and "x" in found:
-        found = {{"x": "x_train", "y": "y_train"}.get(name, name): array for name, array in found.items()}
-    return found, unread
+        named = {name: _read_array(f"{path}: {name}", archive, info, size) for name, info in members.items()}
+        unread = sorted({info.filename.removesuffix(".npy") for info in archive.infolist()} - set(named))
+    if "x_test" in named and "x" in named:
+        named = {{"x": "x_train", "y": "y_train"}.get(name, name): array for name, array in named.items()}
+    return named, unread
 
 
-def _listed(names: Sequence[str]) -> str:
+def _list_names(names: Sequence[str]) -> str:
     """Return the first names for a message."""
-    more = ", ..." if len(names) > _MOST_NAMES else ""
-    return ", ".join(printable(name[:40]) for name in names[:_MOST_NAMES]) + more
+    more = ", ..." if len(names) > _LISTED_NAMES else ""
+    return ", ".join(printable(name[:40]) for name in names[:_LISTED_NAMES]) + more
 
 
-def _wanted(
-    path: Path, members: list[zipfile.ZipInfo], sets: Sequence[Sequence[str]], more: Sequence[str]
+def _select_members(
+    path: Path, members: list[zipfile.ZipInfo], sets: Sequence[Sequence[str]], optional: Sequence[str]
 ) -> dict[str, zipfile.ZipInfo]:
-    """Return the members to read: one set of names, and `more`. Raises: DataError unless one is there, each name once."""
+    """Return the members to read: one set of names, and the optional ones.
+
+    Raises: DataError unless the archive has exactly one set, with each name once.
+    """
     names = [info.filename.removesuffix(".npy") for info in members]
-    there = [set(wanted) for wanted in sets if set(wanted) <= set(names)]
-    sets = [wanted for wanted in sets if set(wanted) in there and not any(set(wanted) < other for other in there)]
+    present = [set(candidate) for candidate in sets if set(candidate) <= set(names)]
+    sets = [candidate for candidate in sets if set(candidate) in present and not any(set(candidate) < other for other in present)]
     if len(sets) != 1:
         raise DataError(
-            f"{path} has arrays {_listed(sorted(set(names))) or '(none)'}; wanted x and y, or x_train, y_train, x_test and y_test"
-            + (", not both" if sets else "")
+            f"{path} has arrays {_list_names(sorted(set(names))) or '(none)'}; "
+            "expected x and y, or x_train, y_train, x_test and y_test" + (", not both" if sets else "")
         )
-    chosen = [*sets[0], *(more if set(more) <= set(names) else ())]
+    chosen = [*sets[0], *(optional if set(optional) <= set(names) else ())]
     if twice := [name for name in chosen if names.count(name) > 1]:
         raise DataError(f"{path} has two arrays of the name {twice[0]}; write it anew with one of them")
     return {name: members[names.index(name)] for name in chosen}
 
 
-def _array(where: str, archive: zipfile.ZipFile, info: zipfile.ZipInfo, archive_bytes: int) -> Array:
+def _read_array(where: str, archive: zipfile.ZipFile, info: zipfile.ZipInfo, archive_bytes: int) -> Array:
     """Read one array of the archive. `where` names it in errors."""
     if info.flag_bits & 1:
         raise DataError(f"{where} is encrypted; write the archive without a password")
@@ -128,37 +133,40 @@ def _array(where: str, archive: zipfile.ZipFile, info: zipfile.ZipInfo, archive_
         except (NotImplementedError, RuntimeError) as error:  # RuntimeError: this Python lacks the method
             raise DataError(f"{where} is compressed in an unknown way ({error}); write it with np.savez") from None
         with member:
-            shape, by_columns, dtype = _header(where, member, info.file_size)
-            values = _filled(where, member, np.empty(prod(shape), dtype))
+            shape, by_columns, dtype = _read_header(where, member, info.file_size)
+            values = _read_into(where, member, np.empty(prod(shape), dtype))
         return values.reshape(shape[::-1]).T if by_columns else values.reshape(shape)
 
 
-def _header(where: str, member: IO[bytes], size: int) -> tuple[tuple[int, ...], bool, np.dtype]:
-    """Return shape, order and dtype, after a check that as many bytes follow as they promise. Raises: DataError."""
+def _read_header(where: str, member: IO[bytes], size: int) -> tuple[tuple[int, ...], bool, np.dtype]:
+    """Return shape, order and dtype, after checking that the member has as many bytes as they promise. Raises: DataError."""
     first = member.read(len(np.lib.format.MAGIC_PREFIX) + 2)
     if first[:-2] != np.lib.format.MAGIC_PREFIX:
         raise DataError(f"{where} is no array: it starts with {first[:8].hex(' ') or 'nothing'}")
     reader = _HEADERS.get((first[-2], first[-1]))
     if reader is None:
-        raise DataError(f"{where} is an array of format {first[-2]}.{first[-1]}; wanted 1.0 or 2.0, as np.savez writes numbers")
+        raise DataError(f"{where} is an array of format {first[-2]}.{first[-1]}; expected 1.0 or 2.0, as np.savez writes numbers")
     shape, by_columns, dtype = reader(member)
     if dtype.hasobject:
         raise DataError(f"{where} has Python objects, which only pickle could read; write numbers or, of y, texts: y.astype(str)")
-    promised, there = prod(shape) * dtype.itemsize, size - member.tell()
-    if promised != there or not dtype.itemsize or min(shape, default=0) < 0:
+    promised, actual = prod(shape) * dtype.itemsize, size - member.tell()
+    if promised != actual or not dtype.itemsize or min(shape, default=0) < 0:
         raise DataError(
             f"{where} promises {str(dtype)[:40]} of shape {str(shape)[:40]}, {counted(promised, 'byte')}, "
-            f"and has {there:,}; write it anew"
+            f"and has {actual:,}; write it anew"
         )
     return shape, by_columns, dtype
 
 
-def _filled(where: str, member: IO[bytes], values: Array) -> Array:
-    """Fill `values` with the rest of the member, whose checksum is compared at its end; returns `values`. Raises: DataError."""
-    content, at = values.view(np.uint8), 0
+def _read_into(where: str, member: IO[bytes], values: Array) -> Array:
+    """Fill `values` with the rest of the member, and return them. The end of the member verifies its checksum.
+
+    Raises: DataError.
+    """
+    content, offset = values.view(np.uint8), 0
     while part := member.read(_PART_BYTES):
-        content[at : at + len(part)] = np.frombuffer(part, np.uint8)
-        at += len(part)
-    if at < len(content):
-        raise DataError(f"{where} ends after {at:,} of {counted(len(content), 'byte')}; get the file again")
+        content[offset : offset + len(part)] = np.frombuffer(part, np.uint8)
+        offset += len(part)
+    if offset < len(content):
+        raise DataError(f"{where} ends after {offset:,} of {counted(len(content), 'byte')}; get the file again")
     return values

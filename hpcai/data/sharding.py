@@ -25,11 +25,11 @@ def steps_per_epoch(n: int, batch: int) -> int:
 def global_batch(n: int, batch: int, seed: int, step: int, xp: Any = np) -> Array:
     """Return the indices of the samples of global step `step`: (batch,) i64, fewer at an epoch's end.
 
-    Each epoch is a shuffle of all n samples by (seed, epoch), cut into batches, so every sample comes exactly once an epoch. xp:
-    the library of the result; an epoch's order is copied to a device once.
+    Each epoch shuffles all n samples by (seed, epoch) and cuts them into batches, so every sample occurs exactly once an epoch.
+    xp: the array library of the result; an epoch's order is copied to a device once.
     """
-    epoch, at = divmod(step, steps_per_epoch(n, batch))
-    return _kept(n, seed, epoch, xp)[at * batch : (at + 1) * batch]
+    epoch, position = divmod(step, steps_per_epoch(n, batch))
+    return _cached_order(n, seed, epoch, xp)[position * batch : (position + 1) * batch]
 
 
 def shard(index: Array, rank: int, size: int, grain: int = 1, shares: Sequence[int] = ()) -> Array:
@@ -52,15 +52,15 @@ def shard_start(n: int, rank: int, size: int, grain: int = 1, shares: Sequence[i
 
 
 def phase(context: int, seed: int, epoch: int) -> int:
-    """Return the byte where an epoch's first window of a text begins, below `context`: each epoch cuts the text elsewhere."""
+    """Return the token, below `context`, at which an epoch's first window begins, so that each epoch cuts the text elsewhere."""
     return int(random.generator(seed, epoch).integers(context)) if context else 0
 
 
 def order(n: int, seed: int, epoch: int, xp: Any = np) -> Array:
-    """Return the order in which an epoch has the samples: (n,) i64. Cost: 17 to 50 ns a sample."""
-    drawn = to_library(random.generator(seed, epoch).permutation(n), xp)
-    device.synchronize(drawn)  # ranks that are threads share it, and their streams do not wait for each other
-    return drawn
+    """Return the order of the samples in an epoch: (n,) i64. Cost: 17 to 50 ns a sample."""
+    permutation = to_library(random.generator(seed, epoch).permutation(n), xp)
+    device.synchronize(permutation)  # ranks that are threads share it, and their streams do not wait for each other
+    return permutation
 
 
-_kept = lru_cache(maxsize=2)(order)
+_cached_order = lru_cache(maxsize=2)(order)

@@ -149,7 +149,7 @@ def read_environment() -> tuple[str | None, Path | None]:
     is_name = value in SOURCES or value.lower().startswith(tuple(f"{kind}:" for kind in kinds()))
     is_folder = not is_name and ("/" in value or os.path.isdir(value))
     if is_folder and not os.path.isdir(value):
-        raise UsageError(f"$HPCAI_DATA is {value!r}, which is no folder; wanted a folder, or a data set as in csv:{value}")
+        raise UsageError(f"$HPCAI_DATA is {value!r}, which is no folder; expected a folder, or a data set as in csv:{value}")
     return (None if is_folder else value or None), (Path(value) if is_folder else None)
 
 

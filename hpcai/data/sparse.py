@@ -1,4 +1,4 @@
-"""Sparse samples in memory: rows of cells, of which each has a feature's number and its value (see ops/reference/sparse.py)."""
+"""Sparse samples in memory: rows of cells, each with a feature's index and its value (see ops/reference/sparse.py)."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from hpcai.data.preprocessing import Targets
 from hpcai.ops.reference.sparse import SLOTS, frequent_features, unpacked
 
 SAMPLED_CELLS = 1 << 19
-"""Cells by which frequent features are found."""
+"""The size of the random sample of cells from which the frequent features are estimated."""
 
 MAX_CURVATURE = 1e30
 """The limit for curvatures: f32 holds it, and also its products with learning rates."""
@@ -29,10 +29,13 @@ class CsrMatrix(NamedTuple):
 
 
 class FrequentFeatures(NamedTuple):
-    """The features that many samples have, by a sample of the cells. For features and heads see ops/reference/sparse.py.
+    """The features that occur in many samples. For features and heads see ops/reference/sparse.py.
 
-    features: (places,), as kept_places returns them; heads: (rows of the matrix,); curvature: (places,), about the largest sum of
-    the second derivatives of a sample's logistic loss, in the row of each feature's weight; first of the bias.
+    Attributes:
+        features: (SLOTS,), as `frequent_features` returns them.
+        heads: (rows of the matrix,).
+        curvature: (SLOTS,), an estimate of the largest sum of second derivatives of a sample's logistic loss, in the Hessian's
+            row for each feature's weight. Slot 0 is for the bias.
     """
 
     features: Array
@@ -41,7 +44,7 @@ class FrequentFeatures(NamedTuple):
 
 
 class SparseRows:
-    """Some rows of a matrix, as samples: see samples.Samples. x: (b, longest of them) cells, with zeros behind shorter rows."""
+    """Selected rows of a matrix as `dataset.Samples`. x: (b, longest row) cells; shorter rows are padded with zeros."""
 
     def __init__(self, matrix: CsrMatrix, index: Array):
         self.matrix, self.index = matrix, index
@@ -52,15 +55,15 @@ class SparseRows:
 
     @functools.cached_property
     def frequent(self) -> FrequentFeatures:
-        """The frequent features. Their cells are put first in each row of the matrix, where order means nothing."""
+        """The frequent features. Their cells move to the front of each row of the matrix, where order has no meaning."""
         cells, starts, _ = self.matrix
         features, values = unpacked(cells[np.random.default_rng(0).integers(0, len(cells), SAMPLED_CELLS)])
-        a_sample = len(cells) / (len(starts) - 1)
-        sizes = np.abs(values).astype(np.float64) * a_sample
+        cells_per_row = len(cells) / (len(starts) - 1)
+        sizes = np.abs(values).astype(np.float64) * cells_per_row
         kept, heads = frequent_features(features, SLOTS), np.empty(len(starts) - 1, np.int64)
-        places = features % SLOTS
-        here = kept[places] == features
-        curvature = np.bincount(places[here], sizes[here] / SAMPLED_CELLS, SLOTS)
+        slots = features % SLOTS
+        is_frequent = kept[slots] == features
+        curvature = np.bincount(slots[is_frequent], sizes[is_frequent] / SAMPLED_CELLS, SLOTS)
         curvature[0] = 1.0
         ops.put_first_into(cells, heads, starts, kept)
         return FrequentFeatures(kept, heads, np.minimum(curvature * (1 + sizes.mean()) / 4, MAX_CURVATURE))
@@ -70,14 +73,14 @@ class SparseRows:
         cells, starts, labels = self.matrix
         rows = self.index[index]
         lengths = starts[rows + 1] - starts[rows]
-        places = np.arange(max(1, lengths.max(initial=0)))
-        x, there = np.zeros((len(rows), len(places)), np.int64), places < lengths[:, None]
-        x[there] = cells[(starts[rows][:, None] + places)[there]]
+        positions = np.arange(max(1, lengths.max(initial=0)))
+        x, filled = np.zeros((len(rows), len(positions)), np.int64), positions < lengths[:, None]
+        x[filled] = cells[(starts[rows][:, None] + positions)[filled]]
         return x, labels[rows]
 
 
 class RowSplit(NamedTuple):
-    """The numbers of a table's rows. others: those for testing, followed by `held` rows for validation."""
+    """Indices of a table's rows. others: the test rows, followed by `held` validation rows."""
 
     train: Array
     others: Array
@@ -85,12 +88,12 @@ class RowSplit(NamedTuple):
 
 
 def sparse_dataset(name: str, matrix: CsrMatrix, y: Targets, rows: RowSplit, features: int) -> Dataset:
-    """Return the rows of a matrix as samples with these targets, in place of the matrix's labels."""
+    """Return the rows of a matrix as a data set. The targets `y` replace the matrix's labels."""
     labels = np.zeros((len(matrix.starts) - 1, *y.train.shape[1:]), y.train.dtype)
     labels[rows.train], labels[rows.others] = y.train, y.test
     matrix, cut = matrix._replace(labels=labels), len(rows.others) - rows.held
-    parts = [SparseRows(matrix, one) for one in (rows.train, rows.others[:cut], rows.others[cut:])]
-    shape, none = (parts[0].longest,), np.zeros(0, np.int64)
+    parts = [SparseRows(matrix, index) for index in (rows.train, rows.others[:cut], rows.others[cut:])]
+    shape, no_labels = (parts[0].longest,), np.zeros(0, np.int64)
     empty, samples = np.zeros((0, *shape)), tuple(parts if rows.held else parts[:2])
-    made = Dataset(name, empty, none, empty, none, shape, y.classes, target_unit=y.unit, warnings=y.warnings)
-    return made._replace(samples=samples, features=features)
+    dataset = Dataset(name, empty, no_labels, empty, no_labels, shape, y.classes, target_unit=y.unit, warnings=y.warnings)
+    return dataset._replace(samples=samples, features=features)

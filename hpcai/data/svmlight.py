@@ -1,7 +1,7 @@
-"""Sparse samples in the form of svmlight and libsvm: a line a sample, `label feature:value feature:value ...`.
+"""Reads sparse samples in the format of svmlight and libsvm: one sample a line, `label feature:value feature:value ...`.
 
-Features are whole numbers from 0 or 1; those that a line leaves out are 0. `# ...` at a line's end and `qid:N` are left out.
-A file is read in blocks of lines, so that little more memory is taken than the samples need.
+Features are integers from 0 or 1; a feature that a line omits is 0. Comments (`# ...`) and `qid:N` are ignored. A file is read in
+blocks of lines, so reading takes little more memory than the samples do.
 """
 
 from __future__ import annotations
@@ -29,32 +29,32 @@ BLOCK_BYTES = 16 << 20
 
 _NUMBER = rb"[+-]?(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:[eE][+-]?[0-9]+)?"
 _LINE = re.compile(rb"\s*(?:%b(?:\s+[0-9]+:%b)*+)?\s*" % (_NUMBER, _NUMBER))
-_LEFT_OUT = re.compile(rb"#[^\n]*|(?<=\s)qid:[0-9]+(?=\s|$)")
+_IGNORED = re.compile(rb"#[^\n]*|(?<=\s)qid:[0-9]+(?=\s|$)")
 
 
 def load(path: Path, task: Task | None = None, validation: Validation | None = None) -> Dataset:
-    """Return the samples of a file, decompressed. A fixed fifth of them is for testing.
+    """Return the samples of a file, which may be compressed. A fixed fifth of them is for testing.
 
-    Raises: DataError that names the line that is no sample, and for fewer than 10 samples.
+    Raises: DataError that names an invalid line, and for fewer than 10 samples.
     """
-    found = matrix(path)
-    if len(found.labels) < 10 or not len(found.cells):
+    rows = matrix(path)
+    if len(rows.labels) < 10 or not len(rows.cells):
         raise DataError(
-            f"{path} has {counted(len(found.labels), 'sample')} with {counted(len(found.cells), 'value')}; wanted are 10 at least"
+            f"{path} has {counted(len(rows.labels), 'sample')} with {counted(len(rows.cells), 'value')}; expected at least 10"
         )
-    return dataset(path.stem, found, task, validation)
+    return dataset(path.stem, rows, task, validation)
 
 
 def matrix(path: Path) -> CsrMatrix:
-    """Return all samples of a file, decompressed, in order. Raises: DataError that names the line that is no sample."""
-    none = (np.zeros(0), np.zeros(0, np.int64), np.zeros(0, np.int64))
-    blocks = [none, *(_parsed(path, first, block) for first, block in _blocks(path))]
+    """Return all samples of a file, which may be compressed, in order. Raises: DataError that names an invalid line."""
+    empty = (np.zeros(0), np.zeros(0, np.int64), np.zeros(0, np.int64))
+    blocks = [empty, *(_parse(path, first, block) for first, block in _blocks(path))]
     labels, lengths, cells = (np.concatenate([block[i] for block in blocks]) for i in range(3))
     return CsrMatrix(cells, np.concatenate([[0], np.cumsum(lengths)]), labels)
 
 
 def dataset(name: str, matrix: CsrMatrix, task: Task | None = None, validation: Validation | None = None) -> Dataset:
-    """Return the rows of a matrix as samples, of which a fixed fifth is for testing. Labels are as in the file."""
+    """Return the rows of a matrix as a data set, of which a fixed fifth is for testing. The matrix has the file's labels."""
     cells, _, labels = matrix
     train, others = hold_out(len(labels))
     kept, held = (
@@ -63,13 +63,13 @@ def dataset(name: str, matrix: CsrMatrix, task: Task | None = None, validation: 
     train, others = train[kept], np.concatenate([others, train[held]])
     y = make_targets(labels[train], labels[others], task)
     features = int(cells.max() >> 32) + 1
-    made = sparse.sparse_dataset(name, matrix, y, RowSplit(train, others, len(held)), features)
-    said = f"{counted(features, 'feature')}, {len(cells) / len(labels):.1f} of them in a sample; y: {y.description}"
-    return made._replace(notes=(said,), encoding={"label": y.encoding})
+    samples = sparse.sparse_dataset(name, matrix, y, RowSplit(train, others, len(held)), features)
+    note = f"{counted(features, 'feature')}, {len(cells) / len(labels):.1f} of them in a sample; y: {y.description}"
+    return samples._replace(notes=(note,), encoding={"label": y.encoding})
 
 
 def _blocks(path: Path) -> Iterator[tuple[int, bytes]]:
-    """Yield whole lines of a file, about BLOCK_BYTES together, each time with the number of the first line."""
+    """Yield blocks of whole lines, of about BLOCK_BYTES, each with the number of its first line."""
     rest, number = b"", 1
     with files.opened(path) as content:
         while part := content.read(BLOCK_BYTES):
@@ -83,30 +83,30 @@ def _blocks(path: Path) -> Iterator[tuple[int, bytes]]:
         yield number, rest
 
 
-def _parsed(path: Path, first: int, block: bytes) -> tuple[Array, Array, Array]:
-    """Return labels and numbers of cells of the samples in these lines, and all cells. Raises: DataError."""
-    if (found := read_samples(block)) is not None:
-        return found
+def _parse(path: Path, first: int, block: bytes) -> tuple[Array, Array, Array]:
+    """Return the labels of the samples in a block, the number of cells in each, and all cells. Raises: DataError."""
+    if (parsed := read_samples(block)) is not None:
+        return parsed
     samples = list[list[bytes]]()
-    for number, line in enumerate(_LEFT_OUT.sub(b"", block).split(b"\n"), first):
+    for number, line in enumerate(_IGNORED.sub(b"", block).split(b"\n"), first):
         if not _is_sample(line):
             raise DataError(
-                f"{path}: line {number:,} is {printable(line[:60].decode('latin-1').strip())!r}; wanted is a number and "
+                f"{path}: line {number:,} is {printable(line[:60].decode('latin-1').strip())!r}; expected a number and "
                 f"feature:value pairs, as in 1 3:0.5 17:2, with whole features from 0 to below {MAX_FEATURES:,} and values that "
                 "f32 holds"
             )
         samples += [line.split()] if line.strip() else []
     pairs = [cell.split(b":") for _, *cells in samples for cell in cells]
     cells = packed(np.array([int(feature) for feature, _ in pairs], np.int64), np.array([float(value) for _, value in pairs]))
-    return np.array([float(label) for label, *_ in samples]), np.array([len(one) - 1 for one in samples], np.int64), cells
+    return np.array([float(label) for label, *_ in samples]), np.array([len(sample) - 1 for sample in samples], np.int64), cells
 
 
 def _is_sample(line: bytes) -> bool:
-    """Whether a line is empty or has a label and pairs."""
+    """Return whether a line is empty, or has a label and valid pairs."""
     if not _LINE.fullmatch(line):
         return False
     label, *pairs = [cell.split(b":") for cell in line.split()] or [[b"0"]]
-    most = float(np.finfo(np.float32).max)
+    largest = float(np.finfo(np.float32).max)
     return math.isfinite(float(label[0])) and all(
-        int(feature[:20]) < MAX_FEATURES and abs(float(value)) <= most for feature, value in pairs
+        int(feature[:20]) < MAX_FEATURES and abs(float(value)) <= largest for feature, value in pairs
     )

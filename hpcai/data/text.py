@@ -1,4 +1,7 @@
-"""Text as tokens, which mostly are bytes: the last tenth of a file is for testing, and a sample is a window of tokens."""
+"""Tokenizers, and text as a data set: a sample is a window of tokens, and the last tenth of a file is for testing.
+
+A language model reads bytes, or the tokens of the tokenizer.json in its run's folder.
+"""
 
 from __future__ import annotations
 
@@ -17,28 +20,37 @@ from hpcai.data import files
 from hpcai.data.dataset import Dataset
 from hpcai.errors import CheckpointError, DataError, UsageError
 
-# Text and tokens. A language model reads bytes, or the tokens of a tokenizer.json, which lies in its run's folder.
-
-
 FILE = "tokenizer.json"
 
 PROMPT_TAIL = 8
-"""Tokens of a prompt behind which an answer's first token is decoded."""
+"""The number of a prompt's last tokens that are the context for decoding the first generated token."""
+
+
+PIECE_BYTES = 1 << 20
+"""Text is tokenized in pieces of at least this length. A piece ends after a line, or before a blank if the line continues for as
+long again. A tokenizer needs about 90 bytes of memory for each byte of a piece.
+"""
 
 
 class Detokenizer(Protocol):
-    """Turns the tokens of one text into characters as they come. A character of several tokens comes out whole, with the last."""
+    """Decodes the tokens of one text incrementally. A character of several tokens appears whole, with its last token."""
 
     def add(self, token: int) -> str:
-        """Return the characters that are complete with this token; mostly one or more, sometimes none."""
+        """Return the characters that this token completes; sometimes none."""
 
     def end(self) -> str:
-        """Return what is left of an incomplete character, as U+FFFD; mostly nothing."""
+        """Return the rest of an incomplete character as U+FFFD; usually nothing."""
 
 
 class Tokens(NamedTuple):
-    """encode(text) returns the text's tokens. decoder(before) returns a Decoder for a text that follows these tokens, by default
-    none. size: of the vocabulary. begin: the special tokens with which the tokenizer begins each text; special: all of them.
+    """A tokenizer.
+
+    Attributes:
+        encode: encode(text) returns the text's tokens.
+        decoder: decoder(before=()) returns a Detokenizer for a text that follows the tokens `before`.
+        size: the size of the vocabulary.
+        begin: the special tokens with which the tokenizer begins each text.
+        special: all special tokens.
     """
 
     encode: Callable[[str], tuple[int, ...]]
@@ -48,7 +60,7 @@ class Tokens(NamedTuple):
     special: frozenset[int] = frozenset()
 
     def prompt(self, text: str) -> tuple[int, ...]:
-        """Return the tokens of a text that a model is to continue. Special tokens that end a text are no part of a prompt."""
+        """Return the tokens of a text that a model is to continue, without the special tokens that end a text."""
         return self.begin + self.encode(text)
 
     def decode(self, tokens: Iterable[int]) -> str:
@@ -57,11 +69,11 @@ class Tokens(NamedTuple):
         >>> BYTES.decode(BYTES.encode("Zürich"))
         'Zürich'
         """
-        one = self.decoder()
-        return "".join([*map(one.add, tokens), one.end()])
+        detokenizer = self.decoder()
+        return "".join([*map(detokenizer.add, tokens), detokenizer.end()])
 
 
-class _Utf8:
+class _Utf8Detokenizer:
     def __init__(self, before: Sequence[int] = ()) -> None:
         self._decoder = codecs.getincrementaldecoder("utf-8")("replace")
 
@@ -72,66 +84,74 @@ class _Utf8:
         return self._decoder.decode(b"", final=True)
 
 
-def _bytes(text: str) -> tuple[int, ...]:
+def _encode_utf8(text: str) -> tuple[int, ...]:
     """Return the UTF-8 bytes. Lone surrogates, which JSON can carry, become question marks, as they have no bytes."""
     return tuple(text.encode("utf-8", "replace"))
 
 
-BYTES = Tokens(_bytes, _Utf8, 256)
+BYTES = Tokens(_encode_utf8, _Utf8Detokenizer, 256)
 """A token is a byte of the text in UTF-8."""
 
 
 def of_file(path: Path, with_settings: bool = False) -> Tokens:
-    """Return the tokens of a tokenizer.json. Raises: as `of_content`; OSError."""
+    """Return the tokenizer in a tokenizer.json. Raises: as `of_content`; OSError."""
     return of_content(path.read_bytes(), str(path), with_settings)
 
 
 def of_content(raw: bytes, path: str, with_settings: bool = False) -> Tokens:
-    """Return the tokens of a tokenizer.json with this content.
+    """Return the tokenizer for the content of a tokenizer.json.
 
     with_settings: apply the file's truncation, padding, dropout and special tokens to each text, as earlier versions did.
-    Raises: CheckpointError for content that is no tokenizer; UsageError if the package tokenizers is missing.
+    Raises: CheckpointError for content that is not a tokenizer; UsageError if the package tokenizers is missing.
     """
     try:
         from tokenizers import Tokenizer
     except ImportError:
         raise UsageError(f"{path} needs the package tokenizers: pip install 'tokenizers<1'") from None
     try:
-        made = Tokenizer.from_buffer(raw)
+        tokenizer = Tokenizer.from_buffer(raw)
     except Exception as error:  # the package raises no other class
         raise CheckpointError(f"{path} is not a tokenizer: {error}") from None
-    if not with_settings:  # which are for the batches of the tokenizer's own training
-        made.no_truncation()
-        made.no_padding()
-        if getattr(made.model, "dropout", None):
-            made.model.dropout = None  # it would split the same text in another way each time
+    if not with_settings:  # the settings are meant for the batches of the tokenizer's own training
+        tokenizer.no_truncation()
+        tokenizer.no_padding()
+        if getattr(tokenizer.model, "dropout", None):
+            tokenizer.model.dropout = None  # it would split the same text in another way each time
 
     def encode(text: str) -> tuple[int, ...]:
         try:
-            return tuple(made.encode(text, add_special_tokens=with_settings).ids)
+            return tuple(tokenizer.encode(text, add_special_tokens=with_settings).ids)
         except Exception as error:  # as above
             raise UsageError(f"{path} has no tokens for this text: {error}") from None
 
-    size = max(made.get_vocab().values(), default=-1) + 1  # numbers may be left out
-    special = frozenset(token for token, one in made.get_added_tokens_decoder().items() if one.special)
-    return Tokens(encode, partial(_Pieces, partial(made.decode, skip_special_tokens=False)), size, _begin(made, path), special)
+    size = max(tokenizer.get_vocab().values(), default=-1) + 1  # token ids may have gaps
+    special = frozenset(token for token, added in tokenizer.get_added_tokens_decoder().items() if added.special)
+    return Tokens(
+        encode,
+        partial(_IncrementalDetokenizer, partial(tokenizer.decode, skip_special_tokens=False)),
+        size,
+        _leading_special_tokens(tokenizer, path),
+        special,
+    )
 
 
-def _begin(tokenizer: Any, path: str) -> tuple[int, ...]:
+def _leading_special_tokens(tokenizer: Any, path: str) -> tuple[int, ...]:
     """Return the special tokens that the tokenizer's post-processor puts before each text. Raises: CheckpointError."""
     try:
-        found = tokenizer.encode("a")
+        encoding = tokenizer.encode("a")
     except Exception:  # it has no token for this letter
         return ()
     except BaseException as error:
         if type(error).__name__ != "PanicException":  # which the package does not export
             raise
         raise CheckpointError(f"{path} is not a tokenizer: its post_processor names tokens that it has not") from None
-    return tuple(token for token, _ in takewhile(lambda one: one[1], zip(found.ids, found.special_tokens_mask, strict=True)))
+    return tuple(
+        token for token, _ in takewhile(lambda pair: pair[1], zip(encoding.ids, encoding.special_tokens_mask, strict=True))
+    )
 
 
-class _Pieces:
-    """Decodes new tokens behind those of the piece before, on which the spaces between them depend."""
+class _IncrementalDetokenizer:
+    """Decodes new tokens together with those of the previous piece, because the spaces between tokens depend on them."""
 
     def __init__(self, decode: Callable[[Sequence[int]], str], before: Sequence[int] = ()):
         self._decode, self._before, self._new = decode, [*before[-PROMPT_TAIL:]], list[int]()
@@ -152,16 +172,10 @@ class _Pieces:
         return whole[len(before) :] if whole.startswith(before) else self._decode(self._new)
 
 
-PIECE_BYTES = 1 << 20
-"""Text becomes tokens in pieces of this length at least, which end after a line; in a line that goes on for as long again, before
-a blank. A tokenizer takes some 90 bytes for each byte of a piece.
-"""
-
-
 def load(path: Path, context: int, known: Tokens = BYTES) -> Dataset:
-    """Return the tokens of a file, decompressed, as a data set. As bytes any encoding without null bytes will do.
+    """Return the tokens of a file, which may be compressed, as a data set. Byte tokens accept any encoding without null bytes.
 
-    Raises: DataError for a file that is not text, or that is too short for a window in each part.
+    known: the tokenizer. Raises: DataError for a file that is not text, or is too short for a window in each part.
     """
     text = content(path)
     cut = first_test_byte(text, known)
@@ -169,39 +183,41 @@ def load(path: Path, context: int, known: Tokens = BYTES) -> Dataset:
     if len(test) < context + 1 or len(train) < 2 * context:
         length = counted(len(train) + len(test), "byte" if known is BYTES else "token")
         raise DataError(
-            f"text {path} has {length}, {len(test):,} of them for testing; --context {context} wants "
+            f"text {path} has {length}, {len(test):,} of them for testing; --context {context} needs "
             f"{max(10 * (context + 1), 3 * context):,} at least: take a longer text or a smaller --context"
         )
-    none, each = np.zeros(0, np.int64), 1.0 if known is BYTES else (len(text) - cut) / len(test)
-    return Dataset(path.stem, train, none, test, none, (context,), known.size, context=context, bytes_a_token=each)
+    no_labels, token_bytes = np.zeros(0, np.int64), 1.0 if known is BYTES else (len(text) - cut) / len(test)
+    return Dataset(
+        path.stem, train, no_labels, test, no_labels, (context,), known.size, context=context, bytes_a_token=token_bytes
+    )
 
 
-def first_test_byte(text: Array, known: Tokens) -> int:
-    """Return the first of the bytes for testing, the last tenth. Unless tokens are bytes, a character begins there."""
-    at = len(text) - len(text) // 10
-    while known is not BYTES and at < len(text) and text[at] >> 6 == 0b10:
-        at += 1
-    return at
+def first_test_byte(text: Array, tokens: Tokens) -> int:
+    """Return where the last tenth of a text begins. Unless tokens are bytes, move on to the beginning of a character."""
+    start = len(text) - len(text) // 10
+    while tokens is not BYTES and start < len(text) and text[start] >> 6 == 0b10:
+        start += 1
+    return start
 
 
-def encoded(path: Path, text: Array, known: Tokens) -> Array:
+def encoded(path: Path, text: Array, tokens: Tokens) -> Array:
     """Return the tokens of UTF-8 text (n,) u8, as u8, u16 or u32. Raises: DataError for other text, unless tokens are bytes."""
-    if known is BYTES:
+    if tokens is BYTES:
         return text
-    begin, found = 0, list[Array]()
-    dtype = np.uint16 if known.size <= 1 << 16 else np.uint32
+    begin, pieces = 0, list[Array]()
+    dtype = np.uint16 if tokens.size <= 1 << 16 else np.uint32
     while begin < len(text):
-        piece = _piece(text[begin : begin + 2 * PIECE_BYTES].tobytes())
+        piece = _first_piece(text[begin : begin + 2 * PIECE_BYTES].tobytes())
         try:
-            found.append(np.array(known.encode(piece.decode()), dtype))
+            pieces.append(np.array(tokens.encode(piece.decode()), dtype))
         except UnicodeDecodeError as error:
-            raise DataError(f"{path} is not UTF-8 ({error}), as a tokenizer wants it; convert it (iconv -t UTF-8)") from None
+            raise DataError(f"{path} is not UTF-8 ({error}), which a tokenizer needs; convert it (iconv -t UTF-8)") from None
         begin += len(piece)
-    return np.concatenate([np.zeros(0, dtype), *found])
+    return np.concatenate([np.zeros(0, dtype), *pieces])
 
 
-def _piece(raw: bytes) -> bytes:
-    """Return the first piece of a text that begins with these bytes. They are the whole text if they are less than two pieces."""
+def _first_piece(raw: bytes) -> bytes:
+    """Return the first piece of a text that begins with `raw`. If `raw` is shorter than two pieces, it is the whole text."""
     if end := raw.find(b"\n", PIECE_BYTES) + 1:
         return raw[:end]
     if len(raw) < 2 * PIECE_BYTES:
@@ -219,8 +235,8 @@ def content(path: Path) -> Array:
     raw = files.read_bytes(path)
     kind = files.kind_of(raw[:16])
     if kind or (null := raw.find(0)) >= 0:
-        said = (
+        problem = (
             f"is {kind}, not plain text" if kind else f"is not plain text: byte {null:,} is null, as in binary files and UTF-16"
         )
-        raise DataError(f"{path} {said}; give its text as UTF-8 (iconv -f UTF-16 -t UTF-8, pdftotext)")
+        raise DataError(f"{path} {problem}; give its text as UTF-8 (iconv -f UTF-16 -t UTF-8, pdftotext)")
     return np.frombuffer(raw, np.uint8)

@@ -1,6 +1,6 @@
-"""Models of sparse samples: x (b, longest row) of cells (see ops/reference/sparse.py).
+"""Models of sparse samples, whose x is (b, longest row) cells (see ops/reference/sparse.py).
 
-They give two scores, 0 and z, so that softmax cross-entropy of them is the logistic loss of z. Gradients are dense here; the
+They return two scores, 0 and z, so that softmax cross-entropy gives the logistic loss of z. Their gradients are dense; the
 strategy `hogwild` makes its own sparse steps.
 """
 
@@ -20,7 +20,7 @@ TABLES = ("weight", "factors")
 
 
 def logistic(features: int, outputs: int, loss: Loss) -> Model:
-    """Logistic regression on sparse samples of two classes: z = w x + b. Raises: UsageError for another number of outputs."""
+    """Return logistic regression for two classes: z = w x + b. Raises: UsageError for another number of outputs."""
     _require_two("logistic", outputs)
 
     def forward(params: Params, cache: Cache, x: Array) -> Array:
@@ -35,7 +35,7 @@ def logistic(features: int, outputs: int, loss: Loss) -> Model:
 
 
 def fm(features: int, outputs: int, loss: Loss, factors: int = 8) -> Model:
-    """A factorisation machine for two classes: z = w x + b + the sum over pairs of features of (v_i v_j) x_i x_j.
+    """Return a factorisation machine for two classes: z = w x + b + the sum over pairs of features of (v_i v_j) x_i x_j.
 
     factors: the length of a feature's vector v. Raises: UsageError for another number of outputs.
     Source: Rendle, ICDM 2010.
@@ -66,8 +66,8 @@ def fm(features: int, outputs: int, loss: Loss, factors: int = 8) -> Model:
 
 def _require_two(name: str, outputs: int) -> None:
     if outputs != 2:
-        what = f"{outputs} classes" if outputs > 1 else "a quantity"
-        raise UsageError(f"--model {name} tells two classes apart, but the data have {what}")
+        targets = f"{outputs} classes" if outputs > 1 else "a regression target"
+        raise UsageError(f"--model {name} tells two classes apart, but the data have {targets}")
 
 
 def _scores(z: Array) -> Array:

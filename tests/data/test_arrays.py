@@ -173,20 +173,20 @@ REFUSED = {
     "fewer labels": ({"y_train": Y[:-1]}, r"x_train of shape \(12, 2, 3\) and y_train of shape \(11,\) do not belong"),
     "more test labels": ({"y_test": Y}, r"x_test of shape \(6, 2, 3\) and y_test of shape \(12,\)"),
     "one-hot": ({"y_train": np.eye(3)[Y]}, r"if rows are one-hot, give y_train.argmax\(1\)"),
-    "a test row alone": ({"x_test": X[:1], "y_test": Y[:1]}, "x_test has 1 row; wanted 2 at least"),
-    "a training row alone": ({"x_train": X[:1], "y_train": Y[:1]}, "x_train has 1 row; wanted 2 at least"),
+    "a test row alone": ({"x_test": X[:1], "y_test": Y[:1]}, "x_test has 1 row; expected at least 2"),
+    "a training row alone": ({"x_train": X[:1], "y_train": Y[:1]}, "x_train has 1 row; expected at least 2"),
     "no rows": ({"x_test": X[:0], "y_test": Y[:0]}, "x_test has 0 rows"),
     "no features": ({"x_train": X[:, :0], "x_test": X[:6, :0]}, r"x_train of shape \(12, 0, 3\) has no features"),
     "x is a number": ({"x_train": np.float64(1)}, r"x_train of shape \(\)"),
     "y is a number": ({"y_train": np.int64(1)}, r"y_train of shape \(\)"),
-    "objects": ({"x_train": X.astype(object)}, "x_train is object; wanted numbers"),
-    "objects as labels": ({"y_train": Y.astype(object)}, "y_train is object; wanted numbers or texts"),
-    "structured": ({"x_train": STRUCTURED}, "x_train is .*; wanted numbers"),
-    "complex": ({"x_test": X[:6] + 1j}, "x_test is complex128; wanted numbers"),
-    "times": ({"x_train": Y.astype("M8[s]")}, r"x_train is datetime64\[s\]; wanted numbers"),
+    "objects": ({"x_train": X.astype(object)}, "x_train is object; expected numbers"),
+    "objects as labels": ({"y_train": Y.astype(object)}, "y_train is object; expected numbers or texts"),
+    "structured": ({"x_train": STRUCTURED}, "x_train is .*; expected numbers"),
+    "complex": ({"x_test": X[:6] + 1j}, "x_test is complex128; expected numbers"),
+    "times": ({"x_train": Y.astype("M8[s]")}, r"x_train is datetime64\[s\]; expected numbers"),
     "durations as labels": ({"y_train": Y.astype("m8[s]")}, r"y_train is timedelta64\[s\]"),
-    "texts as features": ({"x_train": Y.astype(str)}, "x_train is <U21; wanted numbers"),
-    "bf16 as npz keeps it": ({"x_train": X.astype(np.float16).view("V2")}, r"x_train is \|V2; wanted numbers"),
+    "texts as features": ({"x_train": Y.astype(str)}, "x_train is <U21; expected numbers"),
+    "bf16 as npz keeps it": ({"x_train": X.astype(np.float16).view("V2")}, r"x_train is \|V2; expected numbers"),
     "nan": ({"x_test": np.where(X > 2, X, np.nan)[:6]}, r"x_test has nan in row 0 \(from 0\)"),
     "infinity": ({"x_train": np.where(np.arange(12)[:, None, None] == 7, np.inf, X)}, "x_train has inf in row 7"),
     "nan as label": ({"y_train": np.where(Y == 2, np.nan, Y)}, "y_train has nan in row 2"),
@@ -210,8 +210,11 @@ REFUSED = {
         {"y_train": Y.astype("U1"), "y_test": np.array([65, 0xD800] * 3, ">u4").view(">U1")[:6]},
         "a text that is not Unicode",
     ),
-    "fractions in the test alone": ({"y_test": Y[:6] + 0.5}, "quantity; give --task"),
-    "many values in the test alone": ({"x_test": np.ones((60, 2, 3)), "y_test": np.arange(60) * 2}, "quantity; give --task"),
+    "fractions in the test alone": ({"y_test": Y[:6] + 0.5}, "regression target; give --task"),
+    "many values in the test alone": (
+        {"x_test": np.ones((60, 2, 3)), "y_test": np.arange(60) * 2},
+        "regression target; give --task",
+    ),
 }
 
 
@@ -266,6 +269,6 @@ def test_features_from_which_models_learn_badly_are_counted(scale, shift, far):
 
 def test_whole_numbers_for_training_and_others_for_testing_want_a_word():
     given = {"y_train": np.arange(12) % 3, "y_test": np.arange(6) / 2}
-    with pytest.raises(DataError, match="y_train alone would be classes, but with y_test it is a quantity; give --task"):
+    with pytest.raises(DataError, match="y_train alone would be classes, but with y_test it is a regression target; give --task"):
         load(**given)
     assert load(**given, task="regression").classes == 0

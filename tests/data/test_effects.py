@@ -103,7 +103,7 @@ def test_the_commonest_label_is_that_of_all_parts(monkeypatch):
     y = np.array([0, 0, 0, 2, 2, 1, 1, 1, 2, 2])
     x = np.zeros((10, 1))
     found = data.from_arrays(x, y, x, np.array([2, 2, 2, 0, 1, 1, 1, 1, 1, 1]))
-    monkeypatch.setattr("hpcai.data.dataset._COUNTED", 5)
+    monkeypatch.setattr("hpcai.data.dataset._COUNT_STEP", 5)
     assert dataset.constant_score(found) == 0.3
 
 

@@ -74,8 +74,8 @@ SPOILT = {
     "xz changed": (lzma.compress(TEXT)[:40] + b"\xff" * 30 + lzma.compress(TEXT)[70:], "damaged"),
     "zip cut off": (zipped(("t.csv", TEXT))[:-20], "truncated"),
     "zip changed": (zipped(("t.csv", TEXT))[:80] + b"\xff" * 30 + zipped(("t.csv", TEXT))[110:], "damaged"),
-    "zip of nothing": (zipped(), "holds 0 files; wanted one"),
-    "zip of two": (zipped(("a.csv", TEXT), ("b.csv", TEXT)), "holds 2 files.*'a.csv', 'b.csv'.*wanted one"),
+    "zip of nothing": (zipped(), "holds 0 files; expected one"),
+    "zip of two": (zipped(("a.csv", TEXT), ("b.csv", TEXT)), "holds 2 files.*'a.csv', 'b.csv'.*expected one"),
     "zip with a password": (patched_zip(flag=1), "encrypted; extract it"),
     "zip of an unknown method": (patched_zip(method=99), "unknown way.*extract it"),
     "gz of 200 MB of zeros": (gzip.compress(bytes(200 << 20)), "more than 200 times its size.*decompress it"),
@@ -110,10 +110,10 @@ def test_a_bomb_is_refused_after_little_work(tmp_path):
 def test_a_file_that_expands_beyond_memory_is_refused(tmp_path, monkeypatch):
     monkeypatch.setattr(files, "available", lambda: 20_000)
     (tmp_path / "t.gz").write_bytes(gzip.compress(TEXT))
-    with pytest.raises(DataError, match="20,000 bytes, the memory at hand"), files.opened(tmp_path / "t.gz") as content:
+    with pytest.raises(DataError, match="20,000 bytes, the available memory"), files.opened(tmp_path / "t.gz") as content:
         content.read()
     (tmp_path / "t").write_bytes(TEXT)
-    with pytest.raises(DataError, match="more than 10,000 bytes, which is memory at hand"):
+    with pytest.raises(DataError, match="more than 10,000 bytes, which is the available memory"):
         files.read_bytes(tmp_path / "t")
     assert files.read_bytes(tmp_path / "t", len(TEXT)) == TEXT
     with pytest.raises(DataError, match="what was expected"):
@@ -128,7 +128,7 @@ def test_only_regular_files_are_opened_and_nothing_is_waited_for(tmp_path):
     (tmp_path / "link").symlink_to("fifo")
     (tmp_path / "loop").symlink_to("loop")
     refused = {
-        tmp_path / "fifo": "a FIFO; wanted a regular file",
+        tmp_path / "fifo": "a FIFO; expected a regular file",
         tmp_path / "link": "a FIFO",
         tmp_path / "socket": "a socket",
         tmp_path: "a folder",
@@ -147,7 +147,7 @@ def test_only_regular_files_are_opened_and_nothing_is_waited_for(tmp_path):
 def test_a_file_that_becomes_a_fifo_before_it_is_opened_is_not_waited_for(tmp_path, monkeypatch):
     os.mkfifo(tmp_path / "fifo")
     regular = os.stat(__file__)
-    with pytest.raises(DataError, match="a FIFO; wanted a regular file"), monkeypatch.context() as patch:
+    with pytest.raises(DataError, match="a FIFO; expected a regular file"), monkeypatch.context() as patch:
         patch.setattr(os, "stat", lambda *path, **how: regular)
         files.open_regular(tmp_path / "fifo")
 

@@ -34,10 +34,10 @@ def test_lists_texts_and_images_do_too():
     "arrays, words",
     [
         ((X, Y, X), "y_test is given alone|y_test"),
-        ((X[:3], Y[:3]), "x has 3 rows; wanted 10 at least"),
+        ((X[:3], Y[:3]), "x has 3 rows; expected at least 10"),
         ((X, Y[:9]), r"x of shape \(20, 3\) and y of shape \(9,\) do not belong together"),
-        ((np.full((20, 3), np.nan), Y), "wanted finite numbers"),
-        ((X, [None] * 20), "y is object; wanted numbers or texts"),
+        ((np.full((20, 3), np.nan), Y), "expected finite numbers"),
+        ((X, [None] * 20), "y is object; expected numbers or texts"),
     ],
 )
 def test_arrays_that_are_no_data_are_refused(arrays, words):
@@ -70,7 +70,7 @@ def test_objects_are_asked_for_what_a_step_wants():
 @pytest.mark.parametrize(
     "train, words",
     [
-        (7, "train is int; wanted is an object with __len__"),
+        (7, "train is int; expected an object with __len__"),
         (Rows(length=0), "train has no samples"),
         (Rows(X[:, 0]), r"take gave x of shape \(1,\)"),
         (Rows(X.astype(object)), "take gave x of object"),

@@ -133,7 +133,7 @@ def test_a_fifo_in_a_files_place_is_not_waited_for(small_mnist):
     folder, _ = small_mnist
     (folder / idx._FILES[2]).unlink()
     os.mkfifo(folder / idx._FILES[2])
-    with pytest.raises(DataError, match="is a FIFO; wanted a regular file"):
+    with pytest.raises(DataError, match="is a FIFO; expected a regular file"):
         sources.load("mnist", folder)
 
 

@@ -97,11 +97,11 @@ def test_members_need_no_ending_and_others_do_not_matter(tmp_path):
 
 GOOD = [("x.npy", npy(X)), ("y.npy", npy(Y))]
 REFUSED = {
-    "no arrays": ([], "has arrays \\(none\\); wanted x and y"),
-    "other names": ([("X.npy", npy(X)), ("labels.npy", npy(Y))], "has arrays X, labels; wanted x and y"),
+    "no arrays": ([], "has arrays \\(none\\); expected x and y"),
+    "other names": ([("X.npy", npy(X)), ("labels.npy", npy(Y))], "has arrays X, labels; expected x and y"),
     "many other names": ([(f"{i:02}.npy", b"") for i in range(50)], "has arrays 00, .*, 09, ...; wanted"),
     "a name of control characters": ([("\n\x1b[31m.npy", b"")], r"has arrays \\n\\x1b\[31m; wanted"),
-    "half of both": ([("x.npy", npy(X)), ("y_test.npy", npy(Y))], "wanted x and y"),
+    "half of both": ([("x.npy", npy(X)), ("y_test.npy", npy(Y))], "expected x and y"),
     "both": ([*GOOD, *((f"{name}.npy", npy(X)) for name in npz.SPLIT)], "not both"),
     "two of a name": ([*GOOD, ("x", npy(X))], "two arrays of the name x"),
     "paths": ([("../x.npy", npy(X)), ("/y.npy", npy(Y))], r"has arrays \.\./x, /y; wanted"),
@@ -121,7 +121,7 @@ REFUSED = {
     ),
     "many fields": (
         [GOOD[0], ("y.npy", npy(np.zeros(20, [(f"field {i}", "u1") for i in range(200)])))],
-        "y is .*; wanted numbers",
+        "y is .*; expected numbers",
     ),
     "a long header": ([GOOD[0], ("y.npy", header("(20," + " " * 60000 + ")"))], "y is damaged or truncated"),
     "16 TiB": ([("x.npy", header((2**41,))), GOOD[1]], r"x promises float64 of shape .*, 17,592,186,044,416 bytes, and has 0"),
@@ -132,7 +132,7 @@ REFUSED = {
     "an array and more": ([("x.npy", npy(X) + b"?"), GOOD[1]], "and has 481"),
     "few rows": (
         [("x.npy", npy(X[:9])), ("y.npy", npy(Y[:9]))],
-        "x has 9 rows; wanted 10 at least, of which two are for testing",
+        "x has 9 rows; expected at least 10, of which two are for testing",
     ),
     "lengths": ([GOOD[0], ("y.npy", npy(Y[:19]))], "do not belong together"),
     "huge and empty": (
@@ -171,7 +171,10 @@ SPOILS = {
     "unknown method": (lambda raw: spoilt(raw, 10, b"\x63\0"), "x is compressed in an unknown way"),
     "another name in its header": (lambda raw: raw.replace(b"x.npy", b"z.npy", 1), "x is damaged or truncated"),
     "a size that is not so": (lambda raw: spoilt(raw, 20, struct.pack("<II", 1000, 1000)), "x is damaged or truncated"),
-    "a size beyond memory": (lambda raw: spoilt(raw, 20, struct.pack("<II", 2**32 - 2, 2**32 - 2)), "memory at hand|expands to"),
+    "a size beyond memory": (
+        lambda raw: spoilt(raw, 20, struct.pack("<II", 2**32 - 2, 2**32 - 2)),
+        "available memory|expands to",
+    ),
     "a member elsewhere": (lambda raw: spoilt(raw, 42, struct.pack("<I", 10**6)), "x is damaged or truncated|not an npz"),
 }
 
@@ -237,7 +240,7 @@ def test_a_member_that_ends_early_is_named(tmp_path):
 
 def test_more_than_memory_is_refused_before_it_is_read(tmp_path, monkeypatch):
     monkeypatch.setattr(npz, "available", lambda: 700)
-    with pytest.raises(DataError, match="holds .* bytes of arrays, more than the memory at hand .700 bytes."):
+    with pytest.raises(DataError, match="holds .* bytes of arrays, more than the available memory .700 bytes."):
         load(tmp_path / "a.npz", GOOD)
     monkeypatch.setattr(npz, "available", lambda: 10**9)
     monkeypatch.setattr(np, "empty", lambda *_: (_ for _ in ()).throw(MemoryError))

@@ -36,7 +36,7 @@ def test_the_order_depends_on_seed_and_epoch_and_nothing_else():
 
     first = epoch(0, 0)
     assert epoch(1, 0) != first != epoch(0, 1)
-    sharding._kept.cache_clear()
+    sharding._cached_order.cache_clear()
     assert epoch(0, 0) == first
 
 

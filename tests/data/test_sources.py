@@ -63,12 +63,12 @@ def test_files_are_looked_for_in_the_variables_folder(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     "path, words",
     [
-        ("", "is a folder; wanted a regular file"),
+        ("", "is a folder; expected a regular file"),
         ("~nobody-of-this-name/t.csv", "there is no user nobody-of-this-name"),
         ("a\0b", "null"),
         ("a" * 300, "too long"),
         ("t.csv/x", "there is no file"),
-        ("fifo", "is a FIFO; wanted a regular file"),
+        ("fifo", "is a FIFO; expected a regular file"),
     ],
 )
 @pytest.mark.parametrize("kind", ["npz", "text"])

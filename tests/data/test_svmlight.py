@@ -93,7 +93,7 @@ def test_the_kernel_reads_what_python_reads_or_leaves_it_to_python(in_python):
         block = b"".join(words[rng.integers(len(words))] + ends[rng.integers(len(ends))] for _ in range(rng.integers(1, 6)))
         if (found := sparse.read_samples(block)) is not None:
             read += bool(len(found[1]))
-            for mine, wanted in zip(found, svmlight._parsed("file", 1, block), strict=True):
+            for mine, wanted in zip(found, svmlight._parse("file", 1, block), strict=True):
                 np.testing.assert_array_equal(mine, wanted, str(block))
                 assert mine.dtype == wanted.dtype
     assert read > 1000 or not native.is_native()
@@ -148,7 +148,7 @@ def test_a_line_that_is_no_sample_is_named(tmp_path, line):
 def test_files_without_samples_and_endless_lines_are_refused(tmp_path, monkeypatch):
     for text in ("", "# nothing\n", "1\n0\n" * 20, "1 2:3\n"):
         (tmp_path / "a.svm").write_text(text)
-        with pytest.raises(DataError, match="wanted are 10 at least"):
+        with pytest.raises(DataError, match="expected at least 10"):
             sources.load(f"svmlight:{tmp_path / 'a.svm'}")
     monkeypatch.setattr(svmlight, "BLOCK_BYTES", 1000)
     written(tmp_path / "a.svm", ["1 2:3", "1" + " 2:3" * 2000])

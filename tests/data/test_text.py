@@ -62,7 +62,7 @@ def test_any_encoding_without_null_bytes_is_text(tmp_path, encoding):
         (b"\x89PNG\r\n\x1a\n" + TEXT, "is PNG"),
         (b"\x7fELF" + TEXT, "is program"),
         (gzip.compress(TEXT)[:-20], "damaged or truncated"),
-        (b"", r"has 0 bytes, 0 of them for testing; --context 16 wants 170 at least"),
+        (b"", r"has 0 bytes, 0 of them for testing; --context 16 needs 170 at least"),
         (TEXT[:169], "has 169 bytes"),
         (gzip.compress(bytes(66 << 20)), "expands to more than 200 times"),
     ],
@@ -104,4 +104,4 @@ def test_the_commonest_byte_is_found_without_a_copy_of_the_text():
     assert dataset.constant_score(data) == 0.4  # of b, the least of two
     most = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()
-    assert most < 2 * 8 * dataset._COUNTED
+    assert most < 2 * 8 * dataset._COUNT_STEP

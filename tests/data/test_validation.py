@@ -59,7 +59,7 @@ def test_a_class_keeps_a_sample_for_training():
 
 @pytest.mark.parametrize("n, fraction", [(4, 0.1), (2, 0.9), (1, 0.5)])
 def test_a_part_without_samples_is_refused(n, fraction):
-    with pytest.raises(DataError, match=rf"--validation {fraction} of {n} training sample.* is [0-9]; wanted is one at least"):
+    with pytest.raises(DataError, match=rf"--validation {fraction} of {n} training sample.* is [0-9]; expected at least one"):
         validation_split(n, Validation(fraction, 0))
 
 
@@ -113,7 +113,7 @@ def test_images_and_texts_and_objects_have_a_part_too(tmp_path):
 
 def test_a_text_too_short_for_it_is_refused(tmp_path):
     (tmp_path / "t.txt").write_bytes(b"abcdefghij" * 30)
-    with pytest.raises(DataError, match="--context 16 wants 32 and 17 at least"):
+    with pytest.raises(DataError, match="--context 16 needs 32 and 17 at least"):
         sources.load(f"text:{tmp_path / 't.txt'}", context=16, validation=Validation(0.01, 0))
 
 
@@ -149,8 +149,8 @@ def test_arrays_may_bring_their_own():
         ((np.zeros((7, 3), "u1"), np.zeros(7)), "x_validation uint8"),
         ((np.zeros((7, 3)), np.array(["a"] * 7)), "y_validation is <U1"),
         ((np.full((7, 3), np.nan), np.zeros(7)), "x_validation has nan"),
-        ((np.zeros((7, 3)),), r"validation wants a pair \(x, y\)"),
-        (0.2, r"validation wants a pair \(x, y\)"),
+        ((np.zeros((7, 3)),), r"validation must be a pair \(x, y\)"),
+        (0.2, r"validation must be a pair \(x, y\)"),
     ],
 )
 def test_what_does_not_fit_the_other_arrays_is_refused(theirs, said):

@@ -114,7 +114,7 @@ def test_what_makes_no_sense_anywhere_is_refused_when_it_is_read(tmp_path, text,
 
 
 def test_a_text_shorter_than_its_windows_is_refused_with_what_would_do(tmp_path, text):
-    with pytest.raises(DataError, match="--context 400 wants 4,010 at least"):
+    with pytest.raises(DataError, match="--context 400 needs 4,010 at least"):
         train(1, options(tmp_path, *text, "--context", "400"))
 
 

@@ -1,4 +1,4 @@
-"""A run's data set on all ranks, and the checks before the run writes any file."""
+"""Loads a run's data set on all ranks, and checks it against the options before the run writes any file."""
 
 from __future__ import annotations
 
@@ -35,24 +35,24 @@ def load(options: Options, comm: Communicator) -> Dataset:
 
 
 def load_local(options: Options) -> Dataset:
-    """Return the data set that the options name, on this rank alone, for a run that goes on as that run read it."""
-    found = _load(options)
+    """Return the data set that the options name, on this rank only. A resumed run gets it as the earlier run read it."""
+    dataset = _load(options)
     if source := options.weights or options.teacher:
-        with contextlib.suppress(CheckpointError, OSError):  # said when the checkpoint is read
-            found = with_checkpoint_scale(found, finding.newest(source).meta, f"{source} learnt them")
-    if options.resume == "never" or found.samples is not None:
-        return found
-    with contextlib.suppress(CheckpointError, OSError):  # what is wrong with the checkpoint is said when it is resumed
+        with contextlib.suppress(CheckpointError, OSError):  # reported when the checkpoint is read
+            dataset = with_checkpoint_scale(dataset, finding.newest(source).meta, f"{source} learnt them")
+    if options.resume == "never" or dataset.samples is not None:
+        return dataset
+    with contextlib.suppress(CheckpointError, OSError):  # reported when the run resumes
         earlier = resume.resumed_meta(options)
-        if tokenizer(options) and earlier.get("data") and changed(earlier["data"], contents(found)):
+        if tokenizer(options) and earlier.get("data") and changed(earlier["data"], contents(dataset)):
             read_before = _load(options, with_settings=True)
-            found = found if changed(earlier["data"], contents(read_before)) else read_before
-        return as_checkpoint_read(found, earlier)
-    return found
+            dataset = dataset if changed(earlier["data"], contents(read_before)) else read_before
+        return as_checkpoint_read(dataset, earlier)
+    return dataset
 
 
 def _load(options: Options, with_settings: bool = False) -> Dataset:
-    """with_settings: see data.tokens.of_content."""
+    """Read the data set. with_settings: see data.text.of_content."""
     validation = None if options.validation is None else Validation(options.validation, options.seed)
     if own_name.is_own(options.data):
         return user_objects.data(options.data, validation)
@@ -71,38 +71,40 @@ def _load(options: Options, with_settings: bool = False) -> Dataset:
 
 
 def tokens_of(options: Options, with_settings: bool = False) -> Tokens:
-    """Return the tokens in which the run reads text: those of --tokenizer, else of the run that is resumed, else of --weights.
+    """Return the run's tokenizer: that of --tokenizer, else of the resumed run, else of --weights.
 
     Raises: CheckpointError, UsageError.
     """
     path = tokenizer(options)
     if path is None:
         return BYTES
-    known, source = of_file(path, with_settings), options.weights or ("" if options.tokenizer else str(path.parent))
+    tokens, source = of_file(path, with_settings), options.weights or ("" if options.tokenizer else str(path.parent))
     with contextlib.suppress(CheckpointError):  # a new run has no checkpoint yet
         classes = finding.newest(source).meta.get("inputs", {}).get("classes", 0) if source else 0
-        known = known._replace(size=max(known.size, classes))  # some models know more tokens than their tokenizer has
-    return known
+        tokens = tokens._replace(size=max(tokens.size, classes))  # some models know more tokens than their tokenizer has
+    return tokens
 
 
 def tokenizer(options: Options) -> Path | None:
     """Return the path of the run's tokenizer.json; None if tokens are bytes. Raises: UsageError if --tokenizer has none."""
     if sources.form_of(options.data) != "text":
         return None
-    own = Path(options.run_dir or "runs") / FILE
-    if options.tokenizer is None and options.resume == "auto" and own.is_file():
-        return own
+    in_run_dir = Path(options.run_dir or "runs") / FILE
+    if options.tokenizer is None and options.resume == "auto" and in_run_dir.is_file():
+        return in_run_dir
     if options.tokenizer is None:
         return finding.find_file(finding.newest(options.weights).path, FILE) if options.weights else None
-    given = Path(options.tokenizer)
-    if found := next((path for path in (given, given / FILE) if path.is_file()), None):
-        return found
-    raise UsageError(f"--tokenizer {given} is no file, nor a folder with a {FILE}")
+    named = Path(options.tokenizer)
+    if existing := next((path for path in (named, named / FILE) if path.is_file()), None):
+        return existing
+    raise UsageError(f"--tokenizer {named} is no file, nor a folder with a {FILE}")
 
 
 def broadcast_dataset(comm: Communicator, load: Callable[[], Dataset], elsewhere: Callable[[], Dataset] | None = None) -> Dataset:
     """Load the data set on rank 0 and broadcast it, so that one process reads the files and all ranks raise the same error.
-    Collective. Objects that hand out samples are not sent: every other rank calls `elsewhere`, by default `load`, for its own.
+
+    Collective. Objects that produce samples are not sent: every other rank makes its own by calling `elsewhere`, by default
+    `load`.
     """
     loaded: list[Dataset] = []
 
@@ -123,27 +125,27 @@ def broadcast_dataset(comm: Communicator, load: Callable[[], Dataset], elsewhere
 
 
 def _samples(comm: Communicator, load: Callable[[], Dataset]) -> tuple[Any, ...] | None:
-    """Return this rank's objects that hand out samples. Collective.
+    """Return this rank's objects that produce samples. Collective.
 
-    Raises: on all ranks if one fails: its own error there, and DataError with the first error on the others.
+    Raises: if one rank fails, its own error on that rank, and DataError with the first error on the other ranks.
     """
-    found, failure = None, None
+    samples, failure = None, None
     try:
-        found = load().samples
+        samples = load().samples
     except Exception as error:
         failure = error
     failures = comm.allgather_object(None if failure is None else f"{type(failure).__name__}: {failure}")
     if failure is not None:
         raise failure
-    if first := next((one for one in failures if one), None):
+    if first := next((message for message in failures if message), None):
         raise DataError(f"another rank could not make the data: {first}")
-    lengths = comm.allgather_object([len(one) for one in found or ()])
-    for rank, theirs in enumerate(lengths):
-        if theirs != lengths[0]:
+    lengths = comm.allgather_object([len(part) for part in samples or ()])
+    for rank, rank_lengths in enumerate(lengths):
+        if rank_lengths != lengths[0]:
             raise DataError(
-                f"the data objects of rank 0 have lengths {lengths[0]}, but on rank {rank} {theirs}; lengths must be equal"
+                f"the data objects of rank 0 have lengths {lengths[0]}, but on rank {rank} {rank_lengths}; lengths must be equal"
             )
-    return found
+    return samples
 
 
 def _arrays(dataset: Dataset) -> dict[str, Any]:
@@ -182,8 +184,8 @@ def prepare(options: Options, ranks: int) -> Dataset:
 def _check_range(options: Options, dataset: Dataset) -> None:
     """Raise UsageError for features that are too large for --dtype f16."""
     if options.dtype == "f16" and not dataset.context and dataset.samples is None:
-        parts = [x for x in (dataset.x_train, dataset.x_test, dataset.x_validation) if x is not None]
-        ends = [float(end) * dataset.scale + dataset.shift for x in parts for end in (x.min(), x.max())]
-        worst, most = max(ends, key=abs), float(np.finfo(np.float16).max)
-        if abs(worst) > most:
-            raise UsageError(f"--dtype f16 holds numbers up to {most:,.0f}, but the data have {worst:.6g}; take bf16 or f32")
+        arrays = [x for x in (dataset.x_train, dataset.x_test, dataset.x_validation) if x is not None]
+        ends = [float(end) * dataset.scale + dataset.shift for x in arrays for end in (x.min(), x.max())]
+        worst, limit = max(ends, key=abs), float(np.finfo(np.float16).max)
+        if abs(worst) > limit:
+            raise UsageError(f"--dtype f16 holds numbers up to {limit:,.0f}, but the data have {worst:.6g}; take bf16 or f32")

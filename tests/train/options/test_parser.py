@@ -51,7 +51,7 @@ def test_the_data_variable_is_a_data_set_or_a_folder(monkeypatch, value, data):
 def test_a_data_variable_that_is_neither_is_refused(monkeypatch, value):
     monkeypatch.chdir(Path(__file__).parents[3])
     monkeypatch.setenv("HPCAI_DATA", value)
-    with pytest.raises(UsageError, match="HPCAI_DATA is .*, which is no folder; wanted a folder, or a data set as in csv:"):
+    with pytest.raises(UsageError, match="HPCAI_DATA is .*, which is no folder; expected a folder, or a data set as in csv:"):
         parser.parse([])
 
 
