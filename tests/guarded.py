@@ -1,4 +1,4 @@
-"""The law of doors: what is not as declared is refused by name, before anything is written, and nothing beside an array is touched.
+"""The law of argument checks: an invalid argument is refused by name before anything is written, and no guard byte is touched.
 
 Every array of a call lies between guard bytes. `assert_checked(call, arrays)` makes the right call and then, for each array, calls with
 that one wrong in every way that people report.
@@ -114,16 +114,16 @@ def assert_checked(
 ) -> int:
     """`call(**arrays)` is right; with one of them wrong it is refused. Returns how many calls were.
 
-    right: pairs of name and what is wrong with it that are right for this verb all the same. skip: that are not tried.
-    partly: several verbs make the call, so that some of it may be done before one refuses.
+    right: pairs of name and what is wrong with it that are right for this operation all the same. skip: that are not tried.
+    partly: several operations make the call, so that some of it may be done before one refuses.
     """
     guard = Guarded()
     call(**{name: guard(x) for name, x in arrays.items()})
     assert guard.intact(), "the right call wrote beside an array"
     calls = [
-        (f"{name} {what}", {name: bad}, (name, what))
+        (f"{name} {fault}", {name: bad}, (name, fault))
         for name, x in arrays.items()
-        for what, bad in wrong(x, name in writes, (limits or {}).get(name))
+        for fault, bad in wrong(x, name in writes, (limits or {}).get(name))
     ]
     for name in writes:
         for other in arrays:
@@ -133,30 +133,30 @@ def assert_checked(
                     (f"{name} overlaps {other}", dict(zip((name, other), pair, strict=True)), (name, f"overlaps {other}"))
                 )
     refused = 0
-    for what, changed, case in calls:
+    for fault, changed, case in calls:
         if case in skip:
             continue
         guard = Guarded()
-        given = {name: guard(x) if name not in changed else changed[name] for name, x in arrays.items()}
-        before = {name: x.copy() for name, x in given.items() if isinstance(x, np.ndarray)}
+        passed = {name: guard(x) if name not in changed else changed[name] for name, x in arrays.items()}
+        before = {name: x.copy() for name, x in passed.items() if isinstance(x, np.ndarray)}
         if case in right:
-            call(**given)
-            assert guard.intact(), f"{what}: wrote beside an array"
+            call(**passed)
+            assert guard.intact(), f"{fault}: wrote beside an array"
             continue
         try:
-            call(**given)
+            call(**passed)
         except (TypeError, ValueError) as error:
             words = str(error)
-            assert "\n" not in words, f"{what}: {words}"
+            assert "\n" not in words, f"{fault}: {words}"
             assert any(word in words for word in (" got ", "cannot reshape", "could not broadcast")), (
-                f"{what} does not say what it got: {words}"
+                f"{fault} does not say what it got: {words}"
             )
             refused += 1
         else:
-            raise AssertionError(f"{what} was accepted")
-        assert guard.intact(), f"{what}: wrote beside an array"
+            raise AssertionError(f"{fault} was accepted")
+        assert guard.intact(), f"{fault}: wrote beside an array"
         for name, x in before.items():
-            assert partly or x.tobytes() == np.asarray(given[name]).tobytes(), (
-                f"{what}: {name} was written though the call was refused"
+            assert partly or x.tobytes() == np.asarray(passed[name]).tobytes(), (
+                f"{fault}: {name} was written though the call was refused"
             )
     return refused

@@ -109,7 +109,7 @@ def argument(reader: Reader) -> Reader:
         try:
             return reader(text)
         except ValueError:
-            raise argparse.ArgumentTypeError(f"wants {reader.__doc__}, got {short_repr(text)}") from None
+            raise argparse.ArgumentTypeError(f"expected {reader.__doc__}, got {short_repr(text)}") from None
 
     return read
 

@@ -1,4 +1,4 @@
-"""Optimizers, schedules and clipping on flat arrays. No ranks here."""
+"""Optimizers, schedules and clipping on flat arrays. This package knows no ranks."""
 
 from hpcai.optim.optimizers import Optimizer, adam, adamw, lamb, momentum, muon, nesterov, sgd
 

@@ -2,6 +2,10 @@
 
 State is a dict of flat arrays with the layout of the parameters, so a shard of the state is a slice, like a shard of parameters.
 The caller counts steps, from 0 or from 1 (see Moments).
+
+To add a fused optimizer, write its reference (ops/reference/layers.py), its pass (ops/fused.py), and here its function and its
+row in OPTIMIZERS; export the function in __init__.py. A CUDA kernel (ops/gpu/layer_launches.py) is optional: without a kernel, a
+GPU runs the reference.
 """
 
 from __future__ import annotations
@@ -213,9 +217,6 @@ def _arrays(name: str, state: State, keys: tuple[str, ...], step: int, lr: float
     if missing := [key for key in keys if key not in state]:
         raise ValueError(f"{name}: expected the state that its init returned, with {', '.join(keys)}; {missing[0]} is missing")
     return [state[key] for key in keys]
-
-
-# The optimizers that --optimizer names. An entry's `make(layout, **values)` returns an Optimizer for this parameter layout.
 
 
 def _make_sgd(layout: Layout, **values: float) -> Optimizer:

@@ -27,11 +27,11 @@ def test_elements_come_back_bit_for_bit(dtype, size):
         values = np.where(rng.random(size) < left, rng.integers(-9, 9, size), 0).astype(dtype)
         if values.dtype.kind != "i":
             values[rng.integers(size)] = rng.choice([-0.0, np.nan, -np.inf])
-        found = shards.packed(values)
-        if found is None:
+        actual = shards.packed(values)
+        if actual is None:
             assert size < 64 or left == 0.5
             continue
-        content, count = found
+        content, count = actual
         assert content.nbytes == shards.nbytes(size, values.itemsize, count) < values.nbytes
         assert content.nbytes % values.itemsize == 0
         back = shards.unpacked(content.tobytes(), size, values.dtype, count)
@@ -68,19 +68,19 @@ def both(tmp_path_factory):
 
 def test_a_pruned_run_has_smaller_checkpoints_with_the_same_content(both):
     assert weights.stored_bytes(str(both / "run")) < 0.15 * weights.stored_bytes(str(both / "dense"))
-    found, wanted = final(both), final(both, "dense")
-    assert found.keys() == wanted.keys()
-    assert all(found[name].tobytes() == wanted[name].tobytes() for name in wanted)
-    assert 0.85 < (found["params"] == 0).mean() < 0.95
+    actual, expected = final(both), final(both, "dense")
+    assert actual.keys() == expected.keys()
+    assert all(actual[name].tobytes() == expected[name].tobytes() for name in expected)
+    assert 0.85 < (actual["params"] == 0).mean() < 0.95
 
 
 def test_the_file_is_one_of_safetensors(both):
     load = pytest.importorskip("safetensors.numpy").load_file
     (file,) = resume.newest(both / "run").glob("*.safetensors")
-    tensors, wanted = load(file), final(both)["params"]
-    there = np.unpackbits(tensors["params/0.bitmask"], count=wanted.size, bitorder="little").astype(bool)
-    np.testing.assert_array_equal(there, wanted != 0)
-    np.testing.assert_array_equal(tensors["params/0.compressed"], wanted[there])
+    tensors, expected = load(file), final(both)["params"]
+    nonzero = np.unpackbits(tensors["params/0.bitmask"], count=expected.size, bitorder="little").astype(bool)
+    np.testing.assert_array_equal(nonzero, expected != 0)
+    np.testing.assert_array_equal(tensors["params/0.compressed"], expected[nonzero])
 
 
 @pytest.mark.parametrize("mesh", [["--zero", "3"], ["--mesh", "pp=2"]], ids=" ".join)

@@ -71,10 +71,10 @@ def test_a_byte_that_changed_anywhere_is_noticed_and_the_older_one_taken(tmp_pat
         for at in [0, 9, len(whole) - 2, *rng.integers(0, len(whole), 4), *rng.integers(0, 600, 3)]:
             flipped(file, int(at))
             assert started(2, chosen, tmp_path / "run") == [3, 3], (file.name, at)
-            said = [line for line in capsys.readouterr().err.splitlines() if "warning" in line]
-            assert len(said) == 1
-            assert str(newer) in said[0]
-            assert file.name in said[0] or "its manifest does not say format" in said[0]
+            warnings_printed = [line for line in capsys.readouterr().err.splitlines() if "warning" in line]
+            assert len(warnings_printed) == 1
+            assert str(newer) in warnings_printed[0]
+            assert file.name in warnings_printed[0] or "its manifest does not say format" in warnings_printed[0]
             file.write_bytes(whole)
     assert started(2, chosen, tmp_path / "run") == [6, 6]
     flipped(older / "manifest.json", 20)
@@ -120,18 +120,18 @@ def test_a_run_that_left_out_a_broken_checkpoint_ends_where_it_would_have(tmp_pa
     assert len(format.all_in(tmp_path / "two" / "checkpoints")) == 2
 
 
-def test_shards_are_safetensors_that_share_out_what_all_have(tmp_path):
+def test_shards_are_safetensors_that_divide_replicated_arrays(tmp_path):
     from safetensors.numpy import load_file
 
     train(3, options(tmp_path, "--hidden", "16", "--steps", "3"))
     path = resume.newest(tmp_path / "run")
-    found = {}
+    actual = {}
     for file in path.glob("*.safetensors"):
         for key, array in load_file(file).items():
             name, start = key.split("/")
-            found.setdefault(name, {})[int(start)] = array
+            actual.setdefault(name, {})[int(start)] = array
     for name, whole in final(tmp_path).items():
-        pieces = [found[name][start] for start in sorted(found[name])]
+        pieces = [actual[name][start] for start in sorted(actual[name])]
         assert len(pieces) == 3
         np.testing.assert_array_equal(np.concatenate(pieces), whole)
 
@@ -160,7 +160,7 @@ def random_layout(rng, shapes):
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_what_two_layouts_share_is_copied_and_nothing_else(seed):
+def test_only_the_intersection_of_two_layouts_is_copied(seed):
     rng = np.random.default_rng(seed)
     shapes = {"a": (7, 5), "b": (3, 4, 2), "c": (11,), "d": (), "e": (1, 6)}
     whole = {name: np.asarray(rng.normal(size=shape)) for name, shape in shapes.items()}
@@ -182,14 +182,14 @@ def test_what_two_layouts_share_is_copied_and_nothing_else(seed):
             if other.name == part.name:
                 known[(*(slice(a, b) for a, b in other.box), ...)] = True
         at = tuple(slice(a, b) for a, b in part.box)
-        here, there = part.view(into, part.box).reshape(-1), np.asarray(known[at]).reshape(-1)
+        loaded, stored = part.view(into, part.box).reshape(-1), np.asarray(known[at]).reshape(-1)
         values = np.asarray(whole[part.name][at]).reshape(-1)
-        wanted = np.arange(part.start, part.stop)
-        wanted = (wanted >= begin) & (wanted < end)
-        np.testing.assert_array_equal(here[wanted & there], values[wanted & there])
-        written = ~np.isnan(here)
-        np.testing.assert_array_equal(here[written], values[written])
-        assert not (written & ~there).any()
+        expected = np.arange(part.start, part.stop)
+        expected = (expected >= begin) & (expected < end)
+        np.testing.assert_array_equal(loaded[expected & stored], values[expected & stored])
+        written = ~np.isnan(loaded)
+        np.testing.assert_array_equal(loaded[written], values[written])
+        assert not (written & ~stored).any()
 
 
 BITWISE = {
@@ -203,7 +203,7 @@ BITWISE = {
 
 
 @pytest.mark.parametrize("case", BITWISE)
-def test_the_same_mesh_goes_on_bit_for_bit_with_all_that_it_remembers(tmp_path, text, case, monkeypatch):  # noqa: F811
+def test_the_same_mesh_resumes_bit_for_bit_with_all_its_state(tmp_path, text, case, monkeypatch):  # noqa: F811
     from hpcai.parallel import stages
 
     ranks, flags = BITWISE[case]
@@ -227,7 +227,7 @@ def test_the_same_mesh_goes_on_bit_for_bit_with_all_that_it_remembers(tmp_path, 
         assert two[name].tobytes() == array.tobytes(), name
 
 
-def test_memories_find_their_places_on_another_mesh(tmp_path, text):  # noqa: F811
+def test_residuals_are_restored_on_another_mesh(tmp_path, text):  # noqa: F811
     """As many data-parallel ranks: each has its own again; another number: the mean stays."""
     flags = [*text, "--dtype", "f32", "--compress", "int8", "--compress-smallest", "1"]
     train(4, options(tmp_path, *flags, "--mesh", "dp=2,tp=2"))
@@ -250,11 +250,11 @@ def test_memories_find_their_places_on_another_mesh(tmp_path, text):  # noqa: F8
             {n: tuple(s) for n, s in format.read(resume.newest(tmp_path / "run"))[1].meta["identity"]["parameters"]}
         )
         for slot in whole.slots:
-            here, there = (one["memories"][:, slot.start : slot.stop] for one in (after, before))
-            if dp == 2 and here.any():
-                np.testing.assert_array_equal(here, there, err_msg=slot.name)
-            elif here.any():
-                np.testing.assert_allclose(here.mean(0), there.mean(0), atol=1e-8, err_msg=slot.name)
+            loaded, stored = (one["memories"][:, slot.start : slot.stop] for one in (after, before))
+            if dp == 2 and loaded.any():
+                np.testing.assert_array_equal(loaded, stored, err_msg=slot.name)
+            elif loaded.any():
+                np.testing.assert_allclose(loaded.mean(0), stored.mean(0), atol=1e-8, err_msg=slot.name)
         assert any(after["memories"][0])
 
 
@@ -357,12 +357,12 @@ def failing(monkeypatch, number, steps, rank=1):
 def test_a_write_that_fails_is_one_warning_and_the_next_interval_tries_again(tmp_path, number, monkeypatch, capsys):
     failing(monkeypatch, number, {6, 9})
     train(2, options(tmp_path, *SMALL, "--steps", "12"))
-    said = [line for line in capsys.readouterr().err.splitlines() if "warning" in line]
-    assert len(said) == 2
-    assert "step-000000006 could not be written: rank 1: " in said[0]
-    assert os.strerror(number) in said[0]
-    assert "the last good checkpoint is" in said[0]
-    assert "step-000000003" in said[1]
+    warnings_printed = [line for line in capsys.readouterr().err.splitlines() if "warning" in line]
+    assert len(warnings_printed) == 2
+    assert "step-000000006 could not be written: rank 1: " in warnings_printed[0]
+    assert os.strerror(number) in warnings_printed[0]
+    assert "the last good checkpoint is" in warnings_printed[0]
+    assert "step-000000003" in warnings_printed[1]
     assert [path.name for path in (tmp_path / "run" / "checkpoints").glob(".*")] == [".lock"]
     assert [path.name for path in format.all_in(tmp_path / "run" / "checkpoints")] == ["step-000000003", "step-000000012"]
 
@@ -381,7 +381,7 @@ def test_a_last_checkpoint_that_cannot_be_written_is_an_error_on_all_ranks(tmp_p
     assert sorted(path.name for path in (tmp_path / "run" / "checkpoints").iterdir()) == [".lock", "step-000000003"]
 
 
-def test_a_folder_that_nodes_do_not_share_is_said(tmp_path, monkeypatch):
+def test_a_folder_that_nodes_do_not_share_is_reported(tmp_path, monkeypatch):
     real = resume.prepare
 
     def prepare(chosen, comm):

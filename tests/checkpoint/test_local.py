@@ -80,15 +80,15 @@ def test_auto_takes_the_older_one_and_says_in_a_line_which_file_it_is(twice, tmp
     damage(kind)(newer / file)
     capsys.readouterr()
     assert started(2, options(tmp_path, *SMALL, "--resume", "auto"), tmp_path / "run") == [3, 3]
-    said = [line for line in capsys.readouterr().err.splitlines() if "is skipped" in line]
-    assert len(said) == 1
-    assert str(newer) in said[0]
-    assert f"{file} is no regular file" in said[0] if kind in ("FIFO", "/dev/zero", "folder", "link") else file in said[0]
+    lines = [line for line in capsys.readouterr().err.splitlines() if "is skipped" in line]
+    assert len(lines) == 1
+    assert str(newer) in lines[0]
+    assert f"{file} is no regular file" in lines[0] if kind in ("FIFO", "/dev/zero", "folder", "link") else file in lines[0]
     with pytest.raises(CheckpointError, match=file):
         started(2, options(tmp_path, *SMALL, "--resume", str(newer)), tmp_path / "run")
 
 
-def test_a_named_link_to_a_checkpoint_is_taken_and_one_in_a_place_is_not(twice, tmp_path):
+def test_a_link_is_followed_if_named_but_not_within_a_store(twice, tmp_path):
     place = twice / "run" / "checkpoints"
     (tmp_path / "latest").symlink_to(place / naming.name_of(6))
     (tmp_path / "best").symlink_to("latest")
@@ -178,7 +178,7 @@ def theirs(tmp_path):
 @pytest.mark.parametrize(
     "linked", [".spare", ".writing-step-000000002", ".replaced-step-000000002", "step-000000002", ".writing-step-000000009"]
 )
-def test_what_a_link_leads_to_stays_whatever_its_name(tmp_path, linked):
+def test_the_target_of_a_link_is_never_deleted(tmp_path, linked):
     folder, untouched = theirs(tmp_path)
     place = Local(tmp_path / "checkpoints")
     write(place, 1)
@@ -272,7 +272,7 @@ def test_a_trial_writes_nothing_but_its_own_file(tmp_path, kind):
     assert not (tmp_path / "nowhere").exists()
 
 
-def test_a_run_keeps_so_many_beside_what_is_none(tmp_path):
+def test_retention_counts_only_real_checkpoints(tmp_path):
     """Links, files and checkpoints of other steps do not count, and stay."""
     flags = [*SMALL, "--keep-checkpoints", "2"]
     train(2, options(tmp_path, *flags, "--steps", "6"))
@@ -312,7 +312,7 @@ def test_a_fifo_in_place_of_a_shard_keeps_nobody_waiting(tmp_path):
 
 
 @pytest.mark.parametrize("kind", ["nothing", "folder", "empty", "longer", "forged"])
-def test_the_same_doors_are_at_a_url(twice, tmp_path, kind):
+def test_a_url_gets_the_same_checks(twice, tmp_path, kind):
     place = in_memory(tmp_path)
     name, shard = naming.name_of(6), "shard-00001-of-00002.safetensors"
     for path in (twice / "run" / "checkpoints" / name).iterdir():
@@ -335,13 +335,13 @@ def test_the_same_doors_are_at_a_url(twice, tmp_path, kind):
 
 @pytest.mark.parametrize("where", ["folder", "memory"])
 def test_no_more_of_a_manifest_is_read_than_it_may_have(tmp_path, monkeypatch, where):
-    place, asked = (storage.open_store(tmp_path) if where == "folder" else in_memory(tmp_path)), []
+    place, requested = (storage.open_store(tmp_path) if where == "folder" else in_memory(tmp_path)), []
     write(place, 1)
     read = type(place).read
-    monkeypatch.setattr(type(place), "read", lambda self, *which: asked.append(which) or read(self, *which))
+    monkeypatch.setattr(type(place), "read", lambda self, *which: requested.append(which) or read(self, *which))
     with pytest.raises(CheckpointError, match=r"manifest.json is damaged or of another version"):
         format.open_checkpoint(place, naming.name_of(1))
-    assert asked == [(naming.name_of(1), "manifest.json", 0, manifest.LARGEST_BYTES + 1)]
+    assert requested == [(naming.name_of(1), "manifest.json", 0, manifest.LARGEST_BYTES + 1)]
 
 
 def test_a_folder_that_cannot_be_read_is_one_line(tmp_path):

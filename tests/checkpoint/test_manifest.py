@@ -48,7 +48,7 @@ def said(raw, name=NAME):
     return why
 
 
-def test_what_ranks_wrote_is_as_the_published_schema_says(good):
+def test_written_manifests_fit_the_published_schema(good):
     library = pytest.importorskip("jsonschema").Draft202012Validator
     library.check_schema(manifest.schema_file())
     raw = (good / "manifest.json").read_bytes()
@@ -63,7 +63,7 @@ def test_the_published_schema_has_no_part_that_is_not_used():
         assert f'"#/$defs/{name}"' in text, name
 
 
-def test_what_the_published_schema_refuses_is_refused(text):
+def test_violations_of_the_published_schema_are_refused(text):
     library, check = (
         pytest.importorskip("jsonschema").Draft202012Validator(manifest.schema_file()),
         schema.check(manifest.schema_file()),
@@ -134,7 +134,7 @@ def kinds_of_fields(fields):
 
 
 @pytest.mark.parametrize("value", VALUES, ids=lambda value: value[:8])
-def test_every_field_with_a_value_that_is_none_is_refused_by_name(text, value):
+def test_every_field_with_an_invalid_value_is_refused_by_name(text, value):
     fields = json.loads(text + "}")
     tried = 0
     for path in kinds_of_fields(fields):
@@ -339,7 +339,7 @@ def test_a_header_is_as_long_as_its_runs_can_make_it(text, more, refused):
 
 
 @pytest.mark.parametrize("case", FALSE)
-def test_what_cannot_be_true_together_is_refused_by_name(text, case):
+def test_inconsistent_fields_are_refused_by_name(text, case):
     edit, words = FALSE[case]
     assert said(edited(text, edit)).startswith(words)
 
@@ -387,15 +387,15 @@ def test_losses_that_are_not_finite_come_back_also_from_manifests_of_before(text
     )
     assert b"NaN" in before
     for raw in (now, before):
-        found = Progress.of(manifest.read(raw, NAME)["meta"]["progress"]).history[0]
-        assert found["loss"] == math.inf
-        assert math.isnan(found["test_loss"])
-        assert found["step"] == 1
+        actual = Progress.of(manifest.read(raw, NAME)["meta"]["progress"]).history[0]
+        assert actual["loss"] == math.inf
+        assert math.isnan(actual["test_loss"])
+        assert actual["step"] == 1
 
 
 def test_checkpoints_of_before_are_read(good, tmp_path):
     """The first of this format did not say how a pipeline was cut nor how gradients travelled, and padded shards to other sizes."""
-    wanted = mutations.parameters(good)
+    expected = mutations.parameters(good)
     folder = tmp_path / NAME
     shutil.copytree(good, folder)
     fields = json.loads(mutations.text_of(folder) + "}")
@@ -411,7 +411,7 @@ def test_checkpoints_of_before_are_read(good, tmp_path):
         for run in shard["runs"]:
             run[4] += len(header) - end
     (folder / "manifest.json").write_bytes(sealed(json.dumps(fields)[:-1]))
-    assert mutations.outcome(folder, wanted) == "exact"
+    assert mutations.outcome(folder, expected) == "exact"
 
 
 def test_a_manifest_that_no_reader_would_take_is_not_written(text, monkeypatch):
@@ -434,13 +434,13 @@ def test_a_checkpoint_that_does_not_fit_into_memory_is_one_line(good, monkeypatc
 
 
 def test_mutated_checkpoints_are_refused_by_name_or_exact(good, tmp_path):
-    wanted = mutations.parameters(good)
-    assert mutations.outcome(good, wanted) == "exact"
+    expected = mutations.parameters(good)
+    assert mutations.outcome(good, expected) == "exact"
     for seed in range(60):
         copy = tmp_path / str(seed) / good.name
         shutil.copytree(good, copy)
         how = mutations.mutated(random.Random(seed), copy)
-        outcome = mutations.outcome(copy, wanted)
+        outcome = mutations.outcome(copy, expected)
         assert outcome in ("refused", "exact"), (seed, how, outcome)
         shutil.rmtree(tmp_path / str(seed))
 

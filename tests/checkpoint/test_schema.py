@@ -63,11 +63,11 @@ def refused(rules, value):
 
 
 @pytest.mark.parametrize("rules", SCHEMAS, ids=str)
-def test_what_the_library_refuses_is_refused_and_little_else(rules):
+def test_the_validator_is_at_least_as_strict_as_jsonschema(rules):
     library = pytest.importorskip("jsonschema").Draft202012Validator(rules)
     rng = random.Random(0)
-    made = [*VALUES, *([rng.choice(VALUES) for _ in range(rng.randrange(4))] for _ in range(100))]
-    for value in made:
+    samples = [*VALUES, *([rng.choice(VALUES) for _ in range(rng.randrange(4))] for _ in range(100))]
+    for value in samples:
         if not library.is_valid(value):
             assert refused(rules, value), value
         elif refused(rules, value):  # stricter, in what the module's docstring says
@@ -79,11 +79,11 @@ def test_what_the_library_refuses_is_refused_and_little_else(rules):
     [({"type": "number"}, float("inf")), ({"type": "number"}, float("nan")), ({"type": "integer"}, 1.0), (SCHEMAS[5], "a\n")],
     ids=str,
 )
-def test_what_the_standard_leaves_open_is_refused(rules, value):
+def test_ambiguous_values_are_refused(rules, value):
     assert refused(rules, value)
 
 
-def test_a_message_has_the_field_what_it_is_and_what_is_wanted():
+def test_a_message_has_the_field_its_value_and_the_expectation():
     rules = {
         "type": "object",
         "required": ["a"],

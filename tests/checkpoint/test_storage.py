@@ -1,4 +1,4 @@
-"""Places of checkpoints: a folder, any URL of fsspec, and a server that speaks S3."""
+"""Stores of checkpoints: a folder, any URL of fsspec, and a server that speaks S3."""
 
 import os
 import subprocess
@@ -73,7 +73,7 @@ def bucket(s3_server, monkeypatch):
     return "s3://bucket"
 
 
-def test_a_checkpoint_appears_at_its_commit_alone(where):
+def test_a_checkpoint_appears_only_at_its_commit(where):
     place = storage.open_store(where)
     place.probe()
     assert place.names() == []
@@ -88,7 +88,7 @@ def test_a_checkpoint_appears_at_its_commit_alone(where):
         assert place.read(name, SHARD, 4095, 4097) == content[4095:4097]
         assert place.read(name, SHARD, 9_999, 20_000) == content[9_999:]
         ends = [(10_000, 20_000), (10_001, 20_000), (10_000, None), (3, 3), (0, 0)]
-        assert [place.read(name, SHARD, *one) for one in ends] == [b""] * 5
+        assert [place.read(name, SHARD, *span) for span in ends] == [b""] * 5
         assert place.read(name, naming.MANIFEST) == b"manifest"
     place.remove("step-000000003")
     assert place.names() == ["step-000000012"]
@@ -131,7 +131,7 @@ def test_a_backup_that_is_a_hard_link_keeps_its_bytes(tmp_path):
     assert (tmp_path / "backup").read_bytes() == b"old" * 9000
 
 
-def test_what_did_not_become_complete_is_deleted(where):
+def test_unfinished_checkpoints_are_deleted(where):
     place = storage.open_store(where)
     for name in ("step-000000001", "step-000000002", "step-000000003"):
         place.write(name, SHARD, memoryview(b"x" * 5000))
@@ -153,7 +153,7 @@ def put(where, path, content=b"theirs"):
     return lambda: files.invalidate_cache() or files.exists(f"{root}/{path}")
 
 
-def test_what_others_have_in_the_same_place_stays(where):
+def test_foreign_files_in_a_store_stay(where):
     theirs = [
         "step-1000/model.pt",
         "step-000001000/model.pt",
@@ -161,12 +161,12 @@ def test_what_others_have_in_the_same_place_stays(where):
         "step-3/manifest.json",
     ]
     theirs += ["step-000000002/notes.txt", ".writing-mine/x"]
-    there = {path: put(where, path) for path in theirs}
+    contents = {path: put(where, path) for path in theirs}
     place = storage.open_store(where)
     place.write("step-000000002", SHARD, memoryview(b"x"))
     place.discard()
     assert place.sizes("step-000000002").keys() <= {"notes.txt"}
-    assert [path for path, exists in there.items() if not exists()] == []
+    assert [path for path, exists in contents.items() if not exists()] == []
     assert not {"step-1000", "step-3"} & set(place.names())
 
 
@@ -188,7 +188,7 @@ def test_a_name_that_is_also_a_pattern_touches_no_other_run(where, mine, other):
 
 
 @pytest.mark.slow
-def test_a_checkpoint_is_registered_from_any_place(where, tmp_path):
+def test_a_checkpoint_is_registered_from_any_store(where, tmp_path):
     checkpoint(tmp_path / "run")
     folder = next(tmp_path.rglob(naming.MANIFEST)).parent
     place, shard = storage.open_store(where), (folder / SHARD).read_bytes()
@@ -198,7 +198,7 @@ def test_a_checkpoint_is_registered_from_any_place(where, tmp_path):
     assert [path.read_bytes() for path in (tmp_path / "models").rglob(SHARD)] == [shard]
 
 
-def test_what_is_set_aside_is_found_there_alone(where):
+def test_checkpoints_that_are_set_aside_leave_the_store(where):
     place = storage.open_store(where)
     for step in (1, 2, 3):
         place.write(naming.name_of(step), SHARD, memoryview(b"x" * step))
@@ -262,8 +262,8 @@ def test_a_shard_ends_with_a_page_so_that_none_of_it_goes_through_the_cache(size
     image.fill([ArrayRun(name, 0, array) for name, array in arrays.items()])
     rest = -sum(array.nbytes for array in arrays.values()) % 8  # a safetensors header is padded to 8 bytes
     assert len(image.content) % ALIGNED == (ALIGNED - rest) % ALIGNED
-    found = safetensors.load(bytes(image.content))
-    assert all(found[f"{name}/0"].tobytes() == array.tobytes() for name, array in arrays.items())
+    actual = safetensors.load(bytes(image.content))
+    assert all(actual[f"{name}/0"].tobytes() == array.tobytes() for name, array in arrays.items())
 
 
 @pytest.mark.slow
@@ -279,9 +279,9 @@ def test_a_run_on_a_url_goes_on_bit_for_bit_and_its_bytes_are_those_of_a_folder(
     assert not (tmp_path / "two" / "checkpoints").exists()
     for file in (tmp_path / "one" / "checkpoints" / "step-000000009").glob("*.safetensors"):
         assert place.read("step-000000009", file.name) == file.read_bytes()
-    step, found = format.read(f"{url}/step-000000009")
+    step, actual = format.read(f"{url}/step-000000009")
     assert step == 9
-    assert all(found.arrays[name].tobytes() == array.tobytes() for name, array in final(tmp_path, "one").items())
+    assert all(actual.arrays[name].tobytes() == array.tobytes() for name, array in final(tmp_path, "one").items())
     train(2, options(tmp_path, *flags[:-2], "--steps", "12", "--mesh", "dp=2", "--resume", url, run="three"))
     assert resume.newest(tmp_path / "three").name == "step-000000012"
 
@@ -293,7 +293,7 @@ def test_a_fresh_run_does_not_mix_with_what_a_url_has(tmp_path):
         train(2, options(tmp_path, "--steps", "2", "--checkpoint-dir", url))
 
 
-def test_a_place_that_cannot_be_written_is_one_error_before_training(tmp_path, bucket, monkeypatch):
+def test_an_unwritable_store_is_one_error_before_training(tmp_path, bucket, monkeypatch):
     (tmp_path / "file").touch()
     places = [f"{bucket}-that-is-not-there/run", "nothing://there", str(tmp_path / "file" / "below")]
     for where in places:

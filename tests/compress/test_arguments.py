@@ -18,22 +18,22 @@ def x(seed=0):
     return np.random.default_rng(seed).normal(size=N).astype(np.float32)
 
 
-def payload_of(one):
-    payload, _ = one.encode(x(), one.init(x()))
+def payload_of(under_test):
+    payload, _ = under_test.encode(x(), under_test.init(x()))
     return {f"part{i}": part for i, part in enumerate(payload)}
 
 
-def as_long(one):
+def as_long(under_test):
     """Arrays one shorter or longer of which payloads have the same form."""
 
     def form(n):
-        return [(part.shape, part.dtype) for part in one.encode(np.ones(n, np.float32), one.init(x()))[0]]
+        return [(part.shape, part.dtype) for part in under_test.encode(np.ones(n, np.float32), under_test.init(x()))[0]]
 
-    return {("out", f"first dim {what}") for what, n in (("short", N - 1), ("long", N + 1)) if form(n) == form(N)}
+    return {("out", f"first dim {fault}") for fault, n in (("short", N - 1), ("long", N + 1)) if form(n) == form(N)}
 
 
-def with_payload(way, out, **given):
-    way(out, gathered(given), 0.5)
+def with_payload(way, out, **passed):
+    way(out, gathered(passed), 0.5)
 
 
 def gathered(arrays):
@@ -42,52 +42,52 @@ def gathered(arrays):
 
 @pytest.mark.parametrize("name", CODECS)
 def test_arrays_that_are_not_flat_f32_are_refused(name):
-    one = CODECS[name]
-    alone = {("x", what) for what in ("first dim short", "first dim long", "empty")}
-    assert_checked(lambda x: one.encode(x, one.init(np.zeros(N, np.float32))), {"x": x()}, right=alone)
-    if one.keep is not None:
-        state = one.init(x())
-        assert_checked(lambda x, memory: one.keep(x, memory, state), {"x": x(), "memory": x(1)}, writes=["memory"])
+    under_test = CODECS[name]
+    alone = {("x", fault) for fault in ("first dim short", "first dim long", "empty")}
+    assert_checked(lambda x: under_test.encode(x, under_test.init(np.zeros(N, np.float32))), {"x": x()}, right=alone)
+    if under_test.keep is not None:
+        state = under_test.init(x())
+        assert_checked(lambda x, memory: under_test.keep(x, memory, state), {"x": x(), "memory": x(1)}, writes=["memory"])
 
 
 @pytest.mark.parametrize("name", CODECS)
 def test_payloads_of_another_form_are_refused(name):
-    one = CODECS[name]
-    payload = payload_of(one)
+    under_test = CODECS[name]
+    payload = payload_of(under_test)
     limits = {
         part: -(-N // random_k.BLOCK) if name.startswith("random") else N
         for part, value in payload.items()
         if value.dtype == np.uint32
     }
-    assert_checked(lambda **given: one.decode(gathered(given), N), payload, limits=limits)
-    for way in (one.put, one.add):
+    assert_checked(lambda **passed: under_test.decode(gathered(passed), N), payload, limits=limits)
+    for way in (under_test.put, under_test.add):
         if way is not None:
             call = partial(with_payload, way)
-            assert_checked(call, {"out": x(), **payload}, writes=["out"], limits=limits, right=as_long(one))
+            assert_checked(call, {"out": x(), **payload}, writes=["out"], limits=limits, right=as_long(under_test))
 
 
 @pytest.mark.parametrize("name", CODECS)
-def test_what_is_no_payload_is_refused(name):
-    one = CODECS[name]
-    parts = gathered(payload_of(one))
+def test_invalid_payloads_are_refused(name):
+    under_test = CODECS[name]
+    parts = gathered(payload_of(under_test))
     for bad in (None, list(parts), parts[:-1], (*parts, parts[0]), b"bytes"):
         with pytest.raises(TypeError, match="a payload of .* got"):
-            one.decode(bad, N)
+            under_test.decode(bad, N)
     for n in (N * 10, 0):
         with pytest.raises((TypeError, ValueError)):
-            one.decode(parts, n)
+            under_test.decode(parts, n)
     with pytest.raises((TypeError, ValueError)):
-        one.decode(parts, -1)
+        under_test.decode(parts, -1)
 
 
 def test_every_codec_is_tried_here():
-    made = {
+    factories = {
         name
         for module in (cast, quantize, random_k, sign, top_k)
         for name, value in vars(module).items()
         if inspect.isfunction(value) and value.__module__ == module.__name__ and value.__annotations__.get("return") == "Codec"
     }
-    assert {name for name in made if not name.startswith("_")} == {
+    assert {name for name in factories if not name.startswith("_")} == {
         "bf16",
         "fp16",
         "int8",

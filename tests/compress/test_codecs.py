@@ -1,4 +1,4 @@
-"""The laws of codecs: shape and dtype come back, zeros are finite, payloads are as long as promised, the memory keeps the rest."""
+"""The laws of codecs: shape and dtype come back, zeros are finite, payloads are as long as promised, the residual keeps the error."""
 
 import numpy as np
 import pytest
@@ -73,7 +73,7 @@ def test_constant_tensors_stay_finite_and_zeros_stay_zero(name, fill):
 
 
 @pytest.mark.parametrize("name", EVERYWHERE)
-def test_the_memory_keeps_what_the_payload_does_not_say(name):
+def test_the_residual_keeps_the_encoding_error(name):
     codec = EVERYWHERE[name]
     for n in MORE_SIZES:
         x, memory = data(n), data(n, 1) / 4
@@ -114,10 +114,10 @@ def test_top_k_equals_the_sorted_choice_and_ties_go_to_the_lowest_index():
     for n, ratio in ((1, 0.01), (3, 0.5), (1000, 0.01), (200_000, 0.001), (200_000, 0.01), (200_000, 0.3)):
         k = max(1, round(ratio * n))
         for x in (data(n), np.zeros(n, np.float32), np.round(data(n)), np.full(n, -2, np.float32), np.sort(data(n))):
-            want = np.sort(np.lexsort((np.arange(n), -np.abs(x)))[:k])
+            expected = np.sort(np.lexsort((np.arange(n), -np.abs(x)))[:k])
             index, value = top_k.largest(x, k)
-            np.testing.assert_array_equal(index, want)
-            np.testing.assert_array_equal(value, x[want])
+            np.testing.assert_array_equal(index, expected)
+            np.testing.assert_array_equal(value, x[expected])
 
 
 def test_random_k_takes_other_blocks_each_time_and_the_same_on_all_ranks():
@@ -138,12 +138,12 @@ def test_the_sum_of_payloads_decodes_to_the_sum_of_decodes(name):
     def program(comm):
         x = data(5000, comm.rank)
         payload, _ = codec.encode(x, codec.init(x))
-        mine = codec.decode(payload, x.size)
+        decoded = codec.decode(payload, x.size)
         comm.allreduce(payload[0])
-        return mine, codec.decode(payload, x.size)
+        return decoded, codec.decode(payload, x.size)
 
     results = threads.run(3, program)
-    total = sum(mine.astype(np.float64) for mine, _ in results)
+    total = sum(decoded.astype(np.float64) for decoded, _ in results)
     np.testing.assert_allclose(results[0][1], total, rtol=2**-8, atol=1e-6)
 
 
@@ -157,24 +157,24 @@ def test_a_codec_of_ones_own_needs_two_functions():
 WHOLE = Codec("whole numbers", lambda x, state: ((np.trunc(x),), state + 1), lambda payload, n: payload[0], init=lambda x: 0)
 
 
-def test_the_memory_of_a_codec_of_ones_own_is_added_once_and_keeps_exactly_the_rest():
+def test_a_custom_codec_adds_the_residual_once_and_keeps_the_exact_error():
     """Three arrays, by hand, in numbers that f32 has: truncated are 1.75, -0.75 and 2.25, then what these leave and more."""
     memory, state = np.float32([0.5, -0.25, -0.75]), 0
-    for x, said, left in (
+    for x, sent, left in (
         ([1.25, -0.5, 3.0], [1, 0, 2], [0.75, -0.75, 0.25]),
         ([0.5, -0.5, 0.5], [1, -1, 0], [0.25, -0.25, 0.75]),
         ([0.0, 0.0, 8.5], [0, 0, 9], [0.25, -0.25, 0.25]),
     ):
-        given = np.float32(x)
-        payload, state = encode_keeping(WHOLE, given, memory, state)
-        assert payload[0].tolist() == said
+        passed = np.float32(x)
+        payload, state = encode_keeping(WHOLE, passed, memory, state)
+        assert payload[0].tolist() == sent
         assert memory.tolist() == left
-        assert given.tolist() == x
+        assert passed.tolist() == x
     assert state == 3
 
 
 @pytest.mark.parametrize("weight", [1.0, 0.5, -2.0])
-def test_a_codec_of_ones_own_is_added_by_its_weight(weight):
+def test_a_custom_codec_is_added_with_its_weight(weight):
     acc = np.float32([1, 2, 3])
     assert add_decoded(WHOLE, acc, (np.float32([4, -8, 0]),), weight) is acc
     assert acc.tolist() == [1 + 4 * weight, 2 - 8 * weight, 3]
@@ -236,6 +236,6 @@ def test_only_a_stochastic_codec_rounds_at_random_by_seed_and_step(make):
 
     x = data(1000)
     assert bytes_of(make(), 0) == bytes_of(make(), 1) == bytes_of(make(seed=1), 0)
-    one = make(stochastic=True, seed=1)
-    assert bytes_of(one, 0) == bytes_of(make(stochastic=True, seed=1), 0) != bytes_of(make(), 0)
-    assert len({bytes_of(one, 0), bytes_of(one, 1), bytes_of(make(stochastic=True, seed=2), 0)}) == 3
+    seeded = make(stochastic=True, seed=1)
+    assert bytes_of(seeded, 0) == bytes_of(make(stochastic=True, seed=1), 0) != bytes_of(make(), 0)
+    assert len({bytes_of(seeded, 0), bytes_of(seeded, 1), bytes_of(make(stochastic=True, seed=2), 0)}) == 3

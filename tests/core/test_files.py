@@ -17,7 +17,7 @@ def test_a_file_takes_its_place_at_the_end(tmp_path):
     assert list(tmp_path.iterdir()) == [path]
 
 
-def test_an_error_leaves_what_was_there(tmp_path):
+def test_an_error_keeps_the_old_file(tmp_path):
     path = tmp_path / "page.html"
     path.write_text("before")
     with pytest.raises(KeyboardInterrupt), files.replacing(path) as beside:

@@ -1,11 +1,11 @@
-"""How much memory is at hand."""
+"""The available memory."""
 
 import resource
 
 from hpcai.core import memory
 
 
-def test_memory_at_hand_is_the_least_of_what_limits_it(tmp_path, monkeypatch):
+def test_available_memory_is_the_least_of_all_limits(tmp_path, monkeypatch):
     group = tmp_path / "sys/fs/cgroup/a/b"
     group.mkdir(parents=True)
     (tmp_path / "proc/self").mkdir(parents=True)
@@ -24,9 +24,9 @@ def test_memory_at_hand_is_the_least_of_what_limits_it(tmp_path, monkeypatch):
     assert memory.available() == 0
 
 
-def test_memory_at_hand_knows_the_process_limit(monkeypatch):
+def test_available_memory_respects_the_process_limit(monkeypatch):
     assert 0 < memory.available() < 1 << 50
-    monkeypatch.setattr(resource, "getrlimit", lambda what: (1 << 40, 1 << 40))
+    monkeypatch.setattr(resource, "getrlimit", lambda kind: (1 << 40, 1 << 40))
     monkeypatch.setattr(memory, "machine", lambda: None)
     monkeypatch.setattr(memory, "control_groups", list)
     assert 0 < memory.available() < 1 << 40

@@ -28,7 +28,7 @@ TRAINING = ["-m", "hpcai.train", "--model", "softmax", "--steps", "2", "--checkp
 
 @pytest.mark.slow
 @pytest.mark.parametrize("streams", [">/dev/full 2>/dev/full", ">&- 2>&-", "2>&1 | true"])
-def test_output_that_nobody_takes_ends_no_program(tmp_path, streams):
+def test_unwritable_output_does_not_end_a_program(tmp_path, streams):
     for words, code in ((["-c", PROGRAM], 85), ([*TRAINING, str(tmp_path / "run")], 0)):
         shell = f'set -o pipefail; "$@" {streams}'
         done = subprocess.run(["bash", "-c", shell, "bash", sys.executable, *words], env=environment(), timeout=100)
@@ -36,7 +36,7 @@ def test_output_that_nobody_takes_ends_no_program(tmp_path, streams):
     assert (tmp_path / "run" / "summary.json").exists()
 
 
-def test_a_reader_that_sleeps_halts_no_program():
+def test_a_sleeping_reader_does_not_block_a_program():
     """As a pager, or a terminal after Ctrl-S; what came before is there when it wakes."""
     words = [sys.executable, "-c", PROGRAM]
     with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=environment(), text=True) as process:

@@ -32,8 +32,8 @@ def test_finite_values_are_as_json_writes_them():
 @pytest.mark.parametrize("bad", [np.nan, float("inf"), -np.inf, np.float64("nan")])
 def test_others_are_null_and_named(bad):
     value = {"a": [1.0, {"b": bad}], "c": (bad,), "d": 1}
-    found = json.loads(strict_json.dumps(value), **STRICT)
-    assert found == {
+    actual = json.loads(strict_json.dumps(value), **STRICT)
+    assert actual == {
         "a": [1.0, {"b": None}],
         "c": [None],
         "d": 1,
@@ -58,8 +58,8 @@ def test_a_run_whose_test_loss_is_not_finite(tmp_path, monkeypatch, capsys, regr
     x = np.random.default_rng(0).normal(size=(40, 3))
     np.savez(tmp_path / "d.npz", x=x, y=x[:, 0] if regression else np.arange(40) % 2)
     quantities = {"test_mae": float("inf"), "test_rmse": float("nan"), "test_r2": float("nan")} if regression else {}
-    found = Evaluation(float("inf"), None if regression else 0.5, quantities, [], None)
-    monkeypatch.setattr(epoch, "evaluate", lambda mine, dataset: found)
+    actual = Evaluation(float("inf"), None if regression else 0.5, quantities, [], None)
+    monkeypatch.setattr(epoch, "evaluate", lambda mine, dataset: actual)
     flags = [
         "--data",
         f"npz:{tmp_path / 'd.npz'}",
@@ -72,13 +72,13 @@ def test_a_run_whose_test_loss_is_not_finite(tmp_path, monkeypatch, capsys, regr
         str(tmp_path / "t.json"),
     ]
     options = parser.parse([*flags, "--run-dir", str(tmp_path / "run")])
-    (found,) = threads.run(1, lambda comm: fit(options, comm))
+    (actual,) = threads.run(1, lambda comm: fit(options, comm))
     written = json.loads((tmp_path / "run/summary.json").read_text(), **STRICT)
-    assert written == found
+    assert written == actual
     assert written["test_loss"] is None
     assert written["not_finite"]["test_loss"] == "inf"
     assert "test loss      not finite" in capsys.readouterr().out
-    assert summary.read(tmp_path / "run/summary.json") == found
+    assert summary.read(tmp_path / "run/summary.json") == actual
     json.loads((tmp_path / "t.json").read_text(), **STRICT)
     for line in (tmp_path / "run/metrics.jsonl").read_text().splitlines():
         json.loads(line, **STRICT)

@@ -1,4 +1,4 @@
-"""What no kernel may do: write beside an array; and a device for verbs."""
+"""What no kernel may do: write beside an array; and a device for operations."""
 
 import pytest
 

@@ -51,8 +51,10 @@ class Module:
         number, parameters = self.kernels[name]
         if len(arguments) != len(parameters):
             raise TypeError(f"{name} takes {len(parameters)} arguments, got {len(arguments)}")
-        held = [_packed(name, i, *wanted, given) for i, (wanted, given) in enumerate(zip(parameters, arguments, strict=True))]
-        places = (ctypes.c_void_p * len(held))(*(ctypes.addressof(one) for one in held))
+        held = [
+            _packed(name, i, *expected, passed) for i, (expected, passed) in enumerate(zip(parameters, arguments, strict=True))
+        ]
+        places = (ctypes.c_void_p * len(held))(*(ctypes.addressof(argument) for argument in held))
         dims = [(ctypes.c_uint * 3)(*(*_three(size), 1, 1)[:3]) for size in (grid, block)]
         failed = self._launch(number, *dims, places, ctypes.c_uint64(seed))
         if failed:
@@ -107,10 +109,10 @@ def _library(text: str) -> Path:
     with library.with_suffix(".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not library.exists():
-            made = library.with_suffix(f".{os.getpid()}")
-            command = [str(COMPILER), *FLAGS, "-shared", "-xc++-cpp-output", "-", "-o", str(made)]
+            temporary = library.with_suffix(f".{os.getpid()}")
+            command = [str(COMPILER), *FLAGS, "-shared", "-xc++-cpp-output", "-", "-o", str(temporary)]
             subprocess.run(command, input=text, text=True, check=True)
-            made.replace(library)
+            temporary.replace(library)
     return library
 
 
@@ -118,16 +120,16 @@ def _three(size: Any) -> tuple[int, ...]:
     return (size,) if isinstance(size, int) else tuple(size)
 
 
-def _packed(name: str, place: int, kind: str, size: int, given: Any) -> Any:
+def _packed(name: str, place: int, kind: str, size: int, passed: Any) -> Any:
     """The bytes of one argument, of just the parameter's type: a GPU would read whatever lies there."""
-    if isinstance(given, np.ndarray) and kind == "P":
-        return ctypes.c_uint64(given.__array_interface__["data"][0])
-    if type(given) is int and size == 8 and kind in "Piu":
-        return ctypes.c_uint64(given & (1 << 64) - 1)
-    if type(given) is float and (kind, size) == ("f", 8):
-        return ctypes.c_double(given)
-    if isinstance(given, (bool, np.bool_)) and kind == "b":
-        return ctypes.c_bool(bool(given))
-    if isinstance(given, np.generic) and given.dtype.kind == kind and given.itemsize == size:
-        return ctypes.create_string_buffer(given.tobytes(), size)
-    raise TypeError(f"{name} wants argument {place} of kind {kind}{size}, got {given!r:.60}")
+    if isinstance(passed, np.ndarray) and kind == "P":
+        return ctypes.c_uint64(passed.__array_interface__["data"][0])
+    if type(passed) is int and size == 8 and kind in "Piu":
+        return ctypes.c_uint64(passed & (1 << 64) - 1)
+    if type(passed) is float and (kind, size) == ("f", 8):
+        return ctypes.c_double(passed)
+    if isinstance(passed, (bool, np.bool_)) and kind == "b":
+        return ctypes.c_bool(bool(passed))
+    if isinstance(passed, np.generic) and passed.dtype.kind == kind and passed.itemsize == size:
+        return ctypes.create_string_buffer(passed.tobytes(), size)
+    raise TypeError(f"{name} wants argument {place} of kind {kind}{size}, got {passed!r:.60}")

@@ -54,15 +54,15 @@ def on_device(xp, x, offset):
     return out
 
 
-def assert_same(xp, verb, arguments, written, exact=False, loose=1e-5):
-    """Call a verb on both; `written` are the places of arguments that it writes."""
+def assert_same(xp, operation, arguments, written, exact=False, loose=1e-5):
+    """Call an operation on both; `written` are the places of arguments that it writes."""
     for offset in (0, 1):
-        there = [on_device(xp, x, offset) for x in arguments]
+        device_arrays = [on_device(xp, x, offset) for x in arguments]
         here = [x.copy() if isinstance(x, np.ndarray) else x for x in arguments]
-        found, wanted = verb(*there), verb(*here)
-        results = [(there[at], here[at]) for at in written]
-        if isinstance(wanted, (tuple, float)):
-            results += zip(*(x if isinstance(x, tuple) else (x,) for x in (found, wanted)), strict=True)
+        actual, expected = operation(*device_arrays), operation(*here)
+        results = [(device_arrays[at], here[at]) for at in written]
+        if isinstance(expected, (tuple, float)):
+            results += zip(*(x if isinstance(x, tuple) else (x,) for x in (actual, expected)), strict=True)
         for a, b in results:
             a, b = devices.off(a), np.asarray(b)
             if exact:

@@ -34,8 +34,8 @@ class Made(NamedTuple):
 def nvrtc_library(volta: bool = False) -> Path | None:
     """NVRTC of PyPI's nvidia-cuda-nvrtc. volta: of nvidia-cuda-nvrtc-cu12 only, since CUDA 13 cannot compile for sm_70."""
     for package in ("nvidia.cuda_nvrtc",) if volta else ("nvidia.cu13", "nvidia.cuda_nvrtc"):
-        found = importlib.util.find_spec(package) if importlib.util.find_spec("nvidia") else None
-        for folder in found.submodule_search_locations or [] if found else []:
+        actual = importlib.util.find_spec(package) if importlib.util.find_spec("nvidia") else None
+        for folder in actual.submodule_search_locations or [] if actual else []:
             return next(Path(folder).glob("lib/libnvrtc.so.*"), None)
     return None
 
@@ -46,8 +46,8 @@ def made(file: str, architectures: Sequence[int]) -> Made:
         ptx, log = _compiled(file, f"sm_{architectures[0]}")
         return Made(_by_kernel(ptx), {architectures[0]: _spilled(log)})
     ptx, _ = _compiled(file, f"compute_{architectures[0]}")
-    said = {one: _assembled(ptx, one) or _compiled(file, f"sm_{one}")[1] for one in architectures}
-    return Made(_by_kernel(ptx), {one: _spilled(log) for one, log in said.items()})
+    logs = {one: _assembled(ptx, one) or _compiled(file, f"sm_{one}")[1] for one in architectures}
+    return Made(_by_kernel(ptx), {one: _spilled(log) for one, log in logs.items()})
 
 
 def wide(ptx: str) -> tuple[int, int]:
@@ -70,10 +70,10 @@ def _compiled(file: str, target: str) -> tuple[str, str]:
     options = [option.encode() for option in (*compiled.options(file), f"-arch={target}", "--ptxas-options=-v")]
     nvrtc.nvrtcCreateProgram(ctypes.byref(program), (CUDA / file).read_bytes(), file.encode(), 0, None, None)
     failed = nvrtc.nvrtcCompileProgram(program, len(options), (ctypes.c_char_p * len(options))(*options))
-    said = _text(nvrtc, "ProgramLog", program)
-    assert not failed, said
-    assert "warning" not in re.sub(r".*Architectures prior to .* are deprecated.*", "", said), said
-    return _text(nvrtc, "PTX", program), said
+    logs = _text(nvrtc, "ProgramLog", program)
+    assert not failed, logs
+    assert "warning" not in re.sub(r".*Architectures prior to .* are deprecated.*", "", logs), logs
+    return _text(nvrtc, "PTX", program), logs
 
 
 def _assembled(ptx: str, architecture: int) -> str:
@@ -88,11 +88,11 @@ def _assembled(ptx: str, architecture: int) -> str:
     return done.stdout
 
 
-def _text(nvrtc: ctypes.CDLL, what: str, program: ctypes.c_void_p) -> str:
+def _text(nvrtc: ctypes.CDLL, kind: str, program: ctypes.c_void_p) -> str:
     size = ctypes.c_size_t()
-    getattr(nvrtc, f"nvrtcGet{what}Size")(program, ctypes.byref(size))
+    getattr(nvrtc, f"nvrtcGet{kind}Size")(program, ctypes.byref(size))
     held = ctypes.create_string_buffer(size.value)
-    getattr(nvrtc, f"nvrtcGet{what}")(program, held)
+    getattr(nvrtc, f"nvrtcGet{kind}")(program, held)
     return held.value.decode()
 
 
@@ -101,6 +101,6 @@ def _by_kernel(ptx: str) -> dict[str, str]:
     return dict(zip(parts[1::2], parts[2::2], strict=True))
 
 
-def _spilled(said: str) -> dict[str, int]:
+def _spilled(logs: str) -> dict[str, int]:
     about = r"entry function '(\w+)'.*?\n.*?(\d+) bytes stack frame, (\d+) bytes spill stores, (\d+) bytes"
-    return {name: sum(map(int, numbers)) for name, *numbers in re.findall(about, said, re.S)}
+    return {name: sum(map(int, numbers)) for name, *numbers in re.findall(about, logs, re.S)}

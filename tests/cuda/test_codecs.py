@@ -42,11 +42,11 @@ def test_encode_and_decode(kernels, form, with_memory, key):
         if memory is not None:
             np.testing.assert_array_equal(memory, kept)
 
-        for verb, weight in (("decode", 1.0), ("add", 1 / 3)):
+        for operation, weight in (("decode", 1.0), ("add", 1 / 3)):
             out = placed(values("normal", n, 2), offset)
-            want = codecs.decode_blocks_into(out.copy(), scales, packed, form, weight, verb == "add")
-            kernels.launch(f"{verb}_{form}", grid, block, [out, n, got, bytes_, np.float32(weight)], seed=seed)
-            np.testing.assert_array_equal(out, want)
+            reference_value = codecs.decode_blocks_into(out.copy(), scales, packed, form, weight, operation == "add")
+            kernels.launch(f"{operation}_{form}", grid, block, [out, n, got, bytes_, np.float32(weight)], seed=seed)
+            np.testing.assert_array_equal(out, reference_value)
 
 
 WARP_MAX = """

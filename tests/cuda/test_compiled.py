@@ -26,15 +26,15 @@ def module(monkeypatch):
     return lambda: compiled._module(xp, FILE, "90").get_function("embed")
 
 
-def test_what_was_compiled_is_taken_again_until_a_header_changes(module, monkeypatch, tmp_path):
+def test_a_cached_binary_is_reused_until_a_header_changes(module, monkeypatch, tmp_path):
     shutil.copytree(compiled.source_folder(), tmp_path / "kernels", ignore=shutil.ignore_patterns("cpu"))
     monkeypatch.setattr(compiled, "source_folder", lambda: tmp_path / "kernels")
     monkeypatch.setenv("CUPY_CACHE_DIR", str(tmp_path / "kept"))
     module()
     (first,) = (tmp_path / "kept").iterdir()
-    made = first.stat().st_mtime_ns
+    modified = first.stat().st_mtime_ns
     module()
-    assert first.stat().st_mtime_ns == made
+    assert first.stat().st_mtime_ns == modified
     with (tmp_path / "kernels/include/hpcai/counter.hpp").open("a") as header:
         header.write("// changed\n")
     module()

@@ -71,7 +71,7 @@ def test_a_wrong_mask_is_named(module):
     module.launch("sums", 1, 32, [out, np.uint32(0xFFFFFFFF)])  # as if nothing had been
 
 
-def test_who_waits_for_those_that_have_ended_is_named(module):
+def test_waiting_for_finished_threads_is_reported(module):
     with pytest.raises(RuntimeError, match="waits in __syncthreads for ever; 40 of 64 threads have ended"):
         module.launch("early", 1, 64, [np.zeros(1, np.int32)])
 
@@ -123,5 +123,5 @@ def test_threads_that_load_kernels_at_once_find_each_once(tmp_path):
     known = compiled_text(SLOW + TEXT)
     copy = Path(shutil.copy(known.path, tmp_path))  # whose kernels nobody has asked for
     with ThreadPoolExecutor(3) as threads:
-        found = list(threads.map(Module, [copy] * 3))
-    assert [module.kernels for module in found] == [known.kernels] * 3
+        actual = list(threads.map(Module, [copy] * 3))
+    assert [module.kernels for module in actual] == [known.kernels] * 3

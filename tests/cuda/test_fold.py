@@ -28,12 +28,12 @@ def test_fold_and_hop(kernels, name):
     wide = accumulation_dtype(DTYPES[name])
     for (code, op), (n, offset, grid, block, seed) in itertools.product(enumerate(OPS), shapes()):
         x, acc = placed(hard(name, n, 1), offset), placed(hard(name, n, 2).astype(wide), offset)
-        want = layers.fold_into(acc.copy(), x, op)
+        expected = layers.fold_into(acc.copy(), x, op)
         out = placed(np.zeros(n, x.dtype), offset)
         kernels.launch(f"hop_{name}", grid, block, [out, x, acc, n, np.int32(code)], seed=seed)
-        assert_same(out, want.astype(x.dtype))
+        assert_same(out, expected.astype(x.dtype))
         kernels.launch(f"fold_{name}", grid, block, [acc, x, n, np.int32(code)], seed=seed)
-        assert_same(acc, want)
+        assert_same(acc, expected)
 
 
 @pytest.mark.parametrize("name", DTYPES)
@@ -49,22 +49,22 @@ def test_fold_ranks(kernels, name):
             layers.fold_into(acc, x, op)
         layers.divide_into(acc, divisor)
         wants, written = [x.copy() for x in xs], ranks - seed % 2
-        for want in wants[:written]:
-            want[start:stop] = acc[start:stop].astype(want.dtype)
+        for expected in wants[:written]:
+            expected[start:stop] = acc[start:stop].astype(expected.dtype)
         places = np.array([x.__array_interface__["data"][0] for x in xs], np.uint64)
         arguments = [places, np.int32(written), places, np.int32(ranks), np.int32(code), divisor, start, stop]
         kernels.launch(f"fold_ranks_{name}", grid, block, arguments, seed=seed)
-        for x, want in zip(xs, wants, strict=True):
-            assert_same(x, want)
+        for x, expected in zip(xs, wants, strict=True):
+            assert_same(x, expected)
 
 
 @pytest.mark.parametrize("name", ["f32", "f64", "i32", "i64"])
 def test_divide(kernels, name):
     for divisor, (n, offset, grid, block, seed) in itertools.product((3, 1024), shapes()):
         x = placed(hard(name, n, 4), offset)
-        want = layers.divide_into(x.copy(), divisor)
+        expected = layers.divide_into(x.copy(), divisor)
         kernels.launch(f"divide_{name}", grid, block, [x, divisor, n], seed=seed)
-        assert_same(x, want)
+        assert_same(x, expected)
 
 
 @pytest.mark.parametrize("name", HALVES)
@@ -77,14 +77,14 @@ def test_casts(kernels, name):
         kernels.launch(f"widen_{name}", grid, block, [wide, half, n], seed=seed)
         assert_same(wide, half.astype(np.float32))
         kept = memory.copy()
-        want = layers.cast_keeping_into(np.empty_like(half), x, kept)
+        expected = layers.cast_keeping_into(np.empty_like(half), x, kept)
         kernels.launch(f"cast_keeping_{name}", grid, block, [half, x, memory, n], seed=seed)
-        assert_same(half, want)
+        assert_same(half, expected)
         assert_same(memory, kept)
-        for add, verb in enumerate(("put", "add")):
-            want = layers.widen_scaled_into(wide.copy(), half, 0.3, bool(add))
-            kernels.launch(f"{verb}_scaled_{name}", grid, block, [wide, half, n, np.float32(0.3)], seed=seed)
-            assert_same(wide, want)
+        for add, operation in enumerate(("put", "add")):
+            expected = layers.widen_scaled_into(wide.copy(), half, 0.3, bool(add))
+            kernels.launch(f"{operation}_scaled_{name}", grid, block, [wide, half, n, np.float32(0.3)], seed=seed)
+            assert_same(wide, expected)
 
 
 @pytest.mark.parametrize("name", HALVES)
@@ -97,7 +97,7 @@ def test_every_16_bit_value_widens_and_comes_back(kernels, name):
     assert_same(back, every)
 
 
-def test_the_accumulator_may_be_what_is_added(kernels):
+def test_the_accumulator_may_be_the_operand(kernels):
     x = np.arange(1001, dtype=np.float32)
     kernels.launch("fold_f32", 3, 64, [x, x, x.size, np.int32(0)])
     assert native.fold_into(np.arange(1001, dtype=np.float32), np.arange(1001, dtype=np.float32), "sum").tolist() == x.tolist()

@@ -1,6 +1,6 @@
-"""Kernels of layers and optimizers give what their verbs give on numpy: the same bits where the order of operations is fixed.
+"""Kernels of layers and optimizers give what their operations give on numpy: the same bits where the order of operations is fixed.
 
-They run as in training, through the verbs on a device's arrays, with odd shapes, arrays that begin anywhere, and few and many blocks.
+They run as in training, through the operations on a device's arrays, with odd shapes, arrays that begin anywhere, and few and many blocks.
 """
 
 from __future__ import annotations

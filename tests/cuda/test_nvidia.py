@@ -52,12 +52,12 @@ def test_each_kernel_compiles_for_volta(file):
 
 
 def assert_compiles(file: str, architectures: tuple[int, ...], spill_bytes: int = 0) -> None:
-    made = nvidia.made(file, architectures)
-    assert made.ptx
-    assert any("redux.sync" in ptx for ptx in made.ptx.values()) == (architectures[0] >= 80)
+    build = nvidia.made(file, architectures)
+    assert build.ptx
+    assert any("redux.sync" in ptx for ptx in build.ptx.values()) == (architectures[0] >= 80)
     for architecture in architectures:
-        assert {name: spilled for name, spilled in made.spilled[architecture].items() if spilled > spill_bytes} == {}
-        assert made.spilled[architecture].keys() == made.ptx.keys()
-    for name, wanted in WIDE.get(file, {}).items():
-        found = nvidia.wide(made.ptx[name])
-        assert min(a - b for a, b in zip(found, wanted, strict=True)) >= 0, f"{name}: {found} loads and stores of 16 bytes"
+        assert {name: spilled for name, spilled in build.spilled[architecture].items() if spilled > spill_bytes} == {}
+        assert build.spilled[architecture].keys() == build.ptx.keys()
+    for name, expected in WIDE.get(file, {}).items():
+        actual = nvidia.wide(build.ptx[name])
+        assert min(a - b for a, b in zip(actual, expected, strict=True)) >= 0, f"{name}: {actual} loads and stores of 16 bytes"

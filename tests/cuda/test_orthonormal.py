@@ -19,10 +19,10 @@ def test_columns_of_all_matrices_become_orthonormal(xp, columns):
     p = np.random.default_rng(columns).normal(size=(sum(lengths), columns)).astype(np.float32)
     p[200, -1] = np.nan
     assert_same(xp, ops.orthonormalise_into, [p, lengths], [0], loose=1e-6)
-    found = devices.off(ops.orthonormalise_into(on_device(xp, p, 0), lengths))
-    np.testing.assert_allclose(found[309:].T @ found[309:], np.eye(columns), atol=1e-5)
-    assert np.isnan(found[9:309]).all()
-    assert np.isfinite(found[:9]).all()
+    actual = devices.off(ops.orthonormalise_into(on_device(xp, p, 0), lengths))
+    np.testing.assert_allclose(actual[309:].T @ actual[309:], np.eye(columns), atol=1e-5)
+    assert np.isnan(actual[9:309]).all()
+    assert np.isfinite(actual[:9]).all()
 
 
 def test_lengths_that_do_not_fit_are_refused(xp):

@@ -46,7 +46,7 @@ def test_the_k_largest(kernels, kind):
         np.testing.assert_array_equal(value, x[index])
 
 
-def test_with_a_memory(kernels):
+def test_with_a_residual(kernels):
     for offsets in ((0, 0), (1, 0), (0, 1)):
         x, memory = placed(values("normal", 9001), offsets[0]), placed(values("ties", 9001, 1), offsets[1])
         total = memory + x
@@ -56,7 +56,7 @@ def test_with_a_memory(kernels):
         np.testing.assert_array_equal(memory, total)
 
 
-def test_places_by_index(kernels):
+def test_scatter_and_gather_by_index(kernels):
     out, index = np.arange(100, dtype=np.float32), np.array([3, 99, 50, 100, 2**32 - 1], np.uint32)
     kernels.launch("scatter_add", 2, 32, [out, 99, index, np.ones(5, np.float32), 5, np.float32(0.5)])
     assert np.flatnonzero(out != np.arange(100)).tolist() == [3, 50]

@@ -51,13 +51,13 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
     ("hpcai/data/table/featurize.py", "_GROUP = 1 << 20", "_GROUP = 1 << 21"): "how much is done at a time",
     (
         "hpcai/compress/top_k.py",
-        "place = sample.size - 1 - int(aim * sample.size)",
-        "place = sample.size + 1 - int(aim * sample.size)",
+        "position = sample.size - 1 - int(target * sample.size)",
+        "position = sample.size + 1 - int(target * sample.size)",
     ): "another threshold to begin with: what is chosen is the same",
     (
         "hpcai/compress/top_k.py",
-        "while aim < 0.5:",
-        "while aim <= 0.5:",
+        "while target < 0.5:",
+        "while target <= 0.5:",
     ): "one more try before all elements are taken: what is chosen is the same",
     (
         "hpcai/compress/top_k.py",
@@ -175,8 +175,8 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
     ): "both have one of each start",
     (
         "hpcai/checkpoint/format.py",
-        'for row, name in zip(arrays["memories"], memories, strict=True):',
-        'for row, name in zip(arrays["memories"], memories, strict=False):',
+        'for row, name in zip(arrays["memories"], residuals, strict=True):',
+        'for row, name in zip(arrays["memories"], residuals, strict=False):',
     ): "a manifest whose memories are not one of each data-parallel rank is refused before (agreement.py)",
     (
         "hpcai/data/preprocessing.py",

@@ -39,7 +39,12 @@ def emulated(tmp_path_factory):
     subprocess.run([compiler, *flags, folder / "emulated.cpp", "-o", folder / "emulated.so"], check=True)
     kernels = ctypes.CDLL(str(folder / "emulated.so"))
 
-    def call(name, *given):
-        kernels[name](*(KINDS[type(one)](one) if type(one) in KINDS else ctypes.c_void_p(one.ctypes.data) for one in given))
+    def call(name, *passed):
+        kernels[name](
+            *(
+                KINDS[type(argument)](argument) if type(argument) in KINDS else ctypes.c_void_p(argument.ctypes.data)
+                for argument in passed
+            )
+        )
 
     return call

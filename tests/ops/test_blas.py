@@ -5,7 +5,7 @@ import threadpoolctl
 from hpcai.ops import blas
 
 
-def test_threads_are_the_share_unless_a_variable_says_how_many(monkeypatch):
+def test_threads_are_limited_unless_a_variable_sets_them(monkeypatch):
     for name in blas.THREADS:
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setattr(blas, "threads", None)

@@ -60,18 +60,18 @@ def test_encode_and_decode_equal_the_reference(form, with_memory, key):
         x = values(kind, n)
         memory = values("normal", n, 1) * np.float32(0.1) if with_memory and kind != "tiny" else x * 0 if with_memory else None
         bad, scales, packed, kept = encoded(blocks, x, form, memory, key)
-        want = encoded(codecs, x, form, memory, key)
-        assert bad == want[0]
-        np.testing.assert_array_equal(scales, want[1], err_msg=f"{kind} {n}")
-        np.testing.assert_array_equal(packed, want[2], err_msg=f"{kind} {n}")
+        reference_value = encoded(codecs, x, form, memory, key)
+        assert bad == reference_value[0]
+        np.testing.assert_array_equal(scales, reference_value[1], err_msg=f"{kind} {n}")
+        np.testing.assert_array_equal(packed, reference_value[2], err_msg=f"{kind} {n}")
         if kept is not None:
-            np.testing.assert_array_equal(kept, want[3])
+            np.testing.assert_array_equal(kept, reference_value[3])
         for weight in (1.0, 1 / 3):
             plain = blocks.decode_blocks_into(np.full_like(x, np.nan), scales, packed, form, weight)
-            wanted = codecs.decode_blocks_into(np.empty_like(x), scales, packed, form, weight, False)
-            np.testing.assert_array_equal(plain, wanted)
+            expected = codecs.decode_blocks_into(np.empty_like(x), scales, packed, form, weight, False)
+            np.testing.assert_array_equal(plain, expected)
             acc = np.ones_like(x)
-            np.testing.assert_array_equal(blocks.add_blocks_into(acc, scales, packed, form, weight), np.float32(1) + wanted)
+            np.testing.assert_array_equal(blocks.add_blocks_into(acc, scales, packed, form, weight), np.float32(1) + expected)
 
 
 @pytest.mark.parametrize("form", ["int8", "int4", "fp8"])
@@ -122,7 +122,7 @@ def test_random_rounding_of_a_blocks_largest_value_stays_within_the_levels(sign)
     assert np.unique(y).tolist() == [sign * scales[0] * np.float32(127)]
 
 
-def test_what_is_not_finite_decodes_to_nan_and_nothing_else_does():
+def test_only_non_finite_values_decode_to_nan():
     x = values("not finite", 5001)
     for form in ("int8", "int4", "fp8"):
         _, scales, packed, _ = encoded(blocks, x, form, None, None)
@@ -131,28 +131,28 @@ def test_what_is_not_finite_decodes_to_nan_and_nothing_else_does():
 
 
 @pytest.mark.parametrize("with_memory", [False, True])
-def test_what_is_just_the_threshold_is_selected_wherever_it_stands(with_memory):
+def test_a_value_equal_to_the_threshold_is_selected_at_any_index(with_memory):
     for place in range(131):
         x = np.zeros(131, np.float32)
         x[place] = -0.5
-        index, value, found = blocks.select_above(x, 0.5, 4, np.zeros_like(x) if with_memory else None)
-        assert (index.tolist(), value.tolist(), found) == ([place], [-0.5], 1)
+        index, value, actual = blocks.select_above(x, 0.5, 4, np.zeros_like(x) if with_memory else None)
+        assert (index.tolist(), value.tolist(), actual) == ([place], [-0.5], 1)
 
 
 def test_select_above():
     for n in (0, 1, 63, 64, 65, 5000, 8192):
         x = values("not finite", n)
         for threshold, room in itertools.product((0.5, 2.0, 1e9), (0, 10, n)):
-            index, value, found = blocks.select_above(x, threshold, room)
-            want, values_there, count = codecs.select_above(x, threshold, room, None)
-            np.testing.assert_array_equal(index, want)
+            index, value, actual = blocks.select_above(x, threshold, room)
+            reference_value, values_there, count = codecs.select_above(x, threshold, room, None)
+            np.testing.assert_array_equal(index, reference_value)
             np.testing.assert_array_equal(value, values_there)
-            assert found == count
+            assert actual == count
             memory = values("normal", n, 1)
             total = x + memory
-            index, value, found = blocks.select_above(x, threshold, room, memory)
-            want, values_there, count = codecs.select_above(total, threshold, room, None)
-            np.testing.assert_array_equal(index, want)
+            index, value, actual = blocks.select_above(x, threshold, room, memory)
+            reference_value, values_there, count = codecs.select_above(total, threshold, room, None)
+            np.testing.assert_array_equal(index, reference_value)
             np.testing.assert_array_equal(value, values_there)
             np.testing.assert_array_equal(memory, total)
-            assert found == count
+            assert actual == count

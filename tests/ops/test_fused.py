@@ -1,4 +1,4 @@
-"""Each fused verb equals its reference."""
+"""Each fused operation equals its reference."""
 
 import numpy as np
 import pytest
@@ -28,17 +28,17 @@ def test_gather(dtype, rows):
 
 
 @pytest.mark.parametrize("dtype", F)
-@pytest.mark.parametrize("verb", ["relu_into", "gelu_into"])
-def test_activations(dtype, verb):
+@pytest.mark.parametrize("operation", ["relu_into", "gelu_into"])
+def test_activations(dtype, operation):
     x = np.concatenate([rng().normal(0, 3, 101), [0, -0.0, 30, -30]]).astype(dtype).reshape(5, 21)
-    close(getattr(ops, verb)(np.empty_like(x), x), getattr(layers, verb)(np.empty_like(x), x), dtype, 10)
+    close(getattr(ops, operation)(np.empty_like(x), x), getattr(layers, operation)(np.empty_like(x), x), dtype, 10)
 
 
 @pytest.mark.parametrize("dtype", F)
-@pytest.mark.parametrize("verb", ["relu_backward_into", "gelu_backward_into"])
-def test_activations_backward(dtype, verb):
+@pytest.mark.parametrize("operation", ["relu_backward_into", "gelu_backward_into"])
+def test_activations_backward(dtype, operation):
     x, dy = rng().normal(0, 2, (2, 5, 21)).astype(dtype)
-    close(getattr(fused, verb)(np.empty_like(x), dy, x), getattr(layers, verb)(np.empty_like(x), dy, x), dtype, 10)
+    close(getattr(fused, operation)(np.empty_like(x), dy, x), getattr(layers, operation)(np.empty_like(x), dy, x), dtype, 10)
 
 
 def test_relu_lets_nan_pass():
@@ -80,16 +80,16 @@ def test_softmax_cross_entropy_survives_extremes(dtype):
 def test_weighted_softmax_cross_entropy(dtype, b):
     logits, labels = (rng().normal(size=(b, 4)) * 30).astype(dtype), rng(1).integers(0, 4, b)
     weights, plain = np.array([0.0, 0.5, 3.0, 1.0]), np.empty_like(logits)
-    found = np.empty_like(logits)
-    loss, correct = fused.weighted_softmax_cross_entropy_into(found, logits, labels, weights, 0.25)
+    actual = np.empty_like(logits)
+    loss, correct = fused.weighted_softmax_cross_entropy_into(actual, logits, labels, weights, 0.25)
     assert correct == fused.softmax_cross_entropy_into(plain, logits, labels, 0.25)[1]
     if b:
-        wanted = np.empty_like(logits)
-        assert loss == pytest.approx(layers.weighted_softmax_cross_entropy_into(wanted, logits, labels, weights, 0.25)[0])
-        close(found, wanted, dtype)
-    same = fused.weighted_softmax_cross_entropy_into(found, logits, labels, np.ones(4), 0.25)
+        expected = np.empty_like(logits)
+        assert loss == pytest.approx(layers.weighted_softmax_cross_entropy_into(expected, logits, labels, weights, 0.25)[0])
+        close(actual, expected, dtype)
+    same = fused.weighted_softmax_cross_entropy_into(actual, logits, labels, np.ones(4), 0.25)
     assert same == fused.softmax_cross_entropy_into(plain, logits, labels, 0.25)
-    np.testing.assert_array_equal(found, plain)
+    np.testing.assert_array_equal(actual, plain)
 
 
 @pytest.mark.parametrize("dtype", F)
@@ -135,7 +135,7 @@ def test_sum_of_squares(dtype, n):
 
 
 @pytest.mark.parametrize("bad", [np.nan, np.inf, -np.inf])
-def test_sum_of_squares_shows_what_is_not_finite(bad):
+def test_sum_of_squares_propagates_non_finite_values(bad):
     x = np.ones(1001, np.float32)
     x[500] = bad
     assert not np.isfinite(fused.sum_of_squares(x))

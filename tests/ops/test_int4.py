@@ -4,12 +4,14 @@ import numpy as np
 import pytest
 
 from hpcai.ops import native
-from hpcai.ops import packed as int4
-from hpcai.ops.reference import packed as int4_reference
+from hpcai.ops import packed as operations
+from hpcai.ops.reference import packed as reference
 
-VERBS = [
-    pytest.param(int4, id="kernels", marks=pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")),
-    pytest.param(int4_reference, id="reference"),
+IMPLEMENTATIONS = [
+    pytest.param(
+        operations, id="kernels", marks=pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
+    ),
+    pytest.param(reference, id="reference"),
 ]
 SIZES = [(1, 1, 1, 8), (3, 5, 7, 32), (1, 784, 100, 64), (5, 128, 16, 32), (9, 400, 17, 128), (70, 200, 33, 64)]
 """Rows, inputs, columns, group: below, at and beyond the edges of steps, groups, panels and rows that are kept together."""
@@ -22,21 +24,21 @@ def case(size):
     return x, levels, rng.uniform(0.5, 2, (-(-k // group), n)).astype(np.float32), group, rng.normal(size=n).astype(np.float32)
 
 
-def product(verbs, x, levels, scales, group, bias=None):
-    packed = np.full(int4.packed_int4(*levels.shape, group), 99, np.uint8)
-    verbs.pack_int4_into(packed, levels, scales, group)
+def product(implementation, x, levels, scales, group, bias=None):
+    packed = np.full(operations.packed_int4(*levels.shape, group), 99, np.uint8)
+    implementation.pack_int4_into(packed, levels, scales, group)
     out = np.full((len(x) + 1, levels.shape[1]), 7, np.float32)
-    verbs.int4_product_into(out[:-1], x, packed, group, bias)
+    implementation.int4_product_into(out[:-1], x, packed, group, bias)
     assert (out[-1] == 7).all()
     return out[:-1]
 
 
-@pytest.mark.parametrize("verbs", VERBS)
+@pytest.mark.parametrize("implementation", IMPLEMENTATIONS)
 @pytest.mark.parametrize("size", SIZES)
-def test_a_product_is_that_of_the_weights(verbs, size):
+def test_the_product_equals_the_dequantised_product(implementation, size):
     x, levels, scales, group, bias = case(size)
     weight = levels * np.repeat(scales, group, 0)[: len(levels)].astype(np.float64)
-    off = np.abs(product(verbs, x, levels, scales, group, bias) - (x @ weight + bias))
+    off = np.abs(product(implementation, x, levels, scales, group, bias) - (x @ weight + bias))
     assert (off <= np.abs(x).max() / 2**16 * np.abs(weight).sum(0) * 1.01 + 1e-6).all()  # half of a level of each input
 
 
@@ -45,42 +47,46 @@ def test_a_product_is_that_of_the_weights(verbs, size):
 def test_kernels_give_the_bits_of_the_reference(size):
     x, *rest = case(size)
     x[0, 0], x[-1] = 1e30, np.float32(1e-42)
-    np.testing.assert_array_equal(product(int4, x, *rest), product(int4_reference, x, *rest))
+    np.testing.assert_array_equal(product(operations, x, *rest), product(reference, x, *rest))
 
 
 @pytest.mark.parametrize("size", SIZES)
 def test_the_text_for_avx_512_gives_the_same_bits(emulated, size):
     x, levels, scales, group, bias = case(size)
-    packed, out = np.empty(int4.packed_int4(*levels.shape, group), np.uint8), np.empty((len(x), len(bias)), np.float32)
-    int4_reference.pack_int4_into(packed, levels, scales, group)
+    packed, out = np.empty(operations.packed_int4(*levels.shape, group), np.uint8), np.empty((len(x), len(bias)), np.float32)
+    reference.pack_int4_into(packed, levels, scales, group)
     emulated("int4_product", out, x, packed, bias, len(x), *levels.shape[::-1], group)
-    np.testing.assert_array_equal(out, product(int4_reference, x, levels, scales, group, bias))
+    np.testing.assert_array_equal(out, product(reference, x, levels, scales, group, bias))
 
 
-@pytest.mark.parametrize("verbs", VERBS)
-def test_the_largest_sums_are_exact(verbs):
+@pytest.mark.parametrize("implementation", IMPLEMENTATIONS)
+def test_the_largest_sums_are_exact(implementation):
     group = 4096
     for level, x in ((-8, 1.0), (7, -1.0), (7, 1.0)):
-        found = product(
-            verbs, np.full((5, group), x, np.float32), np.full((group, 3), level, np.int8), np.ones((1, 3), np.float32), group
+        actual = product(
+            implementation,
+            np.full((5, group), x, np.float32),
+            np.full((group, 3), level, np.int8),
+            np.ones((1, 3), np.float32),
+            group,
         )
-        np.testing.assert_allclose(found, level * x * group, rtol=1e-6)
+        np.testing.assert_allclose(actual, level * x * group, rtol=1e-6)
 
 
-@pytest.mark.parametrize("verbs", VERBS)
-def test_what_is_no_number_stays_none(verbs):
+@pytest.mark.parametrize("implementation", IMPLEMENTATIONS)
+def test_non_finite_inputs_give_nan(implementation):
     for bad in (np.nan, np.inf, -np.inf):
         x = np.ones((2, 64), np.float32)
         x[0, 40] = bad
-        found = product(verbs, x, np.ones((64, 3), np.int8), np.ones((2, 3), np.float32), 32)
-        assert np.isnan(found[0]).all()
-        np.testing.assert_allclose(found[1], 64, rtol=1e-6)
+        actual = product(implementation, x, np.ones((64, 3), np.int8), np.ones((2, 3), np.float32), 32)
+        assert np.isnan(actual[0]).all()
+        np.testing.assert_allclose(actual[1], 64, rtol=1e-6)
 
 
 def test_other_groups_are_refused():
     x, out = np.zeros((1, 64), np.float32), np.zeros((1, 1), np.float32)
     for group in (0, 12, 8192):
         with pytest.raises(ValueError, match="groups of 8 to 4096 inputs"):
-            int4.int4_product_into(out, x, np.zeros((1, 1, 64), np.uint8), group)
+            operations.int4_product_into(out, x, np.zeros((1, 1, 64), np.uint8), group)
     with pytest.raises(ValueError, match="packed of shape"):
-        int4.int4_product_into(out, x, np.zeros((1, 1, 64), np.uint8), 32)
+        operations.int4_product_into(out, x, np.zeros((1, 1, 64), np.uint8), 32)

@@ -67,7 +67,7 @@ def test_fixed_point_equals_the_reference_and_is_exact(monkeypatch):
 
 
 @pytest.mark.parametrize("built", [True, False])
-def test_what_the_limit_cuts_off_stays_in_the_memory(built, monkeypatch):
+def test_clipped_values_stay_in_the_residual(built, monkeypatch):
     if not built:
         monkeypatch.setattr(native, "_native", None)
     before = np.array([-700, -5, -4.5, -0.5, 0, 0.5, 1.5, 4.5, 6, 700], np.float32)  # in units of the scale, which is a half

@@ -15,23 +15,23 @@ def plus(x, y):
     return x + y
 
 
-def test_a_disk_that_takes_nothing_and_gives_nothing_costs_a_compilation(monkeypatch):
-    asked = []
+def test_a_failing_cache_only_costs_a_compilation(monkeypatch):
+    requested = []
 
     class Full:
-        def save_overload(self, *given):
-            asked.append("save")
+        def save_overload(self, *passed):
+            requested.append("save")
             raise OSError(28, "No space left on device")
 
-        def load_overload(self, *given):
-            asked.append("load")
+        def load_overload(self, *passed):
+            requested.append("load")
             raise OSError(116, "Stale file handle")
 
-    made = jit.compiled(plus)
-    made._cache._cache = Full()
-    assert made(1, 2) == 3
-    assert made(np.ones(2), 0.5).tolist() == [1.5, 1.5]
-    assert asked == ["load", "save"] * 2
+    function = jit.compiled(plus)
+    function._cache._cache = Full()
+    assert function(1, 2) == 3
+    assert function(np.ones(2), 0.5).tolist() == [1.5, 1.5]
+    assert requested == ["load", "save"] * 2
 
 
 @pytest.mark.slow

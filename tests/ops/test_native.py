@@ -56,9 +56,9 @@ def test_fold(name, op):
     for n, offset in itertools.product(SIZES, (0, 1)):
         x = hard(name, n, 1, offset)
         acc = hard(name, n, 2, offset).astype(accumulation_dtype(x.dtype))
-        want = layers.fold_into(acc.copy(), x, op)
+        expected = layers.fold_into(acc.copy(), x, op)
         assert native.fold_into(acc, x, op) is acc
-        assert_same(acc, want)
+        assert_same(acc, expected)
 
 
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")
@@ -73,12 +73,12 @@ def test_fold_ranks(name, op):
         for x in xs[1:]:
             layers.fold_into(acc, x, op)
         wants = [x.copy() for x in xs]
-        for want in wants:
-            want[start:stop] = acc[start:stop].astype(want.dtype)
+        for expected in wants:
+            expected[start:stop] = acc[start:stop].astype(expected.dtype)
         places = [x.__array_interface__["data"][0] for x in xs]
         native.fold_ranks_into(places, places, xs[0].dtype, op, start, stop)
-        for x, want in zip(xs, wants, strict=True):
-            assert_same(x, want)
+        for x, expected in zip(xs, wants, strict=True):
+            assert_same(x, expected)
 
 
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")
@@ -117,8 +117,8 @@ def test_narrowing_rounds_to_nearest_even_everywhere(name):
 def test_divide(name):
     for n, divisor in itertools.product(SIZES, (1, 2, 3, 7, 1024)):
         x = hard(name, n, 4)
-        want = layers.divide_into(x.copy(), divisor)
-        assert_same(native.divide_into(x, divisor), want)
+        expected = layers.divide_into(x.copy(), divisor)
+        assert_same(native.divide_into(x, divisor), expected)
 
 
 def test_without_the_kernels_the_reference_serves(monkeypatch):
@@ -132,7 +132,7 @@ def test_without_the_kernels_the_reference_serves(monkeypatch):
 @pytest.mark.slow
 @pytest.mark.skipif(not native.is_native() or "HPCAI_LANES" in os.environ, reason="once, with native kernels")
 @pytest.mark.parametrize("lanes", ["v3", "none"])
-def test_what_older_processors_run_obeys_the_same_laws(lanes):
+def test_older_instruction_sets_obey_the_same_laws(lanes):
     names = ("native", "blocks", "integers", "products", "sequence", "levels", "pruned")
     files = [str(Path(__file__).with_name(f"test_{name}.py")) for name in names]
     files.append(str(Path(__file__).parents[1] / "comm/test_same_bytes.py"))
@@ -152,7 +152,7 @@ def test_one_nan_stays_one_nan_wherever_it_stands(name):
 
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")
 @pytest.mark.parametrize("name", ["f16", "bf16"])
-def test_casts_with_a_memory_or_a_weight_equal_the_reference(name):
+def test_casts_with_a_residual_or_a_weight_equal_the_reference(name):
     for n in (0, 1, 7, 15, 16, 17, 33, 1000, 5001):
         rng = np.random.default_rng(n)
         x = (rng.normal(size=n) * np.exp2(rng.integers(-30, 14, n))).astype(np.float32)
@@ -200,5 +200,5 @@ def test_the_processor_is_asked_for_every_extension_that_the_compiler_may_use():
     if not (root / "kernels").exists():
         pytest.skip("there is no source")
     lists = re.findall(r"set\(AVX\d+ (.*)\)", (root / "CMakeLists.txt").read_text())
-    asked = re.findall(r'(?:supports\("|bit_)(\w+)', (root / "kernels/cpu/simd.cpp").read_text())
-    assert {name.lower() for name in asked} == set(" ".join(lists).split()) - {"${AVX2}"}
+    requested = re.findall(r'(?:supports\("|bit_)(\w+)', (root / "kernels/cpu/simd.cpp").read_text())
+    assert {name.lower() for name in requested} == set(" ".join(lists).split()) - {"${AVX2}"}

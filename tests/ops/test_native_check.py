@@ -1,4 +1,4 @@
-"""The native door lets in what the check lets in, nothing else, also after it has seen calls of the same kind."""
+"""The native check accepts exactly the calls that Python's check accepts, also after it has cached similar calls."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def takes(request, monkeypatch):
 
 
 def grown(takes):
-    """A verb with every kind of argument: out is x, `times` over in its columns."""
+    """An operation with every kind of argument: out is x, `times` over in its columns."""
 
     @takes(
         out="f32 n times*k",
@@ -36,7 +36,7 @@ def grown(takes):
         strided="x",
         where={"times > 0": "times from 1", "0 <= rate < 1": "a rate from 0 to below 1"},
     )
-    def verb(
+    def operation(
         out,
         x,
         index,
@@ -51,13 +51,13 @@ def grown(takes):
         out[...] = np.tile(x[index], times)
         return out, more, times, rate, name, flag, key, small
 
-    return verb
+    return operation
 
 
 def arguments(**changed):
     x = np.arange(6, dtype=np.float32).reshape(3, 2)
-    given = {"out": np.zeros((3, 4), np.float32), "x": x, "index": np.array([2, 0, 1]), "more": None, "times": 2, "rate": 0.5}
-    return {**given, **changed}
+    passed = {"out": np.zeros((3, 4), np.float32), "x": x, "index": np.array([2, 0, 1]), "more": None, "times": 2, "rate": 0.5}
+    return {**passed, **changed}
 
 
 NO = object()
@@ -87,17 +87,17 @@ VALUES = {
 }
 
 
-def outcome(verb, given):
-    given = {name: x.copy(order="K") if isinstance(x, np.ndarray) and x.flags.c_contiguous else x for name, x in given.items()}
+def outcome(operation, passed):
+    passed = {name: x.copy(order="K") if isinstance(x, np.ndarray) and x.flags.c_contiguous else x for name, x in passed.items()}
     try:
-        out, *rest = verb(**{name: x for name, x in given.items() if x is not NO})
+        out, *rest = operation(**{name: x for name, x in passed.items() if x is not NO})
     except (TypeError, ValueError) as error:
-        assert not given["out"].any()
+        assert not passed["out"].any()
         return type(error), str(error)
     return out.tolist(), rest
 
 
-def test_both_doors_answer_alike(monkeypatch):
+def test_the_native_and_the_python_check_agree(monkeypatch):
     if signature.Door is None:
         pytest.skip("the kernels are not built")
     quick = grown(signature.takes)
@@ -108,86 +108,86 @@ def test_both_doors_answer_alike(monkeypatch):
     refused = 0
     for _ in range(2):  # the second time all that was let in has been seen
         for changed in [{}, *singles, *pairs]:
-            given = arguments(**changed)
-            want = outcome(slow, given)
-            got = outcome(quick, given)
-            assert repr(got) == repr(want), changed
-            refused += isinstance(want[0], type)
+            passed = arguments(**changed)
+            expected = outcome(slow, passed)
+            got = outcome(quick, passed)
+            assert repr(got) == repr(expected), changed
+            refused += isinstance(expected[0], type)
     assert refused > 500
 
 
 def test_one_number_of_three_types_is_three_kinds_of_call(takes):
-    verb = grown(takes)
-    assert verb(**arguments())[2] == 2
+    operation = grown(takes)
+    assert operation(**arguments())[2] == 2
     for other in (True, 2.0, "2"):
         with pytest.raises((TypeError, ValueError), match="times"):
-            verb(**arguments(times=other))
-    assert verb(**arguments(rate=0))[3] == 0
+            operation(**arguments(times=other))
+    assert operation(**arguments(rate=0))[3] == 0
     with pytest.raises(ValueError, match="rate"):
-        verb(**arguments(rate=1))
+        operation(**arguments(rate=1))
 
 
-def test_arrays_that_overlap_are_refused_after_others_were_let_in(takes):
-    verb = grown(takes)
+def test_overlapping_arrays_are_refused_after_a_cached_call(takes):
+    operation = grown(takes)
     raw = np.zeros(64, np.float32)
     out = raw[:12].reshape(3, 4)
-    verb(**arguments(out=out, x=raw[12:18].reshape(3, 2)))
+    operation(**arguments(out=out, x=raw[12:18].reshape(3, 2)))
     for x in (raw[11:17].reshape(3, 2), raw[4:10].reshape(3, 2), raw[23:5:-3].reshape(3, 2), raw[8:20].reshape(3, 4)[:, ::2]):
         with pytest.raises(ValueError, match="overlap"):
-            verb(**arguments(out=out, x=x))
-    verb(**arguments(out=out, x=raw[29:11:-3].reshape(3, 2)))
+            operation(**arguments(out=out, x=x))
+    operation(**arguments(out=out, x=raw[29:11:-3].reshape(3, 2)))
 
 
 def test_values_of_arrays_with_gaps_are_looked_at_too(takes):
     @takes(index="i64 n <n", strided="index")
-    def verb(index):
+    def operation(index):
         return index.tolist()
 
     whole = np.array([1, 9, 0, 9])
-    assert verb(whole[::2]) == [1, 0]
+    assert operation(whole[::2]) == [1, 0]
     for bad in (whole, np.array([0, 7, 2, 7])[::2]):
         with pytest.raises(ValueError, match="every index from 0 to below"):
-            verb(bad)
-    assert verb(np.array([1, 0])) == [1, 0]
+            operation(bad)
+    assert operation(np.array([1, 0])) == [1, 0]
 
 
 def test_an_array_may_be_another_where_declared(takes):
     @takes(out="f32 *", x="f32 *", writes="out", same="out x")
-    def verb(out, x):
+    def operation(out, x):
         return out
 
     x = np.zeros(9, np.float32)
     for _ in range(2):
-        assert verb(x, x) is x
-        assert verb(x[:4], x[4:8]) is not None
+        assert operation(x, x) is x
+        assert operation(x[:4], x[4:8]) is not None
         with pytest.raises(ValueError, match="overlap"):
-            verb(x[:5], x[4:])
+            operation(x[:5], x[4:])
 
 
 def test_many_kinds_of_call_are_neither_kept_for_ever_nor_mixed_up(takes):
     @takes(x="f32 n", y="f32 n", writes="x")
-    def verb(x, y):
+    def operation(x, y):
         return len(x)
 
     for n in [*range(1, 3 * signature.MAX_CACHED_SHAPES), 5]:
-        assert verb(np.zeros(n, np.float32), np.zeros(n, np.float32)) == n
+        assert operation(np.zeros(n, np.float32), np.zeros(n, np.float32)) == n
     with pytest.raises(ValueError, match="y of shape"):
-        verb(np.zeros(5, np.float32), np.zeros(6, np.float32))
+        operation(np.zeros(5, np.float32), np.zeros(6, np.float32))
 
 
-def test_a_verb_may_call_itself_and_is_called_by_what_its_arguments_run(takes):
+def test_the_check_is_reentrant(takes):
     @takes(x="f32 n", writes="x")
-    def verb(x, deep: int):
-        return verb(x[1:].copy(), deep - 1) + 1 if deep else 0
+    def operation(x, deep: int):
+        return operation(x[1:].copy(), deep - 1) + 1 if deep else 0
 
-    assert verb(np.zeros(9, np.float32), 5) == 5
-    assert verb(np.zeros(9, np.float32), deep=3) == 3
+    assert operation(np.zeros(9, np.float32), 5) == 5
+    assert operation(np.zeros(9, np.float32), deep=3) == 3
 
 
-def test_a_door_is_like_its_verb(takes):
-    verb = grown(takes)
-    assert (verb.__name__, verb.__wrapped__, verb.__module__) == ("verb", verb.unchecked, __name__)
-    for wrong in (lambda: verb(), lambda: verb(*range(11)), lambda: verb(**arguments(), nothing=1)):
+def test_a_checked_operation_has_the_attributes_of_its_function(takes):
+    operation = grown(takes)
+    assert (operation.__name__, operation.__wrapped__, operation.__module__) == ("operation", operation.unchecked, __name__)
+    for wrong in (lambda: operation(), lambda: operation(*range(11)), lambda: operation(**arguments(), nothing=1)):
         with pytest.raises(TypeError, match="argument"):
             wrong()
     assert pickle.loads(pickle.dumps(ops.fold_into)) is ops.fold_into
@@ -201,13 +201,13 @@ def test_a_door_is_like_its_verb(takes):
     assert owner.size(np.zeros(3, np.float32)) == (owner, 3)
 
 
-def test_a_door_goes_away_with_what_it_remembers(takes):
+def test_a_checked_operation_is_freed_with_its_cache(takes):
     class Mark:
         pass
 
-    verb, mark = grown(takes), Mark()
-    verb.itself, verb.mark, gone = verb, mark, weakref.ref(mark)
-    verb(**arguments(), name="".join(["a", "name"]))
-    del verb, mark
+    operation, mark = grown(takes), Mark()
+    operation.itself, operation.mark, gone = operation, mark, weakref.ref(mark)
+    operation(**arguments(), name="".join(["a", "name"]))
+    del operation, mark
     gc.collect()
     assert gone() is None

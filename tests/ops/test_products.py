@@ -51,12 +51,12 @@ def factor(rows, columns, lies, seed):
 def test_product(by_kernel, size, left, right):
     m, k, n = size
     a, b, bias = factor(m, k, left, 0), factor(k, n, right, 1), np.arange(n, dtype=np.float32) % 7
-    wanted = a.astype(np.float64) @ b
+    reference_value = a.astype(np.float64) @ b
     out = np.full((m + 1, n), 7, np.float32)  # the last row is not the product's
     products.matmul_into(out[:m], a, b, None)
-    np.testing.assert_allclose(out[:m], wanted, rtol=0, atol=1e-6 * (k + 1))
+    np.testing.assert_allclose(out[:m], reference_value, rtol=0, atol=1e-6 * (k + 1))
     products.matmul_into(out[:m], a, b, bias)
-    np.testing.assert_allclose(out[:m], wanted + bias, rtol=0, atol=1e-6 * (k + 1) + 1e-4)
+    np.testing.assert_allclose(out[:m], reference_value + bias, rtol=0, atol=1e-6 * (k + 1) + 1e-4)
     assert (out[m] == 7).all()
 
 
@@ -73,14 +73,14 @@ def test_an_element_of_a_product_has_the_same_bits_wherever_it_is_computed(by_ke
 
 
 @needs_kernels
-def test_what_is_not_finite_stays_in_its_row_and_column(by_kernel):
+def test_non_finite_values_stay_in_their_row_and_column(by_kernel):
     a, b = np.ones((13, 20), np.float32), np.ones((20, 37), np.float32)
     a[5, 3], a[9, 0], a[11, 7], b[19, 36] = np.nan, np.inf, -np.inf, np.inf
     out = products.matmul_into(np.empty((13, 37), np.float32), a, b, None)
-    wanted = np.full((13, 37), 20.0)
-    wanted[:, 36], wanted[9], wanted[11], wanted[5] = np.inf, np.inf, -np.inf, np.nan
-    wanted[11, 36] = np.nan
-    np.testing.assert_array_equal(out, wanted)
+    reference_value = np.full((13, 37), 20.0)
+    reference_value[:, 36], reference_value[9], reference_value[11], reference_value[5] = np.inf, np.inf, -np.inf, np.nan
+    reference_value[11, 36] = np.nan
+    np.testing.assert_array_equal(out, reference_value)
 
 
 @needs_kernels
@@ -98,7 +98,7 @@ def test_one_thread_takes_the_kernel_where_it_is_faster_for_every_object_that_sa
     kernels = SimpleNamespace(product=lambda out, a, b, bias: taken.append(1))
     monkeypatch.setattr(native, "_native", kernels)
     own, sent = np.dtype(np.float32), pickle.loads(pickle.dumps(np.dtype(np.float32)))
-    for there, threads, dtype, shape, expected in [
+    for has_kernel, threads, dtype, shape, expected in [
         (True, 1, own, (8, 32), 1),
         (True, 1, sent, (8, 32), 1),
         (True, 1, own, (7, 32), 0),
@@ -109,7 +109,7 @@ def test_one_thread_takes_the_kernel_where_it_is_faster_for_every_object_that_sa
         (False, 1, own, (8, 32), 0),
     ]:
         taken.clear()
-        monkeypatch.setattr(products, "HAS_KERNEL", there)
+        monkeypatch.setattr(products, "HAS_KERNEL", has_kernel)
         monkeypatch.setattr(blas, "threads", threads)
         m, n = shape
         products.matmul_into(np.ones((m, n), dtype), np.ones((m, 2), dtype), np.ones((2, n), dtype))

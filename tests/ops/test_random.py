@@ -47,7 +47,7 @@ def test_every_seed_is_a_stream_of_its_own(use):
 
 
 @pytest.mark.parametrize("use", USES)
-def test_what_is_no_seed_is_refused(use):
+def test_invalid_seeds_are_refused(use):
     for seed in (-1, 2**64, 10**23, 1 << 20000):
         with pytest.raises(ValueError, match=r"from 0 to 2\^64-1, got (-1|\d+|a number of 20001 bits)$"):
             USES[use](seed)

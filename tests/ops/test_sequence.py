@@ -1,4 +1,4 @@
-"""Row-wise verbs of sequence models and attention against a few lines of numpy in f64."""
+"""Row-wise operations of sequence models and attention against a few lines of numpy in f64."""
 
 import math
 
@@ -16,30 +16,30 @@ def rng(seed=0):
     return np.random.default_rng(seed)
 
 
-def close(found, wanted, dtype, scale=1.0):
-    np.testing.assert_allclose(found, wanted, rtol=0, atol=scale * (2e-6 if dtype == np.float32 else 1e-12))
+def close(actual, expected, dtype, scale=1.0):
+    np.testing.assert_allclose(actual, expected, rtol=0, atol=scale * (2e-6 if dtype == np.float32 else 1e-12))
 
 
 @pytest.mark.parametrize("dtype", F)
 @pytest.mark.parametrize("shape", SHAPES)
 @pytest.mark.parametrize("centred", [True, False])
-@pytest.mark.parametrize("verbs", [rows, sequence], ids=["kernels", "numba"])
-def test_norm(dtype, shape, centred, verbs):
+@pytest.mark.parametrize("implementation", [rows, sequence], ids=["kernels", "numba"])
+def test_norm(dtype, shape, centred, implementation):
     x, dy = rng().normal(3, 2, (2, *shape)).astype(dtype)
     weight, bias = rng(1).normal(size=(2, shape[1])).astype(dtype)
     y, dx, (mean, inverse) = np.empty_like(x), np.empty_like(x), np.empty((2, len(x)), dtype)
-    verbs.layer_norm_into(y, mean, inverse, x, weight, bias if centred else None)
-    verbs.layer_norm_backward_into(dx, dy, x, mean, inverse, weight, centred)
+    implementation.layer_norm_into(y, mean, inverse, x, weight, bias if centred else None)
+    implementation.layer_norm_backward_into(dx, dy, x, mean, inverse, weight, centred)
     wide, slope = x.astype(np.float64), dy.astype(np.float64) * weight
     middle = wide - wide.mean(1, keepdims=True) if centred else wide
     factor = 1 / np.sqrt((middle**2).mean(1, keepdims=True) + sequence.EPSILON)
-    wanted = middle * factor
-    close(y, wanted * weight + (bias if centred else 0), dtype, 4)
-    back = slope - wanted * (slope * wanted).mean(1, keepdims=True) - (slope.mean(1, keepdims=True) if centred else 0)
+    expected = middle * factor
+    close(y, expected * weight + (bias if centred else 0), dtype, 4)
+    back = slope - expected * (slope * expected).mean(1, keepdims=True) - (slope.mean(1, keepdims=True) if centred else 0)
     close(dx, back * factor, dtype, 100)  # rows of one element have a factor of 300
     dweight, dbias = np.full((2, shape[1]), np.nan, dtype)
-    verbs.layer_norm_gradients_into(dweight, dbias if centred else None, dy, x, mean, inverse)
-    close(dweight, (dy * wanted).sum(0), dtype, 10)
+    implementation.layer_norm_gradients_into(dweight, dbias if centred else None, dy, x, mean, inverse)
+    close(dweight, (dy * expected).sum(0), dtype, 10)
     if centred:
         close(dbias, dy.sum(0, dtype=np.float64), dtype, 10)
 
@@ -65,8 +65,8 @@ def test_attention(dtype, context, heads, width, b):
             g = dy[rows, columns].astype(np.float64)
             close(y[rows, columns], p @ v, dtype, 2)
             ds = p * (g @ v.T - ((g @ v.T) * p).sum(1, keepdims=True)) / np.sqrt(width)
-            for i, wanted in enumerate((ds @ k, ds.T @ q, p.T @ g)):
-                close(dx[rows, i * heads * width :][:, columns], wanted, dtype, 10)
+            for i, expected in enumerate((ds @ k, ds.T @ q, p.T @ g)):
+                close(dx[rows, i * heads * width :][:, columns], expected, dtype, 10)
 
 
 def test_attention_survives_large_scores_and_lets_nan_pass():
@@ -82,7 +82,7 @@ def test_attention_survives_large_scores_and_lets_nan_pass():
     assert np.isnan(y[5:, 1]).all()
 
 
-def test_attention_wants_contiguous_arrays_of_one_dtype():
+def test_attention_requires_contiguous_arrays_of_one_dtype():
     x, norms = np.zeros((4, 6), np.float32), np.zeros((1, 1, 4), np.float32)
     with pytest.raises(TypeError, match="expected norms of float64, got float32"):
         attention.attention_into(np.zeros((4, 2)), norms, x, 1)
@@ -108,9 +108,9 @@ def test_embedding(dtype):
     tokens, dy = np.array([3, 6, 7, 2, 3, 0, 9, 6]), rng(2).normal(size=(8, 3)).astype(dtype)
     y = sequence.embed_into(np.empty((8, 3), dtype), tokens, table, 3, positions)
     inside = (tokens >= 3) & (tokens < 8)
-    wanted = np.where(inside[:, None], table[np.where(inside, tokens - 3, 0)], 0) + np.tile(positions, (2, 1))
-    close(y, wanted, dtype)
-    close(sequence.embed_into(y, tokens, table, 3), wanted - np.tile(positions, (2, 1)), dtype)
+    expected = np.where(inside[:, None], table[np.where(inside, tokens - 3, 0)], 0) + np.tile(positions, (2, 1))
+    close(y, expected, dtype)
+    close(sequence.embed_into(y, tokens, table, 3), expected - np.tile(positions, (2, 1)), dtype)
     dtable, dpositions = np.full_like(table, np.nan), np.full_like(positions, np.nan)
     sequence.embed_gradients_into(dtable, dpositions, dy, tokens, 3)
     back = np.zeros((5, 3))
@@ -120,7 +120,7 @@ def test_embedding(dtype):
 
 
 @pytest.mark.parametrize("dtype", F)
-def test_dropout_depends_on_key_and_place_alone(dtype):
+def test_dropout_depends_only_on_key_and_index(dtype):
     x = np.ones((40, 25), dtype)
     whole = sequence.dropout_into(np.empty_like(x), x, 7, 0, 0.3)
     assert set(np.unique(whole)) == {0, dtype(1 / 0.7)}
@@ -131,18 +131,18 @@ def test_dropout_depends_on_key_and_place_alone(dtype):
 
 
 @pytest.mark.parametrize("dtype", F)
-@pytest.mark.parametrize("verbs", [rows, sequence], ids=["kernels", "numba"])
-def test_cross_entropy_of_cut_columns(dtype, verbs):
+@pytest.mark.parametrize("implementation", [rows, sequence], ids=["kernels", "numba"])
+def test_cross_entropy_of_cut_columns(dtype, implementation):
     logits = (rng().normal(size=(6, 10)) * 20).astype(dtype)
     labels = rng(1).integers(0, 10, 6)
     top = np.maximum(
-        *(verbs.row_max_into(np.empty(6, dtype), np.ascontiguousarray(half)) for half in (logits[:, :5], logits[:, 5:]))
+        *(implementation.row_max_into(np.empty(6, dtype), np.ascontiguousarray(half)) for half in (logits[:, :5], logits[:, 5:]))
     )
     parts = []
     for first in (0, 5):
         half = np.ascontiguousarray(logits[:, first : first + 5])
         out, both = np.empty_like(half), np.empty((2, 6))
-        verbs.exponentials_into(out, *both, half, top, labels, first)
+        implementation.exponentials_into(out, *both, half, top, labels, first)
         parts.append((out, both))
     sums, picked = parts[0][1] + parts[1][1]
     for first, (out, _) in zip((0, 5), parts, strict=True):
@@ -166,11 +166,11 @@ def test_bias_with_gelu_and_sums_of_columns(dtype, shape):
     wide = z.astype(np.float64) + bias
     phi = np.array([0.5 * math.erfc(-v / math.sqrt(2)) for v in wide.reshape(-1)]).reshape(shape)
     close(y, wide * phi, dtype, 2)
-    wanted = phi + wide * np.exp(-(wide**2) / 2) / np.sqrt(2 * np.pi)
-    close(slope, wanted, dtype, 2)
+    expected = phi + wide * np.exp(-(wide**2) / 2) / np.sqrt(2 * np.pi)
+    close(slope, expected, dtype, 2)
     rows.multiply_and_sum_into(slope, dy, sums)
-    close(slope, wanted * dy, dtype, 4)
-    close(sums, (wanted * dy).sum(0), dtype, 20)
+    close(slope, expected * dy, dtype, 4)
+    close(sums, (expected * dy).sum(0), dtype, 20)
     close(rows.column_sums_into(sums, dy), dy.sum(0, dtype=np.float64), dtype, 20)
 
 
@@ -185,10 +185,10 @@ def test_gelu_by_tanh(dtype, kernel, monkeypatch):
     rows.bias_gelu_into(y, slope, bias, by_tanh=True)
     torch = pytest.importorskip("torch")
     x = torch.tensor(z.astype(np.float64) + 0.25, requires_grad=True)
-    wanted = torch.nn.functional.gelu(x, approximate="tanh")
-    (gradient,) = torch.autograd.grad(wanted.sum(), x)
-    wanted, gradient = wanted.detach().numpy(), gradient.numpy()
-    np.testing.assert_allclose(y, wanted, rtol=1e-5 if dtype == np.float32 else 1e-12, atol=2e-6)
+    expected = torch.nn.functional.gelu(x, approximate="tanh")
+    (gradient,) = torch.autograd.grad(expected.sum(), x)
+    expected, gradient = expected.detach().numpy(), gradient.numpy()
+    np.testing.assert_allclose(y, expected, rtol=1e-5 if dtype == np.float32 else 1e-12, atol=2e-6)
     close(slope, gradient, dtype, 4)
 
 
@@ -202,7 +202,7 @@ def test_loss_of_logits_that_are_not_finite_is_not_finite(columns):
         assert not np.isfinite(loss)
 
 
-def test_rows_want_contiguous_arrays_that_fit():
+def test_row_operations_require_contiguous_arrays_that_fit():
     x = np.zeros((4, 6), np.float32)
     for sums in (np.zeros(6), np.zeros(5, np.float32), np.zeros(12, np.float32)[::2]):
         with pytest.raises((TypeError, ValueError), match="column_sums_into: expected"):
@@ -215,5 +215,5 @@ def test_a_sum_of_squares_has_the_same_bits_on_every_machine():
         x = rng(n).normal(size=n).astype(np.float32)
         squares, whole = x.astype(np.float64) ** 2, n // 32 * 32
         lanes = np.add.accumulate(np.vstack([np.zeros(32), squares[:whole].reshape(-1, 32)]))[-1]
-        wanted = np.add.accumulate([0.0, *squares[whole:], *lanes])[-1]
-        assert not native.is_native() or fused.sum_of_squares(x) == wanted
+        expected = np.add.accumulate([0.0, *squares[whole:], *lanes])[-1]
+        assert not native.is_native() or fused.sum_of_squares(x) == expected

@@ -1,4 +1,4 @@
-"""Every public verb refuses what it does not take: found by introspection, so that a verb without a case here fails."""
+"""Every public operation refuses what it does not take: found by introspection, so that an operation without a case here fails."""
 
 import importlib
 import inspect
@@ -10,7 +10,8 @@ import pytest
 import hpcai.ops
 from hpcai import ops
 from hpcai.core.xp import bfloat16
-from hpcai.ops import integers
+from hpcai.ops import integers, products
+from hpcai.ops.signature import takes
 from hpcai.ops.reference.sparse import packed
 from tests import device as devices
 from tests.guarded import assert_checked
@@ -39,8 +40,8 @@ def wide(*shape):
 
 
 FIRST = ("first dim short", "first dim long", "empty")
-ALONE = {("x", what) for what in ("other dtype", *FIRST)}
-TABLE = {("rows", what) for what in ("first dim long", "other dtype")}
+ALONE = {("x", fault) for fault in ("other dtype", *FIRST)}
+TABLE = {("rows", fault) for fault in ("first dim long", "other dtype")}
 SAMPLES = {
     "cells": packed(np.array([0, 2, 1]), np.ones(3)),
     "starts": i(0, 2, 2, 3),
@@ -83,7 +84,7 @@ CASES = {
         (0.5, 1.0),
         {("rows", "first dim long"), ("out", "other dtype")},
     ),
-    "add_bias_into": ({"y": f(3, 4), "bias": f(4)}, (), {("y", what) for what in FIRST[:2]}),
+    "add_bias_into": ({"y": f(3, 4), "bias": f(4)}, (), {("y", fault) for fault in FIRST[:2]}),
     "relu_into": ({"out": f(3, 4), "x": f(3, 4)}, (), set()),
     "relu_backward_into": ({"dx": f(3, 4), "dy": f(3, 4), "y": f(3, 4)}, (), set()),
     "gelu_into": ({"out": f(3, 4), "x": f(3, 4)}, (), set()),
@@ -276,22 +277,22 @@ NO_ARRAYS = {
 }
 
 
-def verb(name):
+def operation(name):
     return getattr(integers, name, None) or getattr(ops, name)
 
 
-def test_every_public_verb_has_a_door_and_a_case():
+def test_every_public_operation_has_a_signature_and_a_case():
     public = {*ops.__all__, *(name for name in vars(integers) if name.endswith("_into"))} - NO_ARRAYS
     assert public == {name.split()[0] for name in CASES}
     for name in public:
-        arrays = {p for p, given in inspect.signature(verb(name)).parameters.items() if "Array" in str(given.annotation)}
-        assert arrays == {rule.name for rule in verb(name).rules}, name
-        annotated = inspect.signature(verb(name)).parameters.values()
-        assert all(given.annotation is not inspect.Parameter.empty for given in annotated), f"{name}: a scalar is not declared"
+        arrays = {p for p, passed in inspect.signature(operation(name)).parameters.items() if "Array" in str(passed.annotation)}
+        assert arrays == {rule.name for rule in operation(name).rules}, name
+        annotated = inspect.signature(operation(name)).parameters.values()
+        assert all(passed.annotation is not inspect.Parameter.empty for passed in annotated), f"{name}: a scalar is not declared"
 
 
-def test_no_other_verb_hides_in_the_room():
-    devices.library("cupy")  # which cuda.py imports
+def test_no_operation_of_the_package_is_unchecked():
+    devices.library("cupy")  # which gpu/dispatch.py imports
     for module in pkgutil.iter_modules(hpcai.ops.__path__):
         if "reference" in module.name or "launches" in module.name:
             continue
@@ -302,25 +303,25 @@ def test_no_other_verb_hides_in_the_room():
 
 def test_the_last_arguments_may_be_left_out_if_they_have_defaults():
     tokens, table = i(2, 3, 2), f(5, 4)
-    for given, wanted in (((), table[tokens]), ((2,), table[tokens - 2]), ((2, f(1, 4) * 0), table[tokens - 2])):
-        np.testing.assert_array_equal(ops.embed_into(f(3, 4), tokens, table, *given), wanted)
+    for passed, expected in (((), table[tokens]), ((2,), table[tokens - 2]), ((2, f(1, 4) * 0), table[tokens - 2])):
+        np.testing.assert_array_equal(ops.embed_into(f(3, 4), tokens, table, *passed), expected)
     with pytest.raises(TypeError, match="'table'"):
         ops.embed_into(f(3, 4), tokens)
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_what_a_verb_does_not_take_is_refused(name):
+def test_invalid_arguments_are_refused(name):
     arrays, scalars, right = CASES[name]
-    call = verb(name.split()[0])
+    call = operation(name.split()[0])
     names = list(inspect.signature(call).parameters)
 
-    def by_name(**given):
+    def by_name(**passed):
         more = (
             scalars
             if isinstance(scalars, dict)
-            else dict(zip([one for one in names if one not in arrays], scalars, strict=False))
+            else dict(zip([parameter for parameter in names if parameter not in arrays], scalars, strict=False))
         )
-        return call(**given, **more)
+        return call(**passed, **more)
 
     writes = [rule.name for rule in call.rules if rule.written]
     before = {key: x.copy() for key, x in arrays.items()}
@@ -329,3 +330,17 @@ def test_what_a_verb_does_not_take_is_refused(name):
     assert changed <= set(writes), f"{name} writes {changed - set(writes)}, which it does not declare"
     limits = LIMITS.get(name.split()[0], {})
     assert assert_checked(by_name, arrays, writes=writes, limits=limits, right=right) > 5
+
+
+def test_a_new_operation_needs_no_entry_in_the_package(monkeypatch):
+    @takes(x="T n", writes="x")
+    def halve_into(x):
+        x /= 2
+
+    monkeypatch.setattr(products, "halve_into", halve_into, raising=False)
+    try:
+        assert ops.halve_into is halve_into
+    finally:
+        vars(ops).pop("halve_into", None)
+    with pytest.raises(AttributeError, match="no attribute 'nothing_into'"):
+        _ = ops.nothing_into

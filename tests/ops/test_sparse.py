@@ -1,4 +1,4 @@
-"""Steps on sparse samples equal their specification, which the gradients of the dense models confirm."""
+"""Steps on sparse samples equal their reference, which the gradients of the dense models confirm."""
 
 import numpy as np
 import pytest
@@ -35,8 +35,8 @@ def steps(module, matrix, parameters, work, kept=NONE, ranks=1, share=64):
         column[places] = table[kept[places]]
     shared[0, 0] = bias[0]
     curvature, (rows, ends, rates), losses = np.linspace(2, 0, len(kept)).astype(weight.dtype), work, np.zeros(len(work[1]))
-    given = weight, shared, curvature, cells, starts, heads, labels, rows, ends, rates, losses
-    module.sparse_steps_into(*given, np.zeros(1, np.int64), ranks, share, factors)
+    passed = weight, shared, curvature, cells, starts, heads, labels, rows, ends, rates, losses
+    module.sparse_steps_into(*passed, np.zeros(1, np.int64), ranks, share, factors)
     for table, column in tables:
         table[kept[places]] = column[places]
     return [weight, shared[:1, 0], *([] if factors is None else [factors]), losses]
@@ -49,12 +49,12 @@ def steps(module, matrix, parameters, work, kept=NONE, ranks=1, share=64):
 def test_each_fast_step_is_that_of_the_reference(count, dtype, close, kept, ranks, share):
     *matrix, parameters = drawn()
     work = np.random.default_rng(1).integers(0, ROWS, 2500), np.array([70, 70, 2500]), np.array([0.1, 9.0, 0.02])
-    given = matrix, [one.astype(dtype) for one in parameters[:count]], work, kept, ranks, share
-    for one, other in zip(steps(fast, *given), steps(reference, *given), strict=True):
+    passed = matrix, [one.astype(dtype) for one in parameters[:count]], work, kept, ranks, share
+    for one, other in zip(steps(fast, *passed), steps(reference, *passed), strict=True):
         np.testing.assert_allclose(one, other, rtol=close, atol=close)
 
 
-def test_a_rank_alone_learns_the_same_with_copies_of_frequent_features():
+def test_a_single_rank_learns_the_same_with_copies_of_frequent_features():
     *matrix, parameters = drawn()
     work = np.arange(ROWS), np.array([ROWS]), np.array([0.1])
     plain = steps(fast, matrix, parameters, work)
@@ -68,12 +68,12 @@ def test_a_rank_alone_learns_the_same_with_copies_of_frequent_features():
 def test_losses_of_extreme_scores_are_right(score, label, loss):
     matrix = packed(np.zeros(1, int), np.ones(1)), np.array([0, 1]), np.array([label])
     work = np.zeros(3, int), np.array([3]), np.zeros(1)
-    weight, bias, found = steps(fast, matrix, [np.array([score], float), np.zeros(1)], work)
+    weight, bias, actual = steps(fast, matrix, [np.array([score], float), np.zeros(1)], work)
     assert (weight[0], bias[0]) == (score, 0)
-    assert found[0] == pytest.approx(3 * loss, rel=1e-12)
+    assert actual[0] == pytest.approx(3 * loss, rel=1e-12)
 
 
-def test_what_is_not_finite_shows_in_the_loss():
+def test_non_finite_values_show_in_the_loss():
     matrix = packed(np.zeros(1, int), np.ones(1)), np.array([0, 1]), np.array([1])
     assert np.isnan(steps(fast, matrix, [np.array([np.nan]), np.zeros(1)], (np.zeros(2, int), np.array([2]), np.ones(1)))[-1][0])
 
@@ -99,7 +99,7 @@ def lockstep(ranks, told, share=64, features=64, count=16384):
     return losses[0] / ranks / share
 
 
-def test_many_ranks_at_once_learn_what_one_does():
+def test_many_ranks_learn_as_much_as_one():
     alone = lockstep(1, 1)
     for ranks in (4, 16, 64):
         assert lockstep(ranks, ranks) < 1.05 * alone

@@ -52,7 +52,7 @@ def test_every_table_of_the_kernels_is_the_one_of_python():
     assert {name: (table, ours[name]) for name, table in theirs.items() if table != ours[name]} == {}
 
 
-def test_what_python_numbers_is_numbered_from_zero_in_the_order_of_its_table():
+def test_python_numbers_its_enumerations_from_zero_in_table_order():
     assert tuple(getattr(node, name) for name in node.STATUSES) == tuple(range(len(node.STATUSES)))
     assert tuple(checks.KINDS.index(kind) for kind in checks.NATIVE_KINDS) == tuple(range(len(checks.NATIVE_KINDS)))
     assert [*(CODES[dtype] for dtype in DTYPES.values()), checks.BYTES] == list(range(len(DTYPES) + 1))

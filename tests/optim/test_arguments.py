@@ -16,8 +16,8 @@ MAKERS = {
     "nesterov": optimizers.nesterov,
     "adam": optimizers.adam,
     "adamw": optimizers.adamw,
-    "lamb": lambda **given: optimizers.lamb(LAYOUT, **given),
-    "muon": lambda **given: optimizers.muon(LAYOUT, LAYOUT.slots[:1], **given),
+    "lamb": lambda **passed: optimizers.lamb(LAYOUT, **passed),
+    "muon": lambda **passed: optimizers.muon(LAYOUT, LAYOUT.slots[:1], **passed),
 }
 BAD = {
     "weight_decay": (-1e-9, np.nan, np.inf, True, "0.1", None),
@@ -42,14 +42,14 @@ BAD = {key: (*values, *NO_NUMBERS, *([np.inf] * (key in COUNTS))) for key, value
 
 
 def test_every_optimizer_and_schedule_is_known_here():
-    made = {
+    functions = {
         name for name, value in vars(optimizers).items() if inspect.isfunction(value) and value.__module__ == optimizers.__name__
     }
-    assert {name for name in made if not name.startswith("_")} == MAKERS.keys()
-    made = {
+    assert {name for name in functions if not name.startswith("_")} == MAKERS.keys()
+    functions = {
         name for name, value in vars(schedules).items() if inspect.isfunction(value) and value.__module__ == schedules.__name__
     }
-    assert {name for name in made if not name.startswith("_")} == SCHEDULES.keys()
+    assert {name for name in functions if not name.startswith("_")} == SCHEDULES.keys()
 
 
 @pytest.mark.parametrize("name", MAKERS)
@@ -61,7 +61,7 @@ def test_updates_refuse_arrays_that_do_not_fit(name):
     def update(params, grads, **state):
         optimizer.update(params, grads, state, 0, 0.1, 1.0)
 
-    right = {("grads", what) for what in FORMS} | ({("params", "other dtype")} if not state else set())
+    right = {("grads", fault) for fault in FORMS} | ({("params", "other dtype")} if not state else set())
     assert_checked(update, {"params": params, "grads": params.copy(), **state}, writes=("params", *state), right=right)
 
 
@@ -135,11 +135,11 @@ def test_schedules_count_steps_from_0(name):
                 schedule(step)
 
 
-def test_clipping_refuses_norms_and_limits_that_are_none():
-    for key, given in (("norm", {"limit": 1.0}), ("limit", {"norm": 1.0})):
+def test_clipping_refuses_invalid_norms_and_limits():
+    for key, passed in (("norm", {"limit": 1.0}), ("limit", {"norm": 1.0})):
         for value in BAD[key]:
             with pytest.raises(ValueError, match=f"factor: expected {key} .* got"):
-                clip.factor(**given, **{key: value})
+                clip.factor(**passed, **{key: value})
     assert clip.factor(2.0, np.inf) == 1.0
     with pytest.raises(TypeError, match="sum_of_squares: expected x"):
         clip.norm([1.0])

@@ -37,7 +37,7 @@ def test_without_a_limit_every_norm_stays(norm):
 
 @pytest.mark.parametrize("norm", [math.inf, math.nan])
 @pytest.mark.parametrize("limit", [0.0, 2.0, math.inf])
-def test_no_factor_is_given_for_what_is_not_finite(norm, limit):
+def test_a_non_finite_norm_has_no_factor(norm, limit):
     with pytest.raises(ValueError, match="finite"):
         clip.factor(norm, limit)
 

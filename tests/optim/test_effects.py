@@ -49,33 +49,33 @@ CASES = {
 
 @pytest.mark.parametrize("case", CASES)
 def test_all_arguments_count_together(case):
-    made, steps = CASES[case]
+    optimizer, steps = CASES[case]
     rng = np.random.default_rng(0)
-    found = np.zeros(LAYOUT.size)
+    actual = np.zeros(LAYOUT.size)
     for where in WHERE:
-        found[where] = rng.normal(size=where.stop - where.start)
-    wanted, states, state = found.copy(), [{} for _ in WHERE], made.init(found)
+        actual[where] = rng.normal(size=where.stop - where.start)
+    wanted, states, state = actual.copy(), [{} for _ in WHERE], optimizer.init(actual)
     for step in range(5):
         grads = np.zeros(LAYOUT.size)
         for where, inner in zip(WHERE, states, strict=True):
             grads[where] = rng.normal(size=where.stop - where.start)
             wanted[where] -= LR * steps(wanted[where], SCALE * grads[where], inner)
-        made.update(found, grads, state, step, LR, SCALE)
-    assert np.allclose(found, wanted, rtol=1e-10)
+        optimizer.update(actual, grads, state, step, LR, SCALE)
+    assert np.allclose(actual, wanted, rtol=1e-10)
 
 
 def test_muon_takes_its_matrices_in_any_order():
     layout = arena.layout({"a": (3, 5), "b": (4,), "c": (6, 2)})
     a, _, c = layout.slots
-    found = []
+    actual = []
     for matrices in ([a, c], [c, a], [c], []):
-        p, made = np.linspace(-1, 1, layout.size), optim.muon(layout, matrices)
-        made.update(p, np.cos(np.arange(layout.size)), made.init(p), 0, LR, 1.0)
-        found.append(p)
-    assert np.array_equal(found[0], found[1])
-    assert not np.allclose(found[0][a.start : a.stop], found[2][a.start : a.stop])
-    assert np.array_equal(found[0][c.start : c.stop], found[2][c.start : c.stop])
-    assert not np.allclose(found[2][c.start : c.stop], found[3][c.start : c.stop])
+        p, optimizer = np.linspace(-1, 1, layout.size), optim.muon(layout, matrices)
+        optimizer.update(p, np.cos(np.arange(layout.size)), optimizer.init(p), 0, LR, 1.0)
+        actual.append(p)
+    assert np.array_equal(actual[0], actual[1])
+    assert not np.allclose(actual[0][a.start : a.stop], actual[2][a.start : a.stop])
+    assert np.array_equal(actual[0][c.start : c.stop], actual[2][c.start : c.stop])
+    assert not np.allclose(actual[2][c.start : c.stop], actual[3][c.start : c.stop])
 
 
 def cosine(at):
@@ -97,7 +97,7 @@ def test_a_warm_up_goes_with_every_other_argument(schedule, wanted):
 
 
 def test_lamb_moves_arrays_that_begin_as_zeros():
-    p, made = np.zeros(LAYOUT.size), optim.lamb(LAYOUT, weight_decay=0.0)
-    made.update(p, np.ones_like(p), made.init(p), 0, 0.5, 1.0)
+    p, optimizer = np.zeros(LAYOUT.size), optim.lamb(LAYOUT, weight_decay=0.0)
+    optimizer.update(p, np.ones_like(p), optimizer.init(p), 0, 0.5, 1.0)
     for where in WHERE:
         assert np.allclose(p[where], -0.5, atol=1e-5)  # without a norm of its own an array goes as far as by Adam

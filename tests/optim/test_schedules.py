@@ -30,6 +30,6 @@ def test_step_falls_at_every_multiple():
     assert [schedules.step(1.0, every=3, factor=0.5)(s) for s in (0, 2, 3, 6)] == [1, 1, 0.5, 0.25]
 
 
-def test_a_cosine_ends_at_zero_unless_it_is_said_where():
+def test_a_cosine_ends_at_zero_by_default():
     assert schedules.cosine(0.1, steps=10)(10) == pytest.approx(0.0, abs=1e-12)
     assert schedules.cosine(0.1, steps=10, final=0.02)(10) == pytest.approx(0.02)

@@ -54,10 +54,10 @@ def test_arrays_that_are_not_flat_f32_are_refused(name):
 
 def test_hyper_parameters_have_names_and_ranges():
     for rank in (0, -1, 1.5, np.nan, None, True):
-        with pytest.raises(ValueError, match="power_sgd wants approximation_rank .* got"):
+        with pytest.raises(ValueError, match="power_sgd: expected approximation_rank .* got"):
             power_sgd.power_sgd(rank, [])
     for arguments in ({"smallest": -1}, {"warmup": -1}, {"warmup": np.nan}):
-        with pytest.raises(ValueError, match="policy wants"):
+        with pytest.raises(ValueError, match="policy: expected"):
             policy.policy(combine.exact(), **arguments)
 
 

@@ -1,4 +1,4 @@
-"""Every verb gives on device arrays what it gives on numpy's, waits for nothing, and refuses the same calls."""
+"""Every operation gives on device arrays what it gives on numpy's, waits for nothing, and refuses the same calls."""
 
 import inspect
 
@@ -9,7 +9,7 @@ from hpcai.core.xp import bfloat16
 from hpcai.ops import blocks, native
 from hpcai.ops.gpu import device
 from tests import device as devices
-from tests.ops.test_signature import CASES, verb
+from tests.ops.test_signature import CASES, operation
 
 LOOSE = {
     "orthonormalise",
@@ -27,59 +27,59 @@ LOOSE = {
     "cross",
     "matmul",
 }
-"""Words of verbs whose sums or functions may be rounded in another way; all others have the same bits."""
+"""Words of operations whose sums or functions may be rounded in another way; all others have the same bits."""
 
 COPIES = {"select_above", "orthonormalise_into"}
-"""A verb whose results have a length that depends on values, and one that copies the lengths of matrices once."""
+"""An operation whose results have a length that depends on values, and one that copies the lengths of matrices once."""
 
 HOST_MODULES = {"sparse", "packed"}
-HOST = {name for name in CASES if verb(name.split()[0]).__module__.split(".")[-1] in HOST_MODULES}
-"""Verbs whose many small steps, one after the other, are no work for a GPU, and those of the engine, which runs on CPUs."""
+HOST = {name for name in CASES if operation(name.split()[0]).__module__.split(".")[-1] in HOST_MODULES}
+"""Operations whose many small steps, one after the other, are no work for a GPU, and those of the engine, which runs on CPUs."""
 
 
 def called(name, xp):
     """The arrays after the call, and what it gave, in the host's memory; and the copies that it made."""
     arrays, scalars, _ = CASES[name]
-    call, given = verb(name.split()[0]), devices.on(xp, {key: x.copy() for key, x in arrays.items()})
-    names = [one for one in inspect.signature(call).parameters if one not in arrays]
+    call, passed = operation(name.split()[0]), devices.on(xp, {key: x.copy() for key, x in arrays.items()})
+    names = [each for each in inspect.signature(call).parameters if each not in arrays]
     more = scalars if isinstance(scalars, dict) else dict(zip(names, scalars, strict=False))
-    with np.errstate(all="ignore"), devices.copies() as made:
-        result = call(**given, **more)
-    return devices.off(given), devices.off(result), made
+    with np.errstate(all="ignore"), devices.copies() as copies_made:
+        result = call(**passed, **more)
+    return devices.off(passed), devices.off(result), copies_made
 
 
-def assert_equal(found, wanted, exact):
-    found, wanted = np.asarray(found), np.asarray(wanted)
-    assert found.shape == wanted.shape
+def assert_equal(actual, expected, exact):
+    actual, expected = np.asarray(actual), np.asarray(expected)
+    assert actual.shape == expected.shape
     if exact:
-        np.testing.assert_array_equal(found, wanted)
+        np.testing.assert_array_equal(actual, expected)
     else:
-        np.testing.assert_allclose(found, wanted, rtol=1e-5, atol=2e-6 * max(1.0, np.nanmax(np.abs(wanted), initial=0)))
+        np.testing.assert_allclose(actual, expected, rtol=1e-5, atol=2e-6 * max(1.0, np.nanmax(np.abs(expected), initial=0)))
 
 
 @pytest.mark.parametrize("name", sorted(HOST))
-def test_a_verb_for_the_host_refuses_what_is_on_a_device(name):
+def test_a_host_operation_refuses_device_arrays(name):
     with pytest.raises(TypeError, match="expected numpy arrays, got arrays on a device"):
         called(name, devices.library("cupy"))
 
 
 @pytest.mark.parametrize("name", [name for name in CASES if name not in HOST])
-def test_a_verb_gives_on_a_device_what_it_gives_on_the_host(name):
-    (there, result, made), (here, wanted, _) = (called(name, devices.library(one)) for one in ("cupy", "numpy"))
+def test_device_and_host_give_the_same_result(name):
+    (on_gpu, result, copies_made), (on_cpu, expected, _) = (called(name, devices.library(each)) for each in ("cupy", "numpy"))
     exact = not any(word in name for word in LOOSE)
-    for key in here:
-        assert there[key].dtype == here[key].dtype
-        assert_equal(there[key].astype(np.float64), here[key].astype(np.float64), exact)
-    for a, b in zip(*(one if isinstance(one, tuple) else (one,) for one in (result, wanted)), strict=True):
+    for key in on_cpu:
+        assert on_gpu[key].dtype == on_cpu[key].dtype
+        assert_equal(on_gpu[key].astype(np.float64), on_cpu[key].astype(np.float64), exact)
+    for a, b in zip(*(each if isinstance(each, tuple) else (each,) for each in (result, expected)), strict=True):
         if b is not None:
             assert_equal(a, b, exact)
-    assert made == [] or name in COPIES
+    assert copies_made == [] or name in COPIES
 
 
-def test_what_a_verb_does_not_take_is_refused_on_a_device_too():
+def test_invalid_arguments_are_refused_on_a_device_too():
     xp, host = devices.library("cupy"), np.ones((3, 4), np.float32)
     x = xp.asarray(host)
-    relu = verb("relu_into")
+    relu = operation("relu_into")
     for out, words in (
         (host.copy(), "expected all arrays on one device, got out in the host's memory"),
         (xp.asarray(host.astype(np.float64)), "expected x of float64, got float32"),
@@ -98,7 +98,7 @@ def test_what_a_verb_does_not_take_is_refused_on_a_device_too():
 def test_a_label_that_is_no_class_makes_the_loss_nan_without_waiting():
     xp = devices.library("cupy")
     logits, labels = xp.ones((3, 4), np.float32), xp.asarray(np.array([0, 4, 1]))
-    loss, _ = verb("softmax_cross_entropy_into")(xp.empty_like(logits), logits, labels, 1.0)
+    loss, _ = operation("softmax_cross_entropy_into")(xp.empty_like(logits), logits, labels, 1.0)
     assert np.isnan(float(loss))
 
 
@@ -114,16 +114,16 @@ def test_top_k_without_a_threshold_is_the_sorted_choice():
         x = x.astype(np.float32)
         index, value = blocks.codecs.largest(xp.asarray(x), 77, None)
         magnitude = np.where(np.isnan(x), np.inf, np.abs(x))
-        want = np.sort(np.lexsort((np.arange(1000), -magnitude))[:77])
-        np.testing.assert_array_equal(devices.to_host(index), want)
-        np.testing.assert_array_equal(devices.to_host(value), x[want])
+        reference_value = np.sort(np.lexsort((np.arange(1000), -magnitude))[:77])
+        np.testing.assert_array_equal(devices.to_host(index), reference_value)
+        np.testing.assert_array_equal(devices.to_host(value), x[reference_value])
 
 
 def test_casts_on_a_device_know_bf16():
     xp = devices.library("cupy")
     x = np.random.default_rng(0).normal(size=100).astype(np.float32)
-    found = native.cast_into(xp.empty(100, bfloat16), xp.asarray(x))
-    np.testing.assert_array_equal(devices.to_host(found).view(np.uint16), x.astype(bfloat16).view(np.uint16))
+    actual = native.cast_into(xp.empty(100, bfloat16), xp.asarray(x))
+    np.testing.assert_array_equal(devices.to_host(actual).view(np.uint16), x.astype(bfloat16).view(np.uint16))
 
 
 @devices.only_standin
