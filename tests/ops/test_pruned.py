@@ -8,7 +8,9 @@ from hpcai.ops import packed as operations
 from hpcai.ops.reference import packed
 
 IMPLEMENTATIONS = [
-    pytest.param(operations, id="kernels", marks=pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")),
+    pytest.param(
+        operations, id="kernels", marks=pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
+    ),
     pytest.param(packed, id="reference"),
 ]
 

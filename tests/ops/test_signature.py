@@ -11,8 +11,8 @@ import hpcai.ops
 from hpcai import ops
 from hpcai.core.xp import bfloat16
 from hpcai.ops import integers, products
-from hpcai.ops.signature import takes
 from hpcai.ops.reference.sparse import packed
+from hpcai.ops.signature import takes
 from tests import device as devices
 from tests.guarded import assert_checked
 
