@@ -93,7 +93,7 @@ def test_an_empty_variable_of_an_option_is_refused_by_name(name, clean_environme
 
 def test_a_switch_that_is_neither_is_named(clean_environment, monkeypatch):
     monkeypatch.setenv("HPCAI_TIED", "maybe")
-    with pytest.raises(UsageError, match="HPCAI_TIED wants true or false .*, got 'maybe'"):
+    with pytest.raises(UsageError, match="HPCAI_TIED: expected true or false .*, got 'maybe'"):
         parser.parse([])
 
 

@@ -174,15 +174,15 @@ def test_ranks_whose_common_memory_has_run_out_are_refused(tmp_path, clicks, mon
 
 
 REFUSED = [
-    ("--strategy hogwild", "with --model mlp ranks would overwrite each other's changes"),
-    ("--strategy hogwild --data svmlight:a", "give --optimizer sgd"),
-    ("--strategy hogwild --data svmlight:a --optimizer sgd --momentum 0.9", "leave --momentum out"),
-    ("--strategy hogwild --data svmlight:a --optimizer sgd --clip-norm 1", "leave --clip-norm out"),
-    ("--strategy hogwild --data svmlight:a --optimizer sgd --trace-file a.json", "leave --trace-file out"),
-    ("--strategy hogwild --data svmlight:a --optimizer sgd --zero 1", "leave --zero out"),
-    ("--strategy hogwild --data svmlight:a --optimizer sgd --dtype bf16", "works on f32 and f64"),
-    ("--model fm", "give --data svmlight:PATH or csv:PATH, got digits"),
-    ("--data svmlight:a --model cnn", "--model cnn does not take; give --model logistic or fm"),
+    ("--strategy hogwild", "needs --model logistic or fm, got --model mlp; ranks overwrite each other's updates"),
+    ("--strategy hogwild --data svmlight:a", "needs --optimizer sgd, got --optimizer adam"),
+    ("--strategy hogwild --data svmlight:a --optimizer sgd --momentum 0.9", "does not work with --momentum 0.9"),
+    ("--strategy hogwild --data svmlight:a --optimizer sgd --clip-norm 1", "does not work with --clip-norm 1"),
+    ("--strategy hogwild --data svmlight:a --optimizer sgd --trace-file a.json", "does not work with --trace-file a.json"),
+    ("--strategy hogwild --data svmlight:a --optimizer sgd --zero 1", "--strategy hogwild needs --zero 0, got --zero 1"),
+    ("--strategy hogwild --data svmlight:a --optimizer sgd --dtype bf16", "needs --dtype f32 or f64"),
+    ("--model fm", "needs --data svmlight:PATH or csv:PATH, got --data digits"),
+    ("--data svmlight:a --model cnn", "needs --model logistic or fm, got --model cnn"),
 ]
 
 

@@ -138,10 +138,10 @@ def test_another_fraction_is_refused_by_its_name(tmp_path):
     "flags, said",
     [
         ("--keep-best validation_loss", "needs data for validation; give --validation FRACTION"),
-        ("--validation 1", "--validation wants a number above 0 below 1, got '1'"),
-        ("--validation 0", "--validation wants a number above 0 below 1, got '0'"),
-        ("--patience 0", "--patience wants a whole number from 1, got '0'"),
-        ("--keep-best f1", "--keep-best wants one of validation_loss, validation_accuracy, test_loss"),
+        ("--validation 1", "--validation: expected a number above 0 below 1, got '1'"),
+        ("--validation 0", "--validation: expected a number above 0 below 1, got '0'"),
+        ("--patience 0", "--patience: expected a whole number from 1, got '0'"),
+        ("--keep-best f1", "--keep-best: expected one of validation_loss, validation_accuracy, test_loss"),
     ],
 )
 def test_what_makes_no_sense_is_refused(flags, said):

@@ -94,17 +94,17 @@ def test_what_does_not_fit_is_one_line_before_anything_is_written(tmp_path, text
 @pytest.mark.parametrize(
     "flags, words",
     [
-        (["--zero", "4"], "--zero wants a whole number from 0 to 3, got '4'"),
+        (["--zero", "4"], "--zero: expected a whole number from 0 to 3, got '4'"),
         (["--zero", "2", "--compress", "int8", "--dtype", "f32"], "--zero 2 needs --compress none"),
         (["--zero", "1", "--optimizer", "lamb"], "lamb needs --zero 0, got --zero 1"),
         (["--recompute", "--pipeline-schedule", "zb-h1"], "zb-h1 does not work with --recompute"),
         (["--model", "mlp"], "needs --model gpt, got --model mlp"),
         (["--data", "digits", "--model", "gpt"], "--model gpt needs --data text:PATH"),
-        (["--micro-batches", "0"], "--micro-batches wants a whole number from 1"),
+        (["--micro-batches", "0"], "--micro-batches: expected a whole number from 1"),
         (["--compress", "reproducible", "--dtype", "f32", "--trace-file", "t.json"], "does not work with --trace-file t.json"),
         (["--pipeline-chunks", "2"], "--pipeline-chunks 2 needs --pipeline-schedule interleaved"),
-        (["--sample-bytes", "-1"], "--sample-bytes wants a whole number from 0"),
-        (["--pipeline-schedule", "2f2b"], "--pipeline-schedule wants one of gpipe, 1f1b, interleaved, zb-h1, got '2f2b'"),
+        (["--sample-bytes", "-1"], "--sample-bytes: expected a whole number from 0"),
+        (["--pipeline-schedule", "2f2b"], "--pipeline-schedule: expected one of gpipe, 1f1b, interleaved, zb-h1, got '2f2b'"),
     ],
 )
 def test_what_makes_no_sense_anywhere_is_refused_when_it_is_read(tmp_path, text, flags, words):

@@ -111,7 +111,7 @@ def test_ranks_that_are_started_later_make_it_too(tmp_path):
 @pytest.mark.slow
 def test_a_mistake_is_one_clear_line_on_all_ranks(tmp_path):
     for options, words in (
-        ({"lr": "high"}, "lr wants a number above 0"),
+        ({"lr": "high"}, "lr: expected a number above 0"),
         ({"steps_": "3"}, "there is no option 'steps_' (is steps meant?)"),
         ({"compress": "int9"}, "int9"),
     ):

@@ -8,7 +8,7 @@ import pytest
 import hpcai
 from hpcai.data import text as tokens
 from hpcai.errors import CheckpointError, UsageError
-from hpcai.inference.tokens import load_tokenizer as of_model
+from hpcai.inference.tokens import load_tokenizer
 from hpcai.train.setup import data
 
 tokenizers = pytest.importorskip("tokenizers")
@@ -42,7 +42,7 @@ def test_a_run_on_tokens_is_judged_by_bytes_and_goes_on(words, tmp_path, capsys)
     told = hpcai.predictions(run, text, rows="test").summary
     assert told["bits_per_byte"] == pytest.approx(first.summary["bits_per_byte"], rel=1e-6)
     said = "".join(hpcai.complete(run, "to be", most=4))
-    assert len(of_model(run, 280).encode(said)) <= 4
+    assert len(load_tokenizer(run, 280).encode(said)) <= 4
     more = hpcai.fit(data=text, run_dir=run, resume="auto", **SMALL | {"steps": 20})
     assert more.summary["steps"] == 20
     tuned = hpcai.fit(data=text, weights=run, run_dir=str(tmp_path / "tuned"), **SMALL)
@@ -78,7 +78,7 @@ def test_a_run_without_the_tokenizer_is_another_run(words, tmp_path):
     with pytest.raises(CheckpointError, match=r"was made with other data: .* \(now "):
         hpcai.fit(data=text, run_dir=str(run), resume="auto", **SMALL | {"steps": 20})
     hpcai.fit(data=text, run_dir=str(run), **SMALL)
-    assert of_model(str(run), 256) is tokens.BYTES
+    assert load_tokenizer(str(run), 256) is tokens.BYTES
 
 
 def test_what_is_no_tokenizer_is_refused(words, tmp_path):

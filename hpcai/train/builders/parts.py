@@ -39,14 +39,14 @@ from hpcai.strategies.decentralised.replicas import diverging
 from hpcai.strategies.strategy import Setup, Strategy
 from hpcai.strategies.wrappers.mixed import mixed
 from hpcai.strategies.wrappers.orthogonalised import orthogonalised
-from hpcai.strategies.wrappers.pruned import PruningPlan as Pruning
+from hpcai.strategies.wrappers.pruned import PruningPlan
 from hpcai.strategies.wrappers.tied import tied
 from hpcai.train.builders import class_weights, user_objects
 from hpcai.train.options import compatibility, own_name
 from hpcai.train.options.options import Options
 
 PRUNING_STEPS = 20
-"""In about how many steps weights are pruned, one after another, if --prune-every does not say it."""
+"""The approximate number of pruning steps if --prune-every is not given."""
 
 
 def build_mesh(options: Options, comm: Communicator) -> Mesh:
@@ -65,7 +65,7 @@ def gpt_shape(options: Options) -> gpt.Shape:
 
 
 def check(options: Options, ranks: int) -> None:
-    """Raise UsageError for options that are impossible on so many ranks, as far as the options alone show without the data."""
+    """Raise UsageError for options that cannot work on this many ranks, as far as this shows without the data."""
     axes = meshes.sizes(options.mesh, ranks)
     compatibility.check_mesh(options, *axes)
     if options.model == "gpt":
@@ -104,11 +104,10 @@ def build_stages(
 
 
 def overlaps(options: Options, mesh: Mesh) -> bool:
-    """Return whether gradients are reduced while backward computes the next ones: as the options say, by default if ranks span
-    nodes. Collective.
+    """Return whether gradients are reduced while backward computes the next ones; by default, if ranks span nodes. Collective.
 
-    On one node ranks exchange data through memory, and a thread would only take the core from backward. If other axes or shards
-    communicate during backward, a thread would interfere. Raises: UsageError if MPI does not allow the thread.
+    On one node ranks exchange data through shared memory, and a thread would only take the core from backward. If other axes or
+    shards communicate during backward, a thread would interfere. Raises: UsageError if MPI does not allow the thread.
     """
     comm = mesh.world
     in_buckets = strategies.has_servers(options) or options.strategy == "sync"
@@ -143,13 +142,13 @@ def _build_model(options: Options, dataset: Dataset, split: Split) -> Model:
 def build_optimizer(options: Options, model: Model) -> Optimizer:
     """Return the optimizer that the options name."""
     if own_name.is_own(options.optimizer):
-        made = user_objects.optimizer(options.optimizer, model)
+        optimizer = user_objects.optimizer(options.optimizer, model)
     else:
         row = OPTIMIZERS[options.optimizer]
-        given = {name: value for name, value in choices.values(row, options).items() if name != "lr"}
-        made = row.make(model.layout, **given)
+        settings = {name: value for name, value in choices.values(row, options).items() if name != "lr"}
+        optimizer = row.make(model.layout, **settings)
     prunes = options.prune not in (None, "keep")
-    return with_movement(made) if prunes and options.prune_importance == "movement" else made
+    return with_movement(optimizer) if prunes and options.prune_importance == "movement" else optimizer
 
 
 def require_matrices(model: Model) -> None:
@@ -161,9 +160,9 @@ def require_matrices(model: Model) -> None:
 
 
 def with_muon(options: Options, model: Model, whole: Model, inner: Strategy) -> Strategy:
-    """Return `inner` with steps of Muon for the hidden matrices of `model`, a part of `whole`."""
-    given = choices.values(OPTIMIZERS["muon"], options)
-    return orthogonalised(inner, matrices.hidden(model, whole), given["momentum"], given["weight_decay"])
+    """Return `inner` wrapped with Muon's updates of the hidden matrices of `model`, which is this rank's part of `whole`."""
+    settings = choices.values(OPTIMIZERS["muon"], options)
+    return orthogonalised(inner, matrices.hidden(model, whole), settings["momentum"], settings["weight_decay"])
 
 
 def build_reducers(
@@ -217,7 +216,7 @@ def build_strategy(options: Options, setup: Setup, inner: Strategy, parameter: T
 
 
 def _choice(options: Options, name: str) -> str:
-    """Return the choice of compression for the array of that name."""
+    """Return the name of the codec for the array of that name."""
     return next((choice for pattern, choice in options.compress_layers if fnmatch(name, pattern)), options.compress)
 
 
@@ -227,21 +226,21 @@ def total_steps(options: Options, dataset: Dataset) -> int:
     return min(options.steps or sys.maxsize, (options.epochs or sys.maxsize) * per_epoch)
 
 
-def build_pruning(options: Options, total: int) -> Pruning:
-    """Return what --prune asks for in a run of `total` steps. Raises: UsageError if the run is too short for it."""
-    given, begin = options.prune, options.prune_begin
-    if given is None or given == "keep":
-        return Pruning(0.0, arrays=options.prune_arrays, held=True)
-    fraction, among = pruning.fraction_and_group(given)
+def build_pruning(options: Options, total: int) -> PruningPlan:
+    """Return the pruning plan of --prune for a run of `total` steps. Raises: UsageError if the run is too short for the plan."""
+    prune, begin = options.prune, options.prune_begin
+    if prune is None or prune == "keep":
+        return PruningPlan(0.0, arrays=options.prune_arrays, held=True)
+    fraction, group = pruning.fraction_and_group(prune)
     end = begin + max(0, total - begin) // 2 if options.prune_end is None else options.prune_end
     if end >= total:
         raise UsageError(
-            f"--prune {given} is reached after {counted(end, 'step')}, but the run ends after {counted(total, 'step')}; give "
+            f"--prune {prune} is reached after {counted(end, 'step')}, but the run ends after {counted(total, 'step')}; give "
             f"{'--prune-begin' if options.prune_end is None else '--prune-end'} an earlier step, or train longer"
         )
     every = options.prune_every or max(1, (end - begin) // PRUNING_STEPS)
     held = options.weights is not None
-    return Pruning(fraction, begin, end, every, options.prune_ranking, options.prune_arrays, held, among)
+    return PruningPlan(fraction, begin, end, every, options.prune_ranking, options.prune_arrays, held, group)
 
 
 def build_schedule(options: Options, steps: int) -> Schedule:

@@ -130,7 +130,8 @@ def synchronize_model(model: Model, initial: Array, comm: Communicator) -> None:
         if rank_slots != all_slots[0]:
             expected, actual = next(pair for pair in zip_longest(all_slots[0], rank_slots) if pair[0] != pair[1])
             raise UsageError(
-                f"the model is not the same on all ranks: rank 0 has {_describe_slot(expected)} where rank {rank} has {_describe_slot(actual)}"
+                f"the model is not the same on all ranks: rank 0 has {_describe_slot(expected)} "
+                f"where rank {rank} has {_describe_slot(actual)}"
             )
     if is_external(model):
         comm.broadcast(initial)
@@ -196,8 +197,8 @@ def _require_state(name: str, state: Any) -> None:
         if not isinstance(value, np.ndarray) or value.shape != (PROBE_SIZE,) or value.dtype.kind != "f":
             actual = f"{value.dtype} of shape {value.shape}" if isinstance(value, np.ndarray) else type(value).__name__
             raise UsageError(
-                f"--optimizer {name} keeps {key} as {actual} for {PROBE_SIZE} parameters; expected an array of floats as long as the "
-                "parameters, since ranks divide both"
+                f"--optimizer {name} keeps {key} as {actual} for {PROBE_SIZE} parameters; "
+                "expected an array of floats as long as the parameters, since ranks divide both"
             )
 
 

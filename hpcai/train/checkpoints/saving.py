@@ -1,8 +1,8 @@
-"""Checkpoints written during training: each rank copies its arrays, a thread writes its shard, and training continues.
+"""Asynchronous checkpoints: each rank copies its arrays, a thread writes its shard, and training continues.
 
-The votes of a step tell all ranks when all have written. Then they exchange the manifest's entries of their shards, and rank 0's
-thread commits the checkpoint. At most one checkpoint is under way. The threads make no collective calls and hold neither replica
-nor communicator, so that both are freed after a failure.
+The votes of a step tell all ranks when every shard is written. The ranks then exchange the manifest entries of their shards, and
+rank 0's thread commits the checkpoint. At most one checkpoint is in progress. The threads make no collective calls and hold
+neither replica nor communicator, so that both are freed after a failure.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ NOT_ON_DISK = "checkpoints are still not on disk"
 
 
 class Saver:
-    """Writes a run's checkpoints into a place. Every rank makes the same calls."""
+    """Writes a run's checkpoints into a store. Every rank makes the same calls."""
 
     def __init__(self, replica: Replica, comm: Communicator, place: Store, keep: int):
         self.replica, self.comm, self.retention = replica, comm, Retention(place, keep)
@@ -55,7 +55,7 @@ class Saver:
 
     @property
     def place(self) -> Store:
-        """The place of the checkpoints."""
+        """The store of the checkpoints."""
         return self.retention.place
 
     @property
@@ -81,19 +81,19 @@ class Saver:
         counters = arrays.counters(self.replica) if self.replica.mesh.dp.rank == 0 else None
         entry = {"rank": self.comm.rank, "layout": arrays.layout_index(self.replica), "counters": counters}
         self.replica.votes[signals.CHECKPOINT_VOTES] = 0
-        image, prunes = self._image, any(one.name == "pruned" and one.counter for one in self.replica.persistent())
+        image, prunes = self._image, any(array.name == "pruned" and array.counter for array in self.replica.persistent())
         write = functools.partial(
             _write, self.place, naming.name_of(step), image, prunes, snapshot.waiter(), entry, self.comm.size
         )
         self._writing = self._thread.begin(WriteTask(write, functools.partial(_vote, self.replica.votes, signals.WRITTEN)))
 
-    def process_votes(self, counted: Array) -> None:
+    def process_votes(self, votes: Array) -> None:
         """Process a step's votes. If all ranks have finished writing, the checkpoint is committed. Later votes tell that the
         commit is done; a failed commit is reported by `finish`. Collective.
         """
-        if self._writing is not None and counted[signals.WRITTEN] + counted[signals.FAILED] == self.comm.size:
+        if self._writing is not None and votes[signals.WRITTEN] + votes[signals.FAILED] == self.comm.size:
             self._commit()
-        elif self._committing is not None and counted[signals.COMMITTED]:
+        elif self._committing is not None and votes[signals.COMMITTED]:
             self._committing, self._failure, self.durable = None, "", self._step
 
     def finish(self) -> str:
@@ -120,13 +120,14 @@ class Saver:
             raise CheckpointError(self._failure)
 
     def for_new_group(self, replica: Replica, comm: Communicator) -> Saver:
-        """Return a saver for a new group of ranks, after some have failed. Only the next save waits for a checkpoint under way,
-        and may remove it. Not collective.
+        """Return a saver for the new group of ranks after a failure. Not collective.
+
+        Only the next save waits for a checkpoint in progress, and may remove it.
         """
         fresh = Saver(replica, comm, self.place, self.retention.keep)
         fresh.retention = self.retention
-        works = (*(self._before or []), self._writing, self._committing, self._tidying)
-        fresh._before = [work for work in works if work is not None]
+        tasks = (*(self._before or []), self._writing, self._committing, self._tidying)
+        fresh._before = [task for task in tasks if task is not None]
         return fresh
 
     def _begin(self, name: str) -> bool:
@@ -135,24 +136,24 @@ class Saver:
         """
         number, first = arrays.layout_index(self.replica), self.replica.mesh.dp.rank == 0
         _all_done(self.comm, self._before or [])  # threads of the former saver may still be writing
-        told = [
-            one
-            for one in self.comm.allgather_object((number, arrays.flat_layout(self.replica)) if first else None)
-            if one is not None
+        numbered = [
+            pair
+            for pair in self.comm.allgather_object((number, arrays.flat_layout(self.replica)) if first else None)
+            if pair is not None
         ]
-        self._layouts = [laid for _, laid in sorted(told, key=lambda one: one[0])]
+        self._layouts = [layout for _, layout in sorted(numbered, key=lambda pair: pair[0])]
         recovered, self._before = self._before is not None, None
-        place, retention = self.place, self.retention
+        store, retention = self.place, self.retention
 
         def tidied() -> bool:
-            attempt(place.discard)
+            attempt(store.discard)
             attempt(retention.scan)
             return recovered and retention.has(name)
 
-        work = self._tidying = self._thread.begin(WriteTask(tidied)) if self.comm.rank == 0 else WriteTask.none()
-        _all_done(self.comm, [work])
+        task = self._tidying = self._thread.begin(WriteTask(tidied)) if self.comm.rank == 0 else WriteTask.none()
+        _all_done(self.comm, [task])
         self._tidying = None
-        return bool(self.comm.on_root(lambda: work.result))
+        return bool(self.comm.on_root(lambda: task.result))
 
     def _commit(self) -> None:
         """Exchange the entries of all shards after the threads have written. Rank 0's thread then commits the checkpoint, or
@@ -160,54 +161,57 @@ class Saver:
         """
         assert self._writing is not None
         reason = self._writing.wait()
-        told = self.comm.allgather_object((self._writing.result, reason))
+        outcomes = self.comm.allgather_object((self._writing.result, reason))
         self._writing = None
         self.replica.votes[signals.CHECKPOINT_VOTES] = 0
-        failed = [(rank, why) for rank, (_, why) in enumerate(told) if why]
-        entries = [entry for entry, _ in told if entry is not None]
-        what = PendingCheckpoint(self._step, self._meta, self._layouts)
-        conclude = functools.partial(self.retention.conclude, what, entries, failed)
+        failed = [(rank, why) for rank, (_, why) in enumerate(outcomes) if why]
+        entries = [entry for entry, _ in outcomes if entry is not None]
+        pending = PendingCheckpoint(self._step, self._meta, self._layouts)
+        conclude = functools.partial(self.retention.conclude, pending, entries, failed)
         commit = WriteTask(conclude, functools.partial(_vote, self.replica.votes, signals.COMMITTED))
         self._committing = self._thread.begin(commit) if self.comm.rank == 0 else WriteTask.none()
 
 
 def on_root_in_thread(comm: Communicator, work: Callable[[], Any], late: str = NOT_ON_DISK) -> Any:
-    """Do as `comm.on_root`, for work that may take longer than ranks wait for each other; `late` is the warning after a while.
-    Collective. Raises: CheckpointError if the work fails.
+    """Run `work` on a thread of rank 0 and return its result on all ranks. Collective.
+
+    Unlike with `comm.on_root`, the work may take longer than ranks wait for each other. late: the warning to print after a while.
+    Raises: CheckpointError if the work fails.
     """
-    beside = WriterThread().begin(WriteTask(work)) if comm.rank == 0 else WriteTask.none()
-    _all_done(comm, [beside], late)
-    result, failure = comm.allgather_object((beside.result, beside.wait()))[0]
+    task = WriterThread().begin(WriteTask(work)) if comm.rank == 0 else WriteTask.none()
+    _all_done(comm, [task], late)
+    result, failure = comm.allgather_object((task.result, task.wait()))[0]
     if failure:
         raise CheckpointError(failure)
     return result
 
 
-def _all_done(comm: Communicator, works: Iterable[WriteTask], late: str = NOT_ON_DISK) -> None:
-    """Wait for all ranks' threads. Ranks poll in short calls, so that none waits long, even for a slow disk. Collective."""
-    pause, began, said, done = 0.0005, time.monotonic(), False, np.zeros(1, np.int32)
+def _all_done(comm: Communicator, tasks: Iterable[WriteTask], late: str = NOT_ON_DISK) -> None:
+    """Wait for all ranks' threads. Ranks poll in short calls, so that no call waits long, even for a slow disk. Collective."""
+    pause, began, warned, done = 0.0005, time.monotonic(), False, np.zeros(1, np.int32)
     while True:
-        done[0] = all(work.done for work in works)
+        done[0] = all(task.done for task in tasks)
         if comm.allreduce(done, "min")[0]:
             return
-        if comm.rank == 0 and not said and time.monotonic() - began > WARN_AFTER_S:
-            said = True
+        if comm.rank == 0 and not warned and time.monotonic() - began > WARN_AFTER_S:
+            warned = True
             print(f"hpcai: warning: {late}, {WARN_AFTER_S:.0f} s later", file=sys.stderr, flush=True)
         time.sleep(pause)
         pause = min(2 * pause, MAX_PAUSE_S)
 
 
 def _write(
-    place: Store, name: str, image: ShardBuffer, prunes: bool, copied: Callable[[], None], entry: dict[str, Any], ranks: int
+    store: Store, name: str, image: ShardBuffer, prunes: bool, copied: Callable[[], None], entry: dict[str, Any], ranks: int
 ) -> dict[str, Any]:
     """Write this rank's shard once its arrays are copied; return its entry for the manifest. Runs in the rank's thread."""
     copied()
     image = image.sparse() if prunes else image
-    file, about = naming.shard(entry["rank"], ranks), image.describe()
-    if about["runs"]:
-        place.write(name, file, image.content)
-    return {"file": file, **entry, **about}
+    file, description = naming.shard(entry["rank"], ranks), image.describe()
+    if description["runs"]:
+        store.write(name, file, image.content)
+    return {"file": file, **entry, **description}
 
 
-def _vote(into: Array, good: int, work: WriteTask) -> None:
-    into[signals.FAILED if work.failure else good] = 1
+def _vote(votes: Array, success: int, task: WriteTask) -> None:
+    """Cast this rank's vote on a finished task: `success`, or FAILED."""
+    votes[signals.FAILED if task.failure else success] = 1

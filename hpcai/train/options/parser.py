@@ -1,4 +1,7 @@
-"""Read options from flags, --config FILE, HPCAI_ variables or Python, fill in defaults, and check them."""
+"""Read options from flags, HPCAI_ variables and --config files, in this order of precedence, or from Python values.
+
+The parser converts each value with its reader (readers.py), fills in defaults, and checks the combination (compatibility.py).
+"""
 
 from __future__ import annotations
 
@@ -72,21 +75,16 @@ def _with_defaults(options: Options) -> Options:
     """Fill in the defaults that depend on other options, and check the combination."""
     by_data = {"text": "gpt", "svmlight": "logistic"}
     model = options.model or by_data.get(options.data.partition(":")[0], "mlp")
-    filled = dataclasses.replace(
-        options,
-        model=model,
-        epochs=options.epochs if options.epochs is not None or options.steps is not None else 20,
-        lr=options.lr if options.lr is not None else _default_lr(options.optimizer),
-        redundancy=options.redundancy
-        if options.redundancy is not None
-        else int(options.elastic != "never" and strategies.shards(options)),
-        pipeline_chunks=options.pipeline_chunks
-        if options.pipeline_chunks is not None
-        else 2
-        if options.pipeline_schedule == "interleaved"
-        else 1,
-        run_dir=options.run_dir or f"runs/{own_name.short_name(options.data)}-{own_name.short_name(model)}",
-    )
+    computed = {
+        "model": model,
+        "epochs": 20 if options.steps is None else None,
+        "lr": _default_lr(options.optimizer),
+        "redundancy": int(options.elastic != "never" and strategies.shards(options)),
+        "pipeline_chunks": 2 if options.pipeline_schedule == "interleaved" else 1,
+        "run_dir": f"runs/{own_name.short_name(options.data)}-{own_name.short_name(model)}",
+    }
+    missing: dict[str, Any] = {name: default for name, default in computed.items() if getattr(options, name) is None}
+    filled = dataclasses.replace(options, **missing)
     compatibility.check(filled)
     return filled
 
@@ -94,9 +92,6 @@ def _with_defaults(options: Options) -> Options:
 def _default_lr(optimizer: str) -> float:
     row = OPTIMIZERS.get(optimizer)
     return OWN_LR if row is None else float(row.options["lr"])
-
-
-# Collect the values of options from flags, environment variables and files, in this order of precedence.
 
 
 def collect(kind: type, description: str, arguments: Sequence[str], variables: Mapping[str, str]) -> tuple[dict[str, Any], bool]:
@@ -174,8 +169,8 @@ def _parser(kind: type, description: str) -> Parser:
         group.add_argument(flag(field.name), dest=field.name, metavar="X", default=SUPPRESS, help=help_text, **switch)
     for old in RENAMED:
         parser.add_argument(flag(old), dest=old, default=SUPPRESS, help=SUPPRESS)
-    parser.add_argument("--config", action="append", metavar="FILE", help="YAML file of options; of several files the last wins")
-    parser.add_argument("--print_config", "--print-config", action="store_true", help="print the options as such a file and end")
+    parser.add_argument("--config", action="append", metavar="FILE", help="YAML file of options; if repeated, later files win")
+    parser.add_argument("--print_config", "--print-config", action="store_true", help="print all options as YAML and exit")
     return parser
 
 
@@ -216,16 +211,16 @@ def _read(kind: type, name: str, value: Any, where: str) -> Any:
     try:
         return reader(value)
     except readers.UnknownChoice as error:
-        raise _refusal(f"{where} wants {reader.__doc__}, got {short_repr(value)}{error}") from None
+        raise _refusal(f"{where}: expected {reader.__doc__}, got {short_repr(value)}{error}") from None
     except (ValueError, TypeError):
-        raise _refusal(f"{where} wants {reader.__doc__}, got {short_repr(value)}") from None
+        raise _refusal(f"{where}: expected {reader.__doc__}, got {short_repr(value)}") from None
 
 
 def _path(where: str, value: str) -> str:
     try:
         return readers.path(value)
     except ValueError:
-        raise _refusal(f"{where} wants a file of options, got {short_repr(value)}") from None
+        raise _refusal(f"{where}: expected a file of options, got {short_repr(value)}") from None
 
 
 def help_suffix(reader: Reader, default: Any) -> str:
@@ -239,13 +234,9 @@ def help_suffix(reader: Reader, default: Any) -> str:
         readers.names,
         readers.patterns,
     )
-    default_text = (
-        ",".join(map(str, default))
-        if isinstance(default, tuple)
-        else ""
-        if default in (None, "") or default is False
-        else str(default)
-    )
+    if isinstance(default, tuple):
+        default = ",".join(map(str, default))
+    default_text = "" if default is None or default is False else str(default)
     notes = [reader.__doc__ or ""] * (not plain) + [f"default {default_text}"] * bool(default_text)
     return f" [{'; '.join(notes)}]" if notes else ""
 

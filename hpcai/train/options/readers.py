@@ -99,7 +99,7 @@ def resume_source(value: Any) -> str:
 
 
 def fraction_or_pattern(value: Any) -> float | str:
-    """a number above 0 below 1, or how many weights of how many stay, such as 2:4"""
+    """a number above 0 below 1, or a pattern N:M such as 2:4"""
     if not isinstance(value, str) or ":" not in value:
         return float(number(above=0, below=1)(value))
     group = whole(2, 64)(value.partition(":")[2])
@@ -107,7 +107,7 @@ def fraction_or_pattern(value: Any) -> float | str:
 
 
 def prune_target(value: Any) -> float | str:
-    """a number above 0 below 1, how many weights of how many stay, such as 2:4, or keep"""
+    """a number above 0 below 1, a pattern N:M such as 2:4, or keep"""
     return "keep" if value == "keep" else fraction_or_pattern(value)
 
 

@@ -42,7 +42,7 @@ from hpcai.train.setup import auto_compress, data, kept_zeros, memory_check
 from hpcai.train.step import train_step
 
 TIMED_STEPS = 6
-"""Steps that --dry-run makes to measure the time of one. The first does not count, since it loads the kernels."""
+"""The number of steps that --dry-run times. The first step does not count, since it loads the kernels."""
 
 MAX_LISTED_LAYERS = 60
 """The largest number of layers that are listed."""
@@ -105,19 +105,19 @@ def _steps(options: Options, dataset: Dataset, replica: Replica) -> Iterator[tup
     """Yield the inputs of each step, without end: x, target, samples of the global batch, and the step's number."""
     samples = min(options.batch, dataset.train_samples)
     dataset = placement.to_device(dataset, namespace(replica.params))
-    rows, at = sample_buffer(dataset, samples, replica), 0
+    rows, step = sample_buffer(dataset, samples, replica), 0
     while True:
-        yield *batch_of(dataset, options, replica, at, rows), at
-        at += 1
+        yield *batch_of(dataset, options, replica, step, rows), step
+        step += 1
 
 
 def _range_test(options: Options, dataset: Dataset, replica: Replica) -> list[lr_finder.RateTrial]:
     """Train fresh parameters while the learning rate grows; return the loss at each rate. Collective."""
     finder = lr_finder.RangeTest()
-    for x, target, count, at in _steps(options, dataset, replica):
+    for x, target, count, step in _steps(options, dataset, replica):
         with contextlib.suppress(NonFiniteError):
-            done = train_step(replica, x, target, count, at, finder.lr)
-            if finder.record(done.loss_sum / done.targets):
+            report = train_step(replica, x, target, count, step, finder.lr)
+            if finder.record(report.loss_sum / report.targets):
                 continue
         return finder.tried
     raise AssertionError("steps have no end")
@@ -219,11 +219,11 @@ def _layers(model: Model, dataset: Dataset) -> list[LayerSummary]:
     x = np.zeros((1, *dataset.shape), np.int64 if dataset.context else np.float32)
     for layer, cache in zip(model.layers, models.caches(model), strict=True):
         cache["moment"] = None
-        x = layer.forward({name: np.zeros(p.shape, np.float32) for name, p in layer.parameters.items()}, cache, x)
+        x = layer.forward({name: np.zeros(parameter.shape, np.float32) for name, parameter in layer.parameters.items()}, cache, x)
         shapes.append(x.shape)
         cache.clear()
     counts = [
-        sum(int(np.prod(p.shape)) for p in layer.parameters.values()) * (not layer.shares_parameters_with)
+        sum(int(np.prod(parameter.shape)) for parameter in layer.parameters.values()) * (not layer.shares_parameters_with)
         for layer in model.layers
     ]
     return [
@@ -235,16 +235,18 @@ def _layers(model: Model, dataset: Dataset) -> list[LayerSummary]:
 def _table(layers: list[LayerSummary]) -> list[str]:
     """Return a table with a row for each layer; of many layers, the first ones."""
     rows = [("layer", "output", "parameters")]
-    rows += [(one.name, " x ".join(map(str, one.shape)) or "1", f"{one.parameters:,}") for one in layers[:MAX_LISTED_LAYERS]]
+    rows += [
+        (layer.name, " x ".join(map(str, layer.shape)) or "1", f"{layer.parameters:,}") for layer in layers[:MAX_LISTED_LAYERS]
+    ]
     if len(layers) > MAX_LISTED_LAYERS:
         more = layers[MAX_LISTED_LAYERS:]
-        rows.append((f"and {len(more)} more", "", f"{sum(one.parameters for one in more):,}"))
+        rows.append((f"and {len(more)} more", "", f"{sum(layer.parameters for layer in more):,}"))
     widths = [max(len(row[i]) for row in rows) for i in range(3)]
     return [f"  {a:<{widths[0]}}  {b:<{widths[1]}}  {c:>{widths[2]}}" for a, b, c in rows]
 
 
 def _facts(options: Options, dataset: Dataset, replica: Replica, by_use: dict[str, int]) -> Iterator[tuple[str, str]]:
-    """Return the facts to print about model, data and ranks."""
+    """Yield the names and texts of the facts about model, data and ranks."""
     whole = sum(int(np.prod(p.whole or p.shape)) for p in models.parameters(replica.whole).values())
     yield "model", f"{replica.whole.name}, {whole:,} parameters, {options.dtype}"
     yield "memory of a rank", _memory_text(by_use)
@@ -276,6 +278,6 @@ def _gradient_exchange(options: Options, replica: Replica) -> str:
         return f"pushed to {counted(replica.role.servers, 'server')}, {replica.buffers.grads.nbytes / 2**20:,.1f} MiB{coded}"
     how = f"--compress {options.compress}" if options.compress != "none" else "reduce-scatter" if options.zero else "all-reduce"
     where = "through shared memory" if dp.shares_memory and options.allreduce_algorithm in ("auto", "node") else "by messages"
-    beside = ", during backward" if isinstance(replica.carrier, Background) else ""
+    overlapped = ", during backward" if isinstance(replica.carrier, Background) else ""
     size = f"{replica.buffers.grads.nbytes / 2**20:,.1f} MiB"
-    return f"{how} {where}, {size} in {counted(len(replica.buckets), 'bucket')}{beside}{shards}"
+    return f"{how} {where}, {size} in {counted(len(replica.buckets), 'bucket')}{overlapped}{shards}"

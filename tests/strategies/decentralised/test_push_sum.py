@@ -160,11 +160,11 @@ def test_a_rank_that_fails_otherwise_releases_the_others(tmp_path, monkeypatch):
 
 
 REFUSED = [
-    ("--compress int8", "sends parameters whole; leave --compress int8 out"),
+    ("--compress int8", "needs --compress none, got --compress int8"),
     ("--elastic shrink", "continue with --resume auto"),
-    ("--zero 1", "leave it out"),
-    ("--find-lr", "--find-lr sums the loss"),
-    ("--balance auto", "leave one of them out"),
+    ("--zero 1", "needs --zero 0, got --zero 1"),
+    ("--find-lr", "does not work with --find-lr"),
+    ("--balance auto", "--balance auto needs --strategy sync"),
 ]
 
 
@@ -174,5 +174,5 @@ def test_what_does_not_go_together_is_one_line_before_training(flags, words):
 
 
 def test_models_in_parts_are_refused():
-    with pytest.raises(UsageError, match="leave tp and pp out of --mesh"):
+    with pytest.raises(UsageError, match="needs --mesh pp=1, got --mesh pp=2"):
         build.check(parser.parse(["--strategy", "gossip:async", "--mesh", "dp=2,pp=2"]), 4)

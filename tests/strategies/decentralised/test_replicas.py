@@ -9,10 +9,8 @@ import pytest
 import hpcai
 from hpcai.checkpoint import format, storage
 from hpcai.errors import NonFiniteError, UsageError
-from hpcai.parallel.mesh import Sizes
 from hpcai.parallel.zero import WholeGradients
 from hpcai.strategies.decentralised.topology import TOPOLOGIES
-from hpcai.strategies.named import STRATEGIES
 from hpcai.train.checkpoints import resume
 from hpcai.train.options import compatibility, parser
 from tests.train.test_loop import final, options, train
@@ -131,17 +129,17 @@ REFUSED = [
     ("local:0", "--strategy local wants a number of steps from 1, as in local:32; got 'local:0'"),
     ("diloco:1.5", "wants a number of steps"),
     ("gossip:rign", "wants one of ring, exp, matching, complete, async; got 'gossip:rign' (is ring meant?)"),
-    ("diloco:8 --delay 8", "--delay 8 wants rounds of more steps, but --strategy diloco:8 has 8"),
-    ("local:4 --fragments 5", "--fragments 5 wants rounds of as many steps"),
-    ("local:4 --zero 1", "leave it out"),
-    ("local:4 --compress reproducible", "sums no gradients in each step"),
-    ("local:4 --compress auto", "sums no gradients in each step"),
-    ("local:4 --dtype f16", "take --dtype bf16 or f32"),
-    ("local:4 --overlap always", "leave --overlap always out"),
-    ("gossip:ring --find-lr", "--find-lr sums the loss"),
-    ("gossip:exp --compress int8", "take gossip:ring with --compress"),
-    ("gossip:ring --compress powersgd:2", "is for sums over all ranks"),
-    ("gossip:ring --compress int8 --compress-layers a=none", "leave --compress-layers out"),
+    ("diloco:8 --delay 8", "--delay 8 needs rounds of at least 9 steps, got --strategy diloco:8"),
+    ("local:4 --fragments 5", "--fragments 5 needs rounds of at least 5 steps"),
+    ("local:4 --zero 1", "needs --zero 0, got --zero 1"),
+    ("local:4 --compress reproducible", "does not work with --compress reproducible"),
+    ("local:4 --compress auto", "does not work with --compress auto"),
+    ("local:4 --dtype f16", "needs --dtype f32, f64 or bf16, got --dtype f16"),
+    ("local:4 --overlap always", "does not work with --overlap always"),
+    ("gossip:ring --find-lr", "does not work with --find-lr"),
+    ("gossip:exp --compress int8", "with --compress int8 needs --strategy gossip:ring"),
+    ("gossip:ring --compress powersgd:2", "needs --compress none, int8, int4, topk:0.01 or another codec"),
+    ("gossip:ring --compress int8 --compress-layers a=none", "does not work with --compress-layers a=none"),
 ]
 
 
@@ -161,9 +159,9 @@ def test_what_does_not_go_together_is_one_line_before_training(flags, words):
 def test_delays_are_refused_where_parts_of_a_replica_communicate():
     chosen = parser.parse(["--strategy", "diloco:8", "--delay", "2"])
     compatibility.check_mesh(chosen, 4, 1, 1)
-    with pytest.raises(UsageError, match="--delay sends while steps are made"):
+    with pytest.raises(UsageError, match="with --delay 2 needs --mesh pp=1, got --mesh pp=2"):
         compatibility.check_mesh(chosen, 2, 1, 2)
-    assert STRATEGIES["diloco:H"].refuses(chosen, Sizes(2, 1, 1)) == ""
+    compatibility.check_mesh(chosen, 2, 1, 1)
 
 
 def test_every_topology_trains(tmp_path):

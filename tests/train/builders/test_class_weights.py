@@ -186,13 +186,13 @@ def test_models_of_ones_own_go_through_hpcais_loss_or_are_refused(tmp_path):
     [
         ({"class_weights": "rde=2"}, "names 'rde', which is not a class of the data .is red meant..; classes are blue, green"),
         ({"class_weights": [1, 2]}, "2 weights for 3 classes .blue, green, red.; give one for each"),
-        ({"class_weights": "red=1,green=2,red=3"}, "wants balanced, NAME=W"),
-        ({"class_weights": "red=1,2"}, "wants balanced, NAME=W"),
+        ({"class_weights": "red=1,green=2,red=3"}, "expected balanced, NAME=W"),
+        ({"class_weights": "red=1,2"}, "expected balanced, NAME=W"),
         ({"class_weights": [0, 0, 0]}, "and not all are 0"),
         ({"class_weights": "red=0,green=0,blue=0"}, "and not all are 0"),
-        ({"class_weights": [1, -2, 1]}, "wants balanced, NAME=W"),
-        ({"class_weights": "ballanced"}, "wants balanced, NAME=W"),
-        ({"class_weights": [1, float("nan"), 1]}, "wants balanced, NAME=W"),
+        ({"class_weights": [1, -2, 1]}, "expected balanced, NAME=W"),
+        ({"class_weights": "ballanced"}, "expected balanced, NAME=W"),
+        ({"class_weights": [1, float("nan"), 1]}, "expected balanced, NAME=W"),
     ],
 )
 def test_weights_that_fit_no_class_are_refused(tmp_path, options, message):

@@ -112,8 +112,8 @@ def test_spare_ranks_end_with_the_others(tmp_path):
     [
         (["--elastic", "shrink", "--spare-ranks", "2"], "--spare-ranks 2 of 2 ranks: 2 at least must train"),
         (["--elastic", "shrink", "--spare-ranks", "1"], "can copy the state of another; start 1 more"),
-        (["--spare-ranks", "1"], "give --elastic shrink or grow too"),
-        (["--elastic", "shrink", "--spare-ranks", "-1"], "--spare-ranks wants a whole number from 0, got '-1'"),
+        (["--spare-ranks", "1"], "--spare-ranks 1 needs --elastic shrink or grow"),
+        (["--elastic", "shrink", "--spare-ranks", "-1"], "--spare-ranks: expected a whole number from 0, got '-1'"),
     ],
 )
 def test_spare_ranks_that_cannot_be_are_refused(tmp_path, flags, words):

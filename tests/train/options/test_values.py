@@ -73,7 +73,7 @@ NO_NUMBER = [
 
 @pytest.mark.parametrize("name", of_type(int))
 def test_whole_numbers(name):
-    wanted = f"--{name.replace('_', '-')} wants a whole number from "
+    wanted = f"--{name.replace('_', '-')}: expected a whole number from "
     for value in [*NO_NUMBER, "1.0", "1e3", "-1", "010", "+1", "1" * 5000, "true", "null", "[1]"]:
         assert wanted in refused_value(name, value)
     assert wanted in refused(flag(name, "1_000"))
@@ -81,7 +81,7 @@ def test_whole_numbers(name):
 
 @pytest.mark.parametrize("name", of_type(float))
 def test_numbers(name):
-    wanted = f"--{name.replace('_', '-')} wants "
+    wanted = f"--{name.replace('_', '-')}: expected "
     for value in [*NO_NUMBER, "-1", "-1e-300", "1" * 5000, "true", "1e", ".", "1..2"]:
         assert wanted in refused_value(name, value)
     assert wanted in refused(flag(name, "nan"))
@@ -99,7 +99,7 @@ def test_flags_take_words(name, monkeypatch):
             found, _ = parser.collect(Options, "", [f"--{name.replace('_', '-')}{word}"], {})
             assert found == {name: wanted}
     for value in ("2", "maybe", "\uff10", "1\n"):
-        assert "wants true or false" in refused_value(name, value)
+        assert "expected true or false" in refused_value(name, value)
 
 
 TEXTS = [name for name in of_type(str) if name != "mesh"]
@@ -108,7 +108,7 @@ TEXTS = [name for name in of_type(str) if name != "mesh"]
 @pytest.mark.parametrize("name", [*TEXTS, "ignore_columns", "signals"])
 def test_texts_have_one_line(name):
     for value in ("a\nb", "a\0b", "a\rb", "\x1b[2J", "a\u2028b", "a\udc80", "a" * 5000):
-        assert f"--{name.replace('_', '-')} wants " in refused_value(name, value)
+        assert f"--{name.replace('_', '-')}: expected " in refused_value(name, value)
 
 
 @pytest.mark.parametrize("name", TEXTS)
@@ -119,14 +119,14 @@ def test_texts_have_a_letter_at_least(name):
 @pytest.mark.parametrize("name", ["hidden", "channels"])
 def test_widths(name):
     for value in ("0", "-1", "1.5", "nan", "1_0", "\uff18", "8,x", "9" * 30, ",".join(["1"] * 2000), "1;2"):
-        assert "wants whole numbers above 0" in refused_value(name, value)
+        assert "expected whole numbers above 0" in refused_value(name, value)
 
 
 def test_choices_are_words():
     for name in NAMES:
         if typing.Literal in (typing.get_origin(HINTS[name]), *map(typing.get_origin, typing.get_args(HINTS[name]))):
             for value in ("", "x", "f32 ", "NEVER\n", "\uff46"):
-                assert "wants one of " in refused_value(name, value)
+                assert "expected one of " in refused_value(name, value)
 
 
 def test_every_option_has_a_reader_that_takes_its_default_and_own_values():
@@ -158,7 +158,7 @@ def test_an_empty_variable_is_named(monkeypatch):
 
 def test_variables_say_their_name_and_flags_turn_off(monkeypatch):
     monkeypatch.setenv("HPCAI_BATCH", "many")
-    assert "$HPCAI_BATCH wants a whole number from 1, got 'many'" in refused([])
+    assert "$HPCAI_BATCH: expected a whole number from 1, got 'many'" in refused([])
     monkeypatch.setenv("HPCAI_BATCH", "7")
     monkeypatch.setenv("HPCAI_TIED", "0")
     monkeypatch.setenv("HPCAI_PLOT", "yes")
@@ -261,7 +261,7 @@ def test_what_is_no_regular_file_is_refused_at_once(tmp_path):
     for path in (tmp_path / "absent", tmp_path / "loop"):
         assert f"--config {path} cannot be read" in refused(["--config", str(path)])
     for value in ("", "a\0b", "a\nb"):
-        assert "--config wants a file of options" in refused([f"--config={value}"])
+        assert "--config: expected a file of options" in refused([f"--config={value}"])
 
 
 def test_a_huge_file_is_not_read(tmp_path):
@@ -279,7 +279,7 @@ def test_what_is_wrong_is_said_in_one_line_where_options_are_only_printed_too(ca
     assert main(["--print_config", "--lr", "abc"]) == 2
     said = capsys.readouterr()
     assert said.out == ""
-    assert said.err.startswith("hpcai.train: error: --lr wants a number above 0")
+    assert said.err.startswith("hpcai.train: error: --lr: expected a number above 0")
     assert said.err.count("\n") == 1
 
 
@@ -320,7 +320,7 @@ def test_misspelt_keys_of_files_and_values_of_variables_too(tmp_path, monkeypatc
     path.write_text("optimizer: adamm\n")
     assert "(is adam meant?)" in refused(["--config", str(path)])
     monkeypatch.setenv("HPCAI_LR_SCHEDULE", "cosin")
-    assert "$HPCAI_LR_SCHEDULE wants one of constant, cosine, step, got 'cosin' (is cosine meant?)" in refused([])
+    assert "$HPCAI_LR_SCHEDULE: expected one of constant, cosine, step, got 'cosin' (is cosine meant?)" in refused([])
 
 
 @pytest.mark.parametrize("old", RENAMED)
@@ -329,7 +329,7 @@ def test_an_earlier_name_is_read_and_the_new_one_said(old, capsys, tmp_path, mon
     value = {"spares": "0", "chunks": "1", "schedule": "cosine", "pipeline": "gpipe", "reduction": "sum", "algorithm": "ring"}
     value = value.get(old, "" if old in ("label", "ignore", "categorical", "sample", "trace") else "7")
     if not value:
-        pytest.skip("wants other options beside it")
+        pytest.skip("needs other options beside it")
     wanted = getattr(parser.parse([f"--{new.replace('_', '-')}={value}"]), new)
     assert capsys.readouterr().err == ""
     assert getattr(parser.parse([f"{flag}={value}"]), new) == wanted

@@ -92,7 +92,7 @@ def test_features_that_f16_does_not_hold_are_refused(tmp_path, name):
         ("--task regression --data t.npz", "or svmlight:PATH, got --data t.npz; write --data npz:t.npz$"),
         ("--model gpt --data shakespeare.txt", "got --data shakespeare.txt; write --data text:shakespeare.txt$"),
         ("--model gpt --data t.csv", "got --data t.csv$"),
-        ("--task both --data csv:a", "--task wants one of classification, regression, got 'both'"),
+        ("--task both --data csv:a", "--task: expected one of classification, regression, got 'both'"),
     ],
 )
 def test_options_of_tables_are_for_tables(flags, words):

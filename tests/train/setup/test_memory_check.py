@@ -112,7 +112,7 @@ def test_ranks_of_a_node_are_counted_together_and_groups_apart(tmp_path, monkeyp
 
 
 def test_a_process_has_its_own_limit():
-    check = "from hpcai.train.setup import memory_check as fits; print(min(pool.free for pool in fits.pools() if 'ulimit' in pool.name))"
+    check = "from hpcai.train.setup import memory_check; print(min(pool.free for pool in memory_check.pools() if 'ulimit' in pool.name))"
     command = ["bash", "-c", f'ulimit -v 8000000; exec "{sys.executable}" -c "{check}"']
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, env=os.environ | {"OMP_NUM_THREADS": "1"})
     assert 0 < int(done.stdout) < 8_000_000 * 1024, done.stderr
