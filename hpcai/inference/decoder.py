@@ -18,6 +18,7 @@ from hpcai import ops
 from hpcai.comm.communicator import Communicator
 from hpcai.core.xp import Array
 from hpcai.inference.model import Restored
+from hpcai.inference.predictor import gather_columns
 from hpcai.nn import memory
 from hpcai.nn.layers import Multiply, Params
 from hpcai.ops.packed import PAGE, padded
@@ -103,12 +104,7 @@ class ModelRunner:
     def score(self, x: Array, rows: TokenBatch) -> Array:
         """Return the scores of all tokens after each row of `ends`, (ends, tokens)."""
         assert self.scores is not None
-        mine = self.scores(self._normal(x[rows.ends], self.norm))
-        if self.tp.size == 1:
-            return mine
-        parts = np.empty((self.tp.size, *mine.shape), F32)
-        parts[self.tp.rank] = mine
-        return self.tp.allgather(parts).transpose(1, 0, 2).reshape(len(mine), -1)
+        return gather_columns(self.tp, self.scores(self._normal(x[rows.ends], self.norm)))
 
     def _attend(self, x: Array, branch: ResidualBranch, rows: TokenBatch) -> Array:
         y = memory.empty((len(x), x.shape[1] // 3), F32)

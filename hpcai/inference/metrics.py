@@ -72,7 +72,7 @@ class MetricAccumulator:
         if self.classes and self.predicts and model.loss.counts:
             self.counts = np.zeros((self.classes if square else 3, self.classes), np.int64)
         self.weight = np.zeros(int(model.loss.is_weighted))
-        self.quantities: RegressionMoments | None = None
+        self.moments: RegressionMoments | None = None
 
     def add(self, y: Array, target: Array | None) -> None:
         """Count the predictions y, (b, outputs), of a batch with these targets, if it has any."""
@@ -86,7 +86,7 @@ class MetricAccumulator:
             self._count(np.asarray(y).argmax(1), target)
         elif not self.classes and len(y) == len(target) and y.size == target.size:
             part = _batch_moments(*(np.asarray(one, np.float64).reshape(len(y), -1) for one in (y, target)))
-            self.quantities = part if self.quantities is None else self.quantities.merged(part)
+            self.moments = part if self.moments is None else self.moments.merged(part)
 
     def _count(self, predicted: Array, target: Array) -> None:
         assert self.counts is not None
@@ -217,7 +217,8 @@ def format_regression(record: dict[str, Any], target: str) -> str:
         return ""
     r2 = record["test_r2"]
     fit = "" if r2 is None else f", R2 {r2:.4f}" if math.isfinite(r2) else ", R2 not finite"
-    return f"test{f' {shorten_name(target)}' if target else ''}: MAE {format_amount(record['test_mae'])}, RMSE {format_amount(record['test_rmse'])}{fit}"
+    name = f" {shorten_name(target)}" if target else ""
+    return f"test{name}: MAE {format_amount(record['test_mae'])}, RMSE {format_amount(record['test_rmse'])}{fit}"
 
 
 def format_amount(value: float | None) -> str:

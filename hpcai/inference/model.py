@@ -15,13 +15,14 @@ from hpcai.comm import threads
 from hpcai.core.xp import DTYPES, Array
 from hpcai.data import older
 from hpcai.errors import CheckpointError, UsageError
+from hpcai.inference.predictor import Predictor
 from hpcai.nn import losses, models, quantised, rounding, table
 from hpcai.nn.layers import Params
 from hpcai.nn.models import Model
 from hpcai.parallel import mesh as meshes
 from hpcai.parallel import tensor
 from hpcai.parallel.mesh import Mesh
-from hpcai.parallel.pipeline import Stages
+from hpcai.parallel.pipeline import Pipeline, Stages
 from hpcai.parallel.stages import divide
 
 
@@ -49,6 +50,11 @@ class Restored(NamedTuple):
     def dtype(self) -> np.dtype:
         """The dtype of parameters and of samples that are not tokens."""
         return np.dtype(np.float64 if self.identity["dtype"] == "f64" else np.float32)
+
+    @property
+    def predictor(self) -> Predictor:
+        """Runs forward passes and evaluations of this model."""
+        return Predictor(Pipeline(self.stages, self.mesh.pp, self.dtype), self.params, self.mesh.tp)
 
 
 def restore(

@@ -14,7 +14,12 @@ import numpy as np
 
 from hpcai import ops
 from hpcai.core.xp import Array
+from hpcai.data.text import Tokens
+from hpcai.inference.predictor import Predictor
 from hpcai.ops import random
+
+SAMPLE_TEMPERATURE = 0.8
+"""The temperature of `sample_text`. Values below 1 make likely tokens more likely."""
 
 
 class SamplingParams(NamedTuple):
@@ -53,3 +58,22 @@ def draw_token(scores: Array, taste: SamplingParams, position: int) -> int:
         p[p < falling[min(last, len(p) - 1)]] = 0
     times = random.generator(taste.seed, position).standard_exponential(len(p))
     return int((p / np.maximum(times, np.finfo(np.float64).tiny)).argmax())
+
+
+def sample_text(predictor: Predictor, tokenizer: Tokens, vocabulary: int, context: int, count: int, seed: int) -> str:
+    """Draw `count` tokens after a newline, the same on all ranks, for --sample-bytes. Collective.
+
+    Unlike the Engine this needs no packed copy of the weights and no KV cache. So it runs on a training replica as it is (on a
+    GPU, sharded by ZeRO, in interleaved stages), and the text may be longer than the context.
+    Cost: one forward pass of a whole window for each token.
+    """
+    rng = np.random.default_rng(random.sequence(seed, count))
+    prompt = tokenizer.prompt("\n")
+    tokens = list(prompt)
+    for _ in range(count):
+        recent = tokens[-context:]
+        window = np.zeros((1, context), np.int64)
+        window[0, : len(recent)] = recent  # a prediction does not see the padding after it
+        scores = predictor.scores_at(window, len(recent) - 1, vocabulary) / SAMPLE_TEMPERATURE
+        tokens.append(int(np.argmax(scores + rng.gumbel(size=len(scores)))))
+    return tokenizer.decode(tokens[len(prompt) :])

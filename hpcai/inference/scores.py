@@ -2,45 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-
 import numpy as np
 
 from hpcai.core.xp import Array
 from hpcai.data.preprocessing import decoded, scale_of
 from hpcai.errors import UsageError
 from hpcai.inference.model import Restored
-from hpcai.parallel import schedules
-from hpcai.parallel.pipeline import MicroBatch, Pipeline
-
-TOGETHER = 1024
-"""How many samples are computed at a time, as in the evaluation of training; for text, how many bytes."""
-
-
-def run(
-    restored: Restored,
-    batches: Sequence[tuple[Array, Array | None]],
-    seen: Callable[[Array, Array | None], None],
-) -> tuple[float, int]:
-    """Compute batches (x, target), x as the model takes it. Return the sum of losses and the number of correct predictions of
-    batches with a target, 0 except on the last stage. Collective among the ranks of a replica.
-
-    seen(y, target): called on the ranks of the last stage with the scores, of which tensor-parallel ranks have some columns each.
-    """
-    comm = restored.mesh.pp
-    micros = [MicroBatch(x, target, 0) for x, target in batches]
-    pipeline = Pipeline(restored.stages, comm, restored.dtype)
-    return pipeline.run(schedules.forwards(comm.size, len(micros)), micros, restored.params, None, 0.0, None, seen=seen)
-
-
-def all_columns(restored: Restored, y: Array) -> Array:
-    """Return the scores of all outputs, of which this rank has some. Collective among tensor-parallel ranks."""
-    comm = restored.mesh.tp
-    if comm.size == 1:
-        return y
-    parts = np.empty((comm.size, *y.shape), y.dtype)
-    parts[comm.rank] = y
-    return comm.allgather(parts).transpose(1, 0, 2).reshape(len(y), -1)
 
 
 def scores(restored: Restored, x: Array) -> Array:
@@ -49,9 +16,8 @@ def scores(restored: Restored, x: Array) -> Array:
     x: (n, ...) numbers in the form of the data set: of `shape`, before any scaling. For a table these are the columns of numbers
     as they are, then 0 or 1 for each value of each column of categories.
     """
-    rows, found = _preprocess(restored, np.asarray(x)), list[Array]()
-    for begin in range(0, len(rows), TOGETHER):
-        run(restored, [(rows[begin : begin + TOGETHER], None)], lambda y, _: found.append(np.array(all_columns(restored, y))))
+    rows = _preprocess(restored, np.asarray(x))
+    found = list(restored.predictor.scores(rows))
     comm, outputs = restored.mesh.pp, restored.encoding["classes"] or 1
     y = np.concatenate(found) if found else np.zeros((len(rows) * (restored.encoding["context"] or 1), outputs), restored.dtype)
     return y if comm.size == 1 else comm.broadcast(np.ascontiguousarray(y), comm.size - 1)

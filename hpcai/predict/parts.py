@@ -17,8 +17,9 @@ from typing import Any, BinaryIO, NamedTuple
 
 from hpcai.checkpoint.shards import checksum
 from hpcai.errors import HpcaiError, UsageError
+from hpcai.inference.predictor import Tally
 from hpcai.predict.formats import OutputColumn, format_of, stream_from_files
-from hpcai.predict.tally import PredictedPart, Tally, pool_counts, tally_from_json
+from hpcai.predict.tally import PredictedPart, pool_counts, tally_from_json, tally_to_json
 
 
 class StoredPart(NamedTuple):
@@ -109,7 +110,7 @@ class FolderStore:
     def write(self, part: PredictedPart) -> None:
         """Write a part. Raises: OSError."""
         streams = self.format.streams(part.columns)
-        about = {"rows": part.rows, "tally": part.tally.fields(), "unseen": part.unseen, "lengths": [*map(len, streams)]}
+        about = {"rows": part.rows, "tally": tally_to_json(part.tally), "unseen": part.unseen, "lengths": [*map(len, streams)]}
         unfinished = self.folder / f"{part.number}.{os.uname().nodename}.{os.getpid()}"
         with _open_synced(unfinished) as file:
             file.writelines([json.dumps(about).encode() + b"\n", *streams])

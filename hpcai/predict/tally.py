@@ -8,37 +8,30 @@ from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
-from hpcai.core.xp import Array
 from hpcai.inference.metrics import RegressionMoments, class_metrics, regression_metrics
 from hpcai.inference.model import Restored
+from hpcai.inference.predictor import Tally
 from hpcai.inference.scores import class_names
 from hpcai.predict.formats import OutputColumn
 
 
-class Tally(NamedTuple):
-    """Sums over some samples. weight: of the targets, by which the sum of losses is divided. counts, quantities: see Figures."""
-
-    targets: int = 0
-    loss: float = 0.0
-    correct: int = 0
-    weight: float = 0.0
-    counts: Array | None = None
-    quantities: RegressionMoments | None = None
-
-    def fields(self) -> dict[str, Any]:
-        """Return the tally as JSON; `tally_from_json` reads it, exactly."""
-        counts = None if self.counts is None else self.counts.tolist()
-        found = self.quantities
-        quantities = None if found is None else [found.n, *(one.tolist() for one in found[1:])]
-        return self._asdict() | {"counts": counts, "quantities": quantities}
+def tally_to_json(tally: Tally) -> dict[str, Any]:
+    """Return a tally as JSON fields, from which `tally_from_json` restores it exactly."""
+    fields = tally._asdict()
+    moments = fields.pop("moments")
+    return fields | {
+        "counts": None if tally.counts is None else tally.counts.tolist(),
+        "quantities": None if moments is None else [moments.n, *(array.tolist() for array in moments[1:])],
+    }
 
 
 def tally_from_json(fields: dict[str, Any]) -> Tally:
-    """Return the tally of these fields."""
-    counts, found = fields["counts"], fields["quantities"]
-    return Tally(**fields)._replace(
-        counts=None if counts is None else np.array(counts, np.int64),
-        quantities=None if found is None else RegressionMoments(found[0], *(np.array(one) for one in found[1:])),
+    """Return the tally that `tally_to_json` wrote."""
+    counts, moments = fields["counts"], fields["quantities"]
+    return Tally(
+        *(fields[name] for name in ("targets", "loss", "correct", "weight")),
+        None if counts is None else np.array(counts, np.int64),
+        None if moments is None else RegressionMoments(moments[0], *(np.array(values) for values in moments[1:])),
     )
 
 
@@ -64,7 +57,7 @@ def summarize(tallies: Sequence[Tally], restored: Restored, bytes_a_token: float
     if names is None:
         label = encoding.get("label") or {}
         unit = float(np.ldexp(label.get("deviation", 1.0), label.get("exponent", 0)))
-        return found | regression_metrics([one.quantities for one in tallies], unit)[0]
+        return found | regression_metrics([one.moments for one in tallies], unit)[0]
     if restored.model.loss.counts:
         found["test_accuracy"] = sum(one.correct for one in tallies) / targets
     if encoding["context"]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Iterator
 
 import numpy as np
 
@@ -12,14 +13,11 @@ from hpcai.data.table.apply import Chunk
 from hpcai.errors import HpcaiError, NonFiniteError
 from hpcai.inference.metrics import MetricAccumulator
 from hpcai.inference.model import Restored
+from hpcai.inference.predictor import BATCH_SIZE, MAX_ELEMENTS, Tally
 from hpcai.inference.rows import PartedData
-from hpcai.inference.scores import TOGETHER, all_columns, run
 from hpcai.parallel.mesh import replica_mesh
 from hpcai.predict.formats import OutputColumn
-from hpcai.predict.tally import PartStore, PredictedPart, Tally
-
-MOST_SCORES = 1 << 22
-"""The limit for the scores that are computed at a time: of fewer rows if there are many classes."""
+from hpcai.predict.tally import PartStore, PredictedPart
 
 
 class PredictionJob:
@@ -85,25 +83,16 @@ class PredictionJob:
 
     def _predicted(self, part: Chunk) -> tuple[list[OutputColumn] | None, Tally]:
         """Return the columns and the tally of a part, on the one rank of the replica that keeps them; elsewhere no columns."""
-        mesh, figures = self.restored.mesh, MetricAccumulator(self.restored.model, self.classes, self.context)
-        pieces, finite, loss, correct, targets = [self._columns(self._no_scores)], True, 0.0, 0, 0
+        mesh, pieces, finite = self.restored.mesh, [self._columns(self._no_scores)], True
 
-        def seen(y: Array, target: Array | None) -> None:
+        def keep_columns(y: Array) -> None:
             nonlocal finite
-            figures.add(y, target)
-            y = all_columns(self.restored, y)
             finite = finite and bool(np.isfinite(y).all())
             if finite and not mesh.tp.rank:  # the scores themselves, rows times classes, may not fit into memory
                 pieces.append(self._columns(y))
 
-        each = max(1, min(TOGETHER, MOST_SCORES // (self.classes or 1)) // (self.context or 1))
-        begins, depth = range(0, part.rows, each), 2 * mesh.pp.size if mesh.pp.size > 1 else 1
-        for first in range(0, len(begins), depth):
-            some = [part.take(np.arange(begin, min(begin + each, part.rows))) for begin in begins[first : first + depth]]
-            batches = [(x.astype(self.restored.dtype, copy=False) if x.dtype.kind == "f" else x, target) for x, target in some]
-            sums = run(self.restored, batches, seen)
-            loss, correct = loss + float(sums[0]), correct + int(sums[1])
-            targets += sum(target.size for _, target in batches if target is not None)
+        metrics = MetricAccumulator(self.restored.model, self.classes, self.context)
+        tally = self.restored.predictor.evaluate(self._batches(part), metrics, keep_columns)
         if mesh.pp.rank < mesh.pp.size - 1 or mesh.tp.rank:
             return None, Tally()
         if not finite:
@@ -111,10 +100,15 @@ class PredictionJob:
                 f"the model of {self.restored.path} has scores that are not finite: the data's numbers are too large, or its "
                 "parameters; scale the data, or take an earlier checkpoint"
             )
-        weight = float(figures.weight[0]) if len(figures.weight) else targets
         columns = [one[0]._replace(values=np.concatenate([piece.values for piece in one])) for one in zip(*pieces, strict=True)]
-        tally = Tally(targets, loss, correct, weight, figures.counts, figures.quantities)
         return _row_number_column(part.numbers) + columns, tally
+
+    def _batches(self, part: Chunk) -> Iterator[tuple[Array, Array | None]]:
+        """Yield a part's rows in batches, which are smaller if there are many classes."""
+        size = max(1, min(BATCH_SIZE, MAX_ELEMENTS // (self.classes or 1)) // (self.context or 1))
+        for begin in range(0, part.rows, size):
+            x, target = part.take(np.arange(begin, min(begin + size, part.rows)))
+            yield x.astype(self.restored.dtype, copy=False) if x.dtype.kind == "f" else x, target
 
     def _columns(self, y: Array) -> list[OutputColumn]:
         """Return what is told of rows with these scores."""

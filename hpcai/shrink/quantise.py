@@ -11,7 +11,6 @@ import numpy as np
 from hpcai.core.text import counted
 from hpcai.core.xp import Array
 from hpcai.errors import NonFiniteError
-from hpcai.inference import scores
 from hpcai.inference.model import Restored
 from hpcai.nn import models, quantised
 from hpcai.nn.layers import Layer
@@ -75,7 +74,7 @@ def _calibrated(model: Restored, matrices: dict[str, Layer], by: str, setting: S
     showing = watched(model, names, seen)
     context = model.encoding["context"]
     for x, target in samples(model, setting, max(1, BYTES // context) if context else SAMPLES):
-        scores.run(showing, [(x, target)], lambda y, target: None)
+        showing.predictor.forward([(x, target)])
     every = setting.comm.allgather_object([*found.values()])
     counts = (np.sum(some, axis=0) for some in zip(*every, strict=True))
     return {name: _rounding(name, one, by) for name, one in zip(found, counts, strict=True)}

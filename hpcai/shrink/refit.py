@@ -13,7 +13,6 @@ import numpy as np
 from hpcai.comm import threads
 from hpcai.core.xp import Array
 from hpcai.errors import NonFiniteError
-from hpcai.inference import scores
 from hpcai.inference.model import Restored
 from hpcai.ops import blas
 from hpcai.shrink.importance import watched
@@ -80,7 +79,7 @@ def _moments(model: Restored, layers: Sequence[str], setting: Setting) -> dict[s
     found = {name: Moments() for name in layers}
     showing = watched(model, found, lambda name, x: found[name].add(x))
     for x, target in samples(model, setting, *amounts(model)) if layers else ():
-        scores.run(showing, [(x, target)], lambda y, target: None)
+        showing.predictor.forward([(x, target)])
     return found
 
 

@@ -25,8 +25,9 @@ from hpcai.data.dataset import Dataset
 from hpcai.data.preprocessing import decoded
 from hpcai.data.table.apply import frame_chunk, unseen_warnings
 from hpcai.errors import CheckpointError, HpcaiError, RankFailed, StallError, UsageError
+from hpcai.inference.predictor import Predictor
 from hpcai.monitor import Sink, event, functions
-from hpcai.nn import models, quantised
+from hpcai.nn import quantised
 from hpcai.nn.external import is_external
 from hpcai.nn.models import Model
 from hpcai.train import loop
@@ -40,9 +41,6 @@ SHARDING_ADVICE = (
     "of parts, or a function that returns them, which only rank 0 calls"
 )
 """What to do if each rank has rows of its own."""
-
-PREDICTED = 1024
-"""How many samples are predicted together."""
 
 
 class Saved(NamedTuple):
@@ -153,16 +151,11 @@ class Trained:
         return np.concatenate([*self._scores(self._rows(x))])
 
     def _scores(self, rows: Array) -> Iterator[Array]:
-        """Yield the scores of some rows at a time: for all rows and many classes they may not fit into memory."""
+        """Return the scores batch by batch: those of all rows and many classes may not fit into memory."""
         flat = np.zeros(self.model.layout.size, np.float64 if self.options.dtype == "f64" else np.float32)
         for key, view in arena.views(flat, self.model.layout).items():
             view[...] = self.parameters[key].reshape(view.shape)  # in the model some have more dims, for splitting
-        layers = models.per_layer(self.model, flat)
-        if not len(rows):
-            yield np.zeros((0, self.data.outputs))
-        for begin in range(0, len(rows), PREDICTED):
-            part = rows[begin : begin + PREDICTED]
-            yield np.array(models.forward(self.model, layers, models.caches(self.model), part))
+        return Predictor.local(self.model, flat).scores(rows) if len(rows) else iter([np.zeros((0, self.data.outputs))])
 
     def predict(self, x: Any) -> Array:
         """Return the label of each of n samples as in the data set, or its quantity in the data's unit: (n,).

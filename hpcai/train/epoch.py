@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+from collections.abc import Iterator
 from time import perf_counter
 from typing import Any, NamedTuple
 
@@ -11,16 +12,16 @@ import numpy as np
 
 from hpcai.checkpoint import format, naming, shards
 from hpcai.comm.communicator import Communicator
-from hpcai.core.xp import namespace, to_host, to_library
+from hpcai.core.xp import Array, namespace, to_host, to_library
 from hpcai.data import sharding
 from hpcai.data.dataset import Dataset, take
 from hpcai.errors import RankMismatch
 from hpcai.inference.metrics import MAX_LISTED, MetricAccumulator, class_metrics, regression_metrics
-from hpcai.parallel import schedules
-from hpcai.parallel.pipeline import MicroBatch
+from hpcai.inference.predictor import BATCH_SIZE, MAX_ELEMENTS, Predictor
+from hpcai.inference.sampling import sample_text
 from hpcai.strategies.sharded import Sharded, weight_norm
 from hpcai.strategies.strategy import find_state
-from hpcai.train import early_stopping, sampling, signals
+from hpcai.train import early_stopping, signals
 from hpcai.train.checkpoints import resume
 from hpcai.train.history import Evaluation
 from hpcai.train.options.options import Options
@@ -136,7 +137,8 @@ def finish(run: TrainingRun) -> RunResult:
     with run.replica.agreed():
         text = ""
         if count := options.sample_bytes:
-            text = sampling.sample(run.replica, options.context, count, options.seed, data.tokens_of(options))
+            vocabulary = run.replica.whole.layers[-1].parameters["token"].shape[0] * run.replica.mesh.tp.size
+            text = sample_text(_predictor(run.replica), data.tokens_of(options), vocabulary, options.context, count, options.seed)
         figures = _detailed_metrics(run) | _early_stopping_summary(run)
     last = run.saver.place.path(naming.name_of(run.progress.step))
     summary, digest = run.comm.on_root(lambda: (run.reporter.finish(timelines, text, figures), format.digest(last)))
@@ -168,46 +170,33 @@ def _early_stopping_summary(run: TrainingRun) -> dict[str, Any]:
     return found
 
 
-# Evaluation of the model on samples that it is not trained on.
-
-
-EVALUATION_BATCH = 1024
-"""How many samples a rank evaluates at a time; for text, how many targets (fewer samples)."""
-
-MOST_NUMBERS = 1 << 22
-"""The limit for the numbers of these samples, and for their scores: sparse samples become as long as the longest of them, and a
-score for each of many classes takes more memory than the sample.
-"""
-
-
 def evaluate(replica: Replica, dataset: Dataset) -> Evaluation:
     """Evaluate the model on the test samples, which are divided among data-parallel ranks. Collective."""
-    mesh, n = replica.mesh, dataset.test_samples
-    numbers = max(math.prod(dataset.shape), dataset.outputs * dataset.targets_a_sample)
-    most = max(1, min(EVALUATION_BATCH // dataset.targets_a_sample, MOST_NUMBERS // numbers))
-    index = sharding.shard(namespace(dataset.x_test).arange(n), mesh.dp.rank, mesh.dp.size, shares=replica.shares)
-    rounds = -(-max(mesh.dp.allgather_object(len(index))) // most)
-    rows, sums, figures = (
-        sample_buffer(dataset, most, replica),
-        np.zeros(2),
-        MetricAccumulator(replica.whole, dataset.classes, dataset.context),
-    )
-    # All micro-batches at once would keep all their inputs in memory. Twice as many as there are stages keep a pipeline busy.
-    depth = 2 * mesh.pp.size if mesh.pp.size > 1 else 1
-    for start in range(0, rounds, depth):
-        micros = []
-        for one in range(start, min(start + depth, rounds)):
-            x, target = take(dataset, index[one * most : (one + 1) * most], rows, train=False)
-            x, target = (to_library(some, namespace(replica.params)) for some in (x, target))
-            micros.append(MicroBatch(x.copy() if depth > 1 else x, target, 0))
-        plan = schedules.forwards(mesh.pp.size, len(micros), replica.chunks)
-        sums += [float(one) for one in replica.evaluation.run(plan, micros, replica.weights, None, 0.0, None, seen=figures.add)]
-    sums = np.concatenate([sums, figures.weight]) * (mesh.tp.rank == 0)
+    mesh, metrics = replica.mesh, MetricAccumulator(replica.whole, dataset.classes, dataset.context)
+    tally = _predictor(replica).evaluate(_test_batches(replica, dataset), metrics)
+    sums = np.array([tally.loss, tally.correct, *metrics.weight]) * (mesh.tp.rank == 0)
     mesh.world.allreduce(sums)
-    targets = n * dataset.targets_a_sample
-    weight = float(sums[2]) if len(figures.weight) else targets
-    quantities, outputs = dict[str, float | None](), list[dict[str, float | None]]()
-    if not dataset.classes and figures.predicts:
-        quantities, outputs = regression_metrics(mesh.world.allgather_object(figures.quantities), dataset.target_unit)
+    targets = dataset.test_samples * dataset.targets_a_sample
+    weight = float(sums[2]) if len(metrics.weight) else targets
+    errors, outputs = dict[str, float | None](), list[dict[str, float | None]]()
+    if not dataset.classes and metrics.predicts:
+        errors, outputs = regression_metrics(mesh.world.allgather_object(tally.moments), dataset.target_unit)
     accuracy = float(sums[1]) / targets if dataset.classes and replica.whole.loss.counts else None
-    return Evaluation(float(sums[0]) / weight if weight else 0.0, accuracy, quantities, outputs, figures.counts)
+    return Evaluation(float(sums[0]) / weight if weight else 0.0, accuracy, errors, outputs, tally.counts)
+
+
+def _test_batches(replica: Replica, dataset: Dataset) -> Iterator[tuple[Array, Array]]:
+    """Yield this replica's test samples in batches. All replicas get as many batches, some of them empty. Collective."""
+    mesh, xp = replica.mesh, namespace(replica.params)
+    elements = max(math.prod(dataset.shape), dataset.outputs * dataset.targets_a_sample)
+    size = max(1, min(BATCH_SIZE // dataset.targets_a_sample, MAX_ELEMENTS // elements))
+    samples = namespace(dataset.x_test).arange(dataset.test_samples)
+    index = sharding.shard(samples, mesh.dp.rank, mesh.dp.size, shares=replica.shares)
+    buffer = sample_buffer(dataset, size, replica)
+    for begin in range(0, max(mesh.dp.allgather_object(len(index))), size):
+        x, target = (to_library(array, xp) for array in take(dataset, index[begin : begin + size], buffer, train=False))
+        yield x.copy() if mesh.pp.size > 1 else x, target  # a pipeline holds several batches at once
+
+
+def _predictor(replica: Replica) -> Predictor:
+    return Predictor(replica.evaluation, replica.weights, replica.mesh.tp)

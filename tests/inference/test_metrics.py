@@ -189,7 +189,7 @@ def of(y, target, unit=1.0, parts=1):
     for i in range(parts):
         one = figures.MetricAccumulator(model, 0)
         one.add(y[i::parts], target[i::parts])
-        found.append(one.quantities)
+        found.append(one.moments)
     return figures.regression_metrics([None, *found, None], unit)[0]
 
 

@@ -382,6 +382,6 @@ def test_bytes_are_told_from_parts_of_them(tmp_path):
 
 def test_a_model_that_has_no_answer_says_so(tmp_path, monkeypatch):
     path, _ = trained(tmp_path, "softmax", points())
-    monkeypatch.setattr("hpcai.predict.work.all_columns", lambda restored, y: y * np.nan)
+    monkeypatch.setattr("hpcai.inference.predictor.gather_columns", lambda tp, y: y * np.nan)
     with pytest.raises(NonFiniteError, match="has scores that are not finite"):
         hpcai.predictions(path, np.zeros((3, 2)))

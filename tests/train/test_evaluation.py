@@ -8,9 +8,10 @@ import pytest
 
 import hpcai
 from hpcai.comm import threads
+from hpcai.inference import predictor
 from hpcai.nn import memory
 from hpcai.predict import work
-from hpcai.train import api, epoch
+from hpcai.train import epoch
 from hpcai.train.replica import new_replica
 from hpcai.train.setup import data
 from tests.train.test_loop import options
@@ -35,9 +36,9 @@ def peak(call):
 
 
 def test_scores_are_held_for_one_batch(tmp_path, monkeypatch):
-    monkeypatch.setattr(epoch, "MOST_NUMBERS", CLASSES * BATCH)
-    monkeypatch.setattr(work, "MOST_SCORES", CLASSES * BATCH)
-    monkeypatch.setattr(api, "PREDICTED", BATCH)
+    monkeypatch.setattr(epoch, "MAX_ELEMENTS", CLASSES * BATCH)
+    monkeypatch.setattr(work, "MAX_ELEMENTS", CLASSES * BATCH)
+    monkeypatch.setattr(predictor, "BATCH_SIZE", BATCH)
     x = np.arange(12 * CLASSES, dtype=np.float32).reshape(-1, 1)
     np.savez(tmp_path / "many.npz", x=x, y=np.arange(len(x)) % CLASSES)
     chosen = options(tmp_path, "--data", f"npz:{tmp_path / 'many.npz'}", "--model", "softmax", "--task", "classification")
@@ -64,7 +65,7 @@ def test_scores_are_held_for_one_batch(tmp_path, monkeypatch):
 def test_figures_of_several_batches_are_those_of_one(tmp_path, monkeypatch, mesh):
     found = []
     for batch in 1 << 20, 70:
-        monkeypatch.setattr(epoch, "EVALUATION_BATCH", batch)
+        monkeypatch.setattr(epoch, "BATCH_SIZE", batch)
         chosen = {"mesh": mesh, "hidden": (16,), "steps": 20, "lr": 0.01, "dtype": "f64", "run_dir": str(tmp_path / f"{batch}")}
         found.append(threads.run(2, lambda comm, chosen=chosen: hpcai.fit("mlp", "digits", comm, **chosen))[0].summary)
     assert found[0]["test_accuracy"] == found[1]["test_accuracy"] > 0.3

@@ -1,0 +1,135 @@
+"""Forward passes and the evaluation loop, on the weights of a training replica or of a checkpoint."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from hpcai.comm import threads
+from hpcai.comm.communicator import Communicator
+from hpcai.core.xp import Array, to_host, to_library
+from hpcai.inference.metrics import MetricAccumulator, RegressionMoments
+from hpcai.nn import models
+from hpcai.nn.layers import Params
+from hpcai.nn.models import Model
+from hpcai.parallel import schedules
+from hpcai.parallel.pipeline import MicroBatch, Pipeline, Stages
+
+BATCH_SIZE = 1024
+"""The number of samples in a forward pass. An evaluation of text counts targets instead, so it takes fewer samples."""
+
+MAX_ELEMENTS = 1 << 22
+"""The limit for the elements of an evaluation's batch, and for its scores. Sparse samples are padded to the longest, and the
+scores of many classes take more memory than the sample.
+"""
+
+
+class Tally(NamedTuple):
+    """The sums of an evaluation on one rank. Only ranks of the last pipeline stage see losses and predictions.
+
+    targets: their number. weight: of all targets; the mean loss is loss / weight. counts, moments: see MetricAccumulator.
+    """
+
+    targets: int = 0
+    loss: float = 0.0
+    correct: float = 0
+    weight: float = 0.0
+    counts: Array | None = None
+    moments: RegressionMoments | None = None
+
+
+class Predictor(NamedTuple):
+    """This rank's part of a model with its weights. All methods are collective among the ranks of one replica.
+
+    pipeline: runs this rank's stages, on the host or a GPU. params: of each layer. tp: the tensor-parallel ranks.
+    """
+
+    pipeline: Pipeline
+    params: Sequence[Params]
+    tp: Communicator
+
+    @classmethod
+    def local(cls, model: Model, flat: Array) -> Predictor:
+        """Return the predictor of a whole model with these flat parameters. It computes in this process, without MPI."""
+        comm, stages = threads.alone(), Stages(model, (slice(0, len(model.layers)),), ((),), ((),))
+        return cls(Pipeline(stages, comm, flat.dtype), models.per_layer(model, flat), comm)
+
+    def forward(
+        self,
+        batches: Sequence[tuple[Array, Array | None]],
+        on_scores: Callable[[Array, Array | None], None] = lambda y, target: None,
+    ) -> tuple[float, int]:
+        """Run batches (x, target) through the model. Return the sum of losses and the number of correct predictions.
+
+        Both are 0 except on the last stage, and batches without a target add nothing.
+        on_scores(y, target): called on the last stage for each batch. Each tensor-parallel rank has some columns of y.
+        """
+        plan = schedules.forwards(self.pipeline.comm.size, len(batches), len(self.pipeline.stages.spans))
+        micros = [MicroBatch(x, target, 0) for x, target in batches]
+        return self.pipeline.run(plan, micros, self.params, None, 0.0, None, seen=on_scores)
+
+    def scores(self, x: Array) -> Iterator[Array]:
+        """Yield the last layer's output for BATCH_SIZE samples at a time, on the last stage; other stages yield nothing.
+
+        The scores of all samples at once may not fit into memory.
+        """
+        outputs = list[Array]()
+        for begin in range(0, len(x), BATCH_SIZE):
+            self.forward([(x[begin : begin + BATCH_SIZE], None)], lambda y, _: outputs.append(y))
+            if outputs:
+                yield np.array(gather_columns(self.tp, outputs.pop()))
+
+    def scores_at(self, window: Array, position: int, vocabulary: int) -> Array:
+        """Return a language model's scores for the token after `position`, (vocabulary,) f64 on the host, on all ranks.
+
+        window: (1, context) tokens on the host.
+        """
+        pp, scores = self.pipeline.comm, np.zeros((1, vocabulary))
+
+        def keep(y: Array, target: Array | None) -> None:
+            scores[:] = gather_columns(self.tp, np.asarray(to_host(y[position : position + 1]), np.float64))
+
+        self.forward([(to_library(window, self.pipeline.xp), None)], keep)
+        pp.broadcast(scores, pp.size - 1)
+        return scores[0]
+
+    def evaluate(
+        self,
+        batches: Iterable[tuple[Array, Array | None]],
+        metrics: MetricAccumulator,
+        on_scores: Callable[[Array], None] | None = None,
+    ) -> Tally:
+        """Evaluate the model on batches (x, target), and return this rank's sums. No scores are kept.
+
+        batches: as many on each rank of the replica. They are read one at a time; a pipeline of several stages reads ahead, so
+        there they must not share a buffer. metrics: receives the predictions. on_scores(y): called on the last stage with all
+        columns of each batch's scores.
+        """
+
+        def count(y: Array, target: Array | None) -> None:
+            metrics.add(y, target)
+            if on_scores is not None:
+                on_scores(gather_columns(self.tp, y))
+
+        # All batches at once would keep all inputs in memory. Twice as many as there are stages keep a pipeline busy.
+        stages, remaining = self.pipeline.comm.size, iter(batches)
+        targets, loss, correct = 0, 0.0, 0.0
+        while group := list(itertools.islice(remaining, 2 * stages if stages > 1 else 1)):
+            group_loss, group_correct = self.forward(group, count)
+            loss, correct = loss + float(group_loss), correct + float(group_correct)
+            targets += sum(target.size for _, target in group if target is not None)
+            group.clear()  # before the next group is read
+        weight = float(metrics.weight[0]) if len(metrics.weight) else targets
+        return Tally(targets, loss, correct, weight, metrics.counts, metrics.moments)
+
+
+def gather_columns(tp: Communicator, y: Array) -> Array:
+    """Return all columns of the scores y, of which each tensor-parallel rank has some. Collective."""
+    if tp.size == 1:
+        return y
+    parts = np.empty((tp.size, *y.shape), y.dtype)
+    parts[tp.rank] = y
+    return tp.allgather(parts).transpose(1, 0, 2).reshape(len(y), -1)
