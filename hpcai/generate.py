@@ -19,10 +19,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def _generate(arguments: Sequence[str] | None) -> None:
     if isinstance(sys.stdout, io.TextIOWrapper):
-        sys.stdout.reconfigure(errors="replace")  # a terminal without these characters shows others
+        sys.stdout.reconfigure(errors="replace")  # for a terminal that lacks some characters
     comm = job.init()
-    given = vars(comm.on_root(lambda: _parser().parse_args(arguments)))
-    for piece in complete(given.pop("checkpoint"), given.pop("prompt"), **given):
+    options = vars(comm.on_root(lambda: _parser().parse_args(arguments)))
+    for piece in complete(options.pop("checkpoint"), options.pop("prompt"), **options):
         if comm.rank == 0:
             print(piece, end="", flush=True)
     if comm.rank == 0:
@@ -30,17 +30,19 @@ def _generate(arguments: Sequence[str] | None) -> None:
 
 
 def _parser() -> Parser:
-    made = Parser("hpcai.generate", __doc__)
-    made.add_argument("checkpoint", help="a run's folder, for its newest checkpoint, or one checkpoint (step-N)")
-    made.add_argument("--prompt", required=True, help="the text to continue")
-    made.add_argument("--most", type=argument(whole(1)), help="new tokens at most (as many as the context has room for)")
-    made.add_argument("--temperature", type=argument(number(0)), default=0.0, help="0 takes the likeliest token; 1 draws (0)")
-    made.add_argument("--top-k", type=argument(whole()), default=0, help="only so many of the likeliest tokens take part (all)")
-    made.add_argument("--top-p", type=argument(number(above=0, most=1)), default=1.0, help="only those that reach it (1)")
-    made.add_argument("--seed", type=argument(whole()), default=0, help="of the draws (0)")
-    made.add_argument("--stop", action="append", default=[], help="end before this text; may be given several times")
-    made.add_argument("--mesh", default="", help="how ranks share the model, as in tp=2,pp=2 (tp=all ranks)")
-    return made
+    parser = Parser("hpcai.generate", __doc__)
+    parser.add_argument("checkpoint", help="a run's folder, for its newest checkpoint, or one checkpoint (step-N)")
+    parser.add_argument("--prompt", required=True, help="the text to continue")
+    parser.add_argument("--most", type=argument(whole(1)), help="maximum number of new tokens (as many as fit into the context)")
+    parser.add_argument("--temperature", type=argument(number(0)), default=0.0, help="0 takes the likeliest token; 1 draws (0)")
+    parser.add_argument("--top-k", type=argument(whole()), default=0, help="draw only from the k likeliest tokens (all)")
+    parser.add_argument(
+        "--top-p", type=argument(number(above=0, most=1)), default=1.0, help="draw from the top p of probability (1)"
+    )
+    parser.add_argument("--seed", type=argument(whole()), default=0, help="seed of the draws (0)")
+    parser.add_argument("--stop", action="append", default=[], help="end before this text; may be given several times")
+    parser.add_argument("--mesh", default="", help="how ranks share the model, as in tp=2,pp=2 (tp=all ranks)")
+    return parser
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The arrays of a request as rows of numbers, in the form in which `scores` takes them."""
+"""Converts the named arrays of a request into the rows of numbers that `scores` takes."""
 
 from __future__ import annotations
 
@@ -17,12 +17,13 @@ InputReader = Callable[[Mapping[str, Array]], Array]
 
 
 def input_reader(encoding: Mapping[str, Any]) -> tuple[InputReader, list[dict[str, Any]]]:
-    """Return the function that reads a request's arrays, and their description: `input` with whole rows, or for a table one for
-    each of its columns.
+    """Return the function that reads a request's arrays, and the metadata of these arrays.
+
+    A table has one array for each column; other data has one array, `input`, with whole rows.
     """
     columns = encoding.get("columns")
     if columns:
-        kinds = {one["name"]: "FP64" if one["kind"] == "number" else "BYTES" for one in columns}
+        kinds = {column["name"]: "FP64" if column["kind"] == "number" else "BYTES" for column in columns}
         return partial(_read_columns, columns, "impute" in encoding), [
             tensor_metadata(name, kind, -1) for name, kind in kinds.items()
         ]
@@ -31,32 +32,32 @@ def input_reader(encoding: Mapping[str, Any]) -> tuple[InputReader, list[dict[st
 
 
 def unseen_categories(encoding: Mapping[str, Any], inputs: Mapping[str, Array]) -> dict[str, list[str]]:
-    """Return the texts of each column of categories that are none of them."""
-    columns = [one for one in encoding.get("columns") or () if one["kind"] != "number"]
-    found = {one["name"]: sorted({*inputs[one["name"]].flat} - {*one["values"]}) for one in columns}
-    return {name: texts for name, texts in found.items() if texts}
+    """Return, for each categorical column, the values that the training data did not have."""
+    columns = [column for column in encoding.get("columns") or () if column["kind"] != "number"]
+    unseen = {column["name"]: sorted({*inputs[column["name"]].flat} - {*column["values"]}) for column in columns}
+    return {name: texts for name, texts in unseen.items() if texts}
 
 
 def _read_rows(shape: tuple[int, ...], encoding: Mapping[str, Any], inputs: Mapping[str, Array]) -> Array:
-    """Raises: DataError for anything but finite numbers of this shape, called `input`, that are scaled as those of training."""
+    """Return the array `input`. Raises: DataError unless it has finite numbers of this shape, scaled as in training."""
     if [*inputs] != ["input"]:
-        raise DataError(f"wanted is one input, called input; got {', '.join(inputs)[:200] or 'none'}")
+        raise DataError(f"expected one input, called input, got {', '.join(inputs)[:200] or 'none'}")
     x = inputs["input"]
     if x.dtype == object or x.ndim != len(shape) + 1 or x.shape[1:] != shape or not len(x):
-        wanted, given = (" x ".join(map(str, one)) for one in (("rows", *shape), x.shape))
-        raise DataError(f"input wants numbers, {wanted}; got {'texts' if x.dtype == object else 'numbers'}, {given}")
+        expected, actual = (" x ".join(map(str, dims)) for dims in (("rows", *shape), x.shape))
+        raise DataError(f"input: expected numbers, {expected}; got {'texts' if x.dtype == object else 'numbers'}, {actual}")
     require_scale("input", _require_finite("input", x), encoding.get("scale", 1.0), encoding)
     return x
 
 
 def _read_columns(columns: Sequence[Mapping[str, Any]], imputes: bool, inputs: Mapping[str, Array]) -> Array:
-    """Return the rows; a text that training did not know is none of its column's categories. imputes: whether numbers may be NaN.
+    """Return the rows, with categories one-hot encoded; an unseen category is all zeros.
 
-    Raises: DataError, with the column.
+    imputes: whether numbers may be NaN. Raises: DataError, which names the column.
     """
-    names = [one["name"] for one in columns]
-    if lacking := [name for name in names if name not in inputs]:
-        raise DataError(f"the column {lacking[0]!r} is missing")
+    names = [column["name"] for column in columns]
+    if missing := [name for name in names if name not in inputs]:
+        raise DataError(f"the column {missing[0]!r} is missing")
     if unknown := [name for name in inputs if name not in names]:
         raise DataError(f"there is no column {unknown[0][:80]!r} in the model's data")
     parts, rows = list[Array](), inputs[names[0]].size
@@ -64,7 +65,7 @@ def _read_columns(columns: Sequence[Mapping[str, Any]], imputes: bool, inputs: M
         name, x = column["name"], inputs[column["name"]]
         texts = column["kind"] != "number"
         if (x.dtype == object) != texts or x.size != rows or not rows:
-            raise DataError(f"column {name!r} wants {'texts' if texts else 'numbers'}, as many as {names[0]!r} has")
+            raise DataError(f"column {name!r}: expected {'texts' if texts else 'numbers'}, as many as {names[0]!r} has")
         x = x.reshape(-1, 1)
         parts.append(x == np.array(column["values"], object) if texts else _require_finite(name, x, imputes))
     return np.concatenate(parts, 1, dtype=np.float64)
@@ -72,5 +73,5 @@ def _read_columns(columns: Sequence[Mapping[str, Any]], imputes: bool, inputs: M
 
 def _require_finite(name: str, x: Array, or_nan: bool = False) -> Array:
     if not (np.isfinite(x) | (or_nan & np.isnan(x))).all():
-        raise DataError(f"{name} has nan or infinity; wanted are finite numbers")
+        raise DataError(f"{name} has nan or infinity; expected finite numbers")
     return x

@@ -35,40 +35,40 @@ def complete(
     Args:   checkpoint: a run's folder, a folder of checkpoints, or a checkpoint (step-N); or the URL of one of these.
             prompt: at least one character.
             comm: the ranks that compute; by default all that the launcher started.
-            most: how many new tokens at most; a token of a model over bytes is a byte. None: as many as the context has room for.
+            most: the maximum number of new tokens (bytes, for a model over bytes). None: as many as fit into the context.
                 A text ends earlier with the model's end-of-text token, if it has one.
             temperature: 0 always takes the likeliest token; 1 draws by the model's probabilities; in between are likelier texts.
-            top_k, top_p: only so many of the likeliest tokens take part, or as many as together reach this probability.
+            top_k, top_p: draw only from the k likeliest tokens, or from the likeliest whose probabilities add up to p.
             seed: of the draws. The same request gives the same text, on any ranks.
             stop: a text, or several; the answer ends before the first of them.
             mesh: how ranks share the model, as in "tp=2,pp=2"; by default each matrix is split between all ranks.
-    Returns: an iterator, which gives the same pieces on all ranks; all ranks go through it together.
+    Returns: an iterator, which gives the same pieces on all ranks; all ranks must consume it together.
     Raises: CheckpointError; UsageError for a model that writes no text, a prompt that is longer than its context, and invalid
             values. On all ranks alike.
     Cost:   for each token, the time to read the ranks' weights from memory.
     """
     try:
         comm = job.init() if comm is None else comm
-        shared = meshes.mesh(comm, meshes.sizes(mesh or f"tp={comm.size}", comm.size))
-        restored = sparse.quick(restore(str(checkpoint), shared))
+        rank_mesh = meshes.mesh(comm, meshes.sizes(mesh or f"tp={comm.size}", comm.size))
+        restored = sparse.quick(restore(str(checkpoint), rank_mesh))
         engine = Engine(restored, slots=restored.mesh.pp.size, cache_tokens=0)
-        known = load_tokenizer(restored.path, engine.vocabulary)
-        given = known.prompt(prompt)
+        tokenizer = load_tokenizer(restored.path, engine.vocabulary)
+        prompt_tokens = tokenizer.prompt(prompt)
         stop = [stop] if isinstance(stop, str) else [*stop]
         if not all(stop):
-            raise UsageError("a text at which to stop is empty; it needs at least one character")
-        room = max(1, engine.room(len(given))) if most is None else most
-        engine.submit(0, Request(given, room, temperature, top_k, top_p, seed))
+            raise UsageError("a stop sequence is empty; it needs at least one character")
+        max_tokens = max(1, engine.room(len(prompt_tokens))) if most is None else most
+        engine.submit(0, Request(prompt_tokens, max_tokens, temperature, top_k, top_p, seed))
     except HpcaiError as error:
         error.everywhere = not isinstance(error, (StallError, RankFailed)) and (comm is None or job.has_all(comm))
         raise
-    return _stream_text(engine, known.decoder(given), StopChecker(stop))
+    return _stream_text(engine, tokenizer.decoder(prompt_tokens), StopChecker(stop))
 
 
-def _stream_text(engine: Engine, decoder: Detokenizer, stopping: StopChecker) -> Iterator[str]:
-    while engine.busy and not stopping.stopped:
-        for told in engine.step():
-            if told.ended != "stop" and (piece := stopping.add(decoder.add(told.token))):  # else it is the end-of-text token
+def _stream_text(engine: Engine, decoder: Detokenizer, checker: StopChecker) -> Iterator[str]:
+    while engine.busy and not checker.stopped:
+        for output in engine.step():
+            if output.ended != "stop" and (piece := checker.add(decoder.add(output.token))):  # else it is the end-of-text token
                 yield piece
-    if not stopping.stopped:
-        yield stopping.add(decoder.end()) + stopping.end()
+    if not checker.stopped:
+        yield checker.add(decoder.end()) + checker.end()

@@ -1,10 +1,10 @@
-"""This rank's layers of a gpt, for rows that continue many sequences at once.
+"""Runs this rank's layers of a gpt on rows that continue many sequences at once.
 
-A row is a token at a position of a sequence. It reads the keys and values of the positions before from a cache, so each token is
-computed once. Weights are packed for the reading of few rows. Tensor-parallel ranks have heads, hidden units and columns as in
-training, but all rows: these are few, so one allreduce after each branch is cheaper than to scatter and gather them.
+A row is a token at a position of a sequence. It reads the keys and values of earlier positions from the paged KV cache, so each
+token is computed once. Weights are packed for products with few rows. Tensor-parallel ranks split heads, hidden units and columns
+as in training, but each has all rows: with few rows, one all-reduce after each branch is cheaper than a scatter and a gather.
 
-A row gets the same bits whatever rows it is computed with: see ops/packed.py.
+A row gets the same bits whichever rows it is batched with: see ops/packed.py.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ from hpcai.ops.packed import PAGE, padded
 
 F32 = np.float32
 MAX_INLINE_BYTES = 8192
-"""Bytes of a sum that travels with its call, for which ranks meet once. Longer ones are summed in symmetric memory."""
+"""An all-reduce of up to this many bytes needs only one synchronization. Larger arrays are summed in symmetric memory."""
 
 
 class TokenBatch(NamedTuple):
-    """What one pass computes: for each row its token, the slot of its sequence and its position there.
+    """The input of a forward pass: for each row its token, the slot of its sequence and its position in the sequence.
 
-    ends: the rows after which a next token is wanted. tables: (slots, pages of a context), the pages of each slot's sequence.
+    ends: the rows for which a next token is sampled. tables: (slots, pages of a context), the pages of each slot's sequence.
     """
 
     tokens: Array
@@ -42,7 +42,7 @@ class TokenBatch(NamedTuple):
 
 
 class PackedLinear(NamedTuple):
-    """The function that multiplies rows with a matrix, and what is added to each row."""
+    """A linear layer: the function that multiplies rows with its matrix, and its bias."""
 
     multiply: Multiply
     bias: Array | None = None
@@ -55,7 +55,7 @@ class PackedLinear(NamedTuple):
 class ResidualBranch(NamedTuple):
     """A residual branch: a norm, two products, and between them attention, or GELU with the bias `inner`.
 
-    keys, values: the cache of an attention; None for a hidden layer.
+    keys, values: the KV cache of an attention branch; None for an MLP branch.
     """
 
     norm: Params
@@ -67,64 +67,66 @@ class ResidualBranch(NamedTuple):
 
 
 class ModelRunner:
-    """Computes rows on this rank's layers. pages: of the cache, 16 positions each."""
+    """Computes rows on this rank's layers. pages: of the KV cache, 16 positions each."""
 
     def __init__(self, restored: Restored, pages: int):
-        self.tp, self.by_tanh = restored.mesh.tp, restored.identity.get("gelu") == "tanh"
+        self.tp, self.tanh_gelu = restored.mesh.tp, restored.identity.get("gelu") == "tanh"
         layers = {layer.name: params for layer, params in zip(restored.model.layers, restored.params, strict=True)}
-        params = {name: {key: _as_f32(x) for key, x in one.items()} for name, one in layers.items() if one}
+        params = {name: {key: _as_f32(x) for key, x in arrays.items()} for name, arrays in layers.items() if arrays}
         self.embedding, self.norm = _copy_params(params.get("embedding", {})), _copy_params(params.get("head/norm", {}))
         branches = [name.rpartition("/")[0] for name in params if name.endswith(("/qkv", "/up"))]
         heads = restored.identity["heads"] // self.tp.size
         weights = iter(_pack(_matrices(params, branches)))
         self.branches = [_build_branch(name, params, weights, heads, pages, self.tp) for name in branches]
-        self.scores = PackedLinear(next(weights)) if "head" in params else None
-        self._shared = np.empty(0, F32)
+        self.head = PackedLinear(next(weights)) if "head" in params else None
+        self._symmetric = np.empty(0, F32)
         self._normalised, self._moments = np.empty((0, 0), F32), (np.empty(0, F32), np.empty(0, F32))
 
     def embed(self, rows: TokenBatch) -> Array:
         """Return the first layer's activations."""
-        table, places = self.embedding["token"], self.embedding["position"]
-        x = ops.embed_into(memory.empty((len(rows.tokens), places.shape[1]), F32), rows.tokens, table, self.tp.rank * len(table))
+        table, position_table = self.embedding["token"], self.embedding["position"]
+        x = ops.embed_into(
+            memory.empty((len(rows.tokens), position_table.shape[1]), F32), rows.tokens, table, self.tp.rank * len(table)
+        )
         if self.tp.rank == 0:
-            x += places[rows.positions]
+            x += position_table[rows.positions]
         return self.tp.allreduce(x) if self.tp.size > 1 else x
 
     def run(self, x: Array, rows: TokenBatch) -> Array:
-        """Add the branches to x, in place. Returns x."""
+        """Add the branches to x in place, and return x."""
         for branch in self.branches:
-            y = branch.first(self._normal(x, branch.norm))
+            y = branch.first(self._layer_norm(x, branch.norm))
             if branch.keys is None:
-                ops.bias_gelu_into.unchecked(y, memory.empty(y.shape, F32), branch.inner, self.by_tanh)
+                ops.bias_gelu_into.unchecked(y, memory.empty(y.shape, F32), branch.inner, self.tanh_gelu)
             else:
                 y = self._attend(y, branch, rows)
-            ops.fold_into.unchecked(x, self._summed(branch.second(y)), "sum")
+            ops.fold_into.unchecked(x, self._allreduce(branch.second(y)), "sum")
         return x
 
     def score(self, x: Array, rows: TokenBatch) -> Array:
         """Return the scores of all tokens after each row of `ends`, (ends, tokens)."""
-        assert self.scores is not None
-        return gather_columns(self.tp, self.scores(self._normal(x[rows.ends], self.norm)))
+        assert self.head is not None
+        return gather_columns(self.tp, self.head(self._layer_norm(x[rows.ends], self.norm)))
 
     def _attend(self, x: Array, branch: ResidualBranch, rows: TokenBatch) -> Array:
         y = memory.empty((len(x), x.shape[1] // 3), F32)
         return ops.paged_attention_into.unchecked(y, branch.keys, branch.values, x, rows.slots, rows.positions, rows.tables)
 
-    def _normal(self, x: Array, norm: Params) -> Array:
-        """Return the norm's result, in the memory of the last one. Steps of the same texts have as many rows as the last."""
+    def _layer_norm(self, x: Array, norm: Params) -> Array:
+        """Return the normalised x. The buffers are reused, since steps on the same sequences have the same number of rows."""
         if self._normalised.shape != x.shape:
             self._normalised, self._moments = memory.empty(x.shape, F32), (np.empty(len(x), F32), np.empty(len(x), F32))
         return ops.layer_norm_into.unchecked(self._normalised, *self._moments, x, norm["weight"], norm.get("bias"))
 
-    def _summed(self, x: Array) -> Array:
+    def _allreduce(self, x: Array) -> Array:
         """Return the sum of the ranks' x."""
         if self.tp.size == 1:
             return x
         if x.nbytes <= MAX_INLINE_BYTES:
             return self.tp.allreduce(x)
-        if self._shared.size < x.size:
-            self._shared = self.tp.symmetric_empty(x.size)
-        summands = self._shared[: x.size].reshape(x.shape)
+        if self._symmetric.size < x.size:
+            self._symmetric = self.tp.symmetric_empty(x.size)
+        summands = self._symmetric[: x.size].reshape(x.shape)
         summands[...] = x
         return self.tp.allreduce(summands)
 
@@ -135,17 +137,17 @@ def _copy_params(params: Params) -> Params:
 
 
 def _as_f32(x: Any) -> Any:
-    """Return a parameter in f32; a matrix that is a function stays one."""
+    """Return a parameter in f32. A matrix that is a function is returned unchanged."""
     return x if callable(x) else np.asarray(x, F32)
 
 
 def _matrices(params: dict[str, Params], branches: Iterable[str]) -> list[Any]:
     """Return the matrices of products in the order of their use, each (inputs, outputs) or a function."""
-    found = []
+    matrices = []
     for name in branches:
         first, second = ("qkv", "out") if f"{name}/qkv" in params else ("up", "down")
-        found += [_transpose(params[f"{name}/{first}"]["weight"]), params[f"{name}/{second}"]["weight"]]
-    return found + ([_transpose(params["head"]["token"])] if "head" in params else [])
+        matrices += [_transpose(params[f"{name}/{first}"]["weight"]), params[f"{name}/{second}"]["weight"]]
+    return matrices + ([_transpose(params["head"]["token"])] if "head" in params else [])
 
 
 def _transpose(weight: Any) -> Any:
@@ -153,13 +155,13 @@ def _transpose(weight: Any) -> Any:
 
 
 def _pack(weights: list[Any]) -> list[Multiply]:
-    """Return what multiplies with each matrix: packed, one behind the other in memory that begins with a cache line."""
-    arrays = [one for one in weights if not callable(one)]
+    """Return a multiply function for each matrix. The matrices are packed into one buffer that begins at a cache line."""
+    arrays = [weight for weight in weights if not callable(weight)]
     sizes = [k * padded(n) for k, n in (weight.shape for weight in arrays)]
     ends = np.cumsum(sizes, dtype=np.int64)
     flat = memory.empty((sum(sizes),), F32)
-    parts = (ops.pack_into(flat[end - size : end], one) for one, size, end in zip(arrays, sizes, ends, strict=True))
-    return [one if callable(one) else _packed_multiply(next(parts), one.shape[1]) for one in weights]
+    parts = (ops.pack_into(flat[end - size : end], weight) for weight, size, end in zip(arrays, sizes, ends, strict=True))
+    return [weight if callable(weight) else _packed_multiply(next(parts), weight.shape[1]) for weight in weights]
 
 
 def _packed_multiply(packed: Array, columns: int) -> Multiply:
@@ -172,12 +174,15 @@ def _packed_multiply(packed: Array, columns: int) -> Multiply:
 def _build_branch(name: str, params: dict[str, Params], weights, heads: int, pages: int, tp: Communicator) -> ResidualBranch:
     attends = f"{name}/qkv" in params
     norm = _copy_params(params[f"{name}/norm"])
-    first, second = (params[f"{name}/{one}"]["bias"].copy() for one in (("qkv", "out") if attends else ("up", "down")))
+    first, second = (params[f"{name}/{layer}"]["bias"].copy() for layer in (("qkv", "out") if attends else ("up", "down")))
     products = PackedLinear(next(weights), first if attends else None), PackedLinear(next(weights), second)
     if tp.rank > 0:
-        products = products[0], products[1]._replace(bias=None)  # the ranks' sums have it once
+        products = products[0], products[1]._replace(bias=None)  # rank 0 adds the bias, so that the sum has it once
     if not attends:
         return ResidualBranch(norm, *products, inner=first)
-    each = len(first) // (3 * heads)
-    keys, values = memory.empty((pages, heads, each, PAGE), F32), memory.empty((pages, heads, PAGE, padded(each)), F32)
+    head_width = len(first) // (3 * heads)
+    keys, values = (
+        memory.empty((pages, heads, head_width, PAGE), F32),
+        memory.empty((pages, heads, PAGE, padded(head_width)), F32),
+    )
     return ResidualBranch(norm, *products, keys=keys, values=values)

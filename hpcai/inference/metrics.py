@@ -1,7 +1,7 @@
-"""Figures of a model on test data, beside loss and accuracy: for each class, or for quantities in the target's unit.
+"""Metrics of a model on test data besides loss and accuracy: for each class, or for regression in the target's unit.
 
 Each rank counts its own predictions, and the counts of all ranks are combined afterwards. Counts of classes are summed.
-Quantities are merged as moments, which avoid the cancellation of sums of squares. Source: Chan, Golub & LeVeque, The American
+Regression errors are merged as moments, to avoid cancellation of sums of squares. Source: Chan, Golub & LeVeque, The American
 Statistician 37(3), 1983, doi:10.1080/00031305.1983.10483115.
 """
 
@@ -20,7 +20,7 @@ from hpcai.nn.losses import weights_of
 from hpcai.nn.models import Model
 
 MAX_CONFUSION_CLASSES = 100
-"""With more classes than this there is no confusion matrix, only figures of each class."""
+"""With more classes than this there is no confusion matrix, only metrics of each class."""
 
 MAX_LISTED = 1000
 """With more classes than this the summary lists the worst ones; with more outputs, the first ones."""
@@ -42,29 +42,28 @@ class RegressionMoments(NamedTuple):
     absolute: Array
     squared: Array
 
-    def merged(self, other: RegressionMoments) -> RegressionMoments:
-        """Return the figures of both parts together."""
-        n, between = self.n + other.n, other.mean - self.mean
+    def merge(self, other: RegressionMoments) -> RegressionMoments:
+        """Return the moments of both parts together."""
+        n, delta = self.n + other.n, other.mean - self.mean
         return RegressionMoments(
             n,
-            self.mean + between * (other.n / n),
-            self.spread + other.spread + between**2 * (self.n * other.n / n),
+            self.mean + delta * (other.n / n),
+            self.spread + other.spread + delta**2 * (self.n * other.n / n),
             self.absolute + other.absolute,
             self.squared + other.squared,
         )
 
 
 class MetricAccumulator:
-    """The counts of this rank while a model is evaluated.
+    """This rank's counts during an evaluation.
 
     weight: (1,) the total weight of the targets if targets have weights, else (0,). counts: (classes, predicted classes) int64;
-    with more than MAX_CONFUSION_CLASSES classes (3, classes): correct, predicted and true samples of each class; None if no
-    classes
-    are predicted. quantities: None if no quantities are predicted.
+    with more than MAX_CONFUSION_CLASSES classes (3, classes): correct, predicted and true samples of each class; None without
+    classification. moments: None without regression.
     """
 
     def __init__(self, model: Model, classes: int, context: int = 0):
-        """classes: of the data, 0 for quantities; context: that of text, of which nothing but the loss is counted."""
+        """classes: of the data, 0 for regression. context: of a text, for which only the loss is counted."""
         self.classes, self.loss = classes, model.loss
         self.predicts = not context and (model.loss.counts or not is_external(model))
         square = self.classes <= MAX_CONFUSION_CLASSES
@@ -85,8 +84,8 @@ class MetricAccumulator:
         if self.counts is not None and target.ndim == 1 and y.shape == (len(target), self.classes):
             self._count(np.asarray(y).argmax(1), target)
         elif not self.classes and len(y) == len(target) and y.size == target.size:
-            part = _batch_moments(*(np.asarray(one, np.float64).reshape(len(y), -1) for one in (y, target)))
-            self.moments = part if self.moments is None else self.moments.merged(part)
+            part = _batch_moments(*(np.asarray(array, np.float64).reshape(len(y), -1) for array in (y, target)))
+            self.moments = part if self.moments is None else self.moments.merge(part)
 
     def _count(self, predicted: Array, target: Array) -> None:
         assert self.counts is not None
@@ -94,14 +93,14 @@ class MetricAccumulator:
         if len(self.counts) == k:
             self.counts += np.bincount(target * k + predicted, minlength=k * k).reshape(k, k)
         else:
-            right = target[target == predicted]
-            self.counts += np.stack([np.bincount(some, minlength=k) for some in (right, predicted, target)])
+            correct = target[target == predicted]
+            self.counts += np.stack([np.bincount(labels, minlength=k) for labels in (correct, predicted, target)])
 
 
 def _batch_moments(y: Array, target: Array) -> RegressionMoments:
     mean = target.mean(0)
-    off = y - target
-    return RegressionMoments(len(y), mean, ((target - mean) ** 2).sum(0), np.abs(off).sum(0), (off**2).sum(0))
+    errors = y - target
+    return RegressionMoments(len(y), mean, ((target - mean) ** 2).sum(0), np.abs(errors).sum(0), (errors**2).sum(0))
 
 
 def regression_metrics(
@@ -112,24 +111,24 @@ def regression_metrics(
     unit: the size of 1 in the targets, in the target's unit. R2 is that of sklearn.metrics.r2_score, relative to the mean of
     these targets. If all targets are equal, R2 is 1 for an exact model and else 0; for fewer than two samples it is None.
     """
-    whole: RegressionMoments | None = None
+    total: RegressionMoments | None = None
     for part in parts:
-        whole = part if whole is None else whole if part is None else whole.merged(part)
-    if whole is None:
+        total = part if total is None else total if part is None else total.merge(part)
+    if total is None:
         return {}, []
     with np.errstate(over="ignore", invalid="ignore", divide="ignore"):
-        mae, rmse = unit * whole.absolute / whole.n, unit * np.sqrt(whole.squared / whole.n)
-        r2 = np.where(whole.spread > 0, 1 - whole.squared / whole.spread, np.where(whole.squared == 0, 1.0, 0.0))
-    each = np.stack([mae, rmse, r2], 1)
-    found = [
-        {"test_mae": one[0], "test_rmse": one[1], "test_r2": one[2] if whole.n > 1 else None}
-        for one in [each.mean(0).tolist(), *each.tolist()]
+        mae, rmse = unit * total.absolute / total.n, unit * np.sqrt(total.squared / total.n)
+        r2 = np.where(total.spread > 0, 1 - total.squared / total.spread, np.where(total.squared == 0, 1.0, 0.0))
+    per_output = np.stack([mae, rmse, r2], 1)
+    records = [
+        {"test_mae": row[0], "test_rmse": row[1], "test_r2": row[2] if total.n > 1 else None}
+        for row in [per_output.mean(0).tolist(), *per_output.tolist()]
     ]
-    return found[0], found[1:]
+    return records[0], records[1:]
 
 
 def class_metrics(total: Array | None, names: list[str]) -> dict[str, Any]:
-    """Return the summary's figures of classes, from all ranks' counts: `classes`, and `confusion` if it is small.
+    """Return the summary's metrics of classes, from all ranks' counts: `classes`, and `confusion` if it is small.
 
     classes: name, precision, recall, f1 and support of each, as in sklearn.metrics.precision_recall_fscore_support with
     zero_division=0, in the order of the labels; of more than MAX_LISTED classes, those with the lowest f1 and some support.
@@ -138,22 +137,22 @@ def class_metrics(total: Array | None, names: list[str]) -> dict[str, Any]:
     if total is None:
         return {}
     square = total.shape[0] == total.shape[1]
-    right, predicted, support = (total.diagonal(), total.sum(0), total.sum(1)) if square else total
+    correct, predicted, support = (total.diagonal(), total.sum(0), total.sum(1)) if square else total
     if not support.sum():
         return {}
-    precision, recall = right / np.maximum(predicted, 1), right / np.maximum(support, 1)
-    f1 = 2 * right / np.maximum(predicted + support, 1)
+    precision, recall = correct / np.maximum(predicted, 1), correct / np.maximum(support, 1)
+    f1 = 2 * correct / np.maximum(predicted + support, 1)
     listed = range(len(names)) if len(names) <= MAX_LISTED else _worst_classes(f1, support, MAX_LISTED)
     columns = zip(precision.tolist(), recall.tolist(), f1.tolist(), support.tolist(), strict=True)
-    each = [dict(zip(("precision", "recall", "f1", "support"), one, strict=True)) for one in columns]
-    found: dict[str, Any] = {"classes": [{"name": names[i]} | each[i] for i in listed]}
-    return found | ({"confusion": total.tolist()} if square else {})
+    per_class = [dict(zip(("precision", "recall", "f1", "support"), row, strict=True)) for row in columns]
+    summary: dict[str, Any] = {"classes": [{"name": names[i]} | per_class[i] for i in listed]}
+    return summary | ({"confusion": total.tolist()} if square else {})
 
 
-def _worst_classes(f1: Array, support: Array, most: int) -> list[int]:
-    """Return the `most` classes with the lowest f1 among those with support; among equals, larger support first."""
+def _worst_classes(f1: Array, support: Array, count: int) -> list[int]:
+    """Return the `count` classes with the lowest f1 among the classes with support; on a tie, larger support first."""
     order = np.lexsort((-support, f1))
-    return [int(i) for i in order if support[i]][:most]
+    return [int(i) for i in order if support[i]][:count]
 
 
 def format_class_table(summary: dict[str, Any], classes: int) -> str:
@@ -161,22 +160,22 @@ def format_class_table(summary: dict[str, Any], classes: int) -> str:
     listed = summary.get("classes")
     if not listed:
         return ""
-    every, confusion = classes <= MAX_SHOWN, summary.get("confusion")
-    if every:
-        chosen = list(range(len(listed)))
+    show_all, confusion = classes <= MAX_SHOWN, summary.get("confusion")
+    if show_all:
+        shown = list(range(len(listed)))
     else:
-        f1, support = (np.array([one[key] for one in listed]) for key in ("f1", "support"))
-        chosen = _worst_classes(f1, support, WORST_SHOWN)
+        f1, support = (np.array([entry[key] for entry in listed]) for key in ("f1", "support"))
+        shown = _worst_classes(f1, support, WORST_SHOWN)
     rows = [["class", "precision", "recall", "f1", "support", *["mostly taken for"] * (confusion is not None)]]
-    for i in chosen:
-        one = listed[i]
-        figures = [f"{one[key]:.4f}" for key in ("precision", "recall", "f1")]
+    for i in shown:
+        entry = listed[i]
+        cells = [f"{entry[key]:.4f}" for key in ("precision", "recall", "f1")]
         taken_for = [_most_confused_with(confusion[i], i, listed)] if confusion is not None else []
-        rows.append([shorten_name(one["name"]), *figures, f"{one['support']:,}", *taken_for])
+        rows.append([shorten_name(entry["name"]), *cells, f"{entry['support']:,}", *taken_for])
     widths = [max(map(len, column)) for column in zip(*(row[:5] for row in rows), strict=True)]
     lines = [_format_row(row, widths) for row in rows]
-    if not every:
-        lines.insert(0, f"  the {counted(len(chosen), 'worst class', 'worst classes')} of {classes:,}, by f1:")
+    if not show_all:
+        lines.insert(0, f"  the {counted(len(shown), 'worst class', 'worst classes')} of {classes:,}, by f1:")
     return "\n".join(lines)
 
 
@@ -188,18 +187,18 @@ def _format_row(row: list[str], widths: list[int]) -> str:
 def _most_confused_with(row: list[int], i: int, listed: list[dict[str, Any]]) -> str:
     """Return the wrong class that was predicted most often, and how often."""
     wrong = [0 if j == i else count for j, count in enumerate(row)]
-    most = max(wrong)
-    return f"{shorten_name(listed[wrong.index(most)]['name'])} ({most:,})" if most else ""
+    largest = max(wrong)
+    return f"{shorten_name(listed[wrong.index(largest)]['name'])} ({largest:,})" if largest else ""
 
 
 def shorten_name(name: str) -> str:
     """Return a class's name for a table: printable, and not too long."""
-    said = printable(name)
-    return said if len(said) <= MAX_NAME_LENGTH else f"{said[: MAX_NAME_LENGTH - 3]}..."
+    text = printable(name)
+    return text if len(text) <= MAX_NAME_LENGTH else f"{text[: MAX_NAME_LENGTH - 3]}..."
 
 
 def escape_mathtext(text: str) -> str:
-    """Return a text as matplotlib has to get it to draw it as it is: a formula is what lies between two $.
+    """Escape a text so that matplotlib draws it literally: matplotlib reads text between two $ as a formula.
 
     >>> escape_mathtext("$ 0 - $ 10")
     '\\\\$ 0 - \\\\$ 10'
@@ -208,7 +207,7 @@ def escape_mathtext(text: str) -> str:
 
 
 def format_regression(record: dict[str, Any], target: str) -> str:
-    """Describe the quantities of an epoch's record; empty if there are none. target: the name of the target's column, or "".
+    """Format the regression metrics of an epoch's record; "" if it has none. target: the name of the target's column, or "".
 
     >>> format_regression({"test_mae": 12.345678, "test_rmse": 20.0, "test_r2": 0.98765}, "price")
     'test price: MAE 12.35, RMSE 20, R2 0.9877'
@@ -222,7 +221,7 @@ def format_regression(record: dict[str, Any], target: str) -> str:
 
 
 def format_amount(value: float | None) -> str:
-    """Return a quantity as text, rounded for reading.
+    """Return a number as text, rounded for reading.
 
     >>> format_amount(1234567.8), format_amount(12.3456), format_amount(None)
     ('1,234,568', '12.35', 'not finite')

@@ -1,4 +1,4 @@
-"""Models from checkpoints, ready to compute: whole, or the part that this rank has in a mesh."""
+"""Restores the model of a checkpoint: the whole model, or this rank's part of it in a mesh."""
 
 from __future__ import annotations
 
@@ -27,14 +27,13 @@ from hpcai.parallel.stages import divide
 
 
 class Restored(NamedTuple):
-    """A checkpoint's model, ready to compute. Any mesh may have written it.
+    """A checkpoint's model, ready to compute. Any mesh may have written the checkpoint.
 
-    model: this rank's part of it. params: for each layer its parameters by name, f32 or f64; not to be written; matrices of a
-    quantised model are functions (nn.layers.Multiply). encoding: what
-    training did to the data: `shape`, `classes`, `scale`, `shift`, `context`, `features` and `class_weights` as in data.Dataset;
-    for tables also `columns`, and `label`, which names the classes or gives the unit of a quantity. identity: the options that
-    make the model, such as layers and width. path, digest: the checkpoint's. mesh: the ranks that share the model; stages: this
-    rank's layers as parallel.pipeline takes them.
+    model: this rank's part of the model. params: each layer's parameters by name, f32 or f64, read-only; the matrices of a
+    quantised model are functions (nn.layers.Multiply). encoding: how training prepared the data: `shape`, `classes`, `scale`,
+    `shift`, `context`, `features` and `class_weights` as in data.Dataset; for tables also `columns`, and `label`, which names the
+    classes or gives the unit of a regression target. identity: the options that define the model, such as layers and width. path,
+    digest: of the checkpoint. mesh: the ranks that share the model. stages: this rank's layers as parallel.pipeline takes them.
     """
 
     model: Model
@@ -60,15 +59,15 @@ class Restored(NamedTuple):
 def restore(
     path: str | CheckpointReader, mesh: Mesh | None = None, model: Model | Callable[[dict[str, Any]], Model] | None = None
 ) -> Restored:
-    """Return the model of a checkpoint. With a mesh collective; all its ranks get the same checkpoint.
+    """Return the model of a checkpoint. Collective with a mesh; all its ranks get the same checkpoint.
 
     Args:   path: a run's folder, a folder of checkpoints, or a checkpoint (step-N); or the URL of one of these. Of several
                 checkpoints the newest complete one is read. Or a checkpoint that was opened, on all ranks.
-            mesh: the ranks that share the model, by data, tensors and stages. None: this process has all of it, without MPI.
-            model: the whole model, where it was none of hpcai's own, or a function of the encoding that returns it.
+            mesh: the ranks that share the model, by data, tensors and stages. None: this process has the whole model, without MPI.
+            model: the whole model, if it is not one of hpcai's own; or a function that returns it for the encoding.
     Raises: CheckpointError if there is no checkpoint, it is damaged, or has another model; UsageError if the model cannot be
             divided as the mesh says. On all ranks alike.
-    Cost:   a rank reads its own part alone; of a quantised model all levels.
+    Cost:   a rank reads only its own part, but all levels of a quantised model.
     """
     mesh = mesh or meshes.mesh(threads.alone(), meshes.Sizes())
     source = (
@@ -96,7 +95,7 @@ def restore(
 
 
 def _restore_quantised(source: CheckpointReader, whole: Model, encoding: dict[str, Any], mesh: Mesh) -> Restored:
-    """Return this rank's part of a quantised model, for which it reads all levels. Raises: UsageError, CheckpointError."""
+    """Return this rank's part of a quantised model. Every rank reads all levels. Raises: UsageError, CheckpointError."""
     identity = source.meta["identity"]
     x = np.zeros((1, *encoding["shape"]), np.int64 if encoding["context"] else np.float32)
     stages, _ = divide(whole, mesh, x, np.dtype(np.float32))
@@ -106,26 +105,26 @@ def _restore_quantised(source: CheckpointReader, whole: Model, encoding: dict[st
 
 
 def _find_newest(path: str) -> tuple[Any, str, dict[str, Any]]:
-    found = finding.newest(path)
-    return found.place, found.name, found.manifest
+    newest = finding.newest(path)
+    return newest.place, newest.name, newest.manifest
 
 
 def _build_model(source: CheckpointReader, identity: dict[str, Any], encoding: dict[str, Any], mesh: Mesh) -> Model:
-    """Return the whole model, or this rank's tensor-parallel part of it, from the options that made it."""
+    """Build the whole model, or this rank's tensor-parallel part of it, from the options in the checkpoint."""
     if encoding["own_model"]:
         raise CheckpointError(f"{source.path} has {identity['model']}, a model that is not hpcai's own; give that model too")
     inputs = (encoding["features"],) if encoding["features"] else tuple(encoding["shape"])
-    made = table.build(SimpleNamespace(**identity), inputs, encoding["classes"], tensor.split(mesh.tp))
+    model = table.build(SimpleNamespace(**identity), inputs, encoding["classes"], tensor.split(mesh.tp))
     weights = encoding["class_weights"]
-    return made if weights is None else made._replace(loss=losses.softmax_cross_entropy(weights))
+    return model if weights is None else model._replace(loss=losses.softmax_cross_entropy(weights))
 
 
 def _read_parameters(source: CheckpointReader, model: Model, whole: Model, dtype: np.dtype) -> Array:
     """Return the parameters of `model`, a part of `whole`, from the checkpoint. Raises: CheckpointError."""
-    mine = FlatLayout(model.layout.size, tuple(boxes.part(*one) for one in models.pieces(model, whole)))
+    local = FlatLayout(model.layout.size, tuple(boxes.part(*piece) for piece in models.pieces(model, whole)))
     shapes = {name: tuple(shape) for name, shape in source.meta["identity"]["parameters"]}
-    if other := next((part.name for part in mine.parts if shapes.get(part.name) != part.shape), None):
-        raise CheckpointError(f"{source.path} has no parameter {other} as model {whole.name} has it")
-    flat = np.zeros(mine.size, dtype)
-    format.fill(flat, "params", mine, [slice(0, mine.size)], source)
+    if mismatch := next((part.name for part in local.parts if shapes.get(part.name) != part.shape), None):
+        raise CheckpointError(f"{source.path} has no parameter {mismatch} as model {whole.name} has it")
+    flat = np.zeros(local.size, dtype)
+    format.fill(flat, "params", local, [slice(0, local.size)], source)
     return flat

@@ -1,4 +1,4 @@
-"""Models of rows, such as classifiers: requests that wait are computed together."""
+"""Dynamic batching for models of rows, such as classifiers: waiting requests are computed in one batch."""
 
 from __future__ import annotations
 
@@ -10,13 +10,15 @@ import numpy as np
 from hpcai.core.xp import Array
 
 MAX_BATCH_ROWS = 1024
-"""Rows that are computed together; a longer request is computed in several steps."""
+"""The most rows in a batch. A longer request takes several steps."""
 
 
 class RowModel(NamedTuple):
-    """A model of rows, for HTTP. read(inputs): returns the rows in a request's arrays, or raises DataError. inputs, outputs:
-    descriptions of the arrays that a request has, and its answer. classes: their names, in the order of probabilities.
-    unseen(inputs): returns texts of columns that training had not.
+    """A model of rows as the HTTP routes see it.
+
+    read(inputs): returns the rows in a request's arrays, or raises DataError. inputs, outputs: the metadata of the arrays of a
+    request and of a response. classes: their names, in the order of the probabilities. unseen(inputs): returns, by column, the
+    categories that the training data did not have.
     """
 
     name: str
@@ -34,16 +36,14 @@ def tensor_metadata(name: str, datatype: str, *shape: int) -> dict[str, Any]:
 
 
 class RowRequest(NamedTuple):
-    """A request for outputs of rows. outputs: the names of those that are wanted; none: all."""
+    """A request for the outputs of some rows. outputs: the names of the requested outputs; empty means all."""
 
     rows: Array
     outputs: Collection[str] = ()
 
 
 class RowOutput(NamedTuple):
-    """The answer to a request: arrays by name, with a row for each of the request's rows. Of an output that is not wanted only
-    `_finiteness` is left.
-    """
+    """The outputs of a request by name, a row for each input row. Outputs that were not requested hold only `_finiteness`."""
 
     id: int
     outputs: Mapping[str, Array]
@@ -61,40 +61,40 @@ class RowEngine:
     used = free = 0
 
     def __init__(self, compute: Callable[[Array], Mapping[str, Array]]):
-        self.compute, self._waiting, self._wanted = compute, dict[int, Array](), dict[int, Collection[str]]()
+        self.compute, self._waiting, self._requested = compute, dict[int, Array](), dict[int, Collection[str]]()
         self._done = dict[int, list[Mapping[str, Array]]]()
 
     @property
     def busy(self) -> bool:
-        """Whether requests wait."""
+        """Whether a request is waiting."""
         return bool(self._waiting)
 
-    def submit(self, id: int, asked: RowRequest | Array) -> None:
-        """Take a request; rows alone ask for all outputs."""
-        rows, outputs = asked if isinstance(asked, RowRequest) else (asked, ())
-        self._waiting[id], self._wanted[id], self._done[id] = rows, outputs, []
+    def submit(self, id: int, request: RowRequest | Array) -> None:
+        """Add a request. A plain array of rows requests all outputs."""
+        rows, outputs = request if isinstance(request, RowRequest) else (request, ())
+        self._waiting[id], self._requested[id], self._done[id] = rows, outputs, []
 
     def cancel(self, id: int) -> None:
-        """Forget a request."""
-        for one in (self._waiting, self._wanted, self._done):
-            one.pop(id, None)
+        """Drop a request."""
+        for by_id in (self._waiting, self._requested, self._done):
+            by_id.pop(id, None)
 
     def step(self) -> list[RowOutput]:
-        """Compute the next rows, of as many requests as fit, and return what is complete."""
-        taken, room = dict[int, Array](), MAX_BATCH_ROWS
-        for number, x in self._waiting.items():
-            if room:
-                taken[number] = x[:room]
-                room -= len(taken[number])
-        outputs, at = self.compute(np.concatenate([*taken.values()])), 0
-        complete = list[RowOutput]()
-        for number, x in taken.items():
-            wanted, mine = self._wanted[number] or outputs, {name: y[at : at + len(x)] for name, y in outputs.items()}
-            self._done[number].append({name: y if name in wanted else _finiteness(y) for name, y in mine.items()})
-            at += len(x)
-            self._waiting[number] = self._waiting[number][len(x) :]
-            if not len(self._waiting[number]):
-                parts = self._done[number]
-                complete.append(RowOutput(number, {name: np.concatenate([one[name] for one in parts]) for name in outputs}))
-                self.cancel(number)
-        return complete
+        """Compute one batch with the rows of as many requests as fit, and return the outputs of finished requests."""
+        batch, budget = dict[int, Array](), MAX_BATCH_ROWS
+        for id, x in self._waiting.items():
+            if budget:
+                batch[id] = x[:budget]
+                budget -= len(batch[id])
+        outputs, offset = self.compute(np.concatenate([*batch.values()])), 0
+        finished = list[RowOutput]()
+        for id, x in batch.items():
+            requested, sliced = self._requested[id] or outputs, {name: y[offset : offset + len(x)] for name, y in outputs.items()}
+            self._done[id].append({name: y if name in requested else _finiteness(y) for name, y in sliced.items()})
+            offset += len(x)
+            self._waiting[id] = self._waiting[id][len(x) :]
+            if not len(self._waiting[id]):
+                parts = self._done[id]
+                finished.append(RowOutput(id, {name: np.concatenate([part[name] for part in parts]) for name in outputs}))
+                self.cancel(id)
+        return finished

@@ -1,4 +1,4 @@
-"""What is to be predicted: any data that training takes, in the form that the checkpoint's model takes, in parts."""
+"""Reads any training data format in parts, encoded for a restored model."""
 
 from __future__ import annotations
 
@@ -24,59 +24,61 @@ from hpcai.inference.model import Restored
 from hpcai.inference.tokens import load_tokenizer
 
 PART_SIZE = 1 << 13
-"""The samples of a part, unless it is a table's; of a text, the bytes."""
+"""The number of samples in a part; for text, the number of tokens. A CSV file is cut by its own reader."""
 
 Subset = Literal["all", "test", "train"]
-"""All rows, or those that training on this data kept for testing, or the others, from which it learned."""
+"""All rows, the rows that training on this data held out for testing, or the rows that it trained on."""
 
 
 class PartedData(NamedTuple):
-    """parts: yields what reads each part, in order, the same on all ranks. identity: tells this data from other data, as JSON.
-    numbered: whether parts have the numbers of their rows. bytes_a_token: of a text, their mean.
+    """Data that is read part by part.
+
+    parts: yields the function that reads each part, in the same order on all ranks. identity: distinguishes this data from other
+    data, as JSON. numbered: whether parts carry their row numbers. bytes_per_token: the mean, for text.
     """
 
     parts: Callable[[], Iterator[ReadChunk]]
     identity: Any = None
     numbered: bool = False
-    bytes_a_token: float = 1.0
+    bytes_per_token: float = 1.0
 
 
 class RowSelection(NamedTuple):
-    """The rows that are asked for. labelled: whether to read labels, if there are any; folder: of data files."""
+    """The rows to read. labelled: whether to read labels, if there are any. folder: of data files."""
 
-    which: Subset = "all"
+    subset: Subset = "all"
     labelled: bool = True
     folder: str | None = None
 
 
-def open_data(data: Any, restored: Restored, wanted: RowSelection) -> PartedData:
-    """Return the rows of some data for a model.
+def open_data(data: Any, restored: Restored, selection: RowSelection) -> PartedData:
+    """Open some data for a model.
 
     Args:   data: the name of a data set, as --data of training takes it; or arrays: x, or a pair (x, y). x may be a
             DataFrame.
     Raises: UsageError for an unknown name, or another kind of data than the model's; DataError for data that is absent, damaged,
-            or does not fit, which names the column or array.
+            or does not fit; the message names the column or array.
     """
     if not isinstance(data, str):
         x, y = data if isinstance(data, tuple) and len(data) == 2 else (data, None)
         if restored.encoding.get("columns") and is_frame(x):
-            return PartedData(_open_frame(x, y, restored, wanted))
+            return PartedData(_open_frame(x, y, restored, selection))
         named = {"x": as_samples("data", x, restored.encoding)}
         named |= {} if y is None else {"y": as_array("data", "y", y)}
-        return PartedData(_split_into_parts(*_open_arrays("data", named, restored, wanted), restored))
-    spec, folder = sources.with_kind(data, "csv") or data, Path(wanted.folder) if wanted.folder else None
-    found, kind = data_files(data, wanted.folder), spec.partition(":")[0]
+        return PartedData(_split_into_parts(*_open_arrays("data", named, restored, selection), restored))
+    spec, folder = sources.with_kind(data, "csv") or data, Path(selection.folder) if selection.folder else None
+    paths, kind = data_files(data, selection.folder), spec.partition(":")[0]
     _require_kind(kind, restored)
-    identity = [spec, wanted.which, wanted.labelled, [_file_identity(path) for path in found]]
+    identity = [spec, selection.subset, selection.labelled, [_file_identity(path) for path in paths]]
     if kind == "csv":
-        cut = [csv_text.BLOCK_CHARS, csv_text.BLOCK_DIVISOR]  # parts that an earlier version of hpcai left may be others
-        return PartedData(_open_table(found[0], restored, wanted), identity + cut, wanted.which != "all")
+        cut = [csv_text.BLOCK_CHARS, csv_text.BLOCK_DIVISOR]  # an earlier version of hpcai may have cut the parts differently
+        return PartedData(_open_table(paths[0], restored, selection), identity + cut, selection.subset != "all")
     if kind == "text":
-        return _open_text(found[0], restored, wanted)._replace(identity=identity)
+        return _open_text(paths[0], restored, selection)._replace(identity=identity)
     if kind in _OPENERS:
-        count, take = _OPENERS[kind](found[0], restored, wanted)
+        count, take = _OPENERS[kind](paths[0], restored, selection)
     else:
-        count, take = _open_images(sources.load(spec, folder), restored, wanted)
+        count, take = _open_images(sources.load(spec, folder), restored, selection)
     return PartedData(_split_into_parts(count, take, restored), identity)
 
 
@@ -86,12 +88,12 @@ def data_files(data: str, folder: str | None) -> list[Path]:
 
 
 Take = Callable[[Array], tuple[Array, Array | None]]
-"""Returns (x, target) of the samples with these numbers; see applied.Part."""
+"""Returns (x, target) of the samples with these indices; see data/table/apply.py."""
 
 
 def _file_identity(path: Path) -> list[Any]:
-    about = path.stat()
-    return [str(path.absolute()), about.st_size, about.st_mtime_ns]
+    stat = path.stat()
+    return [str(path.absolute()), stat.st_size, stat.st_mtime_ns]
 
 
 def _require_kind(kind: str, restored: Restored) -> None:
@@ -112,72 +114,74 @@ def _split_into_parts(count: int, take: Take, restored: Restored) -> Callable[[]
     return lambda: (partial(read, begin) for begin in range(0, count, size))
 
 
-def _open_table(path: Path, restored: Restored, wanted: RowSelection) -> Callable[[], Iterator[ReadChunk]]:
+def _open_table(path: Path, restored: Restored, selection: RowSelection) -> Callable[[], Iterator[ReadChunk]]:
     encoding = restored.encoding
     if encoding["label"] is None or encoding["columns"] is None:
         raise CheckpointError(f"{restored.path} does not describe the columns of its data, which were too many")
-    table = Table(path, encoding, wanted.labelled)
-    if wanted.which == "all":
+    table = Table(path, encoding, selection.labelled)
+    if selection.subset == "all":
         return table.parts
     lengths = table.lengths()
-    kept, begins = _selected_rows(sum(lengths), wanted), [0, *itertools.accumulate(lengths)]
+    selected, begins = _selected_rows(sum(lengths), selection), [0, *itertools.accumulate(lengths)]
 
     def parts() -> Iterator[ReadChunk]:
         for begin, end, read in zip(begins, begins[1:], table.parts(), strict=False):
-            numbers = kept[np.searchsorted(kept, begin) : np.searchsorted(kept, end)]
+            numbers = selected[np.searchsorted(selected, begin) : np.searchsorted(selected, end)]
             yield partial(_read_selected, read, numbers - begin, numbers)
 
     return parts
 
 
-def _open_frame(frame: Any, y: Any, restored: Restored, wanted: RowSelection) -> Callable[[], Iterator[ReadChunk]]:
+def _open_frame(frame: Any, y: Any, restored: Restored, selection: RowSelection) -> Callable[[], Iterator[ReadChunk]]:
     """Return the rows of a DataFrame for a model of a table. y: labels that are not among its columns."""
     encoding, rows = restored.encoding, len(frame)
-    by_place = getattr(frame, "iloc", frame)  # pandas looks for labels otherwise, if the index has fractions
-    target = None if y is None or not wanted.labelled else _encode_targets("data", as_array("data", "y", y).reshape(-1), encoding)
+    by_position = getattr(frame, "iloc", frame)  # without iloc pandas slices a float index by label
+    target = (
+        None if y is None or not selection.labelled else _encode_targets("data", as_array("data", "y", y).reshape(-1), encoding)
+    )
     if target is not None and len(target) != rows:
         raise DataError(f"data: x has {counted(rows, 'row')} and y {len(target):,}; expected one y for each row")
 
     def read(begin: int) -> Chunk:
-        part = frame_chunk("data", by_place[begin : begin + PART_SIZE], encoding, wanted.labelled and y is None, begin)
+        part = frame_chunk("data", by_position[begin : begin + PART_SIZE], encoding, selection.labelled and y is None, begin)
         return part if target is None else part._replace(take=lambda index: (part.take(index)[0], target[begin + index]))
 
     return lambda: (partial(read, begin) for begin in range(0, rows, PART_SIZE))
 
 
-def _selected_rows(rows: int, wanted: RowSelection) -> Array:
-    """Return the numbers of the rows that training kept for testing, or of the others, in order."""
-    return np.sort(hold_out(rows)[wanted.which == "test"])
+def _selected_rows(rows: int, selection: RowSelection) -> Array:
+    """Return the sorted numbers of the test rows or of the training rows."""
+    return np.sort(hold_out(rows)[selection.subset == "test"])
 
 
 def _read_selected(read: ReadChunk, index: Array, numbers: Array) -> Chunk:
-    """Read a part, and return only the rows `index` of it, which have these numbers in the data."""
+    """Read a part, and return only its rows `index`. numbers: of these rows in the whole data."""
     part = read()
-    return Chunk(len(index), lambda some: part.take(index[some]), part.unseen, numbers)
+    return Chunk(len(index), lambda chosen: part.take(index[chosen]), part.unseen, numbers)
 
 
-def _open_images(dataset: Dataset, restored: Restored, wanted: RowSelection) -> tuple[int, Take]:
+def _open_images(dataset: Dataset, restored: Restored, selection: RowSelection) -> tuple[int, Take]:
     """Return the rows of a data set whose labels are the classes' numbers: digits or MNIST."""
-    sides = ("train", "test") if wanted.which == "all" else (wanted.which,)
+    sides = ("train", "test") if selection.subset == "all" else (selection.subset,)
     named = {key: np.concatenate([getattr(dataset, f"{key}_{side}") for side in sides]) for key in "xy"}
     named["x"] = named["x"].reshape(-1, *dataset.shape)
-    return _open_arrays(dataset.name, named, restored, wanted)
+    return _open_arrays(dataset.name, named, restored, selection)
 
 
-def _open_npz(path: Path, restored: Restored, wanted: RowSelection) -> tuple[int, Take]:
-    found = npz.read(path, (npz.UNSPLIT, ("x",), npz.SPLIT, npz.SPLIT_SHORT))
-    if "x_train" in found:
-        sides = ("train", "test") if wanted.which == "all" else (wanted.which,)
-        found = {key: np.concatenate([found[f"{key}_{side}"] for side in sides]) for key in "xy"}
-    elif wanted.which != "all":
-        kept = _selected_rows(len(found["x"]), wanted)
-        found = {key: array[kept] for key, array in found.items()}
-    return _open_arrays(f"npz:{path}", found, restored, wanted)
+def _open_npz(path: Path, restored: Restored, selection: RowSelection) -> tuple[int, Take]:
+    named = npz.read(path, (npz.UNSPLIT, ("x",), npz.SPLIT, npz.SPLIT_SHORT))
+    if "x_train" in named:
+        sides = ("train", "test") if selection.subset == "all" else (selection.subset,)
+        named = {key: np.concatenate([named[f"{key}_{side}"] for side in sides]) for key in "xy"}
+    elif selection.subset != "all":
+        selected = _selected_rows(len(named["x"]), selection)
+        named = {key: array[selected] for key, array in named.items()}
+    return _open_arrays(f"npz:{path}", named, restored, selection)
 
 
-def _open_arrays(name: str, found: dict[str, Array], restored: Restored, wanted: RowSelection) -> tuple[int, Take]:
+def _open_arrays(name: str, named: dict[str, Array], restored: Restored, selection: RowSelection) -> tuple[int, Take]:
     """Return samples x and maybe their labels y. Raises: DataError for arrays that do not fit the model."""
-    encoding, x = restored.encoding, found["x"]
+    encoding, x = restored.encoding, named["x"]
     shape = tuple(encoding["shape"])
     if x.ndim < 1 or (x.shape[1:] or (1,)) != shape or x.dtype.kind not in "buif":
         raise DataError(f"{name}: x is {x.dtype} of shape {x.shape}; the model takes numbers, (n, {', '.join(map(str, shape))})")
@@ -187,15 +191,15 @@ def _open_arrays(name: str, found: dict[str, Array], restored: Restored, wanted:
         )
     arrays.require_scale(f"{name}: x", x, encoding["scale"], encoding)
     target = None
-    if "y" in found and wanted.labelled:
-        arrays.check_pair(name, found, least=0)
-        target = _encode_targets(name, found["y"].reshape(-1), encoding)
+    if "y" in named and selection.labelled:
+        arrays.check_pair(name, named, least=0)
+        target = _encode_targets(name, named["y"].reshape(-1), encoding)
     rows = arrays.flat_rows(name, "x", x)
-    how = Dataset(name, rows, rows, rows, rows, shape, 0, encoding["scale"], encoding["shift"])
+    dataset = Dataset(name, rows, rows, rows, rows, shape, 0, encoding["scale"], encoding["shift"])
 
     def take(index: Array) -> tuple[Array, Array | None]:
-        room = np.empty((len(index), rows.shape[1]), restored.dtype)
-        return batch_into(room, rows, index, how), None if target is None else target[index]
+        buffer = np.empty((len(index), rows.shape[1]), restored.dtype)
+        return batch_into(buffer, rows, index, dataset), None if target is None else target[index]
 
     return len(rows), take
 
@@ -208,26 +212,28 @@ def _encode_targets(name: str, y: Array, encoding: dict[str, Any]) -> Array:
         raise DataError(f"{name}: y: {error}") from None
 
 
-def _open_svmlight(path: Path, restored: Restored, wanted: RowSelection) -> tuple[int, Take]:
+def _open_svmlight(path: Path, restored: Restored, selection: RowSelection) -> tuple[int, Take]:
     cells, starts, labels = svmlight.matrix(path)
     features = restored.encoding["features"]
     if len(cells) and int(cells.max() >> 32) >= features:
         raise DataError(f"{path} has feature {int(cells.max() >> 32):,}; the model knows those below {features:,}")
-    target = _encode_targets(str(path), labels, restored.encoding) if wanted.labelled else None
-    kept = np.arange(len(labels)) if wanted.which == "all" else _selected_rows(len(labels), wanted)
-    rows = SparseRows(CsrMatrix(cells, starts, labels), kept)
-    return len(kept), lambda index: (rows.take(index)[0], None if target is None else target[kept[index]])
+    target = _encode_targets(str(path), labels, restored.encoding) if selection.labelled else None
+    selected = np.arange(len(labels)) if selection.subset == "all" else _selected_rows(len(labels), selection)
+    rows = SparseRows(CsrMatrix(cells, starts, labels), selected)
+    return len(selected), lambda index: (rows.take(index)[0], None if target is None else target[selected[index]])
 
 
-def _open_text(path: Path, restored: Restored, wanted: RowSelection) -> PartedData:
-    known, context = load_tokenizer(restored.path, restored.encoding["classes"]), restored.encoding["context"]
+def _open_text(path: Path, restored: Restored, selection: RowSelection) -> PartedData:
+    tokenizer, context = load_tokenizer(restored.path, restored.encoding["classes"]), restored.encoding["context"]
     content = text.content(path)
-    cut = text.first_test_byte(content, known)
-    content = {"all": content, "train": content[:cut], "test": content[cut:]}[wanted.which]
-    found = text.encoded(path, content, known)
-    count = max(0, len(found) - 1) // context
-    each = len(content) / max(1, len(found))
-    return PartedData(_split_into_parts(count, lambda index: windows(found, index, context), restored), bytes_a_token=each)
+    cut = text.first_test_byte(content, tokenizer)
+    content = {"all": content, "train": content[:cut], "test": content[cut:]}[selection.subset]
+    tokens = text.encoded(path, content, tokenizer)
+    count = max(0, len(tokens) - 1) // context
+    bytes_per_token = len(content) / max(1, len(tokens))
+    return PartedData(
+        _split_into_parts(count, lambda index: windows(tokens, index, context), restored), bytes_per_token=bytes_per_token
+    )
 
 
 _OPENERS = {"npz": _open_npz, "svmlight": _open_svmlight}

@@ -1,8 +1,8 @@
-"""The choice of the next token from the scores of all.
+"""Sampling of the next token from the scores of all tokens.
 
 A token is drawn by a race: each gets a random time, exponentially distributed with its probability as rate, and the first wins.
-The times depend on the request's seed and the position alone, so no other request changes a text. On another mesh, where scores
-differ by rounding, it changes only where the first two are as good as equal, as with greedy choices.
+The times depend only on the request's seed and the position, so no other request changes a text. On another mesh the scores
+differ by rounding; the text then changes only if the two best tokens are nearly tied, as with greedy decoding.
 """
 
 from __future__ import annotations
@@ -23,10 +23,11 @@ SAMPLE_TEMPERATURE = 0.8
 
 
 class SamplingParams(NamedTuple):
-    """How to choose. temperature: scores are divided by it; 0: the token with the highest score.
+    """How to draw a token.
 
-    top_k: only so many tokens with the highest scores take part; 0: all. top_p: only the likeliest whose probabilities together
-    reach it. Tokens that score like the last of them take part too.
+    temperature: the scores are divided by it; 0 takes the token with the highest score. top_k: draw only from the k tokens with
+    the highest scores; 0 means all. top_p: draw only from the likeliest tokens whose probabilities add up to p. Tokens that tie
+    with the last of them count too.
     """
 
     temperature: float = 0.0
@@ -35,28 +36,28 @@ class SamplingParams(NamedTuple):
     seed: int = 0
 
 
-def sample_tokens(scores: Array, tastes: Sequence[SamplingParams], positions: Sequence[int]) -> tuple[Array, Array]:
-    """Return a token for each row of scores, and the logarithm of its probability at temperature 1. positions: the tokens'."""
+def sample_tokens(scores: Array, row_params: Sequence[SamplingParams], positions: Sequence[int]) -> tuple[Array, Array]:
+    """Return a token for each row of scores, and its log probability at temperature 1. positions: of the new tokens."""
     tokens = scores.argmax(1)
-    for i, (taste, position) in enumerate(zip(tastes, positions, strict=True)):
-        if taste.temperature > 0:
-            tokens[i] = draw_token(scores[i], taste, position)
+    for i, (params, position) in enumerate(zip(row_params, positions, strict=True)):
+        if params.temperature > 0:
+            tokens[i] = draw_token(scores[i], params, position)
     top = ops.row_max_into(np.empty(len(scores), scores.dtype), scores)
     sums, picked = np.empty((2, len(scores)))
     ops.exponentials_into(np.empty_like(scores), sums, picked, scores, top, tokens)
     return tokens, picked - np.log(sums)
 
 
-def draw_token(scores: Array, taste: SamplingParams, position: int) -> int:
+def draw_token(scores: Array, params: SamplingParams, position: int) -> int:
     """Return the token that wins the race for this position."""
-    p = np.exp((scores - scores.max()) / np.float64(taste.temperature))
-    if 0 < taste.top_k < len(p):
-        p[p < np.partition(p, -taste.top_k)[-taste.top_k]] = 0
-    if taste.top_p < 1:
-        falling = np.sort(p)[::-1]
-        last = np.searchsorted(np.cumsum(falling), taste.top_p * p.sum())
-        p[p < falling[min(last, len(p) - 1)]] = 0
-    times = random.generator(taste.seed, position).standard_exponential(len(p))
+    p = np.exp((scores - scores.max()) / np.float64(params.temperature))
+    if 0 < params.top_k < len(p):
+        p[p < np.partition(p, -params.top_k)[-params.top_k]] = 0
+    if params.top_p < 1:
+        descending = np.sort(p)[::-1]
+        last = np.searchsorted(np.cumsum(descending), params.top_p * p.sum())
+        p[p < descending[min(last, len(p) - 1)]] = 0
+    times = random.generator(params.seed, position).standard_exponential(len(p))
     return int((p / np.maximum(times, np.finfo(np.float64).tiny)).argmax())
 
 

@@ -1,14 +1,14 @@
-"""Who is computed when: requests wait, get a slot and pages of the cache, and give their next tokens to each pass.
+"""Continuous batching: a request waits, gets a slot and pages of the KV cache, and then adds tokens to the batches.
 
-Every rank decides this for itself from the same calls, so ranks need not talk about it. A request is let in when all the pages
-that it can need are free. So it always ends, and none is ever put out to be computed again.
+Every rank schedules for itself from the same calls, so the ranks need not communicate about it. A request is admitted when all
+pages that it can need are free. So it always finishes, and is never preempted and recomputed.
 """
 
 from __future__ import annotations
 
 import itertools
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
 import numpy as np
@@ -18,89 +18,95 @@ from hpcai.inference.sampling import SamplingParams
 from hpcai.ops.packed import PAGE
 
 
-class Text:
-    """A request that is under way. tokens: of the prompt and of the answer; done: how many of them have been in a pass."""
+class Sequence:
+    """A request in the engine.
 
-    def __init__(self, id: int, prompt: Sequence[int], most: int, taste: SamplingParams, stop: Sequence[tuple[int, ...]]):
-        self.id, self.taste, self.stop = id, taste, stop
-        self.tokens, self.done, self.given, self.most = list(prompt), 0, 0, most
+    tokens: the prompt, then the output. computed: how many of them have been in a batch. generated: the length of the output.
+    """
+
+    def __init__(
+        self, id: int, prompt: Iterable[int], max_tokens: int, params: SamplingParams, stop: Collection[tuple[int, ...]]
+    ):
+        self.id, self.params, self.stop, self.max_tokens = id, params, stop, max_tokens
+        self.tokens, self.computed, self.generated = list(prompt), 0, 0
         self.slot, self.pages = -1, list[int]()
 
     @property
-    def length(self) -> int:
-        """How many positions of the cache it needs at most. The last token needs none, as nothing comes after it."""
-        return len(self.tokens) - self.given + self.most - 1
+    def cache_length(self) -> int:
+        """The most positions of the cache that the sequence needs. The last token needs none, as nothing follows it."""
+        return len(self.tokens) - self.generated + self.max_tokens - 1
 
-    def add(self, token: int) -> str:
-        """Take the next token. Return why the text ends with it: "stop", "length" or ""."""
+    def append(self, token: int) -> str:
+        """Add the next token. Return the finish reason: "stop", "length", or "" if the sequence continues."""
         self.tokens.append(token)
-        self.given += 1
-        if any(len(end) <= self.given and tuple(self.tokens[-len(end) :]) == end for end in self.stop):
+        self.generated += 1
+        if any(len(end) <= self.generated and tuple(self.tokens[-len(end) :]) == end for end in self.stop):
             return "stop"
-        return "length" if self.given == self.most else ""
+        return "length" if self.generated == self.max_tokens else ""
 
 
 class ScheduledBatch(NamedTuple):
-    """The rows of one pass, and the texts that get a next token from it, in the order of `rows.ends`."""
+    """The rows of one forward pass, and the sequences that get their next token from it, in the order of `rows.ends`."""
 
     rows: TokenBatch
-    texts: list[Text]
+    sequences: list[Sequence]
 
 
 class Scheduler:
-    """The texts that wait and those that are under way, in `groups` of which one has its turn at a time.
+    """The waiting and the running sequences. The running ones form `groups` groups, which take turns.
 
-    slots: how many texts may be under way. pages: of the cache. longest: pages of a whole context. most_rows: of a pass.
+    slots: how many sequences may run. pages: of the cache. context_pages: of a whole context. max_rows: of a batch.
     """
 
-    def __init__(self, slots: int, pages: int, longest: int, most_rows: int, groups: int):
-        self.waiting = deque[Text]()
-        self.under_way: dict[int, Text] = {}
+    def __init__(self, slots: int, pages: int, context_pages: int, max_rows: int, groups: int):
+        self.waiting = deque[Sequence]()
+        self.running: dict[int, Sequence] = {}
         self.free_slots, self.free_pages = list(reversed(range(slots))), list(reversed(range(pages)))
-        self.tables = np.zeros((slots, longest), np.int32)
-        self.most_rows, self.groups = most_rows, groups
+        self.tables = np.zeros((slots, context_pages), np.int32)
+        self.max_rows, self.groups = max_rows, groups
         self.turns = itertools.cycle(range(groups))
 
     def remove(self, id: int) -> None:
-        """Forget a text and free what it has."""
-        if text := self.under_way.pop(id, None):
-            self.free_slots.append(text.slot)
-            self.free_pages += reversed(text.pages)
+        """Drop a sequence, and free its slot and pages."""
+        if sequence := self.running.pop(id, None):
+            self.free_slots.append(sequence.slot)
+            self.free_pages += reversed(sequence.pages)
         else:
-            self.waiting = deque(one for one in self.waiting if one.id != id)
+            self.waiting = deque(other for other in self.waiting if other.id != id)
 
-    def next(self) -> ScheduledBatch:
-        """Return the next pass, which may be empty: one row for each text that has begun to answer, then parts of prompts."""
-        self._let_in()
+    def schedule(self) -> ScheduledBatch:
+        """Return the next batch, which may be empty: one row for each decoding sequence, then chunks of prompts (prefill)."""
+        self._admit()
         turn = next(self.turns)
-        texts = [one for one in self.under_way.values() if one.slot % self.groups == turn]
-        answering = [one for one in texts if len(one.tokens) - one.done == 1]
-        rows, taken = self.most_rows, list[tuple[Text, int]]()
-        for text in itertools.chain(answering, (one for one in texts if len(one.tokens) - one.done > 1)):
-            if count := min(rows, len(text.tokens) - text.done):
-                taken.append((text, count))
-                rows -= count
-        return self._pass(taken)
+        group = [sequence for sequence in self.running.values() if sequence.slot % self.groups == turn]
+        decoding = [sequence for sequence in group if len(sequence.tokens) - sequence.computed == 1]
+        prefilling = (sequence for sequence in group if len(sequence.tokens) - sequence.computed > 1)
+        budget, scheduled = self.max_rows, list[tuple[Sequence, int]]()
+        for sequence in itertools.chain(decoding, prefilling):
+            if count := min(budget, len(sequence.tokens) - sequence.computed):
+                scheduled.append((sequence, count))
+                budget -= count
+        return self._batch(scheduled)
 
-    def _let_in(self) -> None:
+    def _admit(self) -> None:
         while self.waiting and self.free_slots:
-            needed = -(-self.waiting[0].length // PAGE)
+            needed = -(-self.waiting[0].cache_length // PAGE)
             if needed > len(self.free_pages):
                 return
-            text = self.waiting.popleft()
-            text.slot, text.pages = self.free_slots.pop(), [self.free_pages.pop() for _ in range(needed)]
-            self.tables[text.slot, :needed] = text.pages
-            self.under_way[text.id] = text
+            sequence = self.waiting.popleft()
+            sequence.slot, sequence.pages = self.free_slots.pop(), [self.free_pages.pop() for _ in range(needed)]
+            self.tables[sequence.slot, :needed] = sequence.pages
+            self.running[sequence.id] = sequence
 
-    def _pass(self, taken: Iterable[tuple[Text, int]]) -> ScheduledBatch:
-        tokens, slots, positions, ends, texts = list[int](), list[int](), list[int](), list[int](), list[Text]()
-        for text, count in taken:
-            tokens += text.tokens[text.done : text.done + count]
-            slots += [text.slot] * count
-            positions += range(text.done, text.done + count)
-            text.done += count
-            if text.done == len(text.tokens):
+    def _batch(self, scheduled: Iterable[tuple[Sequence, int]]) -> ScheduledBatch:
+        tokens, slots, positions, ends, sequences = list[int](), list[int](), list[int](), list[int](), list[Sequence]()
+        for sequence, count in scheduled:
+            tokens += sequence.tokens[sequence.computed : sequence.computed + count]
+            slots += [sequence.slot] * count
+            positions += range(sequence.computed, sequence.computed + count)
+            sequence.computed += count
+            if sequence.computed == len(sequence.tokens):
                 ends.append(len(tokens) - 1)
-                texts.append(text)
-        rows, places, at, last = (np.array(one, np.int64) for one in (tokens, slots, positions, ends))
-        return ScheduledBatch(TokenBatch(rows, places, at, last, self.tables), texts)
+                sequences.append(sequence)
+        columns = [np.array(column, np.int64) for column in (tokens, slots, positions, ends)]
+        return ScheduledBatch(TokenBatch._make([*columns, self.tables]), sequences)

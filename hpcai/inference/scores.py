@@ -1,4 +1,4 @@
-"""The outputs of a restored model, computed by the ranks that share it."""
+"""Scores and predictions of a restored model for samples in the form of the data set."""
 
 from __future__ import annotations
 
@@ -17,21 +17,25 @@ def scores(restored: Restored, x: Array) -> Array:
     as they are, then 0 or 1 for each value of each column of categories.
     """
     rows = _preprocess(restored, np.asarray(x))
-    found = list(restored.predictor.scores(rows))
+    batches = list(restored.predictor.scores(rows))
     comm, outputs = restored.mesh.pp, restored.encoding["classes"] or 1
-    y = np.concatenate(found) if found else np.zeros((len(rows) * (restored.encoding["context"] or 1), outputs), restored.dtype)
+    y = (
+        np.concatenate(batches)
+        if batches
+        else np.zeros((len(rows) * (restored.encoding["context"] or 1), outputs), restored.dtype)
+    )
     return y if comm.size == 1 else comm.broadcast(np.ascontiguousarray(y), comm.size - 1)
 
 
 def class_names(restored: Restored) -> list[str] | None:
-    """Return the names of the classes in the order of the scores; None for quantities."""
+    """Return the names of the classes in the order of the scores; None for regression."""
     classes, label = restored.encoding["classes"], restored.encoding.get("label") or {}
     names = [str(value) for value in label.get("values", [])]
     return names + [str(i) for i in range(len(names), classes)] if classes else None
 
 
 def predictions(restored: Restored, y: Array) -> Array:
-    """Return the label of each row of scores as in the data set, or its quantity in the data's unit: (n,)."""
+    """Return for each row of scores its label as in the data set, or its regression target in the data's unit: (n,)."""
     return decoded(y, restored.encoding["classes"], restored.encoding.get("label"))
 
 
@@ -42,12 +46,12 @@ def _preprocess(restored: Restored, x: Array) -> Array:
     if encoding["context"] or encoding["features"]:
         return np.ascontiguousarray(x, np.int64)
     if x.dtype.kind not in "buif" or x.shape[1:] != shape:
-        wanted = ", ".join(map(str, ("n", *shape)))
-        raise UsageError(f"samples have shape {x.shape} and dtype {x.dtype}; wanted are numbers, ({wanted})")
+        expected = ", ".join(map(str, ("n", *shape)))
+        raise UsageError(f"samples have shape {x.shape} and dtype {x.dtype}; expected numbers, ({expected})")
     if np.isinf(x).any() or ("impute" not in encoding and np.isnan(x).any()):
-        raise UsageError("samples have nan or infinity; wanted are finite numbers, as in training")
+        raise UsageError("samples have nan or infinity; expected finite numbers, as in training")
     if columns:
-        numbers = [one for one in columns if one["kind"] == "number"]
+        numbers = [column for column in columns if column["kind"] == "number"]
         x = np.array(x, np.float64)
         x[:, : len(numbers)] = scale_of(numbers).apply(x[:, : len(numbers)])
     return (x * encoding["scale"] + encoding["shift"]).astype(restored.dtype)

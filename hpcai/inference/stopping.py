@@ -6,10 +6,10 @@ from collections.abc import Sequence
 
 
 class StopChecker:
-    """Passes a text on up to the first of the stop sequences. What may yet become one is held back.
+    """Passes a text through, up to the first stop sequence. An ending that may become a stop sequence is held back.
 
-    >>> stopping = StopChecker(["END"])
-    >>> stopping.add("one E"), stopping.add("two EN"), stopping.add("D three"), stopping.stopped
+    >>> checker = StopChecker(["END"])
+    >>> checker.add("one E"), checker.add("two EN"), checker.add("D three"), checker.stopped
     ('one ', 'Etwo ', '', True)
     """
 
@@ -17,22 +17,22 @@ class StopChecker:
         self.sequences, self.stopped, self._held = sequences, False, ""
 
     def add(self, piece: str) -> str:
-        """Return what is certain to be before a stop sequence. Of several sequences the one that is complete first counts."""
+        """Return the text that certainly precedes any stop sequence. Of several stop sequences the first complete one counts."""
         text = self._held + piece
-        found = [(at + len(one), at) for one in self.sequences if (at := text.find(one)) >= 0]
-        if found:
+        matches = [(start + len(stop), start) for stop in self.sequences if (start := text.find(stop)) >= 0]
+        if matches:
             self.stopped, self._held = True, ""
-            return text[: min(found)[1]]
-        held = max((self._begun(text, one) for one in self.sequences), default=0)
+            return text[: min(matches)[1]]
+        held = max((self._overlap(text, stop) for stop in self.sequences), default=0)
         self._held = text[len(text) - held :]
         return text[: len(text) - held]
 
     def end(self) -> str:
-        """Return what was held back, since nothing follows."""
+        """Return the text that was held back; call this when no more text follows."""
         held, self._held = self._held, ""
         return held
 
     @staticmethod
-    def _begun(text: str, sequence: str) -> int:
-        """How many characters at the end of the text begin this sequence."""
+    def _overlap(text: str, sequence: str) -> int:
+        """Return the length of the longest ending of the text that begins this sequence."""
         return next((n for n in range(min(len(sequence) - 1, len(text)), 0, -1) if text.endswith(sequence[:n])), 0)

@@ -1,4 +1,4 @@
-"""The tokens of a checkpoint's model: bytes, or those of a tokenizer.json that lies beside it."""
+"""The tokenizer of a checkpoint's model: bytes, or a tokenizer.json beside the checkpoint."""
 
 from __future__ import annotations
 
@@ -9,19 +9,17 @@ from hpcai.errors import CheckpointError
 
 
 def load_tokenizer(checkpoint: str, vocabulary: int) -> Tokens:
-    """Return the tokens of a checkpoint's model, which has so many of them: those of the nearest tokenizer.json in its folder,
-    its run's folder or between; else bytes.
+    """Return the tokenizer of a model with `vocabulary` tokens.
 
-    Raises: CheckpointError for a file that is no tokenizer, or a missing one; UsageError if the package tokenizers is missing.
+    This is the nearest tokenizer.json from the checkpoint's folder up to the run's folder; without such a file, bytes.
+    Raises: CheckpointError if the file is needed and missing, or invalid; UsageError if the package tokenizers is missing.
     """
-    found = finding.find_file(checkpoint, FILE)
-    return _byte_tokenizer(checkpoint, vocabulary) if found is None else of_file(found)
+    path = finding.find_file(checkpoint, FILE)
+    return _byte_tokenizer(checkpoint, vocabulary) if path is None else of_file(path)
 
 
 def load_bundled_tokenizer(source: CheckpointReader, vocabulary: int) -> Tokens:
-    """Return the tokens of a checkpoint whose own folder has its tokenizer.json, if it has one. Raises: as `load_tokenizer`;
-    OSError.
-    """
+    """Return the tokenizer.json in the checkpoint's own folder, else bytes. Raises: as `load_tokenizer`; OSError."""
     if FILE not in source.place.files(source.name):
         return _byte_tokenizer(source.path, vocabulary)
     return of_content(source.place.read(source.name, FILE), f"{source.path}/{FILE}")
@@ -30,6 +28,6 @@ def load_bundled_tokenizer(source: CheckpointReader, vocabulary: int) -> Tokens:
 def _byte_tokenizer(checkpoint: str, vocabulary: int) -> Tokens:
     if vocabulary != BYTES.size:
         raise CheckpointError(
-            f"{checkpoint} has a model of {vocabulary:,} tokens, and no {FILE} beside it says which; copy that of its run there"
+            f"{checkpoint} has a model of {vocabulary:,} tokens, and no {FILE} beside it; copy the run's {FILE} there"
         )
     return BYTES

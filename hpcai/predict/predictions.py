@@ -130,5 +130,5 @@ def _merge_parts(parts: Sequence[Any], work: PredictionJob) -> Predictions:
         for name, values in part.unseen.items():
             unseen.setdefault(name, set()).update(values)
     found = {name: sorted(values) for name, values in unseen.items()}
-    figures = summarize([part.tally for part in parts], work.restored, work.given.bytes_a_token)
+    figures = summarize([part.tally for part in parts], work.restored, work.given.bytes_per_token)
     return Predictions({}, figures, found, sum(part.rows for part in parts))

@@ -45,7 +45,7 @@ def pool_counts(tally: Tally, first: Tally) -> Tally:
     return tally._replace(counts=None)
 
 
-def summarize(tallies: Sequence[Tally], restored: Restored, bytes_a_token: float) -> dict[str, Any]:
+def summarize(tallies: Sequence[Tally], restored: Restored, bytes_per_token: float) -> dict[str, Any]:
     """Return the figures of all samples, under the names of a run's summary.json; empty without labels."""
     targets = sum(one.targets for one in tallies)
     if not targets:
@@ -61,7 +61,7 @@ def summarize(tallies: Sequence[Tally], restored: Restored, bytes_a_token: float
     if restored.model.loss.counts:
         found["test_accuracy"] = sum(one.correct for one in tallies) / targets
     if encoding["context"]:
-        return found | {"bits_per_byte": loss / log(2) / bytes_a_token}
+        return found | {"bits_per_byte": loss / log(2) / bytes_per_token}
     counted = [one.counts for one in tallies if one.counts is not None]
     return found | class_metrics(np.sum(counted, axis=0) if counted else None, names)
 

@@ -35,7 +35,7 @@ def test_a_stop_may_be_one_text_and_the_answer_fills_the_context(run):
     assert "".join(hpcai.complete(run, "Z", stop="xyz")) == whole
     with pytest.raises(UsageError, match="do not fit the model's context of 32; 32 would"):
         hpcai.complete(run, "Z", most=33)
-    with pytest.raises(UsageError, match="stop is empty"):
+    with pytest.raises(UsageError, match="stop sequence is empty"):
         hpcai.complete(run, "Z", stop="")
 
 

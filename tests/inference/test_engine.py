@@ -183,7 +183,7 @@ def test_cancelled_requests_free_their_pages_at_once_and_change_nothing(known, m
     "asked, words",
     [
         (Request((), 1), "prompt is empty"),
-        (Request((1, 256), 1), "token 256; the model knows those from 0 to 255"),
+        (Request((1, 256), 1), "token 256; expected tokens from 0 to 255"),
         (Request((-1,), 1), "token -1"),
         (Request((1,), 0), "0 new tokens"),
         (Request((1,) * 40, 10), "40 tokens and 10 new ones do not fit the model's context of 48"),

@@ -69,7 +69,7 @@ def test_a_table_is_asked_by_its_columns(tmp_path):
         ({"size": [1.0]}, "'colour' is missing"),
         ({"size": [1.0], "colour": colours[:1], "x": [1]}, "no column 'x'"),
         ({"size": [1.0], "colour": colours}, "as many as"),
-        ({"size": colours, "colour": colours}, "wants numbers"),
+        ({"size": colours, "colour": colours}, "expected numbers"),
         ({"size": [np.inf], "colour": colours[:1]}, "infinity"),
     ):
         with pytest.raises(DataError, match=words):
