@@ -63,7 +63,7 @@ def restore(
 
     Args:   path: a run's folder, a folder of checkpoints, or a checkpoint (step-N); or the URL of one of these. Of several
                 checkpoints the newest complete one is read. Or a checkpoint that was opened, on all ranks.
-            mesh: the ranks that share the model, by data, tensors and stages. None: this process has the whole model, without MPI.
+            mesh: the ranks that share the model, by data, tensors and stages. None: one process has the whole model, no MPI.
             model: the whole model, if it is not one of hpcai's own; or a function that returns it for the encoding.
     Raises: CheckpointError if there is no checkpoint, it is damaged, or has another model; UsageError if the model cannot be
             divided as the mesh says. On all ranks alike.

@@ -185,7 +185,7 @@ def test_cancelled_requests_free_their_pages_at_once_and_change_nothing(known, m
         (Request((), 1), "prompt is empty"),
         (Request((1, 256), 1), "token 256; expected tokens from 0 to 255"),
         (Request((-1,), 1), "token -1"),
-        (Request((1,), 0), "0 new tokens"),
+        (Request((1,), 0), "at least 1 new token, got 0"),
         (Request((1,) * 40, 10), "40 tokens and 10 new ones do not fit the model's context of 48"),
         (Request((1,), 1, temperature=-1.0), "temperature is -1"),
         (Request((1,), 1, temperature=float("nan")), "temperature is nan"),
