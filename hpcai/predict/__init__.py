@@ -1,1 +1,1 @@
-"""Predictions for whole data sets, by the ranks of a launcher: every row once, whatever fails."""
+"""Batch prediction for whole data sets on all ranks. Every row is written exactly once, also after failures and restarts."""

@@ -2,8 +2,8 @@
 
     mpirun -n 4 python -m hpcai.predict runs/flights --data new.csv --output delays.csv
 
-If the data have labels, the predictions are judged as training judges them. A command that was ended, by whatever, goes on when
-it is given again, on any number of ranks; the file appears when it is complete.
+If the data have labels, the command prints the same metrics as training. An interrupted command continues when you start it
+again, on any number of ranks; the file appears when it is complete.
 """
 
 from __future__ import annotations
@@ -29,57 +29,57 @@ PROGRAM = "hpcai.predict"
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command with these arguments (default: those of the command line); return the exit code."""
-    return run_main(PROGRAM, arguments, _run, lambda given: _parser().print_help())
+    return run_main(PROGRAM, arguments, _run, lambda _: _parser().print_help())
 
 
-def _run(comm: Communicator, given: Sequence[str]) -> None:
-    chosen = comm.on_root(lambda: _check_options(_parser().parse_args(given)))
+def _run(comm: Communicator, arguments: Sequence[str]) -> None:
+    options = comm.on_root(lambda: _check_options(_parser().parse_args(arguments)))
     began = perf_counter()
-    found = predictions(
-        chosen.checkpoint,
-        chosen.data,
+    predicted = predictions(
+        options.checkpoint,
+        options.data,
         comm,
-        output=chosen.output,
-        top=chosen.top,
-        rows=chosen.rows,
-        labels=not chosen.no_labels,
-        mesh=chosen.mesh,
-        data_dir=chosen.data_dir,
+        output=options.output,
+        top=options.top,
+        rows=options.rows,
+        labels=not options.no_labels,
+        mesh=options.mesh,
+        data_dir=options.data_dir,
     )
-    comm.on_root(lambda: _report(chosen, found, perf_counter() - began))
+    comm.on_root(lambda: _report(options, predicted, perf_counter() - began))
 
 
-def _check_options(chosen: argparse.Namespace) -> argparse.Namespace:
-    """Return the options if all that they ask for is possible. Raises: UsageError, DataError."""
-    if chosen.plot:
+def _check_options(options: argparse.Namespace) -> argparse.Namespace:
+    """Check the options before anything is computed, and return them. Raises: UsageError, DataError."""
+    if options.plot:
         confusion.require_matplotlib()
-    named = dict.fromkeys((path.resolve() for path in data_files(chosen.data, chosen.data_dir)), "--data")
+    flag_of = dict.fromkeys((path.resolve() for path in data_files(options.data, options.data_dir)), "--data")
     for flag in ("--output", "--summary", "--plot"):
-        if given := vars(chosen)[flag[2:]]:
-            path = Path(given).resolve()
-            if path in named:
-                raise UsageError(f"{flag} {given} is the file of {named[path]}; give another name")
-            named[path] = flag
+        if name := vars(options)[flag[2:]]:
+            path = Path(name).resolve()
+            if path in flag_of:
+                raise UsageError(f"{flag} {name} is the file of {flag_of[path]}; give another name")
+            flag_of[path] = flag
             require_file(path)
-    if chosen.no_labels and (chosen.summary or chosen.plot or not chosen.output):
+    if options.no_labels and (options.summary or options.plot or not options.output):
         raise UsageError("--no-labels leaves nothing to judge: give --output, and neither --summary nor --plot")
-    return chosen
+    return options
 
 
-def _report(chosen: argparse.Namespace, found: Predictions, seconds: float) -> None:
-    """Print the figures, and write the files that were asked for beside the predictions."""
-    for line in unseen_warnings(found.unseen):
+def _report(options: argparse.Namespace, predicted: Predictions, seconds: float) -> None:
+    """Print the metrics, and write the files of --summary and --plot."""
+    for line in unseen_warnings(predicted.unseen):
         print(f"{PROGRAM}: warning: {line}", file=sys.stderr)
-    print(f"  rows           {found.rows:,} in {seconds:.1f} s ({found.rows / seconds:,.0f} a second)")
-    unused = "" if chosen.output else "; --output FILE.csv writes them"
-    print(confusion.format_summary(found.summary) or f"  no labels      the predictions are not judged{unused}")
-    if chosen.output:
-        print(f"  written        {chosen.output}")
-    if chosen.summary:
-        Path(chosen.summary).parent.mkdir(parents=True, exist_ok=True)
-        Path(chosen.summary).write_text(json.dumps(found.summary, indent=2) + "\n")
-    if chosen.plot:
-        confusion.plot(found.summary, Path(chosen.plot))
+    print(f"  rows           {predicted.rows:,} in {seconds:.1f} s ({predicted.rows / seconds:,.0f} a second)")
+    unused = "" if options.output else "; --output FILE.csv writes them"
+    print(confusion.format_summary(predicted.summary) or f"  no labels      the predictions are not judged{unused}")
+    if options.output:
+        print(f"  written        {options.output}")
+    if options.summary:
+        Path(options.summary).parent.mkdir(parents=True, exist_ok=True)
+        Path(options.summary).write_text(json.dumps(predicted.summary, indent=2) + "\n")
+    if options.plot:
+        confusion.plot(predicted.summary, Path(options.plot))
     sys.stdout.flush()
 
 
@@ -89,13 +89,15 @@ def _parser() -> Parser:
     parser.add_argument("--data", required=True, help="the data, as for hpcai.train: csv:PATH, npz:PATH, text:PATH, mnist, ...")
     parser.add_argument("--data-dir", help="the folder of data files")
     parser.add_argument(
-        "--output", type=local_path, help="FILE.csv, FILE.jsonl or FILE.npz for predictions; without it only figures are printed"
+        "--output", type=local_path, help="FILE.csv, FILE.jsonl or FILE.npz for predictions; without it only metrics are printed"
     )
-    parser.add_argument("--top", type=whole_number(0, 1000), default=0, help="name so many classes with their probabilities (0)")
-    parser.add_argument("--rows", choices=("all", "test"), default="all", help="test: those that training kept for testing (all)")
-    parser.add_argument("--no-labels", action="store_true", help="do not read labels, nor judge the predictions")
+    parser.add_argument(
+        "--top", type=whole_number(0, 1000), default=0, help="list the N likeliest classes with their probabilities (0)"
+    )
+    parser.add_argument("--rows", choices=("all", "test"), default="all", help="test: the rows held out for testing (all)")
+    parser.add_argument("--no-labels", action="store_true", help="do not read labels or compute metrics")
     parser.add_argument("--mesh", default="", help="divide the model between ranks, as in tp=2 or pp=2")
-    parser.add_argument("--summary", type=local_path, help="FILE.json for the figures")
+    parser.add_argument("--summary", type=local_path, help="FILE.json for the metrics")
     parser.add_argument("--plot", type=local_path, help="FILE.png for a picture of the confusion matrix (needs matplotlib)")
     return parser
 

@@ -1,4 +1,4 @@
-"""The figures of predictions for people: a table, and a picture of the confusion matrix."""
+"""Prints the metrics of predictions, and plots the confusion matrix."""
 
 from __future__ import annotations
 
@@ -19,21 +19,21 @@ _REGRESSION_LABELS = {"test_mae": "MAE", "test_rmse": "RMSE", "test_r2": "R2"}
 
 
 def format_summary(summary: dict[str, Any]) -> str:
-    """Return the figures as text, with a table of classes and of what they were taken for; empty without figures."""
-    lines = [f"  {words:<14} {summary[key]:.4f}" for key, words in _METRIC_LABELS.items() if key in summary]
+    """Return the metrics as text, with a table of classes and the confusion matrix; "" without metrics."""
+    lines = [f"  {label:<14} {summary[key]:.4f}" for key, label in _METRIC_LABELS.items() if key in summary]
     lines += [
-        f"  {words:<14} {metrics.format_amount(summary[key])}" for key, words in _REGRESSION_LABELS.items() if key in summary
+        f"  {label:<14} {metrics.format_amount(summary[key])}" for key, label in _REGRESSION_LABELS.items() if key in summary
     ]
     if classes := metrics.format_class_table(summary, len(summary.get("classes", []))):
         lines += ["", classes]
-    matrix, names = summary.get("confusion"), [one["name"] for one in summary.get("classes", [])]
+    matrix, names = summary.get("confusion"), [entry["name"] for entry in summary.get("classes", [])]
     if matrix and len(names) == len(matrix) <= MAX_PRINTED_CLASSES:
         lines += ["", *_format_matrix(matrix, names)]
     return "\n".join(lines)
 
 
 def _format_matrix(matrix: list[list[int]], names: list[str]) -> list[str]:
-    """Return the lines of a table with a row for each class, and a column for what was predicted."""
+    """Return the lines of the confusion matrix: a row for each true class, and a column for each predicted class."""
     rows = [["predicted", *map(str, range(len(names)))]]
     for i, (name, counts) in enumerate(zip(names, matrix, strict=True)):
         label = name if name == str(i) else f"{i} {metrics.shorten_name(name)}"
@@ -43,13 +43,13 @@ def _format_matrix(matrix: list[list[int]], names: list[str]) -> list[str]:
 
 
 def require_matplotlib() -> None:
-    """Raise UsageError if there can be no picture, before anything is computed."""
+    """Raise UsageError if matplotlib is missing. Call this before anything is computed."""
     if find_spec("matplotlib") is None:
         raise UsageError("--plot needs matplotlib: pip install matplotlib")
 
 
 def plot(summary: dict[str, Any], path: Path) -> None:
-    """Write a PNG of the confusion matrix, each class's row as shares. Raises: UsageError if there is none."""
+    """Write a PNG of the confusion matrix, with each row normalised. Raises: UsageError if the summary has no matrix."""
     if "confusion" not in summary:
         raise UsageError(
             f"--plot {path} draws the confusion matrix of up to {metrics.MAX_CONFUSION_CLASSES} classes, and there is none"
@@ -61,19 +61,19 @@ def plot(summary: dict[str, Any], path: Path) -> None:
 
     matrix, names = (
         np.array(summary["confusion"]),
-        [metrics.escape_mathtext(metrics.shorten_name(one["name"])) for one in summary["classes"]],
+        [metrics.escape_mathtext(metrics.shorten_name(entry["name"])) for entry in summary["classes"]],
     )
-    shares = matrix / np.maximum(matrix.sum(1, keepdims=True), 1)
+    fractions = matrix / np.maximum(matrix.sum(1, keepdims=True), 1)
     side = min(14.0, 3 + 0.45 * len(names))
     figure, axes = pyplot.subplots(figsize=(side, side), layout="constrained")
-    axes.imshow(shares, cmap="Blues", vmin=0, vmax=1)
+    axes.imshow(fractions, cmap="Blues", vmin=0, vmax=1)
     axes.set(xlabel="predicted", ylabel="class", xticks=range(len(names)), yticks=range(len(names)), yticklabels=names)
     axes.set_xticklabels(names, rotation=90 if max(map(len, names)) > 2 else 0)
     if len(names) <= MAX_PRINTED_CLASSES:
         for (i, j), count in np.ndenumerate(matrix):
             if count:
                 axes.text(
-                    j, i, f"{count:,}", ha="center", va="center", color="white" if shares[i, j] > 0.5 else "black", fontsize=8
+                    j, i, f"{count:,}", ha="center", va="center", color="white" if fractions[i, j] > 0.5 else "black", fontsize=8
                 )
     figure.savefig(path)
     pyplot.close(figure)

@@ -1,6 +1,6 @@
-"""The forms in which predictions are written, by the ending of the file: CSV, JSON lines, npz.
+"""The output formats of predictions, by file extension: CSV, JSON lines, npz.
 
-A part's columns become streams of bytes, and the whole file is made of the parts' streams, one after the other.
+A part's columns become streams of bytes, and the file is the concatenation of the parts' streams.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from hpcai.errors import UsageError
 
 
 class OutputColumn(NamedTuple):
-    """A value for each row. names: if values are numbers of classes, the classes' names as in the data."""
+    """A value for each row. names: if the values are class numbers, the names of the classes as in the data."""
 
     name: str
     values: Array
@@ -39,8 +39,10 @@ Stream = Callable[[BinaryIO], object]
 
 
 class OutputFormat(NamedTuple):
-    """streams(columns): a part's bytes. join(file, columns, rows, streams): write the whole file; columns: of any part, for names
-    and dtypes.
+    """A file format.
+
+    streams(columns): returns a part's bytes. join(file, columns, rows, streams): writes the whole file; its `columns` only give
+    names and dtypes.
     """
 
     streams: Callable[[Sequence[OutputColumn]], list[bytes]]
@@ -70,15 +72,16 @@ _FORMULA = re.compile(r"\s*[=+\-@].*(\w\(|['\w\]]![$\w]|'#)", re.DOTALL)
 
 
 def _csv_cell(value: Any) -> str:
-    """Return a class as a cell. An apostrophe keeps a spreadsheet from running it, as OWASP advises against CSV injection.
+    """Return a class name as a CSV cell. An apostrophe keeps a spreadsheet from running it, as OWASP advises against CSV
+    injection.
 
-    Only a class that would do something gets one: programs compare the cells with their own names of classes, and "+", "-5 to 0"
-    or "@home" have to be the same there. JSON lines and npz have all classes unchanged.
+    Only a name that matches _FORMULA gets the apostrophe: programs compare the cells with their own class names, so "+", "-5 to
+    0" or "@home" must stay unchanged. JSON lines and npz never change names.
     """
     if isinstance(value, str) and _FORMULA.match(value):
         value = f"'{value}"
     written = io.StringIO()
-    csv.writer(written, lineterminator="\r\n").writerow([value])  # cells with either of the two are quoted
+    csv.writer(written, lineterminator="\r\n").writerow([value])  # so that cells with \r or \n are quoted
     return written.getvalue()[:-2]
 
 
@@ -89,14 +92,12 @@ def _join_lines(header: bool, file: BinaryIO, columns: Sequence[OutputColumn], r
 
 
 def _join_arrays(file: BinaryIO, columns: Sequence[OutputColumn], rows: int, streams: Sequence[Stream]) -> None:
-    """Write an npz archive as np.savez does, array by array. Its times are those of zip's beginning, so equal arrays are equal
-    bytes.
-    """
+    """Write an npz archive as np.savez does, array by array. All timestamps are zip's epoch, so equal arrays give equal bytes."""
     with zipfile.ZipFile(file, "w") as archive:
         for column, stream in zip(columns, streams, strict=True):
-            about = {"descr": column.array.dtype.str, "fortran_order": False, "shape": (rows,)}
+            header = {"descr": column.array.dtype.str, "fortran_order": False, "shape": (rows,)}
             with archive.open(zipfile.ZipInfo(f"{column.name}.npy"), "w", force_zip64=True) as member:
-                np.lib.format.write_array_header_1_0(member, about)
+                np.lib.format.write_array_header_1_0(member, header)
                 stream(member)  # type: ignore[arg-type]
 
 
@@ -117,26 +118,26 @@ FORMATS = {
     ".jsonl": OutputFormat(_json, partial(_join_lines, False)),
     ".npz": OutputFormat(_npz, _join_arrays),
 }
-"""By the ending of the file."""
+"""By file extension."""
 
 
 def format_of(path: Path) -> OutputFormat:
-    """Return the format of a file by its ending. Raises: UsageError for another ending."""
+    """Return the format of a file by its extension. Raises: UsageError for an unknown extension."""
     if path.suffix not in FORMATS:
-        raise UsageError(f"--output wants a file that ends in {', '.join(FORMATS)}, got {str(path)!r}")
+        raise UsageError(f"--output: expected a file that ends in {', '.join(FORMATS)}, got {str(path)!r}")
     return FORMATS[path.suffix]
 
 
-def stream_from_files(parts: Iterable[tuple[Path, int, int]]) -> Stream:
-    """Return the stream that is made of these pieces of files: path, first byte, length."""
+def stream_from_files(ranges: Iterable[tuple[Path, int, int]]) -> Stream:
+    """Return the stream that consists of these ranges of files: path, first byte, length."""
 
     def copy(into: BinaryIO) -> None:
-        for path, start, length in parts:
+        for path, start, length in ranges:
             with path.open("rb") as file:
                 file.seek(start)
                 while length:
-                    some = file.read(min(length, 1 << 20))
-                    into.write(some)
-                    length -= len(some)
+                    chunk = file.read(min(length, 1 << 20))
+                    into.write(chunk)
+                    length -= len(chunk)
 
     return copy

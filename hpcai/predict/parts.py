@@ -1,7 +1,7 @@
-"""The parts of a file of predictions while it is made. Each is there complete or not at all, so a run goes on where one ended.
+"""Stores the parts of an unfinished output file. Each part is written atomically, so a restarted run continues where it ended.
 
-They lie in a hidden folder beside the file. Its name tells what they are parts of: for another checkpoint, other data or other
-options there is another folder. When all are there, they become the file at a single instant.
+The parts are in a hidden folder beside the file. The folder's name contains a hash of the checkpoint, the data and the options.
+When all parts exist, they are joined and the file appears atomically.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from hpcai.predict.tally import PredictedPart, pool_counts, tally_from_json, tal
 
 
 class StoredPart(NamedTuple):
-    """A part that is there: its rows, what was counted, values of categories that training had not, and where its bytes lie."""
+    """A part in the folder. rows: their number. unseen: see PredictedPart. pieces: (path, first byte, length) of each stream."""
 
     path: Path
     rows: int
@@ -34,7 +34,7 @@ class StoredPart(NamedTuple):
 
 @contextlib.contextmanager
 def _open_synced(path: Path) -> Iterator[BinaryIO]:
-    """Open a file to be written whole, and synced. If that fails nothing is left of it, and the error names it."""
+    """Open a file for writing, and sync it at the end. On failure remove the file and raise an OSError with its name."""
     try:
         with path.open("wb") as file:
             yield file
@@ -47,41 +47,43 @@ def _open_synced(path: Path) -> Iterator[BinaryIO]:
 
 
 def _file_identity(path: Path) -> tuple[int, int] | None:
-    """Return what tells a file from the one that replaces it; None if there is no file."""
+    """Return inode and modification time, which change when the file is replaced; None if the file does not exist."""
     try:
-        found = path.stat()
+        stat = path.stat()
     except FileNotFoundError:
         return None
-    return found.st_ino, found.st_mtime_ns
+    return stat.st_ino, stat.st_mtime_ns
 
 
 class FolderStore:
-    """The parts of one file."""
+    """The PartStore of one output file."""
 
     def __init__(self, output: Path, identity: Any):
-        """identity: of all that determines the file, as JSON. Raises: UsageError for a file of another ending, and for a folder,
-        device or pipe, whose place the file would take.
+        """identity: everything that determines the file's contents, as JSON.
+
+        Raises: UsageError for an unknown extension, and if `output` is a folder, device or pipe, which the file would replace.
         """
         if output.exists() and not output.is_file():
             raise UsageError(f"--output {output} is {'a folder' if output.is_dir() else 'no regular file'}; give another name")
-        self.output, self.format = output.resolve(), format_of(output)  # a link stays one
-        self.before = _file_identity(self.output)
+        self.output, self.format = output.resolve(), format_of(output)  # write through a symbolic link
+        self.old_identity = _file_identity(self.output)
         self.folder = self.output.with_name(f".{output.name}.{checksum(json.dumps(identity).encode())[:16]}")
-        self.taken = self.folder
+        self.claims = self.folder
 
     def begin(self) -> tuple[set[int], Path]:
-        """Make the folder. Return the numbers of the parts that are there, and the folder in which this run's replicas take
-        others; all ranks put that into `taken`. On one rank. Raises: OSError.
+        """Create the folder. Call this on one rank. Raises: OSError.
+
+        Returns: the numbers of the finished parts, and the folder for this run's claims, which all ranks assign to `claims`.
         """
         self.folder.mkdir(parents=True, exist_ok=True)
         (self.folder / "failed").unlink(missing_ok=True)
-        self.taken = Path(tempfile.mkdtemp(prefix="taken-", dir=self.folder))
-        return {int(path.name) for path in self.folder.iterdir() if path.name.isdigit()}, self.taken
+        self.claims = Path(tempfile.mkdtemp(prefix="taken-", dir=self.folder))
+        return {int(path.name) for path in self.folder.iterdir() if path.name.isdigit()}, self.claims
 
-    def take(self, number: int) -> bool:
-        """Take a part, unless another replica has; so a faster one takes more. Raises: OSError."""
+    def claim(self, number: int) -> bool:
+        """Claim a part unless another replica has claimed it; so a faster replica predicts more parts. Raises: OSError."""
         try:
-            (self.taken / str(number)).touch(exist_ok=False)
+            (self.claims / str(number)).touch(exist_ok=False)
         except FileExistsError:
             return False
         return True
@@ -96,13 +98,13 @@ class FolderStore:
         return (self.folder / "failed").exists()
 
     @property
-    def done_by_another(self) -> bool:
-        """Whether the file is new since this command began, and the folder is gone: another command has done the same."""
-        return _file_identity(self.output) not in (None, self.before) and not self.folder.exists()
+    def finished_elsewhere(self) -> bool:
+        """Whether another command has written the same file meanwhile: the file is new, and the folder is gone."""
+        return _file_identity(self.output) not in (None, self.old_identity) and not self.folder.exists()
 
-    def leave(self) -> None:
-        """Tidy up after a failure: parts stay for another start; without any the folder goes. On one rank."""
-        shutil.rmtree(self.taken, ignore_errors=True)
+    def clean_up(self) -> None:
+        """Clean up after a failure, on one rank. Parts stay for a restart; a folder without parts is removed."""
+        shutil.rmtree(self.claims, ignore_errors=True)
         with contextlib.suppress(OSError):
             (self.folder / "failed").unlink(missing_ok=True)
             self.folder.rmdir()
@@ -110,40 +112,42 @@ class FolderStore:
     def write(self, part: PredictedPart) -> None:
         """Write a part. Raises: OSError."""
         streams = self.format.streams(part.columns)
-        about = {"rows": part.rows, "tally": tally_to_json(part.tally), "unseen": part.unseen, "lengths": [*map(len, streams)]}
+        header = {"rows": part.rows, "tally": tally_to_json(part.tally), "unseen": part.unseen, "lengths": [*map(len, streams)]}
         unfinished = self.folder / f"{part.number}.{os.uname().nodename}.{os.getpid()}"
         with _open_synced(unfinished) as file:
-            file.writelines([json.dumps(about).encode() + b"\n", *streams])
+            file.writelines([json.dumps(header).encode() + b"\n", *streams])
         unfinished.rename(self.folder / str(part.number))
 
     def read(self, number: int) -> StoredPart:
-        """Return a part that is there, without its rows."""
+        """Read the header of a finished part."""
         path = self.folder / str(number)
         with path.open("rb") as file:
-            about, at = json.loads(file.readline()), file.tell()
+            header, offset = json.loads(file.readline()), file.tell()
         pieces = []
-        for length in about["lengths"]:
-            pieces.append((path, at, length))
-            at += length
-        if path.stat().st_size != at:
-            raise HpcaiError(f"{path} has {path.stat().st_size:,} bytes instead of {at:,}; delete {self.folder} and start again")
-        return StoredPart(path, about["rows"], tally_from_json(about["tally"]), about["unseen"], pieces)
+        for length in header["lengths"]:
+            pieces.append((path, offset, length))
+            offset += length
+        if path.stat().st_size != offset:
+            raise HpcaiError(
+                f"{path} has {path.stat().st_size:,} bytes instead of {offset:,}; delete {self.folder} and start again"
+            )
+        return StoredPart(path, header["rows"], tally_from_json(header["tally"]), header["unseen"], pieces)
 
     def join(self, count: int, columns: Sequence[OutputColumn]) -> list[StoredPart]:
-        """Make the file of `count` parts, and return them. On one rank. Raises: OSError."""
-        found = list[StoredPart]()
+        """Join `count` parts into the output file, and return them. Call this on one rank. Raises: OSError."""
+        parts = list[StoredPart]()
         for number in range(count):
             part = self.read(number)
-            found.append(part._replace(tally=pool_counts(part.tally, found[0].tally)) if found else part)
+            parts.append(part._replace(tally=pool_counts(part.tally, parts[0].tally)) if parts else part)
         streams = [
-            stream_from_files([part.pieces[i] for part in found]) for i in range(len(found[0].pieces) if found else len(columns))
+            stream_from_files([part.pieces[i] for part in parts]) for i in range(len(parts[0].pieces) if parts else len(columns))
         ]
-        whole = self.folder / "whole"
-        with _open_synced(whole) as file:
-            self.format.join(file, columns, sum(part.rows for part in found), streams)
-        os.replace(whole, self.output)
+        joined = self.folder / "whole"
+        with _open_synced(joined) as file:
+            self.format.join(file, columns, sum(part.rows for part in parts), streams)
+        os.replace(joined, self.output)
         done = self.folder.with_name(f"{self.folder.name}.done")
         shutil.rmtree(done, ignore_errors=True)
-        self.folder.rename(done)  # at once, so that no other run takes a folder of which only some parts are left
+        self.folder.rename(done)  # atomic, so that no other run finds a half-deleted folder
         shutil.rmtree(done, ignore_errors=True)
-        return found
+        return parts

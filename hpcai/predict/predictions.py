@@ -1,4 +1,4 @@
-"""Predictions for all rows of some data, shared out between ranks by parts."""
+"""`hpcai.predictions`: predicts all rows of some data. The ranks divide the data by parts."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ from hpcai.predict.work import PredictionJob
 
 
 class Predictions(NamedTuple):
-    """What a model says of some data, the same on all ranks.
+    """A model's predictions for some data, the same on all ranks.
 
-    columns: arrays by name with a value for each row; empty if a file has them. `prediction` is a label or quantity as in the
-    data; top=K adds `class_1`, `probability_1` and so on; rows="test" of a table adds `row`, its number in the table, from 1.
-    summary: figures of the predictions, if there were labels, under the names of a run's summary.json. unseen: values of
-    categories that training had not, by column. rows: how many there are.
+    columns: arrays by name with a value for each row; empty if they were written to a file. `prediction` is a label or regression
+    target as in the data; top=K adds `class_1`, `probability_1` and so on; rows="test" of a table adds `row`, the row's number in
+    the table, from 1. summary: metrics of the predictions, if there were labels, under the names of a run's summary.json. unseen:
+    by column, the categories that the training data did not have. rows: their number.
     """
 
     columns: dict[str, Array]
@@ -60,15 +60,15 @@ def predictions(
 
     Args:
         checkpoint: a run's folder, a folder of checkpoints, or a checkpoint (step-N); or a URL.
-        data: a name as of `hpcai.fit`, such as "csv:PATH" or "mnist"; or arrays: x, or a pair (x, y).
+        data: a name as for `hpcai.fit`, such as "csv:PATH" or "mnist"; or arrays: x, or a pair (x, y).
         comm: the ranks that share the work; by default all that the launcher started.
-        output: FILE.csv, FILE.jsonl or FILE.npz. It appears complete or not at all. A run that was ended goes on when it is
-            started again, on any number of ranks, and the file has the same bytes.
-        top: how many classes to name with their probabilities.
-        rows: "all", or "test" for those that training on this data kept for testing.
-        labels: whether to read labels, if the data have them, and judge the predictions.
+        output: FILE.csv, FILE.jsonl or FILE.npz. The file appears complete or not at all. An interrupted run continues when
+            it is started again, on any number of ranks, and the file has the same bytes.
+        top: how many classes to list with their probabilities.
+        rows: "all", or "test" for the rows that training on this data held out for testing.
+        labels: whether to read labels, if the data have them, and compute metrics.
         mesh: such as "tp=2" or "pp=2", to divide the model between ranks.
-        data_dir: the folder of data files. model: the model, if it was none of hpcai's own, as `hpcai.fit` took it: an object, or
+        data_dir: the folder of data files. model: the model, if not one of hpcai's own, as `hpcai.fit` took it: an object, or
             a function that may take the data set, here without its samples.
     Returns: Predictions.
     Raises: CheckpointError, DataError, UsageError, NonFiniteError, OSError, on all ranks alike.
@@ -78,57 +78,60 @@ def predictions(
     if not isinstance(data, str):
         pair = data if isinstance(data, tuple) else (data,)
         require_same(comm, pair, "give the same on all; comm=comm.split(comm.rank) lets each rank predict rows of its own")
-    own = None if model is None else partial(_user_model, model)
-    restored = sparse.quick(restore(checkpoint, meshes.mesh(comm, meshes.sizes(mesh, comm.size)), own))
+    user_model = None if model is None else partial(_user_model, model)
+    restored = sparse.quick(restore(checkpoint, meshes.mesh(comm, meshes.sizes(mesh, comm.size)), user_model))
     work = PredictionJob(restored, comm.on_all(lambda: open_data(data, restored, RowSelection(rows, labels, data_dir))), top)
     if output is None:
         return _predict_in_memory(work)
-    identity = [restored.digest, work.given.identity, top, restored.mesh.sizes[1:]]
-    parts = comm.on_all(lambda: FolderStore(Path(os.path.expanduser(output)), identity))
-    if isinstance(data, str) and parts.output in [path.resolve() for path in data_files(data, data_dir)]:
+    identity = [restored.digest, work.data.identity, top, restored.mesh.sizes[1:]]
+    store = comm.on_all(lambda: FolderStore(Path(os.path.expanduser(output)), identity))
+    if isinstance(data, str) and store.output in [path.resolve() for path in data_files(data, data_dir)]:
         raise UsageError(f"--output {output} is the file of the data; give another name")
-    done, parts.taken = comm.on_root(parts.begin)
+    done, store.claims = comm.on_root(store.begin)
     try:
         with blas.one_thread():  # so that the file has the same bytes on any number of ranks
-            count = work.all(parts, done)
+            count = work.run(store, done)
     except (HpcaiError, OSError):
         if comm.rank == 0:
-            parts.leave()
-        if parts.done_by_another:
+            store.clean_up()
+        if store.finished_elsewhere:
             raise HpcaiError(f"another command has written {output} meanwhile") from None
         raise
-    return comm.on_root(lambda: _merge_parts(parts.join(count, work.nothing), work))
+    return comm.on_root(lambda: _merge_parts(store.join(count, work.empty_columns), work))
 
 
-def _user_model(value: Any, encoding: dict[str, Any]) -> Model:
+def _user_model(model: Any, encoding: dict[str, Any]) -> Model:
     """Return the user's model for data of this encoding. Raises: UsageError."""
-    none, known = np.zeros((0, int(np.prod(encoding["shape"])))), {key: encoding[key] for key in ("scale", "shift", "context")}
-    data = Dataset("", none, none, none, none, tuple(encoding["shape"]), encoding["classes"], **known, encoding=encoding)
-    found = called_with("model", value, data, "data set")
-    if is_module(found):
-        from hpcai.torch import modules  # needs PyTorch, which is there
+    empty, scaling = np.zeros((0, int(np.prod(encoding["shape"])))), {key: encoding[key] for key in ("scale", "shift", "context")}
+    data = Dataset("", empty, empty, empty, empty, tuple(encoding["shape"]), encoding["classes"], **scaling, encoding=encoding)
+    built = called_with("model", model, data, "data set")
+    if is_module(built):
+        from hpcai.torch import modules  # the user has imported PyTorch already
 
-        return modules.model(found)(data)
-    return of_object("model", found)
+        return modules.model(built)(data)
+    return of_object("model", built)
 
 
 def _predict_in_memory(work: PredictionJob) -> Predictions:
     """Return the predictions of all ranks in memory. Collective."""
-    kept = MemoryStore(work.restored.mesh.dp.rank, work.restored.mesh.dp.size)
-    work.all(kept, set())
-    found = sorted((one for some in work.comm.allgather_object(kept.parts) for one in some), key=lambda part: part.number)
+    store = MemoryStore(work.restored.mesh.dp.rank, work.restored.mesh.dp.size)
+    work.run(store, set())
+    parts = sorted(
+        (part for rank_parts in work.comm.allgather_object(store.parts) for part in rank_parts), key=lambda part: part.number
+    )
     columns = {
-        column.name: np.concatenate([column.array, *(part.columns[i].array for part in found)])
-        for i, column in enumerate(work.nothing)
+        column.name: np.concatenate([column.array, *(part.columns[i].array for part in parts)])
+        for i, column in enumerate(work.empty_columns)
     }
-    return _merge_parts(found, work)._replace(columns=columns)
+    return _merge_parts(parts, work)._replace(columns=columns)
 
 
 def _merge_parts(parts: Sequence[Any], work: PredictionJob) -> Predictions:
+    """Return the metrics, unseen categories and number of rows of all parts, without columns."""
     unseen: dict[str, set[str]] = {}
     for part in parts:
         for name, values in part.unseen.items():
             unseen.setdefault(name, set()).update(values)
-    found = {name: sorted(values) for name, values in unseen.items()}
-    figures = summarize([part.tally for part in parts], work.restored, work.given.bytes_per_token)
-    return Predictions({}, figures, found, sum(part.rows for part in parts))
+    sorted_unseen = {name: sorted(values) for name, values in unseen.items()}
+    summary = summarize([part.tally for part in parts], work.restored, work.data.bytes_per_token)
+    return Predictions({}, summary, sorted_unseen, sum(part.rows for part in parts))

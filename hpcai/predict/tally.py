@@ -1,4 +1,4 @@
-"""What is counted of predictions with labels: by part, so that parts of an earlier run count too, and in the end together."""
+"""Predicted parts, their stores, and their tallies. Each part has its own tally, so that parts of an earlier run count too."""
 
 from __future__ import annotations
 
@@ -36,8 +36,9 @@ def tally_from_json(fields: dict[str, Any]) -> Tally:
 
 
 def pool_counts(tally: Tally, first: Tally) -> Tally:
-    """Add the counts of classes to those of the first part, and return the tally without them: there may be thousands of parts,
-    each with the counts of thousands of classes.
+    """Add the class counts to those of the first part, and return the tally without counts.
+
+    This saves memory: there may be thousands of parts, each with the counts of thousands of classes.
     """
     if tally.counts is None or first.counts is None:
         return tally
@@ -46,31 +47,28 @@ def pool_counts(tally: Tally, first: Tally) -> Tally:
 
 
 def summarize(tallies: Sequence[Tally], restored: Restored, bytes_per_token: float) -> dict[str, Any]:
-    """Return the figures of all samples, under the names of a run's summary.json; empty without labels."""
-    targets = sum(one.targets for one in tallies)
+    """Return the metrics of all samples, under the names of a run's summary.json; empty without labels."""
+    targets = sum(tally.targets for tally in tallies)
     if not targets:
         return {}
     encoding, names = restored.encoding, class_names(restored)
-    weight = sum(one.weight for one in tallies)
-    loss = sum(one.loss for one in tallies) / weight if weight else 0.0
-    found: dict[str, Any] = {"test_loss": loss}
+    weight = sum(tally.weight for tally in tallies)
+    loss = sum(tally.loss for tally in tallies) / weight if weight else 0.0
+    summary: dict[str, Any] = {"test_loss": loss}
     if names is None:
         label = encoding.get("label") or {}
         unit = float(np.ldexp(label.get("deviation", 1.0), label.get("exponent", 0)))
-        return found | regression_metrics([one.moments for one in tallies], unit)[0]
+        return summary | regression_metrics([tally.moments for tally in tallies], unit)[0]
     if restored.model.loss.counts:
-        found["test_accuracy"] = sum(one.correct for one in tallies) / targets
+        summary["test_accuracy"] = sum(tally.correct for tally in tallies) / targets
     if encoding["context"]:
-        return found | {"bits_per_byte": loss / log(2) / bytes_per_token}
-    counted = [one.counts for one in tallies if one.counts is not None]
-    return found | class_metrics(np.sum(counted, axis=0) if counted else None, names)
-
-
-# A part of the data with its predictions, and what keeps such parts.
+        return summary | {"bits_per_byte": loss / log(2) / bytes_per_token}
+    counts = [tally.counts for tally in tallies if tally.counts is not None]
+    return summary | class_metrics(np.sum(counts, axis=0) if counts else None, names)
 
 
 class PredictedPart(NamedTuple):
-    """A part of the data with its predictions: what was counted, and values of categories that training had not, by column."""
+    """The predictions for a part of the data. unseen: by column, the categories that the training data did not have."""
 
     number: int
     columns: list[OutputColumn]
@@ -84,20 +82,20 @@ class PredictedPart(NamedTuple):
 
 
 class PartStore(Protocol):
-    """Keeps the predicted parts. failed: whether a rank has called `fail`, after which the others stop."""
+    """Stores the predicted parts, and decides which replica predicts each part."""
 
-    def take(self, number: int) -> bool:
-        """Return whether the caller is to predict a part. It is asked once by each replica, and one of them is told so."""
+    def claim(self, number: int) -> bool:
+        """Return whether the caller predicts this part. Each replica calls this once, and exactly one gets True."""
 
     @property
     def failed(self) -> bool:
-        """See above."""
+        """Whether a rank has called `fail`."""
 
     def fail(self) -> None:
-        """See above."""
+        """Make the other ranks stop."""
 
     def write(self, part: PredictedPart) -> None:
-        """Keep a part."""
+        """Store a part."""
 
 
 class MemoryStore:
@@ -108,13 +106,13 @@ class MemoryStore:
     def __init__(self, replica: int, replicas: int) -> None:
         self.parts, self.replica, self.replicas = list[PredictedPart](), replica, replicas
 
-    def take(self, number: int) -> bool:
+    def claim(self, number: int) -> bool:
         """Return whether it is this replica's turn."""
         return number % self.replicas == self.replica
 
     def fail(self) -> None:
-        """Do nothing: other ranks hear of it when they are done."""
+        """Do nothing: the other ranks learn of the failure when they have finished."""
 
     def write(self, part: PredictedPart) -> None:
-        """Keep a part."""
+        """Store a part."""
         self.parts.append(part._replace(tally=pool_counts(part.tally, self.parts[0].tally)) if self.parts else part)

@@ -1,4 +1,4 @@
-"""The work of all ranks on the parts of some data: each part is predicted by one replica of the model."""
+"""Divides the parts of some data among the replicas of a model: one replica predicts each part."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ from hpcai.predict.tally import PartStore, PredictedPart
 
 
 class PredictionJob:
-    """The predictions of a restored model for some data. top: how many classes to name with their probabilities."""
+    """Predicts some data with a restored model. top: how many classes to list with their probabilities."""
 
-    def __init__(self, restored: Restored, given: PartedData, top: int):
-        self.restored, self.given, self.top = restored, given, top
+    def __init__(self, restored: Restored, data: PartedData, top: int):
+        self.restored, self.data, self.top = restored, data, top
         self.comm = restored.mesh.world
         self.replica = replica_mesh(restored.mesh).world
         encoding = restored.encoding
@@ -35,54 +35,54 @@ class PredictionJob:
         return np.zeros((0, self.classes or 1), self.restored.dtype)
 
     @property
-    def nothing(self) -> list[OutputColumn]:
-        """The columns for no rows."""
-        numbers = np.zeros(0, np.int64) if self.given.numbered else None
+    def empty_columns(self) -> list[OutputColumn]:
+        """The output columns, without rows."""
+        numbers = np.zeros(0, np.int64) if self.data.numbered else None
         return _row_number_column(numbers) + self._columns(self._no_scores)
 
-    def all(self, keeper: PartStore, done: set[int]) -> int:
+    def run(self, store: PartStore, done: set[int]) -> int:
         """Predict the parts that are not done, and return the number of all parts. Collective."""
-        return self.comm.on_all(lambda: self._mine(keeper, done))
+        return self.comm.on_all(lambda: self._predict_parts(store, done))
 
-    def _mine(self, keeper: PartStore, done: set[int]) -> int:
-        """Predict the parts that this replica takes."""
+    def _predict_parts(self, store: PartStore, done: set[int]) -> int:
+        """Predict the parts that this replica claims."""
         count, failure = 0, None
         try:
-            for number, read in enumerate(self.given.parts()):
+            for number, read in enumerate(self.data.parts()):
                 count = number + 1
                 if number in done:
                     continue
-                failed = keeper.failed or failure is not None
-                told = self.replica.allgather_object((failed, self.replica.rank == 0 and not failed and keeper.take(number)))
-                if any(failed for failed, _ in told):
+                failed = store.failed or failure is not None
+                states = self.replica.allgather_object((failed, self.replica.rank == 0 and not failed and store.claim(number)))
+                if any(failed for failed, _ in states):
                     break
-                if not told[0][1]:
+                if not states[0][1]:
                     continue
                 part = read()  # all ranks of a replica read alike, and fail alike
-                failure = self._one(keeper, number, part)
+                failure = self._predict_and_store(store, number, part)
         except (HpcaiError, OSError):
-            with contextlib.suppress(OSError):  # the first error is the one to tell
-                keeper.fail()
+            with contextlib.suppress(OSError):  # report the first error
+                store.fail()
             raise
         if failure is not None:
             raise failure
         return count
 
-    def _one(self, keeper: PartStore, number: int, part: Chunk) -> HpcaiError | OSError | None:
-        """Predict a part. Return an error that the other ranks of the replica do not have."""
+    def _predict_and_store(self, store: PartStore, number: int, part: Chunk) -> HpcaiError | OSError | None:
+        """Predict a part and store it. Return an error instead of raising it, since the replica's other ranks do not have it."""
         try:
-            with np.errstate(over="ignore", invalid="ignore"):  # that is told once, in words
-                columns, tally = self._predicted(part)
+            with np.errstate(over="ignore", invalid="ignore"):  # NonFiniteError reports this once
+                columns, tally = self._predict(part)
             if columns is not None:
-                keeper.write(PredictedPart(number, columns, tally, part.unseen))
+                store.write(PredictedPart(number, columns, tally, part.unseen))
         except (HpcaiError, OSError) as error:
             with contextlib.suppress(OSError):
-                keeper.fail()
+                store.fail()
             return error
         return None
 
-    def _predicted(self, part: Chunk) -> tuple[list[OutputColumn] | None, Tally]:
-        """Return the columns and the tally of a part, on the one rank of the replica that keeps them; elsewhere no columns."""
+    def _predict(self, part: Chunk) -> tuple[list[OutputColumn] | None, Tally]:
+        """Return the columns and the tally of a part on the one rank of the replica that stores them; None on other ranks."""
         mesh, pieces, finite = self.restored.mesh, [self._columns(self._no_scores)], True
 
         def keep_columns(y: Array) -> None:
@@ -97,10 +97,13 @@ class PredictionJob:
             return None, Tally()
         if not finite:
             raise NonFiniteError(
-                f"the model of {self.restored.path} has scores that are not finite: the data's numbers are too large, or its "
-                "parameters; scale the data, or take an earlier checkpoint"
+                f"the model of {self.restored.path} has scores that are not finite: the data's numbers or the model's "
+                "parameters are too large; scale the data, or take an earlier checkpoint"
             )
-        columns = [one[0]._replace(values=np.concatenate([piece.values for piece in one])) for one in zip(*pieces, strict=True)]
+        columns = [
+            same_column[0]._replace(values=np.concatenate([piece.values for piece in same_column]))
+            for same_column in zip(*pieces, strict=True)
+        ]
         return _row_number_column(part.numbers) + columns, tally
 
     def _batches(self, part: Chunk) -> Iterator[tuple[Array, Array | None]]:
@@ -111,44 +114,44 @@ class PredictionJob:
             yield x.astype(self.restored.dtype, copy=False) if x.dtype.kind == "f" else x, target
 
     def _columns(self, y: Array) -> list[OutputColumn]:
-        """Return what is told of rows with these scores."""
+        """Return the output columns of rows with these scores."""
         if not self.classes:
             values = decoded(y.astype(np.float64), 0, self.label)
             return [OutputColumn("prediction", values if values.ndim == 1 else values[:, 0])]
-        found, names = list[OutputColumn](), self.label.get("values")
+        columns, names = list[OutputColumn](), self.label.get("values")
 
         def column(name: str, codes: Array) -> OutputColumn:
             return OutputColumn(name, codes if names is None else np.minimum(codes, len(names) - 1), names)
 
-        found.append(column("prediction", y.argmax(1)))
+        columns.append(column("prediction", y.argmax(1)))
         if self.top:
             p = np.exp(y - y.max(1, keepdims=True, initial=-np.inf))
             p /= p.sum(1, keepdims=True)
             order = top_classes(p, self.top)
             for i in range(order.shape[1]):
-                found += [
+                columns += [
                     column(f"class_{i + 1}", order[:, i]),
                     OutputColumn(f"probability_{i + 1}", p[np.arange(len(p)), order[:, i]]),
                 ]
-        return found
+        return columns
 
 
 def top_classes(p: Array, top: int) -> Array:
-    """Return the classes with the largest of each row's probabilities, the first of equal ones first: (rows, top), or
-    fewer columns if there are fewer classes.
+    """Return the `top` likeliest classes of each row, (rows, top), or fewer columns if there are fewer classes. Ties keep their
+    order.
 
     >>> top_classes(np.array([[0.2, 0.3, 0.2, 0.3]]), 3)
     array([[1, 3, 0]])
     """
     if p.shape[1] < 8 * top:
         return np.argsort(-p, axis=1, kind="stable")[:, :top]
-    found, left, rows = list[Array](), p.copy(), np.arange(len(p))  # sorting thousands of classes takes ten times as long
+    best, remaining, rows = list[Array](), p.copy(), np.arange(len(p))  # sorting thousands of classes takes ten times as long
     for _ in range(top):
-        found.append(left.argmax(1))
-        left[rows, found[-1]] = -1
-    return np.stack(found, 1)
+        best.append(remaining.argmax(1))
+        remaining[rows, best[-1]] = -1
+    return np.stack(best, 1)
 
 
 def _row_number_column(numbers: Array | None) -> list[OutputColumn]:
-    """Return the column of rows' numbers in the data, if these are only some rows."""
+    """Return the column of row numbers if only some rows of the data are predicted."""
     return [] if numbers is None else [OutputColumn("row", numbers + 1)]

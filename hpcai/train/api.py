@@ -40,7 +40,7 @@ SHARDING_ADVICE = (
     "fit shares the rows out itself: give all of them on each rank, as np.concatenate(comm.allgather_object(x)) makes them "
     "of parts, or a function that returns them, which only rank 0 calls"
 )
-"""What to do if each rank has rows of its own."""
+"""The advice for a user who passes different rows on each rank."""
 
 
 class Saved(NamedTuple):
@@ -59,27 +59,27 @@ class Saved(NamedTuple):
 
 
 def load(path: str | Path) -> Saved:
-    """Return a checkpoint as named numpy arrays, on this rank alone and without MPI. Any mesh may have written it.
+    """Return a checkpoint as named numpy arrays, on this rank only and without MPI. Any mesh may have written it.
 
     Args:   path: a run's folder, a folder of checkpoints, or a checkpoint (step-N); or the URL of one of these. Of several
             checkpoints the newest complete one is read.
     Raises: CheckpointError if there is no checkpoint, or it is damaged.
     Cost:   memory for all parameters and optimizer state.
     """
-    step, found = format.read(finding.newest(str(path)).path)
-    layout = arena.layout({key: tuple(shape) for key, shape in found.meta["identity"]["parameters"]})
-    parameters = arena.views(found.arrays["params"], layout)
-    if "levels" in found.arrays:
-        levels = weights.levels_of(found.meta, found.arrays["levels"])
-        parameters = quantised.real_arrays(parameters | levels, found.meta["identity"].get("group", 0))
-    states = {key.partition(".")[2]: flat for key, flat in found.arrays.items() if key.startswith("optimizer.")}
+    step, checkpoint = format.read(finding.newest(str(path)).path)
+    layout = arena.layout({key: tuple(shape) for key, shape in checkpoint.meta["identity"]["parameters"]})
+    parameters = arena.views(checkpoint.arrays["params"], layout)
+    if "levels" in checkpoint.arrays:
+        levels = weights.levels_of(checkpoint.meta, checkpoint.arrays["levels"])
+        parameters = quantised.real_arrays(parameters | levels, checkpoint.meta["identity"].get("group", 0))
+    states = {key.partition(".")[2]: flat for key, flat in checkpoint.arrays.items() if key.startswith("optimizer.")}
     return Saved(
         step,
         parameters,
         {key: arena.views(flat, layout) for key, flat in states.items()},
-        Progress.of(found.meta["progress"]).history,
-        found.meta.get("encoding"),
-        found.meta.get("options"),
+        Progress.of(checkpoint.meta["progress"]).history,
+        checkpoint.meta.get("encoding"),
+        checkpoint.meta.get("options"),
     )
 
 
@@ -104,15 +104,15 @@ class Trained:
     @functools.cached_property
     def parameters(self) -> dict[str, Array]:
         """The arrays by name, read from the last checkpoint at first access. Raises: CheckpointError."""
-        return load(self._kept(self.checkpoint)).parameters
+        return load(self._locate(self.checkpoint)).parameters
 
-    def _kept(self, path: str) -> str:
+    def _locate(self, path: str) -> str:
         """Return the path of the checkpoint, which a later run in the same folder may have moved. Raises: CheckpointError."""
         name, folder = Path(path).name, Path(path).parent
-        aside = [*folder.glob(f"previous-*/{name}"), *folder.parent.glob(f"previous-*/{glob.escape(folder.name)}/{name}")]
-        for one in (path, *map(str, aside)):
-            if format.digest(one) == self.digest:
-                return one
+        moved = [*folder.glob(f"previous-*/{name}"), *folder.parent.glob(f"previous-*/{glob.escape(folder.name)}/{name}")]
+        for candidate in (path, *map(str, moved)):
+            if format.digest(candidate) == self.digest:
+                return candidate
         raise CheckpointError(
             f"this run's checkpoint {path} does not exist any more: it was removed, or another run writes there; give each fit "
             "its own run_dir, or read the parameters earlier"
@@ -128,8 +128,8 @@ class Trained:
         """The (classes, classes) counts of test samples, by class and by predicted class; None without classes, or with more
         than 100. The order is that of summary["classes"], which has precision, recall, f1 and support of each class.
         """
-        found = self.summary.get("confusion")
-        return None if found is None else np.array(found)
+        matrix = self.summary.get("confusion")
+        return None if matrix is None else np.array(matrix)
 
     def save(self, path: str | Path) -> None:
         """Write the parameters to FILE.npz or FILE.safetensors, completely or not at all. Every rank that calls this writes.
@@ -137,10 +137,10 @@ class Trained:
         Raises: UsageError, CheckpointError, OSError.
         """
         if not isinstance(path, (str, os.PathLike)) or Path(path).suffix not in (".npz", ".safetensors"):
-            raise UsageError(f"save wants a file that ends in .npz or .safetensors, got {path!r}")
+            raise UsageError(f"save: expected a file that ends in .npz or .safetensors, got {path!r}")
         target = Path(path)
-        with files.replacing(target) as beside:
-            _write_parameters(beside, self.parameters)
+        with files.replacing(target) as temporary:
+            _write_parameters(temporary, self.parameters)
 
     def scores(self, x: Any) -> Array:
         """Return the last layer's output, (n, outputs), for samples x in the form of the data set: (n, ...) numbers, not scaled.
@@ -158,31 +158,31 @@ class Trained:
         return Predictor.local(self.model, flat).scores(rows) if len(rows) else iter([np.zeros((0, self.data.outputs))])
 
     def predict(self, x: Any) -> Array:
-        """Return the label of each of n samples as in the data set, or its quantity in the data's unit: (n,).
+        """Return the label of each of n samples as in the data set, or its regression target in the data's unit: (n,).
 
-        Without an encoding, return class numbers, (n,), or for quantities the scores, (n, outputs).
+        Without an encoding, return class numbers, (n,), or for regression the scores, (n, outputs).
         x: see `scores`. Raises: UsageError for samples of another shape; DataError for other columns or another scale.
         """
         rows, label = self._rows(x), (self.data.encoding or {}).get("label")
         return np.concatenate([decoded(y, self.data.classes, label) for y in self._scores(rows)])
 
-    def _rows(self, given: Any) -> Array:
+    def _rows(self, samples: Any) -> Array:
         """Return rows in the shape that the first layer takes. Raises: UsageError if the model takes none."""
         if is_external(self.model) and not self.model.loss.counts:
             raise UsageError(f"model {self.model.name} has no predict(parameters, x), so it cannot predict")
         dtype, encoding = np.float64 if self.options.dtype == "f64" else np.float32, self.data.encoding or {}
-        if encoding.get("columns") and is_frame(given):
-            part = frame_chunk("x", given, encoding, labelled=False)
+        if encoding.get("columns") and is_frame(samples):
+            part = frame_chunk("x", samples, encoding, labelled=False)
             for line in unseen_warnings(part.unseen):
                 warnings.warn(line, stacklevel=3)
             rows = part.take(np.arange(part.rows))[0]
             return rows if rows.dtype == np.int64 else rows.astype(dtype)
-        x = as_samples("predict", given, encoding)
+        x = as_samples("predict", samples, encoding)
         if self.data.context:
             return np.ascontiguousarray(x, np.int64 if x.dtype.kind in "iu" else dtype)
-        wanted = int(np.prod(self.data.shape))
+        size = int(np.prod(self.data.shape))
         squeezed = tuple(n for n in self.data.shape if n > 1)  # images of one channel often lack that dim
-        fits = x.shape[1:] in (self.data.shape, (wanted,)) or tuple(n for n in x.shape[1:] if n > 1) == squeezed
+        fits = x.shape[1:] in (self.data.shape, (size,)) or tuple(n for n in x.shape[1:] if n > 1) == squeezed
         if not x.ndim or x.dtype.kind not in "buif" or not fits:
             raise UsageError(
                 f"x has shape {x.shape} and dtype {x.dtype}; expected numbers, (n, {', '.join(map(str, self.data.shape))})"
@@ -224,8 +224,8 @@ def fit(
         model: a name such as "mlp"; an nn.Model; a torch.nn.Module (see hpcai.torch.model for a loss of one's own); an object
             with `parameters` and `loss_and_gradients` (see nn.external); a function that returns one of these and may take
             the data set; or the function's name, "package.module:function".
-        data: a name such as "digits" or "csv:PATH"; arrays (x, y) or (x, y, x_test, y_test), the same on all ranks, or None in
-            their place on others than rank 0; a pair of objects with __len__ and take(index) (see data.Samples); the result of
+        data: a name such as "digits" or "csv:PATH"; arrays (x, y) or (x, y, x_test, y_test), the same on all ranks, or None on
+            all ranks but rank 0; a pair of objects with __len__ and take(index) (see data.Samples); the result of
             data.from_arrays or from_samples; a function that returns one of these, called on rank 0, and for such objects on all
             ranks; or the function's name.
         comm: the ranks that train; by default all ranks that the launcher started.
@@ -248,33 +248,33 @@ def fit(
             f"comm is {type(comm).__name__}; expected an hpcai.Communicator from hpcai.init(), or one split "
             "from it; data are one argument, as in fit(model, (x, y))"
         )
-    heard = [*sinks, functions(after_step, after_epoch)] if after_step or after_epoch else list(sinks)
+    all_sinks = [*sinks, functions(after_step, after_epoch)] if after_step or after_epoch else list(sinks)
     try:
         comm = job.init() if comm is None else comm
-        chosen = _resolve_options(comm, {"model": model, "data": data, "optimizer": optimizer}, options)
-        with _restore_timeout(comm), np.errstate(under="ignore"):  # as by default; a program that has it raise means its own sums
-            ended = loop.run_to_end(chosen, comm, heard, in_script=True)
+        resolved = _resolve_options(comm, {"model": model, "data": data, "optimizer": optimizer}, options)
+        with _restore_timeout(comm), np.errstate(under="ignore"):  # numpy's default, whatever the caller has set
+            finished = loop.run_to_end(resolved, comm, all_sinks, in_script=True)
     except HpcaiError as error:
         error.everywhere = not isinstance(error, (StallError, RankFailed)) and (comm is None or job.has_all(comm))
         raise
-    where = ended.checkpoint
-    empty: dict[str, Any] = {name: getattr(ended.dataset, name)[:0] for name in ("x_train", "y_train", "x_test", "y_test")}
+    checkpoint = finished.checkpoint
+    empty: dict[str, Any] = {name: getattr(finished.dataset, name)[:0] for name in ("x_train", "y_train", "x_test", "y_test")}
     empty |= {"x_validation": None, "y_validation": None}
     return Trained(
-        ended.summary,
-        ended.history,
-        where if "://" in where else os.path.abspath(where),
-        parts.build_model(ended.options, ended.dataset),
-        ended.dataset._replace(**empty),
-        ended.options,
-        ended.comm,
-        ended.digest,
+        finished.summary,
+        finished.history,
+        checkpoint if "://" in checkpoint else os.path.abspath(checkpoint),
+        parts.build_model(finished.options, finished.dataset),
+        finished.dataset._replace(**empty),
+        finished.options,
+        finished.comm,
+        finished.digest,
     )
 
 
 @contextlib.contextmanager
 def _restore_timeout(comm: Communicator) -> Iterator[None]:
-    """Limit waits after a run as before it: `stall_timeout` is the run's."""
+    """Restore the communicator's timeout after a run, since `stall_timeout` applies only to the run."""
     limit_s = comm.transport.timeout_s
     try:
         yield
@@ -283,27 +283,29 @@ def _restore_timeout(comm: Communicator) -> Iterator[None]:
             comm.set_timeout(limit_s)
 
 
-def _resolve_options(comm: Communicator, own_ones: dict[str, Any], options: dict[str, Any]) -> Options:
-    """Return the options, the same on all ranks. Only the user's own objects are those of each rank. Collective."""
-    wrapped = {kind: own_name.as_option(value, kind) for kind, value in own_ones.items() if value is not None}
-    chosen = comm.on_root(lambda: parser.from_values(wrapped | options))
-    named = comm.allgather_object({kind: "" if isinstance(one, own_name.UserObject) else one for kind, one in wrapped.items()})
-    for rank, theirs in enumerate(named):
-        if theirs.keys() != named[0].keys() or any(bool(theirs[kind]) != bool(named[0][kind]) for kind in theirs):
+def _resolve_options(comm: Communicator, user_values: dict[str, Any], options: dict[str, Any]) -> Options:
+    """Return the options, the same on all ranks except for the user's objects, of which each rank keeps its own. Collective."""
+    wrapped = {kind: own_name.as_option(value, kind) for kind, value in user_values.items() if value is not None}
+    resolved = comm.on_root(lambda: parser.from_values(wrapped | options))
+    named = comm.allgather_object(
+        {kind: "" if isinstance(wrapper, own_name.UserObject) else wrapper for kind, wrapper in wrapped.items()}
+    )
+    for rank, rank_names in enumerate(named):
+        if rank_names.keys() != named[0].keys() or any(bool(rank_names[kind]) != bool(named[0][kind]) for kind in rank_names):
             raise UsageError(
                 f"model, data or optimizer are not given in the same way on rank {rank} as on rank 0; give the same on all ranks"
             )
     if isinstance(wrapped.get("data"), own_name.UserObject):
-        require_same(comm, own_ones["data"], SHARDING_ADVICE)
-    _require_all_ranks(comm, chosen)
-    if chosen.dry_run or chosen.find_lr:
-        name = "dry_run" if chosen.dry_run else "find_lr"
+        require_same(comm, user_values["data"], SHARDING_ADVICE)
+    _require_all_ranks(comm, resolved)
+    if resolved.dry_run or resolved.find_lr:
+        name = "dry_run" if resolved.dry_run else "find_lr"
         raise UsageError(f"{name} is for the command: python -m hpcai.train --{name.replace('_', '-')} --model module:function")
-    given: dict[str, Any] = {kind: name for kind, name in wrapped.items() if isinstance(name, own_name.UserObject)}
-    return dataclasses.replace(chosen, **given)
+    local_objects: dict[str, Any] = {kind: name for kind, name in wrapped.items() if isinstance(name, own_name.UserObject)}
+    return dataclasses.replace(resolved, **local_objects)
 
 
-def _require_all_ranks(comm: Communicator, chosen: Options) -> None:
+def _require_all_ranks(comm: Communicator, options: Options) -> None:
     """Raise UsageError if `elastic` is given and `comm` does not have all ranks that the launcher started."""
-    if chosen.elastic != "never" and comm.transport.ranks != job.init().transport.ranks:
-        raise UsageError(f"elastic={chosen.elastic!r} is for all ranks that the launcher started; leave comm out")
+    if options.elastic != "never" and comm.transport.ranks != job.init().transport.ranks:
+        raise UsageError(f"elastic={options.elastic!r} is for all ranks that the launcher started; leave comm out")

@@ -1,4 +1,4 @@
-"""The work between two steps: the evaluation of an epoch, a checkpoint, the end of the run, and leaving after a signal."""
+"""The work after a step (evaluation, checkpoint, leaving after a signal), and the results at the end of a run."""
 
 from __future__ import annotations
 
@@ -34,8 +34,8 @@ from hpcai.train.setup import data
 def between(run: TrainingRun) -> None:
     """Do the work that is due after a step: evaluate an epoch, write a checkpoint, leave. A second call does nothing.
 
-    Evaluations and checkpoints are of the parameters on which all replicas agree.
-    Collective. Raises: Leave if a signal asked for it; RankMismatch if replicas differ that should not.
+    Evaluations and checkpoints use the parameters on which all replicas agree.
+    Collective. Raises: Leave if a signal asked for it; RankMismatch if replicas that should be equal differ.
     """
     due = run.is_due(run.progress.step) or signals.check(run.summed_votes, run.progress.step)
     with run.replica.together():
@@ -50,15 +50,15 @@ def between(run: TrainingRun) -> None:
 
 def _evaluate_and_checkpoint(run: TrainingRun) -> None:
     options, progress = run.options, run.progress
-    epoch_ends, record = progress.step % run.per_epoch == 0, None
+    epoch_ends, partial_record = progress.step % run.per_epoch == 0, None
     if epoch_ends and progress.samples:
         _require_equal_replicas(run)
-        whole = _epoch_record(run)
-        early_stopping.update_best(progress, whole, options)
-        _close_epoch(run, whole)
+        epoch_record = _epoch_record(run)
+        early_stopping.update_best(progress, epoch_record, options)
+        _close_epoch(run, epoch_record)
     run_ends = progress.step == run.total or early_stopping.patience_exhausted(progress, options)
     if run_ends and progress.samples:  # the run ends within an epoch: in the checkpoint that epoch is still open
-        record = _epoch_record(run)
+        partial_record = _epoch_record(run)
     leave = None if run_ends else signals.check(run.summed_votes, progress.step)
     due = options.checkpoint_steps and (epoch_ends or progress.step % options.checkpoint_steps == 0)
     if (run_ends or leave or due or early_stopping.just_improved(progress, options)) and run.written < progress.step:
@@ -70,36 +70,36 @@ def _evaluate_and_checkpoint(run: TrainingRun) -> None:
         run.reporter.checkpointed(run.saver.durable)
     if leave and run.saver.finish():  # the failed write was reported already; older checkpoints remain
         leave = signals.check(run.summed_votes, progress.step, written=False)
-    if record is not None:
-        early_stopping.update_best(progress, record, options, whole=False)  # the checkpoint does not contain this either
-        _close_epoch(run, record)
+    if partial_record is not None:
+        early_stopping.update_best(progress, partial_record, options, whole=False)  # the checkpoint does not contain this either
+        _close_epoch(run, partial_record)
     if leave is not None:
         raise leave
 
 
 def _epoch_record(run: TrainingRun) -> dict[str, Any]:
     """Evaluate the model and return this epoch's record. Collective."""
-    run.evaluated = found = evaluate(run.replica, run.placed)
-    figures = {"test_loss": found.loss, "test_accuracy": found.accuracy, **found.quantities}
+    run.evaluated = test = evaluate(run.replica, run.placed)
+    metrics = {"test_loss": test.loss, "test_accuracy": test.accuracy, **test.quantities}
     if run.dataset.validates:
-        held = evaluate(run.replica, run.placed.validating)
-        figures |= {"validation_loss": held.loss, "validation_accuracy": held.accuracy}
+        validation = evaluate(run.replica, run.placed.validating)
+        metrics |= {"validation_loss": validation.loss, "validation_accuracy": validation.accuracy}
     base = find_state(run.replica.state, Sharded)
     assert base is not None
-    figures["weight_norm"] = weight_norm(base)
-    return run.progress.record(figures)
+    metrics["weight_norm"] = weight_norm(base)
+    return run.progress.record(metrics)
 
 
 def _require_equal_replicas(run: TrainingRun) -> None:
     """Raise RankMismatch, on all ranks, if replicas that hold the same parameters differ. Collective."""
     mesh = run.replica.mesh
-    if mesh.dp.size == 1 or run.options.zero:  # with ZeRO one rank alone updates a shard
+    if mesh.dp.size == 1 or run.options.zero:  # with ZeRO only one rank updates a shard
         return
-    place = mesh.tp.rank, mesh.pp.rank
-    known = mesh.world.allgather_object((place, shards.checksum(to_host(run.replica.params).view("u1").data)))
-    for rank, (part_of, digest) in enumerate(known):
-        first = next(i for i, (one, _) in enumerate(known) if one == part_of)
-        if digest != known[first][1]:
+    position = mesh.tp.rank, mesh.pp.rank
+    checksums = mesh.world.allgather_object((position, shards.checksum(to_host(run.replica.params).view("u1").data)))
+    for rank, (rank_position, digest) in enumerate(checksums):
+        first = next(i for i, (other_position, _) in enumerate(checksums) if other_position == rank_position)
+        if digest != checksums[first][1]:
             raise RankMismatch(
                 f"after step {run.progress.step:,} the parameters of rank {rank} differ from those of rank {first}; your own "
                 "gradients and optimizers must be the same functions on all ranks, and change only their own output arrays"
@@ -109,9 +109,6 @@ def _require_equal_replicas(run: TrainingRun) -> None:
 def _close_epoch(run: TrainingRun, record: dict[str, Any]) -> None:
     run.progress.close_epoch(record)
     run.reporter.epoch(record)
-
-
-# The end of a run: its last figures, its files, and what `fit` returns of it.
 
 
 class RunResult(NamedTuple):
@@ -139,35 +136,35 @@ def finish(run: TrainingRun) -> RunResult:
         if count := options.sample_bytes:
             vocabulary = run.replica.whole.layers[-1].parameters["token"].shape[0] * run.replica.mesh.tp.size
             text = sample_text(_predictor(run.replica), data.tokens_of(options), vocabulary, options.context, count, options.seed)
-        figures = _detailed_metrics(run) | _early_stopping_summary(run)
+        metrics = _detailed_metrics(run) | _early_stopping_summary(run)
     last = run.saver.place.path(naming.name_of(run.progress.step))
-    summary, digest = run.comm.on_root(lambda: (run.reporter.finish(timelines, text, figures), format.digest(last)))
+    summary, digest = run.comm.on_root(lambda: (run.reporter.finish(timelines, text, metrics), format.digest(last)))
     return RunResult(summary, run.progress.history, last, digest, run.dataset, run.options, run.comm)
 
 
 def _detailed_metrics(run: TrainingRun) -> dict[str, Any]:
-    """Return the last evaluation's figures of single classes or outputs, for the summary. Collective."""
+    """Return the last evaluation's metrics of each class or output, for the summary. Collective."""
     if run.evaluated is None and not run.dataset.context:  # no step was left, or the ranks have changed since
         run.evaluated = evaluate(run.replica, run.placed)
-    if (found := run.evaluated) is None:
+    if (evaluation := run.evaluated) is None:
         return {}
-    of_outputs = {"outputs": found.outputs[:MAX_LISTED]} if len(found.outputs) > 1 else {}
-    total = None if found.counts is None else run.comm.allreduce(found.counts.copy())
-    return class_metrics(total, run.dataset.class_names) | of_outputs
+    per_output = {"outputs": evaluation.outputs[:MAX_LISTED]} if len(evaluation.outputs) > 1 else {}
+    total = None if evaluation.counts is None else run.comm.allreduce(evaluation.counts.copy())
+    return class_metrics(total, run.dataset.class_names) | per_output
 
 
 def _early_stopping_summary(run: TrainingRun) -> dict[str, Any]:
     """Return the summary's entries about the best epoch and an early end. Collective."""
     progress, options = run.progress, run.options
-    found: dict[str, Any] = {}
+    summary: dict[str, Any] = {}
     if progress.best is not None and early_stopping.metric(options, run.dataset.validates):
-        found["best"] = dict(progress.best)
+        summary["best"] = dict(progress.best)
         if options.keep_best is not None:
             step = progress.best["step"]
-            found["best"]["checkpoint"] = run.comm.on_root(lambda: early_stopping.checkpoint(run.saver.retention, step))
+            summary["best"]["checkpoint"] = run.comm.on_root(lambda: early_stopping.checkpoint(run.saver.retention, step))
     if early_stopping.patience_exhausted(progress, options):
-        found["stopped_early"] = early_stopping.stop_reason(progress)
-    return found
+        summary["stopped_early"] = early_stopping.stop_reason(progress)
+    return summary
 
 
 def evaluate(replica: Replica, dataset: Dataset) -> Evaluation:
