@@ -1,1 +1,1 @@
-"""Answers from checkpoints: predictions, text, and a server. Nothing here trains."""
+"""The HTTP server for checkpoints: OpenAI's completions and the Open Inference Protocol."""

@@ -19,19 +19,19 @@ from hpcai.serve import settings
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command with these arguments (default: those of the command line); return the exit code."""
-    return run_main("hpcai.serve", arguments, _serve, lambda given: settings.parser().print_help())
+    return run_main("hpcai.serve", arguments, _serve, lambda _: settings.parser().print_help())
 
 
-def _serve(comm: Communicator, given: Sequence[str]) -> None:
-    chosen = comm.on_root(lambda: settings.read(given))
-    if lacking := [name for name in ("fastapi", "uvicorn", "prometheus_client") if find_spec(name) is None]:
-        raise UsageError(f"the server needs {', '.join(lacking)}: pip install {' '.join(lacking)}")
+def _serve(comm: Communicator, arguments: Sequence[str]) -> None:
+    options = comm.on_root(lambda: settings.read(arguments))
+    if missing := [name for name in ("fastapi", "uvicorn", "prometheus_client") if find_spec(name) is None]:
+        raise UsageError(f"the server needs {', '.join(missing)}: pip install {' '.join(missing)}")
     from hpcai.serve import loading, server
 
-    if chosen.registry:
-        server.serve(comm, chosen, *loading.registry_source(chosen), loading.REGISTRY_POLL_S)
+    if options.registry:
+        server.serve(comm, options, *loading.registry_source(options), loading.REGISTRY_POLL_S)
     else:
-        server.serve(comm, chosen, partial(loading.newest, chosen.checkpoint), partial(loading.load, name=chosen.name))
+        server.serve(comm, options, partial(loading.newest, options.checkpoint), partial(loading.load, name=options.name))
 
 
 if __name__ == "__main__":

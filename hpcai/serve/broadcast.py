@@ -1,7 +1,8 @@
-"""What rank 0 has all ranks do in the next round, and how it reaches them.
+"""The commands that rank 0 sends to all ranks at the start of each round.
 
-Every round begins with one all-reduce of a few numbers, to which all ranks have to come; that they came is what `ready` tells.
-Ranks of one node wait for it asleep. Between nodes MPI would poll, so there idle ranks look for a message that rings, and nap.
+Every round begins with an all-reduce of two numbers. All ranks must join it, and the route `ready` reports whether they did.
+Ranks of one node sleep while they wait for it. Between nodes MPI would spin, so there idle ranks poll for a wake-up message and
+sleep in between.
 """
 
 from __future__ import annotations
@@ -15,12 +16,13 @@ import numpy as np
 from hpcai.comm.communicator import Communicator
 
 POLL_INTERVAL_S, POLL_LIMIT_S = 0.007, 5.0
-"""How often an idle rank on another node looks for a message, and for how long before it waits as in any collective."""
+"""The interval at which an idle rank on another node polls, and how long it polls before it blocks as in any collective."""
 
 
 class Commands(NamedTuple):
-    """submit: requests by their numbers, with the replica that answers. cancel: numbers. load: the path of a newer checkpoint.
-    end: leave the loop.
+    """The commands for one round.
+
+    submit: (id, replica, request) for each new request. cancel: ids. load: the path of a newer checkpoint. end: leave the loop.
     """
 
     submit: tuple[tuple[int, int, Any], ...] = ()
@@ -32,10 +34,10 @@ class Commands(NamedTuple):
 NO_COMMANDS = Commands()
 
 
-def broadcast_commands(comm: Communicator, orders: Commands, left: int) -> tuple[Commands, int]:
-    """Return rank 0's orders, and how often a rank was asked to leave. Collective."""
-    raw = b"" if comm.rank or orders == NO_COMMANDS else pickle.dumps(orders)
-    numbers = np.array([len(raw), left], np.int64)
+def broadcast_commands(comm: Communicator, commands: Commands, signals: int) -> tuple[Commands, int]:
+    """Return rank 0's commands, and the largest number of signals that a rank has received. Collective."""
+    raw = b"" if comm.rank or commands == NO_COMMANDS else pickle.dumps(commands)
+    numbers = np.array([len(raw), signals], np.int64)
     comm.allreduce(numbers, op="max")
     if not numbers[0]:
         return NO_COMMANDS, int(numbers[1])
@@ -45,14 +47,14 @@ def broadcast_commands(comm: Communicator, orders: Commands, left: int) -> tuple
 
 
 def wake_ranks(comm: Communicator) -> None:
-    """End the idleness of ranks that do not share memory: rank 0 rings, and the others nap until then. Collective."""
+    """Wake idle ranks that do not share memory: rank 0 sends a message, for which the other ranks poll. Collective."""
     if comm.shares_memory or comm.size == 1:
         return
     if comm.rank == 0:
         for message in [comm.isend(np.zeros(1, np.uint8), rank) for rank in range(1, comm.size)]:
             message.wait()
         return
-    bell, end = comm.irecv(np.empty(1, np.uint8), 0), time.monotonic() + POLL_LIMIT_S
-    while not bell.done() and time.monotonic() < end:
+    wake_up, deadline = comm.irecv(np.empty(1, np.uint8), 0), time.monotonic() + POLL_LIMIT_S
+    while not wake_up.done() and time.monotonic() < deadline:
         time.sleep(POLL_INTERVAL_S)
-    bell.wait()
+    wake_up.wait()

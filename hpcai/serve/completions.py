@@ -1,4 +1,4 @@
-"""OpenAI's completions: what a client may ask for, and the answers in their shape."""
+"""OpenAI's completions API: the fields of a request, and the format of a response."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from hpcai.serve import errors
 from hpcai.serve.errors import HttpError
 
 MAX_CHOICES, MAX_STOPS = 128, 4
-"""Texts that a request may ask for, and its stop sequences."""
+"""The most texts in a request, and the most stop sequences."""
 
 UNSUPPORTED_FIELDS: dict[str, tuple[Any, ...]] = {
     "allowed_token_ids": ([],),
@@ -39,13 +39,13 @@ UNSUPPORTED_FIELDS: dict[str, tuple[Any, ...]] = {
     "typical_p": (1,),
     "use_beam_search": (False,),
 }
-"""Fields of OpenAI's, vLLM's and other servers that have no effect here, with the values that ask for none. null asks for none in
-any field.
+"""Fields of OpenAI, vLLM and other servers that are not implemented, each with the values that turn it off. null turns off any
+field.
 """
 
 Seed = Annotated[int, Field(ge=-(2**63), lt=2**63)]
 
-# A check of a list ends at its first error: a long one could have millions, for which memory and time would be taken.
+# Validation of a list stops at its first error: a long list could have millions, which would take memory and time.
 Prompt = Annotated[list[int], Field(fail_fast=True)]
 Texts = Annotated[list[str], Field(fail_fast=True, max_length=MAX_CHOICES)]
 Prompts = Annotated[list[Prompt], Field(fail_fast=True, max_length=MAX_CHOICES)]
@@ -61,7 +61,7 @@ class StreamOptions(BaseModel):
 
 
 class CompletionRequest(BaseModel):
-    """A request for texts. `parse_request` looks at the fields that are not here, of which pydantic would list each.
+    """A request for texts. `parse_request` checks the extra fields, since pydantic would list every one.
 
     ignore_eos, stop_token_ids, add_special_tokens and skip_special_tokens are vLLM's.
     """
@@ -98,11 +98,11 @@ class CompletionRequest(BaseModel):
     def _few_stops(cls, value: Any) -> Any:
         stops = [value] if isinstance(value, str) else value or []
         if len(stops) > MAX_STOPS or "" in stops:
-            raise ValueError(f"wants up to {MAX_STOPS} texts that are not empty")
+            raise ValueError(f"expected up to {MAX_STOPS} texts that are not empty")
         return value
 
 
-PROMPT_ERROR = f"wants a text, a list of texts, a list of tokens, or a list of lists of tokens; of texts {MAX_CHOICES} at most"
+PROMPT_ERROR = f"expected a text, a list of texts, a list of tokens, or a list of lists of tokens; {MAX_CHOICES} texts at most"
 
 
 def parse_request(raw: bytes) -> CompletionRequest:
@@ -118,12 +118,12 @@ def parse_request(raw: bytes) -> CompletionRequest:
             return body
         first = {"loc": (wrong[0],), "type": "unknown", "msg": wrong[1]}
     field = str(first["loc"][0]) if first["loc"] else None
-    said = PROMPT_ERROR if field == "prompt" and first["type"] != "missing" else first["msg"].removeprefix("Value error, ")
-    raise HttpError(400, f"{field}: {said}" if field else f"the body is not as it should be: {said}", field)
+    problem = PROMPT_ERROR if field == "prompt" and first["type"] != "missing" else first["msg"].removeprefix("Value error, ")
+    raise HttpError(400, f"{field}: {problem}" if field else f"the body is invalid: {problem}", field)
 
 
 def _unsupported(extra: dict[str, Any] | None) -> tuple[str, str] | None:
-    """Return the first field that asks for what there is not, and what is wrong with it."""
+    """Return the first unsupported or unknown field, and the problem with it."""
     for name, value in (extra or {}).items():
         if value is not None and value not in UNSUPPORTED_FIELDS.get(name, ()):
             return name[
@@ -133,7 +133,7 @@ def _unsupported(extra: dict[str, Any] | None) -> tuple[str, str] | None:
 
 
 class SeededPrompt(NamedTuple):
-    """One text that a request asks for. seed: of its random numbers."""
+    """The prompt of one requested text, and the seed for its sampling."""
 
     prompt: str | Sequence[int]
     seed: int
@@ -145,7 +145,7 @@ def choices(body: CompletionRequest) -> list[SeededPrompt]:
     prompts: Any = body.prompt if several else [body.prompt]
     seed, count = secrets.randbits(62) if body.seed is None else body.seed, body.n or 1
     if not 1 <= len(prompts) * count <= MAX_CHOICES:
-        raise HttpError(400, f"prompt: wants 1 to {MAX_CHOICES} texts in all, got {len(prompts) * count}", "prompt")
+        raise HttpError(400, f"prompt: expected 1 to {MAX_CHOICES} texts in all, got {len(prompts) * count}", "prompt")
     return [SeededPrompt(prompt, (seed + i) % 2**63) for prompt in prompts for i in range(count)]
 
 
@@ -155,8 +155,10 @@ def stops(body: CompletionRequest) -> list[str]:
 
 
 class CompletionChunk(NamedTuple):
-    """A piece of one of the texts, whose number is `choice`. tokens, logprobs, offsets: its tokens as texts, their logarithmic
-    probabilities, and where they begin in the whole text. ended: why the text ends; empty if it goes on.
+    """A piece of the text with the index `choice`.
+
+    tokens, logprobs, offsets: its tokens as strings, their log probabilities, and their offsets in the whole text. ended: the
+    finish reason; empty if more follows.
     """
 
     choice: int
@@ -167,8 +169,8 @@ class CompletionChunk(NamedTuple):
     ended: str = ""
 
 
-def response(name: str, model: str, written: Sequence[CompletionChunk], with_logprobs: bool) -> dict[str, Any]:
-    """Return an answer, or a piece of a stream, in OpenAI's shape."""
+def response(name: str, model: str, chunks: Sequence[CompletionChunk], with_logprobs: bool) -> dict[str, Any]:
+    """Return a response, or an event of a stream, in OpenAI's format."""
     return {
         "id": name,
         "object": "text_completion",
@@ -176,28 +178,32 @@ def response(name: str, model: str, written: Sequence[CompletionChunk], with_log
         "model": model,
         "choices": [
             {
-                "index": one.choice,
-                "text": one.text,
-                "logprobs": _logprobs(one) if with_logprobs else None,
-                "finish_reason": one.ended or None,
+                "index": chunk.choice,
+                "text": chunk.text,
+                "logprobs": _logprobs(chunk) if with_logprobs else None,
+                "finish_reason": chunk.ended or None,
             }
-            for one in written
+            for chunk in chunks
         ],
     }
 
 
-def _logprobs(one: CompletionChunk) -> dict[str, Any]:
-    lists = {"tokens": [*one.tokens], "token_logprobs": [*one.logprobs], "text_offset": [*one.offsets]}
+def _logprobs(chunk: CompletionChunk) -> dict[str, Any]:
+    lists = {"tokens": [*chunk.tokens], "token_logprobs": [*chunk.logprobs], "text_offset": [*chunk.offsets]}
     return lists | {"top_logprobs": None}
 
 
-def usage(asked: int, made: int) -> dict[str, int]:
-    """Return the numbers of tokens that were read and written."""
-    return {"prompt_tokens": asked, "completion_tokens": made, "total_tokens": asked + made}
+def usage(prompt_tokens: int, completion_tokens: int) -> dict[str, int]:
+    """Return the `usage` field of a response."""
+    return {
+        "prompt_tokens": prompt_tokens,
+        "completion_tokens": completion_tokens,
+        "total_tokens": prompt_tokens + completion_tokens,
+    }
 
 
-def join_chunks(pieces: Sequence[CompletionChunk]) -> CompletionChunk:
-    """Return the pieces of one choice as one."""
+def join_chunks(chunks: Sequence[CompletionChunk]) -> CompletionChunk:
+    """Join the chunks of one choice."""
     names = ("tokens", "logprobs", "offsets")
-    tokens, logprobs, offsets = ([one for piece in pieces for one in getattr(piece, name)] for name in names)
-    return CompletionChunk(pieces[0].choice, "".join(one.text for one in pieces), tokens, logprobs, offsets, pieces[-1].ended)
+    tokens, logprobs, offsets = ([entry for chunk in chunks for entry in getattr(chunk, name)] for name in names)
+    return CompletionChunk(chunks[0].choice, "".join(chunk.text for chunk in chunks), tokens, logprobs, offsets, chunks[-1].ended)

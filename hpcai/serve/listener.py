@@ -19,35 +19,35 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 from hpcai.errors import UsageError
 
 BACKLOG, ACCEPT_BATCH = 2048, 8
-"""Connections that may wait to be accepted, and how many are accepted before others are served."""
+"""The connections that may wait to be accepted, and how many are accepted before open connections are served again."""
 
 HEADER_TIMEOUT_S = 10.0
 """How long the header of a request may take to arrive."""
 
 SPARE_FILES = 4 * ACCEPT_BATCH
-"""Files that may be opened while as many connections are open as allowed: checkpoints, and connections that are just accepted."""
+"""File descriptors that connections may not use up: they are for checkpoints, and for connections that were just accepted."""
 
 QUIET_S = 60.0
-"""How long the log says nothing that it has just said."""
+"""How long the log suppresses a repeated message."""
 
 NO_PASSWORD = " "
-"""What is tried where no password is given: without one OpenSSL would ask the terminal."""
+"""The password that is tried if none is given. Without a password OpenSSL would prompt on the terminal."""
 
 FLUSH_S = 0.5
-"""How long open connections may take to end once nothing is computed any more."""
+"""How long open connections may take to end after the computation has ended."""
 
 
 def bind(host: str, port: int) -> socket.socket:
-    """Take the port; nobody can connect before `Listener.start`. Raises: UsageError."""
+    """Bind the port; nobody can connect before `Listener.start`. Raises: UsageError."""
     try:
         family, _, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)[0]
-        with contextlib.ExitStack() as if_refused:
+        with contextlib.ExitStack() as on_error:
             # With this protocol asyncio turns Nagle's algorithm off.
-            made = if_refused.enter_context(socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP))
-            made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            made.bind(address)
-            if_refused.pop_all()
-        return made
+            sock = on_error.enter_context(socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP))
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            sock.bind(address)
+            on_error.pop_all()
+        return sock
     except OSError as error:
         taken = error.errno == errno.EADDRINUSE
         advice = "another program listens there; choose another --port, or 0 for any" if taken else f"{error.strerror}"
@@ -55,78 +55,82 @@ def bind(host: str, port: int) -> socket.socket:
 
 
 class Connection(H11Protocol):
-    """A client's connection. It ends if a header takes longer than HEADER_TIMEOUT_S; and where too many are open, if it is the
-    one whose
-    request has been awaited for the longest time, so that others are served.
+    """A client's connection. It is closed if a header takes longer than HEADER_TIMEOUT_S.
+
+    If too many connections are open, those that have waited longest for a request are closed, so that other clients are served.
     """
 
-    _header: asyncio.TimerHandle | None = None
+    _header_timer: asyncio.TimerHandle | None = None
     since = 0.0
 
     @property
-    def unasked(self) -> bool:
-        """Whether the header of the next request has yet to come."""
+    def awaits_header(self) -> bool:
+        """Whether the header of the next request has not arrived yet."""
         return self.cycle is None or self.cycle.response_complete
 
     def connection_made(self, transport: Any) -> None:
-        """Watch the client, and make room for it."""
+        """Start the header's timer, and close other connections if file descriptors are short."""
         super().connection_made(transport)
         self.since = time.monotonic()
         self._watch()
         if transport.get_extra_info("socket").fileno() >= _descriptor_limit():
-            waiting = [one for one in self.connections if isinstance(one, Connection) and (one.unasked or one.cycle.more_body)]
-            others = sorted((one for one in waiting if one is not self), key=lambda one: one.since)
-            for one in others[:2] or [self]:  # two for one, so that they become fewer
-                self.connections.discard(one)
-                one.transport.abort()
+            waiting = [
+                other
+                for other in self.connections
+                if isinstance(other, Connection) and (other.awaits_header or other.cycle.more_body)
+            ]
+            others = sorted((other for other in waiting if other is not self), key=lambda victim: victim.since)
+            for other in others[:2] or [self]:  # two for each new connection, so that their number falls
+                self.connections.discard(other)
+                other.transport.abort()
 
     def data_received(self, data: bytes) -> None:
-        """Take what the client sends."""
+        """Process the data, and update the header's timer."""
         super().data_received(data)
         self._watch()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Forget the client."""
-        if self._header:
-            self._header.cancel()
+        """Cancel the header's timer."""
+        if self._header_timer:
+            self._header_timer.cancel()
         super().connection_lost(exc)
 
     def _watch(self) -> None:
-        if self.unasked and not self._header:
-            self._header = self.loop.call_later(HEADER_TIMEOUT_S, self.transport.abort)
-        elif not self.unasked and self._header:
-            self._header.cancel()
-            self._header, self.since = None, time.monotonic()
+        if self.awaits_header and not self._header_timer:
+            self._header_timer = self.loop.call_later(HEADER_TIMEOUT_S, self.transport.abort)
+        elif not self.awaits_header and self._header_timer:
+            self._header_timer.cancel()
+            self._header_timer, self.since = None, time.monotonic()
 
 
 class RepeatFilter(logging.Filter):
-    """Keeps clients from filling the log: a message is passed on once in QUIET_S, and none about those who left."""
+    """Keeps clients from filling the log: passes each message once in QUIET_S, and no message about disconnected clients."""
 
     def __init__(self) -> None:
         super().__init__()
         self._last = dict[str, float]()
 
     def filter(self, record: logging.LogRecord) -> bool:
-        """Return whether to pass a message on. What the system refuses is said without a traceback."""
-        said, now = str(record.msg).partition("\n")[0], time.monotonic()
-        if said.startswith("socket.send() raised") or now - self._last.get(said, -QUIET_S) < QUIET_S:
+        """Return whether to log a record. An OSError is logged without its traceback."""
+        message, now = str(record.msg).partition("\n")[0], time.monotonic()
+        if message.startswith("socket.send() raised") or now - self._last.get(message, -QUIET_S) < QUIET_S:
             return False
-        self._last[said] = now
+        self._last[message] = now
         if record.exc_info and isinstance(record.exc_info[1], OSError):
-            record.msg, record.args, record.exc_info = f"{said}: {record.exc_info[1]}", (), None
+            record.msg, record.args, record.exc_info = f"{message}: {record.exc_info[1]}", (), None
         return True
 
 
 def _descriptor_limit() -> float:
-    """Return the number of a file that leaves room for SPARE_FILES others. (A new file gets the lowest number that is free.)"""
+    """Return the file descriptor above which only SPARE_FILES are left. (A new file gets the lowest free descriptor.)"""
     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return float("inf") if limit == resource.RLIM_INFINITY else limit - SPARE_FILES
 
 
 class Listener:
-    """The server. tls: uvicorn's options that begin with ssl_. failed: called if it ends by itself. Raises: UsageError."""
+    """The HTTP server. tls: uvicorn's options that begin with ssl_. on_failure: called if it crashes. Raises: UsageError."""
 
-    def __init__(self, app: Any, host: str, port: int, tls: dict[str, Any], failed: Callable[[str], None]):
+    def __init__(self, app: Any, host: str, port: int, tls: dict[str, Any], on_failure: Callable[[str], None]):
         options: dict[str, Any] = tls | {"ssl_keyfile_password": tls.get("ssl_keyfile_password") or NO_PASSWORD}
         config = uvicorn.Config(
             app, http=Connection, log_config=None, access_log=False, lifespan="off", ws="none", server_header=False,
@@ -134,11 +138,11 @@ class Listener:
         )  # fmt: skip
         try:
             config.load()
-        except OSError as error:  # ssl.SSLError is one
-            advice = "" if tls.get("ssl_keyfile_password") else "; a key with a password wants --ssl-keyfile-password"
+        except OSError as error:  # includes ssl.SSLError
+            advice = "" if tls.get("ssl_keyfile_password") else "; a key with a password needs --ssl-keyfile-password"
             raise UsageError(f"--ssl-certfile and --ssl-keyfile cannot be used: {error}{advice}") from None
-        self.failed, self.server, self.port = failed, uvicorn.Server(config), bind(host, port)
-        address = self.port.getsockname()
+        self.on_failure, self.server, self.socket = on_failure, uvicorn.Server(config), bind(host, port)
+        address = self.socket.getsockname()
         name = socket.gethostname() if address[0] in ("0.0.0.0", "::") else address[0]
         self.url = f"http{'s' if config.is_ssl else ''}://{f'[{name}]' if ':' in name else name}:{address[1]}"
         self.thread = threading.Thread(target=self._run, daemon=True, name="hpcai http")
@@ -150,17 +154,17 @@ class Listener:
         self.thread.start()
         while not self.server.started and self.thread.is_alive():
             time.sleep(0.005)
-        self.port.listen(BACKLOG)  # asyncio takes as many at a time as it lets wait
+        self.socket.listen(BACKLOG)  # asyncio uses its backlog also as the number to accept at a time
 
     def _run(self) -> None:
         try:
-            self.server.run(sockets=[self.port])
-        except BaseException as error:  # on a thread nobody else would hear of it
-            self.failed(f"HTTP ended: {type(error).__name__}: {error}")
+            self.server.run(sockets=[self.socket])
+        except BaseException as error:  # nobody would see an exception on this thread
+            self.on_failure(f"HTTP ended: {type(error).__name__}: {error}")
 
     def close(self) -> None:
-        """Accept no more, and give open answers a moment to reach their clients."""
+        """Stop accepting, and give open responses a moment to reach their clients."""
         self.server.should_exit = True
         self.thread.join(FLUSH_S + 1.0)
         with contextlib.suppress(OSError):
-            self.port.close()
+            self.socket.close()

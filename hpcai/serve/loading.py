@@ -1,4 +1,4 @@
-"""From a checkpoint to what the server needs of it: an engine, and the model as clients see it."""
+"""Loads a checkpoint, or a version of a registry, for the server: its engine, and the model as clients see it."""
 
 from __future__ import annotations
 
@@ -28,19 +28,22 @@ from hpcai.serve.loop import ServedModel
 from hpcai.serve.settings import Settings
 from hpcai.serve.texts import LanguageModel
 
+REGISTRY_POLL_S = 0.25
+"""The interval at which a registry is checked for a promotion or a rollback. A check opens one file."""
+
 
 def newest(path: str) -> str:
-    """Return the checkpoint that a path means: of a run's folder the newest complete one. Raises: CheckpointError."""
-    found = finding.newest(path)
-    return found.place.path(found.name)
+    """Return the path of the checkpoint; for a run's folder, of the newest complete one. Raises: CheckpointError."""
+    checkpoint = finding.newest(path)
+    return checkpoint.place.path(checkpoint.name)
 
 
 def load(path: str, mesh: Mesh, name: str = "", source: CheckpointReader | None = None, version: str = "") -> ServedModel:
-    """Return a checkpoint as it is served. Collective over the mesh, which has one replica.
+    """Load a checkpoint for serving. Collective over the mesh, which has one replica.
 
-    name: the model's for clients; default: that of the run's folder. source: the checkpoint, if it was opened already. version:
-    for clients; default: its step. Raises: CheckpointError; UsageError for a model that cannot
-    be served, or not on this mesh.
+    name: of the model, for clients; by default that of the run's folder. source: the checkpoint, if it is open already. version:
+    for clients; by default the checkpoint's step.
+    Raises: CheckpointError; UsageError for a model that cannot be served, or not on this mesh.
     """
     restored = sparse.quick(restore(source or path, mesh))
     name, version = name or _name_of(path), version or _version_of(path)
@@ -49,10 +52,10 @@ def load(path: str, mesh: Mesh, name: str = "", source: CheckpointReader | None 
     if restored.encoding["context"]:
         engine = Engine(restored)
         _warm_up(engine, Request((0,), min(2, engine.context), temperature=1.0, top_p=0.5))
-        read_as = (
+        tokenizer = (
             tokens.load_bundled_tokenizer(source, engine.vocabulary) if source else tokens.load_tokenizer(path, engine.vocabulary)
         )
-        about = LanguageModel(name, version, read_as, engine.context, _engine_request)
+        about = LanguageModel(name, version, tokenizer, engine.context, _engine_request)
         return ServedModel(engine, about, (engine.context, engine.vocabulary))
     rows = RowEngine(partial(_compute_outputs, restored))
     _warm_up(rows, np.zeros((1, *restored.encoding["shape"])))
@@ -61,9 +64,9 @@ def load(path: str, mesh: Mesh, name: str = "", source: CheckpointReader | None 
     return ServedModel(rows, RowModel(name, version, read, inputs, _output_metadata(restored), classes, unseen), inputs)
 
 
-def _warm_up(engine: Any, asked: Any) -> None:
-    """Answer a first request, for which kernels are compiled, so that no client waits for that."""
-    engine.submit(0, asked)
+def _warm_up(engine: Any, request: Any) -> None:
+    """Answer a first request, so that no client waits while kernels are compiled."""
+    engine.submit(0, request)
     while engine.busy:
         engine.step()
 
@@ -74,15 +77,15 @@ def _version_of(path: str) -> str:
 
 
 def _name_of(path: str) -> str:
-    """Return the name of the run's folder in letters that addresses can have."""
-    parts = [one for one in Path(path).absolute().parts if one != "checkpoints" and not naming.NAMED.fullmatch(one)]
+    """Return the name of the run's folder, reduced to characters that are safe in a URL."""
+    parts = [part for part in Path(path).absolute().parts if part != "checkpoints" and not naming.NAMED.fullmatch(part)]
     return re.sub(r"[^A-Za-z0-9._-]", "-", parts[-1]).strip("-.") or "model"
 
 
-def _engine_request(prompt: Sequence[int], most: int, body: CompletionRequest, seed: int) -> Request:
-    temperature, top_p = (1.0 if one is None else one for one in (body.temperature, body.top_p))
+def _engine_request(prompt: Sequence[int], max_tokens: int, body: CompletionRequest, seed: int) -> Request:
+    temperature, top_p = (1.0 if setting is None else setting for setting in (body.temperature, body.top_p))
     stop = tuple((token,) for token in body.stop_token_ids or ())
-    return Request(tuple(prompt), most, temperature, max(body.top_k or 0, 0), top_p, seed, stop, bool(body.ignore_eos))
+    return Request(tuple(prompt), max_tokens, temperature, max(body.top_k or 0, 0), top_p, seed, stop, bool(body.ignore_eos))
 
 
 def _output_metadata(restored: Restored) -> list[dict[str, Any]]:
@@ -93,46 +96,39 @@ def _output_metadata(restored: Restored) -> list[dict[str, Any]]:
 
 
 def _compute_outputs(restored: Restored, x: Array) -> Mapping[str, Array]:
-    """Return the label of each row and the probabilities of all labels, or the quantity in the data's unit."""
+    """Return the label of each row and the probabilities of all labels, or the regression target in the data's unit."""
     y = scores.scores(restored, x)
-    found = scores.predictions(restored, y)
+    predicted = scores.predictions(restored, y)
     if not restored.encoding["classes"]:
-        return {"quantity": found.astype(np.float64)}
+        return {"quantity": predicted.astype(np.float64)}
     p = np.exp(y - y.max(1, keepdims=True))
-    return {"label": found.astype(str).astype(object), "probabilities": (p / p.sum(1, keepdims=True)).astype(np.float32)}
-
-
-# Versions of a registry, as the server takes them: by the stage that they are in, and checked before they are loaded.
-
-
-REGISTRY_POLL_S = 0.25
-"""How often the history is looked at for a promotion or a rollback, which means to open one file."""
+    return {"label": predicted.astype(str).astype(object), "probabilities": (p / p.sum(1, keepdims=True)).astype(np.float32)}
 
 
 def registry_source(settings: Settings) -> tuple[Callable[[], str], Callable[[str, Mesh], ServedModel]]:
-    """Return two functions for server.serve: one returns the version to answer from, as NAME/NUMBER, the other loads it."""
+    """Return two functions for server.serve: one finds the version to serve, as NAME/NUMBER; the other verifies and loads it."""
     followed, loaded = Registry(settings.registry), Registry(settings.registry)  # each is used by one thread
 
-    def newest() -> str:
+    def find_version() -> str:
         return str(followed.find(settings.model))
 
-    def load(wanted: str, mesh: Mesh) -> ServedModel:
+    def load_version(reference: str, mesh: Mesh) -> ServedModel:
         try:
-            version, opened = verified(loaded, wanted, settings.public_key, mesh.world)
-            made = load(wanted, mesh, settings.name or version.name, opened, str(version.number))
+            version, opened = verified(loaded, reference, settings.public_key, mesh.world)
+            served = load(reference, mesh, settings.name or version.name, opened, str(version.number))
         except HpcaiError as error:
-            _audit(settings.audit, wanted, one_line(error))
+            _audit(settings.audit, reference, one_line(error))
             raise
-        _audit(settings.audit, wanted, "")
-        return made
+        _audit(settings.audit, reference, "")
+        return served
 
-    return newest, load
+    return find_version, load_version
 
 
 def _audit(folder: str, version: str, refused: str) -> None:
-    """Add to the history in a folder that the server answers from a version, or why it does not. Rank 0 does it for all.
+    """Record in a folder's history that the server serves a version, or why it has refused the version. Only rank 0 writes.
 
-    Raises: OSError. Then the version is not taken, since its answers would be in no history.
+    Raises: OSError. The version is then not served, since no history would account for its answers.
     """
     if folder and launch().rank == 0:
         audit = Registry(folder)

@@ -1,4 +1,4 @@
-"""The loop of all ranks: hear what rank 0 has to say, do it, compute one step, and tell rank 0 what came out."""
+"""The serving loop of all ranks: receive rank 0's commands, apply them, compute one step, and return the outputs to rank 0."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ from hpcai.serve.broadcast import Commands
 from hpcai.serve.mailbox import HEARTBEAT_S, EngineOutput, Mailbox
 
 LOADING_S = 300.0
-"""How much longer than in other rounds ranks may take when they load a newer checkpoint."""
+"""The extra time that ranks get for a round in which they load a newer checkpoint."""
 
 
 class ServingEngine(Protocol):
-    """Computes answers to requests on the ranks of one replica, which all make the same calls."""
+    """Computes outputs for requests on the ranks of one replica, which all make the same calls."""
 
     @property
     def busy(self) -> bool:
-        """Whether there is a request to work on."""
+        """Whether a request is waiting or running."""
 
     @property
     def used(self) -> int:
@@ -35,45 +35,49 @@ class ServingEngine(Protocol):
     def free(self) -> int:
         """Pages of the cache that are free."""
 
-    def submit(self, id: int, asked: Any, /) -> None:
-        """Take a request. Raises: UsageError."""
+    def submit(self, id: int, request: Any, /) -> None:
+        """Add a request. Raises: UsageError."""
 
     def cancel(self, id: int, /) -> None:
-        """Forget a request and free its memory; unknown numbers are ignored."""
+        """Drop a request and free its memory; unknown ids are ignored."""
 
     def step(self) -> Sequence[EngineOutput]:
-        """Work on the requests for a moment, and return what is new."""
+        """Compute one batch, and return the new outputs."""
 
 
 class ServedModel(NamedTuple):
-    """A checkpoint that is answered from. about: the model as HTTP sees it. form: that of its requests."""
+    """A loaded checkpoint.
+
+    about: the LanguageModel or RowModel for the routes. signature: the form of its requests; a newer checkpoint must have the
+    same.
+    """
 
     engine: ServingEngine
     about: Any
-    form: Any
+    signature: Any
 
 
 class NullMailbox:
-    """What the other ranks have in place of the desk, since only rank 0 has clients."""
+    """Replaces the Mailbox on all ranks but rank 0, which alone has clients."""
 
-    closing, pages, about, refused = False, (0, 0), None, ""
+    closing, pages, model, rejected_path = False, (0, 0), None, ""
 
     def take(self, wait_s: float) -> Commands:
-        """Return nothing: rank 0 tells what to do."""
+        """Return no commands: they come from rank 0."""
         return broadcast.NO_COMMANDS
 
     def close(self) -> None:
-        """Nothing to close."""
+        """Do nothing."""
 
     def beat(self, more_s: float = 0.0) -> None:
-        """Nobody asks."""
+        """Do nothing."""
 
-    def tell(self, answers: Sequence[EngineOutput]) -> None:
-        """Nobody waits."""
+    def deliver(self, outputs: Sequence[EngineOutput]) -> None:
+        """Do nothing."""
 
 
 class Rejection(NamedTuple):
-    """The end of a request that the engine does not take."""
+    """The only output of a request that the engine has refused."""
 
     id: int
     message: str
@@ -84,82 +88,86 @@ def run(
     mesh: Mesh,
     first: ServedModel,
     load: Callable[[str], ServedModel],
-    desk: Mailbox | NullMailbox,
-    left: Callable[[], int],
+    mailbox: Mailbox | NullMailbox,
+    signal_count: Callable[[], int],
     grace_s: float,
 ) -> None:
-    """Answer until a rank was asked to leave, and all requests have ended, `grace_s` is over or it was asked again. Collective.
+    """Serve until a rank gets a signal, and then until all requests have ended, `grace_s` is over or a second signal comes.
+    Collective.
 
-    mesh: of all ranks; each of its replicas answers requests of its own. load(path): returns a newer version. left(): how often
-    this rank was asked to leave.
+    mesh: of all ranks; each replica answers its own requests. load(path): returns a newer version. signal_count(): returns the
+    number of signals that this rank has received.
     """
-    comm, versions, open_, end = mesh.world, [first], set[int](), float("inf")
+    comm, versions, open_ids, deadline = mesh.world, [first], set[int](), float("inf")
     while True:
-        told = _next_commands(desk, not open_, time.monotonic() > end)
-        if not open_:
+        commands = _next_commands(mailbox, not open_ids, time.monotonic() > deadline)
+        if not open_ids:
             broadcast.wake_ranks(comm)
-        told, leaving = broadcast.broadcast_commands(comm, told, left())
-        if told.end:
+        commands, signals = broadcast.broadcast_commands(comm, commands, signal_count())
+        if commands.end:
             return
-        if leaving:
-            desk.close()
-            end = min(end, time.monotonic() + (grace_s if leaving == 1 else 0.0))
-        desk.beat(LOADING_S if told.load else 0.0)
-        if told.load:
-            versions = _load_newer(comm, versions, load, told.load, desk)
-        refused = _apply_commands(told, versions, mesh.dp.rank)
-        open_ = (open_ | {number for number, _, _ in told.submit}) - set(told.cancel)
-        if open_:
-            answers = _step(mesh, versions, refused)
-            open_ -= {one.id for one in answers if one.ended}
-            desk.tell(answers)
-        desk.pages = versions[0].engine.used, versions[0].engine.free
-        versions = [versions[0], *(one for one in versions[1:] if one.engine.busy)]
+        if signals:
+            mailbox.close()
+            deadline = min(deadline, time.monotonic() + (grace_s if signals == 1 else 0.0))
+        mailbox.beat(LOADING_S if commands.load else 0.0)
+        if commands.load:
+            versions = _load_newer(comm, versions, load, commands.load, mailbox)
+        rejections = _apply_commands(commands, versions, mesh.dp.rank)
+        open_ids = (open_ids | {id for id, _, _ in commands.submit}) - set(commands.cancel)
+        if open_ids:
+            outputs = _step(mesh, versions, rejections)
+            open_ids -= {output.id for output in outputs if output.ended}
+            mailbox.deliver(outputs)
+        mailbox.pages = versions[0].engine.used, versions[0].engine.free
+        versions = [versions[0], *(version for version in versions[1:] if version.engine.busy)]
 
 
-def _next_commands(desk: Mailbox | NullMailbox, idle: bool, over: bool) -> Commands:
-    """Return what is to be done next. Once the desk is closed that is to end, when there is nothing to do or the time is over."""
-    told = desk.take(HEARTBEAT_S if idle and not desk.closing else 0.0)
-    return Commands(end=True) if over or (desk.closing and idle and not told.submit) else told
+def _next_commands(mailbox: Mailbox | NullMailbox, idle: bool, expired: bool) -> Commands:
+    """Return the next commands. Once the mailbox is closed, that is `end` if no request is left or time has expired."""
+    commands = mailbox.take(HEARTBEAT_S if idle and not mailbox.closing else 0.0)
+    return Commands(end=True) if expired or (mailbox.closing and idle and not commands.submit) else commands
 
 
-def _apply_commands(told: Commands, versions: Sequence[ServedModel], replica: int) -> list[Rejection]:
-    """Submit and cancel what concerns this replica; the newest version takes new requests. Returns those it does not take."""
-    refused = list[Rejection]()
-    for number, to, asked in told.submit:
-        if to == replica:
+def _apply_commands(commands: Commands, versions: Sequence[ServedModel], replica: int) -> list[Rejection]:
+    """Submit and cancel this replica's requests, and return the rejections. The newest version gets new requests."""
+    rejections = list[Rejection]()
+    for id, target, request in commands.submit:
+        if target == replica:
             try:
-                versions[0].engine.submit(number, asked)
+                versions[0].engine.submit(id, request)
             except UsageError as error:
-                refused.append(Rejection(number, one_line(error)))
-    for number in told.cancel:
+                rejections.append(Rejection(id, one_line(error)))
+    for id in commands.cancel:
         for version in versions:
-            version.engine.cancel(number)
-    return refused
+            version.engine.cancel(id)
+    return rejections
 
 
-def _step(mesh: Mesh, versions: Sequence[ServedModel], refused: Sequence[Rejection]) -> list[EngineOutput]:
-    """Compute a step on each replica, and return the answers of all replicas."""
-    own: list[EngineOutput] = [*refused, *(answer for one in versions if one.engine.busy for answer in one.engine.step())]
-    return own if mesh.dp.size == 1 else list(itertools.chain(*mesh.dp.allgather_object(own)))
+def _step(mesh: Mesh, versions: Sequence[ServedModel], rejections: Sequence[Rejection]) -> list[EngineOutput]:
+    """Compute a step on each replica, and return the outputs of all replicas."""
+    outputs: list[EngineOutput] = [
+        *rejections,
+        *(output for version in versions if version.engine.busy for output in version.engine.step()),
+    ]
+    return outputs if mesh.dp.size == 1 else list(itertools.chain(*mesh.dp.allgather_object(outputs)))
 
 
 def _load_newer(
-    comm: Communicator, versions: list[ServedModel], load: Callable[[str], ServedModel], path: str, desk: Mailbox | NullMailbox
+    comm: Communicator, versions: list[ServedModel], load: Callable[[str], ServedModel], path: str, mailbox: Mailbox | NullMailbox
 ) -> list[ServedModel]:
-    """Return the versions with this newer one in front; as they are if a rank could not load it. Collective."""
+    """Load a checkpoint and return the versions with it in front; unchanged if any rank could not load it. Collective."""
     problem = ""
     try:
         loaded = load(path)
-        if loaded.form != versions[0].form:
+        if loaded.signature != versions[0].signature:
             problem = "it has another model; start the server again for that"
     except (HpcaiError, OSError) as error:
         problem = one_line(error)
     problem = next(filter(None, comm.allgather_object(problem)), "")
-    desk.refused = path if problem else ""
-    desk.beat()
+    mailbox.rejected_path = path if problem else ""
+    mailbox.beat()
     if not problem:
-        versions, desk.about = [loaded, *versions], loaded.about
+        versions, mailbox.model = [loaded, *versions], loaded.about
     if comm.rank == 0:
         text = f"{path} is not taken: {problem}" if problem else f"answers from {path} now"
         print(f"hpcai.serve: {text}", file=sys.stderr, flush=True)

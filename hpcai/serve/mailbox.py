@@ -1,6 +1,6 @@
-"""The desk between two threads of rank 0: the one that speaks HTTP, and the one that computes with the other ranks.
+"""The mailbox between two threads of rank 0: the HTTP thread, and the thread that computes with the other ranks.
 
-The event loop of HTTP never waits for the other thread, and so answers also while a rank is frozen.
+The HTTP event loop never waits for the computing thread, so it answers even while a rank is frozen.
 """
 
 from __future__ import annotations
@@ -17,81 +17,86 @@ from hpcai.serve.broadcast import Commands
 from hpcai.serve.errors import HttpError, unavailable
 
 HEARTBEAT_S = 0.25
-"""How often idle ranks meet, so that one that is frozen is noticed."""
+"""The interval at which idle ranks synchronize, so that a frozen rank is noticed."""
 
 
 class EngineOutput(Protocol):
-    """A part of the answer to request `id`; `ended` is not empty in the last one."""
+    """A part of the output for request `id`; `ended` is not empty in the last part."""
 
     @property
     def id(self) -> int:
-        """The number of the request."""
+        """The id of the request."""
 
     @property
     def ended(self) -> str:
-        """Why the answer ends here; empty if it goes on."""
+        """The finish reason; empty if more follows."""
 
 
 class Ticket:
-    """What one client asked for: one or more requests to the engine, and the parts of their answers as they come."""
+    """The engine requests of one HTTP request, and the queue of their outputs. pending: each open request's replica."""
 
     def __init__(self, ids: Sequence[int], replicas: Sequence[int]):
-        self.ids, self.going = tuple(ids), dict(zip(ids, replicas, strict=True))
-        self.parts: asyncio.Queue[Any] = asyncio.Queue()
-        self.limit: asyncio.TimerHandle | None = None
+        self.ids, self.pending = tuple(ids), dict(zip(ids, replicas, strict=True))
+        self.outputs: asyncio.Queue[Any] = asyncio.Queue()
+        self.timer: asyncio.TimerHandle | None = None
 
-    async def part(self) -> tuple[int, Any]:
-        """Return the next part of an answer with the index of its request. Raises: Refused once none will come."""
-        part = await self.parts.get()
-        if isinstance(part, Exception):
-            raise part
-        return self.ids.index(part.id), part
+    async def next_output(self) -> tuple[int, Any]:
+        """Return the index of a request and its next output. Raises: HttpError if no output will come."""
+        output = await self.outputs.get()
+        if isinstance(output, Exception):
+            raise output
+        return self.ids.index(output.id), output
 
 
 class Mailbox:
-    """most: how many requests may be open at once. stall_s: for how long ranks may not come before the server is not ready.
-    limit_s: how long an answer may take. replicas: of the model, which share the requests. about: the model as HTTP sees it.
-    pages: of the cache, used and free. refused: the path of the last checkpoint that the ranks did not take; else empty.
+    """Passes requests to the computing thread and outputs back.
+
+    max_requests: how many requests may be open at once. stall_s: if the ranks have not synchronized for this long, the server is
+    not ready. limit_s: how long a response may take. replicas: of the model; they share the requests. model: the LanguageModel or
+    RowModel that is served. pages: of the KV cache, used and free. rejected_path: the last checkpoint if the ranks could not load
+    it; else empty.
     """
 
-    def __init__(self, most: int, stall_s: float, limit_s: float, replicas: int = 1):
-        self.most, self.stall_s, self.limit_s, self.pages = most, stall_s, limit_s, (0, 0)
-        self.about: Any = None
-        self.closing, self.failure, self.refused = False, "", ""
+    def __init__(self, max_requests: int, stall_s: float, limit_s: float, replicas: int = 1):
+        self.max_requests, self.stall_s, self.limit_s, self.pages = max_requests, stall_s, limit_s, (0, 0)
+        self.model: Any = None
+        self.closing, self.failure, self.rejected_path = False, "", ""
         self.open: dict[int, Ticket] = {}
         self._load, self._submit, self._cancel = [0] * replicas, list[tuple[int, int, Any]](), list[int]()
-        self._numbers, self._changed = itertools.count(1), threading.Condition()
-        self._newer, self._broken, self._due = "", "", time.monotonic() + stall_s
+        self._ids, self._changed = itertools.count(1), threading.Condition()
+        self._offered, self._abandoned, self._deadline = "", "", time.monotonic() + stall_s
         self._loop: asyncio.AbstractEventLoop | None = None
 
     # For the event loop.
 
     def why_not_ready(self) -> str:
-        """Why no request is taken now; empty if all ranks compute."""
+        """Return the reason why requests are refused now; empty if all ranks compute."""
         if self.failure or self.closing:
             return self.failure or "the server is ending"
-        late_s = time.monotonic() - self._due
+        late_s = time.monotonic() - self._deadline
         return f"the ranks did not all answer within {self.stall_s:g} s" if late_s > 0 else ""
 
-    def ask(self, asked: Sequence[Any]) -> Ticket:
-        """Open requests, all or none. Raises: Refused while the server is not ready or has no room for them."""
+    def submit(self, requests: Sequence[Any]) -> Ticket:
+        """Open all requests or none. Raises: HttpError if the server is not ready or has too many open requests."""
         with self._changed:
-            if why := self.why_not_ready():
-                raise unavailable(why)
-            if len(asked) > self.most:
+            if reason := self.why_not_ready():
+                raise unavailable(reason)
+            if len(requests) > self.max_requests:
                 raise HttpError(
-                    400, f"one request asks for {len(asked)} texts, and {self.most} is the most; ask for fewer at once"
+                    400, f"one request asks for {len(requests)} texts, and {self.max_requests} is the most; ask for fewer at once"
                 )
-            if len(self.open) + len(asked) > self.most:
-                raise HttpError(429, f"{len(self.open)} requests are open, and {self.most} is the most; try again", retry_s=1)
+            if len(self.open) + len(requests) > self.max_requests:
+                raise HttpError(
+                    429, f"{len(self.open)} requests are open, and {self.max_requests} is the most; try again", retry_s=1
+                )
             self._loop = asyncio.get_running_loop()
-            replicas = [self._least_loaded() for _ in asked]
-            ticket = Ticket([next(self._numbers) for _ in asked], replicas)
+            replicas = [self._least_loaded() for _ in requests]
+            ticket = Ticket([next(self._ids) for _ in requests], replicas)
             self.open |= dict.fromkeys(ticket.ids, ticket)
-            self._submit += zip(ticket.ids, replicas, asked, strict=True)
+            self._submit += zip(ticket.ids, replicas, requests, strict=True)
             self._changed.notify()
-        late = HttpError(504, f"the answer was not complete after {self.limit_s:g} s")
-        ticket.limit = self._loop.call_later(self.limit_s, self.hang_up, ticket, late)
+        timeout = HttpError(504, f"the answer was not complete after {self.limit_s:g} s")
+        ticket.timer = self._loop.call_later(self.limit_s, self.cancel, ticket, timeout)
         return ticket
 
     def _least_loaded(self) -> int:
@@ -99,87 +104,88 @@ class Mailbox:
         self._load[replica] += 1
         return replica
 
-    def hang_up(self, ticket: Ticket, why: Exception | None = None) -> None:
-        """Forget all of a ticket that still goes on. `why` is raised where someone waits for its next part."""
-        self._cancel_all(ticket.going)
-        if why is not None:
-            ticket.parts.put_nowait(why)
+    def cancel(self, ticket: Ticket, error: Exception | None = None) -> None:
+        """Cancel a ticket's unfinished requests. `error` is raised in the task that waits for the next output."""
+        self._cancel_all(ticket.pending)
+        if error is not None:
+            ticket.outputs.put_nowait(error)
 
-    def stop(self, ticket: Ticket, index: int) -> None:
-        """Forget one request of a ticket, of whose answer enough is known."""
+    def cancel_one(self, ticket: Ticket, index: int) -> None:
+        """Cancel one request of a ticket, whose remaining output is not needed."""
         self._cancel_all([ticket.ids[index]])
 
-    def _cancel_all(self, numbers: Iterable[int]) -> None:
+    def _cancel_all(self, ids: Iterable[int]) -> None:
         """Have the ranks free the memory of these requests before their next step."""
-        if going := [number for number in numbers if number in self.open]:
-            for number in going:
-                self._close(number)
+        if open_ids := [id for id in ids if id in self.open]:
+            for id in open_ids:
+                self._close(id)
             with self._changed:
-                self._cancel += going
+                self._cancel += open_ids
                 self._changed.notify()
 
-    def _close(self, number: int) -> None:
-        ticket = self.open.pop(number)
-        self._load[ticket.going.pop(number)] -= 1
-        if not ticket.going and ticket.limit is not None:
-            ticket.limit.cancel()
+    def _close(self, id: int) -> None:
+        ticket = self.open.pop(id)
+        self._load[ticket.pending.pop(id)] -= 1
+        if not ticket.pending and ticket.timer is not None:
+            ticket.timer.cancel()
 
-    def _deliver(self, answers: Sequence[EngineOutput]) -> None:
-        for one in answers:
-            if one.id in self.open:  # else the client has gone
-                self.open[one.id].parts.put_nowait(one)
-                if one.ended:
-                    self._close(one.id)
+    def _enqueue(self, outputs: Sequence[EngineOutput]) -> None:
+        for output in outputs:
+            if output.id in self.open:  # else the client has gone
+                self.open[output.id].outputs.put_nowait(output)
+                if output.ended:
+                    self._close(output.id)
 
-    def _end_all(self, why: str) -> None:
+    def _fail_all(self, reason: str) -> None:
         for ticket in set(self.open.values()):
-            self.hang_up(ticket, unavailable(why))
+            self.cancel(ticket, unavailable(reason))
 
     # For the computing thread, and any other.
 
     def take(self, wait_s: float) -> Commands:
-        """Return what is to be done next; nothing after `wait_s`. Raises: HpcaiError once `abandon` was called."""
+        """Return the next commands, which are empty if none came within `wait_s`. Raises: HpcaiError after `abandon`."""
         with self._changed:
-            if wait_s and not (self._submit or self._cancel or self._newer or self._broken):
+            if wait_s and not (self._submit or self._cancel or self._offered or self._abandoned):
                 self._changed.wait(wait_s)
-            if self._broken:
-                raise HpcaiError(self._broken)
-            taken = Commands(tuple(self._submit), tuple(self._cancel), self._newer)
-            self._submit, self._cancel, self._newer = [], [], ""
-        return taken
+            if self._abandoned:
+                raise HpcaiError(self._abandoned)
+            commands = Commands(tuple(self._submit), tuple(self._cancel), self._offered)
+            self._submit, self._cancel, self._offered = [], [], ""
+        return commands
 
     def close(self) -> None:
-        """Take no more requests."""
+        """Refuse new requests from now on."""
         with self._changed:
             self.closing = True
 
     def offer(self, path: str) -> None:
         """Have the ranks load a newer checkpoint before their next step."""
         with self._changed:
-            self._newer = path
+            self._offered = path
             self._changed.notify()
 
     def beat(self, more_s: float = 0.0) -> None:
-        """Note that all ranks came, and will come again within the limit, or so much later. A rank that froze as soon as it came
-        is missed a heartbeat later.
+        """Record that all ranks have synchronized, and expect them again within `stall_s` plus `more_s`.
+
+        A rank that froze right after it synchronized is missed one heartbeat later.
         """
-        self._due = time.monotonic() + self.stall_s - HEARTBEAT_S + more_s
+        self._deadline = time.monotonic() + self.stall_s - HEARTBEAT_S + more_s
 
-    def tell(self, answers: Sequence[EngineOutput]) -> None:
-        """Hand parts of answers to those who wait for them."""
-        self._call(self._deliver, answers)
+    def deliver(self, outputs: Sequence[EngineOutput]) -> None:
+        """Pass outputs to the tasks that wait for them."""
+        self._call(self._enqueue, outputs)
 
-    def fail(self, why: str) -> None:
-        """End all requests, now and later, with this reason."""
-        self.failure = why
-        self._call(self._end_all, why)
+    def fail(self, reason: str) -> None:
+        """Fail all open and future requests with this reason."""
+        self.failure = reason
+        self._call(self._fail_all, reason)
 
-    def abandon(self, why: str) -> None:
-        """Have the computing thread end the job, since nobody can ask any more."""
+    def abandon(self, reason: str) -> None:
+        """Make the computing thread end the job, since the HTTP thread has ended."""
         with self._changed:
-            self._broken = why
+            self._abandoned = reason
             self._changed.notify()
 
     def _call(self, function: Any, argument: Any) -> None:
-        if self._loop is not None and not self._loop.is_closed():  # else nobody has asked for anything
+        if self._loop is not None and not self._loop.is_closed():  # else no request is open
             self._loop.call_soon_threadsafe(function, argument)

@@ -38,22 +38,22 @@ class Settings(NamedTuple):
 
 
 HELP = {
-    "checkpoint": "a run's folder, for its newest checkpoint, also one that comes later; or one checkpoint (step-N)",
+    "checkpoint": "a run's folder, for its newest checkpoint, followed as it changes; or one checkpoint (step-N)",
     "registry": "a registry's folder, in place of a checkpoint",
     "model": "with --registry: NAME@STAGE, whose version is followed, or NAME/NUMBER",
-    "public_key": "with --registry: a file with the key that has to have signed each version",
+    "public_key": "with --registry: a file with the public key that must have signed each version",
     "audit": "with --registry: a folder for a history of the versions that were served, such as that registry",
     "host": "the address to listen on",
     "port": "the port; 0 takes a free one",
-    "mesh": "how ranks share the model, as in tp=2; without it each rank has all of it and answers requests of its own",
+    "mesh": "how ranks share the model, as in tp=2; by default each rank has the whole model and answers its own requests",
     "name": "the model's name for clients; default: that of the run's folder",
-    "most_requests": "texts and predictions that may be under way; more get status 429",
-    "most_mib": "MiB of the longest body; a longer one gets status 413",
-    "most_answer_mib": "MiB of the arrays of the longest answer; a request for more gets status 413",
+    "most_requests": "maximum number of open texts and predictions; more get status 429",
+    "most_mib": "maximum size of a body in MiB; a larger one gets status 413",
+    "most_answer_mib": "maximum size of a response's arrays in MiB; a request for more gets status 413",
     "answer_s": "seconds that an answer may take; then it ends with status 504",
-    "stall_s": "seconds within which all ranks have to show that they compute, else the server is not ready",
+    "stall_s": "seconds within which all ranks must respond, else the server is not ready",
     "grace_s": "seconds that answers may still take after TERM",
-    "key_file": "a file with keys, one a line, of which clients have to send one",
+    "key_file": "a file with keys, one a line, of which clients must send one",
     "ssl_certfile": "the certificate, for HTTPS",
     "ssl_keyfile": "its key",
     "ssl_keyfile_password": "the password of that key",
@@ -82,23 +82,23 @@ READERS = {
 
 def parser() -> Parser:
     """Return the parser of the command line."""
-    made = Parser("hpcai.serve", __doc__)
-    made.add_argument("checkpoint", nargs="?", default="", help=HELP["checkpoint"])
+    arguments = Parser("hpcai.serve", __doc__)
+    arguments.add_argument("checkpoint", nargs="?", default="", help=HELP["checkpoint"])
     for name, default in Settings._field_defaults.items():
         if name != "checkpoint":
             shown = f" ({default})" if default != "" else ""
             flag = f"--{name.replace('_', '-')}"
-            made.add_argument(flag, default=SUPPRESS, type=argument(READERS.get(name, str)), help=HELP[name] + shown)
-    return made
+            arguments.add_argument(flag, default=SUPPRESS, type=argument(READERS.get(name, str)), help=HELP[name] + shown)
+    return arguments
 
 
 def read(arguments: Sequence[str]) -> Settings:
-    """Return the settings that these arguments give. Raises: UsageError."""
-    found = Settings(**vars(parser().parse_args(arguments)))
-    if bool(found.checkpoint) == bool(found.registry):
+    """Parse the command line. Raises: UsageError."""
+    settings = Settings(**vars(parser().parse_args(arguments)))
+    if bool(settings.checkpoint) == bool(settings.registry):
         raise UsageError("give either a checkpoint, or --registry DIR with --model NAME@STAGE")
-    if bool(found.registry) != bool(found.model) or (found.public_key + found.audit and not found.registry):
+    if bool(settings.registry) != bool(settings.model) or (settings.public_key + settings.audit and not settings.registry):
         raise UsageError("--registry DIR and --model NAME@STAGE are given together, and --public-key and --audit only with them")
-    if (found.ssl_keyfile or found.ssl_keyfile_password) and not found.ssl_certfile:
-        raise UsageError("--ssl-keyfile and its password serve nothing without the certificate: give --ssl-certfile as well")
-    return found
+    if (settings.ssl_keyfile or settings.ssl_keyfile_password) and not settings.ssl_certfile:
+        raise UsageError("--ssl-keyfile and its password need the certificate: give --ssl-certfile as well")
+    return settings

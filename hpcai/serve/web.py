@@ -1,4 +1,4 @@
-"""The routes of the server."""
+"""The routes of the server, and its metrics for Prometheus."""
 
 from __future__ import annotations
 
@@ -21,8 +21,7 @@ from hpcai.core.version import __version__
 from hpcai.core.xp import Array
 from hpcai.data.table.apply import unseen_warnings
 from hpcai.errors import DataError
-from hpcai.inference import row_engine as rows_of
-from hpcai.inference.row_engine import RowModel, tensor_metadata
+from hpcai.inference.row_engine import RowModel, RowRequest, tensor_metadata
 from hpcai.monitor.exposition import CONTENT_TYPE, Exposition
 from hpcai.monitor.metrics import SERVING
 from hpcai.serve import completions, middleware, tensors, texts
@@ -34,23 +33,61 @@ from hpcai.serve.texts import Generation, LanguageModel, TokenizedRequest
 BINARY_EXTENSION = "binary_tensor_data"
 
 MAX_WARNING_LENGTH = 1000
-"""Characters of a warning in an answer."""
+"""The most characters of a warning in a response."""
 
 IGNORED_PARAMETERS = ("priority", "timeout")
-"""Parameters of Triton's clients about queues that this server does not have."""
+"""Parameters of Triton's clients for queues that this server does not have."""
 
 LARGE_BODY_BYTES = 1 << 16
-"""Bytes of a body from which on its request is read on a thread of its own, so that others are answered meanwhile."""
+"""A body of this size or more is parsed on another thread, so that other requests are answered meanwhile."""
+
+OPENAI_ROUTES = "/v1/models and /v1/completions, by which a language model goes on from a text (it has no chat)"
+TEXT_INPUTS, TEXT_OUTPUTS = [tensor_metadata("text_input", "BYTES", -1)], [tensor_metadata("text_output", "BYTES", -1)]
+
+
+class ServerMetrics:
+    """The metrics of one server."""
+
+    def __init__(self, mailbox: Mailbox):
+        exposition = self._exposition = Exposition(SERVING)
+        self.first_token = exposition.of("hpcai_first_token_seconds")
+        self.prompt_tokens, self.generated_tokens = (
+            exposition.of("hpcai_prompt_tokens_total"),
+            exposition.of("hpcai_generated_tokens_total"),
+        )
+        gauges = {
+            "hpcai_ready": lambda: not mailbox.why_not_ready(),
+            "hpcai_open_requests": lambda: len(mailbox.open),
+            "hpcai_cache_pages_used": lambda: mailbox.pages[0],
+            "hpcai_cache_pages_free": lambda: mailbox.pages[1],
+        }
+        for name, gauge in gauges.items():
+            exposition.of(name).set_function(gauge)
+
+    def count(self, route: Any, status: int, seconds: float) -> None:
+        """Count a request. Requests without a route share one label, so that clients cannot create new labels."""
+        name = getattr(route, "path", "none")
+        self._exposition.of("hpcai_requests_total", name, str(status)).inc()
+        self._exposition.of("hpcai_request_seconds", name).observe(seconds)
+
+    def page(self) -> tuple[bytes, str]:
+        """Return all metrics as Prometheus reads them, and their content type."""
+        return self._exposition.page(), CONTENT_TYPE
 
 
 class Routes:
-    """The handlers of routes. desk: where they ask; its `about` is the model, a Language or Rows. most_answer: bytes that an
-    answer's arrays may have.
+    """The route handlers. mailbox: takes their requests, and has the served model. max_response_bytes: the limit for a response's
+    arrays.
     """
 
-    def __init__(self, desk: Mailbox, most_answer: int):
-        self.desk, self.most_answer, self.metrics, self.began = desk, most_answer, ServerMetrics(desk), int(time.time())
-        self._long = ThreadPoolExecutor(1, "hpcai long")  # one at a time, for the sake of memory
+    def __init__(self, mailbox: Mailbox, max_response_bytes: int):
+        self.mailbox, self.max_response_bytes, self.metrics, self.began = (
+            mailbox,
+            max_response_bytes,
+            ServerMetrics(mailbox),
+            int(time.time()),
+        )
+        self._executor = ThreadPoolExecutor(1, "hpcai long")  # one at a time, to bound memory
 
     # Health, the page, metrics.
 
@@ -60,8 +97,8 @@ class Routes:
 
     async def ready(self) -> Response:
         """Say whether all ranks compute."""
-        if why := self.desk.why_not_ready():
-            raise unavailable(why)
+        if reason := self.mailbox.why_not_ready():
+            raise unavailable(reason)
         return JSONResponse({"ready": True})
 
     async def page(self) -> Response:
@@ -77,111 +114,111 @@ class Routes:
 
     async def models(self) -> Any:
         """List the model."""
-        return {"object": "list", "data": [self._model()]}
+        return {"object": "list", "data": [self._model_card()]}
 
     async def model(self, name: str) -> Any:
         """Describe the model."""
-        self._check(name)
-        return self._model()
+        self._find_model(name)
+        return self._model_card()
 
-    def _model(self) -> dict[str, Any]:
-        return {"id": self.desk.about.name, "object": "model", "created": self.began, "owned_by": "hpcai"}
+    def _model_card(self) -> dict[str, Any]:
+        return {"id": self.mailbox.model.name, "object": "model", "created": self.began, "owned_by": "hpcai"}
 
-    def _check(self, name: str, version: str | None = None) -> Any:
-        """Return the model. Raises: Refused if that is not its name or its version."""
-        model = self.desk.about
+    def _find_model(self, name: str, version: str | None = None) -> Any:
+        """Return the model. Raises: HttpError if it has another name or version."""
+        model = self.mailbox.model
         if name != model.name:
             raise HttpError(404, f"there is no model {name[:80]!r} here, but {model.name}", "model")
         if version not in (None, model.version):
             raise HttpError(404, f"there is no version {version[:80]!r} of {model.name} here, but {model.version}")
         return model
 
-    async def _apart(self, raw: bytes, work: Callable[..., Any], *arguments: Any) -> Any:
-        """Return what the work on a request returns. raw: the request's body, which says whether it may take long."""
+    async def _offload(self, raw: bytes, function: Callable[..., Any], *arguments: Any) -> Any:
+        """Call a function, on another thread if the request's body `raw` is large."""
         if len(raw) < LARGE_BODY_BYTES:
-            return work(*arguments)
-        return await asyncio.get_running_loop().run_in_executor(self._long, work, *arguments)
+            return function(*arguments)
+        return await asyncio.get_running_loop().run_in_executor(self._executor, function, *arguments)
 
-    def _read(self, raw: bytes) -> tuple[LanguageModel, CompletionRequest, TokenizedRequest]:
+    def _read_completion(self, raw: bytes) -> tuple[LanguageModel, CompletionRequest, TokenizedRequest]:
         body = completions.parse_request(raw)
-        model = self._check(body.model)
+        model = self._find_model(body.model)
         if not isinstance(model, LanguageModel):
             raise HttpError(400, f"{model.name} is no language model; ask /v2/models/{model.name}/infer", "model")
         return model, body, texts.tokenize(model, body)
 
     async def complete(self, request: Request) -> Response:
-        """Write texts that go on from prompts."""
+        """Generate texts that continue prompts."""
         raw = await request.body()
-        model, body, wanted = await self._apart(raw, self._read, raw)
-        asked = texts.submit(self.desk, model, wanted)
-        self.metrics.read.inc(asked.prompt_tokens)
+        model, body, tokenized = await self._offload(raw, self._read_completion, raw)
+        generation = texts.submit(self.mailbox, model, tokenized)
+        self.metrics.prompt_tokens.inc(generation.prompt_tokens)
         if body.stream:
-            events = self._events(request, model, body, asked)
-            first = await anext(events)  # so that a refusal still has its status
+            events = self._events(request, model, body, generation)
+            first = await anext(events)  # an error before the first event still gets its HTTP status
             return StreamingResponse(_prepend(first, events), media_type="text/event-stream")
-        written = await self._written(request, asked)
+        choices = await self._collect(request, generation)
         name = f"cmpl-{secrets.token_hex(12)}"
-        made = completions.response(name, model.name, written, body.logprobs is not None)
-        return JSONResponse(made | {"usage": self._usage(asked)})
+        response = completions.response(name, model.name, choices, body.logprobs is not None)
+        return JSONResponse(response | {"usage": self._usage(generation)})
 
-    async def _written(self, request: Request, asked: Generation) -> list[CompletionChunk]:
+    async def _collect(self, request: Request, generation: Generation) -> list[CompletionChunk]:
         """Return the whole texts."""
-        found = [list[CompletionChunk]() for _ in asked.writers]
-        with self._waited_for(request, asked.ticket):
-            async for piece in self._pieces(asked):
-                found[piece.choice].append(piece)
-        return [completions.join_chunks(pieces) for pieces in found]
+        by_choice = [list[CompletionChunk]() for _ in generation.detokenizers]
+        with self._cancel_on_disconnect(request, generation.ticket):
+            async for chunk in self._chunks(generation):
+                by_choice[chunk.choice].append(chunk)
+        return [completions.join_chunks(chunks) for chunks in by_choice]
 
-    async def _pieces(self, asked: Generation) -> AsyncIterator[CompletionChunk]:
+    async def _chunks(self, generation: Generation) -> AsyncIterator[CompletionChunk]:
         began = time.perf_counter()
-        async for piece in texts.stream_chunks(self.desk, asked):
+        async for chunk in texts.stream_chunks(self.mailbox, generation):
             if began:
-                self.metrics.first.observe(time.perf_counter() - began)
+                self.metrics.first_token.observe(time.perf_counter() - began)
                 began = 0.0
-            self.metrics.written.inc()
-            yield piece
+            self.metrics.generated_tokens.inc()
+            yield chunk
 
     async def _events(
-        self, request: Request, model: LanguageModel, body: CompletionRequest, asked: Generation
+        self, request: Request, model: LanguageModel, body: CompletionRequest, generation: Generation
     ) -> AsyncIterator[str]:
-        """Yield server-sent events: pieces of texts as they come, the usage if it is wanted, and the end, or an error.
+        """Yield server-sent events: chunks of texts as they come, the usage if requested, and then the end or an error.
 
-        Raises: Refused, before the first piece.
+        Raises: HttpError, before the first chunk.
         """
         name, with_usage = f"cmpl-{secrets.token_hex(12)}", body.stream_options is not None and body.stream_options.include_usage
         begun, with_logprobs = False, body.logprobs is not None
         try:
-            with self._waited_for(request, asked.ticket):
-                async for piece in self._pieces(asked):
-                    if piece.text or piece.ended or with_logprobs:  # some tokens have no text yet
+            with self._cancel_on_disconnect(request, generation.ticket):
+                async for chunk in self._chunks(generation):
+                    if chunk.text or chunk.ended or with_logprobs:  # some tokens have no text yet
                         begun = True
-                        yield _event(completions.response(name, model.name, [piece], with_logprobs))
+                        yield _event(completions.response(name, model.name, [chunk], with_logprobs))
             if with_usage:
-                yield _event(completions.response(name, model.name, [], False) | {"usage": self._usage(asked)})
+                yield _event(completions.response(name, model.name, [], False) | {"usage": self._usage(generation)})
             yield "data: [DONE]\n\n"
-        except HttpError as why:
+        except HttpError as error:
             if not begun:
                 raise
-            yield f"data: {middleware.error_response('/v1/', why)[2].decode()}\n\n"
+            yield f"data: {middleware.error_response('/v1/', error)[2].decode()}\n\n"
 
-    def _usage(self, asked: Generation) -> dict[str, int]:
-        return completions.usage(asked.prompt_tokens, sum(one.count for one in asked.writers))
+    def _usage(self, generation: Generation) -> dict[str, int]:
+        return completions.usage(generation.prompt_tokens, sum(detokenizer.count for detokenizer in generation.detokenizers))
 
     @contextlib.contextmanager
-    def _waited_for(self, request: Request, ticket: Ticket) -> Iterator[None]:
-        """Forget the ticket when the client leaves, and in any case at the end."""
+    def _cancel_on_disconnect(self, request: Request, ticket: Ticket) -> Iterator[None]:
+        """Cancel the ticket when the client disconnects, and in any case at the end."""
 
         async def watch() -> None:
             while (await request.receive())["type"] != "http.disconnect":
                 pass
-            self.desk.hang_up(ticket, HttpError(499, "the client has left"))
+            self.mailbox.cancel(ticket, HttpError(499, "the client has left"))
 
         watching = asyncio.create_task(watch())
         try:
             yield
         finally:
             watching.cancel()
-            self.desk.hang_up(ticket)
+            self.mailbox.cancel(ticket)
 
     # The Open Inference Protocol.
 
@@ -191,157 +228,123 @@ class Routes:
 
     async def about(self, name: str, version: str | None = None) -> Any:
         """Describe the model, with the arrays that it takes and gives."""
-        model = self._check(name, version)
+        model = self._find_model(name, version)
         inputs, outputs = (TEXT_INPUTS, TEXT_OUTPUTS) if isinstance(model, LanguageModel) else (model.inputs, model.outputs)
-        told = {"name": name, "versions": [model.version], "platform": "hpcai", "inputs": inputs, "outputs": outputs}
+        metadata = {"name": name, "versions": [model.version], "platform": "hpcai", "inputs": inputs, "outputs": outputs}
         classes = () if isinstance(model, LanguageModel) else model.classes
-        return told | ({"properties": {"classes": json.dumps([*classes])}} if classes else {})
+        return metadata | ({"properties": {"classes": json.dumps([*classes])}} if classes else {})
 
     async def model_ready(self, name: str, version: str | None = None) -> Response:
         """Say whether the model answers."""
-        self._check(name, version)
+        self._find_model(name, version)
         return await self.ready()
 
     async def infer(self, request: Request, name: str, version: str | None = None) -> Response:
         """Compute outputs from inputs."""
         raw = await request.body()
-        asked = await self._apart(raw, tensors.parse_request, raw, request.headers.get(tensors.JSON_LENGTH_HEADER))
-        model = self._check(name, version)
-        read, compute = (_read_prompts, self._texts) if isinstance(model, LanguageModel) else (_read_rows, self._rows)
-        wanted, remarks = await self._apart(raw, read, model, asked)
-        described, rows = (TEXT_OUTPUTS, 0) if isinstance(model, LanguageModel) else (model.outputs, len(wanted))
-        tensors.check_outputs(asked, described, rows, self.most_answer)
-        outputs = await compute(request, model, wanted, asked.outputs)
-        pieces, length = tensors.response_chunks(name, model.version, asked, outputs, remarks)
+        parsed = await self._offload(raw, tensors.parse_request, raw, request.headers.get(tensors.JSON_LENGTH_HEADER))
+        model = self._find_model(name, version)
+        read, compute = (_read_prompts, self._infer_texts) if isinstance(model, LanguageModel) else (_read_rows, self._infer_rows)
+        inputs, remarks = await self._offload(raw, read, model, parsed)
+        metadata, rows = (TEXT_OUTPUTS, 0) if isinstance(model, LanguageModel) else (model.outputs, len(inputs))
+        tensors.check_outputs(parsed, metadata, rows, self.max_response_bytes)
+        outputs = await compute(request, model, inputs, parsed.outputs)
+        chunks, length = tensors.response_chunks(name, model.version, parsed, outputs, remarks)
         kind = "application/json" if length is None else "application/octet-stream"
         headers = {} if length is None else {tensors.JSON_LENGTH_HEADER: str(length)}
         if sum(x.size for x in outputs.values()) > tensors.JSON_CHUNK:
-            return StreamingResponse(pieces, media_type=kind, headers=headers)  # which takes the pieces on other threads
-        return Response(b"".join(pieces), media_type=kind, headers=headers)
+            return StreamingResponse(chunks, media_type=kind, headers=headers)  # it produces the chunks on other threads
+        return Response(b"".join(chunks), media_type=kind, headers=headers)
 
-    async def _texts(
-        self, request: Request, model: LanguageModel, wanted: TokenizedRequest, outputs: Collection[str]
+    async def _infer_texts(
+        self, request: Request, model: LanguageModel, tokenized: TokenizedRequest, outputs: Collection[str]
     ) -> dict[str, Any]:
-        written = await self._written(request, texts.submit(self.desk, model, wanted))
-        return {"text_output": np.array([one.text for one in written], object)}
+        choices = await self._collect(request, texts.submit(self.mailbox, model, tokenized))
+        return {"text_output": np.array([choice.text for choice in choices], object)}
 
-    async def _rows(self, request: Request, model: RowModel, rows: Array, outputs: Collection[str]) -> dict[str, Any]:
-        ticket = self.desk.ask([rows_of.RowRequest(rows, [*outputs])])
-        with self._waited_for(request, ticket):
-            _, told = await ticket.part()
-        if told.ended == "refused":
-            raise HttpError(400, told.message)
-        return told.outputs
-
-
-OPENAI_ROUTES = "/v1/models and /v1/completions, by which a language model goes on from a text (it has no chat)"
-TEXT_INPUTS, TEXT_OUTPUTS = [tensor_metadata("text_input", "BYTES", -1)], [tensor_metadata("text_output", "BYTES", -1)]
+    async def _infer_rows(self, request: Request, model: RowModel, rows: Array, outputs: Collection[str]) -> dict[str, Any]:
+        ticket = self.mailbox.submit([RowRequest(rows, [*outputs])])
+        with self._cancel_on_disconnect(request, ticket):
+            _, output = await ticket.next_output()
+        if output.ended == "refused":
+            raise HttpError(400, output.message)
+        return output.outputs
 
 
-def _read_prompts(model: LanguageModel, asked: tensors.InferenceRequest) -> tuple[TokenizedRequest, dict[str, str]]:
-    prompts = asked.inputs.get("text_input")
-    if prompts is None or prompts.dtype != object or len(asked.inputs) > 1:
-        raise HttpError(400, "wanted is one input, text_input, of BYTES")
-    fields = {name: value for name, value in asked.parameters.items() if name not in IGNORED_PARAMETERS}
+def _read_prompts(model: LanguageModel, request: tensors.InferenceRequest) -> tuple[TokenizedRequest, dict[str, str]]:
+    prompts = request.inputs.get("text_input")
+    if prompts is None or prompts.dtype != object or len(request.inputs) > 1:
+        raise HttpError(400, "expected one input, text_input, of BYTES")
+    fields = {name: value for name, value in request.parameters.items() if name not in IGNORED_PARAMETERS}
     body = completions.parse_request(json.dumps({**fields, "model": model.name, "prompt": [*prompts.flat]}).encode())
     return texts.tokenize(model, body), {}
 
 
-def _read_rows(model: RowModel, asked: tensors.InferenceRequest) -> tuple[Array, dict[str, str]]:
-    """Return the rows, and the answer's parameters: a warning if there are categories that training had not."""
+def _read_rows(model: RowModel, request: tensors.InferenceRequest) -> tuple[Array, dict[str, str]]:
+    """Return the rows, and the response's parameters: a warning if there are categories that the training data did not have."""
     try:
-        rows = model.read(asked.inputs)
+        rows = model.read(request.inputs)
     except DataError as error:
         raise HttpError(400, str(error)) from None
-    said = unseen_warnings(model.unseen(asked.inputs))
-    return rows, {"warning": "; ".join(said)[:MAX_WARNING_LENGTH]} if said else {}
+    warnings = unseen_warnings(model.unseen(request.inputs))
+    return rows, {"warning": "; ".join(warnings)[:MAX_WARNING_LENGTH]} if warnings else {}
 
 
 async def _prepend(first: str, rest: AsyncIterator[str]) -> AsyncIterator[str]:
     yield first
-    async for one in rest:
-        yield one
+    async for event in rest:
+        yield event
 
 
-def _event(told: dict[str, Any]) -> str:
-    return f"data: {json.dumps(told)}\n\n"
+def _event(payload: dict[str, Any]) -> str:
+    return f"data: {json.dumps(payload)}\n\n"
 
 
-async def _handle_http_error(request: Request, why: Exception) -> Response:
-    assert isinstance(why, HttpError)
-    status, headers, body = middleware.error_response(request.url.path, why)
+async def _handle_http_error(request: Request, error: Exception) -> Response:
+    assert isinstance(error, HttpError)
+    status, headers, body = middleware.error_response(request.url.path, error)
     return Response(body, status, headers)
 
 
-async def _handle_no_route(request: Request, why: Exception) -> Response:
-    """What FastAPI itself refuses: paths and methods that there are not. A path's methods are in the header Allow."""
-    status, path = getattr(why, "status_code", 404), request.url.path
-    methods = (getattr(why, "headers", None) or {}).get("Allow", "")
+async def _handle_no_route(request: Request, error: Exception) -> Response:
+    """Handle FastAPI's own errors: unknown paths and methods. The header Allow lists a path's methods."""
+    status, path = getattr(error, "status_code", 404), request.url.path
+    methods = (getattr(error, "headers", None) or {}).get("Allow", "")
     allow = {"Allow": f"{methods}{', HEAD' if methods == 'GET' else ''}, OPTIONS"} if methods else {}
     if request.method == "OPTIONS" and allow:
         return Response(status_code=204, headers=allow)
-    there = f"; of OpenAI's API there are {OPENAI_ROUTES}" if path.startswith("/v1/") and status == 404 else ""
-    answer = await _handle_http_error(
-        request, HttpError(status, f"{request.method} {path[:200]}: {getattr(why, 'detail', why)}{there}")
+    hint = f"; of OpenAI's API there are {OPENAI_ROUTES}" if path.startswith("/v1/") and status == 404 else ""
+    response = await _handle_http_error(
+        request, HttpError(status, f"{request.method} {path[:200]}: {getattr(error, 'detail', error)}{hint}")
     )
-    answer.headers.update(allow)
-    return answer
+    response.headers.update(allow)
+    return response
 
 
-async def _handle_crash(request: Request, why: Exception) -> Response:
-    """What nobody expected. The log has the traceback."""
-    return await _handle_http_error(request, HttpError(500, f"the server failed: {type(why).__name__}: {one_line(why)}"))
+async def _handle_crash(request: Request, error: Exception) -> Response:
+    """Handle an unexpected exception. The log has the traceback."""
+    return await _handle_http_error(request, HttpError(500, f"the server failed: {type(error).__name__}: {one_line(error)}"))
 
 
-def app(desk: Mailbox, keys: Sequence[bytes], most_bytes: int, most_answer: int) -> middleware.RequestGate:
+def app(mailbox: Mailbox, keys: Sequence[bytes], max_bytes: int, max_response_bytes: int) -> middleware.RequestGate:
     """Return the ASGI application."""
-    web = Routes(desk, most_answer)
-    made = FastAPI(title="hpcai", version=__version__, docs_url=None, redoc_url=None)
-    made.add_exception_handler(HttpError, _handle_http_error)
-    made.add_exception_handler(Exception, _handle_crash)
+    routes = Routes(mailbox, max_response_bytes)
+    api = FastAPI(title="hpcai", version=__version__, docs_url=None, redoc_url=None)
+    api.add_exception_handler(HttpError, _handle_http_error)
+    api.add_exception_handler(Exception, _handle_crash)
     for status in (404, 405):
-        made.add_exception_handler(status, _handle_no_route)
-    made.get("/", include_in_schema=False)(web.page)
-    made.get("/metrics")(web.count)
-    made.get("/v1/models")(web.models)
-    made.get("/v1/models/{name}")(web.model)
-    made.post("/v1/completions")(web.complete)
-    made.get("/v2")(web.server)
-    made.get("/v2/", include_in_schema=False)(web.server)
-    made.get("/v2/health/live")(web.live)
-    made.get("/v2/health/ready")(web.ready)
+        api.add_exception_handler(status, _handle_no_route)
+    api.get("/", include_in_schema=False)(routes.page)
+    api.get("/metrics")(routes.count)
+    api.get("/v1/models")(routes.models)
+    api.get("/v1/models/{name}")(routes.model)
+    api.post("/v1/completions")(routes.complete)
+    api.get("/v2")(routes.server)
+    api.get("/v2/", include_in_schema=False)(routes.server)
+    api.get("/v2/health/live")(routes.live)
+    api.get("/v2/health/ready")(routes.ready)
     for path in ("/v2/models/{name}", "/v2/models/{name}/versions/{version}"):
-        made.get(path)(web.about)
-        made.get(f"{path}/ready")(web.model_ready)
-        made.post(f"{path}/infer")(web.infer)
-    return middleware.RequestGate(made, keys, most_bytes, web.metrics.count)
-
-
-# What the server counts, for Prometheus.
-
-
-class ServerMetrics:
-    """The metrics of one server."""
-
-    def __init__(self, desk: Mailbox):
-        made = self._made = Exposition(SERVING)
-        self.first = made.of("hpcai_first_token_seconds")
-        self.read, self.written = made.of("hpcai_prompt_tokens_total"), made.of("hpcai_generated_tokens_total")
-        gauges = {
-            "hpcai_ready": lambda: not desk.why_not_ready(),
-            "hpcai_open_requests": lambda: len(desk.open),
-            "hpcai_cache_pages_used": lambda: desk.pages[0],
-            "hpcai_cache_pages_free": lambda: desk.pages[1],
-        }
-        for name, value in gauges.items():
-            made.of(name).set_function(value)
-
-    def count(self, route: Any, status: int, seconds: float) -> None:
-        """Count a request. Requests of no route share one name, so that strangers cannot make more."""
-        name = getattr(route, "path", "none")
-        self._made.of("hpcai_requests_total", name, str(status)).inc()
-        self._made.of("hpcai_request_seconds", name).observe(seconds)
-
-    def page(self) -> tuple[bytes, str]:
-        """Return all metrics as Prometheus reads them, and their content type."""
-        return self._made.page(), CONTENT_TYPE
+        api.get(path)(routes.about)
+        api.get(f"{path}/ready")(routes.model_ready)
+        api.post(f"{path}/infer")(routes.infer)
+    return middleware.RequestGate(api, keys, max_bytes, routes.metrics.count)

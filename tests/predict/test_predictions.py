@@ -243,7 +243,7 @@ def test_what_cannot_be_predicted_is_refused(tmp_path, ready):
         ({"checkpoint": str(tmp_path)}, CheckpointError, "holds no checkpoint"),
         ({"data": "digits"}, UsageError, "was trained on csv, and cannot take digits"),
         ({"data": "csv:absent"}, DataError, "there is no file absent"),
-        ({"output": tmp_path / "o.xlsx"}, UsageError, "wants a file that ends in .csv, .jsonl, .npz"),
+        ({"output": tmp_path / "o.xlsx"}, UsageError, "expected a file that ends in .csv, .jsonl, .npz"),
         ({"output": tmp_path / "made" / "o.csv", "data": f"csv:{tmp_path}/absent"}, DataError, "there is no file"),
         ({"output": data.partition(":")[2]}, UsageError, "is the file of the data"),
         ({"mesh": "tp=2"}, UsageError, "needs a multiple of 2 ranks"),

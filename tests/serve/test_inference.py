@@ -127,7 +127,7 @@ def with_input(**changes):
 @pytest.mark.parametrize(
     "change, words",
     [
-        (with_input(name="x"), "wanted is one input"),
+        (with_input(name="x"), "expected one input"),
         (with_input(shape=[5]), "shape"),
         (with_input(shape=[-1]), "shape"),
         (with_input(shape=[1] * 40), "shape"),

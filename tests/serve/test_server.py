@@ -373,17 +373,17 @@ def test_a_newer_checkpoint_is_taken_in_without_a_failure(tmp_path):
 def test_a_newer_checkpoint_that_was_not_taken_is_offered_again_and_ever_more_seldom(monkeypatch):
     """As while another node does not see its files yet."""
     clock, offered = SimpleNamespace(s=0.0), []
-    desk = SimpleNamespace(refused="", offer=lambda path: offered.append((path, clock.s)))
+    mailbox = SimpleNamespace(rejected_path="", offer=lambda path: offered.append((path, clock.s)))
 
     def sleep(seconds):
         clock.s += seconds
-        desk.refused = "2" if clock.s < 200 else ""
+        mailbox.rejected_path = "2" if clock.s < 200 else ""
         if clock.s > 1000:
             raise InterruptedError
 
     monkeypatch.setattr(http_server, "time", SimpleNamespace(sleep=sleep, monotonic=lambda: clock.s))
     with pytest.raises(InterruptedError):
-        http_server._follow(desk, lambda: "1" if clock.s < 50 else "2" if clock.s < 500 else "3", "1", 1.0)
+        http_server._watch_checkpoints(mailbox, lambda: "1" if clock.s < 50 else "2" if clock.s < 500 else "3", "1", 1.0)
     assert offered == [("2", 50), ("2", 60), ("2", 80), ("2", 120), ("3", 500)]
 
 
