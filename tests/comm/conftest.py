@@ -1,4 +1,4 @@
-"""What tests of a job's start and end share."""
+"""Fixtures for the tests of a job's start and end."""
 
 import pytest
 
@@ -18,6 +18,6 @@ def ends(monkeypatch):
 
     monkeypatch.setattr(deadlines.os, "_exit", leave)
     monkeypatch.setattr(deadlines, "kill_launcher_later", lambda: done.append("last resort"))
-    monkeypatch.setattr(deadlines.watch, "kill_frozen", lambda what: done.append(("end frozen", what)))
+    monkeypatch.setattr(deadlines.watch, "kill_frozen", lambda activity: done.append(("end frozen", activity)))
     monkeypatch.setenv(ulfm.ENABLED, "0")
     return done

@@ -37,7 +37,7 @@ LIBC, PRELOADED = ctypes.CDLL("librt.so.1"), ctypes.CDLL(None)
 def until(condition):
     end = time.monotonic() + 300
     while not condition():
-        assert time.monotonic() < end, "waited in vain"
+        assert time.monotonic() < end, "timed out"
         time.sleep(0.001)
 
 
@@ -117,14 +117,14 @@ class History:
         return kernels
 
     def be_rank(self, rank):
-        rng, memories = self.rng, (np.empty(ELEMENTS, np.int32), self.heap[rank])
-        for memory in memories:
+        rng, buffers = self.rng, (np.empty(ELEMENTS, np.int32), self.heap[rank])
+        for memory in buffers:
             memory[:] = UNTOUCHED
         kernels = self.connect(rank)
         for number in range(CALLS):
             kind, root, start = rng.choice(KINDS), rng.randrange(self.size), rng.randrange(2000)
             n = rng.choice([2, 300, 20_000, 130_000, 130_000]) * self.size
-            x = memories[rng.choice([0, 0, 1, 1, rank % 2])][start : start + n]
+            x = buffers[rng.choice([0, 0, 1, 1, rank % 2])][start : start + n]
             x[:] = values(rank, n)
             references = sys.getrefcount(x)
             self.statuses[rank] = status = self.call(kernels, rank, number, kind, x, root)
@@ -139,7 +139,7 @@ class History:
         x[:] = UNTOUCHED
         self.states[rank] = REUSED
         until(lambda: self.others_are(REUSED, rank))
-        assert all((memory == UNTOUCHED).all() for memory in memories), f"memory of rank {rank} changed after {kind}"
+        assert all((memory == UNTOUCHED).all() for memory in buffers), f"memory of rank {rank} changed after {kind}"
 
     def call(self, kernels, rank, number, kind, x, root):
         def interrupt(number, frame):

@@ -42,7 +42,7 @@ def broadcast(comm, x):
 def gathered_each(comm, x):
     """Three arrays in turn; `x` is the second."""
     others = [np.full_like(x, comm.rank + 1) for _ in range(2)]
-    second = [one.copy() for one in comm.allgather_each([others[0], x, others[1]])][1]
+    second = [array.copy() for array in comm.allgather_each([others[0], x, others[1]])][1]
     return second[comm.chunk(x.size, comm.size - 1)], comm.size
 
 
@@ -50,12 +50,12 @@ def exchanged_each(comm, x):
     owned = [np.empty_like(x) for _ in range(3)]
 
     def own(rows):
-        one = owned.pop()
-        one[comm.chunk(x.size)] = rows.sum(0)
-        return one
+        array = owned.pop()
+        array[comm.chunk(x.size)] = rows.sum(0)
+        return array
 
-    arrays = [one.reshape(comm.size, -1) for one in (x, x.copy(), x.copy())]
-    return [one.copy() for one in comm.exchange_each(arrays, own)][2], comm.size * (comm.size + 1) // 2
+    arrays = [array.reshape(comm.size, -1) for array in (x, x.copy(), x.copy())]
+    return [array.copy() for array in comm.exchange_each(arrays, own)][2], comm.size * (comm.size + 1) // 2
 
 
 CALLS = [allreduce, alltoall, broadcast, gathered_each, exchanged_each]
@@ -66,8 +66,10 @@ def repeated(comm, call, x, until_s=0.0):
     count, began = 0, time.monotonic()
     while count < 3 or time.monotonic() < began + until_s:
         x[:] = comm.rank + 1
-        result, wanted = call(comm, x)
-        assert (result == wanted).all(), f"{call.__name__} on {comm.size} ranks: {result[result != wanted][:9]}, not {wanted}"
+        result, expected = call(comm, x)
+        assert (result == expected).all(), (
+            f"{call.__name__} on {comm.size} ranks: {result[result != expected][:9]}, not {expected}"
+        )
         count += 1
     return (time.monotonic() - began) / count
 
@@ -85,10 +87,10 @@ def struck(comm, call, x, victim, moment):
     return time.monotonic() - died
 
 
-def require_still(x, what):
+def require_still(x, description):
     seen = x.copy()
     time.sleep(STILL_S)
-    assert (seen == x).all(), f"{what}: somebody wrote into an array after RankFailed"
+    assert (seen == x).all(), f"{description}: somebody wrote into an array after RankFailed"
 
 
 def share_memory_for(way):
@@ -100,12 +102,12 @@ def gone_on(comm):
     """The communicator of those that live."""
     with deadlines.collective_deadline("the recovery from a failure", RanksLost.exit_code):
         comm.transport.revoke()
-        made = Communicator(comm.transport.shrink())
-    job.adopt(made)
-    return made
+        shrunk = Communicator(comm.transport.shrink())
+    job.adopt(shrunk)
+    return shrunk
 
 
-def main(seed, said):
+def main(seed, report_file):
     rng = np.random.default_rng(seed)
     ways = [str(way) for way in rng.permutation(list(WAYS))]
     share_memory_for(ways[0])
@@ -115,20 +117,22 @@ def main(seed, said):
         assert comm.shares_memory == (way != "messages")
         call, n = CALLS[rng.integers(len(CALLS))], int(rng.choice(LENGTHS)) // comm.size * comm.size
         victim, moment = int(rng.integers(comm.size)), rng.uniform(0, 3)
-        what = f"{way}, {call.__name__} of {n} on {comm.size} ranks"
+        description = f"{way}, {call.__name__} of {n} on {comm.size} ranks"
         x = comm.symmetric_empty(n) if way == "symmetric" else np.empty(n, np.float32)
         with comm.staged_up_to(WAYS[way]) if comm.shares_memory else contextlib.nullcontext():
             noticed_s = struck(comm, call, x, victim, moment)
         if way in ("segments", "attached"):  # else others may write until all have noticed
-            require_still(x, what)
+            require_still(x, description)
         share_memory_for(following)
         began = time.monotonic()
         comm = gone_on(comm)
         took_s = time.monotonic() - began
-        require_still(x, what)
+        require_still(x, description)
         if comm.rank == 0:
-            with open(said, "a") as file:
-                print(f"{what}: rank {victim} killed, noticed after {noticed_s:.3f} s, shrunk in {took_s:.3f} s", file=file)
+            with open(report_file, "a") as file:
+                print(
+                    f"{description}: rank {victim} killed, noticed after {noticed_s:.3f} s, shrunk in {took_s:.3f} s", file=file
+                )
     return 0
 
 

@@ -36,7 +36,7 @@ class Cell(NamedTuple):
 
     name: str
     call: Callable[[Any], object]
-    wanted: tuple[str, ...]
+    expected: tuple[str, ...]
     only_mpi: bool = False
 
 
@@ -44,18 +44,18 @@ CELLS: list[Cell] = []
 
 
 def cell(
-    area: str, wanted: str = "right", only_mpi: bool = False
+    area: str, expected: str = "right", only_mpi: bool = False
 ) -> Callable[[Callable[[Any], object]], Callable[[Any], object]]:
     def add(call: Callable[[Any], object]) -> Callable[[Any], object]:
-        CELLS.append(Cell(f"{area}: {call.__name__.replace('_', ' ')}", call, tuple(wanted.split()), only_mpi))
+        CELLS.append(Cell(f"{area}: {call.__name__.replace('_', ' ')}", call, tuple(expected.split()), only_mpi))
         return call
 
     return add
 
 
-def cells(area: str, wanted: str, **calls: Callable[[Any], object]) -> None:
+def cells(area: str, expected: str, **calls: Callable[[Any], object]) -> None:
     for name, call in calls.items():
-        CELLS.append(Cell(f"{area}: {name.replace('_', ' ')}", call, tuple(wanted.split())))
+        CELLS.append(Cell(f"{area}: {name.replace('_', ' ')}", call, tuple(expected.split())))
 
 
 def right(fine: object) -> None:
@@ -289,13 +289,13 @@ def signed_zeros_and_marked_NaN_are_alike_on_all_ranks(comm):
 # Messages.
 
 
-def deliver(comm, given, room):
+def deliver(comm, sent, buffer):
     """Rank 0 sends, rank 1 receives."""
     if comm.rank == 0:
-        comm.isend(given, 1).wait()
+        comm.isend(sent, 1).wait()
         return None
-    comm.irecv(room, 0).wait()
-    return room
+    comm.irecv(buffer, 0).wait()
+    return buffer
 
 
 cells(
@@ -348,8 +348,8 @@ def array_freed_while_its_message_is_under_way(comm):
     else:
         got = [np.zeros(100_000) for _ in range(8)]
         pending = [comm.irecv(x, 0) for x in got]
-        for one in pending:
-            one.wait()
+        for request in pending:
+            request.wait()
         comm.barrier()
         right(all((x == i).all() for i, x in enumerate(got)))
 
@@ -437,11 +437,11 @@ def two_at_once(comm):
 
 @cell("threads")
 def after_the_one_that_made_it(comm):
-    made = []
+    outcomes = []
     carrier = Background()
-    carrier.start(lambda: made.append(comm.split(0)))
+    carrier.start(lambda: outcomes.append(comm.split(0)))
     carrier.wait()
-    elsewhere(lambda: made.append(1))
+    elsewhere(lambda: outcomes.append(1))
     right(comm.allreduce(np.ones(2))[0] == 2)
 
 
@@ -527,7 +527,7 @@ def call_in_a_signal_handler(comm):
     finally:
         signal.signal(signal.SIGALRM, before)
     right(bool(refused) == (comm.rank == 0))
-    raise UsageError("as wanted")
+    raise UsageError("as expected")
 
 
 @cell("callbacks", only_mpi=True)
@@ -537,7 +537,7 @@ def call_in_a_finalizer(comm):
             comm.barrier()
 
     refused = []
-    before, sys.unraisablehook = sys.unraisablehook, lambda what: refused.append(what.exc_type)
+    before, sys.unraisablehook = sys.unraisablehook, lambda hook_args: refused.append(hook_args.exc_type)
     try:
         carrier = Background()
 
@@ -679,14 +679,14 @@ def ranks_as_threads_in_a_child(comm):
     right(comm.allreduce(np.ones(3))[0] == 2)
 
 
-def outcome(comm: Any, one: Cell) -> str:
-    """What comes of a cell on this rank: "right", an error that is wanted, or WRONG and why."""
+def outcome(comm: Any, cell: Cell) -> str:
+    """What comes of a cell on this rank: "right", an error that is expected, or WRONG and why."""
     try:
-        one.call(comm)
-        said = text = "right"
+        cell.call(comm)
+        verdict = text = "right"
     except (HpcaiError, TypeError, ValueError, AssertionError) as error:
-        said, text = type(error).__name__, f"{type(error).__name__}: {error}"
-    return text if said in one.wanted and "\n" not in text else f"WRONG, wanted {' or '.join(one.wanted)}: {text}"
+        verdict, text = type(error).__name__, f"{type(error).__name__}: {error}"
+    return text if verdict in cell.expected and "\n" not in text else f"WRONG, expected {' or '.join(cell.expected)}: {text}"
 
 
 def hung(name: str) -> None:
@@ -699,19 +699,19 @@ def hung(name: str) -> None:
 def main() -> int:
     """All cells, each on a group of its own; prints rank 0's outcomes, and the others' where they differ. 1 if one is wrong."""
     comm, wrong = hpcai.init(), 0
-    for one in CELLS:
+    for cell in CELLS:
         group = comm.split(0)
         group.transport.timeout_s = CELL_S / 2
-        watchdog = threading.Timer(CELL_S, hung, (one.name,))
+        watchdog = threading.Timer(CELL_S, hung, (cell.name,))
         watchdog.daemon = True
         watchdog.start()
         if comm.rank == 0:
-            print(f"{one.name:<55}", end="", flush=True)
-        said = comm.allgather_object(outcome(group, one))
+            print(f"{cell.name:<55}", end="", flush=True)
+        verdicts = comm.allgather_object(outcome(group, cell))
         watchdog.cancel()
-        wrong += sum(text.startswith("WRONG") for text in said)
+        wrong += sum(text.startswith("WRONG") for text in verdicts)
         if comm.rank == 0:
-            print(" | ".join(dict.fromkeys(text[:160] for text in said)), flush=True)
+            print(" | ".join(dict.fromkeys(text[:160] for text in verdicts)), flush=True)
     if comm.rank == 0:
         print(f"{len(CELLS)} cells, {wrong} wrong", flush=True)
     return 1 if wrong else 0

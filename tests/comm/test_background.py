@@ -13,63 +13,63 @@ from hpcai.errors import UsageError
 
 @pytest.mark.parametrize("carrier", [Background, Deferred])
 def test_calls_are_made_in_order_before_wait_returns(carrier):
-    made, mine = [], carrier()
+    calls, runner = [], carrier()
     for turn in range(3):
         for i in range(50):
-            mine.start(made.append, (turn, i))
-        mine.wait()
-        assert made == [(t, i) for t in range(turn + 1) for i in range(50)]
-    mine.wait()
+            runner.start(calls.append, (turn, i))
+        runner.wait()
+        assert calls == [(t, i) for t in range(turn + 1) for i in range(50)]
+    runner.wait()
 
 
 @pytest.mark.parametrize("carrier", [Background, Deferred])
-def test_the_first_error_is_raised_by_wait_and_the_rest_is_left_out(carrier):
+def test_wait_raises_the_first_error_and_later_calls_are_skipped(carrier):
     def fail():
         raise ValueError("no")
 
-    made, mine = [], carrier()
-    for call in (lambda: made.append(1), fail, lambda: made.append(2)):
-        mine.start(call)
+    calls, runner = [], carrier()
+    for call in (lambda: calls.append(1), fail, lambda: calls.append(2)):
+        runner.start(call)
     with pytest.raises(ValueError, match="no"):
-        mine.wait()
-    assert made == [1]
-    mine.start(made.append, 3)
-    mine.wait()
-    assert made == [1, 3]
+        runner.wait()
+    assert calls == [1]
+    runner.start(calls.append, 3)
+    runner.wait()
+    assert calls == [1, 3]
 
 
 def test_the_caller_goes_on_and_is_known_to_compute():
-    mine, gate, seen = Background(), threading.Event(), []
-    mine.start(lambda: seen.append(background.computing))
-    mine.start(gate.wait, 10)
+    runner, gate, seen = Background(), threading.Event(), []
+    runner.start(lambda: seen.append(background.computing))
+    runner.start(gate.wait, 10)
     while not seen:
         time.sleep(0.001)
     assert seen == [True]
     gate.set()
-    mine.wait()
+    runner.wait()
     assert not background.computing
 
 
 def test_collectives_of_many_ranks_meet():
     def program(comm):
-        mine, xs = Background(), [np.full(1000, comm.rank + float(i)) for i in range(20)]
+        runner, xs = Background(), [np.full(1000, comm.rank + float(i)) for i in range(20)]
         for x in xs:
-            mine.start(comm.allreduce, x)
-        mine.wait()
+            runner.start(comm.allreduce, x)
+        runner.wait()
         return [x[0] for x in xs]
 
     assert threads.run(3, program) == [[3.0 * i + 3 for i in range(20)]] * 3
 
 
-def test_after_an_error_that_all_ranks_have_the_calls_they_gave_are_made():
+def test_after_an_error_on_all_ranks_the_started_calls_still_run():
     def program(comm):
-        mine, x = Background(), np.ones(4)
-        mine.start(comm.allreduce, x)
-        mine.start(comm.allreduce, x)
-        mine.abandon(KeyError("mine"))
+        runner, x = Background(), np.ones(4)
+        runner.start(comm.allreduce, x)
+        runner.start(comm.allreduce, x)
+        runner.abandon(KeyError("mine"))
         comm.allreduce(x)
-        mine.start(comm.allreduce, x)
-        mine.wait()
+        runner.start(comm.allreduce, x)
+        runner.wait()
         return x[0]
 
     assert threads.run(2, program) == [16.0] * 2
@@ -79,7 +79,7 @@ def test_after_an_error_that_all_ranks_have_the_calls_they_gave_are_made():
 @pytest.mark.parametrize("within_wait", [False, True])
 def test_after_an_error_of_one_rank_nothing_hangs_and_calls_are_refused_with_that_error(monkeypatch, within_wait):
     monkeypatch.setattr(background, "ABANDON_TIMEOUT_S", 0.05)
-    gates, made = [threading.Event(), threading.Event()], []
+    gates, calls = [threading.Event(), threading.Event()], []
 
     def interrupted(carrier):
         real, once = carrier._idle.wait_for, [ValueError("my own")]
@@ -88,50 +88,50 @@ def test_after_an_error_of_one_rank_nothing_hangs_and_calls_are_refused_with_tha
             carrier.wait()
 
     def program(comm):
-        mine = Background()
-        mine.start(gates[comm.rank].wait, 60)  # as a collective to which nobody else comes
-        mine.start(made.append, "left out")
+        runner = Background()
+        runner.start(gates[comm.rank].wait, 60)  # as a collective to which nobody else comes
+        runner.start(calls.append, "left out")
         if within_wait:
-            interrupted(mine)
+            interrupted(runner)
         else:
-            mine.abandon(ValueError("my own"))
-        for call in (lambda: comm.allreduce(np.ones(1)), lambda: mine.start(made.append, 2)):
+            runner.abandon(ValueError("my own"))
+        for call in (lambda: comm.allreduce(np.ones(1)), lambda: runner.start(calls.append, 2)):
             with pytest.raises(UsageError, match="after ValueError: my own; a call that a Background carries") as refused:
                 call()
             assert isinstance(refused.value.__cause__, ValueError)
         gates[comm.rank].set()
         while threading.current_thread() in background.outstanding:
             time.sleep(0.001)
-        mine.start(made.append, "later")
-        mine.wait()
+        runner.start(calls.append, "later")
+        runner.wait()
         return comm.allreduce(np.ones(1))[0]
 
     assert threads.run(2, program) == [2.0] * 2
-    assert made == ["later"] * 2
+    assert calls == ["later"] * 2
 
 
 def test_without_a_thread_abandoned_calls_are_not_made_later():
-    made, mine = [], Deferred()
-    mine.start(made.append, 1)
-    mine.abandon(KeyboardInterrupt())
-    mine.start(made.append, 2)
-    mine.wait()
-    assert made == [2]
+    calls, runner = [], Deferred()
+    runner.start(calls.append, 1)
+    runner.abandon(KeyboardInterrupt())
+    runner.start(calls.append, 2)
+    runner.wait()
+    assert calls == [2]
 
 
 def test_a_forked_child_has_no_thread_for_calls():
-    mine = Background()
-    mine._pid = -1  # another process made it
+    runner = Background()
+    runner._pid = -1  # another process made it
     with pytest.raises(UsageError, match=r"start\(\) in a forked child"):
-        mine.start(list)
+        runner.start(list)
     with pytest.raises(UsageError, match=r"wait\(\) in a forked child"):
-        mine.wait()
+        runner.wait()
     assert not background.outstanding
     assert not background.computing
 
 
 def test_calls_that_could_come_in_another_order_are_refused():
-    mine, other, refused = Background(), Background(), []
+    runner, other, refused = Background(), Background(), []
 
     def try_it(call, *arguments):
         try:
@@ -145,19 +145,19 @@ def test_calls_that_could_come_in_another_order_are_refused():
         thread.join()
 
     with pytest.raises(UsageError, match="expected a callable and its arguments, got 3"):
-        mine.start(3)
-    mine.start(try_it, other.start, list)
-    mine.start(try_it, mine.wait)
-    mine.start(mine.start, list)  # a call that gives more of them
+        runner.start(3)
+    runner.start(try_it, other.start, list)
+    runner.start(try_it, runner.wait)
+    runner.start(runner.start, list)  # a call that gives more of them
     try_it(other.start, list)
-    elsewhere(mine.start, list)
-    mine.wait()
+    elsewhere(runner.start, list)
+    runner.wait()
     assert not background.outstanding
-    elsewhere(mine.start, list)
-    elsewhere(mine.wait)
+    elsewhere(runner.start, list)
+    elsewhere(runner.wait)
     other.start(list)
     other.wait()
-    assert sorted(one[:32] for one in refused) == sorted(
+    assert sorted(message[:32] for message in refused) == sorted(
         [
             "start() within a call that another Background runs"[:32],
             "wait() within a call that a Background runs"[:32],
@@ -186,7 +186,7 @@ def test_reductions_go_on_beside_computation(monkeypatch, node):
     assert threads.run(3, program) == [[3.0] * 3] * 3
 
 
-def test_the_error_of_a_request_is_its_own_and_those_behind_it_are_left_out():
+def test_a_request_raises_its_own_error_and_later_requests_are_skipped():
     def program(comm):
         first, wrong, behind = comm.iallreduce(np.ones(3)), comm.iallreduce(np.ones(3), "median"), comm.iallreduce(np.ones(3))
         assert first.wait().tolist() == [2.0] * 3
@@ -212,7 +212,7 @@ def test_where_no_thread_may_call_mpi_wait_makes_the_call(monkeypatch):
     assert threads.run(2, program) == [[2.0] * 3] * 2
 
 
-def test_a_call_that_is_left_out_is_done():
+def test_a_skipped_call_is_done():
     def program(comm):
         failed, left_out = comm.iallreduce([1.0]), comm.iallreduce(np.ones(3))
         while not (failed.done() and left_out.done()):
@@ -226,13 +226,13 @@ def test_a_call_that_is_left_out_is_done():
 
 
 def test_a_thread_ends_with_its_background():
-    carrier, made = Background(), []
-    carrier.start(made.append, 1)
+    carrier, calls = Background(), []
+    carrier.start(calls.append, 1)
     carrier.wait()
     thread = carrier._thread
     del carrier
     thread.join(60)
-    assert made == [1]
+    assert calls == [1]
     assert not thread.is_alive()
 
 

@@ -1,4 +1,4 @@
-"""What of a call is wrong, looked at alone: each limit and both of its sides. tests/comm/misuse.py makes such calls on ranks."""
+"""The argument checks without ranks: both sides of each limit. tests/comm/misuse.py makes such calls on ranks."""
 
 import pickle
 
@@ -58,7 +58,7 @@ def test_memory_that_can_be_moved(x):
 
 
 @pytest.mark.parametrize("kind", checks.REDUCING)
-def test_what_can_be_reduced(kind):
+def test_dtypes_and_operations_that_can_be_reduced(kind):
     for dtype in DTYPES.values():
         for op in ("sum", "mean", "max", "min"):
             assert checks.array_problem(kind, np.zeros(3, dtype), op) is None
@@ -138,7 +138,7 @@ def test_roots_and_algorithms():
 
 def test_calls_that_differ_have_keys_that_differ():
     x = np.zeros((2, 3), np.float32)
-    one = checks.key(1, "allreduce", x, "sum", 0, "auto", None)
+    first = checks.key(1, "allreduce", x, "sum", 0, "auto", None)
     others = [
         (1, "reduce_scatter", x, "sum", 0, "auto", None),
         (1, "allreduce", x.reshape(3, 2), "sum", 0, "auto", None),
@@ -155,8 +155,8 @@ def test_calls_that_differ_have_keys_that_differ():
         (1, "allreduce", x, "sum", 0, "auto", ValueError()),
     ]
     keys = [checks.key(*other) for other in others]
-    assert len({one, *keys}) == 1 + len(others)
-    assert one == checks.key(2, "allreduce", x.copy(), "sum", 0, "node", None)
+    assert len({first, *keys}) == 1 + len(others)
+    assert first == checks.key(2, "allreduce", x.copy(), "sum", 0, "node", None)
     assert checks.key(1, "allreduce", x, "sum", 0, "auto", ValueError()) != checks.key(
         2, "allreduce", x, "sum", 0, "auto", ValueError()
     )
@@ -175,7 +175,7 @@ def test_a_call_in_words():
     assert checks.name_ranks(list(range(10))) == "ranks 0, 1, 2, 3, 4, 5, 6, 7 and 2 more"
 
 
-def test_truths_and_what_is_not_aligned_are_moved_as_copies():
+def test_bools_and_unaligned_arrays_are_reduced_as_copies():
     x, raw = np.zeros(3, np.float32), np.zeros(13, np.uint8)
     askew = raw[1:].view(np.float32)
     assert checks.reducible_copy(x, "sum") is x

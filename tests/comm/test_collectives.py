@@ -27,9 +27,9 @@ def way(request, monkeypatch):
     def array(comm, values):
         if "symmetric" not in request.param:
             return values
-        made = comm.symmetric_empty(values.shape, values.dtype)
-        made[...] = values
-        return made
+        symmetric = comm.symmetric_empty(values.shape, values.dtype)
+        symmetric[...] = values
+        return symmetric
 
     return ("node" if "node" in request.param else "ring"), array
 
@@ -112,19 +112,19 @@ def test_allgather_each_is_one_allgather_after_the_other_and_asks_one_ahead(size
         monkeypatch.setenv("HPCAI_NODE", "0")
 
     def program(comm):
-        made, came = [], []
+        produced, came = [], []
 
         def arrays():
             for i, n in enumerate((10, 0, 100_003, 7, 7)):
                 x = np.full(n, -1.0, np.float32)
                 x[comm.chunk(n)] = 10 * i + comm.rank
-                made.append(x)
+                produced.append(x)
                 yield x
-            made.append(None)
+            produced.append(None)
 
         for i, x in enumerate(comm.allgather_each(arrays())):
-            assert x is made[i]
-            assert len(made) >= i + 2
+            assert x is produced[i]
+            assert len(produced) >= i + 2
             for rank in range(comm.size):
                 assert (x[comm.chunk(x.size, rank)] == 10 * i + rank).all()
             came.append(x)
@@ -135,7 +135,7 @@ def test_allgather_each_is_one_allgather_after_the_other_and_asks_one_ahead(size
 
 @pytest.mark.parametrize("shared", [False, True])
 @pytest.mark.parametrize("size", [1, 2, 3, 5])
-def test_exchange_each_is_an_alltoall_and_an_allgather_of_what_is_made_of_it_array_by_array(size, shared, monkeypatch):
+def test_exchange_each_runs_alltoall_own_and_allgather_on_each_array(size, shared, monkeypatch):
     if not shared:
         monkeypatch.setenv("HPCAI_NODE", "0")
     widths = (8, 0, 70_001, 3, 3)
@@ -145,11 +145,11 @@ def test_exchange_each_is_an_alltoall_and_an_allgather_of_what_is_made_of_it_arr
         return x.reshape(size, 4, 2) if i == 0 else x
 
     def program(comm):
-        made, owned, count = [], [], 0
+        produced, owned, count = [], [], 0
 
         def arrays():
             for i in range(len(widths)):
-                made.append(i)
+                produced.append(i)
                 yield rows(i, comm.rank)
 
         def own(came):
@@ -163,10 +163,10 @@ def test_exchange_each_is_an_alltoall_and_an_allgather_of_what_is_made_of_it_arr
 
         for i, x in enumerate(comm.exchange_each(arrays(), own)):
             for rank in range(size):
-                want = sum(rows(i, other)[rank].astype(int).ravel() for other in range(size)) + rank
-                assert (x[rank] == np.tile(want % 256, 2)).all()
+                expected = sum(rows(i, other)[rank].astype(int).ravel() for other in range(size)) + rank
+                assert (x[rank] == np.tile(expected % 256, 2)).all()
             if not shared and size > 1 and i + 2 < len(widths):
-                assert (len(made), len(owned)) == (i + 3, i + 2)  # what follows is on its way
+                assert (len(produced), len(owned)) == (i + 3, i + 2)  # what follows is on its way
             count += 1
         comm.barrier()
         return count
@@ -183,7 +183,7 @@ def test_streams_of_two_communicators_may_run_beside_each_other(monkeypatch):
             return group.exchange_each(arrays, lambda rows: np.repeat(rows.sum(0, keepdims=True), 3, 0))
 
         both = zip(exchanged(comm, 0), exchanged(comm.split(0), 1000), strict=True)
-        return [(int(one.min()), int(one.max()), int(other.min()), int(other.max())) for one, other in both]
+        return [(int(first.min()), int(first.max()), int(other.min()), int(other.max())) for first, other in both]
 
     assert threads.run(3, program) == [[(30 * i + 3,) * 2 + (3003 + 30 * i,) * 2 for i in range(4)]] * 3
 
@@ -197,9 +197,9 @@ def test_alltoall_is_a_transposition(size, way, monkeypatch):
     def program(comm):
         for k, dtype in [*itertools.product((0, 1, 7, 100), ("f4", "u1", "S3")), (70_001, "f4")]:
             x = array(comm, (np.arange(size * k) + 1000 * comm.rank).astype(dtype).reshape(size, k))
-            want = [(np.arange(size * k) + 1000 * r).astype(dtype).reshape(size, k)[comm.rank] for r in range(size)]
+            expected = [(np.arange(size * k) + 1000 * r).astype(dtype).reshape(size, k)[comm.rank] for r in range(size)]
             assert comm.alltoall(x) is x
-            assert (x == np.array(want).reshape(size, k)).all()
+            assert (x == np.array(expected).reshape(size, k)).all()
         with pytest.raises(ValueError, match="a row for each"):
             comm.alltoall(np.zeros((size + 1, 2)))
 
@@ -264,14 +264,14 @@ def test_the_mean_of_integers_is_right_where_their_sum_overflows(dtype):
         for algorithm in ("auto", "ring"):
             x = parts[comm.rank].copy()
             comm.allreduce(x, "mean", algorithm=algorithm)
-            assert x.tolist() == wanted
-            found = comm.reduce_scatter(parts[comm.rank].copy(), "mean", algorithm=algorithm)
-            assert found.tolist() == wanted[comm.chunk(x.size)]
+            assert x.tolist() == expected
+            chunk = comm.reduce_scatter(parts[comm.rank].copy(), "mean", algorithm=algorithm)
+            assert chunk.tolist() == expected[comm.chunk(x.size)]
 
     for size in (1, 2, 3, 5):
         parts = [np.array([ends.max, ends.min, *rng.choice(values, 200).tolist()], dtype) for _ in range(size)]
         sums = [sum(column) for column in zip(*(part.tolist() for part in parts), strict=True)]
-        wanted = [abs(total) // size * (1 if total > 0 else -1) for total in sums]
+        expected = [abs(total) // size * (1 if total > 0 else -1) for total in sums]
         threads.run(size, program)
 
 
@@ -366,8 +366,8 @@ def test_long_symmetric_arrays_are_copied_whole_wherever_they_begin(kind, begin)
         getattr(comm, kind)(x)
         return x.tobytes(), whole[:begin].tobytes() + whole[begin + n :].tobytes()
 
-    one, other = values(0), values(1)
-    want = np.concatenate([one[: n // 2], other[n // 2 :]]) if kind == "allgather" else one
+    first, other = values(0), values(1)
+    expected = np.concatenate([first[: n // 2], other[n // 2 :]]) if kind == "allgather" else first
     for came, beside in threads.run(2, program):
-        assert came == want.tobytes()
+        assert came == expected.tobytes()
         assert beside == bytes([77]) * 128

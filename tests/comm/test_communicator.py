@@ -1,3 +1,4 @@
+import threading
 from types import SimpleNamespace
 
 import numpy as np
@@ -5,6 +6,7 @@ import pytest
 
 from hpcai.comm import threads
 from hpcai.comm.algorithms import hierarchical
+from hpcai.comm.watchdog import stacks
 from hpcai.errors import DataError, RankFailed, RankMismatch
 
 
@@ -108,7 +110,7 @@ def test_a_bad_argument_on_one_rank_is_its_error_there_and_a_mismatch_elsewhere(
     assert words in str(errors[0])
 
 
-def test_bad_arguments_are_refused_alone_too():
+def test_bad_arguments_are_refused_on_a_single_rank_too():
     with pytest.raises(ValueError, match="algorithm"):
         threads.run(1, lambda comm: comm.allreduce(np.ones(3), algorithm="tree"))
     with pytest.raises(ValueError, match="needs MPI"):
@@ -164,6 +166,39 @@ def test_on_root_runs_once_and_raises_everywhere():
     assert [str(error) for error in everywhere(3, lambda comm: comm.on_root(fail))] == ["broken"] * 3
 
 
+def test_on_all_returns_each_ranks_result_and_raises_everywhere():
+    assert threads.run(3, lambda comm: comm.on_all(lambda: comm.rank)) == [0, 1, 2]
+
+    def program(comm):
+        def work():
+            if comm.rank:
+                raise (DataError if comm.rank == 1 else OSError)(f"rank {comm.rank}")
+
+        comm.on_all(work)
+
+    assert [str(error) for error in everywhere(3, program)] == ["rank 1", "rank 1", "rank 2"]
+
+
+def test_the_work_of_on_all_is_not_a_call_of_the_communicator():
+    def program(comm):
+        def is_calling():
+            answers, thread = [], threading.current_thread()
+            observer = threading.Thread(target=lambda: answers.append(stacks.is_calling(thread)))
+            observer.start()
+            observer.join()
+            return answers[0]
+
+        return comm.on_all(is_calling), comm.on_root(is_calling)
+
+    assert threads.run(2, program) == [(False, True)] * 2
+
+
+def test_earlier_names_of_the_transport_and_the_guard():
+    comm = threads.alone()
+    assert comm.wire is comm.transport
+    assert comm.door is comm.guard
+
+
 def test_a_failing_thread_releases_the_others_and_its_error_is_the_one_raised():
     def program(comm):
         inner = comm.split(0)
@@ -184,7 +219,7 @@ def test_empty_has_the_shape_and_dtype_asked_for():
     assert x.dtype == np.float16
 
 
-def test_what_memory_knows_is_asked_of_it_and_else_of_the_transport(monkeypatch):
+def test_wait_statistics_come_from_shared_memory_and_else_from_the_transport(monkeypatch):
     """And what nobody knows is as where ranks share none."""
     monkeypatch.setenv("HPCAI_NODE", "0")
     comm = threads.run(1, lambda comm: comm)[0]
@@ -219,9 +254,9 @@ def test_nodes_and_rails_are_found_once(monkeypatch):
     """And taken by each later call of the hierarchical algorithm."""
     monkeypatch.setenv("HPCAI_NODE", "0")
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "2")
-    made, taken, inner = [], [], hierarchical.allreduce
+    created, taken, inner = [], [], hierarchical.allreduce
     levels = hierarchical.split_levels
-    monkeypatch.setattr(hierarchical, "split_levels", lambda comm: made.append(1) or levels(comm))
+    monkeypatch.setattr(hierarchical, "split_levels", lambda comm: created.append(1) or levels(comm))
     monkeypatch.setattr(
         hierarchical, "allreduce", lambda x, two, op: taken.append((two.node.size, two.rail.size)) or inner(x, two, op)
     )
@@ -231,13 +266,13 @@ def test_nodes_and_rails_are_found_once(monkeypatch):
 
     assert threads.run(4, program) == [[[4.0] * 5] * 2] * 4
     assert taken == [(2, 2)] * 8
-    assert len(made) == 4
+    assert len(created) == 4
     assert threads.run(3, program) == [[[3.0] * 5] * 2] * 3
     assert len(taken) == 8
-    assert len(made) == 7
+    assert len(created) == 7
 
 
 def test_equal_keys_keep_the_order_and_others_change_it():
     for keys, order in (((0, 0, 0), [0, 1, 2]), ((2, 1, 0), [2, 1, 0]), ((0, -1, 0), [1, 0, 2]), ((0, 5, 1), [0, 2, 1])):
-        found = threads.run(3, lambda comm, keys=keys: comm.split(0, keys[comm.rank]).allgather_object(comm.rank))
-        assert found == [order] * 3
+        results = threads.run(3, lambda comm, keys=keys: comm.split(0, keys[comm.rank]).allgather_object(comm.rank))
+        assert results == [order] * 3

@@ -49,34 +49,34 @@ TERMS = [
 ]
 
 
-@pytest.mark.parametrize("algorithm, shape, wanted", TERMS)
-def test_what_an_algorithm_does_is_counted_as_by_hand(algorithm, shape, wanted):
+@pytest.mark.parametrize("algorithm, shape, expected", TERMS)
+def test_cost_terms_equal_a_count_by_hand(algorithm, shape, expected):
     """1600 bytes. Of 16 ranks each sends 15/16 twice; halving exchanges 800, 400, 200, 100 and back, of which the first two stay
     on the node; of 12 ranks 4 stand beside the power of two and send all, twice; a rail has a node's share of the bytes.
     """
-    assert cost_model.terms(algorithm, 1600, shape) == pytest.approx(wanted)
+    assert cost_model.terms(algorithm, 1600, shape) == pytest.approx(expected)
     constants = Constants(1e-3, 1e-5, 1e-7, 1e-4, 1e-6, 1e-2, 1e-8)
     assert cost_model.predict(algorithm, 1600, shape, constants) == pytest.approx(
-        sum(a * b for a, b in zip(wanted, constants, strict=True))
+        sum(a * b for a, b in zip(expected, constants, strict=True))
     )
 
 
-def test_what_was_not_measured_keeps_its_cautious_guess():
+def test_an_unmeasured_constant_keeps_its_default():
     rows = [("ring", nbytes, 30 * 4e-5 + nbytes * 15 / 8 * 6e-9) for nbytes in (8, 1 << 12, 1 << 24)]
-    found = cost_model.fit(rows, SHAPE)
-    np.testing.assert_allclose(found, Constants()._replace(message_s=4e-5, network_byte_s=6e-9), rtol=1e-9)
+    fitted = cost_model.fit(rows, SHAPE)
+    np.testing.assert_allclose(fitted, Constants()._replace(message_s=4e-5, network_byte_s=6e-9), rtol=1e-9)
 
 
 def test_a_fit_weighs_relative_errors():
     """Times that no line explains: the fit is the line that numpy finds with weights of 1 / seconds."""
     nbytes, seconds = np.array([8.0, 1e3, 1e5, 1e7]), np.array([1e-5, 3e-5, 2e-4, 5e-3])
     byte_s, call_s = np.polyfit(nbytes, seconds, 1, w=1 / seconds)
-    found = cost_model.fit([("mpi", int(n), s) for n, s in zip(nbytes, seconds, strict=True)], SHAPE)
-    assert found.library_call_s == pytest.approx(call_s, rel=1e-6)
-    assert found.library_byte_s == pytest.approx(byte_s, rel=1e-6)
+    fitted = cost_model.fit([("mpi", int(n), s) for n, s in zip(nbytes, seconds, strict=True)], SHAPE)
+    assert fitted.library_call_s == pytest.approx(call_s, rel=1e-6)
+    assert fitted.library_byte_s == pytest.approx(byte_s, rel=1e-6)
 
 
-def test_without_a_column_that_came_out_negative_the_others_are_fitted_again():
+def test_a_negative_constant_is_dropped_and_the_others_are_refitted():
     """Exactly (2, -0.3) explains the rows; alone the first column is best at sum a / sum a^2."""
     first = np.array([0.6, 0.8, 1.0])
     rows = np.stack([first, (1 - 2 * first) / -0.3], 1)
@@ -140,7 +140,7 @@ def test_entries_that_a_newer_version_has_written_stay():
 
 
 @pytest.mark.parametrize("text", ["", "{", "[]", '{"a": 3}', '{"a": {"message_s": "fast"}}'])
-def test_a_damaged_cache_is_as_good_as_none(text):
+def test_a_damaged_cache_is_ignored(text):
     cost_model.save(TRUE, "some MPI", SHAPE)
     tuning_cache.cache_file("allreduce").write_text(text)
     assert cost_model.load("some MPI", SHAPE) == (Constants(), "untuned")
@@ -149,7 +149,7 @@ def test_a_damaged_cache_is_as_good_as_none(text):
     assert cost_model.key("some MPI", SHAPE) in json.loads(tuning_cache.cache_file("allreduce").read_text())
 
 
-def test_all_ranks_choose_alike_and_a_variable_overrides(monkeypatch):
+def test_all_ranks_choose_the_same_algorithm_and_a_variable_overrides_it(monkeypatch):
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "2")
 
     def program(comm):

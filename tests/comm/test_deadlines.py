@@ -1,4 +1,4 @@
-"""Time limits of what MPI does not limit, by fakes of the launcher and of the end of a process."""
+"""Deadlines of blocking MPI calls, with fakes of the launcher and of the process's exit."""
 
 import threading
 from types import SimpleNamespace
@@ -11,17 +11,17 @@ from hpcai.errors import RanksLost
 from tests.comm.ending import Ended
 
 
-def running_out(ends, limit_s, code, monkeypatch, what="the vote to end", start_s=0.4):
+def running_out(ends, limit_s, code, monkeypatch, activity="the vote to end", start_s=0.4):
     """Stay within `limited` until it has ended the process."""
     over = threading.Event()
     monkeypatch.setattr(deadlines, "MIN_START_TIMEOUT_S", start_s)
     monkeypatch.setattr(deadlines.os, "_exit", lambda code: (ends.append(("exit", code)), over.set()))
-    with deadlines.collective_deadline(what, code, limit_s):
+    with deadlines.collective_deadline(activity, code, limit_s):
         assert over.wait(20)
 
 
 @pytest.mark.parametrize("start_s, whole", [(0.4, "0.6"), (0.1, "0.4")])
-def test_what_mpi_does_not_limit_ends_those_that_are_frozen_and_then_this_process(ends, monkeypatch, capsys, start_s, whole):
+def test_a_collective_deadline_kills_frozen_ranks_and_then_exits(ends, monkeypatch, capsys, start_s, whole):
     running_out(ends, 0.2, 9, monkeypatch, start_s=start_s)
     assert ends == [("end frozen", "the vote to end"), "last resort", ("exit", 9)]
     err = capsys.readouterr().err
@@ -31,13 +31,13 @@ def test_what_mpi_does_not_limit_ends_those_that_are_frozen_and_then_this_proces
     assert "--resume auto" not in err
 
 
-def test_where_a_restart_is_asked_for_it_says_so(ends, monkeypatch, capsys):
+def test_the_restart_exit_code_comes_with_advice(ends, monkeypatch, capsys):
     running_out(ends, 0.2, RanksLost.exit_code, monkeypatch)
     assert "start again with --resume auto" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("given, seconds", [(None, 3.0), (0.5, 0.5)])
-def test_the_limit_is_that_of_waits_unless_one_is_given_and_the_whole_as_long_again(ends, monkeypatch, given, seconds):
+@pytest.mark.parametrize("argument, seconds", [(None, 3.0), (0.5, 0.5)])
+def test_the_deadline_defaults_to_twice_the_timeout(ends, monkeypatch, argument, seconds):
     class Event:
         """One that says for how long it is waited for, and is never set."""
 
@@ -61,17 +61,17 @@ def test_the_limit_is_that_of_waits_unless_one_is_given_and_the_whole_as_long_ag
     monkeypatch.setattr(
         deadlines, "threading", SimpleNamespace(Event=lambda: event, Thread=Thread, get_ident=threading.get_ident)
     )
-    with pytest.raises(Ended), deadlines.collective_deadline("all", 5, given):
+    with pytest.raises(Ended), deadlines.collective_deadline("all", 5, argument):
         pass
     assert event.seconds == [seconds, max(seconds, 2.0)]
     assert ends[-1] == ("exit", 5)
 
 
 @pytest.mark.parametrize("in_time", ["before the limit", "before the whole"])
-def test_what_ends_in_time_goes_on(ends, monkeypatch, in_time):
+def test_a_body_that_meets_its_deadline_continues(ends, monkeypatch, in_time):
     monkeypatch.setattr(deadlines, "MIN_START_TIMEOUT_S", 20.0)
     looked = threading.Event()
-    monkeypatch.setattr(deadlines.watch, "kill_frozen", lambda what: looked.set())
+    monkeypatch.setattr(deadlines.watch, "kill_frozen", lambda activity: looked.set())
     with deadlines.collective_deadline("all", 5, 20.0 if in_time == "before the limit" else 0.01):
         if in_time == "before the whole":
             assert looked.wait(20)
@@ -111,7 +111,7 @@ def test_only_open_mpis_launcher_is_ended_where_it_does_not_end_the_job(monkeypa
     assert deadlines.LAUNCHER_GRACE_S == 10
 
 
-def test_a_last_resort_that_cannot_be_had_is_none(monkeypatch):
+def test_failing_to_start_the_launcher_killer_is_no_error(monkeypatch):
     def refuse(*arguments, **more):
         raise OSError("no more processes")
 
@@ -123,7 +123,7 @@ def test_a_last_resort_that_cannot_be_had_is_none(monkeypatch):
 
 
 @pytest.mark.parametrize("built", [True, False])
-def test_a_deadline_is_the_kernels_where_they_are_built_and_called_off(monkeypatch, built):
+def test_a_deadline_uses_the_kernels_if_built_and_is_cancelled(monkeypatch, built):
     did = []
 
     class Deadline:

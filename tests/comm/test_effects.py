@@ -30,30 +30,30 @@ def test_two_communicators_of_the_same_ranks_keep_their_values_apart():
         row, column = divmod(comm.rank, 3)
         along, across = comm.split(row), comm.split(column, key=-row)
         assert (along.rank, along.size, across.rank, across.size) == (column, 3, 1 - row, 2)
-        found = []
+        results = []
         for turn in (1, 2):
             x, y = np.array([10.0 * row + column]) * turn, np.array([10.0 * row + column]) * turn
-            found.append((along.allreduce(x)[0], across.allreduce(y, "max")[0]))
+            results.append((along.allreduce(x)[0], across.allreduce(y, "max")[0]))
         inner = along.split(column // 2)  # one of one
-        found.append((inner.size, inner.allreduce(np.array([1]))[0]))
-        found.append((across.broadcast(np.array([comm.rank]), 0)[0], along.broadcast(np.array([comm.rank]), 2)[0]))
-        found.append((along.on_root(lambda: comm.rank), across.on_root(lambda: comm.rank)))
-        return found
+        results.append((inner.size, inner.allreduce(np.array([1]))[0]))
+        results.append((across.broadcast(np.array([comm.rank]), 0)[0], along.broadcast(np.array([comm.rank]), 2)[0]))
+        results.append((along.on_root(lambda: comm.rank), across.on_root(lambda: comm.rank)))
+        return results
 
-    for rank, found in enumerate(hpcai.run_threads(6, program)):
+    for rank, results in enumerate(hpcai.run_threads(6, program)):
         row, column = divmod(rank, 3)
         total, most = 30 * row + 3, 10 + column
         size = 2 if column < 2 else 1
-        assert found == [(total, most), (2 * total, 2 * most), (size, size), (3 + column, 3 * row + 2), (3 * row, 3 + column)]
+        assert results == [(total, most), (2 * total, 2 * most), (size, size), (3 + column, 3 * row + 2), (3 * row, 3 + column)]
 
 
 def test_groups_of_some_ranks_are_others_for_other_tags():
     def program(comm):
         if comm.rank == 1:
             return None
-        one, other = comm.group([0, 2, 3]), comm.group([3, 0, 2], tag=1)
-        sums = one.allreduce(np.array([comm.rank])), other.reduce_scatter(np.arange(3) * (comm.rank + 1))
-        return one.rank, other.rank, sums[0][0], sums[1].tolist()
+        first, other = comm.group([0, 2, 3]), comm.group([3, 0, 2], tag=1)
+        sums = first.allreduce(np.array([comm.rank])), other.reduce_scatter(np.arange(3) * (comm.rank + 1))
+        return first.rank, other.rank, sums[0][0], sums[1].tolist()
 
     assert hpcai.run_threads(4, program) == [(0, 1, 5, [8]), None, (1, 2, 5, [16]), (2, 0, 5, [0])]
 
@@ -109,20 +109,20 @@ def test_messages_keep_their_order_in_each_lane_and_are_there_when_done():
     def program(comm):
         other = 1 - comm.rank
         sent = [comm.isend(np.array([10 * comm.rank + i]), other, lane=i % 2) for i in range(4)]
-        found = {}
+        results = {}
         for lane, i in ((1, 1), (0, 0), (0, 2), (1, 3)):  # not in the order in which they were sent
             x = np.zeros(1, np.int64)
             request = comm.irecv(x, other, lane)
             polled(request) if i % 3 else request.wait()
-            found[i] = int(x[0])
+            results[i] = int(x[0])
         for one in sent:
             polled(one)
-        return found
+        return results
 
     assert hpcai.run_threads(2, program) == [{i: 10 + i for i in range(4)}, {i: i for i in range(4)}]
 
 
-def test_a_limit_is_that_of_all_communicators_of_a_family():
+def test_a_timeout_applies_to_all_communicators_of_a_family():
     def program(comm):
         half = comm.split(comm.rank % 2)
         half.set_timeout(77.0)

@@ -121,7 +121,7 @@ def test_random_collectives_equal_numpy(comm):
 
 
 @pytest.mark.parametrize("size", [2, 3, 5])
-def test_what_is_under_way_is_not_written(size, monkeypatch):
+def test_arrays_in_flight_are_not_written(size, monkeypatch):
     monkeypatch.setenv("HPCAI_NODE", "0")
     monkeypatch.setattr(threads, "ThreadTransport", LateTransport)
     monkeypatch.setattr(ring, "SEGMENT_BYTES", 800)
@@ -143,9 +143,9 @@ def call(group, drawn, x, parts):
     """Make the call, and compare what it gives with numpy's."""
     kind, op, algorithm = drawn.kind, drawn.op, "auto" if drawn.algorithm == "auto" else "ring"
     if kind in ("allreduce", "iallreduce"):
-        made = getattr(group, kind)(x, op, algorithm=drawn.algorithm)
+        returned = getattr(group, kind)(x, op, algorithm=drawn.algorithm)
         if kind == "iallreduce":
-            made.wait()
+            returned.wait()
         check_reduced(x, parts, slice(None), drawn)
     elif kind == "reduce_scatter":
         check_reduced(group.reduce_scatter(x, op, algorithm=algorithm), parts, group.chunk(drawn.n), drawn)
@@ -170,9 +170,9 @@ def check_reduced(result, parts, part, drawn):
     assert_same(result[PERIOD:], result[:-PERIOD])
 
 
-def assert_same(result, want):
-    if not np.array_equal(result, want):
-        np.testing.assert_array_equal(result, want)  # which says where, and takes as long as a collective
+def assert_same(result, expected):
+    if not np.array_equal(result, expected):
+        np.testing.assert_array_equal(result, expected)  # which says where, and takes as long as a collective
 
 
 def gathered(group, parts):
@@ -193,11 +193,11 @@ def stream(group, drawn, x, parts):
 
     def arrays():
         for i in range(count):
-            made = parts.rolled(i).of(group.rank)
+            own_part = parts.rolled(i).of(group.rank)
             if drawn.seed % 3:
-                places[i % 2][:] = made
-                made = places[i % 2]
-            yield made.reshape(group.size, -1) if exchanges else made
+                places[i % 2][:] = own_part
+                own_part = places[i % 2]
+            yield own_part.reshape(group.size, -1) if exchanges else own_part
 
     def largest(rows):
         owned = next(owners)
@@ -206,9 +206,9 @@ def stream(group, drawn, x, parts):
 
     seen = 0
     for i, result in enumerate(group.exchange_each(arrays(), largest) if exchanges else group.allgather_each(arrays())):
-        made = parts.rolled(i)
-        want = np.max([made.of(rank) for rank in range(group.size)], 0) if exchanges else gathered(group, made)
-        assert_same(result.reshape(-1), want)
+        own_part = parts.rolled(i)
+        expected = np.max([own_part.of(rank) for rank in range(group.size)], 0) if exchanges else gathered(group, own_part)
+        assert_same(result.reshape(-1), expected)
         seen += 1
     assert seen == count
 

@@ -1,4 +1,4 @@
-"""Arrays of GPUs between processes: by IPC, by the hosts where a driver refuses, and what is said of it."""
+"""GPU arrays between processes: by IPC, through the host if a driver refuses, and the messages about that."""
 
 import threading
 
@@ -24,10 +24,10 @@ def all_are_right(comm):
     for name, n in (("f32", 4099), ("bf16", 1001), ("i64", 3), ("f64", 1)):
         for op in OPS:
             values = shares(comm.size, n, name)[comm.rank]
-            wanted, x, y = values.copy(), xp.asarray(values), comm.adopt(xp.asarray(values))
-            comm.allreduce(wanted, op)
-            for one in (comm.allreduce(x, op), comm.allreduce(y, op), comm.allreduce(y[:], "max")):
-                assert one.get().tobytes() == wanted.tobytes(), (name, n, op)
+            expected, x, y = values.copy(), xp.asarray(values), comm.adopt(xp.asarray(values))
+            comm.allreduce(expected, op)
+            for reduced in (comm.allreduce(x, op), comm.allreduce(y, op), comm.allreduce(y[:], "max")):
+                assert reduced.get().tobytes() == expected.tobytes(), (name, n, op)
         whole = np.arange(comm.size * n).reshape(comm.size, n).astype(np.float32)
         for make in (xp.asarray, lambda x: comm.adopt(xp.asarray(x))):
             assert (comm.allgather(make(np.where(np.arange(comm.size)[:, None] == comm.rank, whole, 0))).get() == whole).all()
@@ -46,7 +46,7 @@ def test_processes_address_each_other_s_gpus(comm, monkeypatch):
 
 @pytest.mark.mpi
 @needs_kernels
-def test_calls_of_a_background_wait_for_what_was_given_before(comm):
+def test_background_calls_wait_for_earlier_gpu_work(comm):
     """And what is given after `wait` waits for them. Nothing else synchronises here."""
     xp, carrier = device.library("cupy"), Background()
     for i in range(20):
@@ -90,7 +90,7 @@ FAULTS = {
 @needs_kernels
 @only_standin
 @pytest.mark.parametrize("fault", FAULTS)
-def test_where_a_driver_refuses_arrays_go_by_the_hosts_and_one_line_says_so(comm, fault, monkeypatch, capfd):
+def test_if_a_driver_refuses_arrays_go_through_the_host_with_one_warning(comm, fault, monkeypatch, capfd):
     monkeypatch.setenv("STANDIN_FAULTS", fault)
     monkeypatch.setattr(peers, "PROOF_S", 0.3)
     from hpcai.comm.gpu import device as gpu_device
@@ -99,9 +99,9 @@ def test_where_a_driver_refuses_arrays_go_by_the_hosts_and_one_line_says_so(comm
     part = comm.split(0)
     all_are_right(part)
     all_are_right(part.split(0))
-    said = capfd.readouterr().err.splitlines()
-    assert len(said) == (comm.rank == 0 and comm.size > 1)
-    assert all("arrays go through the hosts" in line and FAULTS[fault] in line for line in said)
+    lines = capfd.readouterr().err.splitlines()
+    assert len(lines) == (comm.rank == 0 and comm.size > 1)
+    assert all("arrays go through the hosts" in line and FAULTS[fault] in line for line in lines)
 
 
 LOST = """
@@ -120,10 +120,12 @@ print(x.get())  # where no time limit is
 @needs_kernels
 @only_standin
 def test_an_event_that_is_lost_later_ends_the_job_with_a_line():
-    code, _, said = run(2, program=("-c", LOST.format(standin=device.STANDIN)), HPCAI_TIMEOUT_S="2", STANDIN_FAULTS="event_lost")
+    code, _, stderr = run(
+        2, program=("-c", LOST.format(standin=device.STANDIN)), HPCAI_TIMEOUT_S="2", STANDIN_FAULTS="event_lost"
+    )
     assert code == 1
-    assert "StallError: the GPU of rank" in said
-    assert "did not end allreduce within 2 s" in said
+    assert "StallError: the GPU of rank" in stderr
+    assert "did not end allreduce within 2 s" in stderr
 
 
 DEAD = """

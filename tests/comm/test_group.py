@@ -1,4 +1,4 @@
-"""Groups that their members alone make."""
+"""Groups that only their members make."""
 
 import numpy as np
 import pytest
@@ -8,22 +8,22 @@ from hpcai.comm import threads
 
 def sums(comm):
     """What each of two groups sums that share a rank, twice."""
-    found = []
+    results = []
     for tag, members in enumerate(((0, 1), (2, 1), (2, 1))):
         if comm.rank in members:
             group = comm.group(members, tag)
             assert group.rank == members.index(comm.rank)
             assert list(group.transport.ranks) == list(members)
-            found.append(group.allreduce(np.array([comm.rank + 1.0])).item())
-    return found
+            results.append(group.allreduce(np.array([comm.rank + 1.0])).item())
+    return results
 
 
-def test_members_alone_make_a_group():
+def test_only_the_members_make_a_group():
     assert threads.run(3, sums) == [[3.0], [3.0, 5.0, 5.0], [5.0, 5.0]]
 
 
 @pytest.mark.mpi(min_size=3)
-def test_members_alone_make_a_group_over_mpi(comm):
+def test_only_the_members_make_a_group_over_mpi(comm):
     if comm.rank < 3:
         assert sums(comm) == [[3.0], [3.0, 5.0, 5.0], [5.0, 5.0]][comm.rank]
 
@@ -31,7 +31,7 @@ def test_members_alone_make_a_group_over_mpi(comm):
 @pytest.mark.parametrize(
     "ranks, tag", [((), 0), ((0, 0), 0), ((0, 9), 0), ((1,), 0), ((0,), -1), ((0,), 1 << 15), (3, 0), ((True,), 0)]
 )
-def test_what_is_no_group_is_refused(ranks, tag):
+def test_invalid_members_and_tags_are_refused(ranks, tag):
     def program(comm):
         if comm.rank == 0:
             with pytest.raises(ValueError, match="group"):

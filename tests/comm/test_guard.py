@@ -1,4 +1,4 @@
-"""Who may call: what the misuse matrix (misuse.py) does not see from outside."""
+"""The call guard's internal state, which the misuse matrix (misuse.py) cannot see."""
 
 import gc
 import threading
@@ -67,7 +67,7 @@ def test_after_a_call_that_ended_half_way_there_are_no_more(monkeypatch):
     threads.run(2, program)
 
 
-def test_so_it_is_between_arrays_but_not_after_an_error_of_the_program(monkeypatch):
+def test_an_interruption_between_arrays_closes_the_guard_but_a_program_error_does_not(monkeypatch):
     monkeypatch.setenv("HPCAI_NODE", "0")
 
     def arrays(comm):
@@ -138,8 +138,8 @@ def test_messages_may_be_waited_for_in_any_order():
             return True
         xs = [np.zeros(3) for _ in range(5)]
         pending = [comm.irecv(x, 0, lane=i % 2) for i, x in enumerate(xs)]
-        for one in reversed(pending):
-            one.wait()
+        for request in reversed(pending):
+            request.wait()
         return all((x == i).all() for i, x in enumerate(xs))
 
     assert threads.run(2, program) == [True, True]
@@ -159,16 +159,16 @@ def test_calls_of_several_ranks_threads_are_carried_at_the_same_time():
     assert not background.outstanding
 
 
-def test_what_a_background_makes_belongs_to_the_thread_that_gave_the_call():
+def test_a_communicator_made_in_the_background_belongs_to_the_calling_thread():
     def program(comm):
-        made, x = [], np.ones(4)
+        created, x = [], np.ones(4)
         for _ in range(2):  # two threads of Backgrounds, one giver
             carrier = Background()
-            if not made:
-                carrier.start(lambda: made.append(comm.split(0)))
-            carrier.start(lambda: made[0].allreduce(x))
+            if not created:
+                carrier.start(lambda: created.append(comm.split(0)))
+            carrier.start(lambda: created[0].allreduce(x))
             carrier.wait()
-        made[0].allreduce(x)
+        created[0].allreduce(x)
         return x.tolist()
 
     assert threads.run(2, program) == [[8.0] * 4] * 2

@@ -41,13 +41,13 @@ def test_signals_end_forked_children():
 
 
 def test_other_threads_set_no_handlers():
-    before, found = signal.getsignal(signal.SIGUSR2), []
+    before, seen = signal.getsignal(signal.SIGUSR2), []
 
     def work() -> None:
         with handling({signal.SIGUSR2: lambda *_: None}):
-            found.append(signal.getsignal(signal.SIGUSR2))
+            seen.append(signal.getsignal(signal.SIGUSR2))
 
     thread = threading.Thread(target=work)
     thread.start()
     thread.join()
-    assert found == [before]
+    assert seen == [before]

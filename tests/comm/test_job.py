@@ -16,7 +16,7 @@ from tests.comm.ending import Ended
 
 
 @pytest.mark.parametrize("enabled", ["0", "1"])
-def test_a_wait_in_vain_asks_for_a_restart_only_where_ranks_may_be_outlived(monkeypatch, enabled):
+def test_a_timeout_requests_a_restart_only_under_ulfm(monkeypatch, enabled):
     monkeypatch.setenv(ulfm.ENABLED, enabled)
     assert RanksLost.exit_code not in (0, 1, StallError("").exit_code)
     assert job.exit_code(StallError("late")) == (RanksLost.exit_code if enabled == "1" else StallError("").exit_code)
@@ -28,24 +28,24 @@ def test_a_wait_in_vain_asks_for_a_restart_only_where_ranks_may_be_outlived(monk
 
 @pytest.mark.parametrize("outlived, enabled", [(False, "0"), (True, "0"), (False, "1")])
 def test_where_ranks_have_failed_or_may_a_program_ends_after_a_vote(ends, monkeypatch, outlived, enabled):
-    asked = []
+    requested = []
     world = SimpleNamespace(
-        leave=lambda: asked.append("leave"), transport=SimpleNamespace(all_agree=lambda fine: asked.append(fine))
+        leave=lambda: requested.append("leave"), transport=SimpleNamespace(all_agree=lambda fine: requested.append(fine))
     )
     monkeypatch.setattr(job._job, "world", world)
     monkeypatch.setattr(job._job, "replaced", outlived)
     monkeypatch.setenv(ulfm.ENABLED, enabled)
     if not outlived and enabled == "0":
         assert job.end(4) == 4
-        assert asked == ends == []
+        assert requested == ends == []
         return
     with pytest.raises(Ended):
         job.end(4)
-    assert asked == ["leave", True]
+    assert requested == ["leave", True]
     assert ends == [("exit", 4)]
 
 
-def test_where_the_others_recover_it_ends_without_one(ends, monkeypatch):
+def test_a_rank_ends_without_a_vote_if_the_others_are_in_a_recovery(ends, monkeypatch):
     def leave():
         raise RankFailed("another")
 
@@ -56,7 +56,7 @@ def test_where_the_others_recover_it_ends_without_one(ends, monkeypatch):
     assert ends == [("exit", 4)]
 
 
-def test_what_is_adopted_is_the_world(monkeypatch):
+def test_an_adopted_communicator_is_the_world(monkeypatch):
     monkeypatch.setattr(job._job, "world", None)
     monkeypatch.setattr(job._job, "replaced", False)
     job.adopt("those that live")
@@ -94,7 +94,9 @@ def launched(monkeypatch, folder, launch, library, world=1):
         (4, 1, "srun", 2, "MPICH 5", SystemExit),
     ],
 )
-def test_ranks_that_are_each_alone_are_refused_by_rank_0s_words(monkeypatch, tmp_path, size, world, name, rank, library, raises):
+def test_singleton_ranks_are_refused_with_one_message_from_rank_0(
+    monkeypatch, tmp_path, size, world, name, rank, library, raises
+):
     (tmp_path / "mpirun").write_text("")
     slept = []
     monkeypatch.setattr(job.library, "time", SimpleNamespace(sleep=slept.append))
@@ -140,14 +142,14 @@ def test_mpich_without_pmix_is_refused_before_it_aborts(monkeypatch, tmp_path):
     ],
 )
 def test_the_start_is_limited_as_waits_are_but_not_below_15_s(monkeypatch, rank, size, timeout_s, enabled, limit_s, code):
-    made = []
+    created = []
     monkeypatch.setattr(job, "launch", lambda: Launch("srun", rank, size, size))
     monkeypatch.setattr(timeouts, "timeout_s", lambda: timeout_s)
-    monkeypatch.setattr(deadlines, "deadline", lambda *arguments: made.append(arguments))
+    monkeypatch.setattr(deadlines, "deadline", lambda *arguments: created.append(arguments))
     monkeypatch.setenv(ulfm.ENABLED, enabled)
     job._deadline_of_start()
-    assert made[0][:2] == (limit_s, code)
-    assert f"[rank {rank}] StallError: MPI did not start on all {size} ranks within {max(15.0, timeout_s):g} s" in made[0][2]
+    assert created[0][:2] == (limit_s, code)
+    assert f"[rank {rank}] StallError: MPI did not start on all {size} ranks within {max(15.0, timeout_s):g} s" in created[0][2]
 
 
 def test_a_world_of_one_waits_for_nobody_at_its_start(monkeypatch):
@@ -232,7 +234,7 @@ def test_an_error_that_nobody_catches_ends_the_job_with_words_that_name_the_rank
         assert lines == words
 
 
-def test_ranks_speak_in_turn_but_none_later_than_4_s(hooks):
+def test_ranks_print_errors_in_turn_within_4_s(hooks):
     job._install_hooks(hooks.world)
     for rank, nap in ((0, 0.0), (1, 0.4), (9, 3.6), (10, 4.0), (500, 4.0)):
         hooks.world.rank = rank
@@ -242,7 +244,7 @@ def test_ranks_speak_in_turn_but_none_later_than_4_s(hooks):
 
 
 @pytest.mark.parametrize("value", [ZeroDivisionError("there"), None])
-def test_so_does_one_on_a_thread(hooks, capsys, value):
+def test_an_uncaught_error_on_a_thread_ends_the_job(hooks, capsys, value):
     job._install_hooks(hooks.world)
     threading.excepthook(SimpleNamespace(exc_type=ZeroDivisionError, exc_value=value, exc_traceback=None))
     assert hooks.aborted == [1]
@@ -369,6 +371,6 @@ def test_an_error_of_all_ranks_is_one_line_and_its_code(hooks, capsys, monkeypat
     error.everywhere = True
     with contextlib.nullcontext() if alone else pytest.raises(SystemExit, match="2"):
         sys.excepthook(*raised(error))
-    said = capsys.readouterr().err
+    stderr = capsys.readouterr().err
     assert hooks.order == (["last resort", "abort"] if alone else [])
-    assert said == ("[rank 0] UsageError: no such\n[rank 0] option\n" if alone else "UsageError: no such option\n")
+    assert stderr == ("[rank 0] UsageError: no such\n[rank 0] option\n" if alone else "UsageError: no such option\n")

@@ -9,16 +9,20 @@ from hpcai.comm import threads
 
 def test_a_message_in_one_lane_passes_an_earlier_one_in_the_other():
     def program(comm):
-        other, found = 1 - comm.rank, []
-        receivers = comm.recv, lambda *given: comm.irecv(*given).wait(), lambda *given: comm.receive(*given).wait()
+        other, received = 1 - comm.rank, []
+        receivers = (
+            comm.recv,
+            lambda *arguments: comm.irecv(*arguments).wait(),
+            lambda *arguments: comm.receive(*arguments).wait(),
+        )
         for send, receive in itertools.product((comm.send, comm.isend), receivers):
             sent, came = [send(np.array([10.0 + lane]), other, lane) for lane in (0, 1)], np.zeros((2, 1))
             receive(came[1], other, 1)
             assert came[1] == 11
             receive(came[0], other, 0)
-            for one in sent:
-                one.wait()
-            found.append(came.ravel().tolist())
-        return found
+            for request in sent:
+                request.wait()
+            received.append(came.ravel().tolist())
+        return received
 
     assert threads.run(2, program) == [[[10, 11]] * 6] * 2

@@ -8,7 +8,7 @@ from hpcai.errors import RankMismatch, UsageError
 
 
 @pytest.mark.parametrize(
-    "sent, wanted",
+    "sent, expected",
     [
         (np.zeros((2, 3)), np.zeros((3, 2))),
         (np.zeros((2, 3)), np.zeros(6)),
@@ -18,14 +18,14 @@ from hpcai.errors import RankMismatch, UsageError
     ],
     ids=lambda x: f"{x.dtype}{x.ndim}-{x.size}",
 )
-def test_an_array_of_another_dtype_or_shape_is_refused_where_it_is_received(sent, wanted):
+def test_an_array_of_another_dtype_or_shape_is_refused_where_it_is_received(sent, expected):
     def program(comm):
         if comm.rank == 0:
             comm.isend(sent, 1).wait()
             comm.isend(np.arange(3.0), 1).wait()
             return None
         with pytest.raises(RankMismatch, match="rank 1 receives .* from rank 0, which sent .*: dtype and shape must be the same"):
-            comm.irecv(wanted.copy(), 0).wait()
+            comm.irecv(expected.copy(), 0).wait()
         after = np.zeros(3)
         comm.irecv(after, 0).wait()
         return after.tolist()
@@ -33,8 +33,8 @@ def test_an_array_of_another_dtype_or_shape_is_refused_where_it_is_received(sent
     assert threads.run(2, program)[1] == [0.0, 1.0, 2.0]
 
 
-@pytest.mark.parametrize("verb", ["isend", "irecv"])
-def test_wrong_messages_are_refused_at_once_and_the_next_goes_on(verb):
+@pytest.mark.parametrize("method", ["isend", "irecv"])
+def test_wrong_messages_are_refused_at_once_and_the_next_goes_on(method):
     fixed = np.zeros(3)
     fixed.flags.writeable = False
     wrong = [
@@ -48,11 +48,11 @@ def test_wrong_messages_are_refused_at_once_and_the_next_goes_on(verb):
     ]
 
     def program(comm):
-        for x, peer in wrong + [(fixed, 1)] * (verb == "irecv"):
+        for x, peer in wrong + [(fixed, 1)] * (method == "irecv"):
             with pytest.raises((TypeError, ValueError), match="expected|moves|works"):
-                getattr(comm, verb)(x, 1 - comm.rank if peer == 1 else peer)
+                getattr(comm, method)(x, 1 - comm.rank if peer == 1 else peer)
         with pytest.raises(ValueError, match="number of another rank"):
-            getattr(comm, verb)(np.zeros(3), comm.rank)
+            getattr(comm, method)(np.zeros(3), comm.rank)
         x = np.full(3, float(comm.rank))
         if comm.rank == 0:
             comm.isend(x, 1).wait()

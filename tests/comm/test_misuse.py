@@ -14,8 +14,8 @@ ON_THREADS = [cell for cell in misuse.CELLS if not cell.only_mpi]
 def test_on_threads(cell, shared, monkeypatch):
     monkeypatch.setenv("HPCAI_NODE", shared)
     monkeypatch.setattr("hpcai.comm.watchdog.timeouts.policy.limit_s", misuse.CELL_S)
-    said = threads.run(2, misuse.outcome, cell)
-    assert not [text for text in said if text.startswith("WRONG")]
+    verdicts = threads.run(2, misuse.outcome, cell)
+    assert not [text for text in verdicts if text.startswith("WRONG")]
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""When a person is warned of a wait, and what is said at its limit: with fakes of the watch; test_stall.py has real processes."""
+"""The warning of a long wait and the report at its timeout, with a fake watchdog; test_stall.py uses real processes."""
 
 import threading
 from types import SimpleNamespace
@@ -19,7 +19,7 @@ def quiet(monkeypatch):
     monkeypatch.setattr(stacks, "timed_out", {})
 
 
-def test_the_limit_is_what_was_set_last_else_the_environments_else_five_minutes(monkeypatch):
+def test_set_timeout_overrides_the_variable_which_overrides_five_minutes(monkeypatch):
     assert timeouts.timeout_s() == 300
     monkeypatch.setenv("HPCAI_TIMEOUT_S", "7")
     assert timeouts.timeout_s() == 7
@@ -40,8 +40,8 @@ def member(rank, ranks=(0, 2, 4, 6), missing=None, waiting_since=0.0, calls=3, p
 
 def waits(comm):
     """The answer of a rank that waits in this communicator."""
-    one = {"text": "barrier (call 1)", "place": "p.py:1 main", "path": list(comm.path), "ranks": [0, 2], "waited_s": 3.0}
-    return watch.RankAnswer({"calls": [one], "stacks": [], "made": 1}, True, "", PLACE)
+    call = {"text": "barrier (call 1)", "place": "p.py:1 main", "path": list(comm.path), "ranks": [0, 2], "waited_s": 3.0}
+    return watch.RankAnswer({"calls": [call], "stacks": [], "made": 1}, True, "", PLACE)
 
 
 PLACE = SimpleNamespace(host="node", pid=77, port=5000)
@@ -55,7 +55,7 @@ class Watched:
 
     def __init__(self, rank, comm, answers=()):
         self.rank, self.size, self.comm, self.answers, self.asked = rank, 8, comm, dict(answers), []
-        self.processes = [self.answers.get(one, WORKS).process for one in range(8)]
+        self.processes = [self.answers.get(rank, WORKS).process for rank in range(8)]
         self.family = [comm]
 
     def ask_twice(self, ranks):
@@ -66,14 +66,14 @@ class Watched:
         return {rank: self.answers.get(rank, waits(self.comm)) for rank in ranks}
 
 
-def test_who_has_not_come_is_told_in_numbers_of_the_world():
+def test_missing_ranks_are_named_by_their_world_ranks():
     assert timeouts._missing_in_memory(member(2, missing=[0, 3])) == [0, 6]
     assert timeouts._missing_in_memory(member(2, missing=[])) == []
     assert timeouts._missing_in_memory(member(2)) is None
 
 
 @pytest.mark.parametrize(
-    "rank, late, answers, leads, asked",
+    "rank, late, answers, leads, queried",
     [
         (0, [2], {}, True, []),
         (4, [0, 2], {}, True, []),
@@ -85,11 +85,11 @@ def test_who_has_not_come_is_told_in_numbers_of_the_world():
         (4, None, {0: WORKS, 2: DEAD}, True, [[0, 2]]),
     ],
 )
-def test_the_lowest_rank_that_waits_leads(rank, late, answers, leads, asked):
+def test_the_lowest_rank_that_waits_leads(rank, late, answers, leads, queried):
     comm = member(rank)
     watched = Watched(rank, comm, answers)
     assert timeouts._leads(watched, comm, late) is leads
-    assert watched.asked == asked
+    assert watched.asked == queried
 
 
 def test_of_many_lower_ranks_only_some_are_asked():
@@ -103,7 +103,7 @@ def test_of_many_lower_ranks_only_some_are_asked():
 @pytest.mark.parametrize(
     "timeout_s, limit_s, again_s", [(300.0, 30.0, 5.0), (3000.0, 30.0, 5.0), (100.0, 10.0, 2.5), (5.0, 1.0, 0.25)]
 )
-def test_a_person_is_warned_once_of_each_wait_after_a_tenth_of_the_limit(monkeypatch, timeout_s, limit_s, again_s):
+def test_each_wait_warns_once_after_a_tenth_of_the_timeout(monkeypatch, timeout_s, limit_s, again_s):
     timeouts.set_timeout(timeout_s)
     clock, warned = SimpleNamespace(s=1000.0), []
 
@@ -132,20 +132,20 @@ def test_a_person_is_warned_once_of_each_wait_after_a_tenth_of_the_limit(monkeyp
     assert warned == [comm, comm]
 
 
-def test_a_wait_counts_a_second_of_the_time_in_which_it_could_not_look(monkeypatch):
+def test_a_suspension_counts_as_one_second_of_waiting(monkeypatch):
     clock, transport = SimpleNamespace(s=100.0), SimpleNamespace(waiting_since=0.0, waited_s=3.0)
     monkeypatch.setattr(timeouts, "time", SimpleNamespace(monotonic=lambda: clock.s))
-    found = []
+    seen = []
     with timeouts.TimedWait(transport, for_late=True) as wait:
         for pause_s in (0.25, 1.0, 500.0, 0.5, 2.0):
             clock.s += pause_s
-            found.append(wait.seconds())
-        assert clock.s - transport.waiting_since == found[-1]
+            seen.append(wait.seconds())
+        assert clock.s - transport.waiting_since == seen[-1]
         clock.s += 0.5
         wait.moved()
         clock.s += 0.25
         assert wait.seconds() == 0.25
-    assert found == [0.25, 1.25, 2.25, 2.75, 3.75]
+    assert seen == [0.25, 1.25, 2.25, 2.75, 3.75]
     assert (transport.waiting_since, transport.waited_s) == (0.0, 3.0 + 4.5)
 
 
@@ -163,11 +163,11 @@ def test_no_one_is_warned_of_a_wait_when_a_suspended_job_goes_on(monkeypatch):
     warnings.look()
 
 
-def warn(monkeypatch, capsys, comm, watched, found=True):
-    call = stacks.ActiveCall("barrier (call 1)", "p.py:1 main", comm, comm.transport) if found else None
+def warn(monkeypatch, capsys, comm, watched, in_call=True):
+    call = stacks.ActiveCall("barrier (call 1)", "p.py:1 main", comm, comm.transport) if in_call else None
     monkeypatch.setattr(timeouts, "time", SimpleNamespace(monotonic=lambda: 112.3))
     warnings = timeouts._Warnings(watched)
-    monkeypatch.setattr(warnings, "_call", lambda asked: {id(comm): call}[id(asked)])
+    monkeypatch.setattr(warnings, "_call", lambda queried: {id(comm): call}[id(queried)])
     warnings._warn(comm)
     return capsys.readouterr().err
 
@@ -187,7 +187,7 @@ def test_the_warning_says_who_keeps_whom_waiting(monkeypatch, capsys, outlived, 
 
 
 @pytest.mark.parametrize("why", ["another leads", "they came", "the wait ended", "the call ended", "only those that cannot say"])
-def test_where_there_is_nothing_to_warn_of_nothing_is_said(monkeypatch, capsys, why):
+def test_no_warning_without_a_late_rank(monkeypatch, capsys, why):
     rank = 2 if why == "another leads" else 0
     answers = {} if why == "they came" else {4: SILENT if why == "only those that cannot say" else WORKS}
     comm = member(rank, waiting_since=0.0 if why == "the wait ended" else 100.0)
@@ -207,9 +207,9 @@ def test_the_call_is_that_of_the_thread_that_waits_in_this_communicator(monkeypa
 def at_limit(monkeypatch):
     """An error at the limit of a wait, of this call, as the watch has it; and for how long it left the report to others."""
 
-    def error(comm, watched, peer=None, missing=lambda: [1], found=True):
+    def error(comm, watched, peer=None, missing=lambda: [1], in_call=True):
         naps = []
-        call = stacks.ActiveCall("barrier (call 1)", "p.py:1 main", comm, comm.transport, peer) if found else None
+        call = stacks.ActiveCall("barrier (call 1)", "p.py:1 main", comm, comm.transport, peer) if in_call else None
         monkeypatch.setattr(timeouts.watch, "watch", watched)
         monkeypatch.setattr(timeouts.stacks, "current", lambda frame, family: call)
         monkeypatch.setattr(timeouts, "time", SimpleNamespace(sleep=naps.append))
@@ -227,7 +227,7 @@ def at_limit(monkeypatch):
         (2, None, {4: WORKS}, "rank 4", [timeouts.PATIENCE_S]),
     ],
 )
-def test_at_the_limit_all_are_asked_by_the_lowest_that_waits_or_later(at_limit, rank, missing, answers, late, naps):
+def test_at_the_timeout_the_lowest_waiting_rank_asks_first(at_limit, rank, missing, answers, late, naps):
     comm = member(rank, missing=missing)
     watched = Watched(rank, comm, answers)
     error, slept = at_limit(comm, watched)
@@ -241,19 +241,19 @@ def test_at_the_limit_all_are_asked_by_the_lowest_that_waits_or_later(at_limit, 
     assert stacks.timed_out[threading.get_ident()][1]["waited_s"] == 8.0
 
 
-def test_a_message_is_its_peers_to_send(at_limit):
+def test_the_peer_of_a_message_is_the_late_rank(at_limit):
     comm = member(2, missing=[])
     error, _ = at_limit(comm, Watched(2, comm), peer=3)
     assert "for rank 6, which did not come" in str(error)
 
 
-def test_where_all_wait_it_is_a_message_that_is_missing(at_limit):
+def test_if_all_ranks_wait_the_report_blames_a_message(at_limit):
     comm = member(0)
     error, _ = at_limit(comm, Watched(0, comm))
     assert "at p.py:1 main for a message, though all ranks wait" in str(error)
 
 
-def test_where_nobody_can_be_asked_the_transport_tells(at_limit):
+def test_if_no_rank_can_be_asked_the_transport_names_the_missing_ranks(at_limit):
     comm = member(0, missing=[3])
     watched = Watched(0, comm, dict.fromkeys(range(1, 8), SILENT))
     error, _ = at_limit(comm, watched, missing=lambda: [1, 2])
@@ -264,30 +264,30 @@ def test_where_nobody_can_be_asked_the_transport_tells(at_limit):
 
 
 @pytest.mark.parametrize("lacks", ["watch", "call"])
-def test_without_a_watch_or_a_call_the_transport_tells(at_limit, lacks):
+def test_without_a_watchdog_or_a_call_the_transport_names_the_missing_ranks(at_limit, lacks):
     comm = member(2)
     watched = None if lacks == "watch" else Watched(2, comm)
-    error, naps = at_limit(comm, watched, missing=lambda: [0, 3], found=lacks != "call")
+    error, naps = at_limit(comm, watched, missing=lambda: [0, 3], in_call=lacks != "call")
     where = "a wait" if lacks == "call" else "barrier (call 1) at p.py:1 main"
     assert str(error) == f"rank 2 waited 8 s in {where} for ranks 0, 6, which did not come"
     assert naps == []
 
 
-def test_a_message_on_no_communicator_is_the_transports_to_tell(at_limit, monkeypatch):
+def test_for_a_message_without_a_communicator_the_transport_names_the_missing_ranks(at_limit, monkeypatch):
     comm = member(2)
     at_limit(comm, Watched(2, comm))
-    found = stacks.ActiveCall("a send", "p.py:1 main", None, comm.transport, 1)
-    monkeypatch.setattr(timeouts.stacks, "current", lambda frame, family: found)
+    call = stacks.ActiveCall("a send", "p.py:1 main", None, comm.transport, 1)
+    monkeypatch.setattr(timeouts.stacks, "current", lambda frame, family: call)
     error = timeouts.stall_error(comm.transport, "a wait", lambda: [0])
     assert str(error) == "rank 2 waited 8 s in a send at p.py:1 main for rank 0, which did not come"
 
 
-@pytest.mark.parametrize("found, where", [(True, "barrier (call 1) at p.py:1 main"), (False, "a wait")])
-def test_where_failures_are_outlived_those_that_are_frozen_are_ended_and_it_is_one(at_limit, monkeypatch, found, where):
+@pytest.mark.parametrize("in_call, where", [(True, "barrier (call 1) at p.py:1 main"), (False, "a wait")])
+def test_an_elastic_timeout_kills_frozen_ranks_and_is_a_rank_failure(at_limit, monkeypatch, in_call, where):
     ended = []
     monkeypatch.setattr(timeouts.watch, "kill_frozen", ended.append)
     timeouts.survive_timeouts()
-    error, _ = at_limit(member(2), None, found=found)
+    error, _ = at_limit(member(2), None, in_call=in_call)
     assert type(error) is RankFailed
     assert str(error) == f"rank 2 timed out after 8 s in {where}"
     assert ended == [where]
@@ -307,7 +307,7 @@ def test_a_world_of_one_is_not_watched(monkeypatch):
 
 
 @pytest.mark.parametrize("outlived", [False, True])
-def test_where_failures_are_outlived_ranks_that_learnt_nothing_of_each_other_fail_together(monkeypatch, outlived):
+def test_elastic_ranks_fail_together_if_the_watchdog_cannot_start(monkeypatch, outlived):
     def start(world):
         raise RankFailed("rank 0 timed out after 8 s")
 

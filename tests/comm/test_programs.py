@@ -107,8 +107,8 @@ def test_where(name, shared):
 
 @pytest.mark.parametrize("shared", ["0", "1"])
 @pytest.mark.parametrize("name", ENDS_WITH_WORDS)
-def test_it_is_said_where(name, shared):
-    program, wanted, words = ENDS_WITH_WORDS[name]
+def test_the_error_names_its_location(name, shared):
+    program, expected_code, words = ENDS_WITH_WORDS[name]
     code, _, err = run(2, program=("-c", program), HPCAI_NODE=shared)
-    assert code == wanted, err
+    assert code == expected_code, err
     assert words in err

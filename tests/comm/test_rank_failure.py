@@ -1,4 +1,4 @@
-"""What those that live keep of a step that failed."""
+"""The surviving ranks after a rank failure: the arrays that they keep, and their votes."""
 
 import contextlib
 import weakref
@@ -52,7 +52,7 @@ def test_arrays_of_waits_that_failed_live_until_a_step_is_done(monkeypatch):
     assert steps == [True, False]
 
 
-def test_who_cannot_part_from_ranks_that_came_later_votes_so():
+def test_a_rank_whose_split_from_newcomers_fails_votes_against():
     """Those that could would wait for it in the vote for ever."""
     votes, revoked = [], []
 

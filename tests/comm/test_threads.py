@@ -15,8 +15,8 @@ def test_the_callers_error_comes_through():
 
 
 @pytest.mark.parametrize("node", ["0", "1"])
-@pytest.mark.parametrize("what", ["receive", "allreduce", "barrier", "exchange", "split"])
-def test_nobody_is_waited_for_beyond_the_limit(monkeypatch, node, what):
+@pytest.mark.parametrize("call_name", ["receive", "allreduce", "barrier", "exchange", "split"])
+def test_every_wait_ends_at_the_timeout(monkeypatch, node, call_name):
     monkeypatch.setenv("HPCAI_TIMEOUT_S", "1")  # the others come within it on a busy machine too
     monkeypatch.setenv("HPCAI_NODE", node)
     calls = {
@@ -27,4 +27,4 @@ def test_nobody_is_waited_for_beyond_the_limit(monkeypatch, node, what):
         "split": lambda comm: comm.split(0),
     }
     with pytest.raises(StallError, match=r"rank [02] waited 1 s in .* for rank 1, which did not come"):
-        threads.run(3, lambda comm: calls[what](comm) if comm.rank != 1 else None)
+        threads.run(3, lambda comm: calls[call_name](comm) if comm.rank != 1 else None)

@@ -36,8 +36,8 @@ def refused():
         return "needs Open MPI"
     if os.geteuid() or not shutil.which("ip") or not shutil.which("tc"):
         return "needs root and iproute2"
-    made = subprocess.run(["unshare", "--net", "--uts", "ip", "link", "add", "hp0", "type", "veth", "peer", "name", "hp1"])
-    return "" if made.returncode == 0 else "network namespaces are not allowed here"
+    probe = subprocess.run(["unshare", "--net", "--uts", "ip", "link", "add", "hp0", "type", "veth", "peer", "name", "hp1"])
+    return "" if probe.returncode == 0 else "network namespaces are not allowed here"
 
 
 def across(per_host, *command):
@@ -83,9 +83,9 @@ def test_reproducible_training_gives_the_same_bits_across_a_link_as_on_one_rank(
     assert run(1, *train[2:], "--run-dir", tmp_path / "0")[0] == 0
     for per_host in (1, 2):
         across(per_host, *train, "--run-dir", tmp_path / str(per_host))
-    one, *others = (format.read(resume.newest(tmp_path / name))[1].arrays for name in ("0", "1", "2"))
+    first, *others = (format.read(resume.newest(tmp_path / name))[1].arrays for name in ("0", "1", "2"))
     for other in others:
-        assert all(array.tobytes() == other[name].tobytes() for name, array in one.items())
+        assert all(array.tobytes() == other[name].tobytes() for name, array in first.items())
 
 
 def struck(tmp_path, epochs, stall_s=4, **how):
@@ -121,7 +121,7 @@ def test_a_link_that_comes_back_costs_the_time_it_was_away(tmp_path):
     assert resume.newest(tmp_path / "run").name == "step-000000240"
 
 
-def test_a_link_that_is_cut_for_good_ends_the_job_with_who_is_missing(tmp_path):
+def test_a_link_that_stays_cut_ends_the_job_and_names_the_missing_ranks(tmp_path):
     code, err = struck(tmp_path, 5000)
     assert code != 0  # 137: mpirun was ended, since it could not end itself
     assert "waited 4 s in" in err

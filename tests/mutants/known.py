@@ -39,8 +39,8 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
     ): _SEED,
     (
         "hpcai/comm/algorithms/hierarchical.py",
-        "running = ring.stream(own, two.rail.transport, op, two.node.size * two.rail.size, lane=i % 2)",
-        "running = ring.stream(own, two.rail.transport, op, two.node.size * two.rail.size, lane=i % 3)",
+        "running = ring.stream(own, levels.rail.transport, op, levels.node.size * levels.rail.size, i % 2, tcp)",
+        "running = ring.stream(own, levels.rail.transport, op, levels.node.size * levels.rail.size, i % 3, tcp)",
     ): "neighbouring blocks still have lanes of their own",
     (
         "hpcai/comm/launch/host.py",
@@ -101,15 +101,15 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
             f"return {text}, 1.0",
         ): "the text has no place for the seconds"
         for text in (
-            "_silent(answer)",
-            "f\"alive, in {one['text']} of {_members(one['ranks'])} at {one['place']}\"",
+            "_describe_silent(answer)",
+            "f\"alive, in {call['text']} of {_members(call['ranks'])} at {call['place']}\"",
             "f\"alive and at work at {stack[0] if stack else 'an unknown place'}\"",
             "text",
         )
     },
-    ("hpcai/comm/launch/relay.py", "said = os.read(fd, 1 << 16)", "said = os.read(fd, 1 << 17)"): "how much is read at a time",
+    ("hpcai/comm/launch/relay.py", "line = os.read(fd, 1 << 16)", "line = os.read(fd, 1 << 17)"): "how much is read at a time",
     (
-        "hpcai/comm/transport/shared_memory/node.py",
+        "hpcai/comm/transport/shared_memory/pool.py",
         "POOL_BYTES = 256 << 20",
         "POOL_BYTES = 257 << 20",
     ): "how much freed memory is kept at most, whole huge pages",
@@ -120,8 +120,8 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
     ): "at that very instant a wait may yield as well as sleep",
     (
         "hpcai/comm/transport/mpi/requests.py",
-        "POLLS, YIELD_S, NAP_S, BESIDE_NAP_S = 200, 0.001, 0.0001, 0.0004",
-        "POLLS, YIELD_S, NAP_S, BESIDE_NAP_S = 201, 0.001, 0.0001, 0.0004",
+        "POLLS, YIELD_S, NAP_S, OVERLAP_NAP_S = 200, 0.001, 0.0001, 0.0004",
+        "POLLS, YIELD_S, NAP_S, OVERLAP_NAP_S = 201, 0.001, 0.0001, 0.0004",
     ): "how often it polls before it yields, give or take one",
     (
         "hpcai/comm/transport/mpi/requests.py",
@@ -154,8 +154,8 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
     ): _ROOM,
     (
         "hpcai/comm/transport/mpi/transport.py",
-        "while len(heard) < self.size and time.monotonic() < end:",
-        "while len(heard) < self.size and time.monotonic() <= end:",
+        "while len(waiting) < self.size and time.monotonic() < deadline:",
+        "while len(waiting) < self.size and time.monotonic() <= deadline:",
     ): "at that very instant it may listen once more",
     ("hpcai/comm/transport/mpi/transport.py", "time.sleep(0.01)", "time.sleep(0.02)"): "how often it looks for another word",
     (
@@ -163,11 +163,6 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
         "self.look: Callable[[], float] = lambda: 0.2",
         "self.look: Callable[[], float] = lambda: 0.4",
     ): "how often it looks whether it is told what to look at, in the first instants",
-    (
-        "hpcai/comm/transport/mpi/transport.py",
-        "length = np.zeros(1, np.int64)",
-        "length = np.zeros(2, np.int64)",
-    ): "MPI receives fewer bytes than there is room for as well, and only the first number is read",
     (
         "hpcai/parallel/stages.py",
         "return [slice(a, b) for a, b in zip(starts, [*starts[1:], len(layers)], strict=True)]",

@@ -1,4 +1,4 @@
-"""Into how many messages the algorithms cut; tests/comm/test_collectives.py tells what comes of them."""
+"""How the algorithms cut arrays into messages; tests/comm/test_collectives.py tests the results."""
 
 from types import SimpleNamespace
 
@@ -34,7 +34,7 @@ def test_the_longest_chunk_as_it_is_folded_is_cut_into_segments_of_60_KiB_at_mos
 
 
 @pytest.mark.parametrize("extra", [-1, 0, 1])
-def test_no_segment_is_longer_than_that(extra):
+def test_no_segment_exceeds_the_limit(extra):
     sent = []
 
     class Transport(threads.ThreadTransport):
@@ -71,7 +71,7 @@ class Scripted:
 
     def send(self, x, to, lane=0):
         self.sent.append(SimpleNamespace(ready=False))
-        self.sent[-1].done = lambda one=self.sent[-1]: one.ready
+        self.sent[-1].done = lambda request=self.sent[-1]: request.ready
         return self.sent[-1]
 
     def receive(self, x, source, lane=0):
@@ -93,9 +93,9 @@ def test_a_segment_of_the_second_lap_is_received_ahead_where_its_place_has_been_
     inner = transport.send
 
     def send(*arguments):
-        made = inner(*arguments)
-        made.ready = len(transport.sent) <= ready
-        return made
+        request = inner(*arguments)
+        request.ready = len(transport.sent) <= ready
+        return request
 
     monkeypatch.setattr(transport, "send", send)
     next(ring.stream(short_segments, transport, "sum"))
@@ -117,7 +117,7 @@ def test_a_segment_whose_place_has_not_been_sent_is_waited_for_before_it_is_rece
 
 
 @pytest.mark.parametrize("in_flight", [1, 2, 3])
-def test_only_so_many_messages_are_under_way_each_way(short_segments, in_flight, monkeypatch):
+def test_messages_in_flight_are_limited_in_each_direction(short_segments, in_flight, monkeypatch):
     monkeypatch.setattr(ring, "IN_FLIGHT", in_flight)
     transport = Scripted()
     next(ring.stream(short_segments, transport, "sum"))

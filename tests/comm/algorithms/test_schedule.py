@@ -8,16 +8,16 @@ from tests.laws import RANKS
 
 @pytest.mark.parametrize("size", RANKS)
 @pytest.mark.parametrize("lap", [schedule.reduce_scatter, schedule.allgather])
-def test_what_left_sends_at_a_step_is_what_i_receive(lap, size):
+def test_a_rank_receives_the_chunk_that_its_left_neighbour_sends(lap, size):
     laps = [lap(rank, size) for rank in range(size)]
     for rank in range(size):
-        for mine, left in zip(laps[rank], laps[rank - 1], strict=True):
-            assert mine.receive == left.send
+        for step, left in zip(laps[rank], laps[rank - 1], strict=True):
+            assert step.receive == left.send
 
 
 @pytest.mark.parametrize("size", RANKS)
 @pytest.mark.parametrize("lap", [schedule.reduce_scatter, schedule.allgather])
-def test_what_arrives_is_what_goes_on_at_the_next_step(lap, size):
+def test_a_received_chunk_is_sent_on_at_the_next_step(lap, size):
     for rank in range(size):
         steps = lap(rank, size)
         assert all(now.receive == then.send for now, then in itertools.pairwise(steps))

@@ -28,13 +28,13 @@ def way(request, monkeypatch):
         monkeypatch.setenv("HPCAI_REACH", "0")
 
     def array(comm, values):
-        made = (
+        arrays = (
             comm.symmetric_empty(values.shape, values.dtype, xp)
             if "symmetric" in request.param
             else xp.empty(values.shape, values.dtype)
         )
-        made[...] = xp.asarray(values)
-        return made
+        arrays[...] = xp.asarray(values)
+        return arrays
 
     return array
 
@@ -52,24 +52,24 @@ def test_reductions_have_the_bytes_of_the_cpu(size, way):
     def program(comm):
         for name, n, op in calls:
             values = shares(size, n, name)[comm.rank]
-            wanted, x, y = values.copy(), way(comm, values), way(comm, values)
-            comm.allreduce(wanted, op)
+            expected, x, y = values.copy(), way(comm, values), way(comm, values)
+            comm.allreduce(expected, op)
             assert comm.allreduce(x, op) is x
-            assert x.get().tobytes() == wanted.tobytes()
+            assert x.get().tobytes() == expected.tobytes()
             own = comm.reduce_scatter(y, op)
-            assert own.get().tobytes() == wanted[comm.chunk(n)].tobytes()
+            assert own.get().tobytes() == expected[comm.chunk(n)].tobytes()
 
     threads.run(size, program)
 
 
 @pytest.mark.parametrize("size", [2, 3])
-def test_all_else_is_moved_as_it_is(size, way):
+def test_other_collectives_move_the_bytes_unchanged(size, way):
     def program(comm):
         for columns, dtype in ((1, np.uint8), (7, np.complex128), (801, np.bool_), (801, np.float32)):
             whole = np.arange(size * size * columns).reshape(size, size, columns).astype(dtype)
-            mine = np.zeros_like(whole[0])
-            mine[comm.rank] = whole[0, comm.rank]
-            assert comm.allgather(way(comm, mine)).get().tobytes() == whole[0].tobytes()
+            own_chunk = np.zeros_like(whole[0])
+            own_chunk[comm.rank] = whole[0, comm.rank]
+            assert comm.allgather(way(comm, own_chunk)).get().tobytes() == whole[0].tobytes()
             assert comm.broadcast(way(comm, whole[comm.rank]), size - 1).get().tobytes() == whole[-1].tobytes()
             assert comm.alltoall(way(comm, whole[comm.rank])).get().tobytes() == whole[:, comm.rank].tobytes()
 
@@ -83,9 +83,9 @@ def test_slices_of_symmetric_arrays_and_arrays_at_different_places():
         whole = comm.symmetric_empty(1000, np.float32, xp)
         whole[...] = comm.rank
         comm.allreduce(whole[100:203])
-        wanted = np.full(1000, comm.rank, np.float32)
-        wanted[100:203] = 3
-        assert (whole.get() == wanted).all()
+        expected = np.full(1000, comm.rank, np.float32)
+        expected[100:203] = 3
+        assert (whole.get() == expected).all()
         x = [whole[7:12], whole[500:505], xp.zeros(5, np.float32)][comm.rank]
         x[...] = comm.rank + 1
         assert comm.allreduce(x).get().tolist() == [6.0] * 5
@@ -127,8 +127,8 @@ def test_ranks_with_and_without_a_gpu_meet_by_the_hosts(shared, monkeypatch):
 
     def program(comm, begin):
         xp = cupy if comm.rank == 1 else np
-        made = [comm.symmetric_empty(5, np.float32, xp)] if begin else []
-        for x in (*made, xp.empty(5, np.float32), xp.empty(5, np.float32)):
+        arrays = [comm.symmetric_empty(5, np.float32, xp)] if begin else []
+        for x in (*arrays, xp.empty(5, np.float32), xp.empty(5, np.float32)):
             x[...] = comm.rank + 1
             comm.allreduce(x)
             assert x.tolist() == [6.0] * 5

@@ -24,8 +24,8 @@ HERE = host.Process("a", "boot", "pids", 1, "9", 5000, ("10.0.0.1", "192.168.5.1
     ],
 )
 def test_the_likeliest_address_is_tried_first(others, boot, addresses):
-    there = HERE._replace(addresses=others, boot=boot)
-    assert HERE.seen_from(there) == addresses
+    remote = HERE._replace(addresses=others, boot=boot)
+    assert HERE.seen_from(remote) == addresses
 
 
 def test_this_process():
@@ -86,9 +86,9 @@ def test_addresses_are_those_of_interfaces_but_the_loopbacks(monkeypatch):
     monkeypatch.setattr(host.os.path, "exists", lambda path: path == "/sys/class/net/docker0/bridge")
 
     def speed(path, **how):
-        if (found := speeds.get(path.removeprefix("/sys/class/net/").removesuffix("/speed"))) is None:
+        if (speed := speeds.get(path.removeprefix("/sys/class/net/").removesuffix("/speed"))) is None:
             raise OSError("no speed")
-        return io.StringIO(found)
+        return io.StringIO(speed)
 
     monkeypatch.setattr(host, "open", speed, raising=False)
 

@@ -20,7 +20,7 @@ def nothing_else(monkeypatch):
         monkeypatch.delenv(name, raising=False)
 
 
-def test_nothing_is_there():
+def test_no_library_is_installed():
     assert library_search.explain_load_error(NOTHING).startswith("no MPI library was found (libmpi.so, ")
 
 
@@ -31,17 +31,17 @@ def test_a_site_has_modules(monkeypatch, name):
 
 
 def test_a_library_lacks_another():
-    said = f"{NOTHING}\nlibucp.so.0: cannot open shared object file: No such file or directory"
-    assert library_search.explain_load_error(said).startswith(
+    message = f"{NOTHING}\nlibucp.so.0: cannot open shared object file: No such file or directory"
+    assert library_search.explain_load_error(message).startswith(
         "the MPI library could not be loaded: libucp.so.0: cannot open shared object"
     )
 
 
 def test_debians_mpich_is_linked_to(monkeypatch):
     monkeypatch.setattr(library_search, "_loadable", lambda name: f"/usr/lib/{name}.1.2")
-    said = library_search.explain_load_error(NOTHING)
-    assert f"`ln -s /usr/lib/libmpich.so.12.1.2 {sys.prefix}/lib/libmpi.so.12`" in said
-    assert f"LD_LIBRARY_PATH={sys.prefix}/lib`" in said
+    message = library_search.explain_load_error(NOTHING)
+    assert f"`ln -s /usr/lib/libmpich.so.12.1.2 {sys.prefix}/lib/libmpi.so.12`" in message
+    assert f"LD_LIBRARY_PATH={sys.prefix}/lib`" in message
 
 
 @pytest.mark.skipif(not shutil.which("cc"), reason="there is no compiler")

@@ -57,7 +57,7 @@ def test_values_are_shorter_while_mpi_starts_and_nothing_else_is_changed(slurm):
     assert lines == [b"cmd=get_maxes\n", put, b"cmd=get_maxes\n"]
 
 
-def test_a_rank_that_slurm_leaves_hears_of_it(slurm):
+def test_a_rank_notices_when_slurm_closes_the_connection(slurm):
     with pmi.short_lines():
         slurm.shutdown(socket.SHUT_RDWR)
         assert ask(b"cmd=get_maxes\n") == b""
@@ -95,7 +95,7 @@ def test_one_process_is_started_however_often_mpi_is_asked_for(slurm, monkeypatc
     assert len(started) == 1
 
 
-def test_a_child_of_a_rank_is_told_that_it_is_none(monkeypatch, slurm):
+def test_a_ranks_child_process_is_refused_as_a_rank(monkeypatch, slurm):
     pmi.require_launcher()
     monkeypatch.delenv("PMI_FD")
     pmi.require_launcher()

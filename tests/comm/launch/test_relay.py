@@ -1,4 +1,4 @@
-"""What is handed on between a rank and Slurm, in this process; tests/comm/launch/test_pmi.py starts the relay as one of its own."""
+"""The relay between a rank and Slurm, run in this process; test_pmi.py starts it as a separate process."""
 
 import runpy
 import socket
@@ -16,13 +16,13 @@ def sides():
     """Of a rank and of Slurm: the end that they hold, and the relay's."""
     (rank, for_rank), (slurm, for_slurm) = socket.socketpair(), socket.socketpair()
     with rank, for_rank, slurm, for_slurm:
-        for one in (rank, slurm):
-            one.settimeout(10)
+        for end in (rank, slurm):
+            end.settimeout(10)
         yield rank, for_rank, slurm, for_slurm
 
 
 @pytest.mark.parametrize("started", [False, True])
-def test_what_slurm_says_of_lengths_is_changed_and_nothing_else(sides, started, monkeypatch):
+def test_the_relay_changes_only_slurms_length_limit(sides, started, monkeypatch):
     rank, for_rank, slurm, for_slurm = sides
     slurm.sendall(MAXES + b"cmd=next\n")
     rank.sendall(MAXES)
@@ -36,7 +36,7 @@ def test_what_slurm_says_of_lengths_is_changed_and_nothing_else(sides, started, 
     assert slurm.recv(4096) == MAXES
 
 
-def test_it_ends_when_slurm_does(sides):
+def test_the_relay_ends_when_slurm_does(sides):
     rank, for_rank, slurm, for_slurm = sides
     slurm.sendall(b"cmd=bye\n")
     slurm.shutdown(socket.SHUT_WR)
@@ -44,10 +44,10 @@ def test_it_ends_when_slurm_does(sides):
     assert rank.recv(4096) == b"cmd=bye\n"
 
 
-def test_what_is_written_in_part_is_written_on(sides, monkeypatch):
+def test_a_partial_write_is_continued(sides, monkeypatch):
     rank, for_rank, slurm, for_slurm = sides
     write = relay.os.write
-    monkeypatch.setattr(relay.os, "write", lambda fd, said: write(fd, said[:3]))
+    monkeypatch.setattr(relay.os, "write", lambda fd, data: write(fd, data[:3]))
     rank.sendall(b"cmd=put value=1\n")
     rank.shutdown(socket.SHUT_WR)
     relay.forward_lines(for_rank.fileno(), for_slurm.fileno())

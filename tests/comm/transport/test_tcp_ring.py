@@ -1,4 +1,4 @@
-"""Connections along a ring: what they carry, and what becomes of those that cannot be made or that end."""
+"""TCP connections along a ring: their transfers, failed connects and broken connections."""
 
 import contextlib
 import gc
@@ -44,28 +44,28 @@ def unknown(monkeypatch):
 @pytest.fixture
 def pair():
     """A rank's connections, and the other end."""
-    mine, other = socket.socketpair()
+    own_socket, other = socket.socketpair()
     alone, lanes = Alone(), range(tcp_ring.LANES)
     with other:
-        with mine:
-            made = tcp_ring.TcpConnections(alone, [mine.dup() for _ in lanes], [mine.dup() for _ in lanes])
-        yield made, other
+        with own_socket:
+            connections = tcp_ring.TcpConnections(alone, [own_socket.dup() for _ in lanes], [own_socket.dup() for _ in lanes])
+        yield connections, other
 
 
-def carried(made, first, arrivals):
-    for pending in made.carry(first, arrivals, 0):
+def carried(connections, first, arrivals):
+    for pending in connections.carry(first, arrivals, 0):
         pending.wait()
 
 
 @pytest.mark.parametrize("name", DTYPES)
 def test_bytes_may_be_cut_anywhere(pair, name):
     """What comes in pieces of 1 to 11 bytes is folded, divided, rounded and sent on as if it had come at once."""
-    made, other = pair
+    connections, other = pair
     dtype = DTYPES[name]
     wide = np.dtype(np.float32) if dtype.itemsize == 2 else dtype
     kept, came, last = (np.arange(n, dtype=wide) * 3 + 1 for n in (101, 101, 7))
     first, copied, rounded = np.arange(50, dtype=np.uint8), np.zeros(7, wide), np.zeros(101, dtype)
-    want = ((kept + came) / 2).astype(wide).astype(dtype)
+    expected = ((kept + came) / 2).astype(wide).astype(dtype)
     arrivals = [Arrival(kept, "sum", 2, rounded if wide != dtype else None), Arrival(kept[:0]), Arrival(copied, forward=False)]
     raw, cuts = came.tobytes() + last.tobytes(), np.random.default_rng(0)
 
@@ -79,21 +79,21 @@ def test_bytes_may_be_cut_anywhere(pair, name):
 
     feeding = threading.Thread(target=feed)
     feeding.start()
-    carried(made, first, arrivals)
+    carried(connections, first, arrivals)
     feeding.join()
-    assert (arrivals[0].result == want).all()
+    assert (arrivals[0].result == expected).all()
     assert (copied == last).all()
     other.setblocking(False)
-    assert other.recv(1 << 20) == first.tobytes() + want.tobytes()
+    assert other.recv(1 << 20) == first.tobytes() + expected.tobytes()
 
 
 @pytest.mark.parametrize("operand", [1, 2])
-def test_what_takes_the_place_of_an_element_comes_after_it_was_sent(pair, operand):
+def test_an_element_is_overwritten_only_after_it_was_sent(pair, operand):
     """Where whole arrays are exchanged: the neighbour sends at once, and takes its time to receive."""
-    made, other = pair
+    connections, other = pair
     n = 1 << 18
-    mine, theirs, got = np.arange(n, dtype=np.float32), np.full(n, 0.5, np.float32), bytearray()
-    x = mine.copy()
+    own_values, theirs, got = np.arange(n, dtype=np.float32), np.full(n, 0.5, np.float32), bytearray()
+    x = own_values.copy()
 
     def take():
         time.sleep(0.05)
@@ -101,32 +101,36 @@ def test_what_takes_the_place_of_an_element_comes_after_it_was_sent(pair, operan
             got.extend(other.recv(1 << 16))
 
     neighbour = [threading.Thread(target=take), threading.Thread(target=other.sendall, args=(theirs.tobytes(),))]
-    for one in neighbour:
-        one.start()
-    carried(made, x, [Arrival(x[: n // 3], "sum", 2, None, False, operand), Arrival(x[n // 3 :], "max", 1, None, False, operand)])
-    for one in neighbour:
-        one.join()
-    assert got == mine.tobytes()
-    assert (x == np.where(np.arange(n) < n // 3, (mine + theirs) / 2, np.maximum(mine, theirs))).all()
+    for thread in neighbour:
+        thread.start()
+    carried(
+        connections,
+        x,
+        [Arrival(x[: n // 3], "sum", 2, None, False, operand), Arrival(x[n // 3 :], "max", 1, None, False, operand)],
+    )
+    for thread in neighbour:
+        thread.join()
+    assert got == own_values.tobytes()
+    assert (x == np.where(np.arange(n) < n // 3, (own_values + theirs) / 2, np.maximum(own_values, theirs))).all()
 
 
 def test_a_neighbour_that_ends_is_an_error(pair):
-    made, other = pair
+    connections, other = pair
     other.sendall(bytes(10))
     other.close()
     with pytest.raises(RankFailed, match="rank 0 waited in a transfer along the ring"):
-        carried(made, np.ones(5), [Arrival(np.ones(5))])
+        carried(connections, np.ones(5), [Arrival(np.ones(5))])
 
 
-def test_after_a_transfer_that_is_left_early_there_is_no_other(pair):
+def test_an_abandoned_transfer_blocks_later_transfers(pair):
     """Its bytes would be taken for those of the next one. The neighbour waits on, as it would for a message."""
-    made, other = pair
-    running = made.carry(np.ones(5), [Arrival(np.ones(5))])
+    connections, other = pair
+    running = connections.carry(np.ones(5), [Arrival(np.ones(5))])
     next(running)
     running.close()
-    assert not list(made.carry(None, [], 1))  # the other lane's end changes nothing
+    assert not list(connections.carry(None, [], 1))  # the other lane's end changes nothing
     with pytest.raises(UsageError, match="left before its end"):
-        carried(made, np.ones(5), [])
+        carried(connections, np.ones(5), [])
     other.settimeout(5)
     assert len(other.recv(100)) == 40
     other.setblocking(False)
@@ -135,37 +139,39 @@ def test_after_a_transfer_that_is_left_early_there_is_no_other(pair):
 
 
 def test_a_neighbour_that_sends_nothing_is_waited_for_until_the_limit(pair):
-    made, _ = pair
-    made.transport().timeout_s = 0.3
+    connections, _ = pair
+    connections.transport().timeout_s = 0.3
     begin = time.monotonic()
     with pytest.raises(StallError, match="waited 0.3 s in"):
-        carried(made, np.ones(5), [Arrival(np.ones(5))])
+        carried(connections, np.ones(5), [Arrival(np.ones(5))])
     assert time.monotonic() - begin >= 0.3
 
 
 def test_mpi_moves_its_messages_while_a_transfer_waits(pair):
     """The neighbour may need one to come, also where none of this rank's own is under way."""
-    made, other = pair
-    made.transport().progress = lambda: other.sendall(np.ones(5).tobytes())
+    connections, other = pair
+    connections.transport().progress = lambda: other.sendall(np.ones(5).tobytes())
     x = np.ones(5)
-    carried(made, None, [Arrival(x, "sum", forward=False)])
+    carried(connections, None, [Arrival(x, "sum", forward=False)])
     assert x.tolist() == [2] * 5
 
 
-def test_a_forked_child_lets_go(pair):
+def test_a_forked_child_closes_the_connections(pair):
     """Else the neighbour would not notice the end of this rank."""
-    made, other = pair
+    connections, other = pair
     tcp_ring.close_after_fork()
     other.settimeout(5)
     assert other.recv(1) == b""
-    assert not made.close.alive
+    assert not connections.close.alive
 
 
 def test_connections_are_closed_when_their_transport_is_gone():
     """At once: a program may split communicators faster than Python collects cycles."""
-    transport, (mine, other) = Alone(), socket.socketpair()
-    with mine:
-        transport.kept = tcp_ring.TcpConnections(transport, *([mine.dup() for _ in range(tcp_ring.LANES)] for _ in range(2)))
+    transport, (own_socket, other) = Alone(), socket.socketpair()
+    with own_socket:
+        transport.kept = tcp_ring.TcpConnections(
+            transport, *([own_socket.dup() for _ in range(tcp_ring.LANES)] for _ in range(2))
+        )
     gc.disable()
     try:
         with other:
@@ -180,9 +186,9 @@ def connected(size, program):
     """Run `program(comm, its connections)` on ranks as threads."""
 
     def body(comm):
-        made = tcp_ring.connect(comm.transport)
+        connections = tcp_ring.connect(comm.transport)
         try:
-            return program(comm, made)
+            return program(comm, connections)
         finally:
             comm.barrier()
 
@@ -191,14 +197,14 @@ def connected(size, program):
 
 @pytest.mark.parametrize("size", [2, 3, 64])
 def test_each_lane_has_its_own_connection_to_the_right_and_from_the_left(size):
-    def program(comm, made):
+    def program(comm, connections):
         came = np.zeros((tcp_ring.LANES, 3), int)
         running = [
-            made.carry(np.full(3, comm.rank + 10 * lane), [Arrival(came[lane], forward=False)], lane)
+            connections.carry(np.full(3, comm.rank + 10 * lane), [Arrival(came[lane], forward=False)], lane)
             for lane in range(tcp_ring.LANES)
         ]
-        for one in reversed(running):
-            for pending in one:
+        for stream in reversed(running):
+            for pending in stream:
                 pending.wait()
         return came[:, 0].tolist()
 
@@ -209,9 +215,9 @@ def test_each_lane_has_its_own_connection_to_the_right_and_from_the_left(size):
 def test_ranks_agree_along_the_ring(size):
     """Each rank's key may be the odd one; the next comparison knows nothing of it."""
 
-    def program(comm, made):
+    def program(comm, connections):
         keys = [(1, 2, 3 + (comm.rank == odd)) for odd in range(size + 1)]
-        return [made.agree(key) for key in (*keys, keys[0], keys[-1])]
+        return [connections.agree(key) for key in (*keys, keys[0], keys[-1])]
 
     assert connected(size, program) == [[*[False] * size, True, False, True]] * size
 
@@ -229,38 +235,38 @@ def test_collectives_give_the_bytes_that_messages_give(size, monkeypatch):
     ]
     calls += [lambda x, transport: np.concatenate(list(ring.allgather_each([x, x + x, x], transport)))]
 
-    def program(comm, made):
+    def program(comm, connections):
         for name in ("f32", "bf16", "i64"):
             for n in (0, 1, 10, 301):
-                mine = (np.random.default_rng([comm.rank, n]).standard_normal(n) * 100).astype(DTYPES[name])
+                own_values = (np.random.default_rng([comm.rank, n]).standard_normal(n) * 100).astype(DTYPES[name])
                 for number, call in enumerate(calls):
-                    found = []
-                    for beside in (made, None):
+                    results = []
+                    for beside in (connections, None):
                         comm.transport.connected = lambda pay, beside=beside: beside
-                        found.append(call(mine.copy(), comm.transport).tobytes())
-                    assert found[0] == found[1], (name, n, number)
-        return made is not None
+                        results.append(call(own_values.copy(), comm.transport).tobytes())
+                    assert results[0] == results[1], (name, n, number)
+        return connections is not None
 
     assert connected(size, program) == [True] * size
 
 
-def fallen_back(comm, made):
-    assert made is None
+def fallen_back(comm, connections):
+    assert connections is None
     return tcp_ring.reach.closed
 
 
-def test_where_one_rank_may_not_listen_there_are_none(monkeypatch):
-    inner, asked = keyed.listener, []
+def test_no_rank_has_connections_if_one_may_not_listen(monkeypatch):
+    inner, attempts = keyed.listener, []
 
     def listener(backlog):
-        asked.append(backlog)
-        return None if len(asked) == 2 else inner(backlog)
+        attempts.append(backlog)
+        return None if len(attempts) == 2 else inner(backlog)
 
     monkeypatch.setattr(tcp_ring.keyed, "listener", listener)
     assert connected(3, fallen_back) == [False] * 3
 
 
-def test_a_call_in_vain_is_the_last_one(monkeypatch, capfd):
+def test_a_failed_connect_is_not_tried_again(monkeypatch, capfd):
     """A host that drops packets costs the time of the calls once, not once for each communicator, and nobody waits for callers.
     One line says so.
     """
@@ -280,12 +286,12 @@ def test_a_call_in_vain_is_the_last_one(monkeypatch, capfd):
 
 
 @pytest.mark.parametrize("side", ["caller", "called"])
-def test_who_does_not_know_the_key_is_turned_away(side, monkeypatch):
+def test_a_peer_without_the_key_is_rejected(side, monkeypatch):
     monkeypatch.setattr(tcp_ring, "HANDSHAKE_S", 0.3)
     if side == "caller":
         inner = tcp_ring._dial
         false = [bytes(32)] * tcp_ring.LANES
-        monkeypatch.setattr(tcp_ring, "_dial", lambda there, here, hellos, opened: inner(there, here, false, opened))
+        monkeypatch.setattr(tcp_ring, "_dial", lambda remote, here, hellos, opened: inner(remote, here, false, opened))
     else:
         inner = tcp_ring._accept
         monkeypatch.setattr(tcp_ring, "_accept", lambda listener, key, hellos, opened: inner(listener, bytes(32), hellos, opened))
@@ -306,30 +312,30 @@ def test_a_crowd_of_strangers_holds_nobody_up_for_long(monkeypatch):
     assert 0 < len(served) <= 4
 
 
-def test_strangers_at_the_door_do_not_disturb(monkeypatch):
+def test_unauthenticated_peers_do_not_disturb_the_handshake(monkeypatch):
     """They come before the neighbour, and get no answer."""
     inner, strangers = tcp_ring._dial, []
 
-    def call(there, here, hellos, opened):
-        for said in (b"", b"GET / HTTP/1.1\r\n\r\n".ljust(32), bytes(32)):
-            strangers.append(socket.create_connection(("127.0.0.1", there.port)))
-            strangers[-1].sendall(said)
-        return inner(there, here, hellos, opened)
+    def call(remote, here, hellos, opened):
+        for greeting in (b"", b"GET / HTTP/1.1\r\n\r\n".ljust(32), bytes(32)):
+            strangers.append(socket.create_connection(("127.0.0.1", remote.port)))
+            strangers[-1].sendall(greeting)
+        return inner(remote, here, hellos, opened)
 
     monkeypatch.setattr(tcp_ring, "_dial", call)
     with contextlib.ExitStack() as opened:
-        assert connected(3, lambda comm, made: made is not None) == [True] * 3
-        for one in strangers:
-            opened.enter_context(one)
-            one.settimeout(5)
+        assert connected(3, lambda comm, connections: connections is not None) == [True] * 3
+        for stranger in strangers:
+            opened.enter_context(stranger)
+            stranger.settimeout(5)
             with contextlib.suppress(ConnectionResetError):
-                assert one.recv(100) == b""
+                assert stranger.recv(100) == b""
 
 
 @pytest.mark.parametrize("variable, value", [("HPCAI_CONNECTIONS", "0"), ("OMPI_MCA_mpi_ft_enable", "1")])
-def test_they_are_not_made_where_they_are_not_wanted_or_ranks_may_fail(variable, value, monkeypatch):
+def test_no_connections_if_disabled_or_under_ulfm(variable, value, monkeypatch):
     monkeypatch.setenv(variable, value)
-    assert connected(2, lambda comm, made: made) == [None, None]
+    assert connected(2, lambda comm, connections: connections) == [None, None]
 
 
 @pytest.mark.parametrize("faster", [True, False])
@@ -368,8 +374,8 @@ def test_the_first_turn_of_the_trial_does_not_count(monkeypatch):
 
     def program(comm):
         clocks[threading.get_ident()] = iter([0, 1, 1, 100, 100, 105, 105, 107])
-        made = tcp_ring.connect(comm.transport)
-        return ring._are_faster(comm.transport, made), comm.barrier()
+        connections = tcp_ring.connect(comm.transport)
+        return ring._are_faster(comm.transport, connections), comm.barrier()
 
     monkeypatch.setattr(ring, "perf_counter", lambda: next(clocks[threading.get_ident()]))
     assert threads.run(2, program) == [(False, None)] * 2
@@ -380,14 +386,14 @@ def test_communicators_their_parts_and_a_second_thread(comm, monkeypatch):
     """Each communicator has connections of its own; calls of several run in order on the thread that carries them."""
     monkeypatch.setenv("HPCAI_NODE", "0")
     monkeypatch.setattr(ring, "CONNECTED_BYTES", 64)
-    monkeypatch.setattr(ring, "_are_faster", lambda transport, made: True)
+    monkeypatch.setattr(ring, "_are_faster", lambda transport, connections: True)
     groups = [comm.split(0), comm.split(0, -comm.rank), comm.split(comm.rank // 2)]
     for name in ("f32", "f16", "bf16"):
-        arrays = [(np.arange(5000) % 7 + one.rank).astype(DTYPES[name]) for one in groups]
-        requests = [one.iallreduce(x, algorithm="ring") for one, x in zip(groups, arrays, strict=True)]
-        for one, request in zip(groups, requests, strict=True):
-            wanted = (np.arange(5000) % 7) * one.size + sum(range(one.size))
-            assert (request.wait().astype(int) == wanted).all()
-    made = [one.transport._neighbours for one in groups if one.size > 1]
-    assert None not in made
-    assert len(set(made)) == len(made)
+        arrays = [(np.arange(5000) % 7 + member.rank).astype(DTYPES[name]) for member in groups]
+        requests = [member.iallreduce(x, algorithm="ring") for member, x in zip(groups, arrays, strict=True)]
+        for member, request in zip(groups, requests, strict=True):
+            expected = (np.arange(5000) % 7) * member.size + sum(range(member.size))
+            assert (request.wait().astype(int) == expected).all()
+    connections = [member.transport._neighbours for member in groups if member.size > 1]
+    assert None not in connections
+    assert len(set(connections)) == len(connections)

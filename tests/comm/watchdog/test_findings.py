@@ -1,4 +1,4 @@
-"""What is said of ranks that were asked: every state of a silent one, and every kind of answer, in words."""
+"""The text of a stall report: every state of a silent rank, and every kind of answer."""
 
 from types import SimpleNamespace
 
@@ -8,8 +8,8 @@ from hpcai.comm.launch.host import Process
 from hpcai.comm.watchdog import findings
 from hpcai.comm.watchdog.watch import RankAnswer
 
-THERE = Process("node7", "boot", "pids", 4711, "99", 5000, ("10.0.0.7",))
-SILENT = THERE._replace(port=0)
+REMOTE = Process("node7", "boot", "pids", 4711, "99", 5000, ("10.0.0.7",))
+SILENT = REMOTE._replace(port=0)
 STACK = [f"program.py:{line} busy" for line in (10, 20)]
 
 
@@ -17,20 +17,20 @@ def doing(text="allreduce of float64[3] (call 2)", ranks=(0, 1), waited_s=0.0, p
     return {"text": text, "place": "program.py:9 main", "path": list(path), "ranks": list(ranks), "waited_s": waited_s}
 
 
-def told(*calls, stacks=(("MainThread", STACK),), made=0):
-    return RankAnswer({"calls": list(calls), "stacks": [list(one) for one in stacks], "made": made}, True, "", THERE)
+def answered(*calls, stacks=(("MainThread", STACK),), count=0):
+    return RankAnswer({"calls": list(calls), "stacks": [list(stack) for stack in stacks], "made": count}, True, "", REMOTE)
 
 
 @pytest.mark.parametrize(
     "answer, words",
     [
-        (RankAnswer(None, False, "T", THERE), "frozen: process 4711 on node7 is stopped (state T, as by SIGSTOP)"),
-        (RankAnswer(None, True, "t", THERE), "frozen: process 4711 on node7 is stopped (state t, as by SIGSTOP)"),
+        (RankAnswer(None, False, "T", REMOTE), "frozen: process 4711 on node7 is stopped (state T, as by SIGSTOP)"),
+        (RankAnswer(None, True, "t", REMOTE), "frozen: process 4711 on node7 is stopped (state t, as by SIGSTOP)"),
         (RankAnswer(None, False, "T", SILENT), "frozen: process 4711 on node7 is stopped (state T, as by SIGSTOP)"),
-        (RankAnswer(None, False, "gone", THERE), "dead: process 4711 on node7 has ended"),
+        (RankAnswer(None, False, "gone", REMOTE), "dead: process 4711 on node7 has ended"),
         (RankAnswer(None, True, "Z", SILENT), "dead: process 4711 on node7 has ended"),
-        (RankAnswer(None, False, "X", THERE), "dead: process 4711 on node7 has ended"),
-        (RankAnswer(None, True, "D", THERE), "frozen in I/O: process 4711 on node7 waits for a device (state D)"),
+        (RankAnswer(None, False, "X", REMOTE), "dead: process 4711 on node7 has ended"),
+        (RankAnswer(None, True, "D", REMOTE), "frozen in I/O: process 4711 on node7 waits for a device (state D)"),
         (RankAnswer(None, False, "D", SILENT), "frozen in I/O: process 4711 on node7 waits for a device (state D)"),
         (
             RankAnswer(None, False, "S", SILENT),
@@ -38,7 +38,7 @@ def told(*calls, stacks=(("MainThread", STACK),), made=0):
         ),
         (RankAnswer(None, False, "", SILENT), "silent: it could open no socket by which to answer"),
         (
-            RankAnswer(None, True, "R", THERE),
+            RankAnswer(None, True, "R", REMOTE),
             "silent: process 4711 on node7 lives (state R) but does not answer; native code may keep Python's lock",
         ),
         (
@@ -46,11 +46,11 @@ def told(*calls, stacks=(("MainThread", STACK),), made=0):
             "silent: its process lives (state S) but does not answer; native code may keep Python's lock",
         ),
         (
-            RankAnswer(None, True, "", THERE),
+            RankAnswer(None, True, "", REMOTE),
             "frozen or overloaded: node7 takes calls, but process 4711 on node7 does not answer",
         ),
         (RankAnswer(None, True), "frozen or overloaded: its host takes calls, but its process does not answer"),
-        (RankAnswer(None, False, "", THERE), "dead or unreachable: no connection to process 4711 on node7"),
+        (RankAnswer(None, False, "", REMOTE), "dead or unreachable: no connection to process 4711 on node7"),
         (RankAnswer(None), "dead or unreachable: no connection to its process"),
     ],
 )
@@ -63,39 +63,39 @@ def test_a_rank_that_gave_no_answer(answer, words):
     "answer, long, short",
     [
         (
-            told(doing(waited_s=2.04)),
+            answered(doing(waited_s=2.04)),
             "waiting 2.0 s in allreduce of float64[3] (call 2) of ranks 0, 1 at program.py:9 main",
             None,
         ),
         (
-            told(doing("split (call 1)"), doing(waited_s=0.5)),
+            answered(doing("split (call 1)"), doing(waited_s=0.5)),
             "waiting 0.5 s in allreduce of float64[3] (call 2) of ranks 0, 1 at program.py:9 main",
             None,
         ),
         (
-            told(doing(waited_s=1.0, ranks=[4, 5, 6]), doing("barrier (call 9)", waited_s=3.0), stacks=()),
+            answered(doing(waited_s=1.0, ranks=[4, 5, 6]), doing("barrier (call 9)", waited_s=3.0), stacks=()),
             "waiting 1.0 s in allreduce of float64[3] (call 2) of ranks 4-6 at program.py:9 main",
             None,
         ),
         (
-            told(doing(), doing("barrier (call 9)"), made=1234),
+            answered(doing(), doing("barrier (call 9)"), count=1234),
             "alive and at work (collectives called so far: 1,234)\n"
             "  in MainThread: program.py:10 busy\n    called by program.py:20 busy",
             "alive, in allreduce of float64[3] (call 2) of ranks 0, 1 at program.py:9 main",
         ),
         (
-            told(stacks=[("MainThread", STACK), ("other", STACK[1:])]),
+            answered(stacks=[("MainThread", STACK), ("other", STACK[1:])]),
             "alive and at work (collectives called so far: 0)\n"
             "  in MainThread: program.py:10 busy\n    called by program.py:20 busy\n  in other: program.py:20 busy",
             "alive and at work at program.py:10 busy",
         ),
         (
-            told(stacks=[("MainThread", [])]),
+            answered(stacks=[("MainThread", [])]),
             "alive and at work (collectives called so far: 0)\n  in MainThread: ",
             "alive and at work at an unknown place",
         ),
         (
-            told(stacks=()),
+            answered(stacks=()),
             "alive and at work (collectives called so far: 0)",
             "alive and at work at an unknown place",
         ),
@@ -124,10 +124,10 @@ def test_the_ranks_of_a_communicator(ranks, words):
 
 def test_ranks_that_say_the_same_stand_together_with_the_longest_wait():
     answers = {
-        0: told(doing(waited_s=1.0)),
-        1: told(doing("barrier (call 1)", waited_s=9.0)),
-        2: told(doing(waited_s=3.0)),
-        3: told(doing(waited_s=2.0)),
+        0: answered(doing(waited_s=1.0)),
+        1: answered(doing("barrier (call 1)", waited_s=9.0)),
+        2: answered(doing(waited_s=3.0)),
+        3: answered(doing(waited_s=2.0)),
     }
     place = "of ranks 0, 1 at program.py:9 main"
     assert findings.grouped(answers, [3, 2, 1, 0]) == [
@@ -137,23 +137,23 @@ def test_ranks_that_say_the_same_stand_together_with_the_longest_wait():
     assert findings.grouped(answers, []) == []
 
 
-def test_late_are_members_that_do_not_wait_in_this_communicator():
+def test_late_ranks_are_the_members_that_do_not_wait_in_this_communicator():
     waits = {"waited_s": 1.0, "path": (1, 0)}
     answers = {
-        9: told(),
-        5: told(doing(**waits)),
-        4: told(doing(path=(1, 0))),
-        3: told(doing(waited_s=1.0)),
+        9: answered(),
+        5: answered(doing(**waits)),
+        4: answered(doing(path=(1, 0))),
+        3: answered(doing(waited_s=1.0)),
         2: RankAnswer(None),
-        1: told(doing(path=(1, 0)), doing(waited_s=1.0), doing(**waits)),
-        0: told(),
+        1: answered(doing(path=(1, 0)), doing(waited_s=1.0), doing(**waits)),
+        0: answered(),
     }
     comm = SimpleNamespace(path=(1, 0), transport=SimpleNamespace(ranks=range(1, 6)))
     assert findings.late(answers, comm) == [2, 3, 4]
 
 
 def test_the_report_begins_with_those_that_are_late_and_ends_with_advice():
-    answers = {0: told(doing(waited_s=1.0)), 1: told(stacks=()), 2: RankAnswer(None), 3: told(stacks=())}
+    answers = {0: answered(doing(waited_s=1.0)), 1: answered(stacks=()), 2: RankAnswer(None), 3: answered(stacks=())}
     waiting = "waiting 1.0 s in allreduce of float64[3] (call 2) of ranks 0, 1 at program.py:9 main"
     work, dead = "alive and at work (collectives called so far: 0)", "dead or unreachable: no connection to its process"
     advice = "if only slow, wait longer than 2.5 s: --stall-timeout of hpcai.train, or $HPCAI_TIMEOUT_S"
@@ -169,7 +169,7 @@ def test_the_report_begins_with_those_that_are_late_and_ends_with_advice():
 
 @pytest.mark.parametrize("more", [0, 1, 2])
 def test_only_so_many_different_answers_are_shown(more):
-    answers = {rank: told(made=rank) for rank in range(16 + more)}
+    answers = {rank: answered(count=rank) for rank in range(16 + more)}
     lines = findings.report(answers, [], 1.0)
     assert len([line for line in lines if ": alive and at work" in line]) == 16
     assert lines[16:] == ([f"and {more} other answers, not shown"] if more else [])
@@ -178,12 +178,12 @@ def test_only_so_many_different_answers_are_shown(more):
 @pytest.mark.parametrize(
     "answer, ended",
     [
-        (told(), False),
-        (RankAnswer(None, False, "gone", THERE), True),
-        (RankAnswer(None, True, "Z", THERE), True),
-        (RankAnswer(None, False, "T", THERE), False),
-        (RankAnswer(None, True, "", THERE), False),
-        (RankAnswer(None, False, "", THERE), True),
+        (answered(), False),
+        (RankAnswer(None, False, "gone", REMOTE), True),
+        (RankAnswer(None, True, "Z", REMOTE), True),
+        (RankAnswer(None, False, "T", REMOTE), False),
+        (RankAnswer(None, True, "", REMOTE), False),
+        (RankAnswer(None, False, "", REMOTE), True),
         (RankAnswer(None, False, "", SILENT), False),
         (RankAnswer(None), False),
     ],

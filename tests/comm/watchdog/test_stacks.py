@@ -1,4 +1,4 @@
-"""What a rank tells of its threads: by stacks whose frames belong to methods that a test names."""
+"""A rank's report of its threads, from made-up stacks."""
 
 import os
 import sys
@@ -41,8 +41,8 @@ def comm(ranks=(0, 1, 2), transport=None, **more):
     return SimpleNamespace(transport=transport, calls=5, path=(1, 0), waiting_since=0.0, **more)
 
 
-def request(transport, what="a send", key=("a send", 0, 0, 2, 0)):
-    return SimpleNamespace(transport=transport, activity=what, key=key)
+def request(transport, activity="a send", key=("a send", 0, 0, 2, 0)):
+    return SimpleNamespace(transport=transport, activity=activity, key=key)
 
 
 WHERE = "/home/someone/program.py:2 main"
@@ -63,51 +63,51 @@ def test_a_thread_in_no_call():
 @pytest.mark.parametrize("kind", ["allreduce", "barrier", "split", "split_by_node", "leave", "allgather_each"])
 def test_a_collective_is_named_as_its_program_called_it(kind):
     outer = comm()
-    found = stacks.current(standing(MAIN, (COMMUNICATOR, kind, outer), (COMMUNICATOR, "_collective", outer)), [])
-    said = "left (its program ended)" if kind == "leave" else f"{kind.removesuffix('_each')} (call 5)"
-    assert found == stacks.ActiveCall(said, WHERE, outer, outer.transport)
+    call = stacks.current(standing(MAIN, (COMMUNICATOR, kind, outer), (COMMUNICATOR, "_collective", outer)), [])
+    expected = "left (its program ended)" if kind == "leave" else f"{kind.removesuffix('_each')} (call 5)"
+    assert call == stacks.ActiveCall(expected, WHERE, outer, outer.transport)
 
 
 @pytest.mark.parametrize("kind, more", [("allreduce", ", now among ranks 1, 2 of them"), ("split", ""), ("split_by_node", "")])
-def test_a_collective_made_of_others_is_where_it_has_come_to(kind, more):
+def test_a_nested_collective_reports_the_inner_communicator(kind, more):
     outer, inner = comm(), comm([1, 2])
     frame = standing(
         MAIN, (COMMUNICATOR, kind, outer), (MPI, "anything", None), (COMMUNICATOR, "allgather", inner), (MPI, "agree", None)
     )
-    found = stacks.current(frame, [])
-    assert found == stacks.ActiveCall(f"{kind} (call 5){more}", WHERE, inner, inner.transport)
+    call = stacks.current(frame, [])
+    assert call == stacks.ActiveCall(f"{kind} (call 5){more}", WHERE, inner, inner.transport)
 
 
-def test_what_a_collective_is_of_is_read_from_its_frame():
-    made = []
+def test_a_collectives_arguments_are_read_from_its_frame():
+    seen = []
 
     def allreduce(self, x, op="sum", root=0):
-        made.append(sys._getframe())
+        seen.append(sys._getframe())
 
     for x, text in ((np.zeros((2, 3), "f4"), "allreduce of float32[2, 3] op max choice 1 (call 5)"), ([1.0], "op max choice 1")):
         allreduce(comm(), x, "max", 1)
-        assert text in stacks._describe_call(made[-1], made[-1].f_locals["self"])
+        assert text in stacks._describe_call(seen[-1], seen[-1].f_locals["self"])
 
 
 @pytest.mark.parametrize(
-    "what, key, text, peer",
+    "activity, key, text, peer",
     [
         ("a send", ("a send", 0, 0, 2, 0), "a send to rank 12", 2),
         ("a receive", ("a receive", 0, 0, 1, 0), "a receive from rank 11", 1),
         ("an exchange", None, "an exchange", None),
     ],
 )
-def test_a_message_is_told_with_its_peer_and_its_communicator(what, key, text, peer):
-    mine, other = comm([10, 11, 12]), comm()
-    frame = standing(MAIN, (MESSAGE, "wait", "a message"), (TRANSPORT, "wait", request(mine.transport, what, key)))
-    assert stacks.current(frame, [other, mine]) == stacks.ActiveCall(text, WHERE, mine, mine.transport, peer)
-    assert stacks.current(frame, [other]) == stacks.ActiveCall(text, WHERE, None, mine.transport, peer)
+def test_a_message_is_reported_with_its_peer_and_its_communicator(activity, key, text, peer):
+    own_comm, other = comm([10, 11, 12]), comm()
+    frame = standing(MAIN, (MESSAGE, "wait", "a message"), (TRANSPORT, "wait", request(own_comm.transport, activity, key)))
+    assert stacks.current(frame, [other, own_comm]) == stacks.ActiveCall(text, WHERE, own_comm, own_comm.transport, peer)
+    assert stacks.current(frame, [other]) == stacks.ActiveCall(text, WHERE, None, own_comm.transport, peer)
 
 
-def test_a_request_that_is_only_looked_at_is_no_wait():
-    mine = comm()
-    assert stacks.current(standing(MAIN, (TRANSPORT, "done", request(mine.transport))), [mine]) is None
-    assert stacks.current(standing(MAIN, (MPI, "wait", None)), [mine]) is None
+def test_polling_a_request_is_not_a_wait():
+    own_comm = comm()
+    assert stacks.current(standing(MAIN, (TRANSPORT, "done", request(own_comm.transport))), [own_comm]) is None
+    assert stacks.current(standing(MAIN, (MPI, "wait", None)), [own_comm]) is None
 
 
 def test_a_wait_within_a_collective_is_the_collectives():
@@ -116,7 +116,7 @@ def test_a_wait_within_a_collective_is_the_collectives():
     assert stacks.current(frame, [outer]) == stacks.ActiveCall("allreduce (call 5)", WHERE, outer, outer.transport)
 
 
-def test_a_call_that_has_ended_further_out_is_none():
+def test_a_call_outside_the_programs_innermost_frame_does_not_count():
     """As a collective whose array's finalizer runs, which is the program's again."""
     outer = comm()
     assert stacks.current(standing(MAIN, (COMMUNICATOR, "allreduce", outer), MAIN), [outer]) is None
@@ -142,9 +142,9 @@ def test_files_below_here_are_named_from_here(monkeypatch, tmp_path):
 
 def test_only_the_innermost_frames_are_told_without_pythons_own_and_no_longer_than_a_line():
     frames = [(f"/{i}.py", "f", None) for i in range(20)]
-    want = [f"/{i}.py:2 f" for i in range(19, 11, -1)]
-    assert stacks.lines(standing(*frames)) == want
-    assert stacks.lines(standing(*frames, ("<frozen importlib>", "g", None))) == want
+    expected = [f"/{i}.py:2 f" for i in range(19, 11, -1)]
+    assert stacks.lines(standing(*frames)) == expected
+    assert stacks.lines(standing(*frames, ("<frozen importlib>", "g", None))) == expected
     assert [len(line) for line in stacks.lines(standing(("/" + "x" * 300, "f", None)))[:1]] == [200]
     assert stacks.lines(None) == []
     assert stacks.location(None) == ""
@@ -165,43 +165,43 @@ def running(monkeypatch):
 
 
 def test_threads_in_collectives_come_first_then_the_main_one_and_the_watchs_own_do_not(running):
-    mine = comm()
-    waits = standing(MAIN, (COMMUNICATOR, "allreduce", mine))
+    own_comm = comm()
+    waits = standing(MAIN, (COMMUNICATOR, "allreduce", own_comm))
     idle = standing(MAIN)
     running(b=idle, MainThread=idle, hpcai_watch=idle, hpcai_ask_3=idle, hpcai_warn=idle, ended=idle, a=idle, z=waits, y=idle)
-    told = stacks.snapshot([mine, comm()])
-    assert [name for name, _ in told["stacks"]] == ["z", "MainThread", "a", "a thread"]
-    assert told["stacks"][1][1][0] == WHERE
+    snapshot = stacks.snapshot([own_comm, comm()])
+    assert [name for name, _ in snapshot["stacks"]] == ["z", "MainThread", "a", "a thread"]
+    assert snapshot["stacks"][1][1][0] == WHERE
     call = {"text": "allreduce (call 5)", "place": WHERE, "path": [1, 0], "ranks": [0, 1, 2], "waited_s": 0.0}
-    assert told["calls"] == [call]
-    assert told["made"] == 10
+    assert snapshot["calls"] == [call]
+    assert snapshot["made"] == 10
 
 
-def test_how_long_it_waits_is_told(running):
-    mine, now = comm(range(100)), time.monotonic()
-    mine.waiting_since = now - 5
-    running(MainThread=standing(MAIN, (COMMUNICATOR, "allreduce", mine)))
-    told = stacks.snapshot([])["calls"][0]
-    assert 5 <= told["waited_s"] < 60
-    assert told["ranks"] == list(range(64))
-    mine.transport.waiting_since = now - 1000
-    running(MainThread=standing(MAIN, (TRANSPORT, "wait", request(mine.transport))))
-    told = stacks.snapshot([])["calls"][0]
-    assert 1000 <= told["waited_s"] < 1060
-    assert told["path"] is None
+def test_the_duration_of_a_wait_is_reported(running):
+    own_comm, now = comm(range(100)), time.monotonic()
+    own_comm.waiting_since = now - 5
+    running(MainThread=standing(MAIN, (COMMUNICATOR, "allreduce", own_comm)))
+    snapshot = stacks.snapshot([])["calls"][0]
+    assert 5 <= snapshot["waited_s"] < 60
+    assert snapshot["ranks"] == list(range(64))
+    own_comm.transport.waiting_since = now - 1000
+    running(MainThread=standing(MAIN, (TRANSPORT, "wait", request(own_comm.transport))))
+    snapshot = stacks.snapshot([])["calls"][0]
+    assert 1000 <= snapshot["waited_s"] < 1060
+    assert snapshot["path"] is None
 
 
-@pytest.mark.parametrize("ago_s, vain", [(0.0, True), (19.0, True), (21.0, False)])
-def test_a_rank_that_gave_up_says_for_some_seconds_that_it_waited(running, monkeypatch, ago_s, vain):
-    mine = comm()
-    stacks.record_timeout(stacks.ActiveCall("barrier (call 1)", WHERE, mine, mine.transport))
-    ((since, told),) = stacks.timed_out.values()
+@pytest.mark.parametrize("ago_s, timed_out", [(0.0, True), (19.0, True), (21.0, False)])
+def test_a_timed_out_call_is_reported_for_some_seconds(running, monkeypatch, ago_s, timed_out):
+    own_comm = comm()
+    stacks.record_timeout(stacks.ActiveCall("barrier (call 1)", WHERE, own_comm, own_comm.transport))
+    ((since, snapshot),) = stacks.timed_out.values()
     assert list(stacks.timed_out) == [threading.get_ident()]
     assert 0 <= time.monotonic() - since < 60
-    stacks.timed_out = {1: (time.monotonic() - ago_s, told)}
-    idle, waits = standing(MAIN), standing(MAIN, (COMMUNICATOR, "allreduce", mine))
-    for frame, said in ((idle, []), (waits, ["allreduce (call 5)"])):
+    stacks.timed_out = {1: (time.monotonic() - ago_s, snapshot)}
+    idle, waits = standing(MAIN), standing(MAIN, (COMMUNICATOR, "allreduce", own_comm))
+    for frame, expected in ((idle, []), (waits, ["allreduce (call 5)"])):
         running(MainThread=frame)
-        found = stacks.snapshot([])["calls"]
-        assert [one["text"] for one in found] == (["barrier (call 1)"] if vain else said)
-        assert not vain or found[0]["waited_s"] == 7.0
+        calls = stacks.snapshot([])["calls"]
+        assert [entry["text"] for entry in calls] == (["barrier (call 1)"] if timed_out else expected)
+        assert not timed_out or calls[0]["waited_s"] == 7.0

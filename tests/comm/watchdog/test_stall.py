@@ -1,4 +1,4 @@
-"""What a person reads when a rank does not come, with real processes: slow is told from frozen, and from elsewhere."""
+"""The report of a missing rank, with real processes: it distinguishes slow ranks, frozen ranks and ranks in another call."""
 
 import os
 import signal
@@ -126,17 +126,17 @@ import os, signal, sys
 import numpy as np
 import hpcai
 from hpcai.comm.algorithms import ring
-from hpcai.comm.transport import tcp_ring as neighbours
+from hpcai.comm.transport import tcp_ring
 ring._are_faster = lambda transport, made: True
 comm = hpcai.init()
-x, inner = np.ones(1 << 20), neighbours.Transfer.wait
+x, inner = np.ones(1 << 20), tcp_ring.Transfer.wait
 comm.allreduce(x, algorithm="ring")
 def struck(transfer):
     if (transfer.activity == "a collective") == {agreeing}:
         {strike}
     inner(transfer)
 if comm.rank == 1:
-    neighbours.Transfer.wait = struck
+    tcp_ring.Transfer.wait = struck
 comm.allreduce(x, algorithm="ring")
 print("not struck")
 """
@@ -270,7 +270,7 @@ def test_training_that_stalls_says_so_once_and_ends_within_its_limit(tmp_path):
 
 
 @pytest.mark.parametrize("state, waits", [("gone", 1), ("S", 0)])
-def test_a_rank_whose_lower_rank_has_ended_leaves_the_report_to_that_one_for_a_while(monkeypatch, state, waits):
+def test_a_rank_delays_its_report_if_a_lower_rank_has_ended(monkeypatch, state, waits):
     """That rank may have reported the same stall a moment before, and the end of the job is on its way."""
     answers = {0: RankAnswer(None, False, state), 1: RankAnswer({"calls": [], "stacks": [], "made": 0}, True)}
     places = [SimpleNamespace(port=1)] * 2
@@ -278,10 +278,10 @@ def test_a_rank_whose_lower_rank_has_ended_leaves_the_report_to_that_one_for_a_w
         rank=1, size=2, family=(), processes=places, ask=lambda lower: {0: answers[0]}, ask_twice=lambda _: answers
     )
     comm = SimpleNamespace(path=(), transport=SimpleNamespace(ranks=(0, 1), rank=1, timeout_s=3.0), missing=lambda: None)
-    found = SimpleNamespace(comm=comm, peer=None, text="allreduce", location="program.py:1")
+    call = SimpleNamespace(comm=comm, peer=None, text="allreduce", location="program.py:1")
     slept = []
     monkeypatch.setattr(timeouts.watch, "watch", watched)
-    monkeypatch.setattr(timeouts, "stacks", SimpleNamespace(current=lambda *_: found, give_up=lambda _: None))
+    monkeypatch.setattr(timeouts, "stacks", SimpleNamespace(current=lambda *_: call, give_up=lambda _: None))
     monkeypatch.setattr(timeouts, "time", SimpleNamespace(sleep=slept.append, monotonic=time.monotonic))
     assert "waited 3 s in allreduce at program.py:1 for ranks 0, 1, which did" in str(
         timeouts.stall_error(comm.transport, "", list)
@@ -290,7 +290,7 @@ def test_a_rank_whose_lower_rank_has_ended_leaves_the_report_to_that_one_for_a_w
 
 
 @pytest.mark.parametrize("outlived", [False, True])
-def test_where_failures_are_outlived_ranks_that_learnt_nothing_of_each_other_fail_together(monkeypatch, outlived):
+def test_elastic_ranks_fail_together_if_the_watchdog_cannot_start(monkeypatch, outlived):
     def start(world):
         raise RankFailed("rank 0 timed out after 8 s")
 

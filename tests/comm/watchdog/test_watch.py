@@ -24,30 +24,30 @@ def watching(size, program):
     """Run `program(comm, its watch)` on ranks as threads."""
 
     def body(comm):
-        mine = watch.Watch(comm)
+        watcher = watch.Watch(comm)
         comm.barrier()
         try:
-            return program(comm, mine)
+            return program(comm, watcher)
         finally:
             comm.barrier()
-            mine.close()
+            watcher.close()
 
     return threads.run(size, body)
 
 
-def called(mine, key):
+def called(watcher, key):
     """What a caller with this key is answered."""
-    with socket.create_connection(("127.0.0.1", mine.listener.getsockname()[1]), timeout=5) as peer:
+    with socket.create_connection(("127.0.0.1", watcher.listener.getsockname()[1]), timeout=5) as peer:
         peer.settimeout(5)
         peer.sendall(keyed.digest(key, keyed.receive(peer, keyed.DIGEST_BYTES, 5)))
         return keyed.receive(peer, watch.ANSWER_BYTES, 5, whole=False)
 
 
 def test_a_rank_tells_its_collectives_and_its_stack():
-    def program(comm, mine):
+    def program(comm, watcher):
         comm.allreduce(np.ones(3))
         comm.barrier()
-        return mine.ask_twice([1])[1] if comm.rank == 0 else None
+        return watcher.ask_twice([1])[1] if comm.rank == 0 else None
 
     answer = watching(2, program)[0]
     assert answer.reached
@@ -56,9 +56,9 @@ def test_a_rank_tells_its_collectives_and_its_stack():
     assert any("test_watch.py" in line for _, lines in answer.snapshot["stacks"] for line in lines)
 
 
-def test_who_does_not_know_the_key_gets_no_answer():
-    def program(comm, mine):
-        return called(mine, mine.key), called(mine, bytes(32)), called(mine, mine.key)
+def test_a_peer_without_the_key_gets_no_answer():
+    def program(comm, watcher):
+        return called(watcher, watcher.key), called(watcher, bytes(32)), called(watcher, watcher.key)
 
     right, wrong, again = watching(1, program)[0]
     assert json.loads(right)["rank"] == json.loads(again)["rank"] == 0
@@ -66,26 +66,26 @@ def test_who_does_not_know_the_key_gets_no_answer():
 
 
 def test_a_caller_that_says_nothing_holds_nobody_up():
-    def program(comm, mine):
+    def program(comm, watcher):
         if comm.rank:
             return None
-        with socket.create_connection(("127.0.0.1", mine.processes[1].port)):
-            return mine.ask_twice([1])[1].snapshot["rank"]
+        with socket.create_connection(("127.0.0.1", watcher.processes[1].port)):
+            return watcher.ask_twice([1])[1].snapshot["rank"]
 
     assert watching(2, program)[0] == 1
 
 
 def test_a_rank_that_answers_too_late_is_asked_once_more(monkeypatch):
-    tell, asked = stacks.snapshot, []
+    tell, questions = stacks.snapshot, []
 
     def slowly(family):
-        asked.append(1)
-        if len(asked) == 1:
+        questions.append(1)
+        if len(questions) == 1:
             time.sleep(watch.ANSWER_S + 0.5)
         return tell(family)
 
-    def program(comm, mine):
-        return mine.ask_twice([1])[1] if comm.rank == 0 else None
+    def program(comm, watcher):
+        return watcher.ask_twice([1])[1] if comm.rank == 0 else None
 
     monkeypatch.setattr(stacks, "snapshot", slowly)
     monkeypatch.setattr(watch, "AGAIN_S", 60.0)
@@ -104,13 +104,13 @@ def test_a_rank_that_answers_too_late_is_asked_once_more(monkeypatch):
         ({"snapshot": {}}, "R", False),
     ],
 )
-def test_asked_once_more_are_those_that_may_yet_answer(changes, state, twice, monkeypatch):
-    asking = SimpleNamespace(ask=lambda ranks, limit_s=0.0: asked.append(ranks) or dict.fromkeys(ranks, answer))
-    asking._lives = lambda one: watch.Watch._lives(asking, one)
-    answer, asked = watch.RankAnswer(None, process=host.this_process(1))._replace(**changes), []
+def test_only_ranks_that_may_still_answer_are_asked_again(changes, state, twice, monkeypatch):
+    asking = SimpleNamespace(ask=lambda ranks, limit_s=0.0: questions.append(ranks) or dict.fromkeys(ranks, answer))
+    asking._lives = lambda candidate: watch.Watch._lives(asking, candidate)
+    answer, questions = watch.RankAnswer(None, process=host.this_process(1))._replace(**changes), []
     monkeypatch.setattr(watch, "process_state", lambda place: state)
     assert watch.Watch.ask_twice(asking, [3]) == {3: answer}
-    assert asked == ([[3], [3]] if twice else [[3]])
+    assert questions == ([[3], [3]] if twice else [[3]])
 
 
 def test_where_no_socket_can_be_opened_the_rank_is_silent(monkeypatch):
@@ -118,7 +118,7 @@ def test_where_no_socket_can_be_opened_the_rank_is_silent(monkeypatch):
         raise OSError("forbidden")
 
     monkeypatch.setattr(socket, "create_server", refuse)
-    answer = watching(2, lambda comm, mine: mine.ask([1 - comm.rank]))[0][1]
+    answer = watching(2, lambda comm, watcher: watcher.ask([1 - comm.rank]))[0][1]
     assert answer.snapshot is None
     assert not answer.process.port
     assert answer.state in ("R", "S", "D", "")
@@ -140,7 +140,7 @@ def test_the_state_of_processes_of_this_host_is_known():
     assert host.process_state(place._replace(boot="elsewhere")) == ""
 
 
-def test_of_processes_that_are_stopped_those_that_stay_so_are_ended(monkeypatch, capsys):
+def test_only_processes_that_stay_stopped_are_killed(monkeypatch, capsys):
     """One goes on between the two looks, as where a whole job was stopped; one of another machine cannot be known to be frozen."""
     children = [subprocess.Popen(["sleep", "1000"]) for _ in range(3)]
 
@@ -172,7 +172,7 @@ def test_of_processes_that_are_stopped_those_that_stay_so_are_ended(monkeypatch,
 
 
 @pytest.mark.parametrize("lasts_s, waited_s", [(0.0, 0.0), (0.5, 0.5), (100.0, 2.0)])
-def test_the_end_of_those_that_are_killed_is_waited_for(monkeypatch, lasts_s, waited_s):
+def test_kill_frozen_waits_for_the_killed_processes(monkeypatch, lasts_s, waited_s):
     clock, killed = SimpleNamespace(s=64.0), []
 
     def sleep(s):
@@ -192,7 +192,7 @@ def test_the_end_of_those_that_are_killed_is_waited_for(monkeypatch, lasts_s, wa
     assert clock.s == pytest.approx(65.0 + waited_s, abs=0.01)
 
 
-def test_who_is_stopped_with_the_whole_job_is_not_ended(monkeypatch):
+def test_a_process_that_was_stopped_with_the_whole_job_is_not_killed(monkeypatch):
     """This process has seen another one stopped, and is stopped a moment later. It goes on before the other does."""
     clock, place = SimpleNamespace(s=64.0, stopped_s=500.0), host.this_process(1)._replace(pid=4711)
 
@@ -208,7 +208,7 @@ def test_who_is_stopped_with_the_whole_job_is_not_ended(monkeypatch):
     assert watch.kill_frozen("a try") == []
 
 
-def test_who_ended_meanwhile_is_no_error(monkeypatch):
+def test_a_frozen_process_that_has_already_ended_is_no_error(monkeypatch):
     def kill(pid, how):
         raise ProcessLookupError
 
@@ -225,27 +225,27 @@ def test_who_ended_meanwhile_is_no_error(monkeypatch):
 @pytest.fixture
 def serving(monkeypatch):
     """A watch whose thread's work is done here, by a clock and a listener of the test's own."""
-    mine = watch.Watch.__new__(watch.Watch)
-    mine.clock, mine.naps, mine.limits, mine.looks, mine.answered = 64.0, [], [], [], []
+    watcher = watch.Watch.__new__(watch.Watch)
+    watcher.clock, watcher.naps, watcher.limits, watcher.looks, watcher.answered = 64.0, [], [], [], []
 
     def wait(s):
-        mine.naps.append((mine.clock, s))
-        mine.clock += s
+        watcher.naps.append((watcher.clock, s))
+        watcher.clock += s
 
-    mine.closed = SimpleNamespace(is_set=lambda: len(mine.looks) == 3, wait=wait)
-    monkeypatch.setattr(watch, "time", SimpleNamespace(monotonic=lambda: mine.clock))
-    monkeypatch.setattr(mine, "_answer", mine.answered.append, raising=False)
+    watcher.closed = SimpleNamespace(is_set=lambda: len(watcher.looks) == 3, wait=wait)
+    monkeypatch.setattr(watch, "time", SimpleNamespace(monotonic=lambda: watcher.clock))
+    monkeypatch.setattr(watcher, "_answer", watcher.answered.append, raising=False)
 
     def look():
-        mine.looks.append(mine.clock)
+        watcher.looks.append(watcher.clock)
         return 2.0
 
-    mine.look = look
-    return mine
+    watcher.look = look
+    return watcher
 
 
 @pytest.mark.parametrize("fails, pause_s", [(False, 2.0), (True, 5.0)])
-def test_without_a_socket_it_looks_at_waits_all_the_same(serving, fails, pause_s):
+def test_the_watchdog_checks_waits_even_without_a_socket(serving, fails, pause_s):
     inner = serving.look
 
     def look():
@@ -260,16 +260,16 @@ def test_without_a_socket_it_looks_at_waits_all_the_same(serving, fails, pause_s
     assert serving.naps == [(at, pause_s) for at in serving.looks]
 
 
-def test_between_two_looks_it_answers_and_survives_what_fails(serving):
+def test_between_checks_the_watchdog_answers_and_survives_errors(serving):
     class Peer(contextlib.nullcontext):
         def __exit__(self, *error):
             serving.limits.append("closed")
 
-    def accept(after_s, what):
+    def accept(after_s, action):
         serving.clock += after_s
-        if isinstance(what, Exception):
-            raise what
-        return what, "address"
+        if isinstance(action, Exception):
+            raise action
+        return action, "address"
 
     good, bad = Peer("good"), Peer("bad")
     came = iter(
@@ -291,12 +291,12 @@ def test_between_two_looks_it_answers_and_survives_what_fails(serving):
 
 
 def test_ranks_of_a_dead_host_cost_a_report_seconds_not_minutes():
-    def program(comm, mine):
-        nowhere = mine.processes[0]._replace(boot="elsewhere", addresses=("192.0.2.1", "192.0.2.2"))  # kept for documentation
-        mine.processes = [nowhere] * 100
-        mine.rank = -1
+    def program(comm, watcher):
+        nowhere = watcher.processes[0]._replace(boot="elsewhere", addresses=("192.0.2.1", "192.0.2.2"))  # kept for documentation
+        watcher.processes = [nowhere] * 100
+        watcher.rank = -1
         begin = time.monotonic()
-        answers = mine.ask(range(100))
+        answers = watcher.ask(range(100))
         return answers, time.monotonic() - begin
 
     answers, seconds = watching(1, program)[0]
@@ -329,12 +329,12 @@ def test_a_forked_child_has_no_watch_and_takes_none_away():
 
 def test_a_closed_watch_leaves_no_thread():
     before = threading.active_count()
-    watching(2, lambda comm, mine: None)
+    watching(2, lambda comm, watcher: None)
     wait_for(lambda: threading.active_count() <= before)
 
 
 def test_a_rank_in_a_collective_that_does_not_wait_is_said_to_be_in_it():
     doing = {"text": "allgather of float64[6] (call 1)", "place": "program.py:11 <module>", "ranks": [0, 1], "waited_s": 0.0}
-    told = {"calls": [doing], "stacks": [["MainThread", ["hpcai/comm/communicator.py:287 _collective"]]], "made": 1}
-    said = findings.grouped({1: watch.RankAnswer(told, True)}, [1], short=True)
-    assert said == [("alive, in allgather of float64[6] (call 1) of ranks 0, 1 at program.py:11 <module>", [1])]
+    snapshot = {"calls": [doing], "stacks": [["MainThread", ["hpcai/comm/communicator.py:287 _collective"]]], "made": 1}
+    groups = findings.grouped({1: watch.RankAnswer(snapshot, True)}, [1], short=True)
+    assert groups == [("alive, in allgather of float64[6] (call 1) of ranks 0, 1 at program.py:11 <module>", [1])]

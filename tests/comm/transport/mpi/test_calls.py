@@ -1,4 +1,4 @@
-"""What the transport over MPI asks of MPI, by a fake of it; tests/comm/transport/mpi/test_transport.py does so with the real one."""
+"""The MPI calls that the transport makes, on a fake MPI; test_transport.py uses the real library."""
 
 import pickle
 import sys
@@ -25,7 +25,7 @@ class Failure(Exception):
 
 
 class Group:
-    Compare = staticmethod(lambda one, other: one == other)
+    Compare = staticmethod(lambda first, other: first == other)
 
 
 FAKE = SimpleNamespace(
@@ -87,28 +87,28 @@ class Persistent:
 
 def beginning(rank=0, size=2):
     """A transport, and the requests that it has MPI make: each with what was asked for."""
-    made = []
+    requests_made = []
 
     def init(kind):
-        def begin(*asked):
-            made.append((kind, asked, Persistent()))
-            return made[-1][2]
+        def begin(*calls):
+            requests_made.append((kind, calls, Persistent()))
+            return requests_made[-1][2]
 
         return begin
 
-    return MpiTransport(Comm(rank, size, Send_init=init("send"), Recv_init=init("receive"))), made
+    return MpiTransport(Comm(rank, size, Send_init=init("send"), Recv_init=init("receive"))), requests_made
 
 
-def test_a_message_between_the_same_places_takes_the_same_request_again():
-    transport, made = beginning()
+def test_a_message_with_the_same_buffer_and_peer_reuses_its_request():
+    transport, requests_made = beginning()
     x, y = np.zeros(6), np.zeros(6)
-    one = transport.send(x, 1, 2)
-    one.wait()
+    request = transport.send(x, 1, 2)
+    request.wait()
     address = x.__array_interface__["data"][0]
-    assert made[0][:2] == ("send", ([(address, 48), "byte"], 1, 2))
+    assert requests_made[0][:2] == ("send", ([(address, 48), "byte"], 1, 2))
     transport.send(x, 1, 2).wait()
-    assert len(made) == 1
-    assert made[0][2].started == 2
+    assert len(requests_made) == 1
+    assert requests_made[0][2].started == 2
     for another in (
         lambda: transport.send(y, 1, 2),
         lambda: transport.send(x[:5], 1, 2),
@@ -116,25 +116,25 @@ def test_a_message_between_the_same_places_takes_the_same_request_again():
         lambda: transport.send(x, 1),
         lambda: transport.receive(x, 1, 2),
     ):
-        before = len(made)
+        before = len(requests_made)
         another().wait()
-        assert len(made) == before + 1
-    assert made[-1][:2] == ("receive", ([(address, 48), "byte"], 1, 2))
-    assert made[-2][1][2] == 0
+        assert len(requests_made) == before + 1
+    assert requests_made[-1][:2] == ("receive", ([(address, 48), "byte"], 1, 2))
+    assert requests_made[-2][1][2] == 0
     assert (transport.send(x, 1).activity, transport.receive(x, 1).activity) == ("a send", "a receive")
-    assert [one[1][2] for one in made[-2:]] == [2, 0]
+    assert [request[1][2] for request in requests_made[-2:]] == [2, 0]
     assert (transport.waiting_since, transport.waited_s) == (0, 0)
 
 
-def test_a_request_under_way_is_not_taken_again():
-    transport, made = beginning()
+def test_a_request_in_flight_is_not_reused():
+    transport, requests_made = beginning()
     x = np.zeros(3)
     first, second = transport.send(x, 1), transport.send(x, 1)
-    assert len(made) == 2
+    assert len(requests_made) == 2
     first.wait()
     second.wait()
     transport.send(x, 1).wait()
-    assert len(made) == 2
+    assert len(requests_made) == 2
 
 
 def test_an_array_is_kept_until_its_message_has_ended_and_for_good_if_nobody_waits_for_that():
@@ -153,21 +153,21 @@ def test_an_array_is_kept_until_its_message_has_ended_and_for_good_if_nobody_wai
     assert requests._abandoned_buffers.pop() is kept()
 
 
-def test_only_so_many_idle_requests_are_kept_those_longest_idle_go(monkeypatch):
+def test_idle_requests_are_limited_and_the_oldest_are_freed(monkeypatch):
     monkeypatch.setattr(mpi_transport, "IDLE_REQUESTS", 3)
-    transport, made = beginning()
+    transport, requests_made = beginning()
     xs = [np.zeros(1) for _ in range(5)]
     for x in xs:
         transport.send(x, 1).wait()
-    assert [request.freed for _, _, request in made] == [1, 1, 0, 0, 0]
+    assert [request.freed for _, _, request in requests_made] == [1, 1, 0, 0, 0]
     for x in xs[2:]:
         transport.send(x, 1).wait()
-    assert len(made) == 5
+    assert len(requests_made) == 5
     transport.send(xs[0], 1).wait()
-    assert len(made) == 6
+    assert len(requests_made) == 6
 
 
-def test_errors_of_failed_ranks_are_told_from_others():
+def test_rank_failures_are_distinguished_from_other_errors():
     calls = {
         "Send_init": lambda transport: transport.send(np.zeros(1), 1),
         "Iallgather": lambda transport: transport.exchange(1),
@@ -193,7 +193,7 @@ def test_keys_are_compared_by_their_largest_and_their_smallest(monkeypatch):
     for theirs, same in (([5, -7, 2**61], True), ([5, -7, 2**61 - 1], False), ([6, -7, 2**61], False), ([5, -8, 2**61], False)):
 
         def reduce(sent, seen, op, theirs=theirs):
-            other = np.array([*theirs, *(-one for one in theirs)])
+            other = np.array([*theirs, *(-element for element in theirs)])
             return SimpleNamespace(Test=lambda: seen.__setitem__(..., op(sent, other)) or True)
 
         transport = MpiTransport(Comm(0, 2, Iallreduce=reduce))
@@ -202,7 +202,7 @@ def test_keys_are_compared_by_their_largest_and_their_smallest(monkeypatch):
     assert requests.AGREEMENT == "a collective"
 
 
-class Told(threads.ThreadTransport):
+class ThreadsAsMpi(threads.ThreadTransport):
     """Threads in place of MPI's ranks, for what is made of sends and receives."""
 
     family, MPI = None, FAKE
@@ -219,11 +219,11 @@ class Told(threads.ThreadTransport):
 @pytest.mark.parametrize("size", [1, 2, 4])
 def test_values_are_exchanged_by_way_of_rank_0(size):
     def program(comm):
-        told = Told(comm.rank, comm.transport.group)
-        return [told._exchange_by_messages({"rank": comm.rank, "more": "x" * comm.rank * 700}) for _ in range(2)]
+        fake = ThreadsAsMpi(comm.rank, comm.transport.group)
+        return [fake._exchange_by_messages({"rank": comm.rank, "more": "x" * comm.rank * 700}) for _ in range(2)]
 
-    want = [{"rank": rank, "more": "x" * rank * 700} for rank in range(size)]
-    assert threads.run(size, program) == [[want, want]] * size
+    expected = [{"rank": rank, "more": "x" * rank * 700} for rank in range(size)]
+    assert threads.run(size, program) == [[expected, expected]] * size
 
 
 def test_messages_carry_an_exchange_where_ranks_may_fail(monkeypatch):
@@ -234,7 +234,7 @@ def test_messages_carry_an_exchange_where_ranks_may_fail(monkeypatch):
 
 @pytest.mark.parametrize("others", [[], ["short"], [{"long": "x" * 1000}, None]])
 def test_an_exchange_can_be_waited_for_with_a_limit(others):
-    parts = [np.frombuffer(pickle.dumps(one), np.uint8) for one in others]
+    parts = [np.frombuffer(pickle.dumps(element), np.uint8) for element in others]
 
     def lengths(sent, into):
         into[:] = [*sent, *map(len, parts)]
@@ -261,44 +261,44 @@ def test_the_arrays_of_an_exchange_that_failed_are_kept():
 
 
 def test_a_split_numbers_ranks_as_the_world_does():
-    asked, given = [], []
+    calls, gathered = [], []
 
     def split(color, key):
-        asked.append((color, key))
-        return None if color == FAKE.UNDEFINED else made
+        calls.append((color, key))
+        return None if color == FAKE.UNDEFINED else new_comm
 
-    made = Comm(1, 2, allgather=lambda rank: given.append(rank) or [40, rank])
+    new_comm = Comm(1, 2, allgather=lambda rank: gathered.append(rank) or [40, rank])
     transport = MpiTransport(Comm(1, 3, Split=split), ranks=[30, 50, 70])
     part = transport.split(0, 9)
     transport.exchange = lambda dropped: [dropped] * 3
     assert transport.split(None, 8) is None
-    assert asked == [(0, 9), (FAKE.UNDEFINED, 8)]
-    assert given == [50]
-    assert (part.comm, part.rank, part.size, part.ranks) == (made, 1, 2, [40, 50])
+    assert calls == [(0, 9), (FAKE.UNDEFINED, 8)]
+    assert gathered == [50]
+    assert (part.comm, part.rank, part.size, part.ranks) == (new_comm, 1, 2, [40, 50])
     assert part.family is transport.family
     assert part.expected is transport.expected
     assert set(transport.family.transports) == {transport, part}
     assert list(MpiTransport(Comm(0, 3)).ranks) == [0, 1, 2]
 
 
-TOLD = [(1, 0), (None, 0), (1, -5), (2, 0)]
+ENTRIES = [(1, 0), (None, 0), (1, -5), (2, 0)]
 
 
 @pytest.mark.parametrize("rank, members, ranks", [(0, [2, 0], [12, 10]), (2, [2, 0], [12, 10]), (1, None, None), (3, [3], [13])])
-def test_where_ranks_may_fail_a_split_is_compared_with_what_was_said(monkeypatch, rank, members, ranks):
+def test_under_ulfm_a_split_is_checked_against_colors_and_keys(monkeypatch, rank, members, ranks):
     monkeypatch.setenv(ulfm.ENABLED, "1")
-    monkeypatch.setattr(MpiTransport, "exchange", lambda self, mine: [*TOLD[:rank], mine, *TOLD[rank + 1 :]])
-    asked = []
+    monkeypatch.setattr(MpiTransport, "exchange", lambda self, own_value: [*ENTRIES[:rank], own_value, *ENTRIES[rank + 1 :]])
+    calls = []
 
     def split(color, key):
-        asked.append((color, key))
+        calls.append((color, key))
         return Comm(0, 2, Get_group=lambda: members)
 
     comm = Comm(rank, 4, Get_group=lambda: SimpleNamespace(Incl=lambda those: those), Split=split, Create_group=None)
     transport = MpiTransport(comm, ranks=[10, 11, 12, 13])
-    color, key = TOLD[rank]
+    color, key = ENTRIES[rank]
     part = transport.split(color, key)
-    assert asked == [(FAKE.UNDEFINED if color is None else color, key)]
+    assert calls == [(FAKE.UNDEFINED if color is None else color, key)]
     assert (part and part.ranks) == ranks
     assert part is None or part.family is transport.family
     members = ["others"]
@@ -307,14 +307,16 @@ def test_where_ranks_may_fail_a_split_is_compared_with_what_was_said(monkeypatch
             transport.split(color, key)
 
 
-def test_where_ranks_may_fail_each_for_itself_waits_for_nobody(monkeypatch):
+def test_under_ulfm_groups_of_one_rank_are_made_without_waiting(monkeypatch):
     monkeypatch.setenv(ulfm.ENABLED, "1")
-    told = [(0, 0), (None, 0), (1, 0)]
-    monkeypatch.setattr(MpiTransport, "exchange", lambda self, mine: told)
-    made = Comm(0, 1, Get_group=lambda: [2])
-    comm = Comm(2, 3, Get_group=lambda: SimpleNamespace(Incl=lambda those: those), Split=None, Create_group=lambda group: made)
+    entries = [(0, 0), (None, 0), (1, 0)]
+    monkeypatch.setattr(MpiTransport, "exchange", lambda self, own_value: entries)
+    new_comm = Comm(0, 1, Get_group=lambda: [2])
+    comm = Comm(
+        2, 3, Get_group=lambda: SimpleNamespace(Incl=lambda those: those), Split=None, Create_group=lambda group: new_comm
+    )
     transport = MpiTransport(comm)
-    assert transport.split(1, 0).comm is made
+    assert transport.split(1, 0).comm is new_comm
     comm.Create_group = None
     transport.rank = 1
     assert transport.split(None, 0) is None
@@ -328,7 +330,7 @@ def test_the_color_of_a_node_is_its_lowest_rank(monkeypatch):
     assert freed == [True]
     assert shared.handler == "errors return"
     monkeypatch.setenv(ulfm.ENABLED, "1")
-    monkeypatch.setattr(MpiTransport, "exchange", lambda self, mine: ["a", "b", "b", "a", "c", "c", mine, "c"])
+    monkeypatch.setattr(MpiTransport, "exchange", lambda self, own_value: ["a", "b", "b", "a", "c", "c", own_value, "c"])
     monkeypatch.setattr(mpi_transport, "boot_id", lambda: "b")
     assert transport.node_color() == 1
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "4")
@@ -338,24 +340,24 @@ def test_the_color_of_a_node_is_its_lowest_rank(monkeypatch):
 
 
 @pytest.mark.parametrize("here", [[0, 1, 2], [0, 2], [2]])
-def test_after_a_wait_in_vain_ranks_that_do_not_say_that_they_wait_are_missing(monkeypatch, here):
-    clock, sent, received, found = SimpleNamespace(s=50.0), [], [], SimpleNamespace(source=None)
+def test_after_a_timeout_ranks_that_announce_no_wait_are_missing(monkeypatch, here):
+    clock, sent, received, probe_status = SimpleNamespace(s=50.0), [], [], SimpleNamespace(source=None)
 
     def sleep(s):
         clock.s += s
 
     def probe(source, tag, status):
-        assert (source, tag, status) == (FAKE.ANY_SOURCE, mpi_transport.ALARM_TAG, found)
+        assert (source, tag, status) == (FAKE.ANY_SOURCE, mpi_transport.ALARM_TAG, probe_status)
         if len(received) == len(here) or clock.s < 51.0:
             return False
-        found.source = here[len(received)]
+        probe_status.source = here[len(received)]
         return True
 
-    found.Get_source = lambda: found.source
+    probe_status.Get_source = lambda: probe_status.source
     monkeypatch.setattr(mpi_transport, "time", SimpleNamespace(monotonic=lambda: clock.s, sleep=sleep))
-    monkeypatch.setattr(FAKE, "Status", lambda: found, raising=False)
-    comm = Comm(2, 3, Isend=lambda what, rank, tag: sent.append((what, rank, tag)), Iprobe=probe)
-    comm.Recv = lambda what, source, tag: received.append((source, tag))
+    monkeypatch.setattr(FAKE, "Status", lambda: probe_status, raising=False)
+    comm = Comm(2, 3, Isend=lambda kind, rank, tag: sent.append((kind, rank, tag)), Iprobe=probe)
+    comm.Recv = lambda kind, source, tag: received.append((source, tag))
     assert MpiTransport(comm).missing() == [rank for rank in range(3) if rank not in here]
     assert sent == [([bytearray(1), "byte"], rank, mpi_transport.ALARM_TAG) for rank in range(3)]
     assert received == [(rank, mpi_transport.ALARM_TAG) for rank in here]
@@ -386,33 +388,33 @@ def test_a_revoked_transport_takes_those_split_from_it_along_and_releases_waits_
     assert over.family is not other.family
 
 
-def test_those_that_live_go_on_and_more_may_come():
-    made, asked = Comm(1, 2), []
-    assert MpiTransport(Comm(2, 3, Shrink=lambda: made)).shrink().comm is made
+def test_shrink_and_grow():
+    new_comm, calls = Comm(1, 2), []
+    assert MpiTransport(Comm(2, 3, Shrink=lambda: new_comm)).shrink().comm is new_comm
 
     def spawn(*arguments, **named):
-        asked.append((arguments, named))
-        return SimpleNamespace(Merge=lambda high: {False: made}[high])
+        calls.append((arguments, named))
+        return SimpleNamespace(Merge=lambda high: {False: new_comm}[high])
 
-    assert MpiTransport(Comm(0, 1, Spawn=spawn)).grow(2, ["python", "-m", "x"]).comm is made
+    assert MpiTransport(Comm(0, 1, Spawn=spawn)).grow(2, ["python", "-m", "x"]).comm is new_comm
     info = {"mpi_initial_errhandler": "mpi_errors_return"}
-    assert asked == [(("python", ["-m", "x"]), {"maxprocs": 2, "info": info, "root": 0})]
+    assert calls == [(("python", ["-m", "x"]), {"maxprocs": 2, "info": info, "root": 0})]
     with pytest.raises(LaunchError, match="2 ranks could not be started: from MPI"):
         MpiTransport(Comm(0, 1, Spawn=fails)).grow(2, ["python"])
 
 
-def test_each_greets_every_other():
-    asked, waited = [], []
+def test_connect_all_sends_to_every_other_rank():
+    calls, waited = [], []
 
-    def begin(what):
+    def begin(kind):
         def call(buffer, rank, tag):
-            asked.append((what, len(buffer), rank, tag))
-            return SimpleNamespace(Wait=lambda: waited.append((what, rank)))
+            calls.append((kind, len(buffer), rank, tag))
+            return SimpleNamespace(Wait=lambda: waited.append((kind, rank)))
 
         return call
 
     MpiTransport(Comm(1, 3, Irecv=begin("receive"), Isend=begin("send"))).connect_all()
-    assert asked == [(what, 0, rank, mpi_transport.CONNECTING_TAG) for what in ("receive", "send") for rank in (0, 2)]
+    assert calls == [(kind, 0, rank, mpi_transport.CONNECTING_TAG) for kind in ("receive", "send") for rank in (0, 2)]
     assert len(waited) == 4
     assert len({mpi_transport.CONNECTING_TAG, mpi_transport.EXCHANGE_TAG, mpi_transport.ALARM_TAG, *range(LANES)}) == 3 + LANES
     assert (
@@ -426,7 +428,7 @@ def test_a_vote_that_fails_is_a_vote_against():
     assert MpiTransport(Comm(Agree=fails)).all_agree(True) is False
 
 
-def test_what_the_library_says_of_itself(monkeypatch):
+def test_the_librarys_name_and_capabilities(monkeypatch):
     transport = MpiTransport(Comm())
     assert transport.describe() == library.name() == "Open MPI v5.0.11"
     monkeypatch.setattr(FAKE, "Get_library_version", lambda: "MPICH Version:      5.0.2\nMPICH Release date: x\n")
@@ -434,10 +436,10 @@ def test_what_the_library_says_of_itself(monkeypatch):
     for level, serves in ((1, False), (2, True), (3, True)):
         monkeypatch.setattr(FAKE, "Query_thread", lambda level=level: level, raising=False)
         assert transport.serves_threads() is serves
-    asked = []
-    monkeypatch.setattr(ulfm, "why_not", lambda *words: asked.append(words) or "because")
+    calls = []
+    monkeypatch.setattr(ulfm, "why_not", lambda *words: calls.append(words) or "because")
     assert transport.why_not_elastic(True) == "because"
-    assert asked == [("MPICH 5.0.2", True)]
+    assert calls == [("MPICH 5.0.2", True)]
     monkeypatch.setattr(mpi_transport.mapping, "shared", lambda *words: words)
     assert transport.shared(4096) == (transport, 4096)
 
@@ -448,7 +450,7 @@ LOAD = library.load
 @pytest.mark.parametrize(
     "loaded, finalize, ours", [(False, None, True), (True, None, False), (False, False, False), (False, True, False)]
 )
-def test_mpi_is_ended_by_us_unless_who_imported_mpi4py_has_decided(monkeypatch, loaded, finalize, ours):
+def test_hpcai_finalizes_mpi_unless_the_program_imported_mpi4py_first(monkeypatch, loaded, finalize, ours):
     registered, finalized, state = [], [], SimpleNamespace(up=True, down=False)
     MPI = SimpleNamespace(
         Finalize=lambda: finalized.append(True), Is_initialized=lambda: state.up, Is_finalized=lambda: state.down
@@ -502,18 +504,18 @@ def test_the_librarys_allreduce_gets_pieces_of_numbers_that_it_can_reduce(monkey
     monkeypatch.setattr(FAKE, "MAX", "max")
     monkeypatch.setattr(FAKE, "MIN", "min")
 
-    def reduce(place, x, verb):
+    def reduce(place, x, mpi_op):
         assert place == "in place"
-        sent.append((x.dtype.kind, x.nbytes, verb))
-        if verb == "sum":
+        sent.append((x.dtype.kind, x.nbytes, mpi_op))
+        if mpi_op == "sum":
             x += x
 
     x = (np.arange(33) - 7).astype(name)
     transport = MpiTransport(Comm(0, 2, Allreduce=reduce))
-    want = x * 2 if op == "sum" else x.copy()
+    expected = x * 2 if op == "sum" else x.copy()
     transport.library_allreduce(x, op)
-    assert (x == want).all()
+    assert (x == expected).all()
     wide = {"f2": 4}.get(name, x.dtype.itemsize)
     assert {kind for kind, _, _ in sent} == ({"i"} if op in ("max", "min") or name[0] == "i" else {"f"})
     assert [nbytes for _, nbytes, _ in sent] == [64] * (33 * wide // 64) + [33 * wide % 64]
-    assert {verb for _, _, verb in sent} == {"sum" if op == "mean" else op}
+    assert {mpi_op for _, _, mpi_op in sent} == {"sum" if op == "mean" else op}

@@ -11,7 +11,7 @@ class Transport:
         self.ranks = ranks
 
 
-def test_what_all_ranks_have_dropped_is_freed():
+def test_a_communicator_is_freed_when_all_its_ranks_have_dropped_it():
     def program(comm):
         dropped, freed = DroppedCommunicators(), []
         transports = {name: Transport([0, 1, 2]) for name in "abc"} | ({"pair": Transport([0, 2])} if comm.rank != 1 else {})
@@ -32,7 +32,7 @@ def test_what_all_ranks_have_dropped_is_freed():
     assert first == third == [[], ["a"], ["a", "pair"], ["a", "b", "pair"], ["a", "b", "pair"]]
 
 
-def test_what_is_freed_by_hand_is_not_freed_again():
+def test_a_communicator_that_was_freed_explicitly_is_not_freed_again():
     def program(comm):
         dropped, freed, transport = DroppedCommunicators(), [], Transport([0, 1])
         dropped.watch(transport, lambda: freed.append(1)).detach()

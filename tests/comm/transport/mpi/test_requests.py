@@ -1,4 +1,4 @@
-"""How an MPI request is waited for, by a clock and a core of the test's own."""
+"""Waiting for an MPI request, with a fake clock and a fake core."""
 
 from types import SimpleNamespace
 
@@ -61,7 +61,7 @@ def did(monkeypatch):
     return done
 
 
-def test_what_is_soon_complete_is_polled_for(did):
+def test_a_short_wait_only_polls(did):
     for at in (0, 1, POLLS - 1):
         transport, request = Transport(), Late(at)
         MpiRequest(request, transport, "a send", ("key", 1)).wait()
@@ -71,7 +71,7 @@ def test_what_is_soon_complete_is_polled_for(did):
     assert did == []
 
 
-def test_then_the_core_is_yielded_for_a_millisecond_and_then_slept_on(did):
+def test_a_longer_wait_yields_for_a_millisecond_and_then_sleeps(did):
     MpiRequest(Late(POLLS + 7), Transport(), "a send").wait()
     assert did == ["yield"] * 4 + [NAP_S] * 3
     assert YIELD_S == 0.001
@@ -79,7 +79,7 @@ def test_then_the_core_is_yielded_for_a_millisecond_and_then_slept_on(did):
 
 
 @pytest.mark.parametrize("spare", [False, True])
-def test_beside_computation_it_naps_from_the_start_longer_each_time_unless_there_is_a_core_for_both(did, monkeypatch, spare):
+def test_during_computation_a_wait_sleeps_increasingly_unless_there_is_a_spare_core(did, monkeypatch, spare):
     monkeypatch.setattr(requests.background, "computing", True)
     monkeypatch.setattr(requests.host, "has_spare_core", lambda: spare)
     late = Late(POLLS + 8 if spare else 8)
@@ -89,8 +89,8 @@ def test_beside_computation_it_naps_from_the_start_longer_each_time_unless_there
     assert OVERLAP_NAP_S == 0.0004
 
 
-@pytest.mark.parametrize("what, counts", [(requests.AGREEMENT, True), ("a send", False)])
-def test_only_waits_for_others_to_come_are_counted(did, what, counts):
+@pytest.mark.parametrize("activity, counts", [(requests.AGREEMENT, True), ("a send", False)])
+def test_only_waits_for_others_to_come_are_counted(did, activity, counts):
     transport, since = Transport(), []
     transport.waited_s = 5.0
 
@@ -99,7 +99,7 @@ def test_only_waits_for_others_to_come_are_counted(did, what, counts):
             since.append(transport.waiting_since)
             return super().Test()
 
-    MpiRequest(Seen(POLLS + 5), transport, what).wait()
+    MpiRequest(Seen(POLLS + 5), transport, activity).wait()
     assert transport.waited_s == pytest.approx(5.0 + counts * (1.2 * YIELD_S + NAP_S))
     assert set(since[:POLLS]) == {0.0}
     assert set(since[POLLS:]) == {100.0}
@@ -107,24 +107,24 @@ def test_only_waits_for_others_to_come_are_counted(did, what, counts):
 
 
 @pytest.mark.parametrize("beside", [False, True])
-def test_after_the_time_limit_it_is_an_error(did, monkeypatch, beside):
+def test_a_wait_raises_at_the_timeout(did, monkeypatch, beside):
     monkeypatch.setattr(requests.background, "computing", beside)
-    transport, asked = Transport(), []
+    transport, calls = Transport(), []
     transport.timeout_s = 0.004
 
     def error(*arguments):
-        asked.append(arguments)
-        return ZeroDivisionError("in vain")
+        calls.append(arguments)
+        return ZeroDivisionError("timed out")
 
     monkeypatch.setattr(timeouts, "stall_error", error)
     with pytest.raises(ZeroDivisionError):
         MpiRequest(Late(10**6), transport, "a send").wait()
-    assert asked == [(transport, "a send", transport.missing)]
-    assert 0.004 < sum(0.3 * YIELD_S if one == "yield" else one for one in did) < 0.006
+    assert calls == [(transport, "a send", transport.missing)]
+    assert 0.004 < sum(0.3 * YIELD_S if event == "yield" else event for event in did) < 0.006
     assert transport.waiting_since == 0
 
 
-def test_while_it_waits_messages_that_are_expected_go_on(did, monkeypatch):
+def test_expected_messages_progress_during_a_wait(did, monkeypatch):
     begun = []
     monkeypatch.setattr(requests, "start_expected", begun.append)
     transport = Transport()
@@ -133,10 +133,10 @@ def test_while_it_waits_messages_that_are_expected_go_on(did, monkeypatch):
     assert begun == [transport.expected] * (POLLS + 3)
 
 
-def test_a_complete_request_is_put_by_once_and_tested_no_more():
+def test_a_complete_request_is_kept_once_and_not_tested_again():
     transport, request = Transport(), Late(1)
-    one = MpiRequest(request, transport, "a send", ("key",))
-    assert [one.done() for _ in range(4)] == [False, True, True, True]
+    pending = MpiRequest(request, transport, "a send", ("key",))
+    assert [pending.done() for _ in range(4)] == [False, True, True, True]
     assert request.tests == 2
     assert transport.kept == [(request, ("key",))]
     MpiRequest(Late(0), transport, "a send").wait()
@@ -144,7 +144,7 @@ def test_a_complete_request_is_put_by_once_and_tested_no_more():
 
 
 @pytest.mark.parametrize("failed", [False, True])
-def test_errors_of_failed_ranks_are_told_from_others(monkeypatch, failed):
+def test_rank_failures_are_distinguished_from_other_errors(monkeypatch, failed):
     def Test():
         raise Failure("from MPI")
 

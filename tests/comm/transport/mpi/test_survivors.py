@@ -1,4 +1,4 @@
-"""Transports among ranks that live: no communicator is made for them."""
+"""Transports among surviving ranks, for which no communicator is made."""
 
 from types import SimpleNamespace
 
@@ -30,12 +30,12 @@ def test_groups_share_a_communicator_and_keep_their_messages_apart(comm, monkeyp
         for each, other in ((first, 2), (again, 1)):
             if each is not None and transport.rank in (0, other):
                 came, peer = np.zeros(1), other - transport.rank
-                sent = [one.send(np.array([number]), peer) for number, one in ((1.0, transport), (2.0, each))]
-                for number, one in ((2.0, each), (1.0, transport)):
-                    one.receive(came, peer).wait()
+                sent = [group.send(np.array([number]), peer) for number, group in ((1.0, transport), (2.0, each))]
+                for number, group in ((2.0, each), (1.0, transport)):
+                    group.receive(came, peer).wait()
                     assert came[0] == number
-                for one in sent:
-                    one.wait()
+                for group in sent:
+                    group.wait()
         if transport.rank < 2:
             came = np.zeros(3)
             sending = tagged.send(turned, np.full(3, 5.0), transport.size - 2 + transport.rank, 9)
@@ -43,12 +43,12 @@ def test_groups_share_a_communicator_and_keep_their_messages_apart(comm, monkeyp
             coming.wait()
             sending.wait()
             assert (coming.source, set(came)) == (transport.size - 2 + transport.rank, {5.0})
-        one = Communicator(transport)
+        group = Communicator(transport)
         for algorithm in ("auto", "ring", "mpi"):
-            assert one.allreduce(np.full(5, comm.rank + 1.0), "mean", algorithm=algorithm)[0] == pytest.approx(
+            assert group.allreduce(np.full(5, comm.rank + 1.0), "mean", algorithm=algorithm)[0] == pytest.approx(
                 1 + np.mean(members)
             )
-        one.leave()
+        group.leave()
     comm.barrier()
 
 
@@ -81,7 +81,7 @@ def fake(monkeypatch):
     monkeypatch.setattr(library, "load", lambda: FAKE)
 
 
-def test_ranks_agree_on_who_lives(fake):
+def test_ranks_agree_on_the_survivors(fake):
     comm = Many()
     assert survivors.surviving_ranks(comm) == [rank for rank in range(40) if rank not in (3, 5, 35)]
     assert comm.asked == ["a failure that not all had noted"]
@@ -100,12 +100,12 @@ def test_a_recovery_makes_no_communicator(fake):
     assert [len(transport.reserves), sorted(transport.first), splits] == [survivors.MOST_RECOVERIES, [38, 39], [0, 0]]
     survivors.prepare(transport, 38)
     assert len(splits) == 2
-    made = survivors.shrink(transport)
-    assert (made.comm, made.size, len(made.reserves)) == (transport.reserves[0], 37, survivors.MOST_RECOVERIES - 1)
-    training, one = made._part(range(35), 1), made._part([0], 2)
-    assert [training.voters, one.voters] == [transport.first[38], None]
+    shrunk = survivors.shrink(transport)
+    assert (shrunk.comm, shrunk.size, len(shrunk.reserves)) == (transport.reserves[0], 37, survivors.MOST_RECOVERIES - 1)
+    training, single = shrunk._part(range(35), 1), shrunk._part([0], 2)
+    assert [training.voters, single.voters] == [transport.first[38], None]
     assert training.all_agree(True)
-    assert made._part(range(37), 1).voters is made.voters
-    made.reserves.clear()
-    made.comm.Shrink = lambda: Comm(0, 30)
-    assert survivors.shrink(made).size == 30
+    assert shrunk._part(range(37), 1).voters is shrunk.voters
+    shrunk.reserves.clear()
+    shrunk.comm.Shrink = lambda: Comm(0, 30)
+    assert survivors.shrink(shrunk).size == 30

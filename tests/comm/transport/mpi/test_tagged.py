@@ -9,7 +9,7 @@ from hpcai.errors import RankMismatch, UsageError
 pytestmark = pytest.mark.mpi(min_size=2)
 
 
-def test_they_come_by_tag_and_from_any_rank(comm):
+def test_messages_are_received_by_tag_and_from_any_rank(comm):
     if comm.rank == 0:
         first, second = np.zeros(100000), np.zeros(2)
         others = [tagged.receive(comm.transport, second, 1, 7), tagged.receive(comm.transport, first, None, 3)]
@@ -37,10 +37,10 @@ def test_a_shorter_message_and_a_strange_tag_are_errors(comm):
 
 def test_groups_and_splits_have_tags_too(comm):
     """MPI promises the largest tag as an attribute of MPI_COMM_WORLD alone; Open MPI has it nowhere else."""
-    for one in (comm.split(0), comm.group(range(comm.size))):
-        if one.rank == 0:
-            tagged.send(one.transport, np.ones(2), 1, 7).wait()
-        elif one.rank == 1:
-            tagged.receive(one.transport, x := np.zeros(2), 0, 7).wait()
+    for group in (comm.split(0), comm.group(range(comm.size))):
+        if group.rank == 0:
+            tagged.send(group.transport, np.ones(2), 1, 7).wait()
+        elif group.rank == 1:
+            tagged.receive(group.transport, x := np.zeros(2), 0, 7).wait()
             assert x.tolist() == [1.0, 1.0]
     comm.barrier()

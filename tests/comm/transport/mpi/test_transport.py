@@ -87,9 +87,9 @@ def test_the_time_limit_is_set_for_all_communicators_and_those_to_come(comm):
         part = comm.split(0)
         comm.set_timeout(77.0)
         later = comm.split(0)
-        for one in (comm, part, later):
-            assert one.transport.timeout_s == 77.0
-            assert one._memory is None or one._memory.native.timeout_s == 77.0
+        for member in (comm, part, later):
+            assert member.transport.timeout_s == 77.0
+            assert member._memory is None or member._memory.native.timeout_s == 77.0
     finally:
         comm.set_timeout(before)
 

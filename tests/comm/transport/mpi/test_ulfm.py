@@ -1,4 +1,4 @@
-"""Whether ranks may outlive others, and what Open MPI is told for it."""
+"""Whether ranks may survive a rank failure, and Open MPI's settings for that."""
 
 import signal
 from types import SimpleNamespace
@@ -20,15 +20,15 @@ def alone(monkeypatch):
     return ended
 
 
-@pytest.mark.parametrize("said, enabled", [(None, False), ("", False), ("0", False), ("1", True), ("11", False)])
-def test_the_launcher_says_so(monkeypatch, said, enabled):
-    if said is not None:
-        monkeypatch.setenv(ulfm.ENABLED, said)
+@pytest.mark.parametrize("setting, enabled", [(None, False), ("", False), ("0", False), ("1", True), ("11", False)])
+def test_the_launchers_variable_enables_ulfm(monkeypatch, setting, enabled):
+    if setting is not None:
+        monkeypatch.setenv(ulfm.ENABLED, setting)
     assert ulfm.enabled() is enabled
 
 
 @pytest.mark.parametrize(
-    "chosen, wanted",
+    "chosen, expected",
     [
         (None, "^han"),
         ("", "^han"),
@@ -40,7 +40,7 @@ def test_the_launcher_says_so(monkeypatch, said, enabled):
     ],
 )
 @pytest.mark.parametrize("transports", [None, "self,sm,tcp"])
-def test_han_and_sm_are_left_out_unless_the_user_chose(monkeypatch, alone, chosen, wanted, transports):
+def test_han_and_sm_are_left_out_unless_the_user_chose(monkeypatch, alone, chosen, expected, transports):
     if chosen is not None:
         monkeypatch.setenv(ulfm.COLLECTIVES, chosen)
     if transports is not None:
@@ -50,12 +50,12 @@ def test_han_and_sm_are_left_out_unless_the_user_chose(monkeypatch, alone, chose
     assert alone == []
     monkeypatch.setenv(ulfm.ENABLED, "1")
     ulfm.prepare()
-    assert ulfm.os.environ[ulfm.COLLECTIVES] == wanted
+    assert ulfm.os.environ[ulfm.COLLECTIVES] == expected
     assert ulfm.os.environ[ulfm.TRANSPORTS] == (transports or "^sm")
     assert alone == [True]
 
 
-def test_why_ranks_cannot_outlive_others(monkeypatch):
+def test_reasons_why_ranks_cannot_survive_failures(monkeypatch):
     monkeypatch.setattr(ulfm, "_launcher_has", lambda name: False)
     assert "MPICH 5.0.2 cannot go on without a failed rank" in ulfm.why_not("MPICH 5.0.2")
     assert ulfm.why_not("Open MPI v5").endswith("start with mpirun --with-ft ulfm")
@@ -87,7 +87,7 @@ def test_why_ranks_cannot_outlive_others(monkeypatch):
         ("mpirun", None, [], True),
     ],
 )
-def test_what_a_launcher_on_this_node_was_given_is_read_from_proc(monkeypatch, tmp_path, launcher, arguments, environ, says):
+def test_a_local_launchers_parameters_are_read_from_proc(monkeypatch, tmp_path, launcher, arguments, environ, says):
     """One on another node cannot be looked at."""
     if arguments is not None:
         (tmp_path / "cmdline").write_text("\0".join([launcher, *arguments, ""]))
@@ -114,12 +114,12 @@ END_WITH_LAUNCHER = ulfm._end_with_launcher
 @pytest.mark.parametrize("parents, ended", [([7, 7], []), ([7, 1], [RanksLost.exit_code])])
 def test_the_kernel_ends_a_rank_with_its_launcher(monkeypatch, parents, ended):
     """Also one whose launcher ended before the kernel was told so."""
-    told, codes, left = [], [], iter(parents)
-    monkeypatch.setattr(ulfm.ctypes, "CDLL", lambda name: SimpleNamespace(prctl=lambda *words: told.append(words)))
+    calls, codes, left = [], [], iter(parents)
+    monkeypatch.setattr(ulfm.ctypes, "CDLL", lambda name: SimpleNamespace(prctl=lambda *words: calls.append(words)))
     monkeypatch.setattr(ulfm.os, "getppid", lambda: next(left))
     monkeypatch.setattr(ulfm.os, "_exit", codes.append)
     END_WITH_LAUNCHER()
-    assert told == [(1, signal.SIGKILL)]
+    assert calls == [(1, signal.SIGKILL)]
     assert codes == ended
 
 

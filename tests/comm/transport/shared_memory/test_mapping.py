@@ -66,7 +66,7 @@ def test_the_file_has_no_name_where_rank_0_can_be_seen(monkeypatch):
 
 
 @pytest.mark.parametrize("way", ["the folder has no nameless files", "rank 0 is not seen", "rank 0 is another process"])
-def test_else_it_has_one_while_it_is_opened(monkeypatch, tmp_path, way):
+def test_otherwise_the_file_has_a_name_until_all_have_opened_it(monkeypatch, tmp_path, way):
     (tmp_path / "other").write_text("")
 
     def replaced(open_it, path):
@@ -97,8 +97,14 @@ def test_where_standard_input_is_closed_its_descriptor_will_do(monkeypatch, name
             (mapping._with_name if named else mapping._without_name)(SimpleNamespace(rank=0, exchange=fail))
         other = os.open(os.devnull, os.O_RDWR), os.open(os.devnull, os.O_RDWR)
         os.close(other[0])
-        told = (mapping.boot_id(), os.getpid(), other[1], 1, 2)  # of another process's file, which has the same descriptor here
-        assert mapping._without_name(SimpleNamespace(rank=1, exchange=lambda value: [told])) == -1
+        root_record = (
+            mapping.boot_id(),
+            os.getpid(),
+            other[1],
+            1,
+            2,
+        )  # of another process's file, which has the same descriptor here
+        assert mapping._without_name(SimpleNamespace(rank=1, exchange=lambda value: [root_record])) == -1
         os.close(other[1])
         with pytest.raises(OSError, match="descriptor"):
             os.fstat(0)
@@ -108,7 +114,7 @@ def test_where_standard_input_is_closed_its_descriptor_will_do(monkeypatch, name
     assert results == [[[1]], [[1], [2]], [[1], [2]]]
 
 
-def test_only_its_owner_may_open_it(monkeypatch):
+def test_only_its_owner_may_open_the_file(monkeypatch):
     modes, inner = [], mapping._mapped
 
     def mapped(transport, handle, count):
@@ -122,14 +128,14 @@ def test_only_its_owner_may_open_it(monkeypatch):
     assert modes == [0o600] * 4
 
 
-def test_where_no_file_can_be_opened_there_is_none(monkeypatch):
+def test_no_shared_memory_if_no_file_can_be_opened(monkeypatch):
     opening(monkeypatch, lambda open_it, path: refuse())
     monkeypatch.setattr(mapping.tempfile, "mkstemp", refuse)
     assert threads.run(3, written) == [None] * 3
 
 
 @pytest.mark.parametrize("lacking", [0, 1, 2])
-def test_where_memory_lacks_for_one_rank_there_is_none(monkeypatch, lacking):
+def test_no_shared_memory_if_one_rank_cannot_reserve_its_part(monkeypatch, lacking):
     inner = os.posix_fallocate
 
     def reserve(handle, start, count):
@@ -141,30 +147,30 @@ def test_where_memory_lacks_for_one_rank_there_is_none(monkeypatch, lacking):
 
 
 def test_huge_pages_are_asked_for_and_may_be_refused(monkeypatch):
-    asked, inner = [], mapping._Mapping
+    calls, inner = [], mapping._Mapping
 
     class Mapped(inner):
         def madvise(self, advice):
-            asked.append(advice)
+            calls.append(advice)
             raise OSError("not here")
 
     monkeypatch.setattr(mapping, "_Mapping", Mapped)
     assert threads.run(2, written) == [[[1], [2]]] * 2
-    assert asked == [mapping.mmap.MADV_HUGEPAGE] * 2
+    assert calls == [mapping.mmap.MADV_HUGEPAGE] * 2
 
 
 @pytest.mark.parametrize("boots", [("a", "b"), ("a", "a")])
-def test_ranks_of_other_machines_share_none(boots, monkeypatch):
+def test_ranks_on_different_machines_share_no_memory(boots, monkeypatch):
     monkeypatch.setattr(mapping, "boot_id", lambda: boots[int(threading.current_thread().name.removeprefix("rank "))])
     assert threads.run(2, lambda comm: mapping.shared(comm.transport, BYTES) is not None) == [boots[0] == boots[1]] * 2
 
 
-def test_without_the_folder_there_is_none(monkeypatch, tmp_path):
+def test_no_shared_memory_without_the_folder(monkeypatch, tmp_path):
     monkeypatch.setattr(mapping, "FOLDER", str(tmp_path / "absent"))
     assert threads.run(2, written) == [None] * 2
 
 
-def test_a_failure_meanwhile_leaves_nothing_open():
+def test_a_failure_leaves_no_descriptor_open():
     """Whatever the exchange at which the others are known to have failed."""
     for last in range(3):
         answers = iter([lambda value: [value]] * last)
@@ -182,18 +188,18 @@ def test_a_failure_meanwhile_leaves_nothing_open():
                 mapping.shared(transport, BYTES)
 
 
-def test_a_failure_while_it_has_a_name_leaves_none(monkeypatch):
-    said = []
+def test_a_failure_leaves_no_named_file(monkeypatch):
+    seen = []
 
     def exchange(value):
-        said.append(value)
-        if len(said) == 2:
+        seen.append(value)
+        if len(seen) == 2:
             raise RankFailed("another")
         return [value]
 
     with pytest.raises(RankFailed):
         mapping._with_name(SimpleNamespace(rank=0, size=1, exchange=exchange))
-    assert Path(said[0][0]).parent == Path(mapping.FOLDER)
+    assert Path(seen[0][0]).parent == Path(mapping.FOLDER)
 
 
 def test_a_descriptor_says_which_file_it_is(tmp_path):

@@ -20,7 +20,7 @@ from hpcai.ops import native
 pytestmark = pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
 
 
-def test_symmetric_arrays_are_apart_and_keep_what_is_written():
+def test_symmetric_arrays_do_not_overlap_and_keep_their_values():
     def program(comm):
         arrays = [
             comm.symmetric_empty(shape, dtype)
@@ -131,9 +131,9 @@ def test_arrays_of_different_places_are_reduced_all_the_same(reach, staged, monk
 
     def program(comm):
         x, y = comm.symmetric_empty(5000, np.float32), comm.symmetric_empty(5000, np.float32)
-        mine = [x, y, np.empty(5000, np.float32)][comm.rank]
-        mine[:] = comm.rank + 1
-        return comm.allreduce(mine).tolist()
+        own_array = [x, y, np.empty(5000, np.float32)][comm.rank]
+        own_array[:] = comm.rank + 1
+        return comm.allreduce(own_array).tolist()
 
     assert threads.run(3, program) == [[6.0] * 5000] * 3
 
@@ -165,24 +165,24 @@ def test_symmetric_arrays_are_read_where_the_others_have_them(size):
     n = 3000
 
     def program(comm):
-        x, found = comm.symmetric_empty(n, np.float32), {}
-        mine = np.arange(n) % 7 + 10.0 * comm.rank
+        x, results = comm.symmetric_empty(n, np.float32), {}
+        own_array = np.arange(n) % 7 + 10.0 * comm.rank
         for kind in ("allreduce", "reduce_scatter", "allgather", "broadcast"):
-            x[:] = mine
+            x[:] = own_array
             if kind == "allgather":
                 x.reshape(size, -1)[np.arange(size) != comm.rank] = -1
             kept = getattr(comm, kind)(x)
-            found[kind] = kept.copy()
-        return found
+            results[kind] = kept.copy()
+        return results
 
     whole = sum(np.arange(n) % 7 + 10.0 * rank for rank in range(size))
-    for rank, found in enumerate(threads.run(size, program)):
-        assert found["allreduce"].tolist() == whole.tolist()
+    for rank, results in enumerate(threads.run(size, program)):
+        assert results["allreduce"].tolist() == whole.tolist()
         part = slice(n * rank // size, n * (rank + 1) // size)
-        assert found["reduce_scatter"].tolist() == whole[part].tolist()
+        assert results["reduce_scatter"].tolist() == whole[part].tolist()
         rows = [(np.arange(n) % 7 + 10.0 * other)[n * other // size : n * (other + 1) // size] for other in range(size)]
-        assert found["allgather"].tolist() == np.concatenate(rows).tolist()
-        assert found["broadcast"].tolist() == (np.arange(n) % 7).tolist()
+        assert results["allgather"].tolist() == np.concatenate(rows).tolist()
+        assert results["broadcast"].tolist() == (np.arange(n) % 7).tolist()
 
 
 def test_empty_is_collective():
@@ -221,8 +221,8 @@ def test_a_rank_that_waits_soon_sees_that_others_have_given_up_though_its_core_i
 
     def taken_away(thread):
         """How often it lost its core."""
-        told = Path(f"/proc/self/task/{thread}/status").read_text()
-        return int(re.search(r"nonvoluntary_ctxt_switches:\s+(\d+)", told)[1])
+        status = Path(f"/proc/self/task/{thread}/status").read_text()
+        return int(re.search(r"nonvoluntary_ctxt_switches:\s+(\d+)", status)[1])
 
     def program(comm):
         if comm.rank == 1:
@@ -261,12 +261,12 @@ def test_ranks_that_come_late_are_waited_for():
 def test_an_adopted_array_is_a_symmetric_copy():
     def program(comm):
         x = np.arange(5000.0).reshape(50, 100).T + comm.rank
-        made = comm.adopt(x)
-        assert comm.addresses(made) is not None
-        assert (made.shape, made.dtype, made.flags.c_contiguous) == (x.shape, x.dtype, True)
-        np.testing.assert_array_equal(made, x)
-        comm.allreduce(made)
-        return made[3, 0] - x[3, 0]
+        adopted = comm.adopt(x)
+        assert comm.addresses(adopted) is not None
+        assert (adopted.shape, adopted.dtype, adopted.flags.c_contiguous) == (x.shape, x.dtype, True)
+        np.testing.assert_array_equal(adopted, x)
+        comm.allreduce(adopted)
+        return adopted[3, 0] - x[3, 0]
 
     assert threads.run(2, program) == [4.0, 3.0]
     with pytest.raises(TypeError, match="adopt expected a numpy array, got list"):

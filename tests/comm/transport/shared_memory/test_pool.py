@@ -8,7 +8,7 @@ from hpcai.comm.transport.shared_memory.pool import PAGE, POOL_BYTES, BlockPool
 
 def test_a_block_is_used_again_or_given_back_only_after_the_last_rank_dropped_it():
     def program(comm):
-        given_back, found = [], []
+        given_back, results = [], []
         pool = BlockPool(comm.transport, lambda number, stride: SimpleNamespace(stride=stride), given_back.extend)
         owners = [set(), set()]
         pool.drop_with(owners[0], pool.take(PAGE)[0])
@@ -16,7 +16,7 @@ def test_a_block_is_used_again_or_given_back_only_after_the_last_rank_dropped_it
         for dropping in (0, 1, None):
             if comm.rank == dropping:
                 owners.clear()
-            found.append((pool.take(PAGE)[0], [*given_back]))
-        return found
+            results.append((pool.take(PAGE)[0], [*given_back]))
+        return results
 
     assert threads.run(2, program) == [[(3, []), (1, [2]), (4, [2])]] * 2

@@ -1,4 +1,4 @@
-"""The limits between the two ways of ordinary arrays on a node: where they are from, and that they are the best ones."""
+"""The limits between staging and cross-memory attach: where they come from, and how the best limit is chosen."""
 
 import json
 
@@ -17,14 +17,14 @@ def cache(monkeypatch, tmp_path):
 
 
 @pytest.mark.parametrize("vendor", [*staging.VENDOR_LIMITS, ""])
-def test_they_are_the_vendors_then_what_was_tuned_then_what_is_asked_for(cache, monkeypatch, vendor):
+def test_the_variable_overrides_tuned_limits_which_override_the_vendors(cache, monkeypatch, vendor):
     monkeypatch.setattr(tuning_cache, "vendor", lambda: vendor)
     few, more = staging.VENDOR_LIMITS.get(vendor, staging.DEFAULT_LIMITS)
-    assert [staging.limits(ranks) for ranks in (2, 3, 4, 8)] == [(one, "untuned") for one in (few, few, more, more)]
-    found = staging.Limits(1, 0, 3, 4, 12345)
-    staging.save(found, 2)
+    assert [staging.limits(ranks) for ranks in (2, 3, 4, 8)] == [(expected, "untuned") for expected in (few, few, more, more)]
+    tuned = staging.Limits(1, 0, 3, 4, 12345)
+    staging.save(tuned, 2)
     staging.save(staging.uniform_limits(0), 3)
-    assert staging.limits(2) == (found, "tuned")
+    assert staging.limits(2) == (tuned, "tuned")
     assert staging.limits(3) == (staging.uniform_limits(0), "tuned")
     assert staging.limits(4) == (more, "untuned")
     monkeypatch.setenv("HPCAI_STAGED_BYTES", "0")
@@ -45,7 +45,7 @@ WHOLE = staging.uniform_limits(8)._asdict()
         "[",
     ],
 )
-def test_a_cache_that_makes_no_sense_is_as_good_as_none(cache, entry):
+def test_an_invalid_cache_is_ignored(cache, entry):
     (cache / "node.json").write_text(f'{{"{staging.key(2)}": {entry}}}')
     assert staging.limits(2)[1] == "untuned"
     staging.save(staging.uniform_limits(7), 2)
@@ -67,14 +67,14 @@ def test_the_best_limit_costs_least_in_all(staged, reached, limit):
 
 
 @pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
-def test_ranks_take_rank_0s(monkeypatch):
+def test_all_ranks_use_the_limits_of_rank_0(monkeypatch):
     limits = iter([staging.Limits(1, 2, 3, 4, 5), staging.uniform_limits(6), staging.uniform_limits(7)])
     monkeypatch.setattr(staging, "limits", lambda ranks: (next(limits), "tuned"))
     assert threads.run(3, lambda comm: comm.staged_bytes) == [(1, 2, 3, 4, 5)] * 3
 
 
 @pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
-def test_a_limit_for_a_while(monkeypatch):
+def test_staged_up_to_sets_a_limit_temporarily(monkeypatch):
     monkeypatch.setenv("HPCAI_STAGED_BYTES", "5")
 
     def program(comm):
