@@ -15,7 +15,7 @@ MODULES = ("MODULEPATH", "LMOD_CMD", "MODULESHOME")
 """Variables of sites that have environment modules."""
 
 
-def explain_load_error(error_text: str) -> str:
+def absent(error_text: str) -> str:
     """Return the message for mpi4py's `error_text`, which names every file that mpi4py looked for."""
     if (path := _loadable(DEBIANS)) and DEBIANS not in error_text:
         link = f"{sys.prefix}/lib"

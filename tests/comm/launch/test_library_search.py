@@ -21,25 +21,25 @@ def nothing_else(monkeypatch):
 
 
 def test_no_library_is_installed():
-    assert library_search.explain_load_error(NOTHING).startswith("no MPI library was found (libmpi.so, ")
+    assert library_search.absent(NOTHING).startswith("no MPI library was found (libmpi.so, ")
 
 
 @pytest.mark.parametrize("name", library_search.MODULES)
 def test_a_site_has_modules(monkeypatch, name):
     monkeypatch.setenv(name, "/modules")
-    assert library_search.explain_load_error(NOTHING).startswith("no MPI library was found: `module load` your site's MPI first")
+    assert library_search.absent(NOTHING).startswith("no MPI library was found: `module load` your site's MPI first")
 
 
 def test_a_library_lacks_another():
     message = f"{NOTHING}\nlibucp.so.0: cannot open shared object file: No such file or directory"
-    assert library_search.explain_load_error(message).startswith(
+    assert library_search.absent(message).startswith(
         "the MPI library could not be loaded: libucp.so.0: cannot open shared object"
     )
 
 
 def test_debians_mpich_is_linked_to(monkeypatch):
     monkeypatch.setattr(library_search, "_loadable", lambda name: f"/usr/lib/{name}.1.2")
-    message = library_search.explain_load_error(NOTHING)
+    message = library_search.absent(NOTHING)
     assert f"`ln -s /usr/lib/libmpich.so.12.1.2 {sys.prefix}/lib/libmpi.so.12`" in message
     assert f"LD_LIBRARY_PATH={sys.prefix}/lib`" in message
 

@@ -61,7 +61,7 @@ def load() -> Any:
             if finalizes:
                 _end_by(os.getpid())
     except (ImportError, RuntimeError) as error:
-        raise LaunchError(library_search.explain_load_error(str(error))) from None
+        raise LaunchError(library_search.absent(str(error))) from None
     return MPI
 
 
