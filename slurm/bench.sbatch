@@ -13,9 +13,9 @@ elastic=never
 
 say() { printf '%(%F %T)T hpcai: %s\n' -1 "$*"; }
 
-refuse() { say "error: $2"; exit "$1"; } # EXIT-CODE WORDS
+refuse() { say "error: $2"; exit "$1"; } # EXIT-CODE MESSAGE
 
-# What the site says: modules, environment, launcher, network (HPCAI_SITE names another file).
+# The site's settings: modules, environment, launcher, network (HPCAI_SITE names another file).
 site=${HPCAI_SITE:-$site}
 if [[ $site != */* ]]; then site=./$site; fi # else bash looks for it on PATH
 if [[ $python == /* && $python != *:* ]]; then PATH=${python%/*}:$PATH; fi
@@ -39,7 +39,7 @@ if [[ $launcher == auto ]]; then
 fi
 case $launcher in
 srun-pmix) launch=(srun --mpi=pmix) ;;
-srun-pmi2) launch=(srun --mpi=pmi2 --kill-on-bad-exit=1) ;; # by itself pmi2 lets the others wait for a rank that died
+srun-pmi2) launch=(srun --mpi=pmi2 --kill-on-bad-exit=1) ;; # by default pmi2 lets the other ranks wait for a dead rank
 mpirun)
     launch=(mpirun)
     if [[ $library == *"Open MPI"* ]]; then
@@ -80,7 +80,7 @@ if [[ $launcher == mpirun && $SLURM_NNODES != 1 ]] && positive "$SLURM_GPUS_ON_N
     fi
 fi
 if ((${#overrides[@]})); then launch=(env "${overrides[@]}" "${launch[@]}"); fi
-read -r -d '' -a more <<<"$HPCAI_LAUNCHER_OPTIONS" # in words, of which none is taken for a pattern of files
+read -r -d '' -a more <<<"$HPCAI_LAUNCHER_OPTIONS" # splits into words without globbing
 launch+=("${more[@]}")
 
 exec "${launch[@]}" "${python[@]}" -m bench.allreduce "$@"

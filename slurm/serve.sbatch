@@ -24,21 +24,21 @@ elastic=never
 
 say() { printf '%(%F %T)T hpcai: %s\n' -1 "$*"; }
 
-# Slurm's USR1 (time is nearly up, or another job comes first) and TERM reach this shell alone, at any time from now on. Ranks get
+# Slurm's USR1 (time is nearly up, or another job comes first) and TERM reach only this shell, at any time from now on. Ranks get
 # both as USR1, since launchers take TERM as an order to kill. The trap uses nothing but builtins: a signal is lost while a trap
 # waits for a command.
 child=
-asked=
+signalled=
 restarts=0
 if [[ $SLURM_RESTART_COUNT =~ ^(0|[1-9][0-9]{0,8})$ ]]; then restarts=$SLURM_RESTART_COUNT; fi
-pass_on() {
-    asked=1
+forward_signal() {
+    signalled=1
     if [[ -n $child ]]; then kill -USR1 "$child" 2>/dev/null; fi
 }
-trap pass_on USR1 TERM
+trap forward_signal USR1 TERM
 
-patiently() ( # COMMAND: until it succeeds, five times at most, since a controller that is busy or restarted does not answer
-    trap '' TERM # Slurm ends all processes of a job that it requeues, and scontrol before it has said so
+retry() ( # COMMAND: try up to five times, since a busy or restarting controller does not answer
+    trap '' TERM # Slurm ends all processes of a job that it requeues, even scontrol before it reports success
     for pause in 1 2 4 8; do
         "$@" && exit
         sleep "$pause"
@@ -53,12 +53,12 @@ requeue() { # REASON: ask for another allocation, unless Slurm is ending the job
         return
     fi
     if [[ -n $SLURM_ARRAY_JOB_ID ]]; then job=${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID; fi # a bare number may mean the array
-    state=$(patiently squeue -h -j "$job" -o %T)
+    state=$(retry squeue -h -j "$job" -o %T)
     if [[ -n $state && $state != RUNNING ]]; then
         say "$1; Slurm is ending the job; the same command goes on from the newest checkpoint"
     elif ((restarts >= max_restarts)); then
         say "$1, but it was restarted $restarts times, which is the most allowed; the same command goes on"
-    elif patiently scontrol requeue "$job"; then
+    elif retry scontrol requeue "$job"; then
         say "$1; requeued, it goes on from the newest checkpoint"
         exit
     else
@@ -66,13 +66,13 @@ requeue() { # REASON: ask for another allocation, unless Slurm is ending the job
     fi
 }
 
-refuse() { # EXIT-CODE WORDS: end, for good unless Slurm asked to leave: then that may be what failed
-    if [[ -n $asked ]]; then requeue "asked to leave before $work had begun"; fi
+refuse() { # EXIT-CODE MESSAGE: exit with an error; after a signal from Slurm, which may have caused the error, requeue
+    if [[ -n $signalled ]]; then requeue "asked to leave before $work had begun"; fi
     say "error: $2"
     exit "$1"
 }
 
-# What the site says: modules, environment, launcher, network (HPCAI_SITE names another file).
+# The site's settings: modules, environment, launcher, network (HPCAI_SITE names another file).
 site=${HPCAI_SITE:-$site}
 if [[ $site != */* ]]; then site=./$site; fi # else bash looks for it on PATH
 if [[ $python == /* && $python != *:* ]]; then PATH=${python%/*}:$PATH; fi
@@ -96,7 +96,7 @@ if [[ $launcher == auto ]]; then
 fi
 case $launcher in
 srun-pmix) launch=(srun --mpi=pmix) ;;
-srun-pmi2) launch=(srun --mpi=pmi2 --kill-on-bad-exit=1) ;; # by itself pmi2 lets the others wait for a rank that died
+srun-pmi2) launch=(srun --mpi=pmi2 --kill-on-bad-exit=1) ;; # by default pmi2 lets the other ranks wait for a dead rank
 mpirun)
     launch=(mpirun)
     if [[ $library == *"Open MPI"* ]]; then
@@ -137,16 +137,16 @@ if [[ $launcher == mpirun && $SLURM_NNODES != 1 ]] && positive "$SLURM_GPUS_ON_N
     fi
 fi
 if ((${#overrides[@]})); then launch=(env "${overrides[@]}" "${launch[@]}"); fi
-read -r -d '' -a more <<<"$HPCAI_LAUNCHER_OPTIONS" # in words, of which none is taken for a pattern of files
+read -r -d '' -a more <<<"$HPCAI_LAUNCHER_OPTIONS" # splits into words without globbing
 launch+=("${more[@]}")
 
-if [[ -n $asked ]]; then requeue "asked to leave before $work had begun"; exit; fi
+if [[ -n $signalled ]]; then requeue "asked to leave before $work had begun"; exit; fi
 say "${launch[*]} ${python[*]} -m hpcai.serve $*  (restarts: $restarts)"
 logged=$(stat -Lc %s /proc/$$/fd/2 2>/dev/null) # bytes in the log before this launch
 "${launch[@]}" "${python[@]}" -m hpcai.serve "$@" &
 child=$!
 code=127
-if [[ -n $asked ]]; then kill -USR1 "$child"; fi
+if [[ -n $signalled ]]; then kill -USR1 "$child"; fi
 while kill -0 "$child" 2>/dev/null; do wait "$child"; code=$?; done
 wait "$child"
 ended=$?
@@ -159,7 +159,7 @@ if [[ $launcher == srun-* && $code =~ ^(137|143)$ && -f /proc/$$/fd/2 ]]; then
     if [[ $first =~ ": Exited with exit code "([1-9][0-9]{0,2})$ ]]; then code=${BASH_REMATCH[1]}; fi
 fi
 
-if [[ -n $asked ]]; then requeue "the server has answered what was under way"
+if [[ -n $signalled ]]; then requeue "the server has answered what was under way"
 elif [[ $code != [12] ]]; then requeue "a rank or a node was lost"; fi # with 1 and 2 it would fail again
 say "the server ended with exit code $code"
 exit "$code"

@@ -20,21 +20,21 @@ options=()
 
 say() { printf '%(%F %T)T hpcai: %s\n' -1 "$*"; }
 
-# Slurm's USR1 (time is nearly up, or another job comes first) and TERM reach this shell alone, at any time from now on. Ranks get
+# Slurm's USR1 (time is nearly up, or another job comes first) and TERM reach only this shell, at any time from now on. Ranks get
 # both as USR1, since launchers take TERM as an order to kill. The trap uses nothing but builtins: a signal is lost while a trap
 # waits for a command.
 child=
-asked=
+signalled=
 restarts=0
 if [[ $SLURM_RESTART_COUNT =~ ^(0|[1-9][0-9]{0,8})$ ]]; then restarts=$SLURM_RESTART_COUNT; fi
-pass_on() {
-    asked=1
+forward_signal() {
+    signalled=1
     if [[ -n $child ]]; then kill -USR1 "$child" 2>/dev/null; fi
 }
-trap pass_on USR1 TERM
+trap forward_signal USR1 TERM
 
-patiently() ( # COMMAND: until it succeeds, five times at most, since a controller that is busy or restarted does not answer
-    trap '' TERM # Slurm ends all processes of a job that it requeues, and scontrol before it has said so
+retry() ( # COMMAND: try up to five times, since a busy or restarting controller does not answer
+    trap '' TERM # Slurm ends all processes of a job that it requeues, even scontrol before it reports success
     for pause in 1 2 4 8; do
         "$@" && exit
         sleep "$pause"
@@ -49,12 +49,12 @@ requeue() { # REASON: ask for another allocation, unless Slurm is ending the job
         return
     fi
     if [[ -n $SLURM_ARRAY_JOB_ID ]]; then job=${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID; fi # a bare number may mean the array
-    state=$(patiently squeue -h -j "$job" -o %T)
+    state=$(retry squeue -h -j "$job" -o %T)
     if [[ -n $state && $state != RUNNING ]]; then
         say "$1; Slurm is ending the job; the same command goes on from the newest checkpoint"
     elif ((restarts >= max_restarts)); then
         say "$1, but it was restarted $restarts times, which is the most allowed; the same command goes on"
-    elif patiently scontrol requeue "$job"; then
+    elif retry scontrol requeue "$job"; then
         say "$1; requeued, it goes on from the newest checkpoint"
         exit
     else
@@ -62,13 +62,13 @@ requeue() { # REASON: ask for another allocation, unless Slurm is ending the job
     fi
 }
 
-refuse() { # EXIT-CODE WORDS: end, for good unless Slurm asked to leave: then that may be what failed
-    if [[ -n $asked ]]; then requeue "asked to leave before $work had begun"; fi
+refuse() { # EXIT-CODE MESSAGE: exit with an error; after a signal from Slurm, which may have caused the error, requeue
+    if [[ -n $signalled ]]; then requeue "asked to leave before $work had begun"; fi
     say "error: $2"
     exit "$1"
 }
 
-# What the site says: modules, environment, launcher, network (HPCAI_SITE names another file).
+# The site's settings: modules, environment, launcher, network (HPCAI_SITE names another file).
 site=${HPCAI_SITE:-$site}
 if [[ $site != */* ]]; then site=./$site; fi # else bash looks for it on PATH
 if [[ $python == /* && $python != *:* ]]; then PATH=${python%/*}:$PATH; fi
@@ -92,7 +92,7 @@ if [[ $launcher == auto ]]; then
 fi
 case $launcher in
 srun-pmix) launch=(srun --mpi=pmix) ;;
-srun-pmi2) launch=(srun --mpi=pmi2 --kill-on-bad-exit=1) ;; # by itself pmi2 lets the others wait for a rank that died
+srun-pmi2) launch=(srun --mpi=pmi2 --kill-on-bad-exit=1) ;; # by default pmi2 lets the other ranks wait for a dead rank
 mpirun)
     launch=(mpirun)
     if [[ $library == *"Open MPI"* ]]; then
@@ -133,20 +133,20 @@ if [[ $launcher == mpirun && $SLURM_NNODES != 1 ]] && positive "$SLURM_GPUS_ON_N
     fi
 fi
 if ((${#overrides[@]})); then launch=(env "${overrides[@]}" "${launch[@]}"); fi
-read -r -d '' -a more <<<"$HPCAI_LAUNCHER_OPTIONS" # in words, of which none is taken for a pattern of files
+read -r -d '' -a more <<<"$HPCAI_LAUNCHER_OPTIONS" # splits into words without globbing
 launch+=("${more[@]}")
 
-if [[ -n $asked ]]; then
+if [[ -n $signalled ]]; then
     requeue "asked to leave before training had begun"
     exit 85
 fi
-options+=("$@" --resume auto) # last, so that nothing else is taken, as from a file of options
+options+=("$@" --resume auto) # last, so that it overrides any other value, such as from a file of options
 say "${launch[*]} ${python[*]} -m hpcai.train ${options[*]}  (restarts: $restarts)"
 logged=$(stat -Lc %s /proc/$$/fd/2 2>/dev/null) # bytes in the log before this launch
 "${launch[@]}" "${python[@]}" -m hpcai.train "${options[@]}" &
 child=$!
 code=127
-if [[ -n $asked ]]; then kill -USR1 "$child"; fi
+if [[ -n $signalled ]]; then kill -USR1 "$child"; fi
 while kill -0 "$child" 2>/dev/null; do wait "$child"; code=$?; done
 wait "$child"
 ended=$?
@@ -169,8 +169,8 @@ lost() { # REASON: requeue; if that is not possible, the job must not end with 0
     requeue "$1"
 }
 
-# mpirun ends with 0 also when a node is lost, and with ulfm when all ranks are; where it does not get over one it is
-# killed, or crashes.
+# mpirun ends with 0 also when a node is lost, and with ulfm when all ranks are; if it cannot recover from a
+# loss, it is killed or crashes.
 unsure=
 if [[ $launcher == mpirun ]]; then
     if [[ $code == 0 && $SLURM_NNODES =~ ^([2-9]|[1-9][0-9]+)$ ]]; then unsure=1; fi
@@ -179,7 +179,7 @@ fi
 
 if [[ $code == 85 ]]; then
     requeue "a checkpoint is written"
-elif [[ -n $asked ]] && ((code > 128)); then
+elif [[ -n $signalled ]] && ((code > 128)); then
     requeue "asked to leave before training had begun"
 elif [[ -n $unsure ]]; then # files tell whether the run is finished
     timeout -k 1 600 "${python[@]}" -m hpcai.submit.finished "${options[@]}"

@@ -1,14 +1,14 @@
-"""`python -m hpcai.doctor`: what this machine's MPI, launcher and memory can do, found out by trying.
+"""`python -m hpcai.doctor`: tests what this machine's MPI, launcher and memory can do.
 
-    mpirun -n 4 python -m hpcai.doctor           # a table of what works, with what to do about what does not
-    mpirun -n 4 python -m hpcai.doctor --tune    # also measure the all-reduce algorithms across nodes and keep what was found
+    mpirun -n 4 python -m hpcai.doctor           # a table of checks, with advice for each that fails
+    mpirun -n 4 python -m hpcai.doctor --tune    # also measure the all-reduce algorithms across nodes and cache the result
     mpirun -n 4 python -m hpcai.doctor --compress --data digits --model mlp    # also predict what each --compress would take
 
     mpirun -n 4 python -m hpcai.doctor --strategy --data digits --model mlp    # the same for each --strategy
 
 With --compress and --strategy the options of hpcai.train may follow, which name data, model and batch.
 
-Started the way a training run is started, it says what that run would get.
+Start it the way you start a training run, and it reports what that run would get.
 """
 
 from __future__ import annotations
@@ -40,61 +40,61 @@ from hpcai.ops import blas
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run with these arguments (default: the command line's); returns the exit code, 1 if something does not work."""
+    """Run with these arguments (default: the command line's). Return the exit code: 1 if a check fails."""
     try:
-        chosen, training = _parsed(arguments)
+        args, training = _parsed(arguments)
         comm = job.init()
     except HpcaiError as error:
         if launch().rank == 0:
             print(f"hpcai.doctor: error: {one_line(error)}", file=sys.stderr, flush=True)
         else:
-            time.sleep(1.0)  # let rank 0 speak: the launcher ends all ranks with the first that ends so
+            time.sleep(1.0)  # let rank 0 print first: the launcher kills all ranks when one exits with an error
         return error.exit_code
-    wrong = report(comm)
-    if chosen.tune:
-        wrong += tuning.tune(comm, chosen.largest or tuning.SIZES[-1])
-    if chosen.compress or chosen.strategy:
-        wrong += predict(comm, training, chosen)
-    return 1 if wrong else 0
+    failures = report(comm)
+    if args.tune:
+        failures += tuning.tune(comm, args.largest or tuning.SIZES[-1])
+    if args.compress or args.strategy:
+        failures += predict(comm, training, args)
+    return 1 if failures else 0
 
 
 def _parsed(arguments: Sequence[str] | None) -> tuple[argparse.Namespace, list[str]]:
-    """The doctor's own options, and those of hpcai.train that may follow --compress and --strategy."""
+    """Return the doctor's own options, and the options of hpcai.train that may follow --compress and --strategy."""
     parser, size = Parser("hpcai.doctor", __doc__), whole_number(tuning.SIZES[0], tuning.SIZES[-1])
     parser.add_argument("--tune", action="store_true", help="measure the all-reduce algorithms and keep the fitted constants")
     parser.add_argument("--largest", type=size, help=f"bytes of the longest array that --tune reduces ({tuning.SIZES[-1]})")
     parser.add_argument("--compress", action="store_true", help="predict a training step for each --compress of hpcai.train")
     parser.add_argument("--strategy", action="store_true", help="predict a training step for each --strategy of hpcai.train")
     with contextlib.redirect_stdout(sys.stdout if launch().rank == 0 else io.StringIO()):  # --help
-        chosen, training = parser.parse_known_args(arguments)
-    if training and not (chosen.compress or chosen.strategy):
+        args, training = parser.parse_known_args(arguments)
+    if training and not (args.compress or args.strategy):
         parser.error(
             f"unknown: {' '.join(training)}{parser.suggest_option(training[0])} (options of hpcai.train follow --compress or --strategy)"
         )
-    if chosen.largest and not chosen.tune:
+    if args.largest and not args.tune:
         parser.error("--largest bounds what --tune measures; give that too")
-    return chosen, training
+    return args, training
 
 
 def report(comm: Communicator) -> int:
-    """Print the findings on rank 0; returns the number of failed checks, equal on all ranks. Collective."""
+    """Print the findings on rank 0. Return the number of failed checks, equal on all ranks. Collective."""
     failed = 0
-    for name, text, fine in findings(comm):
-        failed += not fine
+    for name, text, ok in findings(comm):
+        failed += not ok
         if comm.rank == 0:
-            print(f"{name:<18} {text}{'' if fine else '   <- look here'}", flush=True)
+            print(f"{name:<18} {text}{'' if ok else '   <- look here'}", flush=True)
     return failed
 
 
 def findings(comm: Communicator) -> Iterator[tuple[str, str, bool]]:
-    """Yield (name, what was found, whether it is fine) for each check, alike on all ranks. Collective."""
+    """Yield (name, description, ok) for each check, equal on all ranks. Collective."""
     shape = comm.selection().shape
-    said = launch()
+    launcher = launch()
     packages = ", ".join(f"{name} {version(name)}" for name in ("numpy", "mpi4py", "numba"))
     yield "hpcai", f"{__version__}; Python {platform.python_version()}, {packages}", True
     yield "kernels", *kernels()
     yield "MPI", comm.transport.describe(), True
-    yield "launcher", f"{said.name or 'none'}, {comm.size} rank{'s' if comm.size > 1 else ''}", True
+    yield "launcher", f"{launcher.name or 'none'}, {comm.size} rank{'s' if comm.size > 1 else ''}", True
     per_node = f"{shape.per_node} on each" if shape.per_node else "of different sizes"
     yield "nodes", f"{shape.nodes}, {per_node}", True
     crowded = comm.split_by_node().size > host.node_cores()
@@ -110,30 +110,30 @@ def findings(comm: Communicator) -> Iterator[tuple[str, str, bool]]:
     yield from gpus.findings(comm)
     yield "all-reduce", plan(comm), True
     for algorithm in tuning.runnable(comm):
-        right = sums_are_right(comm, algorithm)
-        yield f"  {algorithm}", "sums are right" if right else "SUMS ARE WRONG", right
+        correct = sums_are_right(comm, algorithm)
+        yield f"  {algorithm}", "sums are right" if correct else "SUMS ARE WRONG", correct
     if comm.size > 1 and not comm.shares_memory:
-        beside = ring.connections(comm.transport, ring.CONNECTED_BYTES * comm.size)
-        yield "long arrays", "over connections beside MPI" if beside else "by MPI's messages", True
+        connections = ring.connections(comm.transport, ring.CONNECTED_BYTES * comm.size)
+        yield "long arrays", "over connections beside MPI" if connections else "by MPI's messages", True
 
 
 def kernels() -> tuple[str, bool]:
-    """Which kernels reduce, and whether they are native."""
+    """Describe the reduction kernels, and return whether they are native."""
     if not ops.is_native():
         return f"not built: numpy folds instead, slower ({ops.remedy()})", False
     return f"native, {ops.lanes()}", True
 
 
 def blas_kernel() -> tuple[str, bool]:
-    """Which BLAS kernel multiplies matrices, and whether it is the processor's own."""
-    chosen, pinned = blas.describe(), os.environ.get(blas.CORETYPE)
-    if not pinned or (own := blas.describe_unpinned()) == chosen:
-        return chosen, True
-    return f"{chosen}, as ${blas.CORETYPE} says; without it {own}, which is often much faster: unset {blas.CORETYPE}", False
+    """Describe the BLAS kernel that multiplies matrices, and return whether it is the processor's default."""
+    args, pinned = blas.describe(), os.environ.get(blas.CORETYPE)
+    if not pinned or (own := blas.describe_unpinned()) == args:
+        return args, True
+    return f"{args}, as ${blas.CORETYPE} says; without it {own}, which is often much faster: unset {blas.CORETYPE}", False
 
 
 def shared_memory(comm: Communicator) -> tuple[str, bool]:
-    """How the ranks of a node share memory, or why they do not, and whether that is fine. Collective."""
+    """Describe how the ranks of a node share memory, or why they do not, and return whether that is ok. Collective."""
     node = comm.split_by_node()
     states = comm.allgather_object(_shared_memory_here(node))
     return next((state for state in states if not state[1]), states[0])
@@ -164,7 +164,7 @@ def _shared_memory_here(node: Communicator) -> tuple[str, bool]:
 
 
 def plan(comm: Communicator) -> str:
-    """The algorithms that "auto" takes here, in words, with the sizes from which it takes them. Collective."""
+    """Describe the algorithms that "auto" chooses here, and the sizes at which it switches. Collective."""
     preferred = os.environ.get("HPCAI_ALGORITHM")
     if preferred:
         return f"{preferred}, as $HPCAI_ALGORITHM says"
@@ -181,7 +181,7 @@ def plan(comm: Communicator) -> str:
 
 
 def sums_are_right(comm: Communicator, algorithm: str) -> bool:
-    """Whether an algorithm gives the exact sums, on all ranks, of arrays in which elements and ranks differ. Collective."""
+    """Return whether an algorithm gives exact sums on all ranks, for arrays that vary by element and rank. Collective."""
     right = True
     for n in (1, 1000, 1 << 20):
         index = np.arange(n) % 1021
@@ -191,10 +191,8 @@ def sums_are_right(comm: Communicator, algorithm: str) -> bool:
     return all(comm.allgather_object(right))
 
 
-def predict(comm: Communicator, training: Sequence[str], chosen: argparse.Namespace) -> int:
-    """Print the predicted step time of each --compress or --strategy in the training run of these options; returns the number of
-    failures.
-    """
+def predict(comm: Communicator, training: Sequence[str], args: argparse.Namespace) -> int:
+    """Print the predicted step time of each --compress or --strategy for a training run. Return the number of failures."""
     from hpcai.train.options.parser import parse
     from hpcai.train.rehearsal import strategy_speed
     from hpcai.train.setup import auto_compress, data
@@ -203,7 +201,7 @@ def predict(comm: Communicator, training: Sequence[str], chosen: argparse.Namesp
         options = comm.on_root(lambda: parse(training))
         dataset = data.load(options, comm)
         tables = [
-            module.table for module, wanted in ((auto_compress, chosen.compress), (strategy_speed, chosen.strategy)) if wanted
+            module.table for module, enabled in ((auto_compress, args.compress), (strategy_speed, args.strategy)) if enabled
         ]
         text = "\n\n".join(table(options, dataset, comm) for table in tables)
     except (HpcaiError, OSError, MemoryError) as error:

@@ -1,4 +1,4 @@
-"""What GPUs can do between ranks. `hpcai.doctor` tries each way in a job of its own, since one that does not work may crash.
+"""Trials of GPU transfers between ranks. `hpcai.doctor` runs each trial as a separate job, since an unsupported path may crash.
 
 mpirun -n 2 python -m hpcai.doctor.gpus node    # ranks of a node address each other's GPUs
 mpirun -n 2 python -m hpcai.doctor.gpus mpi     # the MPI library takes addresses of GPUs
@@ -29,7 +29,7 @@ from hpcai.errors import HpcaiError, UsageError
 from hpcai.ops.gpu import device
 
 SIZES = (8, 1 << 12, 1 << 17, 1 << 24)
-"""Bytes of the arrays that a trial reduces: MPI libraries carry short and long messages in different ways."""
+"""Bytes of the arrays that a trial reduces. MPI libraries use different protocols for short and long messages."""
 
 TRIAL_S = 90
 """How long a trial may take; the first use of a GPU compiles kernels."""
@@ -38,7 +38,7 @@ WAYS = {
     "node": {"HPCAI_REACH": "", "HPCAI_NODE": "", "HPCAI_GPU_MPI": "0"},
     "mpi": {"HPCAI_REACH": "0", "HPCAI_NODE": "0", "HPCAI_GPU_MPI": "1"},
 }
-"""Trials, and the variables that leave their arrays no other way."""
+"""The environment variables of each trial, which force its arrays onto the path under test."""
 
 OF_LAUNCHERS = (
     "PMI",
@@ -52,16 +52,14 @@ OF_LAUNCHERS = (
     "HYDI_",
     "SLURM_",
 )
-"""How variables begin by which a launcher tells ranks who they are, and a scheduler where to start them: a trial has ranks of its
-own, on this node.
-"""
+"""Prefixes of launcher and scheduler variables. A trial starts its own ranks on this node, so it must not inherit them."""
 
 ALLOWED = {
     "OMPI_ALLOW_RUN_AS_ROOT": "1",
     "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
     "PRTE_MCA_rmaps_default_mapping_policy": ":oversubscribe",
 }
-"""What Open MPI wants to be told before it starts 2 ranks in a container, or on one core."""
+"""Open MPI needs these variables to start 2 ranks in a container, or on one core."""
 
 DEVICE_FILES = Path("/dev")
 """The folder with a device file for each GPU: nvidia0, nvidia1 and so on."""
@@ -70,11 +68,11 @@ Finding = tuple[str, str, bool]
 
 
 def findings(comm: Communicator) -> Iterator[Finding]:
-    """Yield (name, what was found, whether it is fine), alike on all ranks; without a GPU one finding. Collective."""
-    here, xp = _here(comm.split_by_node().rank)
-    there = comm.allgather_object((here, xp is not None))
-    absent = [words for words, found in there if not found]
-    yield "GPU", (absent or [here])[0] if len(absent) in (0, comm.size) else f"not on all ranks: {absent[0]}", True
+    """Yield (name, description, ok), equal on all ranks; without a GPU only one finding. Collective."""
+    description, xp = _here(comm.split_by_node().rank)
+    gathered = comm.allgather_object((description, xp is not None))
+    absent = [reason for reason, has_gpu in gathered if not has_gpu]
+    yield "GPU", (absent or [description])[0] if len(absent) in (0, comm.size) else f"not on all ranks: {absent[0]}", True
     if absent:
         return
     if problems := [problem for problem in comm.allgather_object(device.bf16_problem()) if problem]:
@@ -102,7 +100,7 @@ def _accessible_gpus() -> tuple[str, ...]:
 
 
 def _here(local_rank: int) -> tuple[str, Any]:
-    """This rank's GPU in words, and its library; or why there is none, and None."""
+    """Return a description of this rank's GPU and its array library; or the reason why there is no GPU, and None."""
     try:
         xp = device.gpu(local_rank)
     except UsageError as error:
@@ -111,49 +109,49 @@ def _here(local_rank: int) -> tuple[str, Any]:
     return f"{device.describe(xp)}; driver for CUDA {driver // 1000}.{driver % 1000 // 10}, cupy {xp.__version__}", xp
 
 
-def _node(found: Mapping[str, Any]) -> tuple[str, bool]:
-    if found.get("directly"):
-        return f"a node's ranks address each other's GPUs (16 MiB reduced on 2 ranks in {1e3 * found['seconds']:.2f} ms)", True
-    return f"arrays go through pinned memory of the hosts: {found['why']}", True
+def _node(outcome: Mapping[str, Any]) -> tuple[str, bool]:
+    if outcome.get("directly"):
+        return f"a node's ranks address each other's GPUs (16 MiB reduced on 2 ranks in {1e3 * outcome['seconds']:.2f} ms)", True
+    return f"arrays go through pinned memory of the hosts: {outcome['why']}", True
 
 
-def _mpi(found: Mapping[str, Any], library: str) -> tuple[str, bool]:
-    works = bool(found.get("directly"))
+def _mpi(outcome: Mapping[str, Any], library: str) -> tuple[str, bool]:
+    works = bool(outcome.get("directly"))
     try:
         mpi_aware.keep(library, works)
-        kept = "between nodes HPCAI_GPU_MPI=auto now goes by this"
+        cached = "between nodes HPCAI_GPU_MPI=auto now goes by this"
     except OSError as error:
-        kept = f"which could not be kept ({error}); set HPCAI_CACHE to a folder"
-    said = "takes addresses of GPUs" if works else f"does not take addresses of GPUs ({found['why']}): pinned memory instead"
-    return f"{library} {said}; {kept}", True
+        cached = f"which could not be kept ({error}); set HPCAI_CACHE to a folder"
+    verdict = "takes addresses of GPUs" if works else f"does not take addresses of GPUs ({outcome['why']}): pinned memory instead"
+    return f"{library} {verdict}; {cached}", True
 
 
-def trial(way: str) -> dict[str, Any]:
-    """Run a trial on 2 ranks of this node, in a job of its own. Returns what it found; `why` says why it found nothing."""
-    beside = Path(sys.executable).with_name("mpirun")
-    launcher = str(beside) if beside.exists() else shutil.which("mpirun")
+def trial(path: str) -> dict[str, Any]:
+    """Run a trial as a separate job on 2 ranks of this node, and return its outcome. The key `why` explains a failure."""
+    sibling = Path(sys.executable).with_name("mpirun")
+    launcher = str(sibling) if sibling.exists() else shutil.which("mpirun")
     if launcher is None:
         return {"why": "not tried, as there is no mpirun"}
     environment = {name: value for name, value in os.environ.items() if not name.startswith(OF_LAUNCHERS)}
-    environment |= ALLOWED | WAYS[way]
-    command = [launcher, "-n", "2", sys.executable, "-m", "hpcai.doctor.gpus", way]
+    environment |= ALLOWED | WAYS[path]
+    command = [launcher, "-n", "2", sys.executable, "-m", "hpcai.doctor.gpus", path]
     try:
-        done = subprocess.run(
+        process = subprocess.run(
             command, env=environment, capture_output=True, text=True, errors="replace", timeout=TRIAL_S + 20, check=False
         )
     except subprocess.TimeoutExpired:
         return {"why": f"a trial did not end within {TRIAL_S} s"}
-    for line in done.stdout.splitlines():
+    for line in process.stdout.splitlines():
         if line.startswith('{"'):
-            found: dict[str, Any] = json.loads(line)
-            return found
-    said = [line for line in done.stderr.splitlines() if line.strip()] or ["without a word"]
-    return {"why": f"a trial ended with exit code {done.returncode}: {one_line(RuntimeError(said[-1]))}"}
+            outcome: dict[str, Any] = json.loads(line)
+            return outcome
+    errors = [line for line in process.stderr.splitlines() if line.strip()] or ["without a word"]
+    return {"why": f"a trial ended with exit code {process.returncode}: {one_line(RuntimeError(errors[-1]))}"}
 
 
-def main(way: str) -> int:
-    """The trial itself, on each of its ranks: rank 0 prints what was found."""
-    signal.alarm(TRIAL_S)  # ends it also where a library hangs
+def main(path: str) -> int:
+    """Run the trial on this rank. Rank 0 prints the outcome as JSON."""
+    signal.alarm(TRIAL_S)  # ends the process even if a library hangs
     comm = job.init()
     xp = device.gpu(comm.rank)
     seconds = 0.0
@@ -167,11 +165,11 @@ def main(way: str) -> int:
         comm.allreduce(x)
         device.synchronize(x)
         seconds = time.perf_counter() - begin
-    ways = device_of(comm, xp)
-    directly = ways.peers is not None if way == "node" else ways.mpi_takes_gpus
-    found = {"directly": directly, "why": ways.why, "seconds": seconds}
+    transfers = device_of(comm, xp)
+    directly = transfers.peers is not None if path == "node" else transfers.mpi_takes_gpus
+    outcome = {"directly": directly, "why": transfers.why, "seconds": seconds}
     if comm.rank == 0:
-        print(json.dumps(found), flush=True)
+        print(json.dumps(outcome), flush=True)
     return 0
 
 

@@ -1,4 +1,4 @@
-"""`python -m hpcai.doctor --tune`: measure the ways of collectives on this machine, and keep what was found."""
+"""`python -m hpcai.doctor --tune`: times the algorithms of collectives on this machine, and caches the result."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ TURN_S, LONGEST_S = 0.4, 1.0
 """Time for one algorithm at one size, and the time of a call after which no larger sizes are tried."""
 
 STAGED_SIZES, STAGED_TURNS = tuple(1 << k for k in range(14, 26)), 15
-"""Bytes of ordinary arrays that collectives are timed on in both ways on a node: 16 KiB to 32 MiB; and turns of each way."""
+"""Bytes of the ordinary arrays on which both paths within a node are timed (16 KiB to 32 MiB), and the turns of each path."""
 
 
 def tune(comm: Communicator, largest: int) -> int:
     """Measure the algorithms, fit the constants of the cost model, print them and write them to the cache. Collective.
 
-    Returns the number of failures: 1 if the cache cannot be written, else 0, also where there is nothing to tune.
+    Returns the number of failures: 1 if the cache cannot be written, else 0, also if there is nothing to tune.
     """
     if comm.size > 1 and comm.reaches:
         return tune_node(comm, largest)
@@ -46,34 +46,34 @@ def tune(comm: Communicator, largest: int) -> int:
 
 
 def tune_node(comm: Communicator, largest: int) -> int:
-    """Measure both ways of ordinary arrays on a node, show them, and keep the limits between them. Returns the failures."""
+    """Time both paths for ordinary arrays on a node, print them, and cache the crossover sizes. Return the number of failures."""
     sizes = [size for size in STAGED_SIZES if size <= max(largest, STAGED_SIZES[0])]
     times = {kind: [staging_times(comm, kind, nbytes) for nbytes in sizes] for kind in staging.Limits._fields}
-    found = staging.Limits(*[staging.best_limit(sizes, *zip(*pairs, strict=True)) for pairs in times.values()])
+    limits = staging.Limits(*[staging.best_limit(sizes, *zip(*pairs, strict=True)) for pairs in times.values()])
     if comm.rank == 0:
         print("\nmicroseconds through segments / by cross-memory attach\n")
         print(f"| bytes | {' | '.join(times)} |\n|{'---|' * (len(times) + 1)}")
         for i, nbytes in enumerate(sizes):
             cells = [f"{1e6 * staged:,.1f} / {1e6 * reached:,.1f}" for staged, reached in (pairs[i] for pairs in times.values())]
             print(f"| {size_in_words(nbytes)} | {' | '.join(cells)} |")
-        print(f"\nthrough segments up to: {in_words(found)}")
-    return keep(comm, lambda: staging.save(found, comm.size), staging.key(comm.size))
+        print(f"\nthrough segments up to: {in_words(limits)}")
+    return keep(comm, lambda: staging.save(limits, comm.size), staging.key(comm.size))
 
 
 def staging_times(comm: Communicator, kind: str, nbytes: int) -> tuple[float, float]:
-    """Seconds of a collective on an ordinary array, written before each call, through segments and by cross-memory attach.
+    """Return the seconds of a collective on an ordinary array, through segments and by cross-memory attach. Collective.
 
-    They take turns; medians of the slower rank's. Collective.
+    The two paths take turns, and the array is written before each call. Each time is the median of the slowest rank's times.
     """
     x = np.zeros((comm.size, max(1, nbytes // 4 // comm.size)), np.float32)
     source, call = np.zeros_like(x), getattr(comm, kind)
     times: tuple[list[float], list[float]] = ([], [])
     for _ in range(STAGED_TURNS):
-        for limit, found in zip((1 << 40, 0), times, strict=True):
+        for limit, samples in zip((1 << 40, 0), times, strict=True):
             with comm.staged_up_to(limit):
                 for _ in range(max(2, min(10, (1 << 21) // nbytes))):
                     x[:] = source
-                    found.append(_seconds(comm, lambda: call(x), 1))
+                    samples.append(_seconds(comm, lambda: call(x), 1))
     return statistics.median(times[0]), statistics.median(times[1])
 
 
@@ -82,8 +82,8 @@ def in_words(limits: staging.Limits) -> str:
     return ", ".join(f"{kind} {size_in_words(nbytes)}" for kind, nbytes in limits._asdict().items())
 
 
-def keep(comm: Communicator, save: Callable[[], str], what: str) -> int:
-    """Have rank 0 write what was tuned, and say where. Returns the failures. Collective."""
+def keep(comm: Communicator, save: Callable[[], str], key: str) -> int:
+    """Write the tuning result on rank 0, and print its path. Return the number of failures. Collective."""
     try:
         path = comm.on_root(save)
     except OSError as error:
@@ -91,25 +91,25 @@ def keep(comm: Communicator, save: Callable[[], str], what: str) -> int:
             print(f"hpcai.doctor: error: what was tuned could not be kept: {error}; set HPCAI_CACHE to a folder", file=sys.stderr)
         return 1
     if comm.rank == 0:
-        print(f"\nkept in {path} for {what}")
+        print(f"\nkept in {path} for {key}")
     return 0
 
 
 def runnable(comm: Communicator) -> list[str]:
-    """Names of the algorithms that can run among these ranks; empty for one rank."""
+    """Return the names of the algorithms that can run among these ranks; empty for one rank."""
     if comm.size == 1:
         return []
     names = ["node"] if comm.shares_memory else []
-    two = comm.selection().shape.nodes > 1 and comm.selection().shape.per_node > 1
+    two_levels = comm.selection().shape.nodes > 1 and comm.selection().shape.per_node > 1
     library = hasattr(comm.transport, "library_allreduce")
-    return [*names, "ring", "halving_doubling", *(["hierarchical"] if two else []), *(["mpi"] if library else [])]
+    return [*names, "ring", "halving_doubling", *(["hierarchical"] if two_levels else []), *(["mpi"] if library else [])]
 
 
 def measure(comm: Communicator, names: list[str], largest: int) -> Iterator[tuple[int, str, float]]:
     """Yield (bytes, algorithm, seconds a call). Collective.
 
-    The algorithms take turns at each size. The seconds are the median over all rounds of the slowest rank's time. Before a long
-    array ranks connect with their neighbours, so each algorithm has one first.
+    The algorithms take turns at each size. The seconds are the median over all rounds of the slowest rank's time. Ranks connect
+    to their neighbours at the first long array, so each algorithm reduces a long array first.
     """
     for name in names:
         comm.allreduce(np.zeros(ring.CONNECTED_BYTES * comm.size // 4, np.float32), algorithm=name)

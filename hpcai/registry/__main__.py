@@ -25,14 +25,14 @@ from hpcai.registry.verifying import verified
 PROGRAM = "hpcai.registry"
 
 
-def _verify(comm: Communicator, chosen: argparse.Namespace) -> str:
-    version, opened = verified(Registry(chosen.folder), chosen.version, chosen.public_key, comm)
-    return f"{version} is what was {'signed' if chosen.public_key else 'registered'}: {opened.path}"
+def _verify(comm: Communicator, args: argparse.Namespace) -> str:
+    version, opened = verified(Registry(args.folder), args.version, args.public_key, comm)
+    return f"{version} is what was {'signed' if args.public_key else 'registered'}: {opened.path}"
 
 
-def _reproduce(comm: Communicator, chosen: argparse.Namespace) -> str:
-    found = reproduce(Registry(chosen.folder), chosen.version, comm, chosen.run_dir, chosen.others)
-    return comm.on_root(lambda: require_same(found))
+def _reproduce(comm: Communicator, args: argparse.Namespace) -> str:
+    reproduced = reproduce(Registry(args.folder), args.version, comm, args.run_dir, args.others)
+    return comm.on_root(lambda: require_same(reproduced))
 
 
 TOGETHER = {
@@ -41,7 +41,7 @@ TOGETHER = {
         "compare all bytes of a version with what was registered; ranks share the work",
         {
             "version": {"help": WHICH},
-            "--public-key": {"default": "", "metavar": "FILE", "help": "the key that has to have signed it"},
+            "--public-key": {"default": "", "metavar": "FILE", "help": "require a signature by this public key"},
         },
     ),
     "reproduce": Command(
@@ -49,22 +49,22 @@ TOGETHER = {
         "train a version again from its card, and compare the parameters",
         {
             "version": {"help": WHICH},
-            "others": {"nargs": "*", "metavar": "NAME=VALUE", "help": "options that are to differ from the card's"},
+            "others": {"nargs": "*", "metavar": "NAME=VALUE", "help": "options that override the card's"},
             "--run-dir": {"default": "", "help": "the folder of the new run (runs/NAME-NUMBER-again)"},
         },
     ),
 }
-"""The commands that all ranks do together."""
+"""The commands that all ranks run together."""
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command with these arguments (default: those of the command line); return the exit code."""
-    given = sys.argv[1:] if arguments is None else arguments
+    argv = sys.argv[1:] if arguments is None else arguments
     try:
-        chosen = parser(ALONE | TOGETHER, __doc__).parse_args(given)
-        if chosen.command in ALONE:
+        args = parser(ALONE | TOGETHER, __doc__).parse_args(argv)
+        if args.command in ALONE:
             if launch().rank == 0:
-                print(ALONE[chosen.command].run(Registry(chosen.folder), chosen))
+                print(ALONE[args.command].run(Registry(args.folder), args))
             return 0
         comm = job.init()
     except (HpcaiError, OSError, MemoryError) as error:
@@ -72,12 +72,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
             print(f"{PROGRAM}: error: {one_line(error)}", file=sys.stderr, flush=True)
         return getattr(error, "exit_code", 1)
 
-    def together() -> None:
-        said = TOGETHER[chosen.command].run(comm, chosen)
+    def run_collective() -> None:
+        message = TOGETHER[args.command].run(comm, args)
         if comm.rank == 0:
-            print(said)
+            print(message)
 
-    return run_command(PROGRAM, together)
+    return run_command(PROGRAM, run_collective)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Model cards: what a version is and how it came about, as JSON by card.schema.json, and as Markdown for people."""
+"""Model cards, which describe a version and its training: as JSON that follows card.schema.json, and as Markdown for people."""
 
 from __future__ import annotations
 
@@ -16,29 +16,29 @@ from hpcai.registry.state import Version
 FILE = "card.json"
 
 _MARKDOWN = re.compile(r"[\\`*|~]|(?<![^\W_])_|_(?![^\W_])|\](?=\()")
-"""What has a meaning in a cell of Markdown: underscores not between letters, brackets before an address, the others anywhere."""
+"""Characters to escape in a Markdown cell: underscores not between letters, a bracket before a URL, and the rest anywhere."""
 
 
-def card(name: str, manifest: dict[str, Any], figures: dict[str, Any]) -> bytes:
-    """Return the card of a checkpoint, by its manifest and the figures of its evaluation, as the bytes of card.json."""
+def card(name: str, manifest: dict[str, Any], metrics: dict[str, Any]) -> bytes:
+    """Return the bytes of card.json for a checkpoint's manifest and evaluation metrics."""
     meta = manifest["meta"]
-    identity, told = dict(meta["identity"]), meta.get("provenance") or {}
-    shapes = [one[1] for one in (*identity.pop("parameters"), *(meta.get("levels") or []))]
+    identity, provenance = dict(meta["identity"]), meta.get("provenance") or {}
+    shapes = [parameter[1] for parameter in (*identity.pop("parameters"), *(meta.get("levels") or []))]
     return json.dumps(
         {
             "format": history.FORMAT,
             "name": name,
             "model": {"parameters": sum(math.prod(shape) for shape in shapes), "identity": identity},
             "step": manifest["step"],
-            "figures": figures,
+            "figures": metrics,
             "data": meta.get("data"),
             "ranks": meta["ranks"],
             "mesh": meta["mesh"],
-            "options": told.get("options"),
-            "versions": told.get("versions"),
-            "code": told.get("code"),
-            "machine": told.get("machine"),
-            "by": told.get("by"),
+            "options": provenance.get("options"),
+            "versions": provenance.get("versions"),
+            "code": provenance.get("code"),
+            "machine": provenance.get("machine"),
+            "by": provenance.get("by"),
             "parents": meta.get("parents") or [],
         },
         indent=1,
@@ -47,16 +47,16 @@ def card(name: str, manifest: dict[str, Any], figures: dict[str, Any]) -> bytes:
 
 def schema() -> dict[str, Any]:
     """Return the published JSON Schema of cards."""
-    found: dict[str, Any] = json.loads(Path(__file__).with_name("card.schema.json").read_bytes())
-    return found
+    card_schema: dict[str, Any] = json.loads(Path(__file__).with_name("card.schema.json").read_bytes())
+    return card_schema
 
 
 def markdown(version: Version, card: dict[str, Any]) -> str:
-    """Return the card as a page."""
+    """Return the card as a Markdown page."""
     options, code = card["options"] or {}, card["code"] or {}
     changed = " with changes" if code.get("changes") else ""
     versions = card["versions"] or {}
-    parts = {
+    sections = {
         "": {
             "stage": "removed" if version.removed else version.stage,
             "registered": f"{version.time} by {version.by}",
@@ -72,13 +72,13 @@ def markdown(version: Version, card: dict[str, Any]) -> str:
             "by": card["by"] or "unknown",
             "machine": (card["machine"] or {}).get("host", "unknown"),
             "code": f"{code['commit']}{changed}" if code else "unknown",
-            "versions": ", ".join(f"{name} {found}" for name, found in versions.items() if name != "kernels") or "unknown",
+            "versions": ", ".join(f"{name} {number}" for name, number in versions.items() if name != "kernels") or "unknown",
         },
         "Data": {name: _json_text(value) for name, value in (card["data"] or {}).items()},
-        "Made from": {one["relation"]: f"{one['path']} ({one['digest']})" for one in card["parents"]},
+        "Made from": {parent["relation"]: f"{parent['path']} ({parent['digest']})" for parent in card["parents"]},
         "Options": {name: _json_text(value) for name, value in options.items() if value not in (None, "", [], False)},
     }
-    return "\n".join([f"# {version}", *(_table(title, rows) for title, rows in parts.items() if rows)])
+    return "\n".join([f"# {version}", *(_table(title, rows) for title, rows in sections.items() if rows)])
 
 
 def _table(title: str, rows: dict[str, str]) -> str:
@@ -87,7 +87,7 @@ def _table(title: str, rows: dict[str, str]) -> str:
 
 
 def _cell(text: str) -> str:
-    """Return a text that a page shows as it is, whatever Markdown and HTML it has.
+    """Escape Markdown and HTML, so that a table cell shows the text literally.
 
     >>> print(_cell("a_b|c <b>*x*</b> [64, 32] [link](a) _y_"))
     a_b\\|c &lt;b&gt;\\*x\\*&lt;/b&gt; [64, 32] [link\\](a) \\_y\\_

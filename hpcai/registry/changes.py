@@ -1,9 +1,9 @@
-"""Changes of a registry. Each decides by the whole history before it, and writes one entry.
+"""Operations that change a registry. Each operation checks the whole history and then appends one entry.
 
-A version's folder has a name that is never used again. It is complete and durable before the entry that registers it is written;
-until then nobody looks at it. What a killed writer has left is found by `collect`: folders of which the history does not know.
-Such a folder may also belong to a writer at work. So `collect` first writes an entry that gives those folders up, and deletes
-afterwards. The writer, whose own entry would come later, reads that first and begins anew.
+A version's folder has a name that is never reused. The folder is complete and durable before its `register` entry is written, and
+no reader opens it earlier. A killed writer leaves a folder that the history does not list, and `collect` deletes such folders.
+But an unlisted folder may also belong to a running writer. So `collect` first appends an entry that gives the folder up, and only
+then deletes it. The running writer reads that entry before it appends its own, and starts again.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ from hpcai.registry.state import GATES, STAGES, RegisteredModel, State, Version
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,79}")
 
 IN_USE_S = 86400.0
-"""For so many seconds after its last change `collect` takes a folder for one that is being written."""
+"""`collect` assumes that a folder is still being written for this many seconds after its last change."""
 
 HOW = {
     "evaluation": "train it further, which evaluates it, or give a report: attest NAME/VERSION evaluation REPORT",
     "signature": "register it with --key",
     "export": "compare an export with it, and give the report: attest NAME/VERSION export REPORT",
 }
-"""How a version passes each gate."""
+"""Advice on how to pass each gate."""
 
 
 def register(registry: Registry, name: str, checkpoint: str, key: str = "", number: int | None = None) -> Version:
@@ -43,10 +43,10 @@ def register(registry: Registry, name: str, checkpoint: str, key: str = "", numb
     Args:   name: letters, digits, dots, dashes and underscores.
             checkpoint: a run's folder, a folder of checkpoints, or one checkpoint; or a URL of these.
             key: a file with the private key that signs the version; "": it is not signed.
-            number: the version's number, which has to be the next one; None: whatever is next.
+            number: the version's number, which must be the next free number; None: the next free number.
     Returns: the version, a candidate.
-    Raises: UsageError, CheckpointError, OSError; then the registry is as it was.
-    Cost:   reads and writes the checkpoint once. Files that the registry has already take no room again.
+    Raises: UsageError, CheckpointError, OSError; the registry is then unchanged.
+    Cost:   reads and writes the checkpoint once. Files that the registry already has are hard-linked and take no more space.
     """
     if not NAME.fullmatch(name):
         raise UsageError(f"a model's name has letters, digits, dots, dashes and underscores, 80 at most; got {name[:99]!r}")
@@ -54,58 +54,58 @@ def register(registry: Registry, name: str, checkpoint: str, key: str = "", numb
     if key:
         keys.require_private(key)
     registry.begin()
-    while (made := _registered(registry, name, checkpoint, key, number)) is None:
+    while (version := _registered(registry, name, checkpoint, key, number)) is None:
         pass
-    return made
+    return version
 
 
 def _registered(registry: Registry, name: str, checkpoint: str, key: str, number: int | None) -> Version | None:
     """Register a version. Return None if `collect` gave its folder up meanwhile."""
-    mine, said = history.unique(), dict[str, Any]()
-    path = registry.writable() / VERSIONS / mine
+    folder, fields = history.unique(), dict[str, Any]()
+    path = registry.writable() / VERSIONS / folder
 
     def decide(state: State) -> dict[str, Any]:
-        if mine in state.given_up:
+        if folder in state.given_up:
             raise UsageError("the folder of the new version was given up")
-        return {"action": "register", "name": name, "version": _next(state, name, number), "folder": mine} | said
+        return {"action": "register", "name": name, "version": _next(state, name, number), "folder": folder} | fields
 
     try:
-        said.update(copying.copy(name, checkpoint, path, _known(registry), key))
+        fields.update(copying.copy(name, checkpoint, path, _known(registry), key))
         registry.commit(decide)
     except (HpcaiError, OSError):
-        if _of(registry, mine) is None:
+        if _of(registry, folder) is None:
             shutil.rmtree(path, ignore_errors=True)
-            if mine not in registry.state.given_up:
+            if folder not in registry.state.given_up:
                 raise
-    return _of(registry, mine)
+    return _of(registry, folder)
 
 
 def _known(registry: Registry) -> dict[str, Path]:
-    """Return the files that the registry has, by their SHA-256."""
+    """Return the paths of the registry's files by their SHA-256."""
     return {
-        digest: registry.writable() / VERSIONS / one.folder / copying.MODEL / file
-        for one in registry.state.live()
-        for file, (_, digest) in one.files.items()
+        digest: registry.writable() / VERSIONS / version.folder / copying.MODEL / file
+        for version in registry.state.live()
+        for file, (_, digest) in version.files.items()
     }
 
 
 def _of(registry: Registry, folder: str) -> Version | None:
-    return next((one for one in registry.state.live() if one.folder == folder), None)
+    return next((version for version in registry.state.live() if version.folder == folder), None)
 
 
-def _next(state: State, name: str, wanted: int | None) -> int:
-    """Return the number of a name's next version. Raises: UsageError if another one is wanted."""
+def _next(state: State, name: str, requested: int | None) -> int:
+    """Return the number of a model's next version. Raises: UsageError if `requested` is a different number."""
     number = len(state.models[name].versions) + 1 if name in state.models else 1
-    if wanted not in (None, number):
-        there = "exists already" if wanted is not None and 0 < wanted < number else "would leave a gap"
-        raise UsageError(f"{name}/{wanted} {there}: the next version is {name}/{number}")
+    if requested not in (None, number):
+        problem = "exists already" if requested is not None and 0 < requested < number else "would leave a gap"
+        raise UsageError(f"{name}/{requested} {problem}: the next version is {name}/{number}")
     return number
 
 
 def promote(registry: Registry, wanted: str, stage: str) -> Version:
-    """Put a version into a stage. In staging and production it replaces the version there, which is archived.
+    """Move a version to a stage. In staging and production the version that held the stage is archived.
 
-    Args:   wanted: NAME/NUMBER, NAME@STAGE or NAME, its newest.
+    Args:   wanted: NAME/NUMBER, NAME@STAGE, or NAME for the newest version.
     Returns: the version.
     Raises: UsageError if there is no such version, or it has not passed the gates that the stage requires.
     """
@@ -123,10 +123,10 @@ def promote(registry: Registry, wanted: str, stage: str) -> Version:
 
 
 def rollback(registry: Registry, name: str) -> Version:
-    """Return to the version of a model that was in production before the present one, which is archived.
+    """Put the previous production version of a model back into production, and archive the present version.
 
     Returns: the version that is in production now.
-    Raises: UsageError if there is none.
+    Raises: UsageError if there is no previous version.
     """
 
     def decide(state: State) -> dict[str, Any]:
@@ -138,9 +138,9 @@ def rollback(registry: Registry, name: str) -> Version:
 
 
 def attest(registry: Registry, wanted: str, gate: str, report: str) -> Version:
-    """Note that a version has passed a gate.
+    """Record that a version has passed a gate.
 
-    Args:   wanted: as for `promote`. gate: evaluation or export. report: a file that shows it; the history keeps its SHA-256.
+    Args:   wanted: as for `promote`. gate: evaluation or export. report: a file as evidence; the history keeps its SHA-256.
     Returns: the version.
     Raises: UsageError, OSError.
     """
@@ -150,19 +150,19 @@ def attest(registry: Registry, wanted: str, gate: str, report: str) -> Version:
     if Path(report).exists() and not Path(report).is_file():
         raise UsageError(f"the report {report} is no file")
     try:
-        shows = {"report": str(Path(report).absolute()), "sha256": pieces.digest(Path(report).read_bytes())}
+        evidence = {"report": str(Path(report).absolute()), "sha256": pieces.digest(Path(report).read_bytes())}
     except OSError as error:
         raise UsageError(f"the report {report} cannot be read: {error.strerror or error}") from None
 
     def decide(state: State) -> dict[str, Any]:
         version = present(state.find(wanted))
-        return {"action": "pass", "name": version.name, "version": version.number, "gate": gate} | shows
+        return {"action": "pass", "name": version.name, "version": version.number, "gate": gate} | evidence
 
     return _changed(registry, decide)
 
 
 def require(registry: Registry, stage: str, gates: Sequence[str]) -> None:
-    """Have versions pass these gates, and no others, before they come to a stage. Versions that are there stay there.
+    """Set the gates that a version must pass to enter a stage. Versions that are already in the stage stay.
 
     Raises: UsageError.
     """
@@ -174,31 +174,31 @@ def require(registry: Registry, stage: str, gates: Sequence[str]) -> None:
 
 
 def collect(registry: Registry, keep: int | None = None, in_use_s: float = IN_USE_S) -> list[str]:
-    """Delete what killed writers have left, and old versions if asked to.
+    """Delete the leftovers of killed writers and, with `keep`, old versions.
 
-    Args:   keep: of each model, delete archived versions but the newest `keep`, and the one to which a rollback returns. None:
-                delete no version.
-            in_use_s: for so many seconds after its last change a folder counts as one that is being written.
+    Args:   keep: delete each model's archived versions except the newest `keep` and the target of a rollback. None: delete no
+                version.
+            in_use_s: a folder counts as still being written for this many seconds after its last change.
     Returns: the names of the versions that were deleted.
     Raises: UsageError, OSError.
     """
-    folder, gone = registry.writable(), list[Version]()
+    folder, deleted = registry.writable(), list[Version]()
 
     def decide(state: State) -> dict[str, Any]:
-        gone[:] = [] if keep is None else [one for model in state.models.values() for one in _old(model, keep)]
-        known = {one.folder for one in state.live()} | state.given_up
-        folders = [*_left(folder / VERSIONS, known, in_use_s), *(one.folder for one in gone)]
+        deleted[:] = [] if keep is None else [version for model in state.models.values() for version in _old(model, keep)]
+        known = {version.folder for version in state.live()} | state.given_up
+        folders = [*_left(folder / VERSIONS, known, in_use_s), *(version.folder for version in deleted)]
         if not folders:
             raise _Nothing
-        return {"action": "collect", "folders": folders, "versions": [[one.name, one.number] for one in gone]}
+        return {"action": "collect", "folders": folders, "versions": [[version.name, version.number] for version in deleted]}
 
     with contextlib.suppress(_Nothing):
         registry.commit(decide)
-    for one in registry.state.given_up.intersection(path.name for path in (folder / VERSIONS).glob("*")):
-        shutil.rmtree(folder / VERSIONS / one, ignore_errors=True)
-    for one in _left(folder / history.WRITING, set(), IN_USE_S):
-        (folder / history.WRITING / one).unlink(missing_ok=True)
-    return [str(one) for one in gone]
+    for name in registry.state.given_up.intersection(path.name for path in (folder / VERSIONS).glob("*")):
+        shutil.rmtree(folder / VERSIONS / name, ignore_errors=True)
+    for name in _left(folder / history.WRITING, set(), IN_USE_S):
+        (folder / history.WRITING / name).unlink(missing_ok=True)
+    return [str(version) for version in deleted]
 
 
 class _Nothing(Exception):
@@ -206,23 +206,23 @@ class _Nothing(Exception):
 
 
 def _old(model: RegisteredModel, keep: int) -> list[Version]:
-    archived = [one for one in model.versions if one.stage == "archived" and not one.removed]
-    return [one for one in archived[: max(0, len(archived) - keep)] if one is not model.fallback]
+    archived = [version for version in model.versions if version.stage == "archived" and not version.removed]
+    return [version for version in archived[: max(0, len(archived) - keep)] if version is not model.fallback]
 
 
 def _left(folder: Path, known: Iterable[str], in_use_s: float) -> list[str]:
-    """Return the names in a folder that writers have made, are not known, and were not changed for so long."""
+    """Return the names in a folder that writers created, that are not in `known`, and that are unchanged for `in_use_s`."""
     now, names = time.time(), {path.name for path in folder.glob("*") if history.UNIQUE.fullmatch(path.name)}
     return [name for name in sorted(names.difference(known)) if now - _changed_at(folder / name) >= in_use_s]
 
 
 def _changed_at(path: Path) -> float:
     within = (f"{folder}/{name}" for folder, folders, files in os.walk(path) for name in (*folders, *files))
-    found = 0.0
-    for one in (str(path), *within):
+    latest = 0.0
+    for entry in (str(path), *within):
         with contextlib.suppress(FileNotFoundError):  # it was just removed
-            found = max(found, os.stat(one).st_mtime)
-    return found
+            latest = max(latest, os.stat(entry).st_mtime)
+    return latest
 
 
 def _changed(registry: Registry, decide: Any) -> Version:
@@ -231,7 +231,7 @@ def _changed(registry: Registry, decide: Any) -> Version:
 
 
 def present(version: Version) -> Version:
-    """Return a version that has files. Raises: UsageError if they were removed."""
+    """Return the version. Raises: UsageError if its files were removed."""
     if version.removed:
         raise UsageError(f"{version} was removed; register its checkpoint again")
     return version
@@ -239,4 +239,4 @@ def present(version: Version) -> Version:
 
 def _require_one_of(kind: str, word: str, words: Sequence[str]) -> None:
     if word not in words:
-        raise UsageError(f"there is no {kind} {word[:99]!r}{did_you_mean(word, words)}; wanted is one of {', '.join(words)}")
+        raise UsageError(f"there is no {kind} {word[:99]!r}{did_you_mean(word, words)}; expected one of {', '.join(words)}")

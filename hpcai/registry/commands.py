@@ -1,4 +1,4 @@
-"""The commands of `python -m hpcai.registry`: their options, and what they print."""
+"""The commands of `python -m hpcai.registry`, with their options and output."""
 
 from __future__ import annotations
 
@@ -16,12 +16,14 @@ from hpcai.registry.state import GATES, STAGES, Version
 
 MANY = 1_000_000
 
-WHICH = "NAME/NUMBER, NAME@STAGE or NAME, its newest version"
+WHICH = "NAME/NUMBER, NAME@STAGE, or NAME for the newest version"
 
 
 class Command(NamedTuple):
-    """run(where, options) returns what is printed; where is the registry, or for commands of all ranks the communicator. options:
-    names with argparse's settings.
+    """A subcommand.
+
+    run(target, args) returns the text to print; target is the registry, or the communicator for a collective command. options:
+    argparse's settings by option name.
     """
 
     run: Callable[[Any, argparse.Namespace], str]
@@ -31,26 +33,26 @@ class Command(NamedTuple):
 
 def parser(commands: dict[str, Command], description: str | None) -> Parser:
     """Return the parser of the command line."""
-    made = _Whole("hpcai.registry", description)
-    made.add_argument("--folder", help="the registry's folder, which every command wants; a URL can be read")
-    kinds = made.add_subparsers(dest="command", required=True, metavar="COMMAND", parser_class=_One)
+    main_parser = _Whole("hpcai.registry", description)
+    main_parser.add_argument("--folder", help="the registry's folder (required); a URL is read-only")
+    subparsers = main_parser.add_subparsers(dest="command", required=True, metavar="COMMAND", parser_class=_One)
     for name, command in commands.items():
-        one = kinds.add_parser(name, help=command.help, description=command.help)
-        one.add_argument("--folder", default=argparse.SUPPRESS, help=argparse.SUPPRESS)
+        subparser = subparsers.add_parser(name, help=command.help, description=command.help)
+        subparser.add_argument("--folder", default=argparse.SUPPRESS, help=argparse.SUPPRESS)
         for option, settings in command.options.items():
-            one.add_argument(option, **settings)
-    return made
+            subparser.add_argument(option, **settings)
+    return main_parser
 
 
 class _Whole(Parser):
-    """The parser of the whole command line. --folder may stand before the command or after it."""
+    """The parser of the whole command line. --folder may come before or after the command."""
 
     def parse_args(self, args=None, namespace=None):
         """Return the values of options. Raises: UsageError, also if there is no folder."""
-        found = super().parse_args(args, namespace)
-        if not found.folder:
+        parsed = super().parse_args(args, namespace)
+        if not parsed.folder:
             self.error("the following arguments are required: --folder")
-        return found
+        return parsed
 
 
 class _One(Parser):
@@ -60,36 +62,39 @@ class _One(Parser):
         super().__init__(prog, description)
 
 
-def _register(registry: Registry, chosen: argparse.Namespace) -> str:
-    name, slash, number = chosen.name.partition("/")
+def _register(registry: Registry, args: argparse.Namespace) -> str:
+    name, slash, number = args.name.partition("/")
     if slash and not (number.isdecimal() and len(number) <= 15 and 0 < int(number) <= MANY):
-        raise UsageError(f"{chosen.name[:99]}: a version's number is a whole number from 1")
-    made = changes.register(registry, name, chosen.checkpoint, chosen.key, int(number) if slash else None)
-    signed = "signed" if made.signed else "not signed"
-    return f"{made} is registered: step {made.step:,}, {_figures(made) or 'not evaluated'}, {signed}"
+        raise UsageError(f"{args.name[:99]}: a version's number is a whole number from 1")
+    version = changes.register(registry, name, args.checkpoint, args.key, int(number) if slash else None)
+    signed = "signed" if version.signed else "not signed"
+    return f"{version} is registered: step {version.step:,}, {_figures(version) or 'not evaluated'}, {signed}"
 
 
-def _list(registry: Registry, chosen: argparse.Namespace) -> str:
-    found = [registry.find(chosen.name)] if chosen.name else []
-    versions = [one for one in registry.read().live() if not found or one.name == found[0].name]
-    if chosen.json:
-        return json.dumps([_fields(one) for one in versions], indent=1)
-    rows = [[str(one), one.stage, f"step {one.step:,}", _figures(one), one.time, one.by] for one in versions]
+def _list(registry: Registry, args: argparse.Namespace) -> str:
+    selected = [registry.find(args.name)] if args.name else []
+    versions = [version for version in registry.read().live() if not selected or version.name == selected[0].name]
+    if args.json:
+        return json.dumps([_fields(version) for version in versions], indent=1)
+    rows = [
+        [str(version), version.stage, f"step {version.step:,}", _figures(version), version.time, version.by]
+        for version in versions
+    ]
     rows = [[printable(cell) for cell in row] for row in rows]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     return "\n".join("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows) or "no versions"
 
 
-def _show(registry: Registry, chosen: argparse.Namespace) -> str:
-    version = registry.find(chosen.version)
+def _show(registry: Registry, args: argparse.Namespace) -> str:
+    version = registry.find(args.version)
     card = {} if version.removed else registry.card(version)
-    if chosen.json:
+    if args.json:
         return json.dumps(_fields(version) | {"card": card}, indent=1)
     return cards.markdown(version, card) if card else f"{version} was removed"
 
 
-def _path(registry: Registry, chosen: argparse.Namespace) -> str:
-    return registry.path(changes.present(registry.find(chosen.version)))
+def _path(registry: Registry, args: argparse.Namespace) -> str:
+    return registry.path(changes.present(registry.find(args.version)))
 
 
 def _fields(version: Version) -> dict[str, Any]:
@@ -100,31 +105,31 @@ def _figures(version: Version) -> str:
     return ", ".join(f"{name.replace('_', ' ')} {value:.4g}" for name, value in version.figures.items())
 
 
-def _promote(registry: Registry, chosen: argparse.Namespace) -> str:
-    now = {"archived": "archived", "candidate": "a candidate"}.get(chosen.stage, f"in {chosen.stage}")
-    return f"{changes.promote(registry, chosen.version, chosen.stage)} is {now} now"
+def _promote(registry: Registry, args: argparse.Namespace) -> str:
+    now = {"archived": "archived", "candidate": "a candidate"}.get(args.stage, f"in {args.stage}")
+    return f"{changes.promote(registry, args.version, args.stage)} is {now} now"
 
 
-def _rollback(registry: Registry, chosen: argparse.Namespace) -> str:
-    return f"{changes.rollback(registry, chosen.name)} is in production again"
+def _rollback(registry: Registry, args: argparse.Namespace) -> str:
+    return f"{changes.rollback(registry, args.name)} is in production again"
 
 
-def _attest(registry: Registry, chosen: argparse.Namespace) -> str:
-    return f"{changes.attest(registry, chosen.version, chosen.gate, chosen.report)} has passed {chosen.gate}"
+def _attest(registry: Registry, args: argparse.Namespace) -> str:
+    return f"{changes.attest(registry, args.version, args.gate, args.report)} has passed {args.gate}"
 
 
-def _require(registry: Registry, chosen: argparse.Namespace) -> str:
-    changes.require(registry, chosen.stage, chosen.gates)
-    return f"{chosen.stage} requires {' and '.join(chosen.gates) or 'nothing'} now"
+def _require(registry: Registry, args: argparse.Namespace) -> str:
+    changes.require(registry, args.stage, args.gates)
+    return f"{args.stage} requires {' and '.join(args.gates) or 'nothing'} now"
 
 
-def _collect(registry: Registry, chosen: argparse.Namespace) -> str:
-    gone = changes.collect(registry, chosen.keep)
-    return f"{counted(len(gone), 'version')} removed{': ' if gone else ''}{', '.join(gone)}"
+def _collect(registry: Registry, args: argparse.Namespace) -> str:
+    deleted = changes.collect(registry, args.keep)
+    return f"{counted(len(deleted), 'version')} removed{': ' if deleted else ''}{', '.join(deleted)}"
 
 
-def _audit(registry: Registry, chosen: argparse.Namespace) -> str:
-    head = verifying.verify(registry, chosen.head)
+def _audit(registry: Registry, args: argparse.Namespace) -> str:
+    head = verifying.verify(registry, args.head)
     return f"the history is whole: {head}"
 
 
@@ -135,12 +140,12 @@ ALONE = {
         _register,
         "copy a checkpoint into the registry, as the next version of a name",
         {
-            "name": {"help": "NAME, or NAME/NUMBER if it has to be that version"},
+            "name": {"help": "NAME, or NAME/NUMBER to insist on that version number"},
             "checkpoint": {"help": "a run's folder, or one checkpoint (step-N), or its URL"},
             "--key": {"default": "", "metavar": "FILE", "help": "sign the version with this private key"},
         },
     ),
-    "list": Command(_list, "list versions", {"name": {"nargs": "?", "help": "of this model (all)"}, "--json": _JSON}),
+    "list": Command(_list, "list versions", {"name": {"nargs": "?", "help": "only this model (all)"}, "--json": _JSON}),
     "show": Command(_show, "print a version's card", {"version": _VERSION, "--json": _JSON}),
     "path": Command(
         _path,
@@ -151,12 +156,12 @@ ALONE = {
     "rollback": Command(_rollback, "return to the version that was in production before", {"name": {"help": "the model's name"}}),
     "attest": Command(
         _attest,
-        "note that a version has passed a gate",
-        {"version": _VERSION, "gate": {"help": "evaluation or export"}, "report": {"help": "a file that shows it"}},
+        "record that a version has passed a gate",
+        {"version": _VERSION, "gate": {"help": "evaluation or export"}, "report": {"help": "a file as evidence"}},
     ),
     "require": Command(
         _require,
-        "set the gates before a stage",
+        "set the gates that a stage requires",
         {
             "stage": {"help": ", ".join(STAGES)},
             "gates": {"nargs": "*", "help": f"any of {', '.join(GATES)}; or none"},
@@ -164,8 +169,8 @@ ALONE = {
     ),
     "gc": Command(
         _collect,
-        "delete what killed writers left, and old versions",
-        {"--keep": {"type": whole_number(0, MANY), "help": "also delete archived versions of a model but the newest KEEP"}},
+        "delete leftovers of killed writers, and old versions",
+        {"--keep": {"type": whole_number(0, MANY), "help": "also delete a model's archived versions except the newest KEEP"}},
     ),
     "audit": Command(
         _audit,
@@ -174,10 +179,10 @@ ALONE = {
             "verify": {
                 "nargs": "?",
                 "choices": ("verify",),
-                "help": "check each entry against those before it; print the last one's hash",
+                "help": "check each entry against the earlier entries; print the last hash",
             },
-            "--head": {"default": "", "metavar": "NUMBER:HASH", "help": "a hash from earlier, which the history has to have"},
+            "--head": {"default": "", "metavar": "NUMBER:HASH", "help": "an earlier hash, which the history must contain"},
         },
     ),
 }
-"""The commands that one rank does."""
+"""The commands that only rank 0 runs."""

@@ -3,7 +3,7 @@
 log/000000000001.json       the history (see history.py)
 versions/FOLDER/model/      a version's files: the checkpoint's, card.json, and pieces.json, which lists them
 versions/FOLDER/model.sig   its signature
-writing/                    entries that are not complete
+writing/                    incomplete entries
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ VERSIONS = "versions"
 class Registry:
     """A folder of models, which any number of processes on any machines may read and change at once.
 
-    Args:   folder: its path; or a URL that fsspec knows, which is only read.
+    Args:   folder: its path; or a URL that fsspec knows, which is read-only.
     Raises: CheckpointError for a URL that cannot be opened.
 
     >>> import tempfile
@@ -44,7 +44,7 @@ class Registry:
 
     @property
     def state(self) -> State:
-        """The state after all entries that the history has now. Cost: reads the entries that are new.
+        """The state after all present entries of the history. Cost: reads the new entries.
 
         Raises: CheckpointError if the history is damaged; OSError.
         """
@@ -53,36 +53,36 @@ class Registry:
         return self._state
 
     def read(self) -> State:
-        """Return the state as it is now. Raises: UsageError if there is no registry."""
-        found = self.state
+        """Return the current state. Raises: UsageError if there is no registry."""
+        current = self.state
         if not self.last.number:
             raise UsageError(f"there is no registry in {self.name}: it has no history; register makes one")
-        return found
+        return current
 
     def find(self, wanted: str) -> Version:
-        """Return the version that NAME/NUMBER, NAME@STAGE or NAME, its newest, means. Raises: UsageError if there is none."""
+        """Return the version for NAME/NUMBER, NAME@STAGE, or NAME (the newest). Raises: UsageError if there is none."""
         return self.read().find(wanted)
 
     def card(self, version: Version) -> dict[str, Any]:
-        """Return a version's card. Raises: CheckpointError if it is not what was registered."""
-        place, name = self.files(version)
-        listed, _ = pieces.read(place, name, version.digest)
+        """Return a version's card. Raises: CheckpointError if the card has changed since it was registered."""
+        store, name = self.files(version)
+        listed, _ = pieces.read(store, name, version.digest)
         try:
-            found: dict[str, Any] = json.loads(pieces.Checked(place, listed).read(name, cards.FILE))
+            card: dict[str, Any] = json.loads(pieces.Checked(store, listed).read(name, cards.FILE))
         except OSError as error:
-            said = error.strerror or error
-            raise CheckpointError(f"{place.path(name)} is not whole: {cards.FILE} cannot be read ({said})") from None
-        history.require_known(f"{place.path(name)}/{cards.FILE}", found)
-        return found
+            reason = error.strerror or error
+            raise CheckpointError(f"{store.path(name)} is not whole: {cards.FILE} cannot be read ({reason})") from None
+        history.require_known(f"{store.path(name)}/{cards.FILE}", card)
+        return card
 
     def files(self, version: Version) -> tuple[Readable, str]:
-        """Return the place of a version's files, and the name of their folder there."""
+        """Return the store that holds a version's files, and the name of their folder in that store."""
         return storage.open_store(f"{self.name}/{VERSIONS}/{version.folder}"), MODEL
 
     def path(self, version: Version) -> str:
         """Return the path or URL of a version's checkpoint, which all commands of hpcai take."""
-        place, name = self.files(version)
-        return place.path(name)
+        store, name = self.files(version)
+        return store.path(name)
 
     def signature(self, version: Version) -> bytes:
         """Return the bundle with a version's signature. Raises: CheckpointError if there is none."""
@@ -92,12 +92,12 @@ class Registry:
             raise CheckpointError(f"{version} is not signed") from None
 
     def commit(self, decide: Callable[[State], dict[str, Any]]) -> history.Entry:
-        """Add the entry that `decide` makes of the state. It is called again if another writer was faster."""
+        """Append the entry that `decide` returns for the state. If another writer appends first, `decide` is called again."""
         folder = self.writable()
         while True:
             fields = decide(self.state)
-            about = {"time": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()), "by": _who()}
-            if (entry := history.add(folder, self.last, about | fields)) is not None:
+            stamp = {"time": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()), "by": _who()}
+            if (entry := history.add(folder, self.last, stamp | fields)) is not None:
                 self._add(entry)
                 return entry
 
@@ -108,7 +108,7 @@ class Registry:
         return self.folder
 
     def begin(self) -> None:
-        """Make the folders of a new registry. Raises: OSError."""
+        """Create the folders of a new registry. Raises: OSError."""
         for name in (history.WRITING, VERSIONS, history.LOG):
             (self.writable() / name).mkdir(parents=True, exist_ok=True)
 

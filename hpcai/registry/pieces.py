@@ -1,8 +1,9 @@
-"""The bytes of a version, in pieces that are checked one by one: by all ranks together, and again whenever something is read.
+"""Checks a version's bytes piece by piece: once by all ranks together, and again at every read.
 
-pieces.json lists the SHA-256 of each piece of each other file. Its own SHA-256 is the version's digest, which the history has,
-and a signature too. So whoever trusts one of them can check any piece alone. Hence ranks share the work whatever files there are,
-and a reader gets no byte that was not checked: `Checked` compares the bytes that it returns, not those that lay there earlier.
+pieces.json lists the SHA-256 of each piece of all other files. Its own SHA-256 is the version's digest, which the history and the
+signature contain. So trust in either is enough to check any single piece. Ranks can therefore divide the work regardless of file
+sizes, and a reader gets only checked bytes: `CheckedFiles` hashes the very bytes that it returns, so it also detects a file that
+changed after the first check.
 """
 
 from __future__ import annotations
@@ -20,10 +21,10 @@ from hpcai.errors import CheckpointError
 FILE = "pieces.json"
 
 PIECE_BYTES = 1 << 24
-"""The length of pieces. A reader has to read and check a whole piece for a few bytes of it."""
+"""The length of a piece. A reader must read and check a whole piece even for a few bytes."""
 
 PART_BYTES = 1 << 20
-"""How much of a local file is read and hashed at a time: less than a core's cache."""
+"""Bytes of a local file that are read and hashed at a time: less than a core's cache."""
 
 LARGEST_BYTES = 1 << 28
 """The limit of the size of pieces.json."""
@@ -40,7 +41,7 @@ class Pieces(NamedTuple):
         return json.dumps({"piece_bytes": self.length, "files": self.files}).encode() + b"\n"
 
     def spans(self) -> Iterator[tuple[str, int]]:
-        """Yield each piece as its file's name and its number there."""
+        """Yield the file name and the index of each piece."""
         return ((file, i) for file, (_, digests) in self.files.items() for i in range(len(digests)))
 
 
@@ -49,48 +50,48 @@ def digest(raw: Any) -> str:
     return hashlib.sha256(raw).hexdigest()
 
 
-def read(place: Readable, name: str, wanted: str) -> tuple[Pieces, int]:
-    """Return the list of a version's pieces and the size of its file, whose SHA-256 has to be `wanted`.
+def read(store: Readable, name: str, expected_digest: str) -> tuple[Pieces, int]:
+    """Return a version's pieces and the size of pieces.json, whose SHA-256 must be `expected_digest`.
 
     Raises: CheckpointError.
     """
     try:
-        raw = place.read(name, FILE, 0, LARGEST_BYTES)
+        raw = store.read(name, FILE, 0, LARGEST_BYTES)
     except OSError as error:
-        raise CheckpointError(f"{place.path(name)} is not whole: {FILE} cannot be read ({error.strerror or error})") from None
-    if digest(raw) != wanted:
-        raise CheckpointError(f"{place.path(name)} is not what was registered: {FILE} has changed")
+        raise CheckpointError(f"{store.path(name)} is not whole: {FILE} cannot be read ({error.strerror or error})") from None
+    if digest(raw) != expected_digest:
+        raise CheckpointError(f"{store.path(name)} is not what was registered: {FILE} has changed")
     fields = json.loads(raw)
     files = {file: (size, digests) for file, (size, digests) in fields["files"].items()}
     return Pieces(fields["piece_bytes"], files), len(raw)
 
 
-def require_files(place: Readable, name: str, wanted: Mapping[str, int]) -> None:
-    """Raise CheckpointError if a version has not exactly these files, regular ones of these sizes. Reads no content."""
+def require_files(store: Readable, name: str, expected: Mapping[str, int]) -> None:
+    """Raise CheckpointError unless a version consists of exactly the regular files and sizes in `expected`. Reads no content."""
     try:
-        there = place.files(name)
+        actual = store.files(name)
     except OSError as error:
-        raise CheckpointError(f"{place.path(name)} cannot be read ({error.strerror or error})") from None
-    for file in sorted({*there, *wanted}):
-        if there.get(file) != wanted.get(file):
-            said = "is missing" if file not in there else "was added" if file not in wanted else "has another size"
-            said = "is no regular file" if there.get(file) == -1 else said
-            raise CheckpointError(f"{place.path(name)} is not what was registered: {file} {said}")
+        raise CheckpointError(f"{store.path(name)} cannot be read ({error.strerror or error})") from None
+    for file in sorted({*actual, *expected}):
+        if actual.get(file) != expected.get(file):
+            problem = "is missing" if file not in actual else "was added" if file not in expected else "has another size"
+            problem = "is no regular file" if actual.get(file) == -1 else problem
+            raise CheckpointError(f"{store.path(name)} is not what was registered: {file} {problem}")
 
 
 class Checked:
-    """The files of one version, in a place like any other. What is read is compared with the digests of its pieces first.
+    """A readable store of one version's files that compares every piece with its digest before returning any of its bytes.
 
-    Raises, when it is read: OSError for bytes that differ.
+    Raises: OSError from a read, if the bytes differ.
     """
 
-    def __init__(self, place: Readable, pieces: Pieces):
-        self.place, self.pieces = place, pieces
+    def __init__(self, store: Readable, pieces: Pieces):
+        self.store, self.pieces = store, pieces
         self._last: tuple[Any, bytes] = (None, b"")
 
     def path(self, name: str) -> str:
         """Return the version's path or URL, for messages."""
-        return self.place.path(name)
+        return self.store.path(name)
 
     def files(self, name: str) -> dict[str, int]:
         """List the version's files with their sizes in bytes, as they were registered."""
@@ -109,16 +110,16 @@ class Checked:
     def compare(self, name: str, file: str, number: int) -> None:
         """Compare a piece with its digest, without keeping it. Raises: OSError if it differs."""
         start, stop = self._span(file, number)
-        part = PART_BYTES if isinstance(self.place, Local) else self.pieces.length
-        found = hashlib.sha256()
-        for at in range(start, stop, part):
-            found.update(self.place.read(name, file, at, min(at + part, stop)))
-        self._require(file, number, found.hexdigest())
+        chunk = PART_BYTES if isinstance(self.store, Local) else self.pieces.length
+        piece_hash = hashlib.sha256()
+        for offset in range(start, stop, chunk):
+            piece_hash.update(self.store.read(name, file, offset, min(offset + chunk, stop)))
+        self._require(file, number, piece_hash.hexdigest())
 
     def piece(self, name: str, file: str, number: int) -> bytes:
-        """Return a piece, checked. The last one is kept, since a reader often wants its neighbour's bytes next."""
+        """Return a checked piece. The last piece is cached, since the next read often needs adjacent bytes."""
         if self._last[0] != (name, file, number):
-            raw = self.place.read(name, file, *self._span(file, number))
+            raw = self.store.read(name, file, *self._span(file, number))
             self._require(file, number, digest(raw))
             self._last = (name, file, number), raw
         return self._last[1]
@@ -127,23 +128,23 @@ class Checked:
         start = number * self.pieces.length
         return start, min(start + self.pieces.length, self.pieces.files[file][0])
 
-    def _require(self, file: str, number: int, found: str) -> None:
-        if found != self.pieces.files[file][1][number]:
+    def _require(self, file: str, number: int, actual: str) -> None:
+        if actual != self.pieces.files[file][1][number]:
             raise OSError(f"{file} differs from what was registered, after byte {self._span(file, number)[0]:,}")
 
 
-def check(place: Checked, name: str, comm: Communicator) -> None:
-    """Read and compare all pieces, each on one rank. Collective. Raises: CheckpointError, on all ranks alike.
+def check(files: Checked, name: str, comm: Communicator) -> None:
+    """Read and compare all pieces, each on one rank. Collective. Raises: the same CheckpointError on all ranks.
 
-    Cost: a rank reads and hashes its share of the bytes.
+    Cost: each rank reads and hashes 1/size of the bytes.
     """
 
     def compare() -> None:
-        for i, (file, number) in enumerate(place.pieces.spans()):
+        for i, (file, number) in enumerate(files.pieces.spans()):
             if i % comm.size == comm.rank:
                 try:
-                    place.compare(name, file, number)
+                    files.compare(name, file, number)
                 except OSError as error:
-                    raise CheckpointError(f"{place.path(name)} is not what was registered: {error}") from None
+                    raise CheckpointError(f"{files.path(name)} is not what was registered: {error}") from None
 
     comm.on_all(compare)

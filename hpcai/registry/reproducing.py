@@ -1,4 +1,4 @@
-"""A version is trained again, as its card says, and the parameters of both are compared."""
+"""Trains a version again from its card, and compares the new parameters with the registered parameters."""
 
 from __future__ import annotations
 
@@ -24,13 +24,17 @@ from hpcai.train.options import parser
 from hpcai.train.reporting import provenance
 
 ANEW = {"resume": "never", "checkpoint_dir": None, "metrics_file": None, "trace_file": None, "plot": False, "sample_bytes": 0}
-"""Options that the new run has whatever the first one had. They do not change parameters."""
+"""Options that the new run always has, whatever the card says. They do not affect the parameters."""
 
 MANY = 2**31
 
 
 class Reproduced(NamedTuple):
-    """The version, the SHA-256 of its parameters, that of the new ones, and in words what else differs between both runs."""
+    """The result of `reproduce`.
+
+    wanted, found: the SHA-256 of the registered and of the new parameters. differences: descriptions of what else differs between
+    the runs.
+    """
 
     version: Version
     wanted: str
@@ -41,10 +45,10 @@ class Reproduced(NamedTuple):
 def reproduce(registry: Registry, wanted: str, comm: Communicator, run_dir: str = "", others: Sequence[str] = ()) -> Reproduced:
     """Train a version again from its card, on the ranks of `comm`, and compare the parameters. Collective.
 
-    Args:   wanted: NAME/NUMBER, NAME@STAGE or NAME, its newest.
+    Args:   wanted: NAME/NUMBER, NAME@STAGE, or NAME for the newest version.
             run_dir: the folder of the new run; "": runs/NAME-NUMBER-again.
-            others: options that are to differ from the card's, as NAME=VALUE.
-    Raises: UsageError if the card lacks the options, or asks for another number of ranks; and all that training raises.
+            others: options that override the card's, as NAME=VALUE.
+    Raises: UsageError if the card lacks the options, or needs another number of ranks; and any error of training.
     Cost:   the training, up to the version's step.
     """
     version, source = verified(registry, wanted, comm=comm)
@@ -61,69 +65,71 @@ def reproduce(registry: Registry, wanted: str, comm: Communicator, run_dir: str 
     return comm.on_root(compare)
 
 
-def _given(others: Sequence[str]) -> dict[str, str]:
-    if wrong := next((one for one in others if "=" not in one), None):
-        raise UsageError(f"options are given as NAME=VALUE, as in seed=1; got {wrong[:99]!r}")
-    return {name.strip("-").replace("-", "_"): value for name, _, value in (one.partition("=") for one in others)}
+def _given(assignments: Sequence[str]) -> dict[str, str]:
+    if invalid := next((word for word in assignments if "=" not in word), None):
+        raise UsageError(f"options are given as NAME=VALUE, as in seed=1; got {invalid[:99]!r}")
+    return {name.strip("-").replace("-", "_"): value for name, _, value in (word.partition("=") for word in assignments)}
 
 
-def _options(card: Mapping[str, Any], version: Version, ranks: int, others: Mapping[str, str]) -> dict[str, Any]:
-    """Return the options of a run that ends at the version's step, or passes it with the learning rates that it had."""
-    known = card["options"]
-    if known is None:
+def _options(card: Mapping[str, Any], version: Version, ranks: int, overrides: Mapping[str, str]) -> dict[str, Any]:
+    """Return the options of a run that reaches the version's step with the original learning rates."""
+    recorded = card["options"]
+    if recorded is None:
         raise UsageError(
             f"{version} does not say with which options it was trained: it was made of another model, or by an older hpcai"
         )
-    if card["ranks"] != ranks and known["compress"] != "reproducible":
+    if card["ranks"] != ranks and recorded["compress"] != "reproducible":
         raise UsageError(
             f"{version} was trained on {counted(card['ranks'], 'rank')}, and sums in another order give other last bits: start "
             f"this with mpirun -n {card['ranks']}; only runs with --compress reproducible give the same on any number"
         )
-    found = {**known, **ANEW, **others}
-    if "run_dir" in others:
+    options = {**recorded, **ANEW, **overrides}
+    if "run_dir" in overrides:
         raise UsageError("the folder of the new run is given as --run-dir")
-    if found["lr_schedule"] == "cosine":  # whose rates depend on the length of the run
-        return found | {"checkpoint_steps": version.step, "keep_checkpoints": MANY}
-    if wrong := next((name for name in ("steps", "epochs") if name in others), None):
-        raise UsageError(f"{wrong} cannot differ: the new run ends at step {version.step:,}, as {version} did")
-    return found | {"steps": version.step, "epochs": None}
+    if options["lr_schedule"] == "cosine":  # its rates depend on the length of the run
+        return options | {"checkpoint_steps": version.step, "keep_checkpoints": MANY}
+    if conflict := next((name for name in ("steps", "epochs") if name in overrides), None):
+        raise UsageError(f"{conflict} cannot differ: the new run ends at step {version.step:,}, as {version} did")
+    return options | {"steps": version.step, "epochs": None}
 
 
 def _digest(source: CheckpointReader) -> str:
     """Return the SHA-256 of a checkpoint's parameters, one array after another."""
-    found = hashlib.sha256()
+    hasher = hashlib.sha256()
     for array in weights.arrays_of(source).values():
-        found.update(array.reshape(-1).view(np.uint8).data)
-    return found.hexdigest()
+        hasher.update(array.reshape(-1).view(np.uint8).data)
+    return hasher.hexdigest()
 
 
-def _differences(card: Mapping[str, Any], meta: Mapping[str, Any], others: Mapping[str, str]) -> list[str]:
-    """Return in words what differs between two runs beside their parameters."""
-    told = [f"--{name.replace('_', '-')} {value} (was {json.dumps(card['options'].get(name))})" for name, value in others.items()]
-    if card["data"] and meta["data"] and (said := changed(card["data"], meta["data"])):
-        told.append(f"the data: {said}")
-    for one in card["parents"]:
-        now = next((other["digest"] for other in meta["parents"] if other["relation"] == one["relation"]), one["digest"])
-        if now != one["digest"]:
-            told.append(f"the checkpoint {one['path']}, from which it began")
-    here = provenance.surroundings()
-    then = {**(card["versions"] or {}), "vector instructions": (card["machine"] or {}).get("lanes")}
-    now = {**here["versions"], "vector instructions": here["machine"]["lanes"]}
-    told += [f"{name} {now.get(name, 'none')} (was {then[name]})" for name in then if then[name] != now.get(name)]
-    if card["code"] and here["code"] != card["code"]:
-        code = here["code"] or {"commit": "no commit", "changes": ""}
-        told.append(
+def _differences(card: Mapping[str, Any], meta: Mapping[str, Any], overrides: Mapping[str, str]) -> list[str]:
+    """Describe how two runs differ, apart from their parameters."""
+    differences = [
+        f"--{name.replace('_', '-')} {value} (was {json.dumps(card['options'].get(name))})" for name, value in overrides.items()
+    ]
+    if card["data"] and meta["data"] and (change := changed(card["data"], meta["data"])):
+        differences.append(f"the data: {change}")
+    for parent in card["parents"]:
+        now = next((other["digest"] for other in meta["parents"] if other["relation"] == parent["relation"]), parent["digest"])
+        if now != parent["digest"]:
+            differences.append(f"the checkpoint {parent['path']}, from which it began")
+    current = provenance.surroundings()
+    before = {**(card["versions"] or {}), "vector instructions": (card["machine"] or {}).get("lanes")}
+    now = {**current["versions"], "vector instructions": current["machine"]["lanes"]}
+    differences += [f"{name} {now.get(name, 'none')} (was {before[name]})" for name in before if before[name] != now.get(name)]
+    if card["code"] and current["code"] != card["code"]:
+        code = current["code"] or {"commit": "no commit", "changes": ""}
+        differences.append(
             f"the code: {code['commit']} (was {card['code']['commit']})"
             if code["commit"] != card["code"]["commit"]
             else "the code: other changes that are not committed"
         )
-    return told
+    return differences
 
 
-def require_same(found: Reproduced) -> str:
-    """Return a line about parameters that are the same. Raises: CheckpointError, which names what differs, if they are not."""
-    if found.wanted == found.found:
-        return f"{found.version} is reproduced: its parameters are the same, SHA-256 {found.found}"
+def require_same(reproduced: Reproduced) -> str:
+    """Return a line that confirms equal parameters. Raises: CheckpointError, which lists the differences, if they are unequal."""
+    if reproduced.wanted == reproduced.found:
+        return f"{reproduced.version} is reproduced: its parameters are the same, SHA-256 {reproduced.found}"
     same = "options, data, code and versions are the same"
-    why = f"what differs: {', '.join(found.differences)}" if found.differences else same
-    raise CheckpointError(f"{found.version} is not reproduced: its parameters are others; {why}")
+    why = f"what differs: {', '.join(reproduced.differences)}" if reproduced.differences else same
+    raise CheckpointError(f"{reproduced.version} is not reproduced: its parameters are others; {why}")

@@ -1,7 +1,7 @@
-"""The state of a registry, which its history makes: models, their versions, and the stages these are in.
+"""The state of a registry, computed from its history: models, their versions, and the versions' stages.
 
-Each action has a function that adds an entry to the state, and one that decides, by the state, what the next entry says. The
-second refuses what is not possible; so an entry of the history never is.
+Each action has a function here that applies its entry to the state, and a function in changes.py that builds the entry. The
+latter rejects impossible changes, so every entry of the history can be applied.
 """
 
 from __future__ import annotations
@@ -15,23 +15,22 @@ from hpcai.errors import UsageError
 
 STAGES = ("candidate", "staging", "production", "archived")
 ALONE = ("staging", "production")
-"""Stages that one version of a model has at a time. When another version comes, the earlier one is archived."""
+"""Stages that only one version of a model holds at a time. Promoting a version archives the previous holder."""
 
 GATES = ("evaluation", "signature", "export")
-"""What a version can have shown: that it was evaluated on test data, that a key signed it, and that an export of it answers as it
-does itself.
-"""
+"""The checks that a version can pass: it was evaluated on test data, a key signed it, or an export gives the same answers."""
 
 REQUIRED = {"staging": ("evaluation",), "production": ("evaluation", "signature")}
-"""The gates before each stage, unless the registry's own rules say otherwise."""
+"""The gates that each stage requires until `require` changes them."""
 
 
 @dataclass
 class Version:
     """A version of a model.
 
-    folder: the name of the folder that has its files. digest: of the list of its pieces (see pieces.py). files: size and SHA-256
-    of each file by name. passed: its gates. signed: the fingerprint of the key. entry: the number of the entry that made it.
+    folder: the name of the folder with its files. digest: the SHA-256 of its pieces.json. files: size and SHA-256 of each file by
+    name. figures: its evaluation metrics. passed: the gates that it has passed. signed: the fingerprint of the signing key.
+    entry: the number of the entry that registered it.
     """
 
     name: str
@@ -55,25 +54,25 @@ class Version:
 
 @dataclass
 class RegisteredModel:
-    """The versions of a name, first to last, and those that were in production before the present one."""
+    """A model's versions, oldest first, and in `before` the numbers of its former production versions."""
 
     versions: list[Version] = field(default_factory=list)
     before: list[int] = field(default_factory=list)
 
     def at(self, stage: str) -> Version | None:
         """Return the newest version in a stage; None if there is none."""
-        return next((one for one in reversed(self.versions) if one.stage == stage and not one.removed), None)
+        return next((version for version in reversed(self.versions) if version.stage == stage and not version.removed), None)
 
     @property
     def fallback(self) -> Version | None:
         """The version to which a rollback returns; None if there is none."""
         before = (self.versions[number - 1] for number in reversed(self.before))
-        return next((one for one in before if not one.removed and one.stage != "production"), None)
+        return next((version for version in before if not version.removed and version.stage != "production"), None)
 
 
 @dataclass
 class State:
-    """Models by name, the gates required before each stage, and the folders that were given up."""
+    """Models by name, the gates that each stage requires, and the folders that `collect` has given up."""
 
     models: dict[str, RegisteredModel] = field(default_factory=dict)
     required: dict[str, Sequence[str]] = field(default_factory=lambda: dict(REQUIRED))
@@ -81,10 +80,10 @@ class State:
 
     def live(self) -> Iterable[Version]:
         """Return the versions that have files."""
-        return (one for model in self.models.values() for one in model.versions if not one.removed)
+        return (version for model in self.models.values() for version in model.versions if not version.removed)
 
     def find(self, wanted: str) -> Version:
-        """Return the version that NAME/NUMBER, NAME@STAGE or NAME, its newest, means. Raises: UsageError."""
+        """Return the version for NAME/NUMBER, NAME@STAGE, or NAME (the newest). Raises: UsageError."""
         name, slash, number = wanted.partition("/")
         name, at, stage = (name, "", "") if slash else name.partition("@")
         model = self.model(name)
@@ -92,13 +91,13 @@ class State:
             raise UsageError(
                 f"{wanted}: there is no stage {stage!r}{did_you_mean(stage, STAGES)}; stages are {', '.join(STAGES)}"
             )
-        if at and (found := model.at(stage)) is None:
+        if at and (staged := model.at(stage)) is None:
             raise UsageError(f"{name} has no version in {stage}; versions are {_listed(model)}")
         if at:
-            assert found is not None
-            return found
+            assert staged is not None
+            return staged
         if not slash:
-            return next((one for one in reversed(model.versions) if not one.removed), model.versions[-1])
+            return next((version for version in reversed(model.versions) if not version.removed), model.versions[-1])
         if not number.isdecimal() or len(number) > 15 or not 1 <= int(number) <= len(model.versions):
             raise UsageError(f"{name} has no version {number[:99]!r}; versions are {_listed(model)}")
         return model.versions[int(number) - 1]
@@ -106,66 +105,66 @@ class State:
     def model(self, name: str) -> RegisteredModel:
         """Return the model of that name. Raises: UsageError."""
         if name not in self.models:
-            there = f"there are {', '.join(sorted(self.models)[:9])}" if self.models else "the registry is empty"
-            raise UsageError(f"there is no model {name!r}{did_you_mean(name, self.models)}; {there}")
+            hint = f"there are {', '.join(sorted(self.models)[:9])}" if self.models else "the registry is empty"
+            raise UsageError(f"there is no model {name!r}{did_you_mean(name, self.models)}; {hint}")
         return self.models[name]
 
 
 def _listed(model: RegisteredModel) -> str:
-    said = [f"{one.number} ({'removed' if one.removed else one.stage})" for one in model.versions[-5:]]
+    latest = [f"{version.number} ({'removed' if version.removed else version.stage})" for version in model.versions[-5:]]
     more = f"{counted(len(model.versions) - 5, 'earlier version')}, " if len(model.versions) > 5 else ""
-    return more + ", ".join(said)
+    return more + ", ".join(latest)
 
 
 def apply(state: State, number: int, fields: dict[str, Any]) -> None:
-    """Add an entry to the state. Raises: LookupError, TypeError or ValueError for an entry that no writer of ours made."""
+    """Apply an entry to the state. Raises: LookupError, TypeError or ValueError for an entry that hpcai did not write."""
     _APPLIED[fields["action"]](state, number, fields)
 
 
-def _register(state: State, number: int, said: dict[str, Any]) -> None:
-    model = state.models.setdefault(said["name"], RegisteredModel())
-    if said["version"] != len(model.versions) + 1 or said["folder"] in state.given_up:
+def _register(state: State, number: int, fields: dict[str, Any]) -> None:
+    model = state.models.setdefault(fields["name"], RegisteredModel())
+    if fields["version"] != len(model.versions) + 1 or fields["folder"] in state.given_up:
         raise ValueError
-    known = {key: said[key] for key in ("name", "folder", "digest", "files", "step", "figures", "signed", "by", "time")}
-    model.versions.append(Version(number=said["version"], passed=list(said["passed"]), entry=number, **known))
+    copied = {key: fields[key] for key in ("name", "folder", "digest", "files", "step", "figures", "signed", "by", "time")}
+    model.versions.append(Version(number=fields["version"], passed=list(fields["passed"]), entry=number, **copied))
 
 
-def _promote(state: State, number: int, said: dict[str, Any]) -> None:
-    model = state.models[said["name"]]
-    version, stage = model.versions[said["version"] - 1], said["stage"]
-    for one in (version, model.at(stage) if stage in ALONE else None):
-        if one is not None:
-            if one.stage == "production":
-                model.before.append(one.number)
-            one.stage = "archived"
+def _promote(state: State, number: int, fields: dict[str, Any]) -> None:
+    model = state.models[fields["name"]]
+    version, stage = model.versions[fields["version"] - 1], fields["stage"]
+    for leaving in (version, model.at(stage) if stage in ALONE else None):
+        if leaving is not None:
+            if leaving.stage == "production":
+                model.before.append(leaving.number)
+            leaving.stage = "archived"
     version.stage = stage
 
 
-def _rollback(state: State, number: int, said: dict[str, Any]) -> None:
-    model = state.models[said["name"]]
-    if (now := model.at("production")) is not None:
-        now.stage = "archived"
-    while model.before.pop() != said["version"]:
+def _rollback(state: State, number: int, fields: dict[str, Any]) -> None:
+    model = state.models[fields["name"]]
+    if (current := model.at("production")) is not None:
+        current.stage = "archived"
+    while model.before.pop() != fields["version"]:
         pass
-    model.versions[said["version"] - 1].stage = "production"
+    model.versions[fields["version"] - 1].stage = "production"
 
 
-def _pass(state: State, number: int, said: dict[str, Any]) -> None:
-    version = state.models[said["name"]].versions[said["version"] - 1]
-    version.passed = [*version.passed, said["gate"]]
+def _pass(state: State, number: int, fields: dict[str, Any]) -> None:
+    version = state.models[fields["name"]].versions[fields["version"] - 1]
+    version.passed = [*version.passed, fields["gate"]]
 
 
-def _require(state: State, number: int, said: dict[str, Any]) -> None:
-    state.required[said["stage"]] = tuple(said["gates"])
+def _require(state: State, number: int, fields: dict[str, Any]) -> None:
+    state.required[fields["stage"]] = tuple(fields["gates"])
 
 
-def _collect(state: State, number: int, said: dict[str, Any]) -> None:
-    state.given_up |= set(said["folders"])
-    for name, version in said["versions"]:
+def _collect(state: State, number: int, fields: dict[str, Any]) -> None:
+    state.given_up |= set(fields["folders"])
+    for name, version in fields["versions"]:
         state.models[name].versions[version - 1].removed = True
 
 
-def _serve(state: State, number: int, said: dict[str, Any]) -> None:
+def _serve(state: State, number: int, fields: dict[str, Any]) -> None:
     """A server that loads a version changes nothing."""
 
 

@@ -31,15 +31,15 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument(
         "--output",
         type=lambda text: Path(local_path(text)),
-        help="the page to write (report.html in the folder; of several, in this one)",
+        help="the page to write (report.html in the run's folder; for several runs, in the current folder)",
     )
     try:
-        chosen = parser.parse_args(arguments)
-        runs = [reading.read(folder) for folder in reading.folders(chosen.run)]
-        if chosen.text:
+        args = parser.parse_args(arguments)
+        runs = [reading.read(folder) for folder in reading.folders(args.run)]
+        if args.text:
             _print(_made(text, runs))
             return 0
-        output = chosen.output or (chosen.run[0] if len(chosen.run) == 1 else Path()) / "report.html"
+        output = args.output or (args.run[0] if len(args.run) == 1 else Path()) / "report.html"
         _write(output, _made(page, runs))
         _print(f"written: {output}")
     except (HpcaiError, OSError, MemoryError) as error:
@@ -48,29 +48,29 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return 0
 
 
-def _made(how: Callable[[Sequence[Run]], str], runs: Sequence[Run]) -> str:
-    """Return the report. Raises: DataError for records that no run of ours writes."""
+def _made(render: Callable[[Sequence[Run]], str], runs: Sequence[Run]) -> str:
+    """Return the report. Raises: DataError for records that hpcai would not write."""
     try:
-        return how(runs)
+        return render(runs)
     except (LookupError, TypeError, ValueError, ArithmeticError, AttributeError):
         names = ", ".join(run.name for run in runs[:9])
         raise DataError(f"the records of {names} are damaged: fields are missing, or of another kind") from None
 
 
 def _write(path: Path, content: str) -> None:
-    """Write the page. Raises: UsageError, also for a device or a pipe, whose place a file would take."""
+    """Write the page. Raises: UsageError, also for a device or a pipe, which the new file would replace."""
     try:
         if path.exists() and not path.is_file():
             raise UsageError(f"{path} cannot be written: it is no regular file; give another --output")
-        with files.replacing(path.resolve()) as beside:  # a link stays one
-            beside.write_text(content, encoding="utf-8", errors="replace")  # names of files may be no text
+        with files.replacing(path.resolve()) as temporary:  # keeps a symbolic link
+            temporary.write_text(content, encoding="utf-8", errors="replace")  # file names need not be valid text
     except OSError as error:
         raise UsageError(f"{path} cannot be written: {error.strerror}; give another --output") from None
 
 
-def _print(said: str) -> None:
-    """Print on stdout, with a question mark for what the terminal cannot show."""
-    sys.stdout.buffer.write(f"{said}\n".encode(sys.stdout.encoding or "utf-8", "replace"))
+def _print(message: str) -> None:
+    """Print on stdout, with a question mark for each character that the terminal cannot show."""
+    sys.stdout.buffer.write(f"{message}\n".encode(sys.stdout.encoding or "utf-8", "replace"))
     sys.stdout.flush()
 
 

@@ -1,4 +1,4 @@
-"""Charts as SVG, made of curves over steps. Colours are those of the page's style, so that they fit light and dark."""
+"""SVG charts of curves over steps. The page's style sheet sets the colours, so that they suit light and dark themes."""
 
 from __future__ import annotations
 
@@ -10,20 +10,20 @@ from typing import NamedTuple
 import numpy as np
 
 WIDTH, HEIGHT, LEFT, RIGHT, TOP, BOTTOM = 480, 230, 52, 10, 10, 24
-"""Of the picture, and of the margins around its axes."""
+"""The size of the picture, and the margins around its axes."""
 
 POINTS = 400
-"""The largest number of points of a curve. Of more steps the mean and the range of each part are drawn."""
+"""The largest number of points of a curve. A longer curve is drawn as the mean and the range of each bin."""
 
 DECADE = 10.0
 """Positive values that differ by at least this factor are drawn on a logarithmic axis."""
 
 COLOURS = 8
-"""So many curves have colours of their own; further ones are grey."""
+"""This many curves get their own colour; further curves are grey."""
 
 
 class Curve(NamedTuple):
-    """A curve over steps. marked: whether its points are drawn too, if they are few."""
+    """A curve over steps. marked: draw the points too, if there are few."""
 
     name: str
     x: np.ndarray
@@ -32,9 +32,9 @@ class Curve(NamedTuple):
 
 
 class Axis(NamedTuple):
-    """place: where a value lies, in the picture's units. ticks: values that are written."""
+    """position: maps values to the picture's coordinates. ticks: the labelled values."""
 
-    place: Callable[[np.ndarray], np.ndarray]
+    position: Callable[[np.ndarray], np.ndarray]
     ticks: Sequence[float]
 
 
@@ -59,9 +59,9 @@ def _colour(index: int) -> str:
 def _legend(names: Sequence[str]) -> str:
     if len(names) < 2:
         return ""
-    shown = "".join(f'<span><i class="{_colour(i)}"></i>{escape(name)}</span>' for i, name in enumerate(names[:COLOURS]))
+    entries = "".join(f'<span><i class="{_colour(i)}"></i>{escape(name)}</span>' for i, name in enumerate(names[:COLOURS]))
     more = f'<span><i class="rest"></i>{len(names) - COLOURS} more</span>' if len(names) > COLOURS else ""
-    return f'<div class="legend">{shown}{more}</div>'
+    return f'<div class="legend">{entries}{more}</div>'
 
 
 def _axes(curves: Sequence[Curve], from_zero: bool) -> tuple[Axis, Axis]:
@@ -71,8 +71,8 @@ def _axes(curves: Sequence[Curve], from_zero: bool) -> tuple[Axis, Axis]:
     logarithmic = not from_zero and low > 0 and high / low >= DECADE
     low, high = (min(0.0, low), high) if from_zero else (low, high)
     if not logarithmic:
-        rest = 0.04 * (high - low) or abs(high) / 10 or 1.0
-        low, high = low - rest * (not from_zero or low < 0), high + rest
+        margin = 0.04 * (high - low) or abs(high) / 10 or 1.0
+        low, high = low - margin * (not from_zero or low < 0), high + margin
     return (
         _axis(0.0, max(last, 6.0), LEFT, WIDTH - RIGHT, False),
         _axis(low, high, HEIGHT - BOTTOM, TOP, logarithmic),
@@ -87,32 +87,32 @@ def _axis(low: float, high: float, begin: float, end: float, logarithmic: bool) 
 
 
 def round_numbers(low: float, high: float, most: int = 6) -> list[float]:
-    """Return up to `most` round numbers within bounds, at equal distances.
+    """Return up to `most` evenly spaced round numbers within the bounds.
 
     >>> round_numbers(0, 97), round_numbers(0.31, 0.39)
     ([0.0, 20.0, 40.0, 60.0, 80.0], [0.32, 0.34, 0.36, 0.38])
     """
     ideal = (high - low) / most
     power = 10.0 ** math.floor(math.log10(ideal))
-    apart = next(power * factor for factor in (1, 2, 5, 10) if power * factor >= ideal)
-    return [float(f"{i * apart:.12g}") for i in range(math.ceil(low / apart), math.floor(high / apart) + 1)]
+    spacing = next(power * factor for factor in (1, 2, 5, 10) if power * factor >= ideal)
+    return [float(f"{i * spacing:.12g}") for i in range(math.ceil(low / spacing), math.floor(high / spacing) + 1)]
 
 
 def decades(low: float, high: float) -> list[float]:
-    """Return powers of ten within bounds, with 2 and 5 times these if there are few.
+    """Return the powers of ten within the bounds, and also their multiples by 2 and 5 if there are few powers.
 
     >>> decades(0.02, 3)
     [0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0]
     """
     powers = range(math.floor(math.log10(low)), math.ceil(math.log10(high)) + 1)
     factors = (1, 2, 5) if len(powers) <= 4 else (1,)
-    apart = 1 if len(powers) <= 12 else 4
-    found = [float(f"{factor}e{power}") for power in powers if power % apart == 0 for factor in factors]
-    return [value for value in found if low <= value <= high]
+    stride = 1 if len(powers) <= 12 else 4
+    ticks = [float(f"{factor}e{power}") for power in powers if power % stride == 0 for factor in factors]
+    return [value for value in ticks if low <= value <= high]
 
 
 def written(value: float) -> str:
-    """Return a number as axes have it.
+    """Format a number as a tick label.
 
     >>> written(20000.0), written(0.05), written(1500000.0), written(1e-7)
     ('20k', '0.05', '1.5M', '1e-07')
@@ -124,47 +124,47 @@ def written(value: float) -> str:
 
 
 def _grid(x: Axis, y: Axis) -> str:
-    lines = "".join(f"M{LEFT} {at:.1f}H{WIDTH - RIGHT}" for at in y.place(np.array(y.ticks)))
-    texts = [f'<text x="{LEFT - 6}" y="{y.place(np.array(one)):.1f}" class="y">{written(one)}</text>' for one in y.ticks]
-    texts += [f'<text x="{x.place(np.array(one)):.1f}" y="{HEIGHT - 6}" class="x">{written(one)}</text>' for one in x.ticks]
+    lines = "".join(f"M{LEFT} {height:.1f}H{WIDTH - RIGHT}" for height in y.position(np.array(y.ticks)))
+    texts = [f'<text x="{LEFT - 6}" y="{y.position(np.array(tick)):.1f}" class="y">{written(tick)}</text>' for tick in y.ticks]
+    texts += [f'<text x="{x.position(np.array(tick)):.1f}" y="{HEIGHT - 6}" class="x">{written(tick)}</text>' for tick in x.ticks]
     return f'<path class="grid" d="{lines}"/>{"".join(texts)}'
 
 
 def _drawn(curve: Curve, x: Axis, y: Axis, colour: str) -> str:
-    at, mean, low, high = thinned(curve.x, curve.y)
-    found = ""
+    steps, mean, low, high = thinned(curve.x, curve.y)
+    svg = ""
     if len(curve.x) > POINTS:
-        known = np.isfinite(low) & np.isfinite(high)
-        around = np.concatenate([at[known], at[known][::-1]]), np.concatenate([low[known], high[known][::-1]])
-        found = f'<path class="range {colour}" d="{_path(x.place(around[0]), y.place(around[1]))}Z"/>'
-    found += f'<path class="curve {colour}" d="{_path(x.place(at), y.place(mean))}"/>'
+        finite = np.isfinite(low) & np.isfinite(high)
+        outline = np.concatenate([steps[finite], steps[finite][::-1]]), np.concatenate([low[finite], high[finite][::-1]])
+        svg = f'<path class="range {colour}" d="{_path(x.position(outline[0]), y.position(outline[1]))}Z"/>'
+    svg += f'<path class="curve {colour}" d="{_path(x.position(steps), y.position(mean))}"/>'
     if curve.marked and len(curve.x) <= POINTS / 4:
         for step, value in zip(curve.x, curve.y, strict=True):
             if math.isfinite(value):
-                where = f'cx="{x.place(step):.1f}" cy="{y.place(value):.1f}"'
-                said = f"{escape(curve.name)}, step {step:,.0f}: {value:.4g}"
-                found += f'<circle class="{colour}" r="2.5" {where}><title>{said}</title></circle>'
-    return found
+                centre = f'cx="{x.position(step):.1f}" cy="{y.position(value):.1f}"'
+                tooltip = f"{escape(curve.name)}, step {step:,.0f}: {value:.4g}"
+                svg += f'<circle class="{colour}" r="2.5" {centre}><title>{tooltip}</title></circle>'
+    return svg
 
 
 def _path(x: np.ndarray, y: np.ndarray) -> str:
-    """Return the points as SVG's path has them, begun anew after a gap."""
-    found, pen = [], "M"
+    """Return the points as SVG path data, with a new subpath after each gap."""
+    commands, pen = [], "M"
     for a, b in zip(x.tolist(), y.tolist(), strict=True):
         if math.isfinite(b):
-            found.append(f"{pen}{a:.1f} {b:.1f}")
+            commands.append(f"{pen}{a:.1f} {b:.1f}")
         pen = "L" if math.isfinite(b) else "M"
-    return "".join(found)
+    return "".join(commands)
 
 
 def thinned(x: np.ndarray, y: np.ndarray, most: int = POINTS) -> tuple[np.ndarray, np.ndarray, np.ndarray, np.ndarray]:
-    """Return at most `most` points: x, and the mean, least and greatest y of its part. A part without finite values has NaN."""
+    """Return at most `most` bins as x and the mean, minimum and maximum of y. A bin without finite values has NaN."""
     if len(x) <= most:
         return x, y, y, y
     cuts = np.linspace(0, len(x), most + 1).astype(int)[:-1]
-    known = np.isfinite(y)
-    count = np.add.reduceat(known.astype(float), cuts)
+    finite = np.isfinite(y)
+    count = np.add.reduceat(finite.astype(float), cuts)
     count[count == 0] = np.nan
-    mean = np.add.reduceat(np.where(known, y, 0.0), cuts) / count
-    low, high = np.minimum.reduceat(np.where(known, y, np.inf), cuts), np.maximum.reduceat(np.where(known, y, -np.inf), cuts)
+    mean = np.add.reduceat(np.where(finite, y, 0.0), cuts) / count
+    low, high = np.minimum.reduceat(np.where(finite, y, np.inf), cuts), np.maximum.reduceat(np.where(finite, y, -np.inf), cuts)
     return x[cuts], mean, np.where(np.isfinite(low), low, np.nan), np.where(np.isfinite(high), high, np.nan)

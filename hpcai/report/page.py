@@ -1,4 +1,4 @@
-"""The report as one HTML page that needs nothing else. All text that comes from runs is escaped."""
+"""The report as one self-contained HTML page. All text that comes from runs is escaped."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from hpcai.report.reading import Run
 from hpcai.report.timeline import timeline
 
 BIG = ("test_accuracy", "test_loss", "loss", "steps", "samples_per_s", "seconds")
-"""The figures at the top."""
+"""The figures at the top of the page."""
 
 
 def page(runs: Sequence[Run]) -> str:
@@ -30,14 +30,14 @@ def page(runs: Sequence[Run]) -> str:
 
 
 def _one(run: Run) -> str:
-    found, failed = figures.result(run), run.of("failure")
-    shown = [name for name in BIG if found[name] is not None]
-    big = "".join(
-        f"<div><b>{escape(words.figure(name, found[name]))}</b><span>{words.COLUMNS[name]}</span></div>" for name in shown
+    results, failed = figures.result(run), run.of("failure")
+    names = [name for name in BIG if results[name] is not None]
+    headline = "".join(
+        f"<div><b>{escape(words.figure(name, results[name]))}</b><span>{words.COLUMNS[name]}</span></div>" for name in names
     )
-    why = f": {escape(failed[-1]['message'])}" if failed and run.state == "failed" else ""
+    reason = f": {escape(failed[-1]['message'])}" if failed and run.state == "failed" else ""
     return (
-        f'<p>The run has {escape(run.state)}{why}.</p><div class="figures">{big}</div>'
+        f'<p>The run has {escape(run.state)}{reason}.</p><div class="figures">{headline}</div>'
         f'<h2>Curves<small>over steps</small></h2><div class="charts">{"".join(_curves([run]))}</div>'
         f"<h2>Where the time went</h2>{_budget(run)}"
         f"<h2>What happened</h2>{timeline(run)}"
@@ -47,30 +47,30 @@ def _one(run: Run) -> str:
 
 
 def _compared(runs: Sequence[Run]) -> str:
-    order, by = figures.ranked(runs)
-    rows, texts = words.comparison(order)
+    order, criterion = figures.ranked(runs)
+    rows, text_columns = words.comparison(order)
     return (
-        f"<p>The best {escape(by)} comes first. Options are shown where they differ.</p>{_table(rows, texts)}"
+        f"<p>The best {escape(criterion)} comes first. Options are shown where they differ.</p>{_table(rows, text_columns)}"
         f'<h2>Curves<small>over steps</small></h2><div class="charts">{"".join(_curves(order))}</div>'
     )
 
 
 def _curves(runs: Sequence[Run]) -> Iterable[str]:
-    alone = len(runs) == 1
+    single = len(runs) == 1
     losses = []
     for run in runs:
         steps = run.steps["step"], run.steps["loss"]
-        losses.append(Curve("training" if alone else run.name, *steps))
-        if alone:
+        losses.append(Curve("training" if single else run.name, *steps))
+        if single:
             losses.append(_of_events("test", run.epochs, "test_loss"))
     yield chart("Loss", losses)
-    yield chart("Test accuracy", [_of_events("test" if alone else run.name, run.epochs, "test_accuracy") for run in runs])
-    if not alone:
+    yield chart("Test accuracy", [_of_events("test" if single else run.name, run.epochs, "test_accuracy") for run in runs])
+    if not single:
         yield chart("Test loss", [_of_events(run.name, run.epochs, "test_loss") for run in runs])
-    speeds = [Curve("speed" if alone else run.name, run.steps["step"], run.steps["samples_per_s"]) for run in runs]
+    speeds = [Curve("speed" if single else run.name, run.steps["step"], run.steps["samples_per_s"]) for run in runs]
     yield chart("Samples a second", speeds, from_zero=True)
     for title, key, unit in (("Waiting for the latest rank", "waiting_share", "share of the steps' time"),
-                             ("Owed by compression", "residual", "norm of the residual")):  # fmt: skip
+                             ("Residual of compression", "residual", "norm of the residual")):  # fmt: skip
         yield chart(title, [_of_events(run.name, run.of("ranks"), key) for run in runs], unit, from_zero=True)
 
 
@@ -81,27 +81,27 @@ def _of_events(name: str, events: Sequence[dict], key: str) -> Curve:
 
 def _budget(run: Run) -> str:
     spent = figures.budget(run)
-    whole = sum(spent) or 1.0
+    total = sum(spent) or 1.0
     names = ("computing", "communication, with waiting", "between steps: start, evaluation, checkpoints")
-    bars = "".join(f'<i class="c{i}" style="flex:{seconds / whole:.4f}"></i>' for i, seconds in enumerate(spent))
-    told = "".join(
-        f'<span><i class="c{i}"></i>{name}: {words.in_two_units(seconds)} ({seconds / whole:.0%})</span>'
+    bars = "".join(f'<i class="c{i}" style="flex:{seconds / total:.4f}"></i>' for i, seconds in enumerate(spent))
+    legend = "".join(
+        f'<span><i class="c{i}"></i>{name}: {words.in_two_units(seconds)} ({seconds / total:.0%})</span>'
         for i, (name, seconds) in enumerate(zip(names, spent, strict=True))
     )
-    return f'<div class="budget">{bars}</div><div class="legend">{told}</div>'
+    return f'<div class="budget">{bars}</div><div class="legend">{legend}</div>'
 
 
 def _machine(run: Run) -> dict[str, str]:
     begun = (run.of("begin") or [{}])[-1]
     versions = ", ".join(f"{name} {version}" for name, version in run.summary.get("versions", {}).items())
-    found = {
+    facts = {
         "ranks": f"{begun.get('ranks', '')}",
         "machine of rank 0": begun.get("machine", ""),
         "MPI": begun.get("mpi", ""),
         "versions": versions,
         "energy": words.energy(figures.energy_of(run)),
     }
-    return {name: value for name, value in found.items() if value}
+    return {name: value for name, value in facts.items() if value}
 
 
 def _options(run: Run) -> str:
@@ -110,17 +110,17 @@ def _options(run: Run) -> str:
     return f"{_facts(changed)}<details><summary>All options</summary>{_facts(every)}</details>"
 
 
-def _facts(found: dict[str, str]) -> str:
-    rows = "".join(f"<tr><th>{escape(name)}</th><td>{escape(value)}</td></tr>" for name, value in found.items())
+def _facts(facts: dict[str, str]) -> str:
+    rows = "".join(f"<tr><th>{escape(name)}</th><td>{escape(value)}</td></tr>" for name, value in facts.items())
     return f'<div class="scroll"><table class="facts">{rows}</table></div>'
 
 
-def _table(rows: Sequence[Sequence[str]], texts: int) -> str:
-    """Return a table of rows, the first one its head. The first `texts` columns are texts, the others numbers."""
+def _table(rows: Sequence[Sequence[str]], text_columns: int) -> str:
+    """Return a table whose first row is the header. The first `text_columns` columns hold text, the rest numbers."""
 
     def row(cells: Sequence[str], tag: str) -> str:
-        classes = [" class=n" * (i >= texts) for i in range(len(cells))]
-        shown = (f"<{tag}{kind}>{escape(cell)}</{tag}>" for kind, cell in zip(classes, cells, strict=True))
-        return f"<tr>{''.join(shown)}</tr>"
+        classes = [" class=n" * (i >= text_columns) for i in range(len(cells))]
+        tags = (f"<{tag}{kind}>{escape(cell)}</{tag}>" for kind, cell in zip(classes, cells, strict=True))
+        return f"<tr>{''.join(tags)}</tr>"
 
     return f'<div class="scroll"><table>{row(rows[0], "th")}{"".join(row(cells, "td") for cells in rows[1:])}</table></div>'

@@ -1,4 +1,4 @@
-"""A run as its folder tells it: steps, events and summary. The run may still be going on, or have failed."""
+"""Reads a run's steps, events and summary from its folder. The run may still be running, or may have failed."""
 
 from __future__ import annotations
 
@@ -17,12 +17,14 @@ from hpcai.train.options.options import RENAMED
 METRICS, EVENTS, SUMMARY = "metrics.jsonl", "events.jsonl", "summary.json"
 
 COLUMNS = ("step", "loss", "samples_per_s", "step_ms", "comm_ms")
-"""What is read of each step."""
+"""The fields that are read from each step's record."""
 
 
 class Run(NamedTuple):
-    """A run. steps: arrays by the names of COLUMNS, NaN where a value is missing. events: as in events.jsonl. summary: empty if
-    the run has not ended well.
+    """The records of a run.
+
+    steps: an array for each of COLUMNS, NaN where a value is missing. events: as in events.jsonl. summary: empty unless the run
+    has ended successfully.
     """
 
     name: str
@@ -38,35 +40,35 @@ class Run(NamedTuple):
     def options(self) -> dict[str, Any]:
         """The options of the run's last start."""
         begun = self.of("begin")
-        found = dict(begun[-1]["options"] if begun else self.summary.get("options", {}))
-        return {RENAMED.get(name, name): value for name, value in found.items()}
+        options = dict(begun[-1]["options"] if begun else self.summary.get("options", {}))
+        return {RENAMED.get(name, name): value for name, value in options.items()}
 
     @property
     def epochs(self) -> list[dict[str, Any]]:
-        """The epochs in order. If a resumed run has repeated one, the later one counts."""
+        """The epochs in order. If a resumed run has repeated an epoch, the repetition counts."""
         return list({event["epoch"]: event for event in self.of("epoch")}.values())
 
     @property
     def state(self) -> str:
-        """How the run ended: "ended", "failed", or "not ended", which it may still do."""
+        """How the run ended: "ended", "failed", or "not ended" (it may still be running)."""
         last = next((event["kind"] for event in reversed(self.events) if event["kind"] in ("begin", "end", "failure")), "end")
         return {"end": "ended", "failure": "failed"}.get(last, "not ended")
 
 
-def folders(given: Sequence[Path]) -> list[Path]:
-    """Return the folders of runs: those given, and for a folder with runs in it, as of a sweep, all of these.
+def folders(paths: Sequence[Path]) -> list[Path]:
+    """Return the run folders for these paths. A folder that contains runs, such as a sweep's, stands for all its runs.
 
-    Raises: DataError for a folder that is neither.
+    Raises: DataError for a folder that is no run and contains no runs.
     """
-    found = []
-    for folder in given:
+    runs = []
+    for folder in paths:
         if not folder.is_dir():
             raise DataError(f"{folder} {'is no folder' if folder.exists() else 'does not exist'}; give the folder of a run")
-        below = [one for one in sorted(folder.iterdir()) if _is_run(one) and not one.name.startswith("previous-")]
-        if not _is_run(folder) and not below:
+        children = [child for child in sorted(folder.iterdir()) if _is_run(child) and not child.name.startswith("previous-")]
+        if not _is_run(folder) and not children:
             raise DataError(f"{folder} is no run's folder: it has no {METRICS}, nor has a folder in it")
-        found += [folder] if _is_run(folder) else below
-    return list(dict.fromkeys(found))
+        runs += [folder] if _is_run(folder) else children
+    return list(dict.fromkeys(runs))
 
 
 def _is_run(folder: Path) -> bool:
@@ -78,7 +80,9 @@ def read(folder: Path) -> Run:
     events = list(_records(folder / EVENTS)) if (folder / EVENTS).is_file() else []
     events = [event for event in events if {"kind", "at", "step"} <= event.keys()]
     run = Run(str(folder), {}, events, _summary(folder / SUMMARY))
-    if newer := [one["format"] for one in (run.summary, *events) if type(one.get("format")) is int and one["format"] > FORMAT]:
+    if newer := [
+        record["format"] for record in (run.summary, *events) if type(record.get("format")) is int and record["format"] > FORMAT
+    ]:
         raise DataError(f"{folder} was written by a newer version of hpcai: its files have format {newer[0]}; update hpcai")
     try:
         metrics = Path(run.options.get("metrics_file") or folder / METRICS)
@@ -86,26 +90,26 @@ def read(folder: Path) -> Run:
         raise DataError(f"{folder} is damaged: its {EVENTS} or {SUMMARY} has no options") from None
     if not metrics.is_file():
         raise DataError(f"{folder} has no {METRICS}" if metrics.parent == folder else f"{metrics}, the run's metrics, is missing")
-    found = {name: array("d") for name in COLUMNS}  # a list would take four times the memory
+    columns = {name: array("d") for name in COLUMNS}  # a list would take four times the memory
     for record in _records(metrics):
-        for name, values in found.items():
+        for name, values in columns.items():
             value = record.get(name)
             values.append(value if isinstance(value, float) or (isinstance(value, int) and abs(value) < 2**63) else np.nan)
-    return run._replace(steps={name: np.array(values, np.float64) for name, values in found.items()})
+    return run._replace(steps={name: np.array(values, np.float64) for name, values in columns.items()})
 
 
 def _summary(path: Path) -> dict[str, Any]:
     try:
-        found = json.loads(path.read_bytes()) if path.is_file() else {}
+        summary = json.loads(path.read_bytes()) if path.is_file() else {}
     except (ValueError, RecursionError):
-        found = None
-    if not isinstance(found, dict):
+        summary = None
+    if not isinstance(summary, dict):
         raise DataError(f"{path} is damaged: it is no JSON object")
-    return found
+    return summary
 
 
 def _records(path: Path) -> Iterator[dict[str, Any]]:
-    """Yield the objects of a file of JSON lines. A last line that is not complete is left out: the run may be writing it."""
+    """Yield the objects of a JSON Lines file. Skip an incomplete last line, since the run may be writing it."""
     with path.open("rb") as file:
         for number, line in enumerate(file, 1):
             if not line.endswith(b"\n"):

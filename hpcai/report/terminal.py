@@ -14,7 +14,7 @@ from hpcai.report.timeline import LANES
 
 BARS = "▁▂▃▄▅▆▇█"
 LENGTH = 48
-"""Characters of a curve."""
+"""The length of a curve in characters."""
 
 
 def text(runs: Sequence[Run]) -> str:
@@ -23,18 +23,18 @@ def text(runs: Sequence[Run]) -> str:
 
 
 def _one(run: Run) -> str:
-    found, spent = figures.result(run), figures.budget(run)
-    whole = sum(spent) or 1.0
+    results, spent = figures.result(run), figures.budget(run)
+    total = sum(spent) or 1.0
     rows = [
-        (words.COLUMNS[name], words.figure(name, found[name]))
+        (words.COLUMNS[name], words.figure(name, results[name]))
         for name in words.COLUMNS
-        if found[name] is not None and name != "joules"
+        if results[name] is not None and name != "joules"
     ]
     rows = [(name or "the run has", value) for name, value in rows]
     rows.append(("loss", curve(run.steps["loss"])))
     rows.append(("speed", curve(run.steps["samples_per_s"])))
     spans = zip(("computing", "communication", "between steps"), spent, strict=True)
-    rows.append(("time went to", ", ".join(f"{name} {one / whole:.0%}" for name, one in spans)))
+    rows.append(("time went to", ", ".join(f"{name} {seconds / total:.0%}" for name, seconds in spans)))
     rows += [(LANES[kind][0], str(len(run.of(kind)))) for kind in ("recovery", "checkpoint") if run.of(kind)]
     rows += [("failure", event["message"]) for event in run.of("failure")[-1:]]
     rows.append(("energy", words.energy(figures.energy_of(run))))
@@ -43,24 +43,24 @@ def _one(run: Run) -> str:
 
 
 def curve(values: np.ndarray) -> str:
-    """Return values as a line of bars from the least to the greatest, and a space where one is not finite.
+    """Return values as a sparkline, scaled from their minimum to their maximum, with a space for each non-finite value.
 
     >>> curve(np.array([3.0, 2.0, np.nan, 0.0]))
     '█▆ ▁  3 to 0'
     """
     _, mean, _, _ = thinned(np.arange(len(values)), values, LENGTH)
-    known = mean[np.isfinite(mean)]
-    if not len(known):
+    finite = mean[np.isfinite(mean)]
+    if not len(finite):
         return "-"
-    low, high = float(known.min()), float(known.max())
-    heights = [-1 if not np.isfinite(one) else round((one - low) / ((high - low) or 1.0) * (len(BARS) - 1)) for one in mean]
-    first, last = (f"{one:,.0f}" if abs(one) >= 1e3 else f"{one:.4g}" for one in (known[0], known[-1]))
-    return f"{''.join(' ' if one < 0 else BARS[one] for one in heights)}  {first} to {last}"
+    low, high = float(finite.min()), float(finite.max())
+    heights = [-1 if not np.isfinite(point) else round((point - low) / ((high - low) or 1.0) * (len(BARS) - 1)) for point in mean]
+    first, last = (f"{point:,.0f}" if abs(point) >= 1e3 else f"{point:.4g}" for point in (finite[0], finite[-1]))
+    return f"{''.join(' ' if height < 0 else BARS[height] for height in heights)}  {first} to {last}"
 
 
 def _compared(runs: Sequence[Run]) -> str:
-    order, by = figures.ranked(runs)
+    order, criterion = figures.ranked(runs)
     rows = [[printable(cell) for cell in row] for row in words.comparison(order)[0]]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = ["  ".join(f"{cell:<{width}}" for cell, width in zip(row, widths, strict=True)).rstrip() for row in rows]
-    return "\n".join([*lines, f"sorted by {by}"])
+    return "\n".join([*lines, f"sorted by {criterion}"])

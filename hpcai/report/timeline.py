@@ -1,4 +1,4 @@
-"""What happened in a run, over time: starts, epochs, checkpoints, recoveries, the end."""
+"""The timeline of a run: starts, epochs, checkpoints, recoveries and failures."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ LANES = {
     "recovery": ("recoveries", "c1"),
     "failure": ("failures", "c7"),
 }
-"""Kinds of events, each with its name and colour; each kind that a run has is a line of marks."""
+"""The label and colour of each kind of event. Each kind that occurs in a run gets a row of marks."""
 
 WIDTH, LEFT, LANE = 1000, 120, 24
 """Sizes in the picture's units."""
 
 MOST = 500
-"""Of more events of a kind only so many marks are drawn, evenly chosen."""
+"""The largest number of marks in a row; of more events an evenly spaced subset is drawn."""
 
 
 def timeline(run: Run) -> str:
-    """Return the picture; each mark says on hovering what it is."""
+    """Return the timeline as SVG, with a tooltip on each mark."""
     if not run.events:
         return "<p>There is no events.jsonl in its folder.</p>"
     begin = run.events[0]["at"]
@@ -49,8 +49,8 @@ def timeline(run: Run) -> str:
 
 
 def said(event: dict[str, Any], begin: float) -> str:
-    """Return an event in words."""
-    told = {
+    """Describe an event."""
+    descriptions = {
         "begin": "the run begins" if not event["step"] else "the run goes on",
         "epoch": f"epoch {event.get('epoch')} ends",
         "checkpoint": f"the checkpoint of step {event.get('saved', 0):,} is complete",
@@ -58,4 +58,4 @@ def said(event: dict[str, Any], begin: float) -> str:
         f"{event.get('seconds', 0.0):.2g} s later",
         "failure": f"{event.get('error')}: {event.get('message')}",
     }
-    return f"after {words.in_two_units(event['at'] - begin)}, step {event['step']:,}: {told[event['kind']]}"
+    return f"after {words.in_two_units(event['at'] - begin)}, step {event['step']:,}: {descriptions[event['kind']]}"

@@ -1,4 +1,4 @@
-"""Figures in words, the same on the page and in the terminal."""
+"""Formats the figures of a run, for both the page and the terminal."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ COLUMNS = {
     "joules": "energy",
     "state": "state",
 }
-"""The figures of a run (see figures.result) and their names, in the order in which tables have them."""
+"""The labels of a run's figures (see figures.result), in the order of the tables' columns."""
 
 
 def figure(name: str, value: Any) -> str:
@@ -50,9 +50,9 @@ def in_two_units(seconds: float) -> str:
     if not seconds >= 60:  # or not a number
         return f"{seconds:.3g} s"
     units = ((86400, "d"), (3600, "h"), (60, "min"), (1, "s"))
-    at = next(i for i, (size, _) in enumerate(units) if seconds >= size)
-    (large, name), (small, other) = units[at], units[at + 1]
-    return f"{int(seconds // large)} {name} {int(seconds % large // small)} {other}"
+    index = next(i for i, (size, _) in enumerate(units) if seconds >= size)
+    (large, name), (small, small_name) = units[index], units[index + 1]
+    return f"{int(seconds // large)} {name} {int(seconds % large // small)} {small_name}"
 
 
 def joules(value: float) -> str:
@@ -66,32 +66,33 @@ def joules(value: float) -> str:
     return f"{value:,.0f} J" if value >= 100 else f"{value:.3g} J"
 
 
-def energy(found: dict[str, Any]) -> str:
-    """Return the energy of a run with its shares, or why it is not measured."""
-    if "joules" not in found:
-        return f"not measured: {found['not_measured']}"
-    parts = [f"{name} {joules(value)}" for name, value in found["joules"].items()]
-    said = f"{joules(found['whole_joules'])} ({', '.join(parts)})"
-    if "joules_per_step" in found:
-        said += f"; {joules(found['joules_per_step'])} a step, {joules(found['joules_per_sample'])} a sample"
-    return said + (f"; {found['grams_co2']:,.3g} g of carbon dioxide" if "grams_co2" in found else "")
+def energy(measured: dict[str, Any]) -> str:
+    """Describe a run's energy by source, step and sample, or the reason why it was not measured."""
+    if "joules" not in measured:
+        return f"not measured: {measured['not_measured']}"
+    parts = [f"{name} {joules(value)}" for name, value in measured["joules"].items()]
+    text = f"{joules(measured['whole_joules'])} ({', '.join(parts)})"
+    if "joules_per_step" in measured:
+        text += f"; {joules(measured['joules_per_step'])} a step, {joules(measured['joules_per_sample'])} a sample"
+    return text + (f"; {measured['grams_co2']:,.3g} g of carbon dioxide" if "grams_co2" in measured else "")
 
 
 def comparison(runs: Sequence[Run]) -> tuple[list[list[str]], int]:
-    """Return a table of runs, its head first, and how many columns are texts: the names, and options that differ. Figures that no
-    run has are left out.
+    """Return a table of runs, header first, and its number of text columns (the name, and the options that differ).
+
+    Figures that no run has are left out.
     """
     varied, results = figures.differing(runs), [figures.result(run) for run in runs]
-    known = [name for name in COLUMNS if any(found[name] is not None for found in results)]
-    rows = [["run", *(name.replace("_", "-") for name in varied), *(COLUMNS[name] for name in known)]]
-    for run, found in zip(runs, results, strict=True):
+    columns = [name for name in COLUMNS if any(result[name] is not None for result in results)]
+    rows = [["run", *(name.replace("_", "-") for name in varied), *(COLUMNS[name] for name in columns)]]
+    for run, result in zip(runs, results, strict=True):
         options = [option(run.options.get(name)) for name in varied]
-        rows.append([run.name, *options, *(figure(name, found[name]) for name in known)])
+        rows.append([run.name, *options, *(figure(name, result[name]) for name in columns)])
     return rows, 1 + len(varied)
 
 
 def option(value: Any) -> str:
-    """Return an option's value as one gives it."""
+    """Format an option's value as on the command line."""
     if isinstance(value, (list, tuple)):
-        return ",".join(option(one) for one in value)
+        return ",".join(option(element) for element in value)
     return "" if value is None else str(value)

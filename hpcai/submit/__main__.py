@@ -38,22 +38,22 @@ LONGEST_LEAD_S = 65_535
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run with these arguments (default: the command line's); returns the exit code, with --follow the job's."""
-    given = list(sys.argv[1:] if arguments is None else arguments)
-    cut = given.index("--") if "--" in given else len(given)
+    """Run with these arguments (default: the command line's). Return the exit code; with --follow the job's exit code."""
+    argv = list(sys.argv[1:] if arguments is None else arguments)
+    cut = argv.index("--") if "--" in argv else len(argv)
     try:
-        chosen, training = _parser().parse_args(given[:cut]), given[cut + 1 :]
+        args, training = _parser().parse_args(argv[:cut]), argv[cut + 1 :]
         if not _is_program(training) and only_prints(training):
             parse(training)
             return 0
-        return _submit(chosen, training)
+        return _submit(args, training)
     except (HpcaiError, OSError, MemoryError) as error:
         _say(f"error: {one_line(error)}")
         return getattr(error, "exit_code", 1)
 
 
 class _Parser(Parser):
-    """A parser that knows where options of training stand."""
+    """A parser that tells the user to put training options after --."""
 
     def suggest_option(self, argument: str) -> str:
         """Return what an unknown argument may mean, to be appended to an error message."""
@@ -110,51 +110,51 @@ def _is_program(words: Sequence[str]) -> bool:
     return bool(words) and (words[0] == "-m" or not words[0].startswith("-"))
 
 
-def _training(chosen: argparse.Namespace, training: list[str]) -> _Submission:
-    if chosen.log_dir:
+def _training(args: argparse.Namespace, training: list[str]) -> _Submission:
+    if args.log_dir:
         raise UsageError("--log-dir: expected a program after --, got options of hpcai.train; give --run-dir after -- instead")
     checks.check_flags(training)
-    runs = sweep.runs(training, chosen.sweep)
-    whole = parse(training)
-    checks.check_launcher(whole, chosen.launcher)
-    ranks = chosen.nodes * chosen.ranks_per_node
-    estimates = [checks.check(options, ranks, chosen.time, chosen.signal_seconds) for _, options in runs]
-    folder = Path(str(whole.run_dir)).absolute()
-    job = _job(chosen, training, folder, whole.elastic, [flags for flags, _ in runs if flags])
+    runs = sweep.runs(training, args.sweep)
+    base_options = parse(training)
+    checks.check_launcher(base_options, args.launcher)
+    ranks = args.nodes * args.ranks_per_node
+    estimates = [checks.check(options, ranks, args.time, args.signal_seconds) for _, options in runs]
+    folder = Path(str(base_options.run_dir)).absolute()
+    job = _job(args, training, folder, base_options.elastic, [flags for flags, _ in runs if flags])
     return _Submission(folder / "train.sbatch", script.train(job), len(job.tasks), estimates)
 
 
-def _program(chosen: argparse.Namespace, command: list[str]) -> _Submission:
+def _program(args: argparse.Namespace, command: list[str]) -> _Submission:
     name = checks.program_name(command)
-    folder = Path(chosen.log_dir or f"runs/{name}").absolute()
-    job = _job(chosen, command, folder, None, sweep.program_flags(chosen.sweep))
+    folder = Path(args.log_dir or f"runs/{name}").absolute()
+    job = _job(args, command, folder, None, sweep.program_flags(args.sweep))
     text = script.program(job)
-    checks.check_program(folder, chosen.time, chosen.signal_seconds)
+    checks.check_program(folder, args.time, args.signal_seconds)
     return _Submission(folder / "program.sbatch", text, len(job.tasks))
 
 
-def _submit(chosen: argparse.Namespace, words: list[str]) -> int:
+def _submit(args: argparse.Namespace, words: list[str]) -> int:
     environment.check()
     environment.warn_unknown("hpcai.submit")
-    seconds(chosen.time)
-    checks.check_further(chosen.sbatch)
-    if chosen.max_parallel and not chosen.sweep:
+    seconds(args.time)
+    checks.check_further(args.sbatch)
+    if args.max_parallel and not args.sweep:
         raise UsageError("--max-parallel: expected a sweep, got a single job; add --sweep, or leave --max-parallel out")
-    if not chosen.dry_run:
+    if not args.dry_run:
         slurm.require()
-    path, text, tasks, estimates = _program(chosen, words) if _is_program(words) else _training(chosen, words)
+    path, text, tasks, estimates = _program(args, words) if _is_program(words) else _training(args, words)
     folder = path.parent
-    if chosen.dry_run:
+    if args.dry_run:
         _print(text)
         return 0
     slurm.trial(text)
     job, cluster = slurm.enqueue(_written(path, text))
-    for said in dict.fromkeys(estimates):
-        _say(said)
-    logs = [folder / f"slurm-{job}_{i}.log" for i in range(tasks)] if chosen.sweep else [folder / f"slurm-{job}.log"]
-    many = f" ({counted(tasks, 'task')})" if chosen.sweep else ""
-    print(f"job {job}{many}, log {logs[0] if len(logs) == 1 else folder / f'slurm-{job}_*.log'}", flush=True)
-    if not chosen.follow:
+    for estimate in dict.fromkeys(estimates):
+        _say(estimate)
+    logs = [folder / f"slurm-{job}_{i}.log" for i in range(tasks)] if args.sweep else [folder / f"slurm-{job}.log"]
+    task_count = f" ({counted(tasks, 'task')})" if args.sweep else ""
+    print(f"job {job}{task_count}, log {logs[0] if len(logs) == 1 else folder / f'slurm-{job}_*.log'}", flush=True)
+    if not args.follow:
         return 0
     try:
         return slurm.follow(job, logs, cluster)
@@ -176,49 +176,49 @@ def _say(text: str) -> None:
     print(f"hpcai.submit: {text}", file=sys.stderr, flush=True)
 
 
-def _job(chosen: argparse.Namespace, words: list[str], folder: Path, elastic: str | None, tasks: list[list[str]]) -> script.Job:
-    """The settings of the script. Paths are absolute, except in options of training, so that any folder can submit it again."""
+def _job(args: argparse.Namespace, words: list[str], folder: Path, elastic: str | None, tasks: list[list[str]]) -> script.Job:
+    """Return the script's settings. Paths are absolute, except in training options, so you can resubmit it from any folder."""
     return script.Job(
-        name=os.path.basename(os.path.abspath(folder)) or "hpcai" if chosen.name is None else chosen.name,
-        nodes=chosen.nodes,
-        ranks_per_node=chosen.ranks_per_node,
-        time=chosen.time,
-        partition=chosen.partition,
-        account=chosen.account,
-        cpus_per_rank=chosen.cpus_per_rank,
-        gpus_per_rank=chosen.gpus_per_rank,
-        signal_seconds=chosen.signal_seconds,
-        max_restarts=chosen.max_restarts,
-        launcher=chosen.launcher,
+        name=os.path.basename(os.path.abspath(folder)) or "hpcai" if args.name is None else args.name,
+        nodes=args.nodes,
+        ranks_per_node=args.ranks_per_node,
+        time=args.time,
+        partition=args.partition,
+        account=args.account,
+        cpus_per_rank=args.cpus_per_rank,
+        gpus_per_rank=args.gpus_per_rank,
+        signal_seconds=args.signal_seconds,
+        max_restarts=args.max_restarts,
+        launcher=args.launcher,
         elastic=elastic,
         log=parts.log_pattern(str(folder), "slurm-%A_%a.log" if tasks else "slurm-%j.log"),
         python=sys.executable,
-        site=_site(chosen.site),
+        site=_site(args.site),
         arguments=words,
         tasks=tasks,
-        more=chosen.sbatch,
-        max_parallel=chosen.max_parallel,
+        more=args.sbatch,
+        max_parallel=args.max_parallel,
     )
 
 
-def _site(given: Path | None) -> str:
-    """The file of the site's settings: the given one, else the first that exists, else slurm/site.sh here.
+def _site(requested: Path | None) -> str:
+    """Return the file of the site's settings: the requested file, else the first that exists, else ./slurm/site.sh.
 
-    Raises: UsageError if the given one is no file.
+    Raises: UsageError if the requested path is not a file.
     """
-    if given is not None and not given.is_file():
-        raise UsageError(f"--site {str(given)!r} is not a file")
-    beside, installed = Path(PACKAGE_DIR).parent, Path(sysconfig.get_path("data"), "share", "hpcai")
-    near = [folder / "slurm" / "site.sh" for folder in (Path(), beside, installed)]
-    found = given or next((path for path in near if path.is_file()), near[0])
-    return str(found.absolute())
+    if requested is not None and not requested.is_file():
+        raise UsageError(f"--site {str(requested)!r} is not a file")
+    checkout, installed = Path(PACKAGE_DIR).parent, Path(sysconfig.get_path("data"), "share", "hpcai")
+    candidates = [folder / "slurm" / "site.sh" for folder in (Path(), checkout, installed)]
+    site = requested or next((path for path in candidates if path.is_file()), candidates[0])
+    return str(site.absolute())
 
 
 def _written(path: Path, text: str) -> Path:
-    """Write the script, completely or not at all, and return its path."""
+    """Write the script atomically, and return its path."""
     path.parent.mkdir(parents=True, exist_ok=True)
-    with files.replacing(path) as beside:
-        beside.write_text(text, encoding="utf-8")
+    with files.replacing(path) as temporary:
+        temporary.write_text(text, encoding="utf-8")
     return path
 
 

@@ -1,4 +1,4 @@
-"""Checks of a run before it waits in a queue."""
+"""Checks a run before it waits in a queue."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ TAKEN = {
     "--signal": "--signal-seconds",
     **dict.fromkeys(("--output", "-o", "--chdir", "-D", "--open-mode", "--requeue", "--no-requeue", "--wrap"), ""),
 }
-"""Options of sbatch that the script sets or depends on, each with the option of hpcai.submit that sets it; "" if none does."""
+"""Options of sbatch that the script sets or depends on, each with the matching option of hpcai.submit, or ""."""
 
 NO_RESUME = "--resume is auto for a job that may be requeued; leave --resume out, and give another --run-dir to start afresh"
 
@@ -55,17 +55,17 @@ def check_flags(arguments: Sequence[str]) -> None:
 
 
 def check_further(options: Sequence[str]) -> None:
-    """Raise UsageError for a --sbatch that is no option of sbatch, or is an option that the script sets."""
+    """Raise UsageError for a --sbatch that is not an option of sbatch, or is an option that the script sets."""
     for option in options:
-        found = re.match(r"--[a-z][a-z-]*|-[A-Za-z]", option)
-        if not found:
-            raise UsageError(f"--sbatch wants an option of sbatch, as in --sbatch=--qos=high, got {option!r}")
-        if found[0] in TAKEN:
-            instead = f"give {TAKEN[found[0]]} instead" if TAKEN[found[0]] else "the script depends on it"
-            raise UsageError(f"--sbatch={option!r}: {found[0]} is set by the script itself; {instead}")
-        value = option.removeprefix(found[0])
+        match = re.match(r"--[a-z][a-z-]*|-[A-Za-z]", option)
+        if not match:
+            raise UsageError(f"--sbatch: expected an option of sbatch, as in --sbatch=--qos=high, got {option!r}")
+        if match[0] in TAKEN:
+            instead = f"give {TAKEN[match[0]]} instead" if TAKEN[match[0]] else "the script depends on it"
+            raise UsageError(f"--sbatch={option!r}: {match[0]} is set by the script itself; {instead}")
+        value = option.removeprefix(match[0])
         if value.startswith(" ") and (not value.strip() or value.strip().startswith("-")):
-            raise UsageError(f"--sbatch wants one option each, with its value after = or a space, got {option!r}")
+            raise UsageError(f"--sbatch: expected one option each, with its value after = or a space, got {option!r}")
 
 
 def check_launcher(options: Options, launcher: str) -> None:
@@ -77,7 +77,7 @@ def check_launcher(options: Options, launcher: str) -> None:
 
 
 def check(options: Options, ranks: int, time: str, lead_s: int) -> str:
-    """Check that a run could train; returns its expected duration in words. Raises: UsageError, one line, if it could not."""
+    """Check that a run could train, and describe its expected duration. Raises: UsageError if it could not."""
     if options.resume not in ("never", "auto"):  # from a file of options; never is also the default
         raise UsageError(NO_RESUME)
     ranks = rank_failure.training_ranks(ranks, options.spare_ranks)
@@ -89,9 +89,9 @@ def check(options: Options, ranks: int, time: str, lead_s: int) -> str:
     dataset = data(options)
     for folder in [*resume.folders(options), *(Path(path).parent for path in (options.metrics_file, options.trace_file) if path)]:
         _writable(folder)
-    found = walltime.measured(options, ranks)
-    goes_on = found is not None and found.where == Path(str(options.run_dir))
-    return walltime.check(time, lead_s, found, total_steps(options, dataset), goes_on)
+    timing = walltime.measured(options, ranks)
+    resumes = timing is not None and timing.folder == Path(str(options.run_dir))
+    return walltime.check(time, lead_s, timing, total_steps(options, dataset), resumes)
 
 
 def program_name(command: Sequence[str]) -> str:
@@ -121,10 +121,10 @@ def check_program(folder: Path, time: str, lead_s: int) -> None:
 
 
 def data(options: Options) -> Dataset | None:
-    """The data set, or None if its files are too large to be read here. Raises: UsageError if it cannot be read."""
-    where = Path(options.data_dir) if options.data_dir else None
+    """Return the data set, or None if its files are too large to read here. Raises: UsageError if it cannot be read."""
+    data_dir = Path(options.data_dir) if options.data_dir else None
     try:
-        files = [] if own_name.is_own(options.data) else sources.files(options.data, where)
+        files = [] if own_name.is_own(options.data) else sources.files(options.data, data_dir)
         if sum(path.stat().st_size for path in files) > SMALL_BYTES:
             return None
         return inputs.load_local(options)
@@ -133,23 +133,23 @@ def data(options: Options) -> Dataset | None:
 
 
 def total_steps(options: Options, dataset: Dataset | None) -> int | None:
-    """The number of steps of a whole run; None if it depends on a data set that is not given."""
+    """Return the number of steps of a whole run; None if that depends on the data set and `dataset` is None."""
     per_epoch = sharding.steps_per_epoch(dataset.train_samples, options.batch) if dataset else None
     by_epochs = options.epochs * per_epoch if options.epochs and per_epoch else None
     return min((n for n in (options.steps, by_epochs) if n is not None), default=None)
 
 
 def _writable(folder: Path) -> None:
-    """Raise UsageError unless files can be written to the folder, or the nearest existing one above it. Leaves nothing behind."""
-    place = folder.absolute()
+    """Raise UsageError unless the folder, or its nearest existing ancestor, is writable. Leaves nothing behind."""
+    existing = folder.absolute()
     try:
-        while not place.exists() and place != place.parent:
-            _nameable(place.name)
-            place = place.parent
-        with tempfile.TemporaryFile(dir=place):
+        while not existing.exists() and existing != existing.parent:
+            _nameable(existing.name)
+            existing = existing.parent
+        with tempfile.TemporaryFile(dir=existing):
             pass
     except OSError as error:
-        raise UsageError(f"nothing can be written to {folder}: {error.strerror or error} ({place})") from None
+        raise UsageError(f"nothing can be written to {folder}: {error.strerror or error} ({existing})") from None
 
 
 def _nameable(name: str) -> None:

@@ -1,6 +1,6 @@
-"""`python -m hpcai.submit.finished OPTIONS`: whether the run that options of hpcai.train describe is finished, by its files.
+"""`python -m hpcai.submit.finished OPTIONS`: checks the files of the run with these training options to see if it is finished.
 
-Exit code 0: the run is finished. 3: it is not. Another: that cannot be determined. Batch scripts call this, since a launcher's
+Exit code 0: the run is finished. 3: it is not. Any other code: unknown. Batch scripts call this, since a launcher's
 exit code 0 does not distinguish a finished run from a run that lost a node.
 """
 
@@ -25,32 +25,32 @@ BOUNDS = ("data", "batch", "epochs", "steps", "validation", "patience")
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run with these arguments (default: the command line's); returns the exit code."""
-    given = sys.argv[1:] if arguments is None else arguments
-    if parser.only_prints(given):
+    """Run with these arguments (default: the command line's), and return the exit code."""
+    argv = sys.argv[1:] if arguments is None else arguments
+    if parser.only_prints(argv):
         return 0
     try:
-        return 0 if finished(parser.parse(given)) else NOT_FINISHED
+        return 0 if finished(parser.parse(argv)) else NOT_FINISHED
     except (HpcaiError, OSError) as error:
         print(f"hpcai.submit: cannot determine whether the run is finished: {error}", file=sys.stderr, flush=True)
         return 1
 
 
 def finished(options: Options) -> bool:
-    """True if the run has its summary and all its steps.
+    """Return whether the run has its summary and all its steps.
 
     Raises: UsageError if the number of steps is not known; CheckpointError or OSError for checkpoints that cannot be listed.
     """
     try:
         summary = walltime.summary(Path(str(options.run_dir)))
-        had, steps = summary["options"], int(summary["steps"])
+        recorded, steps = summary["options"], int(summary["steps"])
     except walltime.UNREADABLE as error:
         if isinstance(error, OSError) and not isinstance(error, FileNotFoundError):
             raise
         return False
-    if all(had.get(name) == getattr(options, name) for name in BOUNDS):
+    if all(recorded.get(name) == getattr(options, name) for name in BOUNDS):
         return True
-    if "stopped_early" in summary and all(had.get(name) == getattr(options, name) for name in ("validation", "patience")):
+    if "stopped_early" in summary and all(recorded.get(name) == getattr(options, name) for name in ("validation", "patience")):
         return True
     total = checks.total_steps(options, checks.data(options) if options.epochs else None)
     if total is None:

@@ -1,9 +1,9 @@
-"""The parts in bash of all batch scripts: signals, requeueing, the launcher, and how training's end is classified.
+"""Bash fragments of the batch scripts (signals, requeueing, the launcher, exit codes), and quoting for #SBATCH lines.
 
-hpcai.submit.script joins these texts. They read variables that a script sets first: python, site, launcher, elastic (as the
-option of training); for training and servers max_restarts and work, the name of what begins; for training options. A variable of
-the environment may hold any text, and bash runs commands in a text that it takes for a number, as in (( )) or beside -gt; so such
-a variable is checked first.
+hpcai.submit.script joins the fragments. They read variables that the script sets first: python, site, launcher and elastic (as
+the training option); for training and servers also max_restarts and work (the workload's name in messages); for training also
+options. An environment variable may hold any text, and bash runs the commands in a text that it evaluates as a number, as in ((
+)) or with -gt. So the fragments check such a variable first.
 """
 
 from __future__ import annotations
@@ -18,25 +18,25 @@ say() { printf '%(%F %T)T hpcai: %s\n' -1 "$*"; }
 """
 
 REFUSE = r"""
-refuse() { say "error: $2"; exit "$1"; } # EXIT-CODE WORDS
+refuse() { say "error: $2"; exit "$1"; } # EXIT-CODE MESSAGE
 """
 
 ASKED = r"""
-# Slurm's USR1 (time is nearly up, or another job comes first) and TERM reach this shell alone, at any time from now on. Ranks get
+# Slurm's USR1 (time is nearly up, or another job comes first) and TERM reach only this shell, at any time from now on. Ranks get
 # both as USR1, since launchers take TERM as an order to kill. The trap uses nothing but builtins: a signal is lost while a trap
 # waits for a command.
 child=
-asked=
+signalled=
 restarts=0
 if [[ $SLURM_RESTART_COUNT =~ ^(0|[1-9][0-9]{0,8})$ ]]; then restarts=$SLURM_RESTART_COUNT; fi
-pass_on() {
-    asked=1
+forward_signal() {
+    signalled=1
     if [[ -n $child ]]; then kill -USR1 "$child" 2>/dev/null; fi
 }
-trap pass_on USR1 TERM
+trap forward_signal USR1 TERM
 
-patiently() ( # COMMAND: until it succeeds, five times at most, since a controller that is busy or restarted does not answer
-    trap '' TERM # Slurm ends all processes of a job that it requeues, and scontrol before it has said so
+retry() ( # COMMAND: try up to five times, since a busy or restarting controller does not answer
+    trap '' TERM # Slurm ends all processes of a job that it requeues, even scontrol before it reports success
     for pause in 1 2 4 8; do
         "$@" && exit
         sleep "$pause"
@@ -51,12 +51,12 @@ requeue() { # REASON: ask for another allocation, unless Slurm is ending the job
         return
     fi
     if [[ -n $SLURM_ARRAY_JOB_ID ]]; then job=${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID; fi # a bare number may mean the array
-    state=$(patiently squeue -h -j "$job" -o %T)
+    state=$(retry squeue -h -j "$job" -o %T)
     if [[ -n $state && $state != RUNNING ]]; then
         say "$1; Slurm is ending the job; the same command goes on from the newest checkpoint"
     elif ((restarts >= max_restarts)); then
         say "$1, but it was restarted $restarts times, which is the most allowed; the same command goes on"
-    elif patiently scontrol requeue "$job"; then
+    elif retry scontrol requeue "$job"; then
         say "$1; requeued, it goes on from the newest checkpoint"
         exit
     else
@@ -64,15 +64,15 @@ requeue() { # REASON: ask for another allocation, unless Slurm is ending the job
     fi
 }
 
-refuse() { # EXIT-CODE WORDS: end, for good unless Slurm asked to leave: then that may be what failed
-    if [[ -n $asked ]]; then requeue "asked to leave before $work had begun"; fi
+refuse() { # EXIT-CODE MESSAGE: exit with an error; after a signal from Slurm, which may have caused the error, requeue
+    if [[ -n $signalled ]]; then requeue "asked to leave before $work had begun"; fi
     say "error: $2"
     exit "$1"
 }
 """
 
 LAUNCH = r"""
-# What the site says: modules, environment, launcher, network (HPCAI_SITE names another file).
+# The site's settings: modules, environment, launcher, network (HPCAI_SITE names another file).
 site=${HPCAI_SITE:-$site}
 if [[ $site != */* ]]; then site=./$site; fi # else bash looks for it on PATH
 if [[ $python == /* && $python != *:* ]]; then PATH=${python%/*}:$PATH; fi
@@ -96,7 +96,7 @@ if [[ $launcher == auto ]]; then
 fi
 case $launcher in
 srun-pmix) launch=(srun --mpi=pmix) ;;
-srun-pmi2) launch=(srun --mpi=pmi2 --kill-on-bad-exit=1) ;; # by itself pmi2 lets the others wait for a rank that died
+srun-pmi2) launch=(srun --mpi=pmi2 --kill-on-bad-exit=1) ;; # by default pmi2 lets the other ranks wait for a dead rank
 mpirun)
     launch=(mpirun)
     if [[ $library == *"Open MPI"* ]]; then
@@ -137,7 +137,7 @@ if [[ $launcher == mpirun && $SLURM_NNODES != 1 ]] && positive "$SLURM_GPUS_ON_N
     fi
 fi
 if ((${#overrides[@]})); then launch=(env "${overrides[@]}" "${launch[@]}"); fi
-read -r -d '' -a more <<<"$HPCAI_LAUNCHER_OPTIONS" # in words, of which none is taken for a pattern of files
+read -r -d '' -a more <<<"$HPCAI_LAUNCHER_OPTIONS" # splits into words without globbing
 launch+=("${more[@]}")
 """
 
@@ -146,11 +146,11 @@ exec "${launch[@]}" "${python[@]}" -m bench.allreduce "$@"
 """
 
 TRAIN = r"""
-if [[ -n $asked ]]; then
+if [[ -n $signalled ]]; then
     requeue "asked to leave before training had begun"
     exit 85
 fi
-options+=("$@" --resume auto) # last, so that nothing else is taken, as from a file of options
+options+=("$@" --resume auto) # last, so that it overrides any other value, such as from a file of options
 say "${launch[*]} ${python[*]} -m hpcai.train ${options[*]}  (restarts: $restarts)"
 logged=$(stat -Lc %s /proc/$$/fd/2 2>/dev/null) # bytes in the log before this launch
 "${launch[@]}" "${python[@]}" -m hpcai.train "${options[@]}" &
@@ -158,7 +158,7 @@ logged=$(stat -Lc %s /proc/$$/fd/2 2>/dev/null) # bytes in the log before this l
 
 WAIT = r"""child=$!
 code=127
-if [[ -n $asked ]]; then kill -USR1 "$child"; fi
+if [[ -n $signalled ]]; then kill -USR1 "$child"; fi
 while kill -0 "$child" 2>/dev/null; do wait "$child"; code=$?; done
 wait "$child"
 ended=$?
@@ -183,8 +183,8 @@ lost() { # REASON: requeue; if that is not possible, the job must not end with 0
     requeue "$1"
 }
 
-# mpirun ends with 0 also when a node is lost, and with ulfm when all ranks are; where it does not get over one it is
-# killed, or crashes.
+# mpirun ends with 0 also when a node is lost, and with ulfm when all ranks are; if it cannot recover from a
+# loss, it is killed or crashes.
 unsure=
 if [[ $launcher == mpirun ]]; then
     if [[ $code == 0 && $SLURM_NNODES =~ ^([2-9]|[1-9][0-9]+)$ ]]; then unsure=1; fi
@@ -195,7 +195,7 @@ fi
 _TRAINING_ENDED = r"""
 if [[ $code == 85 ]]; then
     requeue "a checkpoint is written"
-elif [[ -n $asked ]] && ((code > 128)); then
+elif [[ -n $signalled ]] && ((code > 128)); then
     requeue "asked to leave before training had begun"
 elif [[ -n $unsure ]]; then # files tell whether the run is finished
     timeout -k 1 600 "${python[@]}" -m hpcai.submit.finished "${options[@]}"
@@ -212,7 +212,7 @@ exit "$code"
 JUDGE = LOST + _TRAINING_ENDED
 
 PROGRAM = r"""
-if [[ -n $asked ]]; then
+if [[ -n $signalled ]]; then
     requeue "asked to leave before $work had begun"
     exit 85
 fi
@@ -226,7 +226,7 @@ logged=$(stat -Lc %s /proc/$$/fd/2 2>/dev/null) # bytes in the log before this l
 PROGRAM_ENDED = r"""
 if [[ $code == 85 ]]; then
     requeue "the program ended with 85"
-elif [[ -n $asked && $code != 0 ]]; then # a program without checkpoints would repeat the same work in every allocation
+elif [[ -n $signalled && $code != 0 ]]; then # a program without checkpoints would repeat the same work in every allocation
     say "not requeued: expected exit code 85 after USR1, got $code; handle USR1, write a checkpoint and exit with 85"
 elif [[ -n $unsure && $library == *"Open MPI"* ]]; then
     all_nodes || { sleep 10; all_nodes; } || lost "a node was lost"
@@ -236,21 +236,18 @@ exit "$code"
 """
 
 SERVE = r"""
-if [[ -n $asked ]]; then requeue "asked to leave before $work had begun"; exit; fi
+if [[ -n $signalled ]]; then requeue "asked to leave before $work had begun"; exit; fi
 say "${launch[*]} ${python[*]} -m hpcai.serve $*  (restarts: $restarts)"
 logged=$(stat -Lc %s /proc/$$/fd/2 2>/dev/null) # bytes in the log before this launch
 "${launch[@]}" "${python[@]}" -m hpcai.serve "$@" &
 """
 
 AGAIN = r"""
-if [[ -n $asked ]]; then requeue "the server has answered what was under way"
+if [[ -n $signalled ]]; then requeue "the server has answered what was under way"
 elif [[ $code != [12] ]]; then requeue "a rank or a node was lost"; fi # with 1 and 2 it would fail again
 say "the server ended with exit code $code"
 exit "$code"
 """
-
-
-# Quoting for batch scripts: words are quoted for Slurm, and texts that a line cannot hold are rejected.
 
 
 LINE_BYTES = 4096
@@ -260,16 +257,16 @@ _PLAIN = re.compile(r"[A-Za-z0-9@%+=:,./_-]+")
 _JOB_OF_JOBS = re.compile("(pack|het)(?=job)", re.IGNORECASE)
 
 
-def check(what: str, text: str) -> None:
+def check(label: str, text: str) -> None:
     """Raise UsageError if the text has a character that ends a line or controls the terminal, or that UTF-8 cannot encode."""
     for character in text:
         if unicodedata.category(character) in ("Cc", "Cs") or character in "\u2028\u2029":
-            raise UsageError(f"{what} has {character!r} in it, which a batch script cannot hold; take it out: {_short(text)}")
+            raise UsageError(f"{label} has {character!r} in it, which a batch script cannot hold; take it out: {_short(text)}")
 
 
-def for_slurm(what: str, text: str) -> str:
-    r"""The text quoted as one word behind #SBATCH. Slurm has its own rules: a backslash is special in any quotes, older versions
-    support double quotes only, a # begins a comment, and the words packjob and hetjob are overwritten wherever they are.
+def for_slurm(label: str, text: str) -> str:
+    r"""Quote a text as one word of an #SBATCH line. Slurm has its own rules: a backslash is special in any quotes, older versions
+    support double quotes only, a # begins a comment, and the words packjob and hetjob are overwritten anywhere.
 
     >>> print(for_slurm("--name", "plain"), for_slurm("--name", "a 'b' #1"))
     plain "a 'b' \#1"
@@ -278,17 +275,17 @@ def for_slurm(what: str, text: str) -> str:
     """
     quoted = text if _PLAIN.fullmatch(text) and not _JOB_OF_JOBS.search(text) else _in_quotes(text)
     if len(quoted.encode()) > LINE_BYTES:
-        raise UsageError(f"{what} is too long for a line that Slurm reads ({LINE_BYTES:,} bytes): {_short(text)}")
+        raise UsageError(f"{label} is too long for a line that Slurm reads ({LINE_BYTES:,} bytes): {_short(text)}")
     return quoted
 
 
 def _in_quotes(text: str) -> str:
     escaped = re.sub(r'[\\"#]', r"\\\g<0>", text)
-    return f'"{_JOB_OF_JOBS.sub(lambda found: found[0] + chr(92), escaped)}"'
+    return f'"{_JOB_OF_JOBS.sub(lambda match: match[0] + chr(92), escaped)}"'
 
 
 def log_pattern(folder: str, name: str) -> str:
-    """The path of a log for --output: Slurm replaces %j and the like in `name`, but not in the folder.
+    """Return the path of a log for --output. Slurm replaces %j and the like in `name`, but not in the folder.
 
     >>> log_pattern("/runs/50%", "slurm-%j.log")
     '/runs/50%%/slurm-%j.log'

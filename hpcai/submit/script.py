@@ -1,9 +1,9 @@
-"""The text of batch scripts: the request to Slurm, how ranks are started, and what happens when the allocation ends first.
+"""Generates batch scripts: the request to Slurm, the start of the ranks, and the handling of an allocation that ends early.
 
-`python -m hpcai.submit.script train` prints slurm/train.sbatch; `serve` and `bench` print the others.
+`python -m hpcai.submit.script train` prints slurm/train.sbatch; `serve` and `bench` print the other scripts.
 
-Parts of the text come from options, files of options, the environment and names of folders. They are all checked by `_checked`
-and quoted here.
+Parts of a script come from options, files of options, the environment and folder names. `_checked` checks all of them, and this
+module quotes them.
 """
 
 from __future__ import annotations
@@ -56,32 +56,32 @@ class Job(NamedTuple):
 
 
 def train(job: Job) -> str:
-    """The batch script of a training run, or of an array of runs if the job has tasks, which are the further options of each run.
+    """Return the batch script of a training run. With `job.tasks`, the further options of each run, it is an array job.
 
     Raises: UsageError for texts that a script cannot hold.
     """
-    does = "Trains on the nodes of this allocation, goes on from the newest checkpoint"
-    return _until_launch(job, does, "training") + parts.TRAIN + parts.WAIT + parts.JUDGE
+    purpose = "Trains on the nodes of this allocation, goes on from the newest checkpoint"
+    return _until_launch(job, purpose, "training") + parts.TRAIN + parts.WAIT + parts.JUDGE
 
 
 def program(job: Job) -> str:
-    """The batch script of any program, which is requeued when it exits with 85. `job.arguments` is its command line.
+    """Return the batch script of any program, which is requeued when it exits with 85. `job.arguments` is its command line.
 
     The job's Python runs a command line that begins with FILE.py or -m. Raises: UsageError, as `train`.
     """
     for word in job.arguments:
         parts.check("the program's command line", word)
-    does = "Runs a program on the nodes of this allocation, passes USR1 on to it"
-    return _until_launch(job, does, "the program") + parts.PROGRAM + parts.WAIT + parts.LOST + parts.PROGRAM_ENDED
+    purpose = "Runs a program on the nodes of this allocation, passes USR1 on to it"
+    return _until_launch(job, purpose, "the program") + parts.PROGRAM + parts.WAIT + parts.LOST + parts.PROGRAM_ENDED
 
 
-def _until_launch(job: Job, does: str, work: str) -> str:
-    """The part that `train` and `program` share: the request, the settings, signal handling and the choice of the launcher."""
+def _until_launch(job: Job, purpose: str, work: str) -> str:
+    """Return the part that `train` and `program` share: the request, settings, signal handling and choice of the launcher."""
     job = _checked(job)
     limit = f"%{job.max_parallel:d}" if job.max_parallel else ""
     lines = [
         "#!/bin/bash",
-        f"# {does}, and asks for another allocation when",
+        f"# {purpose}, and asks for another allocation when",
         "# this one ends first. Written by `python -m hpcai.submit`; slurm/README.md says how to use it by hand.",
         *_asked(job),
         "#SBATCH --requeue",
@@ -105,7 +105,7 @@ def _until_launch(job: Job, does: str, work: str) -> str:
 
 
 def serve(job: Job) -> str:
-    """The batch script of a server. Raises: UsageError, as `train`."""
+    """Return the batch script of a server. Raises: UsageError, as `train`."""
     job = _checked(job)
     lines = [
         "#!/bin/bash",
@@ -130,7 +130,7 @@ def serve(job: Job) -> str:
 
 
 def bench(job: Job) -> str:
-    """The batch script of bench.allreduce. Raises: UsageError, as `train`."""
+    """Return the batch script of bench.allreduce. Raises: UsageError, as `train`."""
     job = _checked(job)
     lines = [
         "#!/bin/bash",
@@ -144,7 +144,7 @@ def bench(job: Job) -> str:
 
 
 def _checked(job: Job) -> Job:
-    """The job, if a script can hold all its texts. Raises: UsageError, as `quoting.check`."""
+    """Return the job. Raises: UsageError if a script cannot hold one of its texts."""
     for field, value in job._asdict().items():
         for text in _texts(value):
             parts.check(CALLED.get(field, f"--{field}"), text)
@@ -155,13 +155,13 @@ def _texts(value: object) -> Iterator[str]:
     if isinstance(value, str):
         yield value
     elif isinstance(value, Sequence):
-        for one in value:
-            yield from _texts(one)
+        for element in value:
+            yield from _texts(element)
 
 
 def _asked(job: Job) -> list[str]:
-    """The #SBATCH lines of the job's own options."""
-    asked = {
+    """Return the #SBATCH lines of the job's own options."""
+    directives = {
         "job-name": job.name,
         "nodes": job.nodes,
         "ntasks-per-node": job.ranks_per_node,
@@ -172,17 +172,17 @@ def _asked(job: Job) -> list[str]:
         "account": job.account,
         "output": job.log,
     }
-    return [f"#SBATCH --{name}={_value(name, value)}" for name, value in asked.items() if value is not None]
+    return [f"#SBATCH --{name}={_value(name, value)}" for name, value in directives.items() if value is not None]
 
 
 def _value(name: str, value: object) -> str:
     if value == "":
-        raise UsageError(f"--{name} wants a value, got ''")
+        raise UsageError(f"--{name}: expected a value, got ''")
     return parts.for_slurm(f"--{name}", str(value))
 
 
 def _further(option: str) -> str:
-    """--OPTION=VALUE as one word; where a space follows the option's name, as in `--mem 4G`, the value is a second word."""
+    """Quote --OPTION=VALUE as one word. If a space follows the option's name, as in `--mem 4G`, the value is a second word."""
     name, space, value = option.partition(" ")
     words = [name, value.strip()] if space and "=" not in name else [option]
     return " ".join(parts.for_slurm("--sbatch", word) for word in words)
@@ -193,11 +193,11 @@ def _settings(job: Job) -> list[str]:
 
 
 if __name__ == "__main__":
-    made = {
+    scripts = {
         "train": train(Job()),
         "serve": serve(Job(name="hpcai-serve", signal_seconds=60)),
         "bench": bench(Job(name="hpcai-bench", time="0:15:00")),
     }
-    if len(sys.argv) != 2 or sys.argv[1] not in made:
-        sys.exit(f"hpcai.submit.script: error: wants one of {', '.join(made)}")
-    sys.stdout.write(made[sys.argv[1]])
+    if len(sys.argv) != 2 or sys.argv[1] not in scripts:
+        sys.exit(f"hpcai.submit.script: error: expected one of {', '.join(scripts)}")
+    sys.stdout.write(scripts[sys.argv[1]])

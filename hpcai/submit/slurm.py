@@ -1,4 +1,4 @@
-"""Calls of Slurm's commands: to test and submit a script, and to follow a job's log until the job ends."""
+"""Calls Slurm's commands to test and submit a script, and to follow a job's log until the job ends."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ UNREACHABLE_AFTER = 200
 """Following stops after this many failed queries in a row: ten minutes or more, enough for a restart of the controller."""
 
 FAILED = {"CANCELLED": 143, "TIMEOUT": 124}
-"""Exit codes for jobs that ended without one of their own; others are 1."""
+"""Exit codes by state, for jobs that ended without an exit code; other states give 1."""
 
 READ_BYTES = 1 << 20
 """A followed log is read in pieces of this size."""
@@ -51,29 +51,29 @@ def require() -> None:
 
 def trial(script: str) -> None:
     """Test a script by `sbatch --test-only`. Raises: UsageError with Slurm's message if Slurm would reject the script."""
-    done = _sbatch("--test-only", given=script)
-    if done.returncode:
-        raise UsageError(f"Slurm refuses the job: {_words(done.stderr)}")
+    process = _sbatch("--test-only", stdin=script)
+    if process.returncode:
+        raise UsageError(f"Slurm refuses the job: {_words(process.stderr)}")
 
 
 def submit(path: Path) -> str:
-    """Queue the script; returns the job's number. Raises: HpcaiError if Slurm rejects it."""
+    """Queue the script, and return the job's number. Raises: HpcaiError if Slurm rejects it."""
     return enqueue(path)[0]
 
 
 def enqueue(path: Path) -> tuple[str, str]:
     """Like `submit`, but return the job's number and its cluster, which is empty unless sbatch was given --clusters."""
-    done = _sbatch("--parsable", str(path.absolute()))
-    if done.returncode:
-        raise HpcaiError(f"Slurm refused {path}: {_words(done.stderr)}")
-    found = re.search(r"^([0-9]+)(?:;(.*))?$", done.stdout.strip().rpartition("\n")[2])
-    if not found:
-        raise HpcaiError(f"sbatch took {path} but did not say the job's number: {_words(done.stdout)}; squeue --me lists jobs")
-    return found[1], found[2] or ""
+    process = _sbatch("--parsable", str(path.absolute()))
+    if process.returncode:
+        raise HpcaiError(f"Slurm refused {path}: {_words(process.stderr)}")
+    match = re.search(r"^([0-9]+)(?:;(.*))?$", process.stdout.strip().rpartition("\n")[2])
+    if not match:
+        raise HpcaiError(f"sbatch took {path} but did not say the job's number: {_words(process.stdout)}; squeue --me lists jobs")
+    return match[1], match[2] or ""
 
 
-def _sbatch(*words: str, given: str | None = None) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(["sbatch", *words], input=given, capture_output=True, encoding="utf-8", errors="replace", check=False)
+def _sbatch(*words: str, stdin: str | None = None) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(["sbatch", *words], input=stdin, capture_output=True, encoding="utf-8", errors="replace", check=False)
 
 
 def _words(stderr: str) -> str:
@@ -82,17 +82,17 @@ def _words(stderr: str) -> str:
 
 
 def follow(job: str, logs: Sequence[Path], cluster: str = "") -> int:
-    """Print what is added to the logs, one for each task, until all tasks of the job have ended, through requeues.
+    """Print new lines of the tasks' logs until all tasks of the job have ended, across requeues.
 
     Returns: the largest exit code of the tasks. A task whose result Slurm does not report counts as 1.
     """
     flags = [f"--clusters={cluster}"] if cluster else []
     seen: States = {}
-    read = dict.fromkeys(logs, 0)
+    offsets = dict.fromkeys(logs, 0)
 
     def print_logs() -> None:
         for i, log in enumerate(logs):
-            read[log] = _print_new(log, read[log], f"[{i}] " if len(logs) > 1 else "")
+            offsets[log] = _print_new(log, offsets[log], f"[{i}] " if len(logs) > 1 else "")
 
     unlisted = failures = 0
     while unlisted < GONE_AFTER and failures < UNREACHABLE_AFTER:
@@ -131,20 +131,20 @@ def _report(job: str, results: States, tasks: int) -> int:
     return max([int(unknown > 0), *codes.values()])
 
 
-def _print_new(log: Path, start: int, mark: str) -> int:
-    """Print the log's whole lines from byte `start`; returns where they end."""
+def _print_new(log: Path, start: int, prefix: str) -> int:
+    """Print the log's complete lines from byte `start`, and return the offset after them."""
     while new := _read(log, start):
-        whole = new[: new.rfind(b"\n") + 1] or (new if len(new) == READ_BYTES else b"")
-        for line in whole.decode("utf-8", "replace").removesuffix("\n").split("\n") if whole else ():
-            print(f"{mark}{line}", flush=True)
-        start += len(whole)
+        lines = new[: new.rfind(b"\n") + 1] or (new if len(new) == READ_BYTES else b"")
+        for line in lines.decode("utf-8", "replace").removesuffix("\n").split("\n") if lines else ():
+            print(f"{prefix}{line}", flush=True)
+        start += len(lines)
         if len(new) < READ_BYTES:
             break
     return start
 
 
 def _read(log: Path, start: int) -> bytes:
-    """A piece of the log from byte `start`, of READ_BYTES at most; empty if it is no regular file, which may never end."""
+    """Return up to READ_BYTES of the log from byte `start`; nothing if it is not a regular file, since a pipe may never end."""
     try:
         handle = os.open(log, os.O_RDONLY | os.O_NONBLOCK)
     except OSError:
@@ -160,12 +160,12 @@ def _query(*command: str) -> tuple[str, str]:
     """Return stdout and stderr of a Slurm command; both are empty if it is not installed."""
     variables = os.environ | {"SLURM_BITSTR_LEN": "0"}  # otherwise Slurm cuts lists of tasks after 64 characters
     try:
-        done = subprocess.run(command, env=variables, capture_output=True, encoding="utf-8", errors="replace", timeout=60)
+        process = subprocess.run(command, env=variables, capture_output=True, encoding="utf-8", errors="replace", timeout=60)
     except subprocess.TimeoutExpired:
         return "", "timed out"
     except OSError:
         return "", ""
-    return done.stdout, done.stderr
+    return process.stdout, process.stderr
 
 
 def _states(job: str, *flags: str) -> States | None:
@@ -193,26 +193,26 @@ def _task_ids(job: str, indices: str | None) -> list[str]:
     ]
 
 
-def _parsed(said: str) -> States:
-    r"""State and exit code by task, from the output of `scontrol show job`. Names, comments and paths may hold any text,
-    but they begin no line.
+def _parsed(output: str) -> States:
+    r"""Return state and exit code by task, from the output of `scontrol show job`. Names, comments and paths may hold any text,
+    but they never begin a line.
 
     >>> _parsed("JobId=7 JobName=x JobState=FAILED\n   JobState=RUNNING Reason=None\n   Requeue=1 Restarts=0 ExitCode=0:0\n")
     {'7': ('RUNNING', '0:0')}
     """
-    found: States = {}
-    for record in re.split(r"^(?=JobId=)", said, flags=re.MULTILINE):
+    states: States = {}
+    for record in re.split(r"^(?=JobId=)", output, flags=re.MULTILINE):
         number = re.match(r"JobId=(\d+)", record)
         state = re.search(r"^ +JobState=(\w+)", record, re.MULTILINE)
         code = re.search(r"^ +Requeue=\d+ (?:\w+=\d+ )*ExitCode=(\d+:\d+)", record, re.MULTILINE)
         if number and state and code:
             array = re.search(r" ArrayJobId=(\d+) ArrayTaskId=(\S*)", record.partition("JobName=")[0])
-            found |= dict.fromkeys(_task_ids(array[1], array[2]) if array else [number[1]], (state[1], code[1]))
-    return found
+            states |= dict.fromkeys(_task_ids(array[1], array[2]) if array else [number[1]], (state[1], code[1]))
+    return states
 
 
 def _code(state: str, exit_code: str) -> int:
-    """The exit code, as of a shell, for a job's state and Slurm's CODE:SIGNAL.
+    """Return the shell-style exit code for a job's state and Slurm's CODE:SIGNAL.
 
     >>> _code("COMPLETED", "0:0"), _code("FAILED", "85:0"), _code("FAILED", "0:9"), _code("NODE_FAIL", "0:0")
     (0, 85, 137, 1)

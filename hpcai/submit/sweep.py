@@ -33,25 +33,25 @@ MOST = 10_000
 
 
 def axes(sweeps: Sequence[str]) -> dict[str, list[str]]:
-    """The values of each option, from texts `NAME=V,V,...`; semicolons separate values that have commas.
+    """Return the values of each option, from texts `NAME=V,V,...`. Semicolons separate values that contain commas.
 
     >>> axes(["lr=0.1,0.01", "hidden=64,32;128"])
     {'lr': ['0.1', '0.01'], 'hidden': ['64,32', '128']}
 
     Raises: UsageError for other texts, equal values, and options that cannot be varied or are given twice.
     """
-    found: dict[str, list[str]] = {}
+    varied: dict[str, list[str]] = {}
     for text in sweeps:
-        name, parts = _axis(text)
+        name, values = _axis(text)
         name = RENAMED.get(name.replace("-", "_"), name).replace("_", "-")
-        if name.replace("-", "_") not in Options.__dataclass_fields__ or name in OWN or name in found:
-            known = [one.replace("_", "-") for one in Options.__dataclass_fields__]
-            near = did_you_mean(name, known) if name not in known else ""
+        if name.replace("-", "_") not in Options.__dataclass_fields__ or name in OWN or name in varied:
+            known = [field.replace("_", "-") for field in Options.__dataclass_fields__]
+            hint = did_you_mean(name, known) if name not in known else ""
             raise UsageError(
-                f"--sweep cannot vary {name!r}{near}: it wants an option of hpcai.train, once, and none of {', '.join(OWN)}"
+                f"--sweep cannot vary {name!r}{hint}: expected an option of hpcai.train, once, and none of {', '.join(OWN)}"
             )
-        found[name] = parts
-    return found
+        varied[name] = values
+    return varied
 
 
 def _axis(text: str) -> tuple[str, list[str]]:
@@ -60,7 +60,7 @@ def _axis(text: str) -> tuple[str, list[str]]:
     name = name.strip().removeprefix("--")
     parts = [part.strip() for part in values.split(";" if ";" in values else ",")]
     if not name or not all(parts) or len(set(parts)) < len(parts):
-        raise UsageError(f"--sweep wants OPTION=VALUE,VALUE,... with different values, got {text!r}")
+        raise UsageError(f"--sweep: expected OPTION=VALUE,VALUE,... with different values, got {text!r}")
     return name, parts
 
 
@@ -89,45 +89,50 @@ def program_flags(sweeps: Sequence[str]) -> list[list[str]]:
 
 
 def runs(arguments: Sequence[str], sweeps: Sequence[str]) -> list[tuple[list[str], Options]]:
-    """For each combination of values: its further flags, which include its own folder below the run's, and all its options.
+    """Return the further flags and the options of each combination. The flags include a run folder below the sweep's folder.
 
     Without a sweep there is one run without further flags. Raises: UsageError for invalid options, and more than MOST runs.
     """
-    whole = parser.parse(arguments)
+    base = parser.parse(arguments)
     varied = axes(sweeps)
     if not varied:
-        return [([], whole)]
+        return [([], base)]
     for name in ("metrics_file", "metrics_textfile", "trace_file"):
-        if getattr(whole, name):
+        if getattr(base, name):
             raise UsageError(
-                f"--{name.replace('_', '-')} {getattr(whole, name)} is one file for all runs of --sweep; leave it out"
+                f"--{name.replace('_', '-')} {getattr(base, name)} is one file for all runs of --sweep; leave it out"
             )
-    found, folders = [], set()
+    tasks, folders = [], set()
     for pairs in _combinations(varied):
-        below = _folder(Path(str(whole.run_dir)), pairs)
-        if below in folders:
-            raise UsageError(f"--sweep: expected a folder for each run, got {below!r} twice, since / becomes _; rename a value")
-        folders.add(below)
-        if len(os.fsencode(below)) > NAME_BYTES:
+        subfolder = _folder(Path(str(base.run_dir)), pairs)
+        if subfolder in folders:
             raise UsageError(
-                f"--sweep names a folder by its values: {below[:60]!r}... has more than {NAME_BYTES} bytes; vary less"
+                f"--sweep: expected a folder for each run, got {subfolder!r} twice, since / becomes _; rename a value"
             )
-        flags = [f"--{name}={value}" for name, value in pairs] + [f"--run-dir={Path(str(whole.run_dir)) / below}"]
-        if whole.checkpoint_dir:
-            flags.append(f"--checkpoint-dir={whole.checkpoint_dir.rstrip('/')}/{below}")
-        found.append((flags, parser.parse([*arguments, *flags])))
-    return found
+        folders.add(subfolder)
+        if len(os.fsencode(subfolder)) > NAME_BYTES:
+            raise UsageError(
+                f"--sweep names a folder by its values: {subfolder[:60]!r}... has more than {NAME_BYTES} bytes; vary less"
+            )
+        flags = [f"--{name}={value}" for name, value in pairs] + [f"--run-dir={Path(str(base.run_dir)) / subfolder}"]
+        if base.checkpoint_dir:
+            flags.append(f"--checkpoint-dir={base.checkpoint_dir.rstrip('/')}/{subfolder}")
+        tasks.append((flags, parser.parse([*arguments, *flags])))
+    return tasks
 
 
-def _folder(where: Path, pairs: Sequence[tuple[str, str]]) -> str:
-    """Return the name of a run's folder: its options with their values. If an earlier version has made the folder, with the names
-    that options had then, its name is returned, so that the sweep goes on there.
+def _folder(parent: Path, pairs: Sequence[tuple[str, str]]) -> str:
+    """Return the name of a run's folder: its options with their values.
+
+    If an earlier hpcai created the folder under the options' former names, return that name, so that the sweep resumes there.
     """
     names = [
         [name, *(old.replace("_", "-") for old, new in RENAMED.items() if new.replace("_", "-") == name)] for name, _ in pairs
     ]
-    found = [
-        ",".join(f"{name}={value}" for name, (_, value) in zip(chosen, pairs, strict=True)).replace("/", "_")
-        for chosen in itertools.product(*names)
+    candidates = [
+        ",".join(f"{name}={value}" for name, (_, value) in zip(spelling, pairs, strict=True)).replace("/", "_")
+        for spelling in itertools.product(*names)
     ]
-    return next((one for one in found if len(os.fsencode(one)) <= NAME_BYTES and (where / one).is_dir()), found[0])
+    return next(
+        (folder for folder in candidates if len(os.fsencode(folder)) <= NAME_BYTES and (parent / folder).is_dir()), candidates[0]
+    )

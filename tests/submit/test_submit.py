@@ -148,7 +148,7 @@ BAD = {
     "metrics": ([], ["--metrics-file", "/proc/nowhere/m.jsonl"], "nothing can be written to /proc/nowhere"),
     "checkpoints": ([], ["--checkpoint-dir", "/proc/nowhere"], "nothing can be written to /proc/nowhere"),
     "metrics of a sweep": (["--sweep", "lr=1,2"], ["--metrics-file", "m.jsonl"], "one file for all runs"),
-    "time": (["--time", "soon"], [], "--time wants minutes"),
+    "time": (["--time", "soon"], [], "--time: expected minutes"),
     "no time": (["--time", "0"], [], "no time at all"),
     "time shorter than the signal": (["--time", "2:00"], [], "too short for the signal 120 s before its end"),
     "time shorter than steps": (["--time", "3:00"], slow, "5 steps of 20 s (measured in"),
@@ -163,7 +163,7 @@ BAD = {
         "--spare-ranks 2 of 2 ranks: 2 at least must train",
     ),
     "sweep of elastic": (["--sweep", "elastic=never,shrink"], [], "cannot vary 'elastic'"),
-    "sweep of nothing": (["--sweep", "lr"], [], "--sweep wants OPTION=VALUE"),
+    "sweep of nothing": (["--sweep", "lr"], [], "--sweep: expected OPTION=VALUE"),
     "sweep of an unknown option": (["--sweep", "speed=1,2"], [], "cannot vary 'speed'"),
     "sweep of a misspelt option": (["--sweep", "lrr=1,2"], [], "cannot vary 'lrr' (is lr meant?)"),
     "sweep of folders": (["--sweep", "run=a,b"], [], "cannot vary 'run-dir'"),
@@ -244,15 +244,15 @@ OWN = {
     "one of training": (["--data", "digits"], "--data digits (options of hpcai.train stand behind --)"),
     "no option": (["digits"], "unrecognized arguments: digits"),
     "no value": (["--name"], "--name: expected one argument"),
-    "no name": (["--name="], "--job-name wants a value"),
-    "no partition": (["--partition="], "--partition wants a value"),
-    "full-width digits": (["--time", "\uff11:00:00"], "--time wants minutes"),
+    "no name": (["--name="], "--job-name: expected a value"),
+    "no partition": (["--partition="], "--partition: expected a value"),
+    "full-width digits": (["--time", "\uff11:00:00"], "--time: expected minutes"),
     "a very long time": (["--time", "99999999-0"], "longer than a year"),
-    "no option of sbatch": (["--sbatch=hetjob"], "--sbatch wants an option of sbatch"),
+    "no option of sbatch": (["--sbatch=hetjob"], "--sbatch: expected an option of sbatch"),
     "an option of its own": (["--sbatch=--nodes=3"], "--nodes is set by the script itself; give --nodes instead"),
     "a short one": (["--sbatch=-Jname"], "give --name instead"),
-    "two options of sbatch": (["--sbatch=--exclusive --wrap=x"], "--sbatch wants one option each"),
-    "no value for sbatch": (["--sbatch=--mem "], "--sbatch wants one option each"),
+    "two options of sbatch": (["--sbatch=--exclusive --wrap=x"], "--sbatch: expected one option each"),
+    "no value for sbatch": (["--sbatch=--mem "], "--sbatch: expected one option each"),
     "the log": (["--sbatch=--output=x"], "the script depends on it"),
     "a very long name": (["--name", "x" * 5000], "too long for a line that Slurm reads (4,096 bytes)"),
     "a very large sweep": (
@@ -347,13 +347,13 @@ def test_the_step_time_is_that_of_the_run_or_of_a_run_like_it(tmp_path):
     assert walltime.measured(options, 2) is None
     measured(tmp_path / "other-model", 5.0, hidden="16")
     measured(tmp_path / "like", 7.0, seed=3, run="like")
-    assert walltime.measured(options, 2).where == tmp_path / "like"
+    assert walltime.measured(options, 2).folder == tmp_path / "like"
     assert walltime.measured(options, 3) is None
     measured(tmp_path / "new", 9.0)
     found = walltime.measured(options, 3)
-    assert (found.step_s, found.where, found.steps) == (0.009, tmp_path / "new", 10)
+    assert (found.step_s, found.folder, found.steps) == (0.009, tmp_path / "new", 10)
     (tmp_path / "new" / "metrics.jsonl").write_text("no json}\n")
-    assert walltime.measured(options, 2).where == tmp_path / "like"
+    assert walltime.measured(options, 2).folder == tmp_path / "like"
 
 
 def test_how_many_allocations_a_run_takes(tmp_path):

@@ -1,1 +1,1 @@
-"""Who made a model: signatures with keys, and their bundles. Knows neither arrays nor ranks."""
+"""Model signatures: keys and bundles. This package knows neither arrays nor ranks."""

@@ -24,7 +24,7 @@ PREDICATE = "https://model_signing/signature/v1.0"
 
 
 class Signed(NamedTuple):
-    """What a bundle says: the SHA-256 of each file by name, and files that it leaves out."""
+    """The content of a bundle: the SHA-256 of each file by name, and the files that the signature ignores."""
 
     files: dict[str, str]
     ignored: tuple[str, ...]
@@ -43,25 +43,25 @@ def sign(files: Mapping[str, str], name: str, key: str) -> tuple[bytes, str]:
 
 
 def verify(raw: bytes, key: str) -> Signed:
-    """Return what a bundle says, if the key in the file `key` signed it.
+    """Return the content of a bundle after checking that the key in the file `key` signed it.
 
     Raises: CheckpointError if the bundle is damaged, of another kind, or signed by another key; UsageError for no public key.
     """
-    known = keys.fingerprint(key)
+    fingerprint = keys.fingerprint(key)
     payload, signature, hint = _opened(raw)
-    if hint not in (None, known):
+    if hint not in (None, fingerprint):
         raise CheckpointError(f"another key than that in {key} signed it (its fingerprint is {str(hint)[:64]})")
     keys.verify(key, _signed_over(payload), signature)
     return statement(payload)
 
 
 def require_form(raw: bytes) -> None:
-    """Raise CheckpointError if these are not the bytes of a model's bundle, signed in any of the standard's three ways."""
+    """Raise CheckpointError unless the bytes are a model's bundle, signed by one of the standard's three methods."""
     try:
         fields = json.loads(raw)
         material = fields["verificationMaterial"]
-        way = next(one for one in ("publicKey", "x509CertificateChain", "certificate") if one in material)
-        logged = way != "certificate" or bool(material["tlogEntries"])
+        method = next(name for name in ("publicKey", "x509CertificateChain", "certificate") if name in material)
+        logged = method != "certificate" or bool(material["tlogEntries"])
     except (ValueError, LookupError, TypeError, StopIteration, RecursionError):
         raise CheckpointError("the signature is not a bundle of OpenSSF Model Signing") from None
     if not logged:
@@ -70,36 +70,39 @@ def require_form(raw: bytes) -> None:
 
 
 def statement(payload: bytes) -> Signed:
-    """Return what a statement says of a model's files. Raises: CheckpointError."""
+    """Return the files that a statement lists. Raises: CheckpointError."""
     try:
-        said = json.loads(payload)
-        predicate = said["predicate"]
-        how, listed = predicate["serialization"], predicate["resources"]
-        files = {str(one["name"]): bytes.fromhex(one["digest"]).hex() for one in listed}
-        subjects = [one["digest"]["sha256"] for one in said["subject"]]
-        kinds = said["_type"], said["predicateType"]
-        ignored = tuple(map(str, how.get("ignore_paths", ())))
-        plain = how["method"] == "files" and {how["hash_type"], *(one["algorithm"] for one in listed)} == {"sha256"}
+        fields = json.loads(payload)
+        predicate = fields["predicate"]
+        serialization, resources = predicate["serialization"], predicate["resources"]
+        files = {str(resource["name"]): bytes.fromhex(resource["digest"]).hex() for resource in resources}
+        subjects = [subject["digest"]["sha256"] for subject in fields["subject"]]
+        kinds = fields["_type"], fields["predicateType"]
+        ignored = tuple(map(str, serialization.get("ignore_paths", ())))
+        supported = serialization["method"] == "files" and {
+            serialization["hash_type"],
+            *(resource["algorithm"] for resource in resources),
+        } == {"sha256"}
     except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
         raise CheckpointError("the signature has no statement about a model's files") from None
     if kinds != (STATEMENT, PREDICATE):
         raise CheckpointError(f"the signature is about something else than a model: {str(kinds[1])[:80]!r}")
-    if not plain:
-        raise CheckpointError("the signature is of another form: wanted is the SHA-256 of whole files")
-    if len(files) != len(listed) or subjects != [_root(one["digest"] for one in listed)]:
+    if not supported:
+        raise CheckpointError("the signature is of another form: expected the SHA-256 of whole files")
+    if len(files) != len(resources) or subjects != [_root(resource["digest"] for resource in resources)]:
         raise CheckpointError("the signature contradicts itself: its files do not make its digest")
     return Signed(files, ignored)
 
 
 def _statement(files: Mapping[str, str], name: str) -> dict[str, Any]:
-    listed = [{"name": file, "algorithm": "sha256", "digest": files[file]} for file in sorted(files)]
+    resources = [{"name": file, "algorithm": "sha256", "digest": files[file]} for file in sorted(files)]
     return {
         "_type": STATEMENT,
         "subject": [{"name": name, "digest": {"sha256": _root(files[file] for file in sorted(files))}}],
         "predicateType": PREDICATE,
         "predicate": {
             "serialization": {"method": "files", "hash_type": "sha256", "allow_symlinks": False},
-            "resources": listed,
+            "resources": resources,
         },
     }
 
@@ -123,14 +126,14 @@ def _opened(raw: bytes) -> tuple[bytes, bytes, str | None]:
 def _enveloped(fields: dict[str, Any]) -> tuple[bytes, bytes]:
     try:
         envelope = fields["dsseEnvelope"]
-        (one,) = envelope["signatures"]
-        found = base64.b64decode(envelope["payload"], validate=True), base64.b64decode(one["sig"], validate=True)
+        (signature,) = envelope["signatures"]
+        decoded = base64.b64decode(envelope["payload"], validate=True), base64.b64decode(signature["sig"], validate=True)
         kind = envelope["payloadType"]
     except (ValueError, LookupError, TypeError):
         raise CheckpointError("the signature has no envelope with one signature") from None
     if kind != PAYLOAD:
-        raise CheckpointError(f"the signature is of {str(kind)[:80]!r}; wanted is {PAYLOAD}")
-    return found
+        raise CheckpointError(f"expected a signature of {PAYLOAD}, got one of {str(kind)[:80]!r}")
+    return decoded
 
 
 def _signed_over(payload: bytes) -> bytes:

@@ -10,7 +10,7 @@ from hpcai.core.text import one_line
 from hpcai.errors import CheckpointError, UsageError
 
 MAKING = "openssl ecparam -name prime256v1 -genkey -noout -out key.pem; openssl ec -in key.pem -pubout -out key.pub"
-"""How a pair of keys is made."""
+"""The commands that generate a key pair."""
 
 
 def sign(path: str, message: bytes) -> tuple[bytes, str]:
@@ -34,7 +34,7 @@ def fingerprint(path: str) -> str:
 
 
 def verify(path: str, message: bytes, signature: bytes) -> None:
-    """Raise CheckpointError if the signature is not that of the message by the public key in that file; UsageError for no key."""
+    """Raise CheckpointError unless the public key in `path` verifies the signature; UsageError if the file holds no key."""
     from cryptography.exceptions import InvalidSignature
 
     key = _read(path, "public")
@@ -51,16 +51,16 @@ def _read(path: str, kind: str) -> Any:
     except ImportError:
         raise UsageError("signatures need the package cryptography: pip install cryptography") from None
     if Path(path).exists() and not Path(path).is_file():
-        raise UsageError(f"the {kind} key {path} is no regular file; it is read more than once, so a pipe does not do")
+        raise UsageError(f"the {kind} key {path} is no regular file; it is read more than once, so it cannot be a pipe")
     try:
         raw = Path(path).read_bytes()
     except OSError as error:
         raise UsageError(f"the {kind} key {path} cannot be read: {error.strerror}") from None
     try:
         key = serialization.load_pem_private_key(raw, None) if kind == "private" else serialization.load_pem_public_key(raw)
-    except (ValueError, TypeError, UnicodeError) as error:  # TypeError: a password is wanted
-        found = "a private key" if kind == "public" and b"PRIVATE KEY" in raw else one_line(error)
-        raise UsageError(f"{path} is not a {kind} key in PEM without a password ({found}); make a pair: {MAKING}") from None
+    except (ValueError, TypeError, UnicodeError) as error:  # TypeError: the key has a password
+        reason = "a private key" if kind == "public" and b"PRIVATE KEY" in raw else one_line(error)
+        raise UsageError(f"{path} is not a {kind} key in PEM without a password ({reason}); make a pair: {MAKING}") from None
     if not isinstance(getattr(key, "curve", None), (ec.SECP256R1, ec.SECP384R1, ec.SECP521R1)):
         raise UsageError(f"{path} is not an elliptic-curve key of P-256, P-384 or P-521; make a pair: {MAKING}")
     return key
