@@ -1,4 +1,4 @@
-"""Layers, losses and models as init, forward and backward on one rank's batch. No ranks here."""
+"""Layers, losses and models, with forward and backward passes on one rank's batch. This package does not communicate."""
 
 from hpcai.nn.external import external
 from hpcai.nn.layers import Layer, Parameter, channels_last, conv2d, flatten, gelu, linear, max_pool, relu, reshape

@@ -38,7 +38,7 @@ def external(
             training begins with the values of rank 0.
         loss_and_gradients: (parameters, x, target) -> (loss, gradients by name). `parameters` are numpy views in the dtype of
             the run, which the function must not change. x and target: this rank's samples, as the data set gives them.
-        loss: (parameters, x, target) -> loss alone, for evaluation. Without `loss`, evaluation computes gradients too.
+        loss: (parameters, x, target) -> only the loss, for evaluation. Without `loss`, evaluation computes gradients too.
         predict: (parameters, x) -> (b, outputs), for accuracy and predictions. Without `predict` there are none.
         reduction: "mean" or "sum": how the loss combines the targets of a call. "batch": neither, as with a contrastive loss or
             statistics of the batch; then the result depends on the number of ranks and micro-batches.
@@ -71,7 +71,7 @@ def external(
     if not values:
         raise UsageError("there are no parameters; pass at least one named array")
     functions = Functions(loss_and_gradients, loss, predict, reduction, weight or targets_in)
-    described = {key: Parameter(value.shape, 0.0, "given", values=value) for key, value in values.items()}
+    specs = {key: Parameter(value.shape, 0.0, "given", values=value) for key, value in values.items()}
 
     def forward(params: Params, cache: Cache, x: Array) -> Array:
         training = cache.get("moment") is not None
@@ -79,30 +79,30 @@ def external(
         return _Output.of(call, dtype=next(iter(params.values())).dtype)
 
     def gradients(params: Params, grads: Params, cache: Cache, dy: Array) -> None:
-        found = cache["call"].gradients
-        for key, into in grads.items():
-            into[...] = found[key]
+        computed = cache["call"].gradients
+        for key, grad in grads.items():
+            grad[...] = computed[key]
 
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
         raise UsageError(f"model {name} computes no gradient of its input, so no layer can come before it")
 
     trial = None if reduction == "batch" else functools.partial(require_sum, functions)
-    layer = Layer(name, described, forward, backward, gradients)
+    layer = Layer(name, specs, forward, backward, gradients)
     return sequential(name, layer, loss=Loss(name, _evaluate, counts=predict is not None, weigh=weight, trial=trial))
 
 
 def of_object(flag: str, value: Any) -> Model:
-    """Return the model of a user's object: the object itself, or a model whose gradients it computes. flag: names it in errors.
+    """Return a user's object as a Model, or wrap it with `external`. flag: the object's name in errors.
 
     Raises: UsageError for other objects.
     """
     if isinstance(value, Model):
         return value
     if hasattr(value, "parameters") and callable(getattr(value, "loss_and_gradients", None)):
-        more = {key: getattr(value, key) for key in ("loss", "predict", "reduction") if hasattr(value, key)}
+        keywords = {key: getattr(value, key) for key in ("loss", "predict", "reduction") if hasattr(value, key)}
         if callable(getattr(value, "weight", None)):  # else it is something else, such as a parameter
-            more["weight"] = value.weight
-        return external(value.parameters, value.loss_and_gradients, **more)
+            keywords["weight"] = value.weight
+        return external(value.parameters, value.loss_and_gradients, **keywords)
     raise UsageError(
         f"{flag} gave {type(value).__name__}; expected an hpcai.nn.Model, a torch.nn.Module, or an object with parameters (names "
         "to arrays) and loss_and_gradients(parameters, x, target)"
@@ -110,40 +110,48 @@ def of_object(flag: str, value: Any) -> Model:
 
 
 def called_with(flag: str, value: Any, argument: Any, kind: str) -> Any:
-    """Return a user's object, or the result if it is a function, which may take `argument`. kind: of the argument, for errors.
+    """Return a user's object; if it is a function, call it, with `argument` if it takes one. kind: names the argument in errors.
 
-    Raises: UsageError for a function that takes more.
+    Raises: UsageError for a function that requires more arguments.
     """
     is_model = is_module(value) or (hasattr(value, "loss_and_gradients") and not inspect.isclass(value))  # may be callable too
     if isinstance(value, tuple) or not callable(value) or is_model:
         return value
     try:
-        wants = [one for one in inspect.signature(value).parameters.values() if one.default is one.empty]
+        required = [
+            parameter for parameter in inspect.signature(value).parameters.values() if parameter.default is parameter.empty
+        ]
     except (TypeError, ValueError):
-        wants = []
-    wants = [one for one in wants if one.kind in (one.POSITIONAL_ONLY, one.POSITIONAL_OR_KEYWORD, one.KEYWORD_ONLY)]
-    most = 0 if argument is None else 1
-    if len(wants) > most or any(one.kind is one.KEYWORD_ONLY for one in wants):
-        may = "nothing" if not most else f"nothing or the {kind}"
-        raise UsageError(f"{flag} takes {', '.join(one.name for one in wants)}, but is called with {may}")
-    return value(argument) if wants else value()
+        required = []
+    required = [
+        parameter
+        for parameter in required
+        if parameter.kind in (parameter.POSITIONAL_ONLY, parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY)
+    ]
+    allowed = 0 if argument is None else 1
+    if len(required) > allowed or any(parameter.kind is parameter.KEYWORD_ONLY for parameter in required):
+        offered = "nothing" if not allowed else f"nothing or the {kind}"
+        raise UsageError(f"{flag} takes {', '.join(parameter.name for parameter in required)}, but is called with {offered}")
+    return value(argument) if required else value()
 
 
 def is_module(value: Any) -> bool:
-    """Return whether the value is a module of PyTorch, which is not imported for the question."""
+    """Return whether the value is a torch.nn.Module, without importing PyTorch."""
     return any(kind.__module__ == "torch.nn.modules.module" for kind in type(value).__mro__)
 
 
 PARTS = 4
-"""Into how many parts `difference` divides samples."""
+"""`difference` divides the samples into this many parts."""
 
 TOLERANCE = 5e-3
 """How far a sum over parts may be off, relative to the parts, since programs may compute with bfloat16."""
 
 
 def require_sum(functions: Functions, params: Params, x: Array, target: Array) -> None:
-    """Raise UsageError if the loss of these samples or its gradient is not the sum over parts of them: then training would depend
-    on how ranks and micro-batches divide a batch. Cost: the loss and gradients of all samples twice.
+    """Raise UsageError unless the loss of these samples and its gradient equal the sums over parts of the samples.
+
+    Otherwise training would depend on how ranks and micro-batches divide a batch. Cost: the loss and gradients of all samples
+    twice.
     """
 
     def summed(part: slice) -> list[Array]:
@@ -154,22 +162,23 @@ def require_sum(functions: Functions, params: Params, x: Array, target: Array) -
         return [np.asarray(weight * loss), *(_scaled(key, gradients, value, weight) for key, value in params.items())]
 
     try:
-        found = difference(summed, len(x))
-    except Exception:  # a program that takes no batch of this size; training meets and reports all other errors
+        mismatch = difference(summed, len(x))
+    except Exception:  # the function may reject a batch of this size; training will hit and report any other error
         return
-    if found is not None:
+    if mismatch is not None:
         kind = f"a {functions.reduction} over samples" if functions.weight is targets_in else "a mean by the given weight"
         raise UsageError(
-            f"expected a loss that is {kind}, got one whose sum over {counted(len(x), 'sample')} is {found[0]:.6g}, but "
-            f"{found[1]:.6g} in {PARTS} parts, so training would depend on the number of ranks and micro-batches. If only some "
+            f"expected a loss that is {kind}, got one whose sum over {counted(len(x), 'sample')} is {mismatch[0]:.6g}, but "
+            f"{mismatch[1]:.6g} in {PARTS} parts, so training would depend on the number of ranks and micro-batches. If only some "
             "targets count, or classes have weights, give weight=, a function of the targets; for a sum give reduction='sum'; "
             "for a loss of the batch as a whole, such as a contrastive loss, reduction='batch'"
         )
 
 
 def difference(summed: Callable[[slice], list[Array]], count: int) -> tuple[float, float] | None:
-    """Return the loss of `count` samples and the sum of the losses of parts of them, if these or the gradients differ. summed:
-    returns the loss of some samples, summed over them, and its gradients.
+    """Return the loss of `count` samples and the sum of their parts' losses; None if losses and gradients agree.
+
+    summed: returns the summed loss of a slice of samples, followed by its gradients.
     """
     everything, bounds = slice(0, count), [count * i // PARTS for i in range(PARTS + 1)]
     with np.errstate(all="ignore"):
@@ -185,8 +194,8 @@ def _is_sum(whole: list[Array], parts: list[list[Array]]) -> bool:
         return True
     sums = [sum(values) for values in zip(*parts, strict=True)]
     sizes = [sum(float(np.abs(value).max()) for value in values) for values in zip(*parts, strict=True)]
-    off = [float(np.abs(value - total).max()) for value, total in zip(whole, sums, strict=True)]
-    return off[0] <= TOLERANCE * sizes[0] and max(off[1:]) <= TOLERANCE * max(sizes[1:])
+    errors = [float(np.abs(value - total).max()) for value, total in zip(whole, sums, strict=True)]
+    return errors[0] <= TOLERANCE * sizes[0] and max(errors[1:]) <= TOLERANCE * max(sizes[1:])
 
 
 def is_external(model: Model) -> bool:
@@ -225,14 +234,14 @@ class _Output(np.ndarray):
     @classmethod
     def of(cls, call: _Call, dtype: np.dtype) -> _Output:
         predict = None if call.training or not len(call.x) else call.functions.predict
-        found = np.zeros((len(call.x), 1)) if predict is None else np.asarray(predict(call.params, call.x))
-        if found.ndim != 2 or len(found) != len(call.x):
+        predictions = np.zeros((len(call.x), 1)) if predict is None else np.asarray(predict(call.params, call.x))
+        if predictions.ndim != 2 or len(predictions) != len(call.x):
             raise UsageError(
-                f"predict gave shape {found.shape} for {counted(len(call.x), 'sample')}; expected ({len(call.x)}, outputs)"
+                f"predict gave shape {predictions.shape} for {counted(len(call.x), 'sample')}; expected ({len(call.x)}, outputs)"
             )
-        made = np.ascontiguousarray(found, dtype).view(cls)
-        made.call = call
-        return made
+        output = np.ascontiguousarray(predictions, dtype).view(cls)
+        output.call = call
+        return output
 
 
 def _evaluate(dy: Array, y: Array, target: Array, scale: float) -> tuple[float, int]:
@@ -251,29 +260,29 @@ def _evaluate(dy: Array, y: Array, target: Array, scale: float) -> tuple[float, 
 
 def _answered(call: _Call, target: Array) -> tuple[float, Gradients]:
     """Call loss_and_gradients. Raises: UsageError unless the result is a loss and the gradients of all parameters."""
-    found = call.functions.loss_and_gradients(call.params, call.x, target)
-    if not isinstance(found, (tuple, list)) or len(found) != 2 or not isinstance(found[1], Mapping):
-        raise UsageError(f"loss_and_gradients gave {_shape_of(found)}; expected (loss, gradients), with gradients by name")
+    answer = call.functions.loss_and_gradients(call.params, call.x, target)
+    if not isinstance(answer, (tuple, list)) or len(answer) != 2 or not isinstance(answer[1], Mapping):
+        raise UsageError(f"loss_and_gradients gave {_shape_of(answer)}; expected (loss, gradients), with gradients by name")
     for key in call.params:
-        if key not in found[1]:
+        if key not in answer[1]:
             raise UsageError(
-                f"loss_and_gradients gave no gradient of {key!r}; it gave {', '.join(map(repr, found[1])) or 'none'}"
+                f"loss_and_gradients gave no gradient of {key!r}; it gave {', '.join(map(repr, answer[1])) or 'none'}"
             )
-    if len(found[1]) > len(call.params):
-        extra = next(key for key in found[1] if key not in call.params)
+    if len(answer[1]) > len(call.params):
+        extra = next(key for key in answer[1] if key not in call.params)
         known = ", ".join(map(repr, call.params))
         raise UsageError(f"loss_and_gradients gave a gradient of {extra!r}, which is not a parameter; parameters are {known}")
-    return _number(found[0], "loss_and_gradients"), found[1]
+    return _number(answer[0], "loss_and_gradients"), answer[1]
 
 
-def _shape_of(found: Any) -> str:
-    if not isinstance(found, (tuple, list)):
-        return type(found).__name__
-    return f"({', '.join(type(one).__name__ for one in found)})"
+def _shape_of(answer: Any) -> str:
+    if not isinstance(answer, (tuple, list)):
+        return type(answer).__name__
+    return f"({', '.join(type(element).__name__ for element in answer)})"
 
 
 def _number(loss: Any, name: str) -> float:
-    """The loss as a float. Raises: UsageError for a value that is not one number."""
+    """Return the loss as a float. Raises: UsageError for a value that is not one number."""
     try:
         return float(loss)
     except (TypeError, ValueError, RuntimeError):  # torch raises RuntimeError
@@ -288,12 +297,12 @@ def _loss(call: _Call, target: Array) -> float:
 
 
 def _scaled(key: str, gradients: Gradients, parameter: Array, scale: float) -> Array:
-    found = np.asarray(gradients[key])
-    if found.shape != parameter.shape:
-        raise UsageError(f"the gradient of {key!r} has shape {found.shape}; expected the parameter's shape, {parameter.shape}")
-    if found.dtype.kind not in "fiu" and found.dtype != bfloat16:
-        raise UsageError(f"the gradient of {key!r} has dtype {found.dtype}; expected real numbers")
-    return np.multiply(found, scale, dtype=parameter.dtype, casting="same_kind")
+    gradient = np.asarray(gradients[key])
+    if gradient.shape != parameter.shape:
+        raise UsageError(f"the gradient of {key!r} has shape {gradient.shape}; expected the parameter's shape, {parameter.shape}")
+    if gradient.dtype.kind not in "fiu" and gradient.dtype != bfloat16:
+        raise UsageError(f"the gradient of {key!r} has dtype {gradient.dtype}; expected real numbers")
+    return np.multiply(gradient, scale, dtype=parameter.dtype, casting="same_kind")
 
 
 def _correct(call: _Call, y: Array, target: Array) -> int:

@@ -42,16 +42,16 @@ def gpt(shape: Shape, seed: int = 0, split: Split = WHOLE) -> Model:
     check(shape, split.parts)
     mask = iter(range(2 * shape.layers + 1))
 
-    def dropped(name: str) -> Layer:
+    def dropout(name: str) -> Layer:
         return sequence.dropout(name, shape.dropout, seed, next(mask), shape.context, shape.width, split)
 
     parts = [
         sequence.embedding("embedding", shape.tokens, shape.width, shape.context, split=split),
         *split.scatter("embedding/scatter"),
-        dropped("embedding/dropout"),
+        dropout("embedding/dropout"),
     ]
     for i in range(1, shape.layers + 1):
-        parts += [*_attend(shape, f"block{i}/attention", dropped, split), *_think(shape, f"block{i}/hidden", dropped, split)]
+        parts += [*_attend(shape, f"block{i}/attention", dropout, split), *_think(shape, f"block{i}/hidden", dropout, split)]
     parts += [
         sequence.norm("head/norm", shape.width, shape.norm, split),
         *split.gather("head/gather"),
@@ -60,70 +60,70 @@ def gpt(shape: Shape, seed: int = 0, split: Split = WHOLE) -> Model:
     return sequential("gpt", *parts, loss=losses.token_cross_entropy(split, shape.tokens))
 
 
-def _attend(shape: Shape, name: str, dropped, split: Split) -> tuple[Layer, ...]:
+def _attend(shape: Shape, name: str, dropout, split: Split) -> tuple[Layer, ...]:
     heads, width = split.share(shape.heads), shape.width
     d = shape.head_width or width // shape.heads
-    mine = heads.stop - heads.start
-    weight = Parameter((3 * mine * d, width), 0.02, "normal", (3, shape.heads, d, width), (slice(None), heads))
-    bias = Parameter((3 * mine * d,), 0.0, "constant", (3, shape.heads, d), (slice(None), heads, slice(None)))
+    local_heads = heads.stop - heads.start
+    weight = Parameter((3 * local_heads * d, width), 0.02, "normal", (3, shape.heads, d, width), (slice(None), heads))
+    bias = Parameter((3 * local_heads * d,), 0.0, "constant", (3, shape.heads, d), (slice(None), heads, slice(None)))
     out = _narrowing(shape, split.share(shape.heads * d), shape.heads * d)
     return sequence.residual(
         name,
         sequence.norm(f"{name}/norm", width, shape.norm, split),
         *split.gather(f"{name}/gather"),
         layers.product(f"{name}/qkv", weight, bias, transposed=True),
-        sequence.attention(f"{name}/heads", mine, shape.context),
+        sequence.attention(f"{name}/heads", local_heads, shape.context),
         layers.product(f"{name}/out", *out, adds_bias=split.place == 0),
         *split.scatter(f"{name}/scatter"),
-        dropped(f"{name}/dropout"),
+        dropout(f"{name}/dropout"),
     )
 
 
-def _think(shape: Shape, name: str, dropped, split: Split) -> tuple[Layer, ...]:
+def _think(shape: Shape, name: str, dropout, split: Split) -> tuple[Layer, ...]:
     hidden = shape.hidden_width or 4 * shape.width
-    mine = split.share(hidden)
-    columns = mine.stop - mine.start
-    weight = Parameter((columns, shape.width), 0.02, "normal", (hidden, shape.width), (mine,))
-    bias = Parameter((columns,), 0.0, "constant", (hidden,), (mine,))
+    shard = split.share(hidden)
+    columns = shard.stop - shard.start
+    weight = Parameter((columns, shape.width), 0.02, "normal", (hidden, shape.width), (shard,))
+    bias = Parameter((columns,), 0.0, "constant", (hidden,), (shard,))
     return sequence.residual(
         name,
         sequence.norm(f"{name}/norm", shape.width, shape.norm, split),
         *split.gather(f"{name}/gather"),
         layers.product_gelu(f"{name}/up", weight, bias, transposed=True, by_tanh=shape.gelu == "tanh"),
-        layers.product(f"{name}/down", *_narrowing(shape, mine, hidden), adds_bias=split.place == 0),
+        layers.product(f"{name}/down", *_narrowing(shape, shard, hidden), adds_bias=split.place == 0),
         *split.scatter(f"{name}/scatter"),
-        dropped(f"{name}/dropout"),
+        dropout(f"{name}/dropout"),
     )
 
 
-def _narrowing(shape: Shape, mine: slice, inputs: int) -> tuple[Parameter, Parameter]:
+def _narrowing(shape: Shape, shard: slice, inputs: int) -> tuple[Parameter, Parameter]:
     """Return weight (this rank's rows) and bias of the product that ends a residual branch.
 
     The standard deviation falls with the number of branches, so that the sum of branches does not grow with depth.
     """
     deviation = 0.02 / sqrt(2 * shape.layers)
-    weight = Parameter((mine.stop - mine.start, shape.width), deviation, "normal", (inputs, shape.width), (mine,))
+    weight = Parameter((shard.stop - shard.start, shape.width), deviation, "normal", (inputs, shape.width), (shard,))
     return weight, Parameter((shape.width,), 0.0, "constant")
 
 
 def check(shape: Shape, parts: int) -> None:
-    """Raise UsageError for an invalid shape, or one that `parts` tensor-parallel ranks cannot share."""
+    """Raise UsageError for an invalid shape, or a shape that cannot be split among `parts` tensor-parallel ranks."""
     for name in ("layers", "width", "heads", "context"):
         if getattr(shape, name) < 1:
             raise UsageError(f"--{name} must be at least 1, got {getattr(shape, name)}")
     if shape.width % shape.heads and shape.head_width is None:
-        fits = [h for h in range(1, shape.width + 1) if shape.width % h == 0]
-        raise UsageError(f"--width {shape.width} is not divisible by --heads {shape.heads}; {_near(shape.heads, fits)}")
+        divisors = [h for h in range(1, shape.width + 1) if shape.width % h == 0]
+        raise UsageError(f"--width {shape.width} is not divisible by --heads {shape.heads}; {_near(shape.heads, divisors)}")
     if not 0 <= shape.dropout < 1:
         raise UsageError(f"--dropout must be from 0 to below 1, got {shape.dropout}")
     divided = {"--heads": shape.heads, "--hidden-width": shape.hidden_width or 4 * shape.width, "--context": shape.context}
     for name, value in (divided | {"the vocabulary of": shape.tokens}).items():
         if value % parts:
-            fits = [t for t in range(1, value + 1) if value % t == 0]
-            raise UsageError(f"{name} {value} is not divisible by tp={parts}; {_near(parts, fits)}")
+            divisors = [t for t in range(1, value + 1) if value % t == 0]
+            raise UsageError(f"{name} {value} is not divisible by tp={parts}; {_near(parts, divisors)}")
 
 
-def _near(given: int, fits: list[int]) -> str:
-    """Name the divisors nearest to the given one."""
-    best = sorted(sorted(fits, key=lambda one: abs(one - given))[:3])
-    return f"near divisors are {', '.join(map(str, best))}"
+def _near(number: int, divisors: list[int]) -> str:
+    """Name the divisors nearest to `number`."""
+    nearest = sorted(sorted(divisors, key=lambda divisor: abs(divisor - number))[:3])
+    return f"near divisors are {', '.join(map(str, nearest))}"

@@ -21,7 +21,7 @@ from hpcai.ops.signature import ARRAY_TYPES, described
 Cache = dict[str, Any]
 Params = dict[str, Array]
 Multiply = Callable[[Array, Array | None], Array]
-"""(x, bias) -> x W + bias, for weights in another form than an array."""
+"""(x, bias) -> x W + bias, for weights that are not a plain array."""
 Compute = TypeVar("Compute", bound=Callable[..., Any])
 
 
@@ -45,9 +45,9 @@ class Layer(NamedTuple):
 
     forward(params, cache, x) -> y. gradients(params, grads, cache, dy) writes the gradients of the parameters into `grads`; it
     is None for a layer without parameters. backward(params, cache, dy) -> dx computes the gradient of the input. `gradients`
-    may be called before backward, so that gradients are sent meanwhile, or after; neither changes dy. `shares_cache_with` and
+    may be called before backward, so that gradients are sent meanwhile, or after it; neither changes dy. `shares_cache_with` and
     `shares_parameters_with` name another layer, whose cache or parameters this layer uses. matrix: the parameter W of x W, if
-    there is one; for forward alone it may be a function (Multiply). transposed: the parameter is W^T.
+    there is one; in inference its value may be a function (Multiply). transposed: the parameter is W^T.
     """
 
     name: str
@@ -76,7 +76,7 @@ _new: Any = Layer.__new__
 
 @wraps(_new)
 def _new_layer(cls: type[Layer], *values: Any, **named: Any) -> Any:
-    """Make a layer, also from earlier names of its fields."""
+    """Create a layer; accept the former names of its fields too."""
     earlier = {"twin": "shares_cache_with", "shares": "shares_parameters_with"}
     return _new(cls, *values, **{earlier.get(name, name): value for name, value in named.items()})
 
@@ -261,7 +261,7 @@ def conv2d(name: str, inputs: int, outputs: int, kernel: int = 3, pad: int | Non
 
 
 def max_pool(name: str = "max_pool", size: int = 2) -> Layer:
-    """Maximum over tiles of size x size: (b, h, w, c) to (b, h // size, w // size, c). Rows and columns beyond are dropped."""
+    """Maximum over size x size tiles: (b, h, w, c) to (b, h // size, w // size, c). Leftover rows and columns are dropped."""
 
     @dims(4)
     def forward(params: Params, cache: Cache, x: Array) -> Array:
@@ -280,19 +280,19 @@ def max_pool(name: str = "max_pool", size: int = 2) -> Layer:
 
 
 def dims(count: int) -> Callable[[Compute], Compute]:
-    """Declare the number of dims of a layer's array (0: at least one). Layers check only this; verbs check the rest."""
+    """Return a decorator that checks the number of dims of a layer's array (0: at least one). Operations check the rest."""
 
-    def declared(compute: Compute) -> Compute:
+    def decorate(compute: Compute) -> Compute:
         @wraps(compute)
-        def entered(*args: Any) -> Any:
+        def checked(*args: Any) -> Any:
             x = args[-1]
             if (type(x) not in ARRAY_TYPES and namespace(x) is np) or (x.ndim != count if count else x.ndim == 0):
-                raise TypeError(f"a layer wants an array of {count or 'one or more'} dims, got {described(x)}")
+                raise TypeError(f"a layer expected an array of {count or 'one or more'} dims, got {described(x)}")
             return compute(*args)
 
-        return entered  # type: ignore[return-value]
+        return checked  # type: ignore[return-value]
 
-    return declared
+    return decorate
 
 
 def buffer(shape: tuple[int, ...], like: Array, dtype: Any = None) -> Array:

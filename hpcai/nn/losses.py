@@ -1,4 +1,4 @@
-"""Losses: from predictions and targets, the sum over the batch and the gradient, in one pass."""
+"""Losses: each computes the sum over the batch and its gradient in one pass over predictions and targets."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from hpcai.ops.signature import call_converting, converting, require_indices, ta
 class Loss(NamedTuple):
     """evaluate(dy, y, target, scale) writes dy = scale * gradient of the sum and returns (sum of losses, correct rows).
 
-    On a device both are arrays of no dimension there, for which nobody has waited. counts: whether `evaluate` counts correct
-    rows; otherwise there is no accuracy. weights: (classes,) f64; in the sum, a row's loss is multiplied by the weight of the
-    row's target, and the mean over rows is that sum divided by the sum of these weights. taught: as `evaluate`, for training with
-    a teacher, which needs the samples too (see teacher.py). weigh(target): the total weight of some targets, if the mean is the
-    sum divided by another number than that of the targets, such as the number of targets that count.
-    trial(params, x, target) raises UsageError if the loss is not a sum over samples (see external.py).
+    On a GPU both results are 0-d device arrays, and the call does not synchronise. counts: whether `evaluate` counts correct
+    rows; otherwise there is no accuracy. weights: (classes,) f64; the sum multiplies a row's loss by the weight of its target,
+    and the mean divides that sum by the sum of these weights. taught: like `evaluate`, for training with a teacher, which needs
+    the samples too (see teacher.py). weigh(target): the divisor of the mean for these targets, if it is not their number; for
+    example the number of targets that count. trial(params, x, target) raises UsageError if the loss is not a sum over samples
+    (see external.py).
     """
 
     name: str
@@ -40,7 +40,7 @@ class Loss(NamedTuple):
         return self.weights is not None or self.weigh is not None
 
     def in_training(self, dy: Array, y: Array, x: Array, target: Array, scale: float) -> tuple[float, int]:
-        """Do as `evaluate`, for predictions y of samples x; a teacher counts only here."""
+        """Evaluate the training loss for predictions y of samples x. Unlike `evaluate`, this includes a teacher's term."""
         return self.evaluate(dy, y, target, scale) if self.taught is None else self.taught(dy, y, x, target, scale)
 
 
@@ -53,7 +53,7 @@ def softmax_cross_entropy(weights: Sequence[float] | Array | None = None) -> Los
     """-log softmax(y)[target] for each row; y (b, classes), target (b,) integers. A row whose largest y is the target is correct.
 
     weights: one for each class, at least 0; None: all are equal. In training the mean over a global batch is
-    sum(weights[target] * loss) / sum(weights[target]), as of torch.nn.CrossEntropyLoss(weight), for any split into ranks and
+    sum(weights[target] * loss) / sum(weights[target]), as in torch.nn.CrossEntropyLoss(weight), for any split into ranks and
     micro-batches; but a batch whose targets all have the weight 0 has the loss 0 and the gradient 0.
     Raises: UsageError for invalid weights.
 
@@ -62,26 +62,31 @@ def softmax_cross_entropy(weights: Sequence[float] | Array | None = None) -> Los
     """
     if weights is None:
         return Loss("softmax_cross_entropy", unweighted)
-    given = np.array(weights, np.float64)
-    if given.ndim != 1 or not np.isfinite(given).all() or not (given >= 0).all() or not given.any():
+    class_weights = np.array(weights, np.float64)
+    if (
+        class_weights.ndim != 1
+        or not np.isfinite(class_weights).all()
+        or not (class_weights >= 0).all()
+        or not class_weights.any()
+    ):
         raise UsageError(
-            f"weights of shape {given.shape} are not class weights; "
+            f"weights of shape {class_weights.shape} are not class weights; "
             "expected one finite number of at least 0 for each class, not all of them 0"
         )
 
-    copies = {np: given}
+    copies = {np: class_weights}
 
     def evaluate(dy: Array, y: Array, target: Array, scale: float) -> tuple[float, int]:
         xp = namespace(y)
         if xp not in copies:
-            copies[xp] = to_library(given, xp)
+            copies[xp] = to_library(class_weights, xp)
         return call_converting(ops.weighted_softmax_cross_entropy_into, dy, y, target, copies[xp], scale)
 
-    return Loss("softmax_cross_entropy", evaluate, weights=given)
+    return Loss("softmax_cross_entropy", evaluate, weights=class_weights)
 
 
 def weights_of(loss: Loss, target: Array) -> list[float]:
-    """Return the total weight of these targets, as a list of one, if the mean is by weight; else an empty list."""
+    """Return [the total weight of these targets] if the mean is weighted, else an empty list."""
     if loss.weigh is not None:
         return [float(loss.weigh(target))]
     return [] if loss.weights is None else [float(loss.weights[to_host(target)].sum())]

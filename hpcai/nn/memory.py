@@ -1,7 +1,8 @@
-"""Memory for activations and their gradients: a freed block is used again at once, while it is still in the CPU's caches.
+"""A pool for activations and their gradients, which reuses a freed block while it is still in the CPU's caches.
 
-An array's block is free as soon as nothing refers to the array. The next array of that size gets the block that was freed last.
-So a backward pass writes where its own last layers wrote, not to memory last touched a step ago, and a step allocates nothing.
+A block is free as soon as nothing refers to its array. The next array of that size gets the most recently freed block. So a
+backward pass writes to memory that its previous layers just used, not to memory last touched a step ago, and a step allocates
+nothing.
 """
 
 from __future__ import annotations
@@ -22,17 +23,17 @@ class _Block(NamedTuple):
 
     memory: Array
     address: int
-    home: list[Any]
+    free_list: list[Any]
 
 
 _free: dict[int, list[_Block]] = {}
 
 _SPELT = {bfloat16: np.dtype(np.uint16)}
-"""Dtype that numpy's array interface does not know -> the dtype that replaces it there."""
+"""Stand-ins for dtypes that numpy's array interface does not know."""
 
 
 class _Lease:
-    """Keeps a block in use while arrays on it exist; the end of the last array returns the block."""
+    """Holds a block while arrays on it exist, and returns the block to the pool when the last array is freed."""
 
     __slots__ = ("__array_interface__", "block")
 
@@ -41,21 +42,21 @@ class _Lease:
         self.__array_interface__ = {"shape": shape, "typestr": dtype.str, "data": (block.address, False), "version": 3}
 
     def __del__(self) -> None:
-        self.block.home.append(self.block)
+        self.block.free_list.append(self.block)
 
 
 def empty(shape: tuple[int, ...], dtype: Any, xp: Any = np) -> Array:
     """Return an uninitialised array of the library `xp`. Other libraries than numpy have pools of their own.
 
     >>> first = empty((64, 128), np.float32)
-    >>> place = first.ctypes.data
+    >>> address = first.ctypes.data
     >>> del first
-    >>> empty((128, 64), np.float32).ctypes.data == place
+    >>> empty((128, 64), np.float32).ctypes.data == address
     True
     """
     if xp is not np:
-        made: Array = xp.empty(shape, dtype)
-        return made
+        array: Array = xp.empty(shape, dtype)
+        return array
     dtype = np.dtype(dtype)
     nbytes = prod(shape) * dtype.itemsize
     if nbytes < SMALL:
@@ -63,12 +64,12 @@ def empty(shape: tuple[int, ...], dtype: Any, xp: Any = np) -> Array:
     size = 1 << (nbytes - 1).bit_length()
     if nbytes <= size - size // 4:
         size -= size // 4
-    home = _free.setdefault(size, [])
-    lease = _Lease(home.pop() if home else _new(size, home), shape, _SPELT.get(dtype, dtype))
+    free_list = _free.setdefault(size, [])
+    lease = _Lease(free_list.pop() if free_list else _new(size, free_list), shape, _SPELT.get(dtype, dtype))
     return np.asarray(lease).view(dtype) if dtype in _SPELT else np.asarray(lease)
 
 
-def _new(size: int, home: list[_Block]) -> _Block:
+def _new(size: int, free_list: list[_Block]) -> _Block:
     """Return a new block, aligned to a cache line (64 bytes)."""
     memory = np.empty(size + 64, np.uint8)
-    return _Block(memory, -(-memory.ctypes.data // 64) * 64, home)
+    return _Block(memory, -(-memory.ctypes.data // 64) * 64, free_list)

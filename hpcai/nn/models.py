@@ -24,7 +24,7 @@ PRECISIONS = (np.dtype(np.float32), np.dtype(np.float64))
 """The dtypes in which layers compute."""
 
 MOST_COLOURS = 4
-"""An image with at most so many numbers in its first dim, and more in its last, probably has its channels first."""
+"""An image whose first dim is at most this long, and whose last dim is longer, probably has its channels first."""
 
 
 class Gradients(Protocol):
@@ -58,21 +58,21 @@ def sequential(name: str, *parts: Layer, loss: Loss) -> Model:
 
 
 def _distinct(parts: Sequence[Layer]) -> tuple[Layer, ...]:
-    """Return the layers; those of equal names get numbers."""
-    found = dict[str, Layer]()
+    """Return the layers, with a number appended to each repeated name."""
+    by_name = dict[str, Layer]()
     for layer in parts:
         if not isinstance(layer, Layer):
             raise UsageError(f"a part of the model is {type(layer).__name__}; expected a layer, such as nn.linear(name, 2, 8)")
-        if layer.name in found and (layer.parameters or found[layer.name].parameters):
+        if layer.name in by_name and (layer.parameters or by_name[layer.name].parameters):
             raise UsageError(
                 f"two layers are called {layer.name!r}; give them different names: checkpoints store parameters by name"
             )
         number = 2
         name = layer.name
-        while name in found:
+        while name in by_name:
             name, number = f"{layer.name}-{number}", number + 1
-        found[name] = layer if name == layer.name else layer._replace(name=name)
-    return tuple(found.values())
+        by_name[name] = layer if name == layer.name else layer._replace(name=name)
+    return tuple(by_name.values())
 
 
 def _own(parts: Sequence[Layer]) -> dict[str, Parameter]:
@@ -100,19 +100,19 @@ def parts(model: Model, spans: Sequence[slice]) -> Model:
 
 
 def borrowed(model: Model, whole: Model) -> str | None:
-    """Return the name of the parameter of `model`, a part of `whole`, that another part has too; None if there is none."""
+    """Return the name of the parameter that `model`, a part of `whole`, shares with another part; None if there is none."""
     sharing = {layer.name for layer in whole.layers if layer.shares_parameters_with}
-    found = (layer for layer in model.layers if layer.name in sharing and not layer.shares_parameters_with)
-    return next((f"{layer.name}.{key}" for layer in found for key in layer.parameters), None)
+    borrowers = (layer for layer in model.layers if layer.name in sharing and not layer.shares_parameters_with)
+    return next((f"{layer.name}.{key}" for layer in borrowers for key in layer.parameters), None)
 
 
 def softmax(inputs: tuple[int, ...], outputs: int, loss: Loss) -> Model:
-    """Multinomial logistic regression: one linear layer."""
+    """Return multinomial logistic regression: one linear layer."""
     return sequential("softmax", layers.flatten(inputs), layers.linear("linear1", prod(inputs), outputs), loss=loss)
 
 
 def mlp(inputs: tuple[int, ...], outputs: int, loss: Loss, hidden: Sequence[int], activation: str = "relu") -> Model:
-    """Linear layers of the `hidden` widths with an activation ("relu" or "gelu") after each, and a linear layer on top."""
+    """Return linear layers of the `hidden` widths, each with an activation ("relu" or "gelu"), and a linear output layer."""
     widths = [prod(inputs), *hidden]
     parts = [layers.flatten(inputs)]
     for i, (a, b) in enumerate(itertools.pairwise(widths), start=1):
@@ -129,25 +129,25 @@ def cnn(
     width: int = 128,
     image_channels: Literal["last", "first"] | None = None,
 ) -> Model:
-    """For each of `channels` a 3x3 convolution, ReLU and 2x2 maximum; then a hidden layer of `width` and a linear layer.
+    """Return a CNN: for each of `channels` a 3x3 convolution, ReLU and 2x2 max pooling; then a hidden layer of `width` units.
 
     inputs: (height, width) or (height, width, channels), or (channels, height, width) if image_channels="first". Raises:
     UsageError below 2**len(channels) pixels of height or width; if image_channels is None, also if channels seem to come first.
     """
     shape = (*inputs, 1) if len(inputs) == 2 else inputs if len(inputs) == 3 else (0, 0, 0)
-    turned = image_channels == "first" and len(inputs) == 3
+    channels_first = image_channels == "first" and len(inputs) == 3
     if image_channels is None and shape[0] <= MOST_COLOURS < shape[2]:
         raise UsageError(
             f"model cnn: rows of shape {inputs} look like (channels, height, width); use --image-channels first, "
             f"or --image-channels last if images are {shape[0]} pixels high"
         )
-    h, w, c = (*shape[1:], shape[0]) if turned else shape
+    h, w, c = (*shape[1:], shape[0]) if channels_first else shape
     if min(h, w) < 2 ** len(channels):
         raise UsageError(
-            f"model cnn wants images of at least {2 ** len(channels)} pixels a side, but rows of this data have shape {inputs}; "
+            f"model cnn needs images of at least {2 ** len(channels)} pixels a side, but rows of this data have shape {inputs}; "
             "use --model mlp"
         )
-    parts = [layers.channels_last("image", (c, h, w)) if turned else layers.reshape("image", (h, w, c))]
+    parts = [layers.channels_last("image", (c, h, w)) if channels_first else layers.reshape("image", (h, w, c))]
     for i, k in enumerate(channels, start=1):
         parts += [layers.conv2d(f"conv{i}", c, k), layers.relu(f"relu{i}"), layers.max_pool(f"pool{i}")]
         h, w, c = h // 2, w // 2, k
@@ -196,16 +196,18 @@ def parameters(model: Model) -> dict[str, Parameter]:
 
 
 def pieces(model: Model, whole: Model) -> list[tuple[str, tuple[int, ...], list[tuple[int, int]], int]]:
-    """Return for each array of `model`, a part of `whole`, the piece of a whole array that it is: the whole array's name and
-    shape, the piece's (start, stop) in each dim, and where it begins in the flat buffer.
+    """Locate each array of `model`, a part of `whole`, in the whole model.
+
+    Returns: for each array the whole array's name and shape, the piece's (start, stop) in each dim, and its offset in the flat
+        buffer.
     """
-    by_number, found = dict(zip(whole.numbers, parameters(whole), strict=True)), []
+    by_number, boxes = dict(zip(whole.numbers, parameters(whole), strict=True)), []
     for parameter, number, slot in zip(parameters(model).values(), model.numbers, model.layout.slots, strict=True):
         shape = parameter.whole or parameter.shape
         cuts = (*parameter.part, *[ALL] * (len(shape) - len(parameter.part)))
         box = [cut.indices(n)[:2] for cut, n in zip(cuts, shape, strict=True)]
-        found.append((by_number[number], shape, box, slot.start))
-    return found
+        boxes.append((by_number[number], shape, box, slot.start))
+    return boxes
 
 
 def per_layer(model: Model, flat: Array) -> list[Params]:
@@ -217,16 +219,16 @@ def per_layer(model: Model, flat: Array) -> list[Params]:
 
 
 def starts(model: Model) -> list[int]:
-    """Return for each layer where its parameters begin in the flat buffer; the buffer's end for a layer that owns none."""
-    found = {slot.name: slot.start for slot in model.layout.slots}
+    """Return the offset of each layer's parameters in the flat buffer; the buffer's end for a layer that owns none."""
+    offsets = {slot.name: slot.start for slot in model.layout.slots}
     firsts = (f"{layer.name}.{next(iter(layer.parameters), '')}" for layer in model.layers)
-    return [found.get(name, model.layout.size) for name in firsts]
+    return [offsets.get(name, model.layout.size) for name in firsts]
 
 
 def caches(model: Model) -> list[Cache]:
     """Return an empty cache for each layer; layers that share a cache get the same one."""
-    made: dict[str, Cache] = {}
-    return [made.setdefault(layer.shares_cache_with or layer.name, {}) for layer in model.layers]
+    by_owner: dict[str, Cache] = {}
+    return [by_owner.setdefault(layer.shares_cache_with or layer.name, {}) for layer in model.layers]
 
 
 def forward(
@@ -250,7 +252,7 @@ def forward(
 
 
 def _as_parameters(x: Array, params: Sequence[Params]) -> Array:
-    """Return samples in the parameters' precision, and images without gaps in memory."""
+    """Return samples in the parameters' precision, and make images contiguous."""
     if x.dtype not in PRECISIONS or namespace(x) is not np:
         return x
     dtype = next((getattr(array, "dtype", None) for arrays in params for array in arrays.values()), None)

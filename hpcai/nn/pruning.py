@@ -1,6 +1,6 @@
-"""Pruned weights: a weight is pruned if it is exactly 0. So parameters themselves say what is pruned, on any mesh.
+"""Chooses the weights to prune. A weight counts as pruned if it is exactly 0, so no mask is needed, on any mesh.
 
-Ranks that have parts of a model find the same weights, since they rank all parts together.
+Ranks that hold parts of a model choose the same weights as one process would, since they sort all parts together.
 """
 
 from __future__ import annotations
@@ -18,53 +18,57 @@ from hpcai.nn.models import Model
 T = TypeVar("T")
 
 LEFT = ("token", "position", "bias")
-"""The last names of arrays that are pruned only if they are asked for: embeddings, and biases, which are few."""
+"""Name suffixes of arrays that are pruned only on request: embeddings, and biases, which are small."""
 
 
 def prunable(shapes: Mapping[str, tuple[int, ...]], patterns: Sequence[str] = ()) -> list[str]:
-    """Return the names of the arrays whose weights are pruned: those that a pattern names, by default matrices but embeddings.
+    """Return the names of the arrays to prune: those that match a pattern; by default all matrices except embeddings.
 
-    shapes: of the whole arrays. Raises: UsageError if a pattern names none, or there is none.
+    shapes: of the whole arrays. Raises: UsageError if a pattern matches no array, or the model has no matrix.
     """
     for pattern in patterns:
         if not any(fnmatchcase(name, pattern) for name in shapes):
             raise UsageError(f"no array of the model is called {pattern}; it has {', '.join(shapes)}"[:900])
     if patterns:
         return [name for name in shapes if any(fnmatchcase(name, pattern) for pattern in patterns)]
-    found = [name for name, shape in shapes.items() if len(shape) > 1 and name.rpartition(".")[2] not in LEFT]
-    if not found:
+    names = [name for name, shape in shapes.items() if len(shape) > 1 and name.rpartition(".")[2] not in LEFT]
+    if not names:
         raise UsageError(f"the model has no matrix to prune; name arrays: it has {', '.join(shapes)}"[:900])
-    return found
+    return names
 
 
-def fraction_and_group(given: float | str) -> tuple[float, int]:
-    """Return the fraction of the weights that --prune names, and among how many inputs of an output; 0: among all weights.
+def fraction_and_group(option: float | str) -> tuple[float, int]:
+    """Parse --prune into the fraction to prune and the group size M of an N:M pattern; 0 without a pattern.
 
     >>> fraction_and_group(0.9), fraction_and_group("1:4")
     ((0.9, 0), (0.75, 4))
     """
-    left, _, among = str(given).partition(":")
-    return (1 - int(left) / int(among), int(among)) if among else (float(given), 0)
+    kept, _, group = str(option).partition(":")
+    return (1 - int(kept) / int(group), int(group)) if group else (float(option), 0)
 
 
 def with_inputs(model: Model, names: Sequence[str]) -> dict[str, bool]:
-    """Return for each of these arrays whether its last dim numbers the inputs that it multiplies; else the others do.
+    """Return for each named matrix whether its last dim is the input dim; otherwise its leading dims are.
 
     Raises: UsageError for an array that multiplies no inputs.
     """
-    last = {f"{one.shares_parameters_with or one.name}.{one.matrix}": one.transposed for one in model.layers if one.matrix}
-    if other := next((name for name in names if name not in last), None):
+    transposed = {
+        f"{layer.shares_parameters_with or layer.name}.{layer.matrix}": layer.transposed for layer in model.layers if layer.matrix
+    }
+    if unknown := next((name for name in names if name not in transposed), None):
         raise UsageError(
-            f"{other} multiplies no inputs, of which a pattern could leave some; name arrays among {', '.join(last)}"[:900]
+            f"{unknown} multiplies no inputs, of which a pattern could leave some; name arrays among {', '.join(transposed)}"[
+                :900
+            ]
         )
-    return {name: last[name] for name in names}
+    return {name: transposed[name] for name in names}
 
 
-def beyond(importance: Array, left: int, among: int, inputs_last: bool) -> Array:
-    """Return which weights go if of each `among` inputs that follow each other an output keeps the `left` most important ones.
+def beyond(importance: Array, keep: int, group: int, inputs_last: bool) -> Array:
+    """Return the mask of the weights that N:M sparsity prunes: each output keeps the best `keep` of `group` consecutive inputs.
 
-    importance: of the weights of a matrix, see `with_inputs`. Of equal ones the first stays. At the end fewer inputs may be left
-    for a group; then an output keeps up to `left` of them.
+    importance: of a matrix's weights; see `with_inputs` for its layout. The first weight wins a tie. The last group may be
+    shorter; an output then keeps up to `keep` of its inputs.
 
     >>> beyond(np.array([[3, -1, 0.5, 2], [0, 0, 0, 7]]), 2, 4, True).astype(int)
     array([[0, 1, 1, 0],
@@ -73,14 +77,14 @@ def beyond(importance: Array, left: int, among: int, inputs_last: bool) -> Array
     xp, rows = namespace(importance), importance.reshape(-1, importance.shape[-1])
     rows = rows if inputs_last else rows.T
     outputs, inputs = rows.shape
-    groups = xp.full((outputs, -(-inputs // among) * among), -np.inf, rows.dtype)
+    groups = xp.full((outputs, -(-inputs // group) * group), -np.inf, rows.dtype)
     groups[:, :inputs] = rows
-    groups = groups.reshape(-1, among)
-    bound = xp.sort(groups, 1)[:, among - left, None]
+    groups = groups.reshape(-1, group)
+    bound = xp.sort(groups, 1)[:, group - keep, None]
     above, equal = groups > bound, groups == bound
-    goes = ~(above | (equal & (equal.cumsum(1) <= left - above.sum(1, keepdims=True))))
-    goes = goes.reshape(outputs, -1)[:, :inputs]
-    return (goes if inputs_last else goes.T).reshape(importance.shape)
+    pruned = ~(above | (equal & (equal.cumsum(1) <= keep - above.sum(1, keepdims=True))))
+    pruned = pruned.reshape(outputs, -1)[:, :inputs]
+    return (pruned if inputs_last else pruned.T).reshape(importance.shape)
 
 
 def bounds(
@@ -90,45 +94,45 @@ def bounds(
     importance: Callable[[T], Array],
     sum_up: Callable[[Array], Array] = lambda x: x,
 ) -> list[np.floating]:
-    """Return for each group of weights the importance up to which they are pruned; -inf if none is.
+    """Return for each group of weights the importance up to which its weights are pruned; -inf if none is pruned.
 
-    Args:   groups: of each group this rank's parts. fraction: of a group's weights that are pruned; equally important ones are
-            pruned together. dtype: of the importance, f32 or f64. importance: returns that of a part, flat. sum_up: returns the
-            sum of i64 arrays over the ranks that have parts.
-    Cost:   a pass over the weights, and a sum of 256 numbers a group over ranks, for each byte of a weight.
+    Args:   groups: this rank's parts of each group. fraction: of a group's weights to prune; ties are pruned together. dtype: of
+        the importance, f32 or f64. importance: returns the flat importance of a part. sum_up: sums an i64 array over the ranks
+        that hold parts.
+    Cost:   a radix select: for each byte of a weight, a pass over the weights and a sum over ranks of 256 numbers a group.
 
-    >>> [float(one) for one in bounds([[np.array([3, -1, 2, 0.5])]], 0.5, np.dtype(float), np.abs)]
+    >>> [float(bound) for bound in bounds([[np.array([3, -1, 2, 0.5])]], 0.5, np.dtype(float), np.abs)]
     [1.0]
     """
     unsigned, scale = np.dtype(f"u{dtype.itemsize}"), 8 * dtype.itemsize
-    left, found, some = np.zeros(len(groups), np.int64), np.zeros(len(groups), unsigned), np.zeros(len(groups), bool)
+    position, prefix, prunes_any = np.zeros(len(groups), np.int64), np.zeros(len(groups), unsigned), np.zeros(len(groups), bool)
     for shift in range(scale - 8, -8, -8):  # byte by byte, from the first
         counts = np.zeros((len(groups), 256), np.int64)
         for i, group in enumerate(groups):
             for part in group:
-                counts[i] += _counts(_ordered(importance(part), unsigned), int(found[i]), shift)
+                counts[i] += _counts(_ordered(importance(part), unsigned), int(prefix[i]), shift)
         upto = sum_up(counts).cumsum(1)
         if shift == scale - 8:
-            left = np.rint(fraction * upto[:, -1]).astype(np.int64)  # the bound's place, from 1, among the group's weights
-            some = left > 0
+            position = np.rint(fraction * upto[:, -1]).astype(np.int64)  # of the bound among the sorted weights, from 1
+            prunes_any = position > 0
         for i, row in enumerate(upto):
-            byte = min(255, int(np.searchsorted(row, left[i])))
-            left[i] -= row[byte - 1] if byte else 0
-            found[i] |= unsigned.type(byte << shift)
+            byte = min(255, int(np.searchsorted(row, position[i])))
+            position[i] -= row[byte - 1] if byte else 0
+            prefix[i] |= unsigned.type(byte << shift)
     sign = unsigned.type(1 << (scale - 1))
-    bounds = np.where(found & sign, found ^ sign, ~found).view(dtype)
-    return [one if any_goes else dtype.type(-np.inf) for one, any_goes in zip(bounds, some, strict=True)]
+    bounds = np.where(prefix & sign, prefix ^ sign, ~prefix).view(dtype)
+    return [threshold if prunes else dtype.type(-np.inf) for threshold, prunes in zip(bounds, prunes_any, strict=True)]
 
 
 def _ordered(x: Array, unsigned: np.dtype) -> Array:
-    """Return whole numbers in the order of the numbers: their bits, with the sign turned; of those below 0 all bits."""
+    """Return unsigned integers that sort like the floats: their bits with the sign flipped, or all flipped if negative."""
     bits, sign = x.view(unsigned), unsigned.type(1 << (8 * unsigned.itemsize - 1))
     return namespace(x).where(bits & sign, ~bits, bits | sign)
 
 
-def _counts(bits: Array, found: int, shift: int) -> Array:
-    """Return how many whole numbers that begin with the bits `found` have which next byte, (256,)."""
+def _counts(bits: Array, prefix: int, shift: int) -> Array:
+    """Return the histogram, (256,), of the next byte of the integers that begin with the bits of `prefix`."""
     xp, kind = namespace(bits), bits.dtype.type
     if shift + 8 < 8 * bits.itemsize:
-        bits = bits[bits >> kind(shift + 8) == kind(found >> (shift + 8))]
+        bits = bits[bits >> kind(shift + 8) == kind(prefix >> (shift + 8))]
     return to_host(xp.bincount((bits >> kind(shift)).astype(np.uint8), minlength=256))

@@ -1,10 +1,10 @@
-"""Training with quantised numbers: layers compute with the values that levels of 8 or 4 bits will stand for.
+"""Quantisation-aware training: layers compute with the values that their int8 or int4 levels will represent.
 
-Parameters themselves are not rounded, so that small updates add up. Gradients pass through the rounding as if it were not there,
-but for inputs that lie beyond the levels, which have none. Source: Jacob et al., arXiv:1712.05877.
+The parameters stay unrounded, so that small updates add up. Gradients pass straight through the rounding, except that clipped
+inputs get no gradient. Source: Jacob et al., arXiv:1712.05877.
 
-Weights are rounded anew in each pass, by their present magnitudes. The inputs of matrices need a range that is known before: a
-running mean of what all ranks have seen in earlier steps (strategies/wrappers/calibrated.py).
+Each pass rounds the weights again, by their present magnitudes. The input of a matrix needs a range that is known in advance: a
+running mean of the ranges on all ranks in earlier steps (strategies/wrappers/calibrated.py).
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ from hpcai.nn.models import Model
 from hpcai.nn.quantised import Form
 
 NEWS = np.float32(0.1)
-"""The weight of a step in the running ranges."""
+"""The weight of the latest step in the running ranges."""
 
 
 @dataclass
 class Ranges:
-    """The ranges of the inputs of a model's matrices, (matrices, 2): how far they reach below 0, and how far above.
+    """The input ranges of a model's matrices, (matrices, 2): how far each input reaches below and above 0.
 
-    names: of the matrices in checkpoints. known: to which inputs are rounded, the same on all ranks; 0 before the first step, in
-    which inputs are not rounded. seen: by this rank in the step under way.
+    names: of the matrices in checkpoints. known: the running ranges, to which inputs are rounded; equal on all ranks, and 0
+    before the first step, which does not round inputs. seen: the ranges on this rank in the current step.
     """
 
     names: tuple[str, ...]
@@ -39,21 +39,21 @@ class Ranges:
     seen: Array
 
     def watch(self, i: int, x: Array) -> None:
-        """Widen what was seen of matrix i's input. Repeated passes over the same samples change nothing."""
+        """Widen the observed range of matrix i's input. Repeated passes over the same samples change nothing."""
         if x.size:
             self.seen[i] = np.maximum(self.seen[i], (-float(x.min()), float(x.max())))
 
     def follow(self, seen: Array) -> None:
-        """Move the known ranges towards those that all ranks together have seen in a step."""
+        """Move the running ranges towards the ranges that all ranks together observed in a step."""
         self.known[...] = np.where(self.known.any(1, keepdims=True), self.known + NEWS * (seen - self.known), seen)
 
 
 def quantising(model: Model, name: str | None) -> tuple[Model, Ranges | None]:
-    """Return the model as it computes after rounding, and the ranges of its inputs; None with int4, which rounds no inputs.
+    """Return the model with simulated quantisation, and its input ranges; None with int4, which rounds no inputs.
 
-    name: as of --quantize, "int8", "int4" or "int4:32"; None: the model stays as it is.
+    name: the value of --quantize: "int8", "int4" or "int4:32"; None leaves the model unchanged.
 
-    Raises: UsageError if the model cannot be quantised, or ranks divide the inputs of a matrix that have a scale together.
+    Raises: UsageError if the model cannot be quantised, or ranks split inputs of a matrix that share a scale.
     Cost:   two passes over weights and inputs in forward, and one over weights in backward.
     """
     if name is None:
@@ -68,15 +68,15 @@ def quantising(model: Model, name: str | None) -> tuple[Model, Ranges | None]:
 
 def _quantising(layer: Layer, forms: dict[str, Form], ranges: Ranges | None) -> Layer:
     owner = layer.shares_parameters_with or layer.name
-    own = {key: forms[f"{owner}.{key}"] for key in layer.parameters if f"{owner}.{key}" in forms}
-    if not own:
+    layer_forms = {key: forms[f"{owner}.{key}"] for key in layer.parameters if f"{owner}.{key}" in forms}
+    if not layer_forms:
         return layer
     if layer.matrix:
-        _require_whole_scales(layer, f"{owner}.{layer.matrix}", own[layer.matrix])
+        _require_whole_scales(layer, f"{owner}.{layer.matrix}", layer_forms[layer.matrix])
     i = ranges.names.index(f"{owner}.{layer.matrix}") if ranges is not None and layer.matrix else -1
 
     def rounded(params: Params) -> Params:
-        return params | {key: rounded_weight(params[key], one) for key, one in own.items()}
+        return params | {key: rounded_weight(params[key], form) for key, form in layer_forms.items()}
 
     def forward(params: Params, cache: Cache, x: Array) -> Array:
         if ranges is not None and i >= 0:
@@ -95,39 +95,39 @@ def _quantising(layer: Layer, forms: dict[str, Form], ranges: Ranges | None) -> 
 def _require_whole_scales(layer: Layer, name: str, form: Form) -> None:
     parameter = layer.parameters[layer.matrix]
     whole = parameter.whole or parameter.shape
-    inputs, mine = prod(whole[-1:] if layer.transposed else whole[:-1]), parameter.shape[form.axis]
-    if mine != inputs and (not form.group or mine % form.group):
-        some = f"each {form.group}" if form.group else "all"
+    inputs, local_inputs = prod(whole[-1:] if layer.transposed else whole[:-1]), parameter.shape[form.axis]
+    if local_inputs != inputs and (not form.group or local_inputs % form.group):
+        which = f"each {form.group}" if form.group else "all"
         raise UsageError(
-            f"--quantize: {some} inputs of {name} have a scale together, but tensor-parallel ranks divide {inputs} inputs into "
-            f"parts of {mine}; take dp and pp{'' if form.group else ', or --quantize int4'}"
+            f"--quantize: {which} inputs of {name} have a scale together, but tensor-parallel ranks divide {inputs} inputs into "
+            f"parts of {local_inputs}; take dp and pp{'' if form.group else ', or --quantize int4'}"
         )
 
 
 def rounded_weight(weight: Array, form: Form) -> Array:
-    """Return the values of a weight of two dims after rounding: the same as of `quantised.rounded` at its full range."""
+    """Return a 2-D weight after rounding: the same values as from `quantised.rounded` without clipping."""
     xp, largest = namespace(weight), np.float32(quantised.LARGEST[form.dtype])
-    found = buffer(weight.shape, weight, np.float32)
-    x, into = (one.T if form.axis else one for one in (weight.astype(np.float32, copy=False), found))
+    rounded = buffer(weight.shape, weight, np.float32)
+    x, into = (array.T if form.axis else array for array in (weight.astype(np.float32, copy=False), rounded))
     group = form.group or len(x)
     even = len(x) - len(x) % group
-    for run, together in ((slice(0, even), group), (slice(even, None), len(x) - even)):
-        if together:
-            some, out = (one[run].reshape(-1, together, x.shape[1]) for one in (x, into))  # views
-            scale = quantised.scale_of(xp.maximum(some.max(1, keepdims=True), -some.min(1, keepdims=True)), largest)
-            xp.rint(xp.divide(some, scale, out=out), out=out)
+    for span, group_size in ((slice(0, even), group), (slice(even, None), len(x) - even)):
+        if group_size:
+            groups, out = (array[span].reshape(-1, group_size, x.shape[1]) for array in (x, into))  # views
+            scale = quantised.scale_of(xp.maximum(groups.max(1, keepdims=True), -groups.min(1, keepdims=True)), largest)
+            xp.rint(xp.divide(groups, scale, out=out), out=out)
             xp.multiply(out, scale, out=out)
-    return found.astype(weight.dtype, copy=False)
+    return rounded.astype(weight.dtype, copy=False)
 
 
 def rounded_inputs(x: Array, below: Any, above: Any) -> tuple[Array, Array | None]:
-    """Return inputs rounded to 8 bits, and which of them lie within the levels. Both ranges are 0 where none is known."""
+    """Return inputs rounded to uint8 levels, and a mask of the unclipped inputs. If both bounds are 0, no range is known yet."""
     if not below and not above:
         return x, None
     scale, zero = quantised.scale_and_zero(-float(below), float(above))
     xp, step = namespace(x), x.dtype.type(scale)
     levels = xp.divide(x, step, out=buffer(x.shape, x))
     xp.rint(levels, out=levels)
-    found = xp.clip(levels, -zero, 255 - zero, out=buffer(x.shape, x))
-    inside = found == levels
-    return xp.multiply(found, step, out=found), inside
+    clipped = xp.clip(levels, -zero, 255 - zero, out=buffer(x.shape, x))
+    inside = clipped == levels
+    return xp.multiply(clipped, step, out=clipped), inside

@@ -19,9 +19,9 @@ from hpcai.ops.signature import converting, takes
 
 
 class BatchPosition(NamedTuple):
-    """The position of a forward pass in time and data, on which dropout's masks depend besides the seed.
+    """The position of a forward pass in training. Dropout's masks depend on it and on the seed.
 
-    step: of training, from 0. first: the number of the pass's first sample in the global batch.
+    step: the training step, from 0. first: the index of the pass's first sample in the global batch.
     """
 
     step: int
@@ -37,9 +37,9 @@ def embedding(name: str, tokens: int, width: int, context: int, deviation: float
 
     Ranks split the vocabulary: a rank looks up its own tokens, the first rank adds positions, and `split.scatter` sums.
     """
-    mine = split.share(tokens)
+    vocabulary = split.share(tokens)
     shapes = {
-        "token": Parameter((mine.stop - mine.start, width), deviation, "normal", (tokens, width), (mine,)),
+        "token": Parameter((vocabulary.stop - vocabulary.start, width), deviation, "normal", (tokens, width), (vocabulary,)),
         "position": Parameter((context, width), deviation, "normal"),
     }
 
@@ -48,11 +48,11 @@ def embedding(name: str, tokens: int, width: int, context: int, deviation: float
     def forward(params: Params, cache: Cache, x: Array) -> Array:
         cache["x"] = x.reshape(-1)
         y = buffer((x.size, width), params["token"])
-        return ops.embed_into(y, cache["x"], params["token"], mine.start, params["position"] if split.place == 0 else None)
+        return ops.embed_into(y, cache["x"], params["token"], vocabulary.start, params["position"] if split.place == 0 else None)
 
     @dims(2)
     def gradients(params: Params, grads: Params, cache: Cache, dy: Array) -> None:
-        ops.embed_gradients_into(grads["token"], grads["position"], dy, cache["x"], mine.start)
+        ops.embed_gradients_into(grads["token"], grads["position"], dy, cache["x"], vocabulary.start)
 
     @dims(2)
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
@@ -68,8 +68,8 @@ def unembedding(
 
     tied_to: the name of the embedding whose "token" is used as the matrix; None: the layer has its own.
     """
-    mine = split.share(tokens)
-    token = Parameter((mine.stop - mine.start, width), deviation, "normal", (tokens, width), (mine,))
+    vocabulary = split.share(tokens)
+    token = Parameter((vocabulary.stop - vocabulary.start, width), deviation, "normal", (tokens, width), (vocabulary,))
 
     @dims(2)
     def forward(params: Params, cache: Cache, x: Array) -> Array:

@@ -1,4 +1,4 @@
-"""How ranks split layers, as far as a layer must know: its part, and the operations that combine the parts.
+"""A layer's view of tensor parallelism: its part, and the operations that combine the parts.
 
 hpcai/nn does not use communicators: parallel/tensor.py makes a Split from one. WHOLE is the Split of a layer on a single rank.
 """
@@ -28,8 +28,8 @@ class Split(NamedTuple):
 
     def share(self, n: int) -> slice:
         """Return this rank's part of n elements; n must be divisible by `parts`."""
-        each = n // self.parts
-        return slice(self.place * each, (self.place + 1) * each)
+        length = n // self.parts
+        return slice(self.place * length, (self.place + 1) * length)
 
 
 WHOLE = Split(0, 1, lambda name: (), lambda name: (), lambda x: x, lambda x: x)

@@ -92,7 +92,7 @@ def test_channels_are_last_else(shape):
 
 
 def test_cnn_refuses_data_that_is_no_image():
-    with pytest.raises(UsageError, match="cnn wants images"):
+    with pytest.raises(UsageError, match="cnn needs images"):
         models.cnn((14,), 2, LOSS)
     with pytest.raises(UsageError, match="at least 4 pixels"):
         models.cnn((3, 8), 2, LOSS)
