@@ -1,1 +1,1 @@
-"""Models in the forms of other libraries, and from them."""
+"""Converts models to and from the formats of other libraries."""

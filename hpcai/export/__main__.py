@@ -1,10 +1,10 @@
-"""`python -m hpcai.export`: a checkpoint in the form of another library, or the other way.
+"""`python -m hpcai.export`: converts a checkpoint to another library's format, or back.
 
 python -m hpcai.export runs/gpt --to hf-gpt2 --output gpt-folder       # transformers' AutoModelForCausalLM loads it
 python -m hpcai.export runs/digits --to safetensors --output digits.safetensors
 python -m hpcai.export runs/digits --to torch-state-dict --output digits.pt
-python -m hpcai.export runs/digits --to onnx --output digits.onnx          # onnxruntime and others compute it without hpcai
-python -m hpcai.export --from hf-gpt2 gpt-folder --output runs/gpt     # a run's folder, from which hpcai.serve answers
+python -m hpcai.export runs/digits --to onnx --output digits.onnx          # onnxruntime and others run it without hpcai
+python -m hpcai.export --from hf-gpt2 gpt-folder --output runs/gpt     # a run's folder, which hpcai.serve can serve
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ FORMS = ("hf-gpt2", "onnx", "onnx-cached", "safetensors", "torch-state-dict")
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the command with these arguments (default: those of the command line); return the exit code. One rank does it all."""
+    """Run the command with these arguments (default: the command line's); return the exit code. Only rank 0 works."""
     if launch().rank:
         return 0
     try:
@@ -42,18 +42,18 @@ def main(arguments: Sequence[str] | None = None) -> int:
 def _export(arguments: Sequence[str] | None) -> str:
     parser = Parser("hpcai.export", __doc__)
     parser.add_argument("source", type=local_path, help="a run's folder or a checkpoint; with --from the other library's folder")
-    parser.add_argument("--to", choices=FORMS, help="the form to write; onnx-cached: a gpt that keeps keys and values")
-    parser.add_argument("--from", dest="origin", choices=("hf-gpt2",), help="the form to read")
+    parser.add_argument("--to", choices=FORMS, help="the format to write; onnx-cached: a gpt with a key/value cache")
+    parser.add_argument("--from", dest="origin", choices=("hf-gpt2",), help="the format to read")
     parser.add_argument("--output", type=local_path, required=True, help="the file or folder to write, which must not exist")
-    chosen = parser.parse_args(arguments)
-    output = Path(chosen.output)
-    if bool(chosen.to) == bool(chosen.origin):
+    args = parser.parse_args(arguments)
+    output = Path(args.output)
+    if bool(args.to) == bool(args.origin):
         raise UsageError("give either --to FORM, with a checkpoint, or --from FORM, with a folder")
     if output.exists():
         raise UsageError(f"--output {output} exists; give a new name, or delete it")
     unfinished = output.with_name(f".{output.name}-{os.getpid()}")
     try:
-        _bring(Path(chosen.source), unfinished) if chosen.origin else _write(chosen.source, chosen.to, unfinished)
+        _bring(Path(args.source), unfinished) if args.origin else _write(args.source, args.to, unfinished)
         unfinished.rename(output)
     finally:
         shutil.rmtree(unfinished, ignore_errors=True)
@@ -63,37 +63,37 @@ def _export(arguments: Sequence[str] | None) -> str:
 
 
 def _write(checkpoint: str, form: str, path: Path) -> None:
-    found = weights.read(checkpoint, older.completed)
+    model = weights.read(checkpoint, older.completed)
     if form.startswith("onnx"):
         path.touch()  # raises OSError if the file cannot be written, before the work
         tensors.needed("onnx")
         from hpcai.export.onnx import file as onnx_file
 
-        path.write_bytes(onnx_file.content(found, cached=form == "onnx-cached"))
+        path.write_bytes(onnx_file.content(model, cached=form == "onnx-cached"))
         return
-    found = found._replace(arrays=quantised.real_arrays(found.arrays, found.identity.get("group", 0)))
+    model = model._replace(arrays=quantised.real_arrays(model.arrays, model.identity.get("group", 0)))
     if form == "safetensors":
-        tensors.write_tensors(found.arrays, path)
+        tensors.write_tensors(model.arrays, path)
     elif form == "torch-state-dict":
-        tensors.write_state_dict(torch_layers.state_dict(found), path)
+        tensors.write_state_dict(torch_layers.state_dict(model), path)
     else:
         path.mkdir(parents=True)
-        file = finding.find_file(found.path, text.FILE)
-        gpt2.write(found, path, file.read_bytes() if file else None)
+        file = finding.find_file(model.path, text.FILE)
+        gpt2.write(model, path, file.read_bytes() if file else None)
 
 
 def _bring(folder: Path, run: Path) -> None:
-    """Make a run's folder with a checkpoint, and the tokenizer if tokens are not bytes."""
-    found, tokenizer = gpt2.read(folder), folder / text.FILE
-    if left := gpt2.not_applied(folder):
-        said = f"generation_config.json has {', '.join(left)}, which hpcai does not apply"
-        print(f"hpcai.export: warning: {said}", file=sys.stderr, flush=True)
+    """Create a run's folder from a GPT-2 folder: a checkpoint, and the tokenizer if tokens are not bytes."""
+    model, tokenizer = gpt2.read(folder), folder / text.FILE
+    if ignored := gpt2.not_applied(folder):
+        message = f"generation_config.json has {', '.join(ignored)}, which hpcai does not apply"
+        print(f"hpcai.export: warning: {message}", file=sys.stderr, flush=True)
     run.mkdir(parents=True)
-    weights.write(found, run)
+    weights.write(model, run)
     if tokenizer.is_file() and tokenizer.read_bytes() != gpt2.bytes_tokenizer():
         shutil.copyfile(tokenizer, run / text.FILE)
-    elif not tokenizer.is_file() and found.inputs["classes"] != text.BYTES.size:
-        raise UsageError(f"{folder} has {found.inputs['classes']:,} tokens but no {text.FILE}: save its tokenizer there too")
+    elif not tokenizer.is_file() and model.inputs["classes"] != text.BYTES.size:
+        raise UsageError(f"{folder} has {model.inputs['classes']:,} tokens but no {text.FILE}: save its tokenizer there too")
 
 
 if __name__ == "__main__":

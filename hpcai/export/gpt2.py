@@ -1,6 +1,7 @@
-"""GPT-2 as Hugging Face's transformers write and read it: a folder with config.json, model.safetensors and tokenizer.json.
+"""Reads and writes GPT-2 in the format of Hugging Face's transformers: config.json, model.safetensors and tokenizer.json.
 
-Our gpt has the same layers. Their matrices are (inputs, outputs); two of ours are turned.
+hpcai's gpt has the same layers. All matrices of transformers are (inputs, outputs); hpcai stores two of them transposed. Below,
+"ours" is a parameter's name in hpcai and "theirs" its name in transformers.
 """
 
 from __future__ import annotations
@@ -39,13 +40,13 @@ BLOCK = {
     "hidden/down.weight": "mlp.c_proj.weight",
     "hidden/down.bias": "mlp.c_proj.bias",
 }
-"""Our names and theirs: around the blocks, and within block N, which is `blockN/` here and `h.M.` there, M = N - 1."""
+"""Parameter names, hpcai's to transformers': outside the blocks, and in block N (`blockN/` in hpcai, `h.M.` with M = N - 1)."""
 
 TURNED = ("attention/qkv.weight", "hidden/up.weight")
-"""Ours have a row for each output, theirs a column."""
+"""Matrices that have a row for each output in hpcai, and a column in transformers."""
 
 GELUS = {"gelu": "exact", "gelu_new": "tanh", "gelu_pytorch_tanh": "tanh", "gelu_fast": "tanh"}
-"""Their names of GELU, and --gelu. The first of each is written."""
+"""transformers' names of GELU, with the value of --gelu. An export writes the first name of each value."""
 
 ALIASES = {
     "hidden_size": "n_embd",
@@ -59,7 +60,7 @@ END = 50257 - 1
 """The end-of-text token of a config that does not name any."""
 
 WITHOUT_EFFECT = re.compile(r"h\.\d+\.(cross)?attn\.(masked_)?bias|multiple_choice_head\..*")
-"""Arrays that have no part in the next token's scores: masks of older versions, and a second head."""
+"""Arrays that do not affect the next token's scores: masks of older versions, and a second head."""
 
 CHOICES = {
     "bad_words_ids": None,
@@ -75,10 +76,10 @@ CHOICES = {
     "sequence_bias": None,
     "suppress_tokens": None,
 }
-"""Settings of generation_config.json that change texts in transformers but not in hpcai, with the values without effect."""
+"""Settings of generation_config.json that transformers applies and hpcai does not, each with its neutral value."""
 
 SIZES = {"n_embd": 768, "n_layer": 12, "n_head": 12, "n_positions": 1024, "vocab_size": 50257}
-"""What a config means that does not say it."""
+"""The defaults for sizes that a config leaves out."""
 
 WANTED = {
     "model_type": "gpt2",
@@ -87,20 +88,20 @@ WANTED = {
     "scale_attn_by_inverse_layer_idx": False,
     "add_cross_attention": False,
 }
-"""What a config may say only so, since our gpt is so."""
+"""Settings that a config must have with these values or leave out, since hpcai's gpt supports no others."""
 
 
 def names(layers: int, tied: bool) -> dict[str, str]:
-    """Return the names of all parameters: ours to theirs."""
-    found = {ours: f"transformer.{theirs}" for ours, theirs in ENDS.items()}
+    """Return a mapping from hpcai's parameter names to those of transformers."""
+    mapping = {ours: f"transformer.{theirs}" for ours, theirs in ENDS.items()}
     for i in range(layers):
-        found |= {f"block{i + 1}/{ours}": f"transformer.h.{i}.{theirs}" for ours, theirs in BLOCK.items()}
-    return found if tied else found | {"head.token": "lm_head.weight"}
+        mapping |= {f"block{i + 1}/{ours}": f"transformer.h.{i}.{theirs}" for ours, theirs in BLOCK.items()}
+    return mapping if tied else mapping | {"head.token": "lm_head.weight"}
 
 
 def tensors(weights: Weights) -> dict[str, Array]:
-    """Return the parameters of a gpt under their names, in their shapes. Raises: UsageError for another model."""
-    identity, found = weights.identity, dict[str, Array]()
+    """Return a gpt's parameters with the names and shapes of transformers. Raises: UsageError for another model."""
+    identity, converted = weights.identity, dict[str, Array]()
     if identity["model"] != "gpt" or weights.inputs["own_model"]:
         raise UsageError(f"{weights.path} has model {identity['model']}; GPT-2 is for --model gpt, --to safetensors for all")
     if identity["norm"] != "layer":
@@ -114,12 +115,12 @@ def tensors(weights: Weights) -> dict[str, Array]:
         array = weights.arrays[ours]
         shape = _their_shape(ours, array.shape)
         matrix = array.reshape(shape[::-1]).T if ours.endswith(TURNED) else array.reshape(shape)
-        found[theirs] = np.ascontiguousarray(matrix, np.float32)
-    return found
+        converted[theirs] = np.ascontiguousarray(matrix, np.float32)
+    return converted
 
 
 def _their_shape(ours: str, shape: tuple[int, ...]) -> tuple[int, ...]:
-    """Return the shape under their name of a parameter that has this one here: matrices have two dimensions, all else one."""
+    """Return a parameter's shape in transformers, given its shape in hpcai. Matrices have two dims there, all else one."""
     if len(shape) == 1 or ours.endswith(".bias"):
         return (prod(shape),)
     matrix = prod(shape[:-1]), shape[-1]
@@ -131,7 +132,7 @@ def write(weights: Weights, folder: Path, tokenizer: bytes | None) -> None:
 
     Raises: UsageError, OSError.
     """
-    found, identity, ends = tensors(weights), weights.identity, weights.inputs.get("eos_token_ids") or []
+    converted, identity, ends = tensors(weights), weights.identity, weights.inputs.get("eos_token_ids") or []
     config = WANTED | {
         "architectures": ["GPT2LMHeadModel"],
         "activation_function": next(name for name, ours in GELUS.items() if ours == identity.get("gelu", "exact")),
@@ -147,28 +148,28 @@ def write(weights: Weights, folder: Path, tokenizer: bytes | None) -> None:
         "dtype": "float32",
     }
     config |= dict.fromkeys(("resid_pdrop", "embd_pdrop"), identity["dropout"]) | {"attn_pdrop": 0.0}
-    about = {"tokenizer_class": "PreTrainedTokenizerFast", "model_max_length": identity["context"]}
-    write_tensors(found, folder / "model.safetensors")
+    tokenizer_config = {"tokenizer_class": "PreTrainedTokenizerFast", "model_max_length": identity["context"]}
+    write_tensors(converted, folder / "model.safetensors")
     (folder / "config.json").write_text(json.dumps(config, indent=2) + "\n")
     (folder / "tokenizer.json").write_bytes(tokenizer or bytes_tokenizer())
-    (folder / "tokenizer_config.json").write_text(json.dumps(about, indent=2) + "\n")
+    (folder / "tokenizer_config.json").write_text(json.dumps(tokenizer_config, indent=2) + "\n")
 
 
 def bytes_tokenizer() -> bytes:
     """Return the tokenizer.json of a model whose tokens are bytes: byte-level BPE without merges."""
-    own = [*range(33, 127), *range(161, 173), *range(174, 256)]  # the others are written as characters from 256 on
-    others = [byte for byte in range(256) if byte not in own]
-    characters = {byte: chr(byte) for byte in own} | {byte: chr(256 + i) for i, byte in enumerate(others)}
+    printable = [*range(33, 127), *range(161, 173), *range(174, 256)]  # the others are written as characters from 256 on
+    others = [byte for byte in range(256) if byte not in printable]
+    characters = {byte: chr(byte) for byte in printable} | {byte: chr(256 + i) for i, byte in enumerate(others)}
     level = {"type": "ByteLevel", "add_prefix_space": False, "trim_offsets": True, "use_regex": False}
     model = {"type": "BPE", "vocab": {characters[byte]: byte for byte in range(256)}, "merges": []}
-    made = {"version": "1.0", "added_tokens": [], "pre_tokenizer": level, "decoder": level, "model": model}
-    return json.dumps(made, ensure_ascii=False, indent=1).encode()
+    tokenizer = {"version": "1.0", "added_tokens": [], "pre_tokenizer": level, "decoder": level, "model": model}
+    return json.dumps(tokenizer, ensure_ascii=False, indent=1).encode()
 
 
 def read(folder: Path) -> Weights:
-    """Return the model of a folder that transformers wrote, or of one of the GPT-2 that are published.
+    """Return the model of a folder that transformers wrote, such as a published GPT-2.
 
-    Raises: CheckpointError for a folder without config.json or safetensors, or with a model that our gpt is not.
+    Raises: CheckpointError for a folder without config.json or safetensors, or with a model that hpcai's gpt cannot represent.
     """
     try:
         config = json.loads((folder / "config.json").read_bytes())
@@ -177,23 +178,23 @@ def read(folder: Path) -> Weights:
     if not isinstance(config, dict):
         raise CheckpointError(f"{folder}/config.json has no fields; give a folder of transformers")
     identity, tokens = _identity(folder, {ALIASES.get(key) or key: value for key, value in config.items()})
-    found = {name.removeprefix("transformer."): array for name, array in read_tensors(folder).items()}
-    head = found.get("lm_head.weight")
-    if head is not None and not np.array_equal(head, found.get("wte.weight", head)):
+    stored = {name.removeprefix("transformer."): array for name, array in read_tensors(folder).items()}
+    head = stored.get("lm_head.weight")
+    if head is not None and not np.array_equal(head, stored.get("wte.weight", head)):
         identity["tied"] = False  # whatever the config says: transformers keep both arrays too
-    blocks = len({name.split(".")[1] for name in found if name.startswith("h.")})
+    blocks = len({name.split(".")[1] for name in stored if name.startswith("h.")})
     if blocks != identity["layers"]:
         raise CheckpointError(f"{folder} has {counted(blocks, 'block')} where config.json says n_layer {identity['layers']}")
-    arrays, shapes, known = dict[str, Array](), _shapes(identity, tokens), names(identity["layers"], identity["tied"])
-    unknown = found.keys() - {theirs.removeprefix("transformer.") for theirs in known.values()} - {"lm_head.weight"}
+    arrays, shapes, mapping = dict[str, Array](), _shapes(identity, tokens), names(identity["layers"], identity["tied"])
+    unknown = stored.keys() - {theirs.removeprefix("transformer.") for theirs in mapping.values()} - {"lm_head.weight"}
     if unknown := {name for name in unknown if not WITHOUT_EFFECT.fullmatch(name)}:
         raise CheckpointError(f"{folder} has {min(unknown)}, which hpcai's gpt has not; give a folder of a GPT2LMHeadModel")
-    for ours, theirs in known.items():
+    for ours, theirs in mapping.items():
         theirs, shape = theirs.removeprefix("transformer."), shapes[ours]
-        array, wanted = found.get(theirs), _their_shape(ours, shape)
-        if array is None or array.shape != wanted:
-            given = "is missing" if array is None else f"has shape {array.shape}"
-            raise CheckpointError(f"{folder}: {theirs} {given}, where config.json promises {wanted}")
+        array, expected = stored.get(theirs), _their_shape(ours, shape)
+        if array is None or array.shape != expected:
+            problem = "is missing" if array is None else f"has shape {array.shape}"
+            raise CheckpointError(f"{folder}: {theirs} {problem}, where config.json promises {expected}")
         arrays[ours] = (array.T if ours.endswith(TURNED) else array).reshape(shape).astype(np.float32)
         if not np.isfinite(arrays[ours]).all():
             raise CheckpointError(f"{folder}: {theirs} has values that are not finite")
@@ -214,41 +215,41 @@ def generation(folder: Path) -> dict[str, Any] | None:
 
 
 def not_applied(folder: Path) -> list[str]:
-    """Return the settings of generation_config.json that change texts in transformers, but not here. Raises: CheckpointError."""
-    found = generation(folder) or {}
-    return [f"{name} {found[name]}" for name, neutral in CHOICES.items() if found.get(name) not in (None, neutral, [])]
+    """Return the settings of generation_config.json that transformers applies and hpcai does not. Raises: CheckpointError."""
+    settings = generation(folder) or {}
+    return [f"{name} {settings[name]}" for name, neutral in CHOICES.items() if settings.get(name) not in (None, neutral, [])]
 
 
 def _ends(folder: Path, config: dict[str, Any], tokens: int) -> list[int]:
-    """Return the tokens that end a text. Those of generation_config.json count, if the folder has one, as in transformers.
+    """Return the end-of-text tokens. As in transformers, generation_config.json takes precedence if the folder has one.
 
     Raises: CheckpointError.
     """
     settings = generation(folder)
-    found = config.get("eos_token_id", END) if settings is None else settings.get("eos_token_id")
-    ends = found if isinstance(found, list) else [] if found is None else [found]
-    if wrong := [one for one in ends if type(one) is not int]:
+    eos = config.get("eos_token_id", END) if settings is None else settings.get("eos_token_id")
+    ends = eos if isinstance(eos, list) else [] if eos is None else [eos]
+    if wrong := [token for token in ends if type(token) is not int]:
         raise CheckpointError(f"{folder} has eos_token_id {wrong[0]!r}; expected the number of a token, or a list of them")
-    return [one for one in ends if 0 <= one < tokens]  # others cannot come
+    return [token for token in ends if 0 <= token < tokens]  # the model cannot generate other tokens
 
 
 def _identity(folder: Path, config: dict[str, Any]) -> tuple[dict[str, Any], int]:
-    """Return the options of our gpt that make this model, and the number of its tokens. Raises: CheckpointError."""
-    sizes = {key: config.get(key, usual) for key, usual in SIZES.items()}
+    """Return the options that build this model as an hpcai gpt, and its vocabulary size. Raises: CheckpointError."""
+    sizes = {key: config.get(key, default) for key, default in SIZES.items()}
     if config.get("n_inner") is not None:
         sizes["n_inner"] = config["n_inner"]
     for key, value in sizes.items():
         if type(value) is not int or not 0 < value < 1 << 31:
-            raise CheckpointError(f"{folder}/config.json has {key} {value!r}; wanted a whole number from 1")
+            raise CheckpointError(f"{folder}/config.json has {key} {value!r}; expected a whole number from 1")
     dropout, tied = config.get("resid_pdrop", 0.1), config.get("tie_word_embeddings", True)
     if type(dropout) not in (int, float) or not 0 <= dropout < 1 or type(tied) is not bool:
         raise CheckpointError(
             f"{folder}/config.json has resid_pdrop {dropout!r} and tie_word_embeddings {tied!r}; "
-            "wanted are a number from 0 and below 1, and true or false"
+            "expected a number from 0 and below 1, and true or false"
         )
     wrong = [f"{key} {config[key]!r}" for key, value in WANTED.items() if config.get(key, value) != value]
     activation = config.get("activation_function", "gelu_new")
-    if activation not in [*GELUS]:  # it may be anything
+    if activation not in [*GELUS]:  # a list, since the value may be unhashable
         wrong.append(f"activation_function {activation!r}")
     if wrong:
         raise CheckpointError(f"{folder} has a model with {', '.join(wrong)}, which hpcai's gpt cannot be")
@@ -270,9 +271,9 @@ def _identity(folder: Path, config: dict[str, Any]) -> tuple[dict[str, Any], int
 
 
 def _shapes(identity: dict[str, Any], tokens: int) -> dict[str, tuple[int, ...]]:
-    """Return the shapes of our parameters."""
+    """Return the shapes of hpcai's parameters."""
     from hpcai.nn import gpt, models
 
     sizes = {name: identity[name] for name in ("layers", "width", "heads", "context", "norm", "tied", "hidden_width")}
-    made = gpt.gpt(gpt.Shape(tokens=tokens, **sizes))
-    return {name: parameter.whole or parameter.shape for name, parameter in models.parameters(made).items()}
+    model = gpt.gpt(gpt.Shape(tokens=tokens, **sizes))
+    return {name: parameter.whole or parameter.shape for name, parameter in models.parameters(model).items()}

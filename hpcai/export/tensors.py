@@ -1,4 +1,4 @@
-"""Files of tensors: safetensors, and PyTorch's state dicts."""
+"""Reads and writes tensor files: safetensors, and PyTorch's state dicts."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _DTYPES = {"F64": np.dtype(np.float64), "F32": np.dtype(np.float32), "F16": np.d
 
 
 def needed(package: str) -> Any:
-    """Return a package that only some formats need. Raises: UsageError if it is missing."""
+    """Import a package that only some formats need. Raises: UsageError if it is missing."""
     try:
         return import_module(package)
     except ImportError:
@@ -24,7 +24,7 @@ def needed(package: str) -> Any:
 
 
 def write_tensors(tensors: dict[str, Array], path: Path) -> None:
-    """Write a safetensors file that transformers take too."""
+    """Write a safetensors file that transformers can load too."""
     path.touch()  # raises OSError if the file cannot be written; the package would raise its own error
     mode = path.stat().st_mode
     package, arrays = needed("safetensors"), {key: np.ascontiguousarray(x) for key, x in tensors.items()}
@@ -32,7 +32,7 @@ def write_tensors(tensors: dict[str, Array], path: Path) -> None:
         needed("safetensors.numpy").save_file(arrays, path, {"format": "pt"})
     except package.SafetensorError as error:
         raise HpcaiError(f"{path} cannot be written: {error}") from None
-    path.chmod(mode)  # the package lets nobody else read it
+    path.chmod(mode)  # the package makes the file readable only by its owner
 
 
 def read_tensors(folder: Path) -> dict[str, Array]:
@@ -40,16 +40,16 @@ def read_tensors(folder: Path) -> dict[str, Array]:
     files = sorted(folder.glob("*.safetensors"))
     if not files:
         raise CheckpointError(f"{folder} has no safetensors file; transformers write one: model.save_pretrained(folder)")
-    package, found = needed("safetensors"), dict[str, Array]()
+    package, tensors = needed("safetensors"), dict[str, Array]()
     for path in files:
         try:
             stored = package.deserialize(path.read_bytes())
         except package.SafetensorError as error:
             raise CheckpointError(f"{path} is damaged: {error}") from None
-        for name, about in stored:
-            if about["dtype"] in _DTYPES:
-                found[name] = np.frombuffer(about["data"], _DTYPES[about["dtype"]]).reshape(about["shape"])
-    return found
+        for name, entry in stored:
+            if entry["dtype"] in _DTYPES:
+                tensors[name] = np.frombuffer(entry["data"], _DTYPES[entry["dtype"]]).reshape(entry["shape"])
+    return tensors
 
 
 def write_state_dict(tensors: dict[str, Array], path: Path) -> None:

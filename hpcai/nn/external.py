@@ -170,8 +170,8 @@ def require_sum(functions: Functions, params: Params, x: Array, target: Array) -
         raise UsageError(
             f"expected a loss that is {kind}, got one whose sum over {counted(len(x), 'sample')} is {mismatch[0]:.6g}, but "
             f"{mismatch[1]:.6g} in {PARTS} parts, so training would depend on the number of ranks and micro-batches. If only "
-            "some targets count, or classes have weights, give weight=, a function of the targets; for a sum give reduction='sum'; "
-            "for a loss of the batch as a whole, such as a contrastive loss, reduction='batch'"
+            "some targets count, or classes have weights, give weight=, a function of the targets; for a sum give "
+            "reduction='sum'; for a loss of the batch as a whole, such as a contrastive loss, reduction='batch'"
         )
 
 

@@ -1,1 +1,1 @@
-"""Smaller models from checkpoints."""
+"""Makes a checkpoint's model smaller: pruning, distillation and quantisation."""

@@ -1,4 +1,4 @@
-"""`python -m hpcai.shrink`: a smaller model from a checkpoint, with what each method cost and gained.
+"""`python -m hpcai.shrink`: makes a checkpoint's model smaller, and reports its size and quality after each method.
 
     mpirun -n 4 python -m hpcai.shrink runs/digits --prune 0.5 --data digits --output runs/smaller
 
@@ -24,43 +24,43 @@ from hpcai.train.options.parser import help_suffix
 PROGRAM = "hpcai.shrink"
 
 WIDTH = 15
-"""Of the column with the names of methods."""
+"""The width of the column of method names."""
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command with these arguments (default: those of the command line); return the exit code."""
-    return run_main(PROGRAM, arguments, _run, lambda given: _parser().print_help())
+    return run_main(PROGRAM, arguments, _run, lambda argv: _parser().print_help())
 
 
-def _run(comm: Communicator, given: Sequence[str]) -> None:
-    chosen = comm.on_root(lambda: vars(_parser().parse_args(given)))
-    options = {name: chosen[name] for name in OPTIONS if chosen[name] is not None}
+def _run(comm: Communicator, argv: Sequence[str]) -> None:
+    args = comm.on_root(lambda: vars(_parser().parse_args(argv)))
+    options = {name: args[name] for name in OPTIONS if args[name] is not None}
 
-    def told(stage: Stage) -> None:
+    def print_stage(stage: Stage) -> None:
         if comm.rank == 0:
             print(_line(stage), flush=True)
 
-    found = smaller(
-        chosen["checkpoint"],
-        chosen["output"],
-        chosen["methods"],
-        data=chosen["data"],
-        data_dir=chosen["data_dir"],
+    shrunk = smaller(
+        args["checkpoint"],
+        args["output"],
+        args["methods"],
+        data=args["data"],
+        data_dir=args["data_dir"],
         comm=comm,
-        told=told,
+        told=print_stage,
         **options,
     )
     if comm.rank == 0:
-        print(f"  written         {found.path}", flush=True)
+        print(f"  written         {shrunk.path}", flush=True)
 
 
 def _line(stage: Stage) -> str:
-    """Return the lines about a stage: its size, the model's figures, and what the method says."""
+    """Return the lines about a stage: its size, the model's metrics, and the method's notes."""
     name = stage.name or "checkpoint"
-    said = [f"{stage.parameters:,} parameters, {stage.stored:,} bytes", *_figures(stage.figures), *stage.said]
-    above = [f"  {name}"] if len(name) > WIDTH else []  # as a teacher's path is
-    names = ["" if above else name, *[""] * (len(said) - 1)]
-    return "\n".join([*above, *(f"  {one:<{WIDTH}} {line}" for one, line in zip(names, said, strict=True))])
+    lines = [f"{stage.parameters:,} parameters, {stage.stored:,} bytes", *_figures(stage.figures), *stage.said]
+    heading = [f"  {name}"] if len(name) > WIDTH else []  # such as a teacher's path
+    names = ["" if heading else name, *[""] * (len(lines) - 1)]
+    return "\n".join([*heading, *(f"  {label:<{WIDTH}} {line}" for label, line in zip(names, lines, strict=True))])
 
 
 def _figures(figures: dict[str, Any]) -> list[str]:
@@ -76,15 +76,17 @@ def _figures(figures: dict[str, Any]) -> list[str]:
 class _Method(argparse.Action):
     """Adds a method and its value to the list of methods, in the order of the command line."""
 
-    def __call__(self, parser: Any, chosen: argparse.Namespace, value: Any, option: str | None = None) -> None:
-        chosen.methods = [*chosen.methods, (self.dest, value)]
+    def __call__(self, parser: Any, args: argparse.Namespace, value: Any, option: str | None = None) -> None:
+        args.methods = [*args.methods, (self.dest, value)]
 
 
 def _parser() -> Parser:
     parser = Parser(PROGRAM, __doc__)
     parser.add_argument("checkpoint", help="a run's folder, a folder of checkpoints, or one checkpoint (step-N); or a URL")
     parser.add_argument("--output", type=local_path, required=True, help="the run's folder to write, which must not exist")
-    parser.add_argument("--data", default="", help="the data, as for hpcai.train: to judge the model, and for methods that learn")
+    parser.add_argument(
+        "--data", default="", help="the data, as for hpcai.train: to evaluate the model, and for methods that learn"
+    )
     parser.add_argument("--data-dir", help="the folder of data files")
     parser.set_defaults(methods=[])
     for name, method in METHODS.items():

@@ -1,4 +1,4 @@
-"""What is left of a model learns further, from a teacher beside the labels."""
+"""Fine-tunes a shrunken model on the labels and on a teacher's probabilities (distillation)."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from hpcai.train.api import fit
 from hpcai.train.signals import REQUEUE
 
 RUN = ("batch", "seed", "dtype", "validation")
-"""Options of the run that made the model. With them training sees the same rows."""
+"""Options that are copied from the model's original run, so that training sees the same rows."""
 
 COLUMNS = ("label_column", "ignore_columns", "categorical_columns", "impute", "task")
-"""Options that say what the data mean. Those of the run that made the model are in its checkpoint."""
+"""Options that define how the data are read. The checkpoint has their values from the original run."""
 
 
 def distilled(model: Shrunken, teacher: str, setting: Setting) -> Shrunken:
@@ -34,15 +34,18 @@ def distilled(model: Shrunken, teacher: str, setting: Setting) -> Shrunken:
     if model.inputs["own_model"]:
         raise UsageError(f"{model.path} has a model of your own; train it with hpcai.train --weights and --teacher")
     origin = model.parents[0]["path"] if model.parents else model.path
-    found = setting.comm.on_all(lambda: finding.newest(origin))
-    named = {"label_column": model.identity.get("label"), "ignore_columns": model.identity.get("ignore")}  # of an older version
-    had, tokenizer = (found.meta.get("provenance") or {}).get("options", named), finding.find_file(found.path, text.FILE)
-    options = {name: had[name] for name in COLUMNS if had.get(name)}
+    original = setting.comm.on_all(lambda: finding.newest(origin))
+    legacy = {"label_column": model.identity.get("label"), "ignore_columns": model.identity.get("ignore")}  # of an older version
+    recorded, tokenizer = (
+        (original.meta.get("provenance") or {}).get("options", legacy),
+        finding.find_file(original.path, text.FILE),
+    )
+    options = {name: recorded[name] for name in COLUMNS if recorded.get(name)}
     options |= {name: model.identity[name] for name in (*RUN, *table.MODELS[model.identity["model"]].options)}
     options |= {"tokenizer": str(tokenizer)} if tokenizer else {}
     silence = contextlib.redirect_stdout(io.StringIO()) if setting.comm.rank == 0 else contextlib.nullcontext()
     with silence, _keeping_nothing():
-        done = fit(
+        trained = fit(
             model.identity["model"],
             setting.data,
             setting.comm,
@@ -57,26 +60,26 @@ def distilled(model: Shrunken, teacher: str, setting: Setting) -> Shrunken:
             epochs=setting.options["finetune"],
             lr_schedule="cosine",
             checkpoint_steps=0,
-            run_dir=str(setting.place),
+            run_dir=str(setting.scratch),
         )
-    learned = setting.comm.on_all(lambda: weights.read(done.checkpoint, older.completed))
-    setting.comm.on_root(lambda: shutil.rmtree(setting.place))
-    said = f"{counted(setting.options['finetune'], 'epoch')}, training loss {done.history[-1]['loss']:.4f}"
-    return model._replace(arrays=learned.arrays, said=(said,), parents=(*model.parents, learned.parents[-1]))
+    learned = setting.comm.on_all(lambda: weights.read(trained.checkpoint, older.completed))
+    setting.comm.on_root(lambda: shutil.rmtree(setting.scratch))
+    note = f"{counted(setting.options['finetune'], 'epoch')}, training loss {trained.history[-1]['loss']:.4f}"
+    return model._replace(arrays=learned.arrays, said=(note,), parents=(*model.parents, learned.parents[-1]))
 
 
 def _pruned(model: Shrunken, patterns: Sequence[str]) -> tuple[str, ...]:
-    """Return the arrays whose zeros stay: those of --prune-arrays, and those that are pruned without it."""
+    """Return the arrays whose zeros are kept: the arrays of --prune-arrays, and the arrays that are pruned by default."""
     return (*patterns, *pruning.prunable({name: array.shape for name, array in model.arrays.items()}))
 
 
 @contextlib.contextmanager
 def _keeping_nothing() -> Iterator[None]:
-    """If the run within this context is asked to leave, say that nothing is left of it, and do not ask for a restart."""
+    """If a signal stops the run in this context, report that nothing was kept, and do not ask for a requeue."""
     try:
         yield
-    except Leave as left:
-        code = 128 + signal.SIGTERM if left.exit_code == REQUEUE else left.exit_code
+    except Leave as stop:
+        code = 128 + signal.SIGTERM if stop.exit_code == REQUEUE else stop.exit_code
         error = Leave("stopped by a signal while the model learned; nothing was kept, so start again from the beginning", code)
-        error.everywhere = left.everywhere
+        error.everywhere = stop.everywhere
         raise error from None

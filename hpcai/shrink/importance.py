@@ -1,6 +1,6 @@
-"""How important the units of a model are: by their weights alone, or on samples from which training learned.
+"""Scores the importance of a model's units, from their weights or on training samples, and hooks that observe layers' inputs.
 
-Sums over samples are made part by part, in the same order on any number of ranks, so that the same units go everywhere.
+Sums over samples are added batch by batch, in the same order on any number of ranks, so the same units are removed everywhere.
 """
 
 from __future__ import annotations
@@ -21,33 +21,33 @@ from hpcai.shrink.shrunken import Setting, Shrunken, amounts, restored, samples
 from hpcai.shrink.units import Units
 
 
-def importance(model: Shrunken, found: Sequence[Units], setting: Setting) -> list[Array]:
-    """Return the importance of each unit, an array for each of `found`, as --importance says. Collective."""
+def importance(model: Shrunken, groups: Sequence[Units], setting: Setting) -> list[Array]:
+    """Return the importance of each unit by --importance, as one array per group. Collective."""
     kind = setting.options["importance"]
     if kind == "magnitude":
-        return [_magnitude(model, one) for one in found]
-    return _on_samples(model, found, setting, _taylor if kind == "taylor" else _activation)
+        return [_magnitude(model, group) for group in groups]
+    return _on_samples(model, groups, setting, _taylor if kind == "taylor" else _activation)
 
 
-def _magnitude(model: Shrunken, one: Units) -> Array:
-    """Return the sum of squares of all weights that a unit has. Source: Li et al., arXiv:1608.08710."""
-    places = [(place, model.arrays[place.name].astype(np.float64)) for place in (*one.made, one.read)]
-    return np.sum([(place.seen(array, one.size) ** 2).sum((0, 2)) for place, array in places], axis=0)
+def _magnitude(model: Shrunken, group: Units) -> Array:
+    """Return the sum of squares of each unit's weights. Source: Li et al., arXiv:1608.08710."""
+    arrays = [(axis, model.arrays[axis.name].astype(np.float64)) for axis in (*group.made, group.read)]
+    return np.sum([(axis.seen(array, group.size) ** 2).sum((0, 2)) for axis, array in arrays], axis=0)
 
 
 Measure = Callable[[Restored, Array, Array, Sequence[Units]], list[Array]]
 
 
-def _on_samples(model: Shrunken, found: Sequence[Units], setting: Setting, measure: Measure) -> list[Array]:
-    """Return the sums of what `measure` finds on parts of the samples. Collective. Raises: NonFiniteError."""
-    ready = restored(model, setting)
+def _on_samples(model: Shrunken, groups: Sequence[Units], setting: Setting, measure: Measure) -> list[Array]:
+    """Return the sums of `measure` over batches of samples. Collective. Raises: NonFiniteError."""
+    network = restored(model, setting)
     with blas.one_thread():
-        mine = [measure(ready, x, target, found) for x, target in _labelled(samples(ready, setting, *amounts(ready)))]
-    all_parts = setting.comm.allgather_object(mine)
+        local = [measure(network, x, target, groups) for x, target in _labelled(samples(network, setting, *amounts(network)))]
+    all_parts = setting.comm.allgather_object(local)
     longest = max(map(len, all_parts))
-    in_order = [some[i] for i in range(longest) for some in all_parts if i < len(some)]
-    sums = [np.sum([part[k] for part in in_order], axis=0) for k in range(len(found))]
-    if not all(np.isfinite(one).all() for one in sums):
+    in_order = [batches[i] for i in range(longest) for batches in all_parts if i < len(batches)]
+    sums = [np.sum([batch[k] for batch in in_order], axis=0) for k in range(len(groups))]
+    if not all(np.isfinite(total).all() for total in sums):
         raise NonFiniteError("the model computes NaN or infinity on samples of --data, so they do not tell what is important")
     return sums
 
@@ -60,60 +60,62 @@ def _labelled(parts: Iterable[tuple[Array, Array | None]]) -> Iterator[tuple[Arr
         yield x, target
 
 
-def _taylor(ready: Restored, x: Array, target: Array, found: Sequence[Units]) -> list[Array]:
-    """Return the squares of the change of the loss, to first order, if a unit's weights were 0.
+def _taylor(network: Restored, x: Array, target: Array, groups: Sequence[Units]) -> list[Array]:
+    """Return for each unit the square of the loss's first-order change if the unit's weights were 0.
 
     Source: Molchanov et al., arXiv:1906.10771.
     """
-    model, caches = ready.model, models.caches(ready.model)
-    grads = np.zeros(model.layout.size, ready.dtype)
-    y = models.forward(model, ready.params, caches, x)
+    model, caches = network.model, models.caches(network.model)
+    grads = np.zeros(model.layout.size, network.dtype)
+    y = models.forward(model, network.params, caches, x)
     dy = np.empty_like(y)
     model.loss.evaluate(dy, y, target, 1.0)
-    models.backward(model, ready.params, models.per_layer(model, grads), caches, dy)
-    weights = {f"{layer.name}.{key}": w for layer, own in zip(model.layers, ready.params, strict=True) for key, w in own.items()}
+    models.backward(model, network.params, models.per_layer(model, grads), caches, dy)
+    weights = {
+        f"{layer.name}.{key}": w for layer, params in zip(model.layers, network.params, strict=True) for key, w in params.items()
+    }
     slopes = arena.views(grads, model.layout)
-    products = [[place.seen(weights[place.name] * slopes[place.name], one.size) for place in one.made] for one in found]
-    return [np.sum([part.sum((0, 2), dtype=np.float64) for part in some], axis=0) ** 2 for some in products]
+    products = [[axis.seen(weights[axis.name] * slopes[axis.name], group.size) for axis in group.made] for group in groups]
+    return [np.sum([part.sum((0, 2), dtype=np.float64) for part in unit_products], axis=0) ** 2 for unit_products in products]
 
 
-def _activation(ready: Restored, x: Array, target: Array, found: Sequence[Units]) -> list[Array]:
-    """Return how much what a unit adds to the next layer varies over the samples: what is constant, a bias can learn.
+def _activation(network: Restored, x: Array, target: Array, groups: Sequence[Units]) -> list[Array]:
+    """Return the variance over samples of each unit's contribution to the next layer; a bias can replace the constant part.
 
     Source: An et al., arXiv:2312.11983.
     """
-    model, caches, scores = ready.model, models.caches(ready.model), [np.zeros(one.size) for one in found]
-    readers = {one.reader: i for i, one in enumerate(found)}
+    model, caches, scores = network.model, models.caches(network.model), [np.zeros(group.size) for group in groups]
+    readers = {group.reader: i for i, group in enumerate(groups)}
     for i, layer in enumerate(model.layers):
         if layer.name in readers:
             k = readers[layer.name]
-            weight = ready.params[i]["weight"].astype(np.float64)
+            weight = network.params[i]["weight"].astype(np.float64)
             inputs = x.reshape(-1, x.shape[-1]).var(0, dtype=np.float64)
             rows = np.tile(inputs, len(weight) // len(inputs)) * (weight**2).sum(1)
-            scores[k] = rows.reshape(-1, found[k].size, found[k].read.after // weight.shape[1]).sum((0, 2))
-        x = models.forward(model, ready.params, caches, x, slice(i, i + 1))
+            scores[k] = rows.reshape(-1, groups[k].size, groups[k].read.after // weight.shape[1]).sum((0, 2))
+        x = models.forward(model, network.params, caches, x, slice(i, i + 1))
     return scores
 
 
-# Models that show what their matrices multiply, for methods that learn from it.
-
-
 Seen = Callable[[str, Array], None]
-"""seen(layer, x): called with the rows x that the matrix of a layer is about to multiply."""
+"""hook(layer, x): called with the rows x that a layer's matrix is about to multiply."""
 
 
-def watched(model: Restored, layers: Collection[str], seen: Seen) -> Restored:
-    """Return the model, which calls `seen` for the layers of these names whenever it computes."""
+def watched(model: Restored, layers: Collection[str], hook: Seen) -> Restored:
+    """Return the model with a hook on the inputs of the named layers."""
     pairs = zip(model.model.layers, model.params, strict=True)
     params: list[Any] = [
-        {**own, layer.matrix: _watched(layer, own[layer.matrix], seen)} if layer.name in layers else own for layer, own in pairs
+        {**layer_params, layer.matrix: _watched(layer, layer_params[layer.matrix], hook)}
+        if layer.name in layers
+        else layer_params
+        for layer, layer_params in pairs
     ]
     return model._replace(params=params)
 
 
-def _watched(layer: Layer, weight: Array, seen: Seen) -> Multiply:
+def _watched(layer: Layer, weight: Array, hook: Seen) -> Multiply:
     def multiply(x: Array, bias: Array | None) -> Array:
-        seen(layer.name, x)
+        hook(layer.name, x)
         return multiplied(x, weight, weight.shape[0 if layer.transposed else 1], layer.transposed, bias)
 
     return multiply

@@ -1,4 +1,4 @@
-"""The methods that make a model smaller: METHODS is their table, from which come the command's options and their checks."""
+"""The table of methods that make a model smaller. The command's options and their checks come from METHODS."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from hpcai.train.options.readers import choice, fraction_or_pattern, names
 
 
 class Option(NamedTuple):
-    """An option of a method. read: of its value, which raises ValueError; its docstring says what it wants."""
+    """An option of a method. read: parses its value or raises ValueError; the docstring of `read` describes valid values."""
 
     default: Any
     read: Reader
@@ -25,7 +25,7 @@ class Option(NamedTuple):
 
 
 class Method(NamedTuple):
-    """A row of METHODS. read: of the method's value; form: of that value in --help; options: by which the method may differ."""
+    """A row of METHODS. read: parses the method's value. form: that value's metavar in --help. options: the method's options."""
 
     about: str
     shrink: Shrink
@@ -43,7 +43,7 @@ def group(value: Any) -> int:
 
 METHODS = {
     "prune": Method(
-        "set this fraction of the weights to 0, the smallest ones; 2:4: all but 2 of each 4 inputs of an output",
+        "set this fraction of the weights to 0, smallest first; 2:4 keeps 2 of every 4 inputs of an output",
         pruned,
         fraction_or_pattern,
         "FRACTION|N:M",
@@ -61,7 +61,7 @@ METHODS = {
             "importance": Option(
                 "magnitude",
                 choice("magnitude", "taylor", "activation"),
-                "what tells the important units: their weights; the change of the loss; what they add to the next layer",
+                "rank units by their weights, by the change of the loss, or by their contribution to the next layer",
             ),
             "remove": Option("units", choice("units", "blocks"), "remove units of each layer, or whole blocks of a gpt"),
             "structured_layers": Option((), names, "layers that lose units, A,B,..., with * for any letters (all)"),
@@ -69,7 +69,7 @@ METHODS = {
         },
     ),
     "teacher": Method(
-        "train what is left with the probabilities of this checkpoint's model, such as the one that was made smaller",
+        "fine-tune on the probabilities of this checkpoint's model, such as the original model (distillation)",
         distilled,
         str,
         "CHECKPOINT",
@@ -86,21 +86,21 @@ METHODS = {
         "int8|int4",
         {
             "calibration": Option(
-                None, choice("min-max", "percentile", "mse"), "how the range of activations is found; as in training, else mse"
+                None, choice("min-max", "percentile", "mse"), "how to find the range of activations; as in training, else mse"
             ),
-            "group": Option(None, group, "how many weights of 4 bits have a scale together; as in training, else 64"),
+            "group": Option(None, group, "how many int4 weights share a scale; as in training, else 64"),
         },
     ),
 }
-"""Name of a method, and of its option -> row."""
+"""The methods by name, which is also the name of their command-line option."""
 
 OPTIONS = {name: option for method in METHODS.values() for name, option in method.options.items()}
-"""The options of all methods by name. Methods whose options have the same name mean the same."""
+"""The options of all methods by name. An option's name has the same meaning in every method."""
 
 
 def read(name: str, reader: Reader, value: Any) -> Any:
-    """Return the value of --NAME, given as text or as Python has it. Raises: UsageError, which says what is wanted."""
+    """Parse the value of --NAME, given as text or as a Python value. Raises: UsageError, which describes valid values."""
     try:
         return reader(value if isinstance(value, (list, tuple)) else str(value))
     except ValueError:
-        raise UsageError(f"--{name.replace('_', '-')} wants {reader.__doc__}, got {short_repr(value)}") from None
+        raise UsageError(f"--{name.replace('_', '-')}: expected {reader.__doc__}, got {short_repr(value)}") from None

@@ -1,4 +1,4 @@
-"""Weights of a trained model become 0: the smallest, by their magnitude."""
+"""Magnitude pruning of a trained model, and a measurement of what the zeros gain in speed on this machine."""
 
 from __future__ import annotations
 
@@ -15,63 +15,62 @@ from hpcai.nn import pruning
 from hpcai.ops import blas
 from hpcai.shrink.shrunken import Setting, Shrunken, restored
 
+DENSITIES = (1 / 2, 1 / 4, 1 / 8, 1 / 16)
+"""The densities at which the sparse kernel is timed against the dense kernel."""
 
-def pruned(model: Shrunken, wanted: float | str, setting: Setting) -> Shrunken:
+TRIES, CALLS = 10, 20
+"""A time is the best of TRIES measurements of CALLS calls each."""
+
+
+def pruned(model: Shrunken, amount: float | str, setting: Setting) -> Shrunken:
     """Return the model with a fraction of its weights set to 0, or with a pattern such as 2:4. Collective.
 
     Source: Han et al., arXiv:1506.02626; Mishra et al., arXiv:2104.08378.
     """
     names = pruning.prunable({name: array.shape for name, array in model.arrays.items()}, setting.options["prune_arrays"])
     arrays = model.arrays | {name: model.arrays[name].copy() for name in names}
-    fraction, among = pruning.fraction_and_group(wanted)
-    if among:
-        left = round((1 - fraction) * among)
+    fraction, group = pruning.fraction_and_group(amount)
+    if group:
+        keep = round((1 - fraction) * group)
         for name, inputs_last in pruning.with_inputs(restored(model, setting).model, names).items():
-            arrays[name][pruning.beyond(np.abs(arrays[name]), left, among, inputs_last)] = 0
+            arrays[name][pruning.beyond(np.abs(arrays[name]), keep, group, inputs_last)] = 0
     else:
         _prune_smallest([arrays[name] for name in names], fraction, setting.options["prune_ranking"] == "global")
-    zeros, weights = (sum(of(arrays[name]) for name in names) for of in (lambda x: int((x == 0).sum()), np.size))
-    gained = setting.comm.on_root(lambda: of_zeros([arrays[name] for name in names]))
-    return model._replace(arrays=arrays, said=(f"{zeros:,} of {counted(weights, 'weight')} are 0", gained))
+    zeros, weights = (sum(count(arrays[name]) for name in names) for count in (lambda x: int((x == 0).sum()), np.size))
+    speed = setting.comm.on_root(lambda: of_zeros([arrays[name] for name in names]))
+    return model._replace(arrays=arrays, said=(f"{zeros:,} of {counted(weights, 'weight')} are 0", speed))
 
 
 def _prune_smallest(arrays: list[Array], fraction: float, together: bool) -> None:
-    """Set that fraction of the weights to 0. together: whether all are ranked together, or those of each array."""
-    groups = [arrays] if together else [[one] for one in arrays]
-    bounds = pruning.bounds([[one.reshape(-1) for one in group] for group in groups], fraction, arrays[0].dtype, np.abs)
+    """Set that fraction of the weights to 0. together: rank all weights together, not each array separately."""
+    groups = [arrays] if together else [[array] for array in arrays]
+    bounds = pruning.bounds([[array.reshape(-1) for array in group] for group in groups], fraction, arrays[0].dtype, np.abs)
     for group, bound in zip(groups, bounds, strict=True):
-        for one in group:
-            one[np.abs(one) <= bound] = 0
-
-
-# What zeros gain: the sparse kernel against the dense one on this machine.
-
-
-DENSITIES = (1 / 2, 1 / 4, 1 / 8, 1 / 16)
-TRIES, CALLS = 10, 20
+        for array in group:
+            array[np.abs(array) <= bound] = 0
 
 
 def of_zeros(weights: Sequence[Array]) -> str:
     """Return a line about the speed of a model with these pruned weights.
 
-    The largest one is measured with one row, as a server answers a request: as it is, and with other shares of zeros.
+    The largest matrix is timed on one row, as a server answers a request: with its own zeros, and at each of DENSITIES.
     """
-    matrices = [np.ascontiguousarray(one.reshape(-1, one.shape[-1]), np.float32) for one in weights if one.ndim > 1]
-    sparse = [one for one in matrices if is_sparse(one)]
+    matrices = [np.ascontiguousarray(matrix.reshape(-1, matrix.shape[-1]), np.float32) for matrix in weights if matrix.ndim > 1]
+    sparse = [matrix for matrix in matrices if is_sparse(matrix)]
     if not matrices:
         return "zeros only, no speed"
     largest = max(sparse or matrices, key=np.size)
     with blas.one_thread():
-        pays = next((density for density in DENSITIES if _gain(_thinned(largest, density)) > 1), 0.0)
+        break_even = next((density for density in DENSITIES if _gain(_thinned(largest, density)) > 1), 0.0)
         gain = _gain(largest) if sparse else 0.0
-    said = f"one row of {largest.shape[0]} x {largest.shape[1]} is faster here from {1 - pays:.0%} zeros on"
+    measured = f"one row of {largest.shape[0]} x {largest.shape[1]} is faster here from {1 - break_even:.0%} zeros on"
     if not sparse:
-        return f"zeros only, no speed: the sparse kernel is used from {1 - DENSITY:.1%} zeros on ({said})"
-    return f"{len(sparse)} of {len(matrices)} matrices use the sparse kernel, {gain:.1f} times as fast for one row ({said})"
+        return f"zeros only, no speed: the sparse kernel is used from {1 - DENSITY:.1%} zeros on ({measured})"
+    return f"{len(sparse)} of {len(matrices)} matrices use the sparse kernel, {gain:.1f} times as fast for one row ({measured})"
 
 
 def _thinned(weight: Array, density: float) -> Array:
-    """Return a matrix of that shape with ones at random places."""
+    """Return a matrix of that shape with this density of ones at random positions."""
     return np.where(np.random.default_rng(0).random(weight.shape) < density, np.float32(1), np.float32(0))
 
 

@@ -1,4 +1,4 @@
-"""A model on its way to a smaller one, and what the methods that make it so may use."""
+"""The model that shrinking methods pass on to each other, and the context and samples that they may use."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ from hpcai.inference.rows import RowSelection, open_data
 from hpcai.parallel import mesh as meshes
 
 SAMPLES, TOKENS = 1024, 1 << 16
-"""On how many samples units are judged, and layers learn to do without them; for text, samples with about so many tokens."""
+"""The number of samples on which units are ranked and layers are refitted; for text, the approximate number of tokens."""
 
 
 class Shrunken(NamedTuple):
     """A model between two methods.
 
-    arrays, identity, inputs, encoding: see checkpoint.weights.Weights. path: a checkpoint that has it in the same state. said:
-    lines about the last method. parents: models besides the first from which something was learned. ranges: how far the input of
-    each matrix reaches below 0 and above, by its name, as found in training with --quantize int8; else empty.
+    arrays, identity, inputs, encoding: see checkpoint.weights.Weights. path: a checkpoint with the same model. notes: lines about
+    the last method. parents: other models than the original from which it has learned. ranges: how far the input of each matrix
+    reaches below and above 0, by the matrix's name, from training with --quantize int8; else empty.
     """
 
     arrays: dict[str, Array]
@@ -38,17 +38,17 @@ class Shrunken(NamedTuple):
 
 
 class Setting(NamedTuple):
-    """What a method may use.
+    """The context of a method.
 
-    comm: all ranks; data: as --data of training takes it, empty if there is none; folder: of data files; options: the values of
-    all methods' options by name. place: a folder for files that do not last, which may not exist yet.
+    comm: all ranks. data: as training's --data; empty if there are no data. folder: of data files. options: the values of all
+    methods' options by name. scratch: a folder for temporary files, which may not exist yet.
     """
 
     comm: Communicator
     data: str
     folder: str | None
     options: Mapping[str, Any]
-    place: Path
+    scratch: Path
 
 
 def require_finite(arrays: Mapping[str, Array], path: str) -> None:
@@ -64,32 +64,32 @@ def restored(model: Shrunken, setting: Setting) -> Restored:
 
 
 def amounts(model: Restored) -> tuple[int, int]:
-    """Return how many samples tell what units do, and how many of them are computed together."""
+    """Return the number of samples on which units are measured, and their batch size."""
     context = model.encoding["context"]
     return (max(1, TOKENS // context), max(1, 2048 // context)) if context else (SAMPLES, 64)
 
 
-def samples(model: Restored, setting: Setting, most: int, together: int = 64) -> Iterator[tuple[Array, Array | None]]:
-    """Yield this rank's share of up to `most` samples that training learned from: pairs (x, target) as the model takes them.
+def samples(model: Restored, setting: Setting, limit: int, batch_size: int = 64) -> Iterator[tuple[Array, Array | None]]:
+    """Yield this rank's batches of the first `limit` training samples, as pairs (x, target) that the model takes.
 
-    All ranks together yield the first samples of the data, in parts of `together` that do not depend on the number of ranks.
-    Raises: UsageError without data; DataError, also if nothing is left for training.
+    The batches do not depend on the number of ranks. Raises: UsageError without data; DataError, also if there are no training
+    rows.
     """
     if not setting.data:
         raise UsageError("this method measures the model on samples; give --data, as in training")
-    found = setting.comm.on_all(lambda: open_data(setting.data, model, RowSelection("train", True, setting.folder)))
-    number, left = 0, most
-    for read in found.parts():
+    source = setting.comm.on_all(lambda: open_data(setting.data, model, RowSelection("train", True, setting.folder)))
+    number, remaining = 0, limit
+    for read in source.parts():
         part = read()
-        for begin in range(0, min(part.rows, left), together):
+        for begin in range(0, min(part.rows, remaining), batch_size):
             if number % setting.comm.size == setting.comm.rank:
-                x, target = part.take(np.arange(begin, min(begin + together, part.rows, left)))
+                x, target = part.take(np.arange(begin, min(begin + batch_size, part.rows, remaining)))
                 yield (x.astype(model.dtype, copy=False) if x.dtype.kind == "f" else x), target
             number += 1
-        left -= part.rows
-        if left <= 0:
+        remaining -= part.rows
+        if remaining <= 0:
             return
-    if left == most:
+    if remaining == limit:
         raise DataError(f"{setting.data} has no training rows, from which this method learns; give the data of the training")
 
 

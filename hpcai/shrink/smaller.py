@@ -1,4 +1,4 @@
-"""A checkpoint, some methods in order, and a smaller checkpoint with what each method cost and gained."""
+"""Applies shrinking methods to a checkpoint in order, and records the model's size and quality after each method."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class Stage(NamedTuple):
     """The model after a method; the first stage is the checkpoint itself.
 
     name: of the method, with its value; empty for the checkpoint. parameters, stored: their number and their bytes in the file.
-    figures: on the test rows of the data, under the names of a run's summary.json; empty without data. said: by the method.
+    figures: on the test rows of the data, under the names of a run's summary.json; empty without data. said: the method's notes.
     """
 
     name: str
@@ -41,7 +41,7 @@ class Stage(NamedTuple):
 
 
 class Smaller(NamedTuple):
-    """path: the run's folder with the smaller checkpoint; stages: what each method cost and gained."""
+    """The result of `smaller`. path: the run's folder with the smaller checkpoint. stages: the model after each method."""
 
     path: str
     stages: list[Stage]
@@ -64,27 +64,27 @@ def smaller(
         checkpoint: a run's folder, a folder of checkpoints, or a checkpoint (step-N); or a URL.
         output: a run's folder for the result, which must not exist. It appears complete or not at all.
         methods: names and values, as {"prune": 0.5}; they are applied in this order (see shrink.methods.METHODS).
-        data: a name as of `hpcai.fit`, such as "mnist" or "csv:PATH". Methods learn from its training rows; the model before and
-            after each method is judged on its test rows.
+        data: a name as for `hpcai.fit`, such as "mnist" or "csv:PATH". Methods learn from its training rows; the model before and
+            after each method is evaluated on its test rows.
         data_dir: the folder of data files. comm: the ranks that share the rows; by default all that the launcher started.
-        told: is called with each stage on all ranks. options: of the methods (see shrink.methods.OPTIONS).
-    Returns: Smaller, on all ranks alike.
-    Raises: CheckpointError, DataError, UsageError, NonFiniteError, OSError, on all ranks alike.
-    Cost:   a rank holds the whole model, and what a method needs besides.
+        told: a callback, called with each stage on all ranks. options: of the methods (see shrink.methods.OPTIONS).
+    Returns: the same Smaller on all ranks.
+    Raises: CheckpointError, DataError, UsageError, NonFiniteError, OSError; the same error on all ranks.
+    Cost:   a rank holds the whole model, plus the method's working memory.
     """
     comm, output = job.init() if comm is None else comm, os.path.expanduser(output)
-    steps, setting = comm.on_root(lambda: _checked(methods, options, Path(output)))
+    steps, values = comm.on_root(lambda: _checked(methods, options, Path(output)))
     unfinished = Path(comm.on_root(lambda: str(Path(output).with_name(f".{Path(output).name}-{os.getpid()}"))))
-    where = Setting(comm, data, data_dir, setting, unfinished / "work")
+    setting = Setting(comm, data, data_dir, values, unfinished / "work")
     model, source = _opened(checkpoint, comm)
-    stages = [_judged("", model, where, told)]
+    stages = [_judged("", model, setting, told)]
     with _removed(unfinished) if comm.rank == 0 else contextlib.nullcontext():
         for name, value in steps:
-            with np.errstate(all="ignore"):  # methods refuse what is not finite, in words
-                model = METHODS[name].shrink(model._replace(said=()), value, where)
+            with np.errstate(all="ignore"):  # the methods raise their own errors for non-finite values
+                model = METHODS[name].shrink(model._replace(said=()), value, setting)
             model = model._replace(parents=(*model.parents, {"relation": name, **source}), ranges={})
             model = model._replace(path=comm.on_root(functools.partial(_written, model, unfinished)))
-            stages.append(_judged(f"{name.replace('_', '-')} {value}", model, where, told))
+            stages.append(_judged(f"{name.replace('_', '-')} {value}", model, setting, told))
         comm.on_root(lambda: _finished(unfinished, Path(output), source["path"]))
     return Smaller(str(output), stages)
 
@@ -116,37 +116,39 @@ def _checked(methods: Any, options: dict[str, Any], output: Path) -> tuple[list[
         if name not in METHODS:
             raise UsageError(f"there is no method {name!r}{did_you_mean(name, METHODS)}; take {', '.join(METHODS)}")
     if "quantize" in dict(steps[:-1]):
-        raise UsageError("--quantize comes last, since other methods want weights that are not rounded")
+        raise UsageError("--quantize comes last, since the other methods need unrounded weights")
     known = {option for name, _ in steps for option in METHODS[name].options}
     for option in options:
         if option not in known:
-            of = [f"--{name}" for name, method in METHODS.items() if option in method.options]
-            raise UsageError(f"--{option.replace('_', '-')} is for {' and '.join(of) or 'no method'}; leave it out")
+            flags = [f"--{name}" for name, method in METHODS.items() if option in method.options]
+            raise UsageError(f"--{option.replace('_', '-')} is for {' and '.join(flags) or 'no method'}; leave it out")
     if output.exists():
         raise UsageError(f"--output {output} exists; give a new name, or delete it")
-    given = {name: read(name, one.read, options[name]) if name in options else one.default for name, one in OPTIONS.items()}
-    return [(name, read(name, METHODS[name].read, value)) for name, value in steps], given
+    values = {
+        name: read(name, option.read, options[name]) if name in options else option.default for name, option in OPTIONS.items()
+    }
+    return [(name, read(name, METHODS[name].read, value)) for name, value in steps], values
 
 
 def _opened(checkpoint: str, comm: Communicator) -> tuple[Shrunken, dict[str, str]]:
     """Return the model of a checkpoint, and the checkpoint's path and digest."""
-    found = comm.on_all(lambda: weights.read(checkpoint, older.completed))
-    meta = {"identity": found.identity, "parents": found.parents}
-    comm.on_all(lambda: weights.require_unquantised(found.path, meta, "made smaller"))
-    comm.on_all(lambda: require_finite(found.arrays, found.path))
-    model = Shrunken(found.arrays, found.identity, found.inputs, found.encoding, found.path, ranges=found.ranges)
-    return model, comm.on_root(lambda: {"digest": format.digest(found.path), "path": found.path})
+    stored = comm.on_all(lambda: weights.read(checkpoint, older.completed))
+    meta = {"identity": stored.identity, "parents": stored.parents}
+    comm.on_all(lambda: weights.require_unquantised(stored.path, meta, "made smaller"))
+    comm.on_all(lambda: require_finite(stored.arrays, stored.path))
+    model = Shrunken(stored.arrays, stored.identity, stored.inputs, stored.encoding, stored.path, ranges=stored.ranges)
+    return model, comm.on_root(lambda: {"digest": format.digest(stored.path), "path": stored.path})
 
 
-def _judged(name: str, model: Shrunken, where: Setting, told: Callable[[Stage], object]) -> Stage:
-    """Return the model as a stage, with figures on the test rows if there are data."""
+def _judged(name: str, model: Shrunken, setting: Setting, callback: Callable[[Stage], object]) -> Stage:
+    """Return the model's stage, with metrics on the test rows if there are data, and pass it to the callback."""
     figures = dict[str, Any]()
-    if where.data:
-        figures = predictions(model.path, where.data, where.comm, rows="test", data_dir=where.folder).summary
-    size = sum(one.size for one in model.arrays.values())
-    stored = where.comm.on_root(lambda: weights.stored_bytes(model.path))
+    if setting.data:
+        figures = predictions(model.path, setting.data, setting.comm, rows="test", data_dir=setting.folder).summary
+    size = sum(array.size for array in model.arrays.values())
+    stored = setting.comm.on_root(lambda: weights.stored_bytes(model.path))
     stage = Stage(name, size, stored, figures, model.said)
-    told(stage)
+    callback(stage)
     return stage
 
 
@@ -156,7 +158,7 @@ def _written(model: Shrunken, folder: Path) -> str:
 
 
 def _finished(unfinished: Path, output: Path, source: str) -> None:
-    """Put the run's folder, with the tokenizer if tokens are not bytes, into its place."""
+    """Copy the tokenizer, if tokens are not bytes, and rename the run's folder to its final name."""
     file = finding.find_file(source, text.FILE)
     if file is not None:
         shutil.copyfile(file, unfinished / text.FILE)

@@ -1,1 +1,1 @@
-"""Models as ONNX files, which other runtimes compute without hpcai."""
+"""Writes models as ONNX files, which other runtimes run without hpcai."""

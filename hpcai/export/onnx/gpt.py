@@ -1,4 +1,4 @@
-"""A gpt as a graph, in the names that runtimes of language models use: input_ids, logits, past_key_values.N.key, present.N.key.
+"""A gpt as an ONNX graph, with the usual names of language models: input_ids, logits, past_key_values.N.key, present.N.key.
 
 Activations are (rows, width), as in nn/sequence.py. All sizes come from the arrays.
 """
@@ -18,14 +18,16 @@ from hpcai.export.onnx.parameters import Parameters
 from hpcai.ops.reference.rows import EPSILON
 
 GELUS = {"exact": "none", "tanh": "tanh"}
-"""Values of --gelu, and ONNX's."""
+"""ONNX's `approximate` attribute for each value of --gelu."""
 
 KEPT = ("key", "value")
 
 
 class Window(NamedTuple):
-    """The tokens that one run computes. shape: (2,), batch and length. positions: (length,). mask: (length, past + length), 0
-    where a position sees another one, else -inf.
+    """The tokens of one call.
+
+    shape: (2,), batch and length. positions: (length,). mask: (length, past + length), 0 where a position attends to another
+    position, else -inf.
     """
 
     tokens: str
@@ -37,35 +39,35 @@ class Window(NamedTuple):
 def build(graph: Graph, weights: Weights, cached: bool) -> None:
     """Add a gpt with the input `input_ids`, (batch, length), and the output `logits`, (batch, length, tokens).
 
-    cached: it also takes keys and values of the tokens before, (batch, heads, past, width of a head), and returns those of all
-    tokens until now.
+    cached: the graph also takes the keys and values of earlier tokens, (batch, heads, past, head width), and returns the keys and
+    values of all tokens so far.
     """
-    made, tokens = _Gpt(graph, weights), graph.input("input_ids", np.int64, "batch", "length")
-    before = nothing(weights, 1) if cached else {}
-    past = [graph.input(name, np.float32, "batch", x.shape[1], "past", x.shape[3]) for name, x in before.items()]
+    nodes, tokens = _Gpt(graph, weights), graph.input("input_ids", np.int64, "batch", "length")
+    empty_past = nothing(weights, 1) if cached else {}
+    past = [graph.input(name, np.float32, "batch", x.shape[1], "past", x.shape[3]) for name, x in empty_past.items()]
     window = _window(graph, tokens, past[0] if cached else None)
-    x, present = made.embedding(window), list[str]()
+    x, present = nodes.embedding(window), list[str]()
     for i, name in enumerate(_blocks(weights)):
-        y, kept = made.attention(f"{name}/attention", x, window, past[2 * i : 2 * i + 2])
+        y, keys_values = nodes.attention(f"{name}/attention", x, window, past[2 * i : 2 * i + 2])
         x = graph.add("Add", x, y)
-        x = graph.add("Add", x, made.hidden(f"{name}/hidden", x))
-        present += kept
+        x = graph.add("Add", x, nodes.hidden(f"{name}/hidden", x))
+        present += keys_values
     head = "head.token" if "head.token" in weights.arrays else "embedding.token"
-    scores = made.parameters.scores(made.norm("head/norm", x), head)
+    scores = nodes.parameters.scores(nodes.norm("head/norm", x), head)
     shape = graph.add("Concat", window.shape, graph.constant(np.array([-1])), axis=0)
     graph.output("logits", graph.add("Reshape", scores, shape), np.float32, "batch", "length", len(weights.arrays[head]))
-    for (name, empty), tensor in zip(before.items(), present, strict=False):
-        _, heads, _, each = empty.shape
-        graph.output(name.replace("past_key_values", "present"), tensor, np.float32, "batch", heads, "total", each)
+    for (name, empty), tensor in zip(empty_past.items(), present, strict=False):
+        _, heads, _, head_width = empty.shape
+        graph.output(name.replace("past_key_values", "present"), tensor, np.float32, "batch", heads, "total", head_width)
 
 
 def nothing(weights: Weights, rows: int) -> dict[str, Array]:
-    """Return the keys and values of no tokens, with which sequences begin: (rows, heads, 0, width of a head)."""
-    found = dict[str, Array]()
+    """Return the empty key/value cache with which sequences begin: (rows, heads, 0, head width) each."""
+    cache = dict[str, Array]()
     for i, name in enumerate(_blocks(weights)):
-        _, heads, each, _ = weights.arrays[f"{name}/attention/qkv.weight"].shape
-        found |= {f"past_key_values.{i}.{kind}": np.zeros((rows, heads, 0, each), np.float32) for kind in KEPT}
-    return found
+        _, heads, head_width, _ = weights.arrays[f"{name}/attention/qkv.weight"].shape
+        cache |= {f"past_key_values.{i}.{kind}": np.zeros((rows, heads, 0, head_width), np.float32) for kind in KEPT}
+    return cache
 
 
 def _blocks(weights: Weights) -> list[str]:
@@ -73,15 +75,15 @@ def _blocks(weights: Weights) -> list[str]:
 
 
 def _window(graph: Graph, tokens: str, keys: str | None) -> Window:
-    """Return the window of tokens that follow those of `keys`; None: they are the first."""
+    """Return the window of tokens that follow the cached `keys`; None if there are no earlier tokens."""
     zero, one = graph.constant(np.int64(0)), graph.constant(np.int64(1))
     shape = graph.add("Shape", tokens)
     begin = zero if keys is None else graph.add("Gather", graph.add("Shape", keys), graph.constant(np.int64(2)))
     end = graph.add("Add", begin, graph.add("Gather", shape, one))
     positions = graph.add("Range", begin, end, one)
     column = graph.add("Unsqueeze", positions, graph.constant(np.array([1])))
-    sees = graph.add("LessOrEqual", graph.add("Range", zero, end, one), column)
-    mask = graph.add("Where", sees, graph.constant(np.float32(0)), graph.constant(np.float32(-np.inf)))
+    attends = graph.add("LessOrEqual", graph.add("Range", zero, end, one), column)
+    mask = graph.add("Where", attends, graph.constant(np.float32(0)), graph.constant(np.float32(-np.inf)))
     return Window(tokens, shape, positions, mask)
 
 
@@ -115,18 +117,18 @@ class _Gpt:
         return self.parameters.product(self.graph.add("Gelu", x, approximate=self.gelu), f"{name}/down")
 
     def attention(self, name: str, x: str, window: Window, past: list[str]) -> tuple[str, list[str]]:
-        """Return the branch of an attention, and keys and values of all tokens until now, (batch, heads, total, width of one)."""
+        """Return an attention branch, and the keys and values of all tokens so far, (batch, heads, total, head width)."""
         graph, add = self.graph, self.graph.add
-        _, heads, each, _ = self.shapes[f"{name}/qkv.weight"]
+        _, heads, head_width, _ = self.shapes[f"{name}/qkv.weight"]
         x = self.parameters.product(self.norm(f"{name}/norm", x), f"{name}/qkv", transposed=True)
-        x = add("Reshape", x, add("Concat", window.shape, graph.constant(np.array([3, heads, each])), axis=0))
+        x = add("Reshape", x, add("Concat", window.shape, graph.constant(np.array([3, heads, head_width])), axis=0))
         x = add("Transpose", x, perm=[2, 0, 3, 1, 4])  # (3, batch, heads, length, width of a head)
-        query, *kept = (add("Gather", x, graph.constant(np.int64(i))) for i in range(3))
+        query, *keys_values = (add("Gather", x, graph.constant(np.int64(i))) for i in range(3))
         if past:
-            kept = [add("Concat", before, now, axis=2) for before, now in zip(past, kept, strict=True)]
-        keys, values = kept
-        query = add("Mul", query, graph.constant(np.float32(1 / sqrt(each))))
+            keys_values = [add("Concat", before, now, axis=2) for before, now in zip(past, keys_values, strict=True)]
+        keys, values = keys_values
+        query = add("Mul", query, graph.constant(np.float32(1 / sqrt(head_width))))
         scores = add("Add", add("MatMul", query, add("Transpose", keys, perm=[0, 1, 3, 2])), window.mask)
         x = add("Transpose", add("MatMul", add("Softmax", scores), values), perm=[0, 2, 1, 3])
-        x = add("Reshape", x, graph.constant(np.array([-1, heads * each])))
-        return self.parameters.product(x, f"{name}/out"), kept
+        x = add("Reshape", x, graph.constant(np.array([-1, heads * head_width])))
+        return self.parameters.product(x, f"{name}/out"), keys_values

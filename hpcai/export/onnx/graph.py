@@ -1,4 +1,4 @@
-"""A graph of ONNX in the making. The package onnx is used here alone."""
+"""A builder of ONNX graphs. This is the only module that imports the package onnx."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ LARGEST = 2**31 - 1
 """The largest file, in bytes: protobuf's limit."""
 
 Dims = tuple[int | str, ...]
-"""The shape of an input or output. A name stands for any length, the same one everywhere."""
+"""The shape of an input or output. A name stands for a dynamic length, which is equal wherever the name occurs."""
 
 
 class Graph:
-    """Nodes in the order in which they are computed. A tensor is the name that the method returned which made it.
+    """An ONNX graph under construction, with its nodes in topological order. Methods take and return tensors as their names.
 
-    columns: names of the data's columns, which inputs have. No other tensor gets one of them.
+    columns: the names of the data's columns, which are reserved for inputs.
     """
 
     def __init__(self, columns: Collection[str] = ()) -> None:
@@ -39,24 +39,24 @@ class Graph:
         self._constants: dict[str, Array] = {}
 
     def add(self, kind: str, *inputs: str, **attributes: Any) -> str:
-        """Add a node with one output; `kind` is an operator of ONNX."""
+        """Add a node of the ONNX operator `kind`, and return its one output."""
         output = self._free(f"{kind}_{len(self._nodes)}")
         self._nodes.append(helper.make_node(kind, inputs, [output], **attributes))
         return output
 
     def constant(self, value: Any, name: str = "") -> str:
-        """Add an array. Giving a name again gives the same array, which is then stored once."""
+        """Add an initializer. Repeating a name returns the same initializer, so the array is stored once."""
         name = self._free(name or f"constant_{len(self._constants)}")
         self._constants.setdefault(name, np.asarray(value))
         return name
 
     def input(self, name: str, dtype: Any, *dims: int | str) -> str:
-        """Declare an input. dtype: numpy's; object means texts."""
+        """Declare an input. dtype: a numpy dtype; object means strings."""
         self._inputs.append(helper.make_tensor_value_info(name, _type(dtype), dims))
         return name
 
     def output(self, name: str, tensor: str, dtype: Any, *dims: int | str) -> None:
-        """Declare that a tensor is an output of this name, with `_` behind it if a column has that name."""
+        """Declare a tensor as an output. Its name gets a trailing `_` if a column has the same name."""
         name = self._free(name)
         self._nodes.append(helper.make_node("Identity", [tensor], [name]))
         self._outputs.append(helper.make_tensor_value_info(name, _type(dtype), dims))
@@ -66,20 +66,20 @@ class Graph:
             name += "_"
         return name
 
-    def content(self, about: dict[str, Any]) -> bytes:
-        """Return the file, which has passed ONNX's strict checks. about: its metadata, each value as JSON if it is no text.
+    def content(self, metadata: dict[str, Any]) -> bytes:
+        """Return the file's bytes, after ONNX's full check. metadata: values that are not strings are stored as JSON.
 
         Raises: UsageError if the model is too large for one file.
         """
         if (size := sum(array.nbytes for array in self._constants.values())) > LARGEST:
             raise UsageError(f"the model has {size / 2**30:.1f} GiB, and a file of ONNX holds 2; take --to safetensors")
         constants = [numpy_helper.from_array(array, name) for name, array in self._constants.items()]
-        made = helper.make_graph(self._nodes, "hpcai", self._inputs, self._outputs, constants)
+        graph = helper.make_graph(self._nodes, "hpcai", self._inputs, self._outputs, constants)
         imports = [helper.make_opsetid("", OPSET)]
-        model = helper.make_model(made, opset_imports=imports, ir_version=IR, producer_name="hpcai")
+        model = helper.make_model(graph, opset_imports=imports, ir_version=IR, producer_name="hpcai")
         model.producer_version = __version__
-        told = {key: value if isinstance(value, str) else json.dumps(value) for key, value in about.items()}
-        helper.set_model_props(model, told)
+        properties = {key: value if isinstance(value, str) else json.dumps(value) for key, value in metadata.items()}
+        helper.set_model_props(model, properties)
         checker.check_model(model, full_check=True)
         return bytes(model.SerializeToString())
 
@@ -89,5 +89,5 @@ def _type(dtype: Any) -> int:
 
 
 def reference(content: bytes) -> Any:
-    """Return ONNX's own evaluator of a file, whose run(None, inputs) returns all outputs."""
+    """Return ONNX's reference evaluator for a file. Its run(None, inputs) returns all outputs."""
     return ReferenceEvaluator(onnx.load_model_from_string(content))

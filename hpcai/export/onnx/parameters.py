@@ -1,6 +1,6 @@
-"""A checkpoint's parameters in a graph, and the products that they make. Levels of 8 and 4 bits stay so in the file.
+"""A checkpoint's parameters in an ONNX graph, and the products that use them. int8 and int4 weights stay quantised in the file.
 
-A product of 8 bits is written as QuantizeLinear and DequantizeLinear around it (QDQ), from which runtimes make one of integers.
+An int8 product is written with QuantizeLinear and DequantizeLinear around it (QDQ), which runtimes fuse into an integer product.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ class Parameters:
     def product(self, x: str, layer: str, transposed: bool = False) -> str:
         """Return x W + b for rows x. transposed: the parameter is W^T."""
         weight, bias = f"{layer}.weight", self._bias(layer)
-        return self.graph.add("Gemm", self.entering(x, weight), self.matrix(weight), bias, transB=int(transposed))
+        return self.graph.add("Gemm", self.rounded_input(x, weight), self.matrix(weight), bias, transB=int(transposed))
 
     def scores(self, x: str, name: str) -> str:
         """Return x W^T, without a bias."""
-        return self.graph.add("Gemm", self.entering(x, name), self.matrix(name, "scores"), transB=1)
+        return self.graph.add("Gemm", self.rounded_input(x, name), self.matrix(name, "scores"), transB=1)
 
     def convolution(self, x: str, layer: str) -> str:
         """Return the convolution of images, (batch, channels, height, width), which keeps their size."""
@@ -42,47 +42,48 @@ class Parameters:
         outputs = self.arrays[name].shape[1]
         cut = add("Reshape", self.matrix(name), self.graph.constant(np.array([KERNEL, KERNEL, -1, outputs])))
         kernel = add("Transpose", cut, perm=[3, 2, 0, 1])
-        return add("Conv", self.entering(x, name), kernel, self._bias(layer), pads=[KERNEL // 2] * 4)
+        return add("Conv", self.rounded_input(x, name), kernel, self._bias(layer), pads=[KERNEL // 2] * 4)
 
     def vector(self, name: str) -> str:
         """Return a parameter of one dim."""
         return self.graph.constant(self.arrays[name].reshape(-1), name)
 
     def matrix(self, name: str, use: str = "") -> str:
-        """Return a parameter of two dims in f32. use: levels are stored once for each, as onnxruntime fails where an embedding
-        and the scores share them.
+        """Return a 2-D parameter in f32.
+
+        use: levels are stored once per use, since onnxruntime fails if an embedding and the scores share them.
         """
         array = self.arrays[name].reshape(-1, self.arrays[name].shape[-1])
         scale = self.arrays.get(f"{name}.scale")
         if scale is None:
             return self.graph.constant(array, name)
-        found = self.graph.constant(array, f"{name}.{use}" if use else name)
+        levels = self.graph.constant(array, f"{name}.{use}" if use else name)
         if 1 in scale.shape:  # one for each column, or each row
-            return self._real(found, scale.reshape(-1), array.dtype, axis=int(scale.shape[0] == 1))
-        return self._real(found, scale, array.dtype, axis=int(scale.shape[0] == len(array)), block_size=self.group)
+            return self._real(levels, scale.reshape(-1), array.dtype, axis=int(scale.shape[0] == 1))
+        return self._real(levels, scale, array.dtype, axis=int(scale.shape[0] == len(array)), block_size=self.group)
 
-    def _real(self, levels: str, scale: Array, dtype: np.dtype, **how: int) -> str:
-        """Return levels times their scale. onnxruntime wants the zeros that ONNX lets one leave out."""
+    def _real(self, levels: str, scale: Array, dtype: np.dtype, **attributes: int) -> str:
+        """Return levels times their scale. onnxruntime requires the zero points that ONNX makes optional."""
         zeros = self.graph.constant(np.zeros(scale.shape, dtype))
-        return self.graph.add("DequantizeLinear", levels, self.graph.constant(scale), zeros, **how)
+        return self.graph.add("DequantizeLinear", levels, self.graph.constant(scale), zeros, **attributes)
 
-    def entering(self, x: str, name: str) -> str:
-        """Return x as it is rounded before this matrix multiplies it."""
+    def rounded_input(self, x: str, name: str) -> str:
+        """Return x as the matrix `name` sees it: rounded, if the matrix quantises its input."""
         if f"{name}.inputs" not in self.arrays:
             return x
         scale, zero = self.arrays[f"{name}.inputs"]
-        how = self.graph.constant(np.float32(scale)), self.graph.constant(np.uint8(zero))
-        return self.graph.add("DequantizeLinear", self.graph.add("QuantizeLinear", x, *how), *how)
+        scale_and_zero = self.graph.constant(np.float32(scale)), self.graph.constant(np.uint8(zero))
+        return self.graph.add("DequantizeLinear", self.graph.add("QuantizeLinear", x, *scale_and_zero), *scale_and_zero)
 
     def _bias(self, layer: str) -> str:
-        """Return a bias; beside levels of 8 bits as levels of 32, which runtimes add to the sums, if these hold it."""
+        """Return a bias. For an int8 product it is stored as int32 if it fits, which runtimes add to the integer sums."""
         name, bias = f"{layer}.weight", self.arrays[f"{layer}.bias"].reshape(-1)
         if f"{name}.inputs" in self.arrays:
             scale = self.arrays[f"{name}.inputs"][0] * self.arrays[f"{name}.scale"].reshape(-1)
             levels = np.rint(bias.astype(np.float64) / scale)
             if np.abs(levels).max(initial=0) < 2**30:
-                whole = self.graph.constant(levels.astype(np.int32), f"{layer}.bias")
-                return self._real(whole, scale, np.dtype(np.int32), axis=0)
+                integers = self.graph.constant(levels.astype(np.int32), f"{layer}.bias")
+                return self._real(integers, scale, np.dtype(np.int32), axis=0)
         return self.vector(f"{layer}.bias")
 
 

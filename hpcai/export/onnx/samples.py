@@ -1,4 +1,4 @@
-"""What enters and leaves a graph: samples as the data have them, and predictions in the data's unit."""
+"""A graph's inputs and outputs: it takes raw samples, and returns predictions in the unit of the data."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ import numpy as np
 from hpcai.export.onnx.graph import Graph
 
 Encoding = Mapping[str, Any]
-"""A checkpoint's description of its data (see serve.restored.Restored)."""
+"""A checkpoint's description of its data (see inference.model.Restored)."""
 
 
 def read(graph: Graph, encoding: Encoding) -> str:
-    """Declare the inputs that a sample has, and return the samples as the model takes them, (batch, *shape) f32.
+    """Declare the inputs of a sample, and return the samples as the model takes them, (batch, *shape) f32.
 
-    A table has an input for each column, (batch,): f64 numbers or texts. Other data have one, `input`, (batch, *shape), of bytes
+    A table has one input per column, (batch,): f64 or strings. Other data have the single input `input`, (batch, *shape): uint8
     if training read bytes, else f32.
     """
     if columns := encoding.get("columns"):
@@ -29,22 +29,22 @@ def read(graph: Graph, encoding: Encoding) -> str:
 
 
 _F32, _F64 = 1, 11
-"""ONNX's numbers of these types."""
+"""ONNX's codes of these types."""
 
 
 def _columns(graph: Graph, columns: Sequence[Mapping[str, Any]], imputes: bool) -> str:
-    """Standardise numbers in f64, as training does, and encode texts as one-hot; a text that training had not is all zeros.
+    """Standardise numbers in f64, as training does, and one-hot encode strings; an unseen category becomes all zeros.
 
-    imputes: whether NaN stands for the mean.
+    imputes: whether NaN is replaced by the mean.
     """
     last = graph.constant(np.array([1]))
     numbers = [column for column in columns if column["kind"] == "number"]
     parts = list[str]()
     if numbers:
-        given = [graph.add("Unsqueeze", graph.input(one["name"], np.float64, "batch"), last) for one in numbers]
-        x = graph.add("Concat", *given, axis=1)
-        mean, deviation = (np.array([one[key] for one in numbers]) for key in ("mean", "deviation"))
-        x = _shifted(graph, x, [-one.get("exponent", 0) for one in numbers])
+        inputs = [graph.add("Unsqueeze", graph.input(column["name"], np.float64, "batch"), last) for column in numbers]
+        x = graph.add("Concat", *inputs, axis=1)
+        mean, deviation = (np.array([column[key] for column in numbers]) for key in ("mean", "deviation"))
+        x = _shifted(graph, x, [-column.get("exponent", 0) for column in numbers])
         x = graph.add("Where", graph.add("IsNaN", x), graph.constant(mean), x) if imputes else x
         x = graph.add("Sub", x, graph.constant(mean))
         x = graph.add("Div", x, graph.constant(np.where(deviation > 0, deviation, np.inf)))
@@ -52,13 +52,13 @@ def _columns(graph: Graph, columns: Sequence[Mapping[str, Any]], imputes: bool) 
     for column in columns:
         if column["kind"] != "number":
             text = graph.add("Unsqueeze", graph.input(column["name"], object, "batch"), last)
-            known = graph.constant(np.array(column["values"], object))
-            parts.append(graph.add("Cast", graph.add("Equal", text, known), to=_F32))
+            categories = graph.constant(np.array(column["values"], object))
+            parts.append(graph.add("Cast", graph.add("Equal", text, categories), to=_F32))
     return graph.add("Concat", *parts, axis=1)
 
 
 def _shifted(graph: Graph, x: str, exponents: Sequence[int]) -> str:
-    """Return x * 2^exponent, for columns of huge or tiny numbers; by halves, since f64 may not hold the whole factor."""
+    """Return x * 2^exponent, for columns of huge or tiny numbers. It takes two steps, since the factor may overflow f64."""
     if any(exponents):
         for part in (np.array(exponents) // 2, -(-np.array(exponents) // 2)):
             x = graph.add("Mul", x, graph.constant(np.ldexp(1.0, part)))
@@ -66,7 +66,7 @@ def _shifted(graph: Graph, x: str, exponents: Sequence[int]) -> str:
 
 
 def write(graph: Graph, encoding: Encoding, scores: str) -> None:
-    """Declare the outputs: `logits` and `probabilities` of the classes, or the `quantity` in the data's unit, (batch,) f64."""
+    """Declare the outputs: `logits` and `probabilities`; for regression `quantity`, (batch,) f64 in the unit of the data."""
     classes, label = encoding["classes"], encoding.get("label") or {}
     if classes:
         graph.output("logits", scores, np.float32, "batch", classes)
