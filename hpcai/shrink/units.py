@@ -1,4 +1,4 @@
-"""The units of a model that can go as a whole, and where its arrays have them: hidden units, channels, attention heads."""
+"""Finds a model's removable units (hidden units, channels, attention heads), and the arrays that hold their weights."""
 
 from __future__ import annotations
 
@@ -14,33 +14,36 @@ from hpcai.shrink.shrunken import Shrunken
 
 
 class Place(NamedTuple):
-    """An array that has a part for each unit. It is seen as (before, units, after); `before` may shrink when other units go."""
+    """The axis along which an array holds the units' weights.
+
+    name: of the array, which is viewed as (before, units, after). `before` may shrink when other units are removed.
+    """
 
     name: str
     after: int
 
-    def seen(self, array: Array, count: int) -> Array:
+    def view(self, array: Array, count: int) -> Array:
         """Return a view of the array in which `count` units lie along dim 1."""
         return array.reshape(-1, count, self.after)
 
 
 class Units(NamedTuple):
-    """Units of one kind in one layer.
+    """A group of units: the units of one kind in one layer.
 
-    name: of the layer; kind: the option that says how many there are, with its index if that is a list; size: how many.
-    made: arrays that compute the units; read: the matrix of the next layer, whose rows read them.
+    name: of the layer. kind: the option that sets their number, with the index if its value is a list. size: their number.
+    incoming: the arrays that compute the units. outgoing: the next layer's matrix, whose rows read them.
     """
 
     name: str
     kind: tuple[str, int | None]
     size: int
-    made: tuple[Place, ...]
-    read: Place
+    incoming: tuple[Place, ...]
+    outgoing: Place
 
     @property
     def reader(self) -> str:
         """The name of the next layer."""
-        return self.read.name.removesuffix(".weight")
+        return self.outgoing.name.removesuffix(".weight")
 
 
 def units(model: Shrunken) -> list[Units]:
@@ -66,31 +69,31 @@ def _of_layers(shapes: Mapping[str, tuple[int, ...]]) -> list[Units]:
 
 
 def _of_blocks(shapes: Mapping[str, tuple[int, ...]]) -> list[Units]:
-    found = []
+    groups = []
     for block in blocks(shapes):
-        _, heads, each, width = shapes[f"{block}/attention/qkv.weight"]
+        _, heads, head_width, width = shapes[f"{block}/attention/qkv.weight"]
         hidden = shapes[f"{block}/hidden/up.weight"][0]
-        qkv = (Place(f"{block}/attention/qkv.weight", each * width), Place(f"{block}/attention/qkv.bias", each))
+        qkv = (Place(f"{block}/attention/qkv.weight", head_width * width), Place(f"{block}/attention/qkv.bias", head_width))
         up = (Place(f"{block}/hidden/up.weight", width), Place(f"{block}/hidden/up.bias", 1))
-        found += [
-            Units(f"{block}/attention", ("heads", None), heads, qkv, Place(f"{block}/attention/out.weight", each * width)),
+        groups += [
+            Units(f"{block}/attention", ("heads", None), heads, qkv, Place(f"{block}/attention/out.weight", head_width * width)),
             Units(f"{block}/hidden", ("hidden_width", None), hidden, up, Place(f"{block}/hidden/down.weight", width)),
         ]
-    return found
+    return groups
 
 
 def blocks(names: Mapping[str, object]) -> list[str]:
     """Return the names of a gpt's blocks in order."""
-    return sorted({name.split("/")[0] for name in names if re.match(r"block\d+/", name)}, key=lambda one: int(one[5:]))
+    return sorted({name.split("/")[0] for name in names if re.match(r"block\d+/", name)}, key=lambda block: int(block[5:]))
 
 
-def chosen(found: Sequence[Units], patterns: Sequence[str]) -> list[Units]:
-    """Return the units of the layers that patterns name; all without patterns. Raises: UsageError if a pattern names none."""
-    names = [one.name for one in found]
+def chosen(groups: Sequence[Units], patterns: Sequence[str]) -> list[Units]:
+    """Return the groups whose layer matches a pattern; all groups without patterns. Raises: UsageError if a pattern matches none."""
+    names = [group.name for group in groups]
     for pattern in patterns:
         if not any(fnmatchcase(name, pattern) for name in names):
             raise UsageError(f"no layer with units is called {pattern}; there are {', '.join(names)}"[:900])
-    return [one for one in found if not patterns or any(fnmatchcase(one.name, pattern) for pattern in patterns)]
+    return [group for group in groups if not patterns or any(fnmatchcase(group.name, pattern) for pattern in patterns)]
 
 
 _FOUND = {"mlp": _of_layers, "cnn": _of_layers, "gpt": _of_blocks}

@@ -53,8 +53,8 @@ def require(content: bytes, restored: Restored, empty_cache: Callable[[int], Arr
         error = np.abs(actual - expected).max() / np.abs(expected).max()
         if not error <= tolerance:
             raise CheckpointError(
-                f"{restored.path}: its answers in ONNX differ from hpcai's by {error:.1e} of the largest one, where {tolerance:.0e} is "
-                "the limit; nothing is written. Please report this model"
+                f"{restored.path}: its answers in ONNX differ from hpcai's by {error:.1e} of the largest one, where "
+                f"{tolerance:.0e} is the limit; nothing is written. Please report this model"
             )
 
 
