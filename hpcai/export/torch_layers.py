@@ -1,4 +1,4 @@
-"""Parameters in the shapes of torch.nn's layers of the same names."""
+"""Converts parameters to the shapes of the matching torch.nn layers."""
 
 from __future__ import annotations
 
@@ -7,31 +7,33 @@ import numpy as np
 from hpcai.checkpoint.weights import Weights
 from hpcai.core.xp import Array
 from hpcai.export import gpt2
-
-KERNEL = 3
-"""The side of the cnn's kernels."""
+from hpcai.nn import table
 
 
 def state_dict(weights: Weights) -> dict[str, Array]:
-    """Return what `load_state_dict` of a torch module takes: of transformers' GPT2LMHeadModel for a gpt, otherwise of a module
-    whose nn.Linear and nn.Conv2d have our layers' names. Images are (channels, height, width) there. Parameters of a model
-    that is not hpcai's own stay as they are.
+    """Return the parameters as `load_state_dict` of a torch module takes them.
+
+    For a gpt the module is transformers' GPT2LMHeadModel. Otherwise it has an nn.Linear or nn.Conv2d with the name of each such
+    layer, and its images are (channels, height, width). Parameters of other layers, and of a user's own model, are unchanged.
     """
-    model, arrays = weights.identity["model"], weights.arrays
-    if weights.inputs["own_model"] or model not in ("softmax", "mlp", "cnn", "gpt"):
-        return arrays
-    if model == "gpt":
-        found = gpt2.tensors(weights)
-        return found | {"lm_head.weight": found.get("lm_head.weight", found["transformer.wte.weight"])}
-    made = {name: _of_layer(name, array) for name, array in arrays.items()}
-    if model == "cnn":  # its first linear layer reads pixels of channels, where torch has channels of pixels
-        channels = weights.identity["channels"][-1]
-        rows = arrays["linear1.weight"].reshape(-1, channels, arrays["linear1.weight"].shape[1])
-        made["linear1.weight"] = rows.transpose(2, 1, 0).reshape(rows.shape[2], -1)
-    return {name: np.ascontiguousarray(array) for name, array in made.items()}
-
-
-def _of_layer(name: str, array: Array) -> Array:
-    if name.startswith("conv") and array.ndim == 2:
-        return array.reshape(KERNEL, KERNEL, -1, array.shape[1]).transpose(3, 2, 0, 1)
-    return array.T
+    if weights.inputs["own_model"] or weights.identity["model"] not in table.MODELS:
+        return weights.arrays
+    if weights.identity["model"] == "gpt":
+        converted = gpt2.tensors(weights)
+        return converted | {"lm_head.weight": converted.get("lm_head.weight", converted["transformer.wte.weight"])}
+    converted, channels = dict(weights.arrays), 0  # channels: of the previous matrix, if it was a convolution
+    for layer in table.rebuild(weights.identity, weights.inputs).layers:
+        if not layer.matrix:
+            continue
+        name = f"{layer.name}.{layer.matrix}"
+        matrix = converted[name].T if layer.transposed else converted[name]
+        outputs = matrix.shape[1]
+        if layer.kind == "conv2d":
+            kernel = layer.settings["kernel"]
+            matrix, channels = matrix.reshape(kernel, kernel, -1, outputs).transpose(3, 2, 0, 1), outputs
+        elif channels:  # hpcai flattens images pixel by pixel, torch channel by channel
+            matrix, channels = matrix.reshape(-1, channels, outputs).transpose(2, 1, 0).reshape(outputs, -1), 0
+        else:
+            matrix = matrix.T
+        converted[name] = np.ascontiguousarray(matrix)
+    return converted

@@ -6,7 +6,7 @@ that the caller owns and clears. Images are (batch, height, width, channels).
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import wraps
 from math import prod, sqrt
 from typing import Any, NamedTuple, TypeVar
@@ -48,6 +48,9 @@ class Layer(NamedTuple):
     may be called before backward, so that gradients are sent meanwhile, or after it; neither changes dy. `shares_cache_with` and
     `shares_parameters_with` name another layer, whose cache or parameters this layer uses. matrix: the parameter W of x W, if
     there is one; in inference its value may be a function (Multiply). transposed: the parameter is W^T.
+
+    kind and settings describe the operation to exporters, as "conv2d" with its kernel and pad. Only layers of a kind that the
+    exporter knows can be written to ONNX.
     """
 
     name: str
@@ -59,6 +62,8 @@ class Layer(NamedTuple):
     shares_parameters_with: str | None = None
     matrix: str = ""
     transposed: bool = False
+    kind: str = ""
+    settings: Mapping[str, Any] = {}
 
     @property
     def twin(self) -> str | None:
@@ -112,7 +117,8 @@ def product(name: str, weight: Parameter, bias: Parameter, adds_bias: bool = Tru
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
         return ops.matmul_into(buffer(cache["x"].shape, dy), dy, _turned(params["weight"], not transposed))
 
-    return Layer(name, {"weight": weight, "bias": bias}, forward, backward, gradients, matrix="weight", transposed=transposed)
+    parameters = {"weight": weight, "bias": bias}
+    return Layer(name, parameters, forward, backward, gradients, matrix="weight", transposed=transposed, kind="linear")
 
 
 def multiplied(x: Array, weight: Any, outputs: int, transposed: bool = False, bias: Array | None = None) -> Array:
@@ -177,7 +183,7 @@ def relu(name: str = "relu") -> Layer:
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
         return ops.relu_backward_into(buffer(dy.shape, dy), dy, cache["y"])
 
-    return Layer(name, {}, forward, backward)
+    return Layer(name, {}, forward, backward, kind="relu")
 
 
 def gelu(name: str = "gelu") -> Layer:
@@ -192,7 +198,7 @@ def gelu(name: str = "gelu") -> Layer:
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
         return ops.gelu_backward_into(buffer(dy.shape, dy), dy, cache["x"])
 
-    return Layer(name, {}, forward, backward)
+    return Layer(name, {}, forward, backward, kind="gelu")
 
 
 def reshape(name: str, shape: tuple[int, ...]) -> Layer:
@@ -205,7 +211,7 @@ def reshape(name: str, shape: tuple[int, ...]) -> Layer:
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
         return dy.reshape(cache["shape"])
 
-    return Layer(name, {}, forward, backward)
+    return Layer(name, {}, forward, backward, kind="reshape", settings={"shape": shape})
 
 
 def channels_last(name: str, shape: tuple[int, int, int]) -> Layer:
@@ -218,7 +224,7 @@ def channels_last(name: str, shape: tuple[int, int, int]) -> Layer:
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
         return namespace(dy).ascontiguousarray(dy.transpose(0, 3, 1, 2)).reshape(cache["shape"])
 
-    return Layer(name, {}, forward, backward)
+    return Layer(name, {}, forward, backward, kind="channels_last", settings={"shape": shape})
 
 
 def flatten(shape: tuple[int, ...]) -> Layer:
@@ -257,7 +263,8 @@ def conv2d(name: str, inputs: int, outputs: int, kernel: int = 3, pad: int | Non
         return ops.col2im_into(buffer(cache["input"], dy), dcols, kernel, pad)
 
     shapes = {"weight": Parameter((fan_in, outputs), bound), "bias": Parameter((outputs,), bound)}
-    return Layer(name, shapes, forward, backward, gradients, matrix="weight")
+    settings = {"kernel": kernel, "pad": pad}
+    return Layer(name, shapes, forward, backward, gradients, matrix="weight", kind="conv2d", settings=settings)
 
 
 def max_pool(name: str = "max_pool", size: int = 2) -> Layer:
@@ -276,7 +283,7 @@ def max_pool(name: str = "max_pool", size: int = 2) -> Layer:
         winner = cache["winner"]
         return ops.max_pool_backward_into(buffer(cache["input"], dy), dy, winner, size)
 
-    return Layer(name, {}, forward, backward)
+    return Layer(name, {}, forward, backward, kind="max_pool", settings={"size": size})
 
 
 def dims(count: int) -> Callable[[Compute], Compute]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from math import ceil
-from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -56,7 +55,7 @@ def _left(count: int, fraction: float, multiple: int = 1) -> int:
 
 
 def _require_multiples(groups: list[Units], multiple: int) -> None:
-    """Raise UsageError if a layer has fewer units than --multiple-of says."""
+    """Raise UsageError if a layer has fewer units than --multiple-of."""
     smallest = min(groups, key=lambda group: group.size)
     if smallest.size < multiple:
         raise UsageError(
@@ -103,9 +102,8 @@ def _rebuilt(model: Shrunken, arrays: dict[str, Array], identity: dict[str, Any]
 
     Raises: UsageError if the arrays do not fit the options, or if nothing was removed.
     """
-    inputs = model.inputs
-    made = table.build(SimpleNamespace(**identity), tuple(inputs["shape"]), inputs["classes"])
-    shapes = {name: one.whole or one.shape for name, one in models.parameters(made).items()}
+    parameters = models.parameters(table.rebuild(identity, model.inputs))
+    shapes = {name: parameter.whole or parameter.shape for name, parameter in parameters.items()}
     if wrong := next((name for name, shape in shapes.items() if arrays[name].size != np.prod(shape)), None):
         raise UsageError(f"all blocks of a gpt have equally many units, but {wrong} would differ; name layers as in */hidden")
     before, after = (sum(array.size for array in named.values()) for named in (model.arrays, arrays))
@@ -116,20 +114,15 @@ def _rebuilt(model: Shrunken, arrays: dict[str, Array], identity: dict[str, Any]
     return model._replace(arrays=arrays, identity=identity, notes=(note,))
 
 
-SIZES = ("hidden", "channels", "layers", "heads", "head_width", "hidden_width")
-"""The options that say how many units and blocks a model has."""
-
-
 def sizes_of(identity: dict[str, Any]) -> dict[str, Any]:
     """Return the values of the options that set the model's numbers of units and blocks."""
-    row = table.MODELS[identity["model"]].options
-    return {name: identity[name] for name in SIZES if name in row and identity.get(name) is not None}
+    return {name: identity[name] for name in table.MODELS[identity["model"]].sizes if identity.get(name) is not None}
 
 
 def _options(identity: dict[str, Any]) -> dict[str, Any]:
     """Return the options that you need to train the shrunken model further."""
     name, sizes = identity["model"], sizes_of(identity)
-    if name == "mlp":
+    if name == "mlp":  # the default model
         return sizes
     return (
         {"model": name}

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
 from itertools import pairwise
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from hpcai.core.xp import Array
 from hpcai.errors import UsageError
+from hpcai.nn.table import MODELS
 from hpcai.shrink.shrunken import Shrunken
 
 
@@ -47,25 +48,32 @@ class Units(NamedTuple):
 
 
 def units(model: Shrunken) -> list[Units]:
-    """Return all units of the model, from its first layer to its last. Raises: UsageError for a model that has none."""
-    name = model.identity["model"]
-    if model.inputs["own_model"] or name not in _FOUND:
-        raise UsageError(f"{model.path} has model {name}, which has no units to remove; wanted is {', '.join(_FOUND)}")
-    found = _FOUND[name]({key: array.shape for key, array in model.arrays.items()})
-    if not found:
+    """Return all groups of units, from the model's first layer to its last. Raises: UsageError for a model that has none."""
+    name, supported = model.identity["model"], [name for name, row in MODELS.items() if row.sizes]
+    if model.inputs["own_model"] or name not in supported:
+        raise UsageError(f"{model.path} has model {name}, which has no units to remove; expected {', '.join(supported)}")
+    shapes = {key: array.shape for key, array in model.arrays.items()}
+    groups = _of_blocks(shapes) if blocks(shapes) else _of_layers(shapes, _size_options(model.identity))
+    if not groups:
         raise UsageError(f"{model.path} has no hidden layer, so it has no units to remove")
-    return found
+    return groups
 
 
-def _of_layers(shapes: Mapping[str, tuple[int, ...]]) -> list[Units]:
-    """Return the columns of all matrices but the last; the rows of the next one read them, maybe at several pixels each."""
-    names, found = [key.removesuffix(".weight") for key in shapes if key.endswith(".weight")], []
-    for i, (name, after) in enumerate(pairwise(names)):
-        count = shapes[f"{name}.weight"][1]
-        kind = ("channels", i) if name.startswith("conv") else ("hidden_width", None) if "conv1" in names else ("hidden", i)
-        made = (Place(f"{name}.weight", 1), Place(f"{name}.bias", 1))
-        found.append(Units(name, kind, count, made, Place(f"{after}.weight", shapes[f"{after}.weight"][1])))
-    return found
+def _size_options(identity: Mapping[str, Any]) -> Iterator[tuple[str, int | None]]:
+    """Yield for each hidden layer the option that sets its size, with the index if the option's value is a list."""
+    for option in MODELS[identity["model"]].sizes:
+        sizes = identity.get(option)
+        yield from [(option, i) for i in range(len(sizes))] if isinstance(sizes, (list, tuple)) else [(option, None)]
+
+
+def _of_layers(shapes: Mapping[str, tuple[int, ...]], kinds: Iterable[tuple[str, int | None]]) -> list[Units]:
+    """Return the columns of each matrix but the last. The next matrix's rows read them, after a convolution once per pixel."""
+    names, groups = [key.removesuffix(".weight") for key in shapes if key.endswith(".weight")], []
+    for (name, reader), kind in zip(pairwise(names), kinds, strict=True):
+        incoming = (Place(f"{name}.weight", 1), Place(f"{name}.bias", 1))
+        outgoing = Place(f"{reader}.weight", shapes[f"{reader}.weight"][1])
+        groups.append(Units(name, kind, shapes[f"{name}.weight"][1], incoming, outgoing))
+    return groups
 
 
 def _of_blocks(shapes: Mapping[str, tuple[int, ...]]) -> list[Units]:
@@ -88,12 +96,9 @@ def blocks(names: Mapping[str, object]) -> list[str]:
 
 
 def chosen(groups: Sequence[Units], patterns: Sequence[str]) -> list[Units]:
-    """Return the groups whose layer matches a pattern; all groups without patterns. Raises: UsageError if a pattern matches none."""
+    """Return the groups whose layer matches a pattern, or all without patterns. Raises: UsageError if a pattern matches none."""
     names = [group.name for group in groups]
     for pattern in patterns:
         if not any(fnmatchcase(name, pattern) for name in names):
             raise UsageError(f"no layer with units is called {pattern}; there are {', '.join(names)}"[:900])
     return [group for group in groups if not patterns or any(fnmatchcase(group.name, pattern) for pattern in patterns)]
-
-
-_FOUND = {"mlp": _of_layers, "cnn": _of_layers, "gpt": _of_blocks}

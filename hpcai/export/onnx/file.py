@@ -1,4 +1,4 @@
-"""A checkpoint's model as the content of an ONNX file."""
+"""Converts a checkpoint's model to the bytes of an ONNX file."""
 
 from __future__ import annotations
 
@@ -10,15 +10,14 @@ from hpcai.export.onnx import gpt, parameters, parity, rows, samples
 from hpcai.export.onnx.graph import Graph
 from hpcai.inference.model import restore
 from hpcai.inference.scores import class_names
-
-MODELS = ("softmax", "mlp", "cnn", "gpt", "logistic", "fm")
+from hpcai.nn.table import MODELS
 
 
 def content(weights: Weights, cached: bool = False) -> bytes:
-    """Return the file. Its metadata have the names of the classes (`labels`, in JSON) and the checkpoint's `digest`.
+    """Return the file. Its metadata hold the class names (`labels`, as JSON) and the checkpoint's `digest`.
 
     cached: for a gpt that takes and returns keys and values (see gpt.build).
-    Raises: UsageError for a model that has no such form; CheckpointError if its answers there would be others.
+    Raises: UsageError for a model that cannot be exported; CheckpointError if the file's outputs would differ from hpcai's.
     """
     model = weights.identity["model"]
     if weights.inputs["own_model"] or model not in MODELS:
@@ -36,7 +35,7 @@ def content(weights: Weights, cached: bool = False) -> bytes:
         sparsely = bool(encoding["features"])
         y = parameters.scores(graph, weights) if sparsely else rows.scores(graph, weights, samples.read(graph, encoding))
         samples.write(graph, encoding, y)
-    about = {"digest": restored.digest} | ({} if model == "gpt" else {"labels": class_names(restored)})
-    made = graph.content(about)
-    parity.require(made, restored, partial(gpt.nothing, weights) if cached else None)
-    return made
+    metadata = {"digest": restored.digest} | ({} if model == "gpt" else {"labels": class_names(restored)})
+    serialized = graph.content(metadata)
+    parity.require(serialized, restored, partial(gpt.nothing, weights) if cached else None)
+    return serialized

@@ -11,9 +11,6 @@ from hpcai.checkpoint.weights import Weights
 from hpcai.core.xp import Array
 from hpcai.export.onnx.graph import Graph
 
-KERNEL = 3
-"""The side of the cnn's kernels."""
-
 
 class Parameters:
     """The parameters of a model by name. All sizes come from their shapes."""
@@ -36,13 +33,13 @@ class Parameters:
         """Return x W^T, without a bias."""
         return self.graph.add("Gemm", self.rounded_input(x, name), self.matrix(name, "scores"), transB=1)
 
-    def convolution(self, x: str, layer: str) -> str:
-        """Return the convolution of images, (batch, channels, height, width), which keeps their size."""
+    def convolution(self, x: str, layer: str, kernel: int, pad: int) -> str:
+        """Return the convolution of images, (batch, channels, height, width). kernel, pad: as in nn.conv2d."""
         add, name = self.graph.add, f"{layer}.weight"
         outputs = self.arrays[name].shape[1]
-        cut = add("Reshape", self.matrix(name), self.graph.constant(np.array([KERNEL, KERNEL, -1, outputs])))
-        kernel = add("Transpose", cut, perm=[3, 2, 0, 1])
-        return add("Conv", self.rounded_input(x, name), kernel, self._bias(layer), pads=[KERNEL // 2] * 4)
+        cut = add("Reshape", self.matrix(name), self.graph.constant(np.array([kernel, kernel, -1, outputs])))
+        filters = add("Transpose", cut, perm=[3, 2, 0, 1])
+        return add("Conv", self.rounded_input(x, name), filters, self._bias(layer), pads=[pad] * 4)
 
     def vector(self, name: str) -> str:
         """Return a parameter of one dim."""

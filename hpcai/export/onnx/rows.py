@@ -1,46 +1,49 @@
-"""Models of rows as graphs: regression, layers of units, convolutions."""
+"""A sequence of layers as an ONNX graph. Each layer becomes nodes by its `kind`, so a new model needs no code here.
+
+hpcai computes images as (batch, height, width, channels); in the graph they are (batch, channels, height, width).
+"""
 
 from __future__ import annotations
-
-from itertools import count, takewhile
 
 import numpy as np
 
 from hpcai.checkpoint.weights import Weights
+from hpcai.errors import UsageError
 from hpcai.export.onnx.graph import Graph
 from hpcai.export.onnx.parameters import Parameters
+from hpcai.nn import table
+
+ACTIVATIONS = {"relu": "Relu", "gelu": "Gelu"}
+"""ONNX's operator for each kind of elementwise layer."""
 
 
 def scores(graph: Graph, weights: Weights, x: str) -> str:
-    """Return the outputs of a softmax, mlp or cnn for samples x."""
-    parameters, activation = Parameters(graph, weights), "Relu"
-    if weights.identity["model"] == "cnn":
-        x = _convolved(graph, parameters, _channels_first(graph, weights, x))
-    elif weights.identity["model"] == "mlp":
-        activation = {"relu": "Relu", "gelu": "Gelu"}[weights.identity["activation"]]
-    x = graph.add("Flatten", x)
-    names = _numbered(parameters, "linear")
-    for name in names:
-        x = parameters.product(x, name)
-        x = x if name == names[-1] else graph.add(activation, x)
+    """Add the model's layers, and return their outputs for samples x. Raises: UsageError for a layer of an unknown kind."""
+    parameters, is_image = Parameters(graph, weights), False
+    for i, layer in enumerate(table.rebuild(weights.identity, weights.inputs).layers):
+        shape = layer.settings.get("shape", ())
+        if layer.kind == "linear":
+            x = parameters.product(x, layer.name, layer.transposed)
+        elif layer.kind == "conv2d":
+            x = parameters.convolution(x, layer.name, **layer.settings)
+        elif layer.kind == "max_pool":
+            tile = [layer.settings["size"]] * 2
+            x = graph.add("MaxPool", x, kernel_shape=tile, strides=tile)
+        elif layer.kind in ACTIVATIONS:
+            x = graph.add(ACTIVATIONS[layer.kind], x)
+        elif layer.kind == "reshape" and len(shape) == 1:
+            x, is_image = graph.add("Flatten", graph.add("Transpose", x, perm=[0, 2, 3, 1]) if is_image else x), False
+        elif layer.kind in ("reshape", "channels_last") and len(shape) == 3 and i == 0:
+            x, is_image = _images(graph, x, tuple(weights.inputs["shape"]), shape, layer.kind == "channels_last"), True
+        else:
+            raise UsageError(f"{weights.path} has the layer {layer.name}, which --to onnx does not know; take --to safetensors")
     return x
 
 
-def _channels_first(graph: Graph, weights: Weights, x: str) -> str:
-    """Return images as (batch, channels, height, width)."""
-    shape = weights.inputs["shape"]
-    if len(shape) == 2:
+def _images(graph: Graph, x: str, sample_shape: tuple[int, ...], shape: tuple[int, ...], channels_first: bool) -> str:
+    """Return samples, which the model reads as images of `shape`, as (batch, channels, height, width)."""
+    if shape == (*sample_shape, 1) and not channels_first:
         return graph.add("Unsqueeze", x, graph.constant(np.array([1])))
-    return x if weights.identity["image_channels"] == "first" else graph.add("Transpose", x, perm=[0, 3, 1, 2])
-
-
-def _convolved(graph: Graph, parameters: Parameters, x: str) -> str:
-    """Return (batch, height, width, channels), the order in which the next layer reads them."""
-    for name in _numbered(parameters, "conv"):
-        x = graph.add("MaxPool", graph.add("Relu", parameters.convolution(x, name)), kernel_shape=[2, 2], strides=[2, 2])
-    return graph.add("Transpose", x, perm=[0, 2, 3, 1])
-
-
-def _numbered(parameters: Parameters, kind: str) -> list[str]:
-    """Return the names of a model's layers of one kind, in order."""
-    return [*takewhile(lambda name: f"{name}.weight" in parameters, (f"{kind}{i}" for i in count(1)))]
+    if shape != sample_shape:
+        x = graph.add("Reshape", x, graph.constant(np.array([-1, *shape])))
+    return x if channels_first else graph.add("Transpose", x, perm=[0, 3, 1, 2])
