@@ -14,7 +14,7 @@ request = comm.iallreduce(shared, "max")  # goes on while this rank computes
 activation = np.tanh(gradient)
 request.wait()
 
-mine = comm.reduce_scatter(gradient)  # this rank's chunk of the sum
-comm.allgather(gradient)  # everyone's chunks
+chunk = comm.reduce_scatter(gradient)  # this rank's chunk of the sum
+comm.allgather(gradient)  # the chunks of all ranks
 if comm.rank == 0:
-    print(f"{comm.size} ranks: sum of means {gradient[0]:g}, largest rank {shared[0]:g}, a chunk of {mine.size:,}")
+    print(f"{comm.size} ranks: sum of means {gradient[0]:g}, largest rank {shared[0]:g}, a chunk of {chunk.size:,}")

@@ -1,4 +1,4 @@
-"""A codec of one's own, with error feedback: mpirun -n 2 python examples/own_codec.py"""
+"""Your own codec, with error feedback: mpirun -n 2 python examples/own_codec.py"""
 
 import numpy as np
 
@@ -8,12 +8,12 @@ from hpcai.reduce.combine import by_gather, error_feedback
 
 
 def encode(x, state):
-    """Whole hundredths, in 16 bits."""
+    """Round to hundredths, and store them as int16."""
     return (np.rint(x * 100).astype(np.int16),), state
 
 
 def decode(payload, n):
-    """And back."""
+    """Return the hundredths as f32."""
     return payload[0].astype(np.float32) / 100
 
 

@@ -1,4 +1,4 @@
-"""Gradients that a program of one's own computes, here numpy for a line: mpirun -n 2 python examples/own_gradients.py"""
+"""Your own gradients, here of a linear fit in numpy: mpirun -n 2 python examples/own_gradients.py"""
 
 import numpy as np
 
@@ -11,11 +11,11 @@ class Line:
     parameters = {"w": np.zeros((3, 1)), "b": np.zeros(1)}
 
     def predict(self, p, x):
-        """(n, 1) for (n, 3)."""
+        """Return (n, 1) predictions for x of (n, 3)."""
         return x @ p["w"] + p["b"]
 
     def loss_and_gradients(self, p, x, target):
-        """Means over the samples that this rank has."""
+        """Return the loss and its gradients, as means over this rank's samples."""
         off = self.predict(p, x) - target
         return (off**2).mean() / 2, {"w": x.T @ off / len(x), "b": off.mean(0)}
 

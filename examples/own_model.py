@@ -1,4 +1,4 @@
-"""A model and data of one's own: mpirun -n 2 python examples/own_model.py [name=value ...], as in compress=int8 zero=1."""
+"""Your own model and data: mpirun -n 2 python examples/own_model.py [name=value ...], as in compress=int8 zero=1."""
 
 import sys
 from typing import Any
@@ -10,13 +10,13 @@ from hpcai import nn
 
 
 def data():
-    """Points in a square, and in which of three rings around its middle they lie."""
+    """Return points in a square, each labelled with one of three rings around the centre."""
     x = np.random.default_rng(0).uniform(-1, 1, (2000, 2))
     return x, np.digitize(np.hypot(*x.T), [0.4, 0.8])
 
 
 def model(data):
-    """Two hidden layers of 32."""
+    """Return a model with two hidden layers of 32 units."""
     hidden = nn.linear("one", 2, 32), nn.relu("relu1"), nn.linear("two", 32, 32), nn.relu("relu2")
     layers = nn.flatten(data.shape), *hidden, nn.linear("scores", 32, data.outputs)
     return nn.sequential("rings", *layers, loss=nn.softmax_cross_entropy())

@@ -1,4 +1,4 @@
-"""Predictions from a run's parameters, with numpy alone, after examples/own_model.py: python examples/predict.py [RUN]"""
+"""Predictions from a run's parameters, with only numpy, after examples/own_model.py: python examples/predict.py [RUN]"""
 
 import sys
 

@@ -25,5 +25,5 @@ if __name__ == "__main__":
         optimizer.step()
         if dist.get_rank() == 0 and epoch % 10 == 9:
             torch.save({"epoch": epoch + 1, "net": net.state_dict(), "optimizer": optimizer.state_dict()}, f"{FILE}.part")
-            os.replace(f"{FILE}.part", FILE)  # whole at any instant
+            os.replace(f"{FILE}.part", FILE)  # atomic
     print(f"rank {dist.get_rank()} of {dist.get_world_size()}: epochs {saved['epoch']} to {EPOCHS}\n", end="")

@@ -23,5 +23,7 @@ if __name__ == "__main__":
         loss.backward()
         optimizer.step()
     checkpoint.save(net.state_dict(), checkpoint_id="runs/fsdp2")
-    print(f"rank {dist.get_rank()} of {dist.get_world_size()}: loss {loss.item():.2f}\n", end="")  # in one piece
+    print(
+        f"rank {dist.get_rank()} of {dist.get_world_size()}: loss {loss.item():.2f}\n", end=""
+    )  # one write, so lines do not mix
     dist.destroy_process_group()

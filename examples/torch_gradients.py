@@ -1,4 +1,4 @@
-"""hpcai trains a module of PyTorch: mpirun -n 2 python examples/torch_gradients.py"""
+"""hpcai trains a PyTorch module: mpirun -n 2 python examples/torch_gradients.py"""
 
 import numpy as np
 import torch

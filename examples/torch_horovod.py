@@ -1,4 +1,4 @@
-"""A program for Horovod, but for its import: mpirun -n 2 python examples/torch_horovod.py"""
+"""A Horovod program with only its import changed: mpirun -n 2 python examples/torch_horovod.py"""
 
 import torch
 

@@ -59,8 +59,8 @@ def _require_multiples(groups: list[Units], multiple: int) -> None:
     smallest = min(groups, key=lambda group: group.size)
     if smallest.size < multiple:
         raise UsageError(
-            f"--multiple-of {multiple}: {smallest.name} has {counted(smallest.size, 'unit')}, so no multiple of {multiple} can be "
-            f"left; take {smallest.size} or a divisor of it, or name larger layers by --structured-layers"
+            f"--multiple-of {multiple}: {smallest.name} has {counted(smallest.size, 'unit')}, so no multiple of {multiple} "
+            f"can be left; take {smallest.size} or a divisor of it, or name larger layers by --structured-layers"
         )
 
 

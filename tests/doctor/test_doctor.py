@@ -26,7 +26,7 @@ def doctors(ranks, *flags, **variables):
 
 
 @pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
-def test_it_says_how_ranks_share_memory_and_why_not(monkeypatch):
+def test_it_reports_how_ranks_share_memory_or_why_they_cannot(monkeypatch):
     assert "cross-memory attach" in found(3)["shared memory"][0]
     assert found(1)["all-reduce"] == ("nothing to do", True)
     monkeypatch.setenv("HPCAI_REACH", "0")
@@ -46,8 +46,8 @@ def test_it_warns_of_an_environment_that_pins_another_blas_kernel(monkeypatch):
     monkeypatch.setenv(blas.CORETYPE, "Nehalem")
     assert found(1)["BLAS"] == (text, True), "what is loaded is what counts"
     monkeypatch.setattr(blas, "describe", lambda: "openblas 0.3 Nehalem")
-    said, fine = found(1)["BLAS"]
-    assert said.startswith(f"openblas 0.3 Nehalem, as $OPENBLAS_CORETYPE says; without it {text}")
+    line, fine = found(1)["BLAS"]
+    assert line.startswith(f"openblas 0.3 Nehalem, as $OPENBLAS_CORETYPE says; without it {text}")
     assert not fine
 
 
@@ -70,7 +70,7 @@ def test_a_wrong_sum_is_found(monkeypatch):
 
 @pytest.mark.slow
 @needs_mpirun
-def test_the_command_prints_once_and_what_it_tunes_is_used(tmp_path):
+def test_the_command_prints_once_and_the_tuned_constants_are_used(tmp_path):
     code, out, err = doctors(2, HPCAI_CACHE=str(tmp_path))
     assert (code, out.count("\nMPI ")) == (0, 1), err
     variables = {"HPCAI_RANKS_PER_NODE": "1", "HPCAI_CACHE": str(tmp_path / "cache")}
@@ -109,7 +109,7 @@ def test_a_measurement_is_the_median_of_at_least_three(monkeypatch):
     assert threads.run(1, lambda comm: list(tuning.measure(comm, ["ring"], 8))) == [[(8, "ring", 2.0)]]
 
 
-def test_what_it_tunes_are_the_constants_behind_the_times(monkeypatch, tmp_path, capsys):
+def test_tuning_recovers_the_constants_behind_the_times(monkeypatch, tmp_path, capsys):
     """Times as a model with these constants has them; the choice of what was kept is never slower than the best."""
     true = cost_model.Constants(2e-5, 8e-9, 3e-10, 1e-5, 4e-10)
     monkeypatch.setenv("HPCAI_CACHE", str(tmp_path))
@@ -119,10 +119,10 @@ def test_what_it_tunes_are_the_constants_behind_the_times(monkeypatch, tmp_path,
     monkeypatch.setattr(tuning, "_seconds", lambda comm, call, count: cost_model.predict(*call, shape, true))
     assert threads.run(4, lambda comm: (tuning.tune(comm, 1 << 24), comm.transport.describe())[0]) == [0] * 4
     library = threads.run(1, lambda comm: comm.transport.describe())[0]
-    found, source = cost_model.load(library, shape)
+    constants, source = cost_model.load(library, shape)
     assert source == "tuned"
-    assert list(found[:5]) == pytest.approx(list(true[:5]), rel=1e-6)
-    assert found[5:] == (0.0, 0.0)
+    assert list(constants[:5]) == pytest.approx(list(true[:5]), rel=1e-6)
+    assert constants[5:] == (0.0, 0.0)
     rows = [line.split("|")[1:-1] for line in capsys.readouterr().out.splitlines() if line.startswith("| ")][1:]
     assert len(rows) == 8
     assert {row[-1].strip() for row in rows} == {"0%"}
@@ -131,7 +131,7 @@ def test_what_it_tunes_are_the_constants_behind_the_times(monkeypatch, tmp_path,
     assert first == [round(1e6 * cost_model.predict(name, 8, shape, true)) for name in names]
 
 
-def test_the_table_says_what_a_choice_that_is_not_the_best_costs(capsys):
+def test_the_table_shows_the_cost_of_a_suboptimal_choice(capsys):
     shape, constants = WorldShape(4, 1, 4), cost_model.Constants()
     measured = [("ring", 8, 3e-4), ("halving_doubling", 8, 4e-4), ("ring", 1 << 24, 0.02), ("halving_doubling", 1 << 24, 0.01)]
     tuning.show(measured, ["ring", "halving_doubling"], shape, constants)
@@ -166,7 +166,7 @@ def test_on_one_node_it_tunes_up_to_which_size_arrays_pass_through_segments(tmp_
 
 @pytest.mark.slow
 @needs_mpirun
-def test_it_predicts_what_compressions_and_strategies_take_and_refuses_bad_options_once():
+def test_it_predicts_step_times_and_refuses_bad_options_once():
     code, out, err = doctors(2, "--compress", "--strategy", "--hidden", "32,16", "--batch", "32")
     assert code == 0, err
     assert out.count("| powersgd:4 |") == out.count("| --strategy diloco:32 |") == 1

@@ -34,10 +34,10 @@ def found():
 @pytest.mark.slow
 def test_addresses_of_gpus_are_given_to_mpi_where_a_trial_ended_well(monkeypatch):
     monkeypatch.setenv("STANDIN_FAULTS", "aware")
-    told = found()
-    assert "stand-in of a GPU, device 0 of 1 device; driver for CUDA 13.0" in told["GPU"][0]
-    assert told["between ranks"][0].startswith("a node's ranks address each other's GPUs (16 MiB reduced on 2 ranks in ")
-    assert "takes addresses of GPUs; between nodes HPCAI_GPU_MPI=auto now goes by this" in told["GPUs and MPI"][0]
+    findings = found()
+    assert "stand-in of a GPU, device 0 of 1 device; driver for CUDA 13.0" in findings["GPU"][0]
+    assert findings["between ranks"][0].startswith("a node's ranks address each other's GPUs (16 MiB reduced on 2 ranks in ")
+    assert "takes addresses of GPUs; between nodes HPCAI_GPU_MPI=auto now goes by this" in findings["GPUs and MPI"][0]
     assert threads.run(1, lambda comm: mpi_aware.known(comm.transport.describe())) == [True]
 
 
@@ -45,9 +45,9 @@ def test_addresses_of_gpus_are_given_to_mpi_where_a_trial_ended_well(monkeypatch
 def test_a_trial_that_crashes_is_a_finding(monkeypatch):
     """In both: one GPU cannot be opened by another process, and the MPI library knows nothing of GPUs."""
     monkeypatch.setenv("STANDIN_FAULTS", "crash")
-    told = found()
-    assert told["between ranks"][0].startswith("arrays go through pinned memory of the hosts: a trial ended with exit code ")
-    assert "does not take addresses of GPUs (a trial ended with exit code " in told["GPUs and MPI"][0]
+    findings = found()
+    assert findings["between ranks"][0].startswith("arrays go through pinned memory of the hosts: a trial ended with exit code ")
+    assert "does not take addresses of GPUs (a trial ended with exit code " in findings["GPUs and MPI"][0]
     assert threads.run(1, lambda comm: mpi_aware.known(comm.transport.describe())) == [False]
 
 

@@ -38,7 +38,7 @@ def gpt2(folder, ids):
     for i in range(config["n_layer"]):
         block = f"transformer.h.{i}"
         qkv = np.split(product(normed(y, f"{block}.ln_1"), f"{block}.attn.c_attn"), 3, -1)
-        q, k, v = (one.reshape(*ids.shape, heads, width // heads).transpose(0, 2, 1, 3) for one in qkv)
+        q, k, v = (part.reshape(*ids.shape, heads, width // heads).transpose(0, 2, 1, 3) for part in qkv)
         scores = q @ k.transpose(0, 1, 3, 2) / math.sqrt(width // heads)
         e = np.exp(np.where(np.tri(ids.shape[1], dtype=bool), scores, -np.inf))
         mixed = (e / e.sum(-1, keepdims=True) @ v).transpose(0, 2, 1, 3).reshape(*ids.shape, width)
@@ -60,14 +60,14 @@ def test_a_gpt_is_gpt2_in_its_folder_and_comes_back(tmp_path, options):
     path, run = trained(tmp_path, "gpt", f"text:{tmp_path / 't.txt'}", **sizes | options)
     folder, ids = tmp_path / "folder", np.random.default_rng(1).integers(0, 256, (3, 8))
     assert main([path, "--to", "hf-gpt2", "--output", str(folder)]) == 0
-    config, wanted = json.loads((folder / "config.json").read_text()), sizes | options
+    config, expected = json.loads((folder / "config.json").read_text()), sizes | options
     known = {"n_layer": "layers", "n_embd": "width", "n_head": "heads", "n_positions": "context"}
-    assert {name: config[name] for name in known} == {name: wanted[option] for name, option in known.items()}
+    assert {name: config[name] for name in known} == {name: expected[option] for name, option in known.items()}
     assert [config["resid_pdrop"], config["embd_pdrop"]] == [options.get("dropout", 0.0)] * 2
     assert config["activation_function"] == {"exact": "gelu", "tanh": "gelu_new"}[options.get("gelu", "exact")]
     assert np.allclose(gpt2(folder, ids).reshape(-1, 256), run.scores(ids), atol=1e-4)
     vocabulary = json.loads((folder / "tokenizer.json").read_text())["model"]["vocab"]
-    assert [vocabulary[one] for one in ("A", "z", "Ġ", "Ċ", "ÿ")] == [65, 122, 32, 10, 255]  # as in GPT-2's own vocabulary
+    assert [vocabulary[char] for char in ("A", "z", "Ġ", "Ċ", "ÿ")] == [65, 122, 32, 10, 255]  # as in GPT-2's own vocabulary
     assert main(["--from", "hf-gpt2", str(folder), "--output", str(tmp_path / "back")]) == 0
     back = hpcai.load(tmp_path / "back").parameters
     assert all(np.array_equal(back[name], array) for name, array in run.parameters.items())
@@ -107,12 +107,12 @@ def test_a_state_dict_has_the_layout_of_pytorch(tmp_path):
 def test_safetensors_have_the_parameters_by_name(tmp_path):
     path, run = trained(tmp_path, "mlp", "digits", hidden=(7, 5))
     assert main([path, "--to", "safetensors", "--output", str(tmp_path / "p.safetensors")]) == 0
-    found = safetensors.load_file(tmp_path / "p.safetensors")
+    stored = safetensors.load_file(tmp_path / "p.safetensors")
     run.save(tmp_path / "same.npz")
     with np.load(tmp_path / "same.npz") as same:
-        assert found.keys() == run.parameters.keys() == {*same}
+        assert stored.keys() == run.parameters.keys() == {*same}
         assert all(
-            np.array_equal(found[name], run.parameters[name]) and np.array_equal(same[name], found[name]) for name in found
+            np.array_equal(stored[name], run.parameters[name]) and np.array_equal(same[name], stored[name]) for name in stored
         )
 
 

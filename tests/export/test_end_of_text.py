@@ -61,14 +61,14 @@ def test_the_end_of_text_is_that_of_transformers_and_goes_along(tmp_path, config
 
 def test_each_text_of_several_ends_unless_it_is_to_go_on(tmp_path):
     assert main(["--from", "hf-gpt2", str(folder_of(tmp_path / "folder")), "--output", str(tmp_path / "run")]) == 0
-    engine, found = Engine(restore(str(tmp_path / "run"))), {}
+    engine, generated = Engine(restore(str(tmp_path / "run"))), {}
     engine.submit(0, Request((1, 2), 4))
     engine.submit(1, Request((3,), 4, ignore_eos=True))
     engine.submit(2, Request((4,), 1))
     while engine.busy:
-        for told in engine.step():
-            found.setdefault(told.id, []).append((told.token, told.ended))
-    assert found == {0: [(END, "stop")], 1: [(END, "")] * 3 + [(END, "length")], 2: [(END, "stop")]}
+        for output in engine.step():
+            generated.setdefault(output.id, []).append((output.token, output.ended))
+    assert generated == {0: [(END, "stop")], 1: [(END, "")] * 3 + [(END, "length")], 2: [(END, "stop")]}
 
 
 @needs_mpirun
@@ -81,7 +81,7 @@ def test_a_server_ends_texts_too_and_streams_each_token(tmp_path):
             return server.complete(model="run", max_tokens=3, temperature=0, **fields)[1]
 
         answer = complete(n=2, logprobs=0)
-        assert [(one["text"], one["finish_reason"]) for one in answer["choices"]] == [("", "stop")] * 2
+        assert [(entry["text"], entry["finish_reason"]) for entry in answer["choices"]] == [("", "stop")] * 2
         assert answer["choices"][0]["logprobs"]["tokens"] == ["!"]
         assert answer["usage"]["completion_tokens"] == 2
         for fields, text, reason in (
@@ -93,9 +93,9 @@ def test_a_server_ends_texts_too_and_streams_each_token(tmp_path):
             assert (choice["text"], choice["finish_reason"]) == (text, reason)
         body = {"model": "run", "prompt": "a", "max_tokens": 3, "temperature": 0, "ignore_eos": True, "stop": "!!!!"}
         lines = server.ask("POST", "/v1/completions", **body, stream=True, logprobs=0)[2].decode().split("data: ")[1:-1]
-        pieces = [json.loads(one)["choices"][0] for one in lines]
-        assert "".join(one["text"] for one in pieces) == "!!!"  # held back until it is no stop sequence
-        assert [one["logprobs"]["text_offset"] for one in pieces] == [[0], [1], [2]]
+        pieces = [json.loads(entry)["choices"][0] for entry in lines]
+        assert "".join(entry["text"] for entry in pieces) == "!!!"  # held back until it is no stop sequence
+        assert [entry["logprobs"]["text_offset"] for entry in pieces] == [[0], [1], [2]]
 
 
 def test_training_keeps_the_end_of_text_and_all_tokens(tmp_path):
@@ -123,7 +123,7 @@ def test_settings_that_hpcai_does_not_apply_are_named(tmp_path, capsys):
         gpt2.read(folder)
 
 
-def test_what_a_folder_says_otherwise_is_heeded_or_refused(tmp_path):
+def test_unusual_settings_of_a_folder_are_applied_or_refused(tmp_path):
     """Another head than the embedding counts, and arrays and sizes that would be dropped are refused."""
     head = np.zeros((TOKENS, WIDTH), np.float32)
     head[97, 0] = 9

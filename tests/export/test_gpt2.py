@@ -35,15 +35,15 @@ def test_out_and_back(tmp_path, tied, gelu):
     assert main([path, "--to", "hf-gpt2", "--output", str(folder)]) == 0
     assert len({path.stat().st_mode for path in folder.iterdir()}) == 1  # safetensors' own would be for one user alone
     x = np.random.default_rng(0).integers(0, 256, (7, GPT["context"]))
-    wanted = scores(restore(path), x)
-    found = theirs(folder, x)
-    assert np.abs(found - wanted).max() < 1e-4
-    assert (found.argmax(1) == wanted.argmax(1)).all()
+    expected = scores(restore(path), x)
+    actual = theirs(folder, x)
+    assert np.abs(actual - expected).max() < 1e-4
+    assert (actual.argmax(1) == expected.argmax(1)).all()
     words = transformers.AutoTokenizer.from_pretrained(folder)
     assert tuple(words("Zürich, \n5 €")["input_ids"]) == tokens.BYTES.encode("Zürich, \n5 €")
     assert words.decode(tokens.BYTES.encode("für")) == "für"
     assert main(["--from", "hf-gpt2", str(folder), "--output", str(back)]) == 0
-    assert np.array_equal(scores(restore(str(back)), x), wanted)
+    assert np.array_equal(scores(restore(str(back)), x), expected)
     assert of_model(str(back), 256) is tokens.BYTES
 
 
@@ -73,20 +73,20 @@ def test_texts_end_where_those_of_transformers_do(tmp_path):
     prompts = np.random.default_rng(0).integers(1, 256, (6, 4))  # 0 would count as padding
 
     def theirs(prompt):
-        made = model.generate(torch.tensor([prompt.tolist()]), max_new_tokens=20, do_sample=False, pad_token_id=0)
-        return made[0, len(prompt) :].tolist()
+        generated = model.generate(torch.tensor([prompt.tolist()]), max_new_tokens=20, do_sample=False, pad_token_id=0)
+        return generated[0, len(prompt) :].tolist()
 
     model.generation_config.eos_token_id = [theirs(prompts[0])[5], theirs(prompts[1])[9]]
     model.save_pretrained(tmp_path / "folder")
     assert main(["--from", "hf-gpt2", str(tmp_path / "folder"), "--output", str(tmp_path / "run")]) == 0
-    engine, found = Engine(restore(str(tmp_path / "run"))), {i: [] for i in range(len(prompts))}
+    engine, actual = Engine(restore(str(tmp_path / "run"))), {i: [] for i in range(len(prompts))}
     for i, prompt in enumerate(prompts):
         engine.submit(i, Request(tuple(prompt.tolist()), 20))
     while engine.busy:
-        for told in engine.step():
-            found[told.id].append(told.token)
-    assert [*found.values()] == [theirs(prompt) for prompt in prompts]
-    assert min(map(len, found.values())) < 10
+        for output in engine.step():
+            actual[output.id].append(output.token)
+    assert [*actual.values()] == [theirs(prompt) for prompt in prompts]
+    assert min(map(len, actual.values())) < 10
 
 
 @pytest.mark.skipif("HPCAI_PRETRAINED" not in os.environ, reason="downloads 350 MB; HPCAI_PRETRAINED=1 does it")
@@ -102,15 +102,15 @@ def test_a_published_gpt2_continues_texts_as_in_transformers(tmp_path):
     engine, words = Engine(restore(str(tmp_path / "run"))), of_model(str(tmp_path / "run"), 50257)
     for prompt in prompts:
         engine.submit(prompt, Request(words.encode(prompt), 40))
-        found = []
+        actual = []
         while engine.busy:
-            found += [one.token for one in engine.step()]
-        given = torch.tensor([words.encode(prompt)])
-        wanted = model.generate(given, max_new_tokens=40, do_sample=False, pad_token_id=0)[0, given.shape[1] :]
-        assert found == wanted.tolist()
+            actual += [output.token for output in engine.step()]
+        input_ids = torch.tensor([words.encode(prompt)])
+        expected = model.generate(input_ids, max_new_tokens=40, do_sample=False, pad_token_id=0)[0, input_ids.shape[1] :]
+        assert actual == expected.tolist()
 
 
-def test_what_gpt2_is_not_is_refused_by_name(tmp_path):
+def test_a_model_that_is_not_gpt2_is_refused_by_name(tmp_path):
     path, _ = trained(tmp_path, "gpt", text(tmp_path), **GPT, norm="rms")
     with pytest.raises(UsageError, match="--norm rms, which GPT-2 does not know"):
         gpt2.tensors(weights.read(path))
@@ -137,7 +137,7 @@ def test_what_gpt2_is_not_is_refused_by_name(tmp_path):
         ({"n_positions": 9}, r"wpe.weight has shape \(8, 16\)"),
     ],
 )
-def test_other_models_are_refused_by_what_differs(tmp_path, change, words):
+def test_other_models_are_refused_with_the_difference(tmp_path, change, words):
     path, _ = trained(tmp_path, "gpt", text(tmp_path), **GPT)
     folder = tmp_path / "folder"
     folder.mkdir()

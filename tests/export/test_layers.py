@@ -27,22 +27,22 @@ def modules(model):
         }
     else:
         parts = {"flatten": nn.Flatten(), "linear1": nn.Linear(64, 8), "relu1": nn.ReLU(), "linear2": nn.Linear(8, 10)}
-    made = nn.Sequential()
+    module = nn.Sequential()
     for name, part in parts.items():
-        made.add_module(name, part)
-    return made
+        module.add_module(name, part)
+    return module
 
 
 @pytest.mark.parametrize("model, more", [("mlp", {"hidden": (8,)}), ("cnn", {"channels": (4,)})])
-def test_torch_says_the_same(tmp_path, model, more):
+def test_torch_computes_the_same(tmp_path, model, more):
     path, run = trained(tmp_path, model, "digits", **more)
     assert main([path, "--to", "torch-state-dict", "--output", str(tmp_path / "weights.pt")]) == 0
     module = modules(model)
     module.load_state_dict(torch.load(tmp_path / "weights.pt"))
     x = np.random.default_rng(0).integers(0, 17, (6, 8, 8))
     with torch.no_grad():
-        found = module(torch.from_numpy(x[:, None] / 8 - 1).float()).numpy()
-    assert np.allclose(found, scores(restore(path), x), atol=1e-5)
+        actual = module(torch.from_numpy(x[:, None] / 8 - 1).float()).numpy()
+    assert np.allclose(actual, scores(restore(path), x), atol=1e-5)
     assert main([path, "--to", "safetensors", "--output", str(tmp_path / "weights.safetensors")]) == 0
     kept = safetensors.load_file(tmp_path / "weights.safetensors")
     assert kept.keys() == run.parameters.keys()

@@ -60,7 +60,7 @@ def prepared(name):
 
 
 def test_every_layer_has_a_case():
-    made = {
+    builders = {
         name
         for module in (layers, sequence)
         for name, value in vars(module).items()
@@ -68,7 +68,7 @@ def test_every_layer_has_a_case():
         and value.__module__ == module.__name__
         and "Layer" in str(value.__annotations__.get("return"))
     }
-    assert made - VIEWS == {name.split()[0] for name in LAYERS}
+    assert builders - VIEWS == {name.split()[0] for name in LAYERS}
 
 
 @pytest.mark.parametrize("name", LAYERS)
@@ -80,13 +80,13 @@ def test_forward(name):
 
     right = RIGHT.get(name, ANY_ROWS - {("x", "empty")}) | strided(name, "x", *params)
     if name == "embedding":
-        right |= {("x", what) for what in ("not contiguous", "not aligned", "list")}
+        right |= {("x", form) for form in ("not contiguous", "not aligned", "list")}
     assert_checked(
         forward,
         {"x": x, **params},
         limits={"x": 9} if name == "embedding" else {},
         right=right,
-        skip=A_PART | {(key, what) for key in params for what in ("list", "0-d")},
+        skip=A_PART | {(key, form) for key in params for form in ("list", "0-d")},
         partly=True,
     )
 
@@ -103,12 +103,12 @@ def test_backward(name):
     def backward(dy):
         layer.backward(params, fresh(), dy)
 
-    def gradients(dy, **given):
-        layer.gradients(params, {key: np.zeros_like(value) for key, value in grads.items()} | given, fresh(), dy)
+    def gradients(dy, **argument):
+        layer.gradients(params, {key: np.zeros_like(value) for key, value in grads.items()} | argument, fresh(), dy)
 
     if name != "embedding":
         right = RIGHT[name] if name == "dropout" else {("x", "other dtype")} if name == "max_pool" else ()
-        assert_checked(backward, {"dy": y.copy()}, right={("dy", what) for _, what in right} | strided(name, "dy"))
+        assert_checked(backward, {"dy": y.copy()}, right={("dy", form) for _, form in right} | strided(name, "dy"))
     if layer.gradients is not None:
         right = {"unembedding": {("dy", "not contiguous")}, "product_gelu": {("weight", "overlaps dy")}}.get(name, set())
         skip = A_PART | {(key, f"overlaps {other}") for key in grads for other in grads} | {(key, "0-d") for key in grads}
@@ -143,7 +143,7 @@ def test_losses(name):
     def evaluate(dy, y, target):
         loss.evaluate(dy, y, target, 0.5)
 
-    right = {(key, what) for key in ("y", "target") for what in FORMS} | {("dy", "other dtype")}
+    right = {(key, form) for key in ("y", "target") for form in FORMS} | {("dy", "other dtype")}
     if limit is not None:
         right = right - {("target", "other dtype")} | {("target", "list")}
     limits = {} if limit is None else {"target": limit}

@@ -18,18 +18,18 @@ def log_softmax(y):
 
 
 def entropy(y, labels=LABELS, weights=None):
-    found = -log_softmax(y)[np.arange(len(y)), labels]
-    return (found if weights is None else found * np.array(weights)[labels]).sum()
+    losses = -log_softmax(y)[np.arange(len(y)), labels]
+    return (losses if weights is None else losses * np.array(weights)[labels]).sum()
 
 
 def slopes(loss, y):
     """The gradient by central differences."""
-    found = np.zeros_like(y)
+    gradient = np.zeros_like(y)
     for at in np.ndindex(*y.shape):
         step = np.zeros_like(y)
         step[at] = 1e-5
-        found[at] = (loss(y + step) - loss(y - step)) / 2e-5
-    return found
+        gradient[at] = (loss(y + step) - loss(y - step)) / 2e-5
+    return gradient
 
 
 def divergence(t, y, heat):
@@ -50,11 +50,11 @@ LOSSES = {
 @pytest.mark.parametrize("case", LOSSES)
 @pytest.mark.parametrize("scale", [1.0, 0.25])
 def test_a_loss_is_its_sum_over_rows_and_the_scaled_gradient(case, scale):
-    loss, target, wanted = LOSSES[case]
+    loss, target, expected = LOSSES[case]
     dy = np.empty_like(Y)
-    found, correct = loss.evaluate(dy, Y.copy(), target, scale)
-    assert found == pytest.approx(wanted(Y))
-    assert np.allclose(dy, scale * slopes(wanted, Y), atol=1e-7)
+    actual, correct = loss.evaluate(dy, Y.copy(), target, scale)
+    assert actual == pytest.approx(expected(Y))
+    assert np.allclose(dy, scale * slopes(expected, Y), atol=1e-7)
     assert not loss.counts or correct == (Y.argmax(1) == LABELS).sum()
 
 
@@ -64,8 +64,8 @@ def test_a_teacher_has_its_weight_and_temperature(heat, weight):
         return (1 - weight) * entropy(y) + weight * heat**2 * divergence(TEACHER, y, heat)
 
     loss, dy = teacher.taught(nn.softmax_cross_entropy(), lambda x: TEACHER[x], heat, weight), np.empty_like(Y)
-    found, _ = loss.in_training(dy, Y.copy(), np.arange(5), LABELS, 0.5)
-    assert found == pytest.approx(wanted(Y))
+    actual, _ = loss.in_training(dy, Y.copy(), np.arange(5), LABELS, 0.5)
+    assert actual == pytest.approx(wanted(Y))
     assert np.allclose(dy, 0.5 * slopes(wanted, Y), atol=1e-7)
 
 
@@ -83,13 +83,13 @@ def test_sparse_models_are_sums_over_features_and_pairs(tmp_path, model):
         v = p["factors"][first:]
         assert v.shape == (7, 3)
         z += sum((v[i] @ v[k]) * x[:, i] * x[:, k] for i in range(7) for k in range(i))
-    found = hpcai.predictions(str(tmp_path / "run"), data, top=2).columns
-    likely = np.where(found["class_1"] == 1, found["probability_1"], found["probability_2"])
+    predicted = hpcai.predictions(str(tmp_path / "run"), data, top=2).columns
+    likely = np.where(predicted["class_1"] == 1, predicted["probability_1"], predicted["probability_2"])
     assert np.allclose(likely, 1 / (1 + np.exp(-z)), atol=1e-5)
     assert abs(z).max() > 0.5
 
 
-def test_a_mean_is_over_samples_also_if_each_has_several_quantities(tmp_path):
+def test_a_mean_is_over_samples_even_with_several_regression_targets(tmp_path):
     """Of |p - target|^2 / 2 the gradient is p - target; parts of a batch are of different lengths."""
     x, target = RNG.normal(size=(11, 3)), RNG.normal(size=(11, 2))
 
@@ -111,25 +111,25 @@ def test_a_mean_is_over_samples_also_if_each_has_several_quantities(tmp_path):
         def take(self, index):
             return self.x[index], self.target[index]
 
-    given = {"steps": 1, "batch": 12, "lr": 0.5, "optimizer": "sgd", "dtype": "f64", "micro_batches": 2, "run_dir": str(tmp_path)}
+    options = {"steps": 1, "batch": 12, "lr": 0.5, "optimizer": "sgd", "dtype": "f64", "micro_batches": 2, "run_dir": str(tmp_path)}
     data = Rows(slice(None)), Rows(slice(4))
-    run = hpcai.run_threads(2, lambda comm: hpcai.fit(Mine, data, comm, **given))[0]
-    (found,) = run.parameters.values()
-    assert np.allclose(found, [3, -2] - 0.5 * ([3, -2] - target.mean(0)))
-    assert run.history[-1]["test_loss"] == pytest.approx(((found - target[:4]) ** 2).sum(1).mean() / 2)
+    run = hpcai.run_threads(2, lambda comm: hpcai.fit(Mine, data, comm, **options))[0]
+    (actual,) = run.parameters.values()
+    assert np.allclose(actual, [3, -2] - 0.5 * ([3, -2] - target.mean(0)))
+    assert run.history[-1]["test_loss"] == pytest.approx(((actual - target[:4]) ** 2).sum(1).mean() / 2)
 
 
-def test_each_hidden_layer_has_the_activation_that_was_asked_for():
+def test_each_hidden_layer_has_the_requested_activation():
     for name, kind in ("relu", "relu"), ("gelu", "gelu"):
-        made = nn.mlp((4,), 2, nn.softmax_cross_entropy(), (3, 5), name)
-        assert [one.name for one in made.layers if one.name.startswith(("relu", "gelu"))] == [f"{kind}1", f"{kind}2"]
+        model = nn.mlp((4,), 2, nn.softmax_cross_entropy(), (3, 5), name)
+        assert [layer.name for layer in model.layers if layer.name.startswith(("relu", "gelu"))] == [f"{kind}1", f"{kind}2"]
 
 
-def test_all_norms_of_a_gpt_are_of_the_kind_that_was_asked_for():
+def test_all_norms_of_a_gpt_are_of_the_requested_kind():
     for norm, biases in ("layer", 5), ("rms", 0):
-        made = gpt(Shape(layers=2, width=8, heads=2, context=4, norm=norm))
-        names = [slot.name for slot in made.layout.slots if "norm" in slot.name]
-        assert (len([one for one in names if one.endswith("weight")]), sum(one.endswith("bias") for one in names)) == (5, biases)
+        model = gpt(Shape(layers=2, width=8, heads=2, context=4, norm=norm))
+        names = [slot.name for slot in model.layout.slots if "norm" in slot.name]
+        assert (len([name for name in names if name.endswith("weight")]), sum(name.endswith("bias") for name in names)) == (5, biases)
 
 
 def test_the_range_of_inputs_is_that_of_all_micro_batches_of_a_step():
@@ -139,10 +139,10 @@ def test_the_range_of_inputs_is_that_of_all_micro_batches_of_a_step():
     assert ranges.seen.tolist() == [[3, 5]]
 
 
-def test_the_hidden_layer_of_a_cnn_has_the_width_that_was_asked_for(tmp_path):
+def test_the_hidden_layer_of_a_cnn_has_the_requested_width(tmp_path):
     images, labels = RNG.integers(0, 256, (40, 8, 8)).astype(np.uint8), np.arange(40) % 3
     options = {"channels": (2,), "steps": 1, "batch": 8, "run_dir": str(tmp_path / "run")}
     for width in None, 7:
-        found = hpcai.fit("cnn", (images, labels), hidden_width=width, **options).parameters
-        assert [*found.values()][-1].shape == (3,)
-        assert [*found.values()][-2].shape == (width or 128, 3)
+        run = hpcai.fit("cnn", (images, labels), hidden_width=width, **options).parameters
+        assert [*run.values()][-1].shape == (3,)
+        assert [*run.values()][-2].shape == (width or 128, 3)

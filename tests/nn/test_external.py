@@ -39,7 +39,7 @@ def test_losses_and_gradients_are_sums_over_samples_times_the_scale():
     assert evaluated(model, X, TARGET, training=False)[0] == pytest.approx(loss)
 
 
-def test_of_no_samples_nothing_is_asked():
+def test_an_empty_batch_calls_no_function():
     def never(*args):
         raise AssertionError
 
@@ -49,7 +49,7 @@ def test_of_no_samples_nothing_is_asked():
         assert (loss, correct, grads["w"].tolist()) == (0.0, 0, np.zeros((3, 1)).tolist())
 
 
-def test_evaluation_asks_for_the_loss_alone_where_it_can():
+def test_evaluation_computes_only_the_loss_if_it_can():
     asked = []
     model = nn.external({"w": W}, half_square, loss=lambda *args: asked.append(args) or 2.0)
     assert evaluated(model, X, TARGET, training=False)[0] == 8.0
@@ -101,7 +101,7 @@ def test_gradients_may_be_any_real_numbers(dtype):
         ),
     ],
 )
-def test_what_is_no_model_is_refused(make, words):
+def test_an_invalid_model_is_refused(make, words):
     with pytest.raises(UsageError, match=words):
         make()
 

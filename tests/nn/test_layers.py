@@ -62,15 +62,15 @@ def test_backward_equals_finite_differences(name):
 @pytest.mark.parametrize("name", LAYERS)
 def test_on_a_device_a_layer_gives_the_same(name):
     layer, shape = LAYERS[name]
-    rng, params, found = np.random.default_rng(0), random_params(layer, 1), []
+    rng, params, outputs = np.random.default_rng(0), random_params(layer, 1), []
     x, dy = rng.normal(size=shape), None
-    for one in (layer, device.across(layer)):
+    for variant in (layer, device.across(layer)):
         cache, grads = {}, {key: np.full_like(p, np.nan) for key, p in params.items()}
-        y = one.forward(params, cache, x)
+        y = variant.forward(params, cache, x)
         dy = rng.normal(size=y.shape) if dy is None else dy
-        found.append([y.copy(), backward(one, params, grads, cache, dy), *grads.values()])
-    for here, there in zip(*found, strict=True):
-        np.testing.assert_allclose(there, here, rtol=1e-9, atol=1e-12)
+        outputs.append([y.copy(), backward(variant, params, grads, cache, dy), *grads.values()])
+    for here, on_device in zip(*outputs, strict=True):
+        np.testing.assert_allclose(on_device, here, rtol=1e-9, atol=1e-12)
 
 
 @pytest.mark.parametrize("name", EVERYWHERE)

@@ -9,7 +9,7 @@ from hpcai.nn import pruning
 
 
 @pytest.mark.parametrize("left, among", [(2, 4), (1, 4), (4, 8)])
-def test_what_stays_is_what_pytorch_leaves(left, among):
+def test_the_kept_weights_match_pytorch(left, among):
     torch = pytest.importorskip("torch")
     from torch.ao.pruning import WeightNormSparsifier
 
@@ -17,10 +17,10 @@ def test_what_stays_is_what_pytorch_leaves(left, among):
     sparsifier = WeightNormSparsifier(1.0, (1, among), among - left)
     sparsifier.prepare(torch.nn.Sequential(layer), [{"tensor_fqn": "0.weight"}])
     sparsifier.step()
-    wanted = layer.parametrizations.weight[0].mask.numpy() == 0
+    expected = layer.parametrizations.weight[0].mask.numpy() == 0
     weight = layer.parametrizations.weight.original.detach().numpy()  # (outputs, inputs)
-    np.testing.assert_array_equal(pruning.beyond(np.abs(weight), left, among, True), wanted)
-    np.testing.assert_array_equal(pruning.beyond(np.abs(weight.T), left, among, False), wanted.T)
+    np.testing.assert_array_equal(pruning.beyond(np.abs(weight), left, among, True), expected)
+    np.testing.assert_array_equal(pruning.beyond(np.abs(weight.T), left, among, False), expected.T)
 
 
 def test_equal_weights_and_a_last_group_that_is_shorter():

@@ -13,7 +13,7 @@ INT8 = np.dtype(np.int8)
 @pytest.mark.parametrize(("dtype", "group"), [(INT8, 0), (int4, 32), (int4, 64)])
 @pytest.mark.parametrize("axis", [0, 1])
 @pytest.mark.parametrize("shape", [(1, 1), (64, 7), (100, 33), (33, 100)])
-def test_a_weight_is_off_by_half_a_step_at_most_or_by_what_was_cut_off(dtype, group, axis, shape):
+def test_a_weight_is_off_by_half_a_step_at_most_unless_it_is_clipped(dtype, group, axis, shape):
     weight = np.random.default_rng(0).normal(size=shape).astype(np.float32)
     levels, scale = quantised.rounded(weight, dtype, axis, group)
     k = shape[axis]
@@ -23,9 +23,9 @@ def test_a_weight_is_off_by_half_a_step_at_most_or_by_what_was_cut_off(dtype, gr
     assert scale.shape[1 - axis] == shape[1 - axis]
     whole = np.repeat(scale, group or k, axis).take(range(k), axis)
     inside = np.abs(levels.astype(int)) < quantised.LARGEST[dtype]
-    found = quantised.real(levels, scale, group)
-    assert (np.abs(found - weight) <= whole * 0.5001)[inside].all()
-    assert ((found - weight) ** 2).sum() <= (whole**2 / 4).sum()
+    actual = quantised.real(levels, scale, group)
+    assert (np.abs(actual - weight) <= whole * 0.5001)[inside].all()
+    assert ((actual - weight) ** 2).sum() <= (whole**2 / 4).sum()
 
 
 def test_outputs_that_are_all_zero_stay_so():
@@ -37,24 +37,24 @@ def test_outputs_that_are_all_zero_stay_so():
 
 
 def arrays_of(model, flat):
-    found = {}
+    arrays = {}
     for layer, params in zip(model.layers, models.per_layer(model, flat), strict=True):
         for key, x in params.items():
             name = f"{layer.name}.{key}"
-            found[name] = x
+            arrays[name] = x
             if key == layer.matrix:
-                found[name], found[f"{name}.scale"] = quantised.rounded(x, INT8, int(layer.transposed))
-                found[f"{name}.inputs"] = np.array([0.05, 128], np.float32)
-    return found
+                arrays[name], arrays[f"{name}.scale"] = quantised.rounded(x, INT8, int(layer.transposed))
+                arrays[f"{name}.inputs"] = np.array([0.05, 128], np.float32)
+    return arrays
 
 
-def test_a_quantised_model_computes_nearly_what_the_model_does():
+def test_a_quantised_model_is_close_to_the_original():
     model = models.mlp((20,), 5, models.default_loss(5), (33,))
     flat = models.initialise(model, 0)
     x = np.random.default_rng(1).normal(size=(9, 20)).astype(np.float32)
-    wanted = models.forward(model, models.per_layer(model, flat), models.caches(model), x)
-    found = models.forward(model, quantised.per_layer(model, model, arrays_of(model, flat)), models.caches(model), x)
-    assert 0 < np.abs(found - wanted).max() < 0.05
+    expected = models.forward(model, models.per_layer(model, flat), models.caches(model), x)
+    actual = models.forward(model, quantised.per_layer(model, model, arrays_of(model, flat)), models.caches(model), x)
+    assert 0 < np.abs(actual - expected).max() < 0.05
 
 
 @pytest.mark.parametrize("name", ["linear1.weight", "linear1.weight.scale", "linear2.bias"])

@@ -22,11 +22,11 @@ INT8 = np.dtype(np.int8)
 def test_weights_are_those_that_the_levels_stand_for(library, form, shape):
     weight = np.random.default_rng(0).normal(size=shape).astype(np.float32)
     weight[:, 0] = 0
-    wanted = quantised.real(*quantised.rounded(weight, *form, narrows=False), form.group)
+    expected = quantised.real(*quantised.rounded(weight, *form, narrows=False), form.group)
     for dtype in (np.float32, np.float64):
-        found = quantising.rounded_weight(device.on(device.library(library), weight.astype(dtype)), form)
-        assert found.dtype == dtype
-        assert (device.off(found) == wanted).all()
+        actual = quantising.rounded_weight(device.on(device.library(library), weight.astype(dtype)), form)
+        assert actual.dtype == dtype
+        assert (device.off(actual) == expected).all()
 
 
 def learned(model, flat, x, dy):
@@ -47,7 +47,7 @@ def test_outputs_and_gradients_are_those_of_pytorch(name):
     flat, x, dy = models.initialise(whole, 0), *(rng.normal(size=(40, n)).astype(np.float32) for n in (128, 5))
     if ranges is not None:
         ranges.known[...] = [[0.5, 1.2], [0.0, 0.3]]
-    found, grads = learned(model, flat, x, dy)
+    actual, grads = learned(model, flat, x, dy)
 
     def rounded(weight):
         group = len(weight) if name == "int8" else 32
@@ -67,7 +67,7 @@ def test_outputs_and_gradients_are_those_of_pytorch(name):
     hidden = torch.relu(narrowed(torch.tensor(x), 0) @ rounded(own["linear1.weight"]) + own["linear1.bias"])
     y = narrowed(hidden, 1) @ rounded(own["linear2.weight"]) + own["linear2.bias"]
     y.backward(torch.tensor(dy))
-    np.testing.assert_allclose(found, y.detach().numpy(), atol=2e-5)
+    np.testing.assert_allclose(actual, y.detach().numpy(), atol=2e-5)
     for key, grad in arena.views(grads, whole.layout).items():
         np.testing.assert_allclose(grad, own[key].grad.numpy(), atol=1e-4, err_msg=key)
     if ranges is not None:

@@ -46,13 +46,13 @@ def test_on_a_device_loss_and_gradient_are_the_same(kind, dtype):
     model, moment = gpt.gpt(TINY._replace(norm=kind, dropout=0.3)), sequence.BatchPosition(3, 5)
     flat = models.initialise(model, 0, dtype) * 5
     loss, grads = evaluate(model, flat, moment)
-    there = device.off(evaluate(model, *device.on(device.library("cupy"), [flat, moment, X, TARGET])))
+    on_device = device.off(evaluate(model, *device.on(device.library("cupy"), [flat, moment, X, TARGET])))
     tolerance = 1e-4 if dtype == np.float32 else 1e-11
-    assert float(there[0]) == pytest.approx(float(loss), rel=tolerance)
+    assert float(on_device[0]) == pytest.approx(float(loss), rel=tolerance)
     for slot in model.layout.slots:
-        wanted = grads[slot.start : slot.stop]
+        expected = grads[slot.start : slot.stop]
         np.testing.assert_allclose(
-            there[1][slot.start : slot.stop], wanted, atol=tolerance * np.abs(wanted).max(), err_msg=slot.name
+            on_device[1][slot.start : slot.stop], expected, atol=tolerance * np.abs(expected).max(), err_msg=slot.name
         )
 
 
@@ -71,7 +71,7 @@ def test_residual_adds_its_input_and_its_gradient():
 def test_gradients_put_off_are_the_same():
     model = gpt.gpt(TINY)
     flat = models.initialise(model, 0, np.float64)
-    _, wanted = evaluate(model, flat)
+    _, expected = evaluate(model, flat)
     grads = np.full_like(flat, np.nan)
     params, views, caches = models.per_layer(model, flat), models.per_layer(model, grads), models.caches(model)
     y = models.forward(model, params, caches, X)
@@ -81,7 +81,7 @@ def test_gradients_put_off_are_the_same():
     models.backward(model, params, views, caches, dy, deferred=deferred)
     assert np.isnan(grads).all()
     models.gradients(model, params, views, caches, deferred)
-    np.testing.assert_array_equal(grads, wanted)
+    np.testing.assert_array_equal(grads, expected)
 
 
 def test_a_tied_model_has_one_matrix_and_parts_of_it_agree():
@@ -116,14 +116,14 @@ def test_a_later_byte_changes_no_earlier_score():
         ({"dropout": 1.0}, 1, "--dropout must be from 0 to below 1"),
     ],
 )
-def test_what_cannot_be_is_refused_in_a_line(change, parts, words):
+def test_invalid_input_is_refused_in_one_line(change, parts, words):
     with pytest.raises(UsageError) as caught:
         gpt.check(TINY._replace(**change), parts)
     assert words in str(caught.value)
     assert "\n" not in str(caught.value)
 
 
-def test_memory_is_used_again_only_when_nobody_refers_to_it():
+def test_memory_is_reused_only_when_unreferenced():
     first = memory.empty((100, 100), np.float32)
     kept = first[3:, ::2].T
     place = first.ctypes.data
@@ -135,7 +135,7 @@ def test_memory_is_used_again_only_when_nobody_refers_to_it():
 
 @pytest.mark.parametrize("shape", [(0, 5), (1, 1), (3, 0), (4096, 3), (7, 11, 200)])
 @pytest.mark.parametrize("dtype", [np.float32, np.float64, np.uint8])
-def test_memory_has_the_shape_and_dtype_that_was_asked_for(shape, dtype):
+def test_memory_has_the_requested_shape_and_dtype(shape, dtype):
     array = memory.empty(shape, dtype)
     array[...] = 1
     assert (array.shape, array.dtype, array.flags.c_contiguous, array.flags.writeable) == (shape, dtype, True, True)

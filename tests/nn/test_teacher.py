@@ -15,17 +15,17 @@ def test_loss_and_gradient_are_those_of_torch(temperature, weight, loss, context
     rng = np.random.default_rng(0)
     y, t = rng.standard_normal((2, 6, 5)) * 3
     target, samples = rng.integers(0, 5, (3, 2) if context else 6), rng.standard_normal((6, 1))
-    dy, given = np.empty_like(y), []
-    found, _ = taught(loss, lambda x: given.append(x) or t, temperature, weight).in_training(dy, y, samples, target, 0.25)
+    dy, inputs = np.empty_like(y), []
+    actual, _ = taught(loss, lambda x: inputs.append(x) or t, temperature, weight).in_training(dy, y, samples, target, 0.25)
     student = torch.from_numpy(y).requires_grad_()
     hard = torch.nn.functional.cross_entropy(student, torch.from_numpy(target.reshape(-1)), reduction="sum")
     log_q, p = (student / temperature).log_softmax(1), torch.from_numpy(t / temperature).softmax(1)
     soft = torch.nn.functional.kl_div(log_q, p, reduction="sum") * temperature**2
-    wanted = (1 - weight) * hard + weight * soft
-    (0.25 * wanted).backward()
-    assert np.isclose(found, wanted.item())
+    expected = (1 - weight) * hard + weight * soft
+    (0.25 * expected).backward()
+    assert np.isclose(actual, expected.item())
     assert np.allclose(dy, student.grad.numpy())
-    assert given == [samples]
+    assert inputs == [samples]
 
 
 def test_evaluation_knows_no_teacher():

@@ -29,7 +29,7 @@ def test_a_whole_history_has_all_heads_that_it_ever_had(folder):
 
 
 @pytest.mark.parametrize(
-    ("change", "said"),
+    ("change", "message"),
     [
         (lambda folder: entry(folder, 2).unlink(), "000000000003.json follows no other entry after 1"),
         (lambda folder: entry(folder, 2).write_text(entry(folder, 2).read_text().replace("evaluation", "export")), "damaged"),
@@ -39,10 +39,10 @@ def test_a_whole_history_has_all_heads_that_it_ever_had(folder):
         (lambda folder: (entry(folder, 5).unlink(), changes.require(Registry(folder), "staging", [])), "another one"),
     ],
 )
-def test_changes_of_the_past_are_noticed(folder, change, said):
+def test_changes_of_the_past_are_noticed(folder, change, message):
     head = verifying.head(Registry(folder))
     change(folder)
-    with pytest.raises(CheckpointError, match=said):
+    with pytest.raises(CheckpointError, match=message):
         verifying.verify(Registry(folder), head)
 
 

@@ -24,16 +24,16 @@ CALLS = int(os.environ.get("HPCAI_TORTURE", 20))
 @pytest.fixture
 def registry(tmp_path):
     """One with two versions of a model, and rules that let all pass."""
-    made = Registry(tmp_path / "models")
+    created = Registry(tmp_path / "models")
     for seed in (0, 1):
-        changes.register(made, "ash", checkpoint(tmp_path / f"run{seed}", seed))
+        changes.register(created, "ash", checkpoint(tmp_path / f"run{seed}", seed))
     for stage in ("staging", "production"):
-        changes.require(made, stage, [])
-    return made
+        changes.require(created, stage, [])
+    return created
 
 
 def stages(registry, name="ash"):
-    return [one.stage for one in registry.state.models[name].versions]
+    return [version.stage for version in registry.state.models[name].versions]
 
 
 def test_many_writers_that_are_killed_change_a_registry_as_if_one_after_another(tmp_path, monkeypatch):
@@ -45,26 +45,26 @@ def test_many_writers_that_are_killed_change_a_registry_as_if_one_after_another(
         monkeypatch.setenv("LOGNAME", stage)
         changes.require(registry, stage, [])
     how = {"writers": 8, "count": CALLS, "kills": CALLS // 2, "pause_s": 0.1 if CALLS < 100 else 0.2, "seed": os.getpid()}
-    given = how | {"folder": str(folder), "checkpoints": paths, "notes": str(notes)}
-    subprocess.run([sys.executable, "-m", "tests.registry.writers", json.dumps(given)], check=True)
+    settings = how | {"folder": str(folder), "checkpoints": paths, "notes": str(notes)}
+    subprocess.run([sys.executable, "-m", "tests.registry.writers", json.dumps(settings)], check=True)
     assert len(list(notes.iterdir())) > CALLS // 2  # each writer that was killed had another one after it
     calls = [*writers.noted(notes), *(writers.Call(who, ("require",), 0.0) for who in ("staging", "production"))]
     models, entries = writers.judge(folder, calls)
     assert len(entries) > CALLS
     for name, judged in models.items():
         if name:
-            there = [one for one in registry.state.models[name].versions if not one.removed]
-            assert {one.number: one.stage for one in there} == judged.stage
-            for one in there:
-                assert verified(registry, str(one))
+            present = [version for version in registry.state.models[name].versions if not version.removed]
+            assert {version.number: version.stage for version in present} == judged.stage
+            for version in present:
+                assert verified(registry, str(version))
 
 
 def test_the_folder_may_stand_before_a_command_or_after_it(registry, capsys):
     folder = ["--folder", str(registry.writable())]
     assert [main([*folder, "list"]), main(["list", *folder]), main(["list"])] == [0, 0, 2]
-    said = capsys.readouterr()
-    assert said.out.count("ash/2") == 2
-    assert "required: --folder" in said.err
+    output = capsys.readouterr()
+    assert output.out.count("ash/2") == 2
+    assert "required: --folder" in output.err
 
 
 def test_versions_replace_each_other_and_come_back(registry):
@@ -112,7 +112,7 @@ def test_collecting_keeps_the_newest_archived_versions_also_where_there_are_fewe
     ]
 
 
-def test_collecting_leaves_what_no_writer_of_ours_made(registry):
+def test_collecting_leaves_foreign_files(registry):
     theirs, left = registry.folder / "versions/notes", registry.folder / "versions" / history.unique()
     theirs.mkdir()
     left.mkdir()
@@ -122,7 +122,7 @@ def test_collecting_leaves_what_no_writer_of_ours_made(registry):
 
 def test_equal_files_lie_there_once_and_outlive_each_other(registry, tmp_path):
     again = changes.register(registry, "elm", str(tmp_path / "run0"))
-    ours, first = (next(Path(registry.path(one)).glob("*.safetensors")) for one in (again, registry.find("ash/1")))
+    ours, first = (next(Path(registry.path(version)).glob("*.safetensors")) for version in (again, registry.find("ash/1")))
     assert ours.samefile(first)
     changes.promote(registry, "ash/1", "archived")
     assert changes.collect(registry, keep=0) == ["ash/1"]
@@ -138,20 +138,20 @@ def test_a_writer_whose_folder_was_given_up_begins_anew(registry, tmp_path, monk
     copied = []
 
     def copy(*arguments):
-        said = copying.copy(*arguments)
+        fields = copying.copy(*arguments)
         copied.append(arguments[2])
         if len(copied) == 1:
             changes.collect(Registry(registry.name), in_use_s=0)
-        return said
+        return fields
 
     monkeypatch.setattr(changes, "copying", SimpleNamespace(copy=copy, MODEL=copying.MODEL))
-    made = changes.register(registry, "elm", str(tmp_path / "run1"))
+    version = changes.register(registry, "elm", str(tmp_path / "run1"))
     assert [path.exists() for path in copied] == [False, True]
-    assert verified(registry, str(made))
+    assert verified(registry, str(version))
 
 
 @pytest.mark.parametrize(
-    ("call", "said"),
+    ("call", "message"),
     [
         (lambda r, run: changes.register(r, "../ash", run), "letters, digits"),
         (lambda r, run: changes.register(r, "ash", run, number=2), "ash/2 exists already: the next version is ash/3"),
@@ -173,12 +173,12 @@ def test_a_writer_whose_folder_was_given_up_begins_anew(registry, tmp_path, monk
         (lambda r, run: Registry(f"{run}/none").find("ash"), "no registry"),
     ],
 )
-def test_what_is_not_possible_is_refused_in_a_line_and_changes_nothing(registry, tmp_path, call, said):
+def test_an_impossible_change_is_refused_in_one_line_and_changes_nothing(registry, tmp_path, call, message):
     def there():
         return sorted(tmp_path.rglob("*"))
 
     before = there()
-    with pytest.raises(HpcaiError, match=said) as caught:
+    with pytest.raises(HpcaiError, match=message) as caught:
         call(registry, str(tmp_path / "run0"))
     assert "\n" not in str(caught.value)
     assert there() == before
@@ -258,9 +258,9 @@ def test_names_in_cards_and_lists_are_shown_as_they_are(registry, monkeypatch, c
     monkeypatch.setattr(folder, "_who", lambda: "\x1b[2J<script>|*a*\n")
     changes.register(registry, "ash", registry.path(registry.find("ash/1")))
     assert main(["list", "--folder", registry.name]) == 0
-    said = capsys.readouterr().out
-    assert len(said.splitlines()) == 3
-    assert r"\x1b[2J<script>|*a*\n" in said
+    output = capsys.readouterr().out
+    assert len(output.splitlines()) == 3
+    assert r"\x1b[2J<script>|*a*\n" in output
     version = registry.find("ash")
     page = cards.markdown(version, registry.card(version))
     assert r"by \\x1b[2J&lt;script&gt;\|\*a\*\\n |" in page

@@ -26,7 +26,7 @@ def command(tmp_path, capsys):
 
 
 def stages(command, name=""):
-    return {one["version"]: one["stage"] for one in json.loads(command("list", *[name] * bool(name), "--json"))}
+    return {entry["version"]: entry["stage"] for entry in json.loads(command("list", *[name] * bool(name), "--json"))}
 
 
 def evaluated(folder, seed, **figures):
@@ -39,7 +39,7 @@ def evaluated(folder, seed, **figures):
 
 def test_versions_are_listed_with_their_figures_and_found_by_name(tmp_path, command):
     figures = [{"test_loss": 0.123456, "test_accuracy": 0.98765}, {"test_loss": 1.5, "test_mae": 1234.5}, {}]
-    paths = [evaluated(tmp_path / f"run{i}", i, **one)[0] for i, one in enumerate(figures)]
+    paths = [evaluated(tmp_path / f"run{i}", i, **entry)[0] for i, entry in enumerate(figures)]
     shown = ["test loss 0.1235, test accuracy 0.9877", "test loss 1.5, test mae 1234", "not evaluated"]
     for name, path, said in zip(("elm/1", "ash", "elm/2"), paths, shown, strict=True):
         printed = command("register", name, path)
@@ -50,12 +50,12 @@ def test_versions_are_listed_with_their_figures_and_found_by_name(tmp_path, comm
     assert [line.split()[0] for line in lines] == ["elm/1", "elm/2", "ash/1"]
     assert [shown[0] in lines[0], shown[1] in lines[2]] == [True, True]
     assert [line.split()[0] for line in command("list", "elm").splitlines()] == ["elm/1", "elm/2"]
-    told = json.loads(command("list", "--json"))
-    assert [(one["version"], one["figures"]) for one in told] == [("elm/1", figures[0]), ("elm/2", {}), ("ash/1", figures[1])]
+    listing = json.loads(command("list", "--json"))
+    assert [(entry["version"], entry["figures"]) for entry in listing] == [("elm/1", figures[0]), ("elm/2", {}), ("ash/1", figures[1])]
     command("promote", "elm/1", "staging")
-    for wanted, run in (("elm", 2), ("elm/1", 0), ("elm@staging", 0), ("elm@candidate", 2), ("ash", 1)):
-        found, there = hpcai.load(command("path", wanted)).parameters, hpcai.load(paths[run]).parameters
-        assert all((found[name] == there[name]).all() for name in there), wanted
+    for reference, run in (("elm", 2), ("elm/1", 0), ("elm@staging", 0), ("elm@candidate", 2), ("ash", 1)):
+        actual, original = hpcai.load(command("path", reference)).parameters, hpcai.load(paths[run]).parameters
+        assert all((actual[name] == original[name]).all() for name in original), reference
     page = command("show", "elm/1")
     for said in ("# elm/1", "| stage | staging |", "| signed by | nobody |", "| test accuracy | 0.98765 |", "evaluation"):
         assert said in page
@@ -79,8 +79,8 @@ def test_stages_have_one_version_of_each_model_and_rollbacks_go_back_one_after_a
     assert command("rollback", "ash") == "ash/1 is in production again"
     command("promote", "ash/2", "staging")
     command("promote", "ash/3", "staging")
-    wanted = {"elm/1": "production", "ash/1": "production", "ash/2": "archived", "ash/3": "staging", "ash/4": "archived"}
-    assert stages(command) == wanted
+    expected = {"elm/1": "production", "ash/1": "production", "ash/2": "archived", "ash/3": "staging", "ash/4": "archived"}
+    assert stages(command) == expected
 
 
 def test_old_versions_go_by_their_model_and_the_fallback_stays(tmp_path, command):
@@ -120,7 +120,7 @@ def test_a_head_is_known_later(tmp_path, command, capsys):
     head = command("audit", "verify").rpartition(" ")[2]
     command("promote", "ash", "archived")
     later = command("audit", "verify", "--head", head).rpartition(" ")[2]
-    assert [one.partition(":")[0] for one in (head, later)] == ["1", "2"]
+    assert [entry.partition(":")[0] for entry in (head, later)] == ["1", "2"]
     assert main(["--folder", str(tmp_path / "models"), "audit", "--head", f"1:{later.partition(':')[2]}"]) == 1
     assert "not the one that was known" in capsys.readouterr().err
 
@@ -131,8 +131,8 @@ def test_an_entry_whose_answer_got_lost_is_there_once(tmp_path, monkeypatch):
     changes.register(registry, "ash", checkpoint(tmp_path / "run"))
     link = os.link
 
-    def lost(*given):
-        link(*given)
+    def lost(*arguments):
+        link(*arguments)
         raise FileExistsError
 
     with monkeypatch.context() as patched:
@@ -142,21 +142,21 @@ def test_an_entry_whose_answer_got_lost_is_there_once(tmp_path, monkeypatch):
     assert Registry(tmp_path / "models").find("ash").stage == "archived"
 
 
-def test_who_comes_second_decides_by_what_the_first_did(tmp_path, monkeypatch):
+def test_the_second_writer_sees_the_entry_of_the_first(tmp_path, monkeypatch):
     registry = Registry(tmp_path / "models")
     for _ in range(2):
         changes.register(registry, "ash", checkpoint(tmp_path / "run"))
     changes.require(registry, "production", [])
     link, others = os.link, [lambda: changes.promote(Registry(tmp_path / "models"), "ash/2", "production")]
 
-    def late(*given):
+    def late(*arguments):
         if others:
             others.pop()()
-        link(*given)
+        link(*arguments)
 
     monkeypatch.setattr(os, "link", late)
     changes.promote(registry, "ash/1", "production")
-    assert [one.stage for one in registry.state.models["ash"].versions] == ["production", "archived"]
+    assert [entry.stage for entry in registry.state.models["ash"].versions] == ["production", "archived"]
     others.append(lambda: changes.promote(Registry(tmp_path / "models"), "ash/1", "archived"))
     with pytest.raises(UsageError, match="ash/1 is in archived already"):
         changes.promote(registry, "ash/1", "archived")
@@ -166,11 +166,11 @@ def test_figures_are_those_of_the_checkpoint_not_of_the_run(tmp_path, command):
     epochs = []
     hpcai.fit("softmax", "digits", epochs=3, keep_checkpoints=9, run_dir=str(tmp_path / "run"), after_epoch=epochs.append)
     (tmp_path / "run" / "tokenizer.json").write_text("{}")
-    for number, wanted in enumerate(epochs, 1):
-        assert f"step {wanted['step']}," in command("register", "ash", f"{tmp_path}/run/checkpoints/step-{wanted['step']:09}")
-        found = json.loads(command("show", f"ash/{number}", "--json"))
-        assert found["figures"]["test_loss"] == wanted["test_loss"]
-        assert found["figures"]["test_accuracy"] == wanted["test_accuracy"]
+    for number, expected in enumerate(epochs, 1):
+        assert f"step {expected['step']}," in command("register", "ash", f"{tmp_path}/run/checkpoints/step-{expected['step']:09}")
+        actual = json.loads(command("show", f"ash/{number}", "--json"))
+        assert actual["figures"]["test_loss"] == expected["test_loss"]
+        assert actual["figures"]["test_accuracy"] == expected["test_accuracy"]
         assert Path(command("path", f"ash/{number}"), "tokenizer.json").read_text() == "{}"
 
 
@@ -179,9 +179,9 @@ def test_the_eleventh_version_is_newer_than_the_ninth(tmp_path, command):
     for seed in range(11):
         assert command("register", "elm", checkpoint(tmp_path / f"run{seed}", seed)).startswith(f"elm/{seed + 1} ")
     assert [*stages(command)] == [f"elm/{number}" for number in range(1, 12)]
-    for wanted, seed in (("elm", 10), ("elm/2", 1), ("elm@candidate", 10)):
-        found, there = (hpcai.load(path).parameters for path in (command("path", wanted), tmp_path / f"run{seed}"))
-        assert all((found[name] == there[name]).all() for name in there), wanted
+    for reference, seed in (("elm", 10), ("elm/2", 1), ("elm@candidate", 10)):
+        actual, original = (hpcai.load(path).parameters for path in (command("path", reference), tmp_path / f"run{seed}"))
+        assert all((actual[name] == original[name]).all() for name in original), reference
     command("require", "production")
     for number in (9, 11, 10):
         command("promote", f"elm/{number}", "production")

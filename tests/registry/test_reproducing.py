@@ -24,8 +24,8 @@ def registry(tmp_path, monkeypatch):
 
 def registered(registry, model="mlp", data="digits", **more):
     """A version of a run that was just made."""
-    found = fit(model, data, run_dir="run", **SMALL[model], **more)
-    return changes.register(registry, model, found.checkpoint)
+    run = fit(model, data, run_dir="run", **SMALL[model], **more)
+    return changes.register(registry, model, run.checkpoint)
 
 
 @pytest.mark.parametrize("model", SMALL)
@@ -34,7 +34,7 @@ def test_a_version_is_trained_again_to_the_same_parameters(registry, tmp_path, m
     assert "is reproduced" in require_same(reproduce(registry, model, hpcai.init()))
 
 
-def test_what_differs_is_named(registry, tmp_path):
+def test_differences_are_named(registry, tmp_path):
     np.savetxt("table.csv", np.arange(200.0).reshape(50, 4) % 7, delimiter=",", header="a,b,c,y", comments="")
     registered(registry, data="csv:table.csv", label_column="y", task="regression")
     same = reproduce(registry, "mlp", hpcai.init(), "again")
@@ -54,13 +54,13 @@ def test_a_version_of_the_middle_of_a_run_is_reproduced(registry):
     require_same(reproduce(registry, "mlp", hpcai.init()))
 
 
-def test_it_refuses_what_it_cannot_reproduce(registry):
+def test_an_irreproducible_version_is_refused(registry):
     registered(registry)
     with pytest.raises(UsageError, match="NAME=VALUE"):
         reproduce(registry, "mlp", hpcai.init(), others=["seed"])
     registered(registry, "cnn")
-    for other, said in (("steps=9", "steps cannot differ"), ("epochs=9", "epochs cannot differ"), ("run-dir=x", "as --run-dir")):
-        with pytest.raises(UsageError, match=said):
+    for other, message in (("steps=9", "steps cannot differ"), ("epochs=9", "epochs cannot differ"), ("run-dir=x", "as --run-dir")):
+        with pytest.raises(UsageError, match=message):
             reproduce(registry, "cnn", hpcai.init(), others=[other])
     with pytest.raises(UsageError, match="trained on 1 rank.*mpirun -n 1"):
         hpcai.run_threads(2, lambda comm: reproduce(registry, "mlp", comm))

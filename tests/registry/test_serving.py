@@ -71,6 +71,6 @@ def test_promotions_and_rollbacks_fail_no_request(tmp_path):
         assert "more was added" in server.log.read_text()
         assert server.ask("POST", "/v2/models/ash/infer", **ROW)[0] == 200
     served = [json.loads(path.read_text()) for path in sorted((tmp_path / "audit/log").iterdir())]
-    assert [one["version"] for one in served] == ["ash/1", *["ash/2", "ash/1"] * (len(taken) // 2), "ash/2"]
-    assert [bool(one["refused"]) for one in served] == [False] * (len(served) - 1) + [True]
+    assert [entry["version"] for entry in served] == ["ash/1", *["ash/2", "ash/1"] * (len(taken) // 2), "ash/2"]
+    assert [bool(entry["refused"]) for entry in served] == [False] * (len(served) - 1) + [True]
     verifying.verify(Registry(tmp_path / "audit"))

@@ -26,10 +26,10 @@ def signed(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("ranks", [1, 2, 3])
-def test_ranks_share_the_check_and_all_read_what_was_checked(signed, ranks):
+def test_ranks_divide_the_check_and_all_read_checked_bytes(signed, ranks):
     registry, folder, public = signed
-    found = run_threads(ranks, lambda comm: verified(registry, "ash", public, comm)[1].whole("params", 0))
-    assert all((one == found[0]).all() for one in found)
+    outcomes = run_threads(ranks, lambda comm: verified(registry, "ash", public, comm)[1].whole("params", 0))
+    assert all((outcome == outcomes[0]).all() for outcome in outcomes)
     shard = next(folder.glob("*.safetensors"))
     raw = bytearray(shard.read_bytes())
     raw[-1] ^= 1
@@ -58,7 +58,7 @@ def test_each_changed_byte_is_noticed(signed):
 
 
 @pytest.mark.parametrize(
-    ("change", "said"),
+    ("change", "message"),
     [
         (lambda shard: (shard.parent / "more").write_text(""), "more was added"),
         (lambda shard: shard.unlink(), "is missing"),
@@ -72,14 +72,14 @@ def test_each_changed_byte_is_noticed(signed):
         (lambda shard: shutil.rmtree(shard.parent), "pieces.json"),
     ],
 )
-def test_other_files_than_those_that_were_signed_are_refused(signed, change, said):
+def test_other_files_than_those_that_were_signed_are_refused(signed, change, message):
     registry, folder, public = signed
     change(next(folder.glob("*.safetensors")))
-    with pytest.raises(CheckpointError, match=said):
+    with pytest.raises(CheckpointError, match=message):
         verified(registry, "ash", public)
 
 
-def test_what_is_read_later_is_checked_again(signed):
+def test_later_reads_are_checked_again(signed):
     registry, folder, public = signed
     _, source = verified(registry, "ash", public)
     shard = next(folder.glob("*.safetensors"))

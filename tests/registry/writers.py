@@ -40,14 +40,14 @@ def work(folder, who, count, seed, checkpoints, notes):
         for i in range(count):
             verb = draw.choices(("register", "promote", "rollback", "find", "collect"), (3, 4, 2, 2, 1))[0]
             name, number, stage = draw.choice(NAMES), draw.randrange(1, 9), draw.choice(STAGES)
-            mine = os.environ["LOGNAME"] = f"{who}-{i}"
-            what = {"promote": (verb, name, number, stage)}.get(verb, (verb, name))
-            print(json.dumps([mine, what, time.monotonic()]), file=file)
-            print(json.dumps([mine, _call(registry, what, draw.choice(checkpoints)), time.monotonic()]), file=file)
+            author = os.environ["LOGNAME"] = f"{who}-{i}"
+            operation = {"promote": (verb, name, number, stage)}.get(verb, (verb, name))
+            print(json.dumps([author, operation, time.monotonic()]), file=file)
+            print(json.dumps([author, _call(registry, operation, draw.choice(checkpoints)), time.monotonic()]), file=file)
 
 
-def _call(registry, what, checkpoint):
-    verb, name, *rest = what
+def _call(registry, operation, checkpoint):
+    verb, name, *rest = operation
     with contextlib.suppress(HpcaiError):
         if verb == "register":
             return changes.register(registry, name, checkpoint).number
@@ -117,19 +117,19 @@ class Judge:
 
     def now(self, stage):
         """The version in a stage."""
-        return next((one for one, where in self.stage.items() if where == stage), None)
+        return next((entry for entry, where in self.stage.items() if where == stage), None)
 
     def put(self, version, stage):
         """Put it there; what was there is archived."""
-        for one in {version, self.now(stage) if stage != "archived" else version} - {None}:
-            if self.stage[one] == "production":
-                self.before.append(one)
-            self.stage[one] = "archived"
+        for entry in {version, self.now(stage) if stage != "archived" else version} - {None}:
+            if self.stage[entry] == "production":
+                self.before.append(entry)
+            self.stage[entry] = "archived"
         self.stage[version] = stage
 
     def back(self):
         """Return to what was in production before."""
-        last = [one for one in self.before if self.stage.get(one, "production") != "production"][-1]
+        last = [entry for entry in self.before if self.stage.get(entry, "production") != "production"][-1]
         while self.before.pop() != last:
             pass
         if (now := self.now("production")) is not None:
@@ -141,12 +141,12 @@ class Judge:
 def judge(folder, calls):
     """Assert that the history is one order of all calls: it agrees with real time, with the rules, and with all results."""
     entries = [json.loads(path.read_text()) for path in sorted((Path(folder) / "log").glob("*.json"))]
-    by_name, made = {call.who: call for call in calls}, {}
+    by_name, by_author = {call.who: call for call in calls}, {}
     models, latest, production = defaultdict(Judge), 0.0, {name: [None] for name in NAMES}
     for entry in entries:
         call = by_name[entry["by"].partition("@")[0]]
-        assert call.who not in made, f"{call} was done twice"
-        made[call.who] = entry["number"]
+        assert call.who not in by_author, f"{call} was done twice"
+        by_author[call.who] = entry["number"]
         latest = max(latest, call.begin)
         assert call.end >= latest, f"{call} ended before one began that comes earlier in the history"
         _apply(models, entry, call)
@@ -154,10 +154,10 @@ def judge(folder, calls):
             production[name].append(models[name].now("production"))
     for call in calls:
         if call.what[0] == "find" and call.end < float("inf"):
-            first = max((number for who, number in made.items() if by_name[who].end < call.begin), default=0)
-            last = min((number for who, number in made.items() if by_name[who].begin > call.end), default=len(entries) + 1)
+            first = max((number for who, number in by_author.items() if by_name[who].end < call.begin), default=0)
+            last = min((number for who, number in by_author.items() if by_name[who].begin > call.end), default=len(entries) + 1)
             assert call.result in production[call.what[1]][first:last], f"{call} found what was never there meanwhile"
-        assert call.result is None or call.what[0] == "find" or call.who in made, f"{call} is lost"
+        assert call.result is None or call.what[0] == "find" or call.who in by_author, f"{call} is lost"
     return models, entries
 
 

@@ -16,7 +16,7 @@ HOUR = 3600
 def record(folder, steps, events, summary=None):
     folder.mkdir(parents=True)
     for name, some in (("metrics.jsonl", steps), ("events.jsonl", events)):
-        (folder / name).write_text("".join(json.dumps(one) + "\n" for one in some))
+        (folder / name).write_text("".join(json.dumps(entry) + "\n" for entry in some))
     if summary:
         (folder / "summary.json").write_text(json.dumps(summary))
     return str(folder)
@@ -78,8 +78,8 @@ SHOWN = {
 def test_a_run_of_two_starts_in_a_terminal(twice, capsys):
     assert main([twice, "--text"]) == 0
     rows = of_text(capsys.readouterr().out)
-    for one in SHOWN.items():
-        assert one in rows
+    for entry in SHOWN.items():
+        assert entry in rows
     assert ("ranks", "2") in rows
     assert ("state", "ended") in rows
     # 19 s of steps, 4 s of which are communication; the rest of 60 s is between steps
@@ -101,10 +101,10 @@ def test_a_page_shows_the_same(twice, tmp_path, capsys):
     facts = dict(re.findall(r"<tr><th>(.*?)</th><td>(.*?)</td></tr>", page))
     assert (facts["ranks"], facts["machine of rank 0"], facts["MPI"]) == ("2", "a machine", "an MPI")
     assert facts["energy"].startswith("3,540 J (processors 3,200 J, memory 340 J); 442 J a step")
-    for said in ("computing: 15 s (25%)", "communication, with waiting: 4 s (7%)", "checkpoints: 41 s (68%)"):
-        assert said in page
-    told = re.findall(r'cx="([\d.]+)" cy="[\d.]+" r="4"><title>(.*?)</title>', page)
-    assert [words for _, words in told] == [
+    for phrase in ("computing: 15 s (25%)", "communication, with waiting: 4 s (7%)", "checkpoints: 41 s (68%)"):
+        assert phrase in page
+    marks = re.findall(r'cx="([\d.]+)" cy="[\d.]+" r="4"><title>(.*?)</title>', page)
+    assert [words for _, words in marks] == [
         "after 0 s, step 0: the run begins",
         "after 1 h 0 min, step 4: the run goes on",
         "after 8 s, step 4: epoch 1 ends",
@@ -114,7 +114,7 @@ def test_a_page_shows_the_same(twice, tmp_path, capsys):
         "after 1 h 0 min, step 8: the checkpoint of step 8 is complete",
         "after 1 h 0 min, step 6: 1 of 3 ranks failed; 2 went on 0.25 s later",
     ]
-    places = np.array([float(x) for x, _ in told])
+    places = np.array([float(x) for x, _ in marks])
     at = np.array([0, HOUR, 8, HOUR + 5, HOUR + 30, 9, HOUR + 31, HOUR + 6])
     line = np.polyfit(at, places, 1)
     assert line[0] > 0
@@ -165,7 +165,7 @@ def test_metrics_that_lie_elsewhere_are_read(tmp_path):
     assert reading.read(folder).steps["loss"].tolist() == [1.0]
 
 
-def test_options_are_told_if_they_are_not_the_default(tmp_path):
+def test_options_are_listed_if_they_are_not_the_default(tmp_path):
     options = {"lr": 0.5, "hidden": [512, 256], "channels": [8], "seed": 0, "batch": 64, "run_dir": "x", "plot": True}
     run = reading.Run("a", {}, [{"kind": "begin", "options": options}], {})
     assert figures.changed(run) == {"lr": 0.5, "channels": (8,), "batch": 64}
@@ -179,7 +179,7 @@ def values_in(picture, curve):
     for axis, place in (("x", "x"), ("y", "y")):
         ticks = re.findall(rf'<text x="([\d.]+)" y="([\d.]+)" class="{axis}">(.*?)</text>', picture)
         units = {"k": 1e3, "M": 1e6}
-        named = [float(one.rstrip("kM")) * units.get(one[-1], 1) for _, _, one in ticks]
+        named = [float(entry.rstrip("kM")) * units.get(entry[-1], 1) for _, _, entry in ticks]
         axes[axis] = np.array([float(tick[place == "y"]) for tick in ticks]), np.array(named)
         assert (np.diff(axes[axis][0]) * (1 if axis == "x" else -1) > 0).all()  # larger ones to the right, and above
     points = re.search(rf'class="curve c{curve}" d="M(.*?)"', picture)[1].replace("L", " ").split()
@@ -196,10 +196,10 @@ def test_curves_lie_where_the_axes_say(y):
     x, other = np.array([10.0, 20.0, 30.0, 40.0]), np.array(y)[::-1]
     picture = chart.chart("Loss", [chart.Curve("one", x, np.array(y)), chart.Curve("two", x, other)])
     assert re.findall(r'<i class="(c\d)"></i>(\w+)', picture) == [("c0", "one"), ("c1", "two")]
-    for curve, wanted in enumerate((np.array(y), other)):
-        at, found = values_in(picture, curve)
+    for curve, expected in enumerate((np.array(y), other)):
+        at, points = values_in(picture, curve)
         assert np.allclose(at, x, atol=0.2)
-        assert np.allclose(found, wanted, rtol=0.01)
+        assert np.allclose(points, expected, rtol=0.01)
 
 
 def test_of_many_steps_parts_have_their_mean_and_range():
@@ -213,6 +213,6 @@ def test_of_many_steps_parts_have_their_mean_and_range():
 
 def test_a_repeated_epoch_has_its_later_figures_and_0_is_a_value():
     run = reading.Run("a", {}, [epoch(1, 1, 10, 0.5, 0.25), epoch(2, 2, 20, 0.4, 0.5), epoch(2, 9, 20, 0.3, 0.0)], {})
-    assert [one["test_loss"] for one in run.epochs] == [0.5, 0.3]
+    assert [entry["test_loss"] for entry in run.epochs] == [0.5, 0.3]
     assert page._of_events("a", run.epochs, "test_accuracy").y.tolist() == [0.25, 0.0]
     assert math.isnan(page._of_events("a", run.epochs, "absent").y[0])

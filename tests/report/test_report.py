@@ -72,11 +72,11 @@ def test_a_folder_whose_name_is_no_text_has_a_report(runs, tmp_path, capsys):
 def test_names_cannot_control_the_terminal(runs, tmp_path, capsys):
     for name in ("a\x1b[2J\nb", "c"):
         shutil.copytree(runs / "lr=0.1", tmp_path / name)
-    for given in ([tmp_path / "a\x1b[2J\nb"], [tmp_path]):
-        assert main([*map(str, given), "--text"]) == 0
-        said = capsys.readouterr().out
-        assert r"a\x1b[2J\nb" in said
-        assert "\x1b" not in said
+    for paths in ([tmp_path / "a\x1b[2J\nb"], [tmp_path]):
+        assert main([*map(str, paths), "--text"]) == 0
+        text = capsys.readouterr().out
+        assert r"a\x1b[2J\nb" in text
+        assert "\x1b" not in text
 
 
 def test_a_sweep_is_a_table_with_the_best_run_first(runs, capsys):
@@ -92,10 +92,10 @@ def test_a_sweep_is_a_table_with_the_best_run_first(runs, capsys):
 def test_figures_are_those_of_the_run(runs):
     folder = runs / "lr=0.1"
     run, summary = reading.read(folder), json.loads((folder / "summary.json").read_text())
-    found = figures.result(run)
-    assert found["test_loss"] == summary["test_loss"]
-    assert found["samples_per_s"] == pytest.approx(summary["samples_per_s"])
-    assert (found["steps"], found["ranks"], found["state"]) == (12, 2, "ended")
+    results = figures.result(run)
+    assert results["test_loss"] == summary["test_loss"]
+    assert results["samples_per_s"] == pytest.approx(summary["samples_per_s"])
+    assert (results["steps"], results["ranks"], results["state"]) == (12, 2, "ended")
     assert sum(figures.budget(run)) == pytest.approx(summary["wall_s"], rel=0.2, abs=0.2)
     assert figures.changed(run).keys() == {"model", "optimizer", "hidden", "lr", "epochs"}
 
@@ -148,15 +148,15 @@ WRONG = {
 
 
 @pytest.mark.parametrize("case", WRONG)
-def test_what_is_no_run_is_refused_by_one_line(tmp_path, capsys, case):
-    make, said = WRONG[case]
+def test_an_invalid_run_folder_is_refused_in_one_line(tmp_path, capsys, case):
+    make, text = WRONG[case]
     folder = tmp_path / "run"
     folder.mkdir()
     make(folder)
     assert main([str(folder)]) != 0
     out, error = capsys.readouterr()
     assert (out, error.count("\n")) == ("", 1)
-    assert said in error
+    assert text in error
     assert not (tmp_path / "run" / "report.html").exists()
 
 

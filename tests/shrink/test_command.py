@@ -19,10 +19,10 @@ def said(err):
     return err.partition("\n-----")[0].splitlines()
 
 
-def test_each_method_says_what_it_cost_and_gained(tmp_path):
+def test_each_method_reports_size_and_quality(tmp_path):
     path, _ = trained(tmp_path, "mlp", "digits", hidden=(32, 16), steps=20)
-    given = ("--structured", "0.5", "--prune", "0.25", "--data", "digits", "--output", tmp_path / "small")
-    code, out, err = command.run(2, path, *given, program=PROGRAM)
+    flags = ("--structured", "0.5", "--prune", "0.25", "--data", "digits", "--output", tmp_path / "small")
+    code, out, err = command.run(2, path, *flags, program=PROGRAM)
     assert (code, err) == (0, "")
     names = re.findall(r"^  (\S.*?)  +[\d,]+ parameters", out, re.MULTILINE)
     assert names == ["checkpoint", "structured 0.5", "prune 0.25"]
@@ -37,26 +37,26 @@ def test_each_method_says_what_it_cost_and_gained(tmp_path):
 @pytest.mark.slow
 def test_a_fault_ends_all_ranks_with_one_line_and_leaves_nothing(tmp_path):
     path, _ = trained(tmp_path, "mlp", points(), hidden=(8,))
-    for flags, wanted in (
+    for flags, expected in (
         (("--prune", "1.5"), 2),
         (("--prune", "0.5", "--data", "csv:none"), 1),
         (("--structured", "0.5", "--importance", "taylor"), 2),
     ):
         code, _, err = command.run(2, path, *flags, "--output", tmp_path / "small", program=PROGRAM)
-        assert code == wanted
+        assert code == expected
         (line,) = said(err)
         assert line.startswith("hpcai.shrink: error: ")
-    assert {one.name for one in tmp_path.iterdir()} == {"run"}
+    assert {entry.name for entry in tmp_path.iterdir()} == {"run"}
 
 
 def test_a_signal_leaves_nothing(tmp_path):
     path, _ = trained(tmp_path, "mlp", "digits", hidden=(8,))
-    given = [path, *["--prune", "0.5"] * 200, "--data", "digits", "--output", tmp_path / "small"]
-    process = subprocess.Popen([sys.executable, *PROGRAM, *map(str, given)], env=command.environment(), stdout=subprocess.DEVNULL)
+    flags = [path, *["--prune", "0.5"] * 200, "--data", "digits", "--output", tmp_path / "small"]
+    process = subprocess.Popen([sys.executable, *PROGRAM, *map(str, flags)], env=command.environment(), stdout=subprocess.DEVNULL)
     try:
         command.wait_for(lambda: [*tmp_path.glob(".small-*")])
         process.terminate()
         assert process.wait(60) == -signal.SIGTERM
     finally:
         process.kill()
-    assert {one.name for one in tmp_path.iterdir()} == {"run"}
+    assert {entry.name for entry in tmp_path.iterdir()} == {"run"}

@@ -37,25 +37,25 @@ def table(tmp_path_factory):
 def test_a_pruned_model_learns_further_and_its_zeros_stay(tmp_path, table):
     data, path = table
     steps = [("structured", 0.5), ("prune", 0.4), ("teacher", path)]
-    found = run_threads(2, lambda comm: smaller(path, tmp_path / "small", steps, data=data, finetune=20, comm=comm))[0]
-    at_once, after = (stage.figures["test_loss"] for stage in found.stages[-2:])
+    shrunk = run_threads(2, lambda comm: smaller(path, tmp_path / "small", steps, data=data, finetune=20, comm=comm))[0]
+    at_once, after = (stage.figures["test_loss"] for stage in shrunk.stages[-2:])
     assert after < at_once
     once, read = smaller(path, tmp_path / "once", steps[:2], data=data), weights.read
-    before, learned = read(once.path).arrays, read(found.path).arrays
+    before, learned = read(once.path).arrays, read(shrunk.path).arrays
     assert all(((array == 0) == (learned[name] == 0)).all() for name, array in before.items() if name.endswith("weight"))
     assert any((array != learned[name]).any() for name, array in before.items())
-    assert [one["relation"] for one in read(found.path).parents] == ["structured", "prune", "distil", "teacher"]
-    assert [one.name for one in (tmp_path / "small").iterdir()] == ["checkpoints"]
+    assert [entry["relation"] for entry in read(shrunk.path).parents] == ["structured", "prune", "distil", "teacher"]
+    assert [entry.name for entry in (tmp_path / "small").iterdir()] == ["checkpoints"]
 
 
-def test_what_cannot_teach_is_refused_and_nothing_is_written(tmp_path, table):
+def test_an_invalid_teacher_is_refused_and_nothing_is_written(tmp_path, table):
     data, path = table
     other, _ = trained(tmp_path, "mlp", "digits", hidden=(8,))
     with pytest.raises(CheckpointError, match="was trained on data with shape"):
         smaller(path, tmp_path / "small", {"teacher": other}, data=data)
     with pytest.raises(UsageError, match="give --data"):
         smaller(path, tmp_path / "small", {"teacher": path})
-    assert [one.name for one in tmp_path.iterdir()] == ["run"]
+    assert [entry.name for entry in tmp_path.iterdir()] == ["run"]
 
 
 def test_a_signal_ends_it_without_asking_for_a_restart(tmp_path, table, monkeypatch):
@@ -72,7 +72,7 @@ def test_a_signal_ends_it_without_asking_for_a_restart(tmp_path, table, monkeypa
     assert [*tmp_path.iterdir()] == []
 
 
-def test_a_smaller_model_is_refused_where_only_others_go_on_with_what_to_give(tmp_path, table):
+def test_a_smaller_model_that_cannot_be_resumed_is_refused_with_advice(tmp_path, table):
     data, path = table
     smaller(path, tmp_path / "small", {"prune": 0.5})
     options = {"label_column": "tree", "ignore_columns": ["number"], "hidden": (16, 8), "batch": 32, "steps": 2}

@@ -35,8 +35,8 @@ def ready(tmp_path_factory):
 
 def left(ready, folder, methods, data=False, **options):
     """The arrays of the smaller model."""
-    found = smaller(ready[0], folder / "small", methods, data=ready[2] if data else "", **options)
-    return hpcai.load(found.path).parameters
+    shrunk = smaller(ready[0], folder / "small", methods, data=ready[2] if data else "", **options)
+    return hpcai.load(shrunk.path).parameters
 
 
 MATRICES = [f"linear{i}.weight" for i in (1, 2, 3)]
@@ -53,14 +53,14 @@ MATRICES = [f"linear{i}.weight" for i in (1, 2, 3)]
     ids=str,
 )
 def test_the_smallest_weights_are_0_among_those_that_the_options_name(tmp_path, ready, options, groups):
-    found, before = left(ready, tmp_path, {"prune": 0.25}, **options), ready[1]
+    after, before = left(ready, tmp_path, {"prune": 0.25}, **options), ready[1]
     for group in groups:
         sizes = np.sort(np.concatenate([abs(before[name]).ravel() for name in group]))
         bound = sizes[len(sizes) // 4 - 1]
         for name in group:
-            assert np.array_equal(found[name], np.where(abs(before[name]) <= bound, 0, before[name]))
-    for name in before.keys() - {one for group in groups for one in group}:
-        assert np.array_equal(found[name], before[name])
+            assert np.array_equal(after[name], np.where(abs(before[name]) <= bound, 0, before[name]))
+    for name in before.keys() - {array for group in groups for array in group}:
+        assert np.array_equal(after[name], before[name])
 
 
 def kept(scores, fraction):
@@ -70,20 +70,20 @@ def kept(scores, fraction):
 
 def magnitudes(arrays, i):
     """The sum of squares of all weights of each unit after matrix i: those that make it, and those that read it."""
-    made, read = arrays[f"linear{i}.weight"], arrays[f"linear{i + 1}.weight"]
-    return (made.astype(float) ** 2).sum(0) + arrays[f"linear{i}.bias"] ** 2.0 + (read.astype(float) ** 2).sum(1)
+    incoming, read = arrays[f"linear{i}.weight"], arrays[f"linear{i + 1}.weight"]
+    return (incoming.astype(float) ** 2).sum(0) + arrays[f"linear{i}.bias"] ** 2.0 + (read.astype(float) ** 2).sum(1)
 
 
 def without(arrays, first, second):
     """The arrays with only these units of the hidden layers."""
-    found = dict(arrays)
+    masked = dict(arrays)
     for i, units in ((1, first), (2, second)):
-        found[f"linear{i}.weight"], found[f"linear{i}.bias"] = (
-            found[f"linear{i}.weight"][:, units],
-            found[f"linear{i}.bias"][units],
+        masked[f"linear{i}.weight"], masked[f"linear{i}.bias"] = (
+            masked[f"linear{i}.weight"][:, units],
+            masked[f"linear{i}.bias"][units],
         )
-        found[f"linear{i + 1}.weight"] = found[f"linear{i + 1}.weight"][units]
-    return found
+        masked[f"linear{i + 1}.weight"] = masked[f"linear{i + 1}.weight"][units]
+    return masked
 
 
 @pytest.mark.parametrize(
@@ -97,11 +97,11 @@ def without(arrays, first, second):
     ids=str,
 )
 def test_the_least_units_go_from_the_layers_that_the_options_name(tmp_path, ready, fraction, options, sizes):
-    found, before = left(ready, tmp_path, {"structured": fraction}, **options), ready[1]
+    after, before = left(ready, tmp_path, {"structured": fraction}, **options), ready[1]
     units = [np.sort(np.argsort(-magnitudes(before, i))[:size]) for i, size in enumerate(sizes, 1)]
-    wanted = without(before, *units)
-    assert {name: array.shape for name, array in found.items()} == {name: array.shape for name, array in wanted.items()}
-    assert all(np.array_equal(found[name], wanted[name]) for name in wanted)
+    expected = without(before, *units)
+    assert {name: array.shape for name, array in after.items()} == {name: array.shape for name, array in expected.items()}
+    assert all(np.array_equal(after[name], expected[name]) for name in expected)
 
 
 def passed(arrays, x):
@@ -138,10 +138,10 @@ def test_importance_is_measured_on_all_parts_of_the_samples(tmp_path, ready, mea
     (x, y), before = ready[3], ready[1]
     parts = [measure(before, x[begin:end], y[begin:end]) for begin, end in ((0, 64), (64, 90))]
     scores = [sum(part[i] for part in parts) for i in (0, 1)]
-    found = left(ready, tmp_path, {"structured": 0.25}, data=True, importance=measure.__name__)
+    after = left(ready, tmp_path, {"structured": 0.25}, data=True, importance=measure.__name__)
     first, second = (kept(score, 0.25) for score in scores)
-    assert np.array_equal(found["linear1.weight"], before["linear1.weight"][:, first])  # matrices after them are refitted
-    assert np.array_equal(found["linear2.bias"].shape, second.shape)
+    assert np.array_equal(after["linear1.weight"], before["linear1.weight"][:, first])  # matrices after them are refitted
+    assert np.array_equal(after["linear2.bias"].shape, second.shape)
     other = [kept(magnitudes(before, i), 0.25) for i in (1, 2)]
     assert not np.array_equal(first, other[0])
 
@@ -150,20 +150,20 @@ def test_importance_is_measured_on_all_parts_of_the_samples(tmp_path, ready, mea
     ("form", "options", "group"), [("int8", {}, 160), ("int4", {}, 64), ("int4", {"group": 32}, 32)], ids=str
 )
 def test_weights_are_rounded_to_levels_of_their_group(tmp_path, ready, form, options, group):
-    found, before = left(ready, tmp_path, {"quantize": form}, data=form == "int8", **options), ready[1]["linear2.weight"]
+    after, before = left(ready, tmp_path, {"quantize": form}, data=form == "int8", **options), ready[1]["linear2.weight"]
     most = {"int8": 255, "int4": 15}[form]
     for begin in range(0, 160, group):
-        some, were = found["linear2.weight"][begin : begin + group], before[begin : begin + group]
+        some, were = after["linear2.weight"][begin : begin + group], before[begin : begin + group]
         assert max(len(np.unique(column)) for column in some.T) <= most
         for column, was in zip(some.T, were.T, strict=True):
             scale = np.diff(np.unique(column)).min()
             assert np.allclose(column / scale, np.rint(column / scale), atol=1e-3)
             assert abs(column - was).max() <= abs(was).max() * 0.6  # the largest may be cut off
     if form == "int4" and group == 32:
-        assert max(len(np.unique(column)) for column in found["linear2.weight"][:64].T) > 15
+        assert max(len(np.unique(column)) for column in after["linear2.weight"][:64].T) > 15
 
 
-def test_the_range_of_activations_is_found_as_the_option_says(tmp_path, ready):
+def test_the_range_of_activations_follows_the_calibration_option(tmp_path, ready):
     """Of 540 numbers one is 30, the others lie within 1: the whole range, or what the mean of squares prefers."""
     x = ready[3][0][:90]
     scales = {}
@@ -179,14 +179,14 @@ def test_the_range_of_activations_is_found_as_the_option_says(tmp_path, ready):
 def test_teaching_is_training_with_the_same_options(tmp_path, ready):
     run, _, data, _ = ready
     options = {"temperature": 3.0, "teacher_weight": 0.25}
-    found = left(ready, tmp_path, [("prune", 0.5), ("teacher", run)], data=True, finetune=3, **options)
+    after = left(ready, tmp_path, [("prune", 0.5), ("teacher", run)], data=True, finetune=3, **options)
     first = smaller(run, tmp_path / "pruned", {"prune": 0.5})
     given = {"hidden": (160, 12), "batch": 8, "epochs": 3, "lr_schedule": "cosine", "prune": "keep"}
     again = hpcai.fit(
         "mlp", data, weights=first.path, teacher=run, run_dir=str(tmp_path / "again"), **given, **options
     ).parameters
-    assert all(np.array_equal(found[name], again[name]) for name in again)
-    assert not np.array_equal(found["linear3.bias"], ready[1]["linear3.bias"])
+    assert all(np.array_equal(after[name], again[name]) for name in again)
+    assert not np.array_equal(after["linear3.bias"], ready[1]["linear3.bias"])
 
 
 def test_the_command_prints_the_figures_of_the_test_rows_before_and_after(tmp_path, ready, capsys):
@@ -195,12 +195,12 @@ def test_the_command_prints_the_figures_of_the_test_rows_before_and_after(tmp_pa
     assert main([run, "--output", str(tmp_path / "small"), "--data", data, *chosen]) == 0
     out = capsys.readouterr().out
     for name, path in (("checkpoint", run), ("prune 0.5", str(tmp_path / "small"))):
-        found = hpcai.load(path).parameters
-        scores = passed(found, x[90:])[3]
+        parameters = hpcai.load(path).parameters
+        scores = passed(parameters, x[90:])[3]
         loss = (np.log(np.exp(scores).sum(1)) - scores[np.arange(30), y[90:]]).mean()
         right = (scores.argmax(1) == y[90:]).mean()
         lines = out[out.index(f"  {name} ") :].splitlines()
-        assert f"{sum(array.size for array in found.values()):,} parameters" in lines[0]
+        assert f"{sum(array.size for array in parameters.values()):,} parameters" in lines[0]
         assert lines[1].strip() == f"accuracy {right:.4f}, loss {loss:.4f}"
     places = [out.index(f"  {name} ") for name in ("checkpoint", "structured 0.5", "prune 0.5", "written")]
     assert places == sorted(places)

@@ -33,7 +33,7 @@ def letters(tmp_path_factory):
 @pytest.mark.parametrize("calibration", ["min-max", "percentile", "mse"])
 def test_a_model_of_8_bits_predicts_nearly_as_before(tmp_path, digits, calibration):
     done = smaller(digits, tmp_path / "small", {"quantize": "int8"}, data="digits", calibration=calibration)
-    before, after = (one.figures["test_accuracy"] for one in done.stages)
+    before, after = (stage.figures["test_accuracy"] for stage in done.stages)
     assert before > 0.5
     assert abs(before - after) < 0.02
     assert weights.read(done.path).identity["quantized"] == "int8"
@@ -51,7 +51,7 @@ def test_ranks_that_share_the_samples_find_the_same_levels(tmp_path, digits):
 def test_a_gpt_predicts_and_continues_texts(tmp_path, letters, form, least):
     path, data = letters
     done = smaller(path, tmp_path / "small", {"quantize": form}, data=data)
-    before, after = (one.figures["test_loss"] for one in done.stages)
+    before, after = (stage.figures["test_loss"] for stage in done.stages)
     assert abs(before - after) < 0.01 * before
     assert done.stages[1].stored < least * done.stages[0].stored
 
@@ -62,13 +62,13 @@ def test_the_engine_continues_a_text_with_the_scores_of_the_layers(tmp_path, let
     path, data = letters
     restored = restore(smaller(path, tmp_path / "small", {"quantize": form}, data=data).path)
     x = np.random.default_rng(0).integers(97, 123, (1, 8))
-    wanted = scores.scores(restored, x).astype(np.float64)
-    wanted -= np.log(np.exp(wanted).sum(1, keepdims=True))
+    expected = scores.scores(restored, x).astype(np.float64)
+    expected -= np.log(np.exp(expected).sum(1, keepdims=True))
     engine = Engine(restored, slots=1)
     for length in range(1, 9):
         engine.submit(length, Request(tuple(x[0, :length].tolist()), 1))
-        (told,) = engine.step()
-        assert told.logprob == pytest.approx(wanted[length - 1].max(), abs=2e-3)  # a tie may round to the level beside
+        (output,) = engine.step()
+        assert output.logprob == pytest.approx(expected[length - 1].max(), abs=2e-3)  # a tie may round to the level beside
 
 
 @pytest.mark.parametrize("name", ["int8", "int4:32"])
@@ -79,9 +79,9 @@ def test_the_small_model_is_the_one_that_was_trained(tmp_path, letters, model, n
     path, run = trained(tmp_path, model, data, quantize=name, **how)
     form = name[:4]
     small = smaller(path, tmp_path / "small", {"quantize": form}).path
-    found = hpcai.predictions(small, data, rows="test").summary["test_loss"]
-    assert found == pytest.approx(run.summary["test_loss"], rel=1e-4)
-    assert found != pytest.approx(hpcai.predictions(path, data, rows="test").summary["test_loss"], rel=1e-6)
+    actual = hpcai.predictions(small, data, rows="test").summary["test_loss"]
+    assert actual == pytest.approx(run.summary["test_loss"], rel=1e-4)
+    assert actual != pytest.approx(hpcai.predictions(path, data, rows="test").summary["test_loss"], rel=1e-6)
     if form == "int4":
         assert weights.read(small).identity["group"] == 32
     other = {"group": 64} if form == "int4" else {"calibration": "mse"}
@@ -103,17 +103,17 @@ def test_ranks_that_divide_a_quantised_model_compute_the_same(tmp_path, letters,
 
     def computed(mesh):
         restored = restore(done.path, mesh)
-        found, engine = scores.scores(restored, x), Engine(restored, slots=1)
+        actual, engine = scores.scores(restored, x), Engine(restored, slots=1)
         engine.submit(0, Request(tuple(x[0].tolist()), 1))
-        told = []
+        outputs = []
         while engine.busy:
-            told += engine.step()
-        return found, told[0].logprob
+            outputs += engine.step()
+        return actual, outputs[0].logprob
 
-    ((wanted, logprob),) = on_mesh("dp=1", computed)
+    ((expected, logprob),) = on_mesh("dp=1", computed)
     for axes in ("tp=2", "pp=2", "tp=4", "tp=2,pp=2"):
-        for found, other in on_mesh(axes, computed):
-            np.testing.assert_allclose(found, wanted, rtol=0, atol=2e-3, err_msg=axes)
+        for actual, other in on_mesh(axes, computed):
+            np.testing.assert_allclose(actual, expected, rtol=0, atol=2e-3, err_msg=axes)
             assert other == pytest.approx(logprob, abs=2e-3)
 
 
@@ -125,7 +125,7 @@ def test_load_gives_the_weights_that_the_levels_stand_for(tmp_path, digits):
         assert np.abs(x - after[name]).max() <= np.abs(x).max() / 6  # 7 levels, of which the last may be cut off
 
 
-def test_what_is_quantised_is_neither_trained_nor_made_smaller(tmp_path, digits):
+def test_a_quantised_model_is_neither_trained_nor_shrunk(tmp_path, digits):
     done = smaller(digits, tmp_path / "small", {"quantize": "int4"})
     with pytest.raises(
         CheckpointError, match=rf"a model of int4, which cannot be made smaller; give {digits}/checkpoints/step-\d+$"
@@ -153,16 +153,16 @@ def test_samples_that_teach_nothing_are_refused_in_words(tmp_path, method):
 
 def test_wrong_calls_are_refused_and_write_nothing(tmp_path, letters):
     path, _ = letters
-    for methods, said in (
+    for methods, message in (
         ({"quantize": "int8"}, "give --data"),
         ({"quantize": "int5"}, "--quantize wants one of int8, int4"),
         ({"quantize": "int4", "prune": 0.5}, "--quantize comes last"),
     ):
-        with pytest.raises(UsageError, match=said):
+        with pytest.raises(UsageError, match=message):
             smaller(path, tmp_path / "bad", methods)
-    found = weights.read(path)
-    found.arrays["head.token"][0, 0] = np.inf
-    weights.write(found, tmp_path / "broken")
+    stored = weights.read(path)
+    stored.arrays["head.token"][0, 0] = np.inf
+    weights.write(stored, tmp_path / "broken")
     with pytest.raises(NonFiniteError, match=r"NaN or infinity in head\.token"):
         smaller(str(tmp_path / "broken"), tmp_path / "bad", {"quantize": "int4"})
-    assert [one.name for one in tmp_path.iterdir()] == ["broken"]
+    assert [entry.name for entry in tmp_path.iterdir()] == ["broken"]

@@ -25,19 +25,19 @@ def layer(seed=0):
     return x, weight, rng.standard_normal(4), moments
 
 
-def test_it_is_ridge_regression_on_what_is_left():
+def test_refitting_is_ridge_regression_on_the_remaining_units():
     linear_model = pytest.importorskip("sklearn.linear_model")
     x, weight, bias, moments = layer()
-    found, constant = refit.refit(weight, bias, LEFT, *moments.found())
+    actual, constant = refit.refit(weight, bias, LEFT, *moments.found())
     lost = np.setdiff1d(np.arange(9), LEFT)
-    assert (found[lost] == 0).all()
+    assert (actual[lost] == 0).all()
     assert (weight[LEFT] == 0).any()
     for i in range(4):  # weights that are 0 stay so, others in each column
         rows = LEFT[weight[LEFT, i] != 0]
         ridge = linear_model.Ridge(refit.RIDGE * x.var(0).mean() * len(x)).fit(x[:, rows], x[:, lost] @ weight[lost, i])
-        wanted = np.zeros(9)
-        wanted[rows] = weight[rows, i] + ridge.coef_
-        np.testing.assert_allclose(found[:, i], wanted, atol=1e-9)
+        expected = np.zeros(9)
+        expected[rows] = weight[rows, i] + ridge.coef_
+        np.testing.assert_allclose(actual[:, i], expected, atol=1e-9)
         np.testing.assert_allclose(constant[i], bias[i] + ridge.intercept_, atol=1e-9)
 
 
@@ -46,30 +46,30 @@ def test_inputs_that_never_change_are_replaced_by_the_bias():
     x[:, np.setdiff1d(np.arange(9), LEFT)] = 3
     moments = refit.Moments()
     moments.add(x)
-    found, constant = refit.refit(weight, bias, LEFT, *moments.found())
-    np.testing.assert_allclose(x @ found + constant, x @ weight + bias, atol=1e-9)
+    actual, constant = refit.refit(weight, bias, LEFT, *moments.found())
+    np.testing.assert_allclose(x @ actual + constant, x @ weight + bias, atol=1e-9)
 
 
 @pytest.mark.parametrize(("kind", "sizes"), [("mlp", {"hidden": (32,)}), ("cnn", {"channels": (4,), "hidden_width": 32})])
 def test_outputs_come_nearer_to_those_of_the_whole_model(tmp_path, kind, sizes):
     path, _ = trained(tmp_path, kind, "digits", steps=30, **sizes)
     x = sources.load("digits").x_train.reshape(-1, 8, 8)[:512]
-    wanted, errors = scores(restore(path), x), []
+    expected, errors = scores(restore(path), x), []
     for data in ("", "digits"):
         small = smaller(
             path, tmp_path / f"small{data}", {"structured": 0.5}, data=data, structured_layers="linear1" if kind == "cnn" else ""
         )
-        errors.append(((scores(restore(small.path), x) - wanted) ** 2).mean())
+        errors.append(((scores(restore(small.path), x) - expected) ** 2).mean())
     assert errors[1] < 0.5 * errors[0]
 
 
 def test_layers_with_too_many_inputs_stay_as_they_are(tmp_path, monkeypatch):
     path, _ = trained(tmp_path, "mlp", "digits", steps=5, hidden=(32, 16))
     monkeypatch.setattr(refit, "MOST", 16)
-    found = [
+    actual = [
         weights.read(smaller(path, tmp_path / f"small{data}", {"structured": 0.5}, data=data).path) for data in ("", "digits")
     ]
-    same = {name: (array == found[1].arrays[name]).all() for name, array in found[0].arrays.items() if name.endswith("weight")}
+    same = {name: (array == actual[1].arrays[name]).all() for name, array in actual[0].arrays.items() if name.endswith("weight")}
     assert same == {"linear1.weight": True, "linear2.weight": True, "linear3.weight": False}
 
 

@@ -12,16 +12,16 @@ from tests.serve.trained import points, trained
 
 @pytest.fixture(scope="module")
 def ready(tmp_path_factory):
-    path, found = trained(tmp_path_factory.mktemp("ready"), "mlp", points(), hidden=(16, 8), epochs=20)
-    return path, found
+    path, stored = trained(tmp_path_factory.mktemp("ready"), "mlp", points(), hidden=(16, 8), epochs=20)
+    return path, stored
 
 
 def test_the_result_is_a_checkpoint_as_any_other(tmp_path, ready):
-    path, found = ready
+    path, stored = ready
     done = smaller(path, tmp_path / "small", {"prune": 0.5})
-    assert [one.name for one in done.stages] == ["", "prune 0.5"]
+    assert [stage.name for stage in done.stages] == ["", "prune 0.5"]
     arrays = hpcai.load(done.path).parameters
-    assert {name: array.shape for name, array in arrays.items()} == {k: x.shape for k, x in found.parameters.items()}
+    assert {name: array.shape for name, array in arrays.items()} == {k: x.shape for k, x in stored.parameters.items()}
     matrices = [name for name in arrays if name.endswith("weight")]
     assert sum((arrays[name] == 0).sum() for name in matrices) == sum(arrays[name].size for name in matrices) // 2
     x = np.random.default_rng(0).standard_normal((5, 2))
@@ -35,7 +35,7 @@ def test_methods_are_applied_in_order_on_any_number_of_ranks(tmp_path, ready):
     alone = smaller(ready[0], tmp_path / "one", steps)
     together = run_threads(3, lambda comm: smaller(ready[0], tmp_path / "three", steps, comm=comm))
     assert together == [together[0]] * 3
-    assert [one.figures for one in together[0].stages] == [one.figures for one in alone.stages]
+    assert [stage.figures for stage in together[0].stages] == [stage.figures for stage in alone.stages]
     first, second = (hpcai.load(done.path).parameters for done in (alone, together[0]))
     assert all((first[name] == second[name]).all() for name in first)
 
@@ -53,14 +53,14 @@ def test_so_many_of_four_weights_of_an_output_are_left(tmp_path, ready, left):
 
 def test_zeros_take_a_bit_each_in_the_file(tmp_path):
     wide, _ = trained(tmp_path, "mlp", points(), hidden=(200, 200))
-    sizes = [one.stored for one in smaller(wide, tmp_path / "small", [("prune", "2:4"), ("prune", 0.9)]).stages]
+    sizes = [entry.stored for entry in smaller(wide, tmp_path / "small", [("prune", "2:4"), ("prune", 0.9)]).stages]
     assert [round(size / sizes[0], 2) for size in sizes] == [1, 0.54, 0.14]
-    file = sum(one.stat().st_size for one in (tmp_path / "small").rglob("*.safetensors"))
+    file = sum(entry.stat().st_size for entry in (tmp_path / "small").rglob("*.safetensors"))
     assert sizes[2] <= file < sizes[2] + 4200
 
 
 @pytest.mark.parametrize(
-    ("methods", "options", "said"),
+    ("methods", "options", "message"),
     [
         (
             {"prune": 1.5},
@@ -75,8 +75,8 @@ def test_zeros_take_a_bit_each_in_the_file(tmp_path):
         ({"prune": 0.5}, {"color": 1}, "--color is for no method"),
     ],
 )
-def test_a_wrong_call_is_refused_and_nothing_is_written(tmp_path, ready, methods, options, said):
-    with pytest.raises(UsageError, match="(?s).*" + said.replace("*", r"\*")):
+def test_a_wrong_call_is_refused_and_nothing_is_written(tmp_path, ready, methods, options, message):
+    with pytest.raises(UsageError, match="(?s).*" + message.replace("*", r"\*")):
         smaller(ready[0], tmp_path / "bad", methods, **options)
     assert not [*tmp_path.iterdir()]
 
@@ -84,9 +84,9 @@ def test_a_wrong_call_is_refused_and_nothing_is_written(tmp_path, ready, methods
 def test_a_model_with_nan_is_refused(tmp_path, ready):
     from hpcai.checkpoint import weights
 
-    found = weights.read(ready[0])
-    found.arrays["linear2.weight"][0, 0] = np.nan
-    weights.write(found, tmp_path / "broken")
+    stored = weights.read(ready[0])
+    stored.arrays["linear2.weight"][0, 0] = np.nan
+    weights.write(stored, tmp_path / "broken")
     with pytest.raises(NonFiniteError, match=r"has NaN or infinity in linear2\.weight"):
         smaller(str(tmp_path / "broken"), tmp_path / "bad", {"prune": 0.5})
-    assert [one.name for one in tmp_path.iterdir()] == ["broken"]
+    assert [entry.name for entry in tmp_path.iterdir()] == ["broken"]

@@ -64,15 +64,15 @@ def with_zeros(before, after):
 
 def noisy(path, folder):
     """The same model with biases that all differ, so that they tell units apart."""
-    found = weights.read(path)
-    for name, array in found.arrays.items():
+    stored = weights.read(path)
+    for name, array in stored.arrays.items():
         if name.endswith("bias"):
             array += 0.1 * RNG.standard_normal(array.shape).astype(np.float32)
-    weights.write(found, folder)
+    weights.write(stored, folder)
     return str(folder)
 
 
-def test_what_is_left_computes_the_masked_model(tmp_path, model):
+def test_the_shrunken_model_equals_the_masked_model(tmp_path, model):
     _, path, x = model
     path = noisy(path, tmp_path / "noisy")
     small = smaller(path, tmp_path / "small", {"structured": 0.5}).path
@@ -81,9 +81,9 @@ def test_what_is_left_computes_the_masked_model(tmp_path, model):
     halves = [key for key, array in before.arrays.items() if after.arrays[key].size <= array.size // 2]
     assert len(halves) >= 4
     weights.write(before._replace(arrays=zeros), tmp_path / "masked")
-    wanted, found = (scores(restore(str(one)), x) for one in (tmp_path / "masked", small))
-    assert not np.allclose(scores(restore(path), x), wanted, atol=1e-4)
-    np.testing.assert_allclose(found, wanted, rtol=0, atol=1e-6)
+    expected, actual = (scores(restore(str(folder)), x) for folder in (tmp_path / "masked", small))
+    assert not np.allclose(scores(restore(path), x), expected, atol=1e-4)
+    np.testing.assert_allclose(actual, expected, rtol=0, atol=1e-6)
 
 
 def test_it_is_a_checkpoint_as_any_other(tmp_path, model):
@@ -99,12 +99,12 @@ def test_it_is_a_checkpoint_as_any_other(tmp_path, model):
     if kind != "gpt":
         return
     small = restore(done.path)
-    found = on_mesh("tp=2", lambda mesh: scores(restore(done.path, mesh), x))
-    np.testing.assert_allclose(found[0], scores(small, x), rtol=0, atol=1e-5)
+    actual = on_mesh("tp=2", lambda mesh: scores(restore(done.path, mesh), x))
+    np.testing.assert_allclose(actual[0], scores(small, x), rtol=0, atol=1e-5)
     engine = Engine(small, slots=1)
     engine.submit(0, Request((97, 98, 99), 1))
-    (told,) = engine.step()
-    assert told.token == scores(small, np.array([[97, 98, 99, 0, 0, 0, 0, 0]]))[2].argmax()
+    (output,) = engine.step()
+    assert output.token == scores(small, np.array([[97, 98, 99, 0, 0, 0, 0, 0]]))[2].argmax()
 
 
 def test_blocks_go_as_a_whole(tmp_path, model):
@@ -115,41 +115,41 @@ def test_blocks_go_as_a_whole(tmp_path, model):
         return
     done = smaller(path, tmp_path / "small", {"structured": 0.5}, remove="blocks")
     gone = done.stages[-1].said[-1].removeprefix("gone: ")
-    found = weights.read(path)
+    stored = weights.read(path)
     for array in ("attention/out", "hidden/down"):
-        found.arrays[f"{gone}/{array}.weight"][...] = found.arrays[f"{gone}/{array}.bias"][...] = 0
-    weights.write(found, tmp_path / "masked")
-    wanted = scores(restore(str(tmp_path / "masked")), x)
-    np.testing.assert_allclose(scores(restore(done.path), x), wanted, rtol=0, atol=1e-6)
+        stored.arrays[f"{gone}/{array}.weight"][...] = stored.arrays[f"{gone}/{array}.bias"][...] = 0
+    weights.write(stored, tmp_path / "masked")
+    expected = scores(restore(str(tmp_path / "masked")), x)
+    np.testing.assert_allclose(scores(restore(done.path), x), expected, rtol=0, atol=1e-6)
 
 
 @pytest.mark.parametrize("importance", ["taylor", "activation"])
 def test_any_number_of_ranks_removes_the_same_units(tmp_path, importance):
     path, _ = trained(tmp_path, "mlp", "digits", hidden=(32, 16), steps=20)
-    given = {"data": "digits", "importance": importance}
-    alone = smaller(path, tmp_path / "one", {"structured": 0.5}, **given)
-    (together, *_) = run_threads(3, lambda comm: smaller(path, tmp_path / "three", {"structured": 0.5}, comm=comm, **given))
-    one, three = (weights.read(done.path).arrays for done in (alone, together))
-    assert all((one[name] == three[name]).all() for name in one)
+    options = {"data": "digits", "importance": importance}
+    alone = smaller(path, tmp_path / "one", {"structured": 0.5}, **options)
+    (together, *_) = run_threads(3, lambda comm: smaller(path, tmp_path / "three", {"structured": 0.5}, comm=comm, **options))
+    single, three = (weights.read(done.path).arrays for done in (alone, together))
+    assert all((single[name] == three[name]).all() for name in single)
 
 
 def test_the_units_without_effect_go_first(tmp_path):
     """Half of the units are read by nobody; whatever tells importance, the function stays."""
     path, _ = trained(tmp_path, "mlp", "digits", hidden=(32, 16), steps=20)
-    found, idle = weights.read(path), RNG.permutation(32)[:16]
+    stored, idle = weights.read(path), RNG.permutation(32)[:16]
     for name, part in (("linear1.weight", np.s_[:, idle]), ("linear1.bias", idle), ("linear2.weight", idle)):
-        found.arrays[name][part] = 0
-    weights.write(found, tmp_path / "idle")
+        stored.arrays[name][part] = 0
+    weights.write(stored, tmp_path / "idle")
     x = RNG.standard_normal((5, 8, 8))
-    wanted = scores(restore(str(tmp_path / "idle")), x)
+    expected = scores(restore(str(tmp_path / "idle")), x)
     for importance in ("magnitude", "taylor", "activation"):
-        given = {"data": "digits", "importance": importance, "structured_layers": "linear1"}
-        done = smaller(str(tmp_path / "idle"), tmp_path / importance, {"structured": 0.5}, **given)
-        np.testing.assert_allclose(scores(restore(done.path), x), wanted, rtol=0, atol=1e-6)
+        options = {"data": "digits", "importance": importance, "structured_layers": "linear1"}
+        done = smaller(str(tmp_path / "idle"), tmp_path / importance, {"structured": 0.5}, **options)
+        np.testing.assert_allclose(scores(restore(done.path), x), expected, rtol=0, atol=1e-6)
 
 
 @pytest.mark.parametrize(
-    ("options", "said"),
+    ("options", "message"),
     [
         ({"importance": "taylor"}, "give --data"),
         ({"importance": "weight"}, "--importance wants one of magnitude, taylor, activation"),
@@ -158,9 +158,9 @@ def test_the_units_without_effect_go_first(tmp_path):
         ({"multiple_of": 8, "structured_layers": "linear1"}, "would remove nothing; take a larger fraction, or a smaller"),
     ],
 )
-def test_what_cannot_be_is_refused(tmp_path, options, said):
+def test_invalid_options_are_refused(tmp_path, options, message):
     path, _ = trained(tmp_path, "mlp", points(), hidden=(8, 4))
-    with pytest.raises(UsageError, match=said):
+    with pytest.raises(UsageError, match=message):
         smaller(path, tmp_path / "small", {"structured": 0.5}, **options)
     assert not (tmp_path / "small").exists()
 

@@ -102,8 +102,8 @@ def _run(bin, here, env, task):
     script = (bin / "script").read_text(encoding="utf-8")
     python = re.search(r"^python=\(.*\)$", script, re.MULTILINE)
     (bin / "run").write_text(script.replace(python[0], "python=(python)"), encoding="utf-8")
-    given = {name: value for name, value in env.items() if "\0" not in value}
-    slurms = {"SLURM_JOB_ID": "41", "PATH": f"{bin}:/usr/bin:/bin", "HOME": "/nowhere"} | given
+    variables = {name: value for name, value in env.items() if "\0" not in value}
+    slurms = {"SLURM_JOB_ID": "41", "PATH": f"{bin}:/usr/bin:/bin", "HOME": "/nowhere"} | variables
     slurms |= {} if task is None else {"SLURM_ARRAY_TASK_ID": str(task)}
     done = subprocess.run(["bash", bin / "run"], cwd=here, env=slurms, capture_output=True, timeout=30)
     for words in (b"unbound", b"syntax error", b"command not found", b"ambiguous redirect", b"numeric argument"):
@@ -117,10 +117,10 @@ def _judge_calls(bin, argv, task):
     if not trained or "--" not in argv:
         return
     words = trained[0][trained[0].index("hpcai.train") + 1 :]
-    given = argv[argv.index("--") + 1 :]
-    assert words[: len(given)] == given, (words, given)
+    training = argv[argv.index("--") + 1 :]
+    assert words[: len(training)] == training, (words, training)
     assert words[-2:] == ["--resume", "auto"]
-    more = words[len(given) : -2]
+    more = words[len(training) : -2]
     assert bool(more) == (task is not None), more
     assert all(word.startswith(("--label-column=", "--run-dir=", "--checkpoint-dir=")) for word in more), more
 
@@ -135,8 +135,8 @@ def _judge_directives(asked, argv):
     """Each line asks one thing, and each thing that was given is asked for as it was given."""
     submitting = argv[: argv.index("--")] if "--" in argv else argv
     for name, option in DIRECTIVES.items():
-        given = [word.split("=", 1)[1] for word in submitting if word.startswith(f"{name}=")]
-        assert not given or asked_value(asked, option) == given[-1], (option, asked)
+        requested = [word.split("=", 1)[1] for word in submitting if word.startswith(f"{name}=")]
+        assert not requested or asked_value(asked, option) == requested[-1], (option, asked)
     further = [word.removeprefix("--sbatch=") for word in submitting if word.startswith("--sbatch=")]
     for option in further:
         name, space, value = option.partition(" ")
@@ -155,19 +155,19 @@ def asked_value(asked, option):
 
 def directives(script):
     """The words behind #SBATCH as Slurm (22.05; src/sbatch/opt.c, _get_argument) reads them, up to the first command."""
-    found = []
+    collected = []
     for line in script.split("\n"):
         if line.startswith("#SBATCH"):
-            found += _words(line.removeprefix("#SBATCH"))
+            collected += _words(line.removeprefix("#SBATCH"))
         elif line.strip() and not line.startswith("#"):
             break
-    return found
+    return collected
 
 
 def _words(line):
     for name in ("packjob", "hetjob"):
-        line = re.sub(name, lambda found: " " * len(found[0]), line, flags=re.IGNORECASE)
-    found, word, quote, i = [], None, "", 0
+        line = re.sub(name, lambda collected: " " * len(collected[0]), line, flags=re.IGNORECASE)
+    collected, word, quote, i = [], None, "", 0
     while i < len(line):
         character = line[i]
         if character == "\\" and i + 1 < len(line):
@@ -180,9 +180,9 @@ def _words(line):
         elif character == "#":
             break
         elif character in " \t\v\f\r":
-            found, word = found + ([] if word is None else [word]), None
+            collected, word = collected + ([] if word is None else [word]), None
         else:
             word = (word or "") + character
         i += 1
     assert not quote, f"unmatched quote: {line}"
-    return found + ([] if word is None else [word])
+    return collected + ([] if word is None else [word])

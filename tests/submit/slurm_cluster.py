@@ -152,10 +152,10 @@ class Cluster:
 
     def state(self, job):
         """A job's state as scontrol says it, such as RUNNING; empty if Slurm does not know it."""
-        found = re.search(
+        match = re.search(
             r"^ +JobState=(\w+)", self.say("scontrol", "show", "job", str(job)), re.MULTILINE
         )  # names may say so too
-        return found[1] if found else ""
+        return match[1] if match else ""
 
     def ends(self, job, limit=120):
         """Wait until a job has ended; returns its state."""
@@ -206,10 +206,10 @@ class Cluster:
         shutil.rmtree(self.folder, ignore_errors=True)
 
 
-def wait_for(what, name, limit=120, pause=0.1):
+def wait_for(condition, name, limit=120, pause=0.1):
     """Until what() is true; returns it. `name` is a text, or a function that tells what is the case instead."""
     end = time.monotonic() + limit
-    while not (found := what()):
+    while not (outcome := condition()):
         assert time.monotonic() < end, f"waited in vain for {name() if callable(name) else name}"
         time.sleep(pause)
-    return found
+    return outcome

@@ -118,9 +118,9 @@ def test_how_training_ends_decides_whether_the_job_is_requeued(monkeypatch, tmp_
     does, more, code, requeued, words = ENDS[case]
     if "ping" in more:
         more = more | {"ping": more["ping"].replace("{pings}", str(tmp_path / "bin" / "pings"))}
-    found = script_run(monkeypatch, tmp_path, does, **more)
-    assert (found[0], found[2]) == (code, requeued), found[1]
-    assert words in found[1]
+    outcome = script_run(monkeypatch, tmp_path, does, **more)
+    assert (outcome[0], outcome[2]) == (code, requeued), outcome[1]
+    assert words in outcome[1]
 
 
 @pytest.mark.parametrize("strike", [signal.SIGUSR1, signal.SIGTERM])

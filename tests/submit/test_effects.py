@@ -33,14 +33,14 @@ def test_each_task_of_a_sweep_has_its_values_and_folder(capsys, tmp_path):
     sweeps = ["--sweep", "lr=0.1,0.01", "--sweep", "seed=3,4,5", "--dry-run"]
     code, out, _ = run(capsys, *sweeps, "--", "--run-dir", tmp_path)
     assert (code, "#SBATCH --array=0-5\n" in out) == (0, True)
-    wanted = [(lr, seed) for lr in ("0.1", "0.01") for seed in (3, 4, 5)]
-    for task, (lr, seed) in enumerate(wanted):
-        found = settings(out, SLURM_ARRAY_TASK_ID=str(task))[3:]
-        assert found[-3:] == [f"--lr={lr}", f"--seed={seed}", f"--run-dir={tmp_path}/lr={lr},seed={seed}"]
+    expected = [(lr, seed) for lr in ("0.1", "0.01") for seed in (3, 4, 5)]
+    for task, (lr, seed) in enumerate(expected):
+        variables = settings(out, SLURM_ARRAY_TASK_ID=str(task))[3:]
+        assert variables[-3:] == [f"--lr={lr}", f"--seed={seed}", f"--run-dir={tmp_path}/lr={lr},seed={seed}"]
 
 
 @pytest.mark.parametrize(
-    ("left", "resumes", "said"),
+    ("left", "resumes", "message"),
     [
         (2000, False, "2,000 steps of 1500.0 ms a step (measured in runs/a) take 0:50:00 and start-up: it fits"),
         (2000, True, "1,900 steps of 1500.0 ms a step (measured in runs/a) take 0:47:30 and start-up: it fits"),
@@ -48,16 +48,16 @@ def test_each_task_of_a_sweep_has_its_values_and_folder(capsys, tmp_path):
         (9000, False, "take 3:45:00 and start-up: it takes about 4 allocations of 1:00:00, requeued by itself"),
     ],
 )
-def test_the_time_of_a_run_is_its_steps_times_theirs(left, resumes, said):
-    found = walltime.Measured(1.5, "runs/a", 100)
-    assert walltime.check("1:00:00", 120, found, left, resumes).endswith(said)
+def test_the_time_of_a_run_is_its_steps_times_theirs(left, resumes, message):
+    timing = walltime.Measured(1.5, "runs/a", 100)
+    assert walltime.check("1:00:00", 120, timing, left, resumes).endswith(message)
 
 
 def test_the_step_time_is_the_median_of_the_last_steps(tmp_path):
     lines = [{"step": i, "step_ms": 1000.0 if i <= 100 else 10.0 + i % 3} for i in range(1, 151)]
     (tmp_path / "metrics.jsonl").write_text("".join(json.dumps(line) + "\n" for line in lines))
-    found = walltime._read(tmp_path, None, 2)
-    assert (found.step_s, found.steps) == (0.011, 150)
+    timing = walltime._read(tmp_path, None, 2)
+    assert (timing.step_s, timing.steps) == (0.011, 150)
 
 
 def test_two_runs_of_a_sweep_never_share_a_folder():

@@ -49,7 +49,7 @@ NUMBERS = {"cpus_per_rank", "gpus_per_rank"}
 
 @pytest.mark.parametrize("field", sorted(set(FIELDS) - NUMBERS))
 @pytest.mark.parametrize("character", BREAKS, ids=ascii)
-def test_no_field_of_a_script_takes_what_ends_a_line(field, character):
+def test_no_field_of_a_script_takes_a_line_break(field, character):
     hostile = f"a{character}#SBATCH --wrap=b"
     value = {"arguments": [hostile], "tasks": [["--lr=1"], [hostile]], "more": [hostile]}.get(field, hostile)
     for write in (script.train, script.bench):
@@ -111,7 +111,7 @@ def test_a_log_lies_in_the_folder_that_was_named():
 @pytest.mark.parametrize(
     "name", ["SLURM_RESTART_COUNT", "SLURM_NNODES", "HPCAI_ELASTIC", "SLURM_NTASKS_PER_NODE", "HPCAI_SITE", "code"]
 )
-def test_the_script_by_hand_runs_nothing_that_a_variable_says(tmp_path, name):
+def test_the_script_runs_no_command_from_a_variable(tmp_path, name):
     for value in ("a[$(touch canary)]", "$(touch canary)", "touch", "08", "1\ntouch canary"):
         text = script.train(script.Job(launcher="mpirun"))
         check(text, tmp_path, env={name: value})

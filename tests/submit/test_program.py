@@ -79,8 +79,8 @@ ENDS = {
 @pytest.mark.parametrize("case", ENDS)
 def test_the_exit_code_decides_on_requeueing(monkeypatch, tmp_path, case):
     does, more, code, requeued = ENDS[case]
-    found = script_run(monkeypatch, tmp_path, does, text=PROGRAM, **more)
-    assert (found[0], bool(found[2])) == (code, requeued), found[1]
+    outcome = script_run(monkeypatch, tmp_path, does, text=PROGRAM, **more)
+    assert (outcome[0], bool(outcome[2])) == (code, requeued), outcome[1]
 
 
 @pytest.mark.parametrize("text", [PROGRAM, script.train(script.Job())], ids=["program", "training"])
@@ -89,8 +89,8 @@ def test_the_first_exit_code_counts_although_srun_terminated_a_slower_rank(monke
     left = "srun: error: n1: task 0: Exited with exit code 85"
     (tmp_path / "log").write_text(f"{left}\n")  # from the previous allocation
     does = f"printf '%s\\n' 'srun: error: n2: tasks 1-2: {first}' '{left}' >&2; exit 143"
-    found = script_run(monkeypatch, tmp_path, does, text=f"exec 2>> log\n{text}")
-    assert (found[0], bool(found[2])) == (code, code == 0)
+    outcome = script_run(monkeypatch, tmp_path, does, text=f"exec 2>> log\n{text}")
+    assert (outcome[0], bool(outcome[2])) == (code, code == 0)
 
 
 def test_a_server_with_a_wrong_option_is_not_requeued(monkeypatch, tmp_path):

@@ -51,8 +51,8 @@ class Run:
         path = self.folder / f"slurm-{self.job}{task}.log"
         return path.read_text() if path.exists() else ""
 
-    def wait(self, what, name, limit=120):
-        wait_for(what, lambda: f"{name}; {self.slurm.about(self.job)}\n{self.log()}", limit)
+    def wait(self, condition, name, limit=120):
+        wait_for(condition, lambda: f"{name}; {self.slurm.about(self.job)}\n{self.log()}", limit)
 
     def wait_for_state(self, state, limit=120):
         self.wait(lambda: self.slurm.state(self.job) == state, state, limit)
@@ -96,7 +96,7 @@ def short(slurm, tmp_path_factory):
     def queue(name, ranks, *command, **more):
         log, run = folder / f"{name}.log", folder / name.replace(" ", "-")
         asked = ("--parsable", "-N2", f"--ntasks-per-node={ranks}", f"--output={log}")
-        jobs[name] = Short(slurm.say("sbatch", *asked, *(str(one).format(run=run) for one in command), **more), log, run)
+        jobs[name] = Short(slurm.say("sbatch", *asked, *(str(entry).format(run=run) for entry in command), **more), log, run)
 
     variables = environment(PATH=f"{MPIRUN.parent}:/usr/bin:/bin")
     queue("train", 1, "slurm/train.sbatch", *TINY, "--steps", "10", "--run-dir", "{run}", cwd=ROOT, env=variables)
@@ -112,9 +112,9 @@ def test_a_run_is_followed_to_its_end(slurm, short, tmp_path):
     folder, name = tmp_path / 'it\'s 50%j "b" #$(id) packjob', "a HetJob's JobState=FAILED \\ #1"
     folder.mkdir()
     run = Run(slurm, folder, "--nodes", "2", "--name", name, f"--sbatch=--comment={name}", steps=10, follow=["--follow"])
-    said = slurm.say("scontrol", "show", "job", run.job)
-    assert f"JobName={name}\n" in said
-    assert f"Comment={name}" in said
+    output = slurm.say("scontrol", "show", "job", run.job)
+    assert f"JobName={name}\n" in output
+    assert f"Comment={name}" in output
     assert "ranks          2" in run.said.stdout
     assert "training ended with exit code 0" in run.said.stdout
     assert f"job {run.job}: COMPLETED" in run.said.stderr
@@ -130,8 +130,8 @@ def test_the_scripts_by_hand_choose_the_launcher(slurm, short, script, words):
 @pytest.mark.parametrize("launch", WRONG)
 def test_a_wrong_launcher_is_refused(slurm, short, launch):
     assert slurm.ends(short[launch].job) == "FAILED"
-    said = short[launch].log.read_text()
-    assert f"Start with srun --mpi={'pmix' if OPEN_MPI else 'pmi2'}" in said or "unsupported PMI version PMIx" in said
+    output = short[launch].log.read_text()
+    assert f"Start with srun --mpi={'pmix' if OPEN_MPI else 'pmi2'}" in output or "unsupported PMI version PMIx" in output
     assert not short[launch].run.exists()
 
 
@@ -156,7 +156,7 @@ def test_usr1_leaves_a_checkpoint_and_the_requeued_job_goes_on(slurm, tmp_path):
         assert json.loads((run.folder / "summary.json").read_text())["ranks"] == 2 * ranks[launcher]
 
 
-def test_a_job_that_comes_first_is_made_room_for(slurm, tmp_path):
+def test_a_job_of_higher_priority_preempts_the_run(slurm, tmp_path):
     run = Run(slurm, tmp_path, "--nodes", "3", "--cpus-per-rank", "2", training=("--checkpoint-steps", "0"))
     run.wait_for_training()
     first = slurm.say("sbatch", "--parsable", "-p", "high", "-N", "3", "-c", "4", "--output=/dev/null", "--wrap=true")
@@ -206,8 +206,8 @@ def test_a_sweep_is_an_array_whose_tasks_are_requeued_one_by_one(slurm, cancelle
         slurm.starts_again(f"{run.job}{task}")
     run.wait(lambda: all(slurm.state(f"{run.job}{task}") == "COMPLETED" for task in logs), "both tasks' end")
     summaries = [json.loads((folder / "summary.json").read_text()) for folder in folders]
-    assert [one["options"]["lr"] for one in summaries] == [0.1, 0.01]
-    assert [one["steps"] for one in summaries] == [steps] * 2
+    assert [entry["options"]["lr"] for entry in summaries] == [0.1, 0.01]
+    assert [entry["steps"] for entry in summaries] == [steps] * 2
 
 
 def test_scancel_leaves_a_checkpoint_and_does_not_requeue(slurm, cancelled):

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.usefixtures("clean_environment")
 
 
 def run(capsys, *arguments):
-    code = submit.main([str(one) for one in arguments])
+    code = submit.main([str(word) for word in arguments])
     out, err = capsys.readouterr()
     return code, out, err
 
@@ -35,7 +35,7 @@ def run(capsys, *arguments):
         ("bench", script.bench(script.Job(name="hpcai-bench", time="0:15:00"))),
     ],
 )
-def test_the_scripts_in_the_repository_are_what_is_written(name, made):
+def test_the_scripts_in_the_repository_are_up_to_date(name, made):
     """If this fails: make slurm-scripts."""
     assert (ROOT / "slurm" / f"{name}.sbatch").read_text() == made
 
@@ -55,7 +55,7 @@ def test_scripts_are_bash(tmp_path):
     assert done.stdout.splitlines() == ["/a b/python", "/a b'c/site.sh", "--data", "csv:a b'c.csv", "--lr=2"]
 
 
-def test_what_is_asked_of_slurm(capsys, tmp_path):
+def test_the_directives_for_slurm(capsys, tmp_path):
     flags = ["--nodes", 2, "--ranks-per-node", 4, "--time", "2-0", "--partition", "p", "--account", "a", "--gpus-per-rank", 1]
     flags += ["--cpus-per-rank", 3, "--signal-seconds", 60, "--name", "n", "--launcher", "mpirun", "--sbatch=--qos=q"]
     code, out, _ = run(capsys, *flags, "--dry-run", "--", "--run-dir", tmp_path / "run")
@@ -90,20 +90,20 @@ def test_a_sweep_has_a_task_and_a_folder_for_each_combination(capsys, tmp_path):
     assert "#SBATCH --array=0-3" in out
     assert "slurm-%A_%a.log" in out
     tasks = sweep.runs(["--run-dir", str(tmp_path)], ["lr=0.1,0.01", "hidden=64,32;16"])
-    assert [(one.lr, one.hidden) for _, one in tasks] == [(0.1, (64, 32)), (0.1, (16,)), (0.01, (64, 32)), (0.01, (16,))]
+    assert [(task.lr, task.hidden) for _, task in tasks] == [(0.1, (64, 32)), (0.1, (16,)), (0.01, (64, 32)), (0.01, (16,))]
     assert tasks[1][1].run_dir == str(tmp_path / "lr=0.1,hidden=16")
-    assert len({one.run_dir for _, one in tasks}) == 4
+    assert len({task.run_dir for _, task in tasks}) == 4
     tasks = sweep.runs(["--checkpoint-dir", "s3://bucket/all/"], ["seed=0,1"])
-    assert [one.checkpoint_dir for _, one in tasks] == ["s3://bucket/all/seed=0", "s3://bucket/all/seed=1"]
+    assert [task.checkpoint_dir for _, task in tasks] == ["s3://bucket/all/seed=0", "s3://bucket/all/seed=1"]
 
 
 def test_a_sweep_finds_the_folders_that_an_earlier_version_named(tmp_path):
     (tmp_path / "clip=0.5,lr=0.1,schedule=cosine").mkdir()
-    for given in (["clip=0.5,1", "lr=0.1", "schedule=cosine"], ["clip-norm=0.5,1", "lr=0.1", "lr-schedule=cosine"]):
-        tasks = sweep.runs(["--run-dir", str(tmp_path), "--checkpoint-dir", "s3://bucket/all"], given)
+    for flags in (["clip=0.5,1", "lr=0.1", "schedule=cosine"], ["clip-norm=0.5,1", "lr=0.1", "lr-schedule=cosine"]):
+        tasks = sweep.runs(["--run-dir", str(tmp_path), "--checkpoint-dir", "s3://bucket/all"], flags)
         names = ["clip=0.5,lr=0.1,schedule=cosine", "clip-norm=1,lr=0.1,lr-schedule=cosine"]
-        assert [Path(one.run_dir).name for _, one in tasks] == names
-        assert [one.checkpoint_dir for _, one in tasks] == [f"s3://bucket/all/{name}" for name in names]
+        assert [Path(task.run_dir).name for _, task in tasks] == names
+        assert [task.checkpoint_dir for _, task in tasks] == [f"s3://bucket/all/{name}" for name in names]
 
 
 def absent_text(folder):
@@ -175,7 +175,7 @@ BAD = {
 
 
 @pytest.mark.parametrize("case", BAD)
-def test_what_would_fail_is_refused_in_one_line_and_leaves_nothing(capsys, tmp_path, monkeypatch, case):
+def test_a_job_that_would_fail_is_refused_in_one_line_and_leaves_nothing(capsys, tmp_path, monkeypatch, case):
     monkeypatch.chdir(tmp_path)
     flags, training, words = BAD[case]
     more = training(tmp_path) if callable(training) else training
@@ -196,14 +196,14 @@ def test_the_script_knows_whether_ranks_may_fail(capsys, tmp_path, elastic):
     assert f"\nelastic={elastic}\n" in out
 
 
-def test_a_job_goes_on_whatever_a_file_says(monkeypatch, tmp_path):
+def test_a_job_resumes_regardless_of_a_config_file(monkeypatch, tmp_path):
     (tmp_path / "options.yaml").write_text("resume: never\n")
     flags = f"--config {tmp_path / 'options.yaml'}"
     assert parser.parse(["--resume", "auto", *flags.split()]).resume == "auto"  # flags win, wherever the file is named
     script_run(monkeypatch, tmp_path, "exit 0", flags=flags, **OPEN_MPI)
     for name in ("launched", "judged"):
-        given = (tmp_path / "bin" / name).read_text().split("hpcai.", 1)[1].split()[1:]
-        assert parser.parse(given).resume == "auto"
+        received = (tmp_path / "bin" / name).read_text().split("hpcai.", 1)[1].split()[1:]
+        assert parser.parse(received).resume == "auto"
 
 
 @pytest.mark.parametrize(
@@ -220,14 +220,14 @@ def test_a_job_goes_on_whatever_a_file_says(monkeypatch, tmp_path):
 )
 def test_files_tell_whether_a_run_is_finished(capsys, tmp_path, had, now, steps, found, code):
     """Each epoch of the digits has 12 steps of 128 samples."""
-    given = ["--run-dir", str(tmp_path / "run"), *now]
+    flags = ["--run-dir", str(tmp_path / "run"), *now]
     if code == 0 and "--help" not in now:
-        assert finished.main(given) == finished.NOT_FINISHED
+        assert finished.main(flags) == finished.NOT_FINISHED
     measured(tmp_path / "run", 1.0, made=steps, **had)
     for step in found:
         (tmp_path / "run" / "checkpoints" / f"step-{step:09d}").mkdir(parents=True)
         (tmp_path / "run" / "checkpoints" / f"step-{step:09d}" / "manifest.json").write_text("{}")
-    assert finished.main(given) == code
+    assert finished.main(flags) == code
     assert bool(capsys.readouterr().err) == (code == 1)
 
 
@@ -293,7 +293,7 @@ def pretend_slurm(monkeypatch, folder, trial="exit 0", **programs):
     pretend(monkeypatch, folder, sbatch=SBATCH.format(trial=trial, folder=folder), **programs)
 
 
-def test_what_slurm_refuses_is_not_queued_and_leaves_nothing(capsys, tmp_path, monkeypatch):
+def test_a_job_that_slurm_refuses_is_not_queued_and_leaves_nothing(capsys, tmp_path, monkeypatch):
     pretend_slurm(monkeypatch, tmp_path / "bin", "echo 'sbatch: error: invalid partition specified: x' >&2; exit 1")
     code, _, err = run(capsys, "--partition", "x", "--", "--run-dir", tmp_path / "run")
     assert code == 2
@@ -302,7 +302,7 @@ def test_what_slurm_refuses_is_not_queued_and_leaves_nothing(capsys, tmp_path, m
     assert not (tmp_path / "bin" / "submitted").exists()
 
 
-def test_the_script_lies_in_the_run_folder_and_job_and_log_are_said(capsys, tmp_path, monkeypatch):
+def test_the_script_is_in_the_run_folder_and_job_and_log_are_printed(capsys, tmp_path, monkeypatch):
     pretend_slurm(monkeypatch, tmp_path / "bin")
     code, out, _ = run(capsys, "--", "--run-dir", tmp_path / "run")
     assert (code, out) == (0, f"job 7, log {tmp_path / 'run' / 'slurm-7.log'}\n")
@@ -350,25 +350,25 @@ def test_the_step_time_is_that_of_the_run_or_of_a_run_like_it(tmp_path):
     assert walltime.measured(options, 2).folder == tmp_path / "like"
     assert walltime.measured(options, 3) is None
     measured(tmp_path / "new", 9.0)
-    found = walltime.measured(options, 3)
-    assert (found.step_s, found.folder, found.steps) == (0.009, tmp_path / "new", 10)
+    timing = walltime.measured(options, 3)
+    assert (timing.step_s, timing.folder, timing.steps) == (0.009, tmp_path / "new", 10)
     (tmp_path / "new" / "metrics.jsonl").write_text("no json}\n")
     assert walltime.measured(options, 2).folder == tmp_path / "like"
 
 
 def test_how_many_allocations_a_run_takes(tmp_path):
-    found = walltime.Measured(1.0, tmp_path, 100)
-    assert "it fits" in walltime.check("1:00:00", 120, found, 3000, False)
-    assert "takes about 3 allocations of 1:00:00" in walltime.check("1:00:00", 120, found, 3480 * 2 + 1, False)
-    assert "100 steps" in walltime.check("1:00:00", 120, found, 200, True)
+    timing = walltime.Measured(1.0, tmp_path, 100)
+    assert "it fits" in walltime.check("1:00:00", 120, timing, 3000, False)
+    assert "takes about 3 allocations of 1:00:00" in walltime.check("1:00:00", 120, timing, 3480 * 2 + 1, False)
+    assert "100 steps" in walltime.check("1:00:00", 120, timing, 200, True)
     assert "not known" in walltime.check("1:00:00", 120, None, 200, False)
     with pytest.raises(UsageError, match="too short"):
-        walltime.check("2:05", 120, found, 10, False)
+        walltime.check("2:05", 120, timing, 10, False)
 
 
-@pytest.mark.parametrize("text, wanted", [("5", 300), ("5:30", 330), ("1:02:03", 3723), ("1-2", 93600), ("1-2:03:04", 93784)])
-def test_times_are_read_as_slurm_reads_them(text, wanted):
-    assert walltime.seconds(text) == wanted
+@pytest.mark.parametrize("text, expected", [("5", 300), ("5:30", 330), ("1:02:03", 3723), ("1-2", 93600), ("1-2:03:04", 93784)])
+def test_times_are_read_as_slurm_reads_them(text, expected):
+    assert walltime.seconds(text) == expected
 
 
 def test_large_data_is_only_looked_for(tmp_path, monkeypatch):
@@ -420,7 +420,7 @@ def test_only_the_end_of_metrics_is_read(tmp_path):
 
 
 @pytest.mark.parametrize("name", ["metrics.jsonl", "summary.json"])
-def test_what_is_no_plain_file_is_not_read(tmp_path, name):
+def test_only_regular_files_are_read(tmp_path, name):
     measured(tmp_path / "other", 5.0)
     (tmp_path / "other" / name).unlink()
     os.mkfifo(tmp_path / "other" / name)
@@ -436,10 +436,10 @@ def test_a_log_is_printed_by_whole_lines_and_pieces(capsys, tmp_path, monkeypatc
 
 
 @pytest.mark.parametrize(
-    "said, job", [("7", "7"), ("7;cluster", "7"), ("Welcome!\n7;c", "7"), ("", None), ("queued", None), ("7 8", None)]
+    "message, job", [("7", "7"), ("7;cluster", "7"), ("Welcome!\n7;c", "7"), ("", None), ("queued", None), ("7 8", None)]
 )
-def test_a_jobs_number_is_a_number(tmp_path, monkeypatch, said, job):
-    pretend(monkeypatch, tmp_path / "bin", sbatch=f"#!/bin/sh\nprintf '{said}'\n")
+def test_a_jobs_number_is_a_number(tmp_path, monkeypatch, message, job):
+    pretend(monkeypatch, tmp_path / "bin", sbatch=f"#!/bin/sh\nprintf '{message}'\n")
     if job:
         assert slurm.submit(tmp_path / "script") == job
     else:

@@ -39,8 +39,8 @@ def runners(content):
         yield parity.runner(content)
 
 
-def close(found, wanted):
-    return found.shape == wanted.shape and np.abs(found - wanted).max(initial=0) <= 1e-5 * np.abs(wanted).max(initial=1)
+def close(actual, expected):
+    return actual.shape == expected.shape and np.abs(actual - expected).max(initial=0) <= 1e-5 * np.abs(expected).max(initial=1)
 
 
 def colours(folder, shape):
@@ -68,33 +68,33 @@ def test_models_of_rows_answer_as_here(tmp_path, model, shape, more):
     for run in runners(exported(path, tmp_path)):
         for rows in (1, 2, 9):
             x = rng.integers(0, 256, (rows, *shape), np.uint8)
-            found, wanted = run({"input": x}), scores(restored, x)
-            assert close(found["logits"], wanted)
-            assert np.allclose(found["probabilities"].sum(1), 1)
-            assert (found["probabilities"].argmax(1) == wanted.argmax(1)).all()
+            actual, expected = run({"input": x}), scores(restored, x)
+            assert close(actual["logits"], expected)
+            assert np.allclose(actual["probabilities"].sum(1), 1)
+            assert (actual["probabilities"].argmax(1) == expected.argmax(1)).all()
 
 
 @pytest.mark.parametrize("more", [{}, {"tied": True}, {"norm": "rms"}])
 def test_a_gpt_answers_as_here_for_any_length(tmp_path, more):
     path, _ = trained(tmp_path, "gpt", text(tmp_path), **GPT, **more)
     restored, tokens = restore(path), np.random.default_rng(0).integers(0, 256, (3, GPT["context"]))
-    wanted = scores(restored, tokens).reshape(3, GPT["context"], 256)
+    expected = scores(restored, tokens).reshape(3, GPT["context"], 256)
     for run in runners(exported(path, tmp_path)):
         for rows, length in ((3, 8), (1, 8), (2, 1), (3, 5)):
-            assert close(run({"input_ids": tokens[:rows, :length]})["logits"], wanted[:rows, :length])
+            assert close(run({"input_ids": tokens[:rows, :length]})["logits"], expected[:rows, :length])
 
 
 def test_a_gpt_goes_on_token_by_token_from_keys_and_values(tmp_path):
     path, _ = trained(tmp_path, "gpt", text(tmp_path), **GPT)
     restored, tokens = restore(path), np.random.default_rng(0).integers(0, 256, (3, GPT["context"]))
-    wanted = scores(restored, tokens).reshape(3, GPT["context"], 256)
+    expected = scores(restored, tokens).reshape(3, GPT["context"], 256)
     for run in runners(exported(path, tmp_path, "onnx-cached")):
         past, at = gpt.nothing(weights.read(path), 3), 0
         for length in (4, 1, 1, 2):
-            found = run({"input_ids": tokens[:, at : at + length], **past})
-            assert close(found["logits"], wanted[:, at : at + length])
-            assert [*found] == ["logits", *(name.replace("past_key_values", "present") for name in past)]
-            past = {name: found[name.replace("past_key_values", "present")] for name in past}
+            actual = run({"input_ids": tokens[:, at : at + length], **past})
+            assert close(actual["logits"], expected[:, at : at + length])
+            assert [*actual] == ["logits", *(name.replace("past_key_values", "present") for name in past)]
+            past = {name: actual[name.replace("past_key_values", "present")] for name in past}
             at += length
             assert all(array.shape == (3, 4, at, 4) for array in past.values())
 
@@ -115,18 +115,18 @@ def test_a_table_is_scaled_and_encoded_in_the_graph(tmp_path, label, impute):
     path, _ = trained(tmp_path, "mlp", f"csv:{tmp_path / 'table.csv'}", hidden=(6,), **asked)
     restored = restore(path)
     content = exported(path, tmp_path)
-    labels = json.loads({one.key: one.value for one in onnx.load_from_string(content).metadata_props}["labels"])
+    labels = json.loads({entry.key: entry.value for entry in onnx.load_from_string(content).metadata_props}["labels"])
     for run in runners(content):
         for rows in (1, 5):
             feeds = parity.example(restored.encoding, rows, rng)
             feeds["kind"][0] = "never seen"
-            found, y = run(feeds), scores(restored, input_reader(restored.encoding)[0](feeds))
+            actual, y = run(feeds), scores(restored, input_reader(restored.encoding)[0](feeds))
             if label == "price":
-                off = found["quantity"] - predictions(restored, y.astype(np.float64))
+                off = actual["quantity"] - predictions(restored, y.astype(np.float64))
                 assert np.abs(off).max() < 1e-4  # of a deviation of 10
             else:
-                assert close(found["logits"], y)
-                assert [labels[i] for i in found["logits"].argmax(1)] == [*predictions(restored, y)]
+                assert close(actual["logits"], y)
+                assert [labels[i] for i in actual["logits"].argmax(1)] == [*predictions(restored, y)]
 
 
 @pytest.mark.parametrize("classes", [False, True])
@@ -149,11 +149,11 @@ def test_columns_may_have_the_names_of_other_tensors(tmp_path, classes):
     path, _ = trained(tmp_path, "mlp", f"csv:{tmp_path / 'table.csv'}", hidden=(6,), label_column="y")
     restored = restore(path)
     feeds = parity.example(restored.encoding, 3, rng)
-    wanted = scores(restored, input_reader(restored.encoding)[0](feeds))
+    expected = scores(restored, input_reader(restored.encoding)[0](feeds))
     for run in runners(exported(path, tmp_path)):
-        found = run(feeds)
-        assert [*found] == (["logits_", "probabilities_"] if classes else ["quantity_"])
-        assert close(parity.answer(restored.encoding, found).astype(np.float32), wanted)
+        actual = run(feeds)
+        assert [*actual] == (["logits_", "probabilities_"] if classes else ["quantity_"])
+        assert close(parity.answer(restored.encoding, actual).astype(np.float32), expected)
 
 
 @pytest.mark.parametrize("model", ["logistic", "fm"])
@@ -172,16 +172,16 @@ def test_sparse_samples_are_features_and_their_values(tmp_path, model):
 def test_samples_of_numbers_and_names_of_classes(tmp_path):
     path, _ = trained(tmp_path, "softmax", points())
     content, x = exported(path, tmp_path), np.random.default_rng(0).standard_normal((4, 2), np.float32)
-    told = {one.key: one.value for one in onnx.load_from_string(content).metadata_props}
-    assert json.loads(told["labels"]) == ["ash", "elm", "oak"]
-    assert told["digest"] == restore(path).digest
+    metadata = {entry.key: entry.value for entry in onnx.load_from_string(content).metadata_props}
+    assert json.loads(metadata["labels"]) == ["ash", "elm", "oak"]
+    assert metadata["digest"] == restore(path).digest
     assert all(close(run({"input": x})["logits"], scores(restore(path), x)) for run in runners(content))
 
 
 def test_nothing_is_written_that_answers_otherwise(tmp_path, monkeypatch, capsys):
     path, _ = trained(tmp_path, "mlp", "digits", hidden=(8,))
     before = sorted(tmp_path.iterdir())
-    monkeypatch.setattr(file.rows, "scores", lambda *given: given[0].add("Neg", ROWS(*given)))
+    monkeypatch.setattr(file.rows, "scores", lambda *options: options[0].add("Neg", ROWS(*options)))
     assert main([path, "--to", "onnx", "--output", str(tmp_path / "o")]) == 1
     assert "answers in ONNX differ from hpcai's" in capsys.readouterr().err
     assert sorted(tmp_path.iterdir()) == before
@@ -195,9 +195,9 @@ def test_models_without_such_a_form_are_refused_by_name(tmp_path, capsys):
     for form, words in [("onnx-cached", "has model softmax, which keeps no keys")]:
         assert main([path, "--to", form, "--output", str(tmp_path / "o")]) == 2
         assert words in capsys.readouterr().err
-    found = weights.read(path)
+    stored = weights.read(path)
     with pytest.raises(UsageError, match="--to onnx is for softmax, mlp"):
-        file.content(found._replace(identity=found.identity | {"model": "mine"}))
+        file.content(stored._replace(identity=stored.identity | {"model": "mine"}))
 
 
 @pytest.mark.parametrize("form", ["int8", "int4"])
@@ -212,14 +212,14 @@ def test_levels_stay_levels_and_answer_as_here(tmp_path, form, model, more):
     folder = tmp_path / "levels"
     folder.mkdir()
     content, restored, rng = exported(small.path, folder), restore(small.path), np.random.default_rng(1)
-    kinds = {one.data_type for one in onnx.load_from_string(content).graph.initializer}
+    kinds = {entry.data_type for entry in onnx.load_from_string(content).graph.initializer}
     assert (onnx.TensorProto.INT8 if form == "int8" else onnx.TensorProto.INT4) in kinds
     assert len(content) < len(whole)
     x = rng.integers(0, 256, (50, GPT["context"])) if model == "gpt" else rng.integers(0, 17, (500, 8, 8), np.uint8)
-    wanted = scores(restored, x)
-    step = np.ptp(wanted) / 255
+    expected = scores(restored, x)
+    step = np.ptp(expected) / 255
     for run in runners(content):
-        found = run({"input_ids" if model == "gpt" else "input": x})["logits"].reshape(wanted.shape)
-        off = np.abs(found - wanted).max(1)
+        actual = run({"input_ids" if model == "gpt" else "input": x})["logits"].reshape(expected.shape)
+        off = np.abs(actual - expected).max(1)
         assert (off > 1e-2 * step).mean() <= (0.2 if form == "int8" else 0)  # inputs between two levels may become either
         assert off.max() <= 2 * step

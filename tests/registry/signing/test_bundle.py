@@ -20,25 +20,25 @@ def pair(folder, curve="SECP256R1", name="key"):
     from cryptography.hazmat.primitives import serialization
     from cryptography.hazmat.primitives.asymmetric import ec, ed25519
 
-    made = ed25519.Ed25519PrivateKey.generate() if curve == "ed25519" else ec.generate_private_key(getattr(ec, curve)())
+    private_key = ed25519.Ed25519PrivateKey.generate() if curve == "ed25519" else ec.generate_private_key(getattr(ec, curve)())
     pem, private, public = serialization.Encoding.PEM, folder / f"{name}.pem", folder / f"{name}.pub"
-    private.write_bytes(made.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()))
-    public.write_bytes(made.public_key().public_bytes(pem, serialization.PublicFormat.SubjectPublicKeyInfo))
+    private.write_bytes(private_key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()))
+    public.write_bytes(private_key.public_key().public_bytes(pem, serialization.PublicFormat.SubjectPublicKeyInfo))
     return str(private), str(public)
 
 
 def model(folder):
     """A folder of three files, and their digests."""
-    made = folder / "model"
-    made.mkdir()
+    model_folder = folder / "model"
+    model_folder.mkdir()
     files = {"b.bin": b"weights" * 1000, "a.json": b"{}", "B.txt": b""}
     for name, content in files.items():
-        (made / name).write_bytes(content)
-    return made, {name: hashlib.sha256(content).hexdigest() for name, content in files.items()}
+        (model_folder / name).write_bytes(content)
+    return model_folder, {name: hashlib.sha256(content).hexdigest() for name, content in files.items()}
 
 
 @pytest.mark.parametrize("curve", CURVES)
-def test_the_package_verifies_what_we_sign_and_we_what_it_signs(tmp_path, curve):
+def test_hpcai_and_model_signing_verify_each_others_signatures(tmp_path, curve):
     signing = pytest.importorskip("model_signing")
     (private, public), (folder, files) = pair(tmp_path, curve), model(tmp_path)
     raw, fingerprint = bundle.sign(files, "model", private)
@@ -65,9 +65,9 @@ def test_the_vectors_of_the_standard():
                 yield path.name, False
 
     for name, valid in (("valid", True), ("invalid", False), ("invalid-payload", False)):
-        found = dict(judged(name))
-        assert found
-        assert set(found.values()) == {valid}, found
+        fields = dict(judged(name))
+        assert fields
+        assert set(fields.values()) == {valid}, fields
 
 
 @pytest.mark.skipif(not VECTORS.is_dir(), reason="the standard's schemas are not here")
@@ -75,7 +75,7 @@ def test_bundles_fit_the_schemas_of_the_standard(tmp_path):
     jsonschema, referencing = pytest.importorskip("jsonschema"), pytest.importorskip("referencing")
     schemas = {path.name.partition(".")[0]: json.loads(path.read_text()) for path in VECTORS.glob("*.schema.json")}
     known = referencing.Registry().with_resources(
-        (one["$id"], referencing.Resource.from_contents(one)) for one in schemas.values()
+        (schema["$id"], referencing.Resource.from_contents(schema)) for schema in schemas.values()
     )
     raw, _ = bundle.sign(model(tmp_path)[1], "model", pair(tmp_path)[0])
     fields = json.loads(raw)
@@ -103,23 +103,23 @@ def test_other_keys_and_changed_statements_are_refused(tmp_path):
 @pytest.mark.parametrize(
     "change",
     [
-        lambda said: said["predicate"]["resources"].pop(),
-        lambda said: said["predicate"]["resources"].append(said["predicate"]["resources"][0]),
-        lambda said: said["predicate"]["resources"][0].update(digest="zz"),
-        lambda said: said["predicate"]["resources"][0].update(algorithm="md5"),
-        lambda said: said["predicate"]["serialization"].update(method="shards"),
-        lambda said: said.update(predicateType="https://example.com"),
-        lambda said: said.update(subject=[]),
-        lambda said: said.clear(),
+        lambda text: text["predicate"]["resources"].pop(),
+        lambda text: text["predicate"]["resources"].append(text["predicate"]["resources"][0]),
+        lambda text: text["predicate"]["resources"][0].update(digest="zz"),
+        lambda text: text["predicate"]["resources"][0].update(algorithm="md5"),
+        lambda text: text["predicate"]["serialization"].update(method="shards"),
+        lambda text: text.update(predicateType="https://example.com"),
+        lambda text: text.update(subject=[]),
+        lambda text: text.clear(),
     ],
 )
 def test_statements_that_contradict_themselves_are_refused(tmp_path, change):
     raw, _ = bundle.sign(model(tmp_path)[1], "model", pair(tmp_path)[0])
-    said = json.loads(base64.b64decode(json.loads(raw)["dsseEnvelope"]["payload"]))
-    bundle.statement(json.dumps(said).encode())
-    change(said)
+    text = json.loads(base64.b64decode(json.loads(raw)["dsseEnvelope"]["payload"]))
+    bundle.statement(json.dumps(text).encode())
+    change(text)
     with pytest.raises(CheckpointError, match="the signature"):
-        bundle.statement(json.dumps(said).encode())
+        bundle.statement(json.dumps(text).encode())
 
 
 @pytest.mark.slow
