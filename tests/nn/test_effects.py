@@ -111,7 +111,15 @@ def test_a_mean_is_over_samples_even_with_several_regression_targets(tmp_path):
         def take(self, index):
             return self.x[index], self.target[index]
 
-    options = {"steps": 1, "batch": 12, "lr": 0.5, "optimizer": "sgd", "dtype": "f64", "micro_batches": 2, "run_dir": str(tmp_path)}
+    options = {
+        "steps": 1,
+        "batch": 12,
+        "lr": 0.5,
+        "optimizer": "sgd",
+        "dtype": "f64",
+        "micro_batches": 2,
+        "run_dir": str(tmp_path),
+    }
     data = Rows(slice(None)), Rows(slice(4))
     run = hpcai.run_threads(2, lambda comm: hpcai.fit(Mine, data, comm, **options))[0]
     (actual,) = run.parameters.values()
@@ -129,7 +137,10 @@ def test_all_norms_of_a_gpt_are_of_the_requested_kind():
     for norm, biases in ("layer", 5), ("rms", 0):
         model = gpt(Shape(layers=2, width=8, heads=2, context=4, norm=norm))
         names = [slot.name for slot in model.layout.slots if "norm" in slot.name]
-        assert (len([name for name in names if name.endswith("weight")]), sum(name.endswith("bias") for name in names)) == (5, biases)
+        assert (len([name for name in names if name.endswith("weight")]), sum(name.endswith("bias") for name in names)) == (
+            5,
+            biases,
+        )
 
 
 def test_the_range_of_inputs_is_that_of_all_micro_batches_of_a_step():

@@ -51,7 +51,11 @@ def test_versions_are_listed_with_their_figures_and_found_by_name(tmp_path, comm
     assert [shown[0] in lines[0], shown[1] in lines[2]] == [True, True]
     assert [line.split()[0] for line in command("list", "elm").splitlines()] == ["elm/1", "elm/2"]
     listing = json.loads(command("list", "--json"))
-    assert [(entry["version"], entry["figures"]) for entry in listing] == [("elm/1", figures[0]), ("elm/2", {}), ("ash/1", figures[1])]
+    assert [(entry["version"], entry["figures"]) for entry in listing] == [
+        ("elm/1", figures[0]),
+        ("elm/2", {}),
+        ("ash/1", figures[1]),
+    ]
     command("promote", "elm/1", "staging")
     for reference, run in (("elm", 2), ("elm/1", 0), ("elm@staging", 0), ("elm@candidate", 2), ("ash", 1)):
         actual, original = hpcai.load(command("path", reference)).parameters, hpcai.load(paths[run]).parameters

@@ -59,7 +59,11 @@ def test_an_irreproducible_version_is_refused(registry):
     with pytest.raises(UsageError, match="NAME=VALUE"):
         reproduce(registry, "mlp", hpcai.init(), others=["seed"])
     registered(registry, "cnn")
-    for other, message in (("steps=9", "steps cannot differ"), ("epochs=9", "epochs cannot differ"), ("run-dir=x", "as --run-dir")):
+    for other, message in (
+        ("steps=9", "steps cannot differ"),
+        ("epochs=9", "epochs cannot differ"),
+        ("run-dir=x", "as --run-dir"),
+    ):
         with pytest.raises(UsageError, match=message):
             reproduce(registry, "cnn", hpcai.init(), others=[other])
     with pytest.raises(UsageError, match="trained on 1 rank.*mpirun -n 1"):
