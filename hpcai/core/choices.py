@@ -21,6 +21,8 @@ class Choice(NamedTuple):
             options: the names of the options that configure this choice, each with its default.
             requires: the values that other options must have, as in {"dtype": ("f32", "f64"), "device": "cpu", "zero": 0}.
             source: the paper, if there is one.
+            sizes: for a model, the options that set its numbers of units, which `hpcai.shrink --structured` reduces. For a
+                sequence of layers they are in the order of the hidden layers; a list has one number for each layer.
     """
 
     about: str
@@ -28,6 +30,7 @@ class Choice(NamedTuple):
     options: Mapping[str, Any] = {}
     requires: Requirements = {}
     source: str = ""
+    sizes: tuple[str, ...] = ()
 
 
 class Allowed(NamedTuple):

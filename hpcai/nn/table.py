@@ -1,10 +1,16 @@
-"""The models that --model names. An entry's `make(inputs, outputs, loss, split, seed, **values)` returns a Model for samples of
-shape `inputs`, which is (features,) if they are sparse. For a model that tensor-parallel ranks can split, it returns the part
-that `split` describes.
+"""The table of the models that --model names.
+
+A row's `make(inputs, outputs, loss, split, seed, **values)` returns a Model for samples of shape `inputs`, which is (features,)
+for sparse samples. If tensor-parallel ranks can split the model, `make` returns the part that `split` describes.
+
+A new model needs its function and a row here; a new option also needs its field in train/options/options.py. Checkpoints, --help
+and structured pruning read the row. Export and quantisation read the model's layers.
 """
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from types import SimpleNamespace
 from typing import Any
 
 from hpcai.core import choices
@@ -52,35 +58,43 @@ def _fm(inputs: Inputs, outputs: int, loss: Loss, split: Split, seed: int, facto
 
 MODELS = {
     "softmax": Choice("logistic or linear regression", _softmax),
-    "mlp": Choice("a sequence of hidden layers", _mlp, {"hidden": (512, 256), "activation": "relu"}),
+    "mlp": Choice("a sequence of hidden layers", _mlp, {"hidden": (512, 256), "activation": "relu"}, sizes=("hidden",)),
     "cnn": Choice(
         "convolutions and pooling, for images",
         _cnn,
         {"channels": (32, 64), "image_channels": None, "hidden_width": None},
         requires={"channels": Allowed(bool, "with at least one number")},
+        sizes=("channels", "hidden_width"),
     ),
     "gpt": Choice(
         "a byte-level language model, for text",
         _gpt,
         {name: default for name, default in gpt.Shape._field_defaults.items() if name != "tokens"},
         source="Radford et al. 2019",
+        sizes=("layers", "heads", "head_width", "hidden_width"),
     ),
     "logistic": Choice("logistic regression on sparse samples of two classes", _logistic),
     "fm": Choice("a factorisation machine on sparse samples of two classes", _fm, {"factors": 8}, source="Rendle, ICDM 2010"),
 }
-"""Model name -> entry."""
+"""The models by name."""
 
 
 def build(options: Any, inputs: Inputs, classes: int, split: Split = WHOLE) -> Model:
-    """Return the model that `options.model` names, for samples of shape `inputs` and targets of `classes`, 0 for quantities.
+    """Return the model that `options.model` names, for samples of shape `inputs` and `classes` classes (0: regression).
 
     options: has the seed and the options of all models; None means the model's default. Raises: UsageError.
     """
     row = MODELS[options.model]
-    made: Model = row.make(
+    model: Model = row.make(
         inputs, classes or 1, models.default_loss(classes), split, options.seed, **choices.values(row, options)
     )
-    return made
+    return model
+
+
+def rebuild(identity: Mapping[str, Any], inputs: Mapping[str, Any], split: Split = WHOLE) -> Model:
+    """Return the model of a checkpoint, from the `identity` and `inputs` that it stores. Raises: UsageError."""
+    shape = (inputs["features"],) if inputs["features"] else tuple(inputs["shape"])
+    return build(SimpleNamespace(**identity), shape, inputs["classes"], split)
 
 
 SPARSE = ("logistic", "fm")
