@@ -68,9 +68,8 @@ def _parsed(arguments: Sequence[str] | None) -> tuple[argparse.Namespace, list[s
     with contextlib.redirect_stdout(sys.stdout if launch().rank == 0 else io.StringIO()):  # --help
         args, training = parser.parse_known_args(arguments)
     if training and not (args.compress or args.strategy):
-        parser.error(
-            f"unknown: {' '.join(training)}{parser.suggest_option(training[0])} (options of hpcai.train follow --compress or --strategy)"
-        )
+        hint = parser.suggest_option(training[0])
+        parser.error(f"unknown: {' '.join(training)}{hint} (options of hpcai.train follow --compress or --strategy)")
     if args.largest and not args.tune:
         parser.error("--largest bounds what --tune measures; give that too")
     return args, training

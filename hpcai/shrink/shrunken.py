@@ -32,7 +32,7 @@ class Shrunken(NamedTuple):
     inputs: dict[str, Any]
     encoding: dict[str, Any] | None
     path: str
-    notes: tuple[str, ...] = ()
+    said: tuple[str, ...] = ()
     parents: tuple[dict[str, str], ...] = ()
     ranges: Mapping[str, tuple[float, float]] = {}
 

@@ -155,7 +155,7 @@ def test_wrong_calls_are_refused_and_write_nothing(tmp_path, letters):
     path, _ = letters
     for methods, message in (
         ({"quantize": "int8"}, "give --data"),
-        ({"quantize": "int5"}, "--quantize wants one of int8, int4"),
+        ({"quantize": "int5"}, "--quantize: expected one of int8, int4"),
         ({"quantize": "int4", "prune": 0.5}, "--quantize comes last"),
     ):
         with pytest.raises(UsageError, match=message):

@@ -152,7 +152,7 @@ def test_the_units_without_effect_go_first(tmp_path):
     ("options", "message"),
     [
         ({"importance": "taylor"}, "give --data"),
-        ({"importance": "weight"}, "--importance wants one of magnitude, taylor, activation"),
+        ({"importance": "weight"}, "--importance: expected one of magnitude, taylor, activation"),
         ({"structured_layers": "linear9"}, "no layer with units is called linear9; there are linear1, linear2"),
         ({"multiple_of": 5}, "linear2 has 4 units, so no multiple of 5 can be left; take 4 or a divisor of it"),
         ({"multiple_of": 8, "structured_layers": "linear1"}, "would remove nothing; take a larger fraction, or a smaller"),
