@@ -24,7 +24,7 @@ from hpcai.data.sources import SOURCES
 from hpcai.monitor import metrics
 from hpcai.nn.table import MODELS
 from hpcai.optim.optimizers import OPTIMIZERS
-from hpcai.reduce.named import CODECS
+from hpcai.reduce.codec_table import CODECS
 from hpcai.strategies.named import STRATEGIES
 from hpcai.train.options import parser, readers
 from hpcai.train.options.options import GROUPS, RENAMED, Options

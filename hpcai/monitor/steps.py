@@ -28,9 +28,9 @@ class MetricsFile(AppendFile):
     records of the last steps up to that step; the records that the file lacks are then written.
     """
 
-    def __init__(self, path: Path, after_step: int, owed: Iterable[dict[str, Any]] = ()):
+    def __init__(self, path: Path, after_step: int, backlog: Iterable[dict[str, Any]] = ()):
         super().__init__(path)
-        self.after_step, self._backlog, self._begun = after_step, list(owed), False
+        self.after_step, self._backlog, self._begun = after_step, list(backlog), False
         self.flushed = perf_counter()
 
     def open(self) -> None:

@@ -98,9 +98,6 @@ class ParameterReducers:
         self._loaded, self._reducers = dict(saved), {}
 
 
-# States of reducers as PyTorch saves them: tensors and numbers in tuples and dictionaries, without classes.
-
-
 def to_state_dict(state: Any) -> Any:
     """Return a reducer's state with dictionaries for named tuples, and tensors for arrays."""
     if hasattr(state, "_asdict"):

@@ -159,7 +159,7 @@ def test_a_new_first_rank_writes_the_lines_that_the_file_lacks(tmp_path, monkeyp
     monkeypatch.setattr("hpcai.monitor.steps.TAIL_BYTES", tail_bytes)
     path = tmp_path / "m.jsonl"
     path.write_text(there)
-    metrics = MetricsFile(path, after_step, owed=[{"step": step} for step in range(2, after_step + 1)])
+    metrics = MetricsFile(path, after_step, backlog=[{"step": step} for step in range(2, after_step + 1)])
     metrics.flush()
     assert steps(path) == wanted
     metrics.write({"step": after_step + 1})
@@ -170,7 +170,7 @@ def test_a_new_first_rank_writes_the_lines_that_the_file_lacks(tmp_path, monkeyp
 def test_the_backlog_waits_too_while_the_disk_is_full(tmp_path, capsys):
     path = tmp_path / "folder" / "m.jsonl"
     path.parent.write_text("a file where the folder should be")
-    metrics = MetricsFile(path, 2, owed=[{"step": 1}, {"step": 2}])
+    metrics = MetricsFile(path, 2, backlog=[{"step": 1}, {"step": 2}])
     metrics.write({"step": 3})
     metrics.flush()
     path.parent.unlink()

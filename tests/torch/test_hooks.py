@@ -85,7 +85,7 @@ def test_a_hook_refuses_invalid_arguments(world, gloo):
 @pytest.mark.parametrize("how", ["int8", "int4", "topk:0.1", "powersgd:2"])
 @pytest.mark.parametrize("before, after", [(2, 1), (2, 3), (3, 2), (4, 3)])
 def test_the_total_residual_survives_another_number_of_ranks(how, before, after):
-    """What one more exact mean would deliver of the memories: the mean over ranks of what is owed."""
+    """One more exact mean would deliver the mean over ranks of the residuals; that mean must not change."""
     n = 5000
 
     def program(comm):

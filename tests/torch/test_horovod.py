@@ -242,7 +242,7 @@ REFUSED = {
     "a name twice": (lambda: hvd.DistributedOptimizer(sgd(), named_parameters=[("a", ONE), ("a", ONE)]), "twice"),
     "other things": (lambda: hvd.broadcast_parameters("model", 0), "state_dict"),
     "a device": (lambda: hvd.allreduce(torch.ones(1, device="meta")), "host's memory"),
-    "compression": (lambda: hvd.DistributedOptimizer(sgd(), compression="int9"), "wants one of none"),
+    "compression": (lambda: hvd.DistributedOptimizer(sgd(), compression="int9"), "expected one of none"),
 }
 ONE = torch.ones(1, requires_grad=True)
 

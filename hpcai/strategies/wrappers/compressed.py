@@ -1,4 +1,6 @@
-"""Strategy wrappers for --compress: each bucket of gradients goes through its `BucketReducer`."""
+"""Strategy wrappers for --compress: `compressed` sends each bucket of gradients through its `BucketReducer`, and `reproducible`
+keeps the state of sums that have the same bits for any number of ranks.
+"""
 
 from __future__ import annotations
 
@@ -81,9 +83,6 @@ def _persistent(state: CompressionState) -> list[PersistentArray]:
             PersistentArray(f"reducer.{i}", "counter", counter=reducer.counters(), put=reducer.load_counters, early=True)
         )
     return entries
-
-
-# Gradients with the same bits for any number of ranks: train/grains.py computes and sums them; the exponent is kept here.
 
 
 LARGEST_EXPONENT = 256

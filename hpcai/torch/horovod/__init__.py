@@ -44,7 +44,7 @@ from hpcai.torch.horovod.gradients import grouped_allgather as grouped_allgather
 from hpcai.torch.horovod.gradients import grouped_allreduce as grouped_allreduce
 from hpcai.torch.horovod.gradients import grouped_reducescatter as grouped_reducescatter
 from hpcai.torch.horovod.gradients import reducescatter as reducescatter
-from hpcai.torch.horovod.negotiation import HorovodInternalError  # noqa: F401
+from hpcai.torch.horovod.negotiation import HorovodInternalError as HorovodInternalError
 from hpcai.torch.horovod.normalization import SyncBatchNorm as SyncBatchNorm
 from hpcai.torch.horovod.optimizer import DistributedOptimizer as DistributedOptimizer
 from hpcai.torch.horovod.process_sets import ProcessSet as ProcessSet

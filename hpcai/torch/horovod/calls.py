@@ -33,7 +33,7 @@ class Handle(NamedTuple):
 
 
 def synchronize(handle: Handle) -> Any:
-    """Return the result of a call, once all ranks have requested it. Raises: NotAlike (the ranks' requests differ)."""
+    """Return the result of a call, once all ranks have requested it. Raises: HorovodInternalError (their requests differ)."""
     return handle.finish(handle.negotiation.wait(handle.call))
 
 
@@ -68,14 +68,14 @@ def _first(outputs: Tensors) -> torch.Tensor:
 
 
 def _rows(x: torch.Tensor, kind: str) -> torch.Tensor:
-    """Return the detached tensor. Raises: Refused for a scalar, which has no rows."""
+    """Return the detached tensor. Raises: HorovodArgumentError for a scalar, which has no rows."""
     if not x.dim():
         raise HorovodArgumentError(f"{kind} joins rows, and a number has none: pass x.reshape(1)")
     return x.detach()
 
 
 def reduction(op: str | None, average: bool | None, before: float = 1.0, after: float = 1.0) -> Reduction:
-    """Return the checked arguments of a reduction. Raises: Refused (no such operation, or both op and average)."""
+    """Return the checked arguments of a reduction. Raises: HorovodArgumentError (no such operation, or both op and average)."""
     if op is not None and average is not None:
         raise HorovodArgumentError("op and average are both given: leave out average, which is an earlier name")
     chosen = (Average if average is not False else Sum) if op is None else op
@@ -160,7 +160,7 @@ def broadcast_(tensor: torch.Tensor, *args: Any, **kwargs: Any) -> torch.Tensor:
 
 
 def rows_for_each(tensor: torch.Tensor, splits: Any, process_set: ProcessSet) -> torch.Tensor:
-    """Return how many rows of a tensor each rank gets. Raises: Refused (splits that do not fit the ranks and rows)."""
+    """Return how many rows of a tensor each rank gets. Raises: HorovodArgumentError (splits that do not fit)."""
     size, count = process_set.size(), len(_rows(tensor, "alltoall"))
     if splits is None and count % size:
         raise HorovodArgumentError(

@@ -163,15 +163,14 @@ def _batches(tensors: Tensors) -> Iterator[list[torch.Tensor]]:
         yield batch
 
 
-# Adasum: it sums orthogonal gradients, averages parallel gradients, and interpolates between these cases.
-#
-# Two vectors a and b become (1 - a.b / 2a.a) a + (1 - a.b / 2b.b) b; more are combined in pairs, and these again. Source: Maleki
-# et
-# al., "Scaling distributed training with adaptive summation", MLSys 2021, arXiv:2006.02924.
-
-
 def adasum(comm: Communicator, x: torch.Tensor) -> None:
-    """Replace `x` by the Adasum of all ranks' tensors. Cost: memory for the tensors of all ranks."""
+    """Replace `x` by the Adasum of all ranks' tensors, which sums orthogonal gradients and averages parallel gradients.
+
+    Two vectors a and b become (1 - a.b / 2a.a) a + (1 - a.b / 2b.b) b; more vectors are combined in a tree of pairs. Cost: memory
+    for the tensors of all ranks.
+
+    Source: Maleki et al., "Scaling distributed training with adaptive summation", MLSys 2021, arXiv:2006.02924.
+    """
     rows = x.new_empty((comm.size, x.numel()))
     rows[comm.rank] = contiguous(x).reshape(-1)
     comm.allgather(array(rows))

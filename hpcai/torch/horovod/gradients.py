@@ -30,7 +30,7 @@ class _CustomGradient(torch.autograd.Function):
 
 
 def _with_gradient(forward: Callable[..., Tensors], backward: Callable[..., Tensors], *tensors: torch.Tensor) -> Any:
-    """Return `forward` of the tensors, with `backward` as its gradient. Raises: Refused (an argument is not a tensor)."""
+    """Return `forward` of the tensors, with `backward` as its gradient. Raises: HorovodArgumentError (not tensors)."""
     for x in tensors:
         if not isinstance(x, torch.Tensor):
             raise HorovodArgumentError(f"expected a tensor, got {type(x).__name__}: pass torch.tensor(x)")
@@ -38,7 +38,7 @@ def _with_gradient(forward: Callable[..., Tensors], backward: Callable[..., Tens
 
 
 def _require_linear(op: str | None) -> None:
-    """Raise Refused for operations whose gradient is not the same reduction of the gradients."""
+    """Raise HorovodArgumentError for operations whose gradient is not the same reduction of the gradients."""
     if op in (Min, Max, Product):
         raise HorovodArgumentError(f"op=hvd.{op} has no gradient here; reduce x.detach(), or take hvd.Sum or hvd.Average")
 
@@ -79,7 +79,7 @@ def allreduce(tensor: torch.Tensor, *args: Any, **kwargs: Any) -> torch.Tensor:
             prescale_factor, postscale_factor: factors of the tensor and of the result.
             process_set: the ranks that take part.
     Returns: the result, as a new tensor.
-    Raises: Refused (an invalid argument); NotAlike (ranks differ in shape, dtype or operation).
+    Raises: HorovodArgumentError (an invalid argument); HorovodInternalError (ranks differ in shape, dtype or operation).
     """
     return grouped_allreduce([tensor], *args, **kwargs)[0]
 

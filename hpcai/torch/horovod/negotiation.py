@@ -81,7 +81,7 @@ class Negotiation:
 
     def request(self, kind: HorovodCollective, how: Any, tensors: Sequence[torch.Tensor], name: str | None = None) -> PendingCall:
         """Add a call to the table. Calls without a name are matched by their order. Calls of different kinds may share a name.
-        Raises: Refused.
+        Raises: HorovodArgumentError.
         """
         if name is None:
             self._unnamed[kind.name] += 1

@@ -52,7 +52,7 @@ def DistributedOptimizer(  # Horovod's name
             num_groups, groups: ignored: short gradients are always fused.
             sparse_as_dense: whether gradients of embeddings become dense ones.
             process_set: the ranks that step together.
-    Raises: Refused (duplicate or missing names; an optimizer that is already wrapped; other invalid arguments).
+    Raises: HorovodArgumentError (duplicate or missing names; an optimizer that is already wrapped; other invalid arguments).
     """
     if isinstance(optimizer, _Distributed):
         raise HorovodArgumentError("DistributedOptimizer was given an optimizer that it has made: wrap it once")
@@ -232,7 +232,7 @@ class GradientReducer:
 
 
 def _names(optimizer: torch.optim.Optimizer, named: Iterable[tuple[str, torch.Tensor]] | None) -> dict[torch.Tensor, str]:
-    """Return the names of the optimizer's parameters. Raises: Refused."""
+    """Return the names of the optimizer's parameters. Raises: HorovodArgumentError."""
     parameters = [p for group in optimizer.param_groups for p in group["params"]]
     if named is None:
         return {p: f"parameter {i}" for i, p in enumerate(parameters)}

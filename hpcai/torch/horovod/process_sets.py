@@ -44,19 +44,19 @@ class ProcessSet:
         return len(self.ranks or ())
 
     def rank(self) -> int:
-        """Return this rank's number in the set. Raises: Refused (this rank does not belong to the set)."""
+        """Return this rank's number in the set. Raises: HorovodArgumentError (this rank does not belong to the set)."""
         return self.negotiation.group.comm.rank
 
     @property
     def negotiation(self) -> Negotiation:
-        """The pending calls of the set. Raises: NotInitialized; Refused (this rank does not belong to the set)."""
+        """The pending calls of the set. Raises: NotInitialized; HorovodArgumentError (this rank is not in the set)."""
         self._require()
         if self._negotiation is None:
             raise HorovodArgumentError(f"rank {rank()} does not belong to {self}: only its ranks make its calls")
         return self._negotiation
 
     def number(self, world_rank: int) -> int:
-        """Return the number that a rank of the world has in the set. Raises: Refused."""
+        """Return the number that a rank of the world has in the set. Raises: HorovodArgumentError."""
         self._require()
         if world_rank not in (self.ranks or ()):
             raise HorovodArgumentError(f"root_rank is {world_rank!r}; expected one of the ranks {self.ranks}")
@@ -152,7 +152,7 @@ def is_initialized() -> bool:
 
 
 def add_process_set(process_set: ProcessSet | Sequence[int]) -> ProcessSet:
-    """Add a process set. Collective over all ranks. Raises: Refused (the set exists)."""
+    """Add a process set. Collective over all ranks. Raises: HorovodArgumentError (the set exists)."""
     added = process_set if isinstance(process_set, ProcessSet) else ProcessSet(process_set)
     world = _world()
     number = max(_sets) + 1

@@ -18,7 +18,7 @@ def broadcast_parameters(params: Any, root_rank: int, process_set: ProcessSet = 
 
     Args:   params: model.state_dict(), model.named_parameters(), or parameters.
             root_rank: the rank that has them.
-    Raises: Refused (`params` is none of these).
+    Raises: HorovodArgumentError (`params` is none of these).
     """
     if isinstance(params, Mapping):
         pairs = sorted(params.items())
@@ -41,7 +41,7 @@ def broadcast_optimizer_state(
 
 
 def broadcast_object(obj: Any, root_rank: int = 0, name: str | None = None, process_set: ProcessSet = global_process_set) -> Any:
-    """Return the root rank's object on all ranks. Raises: Refused (the object cannot be pickled)."""
+    """Return the root rank's object on all ranks. Raises: HorovodArgumentError (the object cannot be pickled)."""
     is_root = process_set.rank() == process_set.number(root_rank)
     raw = _pickled(obj) if is_root else torch.empty(0, dtype=torch.uint8)
     length = broadcast_(torch.tensor([len(raw)]), root_rank, name and f"{name}.length", process_set)
@@ -58,7 +58,7 @@ def broadcast_object_fn(
 
 
 def allgather_object(obj: Any, name: str | None = None, process_set: ProcessSet = global_process_set) -> list[Any]:
-    """Return the objects of all ranks, in rank order. Raises: Refused (the object cannot be pickled)."""
+    """Return the objects of all ranks, in rank order. Raises: HorovodArgumentError (the object cannot be pickled)."""
     raw = _pickled(obj)
     lengths = synchronize(allgather_async(torch.tensor([len(raw)]), name and f"{name}.length", process_set))
     joined = synchronize(allgather_async(raw, name, process_set))

@@ -33,6 +33,7 @@ from hpcai.parallel.pipeline import Stages
 from hpcai.parallel.schedules import Plan
 from hpcai.parallel.stages import Cut, TiedParameter, divide
 from hpcai.reduce.bucket import BucketPart, BucketReducer
+from hpcai.reduce.codec_table import WITHOUT_RESIDUAL
 from hpcai.reduce.named import by_name
 from hpcai.strategies import named as strategies
 from hpcai.strategies.decentralised.replicas import diverging
@@ -189,7 +190,7 @@ def _reducer(options: Options, layout: Layout, bucket: slice, ranks: int, copies
         begin, end = slots[first].start, slots[after].start if after < len(slots) else bucket.stop
         places = [(slot.start - begin, slot.shape) for slot in slots[first:after]]
         reducer = by_name(choices[first], ranks, places=places, seed=options.seed, feedback=False)
-        feedback = not options.no_error_feedback and choices[first] not in ("none", "reproducible")
+        feedback = not options.no_error_feedback and choices[first] not in WITHOUT_RESIDUAL
         parts.append(BucketPart(slice(begin - bucket.start, end - bucket.start), reducer, feedback))
     return BucketReducer(parts, options.compress_smallest, options.compress_warmup_steps)
 

@@ -1,7 +1,7 @@
 """Which options work together. Every refusal of a combination of options is raised here, and has one of three sources:
 
-1. `requires` in the row of the chosen optimizer (optim/optimizers.py), model (nn/table.py), codec (reduce/named.py) or strategy
-   (strategies/named.py);
+1. `requires` in the row of the chosen optimizer (optim/optimizers.py), model (nn/table.py), codec (reduce/codec_table.py) or
+   strategy (strategies/named.py);
 2. RULES below, for plain options and for requirements that hold only if several options meet;
 3. `_check_numbers` and `_check_numbers_on_mesh`, which compare numbers.
 
@@ -21,7 +21,8 @@ from hpcai.errors import UsageError
 from hpcai.nn.table import MODELS, SPARSE
 from hpcai.optim.optimizers import OPTIMIZERS
 from hpcai.parallel.mesh import Sizes
-from hpcai.reduce import named as codecs
+from hpcai.reduce import codec_table
+from hpcai.reduce.named import by_name
 from hpcai.reduce.reproducible import MAX_CONTRIBUTIONS
 from hpcai.strategies import named as strategies
 from hpcai.train.options.options import Options, flag
@@ -126,7 +127,7 @@ def check(options: Options) -> None:
     """Raise UsageError for options that do not work together, as far as this shows without the mesh."""
     layer_codecs = [codec for _, codec in options.compress_layers]
     for codec in [options.compress] * (options.compress != "auto") + layer_codecs:
-        codecs.by_name(codec, 1)
+        by_name(codec, 1)
     if "reproducible" in layer_codecs:
         raise UsageError("--compress reproducible applies to all arrays; leave --compress-layers out")
     for name in options.signals:
@@ -151,7 +152,7 @@ def _rules_of_rows(options: Options) -> Iterator[tuple[Requirements, Requirement
     rows = {
         "optimizer": OPTIMIZERS.get(options.optimizer),
         "model": MODELS.get(options.model or ""),
-        "compress": None if options.compress == "auto" else codecs.row(options.compress),
+        "compress": None if options.compress == "auto" else codec_table.row(options.compress),
         "strategy": strategies.row(options.strategy),
     }
     return (({name: getattr(options, name)}, row.requires) for name, row in rows.items() if row is not None)

@@ -78,14 +78,14 @@ class Reporter:
         """Open the metrics file; print where the run begins and remarks on its options. Raises: OSError."""
         self._begin(resume.changed(self.options, self.progress.step)).open()
         axes, arrays = self.replica.mesh.sizes, [slot.name for slot in self.replica.whole.layout.slots]
-        for words in remarks.at_start(
+        for remark in remarks.at_start(
             self.options, axes, self.dataset.train_samples, self.per_epoch, self.total, self.dataset.validates, arrays
         ):
-            self.line.lasting(f"hpcai: {words}")
+            self.line.lasting(f"hpcai: {remark}")
 
     def _begin(self, changed: str = "") -> MetricsFile:
-        owed = [self._record(*one) for one in self.last]
-        self.metrics = MetricsFile(self.metrics_path, after_step=self.progress.step, owed=owed)
+        backlog = [self._record(*entry) for entry in self.last]
+        self.metrics = MetricsFile(self.metrics_path, after_step=self.progress.step, backlog=backlog)
         self.line = ProgressLine(self.total, self.per_epoch, self.progress.step, self.dataset.unit)
         if self.progress.step:
             self.line.lasting(f"continuing after step {self.progress.step:,} of {self.total:,}{changed}")
@@ -93,23 +93,23 @@ class Reporter:
         self.sinks.open(about | {"options": dataclasses.asdict(self.options)})
         return self.metrics
 
-    def _tell(self, kind: Kind, values: dict[str, Any]) -> None:
+    def _emit(self, kind: Kind, values: dict[str, Any]) -> None:
         self.sinks.tell(kind, self.progress.step, values)
 
     def settle(self) -> None:
-        """Compare the ranks for the last time, and over the whole run. Collective."""
+        """Report the ranks' statistics for the last time, and find the straggler of the whole run. Collective."""
         self.waiting.settle()
         self.compare()
 
     def compare(self) -> None:
-        """Report the ranks' figures. Collective."""
-        self._tell("ranks", self.comparing.compare(self.replica, self.comm, self.waiting))
+        """Report the ranks' statistics. Collective."""
+        self._emit("ranks", self.comparing.compare(self.replica, self.comm, self.waiting))
 
     def checkpointed(self, saved: int) -> None:
-        """Report the last complete checkpoint by its step, if it is another one than before."""
+        """Report the step of the last complete checkpoint, if that checkpoint is new."""
         if saved > self.saved:
             self.saved = saved
-            self._tell("checkpoint", {"saved": saved})
+            self._emit("checkpoint", {"saved": saved})
 
     @property
     def token(self) -> str:
@@ -117,7 +117,7 @@ class Reporter:
         return "" if self.locks is None else self.locks.token
 
     def moved(self, comm: Communicator, replica: Replica, progress: Progress) -> None:
-        """Continue among other ranks. A new rank 0 takes over lock, files and messages, and writes metrics that are missing.
+        """Continue on another set of ranks. A new rank 0 takes over locks, files and messages, and writes the missing metrics.
         Afterwards the file has all steps so far, so that ranks that join need no earlier steps.
         """
         self.comm, self.replica, self.progress, self.waiting = comm, replica, progress, WaitTimer(comm, replica.role.servers)
@@ -137,12 +137,14 @@ class Reporter:
 
     def note_recovery(self, lost: list[int], before: int, seconds: float) -> None:
         """Record a recovery for the summary, also on ranks that joined in it: any rank may later write the summary."""
-        at = {"step": self.progress.step, "lost": lost, "of": before, "ranks": self.comm.size}
-        self.recoveries.append(at | {"seconds": seconds, "at": time()})
-        self._tell("recovery", self.recoveries[-1])
+        recovery = {"step": self.progress.step, "lost": lost, "of": before, "ranks": self.comm.size}
+        self.recoveries.append(recovery | {"seconds": seconds, "at": time()})
+        self._emit("recovery", self.recoveries[-1])
 
     def recovered(self, lost: list[int], before: int, seconds: float, spares: int) -> None:
-        """Report a recovery: lost ranks, of how many, seconds until the others continued, and remaining spare ranks."""
+        """Report a recovery. before: the number of ranks before it. seconds: until the survivors continued. spares: how many
+        spare ranks are left.
+        """
         now, step = self.comm.size, self.progress.step
         self.note_recovery(lost, before, seconds)
         left = f"; {spares} spare left" if self.options.spare_ranks else ""
@@ -150,33 +152,33 @@ class Reporter:
         self.say(f"{failed}; {now} {'goes' if now == 1 else 'go'} on after step {step:,}, {1e3 * seconds:.0f} ms later{left}")
 
     def say(self, text: str) -> None:
-        """Print a lasting line on stderr, on rank 0."""
+        """Print a permanent line on stderr, on rank 0."""
         if not self.silent:
             self.line.lasting(text)
 
-    def step(self, number: int, lr: float, done: StepReport) -> None:
+    def step(self, number: int, lr: float, report: StepReport) -> None:
         """Report step `number`, counted from 1."""
         if self.silent:
-            self.last.append((number, lr, done))
+            self.last.append((number, lr, report))
             return
-        self.reports.append(done)
+        self.reports.append(report)
         assert self.metrics is not None
-        record = self._record(number, lr, done)
+        record = self._record(number, lr, report)
         self.metrics.write(record)
-        self._tell("step", record)
-        self.line.show(number, done.loss_sum / done.targets, lambda: self._samples_per_s(last=50))
+        self._emit("step", record)
+        self.line.show(number, report.loss_sum / report.targets, lambda: self._samples_per_s(last=50))
 
-    def _record(self, number: int, lr: float, done: StepReport) -> dict[str, Any]:
+    def _record(self, number: int, lr: float, report: StepReport) -> dict[str, Any]:
         """Return a step as a line of the metrics."""
         return {
             "step": number,
             "epoch": (number - 1) // self.per_epoch + 1,
-            "loss": done.loss_sum / done.targets,
+            "loss": report.loss_sum / report.targets,
             "lr": lr,
-            "grad_norm": done.grad_norm if isfinite(done.grad_norm) else None,  # a step that f16 skipped
-            "samples_per_s": done.targets / done.step_s,
-            "step_ms": 1e3 * done.step_s,
-            "comm_ms": 1e3 * done.comm_s,
+            "grad_norm": report.grad_norm if isfinite(report.grad_norm) else None,  # a step that f16 skipped
+            "samples_per_s": report.targets / report.step_s,
+            "step_ms": 1e3 * report.step_s,
+            "comm_ms": 1e3 * report.comm_s,
         }
 
     def epoch(self, record: dict[str, Any]) -> None:
@@ -187,24 +189,24 @@ class Reporter:
         score = f"test loss {record['test_loss']:.4f}" + ("" if accuracy is None else f"   test accuracy {accuracy:.4f}")
         if "validation_loss" in record:
             score += f"   validation loss {record['validation_loss']:.4f}"
-            right = record["validation_accuracy"]
-            score += "" if right is None else f" accuracy {right:.4f}"
-        score += f"   {said}" if (said := metrics.format_regression(record, self.dataset.target_name)) else ""
+            validation_accuracy = record["validation_accuracy"]
+            score += "" if validation_accuracy is None else f" accuracy {validation_accuracy:.4f}"
+        score += f"   {extra}" if (extra := metrics.format_regression(record, self.dataset.target_name)) else ""
         seconds = perf_counter() - self.epoch_started
         self.line.lasting(f"epoch {number:>3}/{self.line.epochs}   loss {record['loss']:.4f}   {score}   {seconds:.1f} s")
         self.epoch_started = perf_counter()
-        self._tell("epoch", record | {"epoch": number})
+        self._emit("epoch", record | {"epoch": number})
 
-    def finish(self, timelines: list[list[TimedAction]], text: str, found: dict[str, Any]) -> dict[str, Any]:
-        """Write the summary, plot and trace, print the tables and the sampled text, and return the summary. On rank 0.
+    def finish(self, timelines: list[list[TimedAction]], text: str, extras: dict[str, Any]) -> dict[str, Any]:
+        """Write the summary, plot and trace, print the tables and the sampled text, and return the summary. Call it on rank 0.
 
-        timelines: of the last step, by rank. found: the summary's entries about classes, outputs and the best epoch.
+        timelines: of the last step, by rank. extras: the summary's entries about classes, outputs and the best epoch.
         """
         self._close_metrics()
         path = self.folder / "summary.json"
         earlier = summaries.read(path) if not self.reports and self.progress.step == self.first else {}
         if earlier.get("steps", -1) >= self.progress.step:
-            more = "a greater --patience, or none," if "stopped_early" in found else "more --epochs or --steps"
+            more = "a greater --patience, or none," if "stopped_early" in extras else "more --epochs or --steps"
             self.line.lasting(f"nothing was left to do; give {more} to continue")
             say(text)
             return earlier
@@ -213,9 +215,9 @@ class Reporter:
                 f"hpcai: {skipped:,} of {counted(len(self.reports), 'step')} changed no parameter: with --dtype f16 a gradient "
                 "overflowed, so the scale of the loss was halved; train longer, or take --dtype bf16"
             )
-        summary = json.loads(strict_json.dumps(self._summary(timelines) | found))
+        summary = json.loads(strict_json.dumps(self._summary(timelines) | extras))
         summaries.write(path, summary)
-        self._tell("end", summary)
+        self._emit("end", summary)
         written = [path, self.metrics_path, self.folder / "checkpoints"]
         if self.options.plot:
             title = f"{self.dataset.name}, {self.replica.model.name}, {counted(self.comm.size, 'rank')}"
@@ -234,7 +236,7 @@ class Reporter:
 
     @contextlib.contextmanager
     def ending(self) -> Iterator[None]:
-        """Close at the end of this context, after all sinks have heard of the error by which it ends, if any."""
+        """Close the reporter when the body ends. If the body raises an error, the sinks receive it first."""
         with contextlib.closing(self), self.sinks.failing(lambda: self.progress.step):
             yield
 
@@ -294,8 +296,8 @@ class Reporter:
 
     def _samples_per_s(self, last: int | None = None) -> float:
         """Return the speed over the last steps, without the very first step, which compiles or loads kernels."""
-        counted = (self.reports[1:] or self.reports)[-(last or 0) :]
-        return sum(r.targets for r in counted) / sum(r.step_s for r in counted) if counted else 0.0
+        reports = (self.reports[1:] or self.reports)[-(last or 0) :]
+        return sum(r.targets for r in reports) / sum(r.step_s for r in reports) if reports else 0.0
 
     def _median(self, name: str) -> float:
         return statistics.median([getattr(r, name) for r in self.reports]) if self.reports else 0.0

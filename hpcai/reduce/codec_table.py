@@ -1,0 +1,122 @@
+"""CODECS, the table of the choices of --compress. The option's checks, --help and the documentation come from its rows.
+
+To add a codec, write a function in hpcai/compress/ that returns a `Codec`, and add one row here.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+from hpcai.compress import cast, quantize, random_k, sign, top_k
+from hpcai.compress.codec import Codec
+from hpcai.core.choices import OFF, WHOLE_MODEL, Choice, because
+from hpcai.core.text import did_you_mean
+from hpcai.errors import UsageError
+from hpcai.reduce.combine import by_gather, by_scatter, by_sum, exact
+from hpcai.reduce.integer_sum import integer_sum
+from hpcai.reduce.power_sgd import ArraySpec, power_sgd
+from hpcai.reduce.reducer import Reducer
+from hpcai.reduce.reproducible import reproducible
+
+MakeReducer = Callable[[str, int, Sequence[ArraySpec], int], Reducer]
+"""A row's `make(argument, ranks, places, seed)`. argument: the text after the colon. For the other parameters see `by_name`."""
+
+_RATIO = re.compile(r"([0-9]*\.)?[0-9]+(e-?[0-9]{1,3})?")
+
+
+class _PlainCodec(NamedTuple):
+    """Makes the reducer of a codec without an argument, with the cheapest collective for the number of ranks."""
+
+    codec: Callable[[], Codec]
+
+    def __call__(self, argument: str, ranks: int, places: Sequence[ArraySpec], seed: int) -> Reducer:
+        return by_gather(self.codec()) if ranks <= 2 else by_scatter(self.codec())
+
+
+class _RatioCodec(NamedTuple):
+    """Makes the reducer of `codec(ratio, seed)`, which sends that ratio of the elements."""
+
+    name: str
+    codec: Callable[[float, int], Codec]
+    collective: Callable[[Codec], Reducer]
+
+    def __call__(self, argument: str, ranks: int, places: Sequence[ArraySpec], seed: int) -> Reducer:
+        try:
+            return self.collective(self.codec(float(argument) if _RATIO.fullmatch(argument) else 0.0, seed))
+        except ValueError:
+            text = f"{self.name}:{argument}".rstrip(":")
+            raise UsageError(
+                f"--compress {self.name}: expected a ratio above 0 and up to 1, as in {self.name}:0.01; got {text[:60]!r}"
+            ) from None
+
+
+def _fixed(reducer: Callable[[], Reducer]) -> MakeReducer:
+    """Return the `make` of a reducer that has no argument and is the same for any number of ranks."""
+    return lambda argument, ranks, places, seed: reducer()
+
+
+def _top_k(ratio: float, seed: int) -> Codec:
+    return top_k.top_k(ratio)
+
+
+def _power_sgd(argument: str, ranks: int, places: Sequence[ArraySpec], seed: int) -> Reducer:
+    if not re.fullmatch("[1-9][0-9]{0,8}", argument):
+        text = f"powersgd:{argument}".rstrip(":")
+        raise UsageError(
+            f"--compress powersgd: expected an approximation rank of at least 1, as in powersgd:4; got {text[:60]!r}"
+        )
+    return power_sgd(int(argument), places, seed=seed)
+
+
+CODECS = {
+    "none": Choice("no compression", _fixed(exact)),
+    "bf16": Choice("bfloat16", _PlainCodec(cast.bf16)),
+    "fp16": Choice("IEEE half precision", _PlainCodec(cast.fp16)),
+    "fp8": Choice(
+        "8-bit floating point (e4m3) with a scale for each block", _PlainCodec(quantize.fp8), source="arXiv:2209.05433"
+    ),
+    "int8": Choice("8-bit levels with a scale for each block", _PlainCodec(quantize.int8), source="arXiv:1610.02132"),
+    "int4": Choice("4-bit levels with a scale for each block", _PlainCodec(quantize.int4), source="arXiv:1610.02132"),
+    "sign": Choice("signs with a scale for each block", _PlainCodec(sign.sign), source="arXiv:1802.04434"),
+    "int8sum": Choice("8-bit levels, which the all-reduce sums as integers", _fixed(integer_sum)),
+    "topk:RATIO": Choice("the elements of largest magnitude", _RatioCodec("topk", _top_k, by_gather), source="arXiv:1704.05021"),
+    "randomk:RATIO": Choice(
+        "random elements, the same on all ranks", _RatioCodec("randomk", random_k.random_k, by_sum), source="arXiv:1809.07599"
+    ),
+    "powersgd:RANK": Choice("low-rank factors of matrices", _power_sgd, source="arXiv:1905.13727"),
+    "reproducible": Choice(
+        "sums of integers: the same bits for any number of ranks",
+        _fixed(reproducible),
+        requires={
+            "compress_layers": because(OFF, "it applies to all arrays"),
+            "micro_batches": because(1, "use --fixed-micro-batch instead"),
+            "trace_file": OFF,
+            "zero": 0,
+            **WHOLE_MODEL,
+        },
+    ),
+}
+"""Name, with its argument in capitals -> row."""
+
+WITHOUT_RESIDUAL = ("none", "reproducible")
+"""The choices that need no error feedback."""
+
+PLAIN = {name: choice.make.codec for name, choice in CODECS.items() if isinstance(choice.make, _PlainCodec)}
+"""Name -> codec(), for the codecs without an argument."""
+
+WITH_RATIO = {choice.make.name: choice.make.codec for choice in CODECS.values() if isinstance(choice.make, _RatioCodec)}
+"""Name -> codec(ratio, seed), for the codecs that send a ratio of the elements."""
+
+_BY_BASE = {name.partition(":")[0]: name for name in CODECS}
+
+
+def row(name: str) -> Choice:
+    """Return the row that a value of --compress names. Raises: UsageError, which names the choices."""
+    base, colon, _ = name.partition(":")
+    full = _BY_BASE.get(base, "")
+    if not full or (colon and ":" not in full):
+        near = did_you_mean(base, list(_BY_BASE))
+        raise UsageError(f"--compress: expected one of {', '.join(CODECS)}; got {name[:60]!r}{near}")
+    return CODECS[full]
