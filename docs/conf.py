@@ -12,10 +12,10 @@ author = "the hpcai contributors"
 copyright = "the hpcai contributors; Apache-2.0"
 version = release = hpcai.__version__
 
-extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx_design", "extension"]
+extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx_design", "sphinx_copybutton", "extension"]
 myst_enable_extensions = ["colon_fence", "deflist"]
 myst_heading_anchors = 3
-exclude_patterns = ["requirements.txt"]
+exclude_patterns = ["requirements.txt", "notes"]  # the design notes are for developers, and would crowd the search
 
 nitpicky = True
 # What other projects document, aliases, and the inner names that signatures show.

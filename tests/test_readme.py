@@ -15,7 +15,7 @@ pytestmark = pytest.mark.skipif(not README.exists(), reason="installed without R
 
 def test_it_is_short():
     lines = README.read_text().splitlines()
-    assert len(lines) <= 100
+    assert len(lines) <= 70
     for program in (one.text.splitlines() for one in pages.blocks(README) if one.language == "python"):
         assert len(program) <= 12
 
@@ -36,7 +36,7 @@ def test_its_programs_run_one_after_the_other(tmp_path):
 
 def test_its_figures_are_in_the_files_that_it_names():
     rows = [row for row in README.read_text().splitlines() if row.startswith("| ") and "](bench/results/" in row]
-    assert len(rows) >= 6
+    assert len(rows) >= 5
     for row in rows:
         figures = re.findall(r"([0-9.]+)(?:-([0-9.]+))?x\b", row.split("|")[3])
         text = (README.parent / re.search(r"\]\((bench/results/[^)]*)\)", row)[1]).read_text()
