@@ -46,9 +46,10 @@ QUESTIONS = {
     "predict": "how-to/predict.md",
     "resume with more epochs": "how-to/resume.md",
     "my own loss": "how-to/own-loss.md",
-    "weights in numpy": "how-to/weights.md",
-    "stop early": "how-to/stop-early.md",
-    "plot": "how-to/plot.md",
+    "how many processes": "how-to/processes.md",
+    "upgrade": "how-to/install.md",
+    "plot": "how-to/monitor.md",
+    "cite": "versions.md",
 }
 COMMAND = re.compile(r"--([a-z][a-z0-9-]*)")
 
@@ -193,6 +194,8 @@ OTHERS = (
         "kill-on-bad-exit",
         "nproc-per-node",
         "gpus-per-task",
+        "no-index",
+        "find-links",
     ),
 )
 
@@ -212,7 +215,7 @@ def test_a_question_is_answered_by_a_page_that_the_first_page_links_to(question)
 
 def test_pages_are_shallow_and_all_in_a_tree():
     """Each page is in the toctree of its folder's index, each index in that of the first page."""
-    for path in pages.DOCS.rglob("*.md"):
+    for path in {*pages.DOCS.rglob("*.md")} - {*pages.DOCS.glob("notes/*")}:
         place = path.relative_to(pages.DOCS)
         assert len(place.parts) <= 2, place
         index = pages.DOCS / "index.md" if path.name == "index.md" or len(place.parts) == 1 else path.parent / "index.md"
@@ -223,7 +226,7 @@ def test_pages_are_shallow_and_all_in_a_tree():
 
 def test_links_between_files_lead_somewhere():
     """In README, CONTRIBUTING and what Sphinx does not see; it checks its pages itself."""
-    for name in ("README.md", "CONTRIBUTING.md", "SECURITY.md", "slurm/README.md"):
+    for name in ("README.md", "CONTRIBUTING.md", "SECURITY.md", "slurm/README.md", "docs/notes/README.md"):
         path = pages.ROOT / name
         for target in re.findall(r"\]\(([^)#:]+)(?:#[^)]*)?\)", path.read_text()):
             assert (path.parent / target).exists(), f"{name} links to {target}"
@@ -232,7 +235,7 @@ def test_links_between_files_lead_somewhere():
 def test_code_on_pages_is_not_wider_than_they_are():
     for path in pages.pages():
         for one in pages.blocks(path):
-            assert all(len(line) <= 106 for line in one.text.splitlines()), f"{path.name}: {max(one.text.splitlines(), key=len)}"
+            assert all(len(line) <= 80 for line in one.text.splitlines()), f"{path.name}: {max(one.text.splitlines(), key=len)}"
 
 
 def test_blocks_that_do_not_run_say_why():
