@@ -35,7 +35,7 @@ PROJECT = Path(hpcai.__file__).parents[1]
         ("KERNELS", ["1"]),
     ],
 )
-def test_a_value_that_makes_no_sense_is_an_error_that_names_variable_value_and_what_is_expected(name, values):
+def test_an_invalid_value_is_an_error_with_variable_value_and_expectation(name, values):
     for value in values:
         with pytest.raises(UsageError) as caught:
             environment.check({f"HPCAI_{name}": value})
@@ -73,7 +73,7 @@ def test_the_names_of_training_options_are_those_of_the_dataclass():
     assert sorted(environment.TRAIN_OPTIONS) == sorted([*Options.__dataclass_fields__, *RENAMED, "config"])
 
 
-def test_the_table_names_what_there_is():
+def test_listed_algorithms_and_launchers_exist():
     assert environment.ALGORITHMS[2:] == (*sorted(cost_model.ALGORITHMS, key=environment.ALGORITHMS.index), "nccl")
     assert all(environment.VARIABLES["LAUNCHER"].is_valid(name) for name in script.LAUNCHERS)
 
@@ -91,13 +91,13 @@ def test_an_empty_variable_of_an_option_is_refused_by_name(name, clean_environme
         parser.parse([])
 
 
-def test_a_switch_that_is_neither_is_named(clean_environment, monkeypatch):
+def test_an_invalid_switch_is_named(clean_environment, monkeypatch):
     monkeypatch.setenv("HPCAI_TIED", "maybe")
     with pytest.raises(UsageError, match="HPCAI_TIED: expected true or false .*, got 'maybe'"):
         parser.parse([])
 
 
-def test_programs_refuse_and_name_them(clean_environment, monkeypatch, capsys):
+def test_programs_refuse_invalid_variables_and_name_unknown_ones(clean_environment, monkeypatch, capsys):
     monkeypatch.setenv("HPCAI_LANE", "v3")
     monkeypatch.setenv("HPCAI_LANES", "x")
     environment.warn_unknown.cache_clear()
@@ -113,7 +113,7 @@ def test_programs_refuse_and_name_them(clean_environment, monkeypatch, capsys):
 
 
 @pytest.mark.parametrize("seconds", [math.nan, math.inf, -math.inf, -1, 0, 1e300, "3", True, None, [3]])
-def test_a_time_limit_that_is_none_is_refused(seconds, monkeypatch):
+def test_an_invalid_time_limit_is_refused(seconds, monkeypatch):
     monkeypatch.setattr(timeouts.policy, "limit_s", None)
     with pytest.raises(UsageError, match="set_timeout expected a number of seconds above 0"):
         timeouts.set_timeout(seconds)

@@ -173,7 +173,7 @@ def test_it_predicts_step_times_and_refuses_bad_options_once():
     assert out.splitlines()[-1].startswith("advice: ")
     for flags, words in (
         (["--hidden", "32"], "unknown: --hidden 32"),
-        (["--compress", "--model", "zip"], "--model wants one of"),
+        (["--compress", "--model", "zip"], "--model: expected one of"),
         (["--compress", "--data", "csv:absent.csv", "--label-column", "y"], "there is no file absent.csv"),
     ):
         code, out, err = doctors(2, *flags)

@@ -65,7 +65,7 @@ def test_zeros_take_a_bit_each_in_the_file(tmp_path):
         (
             {"prune": 1.5},
             {},
-            "--prune: expected a number above 0 below 1, or how many weights of how many stay, such as 2:4, got 1.5",
+            "--prune: expected a number above 0 below 1, or a pattern N:M such as 2:4, got 1.5",
         ),
         ({"prune": "4:2"}, {}, "--prune: expected a number above 0 below 1"),
         ({"prune": "2:4"}, {"prune_arrays": "*.bias"}, "linear1.bias multiplies no inputs"),

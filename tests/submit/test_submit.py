@@ -137,10 +137,10 @@ def slow(folder):
 
 BAD = {
     "unknown option": ([], ["--bacth", "3"], "--bacth"),
-    "wrong value": ([], ["--optimizer", "none"], "--optimizer wants one of"),
+    "wrong value": ([], ["--optimizer", "none"], "--optimizer: expected one of"),
     "mesh": (["--nodes", "3"], ["--mesh", "dp=2"], "a multiple of 2 ranks, but there are 3"),
     "batch below ranks": (["--ranks-per-node", "64"], ["--batch", "32"], "smaller than the number of ranks"),
-    "tp without gpt": (["--nodes", "2"], ["--mesh", "tp=2"], "tensor parallelism is for --model gpt"),
+    "tp without gpt": (["--nodes", "2"], ["--mesh", "tp=2"], "--mesh tp=2 needs --model gpt"),
     "data absent": ([], absent_text, "there is no file absent.txt"),
     "data unknown": ([], ["--data", "cifar"], "unknown data set"),
     "data damaged": ([], damaged_csv, "'one' is not a number"),
@@ -168,7 +168,7 @@ BAD = {
     "sweep of a misspelt option": (["--sweep", "lrr=1,2"], [], "cannot vary 'lrr' (is lr meant?)"),
     "sweep of folders": (["--sweep", "run=a,b"], [], "cannot vary 'run-dir'"),
     "sweep twice": (["--sweep", "lr=1,2", "--sweep", "lr=3"], [], "cannot vary 'lr'"),
-    "sweep with a wrong value": (["--sweep", "lr=0.1,fast"], [], "--lr wants a number"),
+    "sweep with a wrong value": (["--sweep", "lr=0.1,fast"], [], "--lr: expected a number"),
     "sweep with equal values": (["--sweep", "seed=1,1"], [], "different values"),
     "site": (["--site", "absent.sh"], [], "--site 'absent.sh' is not a file"),
 }

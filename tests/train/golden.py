@@ -77,7 +77,8 @@ def machine() -> str:
         line.partition(":")[2].strip() for line in about.read_text().splitlines() if line.startswith(("model name", "flags"))
     ]
     libraries = [
-        f"{one['internal_api']} {one.get('version')} {one.get('architecture')}" for one in threadpoolctl.threadpool_info()
+        f"{library['internal_api']} {library.get('version')} {library.get('architecture')}"
+        for library in threadpoolctl.threadpool_info()
     ]
     versions = f"numpy {np.__version__}, numba {numba.__version__}, native {native.is_native()}, {platform.machine()}"
     flags = hashlib.sha256(names[-1].encode()).hexdigest()[:8]
@@ -86,12 +87,12 @@ def machine() -> str:
 
 def main() -> None:
     """Record all."""
-    found = {}
+    outcomes = {}
     for name, (ranks, flags) in CONFIGURATIONS.items():
         with tempfile.TemporaryDirectory() as folder:
-            found[name] = outcome(ranks, flags, Path(folder))
-            print(name, found[name]["losses"][-1], found[name]["digest"][:12])
-    RECORD.write_text(json.dumps({"machine": machine(), "outcomes": found}, indent=1) + "\n")
+            outcomes[name] = outcome(ranks, flags, Path(folder))
+            print(name, outcomes[name]["losses"][-1], outcomes[name]["digest"][:12])
+    RECORD.write_text(json.dumps({"machine": machine(), "outcomes": outcomes}, indent=1) + "\n")
 
 
 if __name__ == "__main__":

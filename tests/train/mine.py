@@ -1,4 +1,4 @@
-"""What somebody trains of their own: a softmax regression as layers, and the same as a program that only gives loss and gradients."""
+"""A user's own objects: a softmax regression as layers, and as a program that only returns loss and gradients."""
 
 import numpy as np
 

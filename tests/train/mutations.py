@@ -121,7 +121,7 @@ def unsealed(rng, folder):
 
 def other(rng, fields, path=None):
     """JSON of which one field is changed, without its last brace, and how."""
-    path = path or rng.choice([one for one in places(fields) if one])
+    path = path or rng.choice([place for place in places(fields) if place])
     inner = fields
     for key in path[:-1]:
         inner = inner[key]
@@ -212,31 +212,31 @@ def sparse(path, size):
 
 def shard(rng, folder):
     """A shard's bytes, or two shards' names."""
-    one, two = rng.sample(sorted(folder.glob("*.safetensors")), 2)
-    raw = one.read_bytes()
+    first, two = rng.sample(sorted(folder.glob("*.safetensors")), 2)
+    raw = first.read_bytes()
     at = rng.randrange(len(raw)) if rng.random() < 0.5 else rng.randrange(3000)
     how = rng.randrange(5)
     if how == 0:
-        one.write_bytes(raw[:at])
-        return f"{one.name} cut at {at}"
+        first.write_bytes(raw[:at])
+        return f"{first.name} cut at {at}"
     if how == 1:
-        one.write_bytes(raw + bytes(rng.randrange(1, 9000)))
-        return f"{one.name} longer"
+        first.write_bytes(raw + bytes(rng.randrange(1, 9000)))
+        return f"{first.name} longer"
     if how == 2:
-        one.rename(folder / "third"), two.rename(one), (folder / "third").rename(two)
-        return f"{one.name} and {two.name} swapped"
+        first.rename(folder / "third"), two.rename(first), (folder / "third").rename(two)
+        return f"{first.name} and {two.name} swapped"
     if how == 3:
         two.write_bytes(raw)
-        return f"{two.name} a copy of {one.name}"
-    one.write_bytes(raw[:at] + bytes([raw[at] ^ 1 << rng.randrange(8)]) + raw[at + 1 :])
-    return f"{one.name} with another bit at {at}"
+        return f"{two.name} a copy of {first.name}"
+    first.write_bytes(raw[:at] + bytes([raw[at] ^ 1 << rng.randrange(8)]) + raw[at + 1 :])
+    return f"{first.name} with another bit at {at}"
 
 
 def lying(rng, folder):
     """A shard's header says something else, and the manifest has its checksum."""
-    one = rng.choice(sorted(folder.glob("*.safetensors")))
-    raw, fields = one.read_bytes(), json.loads(text_of(folder) + "}")
-    about = next(entry for entry in fields["shards"] if entry["file"] == one.name)
+    shard = rng.choice(sorted(folder.glob("*.safetensors")))
+    raw, fields = shard.read_bytes(), json.loads(text_of(folder) + "}")
+    about = next(entry for entry in fields["shards"] if entry["file"] == shard.name)
     end = about["header"][0]
     ways = {
         "a length of 2^63": (1 << 63).to_bytes(8, "little") + raw[8:end],
@@ -251,11 +251,11 @@ def lying(rng, folder):
         "zeros": bytes(end),
     }
     name = rng.choice(list(ways))
-    made = ways[name][:end].ljust(end, b" ")
-    one.write_bytes(made + raw[end:])
-    about["header"][1] = checksum(made)
+    content = ways[name][:end].ljust(end, b" ")
+    shard.write_bytes(content + raw[end:])
+    about["header"][1] = checksum(content)
     (folder / "manifest.json").write_bytes(sealed(json.dumps(fields)[:-1]))
-    return f"{one.name} with {name}"
+    return f"{shard.name} with {name}"
 
 
 def elsewhere(rng, folder):
@@ -268,48 +268,48 @@ def elsewhere(rng, folder):
 
 def parameters(path):
     """What a checkpoint has: every array's elements by parameter, others as they are."""
-    step, found = format.read(path)
-    where = arena.layout({name: tuple(shape) for name, shape in found.meta["identity"]["parameters"]})
+    step, checkpoint = format.read(path)
+    where = arena.layout({name: tuple(shape) for name, shape in checkpoint.meta["identity"]["parameters"]})
     arrays = {"step": np.array(step)}
-    for name, array in found.arrays.items():
+    for name, array in checkpoint.arrays.items():
         for slot in where.slots if array.shape[-1] == where.size else ():
             arrays[f"{name}/{slot.name}"] = array[..., slot.start : slot.stop]
     return arrays
 
 
-def outcome(path, wanted):
+def outcome(path, expected):
     """Reading it: "refused", "exact", or what is wrong with how that went."""
     began = time.process_time()
     try:
-        found = parameters(path)
+        restored = parameters(path)
     except CheckpointError as error:
-        said, took = str(error), time.process_time() - began
-        if "\n" in said or len(said) > 1500 or not said.isprintable():
-            return f"not one short line: {said[:3000]!r}"
-        if "manifest.json" not in said and "shard-" not in said:
-            return f"no file is named: {said}"
-        return "refused" if took < LONGEST_S else f"{took:.1f} s to say: {said}"
-    same = found.keys() == wanted.keys() and all(found[name].tobytes() == wanted[name].tobytes() for name in wanted)
+        message, took = str(error), time.process_time() - began
+        if "\n" in message or len(message) > 1500 or not message.isprintable():
+            return f"not one short line: {message[:3000]!r}"
+        if "manifest.json" not in message and "shard-" not in message:
+            return f"no file is named: {message}"
+        return "refused" if took < LONGEST_S else f"{took:.1f} s to say: {message}"
+    same = restored.keys() == expected.keys() and all(restored[name].tobytes() == expected[name].tobytes() for name in expected)
     return "exact" if same else "other arrays without a word"
 
 
 def main(folder, count, seed):
     """Mutations of a good checkpoint, each of a fresh copy, with a bound on memory."""
-    folder, wanted = Path(folder), parameters(folder)
+    folder, expected = Path(folder), parameters(folder)
     with open("/proc/self/statm") as file:
         now = int(file.read().split()[0]) * resource.getpagesize()
     resource.setrlimit(resource.RLIMIT_AS, (now + LARGEST_BYTES, now + LARGEST_BYTES))
     counted = {"refused": 0, "exact": 0}
     for i in range(seed, seed + count):
-        with tempfile.TemporaryDirectory() as made:
-            copy = Path(made) / folder.name
+        with tempfile.TemporaryDirectory() as scratch:
+            copy = Path(scratch) / folder.name
             shutil.copytree(folder, copy)
             how = mutated(random.Random(i), copy)
-            found = outcome(copy, wanted)
-        if found not in counted:
-            sys.exit(f"seed {i}, {how}: {found}")
-        counted[found] += 1
-    print(" ".join(f"{number} {what}" for what, number in counted.items()))
+            verdict = outcome(copy, expected)
+        if verdict not in counted:
+            sys.exit(f"seed {i}, {how}: {verdict}")
+        counted[verdict] += 1
+    print(" ".join(f"{number} {name}" for name, number in counted.items()))
 
 
 if __name__ == "__main__":

@@ -77,22 +77,22 @@ def end(process, program):
 
 def attempt_pairs(folder, pairs, seed, limit_s=float("inf")):
     """Make so many pairs in that folder, or fewer within the time."""
-    rng, wrong, killed, made, began = random.Random(seed), [], 0, 0, time.monotonic()
+    rng, wrong, killed, pair_count, began = random.Random(seed), [], 0, 0, time.monotonic()
     program = folder / "held_run.py"
     program.write_text(PROGRAM.format(held=HELD_S))
     chosen = parse([*FLAGS, "--steps", "20", "--run-dir", str(folder / "earlier")])
     with open(os.devnull, "w") as quiet, contextlib.redirect_stdout(quiet), contextlib.redirect_stderr(quiet):
         threads.run(1, lambda comm: fit(chosen, comm))
-    for made in range(1, pairs + 1):
-        ranks, kill = 1 + made % 2, rng.random() < 1 / 3
-        said = attempt(rng, folder, program, ranks, kill)
+    for pair_count in range(1, pairs + 1):
+        ranks, kill = 1 + pair_count % 2, rng.random() < 1 / 3
+        verdict = attempt(rng, folder, program, ranks, kill)
         killed += kill
-        if said:
-            wrong.append(f"pair {made} ({ranks} ranks{', killed' if kill else ''}): {said}")
+        if verdict:
+            wrong.append(f"pair {pair_count} ({ranks} ranks{', killed' if kill else ''}): {verdict}")
             print(wrong[-1], file=sys.stderr, flush=True)
         if time.monotonic() - began > limit_s:
             break
-    return Done(made, killed, wrong)
+    return Done(pair_count, killed, wrong)
 
 
 def attempt(rng, folder, program, ranks, kill):
@@ -136,10 +136,10 @@ def judged(both, until, runs):
     codes = sorted(process.returncode for process, _, _ in ended)
     if codes != [0, 75]:
         return f"codes {codes}: {[err for _, _, err in ended]}"
-    said = [err for process, _, err in ended if process.returncode]
-    lines = [line for line in said[0].splitlines() if "hpcai.train: error: " in line]
-    if len(lines) != 1 or "is in use by another run (process" not in lines[0] or "Traceback" in said[0]:
-        return f"said {said}"
+    errors = [err for process, _, err in ended if process.returncode]
+    lines = [line for line in errors[0].splitlines() if "hpcai.train: error: " in line]
+    if len(lines) != 1 or "is in use by another run (process" not in lines[0] or "Traceback" in errors[0]:
+        return f"said {errors}"
     (winner,) = [where for (process, _, _), where in zip(ended, runs, strict=True) if process.returncode == 0]
     return judged_files(winner, "--checkpoint-dir" in both[0].args)
 

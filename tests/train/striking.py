@@ -98,9 +98,9 @@ if __name__ == "__main__":
     take, follow = Server.take, ServerMirror._follow
 
     def note_word(original):
-        def noted(side, *told):
-            begun["at"] = max(begun["at"], told[-1].task.step)
-            original(side, *told)
+        def noted(side, *arguments):
+            begun["at"] = max(begun["at"], arguments[-1].task.step)
+            original(side, *arguments)
 
         return noted
 

@@ -1,4 +1,4 @@
-"""What goes wrong in the last step, after all else was fine, ends the run with its error, on all ranks."""
+"""An error in the very last step ends the run with that error, on all ranks."""
 
 import subprocess
 import sys
@@ -34,7 +34,7 @@ def test_a_gradient_that_is_not_finite_in_the_last_step_is_an_error(tmp_path, ca
     """Only the samples of the last rank, the last micro-batch and one element have it."""
     ranks, options = WAYS[case]
     late = ranks - 1 - (case == "server")  # the last of them has no samples
-    given = {"batch": SAMPLES, "steps": STEPS, "dtype": "f64", "lr": 0.01} | options
+    defaults = {"batch": SAMPLES, "steps": STEPS, "dtype": "f64", "lr": 0.01} | options
 
     def made(folder, last):
         """The number of gradients that this rank computed, and the errors of all. last: which one is spoilt."""
@@ -52,10 +52,10 @@ def test_a_gradient_that_is_not_finite_in_the_last_step_is_an_error(tmp_path, ca
                 return 0.0
 
         def run(comm):
-            mine = Spoilt()
-            mine.rank = comm.rank
+            model = Spoilt()
+            model.rank = comm.rank
             try:
-                hpcai.fit(mine, (X, np.zeros(SAMPLES), X[:2], np.zeros(2)), comm, run_dir=str(tmp_path / folder), **given)
+                hpcai.fit(model, (X, np.zeros(SAMPLES), X[:2], np.zeros(2)), comm, run_dir=str(tmp_path / folder), **defaults)
             except NonFiniteError as error:
                 raised.append(str(error))
 
@@ -89,7 +89,7 @@ class Failing:
 
 
 @pytest.mark.parametrize("kind", ["step", "epoch", "end", "close"])
-def test_a_sink_that_fails_last_is_heard_of(tmp_path, kind):
+def test_a_sink_that_fails_in_the_last_step_is_reported(tmp_path, kind):
     with pytest.raises(RuntimeError, match="^full$"):
         hpcai.run_threads(
             2, lambda comm: hpcai.fit("softmax", "digits", comm, steps=STEPS, run_dir=str(tmp_path), sinks=[Failing(kind)])

@@ -41,13 +41,13 @@ def test_help_is_printed_once_and_starts_no_mpi():
 @pytest.mark.slow
 def test_reproducible_training_gives_the_same_bits_on_any_number_of_processes(tmp_path):
     flags = ["--compress", "reproducible", "--steps", "100", "--hidden", "64,32", "--checkpoint-steps", "0"]
-    found = []
+    parameters = []
     for ranks in (1, 2, 3, 4, 7):
         code, _, err = run(ranks, *flags, "--run-dir", tmp_path / str(ranks))
         assert code == 0, err
         arrays = format.read(resume.newest(tmp_path / str(ranks)))[1].arrays
-        found.append({name: array.tobytes() for name, array in arrays.items()})
-    assert all(other == found[0] for other in found)
+        parameters.append({name: array.tobytes() for name, array in arrays.items()})
+    assert all(other == parameters[0] for other in parameters)
 
 
 def csv(tmp_path, text):
@@ -99,9 +99,9 @@ BAD = {
 
 @pytest.mark.parametrize("case", BAD)
 def test_bad_input_is_one_clear_line_and_a_code_on_all_ranks(tmp_path, case):
-    make, wanted, words = BAD[case]
+    make, expected_code, words = BAD[case]
     code, out, err = run(3, "--run-dir", tmp_path / "run", *make(tmp_path))
-    assert code == wanted, err
+    assert code == expected_code, err
     lines = [line for line in err.splitlines() if LINE in line]
     assert len(lines) == 1, err
     assert words in lines[0]
@@ -143,13 +143,13 @@ def test_a_killed_rank_ends_the_job_and_the_run_goes_on_bitwise(tmp_path, victim
     flags = ["--steps", step + 60, "--checkpoint-steps", "20", "--hidden", "64", *more]
     assert run(3, *flags, "--resume", "auto", "--run-dir", tmp_path / "run")[0] == 0
     assert run(3, *flags, "--run-dir", tmp_path / "whole")[0] == 0
-    (mine, whole) = (format.read(resume.newest(tmp_path / name))[1].arrays for name in ("run", "whole"))
-    assert mine.keys() == whole.keys()
-    assert all(mine[name].tobytes() == whole[name].tobytes() for name in whole)
+    (resumed, whole) = (format.read(resume.newest(tmp_path / name))[1].arrays for name in ("run", "whole"))
+    assert resumed.keys() == whole.keys()
+    assert all(resumed[name].tobytes() == whole[name].tobytes() for name in whole)
 
 
 @pytest.mark.parametrize(
-    "number, flags, wanted",
+    "number, flags, expected_code",
     [
         (signal.SIGUSR1, [], 85),
         (signal.SIGTERM, ["--compress", "reproducible"], 85),
@@ -157,9 +157,9 @@ def test_a_killed_rank_ends_the_job_and_the_run_goes_on_bitwise(tmp_path, victim
         (signal.SIGINT, [], 130),
     ],
 )
-def test_a_signal_to_one_rank_makes_all_write_a_checkpoint_and_leave(tmp_path, number, flags, wanted):
+def test_a_signal_to_one_rank_makes_all_write_a_checkpoint_and_leave(tmp_path, number, flags, expected_code):
     code, err = disturbed(tmp_path, lambda process: os.kill(sorted(children(process))[1], number), *flags)
-    assert code == wanted, err
+    assert code == expected_code, err
     step = int(resume.newest(tmp_path / "run").name.split("-")[1])
     assert f"left after step {step:,} with a checkpoint" in err
     assert "Traceback" not in err
@@ -207,7 +207,7 @@ comm.allreduce(np.ones(3))
         ("raise KeyboardInterrupt", ["[rank 1] interrupted"]),
     ],
 )
-def test_what_happens_on_one_rank_ends_all(action, words, tmp_path):
+def test_an_error_on_one_rank_ends_all_ranks(action, words, tmp_path):
     (tmp_path / "program.py").write_text(FAILING.format(action=action))
     process = start(3, program=(str(tmp_path / "program.py"),))
     _, err = process.communicate(timeout=100)
@@ -241,7 +241,7 @@ def test_a_rank_that_never_comes_is_named_and_the_job_ends(shared, tmp_path):
     "variables",
     [{"OMPI_COMM_WORLD_RANK": "0", "OMPI_COMM_WORLD_SIZE": "2"}, {"SLURM_PROCID": "0", "SLURM_STEP_NUM_TASKS": "4"}],
 )
-def test_lonely_ranks_of_a_foreign_launcher_are_refused(variables):
+def test_singleton_ranks_of_a_foreign_launcher_are_refused(variables):
     """Each variable set as the other launcher would set it: this process is started by nobody."""
     done = subprocess.run(
         [sys.executable, "-m", "hpcai.train"], env=environment(**variables), capture_output=True, text=True, timeout=150

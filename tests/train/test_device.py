@@ -56,8 +56,8 @@ STEPS = 3
 
 def run(tmp_path, flags, ranks, name, *more):
     (tmp_path / "t.txt").write_bytes(TEXT[:600])
-    given = flags.replace("t.txt", str(tmp_path / "t.txt")).split()
-    train(ranks, options(tmp_path, "--steps", str(STEPS), *given, *more, run=name))
+    arguments = flags.replace("t.txt", str(tmp_path / "t.txt")).split()
+    train(ranks, options(tmp_path, "--steps", str(STEPS), *arguments, *more, run=name))
     lines = map(json.loads, (tmp_path / name / "metrics.jsonl").read_text().splitlines())
     return [(line["loss"], line["grad_norm"]) for line in lines]
 
@@ -74,8 +74,8 @@ def test_losses_are_those_of_the_cpu(tmp_path, name, monkeypatch, cupy):
         monkeypatch.setattr(cupy.cuda.machine, "devices", 2)
     ranks, flags = RUNS[name]
     here = run(tmp_path, flags.replace("nccl", "auto"), ranks, "cpu")
-    there = run(tmp_path, flags, ranks, "cuda", "--device", "cuda")
-    np.testing.assert_allclose(there, here, rtol=2e-3 if "bf16" in flags else 1e-4)
+    on_gpu = run(tmp_path, flags, ranks, "cuda", "--device", "cuda")
+    np.testing.assert_allclose(on_gpu, here, rtol=2e-3 if "bf16" in flags else 1e-4)
     for key, array in final(tmp_path, "cpu").items():
         assert final(tmp_path, "cuda")[key].dtype == array.dtype
 
@@ -86,9 +86,9 @@ def copied(monkeypatch, cupy):
     steps, step = [], loop._step
 
     def counted(run):
-        with device.copies() as made:
+        with device.copies() as transfers:
             step(run)
-        steps.append([(one.way, one.nbytes) for one in made if one.thread == threading.get_ident()])
+        steps.append([(transfer.way, transfer.nbytes) for transfer in transfers if transfer.thread == threading.get_ident()])
 
     monkeypatch.setattr(loop, "_step", counted)
     return steps
@@ -116,7 +116,7 @@ def test_gradients_leave_the_device_only_where_ranks_do_not_reach_each_other_s(t
     assert all(sorted(step) == sorted([*NUMBERS, *bounced]) for step in copied[2:]), copied
 
 
-def test_a_run_goes_on_on_the_device_and_back(tmp_path):
+def test_a_run_resumes_on_the_device_and_back_on_the_cpu(tmp_path):
     for name, steps in (("whole", [6]), ("parts", [2, 4, 6])):
         for device_name, last in zip(["cpu", "cuda", "cpu"], steps, strict=False):
             more = ["--steps", str(last), "--resume", "auto", "--device", device_name]
@@ -134,11 +134,11 @@ def test_auto_takes_gpus_only_where_every_rank_has_one(tmp_path, monkeypatch):
             raise UsageError("there is none; take another node")
         return gpu(rank)
 
-    for found, name in ((gpu, "all"), (of_the_first_rank, "one")):
-        monkeypatch.setattr(placement.device, "gpu", found)
-        with device.copies() as made:
+    for finder, name in ((gpu, "all"), (of_the_first_rank, "one")):
+        monkeypatch.setattr(placement.device, "gpu", finder)
+        with device.copies() as transfers:
             np.testing.assert_allclose(run(tmp_path, "--model softmax", 2, name, "--device", "auto"), here, rtol=1e-4)
-        assert bool(made) == (name == "all")
+        assert bool(transfers) == (name == "all")
     with pytest.raises(UsageError, match="^--device cuda on rank 1: there is none"):
         threads.run(2, lambda comm: fit(options(tmp_path, "--device", "cuda"), comm))
 
@@ -162,7 +162,7 @@ LACKING = {
 
 @device.only_standin
 @pytest.mark.parametrize("words", LACKING)
-def test_what_a_machine_lacks_is_said_before_anything_is_written(tmp_path, monkeypatch, cupy, words):
+def test_missing_gpu_support_is_reported_before_anything_is_written(tmp_path, monkeypatch, cupy, words):
     for name, value in LACKING[words].items():
         monkeypatch.setattr(cupy.cuda.runtime, name, lambda value=value: value)
     monkeypatch.setattr(cupy.cuda.machine, "devices", 0)
@@ -258,7 +258,7 @@ def test_a_cupy_that_cannot_be_imported_is_one_line_and_training_on_the_cpu_work
     assert "hpcai.ops.gpu.dispatch" not in sys.modules
 
 
-def test_what_does_not_run_on_a_device_is_refused_by_name(tmp_path):
+def test_options_that_need_the_cpu_are_refused_by_name(tmp_path):
     with pytest.raises(UsageError, match="--compress auto needs --device cpu, got --device cuda; .* name a codec"):
         options(tmp_path, "--device", "cuda", "--compress", "auto")
     own = external({"w": np.zeros((3, 1))}, lambda p, x, target: (0.0, {"w": p["w"]}))

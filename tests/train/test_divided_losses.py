@@ -26,15 +26,15 @@ def trained(tmp_path, model, ranks=1, data=mine.points, **options):
 
 def check_same_on_any_ranks(tmp_path, model, divisions=DIVISIONS, **options):
     """Eight steps of 48 samples; the last batch of an epoch has fewer."""
-    one = trained(tmp_path, model, **options)
+    single = trained(tmp_path, model, **options)
     for ranks, more in divisions:
-        alone = one if "clip_norm" not in more else trained(tmp_path, model, clip_norm=more["clip_norm"], **options)
-        found = trained(tmp_path, model, ranks, **options, **more)
+        alone = single if "clip_norm" not in more else trained(tmp_path, model, clip_norm=more["clip_norm"], **options)
+        run = trained(tmp_path, model, ranks, **options, **more)
         for key, value in alone.parameters.items():
-            np.testing.assert_allclose(found.parameters[key], value, rtol=1e-9, atol=1e-12)
+            np.testing.assert_allclose(run.parameters[key], value, rtol=1e-9, atol=1e-12)
         for key in ("loss", "test_loss"):
-            assert [step[key] for step in found.history] == pytest.approx([step[key] for step in alone.history], rel=1e-9)
-    return one
+            assert [step[key] for step in run.history] == pytest.approx([step[key] for step in alone.history], rel=1e-9)
+    return single
 
 
 def program(reduction="mean", **more):
@@ -57,7 +57,7 @@ def weight(target):
     return CLASS_WEIGHTS[target].sum()
 
 
-def test_programs_say_the_weight_of_their_targets(tmp_path):
+def test_programs_report_the_weight_of_their_targets(tmp_path):
     mean = check_same_on_any_ranks(tmp_path, program(weight=weight))
     total = check_same_on_any_ranks(tmp_path, program("sum", weight=weight))
     for key, value in mean.parameters.items():
@@ -67,16 +67,16 @@ def test_programs_say_the_weight_of_their_targets(tmp_path):
 
 def test_a_batch_without_a_target_that_counts_changes_nothing(tmp_path):
     x, y = mine.points()
-    found = trained(tmp_path, program(weight=weight), 2, data=(x, np.where(np.arange(len(x)) < 2, y, MASKED)), batch=2)
-    assert np.isfinite(found.parameters["external.w"]).all()
+    run = trained(tmp_path, program(weight=weight), 2, data=(x, np.where(np.arange(len(x)) < 2, y, MASKED)), batch=2)
+    assert np.isfinite(run.parameters["external.w"]).all()
 
 
 def test_only_a_function_called_weight_is_taken_from_objects():
-    one = mine.Program()
-    one.weight = np.zeros(3)
-    assert of_object("--model", one).loss.weigh is None
-    one.weight = weight
-    assert of_object("--model", one).loss.weigh is weight
+    instance = mine.Program()
+    instance.weight = np.zeros(3)
+    assert of_object("--model", instance).loss.weigh is None
+    instance.weight = weight
+    assert of_object("--model", instance).loss.weigh is weight
 
 
 def averaged():
@@ -127,7 +127,7 @@ def module(loss=None, net=LINEAR, **more):
 
 def test_modules_of_torch_with_masks_and_class_weights(tmp_path):
     weights = torch.tensor(CLASS_WEIGHTS)
-    found = [
+    runs = [
         check_same_on_any_ranks(tmp_path, module(loss, **more), DIVISIONS[1:2]).parameters["module.weight"]
         for loss, more in [
             (torch.nn.CrossEntropyLoss(weights), {}),
@@ -143,8 +143,8 @@ def test_modules_of_torch_with_masks_and_class_weights(tmp_path):
             ),
         ]
     ]
-    np.testing.assert_allclose(found[1], found[0], rtol=1e-9)
-    np.testing.assert_allclose(found[2], found[0], rtol=1e-9)
+    np.testing.assert_allclose(runs[1], runs[0], rtol=1e-9)
+    np.testing.assert_allclose(runs[2], runs[0], rtol=1e-9)
 
 
 @pytest.mark.parametrize(
@@ -179,6 +179,6 @@ def test_the_loss_of_a_text_is_the_mean_over_tokens(tmp_path):
 
     net = module(net=Bytes())
     data, common = f"text:{tmp_path / 'text'}", {"context": 8, "batch": 12, "dtype": "f32", "lr": 1e-9}
-    found = [trained(tmp_path, net, ranks, data, **common).history[0] for ranks in (1, 3)]
-    assert found[0]["loss"] == pytest.approx(np.log(256), abs=0.5)
-    assert found[1]["loss"] == pytest.approx(found[0]["loss"], rel=1e-5)
+    runs = [trained(tmp_path, net, ranks, data, **common).history[0] for ranks in (1, 3)]
+    assert runs[0]["loss"] == pytest.approx(np.log(256), abs=0.5)
+    assert runs[1]["loss"] == pytest.approx(runs[0]["loss"], rel=1e-5)

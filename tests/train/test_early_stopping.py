@@ -1,4 +1,4 @@
-"""The best epoch: which checkpoint is kept for it, and when a run ends since no better one comes."""
+"""The best epoch: which checkpoint is kept, and when a run stops early."""
 
 import json
 
@@ -34,7 +34,7 @@ def textbook(values, patience, rising=False):
 
 @pytest.mark.parametrize("metric, rising", [("validation_loss", False), ("validation_accuracy", True)])
 @pytest.mark.parametrize("patience", [1, 2, 3])
-def test_it_ends_where_the_textbook_ends(metric, rising, patience):
+def test_early_stopping_matches_the_textbook(metric, rising, patience):
     rng = np.random.default_rng(patience)
     chosen = parser.parse([*FLAGS, "--keep-best", metric, "--patience", str(patience)])
     for _ in range(50):
@@ -46,8 +46,8 @@ def test_it_ends_where_the_textbook_ends(metric, rising, patience):
             early_stopping.update_best(progress, {metric: value}, chosen)
             if early_stopping.patience_exhausted(progress, chosen):
                 break
-        wanted = textbook(values, patience, rising)
-        assert (progress.step, progress.best["step"] if progress.best else 0) == wanted
+        expected = textbook(values, patience, rising)
+        assert (progress.step, progress.best["step"] if progress.best else 0) == expected
 
 
 def judged(folder):
@@ -88,17 +88,19 @@ def json_history(run):
     return hpcai.load(run).history
 
 
-def test_it_comes_to_the_same_on_any_number_of_ranks(tmp_path):
+def test_the_result_is_the_same_on_any_number_of_ranks(tmp_path):
     flags = [*FLAGS, "--epochs", "3", "--dtype", "f64"]
-    found = []
+    histories = []
     for ranks, more in ((1, []), (2, ["--zero", "1"]), (4, ["--zero", "3"])):
         train(ranks, options(tmp_path, *flags, *more, run=str(ranks)))
-        found.append([[one["validation_loss"], one["validation_accuracy"]] for one in json_history(tmp_path / str(ranks))])
-    np.testing.assert_allclose(found[1], found[0], rtol=1e-9)
-    np.testing.assert_allclose(found[2], found[0], rtol=1e-9)
+        histories.append(
+            [[epoch["validation_loss"], epoch["validation_accuracy"]] for epoch in json_history(tmp_path / str(ranks))]
+        )
+    np.testing.assert_allclose(histories[1], histories[0], rtol=1e-9)
+    np.testing.assert_allclose(histories[2], histories[0], rtol=1e-9)
 
 
-def test_a_run_that_is_cut_and_goes_on_ends_where_a_whole_one_does(tmp_path, capsys):
+def test_a_resumed_run_stops_where_an_uninterrupted_run_does(tmp_path, capsys):
     flags = [*FLAGS, "--epochs", "40", "--keep-best", "validation_loss", "--patience", "2", "--dtype", "f64"]
     whole = train(2, options(tmp_path, *flags, run="whole"))
     last = judged(tmp_path / "whole")
@@ -125,17 +127,17 @@ def test_more_epochs_go_on_and_fewer_leave_nothing_to_do(tmp_path, capsys):
 
 def test_another_fraction_is_refused_by_its_name(tmp_path):
     train(2, options(tmp_path, *FLAGS, "--epochs", "1"))
-    for now, said in (
+    for now, words in (
         ("0.1", "made with --validation 0.2, but this run has --validation 0.1"),
         (None, "this run has no --validation"),
     ):
         flags = FLAGS[:-2] + (["--validation", now] if now else [])
-        with pytest.raises(CheckpointError, match=said):
+        with pytest.raises(CheckpointError, match=words):
             train(2, options(tmp_path, *flags, "--epochs", "2", "--resume", "auto"))
 
 
 @pytest.mark.parametrize(
-    "flags, said",
+    "flags, words",
     [
         ("--keep-best validation_loss", "needs data for validation; give --validation FRACTION"),
         ("--validation 1", "--validation: expected a number above 0 below 1, got '1'"),
@@ -144,12 +146,12 @@ def test_another_fraction_is_refused_by_its_name(tmp_path):
         ("--keep-best f1", "--keep-best: expected one of validation_loss, validation_accuracy, test_loss"),
     ],
 )
-def test_what_makes_no_sense_is_refused(flags, said):
-    with pytest.raises(UsageError, match=said):
+def test_invalid_options_are_refused(flags, words):
+    with pytest.raises(UsageError, match=words):
         parser.parse(flags.split())
 
 
-def test_accuracy_of_quantities_is_refused(tmp_path):
+def test_accuracy_of_regression_is_refused(tmp_path):
     rng = np.random.default_rng(0)
     np.savez(tmp_path / "d.npz", x=rng.normal(size=(100, 3)), y=rng.normal(size=100))
     flags = ["--data", f"npz:{tmp_path / 'd.npz'}", "--epochs", "1", "--keep-best", "test_accuracy"]
@@ -160,12 +162,12 @@ def test_accuracy_of_quantities_is_refused(tmp_path):
 def test_from_python(tmp_path):
     x = np.random.default_rng(0).uniform(-1, 1, (300, 2))
     y = np.hypot(*x.T) > 0.6
-    found = hpcai.fit(
+    run = hpcai.fit(
         "mlp", (x, y), epochs=4, validation=0.25, keep_best="validation_accuracy", run_dir=tmp_path / "run", hidden=[8]
     )
-    assert found.best["metric"] == "validation_accuracy"
-    assert found.best["value"] == max(one["validation_accuracy"] for one in found.history)
-    assert found.data.x_train.shape == (0, 2)
+    assert run.best["metric"] == "validation_accuracy"
+    assert run.best["value"] == max(epoch["validation_accuracy"] for epoch in run.history)
+    assert run.data.x_train.shape == (0, 2)
 
 
 def test_a_run_without_checkpoints_between_keeps_its_best(tmp_path):
@@ -192,7 +194,7 @@ def test_where_the_best_cannot_be_written_the_former_best_stays(tmp_path, monkey
 
     monkeypatch.setattr(Local, "write", failing)
     record = Progress.record
-    monkeypatch.setattr(Progress, "record", lambda self, found: record(self, found) | {"validation_loss": figures[self.step]})
+    monkeypatch.setattr(Progress, "record", lambda self, metrics: record(self, metrics) | {"validation_loss": figures[self.step]})
     flags = [*FLAGS, "--keep-best", "validation_loss", "--keep-checkpoints", "2"]
     summary = train(2, options(tmp_path, *flags, "--epochs", "5"))
     assert summary["best"] == {"metric": "validation_loss", "step": steps[2], "value": 0.3, "checkpoint": None}
@@ -214,7 +216,7 @@ def test_the_former_best_goes_only_when_the_next_is_durable(tmp_path, monkeypatc
     monkeypatch.setattr(Local, "commit", watched)
     figures = iter((0.5, 0.6, 0.4, 0.7))
     record = Progress.record
-    monkeypatch.setattr(Progress, "record", lambda self, found: record(self, found) | {"loss": next(figures)})
+    monkeypatch.setattr(Progress, "record", lambda self, metrics: record(self, metrics) | {"loss": next(figures)})
     train(1, options(tmp_path, *FLAGS, "--keep-best", "loss", "--keep-checkpoints", "2", "--epochs", "4"))
     third = naming.name_of(3 * PER_EPOCH)
     assert dict(seen)[third] == [], "a power cut in this commit may take the new one and what it supersedes"
@@ -225,7 +227,7 @@ def test_the_former_best_goes_only_when_the_next_is_durable(tmp_path, monkeypatc
 def test_a_best_checkpoint_that_is_not_there_is_not_named(tmp_path, how, monkeypatch, capsys):
     figures = iter((0.1, 0.5, 0.6, 0.7))
     record = Progress.record
-    monkeypatch.setattr(Progress, "record", lambda self, found: record(self, found) | {"validation_loss": next(figures)})
+    monkeypatch.setattr(Progress, "record", lambda self, metrics: record(self, metrics) | {"validation_loss": next(figures)})
     keep, other = ["--keep-best", "validation_loss"], how == "another folder"
     flags = [*FLAGS, "--keep-checkpoints", "1"]
     train(1, options(tmp_path, *flags, *(keep if other else ["--patience", "9"]), "--epochs", "3"))
@@ -236,11 +238,13 @@ def test_a_best_checkpoint_that_is_not_there_is_not_named(tmp_path, how, monkeyp
     assert "has no checkpoint" in capsys.readouterr().err
 
 
-def test_a_run_that_ends_within_an_epoch_goes_on_as_if_it_had_not(tmp_path, monkeypatch):
+def test_an_interruption_within_an_epoch_changes_nothing(tmp_path, monkeypatch):
     flags = [*FLAGS, "--keep-best", "loss", "--patience", "9"]
     record = Progress.record
     monkeypatch.setattr(
-        Progress, "record", lambda self, found: record(self, found) | {"loss": 1.0 if self.step % PER_EPOCH else 2.0 + self.step}
+        Progress,
+        "record",
+        lambda self, metrics: record(self, metrics) | {"loss": 1.0 if self.step % PER_EPOCH else 2.0 + self.step},
     )
     summary = train(1, options(tmp_path, *flags, "--steps", str(PER_EPOCH + 2)))
     assert summary["best"]["step"] == PER_EPOCH + 2
@@ -254,7 +258,7 @@ def test_the_best_stays_on_a_url_too(tmp_path, monkeypatch):
     pytest.importorskip("fsspec")
     figures = iter((0.5, 0.4, 0.6, 0.7, 0.8))
     record = Progress.record
-    monkeypatch.setattr(Progress, "record", lambda self, found: record(self, found) | {"loss": next(figures)})
+    monkeypatch.setattr(Progress, "record", lambda self, metrics: record(self, metrics) | {"loss": next(figures)})
     url = f"memory://{tmp_path}/there"
     flags = [*FLAGS, "--keep-best", "loss", "--keep-checkpoints", "1", "--checkpoint-dir", url]
     train(1, options(tmp_path, *flags, "--epochs", "4"))
@@ -272,8 +276,8 @@ def test_more_epochs_go_on_along_a_longer_cosine(tmp_path, capsys):
     lines = [json.loads(line) for line in (tmp_path / "run" / "metrics.jsonl").read_text().splitlines()]
     rates = [line["lr"] for line in lines if "lr" in line][2 * PER_EPOCH :]
     total = 3 * PER_EPOCH
-    wanted = [0.05 * (1 + np.cos(np.pi * at / total)) / 2 for at in range(2 * PER_EPOCH, total)]
-    np.testing.assert_allclose(rates, wanted, rtol=1e-6)
+    expected = [0.05 * (1 + np.cos(np.pi * at / total)) / 2 for at in range(2 * PER_EPOCH, total)]
+    np.testing.assert_allclose(rates, expected, rtol=1e-6)
 
 
 class Uncounted:
@@ -291,34 +295,34 @@ def test_accuracy_of_a_model_that_has_none_is_refused(tmp_path):
         hpcai.fit(Uncounted(), (x, np.arange(60) % 3), epochs=1, keep_best="test_accuracy", run_dir=tmp_path / "run")
 
 
-def given(rng, n):
+def draw_samples(rng, n):
     x = rng.uniform(-1, 1, (n, 2))
     return x, (np.hypot(*x.T) > 0.6).astype(int)
 
 
-def test_data_with_validation_of_their_own_decide_by_it(tmp_path, capsys):
+def test_the_validation_samples_of_user_data_decide(tmp_path, capsys):
     rng = np.random.default_rng(0)
-    data = hpcai.data.from_arrays(*given(rng, 200), validation=given(rng, 40))
-    found = hpcai.fit("mlp", data, epochs=3, patience=2, run_dir=tmp_path / "run", hidden=[8])
-    assert found.best["metric"] == "validation_loss"
-    assert found.best["value"] == min(one["validation_loss"] for one in found.history)
+    data = hpcai.data.from_arrays(*draw_samples(rng, 200), validation=draw_samples(rng, 40))
+    run = hpcai.fit("mlp", data, epochs=3, patience=2, run_dir=tmp_path / "run", hidden=[8])
+    assert run.best["metric"] == "validation_loss"
+    assert run.best["value"] == min(epoch["validation_loss"] for epoch in run.history)
     assert "ends the run by the test data" not in capsys.readouterr().err
     with pytest.raises(UsageError, match="--validation 0.2 would hold samples out.* already has samples for validation"):
         hpcai.fit("mlp", data, epochs=3, validation=0.2, run_dir=tmp_path / "other", hidden=[8])
-    x, y = given(rng, 40)
-    other = hpcai.data.from_arrays(*given(np.random.default_rng(0), 200), validation=(x, y))
+    x, y = draw_samples(rng, 40)
+    other = hpcai.data.from_arrays(*draw_samples(np.random.default_rng(0), 200), validation=(x, y))
     with pytest.raises(CheckpointError, match="other validation inputs"):
         hpcai.fit("mlp", other, epochs=4, run_dir=tmp_path / "run", hidden=[8], resume="auto")
 
 
-def test_without_validation_the_end_is_by_test_data_and_that_is_said(tmp_path, capsys):
-    x, y = given(np.random.default_rng(0), 200)
-    found = hpcai.fit("mlp", (x, y), epochs=2, patience=2, run_dir=tmp_path / "run", hidden=[8])
-    assert found.best["metric"] == "test_loss"
+def test_without_validation_test_data_decide_with_a_remark(tmp_path, capsys):
+    x, y = draw_samples(np.random.default_rng(0), 200)
+    run = hpcai.fit("mlp", (x, y), epochs=2, patience=2, run_dir=tmp_path / "run", hidden=[8])
+    assert run.best["metric"] == "test_loss"
     assert "ends the run by the test data" in capsys.readouterr().err
 
 
-def test_rows_for_validation_and_for_testing_have_figures_of_their_own(tmp_path):
+def test_validation_and_test_have_separate_metrics(tmp_path):
     x = np.linspace(-1, 1, 200)[:, None]
     y = (x[:, 0] > 0).astype(int)
     data = hpcai.data.from_arrays(x, y, x, 1 - y, validation=(x, y))

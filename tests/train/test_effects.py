@@ -33,13 +33,13 @@ class Nearest:
 def went(tmp_path, ranks=1, **options):
     """The parameters after STEPS steps with all samples in each batch, and the values of each step's event."""
     steps = []
-    given = {"batch": SAMPLES, "steps": STEPS, "dtype": "f64", "run_dir": str(tmp_path / "run"), "after_step": steps.append}
+    settings = {"batch": SAMPLES, "steps": STEPS, "dtype": "f64", "run_dir": str(tmp_path / "run"), "after_step": steps.append}
 
     def run(comm):
-        return hpcai.fit(Nearest, (X, np.zeros(SAMPLES), X[:2], np.zeros(2)), comm, **(given | options))
+        return hpcai.fit(Nearest, (X, np.zeros(SAMPLES), X[:2], np.zeros(2)), comm, **(settings | options))
 
-    found = hpcai.run_threads(ranks, run)[0].parameters
-    return {name.removeprefix("external."): value for name, value in found.items()}, steps
+    parameters = hpcai.run_threads(ranks, run)[0].parameters
+    return {name.removeprefix("external."): value for name, value in parameters.items()}, steps
 
 
 def sgd(p, g, state, lr, momentum=0.0, decay=0.0):
@@ -74,13 +74,13 @@ def lamb(p, g, state, lr, decay=0.01):
 
 def expected(update, rates, clip=math.inf, factor=1.0, **more):
     """The parameters after a step with each of these learning rates."""
-    found, states, mean = dict(BEGIN), {name: {} for name in BEGIN}, X.mean(0)
+    parameters, states, mean = dict(BEGIN), {name: {} for name in BEGIN}, X.mean(0)
     for lr in rates:
-        wanted = {"matrix": mean[:4].reshape(2, 2), "vector": mean[4:]}
-        grads = {name: factor * (p - wanted[name]) for name, p in found.items()}
+        optimum = {"matrix": mean[:4].reshape(2, 2), "vector": mean[4:]}
+        grads = {name: factor * (p - optimum[name]) for name, p in parameters.items()}
         scale = min(1, clip / math.sqrt(sum((g**2).sum() for g in grads.values())))
-        found = {name: update(p, scale * grads[name], states[name], lr, **more) for name, p in found.items()}
-    return found
+        parameters = {name: update(p, scale * grads[name], states[name], lr, **more) for name, p in parameters.items()}
+    return parameters
 
 
 OPTIMIZERS = {
@@ -104,11 +104,11 @@ OPTIMIZERS = {
 @pytest.mark.parametrize("case", OPTIMIZERS)
 def test_optimizers_do_as_documented_with_their_options(tmp_path, case):
     options, update, lr, more = OPTIMIZERS[case]
-    for given in ({}, {"lr": 0.05}):
-        found, _ = went(tmp_path / f"{len(given)}", optimizer=case.partition(",")[0], **options, **given)
-        wanted = expected(update, [given.get("lr", lr)] * STEPS, **more)
+    for settings in ({}, {"lr": 0.05}):
+        parameters, _ = went(tmp_path / f"{len(settings)}", optimizer=case.partition(",")[0], **options, **settings)
+        reference = expected(update, [settings.get("lr", lr)] * STEPS, **more)
         for name in BEGIN:
-            assert np.allclose(found[name], wanted[name], rtol=1e-9), name
+            assert np.allclose(parameters[name], reference[name], rtol=1e-9), name
 
 
 SCHEDULES = {
@@ -131,9 +131,9 @@ SCHEDULES = {
 def test_each_step_has_the_rate_of_its_schedule(tmp_path, case):
     options, shares = SCHEDULES[case]
     rates = [0.2 * share for share in shares]
-    found, steps = went(tmp_path, optimizer="sgd", lr=0.2, **options)
-    assert [one["lr"] for one in steps] == pytest.approx(rates)
-    assert np.allclose(found["matrix"], expected(sgd, rates)["matrix"])
+    parameters, steps = went(tmp_path, optimizer="sgd", lr=0.2, **options)
+    assert [record["lr"] for record in steps] == pytest.approx(rates)
+    assert np.allclose(parameters["matrix"], expected(sgd, rates)["matrix"])
     lines = (tmp_path / "run" / "metrics.jsonl").read_text().splitlines()
     assert [json.loads(line)["lr"] for line in lines] == pytest.approx(rates)
     done = 4  # a run that is resumed has the rates of the rest
@@ -142,9 +142,9 @@ def test_each_step_has_the_rate_of_its_schedule(tmp_path, case):
     )
     assert not first
     at = tmp_path / "b" / "run" / "checkpoints" / f"step-{done:09}"
-    found, rest = went(tmp_path / "c", optimizer="sgd", lr=0.2, resume=str(at), **options)
-    assert [one["lr"] for one in rest] == pytest.approx(rates[done:])
-    assert np.allclose(found["matrix"], expected(sgd, rates)["matrix"])
+    parameters, rest = went(tmp_path / "c", optimizer="sgd", lr=0.2, resume=str(at), **options)
+    assert [record["lr"] for record in rest] == pytest.approx(rates[done:])
+    assert np.allclose(parameters["matrix"], expected(sgd, rates)["matrix"])
 
 
 NO_MATTER = {
@@ -169,10 +169,10 @@ NO_MATTER = {
 )
 def test_gradients_are_clipped_and_summed_as_the_options_say_however_they_are_computed(tmp_path, case, options, more):
     ranks, others = NO_MATTER[case]
-    found, steps = went(tmp_path, ranks, optimizer="momentum", **{"lr": 0.02} | options | others)
-    wanted = expected(sgd, [options.get("lr", 0.02)] * STEPS, momentum=0.9, **more)
+    parameters, steps = went(tmp_path, ranks, optimizer="momentum", **{"lr": 0.02} | options | others)
+    reference = expected(sgd, [options.get("lr", 0.02)] * STEPS, momentum=0.9, **more)
     for name in BEGIN:
-        assert np.allclose(found[name], wanted[name], rtol=1e-9), name
+        assert np.allclose(parameters[name], reference[name], rtol=1e-9), name
     begin = np.concatenate([BEGIN["matrix"].ravel(), BEGIN["vector"]])
     assert steps[0]["grad_norm"] == pytest.approx(more.get("factor", 1) * np.linalg.norm(begin - X.mean(0)))  # before clipping
     assert steps[0]["loss"] == pytest.approx(((begin - X) ** 2).sum(1).mean() / 2)
@@ -215,7 +215,7 @@ def gpt_scores(p, ids, layers=1, heads=2, norm="layer", tied=False, gelu="exact"
         name = f"block{i}/attention"
         x, weight, out = normed(y, f"{name}/norm"), p[f"{name}/qkv.weight"], 0
         for head in range(heads):
-            q, k, v = (x @ weight[one, head].T + p[f"{name}/qkv.bias"][one, head] for one in range(3))
+            q, k, v = (x @ weight[block, head].T + p[f"{name}/qkv.bias"][block, head] for block in range(3))
             d = weight.shape[2]
             scores = np.where(np.tri(context, dtype=bool), q @ k.transpose(0, 2, 1) / math.sqrt(d), -np.inf)
             e = np.exp(scores - scores.max(-1, keepdims=True))
@@ -245,28 +245,28 @@ GPTS = {
 def test_a_gpt_is_what_its_options_describe(tmp_path, case):
     options = GPTS[case]
     (tmp_path / "t.txt").write_bytes(bytes(np.random.default_rng(0).integers(97, 123, 900, np.uint8)))
-    given = {"layers": 1, "width": 16, "heads": 2, "context": 8, "batch": 8, "steps": 12, "lr": 0.05, "dtype": "f64"}
-    run = hpcai.fit("gpt", f"text:{tmp_path / 't.txt'}", run_dir=str(tmp_path / "run"), **given | options)
+    settings = {"layers": 1, "width": 16, "heads": 2, "context": 8, "batch": 8, "steps": 12, "lr": 0.05, "dtype": "f64"}
+    run = hpcai.fit("gpt", f"text:{tmp_path / 't.txt'}", run_dir=str(tmp_path / "run"), **settings | options)
     p, ids = run.parameters, np.random.default_rng(1).integers(97, 123, (3, 8))
     heads = options.get("heads", 2)
     assert p["block1/attention/qkv.weight"].shape == (3, heads, options.get("head_width", 16 // heads), 16)
     assert p["block1/hidden/up.weight"].shape == (options.get("hidden_width", 64), 16)
     assert sum(name.endswith("up.weight") for name in p) == options.get("layers", 1)
-    told = {name: value for name, value in options.items() if not name.endswith("width")}
-    assert np.allclose(run.scores(ids), gpt_scores(p, ids, **told).reshape(-1, 256), rtol=1e-6, atol=1e-6)
+    shape_options = {name: value for name, value in options.items() if not name.endswith("width")}
+    assert np.allclose(run.scores(ids), gpt_scores(p, ids, **shape_options).reshape(-1, 256), rtol=1e-6, atol=1e-6)
 
 
-def test_dropout_drops_its_share_in_training_alone(tmp_path):
+def test_dropout_drops_its_fraction_only_in_training(tmp_path):
     """Without a rate nothing is learned: losses of steps differ by the masks, those of evaluations do not."""
     (tmp_path / "t.txt").write_bytes(bytes(np.random.default_rng(0).integers(97, 123, 900, np.uint8)))
-    given = {"layers": 1, "width": 16, "heads": 2, "context": 8, "batch": 8, "steps": 3, "lr": 1e-12}
-    found = {}
+    settings = {"layers": 1, "width": 16, "heads": 2, "context": 8, "batch": 8, "steps": 3, "lr": 1e-12}
+    outcomes = {}
     for rate, seed in ((0.0, 0), (0.9, 0), (0.9, 1)):
         steps, folder = [], str(tmp_path / f"{rate} {seed}")
-        run = hpcai.fit("gpt", f"text:{tmp_path / 't.txt'}", run_dir=folder, dropout=rate, after_step=steps.append, **given)
-        found[rate, seed] = [one["loss"] for one in steps], run.summary["test_loss"]
-    assert found[0.0, 0][1] == found[0.9, 0][1]
-    assert found[0.0, 0][0] != found[0.9, 0][0] == found[0.9, 1][0]
+        run = hpcai.fit("gpt", f"text:{tmp_path / 't.txt'}", run_dir=folder, dropout=rate, after_step=steps.append, **settings)
+        outcomes[rate, seed] = [record["loss"] for record in steps], run.summary["test_loss"]
+    assert outcomes[0.0, 0][1] == outcomes[0.9, 0][1]
+    assert outcomes[0.0, 0][0] != outcomes[0.9, 0][0] == outcomes[0.9, 1][0]
 
 
 def test_the_seed_draws_parameters_and_the_order_of_samples(tmp_path):
@@ -281,10 +281,10 @@ def test_the_seed_draws_parameters_and_the_order_of_samples(tmp_path):
             return 0.0
 
     for run, seed in enumerate((0, 0, 1)):
-        mine = Noting()
-        mine.run = run
+        model = Noting()
+        model.run = run
         data = (X, np.zeros(SAMPLES), X[:2], np.zeros(2))
-        hpcai.fit(mine, data, batch=10, epochs=2, seed=seed, dtype="f64", run_dir=str(tmp_path / str(run)))
+        hpcai.fit(model, data, batch=10, epochs=2, seed=seed, dtype="f64", run_dir=str(tmp_path / str(run)))
     epochs = [[*itertools.chain(*seen[run][:3])] for run in range(3)], [[*itertools.chain(*seen[run][3:6])] for run in range(3)]
     assert epochs[0][0] == epochs[0][1] != epochs[0][2]
     assert epochs[0][0] != epochs[1][0]
@@ -307,9 +307,9 @@ def test_the_seed_draws_parameters_and_the_order_of_samples(tmp_path):
         ({"epochs": 2, "batch": 7, "validation": 0.25}, 6),  # 18 samples are left
     ],
 )
-def test_a_run_has_as_many_steps_as_its_options_say(tmp_path, options, wanted):
+def test_a_run_has_as_many_steps_as_its_options_say(tmp_path, options, length):
     _, steps = went(tmp_path, **{"batch": 10, "steps": None, "epochs": None} | options)
-    assert [one["step"] for one in steps] == [*range(1, wanted + 1)]
+    assert [record["step"] for record in steps] == [*range(1, length + 1)]
 
 
 @pytest.mark.parametrize(
@@ -321,10 +321,10 @@ def test_a_run_has_as_many_steps_as_its_options_say(tmp_path, options, wanted):
         ({"checkpoint_steps": 5, "keep_checkpoints": 1}, [7]),
     ],
 )
-def test_checkpoints_are_written_and_kept_as_the_options_say(tmp_path, options, wanted):
+def test_checkpoints_are_written_and_kept_as_the_options_say(tmp_path, options, kept):
     """An epoch has 3 steps, and the run 7."""
     went(tmp_path, batch=10, checkpoint_dir=str(tmp_path / "there"), **options)
-    assert sorted(int(one.name.removeprefix("step-")) for one in (tmp_path / "there").glob("step-*")) == wanted
+    assert sorted(int(path.name.removeprefix("step-")) for path in (tmp_path / "there").glob("step-*")) == kept
     assert not (tmp_path / "run" / "checkpoints").exists()
 
 
@@ -354,11 +354,11 @@ def test_each_output_lies_where_its_option_says(tmp_path, capsys):
         lr=0.05,
     )
     written = [json.loads(line)["loss"] for line in (tmp_path / "m" / "all.jsonl").read_text().splitlines()]
-    assert written == [one["loss"] for one in steps]
+    assert written == [path["loss"] for path in steps]
     assert len(written) == 40
     assert json.loads((folder / "summary.json").read_text())["test_loss"] == run.history[-1]["test_loss"]
     assert json.loads((tmp_path / "trace.json").read_text())
-    assert not {"metrics.jsonl", "checkpoints"} & {one.name for one in folder.iterdir()}
+    assert not {"metrics.jsonl", "checkpoints"} & {path.name for path in folder.iterdir()}
     assert Path(run.checkpoint).parent == tmp_path / "kept"
     shown = [
         (event.step, value.simple_value)
@@ -378,12 +378,12 @@ def test_muon_takes_its_options_as_the_function_does(tmp_path, options):
     """Of an mlp of three matrices the one between the first and the last is orthogonalised."""
     more = {"momentum": "mu", "weight_decay": "weight_decay"}
 
-    def mine(model):
+    def own_optimizer(model):
         inner = [slot for slot in model.layout.slots if slot.name == "linear2.weight"]
         return optim.muon(model.layout, inner, **{more[name]: value for name, value in options.items()})
 
-    given = {"hidden": (12, 8), "steps": 5, "lr": 0.05, "dtype": "f64"}
-    named = hpcai.fit("mlp", "digits", optimizer="muon", run_dir=str(tmp_path / "named"), **given, **options).parameters
-    own = hpcai.fit("mlp", "digits", optimizer=mine, run_dir=str(tmp_path / "own"), **given).parameters
+    settings = {"hidden": (12, 8), "steps": 5, "lr": 0.05, "dtype": "f64"}
+    named = hpcai.fit("mlp", "digits", optimizer="muon", run_dir=str(tmp_path / "named"), **settings, **options).parameters
+    own = hpcai.fit("mlp", "digits", optimizer=own_optimizer, run_dir=str(tmp_path / "own"), **settings).parameters
     for name in own:
         assert np.allclose(named[name], own[name], rtol=1e-9, atol=1e-12), name

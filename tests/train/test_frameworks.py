@@ -79,16 +79,16 @@ def test_gradients_of_another_library_train_as_layers_do(tmp_path, library, opti
     common = {"dtype": "f64", "optimizer": "momentum", "data": mine.points} | options
     plain = trained(tmp_path, 1, layers, run="layers", **common)[0]
     for ranks in (1, 2, 4):
-        found = trained(tmp_path, ranks, library, run=f"run{ranks}", **common)[0]
-        assert found.history[-1]["test_accuracy"] == plain.history[-1]["test_accuracy"]
+        run = trained(tmp_path, ranks, library, run=f"run{ranks}", **common)[0]
+        assert run.history[-1]["test_accuracy"] == plain.history[-1]["test_accuracy"]
         for name, array in plain.parameters.items():
-            other = found.parameters[f"external.{name}"]
+            other = run.parameters[f"external.{name}"]
             turned = other.T if library is Torch and other.ndim == 2 else other
             np.testing.assert_allclose(turned, array, rtol=1e-8, atol=1e-12)
 
 
 @pytest.mark.parametrize("library", [Torch, Jax])
-def test_they_go_with_compression_and_resume(tmp_path, library):
+def test_external_gradients_work_with_compression_and_resume(tmp_path, library):
     pytest.importorskip(library.__name__.lower())
     options = {"compress": "int8", "compress_smallest": 1, "zero": 1}
     whole = trained(tmp_path, 2, library, run="whole", **options)[0]

@@ -105,7 +105,7 @@ def test_every_option_is_in_one_of_the_tables():
 
 
 @pytest.fixture(scope="module")
-def given(tmp_path_factory):
+def data_files(tmp_path_factory):
     """Data, and a checkpoint to begin with or to learn from."""
     folder, rng = tmp_path_factory.mktemp("given"), np.random.default_rng(0)
     (folder / "text").write_bytes(bytes(rng.integers(97, 105, 900, np.uint8)))
@@ -122,7 +122,7 @@ def given(tmp_path_factory):
     return folder
 
 
-def trained(given, folder, options):
+def trained(data_files, folder, options):
     ranks, options = (
         options.get("ranks", 2),
         {name: value for name, value in options.items() if name != "ranks" and value is not None},
@@ -130,22 +130,24 @@ def trained(given, folder, options):
     if options["model"] == "gpt":
         options["data"] = "text"
     if options["data"] != "digits":
-        options["data"] = f"{options['data']}:{given / options['data']}"
-    options |= {name: str(given / "begin") for name in ("weights", "teacher") if name in options}
+        options["data"] = f"{options['data']}:{data_files / options['data']}"
+    options |= {name: str(data_files / "begin") for name in ("weights", "teacher") if name in options}
     return hpcai.run_threads(ranks, lambda comm: hpcai.fit(comm=comm, run_dir=str(folder), **options))[0].parameters
 
 
 @pytest.mark.parametrize("name", CHANGES)
-def test_another_value_comes_to_other_parameters(tmp_path, given, name):
+def test_another_value_gives_other_parameters(tmp_path, data_files, name):
     options, value = CHANGES[name]
-    one, other = (trained(given, tmp_path / f"{i}", changed) for i, changed in enumerate((options, options | {name: value})))
-    assert one.keys() != other.keys() or any(not np.array_equal(one[key], other[key]) for key in one)
+    first, other = (
+        trained(data_files, tmp_path / f"{i}", changed) for i, changed in enumerate((options, options | {name: value}))
+    )
+    assert first.keys() != other.keys() or any(not np.array_equal(first[key], other[key]) for key in first)
 
 
 @pytest.mark.parametrize("name", ["compress", "delay", "dropout", "dtype", "fixed_micro_batch", "prune", "quantize", "teacher"])
-def test_a_run_leaves_nothing_to_the_next_one_of_the_process(tmp_path, given, name):
+def test_a_run_leaves_nothing_to_the_next_one_of_the_process(tmp_path, data_files, name):
     """The same options come to the same bits, also after a run with others."""
     options, value = CHANGES[name]
     runs = (options | {name: value}, options, options | {name: value})
-    first, _, again = (trained(given, tmp_path / f"{i}", one) for i, one in enumerate(runs))
+    first, _, again = (trained(data_files, tmp_path / f"{i}", run) for i, run in enumerate(runs))
     assert all(np.array_equal(first[key], again[key]) for key in first)

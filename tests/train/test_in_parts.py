@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 import hpcai
-from tests.train.test_ignored import CODED, GPT, MLP, PRUNED, ROUNDS, given  # noqa: F401
+from tests.train.test_ignored import CODED, GPT, MLP, PRUNED, ROUNDS, data_files  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
@@ -49,13 +49,13 @@ SAME = [
 
 
 @pytest.mark.parametrize("case", KEPT)
-def test_a_resumed_run_is_as_one_that_went_on(tmp_path, given, case):  # noqa: F811
+def test_a_resumed_run_equals_an_uninterrupted_run(tmp_path, data_files, case):  # noqa: F811
     options, done = dict(KEPT[case]), 5
     ranks = options.pop("ranks", 2)
     if options["model"] == "gpt":
-        options["data"] = f"text:{given / 'text'}"
+        options["data"] = f"text:{data_files / 'text'}"
     if "teacher" in options:
-        options["teacher"] = str(given / "begin")
+        options["teacher"] = str(data_files / "begin")
 
     def run(name, **more):
         return hpcai.run_threads(
@@ -69,12 +69,12 @@ def test_a_resumed_run_is_as_one_that_went_on(tmp_path, given, case):  # noqa: F
     assert rest.history == whole.history
     for name in SAME:
         assert rest.summary.get(name) == whole.summary.get(name), name
-    best = [one.best and (one.best["step"], one.best["value"]) for one in (whole, rest)]
+    best = [uninterrupted.best and (uninterrupted.best["step"], uninterrupted.best["value"]) for uninterrupted in (whole, rest)]
     assert best[0] == best[1]
     assert case != "best" or best[0][0] < done  # no later epoch is better
     lines = {
         name: [json.loads(line) for line in (tmp_path / name / "metrics.jsonl").read_text().splitlines()]
         for name in ("whole", "rest")
     }
-    for one, other in zip(lines["whole"][done:], lines["rest"], strict=True):
-        assert all(one[key] == other[key] for key in ("step", "epoch", "loss", "lr", "grad_norm"))
+    for uninterrupted, other in zip(lines["whole"][done:], lines["rest"], strict=True):
+        assert all(uninterrupted[key] == other[key] for key in ("step", "epoch", "loss", "lr", "grad_norm"))

@@ -10,7 +10,7 @@ import pytest
 
 import hpcai
 from hpcai.train.options.options import Options
-from tests.train.test_ignored import CODED, GPT, MLP, PRUNED, ROUNDS, given  # noqa: F401
+from tests.train.test_ignored import CODED, GPT, MLP, PRUNED, ROUNDS, data_files  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
@@ -100,31 +100,31 @@ DEFAULTS = {
 
 def test_defaults_are_those_of_released_versions():
     """Programs rely on what they leave out."""
-    found = {field.name: field.default for field in dataclasses.fields(Options)}
-    assert {name: value for name, value in found.items() if value not in (None, (), False, "")} == DEFAULTS
+    defaults = {field.name: field.default for field in dataclasses.fields(Options)}
+    assert {name: value for name, value in defaults.items() if value not in (None, (), False, "")} == DEFAULTS
 
 
-def trained(given, folder, options):  # noqa: F811
+def trained(data_files, folder, options):  # noqa: F811
     options = {name: value for name, value in options.items() if value is not None}
     if options["model"] == "gpt":
-        options["data"] = f"text:{given / 'text'}"
+        options["data"] = f"text:{data_files / 'text'}"
     if "teacher" in options:
-        options["teacher"] = str(given / "begin")
+        options["teacher"] = str(data_files / "begin")
     return hpcai.run_threads(2, lambda comm: hpcai.fit(comm=comm, run_dir=str(folder), **options))[0].parameters
 
 
 @pytest.mark.parametrize("case", LEFT_OUT)
-def test_what_is_left_out_is_as_documented(tmp_path, given, case):  # noqa: F811
+def test_an_omitted_option_has_its_documented_default(tmp_path, data_files, case):  # noqa: F811
     options, documented = LEFT_OUT[case]
-    one, other = (trained(given, tmp_path / str(i), some) for i, some in enumerate((options, options | documented)))
-    assert all(np.array_equal(one[name], other[name]) for name in one | other)
+    first, other = (trained(data_files, tmp_path / str(i), some) for i, some in enumerate((options, options | documented)))
+    assert all(np.array_equal(first[name], other[name]) for name in first | other)
 
 
 @pytest.mark.parametrize("case", NOTHING)
-def test_0_is_a_value(tmp_path, given, case):  # noqa: F811
+def test_0_is_a_value(tmp_path, data_files, case):  # noqa: F811
     options, same = NOTHING[case]
-    one, other = (trained(given, tmp_path / str(i), some) for i, some in enumerate((options, options | same)))
-    assert all(np.allclose(one[name], other[name], rtol=1e-5, atol=1e-6) for name in one | other)
+    first, other = (trained(data_files, tmp_path / str(i), some) for i, some in enumerate((options, options | same)))
+    assert all(np.allclose(first[name], other[name], rtol=1e-5, atol=1e-6) for name in first | other)
 
 
 @pytest.mark.parametrize(
@@ -137,6 +137,6 @@ def test_0_is_a_value(tmp_path, given, case):  # noqa: F811
         (MLP | {"optimizer": "lamb"}, "weight_decay"),
     ],
 )
-def test_0_is_not_the_default(tmp_path, given, options, name):  # noqa: F811
-    one, other = (trained(given, tmp_path / str(i), some) for i, some in enumerate((options, options | {name: 0})))
-    assert any(not np.allclose(one[key], other[key], rtol=1e-4, atol=1e-6) for key in one)
+def test_0_is_not_the_default(tmp_path, data_files, options, name):  # noqa: F811
+    first, other = (trained(data_files, tmp_path / str(i), some) for i, some in enumerate((options, options | {name: 0})))
+    assert any(not np.allclose(first[key], other[key], rtol=1e-4, atol=1e-6) for key in first)

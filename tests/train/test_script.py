@@ -1,4 +1,4 @@
-"""A script that trains a model and data of its own, under a launcher: killed and gone on with, on any number of ranks, by name too."""
+"""A script with its own model and data, under a launcher: killed and resumed, on any number of ranks, and given by name."""
 
 import os
 import signal
@@ -27,7 +27,7 @@ def script(ranks, folder, **options):
 
 
 @pytest.mark.slow
-def test_it_comes_to_the_same_on_any_number_of_ranks(tmp_path):
+def test_the_result_is_the_same_on_any_number_of_ranks(tmp_path):
     losses = []
     for ranks in (1, 2, 4):
         code, out, err = script(ranks, tmp_path / str(ranks), dtype="f64", epochs=12, zero=1)
@@ -52,7 +52,7 @@ def undisturbed(tmp_path_factory):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("then", [2, 1, 4])
-def test_it_is_killed_and_goes_on(tmp_path, then, undisturbed):
+def test_a_killed_script_resumes(tmp_path, then, undisturbed):
     """On as many ranks to the same bits."""
     words = [f"{name}={value}" for name, value in COMPRESSED.items()]
     process = start(2, f"run_dir={tmp_path / 'killed'}", "epochs=100000", *words, program=(SCRIPT,))
@@ -73,12 +73,12 @@ def test_it_is_killed_and_goes_on(tmp_path, then, undisturbed):
             assert killed.parameters[name].tobytes() == array.tobytes()
         else:
             assert np.isfinite(killed.parameters[name]).all()
-    losses = [one.history[-1]["test_loss"] for one in (whole, killed)]
+    losses = [run.history[-1]["test_loss"] for run in (whole, killed)]
     assert losses[1] == pytest.approx(losses[0], rel=1e-12 if then == 2 else 0.2)
 
 
 @pytest.mark.slow
-def test_the_same_by_its_name_on_the_command_line(tmp_path):
+def test_a_model_named_on_the_command_line_gives_the_same_result(tmp_path):
     own = ["--model", f"{SCRIPT}:model", "--data", f"{SCRIPT}:data"]
     flags = ["--lr", "0.01", "--epochs", "2", "--zero", "1", "--run-dir", str(tmp_path / "command")]
     code, _, err = run(2, *own, *flags)
@@ -90,19 +90,19 @@ def test_the_same_by_its_name_on_the_command_line(tmp_path):
 
 
 @ulfm
-def test_ranks_that_are_started_later_make_it_too(tmp_path):
+def test_ranks_that_are_started_later_build_the_model_too(tmp_path):
     """By the functions' names."""
-    launcher, said = ["--with-ft", "ulfm", "--prtemca", RECOVERABLE, "1"], tmp_path / "stderr"
+    launcher, stderr = ["--with-ft", "ulfm", "--prtemca", RECOVERABLE, "1"], tmp_path / "stderr"
     own = ["--model", f"{SCRIPT}:model", "--data", f"{SCRIPT}:data", "--run-dir", str(tmp_path / "run")]
-    process = start(3, *own, "--epochs", "100000", "--lr", "0.01", "--elastic", "grow", launcher=launcher, errors=said)
+    process = start(3, *own, "--epochs", "100000", "--lr", "0.01", "--elastic", "grow", launcher=launcher, errors=stderr)
     try:
         wait_for(lambda: trains(tmp_path / "run"))
         ranks = children(process)
         for done, victim in enumerate((2, 0)):
             os.kill(ranks[victim], signal.SIGKILL)
-            wait_for(lambda: said.read_text().count("3 go on after step") > done)  # noqa: B023
+            wait_for(lambda: stderr.read_text().count("3 go on after step") > done)  # noqa: B023
         process.send_signal(signal.SIGUSR1)
-        assert process.wait(150) == 85, said.read_text()
+        assert process.wait(150) == 85, stderr.read_text()
     finally:
         end(process)
     assert hpcai.load(tmp_path / "run").step > 0
@@ -149,20 +149,20 @@ def elastic_script(tmp_path, ranks, *words, grow, text=ELASTIC, victims=(1,)):
     """Start it, and kill ranks when it trains, each time waiting for the others to go on."""
     (tmp_path / "mine.py").write_text(text)
     launcher = ["--with-ft", "ulfm", *(["--prtemca", RECOVERABLE, "1"] if grow else [])]
-    said = tmp_path / "stderr"
+    stderr = tmp_path / "stderr"
     words = [*words, f"run_dir={tmp_path / 'run'}", f"elastic={'grow' if grow else 'shrink'}"]
     process = start(
-        ranks, *words, program=(tmp_path / "mine.py",), launcher=launcher, errors=said, PYTHONPATH=str(SCRIPT.parents[1])
+        ranks, *words, program=(tmp_path / "mine.py",), launcher=launcher, errors=stderr, PYTHONPATH=str(SCRIPT.parents[1])
     )
     try:
         wait_for(lambda: trains(tmp_path / "run"))
-        there = children(process, b"mine.py")
+        original = children(process, b"mine.py")
         for done, victim in enumerate(victims, 1):
-            os.kill(there[victim], signal.SIGKILL)
+            os.kill(original[victim], signal.SIGKILL)
             left = ranks if grow else ranks - done
-            wait_for(lambda: said.read_text().count(f"{left} go on after step") >= (done if grow else 1))  # noqa: B023
+            wait_for(lambda: stderr.read_text().count(f"{left} go on after step") >= (done if grow else 1))  # noqa: B023
         (tmp_path / "struck").touch()
-        return process, said
+        return process, stderr
     except BaseException:
         end(process)
         raise
@@ -170,13 +170,13 @@ def elastic_script(tmp_path, ranks, *words, grow, text=ELASTIC, victims=(1,)):
 
 @ulfm
 @pytest.mark.parametrize("grow", [False, True])
-def test_a_script_goes_on_without_a_rank_and_what_stands_behind_fit_runs_on_those_that_were_there(tmp_path, grow):
-    process, said = elastic_script(tmp_path, 3, "epochs=100", "dtype=f64", grow=grow)
+def test_a_script_survives_a_rank_and_code_after_fit_runs_on_the_original_ranks(tmp_path, grow):
+    process, stderr = elastic_script(tmp_path, 3, "epochs=100", "dtype=f64", grow=grow)
     try:
-        assert process.wait(150) == 0, said.read_text()
+        assert process.wait(150) == 0, stderr.read_text()
     finally:
         end(process)
-    assert f"behind fit {[0, 1]} [0] {100 * 13}" in said.read_text()
+    assert f"behind fit {[0, 1]} [0] {100 * 13}" in stderr.read_text()
     loss = hpcai.load(tmp_path / "run").history[-1]["test_loss"]
     code, _, err = script(2, tmp_path / "undisturbed", epochs=100, dtype="f64")
     assert code == 0, err
@@ -186,25 +186,25 @@ def test_a_script_goes_on_without_a_rank_and_what_stands_behind_fit_runs_on_thos
 @ulfm
 @pytest.mark.parametrize("grow", [False, True])
 def test_a_script_that_is_asked_to_leave_ends_with_85(tmp_path, grow):
-    process, said = elastic_script(tmp_path, 3, "epochs=1000000", grow=grow)
+    process, stderr = elastic_script(tmp_path, 3, "epochs=1000000", grow=grow)
     try:
         process.send_signal(signal.SIGUSR1)
-        assert process.wait(150) == 85, said.read_text()
+        assert process.wait(150) == 85, stderr.read_text()
     finally:
         end(process)
     assert hpcai.load(tmp_path / "run").step > 0
 
 
-def ended(process, said):
+def ended(process, stderr):
     """The exit code of a script that has nothing left to do, and what it said."""
     try:
-        return process.wait(150), said.read_text()
+        return process.wait(150), stderr.read_text()
     finally:
         end(process)
 
 
 @ulfm
-def test_the_communicator_from_before_a_failure_names_the_one_that_is_left(tmp_path):
+def test_the_communicator_from_before_a_failure_names_its_successor(tmp_path):
     text = ELASTIC + "    before.allgather_object(1)\n"
     code, err = ended(*elastic_script(tmp_path, 3, "epochs=60", grow=False, text=text))
     assert code != 0
@@ -212,7 +212,7 @@ def test_the_communicator_from_before_a_failure_names_the_one_that_is_left(tmp_p
 
 
 @ulfm
-def test_a_failure_behind_fit_is_no_success_though_one_was_outlived_before(tmp_path):
+def test_a_failure_after_fit_is_an_error_even_after_a_recovery(tmp_path):
     text = f"{ELASTIC}    if trained.comm.rank == 1:\n        os.kill(os.getpid(), 9)\n    trained.comm.allgather_object(1)\n"
     code, err = ended(*elastic_script(tmp_path, 3, "epochs=60", grow=False, text=text))
     assert "behind fit" in err
@@ -258,11 +258,11 @@ if __name__ == "__main__":
 @pytest.mark.parametrize("how", ["asked to leave", "a loss that is none"])
 def test_a_script_that_catches_how_its_run_ended_goes_on_and_has_its_own_exit_code(tmp_path, how):
     """On the ranks that were there: those that came later do not answer."""
-    process, said = elastic_script(tmp_path, 3, "epochs=1000000", grow=True, text=CATCHING)
+    process, stderr = elastic_script(tmp_path, 3, "epochs=1000000", grow=True, text=CATCHING)
     if how == "asked to leave":
         process.send_signal(signal.SIGUSR1)
     else:
         (tmp_path / "fail").touch()
-    code, err = ended(process, said)
+    code, err = ended(process, stderr)
     assert "caught [0, 1]" in err
     assert code == 3

@@ -1,4 +1,4 @@
-"""No option is ignored beside another one: without either of the two, training comes to clearly other parameters."""
+"""No option is ignored in combination with another: leaving out either of the two gives clearly different parameters."""
 
 import itertools
 
@@ -109,7 +109,7 @@ def test_two_options_have_the_effect_of_both(trained, world, names):
         return
     both = trained(world, *names)
     for name in names:
-        one = trained(world, name)
-        if one.keys() == both.keys():
-            off = sum(np.linalg.norm(both[key] - one[key]) for key in one)
-            assert off > 1e-5 * sum(np.linalg.norm(array) for array in one.values()), f"only {name} counts"
+        single = trained(world, name)
+        if single.keys() == both.keys():
+            off = sum(np.linalg.norm(both[key] - single[key]) for key in single)
+            assert off > 1e-5 * sum(np.linalg.norm(array) for array in single.values()), f"only {name} counts"

@@ -19,19 +19,19 @@ SMALL = {"model": "gpt", "layers": 1, "width": 16, "heads": 2, "context": 16, "b
 def words(tmp_path):
     """A text of a few words, and a folder with a tokenizer whose tokens they are."""
     (tmp_path / "t.txt").write_text("to be or not to be, that is the question: für 5 €\n" * 60)
-    made = tokenizers.Tokenizer(tokenizers.models.BPE())
-    made.pre_tokenizer = tokenizers.pre_tokenizers.ByteLevel(add_prefix_space=False)
-    made.decoder = tokenizers.decoders.ByteLevel()
+    tokenizer = tokenizers.Tokenizer(tokenizers.models.BPE())
+    tokenizer.pre_tokenizer = tokenizers.pre_tokenizers.ByteLevel(add_prefix_space=False)
+    tokenizer.decoder = tokenizers.decoders.ByteLevel()
     alphabet = tokenizers.pre_tokenizers.ByteLevel.alphabet()
-    made.train(
+    tokenizer.train(
         [str(tmp_path / "t.txt")], tokenizers.trainers.BpeTrainer(initial_alphabet=alphabet, vocab_size=280, show_progress=False)
     )
     (tmp_path / "words").mkdir()
-    made.save(str(tmp_path / "words" / tokens.FILE))
+    tokenizer.save(str(tmp_path / "words" / tokens.FILE))
     return f"text:{tmp_path / 't.txt'}", str(tmp_path / "words")
 
 
-def test_a_run_on_tokens_is_judged_by_bytes_and_goes_on(words, tmp_path, capsys):
+def test_a_run_on_tokens_is_scored_by_bytes_and_resumes(words, tmp_path, capsys):
     text, folder = words
     run = str(tmp_path / "run")
     first = hpcai.fit(data=text, tokenizer=folder, run_dir=run, sample_bytes=5, **SMALL)
@@ -39,10 +39,10 @@ def test_a_run_on_tokens_is_judged_by_bytes_and_goes_on(words, tmp_path, capsys)
     assert first.summary["bits_per_byte"] == pytest.approx(first.summary["test_loss"] / math.log(2) / first.data.bytes_a_token)
     assert first.data.bytes_a_token > 2
     assert "tokens/s" in capsys.readouterr().out
-    told = hpcai.predictions(run, text, rows="test").summary
-    assert told["bits_per_byte"] == pytest.approx(first.summary["bits_per_byte"], rel=1e-6)
-    said = "".join(hpcai.complete(run, "to be", most=4))
-    assert len(load_tokenizer(run, 280).encode(said)) <= 4
+    summary = hpcai.predictions(run, text, rows="test").summary
+    assert summary["bits_per_byte"] == pytest.approx(first.summary["bits_per_byte"], rel=1e-6)
+    completion = "".join(hpcai.complete(run, "to be", most=4))
+    assert len(load_tokenizer(run, 280).encode(completion)) <= 4
     more = hpcai.fit(data=text, run_dir=run, resume="auto", **SMALL | {"steps": 20})
     assert more.summary["steps"] == 20
     tuned = hpcai.fit(data=text, weights=run, run_dir=str(tmp_path / "tuned"), **SMALL)
@@ -54,10 +54,10 @@ def test_a_run_on_tokens_is_judged_by_bytes_and_goes_on(words, tmp_path, capsys)
 def test_a_run_of_an_earlier_version_goes_on_with_the_special_tokens_in_its_text(words, tmp_path, monkeypatch):
     text, folder = words
     path, run = Path(folder) / tokens.FILE, str(tmp_path / "run")
-    made = tokenizers.Tokenizer.from_file(str(path))
-    made.add_special_tokens(["<s>"])
-    made.post_processor = tokenizers.processors.TemplateProcessing(single="<s> $A", special_tokens=[("<s>", 280)])
-    made.save(str(path))
+    tokenizer = tokenizers.Tokenizer.from_file(str(path))
+    tokenizer.add_special_tokens(["<s>"])
+    tokenizer.post_processor = tokenizers.processors.TemplateProcessing(single="<s> $A", special_tokens=[("<s>", 280)])
+    tokenizer.save(str(path))
     with monkeypatch.context() as earlier:
         earlier.setattr(data, "of_file", lambda path, with_settings=False: tokens.of_file(path, with_settings=True))
         first = hpcai.fit(data=text, tokenizer=folder, run_dir=run, **SMALL)
@@ -81,6 +81,6 @@ def test_a_run_without_the_tokenizer_is_another_run(words, tmp_path):
     assert load_tokenizer(str(run), 256) is tokens.BYTES
 
 
-def test_what_is_no_tokenizer_is_refused(words, tmp_path):
+def test_an_invalid_tokenizer_is_refused(words, tmp_path):
     with pytest.raises(UsageError, match=r"--tokenizer nowhere is no file, nor a folder with a tokenizer\.json"):
         hpcai.fit(data=words[0], tokenizer="nowhere", run_dir=str(tmp_path / "run"), **SMALL)

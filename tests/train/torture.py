@@ -44,35 +44,35 @@ def chosen():
     """Options of each kind of run, parsed before the children are made, and everything loaded that they use."""
     flags = ["--hidden", "96", "--optimizer", "adam", "--compress-smallest", "1"]
     options = [parser.parse([*flags, *split]) for split in SPLITS]
-    for one in options:
-        threads.run(2, lambda comm, one=one: new_replica(one, dataset(), comm))
+    for chosen in options:
+        threads.run(2, lambda comm, chosen=chosen: new_replica(chosen, dataset(), comm))
     return options
 
 
-def child(folder, options, seed, said):
+def child(folder, options, seed, pipe):
     """Save until the end comes."""
     ranks = random.Random(seed).choice([1, 2, 3])
     arrays.SMALLEST_SHARD_BYTES = 1
 
     def program(comm):
-        mine = new_replica(options, dataset(), comm)
+        replica = new_replica(options, dataset(), comm)
         place = storage.open_store(folder)
         comm.on_root(place.discard)
         step = comm.on_root(lambda: int((["step-0", *place.names()])[-1].split("-")[1]))
-        saver = Saver(mine, comm, place, keep=2)
+        saver = Saver(replica, comm, place, keep=2)
         while True:
             step += 1
-            for one in mine.persistent():
-                if one.placement in ("replicated", "shard"):
-                    one.array[...] = value(step, one.name)
-            resume.save(options, mine, Progress(step), saver)
+            for entry in replica.persistent():
+                if entry.placement in ("replicated", "shard"):
+                    entry.array[...] = value(step, entry.name)
+            resume.save(options, replica, Progress(step), saver)
             if step % 2:  # as steps do; else as at the end
                 while saver._writing is not None:
-                    counted = mine.votes.copy()
+                    counted = replica.votes.copy()
                     saver.process_votes(comm.allreduce(counted))
             assert not saver.finish()
             if comm.rank == 0:
-                os.write(said, f"{step}\n".encode())
+                os.write(pipe, f"{step}\n".encode())
 
     threads.run(ranks, program)
 
@@ -82,9 +82,9 @@ def check(folder, announced):
     paths = format.all_in(Path(folder))
     steps = []
     for path in paths:
-        step, found = format.read(path)
+        step, checkpoint = format.read(path)
         assert path.name == naming.name_of(step)
-        for name, array in found.arrays.items():
+        for name, array in checkpoint.arrays.items():
             if not name.startswith(("memories", "owed", "reducer.")):
                 assert (array == value(step, name)).all(), f"{path} has {array} as {name}"
         steps.append(step)
@@ -97,7 +97,7 @@ def main(folder, kills, seed):
     rng, options = random.Random(seed), chosen()
     announced = commits = writing = 0
     for i in range(kills):
-        said, to_say = os.pipe()
+        pipe, to_say = os.pipe()
         pid = os.fork()
         if pid == 0:
             try:
@@ -110,7 +110,7 @@ def main(folder, kills, seed):
         os.kill(pid, signal.SIGKILL)
         _, status = os.waitpid(pid, 0)
         assert os.WIFSIGNALED(status), "the child ended by itself"
-        with os.fdopen(said) as file:
+        with os.fdopen(pipe) as file:
             lines = file.read().split()
         commits += len(lines)
         writing += bool(list(Path(folder).glob(".*-step-*")))

@@ -1,4 +1,4 @@
-"""Files of options that are right, of all shapes: what a fuzzer mutates (make fuzz-inputs)."""
+"""Valid config files of all shapes, which the fuzzer mutates (make fuzz-inputs)."""
 
 VALID = (
     "lr: 0.1\n",

@@ -212,8 +212,8 @@ def build_strategy(options: Options, setup: Setup, inner: Strategy, parameter: T
     coding = strategies.MessageCompression(
         options.compress, options.seed, options.compress_smallest, not options.no_error_feedback
     )
-    what = strategies.StrategyInputs(replicas, setup.model.layout, reducers, coding, bool(options.redundancy), outlives)
-    return strategies.build(options, what)
+    inputs = strategies.StrategyInputs(replicas, setup.model.layout, reducers, coding, bool(options.redundancy), outlives)
+    return strategies.build(options, inputs)
 
 
 def _choice(options: Options, name: str) -> str:

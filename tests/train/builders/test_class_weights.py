@@ -1,4 +1,4 @@
-"""Weights of classes: what each way of naming them comes to, and that they weigh the same however ranks share a batch."""
+"""Class weights: each way to give them, and the same result however ranks divide a batch."""
 
 import numpy as np
 import pytest
@@ -47,10 +47,10 @@ def by_hand(x, y, weights, steps, batch, clip=np.inf, lr=0.05):
 @pytest.mark.parametrize("clip", [0.0, 0.3])
 def test_the_mean_is_divided_by_the_weight_of_the_global_batch(tmp_path, clip):
     data, weights = hpcai.data.from_arrays(*mine.points()), 10 * np.array(WEIGHTS)
-    wanted = by_hand(data.x_train.astype(np.float64), data.y_train, weights, steps=6, batch=50, clip=clip or np.inf)
-    found = trained(tmp_path, class_weights=weights, clip_norm=clip).parameters
-    for key, value in wanted.items():
-        np.testing.assert_allclose(found[f"linear1.{key}"], value, rtol=1e-12, atol=1e-15)
+    expected = by_hand(data.x_train.astype(np.float64), data.y_train, weights, steps=6, batch=50, clip=clip or np.inf)
+    parameters = trained(tmp_path, class_weights=weights, clip_norm=clip).parameters
+    for key, value in expected.items():
+        np.testing.assert_allclose(parameters[f"linear1.{key}"], value, rtol=1e-12, atol=1e-15)
 
 
 @pytest.mark.parametrize(
@@ -68,21 +68,23 @@ def test_the_mean_is_divided_by_the_weight_of_the_global_batch(tmp_path, clip):
 )
 def test_ranks_micro_batches_shards_and_stages_change_nothing(tmp_path, ranks, options):
     common = {"model": "mlp", "hidden": [8], "class_weights": WEIGHTS, "clip_norm": 0.3, "steps": 8}
-    one, found = trained(tmp_path, 1, run="one", **common), trained(tmp_path, ranks, **common, **options)
-    for key, value in one.parameters.items():
-        np.testing.assert_allclose(found.parameters[key], value, rtol=1e-10, atol=1e-13)
-    assert [record["loss"] for record in found.history] == pytest.approx([record["loss"] for record in one.history], rel=1e-12)
-    assert [record["test_loss"] for record in found.history] == pytest.approx(
-        [record["test_loss"] for record in one.history], rel=1e-12
+    single, several = trained(tmp_path, 1, run="one", **common), trained(tmp_path, ranks, **common, **options)
+    for key, value in single.parameters.items():
+        np.testing.assert_allclose(several.parameters[key], value, rtol=1e-10, atol=1e-13)
+    assert [record["loss"] for record in several.history] == pytest.approx(
+        [record["loss"] for record in single.history], rel=1e-12
+    )
+    assert [record["test_loss"] for record in several.history] == pytest.approx(
+        [record["test_loss"] for record in single.history], rel=1e-12
     )
 
 
 def test_reproducible_sums_stay_the_same_bit_for_bit(tmp_path):
     common = {"class_weights": [0.1, 0.7, 1 / 3], "compress": "reproducible", "dtype": "f32"}
-    one, three = trained(tmp_path, 1, run="one", **common), trained(tmp_path, 3, **common)
-    for key, value in one.parameters.items():
+    single, three = trained(tmp_path, 1, run="one", **common), trained(tmp_path, 3, **common)
+    for key, value in single.parameters.items():
         np.testing.assert_array_equal(three.parameters[key], value)
-    assert one.history[-1]["loss"] == three.history[-1]["loss"]
+    assert single.history[-1]["loss"] == three.history[-1]["loss"]
 
 
 def test_equal_weights_of_any_size_change_nothing(tmp_path):
@@ -97,67 +99,67 @@ def test_losses_and_gradients_are_those_of_torch():
     torch = pytest.importorskip("torch")
     rng = np.random.default_rng(0)
     scores, target = rng.normal(size=(20, 3)), rng.integers(0, 3, 20)
-    given = torch.tensor(scores, requires_grad=True)
-    wanted = torch.nn.CrossEntropyLoss(weight=torch.tensor(WEIGHTS, dtype=torch.float64))(given, torch.tensor(target))
-    wanted.backward()
+    logits = torch.tensor(scores, requires_grad=True)
+    expected = torch.nn.CrossEntropyLoss(weight=torch.tensor(WEIGHTS, dtype=torch.float64))(logits, torch.tensor(target))
+    expected.backward()
     loss, dy = nn.softmax_cross_entropy(WEIGHTS), np.empty_like(scores)
     weight = loss.weights[target].sum()
     total, _ = loss.evaluate(dy, scores, target, 1 / weight)
-    assert total / weight == pytest.approx(wanted.item(), rel=1e-12)
-    np.testing.assert_allclose(dy, given.grad.numpy(), rtol=1e-12, atol=1e-15)
+    assert total / weight == pytest.approx(expected.item(), rel=1e-12)
+    np.testing.assert_allclose(dy, logits.grad.numpy(), rtol=1e-12, atol=1e-15)
 
 
 def test_the_test_loss_is_weighed_too(tmp_path):
-    found = trained(tmp_path, class_weights=WEIGHTS)
+    run = trained(tmp_path, class_weights=WEIGHTS)
     data = hpcai.data.from_arrays(*mine.points())
-    scores = found.scores(data.x_test)
+    scores = run.scores(data.x_test)
     losses = np.log(np.exp(scores).sum(1)) - scores[np.arange(len(scores)), data.y_test]
     weights = np.array(WEIGHTS)[data.y_test]
-    assert found.history[-1]["test_loss"] == pytest.approx((weights * losses).sum() / weights.sum())
+    assert run.history[-1]["test_loss"] == pytest.approx((weights * losses).sum() / weights.sum())
 
 
-def test_names_order_and_mapping_say_the_same(tmp_path):
+def test_names_lists_and_mappings_give_the_same_weights(tmp_path):
     data = labelled(["red", "green", "a=b,c"])  # in order: a=b,c, green, red
     ways = [[3, 2, 1], {"red": 1, "green": 2, "a=b,c": 3}, np.array([3, 2, 1]), [("a=b,c", 3), ("green", 2.0)]]
-    found = [trained(tmp_path, data=data, class_weights=way, run=str(i)).history for i, way in enumerate(ways)]
-    assert all(history == found[0] for history in found)
+    runs = [trained(tmp_path, data=data, class_weights=way, run=str(i)).history for i, way in enumerate(ways)]
+    assert all(history == runs[0] for history in runs)
 
 
 def test_labels_that_are_numbers_are_names_too(tmp_path):
     data = labelled([30, 10, 20])
     ways = ["20=5", {20: 5}, [1, 5, 1]]
-    found = [trained(tmp_path, data=data, class_weights=way, run=str(i)).history for i, way in enumerate(ways)]
-    assert all(history == found[0] for history in found)
+    runs = [trained(tmp_path, data=data, class_weights=way, run=str(i)).history for i, way in enumerate(ways)]
+    assert all(history == runs[0] for history in runs)
 
 
 def test_balanced_weights_are_those_of_sklearn():
     sklearn = pytest.importorskip("sklearn.utils.class_weight")
     labels = np.random.default_rng(0).choice(5, 200, p=[0.6, 0.2, 0.1, 0.06, 0.04])
-    wanted = sklearn.compute_class_weight("balanced", classes=np.arange(5), y=labels)
-    np.testing.assert_allclose(class_weights.balanced(np.bincount(labels)), wanted)
+    expected = sklearn.compute_class_weight("balanced", classes=np.arange(5), y=labels)
+    np.testing.assert_allclose(class_weights.balanced(np.bincount(labels)), expected)
 
 
 @pytest.mark.parametrize("data", [mine.points, mine.rows])
-def test_balanced_counts_training_labels_alone_wherever_they_are(tmp_path, data):
+def test_balanced_counts_only_training_labels_on_all_ranks(tmp_path, data):
     train = hpcai.data.from_arrays(*mine.points()).y_train
-    found = trained(tmp_path, 3, data=data, class_weights="balanced")
-    np.testing.assert_allclose(found.data.class_weights, len(train) / (3 * np.bincount(train)))
-    assert found.model.loss.weights is not None
+    run = trained(tmp_path, 3, data=data, class_weights="balanced")
+    np.testing.assert_allclose(run.data.class_weights, len(train) / (3 * np.bincount(train)))
+    assert run.model.loss.weights is not None
 
 
 def test_classes_without_training_samples_do_not_count():
     np.testing.assert_array_equal(class_weights.balanced(np.array([2, 0, 6])), [2.0, 1.0, 2 / 3])
 
 
-def test_a_batch_whose_classes_all_weigh_nothing_moves_nothing(tmp_path):
+def test_a_batch_of_weight_0_changes_no_parameter(tmp_path):
     x, y = mine.points()
     data = (x, np.where(np.arange(len(y)) < len(y) - 30, 0, 1))
-    found = trained(tmp_path, data=data, class_weights=[0, 1], batch=2, steps=40)
-    assert all(np.isfinite(value).all() for value in found.parameters.values())
-    assert np.isfinite(found.history[-1]["loss"])
+    run = trained(tmp_path, data=data, class_weights=[0, 1], batch=2, steps=40)
+    assert all(np.isfinite(value).all() for value in run.parameters.values())
+    assert np.isfinite(run.history[-1]["loss"])
 
 
-def test_models_of_ones_own_go_through_hpcais_loss_or_are_refused(tmp_path):
+def test_user_models_need_the_builtin_loss(tmp_path):
     named, option = (
         trained(tmp_path, class_weights=WEIGHTS, run="a"),
         trained(tmp_path, model=mine.model, class_weights=WEIGHTS, run="b"),
@@ -200,7 +202,7 @@ def test_weights_that_fit_no_class_are_refused(tmp_path, options, message):
         trained(tmp_path, data=labelled(["red", "green", "blue"]), **options)
 
 
-def test_what_has_no_classes_is_refused(tmp_path):
+def test_data_without_classes_are_refused(tmp_path):
     x, _ = mine.points()
     with pytest.raises(UsageError, match="for classes, but the targets of own-data are not classes"):
         trained(tmp_path, data=(x, x[:, 0] * 2), model="softmax", class_weights="balanced")
@@ -215,7 +217,7 @@ def test_samples_whose_targets_cannot_be_counted_are_refused(tmp_path):
         trained(tmp_path, data=(mine.Rows(train.x, np.where(train.y == 2, 7, 0)), test), class_weights="balanced")
 
 
-def test_weights_of_a_loss_are_refused_where_they_are_none():
+def test_invalid_weights_of_a_loss_are_refused():
     for wrong in ([[1, 2]], [1, -1], [0, 0], [1, np.inf], []):
         with pytest.raises(UsageError, match="are not class weights"):
             nn.softmax_cross_entropy(wrong)
@@ -223,17 +225,20 @@ def test_weights_of_a_loss_are_refused_where_they_are_none():
 
 def test_a_resumed_run_says_that_weights_changed(tmp_path, capfd):
     trained(tmp_path, class_weights="balanced")
-    found = trained(tmp_path, class_weights=WEIGHTS, steps=9, resume="auto")
+    run = trained(tmp_path, class_weights=WEIGHTS, steps=9, resume="auto")
     assert "with --class-weights 0.5,4.0,1.25 (was balanced)" in capfd.readouterr().err
-    assert found.summary["steps"] == 9
+    assert run.summary["steps"] == 9
 
 
-def test_objects_are_counted_in_parts_as_arrays_are(tmp_path, monkeypatch):
+def test_sample_objects_give_the_same_counts_as_arrays(tmp_path, monkeypatch):
     monkeypatch.setattr(class_weights, "COUNT_BATCH", 16)
     x, y = mine.points()
     y = np.where(np.arange(len(y)) < 40, y, 0)
     chosen = {"class_weights": "balanced", "steps": 1, "run_dir": str(tmp_path / "run")}
     arrays, objects = (x, y, x, y), (mine.Rows(x, y), mine.Rows(x, y))
-    found = [threads.run(2, lambda comm, one=one: hpcai.fit("softmax", one, comm, **chosen))[0] for one in (arrays, objects)]
-    assert found[0].data.class_weights.tolist() == found[1].data.class_weights.tolist()
-    assert found[0].data.class_weights.tolist() == pytest.approx(class_weights.balanced(np.bincount(y)))
+    runs = [
+        threads.run(2, lambda comm, source=source: hpcai.fit("softmax", source, comm, **chosen))[0]
+        for source in (arrays, objects)
+    ]
+    assert runs[0].data.class_weights.tolist() == runs[1].data.class_weights.tolist()
+    assert runs[0].data.class_weights.tolist() == pytest.approx(class_weights.balanced(np.bincount(y)))

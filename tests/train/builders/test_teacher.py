@@ -26,8 +26,8 @@ def teacher(tmp_path_factory):
     return trained(tmp_path_factory.mktemp("teacher"), "cnn", "digits", channels=(4,), steps=30, dtype="f64")[0]
 
 
-def off(one, other):
-    return max(np.abs(one[name] - other[name]).max() for name in one)
+def off(first, other):
+    return max(np.abs(first[name] - other[name]).max() for name in first)
 
 
 @pytest.mark.parametrize(
@@ -35,23 +35,23 @@ def off(one, other):
     [("--mesh", "dp=3"), ("--mesh", "pp=2"), ("--micro-batches", 3), ("--zero", 3, "--mesh", "dp=2"), ("--recompute", "true")],
 )
 def test_any_mesh_learns_the_same(tmp_path, teacher, flags):
-    given = ("--teacher", teacher, "--steps", 5, "--dtype", "f64")
+    common = ("--teacher", teacher, "--steps", 5, "--dtype", "f64")
     ranks = int(str(flags[-1])[-1]) if "--mesh" in flags else 1
-    alone, split = train(tmp_path / "alone", *given), train(tmp_path / "split", *given, *flags, ranks=ranks)
+    alone, split = train(tmp_path / "alone", *common), train(tmp_path / "split", *common, *flags, ranks=ranks)
     assert off(alone, split) < 1e-12
     assert off(alone, train(tmp_path / "labels", "--steps", 5, "--dtype", "f64")) > 1e-3
 
 
 def test_a_run_resumes_bit_for_bit_and_only_with_its_teacher(tmp_path, teacher):
-    given = ("--teacher", teacher, "--temperature", 3, "--teacher-weight", 0.7, "--checkpoint-steps", 4)
-    whole = train(tmp_path / "whole", *given, "--steps", 8)
-    train(tmp_path / "parts", *given, "--steps", 4)
+    flags = ("--teacher", teacher, "--temperature", 3, "--teacher-weight", 0.7, "--checkpoint-steps", 4)
+    whole = train(tmp_path / "whole", *flags, "--steps", 8)
+    train(tmp_path / "parts", *flags, "--steps", 4)
     for other in (("--teacher", str(tmp_path / "whole")), ()):
         with pytest.raises(CheckpointError, match="made with another --teacher, or with none"):
             train(tmp_path / "parts", *other, "--steps", 8, "--resume", "auto")
-    assert off(whole, train(tmp_path / "parts", *given, "--steps", 8, "--resume", "auto")) == 0
+    assert off(whole, train(tmp_path / "parts", *flags, "--steps", 8, "--resume", "auto")) == 0
     parents = weights.read(str(tmp_path / "parts")).parents
-    assert [one["relation"] for one in parents] == ["distil", "resume"]
+    assert [parent["relation"] for parent in parents] == ["distil", "resume"]
     assert parents[0]["digest"] == format.digest(weights.read(teacher).path)
 
 

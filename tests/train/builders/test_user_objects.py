@@ -1,4 +1,4 @@
-"""Models, data and optimizers of one's own: the same results as hpcai's, whichever way they are given, or a clear refusal."""
+"""A user's own models, data and optimizers: the same results as the built-in ones, or a clear error."""
 
 import sys
 
@@ -50,7 +50,7 @@ def test_a_program_that_gives_gradients_trains_as_its_layers_do(tmp_path, flags,
     assert (summary["test_accuracy"] is None) == (program == "Silent")
 
 
-def test_it_is_reproducible_too(tmp_path):
+def test_a_user_model_is_reproducible(tmp_path):
     flags = [
         "--steps",
         "12",
@@ -63,15 +63,15 @@ def test_it_is_reproducible_too(tmp_path):
         "--compress",
         "reproducible",
     ]
-    found = []
+    runs = []
     for ranks in (1, 2, 3):
         train(ranks, options(tmp_path, *flags, run=str(ranks)))
-        found.append(flat(tmp_path, str(ranks)).tobytes())
-    assert len(set(found)) == 1
+        runs.append(flat(tmp_path, str(ranks)).tobytes())
+    assert len(set(runs)) == 1
 
 
 @pytest.mark.parametrize("ranks", [1, 3])
-def test_samples_that_are_handed_out_train_as_those_in_memory(tmp_path, layers, ranks):
+def test_sample_objects_train_like_arrays(tmp_path, layers, ranks):
     summary = train(ranks, options(tmp_path, *PLAIN, "--model", f"{HERE}:model", "--data", f"{HERE}:rows", run="rows"))
     np.testing.assert_allclose(flat(tmp_path, "rows"), layers, rtol=1e-6)
     assert summary["test_accuracy"] > 0.7
@@ -79,14 +79,14 @@ def test_samples_that_are_handed_out_train_as_those_in_memory(tmp_path, layers, 
 
 @pytest.mark.parametrize("optimizer", ["optimizer", "signed"])
 @pytest.mark.parametrize("flags", ["", "--zero 1", "--zero 2 --redundancy 1"])
-def test_an_optimizer_of_ones_own_is_like_any(tmp_path, optimizer, flags):
+def test_a_user_optimizer_trains_like_a_builtin_one(tmp_path, optimizer, flags):
     flags = [*PLAIN[:-4], "--data", f"{HERE}:points", "--model", "softmax", "--optimizer", f"{HERE}:{optimizer}", *flags.split()]
     train(1, options(tmp_path, *flags, run="one"))
     train(3, options(tmp_path, *flags, "--steps", "11", run="many"))
     train(2, options(tmp_path, *flags, "--resume", "auto", run="many"))
-    one, many = final(tmp_path, "one"), final(tmp_path, "many")
-    assert one.keys() == many.keys()
-    for name, array in one.items():
+    single, many = final(tmp_path, "one"), final(tmp_path, "many")
+    assert single.keys() == many.keys()
+    for name, array in single.items():
         np.testing.assert_allclose(many[name], array, rtol=1e-9, atol=1e-12)
 
 
@@ -117,19 +117,19 @@ def test_a_file_may_be_named_instead_of_a_module(tmp_path, layers):
         ("--model a:b:c", "or package.module:function, got 'a:b:c'"),
     ],
 )
-def test_what_is_none_is_refused_in_a_line(tmp_path, flags, words):
+def test_invalid_user_objects_are_refused_in_one_line(tmp_path, flags, words):
     flags = ["--data", f"{HERE}:points", "--model", f"{HERE}:model", "--steps", "2", *flags.split()]
     with pytest.raises(UsageError) as refused:
         train(2, options(tmp_path, *flags))
     assert words in str(refused.value)
 
 
-def test_what_ones_own_code_raises_is_shown_as_it_is(tmp_path):
+def test_errors_of_user_code_pass_unchanged(tmp_path):
     with pytest.raises(KeyError, match="absent"):
         train(2, options(tmp_path, "--data", f"{HERE}:points", "--model", f"{HERE}:fails"))
 
 
-def test_a_module_that_lacks_another_is_not_taken_for_absent(tmp_path, monkeypatch):
+def test_a_failing_import_inside_a_module_is_not_reported_as_a_missing_module(tmp_path, monkeypatch):
     (tmp_path / "lacking.py").write_text("import not_there_at_all\n")
     monkeypatch.syspath_prepend(tmp_path)
     with pytest.raises(ModuleNotFoundError, match="not_there_at_all"):
@@ -143,7 +143,7 @@ def test_a_file_that_trains_when_it_is_imported_is_refused(tmp_path):
     assert not [name for name in sys.modules if name.startswith("hpcai_own_") and name.endswith("script_py")]
 
 
-def test_objects_have_no_name_and_functions_theirs():
+def test_functions_keep_their_names_and_objects_have_none():
     assert own_name.as_option("mlp", "model") == "mlp"
     assert own_name.as_option(mine.model, "model") == f"{HERE}:model"
     for value in (lambda data: None, mine.Program(), nn.softmax((2,), 2, nn.softmax_cross_entropy()), (1, 2)):
@@ -154,7 +154,7 @@ def test_objects_have_no_name_and_functions_theirs():
     own_name.require_names({"--model": own_name.as_option(mine.model, "model"), "--data": "digits"})
 
 
-def test_runs_are_called_after_what_they_train(tmp_path):
+def test_run_folders_are_named_after_data_and_model(tmp_path):
     chosen = parser.parse(["--model", "package.mine:net", "--data", "work/sets.py:points"])
     assert chosen.run_dir == "runs/points-net"
     assert chosen.lr == 1e-3
@@ -164,11 +164,11 @@ def test_runs_are_called_after_what_they_train(tmp_path):
 def test_data_may_be_given_in_some_forms(form):
     x, y = mine.points()
     value = {"x": x, "y": y} if form is dict else form((x, y))
-    found = user_objects.data(own_name.UserObject("points", value))
-    assert (found.name, found.train_samples) == ("points", 240)
+    dataset = user_objects.data(own_name.UserObject("points", value))
+    assert (dataset.name, dataset.train_samples) == ("points", 240)
     four = {"x_train": x[:200], "y_train": y[:200], "x_test": x[200:], "y_test": y[200:]}
-    found = user_objects.data(own_name.UserObject("points", four if form is dict else form(four.values())))
-    assert (found.train_samples, found.test_samples) == (200, 100)
+    dataset = user_objects.data(own_name.UserObject("points", four if form is dict else form(four.values())))
+    assert (dataset.train_samples, dataset.test_samples) == (200, 100)
 
 
 def test_arrays_with_a_method_take_are_arrays():
@@ -188,11 +188,11 @@ def test_arrays_with_a_method_take_are_arrays():
             raise AssertionError("rows are not asked for by numbers")
 
     x, y = mine.points()
-    found = user_objects.data(own_name.UserObject("points", (Frame(x), Frame(y))))
-    assert (found.train_samples, found.classes) == (240, 3)
+    dataset = user_objects.data(own_name.UserObject("points", (Frame(x), Frame(y))))
+    assert (dataset.train_samples, dataset.classes) == (240, 3)
 
 
-def test_data_that_a_rank_cannot_make_are_everyones_error(tmp_path):
+def test_a_data_error_on_one_rank_is_raised_on_all(tmp_path):
     ranks = []
 
     def rows():
@@ -207,7 +207,7 @@ def test_data_that_a_rank_cannot_make_are_everyones_error(tmp_path):
         train(2, chosen)
 
 
-def test_a_text_trains_a_model_of_ones_own(tmp_path):
+def test_a_user_model_trains_on_text(tmp_path):
     (tmp_path / "t.txt").write_text("the quick brown fox " * 200)
 
     def model(dataset):
@@ -222,5 +222,5 @@ def test_a_text_trains_a_model_of_ones_own(tmp_path):
 
 
 def test_data_sets_are_taken_as_they_are():
-    found = data.from_arrays(*mine.points())
-    assert user_objects.data(own_name.UserObject("points", found)) is found
+    dataset = data.from_arrays(*mine.points())
+    assert user_objects.data(own_name.UserObject("points", dataset)) is dataset

@@ -19,11 +19,11 @@ def test_parameters_are_taken_over(tmp_path, ranks, options):
     (tmp_path / "first").mkdir()
     path, first = trained(tmp_path / "first", "gpt", text(tmp_path), **GPT)
     chosen = GPT | {"steps": 1, "run_dir": str(tmp_path / "second"), "weights": path} | STILL | options
-    found = hpcai.run_threads(ranks, lambda comm: hpcai.fit("gpt", text(tmp_path), comm, **chosen))[0]
-    assert all(np.array_equal(found.parameters[name], array) for name, array in first.parameters.items())
+    run = hpcai.run_threads(ranks, lambda comm: hpcai.fit("gpt", text(tmp_path), comm, **chosen))[0]
+    assert all(np.array_equal(run.parameters[name], array) for name, array in first.parameters.items())
 
 
-def test_a_run_that_goes_on_does_not_begin_again(tmp_path):
+def test_a_resumed_run_ignores_weights(tmp_path):
     path, _ = trained(tmp_path, "softmax", "digits", steps=3)
     run = {"run_dir": str(tmp_path / "second"), "resume": "auto"}
     once = hpcai.fit("softmax", "digits", weights=path, steps=2, **run).parameters
@@ -48,5 +48,5 @@ def test_bytes_keep_the_scale_that_the_first_run_learnt(tmp_path, how):
     for first, second in (x, dark), (dark, x):
         path = str(tmp_path / f"{first.max()}")
         scale = hpcai.fit("softmax", (first, label), steps=1, run_dir=path).data.scale
-        found = hpcai.fit("softmax", (second, label), steps=1, run_dir=str(tmp_path / "second"), **{how: path})
-        assert found.data.scale == scale == 2 / first.max()
+        run = hpcai.fit("softmax", (second, label), steps=1, run_dir=str(tmp_path / "second"), **{how: path})
+        assert run.data.scale == scale == 2 / first.max()

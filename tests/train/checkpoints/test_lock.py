@@ -58,7 +58,7 @@ def holder(tmp_path):
         process.stdout.close()
 
 
-def test_who_holds_a_folder_is_said(tmp_path, holder):
+def test_the_error_names_the_holder(tmp_path, holder):
     process = holder(tmp_path)
     with pytest.raises(FolderTaken) as caught:
         Locks([tmp_path]).take(0.0)
@@ -68,7 +68,7 @@ def test_who_holds_a_folder_is_said(tmp_path, holder):
     assert caught.value.exit_code == 75
 
 
-def test_a_job_of_slurm_is_said_and_waited_for_longer(tmp_path, monkeypatch):
+def test_a_slurm_job_is_named_and_waits_longer(tmp_path, monkeypatch):
     assert lock.patience() == lock.PATIENCE_S
     monkeypatch.setenv("SLURM_JOB_ID", "41")
     monkeypatch.setenv("SLURM_ARRAY_JOB_ID", "40")
@@ -95,7 +95,7 @@ def test_a_run_that_writes_nothing_leaves_nothing(tmp_path):
 
 
 @pytest.mark.parametrize("more", [(), ("fork",)], ids=["alone", "with a child that lives on"])
-def test_any_death_of_the_holder_releases_it_and_it_is_waited_for(tmp_path, holder, more):
+def test_any_death_of_the_holder_releases_the_lock_to_a_waiting_run(tmp_path, holder, more):
     process = holder(tmp_path, *more)
     threading.Timer(0.3, process.kill).start()
     locks = Locks([tmp_path])
@@ -103,7 +103,7 @@ def test_any_death_of_the_holder_releases_it_and_it_is_waited_for(tmp_path, hold
     locks.close()
 
 
-def test_a_frozen_holder_holds(tmp_path, holder):
+def test_a_stopped_process_keeps_the_lock(tmp_path, holder):
     process = holder(tmp_path)
     process.send_signal(signal.SIGSTOP)
     with pytest.raises(FolderTaken):
@@ -120,7 +120,7 @@ def test_a_folder_is_the_same_by_any_name(tmp_path, holder):
             Locks([tmp_path / name]).take(0.0)
 
 
-def test_in_one_process_too_and_a_refusal_releases_nothing(tmp_path, holder):
+def test_a_second_run_in_one_process_is_refused_and_releases_nothing(tmp_path, holder):
     """A record lock is lost when the process closes the file by any descriptor."""
     first = Locks([tmp_path, tmp_path])
     first.take(0.0)
@@ -136,7 +136,7 @@ def test_in_one_process_too_and_a_refusal_releases_nothing(tmp_path, holder):
     second.close()
 
 
-def test_all_folders_or_none(tmp_path, holder):
+def test_all_folders_are_locked_or_none(tmp_path, holder):
     holder(tmp_path / "b")
     locks = Locks([tmp_path / "a", tmp_path / "b"])
     with pytest.raises(FolderTaken):
@@ -181,14 +181,14 @@ def test_a_lock_file_that_is_deleted_just_before_it_is_locked_counts_for_nothing
 @pytest.mark.parametrize(
     "make", [os.mkfifo, os.mkdir, lambda path: os.symlink("/etc/passwd", path)], ids=["FIFO", "folder", "link"]
 )
-def test_what_is_no_file_is_refused_and_not_followed(tmp_path, make):
+def test_a_lock_path_that_is_no_regular_file_is_refused(tmp_path, make):
     make(tmp_path / lock.NAME)
     with pytest.raises((UsageError, OSError), match=r"\.lock"):
         Locks([tmp_path]).take(0.0)
 
 
 def test_a_lock_file_of_another_user_is_refused_with_advice(tmp_path, monkeypatch):
-    def refuse(path, *given):
+    def refuse(path, *arguments):
         raise PermissionError(13, "Permission denied", str(path))
 
     monkeypatch.setattr(lock, "_open", refuse)
@@ -196,10 +196,10 @@ def test_a_lock_file_of_another_user_is_refused_with_advice(tmp_path, monkeypatc
         lock.Locks([tmp_path]).take()
 
 
-def test_a_lock_file_of_anything_is_read_with_care(tmp_path):
+def test_a_lock_file_with_any_content_is_read_safely(tmp_path):
     for text in (b"", b"[]", b"{", b"\xff\xfe", b'{"host": "\\u001b[2J\\n", "pid": {}}', b"[" * 4096):
-        said = lock.describe_holder(text)
-        assert said.isprintable()
+        description = lock.describe_holder(text)
+        assert description.isprintable()
 
 
 def test_without_locks_a_run_is_warned_and_goes_on(tmp_path, monkeypatch, capsys):
@@ -213,7 +213,7 @@ def test_without_locks_a_run_is_warned_and_goes_on(tmp_path, monkeypatch, capsys
     assert "cannot be locked (No locks available)" in capsys.readouterr().err
 
 
-def test_who_takes_over_waits_for_the_lock_in_the_background(tmp_path, holder, capsys):
+def test_take_over_waits_for_the_lock_in_the_background(tmp_path, holder, capsys):
     process = holder(tmp_path)
     locks = Locks([tmp_path], lock.token_of(tmp_path))
     locks.take_over()
@@ -227,13 +227,13 @@ def test_who_takes_over_waits_for_the_lock_in_the_background(tmp_path, holder, c
     locks.close()
 
 
-def test_who_takes_over_ends_where_another_run_was_quicker(tmp_path, holder):
+def test_take_over_fails_if_another_run_was_quicker(tmp_path, holder):
     holder(tmp_path)
     with pytest.raises(FolderTaken, match="is in use by"):
         Locks([tmp_path], "mine").take_over()
 
 
-def test_who_cannot_take_over_warns_in_a_line_and_goes_on(tmp_path, capsys, monkeypatch):
+def test_an_impossible_take_over_warns_and_continues(tmp_path, capsys, monkeypatch):
     (tmp_path / "file").write_text("")
     Locks([tmp_path / "file"], "mine").take_over()
     (tmp_path / "odd" / lock.NAME).mkdir(parents=True)
@@ -331,7 +331,7 @@ def test_when_rank_0_dies_the_next_one_takes_the_lock(tmp_path):
         wait_for(lambda: trains(tmp_path / "run"))
         first, _ = holders()
         os.kill(first["pid"], signal.SIGKILL)
-        wait_for(lambda: [one for one in holders() if one["pid"] != first["pid"]][1:])
+        wait_for(lambda: [holder for holder in holders() if holder["pid"] != first["pid"]][1:])
         then, _ = holders()
         assert then["pid"] in children(process)
         assert then["token"] == first["token"]
@@ -349,15 +349,15 @@ def test_a_folder_of_checkpoints_is_locked_whatever_its_spelling(tmp_path):
     assert resume.folders(parser.parse(["--run-dir", str(tmp_path), "--checkpoint-dir", "s3://bucket/kept"])) == [tmp_path]
 
 
-def test_who_waits_for_a_lock_says_so_once_and_not_at_once(tmp_path, monkeypatch, capsys):
+def test_a_waiting_run_prints_one_notice_after_a_delay(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(lock, "ANNOUNCE_AFTER_S", 5.0)
     monkeypatch.setattr(lock, "PAUSE_S", 0.0)
     clock = iter([0.0, 1.0, 4.0, 5.0, 6.0, 7.0])
     monkeypatch.setattr(lock.time, "monotonic", lambda: next(clock))
     monkeypatch.setattr(Locks, "_attempt", lambda self: "another has it")
-    heard = []
-    monkeypatch.setattr(lock.time, "sleep", lambda seconds: heard.append(capsys.readouterr().err))
+    lines = []
+    monkeypatch.setattr(lock.time, "sleep", lambda seconds: lines.append(capsys.readouterr().err))
     with pytest.raises(FolderTaken):
         Locks([tmp_path]).take(7.0)
-    assert [line != "" for line in heard] == [False, False, True, False]
-    assert "another has it; waiting for it, 7 s at most" in heard[2]
+    assert [line != "" for line in lines] == [False, False, True, False]
+    assert "another has it; waiting for it, 7 s at most" in lines[2]

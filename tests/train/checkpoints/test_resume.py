@@ -1,4 +1,4 @@
-"""Going on from a checkpoint: only with the data that it was made with, wherever these are now."""
+"""Resuming from a checkpoint: only with the same data, wherever the data are now."""
 
 import gzip
 import json
@@ -24,12 +24,12 @@ def table(path, rows, header="a,b,y"):
 
 
 def train(tmp_path, data, steps, *flags, ranks=2):
-    given = ["--run-dir", str(tmp_path / "run"), "--batch", "16", "--hidden", "4", "--label-column", "y", "--resume", "auto"]
-    chosen = parser.parse([*given, "--data", data, "--steps", str(steps), *flags])
+    common = ["--run-dir", str(tmp_path / "run"), "--batch", "16", "--hidden", "4", "--label-column", "y", "--resume", "auto"]
+    chosen = parser.parse([*common, "--data", data, "--steps", str(steps), *flags])
     return threads.run(ranks, lambda comm: fit(chosen, comm))[-1]
 
 
-def test_the_same_data_go_on_under_another_name_and_form(tmp_path):
+def test_the_same_data_resume_under_another_name_and_format(tmp_path):
     (tmp_path / "there").mkdir()
     train(tmp_path, table(tmp_path / "one.csv", ROWS), 3)
     for i, path in enumerate((tmp_path / "there" / "two.csv.gz", tmp_path / "there" / ".." / "one.csv")):
@@ -49,7 +49,7 @@ CHANGES = {
 
 
 @pytest.mark.parametrize("change", CHANGES)
-def test_changed_data_are_refused_by_what_changed(tmp_path, change):
+def test_changed_data_are_refused_with_the_difference(tmp_path, change):
     train(tmp_path, table(tmp_path / "t.csv", ROWS), 3, ranks=1)
     rows, words = CHANGES[change]
     with pytest.raises(CheckpointError, match=words) as caught:
@@ -65,7 +65,7 @@ def test_another_column_to_predict_is_other_data(tmp_path):
         train(tmp_path, data, 6, "--label-column", "b", ranks=1)
 
 
-def test_a_checkpoint_that_does_not_say_its_data_goes_on_with_a_word(tmp_path, monkeypatch, capsys):
+def test_a_checkpoint_without_a_fingerprint_resumes_with_a_warning(tmp_path, monkeypatch, capsys):
     data = table(tmp_path / "t.csv", ROWS)
     monkeypatch.setattr("hpcai.train.setup.data.contents", lambda dataset: None)
     train(tmp_path, data, 3, ranks=1)
@@ -120,7 +120,7 @@ ABSENT = {
 
 
 @pytest.mark.parametrize("where", ABSENT, ids=lambda where: where.__name__)
-def test_a_path_without_a_checkpoint_is_refused_with_what_is_there_and_nothing_is_written(tmp_path, where):
+def test_a_path_without_a_checkpoint_is_refused_before_anything_is_written(tmp_path, where):
     threads.run(1, lambda comm: fit(absent_options(tmp_path, "--run-dir", f"{tmp_path}/run", "--checkpoint-steps", "2"), comm))
     path = where(tmp_path)
 
@@ -129,11 +129,11 @@ def test_a_path_without_a_checkpoint_is_refused_with_what_is_there_and_nothing_i
             fit(absent_options(tmp_path, "--run-dir", f"{tmp_path}/new", "--resume", str(path)), comm)
         return str(refused.value)
 
-    one, other = threads.run(2, program)
+    first, other = threads.run(2, program)
     words = ABSENT[where].format(tmp=tmp_path)
-    assert one == other
-    assert one.startswith(f"--resume {path} {words}; give a run's folder")
-    assert "delete" not in one
+    assert first == other
+    assert first.startswith(f"--resume {path} {words}; give a run's folder")
+    assert "delete" not in first
     assert not [*(tmp_path / "new").rglob("*")]
 
 

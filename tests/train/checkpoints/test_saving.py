@@ -1,4 +1,4 @@
-"""The saver: what ranks wait for, what is kept of those that failed, and what becomes of a run's older checkpoints."""
+"""The saver: when ranks wait, its state after a failure, and the retention of older checkpoints."""
 
 import gc
 import os
@@ -29,7 +29,7 @@ pytestmark = pytest.mark.usefixtures("clean_environment")
 fsspec = pytest.importorskip("fsspec")
 
 
-def there(tmp_path, run="run"):
+def checkpoint_names(tmp_path, run="run"):
     return [path.name for path in format.all_in(tmp_path / run / "checkpoints")]
 
 
@@ -37,26 +37,26 @@ def steps(*numbers):
     return [naming.name_of(number) for number in numbers]
 
 
-def test_a_run_that_goes_on_from_an_older_checkpoint_leaves_the_branch_of_the_later(tmp_path, capsys):
+def test_resuming_an_older_checkpoint_sets_later_ones_aside(tmp_path, capsys):
     flags = ["--hidden", "16", "--checkpoint-steps", "3", "--keep-checkpoints", "9"]
     train(2, options(tmp_path, *flags, "--steps", "12"))
     older = str(tmp_path / "run" / "checkpoints" / naming.name_of(6))
     train(2, options(tmp_path, *flags, "--steps", "6", "--resume", older))
-    assert there(tmp_path) == steps(3, 6, 9, 12), "nothing was done, so nothing is left"
+    assert checkpoint_names(tmp_path) == steps(3, 6, 9, 12), "nothing was done, so nothing is left"
     assert "set aside" not in capsys.readouterr().err
     train(2, options(tmp_path, *flags, "--steps", "7", "--resume", older))
     aside = tmp_path / "run" / "checkpoints" / "previous-1"
     assert f"2 later checkpoints were moved to {aside}" in capsys.readouterr().err
-    assert there(tmp_path) == steps(3, 6, 7)
+    assert checkpoint_names(tmp_path) == steps(3, 6, 7)
     assert Local(aside).names() == steps(9, 12)
     train(2, options(tmp_path, *flags, "--steps", "8", "--resume", "auto"))
-    assert there(tmp_path) == steps(3, 6, 7, 8)
+    assert checkpoint_names(tmp_path) == steps(3, 6, 7, 8)
     assert len((tmp_path / "run" / "metrics.jsonl").read_text().splitlines()) == 8
     train(2, options(tmp_path, *flags, "--steps", "13", "--resume", str(aside), run="other"))
-    assert there(tmp_path, "other") == steps(13)
+    assert checkpoint_names(tmp_path, "other") == steps(13)
 
 
-def test_a_run_on_a_url_leaves_the_branch_of_the_later_too(tmp_path):
+def test_later_checkpoints_are_set_aside_on_a_url_too(tmp_path):
     url = f"memory://{tmp_path}/there"
     flags = ["--hidden", "16", "--checkpoint-steps", "3", "--keep-checkpoints", "9", "--checkpoint-dir", url]
     train(2, options(tmp_path, *flags, "--steps", "9"))
@@ -67,12 +67,12 @@ def test_a_run_on_a_url_leaves_the_branch_of_the_later_too(tmp_path):
 
 
 @pytest.mark.parametrize("spoken", [(signals.WRITTEN,), (signals.FAILED,)])
-def test_a_checkpoint_is_committed_in_the_step_in_which_all_have_spoken(tmp_path, spoken):
+def test_a_checkpoint_is_committed_in_the_step_in_which_all_have_voted(tmp_path, spoken):
     def program(comm):
         chosen = options(tmp_path, "--hidden", "16")
-        mine = new_replica(chosen, load(chosen, comm), comm)
-        saver = saving.Saver(mine, comm, storage.open_store(tmp_path / "there"), 2)
-        resume.save(chosen, mine, Progress(5), saver)
+        replica = new_replica(chosen, load(chosen, comm), comm)
+        saver = saving.Saver(replica, comm, storage.open_store(tmp_path / "there"), 2)
+        resume.save(chosen, replica, Progress(5), saver)
         counted = signals.no_votes()
         for _ in range(2):  # so many have spoken before this step
             saver.process_votes(counted)
@@ -86,7 +86,7 @@ def test_a_checkpoint_is_committed_in_the_step_in_which_all_have_spoken(tmp_path
         assert saver.under_way
         counted[signals.COMMITTED] = 1
         if comm.rank == 0:
-            wait_for(lambda: mine.votes[signals.COMMITTED])
+            wait_for(lambda: replica.votes[signals.COMMITTED])
         saver.process_votes(counted)
         assert not saver.under_way
         saver.close()
@@ -115,11 +115,11 @@ def test_a_checkpoint_is_dropped_only_where_another_is_durable(tmp_path, monkeyp
     monkeypatch.setattr(local, "_sync_folder", synced)
     monkeypatch.setattr(local, "_move", moved)
     train(2, options(tmp_path, *SMALL, "--steps", "6", "--checkpoint-steps", "1", "--keep-checkpoints", str(keep)))
-    assert there(tmp_path) == steps(*range(7 - keep, 7))
+    assert checkpoint_names(tmp_path) == steps(*range(7 - keep, 7))
     assert dropped == steps(*range(1, 7 - keep))
 
 
-def test_what_a_folder_has_is_synced_before_the_name_it_is_found_by(tmp_path, monkeypatch):
+def test_files_are_synced_before_their_folder_gets_its_name(tmp_path, monkeypatch):
     """Of a checkpoint that is written, and of those that are set aside."""
     place, synced = Local(tmp_path), []
     monkeypatch.setattr(local, "_sync_folder", lambda path: synced.append((path.name, place.names())))
@@ -141,9 +141,9 @@ def test_a_broken_checkpoint_is_not_counted_as_one_that_is_kept(tmp_path):
     (place / naming.name_of(1)).mkdir()
     (place / naming.name_of(1) / "manifest.json").write_text('{"format": "of another program"}')
     train(2, options(tmp_path, *flags, "--steps", "4", "--resume", "auto"))
-    assert there(tmp_path) == steps(1, 2, 3, 4)
+    assert checkpoint_names(tmp_path) == steps(1, 2, 3, 4)
     train(2, options(tmp_path, *flags, "--steps", "5", "--resume", "auto"))
-    assert there(tmp_path) == steps(1, 2, 4, 5)
+    assert checkpoint_names(tmp_path) == steps(1, 2, 4, 5)
 
 
 def test_a_broken_newest_one_is_set_aside(tmp_path):
@@ -151,7 +151,7 @@ def test_a_broken_newest_one_is_set_aside(tmp_path):
     train(2, options(tmp_path, *flags, "--steps", "6"))
     flipped(tmp_path / "run" / "checkpoints" / naming.name_of(6) / "shard-00000-of-00002.safetensors", 3000)
     train(2, options(tmp_path, *flags, "--steps", "5", "--resume", "auto"))
-    assert there(tmp_path) == steps(3, 5)
+    assert checkpoint_names(tmp_path) == steps(3, 5)
     assert (tmp_path / "run" / "checkpoints" / "previous-1" / naming.name_of(6)).exists()
 
 
@@ -161,17 +161,17 @@ def test_a_step_that_is_complete_is_not_written_again_after_a_recovery(tmp_path,
     monkeypatch.setattr(Remote, "write", lambda self, name, *more: written.append(name) or real(self, name, *more))
 
     def program(comm):
-        mine = new_replica(chosen, load(chosen, comm), comm)
-        saver = saving.Saver(mine, comm, storage.open_store(url), 2)
-        resume.save(chosen, mine, Progress(5), saver)
+        replica = new_replica(chosen, load(chosen, comm), comm)
+        saver = saving.Saver(replica, comm, storage.open_store(url), 2)
+        resume.save(chosen, replica, Progress(5), saver)
         saver.close()
         before = comm.on_root(lambda: len(written))
-        saver = saver.for_new_group(mine, comm)
-        resume.save(chosen, mine, Progress(5), saver)
+        saver = saver.for_new_group(replica, comm)
+        resume.save(chosen, replica, Progress(5), saver)
         saver.close()
         assert comm.on_root(lambda: len(written)) == before
         assert comm.rank or saver.retention.last.endswith(naming.name_of(5))
-        resume.save(chosen, mine, Progress(6), saver)
+        resume.save(chosen, replica, Progress(6), saver)
         saver.close()
 
     threads.run(2, program)
@@ -191,12 +191,12 @@ def test_the_votes_of_a_step_say_when_a_checkpoint_is_durable(tmp_path, monkeypa
         return real(self, *more)
 
     def program(comm):
-        mine = new_replica(chosen, load(chosen, comm), comm)
-        saver = saving.Saver(mine, comm, storage.open_store(tmp_path / "there"), 2)
-        resume.save(chosen, mine, Progress(5), saver)
+        replica = new_replica(chosen, load(chosen, comm), comm)
+        saver = saving.Saver(replica, comm, storage.open_store(tmp_path / "there"), 2)
+        resume.save(chosen, replica, Progress(5), saver)
         counted = signals.no_votes()
         while saver.under_way and not counted[signals.FAILED]:
-            counted = comm.allreduce(mine.votes.copy())
+            counted = comm.allreduce(replica.votes.copy())
             saver.process_votes(counted)
         calls = comm.calls
         assert bool(saver.finish()) == fails
@@ -218,21 +218,21 @@ class Slow(Local):
         super().write(name, file, content)
 
 
-def test_of_ranks_that_failed_only_the_threads_are_kept(tmp_path):
+def test_a_new_saver_keeps_only_the_threads_of_the_old_one(tmp_path):
     chosen = options(tmp_path, "--hidden", "16")
     Slow.go.clear()
 
     def program(comm):
-        mine = new_replica(chosen, load(chosen, comm), comm)
-        saver = saving.Saver(mine, comm, Slow(tmp_path / "there"), 2)
-        resume.save(chosen, mine, Progress(5), saver)
+        replica = new_replica(chosen, load(chosen, comm), comm)
+        saver = saving.Saver(replica, comm, Slow(tmp_path / "there"), 2)
+        resume.save(chosen, replica, Progress(5), saver)
         was, other = weakref.ref(saver), new_replica(chosen, load(chosen, comm), comm)
-        gone = weakref.ref(mine)
-        saver, mine = saver.for_new_group(other, comm), other
+        gone = weakref.ref(replica)
+        saver, replica = saver.for_new_group(other, comm), other
         gc.collect()
         assert (was(), gone()) == (None, None)
         Slow.go.set()
-        resume.save(chosen, mine, Progress(6), saver)
+        resume.save(chosen, replica, Progress(6), saver)
         saver.close()
 
     def alive():
@@ -258,12 +258,12 @@ def test_a_disk_that_is_slower_than_ranks_wait_for_each_other_is_waited_for(tmp_
     chosen = options(tmp_path, "--hidden", "16", "--zero", "1")
 
     def program(comm):
-        mine = new_replica(chosen, load(chosen, comm), comm)
+        replica = new_replica(chosen, load(chosen, comm), comm)
         comm.barrier()
         comm.set_timeout(1.0)
-        saver = saving.Saver(mine, comm, storage.open_store(tmp_path / "there"), 2)
+        saver = saving.Saver(replica, comm, storage.open_store(tmp_path / "there"), 2)
         for step in (5, 6):
-            resume.save(chosen, mine, Progress(step), saver)
+            resume.save(chosen, replica, Progress(step), saver)
         saver.close()
 
     monkeypatch.setattr(Local, slow, slowly)
@@ -276,12 +276,12 @@ def test_leaving_with_a_checkpoint_that_cannot_be_written_keeps_its_code(tmp_pat
     failing(monkeypatch, 28, {4})
     real, chosen = saving.Saver.process_votes, options(tmp_path, *SMALL, "--steps", "9")
 
-    def heard(self, counted):
+    def late(self, counted):
         real(self, counted)
         if (self.replica.decided or [0])[0] == 2:
             self.replica.votes[vote] = 1
 
-    monkeypatch.setattr(saving.Saver, "process_votes", heard)
+    monkeypatch.setattr(saving.Saver, "process_votes", late)
 
     def program(comm):
         with pytest.raises(Leave, match="left after step 4 without a checkpoint of it") as left:
@@ -289,17 +289,17 @@ def test_leaving_with_a_checkpoint_that_cannot_be_written_keeps_its_code(tmp_pat
         return left.value.exit_code
 
     assert threads.run(2, program) == [code, code]
-    assert there(tmp_path) == steps(3)
+    assert checkpoint_names(tmp_path) == steps(3)
     assert capsys.readouterr().err.count("hpcai: warning") == 1
 
 
 @pytest.mark.parametrize("number", [signal.SIGUSR1, signal.SIGTERM])
-def test_who_is_asked_to_leave_while_a_run_starts_leaves_after_a_step(tmp_path, monkeypatch, number):
+def test_a_signal_during_the_start_ends_the_run_after_a_step(tmp_path, monkeypatch, number):
     real, before = loop.data.prepare, signal.getsignal(number)
 
-    def prepare(*given):
+    def prepare(*arguments):
         os.kill(os.getpid(), number)
-        return real(*given)
+        return real(*arguments)
 
     monkeypatch.setattr(loop.data, "prepare", prepare)
     for step in (1, 2):
@@ -311,23 +311,23 @@ def test_who_is_asked_to_leave_while_a_run_starts_leaves_after_a_step(tmp_path, 
     assert fit(options(tmp_path, *SMALL, "--steps", "9", "--resume", "auto"), threads.alone())["steps"] == 9
 
 
-def test_what_takes_long_beside_is_named_for_what_it_is(monkeypatch, capsys):
+def test_slow_work_on_root_gets_its_own_warning(monkeypatch, capsys):
     monkeypatch.setattr(saving, "WARN_AFTER_S", 0.0)
-    heard = []
+    lines = []
 
     def slow():
-        wait_for(lambda: heard.append(capsys.readouterr().err) or heard[-1])
+        wait_for(lambda: lines.append(capsys.readouterr().err) or lines[-1])
         time.sleep(0.05)  # it is not said again
 
     threads.run(2, lambda comm: saving.on_root_in_thread(comm, slow, "the folders are still not locked"))
-    assert "".join([*heard, capsys.readouterr().err]).count("the folders are still not locked") == 1
-    heard.clear()
+    assert "".join([*lines, capsys.readouterr().err]).count("the folders are still not locked") == 1
+    lines.clear()
     threads.run(2, lambda comm: saving.on_root_in_thread(comm, slow))
-    assert "checkpoints are still not on disk" in "".join(heard)
+    assert "checkpoints are still not on disk" in "".join(lines)
 
 
 def test_a_run_whose_last_checkpoint_fails_ends_with_the_error_though_earlier_ones_are_complete(tmp_path, monkeypatch):
     failing(monkeypatch, 28, {6})
     with pytest.raises(CheckpointError, match="step-000000006 could not be written"):
         train(2, options(tmp_path, *SMALL, "--steps", "6"))
-    assert there(tmp_path) == steps(3)
+    assert checkpoint_names(tmp_path) == steps(3)

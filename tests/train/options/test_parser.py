@@ -134,7 +134,7 @@ def test_a_config_file_with_unknown_keys_is_refused(tmp_path):
         parser.parse(["--config", str(tmp_path / "c.yaml")])
 
 
-def test_a_config_file_that_is_none_is_refused_in_few_words(tmp_path):
+def test_a_config_file_that_is_no_mapping_gets_a_short_error(tmp_path):
     (tmp_path / "c.yaml").write_text("just text\n" * 1000)
     with pytest.raises(
         UsageError, match="--config: expected a YAML file of options, got a file that starts with 'just text"

@@ -1,4 +1,4 @@
-"""What a run says of its options when it begins."""
+"""The remarks that a run prints about its options when it begins."""
 
 import dataclasses
 import json
@@ -39,14 +39,14 @@ def options(tmp_path, *flags):
     return parser.parse(["--run-dir", str(tmp_path / "run"), "--hidden", "8", "--batch", "64", *map(str, flags)])
 
 
-def said(capsys, tmp_path, *flags):
+def remarks_of_run(capsys, tmp_path, *flags):
     """What a run says on stderr but of its epochs."""
     chosen = options(tmp_path, *flags)
     threads.run(2, lambda comm: fit(chosen, comm))
     return [line for line in capsys.readouterr().err.splitlines() if not line.startswith("epoch")]
 
 
-def test_of_every_option_it_is_known_whether_it_may_change():
+def test_every_option_is_classified_by_whether_it_may_change_on_resume():
     names = {field.name for field in dataclasses.fields(parser.Options)}
     fixed = {
         *[RENAMED.get(name, name) for name in identity.IDENTITY],
@@ -77,9 +77,9 @@ def test_of_every_option_it_is_known_whether_it_may_change():
         ),
     ],
 )
-def test_an_option_that_does_not_do_what_it_seems_to_is_a_line(tmp_path, capsys, flags, line):
-    (found,) = said(capsys, tmp_path, *flags.split())
-    assert line in found
+def test_a_surprising_option_gets_a_remark(tmp_path, capsys, flags, line):
+    (remark,) = remarks_of_run(capsys, tmp_path, *flags.split())
+    assert line in remark
 
 
 @pytest.mark.parametrize(
@@ -91,8 +91,8 @@ def test_an_option_that_does_not_do_what_it_seems_to_is_a_line(tmp_path, capsys,
         "--steps 5 --lr-schedule step --lr-decay-steps 4 --compress int8 --compress-warmup-steps 4",
     ],
 )
-def test_one_that_does_is_none(tmp_path, capsys, flags):
-    assert said(capsys, tmp_path, *flags.split()) == []
+def test_an_unsurprising_option_gets_no_remark(tmp_path, capsys, flags):
+    assert remarks_of_run(capsys, tmp_path, *flags.split()) == []
 
 
 REFUSED = {
@@ -182,16 +182,16 @@ IDLE = [
 
 
 @pytest.mark.parametrize("flags, line", IDLE)
-def test_an_option_that_does_nothing_is_named_with_what_it_is_for(flags, line):
-    (found,) = remarks.without_effect(parser.parse(flags.split()), ALONE)
-    assert found.startswith(line)
+def test_an_option_without_effect_is_named_with_its_conditions(flags, line):
+    (remark,) = remarks.without_effect(parser.parse(flags.split()), ALONE)
+    assert remark.startswith(line)
 
 
 def test_each_option_that_can_do_nothing_has_its_case():
     assert {flags.split()[0][2:].replace("-", "_") for flags, _ in IDLE} == remarks.EFFECTIVE_WITH.keys()
 
 
-def test_of_every_option_it_is_known_with_what_it_acts():
+def test_every_option_is_classified_by_when_it_has_an_effect():
     names = [field.name for field in dataclasses.fields(parser.Options)]
     assert sorted(names) == sorted([*remarks.EFFECTIVE_WITH, *REFUSED, *words(ALWAYS)])
 
@@ -207,18 +207,18 @@ def test_of_every_option_it_is_known_with_what_it_acts():
         ),
     ],
 )
-def test_an_option_may_want_two_things(axes, flags, line):
-    (found,) = remarks.without_effect(parser.parse(flags.split()), axes)
-    assert found.startswith(line)
+def test_an_option_may_have_two_conditions(axes, flags, line):
+    (remark,) = remarks.without_effect(parser.parse(flags.split()), axes)
+    assert remark.startswith(line)
 
 
-def test_those_that_are_refused_where_they_do_nothing_are():
+def test_options_listed_as_refused_are_refused():
     for flags in REFUSED.values():
         with pytest.raises(UsageError, match=flags.split()[0]):
             parser.parse(flags.split())
 
 
-def test_options_in_good_company_are_not_remarked_on_nor_all_defaults_of_a_file(tmp_path, capsys):
+def test_effective_options_and_defaults_get_no_remark(tmp_path, capsys):
     axes = Sizes(2, 1, 2)
     for flags in (
         "--hidden 8 --activation gelu --compress int8 --compress-smallest 5 --allreduce-algorithm ring --zero 1",
@@ -235,15 +235,15 @@ def test_options_in_good_company_are_not_remarked_on_nor_all_defaults_of_a_file(
 
 
 def test_a_run_says_which_options_do_nothing(tmp_path, capsys):
-    found = said(capsys, tmp_path, "--steps", 1, "--dropout", 0.5, "--pipeline-schedule", "gpipe")
-    assert found == [
+    lines = remarks_of_run(capsys, tmp_path, "--steps", 1, "--dropout", 0.5, "--pipeline-schedule", "gpipe")
+    assert lines == [
         "hpcai: --dropout does nothing with --model mlp; it is for --model gpt",
         "hpcai: --pipeline-schedule does nothing with --mesh pp=1; it is for --mesh pp=2 or more",
     ]
 
 
-def test_a_run_that_goes_on_says_what_is_other_than_before(tmp_path, capsys):
-    said(capsys, tmp_path, "--steps", 6)
+def test_a_resumed_run_lists_changed_options(tmp_path, capsys):
+    remarks_of_run(capsys, tmp_path, "--steps", 6)
     flags = [
         "--steps",
         9,
@@ -258,39 +258,39 @@ def test_a_run_that_goes_on_says_what_is_other_than_before(tmp_path, capsys):
         "--compress-layers",
         "linear1*=none,linear2.bias=int4",
     ]
-    assert said(capsys, tmp_path, *flags, "--keep-checkpoints", 3, "--overlap", "never", "--checkpoint-steps", 7) == [
+    assert remarks_of_run(capsys, tmp_path, *flags, "--keep-checkpoints", 3, "--overlap", "never", "--checkpoint-steps", 7) == [
         "continuing after step 6 of 9 with --lr 0.1 (was 0.001), --clip-norm 1 (was 0), --compress int8 (was none), "
         "--compress-layers linear1*=none,linear2.bias=int4 (was none)"
     ]
-    assert said(capsys, tmp_path, *flags, "--steps", 12) == ["continuing after step 9 of 12"]
-    (line,) = said(
+    assert remarks_of_run(capsys, tmp_path, *flags, "--steps", 12) == ["continuing after step 9 of 12"]
+    (line,) = remarks_of_run(
         capsys, tmp_path, "--steps", 15, "--resume", tmp_path / "run/checkpoints/step-000000009", "--no-error-feedback"
     )[:1]
     assert "continuing after step 9 of 15 with --lr 0.001 (was 0.1)" in line
     assert "--no-error-feedback True (was False)" in line
 
 
-def test_more_steps_are_another_course_of_a_cosine_alone(tmp_path, capsys):
-    said(capsys, tmp_path, "--steps", 6)
-    assert said(capsys, tmp_path, "--steps", 8, "--resume", "auto") == ["continuing after step 6 of 8"]
-    (line,) = said(capsys, tmp_path, "--steps", 9, "--resume", "auto", "--lr-schedule", "cosine")
+def test_more_steps_are_a_change_only_with_a_cosine_schedule(tmp_path, capsys):
+    remarks_of_run(capsys, tmp_path, "--steps", 6)
+    assert remarks_of_run(capsys, tmp_path, "--steps", 8, "--resume", "auto") == ["continuing after step 6 of 8"]
+    (line,) = remarks_of_run(capsys, tmp_path, "--steps", 9, "--resume", "auto", "--lr-schedule", "cosine")
     assert line == "continuing after step 8 of 9 with --lr-schedule cosine (was constant), --steps 9 (was 8)"
 
 
 def test_an_option_that_may_not_change_is_refused_by_name(tmp_path, capsys):
-    said(capsys, tmp_path, "--steps", 6)
+    remarks_of_run(capsys, tmp_path, "--steps", 6)
     for flags, name in ((["--batch", "32"], "batch"), (["--seed", "3"], "seed"), (["--loss-reduction", "sum"], "loss-reduction")):
         with pytest.raises(CheckpointError, match=rf"was made with .*{name}"):
-            said(capsys, tmp_path, "--steps", 9, "--resume", "auto", *flags)
+            remarks_of_run(capsys, tmp_path, "--steps", 9, "--resume", "auto", *flags)
 
 
 @pytest.mark.parametrize("before", [None, [], "x", {}, {"lr": None}, {"lr": [1]}, {"lr": {"a": 1}}, {"other": 1}])
 def test_options_in_a_manifest_may_be_anything(before):
-    found = remarks.changed(before, parser.parse([]))
-    assert found == "" or found.startswith(" with --lr 0.001 (was ")
+    changes = remarks.changed(before, parser.parse([]))
+    assert changes == "" or changes.startswith(" with --lr 0.001 (was ")
 
 
-def test_what_is_recorded_is_json():
+def test_recorded_options_are_json():
     flags = ["--compress", "int8", "--compress-layers", "a=none", "--lr", "0.5"]
     recorded = remarks.recorded(parser.parse(flags))
     assert json.loads(json.dumps(recorded)) == recorded
@@ -301,7 +301,7 @@ def test_what_is_recorded_is_json():
 @pytest.mark.parametrize(
     "compress, words", [("fp16", "Try --compress bf16, since fp16 ends at 65504"), ("none", "Try a smaller --lr")]
 )
-def test_gradients_beyond_fp16_are_told_of_bf16(tmp_path, compress, words):
+def test_an_fp16_overflow_advises_bf16(tmp_path, compress, words):
     rng = np.random.default_rng(0)
     np.savez(tmp_path / "d.npz", x=rng.normal(size=(64, 4)), y=rng.normal(size=64))
     flags = [
@@ -320,19 +320,19 @@ def test_gradients_beyond_fp16_are_told_of_bf16(tmp_path, compress, words):
         threads.run(2, lambda comm: fit(options(tmp_path, *flags, "--compress", compress, "--compress-smallest", "1"), comm))
 
 
-def test_a_grain_or_batch_beyond_the_data_takes_no_memory(tmp_path, capsys):
+def test_a_batch_larger_than_the_data_takes_no_extra_memory(tmp_path, capsys):
     flags = ["--compress", "reproducible", "--fixed-micro-batch", 2**40, "--steps", 1]
-    assert said(capsys, tmp_path, *flags) == []
-    lines = said(capsys, tmp_path, "--batch", 2**40, "--steps", 1, "--model", "mlp", "--mesh", "pp=2,dp=1")
+    assert remarks_of_run(capsys, tmp_path, *flags) == []
+    lines = remarks_of_run(capsys, tmp_path, "--batch", 2**40, "--steps", 1, "--model", "mlp", "--mesh", "pp=2,dp=1")
     assert len([line for line in lines if "--batch" in line]) == 1
     assert len([line for line in lines if "earlier run" in line]) == 1
     assert len(lines) == 2
 
 
-def test_patterns_that_decide_for_no_array_are_named():
+def test_unused_patterns_are_named():
     flags = ["--compress", "int8", "--compress-layers", "nosuch*=int4,a.*=int4,a.b=int8,c=none"]
-    told = remarks.at_start(parser.parse(flags), ALONE, 999, 9, 99, False, ["a.b", "c"])
-    assert [line for line in told if "layers" in line] == [
+    lines = remarks.at_start(parser.parse(flags), ALONE, 999, 9, 99, False, ["a.b", "c"])
+    assert [line for line in lines if "layers" in line] == [
         "--compress-layers nosuch* matches no array of the model; it has a.b, c",
         "--compress-layers a.b does nothing, since patterns before it match all its arrays",
     ]

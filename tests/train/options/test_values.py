@@ -1,4 +1,4 @@
-"""What options take, over all of them, whichever way they are given: what is no value is refused in one line, the rest is right."""
+"""The values of all options, from every source: invalid values are refused in one line, valid values are converted correctly."""
 
 import contextlib
 import dataclasses
@@ -44,10 +44,10 @@ def refused_value(name, value):
 def refused_by(parse):
     with pytest.raises(UsageError) as caught:
         parse()
-    said = str(caught.value)
-    assert said.isprintable()
-    assert len(said) < 1500
-    return said
+    message = str(caught.value)
+    assert message.isprintable()
+    assert len(message) < 1500
+    return message
 
 
 NO_NUMBER = [
@@ -73,18 +73,18 @@ NO_NUMBER = [
 
 @pytest.mark.parametrize("name", of_type(int))
 def test_whole_numbers(name):
-    wanted = f"--{name.replace('_', '-')}: expected a whole number from "
+    expected = f"--{name.replace('_', '-')}: expected a whole number from "
     for value in [*NO_NUMBER, "1.0", "1e3", "-1", "010", "+1", "1" * 5000, "true", "null", "[1]"]:
-        assert wanted in refused_value(name, value)
-    assert wanted in refused(flag(name, "1_000"))
+        assert expected in refused_value(name, value)
+    assert expected in refused(flag(name, "1_000"))
 
 
 @pytest.mark.parametrize("name", of_type(float))
 def test_numbers(name):
-    wanted = f"--{name.replace('_', '-')}: expected "
+    expected = f"--{name.replace('_', '-')}: expected "
     for value in [*NO_NUMBER, "-1", "-1e-300", "1" * 5000, "true", "1e", ".", "1..2"]:
-        assert wanted in refused_value(name, value)
-    assert wanted in refused(flag(name, "nan"))
+        assert expected in refused_value(name, value)
+    assert expected in refused(flag(name, "nan"))
 
 
 def test_numbers_that_are_cast_fit():
@@ -94,10 +94,10 @@ def test_numbers_that_are_cast_fit():
 
 @pytest.mark.parametrize("name", of_type(bool))
 def test_flags_take_words(name, monkeypatch):
-    for words, wanted in ((("", "=true", "=1", "=Yes", "=on"), True), (("=false", "=0", "=no", "=OFF"), False)):
+    for words, expected in ((("", "=true", "=1", "=Yes", "=on"), True), (("=false", "=0", "=no", "=OFF"), False)):
         for word in words:
-            found, _ = parser.collect(Options, "", [f"--{name.replace('_', '-')}{word}"], {})
-            assert found == {name: wanted}
+            values, _ = parser.collect(Options, "", [f"--{name.replace('_', '-')}{word}"], {})
+            assert values == {name: expected}
     for value in ("2", "maybe", "\uff10", "1\n"):
         assert "expected true or false" in refused_value(name, value)
 
@@ -112,7 +112,7 @@ def test_texts_have_one_line(name):
 
 
 @pytest.mark.parametrize("name", TEXTS)
-def test_texts_have_a_letter_at_least(name):
+def test_texts_must_not_be_empty(name):
     assert "got ''" in refused(flag(name, ""))
 
 
@@ -139,13 +139,13 @@ def test_every_option_has_a_reader_that_takes_its_default_and_own_values():
 
 
 @pytest.mark.parametrize("value", [{"a": "1"}, ["x", ["y"]], [{}], b"1", 1.5j, float("nan"), float("inf"), -1, 10**400, object()])
-def test_values_of_any_type_are_a_value_error_or_right(value):
+def test_readers_convert_any_value_or_raise_value_error(value):
     for name in NAMES:
         reader = parser.readers_of(Options)[name]
         with contextlib.suppress(ValueError, TypeError):
-            found = reader(value)
-            assert reader(found) == found
-            assert not isinstance(found, (int, float)) or math.isfinite(found)
+            converted = reader(value)
+            assert reader(converted) == converted
+            assert not isinstance(converted, (int, float)) or math.isfinite(converted)
 
 
 def test_an_empty_variable_is_named(monkeypatch):
@@ -156,7 +156,7 @@ def test_an_empty_variable_is_named(monkeypatch):
             monkeypatch.delenv(f"HPCAI_{name.upper()}")
 
 
-def test_variables_say_their_name_and_flags_turn_off(monkeypatch):
+def test_errors_name_the_variable_and_flags_override_variables(monkeypatch):
     monkeypatch.setenv("HPCAI_BATCH", "many")
     assert "$HPCAI_BATCH: expected a whole number from 1, got 'many'" in refused([])
     monkeypatch.setenv("HPCAI_BATCH", "7")
@@ -185,12 +185,12 @@ def test_flags_win_over_variables_and_those_over_files(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("text", VALID)
-def test_a_right_file_of_options_is_right(tmp_path, text):
+def test_valid_config_files_are_accepted(tmp_path, text):
     options = parser.parse(written(tmp_path, text))
     assert isinstance(options.lr, float)
 
 
-def test_words_and_numbers_in_a_file_are_not_taken_for_others(tmp_path):
+def test_yaml_types_do_not_change_words_and_numbers(tmp_path):
     text = "data: csv:x\nresume: no\noverlap: no\nelastic: off\nlabel: no\nignore: [1, on, 2026-01-01]\nlr: 1e-3\nsignals: none\n"
     options = parser.parse(written(tmp_path, text))
     assert (options.resume, options.overlap, options.elastic, options.label_column) == ("never", "never", "never", "no")
@@ -199,7 +199,7 @@ def test_words_and_numbers_in_a_file_are_not_taken_for_others(tmp_path):
     assert "batch in" in refused(written(tmp_path, "batch: 010\n"))
 
 
-def test_what_is_printed_is_such_a_file(tmp_path, capsys):
+def test_print_config_gives_a_valid_config_file(tmp_path, capsys):
     flags = ["--hidden", "8,4", "--compress", "int8", "--compress-layers", "a*=int4", "--seed", str(2**64 - 1), "--plot"]
     with pytest.raises(SystemExit):
         parser.parse([*flags, "--print_config"])
@@ -253,7 +253,7 @@ def test_a_bad_file_of_options_is_one_line_at_once(tmp_path, case):
     assert time.process_time() - begin < 5
 
 
-def test_what_is_no_regular_file_is_refused_at_once(tmp_path):
+def test_a_config_that_is_no_regular_file_is_refused_at_once(tmp_path):
     os.mkfifo(tmp_path / "fifo")
     (tmp_path / "loop").symlink_to(tmp_path / "loop")
     for path in (tmp_path, tmp_path / "fifo", "/dev/zero", "/dev/null"):
@@ -270,17 +270,17 @@ def test_a_huge_file_is_not_read(tmp_path):
     assert "has more than 65,536 bytes" in refused(["--config", str(tmp_path / "huge.yaml")])
 
 
-def test_a_list_may_be_as_long_as_names_may_be_many(tmp_path):
+def test_a_config_file_may_hold_the_longest_allowed_list(tmp_path):
     assert len(config_file.read(written(tmp_path, f"ignore: {json.dumps(['c'] * 1000)}\n")[1])["ignore"]) == 1000
     assert readers.MAX_NAMES < config_file.MAX_VALUES
 
 
-def test_what_is_wrong_is_said_in_one_line_where_options_are_only_printed_too(capsys):
+def test_errors_are_one_line_with_print_config_too(capsys):
     assert main(["--print_config", "--lr", "abc"]) == 2
-    said = capsys.readouterr()
-    assert said.out == ""
-    assert said.err.startswith("hpcai.train: error: --lr: expected a number above 0")
-    assert said.err.count("\n") == 1
+    captured = capsys.readouterr()
+    assert captured.out == ""
+    assert captured.err.startswith("hpcai.train: error: --lr: expected a number above 0")
+    assert captured.err.count("\n") == 1
 
 
 MISSPELT = [
@@ -301,7 +301,7 @@ MISSPELT = [
 
 
 @pytest.mark.parametrize("arguments, words", MISSPELT)
-def test_what_is_nearly_an_option_or_a_choice_is_refused_with_what_is_meant(arguments, words):
+def test_a_misspelt_option_or_choice_gets_a_suggestion(arguments, words):
     assert words in refused(arguments)
 
 
@@ -309,11 +309,11 @@ def test_what_is_nearly_an_option_or_a_choice_is_refused_with_what_is_meant(argu
     "arguments",
     [["--jazz", "32"], ["x"], ["--" + "bacth" * 10_000], ["--optimizer", "9"], ["--model", "[" * 5000], ["--x=\n"]],
 )
-def test_what_is_far_from_all_is_refused_without_a_guess(arguments):
+def test_an_unrelated_word_gets_no_suggestion(arguments):
     assert "meant?" not in refused(arguments)
 
 
-def test_misspelt_keys_of_files_and_values_of_variables_too(tmp_path, monkeypatch):
+def test_misspelt_keys_and_variables_get_suggestions(tmp_path, monkeypatch):
     path = tmp_path / "o.yaml"
     path.write_text("bacth: 32\n")
     assert "'bacth', which is not an option (is batch meant?)" in refused(["--config", str(path)])
@@ -324,23 +324,23 @@ def test_misspelt_keys_of_files_and_values_of_variables_too(tmp_path, monkeypatc
 
 
 @pytest.mark.parametrize("old", RENAMED)
-def test_an_earlier_name_is_read_and_the_new_one_said(old, capsys, tmp_path, monkeypatch):
+def test_an_earlier_name_works_and_prints_the_new_name(old, capsys, tmp_path, monkeypatch):
     new, flag = RENAMED[old], "--" + old.replace("_", "-")
     value = {"spares": "0", "chunks": "1", "schedule": "cosine", "pipeline": "gpipe", "reduction": "sum", "algorithm": "ring"}
     value = value.get(old, "" if old in ("label", "ignore", "categorical", "sample", "trace") else "7")
     if not value:
         pytest.skip("needs other options beside it")
-    wanted = getattr(parser.parse([f"--{new.replace('_', '-')}={value}"]), new)
+    expected = getattr(parser.parse([f"--{new.replace('_', '-')}={value}"]), new)
     assert capsys.readouterr().err == ""
-    assert getattr(parser.parse([f"{flag}={value}"]), new) == wanted
+    assert getattr(parser.parse([f"{flag}={value}"]), new) == expected
     assert capsys.readouterr().err == f"hpcai.train: {flag} is called --{new.replace('_', '-')} now\n"
     (tmp_path / "options.yaml").write_text(f"{old}: {value}\n")
-    assert getattr(parser.parse(["--config", str(tmp_path / "options.yaml")]), new) == wanted
-    assert getattr(parser.from_values({old: value}), new) == wanted
+    assert getattr(parser.parse(["--config", str(tmp_path / "options.yaml")]), new) == expected
+    assert getattr(parser.from_values({old: value}), new) == expected
     assert len(re.findall(rf"hpcai.train: {old} .*is called {new}", capsys.readouterr().err)) == 2
     if old != "algorithm":  # a variable of its own, which communicators read
         monkeypatch.setenv(f"HPCAI_{old.upper()}", value)
-        assert getattr(parser.parse([]), new) == wanted
+        assert getattr(parser.parse([]), new) == expected
         assert f"$HPCAI_{old.upper()} is called $HPCAI_{new.upper()} now" in capsys.readouterr().err
 
 
@@ -376,16 +376,16 @@ NO_PATHS = {
 def test_paths_may_begin_in_the_home_folder(tmp_path, monkeypatch):
     """All options that are texts and have no choices are paths, but NO_PATHS."""
     monkeypatch.setenv("HOME", "/home/somebody")
-    words = {name for name in NAMES if any(typing.get_origin(one) is typing.Literal for one in typing.get_args(HINTS[name]))}
+    words = {name for name in NAMES if any(typing.get_origin(hint) is typing.Literal for hint in typing.get_args(HINTS[name]))}
     paths = sorted(set(of_type(str)) - words - NO_PATHS)
     assert len(paths) == 10
     for name in paths:
         for path in ("~/run.prom", "file.prom", "./~/run.prom", "s3://bucket/~/run.prom"):
-            wanted = path.replace("~", "/home/somebody") if path[0] == "~" else path
+            expected = path.replace("~", "/home/somebody") if path[0] == "~" else path
             (tmp_path / "options.yaml").write_text(f"{name}: {path}")
             monkeypatch.setenv(parser.variable(name), path)
-            assert getattr(parser.parse([]), name) == wanted
+            assert getattr(parser.parse([]), name) == expected
             monkeypatch.delenv(parser.variable(name))
-            assert getattr(parser.parse([f"--{name.replace('_', '-')}={path}"]), name) == wanted
-            assert getattr(parser.parse(["--config", str(tmp_path / "options.yaml")]), name) == wanted
-            assert getattr(parser.from_values({name: path}), name) == wanted
+            assert getattr(parser.parse([f"--{name.replace('_', '-')}={path}"]), name) == expected
+            assert getattr(parser.parse(["--config", str(tmp_path / "options.yaml")]), name) == expected
+            assert getattr(parser.from_values({name: path}), name) == expected

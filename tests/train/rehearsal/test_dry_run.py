@@ -1,4 +1,4 @@
-"""What --dry-run says and --find-lr finds: the same on any number of ranks, and nothing of a run is written."""
+"""The output of --dry-run and --find-lr: the same on any number of ranks, and no file of a run is written."""
 
 import json
 import re
@@ -51,18 +51,18 @@ def test_a_dry_run_says_what_would_be_trained_and_writes_nothing(tmp_path, capsy
     assert parameters == summary["parameters"]
     assert f"  steps             {summary['steps']:,} (" in out
     for name, nbytes in summary["memory"].items():  # rank 0's; what is said is the most that a rank has
-        said = re.search(rf"{name} ([0-9.]+)", out)
-        assert not nbytes or float(said[1]) >= round(nbytes / 2**20, 1)
+        match = re.search(rf"{name} ([0-9.]+)", out)
+        assert not nbytes or float(match[1]) >= round(nbytes / 2**20, 1)
 
 
-def test_layers_are_listed_with_what_they_make_and_have(tmp_path, capsys):
+def test_layers_are_listed_with_output_shapes_and_parameters(tmp_path, capsys):
     rehearse(1, options(tmp_path, "--model", "cnn", "--dry-run"))
     out = capsys.readouterr().out
     assert re.search(r"conv1 +8 x 8 x 32 +320\n", out)
     assert re.search(r"linear2 +10 +1,290\n", out)
 
 
-def test_it_says_what_a_resume_goes_on_from(tmp_path, capsys):
+def test_a_dry_run_shows_the_resumed_step(tmp_path, capsys):
     train(2, options(tmp_path, "--epochs", "1", "--batch", "64"))
     before = sorted(path for path in (tmp_path / "run").rglob("*"))
     capsys.readouterr()
@@ -73,7 +73,7 @@ def test_it_says_what_a_resume_goes_on_from(tmp_path, capsys):
         rehearse(1, options(tmp_path, "--resume", str(tmp_path / "none"), "--dry-run"))
 
 
-def found(folder):
+def lr_record(folder):
     return json.loads((folder / "run" / "find-lr.json").read_text())
 
 
@@ -82,21 +82,21 @@ def test_the_rate_is_the_same_on_any_number_of_ranks_and_nothing_else_is_written
     for ranks, more in ((1, []), (2, ["--zero", "1"]), (4, ["--mesh", "dp=2,pp=2"])):
         rehearse(ranks, options(tmp_path / str(ranks), "--hidden", "32,16", "--dtype", "f64", "--find-lr", *more))
         assert [path.name for path in (tmp_path / str(ranks) / "run").iterdir()] == ["find-lr.json"]
-        suggestions.append(found(tmp_path / str(ranks))["suggestion"])
+        suggestions.append(lr_record(tmp_path / str(ranks))["suggestion"])
     assert suggestions[1:] == pytest.approx([suggestions[0]] * 2, rel=1e-9)
     assert 1e-5 < suggestions[0] < 1
 
 
-def test_its_rate_trains(tmp_path):
+def test_the_suggested_rate_trains(tmp_path):
     rehearse(2, options(tmp_path, "--hidden", "32", "--optimizer", "sgd", "--find-lr"))
-    rate = found(tmp_path)["suggestion"]
+    rate = lr_record(tmp_path)["suggestion"]
     assert (
         train(2, options(tmp_path, "--hidden", "32", "--optimizer", "sgd", "--lr", str(rate), "--epochs", "3"))["test_accuracy"]
         > 0.8
     )
 
 
-def test_a_picture_of_it(tmp_path):
+def test_find_lr_writes_a_plot(tmp_path):
     pytest.importorskip("matplotlib")
     rehearse(1, options(tmp_path, "--hidden", "8", "--find-lr", "--plot"))
     assert (tmp_path / "run" / "find-lr.png").read_bytes()[:4] == b"\x89PNG"
@@ -119,7 +119,7 @@ def test_rates_grow_by_the_same_factor_until_the_loss_does():
         assert finder.tried == []
 
 
-def test_the_steepest_place_is_suggested_and_none_where_nothing_falls():
+def test_the_steepest_descent_is_suggested_if_the_loss_falls():
     rates = np.geomspace(1e-7, 10, 120)
     finder = RangeTest()
     for rate in rates:  # the loss falls around 1e-3, and rises beyond 1
@@ -131,19 +131,19 @@ def test_the_steepest_place_is_suggested_and_none_where_nothing_falls():
 
 
 @pytest.mark.parametrize(
-    "flags, said",
+    "flags, words",
     [
         ("--dry-run --find-lr", "--dry-run does not work with --find-lr"),
         ("--dry-run --elastic shrink", "--dry-run needs --elastic never, got --elastic shrink"),
         ("--find-lr --resume runs/a", "--find-lr needs --resume never or auto"),
     ],
 )
-def test_what_makes_no_sense_is_refused(flags, said):
-    with pytest.raises(UsageError, match=said):
+def test_invalid_options_are_refused(flags, words):
+    with pytest.raises(UsageError, match=words):
         parser.parse(flags.split())
 
 
-def test_from_python_they_are_refused_by_name(tmp_path):
+def test_fit_refuses_rehearsals(tmp_path):
     with pytest.raises(UsageError, match="dry_run is for the command"):
         hpcai.fit(mine.model, mine.points, dry_run=True, run_dir=tmp_path / "run")
 
@@ -151,16 +151,16 @@ def test_from_python_they_are_refused_by_name(tmp_path):
 def test_a_dry_run_refuses_what_the_run_would(tmp_path):
     taken = ["--checkpoint-dir", str(tmp_path / "c")]
     train(1, options(tmp_path, "--hidden", "8", "--steps", "2", *taken))
-    for flags, said in (
+    for flags, words in (
         (["--hidden", "9", "--resume", "auto"], "was made with --hidden 8"),
         (["--hidden", "8"], "has checkpoints of an earlier run"),
     ):
-        with pytest.raises(CheckpointError, match=said):
+        with pytest.raises(CheckpointError, match=words):
             rehearse(2, options(tmp_path, "--dry-run", *taken, *flags))
 
 
 @pytest.mark.parametrize(
-    "ranks, flags, said",
+    "ranks, flags, words",
     [
         (1, "", "not sent: there is one data-parallel rank"),
         (2, "", "all-reduce through shared memory, 0.6 MiB in 1 bucket"),
@@ -169,38 +169,38 @@ def test_a_dry_run_refuses_what_the_run_would(tmp_path):
         (2, "--compress int8 --overlap always", "--compress int8 through shared memory, 0.6 MiB in 1 bucket, during backward"),
     ],
 )
-def test_a_dry_run_says_how_gradients_travel_and_what_compression_remembers(tmp_path, capsys, ranks, flags, said):
+def test_a_dry_run_shows_the_gradient_exchange_and_the_residuals(tmp_path, capsys, ranks, flags, words):
     rehearse(ranks, options(tmp_path, "--dry-run", *flags.split()))
     out = capsys.readouterr().out
-    assert said in out
+    assert words in out
     assert ("compression 0.6" in out) == ("int8" in flags)
 
 
-def test_a_dry_run_names_options_that_do_not_do_what_they_seem_to(tmp_path, capsys):
+def test_a_dry_run_prints_the_remarks_on_options(tmp_path, capsys):
     rehearse(1, options(tmp_path, "--dry-run", "--steps", "3", "--lr-warmup-steps", "5"))
     assert "hpcai: --lr-warmup-steps 5 is as long as the run" in capsys.readouterr().err
 
 
-def test_what_goes_wrong_while_a_model_is_described_goes_wrong_on_all_ranks(tmp_path, monkeypatch):
+def test_an_error_while_listing_layers_is_raised_on_all_ranks(tmp_path, monkeypatch):
     def broken(model, dataset):
         raise UsageError("broken")
 
     monkeypatch.setattr(dry_run, "_layers", broken)
-    heard = []
+    errors = []
 
-    def one(comm):
+    def program(comm):
         try:
             dry_run.run(options(tmp_path, "--dry-run"), comm)
         except UsageError as error:
-            heard.append(str(error))
+            errors.append(str(error))
 
-    threads.run(3, one)
-    assert heard == ["broken"] * 3
+    threads.run(3, program)
+    assert errors == ["broken"] * 3
 
 
 @pytest.mark.parametrize("flags", [["--dry-run"], ["--find-lr"]])
-def test_memory_that_runs_out_is_told_as_by_training(tmp_path, monkeypatch, flags):
-    monkeypatch.setattr(dry_run, "train_step", lambda *given: np.empty(1 << 60, np.uint8))
+def test_a_memory_error_gets_the_advice_of_training(tmp_path, monkeypatch, flags):
+    monkeypatch.setattr(dry_run, "train_step", lambda *arguments: np.empty(1 << 60, np.uint8))
     with pytest.raises(UsageError, match=r"memory ran out after 0 steps \(Unable to allocate .*What helps: a smaller --batch"):
         rehearse(1, options(tmp_path, *flags))
 

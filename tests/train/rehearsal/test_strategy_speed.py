@@ -1,4 +1,4 @@
-"""Predictions of a step for each strategy follow from what was measured, and so does the advice."""
+"""The predicted step time of each strategy, and the advice, follow from the measurements."""
 
 import pytest
 
@@ -7,22 +7,22 @@ from hpcai.train.rehearsal import strategy_speed
 from hpcai.train.rehearsal.strategy_speed import StepTimes
 
 
-def of(computing, sum_s=0.0, compressed_s=1.0, agreed=0.0, mixed=0.0, told=0.0):
+def of(computing, sum_s=0.0, compressed_s=1.0, agreed=0.0, mixed=0.0, votes=0.0):
     reduced = [Prediction("none", 0.0, sum_s, 0.0), Prediction("int8", 0.0, compressed_s, 0.0)]
-    return strategy_speed.predicted(StepTimes(computing, reduced, agreed, mixed, told))
+    return strategy_speed.predicted(StepTimes(computing, reduced, agreed, mixed, votes))
 
 
-def test_all_wait_for_the_slowest_rank_and_exchanges_are_shared_by_the_steps_of_a_round():
+def test_the_slowest_rank_sets_the_time_and_a_round_amortises_its_exchange():
     steps = of([2.0, 2.0, 2.0], sum_s=8.0, compressed_s=3.0, agreed=16.0, mixed=4.0)
     assert steps == {"sync": 10, "sync --compress int8": 5, "local:8": 4, "diloco:32": 2.5, "gossip:exp": 6}
 
 
-def test_steps_that_all_make_together_have_a_sum_of_losses_too():
-    steps = of([2.0, 2.0], sum_s=8.0, compressed_s=3.0, agreed=16.0, mixed=4.0, told=1.0)
+def test_synchronous_steps_include_the_all_reduce_of_losses():
+    steps = of([2.0, 2.0], sum_s=8.0, compressed_s=3.0, agreed=16.0, mixed=4.0, votes=1.0)
     assert steps == {"sync": 11, "sync --compress int8": 6, "local:8": 4, "diloco:32": 2.5, "gossip:exp": 6}
 
 
-def test_shares_by_speed_take_the_time_of_the_mean_speed():
+def test_balanced_batches_take_the_time_of_the_mean_speed():
     assert of([1.0, 3.0], sum_s=0.5)["sync --balance auto"] == pytest.approx(1.5 + 0.5)
 
 

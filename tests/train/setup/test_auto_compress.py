@@ -1,4 +1,4 @@
-"""`--compress auto` takes what is predicted to be quickest, says why, and stays with it; layers can have their own choice."""
+"""`--compress auto` takes the codec predicted to be fastest, says why, and keeps it; layers can have their own codec."""
 
 import re
 
@@ -32,15 +32,15 @@ def wire(monkeypatch):
     return pretend
 
 
-def test_a_slow_wire_makes_it_compress_and_a_free_one_does_not(tmp_path, wire, capsys):
+def test_auto_compresses_only_on_a_slow_link(tmp_path, wire, capsys):
     flags = ["--compress", "auto", "--steps", "3", "--hidden", "64,64", "--compress-smallest", "1"]
     wire(1e-5)
     slow = train(2, options(tmp_path, *flags, run="slow"))
-    said = capsys.readouterr().err
-    assert slow["options"]["compress"] in said.split("takes ")[1]
+    stderr = capsys.readouterr().err
+    assert slow["options"]["compress"] in stderr.split("takes ")[1]
     assert slow["options"]["compress"] in ("int4", "powersgd:4")
-    assert "none " in said
-    assert "bf16 " in said
+    assert "none " in stderr
+    assert "bf16 " in stderr
     wire(1e-15)
     assert train(2, options(tmp_path, *flags, run="fast"))["options"]["compress"] == "none"
     wire(1e-5)
@@ -82,17 +82,17 @@ def test_the_table_has_a_row_for_every_choice(tmp_path):
     assert text.splitlines()[-1].startswith("advice: ")
 
 
-def test_what_overlap_hides_counts(tmp_path, wire, monkeypatch, capsys):
+def test_time_hidden_by_overlap_counts(tmp_path, wire, monkeypatch, capsys):
     """A wire that backward hides wholly costs its last bucket only, and to compress costs the core."""
     flags = ["--compress", "auto", "--steps", "2", "--hidden", "64,64", "--compress-smallest", "1", "--bucket-bytes", "2000"]
-    monkeypatch.setattr("hpcai.train.setup.auto_compress.computing_s", lambda *given, **named: 1e9)
+    monkeypatch.setattr("hpcai.train.setup.auto_compress.computing_s", lambda *arguments, **named: 1e9)
     monkeypatch.setattr("hpcai.reduce.advice.measure_overlap", lambda comm, nbytes: 1.0)
     wire(1e-7)
-    said = []
+    tables = []
     for overlap in ("never", "always"):
         train(2, options(tmp_path, *flags, "--overlap", overlap, run=overlap))
-        said.append(capsys.readouterr().err)
-    never, always = (float(re.search(r"none ([\d.]+) ms", one)[1]) for one in said)
+        tables.append(capsys.readouterr().err)
+    never, always = (float(re.search(r"none ([\d.]+) ms", table)[1]) for table in tables)
     assert always < never / 2
 
 
@@ -104,23 +104,23 @@ def test_layers_can_have_their_own_choice(tmp_path):
     def program(comm):
         return new_replica(chosen, broadcast_dataset(comm, lambda: sources.load("digits", None, None, ())), comm)
 
-    mine = threads.run(2, program)[0]
-    assert [reducer.name for reducer in find_state(mine.state, CompressionState).reducers] == [
+    replica = threads.run(2, program)[0]
+    assert [reducer.name for reducer in find_state(replica.state, CompressionState).reducers] == [
         "none and bf16, error feedback and int8, error feedback and topk:0.5, error feedback"
     ]
-    assert len(find_state(mine.state, CompressionState).reducers[0].parts) == 4
+    assert len(find_state(replica.state, CompressionState).reducers[0].parts) == 4
     flags += ["--checkpoint-steps", "10"]
     train(2, options(tmp_path, *flags, "--steps", "30", run="whole"))
     train(2, options(tmp_path, *flags, "--steps", "17", run="cut"))
     train(2, options(tmp_path, *flags, "--steps", "30", "--resume", "auto", run="cut"))
     whole, cut = final(tmp_path, "whole"), final(tmp_path, "cut")
     assert all(array.tobytes() == cut[name].tobytes() for name, array in whole.items())
-    first = mine.model.layout.slots[0]
+    first = replica.model.layout.slots[0]
     assert not whole["memories"][:, first.start : first.stop].any()
     assert whole["memories"].any()
 
 
-def test_without_error_feedback_nothing_is_remembered(tmp_path):
+def test_without_error_feedback_there_are_no_residuals(tmp_path):
     summary = train(2, options(tmp_path, "--compress", "sign", "--no-error-feedback", "--compress-smallest", "1", "--steps", "5"))
     assert summary["compression"]["name"] == "sign"
     assert summary["compression"]["buckets"][0]["error"] is None
@@ -129,14 +129,14 @@ def test_without_error_feedback_nothing_is_remembered(tmp_path):
 
 def test_a_run_reports_bytes_coding_and_error_for_each_bucket(tmp_path, capsys):
     flags = ["--compress", "int8", "--compress-smallest", "100", "--bucket-bytes", "2000", "--hidden", "32,16", "--steps", "5"]
-    said = train(2, options(tmp_path, *flags))["compression"]
-    assert len(said["buckets"]) > 1
-    for bucket in said["buckets"]:
+    report = train(2, options(tmp_path, *flags))["compression"]
+    assert len(report["buckets"]) > 1
+    for bucket in report["buckets"]:
         assert bucket["coding_ms"] > 0
         if bucket["elements"] >= 100:
             assert 3 < bucket["plain_bytes"] / bucket["sent_bytes"] < 4
             assert 0 < bucket["error"] < 0.05
-    assert said["sent_bytes"] == sum(bucket["sent_bytes"] for bucket in said["buckets"])
+    assert report["sent_bytes"] == sum(bucket["sent_bytes"] for bucket in report["buckets"])
     shown = capsys.readouterr().out
     assert "by bucket" in shown
     assert "bytes a step instead of" in shown

@@ -1,4 +1,4 @@
-"""A model that does not fit into memory is refused before any of it is taken."""
+"""A model that does not fit into memory is refused before any of it is allocated."""
 
 import os
 import subprocess
@@ -45,12 +45,12 @@ def refusal(ranks, *flags):
         (2, "--model cnn --channels 16777216,16777216", "a smaller model"),
     ],
 )
-def test_it_is_one_line_at_once_and_nothing_is_taken(tmp_path, ranks, flags, words):
+def test_a_model_that_is_too_large_is_refused_at_once_in_one_line(tmp_path, ranks, flags, words):
     begin = time.process_time()
-    said = refusal(ranks, *flags.split(), "--run-dir", tmp_path / "run")
-    assert words in said
-    assert "\n" not in said
-    assert "GB are free in" in said
+    message = refusal(ranks, *flags.split(), "--run-dir", tmp_path / "run")
+    assert words in message
+    assert "\n" not in message
+    assert "GB are free in" in message
     assert time.process_time() - begin < 20
     assert not (tmp_path / "run" / "metrics.jsonl").exists()
 
@@ -59,11 +59,11 @@ def test_it_is_one_line_at_once_and_nothing_is_taken(tmp_path, ranks, flags, wor
 @pytest.mark.parametrize("mesh", ["", "tp=2", "pp=2", "tp=2,pp=2"])
 def test_a_language_model_on_any_mesh(tmp_path, text, mesh):
     flags = [*text, "--layers", "1000", "--width", "1048576", "--micro-batches", "2", "--run-dir", tmp_path / "run"]
-    said = refusal(4, *flags, "--mesh", mesh)
-    assert "a --mesh with more tp or pp" in said
+    message = refusal(4, *flags, "--mesh", mesh)
+    assert "a --mesh with more tp or pp" in message
 
 
-def test_what_is_wanted_is_what_a_rank_keeps(tmp_path, text):
+def test_the_prediction_matches_the_buffers_of_a_rank(tmp_path, text):
     """On one or more ranks, with and without shards; one pipeline stage may have more than its part."""
     for ranks, mesh in ((1, ""), (4, ""), (2, "tp=2")):
         for flags in (
@@ -79,30 +79,30 @@ def test_what_is_wanted_is_what_a_rank_keeps(tmp_path, text):
 
             def program(comm, chosen=chosen, axes=axes):
                 dataset = broadcast_dataset(comm, lambda: sources.load(chosen.data, None, None, (), chosen.context))
-                mine = new_replica(chosen, dataset, comm)
-                kept = memory_bytes(mine.buffers)
-                computed = 0 if mine.buffers.computed is None else mine.buffers.computed.nbytes
+                replica = new_replica(chosen, dataset, comm)
+                kept = memory_bytes(replica.buffers)
+                computed = 0 if replica.buffers.computed is None else replica.buffers.computed.nbytes
                 elements, _, states = memory_check._parameters(chosen, dataset)
                 initial = elements / (axes.tp * axes.pp) * 4 if chosen.zero == 3 else 0
-                wanted = memory_check.needed(chosen, elements, 0, axes, states) - initial
-                return wanted, kept["parameters"] + kept["gradients"] + kept["optimizer"] + computed
+                predicted = memory_check.needed(chosen, elements, 0, axes, states) - initial
+                return predicted, kept["parameters"] + kept["gradients"] + kept["optimizer"] + computed
 
-            for wanted, kept in threads.run(ranks, program):
-                assert wanted == pytest.approx(kept, rel=0.1), (ranks, mesh, flags)
+            for predicted, kept in threads.run(ranks, program):
+                assert predicted == pytest.approx(kept, rel=0.1), (ranks, mesh, flags)
 
 
-def test_ranks_of_a_node_are_counted_together_and_groups_apart(tmp_path, monkeypatch):
+def test_ranks_of_a_pool_are_counted_together(tmp_path, monkeypatch):
     """Each of four ranks fits alone, in pairs they fit, all four on one node do not."""
     options = parser.parse(["--hidden", "64", "--run-dir", str(tmp_path / "run"), "--steps", "1"])
     elements, largest, states = memory_check._parameters(options, sources.digits())
     assert states == 2
-    one = memory_check.needed(options, elements, largest, sizes("", 4), states)
+    rank_bytes = memory_check.needed(options, elements, largest, sizes("", 4), states)
 
     def where(nodes):
         """threads.run gives ranks no place of their own: they take turns."""
         turn = iter(range(100))
         monkeypatch.setattr(
-            memory_check, "pools", lambda: [memory_check.MemoryPool("node n", f"n{next(turn) * nodes // 4}", 3 * one)]
+            memory_check, "pools", lambda: [memory_check.MemoryPool("node n", f"n{next(turn) * nodes // 4}", 3 * rank_bytes)]
         )
         return threads.run(4, lambda comm: memory_check.require(options, broadcast_dataset(comm, sources.digits), comm))
 
