@@ -205,7 +205,7 @@ def predict(costs: Costs, options: Options, split: tuple[Sizes, str, int], batch
     timelines = schedules.simulate(
         schedules.plan(schedule, axes.pp, micros),
         dict.fromkeys("FIW", slowest / 3),
-        wire_s=costs.call_s + costs.byte_s * costs.activation * samples,
+        message_s=costs.call_s + costs.byte_s * costs.activation * samples,
     )
     here = costs.parameters / (axes.tp * axes.pp)
     end = max(works[-1].end for works in timelines)

@@ -1,4 +1,4 @@
-"""The hidden matrices of a model, and who works on them: each matrix has one *owner* among ranks that may have parts of it."""
+"""The hidden matrices of a model. Each matrix has one *owner* among the ranks that may have parts of it."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Elements(NamedTuple):
 
 
 class Message(NamedTuple):
-    """Elements that the rank `source` has, and the rank `to` wants; both may be the same rank."""
+    """Elements that the rank `source` has and the rank `to` needs; both may be the same rank."""
 
     elements: Elements
     source: int
@@ -40,12 +40,12 @@ class Message(NamedTuple):
 
 
 def hidden(model: Model, whole: Model) -> list[HiddenMatrix]:
-    """Return the matrices of `model`, a part of `whole`, but those of the whole model's first and last layer with parameters.
+    """Return the matrices of `model`, a part of `whole`, except those of the whole model's first and last layer with parameters.
 
-    If the whole array has more than two dims, it is a matrix for each entry of the first, as an attention's for queries, keys and
-    values. Its other dims but the last are the rows.
+    An array of more than two dims is one matrix for each entry of its first dim, as attention has for queries, keys and values.
+    Its middle dims are the rows.
     """
-    owners, found = [layer.name for layer in whole.layers if layer.parameters], list[HiddenMatrix]()
+    owners, matrices = [layer.name for layer in whole.layers if layer.parameters], list[HiddenMatrix]()
     for slot, parameter in zip(model.layout.slots, models.parameters(model).values(), strict=True):
         if len(slot.shape) != 2 or slot.name.rpartition(".")[0] in (*owners[:1], *owners[-1:]):
             continue
@@ -53,25 +53,25 @@ def hidden(model: Model, whole: Model) -> list[HiddenMatrix]:
         assert len(part) < len(shape), "ranks split matrices between rows"
         count = shape[0] if len(shape) > 2 else 1
         first = (part[-1].start or 0) * prod(shape[len(part) :]) if part else 0
-        each = (slot.stop - slot.start) // count
-        for start in range(slot.start, slot.stop, each):
-            found.append(HiddenMatrix(slot.name, (prod(shape[:-1]) // count, shape[-1]), slice(start, start + each), first))
-    return found
+        size = (slot.stop - slot.start) // count
+        for start in range(slot.start, slot.stop, size):
+            matrices.append(HiddenMatrix(slot.name, (prod(shape[:-1]) // count, shape[-1]), slice(start, start + size), first))
+    return matrices
 
 
 def owners(shapes: Sequence[tuple[int, int]], ranks: int) -> list[int]:
-    """Return the owner of each matrix: the one with the most work first, each to the rank with the least work so far.
+    """Return the owner of each matrix. Matrices go in order of decreasing work, each to the rank with the least work so far.
 
-    Work is as that of a product of the matrix with its transpose.
+    A matrix's work is that of its product with its transpose.
 
     >>> owners([(8, 8), (8, 32), (8, 8), (8, 8)], 2)
     [1, 0, 1, 1]
     """
-    work, found = [0] * ranks, [0] * len(shapes)
+    work, owned_by = [0] * ranks, [0] * len(shapes)
     for i in sorted(range(len(shapes)), key=lambda i: -prod(shapes[i]) * min(shapes[i])):
-        found[i] = work.index(min(work))
-        work[found[i]] += prod(shapes[i]) * min(shapes[i])
-    return found
+        owned_by[i] = work.index(min(work))
+        work[owned_by[i]] += prod(shapes[i]) * min(shapes[i])
+    return owned_by
 
 
 def gather_messages(held: Sequence[Sequence[Elements]], owned_by: Sequence[int]) -> list[Message]:
@@ -80,15 +80,15 @@ def gather_messages(held: Sequence[Sequence[Elements]], owned_by: Sequence[int])
     held: for each rank the elements that it has; several ranks may have the same. owned_by: the owner of each matrix.
 
     >>> half, rest = Elements(0, 0, 8), Elements(0, 8, 16)
-    >>> [(one.elements.start, one.source, one.to) for one in gather_messages([[half], [rest], [half], [rest]], [2])]
+    >>> [(m.elements.start, m.source, m.to) for m in gather_messages([[half], [rest], [half], [rest]], [2])]
     [(0, 2, 2), (8, 3, 2)]
     """
     holders: dict[Elements, list[int]] = {}
-    for rank, some in enumerate(held):
-        for one in some:
-            holders.setdefault(one, []).append(rank)
-    found = []
-    for one, ranks in sorted(holders.items()):
-        owner = owned_by[one.matrix]
-        found.append(Message(one, min(ranks, key=lambda rank: (rank - owner) % len(held)), owner))
-    return found
+    for rank, of_rank in enumerate(held):
+        for elements in of_rank:
+            holders.setdefault(elements, []).append(rank)
+    messages = []
+    for elements, ranks in sorted(holders.items()):
+        owner = owned_by[elements.matrix]
+        messages.append(Message(elements, min(ranks, key=lambda rank: (rank - owner) % len(held)), owner))
+    return messages

@@ -52,21 +52,23 @@ def sizes(text: str, ranks: int) -> Sizes:
     >>> sizes("tp=2", 8)
     Sizes(dp=4, tp=2, pp=1)
     """
-    given: dict[str, int] = {}
+    counts: dict[str, int] = {}
     for part in filter(None, text.replace(" ", "").split(",")):
         axis, _, count = part.partition("=")
-        if axis not in AXES or not re.fullmatch("[1-9][0-9]{0,8}", count) or axis in given:
-            raise UsageError(f"--mesh wants dp=N,tp=N,pp=N with whole numbers from 1 and each axis at most once, got {text!r}")
-        given[axis] = int(count)
-    known = prod(given.values())
-    missing = [axis for axis in AXES if axis not in given]
+        if axis not in AXES or not re.fullmatch("[1-9][0-9]{0,8}", count) or axis in counts:
+            raise UsageError(
+                f"--mesh: expected dp=N,tp=N,pp=N with whole numbers from 1 and each axis at most once, got {text!r}"
+            )
+        counts[axis] = int(count)
+    known = prod(counts.values())
+    missing = [axis for axis in AXES if axis not in counts]
     if ranks % known or (not missing and known != ranks):
         raise UsageError(
-            f"--mesh {text} needs {_multiples(known, bool(missing))}, but there {_are(ranks)}; {_suggestion(given, ranks)}"
+            f"--mesh {text} needs {_multiples(known, bool(missing))}, but there {_are(ranks)}; {_suggestion(counts, ranks)}"
         )
     if missing:
-        given[missing[0]] = ranks // known
-    return Sizes(**given)
+        counts[missing[0]] = ranks // known
+    return Sizes(**counts)
 
 
 def _multiples(known: int, inferred: bool) -> str:
@@ -77,14 +79,14 @@ def _are(ranks: int) -> str:
     return f"{'is' if ranks == 1 else 'are'} {ranks}"
 
 
-def _suggestion(given: dict[str, int], ranks: int) -> str:
+def _suggestion(counts: dict[str, int], ranks: int) -> str:
     """Suggest a mesh near the given one for `ranks` ranks, or the number of ranks that fits the given mesh."""
     for axis in ("dp", "pp", "tp"):
-        rest = prod(count for name, count in given.items() if name != axis)
-        if axis in given and ranks % rest == 0:
-            near = ",".join(f"{name}={ranks // rest if name == axis else count}" for name, count in given.items())
-            return f"--mesh {near} would fit, or mpirun -n {prod(given.values())}"
-    return f"use mpirun -n {prod(given.values())}"
+        rest = prod(count for name, count in counts.items() if name != axis)
+        if axis in counts and ranks % rest == 0:
+            near = ",".join(f"{name}={ranks // rest if name == axis else count}" for name, count in counts.items())
+            return f"--mesh {near} would fit, or mpirun -n {prod(counts.values())}"
+    return f"use mpirun -n {prod(counts.values())}"
 
 
 def mesh(comm: Communicator, axes: Sizes) -> Mesh:
@@ -105,7 +107,7 @@ def mesh(comm: Communicator, axes: Sizes) -> Mesh:
 
 def replica_mesh(mesh: Mesh) -> Mesh:
     """Return the mesh of the ranks that hold this rank's replica of the model: as `mesh`, with dp=1. Collective."""
-    alone = mesh.dp.group([mesh.dp.rank])
-    world = alone if mesh.only_dp else mesh.world.split(mesh.dp.rank)
+    single = mesh.dp.group([mesh.dp.rank])
+    world = single if mesh.only_dp else mesh.world.split(mesh.dp.rank)
     assert world is not None
-    return Mesh(world, alone, mesh.tp, mesh.pp)
+    return Mesh(world, single, mesh.tp, mesh.pp)

@@ -43,7 +43,7 @@ class GradientSink(Protocol):
 
 
 class MicroBatch(NamedTuple):
-    """A micro-batch. x: samples. target: None if predictions are wanted, not a loss. first: the number of its first sample in
+    """A micro-batch. x: samples. target: None to predict without a loss. first: the number of its first sample in
     the global batch.
     """
 
@@ -128,16 +128,16 @@ class _Pass:
         """Run every action of this rank."""
         if self.grads is not None:
             self.grads.begin()
-        works = {"F": self.forward, "B": self.backward, "I": self.backward, "W": self.weights}
+        handlers = {"F": self.forward, "B": self.backward, "I": self.backward, "W": self.weights}
         timeline = []
         for action in self.plan[self.comm.rank]:
-            begin = works[action.kind](action)
+            begin = handlers[action.kind](action)
             timeline.append(TimedAction(action, begin, perf_counter()))
         if self.grads is not None:
             self.grads.finish()
         for pending, _ in self.sent:
             pending.wait()
-        self.inbox.clear()  # it refers to this object: without the cycle all memory is free as soon as the pass is over
+        self.inbox.clear()  # breaks a reference cycle, so that all memory is free as soon as the pass is over
         self.pipeline.timeline = timeline
         return self.loss, self.correct
 

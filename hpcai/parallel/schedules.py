@@ -42,19 +42,22 @@ def plan(name: str, ranks: int, micros: int, chunks: int = 1) -> Plan:
     if name == "interleaved" and ranks > 1 and micros % ranks:
         near = max(ranks, micros // ranks * ranks)
         raise UsageError(
-            f"--pipeline-schedule interleaved wants --micro-batches divisible by pp={ranks}, got {micros}; "
+            f"--pipeline-schedule interleaved needs --micro-batches divisible by pp={ranks}, got {micros}; "
             f"take {near} or {near + ranks}"
         )
     return {"gpipe": gpipe, "1f1b": one_f_one_b, "interleaved": interleaved, "zb-h1": zb_h1}[name](ranks, micros, chunks)
 
 
 def gpipe(ranks: int, micros: int, chunks: int = 1) -> Plan:
-    """All forwards, then all backwards; the activations of all micro-batches are kept. Source: Huang et al., arXiv:1811.06965."""
+    """Return GPipe's plan: all forwards, then all backwards. It keeps the activations of all micro-batches.
+
+    Source: Huang et al., arXiv:1811.06965.
+    """
     return tuple(tuple(Action(kind, m) for kind in "FB" for m in range(micros)) for _ in range(ranks))
 
 
 def one_f_one_b(ranks: int, micros: int, chunks: int = 1) -> Plan:
-    """Backward as early as possible; rank r keeps the activations of at most ranks - r micro-batches.
+    """Return 1F1B's plan: backward as early as possible. Rank r keeps the activations of at most ranks - r micro-batches.
 
     Source: Narayanan et al., arXiv:2006.09503 (PipeDream-Flush).
     """
@@ -62,14 +65,14 @@ def one_f_one_b(ranks: int, micros: int, chunks: int = 1) -> Plan:
 
 
 def interleaved(ranks: int, micros: int, chunks: int) -> Plan:
-    """1F1B with several chunks a rank, which take turns of `ranks` micro-batches. The bubble is 1/chunks of 1F1B's, the messages
-    are `chunks` times as many. Source: Narayanan et al., arXiv:2104.04473.
+    """Return 1F1B's plan with several chunks per rank, which take turns of `ranks` micro-batches. The bubble is 1/chunks of
+    1F1B's, and there are `chunks` times as many messages. Source: Narayanan et al., arXiv:2104.04473.
     """
     return tuple(_alternating(rank, ranks, micros, chunks) for rank in range(ranks))
 
 
 def _alternating(rank: int, ranks: int, micros: int, chunks: int) -> tuple[Action, ...]:
-    """As many forwards as can run before the first backward is ready, then a forward and a backward in turn."""
+    """Return as many forwards as can run before the first backward is ready, then a forward and a backward in turn."""
     total = micros * chunks
     if chunks == 1:
         turns = [(m, 0) for m in range(micros)]
@@ -85,7 +88,8 @@ def _alternating(rank: int, ranks: int, micros: int, chunks: int) -> tuple[Actio
 
 
 def zb_h1(ranks: int, micros: int, chunks: int = 1) -> Plan:
-    """1F1B with the weights' gradients deferred to fill bubbles; no rank keeps more activations than 1F1B's first rank.
+    """Return 1F1B's plan with the weights' gradients deferred to fill bubbles. No rank keeps more activations than 1F1B's first
+    rank.
 
     Rank r runs ranks - r forwards. Then it runs in turn an input's gradient, the weights' gradient of the micro-batch r before
     that one, and a forward. Source: Qi et al., arXiv:2401.10241.
@@ -104,7 +108,7 @@ def _deferring(rank: int, ranks: int, micros: int) -> tuple[Action, ...]:
 
 
 def forwards(ranks: int, micros: int, chunks: int = 1) -> Plan:
-    """Forwards only, for evaluation; any number of micro-batches."""
+    """Return a plan of forwards only, for evaluation, with any number of micro-batches."""
     return tuple(tuple(Action("F", m, chunk) for m in range(micros) for chunk in range(chunks)) for _ in range(ranks))
 
 
@@ -116,22 +120,22 @@ class TimedAction(NamedTuple):
     end: float
 
 
-def simulate(made: Plan, seconds: Mapping[str, float], wire_s: float = 0.0) -> list[list[TimedAction]]:
-    """Simulate a plan. seconds: of F, I and W in one stage (B takes I + W); wire_s: of a message between ranks.
+def simulate(schedule: Plan, seconds: Mapping[str, float], message_s: float = 0.0) -> list[list[TimedAction]]:
+    """Simulate a plan. seconds: of F, I and W in one stage (B takes I + W); message_s: of a message between ranks.
 
     Returns: for each rank its actions with their times. Raises: RuntimeError if the plan has a deadlock.
     """
-    ranks = len(made)
+    ranks = len(schedule)
     cost = {"B": seconds["I"] + seconds["W"], **{kind: seconds[kind] for kind in "FIW"}}
-    stages = ranks * (1 + max(action.chunk for order in made for action in order))
+    stages = ranks * (1 + max(action.chunk for order in schedule for action in order))
     done: dict[tuple[str, int, int], float] = {}
     at, clock, timelines = [0] * ranks, [0.0] * ranks, [[] for _ in range(ranks)]  # type: ignore[var-annotated]
-    while any(at[rank] < len(made[rank]) for rank in range(ranks)):
+    while any(at[rank] < len(schedule[rank]) for rank in range(ranks)):
         moved = False
         for rank in range(ranks):
-            while at[rank] < len(made[rank]):
-                action = made[rank][at[rank]]
-                ready = _ready(action, rank, ranks, stages, done, wire_s)
+            while at[rank] < len(schedule[rank]):
+                action = schedule[rank][at[rank]]
+                ready = _ready(action, rank, ranks, stages, done, message_s)
                 if ready is None:
                     break
                 start = max(clock[rank], ready)
@@ -143,7 +147,7 @@ def simulate(made: Plan, seconds: Mapping[str, float], wire_s: float = 0.0) -> l
                 at[rank] += 1
                 moved = True
         if not moved:
-            raise RuntimeError(f"the plan has a deadlock at {[order[i] for order, i in zip(made, at, strict=True)]}")
+            raise RuntimeError(f"the plan has a deadlock at {[order[i] for order, i in zip(schedule, at, strict=True)]}")
     return timelines
 
 
@@ -152,7 +156,7 @@ def _stage(action: Action, rank: int, ranks: int) -> int:
 
 
 def _ready(
-    action: Action, rank: int, ranks: int, stages: int, done: dict[tuple[str, int, int], float], wire_s: float
+    action: Action, rank: int, ranks: int, stages: int, done: dict[tuple[str, int, int], float], message_s: float
 ) -> float | None:
     """Return the time when the inputs of an action are ready; None if that time is not known yet."""
     stage, micro = _stage(action, rank, ranks), action.micro
@@ -160,15 +164,15 @@ def _ready(
         return done.get(("I", stage, micro))
     if action.kind == "F":
         before = done.get(("F", stage - 1, micro)) if stage else 0.0
-        return before + wire_s * (stage > 0) if before is not None else None
+        return before + message_s * (stage > 0) if before is not None else None
     if stage == stages - 1:
         return done.get(("F", stage, micro))
     after = done.get(("I", stage + 1, micro))
-    return after + wire_s if after is not None else None
+    return after + message_s if after is not None else None
 
 
 def bubble(timelines: list[list[TimedAction]]) -> float:
-    """Return the share of all ranks' time, from the first start to the last end, in which ranks are idle."""
+    """Return the fraction of all ranks' time, from the first start to the last end, in which ranks are idle."""
     begin = min(works[0].start for works in timelines)
     end = max(works[-1].end for works in timelines)
     busy = sum(work.end - work.start for works in timelines for work in works)

@@ -1,11 +1,10 @@
-"""The cut of a model into pipeline stages, between groups of layers, such that the slowest stage is as fast as possible."""
+"""The cut of a model into pipeline stages, between groups of layers, and its division among the ranks of a pipeline."""
 
 from __future__ import annotations
 
 import itertools
 import re
 from collections.abc import Sequence
-from itertools import accumulate
 from time import perf_counter
 from typing import NamedTuple
 
@@ -57,17 +56,17 @@ def measure(model: Model, x: Array, dtype: np.dtype) -> list[LayerGroup]:
 
     If ranks split layers, these ranks must call together.
     """
-    samples, known, found = len(x), {}, []
+    samples, timings, measured = len(x), {}, []
     for span in groups(model):
         names = " ".join(re.sub(r"\d+", "", layer.name) for layer in model.layers[span])
         shapes = [p.shape for layer in model.layers[span] for p in layer.parameters.values()]
         key = (names, str(shapes), x.shape)
-        if key not in known:
-            known[key] = _time(models.parts(model, [span]), x, dtype, need_input_grad=span.start > 0)
-        seconds, shape = known[key]
-        found.append(LayerGroup(span, seconds, _sample_shape(x.shape, samples), _sample_shape(shape, samples)))
+        if key not in timings:
+            timings[key] = _time(models.parts(model, [span]), x, dtype, need_input_grad=span.start > 0)
+        seconds, shape = timings[key]
+        measured.append(LayerGroup(span, seconds, _sample_shape(x.shape, samples), _sample_shape(shape, samples)))
         x = namespace(x).zeros(shape, dtype)
-    return found
+    return measured
 
 
 def _sample_shape(shape: tuple[int, ...], samples: int) -> tuple[int, ...]:
@@ -102,7 +101,7 @@ def balanced_cut(costs: Sequence[float], count: int) -> list[slice]:
             f"the model has {counted(n, 'group')} of layers, too few for {count} pipeline stages; "
             f"choose pp * --pipeline-chunks <= {n}"
         )
-    upto = [0.0, *accumulate(costs)]
+    upto = [0.0, *itertools.accumulate(costs)]
     best = [[0.0] + [float("inf")] * n]
     cuts: list[list[int]] = []
     for _ in range(count):
@@ -114,11 +113,11 @@ def balanced_cut(costs: Sequence[float], count: int) -> list[slice]:
                     row[end], at[end] = worst, begin
         best.append(row)
         cuts.append(at)
-    found, end = [], n
+    spans, end = [], n
     for at in reversed(cuts):
-        found.append(slice(at[end], end))
+        spans.append(slice(at[end], end))
         end = at[end]
-    return found[::-1]
+    return spans[::-1]
 
 
 class TiedParameter(NamedTuple):
@@ -141,9 +140,6 @@ def tied_parameter(model: Model, whole: Model, mesh: Mesh) -> TiedParameter | No
     return TiedParameter(comm, slice(slot.start, slot.stop))
 
 
-# The division of a model among the ranks of a pipeline.
-
-
 Cut = list[list[int]] | None
 """The range [start, stop) of layer groups of each pipeline stage; None for a single stage."""
 
@@ -160,13 +156,13 @@ def divide(whole: Model, mesh: Mesh, x: Array, dtype: np.dtype, chunks: int = 1,
     groups = measure(whole, x, dtype)
     seconds = mesh.world.allgather_object([group.seconds for group in groups])[0]
     spans = [slice(*span) for span in cut] if cut and cut[-1][1] == len(groups) else balanced_cut(seconds, ranks * chunks)
-    mine = [groups[span] for span in spans[mesh.pp.rank :: ranks]]
-    layers = [slice(some[0].span.start, some[-1].span.stop) for some in mine]
+    own = [groups[span] for span in spans[mesh.pp.rank :: ranks]]
+    layers = [slice(stage[0].span.start, stage[-1].span.stop) for stage in own]
     ends = [0, *itertools.accumulate(span.stop - span.start for span in layers)]
     stages = Stages(
         models.parts(whole, layers),
         tuple(slice(a, b) for a, b in itertools.pairwise(ends)),
-        tuple(some[0].entering for some in mine),
-        tuple(some[-1].leaving for some in mine),
+        tuple(stage[0].entering for stage in own),
+        tuple(stage[-1].leaving for stage in own),
     )
     return stages, [[span.start, span.stop] for span in spans]

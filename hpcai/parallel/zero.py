@@ -34,13 +34,13 @@ class Piece(NamedTuple):
 
 def pieces(units: Sequence[slice], comm: Communicator, rank: int | None = None) -> list[Piece]:
     """Return the chunk of every unit that `rank` (default: this rank) updates."""
-    found, at = [], 0
+    owned, offset = [], 0
     for unit in units:
         chunk = comm.chunk(unit.stop - unit.start, rank)
         size = chunk.stop - chunk.start
-        found.append(Piece(slice(unit.start + chunk.start, unit.start + chunk.stop), slice(at, at + size)))
-        at += size
-    return found
+        owned.append(Piece(slice(unit.start + chunk.start, unit.start + chunk.stop), slice(offset, offset + size)))
+        offset += size
+    return owned
 
 
 def scatter(flat: Array, owned: Sequence[Piece]) -> Array:
@@ -149,8 +149,8 @@ class ShardedGradients:
             if self.sent is not self.working:
                 ops.cast_into(sent, self.working[: sent.size])
             chunk = self.comm.reduce_scatter(sent)
-            mine = self.flat[self.owned[self._current].shard]
-            np.add(mine, chunk.astype(mine.dtype, copy=False), out=mine)
+            own = self.flat[self.owned[self._current].shard]
+            np.add(own, chunk.astype(own.dtype, copy=False), out=own)
         self._current, self._visited = -1, set()
 
 
@@ -207,11 +207,11 @@ def units(model: Model, itemsize: int, unit_bytes: int) -> list[slice]:
 
 def _in_units(model: Model, units: Sequence[slice], working: Array) -> tuple[list[Params], list[int]]:
     """Return for each layer the views of its arrays in a buffer for one unit, and the index of its unit (-1: no parameters)."""
-    places = {slot.name: slot for slot in model.layout.slots}
+    by_name = {slot.name: slot for slot in model.layout.slots}
     views: list[Params] = []
     unit_of = []
     for layer in model.layers:
-        slots = {key: places[f"{layer.shares_parameters_with or layer.name}.{key}"] for key in layer.parameters}
+        slots = {key: by_name[f"{layer.shares_parameters_with or layer.name}.{key}"] for key in layer.parameters}
         inside = next((u for u, unit in enumerate(units) for s in slots.values() if unit.start <= s.start < unit.stop), -1)
         begin = units[inside].start
         views.append({k: working[s.start - begin : s.stop - begin].reshape(s.shape) for k, s in slots.items()})
@@ -219,19 +219,15 @@ def _in_units(model: Model, units: Sequence[slice], working: Array) -> tuple[lis
     return views, unit_of
 
 
-# Copies of shards, so that a lost rank does not lose its shard.
-#
-# Every rank keeps a copy of its left neighbour's shard of optimizer state. In each step, the neighbour sends its gradients, not
-# its
-# state. This rank makes the same update, with the same numbers in the same order, so that both copies have the same bits.
-
-
 MESSAGE_BYTES = 1 << 30
 
 
 class Backup:
-    """A copy of the left neighbour's shard. Cost a step: a message of a shard's gradients, and a shard's update; memory: a shard
-    of gradients and of each array of optimizer state.
+    """A copy of the left neighbour's shard of optimizer state, so that the shard survives the loss of that rank.
+
+    In each step the neighbour sends its gradients, not its state. This rank makes the same update, with the same numbers in the
+    same order, so that both copies have the same bits. Cost per step: a message of a shard's gradients, and a shard's update.
+    Memory: a shard of the gradients and of each array of optimizer state.
     """
 
     def __init__(
@@ -268,11 +264,11 @@ class Backup:
             state = {name: array[piece.shard] for name, array in self.state.items()}
             optimizer.update(params[piece.flat], self.grads[piece.shard], state, step, lr, factor)
 
-    def _pass_on(self, mine: Array, theirs: Array) -> None:
-        pending = [self.comm.irecv(part, self.left) for part in _parts(theirs)]
-        pending += [self.comm.isend(part, self.right) for part in _parts(mine)]
-        for one in pending:
-            one.wait()
+    def _pass_on(self, outgoing: Array, incoming: Array) -> None:
+        pending = [self.comm.irecv(part, self.left) for part in _parts(incoming)]
+        pending += [self.comm.isend(part, self.right) for part in _parts(outgoing)]
+        for request in pending:
+            request.wait()
 
 
 def _parts(x: Array) -> Iterator[Array]:

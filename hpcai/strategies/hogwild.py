@@ -35,47 +35,49 @@ each rank claims between two sync points.
 
 
 def shared_arrays(comm: Communicator, shape: tuple[int, ...], dtype: Any) -> list[Array]:
-    """Return an array of each rank, which all ranks can write. Collective. Raises: UsageError if they share no memory."""
+    """Return one array for each rank, which all ranks can write. Collective. Raises: UsageError if ranks share no memory."""
     return _parts(comm, comm.symmetric_empty(shape, dtype))
 
 
 def _parts(comm: Communicator, own: Array) -> list[Array]:
-    """Return all ranks' parts of a symmetric array. Raises: UsageError if it is an ordinary one, on all ranks alike."""
+    """Return all ranks' parts of a symmetric array. Raises: UsageError, on all ranks, if it is not in shared memory."""
     parts = [own] if comm.size == 1 else comm.parts(own)
     if parts is None:
         raise UsageError(
-            f"--strategy hogwild {_why_unshared(comm, own.nbytes)}, or take ps:async, in which ranks of several nodes exchange what "
-            "their samples change"
+            f"--strategy hogwild {_why_unshared(comm, own.nbytes)}, or take ps:async, in which ranks of several nodes exchange "
+            "the parameters that their samples change"
         )
     return parts
 
 
 def _why_unshared(comm: Communicator, nbytes: int) -> str:
     if comm.shares_memory:
-        return f"wants {nbytes / 1e6:,.1f} MB more of shared memory for each rank, which has run out: start fewer ranks"
+        return f"needs {nbytes / 1e6:,.1f} MB more of shared memory for each rank, which has run out: start fewer ranks"
     if not native.is_native():
-        return "is for ranks that share memory, which wants the C++ kernels: install hpcai where there is a C++17 compiler"
+        return "is for ranks that share memory, which needs the C++ kernels: install hpcai where there is a C++17 compiler"
     return "is for ranks that share memory: start them on one node"
 
 
 class EpochOrders:
-    """The orders of rows in this epoch and the next. Drawing one takes as long as many steps, so one rank does it for all."""
+    """The orders of rows in this epoch and the next. One rank draws an order for all, which takes as long as many steps."""
 
     def __init__(self, comm: Communicator, samples: int, draw: Callable[[int], Array]):
         """Collective. draw(epoch): returns an order, (samples,) i64."""
         self.comm, self._draw = comm, draw
-        self.drawn = [one for part in shared_arrays(comm, (2 if comm.size == 1 else 1, samples), np.int64) for one in part]
+        self.drawn = [order for part in shared_arrays(comm, (2 if comm.size == 1 else 1, samples), np.int64) for order in part]
         self.known = [-1] * len(self.drawn)
 
     def of(self, epoch: int) -> Array:
-        """Return the order of an epoch, which is drawn now if it is not known. Collective."""
+        """Return the order of an epoch, and draw it now if it is not known. Collective."""
         if self.known[epoch % len(self.known)] != epoch:
             self.draw(epoch)
             self.comm.barrier()
         return self.drawn[epoch % len(self.drawn)]
 
     def draw(self, epoch: int) -> None:
-        """Draw the order of an epoch, if it is this rank's turn. All ranks call this, and have it after the next collective."""
+        """Draw the order of an epoch, if it is this rank's turn. All ranks call this, and see the order after the next
+        collective.
+        """
         self.known[epoch % len(self.known)] = epoch
         if self.comm.rank == epoch % self.comm.size:
             self.drawn[epoch % len(self.drawn)][:] = self._draw(epoch)
@@ -83,10 +85,10 @@ class EpochOrders:
 
 @dataclass
 class Hogwild(Wrapped):
-    """The state of `hogwild`. The parameters of all ranks are those of the first.
+    """The state of `hogwild`. All ranks use the first rank's parameters.
 
-    shared: (PLACES, columns), where the parameters of frequent features are while ranks make steps; taken: (1,) i64, how many
-    samples ranks have taken. For both see ops/reference/sparse.py.
+    shared: (PLACES, columns), holds the parameters of frequent features while ranks make steps; taken: (1,) i64, the number of
+    samples that ranks have claimed. For both see ops/reference/sparse.py.
     """
 
     shared: Array
@@ -94,27 +96,27 @@ class Hogwild(Wrapped):
     orders: EpochOrders | None = None
 
     def orders_of(self, samples: int, draw: Callable[[int], Array]) -> EpochOrders:
-        """Return the orders of so many samples. See Orders. Collective."""
+        """Return the EpochOrders for this number of samples. Collective."""
         if self.orders is None:
             self.orders = EpochOrders(self.inner.setup.mesh.dp, samples, draw)
         return self.orders
 
     def copy_to_shared(self, features: Array) -> None:
-        """Copy the bias and the parameters of these features to `shared`. features: (places,), or -1."""
-        (own,), places = (one for one in self.buffers.weights if one), np.flatnonzero(features >= 0)
+        """Copy the bias and the parameters of these features to `shared`. features: (PLACES,), -1 for an unused slot."""
+        (params,), slots = (layer for layer in self.buffers.weights if layer), np.flatnonzero(features >= 0)
         self.shared[:] = 0
-        self.shared[0, 0] = own["bias"][0]
-        self.shared[places, 0] = own["weight"][features[places]]
-        if "factors" in own:
-            self.shared[places, 1:] = own["factors"][features[places]]
+        self.shared[0, 0] = params["bias"][0]
+        self.shared[slots, 0] = params["weight"][features[slots]]
+        if "factors" in params:
+            self.shared[slots, 1:] = params["factors"][features[slots]]
 
     def copy_from_shared(self, features: Array) -> None:
-        """Copy the parameters that `lend` has copied back to where they belong."""
-        (own,), places = (one for one in self.buffers.weights if one), np.flatnonzero(features >= 0)
-        own["bias"][0] = self.shared[0, 0]
-        own["weight"][features[places]] = self.shared[places, 0]
-        if "factors" in own:
-            own["factors"][features[places]] = self.shared[places, 1:]
+        """Copy the bias and the parameters of these features from `shared` back into the model."""
+        (params,), slots = (layer for layer in self.buffers.weights if layer), np.flatnonzero(features >= 0)
+        params["bias"][0] = self.shared[0, 0]
+        params["weight"][features[slots]] = self.shared[slots, 0]
+        if "factors" in params:
+            params["factors"][features[slots]] = self.shared[slots, 1:]
 
 
 def hogwild() -> Strategy:
@@ -125,13 +127,13 @@ def hogwild() -> Strategy:
         if comm.size > 1:
             buffers.params = buffers.stored = _parts(comm, buffers.params)[0]
             buffers.weights = models.per_layer(setup.model, buffers.params)
-        (own,) = (one for one in buffers.weights if one)
-        columns = 1 + (own["factors"].shape[1] if "factors" in own else 0)
+        (params,) = (layer for layer in buffers.weights if layer)
+        columns = 1 + (params["factors"].shape[1] if "factors" in params else 0)
         return Hogwild(inner, shared_arrays(comm, (SLOTS, columns), setup.dtype)[0], shared_arrays(comm, (1,), np.int64)[0])
 
     def restored(state: Hogwild) -> None:
         inner.restored(state.inner)
-        _barrier(state)  # else a rank would write initial values over what others have learned
+        _barrier(state)  # else a rank would write initial values over parameters that others have trained
 
     @contextlib.contextmanager
     def agreed(state: Hogwild) -> Iterator[None]:
@@ -174,7 +176,7 @@ def learn(
     samples. The parameters are complete after the next collective.
     """
     comm = state.inner.setup.mesh.dp
-    (own,) = (one for one in state.buffers.weights if one)
+    (params,) = (layer for layer in state.buffers.weights if layer)
     frequent, (cells, starts, labels) = samples.frequent, samples.matrix
     if comm.rank == 0:
         state.taken[0] = 0
@@ -182,10 +184,10 @@ def learn(
     comm.barrier()
     if side_job is not None:
         side_job()
-    losses, tables = np.zeros(len(ends)), (own["weight"], state.shared, frequent.curvature.astype(state.shared.dtype))
+    losses, tables = np.zeros(len(ends)), (params["weight"], state.shared, frequent.curvature.astype(state.shared.dtype))
     work = rows, ends, rates, losses, state.taken
     chunk = max(MIN_CHUNK, min(MAX_CHUNK, MAX_CLAIMED // comm.size, len(rows) // (CHUNKS_PER_RANK * comm.size)))
-    ops.sparse_steps_into(*tables, cells, starts, frequent.heads, labels, *work, comm.size, chunk, own.get("factors"))
+    ops.sparse_steps_into(*tables, cells, starts, frequent.heads, labels, *work, comm.size, chunk, params.get("factors"))
     comm.barrier()
     if comm.rank == 0:
         state.copy_from_shared(frequent.features)

@@ -20,6 +20,7 @@ from hpcai.reduce.named import codec_by_name
 from hpcai.strategies.decentralised import gossip
 from hpcai.strategies.decentralised.local_sgd import ExchangePlan, fragment_layout, outer
 from hpcai.strategies.decentralised.push_sum import push_sum
+from hpcai.strategies.decentralised.replicas import diverging
 from hpcai.strategies.decentralised.topology import TOPOLOGIES, spectral_gap
 from hpcai.strategies.hogwild import hogwild
 from hpcai.strategies.parameter_server.asynchronous import stale
@@ -44,70 +45,72 @@ class MessageCompression(NamedTuple):
 
 
 class StrategyInputs(NamedTuple):
-    """What a strategy is made for: `inner`, made by `apart`; the model's layout; reducers; how messages are compressed; whether
-    shards have copies, and whether ranks go on without those that fail.
+    """The inputs of every row of STRATEGIES.
+
+    inner: the strategy within one replica; layout: the model's; warmup: the steps before replicas diverge; mirrored: whether
+    ranks mirror each other's shards; elastic: whether the run continues without ranks that fail.
     """
 
     inner: Strategy
     layout: Layout
     reducers: Reducers
-    coded: MessageCompression
-    copied: bool = False
-    outlives: bool = False
+    compression: MessageCompression
+    warmup: int = 0
+    mirrored: bool = False
+    elastic: bool = False
+
+    def replicas(self, background: bool = False) -> Strategy:
+        """Return `inner` in replicas that diverge. background: whether a thread exchanges data while a replica computes."""
+        return diverging(self.inner, self.warmup, background, self.elastic)
 
 
 def _by_rounds(
-    made: StrategyInputs, value: str, optimizer: Optimizer, lr: float, count: int, delay: int, alpha: float
+    inputs: StrategyInputs, argument: str, optimizer: Optimizer, lr: float, count: int, delay: int, alpha: float
 ) -> Strategy:
-    layout, cuts = fragment_layout(made.layout, count)
-    plan = ExchangePlan(int(value), cuts, delay, alpha if delay else 0.0)
-    return outer(made.inner, plan, optimizer, lr, made.reducers(layout, cuts))
+    layout, cuts = fragment_layout(inputs.layout, count)
+    plan = ExchangePlan(int(argument), cuts, delay, alpha if delay else 0.0)
+    return outer(inputs.replicas(background=delay > 0), plan, optimizer, lr, inputs.reducers(layout, cuts))
 
 
-def _local(made: StrategyInputs, value: str, fragments: int, delay: int, alpha: float) -> Strategy:
-    return _by_rounds(made, value, optimizers.sgd(), 1.0, fragments, delay, alpha)
+def _local(inputs: StrategyInputs, argument: str, fragments: int, delay: int, alpha: float) -> Strategy:
+    return _by_rounds(inputs, argument, optimizers.sgd(), 1.0, fragments, delay, alpha)
 
 
 def _diloco(
-    made: StrategyInputs, value: str, outer_lr: float, outer_momentum: float, fragments: int, delay: int, alpha: float
+    inputs: StrategyInputs, argument: str, outer_lr: float, outer_momentum: float, fragments: int, delay: int, alpha: float
 ) -> Strategy:
     optimizer = optimizers.nesterov(mu=outer_momentum) if outer_momentum else optimizers.sgd()
-    return _by_rounds(made, value, optimizer, outer_lr, fragments, delay, alpha)
+    return _by_rounds(inputs, argument, optimizer, outer_lr, fragments, delay, alpha)
 
 
-def _gossip(made: StrategyInputs, value: str, global_every: int, gossip_rate: float | None) -> Strategy:
-    compress, seed = made.coded.compress, made.coded.seed
+def _gossip(inputs: StrategyInputs, argument: str, global_every: int, gossip_rate: float | None) -> Strategy:
+    compress, seed = inputs.compression.compress, inputs.compression.seed
     codec = codec_by_name(compress, seed=seed)
     if codec is None:
-        return gossip.gossip(made.inner, TOPOLOGIES[value], seed, global_every)
+        return gossip.gossip(inputs.replicas(), TOPOLOGIES[argument], seed, global_every)
     rate = stable_rate(compress) if gossip_rate is None else gossip_rate
-    return gossip.choco(made.inner, TOPOLOGIES[value], codec, rate, global_every)
+    return gossip.choco(inputs.replicas(), TOPOLOGIES[argument], codec, rate, global_every)
 
 
-def _servers(made: StrategyInputs, value: str, servers: int, pulls: str) -> Strategy:
-    compress, seed, smallest, feedback = made.coded
+def _servers(inputs: StrategyInputs, argument: str, servers: int, pulls: str) -> Strategy:
+    compress, seed, smallest, feedback = inputs.compression
     codec = codec_by_name(compress, seed=seed)
     coding = None if codec is None else PushCompression(codec, smallest, feedback)
     strategy = served(servers, coding, None if pulls == "exact" else DTYPES[pulls])
-    mode, _, bound = value.partition(":")
+    mode, _, bound = argument.partition(":")
     if mode in ("", "sync"):
-        return redundant(strategy, whole=True) if made.copied else strategy
-    return stale(strategy, int(bound) if bound else math.inf, made.copied, made.outlives)
+        return redundant(strategy, whole=True) if inputs.mirrored else strategy
+    return stale(strategy, int(bound) if bound else math.inf, inputs.mirrored, inputs.elastic)
 
 
 def stable_rate(compress: str) -> float:
-    """Return a rate at which compressed gossip comes to the mean (docs/notes/strategies.md). The fewer elements travel, the
-    smaller it is.
+    """Return a rate at which compressed gossip converges to the mean. The fewer elements are sent, the smaller the rate.
 
     >>> stable_rate("int8"), stable_rate("topk:0.1"), stable_rate("randomk:0.1")
     (1.0, 0.2, 0.05)
     """
     base, _, ratio = compress.partition(":")
     return min(1.0, {"topk": 2.0, "randomk": 0.5}[base] * float(ratio)) if base in ("topk", "randomk") else 1.0
-
-
-def _hogwild(made: StrategyInputs, value: str) -> Strategy:
-    return hogwild()
 
 
 _ROUNDS = {"strategy_warmup_steps": 0, "fragments": 1, "delay": 0, "alpha": 0.5}
@@ -133,9 +136,9 @@ _NOT_ELASTIC = {"elastic": because("never", "after a failure, continue with --re
 _ON_HOST = {"dtype": ("f32", "f64"), "device": "cpu", "zero": 0, "find_lr": OFF, **WHOLE_MODEL}
 
 STRATEGIES = {
-    "sync": Choice("all ranks sum their gradients in each step", lambda made, value: made.inner),
+    "sync": Choice("all ranks sum their gradients in each step", lambda inputs, argument: inputs.inner),
     "local:H": Choice(
-        "each replica makes H steps alone, then all take their mean",
+        "each replica makes H local steps, then all take their mean",
         _local,
         _ROUNDS,
         requires=_DIVERGING,
@@ -149,8 +152,8 @@ STRATEGIES = {
         source="arXiv:2311.08105",
     ),
     "gossip:async": Choice(
-        "no replica waits for another: each makes as many steps as it can, and gives others half of its weight after each",
-        lambda made, value: push_sum(made.inner),
+        "no replica waits for another: each makes as many steps as it can, and sends half of its weight to a peer after each",
+        lambda inputs, argument: push_sum(inputs.replicas(background=True)),
         {"strategy_warmup_steps": 0},
         requires={**_DIVERGING, **_NOT_ELASTIC, **WHOLE_MODEL, "compress": "none"},
         source="arXiv:1811.10792",
@@ -179,7 +182,7 @@ STRATEGIES = {
     ),
     "hogwild": Choice(
         "the ranks of a node change the same parameters at once, without locks; for --model logistic and fm",
-        _hogwild,
+        lambda inputs, argument: hogwild(),
         requires={
             "model": because(SPARSE, "ranks overwrite each other's updates unless a step touches few parameters"),
             "optimizer": "sgd",  # a plain step for each sample, which also rules out the options below
@@ -191,28 +194,33 @@ STRATEGIES = {
         source="arXiv:1106.5730",
     ),
 }
-"""Name, with its argument in capitals -> entry. `make(made, value, **values)` returns a Strategy; see `StrategyInputs`."""
+"""Name, with its argument in capitals -> row. `make(inputs, argument, **values)` returns a Strategy; see `StrategyInputs`."""
 
 CHOICES = tuple(STRATEGIES)
 _BY_BASE = {name.partition(":")[0]: name for name in STRATEGIES}
 
 
 def row(name: str) -> Choice:
-    """Return the entry that a value of --strategy names. Raises: UsageError."""
+    """Return the row that a value of --strategy names. Raises: UsageError."""
     if name in STRATEGIES and name.islower():
         return STRATEGIES[name]
-    base, colon, value = name.partition(":")
+    base, colon, argument = name.partition(":")
     full = _BY_BASE.get(base, "")
     if not full or (colon and ":" not in full):
-        raise UsageError(f"--strategy wants one of {', '.join(CHOICES)}; got {name[:60]!r}{did_you_mean(base, list(_BY_BASE))}")
-    if full.endswith(":H") and not re.fullmatch("[1-9][0-9]{0,8}", value):
-        raise UsageError(f"--strategy {base} wants a number of steps from 1, as in {base}:32; got {name[:60]!r}")
-    if full.endswith(":TOPOLOGY") and value not in TOPOLOGIES:
+        raise UsageError(
+            f"--strategy: expected one of {', '.join(CHOICES)}; got {name[:60]!r}{did_you_mean(base, list(_BY_BASE))}"
+        )
+    if full.endswith(":H") and not re.fullmatch("[1-9][0-9]{0,8}", argument):
+        raise UsageError(f"--strategy {base}: expected a number of steps from 1, as in {base}:32; got {name[:60]!r}")
+    if full.endswith(":TOPOLOGY") and argument not in TOPOLOGIES:
         choices = [*TOPOLOGIES, "async"]
-        raise UsageError(f"--strategy {base} wants one of {', '.join(choices)}; got {name[:60]!r}{did_you_mean(value, choices)}")
+        raise UsageError(
+            f"--strategy {base}: expected one of {', '.join(choices)}; got {name[:60]!r}{did_you_mean(argument, choices)}"
+        )
     if base == "ps" and not re.fullmatch("ps(:sync|:async|:ssp:[1-9][0-9]{0,8})?", name):
         raise UsageError(
-            f"--strategy ps wants ps:sync, ps:async, or ps:ssp:S with a number of steps from 1, as in ps:ssp:4; got {name[:60]!r}"
+            f"--strategy ps: expected ps:sync, ps:async, or ps:ssp:S with a number of steps from 1, as in ps:ssp:4; "
+            f"got {name[:60]!r}"
         )
     return STRATEGIES[full]
 
@@ -234,46 +242,51 @@ def workers(options: Any, ranks: int) -> int:
 
 def affected_by(option: str) -> list[str]:
     """Return the names of the strategies that an option affects."""
-    return [name for name, entry in STRATEGIES.items() if option in entry.options]
+    return [name for name, choice in STRATEGIES.items() if option in choice.options]
 
 
-def build(options: Any, what: StrategyInputs) -> Strategy:
-    """Return the strategy that the options name, around `what.inner`."""
-    entry = row(options.strategy)
-    given = {name: value for name, value in values(entry, options).items() if name != "strategy_warmup_steps"}
-    found: Strategy = entry.make(what, options.strategy.partition(":")[2], **given)
-    return found
+def synchronous_equivalent(options: Any) -> str:
+    """Return the value of --strategy with which a rehearsal can time single steps; often the options' own."""
+    return "ps" if has_servers(options) else "sync" if options.strategy == "hogwild" else str(options.strategy)
+
+
+def build(options: Any, inputs: StrategyInputs) -> Strategy:
+    """Return the strategy that the options name."""
+    choice = row(options.strategy)
+    settings = {name: value for name, value in values(choice, options).items() if name != "strategy_warmup_steps"}
+    strategy: Strategy = choice.make(inputs, options.strategy.partition(":")[2], **settings)
+    return strategy
 
 
 MAX_GAP_RANKS = 256
-"""For more ranks the spectral gap is not computed, which takes the cube of their number."""
+"""The spectral gap is not computed for more ranks, since its cost grows with the cube of their number."""
 
 
 def remark(options: Any, replicas: int) -> str:
-    """Return what a run should say about replicas that differ; empty for sync, and for a single replica."""
+    """Return a run's note about its strategy; empty for sync, and for a single replica."""
     if options.strategy in ("sync", "hogwild") or replicas == 1:
         return ""
     if has_servers(options):
-        count, rest = options.servers, replicas - options.servers
-        alone = count == 1 and options.elastic != "never" and options.strategy not in ("ps", "ps:sync")
-        lost = ", whose loss would end the run; of --servers 2 each has a copy of the other's part" * alone
-        return f"--strategy {options.strategy}: {counted(rest, 'worker')}, and {counted(count, 'server')} behind them{lost}"
-    said = f"--strategy {options.strategy}: evaluations and checkpoints are of the mean of {counted(replicas, 'replica')}"
+        count, worker_count = options.servers, replicas - options.servers
+        unmirrored = count == 1 and options.elastic != "never" and options.strategy not in ("ps", "ps:sync")
+        lost = ", whose loss would end the run; with --servers 2 each mirrors the other" * unmirrored
+        return f"--strategy {options.strategy}: {counted(worker_count, 'worker')}, and {counted(count, 'server')} on the last ranks{lost}"
+    note = f"--strategy {options.strategy}: evaluations and checkpoints are of the mean of {counted(replicas, 'replica')}"
     topology = TOPOLOGIES.get(options.strategy.partition(":")[2])
     if topology is None or replicas > MAX_GAP_RANKS:
-        return said
+        return note
     gap = spectral_gap(topology, replicas, options.seed)
-    return f"{said}; gossip brings them {gap:.1%} nearer to it in a step (the spectral gap)"
+    return f"{note}; gossip brings them {gap:.1%} nearer to it in a step (the spectral gap)"
 
 
 def extra_arrays(options: Any) -> int:
-    """Return how many arrays as long as the parameters a strategy needs on each rank, beside those of sync. One of them has the
-    replica's own parameters while all evaluate the agreed ones.
+    """Return how many more parameter-sized arrays than sync a strategy needs on each rank. One of them holds the replica's own
+    parameters while all ranks evaluate the agreed ones.
     """
     kind = options.strategy.partition(":")[0]
     if kind in ("sync", "ps", "hogwild"):
         return 0
-    if kind == "gossip":  # without waits: one that was given to another replica, and one that comes
+    if kind == "gossip":  # async: one outgoing array and one incoming
         return 2 if options.strategy == "gossip:async" else 1 if options.compress == "none" else 4
     momentum = kind == "diloco" and options.outer_momentum != 0
     return 2 + momentum + (options.delay > 0 or options.dtype == "bf16")

@@ -26,10 +26,10 @@ from hpcai.strategies.strategy import Buffers, PersistentArray, Role, Segment, S
 class Sharded:
     """The state of `sharded`.
 
-    owned: the pieces that this rank updates; owned_by: returns those of any rank; shards: whether data-parallel ranks own
-    different pieces; counted, counted_params: the runs of `grads` and `params` that this rank counts in global norms;
-    updated: the places that the optimizer updates, all but those which a strategy around this one takes over; unscale: a
-    factor of the gradients in the update.
+    owned: the pieces that this rank updates; owned_by: returns the pieces of any rank; shards: whether data-parallel ranks own
+    different pieces; counted, counted_params: the runs of `grads` and `params` that this rank counts in global norms; updated:
+    the segments that the optimizer updates, without those that a wrapper takes over; unscale: a factor of the gradients in the
+    update.
     """
 
     setup: Setup
@@ -101,20 +101,20 @@ def _init(setup: Setup, stage: int, left_out: Sequence[slice], owned_at: Callabl
     params = zero.scatter(setup.initial, owned) if mixed else stored
     state = setup.optimizer.init(zero.scatter(setup.initial, owned) if stage else params)
     flat = stage < 3 and not mixed
-    places = [Segment(p.flat if flat else p.shard, p.flat if stage < 2 else p.shard, p.shard, p.flat) for p in owned]
-    buffers = Buffers(params, stored, computed, grads, state, weights, gradients, places)
-    counted = _counted_slices([(place.flat, place.grads) for place in places], left_out)
-    counted_params = _counted_slices([(place.flat, place.params) for place in places], left_out)
+    segments = [Segment(p.flat if flat else p.shard, p.flat if stage < 2 else p.shard, p.shard, p.flat) for p in owned]
+    buffers = Buffers(params, stored, computed, grads, state, weights, gradients, segments)
+    counted = _counted_slices([(segment.flat, segment.grads) for segment in segments], left_out)
+    counted_params = _counted_slices([(segment.flat, segment.params) for segment in segments], left_out)
     role = Role(setup.mesh.world, 1.0, (dp.rank, dp.size))
-    return Sharded(setup, buffers, setup.optimizer, owned, owned_by, stage > 0, counted, counted_params, places, role)
+    return Sharded(setup, buffers, setup.optimizer, owned, owned_by, stage > 0, counted, counted_params, segments, role)
 
 
-def _counted_slices(places: list[tuple[slice, slice]], left_out: Sequence[slice]) -> list[slice]:
-    """Return the parts of runs that are not left out. places: for each run its slice of the flat layout, and the run."""
+def _counted_slices(segments: list[tuple[slice, slice]], left_out: Sequence[slice]) -> list[slice]:
+    """Return the parts of runs that are not left out. segments: for each run its slice of the flat layout, and the run."""
     runs = []
-    for flat, run in places:
+    for flat, run in segments:
         start, shift = flat.start, run.start - flat.start
-        for hole in sorted(left_out, key=lambda one: one.start):
+        for hole in sorted(left_out, key=lambda hole: hole.start):
             if hole.start < flat.stop and hole.stop > start:
                 runs.append(slice(start + shift, max(start, hole.start) + shift))
                 start = min(hole.stop, flat.stop)
@@ -164,26 +164,26 @@ def update(state: Sharded, totals: Totals, step: int, lr: float) -> None:
         raise _non_finite_gradient(state, step)
     buffers = state.buffers
     factor = clip.factor(totals.grad_norm, state.setup.clip) * state.unscale * totals.factor
-    for place in state.updated:
-        own = {name: array[place.state] for name, array in buffers.optimizer.items()}
-        state.optimizer.update(buffers.params[place.params], widen(buffers.grads[place.grads]), own, step, lr, factor)
+    for segment in state.updated:
+        own = {name: array[segment.state] for name, array in buffers.optimizer.items()}
+        state.optimizer.update(buffers.params[segment.params], widen(buffers.grads[segment.grads]), own, step, lr, factor)
 
 
 def _non_finite_gradient(state: Sharded, step: int) -> NonFiniteError:
     """Return the error that names a parameter whose gradient is not finite, on whichever rank it is. Collective."""
 
     def broken() -> str | None:
-        for place in state.buffers.segments:
-            values = widen(state.buffers.grads[place.grads])
-            found = np.flatnonzero(~np.isfinite(values))
-            if len(found):
-                last = int(found[-1])
-                name = named_slot(state.setup.model.layout, place.flat.start + last)
+        for segment in state.buffers.segments:
+            values = widen(state.buffers.grads[segment.grads])
+            indices = np.flatnonzero(~np.isfinite(values))
+            if len(indices):
+                last = int(indices[-1])
+                name = named_slot(state.setup.model.layout, segment.flat.start + last)
                 return f"the gradient of {name} became {values[last]}"
         return None
 
-    told = (one for one in state.setup.mesh.world.allgather_object(broken()) if one)
-    return NonFiniteError(f"{next(told, 'the gradient became infinite')} in step {step + 1}")
+    messages = (message for message in state.setup.mesh.world.allgather_object(broken()) if message)
+    return NonFiniteError(f"{next(messages, 'the gradient became infinite')} in step {step + 1}")
 
 
 def _nothing(state: Sharded) -> None:
@@ -205,7 +205,7 @@ def _persistent(state: Sharded, stage: int) -> list[PersistentArray]:
     buffers = state.buffers
     if not stage:
         return [PersistentArray(name, "replicated", array) for name, array in named_arrays(buffers.params, buffers.optimizer)]
-    pieces = {"params": [Piece(place.flat, place.params) for place in buffers.segments]}
+    pieces = {"params": [Piece(segment.flat, segment.params) for segment in buffers.segments]}
     return [
         PersistentArray(name, "shard", array, pieces.get(name, state.owned))
         for name, array in named_arrays(buffers.params, buffers.optimizer)

@@ -1,7 +1,7 @@
-"""The protocols Strategy and Kept: how replicas agree, and what outlives a step.
+"""The protocol of strategies: how replicas agree, which state outlives a step, and what the training loop offers.
 
-A step computes gradients. The strategy decides how they are reduced, what this rank updates, and what ranks share afterwards.
-Wrappers return the same type, so strategies compose: `redundant(compressed(sharded(1), reducers), whole=True)`.
+A step computes gradients. The strategy decides how they are reduced, which parameters this rank updates, and what ranks exchange
+afterwards. Wrappers return the same type, so strategies compose: `redundant(compressed(sharded(1), reducers), whole=True)`.
 """
 
 from __future__ import annotations
@@ -32,20 +32,20 @@ Placement = Literal["replicated", "shard", "mirror", "per_rank", "owner_share", 
 class PersistentArray(NamedTuple):
     """An array or a counter that outlives a step. Checkpoints, recovery, new ranks and undoing a step each loop over all of them.
 
-    held: which data-parallel ranks have the array, and so which rank writes it and what a new rank or another number of ranks
-    gets.
+    placement: which data-parallel ranks have the array. That decides which rank writes it, and what a new rank or another number
+    of ranks gets.
 
-    all      equal on every rank, flat in the model's layout: each rank writes a chunk; a new rank copies it from another rank
-    shard    this rank's `pieces` of a flat array; another number of ranks cuts the whole array anew
-    copy     the pieces of rank `of`, used if rank `of` is lost; not written
-    own      different on every rank, a run of the flat layout from `start`; another number of ranks gets the mean over ranks
-    owner    a run from `start` of which only this rank's share counts (combine.share): the residual of the means it owns
-    common   equal on every rank, in no layout: the first rank writes it; it is read only into the same layout
-    counter  a JSON value, equal on every rank: `put` replaces the state's value, but keeps it if the kinds differ
+    replicated   equal on every rank, flat in the model's layout: each rank writes a chunk; a new rank copies it from another rank
+    shard        this rank's `pieces` of a flat array; another number of ranks cuts the whole array anew
+    mirror       the pieces of rank `of`, used if rank `of` is lost; not written
+    per_rank     different on every rank, a run of the flat layout from `start`; another number of ranks gets the mean over ranks
+    owner_share  a run from `start` of which only this rank's share counts: the residual of the means that this rank owns
+    global       equal on every rank, in no layout: the first rank writes it; it is read only into the same layout
+    counter      a JSON value, equal on every rank: `put` replaces the state's value, unless their types differ
 
-    among: how many ranks, the first ones, have an array of their own; 0: all.
+    among: how many ranks, the first ones, have a per-rank array; 0: all.
     early: a step changes the array or counter before the step is decided; a repeated step undoes that change first.
-    otherwise: the array of a checkpoint to begin with if the checkpoint has none of this name.
+    otherwise: the name of the checkpoint's array to start from if the checkpoint has no array of this name.
     """
 
     name: str
@@ -66,7 +66,7 @@ class Totals(NamedTuple):
 
     A rank with the totals knows that all other ranks have the summed gradients, even if one of them fails now (see
     elastic/recover.py). targets: their number in the global batch; comm_s: seconds of communication; factor: by which the update
-    multiplies gradients. loss_sum includes the factor already, grad_norm after `settle`. ranges: see calibrated.py.
+    multiplies gradients. loss_sum includes the factor already, grad_norm after `finalize`. ranges: see calibrated.py.
     """
 
     loss_sum: float
@@ -96,7 +96,7 @@ class Buffers:
     params: the parameters that the optimizer updates, flat or a shard; stored: the parameters that ranks send and layers read
     (the same array, or a 16-bit copy); computed: the parameters that layers compute with, if they are a third array; grads: the
     gradients as sent, flat or a shard; optimizer: optimizer state by name; weights, gradients: the parameters and gradients as
-    layers access them; places: the runs that this rank updates.
+    layers access them; segments: the runs that this rank updates.
     """
 
     params: Array
@@ -255,8 +255,8 @@ class Wrapped:
     @property
     def buffers(self) -> Buffers:
         """Return the buffers of the innermost strategy."""
-        found: Buffers = self.inner.buffers
-        return found
+        buffers: Buffers = self.inner.buffers
+        return buffers
 
 
 def find_state(state: State, kind: type[T]) -> T | None:
@@ -276,7 +276,7 @@ def get_state(state: State, kind: type[T]) -> T:
 
 
 def wrapping(inner: Strategy, make: Callable[[State, Setup], State]) -> Strategy:
-    """Return a strategy that does what `inner` does, with its state wrapped by `make`. Callers replace functions that differ."""
+    """Return a strategy that delegates to `inner`, with its state wrapped by `make`. Callers replace some functions."""
     return Strategy(
         init=lambda setup: make(inner.init(setup), setup),
         scale=lambda state, step: inner.scale(state.inner, step),

@@ -57,11 +57,11 @@ def sum_into(replica: Replica, x: Array, target: Array, batch: int, scale: float
     integers.from_fixed_into(replica.buffers.grads, sums, reproducible.unit_for(guess))
     grains = [target[start : start + replica.grain] for start in range(0, len(x), replica.grain)]
     weights = [weight for grain in grains for weight in weights_of(replica.model.loss, grain)]
-    every = comm.allgather_object((losses, np.array(replica.extra_sums(step)), weights))
-    counted = np.sum([cast for _, cast, _ in every], axis=0).tolist()
+    gathered = comm.allgather_object((losses, np.array(replica.extra_sums(step)), weights))
+    extra_sums = np.sum([extra for _, extra, _ in gathered], axis=0).tolist()
     if replica.model.loss.is_weighted:
-        counted.append(math.fsum(weight for *_, some in every for weight in some))
-    return [math.fsum(loss for some, *_ in every for loss in some), *counted], perf_counter() - before
+        extra_sums.append(math.fsum(weight for *_, of_rank in gathered for weight in of_rank))
+    return [math.fsum(loss for of_rank, *_ in gathered for loss in of_rank), *extra_sums], perf_counter() - before
 
 
 def _pass(

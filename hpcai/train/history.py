@@ -15,8 +15,8 @@ from hpcai.core.xp import Array
 class Progress:
     """The number of steps done, a record for each finished epoch, and the running sums of the current epoch.
 
-    best: the best epoch; waited: the number of epochs since then (see best.py). parents: the checkpoints from which the run began
-    or went on, with their relation to it, digest and path.
+    best: the best epoch; waited: the number of epochs since then (see early_stopping.py). parents: the checkpoints from which the
+    run started or resumed, with their relation to the run, digest and path.
     """
 
     step: int = 0
@@ -33,9 +33,9 @@ class Progress:
         self.loss_sum += loss_sum
         self.samples += samples
 
-    def record(self, found: Mapping[str, float | None]) -> dict[str, Any]:
-        """Return the epoch's record. found: figures on other data than the training data."""
-        return {"step": self.step, "loss": self.loss_sum / self.samples, **found}
+    def record(self, metrics: Mapping[str, float | None]) -> dict[str, Any]:
+        """Return the epoch's record. metrics: on other data than the training data."""
+        return {"step": self.step, "loss": self.loss_sum / self.samples, **metrics}
 
     def close_epoch(self, record: dict[str, Any]) -> None:
         """Keep the record of the epoch that ended, and begin the next epoch."""
@@ -44,19 +44,19 @@ class Progress:
 
     def fields(self) -> dict[str, Any]:
         """Return the progress as JSON for a manifest, without parents. JSON has no NaN or infinity, so these become text."""
-        found = dataclasses.asdict(self) | {"history": [_plain(one) for one in self.history]}
-        del found["parents"]
-        return found | {"best": None if self.best is None else _plain(self.best)}
+        fields = dataclasses.asdict(self) | {"history": [_plain(record) for record in self.history]}
+        del fields["parents"]
+        return fields | {"best": None if self.best is None else _plain(self.best)}
 
     @classmethod
     def of(cls, fields: dict[str, Any]) -> Progress:
         """Return the progress that a manifest holds."""
-        history = [{k: float(v) if isinstance(v, str) else v for k, v in one.items()} for one in fields["history"]]
+        history = [{k: float(v) if isinstance(v, str) else v for k, v in record.items()} for record in fields["history"]]
         best = fields.get("best")
         if best is not None and isinstance(best["value"], str):
             best = best | {"value": float(best["value"])}
-        found: dict[str, Any] = {**fields, "history": history, "best": best}
-        return cls(**found)
+        values: dict[str, Any] = {**fields, "history": history, "best": best}
+        return cls(**values)
 
 
 def _plain(record: dict[str, Any]) -> dict[str, Any]:

@@ -57,31 +57,35 @@ def _prepare(options: Options, comm: Communicator, sinks: Sequence[Sink], in_scr
         comm.set_timeout(options.stall_timeout)
     recover.check(options, comm)
     timeouts.survive_timeouts(False)  # undo the setting of an earlier run in this process
-    reserve = Membership(comm.transport, training_ranks(comm.size, options.spare_ranks), options.spare_ranks, options.spare_ranks)
+    membership = Membership(
+        comm.transport, training_ranks(comm.size, options.spare_ranks), options.spare_ranks, options.spare_ranks
+    )
     if options.elastic == "shrink":
-        reserve.prepare()
+        membership.prepare()
     device.library(options, comm)  # raises, before any file is written
-    dataset = data.broadcast_dataset(comm, lambda: data.prepare(options, reserve.target_size), lambda: data.load_local(options))
+    dataset = data.broadcast_dataset(
+        comm, lambda: data.prepare(options, membership.target_size), lambda: data.load_local(options)
+    )
     dataset = class_weights.resolve(options, dataset, comm)
     if options.elastic == "grow" and dataset.samples is not None:
         own_name.require_names({"--data": options.data})
     if options.spare_ranks:
         spares.warm_up(options, dataset)
-    training = comm.split(0 if comm.rank < reserve.target_size else None) if options.spare_ranks else comm
+    training = comm.split(0 if comm.rank < membership.target_size else None) if options.spare_ranks else comm
     if training is None:
-        return continue_run(*spares.stand_by(options, dataset, reserve), sinks)
+        return continue_run(*spares.stand_by(options, dataset, membership), sinks)
     if options.spare_ranks:
         job.adopt(training)
     locks = Locks(resume.folders(options))
-    with contextlib.closing(reserve), contextlib.closing(locks):
-        return _begin(options, dataset, training, reserve, locks, sinks, in_script)
+    with contextlib.closing(membership), contextlib.closing(locks):
+        return _begin(options, dataset, training, membership, locks, sinks, in_script)
 
 
 def _begin(
     options: Options,
     dataset: Dataset,
     comm: Communicator,
-    reserve: Membership,
+    membership: Membership,
     locks: Locks,
     sinks: Sequence[Sink],
     in_script: bool,
@@ -89,7 +93,7 @@ def _begin(
     folder = Path(options.run_dir or "runs")
     _lock_folders(locks, comm)
     comm.on_root(lambda: outputs.require_writable(options))
-    place = resume.prepare(options, comm)
+    store = resume.prepare(options, comm)
     options = kept_zeros.resolve(options, comm)
     memory_check.require(options, dataset, comm)
     options = auto_compress.resolve(options, dataset, comm)
@@ -98,14 +102,14 @@ def _begin(
     progress = resume.start(options, replica, comm, folder)
     comm.on_root(lambda: outputs.copy_tokenizer(data.tokenizer(options), resume.folders(options)))
 
-    run = _new_run(options, dataset, progress, Saver(replica, comm, place, options.keep_checkpoints), reserve, locks, sinks)
+    run = _new_run(options, dataset, progress, Saver(replica, comm, store, options.keep_checkpoints), membership, locks, sinks)
     run.in_script = in_script
-    if comm.on_root(lambda: resume.is_outdated(options, place, progress.step)):
+    if comm.on_root(lambda: resume.is_outdated(options, store, progress.step)):
         run.written = -1
     with run.reporter.ending():
         comm.on_root(run.reporter.open)
         if progress.step < run.total:
-            on_root_in_thread(comm, lambda: resume.leave_branch(place, progress.step))
+            on_root_in_thread(comm, lambda: resume.leave_branch(store, progress.step))
         return _run_with_recovery(run)
 
 
@@ -113,6 +117,7 @@ def _lock_folders(locks: Locks, comm: Communicator) -> None:
     """Let rank 0 lock the run's folders. Collective. Raises: FolderTaken, UsageError, OSError, on all ranks."""
 
     def taken() -> Exception | None:
+        """Return the error of locking, or None."""
         try:
             locks.take()
         except (HpcaiError, OSError) as error:
@@ -125,29 +130,34 @@ def _lock_folders(locks: Locks, comm: Communicator) -> None:
 
 
 def continue_run(
-    reserve: Membership,
+    membership: Membership,
     comm: Communicator,
-    told: newcomers.Invitation,
+    invitation: newcomers.Invitation,
     dataset: Dataset,
     replica: Replica,
     sinks: Sequence[Sink] = (),
-    came_later: bool = False,
+    is_replacement: bool = False,
 ) -> RunResult:
-    """Continue like `run_to_end` on a rank that has joined a run under way (newcomers.join). Collective.
+    """Continue like `run_to_end` on a rank that has joined a running run (newcomers.join). Collective.
 
-    came_later: whether this rank was started as a replacement; else it was a spare rank.
+    is_replacement: whether this rank was started after a failure; otherwise it was a spare rank.
     """
-    if told.options.stall_timeout is not None:
-        comm.set_timeout(told.options.stall_timeout)
-    saver = Saver(replica, comm, resume.open_store(told.options), told.options.keep_checkpoints)
-    locks = Locks(resume.folders(told.options), told.token)
-    run = _new_run(told.options, dataset, told.progress, saver, reserve, locks, sinks)
-    run.summed_votes, run.lost, run.failed_at, run.is_replacement = told.summed_votes, told.lost, told.failed_at, came_later
-    run.in_script = told.in_script
-    run.reporter.recoveries += told.recoveries
+    if invitation.options.stall_timeout is not None:
+        comm.set_timeout(invitation.options.stall_timeout)
+    saver = Saver(replica, comm, resume.open_store(invitation.options), invitation.options.keep_checkpoints)
+    locks = Locks(resume.folders(invitation.options), invitation.token)
+    run = _new_run(invitation.options, dataset, invitation.progress, saver, membership, locks, sinks)
+    run.summed_votes, run.lost, run.failed_at, run.is_replacement = (
+        invitation.summed_votes,
+        invitation.lost,
+        invitation.failed_at,
+        is_replacement,
+    )
+    run.in_script = invitation.in_script
+    run.reporter.recoveries += invitation.recoveries
     recover.finish_recovery(run, [])
-    run.reporter.note_recovery(run.lost, reserve.target_size, time() - run.failed_at)
-    with contextlib.closing(reserve), contextlib.closing(locks):
+    run.reporter.note_recovery(run.lost, membership.target_size, time() - run.failed_at)
+    with contextlib.closing(membership), contextlib.closing(locks):
         return _run_with_recovery(run)
 
 
@@ -156,7 +166,7 @@ def _new_run(
     dataset: Dataset,
     progress: Progress,
     saver: Saver,
-    reserve: Membership,
+    membership: Membership,
     locks: Locks,
     sinks: Sequence[Sink],
 ) -> TrainingRun:
@@ -167,7 +177,7 @@ def _new_run(
     return TrainingRun(
         options,
         dataset,
-        reserve,
+        membership,
         comm,
         replica,
         progress,
@@ -196,7 +206,7 @@ def _run_with_recovery(run: TrainingRun) -> RunResult:
 
 
 def _recover(run: TrainingRun) -> None:
-    """Continue on the ranks that are left. If that is impossible, all of them raise the same error, and a script may continue."""
+    """Continue on the surviving ranks. If that is impossible, all of them raise the same error, and a script may continue."""
     try:
         recover.recover(run)
     except (RanksLost, NonFiniteError):
@@ -206,8 +216,8 @@ def _recover(run: TrainingRun) -> None:
 
 
 def _train_and_finish(run: TrainingRun) -> RunResult:
-    """Train, and write the results. Here ranks that were started later part from the others, which continue with their program.
-    They part after success and after an error that all ranks have. Raises: HpcaiError.
+    """Train, and write the results. Then the replacement ranks leave the original ranks, which continue with their program. That
+    happens after success and after an error that all ranks have. Raises: HpcaiError.
     """
     try:
         _train(run)
@@ -247,18 +257,18 @@ def _train(run: TrainingRun) -> None:
 
 
 def _step(run: TrainingRun) -> None:
-    """Make one step on this rank's samples of the next global batch, or several steps if ranks do not wait for each other."""
-    options, replica, at = run.options, run.replica, run.progress.step
+    """Make one step on this rank's samples of the next global batch, or let the strategy make its steps up to a sync point."""
+    options, replica, step = run.options, run.replica, run.progress.step
     if replica.strategy.run(replica.state, RunTrainer(run, replica)):
         return
     before = perf_counter()
-    x, target, samples = batch_of(run.placed, options, replica, at, run.rows)
+    x, target, samples = batch_of(run.placed, options, replica, step, run.rows)
     run.taken_s = perf_counter() - before
     if options.elastic != "never":
-        replica.undo.save(at, replica.persistent())
+        replica.undo.save(step, replica.persistent())
     with run.reporter.waiting.counted():
-        outcome = train_step(replica, x, target, samples, at, run.schedule(at))
-    run.completed(outcome)
+        report = train_step(replica, x, target, samples, step, run.schedule(step))
+    run.completed(report)
 
 
 @contextlib.contextmanager
@@ -269,9 +279,9 @@ def _naming_last_checkpoint(run: TrainingRun) -> Iterator[None]:
     except NonFiniteError as error:
         with contextlib.suppress(RankFailed):
             run.saver.finish()
-        place = run.saver.place
-        last = place.names()
-        good = f"the last good checkpoint is {place.path(last[-1])}" if last else "no checkpoint was written yet"
-        short = "fp16" in (run.options.compress, *(choice for _, choice in run.options.compress_layers))
-        range_ = "--compress bf16, since fp16 ends at 65504, or " if short else ""
-        raise NonFiniteError(f"{error}; {good}. Try {range_}a smaller --lr or --clip-norm 1") from None
+        store = run.saver.place
+        last = store.names()
+        checkpoint = f"the last good checkpoint is {store.path(last[-1])}" if last else "no checkpoint was written yet"
+        uses_fp16 = "fp16" in (run.options.compress, *(choice for _, choice in run.options.compress_layers))
+        advice = "--compress bf16, since fp16 ends at 65504, or " if uses_fp16 else ""
+        raise NonFiniteError(f"{error}; {checkpoint}. Try {advice}a smaller --lr or --clip-norm 1") from None

@@ -96,8 +96,8 @@ class Replica:
     @property
     def buffers(self) -> Buffers:
         """Parameters, gradients and optimizer state, whole or in shards."""
-        found: Buffers = self.state.buffers
-        return found
+        buffers: Buffers = self.state.buffers
+        return buffers
 
     @property
     def params(self) -> Array:
@@ -133,7 +133,7 @@ class Replica:
         return () if self.balance is None else self.balance.shares
 
     def extra_sums(self, step: int) -> list[float]:
-        """Return what this rank tells all others beside the loss of a step: its votes, and in some steps its speed."""
+        """Return the numbers that this rank adds to the sum of a step's loss: its votes, and in some steps its timings."""
         return [*self.votes, *([] if self.balance is None else self.balance.timings(step))]
 
     def persistent(self) -> list[PersistentArray]:
@@ -203,7 +203,7 @@ def new_replica(options: Options, dataset: Dataset, comm: Communicator, cut: Cut
 
 
 def _balance(options: Options, dataset: Dataset, mesh: Mesh, grain: int) -> Balance | None:
-    """Return what shares a batch out by the ranks' speeds, if the options ask for it."""
+    """Return the Balance that divides a batch by the ranks' speeds, if the options ask for one."""
     if options.balance == "equal":
         return None
     samples, dp = min(options.batch, dataset.train_samples), mesh.dp
@@ -245,8 +245,8 @@ def _strategy(options: Options, setup: Setup, whole: Model, parameter: TiedParam
 
 def _left_out(model: Model, mesh: Mesh, parameter: TiedParameter | None) -> list[slice]:
     """Return the slices of the gradient that another rank of the mesh also has; that rank counts them in the norm."""
-    found = [parameter.where] if parameter is not None and mesh.pp.rank else []
+    slices = [parameter.where] if parameter is not None and mesh.pp.rank else []
     if mesh.tp.rank:
         parameters = models.parameters(model)
-        found += [slice(slot.start, slot.stop) for slot in model.layout.slots if parameters[slot.name].whole is None]
-    return found
+        slices += [slice(slot.start, slot.stop) for slot in model.layout.slots if parameters[slot.name].whole is None]
+    return slices

@@ -31,7 +31,7 @@ SYNC_INTERVAL_S = 5.0
 
 
 class RankState(NamedTuple):
-    """A rank's part in a group of ranks: their communicator, this rank's replica, and the progress."""
+    """A rank's state among one set of ranks: their communicator, this rank's replica, and the progress."""
 
     comm: Communicator
     replica: Replica
@@ -74,7 +74,7 @@ class TrainingRun:
     """The seconds in which this rank took its samples of the last step from the data set."""
     rows: Array = field(default_factory=lambda: np.empty(0))
     placed: Dataset = field(init=False)
-    """The data set, on the replica's device if there is room for it."""
+    """The data set, on the replica's device if it fits."""
 
     def __post_init__(self) -> None:
         self.placed = device.to_device(self.dataset, namespace(self.replica.params))
@@ -95,9 +95,9 @@ class TrainingRun:
         every = self.options.checkpoint_steps
         return step % self.per_epoch == 0 or step == self.total or (every > 0 and step % every == 0)
 
-    def switch_to(self, part: RankState) -> None:
-        """Continue with this part, among its ranks."""
-        self.comm, self.replica, self.progress = part
+    def switch_to(self, state: RankState) -> None:
+        """Continue with this state, among its ranks."""
+        self.comm, self.replica, self.progress = state
 
     def resized(self) -> None:
         """Drop the last evaluation, and allocate the buffer for this rank's samples, after the ranks have changed."""
@@ -111,17 +111,17 @@ class TrainingRun:
         most = -(-grains * shares[rank] // sum(shares)) if shares else -(-grains // parts)
         self.rows = sample_buffer(self.placed, min(batch, most * grain), self.replica)
 
-    def completed(self, outcome: StepReport) -> None:
+    def completed(self, report: StepReport) -> None:
         """Count and report a step."""
-        self.progress.add(outcome.loss_sum, outcome.targets)
-        self.summed_votes = outcome.votes
+        self.progress.add(report.loss_sum, report.targets)
+        self.summed_votes = report.votes
         if (balance := self.replica.balance) is not None:
             update_s = self.replica.update_s
-            if (samples_s := outcome.step_s - outcome.comm_s - update_s) > 0:  # unknown of a step in which a rank failed
-                balance.record(samples_s + self.taken_s, update_s, outcome.targets)
-            if balance.rebalance(outcome.votes[signals.COUNT :].tolist()):
+            if (samples_s := report.step_s - report.comm_s - update_s) > 0:  # unknown if a rank failed in the step
+                balance.record(samples_s + self.taken_s, update_s, report.targets)
+            if balance.rebalance(report.votes[signals.COUNT :].tolist()):
                 self.allocate()
-        self.reporter.step(self.progress.step, self.schedule(self.progress.step - 1), outcome)
+        self.reporter.step(self.progress.step, self.schedule(self.progress.step - 1), report)
 
 
 class RunTrainer:
@@ -173,14 +173,14 @@ class RunTrainer:
             self._run.completed(report)
 
 
-def batch_of(dataset: Dataset, options: Options, replica: Replica, at: int, rows: Array) -> tuple[Array, Array, int]:
-    """Return this rank's samples and targets of step `at`, where the replica's arrays are, and the number of samples in the
+def batch_of(dataset: Dataset, options: Options, replica: Replica, step: int, rows: Array) -> tuple[Array, Array, int]:
+    """Return this rank's samples and targets of a step, on the replica's device, and the number of samples in the
     global batch. rows: see `sample_buffer`.
     """
     xp = namespace(replica.params)
-    batch = sharding.global_batch(dataset.train_samples, options.batch, options.seed, at, namespace(dataset.x_train))
+    batch = sharding.global_batch(dataset.train_samples, options.batch, options.seed, step, namespace(dataset.x_train))
     index = sharding.shard(batch, *replica.role.portion, replica.grain or 1, replica.shares)
-    epoch = at // sharding.steps_per_epoch(dataset.train_samples, options.batch)
+    epoch = step // sharding.steps_per_epoch(dataset.train_samples, options.batch)
     x, target = take(dataset, index, rows, phase=sharding.phase(dataset.context, options.seed, epoch))
     return to_library(x, xp), to_library(target, xp), len(batch)
 
@@ -188,5 +188,5 @@ def batch_of(dataset: Dataset, options: Options, replica: Replica, at: int, rows
 def sample_buffer(dataset: Dataset, samples: int, replica: Replica) -> Array:
     """Return a buffer for this many samples, (samples, features); (0, ...) for text and objects' samples, which need none."""
     xp, needs_none = namespace(dataset.x_train), dataset.context or dataset.samples is not None
-    made: Array = xp.empty((0 if needs_none else samples, dataset.x_train.shape[-1]), replica.params.dtype)
-    return made
+    buffer: Array = xp.empty((0 if needs_none else samples, dataset.x_train.shape[-1]), replica.params.dtype)
+    return buffer

@@ -1,7 +1,11 @@
-"""Signals that ask a run to leave. A rank notes the signal, and all ranks agree at the end of a step (see votes.py).
+"""Signals that ask a run to leave, and the votes by which all ranks decide together at the end of a step.
 
 A scheduler sends USR1 or TERM some time before it takes the nodes away. The run then writes a checkpoint and ends with exit code
 85, which asks for a restart of the job. The first Ctrl-C does the same without a restart; a second Ctrl-C leaves at once.
+
+Votes need no extra message: they are summed with the loss. Each rank sets its votes before a step, and finds the sums in the
+step's report. So all ranks learn in the same step that a rank received a signal, or that all have written their shards of a
+checkpoint.
 """
 
 from __future__ import annotations
@@ -21,13 +25,13 @@ REQUEUE, INTERRUPTED = 85, 130
 """Exit codes: the job asks for a restart; the job was ended by Ctrl-C."""
 
 _early = set[int]()
-"""The signals that came while a run started."""
+"""The signals that arrived while a run was starting."""
 
 
 @contextlib.contextmanager
 def recording(names: Sequence[str]) -> Iterator[None]:
-    """Within this context, the whole of a run, the named signals are noted for `voting`, since a start may take minutes.
-    Without it TERM would end the process, and MPICH, which has a handler of its own, would swallow USR1.
+    """Record the named signals for `voting`. This context encloses the whole run, since a start may take minutes. Without it TERM
+    would end the process, and MPICH, which has a handler of its own, would swallow USR1.
     """
     _early.clear()
     with handling(dict.fromkeys(_numbers(names), lambda number, frame: _early.add(number))):
@@ -35,18 +39,18 @@ def recording(names: Sequence[str]) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def voting(cast: Array, names: Sequence[str], speaks: bool) -> Iterator[None]:
-    """Within this context each of the named signals, and Ctrl-C, casts this rank's vote to leave. speaks: whether Ctrl-C prints
-    a line on stderr. Signals that were noted before count too.
+def voting(votes: Array, names: Sequence[str], speaks: bool) -> Iterator[None]:
+    """Within this context each of the named signals, and Ctrl-C, casts this rank's vote to leave. speaks: whether Ctrl-C prints a
+    line on stderr. Signals that were recorded before count too.
     """
 
     def leave(number: int, frame: object) -> None:
-        cast[LEAVE] = 1
+        votes[LEAVE] = 1
 
     def interrupt(number: int, frame: object) -> None:
-        if cast[INTERRUPT]:
+        if votes[INTERRUPT]:
             raise KeyboardInterrupt
-        cast[INTERRUPT] = 1
+        votes[INTERRUPT] = 1
         if speaks:
             print("hpcai: leaving after this step; Ctrl-C again leaves at once", file=sys.stderr, flush=True)
 
@@ -60,14 +64,16 @@ def _numbers(names: Sequence[str]) -> list[int]:
     return [signal.Signals[f"SIG{name}"] for name in names]
 
 
-def check(counted: Array, step: int, written: bool = True) -> Leave | None:
-    """Return how the run ends after step `step` by all ranks' votes; None if it continues. written: whether the checkpoint is."""
+def check(votes: Array, step: int, written: bool = True) -> Leave | None:
+    """Return how the run ends after `step`, by the sums of all ranks' votes; None if it continues. written: whether the
+    checkpoint of this step was written.
+    """
     how = "with a checkpoint" if written else "without a checkpoint of it, which could not be written"
-    if counted[INTERRUPT]:
+    if votes[INTERRUPT]:
         return Leave(
             f"interrupted: left after step {step:,} {how}; --resume auto continues from the last checkpoint", INTERRUPTED
         )
-    if counted[LEAVE]:
+    if votes[LEAVE]:
         return Leave(
             f"asked to leave: left after step {step:,} {how}; exit code {REQUEUE} asks for a restart with --resume auto",
             REQUEUE,
@@ -75,17 +81,11 @@ def check(counted: Array, step: int, written: bool = True) -> Leave | None:
     return None
 
 
-# Decisions that all ranks make together at the end of a step. Votes need no extra message: they are summed with the loss.
-#
-# Each rank sets its votes before a step, and every rank finds the sums in the step's report. So in the same step all ranks learn
-# that a rank received a signal, or that all have written their shards of a checkpoint.
-
-
 COUNT = 6
 LEAVE, INTERRUPT, WRITTEN, FAILED, COMMITTED, COMPARE = range(COUNT)
 """Positions in the array of votes. LEAVE, INTERRUPT: a signal, or Ctrl-C, asked this rank to leave. WRITTEN: this rank's shard of
 the checkpoint is on disk. FAILED: it could not be written. COMMITTED: rank 0 has committed the checkpoint. COMPARE: rank
-0 asks all for their figures (see report/comparing.py).
+0 asks all ranks for their metrics (see reporting/comparing.py).
 """
 
 CHECKPOINT_VOTES = [WRITTEN, FAILED, COMMITTED]

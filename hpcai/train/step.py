@@ -1,4 +1,4 @@
-"""One step of synchronous SGD, whole, on one screen."""
+"""One step of synchronous SGD."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from hpcai.train.replica import Replica
 
 
 def train_step(replica: Replica, x: Array, target: Array, batch: int, step: int, lr: float) -> StepReport:
-    """Forward and backward on this rank's samples, sum gradients over data-parallel ranks, update the parameters.
+    """Run forward and backward on this rank's samples, sum gradients over data-parallel ranks, and update the parameters.
 
     Args:   x, target: this rank's share of a global batch of `batch` samples, possibly empty; step: from 0; lr: learning rate.
     Raises: NonFiniteError, on all ranks alike, if the loss or a gradient is NaN or infinite.
@@ -30,7 +30,7 @@ def train_step(replica: Replica, x: Array, target: Array, batch: int, step: int,
 
 
 def compute_and_update(replica: Replica, x: Array, target: Array, batch: int, step: int, lr: float) -> StepReport:
-    """Do as `train_step`, up to the update. Collective."""
+    """Run `train_step` up to and including the update. Collective."""
     started = perf_counter()
     totals = _decide(replica, x, target, batch, step)
     replica.decided, replica.updated = (step, totals), False
@@ -46,23 +46,23 @@ def _decide(replica: Replica, x: Array, target: Array, batch: int, step: int) ->
     # Gradients are sums over samples, scaled by the global count, so that every sample has the same weight on any rank. If
     # targets have weights, the total weight of the targets is summed with the loss, and the update divides gradients by it.
     sums = grains.sum_into(replica, x, target, batch, scale, step) if replica.grain else None
-    (loss_sum, *counted), comm_s = sums or _sum_into(replica, x, target, batch, scale, step)
-    loss_sum, factor = _by_weight(replica, loss_sum, counted, targets)
+    (loss_sum, *extra_sums), comm_s = sums or _sum_into(replica, x, target, batch, scale, step)
+    loss_sum, factor = _by_weight(replica, loss_sum, extra_sums, targets)
     if not math.isfinite(loss_sum):
         raise _non_finite_loss(replica, x, step, loss_sum)
-    totals = replica.strategy.finalize(replica.state, Totals(loss_sum, targets, math.nan, comm_s, np.array(counted), factor))
+    totals = replica.strategy.finalize(replica.state, Totals(loss_sum, targets, math.nan, comm_s, np.array(extra_sums), factor))
     if replica.grain and sums is None and math.isfinite(totals.grad_norm):
         raise NonFiniteError(f"the gradient of a few samples (see --fixed-micro-batch) was not finite in step {step + 1}")
     return totals
 
 
-def _by_weight(replica: Replica, loss_sum: float, counted: list[float], targets: int) -> tuple[float, float]:
-    """Return the loss and the factor for gradients, both scaled for a mean by weight if targets have weights. The total weight
-    of the batch's targets is then removed from the end of `counted`.
+def _by_weight(replica: Replica, loss_sum: float, extra_sums: list[float], targets: int) -> tuple[float, float]:
+    """Return the loss and the factor for gradients, both scaled for a weighted mean if targets have weights. In that case remove
+    the total weight of the batch's targets from the end of `extra_sums`.
     """
     if not replica.model.loss.is_weighted:
         return loss_sum, 1.0
-    weight = counted.pop() * replica.role.groups  # a replica's targets stand for those of all
+    weight = extra_sums.pop() * replica.role.groups  # a replica's targets stand for those of all
     factor = targets / weight if weight else 0.0
     return loss_sum * factor, 1.0 if replica.reduction == "sum" else factor
 
@@ -89,8 +89,8 @@ def _sum_into(replica: Replica, x: Array, target: Array, batch: int, scale: floa
     Returns: a list [loss, votes..., and the weight of the targets if targets have weights], and the seconds of communication
     after backward and of waiting for other shards before.
     """
-    mesh, waiting, told = replica.mesh, list(range(len(replica.buckets))), replica.extra_sums(step)
-    total, waited_s = np.array([0.0, *told, *[0.0] * replica.model.loss.is_weighted]), mesh.dp.waited_s
+    mesh, waiting, extra_sums = replica.mesh, list(range(len(replica.buckets))), replica.extra_sums(step)
+    total, waited_s = np.array([0.0, *extra_sums, *[0.0] * replica.model.loss.is_weighted]), mesh.dp.waited_s
 
     def reduce_filled(layer: int) -> None:
         while waiting and replica.buckets[waiting[0]].start >= replica.starts[layer]:
@@ -109,7 +109,7 @@ def _sum_into(replica: Replica, x: Array, target: Array, batch: int, scale: floa
             replica.carrier.start(_reduce, replica, i)
         total[0] *= mesh.tp.rank == 0  # tensor-parallel ranks all have the sum
         if mesh.tp.rank == mesh.pp.rank == 0:  # all ranks of a model have the same targets
-            total[len(told) + 1 :] = losses.weights_of(replica.model.loss, target)
+            total[len(extra_sums) + 1 :] = losses.weights_of(replica.model.loss, target)
         replica.carrier.start(replica.role.group.allreduce, total)
         replica.carrier.wait()
     except BaseException as error:
@@ -138,8 +138,8 @@ def _non_finite_loss(replica: Replica, x: Array, step: int, loss: float) -> NonF
     message = f"the loss became {loss} in step {step + 1}"
     if not replica.mesh.only_dp or isinstance(replica.weights, GatheredParameters):
         return NonFiniteError(message)
-    found = replica.role.group.allgather_object(
+    origins = replica.role.group.allgather_object(
         models.first_non_finite(replica.model, replica.weights, models.caches(replica.model), x)
     )
-    rank, where = next(((r, w) for r, w in enumerate(found) if w), (0, f"the loss ({replica.model.loss.name})"))
+    rank, where = next(((r, w) for r, w in enumerate(origins) if w), (0, f"the loss ({replica.model.loss.name})"))
     return NonFiniteError(f"{message}; it was first produced by {where} on rank {replica.role.group.transport.ranks[rank]}")

@@ -31,7 +31,7 @@ def test_every_stage_sees_every_micro_batch_once_each_way_and_nothing_waits_for_
         assert max(counts.values()) == 1
         kinds = "FIW" if name == "zb-h1" else "FB"
         assert counts.keys() == {schedules.Action(k, m, c) for k in kinds for m in range(micros) for c in range(chunks)}
-    timelines = schedules.simulate(plan, EQUAL, wire_s=0.1)  # raises if it cannot be
+    timelines = schedules.simulate(plan, EQUAL, message_s=0.1)  # raises if it cannot be
     done = {}
     for rank, works in enumerate(timelines):
         for work in works:

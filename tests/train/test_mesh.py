@@ -74,7 +74,7 @@ def text(tmp_path):
             "divisible by pp=2, got 1; take 2 or 4",
         ),
         (6, ["--mesh", "dp=2,tp=2"], "there are 6"),
-        (2, ["--mesh", "dp=2,sp=1"], "--mesh wants dp=N,tp=N,pp=N"),
+        (2, ["--mesh", "dp=2,sp=1"], "--mesh: expected dp=N,tp=N,pp=N"),
         (2, ["--mesh", "pp=2", "--compress", "reproducible", "--dtype", "f32"], "--compress reproducible needs --mesh pp=1"),
         (2, ["--mesh", "tp=2", "--compress", "auto", "--dtype", "f32"], "--compress auto needs --mesh tp=1"),
         (2, ["--mesh", "tp=2", "--optimizer", "lamb"], "lamb needs --mesh tp=1, got --mesh tp=2"),

@@ -1,13 +1,13 @@
-"""Local SGD and DiLoCo: replicas make H steps apart; an outer optimizer then applies the mean of their changes, and all go on
-from its result.
+"""Local SGD and DiLoCo: replicas make H local steps. An outer optimizer then applies the mean of their changes, and all
+replicas continue from its result.
 
     anchor   the outer parameters, the same on all ranks
     change   anchor - parameters of a replica, which takes the place of a gradient in the outer step
 
 An outer step of SGD with learning rate 1 gives the mean of the replicas (local SGD, Stich, arXiv:1805.09767). DiLoCo takes
 Nesterov's momentum (Douillard et al., arXiv:2311.08105). With fragments, the flat arrays are cut into F slices that are sent in
-turn, spread over the round. With a delay, a thread sends a fragment while the replicas make that many steps more; then its result
-is mixed with what each replica has made of the fragment meanwhile (Douillard et al., arXiv:2501.18512).
+turn, spread over the round. With a delay, a thread sends a fragment while the replicas make that many more steps; the result is
+then mixed with each replica's current fragment (Douillard et al., arXiv:2501.18512).
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ from hpcai.optim.optimizers import Optimizer
 from hpcai.optim.optimizers import State as OptimizerState
 from hpcai.reduce.bucket import BucketReducer
 from hpcai.strategies.decentralised.replicas import DivergedReplicas
-from hpcai.strategies.strategy import PersistentArray, Setup, State, Strategy, Wrapped, find_state, wrapping
+from hpcai.strategies.strategy import PersistentArray, Setup, State, Strategy, Wrapped, find_state, get_state, wrapping
 from hpcai.strategies.wrappers.compressed import CompressionState, reduce_into, with_reducers
 
 
 class ExchangePlan(NamedTuple):
-    """When fragments travel.
+    """The schedule on which fragments are exchanged.
 
     every: the steps of a round, H. fragments: slices of the flat layout, one after the other. delay: steps between the start of a
     fragment's exchange and its outer step, below `every`. alpha: the weight of a replica's own parameters in the mixture
@@ -54,8 +54,9 @@ class ExchangePlan(NamedTuple):
 class Outer(Wrapped):
     """The state of `outer`.
 
-    apart: the state of the replicas; anchor: the outer parameters; sent: changes, which an exchange replaces by their means;
-    optimizer: of the outer optimizer; under_way: for each fragment whether its outer step is still to come.
+    replicas: the state of `diverging`; anchor: the outer parameters; sent: changes, which an exchange replaces by their means;
+    optimizer: the outer optimizer's state; under_way: for each fragment, whether its outer step is pending; gaps: the padding of
+    the layout.
     """
 
     replicas: DivergedReplicas
@@ -69,7 +70,7 @@ class Outer(Wrapped):
 def outer(
     inner: Strategy, plan: ExchangePlan, optimizer: Optimizer, lr: float, reducers: Sequence[BucketReducer] = ()
 ) -> Strategy:
-    """Return `inner`, which is made by `apart`, with outer steps by this plan.
+    """Return `inner`, which is made by `diverging`, with outer steps by this plan.
 
     reducers: for each fragment, how its changes are reduced; by default uncompressed.
     """
@@ -77,10 +78,9 @@ def outer(
         inner = with_reducers(inner, reducers, plan.fragments)
 
     def init(inner_state: State, setup: Setup) -> Outer:
-        replica, buffers = find_state(inner_state, DivergedReplicas), inner_state.buffers
-        assert replica is not None
+        replica, buffers = get_state(inner_state, DivergedReplicas), inner_state.buffers
         anchor = buffers.params.copy()
-        # Between steps gradients are not needed, so that changes can take their place; but not while steps are made.
+        # Changes can reuse the gradients' buffer between steps, but not with a delay, when steps run during the exchange.
         free = plan.delay == 0 and buffers.grads.dtype == anchor.dtype
         sent = buffers.grads if free else namespace(anchor).zeros_like(anchor)
         under_way = [False] * len(plan.fragments)
@@ -88,7 +88,7 @@ def outer(
 
     def publish(state: Outer) -> None:
         done = state.replicas.local_steps
-        if done == 0:  # replicas go apart after this step
+        if done == 0:  # replicas diverge after this step
             state.anchor[...] = state.buffers.params
         for i in range(len(plan.fragments)):
             if plan.leaves(i, done):
@@ -128,8 +128,8 @@ def _apply(state: Outer, plan: ExchangePlan, i: int, optimizer: Optimizer, lr: f
         if where.start <= gap.start < where.stop:  # decoding may write to elements that belong to no parameter
             state.sent[gap] = 0
     anchor, params = state.anchor[where], state.buffers.params[where]
-    own = {name: array[where] for name, array in state.optimizer.items()}
-    optimizer.update(anchor, state.sent[where], own, 0, lr, 1.0)
+    outer_state = {name: array[where] for name, array in state.optimizer.items()}
+    optimizer.update(anchor, state.sent[where], outer_state, 0, lr, 1.0)
     state.under_way[i] = False
     if plan.alpha:
         params *= plan.alpha
@@ -139,11 +139,11 @@ def _apply(state: Outer, plan: ExchangePlan, i: int, optimizer: Optimizer, lr: f
 
 
 def _persistent(state: Outer, plan: ExchangePlan) -> list[PersistentArray]:
-    """Return what outlives a step: outer parameters and momentum, and with a delay the changes whose outer step is to come."""
-    found = [PersistentArray("outer.params", "replicated", state.anchor, otherwise="params")]
-    found += [PersistentArray(f"outer.{name}", "replicated", array) for name, array in state.optimizer.items()]
+    """Return the outer parameters and momentum, and with a delay the changes whose outer step is pending."""
+    arrays = [PersistentArray("outer.params", "replicated", state.anchor, otherwise="params")]
+    arrays += [PersistentArray(f"outer.{name}", "replicated", array) for name, array in state.optimizer.items()]
     if not plan.delay:
-        return found
+        return arrays
     same_plan = [plan.every, plan.delay, len(plan.fragments)]
 
     def put(counter: Any) -> None:
@@ -152,7 +152,7 @@ def _persistent(state: Outer, plan: ExchangePlan) -> list[PersistentArray]:
 
     counter = [*same_plan, list(state.under_way)]
     return [
-        *found,
+        *arrays,
         PersistentArray("outer.sent", "replicated", state.sent),
         PersistentArray("outer.under_way", "counter", counter=counter, put=put),
     ]
@@ -161,7 +161,7 @@ def _persistent(state: Outer, plan: ExchangePlan) -> list[PersistentArray]:
 def fragment_layout(layout: Layout, count: int) -> tuple[Layout, list[slice]]:
     """Cut a flat layout into `count` slices of nearly equal length, between rows of arrays; into fewer if there are fewer rows.
 
-    Returns: the layout with arrays cut in the same places, and the slices.
+    Returns: the layout with arrays cut at the same positions, and the slices.
 
     >>> where, cuts = fragment_layout(arena.layout({"weight": (6, 16), "bias": (16,)}), 2)
     >>> cuts, [(slot.name, slot.shape) for slot in where.slots]
@@ -172,17 +172,17 @@ def fragment_layout(layout: Layout, count: int) -> tuple[Layout, list[slice]]:
     return Layout(tuple(slots), layout.size), [slice(a, b) for a, b in itertools.pairwise([0, *ends, layout.size])]
 
 
-def _row_near(layout: Layout, place: int) -> int:
-    """Return the place nearest to `place` at which a row of an array begins or an array with its padding ends."""
+def _row_near(layout: Layout, position: int) -> int:
+    """Return the position nearest to `position` at which a row of an array begins, or an array with its padding ends."""
     starts = [*(slot.start for slot in layout.slots[1:]), layout.size]
-    slot, end = next((slot, end) for slot, end in zip(layout.slots, starts, strict=True) if place < end)
+    slot, end = next((slot, end) for slot, end in zip(layout.slots, starts, strict=True) if position < end)
     row = max(1, (slot.stop - slot.start) // slot.shape[0]) if slot.shape else slot.stop - slot.start
-    found = slot.start + round((place - slot.start) / row) * row
-    return end if found >= slot.stop else found
+    nearest = slot.start + round((position - slot.start) / row) * row
+    return end if nearest >= slot.stop else nearest
 
 
 def _cut(slot: Slot, ends: Sequence[int]) -> list[Slot]:
-    """Return the parts of an array between these places, each of whole rows."""
+    """Return the parts of an array between these positions, each of whole rows."""
     inside = [slot.start, *(end for end in ends if slot.start < end < slot.stop), slot.stop]
     if len(inside) == 2:
         return [slot]

@@ -1,9 +1,9 @@
-"""Gossip in which no replica waits for another: after each of its steps it gives half of its weight away.
+"""Gossip in which no replica waits for another: after each step a replica sends half of its weight to a peer.
 
-Each replica has a weight, 1 at first. Another one gets half of it, with a copy of the parameters, and takes the mean of both by
-weight. So the sum over replicas of weight times parameters, messages under way included, changes by the optimizers' steps alone,
-however late a message is. The learning rate is divided by the weight, so that each gradient changes the sum alike. Nobody needs
-an answer, so replicas cannot wait for each other in a circle.
+Each replica has a weight, 1 at first. A peer receives half of it, with a copy of the parameters, and takes the weighted mean of
+both replicas. So only the optimizers' steps change the sum over replicas of weight times parameters, messages in flight included,
+however late a message is. The learning rate is divided by the weight, so that each gradient changes the sum alike. No replica
+needs an answer, so replicas cannot deadlock.
 
 Replicas that wait for nobody make unequal numbers of steps. The batches up to the next sync point are therefore cut into parts,
 one for each replica and step, and the parts are assigned by the replicas' speeds. At the sync point all replicas take their
@@ -27,7 +27,7 @@ from hpcai.errors import HpcaiError, RankFailed, StallError
 from hpcai.strategies.decentralised.messages import GossipChannel
 from hpcai.strategies.decentralised.replicas import DivergedReplicas
 from hpcai.strategies.parameter_server.ledger import BatchPart
-from hpcai.strategies.strategy import Role, Setup, State, StepReport, Strategy, Totals, Trainer, Wrapped, find_state, wrapping
+from hpcai.strategies.strategy import Role, Setup, State, StepReport, Strategy, Totals, Trainer, Wrapped, get_state, wrapping
 from hpcai.strategies.sync_points import LocalSums, run_to_sync_point, train_step
 
 
@@ -35,8 +35,8 @@ from hpcai.strategies.sync_points import LocalSums, run_to_sync_point, train_ste
 class PushSum(Wrapped):
     """The state of `push_sum`.
 
-    apart: the state of the replicas; passing: the weight of this one, and what is on its way; part_s: for each replica the
-    seconds in which it made a part before ranks last met; task: the part under way.
+    replicas: the state of `diverging`; channel: this replica's weight and its messages; part_s: for each replica, the seconds
+    that a part took before the last sync point; task: the current part.
     """
 
     replicas: DivergedReplicas
@@ -65,7 +65,7 @@ class PushSum(Wrapped):
 
     @contextlib.contextmanager
     def _gossiping(self) -> Iterator[None]:
-        """Return a context in which replicas make steps of their own. All have the same parameters afterwards."""
+        """Return a context in which replicas make their own steps. All replicas have the same parameters afterwards."""
         self.channel.begin()
         self.resume_messages()
         try:
@@ -82,28 +82,27 @@ class PushSum(Wrapped):
         self.channel.weight = 1.0
 
     def resume_messages(self) -> None:
-        """Let messages move beside computation."""
+        """Handle messages in the background, during computation."""
         self.channel.paused.clear()
         self.replicas.carrier.start(self.channel.progress)
 
     def pause_messages(self) -> None:
-        """Let this thread have the messages again."""
+        """Stop the background work, so that this thread may use the channel."""
         self.channel.paused.set()
         self.replicas.carrier.wait()
 
 
 def push_sum(inner: Strategy) -> Strategy:
-    """Return `inner`, which is made by `apart` with `beside`, with gossip that waits for nobody.
+    """Return `inner`, which is made by `diverging` with a background thread, with asynchronous gossip.
 
     Cost: a replica sends its parameters once a step at most, and receives those of log2(replicas) others at most.
     """
 
     def init(inner_state: State, setup: Setup) -> PushSum:
-        replica = find_state(inner_state, DivergedReplicas)
-        assert replica is not None
+        replica = get_state(inner_state, DivergedReplicas)
         comm = replica.across
-        passing = GossipChannel(comm, inner_state.buffers.params)
-        return PushSum(inner_state, replica, passing, [1.0] * comm.size, BatchPart(0, comm.rank))
+        channel = GossipChannel(comm, inner_state.buffers.params)
+        return PushSum(inner_state, replica, channel, [1.0] * comm.size, BatchPart(0, comm.rank))
 
     def update(state: PushSum, totals: Totals, step: int, lr: float) -> None:
         inner.update(state.inner, totals, step, lr / state.channel.weight)

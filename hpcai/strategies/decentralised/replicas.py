@@ -1,4 +1,4 @@
-"""Replicas that go apart: each makes steps on its own samples, and a strategy around this one says when and how they agree.
+"""Replicas that diverge: each makes steps on its own samples, and a wrapper decides when and how they agree.
 
 The gradient of a replica is the sum over its samples, divided by the size of the global batch and multiplied by the number of
 replicas. So its mean over replicas is the gradient of the global batch, however samples are divided, and the learning rate is
@@ -51,10 +51,10 @@ class LocalProgress:
 class DivergedReplicas(Wrapped):
     """The state of `diverging`.
 
-    world, replica: all ranks, and those of this replica; across: one rank of each replica, those that hold the same part of the
-    model; buckets: see Setup; warmup: see `diverging`; carrier: runs collectives beside the steps; own: a copy of this replica's
-    parameters while `buffers` has the agreed ones, and until a checkpoint is read; outlives: whether ranks go on without those
-    that fail; step: the step under way.
+    world, replica: all ranks, and the ranks of this replica; across: one rank of each replica, all with the same part of the
+    model; buckets: see Setup; warmup: see `diverging`; carrier: runs collectives beside the steps; local_params: a copy of this
+    replica's parameters while `buffers` has the agreed ones, and until a checkpoint is read; elastic: whether the run continues
+    without ranks that fail; step: the current step.
     """
 
     world: Communicator
@@ -71,7 +71,7 @@ class DivergedReplicas(Wrapped):
 
     @property
     def local_steps(self) -> int:
-        """The number of steps apart, with the one under way; 0 or less while gradients are summed."""
+        """The number of local steps, including the current one; 0 or less during the warm-up."""
         return self.step + 1 - self.warmup
 
     @property
@@ -85,20 +85,20 @@ class DivergedReplicas(Wrapped):
         return all_or_none(self.world.transport) if self.elastic else contextlib.nullcontext()
 
 
-def diverging(inner: Strategy, warmup: int = 0, beside: bool = False, outlives: bool = False) -> Strategy:
-    """Return `inner` within each replica alone: its ranks sum gradients among themselves, not with other replicas.
+def diverging(inner: Strategy, warmup: int = 0, background: bool = False, elastic: bool = False) -> Strategy:
+    """Return `inner` within each replica: its ranks sum gradients among themselves, not with other replicas.
 
     warmup: in the first `warmup` steps gradients are summed over all replicas (post-local SGD, Lin et al., arXiv:1808.07217).
-    beside: whether a thread runs the collectives of the strategy around this one while the replica goes on. outlives: see Apart.
+    background: whether a thread runs a wrapper's collectives while the replica computes. elastic: see DivergedReplicas.
     """
 
     def init(setup: Setup) -> DivergedReplicas:
-        whole, here = setup.mesh, replica_mesh(setup.mesh)
-        inner_state, across = inner.init(setup._replace(mesh=here)), whole.dp
-        carrier = Background() if beside and all(across.allgather_object(across.transport.serves_threads())) else Deferred()
-        own = inner_state.buffers.params.copy()
+        whole, local = setup.mesh, replica_mesh(setup.mesh)
+        inner_state, across = inner.init(setup._replace(mesh=local)), whole.dp
+        carrier = Background() if background and all(across.allgather_object(across.transport.serves_threads())) else Deferred()
+        params = inner_state.buffers.params.copy()
         return DivergedReplicas(
-            inner_state, whole.world, here.world, across, setup.buckets, setup.algorithm, warmup, carrier, own, outlives
+            inner_state, whole.world, local.world, across, setup.buckets, setup.algorithm, warmup, carrier, params, elastic
         )
 
     def scale(state: DivergedReplicas, step: int) -> float:
@@ -193,19 +193,19 @@ def _hand_over(state: DivergedReplicas, new_state: State, trainer: Trainer) -> l
 
 
 def _no_state(inner_state: State, setup: Setup) -> State:
-    raise AssertionError("apart has an init of its own")
+    raise AssertionError("diverging has an init of its own")
 
 
 def _persistent(state: DivergedReplicas, inner: list[PersistentArray]) -> list[PersistentArray]:
-    """Return what outlives a step: the agreed parameters, and for each replica its own parameters and optimizer state."""
-    found = [
-        one._replace(name=f"replica.{one.name}", placement="per_rank", otherwise=one.name)
-        if one.placement == "replicated" and one.name != "params"
-        else one
-        for one in inner
+    """Return the agreed parameters, and each replica's own parameters and optimizer state."""
+    arrays = [
+        entry._replace(name=f"replica.{entry.name}", placement="per_rank", otherwise=entry.name)
+        if entry.placement == "replicated" and entry.name != "params"
+        else entry
+        for entry in inner
     ]
     return (
-        found
+        arrays
         if state.local_params is None
-        else [*found, PersistentArray("replica.params", "per_rank", state.local_params, otherwise="params")]
+        else [*arrays, PersistentArray("replica.params", "per_rank", state.local_params, otherwise="params")]
     )

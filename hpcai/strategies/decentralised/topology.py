@@ -1,4 +1,4 @@
-"""Who averages with whom in a round of gossip: a matrix as data.
+"""Gossip topologies: which ranks average their parameters in a round.
 
 A round is a list of terms, each a weight and a permutation of the ranks: rank r gets `weight` times the parameters of rank
 `sources[r]`. Weights add up to 1, so that the matrix, the weighted sum of the permutations, is doubly stochastic and the mean of
@@ -30,7 +30,7 @@ Round = list[Term]
 
 
 class Topology(NamedTuple):
-    """round(ranks, number, seed) returns a round. period(ranks): rounds repeat after so many; 0 if they are random."""
+    """round(ranks, number, seed) returns a round. period(ranks): the number of rounds in a cycle; 0 if rounds are random."""
 
     about: str
     round: Callable[[int, int, int], Round]
@@ -58,14 +58,14 @@ def _exponential(ranks: int, number: int, seed: int) -> Round:
 
 
 def _doublings(ranks: int) -> int:
-    """Return how often 1 must be doubled to reach the number of ranks; 1 at least."""
+    """Return how often 1 must be doubled to reach the number of ranks; at least 1."""
     return max(1, (ranks - 1).bit_length())
 
 
 def _matching(ranks: int, number: int, seed: int) -> Round:
-    drawn = random.generator(seed, number).permutation(ranks)
+    order = random.generator(seed, number).permutation(ranks)
     sources = np.arange(ranks)
-    first, second = drawn[0 : ranks - 1 : 2], drawn[1::2]
+    first, second = order[0 : ranks - 1 : 2], order[1::2]
     sources[first], sources[second] = second, first
     return _pairwise_mean(sources)
 
@@ -88,14 +88,14 @@ TOPOLOGIES = {
 def matrix(terms: Round) -> Array:
     """Return the matrix (P, P) of a round: row r has the weights with which rank r mixes the parameters of all ranks."""
     ranks = len(terms[0].sources)
-    found = np.zeros((ranks, ranks))
+    mixing = np.zeros((ranks, ranks))
     for weight, sources in terms:
-        found[np.arange(ranks), sources] += weight
-    return found
+        mixing[np.arange(ranks), sources] += weight
+    return mixing
 
 
 def spectral_gap(topology: Topology, ranks: int, seed: int = 0) -> float:
-    """Return by which share a round shrinks the distance of the ranks from their mean, as an average over a period, at worst.
+    """Return the fraction by which a round shrinks the ranks' distance from their mean: the worst case, averaged over a period.
 
     For one matrix W that repeats this is 1 - |second eigenvalue|; 1 means that ranks have the exact mean after a period.
 
@@ -106,5 +106,5 @@ def spectral_gap(topology: Topology, ranks: int, seed: int = 0) -> float:
     product: Any = np.eye(ranks)
     for number in range(rounds):
         product = matrix(topology.round(ranks, number, seed)) @ product
-    left = float(np.linalg.norm(product - 1 / ranks, 2))
-    return 1.0 if left < 1e-12 else 1 - left ** (1 / rounds)
+    remaining = float(np.linalg.norm(product - 1 / ranks, 2))
+    return 1.0 if remaining < 1e-12 else 1 - remaining ** (1 / rounds)

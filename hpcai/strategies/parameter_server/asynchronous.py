@@ -4,15 +4,16 @@ The batch of a step is cut into as many parts as there are workers. A worker tak
 parameters, and pushes the gradient of the part, which servers apply at once. So each part is used once, a slow worker takes fewer
 of them, and it delays nobody.
 
-Such a gradient is *stale*: others were applied since its worker pulled. It counts the less the more they were (Zhang et al.,
-arXiv:1511.05950): the learning rate is divided by one more than their number, but at least by the number of workers, since a step
-has as many updates. With a bound S (Ho et al., NeurIPS 2013) parameters for step t have all gradients of the steps before t - S.
+Such a gradient is *stale*: other gradients were applied since its worker pulled. The more there were, the less it counts (Zhang
+et al., arXiv:1511.05950): the learning rate is divided by their number plus one, but at least by the number of workers, since a
+step has that many updates. With a bound S (Ho et al., NeurIPS 2013) parameters for step t have all gradients of steps before
+t - S.
 
-    worker -> server   PULL a part, or of the first server any part; PUSH, SKIP a part without a gradient; END
-    server -> worker   the step and part, then its slices of the parameters, which are copied from memory where ranks share it
+    worker -> server   PULL a part, or from the first server any part; PUSH; SKIP a part without a gradient; END
+    server -> worker   the step and part, then the server's slices of the parameters, copied directly if ranks share memory
 
-worker.py and server.py have the two sides. Ranks may go on without those that fail: a server's slices are then at another server
-too (copies.py), and ledger.py says which gradients count already. A push is acknowledged by the answer to the worker's next pull.
+worker.py and server.py have the two sides. A run may continue without ranks that fail: another server then mirrors a server's
+slices (replicas.py), and ledger.py records which gradients are applied. The answer to a worker's next pull acknowledges its push.
 """
 
 from __future__ import annotations
@@ -66,8 +67,8 @@ from hpcai.strategies.sync_points import LocalSums, run_to_sync_point, train_ste
 class Stale(Wrapped):
     """The state of `stale`.
 
-    alone: a worker's arrays as those of a replica by itself, whose optimizer is the push; group: this rank by itself; side: what
-    this rank does between two meetings; ledger: see Ledger; outlives: whether ranks go on without those that fail.
+    local: a worker's arrays as a single replica, whose optimizer is the push; group: this rank alone; side: this rank's worker or
+    server; ledger: see Ledger; elastic: whether the run continues without ranks that fail.
     """
 
     served: ParameterServerState
@@ -86,21 +87,21 @@ class Stale(Wrapped):
 
     @property
     def mirror(self) -> ServerMirror | None:
-        """The copy that this server keeps of another one's slices; None without."""
+        """This server's mirror of another server's slices; None if it has none."""
         return self.side.mirror if isinstance(self.side, Server) else None
 
     @property
     def applied(self) -> dict[int, Applied]:
-        """For the servers whose slices are here, by themselves or as a copy: the gradients that these have."""
-        found = {self.served.cluster.comm.rank: self.side.applied} if isinstance(self.side, Server) else {}
-        return found if self.mirror is None else {self.mirror.left: self.mirror.applied, **found}
+        """The gradients applied to the slices that this rank has, as their server or as a mirror, by server."""
+        own = {self.served.cluster.comm.rank: self.side.applied} if isinstance(self.side, Server) else {}
+        return own if self.mirror is None else {self.mirror.left: self.mirror.applied, **own}
 
     def together(self) -> AbstractContextManager[None]:
         """See Strategy.together."""
         return all_or_none(self.served.cluster.comm.transport) if self.elastic else contextlib.nullcontext()
 
     def begin(self, first: int, count: int) -> None:
-        """Begin with `count` steps from step `first` on."""
+        """Start `count` steps at step `first`."""
         self.ledger.begin(first, count, self.served.cluster.workers)
 
     def make_steps(self, compute: Callable[[int], object]) -> LocalSums:
@@ -121,42 +122,42 @@ class Stale(Wrapped):
         return LocalSums(sums)
 
 
-def stale(inner: Strategy, bound: float = math.inf, copied: bool = False, outlives: bool = False) -> Strategy:
+def stale(inner: Strategy, bound: float = math.inf, mirrored: bool = False, elastic: bool = False) -> Strategy:
     """Return `inner`, which is made by `served`, without waits for other workers.
 
-    bound: by how many steps parameters may lack gradients; see above. copied: whether servers keep copies of each other's slices,
-    if there are several; outlives: see Stale.
+    bound: by how many steps parameters may lack gradients; see above. mirrored: whether servers mirror each other's slices, if
+    there are several. elastic: see Stale.
     """
     replica = sharded(0)
 
     def init(served: ParameterServerState, setup: Setup) -> Stale:
-        base, whole, here = served.base, slice(0, setup.model.layout.size), replica_mesh(setup.mesh)
-        places, ledger = [Segment(whole, whole, whole, whole)], Ledger(parts=served.cluster.workers)
-        group = setup.mesh.dp.split(0 if served.cluster.own else None) if copied and len(served.cluster.pieces) > 1 else None
-        copies = None if group is None else ServerMirror(served, setup, group, ledger)
+        base, whole, own_mesh = served.base, slice(0, setup.model.layout.size), replica_mesh(setup.mesh)
+        segments, ledger = [Segment(whole, whole, whole, whole)], Ledger(parts=served.cluster.workers)
+        group = setup.mesh.dp.split(0 if served.cluster.own else None) if mirrored and len(served.cluster.pieces) > 1 else None
+        mirror = None if group is None else ServerMirror(served, setup, group, ledger)
         side: ParameterWorker | Server
         if (
             setup.model.name in SPARSE
             and served.pushes.coding is None
-            and not outlives
+            and not elastic
             and ignores_zero_gradients(setup.optimizer)
         ):
             rows = RowIndex(setup.model.layout, served.cluster.pieces)
             side = RowServer(served, bound, ledger, rows) if served.cluster.own else RowWorker(served, ledger, rows)
         else:
-            side = Server(served, bound, ledger, copies) if served.cluster.own else ParameterWorker(served, ledger)
-        alone = replace(
+            side = Server(served, bound, ledger, mirror) if served.cluster.own else ParameterWorker(served, ledger)
+        local = replace(
             base,
-            setup=setup._replace(mesh=here),
-            buffers=replace(base.buffers, optimizer={}, places=places),
+            setup=setup._replace(mesh=own_mesh),
+            buffers=replace(base.buffers, optimizer={}, places=segments),
             optimizer=_pushing(side),
             owned=[Piece(whole, whole)],
             shards=False,
             counted=[whole],
             counted_params=[whole],
-            updated=places,
+            updated=segments,
         )
-        return Stale(served, served, alone, here.world, side, ledger, outlives)
+        return Stale(served, served, local, own_mesh.world, side, ledger, elastic)
 
     def scale(state: Stale, step: int) -> float:
         return state.ledger.parts  # a push is the mean gradient of a part, if parts are equal
@@ -181,7 +182,7 @@ def stale(inner: Strategy, bound: float = math.inf, copied: bool = False, outliv
     def persistent(state: Stale) -> list[PersistentArray]:
         ledger = (
             [PersistentArray("server.ledger", "counter", counter=state.ledger.to_json(), put=state.ledger.load_json)]
-            if outlives
+            if elastic
             else []
         )
         return [*inner.persistent(state.served), *(state.mirror.persistent() if state.mirror else []), *ledger]

@@ -1,8 +1,8 @@
-"""What has become of the parts of batches while parameter servers wait for no worker (see stale.py).
+"""The record of which parts of batches asynchronous parameter servers have applied (see asynchronous.py).
 
-Servers note each gradient that their slices of the parameters have. If ranks fail, the others put these notes together. A
-gradient that all slices have counts. One that only some have is computed again, and then changes only the slices that lack it. So
-each part counts exactly once for every parameter.
+Servers record each gradient that they apply to their slices of the parameters. If ranks fail, the survivors merge these records.
+A gradient that all slices have is done. A gradient that only some slices have is computed again, and then changes only the slices
+that lack it. So each part counts exactly once for every parameter.
 """
 
 from __future__ import annotations
@@ -37,10 +37,11 @@ Applied = dict[BatchPart, PartMetrics]
 
 @dataclass
 class Ledger:
-    """The parts of the batches of `count` steps from step `first` on, which ranks make before they meet; equal on all ranks.
+    """The parts of the batches of `count` steps from step `first` on, up to the next sync point; equal on all ranks.
 
-    parts: the number of parts of each batch; done: those whose gradient all parameters had when ranks last failed; begun: of each
-    part whose gradient only some parameters had then, the slices of the flat layout that had it. count is 0 after a meeting.
+    parts: the number of parts of each batch; done: the parts whose gradient all parameters had at the last failure; partial: for
+    each part whose gradient only some parameters had then, the slices of the flat layout that had it. count is 0 after a sync
+    point.
     """
 
     first: int = 0
@@ -50,13 +51,13 @@ class Ledger:
     partial: dict[BatchPart, list[slice]] = field(default_factory=dict)
 
     def begin(self, first: int, count: int, parts: int) -> None:
-        """Begin with other steps."""
+        """Start a new range of steps."""
         self.first, self.count, self.parts = first, count, parts
         self.done.clear()
         self.partial.clear()
 
     def end(self) -> None:
-        """Note that ranks have met, so that all parts are done."""
+        """Record that ranks have reached the sync point, so that all parts are done."""
         self.begin(0, 0, self.parts)
 
     def remaining(self) -> Iterator[BatchPart]:
@@ -65,7 +66,7 @@ class Ledger:
         return (task for task in tasks if task not in self.done)
 
     def missing(self, task: BatchPart, pieces: Sequence[Piece]) -> list[Piece]:
-        """Return what lacks the gradient of a part that is not done, of the pieces of a server."""
+        """Return the runs within a server's pieces that lack the gradient of an unfinished part."""
         if task not in self.partial:
             return list(pieces)
         return [
@@ -77,15 +78,15 @@ class Ledger:
 
     def to_json(self) -> list[Any]:
         """Return the ledger as JSON."""
-        done = [[*task, *figures] for task, figures in self.done.items()]
-        begun = [[*task, [[one.start, one.stop] for one in slices]] for task, slices in self.partial.items()]
-        return [self.first, self.count, self.parts, done, begun]
+        done = [[*task, *metrics] for task, metrics in self.done.items()]
+        partial = [[*task, [[run.start, run.stop] for run in slices]] for task, slices in self.partial.items()]
+        return [self.first, self.count, self.parts, done, partial]
 
-    def load_json(self, told: list[Any]) -> None:
-        """Become the ledger that `told` returned."""
-        self.begin(*told[:3])
-        self.done |= {BatchPart(step, part): PartMetrics(*figures) for step, part, *figures in told[3]}
-        self.partial |= {BatchPart(step, part): [slice(*one) for one in slices] for step, part, slices in told[4]}
+    def load_json(self, fields: list[Any]) -> None:
+        """Replace the ledger by one that `to_json` returned."""
+        self.begin(*fields[:3])
+        self.done |= {BatchPart(step, part): PartMetrics(*metrics) for step, part, *metrics in fields[3]}
+        self.partial |= {BatchPart(step, part): [slice(*bounds) for bounds in slices] for step, part, slices in fields[4]}
 
 
 def subtract_slices(run: slice, holes: Sequence[slice]) -> list[slice]:
@@ -94,26 +95,26 @@ def subtract_slices(run: slice, holes: Sequence[slice]) -> list[slice]:
     >>> subtract_slices(slice(0, 10), [slice(7, 12), slice(2, 4), slice(3, 5)])
     [slice(0, 2, None), slice(5, 7, None)]
     """
-    found, start = [], run.start
-    for hole in sorted(holes, key=lambda one: one.start):
-        found.append(slice(start, min(hole.start, run.stop)))
+    parts, start = [], run.start
+    for hole in sorted(holes, key=lambda hole: hole.start):
+        parts.append(slice(start, min(hole.start, run.stop)))
         start = max(start, hole.stop)
-    return [one for one in [*found, slice(start, run.stop)] if one.start < one.stop]
+    return [part for part in [*parts, slice(start, run.stop)] if part.start < part.stop]
 
 
-def merge_ledgers(ledger: Ledger, held: Mapping[int, Applied], pieces: Mapping[int, Sequence[Piece]]) -> Ledger:
-    """Return what ranks know after a failure.
+def merge_ledgers(ledger: Ledger, records: Mapping[int, Applied], pieces: Mapping[int, Sequence[Piece]]) -> Ledger:
+    """Return the ledger after a failure.
 
-    ledger: what all knew before; held: for each server the gradients that its slices have, by itself or by its copy; pieces: the
-    slices of each server.
+    ledger: the ledger before; records: for each server, the gradients that its slices have, from the server or its mirror;
+    pieces: the slices of each server.
     """
-    everywhere, seen = dict(ledger.done), {task: figures for applied in held.values() for task, figures in applied.items()}
-    begun = {task: list(slices) for task, slices in ledger.partial.items()}
-    for task, figures in seen.items():
-        having = [server for server, applied in held.items() if task in applied]
-        if len(having) == len(held):
-            everywhere[task] = figures
-            begun.pop(task, None)
+    done, seen = dict(ledger.done), {task: metrics for applied in records.values() for task, metrics in applied.items()}
+    partial = {task: list(slices) for task, slices in ledger.partial.items()}
+    for task, metrics in seen.items():
+        having = [server for server, applied in records.items() if task in applied]
+        if len(having) == len(records):
+            done[task] = metrics
+            partial.pop(task, None)
         else:
-            begun.setdefault(task, []).extend(piece.flat for server in having for piece in pieces[server])
-    return Ledger(ledger.first, ledger.count, ledger.parts, everywhere, begun)
+            partial.setdefault(task, []).extend(piece.flat for server in having for piece in pieces[server])
+    return Ledger(ledger.first, ledger.count, ledger.parts, done, partial)

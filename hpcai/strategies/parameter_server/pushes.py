@@ -1,7 +1,7 @@
-"""Gradients on their way from workers to servers (see served.py).
+"""The transfer of gradients from workers to servers (see synchronous.py).
 
-Where ranks share memory a server reads them where they lie. Elsewhere a worker sends each server its piece of a bucket, encoded
-if there is a codec, and a server has room for one gradient of every worker.
+If ranks share memory, a server reads the gradients in place. Otherwise a worker sends each server its piece of a bucket, encoded
+if there is a codec, and a server has a buffer for one gradient of every worker.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ HEADERS, ARRAYS = 0, 1
 
 
 class ServerCluster(NamedTuple):
-    """The ranks that serve: the last ones of `comm`. The others are workers.
+    """The division of `comm` into servers, which are its last ranks, and workers.
 
     pieces: for each server, its slice of each bucket; the slices of all servers cover the flat layout once.
     """
@@ -54,7 +54,7 @@ class ServerCluster(NamedTuple):
 
 
 def divide_buckets(buckets: Sequence[slice], servers: int) -> list[list[slice]]:
-    """Divide every bucket among the servers, between cache lines, so that all of them work on each one.
+    """Divide every bucket among the servers, at cache lines, so that all servers work on each bucket.
 
     >>> divide_buckets([slice(64, 112), slice(0, 64)], 2)
     [[slice(64, 80, None), slice(0, 32, None)], [slice(80, 112, None), slice(32, 64, None)]]
@@ -80,21 +80,21 @@ class PushCompression(NamedTuple):
 class Pushes:
     """The pushes of all workers, bucket by bucket.
 
-    in_memory: whether servers read gradients where they lie; then nothing is sent, and a server may read a worker's gradient once
-    it has heard from the worker. came: on a server, for each worker and bucket the worker's gradient of this server's piece.
+    in_memory: whether servers read gradients in place; then nothing is sent, and a server may read a worker's gradient after a
+    message from that worker. gradients: on a server, for each worker and bucket, the worker's gradient of this server's piece.
     """
 
-    def __init__(self, who: ServerCluster, grads: Array, coding: PushCompression | None):
-        parts = None if coding else who.comm.parts(grads)
-        self.cluster, self.grads, self.coding, self.in_memory = who, grads, coding, parts is not None
-        size = sum(one.stop - one.start for one in who.own)
-        self._sources = parts or [np.zeros(size, grads.dtype) for _ in range(who.workers if who.own else 0)]
-        ends = list(itertools.accumulate((one.stop - one.start for one in who.own), initial=0))
-        pieces = [Piece(one, slice(*cut)) for one, cut in zip(who.own, itertools.pairwise(ends), strict=True)]
-        self.gradients = [[self.of(worker, piece) for piece in pieces] for worker in range(who.workers if who.own else 0)]
-        self.residual = np.zeros_like(grads) if coding and coding.feedback and not who.own else None
-        count = len(who.pieces[0])
-        self.states = [coding.codec.init(grads) if coding else None for _ in range(count * len(who.pieces))]
+    def __init__(self, cluster: ServerCluster, grads: Array, coding: PushCompression | None):
+        parts = None if coding else cluster.comm.parts(grads)
+        self.cluster, self.grads, self.coding, self.in_memory = cluster, grads, coding, parts is not None
+        size = sum(run.stop - run.start for run in cluster.own)
+        self._sources = parts or [np.zeros(size, grads.dtype) for _ in range(cluster.workers if cluster.own else 0)]
+        ends = list(itertools.accumulate((run.stop - run.start for run in cluster.own), initial=0))
+        pieces = [Piece(run, slice(*cut)) for run, cut in zip(cluster.own, itertools.pairwise(ends), strict=True)]
+        self.gradients = [[self.of(worker, piece) for piece in pieces] for worker in range(cluster.workers if cluster.own else 0)]
+        self.residual = np.zeros_like(grads) if coding and coding.feedback and not cluster.own else None
+        count = len(cluster.pieces[0])
+        self.states = [coding.codec.init(grads) if coding else None for _ in range(count * len(cluster.pieces))]
         self._incoming: dict[tuple[int, int], tuple[Payload, list[Pending]]] = {}
         self._payloads: dict[tuple[int, int], Payload] = {}
 
@@ -106,83 +106,83 @@ class Pushes:
         """On a worker: send bucket i of its gradient to the servers. Returns when the bucket may be written again."""
         if self.in_memory:
             return
-        under_way = []
+        requests = []
         for server, pieces in enumerate(self.cluster.pieces):
             for array in self._encoded(pieces[i], i * len(self.cluster.pieces) + server):
-                under_way += sent(self.cluster.comm, array, self.cluster.workers + server)
-        for one in under_way:
-            one.wait()
+                requests += start_send(self.cluster.comm, array, self.cluster.workers + server)
+        for request in requests:
+            request.wait()
 
     def expect(self, worker: int, i: int) -> None:
-        """On a server: begin to receive bucket i of a worker's gradient."""
+        """On a server: start to receive bucket i of a worker's gradient."""
         if not self.in_memory:
             into = self.gradients[worker][i]
             payload = self._payloads.setdefault((worker, i), self._empty_payload(into)) if self._encodes(into.size) else (into,)
-            pending = [one for array in payload for one in start_receive(self.cluster.comm, array, worker)]
+            pending = [request for array in payload for request in start_receive(self.cluster.comm, array, worker)]
             self._incoming[worker, i] = payload, pending
 
     def wait(self, worker: int, i: int) -> None:
-        """On a server: wait for bucket i of a worker's gradient, after which it is in `came`."""
+        """On a server: wait until bucket i of a worker's gradient is in `gradients`."""
         if self.in_memory:
             return
         payload, pending = self._incoming.pop((worker, i))
-        for one in pending:
-            one.wait()
+        for request in pending:
+            request.wait()
         into = self.gradients[worker][i]
         if self.coding and self._encodes(into.size):
             decode_into(into, self.coding.codec, payload)
 
     def persistent(self) -> list[PersistentArray]:
-        """Return what outlives a step: a worker's residual, and the codec's counters."""
+        """Return a worker's residual, and the codec's counters."""
         if self.coding is None:
             return []
 
         def put(counter: Any) -> None:
-            if isinstance(counter, list) and [type(one) for one in counter] == [type(one) for one in self.states]:
+            if isinstance(counter, list) and [type(state) for state in counter] == [type(state) for state in self.states]:
                 self.states = counter
 
-        found = [PersistentArray("server.coding", "counter", counter=list(self.states), put=put)]
+        entries = [PersistentArray("server.coding", "counter", counter=list(self.states), put=put)]
         if self.residual is not None:
-            found.append(PersistentArray("memory", "per_rank", self.residual, among=self.cluster.workers))
-        return found
+            entries.append(PersistentArray("memory", "per_rank", self.residual, among=self.cluster.workers))
+        return entries
 
     def _encodes(self, size: int) -> bool:
         return self.coding is not None and size >= max(1, self.coding.smallest)
 
-    def _encoded(self, where: slice, number: int) -> Payload:
-        """Return the arrays that travel for a slice of the gradient. number: of the codec's state for this slice."""
+    def _encoded(self, where: slice, index: int) -> Payload:
+        """Return the arrays to send for a slice of the gradient. index: of the codec's state for this slice."""
         x = self.grads[where]
         if self.coding is None or not self._encodes(x.size):
             return (x,)
-        codec, state = self.coding.codec, self.states[number]
+        codec, state = self.coding.codec, self.states[index]
         if self.residual is None:
-            payload, self.states[number] = codec.encode(x, state)
+            payload, self.states[index] = codec.encode(x, state)
         else:
-            payload, self.states[number] = encode_keeping(codec, x, self.residual[where], state)
+            payload, self.states[index] = encode_keeping(codec, x, self.residual[where], state)
         return payload
 
     def _empty_payload(self, x: Array) -> Payload:
-        """Return uninitialised arrays like those that travel for an array like x."""
+        """Return uninitialised arrays of the shapes that the codec sends for x."""
         assert self.coding is not None
         payload, _ = self.coding.codec.encode(np.zeros_like(x), self.coding.codec.init(x))
         return tuple(np.empty_like(part) for part in payload)
 
 
 def cast_into(out: Array, x: Array) -> None:
-    """Copy x to `out`, rounded if that has fewer bits."""
+    """Copy x to `out`, rounded if `out` has fewer bits."""
     if out.dtype == x.dtype:
         out[...] = x
     else:
         ops.cast_into(out, x)
 
 
-def sent(comm: Communicator, x: Array, to: int) -> list[Pending]:
-    """Start to send an array of any length without a header. The caller keeps it until all messages have left."""
+def start_send(comm: Communicator, x: Array, to: int) -> list[Pending]:
+    """Start to send an array of any length without a header. The caller must keep the array until the sends complete."""
     return [message.send_bare(comm, part, to, ARRAYS) for part in _parts(x)]
 
 
 def start_receive(comm: Communicator, x: Array, source: int) -> list[Pending]:
-    """Start to receive an array that `sent` sends."""
+    """Start to receive an array that `start_send` sends."""
     return [message.receive_bare(comm, part, source, ARRAYS) for part in _parts(x)]
 
 

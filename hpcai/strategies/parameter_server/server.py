@@ -1,4 +1,4 @@
-"""A server that waits for no worker (see stale.py)."""
+"""The server of the asynchronous parameter server strategy (see asynchronous.py)."""
 
 from __future__ import annotations
 
@@ -12,43 +12,43 @@ from hpcai.comm.message import Inbox
 from hpcai.comm.protocols import Pending
 from hpcai.core.xp import Array
 from hpcai.strategies.parameter_server.ledger import NO_PART, Applied, BatchPart, Ledger, PartMetrics
-from hpcai.strategies.parameter_server.pushes import HEADERS, cast_into, sent
+from hpcai.strategies.parameter_server.pushes import HEADERS, cast_into, start_send
 from hpcai.strategies.parameter_server.replicas import ServerMirror
 from hpcai.strategies.parameter_server.synchronous import ParameterServerState
 from hpcai.strategies.parameter_server.worker import END, PULL, PUSH, ServerRequest, request_buffer
 
 
 class Server:
-    """A server's side: it hears the workers' words in the order in which they come.
+    """A server, which handles the workers' requests in the order of their arrival.
 
-    behind: the first step of which gradients are missing; updates: the number of gradients applied in the run; read: for each
-    worker this number when it pulled; applied: the gradients that its slices have since ranks last met or failed; copies: None if
-    no other server has a copy of the slices.
+    behind: the first step that lacks gradients; updates: the number of gradients applied in the run; read: for each worker,
+    `updates` at its last pull; applied: the gradients applied since the last sync point or failure; mirror: None if servers do
+    not mirror each other.
     """
 
-    def __init__(self, served: ParameterServerState, bound: float, ledger: Ledger, copies: ServerMirror | None):
+    def __init__(self, served: ParameterServerState, bound: float, ledger: Ledger, mirror: ServerMirror | None):
         self.served, self.cluster, self.bound, self.params = served, served.cluster, bound, served.buffers.params
-        self.ledger, self.mirror, self.applied = ledger, copies, Applied()
+        self.ledger, self.mirror, self.applied = ledger, mirror, Applied()
         self.behind, self.updates, self.read = 0, 0, [0] * self.cluster.workers
         self._tasks: Iterator[BatchPart] = iter(())
         self._pulls: dict[int, BatchPart] = {}
         self._finished = Counter[int]()
         self._headers = [request_buffer() for _ in range(self.cluster.comm.size)]
-        self._inbox = Inbox(self.cluster.comm, "the receive of a word for a server", HEADERS)
+        self._inbox = Inbox(self.cluster.comm, "the receive of a request for a server", HEADERS)
         self._header = np.zeros(2)
         self._copies: dict[int, list[Array]] = {}
         self._outgoing: dict[int, list[Pending]] = {}
         self._in_memory = self.cluster.comm.parts(self.params) is not None
 
     def serve(self) -> None:
-        """Serve until no worker wants more of the ledger's parts."""
+        """Serve until all workers have ended."""
         workers = range(self.cluster.workers)
         self._begin()
         for worker in workers:
             self._expect(worker)
         while self._inbox.expected:
-            for source, word in [(one, ServerRequest(*self._headers[one].tolist())) for one in self._inbox.wait()]:
-                self._handle(source, word)
+            for source, request in [(rank, ServerRequest(*self._headers[rank].tolist())) for rank in self._inbox.wait()]:
+                self._handle(source, request)
             for worker, task in list(self._pulls.items()):
                 if task.step - self.behind <= self.bound and not (self.mirror and worker in self.mirror.unacknowledged):
                     self.answer(worker, self._pulls.pop(worker))
@@ -74,51 +74,51 @@ class Server:
         if source not in self._inbox.expected:
             self._inbox.expect(self._headers[source], source)
 
-    def _handle(self, source: int, word: ServerRequest) -> None:
+    def _handle(self, source: int, request: ServerRequest) -> None:
         if source >= self.cluster.workers:
             assert self.mirror is not None
-            self.mirror.handle(source, word)
-        elif word.kind != END:
-            if word.kind == PULL:
-                self._queue_pull(source, word)
+            self.mirror.handle(source, request)
+        elif request.kind != END:
+            if request.kind == PULL:
+                self._queue_pull(source, request)
             else:
-                self.take(source, word)
+                self.take(source, request)
             self._expect(source)
 
-    def _queue_pull(self, worker: int, word: ServerRequest) -> None:
-        """Note for which part a worker wants parameters."""
-        self._pulls[worker] = word.task if word.step >= 0 else next(self._tasks, NO_PART)
+    def _queue_pull(self, worker: int, request: ServerRequest) -> None:
+        """Record the part for which a worker needs parameters."""
+        self._pulls[worker] = request.task if request.step >= 0 else next(self._tasks, NO_PART)
 
-    def take(self, worker: int, word: ServerRequest) -> None:
-        """Apply a worker's gradient of a part; if the worker has given the part up, only note that it is over."""
-        self._wait_for_gradient(worker, word)
-        if word.kind == PUSH:
-            rate = word.rate / max(self.ledger.parts, 1 + self.updates - self.read[worker])
-            word = word._replace(rate=rate, worker=worker, update=self.updates)
+    def take(self, worker: int, request: ServerRequest) -> None:
+        """Apply a worker's gradient of a part. If the worker skips the part, only count the part as finished."""
+        self._wait_for_gradient(worker, request)
+        if request.kind == PUSH:
+            rate = request.rate / max(self.ledger.parts, 1 + self.updates - self.read[worker])
+            request = request._replace(rate=rate, worker=worker, update=self.updates)
             if self.mirror:
-                self.mirror.forward(word)
-            self._update(word)
-            self.applied[word.task] = PartMetrics(word.loss_sum, word.grad_norm)
+                self.mirror.forward(request)
+            self._update(request)
+            self.applied[request.task] = PartMetrics(request.loss_sum, request.grad_norm)
             self.updates += 1
         else:
             self._tasks = iter(())
-        self._finished[word.task.step] += 1
+        self._finished[request.task.step] += 1
         self._advance()
 
-    def _wait_for_gradient(self, worker: int, word: ServerRequest) -> None:
+    def _wait_for_gradient(self, worker: int, request: ServerRequest) -> None:
         """Wait for a worker's gradient."""
         for i in range(len(self.cluster.own)):
             self.served.pushes.wait(worker, i)
 
-    def _update(self, word: ServerRequest) -> None:
+    def _update(self, request: ServerRequest) -> None:
         base = self.served.base
-        for piece in self.ledger.missing(word.task, base.owned):
-            own = {name: array[piece.shard] for name, array in base.buffers.optimizer.items()}
-            gradient = self.served.pushes.of(int(word.worker), piece)
-            base.optimizer.update(self.params[piece.flat], gradient, own, int(word.update), word.rate, word.factor)
+        for piece in self.ledger.missing(request.task, base.owned):
+            state = {name: array[piece.shard] for name, array in base.buffers.optimizer.items()}
+            gradient = self.served.pushes.of(int(request.worker), piece)
+            base.optimizer.update(self.params[piece.flat], gradient, state, int(request.update), request.rate, request.factor)
 
     def answer(self, worker: int, task: BatchPart) -> None:
-        """Give a worker its part and the parameters as they are now."""
+        """Send a worker its part and the current parameters."""
         self.read[worker] = self.updates
         self._send_part(worker, task)
         if task != NO_PART:
@@ -130,19 +130,19 @@ class Server:
         message.send_bare(self.cluster.comm, self._header, worker, HEADERS).wait()
 
     def _send_parameters(self, worker: int) -> None:
-        """Expect the worker's gradient, and send copies of the slices, so that they can be updated meanwhile."""
+        """Expect the worker's gradient, and send copies of the slices, so that the slices can be updated during the send."""
         for i in range(len(self.cluster.own)):
             self.served.pushes.expect(worker, i)
         if self._in_memory:
             return
         if worker not in self._copies:
-            self._copies[worker] = [np.empty(one.stop - one.start, self.served.sent_as) for one in self.cluster.own]
+            self._copies[worker] = [np.empty(run.stop - run.start, self.served.sent_as) for run in self.cluster.own]
         self._wait_for_sends(worker)
-        for copy, one in zip(self._copies[worker], self.cluster.own, strict=True):
-            cast_into(copy, self.params[one])
-        self._outgoing[worker] = [one for copy in self._copies[worker] for one in sent(self.cluster.comm, copy, worker)]
+        for copy, run in zip(self._copies[worker], self.cluster.own, strict=True):
+            cast_into(copy, self.params[run])
+        self._outgoing[worker] = [send for copy in self._copies[worker] for send in start_send(self.cluster.comm, copy, worker)]
 
     def _wait_for_sends(self, worker: int) -> None:
-        """Wait until the last copies for a worker have left."""
+        """Wait until the last sends to a worker are complete."""
         for pending in self._outgoing.pop(worker, []):
             pending.wait()

@@ -1,10 +1,10 @@
-"""Parameter servers for sparse samples: workers pull and push the parameters of their features alone, not whole slices.
+"""Parameter servers for sparse samples: workers pull and push the parameters of only their features, not whole slices.
 
-A feature has a row in each table: in each array that has a row for every feature. Other arrays, as the bias, go along with every
-part. A worker takes a part, looks which features its samples have, and tells each server those of which it has parameters. This
-is for optimizers that leave parameters without a gradient as they are; then results are those of whole slices.
+A *table* is an array with a row for every feature. Other arrays, such as the bias, are sent with every part. A worker takes a
+part, finds the features of its samples, and sends each server the features of which that server has parameters. The optimizer
+must leave parameters without a gradient unchanged; the results then equal those of whole slices.
 
-    worker -> server   PULL any part of the first server; PULL this part, with features; PUSH their gradients; SKIP; END
+    worker -> server   PULL any part (first server); PULL this part, with features; PUSH their gradients; SKIP; END
     server -> worker   the step and part; the features' parameters
 """
 
@@ -20,21 +20,21 @@ from hpcai.core.xp import Array
 from hpcai.nn.sparse import TABLES
 from hpcai.optim.optimizers import Optimizer
 from hpcai.strategies.parameter_server.ledger import NO_PART, Ledger
-from hpcai.strategies.parameter_server.pushes import sent, start_receive
+from hpcai.strategies.parameter_server.pushes import start_receive, start_send
 from hpcai.strategies.parameter_server.server import Server
 from hpcai.strategies.parameter_server.synchronous import ParameterServerState
 from hpcai.strategies.parameter_server.worker import PULL, PUSH, SKIP, ParameterWorker, ServerRequest
 
 FEATURE_DTYPE = np.int32
-"""The type of a feature's number under way; see ops/sparse_reference.MOST_FEATURES."""
+"""The dtype in which feature indices are sent; ops/reference/sparse.py has their limit."""
 
 
 class RowIndex:
-    """Where features have their parameters in the flat layout, and which server has them.
+    """The positions of the features' parameters in the flat layout, and the server of each position.
 
     >>> from hpcai.core.arena import layout
-    >>> places = RowIndex(layout({"a.weight": (99,), "a.bias": (1,)}), [[slice(0, 50)], [slice(50, 128)]])
-    >>> [(places.features(np.array([3, 70]), server), places.of(np.array([3, 70]), server)) for server in (0, 1)]
+    >>> index = RowIndex(layout({"a.weight": (99,), "a.bias": (1,)}), [[slice(0, 50)], [slice(50, 128)]])
+    >>> [(index.features(np.array([3, 70]), server), index.of(np.array([3, 70]), server)) for server in (0, 1)]
     [(array([3]), array([3])), (array([70]), array([ 70, 112]))]
     """
 
@@ -44,29 +44,29 @@ class RowIndex:
         self._rows = [(slot.start, (slot.stop - slot.start) // slot.shape[0]) for slot in tables]
         others = [np.arange(slot.start, slot.stop) for slot in layout.slots if slot not in tables]
         self._always = np.concatenate([np.zeros(0, np.int64), *others])
-        owned = sorted((one.start, server) for server, own in enumerate(pieces) for one in own if one.start < one.stop)
+        owned = sorted((run.start, server) for server, runs in enumerate(pieces) for run in runs if run.start < run.stop)
         self._starts, self._servers = np.array(owned).T
 
     def features(self, features: Array, server: int) -> Array:
-        """Return those of the features of which a server has any parameters."""
-        there = [
+        """Return the features of which a server has any parameters."""
+        owned = [
             self._on_server(start + width * features[:, None] + np.arange(width), server).any(1) for start, width in self._rows
         ]
-        return features[np.logical_or.reduce(there)]
+        return features[np.logical_or.reduce(owned)]
 
     def of(self, features: Array, server: int) -> Array:
-        """Return the places of all parameters that go along with these features, of those that a server has, in order."""
+        """Return, in order, the positions of a server's parameters that are sent with these features."""
         rows = [(start + width * features[:, None] + np.arange(width)).reshape(-1) for start, width in self._rows]
-        places = np.concatenate([*rows, self._always])
-        return places[self._on_server(places, server)]
+        positions = np.concatenate([*rows, self._always])
+        return positions[self._on_server(positions, server)]
 
-    def _on_server(self, places: Array, server: int) -> Array:
-        found: Array = self._servers[np.searchsorted(self._starts, places, "right") - 1] == server
-        return found
+    def _on_server(self, positions: Array, server: int) -> Array:
+        owned: Array = self._servers[np.searchsorted(self._starts, positions, "right") - 1] == server
+        return owned
 
 
 def ignores_zero_gradients(optimizer: Optimizer) -> bool:
-    """Return whether an optimizer changes no parameter whose gradient is 0, and remembers nothing."""
+    """Return whether an optimizer has no state and changes no parameter whose gradient is 0."""
     params = np.ones(8, np.float32)
     state = optimizer.init(params)
     optimizer.update(params, np.zeros_like(params), state, 0, 0.1, 1.0)
@@ -74,16 +74,16 @@ def ignores_zero_gradients(optimizer: Optimizer) -> bool:
 
 
 class RowWorker(ParameterWorker):
-    """A worker that pulls and pushes rows. look(step): returns the features of its part of that step's batch, each once."""
+    """A worker that pulls and pushes rows. features_of_step(step): returns the distinct features of its current part."""
 
     features_of_step: Callable[[int], Array]
 
-    def __init__(self, served: ParameterServerState, ledger: Ledger, places: RowIndex):
+    def __init__(self, served: ParameterServerState, ledger: Ledger, index: RowIndex):
         super().__init__(served, ledger)
-        self._index, self._indices = places, list[Array]()
+        self._index, self._indices = index, list[Array]()
 
     def pull(self) -> bool:
-        """As Worker.pull, but take the parameters of the part's features."""
+        """Take the next part and the parameters of its features; return whether there was a part."""
         servers, comm = range(self.cluster.workers, self.cluster.comm.size), self.cluster.comm
         self._send(servers[:1], ServerRequest(PULL))
         self.task = self._receive_part(servers[0])
@@ -92,25 +92,25 @@ class RowWorker(ParameterWorker):
         features = self.features_of_step(self.task.step)
         self._indices.clear()
         for number, server in enumerate(servers):
-            there = self._index.features(features, number).astype(FEATURE_DTYPE)
-            self._indices.append(self._index.of(there.astype(np.int64), number))
-            self._send([server], ServerRequest(PULL, *self.task, features=len(there)))
-            _wait_all(sent(comm, there, server))
-        for wanted, server in zip(self._indices, servers, strict=True):
+            owned = self._index.features(features, number).astype(FEATURE_DTYPE)
+            self._indices.append(self._index.of(owned.astype(np.int64), number))
+            self._send([server], ServerRequest(PULL, *self.task, features=len(owned)))
+            _wait_all(start_send(comm, owned, server))
+        for indices, server in zip(self._indices, servers, strict=True):
             self._receive_part(server)
-            values = np.empty(len(wanted), self.served.sent_as)
+            values = np.empty(len(indices), self.served.sent_as)
             _wait_all(start_receive(comm, values, server))
-            self.params[wanted] = values
+            self.params[indices] = values
         return True
 
     def fill(self, i: int) -> None:
-        """Do nothing: all of the gradient goes with `push`."""
+        """Do nothing: `push` sends the whole gradient."""
 
     def push(self, lr: float, factor: float) -> None:
         """Have the servers apply the gradient."""
-        for wanted, server in zip(self._indices, range(self.cluster.workers, self.cluster.comm.size), strict=True):
+        for indices, server in zip(self._indices, range(self.cluster.workers, self.cluster.comm.size), strict=True):
             self._send([server], ServerRequest(PUSH, *self.task, lr, factor, *self.metrics))
-            _wait_all(sent(self.cluster.comm, self.served.buffers.grads[wanted], server))
+            _wait_all(start_send(self.cluster.comm, self.served.buffers.grads[indices], server))
 
     def skip(self) -> None:
         """Give the part up."""
@@ -118,38 +118,38 @@ class RowWorker(ParameterWorker):
 
 
 class RowServer(Server):
-    """A server that gives and takes rows."""
+    """A server that sends and updates rows."""
 
-    def __init__(self, served: ParameterServerState, bound: float, ledger: Ledger, places: RowIndex):
+    def __init__(self, served: ParameterServerState, bound: float, ledger: Ledger, index: RowIndex):
         super().__init__(served, bound, ledger, None)
-        self._index, self._indices, self._received = places, dict[int, Array](), np.zeros(0)
+        self._index, self._indices, self._received = index, dict[int, Array](), np.zeros(0)
 
-    def _queue_pull(self, worker: int, word: ServerRequest) -> None:
-        if word.task == NO_PART:
+    def _queue_pull(self, worker: int, request: ServerRequest) -> None:
+        if request.task == NO_PART:
             self._send_part(worker, next(self._tasks, NO_PART))
             return
-        features = np.empty(int(word.features), FEATURE_DTYPE)
+        features = np.empty(int(request.features), FEATURE_DTYPE)
         _wait_all(start_receive(self.cluster.comm, features, worker))
         self._indices[worker] = self._index.of(features.astype(np.int64), self.cluster.comm.rank - self.cluster.workers)
-        self._pulls[worker] = word.task
+        self._pulls[worker] = request.task
 
     def _send_parameters(self, worker: int) -> None:
         self._wait_for_sends(worker)
         rows = self.params[self._indices[worker]].astype(self.served.sent_as, copy=False)
-        self._outgoing[worker] = sent(self.cluster.comm, rows, worker)
+        self._outgoing[worker] = start_send(self.cluster.comm, rows, worker)
 
-    def _wait_for_gradient(self, worker: int, word: ServerRequest) -> None:
-        if word.kind == PUSH:
+    def _wait_for_gradient(self, worker: int, request: ServerRequest) -> None:
+        if request.kind == PUSH:
             self._received = np.empty(len(self._indices[worker]), self.params.dtype)
             _wait_all(start_receive(self.cluster.comm, self._received, worker))
 
-    def _update(self, word: ServerRequest) -> None:
-        wanted = self._indices[int(word.worker)]
-        rows = self.params[wanted]
-        self.served.base.optimizer.update(rows, self._received, {}, int(word.update), word.rate, word.factor)
-        self.params[wanted] = rows
+    def _update(self, request: ServerRequest) -> None:
+        indices = self._indices[int(request.worker)]
+        rows = self.params[indices]
+        self.served.base.optimizer.update(rows, self._received, {}, int(request.update), request.rate, request.factor)
+        self.params[indices] = rows
 
 
-def _wait_all(under_way: Sequence[Pending]) -> None:
-    for pending in under_way:
+def _wait_all(requests: Sequence[Pending]) -> None:
+    for pending in requests:
         pending.wait()

@@ -2,7 +2,7 @@
 
 In a step the workers *push* their gradients. Each server sums its slices of them and updates its slices of the parameters; then
 all ranks *pull* these. So a server is a rank whose part of a batch is empty, and the step is that of train/step.py.
-Source: Li et al., OSDI 2014. stale.py is for workers that do not wait for each other.
+Source: Li et al., OSDI 2014. asynchronous.py is for workers that do not wait for each other.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ from hpcai.strategies.strategy import Role, Setup, Strategy, Wrapped, wrapping
 class ParameterServerState(Wrapped):
     """The state of `served`.
 
-    base: the innermost state, where servers own pieces; who: the ranks that serve; sent_as: the dtype in which parameters go over
-    the network to workers that do not wait for others.
+    base: the innermost state, in which servers own pieces; cluster: the servers and workers; sent_as: the dtype in which
+    parameters go over the network to asynchronous workers.
     """
 
     base: Sharded
@@ -37,25 +37,25 @@ class ParameterServerState(Wrapped):
 def served(servers: int, coding: PushCompression | None = None, sent_as: np.dtype | None = None) -> Strategy:
     """Return a strategy in which the last `servers` ranks keep parameters for the others.
 
-    coding: how pushes are encoded; by default not at all. sent_as: see Served; by default the parameters' own dtype.
+    coding: how pushes are encoded; by default not at all. sent_as: see ParameterServerState; by default the parameters' dtype.
     Cost: without shared memory a worker sends its gradient once and receives the parameters once; a server receives its slices
     from every worker.
     """
 
     def owned(setup: Setup, rank: int) -> list[Piece]:
-        found, at = list[Piece](), 0
-        for one in ServerCluster(setup.mesh.dp, divide_buckets(setup.buckets, servers)).of(rank):
-            size = one.stop - one.start
-            found += [Piece(one, slice(at, at + size))] if size else []
-            at += size
-        return found
+        pieces, offset = list[Piece](), 0
+        for run in ServerCluster(setup.mesh.dp, divide_buckets(setup.buckets, servers)).of(rank):
+            size = run.stop - run.start
+            pieces += [Piece(run, slice(offset, offset + size))] if size else []
+            offset += size
+        return pieces
 
     def init(base: Sharded, setup: Setup) -> ParameterServerState:
-        who = ServerCluster(setup.mesh.dp, divide_buckets(setup.buckets, servers))
-        portion = min(who.comm.rank, who.workers), who.workers  # a server's part is empty, behind the last
+        cluster = ServerCluster(setup.mesh.dp, divide_buckets(setup.buckets, servers))
+        portion = min(cluster.comm.rank, cluster.workers), cluster.workers  # a server's part is empty, behind the last
         role = base.role._replace(portion=portion, servers=servers)
         return ParameterServerState(
-            base, base, who, Pushes(who, base.buffers.grads, coding), sent_as or base.buffers.params.dtype, role
+            base, base, cluster, Pushes(cluster, base.buffers.grads, coding), sent_as or base.buffers.params.dtype, role
         )
 
     def scale(state: ParameterServerState, step: int) -> float:
@@ -74,18 +74,18 @@ def served(servers: int, coding: PushCompression | None = None, sent_as: np.dtyp
 
 def _push_bucket(state: ParameterServerState, i: int) -> None:
     """Push bucket i, or on a server sum its piece of the bucket."""
-    who, pushes = state.cluster, state.pushes
-    who.comm.barrier()  # compares the ranks' calls, so that a server does not wait for a worker that has failed
-    if not who.own:
+    cluster, pushes = state.cluster, state.pushes
+    cluster.comm.barrier()  # compares the ranks' calls, so that a server does not wait for a worker that has failed
+    if not cluster.own:
         pushes.send(i)
         return
     for act in (pushes.expect, pushes.wait):
-        for worker in range(who.workers):
+        for worker in range(cluster.workers):
             act(worker, i)
-    total = state.buffers.grads[who.own[i]]
-    sum_into(total, [came[i] for came in pushes.gradients])
+    total = state.buffers.grads[cluster.own[i]]
+    sum_into(total, [gradient[i] for gradient in pushes.gradients])
     if pushes.coding:
-        total /= who.workers
+        total /= cluster.workers
 
 
 def sum_into(out: Array, arrays: Sequence[Array]) -> None:
@@ -100,7 +100,7 @@ def sum_into(out: Array, arrays: Sequence[Array]) -> None:
 
 def pull_parameters(state: ParameterServerState) -> None:
     """Copy every server's slices of the parameters to all ranks. Collective."""
-    who = state.cluster
-    for i in range(len(who.pieces[0])):
-        for server, pieces in enumerate(who.pieces):
-            who.comm.broadcast(state.buffers.params[pieces[i]], who.workers + server)
+    cluster = state.cluster
+    for i in range(len(cluster.pieces[0])):
+        for server, pieces in enumerate(cluster.pieces):
+            cluster.comm.broadcast(state.buffers.params[pieces[i]], cluster.workers + server)

@@ -1,4 +1,4 @@
-"""A worker of parameter servers that wait for no worker (see stale.py), and the words that ranks send to servers."""
+"""The worker of the asynchronous parameter server strategy (see asynchronous.py), and the requests that ranks send to servers."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from hpcai.strategies.parameter_server.pushes import HEADERS, cast_into, start_r
 from hpcai.strategies.parameter_server.synchronous import ParameterServerState
 
 PULL, PUSH, SKIP, END, COPY, COPIED, LAST = range(7)
-"""Kinds of words. The last three are from one server to another: see copies.py."""
+"""Kinds of requests. The last three go from one server to another: see replicas.py."""
 
 
 class ServerRequest(NamedTuple):
-    """What a rank tells a server: a kind, and what belongs to it.
+    """A request to a server: a kind and its arguments.
 
-    step, part: of a batch; rate: the learning rate; factor: for the gradient; loss_sum, grad_norm: of the part; worker: whose
-    gradient it is; update: the number of the server's update; features: how many features' numbers follow (see rows.py).
+    step, part: of a batch; rate: the learning rate; factor: for the gradient; loss_sum, grad_norm: of the part; worker: the owner
+    of the gradient; update: the number of the server's update; features: how many feature indices follow (see sparse_rows.py).
     """
 
     kind: float
@@ -44,18 +44,18 @@ class ServerRequest(NamedTuple):
 
 
 def request_buffer() -> Array:
-    """Return an array for a word."""
+    """Return an array that holds one request."""
     return np.zeros(len(ServerRequest._fields))
 
 
-def send_request(comm: Communicator, server: int, word: ServerRequest, through: Array) -> Pending:
-    """Start to send a word, in an array that is free for it."""
-    through[:] = word
-    return message.send_bare(comm, through, server, HEADERS)
+def send_request(comm: Communicator, server: int, request: ServerRequest, buffer: Array) -> Pending:
+    """Start to send a request from `buffer`, which no other send may be using."""
+    buffer[:] = request
+    return message.send_bare(comm, buffer, server, HEADERS)
 
 
 class ParameterWorker:
-    """A worker's side: what it tells the servers and copies from them. task: the part under way; figures: its own."""
+    """A worker, which pulls parameters from the servers and pushes gradients. task: the current part; metrics: of that part."""
 
     def __init__(self, served: ParameterServerState, ledger: Ledger):
         self.served, self.cluster, self.ledger = served, served.cluster, ledger
@@ -90,34 +90,34 @@ class ParameterWorker:
 
     def skip(self) -> None:
         """Give the part up. The servers then hand out no more parts."""
-        for i in range(self._filled, len(self.cluster.pieces[0])):  # for which they wait
+        for i in range(self._filled, len(self.cluster.pieces[0])):  # the servers wait for these buckets
             self.served.pushes.send(i)
         self._send(range(self.cluster.workers, self.cluster.comm.size), ServerRequest(SKIP, *self.task))
 
     def end(self) -> None:
-        """Let the servers go on without this worker."""
+        """Tell the servers that this worker has finished."""
         self._send(range(self.cluster.workers, self.cluster.comm.size), ServerRequest(END))
 
-    def _send(self, servers: Sequence[int], word: ServerRequest) -> None:
+    def _send(self, servers: Sequence[int], request: ServerRequest) -> None:
         for server in servers:
-            send_request(self.cluster.comm, server, word, self._header).wait()
+            send_request(self.cluster.comm, server, request, self._header).wait()
 
     def _receive_parameters(self, server: int) -> BatchPart:
         """Wait for a server's answer, and copy its slices of the parameters."""
-        task, under_way = self._receive_part(server), list[tuple[slice, list[Pending]]]()
-        for one in self.cluster.pieces[server - self.cluster.workers] if task != NO_PART else ():
+        task, receives = self._receive_part(server), list[tuple[slice, list[Pending]]]()
+        for run in self.cluster.pieces[server - self.cluster.workers] if task != NO_PART else ():
             if self._shared is not None:
-                self.params[one] = self._shared[server][one]
+                self.params[run] = self._shared[server][run]
             else:
-                under_way.append((one, start_receive(self.cluster.comm, self._received[one], server)))
-        for one, parts in under_way:
+                receives.append((run, start_receive(self.cluster.comm, self._received[run], server)))
+        for run, parts in receives:
             for pending in parts:
                 pending.wait()
             if self._received is not self.params:
-                cast_into(self.params[one], self._received[one])
+                cast_into(self.params[run], self._received[run])
         return task
 
     def _receive_part(self, server: int) -> BatchPart:
-        """Wait until a server says which part it answers for."""
+        """Wait for a server's answer, and return the part that it names."""
         message.receive_bare(self.cluster.comm, self._answer, server, HEADERS).wait()
         return BatchPart(*map(int, self._answer))

@@ -1,7 +1,7 @@
-"""The ranges to which a model rounds the inputs of its matrices, found while it is trained (nn/quantising.py).
+"""Calibration, during training, of the ranges to which a model quantises the inputs of its matrices.
 
-In each step all ranks together take the largest of what each has seen. A maximum is exact in any order, so ranges are the same
-bits on all ranks, and depend on the batch alone, not on how ranks share it or which is first.
+In each step ranks take the maximum of their observed ranges. A maximum is exact in any order. So the ranges have the same bits on
+all ranks, and depend only on the batch, not on its division among ranks.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ class Calibrated(Wrapped):
 
 
 def calibrated(inner: Strategy, ranges: Ranges) -> Strategy:
-    """Return `inner` with ranges that follow what all ranks see. ranges: those of the model that is trained.
+    """Return `inner` with ranges that follow the inputs on all ranks. ranges: of the model that is trained.
 
     Cost: an all-reduce of two numbers for each matrix in each step.
     """
@@ -50,5 +50,5 @@ def calibrated(inner: Strategy, ranges: Ranges) -> Strategy:
         known = dict(zip(ranges.names, ranges.known.tolist(), strict=True))
         return [*inner.persistent(state.inner), PersistentArray("ranges", "counter", counter=known, put=put)]
 
-    made = wrapping(inner, lambda inner_state, setup: Calibrated(inner_state, setup.mesh.world))
-    return made._replace(finalize=finalize, update=update, persistent=persistent)
+    strategy = wrapping(inner, lambda inner_state, setup: Calibrated(inner_state, setup.mesh.world))
+    return strategy._replace(finalize=finalize, update=update, persistent=persistent)

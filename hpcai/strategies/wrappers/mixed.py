@@ -15,7 +15,7 @@ import numpy as np
 from hpcai import ops
 from hpcai.errors import NonFiniteError
 from hpcai.strategies.sharded import Sharded
-from hpcai.strategies.strategy import PersistentArray, Setup, State, Strategy, Totals, Wrapped, find_state, wrapping
+from hpcai.strategies.strategy import PersistentArray, Setup, State, Strategy, Totals, Wrapped, find_state, get_state, wrapping
 
 FIRST_SCALE, GROW_AFTER = 2.0**15, 1000
 """The scale of the loss with f16: its first value, and after how many steps without overflow it doubles. Overflow halves it."""
@@ -23,7 +23,7 @@ FIRST_SCALE, GROW_AFTER = 2.0**15, 1000
 
 @dataclass
 class Mixed(Wrapped):
-    """The state of `mixed`. scale: of the loss; good: the number of steps with finite gradients since the scale changed."""
+    """The state of `mixed`. scale: of the loss; finite_steps: with finite gradients, since the scale changed."""
 
     scale: float = 1.0
     finite_steps: int = 0
@@ -59,7 +59,7 @@ def mixed(inner: Strategy) -> Strategy:
         return state
 
     def filled(state: Mixed, i: int) -> None:
-        buffers, bucket = state.buffers, _base(state).setup.buckets[i]
+        buffers, bucket = state.buffers, get_state(state, Sharded).setup.buckets[i]
         ops.cast_into(buffers.grads[bucket], buffers.gradients.flat[bucket])
         inner.filled(state.inner, i)
 
@@ -68,16 +68,16 @@ def mixed(inner: Strategy) -> Strategy:
         return totals._replace(grad_norm=totals.grad_norm / state.scale)
 
     def update(state: Mixed, totals: Totals, step: int, lr: float) -> None:
-        _base(state).unscale = 1.0 / state.scale
+        get_state(state, Sharded).unscale = 1.0 / state.scale
         if state.adapt_scale(math.isfinite(totals.grad_norm), step):
             inner.update(state.inner, totals, step, lr)
 
-    def published(state: Mixed, share: Any) -> None:
+    def published(state: Mixed, exchange: Any) -> None:
         buffers = state.buffers
-        for place in buffers.segments:
+        for segment in buffers.segments:
             flat = buffers.computed is not None
-            ops.cast_into(buffers.stored[place.flat if flat else place.state], buffers.params[place.params])
-        share(state.inner)
+            ops.cast_into(buffers.stored[segment.flat if flat else segment.state], buffers.params[segment.params])
+        exchange(state.inner)
         if buffers.computed is not None:
             ops.cast_into(buffers.computed, buffers.stored)
 
@@ -107,11 +107,5 @@ def mixed(inner: Strategy) -> Strategy:
 
 def skips_overflow(state: State) -> bool:
     """Return whether a step whose gradient is not finite is skipped and the loss scaled down: true with f16 storage."""
-    found = find_state(state, Mixed)
-    return found is not None and found.buffers.stored.dtype == np.float16
-
-
-def _base(state: Mixed) -> Sharded:
-    found = find_state(state, Sharded)
-    assert found is not None
-    return found
+    mixed_state = find_state(state, Mixed)
+    return mixed_state is not None and mixed_state.buffers.stored.dtype == np.float16

@@ -1,4 +1,4 @@
-"""The weights of a model that may be pruned, wherever ranks have them, and which of them go: the same ones on any mesh."""
+"""The weights of a model that may be pruned, on whichever ranks they are. Pruning selects the same weights on any mesh."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ class PrunedArray(NamedTuple):
     """This rank's part of an array that is pruned.
 
     name: of the whole array; box: the part of it that this rank would have without shards; start: of that part in the flat
-    layout. group: of the weights that are ranked together. here: the runs of weights; updated: of those that this rank updates;
-    counted: of those that it ranks.
+    layout. group: of the weights that are ranked together. here: the segments that this rank has; updated: the segments
+    that it updates; counted: the segments that it counts in the ranking.
     """
 
     name: str
@@ -36,7 +36,7 @@ class Prunable(NamedTuple):
     """This rank's parts of the arrays that are pruned.
 
     matrices: the whole arrays by name, with their shapes and whether the last dim numbers inputs; empty unless inputs that follow
-    each other are compared. groups: how many there are; alone: whether this rank ranks all weights by itself.
+    each other are compared. groups: their number; local: whether this rank ranks all weights without other ranks.
     """
 
     base: Sharded
@@ -55,7 +55,7 @@ def prunable(
     rank counts. Raises: UsageError.
     """
     model, only_dp = base.setup.model, base.setup.mesh.only_dp
-    shapes = {name: one.whole or one.shape for name, one in models.parameters(whole).items()}
+    shapes = {name: parameter.whole or parameter.shape for name, parameter in models.parameters(whole).items()}
     names = pruning.prunable(shapes, arrays)
     matrices = {name: (shapes[name], last) for name, last in pruning.with_inputs(whole, names).items()} if by_inputs else {}
     complete = base.buffers.params.size == model.layout.size and (MOVEMENT not in base.buffers.optimizer or not base.shards)
@@ -64,33 +64,33 @@ def prunable(
         if name in names:
             where = slice(slot.start, slot.stop)
             updated = [
-                run for run in (_within(place, where) for place in base.buffers.segments) if run.flat.start < run.flat.stop
+                run for run in (_within(segment, where) for segment in base.buffers.segments) if run.flat.start < run.flat.stop
             ]
             here = [Segment(where, where, where, where)] if complete else updated
             counted = here if only_dp and complete else [] if where in left_out else updated
             group = names.index(name) if by_layer else 0
-            parts.append(PrunedArray(name, tuple(slice(*one) for one in box), slot.start, group, here, updated, counted))
+            parts.append(PrunedArray(name, tuple(slice(*bounds) for bounds in box), slot.start, group, here, updated, counted))
     return Prunable(base, parts, matrices, len(names) if by_layer else 1, only_dp and complete)
 
 
-def _within(place: Segment, where: slice) -> Segment:
-    """Return the part of a place that lies within a slice of the flat layout; empty if there is none."""
-    start = max(place.flat.start, where.start)
-    before, size = start - place.flat.start, max(0, min(place.flat.stop, where.stop) - start)
-    return Segment(*(slice(one.start + before, one.start + before + size) for one in place))
+def _within(segment: Segment, where: slice) -> Segment:
+    """Return the part of a segment that lies within a slice of the flat layout; empty if there is none."""
+    start = max(segment.flat.start, where.start)
+    before, size = start - segment.flat.start, max(0, min(segment.flat.stop, where.stop) - start)
+    return Segment(*(slice(run.start + before, run.start + before + size) for run in segment))
 
 
 def _importance(base: Sharded) -> Callable[[Segment], Array]:
-    """Return what tells the importance of weights: their magnitude, or their movement if the optimizer's state has it. Those that
-    are 0 are the least important.
+    """Return a function for the importance of weights: their magnitude, or their movement if the optimizer's state has it.
+    Weights that are 0 are the least important.
     """
     params, moved = base.buffers.params, base.buffers.optimizer.get(MOVEMENT)
 
-    def of(place: Segment) -> Array:
-        weights = params[place.params]
+    def of(segment: Segment) -> Array:
+        weights = params[segment.params]
         if moved is None:
             return abs(weights)
-        return namespace(params).where(weights == 0, weights.dtype.type(-np.inf), moved[place.state])
+        return namespace(params).where(weights == 0, weights.dtype.type(-np.inf), moved[segment.state])
 
     return of
 
@@ -104,33 +104,36 @@ def prune(weights: Prunable, fraction: float) -> None:
     def sum_up(counts: Array) -> Array:
         return counts if weights.local else mesh.world.allreduce(counts) // copies
 
-    groups = [[run for one in weights.parts if one.group == i for run in one.counted] for i in range(weights.groups)]
+    groups = [[run for array in weights.parts if array.group == i for run in array.counted] for i in range(weights.groups)]
     bounds = pruning.bounds(groups, fraction, params.dtype, importance, sum_up)
-    for one in weights.parts:
-        for run in one.here:
-            params[run.params][importance(run) <= bounds[one.group]] = 0
+    for array in weights.parts:
+        for run in array.here:
+            params[run.params][importance(run) <= bounds[array.group]] = 0
 
 
 def prune_inputs(weights: Prunable, left: int, among: int) -> None:
-    """Leave an output the `left` most important of each `among` inputs that follow each other. Collective, unless this rank has
-    all weights. Ranks may have any parts of a matrix: each gets the whole one, as the maximum over ranks of what they have.
+    """Keep, for each output, the `left` most important of every `among` consecutive inputs. Collective, unless this rank has all
+    weights. Ranks may have any parts of a matrix: a maximum over ranks gives each rank the whole matrix of importances.
     """
     base, importance = weights.base, _importance(weights.base)
     params = base.buffers.params
     for name, (shape, inputs_last) in weights.matrices.items():
-        own, whole = [one for one in weights.parts if one.name == name], namespace(params).full(shape, -np.inf, params.dtype)
-        for one in own:
-            box = whole[one.box].copy()
-            for run in one.here:
-                box.reshape(-1)[_inside(one, run)] = importance(run)
-            whole[one.box] = box
+        own, whole = (
+            [array for array in weights.parts if array.name == name],
+            namespace(params).full(shape, -np.inf, params.dtype),
+        )
+        for array in own:
+            box = whole[array.box].copy()
+            for run in array.here:
+                box.reshape(-1)[_inside(array, run)] = importance(run)
+            whole[array.box] = box
         if not weights.local:
             base.setup.mesh.world.allreduce(whole, "max")
-        goes = pruning.beyond(whole, left, among, inputs_last)
-        for one in own:
-            box = goes[one.box].reshape(-1)
-            for run in one.here:
-                params[run.params][box[_inside(one, run)]] = 0
+        dropped = pruning.beyond(whole, left, among, inputs_last)
+        for array in own:
+            box = dropped[array.box].reshape(-1)
+            for run in array.here:
+                params[run.params][box[_inside(array, run)]] = 0
 
 
 def _inside(part: PrunedArray, run: Segment) -> slice:

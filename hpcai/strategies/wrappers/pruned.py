@@ -1,8 +1,8 @@
 """Pruning while a model is trained: the least important weights become 0, more of them from time to time, and stay 0.
 
-A weight is pruned if it is exactly 0 (see nn/pruning.py), so there are no masks to keep: a checkpoint, another mesh, a rank that
-joins have them with the parameters. A pruned weight has no gradient, as if the model computed with masked weights; after each
-update it is 0 again, whatever momentum or decay did.
+A weight is pruned if it is exactly 0 (see nn/pruning.py), so there are no masks to keep: a checkpoint, another mesh and a new
+rank get the zeros with the parameters. A pruned weight has no gradient, as if the model computed with masked weights.
+After each update it is set to 0 again, whatever momentum or decay did.
 """
 
 from __future__ import annotations
@@ -13,17 +13,17 @@ from typing import Any, Literal, NamedTuple
 
 from hpcai.nn.models import Model
 from hpcai.strategies.sharded import Sharded
-from hpcai.strategies.strategy import PersistentArray, State, Strategy, Totals, Wrapped, find_state, wrapping
+from hpcai.strategies.strategy import PersistentArray, State, Strategy, Totals, Wrapped, get_state, wrapping
 from hpcai.strategies.wrappers.prunable import Prunable, prunable, prune, prune_inputs
 
 
 class PruningPlan(NamedTuple):
-    """What is pruned, and when.
+    """The amount and the schedule of pruning.
 
-    fraction: of the weights, in the end; 0: only zeros are kept. begin, end: the steps from which some weights and at which all
-    are pruned; every: steps between. ranking: whether all weights are ranked together, or those of each array. arrays: patterns
-    of names, see pruning.prunable. held: whether what is 0 at the beginning is pruned too, as with a pruned checkpoint. among: if
-    above 0, an output loses the fraction of each so many inputs that follow each other, instead of a ranking.
+    fraction: of the weights, in the end; 0: only keep the existing zeros. begin, end: the steps at which pruning starts and
+    reaches the fraction; every: steps between two rankings. ranking: whether all weights are ranked together, or each array's
+    separately. arrays: patterns of names, see pruning.prunable. held: whether initial zeros count as pruned, as with a pruned
+    checkpoint. among: if above 0, an output loses the fraction of every `among` consecutive inputs, instead of a ranking.
     """
 
     fraction: float
@@ -48,8 +48,8 @@ class PruningPlan(NamedTuple):
         if step >= self.end:
             return self.fraction
         done = (step - self.begin) // self.every * self.every / (self.end - self.begin)
-        found = self.fraction * (1 - (1 - done) ** 3)
-        return int(found * self.among) / self.among if self.among else found
+        fraction = self.fraction * (1 - (1 - done) ** 3)
+        return int(fraction * self.among) / self.among if self.among else fraction
 
     def due(self, step: int) -> bool:
         """Return whether weights are ranked in a step. After the end too, as a run can be resumed with another plan."""
@@ -58,7 +58,7 @@ class PruningPlan(NamedTuple):
 
 @dataclass
 class Pruned(Wrapped):
-    """The state of `pruned`. weights: those that may be pruned; begun: whether what is 0 is pruned, and stays 0."""
+    """The state of `pruned`. weights: the prunable weights; begun: whether weights that are 0 count as pruned, and stay 0."""
 
     weights: Prunable
     begun: bool = False
@@ -67,7 +67,7 @@ class Pruned(Wrapped):
 def pruned(inner: Strategy, plan: PruningPlan, whole: Model, left_out: Sequence[slice] = ()) -> Strategy:
     """Return `inner` with weights that become and stay 0, the same on any mesh.
 
-    whole: the model of which `setup.model` is this rank's part; left_out: as of `sharded`. In steps that rank weights, `update`
+    whole: the model of which `setup.model` is this rank's part; left_out: see `sharded`. In steps that rank weights, `update`
     is collective, unless every rank has all weights. Raises: UsageError if the plan's arrays do not exist.
     """
 
@@ -76,14 +76,14 @@ def pruned(inner: Strategy, plan: PruningPlan, whole: Model, left_out: Sequence[
         return inner.finalize(state.inner, totals)
 
     def update(state: Pruned, totals: Totals, step: int, lr: float) -> None:
-        _stop_gradients(state)  # once more: a rank that recovers from another's failure may not have settled the step
+        _stop_gradients(state)  # once more: a rank that recovers from another's failure may not have finalized the step
         if plan.due(step):
             state.begun = True
             if plan.among:
                 prune_inputs(state.weights, plan.among - round(plan.at(step) * plan.among), plan.among)
             else:
                 prune(state.weights, plan.at(step))
-        runs = [state.buffers.params[run.params] for one in state.weights.parts for run in one.here] if state.begun else []
+        runs = [state.buffers.params[run.params] for array in state.weights.parts for run in array.here] if state.begun else []
         zeros = [(weights, weights == 0) for weights in runs]
         inner.update(state.inner, totals, step, lr)
         for weights, zero in zeros:
@@ -95,13 +95,12 @@ def pruned(inner: Strategy, plan: PruningPlan, whole: Model, left_out: Sequence[
 
         return [*inner.persistent(state.inner), PersistentArray("pruned", "counter", counter=int(state.begun), put=put)]
 
-    made = wrapping(inner, lambda inner_state, setup: _init(inner_state, plan, whole, left_out))
-    return made._replace(finalize=finalize, update=update, persistent=persistent)
+    strategy = wrapping(inner, lambda inner_state, setup: _init(inner_state, plan, whole, left_out))
+    return strategy._replace(finalize=finalize, update=update, persistent=persistent)
 
 
 def _init(inner_state: State, plan: PruningPlan, whole: Model, left_out: Sequence[slice]) -> Pruned:
-    base = find_state(inner_state, Sharded)
-    assert base is not None
+    base = get_state(inner_state, Sharded)
     weights = prunable(base, whole, plan.arrays, plan.ranking == "layer", plan.among > 0, left_out)
     return Pruned(inner_state, weights, plan.held)
 
@@ -110,5 +109,5 @@ def _stop_gradients(state: Pruned) -> None:
     """Set the gradients of pruned weights to 0."""
     if state.begun:
         buffers = state.buffers
-        for run in (run for one in state.weights.parts for run in one.updated):
+        for run in (run for array in state.weights.parts for run in array.updated):
             buffers.grads[run.grads][buffers.params[run.params] == 0] = 0

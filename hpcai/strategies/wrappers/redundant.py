@@ -8,7 +8,7 @@ from hpcai.core.xp import namespace
 from hpcai.optim import clip
 from hpcai.parallel.zero import Backup, Piece
 from hpcai.strategies.sharded import Sharded, named_arrays
-from hpcai.strategies.strategy import PersistentArray, Setup, State, Strategy, Totals, Wrapped, find_state, wrapping
+from hpcai.strategies.strategy import PersistentArray, Setup, State, Strategy, Totals, Wrapped, get_state, wrapping
 
 
 @dataclass
@@ -23,8 +23,7 @@ def redundant(inner: Strategy, whole: bool) -> Strategy:
     """Return `inner` with a copy of the left neighbour's shard. whole: whether summed gradients are a flat array, not a shard."""
 
     def init(inner_state: State, setup: Setup) -> Redundant:
-        base = find_state(inner_state, Sharded)
-        assert base is not None
+        base = get_state(inner_state, Sharded)
         backup = Backup(base.owned_by, setup.mesh.dp, setup.optimizer, setup.dtype, namespace(setup.initial))
         return Redundant(inner_state, backup, base)
 

@@ -36,7 +36,6 @@ from hpcai.reduce.bucket import BucketPart, BucketReducer
 from hpcai.reduce.codec_table import WITHOUT_RESIDUAL
 from hpcai.reduce.named import by_name
 from hpcai.strategies import named as strategies
-from hpcai.strategies.decentralised.replicas import diverging
 from hpcai.strategies.strategy import Setup, Strategy
 from hpcai.strategies.wrappers.mixed import mixed
 from hpcai.strategies.wrappers.orthogonalised import orthogonalised
@@ -206,13 +205,11 @@ def build_strategy(options: Options, setup: Setup, inner: Strategy, parameter: T
         model = setup.model._replace(layout=layout)
         return build_reducers(options, model, list(cuts), setup.mesh.dp.size, setup.mesh.tp.size > 1)
 
-    outlives = options.elastic != "never"
-    beside = options.delay > 0 or options.strategy == "gossip:async"
-    replicas = diverging(inner, options.strategy_warmup_steps, beside, outlives)
-    coding = strategies.MessageCompression(
+    compression = strategies.MessageCompression(
         options.compress, options.seed, options.compress_smallest, not options.no_error_feedback
     )
-    inputs = strategies.StrategyInputs(replicas, setup.model.layout, reducers, coding, bool(options.redundancy), outlives)
+    warmup, mirrored, elastic = options.strategy_warmup_steps, bool(options.redundancy), options.elastic != "never"
+    inputs = strategies.StrategyInputs(inner, setup.model.layout, reducers, compression, warmup, mirrored, elastic)
     return strategies.build(options, inputs)
 
 

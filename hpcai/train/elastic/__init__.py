@@ -1,1 +1,1 @@
-"""Going on without ranks that failed, or with others in their place."""
+"""Recovery from failed ranks: the run continues without them, or with replacements."""

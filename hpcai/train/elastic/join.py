@@ -20,7 +20,7 @@ from hpcai.train.replica import Replica
 
 
 def main() -> int:
-    """Join the run under way, and return the exit code that all ranks return."""
+    """Join the running run, and return the exit code that all ranks return."""
     handlers.ignore((signal.SIGUSR1, signal.SIGTERM))  # the other ranks handle signals for all; this rank is not ready yet
     timeouts.survive_timeouts()
     transport = job.merge_with_parents()
@@ -31,12 +31,12 @@ def main() -> int:
         return comm, newcomers.join(comm)
 
     with deadlines.collective_deadline("joining the others", RanksLost.exit_code, job.JOIN_TIMEOUT_S):
-        made = run_and_vote(transport, joined, given_up)
-        if made is None:
+        outcome = run_and_vote(transport, joined, given_up)
+        if outcome is None:
             return deadlines.quit()  # the other ranks continue without this one
-    comm, (told, dataset, replica) = made[0]
-    reserve = Membership(transport, told.target_ranks, told.options.spare_ranks, given_up=given_up)
-    return run_command("hpcai.train", lambda: continue_run(reserve, comm, told, dataset, replica, is_replacement=True))
+    comm, (invitation, dataset, replica) = outcome[0]
+    membership = Membership(transport, invitation.target_ranks, invitation.options.spare_ranks, given_up=given_up)
+    return run_command("hpcai.train", lambda: continue_run(membership, comm, invitation, dataset, replica, is_replacement=True))
 
 
 if __name__ == "__main__":

@@ -30,31 +30,31 @@ Open MPI starts others, Open MPI and its launcher wait for ever.
 
 
 def use_spares(run: TrainingRun) -> bool:
-    """Give the places of failed ranks to spare ranks, if there are any. Collective; the spare ranks take part (spares.py).
+    """Replace failed ranks by spare ranks, if there are any. Collective; the spare ranks take part (spares.py).
 
-    Return False, on all ranks, if another rank failed meanwhile. The caller must then find the living ranks again.
+    Return False, on all ranks, if another rank failed meanwhile. The caller must then find the surviving ranks again.
     """
-    reserve = run.membership
-    if not reserve.spares_needed:
+    membership = run.membership
+    if not membership.spares_needed:
         return True
 
     def welcomed() -> RankState:
-        transport = reserve.with_spares()
+        transport = membership.with_spares()
         assert transport is not None
         return _welcome(run, Communicator(transport))
 
-    part = run_and_vote(reserve.world, welcomed, reserve.given_up)
-    if part is None:
+    state = run_and_vote(membership.world, welcomed, membership.given_up)
+    if state is None:
         return False
-    reserve.spares -= reserve.spares_needed
-    run.switch_to(*part)
+    membership.spares -= membership.spares_needed
+    run.switch_to(*state)
     return True
 
 
 def spawn_ranks(run: TrainingRun) -> bool:
-    """Start as many ranks as are missing, and give them a part. Continue without them if they do not start. Collective.
+    """Start as many ranks as are missing, and send them the state. Continue without them if they do not start. Collective.
 
-    Return False, on all ranks, if one of the earlier ranks failed meanwhile. The caller must then find the living ranks again.
+    Return False, on all ranks, if one of the earlier ranks failed meanwhile. The caller must then find the surviving ranks again.
     """
     transport, larger, failure = run.membership.world, None, "a new one failed"
     time.sleep(QUIET_S)
@@ -70,10 +70,10 @@ def spawn_ranks(run: TrainingRun) -> bool:
         if larger is not None:
             larger.revoke()
     elif larger is not None:
-        part = run_and_vote(larger, lambda: _welcome(run, Communicator(larger), with_data=True), run.membership.given_up)
-        if part is not None:
+        state = run_and_vote(larger, lambda: _welcome(run, Communicator(larger), with_data=True), run.membership.given_up)
+        if state is not None:
             run.membership.world = larger
-            run.switch_to(*part)
+            run.switch_to(*state)
             return True
     if not transport.all_agree(True):
         return False
@@ -89,8 +89,8 @@ def _welcome(run: TrainingRun, comm: Communicator, with_data: bool = False) -> R
     now = run.progress, run.replica.decided, run.summed_votes
     before = run.reporter.recoveries, run.lost, run.failed_at
     share_of_cores, token = host.cores_per_rank(), run.reporter.token
-    told = Invitation(run.options, *now, run.membership.target_size, share_of_cores, *before, token, run.in_script)
-    comm.allgather_object(told)
+    invitation = Invitation(run.options, *now, run.membership.target_size, share_of_cores, *before, token, run.in_script)
+    comm.allgather_object(invitation)
     if with_data:
         broadcast_dataset(comm, lambda: run.dataset)
     alive = set(range(run.comm.size))
@@ -113,7 +113,7 @@ class Invitation(NamedTuple):
     token: str
     """The token of the run's locks."""
     in_script: bool
-    """See Run.in_script."""
+    """See TrainingRun.in_script."""
 
 
 def join(comm: Communicator, dataset: Dataset | None = None) -> tuple[Invitation, Dataset, Replica]:
@@ -121,9 +121,13 @@ def join(comm: Communicator, dataset: Dataset | None = None) -> tuple[Invitation
     whether it joins them.
     """
     comm.transport.connect_all()
-    told = comm.allgather_object(None)[0]
-    assert isinstance(told, Invitation)
-    blas.limit_threads(told.cores)
+    invitation = comm.allgather_object(None)[0]
+    assert isinstance(invitation, Invitation)
+    blas.limit_threads(invitation.cores)
     if dataset is None:
-        dataset = broadcast_dataset(comm, lambda: None, lambda: load_local(told.options))
-    return told, dataset, transfer.rebuild_replica(told.options, dataset, comm, None, set(), told.decided, joined=True)
+        dataset = broadcast_dataset(comm, lambda: None, lambda: load_local(invitation.options))
+    return (
+        invitation,
+        dataset,
+        transfer.rebuild_replica(invitation.options, dataset, comm, None, set(), invitation.decided, joined=True),
+    )

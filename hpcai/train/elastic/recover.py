@@ -51,7 +51,7 @@ class SurvivorReport(NamedTuple):
 def recover(run: TrainingRun) -> None:
     """Continue `run` on the living ranks, at the same step on all. Each rank that met a failure calls this function.
 
-    Spare ranks take the places of failed ranks; with --elastic grow, new ranks are started for the places that remain.
+    Spare ranks replace failed ranks; with --elastic grow, new ranks are started for those still missing.
 
     Raises, on all ranks alike: RanksLost if the only copies of a shard were on failed ranks; StallError if the same step has
     stalled twice although no rank failed.
@@ -66,11 +66,12 @@ def recover(run: TrainingRun) -> None:
 
 
 def _require_recoverable(run: TrainingRun) -> None:
-    at = run.progress.step
-    if run.repeated == at:
+    """Raise StallError if the same step stalls a second time without a failed rank."""
+    step_number = run.progress.step
+    if run.repeated == step_number:
         job.adopt(run.comm)
-        raise StallError(f"ranks stalled twice after step {at:,} although none has failed; see --stall-timeout")
-    run.repeated = at
+        raise StallError(f"ranks stalled twice after step {step_number:,} although none has failed; see --stall-timeout")
+    run.repeated = step_number
 
 
 def finish_recovery(run: TrainingRun, names: list[int]) -> None:
@@ -95,7 +96,7 @@ def _replace_missing(run: TrainingRun) -> bool:
 
 
 def _regroup(run: TrainingRun, names: list[int]) -> None:
-    """Continue on the living ranks, with spare ranks in the places of failed ones. Move the names of failed ranks to run.lost."""
+    """Continue on the surviving ranks, with spare ranks for failed ones. Move the names of failed ranks to run.lost."""
     with deadlines.collective_deadline("the recovery from a failure", RanksLost.exit_code):
         while True:
             failed = _shrink(run)
@@ -107,28 +108,28 @@ def _regroup(run: TrainingRun, names: list[int]) -> None:
 
 def _shrink(run: TrainingRun) -> list[int]:
     """Continue on the living ranks; return the failed ones."""
-    reserve, made = run.membership, None
+    membership, outcome = run.membership, None
 
-    def among_those_that_live() -> tuple[RankState, list[SurvivorReport], list[StepReport]]:
-        transport = reserve.training()
+    def among_survivors() -> tuple[RankState, list[SurvivorReport], list[StepReport]]:
+        transport = membership.training()
         assert transport is not None
         comm = Communicator(transport)
         try:
             reports = comm.allgather_object(SurvivorReport(run.comm.rank, run.replica.decided, _shards(run.replica)))
-            part = _rebuild(run, comm, reports)
-            old, new = run.replica, part.replica
-            return part, reports, old.strategy.hand_over(old.state, new.state, RunTrainer(run, new))
+            state = _rebuild(run, comm, reports)
+            old, new = run.replica, state.replica
+            return state, reports, old.strategy.hand_over(old.state, new.state, RunTrainer(run, new))
         except (RanksLost, NonFiniteError):
             job.adopt(comm)
-            reserve.spares = 0  # spare ranks are told nothing, and end when no training rank is left
+            membership.spares = 0  # spare ranks are told nothing, and end when no training rank is left
             raise
 
-    while made is None:
-        reserve.shrink()
-        made = run_and_vote(reserve.world, among_those_that_live, reserve.given_up)  # None: another rank failed meanwhile
-    part, reports, steps = made[0]
-    failed = sorted(set(range(run.comm.size)) - {one.rank for one in reports})
-    run.switch_to(part)
+    while outcome is None:
+        membership.shrink()
+        outcome = run_and_vote(membership.world, among_survivors, membership.given_up)  # None: another rank failed meanwhile
+    state, reports, steps = outcome[0]
+    failed = sorted(set(range(run.comm.size)) - {report.rank for report in reports})
+    run.switch_to(state)
     run.reporter.moved(run.comm, run.replica, run.progress)
     for report in steps:
         run.completed(report)
@@ -136,15 +137,15 @@ def _shrink(run: TrainingRun) -> list[int]:
 
 
 def _rebuild(run: TrainingRun, comm: Communicator, reports: list[SurvivorReport]) -> RankState:
-    """Return this rank's part among fewer ranks, at the same step. Collective. `run` stays usable for another attempt."""
-    alive, old = {one.rank for one in reports}, run.replica
+    """Return this rank's state among fewer ranks, at the same step. Collective. `run` stays usable for another attempt."""
+    alive, old = {report.rank for report in reports}, run.replica
     _require_shards(run, {rank for report in reports for rank in report.shards})
     _align_step(run, reports)
     histories = comm.allgather_object(dataclasses.asdict(run.progress))
-    progress = Progress(**max(histories, key=lambda one: len(one["history"])))
+    progress = Progress(**max(histories, key=lambda fields: len(fields["history"])))
     if old.role.servers and not old.role.lockstep and comm.size == 1:
         raise RanksLost(
-            f"a single rank is left, but --strategy {run.options.strategy} wants a worker and a server; start again with "
+            f"a single rank is left, but --strategy {run.options.strategy} needs a worker and a server; start again with "
             "--resume auto to continue from the last checkpoint"
         )
     fresh = transfer.rebuild_replica(run.options, run.dataset, comm, old, alive, old.decided, joined=False)
@@ -157,9 +158,9 @@ def _shards(replica: Replica) -> list[int]:
 
 
 def _require_shards(run: TrainingRun, shards: Collection[int]) -> None:
-    """Raise RanksLost unless all shards are here. shards: the former ranks whose shards are here."""
-    kept, base = run.replica.persistent(), find_state(run.replica.state, Sharded)
-    if base is None or all(one.placement != "shard" for one in kept):
+    """Raise RanksLost unless the survivors have all shards. shards: the former ranks whose shards they have."""
+    entries, base = run.replica.persistent(), find_state(run.replica.state, Sharded)
+    if base is None or all(entry.placement != "shard" for entry in entries):
         return
     lost = [rank for rank in range(run.comm.size) if base.owned_by(rank) and rank not in shards]
     if lost:
@@ -171,21 +172,23 @@ def _require_shards(run: TrainingRun, shards: Collection[int]) -> None:
 
 def _align_step(run: TrainingRun, reports: list[SurvivorReport]) -> None:
     """Bring this rank to the step of the others: finish a decided step, or undo the changes of an undecided one."""
-    replica, at = run.replica, run.progress.step
+    replica, step_number = run.replica, run.progress.step
     if not replica.role.lockstep:  # a failure finds such ranks at the same point: see Strategy.together
         return
-    decided = max((one.decided for one in reports if one.decided is not None), key=lambda one: one[0], default=None)
-    if decided is not None and decided[0] == at:
+    decided = max(
+        (report.decided for report in reports if report.decided is not None), key=lambda decision: decision[0], default=None
+    )
+    if decided is not None and decided[0] == step_number:
         totals = decided[1]
         if not math.isfinite(totals.grad_norm) and not skips_overflow(replica.state):  # update would ask all ranks
-            raise NonFiniteError(f"the gradient became infinite in step {at + 1}")
-        if replica.decided is None or replica.decided[0] != at:
+            raise NonFiniteError(f"the gradient became infinite in step {step_number + 1}")
+        if replica.decided is None or replica.decided[0] != step_number:
             replica.decided, replica.updated = decided, False
         if not replica.updated:
-            step.update(replica, totals, at, run.schedule(at))
+            step.update(replica, totals, step_number, run.schedule(step_number))
         run.completed(StepReport(totals.loss_sum, totals.targets, totals.grad_norm, totals.comm_s, totals.comm_s, totals.votes))
     else:
-        replica.undo.restore(at, replica.persistent())
+        replica.undo.restore(step_number, replica.persistent())
 
 
 def check(options: Options, comm: Communicator) -> None:

@@ -1,8 +1,8 @@
-"""The recovery on a spare rank, which waits and takes the place of a failed rank. elastic.recover makes the matching calls on the
-training ranks.
+"""The recovery on a spare rank, which waits until it replaces a failed rank. recover.py makes the matching calls on the training
+ranks.
 
-Spare ranks run from the start and have the data. All ranks have made a step alone. So a recovery starts no process and loads no
-program: a failure costs as much as continuing with fewer ranks, and the transfer of the state.
+Spare ranks run from the start and have the data, and all ranks have made a warm-up step. So a recovery starts no process and
+loads no code: a failure costs as much as continuing with fewer ranks, plus the transfer of the state.
 """
 
 from __future__ import annotations
@@ -40,10 +40,10 @@ class Takeover(NamedTuple):
 
 
 def warm_up(options: Options, dataset: Dataset) -> None:
-    """Make a step alone, on one sample, and drop its result. That loads the code of model and kernels, which takes half a second.
-    Else the others would wait for it: for a spare rank in a recovery, and for a server in the first evaluation.
+    """Make a local step on one sample, and drop its result. That loads the code of model and kernels, which takes half a second.
+    Otherwise ranks would wait that long for a spare rank in a recovery, and for a server in the first evaluation.
 
-    A model of the user's own is only made, since a step may change what it keeps.
+    A user's own model is skipped, since a step may change its state.
     """
     if memory_check.whole_model_fits(options, dataset) and not own_name.is_own(options.model or ""):
         options = dataclasses.replace(transfer.options_for_ranks(options, 1), batch=1, device="cpu")
@@ -53,54 +53,54 @@ def warm_up(options: Options, dataset: Dataset) -> None:
             train_step(replica, x, target, samples, 0, 0.0)
 
 
-def stand_by(options: Options, dataset: Dataset, reserve: Membership) -> Takeover:
+def stand_by(options: Options, dataset: Dataset, membership: Membership) -> Takeover:
     """Wait until this rank is needed, and return its state. If the run ends first, the process exits here."""
     handlers.ignore(signal.Signals[f"SIG{name}"] for name in (*options.signals, "INT"))  # training ranks handle signals for all
     timeouts.survive_timeouts()
-    while not reserve.run_ended():
+    while not membership.run_ended():
         with deadlines.collective_deadline("the recovery from a failure", RanksLost.exit_code):
-            seat = _join_recovery(reserve, dataset)
-        if seat is not None:
-            return seat
+            takeover = _join_recovery(membership, dataset)
+        if takeover is not None:
+            return takeover
     raise SystemExit(deadlines.quit())
 
 
-def _join_recovery(reserve: Membership, dataset: Dataset) -> Takeover | None:
-    """Return this rank's place among the training ranks after a failure; None if it stays spare."""
+def _join_recovery(membership: Membership, dataset: Dataset) -> Takeover | None:
+    """Take part in the recovery from a failure. Return this rank's state as a training rank; None if it stays spare."""
     while True:
-        reserve.shrink()
-        if not _attend_shrink(reserve):
+        membership.shrink()
+        if not _attend_shrink(membership):
             continue
-        if not reserve.spares_needed:
+        if not membership.spares_needed:
             return None
-        seat = run_and_vote(reserve.world, lambda: _take_over(reserve, dataset), reserve.given_up)
-        if seat is not None:
-            reserve.spares -= reserve.spares_needed
-            return seat[0]
+        takeover = run_and_vote(membership.world, lambda: _take_over(membership, dataset), membership.given_up)
+        if takeover is not None:
+            membership.spares -= membership.spares_needed
+            return takeover[0]
 
 
-def _attend_shrink(reserve: Membership) -> bool:
+def _attend_shrink(membership: Membership) -> bool:
     """Take part while the training ranks leave out failed ranks. Return whether no further rank failed meanwhile."""
 
     def counted() -> None:
-        reserve.training(spare=True)
-        if reserve.spares == reserve.world.size:
-            _end(reserve)
+        membership.training(spare=True)
+        if membership.spares == membership.world.size:
+            _end(membership)
 
-    return run_and_vote(reserve.world, counted, reserve.given_up) is not None
+    return run_and_vote(membership.world, counted, membership.given_up) is not None
 
 
-def _take_over(reserve: Membership, dataset: Dataset) -> Takeover | None:
-    """Return a place among the training ranks; None if this rank is not needed. Raises: RankFailed."""
-    transport = reserve.with_spares()
+def _take_over(membership: Membership, dataset: Dataset) -> Takeover | None:
+    """Return this rank's state as a training rank; None if this rank is not needed. Raises: RankFailed."""
+    transport = membership.with_spares()
     if transport is None:
         return None
     comm = Communicator(transport)
-    return Takeover(reserve, comm, *newcomers.join(comm, dataset))
+    return Takeover(membership, comm, *newcomers.join(comm, dataset))
 
 
-def _end(reserve: Membership) -> None:
+def _end(membership: Membership) -> None:
     """End the process: no training rank is left from which a spare rank could copy the state."""
-    if reserve.world.rank == 0:
+    if membership.world.rank == 0:
         print("hpcai.train: all training ranks have ended, so the spare ranks end too", file=sys.stderr, flush=True)
     deadlines.quit(RanksLost.exit_code)

@@ -70,9 +70,8 @@ def _rehearse(options: Options, comm: Communicator) -> None:
     else:
         layers, activation_bytes = _layers_if_memory_suffices(options, dataset, comm)
     options = auto_compress.resolve(options, dataset, comm)
-    if strategies.has_servers(options) or options.strategy == "hogwild":
-        # Ranks that do not wait for each other have no common step time, so a rehearsal makes synchronous steps.
-        options = dataclasses.replace(options, strategy="ps" if strategies.has_servers(options) else "sync", pulls="exact")
+    # Ranks that do not wait for each other have no common step time, so a rehearsal makes synchronous steps.
+    options = dataclasses.replace(options, strategy=strategies.synchronous_equivalent(options), pulls="exact")
     replica = new_replica(options, dataset, comm, resume.cut(options, comm))
     if options.find_lr:
         lr_finder.report(options, _range_test(options, dataset, replica), comm)

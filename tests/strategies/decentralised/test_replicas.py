@@ -121,12 +121,15 @@ def test_weighted_classes_and_compression_are_learned_too(tmp_path):
 
 
 REFUSED = [
-    ("other", "--strategy wants one of sync, local:H, diloco:H, gossip:async, gossip:TOPOLOGY, ps:MODE, hogwild; got 'other'"),
-    ("local", "--strategy local wants a number of steps from 1, as in local:32; got 'local'"),
-    ("gossip", "--strategy gossip wants one of ring, exp"),
-    ("sync:3", "--strategy wants one of sync"),
+    (
+        "other",
+        "--strategy: expected one of sync, local:H, diloco:H, gossip:async, gossip:TOPOLOGY, ps:MODE, hogwild; got 'other'",
+    ),
+    ("local", "--strategy local: expected a number of steps from 1, as in local:32; got 'local'"),
+    ("gossip", "--strategy gossip: expected one of ring, exp"),
+    ("sync:3", "--strategy: expected one of sync"),
     ("locl:3", "(is local meant?)"),
-    ("local:0", "--strategy local wants a number of steps from 1, as in local:32; got 'local:0'"),
+    ("local:0", "--strategy local: expected a number of steps from 1, as in local:32; got 'local:0'"),
     ("diloco:1.5", "wants a number of steps"),
     ("gossip:rign", "wants one of ring, exp, matching, complete, async; got 'gossip:rign' (is ring meant?)"),
     ("diloco:8 --delay 8", "--delay 8 needs rounds of at least 9 steps, got --strategy diloco:8"),

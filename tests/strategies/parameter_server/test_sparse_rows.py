@@ -24,11 +24,11 @@ def test_a_single_worker_is_training_on_one_rank(tmp_path, way, clicks, ranks, m
 
 def test_a_push_has_no_more_bytes_than_its_features_and_their_rows(tmp_path, clicks, monkeypatch):
     """Words count too. With 300 features a worker would send 2,700 numbers otherwise."""
-    sent, tell, pull, counted = sparse_rows.sent, RowWorker._tell, RowWorker.pull, {"bytes": 0, "least": 0}
+    start_send, tell, pull, counted = sparse_rows.start_send, RowWorker._send, RowWorker.pull, {"bytes": 0, "least": 0}
 
     def counting(comm, x, to):
         counted["bytes"] += x.nbytes * (comm.rank < 2)
-        return sent(comm, x, to)
+        return start_send(comm, x, to)
 
     def telling(worker, servers, word):
         counted["bytes"] += 8 * len(word) * len(servers)
@@ -36,12 +36,12 @@ def test_a_push_has_no_more_bytes_than_its_features_and_their_rows(tmp_path, cli
 
     def pulling(worker):
         more = pull(worker)
-        features = len(np.unique(worker._wanted[0])) // 9 if more else 0
+        features = len(np.unique(worker._indices[0])) // 9 if more else 0
         counted["least"] += features * (4 + 9 * 4)
         return more
 
-    monkeypatch.setattr(sparse_rows, "sent", counting)
-    monkeypatch.setattr(RowWorker, "_tell", telling)
+    monkeypatch.setattr(sparse_rows, "start_send", counting)
+    monkeypatch.setattr(RowWorker, "_send", telling)
     monkeypatch.setattr(RowWorker, "pull", pulling)
     flags = [*clicks, "--model", "fm", "--batch", "120", "--steps", "40", "--lr", "0.2", "--strategy", "ps:ssp:2"]
     train(3, options(tmp_path, *flags))

@@ -132,7 +132,7 @@ def test_a_gradient_that_is_not_finite_is_named_on_all_ranks(tmp_path, monkeypat
 
 
 REFUSED = [
-    ("ps:other", "--strategy ps wants ps:sync, ps:async, or ps:ssp:S"),
+    ("ps:other", "--strategy ps: expected ps:sync, ps:async, or ps:ssp:S"),
     ("ps:ssp", "as in ps:ssp:4; got 'ps:ssp'"),
     ("ps:ssp:0", "as in ps:ssp:4"),
     ("ps:async:3", "as in ps:ssp:4"),
