@@ -270,7 +270,7 @@ def remark(options: Any, replicas: int) -> str:
         count, worker_count = options.servers, replicas - options.servers
         unmirrored = count == 1 and options.elastic != "never" and options.strategy not in ("ps", "ps:sync")
         lost = ", whose loss would end the run; with --servers 2 each mirrors the other" * unmirrored
-        return f"--strategy {options.strategy}: {counted(worker_count, 'worker')}, and {counted(count, 'server')} on the last ranks{lost}"
+        return f"--strategy {options.strategy}: {counted(worker_count, 'worker')}, then {counted(count, 'server')}{lost}"
     note = f"--strategy {options.strategy}: evaluations and checkpoints are of the mean of {counted(replicas, 'replica')}"
     topology = TOPOLOGIES.get(options.strategy.partition(":")[2])
     if topology is None or replicas > MAX_GAP_RANKS:

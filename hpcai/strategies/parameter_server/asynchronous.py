@@ -149,7 +149,7 @@ def stale(inner: Strategy, bound: float = math.inf, mirrored: bool = False, elas
         local = replace(
             base,
             setup=setup._replace(mesh=own_mesh),
-            buffers=replace(base.buffers, optimizer={}, places=segments),
+            buffers=replace(base.buffers, optimizer={}, segments=segments),
             optimizer=_pushing(side),
             owned=[Piece(whole, whole)],
             shards=False,
