@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -113,8 +112,7 @@ def _build_model(source: CheckpointReader, identity: dict[str, Any], encoding: d
     """Build the whole model, or this rank's tensor-parallel part of it, from the options in the checkpoint."""
     if encoding["own_model"]:
         raise CheckpointError(f"{source.path} has {identity['model']}, a model that is not hpcai's own; give that model too")
-    inputs = (encoding["features"],) if encoding["features"] else tuple(encoding["shape"])
-    model = table.build(SimpleNamespace(**identity), inputs, encoding["classes"], tensor.split(mesh.tp))
+    model = table.rebuild(identity, encoding, tensor.split(mesh.tp))
     weights = encoding["class_weights"]
     return model if weights is None else model._replace(loss=losses.softmax_cross_entropy(weights))
 

@@ -65,7 +65,7 @@ def distilled(model: Shrunken, teacher: str, setting: Setting) -> Shrunken:
     learned = setting.comm.on_all(lambda: weights.read(trained.checkpoint, older.completed))
     setting.comm.on_root(lambda: shutil.rmtree(setting.scratch))
     note = f"{counted(setting.options['finetune'], 'epoch')}, training loss {trained.history[-1]['loss']:.4f}"
-    return model._replace(arrays=learned.arrays, said=(note,), parents=(*model.parents, learned.parents[-1]))
+    return model._replace(arrays=learned.arrays, notes=(note,), parents=(*model.parents, learned.parents[-1]))
 
 
 def _pruned(model: Shrunken, patterns: Sequence[str]) -> tuple[str, ...]:

@@ -31,8 +31,8 @@ def importance(model: Shrunken, groups: Sequence[Units], setting: Setting) -> li
 
 def _magnitude(model: Shrunken, group: Units) -> Array:
     """Return the sum of squares of each unit's weights. Source: Li et al., arXiv:1608.08710."""
-    arrays = [(axis, model.arrays[axis.name].astype(np.float64)) for axis in (*group.incoming, group.read)]
-    return np.sum([(axis.seen(array, group.size) ** 2).sum((0, 2)) for axis, array in arrays], axis=0)
+    arrays = [(axis, model.arrays[axis.name].astype(np.float64)) for axis in (*group.incoming, group.outgoing)]
+    return np.sum([(axis.view(array, group.size) ** 2).sum((0, 2)) for axis, array in arrays], axis=0)
 
 
 Measure = Callable[[Restored, Array, Array, Sequence[Units]], list[Array]]
@@ -75,7 +75,7 @@ def _taylor(network: Restored, x: Array, target: Array, groups: Sequence[Units])
         f"{layer.name}.{key}": w for layer, params in zip(model.layers, network.params, strict=True) for key, w in params.items()
     }
     slopes = arena.views(grads, model.layout)
-    products = [[axis.seen(weights[axis.name] * slopes[axis.name], group.size) for axis in group.incoming] for group in groups]
+    products = [[axis.view(weights[axis.name] * slopes[axis.name], group.size) for axis in group.incoming] for group in groups]
     return [np.sum([part.sum((0, 2), dtype=np.float64) for part in unit_products], axis=0) ** 2 for unit_products in products]
 
 
@@ -92,7 +92,7 @@ def _activation(network: Restored, x: Array, target: Array, groups: Sequence[Uni
             weight = network.params[i]["weight"].astype(np.float64)
             inputs = x.reshape(-1, x.shape[-1]).var(0, dtype=np.float64)
             rows = np.tile(inputs, len(weight) // len(inputs)) * (weight**2).sum(1)
-            scores[k] = rows.reshape(-1, groups[k].size, groups[k].read.after // weight.shape[1]).sum((0, 2))
+            scores[k] = rows.reshape(-1, groups[k].size, groups[k].outgoing.after // weight.shape[1]).sum((0, 2))
         x = models.forward(model, network.params, caches, x, slice(i, i + 1))
     return scores
 

@@ -38,7 +38,7 @@ def pruned(model: Shrunken, amount: float | str, setting: Setting) -> Shrunken:
         _prune_smallest([arrays[name] for name in names], fraction, setting.options["prune_ranking"] == "global")
     zeros, weights = (sum(count(arrays[name]) for name in names) for count in (lambda x: int((x == 0).sum()), np.size))
     speed = setting.comm.on_root(lambda: of_zeros([arrays[name] for name in names]))
-    return model._replace(arrays=arrays, said=(f"{zeros:,} of {counted(weights, 'weight')} are 0", speed))
+    return model._replace(arrays=arrays, notes=(f"{zeros:,} of {counted(weights, 'weight')} are 0", speed))
 
 
 def _prune_smallest(arrays: list[Array], fraction: float, together: bool) -> None:

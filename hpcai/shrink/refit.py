@@ -1,7 +1,7 @@
-"""The layers after units that go learn to do without them, from the units that are left: by least squares, without training.
+"""After units are removed, refit the next layer by least squares on the remaining units, without training.
 
-A unit's output can be guessed from those of the others. So the next layer takes over, as far as it can, what the missing units
-gave it: on training samples its outputs come as near to the former ones as a change of its weights brings them.
+A unit's output can be predicted from the outputs of the other units. So the next layer can largely make up for the removed units:
+its new weights bring its outputs on training samples as close as possible to the former outputs.
 """
 
 from __future__ import annotations
@@ -20,91 +20,94 @@ from hpcai.shrink.shrunken import Setting, Shrunken, amounts, restored, samples
 from hpcai.shrink.units import Units
 
 ROWS = 4096
-"""How many rows of a layer's input are looked at in each part of the samples. Images have a row for each pixel."""
+"""The largest number of input rows of a layer that are used from each batch. Images have a row for each pixel."""
 
 MOST = 8192
-"""Layers with more inputs stay as they are: the covariance would take gigabytes."""
+"""Layers with more inputs are not refitted: their covariance would take gigabytes."""
 
 RIDGE = 0.01
-"""What a change of weights costs, beside the mean variance of the inputs. It keeps weights that the samples say nothing about."""
+"""The penalty on changing weights, relative to the inputs' mean variance. It preserves weights that the samples do not determine.
+"""
 
 
 class Moments:
-    """The mean of the inputs of a layer, (n,), and their covariance, (n, n), from sums over the rows that it is shown."""
+    """Accumulates the mean, (n,), and the covariance, (n, n), of a layer's inputs."""
 
     def __init__(self) -> None:
         self.count, self.sums, self.products = 0, np.zeros(()), np.zeros(())
 
     def add(self, x: Array) -> None:
-        """Look at rows of inputs."""
+        """Add rows of inputs."""
         if len(x) > ROWS:
             x = x[np.random.default_rng(0).permutation(len(x))[:ROWS]]
         self.count += len(x)
         self.sums = self.sums + x.sum(0, dtype=np.float64)
         self.products = self.products + (x.T @ x).astype(np.float64)
 
-    def found(self) -> tuple[Array, Array]:
+    def mean_and_covariance(self) -> tuple[Array, Array]:
         """Return mean and covariance."""
         mean = self.sums / self.count
         return mean, self.products / self.count - np.outer(mean, mean)
 
 
-def refitted(model: Shrunken, found: Sequence[Units], kept: Sequence[Array], setting: Setting) -> Shrunken:
-    """Return the model whose layers of up to MOST inputs do without the units that are not `kept`. Collective.
+def refitted(model: Shrunken, groups: Sequence[Units], kept: Sequence[Array], setting: Setting) -> Shrunken:
+    """Return the model with its layers of up to MOST inputs refitted to read only the `kept` units. Collective.
 
-    kept: for each of `found` the units that stay. Each rank refits other layers, on the same samples, so that the result does not
-    depend on the number of ranks. Raises: UsageError, DataError, NonFiniteError. Source: He et al., arXiv:1707.06168.
+    kept: the indices of the remaining units of each group. The ranks divide the layers and all use the same samples, so the
+    result does not depend on the number of ranks. Raises: UsageError, DataError, NonFiniteError. Source: He et al.,
+    arXiv:1707.06168.
     """
-    comm, ready, arrays = setting.comm, restored(model, setting), dict(model.arrays)
-    fitting = [i for i, one in enumerate(found) if len(arrays[one.read.name]) <= MOST]
-    mine = fitting[comm.rank :: comm.size]
+    comm, network, arrays = setting.comm, restored(model, setting), dict(model.arrays)
+    fitting = [i for i, group in enumerate(groups) if len(arrays[group.outgoing.name]) <= MOST]
+    local = fitting[comm.rank :: comm.size]
 
     def work() -> None:
-        moments = _moments(ready, [found[i].reader for i in mine], setting._replace(comm=threads.alone()))
-        for i in mine:
-            weight, bias = found[i].read.name, f"{found[i].reader}.bias"
-            left = _rows(found[i], kept[i], arrays[weight])
-            arrays[weight], arrays[bias] = refit(arrays[weight], arrays[bias], left, *moments[found[i].reader].found())
+        moments = _moments(network, [groups[i].reader for i in local], setting._replace(comm=threads.alone()))
+        for i in local:
+            weight, bias = groups[i].outgoing.name, f"{groups[i].reader}.bias"
+            remaining = _rows(groups[i], kept[i], arrays[weight])
+            statistics = moments[groups[i].reader].mean_and_covariance()
+            arrays[weight], arrays[bias] = refit(arrays[weight], arrays[bias], remaining, *statistics)
 
     with blas.one_thread():
         comm.on_all(work)
     for number, i in enumerate(fitting):
-        for name in (found[i].read.name, f"{found[i].reader}.bias"):
+        for name in (groups[i].outgoing.name, f"{groups[i].reader}.bias"):
             arrays[name] = comm.broadcast(np.array(arrays[name]), number % comm.size)
     return model._replace(arrays=arrays)
 
 
 def _moments(model: Restored, layers: Sequence[str], setting: Setting) -> dict[str, Moments]:
     """Return the moments of the inputs of these layers by name. Raises: UsageError, DataError."""
-    found = {name: Moments() for name in layers}
-    showing = watched(model, found, lambda name, x: found[name].add(x))
+    moments = {name: Moments() for name in layers}
+    hooked = watched(model, moments, lambda name, x: moments[name].add(x))
     for x, target in samples(model, setting, *amounts(model)) if layers else ():
-        showing.predictor.forward([(x, target)])
-    return found
+        hooked.predictor.forward([(x, target)])
+    return moments
 
 
-def _rows(one: Units, kept: Array, weight: Array) -> Array:
-    """Return which rows of the matrix that reads the units belong to those that are kept."""
+def _rows(group: Units, kept: Array, weight: Array) -> Array:
+    """Return the indices of the rows that read the kept units, in the next layer's matrix."""
     mask = np.zeros(weight.shape, bool)
-    one.read.seen(mask, one.size)[:, kept] = True
+    group.outgoing.view(mask, group.size)[:, kept] = True
     return np.flatnonzero(mask.reshape(-1, mask.shape[-1])[:, 0])
 
 
-def refit(weight: Array, bias: Array, left: Array, mean: Array, covariance: Array) -> tuple[Array, Array]:
-    """Return a layer's weight, (n, outputs), and bias, (outputs,), for which only the inputs `left` are needed.
+def refit(weight: Array, bias: Array, remaining: Array, mean: Array, covariance: Array) -> tuple[Array, Array]:
+    """Return a layer's weight, (n, outputs), and bias, (outputs,), refitted to use only the `remaining` inputs.
 
-    mean, covariance: of its inputs. Outputs change as little as possible, in the mean of squares, with RIDGE times that of the
-    change of the weights. Weights that are 0 stay so. Raises: NonFiniteError.
+    mean, covariance: of the layer's inputs. The fit minimises the mean squared change of the outputs, plus RIDGE times the
+    squared change of the weights. Weights that are 0 stay 0. Raises: NonFiniteError.
     """
     if not np.isfinite(covariance).all():
         raise NonFiniteError("the model computes NaN or infinity on samples of --data, so units are not removed")
     before, after = weight.astype(np.float64), np.zeros(weight.shape)
-    lost = np.setdiff1d(np.arange(len(weight)), left)
-    wanted = covariance[:, lost] @ before[lost]
+    removed = np.setdiff1d(np.arange(len(weight)), remaining)
+    target = covariance[:, removed] @ before[removed]
     inner = covariance + np.eye(len(mean)) * (RIDGE * covariance.trace() / len(mean) or 1)
-    patterns, which = np.unique(before[left] != 0, axis=1, return_inverse=True)
+    patterns, pattern_of = np.unique(before[remaining] != 0, axis=1, return_inverse=True)
     for i, pattern in enumerate(patterns.T):
-        rows = left[pattern]
-        at = np.ix_(rows, which == i)
-        after[at] = before[at] + np.linalg.solve(inner[np.ix_(rows, rows)], wanted[at])
+        rows = remaining[pattern]
+        block = np.ix_(rows, pattern_of == i)
+        after[block] = before[block] + np.linalg.solve(inner[np.ix_(rows, rows)], target[block])
     return after.astype(weight.dtype), (bias + mean @ (before - after)).astype(bias.dtype)

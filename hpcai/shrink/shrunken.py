@@ -32,7 +32,7 @@ class Shrunken(NamedTuple):
     inputs: dict[str, Any]
     encoding: dict[str, Any] | None
     path: str
-    said: tuple[str, ...] = ()
+    notes: tuple[str, ...] = ()
     parents: tuple[dict[str, str], ...] = ()
     ranges: Mapping[str, tuple[float, float]] = {}
 

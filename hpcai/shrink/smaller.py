@@ -81,7 +81,7 @@ def smaller(
     with _removed(unfinished) if comm.rank == 0 else contextlib.nullcontext():
         for name, value in steps:
             with np.errstate(all="ignore"):  # the methods raise their own errors for non-finite values
-                model = METHODS[name].shrink(model._replace(said=()), value, setting)
+                model = METHODS[name].shrink(model._replace(notes=()), value, setting)
             model = model._replace(parents=(*model.parents, {"relation": name, **source}), ranges={})
             model = model._replace(path=comm.on_root(functools.partial(_written, model, unfinished)))
             stages.append(_judged(f"{name.replace('_', '-')} {value}", model, setting, told))
@@ -147,7 +147,7 @@ def _judged(name: str, model: Shrunken, setting: Setting, callback: Callable[[St
         figures = predictions(model.path, setting.data, setting.comm, rows="test", data_dir=setting.folder).summary
     size = sum(array.size for array in model.arrays.values())
     stored = setting.comm.on_root(lambda: weights.stored_bytes(model.path))
-    stage = Stage(name, size, stored, figures, model.said)
+    stage = Stage(name, size, stored, figures, model.notes)
     callback(stage)
     return stage
 

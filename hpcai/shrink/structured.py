@@ -38,8 +38,8 @@ def without_units(model: Shrunken, groups: list[Units], kept: list[Array]) -> Sh
     """Return the model with only the `kept` units: an array of indices for each group."""
     arrays = dict(model.arrays)
     for group, indices in zip(groups, kept, strict=True):
-        for axis in (*group.incoming, group.read):
-            arrays[axis.name] = np.ascontiguousarray(axis.seen(arrays[axis.name], group.size)[:, indices])
+        for axis in (*group.incoming, group.outgoing):
+            arrays[axis.name] = np.ascontiguousarray(axis.view(arrays[axis.name], group.size)[:, indices])
     return _rebuilt(
         model, arrays, _resized(model, {group.kind: len(indices) for group, indices in zip(groups, kept, strict=True)})
     )
@@ -81,7 +81,7 @@ def _without_blocks(model: Shrunken, fraction: float, groups: list[Units], score
         if block in renamed or block not in names
     }
     shrunk = _rebuilt(model, arrays, model.identity | {"layers": len(best)})
-    return shrunk._replace(said=(*shrunk.said, f"gone: {', '.join(name for name in names if name not in renamed)}"))
+    return shrunk._replace(notes=(*shrunk.notes, f"gone: {', '.join(name for name in names if name not in renamed)}"))
 
 
 def _resized(model: Shrunken, sizes: dict[tuple[str, int | None], int]) -> dict[str, Any]:
@@ -111,7 +111,7 @@ def _rebuilt(model: Shrunken, arrays: dict[str, Array], identity: dict[str, Any]
         raise UsageError("--structured would remove nothing; take a larger fraction, or a smaller --multiple-of")
     note = f"{after:,} of {before:,} parameters are left, in smaller matrices: {_command_line(_options(identity))}"
     arrays = {name: arrays[name].reshape(shape) for name, shape in shapes.items()}
-    return model._replace(arrays=arrays, identity=identity, said=(note,))
+    return model._replace(arrays=arrays, identity=identity, notes=(note,))
 
 
 def sizes_of(identity: dict[str, Any]) -> dict[str, Any]:

@@ -23,7 +23,7 @@ class Place(NamedTuple):
     name: str
     after: int
 
-    def seen(self, array: Array, count: int) -> Array:
+    def view(self, array: Array, count: int) -> Array:
         """Return a view of the array in which `count` units lie along dim 1."""
         return array.reshape(-1, count, self.after)
 
@@ -32,19 +32,19 @@ class Units(NamedTuple):
     """A group of units: the units of one kind in one layer.
 
     name: of the layer. kind: the option that sets their number, with the index if its value is a list. size: their number.
-    incoming: the arrays that compute the units. read: the next layer's matrix, whose rows read them.
+    incoming: the arrays that compute the units. outgoing: the next layer's matrix, whose rows read them.
     """
 
     name: str
     kind: tuple[str, int | None]
     size: int
     incoming: tuple[Place, ...]
-    read: Place
+    outgoing: Place
 
     @property
     def reader(self) -> str:
         """The name of the next layer."""
-        return self.read.name.removesuffix(".weight")
+        return self.outgoing.name.removesuffix(".weight")
 
 
 def units(model: Shrunken) -> list[Units]:

@@ -32,8 +32,8 @@ def content(weights: Weights, cached: bool = False) -> bytes:
         gpt.build(graph, weights, cached)
     else:
         encoding = restored.encoding
-        sparsely = bool(encoding["features"])
-        y = parameters.scores(graph, weights) if sparsely else rows.scores(graph, weights, samples.read(graph, encoding))
+        sparse = bool(encoding["features"])
+        y = parameters.scores(graph, weights) if sparse else rows.scores(graph, weights, samples.read(graph, encoding))
         samples.write(graph, encoding, y)
     metadata = {"digest": restored.digest} | ({} if model == "gpt" else {"labels": class_names(restored)})
     serialized = graph.content(metadata)

@@ -84,13 +84,10 @@ class Parameters:
         return self.vector(f"{layer}.bias")
 
 
-# Models of sparse samples as graphs, as nn/sparse.py has them.
-
-
 def scores(graph: Graph, weights: Weights) -> str:
-    """Return 0 and z for each sample, of a logistic or fm.
+    """Add a model of sparse samples (nn/sparse.py), and return the logits (0, z) of each sample.
 
-    The inputs are `features`, (batch, cells) i64, and their `values`, f32. Shorter samples are filled up with the value 0.
+    The inputs are `features`, (batch, cells) i64, and their `values`, f32. Shorter samples are padded with the value 0.
     """
     add, arrays = graph.add, {name.rpartition(".")[2]: np.asarray(array, np.float32) for name, array in weights.arrays.items()}
     features = graph.input("features", np.int64, "batch", "cells")

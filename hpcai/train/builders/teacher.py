@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -68,7 +67,7 @@ def with_teacher(
         return student, None
     path = options.teacher
     checkpoint = comm.on_all(lambda: weights.read(path, older.completed))
-    model = table.build(SimpleNamespace(**checkpoint.identity), tuple(checkpoint.inputs["shape"]), checkpoint.inputs["classes"])
+    model = table.rebuild(checkpoint.identity, checkpoint.inputs)
     params = models.per_layer(model, to_library(_flat(model, checkpoint.arrays, dtype), xp))
 
     def scores(x: Array) -> Array:

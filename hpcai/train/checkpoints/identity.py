@@ -35,7 +35,7 @@ IDENTITY = (
 )
 """The options that must be equal in a run and in the checkpoint from which it resumes."""
 
-IDENTITY_OF = {"gpt": tuple(MODELS["gpt"].options), "cnn": ("hidden_width",), "fm": ("factors",)}
+IDENTITY_OF = {model: tuple(name for name in row.options if name not in IDENTITY) for model, row in MODELS.items()}
 """Further options that must be equal for some models."""
 
 
