@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from dataclasses import dataclass
 
 from hpcai.compress import cast, quantize, random_k, sign, top_k
 from hpcai.compress.codec import Codec
@@ -26,7 +26,8 @@ MakeReducer = Callable[[str, int, Sequence[ArraySpec], int], Reducer]
 _RATIO = re.compile(r"([0-9]*\.)?[0-9]+(e-?[0-9]{1,3})?")
 
 
-class _PlainCodec(NamedTuple):
+@dataclass(frozen=True)
+class _PlainCodec:
     """Makes the reducer of a codec without an argument, with the cheapest collective for the number of ranks."""
 
     codec: Callable[[], Codec]
@@ -35,7 +36,8 @@ class _PlainCodec(NamedTuple):
         return by_gather(self.codec()) if ranks <= 2 else by_scatter(self.codec())
 
 
-class _RatioCodec(NamedTuple):
+@dataclass(frozen=True)
+class _RatioCodec:
     """Makes the reducer of `codec(ratio, seed)`, which sends that ratio of the elements."""
 
     name: str
