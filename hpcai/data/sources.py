@@ -100,7 +100,7 @@ SOURCES = {
         lambda spec, paths, options: text.load(paths[0], options.context, options.tokens),
         "text",
         suffixes=(".txt", ".md"),
-        options=("tokenizer",),
+        options=("context", "tokenizer"),
     ),
 }
 """Rows by name. In a spec, as --data takes it, a path replaces PATH. The part of a name before the colon is its kind."""

@@ -10,7 +10,7 @@ from typing import Any, Literal
 from hpcai.comm.algorithms.table import ALGORITHMS
 from hpcai.core import environment
 from hpcai.core.choices import defaults
-from hpcai.data.sources import SOURCES
+from hpcai.data.sources import SOURCES, kinds, names_with_form, names_with_option
 from hpcai.nn.table import MODELS
 from hpcai.optim.optimizers import OPTIMIZERS
 from hpcai.reduce.named import CHOICES
@@ -129,8 +129,8 @@ class Options:
     )
     task: Literal["classification", "regression"] | None = _data(
         None,
-        "csv, npz, svmlight: whether the labels are classes or regression targets (default: classification if the labels are "
-        "text or a few distinct integers)",
+        f"{', '.join(kinds(names_with_option('task')))}: whether the labels are classes or regression targets (default: "
+        "classification if the labels are text or a few distinct integers)",
     )
     hash_bits: int = _data(20, "csv with --model logistic or fm: hash numbers and categories into 2**X features", whole(1, 30))
     tokenizer: str | None = _data(
@@ -149,8 +149,9 @@ class Options:
     # model
     model: str | None = _model(
         None,
-        "the model; gpt needs text, logistic and fm need svmlight or csv; your own function may take the data set as its "
-        "argument (default: gpt for text, logistic for svmlight, else mlp)",
+        f"the model; gpt needs text, logistic and fm need {' or '.join(kinds(names_with_form('sparse', 'table')))}; your own "
+        "function may take the data set as its argument (default: gpt for text, logistic for "
+        f"{' or '.join(kinds(names_with_form('sparse')))}, else mlp)",
         choice_or_own(*MODELS),
     )
     weights: str | None = _model(

@@ -12,11 +12,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from hpcai.data import sources
 from hpcai.errors import UsageError
 
 NAME = re.compile(r"(?P<module>[A-Za-z_][\w.]*|[^:]*\.py):(?P<function>[A-Za-z_]\w*)")
-_KINDS = ("csv", "npz", "svmlight", "text")
-"""Words before the colon of --data that are kinds of data, not modules."""
 
 
 class UserObject(str):
@@ -47,7 +46,7 @@ def is_name(name: str) -> bool:
     (True, True, False, False)
     """
     match = NAME.fullmatch(name)
-    return match is not None and match["module"] not in _KINDS
+    return match is not None and sources.find(name) is None
 
 
 def short_name(name: str) -> str:

@@ -73,8 +73,7 @@ def _variables() -> dict[str, str]:
 
 def _with_defaults(options: Options) -> Options:
     """Fill in the defaults that depend on other options, and check the combination."""
-    by_data = {"text": "gpt", "svmlight": "logistic"}
-    model = options.model or by_data.get(options.data.partition(":")[0], "mlp")
+    model = options.model or {"text": "gpt", "sparse": "logistic"}.get(sources.form_of(options.data) or "", "mlp")
     computed = {
         "model": model,
         "epochs": 20 if options.steps is None else None,

@@ -14,6 +14,7 @@ from typing import Any
 from hpcai.core import strict_json
 from hpcai.core.choices import Allowed, Requirements, allowed, taking, unmet
 from hpcai.core.text import counted
+from hpcai.data.sources import names_with_option
 from hpcai.nn.table import MODELS, SPARSE
 from hpcai.parallel.mesh import Sizes
 from hpcai.strategies import named as strategies
@@ -33,8 +34,8 @@ _PRUNING = {"prune": Allowed(lambda prune: prune not in (None, "keep"), "FRACTIO
 
 EFFECTIVE_WITH: dict[str, Requirements] = {
     **{name: {"model": taking(MODELS, name)} for row in MODELS.values() for name in row.options if name != "image_channels"},
-    **{name: {"data": data_of("text")} for name in ("context", "tokenizer")},
-    "hash_bits": {"data": data_of("csv"), "model": SPARSE},
+    **{name: {"data": data_of(names_with_option(name))} for name in ("context", "tokenizer")},
+    "hash_bits": {"data": data_of(names_with_option("hash_bits")), "model": SPARSE},
     **dict.fromkeys(("prune_importance", "prune_begin", "prune_end", "prune_every"), _PRUNING),
     "prune_ranking": {"prune": Allowed(lambda prune: isinstance(prune, float), "FRACTION")},
     "prune_arrays": {"prune": Allowed(bool, "FRACTION or keep")},
