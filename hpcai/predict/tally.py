@@ -29,7 +29,10 @@ def tally_from_json(fields: dict[str, Any]) -> Tally:
     """Return the tally that `tally_to_json` wrote."""
     counts, moments = fields["counts"], fields["quantities"]
     return Tally(
-        *(fields[name] for name in ("targets", "loss", "correct", "weight")),
+        fields["targets"],
+        fields["loss"],
+        fields["correct"],
+        fields["weight"],
         None if counts is None else np.array(counts, np.int64),
         None if moments is None else RegressionMoments(moments[0], *(np.array(values) for values in moments[1:])),
     )

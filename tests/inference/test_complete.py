@@ -40,12 +40,12 @@ def test_a_stop_may_be_one_text_and_the_answer_fills_the_context(run):
 
 
 def test_ranks_write_the_same_text(run):
-    wanted = "".join(hpcai.complete(run, "Z", most=20, temperature=0.9, seed=3))
+    expected = "".join(hpcai.complete(run, "Z", most=20, temperature=0.9, seed=3))
     for mesh in ("", "pp=2", "dp=2"):
         texts = hpcai.run_threads(
             2, lambda comm, mesh=mesh: "".join(hpcai.complete(run, "Z", comm, most=20, temperature=0.9, seed=3, mesh=mesh))
         )
-        assert texts == [wanted, wanted]
+        assert texts == [expected, expected]
 
 
 def test_what_gives_no_text_is_refused_before_the_first_piece(run, tmp_path):

@@ -20,7 +20,7 @@ CONTEXT = random_gpt.SHAPE.context
 
 def requests(count, seed=0):
     """Greedy and seeded requests of all lengths."""
-    rng, found = np.random.default_rng(seed), []
+    rng, generated = np.random.default_rng(seed), []
     for i in range(count):
         length = int(rng.integers(1, CONTEXT))
         most = int(min(rng.integers(1, 12), CONTEXT - length + 1))
@@ -29,53 +29,55 @@ def requests(count, seed=0):
             if i % 2
             else {"temperature": 0.8, "seed": i, "top_k": int(rng.integers(0, 40)), "top_p": float(rng.uniform(0.5, 1))}
         )
-        found.append(Request(tuple(rng.integers(0, 256, length).tolist()), most, **taste))
-    return found
+        generated.append(Request(tuple(rng.integers(0, 256, length).tolist()), most, **taste))
+    return generated
 
 
-def answers(engine, asked, order=None, at_once=None):
+def answers(engine, batch, order=None, at_once=None):
     """The tokens and probabilities of each request, submitted in this order, `at_once` before each step."""
-    order = list(range(len(asked)) if order is None else order)
-    found = [[] for _ in asked]
+    order = list(range(len(batch)) if order is None else order)
+    outputs = [[] for _ in batch]
     while order or engine.busy:
         for i in order[:at_once]:
-            engine.submit(i, asked[i])
+            engine.submit(i, batch[i])
         order = order[len(order) if at_once is None else at_once :]
-        for told in engine.step():
-            found[told.id].append((told.token, told.logprob))
+        for output in engine.step():
+            outputs[output.id].append((output.token, output.logprob))
     assert engine.used == 0
-    return found
+    return outputs
 
 
-def alone(asked):
+def alone(batch):
     """The answers of a model that computes each request by itself, its prompt in one pass."""
     engine = Engine(random_gpt.restored(), slots=1, most_rows=CONTEXT)
-    return answers(engine, asked)
+    return answers(engine, batch)
 
 
 @pytest.fixture(scope="module")
 def known():
-    asked = requests(PROMPTS)
-    return asked, alone(asked)
+    batch = requests(PROMPTS)
+    return batch, alone(batch)
 
 
 @pytest.mark.parametrize("slots, most_rows, at_once", [(64, 256, None), (7, 7, None), (16, 20, 1), (3, 1000, 2)])
 def test_a_text_has_the_same_bits_in_any_company_order_and_pieces(known, slots, most_rows, at_once):
-    asked, wanted = known
-    order = np.random.default_rng(slots).permutation(len(asked)).tolist()
+    batch, wanted = known
+    order = np.random.default_rng(slots).permutation(len(batch)).tolist()
     engine = Engine(random_gpt.restored(), slots=slots, most_rows=most_rows, cache_tokens=slots * CONTEXT // 2)
-    assert answers(engine, asked, order, at_once) == wanted
+    assert answers(engine, batch, order, at_once) == wanted
 
 
 @pytest.mark.parametrize("mesh", ["tp=2", "pp=2", "tp=2,pp=2", "tp=4", "pp=3"])
 def test_any_mesh_gives_the_text_of_one_rank(known, mesh):
-    asked, wanted = known
+    batch, wanted = known
     whole = random_gpt.restored()
-    found = trained.on_mesh(mesh, lambda mesh: answers(Engine(random_gpt.restored(mesh), slots=9), asked))
-    assert all(one == found[0] for one in found)
-    for request, mine, theirs in zip(asked, found[0], wanted, strict=True):
-        differs = next((i for i, (one, other) in enumerate(zip(mine, theirs, strict=True)) if one[0] != other[0]), len(theirs))
-        same = [[logprob for _, logprob in one[:differs]] for one in (mine, theirs)]
+    by_rank = trained.on_mesh(mesh, lambda mesh: answers(Engine(random_gpt.restored(mesh), slots=9), batch))
+    assert all(outputs == by_rank[0] for outputs in by_rank)
+    for request, actual, theirs in zip(batch, by_rank[0], wanted, strict=True):
+        differs = next(
+            (i for i, (step, other) in enumerate(zip(actual, theirs, strict=True)) if step[0] != other[0]), len(theirs)
+        )
+        same = [[logprob for _, logprob in steps[:differs]] for steps in (actual, theirs)]
         np.testing.assert_allclose(*same, rtol=0, atol=1e-4)
         if differs < len(theirs):
             text = [*request.prompt, *(token for token, _ in theirs[:differs])]
@@ -84,17 +86,17 @@ def test_any_mesh_gives_the_text_of_one_rank(known, mesh):
 
 @pytest.mark.parametrize("mesh", ["tp=3", "tp=2,pp=2"])
 def test_company_changes_no_bit_on_a_mesh_either(known, mesh):
-    asked, shape = known[0][:40], random_gpt.SHAPE._replace(width=48, heads=6, tokens=258)
+    batch, shape = known[0][:40], random_gpt.SHAPE._replace(width=48, heads=6, tokens=258)
 
-    def program(mesh, *given):
-        slots, most_rows, order = given
-        return answers(Engine(random_gpt.restored(mesh, shape), slots=slots, most_rows=most_rows), asked, order)
+    def program(mesh, *settings):
+        slots, most_rows, order = settings
+        return answers(Engine(random_gpt.restored(mesh, shape), slots=slots, most_rows=most_rows), batch, order)
 
-    found = [
-        trained.on_mesh(mesh, lambda mesh, given=given: program(mesh, *given))
-        for given in ((40, 999, None), (5, 5, range(39, -1, -1)))
+    by_mesh = [
+        trained.on_mesh(mesh, lambda mesh, settings=settings: program(mesh, *settings))
+        for settings in ((40, 999, None), (5, 5, range(39, -1, -1)))
     ]
-    assert found[0] == found[1]
+    assert by_mesh[0] == by_mesh[1]
 
 
 def scores(restored, tokens):
@@ -122,16 +124,16 @@ def test_each_length_of_the_context_gives_the_scores_of_training(shape):
     wanted -= np.log(np.exp(wanted).sum(1, keepdims=True))
     for length in range(1, CONTEXT + 1):
         engine.submit(length, Request(tuple(tokens[:length]), 1))
-        (told,) = engine.step()
-        assert told.logprob == pytest.approx(wanted[length - 1].max(), abs=1e-5)
-        assert wanted[length - 1][told.token] == pytest.approx(wanted[length - 1].max(), abs=1e-5)
+        (output,) = engine.step()
+        assert output.logprob == pytest.approx(wanted[length - 1].max(), abs=1e-5)
+        assert wanted[length - 1][output.token] == pytest.approx(wanted[length - 1].max(), abs=1e-5)
 
 
 def test_a_long_answer_is_that_of_computing_all_anew_for_each_token():
     restored, text = random_gpt.restored(), [1]
-    found = answers(Engine(restored), [Request((1,), CONTEXT)])[0]
-    assert len(found) == CONTEXT
-    for token, _ in found:
+    outputs = answers(Engine(restored), [Request((1,), CONTEXT)])[0]
+    assert len(outputs) == CONTEXT
+    for token, _ in outputs:
         assert token == scores(restored, text)[-1].argmax()
         text.append(token)
 
@@ -142,27 +144,27 @@ def test_a_text_ends_with_a_stop_sequence_of_its_own_tokens():
     end = tuple(whole[3:5])
     first = next(i for i in range(12) if tuple(whole[i : i + 2]) == end) + 2
     engine.submit(0, Request(prompt, 12, stop=((300,), end)))
-    told = []
+    outputs = []
     while engine.busy:
-        told += engine.step()
-    assert [one.token for one in told] == whole[:first]
-    assert [one.ended for one in told] == [""] * (first - 1) + ["stop"]
+        outputs += engine.step()
+    assert [output.token for output in outputs] == whole[:first]
+    assert [output.ended for output in outputs] == [""] * (first - 1) + ["stop"]
     assert len(answers(engine, [Request((*prompt, whole[0]), 3, stop=((whole[0], whole[1]),))])[0]) == 3  # half of it was asked
 
 
 @pytest.mark.parametrize("mesh", ["", "pp=2"])
 def test_cancelled_requests_free_their_pages_at_once_and_change_nothing(known, mesh):
-    asked, wanted = known[0][:30], known[1][:30]
+    batch, wanted = known[0][:30], known[1][:30]
 
     def program(mesh):
-        engine, found = Engine(random_gpt.restored(mesh), slots=8, most_rows=16), [[] for _ in asked]
-        for i, one in enumerate(asked):
-            engine.submit(i, one)
+        engine, generated = Engine(random_gpt.restored(mesh), slots=8, most_rows=16), [[] for _ in batch]
+        for i, request in enumerate(batch):
+            engine.submit(i, request)
         for i in range(1000, 1100):
             engine.submit(i, Request((1, 2, 3), 40))
-            for told in engine.step():
-                if told.id < 1000:
-                    found[told.id].append(told.token)
+            for output in engine.step():
+                if output.id < 1000:
+                    generated[output.id].append(output.token)
             used = engine.used
             engine.cancel(i - 2)
             assert engine.used <= used
@@ -170,17 +172,17 @@ def test_cancelled_requests_free_their_pages_at_once_and_change_nothing(known, m
         engine.cancel(1098)
         engine.cancel(12345)
         while engine.busy:
-            for told in engine.step():
-                found[told.id].append(told.token)
-        return found, engine.used
+            for output in engine.step():
+                generated[output.id].append(output.token)
+        return generated, engine.used
 
-    found, used = trained.on_mesh(mesh, program)[0]
+    generated, used = trained.on_mesh(mesh, program)[0]
     assert used == 0
-    assert found == [[token for token, _ in one] for one in wanted]
+    assert generated == [[token for token, _ in steps] for steps in wanted]
 
 
 @pytest.mark.parametrize(
-    "asked, words",
+    "invalid, words",
     [
         (Request((), 1), "prompt is empty"),
         (Request((1, 256), 1), "token 256; expected tokens from 0 to 255"),
@@ -195,10 +197,10 @@ def test_cancelled_requests_free_their_pages_at_once_and_change_nothing(known, m
         (Request((1,), 1, stop=((),)), "stop sequence is empty"),
     ],
 )
-def test_what_can_have_no_answer_is_refused_by_name(asked, words):
+def test_what_can_have_no_answer_is_refused_by_name(invalid, words):
     engine = Engine(random_gpt.restored())
     with pytest.raises(UsageError, match=words):
-        engine.submit(0, asked)
+        engine.submit(0, invalid)
     assert not engine.busy
 
 
@@ -215,12 +217,12 @@ def test_many_texts_pass_a_small_cache():
     """One that fits only alone waits for the others, and is not passed by."""
     engine = Engine(random_gpt.restored(), slots=8, cache_tokens=0)
     assert engine.free == CONTEXT // 16
-    asked = [Request((1, 2, 3), most) for most in (5, 46, 5, 46, 1)]
+    batch = [Request((1, 2, 3), most) for most in (5, 46, 5, 46, 1)]
     ends = {}
-    for i, one in enumerate(asked):
-        engine.submit(i, one)
+    for i, request in enumerate(batch):
+        engine.submit(i, request)
     for at in range(200):
-        ends |= {told.id: at for told in engine.step() if told.ended}
+        ends |= {output.id: at for output in engine.step() if output.ended}
     assert list(ends) == [0, 1, 2, 3, 4]
 
 

@@ -34,10 +34,10 @@ def counted(ranks, y, target, classes):
     model = nn.softmax((1,), classes, nn.softmax_cross_entropy())
 
     def program(comm):
-        found = figures.MetricAccumulator(model, classes)
+        accumulator = figures.MetricAccumulator(model, classes)
         for part in np.array_split(np.arange(len(y)), 3 * comm.size)[comm.rank :: comm.size]:
-            found.add(y[part], target[part])
-        return figures.class_metrics(comm.allreduce(found.counts.copy()), dataset.class_names)
+            accumulator.add(y[part], target[part])
+        return figures.class_metrics(comm.allreduce(accumulator.counts.copy()), dataset.class_names)
 
     return threads.run(ranks, program)
 
@@ -49,11 +49,11 @@ def test_figures_of_classes_are_those_of_sklearn(classes):
     target = rng.integers(0, classes - 1, 400)  # the last class never comes
     y = rng.normal(size=(400, classes)) + 2 * np.eye(classes)[target]
     first, *others = counted(3, y, target, classes)
-    assert all(one == first for one in others)
+    assert all(other_summary == first for other_summary in others)
     labels, predicted = np.arange(classes), y.argmax(1)
-    wanted = metrics.precision_recall_fscore_support(target, predicted, labels=labels, zero_division=0)
-    for key, values in zip(("precision", "recall", "f1", "support"), wanted, strict=True):
-        np.testing.assert_allclose([one[key] for one in first["classes"]], values, rtol=1e-15)
+    expected = metrics.precision_recall_fscore_support(target, predicted, labels=labels, zero_division=0)
+    for key, values in zip(("precision", "recall", "f1", "support"), expected, strict=True):
+        np.testing.assert_allclose([entry[key] for entry in first["classes"]], values, rtol=1e-15)
     if classes <= figures.MAX_CONFUSION_CLASSES:
         np.testing.assert_array_equal(first["confusion"], metrics.confusion_matrix(target, predicted, labels=labels))
     else:
@@ -63,13 +63,13 @@ def test_figures_of_classes_are_those_of_sklearn(classes):
 def test_of_thousands_of_classes_the_summary_has_the_worst():
     target = np.arange(3000)
     y = np.eye(3000, dtype=np.float32)[np.where(target % 50, target, (target + 1) % 3000)]
-    (found,) = counted(1, y, target, 3000)
-    assert found.keys() == {"classes"}
-    assert len(found["classes"]) == figures.MAX_LISTED
-    assert [one["f1"] for one in found["classes"][:61]] == pytest.approx([0.0] * 60 + [2 / 3])
-    said = figures.format_class_table(found, 3000).splitlines()
-    assert said[0] == "  the 5 worst classes of 3,000, by f1:"
-    assert len(said) == 2 + figures.WORST_SHOWN
+    (summary,) = counted(1, y, target, 3000)
+    assert summary.keys() == {"classes"}
+    assert len(summary["classes"]) == figures.MAX_LISTED
+    assert [entry["f1"] for entry in summary["classes"][:61]] == pytest.approx([0.0] * 60 + [2 / 3])
+    lines = figures.format_class_table(summary, 3000).splitlines()
+    assert lines[0] == "  the 5 worst classes of 3,000, by f1:"
+    assert len(lines) == 2 + figures.WORST_SHOWN
 
 
 @pytest.mark.parametrize(
@@ -78,21 +78,21 @@ def test_of_thousands_of_classes_the_summary_has_the_worst():
 )
 @pytest.mark.parametrize("data", [mine.points, mine.rows])
 def test_any_ranks_count_every_test_sample_once(tmp_path, ranks, options, data):
-    found = trained(tmp_path, ranks, "mlp", data, hidden=[8], **options)
+    finished = trained(tmp_path, ranks, "mlp", data, hidden=[8], **options)
     test = hpcai.data.from_arrays(*mine.points())
-    predicted = found.scores(test.x_test).argmax(1)
-    wanted = np.zeros((3, 3), int)
-    np.add.at(wanted, (test.y_test, predicted), 1)
-    np.testing.assert_array_equal(found.confusion, wanted)
-    assert [one["name"] for one in found.summary["classes"]] == ["0", "1", "2"]
-    assert [one["support"] for one in found.summary["classes"]] == wanted.sum(1).tolist()
-    assert found.confusion.trace() / wanted.sum() == pytest.approx(found.summary["test_accuracy"])
+    predicted = finished.scores(test.x_test).argmax(1)
+    expected = np.zeros((3, 3), int)
+    np.add.at(expected, (test.y_test, predicted), 1)
+    np.testing.assert_array_equal(finished.confusion, expected)
+    assert [entry["name"] for entry in finished.summary["classes"]] == ["0", "1", "2"]
+    assert [entry["support"] for entry in finished.summary["classes"]] == expected.sum(1).tolist()
+    assert finished.confusion.trace() / expected.sum() == pytest.approx(finished.summary["test_accuracy"])
 
 
 def test_programs_of_ones_own_are_counted_where_they_predict(tmp_path):
     plain = trained(tmp_path, model=mine.model, run="plain", dtype="f64")
-    found = trained(tmp_path, model=mine.Program, run="own", dtype="f64")
-    np.testing.assert_array_equal(found.confusion, plain.confusion)
+    finished = trained(tmp_path, model=mine.Program, run="own", dtype="f64")
+    np.testing.assert_array_equal(finished.confusion, plain.confusion)
     silent = trained(tmp_path, model=mine.Silent, run="silent")
     assert silent.confusion is None
     assert "classes" not in silent.summary
@@ -100,14 +100,14 @@ def test_programs_of_ones_own_are_counted_where_they_predict(tmp_path):
 
 def test_a_run_ends_with_a_line_for_each_class_by_its_name(tmp_path, capsys):
     x, y = mine.points()
-    found = trained(tmp_path, data=(x, np.array(["red", "green\x1b[2J", "a very long name of a class indeed"])[y]))
+    finished = trained(tmp_path, data=(x, np.array(["red", "green\x1b[2J", "a very long name of a class indeed"])[y]))
     lines = capsys.readouterr().out.splitlines()
     at = next(i for i, line in enumerate(lines) if line.startswith("  class "))
     assert lines[at].split() == ["class", "precision", "recall", "f1", "support", "mostly", "taken", "for"]
     assert [line[2:26].strip() for line in lines[at + 1 : at + 4]] == ["a very long name of a...", "green\\x1b[2J", "red"]
-    first = found.summary["classes"][0]
+    first = finished.summary["classes"][0]
     assert f"{first['precision']:.4f}" in lines[at + 1]
-    assert json.loads((tmp_path / "run" / "summary.json").read_text())["confusion"] == found.confusion.tolist()
+    assert json.loads((tmp_path / "run" / "summary.json").read_text())["confusion"] == finished.confusion.tolist()
 
 
 def test_a_finished_run_whose_summary_is_gone_is_evaluated_again(tmp_path):
@@ -133,22 +133,22 @@ def test_what_ranks_had_counted_that_are_not_there_any_more_is_counted_again(tmp
 def test_texts_have_no_figures_of_bytes(tmp_path):
     (tmp_path / "t.txt").write_bytes(b"what follows a byte is no class " * 40)
     options = {"layers": 1, "width": 8, "heads": 2, "context": 8, "steps": 2, "mesh": "tp=2"}
-    found = trained(tmp_path, model=None, data=f"text:{tmp_path / 't.txt'}", **options)
-    assert not {"classes", "confusion", "test_mae"} & found.summary.keys()
+    finished = trained(tmp_path, model=None, data=f"text:{tmp_path / 't.txt'}", **options)
+    assert not {"classes", "confusion", "test_mae"} & finished.summary.keys()
 
 
 @pytest.mark.parametrize("ranks, options", [(1, {}), (3, {}), (2, {"mesh": "pp=2"}), (2, {"zero": 2, "steps": 11})])
 def test_errors_are_in_the_targets_unit_as_sklearn_has_them(tmp_path, ranks, options):
     metrics = pytest.importorskip("sklearn.metrics")
     x, y = quantities()
-    found = trained(tmp_path, ranks, "mlp", (x, y), hidden=[8], dtype="f64", **options)
+    finished = trained(tmp_path, ranks, "mlp", (x, y), hidden=[8], dtype="f64", **options)
     _, test = hpcai.data.dataset.hold_out(len(x))
-    predicted = found.predict(x[test])
-    last = found.history[-1]
+    predicted = finished.predict(x[test])
+    last = finished.history[-1]
     assert last["test_mae"] == pytest.approx(metrics.mean_absolute_error(y[test], predicted), rel=1e-6)
     assert last["test_rmse"] == pytest.approx(metrics.root_mean_squared_error(y[test], predicted), rel=1e-6)
     assert last["test_r2"] == pytest.approx(metrics.r2_score(y[test], predicted), rel=1e-6)
-    assert {key: found.summary[key] for key in ("test_mae", "test_rmse", "test_r2")} == {
+    assert {key: finished.summary[key] for key in ("test_mae", "test_rmse", "test_r2")} == {
         key: last[key] for key in ("test_mae", "test_rmse", "test_r2")
     }
     assert last["test_accuracy"] is None
@@ -175,22 +175,24 @@ def test_several_outputs_come_to_the_means_of_each(tmp_path, ranks):
     def model(data):
         return nn.sequential("m", nn.flatten(data.shape), nn.linear("l", 5, 3), loss=nn.mean_squared_error())
 
-    found = trained(tmp_path, ranks, model, (Several(x[:200]), Several(x[200:])), dtype="f64", optimizer="sgd", lr=0.2, steps=200)
-    target, predicted, last = Several(x[200:]).y, found.scores(x[200:]), found.history[-1]
+    finished = trained(
+        tmp_path, ranks, model, (Several(x[:200]), Several(x[200:])), dtype="f64", optimizer="sgd", lr=0.2, steps=200
+    )
+    target, predicted, last = Several(x[200:]).y, finished.scores(x[200:]), finished.history[-1]
     assert last["test_mae"] == pytest.approx(metrics.mean_absolute_error(target, predicted), rel=1e-9)
     assert last["test_rmse"] == pytest.approx(metrics.root_mean_squared_error(target, predicted), rel=1e-9)
     assert last["test_r2"] == pytest.approx(metrics.r2_score(target, predicted), rel=1e-9)
     each = metrics.r2_score(target, predicted, multioutput="raw_values")
-    assert [one["test_r2"] for one in found.summary["outputs"]] == pytest.approx(each, rel=1e-9)
+    assert [entry["test_r2"] for entry in finished.summary["outputs"]] == pytest.approx(each, rel=1e-9)
 
 
 def of(y, target, unit=1.0, parts=1):
-    model, found = nn.softmax((1,), 1, nn.mean_squared_error()), []
+    model, moments = nn.softmax((1,), 1, nn.mean_squared_error()), []
     for i in range(parts):
-        one = figures.MetricAccumulator(model, 0)
-        one.add(y[i::parts], target[i::parts])
-        found.append(one.moments)
-    return figures.regression_metrics([None, *found, None], unit)[0]
+        accumulator = figures.MetricAccumulator(model, 0)
+        accumulator.add(y[i::parts], target[i::parts])
+        moments.append(accumulator.moments)
+    return figures.regression_metrics([None, *moments, None], unit)[0]
 
 
 def test_r2_of_equal_targets_and_of_one_sample():
@@ -221,16 +223,16 @@ def test_an_epochs_line_has_errors_by_the_targets_name(tmp_path, capsys):
     x, y = quantities()
     rows = [f"{','.join(map(str, row))},{value}" for row, value in zip(x.tolist(), y.tolist(), strict=True)]
     (tmp_path / "d.csv").write_text("\n".join(["a,b,c,d,e,price", *rows]))
-    found = trained(tmp_path, data=f"csv:{tmp_path / 'd.csv'}", label_column="price")
+    finished = trained(tmp_path, data=f"csv:{tmp_path / 'd.csv'}", label_column="price")
     out, err = capsys.readouterr()
-    last = found.history[-1]
+    last = finished.history[-1]
     assert f"test price: MAE {figures.format_amount(last['test_mae'])}, RMSE" in err
     assert "(in the unit of price)" in out
 
 
 def test_words_of_what_is_not_finite():
-    said = figures.format_regression({"test_mae": math.inf, "test_rmse": math.nan, "test_r2": math.nan}, "")
-    assert said == "test: MAE not finite, RMSE not finite, R2 not finite"
+    text = figures.format_regression({"test_mae": math.inf, "test_rmse": math.nan, "test_r2": math.nan}, "")
+    assert text == "test: MAE not finite, RMSE not finite, R2 not finite"
     assert figures.format_regression({"test_loss": 1.0}, "price") == ""
 
 
@@ -239,8 +241,8 @@ def test_figures_survive_a_checkpoint(tmp_path):
     trained(tmp_path, data=quantities, steps=10, dtype="f64")
     then = trained(tmp_path, 3, data=quantities, steps=24, resume="auto", dtype="f64")
     keys = ("test_mae", "test_rmse", "test_r2")
-    for one, other in zip(then.history, whole.history, strict=True):
-        assert [one[key] for key in keys] == pytest.approx([other[key] for key in keys], rel=1e-9)
+    for record, other in zip(then.history, whole.history, strict=True):
+        assert [record[key] for key in keys] == pytest.approx([other[key] for key in keys], rel=1e-9)
 
 
 @pytest.mark.parametrize("data", [mine.points, quantities])

@@ -9,7 +9,7 @@ P = np.array([0.5, 0.3, 0.15, 0.05])
 
 
 @pytest.mark.parametrize(
-    "taste, wanted",
+    "params, expected",
     [
         (SamplingParams(1.0), P),
         (SamplingParams(0.5), P**2 / (P**2).sum()),
@@ -17,13 +17,13 @@ P = np.array([0.5, 0.3, 0.15, 0.05])
         (SamplingParams(1.0, top_p=0.7), [0.625, 0.375, 0, 0]),
     ],
 )
-def test_tokens_come_as_often_as_they_are_likely(taste, wanted):
-    drawn = [draw_token(np.log(P), taste._replace(seed=3), position) for position in range(4000)]
-    np.testing.assert_allclose(np.bincount(drawn, minlength=4) / 4000, wanted, atol=0.03)
+def test_tokens_come_as_often_as_they_are_likely(params, expected):
+    drawn = [draw_token(np.log(P), params._replace(seed=3), position) for position in range(4000)]
+    np.testing.assert_allclose(np.bincount(drawn, minlength=4) / 4000, expected, atol=0.03)
 
 
 @pytest.mark.parametrize(
-    "taste, wanted",
+    "params, expected",
     [
         (SamplingParams(0.5, top_k=3), [0.25, 0.09, 0.0225, 0]),
         (SamplingParams(0.5, top_p=0.9), [0.25, 0.09, 0, 0]),  # at this temperature two reach it
@@ -32,6 +32,6 @@ def test_tokens_come_as_often_as_they_are_likely(taste, wanted):
         (SamplingParams(1.0, top_k=3, top_p=0.5), [0.5, 0, 0, 0]),  # of 0.95
     ],
 )
-def test_all_that_is_asked_of_a_draw_counts_together(taste, wanted):
-    drawn = [draw_token(np.log(P), taste._replace(seed=5), position) for position in range(4000)]
-    np.testing.assert_allclose(np.bincount(drawn, minlength=4) / 4000, np.array(wanted) / sum(wanted), atol=0.03)
+def test_all_that_is_asked_of_a_draw_counts_together(params, expected):
+    drawn = [draw_token(np.log(P), params._replace(seed=5), position) for position in range(4000)]
+    np.testing.assert_allclose(np.bincount(drawn, minlength=4) / 4000, np.array(expected) / sum(expected), atol=0.03)

@@ -18,31 +18,31 @@ def table(folder):
 
 def test_rows_of_arrays(tmp_path):
     path, run = trained.trained(tmp_path, "mlp", trained.points(), hidden=(4,))
-    x, found = np.random.default_rng(0).standard_normal((1500, 2)), restore(path)
-    assert np.allclose(scores(found, x), run.scores(x), atol=1e-6)
-    assert (predictions(found, scores(found, x)) == run.predict(x)).all()
-    assert class_names(found) == ["ash", "elm", "oak"]
-    assert scores(found, x[:0]).shape == (0, 3)
+    x, restored = np.random.default_rng(0).standard_normal((1500, 2)), restore(path)
+    assert np.allclose(scores(restored, x), run.scores(x), atol=1e-6)
+    assert (predictions(restored, scores(restored, x)) == run.predict(x)).all()
+    assert class_names(restored) == ["ash", "elm", "oak"]
+    assert scores(restored, x[:0]).shape == (0, 3)
 
 
 def test_columns_of_a_table_are_scaled_here(tmp_path):
     path, _ = trained.trained(tmp_path, "softmax", table(tmp_path), label_column="size", categorical_columns=("kind",), steps=1)
-    found = restore(path)
-    names, scale = found.encoding["columns"], found.encoding["columns"][:2]
-    assert [one["name"] for one in names] == ["a", "b", "kind"]
+    restored = restore(path)
+    names, scale = restored.encoding["columns"], restored.encoding["columns"][:2]
+    assert [column["name"] for column in names] == ["a", "b", "kind"]
     raw = np.array([[0.5, 2e5, 0, 1, 0]])
     seen = np.array([[*((raw[0, i] - scale[i]["mean"]) / scale[i]["deviation"] for i in range(2)), 0, 1, 0]])
-    wanted = seen @ found.params[1]["weight"] + found.params[1]["bias"]
-    assert np.allclose(scores(found, raw), wanted, atol=1e-5)
+    expected = seen @ restored.params[1]["weight"] + restored.params[1]["bias"]
+    assert np.allclose(scores(restored, raw), expected, atol=1e-5)
 
 
 def test_quantities_come_in_their_unit(tmp_path):
     rng = np.random.default_rng(0)
     x = rng.standard_normal((80, 3))
     path, run = trained.trained(tmp_path, "softmax", (x, 1e4 + 100 * x[:, 0]), epochs=3, steps=None)
-    found = restore(path)
-    assert class_names(found) is None
-    assert np.allclose(predictions(found, scores(found, x)), run.predict(x), atol=1e-3)
+    restored = restore(path)
+    assert class_names(restored) is None
+    assert np.allclose(predictions(restored, scores(restored, x)), run.predict(x), atol=1e-3)
 
 
 def test_a_pipeline_tells_all_its_ranks(tmp_path):

@@ -25,15 +25,15 @@ def pruned(restored, density):
 @pytest.mark.parametrize("norm", ["layer", "rms"])
 def test_a_gpt_continues_texts_as_with_the_dense_kernel(norm):
     dense = pruned(random_gpt.restored(shape=random_gpt.SHAPE._replace(norm=norm)), 0.1)
-    quick, found = sparse.quick(dense), []
+    quick, generated = sparse.quick(dense), []
     matrices = [own[layer.matrix] for layer, own in zip(quick.model.layers, quick.params, strict=True) if layer.matrix]
     assert matrices
-    assert all(callable(one) for one in matrices)
+    assert all(callable(matrix) for matrix in matrices)
     for model in (dense, quick):
         engine = Engine(model, slots=1)
         engine.submit(0, Request((1, 2, 3), 20))
-        found.append([(told.token, told.logprob) for _ in range(20) for told in engine.step()])
-    (tokens, dense_logprobs), (others, logprobs) = (zip(*one, strict=True) for one in found)
+        generated.append([(output.token, output.logprob) for _ in range(20) for output in engine.step()])
+    (tokens, dense_logprobs), (others, logprobs) = (zip(*steps, strict=True) for steps in generated)
     assert tokens == others
     np.testing.assert_allclose(logprobs, dense_logprobs, atol=1e-4)
 
@@ -43,6 +43,6 @@ def test_a_matrix_with_more_weights_is_left_to_the_dense_kernel():
     quick = sparse.quick(restored)
     assert all(
         x is y
-        for one, other in zip(restored.params, quick.params, strict=True)
-        for x, y in zip(one.values(), other.values(), strict=True)
+        for params, other in zip(restored.params, quick.params, strict=True)
+        for x, y in zip(params.values(), other.values(), strict=True)
     )

@@ -41,7 +41,7 @@ def test_killed_and_started_again_every_row_comes_once(tmp_path, ready):
     assert job.wait(150) == 0, (tmp_path / "errors").read_text()  # which also removes what a kill just after the end has left
     assert file.read_bytes() == (tmp_path / "whole.csv").read_bytes()
     assert file.read_text().count("\n") == ROWS + 1
-    assert sorted(one.name for one in tmp_path.iterdir()) == ["errors", "some.csv", "whole.csv"]
+    assert sorted(entry.name for entry in tmp_path.iterdir()) == ["errors", "some.csv", "whole.csv"]
 
 
 def test_figures_are_printed_and_written(tmp_path, ready):
@@ -51,9 +51,9 @@ def test_figures_are_printed_and_written(tmp_path, ready):
         2, ready[0], "--data", ready[1], "--summary", figures, "--plot", picture, "--rows", "test", program=PROGRAM
     )
     assert (code, err) == (0, "")
-    found = json.loads(figures.read_text())
-    assert f"accuracy       {found['test_accuracy']:.4f}" in out
-    assert f"{found['confusion'][0][0]:,}" in out.split("predicted")[1]
+    summary = json.loads(figures.read_text())
+    assert f"accuracy       {summary['test_accuracy']:.4f}" in out
+    assert f"{summary['confusion'][0][0]:,}" in out.split("predicted")[1]
     assert picture.read_bytes().startswith(b"\x89PNG")
 
 

@@ -92,12 +92,12 @@ def test_top_names_the_most_probable_classes_in_order(ready, top):
     runs, new, table = ready
     p = probabilities(runs["size"], table)
     order = np.argsort(-p, 1)[:, :top]
-    found = predictions(runs["size"], new, top=top).columns
-    assert (found.pop("prediction") == NAMES[p.argmax(1)]).all()
-    assert [*found] == [f"{name}_{i + 1}" for i in range(min(top, 3)) for name in ("class", "probability")]
+    columns = predictions(runs["size"], new, top=top).columns
+    assert (columns.pop("prediction") == NAMES[p.argmax(1)]).all()
+    assert [*columns] == [f"{name}_{i + 1}" for i in range(min(top, 3)) for name in ("class", "probability")]
     for i in range(order.shape[1]):
-        assert (found[f"class_{i + 1}"] == NAMES[order[:, i]]).all()
-        assert np.allclose(found[f"probability_{i + 1}"], np.take_along_axis(p, order, 1)[:, i], atol=1e-5)
+        assert (columns[f"class_{i + 1}"] == NAMES[order[:, i]]).all()
+        assert np.allclose(columns[f"probability_{i + 1}"], np.take_along_axis(p, order, 1)[:, i], atol=1e-5)
 
 
 def test_a_quantity_is_in_the_unit_of_the_data(ready):
@@ -107,22 +107,22 @@ def test_a_quantity_is_in_the_unit_of_the_data(ready):
 
 def test_rows_for_testing_have_the_numbers_that_they_have_in_the_table(ready, tmp_path):
     runs, new, table = ready
-    for label, wanted in (("size", probabilities(runs["size"], table).max(1)), ("price", prices(runs["price"], table))):
-        found = predictions(runs[label], new, top=int(label == "size"), rows="test").columns
-        assert len(found["row"]) == ROWS // 5
-        assert (np.diff(found["row"]) > 0).all()
-        values = found["probability_1" if label == "size" else "prediction"]
-        assert np.allclose(values, wanted[found["row"] - 1], rtol=1e-4)
+    for label, expected in (("size", probabilities(runs["size"], table).max(1)), ("price", prices(runs["price"], table))):
+        columns = predictions(runs[label], new, top=int(label == "size"), rows="test").columns
+        assert len(columns["row"]) == ROWS // 5
+        assert (np.diff(columns["row"]) > 0).all()
+        values = columns["probability_1" if label == "size" else "prediction"]
+        assert np.allclose(values, expected[columns["row"] - 1], rtol=1e-4)
         for ending in ("csv", "jsonl", "npz"):
             assert main([runs[label], "--data", new, "--rows", "test", "--output", str(tmp_path / f"o.{ending}")]) == 0
-            assert (read(tmp_path / f"o.{ending}")["row"].astype(int) == found["row"]).all()
+            assert (read(tmp_path / f"o.{ending}")["row"].astype(int) == columns["row"]).all()
 
 
-def judged(said, true):
+def judged(predicted, true):
     """Loss, accuracy and counts of some classes' probabilities."""
     codes = np.searchsorted(NAMES, true)
-    confusion = [[int(((codes == i) & (said.argmax(1) == j)).sum()) for j in range(3)] for i in range(3)]
-    return -np.log(said[np.arange(len(codes)), codes]).mean(), (said.argmax(1) == codes).mean(), confusion
+    confusion = [[int(((codes == i) & (predicted.argmax(1) == j)).sum()) for j in range(3)] for i in range(3)]
+    return -np.log(predicted[np.arange(len(codes)), codes]).mean(), (predicted.argmax(1) == codes).mean(), confusion
 
 
 @pytest.mark.parametrize("rows", ["all", "test"])
@@ -131,29 +131,32 @@ def test_figures_of_classes_are_those_of_the_rows_asked_for(ready, tmp_path, cap
     kept = slice(None) if rows == "all" else predictions(runs["size"], new, rows="test").columns["row"] - 1
     loss, accuracy, confusion = judged(probabilities(runs["size"], table)[kept], table["size"][kept])
     assert main([runs["size"], "--data", new, "--rows", rows, "--summary", str(tmp_path / "made" / "s.json")]) == 0
-    found, out = json.loads((tmp_path / "made" / "s.json").read_text()), capsys.readouterr().out
-    assert found["test_loss"] == pytest.approx(loss, rel=1e-4)
-    assert (found["test_accuracy"], found["confusion"]) == (accuracy, confusion)
+    summary, out = json.loads((tmp_path / "made" / "s.json").read_text()), capsys.readouterr().out
+    assert summary["test_loss"] == pytest.approx(loss, rel=1e-4)
+    assert (summary["test_accuracy"], summary["confusion"]) == (accuracy, confusion)
     shown = [line.split() for line in out.splitlines()]
     for line in (["loss", f"{loss:.4f}"], ["accuracy", f"{accuracy:.4f}"], ["predicted", "0", "1", "2"]):
         assert line in shown
     for i, name in enumerate(NAMES):  # rows of the matrix are the true classes
         assert [str(i), name, *map(str, confusion[i])] in shown
-        support, right, said = sum(confusion[i]), confusion[i][i], sum(row[i] for row in confusion)
+        support, right, predicted = sum(confusion[i]), confusion[i][i], sum(row[i] for row in confusion)
         wrong = max((count, -j) for j, count in enumerate(confusion[i]) if j != i)
-        figures = [f"{one:.4f}" for one in (right / said, right / support, 2 * right / (said + support))]
+        figures = [f"{metric:.4f}" for metric in (right / predicted, right / support, 2 * right / (predicted + support))]
         assert [name, *figures, str(support), NAMES[-wrong[1]], f"({wrong[0]})"] in shown
 
 
 def test_figures_of_a_quantity_are_in_its_unit(ready, tmp_path, capsys):
     runs, new, table = ready
     off, spread = prices(runs["price"], table) - table["price"], table["price"] - table["price"].mean()
-    wanted = {"mae": abs(off).mean(), "rmse": (off**2).mean() ** 0.5, "r2": 1 - (off**2).sum() / (spread**2).sum()}
+    expected = {"mae": abs(off).mean(), "rmse": (off**2).mean() ** 0.5, "r2": 1 - (off**2).sum() / (spread**2).sum()}
     assert main([runs["price"], "--data", new, "--summary", str(tmp_path / "s.json")]) == 0
-    found, shown = json.loads((tmp_path / "s.json").read_text()), [line.split() for line in capsys.readouterr().out.splitlines()]
-    for name, value in wanted.items():
-        assert found[f"test_{name}"] == pytest.approx(value, rel=1e-3), name
-        assert [name.upper(), f"{found[f'test_{name}']:.4g}"] in shown
+    summary, shown = (
+        json.loads((tmp_path / "s.json").read_text()),
+        [line.split() for line in capsys.readouterr().out.splitlines()],
+    )
+    for name, value in expected.items():
+        assert summary[f"test_{name}"] == pytest.approx(value, rel=1e-3), name
+        assert [name.upper(), f"{summary[f'test_{name}']:.4g}"] in shown
     assert any(line[:2] == ["rows", f"{ROWS}"] for line in shown)
 
 
@@ -162,28 +165,28 @@ def test_a_file_has_the_same_as_memory(ready, tmp_path, capsys, ending):
     runs, new, _ = ready
     for label in runs:
         file = tmp_path / f"{label}.{ending}"
-        found = predictions(runs[label], new, top=2).columns
+        columns = predictions(runs[label], new, top=2).columns
         assert main([runs[label], "--data", new, "--top", "2", "--output", str(file)]) == 0
         assert f"written        {file}" in capsys.readouterr().out
-        told = read(file)
-        assert [*told] == [*found]
-        for name, values in found.items():
+        cells = read(file)
+        assert [*cells] == [*columns]
+        for name, values in columns.items():
             if values.dtype.kind == "U" or ending == "npz":
-                assert (told[name] == values).all()
+                assert (cells[name] == values).all()
             else:  # texts have nine digits of a quantity, six of a probability
                 digits = 9 if label == "price" else 6
-                assert [float(one) for one in told[name]] == [float(f"{one:.{digits}g}") for one in values.tolist()]
+                assert [float(cell) for cell in cells[name]] == [float(f"{number:.{digits}g}") for number in values.tolist()]
 
 
 def test_labels_that_are_not_read_judge_nothing_and_need_not_be_right(ready, tmp_path, capsys):
     runs, new, table = ready
     wrong = written(tmp_path / "wrong.csv", table | {"size": np.repeat("huge", ROWS)})
-    found = predictions(runs["size"], wrong, labels=False)
-    assert (found.summary, found.rows) == ({}, ROWS)
-    assert (found.columns["prediction"] == predictions(runs["size"], new).columns["prediction"]).all()
+    predicted = predictions(runs["size"], wrong, labels=False)
+    assert (predicted.summary, predicted.rows) == ({}, ROWS)
+    assert (predicted.columns["prediction"] == predictions(runs["size"], new).columns["prediction"]).all()
     assert main([runs["size"], "--data", wrong, "--no-labels", "--output", str(tmp_path / "o.csv")]) == 0
     assert "not judged" in capsys.readouterr().out
-    assert (read(tmp_path / "o.csv")["prediction"] == found.columns["prediction"]).all()
+    assert (read(tmp_path / "o.csv")["prediction"] == predicted.columns["prediction"]).all()
 
 
 def test_the_folder_of_data_is_where_a_name_is_looked_for(ready, tmp_path, monkeypatch):
@@ -205,8 +208,12 @@ def test_the_picture_has_a_row_for_each_class_and_a_column_for_what_was_predicte
     confusion = np.array(judged(probabilities(runs["size"], table), table["size"])[2])
     axes = drawn[0].axes[0]
     assert np.allclose(axes.images[0].get_array(), confusion / confusion.sum(1, keepdims=True))
-    assert [one.get_text() for one in axes.get_yticklabels()] == [one.get_text() for one in axes.get_xticklabels()] == [*NAMES]
-    assert {tuple(map(int, one.get_position())): one.get_text() for one in axes.texts} == {
+    assert (
+        [artist.get_text() for artist in axes.get_yticklabels()]
+        == [artist.get_text() for artist in axes.get_xticklabels()]
+        == [*NAMES]
+    )
+    assert {tuple(map(int, artist.get_position())): artist.get_text() for artist in axes.texts} == {
         (j, i): str(count) for (i, j), count in np.ndenumerate(confusion) if count
     }
     monkeypatch.undo()
@@ -238,9 +245,9 @@ def test_figures_count_the_parts_of_an_earlier_start_too(ready, tmp_path, monkey
     runs, _, table = ready
     new = written(tmp_path / "new.csv", table | {"kind": np.where(np.arange(ROWS) < 9, "w", table["kind"])})
     killed(monkeypatch, runs[label], new, tmp_path / "o.csv")
-    found, whole = predictions(runs[label], new, output=tmp_path / "o.csv"), predictions(runs[label], new)
-    assert found[1:] == whole[1:]
-    assert (found.unseen, found.rows) == ({"kind": ["w"]}, ROWS)
+    predicted, whole = predictions(runs[label], new, output=tmp_path / "o.csv"), predictions(runs[label], new)
+    assert predicted[1:] == whole[1:]
+    assert (predicted.unseen, predicted.rows) == ({"kind": ["w"]}, ROWS)
 
 
 CHANGES = {"top": {"top": 1}, "rows": {"rows": "test"}, "labels": {"labels": False}, "model": {}, "data": {}}
@@ -258,8 +265,8 @@ def test_what_is_different_between_two_starts_is_predicted_anew(ready, tmp_path,
         os.utime(new, ns=(before.st_atime_ns, before.st_mtime_ns + 10**9))
         assert os.stat(new).st_size == before.st_size
     path = runs["price" if change == "model" else "size"]
-    found, fresh = (predictions(path, str(new), output=tmp_path / name, **CHANGES[change]) for name in ("o.csv", "fresh.csv"))
-    assert found == fresh
+    predicted, fresh = (predictions(path, str(new), output=tmp_path / name, **CHANGES[change]) for name in ("o.csv", "fresh.csv"))
+    assert predicted == fresh
     assert (tmp_path / "o.csv").read_bytes() == (tmp_path / "fresh.csv").read_bytes()
 
 
@@ -276,8 +283,8 @@ def test_class_weights_count_in_the_loss_and_not_in_the_accuracy(tmp_path):
     x = np.random.default_rng(0).normal(size=(300, 3))
     y = (x[:, 0] + x[:, 1] > 0.5).astype(int)
     run = hpcai.fit("softmax", (x, y), steps=30, lr=0.1, class_weights=[1.0, 4.0], run_dir=str(tmp_path / "run"))
-    found = hpcai.predictions(str(tmp_path / "run"), (x, y))
-    assert found.summary["test_accuracy"] == pytest.approx((found.columns["prediction"] == y).mean())
+    predicted = hpcai.predictions(str(tmp_path / "run"), (x, y))
+    assert predicted.summary["test_accuracy"] == pytest.approx((predicted.columns["prediction"] == y).mean())
     scores = run.scores(x).astype(float)
     losses = np.log(np.exp(scores).sum(1)) - scores[np.arange(len(y)), y]
-    assert found.summary["test_loss"] == pytest.approx(np.average(losses, weights=np.array([1.0, 4.0])[y]), rel=1e-5)
+    assert predicted.summary["test_loss"] == pytest.approx(np.average(losses, weights=np.array([1.0, 4.0])[y]), rel=1e-5)

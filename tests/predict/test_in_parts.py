@@ -31,15 +31,15 @@ def test_parts_are_all_rows_once_each_in_order(tmp_path, monkeypatch, kind):
     write(tmp_path)
     data = kind if kind == "digits" else f"{kind}:{tmp_path / 'data'}{'.npz' if kind == 'npz' else ''}"
     run = hpcai.fit(model, data, steps=20, run_dir=str(tmp_path / "run"), **options)
-    found = {}
+    by_size = {}
     for part, ranks in ((1 << 13, 1), (16, 1), (16, 3)):
         monkeypatch.setattr("hpcai.inference.rows.PART_SIZE", part * (10 if kind == "digits" else 1))
         for rows in ("all", "test"):
-            told = hpcai.run_threads(
+            by_rank = hpcai.run_threads(
                 ranks, lambda comm, rows=rows: hpcai.predictions(str(tmp_path / "run"), data, comm, rows=rows)
             )
-            found.setdefault(rows, []).append(told[-1])
-    for rows, (whole, *others) in found.items():
+            by_size.setdefault(rows, []).append(by_rank[-1])
+    for rows, (whole, *others) in by_size.items():
         for other in others:
             assert other.rows == whole.rows > 16, rows
             assert other.summary.get("confusion") == whole.summary.get("confusion")
@@ -48,6 +48,6 @@ def test_parts_are_all_rows_once_each_in_order(tmp_path, monkeypatch, kind):
             assert all(
                 np.array_equal(other.columns[name], values) for name, values in whole.columns.items() if values.dtype.kind != "f"
             )
-    assert found["test"][0].summary["test_loss"] == pytest.approx(run.history[-1]["test_loss"], rel=1e-4)
+    assert by_size["test"][0].summary["test_loss"] == pytest.approx(run.history[-1]["test_loss"], rel=1e-4)
     if kind == "npz":
-        assert (found["all"][0].columns["prediction"] == run.predict(X)).all()
+        assert (by_size["all"][0].columns["prediction"] == run.predict(X)).all()

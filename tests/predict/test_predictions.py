@@ -68,9 +68,9 @@ def test_figures_are_those_that_training_reported(tmp_path, case):
     path, run = trained(tmp_path, model, data, **options)
     meshes = ["", "tp=2", "pp=2"] if model == "gpt" else ["", "pp=2"] if model in ("mlp", "cnn") else [""]
     for mesh in meshes:
-        found = hpcai.run_threads(2, lambda comm, mesh=mesh: predictions(path, data, comm, rows="test", mesh=mesh))
-        summary = found[0].summary
-        assert found[1].summary == summary
+        by_rank = hpcai.run_threads(2, lambda comm, mesh=mesh: predictions(path, data, comm, rows="test", mesh=mesh))
+        summary = by_rank[0].summary
+        assert by_rank[1].summary == summary
         assert summary["test_loss"] == pytest.approx(run.summary["test_loss"], rel=1e-5)
         assert summary.get("test_accuracy") == run.summary["test_accuracy"]
         for name in FIGURES:
@@ -85,14 +85,14 @@ def test_figures_are_those_that_training_reported(tmp_path, case):
 def test_labels_are_those_of_the_data_whatever_lies_beside_them(tmp_path):
     path, _ = trained(tmp_path, "mlp", table(tmp_path), steps=100, **SIZE)
     (tmp_path / "new.csv").write_text('more;kind;b;a\n1;x;5e5;0.9\n2;"z";2e5;0.1\n\n3;w;2e5;0.1\n')
-    found = predictions(path, str(tmp_path / "new.csv"), top=2)
-    assert found.columns["prediction"].tolist()[:2] == ["big", "small"]
-    assert found.unseen == {"kind": ["w"]}
-    assert found.summary == {}
-    assert found.rows == 3
-    both = found.columns["probability_1"] + found.columns["probability_2"]
+    predicted = predictions(path, str(tmp_path / "new.csv"), top=2)
+    assert predicted.columns["prediction"].tolist()[:2] == ["big", "small"]
+    assert predicted.unseen == {"kind": ["w"]}
+    assert predicted.summary == {}
+    assert predicted.rows == 3
+    both = predicted.columns["probability_1"] + predicted.columns["probability_2"]
     assert np.allclose(both, 1)
-    assert (found.columns["class_1"] == found.columns["prediction"]).all()
+    assert (predicted.columns["class_1"] == predicted.columns["prediction"]).all()
 
 
 @pytest.fixture(scope="module")
@@ -116,14 +116,14 @@ def test_all_formats_have_every_row_once_on_any_number_of_ranks(tmp_path, ready,
     contents = set()
     for ranks in (1, 2, 3):
         file = tmp_path / f"{ranks}.{ending}"
-        found = hpcai.run_threads(ranks, lambda comm, file=file: predictions(path, data, comm, output=file, top=1))[0]
-        assert found.rows == 3000
+        predicted = hpcai.run_threads(ranks, lambda comm, file=file: predictions(path, data, comm, output=file, top=1))[0]
+        assert predicted.rows == 3000
         contents.add(file.read_bytes())
     assert len(contents) == 1
-    assert [one.name for one in tmp_path.iterdir() if one.name.startswith(".")] == []
+    assert [entry.name for entry in tmp_path.iterdir() if entry.name.startswith(".")] == []
     if ending == "npz":
-        told = np.load(file)
-        assert all((told[name] == wanted[name]).all() for name in wanted)
+        arrays = np.load(file)
+        assert all((arrays[name] == wanted[name]).all() for name in wanted)
         return
     lines = file.read_text().splitlines()
     rows = [*csv.DictReader(lines)] if ending == "csv" else [json.loads(line) for line in lines]
@@ -144,11 +144,11 @@ def test_a_run_that_ends_anywhere_goes_on(tmp_path, ready, monkeypatch):
     for name in ("fsync", "replace", "rename"):
         original = getattr(parts.os, name)
 
-        def strike(*given, original=original):
+        def strike(*arguments, original=original):
             calls[0] -= 1
             if calls[0] == 0:
                 raise Killed
-            return original(*given)
+            return original(*arguments)
 
         monkeypatch.setattr(parts.os, name, strike)
     ended = 0
@@ -165,38 +165,38 @@ def test_a_run_that_ends_anywhere_goes_on(tmp_path, ready, monkeypatch):
 def test_a_file_takes_no_other_places_and_a_link_stays_one(tmp_path):
     os.mkfifo(tmp_path / "pipe.csv")
     (tmp_path / "folder.csv").mkdir()
-    for name, said in {"pipe.csv": "no regular file", "folder.csv": "a folder"}.items():
-        with pytest.raises(UsageError, match=said):
+    for name, message in {"pipe.csv": "no regular file", "folder.csv": "a folder"}.items():
+        with pytest.raises(UsageError, match=message):
             parts.FolderStore(tmp_path / name, "x")
     (tmp_path / "link.csv").symlink_to(tmp_path / "behind.csv")
-    made = parts.FolderStore(tmp_path / "link.csv", "x")
-    made.begin()
-    made.join(0, [OutputColumn("prediction", np.zeros(0))])
+    store = parts.FolderStore(tmp_path / "link.csv", "x")
+    store.begin()
+    store.join(0, [OutputColumn("prediction", np.zeros(0))])
     assert (tmp_path / "link.csv").is_symlink()
     assert (tmp_path / "behind.csv").read_text() == "prediction\n"
 
 
 def test_a_part_is_taken_once_in_each_run(tmp_path):
     for _ in range(2):  # the second as after a kill
-        one, other = parts.FolderStore(tmp_path / "a.csv", "x"), parts.FolderStore(tmp_path / "a.csv", "x")
-        done, other.taken = one.begin()
+        store, other = parts.FolderStore(tmp_path / "a.csv", "x"), parts.FolderStore(tmp_path / "a.csv", "x")
+        done, other.taken = store.begin()
         assert not done
-        assert [(other.take(number), one.take(number), other.take(number)) for number in range(3)] == [(True, False, False)] * 3
+        assert [(other.take(number), store.take(number), other.take(number)) for number in range(3)] == [(True, False, False)] * 3
 
 
 def test_a_command_knows_that_another_has_written_the_file(tmp_path):
     (tmp_path / "a.csv").write_text("of an earlier command")
-    one, other = parts.FolderStore(tmp_path / "a.csv", "x"), parts.FolderStore(tmp_path / "a.csv", "x")
-    one.begin()
+    store, other = parts.FolderStore(tmp_path / "a.csv", "x"), parts.FolderStore(tmp_path / "a.csv", "x")
+    store.begin()
     assert not other.done_by_another
-    one.join(0, [OutputColumn("prediction", np.zeros(0))])
+    store.join(0, [OutputColumn("prediction", np.zeros(0))])
     assert other.done_by_another
 
 
 def test_other_options_do_not_mix_with_what_is_there(tmp_path, ready, monkeypatch):
     path, data = ready
     file, join = tmp_path / "some.csv", parts.FolderStore.join
-    monkeypatch.setattr(parts.FolderStore, "join", lambda *given: (_ for _ in ()).throw(Killed))
+    monkeypatch.setattr(parts.FolderStore, "join", lambda *arguments: (_ for _ in ()).throw(Killed))
     with pytest.raises(Killed):
         predictions(path, data, output=file, top=1)
     monkeypatch.setattr(parts.FolderStore, "join", join)
@@ -233,7 +233,7 @@ def test_a_table_that_does_not_fit_is_refused_by_its_column(tmp_path, ready, cas
         hpcai.run_threads(2, lambda comm: predictions(ready[0], f"csv:{tmp_path / 'bad.csv'}", comm, output=tmp_path / "o.csv"))
     assert words in str(raised.value)
     assert "-columns" not in str(raised.value)
-    assert sorted(one.name for one in tmp_path.iterdir()) == ["bad.csv", "o.csv"]
+    assert sorted(entry.name for entry in tmp_path.iterdir()) == ["bad.csv", "o.csv"]
     assert (tmp_path / "o.csv").read_text() == "of an earlier command"
 
 
@@ -286,7 +286,7 @@ def test_names_of_classes_are_no_formulas_in_the_picture(tmp_path):
     classes = [{"name": name, "precision": 1.0, "recall": 1.0, "f1": 1.0, "support": 1} for name in names]
     preprocess = text.Text._preprocess_math
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(text.Text, "_preprocess_math", lambda self, s: drawn.append(found := preprocess(self, s)) or found)
+        patch.setattr(text.Text, "_preprocess_math", lambda self, s: drawn.append(parsed := preprocess(self, s)) or parsed)
         confusion.plot({"classes": classes, "confusion": np.eye(4, dtype=int).tolist()}, tmp_path / "a.png")
         curve.plot(tmp_path / "none.jsonl", [], tmp_path / "b.png", r"$\frac$.csv", target="$ a $")
         curve.range_test([0.1, 1.0], [1.0, 2.0], [1.0, 2.0], 0.1, tmp_path / "c.png", r"my$\frac$, batch 1")
@@ -298,10 +298,10 @@ def test_names_of_classes_are_no_formulas_in_the_picture(tmp_path):
 def test_arrays_in_three_lines(tmp_path):
     x = np.random.default_rng(0).standard_normal((30, 2))
     path, run = trained(tmp_path, "softmax", points())
-    found = hpcai.predictions(path, x)
-    assert (found.columns["prediction"] == run.predict(x)).all()
+    predicted = hpcai.predictions(path, x)
+    assert (predicted.columns["prediction"] == run.predict(x)).all()
     judged = hpcai.predictions(path, (x, np.repeat(["ash", "oak"], 15)))
-    assert judged.summary["test_accuracy"] == (found.columns["prediction"] == np.repeat(["ash", "oak"], 15)).mean()
+    assert judged.summary["test_accuracy"] == (predicted.columns["prediction"] == np.repeat(["ash", "oak"], 15)).mean()
     with pytest.raises(DataError, match=r"x is float64 of shape \(30, 3\); the model takes numbers, \(n, 2\)"):
         hpcai.predictions(path, np.zeros((30, 3)))
     with pytest.raises(DataError, match="'fir' is none of the model's classes"):
@@ -312,10 +312,10 @@ def test_a_model_of_ones_own_is_given_as_fit_took_it(tmp_path):
     x, _ = mine.points()
     for model, objects in (mine.model, [mine.model(hpcai.data.from_arrays(*mine.points()))]), (mine.Program, [mine.Program()]):
         path, run = trained(tmp_path, model, mine.points())
-        for one in (model, *objects):
-            found = hpcai.predictions(path, mine.points(), model=one)
-            assert (found.columns["prediction"] == run.predict(x)).all()
-            assert found.summary["test_accuracy"] > 0
+        for form in (model, *objects):
+            predicted = hpcai.predictions(path, mine.points(), model=form)
+            assert (predicted.columns["prediction"] == run.predict(x)).all()
+            assert predicted.summary["test_accuracy"] > 0
         with pytest.raises(UsageError, match="model gave int; expected an hpcai.nn.Model"):
             hpcai.predictions(path, x, model=mine.wrong)
         with pytest.raises(CheckpointError, match="a model that is not hpcai's own; give that model too"):
@@ -328,9 +328,9 @@ def test_columns_of_frames_are_found_by_their_names(tmp_path):
     path, run = trained(tmp_path, "mlp", (Frame(a=x[:, 0], b=x[:, 1]), names), steps=60, lr=0.02, hidden=(8,))
     for frame in Frame(a=x[:, 0], b=x[:, 1]), Frame(more=names, b=x[:, 1], a=x[:, 0]):
         assert (run.predict(frame) == run.predict(x)).all()
-        found = hpcai.predictions(path, (frame, names))
-        assert (found.columns["prediction"] == run.predict(x)).all()
-        assert found.summary["test_accuracy"] > 0.9
+        predicted = hpcai.predictions(path, (frame, names))
+        assert (predicted.columns["prediction"] == run.predict(x)).all()
+        assert predicted.summary["test_accuracy"] > 0.9
     for call in run.predict, partial(hpcai.predictions, path):
         with pytest.raises(DataError, match="x has no column 'b', which the rows for training have; its columns are a, c"):
             call(Frame(a=x[:, 0], c=x[:, 1]))
@@ -347,9 +347,9 @@ def test_a_model_of_a_table_reads_frames_as_it_reads_files(tmp_path, model):
     columns = {name: np.array([row[name] for row in rows]) for name in ("size", "kind", "b", "a")}
     frame = Frame(**columns | {name: columns[name].astype(float) for name in "ab"})
     wanted = hpcai.predictions(path, f"csv:{tmp_path / 'table.csv'}")
-    found = hpcai.predictions(path, frame)
-    assert found.summary == wanted.summary
-    assert (found.columns["prediction"] == wanted.columns["prediction"]).all()
+    predicted = hpcai.predictions(path, frame)
+    assert predicted.summary == wanted.summary
+    assert (predicted.columns["prediction"] == wanted.columns["prediction"]).all()
     assert (run.predict(frame) == wanted.columns["prediction"]).all()
     assert hpcai.predictions(path, (frame, columns["size"])).summary == wanted.summary
     with pytest.raises(DataError, match="has no column 'a', which the model was trained on"):

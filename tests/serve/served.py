@@ -35,8 +35,8 @@ class Server(NamedTuple):
     @contextlib.contextmanager
     def connection(self, timeout=60):
         """A connection of http.client."""
-        with contextlib.closing(http.client.HTTPConnection(urlsplit(self.url).netloc, timeout=timeout)) as made:
-            yield made
+        with contextlib.closing(http.client.HTTPConnection(urlsplit(self.url).netloc, timeout=timeout)) as connection:
+            yield connection
 
     def complete(self, prompt="hello", **more):
         """Status and JSON of a completion."""
@@ -67,9 +67,9 @@ def serving(folder, ranks, *options, checkpoint=None, launcher=(), program=STAND
     process = start(ranks, checkpoint, "--port", 0, *options, program=program, launcher=launcher, errors=log, **more)
     try:
         wait_for(lambda: process.poll() is not None or LISTENS.search(log.read_text()))
-        found = LISTENS.search(log.read_text())
-        assert found, log.read_text()
-        yield Server(process, found[1], log)
+        listening = LISTENS.search(log.read_text())
+        assert listening, log.read_text()
+        yield Server(process, listening[1], log)
     finally:
         end(process)
 

@@ -27,14 +27,14 @@ LOST = "a rank is lost"
 """The prompt with which the engine finds that."""
 
 
-class Asked(NamedTuple):
+class Request(NamedTuple):
     prompt: tuple[int, ...]
     most: int
     seed: int
     version: str = ""
 
 
-class Told(NamedTuple):
+class TokenOutput(NamedTuple):
     id: int
     token: int
     ended: str
@@ -63,18 +63,18 @@ class Engine:
 
     @property
     def used(self):
-        return sum(made for _, made in self.requests.values()) + len(self.requests)
+        return sum(generated for _, generated in self.requests.values()) + len(self.requests)
 
     @property
     def free(self):
         return SLOTS * CONTEXT - self.used
 
-    def submit(self, id, asked):
-        if 0 in asked.prompt:
+    def submit(self, id, request):
+        if 0 in request.prompt:
             raise UsageError("this engine takes no zeros")
-        if bytes(asked.prompt) == LOST.encode():
+        if bytes(request.prompt) == LOST.encode():
             raise RankFailed("rank 7 ended")
-        self.requests[id] = (asked, 0)
+        self.requests[id] = (request, 0)
 
     def cancel(self, id):
         self.requests.pop(id, None)
@@ -82,20 +82,20 @@ class Engine:
     def step(self):
         time.sleep(STEP_S)
         self.mesh.world.allreduce(self.met)
-        told = []
-        for id, (asked, made) in list(self.requests.items())[:SLOTS]:
-            ended = "length" if made + 1 == asked.most else ""
-            told.append(Told(id, letter(asked.prompt, asked.seed, made), ended, -1.5))
-            self.requests[id] = (asked, made + 1)
+        outputs = []
+        for id, (request, generated) in list(self.requests.items())[:SLOTS]:
+            ended = "length" if generated + 1 == request.most else ""
+            outputs.append(TokenOutput(id, letter(request.prompt, request.seed, generated), ended, -1.5))
+            self.requests[id] = (request, generated + 1)
             if ended:
                 self.cancel(id)
-        return told
+        return outputs
 
 
 def strange(inputs):
     """What the model has not seen: the number 6.5."""
-    found = [str(one) for one in inputs["input"].flat if one == 6.5]
-    return {"input": found} if found else {}
+    unseen = [str(number) for number in inputs["input"].flat if number == 6.5]
+    return {"input": unseen} if unseen else {}
 
 
 def load(path, mesh):
@@ -108,7 +108,7 @@ def load(path, mesh):
         return ServedModel(RowEngine(lambda x: {"double": 2 * x.astype(np.float32)}), about, inputs)
 
     def ask(prompt, most, body, seed):
-        return Asked(prompt, most, seed)
+        return Request(prompt, most, seed)
 
     return ServedModel(Engine(mesh), LanguageModel("standin", text, BYTES, CONTEXT, ask), CONTEXT + ("longer" in text))
 
@@ -117,8 +117,8 @@ def main():
     comm = hpcai.init()
 
     def serve():
-        given = comm.on_root(lambda: settings.read(sys.argv[1:]))
-        server.serve(comm, given, lambda: newest(given.checkpoint), load)
+        options = comm.on_root(lambda: settings.read(sys.argv[1:]))
+        server.serve(comm, options, lambda: newest(options.checkpoint), load)
 
     return run_command("hpcai.serve", serve)
 

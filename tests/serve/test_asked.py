@@ -10,23 +10,23 @@ completions, loading, texts = (
     pytest.importorskip(f"hpcai.serve.{name}", exc_type=ImportError) for name in ("completions", "loading", "texts")
 )
 
-LANGUAGE = texts.Language("elm", "1", BYTES, 30, loading._asked)
+LANGUAGE = texts.LanguageModel("elm", "1", BYTES, 30, loading._engine_request)
 MORE = {"model": "elm", "prompt": "abc", "seed": 7}
 
 
-def wanted(**fields):
-    return texts.read(LANGUAGE, completions.read(json.dumps(MORE | fields).encode()))
+def tokenize(**fields):
+    return texts.tokenize(LANGUAGE, completions.parse_request(json.dumps(MORE | fields).encode()))
 
 
-def asked(**fields):
-    (found,) = wanted(**fields).requests
-    return found
+def engine_request(**fields):
+    (request,) = tokenize(**fields).requests
+    return request
 
 
 def test_fields_are_left_out_as_openai_documents():
-    found = asked()
-    assert (found.prompt, found.most, found.temperature, found.top_k, found.top_p) == (tuple(b"abc"), 16, 1.0, 0, 1.0)
-    assert (found.seed, found.stop, found.ignore_eos) == (7, (), False)
+    request = engine_request()
+    assert (request.prompt, request.most, request.temperature, request.top_k, request.top_p) == (tuple(b"abc"), 16, 1.0, 0, 1.0)
+    assert (request.seed, request.stop, request.ignore_eos) == (7, (), False)
 
 
 @pytest.mark.parametrize(
@@ -48,26 +48,28 @@ def test_fields_are_left_out_as_openai_documents():
     ids=str,
 )
 def test_a_field_has_its_value(fields, name, value):
-    found = asked(**fields)
-    assert getattr(found, name) == value
-    assert found._replace(**{name: None}) == asked()._replace(**{name: None})
+    request = engine_request(**fields)
+    assert getattr(request, name) == value
+    assert request._replace(**{name: None}) == engine_request()._replace(**{name: None})
 
 
 def test_each_of_several_prompts_has_its_texts_room_and_seeds():
-    found = wanted(prompt=["a", "bcdef"], n=3, max_tokens=None, seed=0, stop=["x", "y"])
-    assert [(bytes(one.prompt), one.most, one.seed) for one in found.requests] == [
+    tokenized = tokenize(prompt=["a", "bcdef"], n=3, max_tokens=None, seed=0, stop=["x", "y"])
+    assert [(bytes(request.prompt), request.most, request.seed) for request in tokenized.requests] == [
         *((b"a", 30, seed) for seed in range(3)),
         *((b"bcdef", 26, seed) for seed in range(3)),
     ]
-    assert [bytes(one) for one in found.prompts] == [b"a"] * 3 + [b"bcdef"] * 3
-    assert (found.prompt_tokens, [*found.stops]) == (6, ["x", "y"])
-    assert [one.seed for one in wanted(n=2, seed=None).requests] != [one.seed for one in wanted(n=2, seed=None).requests]
+    assert [bytes(prompt) for prompt in tokenized.prompts] == [b"a"] * 3 + [b"bcdef"] * 3
+    assert (tokenized.prompt_tokens, [*tokenized.stops]) == (6, ["x", "y"])
+    assert [request.seed for request in tokenize(n=2, seed=None).requests] != [
+        request.seed for request in tokenize(n=2, seed=None).requests
+    ]
 
 
 def test_pieces_of_a_text_are_all_in_the_answer():
     pieces = [
-        completions.Written(1, "ab", ["a", "b"], [-1.0, -2.0], [0, 1]),
-        completions.Written(1, "c", ["c"], [-3.0], [2], ended="length"),
+        completions.CompletionChunk(1, "ab", ["a", "b"], [-1.0, -2.0], [0, 1]),
+        completions.CompletionChunk(1, "c", ["c"], [-3.0], [2], ended="length"),
     ]
-    wanted = completions.Written(1, "abc", ["a", "b", "c"], [-1.0, -2.0, -3.0], [0, 1, 2], "length")
-    assert completions.joined(pieces) == wanted
+    expected = completions.CompletionChunk(1, "abc", ["a", "b", "c"], [-1.0, -2.0, -3.0], [0, 1, 2], "length")
+    assert completions.join_chunks(pieces) == expected

@@ -67,9 +67,9 @@ def test_tokens_are_drawn_by_their_probabilities_at_the_temperature(ready, tempe
     drawn = [written(ready, most=1, temperature=temperature, top_k=8, seed=seed) for seed in range(200)]
     p = likelihoods(ready, "abx", temperature)[1]
     best = np.argsort(-p)[:8]
-    wanted = p[best] / p[best].sum()
-    found = np.array([drawn.count(chr(token)) / len(drawn) for token in best])
-    assert abs(found - wanted).max() < 0.12  # 3.5 standard deviations at most
+    expected = p[best] / p[best].sum()
+    frequencies = np.array([drawn.count(chr(token)) / len(drawn) for token in best])
+    assert abs(frequencies - expected).max() < 0.12  # 3.5 standard deviations at most
 
 
 def test_the_seed_decides_and_a_text_ends_before_the_first_stop(ready, capsys, monkeypatch):
@@ -82,8 +82,8 @@ def test_the_seed_decides_and_a_text_ends_before_the_first_stop(ready, capsys, m
     monkeypatch.setattr(generate, "run_command", lambda program, work: work())
     more = ["--top-k", "4", "--top-p", "0.9", "--stop", later, "--stop", first]
     generate.main([ready[0], "--prompt", "ab", "--most", "20", "--temperature", "1.5", "--seed", "7", *more])
-    wanted = written(ready, most=20, temperature=1.5, seed=7, top_k=4, top_p=0.9, stop=[first, later])
-    assert capsys.readouterr().out == f"{wanted}\n"
+    expected = written(ready, most=20, temperature=1.5, seed=7, top_k=4, top_p=0.9, stop=[first, later])
+    assert capsys.readouterr().out == f"{expected}\n"
 
 
 def test_the_command_writes_the_likeliest_text_unless_asked_otherwise(ready, capsys, monkeypatch):

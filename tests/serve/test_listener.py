@@ -30,21 +30,21 @@ async def echo(scope, receive, send):
 def opened(monkeypatch):
     """A server with room for about MOST connections, and a function that connects to it."""
     last = max(map(int, os.listdir("/dev/fd"))) + 2 * MOST
-    monkeypatch.setattr(listener, "_last_file", lambda: last)
-    made = listener.Listener(echo, "127.0.0.1", 0, {}, print)
-    made.start()
+    monkeypatch.setattr(listener, "_descriptor_limit", lambda: last)
+    http = listener.Listener(echo, "127.0.0.1", 0, {}, print)
+    http.start()
     with contextlib.ExitStack() as peers:
 
         def connect():
             """A client's file has a high number, as if it were another process's: the server counts its own."""
-            with socket.create_connection(made.port.getsockname(), timeout=20) as low:
+            with socket.create_connection(http.port.getsockname(), timeout=20) as low:
                 peer = socket.socket(fileno=fcntl.fcntl(low.fileno(), fcntl.F_DUPFD_CLOEXEC, last + 2 * MOST))
             peer.settimeout(20)
             return peers.enter_context(peer)
 
         yield connect
         peers.close()
-        made.close()
+        http.close()
 
 
 def answer(peer):
@@ -62,7 +62,7 @@ def test_connections_that_ask_for_nothing_keep_nobody_out(opened, sent):
 
 
 def test_a_header_has_to_come_within_its_time_also_after_an_answer(opened, monkeypatch):
-    monkeypatch.setattr(listener, "HEADER_S", 0.3)
+    monkeypatch.setattr(listener, "HEADER_TIMEOUT_S", 0.3)
     for before in (False, True):
         peer = opened()
         if before:
@@ -74,12 +74,12 @@ def test_a_header_has_to_come_within_its_time_also_after_an_answer(opened, monke
 
 
 def test_the_log_says_a_thing_once_and_nothing_of_clients_that_left(caplog):
-    seldom, logger = listener.Seldom(), logging.getLogger("tests.seldom")
+    seldom, logger = listener.RepeatFilter(), logging.getLogger("tests.seldom")
     logger.addFilter(seldom)
     for _ in range(100):
         logger.warning("socket.send() raised exception.")
         logger.error("socket.accept() out of system resource\nsocket: %s", 3, exc_info=OSError(24, "Too many open files"))
-    assert [one.getMessage() for one in caplog.records] == [
+    assert [record.getMessage() for record in caplog.records] == [
         "socket.accept() out of system resource: [Errno 24] Too many open files"
     ]
     assert caplog.records[0].exc_info is None

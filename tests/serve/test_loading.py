@@ -22,8 +22,8 @@ def served(path):
 
     def answer(**inputs):
         version.engine.submit(1, version.about.read({name: np.array(x) for name, x in inputs.items()}))
-        (told,) = version.engine.step()
-        return told.outputs
+        (output,) = version.engine.step()
+        return output.outputs
 
     return version.about, answer
 
@@ -32,9 +32,9 @@ def test_rows_get_the_labels_that_the_model_gives(tmp_path):
     path, run = trained.trained(tmp_path, "mlp", "digits", hidden=(8,))
     about, answer = served(path)
     x = np.random.default_rng(0).integers(0, 17, (40, 8, 8)).astype(float)
-    found = answer(input=x)
-    assert found["label"].tolist() == [str(one) for one in run.predict(x)]
-    assert np.allclose(found["probabilities"].sum(1), 1)
+    outputs = answer(input=x)
+    assert outputs["label"].tolist() == [str(label) for label in run.predict(x)]
+    assert np.allclose(outputs["probabilities"].sum(1), 1)
     assert (about.name, about.version, about.inputs[0]["shape"]) == ("run", "2", [-1, 8, 8])
     for wrong in ({"x": x}, {"input": x[0]}, {"input": x[:0]}, {"input": x * np.nan}, {"input": x.astype(object)}):
         with pytest.raises(DataError):
@@ -58,10 +58,10 @@ def test_a_table_is_asked_by_its_columns(tmp_path):
         batch=16,
     )
     about, answer = served(path)
-    assert [(one["name"], one["datatype"]) for one in about.inputs] == [("size", "FP64"), ("colour", "BYTES")]
+    assert [(tensor["name"], tensor["datatype"]) for tensor in about.inputs] == [("size", "FP64"), ("colour", "BYTES")]
     colours = np.array(["r", "g", "b", "unknown"], object)
-    found = answer(size=[0.3, 1.3, 2.3, 2.3], colour=colours)
-    assert found["label"].tolist()[:3] == ["ash", "elm", "oak"]
+    outputs = answer(size=[0.3, 1.3, 2.3, 2.3], colour=colours)
+    assert outputs["label"].tolist()[:3] == ["ash", "elm", "oak"]
     assert about.unseen({"size": np.ones(4), "colour": colours}) == {"colour": ["unknown"]}
     assert not about.unseen({"size": np.ones(3), "colour": colours[:3]})
     assert about.classes == ["ash", "elm", "oak"]

@@ -21,31 +21,31 @@ LETTERS = st.text("ab", max_size=12)
 @settings(deadline=None, derandomize=True, database=None)
 @given(st.lists(LETTERS, max_size=12), st.lists(LETTERS.filter(bool), max_size=3))
 def test_a_text_ends_before_its_first_stop_sequence_however_it_is_cut(pieces, stops):
-    stopping, text, said = StopChecker(stops), "".join(pieces), ""
+    stopping, text, passed = StopChecker(stops), "".join(pieces), ""
     for piece in pieces:
-        said += "" if stopping.stopped else stopping.add(piece)
-        assert text.startswith(said)
-    said += "" if stopping.stopped else stopping.end()
-    ends = [(end, end - len(one)) for end in range(len(text) + 1) for one in stops if text[:end].endswith(one)]
+        passed += "" if stopping.stopped else stopping.add(piece)
+        assert text.startswith(passed)
+    passed += "" if stopping.stopped else stopping.end()
+    ends = [(end, end - len(stop)) for end in range(len(text) + 1) for stop in stops if text[:end].endswith(stop)]
     assert stopping.stopped == bool(ends)
-    assert said == (text[: min(ends)[1]] if ends else text)
+    assert passed == (text[: min(ends)[1]] if ends else text)
 
 
-@pytest.mark.parametrize("wanted", ["label", "probabilities"])
+@pytest.mark.parametrize("expected", ["label", "probabilities"])
 @pytest.mark.parametrize("binary", [True, False])
-def test_a_label_of_scores_that_are_not_finite_is_no_answer(wanted, binary):
+def test_a_label_of_scores_that_are_not_finite_is_no_answer(expected, binary):
     outputs = {"label": np.array(["oak"], object), "probabilities": np.full((1, 2), np.nan, np.float32)}
-    with pytest.raises(tensors.Refused, match="not finite"):
-        tensors.answer("m", "1", tensors.Asked(None, {}, {}, {wanted: binary}, False), outputs)
+    with pytest.raises(tensors.HttpError, match="not finite"):
+        tensors.response("m", "1", tensors.InferenceRequest(None, {}, {}, {expected: binary}, False), outputs)
     engine = row_engine.RowEngine(lambda x: outputs)
-    engine.submit(0, row_engine.RowRequest(np.zeros((1, 3)), [wanted]))
+    engine.submit(0, row_engine.RowRequest(np.zeros((1, 3)), [expected]))
     (computed,) = engine.step()
-    with pytest.raises(tensors.Refused, match="not finite"):
-        tensors.answer("m", "1", tensors.Asked(None, {}, {}, {wanted: binary}, False), computed.outputs)
+    with pytest.raises(tensors.HttpError, match="not finite"):
+        tensors.response("m", "1", tensors.InferenceRequest(None, {}, {}, {expected: binary}, False), computed.outputs)
 
 
 @pytest.mark.parametrize(
-    "path, read", [("/v1/models", lambda told: told["error"]["message"]), ("/v2", lambda told: told["error"])]
+    "path, read", [("/v1/models", lambda response: response["error"]["message"]), ("/v2", lambda response: response["error"])]
 )
 def test_a_fault_of_the_server_has_its_line_in_the_protocols_form(path, read, monkeypatch):
     web, sent = importlib.import_module("hpcai.serve.web"), []
@@ -61,7 +61,7 @@ def test_a_fault_of_the_server_has_its_line_in_the_protocols_form(path, read, mo
 
     for name in ("models", "server"):
         monkeypatch.setattr(web.Web, name, failing)
-    app = web.app(web.Desk(1, 1.0, 1.0), [], 100, 100)
+    app = web.app(web.Mailbox(1, 1.0, 1.0), [], 100, 100)
     scope = {"type": "http", "method": "GET", "path": path, "headers": [], "query_string": b"", "http_version": "1.1"}
     with pytest.raises(RuntimeError):  # for the log
         asyncio.run(app(scope, receive, send))
@@ -72,12 +72,12 @@ def test_a_fault_of_the_server_has_its_line_in_the_protocols_form(path, read, mo
 @pytest.mark.parametrize("name", tensors.DATATYPES)
 def test_an_array_comes_back_as_json_and_as_bytes(name):
     x = np.arange(6).reshape(2, 3).astype(tensors.DATATYPES[name])
-    asked = tensors.Asked("a", {}, {}, {}, False)
+    request = tensors.InferenceRequest("a", {}, {}, {}, False)
     for binary in (False, True):
-        body, length = tensors.answer("m", "1", asked._replace(binary=binary), {"x": x})
-        (told,) = json.loads(body[:length])["outputs"]
-        raw = json.dumps({"inputs": [told]}).encode()
-        again = tensors.read(raw + body[length or len(body) :], str(len(raw)))
+        body, length = tensors.response("m", "1", request._replace(binary=binary), {"x": x})
+        (output,) = json.loads(body[:length])["outputs"]
+        raw = json.dumps({"inputs": [output]}).encode()
+        again = tensors.parse_request(raw + body[length or len(body) :], str(len(raw)))
         assert again.inputs["x"].dtype == x.dtype
         assert (again.inputs["x"] == x).all()
 
@@ -102,14 +102,14 @@ MANY = 200_000
         ("tensors", {"inputs": [{"name": "a", "datatype": "FP32", "shape": [0.5] * MANY}]}, "shape"),
         ("tensors", {"inputs": [{"name": "a", "datatype": "FP32", "shape": [MANY], "data": ["a" * MANY] + [1] * MANY}]}, "FP32"),
     ],
-    ids=lambda one: "",
+    ids=lambda _: "",
 )
 def test_a_million_mistakes_cost_no_more_than_one(read, body, words):
     """The memory that a refusal takes is in proportion to the request."""
     raw = json.dumps({"model": "m"} | body).encode()
     arguments = (raw,) if read == "completions" else (raw, None)
     before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-    with pytest.raises(tensors.Refused, match=words) as refused:
+    with pytest.raises(tensors.HttpError, match=words) as refused:
         importlib.import_module(f"hpcai.serve.{read}").read(*arguments)
     assert len(str(refused.value)) < 500
     assert resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before < 100_000  # KiB; with all of them it was 1,000,000
@@ -119,8 +119,8 @@ def test_lists_are_counted_but_not_brackets_in_texts():
     completions, most = importlib.import_module("hpcai.serve.completions"), errors.MAX_CONTAINERS
     text = '\\"[{\\' * most
     assert completions.read(json.dumps({"model": "m", "prompt": [text, "]"]}).encode()).prompt == [text, "]"]
-    for read in (lambda raw: completions.read(raw), lambda raw: tensors.read(raw, None)):
-        with pytest.raises(tensors.Refused, match="lists and objects"):
+    for read in (lambda raw: completions.read(raw), lambda raw: tensors.parse_request(raw, None)):
+        with pytest.raises(tensors.HttpError, match="lists and objects"):
             read(json.dumps({"model": "m", "prompt": [[]] * most, "user": text}).encode())
 
 
@@ -128,7 +128,7 @@ def test_lists_are_counted_but_not_brackets_in_texts():
 def test_data_may_be_nested_as_its_shape_and_no_deeper(datatype):
     def read(data, shape):
         one = {"name": "x", "datatype": datatype, "shape": shape, "data": data}
-        return tensors.read(json.dumps({"inputs": [one]}).encode(), None).inputs["x"]
+        return tensors.parse_request(json.dumps({"inputs": [one]}).encode(), None).inputs["x"]
 
     one = {"BYTES": "a", "BOOL": True}.get(datatype, 1)
     assert read([[one, one], [one, one]], [2, 2]).tolist() == [[one, one], [one, one]]
@@ -138,5 +138,5 @@ def test_data_may_be_nested_as_its_shape_and_no_deeper(datatype):
     if datatype == "FP32":  # a number may be missing
         np.testing.assert_array_equal(read([one, None], [2]), [one, np.nan])
     for data in (deep, [[one], one], [[one], [one, one]], [one, {}], *([] if datatype == "FP32" else [[one, None]])):
-        with pytest.raises(tensors.Refused, match="data is not an array"):
+        with pytest.raises(tensors.HttpError, match="data is not an array"):
             read(data, [2])

@@ -23,10 +23,10 @@ GROWTH = 1.05
 """Memory of the second half of an overload against the first; what is kept at all is kept by then."""
 
 
-def seconds(what):
+def seconds(condition):
     """How long it takes."""
     began = time.monotonic()
-    what()
+    condition()
     return time.monotonic() - began
 
 
@@ -41,14 +41,14 @@ def kills(folder, count, rng):
                     assert server.complete(max_tokens=4000)[0] == 503
 
             clients = [threading.Thread(target=ask) for _ in range(4)]
-            for one in clients:
-                one.start()
+            for thread in clients:
+                thread.start()
             wait_for(lambda server=server: server.metric("hpcai_open_requests") == 4)
             time.sleep(rng.random() * 0.2)
             began = time.monotonic()
             os.kill(rng.choice(server.ranks()), signal.SIGKILL)
-            for one in clients:
-                one.join()
+            for thread in clients:
+                thread.join()
             errors.append(time.monotonic() - began)
             assert ended(server, END_S)[0] != 0
             ends.append(time.monotonic() - began)
@@ -58,21 +58,21 @@ def kills(folder, count, rng):
 
 def freezes(folder, count, rng):
     """The longest time until `ready` tells of a frozen rank, and until it is ready again."""
-    told, again = [], []
+    notice_s, again = [], []
     with serving(folder, 3, "--mesh", "tp=3", "--stall-s", STALL_S) as server:
         for _ in range(count):
             wait_for(server.is_ready)
             time.sleep(rng.random() * 0.3)
             frozen = rng.choice(server.ranks()[1:])  # without rank 0 nobody answers at all
             os.kill(frozen, signal.SIGSTOP)
-            told.append(seconds(lambda: wait_for(lambda: not server.is_ready())))
+            notice_s.append(seconds(lambda: wait_for(lambda: not server.is_ready())))
             assert server.ask("GET", "/v2/health/live")[0] == 200
             os.kill(frozen, signal.SIGCONT)
             again.append(seconds(lambda: wait_for(server.is_ready)))
     print(
-        f"{count} freezes: not ready after {max(told):.2f} s at most (limit {STALL_S:g} s), ready again after {max(again):.2f} s"
+        f"{count} freezes: not ready after {max(notice_s):.2f} s at most (limit {STALL_S:g} s), ready again after {max(again):.2f} s"
     )
-    return max(told) < STALL_S + 0.5
+    return max(notice_s) < STALL_S + 0.5
 
 
 def resident(server):
@@ -94,9 +94,9 @@ def overload(folder, minutes, most=32, times=3):
                 time.sleep(0.1 * (status == 429))
 
         clients = [threading.Thread(target=client) for _ in range(times * most)]
-        for one in clients:
-            one.start()
-        while any(one.is_alive() for one in clients):
+        for thread in clients:
+            thread.start()
+        while any(thread.is_alive() for thread in clients):
             time.sleep(1)
             memory.append(resident(server))
     half, latencies = len(memory) // 2, sorted(admitted)
@@ -115,12 +115,12 @@ def main():
     parser.add_argument("--freezes", type=int, default=100)
     parser.add_argument("--minutes", type=float, default=10.0)
     parser.add_argument("--seed", type=int, default=0)
-    asked = parser.parse_args()
-    folder, rng = owned.folder("served"), random.Random(asked.seed)
+    options = parser.parse_args()
+    folder, rng = owned.folder("served"), random.Random(options.seed)
     fine = [
-        not asked.kills or kills(folder, asked.kills, rng),
-        not asked.freezes or freezes(folder, asked.freezes, rng),
-        not asked.minutes or overload(folder, asked.minutes),
+        not options.kills or kills(folder, options.kills, rng),
+        not options.freezes or freezes(folder, options.freezes, rng),
+        not options.minutes or overload(folder, options.minutes),
     ]
     return not all(fine)
 

@@ -25,11 +25,11 @@ def points():
 
 def on_mesh(axes, program):
     """The results of `program(mesh)` on the ranks of a mesh such as tp=2,pp=2; ranks are threads."""
-    sizes = meshes.Sizes(**{key: int(count) for key, count in (one.split("=") for one in axes.split(",") if one)})
+    sizes = meshes.Sizes(**{key: int(count) for key, count in (axis.split("=") for axis in axes.split(",") if axis)})
     return run_threads(sizes.dp * sizes.tp * sizes.pp, lambda comm: program(meshes.mesh(comm, sizes)))
 
 
 def trained(folder, model, data, **options):
     """The path of the run, and what `fit` returned."""
-    found = fit(model, data, run_dir=str(folder / "run"), **({"steps": 2} | options))
-    return str(folder / "run"), found
+    finished = fit(model, data, run_dir=str(folder / "run"), **({"steps": 2} | options))
+    return str(folder / "run"), finished

@@ -28,11 +28,11 @@ def trained(tmp_path, ranks=2, model="softmax", data=mine.points, run="run", **o
 def test_all_ranks_have_the_same(tmp_path):
     first, *others = trained(tmp_path, 3, zero=1, after_epoch=None)
     x, y = mine.points()
-    for one in others:
-        assert one.summary == first.summary
-        assert one.history == first.history
-        assert one.checkpoint == first.checkpoint
-        np.testing.assert_array_equal(one.scores(x), first.scores(x))
+    for other in others:
+        assert other.summary == first.summary
+        assert other.history == first.history
+        assert other.checkpoint == first.checkpoint
+        np.testing.assert_array_equal(other.scores(x), first.scores(x))
     test = hpcai.data.from_arrays(x, y)
     labels = np.asarray(test.encoding["label"]["values"])[test.y_test]
     assert (first.predict(test.x_test) == labels).mean() == pytest.approx(first.history[-1]["test_accuracy"])
@@ -77,28 +77,30 @@ def test_models_may_be_values_functions_and_names(tmp_path):
     def local(data):
         return mine.model(data)
 
-    made = nn.softmax((5,), 3, nn.softmax_cross_entropy())
-    ways = [made, local, mine.model, "tests.train.mine:model", lambda: made]
-    found = [trained(tmp_path, 2, way, run=str(i))[0].history for i, way in enumerate(ways)]
-    assert all(history == found[0] for history in found)
+    built = nn.softmax((5,), 3, nn.softmax_cross_entropy())
+    ways = [built, local, mine.model, "tests.train.mine:model", lambda: built]
+    histories = [trained(tmp_path, 2, way, run=str(i))[0].history for i, way in enumerate(ways)]
+    assert all(history == histories[0] for history in histories)
 
 
 def test_optimizers_may_be_too(tmp_path):
     ways = [optim.adam(), lambda: optim.adam(), lambda model: optim.adam(), "adam"]
-    found = [trained(tmp_path, 2, optimizer=way, run=str(i))[0].history for i, way in enumerate(ways)]
-    assert all(history == found[0] for history in found)
+    histories = [trained(tmp_path, 2, optimizer=way, run=str(i))[0].history for i, way in enumerate(ways)]
+    assert all(history == histories[0] for history in histories)
     other = trained(tmp_path, 2, optimizer=mine.optimizer, run="other")[0]
-    assert other.history != found[0]
+    assert other.history != histories[0]
 
 
 def test_data_may_be_too(tmp_path):
     x, y = mine.points()
     ways = [(x, y), lambda: (x, y), hpcai.data.from_arrays(x, y), "tests.train.mine:points"]
-    found = [trained(tmp_path, 2, data=way, run=str(i))[0].history for i, way in enumerate(ways)]
-    assert all(history == found[0] for history in found)
+    histories = [trained(tmp_path, 2, data=way, run=str(i))[0].history for i, way in enumerate(ways)]
+    assert all(history == histories[0] for history in histories)
     handed = [trained(tmp_path, 2, data=way, run=f"rows{i}")[0].history for i, way in enumerate([mine.rows, mine.rows()])]
     assert handed[0] == handed[1]
-    assert [one["test_loss"] for one in handed[0]] == pytest.approx([one["test_loss"] for one in found[0]], rel=1e-5)
+    assert [record["test_loss"] for record in handed[0]] == pytest.approx(
+        [record["test_loss"] for record in histories[0]], rel=1e-5
+    )
 
 
 def test_arrays_of_other_ranks_are_those_of_rank_0_or_none(tmp_path):
@@ -120,8 +122,8 @@ def of_each_rank(tmp_path, make, data=mine.points, **options):
     chosen = {"run_dir": tmp_path / "run", "steps": 30, "batch": 32, "lr": 0.05} | options
 
     def program(comm):
-        given = {"model": mine.Program(), "data": data} | make(comm.rank)
-        return hpcai.fit(comm=comm, **given, **chosen)
+        arguments = {"model": mine.Program(), "data": data} | make(comm.rank)
+        return hpcai.fit(comm=comm, **arguments, **chosen)
 
     return threads.run(3, program)
 
@@ -133,8 +135,8 @@ def test_parameters_begin_as_rank_0_has_them(tmp_path):
         return {"model": model}
 
     ours, alone = of_each_rank(tmp_path, make), trained(tmp_path, 3, mine.Program, run="alike")
-    for one in ours:
-        for name, array in one.parameters.items():
+    for program in ours:
+        for name, array in program.parameters.items():
             np.testing.assert_array_equal(array, alone[0].parameters[name])
 
 
@@ -223,9 +225,9 @@ def test_a_result_stays_its_own_runs_when_another_run_takes_the_folder(tmp_path,
     monkeypatch.chdir("/")
     x, y = mine.points()
     test = hpcai.data.from_arrays(x, y)
-    for one in (first, second):
-        right = (one.predict(test.x_test) == test.y_test).mean()
-        assert right == pytest.approx(one.history[-1]["test_accuracy"])
+    for finished in (first, second):
+        right = (finished.predict(test.x_test) == test.y_test).mean()
+        assert right == pytest.approx(finished.history[-1]["test_accuracy"])
     assert first.history[-1]["test_accuracy"] < second.history[-1]["test_accuracy"]
     lost = trained(tmp_path, 1, run="lost")[0]
     shutil.rmtree(tmp_path / "lost")
@@ -239,14 +241,14 @@ def test_a_result_stays_its_own_runs_when_another_run_takes_the_folder(tmp_path,
 
 def test_a_home_folder_may_be_written_as_people_do(tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path))
-    found = threads.run(1, lambda comm: hpcai.fit("softmax", mine.points, comm, steps=3, run_dir="~/there"))[0]
-    assert Path(found.checkpoint).parents[1] == tmp_path / "there"
+    finished = threads.run(1, lambda comm: hpcai.fit("softmax", mine.points, comm, steps=3, run_dir="~/there"))[0]
+    assert Path(finished.checkpoint).parents[1] == tmp_path / "there"
 
 
 def test_a_model_that_gives_no_predictions_has_none(tmp_path):
-    found = trained(tmp_path, 1, mine.Silent())[0]
+    finished = trained(tmp_path, 1, mine.Silent())[0]
     with pytest.raises(UsageError, match=r"model external has no predict\(parameters, x\)"):
-        found.predict(mine.points()[0])
+        finished.predict(mine.points()[0])
 
 
 def wrong_layers(data):
@@ -317,8 +319,8 @@ def test_handed_out_samples_are_known_again(tmp_path):
 def test_quantities_are_predicted_in_their_unit_and_texts_as_they_were(tmp_path):
     x, y = mine.points()
     metres = 1000 + 250 * x[:, 0]
-    found = trained(tmp_path, 2, data=(x, metres), optimizer="sgd", epochs=20, steps=None)[0]
-    assert np.abs(found.predict(x) - metres).mean() < 25
+    finished = trained(tmp_path, 2, data=(x, metres), optimizer="sgd", epochs=20, steps=None)[0]
+    assert np.abs(finished.predict(x) - metres).mean() < 25
     names = np.array(["red", "green", "blue"])
     named = trained(tmp_path, 2, data=(x, names[y]), run="named")[0]
     assert set(named.predict(x)) <= set(names)
@@ -326,32 +328,32 @@ def test_quantities_are_predicted_in_their_unit_and_texts_as_they_were(tmp_path)
 
 
 def test_images_of_bytes_are_predicted_as_they_are_trained(tmp_path):
-    found = trained(tmp_path, 2, "cnn", "digits", channels=[4])[0]
+    finished = trained(tmp_path, 2, "cnn", "digits", channels=[4])[0]
     digits = hpcai.data.sources.digits()
     images = digits.x_test.reshape(-1, 8, 8)
-    assert (found.predict(images) == digits.y_test).mean() == pytest.approx(found.history[-1]["test_accuracy"], abs=0.003)
-    assert found.predict(images[:0]).shape == (0,)
+    assert (finished.predict(images) == digits.y_test).mean() == pytest.approx(finished.history[-1]["test_accuracy"], abs=0.003)
+    assert finished.predict(images[:0]).shape == (0,)
     with pytest.raises(UsageError, match=r"x has shape \(3, 7, 8\).*expected numbers, \(n, 8, 8\)"):
-        found.predict(np.zeros((3, 7, 8)))
+        finished.predict(np.zeros((3, 7, 8)))
     with pytest.raises(UsageError, match="x has nan or infinity"):
-        found.predict(np.full((1, 8, 8), np.nan))
+        finished.predict(np.full((1, 8, 8), np.nan))
 
 
 @pytest.mark.parametrize("ending", ["npz", "safetensors"])
 def test_parameters_are_saved_by_name(tmp_path, ending):
-    found = trained(tmp_path, 1, mine.Program)[0]
-    found.save(tmp_path / f"weights.{ending}")
+    finished = trained(tmp_path, 1, mine.Program)[0]
+    finished.save(tmp_path / f"weights.{ending}")
     load = np.load if ending == "npz" else pytest.importorskip("safetensors.numpy").load_file
     saved = load(tmp_path / f"weights.{ending}")
     (tmp_path / "run" / "new").touch()
     assert (tmp_path / f"weights.{ending}").stat().st_mode == (tmp_path / "run" / "new").stat().st_mode, "others may read it"
-    assert {name: saved[name].tolist() for name in saved} == {name: array.tolist() for name, array in found.parameters.items()}
+    assert {name: saved[name].tolist() for name in saved} == {name: array.tolist() for name, array in finished.parameters.items()}
     with pytest.raises(UsageError, match=r"ends in .npz or .safetensors, got .*weights.txt"):
-        found.save(tmp_path / "weights.txt")
+        finished.save(tmp_path / "weights.txt")
     with pytest.raises(UsageError, match=r"ends in .npz or .safetensors, got None"):
-        found.save(None)
+        finished.save(None)
     with pytest.raises(OSError, match="No such file"):
-        found.save(tmp_path / "nowhere" / f"weights.{ending}")
+        finished.save(tmp_path / "nowhere" / f"weights.{ending}")
     assert {path.name for path in tmp_path.iterdir()} == {"run", f"weights.{ending}"}, "nothing is left beside it"
 
 
@@ -410,10 +412,10 @@ def test_what_makes_no_sense_is_refused_in_a_line(tmp_path, options, words):
 
 
 def test_options_may_be_numpys_and_paths(tmp_path):
-    found = trained(
+    finished = trained(
         tmp_path, 1, batch=np.int64(16), lr=np.float32(0.5), hidden=(8,), signals=["USR1"], metrics_file=tmp_path / "m"
     )[0]
-    assert (found.options.batch, found.options.lr) == (16, 0.5)
+    assert (finished.options.batch, finished.options.lr) == (16, 0.5)
     with pytest.raises(DataError, match="there is no file"):
         trained(tmp_path, 1, data=f"csv:{tmp_path}/absent.csv")
 
@@ -423,35 +425,35 @@ def test_a_checkpoint_is_read_on_one_rank_whatever_mesh_wrote_it(tmp_path, what)
     text = tmp_path / "t.txt"
     text.write_text("the quick brown fox " * 300)
     gpt = {"layers": 2, "width": 16, "heads": 2, "context": 16, "dtype": "f64", "steps": 4, "batch": 8}
-    one = trained(tmp_path, 1, None, f"text:{text}", run="one", **gpt)[0]
+    one_rank = trained(tmp_path, 1, None, f"text:{text}", run="one", **gpt)[0]
     split = trained(tmp_path, 4, None, f"text:{text}", run="run", mesh="tp=2,pp=2", **gpt)[0]
     path = {"run": tmp_path / "run", "checkpoints": tmp_path / "run/checkpoints", "checkpoint": split.checkpoint}[what]
-    found = hpcai.load(path)
-    assert found.step == 4
-    assert list(found.optimizer) == ["mean", "square"]
-    assert found.history == []  # no epoch has ended
-    assert found.parameters.keys() == one.parameters.keys()
-    for name, array in one.parameters.items():
-        np.testing.assert_allclose(found.parameters[name], array, rtol=1e-9, atol=1e-9)
+    saved = hpcai.load(path)
+    assert saved.step == 4
+    assert list(saved.optimizer) == ["mean", "square"]
+    assert saved.history == []  # no epoch has ended
+    assert saved.parameters.keys() == one_rank.parameters.keys()
+    for name, array in one_rank.parameters.items():
+        np.testing.assert_allclose(saved.parameters[name], array, rtol=1e-9, atol=1e-9)
     window = np.arange(16)[None]
-    np.testing.assert_allclose(split.scores(window), one.scores(window), rtol=1e-6, atol=1e-9)
+    np.testing.assert_allclose(split.scores(window), one_rank.scores(window), rtol=1e-6, atol=1e-9)
 
 
 def test_reading_one_starts_no_mpi(tmp_path):
-    found = trained(tmp_path, 2)[0]
+    finished = trained(tmp_path, 2)[0]
     check = (
         f"import hpcai, sys; print(sorted(hpcai.load({str(tmp_path / 'run')!r}).parameters)); assert 'mpi4py' not in sys.modules"
     )
     done = subprocess.run([sys.executable, "-c", check], capture_output=True, text=True)
-    assert done.stdout.strip() == str(sorted(found.parameters)), done.stderr
+    assert done.stdout.strip() == str(sorted(finished.parameters)), done.stderr
 
 
 def test_the_newest_that_is_whole_is_read(tmp_path):
-    found = trained(tmp_path, 1, steps=20, checkpoint_steps=10)[0]
-    next(Path(found.checkpoint).glob("*.safetensors")).unlink()
+    finished = trained(tmp_path, 1, steps=20, checkpoint_steps=10)[0]
+    next(Path(finished.checkpoint).glob("*.safetensors")).unlink()
     assert hpcai.load(tmp_path / "run").step == 16
     with pytest.raises(CheckpointError, match="step-000000020"):
-        hpcai.load(found.checkpoint)
+        hpcai.load(finished.checkpoint)
 
 
 @pytest.mark.parametrize("name", ["absent", "empty", "file"])

@@ -49,12 +49,12 @@ def test_scores_are_held_for_one_batch(tmp_path, monkeypatch):
     assert peak(lambda: epoch.evaluate(replica, dataset)) < 6 * 4 * CLASSES * BATCH
 
     run = hpcai.fit("softmax", f"npz:{tmp_path / 'many.npz'}", task="classification", steps=1, run_dir=str(tmp_path / "run"))
-    found = hpcai.predictions(str(tmp_path / "run"), x, top=2)
-    assert (found.columns["prediction"] == run.predict(x)).all()
+    predicted = hpcai.predictions(str(tmp_path / "run"), x, top=2)
+    assert (predicted.columns["prediction"] == run.predict(x)).all()
     assert peak(lambda: run.predict(x)) < 4 * CLASSES * len(x) / 2
     scores = run.scores(x)
     order = np.argsort(-scores, axis=1, kind="stable")
-    assert (found.columns["class_2"] == order[:, 1]).all()
+    assert (predicted.columns["class_2"] == order[:, 1]).all()
     p = np.random.default_rng(0).integers(0, 9, (50, 100)) / 9  # many are equal
     for most in 1, 3, 99, 200:
         assert (work.top_classes(p, most) == np.argsort(-p, axis=1, kind="stable")[:, :most]).all()
@@ -63,10 +63,10 @@ def test_scores_are_held_for_one_batch(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("mesh", ["dp=2", "pp=2"])
 def test_figures_of_several_batches_are_those_of_one(tmp_path, monkeypatch, mesh):
-    found = []
+    summaries = []
     for batch in 1 << 20, 70:
         monkeypatch.setattr(epoch, "BATCH_SIZE", batch)
         chosen = {"mesh": mesh, "hidden": (16,), "steps": 20, "lr": 0.01, "dtype": "f64", "run_dir": str(tmp_path / f"{batch}")}
-        found.append(threads.run(2, lambda comm, chosen=chosen: hpcai.fit("mlp", "digits", comm, **chosen))[0].summary)
-    assert found[0]["test_accuracy"] == found[1]["test_accuracy"] > 0.3
-    assert found[0]["test_loss"] == pytest.approx(found[1]["test_loss"], rel=1e-12)
+        summaries.append(threads.run(2, lambda comm, chosen=chosen: hpcai.fit("mlp", "digits", comm, **chosen))[0].summary)
+    assert summaries[0]["test_accuracy"] == summaries[1]["test_accuracy"] > 0.3
+    assert summaries[0]["test_loss"] == pytest.approx(summaries[1]["test_loss"], rel=1e-12)
