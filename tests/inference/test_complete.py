@@ -48,7 +48,7 @@ def test_ranks_write_the_same_text(run):
         assert texts == [expected, expected]
 
 
-def test_what_gives_no_text_is_refused_before_the_first_piece(run, tmp_path):
+def test_invalid_requests_are_refused_before_the_first_piece(run, tmp_path):
     with pytest.raises(UsageError, match="a prompt of 40 tokens and 1 new ones do not fit the model's context of 32"):
         hpcai.complete(run, "x" * 40)
     with pytest.raises(UsageError, match="prompt is empty"):

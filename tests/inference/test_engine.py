@@ -60,20 +60,20 @@ def known():
 
 
 @pytest.mark.parametrize("slots, most_rows, at_once", [(64, 256, None), (7, 7, None), (16, 20, 1), (3, 1000, 2)])
-def test_a_text_has_the_same_bits_in_any_company_order_and_pieces(known, slots, most_rows, at_once):
-    batch, wanted = known
+def test_an_output_has_the_same_bits_in_any_batch_order_and_chunking(known, slots, most_rows, at_once):
+    batch, expected = known
     order = np.random.default_rng(slots).permutation(len(batch)).tolist()
     engine = Engine(random_gpt.restored(), slots=slots, most_rows=most_rows, cache_tokens=slots * CONTEXT // 2)
-    assert answers(engine, batch, order, at_once) == wanted
+    assert answers(engine, batch, order, at_once) == expected
 
 
 @pytest.mark.parametrize("mesh", ["tp=2", "pp=2", "tp=2,pp=2", "tp=4", "pp=3"])
 def test_any_mesh_gives_the_text_of_one_rank(known, mesh):
-    batch, wanted = known
+    batch, expected = known
     whole = random_gpt.restored()
     by_rank = trained.on_mesh(mesh, lambda mesh: answers(Engine(random_gpt.restored(mesh), slots=9), batch))
     assert all(outputs == by_rank[0] for outputs in by_rank)
-    for request, actual, theirs in zip(batch, by_rank[0], wanted, strict=True):
+    for request, actual, theirs in zip(batch, by_rank[0], expected, strict=True):
         differs = next(
             (i for i, (step, other) in enumerate(zip(actual, theirs, strict=True)) if step[0] != other[0]), len(theirs)
         )
@@ -85,7 +85,7 @@ def test_any_mesh_gives_the_text_of_one_rank(known, mesh):
 
 
 @pytest.mark.parametrize("mesh", ["tp=3", "tp=2,pp=2"])
-def test_company_changes_no_bit_on_a_mesh_either(known, mesh):
+def test_batching_changes_no_bit_on_a_mesh_either(known, mesh):
     batch, shape = known[0][:40], random_gpt.SHAPE._replace(width=48, heads=6, tokens=258)
 
     def program(mesh, *settings):
@@ -120,13 +120,13 @@ def gap(restored, tokens, request):
 def test_each_length_of_the_context_gives_the_scores_of_training(shape):
     restored = random_gpt.restored(shape=random_gpt.SHAPE._replace(**shape))
     engine, tokens = Engine(restored, slots=2), np.random.default_rng(1).integers(0, 256, CONTEXT).tolist()
-    wanted = scores(restored, tokens).astype(np.float64)
-    wanted -= np.log(np.exp(wanted).sum(1, keepdims=True))
+    expected = scores(restored, tokens).astype(np.float64)
+    expected -= np.log(np.exp(expected).sum(1, keepdims=True))
     for length in range(1, CONTEXT + 1):
         engine.submit(length, Request(tuple(tokens[:length]), 1))
         (output,) = engine.step()
-        assert output.logprob == pytest.approx(wanted[length - 1].max(), abs=1e-5)
-        assert wanted[length - 1][output.token] == pytest.approx(wanted[length - 1].max(), abs=1e-5)
+        assert output.logprob == pytest.approx(expected[length - 1].max(), abs=1e-5)
+        assert expected[length - 1][output.token] == pytest.approx(expected[length - 1].max(), abs=1e-5)
 
 
 def test_a_long_answer_is_that_of_computing_all_anew_for_each_token():
@@ -154,7 +154,7 @@ def test_a_text_ends_with_a_stop_sequence_of_its_own_tokens():
 
 @pytest.mark.parametrize("mesh", ["", "pp=2"])
 def test_cancelled_requests_free_their_pages_at_once_and_change_nothing(known, mesh):
-    batch, wanted = known[0][:30], known[1][:30]
+    batch, expected = known[0][:30], known[1][:30]
 
     def program(mesh):
         engine, generated = Engine(random_gpt.restored(mesh), slots=8, most_rows=16), [[] for _ in batch]
@@ -178,7 +178,7 @@ def test_cancelled_requests_free_their_pages_at_once_and_change_nothing(known, m
 
     generated, used = trained.on_mesh(mesh, program)[0]
     assert used == 0
-    assert generated == [[token for token, _ in steps] for steps in wanted]
+    assert generated == [[token for token, _ in steps] for steps in expected]
 
 
 @pytest.mark.parametrize(
@@ -197,7 +197,7 @@ def test_cancelled_requests_free_their_pages_at_once_and_change_nothing(known, m
         (Request((1,), 1, stop=((),)), "stop sequence is empty"),
     ],
 )
-def test_what_can_have_no_answer_is_refused_by_name(invalid, words):
+def test_an_invalid_request_is_refused_with_its_field(invalid, words):
     engine = Engine(random_gpt.restored())
     with pytest.raises(UsageError, match=words):
         engine.submit(0, invalid)

@@ -1,4 +1,4 @@
-"""What a run says of its model at the end, against sklearn.metrics, on any ranks."""
+"""The metrics at the end of a run agree with sklearn.metrics, on any ranks."""
 
 import json
 import math
@@ -10,7 +10,7 @@ import hpcai
 from hpcai import nn
 from hpcai.comm import threads
 from hpcai.data.dataset import Dataset
-from hpcai.inference import metrics as figures
+from hpcai.inference import metrics
 from hpcai.train import loop
 from hpcai.train.reporting import curve
 from tests.train import mine
@@ -34,28 +34,28 @@ def counted(ranks, y, target, classes):
     model = nn.softmax((1,), classes, nn.softmax_cross_entropy())
 
     def program(comm):
-        accumulator = figures.MetricAccumulator(model, classes)
+        accumulator = metrics.MetricAccumulator(model, classes)
         for part in np.array_split(np.arange(len(y)), 3 * comm.size)[comm.rank :: comm.size]:
             accumulator.add(y[part], target[part])
-        return figures.class_metrics(comm.allreduce(accumulator.counts.copy()), dataset.class_names)
+        return metrics.class_metrics(comm.allreduce(accumulator.counts.copy()), dataset.class_names)
 
     return threads.run(ranks, program)
 
 
-@pytest.mark.parametrize("classes", [2, 7, figures.MAX_CONFUSION_CLASSES, figures.MAX_CONFUSION_CLASSES + 1, 300])
-def test_figures_of_classes_are_those_of_sklearn(classes):
-    metrics = pytest.importorskip("sklearn.metrics")
+@pytest.mark.parametrize("classes", [2, 7, metrics.MAX_CONFUSION_CLASSES, metrics.MAX_CONFUSION_CLASSES + 1, 300])
+def test_metrics_of_classes_are_those_of_sklearn(classes):
+    sklearn = pytest.importorskip("sklearn.metrics")
     rng = np.random.default_rng(classes)
     target = rng.integers(0, classes - 1, 400)  # the last class never comes
     y = rng.normal(size=(400, classes)) + 2 * np.eye(classes)[target]
     first, *others = counted(3, y, target, classes)
     assert all(other_summary == first for other_summary in others)
     labels, predicted = np.arange(classes), y.argmax(1)
-    expected = metrics.precision_recall_fscore_support(target, predicted, labels=labels, zero_division=0)
+    expected = sklearn.precision_recall_fscore_support(target, predicted, labels=labels, zero_division=0)
     for key, values in zip(("precision", "recall", "f1", "support"), expected, strict=True):
         np.testing.assert_allclose([entry[key] for entry in first["classes"]], values, rtol=1e-15)
-    if classes <= figures.MAX_CONFUSION_CLASSES:
-        np.testing.assert_array_equal(first["confusion"], metrics.confusion_matrix(target, predicted, labels=labels))
+    if classes <= metrics.MAX_CONFUSION_CLASSES:
+        np.testing.assert_array_equal(first["confusion"], sklearn.confusion_matrix(target, predicted, labels=labels))
     else:
         assert "confusion" not in first
 
@@ -65,11 +65,11 @@ def test_of_thousands_of_classes_the_summary_has_the_worst():
     y = np.eye(3000, dtype=np.float32)[np.where(target % 50, target, (target + 1) % 3000)]
     (summary,) = counted(1, y, target, 3000)
     assert summary.keys() == {"classes"}
-    assert len(summary["classes"]) == figures.MAX_LISTED
+    assert len(summary["classes"]) == metrics.MAX_LISTED
     assert [entry["f1"] for entry in summary["classes"][:61]] == pytest.approx([0.0] * 60 + [2 / 3])
-    lines = figures.format_class_table(summary, 3000).splitlines()
+    lines = metrics.format_class_table(summary, 3000).splitlines()
     assert lines[0] == "  the 5 worst classes of 3,000, by f1:"
-    assert len(lines) == 2 + figures.WORST_SHOWN
+    assert len(lines) == 2 + metrics.WORST_SHOWN
 
 
 @pytest.mark.parametrize(
@@ -118,7 +118,7 @@ def test_a_finished_run_whose_summary_is_gone_is_evaluated_again(tmp_path):
     assert again.summary["classes"] == first.summary["classes"]
 
 
-def test_what_ranks_had_counted_that_are_not_there_any_more_is_counted_again(tmp_path, monkeypatch):
+def test_counts_of_lost_ranks_are_computed_again(tmp_path, monkeypatch):
     first, finish = trained(tmp_path, run="first"), loop.finish
 
     def after_others_failed(run):
@@ -130,7 +130,7 @@ def test_what_ranks_had_counted_that_are_not_there_any_more_is_counted_again(tmp
     np.testing.assert_array_equal(trained(tmp_path).confusion, first.confusion)
 
 
-def test_texts_have_no_figures_of_bytes(tmp_path):
+def test_texts_have_no_metrics_of_bytes(tmp_path):
     (tmp_path / "t.txt").write_bytes(b"what follows a byte is no class " * 40)
     options = {"layers": 1, "width": 8, "heads": 2, "context": 8, "steps": 2, "mesh": "tp=2"}
     finished = trained(tmp_path, model=None, data=f"text:{tmp_path / 't.txt'}", **options)
@@ -139,15 +139,15 @@ def test_texts_have_no_figures_of_bytes(tmp_path):
 
 @pytest.mark.parametrize("ranks, options", [(1, {}), (3, {}), (2, {"mesh": "pp=2"}), (2, {"zero": 2, "steps": 11})])
 def test_errors_are_in_the_targets_unit_as_sklearn_has_them(tmp_path, ranks, options):
-    metrics = pytest.importorskip("sklearn.metrics")
+    sklearn = pytest.importorskip("sklearn.metrics")
     x, y = quantities()
     finished = trained(tmp_path, ranks, "mlp", (x, y), hidden=[8], dtype="f64", **options)
     _, test = hpcai.data.dataset.hold_out(len(x))
     predicted = finished.predict(x[test])
     last = finished.history[-1]
-    assert last["test_mae"] == pytest.approx(metrics.mean_absolute_error(y[test], predicted), rel=1e-6)
-    assert last["test_rmse"] == pytest.approx(metrics.root_mean_squared_error(y[test], predicted), rel=1e-6)
-    assert last["test_r2"] == pytest.approx(metrics.r2_score(y[test], predicted), rel=1e-6)
+    assert last["test_mae"] == pytest.approx(sklearn.mean_absolute_error(y[test], predicted), rel=1e-6)
+    assert last["test_rmse"] == pytest.approx(sklearn.root_mean_squared_error(y[test], predicted), rel=1e-6)
+    assert last["test_r2"] == pytest.approx(sklearn.r2_score(y[test], predicted), rel=1e-6)
     assert {key: finished.summary[key] for key in ("test_mae", "test_rmse", "test_r2")} == {
         key: last[key] for key in ("test_mae", "test_rmse", "test_r2")
     }
@@ -169,7 +169,7 @@ class Several:
 
 @pytest.mark.parametrize("ranks", [1, 3])
 def test_several_outputs_come_to_the_means_of_each(tmp_path, ranks):
-    metrics = pytest.importorskip("sklearn.metrics")
+    sklearn = pytest.importorskip("sklearn.metrics")
     x, _ = mine.points()
 
     def model(data):
@@ -179,20 +179,20 @@ def test_several_outputs_come_to_the_means_of_each(tmp_path, ranks):
         tmp_path, ranks, model, (Several(x[:200]), Several(x[200:])), dtype="f64", optimizer="sgd", lr=0.2, steps=200
     )
     target, predicted, last = Several(x[200:]).y, finished.scores(x[200:]), finished.history[-1]
-    assert last["test_mae"] == pytest.approx(metrics.mean_absolute_error(target, predicted), rel=1e-9)
-    assert last["test_rmse"] == pytest.approx(metrics.root_mean_squared_error(target, predicted), rel=1e-9)
-    assert last["test_r2"] == pytest.approx(metrics.r2_score(target, predicted), rel=1e-9)
-    each = metrics.r2_score(target, predicted, multioutput="raw_values")
+    assert last["test_mae"] == pytest.approx(sklearn.mean_absolute_error(target, predicted), rel=1e-9)
+    assert last["test_rmse"] == pytest.approx(sklearn.root_mean_squared_error(target, predicted), rel=1e-9)
+    assert last["test_r2"] == pytest.approx(sklearn.r2_score(target, predicted), rel=1e-9)
+    each = sklearn.r2_score(target, predicted, multioutput="raw_values")
     assert [entry["test_r2"] for entry in finished.summary["outputs"]] == pytest.approx(each, rel=1e-9)
 
 
 def of(y, target, unit=1.0, parts=1):
     model, moments = nn.softmax((1,), 1, nn.mean_squared_error()), []
     for i in range(parts):
-        accumulator = figures.MetricAccumulator(model, 0)
+        accumulator = metrics.MetricAccumulator(model, 0)
         accumulator.add(y[i::parts], target[i::parts])
         moments.append(accumulator.moments)
-    return figures.regression_metrics([None, *moments, None], unit)[0]
+    return metrics.regression_metrics([None, *moments, None], unit)[0]
 
 
 def test_r2_of_equal_targets_and_of_one_sample():
@@ -226,17 +226,17 @@ def test_an_epochs_line_has_errors_by_the_targets_name(tmp_path, capsys):
     finished = trained(tmp_path, data=f"csv:{tmp_path / 'd.csv'}", label_column="price")
     out, err = capsys.readouterr()
     last = finished.history[-1]
-    assert f"test price: MAE {figures.format_amount(last['test_mae'])}, RMSE" in err
+    assert f"test price: MAE {metrics.format_amount(last['test_mae'])}, RMSE" in err
     assert "(in the unit of price)" in out
 
 
-def test_words_of_what_is_not_finite():
-    text = figures.format_regression({"test_mae": math.inf, "test_rmse": math.nan, "test_r2": math.nan}, "")
+def test_metrics_that_are_not_finite_are_formatted():
+    text = metrics.format_regression({"test_mae": math.inf, "test_rmse": math.nan, "test_r2": math.nan}, "")
     assert text == "test: MAE not finite, RMSE not finite, R2 not finite"
-    assert figures.format_regression({"test_loss": 1.0}, "price") == ""
+    assert metrics.format_regression({"test_loss": 1.0}, "price") == ""
 
 
-def test_figures_survive_a_checkpoint(tmp_path):
+def test_metrics_survive_a_checkpoint(tmp_path):
     whole = trained(tmp_path, data=quantities, run="whole", steps=24, dtype="f64")
     trained(tmp_path, data=quantities, steps=10, dtype="f64")
     then = trained(tmp_path, 3, data=quantities, steps=24, resume="auto", dtype="f64")
@@ -246,7 +246,7 @@ def test_figures_survive_a_checkpoint(tmp_path):
 
 
 @pytest.mark.parametrize("data", [mine.points, quantities])
-def test_the_picture_has_a_panel_of_what_is_tested_with_units(tmp_path, monkeypatch, data):
+def test_the_plot_has_a_panel_for_the_test_metric_with_units(tmp_path, monkeypatch, data):
     matplotlib = pytest.importorskip("matplotlib")
     matplotlib.use("Agg")
     from matplotlib import pyplot

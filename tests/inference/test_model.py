@@ -63,7 +63,7 @@ def test_a_model_of_ones_own_must_be_given(tmp_path):
         restore(path, model=other)
 
 
-def test_what_is_no_checkpoint_is_refused_by_name(tmp_path):
+def test_a_path_without_a_checkpoint_is_refused_by_name(tmp_path):
     path, _ = trained.trained(tmp_path, "softmax", "digits")
     with pytest.raises(CheckpointError, match="nothing does not exist"):
         restore(str(tmp_path / "nothing"))
@@ -84,7 +84,7 @@ def test_what_is_no_checkpoint_is_refused_by_name(tmp_path):
         restore(path)
 
 
-def test_ranks_that_cannot_share_the_model_are_told_alike(tmp_path):
+def test_a_mesh_that_does_not_fit_raises_on_all_ranks(tmp_path):
     path, _ = trained.trained(tmp_path, "gpt", trained.text(tmp_path), **trained.GPT)
     with pytest.raises(UsageError, match="heads 4 is not divisible by tp=3"):
         trained.on_mesh("tp=3", lambda mesh: restore(path, mesh))

@@ -32,6 +32,6 @@ def test_tokens_come_as_often_as_they_are_likely(params, expected):
         (SamplingParams(1.0, top_k=3, top_p=0.5), [0.5, 0, 0, 0]),  # of 0.95
     ],
 )
-def test_all_that_is_asked_of_a_draw_counts_together(params, expected):
+def test_temperature_top_k_and_top_p_combine(params, expected):
     drawn = [draw_token(np.log(P), params._replace(seed=5), position) for position in range(4000)]
     np.testing.assert_allclose(np.bincount(drawn, minlength=4) / 4000, np.array(expected) / sum(expected), atol=0.03)

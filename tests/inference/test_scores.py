@@ -36,7 +36,7 @@ def test_columns_of_a_table_are_scaled_here(tmp_path):
     assert np.allclose(scores(restored, raw), expected, atol=1e-5)
 
 
-def test_quantities_come_in_their_unit(tmp_path):
+def test_regression_targets_come_in_their_unit(tmp_path):
     rng = np.random.default_rng(0)
     x = rng.standard_normal((80, 3))
     path, run = trained.trained(tmp_path, "softmax", (x, 1e4 + 100 * x[:, 0]), epochs=3, steps=None)
@@ -45,7 +45,7 @@ def test_quantities_come_in_their_unit(tmp_path):
     assert np.allclose(predictions(restored, scores(restored, x)), run.predict(x), atol=1e-3)
 
 
-def test_a_pipeline_tells_all_its_ranks(tmp_path):
+def test_all_stages_of_a_pipeline_get_the_scores(tmp_path):
     path, run = trained.trained(tmp_path, "mlp", "digits", hidden=(8, 8))
     x = np.random.default_rng(0).integers(0, 16, (5, 8, 8))
     for y in trained.on_mesh("pp=3", lambda mesh: scores(restore(path, mesh), x)):

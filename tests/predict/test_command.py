@@ -44,7 +44,7 @@ def test_killed_and_started_again_every_row_comes_once(tmp_path, ready):
     assert sorted(entry.name for entry in tmp_path.iterdir()) == ["errors", "some.csv", "whole.csv"]
 
 
-def test_figures_are_printed_and_written(tmp_path, ready):
+def test_metrics_are_printed_and_written(tmp_path, ready):
     pytest.importorskip("matplotlib")
     figures, picture = tmp_path / "figures.json", tmp_path / "confusion.png"
     code, out, err = command.run(
@@ -69,7 +69,7 @@ def test_a_table_that_does_not_fit_ends_all_ranks_with_one_line(tmp_path, ready)
     assert "--output" in err
 
 
-def test_predictions_that_are_neither_judged_nor_written_are_said_to_be_lost(tmp_path, ready):
+def test_without_labels_and_output_the_command_suggests_output(tmp_path, ready):
     (tmp_path / "new.csv").write_text("a,b,kind\n1,2,x\n")
     code, out, _ = command.run(1, ready[0], "--data", tmp_path / "new.csv", program=PROGRAM)
     assert (code, "not judged; --output FILE.csv writes them" in out) == (0, True)

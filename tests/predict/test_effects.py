@@ -100,7 +100,7 @@ def test_top_names_the_most_probable_classes_in_order(ready, top):
         assert np.allclose(columns[f"probability_{i + 1}"], np.take_along_axis(p, order, 1)[:, i], atol=1e-5)
 
 
-def test_a_quantity_is_in_the_unit_of_the_data(ready):
+def test_a_regression_target_is_in_the_unit_of_the_data(ready):
     runs, new, table = ready
     assert np.allclose(predictions(runs["price"], new).columns["prediction"], prices(runs["price"], table), rtol=1e-5)
 
@@ -126,7 +126,7 @@ def judged(predicted, true):
 
 
 @pytest.mark.parametrize("rows", ["all", "test"])
-def test_figures_of_classes_are_those_of_the_rows_asked_for(ready, tmp_path, capsys, rows):
+def test_metrics_of_classes_are_those_of_the_rows_asked_for(ready, tmp_path, capsys, rows):
     runs, new, table = ready
     kept = slice(None) if rows == "all" else predictions(runs["size"], new, rows="test").columns["row"] - 1
     loss, accuracy, confusion = judged(probabilities(runs["size"], table)[kept], table["size"][kept])
@@ -145,7 +145,7 @@ def test_figures_of_classes_are_those_of_the_rows_asked_for(ready, tmp_path, cap
         assert [name, *figures, str(support), NAMES[-wrong[1]], f"({wrong[0]})"] in shown
 
 
-def test_figures_of_a_quantity_are_in_its_unit(ready, tmp_path, capsys):
+def test_regression_metrics_are_in_the_targets_unit(ready, tmp_path, capsys):
     runs, new, table = ready
     off, spread = prices(runs["price"], table) - table["price"], table["price"] - table["price"].mean()
     expected = {"mae": abs(off).mean(), "rmse": (off**2).mean() ** 0.5, "r2": 1 - (off**2).sum() / (spread**2).sum()}
@@ -178,7 +178,7 @@ def test_a_file_has_the_same_as_memory(ready, tmp_path, capsys, ending):
                 assert [float(cell) for cell in cells[name]] == [float(f"{number:.{digits}g}") for number in values.tolist()]
 
 
-def test_labels_that_are_not_read_judge_nothing_and_need_not_be_right(ready, tmp_path, capsys):
+def test_unread_labels_give_no_metrics_and_may_be_invalid(ready, tmp_path, capsys):
     runs, new, table = ready
     wrong = written(tmp_path / "wrong.csv", table | {"size": np.repeat("huge", ROWS)})
     predicted = predictions(runs["size"], wrong, labels=False)
@@ -241,7 +241,7 @@ def killed(monkeypatch, path, data, file, **options):
 
 
 @pytest.mark.parametrize("label", ["size", "price"])
-def test_figures_count_the_parts_of_an_earlier_start_too(ready, tmp_path, monkeypatch, label):
+def test_metrics_count_the_parts_of_an_earlier_start_too(ready, tmp_path, monkeypatch, label):
     runs, _, table = ready
     new = written(tmp_path / "new.csv", table | {"kind": np.where(np.arange(ROWS) < 9, "w", table["kind"])})
     killed(monkeypatch, runs[label], new, tmp_path / "o.csv")
@@ -254,7 +254,7 @@ CHANGES = {"top": {"top": 1}, "rows": {"rows": "test"}, "labels": {"labels": Fal
 
 
 @pytest.mark.parametrize("change", CHANGES)
-def test_what_is_different_between_two_starts_is_predicted_anew(ready, tmp_path, monkeypatch, change):
+def test_a_restart_with_other_inputs_predicts_everything_again(ready, tmp_path, monkeypatch, change):
     runs, _, table = ready
     new = tmp_path / "new.csv"
     written(new, table)
@@ -270,7 +270,7 @@ def test_what_is_different_between_two_starts_is_predicted_anew(ready, tmp_path,
     assert (tmp_path / "o.csv").read_bytes() == (tmp_path / "fresh.csv").read_bytes()
 
 
-def test_values_that_training_had_not_are_those_of_all_parts(ready, tmp_path):
+def test_unseen_categories_are_collected_from_all_parts(ready, tmp_path):
     runs, _, table = ready
     kind = table["kind"].astype("U5")
     kind[[3, ROWS // 2, ROWS - 1]] = "late", "oak", "elm"

@@ -1,4 +1,4 @@
-"""All rows come out once, whatever happens, and judged as training judged them."""
+"""Every row is predicted once, also after failures, and the metrics are those of training."""
 
 import csv
 import json
@@ -62,7 +62,7 @@ FIGURES = ("test_mae", "test_rmse", "test_r2", "confusion", "classes")
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_figures_are_those_that_training_reported(tmp_path, case):
+def test_metrics_are_those_that_training_reported(tmp_path, case):
     model, data, options = CASES[case]
     data = data(tmp_path)
     path, run = trained(tmp_path, model, data, **options)
@@ -112,7 +112,7 @@ def short_parts(monkeypatch):
 @pytest.mark.parametrize("ending", ["csv", "jsonl", "npz"])
 def test_all_formats_have_every_row_once_on_any_number_of_ranks(tmp_path, ready, ending):
     path, data = ready
-    wanted = predictions(path, data, top=1).columns
+    expected = predictions(path, data, top=1).columns
     contents = set()
     for ranks in (1, 2, 3):
         file = tmp_path / f"{ranks}.{ending}"
@@ -123,12 +123,12 @@ def test_all_formats_have_every_row_once_on_any_number_of_ranks(tmp_path, ready,
     assert [entry.name for entry in tmp_path.iterdir() if entry.name.startswith(".")] == []
     if ending == "npz":
         arrays = np.load(file)
-        assert all((arrays[name] == wanted[name]).all() for name in wanted)
+        assert all((arrays[name] == expected[name]).all() for name in expected)
         return
     lines = file.read_text().splitlines()
     rows = [*csv.DictReader(lines)] if ending == "csv" else [json.loads(line) for line in lines]
-    assert [row["prediction"] for row in rows] == wanted["prediction"].tolist()
-    assert np.allclose([float(row["probability_1"]) for row in rows], wanted["probability_1"], atol=1e-5)
+    assert [row["prediction"] for row in rows] == expected["prediction"].tolist()
+    assert np.allclose([float(row["probability_1"]) for row in rows], expected["probability_1"], atol=1e-5)
 
 
 class Killed(BaseException):
@@ -136,7 +136,7 @@ class Killed(BaseException):
 
 
 @pytest.mark.usefixtures("short_parts")
-def test_a_run_that_ends_anywhere_goes_on(tmp_path, ready, monkeypatch):
+def test_a_run_interrupted_at_any_point_continues(tmp_path, ready, monkeypatch):
     path, data = ready
     whole, file = tmp_path / "whole.csv", tmp_path / "some.csv"
     predictions(path, data, output=whole)
@@ -162,7 +162,7 @@ def test_a_run_that_ends_anywhere_goes_on(tmp_path, ready, monkeypatch):
     assert file.read_bytes() == whole.read_bytes()
 
 
-def test_a_file_takes_no_other_places_and_a_link_stays_one(tmp_path):
+def test_the_output_replaces_no_folder_pipe_or_link(tmp_path):
     os.mkfifo(tmp_path / "pipe.csv")
     (tmp_path / "folder.csv").mkdir()
     for name, message in {"pipe.csv": "no regular file", "folder.csv": "a folder"}.items():
@@ -176,7 +176,7 @@ def test_a_file_takes_no_other_places_and_a_link_stays_one(tmp_path):
     assert (tmp_path / "behind.csv").read_text() == "prediction\n"
 
 
-def test_a_part_is_taken_once_in_each_run(tmp_path):
+def test_a_part_is_claimed_once_in_each_run(tmp_path):
     for _ in range(2):  # the second as after a kill
         store, other = parts.FolderStore(tmp_path / "a.csv", "x"), parts.FolderStore(tmp_path / "a.csv", "x")
         done, other.taken = store.begin()
@@ -193,7 +193,7 @@ def test_a_command_knows_that_another_has_written_the_file(tmp_path):
     assert other.done_by_another
 
 
-def test_other_options_do_not_mix_with_what_is_there(tmp_path, ready, monkeypatch):
+def test_parts_of_other_options_are_not_reused(tmp_path, ready, monkeypatch):
     path, data = ready
     file, join = tmp_path / "some.csv", parts.FolderStore.join
     monkeypatch.setattr(parts.FolderStore, "join", lambda *arguments: (_ for _ in ()).throw(Killed))
@@ -237,7 +237,7 @@ def test_a_table_that_does_not_fit_is_refused_by_its_column(tmp_path, ready, cas
     assert (tmp_path / "o.csv").read_text() == "of an earlier command"
 
 
-def test_what_cannot_be_predicted_is_refused(tmp_path, ready):
+def test_invalid_data_and_options_are_refused(tmp_path, ready):
     path, data = ready
     for wrong, error, words in [
         ({"checkpoint": str(tmp_path)}, CheckpointError, "holds no checkpoint"),
@@ -346,12 +346,12 @@ def test_a_model_of_a_table_reads_frames_as_it_reads_files(tmp_path, model):
         rows = [*csv.DictReader(file)]
     columns = {name: np.array([row[name] for row in rows]) for name in ("size", "kind", "b", "a")}
     frame = Frame(**columns | {name: columns[name].astype(float) for name in "ab"})
-    wanted = hpcai.predictions(path, f"csv:{tmp_path / 'table.csv'}")
+    expected = hpcai.predictions(path, f"csv:{tmp_path / 'table.csv'}")
     predicted = hpcai.predictions(path, frame)
-    assert predicted.summary == wanted.summary
-    assert (predicted.columns["prediction"] == wanted.columns["prediction"]).all()
-    assert (run.predict(frame) == wanted.columns["prediction"]).all()
-    assert hpcai.predictions(path, (frame, columns["size"])).summary == wanted.summary
+    assert predicted.summary == expected.summary
+    assert (predicted.columns["prediction"] == expected.columns["prediction"]).all()
+    assert (run.predict(frame) == expected.columns["prediction"]).all()
+    assert hpcai.predictions(path, (frame, columns["size"])).summary == expected.summary
     with pytest.raises(DataError, match="has no column 'a', which the model was trained on"):
         run.predict(frame[["kind", "b"]])
     frame.found["a"][7] = np.nan
@@ -380,7 +380,7 @@ def test_bytes_are_told_from_parts_of_them(tmp_path):
             call(x / x.max())
 
 
-def test_a_model_that_has_no_answer_says_so(tmp_path, monkeypatch):
+def test_scores_that_are_not_finite_raise(tmp_path, monkeypatch):
     path, _ = trained(tmp_path, "softmax", points())
     monkeypatch.setattr("hpcai.inference.predictor.gather_columns", lambda tp, y: y * np.nan)
     with pytest.raises(NonFiniteError, match="has scores that are not finite"):

@@ -33,7 +33,7 @@ def likelihoods(ready, text, temperature=1.0):
     return p / p.sum(1, keepdims=True)
 
 
-def test_the_likeliest_tokens_follow_and_so_many(ready):
+def test_greedy_decoding_writes_the_requested_number_of_tokens(ready):
     for most in (1, 7):
         text = "ab" + written(ready, most=most)
         assert len(text) == 2 + most
@@ -42,7 +42,7 @@ def test_the_likeliest_tokens_follow_and_so_many(ready):
 
 
 @pytest.mark.parametrize(("options", "allowed"), [({"top_k": 2}, 2), ({"top_k": 5}, 5), ({"top_k": 1}, 1)], ids=str)
-def test_only_so_many_tokens_take_part(ready, options, allowed):
+def test_top_k_limits_the_candidates(ready, options, allowed):
     ranks = []
     for seed in range(20):
         text = "ab" + written(ready, most=15, temperature=2.0, seed=seed, **options)
@@ -52,7 +52,7 @@ def test_only_so_many_tokens_take_part(ready, options, allowed):
 
 
 @pytest.mark.parametrize("top_p", [0.3, 0.6])
-def test_only_those_that_reach_a_probability_take_part(ready, top_p):
+def test_top_p_limits_the_candidates(ready, top_p):
     """The likelier ones together must lack something to it."""
     before = []
     for seed in range(20):

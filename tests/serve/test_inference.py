@@ -113,7 +113,7 @@ def test_answers_are_as_the_protocol_describes_them(server, name):
         assert json.loads(body).keys() <= described["components"]["schemas"][kind]["properties"].keys()
 
 
-def test_what_training_had_not_is_said_and_classes_have_names(server, name):
+def test_unseen_categories_give_a_warning_and_classes_have_names(server, name):
     if name == "rows":
         assert json.loads(json.loads(server.ask("GET", "/v2/models/rows")[2])["properties"]["classes"]) == ["a", "b"]
         response = json.loads(server.ask("POST", "/v2/models/rows/infer", **request_body(name))[2])

@@ -37,7 +37,7 @@ def opened(monkeypatch):
 
         def connect():
             """A client's file has a high number, as if it were another process's: the server counts its own."""
-            with socket.create_connection(http.port.getsockname(), timeout=20) as low:
+            with socket.create_connection(http.socket.getsockname(), timeout=20) as low:
                 peer = socket.socket(fileno=fcntl.fcntl(low.fileno(), fcntl.F_DUPFD_CLOEXEC, last + 2 * MOST))
             peer.settimeout(20)
             return peers.enter_context(peer)
@@ -53,7 +53,7 @@ def answer(peer):
 
 
 @pytest.mark.parametrize("sent", HALF)
-def test_connections_that_ask_for_nothing_keep_nobody_out(opened, sent):
+def test_idle_connections_do_not_block_other_clients(opened, sent):
     for _ in range(3 * MOST):
         with contextlib.suppress(ConnectionError):
             opened().sendall(sent)
@@ -73,7 +73,7 @@ def test_a_header_has_to_come_within_its_time_also_after_an_answer(opened, monke
                 time.sleep(0.02)
 
 
-def test_the_log_says_a_thing_once_and_nothing_of_clients_that_left(caplog):
+def test_the_log_omits_repeats_and_disconnected_clients(caplog):
     seldom, logger = listener.RepeatFilter(), logging.getLogger("tests.seldom")
     logger.addFilter(seldom)
     for _ in range(100):
@@ -92,13 +92,15 @@ def test_a_key_with_a_password_is_not_asked_for_at_the_terminal(tmp_path):
 
     key, name = ec.generate_private_key(ec.SECP256R1()), x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "a")])
     now = datetime.datetime.now(datetime.UTC)
-    made = x509.CertificateBuilder(name, name, key.public_key(), 1, now, now + datetime.timedelta(1)).sign(key, hashes.SHA256())
+    certificate = x509.CertificateBuilder(name, name, key.public_key(), 1, now, now + datetime.timedelta(1)).sign(
+        key, hashes.SHA256()
+    )
     pem, kind = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
-    (tmp_path / "cert").write_bytes(made.public_bytes(pem))
+    (tmp_path / "cert").write_bytes(certificate.public_bytes(pem))
     (tmp_path / "key").write_bytes(key.private_bytes(pem, kind, serialization.BestAvailableEncryption(b"secret")))
     tls = {"ssl_certfile": str(tmp_path / "cert"), "ssl_keyfile": str(tmp_path / "key"), "ssl_keyfile_password": None}
     with pytest.raises(UsageError, match="--ssl-keyfile-password"):
         listener.Listener(echo, "127.0.0.1", 0, tls, print)
-    made = listener.Listener(echo, "127.0.0.1", 0, tls | {"ssl_keyfile_password": "secret"}, print)
-    assert made.url.startswith("https://")
-    made.port.close()
+    http = listener.Listener(echo, "127.0.0.1", 0, tls | {"ssl_keyfile_password": "secret"}, print)
+    assert http.url.startswith("https://")
+    http.socket.close()

@@ -1,4 +1,4 @@
-"""What a server answers from a checkpoint is what the model says."""
+"""A server's answers from a checkpoint are the model's predictions."""
 
 import json
 
@@ -44,7 +44,7 @@ def test_rows_get_the_labels_that_the_model_gives(tmp_path):
 TABLE = "size,colour,kind\n" + "".join(f"{i % 3 + i % 7 / 10},{'rgb'[i % 3]},{['ash', 'elm', 'oak'][i % 3]}\n" for i in range(90))
 
 
-def test_a_table_is_asked_by_its_columns(tmp_path):
+def test_a_request_for_a_table_names_its_columns(tmp_path):
     (tmp_path / "t.csv").write_text(TABLE)
     data = f"csv:{tmp_path / 't.csv'}"
     path, _ = trained.trained(
@@ -79,9 +79,9 @@ def test_a_table_is_asked_by_its_columns(tmp_path):
 @needs_mpirun
 def test_the_command_writes_what_the_model_writes_on_a_mesh(tmp_path):
     path, _ = trained.trained(tmp_path, "gpt", trained.text(tmp_path), **trained.GPT)
-    wanted = "".join(hpcai.complete(path, "ab", most=6, temperature=0.0))
+    expected = "".join(hpcai.complete(path, "ab", most=6, temperature=0.0))
     with serving(tmp_path, 2, "--mesh", "tp=2", "--name", "gpt", checkpoint=path, program=("-m", "hpcai.serve")) as server:
         status, answer = server.complete("ab", model="gpt", max_tokens=6, temperature=0)
-        assert (status, answer["choices"][0]["text"]) == (200, wanted)
+        assert (status, answer["choices"][0]["text"]) == (200, expected)
         assert server.complete("ab", model="gpt", max_tokens=8)[0] == 400  # the context is 8
         assert json.loads(server.ask("GET", "/v2/models/gpt")[2])["versions"] == ["3"]

@@ -84,7 +84,7 @@ def test_a_field_that_is_wrong_is_named(server, fields, param):
     assert "\n" not in answer["error"]["message"]
 
 
-def test_fields_that_ask_for_nothing_change_nothing(server):
+def test_unsupported_fields_with_neutral_values_are_accepted(server):
     """As clients of vLLM and others send them."""
     neutral = {
         "repetition_penalty": 1.0,
@@ -182,13 +182,13 @@ def test_health_is_answered_while_a_long_request_is_read(server):
     assert found == [400]
 
 
-def test_a_chat_is_refused_with_the_way_to_texts(server):
+def test_a_chat_request_is_refused_with_a_hint_to_completions(server):
     status, _, body = server.ask("POST", "/v1/chat/completions", model="standin", messages=[])
     assert status == 404
     assert "/v1/completions, by which" in json.loads(body)["error"]["message"]
 
 
-def test_what_is_no_http_ends_its_own_connection_alone(server):
+def test_invalid_http_closes_only_its_own_connection(server):
     for raw in (b"\0" * 100_000, b"GET / HTTP/9.9\r\n\r\n", b"GET /" + b"a" * 200_000):
         with socket.create_connection(urlsplit(server.url).netloc.split(":")) as peer:
             try:
@@ -281,7 +281,7 @@ def test_a_frozen_rank_makes_it_unready_and_not_dead(server):
     assert server.complete(max_tokens=5)[1]["choices"][0]["text"] == expected("hello", 1, 5)
 
 
-def test_beyond_what_it_can_do_it_says_so_at_once_and_ends_what_takes_too_long(tmp_path):
+def test_overload_is_refused_at_once_and_slow_requests_time_out(tmp_path):
     with serving(tmp_path, 1, "--most-requests", 2, "--answer-s", 4) as server:
         assert server.complete("a", n=3)[0] == 400  # which never fit
         found = []
@@ -298,7 +298,7 @@ def test_beyond_what_it_can_do_it_says_so_at_once_and_ends_what_takes_too_long(t
 
 
 @pytest.mark.slow
-def test_asked_to_end_it_finishes_and_takes_nothing_new(tmp_path):
+def test_after_a_signal_open_requests_finish_and_new_ones_are_refused(tmp_path):
     with serving(tmp_path, 2, "--grace-s", 300) as server:
         found = []
         under_way = threading.Thread(target=lambda: found.append(server.complete(max_tokens=2000)))
@@ -337,7 +337,7 @@ def test_a_killed_rank_ends_the_job_and_open_requests(tmp_path):
         assert ended(server)[0] != 0
 
 
-def test_where_others_outlive_a_rank_clients_hear_of_it_and_the_job_asks_for_a_restart(tmp_path):
+def test_a_lost_rank_fails_open_requests_and_the_exit_code_requests_a_restart(tmp_path):
     with serving(tmp_path, 2, "--mesh", "tp=2") as server:
         assert broken_off(server, lambda: server.complete(LOST)) == [503]
         assert ended(server)[0] == RanksLost.exit_code
@@ -370,7 +370,7 @@ def test_a_newer_checkpoint_is_taken_in_without_a_failure(tmp_path):
         assert "4 is not taken: it has another model" in server.log.read_text()
 
 
-def test_a_newer_checkpoint_that_was_not_taken_is_offered_again_and_ever_more_seldom(monkeypatch):
+def test_a_rejected_checkpoint_is_retried_with_exponential_backoff(monkeypatch):
     """As while another node does not see its files yet."""
     clock, offered = SimpleNamespace(s=0.0), []
     mailbox = SimpleNamespace(rejected_path="", offer=lambda path: offered.append((path, clock.s)))

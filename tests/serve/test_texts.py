@@ -31,23 +31,23 @@ def test_a_text_ends_before_its_first_stop_sequence_however_it_is_cut(pieces, st
     assert passed == (text[: min(ends)[1]] if ends else text)
 
 
-@pytest.mark.parametrize("expected", ["label", "probabilities"])
+@pytest.mark.parametrize("output_name", ["label", "probabilities"])
 @pytest.mark.parametrize("binary", [True, False])
-def test_a_label_of_scores_that_are_not_finite_is_no_answer(expected, binary):
+def test_scores_that_are_not_finite_give_an_error_instead_of_a_label(output_name, binary):
     outputs = {"label": np.array(["oak"], object), "probabilities": np.full((1, 2), np.nan, np.float32)}
     with pytest.raises(tensors.HttpError, match="not finite"):
-        tensors.response("m", "1", tensors.InferenceRequest(None, {}, {}, {expected: binary}, False), outputs)
+        tensors.response("m", "1", tensors.InferenceRequest(None, {}, {}, {output_name: binary}, False), outputs)
     engine = row_engine.RowEngine(lambda x: outputs)
-    engine.submit(0, row_engine.RowRequest(np.zeros((1, 3)), [expected]))
+    engine.submit(0, row_engine.RowRequest(np.zeros((1, 3)), [output_name]))
     (computed,) = engine.step()
     with pytest.raises(tensors.HttpError, match="not finite"):
-        tensors.response("m", "1", tensors.InferenceRequest(None, {}, {}, {expected: binary}, False), computed.outputs)
+        tensors.response("m", "1", tensors.InferenceRequest(None, {}, {}, {output_name: binary}, False), computed.outputs)
 
 
 @pytest.mark.parametrize(
     "path, read", [("/v1/models", lambda response: response["error"]["message"]), ("/v2", lambda response: response["error"])]
 )
-def test_a_fault_of_the_server_has_its_line_in_the_protocols_form(path, read, monkeypatch):
+def test_an_internal_error_is_reported_in_the_protocols_format(path, read, monkeypatch):
     web, sent = importlib.import_module("hpcai.serve.web"), []
 
     def failing(self):
@@ -60,7 +60,7 @@ def test_a_fault_of_the_server_has_its_line_in_the_protocols_form(path, read, mo
         sent.append(message)
 
     for name in ("models", "server"):
-        monkeypatch.setattr(web.Web, name, failing)
+        monkeypatch.setattr(web.Routes, name, failing)
     app = web.app(web.Mailbox(1, 1.0, 1.0), [], 100, 100)
     scope = {"type": "http", "method": "GET", "path": path, "headers": [], "query_string": b"", "http_version": "1.1"}
     with pytest.raises(RuntimeError):  # for the log
@@ -118,8 +118,8 @@ def test_a_million_mistakes_cost_no_more_than_one(read, body, words):
 def test_lists_are_counted_but_not_brackets_in_texts():
     completions, most = importlib.import_module("hpcai.serve.completions"), errors.MAX_CONTAINERS
     text = '\\"[{\\' * most
-    assert completions.read(json.dumps({"model": "m", "prompt": [text, "]"]}).encode()).prompt == [text, "]"]
-    for read in (lambda raw: completions.read(raw), lambda raw: tensors.parse_request(raw, None)):
+    assert completions.parse_request(json.dumps({"model": "m", "prompt": [text, "]"]}).encode()).prompt == [text, "]"]
+    for read in (lambda raw: completions.parse_request(raw), lambda raw: tensors.parse_request(raw, None)):
         with pytest.raises(tensors.HttpError, match="lists and objects"):
             read(json.dumps({"model": "m", "prompt": [[]] * most, "user": text}).encode())
 
@@ -127,16 +127,22 @@ def test_lists_are_counted_but_not_brackets_in_texts():
 @pytest.mark.parametrize("datatype", ["BYTES", "FP32", "INT8", "BOOL"])
 def test_data_may_be_nested_as_its_shape_and_no_deeper(datatype):
     def read(data, shape):
-        one = {"name": "x", "datatype": datatype, "shape": shape, "data": data}
-        return tensors.parse_request(json.dumps({"inputs": [one]}).encode(), None).inputs["x"]
+        entry = {"name": "x", "datatype": datatype, "shape": shape, "data": data}
+        return tensors.parse_request(json.dumps({"inputs": [entry]}).encode(), None).inputs["x"]
 
-    one = {"BYTES": "a", "BOOL": True}.get(datatype, 1)
-    assert read([[one, one], [one, one]], [2, 2]).tolist() == [[one, one], [one, one]]
-    deep = one
+    entry = {"BYTES": "a", "BOOL": True}.get(datatype, 1)
+    assert read([[entry, entry], [entry, entry]], [2, 2]).tolist() == [[entry, entry], [entry, entry]]
+    deep = entry
     for _ in range(150):
         deep = [deep]
     if datatype == "FP32":  # a number may be missing
-        np.testing.assert_array_equal(read([one, None], [2]), [one, np.nan])
-    for data in (deep, [[one], one], [[one], [one, one]], [one, {}], *([] if datatype == "FP32" else [[one, None]])):
+        np.testing.assert_array_equal(read([entry, None], [2]), [entry, np.nan])
+    for data in (
+        deep,
+        [[entry], entry],
+        [[entry], [entry, entry]],
+        [entry, {}],
+        *([] if datatype == "FP32" else [[entry, None]]),
+    ):
         with pytest.raises(tensors.HttpError, match="data is not an array"):
             read(data, [2])

@@ -1,4 +1,4 @@
-"""Training from Python: what comes back, who hears of it, and what a checkpoint gives without MPI."""
+"""Training from Python: its result, its events, and loading a checkpoint without MPI."""
 
 import contextlib
 import shutil
@@ -25,7 +25,7 @@ def trained(tmp_path, ranks=2, model="softmax", data=mine.points, run="run", **o
     return threads.run(ranks, lambda comm: hpcai.fit(model, data, comm, **chosen))
 
 
-def test_all_ranks_have_the_same(tmp_path):
+def test_all_ranks_get_the_same_result(tmp_path):
     first, *others = trained(tmp_path, 3, zero=1, after_epoch=None)
     x, y = mine.points()
     for other in others:
@@ -50,7 +50,7 @@ def test_any_number_of_ranks_comes_to_the_same_loss(tmp_path, model, options):
     assert losses[1:] == pytest.approx([losses[0]] * 2, rel=2e-2 if options.get("compress") else 1e-4)
 
 
-def test_the_time_limit_of_a_run_is_that_of_the_run(tmp_path):
+def test_stall_timeout_applies_only_to_the_run(tmp_path):
     def program(comm):
         before = comm.transport.timeout_s
         for lr in (0.1, -1):
@@ -61,7 +61,7 @@ def test_the_time_limit_of_a_run_is_that_of_the_run(tmp_path):
     assert threads.run(2, program) == [True, True]
 
 
-def test_numbers_that_underflow_are_no_error_of_a_program_that_has_numpy_raise(tmp_path):
+def test_underflow_is_ignored_even_if_the_program_makes_numpy_raise(tmp_path):
     x = np.random.default_rng(0).normal(size=(200, 6)) * np.array([1e-20, 1, 1, 1, 1e3, 1])
 
     def program(comm):
@@ -83,7 +83,7 @@ def test_models_may_be_values_functions_and_names(tmp_path):
     assert all(history == histories[0] for history in histories)
 
 
-def test_optimizers_may_be_too(tmp_path):
+def test_optimizers_may_be_values_functions_and_names(tmp_path):
     ways = [optim.adam(), lambda: optim.adam(), lambda model: optim.adam(), "adam"]
     histories = [trained(tmp_path, 2, optimizer=way, run=str(i))[0].history for i, way in enumerate(ways)]
     assert all(history == histories[0] for history in histories)
@@ -91,7 +91,7 @@ def test_optimizers_may_be_too(tmp_path):
     assert other.history != histories[0]
 
 
-def test_data_may_be_too(tmp_path):
+def test_data_may_be_values_functions_and_names(tmp_path):
     x, y = mine.points()
     ways = [(x, y), lambda: (x, y), hpcai.data.from_arrays(x, y), "tests.train.mine:points"]
     histories = [trained(tmp_path, 2, data=way, run=str(i))[0].history for i, way in enumerate(ways)]
@@ -173,7 +173,7 @@ class Odd(mine.Rows):
         ("optimizer", RankMismatch, "after step 8 the parameters of rank 1 differ from those of rank 0"),
     ],
 )
-def test_what_is_not_alike_on_all_ranks_is_refused(tmp_path, odd, error, words):
+def test_arguments_that_differ_between_ranks_are_refused(tmp_path, odd, error, words):
     def make(rank):
         if rank != 1:
             return {}
@@ -218,7 +218,7 @@ def test_sinks_get_copies_and_all_are_closed(tmp_path):
     assert all("loss" in step for step in steps)
 
 
-def test_a_result_stays_its_own_runs_when_another_run_takes_the_folder(tmp_path, monkeypatch):
+def test_a_result_keeps_its_checkpoint_when_another_run_takes_the_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     first = trained(Path(), 1, lr=1e-4)[0]
     second = trained(Path(), 1, lr=0.1)[0]
@@ -239,7 +239,7 @@ def test_a_result_stays_its_own_runs_when_another_run_takes_the_folder(tmp_path,
         lost.predict(x)
 
 
-def test_a_home_folder_may_be_written_as_people_do(tmp_path, monkeypatch):
+def test_run_dir_may_begin_with_a_tilde(tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path))
     finished = threads.run(1, lambda comm: hpcai.fit("softmax", mine.points, comm, steps=3, run_dir="~/there"))[0]
     assert Path(finished.checkpoint).parents[1] == tmp_path / "there"
@@ -264,7 +264,7 @@ def state(**arrays):
 
 
 @pytest.mark.parametrize(
-    "given, words",
+    "arguments, words",
     [
         ({"model": wrong_layers}, r"layer 'b' does not take float32 of shape \(8,\) a sample"),
         ({"model": wrong_loss}, r"its loss does not take outputs of shape \(3,\) and targets of int64"),
@@ -279,10 +279,10 @@ def state(**arrays):
         ({"comm": "world"}, "comm is str; expected an hpcai.Communicator .*; data are one argument, as in fit"),
     ],
 )
-def test_what_does_not_fit_is_refused_before_anything_is_written(tmp_path, given, words):
-    given = {"model": "softmax", "data": mine.points, "run_dir": tmp_path / "run", "steps": 3} | given
+def test_invalid_arguments_are_refused_before_anything_is_written(tmp_path, arguments, words):
+    arguments = {"model": "softmax", "data": mine.points, "run_dir": tmp_path / "run", "steps": 3} | arguments
     with pytest.raises(UsageError, match=words):
-        threads.run(1, lambda comm: hpcai.fit(**({"comm": comm} | given)))
+        threads.run(1, lambda comm: hpcai.fit(**({"comm": comm} | arguments)))
     assert not (tmp_path / "run").exists()
 
 
@@ -316,7 +316,7 @@ def test_handed_out_samples_are_known_again(tmp_path):
         trained(tmp_path, 2, data=(mine.Rows(train.x[::-1], train.y), test), resume="auto")
 
 
-def test_quantities_are_predicted_in_their_unit_and_texts_as_they_were(tmp_path):
+def test_regression_targets_are_predicted_in_their_unit_and_labels_as_texts(tmp_path):
     x, y = mine.points()
     metres = 1000 + 250 * x[:, 0]
     finished = trained(tmp_path, 2, data=(x, metres), optimizer="sgd", epochs=20, steps=None)[0]
@@ -357,33 +357,33 @@ def test_parameters_are_saved_by_name(tmp_path, ending):
     assert {path.name for path in tmp_path.iterdir()} == {"run", f"weights.{ending}"}, "nothing is left beside it"
 
 
-def test_events_are_heard_in_order_on_rank_0(tmp_path):
-    heard = []
+def test_events_arrive_in_order_on_rank_0(tmp_path):
+    events = []
 
     class Sink:
         def open(self, about):
-            heard.append(("open", about["step"], about["options"]["steps"]))
+            events.append(("open", about["step"], about["options"]["steps"]))
 
         def event(self, event):
-            heard.append((event.kind, event.step, event.values))
+            events.append((event.kind, event.step, event.values))
 
         def close(self):
-            heard.append(("close", None, None))
+            events.append(("close", None, None))
 
     steps, epochs = [], []
     trained(tmp_path, 3, steps=10, sinks=[Sink()], after_step=steps.append, after_epoch=epochs.append)
-    kinds = [kind for kind, _, _ in heard]
+    kinds = [kind for kind, _, _ in events]
     assert {"checkpoint", "ranks"} <= set(kinds), "these come when they are due"
     timed = [kind for kind in kinds if kind not in ("checkpoint", "ranks")]
     assert timed == ["open", *["step"] * 8, "epoch", *["step"] * 2, "epoch", "end", "close"]
     assert [step["step"] for step in steps] == list(range(1, 11))
     assert [epoch["epoch"] for epoch in epochs] == [1, 2]
     assert {"loss", "lr", "grad_norm", "epoch"} <= steps[0].keys()
-    assert heard[-2][2]["steps"] == 10
-    heard.clear()
+    assert events[-2][2]["steps"] == 10
+    events.clear()
     with pytest.raises(RuntimeError, match="enough"):
         trained(tmp_path, 1, run="other", sinks=[Sink()], after_step=lambda step: (_ for _ in ()).throw(RuntimeError("enough")))
-    assert [kind for kind, _, _ in heard] == ["open", "step", "failure", "close"]
+    assert [kind for kind, _, _ in events] == ["open", "step", "failure", "close"]
 
 
 @pytest.mark.parametrize(
@@ -404,7 +404,7 @@ def test_events_are_heard_in_order_on_rank_0(tmp_path):
         ({"elastic": "shrink"}, "elastic='shrink' is for all ranks that the launcher started; leave comm out"),
     ],
 )
-def test_what_makes_no_sense_is_refused_in_a_line(tmp_path, options, words):
+def test_invalid_options_are_refused_in_one_line(tmp_path, options, words):
     with pytest.raises(UsageError) as refused:
         trained(tmp_path, 2, **options)
     assert words in str(refused.value)
@@ -420,14 +420,14 @@ def test_options_may_be_numpys_and_paths(tmp_path):
         trained(tmp_path, 1, data=f"csv:{tmp_path}/absent.csv")
 
 
-@pytest.mark.parametrize("what", ["run", "checkpoints", "checkpoint"])
-def test_a_checkpoint_is_read_on_one_rank_whatever_mesh_wrote_it(tmp_path, what):
+@pytest.mark.parametrize("path_kind", ["run", "checkpoints", "checkpoint"])
+def test_a_checkpoint_is_read_on_one_rank_whatever_mesh_wrote_it(tmp_path, path_kind):
     text = tmp_path / "t.txt"
     text.write_text("the quick brown fox " * 300)
     gpt = {"layers": 2, "width": 16, "heads": 2, "context": 16, "dtype": "f64", "steps": 4, "batch": 8}
     one_rank = trained(tmp_path, 1, None, f"text:{text}", run="one", **gpt)[0]
     split = trained(tmp_path, 4, None, f"text:{text}", run="run", mesh="tp=2,pp=2", **gpt)[0]
-    path = {"run": tmp_path / "run", "checkpoints": tmp_path / "run/checkpoints", "checkpoint": split.checkpoint}[what]
+    path = {"run": tmp_path / "run", "checkpoints": tmp_path / "run/checkpoints", "checkpoint": split.checkpoint}[path_kind]
     saved = hpcai.load(path)
     assert saved.step == 4
     assert list(saved.optimizer) == ["mean", "square"]
@@ -439,7 +439,7 @@ def test_a_checkpoint_is_read_on_one_rank_whatever_mesh_wrote_it(tmp_path, what)
     np.testing.assert_allclose(split.scores(window), one_rank.scores(window), rtol=1e-6, atol=1e-9)
 
 
-def test_reading_one_starts_no_mpi(tmp_path):
+def test_load_starts_no_mpi(tmp_path):
     finished = trained(tmp_path, 2)[0]
     check = (
         f"import hpcai, sys; print(sorted(hpcai.load({str(tmp_path / 'run')!r}).parameters)); assert 'mpi4py' not in sys.modules"
@@ -448,7 +448,7 @@ def test_reading_one_starts_no_mpi(tmp_path):
     assert done.stdout.strip() == str(sorted(finished.parameters)), done.stderr
 
 
-def test_the_newest_that_is_whole_is_read(tmp_path):
+def test_load_reads_the_newest_complete_checkpoint(tmp_path):
     finished = trained(tmp_path, 1, steps=20, checkpoint_steps=10)[0]
     next(Path(finished.checkpoint).glob("*.safetensors")).unlink()
     assert hpcai.load(tmp_path / "run").step == 16
@@ -457,7 +457,7 @@ def test_the_newest_that_is_whole_is_read(tmp_path):
 
 
 @pytest.mark.parametrize("name", ["absent", "empty", "file"])
-def test_what_holds_none_is_refused(tmp_path, name):
+def test_load_refuses_a_path_without_a_checkpoint(tmp_path, name):
     (tmp_path / "empty").mkdir()
     (tmp_path / "file").write_text("x")
     with pytest.raises(

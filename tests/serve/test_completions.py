@@ -1,4 +1,4 @@
-"""What a request for texts asks of the engine: each field, also where it is 0, null or left out, for each prompt and each text."""
+"""Each field of a completion request reaches the engine, also if it is 0, null or left out, for each prompt and each text."""
 
 import json
 
@@ -53,7 +53,7 @@ def test_a_field_has_its_value(fields, name, value):
     assert request._replace(**{name: None}) == engine_request()._replace(**{name: None})
 
 
-def test_each_of_several_prompts_has_its_texts_room_and_seeds():
+def test_each_prompt_has_its_own_texts_token_limit_and_seeds():
     tokenized = tokenize(prompt=["a", "bcdef"], n=3, max_tokens=None, seed=0, stop=["x", "y"])
     assert [(bytes(request.prompt), request.most, request.seed) for request in tokenized.requests] == [
         *((b"a", 30, seed) for seed in range(3)),
