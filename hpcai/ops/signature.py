@@ -204,9 +204,8 @@ def _make_check(
             limits = cache[cache_key] = check_shapes(*key)
         for a, b, may_be_same in disjoint:
             _require_disjoint(title, names[a], args[a], names[b], args[b], may_be_same)
-        if (
-            on_device := device.implementation_for(operation, [rule.name for rule in rules], [args[at] for at, _ in positions])
-        ) is not None:
+        on_device = device.implementation_for(operation, [rule.name for rule in rules], [args[at] for at, _ in positions])
+        if on_device is not None:
             return on_device
         limited = [(rule.name, args[at]) for at, rule in positions if rule.limit is not None and args[at] is not None]
         for (name, x), limit in zip(limited, limits, strict=True):

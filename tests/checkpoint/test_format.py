@@ -313,7 +313,7 @@ class Slow(Local):
 
 
 def test_at_most_one_is_under_way_and_steps_do_not_wait_for_it(tmp_path, monkeypatch):
-    monkeypatch.setattr(storage, "Local", Slow)
+    monkeypatch.setattr(storage, Local.__name__, Slow)
     Slow.most = 0
     Slow.go.set()
     flags = ["--hidden", "16", "--checkpoint-steps", "1", "--keep-checkpoints", "9"]

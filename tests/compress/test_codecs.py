@@ -183,7 +183,7 @@ def test_a_custom_codec_is_added_with_its_weight(weight):
 def test_ratios_that_make_no_sense_are_refused():
     for make in (top_k.top_k, random_k.random_k):
         for ratio in (0, -1, 1.5):
-            with pytest.raises(ValueError, match="ratio above 0"):
+            with pytest.raises(ValueError, match="ratio to be above 0"):
                 make(ratio)
 
 

@@ -19,7 +19,7 @@ from hpcai.train.reporting import summary
 
 STRICT = {"parse_constant": lambda word: pytest.fail(f"{word} is not JSON")}
 
-OTHERS = {"strict.py", "format.py", "manifest.py", "shards.py", "parser.py", "convergence.py"}
+OTHERS = {"parser.py", "convergence.py"}
 """Files that write numbers which are finite, or refuse others."""
 
 
@@ -86,6 +86,6 @@ def test_a_run_whose_test_loss_is_not_finite(tmp_path, monkeypatch, capsys, regr
 
 def test_nobody_else_writes_json_of_measurements():
     house = Path(hpcai.__file__).parent
-    for path in [*(house / "train").glob("*.py"), *(house.parent / "bench").glob("*.py")]:
+    for path in [*(house / "train").rglob("*.py"), *(house.parent / "bench").glob("*.py")]:
         if path.name not in OTHERS:
-            assert not re.search(r"json\.dumps?\(", path.read_text().replace("strict.dumps(", "")), path
+            assert not re.search(r"\bjson\.dumps?\(", path.read_text()), path

@@ -422,9 +422,9 @@ def test_a_server_that_cannot_start_says_why_in_one_line(tmp_path, options, code
         (["--ssl-certfile", "/nowhere"], "--ssl-certfile"),
         (["--ssl-keyfile", "/nowhere"], "give --ssl-certfile"),
         (["--ssl-keyfile-password", "secret"], "give --ssl-certfile"),
-        (["--name", "a/b"], "--name: wants letters"),
-        (["--port", "65536"], "--port: wants a whole number"),
-        (["--stall-s", "nan"], "--stall-s: wants a number of seconds"),
+        (["--name", "a/b"], "--name: expected letters"),
+        (["--port", "65536"], "--port: expected a whole number"),
+        (["--stall-s", "nan"], "--stall-s: expected a number of seconds"),
         (["--prot", "1"], "is --port meant"),
     ],
 )
