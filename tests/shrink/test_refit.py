@@ -28,7 +28,7 @@ def layer(seed=0):
 def test_refitting_is_ridge_regression_on_the_remaining_units():
     linear_model = pytest.importorskip("sklearn.linear_model")
     x, weight, bias, moments = layer()
-    actual, constant = refit.refit(weight, bias, LEFT, *moments.found())
+    actual, constant = refit.refit(weight, bias, LEFT, *moments.mean_and_covariance())
     lost = np.setdiff1d(np.arange(9), LEFT)
     assert (actual[lost] == 0).all()
     assert (weight[LEFT] == 0).any()
@@ -46,7 +46,7 @@ def test_inputs_that_never_change_are_replaced_by_the_bias():
     x[:, np.setdiff1d(np.arange(9), LEFT)] = 3
     moments = refit.Moments()
     moments.add(x)
-    actual, constant = refit.refit(weight, bias, LEFT, *moments.found())
+    actual, constant = refit.refit(weight, bias, LEFT, *moments.mean_and_covariance())
     np.testing.assert_allclose(x @ actual + constant, x @ weight + bias, atol=1e-9)
 
 

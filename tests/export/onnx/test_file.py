@@ -16,7 +16,7 @@ from hpcai.shrink.smaller import smaller
 from tests.serve.trained import GPT, points, text, trained
 
 onnx = pytest.importorskip("onnx")
-from hpcai.export.onnx import file, gpt, graph, parity  # noqa: E402
+from hpcai.export.onnx import file, gpt, graph, parity, samples  # noqa: E402
 
 RUNTIMES = ("onnx", "onnxruntime")
 
@@ -181,13 +181,11 @@ def test_samples_of_numbers_and_names_of_classes(tmp_path):
 def test_nothing_is_written_that_answers_otherwise(tmp_path, monkeypatch, capsys):
     path, _ = trained(tmp_path, "mlp", "digits", hidden=(8,))
     before = sorted(tmp_path.iterdir())
-    monkeypatch.setattr(file.rows, "scores", lambda *options: options[0].add("Neg", ROWS(*options)))
+    write = samples.write
+    monkeypatch.setattr(samples, "write", lambda builder, encoding, y: write(builder, encoding, builder.add("Neg", y)))
     assert main([path, "--to", "onnx", "--output", str(tmp_path / "o")]) == 1
     assert "answers in ONNX differ from hpcai's" in capsys.readouterr().err
     assert sorted(tmp_path.iterdir()) == before
-
-
-ROWS = file.rows.scores
 
 
 def test_models_without_such_a_form_are_refused_by_name(tmp_path, capsys):
