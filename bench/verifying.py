@@ -20,7 +20,7 @@ import numpy as np
 
 import hpcai
 from bench.harness import interleaved, machine, size_of
-from hpcai.checkpoint.local import Local
+from hpcai.checkpoint.local import LocalStore
 from hpcai.comm import threads
 from hpcai.comm.communicator import Communicator
 from hpcai.registry import pieces
@@ -59,7 +59,7 @@ def measured(comm: Communicator, folder: Path, listed: Pieces, rounds: int) -> M
             hashlib.file_digest(file, "sha256")
 
     def check(ranks: Communicator) -> None:
-        pieces.check(Checked(Local(folder), listed), "model", ranks)
+        pieces.check(Checked(LocalStore(folder), listed), "model", ranks)
 
     alone = threads.alone()
     sides = {"hashlib": by_hashlib, "one rank": lambda: check(alone)}

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from hpcai.checkpoint import format, storage
 from hpcai.checkpoint.format import CheckpointReader
-from hpcai.checkpoint.local import Local
+from hpcai.checkpoint.local import LocalStore
 from hpcai.checkpoint.naming import MANIFEST, NAMED
 from hpcai.checkpoint.schema import describe_json
 from hpcai.checkpoint.storage import Store
@@ -62,14 +62,14 @@ def find_file(checkpoint: str, file: str) -> Path | None:
 def why_absent(store: Store, name: str) -> str:
     """Return why there is no checkpoint of that name; empty if there is a checkpoint, even an incomplete one."""
     try:
-        if isinstance(store, Local):
+        if isinstance(store, LocalStore):
             return _of_folder(store, store.folder / name)
         return "" if store.files(name) else f"has nothing{_others(store)}"
     except OSError:
         return ""  # the code that reads the checkpoint reports the error
 
 
-def _of_folder(store: Local, folder: Path) -> str:
+def _of_folder(store: LocalStore, folder: Path) -> str:
     if not os.path.lexists(folder):
         return f"does not exist{_others(store) or _nearest(folder)}"
     if not folder.is_dir():

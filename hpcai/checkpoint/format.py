@@ -16,7 +16,7 @@ import numpy as np
 from hpcai.checkpoint import boxes, consistency, shards, storage
 from hpcai.checkpoint import manifest as manifests
 from hpcai.checkpoint.boxes import ArrayPart
-from hpcai.checkpoint.local import Local
+from hpcai.checkpoint.local import LocalStore
 from hpcai.checkpoint.naming import MANIFEST
 from hpcai.checkpoint.schema import SchemaError
 from hpcai.checkpoint.shards import StoredRun, checksum, header
@@ -52,7 +52,7 @@ class CheckpointReader:
     """A checkpoint whose manifest was read; `read_into` and `whole` read runs from its shards."""
 
     def __init__(self, store: Readable, name: str, manifest: dict[str, Any]):
-        self.place, self.name, self.manifest = store, name, manifest
+        self.store, self.name, self.manifest = store, name, manifest
         self.step, self.meta = int(manifest["step"]), manifest["meta"]
         self.layouts = [FlatLayout(size, tuple(boxes.part(*part) for part in parts)) for size, parts in manifest["layouts"]]
         self.shards = [(shard, [StoredRun(*run) for run in shard["runs"]]) for shard in manifest["shards"]]
@@ -66,7 +66,7 @@ class CheckpointReader:
     @property
     def path(self) -> str:
         """The checkpoint's path or URL, for messages."""
-        return self.place.path(self.name)
+        return self.store.path(self.name)
 
     def read_into(self, into: Array, array: str, layout: int, slices: Sequence[slice], partial: bool = False) -> None:
         """Fill these slices of `into`, a flat array of that layout. partial: leave elements that no run has unchanged.
@@ -125,7 +125,7 @@ class CheckpointReader:
 
     def _bytes(self, file: str, start: int, stop: int) -> bytes:
         try:
-            raw = self.place.read(self.name, file, start, stop)
+            raw = self.store.read(self.name, file, start, stop)
         except FileNotFoundError:
             raise self._broken(f"{file} is missing") from None
         except OSError as error:
@@ -257,7 +257,7 @@ def whole_layout(where: arena.Layout) -> FlatLayout:
 
 def all_in(folder: Path) -> list[Path]:
     """Return the paths of the checkpoints in a local `folder`, oldest first."""
-    return [folder / name for name in Local(folder).names()]
+    return [folder / name for name in LocalStore(folder).names()]
 
 
 def manifest(step: int, meta: dict[str, Any], layouts: Iterable[FlatLayout], shards: list[dict[str, Any]]) -> bytes:

@@ -21,7 +21,7 @@ ALIGNED, HUGE = 4096, 1 << 21
 """Direct writes (O_DIRECT) need lengths and addresses that are multiples of ALIGNED. HUGE: bytes of a huge page."""
 
 
-class Local:
+class LocalStore:
     """A folder of checkpoints.
 
     The files of the last removed checkpoint stay in a hidden folder, and the next checkpoint overwrites them, since freeing and

@@ -13,7 +13,7 @@ BUCKETS = frozenset(("s3", "gs", "gcs", "abfs", "az", "oci", "oss"))
 """URL schemes without folders: making a folder would make a bucket of that name."""
 
 
-class Remote:
+class RemoteStore:
     """Checkpoints below a URL that fsspec knows, such as s3://bucket/run (with s3fs; $AWS_ENDPOINT_URL: the address of S3)."""
 
     def __init__(self, url: str):

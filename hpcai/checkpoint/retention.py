@@ -31,7 +31,7 @@ class Retention:
     """
 
     def __init__(self, store: Store, keep: int):
-        self.place, self.keep = store, keep
+        self.store, self.keep = store, keep
         self.last = "no checkpoint was written yet"
         self._complete: set[str] = set()
         self._best = ""
@@ -39,11 +39,11 @@ class Retention:
     @property
     def best(self) -> str:
         """The path or URL of the checkpoint that is kept as the best; empty if there is none."""
-        return self._best and self.place.path(self._best)
+        return self._best and self.store.path(self._best)
 
     def scan(self) -> None:
         """Find the last good checkpoint from before this process, and the best one that its manifest names."""
-        complete = [name for name in self.place.names() if self.has(name)]
+        complete = [name for name in self.store.names() if self.has(name)]
         if complete:
             self._mark_good(complete[-1])
             self._best = self._best or self._best_named_in(complete[-1])
@@ -68,10 +68,10 @@ class Retention:
             manifest = format.manifest(pending.step, meta, pending.layouts, shards)
             superseded = attempt(lambda: self._superseded({name, best})) or []
             at_once = [old for old in superseded if old != self._best] if self.keep > 1 else []
-            gone = self.place.commit(name, manifest, at_once)
+            gone = self.store.commit(name, manifest, at_once)
         except BaseException as error:
-            attempt(lambda: self.place.discard(name))
-            path, reason = self.place.path(name), " ".join(str(error).split())
+            attempt(lambda: self.store.discard(name))
+            path, reason = self.store.path(name), " ".join(str(error).split())
             message = f"checkpoint {path} could not be written: {reason}"
             print(f"hpcai: warning: {message}; the run goes on; {self.last}", file=sys.stderr, flush=True)
             raise CheckpointError(message) from None
@@ -80,20 +80,20 @@ class Retention:
         self._complete.difference_update(superseded)
         for old in superseded:
             if old not in gone:
-                attempt(functools.partial(self.place.remove, old))
+                attempt(functools.partial(self.store.remove, old))
 
     def has(self, name: str) -> bool:
         """Return whether that checkpoint is complete: its manifest has this format, and all its shards have the right length."""
-        if name not in self._complete and format.complete(self.place, name):
+        if name not in self._complete and format.complete(self.store, name):
             self._complete.add(name)
         return name in self._complete
 
     def _mark_good(self, name: str) -> None:
-        self.last = f"the last good checkpoint is {self.place.path(name)}"
+        self.last = f"the last good checkpoint is {self.store.path(name)}"
         self._complete.add(name)
 
     def _check_sizes(self, name: str, entries: list[dict[str, Any]]) -> None:
-        sizes = self.place.sizes(name)
+        sizes = self.store.sizes(name)
         for entry in entries:
             file, size = entry["file"], entry["bytes"]
             if entry["runs"] and sizes.get(file) != size:
@@ -115,7 +115,7 @@ class Retention:
     def _best_named_in(self, name: str) -> str:
         """Return the name of the best checkpoint according to this one's manifest; empty if it is not there."""
         try:
-            step = format.open_checkpoint(self.place, name).meta.get("best_kept")
+            step = format.open_checkpoint(self.store, name).meta.get("best_kept")
         except BrokenCheckpoint:
             return ""
         return naming.name_of(step) if step is not None and self.has(naming.name_of(step)) else ""
@@ -124,7 +124,7 @@ class Retention:
         """List the checkpoints beyond `keep` once the next one is complete. Broken and `spared` checkpoints are not counted, and
         stay.
         """
-        others = [name for name in self.place.names() if name not in spared and self.has(name)]
+        others = [name for name in self.store.names() if name not in spared and self.has(name)]
         return others[: max(0, len(others) - (self.keep - 1))]
 
 

@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Protocol
 
 from hpcai.checkpoint import naming
-from hpcai.checkpoint.local import Local
-from hpcai.checkpoint.remote import Remote
+from hpcai.checkpoint.local import LocalStore
+from hpcai.checkpoint.remote import RemoteStore
 
 
 class Readable(Protocol):
@@ -64,7 +64,7 @@ class Store(Readable, Protocol):
 def open_store(where: str | Path) -> Store:
     """Return the store at a path or URL: Local for a folder, else Remote. Raises: CheckpointError (see Remote)."""
     folder = local(where)
-    return Remote(str(where)) if folder is None else Local(folder)
+    return RemoteStore(str(where)) if folder is None else LocalStore(folder)
 
 
 def local(where: str | Path) -> Path | None:
@@ -87,7 +87,7 @@ def locate(where: str) -> tuple[Store, str]:
     """
     head, name = naming.split(where)
     store = open_store(head)
-    if isinstance(store, Local) and (store.folder / name).is_symlink():
+    if isinstance(store, LocalStore) and (store.folder / name).is_symlink():
         resolved = (store.folder / name).resolve()
-        return Local(resolved.parent), resolved.name
+        return LocalStore(resolved.parent), resolved.name
     return store, name

@@ -11,7 +11,7 @@ import numpy as np
 
 from hpcai.checkpoint import consistency, finding, format, naming
 from hpcai.checkpoint.format import CheckpointReader
-from hpcai.checkpoint.local import Local
+from hpcai.checkpoint.local import LocalStore
 from hpcai.checkpoint.shards import ArrayRun, ShardBuffer
 from hpcai.core import arena
 from hpcai.core.xp import Array, int4
@@ -121,7 +121,7 @@ def write(weights: Weights, folder: Path) -> str:
     flat = np.zeros(layout.size, np.float64 if weights.identity["dtype"] == "f64" else np.float32)
     for name, view in arena.views(flat, layout).items():
         view[...] = weights.arrays[name]
-    store, name, shard = Local(folder / "checkpoints"), naming.name_of(0), ShardBuffer()
+    store, name, shard = LocalStore(folder / "checkpoints"), naming.name_of(0), ShardBuffer()
     packed = np.concatenate([np.empty(0, np.int8), *map(_pack_levels, levels.values())])
     shard.fill([ArrayRun("params", 0, flat), ArrayRun("levels", 0, packed)], sparse=True)
     file = naming.shard(0, 1)

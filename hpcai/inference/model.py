@@ -105,7 +105,7 @@ def _restore_quantised(source: CheckpointReader, whole: Model, encoding: dict[st
 
 def _find_newest(path: str) -> tuple[Any, str, dict[str, Any]]:
     newest = finding.newest(path)
-    return newest.place, newest.name, newest.manifest
+    return newest.store, newest.name, newest.manifest
 
 
 def _build_model(source: CheckpointReader, identity: dict[str, Any], encoding: dict[str, Any], mesh: Mesh) -> Model:

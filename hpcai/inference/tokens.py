@@ -20,9 +20,9 @@ def load_tokenizer(checkpoint: str, vocabulary: int) -> Tokens:
 
 def load_bundled_tokenizer(source: CheckpointReader, vocabulary: int) -> Tokens:
     """Return the tokenizer.json in the checkpoint's own folder, else bytes. Raises: as `load_tokenizer`; OSError."""
-    if FILE not in source.place.files(source.name):
+    if FILE not in source.store.files(source.name):
         return _byte_tokenizer(source.path, vocabulary)
-    return of_content(source.place.read(source.name, FILE), f"{source.path}/{FILE}")
+    return of_content(source.store.read(source.name, FILE), f"{source.path}/{FILE}")
 
 
 def _byte_tokenizer(checkpoint: str, vocabulary: int) -> Tokens:

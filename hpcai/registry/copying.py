@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from hpcai.checkpoint import finding, format
 from hpcai.checkpoint.format import CheckpointReader
-from hpcai.checkpoint.local import Local
+from hpcai.checkpoint.local import LocalStore
 from hpcai.checkpoint.naming import MANIFEST
 from hpcai.checkpoint.storage import Readable
 from hpcai.registry import cards, history, pieces
@@ -42,12 +42,12 @@ def copy(name: str, checkpoint: str, into: Path, known: Mapping[str, Path], key:
     source = finding.newest(checkpoint)
     model = into / MODEL
     model.mkdir(parents=True)
-    origins = dict.fromkeys((MANIFEST, *(shard["file"] for shard, _ in source.shards)), (source.place, source.name))
+    origins = dict.fromkeys((MANIFEST, *(shard["file"] for shard, _ in source.shards)), (source.store, source.name))
     if (tokenizer := finding.find_file(source.path, TOKENIZER)) is not None:
         folder = tokenizer.parent.resolve()
-        origins[TOKENIZER] = Local(folder.parent), folder.name
+        origins[TOKENIZER] = LocalStore(folder.parent), folder.name
     files = {file: _copied(*origin, file, model / file, known) for file, origin in origins.items()}
-    copied = format.open_checkpoint(Local(into), MODEL)
+    copied = format.open_checkpoint(LocalStore(into), MODEL)
     copied.check()
 
     metrics = _figures(source)

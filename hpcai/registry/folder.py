@@ -39,7 +39,7 @@ class Registry:
     """
 
     def __init__(self, folder: str | Path):
-        self.name, self.place, self.folder = str(folder), storage.open_store(folder), storage.local(folder)
+        self.name, self.store, self.folder = str(folder), storage.open_store(folder), storage.local(folder)
         self._state, self.last = State(), history.FIRST
 
     @property
@@ -48,7 +48,7 @@ class Registry:
 
         Raises: CheckpointError if the history is damaged; OSError.
         """
-        while (entry := history.after(self.place, self.last)) is not None:
+        while (entry := history.after(self.store, self.last)) is not None:
             self._add(entry)
         return self._state
 

@@ -13,7 +13,7 @@ import json
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
-from hpcai.checkpoint.local import Local
+from hpcai.checkpoint.local import LocalStore
 from hpcai.checkpoint.storage import Readable
 from hpcai.comm.communicator import Communicator
 from hpcai.errors import CheckpointError
@@ -110,7 +110,7 @@ class Checked:
     def compare(self, name: str, file: str, number: int) -> None:
         """Compare a piece with its digest, without keeping it. Raises: OSError if it differs."""
         start, stop = self._span(file, number)
-        chunk = PART_BYTES if isinstance(self.store, Local) else self.pieces.length
+        chunk = PART_BYTES if isinstance(self.store, LocalStore) else self.pieces.length
         piece_hash = hashlib.sha256()
         for offset in range(start, stop, chunk):
             piece_hash.update(self.store.read(name, file, offset, min(offset + chunk, stop)))

@@ -80,7 +80,7 @@ def verify(registry: Registry, known: str = "") -> str:
         raise UsageError(f"a head is NUMBER:HASH, as audit verify prints it; got {known[:99]!r}")
     current = head(registry)
     last = registry.last.number
-    stray = registry.place.files(history.LOG).keys() - {history.file_of(number) for number in range(1, last + 1)}
+    stray = registry.store.files(history.LOG).keys() - {history.file_of(number) for number in range(1, last + 1)}
     if stray:
         raise CheckpointError(f"the history of {registry.name} is damaged: {min(stray)} follows no other entry after {last}")
     if match is not None:
@@ -94,6 +94,6 @@ def _require(registry: Registry, number: int, hash: str) -> None:
         raise CheckpointError(f"the history of {registry.name} lacks its end: it has {length}, and {number} were known")
     entry = history.FIRST
     while entry.number < number:
-        entry = history.after(registry.place, entry) or entry
+        entry = history.after(registry.store, entry) or entry
     if entry.hash != hash:
         raise CheckpointError(f"the history of {registry.name} is another one: entry {number} is not the one that was known")

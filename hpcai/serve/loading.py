@@ -35,7 +35,7 @@ REGISTRY_POLL_S = 0.25
 def newest(path: str) -> str:
     """Return the path of the checkpoint; for a run's folder, of the newest complete one. Raises: CheckpointError."""
     checkpoint = finding.newest(path)
-    return checkpoint.place.path(checkpoint.name)
+    return checkpoint.store.path(checkpoint.name)
 
 
 def load(path: str, mesh: Mesh, name: str = "", source: CheckpointReader | None = None, version: str = "") -> ServedModel:

@@ -84,8 +84,8 @@ def checkpoint(retention: Retention, step: int) -> str | None:
     """
     name = naming.name_of(step)
     if retention.has(name):
-        return retention.place.path(name)
-    kept = f"the best one kept is {retention.best}" if retention.best else f"none is kept in {retention.place.path('')}"
+        return retention.store.path(name)
+    kept = f"the best one kept is {retention.best}" if retention.best else f"none is kept in {retention.store.path('')}"
     warning = f"the best epoch, which ended after step {step:,}, has no checkpoint; {kept}"
     print(f"hpcai: warning: {warning}", file=sys.stderr, flush=True)
     return None

@@ -137,7 +137,7 @@ def finish(run: TrainingRun) -> RunResult:
             vocabulary = run.replica.whole.layers[-1].parameters["token"].shape[0] * run.replica.mesh.tp.size
             text = sample_text(_predictor(run.replica), data.tokens_of(options), vocabulary, options.context, count, options.seed)
         metrics = _detailed_metrics(run) | _early_stopping_summary(run)
-    last = run.saver.place.path(naming.name_of(run.progress.step))
+    last = run.saver.store.path(naming.name_of(run.progress.step))
     summary, digest = run.comm.on_root(lambda: (run.reporter.finish(timelines, text, metrics), format.digest(last)))
     return RunResult(summary, run.progress.history, last, digest, run.dataset, run.options, run.comm)
 

@@ -279,7 +279,7 @@ def _naming_last_checkpoint(run: TrainingRun) -> Iterator[None]:
     except NonFiniteError as error:
         with contextlib.suppress(RankFailed):
             run.saver.finish()
-        store = run.saver.place
+        store = run.saver.store
         last = store.names()
         checkpoint = f"the last good checkpoint is {store.path(last[-1])}" if last else "no checkpoint was written yet"
         uses_fp16 = "fp16" in (run.options.compress, *(choice for _, choice in run.options.compress_layers))

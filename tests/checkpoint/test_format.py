@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 
 from hpcai.checkpoint import boxes, finding, format, naming, shards, storage
-from hpcai.checkpoint.local import Local
+from hpcai.checkpoint.local import LocalStore
 from hpcai.comm import threads
 from hpcai.core import arena
 from hpcai.errors import CheckpointError
@@ -292,7 +292,7 @@ def test_the_loss_goes_on_on_other_meshes(tmp_path, text):  # noqa: F811
     continues(tmp_path, [*text, "--dtype", "f32", "--micro-batches", "2"], MESHES)
 
 
-class Slow(Local):
+class Slow(LocalStore):
     """A folder in which the writes of two ranks meet, and take a while, until `go` at least; it knows how many were under way."""
 
     now = most = 0
@@ -313,7 +313,7 @@ class Slow(Local):
 
 
 def test_at_most_one_is_under_way_and_steps_do_not_wait_for_it(tmp_path, monkeypatch):
-    monkeypatch.setattr(storage, Local.__name__, Slow)
+    monkeypatch.setattr(storage, LocalStore.__name__, Slow)
     Slow.most = 0
     Slow.go.set()
     flags = ["--hidden", "16", "--checkpoint-steps", "1", "--keep-checkpoints", "9"]
@@ -341,7 +341,7 @@ def test_at_most_one_is_under_way_and_steps_do_not_wait_for_it(tmp_path, monkeyp
 
 def failing(monkeypatch, number, steps, rank=1):
     """One rank's writes at these steps fail."""
-    real = Local.write
+    real = LocalStore.write
 
     def write(self, name, file, content):
         if int(name[5:]) in steps and f"shard-{rank:05d}" in file:
@@ -350,7 +350,7 @@ def failing(monkeypatch, number, steps, rank=1):
             raise OSError(number, os.strerror(number), file)
         real(self, name, file, content)
 
-    monkeypatch.setattr(Local, "write", write)
+    monkeypatch.setattr(LocalStore, "write", write)
 
 
 @pytest.mark.parametrize("number", [errno.ENOSPC, errno.EROFS, errno.EIO])

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from hpcai.checkpoint import format, manifest, naming, storage
-from hpcai.checkpoint.local import Local
+from hpcai.checkpoint.local import LocalStore
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.train.checkpoints import resume
 from tests.checkpoint.test_format import SMALL, started
@@ -95,9 +95,9 @@ def test_a_link_is_followed_if_named_but_not_within_a_store(twice, tmp_path):
     assert format.read(tmp_path / "best")[0] == 6
     assert started(2, options(tmp_path, *SMALL, "--resume", str(tmp_path / "latest"), run="none"), tmp_path / "none") == [6, 6]
     (tmp_path / naming.name_of(6)).symlink_to(place / naming.name_of(6))
-    assert Local(tmp_path).names() == []
+    assert LocalStore(tmp_path).names() == []
     (tmp_path / "linked").symlink_to(place)
-    assert Local(tmp_path / "linked").names() == [naming.name_of(3), naming.name_of(6)]
+    assert LocalStore(tmp_path / "linked").names() == [naming.name_of(3), naming.name_of(6)]
     assert storage.open_store(f"file://{place}").names() == [naming.name_of(3), naming.name_of(6)]
     shutil.copytree(place / naming.name_of(6), tmp_path / "copy")
     assert format.read(tmp_path / "copy")[0] == 6
@@ -180,7 +180,7 @@ def theirs(tmp_path):
 )
 def test_the_target_of_a_link_is_never_deleted(tmp_path, linked):
     folder, untouched = theirs(tmp_path)
-    place = Local(tmp_path / "checkpoints")
+    place = LocalStore(tmp_path / "checkpoints")
     write(place, 1)
     (place.folder / linked).symlink_to(folder)
     place.discard()
@@ -202,7 +202,7 @@ def test_the_target_of_a_link_is_never_deleted(tmp_path, linked):
 @pytest.mark.parametrize("link", ["symbolic", "hard", "FIFO", "folder"])
 def test_a_file_of_a_checkpoint_that_was_dropped_is_written_over_only_if_it_is_ours_alone(tmp_path, link):
     folder, untouched = theirs(tmp_path)
-    place = Local(tmp_path / "checkpoints")
+    place = LocalStore(tmp_path / "checkpoints")
     write(place, 1)
     shard = place.folder / naming.name_of(1) / SHARD
     shard.unlink()
@@ -222,7 +222,7 @@ def test_a_file_of_a_checkpoint_that_was_dropped_is_written_over_only_if_it_is_o
 
 
 def test_files_of_others_in_a_checkpoint_outlive_it(tmp_path):
-    place = Local(tmp_path)
+    place = LocalStore(tmp_path)
     for step in (1, 2, 3):
         write(place, step)
     (tmp_path / naming.name_of(1) / "notes.txt").write_text("mine")
@@ -239,12 +239,12 @@ def test_files_of_others_in_a_checkpoint_outlive_it(tmp_path):
 
 @pytest.mark.parametrize("crash", [False, True])
 def test_files_of_others_are_in_the_checkpoint_that_replaces_another(tmp_path, crash, monkeypatch):
-    place = Local(tmp_path)
+    place = LocalStore(tmp_path)
     write(place, 1, b"old")
     (tmp_path / naming.name_of(1) / "notes.txt").write_text("mine")
     with monkeypatch.context() as killed:
         if crash:
-            killed.setattr(Local, "_delete_replaced", lambda *_: None)
+            killed.setattr(LocalStore, "_delete_replaced", lambda *_: None)
         write(place, 1, b"new")
     place.discard()
     assert {path.name for path in tmp_path.glob("**/*")} == {naming.name_of(1), SHARD, "manifest.json", "notes.txt"}
@@ -265,9 +265,9 @@ def test_a_trial_writes_nothing_but_its_own_file(tmp_path, kind):
     before = (tmp_path / "other").stat()
     if kind == "folder":
         with pytest.raises(FileExistsError):
-            Local(tmp_path).probe()
+            LocalStore(tmp_path).probe()
     else:
-        Local(tmp_path).probe()
+        LocalStore(tmp_path).probe()
     assert (tmp_path / "other").stat() == before
     assert not (tmp_path / "nowhere").exists()
 
@@ -303,12 +303,12 @@ def test_a_folder_that_only_had_shards_without_a_manifest_goes_too_at_a_url(tmp_
 
 @pytest.mark.timeout(20)
 def test_a_fifo_in_place_of_a_shard_keeps_nobody_waiting(tmp_path):
-    write(Local(tmp_path), 1)
+    write(LocalStore(tmp_path), 1)
     shard = tmp_path / naming.name_of(1) / SHARD
     shard.unlink()
     os.mkfifo(shard)
     with pytest.raises(OSError, match="no regular file"):
-        Local(tmp_path).read(naming.name_of(1), SHARD)
+        LocalStore(tmp_path).read(naming.name_of(1), SHARD)
 
 
 @pytest.mark.parametrize("kind", ["nothing", "folder", "empty", "longer", "forged"])

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from hpcai.checkpoint import format, naming, storage
-from hpcai.checkpoint.local import ALIGNED, Local, buffer
+from hpcai.checkpoint.local import ALIGNED, LocalStore, buffer
 from hpcai.checkpoint.shards import ArrayRun, ShardBuffer
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.registry import changes
@@ -101,13 +101,13 @@ def test_superseded_ones_go_with_the_commit_or_are_left(where):
     for step, superseded in ((1, []), (2, []), (3, [naming.name_of(1), naming.name_of(7)])):
         place.write(naming.name_of(step), SHARD, memoryview(b"x"))
         gone = place.commit(naming.name_of(step), b"manifest", superseded)
-    assert gone == ([naming.name_of(1)] if isinstance(place, Local) else [])
+    assert gone == ([naming.name_of(1)] if isinstance(place, LocalStore) else [])
     assert place.names() == [naming.name_of(step) for step in (1, 2, 3) if naming.name_of(step) not in gone]
 
 
 @pytest.mark.parametrize("before, after", [(9000, 9000), (20_000, 5001), (100, 50_000)])
 def test_a_removed_checkpoints_shard_is_written_over_by_the_next(tmp_path, before, after):
-    place = Local(tmp_path)
+    place = LocalStore(tmp_path)
     place.write("step-000000001", SHARD, memoryview(b"old" * before))
     place.commit("step-000000001", b"manifest")
     number = (tmp_path / "step-000000001" / SHARD).stat().st_ino
@@ -122,7 +122,7 @@ def test_a_removed_checkpoints_shard_is_written_over_by_the_next(tmp_path, befor
 
 
 def test_a_backup_that_is_a_hard_link_keeps_its_bytes(tmp_path):
-    place = Local(tmp_path / "checkpoints")
+    place = LocalStore(tmp_path / "checkpoints")
     place.write("step-000000001", SHARD, memoryview(b"old" * 9000))
     place.commit("step-000000001", b"manifest")
     os.link(tmp_path / "checkpoints" / "step-000000001" / SHARD, tmp_path / "backup")

@@ -7,7 +7,7 @@ import pytest
 
 import hpcai
 from hpcai.checkpoint import format, naming, storage
-from hpcai.checkpoint.local import Local
+from hpcai.checkpoint.local import LocalStore
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.train import early_stopping
 from hpcai.train.history import Progress
@@ -184,7 +184,7 @@ def kept(folder):
 
 def test_where_the_best_cannot_be_written_the_former_best_stays(tmp_path, monkeypatch, capsys):
     """Losses fall, so every epoch is the best; the third one's checkpoint fails, and those behind it are no better."""
-    write, steps = Local.write, [PER_EPOCH * epoch for epoch in range(1, 7)]
+    write, steps = LocalStore.write, [PER_EPOCH * epoch for epoch in range(1, 7)]
     figures = dict(zip(steps, (0.5, 0.4, 0.3, 0.6, 0.7, 0.8), strict=True))
 
     def failing(place, name, file, content):
@@ -192,7 +192,7 @@ def test_where_the_best_cannot_be_written_the_former_best_stays(tmp_path, monkey
             raise OSError("No space left on device")
         write(place, name, file, content)
 
-    monkeypatch.setattr(Local, "write", failing)
+    monkeypatch.setattr(LocalStore, "write", failing)
     record = Progress.record
     monkeypatch.setattr(Progress, "record", lambda self, metrics: record(self, metrics) | {"validation_loss": figures[self.step]})
     flags = [*FLAGS, "--keep-best", "validation_loss", "--keep-checkpoints", "2"]
@@ -207,13 +207,13 @@ def test_where_the_best_cannot_be_written_the_former_best_stays(tmp_path, monkey
 
 
 def test_the_former_best_goes_only_when_the_next_is_durable(tmp_path, monkeypatch):
-    commit, seen = Local.commit, []
+    commit, seen = LocalStore.commit, []
 
     def watched(place, name, manifest, superseded=()):
         seen.append((name, list(superseded)))
         return commit(place, name, manifest, superseded)
 
-    monkeypatch.setattr(Local, "commit", watched)
+    monkeypatch.setattr(LocalStore, "commit", watched)
     figures = iter((0.5, 0.6, 0.4, 0.7))
     record = Progress.record
     monkeypatch.setattr(Progress, "record", lambda self, metrics: record(self, metrics) | {"loss": next(figures)})

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from hpcai.checkpoint import finding, format, naming, storage
 from hpcai.checkpoint.format import BrokenCheckpoint, CheckpointReader, NewerCheckpoint
-from hpcai.checkpoint.local import Local
+from hpcai.checkpoint.local import LocalStore
 from hpcai.checkpoint.storage import Store
 from hpcai.comm.communicator import Communicator
 from hpcai.core.text import counted
@@ -104,7 +104,7 @@ def is_outdated(options: Options, store: Store, step: int) -> bool:
     other stores the old checkpoint stays.
     """
     meta = resumed_meta(options)
-    return bool(meta) and "inputs" not in meta and (isinstance(store, Local) or naming.name_of(step) not in store.names())
+    return bool(meta) and "inputs" not in meta and (isinstance(store, LocalStore) or naming.name_of(step) not in store.names())
 
 
 def changed(options: Options, step: int) -> str:
@@ -284,7 +284,7 @@ def _set_aside(folder: Path) -> bool:
     old = folder / naming.next_previous(path.name for path in folder.iterdir())
     for path in present:
         if path.is_dir() and path.is_symlink():
-            Local(path).set_aside(Local(path).names())
+            LocalStore(path).set_aside(LocalStore(path).names())
             continue
         old.mkdir(exist_ok=True)
         if not path.is_dir():
@@ -300,6 +300,8 @@ def _set_aside(folder: Path) -> bool:
 def _has_files(folder: Path) -> bool:
     """Return whether a folder has files other than a lock; for a link, whether its target has a checkpoint."""
     names = (
-        Local(folder).names() if folder.is_symlink() else [child.name for child in folder.iterdir() if child.name != lock.NAME]
+        LocalStore(folder).names()
+        if folder.is_symlink()
+        else [child.name for child in folder.iterdir() if child.name != lock.NAME]
     )
     return bool(names)

@@ -54,9 +54,9 @@ class Saver:
         """The step of the last complete checkpoint, as far as this rank knows."""
 
     @property
-    def place(self) -> Store:
+    def store(self) -> Store:
         """The store of the checkpoints."""
-        return self.retention.place
+        return self.retention.store
 
     @property
     def under_way(self) -> bool:
@@ -83,7 +83,7 @@ class Saver:
         self.replica.votes[signals.CHECKPOINT_VOTES] = 0
         image, prunes = self._image, any(array.name == "pruned" and array.counter for array in self.replica.persistent())
         write = functools.partial(
-            _write, self.place, naming.name_of(step), image, prunes, snapshot.waiter(), entry, self.comm.size
+            _write, self.store, naming.name_of(step), image, prunes, snapshot.waiter(), entry, self.comm.size
         )
         self._writing = self._thread.begin(WriteTask(write, functools.partial(_vote, self.replica.votes, signals.WRITTEN)))
 
@@ -115,7 +115,7 @@ class Saver:
         """
         failure = self.finish()
         if self._layouts:
-            on_root_in_thread(self.comm, lambda: attempt(self.place.discard))
+            on_root_in_thread(self.comm, lambda: attempt(self.store.discard))
         if failure:
             raise CheckpointError(self._failure)
 
@@ -124,7 +124,7 @@ class Saver:
 
         Only the next save waits for a checkpoint in progress, and may remove it.
         """
-        fresh = Saver(replica, comm, self.place, self.retention.keep)
+        fresh = Saver(replica, comm, self.store, self.retention.keep)
         fresh.retention = self.retention
         tasks = (*(self._before or []), self._writing, self._committing, self._tidying)
         fresh._before = [task for task in tasks if task is not None]
@@ -143,7 +143,7 @@ class Saver:
         ]
         self._layouts = [layout for _, layout in sorted(numbered, key=lambda pair: pair[0])]
         recovered, self._before = self._before is not None, None
-        store, retention = self.place, self.retention
+        store, retention = self.store, self.retention
 
         def tidied() -> bool:
             attempt(store.discard)

@@ -10,8 +10,8 @@ import weakref
 import pytest
 
 from hpcai.checkpoint import format, local, naming, storage
-from hpcai.checkpoint.local import Local
-from hpcai.checkpoint.remote import Remote
+from hpcai.checkpoint.local import LocalStore
+from hpcai.checkpoint.remote import RemoteStore
 from hpcai.comm import threads
 from hpcai.errors import CheckpointError, Leave
 from hpcai.train import loop, signals
@@ -48,7 +48,7 @@ def test_resuming_an_older_checkpoint_sets_later_ones_aside(tmp_path, capsys):
     aside = tmp_path / "run" / "checkpoints" / "previous-1"
     assert f"2 later checkpoints were moved to {aside}" in capsys.readouterr().err
     assert checkpoint_names(tmp_path) == steps(3, 6, 7)
-    assert Local(aside).names() == steps(9, 12)
+    assert LocalStore(aside).names() == steps(9, 12)
     train(2, options(tmp_path, *flags, "--steps", "8", "--resume", "auto"))
     assert checkpoint_names(tmp_path) == steps(3, 6, 7, 8)
     assert len((tmp_path / "run" / "metrics.jsonl").read_text().splitlines()) == 8
@@ -77,7 +77,7 @@ def test_a_checkpoint_is_committed_in_the_step_in_which_all_have_voted(tmp_path,
         for _ in range(2):  # so many have spoken before this step
             saver.process_votes(counted)
             assert saver._writing is not None
-            assert Local(tmp_path / "there").names() == []
+            assert LocalStore(tmp_path / "there").names() == []
             counted[list(spoken)] += 1
         saver.process_votes(counted)
         assert saver._writing is None
@@ -92,7 +92,7 @@ def test_a_checkpoint_is_committed_in_the_step_in_which_all_have_voted(tmp_path,
         saver.close()
 
     threads.run(2, program)
-    assert Local(tmp_path / "there").names() == steps(5)
+    assert LocalStore(tmp_path / "there").names() == steps(5)
 
 
 @pytest.mark.parametrize("keep", [1, 2, 3])
@@ -104,7 +104,7 @@ def test_a_checkpoint_is_dropped_only_where_another_is_durable(tmp_path, monkeyp
     def synced(path):
         sync(path)
         if path == place:
-            durable.update(Local(place).names())
+            durable.update(LocalStore(place).names())
 
     def moved(path, to):
         durable.discard(path.name)
@@ -121,7 +121,7 @@ def test_a_checkpoint_is_dropped_only_where_another_is_durable(tmp_path, monkeyp
 
 def test_files_are_synced_before_their_folder_gets_its_name(tmp_path, monkeypatch):
     """Of a checkpoint that is written, and of those that are set aside."""
-    place, synced = Local(tmp_path), []
+    place, synced = LocalStore(tmp_path), []
     monkeypatch.setattr(local, "_sync_folder", lambda path: synced.append((path.name, place.names())))
     name = naming.name_of(1)
     place.write(name, "shard", memoryview(b"x"))
@@ -157,8 +157,8 @@ def test_a_broken_newest_one_is_set_aside(tmp_path):
 
 def test_a_step_that_is_complete_is_not_written_again_after_a_recovery(tmp_path, monkeypatch):
     chosen, url, written = options(tmp_path, "--hidden", "16"), f"memory://{tmp_path}/there", []
-    real = Remote.write
-    monkeypatch.setattr(Remote, "write", lambda self, name, *more: written.append(name) or real(self, name, *more))
+    real = RemoteStore.write
+    monkeypatch.setattr(RemoteStore, "write", lambda self, name, *more: written.append(name) or real(self, name, *more))
 
     def program(comm):
         replica = new_replica(chosen, load(chosen, comm), comm)
@@ -183,7 +183,7 @@ def test_a_step_that_is_complete_is_not_written_again_after_a_recovery(tmp_path,
 def test_the_votes_of_a_step_say_when_a_checkpoint_is_durable(tmp_path, monkeypatch, capsys, fails):
     """Nobody has to ask then. Of one that failed `finish` says why."""
     chosen = options(tmp_path, "--hidden", "16")
-    real = Local.commit
+    real = LocalStore.commit
 
     def commit(self, *more):
         if fails:
@@ -202,13 +202,13 @@ def test_the_votes_of_a_step_say_when_a_checkpoint_is_durable(tmp_path, monkeypa
         assert bool(saver.finish()) == fails
         assert (comm.calls == calls) != fails
 
-    monkeypatch.setattr(Local, "commit", commit)
+    monkeypatch.setattr(LocalStore, "commit", commit)
     threads.run(2, program)
-    assert Local(tmp_path / "there").names() == ([] if fails else steps(5))
+    assert LocalStore(tmp_path / "there").names() == ([] if fails else steps(5))
     assert ("No space left" in capsys.readouterr().err) == fails
 
 
-class Slow(Local):
+class Slow(LocalStore):
     """A folder whose writes wait."""
 
     go = threading.Event()
@@ -243,12 +243,12 @@ def test_a_new_saver_keeps_only_the_threads_of_the_old_one(tmp_path):
     threads.run(1, program)
     gc.collect()
     wait_for(lambda: alive() <= before)
-    assert Local(tmp_path / "there").names() == steps(6)
+    assert LocalStore(tmp_path / "there").names() == steps(6)
 
 
 @pytest.mark.parametrize("slow", ["write", "commit", "discard"])
 def test_a_disk_that_is_slower_than_ranks_wait_for_each_other_is_waited_for(tmp_path, slow, monkeypatch):
-    real = getattr(Local, slow)
+    real = getattr(LocalStore, slow)
 
     def slowly(self, name=None, *more):
         if slow != "write" or "shard-00000" in more[0]:
@@ -266,9 +266,9 @@ def test_a_disk_that_is_slower_than_ranks_wait_for_each_other_is_waited_for(tmp_
             resume.save(chosen, replica, Progress(step), saver)
         saver.close()
 
-    monkeypatch.setattr(Local, slow, slowly)
+    monkeypatch.setattr(LocalStore, slow, slowly)
     threads.run(2, program)
-    assert Local(tmp_path / "there").names() == steps(5, 6)
+    assert LocalStore(tmp_path / "there").names() == steps(5, 6)
 
 
 @pytest.mark.parametrize("vote, code", [(signals.LEAVE, signals.REQUEUE), (signals.INTERRUPT, signals.INTERRUPTED)])
