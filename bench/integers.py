@@ -94,7 +94,7 @@ def products(k: int, n: int, rng: np.random.Generator) -> dict[str, tuple[Callab
     pruned = whole * (rng.random((k, n)) >= ZEROS)
     levels8, scale = quantised.rounded(whole, np.dtype(np.int8), 0)
     levels4, groups = quantised.rounded(whole, xp.int4, 0, GROUP)
-    real8, real4, scales = quantised.real(levels8, scale), quantised.real(levels4, groups, GROUP), scale.reshape(-1)
+    real8, real4, scales = quantised.dequantise(levels8, scale), quantised.dequantise(levels4, groups, GROUP), scale.reshape(-1)
     ours8, ours4 = quantised.multiplying(levels8, scales, INPUTS), quantised.multiplying_int4(levels4, groups, GROUP)
     sparse90 = sparse.multiplying(pruned)
     return {

@@ -17,7 +17,7 @@ from hpcai.checkpoint import weights
 from hpcai.core.xp import Array
 from hpcai.shrink.shrunken import Shrunken
 from hpcai.shrink.structured import without_units
-from hpcai.shrink.units import Units, units
+from hpcai.shrink.units import UnitGroup, units
 
 
 def is_there() -> bool:
@@ -48,7 +48,7 @@ def halved(path: str, output: Path) -> None:
     weights.write(found._replace(arrays=small.arrays, identity=small.identity), output)
 
 
-def _kept(found: weights.Weights, parts: Sequence[Units]) -> list[Array]:
+def _kept(found: weights.Weights, parts: Sequence[UnitGroup]) -> list[Array]:
     """Return the numbers of the units that Torch-Pruning keeps."""
     import torch_pruning
 

@@ -24,7 +24,7 @@ from hpcai.checkpoint.local import LocalStore
 from hpcai.comm import threads
 from hpcai.comm.communicator import Communicator
 from hpcai.registry import pieces
-from hpcai.registry.pieces import PIECE_BYTES, Checked, Pieces
+from hpcai.registry.pieces import PIECE_BYTES, CheckedFiles, Pieces
 
 Measured = tuple[dict[str, list[float]], dict[str, float]]
 
@@ -59,7 +59,7 @@ def measured(comm: Communicator, folder: Path, listed: Pieces, rounds: int) -> M
             hashlib.file_digest(file, "sha256")
 
     def check(ranks: Communicator) -> None:
-        pieces.check(Checked(LocalStore(folder), listed), "model", ranks)
+        pieces.check(CheckedFiles(LocalStore(folder), listed), "model", ranks)
 
     alone = threads.alone()
     sides = {"hashlib": by_hashlib, "one rank": lambda: check(alone)}

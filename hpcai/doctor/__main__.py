@@ -42,7 +42,7 @@ from hpcai.ops import blas
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run with these arguments (default: the command line's). Return the exit code: 1 if a check fails."""
     try:
-        args, training = _parsed(arguments)
+        args, training = _parse(arguments)
         comm = job.init()
     except HpcaiError as error:
         if launch().rank == 0:
@@ -58,7 +58,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return 1 if failures else 0
 
 
-def _parsed(arguments: Sequence[str] | None) -> tuple[argparse.Namespace, list[str]]:
+def _parse(arguments: Sequence[str] | None) -> tuple[argparse.Namespace, list[str]]:
     """Return the doctor's own options, and the options of hpcai.train that may follow --compress and --strategy."""
     parser, size = Parser("hpcai.doctor", __doc__), whole_number(tuning.SIZES[0], tuning.SIZES[-1])
     parser.add_argument("--tune", action="store_true", help="measure the all-reduce algorithms and keep the fitted constants")
@@ -144,7 +144,7 @@ def _shared_memory_here(node: Communicator) -> tuple[str, bool]:
     if node.reaches:
         return (
             "ranks address each other's symmetric arrays, and reach private ones by cross-memory attach (copied through segments "
-            f"up to: {tuning.in_words(node.staged_bytes)})",
+            f"up to: {tuning.format_limits(node.staged_bytes)})",
             True,
         )
     if node.shares_memory:
@@ -174,7 +174,7 @@ def plan(comm: Communicator) -> str:
     shape, constants, source = comm.selection()
     names = [(cost_model.choose(nbytes, shape, constants), nbytes) for nbytes in tuning.SIZES]
     changes = [(name, nbytes) for i, (name, nbytes) in enumerate(names) if i == 0 or name != names[i - 1][0]]
-    parts = [name if nbytes == tuning.SIZES[0] else f"{name} from {tuning.size_in_words(nbytes)}" for name, nbytes in changes]
+    parts = [name if nbytes == tuning.SIZES[0] else f"{name} from {tuning.format_size(nbytes)}" for name, nbytes in changes]
     hint = "" if source == "tuned" else ": --tune measures"
     return f"{', '.join(parts)} ({source}{hint})"
 

@@ -34,13 +34,13 @@ SIZES = (8, 1 << 12, 1 << 17, 1 << 24)
 TRIAL_S = 90
 """How long a trial may take; the first use of a GPU compiles kernels."""
 
-WAYS = {
+TRIALS = {
     "node": {"HPCAI_REACH": "", "HPCAI_NODE": "", "HPCAI_GPU_MPI": "0"},
     "mpi": {"HPCAI_REACH": "0", "HPCAI_NODE": "0", "HPCAI_GPU_MPI": "1"},
 }
 """The environment variables of each trial, which force its arrays onto the path under test."""
 
-OF_LAUNCHERS = (
+LAUNCHER_PREFIXES = (
     "PMI",
     "OMPI_COMM_",
     "OMPI_UNIVERSE_",
@@ -54,7 +54,7 @@ OF_LAUNCHERS = (
 )
 """Prefixes of launcher and scheduler variables. A trial starts its own ranks on this node, so it must not inherit them."""
 
-ALLOWED = {
+OPEN_MPI_SETTINGS = {
     "OMPI_ALLOW_RUN_AS_ROOT": "1",
     "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
     "PRTE_MCA_rmaps_default_mapping_policy": ":oversubscribe",
@@ -69,7 +69,7 @@ Finding = tuple[str, str, bool]
 
 def findings(comm: Communicator) -> Iterator[Finding]:
     """Yield (name, description, ok), equal on all ranks; without a GPU only one finding. Collective."""
-    description, xp = _here(comm.split_by_node().rank)
+    description, xp = _local_gpu(comm.split_by_node().rank)
     gathered = comm.allgather_object((description, xp is not None))
     absent = [reason for reason, has_gpu in gathered if not has_gpu]
     yield "GPU", (absent or [description])[0] if len(absent) in (0, comm.size) else f"not on all ranks: {absent[0]}", True
@@ -99,7 +99,7 @@ def _accessible_gpus() -> tuple[str, ...]:
     return tuple(names)
 
 
-def _here(local_rank: int) -> tuple[str, Any]:
+def _local_gpu(local_rank: int) -> tuple[str, Any]:
     """Return a description of this rank's GPU and its array library; or the reason why there is no GPU, and None."""
     try:
         xp = device.gpu(local_rank)
@@ -132,8 +132,8 @@ def trial(path: str) -> dict[str, Any]:
     launcher = str(sibling) if sibling.exists() else shutil.which("mpirun")
     if launcher is None:
         return {"why": "not tried, as there is no mpirun"}
-    environment = {name: value for name, value in os.environ.items() if not name.startswith(OF_LAUNCHERS)}
-    environment |= ALLOWED | WAYS[path]
+    environment = {name: value for name, value in os.environ.items() if not name.startswith(LAUNCHER_PREFIXES)}
+    environment |= OPEN_MPI_SETTINGS | TRIALS[path]
     command = [launcher, "-n", "2", sys.executable, "-m", "hpcai.doctor.gpus", path]
     try:
         process = subprocess.run(

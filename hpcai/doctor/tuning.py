@@ -42,7 +42,7 @@ def tune(comm: Communicator, largest: int) -> int:
     if comm.rank == 0:
         show(measured, names, shape, constants)
     library = comm.transport.describe()
-    return keep(comm, lambda: str(cost_model.save(constants, library, shape)), cost_model.key(library, shape))
+    return save_to_cache(comm, lambda: str(cost_model.save(constants, library, shape)), cost_model.key(library, shape))
 
 
 def tune_node(comm: Communicator, largest: int) -> int:
@@ -55,9 +55,9 @@ def tune_node(comm: Communicator, largest: int) -> int:
         print(f"| bytes | {' | '.join(times)} |\n|{'---|' * (len(times) + 1)}")
         for i, nbytes in enumerate(sizes):
             cells = [f"{1e6 * staged:,.1f} / {1e6 * reached:,.1f}" for staged, reached in (pairs[i] for pairs in times.values())]
-            print(f"| {size_in_words(nbytes)} | {' | '.join(cells)} |")
-        print(f"\nthrough segments up to: {in_words(limits)}")
-    return keep(comm, lambda: staging.save(limits, comm.size), staging.key(comm.size))
+            print(f"| {format_size(nbytes)} | {' | '.join(cells)} |")
+        print(f"\nthrough segments up to: {format_limits(limits)}")
+    return save_to_cache(comm, lambda: staging.save(limits, comm.size), staging.key(comm.size))
 
 
 def staging_times(comm: Communicator, kind: str, nbytes: int) -> tuple[float, float]:
@@ -77,12 +77,12 @@ def staging_times(comm: Communicator, kind: str, nbytes: int) -> tuple[float, fl
     return statistics.median(times[0]), statistics.median(times[1])
 
 
-def in_words(limits: staging.Limits) -> str:
+def format_limits(limits: staging.Limits) -> str:
     """Return limits such as "allreduce 8 MiB, broadcast 128 KiB"."""
-    return ", ".join(f"{kind} {size_in_words(nbytes)}" for kind, nbytes in limits._asdict().items())
+    return ", ".join(f"{kind} {format_size(nbytes)}" for kind, nbytes in limits._asdict().items())
 
 
-def keep(comm: Communicator, save: Callable[[], str], key: str) -> int:
+def save_to_cache(comm: Communicator, save: Callable[[], str], key: str) -> int:
     """Write the tuning result on rank 0, and print its path. Return the number of failures. Collective."""
     try:
         path = comm.on_root(save)
@@ -149,11 +149,11 @@ def show(measured: list[tuple[str, int, float]], names: list[str], shape: WorldS
         row = {name: times[name, nbytes] for name in names}
         choice = cost_model.choose(nbytes, shape, constants)
         cells = " | ".join(f"{1e6 * seconds:,.0f}" for seconds in row.values())
-        print(f"| {size_in_words(nbytes)} | {cells} | {choice} | {row[choice] / min(row.values()) - 1:.0%} |")
+        print(f"| {format_size(nbytes)} | {cells} | {choice} | {row[choice] / min(row.values()) - 1:.0%} |")
     print(f"\n{', '.join(f'{name} {value:.3g}' for name, value in constants._asdict().items())}")
 
 
-def size_in_words(nbytes: int) -> str:
+def format_size(nbytes: int) -> str:
     """Return a size such as 64 KiB."""
     for unit, factor in (("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)):
         if nbytes >= factor:

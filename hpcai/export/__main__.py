@@ -15,16 +15,20 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+import numpy as np
+
 from hpcai.checkpoint import finding, weights
+from hpcai.checkpoint.weights import Weights
 from hpcai.comm.launch.launcher import launch
 from hpcai.core.arguments import Parser, local_path
 from hpcai.core.text import one_line
+from hpcai.core.xp import Array
 from hpcai.data import older, text
 from hpcai.errors import HpcaiError, UsageError
-from hpcai.export import gpt2, tensors, torch_layers
-from hpcai.nn import quantised
+from hpcai.export import gpt2, tensors
+from hpcai.nn import quantised, table
 
-FORMS = ("hf-gpt2", "onnx", "onnx-cached", "safetensors", "torch-state-dict")
+FORMATS = ("hf-gpt2", "onnx", "onnx-cached", "safetensors", "torch-state-dict")
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -42,7 +46,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 def _export(arguments: Sequence[str] | None) -> str:
     parser = Parser("hpcai.export", __doc__)
     parser.add_argument("source", type=local_path, help="a run's folder or a checkpoint; with --from the other library's folder")
-    parser.add_argument("--to", choices=FORMS, help="the format to write; onnx-cached: a gpt with a key/value cache")
+    parser.add_argument("--to", choices=FORMATS, help="the format to write; onnx-cached: a gpt with a key/value cache")
     parser.add_argument("--from", dest="origin", choices=("hf-gpt2",), help="the format to read")
     parser.add_argument("--output", type=local_path, required=True, help="the file or folder to write, which must not exist")
     args = parser.parse_args(arguments)
@@ -53,7 +57,7 @@ def _export(arguments: Sequence[str] | None) -> str:
         raise UsageError(f"--output {output} exists; give a new name, or delete it")
     unfinished = output.with_name(f".{output.name}-{os.getpid()}")
     try:
-        _bring(Path(args.source), unfinished) if args.origin else _write(args.source, args.to, unfinished)
+        _import_gpt2(Path(args.source), unfinished) if args.origin else _write(args.source, args.to, unfinished)
         unfinished.rename(output)
     finally:
         shutil.rmtree(unfinished, ignore_errors=True)
@@ -66,23 +70,23 @@ def _write(checkpoint: str, form: str, path: Path) -> None:
     model = weights.read(checkpoint, older.completed)
     if form.startswith("onnx"):
         path.touch()  # raises OSError if the file cannot be written, before the work
-        tensors.needed("onnx")
+        tensors.import_optional("onnx")
         from hpcai.export.onnx import file as onnx_file
 
         path.write_bytes(onnx_file.content(model, cached=form == "onnx-cached"))
         return
-    model = model._replace(arrays=quantised.real_arrays(model.arrays, model.identity.get("group", 0)))
+    model = model._replace(arrays=quantised.dequantise_all(model.arrays, model.identity.get("group", 0)))
     if form == "safetensors":
         tensors.write_tensors(model.arrays, path)
     elif form == "torch-state-dict":
-        tensors.write_state_dict(torch_layers.state_dict(model), path)
+        tensors.write_state_dict(state_dict(model), path)
     else:
         path.mkdir(parents=True)
         file = finding.find_file(model.path, text.FILE)
         gpt2.write(model, path, file.read_bytes() if file else None)
 
 
-def _bring(folder: Path, run: Path) -> None:
+def _import_gpt2(folder: Path, run: Path) -> None:
     """Create a run's folder from a GPT-2 folder: a checkpoint, and the tokenizer if tokens are not bytes."""
     model, tokenizer = gpt2.read(folder), folder / text.FILE
     if ignored := gpt2.not_applied(folder):
@@ -94,6 +98,38 @@ def _bring(folder: Path, run: Path) -> None:
         shutil.copyfile(tokenizer, run / text.FILE)
     elif not tokenizer.is_file() and model.inputs["classes"] != text.BYTES.size:
         raise UsageError(f"{folder} has {model.inputs['classes']:,} tokens but no {text.FILE}: save its tokenizer there too")
+
+
+# Converts parameters to the shapes of the matching torch.nn layers.
+
+
+def state_dict(weights: Weights) -> dict[str, Array]:
+    """Return the parameters as `load_state_dict` of a torch module takes them.
+
+    For a gpt the module is transformers' GPT2LMHeadModel. Otherwise it has an nn.Linear or nn.Conv2d with the name of each such
+    layer, and its images are (channels, height, width). Parameters of other layers, and of a user's own model, are unchanged.
+    """
+    if weights.inputs["own_model"] or weights.identity["model"] not in table.MODELS:
+        return weights.arrays
+    if weights.identity["model"] == "gpt":
+        converted = gpt2.tensors(weights)
+        return converted | {"lm_head.weight": converted.get("lm_head.weight", converted["transformer.wte.weight"])}
+    converted, channels = dict(weights.arrays), 0  # channels: of the previous matrix, if it was a convolution
+    for layer in table.rebuild(weights.identity, weights.inputs).layers:
+        if not layer.matrix:
+            continue
+        name = f"{layer.name}.{layer.matrix}"
+        matrix = converted[name].T if layer.transposed else converted[name]
+        outputs = matrix.shape[1]
+        if layer.kind == "conv2d":
+            kernel = layer.settings["kernel"]
+            matrix, channels = matrix.reshape(kernel, kernel, -1, outputs).transpose(3, 2, 0, 1), outputs
+        elif channels:  # hpcai flattens images pixel by pixel, torch channel by channel
+            matrix, channels = matrix.reshape(-1, channels, outputs).transpose(2, 1, 0).reshape(outputs, -1), 0
+        else:
+            matrix = matrix.T
+        converted[name] = np.ascontiguousarray(matrix)
+    return converted
 
 
 if __name__ == "__main__":

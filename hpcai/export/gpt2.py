@@ -20,7 +20,7 @@ from hpcai.core.xp import Array
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.export.tensors import read_tensors, write_tensors
 
-ENDS = {
+OUTSIDE_BLOCKS = {
     "embedding.token": "wte.weight",
     "embedding.position": "wpe.weight",
     "head/norm.weight": "ln_f.weight",
@@ -42,7 +42,7 @@ BLOCK = {
 }
 """Parameter names, hpcai's to transformers': outside the blocks, and in block N (`blockN/` in hpcai, `h.M.` with M = N - 1)."""
 
-TURNED = ("attention/qkv.weight", "hidden/up.weight")
+TRANSPOSED = ("attention/qkv.weight", "hidden/up.weight")
 """Matrices that have a row for each output in hpcai, and a column in transformers."""
 
 GELUS = {"gelu": "exact", "gelu_new": "tanh", "gelu_pytorch_tanh": "tanh", "gelu_fast": "tanh"}
@@ -56,13 +56,13 @@ ALIASES = {
 }
 """Other names that a config may have for sizes."""
 
-END = 50257 - 1
+DEFAULT_EOS = 50257 - 1
 """The end-of-text token of a config that does not name any."""
 
 WITHOUT_EFFECT = re.compile(r"h\.\d+\.(cross)?attn\.(masked_)?bias|multiple_choice_head\..*")
 """Arrays that do not affect the next token's scores: masks of older versions, and a second head."""
 
-CHOICES = {
+IGNORED_SETTINGS = {
     "bad_words_ids": None,
     "begin_suppress_tokens": None,
     "encoder_repetition_penalty": 1.0,
@@ -78,10 +78,10 @@ CHOICES = {
 }
 """Settings of generation_config.json that transformers applies and hpcai does not, each with its neutral value."""
 
-SIZES = {"n_embd": 768, "n_layer": 12, "n_head": 12, "n_positions": 1024, "vocab_size": 50257}
+DEFAULT_SIZES = {"n_embd": 768, "n_layer": 12, "n_head": 12, "n_positions": 1024, "vocab_size": 50257}
 """The defaults for sizes that a config leaves out."""
 
-WANTED = {
+FIXED_SETTINGS = {
     "model_type": "gpt2",
     "layer_norm_epsilon": 1e-5,
     "scale_attn_weights": True,
@@ -93,7 +93,7 @@ WANTED = {
 
 def names(layers: int, tied: bool) -> dict[str, str]:
     """Return a mapping from hpcai's parameter names to those of transformers."""
-    mapping = {ours: f"transformer.{theirs}" for ours, theirs in ENDS.items()}
+    mapping = {ours: f"transformer.{theirs}" for ours, theirs in OUTSIDE_BLOCKS.items()}
     for i in range(layers):
         mapping |= {f"block{i + 1}/{ours}": f"transformer.h.{i}.{theirs}" for ours, theirs in BLOCK.items()}
     return mapping if tied else mapping | {"head.token": "lm_head.weight"}
@@ -113,18 +113,18 @@ def tensors(weights: Weights) -> dict[str, Array]:
         )
     for ours, theirs in names(identity["layers"], identity["tied"]).items():
         array = weights.arrays[ours]
-        shape = _their_shape(ours, array.shape)
-        matrix = array.reshape(shape[::-1]).T if ours.endswith(TURNED) else array.reshape(shape)
+        shape = _hf_shape(ours, array.shape)
+        matrix = array.reshape(shape[::-1]).T if ours.endswith(TRANSPOSED) else array.reshape(shape)
         converted[theirs] = np.ascontiguousarray(matrix, np.float32)
     return converted
 
 
-def _their_shape(ours: str, shape: tuple[int, ...]) -> tuple[int, ...]:
+def _hf_shape(ours: str, shape: tuple[int, ...]) -> tuple[int, ...]:
     """Return a parameter's shape in transformers, given its shape in hpcai. Matrices have two dims there, all else one."""
     if len(shape) == 1 or ours.endswith(".bias"):
         return (prod(shape),)
     matrix = prod(shape[:-1]), shape[-1]
-    return matrix[::-1] if ours.endswith(TURNED) else matrix
+    return matrix[::-1] if ours.endswith(TRANSPOSED) else matrix
 
 
 def write(weights: Weights, folder: Path, tokenizer: bytes | None) -> None:
@@ -133,7 +133,7 @@ def write(weights: Weights, folder: Path, tokenizer: bytes | None) -> None:
     Raises: UsageError, OSError.
     """
     converted, identity, ends = tensors(weights), weights.identity, weights.inputs.get("eos_token_ids") or []
-    config = WANTED | {
+    config = FIXED_SETTINGS | {
         "architectures": ["GPT2LMHeadModel"],
         "activation_function": next(name for name, ours in GELUS.items() if ours == identity.get("gelu", "exact")),
         "vocab_size": weights.inputs["classes"],
@@ -191,15 +191,15 @@ def read(folder: Path) -> Weights:
         raise CheckpointError(f"{folder} has {min(unknown)}, which hpcai's gpt has not; give a folder of a GPT2LMHeadModel")
     for ours, theirs in mapping.items():
         theirs, shape = theirs.removeprefix("transformer."), shapes[ours]
-        array, expected = stored.get(theirs), _their_shape(ours, shape)
+        array, expected = stored.get(theirs), _hf_shape(ours, shape)
         if array is None or array.shape != expected:
             problem = "is missing" if array is None else f"has shape {array.shape}"
             raise CheckpointError(f"{folder}: {theirs} {problem}, where config.json promises {expected}")
-        arrays[ours] = (array.T if ours.endswith(TURNED) else array).reshape(shape).astype(np.float32)
+        arrays[ours] = (array.T if ours.endswith(TRANSPOSED) else array).reshape(shape).astype(np.float32)
         if not np.isfinite(arrays[ours]).all():
             raise CheckpointError(f"{folder}: {theirs} has values that are not finite")
     inputs = {"shape": [identity["context"]], "classes": tokens, "scale": 1.0, "shift": 0.0, "context": identity["context"]}
-    inputs |= {"features": 0, "class_weights": None, "own_model": False, "eos_token_ids": _ends(folder, config, tokens)}
+    inputs |= {"features": 0, "class_weights": None, "own_model": False, "eos_token_ids": _eos_tokens(folder, config, tokens)}
     return Weights(arrays, identity, inputs)
 
 
@@ -217,16 +217,18 @@ def generation(folder: Path) -> dict[str, Any] | None:
 def not_applied(folder: Path) -> list[str]:
     """Return the settings of generation_config.json that transformers applies and hpcai does not. Raises: CheckpointError."""
     settings = generation(folder) or {}
-    return [f"{name} {settings[name]}" for name, neutral in CHOICES.items() if settings.get(name) not in (None, neutral, [])]
+    return [
+        f"{name} {settings[name]}" for name, neutral in IGNORED_SETTINGS.items() if settings.get(name) not in (None, neutral, [])
+    ]
 
 
-def _ends(folder: Path, config: dict[str, Any], tokens: int) -> list[int]:
+def _eos_tokens(folder: Path, config: dict[str, Any], tokens: int) -> list[int]:
     """Return the end-of-text tokens. As in transformers, generation_config.json takes precedence if the folder has one.
 
     Raises: CheckpointError.
     """
     settings = generation(folder)
-    eos = config.get("eos_token_id", END) if settings is None else settings.get("eos_token_id")
+    eos = config.get("eos_token_id", DEFAULT_EOS) if settings is None else settings.get("eos_token_id")
     ends = eos if isinstance(eos, list) else [] if eos is None else [eos]
     if wrong := [token for token in ends if type(token) is not int]:
         raise CheckpointError(f"{folder} has eos_token_id {wrong[0]!r}; expected the number of a token, or a list of them")
@@ -235,7 +237,7 @@ def _ends(folder: Path, config: dict[str, Any], tokens: int) -> list[int]:
 
 def _identity(folder: Path, config: dict[str, Any]) -> tuple[dict[str, Any], int]:
     """Return the options that build this model as an hpcai gpt, and its vocabulary size. Raises: CheckpointError."""
-    sizes = {key: config.get(key, default) for key, default in SIZES.items()}
+    sizes = {key: config.get(key, default) for key, default in DEFAULT_SIZES.items()}
     if config.get("n_inner") is not None:
         sizes["n_inner"] = config["n_inner"]
     for key, value in sizes.items():
@@ -247,7 +249,7 @@ def _identity(folder: Path, config: dict[str, Any]) -> tuple[dict[str, Any], int
             f"{folder}/config.json has resid_pdrop {dropout!r} and tie_word_embeddings {tied!r}; "
             "expected a number from 0 and below 1, and true or false"
         )
-    wrong = [f"{key} {config[key]!r}" for key, value in WANTED.items() if config.get(key, value) != value]
+    wrong = [f"{key} {config[key]!r}" for key, value in FIXED_SETTINGS.items() if config.get(key, value) != value]
     activation = config.get("activation_function", "gelu_new")
     if activation not in [*GELUS]:  # a list, since the value may be unhashable
         wrong.append(f"activation_function {activation!r}")

@@ -14,7 +14,7 @@ from hpcai.errors import CheckpointError, HpcaiError, UsageError
 _DTYPES = {"F64": np.dtype(np.float64), "F32": np.dtype(np.float32), "F16": np.dtype(np.float16), "BF16": bfloat16}
 
 
-def needed(package: str) -> Any:
+def import_optional(package: str) -> Any:
     """Import a package that only some formats need. Raises: UsageError if it is missing."""
     try:
         return import_module(package)
@@ -27,9 +27,9 @@ def write_tensors(tensors: dict[str, Array], path: Path) -> None:
     """Write a safetensors file that transformers can load too."""
     path.touch()  # raises OSError if the file cannot be written; the package would raise its own error
     mode = path.stat().st_mode
-    package, arrays = needed("safetensors"), {key: np.ascontiguousarray(x) for key, x in tensors.items()}
+    package, arrays = import_optional("safetensors"), {key: np.ascontiguousarray(x) for key, x in tensors.items()}
     try:
-        needed("safetensors.numpy").save_file(arrays, path, {"format": "pt"})
+        import_optional("safetensors.numpy").save_file(arrays, path, {"format": "pt"})
     except package.SafetensorError as error:
         raise HpcaiError(f"{path} cannot be written: {error}") from None
     path.chmod(mode)  # the package makes the file readable only by its owner
@@ -40,7 +40,7 @@ def read_tensors(folder: Path) -> dict[str, Array]:
     files = sorted(folder.glob("*.safetensors"))
     if not files:
         raise CheckpointError(f"{folder} has no safetensors file; transformers write one: model.save_pretrained(folder)")
-    package, tensors = needed("safetensors"), dict[str, Array]()
+    package, tensors = import_optional("safetensors"), dict[str, Array]()
     for path in files:
         try:
             stored = package.deserialize(path.read_bytes())
@@ -54,7 +54,7 @@ def read_tensors(folder: Path) -> dict[str, Array]:
 
 def write_state_dict(tensors: dict[str, Array], path: Path) -> None:
     """Write a state dict with torch.save."""
-    torch = needed("torch")
+    torch = import_optional("torch")
     try:
         torch.save({key: torch.from_numpy(np.array(x)) for key, x in tensors.items()}, path)
     except RuntimeError as error:  # as on a full disk

@@ -17,8 +17,8 @@ from hpcai.nn.layers import Cache, Layer, Parameter, Params
 from hpcai.nn.losses import Loss, targets_in
 from hpcai.nn.models import Model, sequential
 
-Gradients = Mapping[str, Any]
-LossAndGradients = Callable[[Params, Array, Array], tuple[Any, Gradients]]
+NamedGradients = Mapping[str, Any]
+LossAndGradients = Callable[[Params, Array, Array], tuple[Any, NamedGradients]]
 
 
 def external(
@@ -158,7 +158,7 @@ def require_sum(functions: Functions, params: Params, x: Array, target: Array) -
         weight = functions.multiplier(target[part])
         if not weight:
             return [np.zeros(()), *(np.zeros_like(value) for value in params.values())]
-        loss, gradients = _answered(_Call(functions, params, x[part], True), target[part])
+        loss, gradients = _call_loss_and_gradients(_Call(functions, params, x[part], True), target[part])
         return [np.asarray(weight * loss), *(_scaled(key, gradients, value, weight) for key, value in params.items())]
 
     try:
@@ -253,12 +253,12 @@ def _evaluate(dy: Array, y: Array, target: Array, scale: float) -> tuple[float, 
     if not weight:
         call.gradients = {key: np.zeros_like(value) for key, value in call.params.items()}
         return 0.0, 0
-    loss, gradients = _answered(call, target)
+    loss, gradients = _call_loss_and_gradients(call, target)
     call.gradients = {key: _scaled(key, gradients, value, weight * scale) for key, value in call.params.items()}
     return weight * loss, 0
 
 
-def _answered(call: _Call, target: Array) -> tuple[float, Gradients]:
+def _call_loss_and_gradients(call: _Call, target: Array) -> tuple[float, NamedGradients]:
     """Call loss_and_gradients. Raises: UsageError unless the result is a loss and the gradients of all parameters."""
     answer = call.functions.loss_and_gradients(call.params, call.x, target)
     if not isinstance(answer, (tuple, list)) or len(answer) != 2 or not isinstance(answer[1], Mapping):
@@ -293,10 +293,10 @@ def _number(loss: Any, name: str) -> float:
 def _loss(call: _Call, target: Array) -> float:
     if call.functions.loss is not None:
         return _number(call.functions.loss(call.params, call.x, target), "loss")
-    return _answered(call, target)[0]
+    return _call_loss_and_gradients(call, target)[0]
 
 
-def _scaled(key: str, gradients: Gradients, parameter: Array, scale: float) -> Array:
+def _scaled(key: str, gradients: NamedGradients, parameter: Array, scale: float) -> Array:
     gradient = np.asarray(gradients[key])
     if gradient.shape != parameter.shape:
         raise UsageError(f"the gradient of {key!r} has shape {gradient.shape}; expected the parameter's shape, {parameter.shape}")

@@ -51,7 +51,10 @@ def gpt(shape: Shape, seed: int = 0, split: Split = WHOLE) -> Model:
         dropout("embedding/dropout"),
     ]
     for i in range(1, shape.layers + 1):
-        parts += [*_attend(shape, f"block{i}/attention", dropout, split), *_think(shape, f"block{i}/hidden", dropout, split)]
+        parts += [
+            *_attention_branch(shape, f"block{i}/attention", dropout, split),
+            *_mlp_branch(shape, f"block{i}/hidden", dropout, split),
+        ]
     parts += [
         sequence.norm("head/norm", shape.width, shape.norm, split),
         *split.gather("head/gather"),
@@ -60,13 +63,13 @@ def gpt(shape: Shape, seed: int = 0, split: Split = WHOLE) -> Model:
     return sequential("gpt", *parts, loss=losses.token_cross_entropy(split, shape.tokens))
 
 
-def _attend(shape: Shape, name: str, dropout, split: Split) -> tuple[Layer, ...]:
+def _attention_branch(shape: Shape, name: str, dropout, split: Split) -> tuple[Layer, ...]:
     heads, width = split.share(shape.heads), shape.width
     d = shape.head_width or width // shape.heads
     local_heads = heads.stop - heads.start
     weight = Parameter((3 * local_heads * d, width), 0.02, "normal", (3, shape.heads, d, width), (slice(None), heads))
     bias = Parameter((3 * local_heads * d,), 0.0, "constant", (3, shape.heads, d), (slice(None), heads, slice(None)))
-    out = _narrowing(shape, split.share(shape.heads * d), shape.heads * d)
+    out = _output_projection(shape, split.share(shape.heads * d), shape.heads * d)
     return sequence.residual(
         name,
         sequence.norm(f"{name}/norm", width, shape.norm, split),
@@ -79,7 +82,7 @@ def _attend(shape: Shape, name: str, dropout, split: Split) -> tuple[Layer, ...]
     )
 
 
-def _think(shape: Shape, name: str, dropout, split: Split) -> tuple[Layer, ...]:
+def _mlp_branch(shape: Shape, name: str, dropout, split: Split) -> tuple[Layer, ...]:
     hidden = shape.hidden_width or 4 * shape.width
     shard = split.share(hidden)
     columns = shard.stop - shard.start
@@ -90,13 +93,13 @@ def _think(shape: Shape, name: str, dropout, split: Split) -> tuple[Layer, ...]:
         sequence.norm(f"{name}/norm", shape.width, shape.norm, split),
         *split.gather(f"{name}/gather"),
         layers.product_gelu(f"{name}/up", weight, bias, transposed=True, by_tanh=shape.gelu == "tanh"),
-        layers.product(f"{name}/down", *_narrowing(shape, shard, hidden), adds_bias=split.place == 0),
+        layers.product(f"{name}/down", *_output_projection(shape, shard, hidden), adds_bias=split.place == 0),
         *split.scatter(f"{name}/scatter"),
         dropout(f"{name}/dropout"),
     )
 
 
-def _narrowing(shape: Shape, shard: slice, inputs: int) -> tuple[Parameter, Parameter]:
+def _output_projection(shape: Shape, shard: slice, inputs: int) -> tuple[Parameter, Parameter]:
     """Return weight (this rank's rows) and bias of the product that ends a residual branch.
 
     The standard deviation falls with the number of branches, so that the sum of branches does not grow with depth.
@@ -113,17 +116,19 @@ def check(shape: Shape, parts: int) -> None:
             raise UsageError(f"--{name} must be at least 1, got {getattr(shape, name)}")
     if shape.width % shape.heads and shape.head_width is None:
         divisors = [h for h in range(1, shape.width + 1) if shape.width % h == 0]
-        raise UsageError(f"--width {shape.width} is not divisible by --heads {shape.heads}; {_near(shape.heads, divisors)}")
+        raise UsageError(
+            f"--width {shape.width} is not divisible by --heads {shape.heads}; {_nearest_divisors(shape.heads, divisors)}"
+        )
     if not 0 <= shape.dropout < 1:
         raise UsageError(f"--dropout must be from 0 to below 1, got {shape.dropout}")
     divided = {"--heads": shape.heads, "--hidden-width": shape.hidden_width or 4 * shape.width, "--context": shape.context}
     for name, value in (divided | {"the vocabulary of": shape.tokens}).items():
         if value % parts:
             divisors = [t for t in range(1, value + 1) if value % t == 0]
-            raise UsageError(f"{name} {value} is not divisible by tp={parts}; {_near(parts, divisors)}")
+            raise UsageError(f"{name} {value} is not divisible by tp={parts}; {_nearest_divisors(parts, divisors)}")
 
 
-def _near(number: int, divisors: list[int]) -> str:
+def _nearest_divisors(number: int, divisors: list[int]) -> str:
     """Name the divisors nearest to `number`."""
     nearest = sorted(sorted(divisors, key=lambda divisor: abs(divisor - number))[:3])
     return f"near divisors are {', '.join(map(str, nearest))}"

@@ -115,7 +115,7 @@ def product(name: str, weight: Parameter, bias: Parameter, adds_bias: bool = Tru
 
     @dims(2)
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
-        return ops.matmul_into(buffer(cache["x"].shape, dy), dy, _turned(params["weight"], not transposed))
+        return ops.matmul_into(buffer(cache["x"].shape, dy), dy, _transposed_if(params["weight"], not transposed))
 
     parameters = {"weight": weight, "bias": bias}
     return Layer(name, parameters, forward, backward, gradients, matrix="weight", transposed=transposed, kind="linear")
@@ -125,10 +125,10 @@ def multiplied(x: Array, weight: Any, outputs: int, transposed: bool = False, bi
     """Return x W + b, (len(x), outputs). weight: W, W^T if `transposed`, or a function (Multiply)."""
     if callable(weight):
         return weight(x, bias)
-    return ops.matmul_into(buffer((len(x), outputs), x), x, _turned(weight, transposed), bias)
+    return ops.matmul_into(buffer((len(x), outputs), x), x, _transposed_if(weight, transposed), bias)
 
 
-def _turned(weight: Array, transposed: bool) -> Array:
+def _transposed_if(weight: Array, transposed: bool) -> Array:
     return weight.T if transposed else weight
 
 
@@ -166,7 +166,7 @@ def product_gelu(name: str, weight: Parameter, bias: Parameter, transposed: bool
     @dims(2)
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
         dz = before_gelu(cache, dy)
-        return ops.matmul_into(buffer(cache["x"].shape, dy), dz, _turned(params["weight"], not transposed))
+        return ops.matmul_into(buffer(cache["x"].shape, dy), dz, _transposed_if(params["weight"], not transposed))
 
     return Layer(name, {"weight": weight, "bias": bias}, forward, backward, gradients, matrix="weight", transposed=transposed)
 

@@ -18,7 +18,7 @@ SMALL = 1 << 14
 """Bytes; numpy's own allocation is faster below this size."""
 
 
-class _Block(NamedTuple):
+class _PoolBlock(NamedTuple):
     """Memory, the address of its first used byte, and the list of free blocks to which it returns."""
 
     memory: Array
@@ -26,9 +26,9 @@ class _Block(NamedTuple):
     free_list: list[Any]
 
 
-_free: dict[int, list[_Block]] = {}
+_free: dict[int, list[_PoolBlock]] = {}
 
-_SPELT = {bfloat16: np.dtype(np.uint16)}
+_STAND_INS = {bfloat16: np.dtype(np.uint16)}
 """Stand-ins for dtypes that numpy's array interface does not know."""
 
 
@@ -37,7 +37,7 @@ class _Lease:
 
     __slots__ = ("__array_interface__", "block")
 
-    def __init__(self, block: _Block, shape: tuple[int, ...], dtype: np.dtype):
+    def __init__(self, block: _PoolBlock, shape: tuple[int, ...], dtype: np.dtype):
         self.block = block
         self.__array_interface__ = {"shape": shape, "typestr": dtype.str, "data": (block.address, False), "version": 3}
 
@@ -65,11 +65,11 @@ def empty(shape: tuple[int, ...], dtype: Any, xp: Any = np) -> Array:
     if nbytes <= size - size // 4:
         size -= size // 4
     free_list = _free.setdefault(size, [])
-    lease = _Lease(free_list.pop() if free_list else _new(size, free_list), shape, _SPELT.get(dtype, dtype))
-    return np.asarray(lease).view(dtype) if dtype in _SPELT else np.asarray(lease)
+    lease = _Lease(free_list.pop() if free_list else _new(size, free_list), shape, _STAND_INS.get(dtype, dtype))
+    return np.asarray(lease).view(dtype) if dtype in _STAND_INS else np.asarray(lease)
 
 
-def _new(size: int, free_list: list[_Block]) -> _Block:
+def _new(size: int, free_list: list[_PoolBlock]) -> _PoolBlock:
     """Return a new block, aligned to a cache line (64 bytes)."""
     memory = np.empty(size + 64, np.uint8)
-    return _Block(memory, -(-memory.ctypes.data // 64) * 64, free_list)
+    return _PoolBlock(memory, -(-memory.ctypes.data // 64) * 64, free_list)

@@ -23,11 +23,11 @@ ALL = slice(None)
 PRECISIONS = (np.dtype(np.float32), np.dtype(np.float64))
 """The dtypes in which layers compute."""
 
-MOST_COLOURS = 4
+MAX_COLOUR_CHANNELS = 4
 """An image whose first dim is at most this long, and whose last dim is longer, probably has its channels first."""
 
 
-class Gradients(Protocol):
+class GradientViews(Protocol):
     """The destination of a backward pass: for each layer its gradients by name, as in the result of `per_layer`."""
 
     def __getitem__(self, i: int, /) -> Params:
@@ -53,7 +53,7 @@ def sequential(name: str, *parts: Layer, loss: Loss) -> Model:
     Raises: UsageError for a part that is not a layer, and for two layers of the same name if one has parameters.
     """
     parts = _distinct(parts)
-    shapes = {slot: p.shape for slot, p in _own(parts).items()}
+    shapes = {slot: p.shape for slot, p in _owned_parameters(parts).items()}
     return Model(name, parts, loss, arena.layout(shapes), tuple(range(len(shapes))))
 
 
@@ -75,7 +75,7 @@ def _distinct(parts: Sequence[Layer]) -> tuple[Layer, ...]:
     return tuple(by_name.values())
 
 
-def _own(parts: Sequence[Layer]) -> dict[str, Parameter]:
+def _owned_parameters(parts: Sequence[Layer]) -> dict[str, Parameter]:
     """Return the parameters that the layers own, by their names in the layout."""
     return {
         f"{layer.name}.{key}": p for layer in parts if layer.shares_parameters_with is None for key, p in layer.parameters.items()
@@ -87,7 +87,7 @@ def parts(model: Model, spans: Sequence[slice]) -> Model:
 
     A layer that shares the parameters of a layer outside gets its own parameters, with the same initial values.
     """
-    numbered = dict(zip(_own(model.layers), model.numbers, strict=True))
+    numbered = dict(zip(_owned_parameters(model.layers), model.numbers, strict=True))
     names = {layer.name for span in spans for layer in model.layers[span]}
     kept, numbers = [], []
     for layer in (layer for span in spans for layer in model.layers[span]):
@@ -136,7 +136,7 @@ def cnn(
     """
     shape = (*inputs, 1) if len(inputs) == 2 else inputs if len(inputs) == 3 else (0, 0, 0)
     channels_first = image_channels == "first" and len(inputs) == 3
-    if image_channels is None and shape[0] <= MOST_COLOURS < shape[2]:
+    if image_channels is None and shape[0] <= MAX_COLOUR_CHANNELS < shape[2]:
         raise UsageError(
             f"model cnn: rows of shape {inputs} look like (channels, height, width); use --image-channels first, "
             f"or --image-channels last if images are {shape[0]} pixels high"
@@ -171,12 +171,12 @@ def initialise(model: Model, seed: int, dtype: Any = np.float32) -> Array:
     """
     flat = np.zeros(model.layout.size, dtype)
     views = arena.views(flat, model.layout)
-    for view, parameter, number in zip(views.values(), _own(model.layers).values(), model.numbers, strict=True):
-        view[...] = _drawn(parameter, random.generator(seed, number))
+    for view, parameter, number in zip(views.values(), _owned_parameters(model.layers).values(), model.numbers, strict=True):
+        view[...] = _draw(parameter, random.generator(seed, number))
     return flat
 
 
-def _drawn(parameter: Parameter, rng: np.random.Generator) -> Array:
+def _draw(parameter: Parameter, rng: np.random.Generator) -> Array:
     whole = parameter.whole or parameter.shape
     if parameter.initial == "given":
         assert parameter.values is not None
@@ -192,7 +192,7 @@ def _drawn(parameter: Parameter, rng: np.random.Generator) -> Array:
 
 def parameters(model: Model) -> dict[str, Parameter]:
     """Return the description of each array of the layout, by name."""
-    return _own(model.layers)
+    return _owned_parameters(model.layers)
 
 
 def pieces(model: Model, whole: Model) -> list[tuple[str, tuple[int, ...], list[tuple[int, int]], int]]:
@@ -263,7 +263,7 @@ def _as_parameters(x: Array, params: Sequence[Params]) -> Array:
 def backward(
     model: Model,
     params: Sequence[Params],
-    grads: Gradients,
+    grads: GradientViews,
     caches: list[Cache],
     dy: Array,
     filled: Callable[[int], None] = lambda layer: None,
@@ -298,7 +298,7 @@ def backward(
 def gradients(
     model: Model,
     params: Sequence[Params],
-    grads: Gradients,
+    grads: GradientViews,
     caches: list[Cache],
     deferred: Sequence[tuple[int, Array]] = (),
     filled: Callable[[int], None] = lambda layer: None,

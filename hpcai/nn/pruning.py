@@ -17,7 +17,7 @@ from hpcai.nn.models import Model
 
 T = TypeVar("T")
 
-LEFT = ("token", "position", "bias")
+UNPRUNED = ("token", "position", "bias")
 """Name suffixes of arrays that are pruned only on request: embeddings, and biases, which are small."""
 
 
@@ -31,7 +31,7 @@ def prunable(shapes: Mapping[str, tuple[int, ...]], patterns: Sequence[str] = ()
             raise UsageError(f"no array of the model is called {pattern}; it has {', '.join(shapes)}"[:900])
     if patterns:
         return [name for name in shapes if any(fnmatchcase(name, pattern) for pattern in patterns)]
-    names = [name for name, shape in shapes.items() if len(shape) > 1 and name.rpartition(".")[2] not in LEFT]
+    names = [name for name, shape in shapes.items() if len(shape) > 1 and name.rpartition(".")[2] not in UNPRUNED]
     if not names:
         raise UsageError(f"the model has no matrix to prune; name arrays: it has {', '.join(shapes)}"[:900])
     return names
@@ -47,7 +47,7 @@ def fraction_and_group(option: float | str) -> tuple[float, int]:
     return (1 - int(kept) / int(group), int(group)) if group else (float(option), 0)
 
 
-def with_inputs(model: Model, names: Sequence[str]) -> dict[str, bool]:
+def inputs_last_by_name(model: Model, names: Sequence[str]) -> dict[str, bool]:
     """Return for each named matrix whether its last dim is the input dim; otherwise its leading dims are.
 
     Raises: UsageError for an array that multiplies no inputs.
@@ -64,13 +64,14 @@ def with_inputs(model: Model, names: Sequence[str]) -> dict[str, bool]:
     return {name: transposed[name] for name in names}
 
 
-def beyond(importance: Array, keep: int, group: int, inputs_last: bool) -> Array:
+def n_m_mask(importance: Array, keep: int, group: int, inputs_last: bool) -> Array:
     """Return the mask of the weights that N:M sparsity prunes: each output keeps the best `keep` of `group` consecutive inputs.
 
-    importance: of a matrix's weights; see `with_inputs` for its layout. The first weight wins a tie. The last group may be
+    importance: of a matrix's weights; see `inputs_last_by_name` for its layout. The first weight wins a tie. The last group may
+    be
     shorter; an output then keeps up to `keep` of its inputs.
 
-    >>> beyond(np.array([[3, -1, 0.5, 2], [0, 0, 0, 7]]), 2, 4, True).astype(int)
+    >>> n_m_mask(np.array([[3, -1, 0.5, 2], [0, 0, 0, 7]]), 2, 4, True).astype(int)
     array([[0, 1, 1, 0],
            [0, 1, 1, 0]])
     """

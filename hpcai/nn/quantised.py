@@ -25,7 +25,7 @@ from hpcai.ops.packed import GROUPS, MOST
 LARGEST = {np.dtype(np.int8): 127, int4: 7}
 """The largest level of a weight. Levels are symmetric around 0."""
 
-NARROWED = (np.arange(20, 10, -1) / 20).astype(np.float32)
+CLIP_FRACTIONS = (np.arange(20, 10, -1) / 20).astype(np.float32)
 """Candidate clipping thresholds, as fractions of a group's largest weight. The smallest squared error wins."""
 
 
@@ -86,14 +86,14 @@ def rounded(weight: Array, dtype: np.dtype, axis: int, group: int = 0, narrows: 
     """Return the levels and scales of a 2-D weight.
 
     axis: the dim of a matrix's inputs. group: how many inputs share a scale; 0 for all. narrows: clip the largest weights if that
-    reduces the error (see NARROWED).
+    reduces the error (see CLIP_FRACTIONS).
     """
     x = np.asarray(weight, np.float32) if axis == 0 else np.asarray(weight, np.float32).T
     group, largest = group or max(1, len(x)), np.float32(LARGEST[dtype])
     x = np.concatenate([x, np.zeros((-len(x) % group, x.shape[1]), np.float32)]).reshape(-1, group, x.shape[1])
     peak = np.abs(x).max(1, keepdims=True)
     best, best_error = np.ones_like(peak), np.full_like(peak, np.inf)
-    for fraction in NARROWED if narrows else NARROWED[:1]:
+    for fraction in CLIP_FRACTIONS if narrows else CLIP_FRACTIONS[:1]:
         scale = scale_of(peak * fraction, largest)
         error = ((x - _levels(x, scale, largest) * scale) ** 2).sum(1, keepdims=True)
         best, best_error = np.where(error < best_error, scale, best), np.minimum(error, best_error)
@@ -119,7 +119,7 @@ def _levels(x: Array, scale: Array, largest: np.floating) -> Array:
     return np.clip(np.rint(x / scale), -largest, largest)
 
 
-def real(levels: Array, scale: Array, group: int = 0) -> Array:
+def dequantise(levels: Array, scale: Array, group: int = 0) -> Array:
     """Return the dequantised weight in f32, in the levels' shape."""
     rows = levels.reshape(-1, levels.shape[-1])
     for axis, (size, count) in enumerate(zip(rows.shape, scale.shape, strict=True)):
@@ -128,11 +128,11 @@ def real(levels: Array, scale: Array, group: int = 0) -> Array:
     return (rows.astype(np.float32) * scale).reshape(levels.shape)
 
 
-def real_arrays(arrays: Mapping[str, Array], group: int = 0) -> dict[str, Array]:
+def dequantise_all(arrays: Mapping[str, Array], group: int = 0) -> dict[str, Array]:
     """Return all parameters by name, dequantised to f32, without their scales."""
     scales = {f"{name}.{key}" for name in arrays for key in ("scale", "inputs") if f"{name}.scale" in arrays}
     return {
-        name: real(x, arrays[f"{name}.scale"], group) if f"{name}.scale" in scales else x
+        name: dequantise(x, arrays[f"{name}.scale"], group) if f"{name}.scale" in scales else x
         for name, x in arrays.items()
         if name not in scales
     }
@@ -156,7 +156,7 @@ def _parameter(layer: Layer, key: str, name: str, arrays: Mapping[str, Array], g
     x, scale, inputs = (arrays.get(entry) for entry in (name, f"{name}.scale", f"{name}.inputs"))
     parameter = layer.parameters[key]
     fits = x is not None and x.shape == (parameter.whole or parameter.shape)
-    if x is None or not fits or (x.dtype.kind != "f" if scale is None else not _scaled(x, scale, group)):
+    if x is None or not fits or (x.dtype.kind != "f" if scale is None else not _scales_fit(x, scale, group)):
         raise CheckpointError(f"the checkpoint has no parameter {name} as its model has it")
     x, scale = _part(parameter, x, scale, group)
     if scale is None:
@@ -171,7 +171,7 @@ def _parameter(layer: Layer, key: str, name: str, arrays: Mapping[str, Array], g
         and scales.shape == (-(-len(levels) // group), levels.shape[1])
     ):
         return multiplying_int4(levels, scales, group)
-    return real(x, scale, group)
+    return dequantise(x, scale, group)
 
 
 def _part(parameter: Parameter, x: Array, scale: Array | None, group: int) -> tuple[Array, Array | None]:
@@ -187,11 +187,11 @@ def _part(parameter: Parameter, x: Array, scale: Array | None, group: int) -> tu
         return shard, scale[rows]
     first, last = rows[0] // group, rows[-1] // group
     if rows[0] % group and first != last:
-        return real(x, scale, group)[parameter.part].reshape(parameter.shape), None
+        return dequantise(x, scale, group)[parameter.part].reshape(parameter.shape), None
     return shard, scale[first : last + 1]
 
 
-def _scaled(levels: Array, scale: Array, group: int) -> bool:
+def _scales_fit(levels: Array, scale: Array, group: int) -> bool:
     """Return whether the scales are finite and their shape fits the levels."""
     rows = levels.reshape(-1, levels.shape[-1])
     fits = levels.dtype in LARGEST and scale.ndim == 2 and np.isfinite(scale).all()

@@ -22,7 +22,7 @@ from hpcai.nn.layers import Cache, Layer, Params, buffer
 from hpcai.nn.models import Model
 from hpcai.nn.quantised import Form
 
-NEWS = np.float32(0.1)
+RANGE_MOMENTUM = np.float32(0.1)
 """The weight of the latest step in the running ranges."""
 
 
@@ -45,7 +45,7 @@ class Ranges:
 
     def follow(self, seen: Array) -> None:
         """Move the running ranges towards the ranges that all ranks together observed in a step."""
-        self.known[...] = np.where(self.known.any(1, keepdims=True), self.known + NEWS * (seen - self.known), seen)
+        self.known[...] = np.where(self.known.any(1, keepdims=True), self.known + RANGE_MOMENTUM * (seen - self.known), seen)
 
 
 def quantising(model: Model, name: str | None) -> tuple[Model, Ranges | None]:

@@ -17,7 +17,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch.launcher import launch
 from hpcai.core.text import one_line
 from hpcai.errors import HpcaiError
-from hpcai.registry.commands import ALONE, WHICH, Command, parser
+from hpcai.registry.commands import ROOT_COMMANDS, VERSION_HELP, Command, parser
 from hpcai.registry.folder import Registry
 from hpcai.registry.reproducing import reproduce, require_same
 from hpcai.registry.verifying import verified
@@ -35,12 +35,12 @@ def _reproduce(comm: Communicator, args: argparse.Namespace) -> str:
     return comm.on_root(lambda: require_same(reproduced))
 
 
-TOGETHER = {
+COLLECTIVE_COMMANDS = {
     "verify": Command(
         _verify,
         "compare all bytes of a version with what was registered; ranks share the work",
         {
-            "version": {"help": WHICH},
+            "version": {"help": VERSION_HELP},
             "--public-key": {"default": "", "metavar": "FILE", "help": "require a signature by this public key"},
         },
     ),
@@ -48,7 +48,7 @@ TOGETHER = {
         _reproduce,
         "train a version again from its card, and compare the parameters",
         {
-            "version": {"help": WHICH},
+            "version": {"help": VERSION_HELP},
             "others": {"nargs": "*", "metavar": "NAME=VALUE", "help": "options that override the card's"},
             "--run-dir": {"default": "", "help": "the folder of the new run (runs/NAME-NUMBER-again)"},
         },
@@ -61,10 +61,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command with these arguments (default: those of the command line); return the exit code."""
     argv = sys.argv[1:] if arguments is None else arguments
     try:
-        args = parser(ALONE | TOGETHER, __doc__).parse_args(argv)
-        if args.command in ALONE:
+        args = parser(ROOT_COMMANDS | COLLECTIVE_COMMANDS, __doc__).parse_args(argv)
+        if args.command in ROOT_COMMANDS:
             if launch().rank == 0:
-                print(ALONE[args.command].run(Registry(args.folder), args))
+                print(ROOT_COMMANDS[args.command].run(Registry(args.folder), args))
             return 0
         comm = job.init()
     except (HpcaiError, OSError, MemoryError) as error:
@@ -73,7 +73,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return getattr(error, "exit_code", 1)
 
     def run_collective() -> None:
-        message = TOGETHER[args.command].run(comm, args)
+        message = COLLECTIVE_COMMANDS[args.command].run(comm, args)
         if comm.rank == 0:
             print(message)
 

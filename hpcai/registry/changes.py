@@ -29,7 +29,7 @@ NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,79}")
 IN_USE_S = 86400.0
 """`collect` assumes that a folder is still being written for this many seconds after its last change."""
 
-HOW = {
+HOW_TO_PASS = {
     "evaluation": "train it further, which evaluates it, or give a report: attest NAME/VERSION evaluation REPORT",
     "signature": "register it with --key",
     "export": "compare an export with it, and give the report: attest NAME/VERSION export REPORT",
@@ -50,37 +50,37 @@ def register(registry: Registry, name: str, checkpoint: str, key: str = "", numb
     """
     if not NAME.fullmatch(name):
         raise UsageError(f"a model's name has letters, digits, dots, dashes and underscores, 80 at most; got {name[:99]!r}")
-    _next(registry.state, name, number)
+    _next_number(registry.state, name, number)
     if key:
         keys.require_private(key)
     registry.begin()
-    while (version := _registered(registry, name, checkpoint, key, number)) is None:
+    while (version := _try_register(registry, name, checkpoint, key, number)) is None:
         pass
     return version
 
 
-def _registered(registry: Registry, name: str, checkpoint: str, key: str, number: int | None) -> Version | None:
+def _try_register(registry: Registry, name: str, checkpoint: str, key: str, number: int | None) -> Version | None:
     """Register a version. Return None if `collect` gave its folder up meanwhile."""
-    folder, fields = history.unique(), dict[str, Any]()
+    folder, fields = history.unique_name(), dict[str, Any]()
     path = registry.writable() / VERSIONS / folder
 
     def decide(state: State) -> dict[str, Any]:
         if folder in state.given_up:
             raise UsageError("the folder of the new version was given up")
-        return {"action": "register", "name": name, "version": _next(state, name, number), "folder": folder} | fields
+        return {"action": "register", "name": name, "version": _next_number(state, name, number), "folder": folder} | fields
 
     try:
-        fields.update(copying.copy(name, checkpoint, path, _known(registry), key))
+        fields.update(copying.copy(name, checkpoint, path, _files_by_digest(registry), key))
         registry.commit(decide)
     except (HpcaiError, OSError):
-        if _of(registry, folder) is None:
+        if _version_in(registry, folder) is None:
             shutil.rmtree(path, ignore_errors=True)
             if folder not in registry.state.given_up:
                 raise
-    return _of(registry, folder)
+    return _version_in(registry, folder)
 
 
-def _known(registry: Registry) -> dict[str, Path]:
+def _files_by_digest(registry: Registry) -> dict[str, Path]:
     """Return the paths of the registry's files by their SHA-256."""
     return {
         digest: registry.writable() / VERSIONS / version.folder / copying.MODEL / file
@@ -89,11 +89,11 @@ def _known(registry: Registry) -> dict[str, Path]:
     }
 
 
-def _of(registry: Registry, folder: str) -> Version | None:
+def _version_in(registry: Registry, folder: str) -> Version | None:
     return next((version for version in registry.state.live() if version.folder == folder), None)
 
 
-def _next(state: State, name: str, requested: int | None) -> int:
+def _next_number(state: State, name: str, requested: int | None) -> int:
     """Return the number of a model's next version. Raises: UsageError if `requested` is a different number."""
     number = len(state.models[name].versions) + 1 if name in state.models else 1
     if requested not in (None, number):
@@ -112,14 +112,16 @@ def promote(registry: Registry, wanted: str, stage: str) -> Version:
     _require_one_of("stage", stage, STAGES)
 
     def decide(state: State) -> dict[str, Any]:
-        version = present(state.find(wanted))
+        version = require_present(state.find(wanted))
         if version.stage == stage:
             raise UsageError(f"{version} is in {stage} already")
         if missing := [gate for gate in state.required.get(stage, ()) if gate not in version.passed]:
-            raise UsageError(f"{version} cannot go to {stage}, as it has not passed {' and '.join(missing)}; {HOW[missing[0]]}")
+            raise UsageError(
+                f"{version} cannot go to {stage}, as it has not passed {' and '.join(missing)}; {HOW_TO_PASS[missing[0]]}"
+            )
         return {"action": "promote", "name": version.name, "version": version.number, "stage": stage}
 
-    return _changed(registry, decide)
+    return _commit(registry, decide)
 
 
 def rollback(registry: Registry, name: str) -> Version:
@@ -134,7 +136,7 @@ def rollback(registry: Registry, name: str) -> Version:
             raise UsageError(f"{name} has no version that was in production before the present one")
         return {"action": "rollback", "name": name, "version": version.number}
 
-    return _changed(registry, decide)
+    return _commit(registry, decide)
 
 
 def attest(registry: Registry, wanted: str, gate: str, report: str) -> Version:
@@ -146,7 +148,7 @@ def attest(registry: Registry, wanted: str, gate: str, report: str) -> Version:
     """
     _require_one_of("gate", gate, GATES)
     if gate == "signature":
-        raise UsageError(f"no report passes the gate signature; {HOW[gate]}")
+        raise UsageError(f"no report passes the gate signature; {HOW_TO_PASS[gate]}")
     if Path(report).exists() and not Path(report).is_file():
         raise UsageError(f"the report {report} is no file")
     try:
@@ -155,10 +157,10 @@ def attest(registry: Registry, wanted: str, gate: str, report: str) -> Version:
         raise UsageError(f"the report {report} cannot be read: {error.strerror or error}") from None
 
     def decide(state: State) -> dict[str, Any]:
-        version = present(state.find(wanted))
+        version = require_present(state.find(wanted))
         return {"action": "pass", "name": version.name, "version": version.number, "gate": gate} | evidence
 
-    return _changed(registry, decide)
+    return _commit(registry, decide)
 
 
 def require(registry: Registry, stage: str, gates: Sequence[str]) -> None:
@@ -185,38 +187,38 @@ def collect(registry: Registry, keep: int | None = None, in_use_s: float = IN_US
     folder, deleted = registry.writable(), list[Version]()
 
     def decide(state: State) -> dict[str, Any]:
-        deleted[:] = [] if keep is None else [version for model in state.models.values() for version in _old(model, keep)]
+        deleted[:] = [] if keep is None else [version for model in state.models.values() for version in _expired(model, keep)]
         known = {version.folder for version in state.live()} | state.given_up
-        folders = [*_left(folder / VERSIONS, known, in_use_s), *(version.folder for version in deleted)]
+        folders = [*_abandoned(folder / VERSIONS, known, in_use_s), *(version.folder for version in deleted)]
         if not folders:
-            raise _Nothing
+            raise _NothingToCollect
         return {"action": "collect", "folders": folders, "versions": [[version.name, version.number] for version in deleted]}
 
-    with contextlib.suppress(_Nothing):
+    with contextlib.suppress(_NothingToCollect):
         registry.commit(decide)
     for name in registry.state.given_up.intersection(path.name for path in (folder / VERSIONS).glob("*")):
         shutil.rmtree(folder / VERSIONS / name, ignore_errors=True)
-    for name in _left(folder / history.WRITING, set(), IN_USE_S):
+    for name in _abandoned(folder / history.WRITING, set(), IN_USE_S):
         (folder / history.WRITING / name).unlink(missing_ok=True)
     return [str(version) for version in deleted]
 
 
-class _Nothing(Exception):
+class _NothingToCollect(Exception):
     """There is nothing to collect."""
 
 
-def _old(model: RegisteredModel, keep: int) -> list[Version]:
+def _expired(model: RegisteredModel, keep: int) -> list[Version]:
     archived = [version for version in model.versions if version.stage == "archived" and not version.removed]
     return [version for version in archived[: max(0, len(archived) - keep)] if version is not model.fallback]
 
 
-def _left(folder: Path, known: Iterable[str], in_use_s: float) -> list[str]:
+def _abandoned(folder: Path, known: Iterable[str], in_use_s: float) -> list[str]:
     """Return the names in a folder that writers created, that are not in `known`, and that are unchanged for `in_use_s`."""
-    now, names = time.time(), {path.name for path in folder.glob("*") if history.UNIQUE.fullmatch(path.name)}
-    return [name for name in sorted(names.difference(known)) if now - _changed_at(folder / name) >= in_use_s]
+    now, names = time.time(), {path.name for path in folder.glob("*") if history.UNIQUE_NAME.fullmatch(path.name)}
+    return [name for name in sorted(names.difference(known)) if now - _last_modified(folder / name) >= in_use_s]
 
 
-def _changed_at(path: Path) -> float:
+def _last_modified(path: Path) -> float:
     within = (f"{folder}/{name}" for folder, folders, files in os.walk(path) for name in (*folders, *files))
     latest = 0.0
     for entry in (str(path), *within):
@@ -225,12 +227,12 @@ def _changed_at(path: Path) -> float:
     return latest
 
 
-def _changed(registry: Registry, decide: Any) -> Version:
+def _commit(registry: Registry, decide: Any) -> Version:
     fields = registry.commit(decide).fields
     return registry.state.models[fields["name"]].versions[fields["version"] - 1]
 
 
-def present(version: Version) -> Version:
+def require_present(version: Version) -> Version:
     """Return the version. Raises: UsageError if its files were removed."""
     if version.removed:
         raise UsageError(f"{version} was removed; register its checkpoint again")

@@ -14,9 +14,9 @@ from hpcai.registry import cards, changes, verifying
 from hpcai.registry.folder import Registry
 from hpcai.registry.state import GATES, STAGES, Version
 
-MANY = 1_000_000
+MAX_VERSIONS = 1_000_000
 
-WHICH = "NAME/NUMBER, NAME@STAGE, or NAME for the newest version"
+VERSION_HELP = "NAME/NUMBER, NAME@STAGE, or NAME for the newest version"
 
 
 class Command(NamedTuple):
@@ -33,9 +33,9 @@ class Command(NamedTuple):
 
 def parser(commands: dict[str, Command], description: str | None) -> Parser:
     """Return the parser of the command line."""
-    main_parser = _Whole("hpcai.registry", description)
+    main_parser = _MainParser("hpcai.registry", description)
     main_parser.add_argument("--folder", help="the registry's folder (required); a URL is read-only")
-    subparsers = main_parser.add_subparsers(dest="command", required=True, metavar="COMMAND", parser_class=_One)
+    subparsers = main_parser.add_subparsers(dest="command", required=True, metavar="COMMAND", parser_class=_SubcommandParser)
     for name, command in commands.items():
         subparser = subparsers.add_parser(name, help=command.help, description=command.help)
         subparser.add_argument("--folder", default=argparse.SUPPRESS, help=argparse.SUPPRESS)
@@ -44,7 +44,7 @@ def parser(commands: dict[str, Command], description: str | None) -> Parser:
     return main_parser
 
 
-class _Whole(Parser):
+class _MainParser(Parser):
     """The parser of the whole command line. --folder may come before or after the command."""
 
     def parse_args(self, args=None, namespace=None):
@@ -55,7 +55,7 @@ class _Whole(Parser):
         return parsed
 
 
-class _One(Parser):
+class _SubcommandParser(Parser):
     """The parser of one command."""
 
     def __init__(self, prog: str, description: str | None = None, **_: Any):
@@ -64,7 +64,7 @@ class _One(Parser):
 
 def _register(registry: Registry, args: argparse.Namespace) -> str:
     name, slash, number = args.name.partition("/")
-    if slash and not (number.isdecimal() and len(number) <= 15 and 0 < int(number) <= MANY):
+    if slash and not (number.isdecimal() and len(number) <= 15 and 0 < int(number) <= MAX_VERSIONS):
         raise UsageError(f"{args.name[:99]}: a version's number is a whole number from 1")
     version = changes.register(registry, name, args.checkpoint, args.key, int(number) if slash else None)
     signed = "signed" if version.signed else "not signed"
@@ -94,7 +94,7 @@ def _show(registry: Registry, args: argparse.Namespace) -> str:
 
 
 def _path(registry: Registry, args: argparse.Namespace) -> str:
-    return registry.path(changes.present(registry.find(args.version)))
+    return registry.path(changes.require_present(registry.find(args.version)))
 
 
 def _fields(version: Version) -> dict[str, Any]:
@@ -133,9 +133,9 @@ def _audit(registry: Registry, args: argparse.Namespace) -> str:
     return f"the history is whole: {head}"
 
 
-_VERSION = {"metavar": "VERSION", "help": WHICH}
+_VERSION = {"metavar": "VERSION", "help": VERSION_HELP}
 _JSON: dict[str, Any] = {"action": "store_true", "help": "print JSON"}
-ALONE = {
+ROOT_COMMANDS = {
     "register": Command(
         _register,
         "copy a checkpoint into the registry, as the next version of a name",
@@ -170,7 +170,12 @@ ALONE = {
     "gc": Command(
         _collect,
         "delete leftovers of killed writers, and old versions",
-        {"--keep": {"type": whole_number(0, MANY), "help": "also delete a model's archived versions except the newest KEEP"}},
+        {
+            "--keep": {
+                "type": whole_number(0, MAX_VERSIONS),
+                "help": "also delete a model's archived versions except the newest KEEP",
+            }
+        },
     ),
     "audit": Command(
         _audit,

@@ -25,7 +25,7 @@ MODEL, SIGNATURE = "model", "model.sig"
 TOKENIZER = "tokenizer.json"
 
 
-class Copied(NamedTuple):
+class CopiedFile(NamedTuple):
     """A copied file: its size, its SHA-256, and the SHA-256 of each piece."""
 
     size: int
@@ -46,16 +46,16 @@ def copy(name: str, checkpoint: str, into: Path, known: Mapping[str, Path], key:
     if (tokenizer := finding.find_file(source.path, TOKENIZER)) is not None:
         folder = tokenizer.parent.resolve()
         origins[TOKENIZER] = LocalStore(folder.parent), folder.name
-    files = {file: _copied(*origin, file, model / file, known) for file, origin in origins.items()}
+    files = {file: _copy_file(*origin, file, model / file, known) for file, origin in origins.items()}
     copied = format.open_checkpoint(LocalStore(into), MODEL)
     copied.check()
 
-    metrics = _figures(source)
+    metrics = _latest_metrics(source)
     card = cards.card(name, copied.manifest, metrics)
     for file, raw in ((cards.FILE, card), (pieces.FILE, b"")):
         raw = raw or Pieces(PIECE_BYTES, {path: (entry.size, entry.pieces) for path, entry in files.items()}).written()
         history.write(model / file, raw)
-        files[file] = Copied(len(raw), pieces.digest(raw), [pieces.digest(raw)])
+        files[file] = CopiedFile(len(raw), pieces.digest(raw), [pieces.digest(raw)])
     signed = ""
     if key:
         raw, signed = bundle.sign({file: entry.digest for file, entry in files.items()}, name, key)
@@ -72,7 +72,7 @@ def copy(name: str, checkpoint: str, into: Path, known: Mapping[str, Path], key:
     }
 
 
-def _copied(store: Readable, folder: str, file: str, target: Path, known: Mapping[str, Path]) -> Copied:
+def _copy_file(store: Readable, folder: str, file: str, target: Path, known: Mapping[str, Path]) -> CopiedFile:
     """Copy a file and hash the written bytes. If the registry already has the same file, replace the copy by a hard link."""
     file_hash, digests, size = hashlib.sha256(), list[str](), 0
     with target.open("xb") as out:
@@ -88,10 +88,10 @@ def _copied(store: Readable, folder: str, file: str, target: Path, known: Mappin
         with contextlib.suppress(OSError):  # it was removed meanwhile, or has too many links
             os.link(duplicate, link)
             link.replace(target)
-    return Copied(size, file_hash.hexdigest(), digests)
+    return CopiedFile(size, file_hash.hexdigest(), digests)
 
 
-def _figures(source: CheckpointReader) -> dict[str, float]:
+def _latest_metrics(source: CheckpointReader) -> dict[str, float]:
     """Return the latest metrics: from the run's summary if it describes this checkpoint's step, else from the last epoch."""
     metrics: dict[str, Any] = {}
     if source.meta["progress"]["history"]:

@@ -40,7 +40,7 @@ class Registry:
 
     def __init__(self, folder: str | Path):
         self.name, self.store, self.folder = str(folder), storage.open_store(folder), storage.local(folder)
-        self._state, self.last = State(), history.FIRST
+        self._state, self.last = State(), history.START
 
     @property
     def state(self) -> State:
@@ -48,7 +48,7 @@ class Registry:
 
         Raises: CheckpointError if the history is damaged; OSError.
         """
-        while (entry := history.after(self.store, self.last)) is not None:
+        while (entry := history.read_next(self.store, self.last)) is not None:
             self._add(entry)
         return self._state
 
@@ -68,7 +68,7 @@ class Registry:
         store, name = self.files(version)
         listed, _ = pieces.read(store, name, version.digest)
         try:
-            card: dict[str, Any] = json.loads(pieces.Checked(store, listed).read(name, cards.FILE))
+            card: dict[str, Any] = json.loads(pieces.CheckedFiles(store, listed).read(name, cards.FILE))
         except OSError as error:
             reason = error.strerror or error
             raise CheckpointError(f"{store.path(name)} is not whole: {cards.FILE} cannot be read ({reason})") from None
@@ -91,13 +91,13 @@ class Registry:
         except FileNotFoundError:
             raise CheckpointError(f"{version} is not signed") from None
 
-    def commit(self, decide: Callable[[State], dict[str, Any]]) -> history.Entry:
+    def commit(self, decide: Callable[[State], dict[str, Any]]) -> history.HistoryEntry:
         """Append the entry that `decide` returns for the state. If another writer appends first, `decide` is called again."""
         folder = self.writable()
         while True:
             fields = decide(self.state)
-            stamp = {"time": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()), "by": _who()}
-            if (entry := history.add(folder, self.last, stamp | fields)) is not None:
+            stamp = {"time": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()), "by": _user_at_host()}
+            if (entry := history.append(folder, self.last, stamp | fields)) is not None:
                 self._add(entry)
                 return entry
 
@@ -112,7 +112,7 @@ class Registry:
         for name in (history.WRITING, VERSIONS, history.LOG):
             (self.writable() / name).mkdir(parents=True, exist_ok=True)
 
-    def _add(self, entry: history.Entry) -> None:
+    def _add(self, entry: history.HistoryEntry) -> None:
         try:
             state.apply(self._state, entry.number, entry.fields)
         except (LookupError, TypeError, ValueError):
@@ -123,7 +123,7 @@ class Registry:
         self.last = entry
 
 
-def _who() -> str:
+def _user_at_host() -> str:
     try:
         user = getpass.getuser()
     except (OSError, KeyError):  # in a container whose user has no name

@@ -40,11 +40,11 @@ FORMAT = 1
 LARGEST_BYTES = 1 << 24
 """The limit of an entry's size."""
 
-NOTHING = "0" * 64
+NO_HASH = "0" * 64
 """The `previous` hash of the first entry."""
 
 
-class Entry(NamedTuple):
+class HistoryEntry(NamedTuple):
     """An entry of the history: its number (from 1), the SHA-256 of its bytes, and its fields."""
 
     number: int
@@ -52,18 +52,18 @@ class Entry(NamedTuple):
     fields: dict[str, Any]
 
 
-FIRST = Entry(0, NOTHING, {})
+START = HistoryEntry(0, NO_HASH, {})
 """A placeholder that precedes the first entry."""
 
 
-def after(store: Readable, last: Entry) -> Entry | None:
+def read_next(store: Readable, last: HistoryEntry) -> HistoryEntry | None:
     """Return the entry that follows `last`; None if there is none yet.
 
     Raises: CheckpointError if it does not continue the chain; OSError.
     """
     number = last.number + 1
     try:
-        raw = store.read(LOG, file_of(number), 0, LARGEST_BYTES + 1)
+        raw = store.read(LOG, file_name(number), 0, LARGEST_BYTES + 1)
     except FileNotFoundError:
         return None
     try:
@@ -73,21 +73,21 @@ def after(store: Readable, last: Entry) -> Entry | None:
         link, fields = (0, ""), {}
     if link != (number, last.hash):
         raise CheckpointError(
-            f"the history of {store.path(LOG)} is damaged: {file_of(number)} does not continue the entry before it; "
+            f"the history of {store.path(LOG)} is damaged: {file_name(number)} does not continue the entry before it; "
             "put the folder back from a backup"
         )
-    require_known(f"{store.path(LOG)}/{file_of(number)}", fields)
-    return Entry(number, hashlib.sha256(raw).hexdigest(), fields)
+    require_known(f"{store.path(LOG)}/{file_name(number)}", fields)
+    return HistoryEntry(number, hashlib.sha256(raw).hexdigest(), fields)
 
 
-def add(folder: Path, last: Entry, fields: dict[str, Any]) -> Entry | None:
+def append(folder: Path, last: HistoryEntry, fields: dict[str, Any]) -> HistoryEntry | None:
     """Write the entry that follows `last`, durably. Return None, and change nothing, if another writer was faster.
 
     Raises: OSError.
     """
     number = last.number + 1
     raw = json.dumps({"format": FORMAT, "number": number, "previous": last.hash, **fields}).encode() + b"\n"
-    temporary, target = folder / WRITING / unique(), folder / LOG / file_of(number)
+    temporary, target = folder / WRITING / unique_name(), folder / LOG / file_name(number)
     try:
         write(temporary, raw)
         os.link(temporary, target)
@@ -98,7 +98,7 @@ def add(folder: Path, last: Entry, fields: dict[str, Any]) -> Entry | None:
         with contextlib.suppress(OSError):
             temporary.unlink()
     sync(folder / LOG)
-    return Entry(number, hashlib.sha256(raw).hexdigest(), fields)
+    return HistoryEntry(number, hashlib.sha256(raw).hexdigest(), fields)
 
 
 def require_known(path: str, fields: Mapping[str, Any]) -> None:
@@ -109,16 +109,16 @@ def require_known(path: str, fields: Mapping[str, Any]) -> None:
         )
 
 
-def file_of(number: int) -> str:
+def file_name(number: int) -> str:
     """Return the name of an entry's file."""
     return f"{number:012d}.json"
 
 
-UNIQUE = re.compile(r"[0-9a-f]{32}")
+UNIQUE_NAME = re.compile(r"[0-9a-f]{32}")
 """Matches the names from `unique_name`. Files with other names are not hpcai's, and `collect` leaves them."""
 
 
-def unique() -> str:
+def unique_name() -> str:
     """Return a globally unique name."""
     return uuid.uuid4().hex
 

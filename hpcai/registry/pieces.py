@@ -23,7 +23,7 @@ FILE = "pieces.json"
 PIECE_BYTES = 1 << 24
 """The length of a piece. A reader must read and check a whole piece even for a few bytes."""
 
-PART_BYTES = 1 << 20
+CHUNK_BYTES = 1 << 20
 """Bytes of a local file that are read and hashed at a time: less than a core's cache."""
 
 LARGEST_BYTES = 1 << 28
@@ -79,7 +79,7 @@ def require_files(store: Readable, name: str, expected: Mapping[str, int]) -> No
             raise CheckpointError(f"{store.path(name)} is not what was registered: {file} {problem}")
 
 
-class Checked:
+class CheckedFiles:
     """A readable store of one version's files that compares every piece with its digest before returning any of its bytes.
 
     Raises: OSError from a read, if the bytes differ.
@@ -110,7 +110,7 @@ class Checked:
     def compare(self, name: str, file: str, number: int) -> None:
         """Compare a piece with its digest, without keeping it. Raises: OSError if it differs."""
         start, stop = self._span(file, number)
-        chunk = PART_BYTES if isinstance(self.store, LocalStore) else self.pieces.length
+        chunk = CHUNK_BYTES if isinstance(self.store, LocalStore) else self.pieces.length
         piece_hash = hashlib.sha256()
         for offset in range(start, stop, chunk):
             piece_hash.update(self.store.read(name, file, offset, min(offset + chunk, stop)))
@@ -133,7 +133,7 @@ class Checked:
             raise OSError(f"{file} differs from what was registered, after byte {self._span(file, number)[0]:,}")
 
 
-def check(files: Checked, name: str, comm: Communicator) -> None:
+def check(files: CheckedFiles, name: str, comm: Communicator) -> None:
     """Read and compare all pieces, each on one rank. Collective. Raises: the same CheckpointError on all ranks.
 
     Cost: each rank reads and hashes 1/size of the bytes.

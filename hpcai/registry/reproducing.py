@@ -23,10 +23,17 @@ from hpcai.train import loop
 from hpcai.train.options import parser
 from hpcai.train.reporting import provenance
 
-ANEW = {"resume": "never", "checkpoint_dir": None, "metrics_file": None, "trace_file": None, "plot": False, "sample_bytes": 0}
+FIXED_OPTIONS = {
+    "resume": "never",
+    "checkpoint_dir": None,
+    "metrics_file": None,
+    "trace_file": None,
+    "plot": False,
+    "sample_bytes": 0,
+}
 """Options that the new run always has, whatever the card says. They do not affect the parameters."""
 
-MANY = 2**31
+KEEP_ALL = 2**31
 
 
 class Reproduced(NamedTuple):
@@ -53,19 +60,19 @@ def reproduce(registry: Registry, wanted: str, comm: Communicator, run_dir: str 
     """
     version, source = verified(registry, wanted, comm=comm)
     card = comm.on_root(lambda: registry.card(version))
-    values = comm.on_root(lambda: _options(card, version, comm.size, _given(others)))
+    values = comm.on_root(lambda: _options(card, version, comm.size, _parse_overrides(others)))
     values["run_dir"] = run_dir or f"runs/{version.name}-{version.number}-again"
     options = comm.on_root(lambda: parser.from_values(values))
     loop.fit(options, comm)
 
     def compare() -> Reproduced:
         again = finding.newest(str(Path(values["run_dir"]) / "checkpoints" / naming.name_of(version.step)))
-        return Reproduced(version, _digest(source), _digest(again), _differences(card, again.meta, _given(others)))
+        return Reproduced(version, _digest(source), _digest(again), _differences(card, again.meta, _parse_overrides(others)))
 
     return comm.on_root(compare)
 
 
-def _given(assignments: Sequence[str]) -> dict[str, str]:
+def _parse_overrides(assignments: Sequence[str]) -> dict[str, str]:
     if invalid := next((word for word in assignments if "=" not in word), None):
         raise UsageError(f"options are given as NAME=VALUE, as in seed=1; got {invalid[:99]!r}")
     return {name.strip("-").replace("-", "_"): value for name, _, value in (word.partition("=") for word in assignments)}
@@ -83,11 +90,11 @@ def _options(card: Mapping[str, Any], version: Version, ranks: int, overrides: M
             f"{version} was trained on {counted(card['ranks'], 'rank')}, and sums in another order give other last bits: start "
             f"this with mpirun -n {card['ranks']}; only runs with --compress reproducible give the same on any number"
         )
-    options = {**recorded, **ANEW, **overrides}
+    options = {**recorded, **FIXED_OPTIONS, **overrides}
     if "run_dir" in overrides:
         raise UsageError("the folder of the new run is given as --run-dir")
     if options["lr_schedule"] == "cosine":  # its rates depend on the length of the run
-        return options | {"checkpoint_steps": version.step, "keep_checkpoints": MANY}
+        return options | {"checkpoint_steps": version.step, "keep_checkpoints": KEEP_ALL}
     if conflict := next((name for name in ("steps", "epochs") if name in overrides), None):
         raise UsageError(f"{conflict} cannot differ: the new run ends at step {version.step:,}, as {version} did")
     return options | {"steps": version.step, "epochs": None}

@@ -14,7 +14,7 @@ from hpcai.core.text import counted, did_you_mean
 from hpcai.errors import UsageError
 
 STAGES = ("candidate", "staging", "production", "archived")
-ALONE = ("staging", "production")
+EXCLUSIVE_STAGES = ("staging", "production")
 """Stages that only one version of a model holds at a time. Promoting a version archives the previous holder."""
 
 GATES = ("evaluation", "signature", "export")
@@ -92,14 +92,14 @@ class State:
                 f"{wanted}: there is no stage {stage!r}{did_you_mean(stage, STAGES)}; stages are {', '.join(STAGES)}"
             )
         if at and (staged := model.at(stage)) is None:
-            raise UsageError(f"{name} has no version in {stage}; versions are {_listed(model)}")
+            raise UsageError(f"{name} has no version in {stage}; versions are {_version_list(model)}")
         if at:
             assert staged is not None
             return staged
         if not slash:
             return next((version for version in reversed(model.versions) if not version.removed), model.versions[-1])
         if not number.isdecimal() or len(number) > 15 or not 1 <= int(number) <= len(model.versions):
-            raise UsageError(f"{name} has no version {number[:99]!r}; versions are {_listed(model)}")
+            raise UsageError(f"{name} has no version {number[:99]!r}; versions are {_version_list(model)}")
         return model.versions[int(number) - 1]
 
     def model(self, name: str) -> RegisteredModel:
@@ -110,7 +110,7 @@ class State:
         return self.models[name]
 
 
-def _listed(model: RegisteredModel) -> str:
+def _version_list(model: RegisteredModel) -> str:
     latest = [f"{version.number} ({'removed' if version.removed else version.stage})" for version in model.versions[-5:]]
     more = f"{counted(len(model.versions) - 5, 'earlier version')}, " if len(model.versions) > 5 else ""
     return more + ", ".join(latest)
@@ -118,7 +118,7 @@ def _listed(model: RegisteredModel) -> str:
 
 def apply(state: State, number: int, fields: dict[str, Any]) -> None:
     """Apply an entry to the state. Raises: LookupError, TypeError or ValueError for an entry that hpcai did not write."""
-    _APPLIED[fields["action"]](state, number, fields)
+    _ACTIONS[fields["action"]](state, number, fields)
 
 
 def _register(state: State, number: int, fields: dict[str, Any]) -> None:
@@ -132,7 +132,7 @@ def _register(state: State, number: int, fields: dict[str, Any]) -> None:
 def _promote(state: State, number: int, fields: dict[str, Any]) -> None:
     model = state.models[fields["name"]]
     version, stage = model.versions[fields["version"] - 1], fields["stage"]
-    for leaving in (version, model.at(stage) if stage in ALONE else None):
+    for leaving in (version, model.at(stage) if stage in EXCLUSIVE_STAGES else None):
         if leaving is not None:
             if leaving.stage == "production":
                 model.before.append(leaving.number)
@@ -168,7 +168,7 @@ def _serve(state: State, number: int, fields: dict[str, Any]) -> None:
     """A server that loads a version changes nothing."""
 
 
-_APPLIED: dict[str, Callable[[State, int, dict[str, Any]], None]] = {
+_ACTIONS: dict[str, Callable[[State, int, dict[str, Any]], None]] = {
     "register": _register,
     "promote": _promote,
     "rollback": _rollback,

@@ -12,7 +12,7 @@ from hpcai.core.text import counted
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.registry import history, pieces
 from hpcai.registry.folder import Registry
-from hpcai.registry.pieces import Checked, Pieces
+from hpcai.registry.pieces import CheckedFiles, Pieces
 from hpcai.registry.signing import bundle
 from hpcai.registry.state import Version
 
@@ -34,14 +34,14 @@ def verified(
     Cost:   each rank reads and hashes 1/size of the bytes.
     """
     comm = comm or threads.alone()
-    version, listed = comm.on_root(lambda: _listed(registry, wanted, key))
+    version, listed = comm.on_root(lambda: _trusted_pieces(registry, wanted, key))
     store, name = registry.files(version)
-    checked = Checked(store, listed)
+    checked = CheckedFiles(store, listed)
     pieces.check(checked, name, comm)
     return version, comm.on_root(lambda: format.open_checkpoint(checked, name))
 
 
-def _listed(registry: Registry, reference: str, key: str) -> tuple[Version, Pieces]:
+def _trusted_pieces(registry: Registry, reference: str, key: str) -> tuple[Version, Pieces]:
     """Return a version and its pieces, authenticated by the signature or the history. Check its files' names and sizes."""
     version = registry.find(reference)
     if version.removed:
@@ -80,20 +80,20 @@ def verify(registry: Registry, known: str = "") -> str:
         raise UsageError(f"a head is NUMBER:HASH, as audit verify prints it; got {known[:99]!r}")
     current = head(registry)
     last = registry.last.number
-    stray = registry.store.files(history.LOG).keys() - {history.file_of(number) for number in range(1, last + 1)}
+    stray = registry.store.files(history.LOG).keys() - {history.file_name(number) for number in range(1, last + 1)}
     if stray:
         raise CheckpointError(f"the history of {registry.name} is damaged: {min(stray)} follows no other entry after {last}")
     if match is not None:
-        _require(registry, int(match[1]), match[2])
+        _require_head(registry, int(match[1]), match[2])
     return current
 
 
-def _require(registry: Registry, number: int, hash: str) -> None:
+def _require_head(registry: Registry, number: int, hash: str) -> None:
     if number > registry.last.number:
         length = counted(registry.last.number, "entry", "entries")
         raise CheckpointError(f"the history of {registry.name} lacks its end: it has {length}, and {number} were known")
-    entry = history.FIRST
+    entry = history.START
     while entry.number < number:
-        entry = history.after(registry.store, entry) or entry
+        entry = history.read_next(registry.store, entry) or entry
     if entry.hash != hash:
         raise CheckpointError(f"the history of {registry.name} is another one: entry {number} is not the one that was known")

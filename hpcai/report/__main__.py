@@ -19,7 +19,7 @@ from hpcai.core.text import one_line
 from hpcai.errors import DataError, HpcaiError, UsageError
 from hpcai.report import reading
 from hpcai.report.page import page
-from hpcai.report.reading import Run
+from hpcai.report.reading import RunRecord
 from hpcai.report.terminal import text
 
 
@@ -37,10 +37,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
         args = parser.parse_args(arguments)
         runs = [reading.read(folder) for folder in reading.folders(args.run)]
         if args.text:
-            _print(_made(text, runs))
+            _print(_render(text, runs))
             return 0
         output = args.output or (args.run[0] if len(args.run) == 1 else Path()) / "report.html"
-        _write(output, _made(page, runs))
+        _write(output, _render(page, runs))
         _print(f"written: {output}")
     except (HpcaiError, OSError, MemoryError) as error:
         print(f"hpcai.report: error: {one_line(error)}", file=sys.stderr, flush=True)
@@ -48,7 +48,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return 0
 
 
-def _made(render: Callable[[Sequence[Run]], str], runs: Sequence[Run]) -> str:
+def _render(render: Callable[[Sequence[RunRecord]], str], runs: Sequence[RunRecord]) -> str:
     """Return the report. Raises: DataError for records that hpcai would not write."""
     try:
         return render(runs)

@@ -22,7 +22,7 @@ COLOURS = 8
 """This many curves get their own colour; further curves are grey."""
 
 
-class Curve(NamedTuple):
+class Series(NamedTuple):
     """A curve over steps. marked: draw the points too, if there are few."""
 
     name: str
@@ -38,13 +38,13 @@ class Axis(NamedTuple):
     ticks: Sequence[float]
 
 
-def chart(title: str, curves: Sequence[Curve], unit: str = "", from_zero: bool = False) -> str:
+def chart(title: str, curves: Sequence[Series], unit: str = "", from_zero: bool = False) -> str:
     """Return a figure with these curves, empty if there are no points. Values that are not finite leave gaps."""
     curves = [curve for curve in curves if np.isfinite(curve.y).any()]
     if not curves:
         return ""
     x, y = _axes(curves, from_zero)
-    drawn = "".join(_drawn(curve, x, y, _colour(i)) for i, curve in enumerate(curves))
+    drawn = "".join(_draw(curve, x, y, _colour(i)) for i, curve in enumerate(curves))
     caption = f"{escape(title)}<small>{escape(unit)}</small>"
     return (
         f'<figure><figcaption>{caption}</figcaption><svg viewBox="0 0 {WIDTH} {HEIGHT}" role="img" aria-label="{escape(title)}">'
@@ -64,7 +64,7 @@ def _legend(names: Sequence[str]) -> str:
     return f'<div class="legend">{entries}{more}</div>'
 
 
-def _axes(curves: Sequence[Curve], from_zero: bool) -> tuple[Axis, Axis]:
+def _axes(curves: Sequence[Series], from_zero: bool) -> tuple[Axis, Axis]:
     last = max(float(curve.x.max()) for curve in curves)
     values = np.concatenate([curve.y[np.isfinite(curve.y)] for curve in curves])
     low, high = float(values.min()), float(values.max())
@@ -111,10 +111,10 @@ def decades(low: float, high: float) -> list[float]:
     return [value for value in ticks if low <= value <= high]
 
 
-def written(value: float) -> str:
+def tick_label(value: float) -> str:
     """Format a number as a tick label.
 
-    >>> written(20000.0), written(0.05), written(1500000.0), written(1e-7)
+    >>> tick_label(20000.0), tick_label(0.05), tick_label(1500000.0), tick_label(1e-7)
     ('20k', '0.05', '1.5M', '1e-07')
     """
     for size, letter in ((1e9, "G"), (1e6, "M"), (1e3, "k")):
@@ -125,13 +125,15 @@ def written(value: float) -> str:
 
 def _grid(x: Axis, y: Axis) -> str:
     lines = "".join(f"M{LEFT} {height:.1f}H{WIDTH - RIGHT}" for height in y.position(np.array(y.ticks)))
-    texts = [f'<text x="{LEFT - 6}" y="{y.position(np.array(tick)):.1f}" class="y">{written(tick)}</text>' for tick in y.ticks]
-    texts += [f'<text x="{x.position(np.array(tick)):.1f}" y="{HEIGHT - 6}" class="x">{written(tick)}</text>' for tick in x.ticks]
+    texts = [f'<text x="{LEFT - 6}" y="{y.position(np.array(tick)):.1f}" class="y">{tick_label(tick)}</text>' for tick in y.ticks]
+    texts += [
+        f'<text x="{x.position(np.array(tick)):.1f}" y="{HEIGHT - 6}" class="x">{tick_label(tick)}</text>' for tick in x.ticks
+    ]
     return f'<path class="grid" d="{lines}"/>{"".join(texts)}'
 
 
-def _drawn(curve: Curve, x: Axis, y: Axis, colour: str) -> str:
-    steps, mean, low, high = thinned(curve.x, curve.y)
+def _draw(curve: Series, x: Axis, y: Axis, colour: str) -> str:
+    steps, mean, low, high = downsample(curve.x, curve.y)
     svg = ""
     if len(curve.x) > POINTS:
         finite = np.isfinite(low) & np.isfinite(high)
@@ -157,7 +159,7 @@ def _path(x: np.ndarray, y: np.ndarray) -> str:
     return "".join(commands)
 
 
-def thinned(x: np.ndarray, y: np.ndarray, most: int = POINTS) -> tuple[np.ndarray, np.ndarray, np.ndarray, np.ndarray]:
+def downsample(x: np.ndarray, y: np.ndarray, most: int = POINTS) -> tuple[np.ndarray, np.ndarray, np.ndarray, np.ndarray]:
     """Return at most `most` bins as x and the mean, minimum and maximum of y. A bin without finite values has NaN."""
     if len(x) <= most:
         return x, y, y, y

@@ -9,10 +9,10 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.monitor import energy
-from hpcai.report.reading import Run
+from hpcai.report.reading import RunRecord
 from hpcai.train.options.options import Options
 
-OF_PLACES = {
+OUTPUT_OPTIONS = {
     "run_dir",
     "tensorboard",
     "plot",
@@ -26,11 +26,11 @@ OF_PLACES = {
 }
 """Options that set where a run writes or how it starts, and do not affect training."""
 
-FILLED_IN = {"pipeline_chunks": 1, "redundancy": 0}
+IMPLICIT_DEFAULTS = {"pipeline_chunks": 1, "redundancy": 0}
 """The values that a run records for these options if the user did not give them."""
 
 
-class Budget(NamedTuple):
+class TimeBudget(NamedTuple):
     """The seconds of a run: computing and communicating within steps, and between steps (start-up, evaluations)."""
 
     computing: float
@@ -38,7 +38,7 @@ class Budget(NamedTuple):
     between: float
 
 
-def budget(run: Run) -> Budget:
+def budget(run: RunRecord) -> TimeBudget:
     """Return how a run spent its time. Pauses between its starts do not count."""
     step_s, comm_s = (float(np.nansum(run.steps[name])) / 1e3 for name in ("step_ms", "comm_ms"))
     comm_s = min(max(comm_s, 0.0), step_s)
@@ -47,10 +47,10 @@ def budget(run: Run) -> Budget:
         if event["kind"] == "begin":
             total, begun = total + last - begun, event["at"]
         last = event["at"]
-    return Budget(step_s - comm_s, comm_s, max(0.0, total + last - begun - step_s))
+    return TimeBudget(step_s - comm_s, comm_s, max(0.0, total + last - begun - step_s))
 
 
-def result(run: Run) -> dict[str, Any]:
+def result(run: RunRecord) -> dict[str, Any]:
     """Return the final figures of a run by name; a missing figure is None."""
     last = run.epochs[-1] if run.epochs else {}
     steps = len(run.steps["step"])
@@ -70,7 +70,7 @@ def result(run: Run) -> dict[str, Any]:
     }
 
 
-def energy_of(run: Run) -> dict[str, Any]:
+def energy_of(run: RunRecord) -> dict[str, Any]:
     """Return the energy of all starts of a run in the form of monitor.energy.shares, or the reason why it was not measured."""
     starts: list[dict[str, Any]] = []
     for event in run.events:
@@ -85,27 +85,27 @@ def energy_of(run: Run) -> dict[str, Any]:
     return energy.with_rates({"joules": joules}, len(run.steps["step"]), samples, run.options.get("carbon_intensity"))
 
 
-def ranked(runs: Sequence[Run]) -> tuple[list[Run], str]:
+def ranked(runs: Sequence[RunRecord]) -> tuple[list[RunRecord], str]:
     """Return the runs, best first, and the name of the figure that sorts them. Runs without that figure come last."""
     results = {run.name: result(run) for run in runs}
     by_accuracy = any(figures["test_accuracy"] is not None for figures in results.values())
     name, sign = ("test_accuracy", -1) if by_accuracy else ("test_loss", 1)
 
-    def key(run: Run) -> tuple[bool, float]:
+    def key(run: RunRecord) -> tuple[bool, float]:
         value = results[run.name][name]
         return value is None, 0.0 if value is None else sign * value
 
     return sorted(runs, key=key), name.replace("_", " ")
 
 
-def changed(run: Run) -> dict[str, Any]:
+def changed(run: RunRecord) -> dict[str, Any]:
     """Return the options of a run that differ from their defaults, except OUTPUT_OPTIONS."""
-    defaults = {field.name: field.default for field in dataclasses.fields(Options)} | FILLED_IN
+    defaults = {field.name: field.default for field in dataclasses.fields(Options)} | IMPLICIT_DEFAULTS
     options = {name: tuple(value) if isinstance(value, list) else value for name, value in run.options.items()}
-    return {name: value for name, value in options.items() if name not in OF_PLACES and value != defaults.get(name)}
+    return {name: value for name, value in options.items() if name not in OUTPUT_OPTIONS and value != defaults.get(name)}
 
 
-def differing(runs: Sequence[Run]) -> list[str]:
+def differing(runs: Sequence[RunRecord]) -> list[str]:
     """Return the names of the options that differ between the runs, except OUTPUT_OPTIONS."""
-    names = dict.fromkeys(name for run in runs for name in run.options if name not in OF_PLACES)
+    names = dict.fromkeys(name for run in runs for name in run.options if name not in OUTPUT_OPTIONS)
     return [name for name in names if len({repr(run.options.get(name)) for run in runs}) > 1]

@@ -8,19 +8,19 @@ from importlib import resources
 
 import numpy as np
 
-from hpcai.report import figures, words
-from hpcai.report.chart import Curve, chart
-from hpcai.report.reading import Run
+from hpcai.report import figures, formatting
+from hpcai.report.chart import Series, chart
+from hpcai.report.reading import RunRecord
 from hpcai.report.timeline import timeline
 
-BIG = ("test_accuracy", "test_loss", "loss", "steps", "samples_per_s", "seconds")
+HEADLINE = ("test_accuracy", "test_loss", "loss", "steps", "samples_per_s", "seconds")
 """The figures at the top of the page."""
 
 
-def page(runs: Sequence[Run]) -> str:
+def page(runs: Sequence[RunRecord]) -> str:
     """Return the report of a run, or the comparison of several."""
     title = runs[0].name if len(runs) == 1 else f"{len(runs)} runs"
-    body = _one(runs[0]) if len(runs) == 1 else _compared(runs)
+    body = _single_run(runs[0]) if len(runs) == 1 else _comparison(runs)
     style = resources.files("hpcai.report").joinpath("page.css").read_text(encoding="utf-8")
     return (
         '<!doctype html>\n<html lang="en"><head><meta charset="utf-8">'
@@ -29,11 +29,12 @@ def page(runs: Sequence[Run]) -> str:
     )
 
 
-def _one(run: Run) -> str:
+def _single_run(run: RunRecord) -> str:
     results, failed = figures.result(run), run.of("failure")
-    names = [name for name in BIG if results[name] is not None]
+    names = [name for name in HEADLINE if results[name] is not None]
     headline = "".join(
-        f"<div><b>{escape(words.figure(name, results[name]))}</b><span>{words.COLUMNS[name]}</span></div>" for name in names
+        f"<div><b>{escape(formatting.figure(name, results[name]))}</b><span>{formatting.COLUMNS[name]}</span></div>"
+        for name in names
     )
     reason = f": {escape(failed[-1]['message'])}" if failed and run.state == "failed" else ""
     return (
@@ -46,52 +47,52 @@ def _one(run: Run) -> str:
     )
 
 
-def _compared(runs: Sequence[Run]) -> str:
+def _comparison(runs: Sequence[RunRecord]) -> str:
     order, criterion = figures.ranked(runs)
-    rows, text_columns = words.comparison(order)
+    rows, text_columns = formatting.comparison(order)
     return (
         f"<p>The best {escape(criterion)} comes first. Options are shown where they differ.</p>{_table(rows, text_columns)}"
         f'<h2>Curves<small>over steps</small></h2><div class="charts">{"".join(_curves(order))}</div>'
     )
 
 
-def _curves(runs: Sequence[Run]) -> Iterable[str]:
+def _curves(runs: Sequence[RunRecord]) -> Iterable[str]:
     single = len(runs) == 1
     losses = []
     for run in runs:
         steps = run.steps["step"], run.steps["loss"]
-        losses.append(Curve("training" if single else run.name, *steps))
+        losses.append(Series("training" if single else run.name, *steps))
         if single:
             losses.append(_of_events("test", run.epochs, "test_loss"))
     yield chart("Loss", losses)
     yield chart("Test accuracy", [_of_events("test" if single else run.name, run.epochs, "test_accuracy") for run in runs])
     if not single:
         yield chart("Test loss", [_of_events(run.name, run.epochs, "test_loss") for run in runs])
-    speeds = [Curve("speed" if single else run.name, run.steps["step"], run.steps["samples_per_s"]) for run in runs]
+    speeds = [Series("speed" if single else run.name, run.steps["step"], run.steps["samples_per_s"]) for run in runs]
     yield chart("Samples a second", speeds, from_zero=True)
     for title, key, unit in (("Waiting for the latest rank", "waiting_share", "share of the steps' time"),
                              ("Residual of compression", "residual", "norm of the residual")):  # fmt: skip
         yield chart(title, [_of_events(run.name, run.of("ranks"), key) for run in runs], unit, from_zero=True)
 
 
-def _of_events(name: str, events: Sequence[dict], key: str) -> Curve:
+def _of_events(name: str, events: Sequence[dict], key: str) -> Series:
     values = [np.nan if event.get(key) is None else event[key] for event in events]
-    return Curve(name, np.array([event["step"] for event in events], float), np.array(values, float), marked=True)
+    return Series(name, np.array([event["step"] for event in events], float), np.array(values, float), marked=True)
 
 
-def _budget(run: Run) -> str:
+def _budget(run: RunRecord) -> str:
     spent = figures.budget(run)
     total = sum(spent) or 1.0
     names = ("computing", "communication, with waiting", "between steps: start, evaluation, checkpoints")
     bars = "".join(f'<i class="c{i}" style="flex:{seconds / total:.4f}"></i>' for i, seconds in enumerate(spent))
     legend = "".join(
-        f'<span><i class="c{i}"></i>{name}: {words.in_two_units(seconds)} ({seconds / total:.0%})</span>'
+        f'<span><i class="c{i}"></i>{name}: {formatting.in_two_units(seconds)} ({seconds / total:.0%})</span>'
         for i, (name, seconds) in enumerate(zip(names, spent, strict=True))
     )
     return f'<div class="budget">{bars}</div><div class="legend">{legend}</div>'
 
 
-def _machine(run: Run) -> dict[str, str]:
+def _machine(run: RunRecord) -> dict[str, str]:
     begun = (run.of("begin") or [{}])[-1]
     versions = ", ".join(f"{name} {version}" for name, version in run.summary.get("versions", {}).items())
     facts = {
@@ -99,14 +100,14 @@ def _machine(run: Run) -> dict[str, str]:
         "machine of rank 0": begun.get("machine", ""),
         "MPI": begun.get("mpi", ""),
         "versions": versions,
-        "energy": words.energy(figures.energy_of(run)),
+        "energy": formatting.energy(figures.energy_of(run)),
     }
     return {name: value for name, value in facts.items() if value}
 
 
-def _options(run: Run) -> str:
-    changed = {name: words.option(value) for name, value in figures.changed(run).items()}
-    every = {name: words.option(value) for name, value in run.options.items()}
+def _options(run: RunRecord) -> str:
+    changed = {name: formatting.option(value) for name, value in figures.changed(run).items()}
+    every = {name: formatting.option(value) for name, value in run.options.items()}
     return f"{_facts(changed)}<details><summary>All options</summary>{_facts(every)}</details>"
 
 

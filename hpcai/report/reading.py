@@ -20,7 +20,7 @@ COLUMNS = ("step", "loss", "samples_per_s", "step_ms", "comm_ms")
 """The fields that are read from each step's record."""
 
 
-class Run(NamedTuple):
+class RunRecord(NamedTuple):
     """The records of a run.
 
     steps: an array for each of COLUMNS, NaN where a value is missing. events: as in events.jsonl. summary: empty unless the run
@@ -75,11 +75,11 @@ def _is_run(folder: Path) -> bool:
     return any((folder / name).is_file() for name in (METRICS, EVENTS))
 
 
-def read(folder: Path) -> Run:
+def read(folder: Path) -> RunRecord:
     """Read a run. Raises: DataError for damaged files, and if its metrics are missing; OSError."""
     events = list(_records(folder / EVENTS)) if (folder / EVENTS).is_file() else []
     events = [event for event in events if {"kind", "at", "step"} <= event.keys()]
-    run = Run(str(folder), {}, events, _summary(folder / SUMMARY))
+    run = RunRecord(str(folder), {}, events, _summary(folder / SUMMARY))
     if newer := [
         record["format"] for record in (run.summary, *events) if type(record.get("format")) is int and record["format"] > FORMAT
     ]:

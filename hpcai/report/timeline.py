@@ -5,8 +5,8 @@ from __future__ import annotations
 from html import escape
 from typing import Any
 
-from hpcai.report import words
-from hpcai.report.reading import Run
+from hpcai.report import formatting
+from hpcai.report.reading import RunRecord
 
 LANES = {
     "begin": ("starts", "c0"),
@@ -20,11 +20,11 @@ LANES = {
 WIDTH, LEFT, LANE = 1000, 120, 24
 """Sizes in the picture's units."""
 
-MOST = 500
+MAX_MARKS = 500
 """The largest number of marks in a row; of more events an evenly spaced subset is drawn."""
 
 
-def timeline(run: Run) -> str:
+def timeline(run: RunRecord) -> str:
     """Return the timeline as SVG, with a tooltip on each mark."""
     if not run.events:
         return "<p>There is no events.jsonl in its folder.</p>"
@@ -36,19 +36,19 @@ def timeline(run: Run) -> str:
         (name, colour), y = LANES[kind], LANE * (i + 0.5)
         events = run.of(kind)
         drawn.append(f'<path class="grid" d="M{LEFT} {y}H{WIDTH}"/><text x="0" y="{y + 4}">{name}, {len(events):,}</text>')
-        for event in events[:: -(-len(events) // MOST)]:
+        for event in events[:: -(-len(events) // MAX_MARKS)]:
             x = LEFT + 6 + (event["at"] - begin) / length * (WIDTH - LEFT - 12)
             drawn.append(
-                f'<circle class="{colour}" cx="{x:.1f}" cy="{y}" r="4"><title>{escape(said(event, begin))}</title></circle>'
+                f'<circle class="{colour}" cx="{x:.1f}" cy="{y}" r="4"><title>{escape(describe(event, begin))}</title></circle>'
             )
     height = LANE * len(lanes)
     ends = f'<text x="{LEFT}" y="{height + 12}">0</text><text x="{WIDTH}" y="{height + 12}" text-anchor="end">'
     picture = f'<svg viewBox="0 0 {WIDTH} {height + 18}" role="img" aria-label="timeline">{"".join(drawn)}{ends}'
-    lost = [f"<p>{escape(said(event, begin))}</p>" for event in run.of("recovery")[-10:]]
-    return f'<div class="scroll timeline">{picture}{words.in_two_units(length)}</text></svg></div>{"".join(lost)}'
+    lost = [f"<p>{escape(describe(event, begin))}</p>" for event in run.of("recovery")[-10:]]
+    return f'<div class="scroll timeline">{picture}{formatting.in_two_units(length)}</text></svg></div>{"".join(lost)}'
 
 
-def said(event: dict[str, Any], begin: float) -> str:
+def describe(event: dict[str, Any], begin: float) -> str:
     """Describe an event."""
     descriptions = {
         "begin": "the run begins" if not event["step"] else "the run goes on",
@@ -58,4 +58,4 @@ def said(event: dict[str, Any], begin: float) -> str:
         f"{event.get('seconds', 0.0):.2g} s later",
         "failure": f"{event.get('error')}: {event.get('message')}",
     }
-    return f"after {words.in_two_units(event['at'] - begin)}, step {event['step']:,}: {descriptions[event['kind']]}"
+    return f"after {formatting.in_two_units(event['at'] - begin)}, step {event['step']:,}: {descriptions[event['kind']]}"

@@ -13,18 +13,18 @@ from hpcai.core.text import counted
 from hpcai.data import older, text
 from hpcai.errors import Leave, UsageError
 from hpcai.nn import pruning, table
-from hpcai.shrink.shrunken import Setting, Shrunken
+from hpcai.shrink.shrunken import ShrinkContext, Shrunken
 from hpcai.train.api import fit
 from hpcai.train.signals import REQUEUE
 
-RUN = ("batch", "seed", "dtype", "validation")
+RUN_OPTIONS = ("batch", "seed", "dtype", "validation")
 """Options that are copied from the model's original run, so that training sees the same rows."""
 
-COLUMNS = ("label_column", "ignore_columns", "categorical_columns", "impute", "task")
+DATA_OPTIONS = ("label_column", "ignore_columns", "categorical_columns", "impute", "task")
 """Options that define how the data are read. The checkpoint has their values from the original run."""
 
 
-def distilled(model: Shrunken, teacher: str, setting: Setting) -> Shrunken:
+def distilled(model: Shrunken, teacher: str, setting: ShrinkContext) -> Shrunken:
     """Return the model after --finetune epochs with this teacher. Weights that are 0 stay 0.
 
     Raises: UsageError, DataError, CheckpointError. Source: Hinton et al., arXiv:1503.02531.
@@ -40,11 +40,11 @@ def distilled(model: Shrunken, teacher: str, setting: Setting) -> Shrunken:
         (original.meta.get("provenance") or {}).get("options", legacy),
         finding.find_file(original.path, text.FILE),
     )
-    options = {name: recorded[name] for name in COLUMNS if recorded.get(name)}
-    options |= {name: model.identity[name] for name in (*RUN, *table.MODELS[model.identity["model"]].options)}
+    options = {name: recorded[name] for name in DATA_OPTIONS if recorded.get(name)}
+    options |= {name: model.identity[name] for name in (*RUN_OPTIONS, *table.MODELS[model.identity["model"]].options)}
     options |= {"tokenizer": str(tokenizer)} if tokenizer else {}
     silence = contextlib.redirect_stdout(io.StringIO()) if setting.comm.rank == 0 else contextlib.nullcontext()
-    with silence, _keeping_nothing():
+    with silence, _without_requeue():
         trained = fit(
             model.identity["model"],
             setting.data,
@@ -74,7 +74,7 @@ def _pruned(model: Shrunken, patterns: Sequence[str]) -> tuple[str, ...]:
 
 
 @contextlib.contextmanager
-def _keeping_nothing() -> Iterator[None]:
+def _without_requeue() -> Iterator[None]:
     """If a signal stops the run in this context, report that nothing was kept, and do not ask for a requeue."""
     try:
         yield

@@ -17,11 +17,11 @@ from hpcai.inference.model import Restored
 from hpcai.nn import models
 from hpcai.nn.layers import Layer, Multiply, multiplied
 from hpcai.ops import blas
-from hpcai.shrink.shrunken import Setting, Shrunken, amounts, restored, samples
-from hpcai.shrink.units import Units
+from hpcai.shrink.shrunken import ShrinkContext, Shrunken, restored, sample_counts, samples
+from hpcai.shrink.units import UnitGroup
 
 
-def importance(model: Shrunken, groups: Sequence[Units], setting: Setting) -> list[Array]:
+def importance(model: Shrunken, groups: Sequence[UnitGroup], setting: ShrinkContext) -> list[Array]:
     """Return the importance of each unit by --importance, as one array per group. Collective."""
     kind = setting.options["importance"]
     if kind == "magnitude":
@@ -29,20 +29,22 @@ def importance(model: Shrunken, groups: Sequence[Units], setting: Setting) -> li
     return _on_samples(model, groups, setting, _taylor if kind == "taylor" else _activation)
 
 
-def _magnitude(model: Shrunken, group: Units) -> Array:
+def _magnitude(model: Shrunken, group: UnitGroup) -> Array:
     """Return the sum of squares of each unit's weights. Source: Li et al., arXiv:1608.08710."""
     arrays = [(axis, model.arrays[axis.name].astype(np.float64)) for axis in (*group.incoming, group.outgoing)]
     return np.sum([(axis.view(array, group.size) ** 2).sum((0, 2)) for axis, array in arrays], axis=0)
 
 
-Measure = Callable[[Restored, Array, Array, Sequence[Units]], list[Array]]
+Measure = Callable[[Restored, Array, Array, Sequence[UnitGroup]], list[Array]]
 
 
-def _on_samples(model: Shrunken, groups: Sequence[Units], setting: Setting, measure: Measure) -> list[Array]:
+def _on_samples(model: Shrunken, groups: Sequence[UnitGroup], setting: ShrinkContext, measure: Measure) -> list[Array]:
     """Return the sums of `measure` over batches of samples. Collective. Raises: NonFiniteError."""
     network = restored(model, setting)
     with blas.one_thread():
-        local = [measure(network, x, target, groups) for x, target in _labelled(samples(network, setting, *amounts(network)))]
+        local = [
+            measure(network, x, target, groups) for x, target in _labelled(samples(network, setting, *sample_counts(network)))
+        ]
     all_parts = setting.comm.allgather_object(local)
     longest = max(map(len, all_parts))
     in_order = [batches[i] for i in range(longest) for batches in all_parts if i < len(batches)]
@@ -60,7 +62,7 @@ def _labelled(parts: Iterable[tuple[Array, Array | None]]) -> Iterator[tuple[Arr
         yield x, target
 
 
-def _taylor(network: Restored, x: Array, target: Array, groups: Sequence[Units]) -> list[Array]:
+def _taylor(network: Restored, x: Array, target: Array, groups: Sequence[UnitGroup]) -> list[Array]:
     """Return for each unit the square of the loss's first-order change if the unit's weights were 0.
 
     Source: Molchanov et al., arXiv:1906.10771.
@@ -79,7 +81,7 @@ def _taylor(network: Restored, x: Array, target: Array, groups: Sequence[Units])
     return [np.sum([part.sum((0, 2), dtype=np.float64) for part in unit_products], axis=0) ** 2 for unit_products in products]
 
 
-def _activation(network: Restored, x: Array, target: Array, groups: Sequence[Units]) -> list[Array]:
+def _activation(network: Restored, x: Array, target: Array, groups: Sequence[UnitGroup]) -> list[Array]:
     """Return the variance over samples of each unit's contribution to the next layer; a bias can replace the constant part.
 
     Source: An et al., arXiv:2312.11983.
@@ -97,15 +99,15 @@ def _activation(network: Restored, x: Array, target: Array, groups: Sequence[Uni
     return scores
 
 
-Seen = Callable[[str, Array], None]
+InputHook = Callable[[str, Array], None]
 """hook(layer, x): called with the rows x that a layer's matrix is about to multiply."""
 
 
-def watched(model: Restored, layers: Collection[str], hook: Seen) -> Restored:
+def with_input_hook(model: Restored, layers: Collection[str], hook: InputHook) -> Restored:
     """Return the model with a hook on the inputs of the named layers."""
     pairs = zip(model.model.layers, model.params, strict=True)
     params: list[Any] = [
-        {**layer_params, layer.matrix: _watched(layer, layer_params[layer.matrix], hook)}
+        {**layer_params, layer.matrix: _hooked_multiply(layer, layer_params[layer.matrix], hook)}
         if layer.name in layers
         else layer_params
         for layer, layer_params in pairs
@@ -113,7 +115,7 @@ def watched(model: Restored, layers: Collection[str], hook: Seen) -> Restored:
     return model._replace(params=params)
 
 
-def _watched(layer: Layer, weight: Array, hook: Seen) -> Multiply:
+def _hooked_multiply(layer: Layer, weight: Array, hook: InputHook) -> Multiply:
     def multiply(x: Array, bias: Array | None) -> Array:
         hook(layer.name, x)
         return multiplied(x, weight, weight.shape[0 if layer.transposed else 1], layer.transposed, bias)

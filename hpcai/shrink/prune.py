@@ -13,7 +13,7 @@ from hpcai.core.xp import Array
 from hpcai.inference.sparse import DENSITY, is_sparse, multiplying
 from hpcai.nn import pruning
 from hpcai.ops import blas
-from hpcai.shrink.shrunken import Setting, Shrunken, restored
+from hpcai.shrink.shrunken import ShrinkContext, Shrunken, restored
 
 DENSITIES = (1 / 2, 1 / 4, 1 / 8, 1 / 16)
 """The densities at which the sparse kernel is timed against the dense kernel."""
@@ -22,7 +22,7 @@ TRIES, CALLS = 10, 20
 """A time is the best of TRIES measurements of CALLS calls each."""
 
 
-def pruned(model: Shrunken, amount: float | str, setting: Setting) -> Shrunken:
+def pruned(model: Shrunken, amount: float | str, setting: ShrinkContext) -> Shrunken:
     """Return the model with a fraction of its weights set to 0, or with a pattern such as 2:4. Collective.
 
     Source: Han et al., arXiv:1506.02626; Mishra et al., arXiv:2104.08378.
@@ -32,12 +32,12 @@ def pruned(model: Shrunken, amount: float | str, setting: Setting) -> Shrunken:
     fraction, group = pruning.fraction_and_group(amount)
     if group:
         keep = round((1 - fraction) * group)
-        for name, inputs_last in pruning.with_inputs(restored(model, setting).model, names).items():
-            arrays[name][pruning.beyond(np.abs(arrays[name]), keep, group, inputs_last)] = 0
+        for name, inputs_last in pruning.inputs_last_by_name(restored(model, setting).model, names).items():
+            arrays[name][pruning.n_m_mask(np.abs(arrays[name]), keep, group, inputs_last)] = 0
     else:
         _prune_smallest([arrays[name] for name in names], fraction, setting.options["prune_ranking"] == "global")
     zeros, weights = (sum(count(arrays[name]) for name in names) for count in (lambda x: int((x == 0).sum()), np.size))
-    speed = setting.comm.on_root(lambda: of_zeros([arrays[name] for name in names]))
+    speed = setting.comm.on_root(lambda: describe_speed([arrays[name] for name in names]))
     return model._replace(arrays=arrays, notes=(f"{zeros:,} of {counted(weights, 'weight')} are 0", speed))
 
 
@@ -50,7 +50,7 @@ def _prune_smallest(arrays: list[Array], fraction: float, together: bool) -> Non
             array[np.abs(array) <= bound] = 0
 
 
-def of_zeros(weights: Sequence[Array]) -> str:
+def describe_speed(weights: Sequence[Array]) -> str:
     """Return a line about the speed of a model with these pruned weights.
 
     The largest matrix is timed on one row, as a server answers a request: with its own zeros, and at each of DENSITIES.
@@ -61,20 +61,20 @@ def of_zeros(weights: Sequence[Array]) -> str:
         return "zeros only, no speed"
     largest = max(sparse or matrices, key=np.size)
     with blas.one_thread():
-        break_even = next((density for density in DENSITIES if _gain(_thinned(largest, density)) > 1), 0.0)
-        gain = _gain(largest) if sparse else 0.0
+        break_even = next((density for density in DENSITIES if _speedup(_random_mask(largest, density)) > 1), 0.0)
+        gain = _speedup(largest) if sparse else 0.0
     measured = f"one row of {largest.shape[0]} x {largest.shape[1]} is faster here from {1 - break_even:.0%} zeros on"
     if not sparse:
         return f"zeros only, no speed: the sparse kernel is used from {1 - DENSITY:.1%} zeros on ({measured})"
     return f"{len(sparse)} of {len(matrices)} matrices use the sparse kernel, {gain:.1f} times as fast for one row ({measured})"
 
 
-def _thinned(weight: Array, density: float) -> Array:
+def _random_mask(weight: Array, density: float) -> Array:
     """Return a matrix of that shape with this density of ones at random positions."""
     return np.where(np.random.default_rng(0).random(weight.shape) < density, np.float32(1), np.float32(0))
 
 
-def _gain(weight: Array) -> float:
+def _speedup(weight: Array) -> float:
     """Return how many times as fast the sparse kernel multiplies one row."""
     if min(weight.shape) < 8:
         return 0.0

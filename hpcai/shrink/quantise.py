@@ -15,8 +15,8 @@ from hpcai.inference.model import Restored
 from hpcai.nn import models, quantised
 from hpcai.nn.layers import Layer
 from hpcai.nn.quantised import scale_and_zero
-from hpcai.shrink.importance import watched
-from hpcai.shrink.shrunken import Setting, Shrunken, restored, samples
+from hpcai.shrink.importance import with_input_hook
+from hpcai.shrink.shrunken import ShrinkContext, Shrunken, restored, samples
 
 SAMPLES, BYTES = 512, 16384
 """The number of calibration samples; for text, the number of bytes."""
@@ -24,11 +24,11 @@ SAMPLES, BYTES = 512, 16384
 CUT = 1e-4
 """The fraction of values that "percentile" clips at each end."""
 
-NARROWED = np.arange(100, 19, -1) / 100
+CLIP_FRACTIONS = np.arange(100, 19, -1) / 100
 """The fractions of the full range among which "mse" chooses."""
 
 
-def quantized(model: Shrunken, form: str, setting: Setting) -> Shrunken:
+def quantized(model: Shrunken, form: str, setting: ShrinkContext) -> Shrunken:
     """Return the model quantised to int8, or with int4 weights (see nn.quantised). Collective.
 
     A model that was trained with --quantize keeps the scales of its training, unless the options override them.
@@ -52,7 +52,9 @@ def quantized(model: Shrunken, form: str, setting: Setting) -> Shrunken:
     return model._replace(arrays=arrays, identity=identity, notes=(note,))
 
 
-def _inputs(network: Restored, matrices: dict[str, Layer], model: Shrunken, setting: Setting) -> tuple[dict[str, Array], str]:
+def _inputs(
+    network: Restored, matrices: dict[str, Layer], model: Shrunken, setting: ShrinkContext
+) -> tuple[dict[str, Array], str]:
     """Return [scale, zero] for the input of each matrix by name, and a note on their origin. Collective. Raises: UsageError."""
     method = setting.options["calibration"]
     if model.ranges and not method:
@@ -61,7 +63,7 @@ def _inputs(network: Restored, matrices: dict[str, Layer], model: Shrunken, sett
     return _calibrated(network, matrices, method or "mse", setting), f"inputs by {method or 'mse'}"
 
 
-def _calibrated(model: Restored, matrices: dict[str, Layer], method: str, setting: Setting) -> dict[str, Array]:
+def _calibrated(model: Restored, matrices: dict[str, Layer], method: str, setting: ShrinkContext) -> dict[str, Array]:
     """Return [scale, zero] for the input of each matrix by name, from training samples. Collective. Raises: UsageError."""
     names = {layer.name: name for name, layer in matrices.items()}
     histograms = {name: np.zeros(1 << 16, np.int64) for name in matrices}
@@ -71,7 +73,7 @@ def _calibrated(model: Restored, matrices: dict[str, Layer], method: str, settin
         bits = np.ascontiguousarray(x, np.float32).reshape(-1).view(np.uint32) >> 16
         histograms[names[layer]] += np.bincount(bits, minlength=1 << 16)
 
-    hooked = watched(model, names, count)
+    hooked = with_input_hook(model, names, count)
     context = model.encoding["context"]
     for x, target in samples(model, setting, max(1, BYTES // context) if context else SAMPLES):
         hooked.predictor.forward([(x, target)])
@@ -94,11 +96,12 @@ def _rounding(name: str, counts: Array, method: str) -> Array:
         low, high = values[np.searchsorted(upto, CUT)], values[np.searchsorted(upto, 1 - CUT)]
     if method == "mse":
         errors = [
-            counts @ (values - _real(values, *scale_and_zero(low * fraction, high * fraction))) ** 2 for fraction in NARROWED
+            counts @ (values - _round_trip(values, *scale_and_zero(low * fraction, high * fraction))) ** 2
+            for fraction in CLIP_FRACTIONS
         ]
-        low, high = (bound * NARROWED[np.argmin(errors)] for bound in (low, high))
+        low, high = (bound * CLIP_FRACTIONS[np.argmin(errors)] for bound in (low, high))
     return np.array(scale_and_zero(low, high), np.float32)
 
 
-def _real(values: Array, scale: float, zero: float) -> Array:
+def _round_trip(values: Array, scale: float, zero: float) -> Array:
     return (np.clip(np.rint(values / scale) + zero, 0, 255) - zero) * scale

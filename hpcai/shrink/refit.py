@@ -15,14 +15,14 @@ from hpcai.core.xp import Array
 from hpcai.errors import NonFiniteError
 from hpcai.inference.model import Restored
 from hpcai.ops import blas
-from hpcai.shrink.importance import watched
-from hpcai.shrink.shrunken import Setting, Shrunken, amounts, restored, samples
-from hpcai.shrink.units import Units
+from hpcai.shrink.importance import with_input_hook
+from hpcai.shrink.shrunken import ShrinkContext, Shrunken, restored, sample_counts, samples
+from hpcai.shrink.units import UnitGroup
 
-ROWS = 4096
+MAX_ROWS = 4096
 """The largest number of input rows of a layer that are used from each batch. Images have a row for each pixel."""
 
-MOST = 8192
+MAX_INPUTS = 8192
 """Layers with more inputs are not refitted: their covariance would take gigabytes."""
 
 RIDGE = 0.01
@@ -30,7 +30,7 @@ RIDGE = 0.01
 """
 
 
-class Moments:
+class InputMoments:
     """Accumulates the mean, (n,), and the covariance, (n, n), of a layer's inputs."""
 
     def __init__(self) -> None:
@@ -38,8 +38,8 @@ class Moments:
 
     def add(self, x: Array) -> None:
         """Add rows of inputs."""
-        if len(x) > ROWS:
-            x = x[np.random.default_rng(0).permutation(len(x))[:ROWS]]
+        if len(x) > MAX_ROWS:
+            x = x[np.random.default_rng(0).permutation(len(x))[:MAX_ROWS]]
         self.count += len(x)
         self.sums = self.sums + x.sum(0, dtype=np.float64)
         self.products = self.products + (x.T @ x).astype(np.float64)
@@ -50,15 +50,15 @@ class Moments:
         return mean, self.products / self.count - np.outer(mean, mean)
 
 
-def refitted(model: Shrunken, groups: Sequence[Units], kept: Sequence[Array], setting: Setting) -> Shrunken:
-    """Return the model with its layers of up to MOST inputs refitted to read only the `kept` units. Collective.
+def refitted(model: Shrunken, groups: Sequence[UnitGroup], kept: Sequence[Array], setting: ShrinkContext) -> Shrunken:
+    """Return the model with its layers of up to MAX_INPUTS inputs refitted to read only the `kept` units. Collective.
 
     kept: the indices of the remaining units of each group. The ranks divide the layers and all use the same samples, so the
     result does not depend on the number of ranks. Raises: UsageError, DataError, NonFiniteError. Source: He et al.,
     arXiv:1707.06168.
     """
     comm, network, arrays = setting.comm, restored(model, setting), dict(model.arrays)
-    fitting = [i for i, group in enumerate(groups) if len(arrays[group.outgoing.name]) <= MOST]
+    fitting = [i for i, group in enumerate(groups) if len(arrays[group.outgoing.name]) <= MAX_INPUTS]
     local = fitting[comm.rank :: comm.size]
 
     def work() -> None:
@@ -77,16 +77,16 @@ def refitted(model: Shrunken, groups: Sequence[Units], kept: Sequence[Array], se
     return model._replace(arrays=arrays)
 
 
-def _moments(model: Restored, layers: Sequence[str], setting: Setting) -> dict[str, Moments]:
+def _moments(model: Restored, layers: Sequence[str], setting: ShrinkContext) -> dict[str, InputMoments]:
     """Return the moments of the inputs of these layers by name. Raises: UsageError, DataError."""
-    moments = {name: Moments() for name in layers}
-    hooked = watched(model, moments, lambda name, x: moments[name].add(x))
-    for x, target in samples(model, setting, *amounts(model)) if layers else ():
+    moments = {name: InputMoments() for name in layers}
+    hooked = with_input_hook(model, moments, lambda name, x: moments[name].add(x))
+    for x, target in samples(model, setting, *sample_counts(model)) if layers else ():
         hooked.predictor.forward([(x, target)])
     return moments
 
 
-def _rows(group: Units, kept: Array, weight: Array) -> Array:
+def _rows(group: UnitGroup, kept: Array, weight: Array) -> Array:
     """Return the indices of the rows that read the kept units, in the next layer's matrix."""
     mask = np.zeros(weight.shape, bool)
     group.outgoing.view(mask, group.size)[:, kept] = True

@@ -37,7 +37,7 @@ class Shrunken(NamedTuple):
     ranges: Mapping[str, tuple[float, float]] = {}
 
 
-class Setting(NamedTuple):
+class ShrinkContext(NamedTuple):
     """The context of a method.
 
     comm: all ranks. data: as training's --data; empty if there are no data. folder: of data files. options: the values of all
@@ -58,18 +58,18 @@ def require_finite(arrays: Mapping[str, Array], path: str) -> None:
             raise NonFiniteError(f"{path} has NaN or infinity in {name}, so it is not made smaller; take an earlier checkpoint")
 
 
-def restored(model: Shrunken, setting: Setting) -> Restored:
+def restored(model: Shrunken, setting: ShrinkContext) -> Restored:
     """Return the model, ready to compute, whole on each rank."""
     return restore(model.path, meshes.mesh(setting.comm, meshes.sizes("", setting.comm.size)))
 
 
-def amounts(model: Restored) -> tuple[int, int]:
+def sample_counts(model: Restored) -> tuple[int, int]:
     """Return the number of samples on which units are measured, and their batch size."""
     context = model.encoding["context"]
     return (max(1, TOKENS // context), max(1, 2048 // context)) if context else (SAMPLES, 64)
 
 
-def samples(model: Restored, setting: Setting, limit: int, batch_size: int = 64) -> Iterator[tuple[Array, Array | None]]:
+def samples(model: Restored, setting: ShrinkContext, limit: int, batch_size: int = 64) -> Iterator[tuple[Array, Array | None]]:
     """Yield this rank's batches of the first `limit` training samples, as pairs (x, target) that the model takes.
 
     The batches do not depend on the number of ranks. Raises: UsageError without data; DataError, also if there are no training
@@ -93,5 +93,5 @@ def samples(model: Restored, setting: Setting, limit: int, batch_size: int = 64)
         raise DataError(f"{setting.data} has no training rows, from which this method learns; give the data of the training")
 
 
-Shrink = Callable[[Shrunken, Any, Setting], Shrunken]
+Shrink = Callable[[Shrunken, Any, ShrinkContext], Shrunken]
 """shrink(model, value, setting) returns the smaller model, the same on all ranks. Collective."""

@@ -23,7 +23,7 @@ from hpcai.data import older, text
 from hpcai.errors import UsageError
 from hpcai.predict.predictions import predictions
 from hpcai.shrink.methods import METHODS, OPTIONS, read
-from hpcai.shrink.shrunken import Setting, Shrunken, require_finite
+from hpcai.shrink.shrunken import ShrinkContext, Shrunken, require_finite
 
 
 class Stage(NamedTuple):
@@ -75,22 +75,22 @@ def smaller(
     comm, output = job.init() if comm is None else comm, os.path.expanduser(output)
     steps, values = comm.on_root(lambda: _checked(methods, options, Path(output)))
     unfinished = Path(comm.on_root(lambda: str(Path(output).with_name(f".{Path(output).name}-{os.getpid()}"))))
-    setting = Setting(comm, data, data_dir, values, unfinished / "work")
-    model, source = _opened(checkpoint, comm)
-    stages = [_judged("", model, setting, told)]
-    with _removed(unfinished) if comm.rank == 0 else contextlib.nullcontext():
+    setting = ShrinkContext(comm, data, data_dir, values, unfinished / "work")
+    model, source = _load(checkpoint, comm)
+    stages = [_evaluate("", model, setting, told)]
+    with _temporary(unfinished) if comm.rank == 0 else contextlib.nullcontext():
         for name, value in steps:
             with np.errstate(all="ignore"):  # the methods raise their own errors for non-finite values
                 model = METHODS[name].shrink(model._replace(notes=()), value, setting)
             model = model._replace(parents=(*model.parents, {"relation": name, **source}), ranges={})
-            model = model._replace(path=comm.on_root(functools.partial(_written, model, unfinished)))
-            stages.append(_judged(f"{name.replace('_', '-')} {value}", model, setting, told))
-        comm.on_root(lambda: _finished(unfinished, Path(output), source["path"]))
+            model = model._replace(path=comm.on_root(functools.partial(_write, model, unfinished)))
+            stages.append(_evaluate(f"{name.replace('_', '-')} {value}", model, setting, told))
+        comm.on_root(lambda: _publish(unfinished, Path(output), source["path"]))
     return Smaller(str(output), stages)
 
 
 @contextlib.contextmanager
-def _removed(folder: Path) -> Iterator[None]:
+def _temporary(folder: Path) -> Iterator[None]:
     """Remove a folder after this context, and also if SIGTERM ends the process within it."""
 
     def end(number: int, frame: object) -> None:
@@ -130,7 +130,7 @@ def _checked(methods: Any, options: dict[str, Any], output: Path) -> tuple[list[
     return [(name, read(name, METHODS[name].read, value)) for name, value in steps], values
 
 
-def _opened(checkpoint: str, comm: Communicator) -> tuple[Shrunken, dict[str, str]]:
+def _load(checkpoint: str, comm: Communicator) -> tuple[Shrunken, dict[str, str]]:
     """Return the model of a checkpoint, and the checkpoint's path and digest."""
     stored = comm.on_all(lambda: weights.read(checkpoint, older.completed))
     meta = {"identity": stored.identity, "parents": stored.parents}
@@ -140,7 +140,7 @@ def _opened(checkpoint: str, comm: Communicator) -> tuple[Shrunken, dict[str, st
     return model, comm.on_root(lambda: {"digest": format.digest(stored.path), "path": stored.path})
 
 
-def _judged(name: str, model: Shrunken, setting: Setting, callback: Callable[[Stage], object]) -> Stage:
+def _evaluate(name: str, model: Shrunken, setting: ShrinkContext, callback: Callable[[Stage], object]) -> Stage:
     """Return the model's stage, with metrics on the test rows if there are data, and pass it to the callback."""
     figures = dict[str, Any]()
     if setting.data:
@@ -152,12 +152,12 @@ def _judged(name: str, model: Shrunken, setting: Setting, callback: Callable[[St
     return stage
 
 
-def _written(model: Shrunken, folder: Path) -> str:
+def _write(model: Shrunken, folder: Path) -> str:
     folder.mkdir(parents=True, exist_ok=True)
     return weights.write(Weights(model.arrays, model.identity, model.inputs, "", model.encoding, model.parents), folder)
 
 
-def _finished(unfinished: Path, output: Path, source: str) -> None:
+def _publish(unfinished: Path, output: Path, source: str) -> None:
     """Copy the tokenizer, if tokens are not bytes, and rename the run's folder to its final name."""
     file = finding.find_file(source, text.FILE)
     if file is not None:

@@ -13,11 +13,11 @@ from hpcai.errors import UsageError
 from hpcai.nn import models, table
 from hpcai.shrink.importance import importance
 from hpcai.shrink.refit import refitted
-from hpcai.shrink.shrunken import Setting, Shrunken
-from hpcai.shrink.units import Units, blocks, chosen, units
+from hpcai.shrink.shrunken import ShrinkContext, Shrunken
+from hpcai.shrink.units import UnitGroup, blocks, matching, units
 
 
-def structured(model: Shrunken, fraction: float, setting: Setting) -> Shrunken:
+def structured(model: Shrunken, fraction: float, setting: ShrinkContext) -> Shrunken:
     """Return the model without that fraction of each layer's units, or of a gpt's blocks.
 
     Without data, the result computes as if the removed units or blocks had the output 0. With data, the layers that read removed
@@ -26,35 +26,35 @@ def structured(model: Shrunken, fraction: float, setting: Setting) -> Shrunken:
     groups = units(model)
     if setting.options["remove"] == "blocks":
         return _without_blocks(model, fraction, groups, importance(model, groups, setting))
-    groups = chosen(groups, setting.options["structured_layers"])
+    groups = matching(groups, setting.options["structured_layers"])
     multiple = setting.options["multiple_of"]
     _require_multiples(groups, multiple)
     scores = importance(model, groups, setting)
-    kept = [np.sort(np.argsort(-score, kind="stable")[: _left(len(score), fraction, multiple)]) for score in scores]
+    kept = [np.sort(np.argsort(-score, kind="stable")[: _remaining(len(score), fraction, multiple)]) for score in scores]
     return without_units(refitted(model, groups, kept, setting) if setting.data else model, groups, kept)
 
 
-def without_units(model: Shrunken, groups: list[Units], kept: list[Array]) -> Shrunken:
+def without_units(model: Shrunken, groups: list[UnitGroup], kept: list[Array]) -> Shrunken:
     """Return the model with only the `kept` units: an array of indices for each group."""
     arrays = dict(model.arrays)
     for group, indices in zip(groups, kept, strict=True):
         for axis in (*group.incoming, group.outgoing):
             arrays[axis.name] = np.ascontiguousarray(axis.view(arrays[axis.name], group.size)[:, indices])
-    return _rebuilt(
+    return _rebuild(
         model, arrays, _resized(model, {group.kind: len(indices) for group, indices in zip(groups, kept, strict=True)})
     )
 
 
-def _left(count: int, fraction: float, multiple: int = 1) -> int:
+def _remaining(count: int, fraction: float, multiple: int = 1) -> int:
     """Return how many of `count` units remain: a multiple of `multiple`, and at most `count`.
 
-    >>> _left(6, 0.5), _left(6, 0.5, 2), _left(6, 0.1, 4)
+    >>> _remaining(6, 0.5), _remaining(6, 0.5, 2), _remaining(6, 0.1, 4)
     (3, 4, 4)
     """
     return min(count // multiple, max(1, ceil(round((1 - fraction) * count) / multiple))) * multiple
 
 
-def _require_multiples(groups: list[Units], multiple: int) -> None:
+def _require_multiples(groups: list[UnitGroup], multiple: int) -> None:
     """Raise UsageError if a layer has fewer units than --multiple-of."""
     smallest = min(groups, key=lambda group: group.size)
     if smallest.size < multiple:
@@ -64,7 +64,7 @@ def _require_multiples(groups: list[Units], multiple: int) -> None:
         )
 
 
-def _without_blocks(model: Shrunken, fraction: float, groups: list[Units], scores: list[Array]) -> Shrunken:
+def _without_blocks(model: Shrunken, fraction: float, groups: list[UnitGroup], scores: list[Array]) -> Shrunken:
     """Return the model without the blocks whose units are the least important together."""
     names = blocks(model.arrays)
     if not names:
@@ -72,7 +72,7 @@ def _without_blocks(model: Shrunken, fraction: float, groups: list[Units], score
     total = dict.fromkeys(names, 0.0)
     for group, score in zip(groups, scores, strict=True):
         total[group.name.partition("/")[0]] += float(score.sum())
-    best = sorted(names, key=lambda name: -total[name])[: _left(len(names), fraction)]
+    best = sorted(names, key=lambda name: -total[name])[: _remaining(len(names), fraction)]
     renamed = {name: f"block{i}" for i, name in enumerate(sorted(best, key=names.index), 1)}
     split_names = {name: name.partition("/") for name in model.arrays}
     arrays = {
@@ -80,7 +80,7 @@ def _without_blocks(model: Shrunken, fraction: float, groups: list[Units], score
         for name, (block, slash, rest) in split_names.items()
         if block in renamed or block not in names
     }
-    shrunk = _rebuilt(model, arrays, model.identity | {"layers": len(best)})
+    shrunk = _rebuild(model, arrays, model.identity | {"layers": len(best)})
     return shrunk._replace(notes=(*shrunk.notes, f"gone: {', '.join(name for name in names if name not in renamed)}"))
 
 
@@ -97,7 +97,7 @@ def _resized(model: Shrunken, sizes: dict[tuple[str, int | None], int]) -> dict[
     return identity
 
 
-def _rebuilt(model: Shrunken, arrays: dict[str, Array], identity: dict[str, Any]) -> Shrunken:
+def _rebuild(model: Shrunken, arrays: dict[str, Array], identity: dict[str, Any]) -> Shrunken:
     """Return the model with these arrays, reshaped as the options in `identity` require.
 
     Raises: UsageError if the arrays do not fit the options, or if nothing was removed.

@@ -14,7 +14,7 @@ from hpcai.nn.table import MODELS
 from hpcai.shrink.shrunken import Shrunken
 
 
-class Place(NamedTuple):
+class UnitAxis(NamedTuple):
     """The axis along which an array holds the units' weights.
 
     name: of the array, which is viewed as (before, units, after). `before` may shrink when other units are removed.
@@ -28,7 +28,7 @@ class Place(NamedTuple):
         return array.reshape(-1, count, self.after)
 
 
-class Units(NamedTuple):
+class UnitGroup(NamedTuple):
     """A group of units: the units of one kind in one layer.
 
     name: of the layer. kind: the option that sets their number, with the index if its value is a list. size: their number.
@@ -38,8 +38,8 @@ class Units(NamedTuple):
     name: str
     kind: tuple[str, int | None]
     size: int
-    incoming: tuple[Place, ...]
-    outgoing: Place
+    incoming: tuple[UnitAxis, ...]
+    outgoing: UnitAxis
 
     @property
     def reader(self) -> str:
@@ -47,7 +47,7 @@ class Units(NamedTuple):
         return self.outgoing.name.removesuffix(".weight")
 
 
-def units(model: Shrunken) -> list[Units]:
+def units(model: Shrunken) -> list[UnitGroup]:
     """Return all groups of units, from the model's first layer to its last. Raises: UsageError for a model that has none."""
     name, supported = model.identity["model"], [name for name, row in MODELS.items() if row.sizes]
     if model.inputs["own_model"] or name not in supported:
@@ -66,26 +66,28 @@ def _size_options(identity: Mapping[str, Any]) -> Iterator[tuple[str, int | None
         yield from [(option, i) for i in range(len(sizes))] if isinstance(sizes, (list, tuple)) else [(option, None)]
 
 
-def _of_layers(shapes: Mapping[str, tuple[int, ...]], kinds: Iterable[tuple[str, int | None]]) -> list[Units]:
+def _of_layers(shapes: Mapping[str, tuple[int, ...]], kinds: Iterable[tuple[str, int | None]]) -> list[UnitGroup]:
     """Return the columns of each matrix but the last. The next matrix's rows read them, after a convolution once per pixel."""
     names, groups = [key.removesuffix(".weight") for key in shapes if key.endswith(".weight")], []
     for (name, reader), kind in zip(pairwise(names), kinds, strict=True):
-        incoming = (Place(f"{name}.weight", 1), Place(f"{name}.bias", 1))
-        outgoing = Place(f"{reader}.weight", shapes[f"{reader}.weight"][1])
-        groups.append(Units(name, kind, shapes[f"{name}.weight"][1], incoming, outgoing))
+        incoming = (UnitAxis(f"{name}.weight", 1), UnitAxis(f"{name}.bias", 1))
+        outgoing = UnitAxis(f"{reader}.weight", shapes[f"{reader}.weight"][1])
+        groups.append(UnitGroup(name, kind, shapes[f"{name}.weight"][1], incoming, outgoing))
     return groups
 
 
-def _of_blocks(shapes: Mapping[str, tuple[int, ...]]) -> list[Units]:
+def _of_blocks(shapes: Mapping[str, tuple[int, ...]]) -> list[UnitGroup]:
     groups = []
     for block in blocks(shapes):
         _, heads, head_width, width = shapes[f"{block}/attention/qkv.weight"]
         hidden = shapes[f"{block}/hidden/up.weight"][0]
-        qkv = (Place(f"{block}/attention/qkv.weight", head_width * width), Place(f"{block}/attention/qkv.bias", head_width))
-        up = (Place(f"{block}/hidden/up.weight", width), Place(f"{block}/hidden/up.bias", 1))
+        qkv = (UnitAxis(f"{block}/attention/qkv.weight", head_width * width), UnitAxis(f"{block}/attention/qkv.bias", head_width))
+        up = (UnitAxis(f"{block}/hidden/up.weight", width), UnitAxis(f"{block}/hidden/up.bias", 1))
         groups += [
-            Units(f"{block}/attention", ("heads", None), heads, qkv, Place(f"{block}/attention/out.weight", head_width * width)),
-            Units(f"{block}/hidden", ("hidden_width", None), hidden, up, Place(f"{block}/hidden/down.weight", width)),
+            UnitGroup(
+                f"{block}/attention", ("heads", None), heads, qkv, UnitAxis(f"{block}/attention/out.weight", head_width * width)
+            ),
+            UnitGroup(f"{block}/hidden", ("hidden_width", None), hidden, up, UnitAxis(f"{block}/hidden/down.weight", width)),
         ]
     return groups
 
@@ -95,7 +97,7 @@ def blocks(names: Mapping[str, object]) -> list[str]:
     return sorted({name.split("/")[0] for name in names if re.match(r"block\d+/", name)}, key=lambda block: int(block[5:]))
 
 
-def chosen(groups: Sequence[Units], patterns: Sequence[str]) -> list[Units]:
+def matching(groups: Sequence[UnitGroup], patterns: Sequence[str]) -> list[UnitGroup]:
     """Return the groups whose layer matches a pattern, or all without patterns. Raises: UsageError if a pattern matches none."""
     names = [group.name for group in groups]
     for pattern in patterns:

@@ -25,12 +25,12 @@ from hpcai.core.arguments import Parser, local_path, whole_number
 from hpcai.core.text import counted, one_line
 from hpcai.core.version import PACKAGE_DIR
 from hpcai.errors import HpcaiError, UsageError
-from hpcai.submit import checks, parts, script, slurm, sweep
+from hpcai.submit import bash, checks, script, slurm, sweep
 from hpcai.submit.walltime import seconds
 from hpcai.train.options.options import Options
 from hpcai.train.options.parser import only_prints, parse
 
-MANY = 1_000_000
+MAX_COUNT = 1_000_000
 """The upper limit of the numbers of nodes, of ranks on a node, and of restarts."""
 
 LONGEST_LEAD_S = 65_535
@@ -52,7 +52,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return getattr(error, "exit_code", 1)
 
 
-class _Parser(Parser):
+class _SubmitParser(Parser):
     """A parser that tells the user to put training options after --."""
 
     def suggest_option(self, argument: str) -> str:
@@ -66,8 +66,8 @@ class _Parser(Parser):
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = _Parser("hpcai.submit", __doc__)
-    count = whole_number(1, MANY)
+    parser = _SubmitParser("hpcai.submit", __doc__)
+    count = whole_number(1, MAX_COUNT)
     parser.add_argument("--nodes", type=count, default=1, help="nodes (1)")
     parser.add_argument("--ranks-per-node", type=count, default=1, help="ranks on each node (1)")
     parser.add_argument("--time", default="1:00:00", help="walltime of one allocation, as sbatch takes it (1:00:00)")
@@ -78,7 +78,9 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--launcher", choices=script.LAUNCHERS, default="auto", help="how ranks are started (auto)")
     lead = whole_number(1, LONGEST_LEAD_S)
     parser.add_argument("--signal-seconds", type=lead, default=120, help="seconds before the end to write a checkpoint (120)")
-    parser.add_argument("--max-restarts", type=whole_number(0, MANY), default=100, help="requeue no more often than this (100)")
+    parser.add_argument(
+        "--max-restarts", type=whole_number(0, MAX_COUNT), default=100, help="requeue no more often than this (100)"
+    )
     parser.add_argument("--sweep", action="append", default=[], metavar="OPTION=V,V,...", help="an array job; may be repeated")
     parser.add_argument("--max-parallel", type=count, metavar="N", help="run at most N tasks of --sweep at once (no limit)")
     parser.add_argument("--log-dir", type=local_path, help="folder for the script and logs of your program (runs/PROGRAM)")
@@ -137,7 +139,7 @@ def _submit(args: argparse.Namespace, words: list[str]) -> int:
     environment.check()
     environment.warn_unknown("hpcai.submit")
     seconds(args.time)
-    checks.check_further(args.sbatch)
+    checks.check_sbatch_options(args.sbatch)
     if args.max_parallel and not args.sweep:
         raise UsageError("--max-parallel: expected a sweep, got a single job; add --sweep, or leave --max-parallel out")
     if not args.dry_run:
@@ -148,7 +150,7 @@ def _submit(args: argparse.Namespace, words: list[str]) -> int:
         _print(text)
         return 0
     slurm.trial(text)
-    job, cluster = slurm.enqueue(_written(path, text))
+    job, cluster = slurm.enqueue(_write_script(path, text))
     for estimate in dict.fromkeys(estimates):
         _say(estimate)
     logs = [folder / f"slurm-{job}_{i}.log" for i in range(tasks)] if args.sweep else [folder / f"slurm-{job}.log"]
@@ -191,7 +193,7 @@ def _job(args: argparse.Namespace, words: list[str], folder: Path, elastic: str 
         max_restarts=args.max_restarts,
         launcher=args.launcher,
         elastic=elastic,
-        log=parts.log_pattern(str(folder), "slurm-%A_%a.log" if tasks else "slurm-%j.log"),
+        log=bash.log_pattern(str(folder), "slurm-%A_%a.log" if tasks else "slurm-%j.log"),
         python=sys.executable,
         site=_site(args.site),
         arguments=words,
@@ -214,7 +216,7 @@ def _site(requested: Path | None) -> str:
     return str(site.absolute())
 
 
-def _written(path: Path, text: str) -> Path:
+def _write_script(path: Path, text: str) -> Path:
     """Write the script atomically, and return its path."""
     path.parent.mkdir(parents=True, exist_ok=True)
     with files.replacing(path) as temporary:

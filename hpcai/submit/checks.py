@@ -28,7 +28,7 @@ SMALL_BYTES = 256 << 20
 NAME_BYTES = 255
 """The longest name, in bytes, that file systems accept."""
 
-TAKEN = {
+RESERVED = {
     **dict.fromkeys(("--job-name", "-J"), "--name"),
     **dict.fromkeys(("--nodes", "-N"), "--nodes"),
     **dict.fromkeys(("--ntasks-per-node", "--ntasks", "-n"), "--ranks-per-node"),
@@ -54,14 +54,14 @@ def check_flags(arguments: Sequence[str]) -> None:
             raise UsageError(NO_RESUME)
 
 
-def check_further(options: Sequence[str]) -> None:
+def check_sbatch_options(options: Sequence[str]) -> None:
     """Raise UsageError for a --sbatch that is not an option of sbatch, or is an option that the script sets."""
     for option in options:
         match = re.match(r"--[a-z][a-z-]*|-[A-Za-z]", option)
         if not match:
             raise UsageError(f"--sbatch: expected an option of sbatch, as in --sbatch=--qos=high, got {option!r}")
-        if match[0] in TAKEN:
-            instead = f"give {TAKEN[match[0]]} instead" if TAKEN[match[0]] else "the script depends on it"
+        if match[0] in RESERVED:
+            instead = f"give {RESERVED[match[0]]} instead" if RESERVED[match[0]] else "the script depends on it"
             raise UsageError(f"--sbatch={option!r}: {match[0]} is set by the script itself; {instead}")
         value = option.removeprefix(match[0])
         if value.startswith(" ") and (not value.strip() or value.strip().startswith("-")):

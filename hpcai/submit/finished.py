@@ -20,7 +20,7 @@ from hpcai.train.options.options import Options
 NOT_FINISHED = 3
 """The exit code for a run that is not finished."""
 
-BOUNDS = ("data", "batch", "epochs", "steps", "validation", "patience")
+LENGTH_OPTIONS = ("data", "batch", "epochs", "steps", "validation", "patience")
 """Options that determine how many steps a run has."""
 
 
@@ -48,7 +48,7 @@ def finished(options: Options) -> bool:
         if isinstance(error, OSError) and not isinstance(error, FileNotFoundError):
             raise
         return False
-    if all(recorded.get(name) == getattr(options, name) for name in BOUNDS):
+    if all(recorded.get(name) == getattr(options, name) for name in LENGTH_OPTIONS):
         return True
     if "stopped_early" in summary and all(recorded.get(name) == getattr(options, name) for name in ("validation", "patience")):
         return True

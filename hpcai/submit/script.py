@@ -14,12 +14,12 @@ from shlex import quote
 from typing import NamedTuple
 
 from hpcai.errors import UsageError
-from hpcai.submit import parts
+from hpcai.submit import bash
 
 LAUNCHERS = ("auto", "srun-pmix", "srun-pmi2", "mpirun")
 """The launchers that can start the ranks; auto chooses in the job, by the MPI library and by Slurm."""
 
-CALLED = {
+FIELD_LABELS = {
     "name": "the job's name (--name, else that of the run's folder)",
     "log": "the run's folder",
     "python": "the path of Python",
@@ -61,7 +61,7 @@ def train(job: Job) -> str:
     Raises: UsageError for texts that a script cannot hold.
     """
     purpose = "Trains on the nodes of this allocation, goes on from the newest checkpoint"
-    return _until_launch(job, purpose, "training") + parts.TRAIN + parts.WAIT + parts.JUDGE
+    return _until_launch(job, purpose, "training") + bash.TRAIN + bash.WAIT + bash.AFTER_TRAINING
 
 
 def program(job: Job) -> str:
@@ -70,9 +70,9 @@ def program(job: Job) -> str:
     The job's Python runs a command line that begins with FILE.py or -m. Raises: UsageError, as `train`.
     """
     for word in job.arguments:
-        parts.check("the program's command line", word)
+        bash.check("the program's command line", word)
     purpose = "Runs a program on the nodes of this allocation, passes USR1 on to it"
-    return _until_launch(job, purpose, "the program") + parts.PROGRAM + parts.WAIT + parts.LOST + parts.PROGRAM_ENDED
+    return _until_launch(job, purpose, "the program") + bash.PROGRAM + bash.WAIT + bash.LOST + bash.PROGRAM_ENDED
 
 
 def _until_launch(job: Job, purpose: str, work: str) -> str:
@@ -83,12 +83,12 @@ def _until_launch(job: Job, purpose: str, work: str) -> str:
         "#!/bin/bash",
         f"# {purpose}, and asks for another allocation when",
         "# this one ends first. Written by `python -m hpcai.submit`; slurm/README.md says how to use it by hand.",
-        *_asked(job),
+        *_directives(job),
         "#SBATCH --requeue",
         "#SBATCH --open-mode=append",
         f"#SBATCH --signal=B:USR1@{job.signal_seconds}",
         *([f"#SBATCH --array=0-{len(job.tasks) - 1}{limit}"] if job.tasks else []),
-        *(f"#SBATCH {_further(option)}" for option in job.more),
+        *(f"#SBATCH {_quote_option(option)}" for option in job.more),
         "",
         *_settings(job),
         f"max_restarts={job.max_restarts}",
@@ -101,7 +101,7 @@ def _until_launch(job: Job, purpose: str, work: str) -> str:
         lines += [f"    {i}) options+=({' '.join(map(quote, task))}) ;;" for i, task in enumerate(job.tasks)]
         last = f"error: this script has tasks 0 to {len(job.tasks) - 1}, not '$SLURM_ARRAY_TASK_ID'"
         lines += [f'    *) echo "{last}" >&2; exit 2 ;;', "esac"]
-    return "\n".join(lines) + "\n" + parts.SAY + parts.ASKED + parts.LAUNCH
+    return "\n".join(lines) + "\n" + bash.SAY + bash.SIGNALS + bash.LAUNCH
 
 
 def serve(job: Job) -> str:
@@ -116,7 +116,7 @@ def serve(job: Job) -> str:
         "# `scancel JOB` ends the service for good; `scancel --batch --signal=USR1 JOB` only moves it to another allocation.",
         "# To try it without Slurm:",
         '#   HPCAI_LAUNCHER=mpirun HPCAI_LAUNCHER_OPTIONS="-n 2" bash slurm/serve.sbatch RUN --mesh tp=2',
-        *_asked(job),
+        *_directives(job),
         "#SBATCH --requeue",
         "#SBATCH --open-mode=append",
         f"#SBATCH --signal=B:USR1@{job.signal_seconds}",
@@ -126,7 +126,7 @@ def serve(job: Job) -> str:
         "work='the server'",
         "elastic=never",
     ]
-    return "\n".join(lines) + "\n" + parts.SAY + parts.ASKED + parts.LAUNCH + parts.SERVE + parts.WAIT + parts.AGAIN
+    return "\n".join(lines) + "\n" + bash.SAY + bash.SIGNALS + bash.LAUNCH + bash.SERVE + bash.WAIT + bash.SERVER_ENDED
 
 
 def bench(job: Job) -> str:
@@ -135,19 +135,19 @@ def bench(job: Job) -> str:
     lines = [
         "#!/bin/bash",
         "# Measures all-reduce on the nodes of this allocation: sbatch -N 2 --ntasks-per-node=4 slurm/bench.sbatch -e 64M",
-        *_asked(job),
+        *_directives(job),
         "",
         *_settings(job),
         "elastic=never",
     ]
-    return "\n".join(lines) + "\n" + parts.SAY + parts.REFUSE + parts.LAUNCH + parts.BENCH
+    return "\n".join(lines) + "\n" + bash.SAY + bash.REFUSE + bash.LAUNCH + bash.BENCH
 
 
 def _checked(job: Job) -> Job:
     """Return the job. Raises: UsageError if a script cannot hold one of its texts."""
     for field, value in job._asdict().items():
         for text in _texts(value):
-            parts.check(CALLED.get(field, f"--{field}"), text)
+            bash.check(FIELD_LABELS.get(field, f"--{field}"), text)
     return job
 
 
@@ -159,7 +159,7 @@ def _texts(value: object) -> Iterator[str]:
             yield from _texts(element)
 
 
-def _asked(job: Job) -> list[str]:
+def _directives(job: Job) -> list[str]:
     """Return the #SBATCH lines of the job's own options."""
     directives = {
         "job-name": job.name,
@@ -178,14 +178,14 @@ def _asked(job: Job) -> list[str]:
 def _value(name: str, value: object) -> str:
     if value == "":
         raise UsageError(f"--{name}: expected a value, got ''")
-    return parts.for_slurm(f"--{name}", str(value))
+    return bash.for_slurm(f"--{name}", str(value))
 
 
-def _further(option: str) -> str:
+def _quote_option(option: str) -> str:
     """Quote --OPTION=VALUE as one word. If a space follows the option's name, as in `--mem 4G`, the value is a second word."""
     name, space, value = option.partition(" ")
     words = [name, value.strip()] if space and "=" not in name else [option]
-    return " ".join(parts.for_slurm("--sbatch", word) for word in words)
+    return " ".join(bash.for_slurm("--sbatch", word) for word in words)
 
 
 def _settings(job: Job) -> list[str]:

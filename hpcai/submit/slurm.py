@@ -30,7 +30,7 @@ FAILED = {"CANCELLED": 143, "TIMEOUT": 124}
 READ_BYTES = 1 << 20
 """A followed log is read in pieces of this size."""
 
-GOING = {"PENDING", "CONFIGURING", "RUNNING", "COMPLETING", "SUSPENDED", "REQUEUED", "RESIZING", "STOPPED", "SIGNALING"}
+ACTIVE = {"PENDING", "CONFIGURING", "RUNNING", "COMPLETING", "SUSPENDED", "REQUEUED", "RESIZING", "STOPPED", "SIGNALING"}
 """The common states of a job that has not ended. Slurm's versions add more, so `follow` tests for ENDED."""
 
 MAY_REQUEUE = {"PREEMPTED", "NODE_FAIL"}
@@ -53,7 +53,7 @@ def trial(script: str) -> None:
     """Test a script by `sbatch --test-only`. Raises: UsageError with Slurm's message if Slurm would reject the script."""
     process = _sbatch("--test-only", stdin=script)
     if process.returncode:
-        raise UsageError(f"Slurm refuses the job: {_words(process.stderr)}")
+        raise UsageError(f"Slurm refuses the job: {_error_text(process.stderr)}")
 
 
 def submit(path: Path) -> str:
@@ -65,10 +65,12 @@ def enqueue(path: Path) -> tuple[str, str]:
     """Like `submit`, but return the job's number and its cluster, which is empty unless sbatch was given --clusters."""
     process = _sbatch("--parsable", str(path.absolute()))
     if process.returncode:
-        raise HpcaiError(f"Slurm refused {path}: {_words(process.stderr)}")
+        raise HpcaiError(f"Slurm refused {path}: {_error_text(process.stderr)}")
     match = re.search(r"^([0-9]+)(?:;(.*))?$", process.stdout.strip().rpartition("\n")[2])
     if not match:
-        raise HpcaiError(f"sbatch took {path} but did not say the job's number: {_words(process.stdout)}; squeue --me lists jobs")
+        raise HpcaiError(
+            f"sbatch took {path} but did not say the job's number: {_error_text(process.stdout)}; squeue --me lists jobs"
+        )
     return match[1], match[2] or ""
 
 
@@ -76,7 +78,7 @@ def _sbatch(*words: str, stdin: str | None = None) -> subprocess.CompletedProces
     return subprocess.run(["sbatch", *words], input=stdin, capture_output=True, encoding="utf-8", errors="replace", check=False)
 
 
-def _words(stderr: str) -> str:
+def _error_text(stderr: str) -> str:
     lines = [re.sub(r"^(sbatch: )?(error: )?", "", line).strip() for line in stderr.splitlines()]
     return "; ".join(line for line in lines if line) or "without saying why"
 
@@ -171,7 +173,7 @@ def _query(*command: str) -> tuple[str, str]:
 def _states(job: str, *flags: str) -> States | None:
     """Return the tasks of a job that the controller still knows, or None if the query failed."""
     out, errors = _query("scontrol", *flags, "show", "job", job)
-    return None if errors and not out and "Invalid job id" not in errors else _parsed(out)
+    return None if errors and not out and "Invalid job id" not in errors else _parse_states(out)
 
 
 def _accounted(job: str, *flags: str) -> States:
@@ -193,7 +195,7 @@ def _task_ids(job: str, indices: str | None) -> list[str]:
     ]
 
 
-def _parsed(output: str) -> States:
+def _parse_states(output: str) -> States:
     r"""Return state and exit code by task, from the output of `scontrol show job`. Names, comments and paths may hold any text,
     but they never begin a line.
 

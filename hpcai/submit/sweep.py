@@ -14,7 +14,7 @@ from hpcai.submit.checks import NAME_BYTES
 from hpcai.train.options import parser
 from hpcai.train.options.options import RENAMED, Options
 
-OWN = (
+FIXED = (
     "run-dir",
     "resume",
     "config",
@@ -28,7 +28,7 @@ OWN = (
 )
 """Options that a sweep cannot vary: they are the same for all runs, or follow from the run's folder."""
 
-MOST = 10_000
+MAX_RUNS = 10_000
 """The largest number of runs of a sweep; Slurm allows a thousand unless a site sets another MaxArraySize."""
 
 
@@ -44,11 +44,11 @@ def axes(sweeps: Sequence[str]) -> dict[str, list[str]]:
     for text in sweeps:
         name, values = _axis(text)
         name = RENAMED.get(name.replace("-", "_"), name).replace("_", "-")
-        if name.replace("-", "_") not in Options.__dataclass_fields__ or name in OWN or name in varied:
+        if name.replace("-", "_") not in Options.__dataclass_fields__ or name in FIXED or name in varied:
             known = [field.replace("_", "-") for field in Options.__dataclass_fields__]
             hint = did_you_mean(name, known) if name not in known else ""
             raise UsageError(
-                f"--sweep cannot vary {name!r}{hint}: expected an option of hpcai.train, once, and none of {', '.join(OWN)}"
+                f"--sweep cannot vary {name!r}{hint}: expected an option of hpcai.train, once, and none of {', '.join(FIXED)}"
             )
         varied[name] = values
     return varied
@@ -65,10 +65,10 @@ def _axis(text: str) -> tuple[str, list[str]]:
 
 
 def _combinations(varied: dict[str, list[str]]) -> list[list[tuple[str, str]]]:
-    """Return all combinations, each as pairs of name and value. Raises: UsageError for more than MOST."""
+    """Return all combinations, each as pairs of name and value. Raises: UsageError for more than MAX_RUNS."""
     count = math.prod(map(len, varied.values()))
-    if count > MOST:
-        raise UsageError(f"--sweep asks for {count:,} runs and allows {MOST:,} at most; vary fewer options or values")
+    if count > MAX_RUNS:
+        raise UsageError(f"--sweep asks for {count:,} runs and allows {MAX_RUNS:,} at most; vary fewer options or values")
     return [list(zip(varied, values, strict=True)) for values in itertools.product(*varied.values())]
 
 
@@ -78,7 +78,7 @@ def program_flags(sweeps: Sequence[str]) -> list[list[str]]:
     >>> program_flags(["step_size=1,2", "seed=0"])
     [['--step_size=1', '--seed=0'], ['--step_size=2', '--seed=0']]
 
-    Raises: UsageError for an invalid text, an option that is given twice, and more than MOST tasks.
+    Raises: UsageError for an invalid text, an option that is given twice, and more than MAX_RUNS tasks.
     """
     varied: dict[str, list[str]] = {}
     for name, values in map(_axis, sweeps):
@@ -91,7 +91,7 @@ def program_flags(sweeps: Sequence[str]) -> list[list[str]]:
 def runs(arguments: Sequence[str], sweeps: Sequence[str]) -> list[tuple[list[str], Options]]:
     """Return the further flags and the options of each combination. The flags include a run folder below the sweep's folder.
 
-    Without a sweep there is one run without further flags. Raises: UsageError for invalid options, and more than MOST runs.
+    Without a sweep there is one run without further flags. Raises: UsageError for invalid options, and more than MAX_RUNS runs.
     """
     base = parser.parse(arguments)
     varied = axes(sweeps)

@@ -27,7 +27,7 @@ TAIL_BYTES, SUMMARY_BYTES = 1 << 16, 1 << 26
 """How many bytes at most are read from the end of a run's metrics.jsonl, and of its summary.json."""
 
 _OF_MODELS = [name for names in IDENTITY_OF.values() for name in names]
-ALIKE = [RENAMED.get(name, name) for name in ("data", *IDENTITY, *_OF_MODELS, "mesh", "compress") if name != "seed"]
+MUST_MATCH = [RENAMED.get(name, name) for name in ("data", *IDENTITY, *_OF_MODELS, "mesh", "compress") if name != "seed"]
 """Options that another run must share for its step time to be used."""
 
 
@@ -35,7 +35,7 @@ UNREADABLE = (OSError, ValueError, KeyError, TypeError, IndexError, OverflowErro
 """Errors of reading a file that another program wrote, or that was damaged."""
 
 
-class Measured(NamedTuple):
+class StepTime(NamedTuple):
     """A step time in seconds, the folder of the run in which it was measured, and the last step of that run."""
 
     step_s: float
@@ -79,7 +79,7 @@ def slurm_time(amount_s: float) -> str:
     return f"{minutes // 60}:{minutes % 60:02d}:{rest:02d}"
 
 
-def measured(options: Options, ranks: int) -> Measured | None:
+def measured(options: Options, ranks: int) -> StepTime | None:
     """Return the step time of the run in `options.run_dir`, else of a similar finished run in a sibling folder.
 
     The similar run must have had the same number of ranks.
@@ -96,14 +96,14 @@ def measured(options: Options, ranks: int) -> Measured | None:
     return next((timing for timing in timings if timing is not None), None)
 
 
-def _read(folder: Path, like: Options | None, ranks: int) -> Measured | None:
+def _read(folder: Path, like: Options | None, ranks: int) -> StepTime | None:
     """Return the step time from metrics.jsonl, or None. With `like`, accept only a finished run with these options."""
     try:
-        if like is not None and not _alike(summary(folder), like, ranks):
+        if like is not None and not _matches(summary(folder), like, ranks):
             return None
-        lines = _end(folder / "metrics.jsonl", TAIL_BYTES).decode().splitlines()[-MEASURED_STEPS:]
+        lines = _tail(folder / "metrics.jsonl", TAIL_BYTES).decode().splitlines()[-MEASURED_STEPS:]
         records = [json.loads(line) for line in lines if line.startswith("{") and line.endswith("}")]
-        timing = Measured(statistics.median(float(record["step_ms"]) for record in records) / 1e3, folder, records[-1]["step"])
+        timing = StepTime(statistics.median(float(record["step_ms"]) for record in records) / 1e3, folder, records[-1]["step"])
         return timing if 0 <= timing.step_s < LONGEST_S and type(timing.steps) is int and timing.steps >= 0 else None
     except UNREADABLE:
         return None
@@ -114,13 +114,13 @@ def summary(folder: Path) -> dict:
     path = folder / "summary.json"
     if not path.exists():
         raise FileNotFoundError(path)
-    fields = json.loads(_end(path, SUMMARY_BYTES))
+    fields = json.loads(_tail(path, SUMMARY_BYTES))
     if not isinstance(fields, dict) or not isinstance(fields["options"], dict):
         raise ValueError(f"{path} is not the summary of a run")
     return fields
 
 
-def _end(path: Path, nbytes: int) -> bytes:
+def _tail(path: Path, nbytes: int) -> bytes:
     """Return the last `nbytes` bytes of a regular file."""
     if not path.is_file():
         raise ValueError(f"{path} is not a file")
@@ -129,13 +129,13 @@ def _end(path: Path, nbytes: int) -> bytes:
         return file.read(nbytes)
 
 
-def _alike(summary: dict, like: Options, ranks: int) -> bool:
+def _matches(summary: dict, like: Options, ranks: int) -> bool:
     recorded = {RENAMED.get(name, name): value for name, value in summary["options"].items()}
-    expected = json.loads(json.dumps({name: getattr(like, name) for name in ALIKE}))
+    expected = json.loads(json.dumps({name: getattr(like, name) for name in MUST_MATCH}))
     return summary["ranks"] == ranks and all(recorded.get(name) == value for name, value in expected.items())
 
 
-def check(time: str, lead_s: int, timing: Measured | None, total_steps: int | None, resumes: bool) -> str:
+def check(time: str, lead_s: int, timing: StepTime | None, total_steps: int | None, resumes: bool) -> str:
     """Describe the expected duration of a run of `total_steps`, in allocations of `time` that end `lead_s` seconds early.
 
     Raises: UsageError if the walltime is too short for FEW_STEPS steps.

@@ -71,7 +71,7 @@ def load(path: str | Path) -> Saved:
     parameters = arena.views(checkpoint.arrays["params"], layout)
     if "levels" in checkpoint.arrays:
         levels = weights.levels_of(checkpoint.meta, checkpoint.arrays["levels"])
-        parameters = quantised.real_arrays(parameters | levels, checkpoint.meta["identity"].get("group", 0))
+        parameters = quantised.dequantise_all(parameters | levels, checkpoint.meta["identity"].get("group", 0))
     states = {key.partition(".")[2]: flat for key, flat in checkpoint.arrays.items() if key.startswith("optimizer.")}
     return Saved(
         step,

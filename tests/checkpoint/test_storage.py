@@ -15,7 +15,7 @@ from hpcai.registry import changes
 from hpcai.registry.folder import Registry
 from hpcai.train.checkpoints import resume
 from hpcai.train.options import parser
-from tests.registry.made import checkpoint
+from tests.registry.checkpoints import checkpoint
 from tests.train.test_loop import final, options, train
 
 pytestmark = pytest.mark.usefixtures("clean_environment")

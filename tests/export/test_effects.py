@@ -8,7 +8,7 @@ import pytest
 
 import hpcai
 from hpcai.checkpoint import weights
-from hpcai.export import torch_layers
+from hpcai.export import __main__ as torch_layers
 from hpcai.export.__main__ import main
 from tests.serve.trained import trained
 

@@ -19,18 +19,18 @@ def test_the_kept_weights_match_pytorch(left, among):
     sparsifier.step()
     expected = layer.parametrizations.weight[0].mask.numpy() == 0
     weight = layer.parametrizations.weight.original.detach().numpy()  # (outputs, inputs)
-    np.testing.assert_array_equal(pruning.beyond(np.abs(weight), left, among, True), expected)
-    np.testing.assert_array_equal(pruning.beyond(np.abs(weight.T), left, among, False), expected.T)
+    np.testing.assert_array_equal(pruning.n_m_mask(np.abs(weight), left, among, True), expected)
+    np.testing.assert_array_equal(pruning.n_m_mask(np.abs(weight.T), left, among, False), expected.T)
 
 
 def test_equal_weights_and_a_last_group_that_is_shorter():
-    gone = pruning.beyond(np.ones((1, 7)), 2, 4, True)
+    gone = pruning.n_m_mask(np.ones((1, 7)), 2, 4, True)
     np.testing.assert_array_equal(gone, [[0, 0, 1, 1, 0, 0, 1]])
-    assert not pruning.beyond(np.zeros((3, 2)), 2, 4, True).any()
+    assert not pruning.n_m_mask(np.zeros((3, 2)), 2, 4, True).any()
 
 
 def test_arrays_without_inputs_have_no_pattern():
     model = nn.sequential("one", nn.linear("linear1", 4, 3), loss=nn.softmax_cross_entropy())
-    assert pruning.with_inputs(model, ["linear1.weight"]) == {"linear1.weight": False}
+    assert pruning.inputs_last_by_name(model, ["linear1.weight"]) == {"linear1.weight": False}
     with pytest.raises(UsageError, match=r"linear1\.bias multiplies no inputs"):
-        pruning.with_inputs(model, ["linear1.bias"])
+        pruning.inputs_last_by_name(model, ["linear1.bias"])

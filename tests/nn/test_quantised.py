@@ -23,7 +23,7 @@ def test_a_weight_is_off_by_half_a_step_at_most_unless_it_is_clipped(dtype, grou
     assert scale.shape[1 - axis] == shape[1 - axis]
     whole = np.repeat(scale, group or k, axis).take(range(k), axis)
     inside = np.abs(levels.astype(int)) < quantised.LARGEST[dtype]
-    actual = quantised.real(levels, scale, group)
+    actual = quantised.dequantise(levels, scale, group)
     assert (np.abs(actual - weight) <= whole * 0.5001)[inside].all()
     assert ((actual - weight) ** 2).sum() <= (whole**2 / 4).sum()
 
@@ -32,7 +32,7 @@ def test_outputs_that_are_all_zero_stay_so():
     weight = np.zeros((5, 3), np.float32)
     weight[:, 1] = 1
     levels, scale = quantised.rounded(weight, INT8, 0)
-    assert (quantised.real(levels, scale) == weight).all()
+    assert (quantised.dequantise(levels, scale) == weight).all()
     assert np.isfinite(scale).all()
 
 

@@ -22,7 +22,7 @@ INT8 = np.dtype(np.int8)
 def test_weights_are_those_that_the_levels_stand_for(library, form, shape):
     weight = np.random.default_rng(0).normal(size=shape).astype(np.float32)
     weight[:, 0] = 0
-    expected = quantised.real(*quantised.rounded(weight, *form, narrows=False), form.group)
+    expected = quantised.dequantise(*quantised.rounded(weight, *form, narrows=False), form.group)
     for dtype in (np.float32, np.float64):
         actual = quantising.rounded_weight(device.on(device.library(library), weight.astype(dtype)), form)
         assert actual.dtype == dtype

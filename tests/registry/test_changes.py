@@ -14,7 +14,7 @@ from hpcai.registry.__main__ import main
 from hpcai.registry.folder import Registry
 from hpcai.registry.verifying import verified
 from tests.registry import writers
-from tests.registry.made import checkpoint
+from tests.registry.checkpoints import checkpoint
 from tests.registry.signing.test_bundle import pair
 
 CALLS = int(os.environ.get("HPCAI_TORTURE", 20))
@@ -113,7 +113,7 @@ def test_collecting_keeps_the_newest_archived_versions_also_where_there_are_fewe
 
 
 def test_collecting_leaves_foreign_files(registry):
-    theirs, left = registry.folder / "versions/notes", registry.folder / "versions" / history.unique()
+    theirs, left = registry.folder / "versions/notes", registry.folder / "versions" / history.unique_name()
     theirs.mkdir()
     left.mkdir()
     changes.collect(registry, in_use_s=0)
@@ -247,7 +247,7 @@ def test_a_copy_behind_a_url_is_read_only(registry):
 
 def test_a_newer_versions_history_is_read_and_continued_by_none_before(registry, tmp_path):
     last = registry.last
-    history.add(registry.folder, last, {"format": 2, "action": "register"})
+    history.append(registry.folder, last, {"format": 2, "action": "register"})
     for use in (lambda: registry.read(), lambda: changes.collect(Registry(registry.name), keep=0)):
         with pytest.raises(CheckpointError, match=r"000000000005.json was written by a newer version of hpcai, with format 2"):
             use()
@@ -255,7 +255,7 @@ def test_a_newer_versions_history_is_read_and_continued_by_none_before(registry,
 
 
 def test_names_in_cards_and_lists_are_shown_as_they_are(registry, monkeypatch, capsys):
-    monkeypatch.setattr(folder, "_who", lambda: "\x1b[2J<script>|*a*\n")
+    monkeypatch.setattr(folder, "_user_at_host", lambda: "\x1b[2J<script>|*a*\n")
     changes.register(registry, "ash", registry.path(registry.find("ash/1")))
     assert main(["list", "--folder", registry.name]) == 0
     output = capsys.readouterr().out

@@ -11,7 +11,7 @@ from hpcai.errors import UsageError
 from hpcai.registry import changes
 from hpcai.registry.__main__ import main
 from hpcai.registry.folder import Registry
-from tests.registry.made import checkpoint
+from tests.registry.checkpoints import checkpoint
 
 
 @pytest.fixture

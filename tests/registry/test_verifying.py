@@ -10,7 +10,7 @@ from hpcai.errors import CheckpointError
 from hpcai.registry import changes, pieces
 from hpcai.registry.folder import Registry
 from hpcai.registry.verifying import verified
-from tests.registry.made import checkpoint
+from tests.registry.checkpoints import checkpoint
 from tests.registry.signing.test_bundle import pair
 
 

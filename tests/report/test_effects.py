@@ -167,9 +167,9 @@ def test_metrics_that_lie_elsewhere_are_read(tmp_path):
 
 def test_options_are_listed_if_they_are_not_the_default(tmp_path):
     options = {"lr": 0.5, "hidden": [512, 256], "channels": [8], "seed": 0, "batch": 64, "run_dir": "x", "plot": True}
-    run = reading.Run("a", {}, [{"kind": "begin", "options": options}], {})
+    run = reading.RunRecord("a", {}, [{"kind": "begin", "options": options}], {})
     assert figures.changed(run) == {"lr": 0.5, "channels": (8,), "batch": 64}
-    other = reading.Run("b", {}, [{"kind": "begin", "options": options | {"seed": 1, "run_dir": "y"}}], {})
+    other = reading.RunRecord("b", {}, [{"kind": "begin", "options": options | {"seed": 1, "run_dir": "y"}}], {})
     assert figures.differing([run, other]) == ["seed"]
 
 
@@ -194,7 +194,7 @@ def values_in(picture, curve):
 @pytest.mark.parametrize("y", [(3.0, 2.5, 2.75, 2.0), (2000.0, 35.0, 1.5, 7.0)], ids=["linear", "logarithmic"])
 def test_curves_lie_where_the_axes_say(y):
     x, other = np.array([10.0, 20.0, 30.0, 40.0]), np.array(y)[::-1]
-    picture = chart.chart("Loss", [chart.Curve("one", x, np.array(y)), chart.Curve("two", x, other)])
+    picture = chart.chart("Loss", [chart.Series("one", x, np.array(y)), chart.Series("two", x, other)])
     assert re.findall(r'<i class="(c\d)"></i>(\w+)', picture) == [("c0", "one"), ("c1", "two")]
     for curve, expected in enumerate((np.array(y), other)):
         at, points = values_in(picture, curve)
@@ -205,14 +205,14 @@ def test_curves_lie_where_the_axes_say(y):
 def test_of_many_steps_parts_have_their_mean_and_range():
     x, y = np.arange(1000.0), np.where(np.arange(1000) % 10 == 3, 11.0, 1.0)
     y[:10] = math.nan
-    at, mean, low, high = chart.thinned(x, y, 100)
+    at, mean, low, high = chart.downsample(x, y, 100)
     assert at.tolist() == x[::10].tolist()
     assert (mean[1:].tolist(), low[1:].tolist(), high[1:].tolist()) == ([2.0] * 99, [1.0] * 99, [11.0] * 99)
     assert np.isnan([mean[0], low[0], high[0]]).all()
 
 
 def test_a_repeated_epoch_has_its_later_figures_and_0_is_a_value():
-    run = reading.Run("a", {}, [epoch(1, 1, 10, 0.5, 0.25), epoch(2, 2, 20, 0.4, 0.5), epoch(2, 9, 20, 0.3, 0.0)], {})
+    run = reading.RunRecord("a", {}, [epoch(1, 1, 10, 0.5, 0.25), epoch(2, 2, 20, 0.4, 0.5), epoch(2, 9, 20, 0.3, 0.0)], {})
     assert [entry["test_loss"] for entry in run.epochs] == [0.5, 0.3]
     assert page._of_events("a", run.epochs, "test_accuracy").y.tolist() == [0.25, 0.0]
     assert math.isnan(page._of_events("a", run.epochs, "absent").y[0])

@@ -12,7 +12,7 @@ import pytest
 from hpcai.comm import threads
 from hpcai.report import figures, reading
 from hpcai.report.__main__ import main
-from hpcai.report.chart import thinned
+from hpcai.report.chart import downsample
 from hpcai.train.loop import fit
 from hpcai.train.options import parser
 
@@ -192,6 +192,6 @@ def test_a_long_run_keeps_its_peaks_on_a_small_page(runs, tmp_path):
             file.write(f'{{"step": {step}, "loss": {50.0 if step == 20_000 else 1 + math.sin(step) / 9}}}\n')
     assert main([str(folder)]) == 0
     assert (folder / "report.html").stat().st_size < 300_000
-    x, mean, low, high = thinned(np.arange(30_000.0), reading.read(folder).steps["loss"])
+    x, mean, low, high = downsample(np.arange(30_000.0), reading.read(folder).steps["loss"])
     assert len(x) == len(mean) <= 400
     assert (high.max(), low.min()) == (50.0, pytest.approx(1 - 1 / 9, abs=1e-3))

@@ -2,13 +2,13 @@
 
 import html
 
-from hpcai.report.reading import Run
+from hpcai.report.reading import RunRecord
 from hpcai.report.timeline import timeline
 
 
 def test_texts_of_events_stay_text():
     text = "</title><b>this & that</b>"
     for kind, field in (("failure", "message"), ("failure", "error"), ("epoch", "epoch"), ("recovery", "ranks")):
-        drawn = timeline(Run("run", {}, [{"kind": kind, "at": 1.0, "step": 2, field: text}], {}))
+        drawn = timeline(RunRecord("run", {}, [{"kind": kind, "at": 1.0, "step": 2, field: text}], {}))
         assert "<b>" not in drawn
         assert html.escape(text) in drawn

@@ -9,7 +9,7 @@ from hpcai.registry import changes
 from hpcai.registry.folder import Registry
 from hpcai.serve import loading
 from hpcai.serve.settings import Settings
-from tests.registry.made import checkpoint
+from tests.registry.checkpoints import checkpoint
 from tests.registry.signing.test_bundle import pair
 
 

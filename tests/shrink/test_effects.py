@@ -9,7 +9,7 @@ import hpcai
 from hpcai.checkpoint import weights
 from hpcai.shrink.__main__ import main
 from hpcai.shrink.smaller import smaller
-from tests.registry.made import IDENTITY, INPUTS
+from tests.registry.checkpoints import IDENTITY, INPUTS
 
 SIZES = (6, 160, 12, 3)
 """The first matrix has small weights, so that all weights ranked together are not those of each matrix."""

@@ -19,7 +19,7 @@ def layer(seed=0):
     """Inputs that say something of each other, a matrix with some zeros, a bias, and the inputs' moments."""
     rng = np.random.default_rng(seed)
     x = rng.standard_normal((300, 9)) @ rng.standard_normal((9, 9)) + 2
-    weight, moments = rng.standard_normal((9, 4)) * (rng.random((9, 4)) < 0.8), refit.Moments()
+    weight, moments = rng.standard_normal((9, 4)) * (rng.random((9, 4)) < 0.8), refit.InputMoments()
     for part in np.split(x, 3):
         moments.add(part)
     return x, weight, rng.standard_normal(4), moments
@@ -44,7 +44,7 @@ def test_refitting_is_ridge_regression_on_the_remaining_units():
 def test_inputs_that_never_change_are_replaced_by_the_bias():
     x, weight, bias, _ = layer()
     x[:, np.setdiff1d(np.arange(9), LEFT)] = 3
-    moments = refit.Moments()
+    moments = refit.InputMoments()
     moments.add(x)
     actual, constant = refit.refit(weight, bias, LEFT, *moments.mean_and_covariance())
     np.testing.assert_allclose(x @ actual + constant, x @ weight + bias, atol=1e-9)
@@ -65,7 +65,7 @@ def test_outputs_come_nearer_to_those_of_the_whole_model(tmp_path, kind, sizes):
 
 def test_layers_with_too_many_inputs_stay_as_they_are(tmp_path, monkeypatch):
     path, _ = trained(tmp_path, "mlp", "digits", steps=5, hidden=(32, 16))
-    monkeypatch.setattr(refit, "MOST", 16)
+    monkeypatch.setattr(refit, "MAX_INPUTS", 16)
     actual = [
         weights.read(smaller(path, tmp_path / f"small{data}", {"structured": 0.5}, data=data).path) for data in ("", "digits")
     ]

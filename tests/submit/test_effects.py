@@ -49,7 +49,7 @@ def test_each_task_of_a_sweep_has_its_values_and_folder(capsys, tmp_path):
     ],
 )
 def test_the_time_of_a_run_is_its_steps_times_theirs(left, resumes, message):
-    timing = walltime.Measured(1.5, "runs/a", 100)
+    timing = walltime.StepTime(1.5, "runs/a", 100)
     assert walltime.check("1:00:00", 120, timing, left, resumes).endswith(message)
 
 

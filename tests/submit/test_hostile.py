@@ -7,7 +7,7 @@ import pytest
 
 from hpcai.errors import UsageError
 from hpcai.submit import __main__ as submit
-from hpcai.submit import parts, script
+from hpcai.submit import bash, script
 from tests.submit.hostile_submission import BREAKS, asked_value, check, directives, mutated_submission
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
@@ -102,10 +102,10 @@ def test_a_word_reaches_slurm_as_it_was_given(word):
 
 
 def test_a_log_lies_in_the_folder_that_was_named():
-    asked = directives(script.train(script.Job(log=parts.log_pattern("/a %j/b%%c", "slurm-%j.log"))))
+    asked = directives(script.train(script.Job(log=bash.log_pattern("/a %j/b%%c", "slurm-%j.log"))))
     assert asked_value(asked, "--output") == "/a %%j/b%%%%c/slurm-%j.log"
     with pytest.raises(UsageError, match="backslash"):
-        parts.log_pattern("/a\\b", "slurm-%j.log")
+        bash.log_pattern("/a\\b", "slurm-%j.log")
 
 
 @pytest.mark.parametrize(

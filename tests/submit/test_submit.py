@@ -360,7 +360,7 @@ def test_the_step_time_is_that_of_the_run_or_of_a_run_like_it(tmp_path):
 
 
 def test_how_many_allocations_a_run_takes(tmp_path):
-    timing = walltime.Measured(1.0, tmp_path, 100)
+    timing = walltime.StepTime(1.0, tmp_path, 100)
     assert "it fits" in walltime.check("1:00:00", 120, timing, 3000, False)
     assert "takes about 3 allocations of 1:00:00" in walltime.check("1:00:00", 120, timing, 3480 * 2 + 1, False)
     assert "100 steps" in walltime.check("1:00:00", 120, timing, 200, True)

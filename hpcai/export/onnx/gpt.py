@@ -20,7 +20,7 @@ from hpcai.ops.reference.rows import EPSILON
 GELUS = {"exact": "none", "tanh": "tanh"}
 """ONNX's `approximate` attribute for each value of --gelu."""
 
-KEPT = ("key", "value")
+CACHED = ("key", "value")
 
 
 class Window(NamedTuple):
@@ -43,7 +43,7 @@ def build(graph: Graph, weights: Weights, cached: bool) -> None:
     values of all tokens so far.
     """
     nodes, tokens = _Gpt(graph, weights), graph.input("input_ids", np.int64, "batch", "length")
-    empty_past = nothing(weights, 1) if cached else {}
+    empty_past = empty_cache(weights, 1) if cached else {}
     past = [graph.input(name, np.float32, "batch", x.shape[1], "past", x.shape[3]) for name, x in empty_past.items()]
     window = _window(graph, tokens, past[0] if cached else None)
     x, present = nodes.embedding(window), list[str]()
@@ -61,12 +61,12 @@ def build(graph: Graph, weights: Weights, cached: bool) -> None:
         graph.output(name.replace("past_key_values", "present"), tensor, np.float32, "batch", heads, "total", head_width)
 
 
-def nothing(weights: Weights, rows: int) -> dict[str, Array]:
+def empty_cache(weights: Weights, rows: int) -> dict[str, Array]:
     """Return the empty key/value cache with which sequences begin: (rows, heads, 0, head width) each."""
     cache = dict[str, Array]()
     for i, name in enumerate(_blocks(weights)):
         _, heads, head_width, _ = weights.arrays[f"{name}/attention/qkv.weight"].shape
-        cache |= {f"past_key_values.{i}.{kind}": np.zeros((rows, heads, 0, head_width), np.float32) for kind in KEPT}
+        cache |= {f"past_key_values.{i}.{kind}": np.zeros((rows, heads, 0, head_width), np.float32) for kind in CACHED}
     return cache
 
 

@@ -84,7 +84,7 @@ class Parameters:
         return self.vector(f"{layer}.bias")
 
 
-def scores(graph: Graph, weights: Weights) -> str:
+def sparse_scores(graph: Graph, weights: Weights) -> str:
     """Add a model of sparse samples (nn/sparse.py), and return the logits (0, z) of each sample.
 
     The inputs are `features`, (batch, cells) i64, and their `values`, f32. Shorter samples are padded with the value 0.

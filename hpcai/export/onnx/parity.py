@@ -17,10 +17,10 @@ from hpcai.inference.model import Restored
 from hpcai.inference.scores import scores
 from hpcai.ops.reference.sparse import packed
 
-ROWS = (1, 7)
+BATCH_SIZES = (1, 7)
 """Sizes of the batches that are compared."""
 
-CLOSE = {"f32": 1e-5, "f64": 1e-5, "f16": 1e-2, "bf16": 1e-1, "int4": 1e-4, "int8": 1 / 32}
+TOLERANCES = {"f32": 1e-5, "f64": 1e-5, "f16": 1e-2, "bf16": 1e-1, "int4": 1e-4, "int8": 1 / 32}
 """Tolerances, relative to the largest score.
 
 For a 16-bit model hpcai rounds each layer's output and ONNX does not. With int4 weights hpcai rounds inputs to 16 bits. With
@@ -31,7 +31,7 @@ EXACT = ("session.x64quantprecision", "session.qdq_matmulnbits_accuracy_level")
 """Options that keep onnxruntime from saturating int8 products to 16 bits on AVX2, and keep the inputs of int4 products f32."""
 
 Arrays = Mapping[str, Array]
-Run = Callable[[Arrays], Arrays]
+RunFile = Callable[[Arrays], Arrays]
 """Runs an ONNX file: maps inputs by name to outputs by name."""
 
 
@@ -41,8 +41,8 @@ def require(content: bytes, restored: Restored, empty_cache: Callable[[int], Arr
     empty_cache(rows): for a gpt with a key/value cache. Raises: CheckpointError if the outputs differ.
     """
     run, rng = runner(content), np.random.default_rng(0)
-    encoding, tolerance = restored.encoding, CLOSE[restored.identity.get("quantized", restored.identity["dtype"])]
-    for rows in ROWS:
+    encoding, tolerance = restored.encoding, TOLERANCES[restored.identity.get("quantized", restored.identity["dtype"])]
+    for rows in BATCH_SIZES:
         if encoding["context"]:
             tokens = rng.integers(0, encoding["classes"], (rows, encoding["context"]))
             actual = _in_two_parts(run, tokens, empty_cache(rows)) if empty_cache else run({"input_ids": tokens})["logits"]
@@ -58,7 +58,7 @@ def require(content: bytes, restored: Restored, empty_cache: Callable[[int], Arr
             )
 
 
-def runner(content: bytes, threads: int = 0) -> Run:
+def runner(content: bytes, threads: int = 0) -> RunFile:
     """Return a function that runs an ONNX file on this many threads; 0: the runtime's default."""
     if find_spec("onnxruntime") is None:
         evaluator = graph.reference(content)
@@ -108,7 +108,7 @@ def answer(encoding: Encoding, outputs: Arrays) -> Array:
     return first if encoding["classes"] else encoded(first, encoding["label"])
 
 
-def _in_two_parts(run: Run, tokens: Array, empty_cache: Arrays) -> Array:
+def _in_two_parts(run: RunFile, tokens: Array, empty_cache: Arrays) -> Array:
     """Return the logits from two calls: the first half of the tokens, then the second half with the cache."""
     cut = tokens.shape[1] // 2
     first = run({"input_ids": tokens[:, :cut], **empty_cache})

@@ -23,7 +23,7 @@ STATEMENT = "https://in-toto.io/Statement/v1"
 PREDICATE = "https://model_signing/signature/v1.0"
 
 
-class Signed(NamedTuple):
+class SignedFiles(NamedTuple):
     """The content of a bundle: the SHA-256 of each file by name, and the files that the signature ignores."""
 
     files: dict[str, str]
@@ -36,22 +36,22 @@ def sign(files: Mapping[str, str], name: str, key: str) -> tuple[bytes, str]:
     files: the SHA-256 of each file by name. key: a file with a private key. Raises: UsageError.
     """
     payload = json.dumps(_statement(files, name)).encode()
-    signature, fingerprint = keys.sign(key, _signed_over(payload))
-    envelope = {"payload": _text(payload), "payloadType": PAYLOAD, "signatures": [{"sig": _text(signature), "keyid": ""}]}
+    signature, fingerprint = keys.sign(key, _signed_bytes(payload))
+    envelope = {"payload": _base64(payload), "payloadType": PAYLOAD, "signatures": [{"sig": _base64(signature), "keyid": ""}]}
     material = {"publicKey": {"hint": fingerprint}, "tlogEntries": []}
     return json.dumps({"mediaType": MEDIA, "verificationMaterial": material, "dsseEnvelope": envelope}).encode(), fingerprint
 
 
-def verify(raw: bytes, key: str) -> Signed:
+def verify(raw: bytes, key: str) -> SignedFiles:
     """Return the content of a bundle after checking that the key in the file `key` signed it.
 
     Raises: CheckpointError if the bundle is damaged, of another kind, or signed by another key; UsageError for no public key.
     """
     fingerprint = keys.fingerprint(key)
-    payload, signature, hint = _opened(raw)
+    payload, signature, hint = _unpack_bundle(raw)
     if hint not in (None, fingerprint):
         raise CheckpointError(f"another key than that in {key} signed it (its fingerprint is {str(hint)[:64]})")
-    keys.verify(key, _signed_over(payload), signature)
+    keys.verify(key, _signed_bytes(payload), signature)
     return statement(payload)
 
 
@@ -66,10 +66,10 @@ def require_form(raw: bytes) -> None:
         raise CheckpointError("the signature is not a bundle of OpenSSF Model Signing") from None
     if not logged:
         raise CheckpointError("the signature has a certificate of Sigstore, but no entry of its log")
-    statement(_enveloped(fields)[0])
+    statement(_unpack_envelope(fields)[0])
 
 
-def statement(payload: bytes) -> Signed:
+def statement(payload: bytes) -> SignedFiles:
     """Return the files that a statement lists. Raises: CheckpointError."""
     try:
         fields = json.loads(payload)
@@ -91,7 +91,7 @@ def statement(payload: bytes) -> Signed:
         raise CheckpointError("the signature is of another form: expected the SHA-256 of whole files")
     if len(files) != len(resources) or subjects != [_root(resource["digest"] for resource in resources)]:
         raise CheckpointError("the signature contradicts itself: its files do not make its digest")
-    return Signed(files, ignored)
+    return SignedFiles(files, ignored)
 
 
 def _statement(files: Mapping[str, str], name: str) -> dict[str, Any]:
@@ -112,18 +112,18 @@ def _root(digests: Any) -> str:
     return hashlib.sha256(b"".join(map(bytes.fromhex, digests))).hexdigest()
 
 
-def _opened(raw: bytes) -> tuple[bytes, bytes, str | None]:
+def _unpack_bundle(raw: bytes) -> tuple[bytes, bytes, str | None]:
     """Return payload, signature and the key's fingerprint, if there is one, of a bundle that was signed with a key."""
     require_form(raw)
     fields = json.loads(raw)
     public = fields["verificationMaterial"].get("publicKey")
     if not isinstance(public, dict) or fields.get("mediaType") != MEDIA:
         raise CheckpointError("the signature was not made with a key alone, or is of another version")
-    payload, signature = _enveloped(fields)
+    payload, signature = _unpack_envelope(fields)
     return payload, signature, public.get("hint")
 
 
-def _enveloped(fields: dict[str, Any]) -> tuple[bytes, bytes]:
+def _unpack_envelope(fields: dict[str, Any]) -> tuple[bytes, bytes]:
     try:
         envelope = fields["dsseEnvelope"]
         (signature,) = envelope["signatures"]
@@ -136,10 +136,10 @@ def _enveloped(fields: dict[str, Any]) -> tuple[bytes, bytes]:
     return decoded
 
 
-def _signed_over(payload: bytes) -> bytes:
+def _signed_bytes(payload: bytes) -> bytes:
     """Return the bytes that are signed: DSSE's pre-authentication encoding of a payload."""
     return b"DSSEv1 %d %s %d %s" % (len(PAYLOAD), PAYLOAD.encode(), len(payload), payload)
 
 
-def _text(raw: bytes) -> str:
+def _base64(raw: bytes) -> str:
     return base64.b64encode(raw).decode()

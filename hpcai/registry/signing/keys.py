@@ -9,7 +9,7 @@ from typing import Any
 from hpcai.core.text import one_line
 from hpcai.errors import CheckpointError, UsageError
 
-MAKING = "openssl ecparam -name prime256v1 -genkey -noout -out key.pem; openssl ec -in key.pem -pubout -out key.pub"
+KEYGEN = "openssl ecparam -name prime256v1 -genkey -noout -out key.pem; openssl ec -in key.pem -pubout -out key.pub"
 """The commands that generate a key pair."""
 
 
@@ -60,9 +60,9 @@ def _read(path: str, kind: str) -> Any:
         key = serialization.load_pem_private_key(raw, None) if kind == "private" else serialization.load_pem_public_key(raw)
     except (ValueError, TypeError, UnicodeError) as error:  # TypeError: the key has a password
         reason = "a private key" if kind == "public" and b"PRIVATE KEY" in raw else one_line(error)
-        raise UsageError(f"{path} is not a {kind} key in PEM without a password ({reason}); make a pair: {MAKING}") from None
+        raise UsageError(f"{path} is not a {kind} key in PEM without a password ({reason}); make a pair: {KEYGEN}") from None
     if not isinstance(getattr(key, "curve", None), (ec.SECP256R1, ec.SECP384R1, ec.SECP521R1)):
-        raise UsageError(f"{path} is not an elliptic-curve key of P-256, P-384 or P-521; make a pair: {MAKING}")
+        raise UsageError(f"{path} is not an elliptic-curve key of P-256, P-384 or P-521; make a pair: {KEYGEN}")
     return key
 
 

@@ -57,7 +57,9 @@ def prunable(
     model, only_dp = base.setup.model, base.setup.mesh.only_dp
     shapes = {name: parameter.whole or parameter.shape for name, parameter in models.parameters(whole).items()}
     names = pruning.prunable(shapes, arrays)
-    matrices = {name: (shapes[name], last) for name, last in pruning.with_inputs(whole, names).items()} if by_inputs else {}
+    matrices = (
+        {name: (shapes[name], last) for name, last in pruning.inputs_last_by_name(whole, names).items()} if by_inputs else {}
+    )
     complete = base.buffers.params.size == model.layout.size and (MOVEMENT not in base.buffers.optimizer or not base.shards)
     parts = []
     for slot, (name, _, box, _) in zip(model.layout.slots, models.pieces(model, whole), strict=True):
@@ -129,7 +131,7 @@ def prune_inputs(weights: Prunable, left: int, among: int) -> None:
             whole[array.box] = box
         if not weights.local:
             base.setup.mesh.world.allreduce(whole, "max")
-        dropped = pruning.beyond(whole, left, among, inputs_last)
+        dropped = pruning.n_m_mask(whole, left, among, inputs_last)
         for array in own:
             box = dropped[array.box].reshape(-1)
             for run in array.here:

@@ -89,7 +89,7 @@ def test_a_gpt_goes_on_token_by_token_from_keys_and_values(tmp_path):
     restored, tokens = restore(path), np.random.default_rng(0).integers(0, 256, (3, GPT["context"]))
     expected = scores(restored, tokens).reshape(3, GPT["context"], 256)
     for run in runners(exported(path, tmp_path, "onnx-cached")):
-        past, at = gpt.nothing(weights.read(path), 3), 0
+        past, at = gpt.empty_cache(weights.read(path), 3), 0
         for length in (4, 1, 1, 2):
             actual = run({"input_ids": tokens[:, at : at + length], **past})
             assert close(actual["logits"], expected[:, at : at + length])

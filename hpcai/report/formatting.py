@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from hpcai.report import figures
-from hpcai.report.reading import Run
+from hpcai.report.reading import RunRecord
 
 COLUMNS = {
     "test_accuracy": "test accuracy",
@@ -77,7 +77,7 @@ def energy(measured: dict[str, Any]) -> str:
     return text + (f"; {measured['grams_co2']:,.3g} g of carbon dioxide" if "grams_co2" in measured else "")
 
 
-def comparison(runs: Sequence[Run]) -> tuple[list[list[str]], int]:
+def comparison(runs: Sequence[RunRecord]) -> tuple[list[list[str]], int]:
     """Return a table of runs, header first, and its number of text columns (the name, and the options that differ).
 
     Figures that no run has are left out.

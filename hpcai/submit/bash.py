@@ -21,7 +21,7 @@ REFUSE = r"""
 refuse() { say "error: $2"; exit "$1"; } # EXIT-CODE MESSAGE
 """
 
-ASKED = r"""
+SIGNALS = r"""
 # Slurm's USR1 (time is nearly up, or another job comes first) and TERM reach only this shell, at any time from now on. Ranks get
 # both as USR1, since launchers take TERM as an order to kill. The trap uses nothing but builtins: a signal is lost while a trap
 # waits for a command.
@@ -209,7 +209,7 @@ say "training ended with exit code $code"
 exit "$code"
 """
 
-JUDGE = LOST + _TRAINING_ENDED
+AFTER_TRAINING = LOST + _TRAINING_ENDED
 
 PROGRAM = r"""
 if [[ -n $signalled ]]; then
@@ -242,7 +242,7 @@ logged=$(stat -Lc %s /proc/$$/fd/2 2>/dev/null) # bytes in the log before this l
 "${launch[@]}" "${python[@]}" -m hpcai.serve "$@" &
 """
 
-AGAIN = r"""
+SERVER_ENDED = r"""
 if [[ -n $signalled ]]; then requeue "the server has answered what was under way"
 elif [[ $code != [12] ]]; then requeue "a rank or a node was lost"; fi # with 1 and 2 it would fail again
 say "the server ended with exit code $code"
