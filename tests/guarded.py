@@ -15,7 +15,7 @@ GUARD, MARK = 64, 0xA5
 
 
 FORMS = ("other dtype", "not contiguous", "not aligned")
-"""What `ops.forms.converting` converts in floats that are only read. In integers it converts lists, but no floats."""
+"""What `ops.signature.converting` converts in floats that are only read. In integers it converts lists, but no floats."""
 
 
 class Guarded:

@@ -62,7 +62,7 @@ class Store(Readable, Protocol):
 
 
 def open_store(where: str | Path) -> Store:
-    """Return the store at a path or URL: Local for a folder, else Remote. Raises: CheckpointError (see Remote)."""
+    """Return a LocalStore for a folder, else a RemoteStore. Raises: CheckpointError (see RemoteStore)."""
     folder = local(where)
     return RemoteStore(str(where)) if folder is None else LocalStore(folder)
 

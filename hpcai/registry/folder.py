@@ -40,6 +40,7 @@ class Registry:
 
     def __init__(self, folder: str | Path):
         self.name, self.store, self.folder = str(folder), storage.open_store(folder), storage.local(folder)
+        self.place = self.store  # the released name
         self._state, self.last = State(), history.START
 
     @property

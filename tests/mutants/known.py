@@ -172,7 +172,7 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
         "hpcai/checkpoint/format.py",
         'for row, name in zip(arrays["memories"], residuals, strict=True):',
         'for row, name in zip(arrays["memories"], residuals, strict=False):',
-    ): "a manifest whose memories are not one of each data-parallel rank is refused before (agreement.py)",
+    ): "a manifest without one residual for each data-parallel rank is refused before (consistency.py)",
     (
         "hpcai/data/preprocessing.py",
         "FAR = 1e15",
