@@ -46,10 +46,10 @@ def test_numbers_of_every_form_are_seen_as_they_are(form):
     x = FORMS[form]
     data = load(x_train=x, x_test=x[:6])
     assert data.shape == (x.shape[1:] or (1,))
-    for rows, given in ((data.x_train, x), (data.x_test, x[:6])):
+    for rows, original in ((data.x_train, x), (data.x_test, x[:6])):
         assert rows.flags.c_contiguous
         assert rows.dtype.isnative
-        np.testing.assert_array_equal(seen(data, rows), given.astype(np.float32).reshape(len(given), *data.shape))
+        np.testing.assert_array_equal(seen(data, rows), original.astype(np.float32).reshape(len(original), *data.shape))
 
 
 def test_bytes_are_scaled():
@@ -59,7 +59,7 @@ def test_bytes_are_scaled():
 
 
 @pytest.mark.parametrize("top, scaled_by", [(1, 1), (16, 16), (127, 127), (128, 255), (250, 255)])
-def test_bytes_are_scaled_by_what_they_are(top, scaled_by):
+def test_the_scale_of_bytes_depends_on_their_range(top, scaled_by):
     x = np.arange(24, dtype=np.uint8).reshape(12, 2) % 2 * top
     data = load(x_train=x, x_test=x[:6])
     np.testing.assert_allclose(seen(data, data.x_train), x * (2 / scaled_by) - 1, atol=1e-6)
@@ -113,8 +113,8 @@ def test_samples_in_another_unit_than_those_of_training_are_refused(case):
 
 def test_test_rows_in_another_unit_are_refused():
     x = np.arange(192.0).reshape(12, 4, 4)
-    found = load(x_train=x, x_test=x[:6])
-    assert found.warnings == ("x are whole numbers up to 191, from which models learn badly; as uint8 hpcai scales them",)
+    data = load(x_train=x, x_test=x[:6])
+    assert data.warnings == ("x are whole numbers up to 191, from which models learn badly; as uint8 hpcai scales them",)
     for train, test in ((x, x[:6] / 1000), (x / 191, x[6:])):
         with pytest.raises(DataError, match="here: x_test has .* give numbers of the same scale"):
             load(x_train=train, x_test=test)
@@ -220,9 +220,9 @@ REFUSED = {
 
 @pytest.mark.parametrize("case", REFUSED)
 def test_arrays_that_do_not_belong_together_are_named(case):
-    given, words = REFUSED[case]
+    parts, words = REFUSED[case]
     with pytest.raises(DataError, match=words) as caught:
-        load(**given)
+        load(**parts)
     assert str(caught.value).startswith("here: ")
     assert "\n" not in str(caught.value)
 
@@ -239,7 +239,7 @@ def test_names_of_classes_are_printed_in_a_line():
     assert all(line.isprintable() for line in (*data.notes, *data.warnings))
 
 
-def test_said_to_be_a_quantity_it_is_one():
+def test_the_task_regression_overrides_the_guess():
     assert load(y_test=Y[:6] + 0.5, task="regression").classes == 0
 
 
@@ -263,12 +263,12 @@ def test_features_that_32_bits_do_not_tell_apart_are_named(x):
 )
 def test_features_from_which_models_learn_badly_are_counted(scale, shift, far):
     x = RNG.normal(size=(3000, 3)) * [1, 1, scale] + [0, 0, shift]
-    found = load(x_train=x, y_train=np.arange(3000) % 3, x_test=x[:6]).warnings
-    assert [f"({far} of 3; the first is " in line for line in found] == [True] * far
+    messages = load(x_train=x, y_train=np.arange(3000) % 3, x_test=x[:6]).warnings
+    assert [f"({far} of 3; the first is " in line for line in messages] == [True] * far
 
 
-def test_whole_numbers_for_training_and_others_for_testing_want_a_word():
-    given = {"y_train": np.arange(12) % 3, "y_test": np.arange(6) / 2}
+def test_integer_training_labels_with_fractional_test_labels_need_a_task():
+    parts = {"y_train": np.arange(12) % 3, "y_test": np.arange(6) / 2}
     with pytest.raises(DataError, match="y_train alone would be classes, but with y_test it is a regression target; give --task"):
-        load(**given)
-    assert load(**given, task="regression").classes == 0
+        load(**parts)
+    assert load(**parts, task="regression").classes == 0

@@ -16,7 +16,7 @@ TEXT = Dataset(
 INDEX = np.array([0, 9, 3])
 
 
-def test_a_batch_is_the_rows_that_the_index_says():
+def test_a_batch_has_the_rows_of_the_index():
     rows = np.empty((5, 4), np.float32)
     x, y = take(TABLE, INDEX, rows)
     np.testing.assert_array_equal(x, (X[INDEX] * 0.5 + 1).reshape(3, 2, 2))
@@ -40,7 +40,7 @@ def test_batch_into_refuses_what_does_not_fit():
         ("out", "other dtype"),
         ("index", "first dim short"),
         ("rows", "other dtype"),
-        *((key, what) for key in ("rows", "index") for what in ("not contiguous", "not aligned")),
+        *((key, flaw) for key in ("rows", "index") for flaw in ("not contiguous", "not aligned")),
         ("index", "list"),
     }
     arrays = {"out": np.empty((3, 4), np.float32), "rows": X, "index": INDEX}
@@ -58,7 +58,7 @@ def test_take_refuses_an_index_beyond_the_data_and_labels_that_are_too_few():
 
 def test_windows_refuse_what_is_outside_the_text():
     content, index = TEXT.x_train, np.array([0, 11, 3])
-    right = {(key, what) for key in ("content", "index") for what in ("not contiguous", "not aligned")} | {("index", "list")}
+    right = {(key, flaw) for key in ("content", "index") for flaw in ("not contiguous", "not aligned")} | {("index", "list")}
     right |= {("content", "first dim long"), ("index", "first dim short"), ("index", "first dim long"), ("index", "empty")}
     assert_checked(
         lambda content, index: windows(content, index, 4),
@@ -74,7 +74,7 @@ def test_windows_refuse_what_is_outside_the_text():
             take(TEXT, np.array([12]), np.empty((0, 4)), train, 1)
 
 
-def test_what_a_predictor_that_ignores_its_input_scores():
+def test_the_score_of_a_constant_predictor():
     none, x = np.zeros(0, np.int64), np.zeros((4, 1), np.float32)
     text = dataset.Dataset(
         "t", np.frombuffer(b"aabbb", np.uint8), none, np.frombuffer(b"abbb", np.uint8), none, (2,), 256, context=2

@@ -42,34 +42,36 @@ PARTS = {
 WHOLE = {"arrays": lambda folder: (X, Y), "a file": lambda folder: npz(folder, x=X, y=Y)}
 
 
-def trained(folder, given, **options):
+def trained(folder, samples, **options):
     folder.mkdir()
-    run = hpcai.fit("softmax", given(folder), epochs=2, batch=32, lr=0.05, run_dir=str(folder / "run"), **options)
+    run = hpcai.fit("softmax", samples(folder), epochs=2, batch=32, lr=0.05, run_dir=str(folder / "run"), **options)
     names = ("test_loss", "test_accuracy", "validation_loss")
     return run.parameters, {name: run.history[-1].get(name) for name in names}, run.summary["steps"]
 
 
 @pytest.mark.parametrize("ways", [PARTS, WHOLE], ids=["parts", "whole"])
 def test_every_way_to_give_samples_trains_the_same(tmp_path, ways):
-    found = {name: trained(tmp_path / name, given) for name, given in ways.items()}
-    for name, (parameters, figures, steps) in found.items():
+    results = {name: trained(tmp_path / name, samples) for name, samples in ways.items()}
+    for name, (parameters, figures, steps) in results.items():
         assert steps == 8
-        assert figures == found["arrays"][1], name
-        assert all(np.array_equal(parameters[one], found["arrays"][0][one]) for one in parameters), name
-    held = {name: trained(tmp_path / f"{name} held", given, validation=0.25) for name, given in ways.items() if name != "objects"}
+        assert figures == results["arrays"][1], name
+        assert all(np.array_equal(parameters[key], results["arrays"][0][key]) for key in parameters), name
+    held = {
+        name: trained(tmp_path / f"{name} held", samples, validation=0.25) for name, samples in ways.items() if name != "objects"
+    }
     for name, (parameters, figures, steps) in held.items():
         assert steps == 6  # 90 samples are left
         assert figures == held["arrays"][1], name
         assert figures["validation_loss"] is not None
-        assert all(np.array_equal(parameters[one], held["arrays"][0][one]) for one in parameters), name
-    assert not np.array_equal(held["arrays"][0]["linear1.bias"], found["arrays"][0]["linear1.bias"])
+        assert all(np.array_equal(parameters[key], held["arrays"][0][key]) for key in parameters), name
+    assert not np.array_equal(held["arrays"][0]["linear1.bias"], results["arrays"][0]["linear1.bias"])
 
 
 def test_figures_are_of_the_rows_for_testing_and_for_validation(tmp_path):
     """The losses by plain numpy, of samples that are given apart."""
     theirs = (X[90:120], Y[90:120])
-    given = data.from_arrays(X[:90], Y[:90], X[TEST], Y[TEST], validation=theirs)
-    run = hpcai.fit("softmax", given, epochs=2, batch=32, lr=0.05, run_dir=str(tmp_path))
+    samples = data.from_arrays(X[:90], Y[:90], X[TEST], Y[TEST], validation=theirs)
+    run = hpcai.fit("softmax", samples, epochs=2, batch=32, lr=0.05, run_dir=str(tmp_path))
     for name, x, y in (("test", X[TEST], Y[TEST]), ("validation", *theirs)):
         scores = run.scores(x).astype(float)
         loss = np.log(np.exp(scores).sum(1)) - scores[np.arange(30), y]
@@ -83,40 +85,42 @@ def test_classes_are_in_the_order_of_their_numbers_not_of_their_digits(tmp_path,
     names = np.array([2, 10, 1, 33])
     y = names[np.arange(200) % 4]
     x = (np.eye(4)[np.arange(200) % 4] + 0.01 * RNG.normal(size=(200, 4))).round(4)
-    given, more = (x, y), {}
+    samples, more = (x, y), {}
     if kind == "a table":
         lines = (",".join(map(str, [*row, label])) for row, label in zip(x, y, strict=True))
         (tmp_path / "t.csv").write_text("\n".join(["a,b,c,d,label", *lines]) + "\n")
-        given, more = f"csv:{tmp_path / 't.csv'}", {"label_column": "label", "task": "classification"}
+        samples, more = f"csv:{tmp_path / 't.csv'}", {"label_column": "label", "task": "classification"}
     options = {"epochs": 20, "batch": 40, "lr": 0.1} | more
     runs = [
-        hpcai.fit("softmax", given, class_weights=weights, run_dir=str(tmp_path / str(i)), **options)
+        hpcai.fit("softmax", samples, class_weights=weights, run_dir=str(tmp_path / str(i)), **options)
         for i, weights in enumerate([(1.0, 2.0, 3.0, 4.0), {"10": 3, "33": 4, "1": 1, "2": 2}])
     ]
-    assert all(np.array_equal(one, runs[1].parameters[name]) for name, one in runs[0].parameters.items())
-    assert [one["name"] for one in runs[0].summary["classes"]] == ["1", "2", "10", "33"]
-    assert (hpcai.predictions(str(tmp_path / "0"), x if kind == "arrays" else given).columns["prediction"].astype(int) == y).all()
+    assert all(np.array_equal(array, runs[1].parameters[name]) for name, array in runs[0].parameters.items())
+    assert [entry["name"] for entry in runs[0].summary["classes"]] == ["1", "2", "10", "33"]
+    assert (
+        hpcai.predictions(str(tmp_path / "0"), x if kind == "arrays" else samples).columns["prediction"].astype(int) == y
+    ).all()
 
 
 def test_the_commonest_label_is_that_of_all_parts(monkeypatch):
     """In each part another label is as common or commoner."""
     y = np.array([0, 0, 0, 2, 2, 1, 1, 1, 2, 2])
     x = np.zeros((10, 1))
-    found = data.from_arrays(x, y, x, np.array([2, 2, 2, 0, 1, 1, 1, 1, 1, 1]))
+    loaded = data.from_arrays(x, y, x, np.array([2, 2, 2, 0, 1, 1, 1, 1, 1, 1]))
     monkeypatch.setattr("hpcai.data.dataset._COUNT_STEP", 5)
-    assert dataset.constant_score(found) == 0.3
+    assert dataset.constant_score(loaded) == 0.3
 
 
 @pytest.mark.parametrize("model", ["mlp", "gpt"])
 def test_all_samples_are_predicted_whatever_fits_at_a_time(tmp_path, monkeypatch, model):
-    given, x = (X, Y), RNG.normal(size=(23, 6)).astype(np.float32)
+    samples, x = (X, Y), RNG.normal(size=(23, 6)).astype(np.float32)
     options = {"hidden": (5,)}
     if model == "gpt":
         (tmp_path / "t").write_bytes(bytes(RNG.integers(97, 123, 900, np.uint8)))
-        given, x = f"text:{tmp_path / 't'}", RNG.integers(97, 123, (23, 8))
+        samples, x = f"text:{tmp_path / 't'}", RNG.integers(97, 123, (23, 8))
         options = {"layers": 1, "width": 8, "heads": 2, "context": 8}
-    run = hpcai.fit(model, given, steps=5, run_dir=str(tmp_path / "run"), **options)
-    each = np.concatenate([run.scores(one[None]) for one in x])
+    run = hpcai.fit(model, samples, steps=5, run_dir=str(tmp_path / "run"), **options)
+    each = np.concatenate([run.scores(sample[None]) for sample in x])
     for most in (7, 23, 100):
         monkeypatch.setattr("hpcai.inference.predictor.BATCH_SIZE", most)
         assert np.allclose(run.scores(x), each, atol=1e-5)
@@ -135,19 +139,19 @@ def test_a_table_with_all_options_is_measured_on_its_training_rows(tmp_path, imp
     a, kind, size = rng.normal(5, 3, 100).round(3), rng.integers(0, 3, 100), rng.integers(0, 2, 100)
     gone = (rng.random(100) < 0.2) & (impute is not None)
     cells = zip(np.where(gone, "", a.astype(str)), kind, size, 2 * a, range(100), strict=True)
-    rows = (f"{one},{'zxy'[k]},{'ML'[s]},{twice:.3f},{i}" for one, k, s, twice, i in cells)
+    rows = (f"{first},{'zxy'[k]},{'ML'[s]},{twice:.3f},{i}" for first, k, s, twice, i in cells)
     (tmp_path / "t.csv").write_text("\n".join(["a,kind,size,c,skip", *rows]) + "\n")
-    found = sources.load(
+    loaded = sources.load(
         f"csv:{tmp_path / 't.csv'}", None, **TABLE, impute=impute, validation=held and validation.Validation(held, 0)
     )
-    parts = {"train": found.x_train, "test": found.x_test} | ({"validation": found.x_validation} if held else {})
+    parts = {"train": loaded.x_train, "test": loaded.x_test} | ({"validation": loaded.x_validation} if held else {})
     assert {name: len(x) for name, x in parts.items()} == (
         {"train": 60, "test": 20, "validation": 20} if held else {"train": 80, "test": 20}
     )
-    columns = {column["name"]: column for column in found.encoding["columns"]}
+    columns = {column["name"]: column for column in loaded.encoding["columns"]}
     assert [*columns] == ["a", "c", "kind"]
     assert columns["kind"]["values"] == [*"xyz"]
-    numbers = found.x_train[:, :2]
+    numbers = loaded.x_train[:, :2]
     assert np.allclose(numbers.mean(0), 0, atol=1e-5)
     assert np.allclose(numbers.std(0), 1, atol=1e-5)
     others = np.concatenate([x for name, x in parts.items() if name != "train"])
@@ -157,12 +161,12 @@ def test_a_table_with_all_options_is_measured_on_its_training_rows(tmp_path, imp
     else:
         assert np.allclose(numbers[:, 0], numbers[:, 1], atol=1e-4)
         assert np.allclose(others[:, 0], others[:, 1], atol=1e-4)
-    assert found.class_names == ["L", "M"]
+    assert loaded.class_names == ["L", "M"]
 
 
 def test_bytes_a_token_are_those_of_the_text_for_testing(tmp_path):
     """There each token has two bytes, and before it one."""
     pairs = text.BYTES._replace(encode=lambda text: [97] * len(text.replace("bb", "b")))
     (tmp_path / "t").write_bytes(b"a" * 900 + b"b" * 100)
-    found = text.load(tmp_path / "t", 8, pairs)
-    assert (len(found.x_train), len(found.x_test), found.bytes_a_token) == (900, 50, 2.0)
+    loaded = text.load(tmp_path / "t", 8, pairs)
+    assert (len(loaded.x_train), len(loaded.x_test), loaded.bytes_a_token) == (900, 50, 2.0)

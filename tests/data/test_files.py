@@ -55,12 +55,12 @@ FORMS = {
 
 
 @pytest.mark.parametrize("name", FORMS)
-def test_what_a_file_is_its_content_says(tmp_path, name):
+def test_the_content_decides_the_format(tmp_path, name):
     (tmp_path / name).write_bytes(FORMS[name])
-    wanted = TEXT if len(FORMS[name]) > 20 else FORMS[name]
-    assert files.read_bytes(tmp_path / name) == wanted
+    expected = TEXT if len(FORMS[name]) > 20 else FORMS[name]
+    assert files.read_bytes(tmp_path / name) == expected
     with files.opened(tmp_path / name) as content:
-        assert b"".join(content) == wanted
+        assert b"".join(content) == expected
 
 
 SPOILT = {
@@ -85,7 +85,7 @@ SPOILT = {
 
 
 @pytest.mark.parametrize("name", SPOILT)
-def test_what_cannot_be_read_is_named_in_a_line(tmp_path, name):
+def test_unreadable_files_are_refused_in_one_line(tmp_path, name):
     content, words = SPOILT[name]
     (tmp_path / "t").write_bytes(content)
     with pytest.raises(DataError, match=words) as caught:
@@ -123,8 +123,8 @@ def test_a_file_that_expands_beyond_memory_is_refused(tmp_path, monkeypatch):
 @pytest.mark.timeout(20)
 def test_only_regular_files_are_opened_and_nothing_is_waited_for(tmp_path):
     os.mkfifo(tmp_path / "fifo")
-    with socket.socket(socket.AF_UNIX) as one:
-        one.bind(str(tmp_path / "socket"))
+    with socket.socket(socket.AF_UNIX) as special:
+        special.bind(str(tmp_path / "socket"))
     (tmp_path / "link").symlink_to("fifo")
     (tmp_path / "loop").symlink_to("loop")
     refused = {
@@ -152,7 +152,7 @@ def test_a_file_that_becomes_a_fifo_before_it_is_opened_is_not_waited_for(tmp_pa
         files.open_regular(tmp_path / "fifo")
 
 
-def test_little_may_expand_as_it_likes_and_much_at_a_usual_rate(tmp_path, monkeypatch):
+def test_only_large_files_have_a_limit_of_expansion(tmp_path, monkeypatch):
     monkeypatch.setattr(files, "FREE_BYTES", 1 << 20)
     for name, content in (("zeros", b"0" * (1 << 20)), ("text", TEXT * 40)):
         path = tmp_path / name

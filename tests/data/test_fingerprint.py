@@ -42,23 +42,23 @@ def one_more(place):
         (DIGITS._replace(encoding={"label": {"values": ["a", "b"]}}), "other names of classes"),
     ],
 )
-def test_what_is_another_is_named(dataset, words):
+def test_changes_are_named(dataset, words):
     assert changed(contents(DIGITS), contents(dataset)) == words
 
 
-def test_names_of_classes_that_were_there_are_missed():
+def test_lost_class_names_are_a_change():
     named = DIGITS._replace(encoding={"label": {"values": ["a", "b"]}})
     assert changed(contents(named), contents(DIGITS)) == "other names of classes"
 
 
-def test_of_a_text_the_window_is_no_content():
+def test_the_context_is_not_part_of_a_texts_fingerprint():
     text, none = np.arange(200, dtype=np.uint8), np.zeros(0, np.int64)
     data = DIGITS._replace(x_train=text, y_train=none, x_test=text, y_test=none, shape=(8,), classes=256, context=8)
     assert changed(contents(data), contents(data._replace(shape=(4,), context=4))) == ""
     assert changed(contents(data), contents(data._replace(x_test=text[1:]))) == "200 test bytes (now 199)"
 
 
-def test_what_a_manifest_makes_up_is_another():
+def test_a_forged_fingerprint_counts_as_changed():
     assert changed({}, contents(DIGITS)).startswith("no training samples (now 1,438)")
     assert changed({**contents(DIGITS), "values a sample": "?", "classes": None}, contents(DIGITS)) == (
         "no classes (now 10), no values a sample (now 8 x 8)"

@@ -15,19 +15,19 @@ from tests.data.frame import Frame
 X, Y = np.arange(60.0).reshape(20, 3), np.arange(20) % 2
 
 
-def test_arrays_are_parted_once_or_as_they_are_given():
-    parted, given = data.from_arrays(X, Y), data.from_arrays(X[:12], Y[:12], X[12:], Y[12:], name="points")
-    assert (parted.train_samples, parted.test_samples, given.train_samples, given.test_samples) == (16, 4, 12, 8)
-    assert given.name == "points"
+def test_arrays_are_split_unless_test_rows_are_given():
+    parted, presplit = data.from_arrays(X, Y), data.from_arrays(X[:12], Y[:12], X[12:], Y[12:], name="points")
+    assert (parted.train_samples, parted.test_samples, presplit.train_samples, presplit.test_samples) == (16, 4, 12, 8)
+    assert presplit.name == "points"
     both = np.concatenate([parted.x_train, parted.x_test])
     assert sorted(both[:, 0].tolist()) == X[:, 0].tolist()
     np.testing.assert_array_equal(both[:, 0] / 3 % 2, np.concatenate([parted.y_train, parted.y_test]))
 
 
-def test_lists_texts_and_images_do_too():
-    found = data.from_arrays(np.zeros((20, 4, 4), np.uint8).tolist(), ["yes", "no"] * 10)
-    assert found.shape == (4, 4)
-    assert found.encoding["label"]["values"] == ["no", "yes"]
+def test_lists_texts_and_images_are_accepted():
+    dataset = data.from_arrays(np.zeros((20, 4, 4), np.uint8).tolist(), ["yes", "no"] * 10)
+    assert dataset.shape == (4, 4)
+    assert dataset.encoding["label"]["values"] == ["no", "yes"]
 
 
 @pytest.mark.parametrize(
@@ -56,15 +56,15 @@ class Rows:
         return self.x[index], self.y[index]
 
 
-def test_objects_are_asked_for_what_a_step_wants():
-    found = data.from_samples(Rows(), Rows(length=5), classes=2)
-    assert (found.train_samples, found.test_samples, found.shape, found.outputs) == (20, 5, (3,), 2)
-    x, target = take(found, np.array([7, 2]), np.empty((9, 3), np.float32))
+def test_objects_produce_the_samples_of_a_step():
+    dataset = data.from_samples(Rows(), Rows(length=5), classes=2)
+    assert (dataset.train_samples, dataset.test_samples, dataset.shape, dataset.outputs) == (20, 5, (3,), 2)
+    x, target = take(dataset, np.array([7, 2]), np.empty((9, 3), np.float32))
     assert x.tolist() == X[[7, 2]].tolist()
     assert (x.dtype, target.tolist(), target.dtype) == (np.float32, [1, 0], np.int64)
-    none, _ = take(found, np.array([], np.int64), np.empty((9, 3), np.float32), train=False)
+    none, _ = take(dataset, np.array([], np.int64), np.empty((9, 3), np.float32), train=False)
     assert none.shape == (0, 3)
-    assert constant_score(found) is None
+    assert constant_score(dataset) is None
 
 
 @pytest.mark.parametrize(
@@ -76,7 +76,7 @@ def test_objects_are_asked_for_what_a_step_wants():
         (Rows(X.astype(object)), "take gave x of object"),
     ],
 )
-def test_objects_that_hand_out_none_are_refused(train, words):
+def test_objects_that_break_the_protocol_are_refused(train, words):
     with pytest.raises(DataError, match=words):
         data.from_samples(train, Rows())
 
@@ -85,12 +85,12 @@ def test_objects_that_hand_out_none_are_refused(train, words):
     "values, kind",
     [(["a", "b"] * 10, "U"), ([1, 2.5] * 10, "f"), ([True, False] * 10, "b"), ([3, 4] * 10, "f")],
 )
-def test_arrays_of_objects_are_what_stands_in_them(values, kind):
+def test_object_arrays_take_the_type_of_their_elements(values, kind):
     plain = data.from_arrays(X, np.array(values))
-    found = data.from_arrays(X, np.array(values, object))
+    dataset = data.from_arrays(X, np.array(values, object))
     assert np.asarray(values).dtype.kind == kind or values[0] == 3
-    np.testing.assert_array_equal(found.y_train, plain.y_train)
-    assert found.encoding == plain.encoding
+    np.testing.assert_array_equal(dataset.y_train, plain.y_train)
+    assert dataset.encoding == plain.encoding
 
 
 @pytest.mark.parametrize(
@@ -99,25 +99,25 @@ def test_arrays_of_objects_are_what_stands_in_them(values, kind):
         (np.ma.masked_array(X, X > 50), Y, "x has masked values"),
         (X, np.ma.masked_array(Y, X[:, 0] > 50), "y has masked values"),
         ([[1, 2], [3]] * 10, Y, "x is list, not an array, nor rows of one length"),
-        (X, np.array([None, 1] * 10, object), "y is object; wanted"),
-        (X, np.array(["a", 1] * 10, object), "y is object; wanted"),
+        (X, np.array([None, 1] * 10, object), "y is object; expected"),
+        (X, np.array(["a", 1] * 10, object), "y is object; expected"),
     ],
 )
-def test_arrays_that_have_no_value_in_each_place_are_refused(x, y, words):
+def test_masked_and_ragged_arrays_are_refused(x, y, words):
     with pytest.raises(DataError, match=words):
         data.from_arrays(x, y)
 
 
 def test_columns_of_frames_are_found_by_their_names():
-    one, other = Frame(a=X[:, 0], b=X[:, 1]), Frame(more=["text"] * len(X), b=X[:, 1], a=X[:, 0])
-    found = data.from_arrays(one, Y, other, Y, validation=(other, Y))
-    assert found.encoding["names"] == ["a", "b"]
-    np.testing.assert_array_equal(found.x_test, found.x_train)
-    np.testing.assert_array_equal(found.x_validation, found.x_train)
+    frame, other = Frame(a=X[:, 0], b=X[:, 1]), Frame(more=["text"] * len(X), b=X[:, 1], a=X[:, 0])
+    dataset = data.from_arrays(frame, Y, other, Y, validation=(other, Y))
+    assert dataset.encoding["names"] == ["a", "b"]
+    np.testing.assert_array_equal(dataset.x_test, dataset.x_train)
+    np.testing.assert_array_equal(dataset.x_validation, dataset.x_train)
     for names in {"x_test": Frame(a=X[:, 0], c=X[:, 1]), "y_test": Y}, {"validation": (Frame(a=X[:, 0], c=X[:, 1]), Y)}:
         with pytest.raises(DataError, match="has no column 'b', which the rows for training have; its columns are a, c"):
-            data.from_arrays(one, Y, **names)
-    numbered = data.from_arrays(Frame(**{"0": X[:, 0], "1": X[:, 1]}), Y, one, Y)
+            data.from_arrays(frame, Y, **names)
+    numbered = data.from_arrays(Frame(**{"0": X[:, 0], "1": X[:, 1]}), Y, frame, Y)
     assert "names" not in numbered.encoding
     back = Frame(**{"1": X[:, 1], "0": X[:, 0]})
     np.testing.assert_array_equal(as_samples("here", back, numbered.encoding), X[:, :2])
@@ -147,9 +147,9 @@ RANKS = {  # what rank 1 has beside (X, Y), or beside the first of two, and whet
 
 
 @pytest.mark.parametrize("case", RANKS)
-def test_ranks_hear_of_other_arrays(case):
-    *given, same = RANKS[case]
-    ranks = [(X, Y), *given][-2:]
+def test_ranks_with_different_arrays_all_raise(case):
+    *arrays, same = RANKS[case]
+    ranks = [(X, Y), *arrays][-2:]
 
     def program(comm):
         with nullcontext() if same else pytest.raises(DataError, match="rank 1 has other arrays than rank 0; do this"):
@@ -158,6 +158,6 @@ def test_ranks_hear_of_other_arrays(case):
     hpcai.run_threads(2, program)
 
 
-def test_masks_that_hide_nothing_are_none():
-    found = data.from_arrays(np.ma.masked_array(X, False), Y)
-    np.testing.assert_array_equal(found.x_train, data.from_arrays(X, Y).x_train)
+def test_an_empty_mask_is_accepted():
+    dataset = data.from_arrays(np.ma.masked_array(X, False), Y)
+    np.testing.assert_array_equal(dataset.x_train, data.from_arrays(X, Y).x_train)

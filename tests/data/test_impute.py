@@ -25,7 +25,9 @@ def numbers():
 
 
 def written(path, numbers, label, city=lambda i: ["Bern", "Zug", ""][i % 3]):
-    cells = [[GONE[i % len(GONE)] if np.isnan(one) else str(one) for one in row] for i, row in enumerate(numbers.tolist())]
+    cells = [
+        [GONE[i % len(GONE)] if np.isnan(number) else str(number) for number in row] for i, row in enumerate(numbers.tolist())
+    ]
     path.write_text("a,b,city,y\n" + "".join(f"{a},{b},{city(i)},{label(i)}\n" for i, (a, b) in enumerate(cells)))
     return f"csv:{path}"
 
@@ -55,23 +57,23 @@ def test_rows_without_a_label_are_left_out_and_gaps_are_filled(tmp_path, numbers
     assert "rows without a label are left out: 6" in data.notes
 
 
-def test_it_is_what_scikit_learn_makes_of_them(tmp_path, numbers):
+def test_imputation_agrees_with_scikit_learn(tmp_path, numbers):
     impute, preprocessing = pytest.importorskip("sklearn.impute"), pytest.importorskip("sklearn.preprocessing")
     data = load(written(tmp_path / "t.csv", numbers, lambda i: i % 2))
     filled, scaled = impute.SimpleImputer(), preprocessing.StandardScaler()
     for side, rows in zip((data.x_train, data.x_test), hold_out(ROWS), strict=True):
         fit = side is data.x_train
         x = (filled.fit_transform if fit else filled.transform)(numbers[rows])
-        wanted = (scaled.fit_transform if fit else scaled.transform)(x)
-        np.testing.assert_allclose(side[:, :2], wanted, rtol=1e-5, atol=1e-6)
+        expected = (scaled.fit_transform if fit else scaled.transform)(x)
+        np.testing.assert_allclose(side[:, :2], expected, rtol=1e-5, atol=1e-6)
 
 
 def test_rows_to_be_predicted_are_filled_as_in_training(tmp_path, numbers):
     data = load(written(tmp_path / "t.csv", numbers, lambda i: i % 2))
     (read,) = Table(tmp_path / "t.csv", data.encoding).parts()
     x, y = read().take(np.arange(ROWS))
-    for rows, wanted, labels in zip(hold_out(ROWS), (data.x_train, data.x_test), (data.y_train, data.y_test), strict=True):
-        np.testing.assert_array_equal(x[rows], wanted)
+    for rows, expected, labels in zip(hold_out(ROWS), (data.x_train, data.x_test), (data.y_train, data.y_test), strict=True):
+        np.testing.assert_array_equal(x[rows], expected)
         np.testing.assert_array_equal(y[rows], labels)
     for label in (lambda i: i % 9 or "", lambda i: i % 2 or "NA"):
         written(tmp_path / "gaps.csv", numbers, label)
@@ -80,14 +82,14 @@ def test_rows_to_be_predicted_are_filled_as_in_training(tmp_path, numbers):
         assert next(Table(tmp_path / "gaps.csv", data.encoding, labelled=False).parts())().rows == ROWS
 
 
-def test_hashed_a_missing_number_is_0(tmp_path, numbers):
+def test_a_missing_number_is_0_when_hashed(tmp_path, numbers):
     data = load(written(tmp_path / "t.csv", numbers, lambda i: ["no", "yes"][i % 2]), hash_bits=20)
     for side, rows in zip(data.samples, hold_out(ROWS), strict=True):
         _, values = unpacked(side.take(np.arange(len(side)))[0])
         assert ((values == 0).any(1) == np.isnan(numbers[rows]).any(1)).all()
 
 
-def test_a_column_without_any_number_says_nothing(tmp_path, numbers):
+def test_a_column_without_any_number_is_constant(tmp_path, numbers):
     numbers[:, 0] = np.nan
     data = load(written(tmp_path / "t.csv", numbers, lambda i: i % 2))
     assert not data.x_train[:, 0].any()
@@ -95,7 +97,7 @@ def test_a_column_without_any_number_says_nothing(tmp_path, numbers):
     assert any("left at 0: column a" in warning for warning in data.warnings)
 
 
-def test_what_cannot_be_filled_is_refused(tmp_path, numbers):
+def test_cells_that_cannot_be_imputed_are_refused(tmp_path, numbers):
     with pytest.raises(DataError, match="column 'y': 0 rows with a label, too few"):
         load(written(tmp_path / "t.csv", numbers, lambda i: ""))
     with pytest.raises(
@@ -107,13 +109,13 @@ def test_what_cannot_be_filled_is_refused(tmp_path, numbers):
 
 
 @pytest.mark.parametrize("size", [1.0, 1e-320, 1e300])
-def test_a_scale_passes_over_gaps(size):
+def test_a_scale_ignores_missing_numbers(size):
     x = np.random.default_rng(0).normal(1, 1, (50, 3)) * size
     x[:20, 0] = np.nan
     scale = fit_scale(x)
-    there = ~np.isnan(x[:, 0])
+    present = ~np.isnan(x[:, 0])
     mean = np.ldexp(scale.mean, scale.exponent)
-    assert mean[0] == pytest.approx(np.mean(x[there, 0] / size) * size, rel=1e-3)
+    assert mean[0] == pytest.approx(np.mean(x[present, 0] / size) * size, rel=1e-3)
     z = scale.apply(x)
     assert not z[:20, 0].any()
     assert (z**2).mean(0) == pytest.approx([1, 1, 1], rel=1e-2)

@@ -42,7 +42,7 @@ def load(path, members=None, **how):
 
 
 @pytest.mark.parametrize("save", [np.savez, np.savez_compressed])
-def test_a_fifth_is_for_testing_unless_the_archive_says(tmp_path, save):
+def test_a_fifth_is_for_testing_unless_the_archive_is_split(tmp_path, save):
     x, y = RNG.integers(0, 256, (20, 6, 6), np.uint8), RNG.integers(0, 3, 20) * 5
     save(tmp_path / "a.npz", x=x, y=y, names=np.array(["more"]))
     data = sources.load(f"npz:{tmp_path / 'a.npz'}")
@@ -60,7 +60,7 @@ def test_parts_for_testing_and_validation_are_used_and_other_arrays_are_named(tm
     for names in ("x", "y"), ("x_train", "y_train"):
         np.savez(tmp_path / "a.npz", **dict(zip(names, (X, Y), strict=True)), **more, ids=Y)
         data = npz.load(tmp_path / "a.npz")
-        assert [len(one) for one in (data.x_train, data.x_test, data.x_validation)] == [20, 4, 3]
+        assert [len(x_part) for x_part in (data.x_train, data.x_test, data.x_validation)] == [20, 4, 3]
         assert data.notes[-1] == "arrays that are not read: ids"
         assert set(npz.read(tmp_path / "a.npz")) == set(npz.SPLIT)
         with pytest.raises(DataError, match="leave --validation out"):
@@ -76,11 +76,11 @@ def test_an_archive_is_known_by_its_content_and_read_as_numpy_reads_it(tmp_path,
     arrays = {"x": np.asfortranarray(RNG.normal(size=(20, 4, 3))), "y": Y.astype(">i2")}
     for version in ((1, 0), (2, 0)):
         members = [(f"{name}.npy", npy(array, version=version)) for name, array in arrays.items()]
-        found = npz.read(write(tmp_path / f"a.{ending}", members, method))
+        loaded = npz.read(write(tmp_path / f"a.{ending}", members, method))
         with np.load(tmp_path / f"a.{ending}") as archive:
             for name, array in arrays.items():
-                np.testing.assert_array_equal(found[name], archive[name])
-                np.testing.assert_array_equal(found[name], array)
+                np.testing.assert_array_equal(loaded[name], archive[name])
+                np.testing.assert_array_equal(loaded[name], array)
 
 
 def test_members_need_no_ending_and_others_do_not_matter(tmp_path):
@@ -99,12 +99,12 @@ GOOD = [("x.npy", npy(X)), ("y.npy", npy(Y))]
 REFUSED = {
     "no arrays": ([], "has arrays \\(none\\); expected x and y"),
     "other names": ([("X.npy", npy(X)), ("labels.npy", npy(Y))], "has arrays X, labels; expected x and y"),
-    "many other names": ([(f"{i:02}.npy", b"") for i in range(50)], "has arrays 00, .*, 09, ...; wanted"),
-    "a name of control characters": ([("\n\x1b[31m.npy", b"")], r"has arrays \\n\\x1b\[31m; wanted"),
+    "many other names": ([(f"{i:02}.npy", b"") for i in range(50)], "has arrays 00, .*, 09, ...; expected"),
+    "a name of control characters": ([("\n\x1b[31m.npy", b"")], r"has arrays \\n\\x1b\[31m; expected"),
     "half of both": ([("x.npy", npy(X)), ("y_test.npy", npy(Y))], "expected x and y"),
     "both": ([*GOOD, *((f"{name}.npy", npy(X)) for name in npz.SPLIT)], "not both"),
     "two of a name": ([*GOOD, ("x", npy(X))], "two arrays of the name x"),
-    "paths": ([("../x.npy", npy(X)), ("/y.npy", npy(Y))], r"has arrays \.\./x, /y; wanted"),
+    "paths": ([("../x.npy", npy(X)), ("/y.npy", npy(Y))], r"has arrays \.\./x, /y; expected"),
     "a pickled member": ([GOOD[0], ("y.npy", npy(Y.astype(object), allow_pickle=True))], r"y has Python objects.*astype\(str\)"),
     "pickles in a structure": ([GOOD[0], ("y.npy", header((20,), [("a", "|O")]) + bytes(160))], "y has Python objects"),
     "no array": ([GOOD[0], ("y.npy", b"0,1,2")], "y is no array: it starts with 30 2c 31"),
@@ -144,7 +144,7 @@ REFUSED = {
 
 @pytest.mark.filterwarnings("ignore:Duplicate name")
 @pytest.mark.parametrize("case", REFUSED)
-def test_what_is_no_archive_of_arrays_is_refused_in_a_line(tmp_path, case):
+def test_other_files_are_refused_in_one_line(tmp_path, case):
     members, words = REFUSED[case]
     with pytest.raises(DataError, match=words) as caught:
         load(tmp_path / "a.npz", members)
@@ -198,11 +198,11 @@ def test_any_byte_changed_changes_no_result(tmp_path):
         for flip in (1, 128):
             path.write_bytes(content[:place] + bytes([content[place] ^ flip]) + content[place + 1 :])
             try:
-                found = npz.load(path)
+                loaded = npz.load(path)
             except DataError:
                 continue
             for name in npz.SPLIT:
-                np.testing.assert_array_equal(getattr(found, name), getattr(good, name))
+                np.testing.assert_array_equal(getattr(loaded, name), getattr(good, name))
 
 
 def test_a_member_that_expands_without_end_is_bounded(tmp_path):
@@ -215,7 +215,7 @@ def test_a_member_that_expands_without_end_is_bounded(tmp_path):
     assert resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before < 30 << 10
 
 
-def test_a_compressed_size_that_is_not_so_allows_no_more(tmp_path):
+def test_a_forged_compressed_size_does_not_raise_the_limit(tmp_path):
     """The central directory claims a large compressed size, so that the ratio looks ordinary."""
     deflated = zlib.compressobj(wbits=-15)
     content = npy(X) + bytes(65 << 20)

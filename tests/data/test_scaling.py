@@ -28,12 +28,12 @@ def test_columns_of_any_size_and_spread_are_right_to_their_last_digits(name):
     exact = column.astype(np.longdouble)
     mean = exact.mean()
     deviation = np.sqrt(((exact - mean) ** 2).mean())
-    found = preprocessing.fit_scale(column[:, None]).apply(column[:, None])[:, 0]
+    scaled = preprocessing.fit_scale(column[:, None]).apply(column[:, None])[:, 0]
     digits = 1e-14 + np.spacing(np.abs(column.astype(np.float64)).max()) / float(deviation)  # a mean is known to its last bit
-    assert np.abs(found - (exact - mean) / deviation).max() <= digits
-    assert np.isfinite(found).all()
+    assert np.abs(scaled - (exact - mean) / deviation).max() <= digits
+    assert np.isfinite(scaled).all()
     if "neighbours" not in name:
-        assert abs(found.std() - 1) < 1e-9
+        assert abs(scaled.std() - 1) < 1e-9
 
 
 @pytest.mark.parametrize("value", [0, 0.1, 1 / 3, -1e300, 1e-320, 5e-324, 1.7e308, 2**53])

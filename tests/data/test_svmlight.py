@@ -35,23 +35,23 @@ def rows(samples):
 def drawn(count, seed=0):
     """Lines, and what they say."""
     rng = np.random.default_rng(seed)
-    said = [
+    samples = [
         (
             int(rng.integers(2)),
             {int(f): round(float(rng.normal()), 3) or 1.0 for f in sorted(rng.choice(50, rng.integers(0, 9), False))},
         )
         for _ in range(count)
     ]
-    return [" ".join([["-1", "+1"][label], *(f"{f}:{v}" for f, v in cells.items())]) for label, cells in said], said
+    return [" ".join([["-1", "+1"][label], *(f"{f}:{v}" for f, v in cells.items())]) for label, cells in samples], samples
 
 
 @pytest.mark.parametrize("reader", ["kernel", "in_python"])
 @pytest.mark.parametrize("block", [40, 1 << 20])
-def test_every_row_has_what_its_line_says(tmp_path, monkeypatch, request, block, reader):
+def test_every_row_matches_its_line(tmp_path, monkeypatch, request, block, reader):
     if reader == "in_python":
         request.getfixturevalue(reader)
     monkeypatch.setattr(svmlight, "BLOCK_BYTES", block * 3)
-    lines, said = drawn(60)
+    lines, samples = drawn(60)
     lines[3] += "  # a comment 9:9"
     lines[4] = lines[4].replace(" ", " qid:7 ", 1) if " " in lines[4] else f"{lines[4]} qid:7"
     lines.insert(9, "# only a comment")
@@ -59,14 +59,14 @@ def test_every_row_has_what_its_line_says(tmp_path, monkeypatch, request, block,
     path = tmp_path / "data.svm.gz"
     path.write_bytes(gzip.compress("\r\n".join(lines).encode()))
     data = sources.load(f"svmlight:{path}")
-    found = rows(data.samples[0]) + rows(data.samples[1])
-    wanted = [(label, {f: float(np.float32(v)) for f, v in cells.items()}) for label, cells in said]
-    assert sorted(map(str, found)) == sorted(map(str, wanted))
+    parsed = rows(data.samples[0]) + rows(data.samples[1])
+    expected = [(label, {f: float(np.float32(v)) for f, v in cells.items()}) for label, cells in samples]
+    assert sorted(map(str, parsed)) == sorted(map(str, expected))
     assert (data.classes, len(data.samples[1]), data.class_names) == (2, 12, ["-1", "1"])
-    assert data.features == 1 + max(max(cells, default=0) for _, cells in said)
+    assert data.features == 1 + max(max(cells, default=0) for _, cells in samples)
 
 
-def test_the_kernel_reads_what_python_reads_or_leaves_it_to_python(in_python):
+def test_the_kernel_agrees_with_python_or_falls_back_to_it(in_python):
     """Lines of words that are almost right, of which many are no samples."""
     rng, read = np.random.default_rng(0), 0
     words = (
@@ -91,19 +91,19 @@ def test_the_kernel_reads_what_python_reads_or_leaves_it_to_python(in_python):
     ends = [b" ", b"  ", b"\t", b"\n", b"", b"\n1 "]
     for _ in range(20_000):
         block = b"".join(words[rng.integers(len(words))] + ends[rng.integers(len(ends))] for _ in range(rng.integers(1, 6)))
-        if (found := sparse.read_samples(block)) is not None:
-            read += bool(len(found[1]))
-            for mine, wanted in zip(found, svmlight._parse("file", 1, block), strict=True):
-                np.testing.assert_array_equal(mine, wanted, str(block))
-                assert mine.dtype == wanted.dtype
+        if (parsed := sparse.read_samples(block)) is not None:
+            read += bool(len(parsed[1]))
+            for actual, expected in zip(parsed, svmlight._parse("file", 1, block), strict=True):
+                np.testing.assert_array_equal(actual, expected, str(block))
+                assert actual.dtype == expected.dtype
     assert read > 1000 or not native.is_native()
 
 
 def test_validation_is_held_out(tmp_path):
     path = written(tmp_path / "a.svm", drawn(100)[0])
     data = sources.load(f"svmlight:{path}", validation=Validation(0.25, 1))
-    assert [len(one) for one in data.samples] == [60, 20, 20]
-    assert len({int(row) for one in data.samples for row in one.index}) == 100
+    assert [len(part) for part in data.samples] == [60, 20, 20]
+    assert len({int(row) for part in data.samples for row in part.index}) == 100
 
 
 BAD = [

@@ -31,14 +31,14 @@ CLASSES = {
 def test_few_whole_numbers_are_classes_by_their_exact_value(name):
     train, test, values = CLASSES[name]
     train = np.tile(train, 2)  # each comes twice
-    found = make_targets(train, np.asarray(test))
-    assert found.encoding == {"kind": "classes", "values": values}
-    assert found.classes == len(values)
-    assert [values[i] for i in found.train] == train.tolist()
-    assert [values[i] for i in found.test] == np.asarray(test).tolist()
-    assert found.train.dtype == np.int64
-    assert found.description.startswith(f"classification with {len(values):,} classes")
-    json.dumps(found.encoding)
+    targets = make_targets(train, np.asarray(test))
+    assert targets.encoding == {"kind": "classes", "values": values}
+    assert targets.classes == len(values)
+    assert [values[i] for i in targets.train] == train.tolist()
+    assert [values[i] for i in targets.test] == np.asarray(test).tolist()
+    assert targets.train.dtype == np.int64
+    assert targets.description.startswith(f"classification with {len(values):,} classes")
+    json.dumps(targets.encoding)
 
 
 QUANTITIES = {
@@ -57,26 +57,26 @@ QUANTITIES = {
 
 
 @pytest.mark.parametrize("name", QUANTITIES)
-def test_other_numbers_are_a_quantity_in_units_of_the_training_deviation(name):
+def test_other_numbers_are_standardised_regression_targets(name):
     values = QUANTITIES[name]
-    found = make_targets(values, values[:2])
-    assert found.classes == 0
-    assert found.train.shape == (len(values), 1)
+    targets = make_targets(values, values[:2])
+    assert targets.classes == 0
+    assert targets.train.shape == (len(values), 1)
     exact = values.astype(np.longdouble)
     deviation = np.sqrt(((exact - exact.mean()) ** 2).mean())
-    np.testing.assert_allclose(found.train[:, 0], ((exact - exact.mean()) / deviation).astype(float), rtol=1e-12, atol=1e-12)
-    np.testing.assert_array_equal(found.test, found.train[:2])
-    assert found.unit == pytest.approx(float(deviation), rel=1e-3 if name == "tiny" else 1e-12)
-    assert found.description.startswith("regression")
-    assert ("--task classification" in found.description) == (values.dtype.kind in "iu" and name != "u64")
-    assert json.loads(json.dumps(found.encoding))["kind"] == "number"
+    np.testing.assert_allclose(targets.train[:, 0], ((exact - exact.mean()) / deviation).astype(float), rtol=1e-12, atol=1e-12)
+    np.testing.assert_array_equal(targets.test, targets.train[:2])
+    assert targets.unit == pytest.approx(float(deviation), rel=1e-3 if name == "tiny" else 1e-12)
+    assert targets.description.startswith("regression")
+    assert ("--task classification" in targets.description) == (values.dtype.kind in "iu" and name != "u64")
+    assert json.loads(json.dumps(targets.encoding))["kind"] == "number"
 
 
 def test_the_task_may_be_given():
     ages = np.arange(18, 90)
-    found = make_targets(ages, ages[:3], "classification")
-    assert found.classes == len(ages)
-    assert "--task" not in found.description
+    targets = make_targets(ages, ages[:3], "classification")
+    assert targets.classes == len(ages)
+    assert "--task" not in targets.description
     assert make_targets(np.array([0.5, 1.5]), np.array([0.5]), "classification").encoding["values"] == [0.5, 1.5]
     assert make_targets(np.array([0, 1]), np.array([1]), "regression").classes == 0
     assert "--task regression" in make_targets(np.arange(6), np.arange(6)).description
@@ -95,12 +95,12 @@ def test_the_task_may_be_given():
         (np.array([1e-320, 2e-320, 0]), [-1e300], None, "label -1e.300 of a row for testing is too far"),
     ],
 )
-def test_what_is_neither_is_refused(train, test, task, words):
+def test_labels_that_fit_neither_task_are_refused(train, test, task, words):
     with pytest.raises(DataError, match=words):
         make_targets(np.asarray(train), np.asarray(test), task)
 
 
-def test_what_cannot_be_learnt_is_warned_of():
+def test_unlearnable_labels_give_a_warning():
     assert "only rows for testing have 7" in make_targets(np.array([1, 2, 1, 2, 1]), np.array([7])).warnings[0]
     alone = make_targets(np.full(5, 3), np.full(2, 3))
     assert alone.classes == 2

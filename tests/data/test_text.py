@@ -28,7 +28,7 @@ def zipped(path, *names):
 
 @pytest.mark.parametrize("name", ["a.txt", "a.gz", "no-ending"])
 @pytest.mark.parametrize("pack", [bytes, gzip.compress, bz2.compress, lzma.compress])
-def test_what_is_compressed_is_read_decompressed_whatever_its_name(tmp_path, name, pack):
+def test_a_compressed_file_is_decompressed_whatever_its_name(tmp_path, name, pack):
     data = load(tmp_path / name, pack(TEXT))
     assert data.x_train.tobytes() + data.x_test.tobytes() == TEXT
     assert len(data.x_test) == len(TEXT) // 10
@@ -66,9 +66,9 @@ def test_any_encoding_without_null_bytes_is_text(tmp_path, encoding):
         (TEXT[:169], "has 169 bytes"),
         (gzip.compress(bytes(66 << 20)), "expands to more than 200 times"),
     ],
-    ids=lambda given: given if isinstance(given, str) else "content",  # compressed bytes hold the time
+    ids=lambda case: case if isinstance(case, str) else "content",  # compressed bytes hold the time
 )
-def test_what_is_no_text_is_refused_by_name(tmp_path, content, words):
+def test_binary_files_are_refused_with_their_format(tmp_path, content, words):
     with pytest.raises(DataError, match=words) as caught:
         load(tmp_path / "a.txt", content)
     assert str(tmp_path / "a.txt") in str(caught.value)
@@ -92,8 +92,8 @@ def test_a_text_becomes_tokens_in_pieces_however_long_its_lines_are(tmp_path, mo
         ("", []),
     ]:
         pieces.clear()
-        found = text.encoded(tmp_path, np.frombuffer(content.encode(), np.uint8), known)
-        assert "".join(map(chr, found)) == "".join(pieces) == content
+        tokens = text.encoded(tmp_path, np.frombuffer(content.encode(), np.uint8), known)
+        assert "".join(map(chr, tokens)) == "".join(pieces) == content
         assert [*map(len, pieces)] == lengths
 
 

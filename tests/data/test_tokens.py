@@ -14,29 +14,29 @@ def kind(request, tmp_path):
     if request.param == "bytes":
         return text.BYTES
     tokenizers = pytest.importorskip("tokenizers")
-    made = tokenizers.Tokenizer(tokenizers.models.BPE())
-    made.pre_tokenizer = tokenizers.pre_tokenizers.ByteLevel(add_prefix_space=False)
-    made.decoder = tokenizers.decoders.ByteLevel()
+    tokenizer = tokenizers.Tokenizer(tokenizers.models.BPE())
+    tokenizer.pre_tokenizer = tokenizers.pre_tokenizers.ByteLevel(add_prefix_space=False)
+    tokenizer.decoder = tokenizers.decoders.ByteLevel()
     alphabet = tokenizers.pre_tokenizers.ByteLevel.alphabet()
-    made.train_from_iterator(
+    tokenizer.train_from_iterator(
         TEXTS, tokenizers.trainers.BpeTrainer(initial_alphabet=alphabet, show_progress=False, vocab_size=270)
     )
-    made.save(str(tmp_path / text.FILE))
+    tokenizer.save(str(tmp_path / text.FILE))
     return of_model(str(tmp_path / "checkpoints" / "step-000000001"), 270)
 
 
-@pytest.mark.parametrize("said", TEXTS)
-def test_text_comes_back_in_whole_characters(kind, said):
-    decoder, found = kind.decoder(), []
-    for token in kind.encode(said):
+@pytest.mark.parametrize("sentence", TEXTS)
+def test_text_comes_back_in_whole_characters(kind, sentence):
+    decoder, pieces = kind.decoder(), []
+    for token in kind.encode(sentence):
         assert 0 <= token < kind.size
-        found.append(decoder.add(token))
-        assert "\ufffd" not in found[-1]
-    assert "".join(found) == said
+        pieces.append(decoder.add(token))
+        assert "\ufffd" not in pieces[-1]
+    assert "".join(pieces) == sentence
     assert decoder.end() == ""
 
 
-def test_an_unfinished_character_is_said_to_be_one(kind):
+def test_an_unfinished_character_becomes_the_replacement_character(kind):
     decoder = kind.decoder()
     first = kind.encode("🙂")[:1]
     assert (decoder.add(first[0]) + decoder.end()).startswith("\ufffd" if len(kind.encode("🙂")) > 1 else "🙂")
@@ -69,7 +69,7 @@ def test_a_checkpoint_without_tokenizer_has_bytes(tmp_path):
         of_model("s3://bucket/run", 270)
 
 
-def test_text_that_has_no_bytes_becomes_some():
+def test_a_lone_surrogate_becomes_a_question_mark():
     assert text.BYTES.encode("a\ud800") == (97, 63)
 
 
@@ -83,20 +83,22 @@ def test_a_file_that_is_no_tokenizer_is_named(tmp_path):
 def test_the_settings_of_a_tokenizer_change_no_text(tmp_path, monkeypatch):
     """tokenizer.json keeps truncation, padding, dropout and the special tokens around a text, which were for its own training."""
     tokenizers = pytest.importorskip("tokenizers")
-    made = tokenizers.Tokenizer(tokenizers.models.BPE(dropout=0.5))
-    made.pre_tokenizer = tokenizers.pre_tokenizers.ByteLevel(add_prefix_space=False)
-    made.decoder = tokenizers.decoders.ByteLevel()
+    tokenizer = tokenizers.Tokenizer(tokenizers.models.BPE(dropout=0.5))
+    tokenizer.pre_tokenizer = tokenizers.pre_tokenizers.ByteLevel(add_prefix_space=False)
+    tokenizer.decoder = tokenizers.decoders.ByteLevel()
     trainer = tokenizers.trainers.BpeTrainer(
-        initial_alphabet=made.pre_tokenizer.alphabet(), special_tokens=["<s>", "</s>"], vocab_size=270, show_progress=False
+        initial_alphabet=tokenizer.pre_tokenizer.alphabet(), special_tokens=["<s>", "</s>"], vocab_size=270, show_progress=False
     )
-    made.train_from_iterator(["to be or not to be"], trainer)
-    made.post_processor = tokenizers.processors.TemplateProcessing(single="<s> $A </s>", special_tokens=[("<s>", 0), ("</s>", 1)])
-    made.enable_truncation(4)
-    made.enable_padding(length=9)
-    known = text.of_content(made.to_str().encode(), text.FILE)
+    tokenizer.train_from_iterator(["to be or not to be"], trainer)
+    tokenizer.post_processor = tokenizers.processors.TemplateProcessing(
+        single="<s> $A </s>", special_tokens=[("<s>", 0), ("</s>", 1)]
+    )
+    tokenizer.enable_truncation(4)
+    tokenizer.enable_padding(length=9)
+    known = text.of_content(tokenizer.to_str().encode(), text.FILE)
     with pytest.raises(CheckpointError, match="post_processor names tokens that it has not"):
         text.of_content(
-            made.to_str().replace('"id":"<s>"', '"id":"<t>"').replace('"id": "<s>"', '"id": "<t>"').encode(), text.FILE
+            tokenizer.to_str().replace('"id":"<s>"', '"id":"<t>"').replace('"id": "<s>"', '"id": "<t>"').encode(), text.FILE
         )
     assert len({known.encode("to be or not") for _ in range(20)}) == 1
     assert known.prompt("to be") == (0, *known.encode("to be"))
@@ -111,10 +113,10 @@ def test_a_word_keeps_its_space_after_a_prompt_and_any_bytes_have_a_text():
     """As tokenizers of Llama's kind write them: a token is a word with the space before it, or a byte."""
     tokenizers = pytest.importorskip("tokenizers")
     decoders, words = tokenizers.decoders, {f"<0x{byte:02X}>": byte for byte in range(256)} | {"\u2581to": 256, "\u2581be": 257}
-    made = tokenizers.Tokenizer(tokenizers.models.BPE(words, [], byte_fallback=True))
+    tokenizer = tokenizers.Tokenizer(tokenizers.models.BPE(words, [], byte_fallback=True))
     parts = [decoders.Replace("\u2581", " "), decoders.ByteFallback(), decoders.Fuse(), decoders.Strip(" ", 1, 0)]
-    made.decoder = decoders.Sequence(parts)
-    known = text.of_content(made.to_str().encode(), text.FILE)
+    tokenizer.decoder = decoders.Sequence(parts)
+    known = text.of_content(tokenizer.to_str().encode(), text.FILE)
     assert known.decode([256, 257]) == "to be"
     assert known.decoder([256]).add(257) == " be"
     assert known.decode([256, *"ü".encode(), 257]) == "toü be"

@@ -37,7 +37,7 @@ def test_every_sample_is_in_one_part_and_the_seed_decides(n, fraction, classes):
     assert n < 100 or validation_split(n, Validation(fraction, 4), labels)[1].tolist() != held.tolist()
 
 
-def test_classes_share_it_as_sklearn_has_them():
+def test_the_split_is_stratified_as_in_sklearn():
     model_selection = pytest.importorskip("sklearn.model_selection")
     rng = np.random.default_rng(0)
     for _ in range(20):
@@ -45,9 +45,9 @@ def test_classes_share_it_as_sklearn_has_them():
         labels[:10] = np.arange(10) % 5
         _, held = validation_split(200, Validation(0.25, 1), labels)
         theirs = model_selection.train_test_split(np.arange(200), test_size=0.25, stratify=labels, random_state=0)[1]
-        ours, wanted = (np.bincount(labels[index], minlength=5) for index in (held, theirs))
-        assert np.abs(ours - wanted).max() <= 1
-        assert ours.sum() == wanted.sum()
+        ours, expected = (np.bincount(labels[index], minlength=5) for index in (held, theirs))
+        assert np.abs(ours - expected).max() <= 1
+        assert ours.sum() == expected.sum()
 
 
 def test_a_class_keeps_a_sample_for_training():
@@ -63,7 +63,7 @@ def test_a_part_without_samples_is_refused(n, fraction):
         validation_split(n, Validation(fraction, 0))
 
 
-def test_nothing_of_a_table_is_measured_on_it(tmp_path):
+def test_a_tables_scales_ignore_the_validation_rows(tmp_path):
     rng = np.random.default_rng(0)
     values = rng.normal(size=(500, 2))
     path = tmp_path / "t.csv"
@@ -79,7 +79,7 @@ def test_nothing_of_a_table_is_measured_on_it(tmp_path):
     assert data.encoding["label"]["mean"] != whole.encoding["label"]["mean"]
 
 
-def test_nor_of_arrays():
+def test_the_scales_of_arrays_ignore_the_validation_rows():
     rng = np.random.default_rng(0)
     x, y = rng.normal(size=(200, 3)), rng.normal(10, 2, 200)
     data = from_arrays(x, y, validation=TENTH)
@@ -90,7 +90,7 @@ def test_nor_of_arrays():
     assert rows == {row.tobytes() for row in x.astype("f4")}
 
 
-def test_images_and_texts_and_objects_have_a_part_too(tmp_path):
+def test_images_texts_and_objects_can_be_split(tmp_path):
     digits = sources.load("digits", validation=TENTH)
     assert (len(digits.x_train), len(digits.x_validation)) == (1294, 144)
     shares = np.bincount(digits.y_validation) / np.bincount(sources.digits().y_train)
@@ -103,15 +103,15 @@ def test_images_and_texts_and_objects_have_a_part_too(tmp_path):
 
     data = split(from_samples(Numbers(50), Numbers(7), classes=2), TENTH)
     seen = [
-        take(one, np.arange(count), np.empty(0), train=train)[0].ravel().tolist()
-        for one, count, train in ((data, 45, True), (data.validating, 5, False))
+        take(part, np.arange(count), np.empty(0), train=train)[0].ravel().tolist()
+        for part, count, train in ((data, 45, True), (data.validating, 5, False))
     ]
     assert sorted([*seen[0], *seen[1]]) == list(range(50))
     assert data.validates
     assert data.test_samples == 7
 
 
-def test_a_text_too_short_for_it_is_refused(tmp_path):
+def test_a_text_too_short_for_validation_is_refused(tmp_path):
     (tmp_path / "t.txt").write_bytes(b"abcdefghij" * 30)
     with pytest.raises(DataError, match="--context 16 needs 32 and 17 at least"):
         sources.load(f"text:{tmp_path / 't.txt'}", context=16, validation=Validation(0.01, 0))
@@ -124,7 +124,7 @@ def test_many_classes_of_one_sample_do_not_make_the_part_smaller():
     assert len(set(labels[train])) == 91
 
 
-def test_arrays_may_bring_their_own():
+def test_arrays_may_include_validation_rows():
     rng = np.random.default_rng(0)
     x, y = rng.normal(size=(50, 3)), rng.normal(10, 2, 50)
     theirs = rng.normal(size=(7, 3)), rng.normal(90, 2, 7)
@@ -135,14 +135,14 @@ def test_arrays_may_bring_their_own():
         np.testing.assert_array_equal(getattr(data, name), getattr(alone, name))
     assert data.encoding == alone.encoding, "nothing is measured on them"
     label = data.encoding["label"]
-    found = np.ldexp(data.y_validation[:, 0] * label["deviation"] + label["mean"], label.get("exponent", 0))
-    np.testing.assert_allclose(found, theirs[1])
+    decoded = np.ldexp(data.y_validation[:, 0] * label["deviation"] + label["mean"], label.get("exponent", 0))
+    np.testing.assert_allclose(decoded, theirs[1])
     named = from_arrays(x, np.array(["a", "b"] * 25), validation=(theirs[0], np.array(["b"] * 7)))
     assert named.y_validation.tolist() == [1] * 7
 
 
 @pytest.mark.parametrize(
-    "theirs, said",
+    "theirs, message",
     [
         ((np.zeros((7, 2)), np.zeros(7)), r"x_train has rows of shape \(3,\), x_validation of \(2,\)"),
         ((np.zeros((7, 3)), np.zeros(6)), r"x_validation of shape \(7, 3\) and y_validation of shape \(6,\) do not belong"),
@@ -153,13 +153,13 @@ def test_arrays_may_bring_their_own():
         (0.2, r"validation must be a pair \(x, y\)"),
     ],
 )
-def test_what_does_not_fit_the_other_arrays_is_refused(theirs, said):
+def test_validation_arrays_must_match_the_training_arrays(theirs, message):
     rng = np.random.default_rng(0)
-    with pytest.raises(DataError, match=said):
+    with pytest.raises(DataError, match=message):
         from_arrays(rng.normal(size=(50, 3)), rng.normal(size=50), validation=theirs)
 
 
-def test_objects_may_bring_their_own_too():
+def test_objects_may_include_validation_samples():
     data = from_samples(Numbers(50), Numbers(7), classes=2, validation=Numbers(9))
     assert (data.train_samples, data.test_samples, data.validating.test_samples) == (50, 7, 9)
     others = from_samples(Numbers(50), Numbers(7), classes=2, validation=Numbers(8))

@@ -16,7 +16,7 @@ from typing import Any
 
 from hpcai.core.choices import OFF, WHOLE_MODEL, Allowed, Requirements, allowed, because, other_than, taking, unmet
 from hpcai.core.text import counted
-from hpcai.data import sources
+from hpcai.data.sources import names_with_form, names_with_option, with_kind
 from hpcai.errors import UsageError
 from hpcai.nn.table import MODELS, SPARSE
 from hpcai.optim.optimizers import OPTIMIZERS
@@ -30,10 +30,10 @@ from hpcai.train.options.own_name import is_own
 from hpcai.train.options.readers import known_signals
 
 
-def data_of(*kinds: str) -> Allowed:
-    """Allow --data KIND:PATH of these kinds."""
-    prefixes = tuple(f"{kind}:" for kind in kinds)
-    return Allowed(lambda data: data.startswith(prefixes), allowed(tuple(f"{kind}:PATH" for kind in kinds)).words)
+def data_of(names: list[str]) -> Allowed:
+    """Allow --data KIND:PATH for these names of sources."""
+    prefixes = tuple(name.removesuffix("PATH") for name in names)
+    return Allowed(lambda data: data.startswith(prefixes), allowed(tuple(names)).words)
 
 
 def strategy_of(*kinds: str) -> Allowed:
@@ -57,18 +57,18 @@ _UNSHARDED = because(("f32", "f64"), "with 16 bits the master copy of the parame
 
 RULES: list[tuple[Requirements, Requirements]] = [
     # data
-    ({"label_column": ON}, {"data": data_of("csv")}),
-    ({"ignore_columns": ON}, {"data": data_of("csv")}),
-    ({"categorical_columns": ON}, {"data": data_of("csv")}),
-    ({"impute": ON}, {"data": data_of("csv")}),
-    ({"task": ON}, {"data": because(data_of("csv", "npz", "svmlight"), "other data have a fixed task")}),
+    *(
+        ({name: ON}, {"data": data_of(names_with_option(name))})
+        for name in ("label_column", "ignore_columns", "categorical_columns", "impute")
+    ),
+    ({"task": ON}, {"data": because(data_of(names_with_option("task")), "other data have a fixed task")}),
     ({"keep_best": ("validation_loss", "validation_accuracy"), "data": _BUILTIN}, {"validation": Allowed(bool, "FRACTION")}),
-    ({"data": data_of("text")}, {"model": _or_own(taking(MODELS, "context")), "class_weights": OFF}),
-    ({"data": data_of("svmlight")}, {"model": _or_own(SPARSE)}),
+    ({"data": data_of(names_with_form("text"))}, {"model": _or_own(taking(MODELS, "context")), "class_weights": OFF}),
+    ({"data": data_of(names_with_form("sparse"))}, {"model": _or_own(SPARSE)}),
     ({"task": "regression"}, {"class_weights": OFF}),
     # model and optimizer
-    ({"model": "gpt"}, {"data": _or_own(data_of("text"))}),
-    ({"model": SPARSE}, {"data": data_of("svmlight", "csv")}),
+    ({"model": "gpt"}, {"data": _or_own(data_of(names_with_form("text")))}),
+    ({"model": SPARSE}, {"data": data_of(names_with_form("sparse", "table"))}),
     ({"image_channels": ON}, {"model": taking(MODELS, "image_channels")}),
     ({"sample_bytes": ON}, {"model": "gpt"}),
     ({"momentum": other_than(None)}, {"optimizer": taking(OPTIMIZERS, "momentum")}),
@@ -172,7 +172,7 @@ def _refusal(subject: str, name: str, actual: Any, expected: Allowed) -> str:
     got = spelled(name, actual)
     sentence = f"needs {spelled(name, expected.words)}, got {got}" if expected.words else f"does not work with {got}"
     if name == "data":  # a path that lacks its kind is the usual mistake
-        completed = sources.with_kind(actual, expected.words.partition(":")[0])
+        completed = with_kind(actual, expected.words.partition(":")[0])
         if expected.test(completed):
             return f"{subject} {sentence}; write --data {completed}"
     return f"{subject} {sentence}{f'; {expected.reason}' if expected.reason else ''}"

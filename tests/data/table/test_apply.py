@@ -47,7 +47,7 @@ def test_every_row_is_in_one_part(tmp_path, monkeypatch, form):
     assert y[:, 0].tolist() == [*range(ROWS)]
 
 
-def test_a_label_that_is_not_there_or_not_wanted_is_none(tmp_path):
+def test_an_absent_or_skipped_label_is_none(tmp_path):
     (tmp_path / "with.csv").write_text("kind,a,b\nx,1,2\n")
     (tmp_path / "without.csv").write_text("a,kind\n1,w\n")
     for name, labelled in (("with.csv", False), ("without.csv", True)):
@@ -57,7 +57,7 @@ def test_a_label_that_is_not_there_or_not_wanted_is_none(tmp_path):
     assert apply.unseen_warnings(read().unseen) == ["column 'kind' has w, which training did not have: none of its categories"]
 
 
-def test_a_class_beyond_f64_is_told_by_its_digits(tmp_path):
+def test_a_class_beyond_f64_is_recognised_by_its_digits(tmp_path):
     label = {"name": "b", "kind": "classes", "values": [2**60, 2**60 + 1]}
     (tmp_path / "large.csv").write_text(f"a,kind,b\n1,x,{2**60 + 1}\n1,x,{2**60}\n")
     (read,) = Table(tmp_path / "large.csv", ENCODING | {"label": label}).parts()
@@ -69,7 +69,7 @@ def test_a_class_beyond_f64_is_told_by_its_digits(tmp_path):
 def test_an_empty_line_is_a_row_of_a_table_of_one_column(tmp_path, monkeypatch, end, block):
     monkeypatch.setattr("hpcai.data.table.csv_text.BLOCK_CHARS", block)
     encoding = ENCODING | {"columns": ENCODING["columns"][:1], "impute": "mean"}
-    for lines, wanted in {
+    for lines, expected in {
         ("1", "", "3"): [1, 0, 3],
         ("", "", "3", "", ""): [0, 0, 3],
         ("1", "  ", '""', "4"): [1, 0, 0, 4],
@@ -78,8 +78,8 @@ def test_an_empty_line_is_a_row_of_a_table_of_one_column(tmp_path, monkeypatch, 
         (tmp_path / "one.csv").write_bytes(end.join(["a", *lines, ""]).encode())
         table = Table(tmp_path / "one.csv", encoding)
         parts = [read() for read in table.parts()]
-        assert [x for part in parts for x in part.take(np.arange(part.rows))[0][:, 0]] == wanted
-        assert sum(table.lengths()) == len(wanted)
+        assert [x for part in parts for x in part.take(np.arange(part.rows))[0][:, 0]] == expected
+        assert sum(table.lengths()) == len(expected)
     (tmp_path / "one.csv").write_bytes(end.join(["a", "1", "", "", "3"]).encode())
     with pytest.raises(DataError, match=r"line 3, column 'a': '' is not a number; fill it, or leave its row out"):
         [read() for read in Table(tmp_path / "one.csv", ENCODING | {"columns": ENCODING["columns"][:1]}).parts()]

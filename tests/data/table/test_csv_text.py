@@ -15,10 +15,10 @@ def test_blocks_are_the_whole_text_and_get_smaller_towards_the_end_of_a_plain_fi
     path = tmp_path / "table.csv"
     path.write_bytes(gzip.compress(text.encode()) if packed else text.encode())
     with opened(path) as content, csv_text.open_text(path, content) as (file, _):
-        found = list(csv_text.read_blocks(path, file, 0))
-    assert "".join(block.text for block in found) == text
-    assert [block.line for block in found] == [text[: text.index(block.text)].count("\n") for block in found]
-    sizes = [len(block.text) for block in found[:-1]]
+        blocks = list(csv_text.read_blocks(path, file, 0))
+    assert "".join(block.text for block in blocks) == text
+    assert [block.line for block in blocks] == [text[: text.index(block.text)].count("\n") for block in blocks]
+    sizes = [len(block.text) for block in blocks[:-1]]
     assert sizes[0] >= 1000
     assert (
         (sizes[-1] >= 1000)

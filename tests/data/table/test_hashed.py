@@ -24,11 +24,11 @@ def clicks(tmp_path_factory):
     return path
 
 
-def test_cells_are_what_a_dense_table_has(clicks, tmp_path):
+def test_hashed_cells_match_the_dense_features(clicks, tmp_path):
     few = tmp_path / "few.csv"
     few.write_text("\n".join(clicks.read_text().splitlines()[:800]))
-    asked = {"label": "clicked", "categorical": ("user", "place"), "validation": Validation(0.25, 3)}
-    dense, sparse = (sources.load(f"csv:{few}", **asked, hash_bits=bits) for bits in (0, 24))
+    options = {"label": "clicked", "categorical": ("user", "place"), "validation": Validation(0.25, 3)}
+    dense, sparse = (sources.load(f"csv:{few}", **options, hash_bits=bits) for bits in (0, 24))
     names = [("hour", None)] + [(c["name"], v) for c in dense.encoding["columns"][1:] for v in c["values"]]
     place = {hashed.hash_feature(*name, 24): i for i, name in enumerate(names)}
     assert len(place) == len(names)
@@ -41,11 +41,11 @@ def test_cells_are_what_a_dense_table_has(clicks, tmp_path):
         cells, labels = side.take(np.arange(len(side)))
         assert (labels == y).all()
         for row, features, values in zip(x, *unpacked(cells), strict=True):
-            found = np.zeros(len(row), np.float32)
+            expanded = np.zeros(len(row), np.float32)
             for feature, value in zip(features.tolist(), values.tolist(), strict=True):
                 if feature in place:  # else only rows for testing have it
-                    found[place[feature]] += value
-            np.testing.assert_array_equal(found, row)
+                    expanded[place[feature]] += value
+            np.testing.assert_array_equal(expanded, row)
 
 
 @pytest.mark.parametrize("model, strategy", [("fm", "sync"), ("logistic", "hogwild")])
@@ -56,12 +56,12 @@ def test_a_column_of_many_values_is_learned_and_predicted(clicks, tmp_path, mode
     done = hpcai.fit(model, f"csv:{clicks}", **options, **more)
     assert done.data.features == 1 << 14
     assert done.summary["test_accuracy"] > 0.75
-    told = hpcai.predictions(run, f"csv:{clicks}", rows="test")
-    assert told.summary["test_accuracy"] == pytest.approx(done.summary["test_accuracy"])
+    predicted = hpcai.predictions(run, f"csv:{clicks}", rows="test")
+    assert predicted.summary["test_accuracy"] == pytest.approx(done.summary["test_accuracy"])
     (tmp_path / "new.csv").write_text("user,place,hour\nnobody,a,20\nnobody,c,1\n")
     assert hpcai.predictions(run, f"csv:{tmp_path / 'new.csv'}").columns["prediction"].tolist() == ["yes", "no"]
 
 
-def test_dense_models_want_fewer_values(clicks, tmp_path):
+def test_dense_models_refuse_columns_with_many_values(clicks, tmp_path):
     with pytest.raises(UsageError, match=r"needs --data svmlight:PATH or csv:PATH, got --data digits"):
         hpcai.fit("fm", "digits", run_dir=str(tmp_path))

@@ -43,7 +43,7 @@ def load(tmp_path):
     return loaded
 
 
-def wanted_split(rows=ROWS):
+def expected_split(rows=ROWS):
     return dataset.hold_out(rows)
 
 
@@ -95,7 +95,7 @@ NOTES = {
 def test_a_table_is_standardised_and_split_whatever_its_form(load, name):
     data = load(FORMS[name], "kind")
     cells = np.array([[float(cell) for cell in ordinary(i).split(",")] for i in range(ROWS)])
-    train, test = wanted_split()
+    train, test = expected_split()
     mean, deviation = cells[train, :2].mean(0), cells[train, :2].std(0)
     np.testing.assert_allclose(data.x_train, (cells[train, :2] - mean) / deviation, rtol=1e-6, atol=1e-6)
     np.testing.assert_allclose(data.x_test, (cells[test, :2] - mean) / deviation, rtol=1e-6, atol=1e-6)
@@ -117,7 +117,7 @@ def test_columns_are_left_out_and_tables_found_by_folder(load, tmp_path):
     assert load(csv("a,text,y", lambda i: f"{i},no number,{i % 2}"), ignore=["text"]).shape == (1,)
 
 
-def test_a_quantity_is_predicted_in_units_of_its_deviation(load):
+def test_a_regression_target_is_standardised(load):
     data = load(csv("x,y", lambda i: f"{i},{i * 0.37 + 5}", 50))
     assert data.classes == 0
     assert data.y_train.shape == (40, 1)
@@ -131,7 +131,7 @@ def test_a_quantity_is_predicted_in_units_of_its_deviation(load):
 @pytest.mark.parametrize("last", ["0", '"0"'])
 def test_the_label_may_be_any_column(load, last):
     content = csv("a,y,b", lambda i: f"{i * i},{int(i % 3 == 0)},{i if i < ROWS - 1 else last}")
-    train, _ = wanted_split()
+    train, _ = expected_split()
     data = load(content)
     np.testing.assert_array_equal(data.y_train, train % 3 == 0)
     assert [column["name"] for column in data.encoding["columns"]] == ["a", "b"]
@@ -168,7 +168,7 @@ def test_columns_of_one_name_may_be_left_out_together(load):
     assert load(csv("a,b,a,y", lambda i: f"{i},{i * i},2,{i % 2}"), ignore=["a"]).shape == (1,)
 
 
-ASKED = {
+COLUMN_OPTIONS = {
     "no label": ({"label": None}, "needs --label-column COLUMN.*a, b, kind"),
     "unknown label": ({"label": "sort"}, "no column 'sort'; its columns are a, b, kind$"),
     "unknown to ignore": ({"ignore": ["c"]}, "no column 'c'"),
@@ -179,11 +179,11 @@ ASKED = {
 }
 
 
-@pytest.mark.parametrize("name", ASKED)
-def test_what_is_asked_of_columns_must_make_sense(load, name):
-    asked, words = ASKED[name]
+@pytest.mark.parametrize("name", COLUMN_OPTIONS)
+def test_invalid_column_options_are_refused(load, name):
+    options, words = COLUMN_OPTIONS[name]
     with pytest.raises(DataError, match=words):
-        load(TABLE, **{"label": "kind", **asked})
+        load(TABLE, **{"label": "kind", **options})
 
 
 @pytest.mark.parametrize(
@@ -277,7 +277,7 @@ def test_lines_are_counted_over_blocks(load, monkeypatch, end, quote):
     assert len(load(content.replace("x", "77")).x_train) == 80
 
 
-def test_blocks_hold_the_same_as_one(load, monkeypatch):
+def test_many_blocks_give_the_same_table_as_one(load, monkeypatch):
     content = csv("a,t,y", lambda i: f'{i * 0.1},"u, {i % 3}\n{i % 2}",{i * i}', 200)
     whole = load(content, categorical=["t"])
     monkeypatch.setattr(csv_text, "BLOCK_CHARS", 10)
@@ -293,8 +293,8 @@ def test_numbers_are_read_alike_in_bulk_and_cell_by_cell(load):
     numbers = np.random.default_rng(0).normal(size=(ROWS, 2)) * 10.0 ** np.random.default_rng(1).integers(-300, 15, (ROWS, 2))
     content = csv("a,b,y", lambda i: f"{float(numbers[i, 0])!r},{numbers[i, 1]:.17e},{i % 2}")
     bulk, single = load(content), load(content.removesuffix(f"{(ROWS - 1) % 2}\n") + f'"{(ROWS - 1) % 2}"\n')
-    for one, other in zip(bulk[1:5], single[1:5], strict=True):
-        np.testing.assert_array_equal(one, other)
+    for array, other in zip(bulk[1:5], single[1:5], strict=True):
+        np.testing.assert_array_equal(array, other)
     assert bulk.encoding == single.encoding
 
 
@@ -330,15 +330,15 @@ LABELS = {
 
 @pytest.mark.parametrize("name", LABELS)
 def test_labels_become_classes_by_their_exact_value(load, name):
-    label, values, asked = LABELS[name]
-    data = load(csv("a,y", lambda i: f"{i * i},{label(i)}", 60), **asked)
+    label, values, options = LABELS[name]
+    data = load(csv("a,y", lambda i: f"{i * i},{label(i)}", 60), **options)
     assert data.encoding["label"] == {"name": "y", "kind": "classes", "values": values}
     assert data.classes == len(values)
-    train, test = wanted_split(60)
-    for rows, found in ((train, data.y_train), (test, data.y_test)):
-        given = [next(csv_module.reader([label(int(i))]))[0].strip() for i in rows]
-        exact = [str(int(Decimal(one))) for one in given] if isinstance(values[-1], int) else given
-        assert [str(values[code]) for code in found] == exact
+    train, test = expected_split(60)
+    for rows, classes in ((train, data.y_train), (test, data.y_test)):
+        spellings = [next(csv_module.reader([label(int(i))]))[0].strip() for i in rows]
+        exact = [str(int(Decimal(spelling))) for spelling in spellings] if isinstance(values[-1], int) else spellings
+        assert [str(values[code]) for code in classes] == exact
     json.dumps(data.encoding)
 
 
@@ -384,7 +384,7 @@ def test_labels_that_only_python_takes_for_numbers_are_names(load, label):
 
 
 @pytest.mark.parametrize("write", [repr, "{:.17e}".format, "{:.18e}".format, "{:.3e}".format, "{:.1f}".format, "{:.20g}".format])
-def test_large_quantities_are_numbers_however_programs_write_them(load, write):
+def test_large_regression_targets_are_read_in_any_notation(load, write):
     data = load(csv("a,y", lambda i: f"{i * i},{write(6.02214076e23 * (i + 1) / 7)}", 60))
     assert data.classes == 0
 
@@ -408,19 +408,19 @@ REFUSED_LABELS = {
 
 
 @pytest.mark.parametrize("name", REFUSED_LABELS)
-def test_labels_that_are_neither_classes_nor_a_quantity_are_refused(load, name):
+def test_labels_that_fit_neither_task_are_refused(load, name):
     label, task, words = REFUSED_LABELS[name]
     with pytest.raises(DataError, match=words):
         load(csv("a,y", lambda i: f"{i * i},{label(i)}", MAX_CLASSES + 5 if "too many" in name else ROWS), task=task)
 
 
-def test_quantities_may_have_leading_zeros(load):
-    found = load(csv("a,y", lambda i: f"{i},{i:03}", 60))
-    assert found.classes == 0
-    assert found.encoding["label"]["mean"] == load(csv("a,y", lambda i: f"{i},{i}", 60)).encoding["label"]["mean"]
+def test_regression_targets_may_have_leading_zeros(load):
+    data = load(csv("a,y", lambda i: f"{i},{i:03}", 60))
+    assert data.classes == 0
+    assert data.encoding["label"]["mean"] == load(csv("a,y", lambda i: f"{i},{i}", 60)).encoding["label"]["mean"]
 
 
-def test_ages_are_a_quantity_and_the_task_may_be_given(load):
+def test_ages_are_regression_targets_unless_the_task_is_given(load):
     ages = csv("a,y", lambda i: f"{i * i},{18 + i}", 70)
     data = load(ages)
     assert data.classes == 0
@@ -430,7 +430,7 @@ def test_ages_are_a_quantity_and_the_task_may_be_given(load):
 
 
 def test_categories_become_one_hot(load):
-    train, test = wanted_split()
+    train, test = expected_split()
     rare, only = train[3], test[2]
 
     def region(i):
@@ -440,8 +440,8 @@ def test_categories_become_one_hot(load):
     categories = ["east", "south", "west"]
     assert data.encoding["columns"][1] == {"name": "region", "kind": "categories", "values": categories}
     for rows, x in ((train, data.x_train), (test, data.x_test)):
-        wanted = [[float(region(i) == one) for one in categories] for i in rows]
-        np.testing.assert_array_equal(x[:, 1:], wanted)
+        expected = [[float(region(i) == category) for category in categories] for i in rows]
+        np.testing.assert_array_equal(x[:, 1:], expected)
     assert data.shape == (4,)
     assert "column 'region': one-hot, 3 categories (east, south, west)" in data.notes
     assert any("only rows for testing have north" in warning for warning in data.warnings)
@@ -461,8 +461,8 @@ def test_a_column_of_too_many_values_is_no_category(load):
         load(csv("a,b,y", lambda i: f"n{i},{i},{i % 2}", 1100), categorical=["a"])
 
 
-def test_what_columns_cannot_say_is_warned_of(load):
-    _, test = wanted_split()
+def test_constant_columns_and_outliers_give_warnings(load):
+    _, test = expected_split()
     data = load(csv("c,far,y", lambda i: f"{0.1 if i != test[0] else 5},{i % 3 if i != test[1] else 1e7},{i % 2}"))
     assert any("one value in all rows for training, and so left at 0: column c" in warning for warning in data.warnings)
     assert not data.x_train[:, 0].any()
@@ -511,11 +511,11 @@ def test_a_line_may_have_more_characters_than_it_may_have_cells(load):
     """In columns that are left out."""
     long = [f"text{i}" for i in range(11)]
     rows = "".join(f'{i},{",".join(["a" * 100_000] * len(long))},"{i % 2}"\n' for i in range(6))
-    found = load(f"x,{','.join(long)},y\n{rows}", ignore=long)
-    assert len(found.x_train) + len(found.x_test) == 6
+    data = load(f"x,{','.join(long)},y\n{rows}", ignore=long)
+    assert len(data.x_train) + len(data.x_test) == 6
 
 
-def test_memory_is_looked_at_before_it_is_taken(load, monkeypatch):
+def test_memory_is_checked_before_it_is_allocated(load, monkeypatch):
     monkeypatch.setattr(csv_text, "BLOCK_CHARS", 1000)
     content = csv("a,b,y", lambda i: f"{i},{i * i},{i % 2}", 20_000)
     needed = 20_000 * (15 * 3 + 48)
@@ -553,13 +553,13 @@ def test_a_manifest_takes_descriptions_of_some_size(load, monkeypatch):
     assert load(content, categorical=["c"]).encoding == {"columns": None, "label": None}
 
 
-def test_memory_of_one_hot_columns_is_looked_at(load, monkeypatch):
+def test_memory_for_one_hot_columns_is_checked(load, monkeypatch):
     monkeypatch.setattr("hpcai.data.table.featurize.available", lambda: 10_000)
     with pytest.raises(DataError, match="one-hot, the table has 100 features in each of 200 rows, more than fit into memory"):
         load(csv("a,c,y", lambda i: f"{i},n{i % 100},{i % 2}", 200), categorical=["c"])
 
 
-@pytest.mark.skipif(memory.available() < 1 << 30, reason="wants 1 GiB")
+@pytest.mark.skipif(memory.available() < 1 << 30, reason="needs 1 GiB")
 def test_a_wide_table_is_read(load):
     names = ",".join(f"c{i}" for i in range(100_000))
     content = csv(f"{names},y", lambda i: ",".join("0123456789"[(i * j) % 10] for j in range(100_000)) + f",{i % 2}", 6)
@@ -610,13 +610,13 @@ def test_the_delimiter_is_the_one_at_which_the_label_is_found(load):
     assert (data.shape, data.classes) == ((2,), 2)
 
 
-def test_only_a_column_that_is_the_label_in_disguise_is_said_to_be_one():
+def test_only_a_column_that_determines_the_label_gives_a_leakage_warning():
     rng = np.random.default_rng(0)
     y = rng.normal(size=200)
     x = np.stack([rng.normal(size=200), 3 - 2 * y, np.zeros(200), y + rng.normal(size=200), 1e-8 * y], 1)
-    said = featurize.leakage_warnings(x, y, ["a", "b", "c=1", "d", "e"], ["a", "b", "c", "d", "e"])
-    assert [line.split("'")[1] for line in said] == ["b", "e"]
-    assert "(correlation 1.0000)" in said[0]
+    warnings = featurize.leakage_warnings(x, y, ["a", "b", "c=1", "d", "e"], ["a", "b", "c", "d", "e"])
+    assert [line.split("'")[1] for line in warnings] == ["b", "e"]
+    assert "(correlation 1.0000)" in warnings[0]
     assert featurize.leakage_warnings(x[:, [0, 2, 3]] * 1e6, y * 1e3, ["a", "c", "d"], ["a", "c", "d"]) == ()
 
 

@@ -39,12 +39,12 @@ def test_names_of_classes_and_categories_go_into_the_summary_and_every_checkpoin
     assert manifest["meta"]["encoding"] == encoding
 
 
-def test_what_was_taken_is_said_in_the_head_of_a_run(tmp_path, capsys):
+def test_a_run_prints_the_notes_on_its_data_first(tmp_path, capsys):
     data.prepare(options(tmp_path, "--label-column", "age", "--categorical-columns", "region,kind"), 1)
-    said = capsys.readouterr().err.splitlines()
-    assert "hpcai: wines.csv: 192 rows for training, 48 for testing, 6 features" in said
-    assert "hpcai: column 'region': one-hot, 2 categories (north, south)" in said
-    assert "hpcai: label 'age': regression; --task classification takes its values as classes" in said
+    lines = capsys.readouterr().err.splitlines()
+    assert "hpcai: wines.csv: 192 rows for training, 48 for testing, 6 features" in lines
+    assert "hpcai: column 'region': one-hot, 2 categories (north, south)" in lines
+    assert "hpcai: label 'age': regression; --task classification takes its values as classes" in lines
 
 
 def test_the_task_is_passed_on(tmp_path):
@@ -54,8 +54,8 @@ def test_the_task_is_passed_on(tmp_path):
             == classes
         )
         np.savez(tmp_path / "a.npz", x=np.eye(20), y=np.arange(20) % 2)
-        found = data.load_local(parser.parse(["--data", f"npz:{tmp_path / 'a.npz'}", "--task", task]))
-        assert (found.classes > 0) == (task == "classification")
+        dataset = data.load_local(parser.parse(["--data", f"npz:{tmp_path / 'a.npz'}", "--task", task]))
+        assert (dataset.classes > 0) == (task == "classification")
 
 
 @pytest.mark.parametrize("name", ["x_train", "x_test"])
@@ -103,7 +103,7 @@ def test_options_of_tables_are_for_tables(flags, words):
 @pytest.mark.parametrize("flags, kind", [("--label-column y", "csv"), ("--model gpt", "text")])
 def test_a_path_without_its_kind_is_given_it_whatever_its_ending_if_there_is_such_a_file(tmp_path, flags, kind):
     (tmp_path / "values").write_text("a,y")
-    with pytest.raises(UsageError, match=f"got {tmp_path}/values; write --data {kind}:{tmp_path}/values$"):
+    with pytest.raises(UsageError, match=f"got --data {tmp_path}/values; write --data {kind}:{tmp_path}/values$"):
         parser.parse([*flags.split(), "--data", f"{tmp_path}/values"])
     with pytest.raises(UsageError, match="other$"):
         parser.parse([*flags.split(), "--data", f"{tmp_path}/other"])
@@ -127,4 +127,4 @@ def test_a_run_goes_on_with_data_as_an_earlier_version_read_them(tmp_path, monke
         assert after.data.encoding == before.data.encoding
         assert (after.data.scale, after.data.classes) == (before.data.scale, before.data.classes)
     assert after.data.encoding["label"]["values"] == [1, 2]
-    assert hpcai.fit("softmax", data, steps=1, **options, run_dir=str(tmp_path / "new")).data.classes == 3
+    assert hpcai.fit("softmax", source, steps=1, **options, run_dir=str(tmp_path / "new")).data.classes == 3
