@@ -1,12 +1,11 @@
-"""What Sphinx makes from the code: docstrings as fields, and tables of options, variables and costs."""
+"""Sphinx extension: turns docstrings into fields, and builds the tables of options, choices, exit codes, costs and metrics."""
 
 from __future__ import annotations
 
-import ast
 import dataclasses
 import re
 import typing
-from pathlib import Path
+from collections.abc import Mapping
 from typing import Any, ClassVar
 
 import costs
@@ -16,10 +15,8 @@ from docutils.statemachine import StringList
 from sphinx.application import Sphinx
 from sphinx.util.docutils import SphinxDirective
 
-import hpcai
 from hpcai import errors
 from hpcai.comm.algorithms.table import ALGORITHMS
-from hpcai.core import environment
 from hpcai.data.sources import SOURCES
 from hpcai.monitor import metrics
 from hpcai.nn.table import MODELS
@@ -34,19 +31,19 @@ def setup(app: Sphinx) -> dict[str, Any]:
     """Called by Sphinx."""
     app.connect("autodoc-process-docstring", _on_docstring)
     app.connect("autodoc-skip-member", _skips)
-    tables = (OptionsTable, EntriesTable, RenamedTable, VariablesTable, ExitCodesTable, CostsTable, MetricsTable, ModulesTable)
+    tables = (OptionsTable, EntriesTable, RenamedTable, ExitCodesTable, CostsTable, MetricsTable)
     for directive in tables:
         app.add_directive(directive.name_in_page, directive)
     return {"parallel_read_safe": True}
 
 
-def _on_docstring(app: Any, what: str, name: str, found: Any, options: Any, lines: list[str]) -> None:
+def _on_docstring(app: Any, kind: str, name: str, member: Any, options: Any, lines: list[str]) -> None:
     lines[:] = docstrings.to_rst(lines)
 
 
-def _skips(app: Any, what: str, name: str, found: Any, skip: bool, options: Any) -> bool:
+def _skips(app: Any, kind: str, name: str, member: Any, skip: bool, options: Any) -> bool:
     """Leave out the fields of a NamedTuple, which its signature and its own words have."""
-    return skip or (getattr(found, "__doc__", None) or "").startswith("Alias for field number")
+    return skip or (getattr(member, "__doc__", None) or "").startswith("Alias for field number")
 
 
 class Table(SphinxDirective):
@@ -80,7 +77,7 @@ class OptionsTable(Table):
 
     name_in_page = "options"
     optional_arguments = 1
-    head = ("option", "what it says", "values", "default")
+    head = ("option", "effect", "values", "default")
 
     def rows(self) -> list[tuple[str, ...]]:
         """One for each field."""
@@ -139,16 +136,22 @@ class EntriesTable(Table):
 
     def run(self) -> list[nodes.Node]:
         """Columns that are empty in all rows are left out."""
-        rows = [_entry_row(name, one) for name, one in ENTRIES[self.arguments[0]].items()]
-        head = (self.arguments[0], "what it is", "its options, with their defaults", "source")
+        rows = [_entry_row(name, choice) for name, choice in ENTRIES[self.arguments[0]].items()]
+        head = (self.arguments[0], "description", "options and defaults", "source")
         filled = [i for i in range(len(head)) if any(row[i] for row in rows)]
         return self.table(tuple(head[i] for i in filled), [tuple(row[i] for i in filled) for row in rows])
 
 
-def _entry_row(name: str, one: Any) -> tuple[str, ...]:
-    options = {f"--{key.replace('_', '-')}": _default(value).strip("`") for key, value in getattr(one, "options", {}).items()}
-    told = ", ".join(f"`{key} {value}`".replace(" `", "`") for key, value in options.items())
-    return f"`{name}`", as_markdown(one.about), told, as_markdown(getattr(one, "source", ""))
+def _entry_row(name: str, choice: Any) -> tuple[str, ...]:
+    options = getattr(choice, "options", {})  # a data source lists only names
+    defaults = options if isinstance(options, Mapping) else dict.fromkeys(options)
+    flags = [f"--{key.replace('_', '-')} {_default(value).strip('`')}".strip() for key, value in defaults.items()]
+    return (
+        f"`{name}`",
+        as_markdown(choice.about),
+        ", ".join(f"`{flag}`" for flag in flags),
+        as_markdown(getattr(choice, "source", "")),
+    )
 
 
 class RenamedTable(Table):
@@ -162,17 +165,6 @@ class RenamedTable(Table):
         return [(f"`--{old.replace('_', '-')}`", f"`--{new.replace('_', '-')}`") for old, new in sorted(RENAMED.items())]
 
 
-class VariablesTable(Table):
-    """The variables that environment.py declares."""
-
-    name_in_page = "variables"
-    head = ("variable", "what it may be")
-
-    def rows(self) -> list[tuple[str, ...]]:
-        """One for each."""
-        return [(f"`HPCAI_{name}`", as_markdown(one.wanted)) for name, one in sorted(environment.VARIABLES.items())]
-
-
 class ExitCodesTable(Table):
     """What a program returns that ends by an error."""
 
@@ -181,7 +173,7 @@ class ExitCodesTable(Table):
 
     def rows(self) -> list[tuple[str, ...]]:
         """One for each code. A Leave has its own: 85 after a signal, 130 after Ctrl-C."""
-        kinds = [one for one in vars(errors).values() if isinstance(one, type) and issubclass(one, errors.HpcaiError)]
+        kinds = [kind for kind in vars(errors).values() if isinstance(kind, type) and issubclass(kind, errors.HpcaiError)]
         codes = sorted({kind.exit_code for kind in kinds})
         return [(str(code), ", ".join(f"`{kind.__name__}`" for kind in kinds if kind.exit_code == code)) for code in codes]
 
@@ -203,35 +195,9 @@ class MetricsTable(Table):
 
     name_in_page = "metrics"
     required_arguments = 1
-    head = ("metric", "kind", "what it is", "labels")
+    head = ("metric", "kind", "description", "labels")
 
     def rows(self) -> list[tuple[str, ...]]:
         """One for each."""
         table = {"training": metrics.TRAINING, "serving": metrics.SERVING}[self.arguments[0]]
-        return [(f"`{name}`", one.kind, as_markdown(one.about), ", ".join(one.labels)) for name, one in table.items()]
-
-
-class ModulesTable(Table):
-    """The files of rooms, with what each says of itself first."""
-
-    name_in_page = "modules"
-    required_arguments = 1
-    final_argument_whitespace = True
-    head = ("file", "what is in it")
-
-    def rows(self) -> list[tuple[str, ...]]:
-        """One for each file."""
-        house = Path(hpcai.__file__).parent
-        found = [path for room in self.arguments[0].split() for path in sorted((house / room).rglob("*.py"))]
-        return [
-            (f"`{path.relative_to(house)}`", as_markdown(_first_sentence(path))) for path in found if path.name != "__init__.py"
-        ]
-
-
-def _first_sentence(path: Path) -> str:
-    said = " ".join((ast.get_docstring(ast.parse(path.read_text())) or "").split("\n\n")[0].split())
-    return said if len(said) <= LONGEST_SAID else f"{said[:LONGEST_SAID].rsplit('. ', 1)[0].rstrip('.')}."
-
-
-LONGEST_SAID = 260
-"""Characters of a file's own words in a table."""
+        return [(f"`{name}`", metric.kind, as_markdown(metric.about), ", ".join(metric.labels)) for name, metric in table.items()]

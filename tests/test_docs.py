@@ -25,22 +25,28 @@ from tests import pages
 
 pytestmark = pytest.mark.skipif(not pages.DOCS.exists(), reason="installed without docs")
 sys.path.append(str(pages.DOCS))
-ROOMS = ("data", "monitor", "nn", "optim", "registry")
-"""Rooms that say by __all__ what is public."""
+PACKAGES = ("data", "monitor", "nn", "optim", "registry")
+"""Packages whose __all__ lists their public names."""
 
 MAKES = {"Codec", "Layer", "tuple[Layer, ...]", "Loss", "Model", "Optimizer", "Reducer", "Schedule", "Sink"}
-"""A public function of any room that gives one of these belongs into the reference."""
+"""A function that returns one of these types belongs in the reference, unless INNER lists it."""
 
 INNER = {
+    "nn.layers.product",
+    "nn.layers.product_gelu",
+    "nn.models.default_loss",
+    "nn.teacher.taught",
+    "compress.codec.opened",
     "nn.external.of_object",
     "nn.models.parts",
     "nn.rounding.rounding",
     "nn.table.build",
+    "nn.table.rebuild",
     "compress.blockwise.blockwise",
     "optim.movement.with_movement",
     "reduce.reducer.in_default_float_mode",
 }
-"""But for these, which only hpcai calls, as all of train/ and strategies/ that hpcai.fit does not say itself."""
+"""Functions that only hpcai calls. train/ and strategies/ are internal as a whole."""
 
 QUESTIONS = {
     "predict": "how-to/predict.md",
@@ -71,8 +77,8 @@ def listed():
 def public():
     """Public names: module and name."""
     yield from (("hpcai", name) for name in hpcai.__all__ if name != "__version__" and not inspect.ismodule(getattr(hpcai, name)))
-    for room in ROOMS:
-        yield from ((f"hpcai.{room}", name) for name in importlib.import_module(f"hpcai.{room}").__all__)
+    for package in PACKAGES:
+        yield from ((f"hpcai.{package}", name) for name in importlib.import_module(f"hpcai.{package}").__all__)
     yield from (
         ("hpcai.errors", name) for name, one in vars(errors).items() if isinstance(one, type) and issubclass(one, Exception)
     )
@@ -80,9 +86,9 @@ def public():
 
 def makers():
     """Public functions of all rooms that give a codec, a layer and so on."""
-    house = Path(hpcai.__file__).parent
-    for path in sorted(house.rglob("*.py")):
-        if path.relative_to(house).parts[0] in ("train", "strategies"):
+    package = Path(hpcai.__file__).parent
+    for path in sorted(package.rglob("*.py")):
+        if path.relative_to(package).parts[0] in ("train", "strategies"):
             continue
         text = path.read_text()
         module = ".".join(path.relative_to(Path(hpcai.__file__).parents[1]).with_suffix("").parts).removesuffix(".__init__")
@@ -313,7 +319,7 @@ def test_every_table_that_an_option_names_is_on_the_page():
     made = []
     for path in Path(hpcai.__file__).parent.rglob("*.py"):
         made += re.findall(
-            r"^([A-Z]+) = \{\n(?:    # .*\n)*    \"[^\"]+\": (?:Entry|Source|Algorithm)\(", path.read_text(), re.MULTILINE
+            r"^([A-Z]+) = \{\n(?:    # .*\n)*    \"[^\"]+\": (?:Choice|Source|Algorithm)\(", path.read_text(), re.MULTILINE
         )
     assert sorted(made) == sorted(re.findall(r'^    "[a-z-]+": ([A-Z]+),$', source, re.MULTILINE))
 
