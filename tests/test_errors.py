@@ -50,12 +50,12 @@ def test_a_count_that_may_be_one_is_written_by_the_function_that_knows_the_singu
         "refusals.py: {options.model} ranks",  # no count
         "columns.py: {cells.rows:,} rows",
         "finding.py: {len(names)} checkpoints",
-        "job.py: {said.size} ranks",
+        "job.py: {launched.size} ranks",
         "resume.py: {len(failures)} checkpoints",
         "opening.py: {len(members)} files",
         "columns.py: {width:,} features",
-        "select.py: {shape.ranks} ranks",  # a key of files
-        "select.py: {shape.nodes} nodes",
+        "cost_model.py: {shape.ranks} ranks",  # a key of files
+        "cost_model.py: {shape.nodes} nodes",
         "external.py: {functions.reduction} over samples",  # no count
         'energy.py: {"joules_per_step": whole / steps, "joules_per_sample": whole / samples} if steps',  # no message
         "page.py: {len(runs)} runs",  # two at least

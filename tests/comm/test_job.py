@@ -342,7 +342,7 @@ def test_a_start_gives_the_world_and_rank_0_says_what_is_slow(monkeypatch, capsy
     monkeypatch.setattr(job, "_install_hooks", lambda world: did.append("hooks"))
     monkeypatch.setattr(job.blas, "default_threads", lambda count: did.append("cores"))
     monkeypatch.setattr(job.ops, "is_native", lambda: native)
-    monkeypatch.setattr(job.environment, "say_unknown", lambda who: did.append("unknown"))
+    monkeypatch.setattr(job.environment, "warn_unknown", lambda who: did.append("unknown"))
     monkeypatch.setattr(job._job, "world", None)
     assert job.init() is transport
     assert job.init() is transport

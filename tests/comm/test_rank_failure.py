@@ -37,11 +37,11 @@ def test_arrays_of_waits_that_failed_live_until_a_step_is_done(monkeypatch):
     monkeypatch.setattr(loop, "finish", lambda run: SimpleNamespace(_replace=lambda comm: {}))
     monkeypatch.setattr(loop.recover, "recover", lambda run: None)
     monkeypatch.setattr(timeouts, "survive_timeouts", lambda: None)
-    monkeypatch.setattr(loop.signals, "cast_into", lambda *_: contextlib.nullcontext())
+    monkeypatch.setattr(loop.signals, "voting", lambda *_: contextlib.nullcontext())
     run = SimpleNamespace(
         in_script=False,
         options=SimpleNamespace(elastic="shrink", signals=(), patience=None),
-        reserve=Membership(None, 2),
+        membership=Membership(None, 2),
         reporter=SimpleNamespace(ending=contextlib.nullcontext),
         replica=SimpleNamespace(votes=None),
         comm=SimpleNamespace(rank=0),

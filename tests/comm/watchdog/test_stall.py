@@ -127,7 +127,7 @@ import numpy as np
 import hpcai
 from hpcai.comm.algorithms import ring
 from hpcai.comm.transport import tcp_ring
-ring._are_faster = lambda transport, made: True
+ring._are_faster = lambda transport, candidate: True
 comm = hpcai.init()
 x, inner = np.ones(1 << 20), tcp_ring.Transfer.wait
 comm.allreduce(x, algorithm="ring")
@@ -281,7 +281,7 @@ def test_a_rank_delays_its_report_if_a_lower_rank_has_ended(monkeypatch, state, 
     call = SimpleNamespace(comm=comm, peer=None, text="allreduce", location="program.py:1")
     slept = []
     monkeypatch.setattr(timeouts.watch, "watch", watched)
-    monkeypatch.setattr(timeouts, "stacks", SimpleNamespace(current=lambda *_: call, give_up=lambda _: None))
+    monkeypatch.setattr(timeouts, "stacks", SimpleNamespace(current=lambda *_: call, record_timeout=lambda _: None))
     monkeypatch.setattr(timeouts, "time", SimpleNamespace(sleep=slept.append, monotonic=time.monotonic))
     assert "waited 3 s in allreduce at program.py:1 for ranks 0, 1, which did" in str(
         timeouts.stall_error(comm.transport, "", list)
