@@ -69,7 +69,7 @@ def measure(arguments: argparse.Namespace, comm: Communicator, folder: str) -> t
         for _ in range(arguments.steps):
             assert options.lr is not None
             done = train_step(mine, x, y, comm.size * len(x), count[0], options.lr)
-            saver.heard(done.votes)
+            saver.process_votes(done.votes)
             count[0] += 1
         saver.finish()
         if checkpoints:

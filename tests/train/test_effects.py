@@ -298,7 +298,7 @@ def test_the_seed_draws_parameters_and_the_order_of_samples(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("options", "wanted"),
+    ("options", "length"),
     [
         ({"epochs": 3}, 9),
         ({"steps": 4}, 4),
@@ -313,7 +313,7 @@ def test_a_run_has_as_many_steps_as_its_options_say(tmp_path, options, length):
 
 
 @pytest.mark.parametrize(
-    ("options", "wanted"),
+    ("options", "kept"),
     [
         ({"checkpoint_steps": 2, "keep_checkpoints": 9}, [2, 3, 4, 6, 7]),
         ({"checkpoint_steps": 2, "keep_checkpoints": 3}, [4, 6, 7]),
