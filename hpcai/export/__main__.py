@@ -100,9 +100,6 @@ def _import_gpt2(folder: Path, run: Path) -> None:
         raise UsageError(f"{folder} has {model.inputs['classes']:,} tokens but no {text.FILE}: save its tokenizer there too")
 
 
-# Converts parameters to the shapes of the matching torch.nn layers.
-
-
 def state_dict(weights: Weights) -> dict[str, Array]:
     """Return the parameters as `load_state_dict` of a torch module takes them.
 

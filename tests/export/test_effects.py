@@ -8,8 +8,7 @@ import pytest
 
 import hpcai
 from hpcai.checkpoint import weights
-from hpcai.export import __main__ as torch_layers
-from hpcai.export.__main__ import main
+from hpcai.export.__main__ import main, state_dict
 from tests.serve.trained import trained
 
 safetensors = pytest.importorskip("safetensors.numpy")
@@ -94,7 +93,7 @@ def convolved(x, weight, bias):
 
 def test_a_state_dict_has_the_layout_of_pytorch(tmp_path):
     path, run = trained(tmp_path, "cnn", "digits", channels=(4, 6), hidden_width=10, steps=20)
-    p = torch_layers.state_dict(weights.read(path))
+    p = state_dict(weights.read(path))
     images = np.random.default_rng(0).integers(0, 17, (5, 8, 8))
     x = images[:, None] * run.data.scale + run.data.shift
     for i in (1, 2):

@@ -1,4 +1,8 @@
-"""Converts a checkpoint's model to the bytes of an ONNX file."""
+"""Converts a checkpoint's model to the bytes of an ONNX file.
+
+A sequence of layers becomes nodes by each layer's `kind`, so a new model needs no code here. hpcai computes images as (batch,
+height, width, channels); in the graph they are (batch, channels, height, width).
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,9 @@ from hpcai.export.onnx.parameters import Parameters
 from hpcai.inference.model import restore
 from hpcai.inference.scores import class_names
 from hpcai.nn import table
-from hpcai.nn.table import MODELS
+
+ACTIVATIONS = {"relu": "Relu", "gelu": "Gelu"}
+"""ONNX's operator for each kind of elementwise layer."""
 
 
 def content(weights: Weights, cached: bool = False) -> bytes:
@@ -24,8 +30,8 @@ def content(weights: Weights, cached: bool = False) -> bytes:
     Raises: UsageError for a model that cannot be exported; CheckpointError if the file's outputs would differ from hpcai's.
     """
     model = weights.identity["model"]
-    if weights.inputs["own_model"] or model not in MODELS:
-        raise UsageError(f"{weights.path} has model {model}; --to onnx is for {', '.join(MODELS)}")
+    if weights.inputs["own_model"] or model not in table.MODELS:
+        raise UsageError(f"{weights.path} has model {model}; --to onnx is for {', '.join(table.MODELS)}")
     if cached and model != "gpt":
         raise UsageError(f"{weights.path} has model {model}, which keeps no keys and values; take --to onnx")
     restored = restore(weights.path)
@@ -43,15 +49,6 @@ def content(weights: Weights, cached: bool = False) -> bytes:
     serialized = graph.content(metadata)
     parity.require(serialized, restored, partial(gpt.empty_cache, weights) if cached else None)
     return serialized
-
-
-# A sequence of layers as an ONNX graph. Each layer becomes nodes by its `kind`, so a new model needs no code here.
-#
-# hpcai computes images as (batch, height, width, channels); in the graph they are (batch, channels, height, width).
-
-
-ACTIVATIONS = {"relu": "Relu", "gelu": "Gelu"}
-"""ONNX's operator for each kind of elementwise layer."""
 
 
 def layer_scores(graph: Graph, weights: Weights, x: str) -> str:
