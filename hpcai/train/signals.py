@@ -85,7 +85,7 @@ COUNT = 6
 LEAVE, INTERRUPT, WRITTEN, FAILED, COMMITTED, COMPARE = range(COUNT)
 """Positions in the array of votes. LEAVE, INTERRUPT: a signal, or Ctrl-C, asked this rank to leave. WRITTEN: this rank's shard of
 the checkpoint is on disk. FAILED: it could not be written. COMMITTED: rank 0 has committed the checkpoint. COMPARE: rank
-0 asks all ranks for their metrics (see reporting/comparing.py).
+0 asks all ranks for their metrics (see reporting/rank_stats.py).
 """
 
 CHECKPOINT_VOTES = [WRITTEN, FAILED, COMMITTED]

@@ -79,7 +79,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.run }}: the gradients that compression owes have doubled"
+          summary: "{{ $labels.run }}: the residual of compression has doubled"
           description: "Error feedback does not keep up. Take a weaker --compress or a smaller --lr."
 
       - alert: HpcaiServerNotReady

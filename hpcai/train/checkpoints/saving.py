@@ -64,7 +64,7 @@ class Saver:
         return self._writing is not None or self._committing is not None
 
     def save(self, step: int, meta: dict[str, Any]) -> None:
-        """Copy this rank's state and start to write it. Before the arrays change, `replica.snapshot.free` has to be called.
+        """Copy this rank's state and start to write it. Before the arrays change, call `snapshot.wait_before_change`.
         Collective. Waits for a checkpoint that is still under way. meta: JSON, the same on all ranks.
 
         After a recovery, a checkpoint of this step that is already complete is not written again: its contents are the same.

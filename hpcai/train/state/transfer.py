@@ -54,45 +54,34 @@ def carry_over(old: Replica | None, fresh: Replica, alive: set[int]) -> None:
     """Fill the state of a fresh replica from this rank's former replica, if any, and from other ranks. Collective."""
     dp, old_entries = fresh.mesh.dp, [] if old is None else old.persistent()
     by_name = {entry.name: entry for entry in old_entries if entry.placement in ("replicated", "shard", "global", "counter")}
-    residual, replica_state = (
-        _rescaled_residual(old, dp.size),
-        {entry.name: entry for entry in old_entries if _is_replica_state(entry)},
-    )
+    replica_state = {entry.name: entry for entry in old_entries if _is_replica_state(entry)}
+    residual = _rescaled_residual(old, dp.size)
     same_buckets = old is not None and old.buckets == fresh.buckets
     for entry in fresh.persistent():
-        old_entry = by_name.get(entry.name)
-        if entry.placement == "shard":
+        source, array = by_name.get(entry.name), entry.array
+        if array is None:  # a counter
+            if entry.name.startswith("reducer.") and not same_buckets:
+                source = by_name.get("reducer.0")
+            if source is not None and entry.put is not None:
+                entry.put(source.counter)
+        elif entry.placement == "shard":
             _take_shard(entry, _assemble(entry, fresh.model.layout.size, old_entries, alive, dp))
-        elif (
-            entry.placement == "replicated"
-            and old_entry is not None
-            and old_entry.placement == "shard"
-            and entry.array is not None
-        ):
-            entry.array[:] = _assemble(entry, fresh.model.layout.size, old_entries, alive, dp)
-        elif entry.placement == "replicated" and old_entry is not None and entry.array is not None:
-            entry.array[:] = old_entry.array
+        elif entry.placement == "replicated" and source is not None:
+            was_sharded = source.placement == "shard"
+            array[:] = _assemble(entry, fresh.model.layout.size, old_entries, alive, dp) if was_sharded else source.array
         elif _is_replica_state(entry):
-            source = replica_state.get(entry.name) or by_name.get(entry.otherwise)
-            if source is not None and entry.array is not None:
-                entry.array[...] = source.array
-        elif entry.placement == "per_rank" and residual is not None and entry.array is not None:
-            entry.array[:] = residual[entry.start : entry.start + entry.array.size]
-        elif (
-            entry.placement == "global"
-            and same_buckets
-            and old_entry is not None
-            and entry.array is not None
-            and old_entry.array is not None
-        ):
-            if entry.array.shape == old_entry.array.shape:
-                entry.array[...] = old_entry.array
-        elif entry.placement == "counter" and entry.put is not None:
-            counter_source = by_name.get("reducer.0") if entry.name.startswith("reducer.") and not same_buckets else old_entry
-            if counter_source is not None:
-                entry.put(counter_source.counter)
+            if (source := replica_state.get(entry.name) or by_name.get(entry.otherwise)) is not None:
+                array[...] = source.array
+        elif entry.placement == "per_rank" and residual is not None:
+            array[:] = residual[entry.start : entry.start + array.size]
+        elif entry.placement == "global" and same_buckets and source is not None and _same_shape(source.array, array):
+            array[...] = source.array
     if old is not None and old.balance is not None and fresh.balance is not None:
         fresh.balance.shares = old.balance.among(sorted(alive), fresh.mesh.dp.size)
+
+
+def _same_shape(source: Array | None, target: Array) -> bool:
+    return source is not None and source.shape == target.shape
 
 
 def _is_replica_state(entry: PersistentArray) -> bool:

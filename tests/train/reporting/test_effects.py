@@ -138,13 +138,13 @@ def test_the_picture_has_the_losses_of_steps_and_epochs(ended, tmp_path, monkeyp
         patched.setattr(pyplot, "close", drawn.append)
         curve.plot(Path(run.options.run_dir, "metrics.jsonl"), run.history, tmp_path / "loss.png", "title", "nats a sample")
     above, below = drawn[0].axes
-    found = {line.get_label(): (line.get_xdata(), line.get_ydata()) for line in above.lines}
+    curves = {line.get_label(): (line.get_xdata(), line.get_ydata()) for line in above.lines}
     expected = {
         "step": ([*range(1, 9)], [record["loss"] for record in steps]),
         "mean of epoch": ([2, 6], [record["loss"] for record in epochs]),
         "test": ([4, 8], [record["test_loss"] for record in epochs]),
     }
-    assert {name: [*map(list, both)] for name, both in found.items()} == {name: [*both] for name, both in expected.items()}
+    assert {name: [*map(list, both)] for name, both in curves.items()} == {name: [*both] for name, both in expected.items()}
     assert (above.get_ylabel(), below.get_ylabel()) == ("loss (nats a sample)", "test accuracy (fraction)")
     assert [*below.lines[0].get_ydata()] == [record["test_accuracy"] for record in epochs]
     pyplot.close("all")

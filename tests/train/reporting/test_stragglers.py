@@ -152,9 +152,9 @@ def test_a_cost_is_shown_from_a_twentieth_of_the_time_on(share, shown):
 
 def test_one_rank_waits_for_nobody(tmp_path):
     chosen = parser.parse(["--run-dir", str(tmp_path), "--steps", "3", "--hidden", "16"])
-    said = threads.run(1, lambda comm: fit(chosen, comm))[0]
-    assert "waiting" not in said
-    assert "waiting" not in summary.table(said, [])
+    run_summary = threads.run(1, lambda comm: fit(chosen, comm))[0]
+    assert "waiting" not in run_summary
+    assert "waiting" not in summary.table(run_summary, [])
 
 
 def test_little_waiting_is_not_shown():
