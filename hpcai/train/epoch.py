@@ -43,7 +43,7 @@ def between(run: TrainingRun) -> None:
         run.reporter.checkpointed(run.saver.durable)
         if run.summed_votes[signals.COMPARE]:
             run.reporter.compare()
-        run.replica.votes[signals.COMPARE] = run.comm.rank == 0 and run.reporter.comparing.due < perf_counter()
+        run.replica.votes[signals.COMPARE] = run.comm.rank == 0 and run.reporter.rank_stats.due < perf_counter()
         with run.replica.agreed() if due else contextlib.nullcontext():
             _evaluate_and_checkpoint(run)
 

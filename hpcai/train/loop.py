@@ -106,7 +106,7 @@ def _begin(
     run.in_script = in_script
     if comm.on_root(lambda: resume.is_outdated(options, store, progress.step)):
         run.written = -1
-    with run.reporter.ending():
+    with run.reporter.closing():
         comm.on_root(run.reporter.open)
         if progress.step < run.total:
             on_root_in_thread(comm, lambda: resume.leave_branch(store, progress.step))
@@ -194,7 +194,7 @@ def _run_with_recovery(run: TrainingRun) -> RunResult:
     if run.options.elastic != "never":
         timeouts.survive_timeouts()
     watched = signals.voting(run.replica.votes, run.options.signals, run.comm.rank == 0)
-    with run.reporter.ending(), _naming_last_checkpoint(run), watched:
+    with run.reporter.closing(), _naming_last_checkpoint(run), watched:
         while True:
             try:
                 return _train_and_finish(run)
@@ -266,7 +266,7 @@ def _step(run: TrainingRun) -> None:
     run.taken_s = perf_counter() - before
     if options.elastic != "never":
         replica.undo.save(step, replica.persistent())
-    with run.reporter.waiting.counted():
+    with run.reporter.waiting.timing_step():
         report = train_step(replica, x, target, samples, step, run.schedule(step))
     run.completed(report)
 

@@ -164,7 +164,7 @@ class RunTrainer:
 
     def timed(self) -> AbstractContextManager[None]:
         """Return the context that measures waiting."""
-        return self._run.reporter.waiting.counted()
+        return self._run.reporter.waiting.timing_step()
 
     def complete(self, reports: Sequence[StepReport], step_s: float) -> None:
         """Count and report these steps, and set the distance to the next sync point."""

@@ -84,7 +84,7 @@ def finish_recovery(run: TrainingRun, names: list[int]) -> None:
     timeouts.start_watchdog(run.comm)
     run.saver, run.written = run.saver.for_new_group(run.replica, run.comm), 0  # all write a checkpoint due now, unless it exists
     run.resized()
-    run.reporter.moved(run.comm, run.replica, run.progress)
+    run.reporter.switch_ranks(run.comm, run.replica, run.progress)
 
 
 def _replace_missing(run: TrainingRun) -> bool:
@@ -130,7 +130,7 @@ def _shrink(run: TrainingRun) -> list[int]:
     state, reports, steps = outcome[0]
     failed = sorted(set(range(run.comm.size)) - {report.rank for report in reports})
     run.switch_to(state)
-    run.reporter.moved(run.comm, run.replica, run.progress)
+    run.reporter.switch_ranks(run.comm, run.replica, run.progress)
     for report in steps:
         run.completed(report)
     return failed

@@ -37,7 +37,7 @@ class ProgressLine:
             self._write(GAP.join(parts) if self.terminal is None else fit_line(parts, step / self.steps, columns(self.terminal)))
             self.drawn = now
 
-    def lasting(self, text: str) -> None:
+    def print(self, text: str) -> None:
         """Print a permanent line, which is not redrawn."""
         self._write(text, lasting=True)
 

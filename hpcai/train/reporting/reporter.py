@@ -71,7 +71,7 @@ class Reporter:
         self.last: deque[tuple[int, float, StepReport]] = deque(maxlen=KEPT_STEPS)
         self.metrics: MetricsFile | None = None
         self.recoveries: list[dict[str, Any]] = []
-        self.waiting, self.comparing = WaitTimer(comm, replica.role.servers), RankStats(replica, self.folder)
+        self.waiting, self.rank_stats = WaitTimer(comm, replica.role.servers), RankStats(replica, self.folder)
         self.saved = progress.step
 
     def open(self) -> None:
@@ -81,20 +81,20 @@ class Reporter:
         for remark in remarks.at_start(
             self.options, axes, self.dataset.train_samples, self.per_epoch, self.total, self.dataset.validates, arrays
         ):
-            self.line.lasting(f"hpcai: {remark}")
+            self.line.print(f"hpcai: {remark}")
 
     def _begin(self, changed: str = "") -> MetricsFile:
         backlog = [self._record(*entry) for entry in self.last]
         self.metrics = MetricsFile(self.metrics_path, after_step=self.progress.step, backlog=backlog)
         self.line = ProgressLine(self.total, self.per_epoch, self.progress.step, self.dataset.unit)
         if self.progress.step:
-            self.line.lasting(f"continuing after step {self.progress.step:,} of {self.total:,}{changed}")
+            self.line.print(f"continuing after step {self.progress.step:,} of {self.total:,}{changed}")
         about = {"step": self.progress.step, "ranks": self.comm.size, "machine": machine(), "mpi": self.comm.transport.describe()}
         self.sinks.open(about | {"options": dataclasses.asdict(self.options)})
         return self.metrics
 
     def _emit(self, kind: Kind, values: dict[str, Any]) -> None:
-        self.sinks.tell(kind, self.progress.step, values)
+        self.sinks.emit(kind, self.progress.step, values)
 
     def settle(self) -> None:
         """Report the ranks' statistics for the last time, and find the straggler of the whole run. Collective."""
@@ -103,7 +103,7 @@ class Reporter:
 
     def compare(self) -> None:
         """Report the ranks' statistics. Collective."""
-        self._emit("ranks", self.comparing.compare(self.replica, self.comm, self.waiting))
+        self._emit("ranks", self.rank_stats.compare(self.replica, self.comm, self.waiting))
 
     def checkpointed(self, saved: int) -> None:
         """Report the step of the last complete checkpoint, if that checkpoint is new."""
@@ -116,12 +116,12 @@ class Reporter:
         """The token of the run's locks, for ranks that join it."""
         return "" if self.locks is None else self.locks.token
 
-    def moved(self, comm: Communicator, replica: Replica, progress: Progress) -> None:
+    def switch_ranks(self, comm: Communicator, replica: Replica, progress: Progress) -> None:
         """Continue on another set of ranks. A new rank 0 takes over locks, files and messages, and writes the missing metrics.
         Afterwards the file has all steps so far, so that ranks that join need no earlier steps.
         """
         self.comm, self.replica, self.progress, self.waiting = comm, replica, progress, WaitTimer(comm, replica.role.servers)
-        self.comparing.restart()
+        self.rank_stats.restart()
         if self.silent and comm.rank == 0:
             self.silent = False
             if self.locks is not None:
@@ -154,7 +154,7 @@ class Reporter:
     def say(self, text: str) -> None:
         """Print a permanent line on stderr, on rank 0."""
         if not self.silent:
-            self.line.lasting(text)
+            self.line.print(text)
 
     def step(self, number: int, lr: float, report: StepReport) -> None:
         """Report step `number`, counted from 1."""
@@ -193,7 +193,7 @@ class Reporter:
             score += "" if validation_accuracy is None else f" accuracy {validation_accuracy:.4f}"
         score += f"   {extra}" if (extra := metrics.format_regression(record, self.dataset.target_name)) else ""
         seconds = perf_counter() - self.epoch_started
-        self.line.lasting(f"epoch {number:>3}/{self.line.epochs}   loss {record['loss']:.4f}   {score}   {seconds:.1f} s")
+        self.line.print(f"epoch {number:>3}/{self.line.epochs}   loss {record['loss']:.4f}   {score}   {seconds:.1f} s")
         self.epoch_started = perf_counter()
         self._emit("epoch", record | {"epoch": number})
 
@@ -207,11 +207,11 @@ class Reporter:
         earlier = summaries.read(path) if not self.reports and self.progress.step == self.first else {}
         if earlier.get("steps", -1) >= self.progress.step:
             more = "a greater --patience, or none," if "stopped_early" in extras else "more --epochs or --steps"
-            self.line.lasting(f"nothing was left to do; give {more} to continue")
+            self.line.print(f"nothing was left to do; give {more} to continue")
             say(text)
             return earlier
         if skipped := sum(not isfinite(report.grad_norm) for report in self.reports):  # a step that f16 skipped
-            self.line.lasting(
+            self.line.print(
                 f"hpcai: {skipped:,} of {counted(len(self.reports), 'step')} changed no parameter: with --dtype f16 a gradient "
                 "overflowed, so the scale of the loss was halved; train longer, or take --dtype bf16"
             )
@@ -227,7 +227,7 @@ class Reporter:
         if self.options.trace_file:
             written += trace.write_outputs(Path(self.options.trace_file), timelines, self.replica, self.options)
             if not any(timelines):
-                self.line.lasting("no step was made, so there is no trace")
+                self.line.print("no step was made, so there is no trace")
         print(summaries.table(summary, written, self.dataset.target_name), flush=True)
         if by_class := metrics.format_class_table(summary, self.dataset.classes):
             print(f"\n{by_class}", flush=True)
@@ -235,9 +235,9 @@ class Reporter:
         return summary
 
     @contextlib.contextmanager
-    def ending(self) -> Iterator[None]:
+    def closing(self) -> Iterator[None]:
         """Close the reporter when the body ends. If the body raises an error, the sinks receive it first."""
-        with contextlib.closing(self), self.sinks.failing(lambda: self.progress.step):
+        with contextlib.closing(self), self.sinks.reporting_failure(lambda: self.progress.step):
             yield
 
     def close(self) -> None:
@@ -245,7 +245,7 @@ class Reporter:
         self._close_metrics()
         if self.metrics is not None:
             self.line.close()
-        self.comparing.meter.close()
+        self.rank_stats.meter.close()
         self.sinks.close()
 
     def _close_metrics(self) -> None:
@@ -277,7 +277,7 @@ class Reporter:
             "format": journal.FORMAT,
         }
         samples = sum(report.targets for report in self.reports)
-        summary["energy"] = energy.with_rates(self.comparing.energy, len(self.reports), samples, self.options.carbon_intensity)
+        summary["energy"] = energy.with_rates(self.rank_stats.energy, len(self.reports), samples, self.options.carbon_intensity)
         if self.replica.balance is not None:
             summary["shares"] = list(self.replica.shares)
         if self.dataset.encoding is not None:

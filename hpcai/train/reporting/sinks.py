@@ -33,13 +33,13 @@ class Sinks:
             sink.open(copy.deepcopy(about))
             self._open.append(sink)
 
-    def tell(self, kind: Kind, step: int, values: dict[str, Any]) -> None:
+    def emit(self, kind: Kind, step: int, values: dict[str, Any]) -> None:
         """Send an event to each sink. Each sink gets its own copy of the values; a step's values are plain numbers."""
         for sink in self._open:
             sink.event(Event(kind, step, dict(values) if kind == "step" else copy.deepcopy(values)))
 
     @contextlib.contextmanager
-    def failing(self, step: Callable[[], int]) -> Iterator[None]:
+    def reporting_failure(self, step: Callable[[], int]) -> Iterator[None]:
         """Send a "failure" event if the body raises an error. step: returns the number of steps done."""
         try:
             yield

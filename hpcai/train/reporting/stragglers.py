@@ -23,7 +23,7 @@ class WaitTimer:
         self.summary: dict[str, Any] | None = None
 
     @contextlib.contextmanager
-    def counted(self) -> Iterator[None]:
+    def timing_step(self) -> Iterator[None]:
         """Measure the step that runs within this context."""
         waited, begin = self._waited_s(), perf_counter()
         yield

@@ -81,7 +81,7 @@ def test_parts_that_do_not_fit_are_dropped_from_the_end(done):
 def test_a_permanent_line_replaces_the_progress_line_and_closing_erases_it(screen):
     line = ProgressLine(100, 50, 0, "samples")
     line.show(1, 0.5, rate)
-    line.lasting("epoch 1")
+    line.print("epoch 1")
     line.close()
     assert seen(screen[0]).endswith("\repoch 1\x1b[K\r\n")
     line.show(2, 0.5, rate)
