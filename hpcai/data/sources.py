@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import gzip
 import os
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from importlib import resources
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
@@ -134,6 +134,13 @@ def names_with_option(option: str) -> list[str]:
     return [name for name, source in SOURCES.items() if option in source.options]
 
 
+def forms_for(encoding: Mapping[str, Any]) -> tuple[Form, ...]:
+    """Return the forms of data that a trained model takes. encoding: Dataset.inputs and Dataset.encoding of its training data."""
+    if encoding["context"]:
+        return ("text",)
+    return ("table",) if "columns" in encoding else ("sparse",) if encoding["features"] else ("arrays", "images")
+
+
 def kinds(names: Iterable[str] = SOURCES) -> list[str]:
     """Return the names without ":PATH"."""
     return [name.partition(":")[0] for name in names]
@@ -155,7 +162,7 @@ def read_environment() -> tuple[str | None, Path | None]:
 
 def load_dataset(spec: str, folder: Path | None, options: DataOptions) -> Dataset:
     """Return the data set `spec`. Raises: as `load`."""
-    return split(_require_source(spec).load(spec, files(spec, folder), options), options.validation)
+    return split(require(spec).load(spec, files(spec, folder), options), options.validation)
 
 
 def load(
@@ -194,10 +201,10 @@ def files(spec: str, folder: Path | None = None) -> list[Path]:
 
     Raises: UsageError for an unknown name, DataError for files that are absent.
     """
-    return _require_source(spec).files(spec, expand_user(folder) if folder else read_environment()[1])
+    return require(spec).files(spec, expand_user(folder) if folder else read_environment()[1])
 
 
-def _require_source(spec: str) -> Source:
+def require(spec: str) -> Source:
     """Return the row for a spec. Raises: UsageError for an unknown name, or a kind without its path."""
     kind, colon, path = spec.partition(":")
     if (source := find(spec)) and (path or not colon):

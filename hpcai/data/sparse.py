@@ -11,6 +11,7 @@ from hpcai import ops
 from hpcai.core.xp import Array
 from hpcai.data.dataset import Dataset
 from hpcai.data.preprocessing import Targets
+from hpcai.errors import DataError
 from hpcai.ops.reference.sparse import SLOTS, frequent_features, unpacked
 
 SAMPLED_CELLS = 1 << 19
@@ -26,6 +27,16 @@ class CsrMatrix(NamedTuple):
     cells: Array
     starts: Array
     labels: Array
+
+    @property
+    def features(self) -> int:
+        """The number of features: one more than the largest index."""
+        return int(self.cells.max() >> 32) + 1 if len(self.cells) else 0
+
+    def require_features(self, name: str, known: int) -> None:
+        """Raise DataError if the matrix has a feature beyond the `known` features of a model."""
+        if self.features > known:
+            raise DataError(f"{name} has feature {self.features - 1:,}; the model knows those below {known:,}")
 
 
 class FrequentFeatures(NamedTuple):

@@ -62,7 +62,7 @@ def dataset(name: str, matrix: CsrMatrix, task: Task | None = None, validation: 
     )
     train, others = train[kept], np.concatenate([others, train[held]])
     y = make_targets(labels[train], labels[others], task)
-    features = int(cells.max() >> 32) + 1
+    features = matrix.features
     samples = sparse.sparse_dataset(name, matrix, y, RowSplit(train, others, len(held)), features)
     note = f"{counted(features, 'feature')}, {len(cells) / len(labels):.1f} of them in a sample; y: {y.description}"
     return samples._replace(notes=(note,), encoding={"label": y.encoding})

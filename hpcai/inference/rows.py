@@ -12,7 +12,7 @@ import numpy as np
 
 from hpcai.core.text import counted
 from hpcai.core.xp import Array
-from hpcai.data import arrays, npz, sources, svmlight, text
+from hpcai.data import arrays, sources, text
 from hpcai.data.arrays import as_array, as_samples, is_frame
 from hpcai.data.dataset import Dataset, batch_into, hold_out, windows
 from hpcai.data.preprocessing import encoded
@@ -68,17 +68,20 @@ def open_data(data: Any, restored: Restored, selection: RowSelection) -> PartedD
         return PartedData(_split_into_parts(*_open_arrays("data", named, restored, selection), restored))
     spec, folder = sources.with_kind(data, "csv") or data, Path(selection.folder) if selection.folder else None
     paths, kind = data_files(data, selection.folder), spec.partition(":")[0]
-    _require_kind(kind, restored)
+    source = sources.require(spec)
+    _require_form(kind, source.form, restored)
     identity = [spec, selection.subset, selection.labelled, [_file_identity(path) for path in paths]]
-    if kind == "csv":
+    if source.form == "table":
         cut = [csv_text.BLOCK_CHARS, csv_text.BLOCK_DIVISOR]  # an earlier version of hpcai may have cut the parts differently
         return PartedData(_open_table(paths[0], restored, selection), identity + cut, selection.subset != "all")
-    if kind == "text":
+    if source.form == "text":
         return _open_text(paths[0], restored, selection)._replace(identity=identity)
-    if kind in _OPENERS:
-        count, take = _OPENERS[kind](paths[0], restored, selection)
-    else:
+    if source.read_raw is None:
         count, take = _open_images(sources.load(spec, folder), restored, selection)
+    elif source.form == "sparse":
+        count, take = _open_matrix(str(paths[0]), source.read_raw(paths[0]), restored, selection)
+    else:
+        count, take = _open_archive(f"{kind}:{paths[0]}", source.read_raw(paths[0]), restored, selection)
     return PartedData(_split_into_parts(count, take, restored), identity)
 
 
@@ -96,12 +99,12 @@ def _file_identity(path: Path) -> list[Any]:
     return [str(path.absolute()), stat.st_size, stat.st_mtime_ns]
 
 
-def _require_kind(kind: str, restored: Restored) -> None:
-    """Raise UsageError for a kind of data that the model cannot take."""
-    encoding = restored.encoding
-    takes = "text" if encoding["context"] else "csv" if "columns" in encoding else "svmlight" if encoding["features"] else ""
-    if takes != (kind if kind in ("text", "svmlight", "csv") else ""):
-        raise UsageError(f"the model of {restored.path} was trained on {takes or 'arrays or images'}, and cannot take {kind}")
+def _require_form(kind: str, form: sources.Form, restored: Restored) -> None:
+    """Raise UsageError if the model cannot take the samples of a source of this kind and form."""
+    trained_on = sources.forms_for(restored.encoding)
+    if form not in trained_on:
+        names = "arrays or images" if "arrays" in trained_on else " or ".join(sources.kinds(sources.names_with_form(*trained_on)))
+        raise UsageError(f"the model of {restored.path} was trained on {names}, and cannot take {kind}")
 
 
 def _split_into_parts(count: int, take: Take, restored: Restored) -> Callable[[], Iterator[ReadChunk]]:
@@ -168,15 +171,14 @@ def _open_images(dataset: Dataset, restored: Restored, selection: RowSelection) 
     return _open_arrays(dataset.name, named, restored, selection)
 
 
-def _open_npz(path: Path, restored: Restored, selection: RowSelection) -> tuple[int, Take]:
-    named = npz.read(path, (npz.UNSPLIT, ("x",), npz.SPLIT, npz.SPLIT_SHORT))
+def _open_archive(name: str, named: dict[str, Array], restored: Restored, selection: RowSelection) -> tuple[int, Take]:
     if "x_train" in named:
         sides = ("train", "test") if selection.subset == "all" else (selection.subset,)
         named = {key: np.concatenate([named[f"{key}_{side}"] for side in sides]) for key in "xy"}
     elif selection.subset != "all":
         selected = _selected_rows(len(named["x"]), selection)
         named = {key: array[selected] for key, array in named.items()}
-    return _open_arrays(f"npz:{path}", named, restored, selection)
+    return _open_arrays(name, named, restored, selection)
 
 
 def _open_arrays(name: str, named: dict[str, Array], restored: Restored, selection: RowSelection) -> tuple[int, Take]:
@@ -212,14 +214,11 @@ def _encode_targets(name: str, y: Array, encoding: dict[str, Any]) -> Array:
         raise DataError(f"{name}: y: {error}") from None
 
 
-def _open_svmlight(path: Path, restored: Restored, selection: RowSelection) -> tuple[int, Take]:
-    cells, starts, labels = svmlight.matrix(path)
-    features = restored.encoding["features"]
-    if len(cells) and int(cells.max() >> 32) >= features:
-        raise DataError(f"{path} has feature {int(cells.max() >> 32):,}; the model knows those below {features:,}")
-    target = _encode_targets(str(path), labels, restored.encoding) if selection.labelled else None
-    selected = np.arange(len(labels)) if selection.subset == "all" else _selected_rows(len(labels), selection)
-    rows = SparseRows(CsrMatrix(cells, starts, labels), selected)
+def _open_matrix(name: str, matrix: CsrMatrix, restored: Restored, selection: RowSelection) -> tuple[int, Take]:
+    matrix.require_features(name, restored.encoding["features"])
+    target = _encode_targets(name, matrix.labels, restored.encoding) if selection.labelled else None
+    selected = np.arange(len(matrix.labels)) if selection.subset == "all" else _selected_rows(len(matrix.labels), selection)
+    rows = SparseRows(matrix, selected)
     return len(selected), lambda index: (rows.take(index)[0], None if target is None else target[selected[index]])
 
 
@@ -234,6 +233,3 @@ def _open_text(path: Path, restored: Restored, selection: RowSelection) -> Parte
     return PartedData(
         _split_into_parts(count, lambda index: windows(tokens, index, context), restored), bytes_per_token=bytes_per_token
     )
-
-
-_OPENERS = {"npz": _open_npz, "svmlight": _open_svmlight}

@@ -1,4 +1,4 @@
-"""Matrices that are mostly zero are multiplied by the sparse kernel."""
+"""Pruned weights: matrices that are mostly zero are multiplied by the sparse kernel."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from hpcai.nn.layers import Layer, Multiply, buffer
 from hpcai.ops.packed import STRIP, pack_pruned
 
 DENSITY = 1 / 8
-"""The largest share of weights that are not 0 for which the sparse kernel is used (bench/results/smaller.md): for one row it is
-several times as fast then, and for many rows as fast.
+"""The largest fraction of non-zero weights for which the sparse kernel is used (bench/results/smaller.md). At this density it is
+several times as fast as the dense kernel for one row, and equally fast for many rows.
 """
 
 SMALLEST = 1 << 15
-"""The least number of weights of a matrix for it. In smaller ones a call takes longer than what it saves."""
+"""The smallest matrix for the sparse kernel. For smaller matrices the call costs more than it saves."""
 
 
 def is_sparse(weight: Any) -> bool:
@@ -33,8 +33,8 @@ def is_sparse(weight: Any) -> bool:
 
 
 def quick(restored: Restored) -> Restored:
-    """Return the model for forward passes alone, with the sparse kernel where it pays."""
-    return restored._replace(params=[_quick(*one) for one in zip(restored.model.layers, restored.params, strict=True)])
+    """Return the model for forward passes only, with the sparse kernel for the matrices where it pays."""
+    return restored._replace(params=[_quick(*pair) for pair in zip(restored.model.layers, restored.params, strict=True)])
 
 
 def _quick(layer: Layer, params: Any) -> Any:
@@ -45,11 +45,13 @@ def _quick(layer: Layer, params: Any) -> Any:
 
 
 def multiplying(weight: Array) -> Multiply:
-    """Return the function that multiplies rows with a matrix (k, n) of which most is 0."""
+    """Return a function that multiplies rows by a matrix (k, n) that is mostly zero."""
     packed, (k, n) = pack_pruned(weight), weight.shape
 
     def multiply(x: Array, bias: Array | None) -> Array:
-        rows = np.ascontiguousarray(x).reshape(len(x), k)  # the verb's own check would look at all steps again
+        rows = np.ascontiguousarray(x).reshape(
+            len(x), k
+        )  # `unchecked`: the checked call would go through the packed matrix each time
         return ops.pruned_product_into.unchecked(buffer((len(x), n), x), rows, *packed, bias)
 
     return multiply
