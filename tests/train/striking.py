@@ -78,7 +78,7 @@ PLACES = {
     "leaving": (loop.resume, "save"),
     "shrunk": (Membership, "shrink"),
     "starting": (newcomers, "spawn_ranks"),
-    "welcomed": (newcomers, "_welcomed"),
+    "welcomed": (newcomers, "_welcome"),
     "joining": (newcomers, "join"),
     "counted": (Membership, "_first"),
     "splitting": (SurvivorTransport, "_part"),

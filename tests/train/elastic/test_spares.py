@@ -13,15 +13,16 @@ from tests.train.test_loop import options
 STEPS = """
 import sys
 from hpcai.comm import threads
-from hpcai.train.setup import data as inputs; from hpcai.train import epoch as evaluation
+from hpcai.train import epoch
+from hpcai.train.setup import data
 from hpcai.train.elastic import spares
 from hpcai.train.options.parser import parse
 from hpcai.train.replica import new_replica
 chosen = parse(["--hidden", "24", "--batch", "64", "--elastic", "shrink", "--strategy", sys.argv[1]])
-dataset = inputs.load_alone(chosen)
-spares.rehearse(chosen, dataset)
+dataset = data.load_local(chosen)
+spares.warm_up(chosen, dataset)
 before = set(sys.modules)
-evaluation.evaluate(new_replica(parse(["--hidden", "24"]), dataset, threads.alone()), dataset)
+epoch.evaluate(new_replica(parse(["--hidden", "24"]), dataset, threads.alone()), dataset)
 sys.exit(f"loaded: {new}" if (new := sorted(set(sys.modules) - before)) else 0)
 """
 
