@@ -9,7 +9,7 @@ from hpcai.comm import job
 from hpcai.comm.communicator import Communicator
 from hpcai.data.text import Detokenizer
 from hpcai.errors import HpcaiError, RankFailed, StallError, UsageError
-from hpcai.inference import sparse
+from hpcai.inference import model
 from hpcai.inference.engine import Engine, Request
 from hpcai.inference.model import restore
 from hpcai.inference.stopping import StopChecker
@@ -50,7 +50,7 @@ def complete(
     try:
         comm = job.init() if comm is None else comm
         rank_mesh = meshes.mesh(comm, meshes.sizes(mesh or f"tp={comm.size}", comm.size))
-        restored = sparse.quick(restore(str(checkpoint), rank_mesh))
+        restored = model.with_sparse_kernels(restore(str(checkpoint), rank_mesh))
         engine = Engine(restored, slots=restored.mesh.pp.size, cache_tokens=0)
         tokenizer = load_tokenizer(restored.path, engine.vocabulary)
         prompt_tokens = tokenizer.prompt(prompt)

@@ -16,8 +16,9 @@ from hpcai.data import older
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.inference.predictor import Predictor
 from hpcai.nn import losses, models, quantised, rounding, table
-from hpcai.nn.layers import Params
+from hpcai.nn.layers import Layer, Multiply, Params, buffer
 from hpcai.nn.models import Model
+from hpcai.ops.packed import STRIP, pack_pruned
 from hpcai.parallel import mesh as meshes
 from hpcai.parallel import tensor
 from hpcai.parallel.mesh import Mesh
@@ -126,3 +127,51 @@ def _read_parameters(source: CheckpointReader, model: Model, whole: Model, dtype
     flat = np.zeros(local.size, dtype)
     format.fill(flat, "params", local, [slice(0, local.size)], source)
     return flat
+
+
+# Pruned weights: matrices that are mostly zero are multiplied by the sparse kernel.
+
+
+MAX_DENSITY = 1 / 8
+"""The largest fraction of non-zero weights for which the sparse kernel is used (bench/results/smaller.md). At this density it is
+several times as fast as the dense kernel for one row, and equally fast for many rows.
+"""
+
+MIN_SPARSE_WEIGHTS = 1 << 15
+"""The smallest matrix for the sparse kernel. For smaller matrices the call costs more than it saves."""
+
+
+def uses_sparse_kernel(weight: Any) -> bool:
+    """Return whether a matrix is multiplied by the sparse kernel."""
+    return (
+        not callable(weight)
+        and weight.dtype == np.float32
+        and min(weight.shape) >= STRIP
+        and weight.size >= MIN_SPARSE_WEIGHTS
+        and np.count_nonzero(weight) <= MAX_DENSITY * weight.size
+    )
+
+
+def with_sparse_kernels(restored: Restored) -> Restored:
+    """Return the model for forward passes only, with the sparse kernel for the matrices where it pays."""
+    return restored._replace(params=[_sparse_layer(*pair) for pair in zip(restored.model.layers, restored.params, strict=True)])
+
+
+def _sparse_layer(layer: Layer, params: Any) -> Any:
+    if not layer.matrix or not uses_sparse_kernel(params[layer.matrix]):
+        return params
+    weight = params[layer.matrix]
+    return params | {layer.matrix: sparse_multiply(weight.T if layer.transposed else weight)}
+
+
+def sparse_multiply(weight: Array) -> Multiply:
+    """Return a function that multiplies rows by a matrix (k, n) that is mostly zero."""
+    packed, (k, n) = pack_pruned(weight), weight.shape
+
+    def multiply(x: Array, bias: Array | None) -> Array:
+        rows = np.ascontiguousarray(x).reshape(
+            len(x), k
+        )  # `unchecked`: the checked call would go through the packed matrix each time
+        return ops.pruned_product_into.unchecked(buffer((len(x), n), x), rows, *packed, bias)
+
+    return multiply

@@ -10,7 +10,7 @@ import numpy as np
 from hpcai import ops
 from hpcai.core.text import counted
 from hpcai.core.xp import Array
-from hpcai.inference.sparse import DENSITY, is_sparse, multiplying
+from hpcai.inference.model import MAX_DENSITY, sparse_multiply, uses_sparse_kernel
 from hpcai.nn import pruning
 from hpcai.ops import blas
 from hpcai.shrink.shrunken import ShrinkContext, Shrunken, restored
@@ -56,7 +56,7 @@ def describe_speed(weights: Sequence[Array]) -> str:
     The largest matrix is timed on one row, as a server answers a request: with its own zeros, and at each of DENSITIES.
     """
     matrices = [np.ascontiguousarray(matrix.reshape(-1, matrix.shape[-1]), np.float32) for matrix in weights if matrix.ndim > 1]
-    sparse = [matrix for matrix in matrices if is_sparse(matrix)]
+    sparse = [matrix for matrix in matrices if uses_sparse_kernel(matrix)]
     if not matrices:
         return "zeros only, no speed"
     largest = max(sparse or matrices, key=np.size)
@@ -65,7 +65,7 @@ def describe_speed(weights: Sequence[Array]) -> str:
         gain = _speedup(largest) if sparse else 0.0
     measured = f"one row of {largest.shape[0]} x {largest.shape[1]} is faster here from {1 - break_even:.0%} zeros on"
     if not sparse:
-        return f"zeros only, no speed: the sparse kernel is used from {1 - DENSITY:.1%} zeros on ({measured})"
+        return f"zeros only, no speed: the sparse kernel is used from {1 - MAX_DENSITY:.1%} zeros on ({measured})"
     return f"{len(sparse)} of {len(matrices)} matrices use the sparse kernel, {gain:.1f} times as fast for one row ({measured})"
 
 
@@ -78,7 +78,7 @@ def _speedup(weight: Array) -> float:
     """Return how many times as fast the sparse kernel multiplies one row."""
     if min(weight.shape) < 8:
         return 0.0
-    x, out, sparse = np.ones((1, len(weight)), np.float32), np.empty((1, weight.shape[1]), np.float32), multiplying(weight)
+    x, out, sparse = np.ones((1, len(weight)), np.float32), np.empty((1, weight.shape[1]), np.float32), sparse_multiply(weight)
     best = [np.inf, np.inf]
     for _ in range(TRIES):
         for i, run in enumerate((lambda: ops.matmul_into(out, x, weight), lambda: sparse(x, None))):
