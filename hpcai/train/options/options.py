@@ -9,7 +9,7 @@ from typing import Any, Literal
 
 from hpcai.comm.algorithms.table import ALGORITHMS
 from hpcai.core import environment
-from hpcai.core.choices import defaults
+from hpcai.core.choices import defaults, taking
 from hpcai.data.sources import SOURCES, kinds, names_with_form, names_with_option
 from hpcai.nn.table import MODELS
 from hpcai.optim.optimizers import OPTIMIZERS
@@ -41,6 +41,11 @@ def option(group: str, default: Any, text: str, reader: Reader | None = None) ->
     form.
     """
     return dataclasses.field(default=default, metadata={"help": text, "reader": reader, "group": group})
+
+
+def _models(name: str) -> str:
+    """List the models that have an option, for its help text."""
+    return ", ".join(taking(MODELS, name))
 
 
 def flag(name: str) -> str:
@@ -170,29 +175,35 @@ class Options:
     teacher_weight: float = _model(
         0.9, "with --teacher: weight of the teacher's term in the loss; the labels get the rest", number(least=0, most=1)
     )
-    hidden: tuple[int, ...] = _model((512, 256), "mlp: widths of the hidden layers, as N,N,...", widths)
-    channels: tuple[int, ...] = _model((32, 64), "cnn: output channels of the convolutions, as N,N,...", widths)
-    image_channels: Literal["last", "first"] | None = _model(
-        None, "cnn: layout of an image: last is (height, width, channels), first is (channels, height, width) (default: last)"
+    hidden: tuple[int, ...] = _model((512, 256), f"{_models('hidden')}: widths of the hidden layers, as N,N,...", widths)
+    channels: tuple[int, ...] = _model(
+        (32, 64), f"{_models('channels')}: output channels of the convolutions, as N,N,...", widths
     )
-    activation: Literal["relu", "gelu"] = _model("relu", "mlp: activation function")
-    factors: int = _model(8, "fm: number of latent factors for each feature", whole(1, 1 << 16))
-    layers: int = _model(4, "gpt: number of transformer blocks", whole(1, 1000))
-    width: int = _model(128, "gpt: width of the residual stream", whole(1, 1 << 20))
-    heads: int = _model(4, "gpt: number of attention heads", whole(1, 1 << 20))
-    context: int = _model(128, "gpt: context length, in tokens (bytes without --tokenizer)", whole(1, 1 << 20))
-    head_width: int | None = _model(None, "gpt: width of an attention head (default: --width / --heads)", whole(1, 1 << 20))
+    image_channels: Literal["last", "first"] | None = _model(
+        None,
+        f"{_models('image_channels')}: layout of an image: last is (height, width, channels), "
+        "first is (channels, height, width) (default: last)",
+    )
+    activation: Literal["relu", "gelu"] = _model("relu", f"{_models('activation')}: activation function")
+    factors: int = _model(8, f"{_models('factors')}: number of latent factors for each feature", whole(1, 1 << 16))
+    layers: int = _model(4, f"{_models('layers')}: number of transformer blocks", whole(1, 1000))
+    width: int = _model(128, f"{_models('width')}: width of the residual stream", whole(1, 1 << 20))
+    heads: int = _model(4, f"{_models('heads')}: number of attention heads", whole(1, 1 << 20))
+    context: int = _model(128, f"{_models('context')}: context length, in tokens (bytes without --tokenizer)", whole(1, 1 << 20))
+    head_width: int | None = _model(
+        None, f"{_models('head_width')}: width of an attention head (default: --width / --heads)", whole(1, 1 << 20)
+    )
     hidden_width: int | None = _model(
         None,
-        "gpt: width of the hidden layer in each block (default: 4 x --width); cnn: width of the hidden layer (default: 128)",
+        f"{_models('hidden_width')}: width of the hidden layer (default: 4 x --width in each transformer block, else 128)",
         whole(1, 1 << 24),
     )
-    norm: Literal["layer", "rms"] = _model("layer", "gpt: LayerNorm or RMSNorm")
-    tied: bool = _model(False, "gpt: tie the output layer's weights to the token embedding")
+    norm: Literal["layer", "rms"] = _model("layer", f"{_models('norm')}: LayerNorm or RMSNorm")
+    tied: bool = _model(False, f"{_models('tied')}: tie the output layer's weights to the token embedding")
     gelu: Literal["exact", "tanh"] = _model(
-        "exact", "gpt: the exact GELU, or the tanh approximation that published GPT-2 models use"
+        "exact", f"{_models('gelu')}: the exact GELU, or the tanh approximation that published GPT-2 models use"
     )
-    dropout: float = _model(0.0, "gpt: dropout rate after each residual branch", number(least=0, below=1))
+    dropout: float = _model(0.0, f"{_models('dropout')}: dropout rate after each residual branch", number(least=0, below=1))
     sample_bytes: int = _model(
         0, "gpt: generate this many tokens of text after training (bytes without --tokenizer)", whole(0, 1 << 30)
     )
