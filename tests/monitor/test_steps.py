@@ -202,7 +202,7 @@ def test_ranks_keep_the_last_steps_until_they_are_the_first(tmp_path, monkeypatc
     first, second = reporters[0], reporters[1]
     first.metrics._waiting.clear()
     first.close()
-    threads.run(1, lambda comm: second.moved(comm, second.replica, second.progress))
+    threads.run(1, lambda comm: second.switch_ranks(comm, second.replica, second.progress))
     assert steps(tmp_path / "run" / "metrics.jsonl") == [1, 2, 3]
     assert len(second.reports) == 3
     second.close()

@@ -78,7 +78,7 @@ def made(comm, clock, *steps):
     """Counted steps, each (seconds, waited in the world, waited in the other communicator), with a second between them."""
     counting = stragglers.WaitTimer(comm)
     for seconds, *waited in steps:
-        with counting.counted():
+        with counting.timing_step():
             clock.now += seconds
             for member, more in zip(comm.family, waited, strict=True):
                 member.waited_s += more
@@ -108,7 +108,7 @@ def test_every_step_but_the_first_is_counted_and_nothing_between_them(clock, ste
 def test_a_step_that_failed_is_not_counted(clock):
     comm = Comm()
     counting = made(comm, clock, FIRST, SECOND)
-    with pytest.raises(KeyError), counting.counted():
+    with pytest.raises(KeyError), counting.timing_step():
         clock.now += 50
         comm.waited_s += 20
         raise KeyError
