@@ -81,12 +81,13 @@ def test_memory_that_runs_out_ends_all_ranks_with_one_line(tmp_path, ready):
         import sys
         import numpy as np
         import hpcai
-        from hpcai.predict import __main__, work
-        def scores(*given):
+        from hpcai.inference.predictor import Predictor
+        from hpcai.predict import __main__
+        def forward(*arguments):
             if hpcai.init().rank >= int(sys.argv[1]):
                 np.empty(1 << 60, np.uint8)
             return [0.0, 0]
-        work.run = scores
+        Predictor.forward = forward
         sys.exit(__main__.main(sys.argv[2:]))
     """
     for first in 0, 1:  # on all ranks, and on one for which the other waits

@@ -179,18 +179,20 @@ def test_the_output_replaces_no_folder_pipe_or_link(tmp_path):
 def test_a_part_is_claimed_once_in_each_run(tmp_path):
     for _ in range(2):  # the second as after a kill
         store, other = parts.FolderStore(tmp_path / "a.csv", "x"), parts.FolderStore(tmp_path / "a.csv", "x")
-        done, other.taken = store.begin()
+        done, other.claims = store.begin()
         assert not done
-        assert [(other.take(number), store.take(number), other.take(number)) for number in range(3)] == [(True, False, False)] * 3
+        assert [(other.claim(number), store.claim(number), other.claim(number)) for number in range(3)] == [
+            (True, False, False)
+        ] * 3
 
 
 def test_a_command_knows_that_another_has_written_the_file(tmp_path):
     (tmp_path / "a.csv").write_text("of an earlier command")
     store, other = parts.FolderStore(tmp_path / "a.csv", "x"), parts.FolderStore(tmp_path / "a.csv", "x")
     store.begin()
-    assert not other.done_by_another
+    assert not other.finished_elsewhere
     store.join(0, [OutputColumn("prediction", np.zeros(0))])
-    assert other.done_by_another
+    assert other.finished_elsewhere
 
 
 def test_parts_of_other_options_are_not_reused(tmp_path, ready, monkeypatch):

@@ -31,10 +31,10 @@ CLIENTS = int(os.environ.get("HPCAI_TORTURE", 50))
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory):
-    with serving(tmp_path_factory.mktemp("server"), 2, "--mesh", "tp=2", "--stall-s", 3, "--most-mib", 1) as made:
-        yield made
-        ask_to_end(made)
-        assert ended(made)[0] == 0
+    with serving(tmp_path_factory.mktemp("server"), 2, "--mesh", "tp=2", "--stall-s", 3, "--most-mib", 1) as running:
+        yield running
+        ask_to_end(running)
+        assert ended(running)[0] == 0
 
 
 def test_a_text_comes_whole_and_in_pieces(server):
@@ -112,8 +112,8 @@ def test_a_compressed_body_is_read(server):
         ("gzip", gzip.compress(bytes(1 << 21)), 413),
         ("br", raw, 415),
     ):
-        found, headers, told = server.ask("POST", "/v1/completions", body, {"Content-Encoding": encoding})
-        assert found == status, told
+        actual_status, headers, response = server.ask("POST", "/v1/completions", body, {"Content-Encoding": encoding})
+        assert actual_status == status, response
         assert (headers["Accept-Encoding"] == "gzip, deflate") == (status == 415)
 
 
@@ -161,8 +161,8 @@ def test_a_path_has_its_status(server, method, path, status):
 def test_a_path_names_its_methods(server):
     for path, allowed in (("/v2/health/live", "GET, HEAD, OPTIONS"), ("/v1/completions", "POST, OPTIONS")):
         for method, status in (("DELETE", 405), ("OPTIONS", 204)):
-            found, headers, _ = server.ask(method, path)
-            assert (found, headers["Allow"]) == (status, allowed)
+            actual_status, headers, _ = server.ask(method, path)
+            assert (actual_status, headers["Allow"]) == (status, allowed)
     got, head = (server.ask(method, "/v2/health/ready") for method in ("GET", "HEAD"))
     assert (got[0], json.loads(got[2])) == (200, {"ready": True})
     assert (head[0], head[1]["Content-Length"], head[2]) == (200, got[1]["Content-Length"], b"")
@@ -171,15 +171,15 @@ def test_a_path_names_its_methods(server):
 
 def test_health_is_answered_while_a_long_request_is_read(server):
     """Also one with as many mistakes as it has elements."""
-    found = []
+    responses = []
     body = json.dumps({"model": "standin", "prompt": [0.5] * 200_000}).encode()  # below --most-mib
-    long = threading.Thread(target=lambda: found.append(server.ask("POST", "/v1/completions", body)[0]))
+    long = threading.Thread(target=lambda: responses.append(server.ask("POST", "/v1/completions", body)[0]))
     long.start()
     with server.connection(timeout=20) as connection:
         connection.request("GET", "/v2/health/live")
         assert connection.getresponse().status == 200
     long.join()
-    assert found == [400]
+    assert responses == [400]
 
 
 def test_a_chat_request_is_refused_with_a_hint_to_completions(server):
@@ -205,20 +205,20 @@ def test_invalid_http_closes_only_its_own_connection(server):
 def test_openais_package_talks_to_it(server):
     openai = pytest.importorskip("openai")
     client = openai.OpenAI(base_url=f"{server.url}/v1", api_key="none", max_retries=0)
-    assert [one.id for one in client.models.list()] == [client.models.retrieve("standin").id] == ["standin"]
-    asked = {"model": "standin", "prompt": ["one", "two"], "seed": 5, "max_tokens": 12, "n": 2}
+    assert [model.id for model in client.models.list()] == [client.models.retrieve("standin").id] == ["standin"]
+    fields = {"model": "standin", "prompt": ["one", "two"], "seed": 5, "max_tokens": 12, "n": 2}
     texts = [expected(prompt, 5 + i, 12) for i, prompt in zip([0, 1, 0, 1], ["one", "one", "two", "two"], strict=True)]
-    answer = client.completions.create(**asked, logprobs=0)
-    assert [one.text for one in answer.choices] == texts
+    answer = client.completions.create(**fields, logprobs=0)
+    assert [choice.text for choice in answer.choices] == texts
     assert answer.choices[0].logprobs.tokens == [*texts[0]]
     assert answer.choices[0].logprobs.text_offset == [*range(12)]
     assert answer.usage.total_tokens == 6 + 48
-    pieces = [*client.completions.create(**asked, stream=True, stream_options={"include_usage": True})]
+    pieces = [*client.completions.create(**fields, stream=True, stream_options={"include_usage": True})]
     assert pieces.pop().usage == answer.usage
     for i, text in enumerate(texts):
-        own = [one.choices[0] for one in pieces if one.choices[0].index == i]
-        assert "".join(one.text for one in own) == text
-        assert [one.finish_reason for one in own] == [None] * (len(own) - 1) + ["length"]
+        own = [piece.choices[0] for piece in pieces if piece.choices[0].index == i]
+        assert "".join(choice.text for choice in own) == text
+        assert [choice.finish_reason for choice in own] == [None] * (len(own) - 1) + ["length"]
     for stream in (False, True):
         with pytest.raises(openai.BadRequestError, match="no zeros"):  # of the engine itself
             [*client.completions.create(model="standin", prompt=[0], stream=stream)]
@@ -247,8 +247,8 @@ def hang_up_at_random(server, seed, wrong):
         raw = answer.read().decode()
     if answer.status == 429:
         return
-    told = [json.loads(one[6:]) for one in raw.splitlines() if one.startswith("data: {")] if stream else [json.loads(raw)]
-    text = "".join(one["choices"][0]["text"] for one in told)
+    events = [json.loads(line[6:]) for line in raw.splitlines() if line.startswith("data: {")] if stream else [json.loads(raw)]
+    text = "".join(event["choices"][0]["text"] for event in events)
     if text != expected(f"client {seed}", seed, most):
         wrong.append((seed, answer.status, raw[:500]))
 
@@ -257,10 +257,10 @@ def test_clients_that_hang_up_leave_nothing_behind_and_harm_nobody(server):
     wrong = []
     for first in range(0, CLIENTS, 25):
         clients = [threading.Thread(target=hang_up_at_random, args=(server, first + i, wrong)) for i in range(25)]
-        for one in clients:
-            one.start()
-        for one in clients:
-            one.join()
+        for thread in clients:
+            thread.start()
+        for thread in clients:
+            thread.join()
     assert not wrong
     wait_for(lambda: server.metric("hpcai_open_requests") == server.metric("hpcai_cache_pages_used") == 0)
 
@@ -284,50 +284,50 @@ def test_a_frozen_rank_makes_it_unready_and_not_dead(server):
 def test_overload_is_refused_at_once_and_slow_requests_time_out(tmp_path):
     with serving(tmp_path, 1, "--most-requests", 2, "--answer-s", 4) as server:
         assert server.complete("a", n=3)[0] == 400  # which never fit
-        found = []
-        asked = [threading.Thread(target=lambda: found.append(server.complete(max_tokens=4000))) for _ in range(2)]
-        for one in asked:
-            one.start()
+        responses = []
+        clients = [threading.Thread(target=lambda: responses.append(server.complete(max_tokens=4000))) for _ in range(2)]
+        for thread in clients:
+            thread.start()
         wait_for(lambda: server.metric("hpcai_open_requests") == 2)
         status, headers, _ = server.ask("POST", "/v1/completions", model="standin", prompt="hello")
         assert (status, headers["Retry-After"]) == (429, "1")
-        for one in asked:
-            one.join()
-        assert [status for status, _ in found] == [504, 504]
+        for thread in clients:
+            thread.join()
+        assert [status for status, _ in responses] == [504, 504]
         wait_for(lambda: server.metric("hpcai_cache_pages_used") == 0)
 
 
 @pytest.mark.slow
 def test_after_a_signal_open_requests_finish_and_new_ones_are_refused(tmp_path):
     with serving(tmp_path, 2, "--grace-s", 300) as server:
-        found = []
-        under_way = threading.Thread(target=lambda: found.append(server.complete(max_tokens=2000)))
+        responses = []
+        under_way = threading.Thread(target=lambda: responses.append(server.complete(max_tokens=2000)))
         under_way.start()
         wait_for(lambda: server.metric("hpcai_open_requests") == 1)
         ask_to_end(server)
         wait_for(lambda: not server.is_ready())
         assert server.complete()[0] == 503
         under_way.join()
-        assert found[0][1]["choices"][0]["text"] == expected("hello", 1, 2000)
+        assert responses[0][1]["choices"][0]["text"] == expected("hello", 1, 2000)
         assert ended(server)[0] == 0
 
 
 def broken_off(server, strike):
     """What a client hears whose answer is under way when something strikes: a status, or that the connection ended."""
-    found = []
+    responses = []
 
     def ask():
         try:
-            found.append(server.complete(max_tokens=4000)[0])
+            responses.append(server.complete(max_tokens=4000)[0])
         except (ConnectionError, http.client.HTTPException):
-            found.append("closed")
+            responses.append("closed")
 
     under_way = threading.Thread(target=ask)
     under_way.start()
     wait_for(lambda: server.metric("hpcai_open_requests") == 1)
     strike()
     under_way.join(60)
-    return found
+    return responses
 
 
 def test_a_killed_rank_ends_the_job_and_open_requests(tmp_path):
@@ -348,24 +348,24 @@ def test_a_newer_checkpoint_is_taken_in_without_a_failure(tmp_path):
     folder.mkdir()
     (folder / "1").write_text("1")
     with serving(tmp_path, 2, checkpoint=folder) as server:
-        stop, found = threading.Event(), []
+        stop, responses = threading.Event(), []
 
         def client():
             while not stop.is_set():
-                found.append(server.complete(max_tokens=100)[0])
+                responses.append(server.complete(max_tokens=100)[0])
 
         clients = [threading.Thread(target=client) for _ in range(4)]
-        for one in clients:
-            one.start()
+        for thread in clients:
+            thread.start()
         for name, text, version in (("2", "2", "2"), ("3", "broken", "2"), ("4", "longer", "2"), ("5", "5", "5")):
             (tmp_path / name).write_text(text)
             (tmp_path / name).rename(folder / name)  # whole at any instant
             wait_for(lambda name=name: f"{folder / name} " in server.log.read_text())
             assert json.loads(server.ask("GET", "/v2/models/standin")[2])["versions"] == [version]
         stop.set()
-        for one in clients:
-            one.join()
-        assert {*found} == {200}
+        for thread in clients:
+            thread.join()
+        assert {*responses} == {200}
         assert "3 is not taken" in server.log.read_text()
         assert "4 is not taken: it has another model" in server.log.read_text()
 
@@ -406,10 +406,10 @@ def test_a_server_that_cannot_start_says_why_in_one_line(tmp_path, options, code
     (tmp_path / "text").write_text("1")
     with socket.create_server(("127.0.0.1", 0)) as taken:
         places = {"FILE": tmp_path / "text", "TAKEN": taken.getsockname()[1]}
-        found, out, err = run(2, *(places.get(one, one) for one in options), program=STANDIN)
-    said = [line for line in err.splitlines() if line.startswith("hpcai")]  # launchers may have a word too
-    assert (found, out, len(said)) == (code, "", 1), err
-    assert words in said[0]
+        exit_code, out, err = run(2, *(places.get(option, option) for option in options), program=STANDIN)
+    lines = [line for line in err.splitlines() if line.startswith("hpcai")]  # launchers may have a word too
+    assert (exit_code, out, len(lines)) == (code, "", 1), err
+    assert words in lines[0]
 
 
 @pytest.mark.parametrize(

@@ -110,7 +110,7 @@ def test_a_million_mistakes_cost_no_more_than_one(read, body, words):
     arguments = (raw,) if read == "completions" else (raw, None)
     before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     with pytest.raises(tensors.HttpError, match=words) as refused:
-        importlib.import_module(f"hpcai.serve.{read}").read(*arguments)
+        importlib.import_module(f"hpcai.serve.{read}").parse_request(*arguments)
     assert len(str(refused.value)) < 500
     assert resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before < 100_000  # KiB; with all of them it was 1,000,000
 
