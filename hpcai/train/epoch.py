@@ -31,7 +31,7 @@ from hpcai.train.run import TrainingRun, sample_buffer
 from hpcai.train.setup import data
 
 
-def between(run: TrainingRun) -> None:
+def after_step(run: TrainingRun) -> None:
     """Do the work that is due after a step: evaluate an epoch, write a checkpoint, leave. A second call does nothing.
 
     Evaluations and checkpoints use the parameters on which all replicas agree.

@@ -23,7 +23,7 @@ from hpcai.train.checkpoints import resume
 from hpcai.train.checkpoints.lock import Locks
 from hpcai.train.checkpoints.saving import Saver, on_root_in_thread
 from hpcai.train.elastic import newcomers, recover, spares
-from hpcai.train.epoch import RunResult, between, finish
+from hpcai.train.epoch import RunResult, after_step, finish
 from hpcai.train.history import Progress
 from hpcai.train.options import own_name
 from hpcai.train.options.options import Options
@@ -247,11 +247,11 @@ def _release_replacements(run: TrainingRun, comm: Communicator) -> Communicator 
 def _train(run: TrainingRun) -> None:
     """Make all remaining steps, with the work between them."""
     try:
-        between(run)
+        after_step(run)
         while run.progress.step < run.total and not early_stopping.patience_exhausted(run.progress, run.options):
             _step(run)
             run.membership.given_up.clear()
-            between(run)
+            after_step(run)
     except MemoryError as error:
         raise memory_check.out_of_memory(run.options, run.progress.step, error) from None
 

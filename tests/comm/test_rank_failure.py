@@ -22,7 +22,7 @@ def test_arrays_of_waits_that_failed_live_until_a_step_is_done(monkeypatch):
     """The rest of a long message may still arrive in them, after the recovery too."""
     seen, steps = {}, []
 
-    def between(run):
+    def after_step(run):
         if run.progress.step == 0 and "array" not in seen:
             array = np.zeros(1 << 20, np.uint8).view(Waited)
             seen["array"] = weakref.ref(array)
@@ -32,7 +32,7 @@ def test_arrays_of_waits_that_failed_live_until_a_step_is_done(monkeypatch):
         steps.append(seen["array"]() is not None)
         run.progress.step += 1
 
-    monkeypatch.setattr(loop, "between", between)
+    monkeypatch.setattr(loop, "after_step", after_step)
     monkeypatch.setattr(loop, "_step", step)
     monkeypatch.setattr(loop, "finish", lambda run: SimpleNamespace(_replace=lambda comm: {}))
     monkeypatch.setattr(loop.recover, "recover", lambda run: None)
