@@ -22,10 +22,9 @@ nitpicky = True
 nitpick_ignore_regex = [
     ("py:.*", r"(?!hpcai\.).*"),
     ("py:.*", r"hpcai\..*\.[A-Z]"),
-    ("py:.*", r"hpcai\.(arena|comm\.(transport|collectives|select)|nn\.split|ops|parallel|train\.options)\..*"),
-    ("py:class", r"hpcai\.comm\.(background\.Deferred|transports\.staging\.Limits)"),
-    ("py:class", r"hpcai\.(data\.tokens\.Tokens|checkpoint\.(storage\.Readable|format\.Opened))"),
-    ("py:class", r"hpcai\.registry\.(history\.Entry|reproducing\.Reproduced)"),
+    ("py:.*", r"hpcai\.(core|ops|parallel|checkpoint|train\.options|nn\.split|comm\.(protocols|transport|cost_model))\..*"),
+    ("py:class", r"hpcai\.(comm\.background\.Deferred|data\.text\.Tokens|reduce\.combine\.ErrorFeedbackState)"),
+    ("py:class", r"hpcai\.registry\.(history\.HistoryEntry|reproducing\.Reproduced)"),
 ]
 
 autodoc_typehints_format = "short"
