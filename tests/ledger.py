@@ -57,14 +57,14 @@ def wrong(folder, steps):
     """
     ledgers = [_read(path) for path in sorted(folder.glob(f"{LEDGER}*"))]
     whole = [ledger for ledger in ledgers if steps - 1 in ledger["counted"]]
-    found = [] if whole else ["no replica counted the last step"]
+    problems = [] if whole else ["no replica counted the last step"]
     for ledger in ledgers:
-        made = [at for at, _ in ledger["order"]]
-        if made != list(range(made[0], made[0] + len(made))) if made else False:
-            found.append(f"a replica made the steps {made[:9]}...")
+        computed = [at for at, _ in ledger["order"]]
+        if computed != list(range(computed[0], computed[0] + len(computed))) if computed else False:
+            problems.append(f"a replica made the steps {computed[:9]}...")
     for place in set().union(*(ledger["outer"] for ledger in ledgers)):
         if len({ledger["outer"][place] for ledger in ledgers if place in ledger["outer"]}) > 1:
-            found.append(f"outer parameters differ after step {place}")
+            problems.append(f"outer parameters differ after step {place}")
     for at in range(steps):
         lived = [ledger for ledger in ledgers if at in ledger["counted"]]
         known = {ledger["counted"][at] for ledger in lived}
@@ -74,18 +74,18 @@ def wrong(folder, steps):
         ]  # some as it was counted
         may = {sure + sum(some) for n in range(len(ended) + 1) for some in itertools.combinations(ended, n)}
         if len(known) != 1 or not known <= may:
-            found.append(f"step {at} counts {known} samples, of which replicas that lived made {sure}, others {ended}")
-    return "\n".join(found[:9])
+            problems.append(f"step {at} counts {known} samples, of which replicas that lived made {sure}, others {ended}")
+    return "\n".join(problems[:9])
 
 
 def _read(path):
-    told = {"made": {}, "outer": {}, "counted": {}, "order": []}
+    ledger = {"made": {}, "outer": {}, "counted": {}, "order": []}
     for line in path.read_text().splitlines():
         kind, at, *rest = line.split()
         if kind == "outer":
-            told["outer"][int(at), int(rest[0])] = rest[1]
+            ledger["outer"][int(at), int(rest[0])] = rest[1]
         else:
-            told[kind][int(at)] = int(rest[0])
+            ledger[kind][int(at)] = int(rest[0])
         if kind == "made":
-            told["order"].append((int(at), int(rest[0])))
-    return told
+            ledger["order"].append((int(at), int(rest[0])))
+    return ledger

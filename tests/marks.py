@@ -51,7 +51,11 @@ def wrong(folder, run, steps):
     cut = [(step, parts) for first, count, parts in sorted(lines) for step in range(first, first + count)]
     if [step for step, _ in cut] != list(range(steps)):
         return f"the steps were made in {sorted(lines)}"
-    found = format.read(resume.newest(run))[1].arrays["params"]
-    wanted = sum(mark(BatchPart(step, part)) for step, parts in cut for part in range(parts))
-    off = np.flatnonzero(found != wanted)
-    return f"{len(off)} of {found.size} parameters differ from {wanted}, by {set(found[off] - wanted)}"[:500] if len(off) else ""
+    params = format.read(resume.newest(run))[1].arrays["params"]
+    expected = sum(mark(BatchPart(step, part)) for step, parts in cut for part in range(parts))
+    off = np.flatnonzero(params != expected)
+    return (
+        f"{len(off)} of {params.size} parameters differ from {expected}, by {set(params[off] - expected)}"[:500]
+        if len(off)
+        else ""
+    )

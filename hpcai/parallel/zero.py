@@ -115,7 +115,7 @@ class ShardedGradients:
     """This rank's shard of the gradients, summed over ranks. Layers write into one unit, which is reduced before the next."""
 
     def __init__(self, model: Model, units: Sequence[slice], comm: Communicator, dtype: np.dtype, sent: np.dtype, xp: Any = np):
-        """dtype: of arithmetic. sent: the dtype in which units travel. xp: the library of the arrays."""
+        """dtype: of arithmetic. sent: the dtype in which units are sent. xp: the library of the arrays."""
         self.model, self.units, self.comm = model, units, comm
         self.owned = pieces(units, comm)
         self.flat = xp.zeros(self.owned[-1].shard.stop if self.owned else 0, dtype)
@@ -158,7 +158,7 @@ class GatheredParameters(Sequence[Params]):
     """Parameters of which this rank keeps a shard. Access to a layer's parameters gathers the unit that contains them."""
 
     def __init__(self, model: Model, units: Sequence[slice], comm: Communicator, flat: Array, sent: np.dtype):
-        """flat: initial values, in the dtype of arithmetic. sent: the dtype in which parameters are kept and travel."""
+        """flat: initial values, in the dtype of arithmetic. sent: the dtype in which parameters are kept and sent."""
         self.units, self.comm = units, comm
         self.owned = pieces(units, comm)
         self.shard = scatter(flat, self.owned).astype(sent, copy=False)
@@ -188,10 +188,10 @@ class GatheredParameters(Sequence[Params]):
 
 
 def _buffers(units: Sequence[slice], comm: Communicator, dtype: np.dtype, sent: np.dtype, xp: Any) -> tuple[Array, Array]:
-    """Return memory for the longest unit, as it travels and for arithmetic; the same array twice if the dtypes are equal."""
+    """Return memory for the longest unit, for sending and for arithmetic; the same array twice if the dtypes are equal."""
     size = max((unit.stop - unit.start for unit in units), default=0)
-    travelling = comm.symmetric_empty(size, sent, xp)
-    return travelling, travelling if sent == dtype else xp.empty(size, dtype)
+    sending = comm.symmetric_empty(size, sent, xp)
+    return sending, sending if sent == dtype else xp.empty(size, dtype)
 
 
 def units(model: Model, itemsize: int, unit_bytes: int) -> list[slice]:

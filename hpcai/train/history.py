@@ -74,7 +74,7 @@ class Evaluation(NamedTuple):
     """The result of an evaluation.
 
     loss: the mean, weighted if classes have weights. accuracy: a fraction; None without classes. quantities, outputs: errors of
-    all outputs together and of each output, in the target's unit (see figures.py). counts: of classes, on this rank.
+    all outputs together and of each output, in the target's unit (see inference/metrics.py). counts: of classes, on this rank.
     """
 
     loss: float

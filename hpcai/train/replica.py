@@ -54,7 +54,7 @@ Decided = tuple[int, Totals] | None
 
 @dataclass
 class Replica:
-    """This rank's part of the model: its place in the mesh, its layers, and the strategy that keeps replicas in agreement.
+    """This rank's part of the model: its position in the mesh, its layers, and the strategy that keeps replicas in agreement.
 
     starts: where each layer's gradients start in the flat layout; grain: samples of a fixed micro-batch, 0 without; decided,
     updated: the last decided step, and whether the parameters here include it; undo: the state that a step changes before it is

@@ -7,7 +7,7 @@ from hpcai.parallel.mesh import Sizes, mesh, sizes
 
 
 @pytest.mark.parametrize(
-    "text, ranks, wanted",
+    "text, ranks, expected",
     [
         ("", 6, (6, 1, 1)),
         ("dp=2,tp=2,pp=2", 8, (2, 2, 2)),
@@ -17,8 +17,8 @@ from hpcai.parallel.mesh import Sizes, mesh, sizes
         ("dp=1", 3, (1, 3, 1)),
     ],
 )
-def test_one_axis_may_be_left_out(text, ranks, wanted):
-    assert sizes(text, ranks) == wanted
+def test_one_axis_may_be_left_out(text, ranks, expected):
+    assert sizes(text, ranks) == expected
 
 
 @pytest.mark.parametrize(
@@ -46,8 +46,8 @@ def test_a_mesh_that_does_not_fit_is_refused_with_one_that_does(text, ranks, wor
 
 def test_axes_are_the_ranks_that_differ_along_them_alone_with_tp_innermost():
     def program(comm):
-        made = mesh(comm, Sizes(2, 3, 2))
-        return [axis.allgather_object(comm.rank) for axis in (made.dp, made.tp, made.pp)]
+        grid = mesh(comm, Sizes(2, 3, 2))
+        return [axis.allgather_object(comm.rank) for axis in (grid.dp, grid.tp, grid.pp)]
 
     for rank, (dp, tp, pp) in enumerate(threads.run(12, program)):
         at = np.array(np.unravel_index(rank, (2, 2, 3)))  # pp, dp, tp

@@ -47,16 +47,16 @@ def test_a_mesh_of_processes_trains_the_model_of_one(folder, comm, case):
     content = np.random.default_rng(0).choice(np.frombuffer(b"abcd efgh\n", np.uint8), 4000)
     comm.on_root(lambda: text.write_bytes(content.tobytes()))
     flags = ["--data", f"text:{text}", *MODEL, "--batch", "24", "--dtype", "f64", "--steps", "10"]
-    mine = parser.parse([*flags, "--mesh", *splits[case].split(), "--run-dir", str(folder / "mesh")])
+    chosen = parser.parse([*flags, "--mesh", *splits[case].split(), "--run-dir", str(folder / "mesh")])
     alone = parser.parse([*flags, "--micro-batches", "1", "--run-dir", str(folder / f"alone{comm.rank}")])
-    found = fit(mine, comm)
-    wanted = threads.run(1, lambda one: fit(alone, one))[0]
-    assert found["epoch_losses"] == pytest.approx(wanted["epoch_losses"], rel=1e-10)
-    assert found["test_loss"] == pytest.approx(wanted["test_loss"], rel=1e-10)
+    actual = fit(chosen, comm)
+    expected = threads.run(1, lambda single: fit(alone, single))[0]
+    assert actual["epoch_losses"] == pytest.approx(expected["epoch_losses"], rel=1e-10)
+    assert actual["test_loss"] == pytest.approx(expected["test_loss"], rel=1e-10)
 
     def differences():
-        one, all_ = (format.read(resume.newest(folder / run))[1].arrays for run in ("alone0", "mesh"))
-        return {name: float(np.abs(all_[name] - array).max()) for name, array in one.items()}
+        reference, all_ = (format.read(resume.newest(folder / run))[1].arrays for run in ("alone0", "mesh"))
+        return {name: float(np.abs(all_[name] - array).max()) for name, array in reference.items()}
 
     for name, difference in comm.on_root(differences).items():
         assert difference < 1e-10, name

@@ -52,13 +52,13 @@ def alone(tmp_path_factory, text):
     return functools.cache(lambda dtype, *flags: run(tmp_path_factory.mktemp("one"), text, dtype, "--micro-batches", "1", *flags))
 
 
-def assert_same(found, wanted, dtype):
-    assert found[0]["epoch_losses"] == pytest.approx(wanted[0]["epoch_losses"], rel=DTYPES[dtype][0])
-    assert found[0]["test_loss"] == pytest.approx(wanted[0]["test_loss"], rel=DTYPES[dtype][0])
-    assert found[0]["test_accuracy"] == pytest.approx(wanted[0]["test_accuracy"], abs=0.01 if dtype == "f32" else 1e-9)
-    assert found[1].keys() == wanted[1].keys()
-    for name, array in wanted[1].items():
-        np.testing.assert_allclose(found[1][name], array, rtol=0, atol=DTYPES[dtype][0] * np.abs(array).max(), err_msg=name)
+def assert_same(actual, expected, dtype):
+    assert actual[0]["epoch_losses"] == pytest.approx(expected[0]["epoch_losses"], rel=DTYPES[dtype][0])
+    assert actual[0]["test_loss"] == pytest.approx(expected[0]["test_loss"], rel=DTYPES[dtype][0])
+    assert actual[0]["test_accuracy"] == pytest.approx(expected[0]["test_accuracy"], abs=0.01 if dtype == "f32" else 1e-9)
+    assert actual[1].keys() == expected[1].keys()
+    for name, array in expected[1].items():
+        np.testing.assert_allclose(actual[1][name], array, rtol=0, atol=DTYPES[dtype][0] * np.abs(array).max(), err_msg=name)
 
 
 CASES = [(*case, "f64") for case in cases()]
@@ -105,9 +105,9 @@ def test_any_mesh_has_the_norm_of_one_process_and_clips_alike(tmp_path, text, me
     """By sgd, as Adam's steps are the same for gradients of any length; the limit is below each norm."""
     flags = ["--optimizer", "sgd", "--lr", "0.1", "--clip-norm", "0.5", "--steps", "6", "--layers", "2"]
     ranks = int(np.prod([int(part.split("=")[1]) for part in mesh.split(",")]))
-    one = run(tmp_path, text, "f64", *flags, *(["--tied"] if more == "--tied" else []), name="one")
+    reference = run(tmp_path, text, "f64", *flags, *(["--tied"] if more == "--tied" else []), name="one")
     many = run(tmp_path, text, "f64", *flags, *more.split(), "--mesh", mesh, ranks=ranks, name="many")
-    assert_same(many, one, "f64")
+    assert_same(many, reference, "f64")
     norms = [
         [json.loads(line)["grad_norm"] for line in (tmp_path / name / "metrics.jsonl").read_text().splitlines()]
         for name in ("one", "many")

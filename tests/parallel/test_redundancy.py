@@ -20,15 +20,15 @@ def test_a_backup_has_the_bits_of_the_shard(tmp_path, optimizer, more):
 
     def program(comm):
         dataset = class_weights.resolve(chosen, load(chosen, comm), comm)
-        mine = new_replica(chosen, dataset, comm)
+        replica = new_replica(chosen, dataset, comm)
         for at in range(5):
             share = slice(10 * comm.rank, 10 * comm.rank + 10)
-            train_step(mine, dataset.x_train[share].astype("f8"), dataset.y_train[share], 10 * comm.size, at, 0.1)
-        mine.mesh.dp.barrier()
-        return mine.buffers.optimizer, find_state(mine.state, Redundant).backup.state
+            train_step(replica, dataset.x_train[share].astype("f8"), dataset.y_train[share], 10 * comm.size, at, 0.1)
+        replica.mesh.dp.barrier()
+        return replica.buffers.optimizer, find_state(replica.state, Redundant).backup.state
 
     for ranks in (2, 3):
-        found = threads.run(ranks, program)
+        results = threads.run(ranks, program)
         for rank in range(ranks):
-            for name, array in found[rank - 1][0].items():
-                assert found[rank][1][name].tobytes() == array.tobytes()
+            for name, array in results[rank - 1][0].items():
+                assert results[rank][1][name].tobytes() == array.tobytes()

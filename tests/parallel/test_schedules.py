@@ -48,12 +48,12 @@ def test_every_stage_sees_every_micro_batch_once_each_way_and_nothing_waits_for_
 @pytest.mark.parametrize("name, ranks, micros, chunks", [case for case in CASES if case[2] >= case[1]])
 def test_bubbles_are_those_of_the_papers(name, ranks, micros, chunks):
     plan = schedules.plan(name, ranks, micros, chunks)
-    found = schedules.bubble(schedules.simulate(plan, EQUAL))
-    assert found == pytest.approx(schedules.bubble_in_theory(name, ranks, micros, EQUAL, chunks), abs=1e-9)
+    bubble = schedules.bubble(schedules.simulate(plan, EQUAL))
+    assert bubble == pytest.approx(schedules.bubble_in_theory(name, ranks, micros, EQUAL, chunks), abs=1e-9)
 
 
 @pytest.mark.parametrize("ranks", RANKS)
-def test_what_is_kept_is_bounded(ranks):
+def test_kept_activations_are_bounded(ranks):
     def most(order):
         kept, peak = 0, 0
         for action in order:
@@ -67,7 +67,7 @@ def test_what_is_kept_is_bounded(ranks):
     assert max(most(order) for order in schedules.plan("zb-h1", ranks, micros)) == ranks
 
 
-def test_a_plan_that_waits_for_itself_is_noticed():
+def test_a_deadlock_is_detected():
     plan = schedules.plan("gpipe", 2, 1)
     with pytest.raises(RuntimeError, match="the plan has a deadlock"):
         schedules.simulate((plan[0][::-1], plan[1]), EQUAL)
@@ -81,6 +81,6 @@ def test_a_plan_that_waits_for_itself_is_noticed():
         (("best", 4, 6, 1), "unknown; choose one of gpipe, 1f1b, interleaved, zb-h1"),
     ],
 )
-def test_schedules_that_cannot_be(arguments, words):
+def test_invalid_schedules_are_refused(arguments, words):
     with pytest.raises(UsageError, match=words):
         schedules.plan(*arguments)

@@ -9,10 +9,10 @@ from tests.train.test_loop import options
 def test_gathered_parameters_are_those_of_every_layer(tmp_path):
     def weights(comm, zero):
         chosen = options(tmp_path, "--hidden", "24", "--zero", zero)
-        mine = new_replica(chosen, load(chosen, comm), comm)
-        assert len(mine.weights) == len(mine.model.layers)
-        return [{name: array.tolist() for name, array in layer.items()} for layer in mine.weights]
+        replica = new_replica(chosen, load(chosen, comm), comm)
+        assert len(replica.weights) == len(replica.model.layers)
+        return [{name: array.tolist() for name, array in layer.items()} for layer in replica.weights]
 
-    (wanted,) = threads.run(1, lambda comm: weights(comm, "0"))
-    assert any(wanted)
-    assert threads.run(2, lambda comm: weights(comm, "3")) == [wanted, wanted]
+    (expected,) = threads.run(1, lambda comm: weights(comm, "0"))
+    assert any(expected)
+    assert threads.run(2, lambda comm: weights(comm, "3")) == [expected, expected]

@@ -17,30 +17,30 @@ def replicas(folder, ranks, **options):
     seen = {}
 
     def run(comm):
-        mine = Nearest()
-        computes = mine.loss_and_gradients
+        model = Nearest()
+        computes = model.loss_and_gradients
 
         def noting(parameters, x, target):
             seen[comm.rank] = x.mean(0)  # of the step, which comes after a trial
             return computes(parameters, x, target)
 
-        mine.loss_and_gradients, mine.loss = noting, lambda parameters, x, target: 0.0
-        given = {"batch": SAMPLES, "steps": 1, "optimizer": "sgd", "lr": 0.5, "run_dir": str(folder)}
-        hpcai.fit(mine, (X, np.zeros(SAMPLES), X[:2], np.zeros(2)), comm, **(given | options))
+        model.loss_and_gradients, model.loss = noting, lambda parameters, x, target: 0.0
+        settings = {"batch": SAMPLES, "steps": 1, "optimizer": "sgd", "lr": 0.5, "run_dir": str(folder)}
+        hpcai.fit(model, (X, np.zeros(SAMPLES), X[:2], np.zeros(2)), comm, **(settings | options))
 
     hpcai.run_threads(ranks, run)
     begin = np.concatenate([BEGIN["matrix"].ravel(), BEGIN["vector"]])
-    alone = [begin - 0.5 * (begin - seen[rank]) for rank in range(ranks)]
+    unmixed = [begin - 0.5 * (begin - seen[rank]) for rank in range(ranks)]
     arrays = (arena.views(flat, arena.layout({"matrix": (4,), "vector": (2,)})) for flat in own(folder, "params"))
-    return np.array([np.concatenate([*one.values()]) for one in arrays]), np.array(alone)
+    return np.array([np.concatenate([*named.values()]) for named in arrays]), np.array(unmixed)
 
 
 @pytest.mark.parametrize("rate", [0.25, 0.75])
-def test_a_replica_goes_that_share_of_the_way(tmp_path, rate):
+def test_the_gossip_rate_sets_how_far_a_replica_moves(tmp_path, rate):
     options = {"strategy": "gossip:ring", "compress": "int8", "compress_smallest": 0, "gossip_rate": rate}
-    found, alone = replicas(tmp_path, 2, **options)
-    mean = alone.mean(0)
-    assert np.allclose(found, alone + rate * (mean - alone), atol=0.05)
+    mixed, unmixed = replicas(tmp_path, 2, **options)
+    mean = unmixed.mean(0)
+    assert np.allclose(mixed, unmixed + rate * (mean - unmixed), atol=0.05)
 
 
 @pytest.mark.parametrize(
@@ -57,16 +57,16 @@ def test_a_replica_goes_that_share_of_the_way(tmp_path, rate):
     ],
     ids=str,
 )
-def test_a_replica_takes_so_much_of_the_others(tmp_path, options, weights):
-    found, alone = replicas(tmp_path, 4, **options)
-    wanted = sum(weight * np.roll(alone, -i, 0) for i, weight in enumerate(weights))
-    assert np.allclose(found, wanted, atol=1e-5)
+def test_the_topology_sets_the_mixing_weights(tmp_path, options, weights):
+    mixed, unmixed = replicas(tmp_path, 4, **options)
+    expected = sum(weight * np.roll(unmixed, -i, 0) for i, weight in enumerate(weights))
+    assert np.allclose(mixed, expected, atol=1e-5)
 
 
 @pytest.mark.parametrize("compress", ["randomk:0.3", "powersgd:2", "int8"])
-def test_compression_of_several_buckets_goes_on_where_it_was(tmp_path, compress):
+def test_compression_of_several_buckets_resumes_its_counters(tmp_path, compress):
     """Each bucket has counters of its own: of its random choices and of its warm-up."""
-    given = [
+    flags = [
         "--hidden",
         "32,32",
         "--overlap",
@@ -78,8 +78,8 @@ def test_compression_of_several_buckets_goes_on_where_it_was(tmp_path, compress)
         "--compress-smallest",
         "1",
     ]
-    given += ["--compress-warmup-steps", "3", "--checkpoint-steps", "2", "--resume", "auto"]
-    train(2, options(tmp_path, *given, "--steps", "6", run="at once"))
+    flags += ["--compress-warmup-steps", "3", "--checkpoint-steps", "2", "--resume", "auto"]
+    train(2, options(tmp_path, *flags, "--steps", "6", run="at once"))
     for steps in "2", "6":
-        train(2, options(tmp_path, *given, "--steps", steps, run="in parts"))
+        train(2, options(tmp_path, *flags, "--steps", steps, run="in parts"))
     assert np.array_equal(final(tmp_path, "at once")["params"], final(tmp_path, "in parts")["params"])

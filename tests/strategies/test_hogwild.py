@@ -29,8 +29,8 @@ def clicks(tmp_path):
     rng = np.random.default_rng(0)
     weights, lines = rng.normal(size=FEATURES), []
     for _ in range(3000):
-        found = np.sort(rng.choice(FEATURES, 12, replace=False))
-        lines.append(f"{int(weights[found].sum() > 0)} {' '.join(f'{feature}:1' for feature in found)}")
+        features = np.sort(rng.choice(FEATURES, 12, replace=False))
+        lines.append(f"{int(weights[features].sum() > 0)} {' '.join(f'{feature}:1' for feature in features)}")
     path = tmp_path / "clicks.svm"
     path.write_text("\n".join(lines))
     return ["--data", f"svmlight:{path}", "--optimizer", "sgd"]
@@ -45,7 +45,7 @@ def test_one_rank_makes_a_plain_step_for_each_sample(tmp_path, clicks, monkeypat
 
 
 @pytest.mark.parametrize("model", ["logistic", "fm --factors 4"])
-def test_ranks_that_change_the_same_parameters_learn_and_go_on(tmp_path, clicks, model):
+def test_ranks_that_change_the_same_parameters_learn_and_resume(tmp_path, clicks, model):
     flags = [*clicks, "--strategy", "hogwild", "--lr", "0.05", "--model", *model.split(), "--resume", "auto"]
     for epochs in (3, 6):
         summary = train(3, options(tmp_path, *flags, "--epochs", str(epochs)))
@@ -55,21 +55,21 @@ def test_ranks_that_change_the_same_parameters_learn_and_go_on(tmp_path, clicks,
 
 @pytest.mark.parametrize("ranks", [1, 3])
 def test_all_ranks_take_their_samples_from_the_global_batches(tmp_path, clicks, monkeypatch, ranks):
-    """Also where an epoch ends within a batch, ranks meet in each step, and a run goes on within an epoch."""
+    """Also if an epoch ends within a batch, every step is a sync point, and a run resumes within an epoch."""
     learn, order, batches, drawn = hogwild.learn, sharding.order, {}, []
 
     def seen(state, samples, rows, ends, *more):
         rank = state.inner.setup.mesh.dp.rank
         at = len(batches.setdefault(rank, []))
-        wanted = [sharding.global_batch(len(samples), 500, 0, at + i) for i in range(len(ends))]
+        expected = [sharding.global_batch(len(samples), 500, 0, at + i) for i in range(len(ends))]
         batches[rank] += [
-            np.array_equal(one, samples.index[other]) for one, other in zip(np.split(rows, ends[:-1]), wanted, strict=True)
+            np.array_equal(batch, samples.index[other]) for batch, other in zip(np.split(rows, ends[:-1]), expected, strict=True)
         ]
         return learn(state, samples, rows, ends, *more)
 
     monkeypatch.setattr("hpcai.train.run.SYNC_INTERVAL_S", 0.0)
     monkeypatch.setattr(hogwild, "learn", seen)
-    monkeypatch.setattr(sharding, "order", lambda *given: drawn.append(given[2]) or order(*given))
+    monkeypatch.setattr(sharding, "order", lambda *arguments: drawn.append(arguments[2]) or order(*arguments))
     for steps in ("7", "15"):  # 2,400 samples are 5 steps an epoch
         train(ranks, options(tmp_path, *clicks, "--strategy", "hogwild", "--batch", "500", "--steps", steps, "--resume", "auto"))
     assert batches == dict.fromkeys(range(ranks), [True] * 15)
@@ -82,8 +82,8 @@ def test_each_sample_is_learned_once_an_epoch(tmp_path):
     flags = f"--data svmlight:{tmp_path / 'own.svm'} --optimizer sgd --strategy hogwild --dtype f64 --lr 1e-9 --batch 333".split()
     train(3, options(tmp_path, *flags, "--epochs", "2", "--checkpoint-steps", "7"))
     times = np.abs(final(tmp_path)["params"])[1:20_000] * 2 / 1e-9
-    found, counts = np.unique(times.round(3), return_counts=True)
-    learned = dict(zip(found.tolist(), counts.tolist(), strict=True))
+    distinct, counts = np.unique(times.round(3), return_counts=True)
+    learned = dict(zip(distinct.tolist(), counts.tolist(), strict=True))
     assert set(learned) <= {0.0, 1.0, 2.0}
     assert learned[2.0] > 0.98 * 16_000, "far more was lost than ranks overwrite"
 
@@ -111,19 +111,19 @@ def test_one_long_row_takes_little_memory(tmp_path):
     assert most < 5e8
 
 
-def test_no_rank_goes_on_while_another_saves(tmp_path, clicks, monkeypatch):
-    found, runs = [], arrays.runs
+def test_no_rank_trains_while_another_saves(tmp_path, clicks, monkeypatch):
+    unchanged, runs = [], arrays.runs
 
     def slowly(replica):
         if replica.mesh.dp.rank == 0:
             before = replica.params.copy()
             time.sleep(0.05)
-            found.append(np.array_equal(before, replica.params))
+            unchanged.append(np.array_equal(before, replica.params))
         return runs(replica)
 
     monkeypatch.setattr(arrays, "runs", slowly)
     train(2, options(tmp_path, *clicks, "--strategy", "hogwild", "--steps", "30", "--checkpoint-steps", "5"))
-    assert found == [True] * 6
+    assert unchanged == [True] * 6
 
 
 def test_no_rank_learns_while_another_reads_the_checkpoint(tmp_path, clicks):
@@ -162,11 +162,11 @@ def test_ranks_without_common_memory_are_refused(tmp_path, clicks, monkeypatch):
 @pytest.mark.parametrize("left", range(4))
 def test_ranks_whose_common_memory_has_run_out_are_refused(tmp_path, clicks, monkeypatch, left):
     """Else each would have a counter of samples, or an order, of its own."""
-    empty, made = Node.empty, {}
+    empty, allocations = Node.empty, {}
 
     def limited(node, shape, dtype):
-        made[node.transport.rank] = made.get(node.transport.rank, 0) + 1
-        return empty(node, shape, dtype) if made[node.transport.rank] <= left else None
+        allocations[node.transport.rank] = allocations.get(node.transport.rank, 0) + 1
+        return empty(node, shape, dtype) if allocations[node.transport.rank] <= left else None
 
     monkeypatch.setattr(Node, "empty", limited)
     with pytest.raises(UsageError, match="shared memory for each rank, which has run out: start fewer ranks"):
@@ -187,7 +187,7 @@ REFUSED = [
 
 
 @pytest.mark.parametrize("flags, words", REFUSED)
-def test_what_does_not_go_together_is_one_line(flags, words):
+def test_incompatible_options_are_refused_in_one_line(flags, words):
     assert_refused(flags, words)
 
 

@@ -33,8 +33,8 @@ def test_the_norm_of_weights_is_that_of_the_whole_model_on_any_mesh(tmp_path, ra
     text = tmp_path / "text.txt"
     text.write_bytes(b"abcd efgh\n" * 300)
     summary = train(ranks, options(tmp_path, "--data", f"text:{text}", *TINY, "--tied", *flags.split()))
-    found = final(tmp_path)["params"].astype(np.float64)
-    assert summary["weight_norm"] == pytest.approx(np.linalg.norm(found), rel=1e-9)
+    params = final(tmp_path)["params"].astype(np.float64)
+    assert summary["weight_norm"] == pytest.approx(np.linalg.norm(params), rel=1e-9)
     assert hpcai.load(tmp_path / "run").history == []  # within the first epoch
     assert json.loads((tmp_path / "run" / "summary.json").read_text())["weight_norm"] == summary["weight_norm"]
 

@@ -1,7 +1,8 @@
-"""`python striking.py RANK PHASE STEP [RANK PHASE STEP]... -- OPTIONS`: hpcai.train whose rank RANK dies in step STEP, at a chosen
-place. With RANK 2! it does not die: it believes that another did, as a rank does that another's death met in its last wait. With 2-
-it is stopped for good, with 2+ for SLOW_S seconds it does nothing, with 2* so each time that it comes there. BLIND=1: nobody sees
-who is stopped, as of ranks on other nodes.
+"""`python striking.py RANK PHASE STEP [RANK PHASE STEP]... -- OPTIONS`: hpcai.train whose rank RANK dies in a phase of step STEP.
+
+A suffix of RANK chooses another fault. 2!: the rank raises RankFailed, as if another rank had died during its last wait. 2-: the
+rank is stopped for good. 2+: the rank sleeps for SLOW_S seconds. 2*: the rank sleeps each time it reaches the phase. BLIND=1: no
+rank sees which processes are stopped, as with ranks on other nodes.
 """
 
 import os

@@ -8,8 +8,7 @@ import pytest
 
 from hpcai.comm import threads
 from hpcai.errors import UsageError
-from hpcai.train import balance
-from hpcai.train.balance import Balance, optimal_shares, proportional_shares, step_s
+from hpcai.train.balance import EVERY, Balance, optimal_shares, proportional_shares, step_s
 from hpcai.train.checkpoints import resume
 from hpcai.train.options import compatibility, parser
 from hpcai.train.replica import new_replica
@@ -28,31 +27,31 @@ def ratios(speed_of, steps, noise, seed):
 
     Times vary log-normally by `noise`, and one step in 50 takes five times as long.
     """
-    rng, ranks, found, changed = random.Random(seed), len(speed_of(0)), [], []
+    rng, ranks, slowdowns, changed = random.Random(seed), len(speed_of(0)), [], []
     each = (1 - FIXED) * ranks / UNITS
     balances = [Balance(rank, ranks, UNITS, UNITS) for rank in range(ranks)]
     for step in range(steps):
         speeds, shares = speed_of(step), balances[0].shares
-        told = [one.timings(step) for one in balances]
-        for speed, share, one in zip(speeds, shares, balances, strict=True):
+        timings = [balance.timings(step) for balance in balances]
+        for speed, share, balance in zip(speeds, shares, balances, strict=True):
             of_samples = share * each / speed * rng.lognormvariate(0, noise) * (5 if rng.random() < 0.02 else 1)
             of_update = FIXED / speed * rng.lognormvariate(0, noise)
-            one.record(of_samples, of_update, UNITS)
-        heard = {one.rebalance([sum(some) for some in zip(*told, strict=True)]) for one in balances}
-        changed += [step] if heard == {True} else []
-        assert len({one.shares for one in balances}) == 1
+            balance.record(of_samples, of_update, UNITS)
+        outcomes = {balance.rebalance([sum(column) for column in zip(*timings, strict=True)]) for balance in balances}
+        changed += [step] if outcomes == {True} else []
+        assert len({balance.shares for balance in balances}) == 1
         assert sum(balances[0].shares) == UNITS
         times = [each / speed for speed in speeds], [FIXED / speed for speed in speeds]
-        found.append(step_s(shares, *times) * sum(speeds) / ranks)
-    return found, changed
+        slowdowns.append(step_s(shares, *times) * sum(speeds) / ranks)
+    return slowdowns, changed
 
 
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("speeds", [(1, 0.5), (1, 1, 0.25, 1), (0.9, 1.1, 0.3, 1, 1, 0.5, 1, 1)])
 def test_shares_follow_speeds_and_noise_does_not_move_them(speeds, seed):
-    found, changed = ratios(lambda step: speeds, 600, 0.1, seed)
-    assert found[0] > 1.4
-    assert max(found[50:]) < 1.08
+    slowdowns, changed = ratios(lambda step: speeds, 600, 0.1, seed)
+    assert slowdowns[0] > 1.4
+    assert max(slowdowns[50:]) < 1.08
     assert len([step for step in changed if step >= 50]) <= 4
 
 
@@ -61,28 +60,28 @@ def test_equal_ranks_keep_equal_shares():
 
 
 def test_a_rank_that_becomes_slower_or_faster_is_followed():
-    found, _ = ratios(lambda step: (1, 0.5) if 200 <= step < 400 else (1, 1), 600, 0.05, 0)
-    assert max(found[230:400] + found[430:]) < 1.08
+    slowdowns, _ = ratios(lambda step: (1, 0.5) if 200 <= step < 400 else (1, 1), 600, 0.05, 0)
+    assert max(slowdowns[230:400] + slowdowns[430:]) < 1.08
 
 
-def test_the_division_is_the_best_there_is():
+def test_the_division_is_optimal():
     rng = random.Random(0)
     for _ in range(100):
         ranks, units = rng.randint(1, 4), rng.randint(4, 9)
         times = [[rng.choice((0.5, 1, 1.5, 3)) for _ in range(ranks)], [rng.choice((0, 0, 1, 5)) for _ in range(ranks)]]
-        found = optimal_shares(units, *times)
+        optimum = optimal_shares(units, *times)
         possible = [some for some in itertools.product(range(1, units + 1), repeat=ranks) if sum(some) == units]
-        assert found in possible
-        assert step_s(found, *times) == pytest.approx(min(step_s(some, *times) for some in possible))
+        assert optimum in possible
+        assert step_s(optimum, *times) == pytest.approx(min(step_s(some, *times) for some in possible))
 
 
 @pytest.fixture
 def moving(monkeypatch):
     """Shares change after each step, on all ranks alike."""
 
-    def heard(one, told):
-        one.changes = getattr(one, "changes", 0) + 1
-        one.shares = tuple(np.random.default_rng(one.changes).integers(1, 20, len(one.shares)).tolist())
+    def heard(balance, timings):
+        balance.changes = getattr(balance, "changes", 0) + 1
+        balance.shares = tuple(np.random.default_rng(balance.changes).integers(1, 20, len(balance.shares)).tolist())
         return True
 
     monkeypatch.setattr(Balance, "rebalance", heard)
@@ -117,9 +116,9 @@ def test_with_fixed_micro_batches_any_shares_give_the_same_bits(tmp_path, moving
     assert final(tmp_path)["params"].tobytes() == final(tmp_path, "one")["params"].tobytes()
 
 
-def test_shares_go_on_with_as_many_ranks_and_begin_equal_with_others(tmp_path, monkeypatch):
-    def heard(one, told):
-        one.shares = (40, 24)
+def test_shares_resume_on_as_many_ranks_and_start_equal_on_others(tmp_path, monkeypatch):
+    def heard(balance, timings):
+        balance.shares = (40, 24)
         return True
 
     monkeypatch.setattr(Balance, "rebalance", heard)
@@ -138,9 +137,9 @@ def test_shares_go_on_with_as_many_ranks_and_begin_equal_with_others(tmp_path, m
 
 @pytest.mark.parametrize("counter", [None, [1], [0, 64], [1.5, 2], [True, 1], "12", [1 << 50, 1]])
 def test_a_damaged_checkpoint_leaves_equal_shares(counter):
-    one = Balance(0, 2, 64, 64)
-    one.persistent().put(counter)
-    assert one.shares == (32, 32)
+    balance = Balance(0, 2, 64, 64)
+    balance.persistent().put(counter)
+    assert balance.shares == (32, 32)
 
 
 def test_shares_of_ranks_that_are_left_stay_and_new_ranks_take_the_mean(tmp_path):
@@ -158,9 +157,9 @@ def test_shares_of_ranks_that_are_left_stay_and_new_ranks_take_the_mean(tmp_path
         return fresh.shares
 
     assert threads.run(4, program) == [(36, 16, 12)] * 4
-    one = Balance(0, 3, 54, 54)
-    one.shares = (30, 14, 10)
-    assert one.among([0, 1, 2], 5) == (18, 8, 6, 11, 11)
+    balance = Balance(0, 3, 54, 54)
+    balance.shares = (30, 14, 10)
+    assert balance.among([0, 1, 2], 5) == (18, 8, 6, 11, 11)
 
 
 def test_shares_in_proportion_fill_the_batch_and_stay_if_they_do_already():
@@ -169,36 +168,36 @@ def test_shares_in_proportion_fill_the_batch_and_stay_if_they_do_already():
         parts = [rng.randint(1, 200) for _ in range(rng.randint(1, 9))]
         assert proportional_shares(sum(parts), parts) == tuple(parts)
         units = rng.randint(len(parts), 2000)
-        found = proportional_shares(units, parts)
-        assert sum(found) == units
-        assert all(abs(one - units * part / sum(parts)) < len(parts) for one, part in zip(found, parts, strict=True))
+        shares = proportional_shares(units, parts)
+        assert sum(shares) == units
+        assert all(abs(share - units * part / sum(parts)) < len(parts) for share, part in zip(shares, parts, strict=True))
 
 
-def test_shares_of_another_batch_go_on_to_follow_speeds():
+def test_shares_of_another_batch_size_still_follow_speeds():
     """Shares are compared in units of the present batch."""
-    one = Balance(0, 2, 128, 128)
-    one.persistent().put([40, 24])
-    assert one.shares == (80, 48)
+    balance = Balance(0, 2, 128, 128)
+    balance.persistent().put([40, 24])
+    assert balance.shares == (80, 48)
     for _ in range(2):
-        one.rebalance([1.0, 1.0, 0.0, 0.0])
-    assert one.shares == (64, 64)
+        balance.rebalance([1.0, 1.0, 0.0, 0.0])
+    assert balance.shares == (64, 64)
 
 
 def test_a_disturbance_of_a_few_steps_moves_no_shares():
     """Another program takes half of rank 1's time in 10 of 50 steps."""
-    _, changed = ratios(lambda step: (1, 0.5 if step % 50 < balance.EVERY else 1), 500, 0.05, 0)
+    _, changed = ratios(lambda step: (1, 0.5 if step % 50 < EVERY else 1), 500, 0.05, 0)
     assert [step for step in changed if step > 50] == []
 
 
 def test_speeds_travel_with_the_votes(tmp_path, monkeypatch):
-    """Ranks tell each other where `measured` says that rank 1 is three times slower."""
+    """Ranks exchange timings in which rank 1 is three times slower."""
     plain = Balance.record
-    monkeypatch.setattr(Balance, "record", lambda one, *_: plain(one, 3.0 if one.rank else 1.0, 0.0, one.targets))
-    summary = train(2, options(tmp_path, "--hidden", "8", "--balance", "auto", "--steps", str(balance.EVERY)))
+    monkeypatch.setattr(Balance, "record", lambda balance, *_: plain(balance, 3.0 if balance.rank else 1.0, 0.0, balance.targets))
+    summary = train(2, options(tmp_path, "--hidden", "8", "--balance", "auto", "--steps", str(EVERY)))
     assert summary["shares"] == [48, 16]
 
 
-def test_what_shares_do_not_go_with_is_refused():
+def test_options_incompatible_with_balancing_are_refused():
     with pytest.raises(UsageError, match="needs --strategy sync, got --strategy local:4"):
         parser.parse(["--balance", "auto", "--strategy", "local:4"])
     chosen = parser.parse(["--balance", "auto", "--compress", "reproducible", "--batch", "16"])

@@ -28,13 +28,13 @@ def arrays(tmp_path, run):
 def test_any_number_of_ranks_gives_the_same_bits(tmp_path, setup):
     """Batch 50 in grains of 8 leaves a short grain; 7 ranks or more get uneven shares, and some none."""
     flags = [*FLAGS, *SETUPS[setup]]
-    one = train(1, options(tmp_path, *flags, run="one"))
+    single = train(1, options(tmp_path, *flags, run="one"))
     for ranks in (2, 3, 4, 7):
         many = train(ranks, options(tmp_path, *flags, run=f"run{ranks}"))
         assert arrays(tmp_path, f"run{ranks}") == arrays(tmp_path, "one")
-        assert many["epoch_losses"] == one["epoch_losses"]
+        assert many["epoch_losses"] == single["epoch_losses"]
     plain = train(3, options(tmp_path, *[flag for flag in flags if flag not in FLAGS[:2]], run="plain"))
-    assert plain["test_loss"] == pytest.approx(one["test_loss"], rel=0.05)
+    assert plain["test_loss"] == pytest.approx(single["test_loss"], rel=0.05)
 
 
 def test_dropout_drops_the_same_elements_on_any_number_of_ranks_and_without_grains(tmp_path):
@@ -42,13 +42,13 @@ def test_dropout_drops_the_same_elements_on_any_number_of_ranks_and_without_grai
     (tmp_path / "text.txt").write_bytes(bytes(np.random.default_rng(0).integers(97, 123, 2000, np.uint8)))
     flags = ["--data", f"text:{tmp_path / 'text.txt'}", "--layers", "1", "--width", "8", "--heads", "2", "--context", "8"]
     flags += ["--batch", "12", "--steps", "6", "--dropout", "0.4", "--optimizer", "sgd", "--lr", "0.1"]
-    one = train(1, options(tmp_path, *flags, "--compress", "reproducible", "--fixed-micro-batch", "2", run="one"))
+    single = train(1, options(tmp_path, *flags, "--compress", "reproducible", "--fixed-micro-batch", "2", run="one"))
     for ranks in (2, 3):
         train(ranks, options(tmp_path, *flags, "--compress", "reproducible", "--fixed-micro-batch", "2", run=f"run{ranks}"))
         assert arrays(tmp_path, f"run{ranks}") == arrays(tmp_path, "one")
     for ranks, more in ((1, []), (2, []), (1, ["--micro-batches", "3"])):
         plain = train(ranks, options(tmp_path, *flags, *more, run="plain"))
-        assert plain["epoch_losses"] == pytest.approx(one["epoch_losses"], rel=1e-5)
+        assert plain["epoch_losses"] == pytest.approx(single["epoch_losses"], rel=1e-5)
         np.testing.assert_allclose(final(tmp_path, "plain")["params"], final(tmp_path, "one")["params"], atol=1e-5)
 
 
@@ -62,7 +62,7 @@ def test_topology_and_algorithm_change_no_bit(tmp_path, how, monkeypatch):
     assert arrays(tmp_path, "other") == arrays(tmp_path, "plain")
 
 
-def test_going_on_with_another_number_of_ranks_is_bitwise_the_undisturbed_run(tmp_path):
+def test_a_resume_on_other_ranks_equals_the_undisturbed_run_bitwise(tmp_path):
     flags = [*FLAGS, "--hidden", "16"]
     train(2, options(tmp_path, *flags, "--steps", "30", run="whole"))
     train(3, options(tmp_path, *flags, "--steps", "17", run="cut"))

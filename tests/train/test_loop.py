@@ -56,11 +56,11 @@ def test_any_number_of_ranks_gives_the_parameters_of_one(tmp_path, flags):
     """Batch 360 leaves an epoch's tail of 358, batch 37 one of 32, on 5 ranks: uneven shares. f64, 25 steps."""
     flags = [*flags.split(), "--dtype", "f64", "--steps", "25"]
     train(1, options(tmp_path, *flags, run="one"))
-    one = final(tmp_path, "one")
+    single = final(tmp_path, "one")
     for ranks in (2, 3, 5):
         train(ranks, options(tmp_path, *flags, run=f"run{ranks}"))
         for name, array in final(tmp_path, f"run{ranks}").items():
-            np.testing.assert_allclose(array, one[name], rtol=1e-10, atol=1e-12)
+            np.testing.assert_allclose(array, single[name], rtol=1e-10, atol=1e-12)
 
 
 @pytest.mark.parametrize("model", ["--model mlp --hidden 16,16", "--model cnn --channels 4,4"])
@@ -76,8 +76,8 @@ def test_overlap_changes_no_bit(tmp_path, model, monkeypatch):
 
 def test_overlap_is_chosen_where_ranks_span_nodes_and_threads_are_served(tmp_path, monkeypatch):
     def chosen(overlap, size=4):
-        given = options(tmp_path, "--overlap", overlap)
-        return threads.run(size, lambda comm: overlaps(given, mesh(comm, Sizes(size))))[0]
+        chosen = options(tmp_path, "--overlap", overlap)
+        return threads.run(size, lambda comm: overlaps(chosen, mesh(comm, Sizes(size))))[0]
 
     assert (chosen("auto"), chosen("always"), chosen("always", 1)) == (False, True, False)
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "2")
@@ -120,7 +120,7 @@ def test_reduction_sum_is_the_mean_times_the_batch(tmp_path):
 
 @pytest.mark.parametrize("optimizer", ["sgd", "momentum", "adam", "lamb"])
 @pytest.mark.parametrize("cut", [7, 23, 30])
-def test_going_on_is_bitwise_the_undisturbed_run(tmp_path, cut, optimizer):
+def test_a_resumed_run_equals_the_undisturbed_run_bitwise(tmp_path, cut, optimizer):
     """23 steps are an epoch: a cut within the first, at its end, and within the second."""
     flags = ["--optimizer", optimizer, "--hidden", "16", "--checkpoint-steps", "10"]
     whole = train(2, options(tmp_path, *flags, "--steps", "50", run="whole"))
@@ -138,7 +138,7 @@ COMPRESSIONS = ["bf16", "fp16", "fp8", "int8", "int8sum", "int4", "sign", "topk:
 
 
 @pytest.mark.parametrize("compress", COMPRESSIONS)
-def test_going_on_with_compression_is_bitwise_the_undisturbed_run(tmp_path, compress):
+def test_a_resumed_run_with_compression_equals_the_undisturbed_run_bitwise(tmp_path, compress):
     flags = ["--compress", compress, "--compress-smallest", "100", "--compress-warmup-steps", "3", "--bucket-bytes", "2000"]
     flags += ["--hidden", "16,16", "--checkpoint-steps", "10", "--overlap", "always"]
     summary = train(3, options(tmp_path, *flags, "--steps", "30", run="whole"))
@@ -154,8 +154,8 @@ def test_going_on_with_compression_is_bitwise_the_undisturbed_run(tmp_path, comp
 
 
 @pytest.mark.parametrize("ranks_before", [2, 3])
-def test_with_another_number_of_ranks_the_mean_of_memories_stays(tmp_path, ranks_before):
-    """Two ranks gather payloads, more scatter them, and then the owners owe something too."""
+def test_another_number_of_ranks_keeps_the_mean_of_residuals(tmp_path, ranks_before):
+    """Two ranks gather payloads. More ranks scatter them, and then the owners have residuals too."""
     flags = ["--compress", "int4", "--compress-smallest", "1", "--hidden", "16"]
     train(ranks_before, options(tmp_path, *flags, "--steps", "12"))
     before = final(tmp_path)
@@ -163,18 +163,18 @@ def test_with_another_number_of_ranks_the_mean_of_memories_stays(tmp_path, ranks
 
     def resumed(comm):
         chosen = options(tmp_path, *flags, "--steps", "12", "--resume", "auto")
-        mine = new_replica(chosen, broadcast_dataset(comm, lambda: sources.load("digits", None, None, ())), comm)
-        resume.start(chosen, mine, comm, tmp_path / "run")
-        again = Saver(mine, comm, storage.open_store(tmp_path / f"again{comm.size}"), 1)
-        resume.save(chosen, mine, Progress(12), again)
+        replica = new_replica(chosen, broadcast_dataset(comm, lambda: sources.load("digits", None, None, ())), comm)
+        resume.start(chosen, replica, comm, tmp_path / "run")
+        again = Saver(replica, comm, storage.open_store(tmp_path / f"again{comm.size}"), 1)
+        resume.save(chosen, replica, Progress(12), again)
         again.close()
         return format.read(tmp_path / f"again{comm.size}" / naming.name_of(12))[1].arrays
 
     for ranks in (1, 2, 3, 4):
         after = threads.run(ranks, resumed)[0]
         assert after["memories"].shape == (ranks, before["memories"].shape[1])
-        total, wanted = (found["memories"].mean(0) + found.get("owed", 0) for found in (after, before))
-        np.testing.assert_allclose(total, wanted, atol=1e-8)
+        total, expected = (saved["memories"].mean(0) + saved.get("owed", 0) for saved in (after, before))
+        np.testing.assert_allclose(total, expected, atol=1e-8)
         if ranks == ranks_before:
             assert after.keys() == before.keys()
             assert all(after[name].tobytes() == array.tobytes() for name, array in before.items())
@@ -193,7 +193,7 @@ OTHERS = [
 
 
 @pytest.mark.parametrize(("before", "after"), OTHERS)
-def test_a_run_goes_on_with_other_ranks_or_another_choice(tmp_path, before, after):
+def test_a_run_resumes_with_other_ranks_or_another_choice(tmp_path, before, after):
     for steps, (ranks, choice) in ((5, before), (10, after), (15, after)):
         flags = f"--compress-smallest 1 --hidden 16,16 --steps {steps} --resume auto --compress {choice}"
         train(ranks, options(tmp_path, *flags.split()))
@@ -257,14 +257,14 @@ def test_an_error_within_backward_is_what_is_seen_and_the_step_can_be_made_again
 
     def program(comm):
         dataset = broadcast_dataset(comm, lambda: sources.load("digits", None, None, ()))
-        again, mine = new_replica(chosen, dataset, comm), new_replica(chosen, dataset, comm)
+        again, failing = new_replica(chosen, dataset, comm), new_replica(chosen, dataset, comm)
         x, y = dataset.x_train[:10].astype("f4"), dataset.y_train[:10]
         with pytest.raises(type(error) if isinstance(error, Exception) else error):
-            train_step(mine, x, y, 20, 0, 0.1)
+            train_step(failing, x, y, 20, 0, 0.1)
         comm.barrier()
-        for one in (mine, again):
-            train_step(one, x, y, 20, 0, 0.1)
-        return mine.params.tobytes() == again.params.tobytes()
+        for replica in (failing, again):
+            train_step(replica, x, y, 20, 0, 0.1)
+        return failing.params.tobytes() == again.params.tobytes()
 
     assert threads.run(2, program) == [True, True]
 
@@ -354,8 +354,8 @@ def test_bad_input_data_is_blamed_on_the_data(tmp_path, monkeypatch):
 
 
 def one_shard(path):
-    (found,) = path.glob("*.safetensors")
-    return found
+    (shard,) = path.glob("*.safetensors")
+    return shard
 
 
 SPOILS = {

@@ -19,9 +19,9 @@ pytestmark = pytest.mark.usefixtures("clean_environment")
 BATCH, STEPS, LR = 30, 4, 0.5
 
 
-def norm(mine, gradients, shards):
+def norm(replica, gradients, shards):
     """Of the whole gradient, from the pieces that this rank updates."""
-    squares = mine.mesh.world.allgather_object(sum(float(np.square(piece).sum()) for piece in gradients))
+    squares = replica.mesh.world.allgather_object(sum(float(np.square(piece).sum()) for piece in gradients))
     return np.sqrt(sum(squares) if shards else squares[0])
 
 
@@ -30,16 +30,16 @@ def steps(comm, chosen):
     of the change is the same multiple of its gradient.
     """
     dataset = broadcast_dataset(comm, lambda: sources.load("digits", None, None, ()))
-    mine, seen = new_replica(chosen, dataset, comm), []
+    replica, seen = new_replica(chosen, dataset, comm), []
     for step in range(STEPS):
         index = sharding.shard(sharding.global_batch(dataset.train_samples, BATCH, 0, step), comm.rank, comm.size)
-        x, target = take(dataset, index, np.empty((len(index), dataset.x_train.shape[-1]), mine.params.dtype))
-        before, scale = mine.params.copy(), getattr(find_state(mine.state, Mixed), "scale", 1.0)
-        reported = train_step(mine, x, target, BATCH, step, LR).grad_norm
-        places, shards = mine.buffers.segments, chosen.zero > 0
-        gradients = [mine.buffers.grads[place.grads].astype(np.float64) / scale for place in places]
-        changes = [(before[place.params].astype(np.float64) - mine.params[place.params]) / LR for place in places]
-        length, moved = norm(mine, gradients, shards), norm(mine, changes, shards)
+        x, target = take(dataset, index, np.empty((len(index), dataset.x_train.shape[-1]), replica.params.dtype))
+        before, scale = replica.params.copy(), getattr(find_state(replica.state, Mixed), "scale", 1.0)
+        reported = train_step(replica, x, target, BATCH, step, LR).grad_norm
+        places, shards = replica.buffers.segments, chosen.zero > 0
+        gradients = [replica.buffers.grads[place.grads].astype(np.float64) / scale for place in places]
+        changes = [(before[place.params].astype(np.float64) - replica.params[place.params]) / LR for place in places]
+        length, moved = norm(replica, gradients, shards), norm(replica, changes, shards)
         parallel = all(np.allclose(c, g * (moved / length), atol=1e-5) for c, g in zip(changes, gradients, strict=True))
         seen.append((length, moved, reported, parallel))
     return seen
@@ -94,7 +94,7 @@ def test_a_micro_batch_knows_the_number_of_its_first_sample(first, n, count, beg
         (7, "--compress reproducible --fixed-micro-batch 8"),
     ],
 )
-def test_every_forward_says_the_number_of_its_first_sample_and_the_step(tmp_path, ranks, flags, monkeypatch):
+def test_every_forward_gets_the_number_of_its_first_sample_and_the_step(tmp_path, ranks, flags, monkeypatch):
     """Each sample's first feature is its number in the global batch; 30 in grains of 4 or 8 leave a short one."""
     chosen, seen, inner = options(tmp_path, "--batch", str(BATCH), "--model", "softmax", *flags.split()), [], models.forward
 
@@ -107,11 +107,11 @@ def test_every_forward_says_the_number_of_its_first_sample_and_the_step(tmp_path
 
     def program(comm):
         dataset = broadcast_dataset(comm, lambda: sources.load("digits", None, None, ()))
-        mine = new_replica(chosen, dataset, comm)
-        index = sharding.shard(np.arange(BATCH), comm.rank, comm.size, mine.grain or 1)
-        x = np.zeros((len(index), dataset.x_train.shape[-1]), mine.params.dtype)
+        replica = new_replica(chosen, dataset, comm)
+        index = sharding.shard(np.arange(BATCH), comm.rank, comm.size, replica.grain or 1)
+        x = np.zeros((len(index), dataset.x_train.shape[-1]), replica.params.dtype)
         x[:, 0] = index
-        train_step(mine, x, np.zeros(len(index), np.int64), BATCH, 5, 1e-6)
+        train_step(replica, x, np.zeros(len(index), np.int64), BATCH, 5, 1e-6)
 
     threads.run(ranks, program)
     assert all(first == number for _, first, number, _ in seen)

@@ -2,7 +2,7 @@
 replicas continue from its result.
 
     anchor   the outer parameters, the same on all ranks
-    change   anchor - parameters of a replica, which takes the place of a gradient in the outer step
+    change   anchor - parameters of a replica, which serves as the gradient of the outer step
 
 An outer step of SGD with learning rate 1 gives the mean of the replicas (local SGD, Stich, arXiv:1805.09767). DiLoCo takes
 Nesterov's momentum (Douillard et al., arXiv:2311.08105). With fragments, the flat arrays are cut into F slices that are sent in

@@ -1,7 +1,7 @@
 """Recovery when ranks fail. The run continues from memory, with fewer ranks or with replacements, and repeats at most one step.
 
 A step is *decided* when its last sum over ranks is done. A sum is done only after all ranks have taken part. So a rank that has
-seen the step decided knows that every rank has its sums of gradients. After a failure the living ranks find out in one exchange
+seen the step decided knows that every rank has its sums of gradients. After a failure the survivors find out in one exchange
 which of two cases holds. Either some rank has seen the step decided: then all finish the step, each with its own sums of
 gradients. Or no rank has: then no parameter was changed, and all repeat the step.
 
@@ -49,7 +49,7 @@ class SurvivorReport(NamedTuple):
 
 
 def recover(run: TrainingRun) -> None:
-    """Continue `run` on the living ranks, at the same step on all. Each rank that met a failure calls this function.
+    """Continue `run` on the surviving ranks, at the same step on all. Each rank that noticed a failure calls this function.
 
     Spare ranks replace failed ranks; with --elastic grow, new ranks are started for those still missing.
 
@@ -107,7 +107,7 @@ def _regroup(run: TrainingRun, names: list[int]) -> None:
 
 
 def _shrink(run: TrainingRun) -> list[int]:
-    """Continue on the living ranks; return the failed ones."""
+    """Continue on the surviving ranks; return the failed ones."""
     membership, outcome = run.membership, None
 
     def among_survivors() -> tuple[RankState, list[SurvivorReport], list[StepReport]]:
@@ -121,7 +121,7 @@ def _shrink(run: TrainingRun) -> list[int]:
             return state, reports, old.strategy.hand_over(old.state, new.state, RunTrainer(run, new))
         except (RanksLost, NonFiniteError):
             job.adopt(comm)
-            membership.spares = 0  # spare ranks are told nothing, and end when no training rank is left
+            membership.spares = 0  # spare ranks receive no message, and end when no training rank is left
             raise
 
     while outcome is None:

@@ -47,7 +47,7 @@ def warm_up(options: Options, dataset: Dataset) -> None:
     """
     if memory_check.whole_model_fits(options, dataset) and not own_name.is_own(options.model or ""):
         options = dataclasses.replace(transfer.options_for_ranks(options, 1), batch=1, device="cpu")
-        with contextlib.suppress(Exception):  # the run itself meets and reports it
+        with contextlib.suppress(Exception):  # the run itself will raise and report the error
             replica = new_replica(options, dataset, threads.alone())
             x, target, samples = batch_of(dataset, options, replica, 0, sample_buffer(dataset, 1, replica))
             train_step(replica, x, target, samples, 0, 0.0)

@@ -21,8 +21,8 @@ EXACT = ["--dtype", "f64", "--hidden", "16", "--steps", "50", "--batch", "37"]
 """37 samples on 2 or 3 ranks are uneven shares, as is the tail of each epoch."""
 
 
-def assert_alike(tmp_path, one, other):
-    np.testing.assert_allclose(final(tmp_path, one)["params"], final(tmp_path, other)["params"], rtol=1e-12, atol=1e-12)
+def assert_alike(tmp_path, run, other):
+    np.testing.assert_allclose(final(tmp_path, run)["params"], final(tmp_path, other)["params"], rtol=1e-12, atol=1e-12)
 
 
 @pytest.mark.parametrize(
@@ -36,7 +36,7 @@ def assert_alike(tmp_path, one, other):
         (3, "local:8 --strategy-warmup-steps 50", "--class-weights balanced"),
     ],
 )
-def test_what_agrees_after_each_step_is_synchronous_training(tmp_path, ranks, strategy, more):
+def test_agreeing_after_each_step_equals_synchronous_training(tmp_path, ranks, strategy, more):
     flags = [*EXACT, "--optimizer", "sgd", *more.split()]
     train(ranks, options(tmp_path, *flags, run="sync"))
     train(ranks, options(tmp_path, *flags, "--strategy", *strategy.split(), run="other"))
@@ -90,8 +90,8 @@ def of_softmax(dataset, where, params, step, rank, ranks):
     scores = np.exp(x @ (weight if shape[0] == x.shape[1] else weight.T) + bias)
     error = scores / scores.sum(1, keepdims=True) - np.eye(10)[dataset.y_train[index]]
     flat = np.zeros_like(params)
-    for slot, one in zip(where.slots, (x.T @ error if shape[0] == x.shape[1] else error.T @ x, error.sum(0)), strict=True):
-        flat[slot.start : slot.stop] = one.reshape(-1) * ranks / 30  # a replica's gradient stands for all
+    for slot, values in zip(where.slots, (x.T @ error if shape[0] == x.shape[1] else error.T @ x, error.sum(0)), strict=True):
+        flat[slot.start : slot.stop] = values.reshape(-1) * ranks / 30  # a replica's gradient stands for all
     return flat
 
 
@@ -99,7 +99,7 @@ def of_softmax(dataset, where, params, step, rank, ranks):
     "every, count, delay, alpha",
     [(5, 1, 0, 0.0), (6, 3, 0, 0.0), (8, 2, 3, 0.5), (7, 3, 6, 0.25), (4, 4, 1, 0.0)],
 )
-def test_streaming_is_what_ten_lines_in_one_process_say(tmp_path, every, count, delay, alpha):
+def test_streaming_matches_a_single_process_reference(tmp_path, every, count, delay, alpha):
     flags = ["--model", "softmax", "--dtype", "f64", "--optimizer", "sgd", "--batch", "30"]
     flags += ["--strategy", f"diloco:{every}", "--fragments", str(count), "--delay", str(delay), "--alpha", str(alpha)]
     chosen, steps, lr, ranks = options(tmp_path, *flags), 40, 0.3, 3
@@ -115,25 +115,25 @@ def test_streaming_is_what_ten_lines_in_one_process_say(tmp_path, every, count, 
         get_state(replica.state, DivergedReplicas).carrier.wait()
         return dataset, replica.model.layout, start, replica.params.copy()
 
-    dataset, where, start, _ = (found := threads.run(ranks, program))[0]
+    dataset, where, start, _ = (results := threads.run(ranks, program))[0]
 
     def gradient(rank, params, step):
         return of_softmax(dataset, where, params, step, rank, ranks)
 
     cuts = fragment_layout(where, count)[1]
-    wanted = reference(start, gradient, ranks, steps, lr, every, cuts, delay, alpha, 0.7, 0.9)
-    for (*_, mine), own in zip(found, wanted, strict=True):
-        np.testing.assert_allclose(mine, own, rtol=1e-9, atol=1e-12)
+    expected = reference(start, gradient, ranks, steps, lr, every, cuts, delay, alpha, 0.7, 0.9)
+    for (*_, params), own in zip(results, expected, strict=True):
+        np.testing.assert_allclose(params, own, rtol=1e-9, atol=1e-12)
 
 
 @pytest.mark.parametrize("count", [1, 2, 3, 5, 16])
 def test_fragments_cover_the_arrays_once_and_are_nearly_equal(count):
     where = layout({"weight": (784, 64), "bias": (64,), "scores": (64, 10), "last": (10,)})
-    cut, found = fragment_layout(where, count)
-    assert [0, *(one.stop for one in found)] == [*(one.start for one in found), where.size]
-    assert max(one.stop - one.start for one in found) <= 1.1 * where.size / count
+    cut, fragments = fragment_layout(where, count)
+    assert [0, *(fragment.stop for fragment in fragments)] == [*(fragment.start for fragment in fragments), where.size]
+    assert max(fragment.stop - fragment.start for fragment in fragments) <= 1.1 * where.size / count
     assert sum(slot.stop - slot.start for slot in cut.slots) == sum(slot.stop - slot.start for slot in where.slots)
-    assert all(any(one.start <= slot.start and slot.stop <= one.stop for one in found) for slot in cut.slots)
+    assert all(any(fragment.start <= slot.start and slot.stop <= fragment.stop for fragment in fragments) for slot in cut.slots)
 
 
 def test_fragments_are_whole_rows_so_that_there_are_no_more_than_rows():

@@ -1,4 +1,4 @@
-"""Gossip without waits: what all replicas have together is kept, each part of a batch counts once, and a slow rank makes fewer."""
+"""Push-sum: the weighted sum of replicas is conserved, each part of a batch counts once, and a slow rank computes fewer parts."""
 
 import threading
 import time
@@ -28,7 +28,7 @@ pytestmark = pytest.mark.usefixtures("clean_environment")
 
 
 @pytest.mark.parametrize("ranks", [1, 2, 3, 4, 7])
-def test_the_sum_by_weight_is_kept_however_often_each_rank_gives(ranks):
+def test_the_weighted_sum_is_conserved_however_often_each_rank_sends(ranks):
     def program(comm):
         drawn = np.random.default_rng(comm.rank)
         params = drawn.normal(size=50)
@@ -75,43 +75,43 @@ def test_each_part_is_made_once_and_counts_alike_and_a_slow_rank_makes_fewer(tmp
         params += lr
 
     monkeypatch.setattr(build, "build_optimizer", lambda chosen, model: Optimizer("sgd", lambda params: {}, count))
-    made, steps, ranks = [], 50, 4
-    slow_rank_0(monkeypatch, 4, made)
+    computed, steps, ranks = [], 50, 4
+    slow_rank_0(monkeypatch, 4, computed)
     flags = f"--model softmax --dtype f64 --steps {steps} --lr 0.5 --strategy gossip:async".split()
     initial = threads.run(1, lambda comm: new_replica(options(tmp_path, *flags), load(options(tmp_path), comm), comm).params)[0]
     train(ranks, options(tmp_path, *flags))
     np.testing.assert_allclose(final(tmp_path)["params"] - initial, 0.5 * steps)
-    assert sorted(one[1:] for one in made) == [(step, part) for step in range(steps) for part in range(ranks)]
-    parts = Counter(rank for rank, *_ in made)
+    assert sorted(entry[1:] for entry in computed) == [(step, part) for step in range(steps) for part in range(ranks)]
+    parts = Counter(rank for rank, *_ in computed)
     assert 2 * parts[0] < min(parts[rank] for rank in range(1, ranks))
 
 
-def test_parts_are_shared_out_so_that_all_are_done_at_about_the_same_time():
+def test_parts_are_assigned_so_that_replicas_finish_together():
     for part_s in ([1.0], [1.0, 1.0], [0.3, 1.0, 0.5], [4.0, 1.0, 1.0, 1.0], [1e-3, 5.0]):
-        found = push_sum.assign_parts(7, 40, part_s)
-        assert sorted(task for parts in found for task in parts) == [
+        assigned = push_sum.assign_parts(7, 40, part_s)
+        assert sorted(task for parts in assigned for task in parts) == [
             (7 + i, part) for i in range(40) for part in range(len(part_s))
         ]
-        assert all(parts == sorted(parts) and parts for parts in found)
-        ends = [len(parts) * one for parts, one in zip(found, part_s, strict=True)]
+        assert all(parts == sorted(parts) and parts for parts in assigned)
+        ends = [len(parts) * seconds for parts, seconds in zip(assigned, part_s, strict=True)]
         assert max(ends) - min(ends) <= max(part_s)
 
 
-def test_messages_may_move_between_steps_alone(tmp_path, monkeypatch):
-    """As where MPI does not serve threads. Here also after steps of all together, and with 16-bit parameters."""
+def test_gossip_works_without_a_background_thread(tmp_path, monkeypatch):
+    """As with an MPI that does not support threads; also after a warm-up, and with 16-bit parameters."""
     monkeypatch.setattr(ThreadTransport, "serves_threads", lambda transport: False)
     flags = "--hidden 16 --optimizer adam --lr 0.01 --dtype bf16 --epochs 4 --strategy gossip:async --strategy-warmup-steps 10"
     assert train(3, options(tmp_path, *flags.split()))["test_accuracy"] > 0.85
 
 
 @pytest.mark.slow
-def test_it_learns_as_sync_does_from_the_digits(tmp_path):
+def test_push_sum_learns_the_digits_as_well_as_sync(tmp_path):
     flags = ["--hidden", "32", "--optimizer", "momentum", "--lr", "0.1", "--lr-schedule", "cosine", "--epochs", "12"]
-    one, other = (train(4, options(tmp_path, *flags, "--strategy", name, run=name)) for name in ("sync", "gossip:async"))
-    assert other["test_accuracy"] > one["test_accuracy"] - 0.02  # which varies by 0.005 with who meets whom
+    sync, gossip = (train(4, options(tmp_path, *flags, "--strategy", name, run=name)) for name in ("sync", "gossip:async"))
+    assert gossip["test_accuracy"] > sync["test_accuracy"] - 0.02  # which varies by 0.005 with who meets whom
 
 
-def test_it_goes_on_on_any_ranks_with_each_replicas_own_moments(tmp_path):
+def test_a_run_resumes_on_any_ranks_with_each_replicas_own_moments(tmp_path):
     flags = ["--hidden", "16", "--optimizer", "momentum", "--lr", "0.1", "--resume", "auto"]
     for i, (ranks, name) in enumerate([(4, "gossip:async"), (3, "gossip:async"), (2, "sync"), (2, "gossip:async")], start=1):
         chosen = options(tmp_path, *flags, "--strategy", name, "--epochs", str(3 * i))
@@ -124,11 +124,11 @@ def test_it_goes_on_on_any_ranks_with_each_replicas_own_moments(tmp_path):
 
 def test_losses_of_all_steps_are_those_of_the_global_batch(tmp_path):
     flags = ["--model", "softmax", "--steps", "30", "--dtype", "f64", "--optimizer", "sgd", "--lr", "1e-12"]
-    one, other = (train(3, options(tmp_path, *flags, "--strategy", name, run=name)) for name in ("sync", "gossip:async"))
-    np.testing.assert_allclose(one["epoch_losses"], other["epoch_losses"], rtol=1e-9)
+    sync, gossip = (train(3, options(tmp_path, *flags, "--strategy", name, run=name)) for name in ("sync", "gossip:async"))
+    np.testing.assert_allclose(sync["epoch_losses"], gossip["epoch_losses"], rtol=1e-9)
 
 
-def test_all_ranks_raise_what_one_replica_meets_and_can_begin_again(tmp_path, monkeypatch):
+def test_all_ranks_raise_one_replicas_error_and_can_start_again(tmp_path, monkeypatch):
     """No message of the first run may be left for the second."""
     inner, counts = WholeGradients.filled, Counter()
 
@@ -169,7 +169,7 @@ REFUSED = [
 
 
 @pytest.mark.parametrize("flags, words", REFUSED)
-def test_what_does_not_go_together_is_one_line_before_training(flags, words):
+def test_incompatible_options_are_refused_in_one_line(flags, words):
     assert_refused(f"--strategy gossip:async {flags}", words)
 
 

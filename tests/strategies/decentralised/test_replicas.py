@@ -36,24 +36,24 @@ def opened(folder):
 
 
 def own(folder, name):
-    """The arrays that replicas have each for themselves."""
-    found = opened(folder)
-    return [found.whole(one, 0) for one in sorted(found.dtypes) if one.rpartition(".")[0] == f"replica.{name}"]
+    """Return the replicas' own arrays of this name."""
+    checkpoint = opened(folder)
+    return [checkpoint.whole(key, 0) for key in sorted(checkpoint.dtypes) if key.rpartition(".")[0] == f"replica.{name}"]
 
 
 @pytest.mark.parametrize("strategy", KINDS)
-def test_going_on_is_bitwise_the_undisturbed_run(tmp_path, strategy, monkeypatch):
-    """17 steps end within a round, and where there is a delay while fragments are under way. When ranks meet changes nothing."""
+def test_a_resumed_run_equals_the_undisturbed_run_bitwise(tmp_path, strategy, monkeypatch):
+    """17 steps end within a round, and with a delay while fragments are in flight. The time of sync points changes nothing."""
     flags = ["--hidden", "16", "--checkpoint-steps", "10", "--strategy", *strategy.split()]
     whole = train(3, options(tmp_path, *flags, "--steps", "30", run="whole"))
     monkeypatch.setattr("hpcai.train.run.SYNC_INTERVAL_S", 0.0)
     train(3, options(tmp_path, *flags, "--steps", "17", run="cut"))
-    assert any(not np.array_equal(one, own(tmp_path / "cut", "params")[0]) for one in own(tmp_path / "cut", "params"))
+    assert any(not np.array_equal(params, own(tmp_path / "cut", "params")[0]) for params in own(tmp_path / "cut", "params"))
     went_on = train(3, options(tmp_path, *flags, "--steps", "30", "--resume", "auto", run="cut"))
-    found, wanted = opened(tmp_path / "cut"), opened(tmp_path / "whole")
-    assert found.dtypes == wanted.dtypes
-    for name in wanted.dtypes:
-        assert found.whole(name, 0).tobytes() == wanted.whole(name, 0).tobytes(), name
+    resumed, expected = opened(tmp_path / "cut"), opened(tmp_path / "whole")
+    assert resumed.dtypes == expected.dtypes
+    for name in expected.dtypes:
+        assert resumed.whole(name, 0).tobytes() == expected.whole(name, 0).tobytes(), name
     assert went_on["epoch_losses"] == whole["epoch_losses"]
     assert went_on["test_accuracy"] == whole["test_accuracy"]
     steps = [json.loads(line)["step"] for line in (tmp_path / "cut" / "metrics.jsonl").read_text().splitlines()]
@@ -69,20 +69,20 @@ CHAINS = [
 
 
 @pytest.mark.parametrize("chain", CHAINS)
-def test_a_run_goes_on_with_other_ranks_or_another_strategy(tmp_path, chain):
+def test_a_run_resumes_with_other_ranks_or_another_strategy(tmp_path, chain):
     for i, (ranks, strategy) in enumerate(chain, start=1):
         flags = f"--hidden 16 --optimizer adamw --lr 0.01 --steps {30 * i} --resume auto --strategy {strategy}"
         summary = train(ranks, options(tmp_path, *flags.split()))
     assert summary["test_accuracy"] > 0.8
 
 
-def test_checkpoint_and_figures_are_of_the_mean_of_all_replicas(tmp_path):
+def test_checkpoint_and_metrics_are_of_the_mean_of_all_replicas(tmp_path):
     summary = train(3, options(tmp_path, "--hidden", "16", "--steps", "23", "--strategy", "local:20"))
     replicas = own(tmp_path / "run", "params")
     assert len(replicas) == 3
     mean = np.mean(replicas, axis=0, dtype=np.float64)
     np.testing.assert_allclose(final(tmp_path)["params"], mean, atol=1e-7)
-    assert max(np.abs(one - mean).max() for one in replicas) > 1e-4
+    assert max(np.abs(params - mean).max() for params in replicas) > 1e-4
     assert summary["weight_norm"] == pytest.approx(np.linalg.norm(mean), rel=1e-6)
     assert hpcai.load(tmp_path / "run").parameters.keys() == {f"linear{i}.{key}" for i in (1, 2) for key in ("weight", "bias")}
 
@@ -99,7 +99,7 @@ def test_losses_of_all_steps_are_those_of_the_global_batch(tmp_path):
 
 
 @pytest.mark.parametrize("strategy", ["local:4", "diloco:8 --delay 2", "gossip:ring", "gossip:ring --compress int8"])
-def test_a_replica_that_is_not_finite_ends_all_with_its_words(tmp_path, monkeypatch, strategy):
+def test_a_replica_that_is_not_finite_ends_all_with_its_message(tmp_path, monkeypatch, strategy):
     """One rank's gradient is NaN once; the others are somewhere else then, and must not wait for it."""
     steps = []
 
@@ -155,7 +155,7 @@ def assert_refused(flags, words):
 
 
 @pytest.mark.parametrize("flags, words", REFUSED)
-def test_what_does_not_go_together_is_one_line_before_training(flags, words):
+def test_incompatible_options_are_refused_in_one_line(flags, words):
     assert_refused(f"--strategy {flags}", words)
 
 

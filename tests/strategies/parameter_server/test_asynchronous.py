@@ -1,6 +1,6 @@
-"""Parameter servers that wait for no worker: every part of a batch counts once, and parameters lack no more than the bound allows.
+"""Asynchronous parameter servers: every part of a batch counts once, and parameters lack no more than the bound allows.
 
-What servers do is written to a log while they train, and `checked` looks at it afterwards, without their code.
+Servers log their actions during training, and `checked` verifies the log afterwards, without the servers' code.
 """
 
 import time
@@ -38,43 +38,43 @@ def test_a_single_worker_is_training_on_one_rank(tmp_path, way, ranks, servers, 
 
 @pytest.fixture
 def logs(monkeypatch):
-    """For each server, what it did in order: (what, worker, step or rate)."""
-    found = defaultdict(list)
+    """For each server, its actions in order: (action, worker, step or rate)."""
+    events = defaultdict(list)
     take, answer, update = Server.take, Server.answer, Server._update
 
-    def taking(server, worker, word):
-        found[server.cluster.comm.rank].append(("took", worker, word.step))
-        take(server, worker, word)
+    def taking(server, worker, request):
+        events[server.cluster.comm.rank].append(("took", worker, request.step))
+        take(server, worker, request)
 
     def answering(server, worker, task):
-        found[server.cluster.comm.rank].append(("answered", worker, task.step))
+        events[server.cluster.comm.rank].append(("answered", worker, task.step))
         answer(server, worker, task)
 
-    def updating(server, word):
-        found[server.cluster.comm.rank].append(("rate", None, word.rate))
-        update(server, word)
+    def updating(server, request):
+        events[server.cluster.comm.rank].append(("rate", None, request.rate))
+        update(server, request)
 
     monkeypatch.setattr(Server, "take", taking)
     monkeypatch.setattr(Server, "answer", answering)
     monkeypatch.setattr(Server, "_update", updating)
-    return found
+    return events
 
 
 def checked(log, workers, steps, lr):
     """Assert that one server took each part once, and at the right rate. Return for how many steps it was ahead at most: the
     parameters that it gave for a step t lacked gradients of step t - that number.
     """
-    taken, since, ahead, owed = Counter(), {}, 0, None
-    for what, worker, value in log:
-        if what == "answered" and value >= 0:
+    taken, since, ahead, expected_rate = Counter(), {}, 0, None
+    for action, worker, value in log:
+        if action == "answered" and value >= 0:
             since[worker] = 0
             ahead = max(ahead, value - next(step for step in range(steps + 1) if taken[step] < workers))
-        elif what == "took":
+        elif action == "took":
             taken[value] += 1
-            owed = lr / max(workers, 1 + since.pop(worker))
+            expected_rate = lr / max(workers, 1 + since.pop(worker))
             since = {other: count + 1 for other, count in since.items()}
-        elif what == "rate":
-            assert value == pytest.approx(owed)
+        elif action == "rate":
+            assert value == pytest.approx(expected_rate)
     assert taken == dict.fromkeys(range(steps), workers)
     return ahead
 
@@ -115,12 +115,12 @@ def test_each_part_counts_once_and_the_bound_is_reached_but_never_exceeded(tmp_p
     else:
         assert max(ahead) == bound
         assert all((params - initial).round().min() >= workers * (step - bound) for step, params in seen)
-    parts = Counter(worker for what, worker, _ in logs[workers] if what == "took")
+    parts = Counter(worker for action, worker, _ in logs[workers] if action == "took")
     assert parts[0] < min(parts[1], parts[2])
 
 
 @pytest.mark.parametrize("more", ["ps:async", "ps:ssp:2 --servers 2", "ps:async --compress int8 --compress-smallest 100"])
-def test_it_learns_and_goes_on(tmp_path, more):
+def test_asynchronous_servers_learn_and_resume(tmp_path, more):
     flags = f"--hidden 16 --lr 0.01 --strategy {more} --resume auto".split()
     for steps in (40, 75):
         summary = train(4, options(tmp_path, *flags, "--steps", str(steps)))
@@ -135,14 +135,14 @@ def test_workers_may_have_rounded_parameters_but_servers_keep_all_bits(tmp_path,
     slowed(monkeypatch, 0, seen)
     train(3, options(tmp_path, *flags, "--pulls", "bf16", run="rounded"))
     assert all((params.view(np.uint32) & 0xFFFF == 0).all() for _, params in seen)
-    found = final(tmp_path, "rounded")["params"]
-    assert (found.view(np.uint32) & 0xFFFF != 0).mean() > 0.5
+    saved = final(tmp_path, "rounded")["params"]
+    assert (saved.view(np.uint32) & 0xFFFF != 0).mean() > 0.5
 
 
 def test_losses_of_all_steps_are_those_of_the_global_batch(tmp_path):
     flags = ["--model", "softmax", "--steps", "30", "--dtype", "f64", "--optimizer", "sgd", "--lr", "1e-12"]
-    one, other = (train(4, options(tmp_path, *flags, "--strategy", name, run=name)) for name in ("sync", "ps:async"))
-    np.testing.assert_allclose(one["epoch_losses"], other["epoch_losses"], rtol=1e-9)
+    sync, served = (train(4, options(tmp_path, *flags, "--strategy", name, run=name)) for name in ("sync", "ps:async"))
+    np.testing.assert_allclose(sync["epoch_losses"], served["epoch_losses"], rtol=1e-9)
 
 
 def not_finite(monkeypatch):
@@ -175,7 +175,7 @@ def unreadable(monkeypatch):
         (unreadable, OSError, "the disk is gone"),
     ],
 )
-def test_all_ranks_raise_what_one_worker_meets_and_can_begin_again(tmp_path, way, fault, kind, words, monkeypatch):
+def test_all_ranks_raise_one_workers_error_and_can_start_again(tmp_path, way, fault, kind, words, monkeypatch):
     """No message of the first run may be left for the second."""
     flags = ["--hidden", "16", "--strategy", "ps:ssp:1", "--servers", "2"]
 
@@ -191,8 +191,8 @@ def test_all_ranks_raise_what_one_worker_meets_and_can_begin_again(tmp_path, way
         comm.barrier()
         return str(raised.value), fit(options(tmp_path, *flags, "--steps", "20", run="again"), comm)["steps"]
 
-    for said, steps in threads.run(5, program):
-        assert words in said
+    for message, steps in threads.run(5, program):
+        assert words in message
         assert steps == 20
 
 

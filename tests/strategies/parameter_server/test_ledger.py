@@ -17,7 +17,7 @@ def cut(rng, servers):
     ends = sorted(rng.choices(range(SIZE + 1), k=2 * servers - 1))
     runs = [slice(*ends) for ends in zip([0, *ends], [*ends, SIZE], strict=True)]
     rng.shuffle(runs)
-    return {10 + i: [Piece(one, slice(7, 7 + one.stop - one.start)) for one in runs[2 * i : 2 * i + 2]] for i in range(servers)}
+    return {10 + i: [Piece(run, slice(7, 7 + run.stop - run.start)) for run in runs[2 * i : 2 * i + 2]] for i in range(servers)}
 
 
 @pytest.mark.parametrize("seed", range(40))

@@ -23,7 +23,7 @@ def test_a_single_worker_is_training_on_one_rank(tmp_path, way, clicks, ranks, m
 
 
 def test_a_push_has_no_more_bytes_than_its_features_and_their_rows(tmp_path, clicks, monkeypatch):
-    """Words count too. With 300 features a worker would send 2,700 numbers otherwise."""
+    """Requests count too. With 300 features a worker would send 2,700 numbers otherwise."""
     start_send, tell, pull, counted = sparse_rows.start_send, RowWorker._send, RowWorker.pull, {"bytes": 0, "least": 0}
 
     def counting(comm, x, to):
@@ -49,6 +49,6 @@ def test_a_push_has_no_more_bytes_than_its_features_and_their_rows(tmp_path, cli
 
 
 @pytest.mark.parametrize("more", ["--optimizer adam", "--optimizer sgd --weight-decay 0.1", "--optimizer sgd --compress int8"])
-def test_others_exchange_whole_slices(tmp_path, clicks, monkeypatch, more):
+def test_other_settings_exchange_whole_slices(tmp_path, clicks, monkeypatch, more):
     monkeypatch.setattr(RowWorker, "pull", None)
     train(2, options(tmp_path, *clicks, *more.split(), "--steps", "5", "--strategy", "ps:async"))

@@ -44,48 +44,48 @@ def test_any_number_of_servers_is_synchronous_training(tmp_path, way, ranks, ser
     assert_alike(tmp_path, "ps", "sync")
 
 
-def test_servers_alone_keep_the_optimizer_and_workers_alone_have_samples(tmp_path):
+def test_only_servers_have_optimizer_state_and_only_workers_have_samples(tmp_path):
     chosen = options(tmp_path, "--strategy", "ps:sync", "--servers", "2", "--hidden", "16")
 
     def program(comm):
         replica = new_replica(chosen, load(chosen, comm), comm)
         return replica.role.portion, replica.buffers.optimizer["mean"].size, replica.params.size
 
-    found = threads.run(5, program)
-    assert [portion for portion, *_ in found] == [(0, 3), (1, 3), (2, 3), (3, 3), (3, 3)]
-    state = [size for _, size, _ in found]
+    results = threads.run(5, program)
+    assert [portion for portion, *_ in results] == [(0, 3), (1, 3), (2, 3), (3, 3), (3, 3)]
+    state = [size for _, size, _ in results]
     assert state[:3] == [0, 0, 0]
-    assert sum(state) == found[0][2]
+    assert sum(state) == results[0][2]
     assert abs(state[3] - state[4]) <= 16
 
 
 @pytest.mark.parametrize("servers", [1, 2, 3, 7])
 def test_buckets_are_divided_without_gap_or_overlap(servers):
     buckets = [slice(1008, 1616), slice(16, 1008), slice(0, 16)]
-    found = divide_buckets(buckets, servers)
+    by_server = divide_buckets(buckets, servers)
     for i, bucket in enumerate(buckets):
-        pieces = [pieces[i] for pieces in found]
-        assert [bucket.start, *(one.stop for one in pieces)] == [*(one.start for one in pieces), bucket.stop]
-        assert all(one.start % 16 == 0 or one.start == one.stop for one in pieces)
+        pieces = [pieces[i] for pieces in by_server]
+        assert [bucket.start, *(piece.stop for piece in pieces)] == [*(piece.start for piece in pieces), bucket.stop]
+        assert all(piece.start % 16 == 0 or piece.start == piece.stop for piece in pieces)
 
 
 CODECS = ["int8", "topk:0.1", "randomk:0.2", "bf16 --no-error-feedback"]
 
 
 @pytest.mark.parametrize("compress", ["none", *CODECS])
-def test_going_on_is_bitwise_the_undisturbed_run(tmp_path, compress):
+def test_a_resumed_run_equals_the_undisturbed_run_bitwise(tmp_path, compress):
     flags = f"--hidden 16 --checkpoint-steps 10 --compress-smallest 100 --strategy ps --servers 2 --compress {compress}".split()
     train(4, options(tmp_path, *flags, "--steps", "30", run="whole"))
     train(4, options(tmp_path, *flags, "--steps", "17", run="cut"))
     train(4, options(tmp_path, *flags, "--steps", "30", "--resume", "auto", run="cut"))
-    found, wanted = opened(tmp_path / "cut"), opened(tmp_path / "whole")
-    assert found.dtypes == wanted.dtypes
-    assert ("memory.1" in wanted.dtypes) == (compress in CODECS[:3])
-    for name in wanted.dtypes:
-        assert found.whole(name, 0).tobytes() == wanted.whole(name, 0).tobytes(), name
+    resumed, expected = opened(tmp_path / "cut"), opened(tmp_path / "whole")
+    assert resumed.dtypes == expected.dtypes
+    assert ("memory.1" in expected.dtypes) == (compress in CODECS[:3])
+    for name in expected.dtypes:
+        assert resumed.whole(name, 0).tobytes() == expected.whole(name, 0).tobytes(), name
 
 
-def test_a_run_goes_on_with_other_servers_or_without(tmp_path):
+def test_a_run_resumes_with_other_servers_or_without(tmp_path):
     """Each run continues the one before, and all do what one rank does."""
     flags = ["--dtype", "f64", "--hidden", "16", "--optimizer", "adamw", "--batch", "37", "--resume", "auto"]
     chain = [(4, "ps --servers 2"), (4, "ps --servers 3"), (2, "sync"), (2, "ps"), (3, "sync --zero 1"), (5, "ps --servers 2")]
@@ -97,7 +97,7 @@ def test_a_run_goes_on_with_other_servers_or_without(tmp_path):
 
 
 def test_residuals_outlive_a_change_of_servers(tmp_path):
-    """What compression owes is the mean over workers, whichever ranks they are."""
+    """The residual is the mean over workers, whichever ranks they are."""
     coded = "--compress topk:0.1 --compress-smallest 1"
     flags = f"--hidden 16 {coded} --optimizer sgd --lr 1e-9 --strategy ps".split()
     train(4, options(tmp_path, *flags, "--steps", "5"))
@@ -112,10 +112,10 @@ def test_residuals_outlive_a_change_of_servers(tmp_path):
         seen.append(replica.state.pushes.residual)
 
     threads.run(4, program)
-    kept = [one for one in seen if one is not None]
+    kept = [residual for residual in seen if residual is not None]
     assert len(kept) == 2
-    for one in kept:
-        np.testing.assert_allclose(one, before, rtol=1e-5, atol=1e-7)
+    for residual in kept:
+        np.testing.assert_allclose(residual, before, rtol=1e-5, atol=1e-7)
 
 
 def test_a_gradient_that_is_not_finite_is_named_on_all_ranks(tmp_path, monkeypatch):
@@ -155,7 +155,7 @@ REFUSED = [
 
 
 @pytest.mark.parametrize("flags, words", REFUSED)
-def test_what_does_not_go_together_is_one_line_before_training(flags, words):
+def test_incompatible_options_are_refused_in_one_line(flags, words):
     assert_refused(f"--strategy {flags}", words)
 
 

@@ -21,7 +21,7 @@ MLP = ["--hidden", "16", "--quantize", "int8"]
 
 
 def known(replica):
-    return next(one.counter for one in replica.persistent() if one.name == "ranges")
+    return next(entry.counter for entry in replica.persistent() if entry.name == "ranges")
 
 
 def steps(chosen, batches):
@@ -32,8 +32,8 @@ def steps(chosen, batches):
         replica, grain = new_replica(chosen, dataset, comm), 8
         for step, x in enumerate(batches):
             cuts = [grain * (len(x) // grain * rank // comm.size) for rank in range(comm.size + 1)]
-            mine = slice(*cuts[comm.rank : comm.rank + 2])
-            train_step(replica, x[mine], np.arange(len(x))[mine] % 10, len(x), step, 0.01)
+            share = slice(*cuts[comm.rank : comm.rank + 2])
+            train_step(replica, x[share], np.arange(len(x))[share] % 10, len(x), step, 0.01)
         return known(replica)
 
     return program
@@ -44,9 +44,9 @@ def test_ranges_are_the_same_bits_on_all_ranks(tmp_path, flags):
     """The range of the data is exact on any number of ranks, and with --compress reproducible those of other layers are too."""
     batches = np.random.default_rng(0).normal(size=(5, 48, 64)).astype(np.float32)
     every = [threads.run(ranks, steps(options(tmp_path, *MLP, *flags), batches)) for ranks in (1, 2, 3)]
-    for found in every:
-        assert all(one == found[0] for one in found)
-        assert found[0]["linear1.weight"] == every[0][0]["linear1.weight"]
+    for by_rank in every:
+        assert all(ranges == by_rank[0] for ranges in by_rank)
+        assert by_rank[0]["linear1.weight"] == every[0][0]["linear1.weight"]
     assert "reproducible" not in flags or every[0][0] == every[1][0] == every[2][0]
     below, above = -batches[0].min(), batches[0].max()
     for x in batches[1:]:
@@ -55,8 +55,8 @@ def test_ranges_are_the_same_bits_on_all_ranks(tmp_path, flags):
 
 
 def state(folder):
-    found = format.read(resume.newest(folder))[1]
-    return {name: x.tobytes() for name, x in found.arrays.items()}, found.meta["strategy"].get("ranges")
+    checkpoint = format.read(resume.newest(folder))[1]
+    return {name: x.tobytes() for name, x in checkpoint.arrays.items()}, checkpoint.meta["strategy"].get("ranges")
 
 
 @pytest.mark.parametrize(
@@ -68,7 +68,7 @@ def state(folder):
         ((3, 2), ["--quantize", "int4", "--compress", "reproducible"]),
     ],
 )
-def test_a_resumed_run_has_the_bits_of_one_that_went_on(tmp_path, ranks, flags):
+def test_a_resumed_run_has_the_bits_of_an_undisturbed_run(tmp_path, ranks, flags):
     flags = [*MLP, *flags]
     train(ranks[0], options(tmp_path, *flags, "--steps", "9", run="whole"))
     train(ranks[0], options(tmp_path, *flags, "--steps", "4"))
@@ -90,9 +90,9 @@ def test_any_mesh_trains_the_same_model(tmp_path, text, form, ranks, mesh):  # n
     flags += ["--tied"] * ("--tied" in mesh)
     train(1, options(tmp_path, *flags, run="alone"))
     train(ranks, options(tmp_path, *flags, *mesh))
-    found, wanted = (load(tmp_path / run).parameters for run in ("run", "alone"))
-    for name, array in wanted.items():
-        np.testing.assert_allclose(found[name], array, rtol=0, atol=1e-9, err_msg=name)
+    actual, expected = (load(tmp_path / run).parameters for run in ("run", "alone"))
+    for name, array in expected.items():
+        np.testing.assert_allclose(actual[name], array, rtol=0, atol=1e-9, err_msg=name)
 
 
 @pytest.mark.parametrize(
@@ -105,7 +105,7 @@ def test_any_mesh_trains_the_same_model(tmp_path, text, form, ranks, mesh):  # n
         (["--quantize", "int8", "--lr", "1e38", "--optimizer", "sgd"], NonFiniteError, "infin|nan"),
     ],
 )
-def test_what_cannot_be_is_refused(tmp_path, flags, error, words):
+def test_invalid_options_are_refused(tmp_path, flags, error, words):
     with pytest.raises(error, match=words):
         train(2, options(tmp_path, "--steps", "5", *flags))
 

@@ -26,11 +26,11 @@ def text(tmp_path):
 
 
 def assert_alike(tmp_path, run, other="one"):
-    one, found = final(tmp_path, other), final(tmp_path, run)
-    assert found.keys() == one.keys() or "local" in run
-    for name, array in one.items():
-        if name in found:
-            np.testing.assert_allclose(found[name], array, rtol=0, atol=1e-10 * np.abs(array).max(), err_msg=f"{run}: {name}")
+    expected, actual = final(tmp_path, other), final(tmp_path, run)
+    assert actual.keys() == expected.keys() or "local" in run
+    for name, array in expected.items():
+        if name in actual:
+            np.testing.assert_allclose(actual[name], array, rtol=0, atol=1e-10 * np.abs(array).max(), err_msg=f"{run}: {name}")
 
 
 @pytest.mark.slow
@@ -55,7 +55,7 @@ def test_any_mesh_gives_the_parameters_of_one_process_and_works_on_each_matrix_o
         assert_alike(tmp_path, more)
 
 
-def test_its_state_goes_on_on_another_mesh(tmp_path, text):
+def test_muon_resumes_on_another_mesh(tmp_path, text):
     train(1, options(tmp_path, *text, run="one"))
     for steps, ranks, more in (("2", 3, "--zero 2"), ("4", 2, "--mesh tp=2"), ("6", 4, "--mesh dp=2,pp=2 --zero 1")):
         train(ranks, options(tmp_path, *text, "--steps", steps, "--resume", "auto", *more.split()))
@@ -67,7 +67,7 @@ def by_hand(model):
     return optimizers.muon(model.layout, model.layout.slots[2:6:2])
 
 
-def test_it_is_the_optimizer_that_a_program_can_use_itself(tmp_path):
+def test_the_strategy_equals_the_public_optimizer(tmp_path):
     flags = [
         "--hidden",
         "16,12,8",
@@ -97,24 +97,24 @@ def test_copies_stay_alike_with_other_strategies(tmp_path, more):
 def test_hidden_matrices_are_those_between_the_first_and_the_last_layer(text):
     chosen = parser.parse(text)
     model = parts.build_model(chosen, data.load_local(chosen))
-    found = matrices.hidden(model, model)
-    assert [(one.name, one.shape) for one in found] == [
+    hidden = matrices.hidden(model, model)
+    assert [(matrix.name, matrix.shape) for matrix in hidden] == [
         *[("block1/attention/qkv.weight", (16, 16))] * 3,
         ("block1/attention/out.weight", (16, 16)),
         ("block1/hidden/up.weight", (64, 16)),
         ("block1/hidden/down.weight", (64, 16)),
     ]
-    assert all(one.where.stop - one.where.start == np.prod(one.shape) and one.first == 0 for one in found)
+    assert all(matrix.where.stop - matrix.where.start == np.prod(matrix.shape) and matrix.first == 0 for matrix in hidden)
 
 
-def test_places_are_divided_between_matrices_and_the_rest():
+def test_segments_are_split_between_matrices_and_the_rest():
     """A shard of two runs; the second matrix is the rear half of one that two ranks split."""
-    found = [HiddenMatrix("a", (2, 4), slice(16, 24)), HiddenMatrix("b", (4, 4), slice(32, 40), first=8)]
+    hidden = [HiddenMatrix("a", (2, 4), slice(16, 24)), HiddenMatrix("b", (4, 4), slice(32, 40), first=8)]
     places = [
         Segment(*[slice(0, 20)] * 3, slice(0, 20)),
         Segment(slice(100, 120), slice(20, 40), slice(20, 40), slice(20, 40)),
     ]
-    inside, rest = split_segments(places, found)
+    inside, rest = split_segments(places, hidden)
     assert inside == [
         {Elements(0, 0, 4): Segment(*[slice(16, 20)] * 4), Elements(0, 4, 8): Segment(slice(100, 104), *[slice(20, 24)] * 3)},
         {Elements(1, 8, 16): Segment(slice(112, 120), *[slice(32, 40)] * 3)},
@@ -132,6 +132,6 @@ def test_a_model_without_hidden_matrices_is_refused_before_anything_is_written(t
     "flags, words",
     [("--zero 1 --redundancy 1", "muon does not work with --redundancy 1"), ("--elastic shrink", "muon needs --elastic never")],
 )
-def test_what_muon_does_not_go_with_is_refused(flags, words):
+def test_options_incompatible_with_muon_are_refused(flags, words):
     with pytest.raises(UsageError, match=words):
         parser.parse(["--optimizer", "muon", *flags.split()])

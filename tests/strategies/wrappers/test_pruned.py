@@ -73,30 +73,32 @@ def alone(tmp_path_factory, text):
     ],
 )
 def test_any_mesh_prunes_the_same_weights(tmp_path, text, alone, ranking, ranks, mesh):
-    flags, wanted = alone
+    flags, expected = alone
     train(ranks, options(tmp_path, *text, *flags, "--prune-ranking", ranking, *mesh))
-    found = final(tmp_path)
+    actual = final(tmp_path)
     if "--tied" not in mesh:
-        for name, array in wanted[ranking].items():
-            np.testing.assert_allclose(found[name], array, rtol=0, atol=1e-9, err_msg=name)
-    sizes = [array.size for array in matrices(found).values()]
-    assert zeros(found).sum() == (round(0.7 * sum(sizes)) if ranking == "global" else sum(round(0.7 * size) for size in sizes))
+        for name, array in expected[ranking].items():
+            np.testing.assert_allclose(actual[name], array, rtol=0, atol=1e-9, err_msg=name)
+    sizes = [array.size for array in matrices(actual).values()]
+    assert zeros(actual).sum() == (round(0.7 * sum(sizes)) if ranking == "global" else sum(round(0.7 * size) for size in sizes))
 
 
 def test_arrays_that_several_ranks_have_count_once(tmp_path, text):
     """Tied embeddings are on two stages, norms and positions on all tensor-parallel ranks."""
     flags = ["--steps", "6", "--dtype", "f64", "--tied", "--prune", "0.4", "--prune-arrays", "*.weight,embedding.*"]
     train(1, options(tmp_path, *text, *flags, run="alone"))
-    wanted = final(tmp_path, "alone")
-    assert (wanted["embedding.token"] == 0).any()
+    expected = final(tmp_path, "alone")
+    assert (expected["embedding.token"] == 0).any()
     for mesh in ("pp=2", "tp=2", "dp=2,tp=2"):
         train(4 if "dp" in mesh else 2, options(tmp_path, *text, *flags, "--mesh", mesh, run=mesh))
         for name, array in final(tmp_path, mesh).items():
-            np.testing.assert_allclose(array, wanted[name], rtol=0, atol=1e-9, err_msg=f"{mesh} {name}")
+            np.testing.assert_allclose(array, expected[name], rtol=0, atol=1e-9, err_msg=f"{mesh} {name}")
 
 
 @pytest.mark.parametrize(
-    "optimizer", [["momentum"], ["adam", "--weight-decay", "0.1"], ["adamw", "--dtype", "bf16"], ["muon"]], ids=lambda one: one[0]
+    "optimizer",
+    [["momentum"], ["adam", "--weight-decay", "0.1"], ["adamw", "--dtype", "bf16"], ["muon"]],
+    ids=lambda flags: flags[0],
 )
 def test_pruned_weights_stay_0_over_resumes_and_other_meshes(tmp_path, text, optimizer):
     """A fraction of 0.6 is reached in the first leg; then nothing may revive."""
@@ -107,10 +109,10 @@ def test_pruned_weights_stay_0_over_resumes_and_other_meshes(tmp_path, text, opt
     before = None
     for number, (ranks, mesh) in enumerate(legs, 1):
         train(ranks, options(tmp_path, *flags, *mesh, "--steps", str(number * LEG), "--resume", "auto"))
-        found = zeros(final(tmp_path))
-        assert found.sum() == round(0.6 * found.size)
-        assert before is None or (found == before).all()
-        before = found
+        actual = zeros(final(tmp_path))
+        assert actual.sum() == round(0.6 * actual.size)
+        assert before is None or (actual == before).all()
+        before = actual
 
 
 def test_a_longer_run_revives_nothing(tmp_path, text):
@@ -129,10 +131,10 @@ def test_a_resume_without_the_option_keeps_zeros_and_says_so(tmp_path, text, cap
     train(1, options(tmp_path, *text, "--steps", "4", "--prune", "0.8", "--prune-arrays", "*.weight,embedding.token"))
     before = {name: array == 0 for name, array in final(tmp_path).items()}
     assert before["embedding.token"].any()
-    for steps, given in (("6", "0.8"), ("8", "keep")):  # the second time from a run that had no option either
+    for steps, amount in (("6", "0.8"), ("8", "keep")):  # the second time from a run that had no option either
         capsys.readouterr()
         train(2, options(tmp_path, *text, "--steps", steps, "--resume", "auto"))
-        assert capsys.readouterr().err.count(f"has --prune {given}, so its weights that are 0 stay 0") == 1
+        assert capsys.readouterr().err.count(f"has --prune {amount}, so its weights that are 0 stay 0") == 1
         after = final(tmp_path)
         assert all((after[name][zero] == 0).all() for name, zero in before.items() if name.endswith((".weight", "token")))
 
@@ -207,24 +209,26 @@ def test_weights_that_gradients_drove_towards_0_go_first(tmp_path):
 
     params = {name: torch.tensor(array, requires_grad=True) for name, array in begin.items()}
     weights = [params["linear1.weight"], params["linear2.weight"]]
-    scores, masks = [torch.zeros_like(one) for one in weights], [torch.ones_like(one) for one in weights]
+    scores, masks = [torch.zeros_like(tensor) for tensor in weights], [torch.ones_like(tensor) for tensor in weights]
     optimizer = torch.optim.SGD(params.values(), lr=0.1, momentum=0.9)
     for step in range(8):
-        first, second = (one * mask for one, mask in zip(weights, masks, strict=True))
+        first, second = (tensor * mask for tensor, mask in zip(weights, masks, strict=True))
         hidden = torch.relu(torch.tensor(x).double() @ first + params["linear1.bias"])
         optimizer.zero_grad()
         torch.nn.functional.cross_entropy(hidden @ second + params["linear2.bias"], torch.tensor(data[1])).backward()
         if step == 5:
             bound = (
-                torch.cat([one.flatten() for one in scores]).sort().values[round(0.6 * sum(one.numel() for one in scores)) - 1]
+                torch.cat([tensor.flatten() for tensor in scores])
+                .sort()
+                .values[round(0.6 * sum(tensor.numel() for tensor in scores)) - 1]
             )
-            masks = [(one > bound).double() for one in scores]
-        for score, one in zip(scores, weights, strict=True):
-            score -= (one * one.grad).detach()
+            masks = [(tensor > bound).double() for tensor in scores]
+        for score, tensor in zip(scores, weights, strict=True):
+            score -= (tensor * tensor.grad).detach()
         optimizer.step()
-    found = final(tmp_path)
+    actual = final(tmp_path)
     for name, mask in zip(("linear1.weight", "linear2.weight"), masks, strict=True):
-        np.testing.assert_allclose(found[name], (params[name] * mask).detach().numpy(), rtol=0, atol=1e-9)
+        np.testing.assert_allclose(actual[name], (params[name] * mask).detach().numpy(), rtol=0, atol=1e-9)
 
 
 @pytest.mark.parametrize("ranks, mesh", [(2, ["--zero", "1"]), (3, ["--zero", "3"]), (4, ["--mesh", "dp=2,tp=2"])], ids=str)
@@ -234,10 +238,10 @@ def test_movement_is_the_same_on_any_mesh_and_over_a_resume(tmp_path, text, rank
     train(ranks, options(tmp_path, *flags, *mesh, "--steps", "8", "--checkpoint-steps", "3", "--keep-checkpoints", "9"))
     begin = ["--resume", str(tmp_path / "run" / "checkpoints" / "step-000000003")]
     train(2, options(tmp_path, *flags, "--zero", "2", "--steps", "8", *begin, run="resumed"))
-    wanted = final(tmp_path, "alone")
+    expected = final(tmp_path, "alone")
     for run in ("run", "resumed"):
         for name, array in final(tmp_path, run).items():
-            np.testing.assert_allclose(array, wanted[name], rtol=0, atol=1e-9, err_msg=f"{run} {name}")
+            np.testing.assert_allclose(array, expected[name], rtol=0, atol=1e-9, err_msg=f"{run} {name}")
 
 
 def test_a_checkpoint_without_movement_is_refused_by_name(tmp_path, text):
@@ -264,7 +268,7 @@ def test_a_checkpoint_without_movement_is_refused_by_name(tmp_path, text):
         (["--prune", "0.5", "--prune-arrays", "conv*"], "no array of the model is called conv"),
     ],
 )
-def test_what_cannot_be_is_refused(tmp_path, text, flags, words):
+def test_invalid_options_are_refused(tmp_path, text, flags, words):
     with pytest.raises(UsageError, match=words):
         train(1, options(tmp_path, *text, "--steps", "5", *flags))
 
@@ -278,10 +282,10 @@ def test_any_mesh_leaves_the_same_two_of_four(tmp_path, text, ranks, mesh):
     flags = ["--steps", "6", "--dtype", "f64", "--optimizer", "adamw", "--prune", "2:4", "--prune-every", "1"]
     train(1, options(tmp_path, *text, *flags, run="alone"))
     train(ranks, options(tmp_path, *text, *flags, *mesh, "--resume", "never"))
-    wanted = final(tmp_path, "alone")
+    expected = final(tmp_path, "alone")
     for name, array in final(tmp_path).items():
-        np.testing.assert_allclose(array, wanted[name], rtol=0, atol=1e-9, err_msg=name)
-    for name, array in matrices(wanted).items():
+        np.testing.assert_allclose(array, expected[name], rtol=0, atol=1e-9, err_msg=name)
+    for name, array in matrices(expected).items():
         inputs_last = name.endswith(("qkv.weight", "up.weight"))
         four = (array if inputs_last else array.reshape(-1, array.shape[-1]).T).reshape(-1, 4)
         assert ((four != 0).sum(1) == 2).all(), name

@@ -33,16 +33,16 @@ def struck(tmp_path, strikes, *flags, ranks=4, elastic="shrink", run="run", **va
     """Run under mpirun --with-ft ulfm; returns (exit code, stderr). Every strike must have been made."""
     flags = [*FLAGS, "--elastic", elastic, *flags, "--run-dir", tmp_path / run]
     launcher = ["--with-ft", "ulfm", *(["--prtemca", RECOVERABLE, "1"] if elastic == "grow" else [])]
-    made = tmp_path / "strikes"
-    made.write_text("")
-    variables["STRIKES"] = str(made)
+    strike_log = tmp_path / "strikes"
+    strike_log.write_text("")
+    variables["STRIKES"] = str(strike_log)
     process = start(ranks, *strikes.split(), "--", *flags, program=(PROGRAM,), launcher=launcher, **variables)
     try:
         _, err = process.communicate(timeout=200)
     except subprocess.TimeoutExpired:
         end(process)
         raise
-    assert sorted(made.read_text().splitlines()) == sorted(re.findall(r"\d\S? \w+ \d+", strikes)), err
+    assert sorted(strike_log.read_text().splitlines()) == sorted(re.findall(r"\d\S? \w+ \d+", strikes)), err
     return process.returncode, err
 
 

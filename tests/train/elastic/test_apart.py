@@ -1,4 +1,4 @@
-"""Replicas that differ: one that fails costs its own steps since the last exchange, and no other's. Wants Open MPI."""
+"""Diverged replicas: a failure costs only the failed replica's steps since the last exchange. Needs Open MPI."""
 
 import json
 import subprocess
@@ -48,12 +48,12 @@ def reference(chosen, lost, after):
 
 @ulfm
 @pytest.mark.parametrize("strikes, after", [("1 exchanging 15", 16), ("0 exchanging 23", 24), ("2! exchanging 15", None)])
-def test_the_others_make_the_exchange_without_it(tmp_path, strikes, after):
+def test_the_survivors_make_the_exchange_without_the_failed_replica(tmp_path, strikes, after):
     """Also where the others have its result, and one rank alone believes that another failed: then all make it again."""
     code, err = struck(tmp_path, strikes, *SOFTMAX.split())
     assert code == 0, err
-    wanted = reference(options(tmp_path, *SOFTMAX.split(), "--dtype", "f64"), int(strikes[0]), after)
-    np.testing.assert_allclose(parameters(tmp_path / "run"), wanted, rtol=1e-9, atol=1e-12)
+    expected = reference(options(tmp_path, *SOFTMAX.split(), "--dtype", "f64"), int(strikes[0]), after)
+    np.testing.assert_allclose(parameters(tmp_path / "run"), expected, rtol=1e-9, atol=1e-12)
 
 
 @ulfm
@@ -104,8 +104,10 @@ def test_all_replicas_are_killed_and_go_on_bit_for_bit(tmp_path):
     for run in ("killed", "undisturbed"):
         code, err = struck(tmp_path, "", *flags, "--resume", "auto", run=run)
         assert code == 0, err
-    found, wanted = (format.read(resume.newest(run))[1].arrays for run in (killed, tmp_path / "undisturbed"))
-    assert {name: array.tobytes() for name, array in found.items()} == {name: array.tobytes() for name, array in wanted.items()}
+    actual, expected = (format.read(resume.newest(run))[1].arrays for run in (killed, tmp_path / "undisturbed"))
+    assert {name: array.tobytes() for name, array in actual.items()} == {
+        name: array.tobytes() for name, array in expected.items()
+    }
 
 
 @pytest.mark.parametrize(
@@ -117,6 +119,6 @@ def test_all_replicas_are_killed_and_go_on_bit_for_bit(tmp_path):
         ("gossip:ring", "gossip:ring needs --elastic never"),
     ],
 )
-def test_what_could_not_be_repeated_is_refused(tmp_path, flags, words):
+def test_exchanges_that_cannot_be_repeated_are_refused(tmp_path, flags, words):
     with pytest.raises(UsageError, match=words):
         train(2, options(tmp_path, "--elastic", "shrink", "--strategy", *flags.split()))

@@ -1,4 +1,4 @@
-"""Ranks that freeze, are slow, or are struck at random: the others go on from memory, or all end. Wants Open MPI."""
+"""Ranks that freeze, are slow, or are struck at random: the others go on from memory, or all end. Needs Open MPI."""
 
 import json
 import os
@@ -31,7 +31,7 @@ from tests.train.elastic.runs import parameters, struck, ulfm
         ("1 backward 7 0- recovering 7", "", "shrink"),
     ],
 )
-def test_the_others_go_on_without_a_frozen_rank(tmp_path, undisturbed, strikes, split, elastic):
+def test_the_others_continue_without_a_frozen_rank(tmp_path, undisturbed, strikes, split, elastic):
     """One or two, in a step, between steps, or while others recover."""
     code, err = struck(tmp_path, strikes, "--stall-timeout", "6", *split.split(), elastic=elastic)
     assert code == 0, err

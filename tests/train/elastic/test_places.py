@@ -1,4 +1,4 @@
-"""The places of ranks that fail: others are started for them, or spare ranks take them. Wants Open MPI."""
+"""Replacements for failed ranks: new ranks are started, or spare ranks take over. Needs Open MPI."""
 
 import json
 import os
@@ -19,12 +19,12 @@ from tests.train.elastic.runs import FLAGS, PROGRAM, parameters, struck, ulfm
 
 @ulfm
 @pytest.mark.parametrize("split", ["", "--zero 1", "--compress int8 --dtype f32 --compress-smallest 1"])
-def test_new_ranks_come_in_place_of_those_that_failed(tmp_path, undisturbed, split):
+def test_new_ranks_replace_failed_ranks(tmp_path, undisturbed, split):
     """Of those that were there at the start none is left at the end."""
     code, err = struck(tmp_path, "1 decided 7 0 backward 14 3 backward 20 2 backward 21", *split.split(), elastic="grow")
     assert code == 0, err
     summary = json.loads((tmp_path / "run" / "summary.json").read_text())
-    assert [one["ranks"] for one in summary["recoveries"]] == [4, 4, 4, 4]
+    assert [recovery["ranks"] for recovery in summary["recoveries"]] == [4, 4, 4, 4]
     assert summary["ranks"] == 4
     if "compress" not in split:
         np.testing.assert_allclose(parameters(tmp_path / "run"), undisturbed, rtol=1e-9, atol=1e-11)
@@ -41,7 +41,7 @@ def test_ranks_that_fail_while_new_ones_come_cost_nothing_either(tmp_path, undis
     np.testing.assert_allclose(parameters(tmp_path / "run"), undisturbed, rtol=1e-9, atol=1e-11)
     assert err.count("epoch   2/2") == 1
     summary = json.loads((tmp_path / "run" / "summary.json").read_text())
-    assert [(sorted(one["lost"]), one["ranks"]) for one in summary["recoveries"]] == [([0, 1], 4)]
+    assert [(sorted(recovery["lost"]), recovery["ranks"]) for recovery in summary["recoveries"]] == [([0, 1], 4)]
     assert "Traceback" not in err
 
 
@@ -64,12 +64,12 @@ def test_ranks_that_fail_while_new_ones_come_cost_nothing_either(tmp_path, undis
         ("5- waiting 0", "", []),
     ],
 )
-def test_spare_ranks_take_the_places_of_those_that_failed(tmp_path, undisturbed, strikes, split, ranks):
+def test_spare_ranks_replace_failed_ranks(tmp_path, undisturbed, strikes, split, ranks):
     """Also when a spare one fails in that, or while it waits, or is frozen, or one whose place it gets is frozen and ended."""
     code, err = struck(tmp_path, strikes, "--spare-ranks", "2", *split.split(), ranks=6)
     assert code == 0, err
     summary = json.loads((tmp_path / "run" / "summary.json").read_text())
-    assert [one["ranks"] for one in summary.get("recoveries", [])] == ranks
+    assert [recovery["ranks"] for recovery in summary.get("recoveries", [])] == ranks
     assert "Traceback" not in err
     assert "spare ranks end too" not in err
     if "compress" not in split:
@@ -116,7 +116,7 @@ def test_spare_ranks_end_with_the_others(tmp_path):
         (["--elastic", "shrink", "--spare-ranks", "-1"], "--spare-ranks: expected a whole number from 0, got '-1'"),
     ],
 )
-def test_spare_ranks_that_cannot_be_are_refused(tmp_path, flags, words):
+def test_invalid_spare_ranks_are_refused(tmp_path, flags, words):
     process = start(2, *FLAGS, *flags, "--run-dir", tmp_path / "run", launcher=["--with-ft", "ulfm"])
     _, err = process.communicate(timeout=150)
     assert process.returncode == 2
@@ -151,6 +151,6 @@ job.merge_with_parents()
 """
 
 
-def test_a_new_rank_whose_others_failed_while_mpi_started_ends_as_if_it_had_not_been():
+def test_a_new_rank_exits_quietly_if_its_parents_fail_while_mpi_starts():
     ended = subprocess.run([sys.executable, "-c", STUCK], timeout=150)
     assert ended.returncode == (0 if native.is_native() else -signal.SIGALRM)

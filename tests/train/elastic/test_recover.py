@@ -1,4 +1,4 @@
-"""Ranks that fail, at every place of a step: the others go on from memory and come to the same parameters. Wants Open MPI."""
+"""Ranks fail at every point of a step: the survivors continue from memory and reach the same parameters. Needs Open MPI."""
 
 import json
 import os
@@ -39,7 +39,7 @@ def test_a_rank_that_dies_anywhere_costs_nothing(tmp_path, undisturbed, strikes,
     np.testing.assert_allclose(parameters(tmp_path / "run"), undisturbed, rtol=1e-9, atol=1e-11)
     summary = json.loads((tmp_path / "run" / "summary.json").read_text())
     killed = len(re.findall(r"\b\d [a-z]", strikes))
-    assert sum(len(one["lost"]) for one in summary["recoveries"]) == killed
+    assert sum(len(recovery["lost"]) for recovery in summary["recoveries"]) == killed
     assert summary["ranks"] == 4 - killed
     assert "Traceback" not in err
 
@@ -70,21 +70,21 @@ def test_the_same_weights_are_pruned(tmp_path, strikes, split):
     train(2, options(tmp_path, *FLAGS, *flags, run="undisturbed"))
     code, err = struck(tmp_path, strikes, *flags, *split.split())
     assert code == 0, err
-    found, wanted = (parameters(tmp_path / run) for run in ("run", "undisturbed"))
-    np.testing.assert_allclose(found, wanted, rtol=1e-9, atol=1e-11)
-    assert ((found == 0) == (wanted == 0)).all()
+    actual, expected = (parameters(tmp_path / run) for run in ("run", "undisturbed"))
+    np.testing.assert_allclose(actual, expected, rtol=1e-9, atol=1e-11)
+    assert ((actual == 0) == (expected == 0)).all()
 
 
 @ulfm
-def test_a_new_rank_0_goes_on_telling_of_the_run(tmp_path):
+def test_a_new_rank_0_continues_to_report(tmp_path):
     flags = ["--metrics-textfile", tmp_path / "run.prom", "--metrics-port", "0", "--elastic", "shrink"]
     code, err = struck(tmp_path, "0 backward 7", *flags)
     assert code == 0, err
     assert err.count("metrics are at http://127.0.0.1:") == 2
     assert not (tmp_path / "run.prom").exists()
     events = [json.loads(line) for line in (tmp_path / "run" / "events.jsonl").read_text().splitlines()]
-    told = [(one["kind"], one["ranks"]) for one in events if one["kind"] in ("begin", "recovery")]
-    assert told == [("begin", 4), ("begin", 3), ("recovery", 3)]
+    reported = [(event["kind"], event["ranks"]) for event in events if event["kind"] in ("begin", "recovery")]
+    assert reported == [("begin", 4), ("begin", 3), ("recovery", 3)]
     assert events[-1]["kind"] == "end"
 
 
@@ -102,7 +102,7 @@ def test_reproducible_training_comes_to_the_same_bits(tmp_path, strikes, more):
 
 @ulfm
 @pytest.mark.parametrize("compress", ["int8", "sign", "powersgd:2", "topk:0.1", "int8sum", "bf16"])
-def test_compression_goes_on_with_what_is_owed(tmp_path, compress):
+def test_compression_continues_with_its_residuals(tmp_path, compress):
     flags = ["--compress", compress, "--dtype", "f32", "--compress-smallest", "1", "--steps", "100", "--optimizer", "sgd"]
     plain = train(4, options(tmp_path, *FLAGS, *flags, run="undisturbed"))
     code, err = struck(tmp_path, "1 decided 30 2! deciding 30 3 reducing 60", *flags)
@@ -112,7 +112,7 @@ def test_compression_goes_on_with_what_is_owed(tmp_path, compress):
 
 
 @ulfm
-def test_shards_that_are_lost_with_both_copies_end_the_run_with_the_way_to_go_on(tmp_path):
+def test_losing_both_copies_of_a_shard_ends_the_run_with_advice(tmp_path):
     code, err = struck(tmp_path, "1 backward 27 2 backward 27", "--zero", "1")
     assert code == 85
     assert "rank 1's share of the optimizer state is lost" in err
@@ -138,17 +138,19 @@ def test_where_ranks_cannot_fail_alone_it_is_refused(tmp_path):
     assert "cannot go on without a failed rank" in why_not("MPICH 5.0.2")
 
 
-@pytest.mark.parametrize("chosen, wanted", [("", "^han"), ("^tuned", "^tuned,han"), ("^han", "^han"), ("basic,han", "basic,han")])
-def test_open_mpis_han_is_left_out_and_users_choices_stay(monkeypatch, chosen, wanted):
+@pytest.mark.parametrize(
+    "chosen, expected", [("", "^han"), ("^tuned", "^tuned,han"), ("^han", "^han"), ("basic,han", "basic,han")]
+)
+def test_open_mpis_han_is_left_out_and_users_choices_stay(monkeypatch, chosen, expected):
     from hpcai.comm.transport.mpi import ulfm
 
     monkeypatch.setenv(ulfm.ENABLED, "1")
     monkeypatch.setenv(ulfm.COLLECTIVES, chosen)
     monkeypatch.setenv(ulfm.TRANSPORTS, "self,sm,tcp")
     ulfm.prepare()
-    assert os.environ[ulfm.COLLECTIVES] == wanted
+    assert os.environ[ulfm.COLLECTIVES] == expected
     assert os.environ[ulfm.TRANSPORTS] == "self,sm,tcp"
-    assert bool(ulfm.why_not("Open MPI v5")) == ("han" in wanted and "^" not in wanted)
+    assert bool(ulfm.why_not("Open MPI v5")) == ("han" in expected and "^" not in expected)
 
 
 @pytest.mark.parametrize("enabled, counts", [("1", {1, 2, 3, 4, 5, 6}), ("0", {1, 2, 3})])

@@ -1,4 +1,4 @@
-"""What spare ranks do before they are called."""
+"""The warm-up of spare ranks."""
 
 import subprocess
 import sys
@@ -28,17 +28,17 @@ sys.exit(f"loaded: {new}" if (new := sorted(set(sys.modules) - before)) else 0)
 
 
 @pytest.mark.slow
-def test_a_rehearsal_loads_all_that_a_replica_needs():
+def test_the_warm_up_loads_all_that_a_replica_needs():
     for strategy in ("ps:async", "diloco:8"):
         done = subprocess.run([sys.executable, "-c", STEPS, strategy], capture_output=True, text=True, env=environment())
         assert done.returncode == 0, done.stderr
 
 
-def test_there_is_none_where_memory_is_short(tmp_path, monkeypatch):
-    chosen, made = options(tmp_path, "--elastic", "shrink"), []
+def test_the_warm_up_is_skipped_if_memory_is_short(tmp_path, monkeypatch):
+    chosen, calls = options(tmp_path, "--elastic", "shrink"), []
     dataset = data.load_local(chosen)
-    monkeypatch.setattr(spares, "new_replica", lambda *arguments: made.append(arguments))
+    monkeypatch.setattr(spares, "new_replica", lambda *arguments: calls.append(arguments))
     for free, rehearsed in ((1 << 40, 1), (1 << 10, 1)):
         monkeypatch.setattr(memory_check, "pools", lambda free=free: [memory_check.MemoryPool("here", "here", free)])
         spares.warm_up(chosen, dataset)
-        assert len(made) == rehearsed
+        assert len(calls) == rehearsed

@@ -1,4 +1,4 @@
-"""Parameter servers that wait for no worker: a server that fails is replaced by its copy, a worker costs its own part. Wants Open MPI."""
+"""Asynchronous parameter servers: a mirror replaces a failed server, and a failed worker costs its own part. Needs Open MPI."""
 
 import json
 
