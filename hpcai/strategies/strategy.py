@@ -52,13 +52,13 @@ class PersistentArray(NamedTuple):
     placement: Placement
     array: Array | None = None
     pieces: Sequence[Piece] = ()
-    of: int = -1
+    source_rank: int = -1
     start: int = 0
     counter: Any = None
     put: Callable[[Any], None] | None = None
     among: int = 0
     early: bool = False
-    otherwise: str = ""
+    fallback: str = ""
 
 
 class Totals(NamedTuple):

@@ -61,10 +61,10 @@ def _evaluate_and_checkpoint(run: TrainingRun) -> None:
         partial_record = _epoch_record(run)
     leave = None if run_ends else signals.check(run.summed_votes, progress.step)
     due = options.checkpoint_steps and (epoch_ends or progress.step % options.checkpoint_steps == 0)
-    if (run_ends or leave or due or early_stopping.just_improved(progress, options)) and run.written < progress.step:
+    if (run_ends or leave or due or early_stopping.just_improved(progress, options)) and run.saved_step < progress.step:
         run.reporter.flush()
         resume.save(options, run.replica, progress, run.saver)
-        run.written = progress.step
+        run.saved_step = progress.step
     if run_ends:
         run.saver.close()
         run.reporter.checkpointed(run.saver.durable)
@@ -80,7 +80,7 @@ def _evaluate_and_checkpoint(run: TrainingRun) -> None:
 def _epoch_record(run: TrainingRun) -> dict[str, Any]:
     """Evaluate the model and return this epoch's record. Collective."""
     run.evaluated = test = evaluate(run.replica, run.placed)
-    metrics = {"test_loss": test.loss, "test_accuracy": test.accuracy, **test.quantities}
+    metrics = {"test_loss": test.loss, "test_accuracy": test.accuracy, **test.regression}
     if run.dataset.validates:
         validation = evaluate(run.replica, run.placed.validating)
         metrics |= {"validation_loss": validation.loss, "validation_accuracy": validation.accuracy}

@@ -79,6 +79,6 @@ class Evaluation(NamedTuple):
 
     loss: float
     accuracy: float | None
-    quantities: dict[str, float | None]
+    regression: dict[str, float | None]
     outputs: list[dict[str, float | None]]
     counts: Array | None

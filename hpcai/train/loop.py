@@ -105,7 +105,7 @@ def _begin(
     run = _new_run(options, dataset, progress, Saver(replica, comm, store, options.keep_checkpoints), membership, locks, sinks)
     run.in_script = in_script
     if comm.on_root(lambda: resume.is_outdated(options, store, progress.step)):
-        run.written = -1
+        run.saved_step = -1
     with run.reporter.closing():
         comm.on_root(run.reporter.open)
         if progress.step < run.total:
@@ -262,7 +262,7 @@ def _step(run: TrainingRun) -> None:
     if replica.strategy.run(replica.state, RunTrainer(run, replica)):
         return
     before = perf_counter()
-    x, target, samples = batch_of(run.placed, options, replica, step, run.rows)
+    x, target, samples = batch_of(run.placed, options, replica, step, run.sample_buffer)
     run.taken_s = perf_counter() - before
     if options.elastic != "never":
         replica.undo.save(step, replica.persistent())

@@ -52,7 +52,7 @@ class TrainingRun:
     schedule: Schedule
     total: int
     saver: Saver
-    written: int
+    saved_step: int
     """The step of the last checkpoint."""
     summed_votes: Array = field(default_factory=signals.no_votes)
     """The sums of all ranks' votes in the last step."""
@@ -72,7 +72,7 @@ class TrainingRun:
     """Whether a program continues after the run, on ranks that were there from the start."""
     taken_s: float = 0.0
     """The seconds in which this rank took its samples of the last step from the data set."""
-    rows: Array = field(default_factory=lambda: np.empty(0))
+    sample_buffer: Array = field(default_factory=lambda: np.empty(0))
     placed: Dataset = field(init=False)
     """The data set, on the replica's device if it fits."""
 
@@ -109,7 +109,7 @@ class TrainingRun:
         batch, grain, shares = min(self.options.batch, self.dataset.train_samples), self.replica.grain or 1, self.replica.shares
         grains, (rank, parts) = -(-batch // grain), self.replica.role.portion
         most = -(-grains * shares[rank] // sum(shares)) if shares else -(-grains // parts)
-        self.rows = sample_buffer(self.placed, min(batch, most * grain), self.replica)
+        self.sample_buffer = sample_buffer(self.placed, min(batch, most * grain), self.replica)
 
     def completed(self, report: StepReport) -> None:
         """Count and report a step."""
@@ -143,7 +143,7 @@ class RunTrainer:
 
     def batch(self, step: int) -> Batch:
         """Return this rank's part of a step's global batch."""
-        return Batch(step, *batch_of(self.dataset, self._run.options, self._replica, step, self._run.rows))
+        return Batch(step, *batch_of(self.dataset, self._run.options, self._replica, step, self._run.sample_buffer))
 
     def allocate(self) -> None:
         """Allocate the buffer for this rank's samples again."""

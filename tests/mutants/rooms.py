@@ -29,7 +29,7 @@ FILES = {
 
 STARTING = (
     "tests/train/elastic/test_recover.py",
-    "tests/train/elastic/test_places.py",
+    "tests/train/elastic/test_replacements.py",
     "tests/train/elastic/test_frozen.py",
     "tests/train/test_script.py",
     "tests/comm/watchdog/test_stall.py",

@@ -130,7 +130,7 @@ def choco(inner: Strategy, topology: Topology, codec: Codec, rate: float, global
         def put(counter: Any) -> None:
             state.coding = counter if type(counter) is type(state.coding) else state.coding
 
-        public = PersistentArray("replica.public", "per_rank", state.public, otherwise="params")
+        public = PersistentArray("replica.public", "per_rank", state.public, fallback="params")
         return [
             *inner.persistent(state.inner),
             public,

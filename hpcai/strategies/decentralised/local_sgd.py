@@ -140,7 +140,7 @@ def _apply(state: Outer, plan: ExchangePlan, i: int, optimizer: Optimizer, lr: f
 
 def _persistent(state: Outer, plan: ExchangePlan) -> list[PersistentArray]:
     """Return the outer parameters and momentum, and with a delay the changes whose outer step is pending."""
-    arrays = [PersistentArray("outer.params", "replicated", state.anchor, otherwise="params")]
+    arrays = [PersistentArray("outer.params", "replicated", state.anchor, fallback="params")]
     arrays += [PersistentArray(f"outer.{name}", "replicated", array) for name, array in state.optimizer.items()]
     if not plan.delay:
         return arrays

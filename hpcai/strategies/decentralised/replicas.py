@@ -199,7 +199,7 @@ def _no_state(inner_state: State, setup: Setup) -> State:
 def _persistent(state: DivergedReplicas, inner: list[PersistentArray]) -> list[PersistentArray]:
     """Return the agreed parameters, and each replica's own parameters and optimizer state."""
     arrays = [
-        entry._replace(name=f"replica.{entry.name}", placement="per_rank", otherwise=entry.name)
+        entry._replace(name=f"replica.{entry.name}", placement="per_rank", fallback=entry.name)
         if entry.placement == "replicated" and entry.name != "params"
         else entry
         for entry in inner
@@ -207,5 +207,5 @@ def _persistent(state: DivergedReplicas, inner: list[PersistentArray]) -> list[P
     return (
         arrays
         if state.local_params is None
-        else [*arrays, PersistentArray("replica.params", "per_rank", state.local_params, otherwise="params")]
+        else [*arrays, PersistentArray("replica.params", "per_rank", state.local_params, fallback="params")]
     )

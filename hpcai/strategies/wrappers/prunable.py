@@ -27,7 +27,7 @@ class PrunedArray(NamedTuple):
     box: tuple[slice, ...]
     start: int
     group: int
-    here: Sequence[Segment]
+    present: Sequence[Segment]
     updated: Sequence[Segment]
     counted: Sequence[Segment]
 
@@ -109,7 +109,7 @@ def prune(weights: Prunable, fraction: float) -> None:
     groups = [[run for array in weights.parts if array.group == i for run in array.counted] for i in range(weights.groups)]
     bounds = pruning.bounds(groups, fraction, params.dtype, importance, sum_up)
     for array in weights.parts:
-        for run in array.here:
+        for run in array.present:
             params[run.params][importance(run) <= bounds[array.group]] = 0
 
 
@@ -126,7 +126,7 @@ def prune_inputs(weights: Prunable, left: int, among: int) -> None:
         )
         for array in own:
             box = whole[array.box].copy()
-            for run in array.here:
+            for run in array.present:
                 box.reshape(-1)[_inside(array, run)] = importance(run)
             whole[array.box] = box
         if not weights.local:
@@ -134,7 +134,7 @@ def prune_inputs(weights: Prunable, left: int, among: int) -> None:
         dropped = pruning.n_m_mask(whole, left, among, inputs_last)
         for array in own:
             box = dropped[array.box].reshape(-1)
-            for run in array.here:
+            for run in array.present:
                 params[run.params][box[_inside(array, run)]] = 0
 
 

@@ -83,7 +83,7 @@ def pruned(inner: Strategy, plan: PruningPlan, whole: Model, left_out: Sequence[
                 prune_inputs(state.weights, plan.among - round(plan.at(step) * plan.among), plan.among)
             else:
                 prune(state.weights, plan.at(step))
-        runs = [state.buffers.params[run.params] for array in state.weights.parts for run in array.here] if state.begun else []
+        runs = [state.buffers.params[run.params] for array in state.weights.parts for run in array.present] if state.begun else []
         zeros = [(weights, weights == 0) for weights in runs]
         inner.update(state.inner, totals, step, lr)
         for weights, zero in zeros:

@@ -82,7 +82,10 @@ def finish_recovery(run: TrainingRun, names: list[int]) -> None:
         _regroup(run, names)
     job.adopt(run.comm)
     timeouts.start_watchdog(run.comm)
-    run.saver, run.written = run.saver.for_new_group(run.replica, run.comm), 0  # all write a checkpoint due now, unless it exists
+    run.saver, run.saved_step = (
+        run.saver.for_new_group(run.replica, run.comm),
+        0,
+    )  # all write a checkpoint due now, unless it exists
     run.resized()
     run.reporter.switch_ranks(run.comm, run.replica, run.progress)
 
@@ -154,7 +157,7 @@ def _rebuild(run: TrainingRun, comm: Communicator, reports: list[SurvivorReport]
 
 def _shards(replica: Replica) -> list[int]:
     """Return the ranks whose shards this rank has."""
-    return [replica.mesh.dp.rank, *(entry.of for entry in replica.persistent() if entry.placement == "mirror")]
+    return [replica.mesh.dp.rank, *(entry.source_rank for entry in replica.persistent() if entry.placement == "mirror")]
 
 
 def _require_shards(run: TrainingRun, shards: Collection[int]) -> None:

@@ -90,7 +90,7 @@ def stored_name(source: CheckpointReader, entry: PersistentArray) -> str:
 
     If each replica has its own array, the checkpoint has the arrays NAME.0, NAME.1 and so on.
     """
-    names = (entry.name, f"replica.{entry.name}", entry.otherwise)
+    names = (entry.name, f"replica.{entry.name}", entry.fallback)
     return next((name for name in names if name in source.dtypes or f"{name}.0" in source.dtypes), "")
 
 

@@ -70,7 +70,7 @@ def carry_over(old: Replica | None, fresh: Replica, alive: set[int]) -> None:
             was_sharded = source.placement == "shard"
             array[:] = _assemble(entry, fresh.model.layout.size, old_entries, alive, dp) if was_sharded else source.array
         elif _is_replica_state(entry):
-            if (source := replica_state.get(entry.name) or by_name.get(entry.otherwise)) is not None:
+            if (source := replica_state.get(entry.name) or by_name.get(entry.fallback)) is not None:
                 array[...] = source.array
         elif entry.placement == "per_rank" and residual is not None:
             array[:] = residual[entry.start : entry.start + array.size]
@@ -135,7 +135,7 @@ def _assemble(
         if old_entry.name == entry.name and old_entry.placement == "replicated" and old_entry.array is not None:
             whole[:] = old_entry.array
         if old_entry.name == entry.name and (
-            old_entry.placement == "shard" or (old_entry.placement == "mirror" and old_entry.of not in alive)
+            old_entry.placement == "shard" or (old_entry.placement == "mirror" and old_entry.source_rank not in alive)
         ):
             for piece in old_entry.pieces:
                 assert old_entry.array is not None

@@ -22,7 +22,7 @@ from hpcai.strategies.parameter_server.server import Server
 from hpcai.train.builders import parts
 from hpcai.train.elastic import recover
 from hpcai.train.loop import fit
-from tests.train.elastic.test_apart import SOFTMAX, reference
+from tests.train.elastic.test_diverged_replicas import SOFTMAX, reference
 from tests.train.test_loop import final, options
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
