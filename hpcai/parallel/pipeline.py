@@ -82,12 +82,6 @@ class Pipeline:
         self.count = len(stages.spans) * comm.size
         self.timeline: list[TimedAction] = []
 
-    def predict(self, x: Array, params: Sequence[Params], plan: Plan) -> Array | None:
-        """Return the last layer's output for samples x on the last stage's rank, else None. plan: forwards of one micro-batch."""
-        outputs: list[Array] = []
-        self.run(plan, [MicroBatch(x, None, 0)], params, None, 0.0, None, seen=lambda y, target: outputs.append(y))
-        return outputs[0] if outputs else None
-
     def run(
         self,
         plan: Plan,

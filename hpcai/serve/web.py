@@ -51,10 +51,8 @@ class ServerMetrics:
     def __init__(self, mailbox: Mailbox):
         exposition = self._exposition = Exposition(SERVING)
         self.first_token = exposition.of("hpcai_first_token_seconds")
-        self.prompt_tokens, self.generated_tokens = (
-            exposition.of("hpcai_prompt_tokens_total"),
-            exposition.of("hpcai_generated_tokens_total"),
-        )
+        self.prompt_tokens = exposition.of("hpcai_prompt_tokens_total")
+        self.generated_tokens = exposition.of("hpcai_generated_tokens_total")
         gauges = {
             "hpcai_ready": lambda: not mailbox.why_not_ready(),
             "hpcai_open_requests": lambda: len(mailbox.open),
@@ -81,12 +79,8 @@ class Routes:
     """
 
     def __init__(self, mailbox: Mailbox, max_response_bytes: int):
-        self.mailbox, self.max_response_bytes, self.metrics, self.began = (
-            mailbox,
-            max_response_bytes,
-            ServerMetrics(mailbox),
-            int(time.time()),
-        )
+        self.mailbox, self.max_response_bytes = mailbox, max_response_bytes
+        self.metrics, self.began = ServerMetrics(mailbox), int(time.time())
         self._executor = ThreadPoolExecutor(1, "hpcai long")  # one at a time, to bound memory
 
     # Health, the page, metrics.
@@ -314,9 +308,8 @@ async def _handle_no_route(request: Request, error: Exception) -> Response:
     if request.method == "OPTIONS" and allow:
         return Response(status_code=204, headers=allow)
     hint = f"; of OpenAI's API there are {OPENAI_ROUTES}" if path.startswith("/v1/") and status == 404 else ""
-    response = await _handle_http_error(
-        request, HttpError(status, f"{request.method} {path[:200]}: {getattr(error, 'detail', error)}{hint}")
-    )
+    message = f"{request.method} {path[:200]}: {getattr(error, 'detail', error)}{hint}"
+    response = await _handle_http_error(request, HttpError(status, message))
     response.headers.update(allow)
     return response
 
