@@ -37,7 +37,7 @@ class PersistentArray(NamedTuple):
 
     replicated   equal on every rank, flat in the model's layout: each rank writes a chunk; a new rank copies it from another rank
     shard        this rank's `pieces` of a flat array; another number of ranks cuts the whole array anew
-    mirror       the pieces of rank `of`, used if rank `of` is lost; not written
+    mirror       the pieces of `source_rank`, used if that rank is lost; not written
     per_rank     different on every rank, a run of the flat layout from `start`; another number of ranks gets the mean over ranks
     owner_share  a run from `start` of which only this rank's share counts: the residual of the means that this rank owns
     global       equal on every rank, in no layout: the first rank writes it; it is read only into the same layout
@@ -45,7 +45,7 @@ class PersistentArray(NamedTuple):
 
     among: how many ranks, the first ones, have a per-rank array; 0: all.
     early: a step changes the array or counter before the step is decided; a repeated step undoes that change first.
-    otherwise: the name of the checkpoint's array to start from if the checkpoint has no array of this name.
+    fallback: the name of the checkpoint's array to start from if the checkpoint has no array of this name.
     """
 
     name: str

@@ -73,7 +73,7 @@ def _as_json(value: Any) -> Any:
 class Evaluation(NamedTuple):
     """The result of an evaluation.
 
-    loss: the mean, weighted if classes have weights. accuracy: a fraction; None without classes. quantities, outputs: errors of
+    loss: the mean, weighted if classes have weights. accuracy: a fraction; None without classes. regression, outputs: errors of
     all outputs together and of each output, in the target's unit (see inference/metrics.py). counts: of classes, on this rank.
     """
 

@@ -56,7 +56,7 @@ LAUNCHED_S = 400
 _RANKS = ("tests under mpirun", ["mpirun", "-n", "3", sys.executable, "-m", "pytest", "-x", "-q"])
 _ELASTIC, _PLACES, _FROZEN = (
     (f"tests of {what}", [sys.executable, "-m", "pytest", "-x", "-q", f"tests/train/elastic/test_{what}.py"])
-    for what in ("recover", "places", "frozen")
+    for what in ("recover", "replacements", "frozen")
 )
 _STALL = ("tests of stalls", [sys.executable, "-m", "pytest", "-x", "-q", "tests/comm/watchdog/test_stall.py"])
 _COMMAND = ("tests of the command", [sys.executable, "-m", "pytest", "-x", "-q", "tests/train/test_command.py"])

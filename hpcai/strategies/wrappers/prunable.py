@@ -19,7 +19,7 @@ class PrunedArray(NamedTuple):
     """This rank's part of an array that is pruned.
 
     name: of the whole array; box: the part of it that this rank would have without shards; start: of that part in the flat
-    layout. group: of the weights that are ranked together. here: the segments that this rank has; updated: the segments
+    layout. group: of the weights that are ranked together. present: the segments that this rank has; updated: the segments
     that it updates; counted: the segments that it counts in the ranking.
     """
 
