@@ -156,10 +156,10 @@ def test_on_one_node_it_tunes_up_to_which_size_arrays_pass_through_segments(tmp_
     (kept,) = json.loads((tmp_path / "node.json").read_text()).values()
     assert set(kept) == set(staging.Limits._fields)
     assert all(limit in (0, 1 << 14, 1 << 15, 1 << 16) for limit in kept.values())
-    said = f"through segments up to: {tuning.format_limits(staging.Limits(**kept))}"
-    assert said in out
+    expected_line = f"through segments up to: {tuning.format_limits(staging.Limits(**kept))}"
+    assert expected_line in out
     _, out, _ = doctors(2, HPCAI_CACHE=str(tmp_path))
-    assert f"(copied {said})" in out
+    assert f"(copied {expected_line})" in out
     _, out, _ = doctors(2, HPCAI_CACHE=str(tmp_path), HPCAI_STAGED_BYTES="3072")
     assert "up to: allreduce 3 KiB, reduce_scatter 3 KiB, allgather 3 KiB, broadcast 3 KiB, alltoall 3 KiB)" in out
 

@@ -30,9 +30,9 @@ def folder_of(path, arrays=(), generation=None, **config):
     """A folder of transformers: a GPT-2 over bytes that writes "!", whose number is END, whatever the prompt."""
     path.mkdir()
     ends = {"wte.weight": (TOKENS, WIDTH), "wpe.weight": (CONTEXT, WIDTH), "ln_f.weight": (WIDTH,), "ln_f.bias": (WIDTH,)}
-    found = {name: np.zeros(shape, np.float32) for name, shape in (ends | {f"h.0.{k}": v for k, v in SHAPES.items()}).items()}
-    found["ln_f.bias"][0] = found["wte.weight"][END, 0] = 9
-    safetensors.save_file({f"transformer.{name}": x for name, x in found.items()} | dict(arrays), path / "model.safetensors")
+    zeros = {name: np.zeros(shape, np.float32) for name, shape in (ends | {f"h.0.{k}": v for k, v in SHAPES.items()}).items()}
+    zeros["ln_f.bias"][0] = zeros["wte.weight"][END, 0] = 9
+    safetensors.save_file({f"transformer.{name}": x for name, x in zeros.items()} | dict(arrays), path / "model.safetensors")
     about = {"model_type": "gpt2", "vocab_size": TOKENS, "n_positions": CONTEXT, "n_embd": WIDTH, "n_layer": 1, "n_head": 1}
     (path / "config.json").write_text(json.dumps(about | {"eos_token_id": END} | config))
     if generation is not None:

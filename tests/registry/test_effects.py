@@ -41,9 +41,9 @@ def test_versions_are_listed_with_their_figures_and_found_by_name(tmp_path, comm
     figures = [{"test_loss": 0.123456, "test_accuracy": 0.98765}, {"test_loss": 1.5, "test_mae": 1234.5}, {}]
     paths = [evaluated(tmp_path / f"run{i}", i, **entry)[0] for i, entry in enumerate(figures)]
     shown = ["test loss 0.1235, test accuracy 0.9877", "test loss 1.5, test mae 1234", "not evaluated"]
-    for name, path, said in zip(("elm/1", "ash", "elm/2"), paths, shown, strict=True):
+    for name, path, phrase in zip(("elm/1", "ash", "elm/2"), paths, shown, strict=True):
         printed = command("register", name, path)
-        assert said in printed
+        assert phrase in printed
         assert printed.startswith({"ash": "ash/1"}.get(name, name) + " is registered")
         assert printed.endswith("not signed")
     lines = command("list").splitlines()
@@ -61,8 +61,8 @@ def test_versions_are_listed_with_their_figures_and_found_by_name(tmp_path, comm
         actual, original = hpcai.load(command("path", reference)).parameters, hpcai.load(paths[run]).parameters
         assert all((actual[name] == original[name]).all() for name in original), reference
     page = command("show", "elm/1")
-    for said in ("# elm/1", "| stage | staging |", "| signed by | nobody |", "| test accuracy | 0.98765 |", "evaluation"):
-        assert said in page
+    for phrase in ("# elm/1", "| stage | staging |", "| signed by | nobody |", "| test accuracy | 0.98765 |", "evaluation"):
+        assert phrase in page
     assert json.loads(command("show", "elm/1", "--json"))["card"]["figures"] == figures[0]
 
 

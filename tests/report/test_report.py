@@ -58,8 +58,8 @@ def test_the_page_needs_nothing_else_and_runs_nothing_of_a_run(runs, tmp_path, c
     assert (page.wrong, page.open) == ([], [])
     assert "&lt;script&gt;" in text
     assert "http" not in text.replace("https://", "")
-    for said in ("Loss", "Test accuracy", "Samples a second", "not measured", "checkpoints", "16"):
-        assert said in text, said
+    for heading in ("Loss", "Test accuracy", "Samples a second", "not measured", "checkpoints", "16"):
+        assert heading in text, heading
 
 
 def test_a_folder_whose_name_is_no_text_has_a_report(runs, tmp_path, capsys):

@@ -181,9 +181,9 @@ def test_teaching_is_training_with_the_same_options(tmp_path, ready):
     options = {"temperature": 3.0, "teacher_weight": 0.25}
     after = left(ready, tmp_path, [("prune", 0.5), ("teacher", run)], data=True, finetune=3, **options)
     first = smaller(run, tmp_path / "pruned", {"prune": 0.5})
-    given = {"hidden": (160, 12), "batch": 8, "epochs": 3, "lr_schedule": "cosine", "prune": "keep"}
+    training = {"hidden": (160, 12), "batch": 8, "epochs": 3, "lr_schedule": "cosine", "prune": "keep"}
     again = hpcai.fit(
-        "mlp", data, weights=first.path, teacher=run, run_dir=str(tmp_path / "again"), **given, **options
+        "mlp", data, weights=first.path, teacher=run, run_dir=str(tmp_path / "again"), **training, **options
     ).parameters
     assert all(np.array_equal(after[name], again[name]) for name in again)
     assert not np.array_equal(after["linear3.bias"], ready[1]["linear3.bias"])

@@ -35,8 +35,8 @@ def model(request, tmp_path_factory):
     """Its name, the path of its checkpoint, the name of its data, and some samples."""
     folder = tmp_path_factory.mktemp(request.param)
     kind, data, options, shape = MODELS[request.param]
-    given = text(folder) if data is None else data()
-    path, _ = trained(folder, kind, given, **options)
+    source = text(folder) if data is None else data()
+    path, _ = trained(folder, kind, source, **options)
     x = RNG.integers(0, 256, (5, shape)) if data is None else RNG.standard_normal((5, *shape))
     return request.param, path, x
 
@@ -92,10 +92,10 @@ def test_it_is_a_checkpoint_as_any_other(tmp_path, model):
     done = smaller(path, tmp_path / "small", {"structured": 0.5})
     words = done.stages[-1].said[0].partition(": ")[2].split()
     options = {flag.removeprefix("--").replace("-", "_"): value for flag, value in zip(words[::2], words[1::2], strict=True)}
-    kind, data, given, _ = MODELS[name]
+    kind, data, source, _ = MODELS[name]
     assert options.pop("model", "mlp") == kind
     rest = {"data": text(tmp_path) if data is None else data(), "run_dir": tmp_path / "more", "weights": done.path}
-    assert fit(kind, **given | options | rest | {"steps": 4}).summary["steps"] == 4
+    assert fit(kind, **source | options | rest | {"steps": 4}).summary["steps"] == 4
     if kind != "gpt":
         return
     small = restore(done.path)

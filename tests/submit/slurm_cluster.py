@@ -164,10 +164,10 @@ class Cluster:
 
     def about(self, job):
         """All that is known of a job, for a failed test: how Slurm describes it, its output, the controller's last words."""
-        said = self.say("scontrol", "show", "job", str(job))
-        output = re.search(r"StdOut=(.+)", said)
+        record = self.say("scontrol", "show", "job", str(job))
+        output = re.search(r"StdOut=(.+)", record)
         logs = [self.folder / "slurmctld.log", *([Path(output[1])] if output else [])]
-        return "\n".join([said, *(f"{log}:\n{log.read_text()[-4000:]}" for log in logs if log.is_file())])
+        return "\n".join([record, *(f"{log}:\n{log.read_text()[-4000:]}" for log in logs if log.is_file())])
 
     def starts_again(self, job, limit=120):
         """Wait until a job is requeued and has started anew, without the two minutes that Slurm may hold it.
@@ -178,11 +178,11 @@ class Cluster:
         clear = []
 
         def started():
-            said = self.say("scontrol", "-o", "show", "job", str(job))
-            state, restarts = (re.search(rf"\b{name}=(\w+)", said) for name in ("JobState", "Restarts"))
+            record = self.say("scontrol", "-o", "show", "job", str(job))
+            state, restarts = (re.search(rf"\b{name}=(\w+)", record) for name in ("JobState", "Restarts"))
             if state is None or restarts is None or restarts[1] == "0" or state[1] in ("COMPLETING", "REQUEUED"):
                 return False
-            number = re.search("JobId=(.+?) ", said)[1]
+            number = re.search("JobId=(.+?) ", record)[1]
             alive = [name for name, child in self.nodes.items() if child.poll() is None]
             if state[1] != "PENDING" or any(list(self.folder.glob(f"spool-{name}/*[_.]{number}.*")) for name in alive):
                 return state[1] != "PENDING"

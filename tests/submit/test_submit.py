@@ -180,8 +180,8 @@ def test_a_job_that_would_fail_is_refused_in_one_line_and_leaves_nothing(capsys,
     flags, training, words = BAD[case]
     more = training(tmp_path) if callable(training) else training
     before = sorted(tmp_path.rglob("*"))
-    given = [] if "--run-dir" in more else ["--run-dir", str(tmp_path / "run")]
-    code, out, err = run(capsys, *flags, "--dry-run", "--", *given, *more)
+    run_dir_flags = [] if "--run-dir" in more else ["--run-dir", str(tmp_path / "run")]
+    code, out, err = run(capsys, *flags, "--dry-run", "--", *run_dir_flags, *more)
     assert (code, out) == (2, "")
     assert err.startswith("hpcai.submit: error: ")
     assert err.count("\n") == 1
