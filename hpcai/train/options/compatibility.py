@@ -52,6 +52,9 @@ SEVERAL = Allowed(lambda count: count > 1, "2 or more")
 _ELASTIC = allowed(("shrink", "grow"))
 _ROUNDS = strategy_of("local", "diloco")
 _BUILTIN = Allowed(lambda name: not is_own(name))
+_READS_TEXT = allowed(taking(MODELS, "context"))._replace(
+    test=lambda name: name not in MODELS or "context" in MODELS[name].options
+)
 _NO_RECOVERY = {"elastic": because("never", "a rehearsal starts no run that could recover"), "spare_ranks": 0}
 _UNSHARDED = because(("f32", "f64"), "with 16 bits the master copy of the parameters is sharded too")
 
@@ -63,7 +66,7 @@ RULES: list[tuple[Requirements, Requirements]] = [
     ),
     ({"task": ON}, {"data": because(data_of(names_with_option("task")), "other data have a fixed task")}),
     ({"keep_best": ("validation_loss", "validation_accuracy"), "data": _BUILTIN}, {"validation": Allowed(bool, "FRACTION")}),
-    ({"data": data_of(names_with_form("text"))}, {"model": _or_own(taking(MODELS, "context")), "class_weights": OFF}),
+    ({"data": data_of(names_with_form("text"))}, {"model": _READS_TEXT, "class_weights": OFF}),
     ({"data": data_of(names_with_form("sparse"))}, {"model": _or_own(SPARSE)}),
     ({"task": "regression"}, {"class_weights": OFF}),
     # model and optimizer
