@@ -199,7 +199,8 @@ def _parse_states(output: str) -> States:
     r"""Return state and exit code by task, from the output of `scontrol show job`. Names, comments and paths may hold any text,
     but they never begin a line.
 
-    >>> _parsed("JobId=7 JobName=x JobState=FAILED\n   JobState=RUNNING Reason=None\n   Requeue=1 Restarts=0 ExitCode=0:0\n")
+    >>> record = "JobId=7 JobName=x JobState=FAILED\n   JobState=RUNNING Reason=None\n   Requeue=1 Restarts=0 ExitCode=0:0\n"
+    >>> _parse_states(record)
     {'7': ('RUNNING', '0:0')}
     """
     states: States = {}
