@@ -66,7 +66,7 @@ def test_a_gradient_that_is_not_finite_in_the_last_step_is_an_error(tmp_path, ca
     assert not none
     _, raised = made("spoilt", count)
     assert len(raised) == ranks
-    assert all(f"step {STEPS}" in one for one in raised), raised
+    assert all(f"step {STEPS}" in message for message in raised), raised
     assert not (tmp_path / "spoilt" / "summary.json").exists()
 
 

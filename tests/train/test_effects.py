@@ -288,7 +288,7 @@ def test_the_seed_draws_parameters_and_the_order_of_samples(tmp_path):
     epochs = [[*itertools.chain(*seen[run][:3])] for run in range(3)], [[*itertools.chain(*seen[run][3:6])] for run in range(3)]
     assert epochs[0][0] == epochs[0][1] != epochs[0][2]
     assert epochs[0][0] != epochs[1][0]
-    assert all(sorted(one) == sorted(X[:, 0].tolist()) for some in epochs for one in some)  # each sample once an epoch
+    assert all(sorted(order) == sorted(X[:, 0].tolist()) for some in epochs for order in some)  # each sample once an epoch
     weights = [
         hpcai.fit("softmax", "digits", steps=1, lr=1e-12, seed=seed, run_dir=str(tmp_path / f"s{i}")).parameters["linear1.weight"]
         for i, seed in enumerate((0, 0, 1))

@@ -83,7 +83,7 @@ def text(tmp_path):
         (2, ["--pipeline-chunks", "2", "--pipeline-schedule", "interleaved"], "--pipeline-chunks 2 needs --mesh pp=2 or more"),
     ],
 )
-def test_what_does_not_fit_is_one_line_before_anything_is_written(tmp_path, text, ranks, flags, words):
+def test_an_incompatible_mesh_is_refused_before_anything_is_written(tmp_path, text, ranks, flags, words):
     with pytest.raises(UsageError) as caught:
         train(ranks, options(tmp_path, *text, *flags))
     assert words in str(caught.value)
@@ -107,13 +107,13 @@ def test_what_does_not_fit_is_one_line_before_anything_is_written(tmp_path, text
         (["--pipeline-schedule", "2f2b"], "--pipeline-schedule: expected one of gpipe, 1f1b, interleaved, zb-h1, got '2f2b'"),
     ],
 )
-def test_what_makes_no_sense_anywhere_is_refused_when_it_is_read(tmp_path, text, flags, words):
+def test_options_invalid_on_any_mesh_are_refused_by_the_parser(tmp_path, text, flags, words):
     with pytest.raises(UsageError) as caught:
         options(tmp_path, *text, *flags)
     assert words in str(caught.value)
 
 
-def test_a_text_shorter_than_its_windows_is_refused_with_what_would_do(tmp_path, text):
+def test_a_text_shorter_than_its_windows_is_refused_with_the_minimum(tmp_path, text):
     with pytest.raises(DataError, match="--context 400 needs 4,010 at least"):
         train(1, options(tmp_path, *text, "--context", "400"))
 
@@ -138,9 +138,9 @@ def test_other_models_take_pipelines_and_shards(tmp_path, model, split):
     if "softmax" in model and "pp" in split:
         pytest.skip("one layer has no stages")
     flags = [*model, "--steps", "12", "--dtype", "f64"]
-    one = train(1, options(tmp_path, *flags, run="one"))
+    single = train(1, options(tmp_path, *flags, run="one"))
     two = train(2, options(tmp_path, *flags, *split.split(), run="two"))
-    assert one["epoch_losses"] == pytest.approx(two["epoch_losses"], rel=1e-10)
+    assert single["epoch_losses"] == pytest.approx(two["epoch_losses"], rel=1e-10)
     for name, array in final(tmp_path, "one").items():
         np.testing.assert_allclose(final(tmp_path, "two")[name], array, rtol=0, atol=1e-10, err_msg=name)
 
@@ -189,13 +189,13 @@ def test_memory_is_what_the_formula_says(tmp_path, text, stage, optimizer, state
     chosen = options(tmp_path, *flags, "--bucket-bytes", str(unit_bytes))
 
     def program(comm):
-        mine = new_replica(chosen, load(chosen, comm), comm)
-        largest = 4 * max(unit.stop - unit.start for unit in find_state(mine.state, Sharded).setup.units)
-        return memory_bytes(mine.buffers), mine.model.layout.size, largest
+        replica = new_replica(chosen, load(chosen, comm), comm)
+        largest = 4 * max(unit.stop - unit.start for unit in find_state(replica.state, Sharded).setup.units)
+        return memory_bytes(replica.buffers), replica.model.layout.size, largest
 
-    for found, n, largest in threads.run(4, program):
-        assert sum(found.values()) == pytest.approx(zero.memory_in_theory(n, 4, stage, 4, states, largest), rel=0.02)
-        assert found["optimizer"] == pytest.approx(states * 4 * n / (4 if stage else 1), rel=0.02)
+    for memory, n, largest in threads.run(4, program):
+        assert sum(memory.values()) == pytest.approx(zero.memory_in_theory(n, 4, stage, 4, states, largest), rel=0.02)
+        assert memory["optimizer"] == pytest.approx(states * 4 * n / (4 if stage else 1), rel=0.02)
 
 
 @pytest.mark.parametrize("mesh, ranks", [("dp=1", 1), ("tp=2,dp=1", 2), ("dp=1,tp=2,pp=2", 4), ("dp=2 --zero 3", 2)])
@@ -239,9 +239,9 @@ def test_compression_acts_on_the_data_parallel_axis(tmp_path, text, mesh, ranks)
 def test_checkpoints_of_a_mesh_are_those_of_one_process(tmp_path, text):
     train(1, options(tmp_path, *text, run="one"))
     train(4, options(tmp_path, *text, "--mesh", "tp=2,pp=2", "--micro-batches", "2", run="two"))
-    one, two = (format.read(resume.newest(tmp_path / run))[1] for run in ("one", "two"))
-    assert one.arrays.keys() == two.arrays.keys()
-    assert one.meta["identity"] == two.meta["identity"]
+    first, two = (format.read(resume.newest(tmp_path / run))[1] for run in ("one", "two"))
+    assert first.arrays.keys() == two.arrays.keys()
+    assert first.meta["identity"] == two.meta["identity"]
 
 
 HALVES = {
@@ -294,12 +294,12 @@ def test_a_step_whose_gradients_overflow_f16_is_left_out_and_the_scale_is_halved
 
 def five_steps(chosen, comm, samples):
     """A replica after five steps on so many random windows for each data-parallel rank."""
-    mine = new_replica(chosen, load(chosen, comm), comm)
-    rng = np.random.default_rng(mine.mesh.dp.rank)
+    replica = new_replica(chosen, load(chosen, comm), comm)
+    rng = np.random.default_rng(replica.mesh.dp.rank)
     for step in range(5):
         x, y = rng.integers(0, 256, (2, samples, 8))
-        train_step(mine, x, y, samples * mine.mesh.dp.size, step, 1e-2)
-    return mine
+        train_step(replica, x, y, samples * replica.mesh.dp.size, step, 1e-2)
+    return replica
 
 
 def test_arrays_that_tensor_parallel_ranks_all_have_stay_the_same_bits(tmp_path, text):
@@ -308,9 +308,9 @@ def test_arrays_that_tensor_parallel_ranks_all_have_stay_the_same_bits(tmp_path,
     chosen = options(tmp_path, *flags)
 
     def program(comm):
-        mine = five_steps(chosen, comm, 8)
-        views = arena.views(mine.params, mine.model.layout)
-        return {name: views[name].tobytes() for name, p in models.parameters(mine.model).items() if p.whole is None}
+        replica = five_steps(chosen, comm, 8)
+        views = arena.views(replica.params, replica.model.layout)
+        return {name: views[name].tobytes() for name, p in models.parameters(replica.model).items() if p.whole is None}
 
     first, *others = threads.run(4, program)
     assert len(first) > 5
@@ -337,8 +337,8 @@ def test_two_copies_of_a_tied_embedding_stay_the_same_bits_on_a_ring(tmp_path, t
     chosen = options(tmp_path, *flags)
 
     def program(comm):
-        mine = five_steps(chosen, comm, 4)
-        return mine.params[find_state(mine.state, Tied).parameter.where].tobytes()
+        replica = five_steps(chosen, comm, 4)
+        return replica.params[find_state(replica.state, Tied).parameter.where].tobytes()
 
     assert len(set(threads.run(6, program))) == 1
 
@@ -351,11 +351,11 @@ def test_a_step_at_which_f16s_scale_grows_is_no_shorter(tmp_path, text, monkeypa
         monkeypatch.setattr(mixed, "GROW_AFTER", grow_after)
 
         def program(comm):
-            mine = new_replica(chosen, load(chosen, comm), comm)
-            before = mine.params.copy()
+            replica = new_replica(chosen, load(chosen, comm), comm)
+            before = replica.params.copy()
             x, y = np.random.default_rng(0).integers(0, 256, (2, 16, 8))
-            done = train_step(mine, x, y, 16, 0, 0.1)
-            return done.grad_norm, float(np.linalg.norm(mine.params - before)), find_state(mine.state, Mixed).scale
+            done = train_step(replica, x, y, 16, 0, 0.1)
+            return done.grad_norm, float(np.linalg.norm(replica.params - before)), find_state(replica.state, Mixed).scale
 
         return threads.run(1, program)[0]
 

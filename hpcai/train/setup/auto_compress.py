@@ -5,7 +5,9 @@ from __future__ import annotations
 import dataclasses
 import statistics
 import sys
+from collections.abc import Sequence
 from time import perf_counter
+from typing import Any
 
 import numpy as np
 
@@ -69,10 +71,13 @@ def predicted(options: Options, plain: Replica, dataset: Dataset, comm: Communic
     link = advice.measure_link(comm, largest, options.allreduce_algorithm)
     options = dataclasses.replace(options, compress_warmup_steps=0)
     sizes = [bucket.stop - bucket.start for bucket in plain.buckets]
+    uncompressed: Sequence[Any] = [exact()] * len(sizes)
     predictions = []
     for name in names:
-        reducers = build_reducers(_with_codec(options, name), plain.model, plain.buckets, comm.size) or [exact()] * len(sizes)
-        predictions.append(advice.predict(list(zip(sizes, reducers, strict=True)), comm, link)._replace(name=name))
+        reducers = build_reducers(_with_codec(options, name), plain.model, plain.buckets, comm.size)
+        predictions.append(
+            advice.predict(list(zip(sizes, reducers or uncompressed, strict=True)), comm, link)._replace(name=name)
+        )
     if not isinstance(plain.carrier, Background) or len(sizes) == 1:
         return predictions
     backward_s = BACKWARD_FRACTION * computing_s(plain, options, dataset, comm, steps=5)
@@ -125,7 +130,7 @@ def table(options: Options, dataset: Dataset, comm: Communicator) -> str:
         f"{plain.buffers.grads.nbytes:,} bytes of gradient in {counted(len(plain.buckets), 'bucket')}; "
         f"forward, backward and optimizer take {1e3 * computing:.2f} ms",
         "",
-        "| --compress | sent by a rank | coding | wire | of it hidden by backward | step | speed |",
+        "| --compress | sent by a rank | coding | transport | of that hidden by backward | step | speed |",
         "|---|---|---|---|---|---|---|",
     ]
     for prediction in predictions:

@@ -217,11 +217,11 @@ def test_take_over_waits_for_the_lock_in_the_background(tmp_path, holder, capsys
     process = holder(tmp_path)
     locks = Locks([tmp_path], lock.token_of(tmp_path))
     locks.take_over()
-    assert not locks._mine
+    assert not locks._locked
     assert capsys.readouterr().err == ""
     process.kill()
     process.wait()
-    wait_for(lambda: locks._mine)
+    wait_for(lambda: locks._locked)
     with pytest.raises(FolderTaken):
         Locks([tmp_path]).take(0.0)
     locks.close()
