@@ -91,7 +91,16 @@ class _MovedModule(ModuleType):
             super().__setattr__(name, value)
         else:
             home, new = locate(self.__name__, name)
-            setattr(importlib.import_module(home), new, value)
+            module = importlib.import_module(home)
+            self.__dict__.setdefault("__replaced__", {}).setdefault(name, getattr(module, new, None))
+            setattr(module, new, value)
+
+    def __delattr__(self, name: str) -> None:
+        """Put back the value that __setattr__ replaced. mock.patch and pytest undo a patch by this call."""
+        if name not in self.__dict__.get("__replaced__", ()):
+            return super().__delattr__(name)
+        home, new = locate(self.__name__, name)
+        return setattr(importlib.import_module(home), new, self.__dict__["__replaced__"].pop(name))
 
     def __dir__(self) -> list[str]:
         names = {*dir(importlib.import_module(MOVED[self.__name__])), *renamed(self.__name__)}

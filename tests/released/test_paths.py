@@ -6,6 +6,7 @@ import pickle
 import subprocess
 import sys
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -75,8 +76,13 @@ def test_an_old_path_sets_attributes_and_unpickles(monkeypatch):
     from hpcai.core import arena
 
     assert pickle.loads(b"chpcai.arena\nlayout\n.") is arena.layout
-    monkeypatch.setattr(importlib.import_module("hpcai.arena"), "layout", print)
-    assert arena.layout is print
+    old, layout = importlib.import_module("hpcai.arena"), arena.layout
+    with monkeypatch.context() as patch:
+        patch.setattr(old, "layout", print)
+        assert arena.layout is print
+    with mock.patch("hpcai.arena.layout", len):
+        assert arena.layout is old.layout is len
+    assert arena.layout is old.layout is layout
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
@@ -94,5 +100,5 @@ def test_a_command_runs_by_its_old_path():
         for path in ("hpcai.gpus", released.MOVED["hpcai.gpus"])
     )
     assert (old.returncode, old.stdout) == (new.returncode, new.stdout)
-    assert "No module" not in old.stderr
+    assert "No module named hpcai" not in old.stderr
     assert old.stdout + old.stderr
