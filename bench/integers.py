@@ -21,7 +21,7 @@ from bench import harness
 from hpcai import ops
 from hpcai.core import xp
 from hpcai.core.xp import Array
-from hpcai.inference import model
+from hpcai.inference.model import sparse_multiply
 from hpcai.nn import quantised
 from hpcai.ops import blas, native
 
@@ -96,7 +96,7 @@ def products(k: int, n: int, rng: np.random.Generator) -> dict[str, tuple[Callab
     levels4, groups = quantised.rounded(whole, xp.int4, 0, GROUP)
     real8, real4, scales = quantised.dequantise(levels8, scale), quantised.dequantise(levels4, groups, GROUP), scale.reshape(-1)
     ours8, ours4 = quantised.multiplying(levels8, scales, INPUTS), quantised.multiplying_int4(levels4, groups, GROUP)
-    sparse90 = model.sparse_multiply(pruned)
+    sparse90 = sparse_multiply(pruned)
     return {
         "f32": (lambda x: ops.matmul_into(np.empty((len(x), n), np.float32), x, whole), whole),
         "f32, onnxruntime": (f32(whole), whole),

@@ -26,8 +26,7 @@ from hpcai.checkpoint import weights
 from hpcai.comm.communicator import Communicator
 from hpcai.core.xp import Array
 from hpcai.export.onnx import file, parity
-from hpcai.inference import model
-from hpcai.inference.model import restore
+from hpcai.inference.model import restore, with_sparse_kernels
 from hpcai.inference.scores import scores
 from hpcai.ops import blas
 
@@ -47,7 +46,7 @@ class Measured(NamedTuple):
 
 def runtimes(path: str, folder: Path) -> tuple[dict[str, Call], int]:
     """Return what computes a model, by the runtime's name, and the bytes of its ONNX file."""
-    content, restored = file.content(weights.read(path)), model.with_sparse_kernels(restore(path))
+    content, restored = file.content(weights.read(path)), with_sparse_kernels(restore(path))
     name, run = "input_ids" if restored.identity["model"] == "gpt" else "input", parity.runner(content, threads=1)
     found: dict[str, Call] = {"hpcai": lambda x: scores(restored, x), "onnxruntime": lambda x: run({name: x})}
     if find_spec("openvino") and restored.identity.get("quantized") != "int4":  # it refuses groups that end within a matrix

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import Any, NamedTuple, Protocol
 
 import numpy as np
@@ -135,11 +134,6 @@ class Dataset(NamedTuple):
     def unit(self) -> str:
         """The unit in which targets are counted."""
         return "samples" if not self.context else "bytes" if self.bytes_a_token == 1 else "tokens"
-
-
-def model_shape(inputs: Mapping[str, Any]) -> tuple[int, ...]:
-    """Return the shape for which a model is built: a sample's, or (features,) for sparse samples. inputs: Dataset.inputs."""
-    return (inputs["features"],) if inputs["features"] else tuple(inputs["shape"])
 
 
 def take(dataset: Dataset, index: Array, rows: Array, train: bool = True, phase: int = 0) -> tuple[Array, Array]:

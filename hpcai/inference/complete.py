@@ -9,9 +9,8 @@ from hpcai.comm import job
 from hpcai.comm.communicator import Communicator
 from hpcai.data.text import Detokenizer
 from hpcai.errors import HpcaiError, RankFailed, StallError, UsageError
-from hpcai.inference import model
 from hpcai.inference.engine import Engine, Request
-from hpcai.inference.model import restore
+from hpcai.inference.model import restore, with_sparse_kernels
 from hpcai.inference.stopping import StopChecker
 from hpcai.inference.tokens import load_tokenizer
 from hpcai.parallel import mesh as meshes
@@ -50,7 +49,7 @@ def complete(
     try:
         comm = job.init() if comm is None else comm
         rank_mesh = meshes.mesh(comm, meshes.sizes(mesh or f"tp={comm.size}", comm.size))
-        restored = model.with_sparse_kernels(restore(str(checkpoint), rank_mesh))
+        restored = with_sparse_kernels(restore(str(checkpoint), rank_mesh))
         engine = Engine(restored, slots=restored.mesh.pp.size, cache_tokens=0)
         tokenizer = load_tokenizer(restored.path, engine.vocabulary)
         prompt_tokens = tokenizer.prompt(prompt)

@@ -1,4 +1,7 @@
-"""Restores the model of a checkpoint: the whole model, or this rank's part of it in a mesh."""
+"""Restores the model of a checkpoint: the whole model, or this rank's part of it in a mesh.
+
+Pruned matrices, which are mostly zero, can be multiplied by the sparse kernel.
+"""
 
 from __future__ import annotations
 
@@ -24,6 +27,14 @@ from hpcai.parallel import tensor
 from hpcai.parallel.mesh import Mesh
 from hpcai.parallel.pipeline import Pipeline, Stages
 from hpcai.parallel.stages import divide
+
+MAX_DENSITY = 1 / 8
+"""The largest fraction of non-zero weights for which the sparse kernel is used (bench/results/smaller.md). At this density it is
+several times as fast as the dense kernel for one row, and equally fast for many rows.
+"""
+
+MIN_SPARSE_WEIGHTS = 1 << 15
+"""The smallest matrix for the sparse kernel. For smaller matrices the call costs more than it saves."""
 
 
 class Restored(NamedTuple):
@@ -129,18 +140,6 @@ def _read_parameters(source: CheckpointReader, model: Model, whole: Model, dtype
     return flat
 
 
-# Pruned weights: matrices that are mostly zero are multiplied by the sparse kernel.
-
-
-MAX_DENSITY = 1 / 8
-"""The largest fraction of non-zero weights for which the sparse kernel is used (bench/results/smaller.md). At this density it is
-several times as fast as the dense kernel for one row, and equally fast for many rows.
-"""
-
-MIN_SPARSE_WEIGHTS = 1 << 15
-"""The smallest matrix for the sparse kernel. For smaller matrices the call costs more than it saves."""
-
-
 def uses_sparse_kernel(weight: Any) -> bool:
     """Return whether a matrix is multiplied by the sparse kernel."""
     return (
@@ -169,9 +168,7 @@ def sparse_multiply(weight: Array) -> Multiply:
     packed, (k, n) = pack_pruned(weight), weight.shape
 
     def multiply(x: Array, bias: Array | None) -> Array:
-        rows = np.ascontiguousarray(x).reshape(
-            len(x), k
-        )  # `unchecked`: the checked call would go through the packed matrix each time
+        rows = np.ascontiguousarray(x).reshape(len(x), k)  # checks would go through the packed matrix in each call
         return ops.pruned_product_into.unchecked(buffer((len(x), n), x), rows, *packed, bias)
 
     return multiply

@@ -93,8 +93,12 @@ def build(options: Any, inputs: Inputs, classes: int, split: Split = WHOLE) -> M
 
 def rebuild(identity: Mapping[str, Any], inputs: Mapping[str, Any], split: Split = WHOLE) -> Model:
     """Return the model of a checkpoint, from the `identity` and `inputs` that it stores. Raises: UsageError."""
-    shape = (inputs["features"],) if inputs["features"] else tuple(inputs["shape"])
-    return build(SimpleNamespace(**identity), shape, inputs["classes"], split)
+    return build(SimpleNamespace(**identity), input_shape(inputs), inputs["classes"], split)
+
+
+def input_shape(inputs: Mapping[str, Any]) -> Inputs:
+    """Return the shape for which a model is built: a sample's, or (features,) for sparse samples. inputs: Dataset.inputs."""
+    return (inputs["features"],) if inputs["features"] else tuple(inputs["shape"])
 
 
 SPARSE = ("logistic", "fm")

@@ -16,8 +16,7 @@ from hpcai.core.xp import Array
 from hpcai.data.arrays import require_same
 from hpcai.data.dataset import Dataset
 from hpcai.errors import HpcaiError, UsageError
-from hpcai.inference import model as sparse
-from hpcai.inference.model import restore
+from hpcai.inference.model import restore, with_sparse_kernels
 from hpcai.inference.rows import RowSelection, Subset, data_files, open_data
 from hpcai.nn.external import called_with, is_module, of_object
 from hpcai.nn.models import Model
@@ -79,7 +78,7 @@ def predictions(
         pair = data if isinstance(data, tuple) else (data,)
         require_same(comm, pair, "give the same on all; comm=comm.split(comm.rank) lets each rank predict rows of its own")
     user_model = None if model is None else partial(_user_model, model)
-    restored = sparse.with_sparse_kernels(restore(checkpoint, meshes.mesh(comm, meshes.sizes(mesh, comm.size)), user_model))
+    restored = with_sparse_kernels(restore(checkpoint, meshes.mesh(comm, meshes.sizes(mesh, comm.size)), user_model))
     work = PredictionJob(restored, comm.on_all(lambda: open_data(data, restored, RowSelection(rows, labels, data_dir))), top)
     if output is None:
         return _predict_in_memory(work)

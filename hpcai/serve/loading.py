@@ -16,9 +16,9 @@ from hpcai.comm.launch.launcher import launch
 from hpcai.core.text import one_line
 from hpcai.core.xp import Array
 from hpcai.errors import HpcaiError, UsageError
-from hpcai.inference import columns, model, scores, tokens
+from hpcai.inference import columns, scores, tokens
 from hpcai.inference.engine import Engine, Request
-from hpcai.inference.model import Restored, restore
+from hpcai.inference.model import Restored, restore, with_sparse_kernels
 from hpcai.inference.row_engine import RowEngine, RowModel, tensor_metadata
 from hpcai.parallel.mesh import Mesh
 from hpcai.registry.folder import Registry
@@ -45,7 +45,7 @@ def load(path: str, mesh: Mesh, name: str = "", source: CheckpointReader | None 
     for clients; by default the checkpoint's step.
     Raises: CheckpointError; UsageError for a model that cannot be served, or not on this mesh.
     """
-    restored = model.with_sparse_kernels(restore(source or path, mesh))
+    restored = with_sparse_kernels(restore(source or path, mesh))
     name, version = name or _name_of(path), version or _version_of(path)
     if restored.encoding["features"]:
         raise UsageError(f"{path} has a model of sparse rows, which is not served; use python -m hpcai.predict")

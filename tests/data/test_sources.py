@@ -4,6 +4,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from bench import structure
 from hpcai.data import dataset, sources
 from hpcai.errors import DataError, UsageError
 
@@ -87,3 +88,9 @@ def test_a_folder_that_may_not_be_looked_into_is_named(tmp_path, monkeypatch):
     for spec in ("csv:t.csv", "mnist"):
         with pytest.raises(DataError, match="cannot be looked at: Permission denied"):
             sources.files(spec, tmp_path)
+
+
+def test_only_the_table_of_sources_names_a_source():
+    """So a new source needs only its reader and its row."""
+    modules = structure.parse(Path(sources.__file__).parents[1])
+    assert [name for name, tree in modules.items() if structure.mentions(tree, "svmlight")] == ["hpcai.data.sources"]

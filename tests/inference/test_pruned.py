@@ -4,7 +4,6 @@ import numpy as np
 import pytest
 
 from bench import random_gpt
-from hpcai.inference import model as sparse
 from hpcai.inference.engine import Engine, Request
 
 
@@ -25,7 +24,7 @@ def pruned(restored, density):
 @pytest.mark.parametrize("norm", ["layer", "rms"])
 def test_a_gpt_continues_texts_as_with_the_dense_kernel(norm):
     dense = pruned(random_gpt.restored(shape=random_gpt.SHAPE._replace(norm=norm)), 0.1)
-    quick, generated = sparse.with_sparse_kernels(dense), []
+    quick, generated = with_sparse_kernels(dense), []
     matrices = [own[layer.matrix] for layer, own in zip(quick.model.layers, quick.params, strict=True) if layer.matrix]
     assert matrices
     assert all(callable(matrix) for matrix in matrices)
@@ -40,7 +39,7 @@ def test_a_gpt_continues_texts_as_with_the_dense_kernel(norm):
 
 def test_a_matrix_with_more_weights_is_left_to_the_dense_kernel():
     restored = pruned(random_gpt.restored(), 0.2)
-    quick = sparse.with_sparse_kernels(restored)
+    quick = with_sparse_kernels(restored)
     assert all(
         x is y
         for params, other in zip(restored.params, quick.params, strict=True)

@@ -14,7 +14,7 @@ from hpcai.core import choices
 from hpcai.core.arena import Layout
 from hpcai.core.text import counted
 from hpcai.data import sharding
-from hpcai.data.dataset import Dataset, model_shape
+from hpcai.data.dataset import Dataset
 from hpcai.errors import UsageError
 from hpcai.nn import gpt, models, pruning, table
 from hpcai.nn.models import Model
@@ -136,7 +136,7 @@ def _build_model(options: Options, dataset: Dataset, split: Split) -> Model:
         return user_objects.require_supported(
             user_objects.model(options.model, dataset), options.recompute, options.dtype, options.device
         )
-    return table.build(options, model_shape(dataset.inputs), dataset.classes, split)
+    return table.build(options, table.input_shape(dataset.inputs), dataset.classes, split)
 
 
 def build_optimizer(options: Options, model: Model) -> Optimizer:
