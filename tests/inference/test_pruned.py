@@ -5,11 +5,12 @@ import pytest
 
 from bench import random_gpt
 from hpcai.inference.engine import Engine, Request
+from hpcai.inference.model import with_sparse_kernels
 
 
 @pytest.fixture(autouse=True)
 def small_ones_too(monkeypatch):
-    monkeypatch.setattr(sparse, "MIN_SPARSE_WEIGHTS", 0)
+    monkeypatch.setattr("hpcai.inference.model.MIN_SPARSE_WEIGHTS", 0)
 
 
 def pruned(restored, density):
