@@ -57,7 +57,7 @@ def test_a_count_that_may_be_one_is_written_by_the_function_that_knows_the_singu
         "cost_model.py: {shape.ranks} ranks",  # a key of files
         "cost_model.py: {shape.nodes} nodes",
         "external.py: {functions.reduction} over samples",  # no count
-        'energy.py: {"joules_per_step": whole / steps, "joules_per_sample": whole / samples} if steps',  # no message
+        'energy.py: {"joules_per_step": joules / steps, "joules_per_sample": joules / samples} if steps',  # no message
         "page.py: {len(runs)} runs",  # two at least
         "timeline.py: {event.get('of')} ranks",  # one of them failed, and others went on
         "calls.py: {kind} joins rows",  # no count

@@ -86,8 +86,8 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
     ): "how much is done at a time",
     (
         "hpcai/reduce/named.py",
-        "def named(name: str, ranks: int, *, places: Sequence[Place] = (), seed: int = 0, feedback: bool = True) -> Reducer:",
-        "def named(name: str, ranks: int, *, places: Sequence[Place] = (), seed: int = 1, feedback: bool = True) -> Reducer:",
+        "def by_name(name: str, ranks: int, places: Sequence[ArraySpec] = (), seed: int = 0, feedback: bool = True) -> Reducer:",
+        "def by_name(name: str, ranks: int, places: Sequence[ArraySpec] = (), seed: int = 1, feedback: bool = True) -> Reducer:",
     ): _SEED,
     (
         "hpcai/data/table/cells.py",
