@@ -49,7 +49,7 @@ retry() ( # COMMAND: try up to five times, since a busy or restarting controller
 requeue() { # REASON: ask for another allocation, unless Slurm is ending the job anyway or it was restarted too often
     local job=$SLURM_JOB_ID state
     if [[ -z $job ]]; then
-        say "$1; nobody starts it again, as Slurm would: the same command goes on from the newest checkpoint"
+        say "$1; not requeued outside Slurm; the same command goes on from the newest checkpoint"
         return
     fi
     if [[ -n $SLURM_ARRAY_JOB_ID ]]; then job=${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID; fi # a bare number may mean the array
@@ -159,7 +159,7 @@ if [[ $launcher == srun-* && $code =~ ^(137|143)$ && -f /proc/$$/fd/2 ]]; then
     if [[ $first =~ ": Exited with exit code "([1-9][0-9]{0,2})$ ]]; then code=${BASH_REMATCH[1]}; fi
 fi
 
-if [[ -n $signalled ]]; then requeue "the server has answered what was under way"
+if [[ -n $signalled ]]; then requeue "the server has answered its open requests"
 elif [[ $code != [12] ]]; then requeue "a rank or a node was lost"; fi # with 1 and 2 it would fail again
 say "the server ended with exit code $code"
 exit "$code"

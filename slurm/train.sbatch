@@ -45,7 +45,7 @@ retry() ( # COMMAND: try up to five times, since a busy or restarting controller
 requeue() { # REASON: ask for another allocation, unless Slurm is ending the job anyway or it was restarted too often
     local job=$SLURM_JOB_ID state
     if [[ -z $job ]]; then
-        say "$1; nobody starts it again, as Slurm would: the same command goes on from the newest checkpoint"
+        say "$1; not requeued outside Slurm; the same command goes on from the newest checkpoint"
         return
     fi
     if [[ -n $SLURM_ARRAY_JOB_ID ]]; then job=${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID; fi # a bare number may mean the array

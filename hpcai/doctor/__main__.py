@@ -159,7 +159,7 @@ def _shared_memory_here(node: Communicator) -> tuple[str, bool]:
         return "needs the native kernels: messages instead", False
     free = os.statvfs("/dev/shm") if os.path.isdir("/dev/shm") else None
     space = f"{free.f_bavail * free.f_frsize >> 20} MiB free in /dev/shm" if free else "there is no /dev/shm"
-    return f"could not be had ({space}): messages instead; start the container with a larger --shm-size", False
+    return f"unavailable ({space}): messages instead; start the container with a larger --shm-size", False
 
 
 def plan(comm: Communicator) -> str:

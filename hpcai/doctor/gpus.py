@@ -119,7 +119,7 @@ def _mpi(outcome: Mapping[str, Any], library: str) -> tuple[str, bool]:
     works = bool(outcome.get("directly"))
     try:
         mpi_aware.keep(library, works)
-        cached = "between nodes HPCAI_GPU_MPI=auto now goes by this"
+        cached = "between nodes HPCAI_GPU_MPI=auto now uses this result"
     except OSError as error:
         cached = f"which could not be kept ({error}); set HPCAI_CACHE to a folder"
     verdict = "takes addresses of GPUs" if works else f"does not take addresses of GPUs ({outcome['why']}): pinned memory instead"
@@ -145,7 +145,7 @@ def trial(path: str) -> dict[str, Any]:
         if line.startswith('{"'):
             outcome: dict[str, Any] = json.loads(line)
             return outcome
-    errors = [line for line in process.stderr.splitlines() if line.strip()] or ["without a word"]
+    errors = [line for line in process.stderr.splitlines() if line.strip()] or ["no message"]
     return {"why": f"a trial ended with exit code {process.returncode}: {one_line(RuntimeError(errors[-1]))}"}
 
 

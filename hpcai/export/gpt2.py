@@ -188,7 +188,7 @@ def read(folder: Path) -> Weights:
     arrays, shapes, mapping = dict[str, Array](), _shapes(identity, tokens), names(identity["layers"], identity["tied"])
     unknown = stored.keys() - {theirs.removeprefix("transformer.") for theirs in mapping.values()} - {"lm_head.weight"}
     if unknown := {name for name in unknown if not WITHOUT_EFFECT.fullmatch(name)}:
-        raise CheckpointError(f"{folder} has {min(unknown)}, which hpcai's gpt has not; give a folder of a GPT2LMHeadModel")
+        raise CheckpointError(f"{folder} has {min(unknown)}, which hpcai's gpt lacks; give a folder of a GPT2LMHeadModel")
     for ours, theirs in mapping.items():
         theirs, shape = theirs.removeprefix("transformer."), shapes[ours]
         array, expected = stored.get(theirs), _hf_shape(ours, shape)
@@ -254,7 +254,7 @@ def _identity(folder: Path, config: dict[str, Any]) -> tuple[dict[str, Any], int
     if activation not in [*GELUS]:  # a list, since the value may be unhashable
         wrong.append(f"activation_function {activation!r}")
     if wrong:
-        raise CheckpointError(f"{folder} has a model with {', '.join(wrong)}, which hpcai's gpt cannot be")
+        raise CheckpointError(f"{folder} has a model with {', '.join(wrong)}, which hpcai's gpt does not support")
     identity = {
         "model": "gpt",
         "layers": sizes["n_layer"],

@@ -99,7 +99,7 @@ def _require_whole_scales(layer: Layer, name: str, form: Form) -> None:
     if local_inputs != inputs and (not form.group or local_inputs % form.group):
         which = f"each {form.group}" if form.group else "all"
         raise UsageError(
-            f"--quantize: {which} inputs of {name} have a scale together, but tensor-parallel ranks divide {inputs} inputs into "
+            f"--quantize: {which} inputs of {name} share a scale, but tensor-parallel ranks divide {inputs} inputs into "
             f"parts of {local_inputs}; take dp and pp{'' if form.group else ', or --quantize int4'}"
         )
 

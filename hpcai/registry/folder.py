@@ -72,7 +72,7 @@ class Registry:
             card: dict[str, Any] = json.loads(pieces.CheckedFiles(store, listed).read(name, cards.FILE))
         except OSError as error:
             reason = error.strerror or error
-            raise CheckpointError(f"{store.path(name)} is not whole: {cards.FILE} cannot be read ({reason})") from None
+            raise CheckpointError(f"{store.path(name)} is incomplete: {cards.FILE} cannot be read ({reason})") from None
         history.require_known(f"{store.path(name)}/{cards.FILE}", card)
         return card
 
@@ -105,7 +105,7 @@ class Registry:
     def writable(self) -> Path:
         """Return the registry's folder. Raises: UsageError if this is a URL."""
         if self.folder is None:
-            raise UsageError(f"{self.name} is only read; changes need the registry's folder")
+            raise UsageError(f"{self.name} is read-only; changes need the registry's folder")
         return self.folder
 
     def begin(self) -> None:

@@ -58,7 +58,7 @@ def read(store: Readable, name: str, expected_digest: str) -> tuple[Pieces, int]
     try:
         raw = store.read(name, FILE, 0, LARGEST_BYTES)
     except OSError as error:
-        raise CheckpointError(f"{store.path(name)} is not whole: {FILE} cannot be read ({error.strerror or error})") from None
+        raise CheckpointError(f"{store.path(name)} is incomplete: {FILE} cannot be read ({error.strerror or error})") from None
     if digest(raw) != expected_digest:
         raise CheckpointError(f"{store.path(name)} is not what was registered: {FILE} has changed")
     fields = json.loads(raw)

@@ -83,7 +83,7 @@ def _options(card: Mapping[str, Any], version: Version, ranks: int, overrides: M
     recorded = card["options"]
     if recorded is None:
         raise UsageError(
-            f"{version} does not say with which options it was trained: it was made of another model, or by an older hpcai"
+            f"{version} does not say with which options it was trained: it was derived from another model, or by an older hpcai"
         )
     if card["ranks"] != ranks and recorded["compress"] != "reproducible":
         raise UsageError(
@@ -139,4 +139,4 @@ def require_same(reproduced: Reproduced) -> str:
         return f"{reproduced.version} is reproduced: its parameters are the same, SHA-256 {reproduced.found}"
     same = "options, data, code and versions are the same"
     why = f"what differs: {', '.join(reproduced.differences)}" if reproduced.differences else same
-    raise CheckpointError(f"{reproduced.version} is not reproduced: its parameters are others; {why}")
+    raise CheckpointError(f"{reproduced.version} is not reproduced: its parameters differ; {why}")

@@ -91,9 +91,9 @@ def verify(registry: Registry, known: str = "") -> str:
 def _require_head(registry: Registry, number: int, hash: str) -> None:
     if number > registry.last.number:
         length = counted(registry.last.number, "entry", "entries")
-        raise CheckpointError(f"the history of {registry.name} lacks its end: it has {length}, and {number} were known")
+        raise CheckpointError(f"the history of {registry.name} is truncated: it has {length}, and {number} were known")
     entry = history.START
     while entry.number < number:
         entry = history.read_next(registry.store, entry) or entry
     if entry.hash != hash:
-        raise CheckpointError(f"the history of {registry.name} is another one: entry {number} is not the one that was known")
+        raise CheckpointError(f"the history of {registry.name} was rewritten: entry {number} does not have the known hash")

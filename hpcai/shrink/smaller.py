@@ -111,7 +111,9 @@ def _checked(methods: Any, options: dict[str, Any], output: Path) -> tuple[list[
     """Return the methods and the values of all options. Raises: UsageError."""
     steps = [*(methods.items() if isinstance(methods, Mapping) else methods)]
     if not steps:
-        raise UsageError(f"nothing says how the model becomes smaller; give {' or '.join(f'--{name}' for name in METHODS)}")
+        raise UsageError(
+            f"expected a method that shrinks the model, got none; give {' or '.join(f'--{name}' for name in METHODS)}"
+        )
     for name, _ in steps:
         if name not in METHODS:
             raise UsageError(f"there is no method {name!r}{did_you_mean(name, METHODS)}; take {', '.join(METHODS)}")

@@ -59,9 +59,7 @@ class _SubmitParser(Parser):
         """Return what an unknown argument may mean, to be appended to an error message."""
         name = argument.removeprefix("--").partition("=")[0].replace("-", "_")
         return (
-            " (options of hpcai.train stand behind --)"
-            if name in Options.__dataclass_fields__
-            else super().suggest_option(argument)
+            " (options of hpcai.train go after --)" if name in Options.__dataclass_fields__ else super().suggest_option(argument)
         )
 
 

@@ -63,7 +63,7 @@ def seconds(text: str) -> int:
         parts = [0, int(first), int(second or 0)]
     total = 3600 * parts[0] + 60 * parts[1] + parts[2]
     if not total:
-        raise UsageError(f"--time {text} is no time at all; give a time above 0")
+        raise UsageError(f"--time {text} is 0; expected a time above 0")
     if total > LONGEST_S:
         raise UsageError(f"--time {text} is longer than a year; ask for less, the job is requeued by itself")
     return total

@@ -37,7 +37,7 @@ def test_addresses_of_gpus_are_given_to_mpi_where_a_trial_ended_well(monkeypatch
     findings = found()
     assert "stand-in of a GPU, device 0 of 1 device; driver for CUDA 13.0" in findings["GPU"][0]
     assert findings["between ranks"][0].startswith("a node's ranks address each other's GPUs (16 MiB reduced on 2 ranks in ")
-    assert "takes addresses of GPUs; between nodes HPCAI_GPU_MPI=auto now goes by this" in findings["GPUs and MPI"][0]
+    assert "takes addresses of GPUs; between nodes HPCAI_GPU_MPI=auto now uses this result" in findings["GPUs and MPI"][0]
     assert threads.run(1, lambda comm: mpi_aware.known(comm.transport.describe())) == [True]
 
 

@@ -132,7 +132,7 @@ def test_unusual_settings_of_a_folder_are_applied_or_refused(tmp_path):
     assert scores(restore(str(tmp_path / "run")), np.zeros((1, CONTEXT), int)).argmax(1).tolist() == [97] * CONTEXT
     assert gpt2.read(folder_of(tmp_path / "alias", n_head=None, num_attention_heads=2)).identity["heads"] == 2
     for name in ("score.weight", "lm_head.bias", "transformer.h.0.attn.c_attn.lora_A.weight"):
-        with pytest.raises(CheckpointError, match=f"has {name.removeprefix('transformer.')}, which hpcai's gpt has not"):
+        with pytest.raises(CheckpointError, match=f"has {name.removeprefix('transformer.')}, which hpcai's gpt lacks"):
             gpt2.read(folder_of(tmp_path / name, {name: head}))
     for i, wrong in enumerate(["33", True, [1.5]]):
         with pytest.raises(CheckpointError, match="expected the number of a token"):

@@ -35,8 +35,8 @@ def test_a_whole_history_has_all_heads_that_it_ever_had(folder):
         (lambda folder: entry(folder, 2).write_text(entry(folder, 2).read_text().replace("evaluation", "export")), "damaged"),
         (lambda folder: entry(folder, 2).write_text("{"), "damaged"),
         (lambda folder: entry(folder, 2).write_bytes(entry(folder, 3).read_bytes()), "damaged"),
-        (lambda folder: entry(folder, 5).unlink(), "lacks its end"),
-        (lambda folder: (entry(folder, 5).unlink(), changes.require(Registry(folder), "staging", [])), "another one"),
+        (lambda folder: entry(folder, 5).unlink(), "is truncated"),
+        (lambda folder: (entry(folder, 5).unlink(), changes.require(Registry(folder), "staging", [])), "was rewritten"),
     ],
 )
 def test_changes_of_the_past_are_noticed(folder, change, message):

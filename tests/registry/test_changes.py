@@ -241,7 +241,7 @@ def test_a_copy_behind_a_url_is_read_only(registry):
         lambda: changes.promote(far, "ash", "staging"),
         lambda: changes.register(far, "elm", registry.path(far.find("ash"))),
     ):
-        with pytest.raises(UsageError, match="only read"):
+        with pytest.raises(UsageError, match="is read-only"):
             call()
 
 

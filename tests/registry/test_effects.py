@@ -126,7 +126,7 @@ def test_a_head_is_known_later(tmp_path, command, capsys):
     later = command("audit", "verify", "--head", head).rpartition(" ")[2]
     assert [entry.partition(":")[0] for entry in (head, later)] == ["1", "2"]
     assert main(["--folder", str(tmp_path / "models"), "audit", "--head", f"1:{later.partition(':')[2]}"]) == 1
-    assert "not the one that was known" in capsys.readouterr().err
+    assert "does not have the known hash" in capsys.readouterr().err
 
 
 def test_an_entry_whose_answer_got_lost_is_there_once(tmp_path, monkeypatch):

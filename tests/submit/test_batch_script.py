@@ -104,7 +104,7 @@ ENDS = {
     "mpirun killed under ulfm at the end": ("exit 137", ELASTIC, 0, "", "exit code 0"),
     "mpirun killed under ulfm, files do not say": ("exit 137", CANNOT_SAY | ELASTIC, 137, "", "exit code 137"),
     "mpirun killed": ("exit 137", OPEN_MPI | {"finished": 3}, 137, "", "exit code 137"),
-    "without Slurm": ("exit 85", {"SLURM_JOB_ID": "", "fails": 99}, 85, "", "nobody starts it again"),
+    "without Slurm": ("exit 85", {"SLURM_JOB_ID": "", "fails": 99}, 85, "", "not requeued outside Slurm"),
     "squeue fails": ("exit 85", {"fails": 3}, 0, "requeue 41\n", "requeued, it goes on"),
     "squeue never answers": ("exit 85", {"fails": 99}, 0, "requeue 41\n", "requeued, it goes on"),
     "squeue fails, then says that the job ends": ("exit 85", {"fails": 3, "state": "COMPLETING"}, 85, "", "is ending the job"),

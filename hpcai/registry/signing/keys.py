@@ -41,7 +41,7 @@ def verify(path: str, message: bytes, signature: bytes) -> None:
     try:
         key.verify(signature, message, _algorithm(key))
     except InvalidSignature:
-        raise CheckpointError(f"the signature is not one of the key in {path}") from None
+        raise CheckpointError(f"the signature does not match the key in {path}") from None
 
 
 def _read(path: str, kind: str) -> Any:

@@ -91,12 +91,12 @@ def test_other_keys_and_changed_statements_are_refused(tmp_path):
         bundle.verify(raw, stranger)
     fields = json.loads(raw)
     fields["verificationMaterial"]["publicKey"]["hint"] = keys.fingerprint(stranger)
-    with pytest.raises(CheckpointError, match="not one of the key"):
+    with pytest.raises(CheckpointError, match="does not match the key"):
         bundle.verify(json.dumps(fields).encode(), stranger)
     fields = json.loads(raw)
     payload = base64.b64decode(fields["dsseEnvelope"]["payload"]).replace(b"b.bin", b"c.bin")
     fields["dsseEnvelope"]["payload"] = base64.b64encode(payload).decode()
-    with pytest.raises(CheckpointError, match="not one of the key"):
+    with pytest.raises(CheckpointError, match="does not match the key"):
         bundle.verify(json.dumps(fields).encode(), public)
 
 
