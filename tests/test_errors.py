@@ -43,11 +43,7 @@ def test_a_count_that_may_be_one_is_written_by_the_function_that_knows_the_singu
     known = {
         "sweep.py: {count:,} runs",  # more than MOST
         "stages.py: {count} pipeline stages",
-        "fits.py: {count} ranks",
-        "checks.py: {dp} ranks",  # a batch without a sample for each is refused from 2 on
-        "checks.py: {workers} ranks",  # a key of --mesh
-        "refusals.py: {options.servers + 1} ranks",
-        "refusals.py: {options.model} ranks",  # no count
+        "compatibility.py: {workers} ranks",  # a key of --mesh
         "columns.py: {cells.rows:,} rows",
         "finding.py: {len(names)} checkpoints",
         "job.py: {launched.size} ranks",

@@ -398,7 +398,7 @@ def test_events_arrive_in_order_on_rank_0(tmp_path):
         ({"model": 7}, "gave int; expected an hpcai.nn.Model"),
         ({"data": 7}, "gave int; expected (x, y)"),
         ({"zero": 2, "compress": "int8"}, "--zero 1 works with compression"),
-        ({"sinks": [3]}, "a sink is int; wanted is an object with open(about)"),
+        ({"sinks": [3]}, "a sink is int; expected an object with open(about)"),
         ({"sinks": print}, "sinks is builtin_function_or_method; expected a list"),
         ({"after_step": "print"}, "after_step is str; expected a function of a dict"),
         ({"elastic": "shrink"}, "elastic='shrink' is for all ranks that the launcher started; leave comm out"),

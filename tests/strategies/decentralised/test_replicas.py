@@ -131,7 +131,7 @@ REFUSED = [
     ("locl:3", "(is local meant?)"),
     ("local:0", "--strategy local: expected a number of steps from 1, as in local:32; got 'local:0'"),
     ("diloco:1.5", "expected a number of steps"),
-    ("gossip:rign", "wants one of ring, exp, matching, complete, async; got 'gossip:rign' (is ring meant?)"),
+    ("gossip:rign", "expected one of ring, exp, matching, complete, async; got 'gossip:rign' (is ring meant?)"),
     ("diloco:8 --delay 8", "--delay 8 needs rounds of at least 9 steps, got --strategy diloco:8"),
     ("local:4 --fragments 5", "--fragments 5 needs rounds of at least 5 steps"),
     ("local:4 --zero 1", "needs --zero 0, got --zero 1"),
