@@ -42,7 +42,7 @@ def test_few_whole_numbers_are_classes_by_their_exact_value(name):
     json.dumps(targets.encoding)
 
 
-QUANTITIES = {
+REGRESSION_TARGETS = {
     "ages": np.tile(np.arange(18, 90), 9),
     "counted from 1": np.tile(np.arange(1, 30), 9),
     "each once": np.arange(10),
@@ -57,9 +57,9 @@ QUANTITIES = {
 }
 
 
-@pytest.mark.parametrize("name", QUANTITIES)
+@pytest.mark.parametrize("name", REGRESSION_TARGETS)
 def test_other_numbers_are_standardised_regression_targets(name):
-    values = QUANTITIES[name]
+    values = REGRESSION_TARGETS[name]
     targets = make_targets(values, values[:2])
     assert targets.classes == 0
     assert targets.train.shape == (len(values), 1)

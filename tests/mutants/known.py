@@ -75,11 +75,6 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
         "for row, payload in zip(rows, payloads, strict=False):",
     ): "one is made of the other",
     (
-        "hpcai/data/sources.py",
-        'meant = NAMES[_KINDS.index(like[0])] if (like := get_close_matches(kind.lower(), _KINDS, 1)) else ""',
-        'meant = NAMES[_KINDS.index(like[0])] if (like := get_close_matches(kind.lower(), _KINDS, 2)) else ""',
-    ): "the best match comes first",
-    (
         "hpcai/data/files.py",
         "while part := content.read(1 << 20):",
         "while part := content.read(2 << 20):",
@@ -91,8 +86,8 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
     ): _SEED,
     (
         "hpcai/data/table/cells.py",
-        "if len(batch) >= _ROWS or self.taken > BLOCK:",
-        "if len(batch) >= _ROWS or self.taken >= BLOCK:",
+        "if len(batch) >= _BATCH_ROWS or self.batch_chars > BLOCK_CHARS:",
+        "if len(batch) >= _BATCH_ROWS or self.batch_chars >= BLOCK_CHARS:",
     ): "how much is done at a time",
     **{
         (
@@ -175,8 +170,8 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
     ): "a manifest without one residual for each data-parallel rank is refused before (consistency.py)",
     (
         "hpcai/data/preprocessing.py",
-        "FAR = 1e15",
-        "FAR = 2000000000000000.0",
+        "MAX_DEVIATIONS = 1e15",
+        "MAX_DEVIATIONS = 2000000000000000.0",
     ): "a bound between what is odd and what is not, of which no digit is promised",
     (
         "hpcai/checkpoint/schema.py",

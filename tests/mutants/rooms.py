@@ -11,7 +11,7 @@ FILES = {
     "compress": ["hpcai/compress/*.py"],
     "optim": ["hpcai/optim/*.py"],
     "parallel": ["hpcai/parallel/*.py"],
-    "data": ["hpcai/data/*.py"],
+    "data": ["hpcai/data/*.py", "hpcai/data/table/*.py"],
     "checkpoints": [
         "hpcai/checkpoint/*.py",
         "hpcai/train/state/arrays.py",
