@@ -189,8 +189,7 @@ class Trained:
             )
         if not np.isfinite(x).all():
             raise UsageError("x has nan or infinity; expected finite numbers, as in training: fill in values or leave rows out")
-        if not self.data.features:
-            require_scale("x", x, self.data.scale, encoding)
+        require_scale("x", x, self.data.scale, encoding)
         if self.data.samples is not None:
             return np.ascontiguousarray(x.reshape(len(x), *self.data.shape), np.int64 if x.dtype.kind in "iub" else dtype)
         return (x.reshape(len(x), *self.data.shape) * self.data.scale + self.data.shift).astype(dtype)
