@@ -44,12 +44,12 @@ def test_a_count_that_may_be_one_is_written_by_the_function_that_knows_the_singu
         "sweep.py: {count:,} runs",  # more than MOST
         "stages.py: {count} pipeline stages",
         "compatibility.py: {workers} ranks",  # a key of --mesh
-        "columns.py: {cells.rows:,} rows",
+        "featurize.py: {cells.rows:,} rows",
         "finding.py: {len(names)} checkpoints",
         "job.py: {launched.size} ranks",
         "resume.py: {len(failures)} checkpoints",
-        "opening.py: {len(members)} files",
-        "columns.py: {width:,} features",
+        "files.py: {len(members)} files",
+        "featurize.py: {width:,} features",
         "cost_model.py: {shape.ranks} ranks",  # a key of files
         "cost_model.py: {shape.nodes} nodes",
         "external.py: {functions.reduction} over samples",  # no count
