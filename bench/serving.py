@@ -24,7 +24,7 @@ import hpcai
 from bench import random_gpt
 from bench.harness import interleaved, machine
 from hpcai.comm.communicator import Communicator
-from hpcai.inference.engine import Engine, Request
+from hpcai.inference.engine import Engine, GenerationRequest
 from hpcai.nn import gpt
 from hpcai.ops import blas
 from hpcai.parallel import mesh as meshes
@@ -109,7 +109,7 @@ def steps(comm: Communicator, rounds: int, compared: bool) -> None:
     for count in (1, SLOTS):
         for engine in (both, alone):
             for i in range(count):
-                engine.submit(i, Request(prompt(i), SHAPE.context - PROMPT))
+                engine.submit(i, GenerationRequest(prompt(i), SHAPE.context - PROMPT))
             while len(engine.step()) < count:
                 pass
         if rival:
@@ -156,7 +156,7 @@ def lengths(comm: Communicator, rounds: int, compared: bool) -> None:
         for start in range(0, len(wanted), at_once):
             some = wanted[start : start + at_once]
             for i, most in enumerate(some, start):
-                both.submit(i, Request(prompt(i), max(some) if whole else most))
+                both.submit(i, GenerationRequest(prompt(i), max(some) if whole else most))
             while both.busy:
                 both.step()
 
@@ -198,7 +198,7 @@ def arrivals(comm: Communicator, rounds: int, compared: bool) -> None:
         while sent < len(due) or both.busy:
             upto = int(comm.broadcast(np.array([np.searchsorted(due, perf_counter() - begin)]))[0])
             for i in range(sent, upto):
-                both.submit(i, Request(prompt(i), wanted[i]))
+                both.submit(i, GenerationRequest(prompt(i), wanted[i]))
             sent = upto
             for told in both.step():
                 now = perf_counter() - begin

@@ -9,7 +9,7 @@ from hpcai.comm import job
 from hpcai.comm.communicator import Communicator
 from hpcai.data.text import Detokenizer
 from hpcai.errors import HpcaiError, RankFailed, StallError, UsageError
-from hpcai.inference.engine import Engine, Request
+from hpcai.inference.engine import Engine, GenerationRequest
 from hpcai.inference.model import restore, with_sparse_kernels
 from hpcai.inference.stopping import StopChecker
 from hpcai.inference.tokens import load_tokenizer
@@ -57,7 +57,7 @@ def complete(
         if not all(stop):
             raise UsageError("a stop sequence is empty; it needs at least one character")
         max_tokens = max(1, engine.room(len(prompt_tokens))) if most is None else most
-        engine.submit(0, Request(prompt_tokens, max_tokens, temperature, top_k, top_p, seed))
+        engine.submit(0, GenerationRequest(prompt_tokens, max_tokens, temperature, top_k, top_p, seed))
     except HpcaiError as error:
         error.everywhere = not isinstance(error, (StallError, RankFailed)) and (comm is None or job.has_all(comm))
         raise

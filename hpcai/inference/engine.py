@@ -26,7 +26,7 @@ from hpcai.ops import random
 from hpcai.ops.packed import PAGE
 
 
-class Request(NamedTuple):
+class GenerationRequest(NamedTuple):
     """A request for text.
 
     prompt: tokens, at least one. most: the maximum number of new tokens. temperature, top_k, top_p, seed: see SamplingParams.
@@ -98,7 +98,7 @@ class Engine:
         """The number of pages of the KV cache that are in use."""
         return self.pages - self.free
 
-    def submit(self, id: int, asked: Request) -> None:
+    def submit(self, id: int, asked: GenerationRequest) -> None:
         """Add a request; `step` returns its tokens under this id. Raises: UsageError for an invalid request."""
         if id in self._scheduler.running or any(sequence.id == id for sequence in self._scheduler.waiting):
             raise UsageError(f"request {id} is under way already")
@@ -166,7 +166,7 @@ class Engine:
             self._scheduler.remove(sequence.id)
         return TokenOutput(sequence.id, token, finish_reason, logprob)
 
-    def _check(self, request: Request) -> None:
+    def _check(self, request: GenerationRequest) -> None:
         """Raise UsageError for the first invalid field of a request."""
         outside = next((token for token in request.prompt if not 0 <= token < self.vocabulary), None)
         prompt, fitting = counted(len(request.prompt), "token"), self.room(len(request.prompt))

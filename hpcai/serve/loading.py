@@ -17,7 +17,7 @@ from hpcai.core.text import one_line
 from hpcai.core.xp import Array
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.inference import columns, scores, tokens
-from hpcai.inference.engine import Engine, Request
+from hpcai.inference.engine import Engine, GenerationRequest
 from hpcai.inference.model import Restored, restore, with_sparse_kernels
 from hpcai.inference.row_engine import RowEngine, RowModel, tensor_metadata
 from hpcai.parallel.mesh import Mesh
@@ -51,7 +51,7 @@ def load(path: str, mesh: Mesh, name: str = "", source: CheckpointReader | None 
         raise UsageError(f"{path} has a model of sparse rows, which is not served; use python -m hpcai.predict")
     if restored.encoding["context"]:
         engine = Engine(restored)
-        _warm_up(engine, Request((0,), min(2, engine.context), temperature=1.0, top_p=0.5))
+        _warm_up(engine, GenerationRequest((0,), min(2, engine.context), temperature=1.0, top_p=0.5))
         tokenizer = (
             tokens.load_bundled_tokenizer(source, engine.vocabulary) if source else tokens.load_tokenizer(path, engine.vocabulary)
         )
@@ -82,10 +82,12 @@ def _name_of(path: str) -> str:
     return re.sub(r"[^A-Za-z0-9._-]", "-", parts[-1]).strip("-.") or "model"
 
 
-def _engine_request(prompt: Sequence[int], max_tokens: int, body: CompletionRequest, seed: int) -> Request:
+def _engine_request(prompt: Sequence[int], max_tokens: int, body: CompletionRequest, seed: int) -> GenerationRequest:
     temperature, top_p = (1.0 if setting is None else setting for setting in (body.temperature, body.top_p))
     stop = tuple((token,) for token in body.stop_token_ids or ())
-    return Request(tuple(prompt), max_tokens, temperature, max(body.top_k or 0, 0), top_p, seed, stop, bool(body.ignore_eos))
+    return GenerationRequest(
+        tuple(prompt), max_tokens, temperature, max(body.top_k or 0, 0), top_p, seed, stop, bool(body.ignore_eos)
+    )
 
 
 def _output_metadata(restored: Restored) -> list[dict[str, Any]]:

@@ -10,7 +10,7 @@ from hpcai.checkpoint import weights
 from hpcai.errors import CheckpointError
 from hpcai.export import gpt2
 from hpcai.export.__main__ import main
-from hpcai.inference.engine import Engine, Request
+from hpcai.inference.engine import Engine, GenerationRequest
 from hpcai.inference.model import restore
 from hpcai.inference.scores import scores
 from tests.command import needs_mpirun
@@ -62,9 +62,9 @@ def test_the_end_of_text_is_that_of_transformers_and_goes_along(tmp_path, config
 def test_each_text_of_several_ends_unless_it_is_to_go_on(tmp_path):
     assert main(["--from", "hf-gpt2", str(folder_of(tmp_path / "folder")), "--output", str(tmp_path / "run")]) == 0
     engine, generated = Engine(restore(str(tmp_path / "run"))), {}
-    engine.submit(0, Request((1, 2), 4))
-    engine.submit(1, Request((3,), 4, ignore_eos=True))
-    engine.submit(2, Request((4,), 1))
+    engine.submit(0, GenerationRequest((1, 2), 4))
+    engine.submit(1, GenerationRequest((3,), 4, ignore_eos=True))
+    engine.submit(2, GenerationRequest((4,), 1))
     while engine.busy:
         for output in engine.step():
             generated.setdefault(output.id, []).append((output.token, output.ended))

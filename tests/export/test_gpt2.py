@@ -11,7 +11,7 @@ from hpcai.data import text as tokens
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.export import gpt2
 from hpcai.export.__main__ import main
-from hpcai.inference.engine import Engine, Request
+from hpcai.inference.engine import Engine, GenerationRequest
 from hpcai.inference.model import restore
 from hpcai.inference.scores import scores
 from hpcai.inference.tokens import load_tokenizer as of_model
@@ -81,7 +81,7 @@ def test_texts_end_where_those_of_transformers_do(tmp_path):
     assert main(["--from", "hf-gpt2", str(tmp_path / "folder"), "--output", str(tmp_path / "run")]) == 0
     engine, actual = Engine(restore(str(tmp_path / "run"))), {i: [] for i in range(len(prompts))}
     for i, prompt in enumerate(prompts):
-        engine.submit(i, Request(tuple(prompt.tolist()), 20))
+        engine.submit(i, GenerationRequest(tuple(prompt.tolist()), 20))
     while engine.busy:
         for output in engine.step():
             actual[output.id].append(output.token)
@@ -101,7 +101,7 @@ def test_a_published_gpt2_continues_texts_as_in_transformers(tmp_path):
     model = transformers.AutoModelForCausalLM.from_pretrained(folder)
     engine, words = Engine(restore(str(tmp_path / "run"))), of_model(str(tmp_path / "run"), 50257)
     for prompt in prompts:
-        engine.submit(prompt, Request(words.encode(prompt), 40))
+        engine.submit(prompt, GenerationRequest(words.encode(prompt), 40))
         actual = []
         while engine.busy:
             actual += [output.token for output in engine.step()]

@@ -10,7 +10,7 @@ import pytest
 
 from bench import random_gpt
 from hpcai.errors import UsageError
-from hpcai.inference.engine import Engine, Request
+from hpcai.inference.engine import Engine, GenerationRequest
 from hpcai.nn import gpt, models
 from tests.serve import trained
 
@@ -29,7 +29,7 @@ def requests(count, seed=0):
             if i % 2
             else {"temperature": 0.8, "seed": i, "top_k": int(rng.integers(0, 40)), "top_p": float(rng.uniform(0.5, 1))}
         )
-        generated.append(Request(tuple(rng.integers(0, 256, length).tolist()), most, **taste))
+        generated.append(GenerationRequest(tuple(rng.integers(0, 256, length).tolist()), most, **taste))
     return generated
 
 
@@ -123,7 +123,7 @@ def test_each_length_of_the_context_gives_the_scores_of_training(shape):
     expected = scores(restored, tokens).astype(np.float64)
     expected -= np.log(np.exp(expected).sum(1, keepdims=True))
     for length in range(1, CONTEXT + 1):
-        engine.submit(length, Request(tuple(tokens[:length]), 1))
+        engine.submit(length, GenerationRequest(tuple(tokens[:length]), 1))
         (output,) = engine.step()
         assert output.logprob == pytest.approx(expected[length - 1].max(), abs=1e-5)
         assert expected[length - 1][output.token] == pytest.approx(expected[length - 1].max(), abs=1e-5)
@@ -131,7 +131,7 @@ def test_each_length_of_the_context_gives_the_scores_of_training(shape):
 
 def test_a_long_answer_is_that_of_computing_all_anew_for_each_token():
     restored, text = random_gpt.restored(), [1]
-    outputs = answers(Engine(restored), [Request((1,), CONTEXT)])[0]
+    outputs = answers(Engine(restored), [GenerationRequest((1,), CONTEXT)])[0]
     assert len(outputs) == CONTEXT
     for token, _ in outputs:
         assert token == scores(restored, text)[-1].argmax()
@@ -140,16 +140,18 @@ def test_a_long_answer_is_that_of_computing_all_anew_for_each_token():
 
 def test_a_text_ends_with_a_stop_sequence_of_its_own_tokens():
     engine, prompt = Engine(random_gpt.restored()), (5, 6, 7)
-    whole = [token for token, _ in answers(engine, [Request(prompt, 12)])[0]]
+    whole = [token for token, _ in answers(engine, [GenerationRequest(prompt, 12)])[0]]
     end = tuple(whole[3:5])
     first = next(i for i in range(12) if tuple(whole[i : i + 2]) == end) + 2
-    engine.submit(0, Request(prompt, 12, stop=((300,), end)))
+    engine.submit(0, GenerationRequest(prompt, 12, stop=((300,), end)))
     outputs = []
     while engine.busy:
         outputs += engine.step()
     assert [output.token for output in outputs] == whole[:first]
     assert [output.ended for output in outputs] == [""] * (first - 1) + ["stop"]
-    assert len(answers(engine, [Request((*prompt, whole[0]), 3, stop=((whole[0], whole[1]),))])[0]) == 3  # half of it was asked
+    assert (
+        len(answers(engine, [GenerationRequest((*prompt, whole[0]), 3, stop=((whole[0], whole[1]),))])[0]) == 3
+    )  # half of it was asked
 
 
 @pytest.mark.parametrize("mesh", ["", "pp=2"])
@@ -161,7 +163,7 @@ def test_cancelled_requests_free_their_pages_at_once_and_change_nothing(known, m
         for i, request in enumerate(batch):
             engine.submit(i, request)
         for i in range(1000, 1100):
-            engine.submit(i, Request((1, 2, 3), 40))
+            engine.submit(i, GenerationRequest((1, 2, 3), 40))
             for output in engine.step():
                 if output.id < 1000:
                     generated[output.id].append(output.token)
@@ -184,17 +186,17 @@ def test_cancelled_requests_free_their_pages_at_once_and_change_nothing(known, m
 @pytest.mark.parametrize(
     "invalid, words",
     [
-        (Request((), 1), "prompt is empty"),
-        (Request((1, 256), 1), "token 256; expected tokens from 0 to 255"),
-        (Request((-1,), 1), "token -1"),
-        (Request((1,), 0), "at least 1 new token, got 0"),
-        (Request((1,) * 40, 10), "40 tokens and 10 new ones do not fit the model's context of 48"),
-        (Request((1,), 1, temperature=-1.0), "temperature is -1"),
-        (Request((1,), 1, temperature=float("nan")), "temperature is nan"),
-        (Request((1,), 1, top_k=-1), "top_k is -1"),
-        (Request((1,), 1, top_p=0.0), "top_p is 0"),
-        (Request((1,), 1, seed=-1), "a seed is a whole number"),
-        (Request((1,), 1, stop=((),)), "stop sequence is empty"),
+        (GenerationRequest((), 1), "prompt is empty"),
+        (GenerationRequest((1, 256), 1), "token 256; expected tokens from 0 to 255"),
+        (GenerationRequest((-1,), 1), "token -1"),
+        (GenerationRequest((1,), 0), "at least 1 new token, got 0"),
+        (GenerationRequest((1,) * 40, 10), "40 tokens and 10 new ones do not fit the model's context of 48"),
+        (GenerationRequest((1,), 1, temperature=-1.0), "temperature is -1"),
+        (GenerationRequest((1,), 1, temperature=float("nan")), "temperature is nan"),
+        (GenerationRequest((1,), 1, top_k=-1), "top_k is -1"),
+        (GenerationRequest((1,), 1, top_p=0.0), "top_p is 0"),
+        (GenerationRequest((1,), 1, seed=-1), "a seed is a whole number"),
+        (GenerationRequest((1,), 1, stop=((),)), "stop sequence is empty"),
     ],
 )
 def test_an_invalid_request_is_refused_with_its_field(invalid, words):
@@ -206,10 +208,10 @@ def test_an_invalid_request_is_refused_with_its_field(invalid, words):
 
 def test_a_request_has_an_id_of_its_own():
     engine = Engine(random_gpt.restored(), slots=1)
-    engine.submit(1, Request((1,), 2))
+    engine.submit(1, GenerationRequest((1,), 2))
     for _ in range(2):
         with pytest.raises(UsageError, match="request 1 is under way"):
-            engine.submit(1, Request((1,), 2))
+            engine.submit(1, GenerationRequest((1,), 2))
         engine.step()
 
 
@@ -217,7 +219,7 @@ def test_many_texts_pass_a_small_cache():
     """One that fits only alone waits for the others, and is not passed by."""
     engine = Engine(random_gpt.restored(), slots=8, cache_tokens=0)
     assert engine.free == CONTEXT // 16
-    batch = [Request((1, 2, 3), most) for most in (5, 46, 5, 46, 1)]
+    batch = [GenerationRequest((1, 2, 3), most) for most in (5, 46, 5, 46, 1)]
     ends = {}
     for i, request in enumerate(batch):
         engine.submit(i, request)

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from bench import random_gpt
-from hpcai.inference.engine import Engine, Request
+from hpcai.inference.engine import Engine, GenerationRequest
 from hpcai.inference.model import with_sparse_kernels
 
 
@@ -31,7 +31,7 @@ def test_a_gpt_continues_texts_as_with_the_dense_kernel(norm):
     assert all(callable(matrix) for matrix in matrices)
     for model in (dense, quick):
         engine = Engine(model, slots=1)
-        engine.submit(0, Request((1, 2, 3), 20))
+        engine.submit(0, GenerationRequest((1, 2, 3), 20))
         generated.append([(output.token, output.logprob) for _ in range(20) for output in engine.step()])
     (tokens, dense_logprobs), (others, logprobs) = (zip(*steps, strict=True) for steps in generated)
     assert tokens == others

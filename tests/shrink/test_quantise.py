@@ -8,7 +8,7 @@ from hpcai import run_threads
 from hpcai.checkpoint import weights
 from hpcai.errors import CheckpointError, DataError, NonFiniteError, UsageError
 from hpcai.inference import scores
-from hpcai.inference.engine import Engine, Request
+from hpcai.inference.engine import Engine, GenerationRequest
 from hpcai.inference.model import restore
 from hpcai.shrink.smaller import smaller
 from tests.serve.trained import GPT, on_mesh, text, trained
@@ -66,7 +66,7 @@ def test_the_engine_continues_a_text_with_the_scores_of_the_layers(tmp_path, let
     expected -= np.log(np.exp(expected).sum(1, keepdims=True))
     engine = Engine(restored, slots=1)
     for length in range(1, 9):
-        engine.submit(length, Request(tuple(x[0, :length].tolist()), 1))
+        engine.submit(length, GenerationRequest(tuple(x[0, :length].tolist()), 1))
         (output,) = engine.step()
         assert output.logprob == pytest.approx(expected[length - 1].max(), abs=2e-3)  # a tie may round to the level beside
 
@@ -104,7 +104,7 @@ def test_ranks_that_divide_a_quantised_model_compute_the_same(tmp_path, letters,
     def computed(mesh):
         restored = restore(done.path, mesh)
         actual, engine = scores.scores(restored, x), Engine(restored, slots=1)
-        engine.submit(0, Request(tuple(x[0].tolist()), 1))
+        engine.submit(0, GenerationRequest(tuple(x[0].tolist()), 1))
         outputs = []
         while engine.busy:
             outputs += engine.step()

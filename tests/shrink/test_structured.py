@@ -8,7 +8,7 @@ import pytest
 from hpcai import fit, run_threads
 from hpcai.checkpoint import weights
 from hpcai.errors import UsageError
-from hpcai.inference.engine import Engine, Request
+from hpcai.inference.engine import Engine, GenerationRequest
 from hpcai.inference.model import restore
 from hpcai.inference.scores import scores
 from hpcai.shrink.smaller import smaller
@@ -102,7 +102,7 @@ def test_it_is_a_checkpoint_as_any_other(tmp_path, model):
     actual = on_mesh("tp=2", lambda mesh: scores(restore(done.path, mesh), x))
     np.testing.assert_allclose(actual[0], scores(small, x), rtol=0, atol=1e-5)
     engine = Engine(small, slots=1)
-    engine.submit(0, Request((97, 98, 99), 1))
+    engine.submit(0, GenerationRequest((97, 98, 99), 1))
     (output,) = engine.step()
     assert output.token == scores(small, np.array([[97, 98, 99, 0, 0, 0, 0, 0]]))[2].argmax()
 
