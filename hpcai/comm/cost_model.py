@@ -43,7 +43,7 @@ class Constants(NamedTuple):
 def terms(algorithm: str, nbytes: int, shape: WorldShape) -> list[float]:
     """Return the factor of each field of `Constants`, in order, in the time of an all-reduce of `nbytes` bytes.
 
-    >>> terms("ring", 1000, Shape(nodes=2, per_node=1, ranks=2))
+    >>> terms("ring", 1000, WorldShape(nodes=2, per_node=1, ranks=2))
     [2, 1000.0, 0, 0, 0, 0, 0]
     """
     return ALGORITHMS[algorithm].cost(nbytes, shape)
@@ -64,7 +64,7 @@ def candidates(shape: WorldShape, constants: Constants) -> list[str]:
 def choose(nbytes: int, shape: WorldShape, constants: Constants) -> str:
     """Return the name of the algorithm with the shortest predicted time.
 
-    >>> [choose(nbytes, Shape(16, 1, 16), Constants()) for nbytes in (8, 1 << 30)]
+    >>> [choose(nbytes, WorldShape(16, 1, 16), Constants()) for nbytes in (8, 1 << 30)]
     ['halving_doubling', 'ring']
     """
     return min(candidates(shape, constants), key=lambda name: predict(name, nbytes, shape, constants))

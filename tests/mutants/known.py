@@ -9,8 +9,8 @@ _SEED = "another seed by default is as good"
 CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
     (
         "hpcai/optim/clip.py",
-        "return sqrt(square) if (square := ops.sum_of_squares(grads)) >= 0 else square",
-        "return sqrt(square) if (square := ops.sum_of_squares(grads)) > 0 else square",
+        "return sqrt(square) if (square := float(ops.sum_of_squares(grads))) >= 0 else square",
+        "return sqrt(square) if (square := float(ops.sum_of_squares(grads))) > 0 else square",
     ): "the root of 0 is 0",
     (
         "hpcai/compress/sign.py",
@@ -24,18 +24,18 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
     ): "numpy takes any negative length for the one that is to be found",
     (
         "hpcai/compress/quantize.py",
-        "def int4(*, stochastic: bool = False, seed: int = 0) -> Codec:",
-        "def int4(*, stochastic: bool = False, seed: int = 1) -> Codec:",
+        "def int4(stochastic: bool = False, seed: int = 0) -> Codec:",
+        "def int4(stochastic: bool = False, seed: int = 1) -> Codec:",
     ): _SEED,
     (
         "hpcai/compress/quantize.py",
-        "def fp8(*, stochastic: bool = False, seed: int = 0) -> Codec:",
-        "def fp8(*, stochastic: bool = False, seed: int = 1) -> Codec:",
+        "def fp8(stochastic: bool = False, seed: int = 0) -> Codec:",
+        "def fp8(stochastic: bool = False, seed: int = 1) -> Codec:",
     ): _SEED,
     (
         "hpcai/compress/random_k.py",
-        "def random_k(ratio: float, *, seed: int = 0) -> Codec:",
-        "def random_k(ratio: float, *, seed: int = 1) -> Codec:",
+        "def random_k(ratio: float, seed: int = 0) -> Codec:",
+        "def random_k(ratio: float, seed: int = 1) -> Codec:",
     ): _SEED,
     (
         "hpcai/comm/algorithms/hierarchical.py",

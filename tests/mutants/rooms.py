@@ -16,12 +16,14 @@ FILES = {
         "hpcai/checkpoint/*.py",
         "hpcai/train/state/arrays.py",
         "hpcai/train/state/snapshot.py",
-        *(f"hpcai/train/{name}.py" for name in ("history", "lock", "resume", "saving", "votes")),
+        *(
+            f"hpcai/train/{name}.py"
+            for name in ("history", "signals", "checkpoints/lock", "checkpoints/resume", "checkpoints/saving")
+        ),
     ],
     "recovery": [
         "hpcai/comm/rank_failure.py",
         "hpcai/train/elastic/*.py",
-        "hpcai/train/elastic/join.py",
         "hpcai/train/state/transfer.py",
     ],
 }

@@ -41,7 +41,7 @@ VENDOR_LIMITS = {
         Limits(allreduce=128 << 10, reduce_scatter=256 << 10, allgather=256 << 10, broadcast=32 << 10, alltoall=128 << 10),
     ),
 }
-"""The untuned limits of each vendor, for few ranks and for more (AMD's: bench/results/rivals_epyc.md)."""
+"""The untuned limits of each vendor, for few ranks and for more."""
 
 DEFAULT_LIMITS = (Limits(1 << 20, 1 << 20, 256 << 10, 128 << 10, 512 << 10), VENDOR_LIMITS["GenuineIntel"][1])
 
