@@ -44,7 +44,7 @@ class Store(Readable, Protocol):
     def commit(self, name: str, manifest: bytes, superseded: Sequence[str] = ()) -> list[str]:
         """Make a checkpoint complete, durable on return. It replaces an older checkpoint of that name.
 
-        If the same sync can delete superseded checkpoints, delete them and return their names. After a crash either change may
+        A store may delete superseded checkpoints within the same fsync, and returns their names. After a crash either change may
         have happened without the other, so `superseded` must not name all checkpoints.
         """
 

@@ -43,8 +43,9 @@ class Codec(NamedTuple):
     init(x) -> the state for arrays like x. summable: the payload's first array, summed over ranks, decodes to the sum of the
     ranks' decoded arrays, and the payload's other arrays are the same on all ranks.
 
-    Optional fused functions, for which encode and decode stand in: keep(x, memory, state) -> (payload, state) encodes x + memory
-    and leaves the new residual of error feedback in `memory`. add(acc, payload, weight) adds weight * the decoded array to acc.
+    Three optional functions do in one pass what otherwise takes several calls of encode and decode.
+    keep(x, residual, state) -> (payload, state) encodes x + residual, and updates the residual of error feedback in place.
+    add(acc, payload, weight) adds weight * the decoded array to acc.
     put(out, payload, weight) writes weight * the decoded array to out.
 
     cut: an array may be split at multiples of `cut` elements and encoded part by part, with the same result except for

@@ -1,6 +1,7 @@
 """The data sources that `--data` can name. A new source is a reader and a row of SOURCES.
 
-Option checks, --help, the default model and predictions all follow from the rows.
+Option checks, --help, the default model and predictions all follow from the rows. The exception is a table in another format
+than CSV: inference/rows.py reads every table as CSV.
 """
 
 from __future__ import annotations

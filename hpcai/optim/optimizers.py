@@ -5,7 +5,7 @@ The caller counts steps, from 0 or from 1 (see Moments).
 
 To add a fused optimizer, write its reference (ops/reference/layers.py), its pass (ops/fused.py), and here its function and its
 row in OPTIMIZERS; export the function in __init__.py. A CUDA kernel (ops/gpu/layer_launches.py) is optional: without a kernel, a
-GPU runs the reference.
+GPU runs the reference. Add the name to ELEMENTWISE if parameter servers may split its arrays.
 """
 
 from __future__ import annotations

@@ -38,8 +38,8 @@ class PersistentArray(NamedTuple):
     replicated   equal on every rank, flat in the model's layout: each rank writes a chunk; a new rank copies it from another rank
     shard        this rank's `pieces` of a flat array; another number of ranks cuts the whole array anew
     mirror       the pieces of `source_rank`, used if that rank is lost; not written
-    per_rank     different on every rank, a run of the flat layout from `start`; another number of ranks gets the mean over ranks
-    owner_share  a run from `start` of which only this rank's share counts: the residual of the means that this rank owns
+    per_rank     different on every rank, a slice of the flat layout from `start`; another number of ranks gets their mean
+    owner_share  a slice from `start` of which this rank uses only its own chunk: the residual of the means that it computes
     global       equal on every rank, in no layout: the first rank writes it; it is read only into the same layout
     counter      a JSON value, equal on every rank: `put` replaces the state's value, unless their types differ
 
@@ -79,7 +79,7 @@ class Totals(NamedTuple):
 
 
 class Segment(NamedTuple):
-    """A run of elements that this rank updates, as a slice of `Buffers.params`, of `grads`, of optimizer state, and of the flat
+    """Adjacent elements that this rank updates, as a slice of `Buffers.params`, of `grads`, of optimizer state, and of the flat
     layout.
     """
 
@@ -96,7 +96,7 @@ class Buffers:
     params: the parameters that the optimizer updates, flat or a shard; stored: the parameters that ranks send and layers read
     (the same array, or a 16-bit copy); computed: the parameters that layers compute with, if they are a third array; grads: the
     gradients as sent, flat or a shard; optimizer: optimizer state by name; weights, gradients: the parameters and gradients as
-    layers access them; segments: the runs that this rank updates.
+    layers access them; segments: the slices that this rank updates.
     """
 
     params: Array
@@ -225,8 +225,8 @@ class Strategy(NamedTuple):
                       failures, the work counts on all ranks or on none, so that a failure finds them all at the same point
         run(trainer)  makes and completes the steps up to the next sync point (see sync_points.py) and returns True; returns
                       False if the loop should make one synchronous step instead
-        hand_over(new_state, trainer)  after a failure, passes unfinished work to the state among the surviving ranks, to which
-                      `trainer` belongs; returns the summed reports of the steps that this completes
+        hand_over(new_state, trainer)  after a failure, moves unfinished work into `new_state`, the state of the surviving
+                      ranks; returns the summed reports of the steps that this completes
 
     All functions but `scale`, `update`, `role` and `persistent` are collective.
     """

@@ -41,7 +41,7 @@ job was suspended, or that this rank had no core.
 
 
 class WaitPolicy:
-    """How the waits of this process end.
+    """How the waits of this process end. Each transport's wait loop compares its time with `timeout_s`.
 
     limit_s: their timeout in seconds, once `set_timeout` was called.
     fail: whether a timeout counts as a rank failure that the waiting ranks survive, instead of ending the job.

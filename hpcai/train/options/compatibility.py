@@ -56,7 +56,7 @@ _READS_TEXT = allowed(taking(MODELS, "context"))._replace(
     test=lambda name: name not in MODELS or "context" in MODELS[name].options
 )
 _NO_RECOVERY = {"elastic": because("never", "a rehearsal starts no run that could recover"), "spare_ranks": 0}
-_UNSHARDED = because(("f32", "f64"), "with 16 bits the master copy of the parameters is sharded too")
+_FULL_PRECISION = because(("f32", "f64"), "with 16 bits the master copy of the parameters is sharded too")
 
 RULES: list[tuple[Requirements, Requirements]] = [
     # data
@@ -90,7 +90,7 @@ RULES: list[tuple[Requirements, Requirements]] = [
     # Two stages hold the tied embedding and sum its whole gradient.
     ({"tied": ON, "pp": SEVERAL}, {"zero": (0, 1), "compress": "none"}),
     ({"balance": "auto"}, {"strategy": because("sync", "ranks exchange their speeds with each step's gradients")}),
-    # These stages reduce gradients during backward, and keep no whole gradient that a codec could encode.
+    # ZeRO-2 and ZeRO-3 reduce gradients during backward, and keep no whole gradient that a codec could encode.
     ({"zero": (2, 3)}, {"compress": because("none", "--zero 1 works with compression"), "overlap": other_than("always")}),
     ({"overlap": "always"}, WHOLE_MODEL),
     ({"allreduce_algorithm": "nccl"}, {"device": "cuda"}),
@@ -101,14 +101,14 @@ RULES: list[tuple[Requirements, Requirements]] = [
     # failures
     ({"spare_ranks": ON}, {"elastic": _ELASTIC}),
     ({"elastic": _ELASTIC}, {"zero": because((0, 1, 2), "every rank must hold all parameters"), **WHOLE_MODEL}),
-    ({"elastic": _ELASTIC, "zero": ON}, {"dtype": _UNSHARDED}),
+    ({"elastic": _ELASTIC, "zero": ON}, {"dtype": _FULL_PRECISION}),
     ({"elastic": _ELASTIC}, {"allreduce_algorithm": because(other_than("mpi"), "MPI's sums are unreliable when a rank fails")}),
     ({"redundancy": ON, "zero": 0}, {"strategy": because(strategy_of("ps"), "only it and --zero shard optimizer state")}),
-    ({"redundancy": ON}, {"zero": because((0, 1, 2), "it copies optimizer state, not parameters"), "dtype": _UNSHARDED}),
+    ({"redundancy": ON}, {"zero": because((0, 1, 2), "it copies optimizer state, not parameters"), "dtype": _FULL_PRECISION}),
     # strategies
     # Tensor- and pipeline-parallel ranks communicate during steps, which is when --delay sends.
     ({"strategy": _ROUNDS, "delay": ON}, WHOLE_MODEL),
-    # A failed exchange is repeated, so replicas must not have gone on; they must differ from the start.
+    # A failed exchange is repeated, which --delay prevents. Synchronous warm-up steps have no such recovery.
     ({"strategy": _ROUNDS, "elastic": _ELASTIC}, {"delay": 0, "strategy_warmup_steps": 0}),
     (
         {"strategy": strategy_of("local", "diloco", "ps"), "elastic": _ELASTIC},
