@@ -48,7 +48,7 @@ class Retention:
             self._mark_good(complete[-1])
             self._best = self._best or self._best_named_in(complete[-1])
 
-    def conclude(self, pending: PendingCheckpoint, entries: list[dict[str, Any]], failed: list[tuple[int, str]]) -> None:
+    def commit_and_prune(self, pending: PendingCheckpoint, entries: list[dict[str, Any]], failed: list[tuple[int, str]]) -> None:
         """Write the manifest if all shards are there, and remove superseded checkpoints.
 
         entries: of the shards, for the manifest; failed: (rank, reason) for each rank that could not write.

@@ -3,7 +3,8 @@
 1. A wait for the dead peer raises RankFailed (transport/mpi/requests.py, transport/shared_memory/node.py, transport/tcp_ring.py).
    A frozen peer shows only at the timeout (watchdog/timeouts.py).
 2. By default the error is not caught, and job.py aborts all ranks.
-3. Under ULFM (transport/mpi/ulfm.py) the survivors revoke their transport, vote (`run_and_vote`, `all_or_none`) and continue on a
+3. Under ULFM (transport/mpi/ulfm.py) the survivors revoke their transport, vote (`run_and_agree`, `all_or_none`) and continue on
+a
    transport of the surviving ranks (`Membership.shrink`). train/elastic/recover.py then restores the training state.
 
 The training ranks are always the first and the spare ranks the last: MPI_Comm_shrink keeps the order, and the lowest spare ranks
@@ -106,7 +107,7 @@ class Membership:
 
     def _voted(self, make: Callable[[], Transport | None]) -> Transport | None:
         """Return the result of `make`. Raises: RankFailed on all ranks if it failed on any, for which the others would wait."""
-        outcome = run_and_vote(self.world, make, self.given_up)
+        outcome = run_and_agree(self.world, make, self.given_up)
         if outcome is None:
             raise RankFailed("another rank failed while the ranks agreed on who trains")
         return outcome[0]
@@ -142,7 +143,7 @@ class Membership:
             watch.kill_frozen("the end")
 
 
-def run_and_vote(transport: Transport, make: Callable[[], T], given_up: list[RankFailed]) -> tuple[T] | None:
+def run_and_agree(transport: Transport, make: Callable[[], T], given_up: list[RankFailed]) -> tuple[T] | None:
     """Return the result of `make` in a tuple; None on all ranks if it raised RankFailed on any rank. Collective.
 
     Without the vote, a rank on which `make` succeeded would wait for a rank on which it failed. given_up: receives the error,

@@ -23,9 +23,9 @@ from hpcai.strategies.decentralised.push_sum import push_sum
 from hpcai.strategies.decentralised.replicas import diverging
 from hpcai.strategies.decentralised.topology import TOPOLOGIES, spectral_gap
 from hpcai.strategies.hogwild import hogwild
-from hpcai.strategies.parameter_server.asynchronous import stale
+from hpcai.strategies.parameter_server.asynchronous import asynchronous_servers
 from hpcai.strategies.parameter_server.pushes import PushCompression
-from hpcai.strategies.parameter_server.synchronous import served
+from hpcai.strategies.parameter_server.synchronous import synchronous_servers
 from hpcai.strategies.strategy import Strategy
 from hpcai.strategies.wrappers.redundant import redundant
 
@@ -96,11 +96,11 @@ def _servers(inputs: StrategyInputs, argument: str, servers: int, pulls: str) ->
     compress, seed, smallest, feedback = inputs.compression
     codec = codec_by_name(compress, seed=seed)
     coding = None if codec is None else PushCompression(codec, smallest, feedback)
-    strategy = served(servers, coding, None if pulls == "exact" else DTYPES[pulls])
+    strategy = synchronous_servers(servers, coding, None if pulls == "exact" else DTYPES[pulls])
     mode, _, bound = argument.partition(":")
     if mode in ("", "sync"):
         return redundant(strategy, whole=True) if inputs.mirrored else strategy
-    return stale(strategy, int(bound) if bound else math.inf, inputs.mirrored, inputs.elastic)
+    return asynchronous_servers(strategy, int(bound) if bound else math.inf, inputs.mirrored, inputs.elastic)
 
 
 def stable_rate(compress: str) -> float:

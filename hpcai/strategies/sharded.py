@@ -19,7 +19,7 @@ from hpcai.optim import clip
 from hpcai.optim.optimizers import Optimizer
 from hpcai.parallel import zero
 from hpcai.parallel.zero import GatheredParameters, Piece, ShardedGradients, WholeGradients
-from hpcai.strategies.strategy import Buffers, PersistentArray, Role, Segment, Setup, Strategy, Totals
+from hpcai.strategies.strategy import Buffers, PersistentArray, Role, Setup, Strategy, Totals, UpdateSlices
 
 
 @dataclass
@@ -40,7 +40,7 @@ class Sharded:
     shards: bool
     counted: list[slice]
     counted_params: list[slice]
-    updated: list[Segment]
+    updated: list[UpdateSlices]
     role: Role
     unscale: float = 1.0
 
@@ -101,7 +101,7 @@ def _init(setup: Setup, stage: int, left_out: Sequence[slice], owned_at: Callabl
     params = zero.scatter(setup.initial, owned) if mixed else stored
     state = setup.optimizer.init(zero.scatter(setup.initial, owned) if stage else params)
     flat = stage < 3 and not mixed
-    segments = [Segment(p.flat if flat else p.shard, p.flat if stage < 2 else p.shard, p.shard, p.flat) for p in owned]
+    segments = [UpdateSlices(p.flat if flat else p.shard, p.flat if stage < 2 else p.shard, p.shard, p.flat) for p in owned]
     buffers = Buffers(params, stored, computed, grads, state, weights, gradients, segments)
     counted = _counted_slices([(segment.flat, segment.grads) for segment in segments], left_out)
     counted_params = _counted_slices([(segment.flat, segment.params) for segment in segments], left_out)

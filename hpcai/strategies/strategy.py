@@ -78,7 +78,7 @@ class Totals(NamedTuple):
     ranges: Array | None = None
 
 
-class Segment(NamedTuple):
+class UpdateSlices(NamedTuple):
     """Adjacent elements that this rank updates, as a slice of `Buffers.params`, of `grads`, of optimizer state, and of the flat
     layout.
     """
@@ -106,7 +106,7 @@ class Buffers:
     optimizer: OptimizerState
     weights: Sequence[Params]
     gradients: WholeGradients | ShardedGradients
-    segments: list[Segment]
+    segments: list[UpdateSlices]
 
 
 class Setup(NamedTuple):

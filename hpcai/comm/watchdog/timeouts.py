@@ -48,7 +48,7 @@ class WaitPolicy:
     """
 
     limit_s: float | None = None
-    fail = False
+    is_rank_failure = False
 
 
 policy = WaitPolicy()
@@ -70,7 +70,7 @@ def set_timeout(seconds: float) -> float:
 
 def survive_timeouts(failures: bool = True) -> None:
     """Set whether a timeout counts as a rank failure from now on, which the waiting ranks survive."""
-    policy.fail = failures
+    policy.is_rank_failure = failures
 
 
 class TimedWait:
@@ -116,7 +116,7 @@ def stall_error(transport: Any, activity: str, missing: Callable[[], Sequence[in
     """
     watcher, family = watch.watch, _family()
     call = stacks.current(sys._getframe(1), family)
-    if policy.fail:
+    if policy.is_rank_failure:
         where = activity if call is None else f"{call.text} at {call.location}"
         watch.kill_frozen(where)
         return RankFailed(f"rank {transport.ranks[transport.rank]} timed out after {transport.timeout_s:g} s in {where}")
@@ -176,7 +176,7 @@ def start_watchdog(world: Any) -> None:
     try:
         watcher = watch.start(world)
     except RankFailed:
-        if policy.fail:  # if a rank was only slow, the next collective would not fail without this
+        if policy.is_rank_failure:  # if a rank was only slow, the next collective would not fail without this
             world.transport.revoke()
         return
     watcher.look = _Warnings(watcher).look
@@ -222,7 +222,7 @@ class _Warnings:
         waited_s = time.monotonic() - since
         print(
             f"hpcai: {checks.name_ranks(late)} kept others waiting for {waited_s:.0f} s in {call.text} at {call.location}. "
-            f"{details}. {'It counts as failed' if policy.fail else 'The job ends'} when a wait reaches {timeout_s():g} s.",
+            f"{details}. {'It counts as failed' if policy.is_rank_failure else 'The job ends'} when a wait reaches {timeout_s():g} s.",
             file=sys.stderr,
             flush=True,
         )

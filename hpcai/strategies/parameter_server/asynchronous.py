@@ -49,13 +49,13 @@ from hpcai.strategies.strategy import (
     Batch,
     PersistentArray,
     Role,
-    Segment,
     Setup,
     State,
     StepReport,
     Strategy,
     Totals,
     Trainer,
+    UpdateSlices,
     Wrapped,
     get_state,
     wrapping,
@@ -65,7 +65,7 @@ from hpcai.strategies.sync_points import LocalSums, run_to_sync_point, train_ste
 
 @dataclass
 class Stale(Wrapped):
-    """The state of `stale`.
+    """The state of `asynchronous_servers`.
 
     local: a worker's arrays as a single replica, whose optimizer is the push; group: this rank alone; side: this rank's worker or
     server; ledger: see Ledger; elastic: whether the run continues without ranks that fail.
@@ -122,7 +122,7 @@ class Stale(Wrapped):
         return LocalSums(sums)
 
 
-def stale(inner: Strategy, bound: float = math.inf, mirrored: bool = False, elastic: bool = False) -> Strategy:
+def asynchronous_servers(inner: Strategy, bound: float = math.inf, mirrored: bool = False, elastic: bool = False) -> Strategy:
     """Return `inner`, which is made by `served`, without waits for other workers.
 
     bound: by how many steps parameters may lack gradients; see above. mirrored: whether servers mirror each other's slices, if
@@ -132,7 +132,7 @@ def stale(inner: Strategy, bound: float = math.inf, mirrored: bool = False, elas
 
     def init(served: ParameterServerState, setup: Setup) -> Stale:
         base, whole, own_mesh = served.base, slice(0, setup.model.layout.size), replica_mesh(setup.mesh)
-        segments, ledger = [Segment(whole, whole, whole, whole)], Ledger(parts=served.cluster.workers)
+        segments, ledger = [UpdateSlices(whole, whole, whole, whole)], Ledger(parts=served.cluster.workers)
         group = setup.mesh.dp.split(0 if served.cluster.own else None) if mirrored and len(served.cluster.pieces) > 1 else None
         mirror = None if group is None else ServerMirror(served, setup, group, ledger)
         side: ParameterWorker | Server

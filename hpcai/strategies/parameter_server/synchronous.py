@@ -21,7 +21,7 @@ from hpcai.strategies.strategy import Role, Setup, Strategy, Wrapped, wrapping
 
 @dataclass
 class ParameterServerState(Wrapped):
-    """The state of `served`.
+    """The state of `synchronous_servers`.
 
     base: the innermost state, in which servers own pieces; cluster: the servers and workers; sent_as: the dtype in which
     parameters go over the network to asynchronous workers.
@@ -34,7 +34,7 @@ class ParameterServerState(Wrapped):
     role: Role
 
 
-def served(servers: int, coding: PushCompression | None = None, sent_as: np.dtype | None = None) -> Strategy:
+def synchronous_servers(servers: int, coding: PushCompression | None = None, sent_as: np.dtype | None = None) -> Strategy:
     """Return a strategy in which the last `servers` ranks keep parameters for the others.
 
     coding: how pushes are encoded; by default not at all. sent_as: see ParameterServerState; by default the parameters' dtype.

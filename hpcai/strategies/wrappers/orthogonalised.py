@@ -18,7 +18,7 @@ from hpcai.core.xp import Array, namespace
 from hpcai.optim import clip, orthogonal
 from hpcai.parallel.matrices import Elements, HiddenMatrix, Message, gather_messages, owners
 from hpcai.strategies.sharded import Sharded, widen
-from hpcai.strategies.strategy import Segment, Setup, State, Strategy, Totals, Wrapped, get_state, wrapping
+from hpcai.strategies.strategy import Setup, State, Strategy, Totals, UpdateSlices, Wrapped, get_state, wrapping
 
 MAX_MESSAGE_ELEMENTS = 1 << 27
 """The most elements of a message: 2**30 bytes of f64."""
@@ -34,7 +34,7 @@ class Orthogonalised(Wrapped):
 
     base: Sharded
     comm: Communicator
-    segments: list[dict[Elements, Segment]]
+    segments: list[dict[Elements, UpdateSlices]]
     owned_by: list[int]
     messages: list[Message]
 
@@ -100,10 +100,10 @@ def _gather_momentum(state: Orthogonalised, matrices: Sequence[HiddenMatrix], mu
 
 
 def split_segments(
-    segments: Sequence[Segment], matrices: Sequence[HiddenMatrix]
-) -> tuple[list[dict[Elements, Segment]], list[Segment]]:
+    segments: Sequence[UpdateSlices], matrices: Sequence[HiddenMatrix]
+) -> tuple[list[dict[Elements, UpdateSlices]], list[UpdateSlices]]:
     """Split segments into the elements of each matrix, and the rest. matrices: in the order of the layout."""
-    inside, rest = [dict[Elements, Segment]() for _ in matrices], list[Segment]()
+    inside, rest = [dict[Elements, UpdateSlices]() for _ in matrices], list[UpdateSlices]()
     for segment in segments:
         at = segment.flat.start
         for i, matrix in enumerate(matrices):
@@ -120,7 +120,7 @@ def split_segments(
     return inside, [segment for segment in rest if segment.flat.start < segment.flat.stop]
 
 
-def _within(segment: Segment, start: int, stop: int) -> Segment:
+def _within(segment: UpdateSlices, start: int, stop: int) -> UpdateSlices:
     """Return the part of a segment between two positions of the flat layout."""
     from_start, from_end = start - segment.flat.start, stop - segment.flat.start
-    return Segment(*(slice(run.start + from_start, run.start + from_end) for run in segment))
+    return UpdateSlices(*(slice(run.start + from_start, run.start + from_end) for run in segment))

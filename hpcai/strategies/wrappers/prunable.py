@@ -12,7 +12,7 @@ from hpcai.nn import models, pruning
 from hpcai.nn.models import Model
 from hpcai.optim.movement import MOVEMENT
 from hpcai.strategies.sharded import Sharded
-from hpcai.strategies.strategy import Segment
+from hpcai.strategies.strategy import UpdateSlices
 
 
 class PrunedArray(NamedTuple):
@@ -27,9 +27,9 @@ class PrunedArray(NamedTuple):
     box: tuple[slice, ...]
     start: int
     group: int
-    present: Sequence[Segment]
-    updated: Sequence[Segment]
-    counted: Sequence[Segment]
+    present: Sequence[UpdateSlices]
+    updated: Sequence[UpdateSlices]
+    counted: Sequence[UpdateSlices]
 
 
 class Prunable(NamedTuple):
@@ -68,27 +68,27 @@ def prunable(
             updated = [
                 run for run in (_within(segment, where) for segment in base.buffers.segments) if run.flat.start < run.flat.stop
             ]
-            here = [Segment(where, where, where, where)] if complete else updated
+            here = [UpdateSlices(where, where, where, where)] if complete else updated
             counted = here if only_dp and complete else [] if where in left_out else updated
             group = names.index(name) if by_layer else 0
             parts.append(PrunedArray(name, tuple(slice(*bounds) for bounds in box), slot.start, group, here, updated, counted))
     return Prunable(base, parts, matrices, len(names) if by_layer else 1, only_dp and complete)
 
 
-def _within(segment: Segment, where: slice) -> Segment:
+def _within(segment: UpdateSlices, where: slice) -> UpdateSlices:
     """Return the part of a segment that lies within a slice of the flat layout; empty if there is none."""
     start = max(segment.flat.start, where.start)
     before, size = start - segment.flat.start, max(0, min(segment.flat.stop, where.stop) - start)
-    return Segment(*(slice(run.start + before, run.start + before + size) for run in segment))
+    return UpdateSlices(*(slice(run.start + before, run.start + before + size) for run in segment))
 
 
-def _importance(base: Sharded) -> Callable[[Segment], Array]:
+def _importance(base: Sharded) -> Callable[[UpdateSlices], Array]:
     """Return a function for the importance of weights: their magnitude, or their movement if the optimizer's state has it.
     Weights that are 0 are the least important.
     """
     params, moved = base.buffers.params, base.buffers.optimizer.get(MOVEMENT)
 
-    def of(segment: Segment) -> Array:
+    def of(segment: UpdateSlices) -> Array:
         weights = params[segment.params]
         if moved is None:
             return abs(weights)
@@ -138,6 +138,6 @@ def prune_inputs(weights: Prunable, left: int, among: int) -> None:
                 params[run.params][box[_inside(array, run)]] = 0
 
 
-def _inside(part: PrunedArray, run: Segment) -> slice:
+def _inside(part: PrunedArray, run: UpdateSlices) -> slice:
     """Return where a run lies in its part's box, which is flat."""
     return slice(run.flat.start - part.start, run.flat.stop - part.start)

@@ -167,7 +167,7 @@ class Saver:
         failed = [(rank, why) for rank, (_, why) in enumerate(outcomes) if why]
         entries = [entry for entry, _ in outcomes if entry is not None]
         pending = PendingCheckpoint(self._step, self._meta, self._layouts)
-        conclude = functools.partial(self.retention.conclude, pending, entries, failed)
+        conclude = functools.partial(self.retention.commit_and_prune, pending, entries, failed)
         commit = WriteTask(conclude, functools.partial(_vote, self.replica.votes, signals.COMMITTED))
         self._committing = self._thread.begin(commit) if self.comm.rank == 0 else WriteTask.none()
 

@@ -10,7 +10,7 @@ import sys
 from hpcai.comm import deadlines, handlers, job
 from hpcai.comm.command import run_command
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.rank_failure import Membership, run_and_vote
+from hpcai.comm.rank_failure import Membership, run_and_agree
 from hpcai.comm.watchdog import timeouts
 from hpcai.data.dataset import Dataset
 from hpcai.errors import RankFailed, RanksLost
@@ -31,7 +31,7 @@ def main() -> int:
         return comm, newcomers.join(comm)
 
     with deadlines.collective_deadline("joining the others", RanksLost.exit_code, job.JOIN_TIMEOUT_S):
-        outcome = run_and_vote(transport, joined, given_up)
+        outcome = run_and_agree(transport, joined, given_up)
         if outcome is None:
             return deadlines.quit()  # the other ranks continue without this one
     comm, (invitation, dataset, replica) = outcome[0]

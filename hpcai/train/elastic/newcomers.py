@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch import host
-from hpcai.comm.rank_failure import run_and_vote
+from hpcai.comm.rank_failure import run_and_agree
 from hpcai.core.xp import Array
 from hpcai.data.dataset import Dataset
 from hpcai.errors import LaunchError, RankFailed
@@ -43,7 +43,7 @@ def use_spares(run: TrainingRun) -> bool:
         assert transport is not None
         return _welcome(run, Communicator(transport))
 
-    state = run_and_vote(membership.world, welcomed, membership.given_up)
+    state = run_and_agree(membership.world, welcomed, membership.given_up)
     if state is None:
         return False
     membership.spares -= membership.spares_needed
@@ -70,7 +70,7 @@ def spawn_ranks(run: TrainingRun) -> bool:
         if larger is not None:
             larger.revoke()
     elif larger is not None:
-        state = run_and_vote(larger, lambda: _welcome(run, Communicator(larger), with_data=True), run.membership.given_up)
+        state = run_and_agree(larger, lambda: _welcome(run, Communicator(larger), with_data=True), run.membership.given_up)
         if state is not None:
             run.membership.world = larger
             run.switch_to(*state)

@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 from hpcai.comm import deadlines, job
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.rank_failure import run_and_vote
+from hpcai.comm.rank_failure import run_and_agree
 from hpcai.comm.watchdog import timeouts
 from hpcai.errors import NonFiniteError, RanksLost, StallError, UsageError
 from hpcai.strategies.sharded import Sharded
@@ -129,7 +129,7 @@ def _shrink(run: TrainingRun) -> list[int]:
 
     while outcome is None:
         membership.shrink()
-        outcome = run_and_vote(membership.world, among_survivors, membership.given_up)  # None: another rank failed meanwhile
+        outcome = run_and_agree(membership.world, among_survivors, membership.given_up)  # None: another rank failed meanwhile
     state, reports, steps = outcome[0]
     failed = sorted(set(range(run.comm.size)) - {report.rank for report in reports})
     run.switch_to(state)

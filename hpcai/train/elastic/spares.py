@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from hpcai.comm import deadlines, handlers, threads
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.rank_failure import Membership, run_and_vote
+from hpcai.comm.rank_failure import Membership, run_and_agree
 from hpcai.comm.watchdog import timeouts
 from hpcai.data.dataset import Dataset
 from hpcai.errors import RanksLost
@@ -73,7 +73,7 @@ def _join_recovery(membership: Membership, dataset: Dataset) -> Takeover | None:
             continue
         if not membership.spares_needed:
             return None
-        takeover = run_and_vote(membership.world, lambda: _take_over(membership, dataset), membership.given_up)
+        takeover = run_and_agree(membership.world, lambda: _take_over(membership, dataset), membership.given_up)
         if takeover is not None:
             membership.spares -= membership.spares_needed
             return takeover[0]
@@ -87,7 +87,7 @@ def _attend_shrink(membership: Membership) -> bool:
         if membership.spares == membership.world.size:
             _end(membership)
 
-    return run_and_vote(membership.world, counted, membership.given_up) is not None
+    return run_and_agree(membership.world, counted, membership.given_up) is not None
 
 
 def _take_over(membership: Membership, dataset: Dataset) -> Takeover | None:

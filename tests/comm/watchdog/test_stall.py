@@ -296,6 +296,6 @@ def test_elastic_ranks_fail_together_if_the_watchdog_cannot_start(monkeypatch, o
 
     revoked = []
     monkeypatch.setattr(timeouts.watch, "start", start)
-    monkeypatch.setattr(timeouts.policy, "fail", outlived)
+    monkeypatch.setattr(timeouts.policy, "is_rank_failure", outlived)
     timeouts.start_watchdog(SimpleNamespace(size=2, transport=SimpleNamespace(revoke=lambda: revoked.append(True))))
     assert bool(revoked) == outlived

@@ -14,7 +14,7 @@ from hpcai.errors import RankFailed, StallError, UsageError
 def quiet(monkeypatch):
     monkeypatch.delenv("HPCAI_TIMEOUT_S", raising=False)
     monkeypatch.setattr(timeouts.policy, "limit_s", None)
-    monkeypatch.setattr(timeouts.policy, "fail", False)
+    monkeypatch.setattr(timeouts.policy, "is_rank_failure", False)
     monkeypatch.setattr(watch, "watch", None)
     monkeypatch.setattr(stacks, "timed_out", {})
 
@@ -175,7 +175,7 @@ def warn(monkeypatch, capsys, comm, watched, in_call=True):
 @pytest.mark.parametrize("outlived, end", [(False, "The job ends"), (True, "It counts as failed")])
 @pytest.mark.parametrize("missing", [[2, 3], None])
 def test_the_warning_says_who_keeps_whom_waiting(monkeypatch, capsys, outlived, end, missing):
-    monkeypatch.setattr(timeouts.policy, "fail", outlived)
+    monkeypatch.setattr(timeouts.policy, "is_rank_failure", outlived)
     comm = member(0, missing=missing, waiting_since=100.0)
     watched = Watched(0, comm, {4: WORKS, 6: DEAD})
     assert warn(monkeypatch, capsys, comm, watched) == (

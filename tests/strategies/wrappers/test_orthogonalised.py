@@ -7,7 +7,7 @@ from hpcai.errors import UsageError
 from hpcai.optim import optimizers, orthogonal
 from hpcai.parallel import matrices
 from hpcai.parallel.matrices import Elements, HiddenMatrix
-from hpcai.strategies.strategy import Segment
+from hpcai.strategies.strategy import UpdateSlices
 from hpcai.strategies.wrappers.orthogonalised import split_segments
 from hpcai.train.builders import parts
 from hpcai.train.options import parser
@@ -111,15 +111,18 @@ def test_segments_are_split_between_matrices_and_the_rest():
     """A shard of two runs; the second matrix is the rear half of one that two ranks split."""
     hidden = [HiddenMatrix("a", (2, 4), slice(16, 24)), HiddenMatrix("b", (4, 4), slice(32, 40), first=8)]
     places = [
-        Segment(*[slice(0, 20)] * 3, slice(0, 20)),
-        Segment(slice(100, 120), slice(20, 40), slice(20, 40), slice(20, 40)),
+        UpdateSlices(*[slice(0, 20)] * 3, slice(0, 20)),
+        UpdateSlices(slice(100, 120), slice(20, 40), slice(20, 40), slice(20, 40)),
     ]
     inside, rest = split_segments(places, hidden)
     assert inside == [
-        {Elements(0, 0, 4): Segment(*[slice(16, 20)] * 4), Elements(0, 4, 8): Segment(slice(100, 104), *[slice(20, 24)] * 3)},
-        {Elements(1, 8, 16): Segment(slice(112, 120), *[slice(32, 40)] * 3)},
+        {
+            Elements(0, 0, 4): UpdateSlices(*[slice(16, 20)] * 4),
+            Elements(0, 4, 8): UpdateSlices(slice(100, 104), *[slice(20, 24)] * 3),
+        },
+        {Elements(1, 8, 16): UpdateSlices(slice(112, 120), *[slice(32, 40)] * 3)},
     ]
-    assert rest == [Segment(*[slice(0, 16)] * 4), Segment(slice(104, 112), *[slice(24, 32)] * 3)]
+    assert rest == [UpdateSlices(*[slice(0, 16)] * 4), UpdateSlices(slice(104, 112), *[slice(24, 32)] * 3)]
 
 
 def test_a_model_without_hidden_matrices_is_refused_before_anything_is_written(tmp_path):

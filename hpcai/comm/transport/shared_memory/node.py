@@ -133,7 +133,7 @@ class Node:
             )
         self._raise_if_lost(call_name, list(range(self.transport.size)))
         first, reason = self.native.first_to_leave()
-        raise (RankFailed if timeouts.policy.fail else StallError)(
+        raise (RankFailed if timeouts.policy.is_rank_failure else StallError)(
             f"rank {self.transport.ranks[self.transport.rank]} cannot finish {call_name}: "
             f"rank {self.transport.ranks[first]} has stopped waiting, "
             f"since {'a signal handler raised an exception there' if reason == INTERRUPTED else 'its time limit passed'}"

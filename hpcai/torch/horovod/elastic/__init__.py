@@ -12,7 +12,7 @@ from typing import Any
 
 from hpcai.comm import deadlines, job
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.rank_failure import Membership, all_or_none, run_and_vote
+from hpcai.comm.rank_failure import Membership, all_or_none, run_and_agree
 from hpcai.comm.watchdog import timeouts
 from hpcai.core.text import counted
 from hpcai.errors import RankFailed, RanksLost
@@ -86,7 +86,7 @@ def _continue_on_survivors(failures: list[RankFailed]) -> None:
 
     with deadlines.collective_deadline("the recovery from a failure", RanksLost.exit_code):
         membership.shrink()
-        while run_and_vote(membership.world, restart, failures) is None:
+        while run_and_agree(membership.world, restart, failures) is None:
             membership.shrink()
     if process_sets.rank() == 0:
         print(
