@@ -152,7 +152,7 @@ STRATEGIES = {
         source="arXiv:2311.08105",
     ),
     "gossip:async": Choice(
-        "no replica waits for another: each makes as many steps as it can, and sends half of its weight to a peer after each",
+        "no replica waits for another: each makes as many steps as it can, and averages with a peer by push-sum",
         lambda inputs, argument: push_sum(inputs.replicas(background=True)),
         {"strategy_warmup_steps": 0},
         requires={**_DIVERGING, **_NOT_ELASTIC, **WHOLE_MODEL, "compress": "none"},

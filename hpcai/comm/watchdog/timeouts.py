@@ -44,7 +44,7 @@ class WaitPolicy:
     """How the waits of this process end. Each transport's wait loop compares its time with `timeout_s`.
 
     limit_s: their timeout in seconds, once `set_timeout` was called.
-    fail: whether a timeout counts as a rank failure that the waiting ranks survive, instead of ending the job.
+    is_rank_failure: whether a timeout counts as a rank failure that the waiting ranks survive, instead of ending the job.
     """
 
     limit_s: float | None = None
@@ -222,7 +222,8 @@ class _Warnings:
         waited_s = time.monotonic() - since
         print(
             f"hpcai: {checks.name_ranks(late)} kept others waiting for {waited_s:.0f} s in {call.text} at {call.location}. "
-            f"{details}. {'It counts as failed' if policy.is_rank_failure else 'The job ends'} when a wait reaches {timeout_s():g} s.",
+            f"{details}. {'It counts as failed' if policy.is_rank_failure else 'The job ends'} "
+            f"when a wait reaches {timeout_s():g} s.",
             file=sys.stderr,
             flush=True,
         )

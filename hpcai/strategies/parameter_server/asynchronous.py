@@ -123,7 +123,7 @@ class Stale(Wrapped):
 
 
 def asynchronous_servers(inner: Strategy, bound: float = math.inf, mirrored: bool = False, elastic: bool = False) -> Strategy:
-    """Return `inner`, which is made by `served`, without waits for other workers.
+    """Return `inner`, which is made by `synchronous_servers`, without waits for other workers.
 
     bound: by how many steps parameters may lack gradients; see above. mirrored: whether servers mirror each other's slices, if
     there are several. elastic: see Stale.
