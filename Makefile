@@ -10,7 +10,7 @@ SEED ?= 0
 COMPILERS ?= g++ clang++
 FUZZ ?= 1:1000 2:9500 3:6500 4:4800 5:3900 6:3200 7:2700 8:2400  # ranks and collectives, each way
 export PATH := $(abspath $(VENV))/bin:$(PATH)
-# More ranks than cores, and root in a container, are fine for a try-out: Open MPI wants to be told.
+# More ranks than cores, and root in a container, are fine for a trial. Open MPI needs these variables to allow them.
 export PRTE_MCA_rmaps_default_mapping_policy ?= :oversubscribe
 export OMPI_ALLOW_RUN_AS_ROOT ?= 1
 export OMPI_ALLOW_RUN_AS_ROOT_CONFIRM ?= 1
@@ -19,7 +19,7 @@ export I_MPI_ROOT := $(abspath $(VENV))
 export I_MPI_FABRICS ?= shm:ofi
 export FI_PROVIDER_PATH ?= $(abspath $(VENV))/lib/libfabric:$(abspath $(VENV))/lib
 export FI_PROVIDER ?= tcp
-# Tests run beside others: ranks neither keep to one core nor spin while they wait.
+# Tests run beside others: ranks are not pinned to a core and do not spin while they wait.
 export I_MPI_PIN ?= 0
 export I_MPI_THREAD_YIELD ?= 2
 endif
@@ -35,7 +35,7 @@ STARTING := tests/train/elastic/test_recover.py tests/train/test_script.py tests
     tests/torch/test_suite.py tests/monitor/test_servers.py tests/monitor/test_command.py tests/shrink/test_command.py \
     tests/registry/test_serving.py tests/torch/test_elastic.py
 
-# Tests of what calls the kernels, for `make asan`; of collectives only those in shared memory, on 3 threads.
+# Tests of the kernels' callers, for `make asan`. Collectives are tested only in shared memory, on 3 threads.
 CHECKED := tests/ops tests/data/test_svmlight.py tests/compress tests/reduce tests/optim tests/nn/test_arguments.py tests/nn/test_sequence.py \
     tests/comm/transport/shared_memory/test_node.py tests/comm/test_collectives.py
 
@@ -47,7 +47,7 @@ ONE_CASE := HPCAI_SHARE=1000+ HPCAI_SHARE_SEED=0
 train: $(VENV)/run-$(MPI)  ## train the digits on 2 ranks
 	mpirun -n $(RANKS) python -m hpcai.train
 
-doctor: $(VENV)/run-$(MPI)  ## what MPI, launcher and memory can do here
+doctor: $(VENV)/run-$(MPI)  ## check MPI, the launcher and memory on this machine
 	mpirun -n $(RANKS) python -m hpcai.doctor
 
 test: $(VENV)/dev-$(MPI)  ## the quick tests with one case each, then on 2 ranks; some minutes
@@ -81,13 +81,13 @@ docs: $(VENV)/docs-$(MPI)  ## the documentation, into build/docs; warnings are e
 slurm-test: $(VENV)/dev-$(MPI)  ## only the tests on a real Slurm, which is started for them (root, Debian's Slurm)
 	pytest tests/submit/test_slurm.py
 
-slurm-scripts: $(VENV)/run-$(MPI)  ## write slurm/*.sbatch anew, after a change of hpcai/submit/script.py
+slurm-scripts: $(VENV)/run-$(MPI)  ## regenerate slurm/*.sbatch after a change of hpcai/submit/script.py
 	for name in train serve bench; do python -m hpcai.submit.script $$name > slurm/$$name.sbatch || exit 1; done
 
-dist:  ## sdist and wheels into dist/, each tried in an empty environment (PYTHONS="python3.12 ..."; all that are here)
+dist:  ## sdist and wheels into dist/, each tried in an empty environment (PYTHONS="python3.12 ..."; default: all installed)
 	$(PYTHON) -m tests.dist $(PYTHONS)
 
-asan: $(VENV)/dev-$(MPI)  ## tests of what calls the kernels, on kernels with AddressSanitizer and UBSan, in a copy of the tree
+asan: $(VENV)/dev-$(MPI)  ## tests of the kernels' callers with AddressSanitizer and UBSan, in a copy of the tree
 	pip install -q 'nanobind>=2.4' 'cmake>=3.18' ninja
 	cmake -G Ninja -S . -B build/asan/kernels -DHPCAI_SANITIZE=ON -DCMAKE_BUILD_TYPE=Release -DPython_EXECUTABLE="$$(command -v python)"
 	cmake --build build/asan/kernels
@@ -123,7 +123,7 @@ torch-suite: $(VENV)/dev-$(MPI)  ## PyTorch's own tests of torch.distributed, on
 	pip install -q torch==2.13.0 expecttest
 	python -m tests.torch.suite --ranks $(RANKS)
 
-big: $(VENV)/dev-$(MPI)  ## more than 2**31 elements; wants 20 GiB of memory
+big: $(VENV)/dev-$(MPI)  ## more than 2**31 elements; needs 20 GiB of memory
 	mpirun -n 2 pytest -m big --timeout 600
 
 fuzz: $(VENV)/dev-$(MPI)  ## 100,000 random collectives on 1 to 8 ranks: with cross-memory attach, without it, and by messages alone
@@ -134,7 +134,7 @@ fuzz: $(VENV)/dev-$(MPI)  ## 100,000 random collectives on 1 to 8 ranks: with cr
 fuzz-inputs: $(VENV)/dev-$(MPI)  ## 20,000 damaged and odd files of data, options and checkpoints, and batch scripts (MINUTES, SEED)
 	python -m tests.fuzz_inputs --minutes $(MINUTES) --seed $(SEED)
 
-mutants: $(VENV)/dev-$(MPI)  ## 400 faults planted one by one, each against the tests of its room; an hour or more (SEED)
+mutants: $(VENV)/dev-$(MPI)  ## 400 faults planted one by one, each against the tests of its package; an hour or more (SEED)
 	pip install -q coverage
 	python -m tests.mutants --workers 2 --seed $(SEED)
 
@@ -181,7 +181,7 @@ gpu-check:  ## on a machine with a GPU and cupy: laws, bandwidths, collectives, 
 	$(VENV)-gpu/bin/pip install -q $(if $(WHEELS),--no-index --find-links $(WHEELS)) -e '.[$(MPI),test]' && \
 	PATH=$(abspath $(VENV)-gpu)/bin:$$PATH $(VENV)-gpu/bin/python -m bench.gpu_check --since $$began
 
-gpu-wheels:  ## put what gpu-check installs into WHEELS (gpu-wheels), for a machine without a network and its Python FOR (3.12)
+gpu-wheels:  ## download the packages of gpu-check into WHEELS (gpu-wheels), for a machine without a network and its Python FOR (3.12)
 	mkdir -p $(or $(WHEELS),gpu-wheels)
 	$(PYTHON) -c 'import tomllib; all = tomllib.load(open("pyproject.toml", "rb")); its = all["project"]; more = its["optional-dependencies"]; \
 	    print(*all["build-system"]["requires"], *its["dependencies"], *more["$(MPI)"], *more["test"], "cmake", "ninja", sep="\n")' \

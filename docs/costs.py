@@ -1,6 +1,6 @@
-"""What algorithms and reducers send, as the page of algorithms shows it. tests/test_docs.py counts and compares.
+"""Communication costs of algorithms and reducers, for the page of algorithms. tests/test_docs.py checks them by counting.
 
-P ranks, n bytes of array (f32), N nodes of L ranks. Numbers are of the rank that sends most.
+P ranks, n bytes of array (f32), N nodes of L ranks. Numbers are for the rank that sends most.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ LONGEST = 1 << 20
 
 
 class Collective(NamedTuple):
-    """An algorithm on messages: its words, and what one rank sends of an f32 array of n bytes on P ranks, P a power of two."""
+    """A message-passing algorithm and one rank's traffic for an f32 array of n bytes on P ranks, P a power of two."""
 
     name: str
     call: str
@@ -88,7 +88,7 @@ COLLECTIVES = (
 
 
 class Compression(NamedTuple):
-    """A choice of --compress: how it travels on two ranks and on more, and the bytes that a rank sends of m f32 elements on P."""
+    """A choice of --compress: its error, its collective, and the bytes that a rank sends for m f32 elements on P ranks."""
 
     choice: str
     error: str
@@ -99,7 +99,7 @@ class Compression(NamedTuple):
 
 
 def _scattered(per_element: float) -> Callable[[int, int], float]:
-    """One payload on two ranks; on more 2(P-1)/P of one."""
+    """Return the byte count of a scattered reduction: one payload on two ranks, 2(P-1)/P of a payload on more."""
     return lambda P, m: per_element * m * (1 if P <= 2 else 2 * (P - 1) / P)
 
 
@@ -175,9 +175,9 @@ COMPRESSIONS = (
 
 
 def table(name: str) -> tuple[tuple[str, ...], list[tuple[str, ...]]]:
-    """The head and the cells of a table of the page: "collectives" or "compression"."""
+    """Return the header and the rows of the table "collectives" or "compression"."""
     if name == "collectives":
         head = ("call", "algorithm", "messages of a rank", "bytes of a rank", "source")
-        return head, [(one.call, one.name, one.messages_in_words, one.bytes_in_words, one.source) for one in COLLECTIVES]
+        return head, [(row.call, row.name, row.messages_in_words, row.bytes_in_words, row.source) for row in COLLECTIVES]
     head = ("`--compress`", "what is lost", "how it travels", "bytes of a rank", "source")
-    return head, [(f"`{one.choice}`", one.error, one.by, one.bytes_in_words, one.source) for one in COMPRESSIONS]
+    return head, [(f"`{row.choice}`", row.error, row.by, row.bytes_in_words, row.source) for row in COMPRESSIONS]

@@ -1,4 +1,4 @@
-"""Programs as a person starts them: real processes under the launcher that lies beside this Python."""
+"""Runs programs as a user does: real processes under the launcher beside this Python."""
 
 import contextlib
 import ctypes
@@ -34,12 +34,12 @@ def environment(**more):
 
 @functools.cache
 def folder_of_launchers():
-    """Theirs, as Open MPI's fails on the folder that one with the same process number left when it was killed."""
+    """Return a private TMPDIR: Open MPI's launcher fails on a folder left by a killed launcher with the same process ID."""
     return owned.folder("launchers")
 
 
 def pretend(monkeypatch, folder, **programs):
-    """Shell scripts by name, first on the path."""
+    """Write shell scripts with these names and put them first on PATH."""
     folder.mkdir()
     for name, text in programs.items():
         (folder / name).write_text(text)
@@ -48,7 +48,7 @@ def pretend(monkeypatch, folder, **programs):
 
 
 def start(ranks, *arguments, program=("-m", "hpcai.train"), launcher=(), errors=None, **more):
-    """The launcher's process, which ends with this one; what it says on stderr goes to a pipe, or to the file `errors`."""
+    """Start the launcher, which ends with this process. Its stderr goes to a pipe, or to the file `errors`."""
     command = [MPIRUN, *launcher, "-n", str(ranks), sys.executable, *program, *map(str, arguments)]
     how = {"env": environment(**more), "preexec_fn": end_with_this_process}
     if errors is None:
@@ -61,7 +61,7 @@ LIBC = ctypes.CDLL(None)
 
 
 def end_with_this_process(how=signal.SIGTERM):
-    """In a child of it, for however it ends: launchers take TERM as an order to end their ranks too."""
+    """Make the calling child receive a signal when its parent ends. On SIGTERM a launcher ends its ranks too."""
     for number in (signal.SIGINT, signal.SIGHUP):  # a shell cannot trap what it finds ignored, as below nohup
         signal.signal(number, signal.SIG_DFL)
     if hasattr(LIBC, "prctl"):
@@ -87,7 +87,7 @@ def run(ranks, *arguments, limit=150, **more):
 
 
 def children(process, program=b"hpcai.train"):
-    """The ranks that a launcher started, by their command line."""
+    """Return the process IDs of the ranks that a launcher started, recognised by their command line."""
     return [pid for pid in descendants(process.pid) if program in (line := command_line(pid)) and not LAUNCHERS.search(line)]
 
 
@@ -95,15 +95,15 @@ LAUNCHERS = re.compile(rb"mpirun|mpiexec|proxy|prterun")
 
 
 def descendants(pid):
-    """All processes that come of that one and live."""
-    found, tasks = [], [pid]
+    """Return the IDs of all living descendants of a process."""
+    pids, tasks = [], [pid]
     while tasks:
         task = tasks.pop()
         with contextlib.suppress(OSError):  # it has ended
             kids = [int(kid) for kid in Path(f"/proc/{task}/task/{task}/children").read_text().split()]
             tasks += kids
-            found += kids
-    return found
+            pids += kids
+    return pids
 
 
 def command_line(pid):
@@ -113,15 +113,15 @@ def command_line(pid):
 
 
 def trains(run):
-    """Whether a run has made its first step: its metrics have a line. (The file itself is there earlier, to see if it can be.)"""
+    """Return whether a run has made its first step: its metrics have a line. (The empty file exists earlier, as a write test.)"""
     with contextlib.suppress(FileNotFoundError):
         return (run / "metrics.jsonl").stat().st_size > 0
     return False
 
 
-def wait_for(what, limit=120):
-    """Until what() is true. The limit is for what never comes, so it is far from what a slow machine takes."""
+def wait_for(condition, limit=120):
+    """Wait until condition() is true. The limit only catches hangs, so it is far above the time that a slow machine takes."""
     end = time.monotonic() + limit
-    while not what():
-        assert time.monotonic() < end, "waited in vain"
+    while not condition():
+        assert time.monotonic() < end, "timed out"
         time.sleep(0.02)

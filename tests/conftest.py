@@ -1,8 +1,8 @@
 """pytest under a launcher: `mpirun -n 4 pytest` runs the tests marked `mpi`, on all ranks together.
 
-pytest-mpi supplies the markers; here they are switched on by themselves. Rank 0 reports, the others only when they fail. One
-rank's failure ends the job, since the others would wait for it in their next collective; the time limit of pytest-timeout does
-the same to a test that is stuck.
+pytest-mpi supplies the markers; this file enables them automatically. Rank 0 reports; other ranks report only failures. One
+rank's failure ends the job, since the other ranks would wait for it in their next collective. pytest-timeout ends the job if a
+test is stuck.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ def pytest_configure(config):
 
 
 def pytest_ignore_collect(collection_path):
-    """Under a launcher leave out files without a test for it: to import them would take longer than all the others run."""
+    """Under a launcher, skip files without MPI tests: importing them would take longer than running all MPI tests."""
     if UNDER_LAUNCHER and collection_path.suffix == ".py" and "mark.mpi" not in collection_path.read_text():
         return True
     return None
@@ -45,12 +45,12 @@ def pytest_ignore_collect(collection_path):
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config, items):
     marks = config.getoption("-m")
-    mine = [item for item in items if not UNDER_LAUNCHER or "mpi" in item.keywords]
-    mine = [item for item in mine if "big" not in item.keywords or "big" in marks]
-    mine = share.drawn(mine)
-    if len(mine) < len(items):
-        config.hook.pytest_deselected(items=[item for item in items if item not in mine])
-        items[:] = mine
+    selected = [item for item in items if not UNDER_LAUNCHER or "mpi" in item.keywords]
+    selected = [item for item in selected if "big" not in item.keywords or "big" in marks]
+    selected = share.drawn(selected)
+    if len(selected) < len(items):
+        config.hook.pytest_deselected(items=[item for item in items if item not in selected])
+        items[:] = selected
 
 
 HALF_INSTALLED = re.compile(r"could not import '(?!hpcai|tests)(\w+).*?': No module named '(\w+)")
@@ -58,9 +58,9 @@ HALF_INSTALLED = re.compile(r"could not import '(?!hpcai|tests)(\w+).*?': No mod
 
 def require_whole(report):
     """Fail where a test would be skipped although its package is installed: an extra lacks what the package imports."""
-    found = HALF_INSTALLED.search(str(report.longrepr)) if report.skipped else None
-    if found and found[1] != found[2]:
-        report.outcome, report.longrepr = "failed", found[0]
+    match = HALF_INSTALLED.search(str(report.longrepr)) if report.skipped else None
+    if match and match[1] != match[2]:
+        report.outcome, report.longrepr = "failed", match[0]
 
 
 @pytest.hookimpl(hookwrapper=True)
@@ -92,13 +92,15 @@ def comm():
 
 @pytest.fixture(autouse=True)
 def limits_end_with_their_test(monkeypatch):
-    """comm.set_timeout holds for all communicators of a process that are made later."""
+    """Restore the timeout: comm.set_timeout applies to all communicators that the process creates later."""
     monkeypatch.setattr(timeouts.policy, "limit_s", timeouts.policy.limit_s)
 
 
 @pytest.fixture(autouse=True)
 def signals_end_with_their_test():
-    """A command that runs in this process ignores them at its end, and programs that later tests start would inherit that."""
+    """Restore signal handlers: a command in this process ignores signals at its end, and later tests' programs would inherit
+    that.
+    """
     handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1)}
     yield
     for number, handler in handlers.items():

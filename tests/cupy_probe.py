@@ -1,7 +1,7 @@
 """Prints, as JSON, how the `cupy` on sys.path behaves without a GPU. test_standin.py runs it on cupy and on the stand-in.
 
 cupy's wheels hold its Cython source compiled, with the source's signatures in the docstrings. Without a GPU that code still checks
-arguments, makes views and handles CUDA's status, so the probe executes it. Arguments: names whose signatures are wanted.
+arguments, makes views and handles CUDA's status, so the probe executes it. Arguments: the names whose signatures to print.
 """
 
 from __future__ import annotations
@@ -64,14 +64,14 @@ def signature(value: Any) -> dict[str, Any]:
     if not callable(value) or type(value).__name__ in ("ufunc", "_Adding", "_GUFunc"):
         return {"parameters": None, "returns": None}
     if embedded := re.fullmatch(r"[\w.]+\((.*)\)(?: -> (\w+))?", (value.__doc__ or "").strip().partition("\n")[0]):
-        parameters = [re.sub(r"^[\w ]+ (?=\w+(=|$))", "", one) for one in embedded[1].split(", ")]
-        parameters = [one.replace("cudaIpcMemLazyEnablePeerAccess", "1") for one in parameters]
+        parameters = [re.sub(r"^[\w ]+ (?=\w+(=|$))", "", text) for text in embedded[1].split(", ")]
+        parameters = [text.replace("cudaIpcMemLazyEnablePeerAccess", "1") for text in parameters]
         returns = C_TYPES.get(embedded[2], embedded[2])
     else:
-        found = inspect.signature(value)
-        parameters = [str(one.replace(annotation=one.empty)) for one in found.parameters.values()]
-        returns = None if found.return_annotation is found.empty else str(found.return_annotation).partition("[")[0]
-    parameters = [one.replace("<class 'float'>", "float") for one in parameters if one not in ("", "self", "*")]
+        inspected = inspect.signature(value)
+        parameters = [str(parameter.replace(annotation=parameter.empty)) for parameter in inspected.parameters.values()]
+        returns = None if inspected.return_annotation is inspected.empty else str(inspected.return_annotation).partition("[")[0]
+    parameters = [text.replace("<class 'float'>", "float") for text in parameters if text not in ("", "self", "*")]
     return {"parameters": parameters, "returns": None if inspect.isclass(value) else returns}
 
 
@@ -109,8 +109,10 @@ def main(names: list[str]) -> None:
     report = {
         "file": cupy.__file__,
         "signatures": {name: signature(functools.reduce(getattr, name.split("."), cupy)) for name in names},
-        "outcomes": {one: outcome(one, scope) for one in (*EXPRESSIONS, "callable(cupyx.scipy.special.erf)")},
-        "queries": [outcome(one, scope) for one in queries],
+        "outcomes": {
+            expression: outcome(expression, scope) for expression in (*EXPRESSIONS, "callable(cupyx.scipy.special.erf)")
+        },
+        "queries": [outcome(expression, scope) for expression in queries],
     }
     print(json.dumps(report))
 

@@ -1,4 +1,4 @@
-"""Arrays of a device in tests: of the stand-in for cupy below tests/standin, or of the installed cupy with HPCAI_CUPY=real."""
+"""Device arrays for tests: from the stand-in for cupy in tests/standin, or from the installed cupy with HPCAI_CUPY=real."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ only_standin = pytest.mark.skipif(REAL, reason="cupy counts no copies, and a GPU
 
 
 def library(name: str) -> Any:
-    """The module of that name: "numpy" or "cupy"."""
+    """Import and return "numpy" or "cupy"."""
     if name == "cupy" and "libasan" in os.environ.get("LD_PRELOAD", ""):
         pytest.skip("what a device runs is not compiled with AddressSanitizer")
     if not REAL and STANDIN not in sys.path:
@@ -31,7 +31,7 @@ def library(name: str) -> Any:
 
 
 def on(xp: Any, x: Any) -> Any:
-    """Arrays, and arrays in lists, tuples and dicts, in the library `xp`; all else as it is."""
+    """Move arrays, also within lists, tuples and dicts, to the library `xp`. Other values stay unchanged."""
     if isinstance(x, dict):
         return {key: on(xp, value) for key, value in x.items()}
     if isinstance(x, (list, tuple)):
@@ -40,21 +40,22 @@ def on(xp: Any, x: Any) -> Any:
 
 
 def off(x: Any) -> Any:
-    """The same in the host's memory."""
+    """Move arrays to host memory, as `on` does."""
     return on(np, x)
 
 
 def across(thing: Any) -> Any:
-    """A function that works on a device, for laws that are written in numpy: it takes and gives arrays of numpy, also those that it
-    writes. Of a codec, a layer and the like: the same with all its functions.
+    """Wrap a function to run on a device while it takes, writes and returns numpy arrays, for laws that are written in numpy.
+
+    For a codec, a layer and the like, wrap all its functions.
     """
     if hasattr(thing, "_fields"):
-        return thing._replace(**{name: across(one) for name, one in thing._asdict().items() if callable(one)})
+        return thing._replace(**{name: across(field) for name, field in thing._asdict().items() if callable(field)})
 
     def called(*args: Any) -> Any:
-        there = on(library("cupy"), list(args))
-        result = off(thing(*there))
-        for x, written in zip(args, there, strict=True):
+        device_args = on(library("cupy"), list(args))
+        result = off(thing(*device_args))
+        for x, written in zip(args, device_args, strict=True):
             _write_back(x, written)
         return result
 
@@ -75,20 +76,20 @@ def _write_back(x: Any, written: Any) -> None:
             else:
                 x[key] = off(value)
     elif isinstance(x, (list, tuple)):
-        for one, there in zip(x, written, strict=True):
-            _write_back(one, there)
+        for host_value, device_value in zip(x, written, strict=True):
+            _write_back(host_value, device_value)
 
 
 @contextmanager
 def copies() -> Iterator[list[Any]]:
-    """The copies between host and device that are made in the body, in a list that is full when it has ended.
+    """Yield a list that holds, after the body, its copies between host and device.
 
-    cupy itself does not count them: there the list stays empty.
+    The real cupy does not count copies, so the list then stays empty.
     """
-    made, found = [] if REAL else library("cupy").copies.made, list[Any]()
-    before = len(made)
-    yield found
-    found += made[before:]
+    log, recorded = [] if REAL else library("cupy").copies.made, list[Any]()
+    before = len(log)
+    yield recorded
+    recorded += log[before:]
 
 
 __all__ = ["REAL", "across", "copies", "library", "off", "on", "only_standin", "to_host"]

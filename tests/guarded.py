@@ -22,18 +22,18 @@ class Guarded:
     """Copies of arrays, each between guard bytes."""
 
     def __init__(self) -> None:
-        self.made: list[tuple[np.ndarray, int]] = []
+        self.buffers: list[tuple[np.ndarray, int]] = []
 
     def __call__(self, x: np.ndarray) -> np.ndarray:
         raw = np.full(x.nbytes + 2 * GUARD + 64, MARK, np.uint8)
         begin = GUARD + -(raw.ctypes.data + GUARD) % 64
-        self.made.append((raw, begin))
+        self.buffers.append((raw, begin))
         raw[begin : begin + x.nbytes] = np.ascontiguousarray(x).reshape(-1).view(np.uint8)
-        self.made[-1] = (raw, begin | x.nbytes << 32)
+        self.buffers[-1] = (raw, begin | x.nbytes << 32)
         return raw[begin : begin + x.nbytes].view(x.dtype).reshape(x.shape)
 
     def intact(self) -> bool:
-        for raw, packed in self.made:
+        for raw, packed in self.buffers:
             begin, nbytes = packed & 0xFFFFFFFF, packed >> 32
             if (raw[:begin] != MARK).any() or (raw[begin + nbytes :] != MARK).any():
                 return False
@@ -41,7 +41,7 @@ class Guarded:
 
 
 def wrong(x: np.ndarray, written: bool, limit: int | None) -> Iterator[tuple[str, Any]]:
-    """Arrays like x, each wrong in its own way, by the name of what is wrong."""
+    """Yield invalid variants of x, each with the name of its defect."""
     flat = x.reshape(-1)
     for axis in range(x.ndim):
         where = "first" if axis == 0 else f"{axis}."
@@ -91,15 +91,15 @@ def wrong(x: np.ndarray, written: bool, limit: int | None) -> Iterator[tuple[str
 
 
 def overlapping(x: np.ndarray, y: np.ndarray) -> tuple[np.ndarray, np.ndarray] | None:
-    """Copies of both, of which the second begins within the first."""
-    apart = max(x.itemsize, y.itemsize)
-    if x.nbytes <= apart or not y.size:
+    """Return copies of both arrays, the second beginning within the first."""
+    offset = max(x.itemsize, y.itemsize)
+    if x.nbytes <= offset or not y.size:
         return None
-    raw = np.zeros(x.nbytes + y.nbytes + apart + 64, np.uint8)
+    raw = np.zeros(x.nbytes + y.nbytes + offset + 64, np.uint8)
     raw = raw[-raw.ctypes.data % 64 :]
-    one, two = raw[: x.nbytes].view(x.dtype).reshape(x.shape), raw[apart : apart + y.nbytes].view(y.dtype).reshape(y.shape)
-    one[...], two[...] = x, y
-    return one, two
+    first, second = raw[: x.nbytes].view(x.dtype).reshape(x.shape), raw[offset : offset + y.nbytes].view(y.dtype).reshape(y.shape)
+    first[...], second[...] = x, y
+    return first, second
 
 
 def assert_checked(
@@ -112,10 +112,10 @@ def assert_checked(
     skip: Collection[tuple[str, str]] = (),
     partly: bool = False,
 ) -> int:
-    """`call(**arrays)` is right; with one of them wrong it is refused. Returns how many calls were.
+    """Check that `call(**arrays)` succeeds and is refused if one array is invalid. Return the number of refused calls.
 
-    right: pairs of name and what is wrong with it that are right for this operation all the same. skip: that are not tried.
-    partly: several operations make the call, so that some of it may be done before one refuses.
+    right: (name, defect) pairs that this operation accepts. skip: pairs that are not tried.
+    partly: the call consists of several operations, so some may have written before one refuses.
     """
     guard = Guarded()
     call(**{name: guard(x) for name, x in arrays.items()})

@@ -1,4 +1,4 @@
-"""What every member must obey: sizes, dtypes and numbers of ranks to try, and data that a misplaced element cannot survive."""
+"""Shared by tests of collectives: sizes, dtypes and rank counts to try, and data that reveals any misplaced element."""
 
 from __future__ import annotations
 
@@ -35,10 +35,10 @@ def tolerance(name: str, size: int) -> float:
 
 
 def assert_reduced(result: np.ndarray, parts: list[np.ndarray], op: str, name: str) -> None:
-    want = expected(parts, op)
+    exact = expected(parts, op)
     magnitude = np.abs(np.stack([part.astype(np.float64) for part in parts])).sum(0) if parts[0].size else 0.0
-    bound = tolerance(name, len(parts)) * np.maximum(np.abs(want), 1e-30) + (
+    bound = tolerance(name, len(parts)) * np.maximum(np.abs(exact), 1e-30) + (
         len(parts) * 2**-24 * magnitude if result.dtype.itemsize == 2 else tolerance(name, len(parts)) * magnitude
     )
-    error = np.abs(result.astype(want.dtype) - want)
+    error = np.abs(result.astype(exact.dtype) - exact)
     assert (error <= bound).all(), f"{op} of {name}: largest error {error.max()}"

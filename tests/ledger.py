@@ -1,4 +1,4 @@
-"""What each replica did in a run whose replicas differ, told by the replicas themselves, and whether it adds up.
+"""Logs of what each replica did in a run with diverging replicas, and a check that the logs are consistent.
 
 Every process writes a line at once for each step that it has made (`made STEP SAMPLES`), for each outer step (`outer STEP START DIGEST`
 of the outer parameters from START on), and for each step whose samples all count (`counted STEP SAMPLES`).
@@ -50,7 +50,7 @@ def keep(folder):
 
 
 def wrong(folder, steps):
-    """What does not add up after so many steps; empty if all does.
+    """Describe the inconsistencies after `steps` steps; return "" if there are none.
 
     A replica makes each step once, from its first to its last. After an outer step all replicas have the same parameters. The samples
     of a step count once for each replica that lives when they are counted, and for no other.

@@ -17,7 +17,7 @@ from hpcai.train.builders import parts
 from hpcai.train.checkpoints import resume
 
 FLAGS = ("--model", "softmax", "--dtype", "f64")
-"""Options with which parameters can be such sums, and the loss of them is finite."""
+"""Options under which parameters can hold such sums and the loss stays finite."""
 
 
 def mark(task):
@@ -26,7 +26,7 @@ def mark(task):
 
 
 def leave(folder):
-    """Have this process's ranks leave marks, and say in this folder into how many parts the batches of which steps were cut."""
+    """Make this process's ranks push marks, and log in `folder` into how many parts each step's batch was cut."""
     folder.mkdir(parents=True, exist_ok=True)
     file = os.open(folder / f"parts-{os.getpid()}", os.O_CREAT | os.O_APPEND | os.O_WRONLY)
     push, end = ParameterWorker.push, Ledger.end
@@ -46,7 +46,7 @@ def leave(folder):
 
 
 def wrong(folder, run, steps):
-    """What is wrong with the parameters of a run's last checkpoint, after so many steps."""
+    """Describe the errors in the parameters of a run's last checkpoint after `steps` steps; "" if there are none."""
     lines = {tuple(map(int, line.split())) for path in folder.glob("parts-*") for line in path.read_text().splitlines()}
     cut = [(step, parts) for first, count, parts in sorted(lines) for step in range(first, first + count)]
     if [step for step, _ in cut] != list(range(steps)):

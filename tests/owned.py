@@ -1,7 +1,7 @@
-"""What tests and tools make outside their process: its name says whose it is, so that the next one removes what a killed one left.
+"""Temporary folders and mounts whose names identify their owner, so that the next process removes the leftovers of a killed one.
 
-A process is known by the machine's boot and its space of process numbers, its number and its start. What belongs to a process of
-another machine, as in a shared folder, is left alone.
+A process is identified by the machine's boot ID, its PID namespace, its PID and its start time. Folders of another machine's
+processes, as on a shared file system, are not touched.
 """
 
 import atexit
@@ -18,37 +18,37 @@ from hpcai.comm.launch import host
 
 
 def folder(kind, below=None):
-    """A new folder for this process, which removes it at its end; what dead ones left of this kind goes now."""
+    """Create a folder that this process removes at exit, and remove the folders of this kind that dead processes left."""
     below = Path(below or tempfile.gettempdir())
     below.mkdir(parents=True, exist_ok=True)
     for old in below.glob(f"hpcai-{kind}-*"):
         if is_left(old.name):
             shutil.rmtree(old, ignore_errors=True)
-    made = Path(tempfile.mkdtemp(prefix=f"hpcai-{kind}-{_owner()}-", dir=below))
-    atexit.register(_remove, made, os.getpid())
-    return made
+    path = Path(tempfile.mkdtemp(prefix=f"hpcai-{kind}-{_owner()}-", dir=below))
+    atexit.register(_remove, path, os.getpid())
+    return path
 
 
 @contextlib.contextmanager
 def disk(below, size):
-    """A small file system on a folder there; None where mounting is not allowed."""
+    """Mount a small file system in `below` and yield its path, or None if mounting is not allowed."""
     for line in Path("/proc/mounts").read_text().splitlines():
         if is_left(Path(line.split()[1]).name):
             subprocess.run(["umount", "-l", line.split()[1]], capture_output=True)
-    made = folder("disk", below)
-    if subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={size}", "tmpfs", made], capture_output=True).returncode:
+    path = folder("disk", below)
+    if subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={size}", "tmpfs", path], capture_output=True).returncode:
         yield None
         return
     try:
-        yield made
+        yield path
     finally:
-        subprocess.run(["umount", "-l", made], check=True)
+        subprocess.run(["umount", "-l", path], check=True)
 
 
 def is_left(name):
-    """Whether that is the name of something here whose owner has ended."""
-    found = re.fullmatch(r"hpcai-\w+-(\w+)-(\d+)-(\d+)-\w+", name)
-    return bool(found) and found[1] == _here() and host.started(int(found[2])) != found[3]
+    """Return whether the name belongs to a process of this machine that has ended."""
+    match = re.fullmatch(r"hpcai-\w+-(\w+)-(\d+)-(\d+)-\w+", name)
+    return bool(match) and match[1] == _here() and host.started(int(match[2])) != match[3]
 
 
 def _owner():
@@ -59,6 +59,6 @@ def _here():
     return f"{zlib.crc32((host.boot_id() + host.namespace()).encode()):08x}"
 
 
-def _remove(made, owner):
+def _remove(path, owner):
     if os.getpid() == owner:  # not a forked child
-        shutil.rmtree(made, ignore_errors=True)
+        shutil.rmtree(path, ignore_errors=True)

@@ -15,7 +15,7 @@ MARKS = ("not run", "file")
 
 
 class Block(NamedTuple):
-    """Code of a page. mark: what a comment above it says, "not run: why" or "file: its name"."""
+    """A code block of a page. mark and value come from a comment above it: "not run: REASON" or "file: NAME"."""
 
     language: str
     text: str
@@ -30,47 +30,48 @@ _BLOCK = re.compile(
 
 def pages():
     """README and all pages with code that runs."""
-    found = [ROOT / "README.md", *sorted(DOCS.rglob("*.md"))]
-    return [path for path in found if path.exists()]
+    paths = [ROOT / "README.md", *sorted(DOCS.rglob("*.md"))]
+    return [path for path in paths if path.exists()]
 
 
 def blocks(path):
     """The Python and shell blocks of a page, in order."""
-    found = [
-        Block(one["language"], one["text"], one["mark"] or "", one["value"] or "") for one in _BLOCK.finditer(path.read_text())
+    parsed = [
+        Block(match["language"], match["text"], match["mark"] or "", match["value"] or "")
+        for match in _BLOCK.finditer(path.read_text())
     ]
-    return [one for one in found if one.language in ("python", "shell")]
+    return [block for block in parsed if block.language in ("python", "shell")]
 
 
 def programs(path):
-    """What is to be run of a page: Python blocks that follow each other are one program, and so is each shell block.
+    """Return a page's programs: consecutive Python blocks form one program, and each shell block is one.
 
-    Files that a page shows are programs of their own kind: ("file", its name and text).
+    A file that the page shows is returned as ("file", (name, text)).
     """
-    made = []
-    for one in blocks(path):
-        if one.mark == "not run":
+    runnable = []
+    for block in blocks(path):
+        if block.mark == "not run":
             continue
-        if one.mark == "file":
-            made.append(("file", (one.value, one.text)))
-        elif one.language == "python" and made and made[-1][0] == "python":
-            made[-1] = ("python", f"{made[-1][1]}\n{one.text}")
+        if block.mark == "file":
+            runnable.append(("file", (block.value, block.text)))
+        elif block.language == "python" and runnable and runnable[-1][0] == "python":
+            runnable[-1] = ("python", f"{runnable[-1][1]}\n{block.text}")
         else:
-            made.append((one.language, one.text))
-    return made
+            runnable.append((block.language, block.text))
+    return runnable
 
 
 def run_page(path, folder):
-    """Run it in that folder; returns what failed, with what it said, or ""."""
-    for kind, what in programs(path):
+    """Run a page in `folder`. Return the program that failed with its output, or ""."""
+    for kind, source in programs(path):
         if kind == "file":
-            (folder / what[0]).write_text(what[1])
+            (folder / source[0]).write_text(source[1])
             continue
-        (folder / "page.py").write_text(what)
-        command = [sys.executable, "page.py"] if kind == "python" else ["bash", "-euo", "pipefail", "-c", what]
+        (folder / "page.py").write_text(source)
+        command = [sys.executable, "page.py"] if kind == "python" else ["bash", "-euo", "pipefail", "-c", source]
         done = subprocess.run(command, capture_output=True, text=True, timeout=250, env=with_this_python(), cwd=folder)
         if done.returncode:
-            return f"{what}\nended with {done.returncode}\n{done.stdout[-2000:]}\n{done.stderr[-4000:]}"
+            return f"{source}\nended with {done.returncode}\n{done.stdout[-2000:]}\n{done.stderr[-4000:]}"
     return ""
 
 

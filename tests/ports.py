@@ -1,22 +1,22 @@
-"""Ports for programs to which a test has to name one. The system gives those of its own range away meanwhile, to any connection."""
+"""Free ports for programs that need a port number. The system may give a port of its ephemeral range to any connection meanwhile."""
 
 import contextlib
 import random
 import socket
 from pathlib import Path
 
-GIVEN_AWAY = Path("/proc/sys/net/ipv4/ip_local_port_range")
+EPHEMERAL_RANGE = Path("/proc/sys/net/ipv4/ip_local_port_range")
 
 
 def free_ports(count):
-    """Ports on which nobody listens, all different, and outside that range where it leaves any."""
-    first, last = map(int, GIVEN_AWAY.read_text().split()) if GIVEN_AWAY.exists() else (32768, 60999)
+    """Return distinct unused ports, outside the ephemeral range if possible."""
+    first, last = map(int, EPHEMERAL_RANGE.read_text().split()) if EPHEMERAL_RANGE.exists() else (32768, 60999)
     ports = range(10_000, 1 << 16)
-    left, found = [port for port in ports if not first <= port <= last] or list(ports), []
+    left, free = [port for port in ports if not first <= port <= last] or list(ports), []
     with contextlib.ExitStack() as stack:
-        while len(found) < count:
-            port, one = random.SystemRandom().choice(left), stack.enter_context(socket.socket())
+        while len(free) < count:
+            port, probe = random.SystemRandom().choice(left), stack.enter_context(socket.socket())
             with contextlib.suppress(OSError):
-                one.bind(("127.0.0.1", port))
-                found.append(port)
-    return found
+                probe.bind(("127.0.0.1", port))
+                free.append(port)
+    return free

@@ -12,9 +12,9 @@ from collections import defaultdict
 
 
 def drawn(items):
-    """Those of the collected tests that are to run, in their order; all of them unless HPCAI_SHARE is set."""
-    asked, seed = os.environ.get("HPCAI_SHARE", "1"), os.environ.get("HPCAI_SHARE_SEED", "0")
-    share, least = int(asked.removesuffix("+")), int(asked.endswith("+"))
+    """Return the collected tests that are to run, in their order: all unless HPCAI_SHARE is set."""
+    setting, seed = os.environ.get("HPCAI_SHARE", "1"), os.environ.get("HPCAI_SHARE_SEED", "0")
+    share, least = int(setting.removesuffix("+")), int(setting.endswith("+"))
     cases = defaultdict(list)
     for item in items:
         cases[item.nodeid.partition("[")[0]].append(item)

@@ -1,4 +1,4 @@
-"""What happens to ranks of a real run: some are killed, or frozen and perhaps thawed later, or cut off. See torture.py."""
+"""Faults injected into the ranks of a real run: kill, freeze (and perhaps thaw later), or cut connections. See torture.py."""
 
 import contextlib
 import os
@@ -17,20 +17,21 @@ NEW_S = 5.0
 
 
 class Strike(NamedTuple):
-    """The time of the last blow to a rank that trained, how many of those there were, and how many to ranks that waited."""
+    """The time of the last hit on a training rank, the number of training ranks hit, and the number of spare ranks hit."""
 
     at: float
     struck: int
     beside: int
     victims: tuple[tuple[int, str], ...] = ()
-    """Of those that were frozen the process's number and its start."""
+    """PID and start time of each frozen process."""
     thawed: float | None = None
-    """When those are thawed, by time.monotonic()."""
+    """When the victims are thawed, by time.monotonic()."""
 
 
 def chosen(process, rng, count, training, spares, first=False):
-    """So many of the `training` ranks, and at times a spare one; some rank that trains is left. Returns them, and those of them
-    that train. first: the first is among them. Ranks that are frozen already do not count.
+    """Choose `count` of the `training` ranks, and sometimes a spare rank, leaving at least one training rank.
+
+    Return the victims and those victims that train. first: include the first rank. Ranks that are already frozen do not count.
     """
     able = [pid for pid in children(process) if state((pid, host.started(pid))) not in ("T", "t")]
     ranks = sorted(able, key=rank_of) if spares else sorted(able)
@@ -78,15 +79,15 @@ def freeze(victims, train, rng, thaw_s):
 
 
 def cut(victims, train, ranks):
-    """Break all connections of each of them to other ranks, as a firewall that has forgotten them. Wants root."""
-    told = subprocess.run(["ss", "-tnpH", "state", "established"], capture_output=True, text=True, check=True).stdout
-    found = {tuple(ends): int(pid) for *ends, pid in re.findall(r"(\S+):(\d+) +(\S+):(\d+) +users:.*pid=(\d+)", told)}
-    for (here, port, there, its), pid in found.items():
-        if pid in victims and found.get((there, its, here, port)) in ranks:
-            chosen = ["src", here, "sport", "=", f":{port}", "dst", there, "dport", "=", f":{its}"]
+    """Break all connections from the victims to other ranks, like a firewall that has forgotten them. Needs root."""
+    listing = subprocess.run(["ss", "-tnpH", "state", "established"], capture_output=True, text=True, check=True).stdout
+    owners = {tuple(ends): int(pid) for *ends, pid in re.findall(r"(\S+):(\d+) +(\S+):(\d+) +users:.*pid=(\d+)", listing)}
+    for (here, port, peer, peer_port), pid in owners.items():
+        if pid in victims and owners.get((peer, peer_port, here, port)) in ranks:
+            chosen = ["src", here, "sport", "=", f":{port}", "dst", peer, "dport", "=", f":{peer_port}"]
             subprocess.run(["ss", "-K", "-tn", *chosen], stdout=subprocess.DEVNULL, check=True)
-    of_those = sum(victim in train for victim in victims)
-    return Strike(time.time(), of_those, len(victims) - of_those)
+    training = sum(victim in train for victim in victims)
+    return Strike(time.time(), training, len(victims) - training)
 
 
 def thaw(victims):
@@ -106,10 +107,10 @@ def state(victim):
 
 
 def rank_of(pid):
-    """In the launcher's numbers: those that train are the lowest that live."""
+    """Return the launcher's rank of a process. The lowest living ranks train."""
     with contextlib.suppress(OSError):
-        found = re.search(rb"OMPI_COMM_WORLD_RANK=(\d+)", Path(f"/proc/{pid}/environ").read_bytes())
-        return int(found[1]) if found else -1
+        match = re.search(rb"OMPI_COMM_WORLD_RANK=(\d+)", Path(f"/proc/{pid}/environ").read_bytes())
+        return int(match[1]) if match else -1
     return -1
 
 

@@ -81,7 +81,7 @@ def test_the_mpijob_fits_the_operators_schema():
     for spec in job["spec"]["mpiReplicaSpecs"].values():
         pod = spec["template"]["spec"]
         volumes = {volume["name"]: volume for volume in pod["volumes"]}
-        assert {mount["name"] for one in pod["containers"] for mount in one["volumeMounts"]} == set(volumes)
+        assert {mount["name"] for entry in pod["containers"] for mount in entry["volumeMounts"]} == set(volumes)
         assert volumes["runs"]["persistentVolumeClaim"]["claimName"] == claim["metadata"]["name"]
         assert spec["restartPolicy"] == "OnFailure"
     with pytest.raises(jsonschema.ValidationError):
@@ -102,7 +102,7 @@ def test_the_mpijob_resumes_with_options_that_there_are_on_as_many_ranks_as_slot
 
 def test_open_mpi_5_finds_the_workers_of_the_mpijob():
     launcher = next(mpijob())["spec"]["mpiReplicaSpecs"]["Launcher"]["template"]["spec"]["containers"][0]
-    variables = {one["name"]: one["value"] for one in launcher["env"]}
+    variables = {entry["name"]: entry["value"] for entry in launcher["env"]}
     assert variables["PRTE_MCA_prte_default_hostfile"] == "/etc/mpi/hostfile"
     assert variables["PRTE_MCA_prte_keep_fqdn_hostnames"] == "true"
     assert "ConnectionAttempts" in variables["PRTE_MCA_plm_ssh_args"]
@@ -114,16 +114,18 @@ def test_the_deployment_asks_for_addresses_and_options_that_there_are():
     (container,), volumes = template["spec"]["containers"], template["spec"]["volumes"]
     line, _, *options = container["args"]
     assert " --bind-to none " in line
-    given = settings.read(options)
+    parsed_settings = settings.read(options)
     subprocess.run([*container["command"][:1], "-n", "-c", line], check=True)
-    assert template["spec"]["terminationGracePeriodSeconds"] > given.grace_s
-    assert {one["name"] for one in container["volumeMounts"]} == {one["name"] for one in volumes}
+    assert template["spec"]["terminationGracePeriodSeconds"] > parsed_settings.grace_s
+    assert {entry["name"] for entry in container["volumeMounts"]} == {entry["name"] for entry in volumes}
     assert (
-        [one["port"] for one in service["spec"]["ports"]] == [one["containerPort"] for one in container["ports"]] == [given.port]
+        [entry["port"] for entry in service["spec"]["ports"]]
+        == [entry["containerPort"] for entry in container["ports"]]
+        == [parsed_settings.port]
     )
     assert service["spec"]["selector"] == template["metadata"]["labels"] == deployment["spec"]["selector"]["matchLabels"]
     for probe, path in (("startupProbe", "live"), ("livenessProbe", "live"), ("readinessProbe", "ready")):
-        assert container[probe]["httpGet"] == {"path": f"/v2/health/{path}", "port": given.port}
+        assert container[probe]["httpGet"] == {"path": f"/v2/health/{path}", "port": parsed_settings.port}
 
 
 def test_the_apptainer_definition_installs_an_extra_that_there_is():

@@ -63,15 +63,15 @@ COMMAND = re.compile(r"--([a-z][a-z0-9-]*)")
 @pytest.fixture(scope="module")
 def listed():
     """Names in the reference, in full, as Sphinx finds them."""
-    found = set()
+    names = set()
     for path in (pages.DOCS / "reference").glob("*.md"):
         module = ""
         for line in path.read_text().splitlines():
             if begins := re.match(r"\.\. currentmodule:: (\S+)", line):
                 module = begins[1]
             elif begins := re.match(r"\.\. auto\w+:: (\S+)", line):
-                found.add(f"{module}.{begins[1]}")
-    return found
+                names.add(f"{module}.{begins[1]}")
+    return names
 
 
 def public():
@@ -80,12 +80,14 @@ def public():
     for package in PACKAGES:
         yield from ((f"hpcai.{package}", name) for name in importlib.import_module(f"hpcai.{package}").__all__)
     yield from (
-        ("hpcai.errors", name) for name, one in vars(errors).items() if isinstance(one, type) and issubclass(one, Exception)
+        ("hpcai.errors", name)
+        for name, member in vars(errors).items()
+        if isinstance(member, type) and issubclass(member, Exception)
     )
 
 
 def makers():
-    """Public functions of all rooms that give a codec, a layer and so on."""
+    """Yield the public functions of all packages that return a codec, a layer and so on."""
     package = Path(hpcai.__file__).parent
     for path in sorted(package.rglob("*.py")):
         if path.relative_to(package).parts[0] in ("train", "strategies"):
@@ -108,28 +110,30 @@ def reached(name):
 
 
 def test_every_public_name_is_in_the_reference(listed):
-    there = {id(one) for one in resolved(listed)}
-    lacking = [f"{module}.{name}" for module, name in public() if id(getattr(importlib.import_module(module), name)) not in there]
+    documented = {id(member) for member in resolved(listed)}
+    lacking = [
+        f"{module}.{name}" for module, name in public() if id(getattr(importlib.import_module(module), name)) not in documented
+    ]
     lacking += [
         f"{module}.{name}"
         for module, name in makers()
         if f"{module}.{name}".removeprefix("hpcai.") not in INNER
-        and id(getattr(importlib.import_module(module), name)) not in there
+        and id(getattr(importlib.import_module(module), name)) not in documented
     ]
     assert not lacking
 
 
 def test_makers_are_found():
-    found = {name for _, name in makers()}
-    assert {"top_k", "error_feedback", "adam", "linear", "gpt", "cosine", "mean_squared_error", "residual"} <= found
+    names = {name for _, name in makers()}
+    assert {"top_k", "error_feedback", "adam", "linear", "gpt", "cosine", "mean_squared_error", "residual"} <= names
 
 
 def test_every_public_name_is_documented(listed):
     for name in listed:
-        one = reached(name)
-        assert (one.__doc__ or "").strip(), name
-        assert not one.__doc__.startswith(f"{one.__name__}("), f"{name} has only what NamedTuple writes"
-        for key, member in vars(one).items() if isinstance(one, type) else ():
+        target = reached(name)
+        assert (target.__doc__ or "").strip(), name
+        assert not target.__doc__.startswith(f"{target.__name__}("), f"{name} has only what NamedTuple writes"
+        for key, member in vars(target).items() if isinstance(target, type) else ():
             if not key.startswith("_") and (inspect.isfunction(member) or isinstance(member, property)):
                 assert (inspect.getdoc(member) or "").strip(), f"{name}.{key}"
 
@@ -240,15 +244,17 @@ def test_links_between_files_lead_somewhere():
 
 def test_code_on_pages_is_not_wider_than_they_are():
     for path in pages.pages():
-        for one in pages.blocks(path):
-            assert all(len(line) <= 80 for line in one.text.splitlines()), f"{path.name}: {max(one.text.splitlines(), key=len)}"
+        for block in pages.blocks(path):
+            assert all(len(line) <= 80 for line in block.text.splitlines()), (
+                f"{path.name}: {max(block.text.splitlines(), key=len)}"
+            )
 
 
 def test_blocks_that_do_not_run_say_why():
     for path in pages.pages():
-        for one in pages.blocks(path):
-            assert one.mark in ("", *pages.MARKS), f"{path.name}: {one.mark}"
-            assert one.mark != "not run" or len(one.value) > 10, f"{path.name}: {one.value}"
+        for block in pages.blocks(path):
+            assert block.mark in ("", *pages.MARKS), f"{path.name}: {block.mark}"
+            assert block.mark != "not run" or len(block.value) > 10, f"{path.name}: {block.value}"
 
 
 @pytest.mark.parametrize("size", [2, 4])
@@ -264,16 +270,16 @@ def test_collectives_send_what_their_page_says(size, nbytes, monkeypatch, clean_
         return plain(transport, x, to, lane)
 
     monkeypatch.setattr(ThreadTransport, "send", send)
-    for one in costs.COLLECTIVES:
+    for row in costs.COLLECTIVES:
         sent.clear()
-        kind, arguments = re.fullmatch(r"`(\w+)\(x(?:, algorithm=\"(\w+)\")?\)`", one.call).groups()
+        kind, arguments = re.fullmatch(r"`(\w+)\(x(?:, algorithm=\"(\w+)\")?\)`", row.call).groups()
         more = {} if arguments is None else {"algorithm": arguments}
         threads.run(
             size,
             lambda comm, kind=kind, more=more: getattr(comm, kind)(np.zeros((size, nbytes // 4 // size), np.float32), **more),
         )
         counted = max(map(len, sent.values())), max(map(sum, sent.values()))
-        assert counted == (one.messages(size, nbytes), one.nbytes(size, nbytes)), one.name
+        assert counted == (row.messages(size, nbytes), row.nbytes(size, nbytes)), row.name
 
 
 @pytest.mark.parametrize("size", [2, 4])
@@ -281,21 +287,21 @@ def test_reducers_send_what_their_page_says(size):
     import costs
 
     n = 51_200 * size  # of which a hundredth is whole blocks
-    for one in costs.COMPRESSIONS:
+    for row in costs.COMPRESSIONS:
 
-        def program(comm, choice=one.choice):
+        def program(comm, choice=row.choice):
             counting, x = Counting(comm), np.random.default_rng(comm.rank).standard_normal(n).astype(np.float32)
             reducer = by_name(choice, size)
             reducer.reduce(x, counting, reducer.init(x))
             return sum(sent_bytes(call, size) for call in counting.calls)
 
-        assert max(threads.run(size, program)) == pytest.approx(one.nbytes(size, n), rel=0.001), one.choice
+        assert max(threads.run(size, program)) == pytest.approx(row.nbytes(size, n), rel=0.001), row.choice
 
 
 def test_every_choice_of_compression_is_in_the_table():
     import costs
 
-    known = {one.choice.partition(":")[0] for one in costs.COMPRESSIONS} | {"powersgd"}
+    known = {row.choice.partition(":")[0] for row in costs.COMPRESSIONS} | {"powersgd"}
     assert known == {choice.partition(":")[0] for choice in CHOICES}
 
 
@@ -303,11 +309,11 @@ def test_docstrings_become_fields():
     import docstrings
 
     assert doctest.testmod(docstrings).failed == 0
-    made = "\n".join(docstrings.to_rst((inspect.getdoc(hpcai.Communicator.allreduce) or "").splitlines()))
+    rst = "\n".join(docstrings.to_rst((inspect.getdoc(hpcai.Communicator.allreduce) or "").splitlines()))
     for name in ("Args", "Returns", "Raises", "Cost"):
-        assert f":{name}:" in made
-    assert "* **algorithm**: " in made
-    assert "2(P-1)/P n elements" in made
+        assert f":{name}:" in rst
+    assert "* **algorithm**: " in rst
+    assert "2(P-1)/P n elements" in rst
 
 
 def test_every_table_that_an_option_names_is_on_the_page():
@@ -316,12 +322,12 @@ def test_every_table_that_an_option_names_is_on_the_page():
     text = (pages.DOCS / "reference/options.md").read_text()
     tables = re.findall(r'^    "([a-z-]+)": [A-Z]+,$', source, re.MULTILINE)
     assert tables == re.findall(r"```\{entries\} (\S+)", text)
-    made = []
+    defined = []
     for path in Path(hpcai.__file__).parent.rglob("*.py"):
-        made += re.findall(
+        defined += re.findall(
             r"^([A-Z]+) = \{\n(?:    # .*\n)*    \"[^\"]+\": (?:Choice|Source|Algorithm)\(", path.read_text(), re.MULTILINE
         )
-    assert sorted(made) == sorted(re.findall(r'^    "[a-z-]+": ([A-Z]+),$', source, re.MULTILINE))
+    assert sorted(defined) == sorted(re.findall(r'^    "[a-z-]+": ([A-Z]+),$', source, re.MULTILINE))
 
 
 def test_the_version_is_one():

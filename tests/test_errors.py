@@ -8,15 +8,15 @@ from hpcai.errors import DataError
 
 
 @pytest.mark.parametrize(
-    "given, said",
+    "message, expected",
     [
         ("plain words", "plain words"),
         ("two\nlines\tand  \x1b[31mcolour\x00", "two lines and [31mcolour"),
         ("né \u2028 \ud800", "né"),
     ],
 )
-def test_an_error_is_one_line_that_can_be_printed(given, said):
-    assert one_line(DataError(given)) == said
+def test_an_error_is_one_line_that_can_be_printed(message, expected):
+    assert one_line(DataError(message)) == expected
 
 
 def test_memory_that_ran_out_is_told_with_what_helps():
@@ -26,10 +26,10 @@ def test_memory_that_ran_out_is_told_with_what_helps():
 
 
 def test_a_long_one_keeps_its_ends():
-    said = one_line(DataError(f"begin {'x' * 10**6} end"))
-    assert len(said) <= LONGEST_LINE
-    assert said.startswith("begin")
-    assert said.endswith("end")
+    line = one_line(DataError(f"begin {'x' * 10**6} end"))
+    assert len(line) <= LONGEST_LINE
+    assert line.startswith("begin")
+    assert line.endswith("end")
 
 
 NOUNS = (
@@ -58,10 +58,10 @@ def test_a_count_that_may_be_one_is_written_by_the_function_that_knows_the_singu
         "timeline.py: {event.get('of')} ranks",  # one of them failed, and others went on
         "calls.py: {kind} joins rows",  # no count
     }
-    found = set()
+    occurrences = set()
     for path in sorted((Path(__file__).parent.parent / "hpcai").rglob("*.py")):
         for match in re.finditer(rf"\{{([^{{}}]+)\}} ([a-z]+[ -])?({NOUNS})\b", path.read_text()):
-            what = match[1].partition(":")[0]
-            if not what.isupper() and not what.startswith("counted(") and match[2] not in ("has ", "counts "):
-                found.add(f"{path.name}: {match[0]}")
-    assert found == known
+            expression = match[1].partition(":")[0]
+            if not expression.isupper() and not expression.startswith("counted(") and match[2] not in ("has ", "counts "):
+                occurrences.add(f"{path.name}: {match[0]}")
+    assert occurrences == known

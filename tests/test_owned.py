@@ -32,15 +32,15 @@ def test_what_a_killed_process_left_is_removed_by_the_next(tmp_path):
     unknown = tmp_path / "hpcai-try-something"
     unknown.mkdir()
     assert of_killed.exists()
-    mine = owned.folder("try", tmp_path)
-    assert set(tmp_path.iterdir()) == {of_alive, other, unknown, mine}
+    own_folder = owned.folder("try", tmp_path)
+    assert set(tmp_path.iterdir()) == {of_alive, other, unknown, own_folder}
     alive.send_signal(signal.SIGKILL)
     alive.communicate(timeout=100)
     pid = os.fork()
     if pid == 0:
-        owned._remove(mine, os.getppid())
+        owned._remove(own_folder, os.getppid())
         os._exit(0)
     os.waitpid(pid, 0)
-    assert mine.exists()
-    owned._remove(mine, os.getpid())
-    assert not mine.exists()
+    assert own_folder.exists()
+    owned._remove(own_folder, os.getpid())
+    assert not own_folder.exists()

@@ -22,7 +22,7 @@ RUN = {
     "torch_horovod": ((), "2 ranks: loss "),
     "language_model": (("text.txt", "steps=20", "mesh=tp=2"), "nats a byte; next byte b"),
 }
-"""What each example is given, and how the last line begins or ends that it says."""
+"""Each example's arguments, and a part of its last line of output."""
 
 
 README, *PAGES = [path for path in pages.pages() if pages.programs(path)] or [None]
@@ -45,10 +45,10 @@ def test_an_example_runs_on_two_ranks(name, tmp_path, monkeypatch):
         pytest.skip("torch is not installed")
     monkeypatch.chdir(tmp_path)
     (tmp_path / "text.txt").write_text("the quick brown fox jumps over the lazy dog. " * 200)
-    words, wanted = RUN[name]
+    words, expected = RUN[name]
     code, out, err = run(2, *words, program=(EXAMPLES / f"{name}.py",))
     assert code == 0, err
-    assert wanted in out.splitlines()[-1]
+    assert expected in out.splitlines()[-1]
 
 
 @pytest.mark.slow

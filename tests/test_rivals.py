@@ -15,21 +15,21 @@ def test_it_lets_right_results_through_and_no_wrong_ones(collective, dtype, size
 
     def program(comm):
         library = rival_ranks.hpcai_library(comm)
-        said = []
+        checks = []
         for kind in rivals.KINDS:
             x = library.array(10 * size, kind, DTYPES[dtype])
             call, result = library.call(collective, x)
-            said.append(rival_ranks.checked(library, collective, x, call, result))
+            checks.append(rival_ranks.checked(library, collective, x, call, result))
 
             def spoilt(call=call, result=result):
                 call()
                 result[-1] += 1
 
-            said.append(rival_ranks.checked(library, collective, x, spoilt, result))
-            said.append(rival_ranks.checked(library, collective, x, lambda: None, result))
-        return said
+            checks.append(rival_ranks.checked(library, collective, x, spoilt, result))
+            checks.append(rival_ranks.checked(library, collective, x, lambda: None, result))
+        return checks
 
     wrong = [f"{collective} of {10 * size * DTYPES[dtype].itemsize} bytes is wrong on rank {rank}" for rank in range(size)]
-    for rank, said in enumerate(threads.run(size, program)):
+    for rank, checks in enumerate(threads.run(size, program)):
         idle = "ok" if collective == "broadcast" and rank == 0 else wrong[rank]
-        assert said == ["ok", wrong[rank], idle] * 2
+        assert checks == ["ok", wrong[rank], idle] * 2

@@ -18,8 +18,8 @@ def items():
     return [Item(nodeid=f"tests/test_a.py::{name}") for name in NAMES]
 
 
-def names(found):
-    return [item.nodeid.partition("::")[2] for item in found]
+def names(selected):
+    return [item.nodeid.partition("::")[2] for item in selected]
 
 
 def test_all_are_kept_unless_a_share_is_asked_for(items, monkeypatch):
@@ -32,10 +32,10 @@ def test_a_share_of_each_tests_cases_is_kept_and_of_tests_with_few_some(items, m
     kept, seeds = [], range(60)
     for seed in seeds:
         monkeypatch.setenv("HPCAI_SHARE_SEED", str(seed))
-        found = names(share.drawn(items))
-        assert sum(name.startswith("test_many") for name in found) == 3
-        assert found == [name for name in names(items) if name in found]
-        kept += found
+        selected = names(share.drawn(items))
+        assert sum(name.startswith("test_many") for name in selected) == 3
+        assert selected == [name for name in names(items) if name in selected]
+        kept += selected
     assert 10 < kept.count("test_one") < 30
     assert 25 < sum(name.startswith("test_two") for name in kept) < 55
 

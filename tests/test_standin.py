@@ -43,8 +43,8 @@ def used_names() -> frozenset[str]:
         text = path.read_text()
         names.update(re.findall(r'(?:(?<!hpcai\.)\b_?xp|\bcupy|namespace\([^()]*\)|\["cupy"\])\.(\w+(?:\.\w+)*)', text))
         if "cuda.runtime" in text:  # held in a variable named runtime, cuda or _cuda
-            found = re.findall(r"(?:(?<![\w.])(?:self\.)?_?cuda|\bruntime)\.(?!runtime|Event|py\b)(\w+)", text)
-            names.update(f"cuda.runtime.{name}" for name in found)
+            calls = re.findall(r"(?:(?<![\w.])(?:self\.)?_?cuda|\bruntime)\.(?!runtime|Event|py\b)(\w+)", text)
+            names.update(f"cuda.runtime.{name}" for name in calls)
     return frozenset(names - {"namespace"})
 
 
@@ -52,7 +52,7 @@ def used_names() -> frozenset[str]:
 def probed(real: bool) -> dict[str, Any]:
     """Run cupy_probe.py on cupy or on the stand-in, with no GPU visible."""
     xp = device.library("cupy")
-    names = {*used_names(), *xp.FUNCTIONS, *xp.MADE, *xp.LIKE, *xp.UFUNCS}
+    names = {*used_names(), *xp.FUNCTIONS, *xp.CONSTRUCTORS, *xp.LIKE, *xp.UFUNCS}
     names |= {f"ndarray.{name}" for name in vars(xp.ndarray) if not name.startswith("_")}
     names |= {f"{owner}.{name}" for owner, members in MEMBERS.items() for name in members.split()}
     paths = ([] if real else [device.STANDIN]) + [path for path in sys.path if path != device.STANDIN]
@@ -70,7 +70,7 @@ def test_every_name_that_hpcai_uses_is_in_the_standin_and_every_cuda_call_is_pro
     for name in used_names():
         functools.reduce(getattr, name.split("."), xp)
     calls = {name for name in used_names() if name.startswith("cuda.")}
-    missing = {name for name in calls if not any(re.match(rf"{name}\b", one) for one in cupy_probe.EXPRESSIONS)}
+    missing = {name for name in calls if not any(re.match(rf"{name}\b", expression) for expression in cupy_probe.EXPRESSIONS)}
     assert not missing, "add these to tests/cupy_probe.py"
 
 
@@ -80,21 +80,25 @@ def test_parameters_and_return_types_are_cupys():
     """The stand-in may lack optional parameters at the end."""
     different = {}
     for name, real in probed(True)["signatures"].items():
-        mine = probed(False)["signatures"][name]
+        standin = probed(False)["signatures"][name]
         if real["parameters"] is not None:
-            count = len(mine["parameters"])
-            same = real["parameters"][:count] == mine["parameters"] and all("=" in one for one in real["parameters"][count:])
-            if not same or len({real["returns"], mine["returns"]} - {None}) > 1:
-                different[name] = real, mine
+            count = len(standin["parameters"])
+            same = real["parameters"][:count] == standin["parameters"] and all(
+                "=" in parameter for parameter in real["parameters"][count:]
+            )
+            if not same or len({real["returns"], standin["returns"]} - {None}) > 1:
+                different[name] = real, standin
     assert not different
 
 
 @needs_cupy
 @pytest.mark.slow
 def test_values_and_exceptions_are_cupys():
-    real, mine = (probed(one)["outcomes"] for one in (True, False))
-    assert not [one for one in real.values() if "NameError" in one or "SyntaxError" in one]
-    assert {one: (real[one], mine[one]) for one in real if real[one] != mine[one]} == {}
+    real, standin = (probed(is_real)["outcomes"] for is_real in (True, False))
+    assert not [outcome for outcome in real.values() if "NameError" in outcome or "SyntaxError" in outcome]
+    assert {
+        expression: (real[expression], standin[expression]) for expression in real if real[expression] != standin[expression]
+    } == {}
 
 
 @needs_cupy
@@ -127,8 +131,8 @@ def test_it_differs_from_numpy_where_cupy_does(xp):
     x = xp.arange(3)
     assert (type(x.sum()), x.sum().shape) == (xp.ndarray, ())
     assert x[xp.asarray(np.array([1, 3]))].tolist() == [1, 0]
-    one = x[1]
-    one += 5
+    element = x[1]
+    element += 5
     assert x.tolist() == [0, 6, 2]
     x[xp.asarray(np.array([1, 1]))] = xp.asarray(np.array([7, 8]))
     assert x.tolist() == [0, 7, 2]  # of equal indices any may win
@@ -138,11 +142,16 @@ def test_it_differs_from_numpy_where_cupy_does(xp):
 
 
 def test_copies_are_counted(xp):
-    with device.copies() as made:
+    with device.copies() as copies:
         x = xp.zeros(100, np.float32)
         x += 1
         y = xp.asarray(np.ones(3))
         float(y.sum())
         x.get()
         y.set(np.ones(3))
-    assert [(copy.way, copy.nbytes) for copy in made] == [("to device", 24), ("to host", 8), ("to host", 400), ("to device", 24)]
+    assert [(copy.way, copy.nbytes) for copy in copies] == [
+        ("to device", 24),
+        ("to host", 8),
+        ("to host", 400),
+        ("to device", 24),
+    ]

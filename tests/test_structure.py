@@ -87,7 +87,7 @@ begin = time.process_time()
 import hpcai
 assert time.process_time() - begin < 0.3
 dir(hpcai)
-hpcai.nn.mlp, hpcai.nn.linear("hidden", 2, 3), hpcai.nn.relu(), hpcai.nn.mean_squared_error()  # nor does a model that predicts quantities
+hpcai.nn.mlp, hpcai.nn.linear("hidden", 2, 3), hpcai.nn.relu(), hpcai.nn.mean_squared_error()  # nor does a model that does regression
 for name in ("mpi4py", "numba", "cupy", "yaml", "xxhash", "fsspec", "torch"):
     assert name not in sys.modules, name
 """
@@ -102,7 +102,7 @@ def test_public_names_are_there():
 
 
 def test_every_module_has_its_mirror_or_is_tested_through_one():
-    """tests/ mirrors hpcai/: no test folder without its room."""
+    """tests/ mirrors hpcai/: no test folder without its package."""
     for folder in (Path(__file__).parent).iterdir():
         if any(folder.glob("test_*.py")) and folder.name not in ("bench", "cuda", "released"):  # cuda mirrors kernels/cuda
             assert (PACKAGE / folder.name).is_dir(), folder

@@ -1,4 +1,4 @@
-"""What the test that strikes ranks calls fine."""
+"""Tests of how the torture test judges a run."""
 
 import signal
 
@@ -14,9 +14,9 @@ def test_a_run_whose_ranks_differ_is_not_fine(tmp_path):
     (tmp_path / "metrics.jsonl").write_text('{"step": 1}\n')
     for rank in range(4):
         (tmp_path / f"ended-{rank}").write_text("step 1: a" if rank != 2 else "step 1: b")
-    found = verdicts.judged(drawn, 0, [], tmp_path, "", (0.5, 0.5))
-    assert found.how not in verdicts.FINE
-    assert "step 1: b" in found.said
+    outcome = verdicts.judged(drawn, 0, [], tmp_path, "", (0.5, 0.5))
+    assert outcome.how not in verdicts.FINE
+    assert "step 1: b" in outcome.details
     (tmp_path / "ended-2").write_text("step 1: a")
     assert verdicts.judged(drawn, 0, [], tmp_path, "", (0.5, 0.5)).how in verdicts.FINE
     assert verdicts.judged(drawn, -signal.SIGTERM, [], tmp_path, "", (0.5, 0.5)).how not in verdicts.FINE
@@ -26,8 +26,8 @@ def test_a_run_whose_ranks_differ_is_not_fine(tmp_path):
 def test_a_spare_rank_that_is_lost_before_it_trains_is_counted_too(ranks, fine):
     """Of 4 and 3 that wait 5 are ended, of which recoveries list 3."""
     drawn = verdicts.Drawn((), "spares", False, False, True, [], thaws=(None,))
-    said = "".join(
+    stderr = "".join(
         f"hpcai: process {pid} is frozen and keeps others waiting in a sum; it is ended\n" for pid in (1, 2, 3, 3, 4, 5)
     )
     summary = {"ranks": ranks, "recoveries": [{"lost": [0, 1]}, {"lost": [0]}]}
-    assert (verdicts.wrong_size(drawn, [Strike(0.0, 4, 1)], summary, said) == "") == fine
+    assert (verdicts.wrong_size(drawn, [Strike(0.0, 4, 1)], summary, stderr) == "") == fine

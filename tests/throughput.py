@@ -1,7 +1,7 @@
 """What failures cost the throughput of DiLoCo: the same run with and without killed replicas, in turn.
 
 `python -m tests.throughput --steps 8000 --kills 3`. Spare ranks take the places of those that die, so that four replicas train at any time. The
-samples are the same, so the share of the throughput that is kept is the ratio of the times. Wants Open MPI and a machine that does nothing else.
+samples are the same, so the share of the throughput that is kept is the ratio of the times. Needs Open MPI and an idle machine.
 """
 
 import argparse

@@ -1,19 +1,22 @@
-"""Ranks killed or frozen at random instants of real runs, by seed: `python -m tests.torture --kills 1000 --seed 0` (make torture), or
-`--freeze 200`, or `--cut 20`. With --first rank 0 is always among them.
+"""Ranks killed or frozen at random instants of real runs: `python -m tests.torture --kills 1000 --seed 0` (make torture).
 
-Each run is drawn: without shards, with --zero 1 or a parameter server, with and without compression, with and without checkpoints under way, over
-shared memory or messages, going on with fewer ranks, with spare ones (of which some are killed too), or with new ones. A strike
-comes when the run has got over the one before; with --upon SHARE some do not wait for that. A run must come
-to a loss within the spread of undisturbed runs on 2, 3 and 4 ranks, or end with the message that says what was lost, or, seldom,
-that MPI did not get over it; nothing may hang. A strike leaves a process that is some seconds old, as the younger may not be ranks
-yet. All lines of metrics must be there in order, and all ranks must end with the same parameters, to the bit. Wants Open MPI. Ends non-zero if a run did anything else.
+Use `--freeze 200` or `--cut 20` instead of `--kills`. With --first, rank 0 is always a victim. Needs Open MPI.
 
-A freeze (SIGSTOP) may come while a run starts, and while the others are busy with the one before; some ranks are thawed after a
-while, at times all ranks are frozen and thawed. Within --stall-timeout and some seconds the others must go on without those that are
-not, or end with 85 and a message; no process may be left.
+Each run is drawn at random: no shards, --zero 1 or a parameter server; with or without compression and checkpoints; shared memory
+or messages; continuing with fewer ranks, with spare ranks (some of which are killed too), or with new ranks. A strike comes after
+the run has recovered from the previous strike; with --upon SHARE some strikes do not wait. A strike spares a process that is some
+seconds old, since younger processes may not be ranks yet.
 
-A cut breaks the connections between a rank and the others. Open MPI tells all that either end has failed, and an end that hears
-that of itself aborts. The others must go on, if there are any.
+A run must reach a loss within the spread of undisturbed runs on 2, 3 and 4 ranks, or end with a message that names what was lost
+or, rarely, says that MPI did not recover. Nothing may hang. The metrics must be complete and in order, and all ranks must end
+with bitwise equal parameters. The exit code is non-zero if a run did anything else.
+
+A freeze (SIGSTOP) may come while a run starts or handles the previous freeze. Some ranks are thawed later; sometimes all ranks
+are frozen and thawed. Within --stall-timeout plus some seconds the run must continue without the ranks that are still frozen, or
+end with code 85 and a message. No process may be left.
+
+A cut breaks the connections between a rank and the other ranks. Open MPI tells all ranks that either end has failed, and a rank
+that is reported as failed aborts. The remaining ranks, if any, must continue.
 """
 
 import argparse
@@ -34,10 +37,23 @@ from hpcai.train.loop import fit
 from hpcai.train.options.parser import parse
 from tests import marks, owned, strikes
 from tests.command import children, end, start
-from tests.verdicts import FINE, LEDGERS, MARKS, RANKS, SPARES, STALL_FROZEN_S, STALL_S, Drawn, Outcome, all_agree, judged, told
+from tests.verdicts import (
+    FINE,
+    LEDGERS,
+    MARKS,
+    RANKS,
+    SPARES,
+    STALL_FROZEN_S,
+    STALL_S,
+    Drawn,
+    Outcome,
+    all_agree,
+    judged,
+    log_tail,
+)
 
 FLAGS = ["--hidden", "48", "--activation", "gelu", "--batch", "64", "--lr", "3e-4", "--compress-smallest", "1"]
-"""With ReLU one unit hardly learns, and whether what is owed to it revives it is a matter of rounding: 0.1 to 0.6 % of the loss."""
+"""With ReLU one unit hardly learns, and whether its residual revives it is a matter of rounding: 0.1 to 0.6 % of the loss."""
 
 LIMIT_S, STEPS, STEPS_FROZEN = 300, 2500, 400
 
@@ -76,7 +92,7 @@ def draw_cuts(rng, apart, upon):
 
 
 def undisturbed(folder, flags, steps):
-    """Final test losses on 2, 3 and 4 ranks; None of runs that learn nothing, as their parameters are marks."""
+    """Return the range of final test losses on 2, 3 and 4 ranks; None for runs whose parameters are marks."""
     if flags in SERVERS:
         return None
     losses = []
@@ -88,7 +104,7 @@ def undisturbed(folder, flags, steps):
 
 
 def attempt(drawn, folder, rng, spread, steps, first=False):
-    """Make one run and look what became of it."""
+    """Make one run and return its outcome."""
     run = folder / "run"
     for old in (run, folder / LEDGERS, folder / MARKS):
         shutil.rmtree(old, ignore_errors=True)
@@ -101,19 +117,19 @@ def attempt(drawn, folder, rng, spread, steps, first=False):
             time.sleep(delay)
             if process.poll() is not None or (run / "summary.json").exists():
                 break
-            said = times_gone_on(folder / "stderr")
+            recoveries = times_gone_on(folder / "stderr")
             struck.append(strike(process, rng, drawn, count, number, first))
-            if not drawn.upon and not gone_on(folder / "stderr", said + 1, process, struck[-1]):
+            if not drawn.upon and not gone_on(folder / "stderr", recoveries + 1, process, struck[-1]):
                 break  # to its end, whatever that is: of those that are left perhaps only one is a rank yet
         process.wait(LIMIT_S - (time.monotonic() - began))
     except subprocess.TimeoutExpired:
         print("HUNG:", drawn, (folder / "stderr").read_text()[-2000:], flush=True)
         end(process)
-        return Outcome("hung", sum(one.struck for one in struck), [])
-    said = (folder / "stderr").read_text(errors="replace")
+        return Outcome("hung", sum(hit.struck for hit in struck), [])
+    stderr = (folder / "stderr").read_text(errors="replace")
     if left := left_behind(struck):
-        return Outcome("a process was left", sum(one.struck for one in struck), [], f"{left}\n{told(said)}")
-    return judged(drawn, process.returncode, struck, run, said, spread)
+        return Outcome("a process was left", sum(hit.struck for hit in struck), [], f"{left}\n{log_tail(stderr)}")
+    return judged(drawn, process.returncode, struck, run, stderr, spread)
 
 
 def under_way(metrics, early):
@@ -153,7 +169,7 @@ def strike(process, rng, drawn, count, number, first):
 
 def left_behind(struck):
     """Processes that were frozen and live when the launcher has ended."""
-    end, victims = time.monotonic() + 2, [victim for one in struck for victim in one.victims]
+    end, victims = time.monotonic() + 2, [victim for hit in struck for victim in hit.victims]
     while any(map(strikes.state, victims)) and time.monotonic() < end:
         time.sleep(0.05)
     return [(pid, strikes.state((pid, began))) for pid, began in victims if strikes.state((pid, began))]
@@ -164,9 +180,7 @@ def times_gone_on(errors):
 
 
 def gone_on(errors, times, process, last):
-    """Wait until the run has said so often that it goes on, or has ended, or all that were frozen are thawed; false if it takes
-    long.
-    """
+    """Wait until the run has reported `times` recoveries, has ended, or all frozen ranks are thawed. Return False on timeout."""
     end = time.monotonic() + 20 + (4 * STALL_FROZEN_S if last.victims else 0)
     while process.poll() is None:
         thawed = last.thawed is not None and time.monotonic() > last.thawed
@@ -182,7 +196,7 @@ def main():
     parser = argparse.ArgumentParser(prog="tests.torture", description=__doc__.splitlines()[0])
     parser.add_argument("--kills", type=int, default=20)
     parser.add_argument("--freeze", type=int, default=0, help="freeze so many ranks instead of killing some")
-    parser.add_argument("--cut", type=int, default=0, help="cut so many ranks off instead; wants root")
+    parser.add_argument("--cut", type=int, default=0, help="cut so many ranks off instead; needs root")
     parser.add_argument("--first", action="store_true", help="rank 0 is always among them")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--minutes", type=float, default=600.0, help="end after so long, whatever was done")
@@ -203,13 +217,13 @@ def main():
         KINDS[:] = REPLICAS
     rng, outcomes, spreads = random.Random(arguments.seed), Counter(), {}
     took = {"shrink": [], "spares": [], "grow": []}
-    wanted, drawing = (arguments.freeze, draw_freezes) if arguments.freeze else (arguments.kills, draw)
+    target, drawing = (arguments.freeze, draw_freezes) if arguments.freeze else (arguments.kills, draw)
     if arguments.cut:
-        wanted, drawing = arguments.cut, draw_cuts
+        target, drawing = arguments.cut, draw_cuts
     steps = arguments.steps or (STEPS_FROZEN if arguments.freeze else STEPS)
     struck, until = 0, time.monotonic() + 60 * arguments.minutes
     folder = owned.folder("torture")
-    while struck < wanted and time.monotonic() < until:
+    while struck < target and time.monotonic() < until:
         drawn = drawing(rng, arguments.apart, arguments.upon)
         if drawn.flags not in spreads:
             spreads[drawn.flags] = undisturbed(folder, drawn.flags, steps)
@@ -218,8 +232,8 @@ def main():
         outcomes[done.how] += 1
         struck += done.struck
         took[drawn.replacement] += done.recovered_s
-        if done.how not in FINE or done.said:
-            print(f"{done.how}: {drawn}\n{done.said}", file=sys.stderr, flush=True)
+        if done.how not in FINE or done.details:
+            print(f"{done.how}: {drawn}\n{done.details}", file=sys.stderr, flush=True)
         if sum(outcomes.values()) % 10 == 0:
             print(report(struck, outcomes, took), file=sys.stderr, flush=True)
     print(report(struck, outcomes, took))
@@ -228,7 +242,7 @@ def main():
 
 def report(struck, outcomes, took):
     lines = [f"{struck} ranks struck in {sum(outcomes.values())} runs of {RANKS}: {dict(outcomes)}"]
-    for name, values in [*took.items(), ("all", [one for recovered in took.values() for one in recovered])]:
+    for name, values in [*took.items(), ("all", [seconds for recovered in took.values() for seconds in recovered])]:
         if values:
             late = sorted(values)[-1 - len(values) // 100]
             lines.append(

@@ -1,4 +1,4 @@
-"""What became of a run whose ranks were struck (torture.py), and whether that is fine."""
+"""Classifies the outcome of a run whose ranks were struck (torture.py), and decides whether it is acceptable."""
 
 import json
 import re
@@ -10,31 +10,32 @@ from tests import ledger, marks, witness
 
 RANKS, SPARES, SLOW_S = 4, 3, 3.0
 LEDGERS = "ledgers"
-"""The folder for what replicas that differ do, beside that of the run."""
+"""The folder for the logs of diverging replicas (ledger.py), beside the run's folder."""
 MARKS = "marks"
-"""That for runs whose parameters tell which gradients they have (marks.py)."""
+"""The folder for the logs of runs whose parameters record their gradients (marks.py)."""
 STALL_S, STALL_FROZEN_S = 15, 8
 """Time limits of waits in runs in which ranks are killed, or frozen: longer than others load a machine, shorter than we wait."""
 STUCK = re.compile(r"the (recovery from a failure|start of new ranks) did not end within")
-"""What a run says that MPI did not get over: a limit of Open MPI, but no more than one run in STUCK_RUNS may end so, and none that
-has spare ranks.
+"""The message of a run from which MPI did not recover, a limit of Open MPI. At most one run in STUCK_RUNS may end so, and no run
+with spare ranks.
 """
 STUCK_RUNS = 50
 STUCK_ENDED, UPON = "ended: MPI did not get over it", "struck upon a recovery"
-LOST, NOBODY, ONE = "share of the optimizer state is lost", "all training ranks have ended", "a single rank is left"
+LOST, NOBODY, SINGLE_RANK = "share of the optimizer state is lost", "all training ranks have ended", "a single rank is left"
 ENDED = re.compile(r"process (\d+) is frozen and .*; it is ended")
 """Ranks that trained, that waited, or that were just about to train, which no recovery lists."""
 ABORTED = re.compile(r":0*(\d+)\] .*I have been reported dead by someone else")
 """Ranks of which a connection was cut, as Open MPI says it."""
-VAIN, START = "ranks stalled twice after step", re.compile(r"StallError: (MPI did not start|rank \d+ waited)")
+STALLED_TWICE, START = "ranks stalled twice after step", re.compile(r"StallError: (MPI did not start|rank \d+ waited)")
 
 
 class Drawn(NamedTuple):
-    """One run: its options, who comes in place of ranks that die (nobody for "shrink"), whether ranks share no memory, whether
-    strikes come upon recoveries too, and when how many die (seconds after the last strike or its recovery, or the start).
+    """A randomly drawn run.
 
-    Of freezes: whether the first comes while the run starts, or in its first step, and for each how long it lasts (None: for good).
-    cuts: whether ranks are cut off instead.
+    replacement: what replaces dead ranks (nothing for "shrink"). apart: ranks share no memory. upon: strikes also come during
+    recoveries. strikes: (seconds after the start, the last strike or its recovery; number of victims). starting, early: the first
+    freeze comes while the run starts, or in its first step. thaws: the duration of each freeze (None: forever). cuts: ranks are
+    cut off instead.
     """
 
     flags: tuple[str, ...]
@@ -50,34 +51,34 @@ class Drawn(NamedTuple):
 
 
 class Outcome(NamedTuple):
-    """What became of it: how it ended, ranks that were struck, and seconds from each strike until the others went on."""
+    """How a run ended, the number of ranks struck, and the seconds from each strike to its recovery."""
 
     how: str
     struck: int
     recovered_s: list[float]
-    said: str = ""
+    details: str = ""
 
 
-def judged(drawn, code, struck, run, said, spread):
-    hit, last = sum(one.struck for one in struck), told(said)
+def judged(drawn, code, struck, run, stderr, spread):
+    hit, last = sum(strike.struck for strike in struck), log_tail(stderr)
     finished = (run / "summary.json").exists()
-    if code in (85, -signal.SIGKILL) and STUCK.search(said):  # the launcher may not get over it either, and is killed then
+    if code in (85, -signal.SIGKILL) and STUCK.search(stderr):  # the launcher may not get over it either, and is killed then
         return Outcome(f"{STUCK_ENDED} ({UPON if drawn.upon else drawn.replacement})", hit, [], last)
-    if code == 85 and LOST in said and {"--zero", "--strategy"} & set(drawn.flags):
+    if code == 85 and LOST in stderr and {"--zero", "--strategy"} & set(drawn.flags):
         return Outcome("ended: both copies of a shard lost", hit, [])
-    if code == 85 and ONE in said and hit >= RANKS - 1:
+    if code == 85 and SINGLE_RANK in stderr and hit >= RANKS - 1:
         return Outcome("ended: a server or a worker was left, alone", hit, [])
-    if code == 85 and NOBODY in said and hit >= RANKS:  # by a strike upon a recovery that was not done
+    if code == 85 and NOBODY in stderr and hit >= RANKS:  # by a strike upon a recovery that was not done
         return Outcome("ended: all that trained were killed", hit, [])
     all_ranks = RANKS + (SPARES if drawn.replacement == "spares" and not drawn.upon else 0)
     if code == 0 and hit >= all_ranks and not finished:  # as mpirun ends when all are killed
         return Outcome("ended: all that trained were killed", hit, [])
-    if drawn.thaws is not None and code == 85 and VAIN in said:
-        return Outcome("ended: waited in vain twice", hit, [], last)
-    if drawn.cuts and not finished and len(set(ABORTED.findall(said))) > 1:
+    if drawn.thaws is not None and code == 85 and STALLED_TWICE in stderr:
+        return Outcome("ended: stalled twice", hit, [], last)
+    if drawn.cuts and not finished and len(set(ABORTED.findall(stderr))) > 1:
         return Outcome("ended: all took each other for dead", hit, [], last)
     if code != 0 or not finished:
-        return Outcome(*ended_otherwise(drawn, code, hit, said, last))
+        return Outcome(*ended_otherwise(drawn, code, hit, stderr, last))
     summary = json.loads((run / "summary.json").read_text())
     if wrong := wrong_metrics(run / "metrics.jsonl", summary["steps"]):
         return Outcome("wrong metrics", hit, [], f"{wrong}\n{last}")
@@ -93,56 +94,60 @@ def judged(drawn, code, struck, run, said, spread):
     margin = 3 * (high - low) + 1e-4 * high
     if not low - margin <= summary["test_loss"] <= high + margin:
         return Outcome("wrong loss", hit, [], f"{summary['test_loss']} not within {low - margin}..{high + margin}\n{last}")
-    seen = [one["at"] for one in summary.get("recoveries", [])]
-    took = [min((at - one.at for at in seen if at >= one.at), default=None) for one in struck if one.struck]
-    if None not in took and (wrong := wrong_size(drawn, struck, summary, said)):
+    seen = [recovery["at"] for recovery in summary.get("recoveries", [])]
+    took = [min((at - strike.at for at in seen if at >= strike.at), default=None) for strike in struck if strike.struck]
+    if None not in took and (wrong := wrong_size(drawn, struck, summary, stderr)):
         return Outcome("wrong number of ranks", hit, [], f"{wrong}\n{last}")
-    took = [one for one in took if one is not None]
+    took = [seconds for seconds in took if seconds is not None]
     slow = max(took, default=0) > SLOW_S + (0 if drawn.thaws is None else STALL_FROZEN_S + 2)
     ended = "killed when it had ended" if drawn.thaws is None else "frozen when it had ended, or thawed in time"
     return Outcome("went on" if took else ended, hit, took, f"{took}\n{last}" if slow else "")
 
 
-def ended_otherwise(drawn, code, hit, said, last):
-    """How a run ended that did not come to its end, and which no rule foresees but those of its start and its end."""
-    epochs = re.findall(r"epoch +(\d+)/(\d+) ", said)
+def ended_otherwise(drawn, code, hit, stderr, last):
+    """Classify an unfinished run that no other rule covers. Only a failure at its start or its end is acceptable."""
+    epochs = re.findall(r"epoch +(\d+)/(\d+) ", stderr)
     at_edge = not epochs or epochs[-1][0] == epochs[-1][1]
     if drawn.thaws is not None:
-        fine = code == 85 and at_edge and START.search(said)
+        fine = code == 85 and at_edge and START.search(stderr)
     else:
-        fine = at_edge and any(words in said for words in ("RankFailed", "ended while", "failed while"))
+        fine = at_edge and any(words in stderr for words in ("RankFailed", "ended while", "failed while"))
     if fine:
         return f"ended with a message at the {'end' if epochs else 'start'}", hit, [], last
     return f"ended with code {code}", hit, [], last
 
 
 def wrong_metrics(path, steps):
-    """What is wrong with the lines of all steps."""
-    found = [json.loads(line)["step"] for line in path.read_text().splitlines()]
+    """Describe missing, repeated or unordered steps in the metrics; "" if there are none."""
+    logged = [json.loads(line)["step"] for line in path.read_text().splitlines()]
     expected = list(range(1, steps + 1))
-    if found == expected:
+    if logged == expected:
         return ""
-    lacking, twice = sorted(set(expected) - set(found)), sorted(step for step, count in Counter(found).items() if count > 1)
-    return f"metrics lack {lacking[:9]}, have twice {twice[:9]}, in order: {found == sorted(found)}"
+    lacking, twice = sorted(set(expected) - set(logged)), sorted(step for step, count in Counter(logged).items() if count > 1)
+    return f"metrics lack {lacking[:9]}, have twice {twice[:9]}, in order: {logged == sorted(logged)}"
 
 
-def wrong_size(drawn, struck, summary, said):
-    """What is wrong with the number of ranks at the end, when the run has outlived all strikes."""
+def wrong_size(drawn, struck, summary, stderr):
+    """Describe an unexpected number of ranks at the end of a run that survived all strikes; "" if it is right."""
     frozen, ended = drawn.thaws is not None or drawn.cuts, ABORTED if drawn.cuts else ENDED
-    lost = sum(len(one["lost"]) for one in summary.get("recoveries", [])) if frozen else sum(one.struck for one in struck)
+    lost = (
+        sum(len(recovery["lost"]) for recovery in summary.get("recoveries", []))
+        if frozen
+        else sum(strike.struck for strike in struck)
+    )
     low = high = RANKS - lost
     if drawn.replacement == "spares":
-        beside = sum(one.beside for one in struck)
+        beside = sum(strike.beside for strike in struck)
         high = min(RANKS, high + SPARES - (0 if frozen else beside))
-        low = min(RANKS, RANKS + SPARES - len(set(ended.findall(said))) if frozen else low + SPARES - beside)
+        low = min(RANKS, RANKS + SPARES - len(set(ended.findall(stderr))) if frozen else low + SPARES - beside)
     elif drawn.replacement == "grow":
-        low = high = summary["ranks"] if "the failed ranks were not replaced" in said else RANKS
+        low = high = summary["ranks"] if "the failed ranks were not replaced" in stderr else RANKS
     return "" if low <= summary["ranks"] <= high else f"{summary['ranks']} ranks at the end, not {low} to {high}"
 
 
-def told(said):
-    """What a run said but of its epochs, not too much of it."""
-    return "\n".join(line for line in said.splitlines() if not line.startswith("epoch"))[-4000:]
+def log_tail(stderr):
+    """Return the end of a run's stderr, without the lines about epochs."""
+    return "\n".join(line for line in stderr.splitlines() if not line.startswith("epoch"))[-4000:]
 
 
 FINE = (
@@ -151,16 +156,16 @@ FINE = (
     "ended: both copies of a shard lost",
     "ended: all that trained were killed",
     "ended: a server or a worker was left, alone",
-    *(f"{STUCK_ENDED} ({what})" for what in ("shrink", "grow", UPON)),
+    *(f"{STUCK_ENDED} ({case})" for case in ("shrink", "grow", UPON)),
     "ended with a message at the start",
     "ended with a message at the end",
     "frozen when it had ended, or thawed in time",
-    "ended: waited in vain twice",
+    "ended: stalled twice",
     "ended: all took each other for dead",
 )
 
 
 def all_agree(outcomes):
-    """Whether that many runs of each kind of end are."""
+    """Return whether all outcomes are acceptable and MPI got stuck rarely enough."""
     stuck = sum(count for how, count in outcomes.items() if how.startswith(STUCK_ENDED) and UPON not in how)
     return all(how in FINE for how in outcomes) and stuck <= max(1, sum(outcomes.values()) / STUCK_RUNS)

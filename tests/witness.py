@@ -1,5 +1,5 @@
-"""`python -m tests.witness hpcai.train OPTIONS`, or hpcai.train.elastic.join: that module, but at the end each rank writes into the run's folder
-which parameters it has. See torture.py.
+"""`python -m tests.witness hpcai.train OPTIONS` (or hpcai.train.elastic.join): runs that module, and at the end each rank writes
+a hash of its parameters into the run's folder. See torture.py.
 """
 
 import hashlib
@@ -17,24 +17,22 @@ ENDED = "ended-"
 
 
 def testify(run):
-    """After how many steps this rank has which parameters, the outer ones if replicas differ. They must be the same on all ranks, to
-    the bit.
-    """
-    kept = {one.name: one.array for one in run.replica.persistent()}
+    """Write this rank's step and a hash of its parameters (the outer parameters if replicas differ). All ranks must agree."""
+    kept = {entry.name: entry.array for entry in run.replica.persistent()}
     digest = hashlib.sha256(kept.get("outer.params", run.replica.params).tobytes()).hexdigest()
     (run.folder / f"{ENDED}{os.getpid()}-{run.comm.rank}").write_text(f"step {run.progress.step}: {digest[:16]}")
 
 
 def difference(folder, ranks, steps):
-    """What is wrong with what so many ranks wrote after so many steps; ranks that ended a moment before may have, too."""
-    said = [path.read_text() for path in sorted(folder.glob(f"{ENDED}*"))]
-    fine = len(said) >= ranks and len(set(said)) == 1 and said[0].startswith(f"step {steps}:")
-    return "" if fine else f"{ranks} ranks after {steps} steps ended with the parameters {said}"
+    """Describe how the ranks' reports disagree, or return "". Ranks that ended a moment earlier may have reported too."""
+    reports = [path.read_text() for path in sorted(folder.glob(f"{ENDED}*"))]
+    fine = len(reports) >= ranks and len(set(reports)) == 1 and reports[0].startswith(f"step {steps}:")
+    return "" if fine else f"{ranks} ranks after {steps} steps ended with the parameters {reports}"
 
 
 def watch():
-    """Have this process's ranks testify, and those that it starts. LEDGERS: a folder for what replicas that differ do; MARKS: one
-    for what marks.py wants.
+    """Make this process's ranks, and the ranks that it starts, report. LEDGERS and MARKS name the folders for ledger.py and
+    marks.py.
     """
     if folder := os.environ.get("LEDGERS"):
         ledger.keep(Path(folder))

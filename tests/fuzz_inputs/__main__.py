@@ -40,24 +40,24 @@ def main() -> int:
         for i, name in enumerate(options.kinds):
             share = range(options.first, options.first + options.inputs // len(options.kinds))
             until = began + 60 * options.minutes * (i + 1) / len(options.kinds)
-            found, slowest = collections.Counter[str](), 0.0
-            one, prepared = kind(name), folder / f"{name}-prepared"
+            outcomes, slowest = collections.Counter[str](), 0.0
+            input_kind, prepared = kind(name), folder / f"{name}-prepared"
             prepared.mkdir()
             with contextlib.redirect_stdout(io.StringIO()), contextlib.redirect_stderr(io.StringIO()):
-                one.prepare(prepared)
+                input_kind.prepare(prepared)
             last = time.monotonic()
-            for finding in sandbox.findings(name, one, options.seed, share, folder):
+            for finding in sandbox.findings(name, input_kind, options.seed, share, folder):
                 now = time.monotonic()
                 slowest, last = max(slowest, now - last), now
-                found[finding.outcome] += 1
+                outcomes[finding.outcome] += 1
                 if finding.fault:
                     faults += 1
-                    print(f"FAULT {name} {finding.number} ({finding.what}): {finding.fault}", flush=True)
+                    print(f"FAULT {name} {finding.number} ({finding.description}): {finding.fault}", flush=True)
                 if now > until:
                     break
-            tried += found.total()
-            counts = ", ".join(f"{count} {outcome}" for outcome, count in sorted(found.items()))
-            print(f"{name:10} {found.total()} inputs: {counts}; slowest {slowest:.1f} s", flush=True)
+            tried += outcomes.total()
+            counts = ", ".join(f"{count} {outcome}" for outcome, count in sorted(outcomes.items()))
+            print(f"{name:10} {outcomes.total()} inputs: {counts}; slowest {slowest:.1f} s", flush=True)
     finally:
         shutil.rmtree(folder, ignore_errors=True)
     print(f"{tried} inputs, seed {options.seed}: {faults} faults in {time.monotonic() - began:.0f} s")

@@ -32,8 +32,8 @@ MOST = 64 << 20
 def digest(dataset: Dataset) -> tuple[Any, ...]:
     """What training sees of a data set."""
     arrays = (dataset.x_train, dataset.y_train, dataset.x_test, dataset.y_test)
-    sums = [hashlib.sha256(np.ascontiguousarray(one).tobytes()).hexdigest()[:12] for one in arrays]
-    kinds = [(one.shape, one.dtype.str) for one in arrays]
+    sums = [hashlib.sha256(np.ascontiguousarray(array).tobytes()).hexdigest()[:12] for array in arrays]
+    kinds = [(array.shape, array.dtype.str) for array in arrays]
     return (*kinds, *sums, dataset.shape, dataset.classes, dataset.scale, dataset.shift, dataset.target_unit)
 
 
@@ -102,12 +102,12 @@ def _odd_file(rng: random.Random, path: Path) -> str:
     return kind
 
 
-def _made(rng: random.Random, path: Path, raw: bytes) -> str:
+def _write_input(rng: random.Random, path: Path, raw: bytes) -> str:
     if rng.random() < 0.03:
         return _odd_file(rng, path)
-    what, wrapped = _wrapped(rng, raw)
+    description, wrapped = _wrapped(rng, raw)
     path.write_bytes(wrapped)
-    return what
+    return description
 
 
 # Tables.
@@ -140,11 +140,11 @@ def _table_text(rng: random.Random) -> str:
 
 
 def _make_table(rng: random.Random, folder: Path) -> str:
-    text, what = _table_text(rng), "a table"
+    text, description = _table_text(rng), "a table"
     if rng.random() < 0.6:
-        text, what = damage.text_of(rng, text), "a damaged table"
+        text, description = damage.text_of(rng, text), "a damaged table"
     raw = text.encode(rng.choice(("utf-8", "utf-8", "utf-8", "utf-8-sig", "utf-16", "latin-1")), "replace")
-    return f"{what}, {_made(rng, folder / 'in.csv', raw)}"
+    return f"{description}, {_write_input(rng, folder / 'in.csv', raw)}"
 
 
 def _load_table(path: Path) -> Any:
@@ -155,7 +155,7 @@ def _plain_table(folder: Path) -> Any:
     raw = unwrapped((folder / "in.csv").read_bytes())
     text = raw.decode("utf-16" if raw[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig")
     first = text.splitlines()[0]
-    delimiter = next((one for one in "\t;" if one in first and "," not in first), ",")
+    delimiter = next((candidate for candidate in "\t;" if candidate in first and "," not in first), ",")
     rows = [row for row in csv.reader(io.StringIO(text, newline=""), delimiter=delimiter) if row]
     with (folder / "plain.csv").open("w", encoding="utf-8", newline="") as file:
         csv.writer(file).writerows([cell.strip() for cell in row] for row in rows)
@@ -250,16 +250,16 @@ def _make_images(rng: random.Random, folder: Path) -> str:
     idx.SHA256["mnist"] = tuple(hashlib.sha256(raw).hexdigest() for raw in contents)
     if rng.random() < 0.2:
         rng.shuffle(contents)
-    what = []
+    oddities = []
     for name, raw in zip(idx._FILES, contents, strict=True):
         changed = damage.bytes_of(rng, raw) if rng.random() < 0.2 else raw
         wrap, wrapped = rng.choice((("", changed), (".gz", gzip.compress(changed, 1, mtime=0))))
         path = folder / f"{name}{wrap}"
         if rng.random() < 0.03:
-            what.append(_odd_file(rng, path))
+            oddities.append(_odd_file(rng, path))
         else:
             path.write_bytes(damage.bytes_of(rng, wrapped) if rng.random() < 0.2 else wrapped)
-    return f"images {' '.join(what)}"
+    return f"images {' '.join(oddities)}"
 
 
 def _load_images(folder: Path) -> Any:
@@ -289,7 +289,7 @@ def _make_text(rng: random.Random, folder: Path) -> str:
     raw = text.encode(rng.choice(("utf-8", "utf-8", "utf-8", "utf-16", "utf-32", "latin-1")), "replace")
     if rng.random() < 0.1:
         raw = rng.choice((b"%PDF-1.7\n", b"\x89PNG\r\n\x1a\n", b"\x7fELF", b"PK\x03\x04")) + rng.randbytes(3000)
-    return f"text, {_made(rng, folder / 'in.txt', raw)}"
+    return f"text, {_write_input(rng, folder / 'in.txt', raw)}"
 
 
 def _load_text(path: Path) -> Any:

@@ -1,4 +1,4 @@
-"""Attempts in a process of their own, with limits of time and memory, and with an eye on what they write."""
+"""Runs attempts in a separate process, with limits of time and memory, and records the files that they write."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class Finding(NamedTuple):
 
     kind: str
     number: int
-    what: str
+    description: str
     outcome: str
     fault: str
 
@@ -40,32 +40,32 @@ def findings(name: str, kind: Kind, seed: int, numbers: range, folder: Path) -> 
         worker.start()
         theirs.close()
         try:
-            for found in _heard(ours, name, waiting):
-                waiting = [number for number in waiting if number > found.number]
-                yield found
+            for finding in _receive(ours, name, waiting):
+                waiting = [number for number in waiting if number > finding.number]
+                yield finding
         finally:
             worker.kill()
             worker.join()
 
 
-def _heard(pipe: Connection, name: str, waiting: list[int]) -> Iterator[Finding]:
-    """Findings until the process has done all, or one that says how it ended."""
-    number, what = waiting[0], "not yet made"
+def _receive(pipe: Connection, name: str, waiting: list[int]) -> Iterator[Finding]:
+    """Yield findings until the process has tried all inputs; if it hangs or dies, yield a finding that says so."""
+    number, description = waiting[0], "not yet made"
     while True:
         if not pipe.poll(LIMIT_S):
-            yield Finding(name, number, what, "time", f"not done after {LIMIT_S:g} s")
+            yield Finding(name, number, description, "time", f"not done after {LIMIT_S:g} s")
             return
         try:
             message = pipe.recv()
         except EOFError:
-            yield Finding(name, number, what, "end", "the process died")
+            yield Finding(name, number, description, "end", "the process died")
             return
         if isinstance(message, Finding):
             yield message
             if message.number == waiting[-1] or message.outcome == "memory":
                 return
         else:
-            number, what = message
+            number, description = message
 
 
 def _work(pipe: Connection, name: str, kind: Kind, seed: int, numbers: list[int], folder: Path) -> None:
@@ -78,15 +78,15 @@ def _work(pipe: Connection, name: str, kind: Kind, seed: int, numbers: list[int]
     sys.addaudithook(lambda event, arguments: written.extend(_written(event, arguments)))
     begun_bytes = _most_bytes()
     for number in numbers:
-        place = folder / f"{name}-{number}"
-        place.mkdir()
-        os.chdir(place)
+        workdir = folder / f"{name}-{number}"
+        workdir.mkdir()
+        os.chdir(workdir)
         pipe.send((number, "being made"))
-        what = kind.make(random.Random(f"{seed} {name} {number}"), place)
-        pipe.send((number, what))
+        description = kind.make(random.Random(f"{seed} {name} {number}"), workdir)
+        pipe.send((number, description))
         written.clear()
-        outcome, value = _attempted(kind, place)
-        outside = [path for path in written if not Path(os.path.abspath(path)).is_relative_to(place) and path != os.devnull]
+        outcome, value = _attempted(kind, workdir)
+        outside = [path for path in written if not Path(os.path.abspath(path)).is_relative_to(workdir) and path != os.devnull]
         grown = _most_bytes() - begun_bytes
         fault = "" if outcome in ("accepted", "refused") else f"{outcome}: {value}"
         if outcome == "refused" and ("\n" in value or len(value) > 2000):
@@ -96,15 +96,15 @@ def _work(pipe: Connection, name: str, kind: Kind, seed: int, numbers: list[int]
         if grown > MEMORY_BYTES:
             outcome, fault = "memory", f"it grew by {grown >> 20} MiB"
         if outcome == "accepted" and not fault:
-            fault = _wrong(kind, place, value)
+            fault = _wrong(kind, workdir, value)
         os.chdir(folder)
-        shutil.rmtree(place, ignore_errors=True)
-        pipe.send(Finding(name, number, what, outcome, fault))
+        shutil.rmtree(workdir, ignore_errors=True)
+        pipe.send(Finding(name, number, description, outcome, fault))
 
 
-def _attempted(kind: Kind, place: Path) -> tuple[str, Any]:
+def _attempted(kind: Kind, workdir: Path) -> tuple[str, Any]:
     try:
-        return "accepted", kind.attempt(place)
+        return "accepted", kind.attempt(workdir)
     except (HpcaiError, OSError) as error:  # what the command ends by with one line
         return "refused", str(error)
     except Exception as error:
@@ -115,10 +115,10 @@ def _attempted(kind: Kind, place: Path) -> tuple[str, Any]:
         return "traceback", f"{type(error).__name__} at {where}: {error!s:.200}"
 
 
-def _wrong(kind: Kind, place: Path, value: Any) -> str:
+def _wrong(kind: Kind, workdir: Path, value: Any) -> str:
     """How an accepted input's value differs from what is right."""
     try:
-        truth = kind.truth(place)
+        truth = kind.truth(workdir)
     except Exception as error:
         return f"it is accepted, but read otherwise it is refused: {type(error).__name__}: {error!s:.200}"
     return "" if truth is None or truth == value else f"it gives {value!r:.200}, where {truth!r:.200} is right"
@@ -136,5 +136,5 @@ def _written(event: str, arguments: tuple[Any, ...]) -> list[str]:
         makes_none = os.path.isdir(path)  # a trial whether a folder can be written, by a file without a name
         return [os.fsdecode(path)] if writes and not makes_none else []
     if event in ("os.remove", "os.mkdir", "os.rmdir", "os.truncate", "shutil.rmtree", "os.symlink", "os.link", "os.rename"):
-        return [os.fsdecode(one) for one in arguments[:2] if isinstance(one, (str, bytes, os.PathLike))]
+        return [os.fsdecode(path) for path in arguments[:2] if isinstance(path, (str, bytes, os.PathLike))]
     return []

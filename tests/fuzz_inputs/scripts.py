@@ -25,19 +25,19 @@ def _make(rng: random.Random, folder: Path) -> str:
 def _attempt(folder: Path) -> Any:
     argv, environment, name = pickle.loads((folder / "submission").read_bytes())
     (folder / name).mkdir()
-    before, said, complained = dict(os.environ), io.StringIO(), io.StringIO()
+    before, stdout, stderr = dict(os.environ), io.StringIO(), io.StringIO()
     os.chdir(folder / name)
     os.environ.update(environment)
     try:
-        with contextlib.redirect_stdout(said), contextlib.redirect_stderr(complained):
+        with contextlib.redirect_stdout(stdout), contextlib.redirect_stderr(stderr):
             code = main(argv)
     finally:
         os.environ.clear()
         os.environ.update(before)
         os.chdir(folder)
     if code:
-        raise UsageError(complained.getvalue().rstrip("\n"))
-    hostile_submission.check(said.getvalue(), folder, argv, environment)
+        raise UsageError(stderr.getvalue().rstrip("\n"))
+    hostile_submission.check(stdout.getvalue(), folder, argv, environment)
 
 
 script = Kind(_make, _attempt, lambda folder: None)

@@ -21,7 +21,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.mutants import known, rooms, selection
+from tests.mutants import known, packages, selection
 from tests.mutants.operators import Fault, faults
 
 ROOT = Path(__file__).parents[2]
@@ -30,7 +30,7 @@ BUDGET_S = 30.0
 
 
 class Verdict(NamedTuple):
-    """What became of a fault: who caught it ("" nobody)."""
+    """A fault and the tests that caught it ("" if none did)."""
 
     fault: Fault
     caught_by: str
@@ -40,7 +40,7 @@ def main() -> int:
     """Run the sample; 0 if enough were caught."""
     options = _options()
     sample = _sample(options)
-    tests = sorted({test for room in options.rooms for test in rooms.TESTS[room]})
+    tests = sorted({test for package in options.packages for test in packages.TESTS[package]})
     folder = Path(tempfile.mkdtemp(prefix="hpcai-mutants-"))
     try:
         copies = [copied(folder / str(i)) for i in range(options.workers)]
@@ -57,37 +57,37 @@ def main() -> int:
 
 def _options() -> argparse.Namespace:
     parser = argparse.ArgumentParser("python -m tests.mutants", description=__doc__)
-    parser.add_argument("--sample", type=int, default=400, help="how many faults, shared out by the rooms' lines")
+    parser.add_argument("--sample", type=int, default=400, help="how many faults, shared out by the packages' lines")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--workers", type=int, default=1)
     parser.add_argument("--at-least", type=float, default=92.0, help="per cent that tests must catch")
-    parser.add_argument("--coverage", type=Path, help="keep what tests execute in this file, or take it from there")
+    parser.add_argument("--coverage", type=Path, help="save the coverage in this file, or read it from there")
     parser.add_argument(
-        "--again", type=Path, help="instead of a sample: what was not caught by what this file says, an earlier run's words"
+        "--again", type=Path, help="instead of a sample, retry the faults not caught in this log of an earlier run"
     )
     parser.add_argument("--first", type=int, default=1, help="number of the fault to begin with, of the same sample")
     parser.add_argument("--controls", type=int, default=10, help="trials without a fault beside the sample: none may be caught")
     parser.add_argument("--only", default="", help="faults whose text contains this alone")
-    parser.add_argument("rooms", nargs="*", default=list(rooms.FILES), metavar="ROOM", help=", ".join(rooms.FILES))
+    parser.add_argument("packages", nargs="*", default=list(packages.FILES), metavar="PACKAGE", help=", ".join(packages.FILES))
     return parser.parse_args()
 
 
 def _sample(options: argparse.Namespace) -> list[Fault]:
-    found = [fault for room in options.rooms for file in rooms.files(ROOT, room) for fault in faults(ROOT, file)]
-    found = [fault for fault in found if options.only in str(fault)]
+    candidates = [fault for package in options.packages for file in packages.files(ROOT, package) for fault in faults(ROOT, file)]
+    candidates = [fault for fault in candidates if options.only in str(fault)]
     if options.again:
         lines = [line for line in options.again.read_text().splitlines() if "NOT CAUGHT" in line]
-        return [fault for fault in found if any(f"{fault.file}:" in line and fault.change in line for line in lines)]
-    return sorted(found, key=lambda fault: fault.draw(options.seed))[: options.sample][options.first - 1 :]
+        return [fault for fault in candidates if any(f"{fault.file}:" in line and fault.change in line for line in lines)]
+    return sorted(candidates, key=lambda fault: fault.draw(options.seed))[: options.sample][options.first - 1 :]
 
 
 def _without(fault: Fault) -> Fault:
-    """The same place, and nothing changed there."""
+    """Return a control: the same location with its text unchanged."""
     return fault._replace(text=(ROOT / fault.file).read_text()[fault.start : fault.end], after="the same")
 
 
 def copied(to: Path) -> Path:
-    """What tests need, in a place of its own, without compiled Python: its age would be compared in whole seconds."""
+    """Copy the repository for tests, without bytecode: Python would compare its age in whole seconds."""
     names = subprocess.run(
         ["git", "ls-files", "--cached", "--others", "--exclude-standard"], cwd=ROOT, capture_output=True, text=True, check=True
     ).stdout.split("\n")
@@ -99,9 +99,9 @@ def copied(to: Path) -> Path:
 
 
 def _judged(sample: list[Fault], copies: list[Path], coverage: selection.Coverage) -> list[Verdict]:
-    """First by tests of one process, some faults at a time; then what these left by tests that need a launcher, one at a time."""
+    """Try the faults on single-process tests, in parallel; then try the survivors on tests that need a launcher, one at a time."""
     quick = _in_turn(sample, copies, lambda fault, copy: _by_one_process(fault, copy, coverage))
-    left = [verdict.fault for verdict in quick if not verdict.caught_by and rooms.launched(verdict.fault.file)]
+    left = [verdict.fault for verdict in quick if not verdict.caught_by and packages.launched(verdict.fault.file)]
     slow = {verdict.fault: verdict for verdict in _in_turn(left, copies[:1], _by_launchers)}
     return [slow.get(verdict.fault, verdict) for verdict in quick]
 
@@ -130,7 +130,7 @@ def _in_turn(sample: list[Fault], copies: list[Path], judge: Callable[[Fault, Pa
 
 
 def _by_one_process(fault: Fault, copy: Path, coverage: selection.Coverage) -> str:
-    """In a fork of this process, which has loaded what takes long and nothing of hpcai."""
+    """Run the tests in a fork of this process, which has imported the slow libraries and nothing of hpcai."""
     tests = coverage.tests(fault.file, fault.line, BUDGET_S)
     if not tests:
         return ""
@@ -164,22 +164,22 @@ def _tests_of_one_process(copy: Path, tests: list[str], coverage: selection.Cove
 
     class Chosen:
         def pytest_collection_modifyitems(self, items):
-            found = {test: [item for item in items if selection.function(item.nodeid) == test] for test in tests}
-            items[:] = [case for test, cases in found.items() if cases for case in coverage.cases(test, cases)]
+            by_test = {test: [item for item in items if selection.function(item.nodeid) == test] for test in tests}
+            items[:] = [case for test, cases in by_test.items() if cases for case in coverage.cases(test, cases)]
 
     files = list(dict.fromkeys(test.split("::")[0] for test in tests))
     os._exit(pytest.main(["-x", "-q", "-p", "no:cacheprovider", f"--timeout={ONE_TEST_S}", *files], plugins=[Chosen()]))
 
 
 def _by_launchers(fault: Fault, copy: Path) -> str:
-    for name, command in rooms.launched(fault.file):
+    for name, command in packages.launched(fault.file):
         environment = {**os.environ, "PYTHONPATH": str(copy), "PYTHONDONTWRITEBYTECODE": "1"}
         quiet = subprocess.DEVNULL
         running = subprocess.Popen(
             command, cwd=copy, env=environment, stdin=quiet, stdout=quiet, stderr=quiet, start_new_session=True
         )
         try:
-            code = running.wait(rooms.LAUNCHED_S)
+            code = running.wait(packages.LAUNCHED_S)
         except subprocess.TimeoutExpired:
             _end(running.pid)
             running.wait()

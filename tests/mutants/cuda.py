@@ -74,7 +74,7 @@ UNSEEN = (
     "if (lane < R) gram.of[lane][lane] += little;",  # without it a number of 1e-12 changes by its 1e-12th
     "for (int half = 8; half; half /= 2) part += __shfl_xor_sync(",  # which waits for all lanes
 )
-"""What stands behind barriers that no test can miss."""
+"""The code that follows barriers whose absence no test can detect."""
 MASK = re.compile(r"(?<=_sync\()(0xffffffffu|kWholeWarp)(?=,)")
 
 
@@ -83,31 +83,31 @@ class Planted(NamedTuple):
 
     file: str
     text: str
-    what: str
+    description: str
 
 
 def planted(file: str) -> list[Planted]:
     """All faults of a file below kernels/: a barrier, a mask, one by hand, and so on."""
     text = (ROOT / "kernels" / file).read_text()
 
-    def without(pattern: re.Pattern[str], new: str, what: str) -> Iterator[Planted]:
-        for found in pattern.finditer(text):
-            if text[found.end() :].lstrip().startswith(UNSEEN):
+    def without(pattern: re.Pattern[str], new: str, description: str) -> Iterator[Planted]:
+        for match in pattern.finditer(text):
+            if text[match.end() :].lstrip().startswith(UNSEEN):
                 continue
-            line = text.count("\n", 0, found.start()) + 1
-            yield Planted(file, text[: found.start()] + new + text[found.end() :], f"line {line}: {what} {found[0]}")
+            line = text.count("\n", 0, match.start()) + 1
+            yield Planted(file, text[: match.start()] + new + text[match.end() :], f"line {line}: {description} {match[0]}")
 
     def by_hand() -> Iterator[Planted]:
         for fault in BY_HAND:
             if fault.file == file:
-                assert text.count(fault.old) == 1, f"{file} has {text.count(fault.old)} of {fault.old!r}; wanted one"
-                yield Planted(file, text.replace(fault.old, fault.new), fault.what)
+                assert text.count(fault.old) == 1, f"{file} has {text.count(fault.old)} of {fault.old!r}; expected 1"
+                yield Planted(file, text.replace(fault.old, fault.new), fault.description)
 
     return _in_turn(without(BARRIER, "", "no"), without(MASK, "0xffffu", "half a warp for"), by_hand())
 
 
 def _in_turn(*several: Iterable[Planted]) -> list[Planted]:
-    return [one for turn in itertools.zip_longest(*several) for one in turn if one]
+    return [fault for turn in itertools.zip_longest(*several) for fault in turn if fault]
 
 
 def main() -> int:
@@ -117,27 +117,27 @@ def main() -> int:
     parser.add_argument("--what", default="", help="faults whose words contain this")
     parser.add_argument("--first", type=int, default=1, help="number of the fault to begin with")
     parser.add_argument("--sure", action="store_true", help="do not try first whether tests pass without a fault")
-    asked = parser.parse_args()
-    of_files = [[one for one in planted(file) if asked.what in one.what] for file in TESTS if asked.only in file]
-    chosen = _in_turn(*of_files)[asked.first - 1 :]
+    options = parser.parse_args()
+    of_files = [[fault for fault in planted(file) if options.what in fault.description] for file in TESTS if options.only in file]
+    chosen = _in_turn(*of_files)[options.first - 1 :]
     folder, missed, tried = Path(tempfile.mkdtemp(prefix="hpcai-cuda-")), 0, set[str]()
     try:
         copy = copied(folder / "tree")
         if KEPT.exists():
             shutil.copytree(KEPT, copy / KEPT.relative_to(ROOT))  # kernels without faults
-        for i, fault in enumerate(chosen, asked.first):
-            if not asked.sure and fault.file not in tried:
-                found = _failed(copy, fault.file)
-                assert not found, f"without any fault there is {found}"
+        for i, fault in enumerate(chosen, options.first):
+            if not options.sure and fault.file not in tried:
+                failure = _failed(copy, fault.file)
+                assert not failure, f"without any fault there is {failure}"
                 tried.add(fault.file)
             path = copy / "kernels" / fault.file
             before = path.read_text()
             path.write_text(fault.text)
-            found = _failed(copy, fault.file)
+            failure = _failed(copy, fault.file)
             path.write_text(before)
-            missed += not found or found == BROKEN
-            word = found if found == BROKEN else f"caught by {found}" if found else "NOT CAUGHT"
-            print(f"[{i}/{asked.first + len(chosen) - 1}] {fault.file}: {fault.what}: {word}", flush=True)
+            missed += not failure or failure == BROKEN
+            word = failure if failure == BROKEN else f"caught by {failure}" if failure else "NOT CAUGHT"
+            print(f"[{i}/{options.first + len(chosen) - 1}] {fault.file}: {fault.description}: {word}", flush=True)
     finally:
         shutil.rmtree(folder, ignore_errors=True)
     print(f"{len(chosen) - missed} of {len(chosen)} faults in CUDA kernels caught")
@@ -145,25 +145,25 @@ def main() -> int:
 
 
 def _failed(copy: Path, file: str) -> str:
-    """The test that notices the fault in this file, and what it says; "" if none does."""
-    said = copy / "said"
-    worker = multiprocessing.get_context("fork").Process(target=_try, args=(copy, TESTS[file], said))
+    """Return the test that notices the fault in this file, with its message; "" if no test does."""
+    log = copy / "said"
+    worker = multiprocessing.get_context("fork").Process(target=_try, args=(copy, TESTS[file], log))
     worker.start()
     worker.join()
     if worker.exitcode == 0:
         return ""
-    text = said.read_text(errors="replace")
+    text = log.read_text(errors="replace")
     if "CalledProcessError" in text:
         return BROKEN
-    found = re.search(r"^(?:FAILED|ERROR) (.*)", text, re.M)
-    return found[1][:160] if found else f"exit code {worker.exitcode}"
+    match = re.search(r"^(?:FAILED|ERROR) (.*)", text, re.M)
+    return match[1][:160] if match else f"exit code {worker.exitcode}"
 
 
-def _try(copy: Path, tests: Sequence[str], said: Path) -> None:
+def _try(copy: Path, tests: Sequence[str], log: Path) -> None:
     """Run tests of the copy in a fork of this process, which has loaded what takes long and nothing that they change."""
     resource.setrlimit(resource.RLIMIT_CPU, (LIMIT_S, LIMIT_S))
     os.chdir(copy / "tests/cuda")
-    with said.open("w") as file:
+    with log.open("w") as file:
         os.dup2(file.fileno(), 1)
         os.dup2(file.fileno(), 2)
     for name in [name for name in sys.modules if name.split(".")[0] in ("tests", "hpcai")]:

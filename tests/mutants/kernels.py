@@ -22,7 +22,7 @@ BLOCKS, INTEGERS = "include/hpcai/blocks.hpp", "include/hpcai/integers.hpp"
 FOLD, FOLD_RANKS = "include/hpcai/fold.hpp", "include/hpcai/fold_ranks.hpp"
 HALF, FP8 = "include/hpcai/half.hpp", "include/hpcai/fp8.hpp"
 SIMD, COMPRESS, ROWS = "cpu/fold_simd.hpp", "cpu/compress.cpp", "cpu/rows.hpp"
-ATTENTION, PRODUCTS, NODE, DOOR = "cpu/attention.hpp", "cpu/products.hpp", "cpu/node/node.cpp", "cpu/door.cpp"
+ATTENTION, PRODUCTS, NODE, SIGNATURE = "cpu/attention.hpp", "cpu/products.hpp", "cpu/node/node.cpp", "cpu/door.cpp"
 WORK, BARRIER, ATTACH = "cpu/node/work.hpp", "cpu/node/barrier.cpp", "cpu/node/attach.cpp"
 HEAP, RING, FAST_PATH = "cpu/node/heap.cpp", "cpu/node/ring.cpp", "cpu/node/python.cpp"
 
@@ -33,7 +33,7 @@ class Fault(NamedTuple):
     file: str
     old: str
     new: str
-    what: str
+    description: str
 
 
 FAULTS = (
@@ -95,19 +95,19 @@ FAULTS = (
     Fault(RING, "<= kRing ? begin : 0", "<= kRing ? 0 : 0", "a segment over the one that others read"),
     Fault(RING, "if (kept < end) copy(mine + end", "if (false) copy(mine + end", "what lies behind a rank's own share"),
     Fault(RING, "+ (work.scatters() ? rank_ * each : 0)", "+ (work.scatters() ? 0 : 0)", "each rank folds what is for rank 0"),
-    Fault(FAST_PATH, "|| !PyArray_ISCARRAY(x)", "", "any memory goes the short way"),
+    Fault(FAST_PATH, "|| !PyArray_ISCARRAY(x)", "", "any memory takes the fast path"),
     Fault(FAST_PATH, "operation == kMean ? node.size : 1", "1", "a mean is a sum"),
     Fault(FAST_PATH, "PyArray_DIM(x, 0) != node.size", "false", "rows for other ranks than there are"),
-    Fault(DOOR, "if ((PyArray_FLAGS(array) & wanted) != wanted) return false;", "", "any memory goes through the native door"),
-    Fault(DOOR, "rule.written ? NPY_ARRAY_CARRAY :", "rule.written ? NPY_ARRAY_CARRAY_RO :", "a read-only array is written"),
-    Fault(DOOR, "Py_ssize_t i = defaults - missing; i < defaults", "Py_ssize_t i = 0; i < missing", "the first defaults for the last"),
-    Fault(DOOR, "for (int i = 0; i < dims; ++i) key", "for (int i = 0; i < dims - 1; ++i) key", "the last dim may be any"),
-    Fault(DOOR, "key.push_back(reinterpret_cast<std::uint64_t>(PyArray_DESCR(array)));", "", "any dtype of that shape"),
-    Fault(DOOR, "key.push_back(reinterpret_cast<std::uint64_t>(Py_TYPE(x)));", "", "1, True and a tiny float are one kind"),
-    Fault(DOOR, "(reach < 0 ? bytes.low : bytes.high) += reach;", "bytes.high += reach;", "arrays that run backwards"),
-    Fault(DOOR, "bytes.high += PyArray_ITEMSIZE(array);", "", "arrays that share their last element"),
-    Fault(DOOR, "n == 0 || top < limit", "n == 0 || top <= limit", "an index one behind the end"),
-    Fault(DOOR, "if (rule.letter == U32 && value >> 32) return false;", "", "2**32 where numbers are below it"),
+    Fault(SIGNATURE, "if ((PyArray_FLAGS(array) & wanted) != wanted) return false;", "", "any memory goes through the native check"),
+    Fault(SIGNATURE, "rule.written ? NPY_ARRAY_CARRAY :", "rule.written ? NPY_ARRAY_CARRAY_RO :", "a read-only array is written"),
+    Fault(SIGNATURE, "Py_ssize_t i = defaults - missing; i < defaults", "Py_ssize_t i = 0; i < missing", "the first defaults for the last"),
+    Fault(SIGNATURE, "for (int i = 0; i < dims; ++i) key", "for (int i = 0; i < dims - 1; ++i) key", "the last dim may be any"),
+    Fault(SIGNATURE, "key.push_back(reinterpret_cast<std::uint64_t>(PyArray_DESCR(array)));", "", "any dtype of that shape"),
+    Fault(SIGNATURE, "key.push_back(reinterpret_cast<std::uint64_t>(Py_TYPE(x)));", "", "1, True and a tiny float are one kind"),
+    Fault(SIGNATURE, "(reach < 0 ? bytes.low : bytes.high) += reach;", "bytes.high += reach;", "arrays that run backwards"),
+    Fault(SIGNATURE, "bytes.high += PyArray_ITEMSIZE(array);", "", "arrays that share their last element"),
+    Fault(SIGNATURE, "n == 0 || top < limit", "n == 0 || top <= limit", "an index one behind the end"),
+    Fault(SIGNATURE, "if (rule.letter == U32 && value >> 32) return false;", "", "2**32 where numbers are below it"),
 )  # fmt: skip
 
 TESTS = (
@@ -127,7 +127,7 @@ def main() -> int:
     parser.add_argument("--only", default="", help="faults whose words contain this")
     parser.add_argument("--first", type=int, default=1, help="number of the fault to begin with")
     asked = parser.parse_args()
-    chosen = [fault for fault in FAULTS[asked.first - 1 :] if asked.only in fault.what]
+    chosen = [fault for fault in FAULTS[asked.first - 1 :] if asked.only in fault.description]
     folder = Path(tempfile.mkdtemp(prefix="hpcai-kernels-"))
     missed = []
     try:
@@ -138,7 +138,10 @@ def main() -> int:
             began, caught = time.monotonic(), _caught(fault, copy, folder / "build")
             missed += [] if caught else [fault]
             word = f"caught by {caught}" if caught else "NOT CAUGHT"
-            print(f"[{i + 1}/{len(chosen)}] {fault.file}: {fault.what}: {word} ({time.monotonic() - began:.0f} s)", flush=True)
+            print(
+                f"[{i + 1}/{len(chosen)}] {fault.file}: {fault.description}: {word} ({time.monotonic() - began:.0f} s)",
+                flush=True,
+            )
     finally:
         shutil.rmtree(folder, ignore_errors=True)
     print(f"{len(chosen) - len(missed)} of {len(chosen)} faults in kernels caught")
@@ -148,7 +151,7 @@ def main() -> int:
 def _caught(fault: Fault, copy: Path, build: Path) -> str:
     path = copy / "kernels" / fault.file
     text = path.read_text()
-    assert text.count(fault.old) == 1, f"{fault.file} has {text.count(fault.old)} of {fault.old!r}; wanted one"
+    assert text.count(fault.old) == 1, f"{fault.file} has {text.count(fault.old)} of {fault.old!r}; expected 1"
     try:
         path.write_text(text.replace(fault.old, fault.new))
         return "the compiler" if not _build(copy, build) else "" if _passes(copy) else "tests"

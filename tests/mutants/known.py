@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.mutants.operators import Fault
 
-_ROOM = "room for keys of 8 numbers and their negatives"
+_KEY_SPACE = "space for keys of 8 numbers and their negatives"
 _SEED = "another seed by default is as good"
 CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
     (
@@ -141,12 +141,16 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
         "ALARM_TAG, EXCHANGE_TAG, CONNECTING_TAG, ALARM_S = 32000, 31999, 31998, 3.0",
         "ALARM_TAG, EXCHANGE_TAG, CONNECTING_TAG, ALARM_S = 32001, 31999, 31998, 3.0",
     ): "another number that is no other message's, and that every MPI has",
-    ("hpcai/comm/transport/mpi/transport.py", "self._key = np.empty(16, np.int64)", "self._key = np.empty(17, np.int64)"): _ROOM,
+    (
+        "hpcai/comm/transport/mpi/transport.py",
+        "self._key = np.empty(16, np.int64)",
+        "self._key = np.empty(17, np.int64)",
+    ): _KEY_SPACE,
     (
         "hpcai/comm/transport/mpi/transport.py",
         "self._seen = np.empty(16, np.int64)",
         "self._seen = np.empty(17, np.int64)",
-    ): _ROOM,
+    ): _KEY_SPACE,
     (
         "hpcai/comm/transport/mpi/transport.py",
         "while len(waiting) < self.size and time.monotonic() < deadline:",

@@ -34,7 +34,7 @@ class Fault(NamedTuple):
         return f"{self.before}  ->  {self.after}"
 
     def draw(self, seed: int) -> str:
-        """By this faults are drawn: the others' draws stay as they are when one comes or goes."""
+        """Return the sort key for sampling. Adding or removing a fault does not change the keys of other faults."""
         return sha256(f"{seed} {self.file} {self.change}".encode()).hexdigest()
 
     def planted(self, source: str) -> str:
@@ -91,7 +91,7 @@ class _Finder:
         yield from self._below(ast.parse(self.text))
 
     def _below(self, node: ast.AST) -> Iterator[Fault]:
-        for child in _seen_by_the_machine(node):
+        for child in _executed_children(node):
             yield from self._of(child)
             yield from self._below(child)
 
@@ -118,7 +118,7 @@ class _Finder:
             yield self._fault(node, "continue" if isinstance(node, ast.Break) else "break")
         elif isinstance(node, ast.AugAssign) and not _is_text(node.value):
             yield from self._operator(node.target, node.value, *(f"{word}=" for word in ARITHMETIC[type(node.op)]))
-        elif isinstance(node, ast.Expr) and isinstance(node.value, ast.Call) and not _only_speaks(node.value):
+        elif isinstance(node, ast.Expr) and isinstance(node.value, ast.Call) and not _only_prints(node.value):
             yield self._fault(node, "pass")
         elif isinstance(node, ast.Return) and node.value is not None and not isinstance(node.value, ast.Constant):
             yield self._fault(node, "return None")
@@ -136,12 +136,12 @@ class _Finder:
         start, end = self._place(left)[1], self._place(right)[0]
         at = self.text.find(old, start, end)
         if at >= 0 and "#" not in self.text[start:end]:
-            yield self._made(at, at + len(old), new)
+            yield self._replacement(at, at + len(old), new)
 
     def _fault(self, node: ast.AST, new: str) -> Fault:
-        return self._made(*self._place(node), new)
+        return self._replacement(*self._place(node), new)
 
-    def _made(self, start: int, end: int, text: str) -> Fault:
+    def _replacement(self, start: int, end: int, text: str) -> Fault:
         line = self.text.count("\n", 0, start)
         fault = Fault(self.file, line + 1, start, end, text, self.lines[line].strip(), "")
         return fault._replace(after=fault.planted(self.text).splitlines()[line].strip())
@@ -160,7 +160,7 @@ class _Finder:
         return self.begins[line - 1] + len(self.lines[line - 1].encode()[:column].decode())
 
 
-def _seen_by_the_machine(node: ast.AST) -> Iterator[ast.AST]:
+def _executed_children(node: ast.AST) -> Iterator[ast.AST]:
     """The children of a node but what only people and type checkers read."""
     for name, value in ast.iter_fields(node):
         if name in ("annotation", "returns", "type_params", "decorator_list") or isinstance(node, ast.JoinedStr):
@@ -169,7 +169,7 @@ def _seen_by_the_machine(node: ast.AST) -> Iterator[ast.AST]:
             if isinstance(child, ast.AST) and not isinstance(child, READ_BY_PEOPLE):
                 if isinstance(child, ast.If) and _is_type_checking(child.test):
                     continue
-                if isinstance(child, ast.Expr) and (isinstance(child.value, ast.Constant) or _only_speaks(child.value)):
+                if isinstance(child, ast.Expr) and (isinstance(child.value, ast.Constant) or _only_prints(child.value)):
                     continue
                 yield child
 
@@ -179,10 +179,10 @@ def _is_type_checking(test: ast.AST) -> bool:
 
 
 def _is_text(node: ast.AST) -> bool:
-    return any(isinstance(one, ast.JoinedStr) or isinstance(getattr(one, "value", None), str) for one in ast.walk(node))
+    return any(isinstance(child, ast.JoinedStr) or isinstance(getattr(child, "value", None), str) for child in ast.walk(node))
 
 
-def _only_speaks(node: ast.AST) -> bool:
+def _only_prints(node: ast.AST) -> bool:
     """A call whose only effect is text for people."""
     name = ast.unparse(node.func) if isinstance(node, ast.Call) else ""
     return name in ("print", "sys.stderr.write", "sys.stderr.flush", "sys.stdout.flush", "warnings.warn")

@@ -31,27 +31,27 @@ class Coverage(NamedTuple):
     seconds: dict[str, float]
 
     def tests(self, file: str, line: int, budget_s: float) -> list[str]:
-        """The tests of this line, those of the file's own room first, then quick ones first, as many as fit into the budget.
+        """Return the tests of this line that fit into the budget: the file's own tests first, then the quickest.
 
-        Of a line that only an import executes these are all tests of the file.
+        For a line that only an import executes, all tests of the file are candidates.
         """
         lines = self.lines.get(file, {})
-        found = {test for test in lines.get(line, []) if test}
-        if not found and line in lines:
-            found = {test for tests in lines.values() for test in tests if test}
-        room = str(Path("tests", *Path(file).parts[1:-1], f"test_{Path(file).stem}"))
+        covering = {test for test in lines.get(line, []) if test}
+        if not covering and line in lines:
+            covering = {test for tests in lines.values() for test in tests if test}
+        own_tests = str(Path("tests", *Path(file).parts[1:-1], f"test_{Path(file).stem}"))
         chosen, total = [], 0.0
-        for test in sorted(found, key=lambda test: (not test.startswith(room), self.seconds.get(test, 1.0))):
+        for test in sorted(covering, key=lambda test: (not test.startswith(own_tests), self.seconds.get(test, 1.0))):
             total += min(self.seconds.get(test, 1.0), MOST_S)
             if total <= budget_s:
                 chosen.append(test)
         return chosen
 
-    def cases(self, test: str, all_of_it: list[Any]) -> list[Any]:
-        """The cases of a test: all, or of one that takes long as many as may, drawn at random but always alike."""
-        many = max(1, int(len(all_of_it) * min(1.0, MOST_S / self.seconds.get(test, 1.0))))
-        drawn = sorted(random.Random(test).sample(range(len(all_of_it)), many))
-        return [all_of_it[i] for i in drawn]
+    def cases(self, test: str, all_cases: list[Any]) -> list[Any]:
+        """Return a test's cases, or a reproducible sample of them if the test is slow."""
+        many = max(1, int(len(all_cases) * min(1.0, MOST_S / self.seconds.get(test, 1.0))))
+        drawn = sorted(random.Random(test).sample(range(len(all_cases)), many))
+        return [all_cases[i] for i in drawn]
 
 
 def function(nodeid: str) -> str:
@@ -88,8 +88,8 @@ def _files(root: Path, tests: list[str]) -> list[str]:
     """The files of tests, the largest first, which folders and --ignore options name."""
     ignored = {test.removeprefix("--ignore=") for test in tests if test.startswith("--ignore=")}
     named = [root / test for test in tests if not test.startswith("--ignore=")]
-    found = {file for path in named for file in (path.rglob("test_*.py") if path.is_dir() else [path])}
-    files = sorted(found, key=lambda file: (-file.stat().st_size, file))
+    paths = {file for path in named for file in (path.rglob("test_*.py") if path.is_dir() else [path])}
+    files = sorted(paths, key=lambda file: (-file.stat().st_size, file))
     return [name for file in files if (name := str(file.relative_to(root))) not in ignored]
 
 
@@ -146,5 +146,5 @@ def pytest_sessionfinish():
         }
         for file in data.measured_files()
     }
-    found = {"tests": names, "lines": lines, "seconds": _seconds, "failed": sorted(_failed)}
-    Path(os.environ[TO]).write_text(json.dumps(found))
+    report = {"tests": names, "lines": lines, "seconds": _seconds, "failed": sorted(_failed)}
+    Path(os.environ[TO]).write_text(json.dumps(report))

@@ -139,7 +139,7 @@ FUNCTIONS = {
 }
 """Functions that compute as numpy's, with the parameters that cupy's have."""
 
-MADE = {
+CONSTRUCTORS = {
     "arange": "start, stop=None, step=1, dtype=None",
     "eye": "N, M=None, k=0, dtype=float, order='C'",
     "full": "shape, fill_value, dtype=None, order='C'",
@@ -161,10 +161,10 @@ WAITING = {"flatnonzero", "bincount"}
 
 
 def _function(name, parameters):
-    of, given = getattr(np, name), bound(parameters)
+    of, bind = getattr(np, name), bound(parameters)
 
     def function(*args, **named):
-        args, named = given(args, named)
+        args, named = bind(args, named)
         if name in ("packbits", "unpackbits") and named.get("axis", (*args, None)[1]) is not None:
             raise NotImplementedError(f"cupy's {name} takes no axis")
         if name in STABLE:
@@ -175,11 +175,11 @@ def _function(name, parameters):
             return empty(args[0].shape, named.get("dtype") or (args[1:] or (None,))[0] or args[0].dtype)
         return computed(of, *args, **named)
 
-    function.__name__, function.__signature__ = name, given.signature
+    function.__name__, function.__signature__ = name, bind.signature
     return function
 
 
-globals().update({name: _function(name, parameters) for name, parameters in (FUNCTIONS | MADE | LIKE).items()})
+globals().update({name: _function(name, parameters) for name, parameters in (FUNCTIONS | CONSTRUCTORS | LIKE).items()})
 
 
 def empty(shape, dtype=float, order="C"):
@@ -230,7 +230,7 @@ shares_memory = may_share_memory
 
 def get_array_module(*args):
     """This module if one of the arrays is on the device, else numpy."""
-    return sys.modules[__name__] if any(isinstance(one, ndarray) for one in args) else np
+    return sys.modules[__name__] if any(isinstance(argument, ndarray) for argument in args) else np
 
 
 if os.environ.get("HPCAI_CUPY") == "real":  # a rehearsal of tests that are to run on cupy itself, which has neither

@@ -200,22 +200,22 @@ class ndarray:
     def __array_ufunc__(self, function, method, *inputs, **named):
         import cupy
 
-        found = getattr(cupy, function.__name__, None)
-        if found is None or not (method == "__call__" or hasattr(found, method)):
+        implementation = getattr(cupy, function.__name__, None)
+        if implementation is None or not (method == "__call__" or hasattr(implementation, method)):
             return NotImplemented
         if "out" in named:
             (named["out"],) = named["out"]
-        return (found if method == "__call__" else getattr(found, method))(*inputs, **named)
+        return (implementation if method == "__call__" else getattr(implementation, method))(*inputs, **named)
 
     def __array_function__(self, function, types, args, named):
         import cupy
 
         try:
             module = functools.reduce(getattr, function.__module__.split(".")[1:], cupy)
-            found = getattr(module, function.__name__)
+            implementation = getattr(module, function.__name__)
         except AttributeError:
             return NotImplemented
-        return found(*args, **named)
+        return implementation(*args, **named)
 
 
 class Flags:
@@ -275,22 +275,22 @@ def bound(parameters):
     """A signature that gives the arguments of a call as numpy takes them: only those that were given."""
     signature = inspect.signature(eval(f"lambda {parameters}: None"))  # of the tables here
 
-    def given(args, named):
-        found = signature.bind(*args, **named)
-        return found.args, found.kwargs
+    def bind(args, named):
+        arguments = signature.bind(*args, **named)
+        return arguments.args, arguments.kwargs
 
-    given.signature = signature
-    return given
+    bind.signature = signature
+    return bind
 
 
 def _method(name, parameters):
-    of, given = getattr(np.ndarray, name), bound(parameters)
+    of, bind = getattr(np.ndarray, name), bound(parameters)
 
     def method(self, *args, **named):
-        args, named = given(args, named)
+        args, named = bind(args, named)
         return computed(of, self, *args, **named)
 
-    method.__signature__ = given.signature
+    method.__signature__ = bind.signature
     return method
 
 
@@ -317,9 +317,9 @@ def computed(function, *args, **named):
             return stored(function(*args, **named))
         if not isinstance(out, ndarray):
             raise TypeError(f"return arrays must be of cupy.ndarray, not {type(out)}")
-        made = np.empty(out.shape, out.dtype)
-        function(*args, out=made, **named)
-    write(out, made)
+        host_out = np.empty(out.shape, out.dtype)
+        function(*args, out=host_out, **named)
+    write(out, host_out)
     return out
 
 
@@ -332,15 +332,15 @@ def on_host(x):
     return type(x)(map(on_host, x)) if type(x) in (tuple, list) else x
 
 
-def stored(found):
+def stored(host):
     """An array of the device with these values; each of a tuple."""
-    if isinstance(found, tuple):
-        return tuple(map(stored, found))
-    found = np.array(found)  # it may be a view of the device's memory
-    made = ndarray(found.shape, found.dtype)
-    if found.size:
-        machine.launch(lambda: np.copyto(values(made), found))
-    return made
+    if isinstance(host, tuple):
+        return tuple(map(stored, host))
+    host = np.array(host)  # it may be a view of the device's memory
+    array = ndarray(host.shape, host.dtype)
+    if host.size:
+        machine.launch(lambda: np.copyto(values(array), host))
+    return array
 
 
 def write(x, value):
@@ -371,10 +371,10 @@ def values(x):
 
 
 def _view(x, form):
-    made = object.__new__(ndarray)
-    made._form, made.base = form, x if x.base is None else x.base
-    made.data = x.data + (_address(form) - _address(x._form)) if form.size else x.data
-    return made
+    view = object.__new__(ndarray)
+    view._form, view.base = form, x if x.base is None else x.base
+    view.data = x.data + (_address(form) - _address(x._form)) if form.size else x.data
+    return view
 
 
 def _address(form):
@@ -394,32 +394,39 @@ def _supported(dtype):
 
 def _on_device(index: Any):
     """An index as a tuple, its arrays with their values, and whether there are any."""
-    found = []
-    for one in index if isinstance(index, tuple) else (index,):
-        if isinstance(one, (np.ndarray, list)):
-            one = np.asarray(one)
-            copies.note("to device", one.nbytes)
-        if isinstance(one, (ndarray, np.ndarray)):
+    entries = []
+    for entry in index if isinstance(index, tuple) else (index,):
+        if isinstance(entry, (np.ndarray, list)):
+            entry = np.asarray(entry)
+            copies.note("to device", entry.nbytes)
+        if isinstance(entry, (ndarray, np.ndarray)):
             machine.catch_up()
-        found.append(values(one).copy() if isinstance(one, ndarray) else one)
-    return tuple(found), any(isinstance(one, np.ndarray) for one in found)
+        entries.append(values(entry).copy() if isinstance(entry, ndarray) else entry)
+    return tuple(entries), any(isinstance(entry, np.ndarray) for entry in entries)
 
 
 def _all_dims(index):
     """With an ellipsis numpy gives a view of a single element too, as cupy does."""
-    return index if any(one is Ellipsis for one in index) else (*index, Ellipsis)
+    return index if any(entry is Ellipsis for entry in index) else (*index, Ellipsis)
 
 
 def _wrapped(index, shape):
     """Indices beyond an end wrap around."""
-    taken = [0 if one is None or one is Ellipsis else one.ndim if getattr(one, "dtype", None) == np.bool_ else 1 for one in index]
-    found, axis = [], 0
-    for one, dims in zip(index, taken, strict=True):
-        if isinstance(one, np.ndarray) and one.dtype != bool and shape[axis]:
-            one = one % np.asarray(shape[axis]).astype(one.dtype) if one.dtype.kind == "i" else one % one.dtype.type(shape[axis])
-        found.append(one)
-        axis = axis + dims if one is not Ellipsis else len(shape) - sum(taken) + axis
-    return tuple(found)
+    taken = [
+        0 if entry is None or entry is Ellipsis else entry.ndim if getattr(entry, "dtype", None) == np.bool_ else 1
+        for entry in index
+    ]
+    entries, axis = [], 0
+    for entry, dims in zip(index, taken, strict=True):
+        if isinstance(entry, np.ndarray) and entry.dtype != bool and shape[axis]:
+            entry = (
+                entry % np.asarray(shape[axis]).astype(entry.dtype)
+                if entry.dtype.kind == "i"
+                else entry % entry.dtype.type(shape[axis])
+            )
+        entries.append(entry)
+        axis = axis + dims if entry is not Ellipsis else len(shape) - sum(taken) + axis
+    return tuple(entries)
 
 
 def _pickled(x):

@@ -15,6 +15,8 @@ def compile_using_nvrtc(
     source: str, options: Sequence[str] = (), arch: str | None = None, filename: str = "kern.cu"
 ) -> tuple[bytes, None]:
     """The binary, and no names of templates."""
-    macros = tuple((name, value) for name, _, value in (one[2:].partition("=") for one in options if one.startswith("-D")))
-    folders = tuple(Path(one[2:]) for one in options if one.startswith("-I"))
+    macros = tuple(
+        (name, value) for name, _, value in (option[2:].partition("=") for option in options if option.startswith("-D"))
+    )
+    folders = tuple(Path(option[2:]) for option in options if option.startswith("-I"))
     return str(compiled_text(source, macros, folders).path).encode(), None

@@ -27,7 +27,7 @@ FILES = {
         "hpcai/train/state/transfer.py",
     ],
 }
-"""Room -> patterns of its files."""
+"""Package -> patterns of its files."""
 
 STARTING = (
     "tests/train/elastic/test_recover.py",
@@ -52,13 +52,13 @@ TESTS = {
     "checkpoints": _TRAIN,
     "recovery": _TRAIN,
 }
-"""Room -> its tests of one process."""
+"""Package -> its tests of one process."""
 
 LAUNCHED_S = 400
 _RANKS = ("tests under mpirun", ["mpirun", "-n", "3", sys.executable, "-m", "pytest", "-x", "-q"])
-_ELASTIC, _PLACES, _FROZEN = (
-    (f"tests of {what}", [sys.executable, "-m", "pytest", "-x", "-q", f"tests/train/elastic/test_{what}.py"])
-    for what in ("recover", "replacements", "frozen")
+_ELASTIC, _REPLACEMENTS, _FROZEN = (
+    (f"tests of {name}", [sys.executable, "-m", "pytest", "-x", "-q", f"tests/train/elastic/test_{name}.py"])
+    for name in ("recover", "replacements", "frozen")
 )
 _STALL = ("tests of stalls", [sys.executable, "-m", "pytest", "-x", "-q", "tests/comm/watchdog/test_stall.py"])
 _COMMAND = ("tests of the command", [sys.executable, "-m", "pytest", "-x", "-q", "tests/train/test_command.py"])
@@ -67,20 +67,20 @@ _BY_FILE = {
     "hpcai/comm/watchdog/watch.py": [_STALL],
     "hpcai/comm/watchdog/stacks.py": [_STALL],
     "hpcai/comm/watchdog/findings.py": [_STALL],
-    "hpcai/comm/transport/mpi/ulfm.py": [_ELASTIC, _PLACES],
+    "hpcai/comm/transport/mpi/ulfm.py": [_ELASTIC, _REPLACEMENTS],
     "hpcai/comm/job.py": [_COMMAND, _ELASTIC, _FROZEN],
     "hpcai/comm/launch/launcher.py": [_COMMAND],
 }
 
 
-def files(root: Path, room: str) -> list[str]:
-    """The room's files below root."""
-    return sorted(str(path.relative_to(root)) for pattern in FILES[room] for path in root.glob(pattern))
+def files(root: Path, package: str) -> list[str]:
+    """The package's files below root."""
+    return sorted(str(path.relative_to(root)) for pattern in FILES[package] for path in root.glob(pattern))
 
 
 def launched(file: str) -> list[tuple[str, list[str]]]:
     """The commands that start tests of this file under a launcher, with a name for each."""
     if any(Path(file).match(pattern) for pattern in FILES["recovery"]):
-        return [_ELASTIC, _PLACES, _FROZEN]
+        return [_ELASTIC, _REPLACEMENTS, _FROZEN]
     ranks = [_RANKS] if file.startswith(("hpcai/comm/", "hpcai/parallel/")) else []
     return [*ranks, *_BY_FILE.get(file, [])]
