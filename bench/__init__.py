@@ -1,9 +1,9 @@
-"""Benches: `python -m bench.NAME` under a launcher. Results with their commands lie in bench/results/.
+"""Benchmarks: `python -m bench.NAME` under a launcher. Results and their commands are in bench/results/.
 
-OpenBLAS takes the processor's own kernel in all of them: a variable that names another one is dropped before numpy is loaded.
+All of them let OpenBLAS choose the kernel for the processor: OPENBLAS_CORETYPE is removed before numpy is loaded.
 """
 
 import os
 
 PINNED = os.environ.pop("OPENBLAS_CORETYPE", None)
-"""The kernel that the environment asked for, which the benches say; None if it asked for none."""
+"""The kernel that OPENBLAS_CORETYPE named, which the benchmarks print; None if it was not set."""

@@ -74,11 +74,9 @@ def main() -> None:
     parser.add_argument("-w", "--warmup", type=int, default=2, help="turns before timing")
     parser.add_argument("-c", "--check", type=int, default=1, help="compare with the exact sum first")
     parser.add_argument("-d", "--dtype", default="f32", choices=list(DTYPES))
-    parser.add_argument(
-        "--beside", default="", type=some_of(*DTYPES), help="dtypes of which as many elements are reduced in turn"
-    )
+    parser.add_argument("--beside", default="", type=some_of(*DTYPES), help="other dtypes to time in turn, with as many elements")
     parser.add_argument("-o", "--op", default="sum", choices=["sum", "mean", "max", "min"])
-    parser.add_argument("--of", default="symmetric,ordinary", type=some_of(*OURS), help=f"what of hpcai: {', '.join(OURS)}")
+    parser.add_argument("--of", default="symmetric,ordinary", type=some_of(*OURS), help=f"hpcai's candidates: {', '.join(OURS)}")
     parser.add_argument("--rewrite", action="store_true", help="write the array anew before each call, as a training step does")
     parser.add_argument(
         "--against", default="mpi", type=some_of("mpi", "gloo", "best"), help="mpi, gloo; or best, without a launcher"
@@ -120,7 +118,7 @@ def run(arguments: argparse.Namespace) -> None:
 
 
 def against_best(parser: argparse.ArgumentParser, arguments: argparse.Namespace) -> None:
-    """bench.rivals with the options that it has too."""
+    """Run bench.rivals with the options that both commands have."""
     if launch().name or arguments.against != "best" or (arguments.dtype, arguments.op) != ("f32", "sum"):
         parser.error("--against best starts its own jobs, of f32 sums: leave out mpirun, other rivals, --dtype and --op")
     sizes = [f"-b={arguments.begin}", f"-e={arguments.end}", f"-f={arguments.factor}", f"-n={arguments.rounds}"]
@@ -128,15 +126,15 @@ def against_best(parser: argparse.ArgumentParser, arguments: argparse.Namespace)
 
 
 def measure(comm: Communicator, arguments: Any, names: list[str], size: int, torch: Any) -> list[dict[str, Any]]:
-    """All candidates at one size: a record of each."""
+    """Measure all candidates at one size and return a record for each."""
     n = max(1, size // DTYPES[arguments.dtype].itemsize)
     sides: dict[str, Callable[[], Any]] = {}
     wrong, reduced = {}, dict[str, Array]()
     for name in names:
-        what, _, other = name.partition(":")
+        kind, _, other = name.partition(":")
         dtype = DTYPES[other or arguments.dtype]
-        x = comm.symmetric_empty(n, dtype) if what == "symmetric" else np.empty(n, dtype)
-        call = candidate(comm, what, x, arguments.op, torch)
+        x = comm.symmetric_empty(n, dtype) if kind == "symmetric" else np.empty(n, dtype)
+        call = candidate(comm, kind, x, arguments.op, torch)
         wrong[name] = check(comm, x, call, arguments.op) if arguments.check else 0
         x[:] = 0  # sums of zeros stay zeros, however often they are repeated
         sides[name], reduced[name] = call, x
@@ -172,7 +170,7 @@ def measure(comm: Communicator, arguments: Any, names: list[str], size: int, tor
 
 
 def candidate(comm: Communicator, name: str, x: Array, op: str, torch: Any) -> Callable[[], Any]:
-    """A call that reduces `x` in place."""
+    """Return a call that reduces `x` in place."""
     if name in ("symmetric", "ordinary", "auto"):
         return lambda: comm.allreduce(x, op)
     if name in ("segments", "attach"):
@@ -191,16 +189,16 @@ def candidate(comm: Communicator, name: str, x: Array, op: str, torch: Any) -> C
         MPI, world = comm.transport.MPI, comm.transport.comm  # type: ignore[attr-defined]
         if accumulation_dtype(x.dtype) != x.dtype or op == "mean":
             return lambda: comm.transport.library_allreduce(x, op)  # type: ignore[attr-defined]
-        verb = {"sum": MPI.SUM, "max": MPI.MAX, "min": MPI.MIN}[op]
-        return lambda: world.Allreduce(MPI.IN_PLACE, x, verb)
+        reduce_op = {"sum": MPI.SUM, "max": MPI.MAX, "min": MPI.MIN}[op]
+        return lambda: world.Allreduce(MPI.IN_PLACE, x, reduce_op)
     tensor = torch.from_numpy(x)
-    verb = getattr(torch.distributed.ReduceOp, {"mean": "AVG"}.get(op, op.upper()))
-    return lambda: torch.distributed.all_reduce(tensor, verb)
+    reduce_op = getattr(torch.distributed.ReduceOp, {"mean": "AVG"}.get(op, op.upper()))
+    return lambda: torch.distributed.all_reduce(tensor, reduce_op)
 
 
 @functools.cache
 def way(comm: Communicator, name: str) -> Communicator:
-    """A communicator of the same ranks that has one way for ordinary arrays of every size."""
+    """Return a communicator of the same ranks that uses the named method for ordinary arrays of every size."""
     group = comm.split(0)
     assert group is not None
     group.staged_up_to(1 << 40 if name == "segments" else 0).__enter__()
@@ -208,7 +206,7 @@ def way(comm: Communicator, name: str) -> Communicator:
 
 
 def check(comm: Communicator, x: Array, call: Callable[[], Any], op: str) -> int:
-    """How many elements of a reduction of all different values differ from the exact one by more than rounding."""
+    """Reduce distinct values and count the elements that differ from the exact result by more than rounding."""
 
     def part(rank: int, start: int, stop: int) -> Array:
         index = np.arange(start, stop, dtype=np.int64)
@@ -227,17 +225,17 @@ def check(comm: Communicator, x: Array, call: Callable[[], Any], op: str) -> int
 
 
 def roofline(comm: Communicator, x: Array, op: str) -> Callable[[], Any] | None:
-    """The node all-reduce's memory accesses with nobody waiting for anybody, or None where `x` is not symmetric."""
+    """Return a call that makes the node all-reduce's memory accesses without synchronisation; None if `x` is not symmetric."""
     where = comm.addresses(x)
     if where is None:
         return None
-    mine = comm.chunk(x.size)
+    chunk = comm.chunk(x.size)
     fold = "sum" if op == "mean" else op
-    return lambda: native.fold_ranks_into(where, where, x.dtype, fold, mine.start, mine.stop)
+    return lambda: native.fold_ranks_into(where, where, x.dtype, fold, chunk.start, chunk.stop)
 
 
 def summary(results: list[dict[str, Any]]) -> None:
-    """Ratios of the others' times to hpcai's: the smallest anywhere, and geometric means from 16 KiB up."""
+    """Print the ratios of the rivals' times to hpcai's: the smallest, and the geometric mean from 16 KiB up."""
     count_of = {r["size"]: r["count"] for r in results if ":" not in r["candidate"]}
     times = {(r["candidate"], size): r["time_us"] for size, n in count_of.items() for r in results if r["count"] == n}
     sizes = sorted(count_of)
@@ -257,7 +255,7 @@ def summary(results: list[dict[str, Any]]) -> None:
 
 
 def plot(results: list[dict[str, Any]], arguments: Any, comm: Communicator) -> None:
-    """Bandwidth over size, both logarithmic."""
+    """Plot bandwidth over size on logarithmic axes."""
     import matplotlib
 
     matplotlib.use("Agg")

@@ -1,4 +1,4 @@
-"""What a checkpoint costs the steps beside which it is written.
+"""The overhead of writing a checkpoint while training continues.
 
     mpirun -n 2 python -m bench.checkpoint      # MLP 784-1024-1024-10, batch 128 a rank, SGD with momentum, f32, one thread
 
@@ -42,8 +42,8 @@ def main() -> None:
     parser.add_argument("--folder", help="where checkpoints go: a folder or a URL (a new folder here)")
     arguments = parser.parse_args()
     comm = hpcai.init()
-    with tempfile.TemporaryDirectory(prefix=".bench-", dir=".") as made:
-        folder = arguments.folder or comm.allgather_object(made)[0]
+    with tempfile.TemporaryDirectory(prefix=".bench-", dir=".") as temporary:
+        folder = arguments.folder or comm.allgather_object(temporary)[0]
         measured = measure(arguments, comm, folder)
         comm.barrier()
     if comm.rank == 0:
@@ -51,24 +51,25 @@ def main() -> None:
 
 
 def measure(arguments: argparse.Namespace, comm: Communicator, folder: str) -> tuple[Any, ...]:
-    """Seconds of blocks of each side, seconds of copies on this rank, the share of a block's time for which the writing thread
-    has a core, on the rank where it is longest, and a checkpoint's bytes."""
+    """Return the seconds of each side's blocks, the seconds of this rank's copies, the writer thread's share of a core during a
+    block (the maximum over ranks), and a checkpoint's bytes.
+    """
     options = parse(["--hidden", arguments.hidden, "--optimizer", "momentum", "--lr", "0.01", "--momentum", "0.9"])
     x, y, dataset = random_batch(comm, arguments.batch)
-    mine = new_replica(options, dataset, comm)
-    place = storage.open_store(Path(folder).absolute() if "://" not in folder else folder)
-    saver = Saver(mine, comm, place, keep=2)
+    replica = new_replica(options, dataset, comm)
+    store = storage.open_store(Path(folder).absolute() if "://" not in folder else folder)
+    saver = Saver(replica, comm, store, keep=2)
     count, copies, processor = [0], list[float](), list[float]()
 
     def block(checkpoints: bool) -> None:
         others, started = process_time() - thread_time(), perf_counter()
         if checkpoints:
             begin = perf_counter()
-            resume.save(options, mine, Progress(count[0]), saver)
+            resume.save(options, replica, Progress(count[0]), saver)
             copies.append(perf_counter() - begin)
         for _ in range(arguments.steps):
             assert options.lr is not None
-            done = train_step(mine, x, y, comm.size * len(x), count[0], options.lr)
+            done = train_step(replica, x, y, comm.size * len(x), count[0], options.lr)
             saver.process_votes(done.votes)
             count[0] += 1
         saver.finish()
@@ -80,10 +81,10 @@ def measure(arguments: argparse.Namespace, comm: Communicator, folder: str) -> t
     saver.close()
     written = 0
     if comm.rank == 0 and "://" not in folder:
-        name = place.names()[-1]
+        name = store.names()[-1]
         written = sum(file.stat().st_size for file in (Path(folder) / name).iterdir())
-        _, found = format.read(Path(folder) / name)
-        assert np.isfinite(found.arrays["params"]).all()
+        _, saved = format.read(Path(folder) / name)
+        assert np.isfinite(saved.arrays["params"]).all()
     comm.barrier()
     return times, copies, max(comm.allgather_object(statistics.median(processor))), written
 
@@ -97,7 +98,7 @@ def report(
     written: int,
 ) -> None:
     """A table in Markdown."""
-    steps = {name: [1e3 * one / arguments.steps for one in values] for name, values in times.items()}
+    steps = {name: [1e3 * seconds / arguments.steps for seconds in values] for name, values in times.items()}
     pairs = zip(times["without"], times["with one checkpoint"], strict=True)
     print(f"MLP 784-{arguments.hidden.replace(',', '-')}-10, batch {arguments.batch} a rank, {comm.size} ranks, SGD with")
     print(f"momentum, f32, one thread a rank, {arguments.blocks} interleaved blocks of {arguments.steps} steps; a checkpoint has")

@@ -1,9 +1,9 @@
-"""Codecs on one core: bytes that a verb reads and writes a second, as a share of what a plain copy moves beside it.
+"""Codecs on one core: the memory bandwidth of each operation, as a share of a plain copy's bandwidth.
 
     python -m bench.codecs            # 64 MiB of f32
 
-Arrays are taken in the parts in which reducers take them: 1 MiB at a time, or whole for codecs that choose from the whole.
-Copy and verb take turns, and a share is the median over the turns. ratio: bytes of the array over bytes of the payload.
+Arrays are cut as reducers cut them: 1 MiB at a time, or whole for codecs that select from the whole array.
+Copy and operation take turns; a share is the median over the turns. ratio: bytes of the array over bytes of the payload.
 Error: root mean square of (decoded - x) over that of x, for normally distributed x.
 """
 
@@ -52,7 +52,7 @@ def main() -> None:
 
 
 def row(codec: Codec, x: Any, rounds: int) -> list[str]:
-    """Ratio, error, and for each verb the share of a copy's bandwidth with the time."""
+    """Return the cells of a row: ratio, error, and each operation's share of a copy's bandwidth with its time."""
     memory, acc = np.zeros_like(x), np.zeros_like(x)
     cuts = combine.gather_parts(x.size, codec.cut)
     payloads = [codec.encode(x[cut], codec.init(x))[0] for cut in cuts]
@@ -72,20 +72,20 @@ def row(codec: Codec, x: Any, rounds: int) -> list[str]:
         for payload, cut in zip(payloads, cuts, strict=True):
             add_decoded(codec, acc[cut], payload, 0.5)
 
-    verbs = {
+    operations = {
         "encode": (encode, x.nbytes + sent),
         "encode with memory": (keep, 3 * x.nbytes + sent),
         "decode and add": (add, 2 * x.nbytes + sent),
     }
     cells = [f"{x.nbytes / sent:.1f}", f"{error:.4f}"]
-    for call, nbytes in verbs.values():
+    for call, nbytes in operations.values():
         share, seconds = beside_copy(x, call, nbytes, rounds)
         cells.append(f"{share:.0%}, {1e3 * seconds:.1f} ms")
     return cells
 
 
 def beside_copy(x: Any, call: Callable[[], Any], nbytes: int, rounds: int) -> tuple[float, float]:
-    """(bytes a second of `call` over those of a copy of x, seconds of `call`): medians over turns."""
+    """Return the bandwidth of `call` relative to a copy of x, and its seconds; both are medians over turns."""
     y = np.empty_like(x)
     shares, times = [], []
     for turn in range(rounds + 2):
@@ -104,7 +104,7 @@ def timed(call: Callable[[], Any]) -> float:
 
 
 def against_argpartition(x: Any) -> float:
-    """How many times as long argpartition takes, in turn."""
+    """Return the median ratio of argpartition's time to top-k's."""
     k = x.size // 100
     turns = [timed(lambda: np.argpartition(np.abs(x), x.size - k)) / timed(lambda: top_k.largest(x, k)) for _ in range(5)]
     return statistics.median(turns)

@@ -2,8 +2,8 @@
 
     bench/two_hosts.sh 1gbit 1 python -m bench.compressed_step --torch    # 64 MiB: matrices of 2048 x 2048
 
-Encoding, wire and decoding are all in the time, and error feedback is on. predicted: what hpcai.reduce.advice says beforehand,
-which `python -m hpcai.doctor --compress` and `--compress auto` go by. error: of the sum of some means against the exact one.
+Times include encoding, transfer and decoding, with error feedback. predicted: the estimate of hpcai.reduce.advice, which
+`python -m hpcai.doctor --compress` and `--compress auto` use. error: of the sum of several means, against the exact sum.
 """
 
 from __future__ import annotations
@@ -46,8 +46,8 @@ def main() -> None:
     mean = comm.allreduce(gradient.copy(), "mean")
 
     reducers = {name: by_name(name, comm.size, places=places) for name in arguments.choices.split(",")}
-    wire = advice.measure_link(comm, gradient.nbytes)
-    predicted = {name: advice.predict([(n, reducer)], comm, wire).seconds for name, reducer in reducers.items()}
+    link = advice.measure_link(comm, gradient.nbytes)
+    predicted = {name: advice.predict([(n, reducer)], comm, link).seconds for name, reducer in reducers.items()}
     sides: dict[str, Callable[[], Any]] = {LIBRARY: library(comm, gradient.copy())}
     sides |= {name: stepping(comm, reducer, gradient) for name, reducer in reducers.items()}
     torch = start_gloo(comm) if arguments.torch else None
@@ -68,7 +68,7 @@ def library(comm: Communicator, x: Any) -> Callable[[], Any]:
 
 
 def stepping(comm: Communicator, reducer: Reducer, gradient: Any) -> Callable[[], Any]:
-    """Reduce again and again, with the state going on."""
+    """Return a call that reduces the gradient and carries the state on to the next call."""
     state, x = [reducer.init(gradient)], comm.symmetric_empty(gradient.size)  # where a training has its gradient
     x[:] = gradient
 

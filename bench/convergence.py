@@ -42,7 +42,7 @@ def cells() -> Iterator[tuple[int, str, str, bool]]:
 
 
 def run(out: Path, minutes: float) -> None:
-    """Run what `out` does not hold yet, until the time is over."""
+    """Make the runs that `out` does not hold yet, until the time is over."""
     import hpcai
     from hpcai.train.loop import fit
     from hpcai.train.options.parser import parse
@@ -76,7 +76,7 @@ def read(path: Path) -> list[dict[str, Any]]:
 
 
 def key(record: dict[str, Any]) -> list[Any]:
-    """What tells a record from others."""
+    """Return the values that identify a record."""
     return [record[name] for name in ("seed", "model", "choice", "feedback")]
 
 
@@ -102,7 +102,7 @@ def accuracy(records: list[dict[str, Any]], model: str, choice: str, feedback: b
 
 
 def plot(records: list[dict[str, Any]], path: Path) -> None:
-    """Mean test accuracy after each epoch, with error feedback drawn through and without it dashed."""
+    """Mean test accuracy after each epoch, with error feedback (solid) and without (dashed)."""
     import matplotlib
 
     matplotlib.use("Agg")

@@ -1,11 +1,11 @@
-"""What it costs to notice stalls and mismatches, with detection on and off in turn in the same processes, on the node path.
+"""The cost of detecting stalls and mismatches, with detection on and off in turn in the same processes, on the node path.
 
     mpirun -n 2 python -m bench.detectors
 
-Off means that calls are not compared and waits are not timed. Sides change places after a few calls, hundreds of times, without a
-pause. A round's time is the slowest rank's. On a machine that others use too the mean and even the median say how busy they were;
-so the figure is the difference between the quickest tenths (the 10 % quantiles) of both sides, with the range that holds it in 95
-of 100 resamplings; medians stand beside. What the watch's thread takes, which wakes every few seconds, is timed by itself.
+Off means that calls are not compared and waits are not timed. The sides alternate every few calls, hundreds of times, without a
+pause. A round's time is the slowest rank's. On a shared machine the mean and even the median mostly show the other load, so the
+figure is the difference between the 10 % quantiles of both sides, with a 95 % bootstrap interval; medians are shown too.
+The watchdog thread, which wakes every few seconds, is timed separately.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def main() -> None:
     arguments = parser.parse_args()
     comm = hpcai.init()
     if not comm.shares_memory:
-        raise SystemExit("bench.detectors wants ranks that share memory, and the native kernels")
+        raise SystemExit("bench.detectors needs ranks that share memory, and the native kernels")
     say(comm, f"{comm.size} ranks on one node. {machine(comm)}.\n")
     say(comm, f"| all-reduce, f32 | array | {HEAD}---|")
     for nbytes in SIZES:
@@ -64,11 +64,11 @@ def main() -> None:
 
 def alternating(comm: Communicator, call: Callable[[], Any], rounds: int, inner: int) -> tuple[Any, Any]:
     """Seconds a call with detection off and on, of the slowest rank, for each round."""
-    nodes = [one._memory.native for one in comm.family if one._memory is not None]
+    nodes = [member._memory.native for member in comm.family if member._memory is not None]
     times = np.zeros((2, rounds))
     for i in range(rounds + 2):
         for on in (False, True) if i % 2 else (True, False):
-            for native in nodes:  # each rank for itself: what it leaves out concerns no other
+            for native in nodes:  # local to each rank: skipping checks does not affect other ranks
                 native.checks = on
             for _ in range(1 + inner // 10):
                 call()

@@ -1,4 +1,4 @@
-"""How much of the gap between a small model and a larger one its teacher closes, in equal epochs.
+"""How much of the gap between a small and a larger model distillation closes, at equal epochs.
 
     python -m bench.distil --seeds 3
 

@@ -1,10 +1,10 @@
 """`make gpu-check`: what hpcai does on this machine's GPU, within 9 minutes: laws, bandwidths, collectives, training.
 
     python -m bench.gpu_check                         # writes bench/results/gpu.md and gpu.json
-    python -m bench.gpu_check --rehearse --to /tmp    # the same on a stand-in for cupy, in small: finds typing errors, not speeds
+    python -m bench.gpu_check --rehearse --to /tmp    # the same on a stand-in for cupy, with small sizes: finds typos, not speeds
 
-Each part is a process of its own with a time limit. One that fails, crashes or takes too long is a row, and the others go
-on. The exit code is 1 if a law does not hold or was not tried.
+Each part runs in its own process with a time limit. A part that fails, crashes or times out is reported as a row, and the next
+part runs. The exit code is 1 if a law does not hold or was not tried.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from hpcai.core import strict_json
 
 ROOT = Path(__file__).parents[1]
 WHOLE_S = 9 * 60 - 20
-"""Time for all, with what make has built before (--since)."""
+"""The total time budget, including the build that make did before (--since)."""
 
 MPIRUN = str(Path(sys.executable).with_name("mpirun"))
 RANKS = "tests/comm/test_gpu_ranks.py"
@@ -51,9 +51,9 @@ MPS = "nvidia-cuda-mps-control"
 
 
 class Part(NamedTuple):
-    """A command whose first words are this Python's, on `ranks` processes (0: without a launcher); its time limit in seconds.
+    """Arguments for this Python, run on `ranks` processes (0: without a launcher) with a time limit in seconds.
 
-    tool: a program of NVIDIA's without which there is no such part. law: whether what it finds are faults.
+    tool: an NVIDIA program that the part needs; it is skipped without it. law: whether a failure of the part fails the check.
     """
 
     name: str
@@ -79,7 +79,7 @@ PARTS = (
     Part("2 processes with MPS", ("-m", "bench.gpu_parts", "processes"), 50, 2, tool=(MPS,)),
     Part("more laws", (*PYTEST, "-n", "4", "-k", "device", *MORE_LAWS), 90, law=True),
 )
-"""In the order of what a short time is best spent on. All limits together are more than there is."""
+"""Most valuable first: the limits add up to more than the budget."""
 
 
 def main() -> int:
@@ -87,9 +87,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="bench.gpu_check", description=__doc__.splitlines()[0])
     parser.add_argument("--rehearse", action="store_true", help="on the stand-in of tests/standin, in small")
     parser.add_argument("--only", help="a part's name")
-    parser.add_argument(
-        "--since", type=float, default=time.time(), help="when the time began that all may take, in seconds since 1970"
-    )
+    parser.add_argument("--since", type=float, default=time.time(), help="start of the time budget, in seconds since 1970")
     parser.add_argument("--to", type=Path, default=ROOT / "bench/results", help="the folder of gpu.md and gpu.json")
     arguments = parser.parse_args()
     chosen = [part for part in PARTS if arguments.only in (None, part.name)]
@@ -98,16 +96,16 @@ def main() -> int:
 
 def check(parts: Sequence[Part], since: float, rehearse: bool, folder: Path) -> int:
     """Run parts one after the other, and write the table after each. Returns 1 if a law does not hold, else 0."""
-    found, broken = dict[str, list[dict[str, Any]]](), False
+    results, broken = dict[str, list[dict[str, Any]]](), False
     about = machine(rehearse)
     for part in parts:
         left_s = WHOLE_S - (time.time() - since)
-        rows, fine = run(part, min(part.limit_s, left_s), rehearse) if left_s > 5 else ([said("no time was left")], False)
+        rows, fine = run(part, min(part.limit_s, left_s), rehearse) if left_s > 5 else ([note_row("no time was left")], False)
         broken |= part.law and not fine
-        found[part.name] = rows
+        results[part.name] = rows
         for row in rows:
             print(f"{part.name}: {row['what']}{': ' * bool(row['what'])}{row['measured']}", flush=True)
-        write(folder, found, time.time() - since, about)
+        write(folder, results, time.time() - since, about)
     print(f"\n{folder / 'gpu.md'} and gpu.json are written")
     return int(broken)
 
@@ -115,7 +113,7 @@ def check(parts: Sequence[Part], since: float, rehearse: bool, folder: Path) -> 
 def run(part: Part, limit_s: float, rehearse: bool) -> tuple[list[dict[str, Any]], bool]:
     """The rows of one part, and whether it ended well."""
     if part.tool and shutil.which(part.tool[0]) is None:
-        return [said(f"{part.tool[0]} is not installed")], True
+        return [note_row(f"{part.tool[0]} is not installed")], True
     command = [sys.executable, *part.command, *(SHORTER.get(part.command[1], ()) if rehearse else ())]
     if part.ranks:
         command = [MPIRUN, "-n", str(part.ranks), *command]
@@ -127,15 +125,15 @@ def run(part: Part, limit_s: float, rehearse: bool) -> tuple[list[dict[str, Any]
         else:
             command = [*part.tool, *command]
         code, text = output(command, env, limit_s)
-    found = list(rows(text))
+    part_rows = list(rows(text))
     if code is None:
-        found.append(said(f"ended after {limit_s:.0f} s, its limit"))
+        part_rows.append(note_row(f"ended after {limit_s:.0f} s, its limit"))
     elif code:
         last = next((line for line in reversed(text.splitlines()) if line.strip()), "")
-        found.append(said(f"ended with exit code {code}: {last[:300]}"))
+        part_rows.append(note_row(f"ended with exit code {code}: {last[:300]}"))
     if code != 0:
         print(text[-4000:], file=sys.stderr)
-    return found, code == 0
+    return part_rows, code == 0
 
 
 SHORTER = {"bench.gpu_parts": ("--small",), "pytest": ("-n", "0")}
@@ -143,7 +141,7 @@ SHORTER = {"bench.gpu_parts": ("--small",), "pytest": ("-n", "0")}
 
 
 def output(command: Sequence[str], env: dict[str, str], limit_s: float) -> tuple[int | None, str]:
-    """The exit code of a command, None if it did not end in time, and what it said."""
+    """Return a command's exit code (None on timeout) and its output."""
     with tempfile.TemporaryFile() as file:
         process = subprocess.Popen(command, cwd=ROOT, env=env, stdout=file, stderr=subprocess.STDOUT, start_new_session=True)
         code = None
@@ -182,45 +180,47 @@ def environment(rehearse: bool) -> dict[str, str]:
     return kept | {"PYTHONPATH": ":".join(filter(None, paths))} | ({"HPCAI_SHARE": "30"} if rehearse else {})
 
 
-def said(text: str) -> dict[str, Any]:
+def note_row(text: str) -> dict[str, Any]:
     """A row about a part as a whole."""
     return {"what": "", "measured": text, "target": "", "good": None}
 
 
 def rows(text: str) -> Iterator[dict[str, Any]]:
-    """What a part has printed: rows of bench.gpu_parts, failures and last line of pytest, the sum of compute-sanitizer."""
+    """Parse a part's output: rows of bench.gpu_parts, pytest's failures and last line, and compute-sanitizer's summary."""
     for line in text.splitlines():
         if line.startswith('{"what"'):
             yield json.loads(line)
         elif re.match(r"(FAILED|ERROR) tests/", line):
-            yield said(line[:300]) | {"good": False}
+            yield note_row(line[:300]) | {"good": False}
         elif re.match(r"=* ?\d+ (passed|failed|skipped|error).* in |=+ (ERROR SUMMARY|RACECHECK SUMMARY)", line):
-            yield said(line.strip("= "))
+            yield note_row(line.strip("= "))
 
 
-def write(folder: Path, found: dict[str, list[dict[str, Any]]], spent_s: float, about: str) -> None:
+def write(folder: Path, results: dict[str, list[dict[str, Any]]], spent_s: float, about: str) -> None:
     """One table in Markdown, and the same as JSON."""
     folder.mkdir(parents=True, exist_ok=True)
     lines = ["# On a GPU", "", f"`make gpu-check`, {spent_s:.0f} s. {about}", ""]
-    lines += ["| part | what | measured | wanted | |", "|---|---|---|---|---|"]
-    for name, parts in found.items():
+    lines += ["| part | what | measured | target | |", "|---|---|---|---|---|"]
+    for name, parts in results.items():
         for row in parts:
             mark = {True: "yes", False: "**no**", None: ""}[row["good"]]
             lines.append(f"| {name} | {row['what']} | {row['measured'].replace('|', '/')} | {row['target']} | {mark} |")
     (folder / "gpu.md").write_text("\n".join(lines) + "\n")
     (folder / "gpu.json").write_text(
-        strict_json.dumps({"machine": about, "seconds": round(spent_s), "parts": found}, indent=1) + "\n"
+        strict_json.dumps({"machine": about, "seconds": round(spent_s), "parts": results}, indent=1) + "\n"
     )
 
 
 def machine(rehearse: bool) -> str:
     """The GPU, its driver, the processor and versions, in words."""
-    asked = ["nvidia-smi", "--query-gpu=name,driver_version,memory.total", "--format=csv,noheader"]
+    query = ["nvidia-smi", "--query-gpu=name,driver_version,memory.total", "--format=csv,noheader"]
     gpu = "a stand-in for a GPU: times mean nothing"
     if not rehearse:
-        done = subprocess.run(asked, capture_output=True, text=True, check=False) if shutil.which(asked[0]) else None
+        done = subprocess.run(query, capture_output=True, text=True, check=False) if shutil.which(query[0]) else None
         gpu = "; ".join(done.stdout.strip().splitlines()) if done is not None and done.returncode == 0 else "no nvidia-smi"
-    versions = [f"{name} {found}" for name in ("cupy-cuda13x", "cupy-cuda12x", "torch", "mpi4py") if (found := installed(name))]
+    versions = [
+        f"{name} {release}" for name in ("cupy-cuda13x", "cupy-cuda12x", "torch", "mpi4py") if (release := installed(name))
+    ]
     return f"{gpu}; {processor()}; {', '.join(versions)}; {platform.system()} {platform.release()}"
 
 

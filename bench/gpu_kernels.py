@@ -16,10 +16,10 @@ from hpcai.ops.gpu import launches
 from hpcai.reduce.power_sgd import power_sgd
 
 BUFFERS, CALLS, TURNS = 3, 12, 5
-"""Sets of arrays that calls use in turn, so that a cache does not help; calls that are timed together; how often."""
+"""Sets of arrays that calls use in turn to defeat caches; calls that are timed together; repetitions."""
 
 ELEMENTS, FEW = 64 << 20, 2000
-"""Of the arrays, and in small."""
+"""Elements of an array, normally and with --small."""
 
 Call = Callable[[], object]
 
@@ -34,10 +34,10 @@ class Row(NamedTuple):
 
 
 class Kernel(NamedTuple):
-    """Bytes that an element moves, the wanted share of a copy's bandwidth, and what makes n elements and a call on them."""
+    """Bytes moved per element, the target share of a copy's bandwidth, and a function that returns a call on n elements."""
 
     nbytes: float
-    wanted: float
+    target: float
     prepare: Callable[[Any, int], Call]
 
 
@@ -146,7 +146,7 @@ KERNELS = {
 
 
 def kernels(comm: Communicator, xp: Any, small: bool) -> Iterator[Row]:
-    """Bandwidths beside that of a copy. In small each array is an allocation, beside which compute-sanitizer looks."""
+    """Yield bandwidths relative to a copy. With `small`, each array is its own allocation, so compute-sanitizer sees overruns."""
     n, turns = (FEW, 1) if small else (ELEMENTS, TURNS)
     with xp.cuda.using_allocator(None if small else xp.cuda.get_allocator()):
         for name, kernel in KERNELS.items():
@@ -159,7 +159,7 @@ def _row(name: str, kernel: Kernel, xp: Any, n: int, turns: int) -> Row:
     copied = copy_rate(xp, 4 * n, turns)
     rate = n * kernel.nbytes / seconds(xp, [kernel.prepare(xp, n) for _ in range(BUFFERS)], turns)
     share = rate / copied
-    return Row(name, f"{rate / 1e9:,.0f} GB/s, {share:.0%} of a copy", f"{kernel.wanted:.0%}", share >= kernel.wanted)
+    return Row(name, f"{rate / 1e9:,.0f} GB/s, {share:.0%} of a copy", f"{kernel.target:.0%}", share >= kernel.target)
 
 
 def _power_sgd(comm: Communicator) -> Callable[[Any, int], Call]:

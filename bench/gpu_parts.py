@@ -36,7 +36,7 @@ from hpcai.train.loop import fit
 from hpcai.train.options.parser import parse
 
 LONGEST_S = 25
-"""For how long short calls are made, if there are not enough of them before."""
+"""Time limit of the short calls."""
 
 
 def all_reduce_s(comm: Communicator, xp: Any, nbytes: int, calls: int) -> float:
@@ -56,8 +56,8 @@ def all_reduce_s(comm: Communicator, xp: Any, nbytes: int, calls: int) -> float:
     return spent
 
 
-def _right(x: Any, wanted: int) -> None:
-    if not bool((x == wanted).all()):
+def _right(x: Any, expected: int) -> None:
+    if not bool((x == expected).all()):
         raise ValueError("an all-reduce gave wrong numbers")
 
 
@@ -77,27 +77,27 @@ def of_threads(comm: Communicator, xp: Any, small: bool) -> Iterator[Row]:
 
 def of_processes(comm: Communicator, xp: Any, small: bool) -> Iterator[Row]:
     """All-reduce of ranks that share a GPU, and many short ones in a row."""
-    ways, wanted = device_of(comm, xp), 30 if small else 10_000
+    ways, calls = device_of(comm, xp), 30 if small else 10_000
     yield Row(f"memory of GPUs between {comm.size} ranks", "by IPC" if ways.peers is not None else f"by the hosts: {ways.why}")
-    done, spent = short_calls(comm, xp, wanted)
-    yield Row("all-reduces of 4 KiB", f"{done:,} were right, {1e6 * spent / done:,.1f} us each", f"{wanted:,}", done == wanted)
+    done, spent = short_calls(comm, xp, calls)
+    yield Row("all-reduces of 4 KiB", f"{done:,} were right, {1e6 * spent / done:,.1f} us each", f"{calls:,}", done == calls)
     for nbytes in (40_000,) if small else (1 << 20, 64 << 20):
         spent = all_reduce_s(comm, xp, nbytes, 2 if small else 20)
         yield Row(f"all-reduce of {nbytes:,} bytes", f"{1e6 * spent:,.1f} us, {nbytes / spent / 1e9:,.1f} GB/s")
 
 
-def short_calls(comm: Communicator, xp: Any, wanted: int) -> tuple[int, float]:
+def short_calls(comm: Communicator, xp: Any, calls: int) -> tuple[int, float]:
     """Make so many all-reduces, or fewer in LONGEST_S. Returns their number and all their seconds."""
     x, done, spent = comm.symmetric_empty(1024, np.float32, xp), 0, 0.0
-    while done < wanted and spent < LONGEST_S:
+    while done < calls and spent < LONGEST_S:
         x.fill(comm.rank + done)
         begin = time.perf_counter()
-        for _ in range(wanted // 10):
+        for _ in range(calls // 10):
             comm.allreduce(x, "max")
         device.synchronize(x)
         spent = float(comm.allreduce(np.array([spent + time.perf_counter() - begin]), "max")[0])
         _right(x, comm.size - 1 + done)
-        done += wanted // 10
+        done += calls // 10
     return done, spent
 
 
@@ -105,7 +105,7 @@ MODELS = {"mlp": ("--data", "digits"), "gpt": ("--data", f"text:{Path(__file__).
 """Models whose losses are compared, and their options."""
 
 LITTLE = ("--layers", "1", "--width", "16", "--heads", "2", "--context", "8", "--batch", "8")
-"""Of a gpt in small."""
+"""Options of the gpt with --small."""
 
 
 def training(comm: Communicator, xp: Any, small: bool) -> Iterator[Row]:
@@ -113,10 +113,12 @@ def training(comm: Communicator, xp: Any, small: bool) -> Iterator[Row]:
     steps = 3 if small else 60
     for model, options in MODELS.items():
         more = LITTLE if small and model == "gpt" else ()
-        given = "--model", model, *options, *more, "--steps", str(steps), "--device"
-        cpu, gpu = (losses(comm, (*given, where)) for where in ("cpu", "cuda"))
-        apart = max(abs(a - b) / abs(a) for a, b in zip(cpu, gpu, strict=True))
-        yield Row(f"{model}: losses of {steps} steps on GPU and CPU", f"differ by {apart:.1e} at most", "1e-2", apart < 1e-2)
+        flags = "--model", model, *options, *more, "--steps", str(steps), "--device"
+        cpu, gpu = (losses(comm, (*flags, where)) for where in ("cpu", "cuda"))
+        difference = max(abs(a - b) / abs(a) for a, b in zip(cpu, gpu, strict=True))
+        yield Row(
+            f"{model}: losses of {steps} steps on GPU and CPU", f"differ by {difference:.1e} at most", "1e-2", difference < 1e-2
+        )
 
 
 def losses(comm: Communicator, options: Sequence[str]) -> list[float]:
@@ -140,11 +142,11 @@ def steps(model: str, comm: Communicator, xp: Any, small: bool) -> Iterator[Row]
         yield Row("PyTorch", f"not compared: {one_line(error)}"[:300])
         arguments.against = ""
         times, _ = step.compared(arguments, comm)
-    for name, found in times.items():
+    for name, seconds in times.items():
         ratio = step.ratio(times, name)
         beside = "" if name == "hpcai" else f", {ratio:.2f} of hpcai's time"
         good = None if name == "hpcai" else ratio >= 1
-        yield Row(f"a step of {name}", f"{1e3 * np.median(found):.2f} ms{beside}", "1.0" if beside else "", good)
+        yield Row(f"a step of {name}", f"{1e3 * np.median(seconds):.2f} ms{beside}", "1.0" if beside else "", good)
 
 
 PARTS: dict[str, Callable[[Communicator, Any, bool], Iterator[Row]]] = {

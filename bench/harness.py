@@ -1,4 +1,4 @@
-"""What the benches share: interleaved timing over ranks, the machine in words, byte sizes."""
+"""Helpers of the benchmarks: interleaved timing over ranks, a description of the machine, byte sizes."""
 
 from __future__ import annotations
 
@@ -31,12 +31,11 @@ def interleaved(
     uncounted: int = 1,
     prepare: dict[str, Callable[[], Any]] | None = None,
 ) -> dict[str, list[float]]:
-    """Seconds a call of each side, `rounds` times in turn, each time in another order: the mean of `inner` calls, of the slowest
-    rank.
+    """Time each side `rounds` times in shuffled order. Return seconds per call: the slowest rank's mean of `inner` calls.
 
-    Before its turn each side rests, so that the threads of the one before are asleep, and makes calls that do not count.
-    prepare: what each side does before each call, which does not count.
-    No side always follows the same other one, which may leave the cores warm or its threads awake.
+    Before its turn a side rests, so that the previous side's threads are asleep, and makes `uncounted` untimed calls.
+    prepare: each side's untimed work before each call.
+    The order is shuffled because the previous side may leave the cores warm or its threads awake.
     """
     times: dict[str, list[float]] = {name: [] for name in sides}
     order, rng = list(sides.items()), random.Random(0)
@@ -55,7 +54,7 @@ def interleaved(
 
 
 def _seconds(comm: Communicator, call: Callable[[], Any], inner: int, prepare: Callable[[], Any] | None) -> float:
-    """Seconds of `inner` calls on this rank, without those of what comes before each."""
+    """Return the seconds of `inner` calls on this rank, without the time of `prepare`."""
     if prepare is None:
         begin = perf_counter()
         for _ in range(inner):
@@ -116,7 +115,7 @@ def size_of(text: str) -> int:
 
 
 def some_of(*known: str) -> Callable[[str], str]:
-    """A check of an argument: some of these names with commas between them, or none."""
+    """Return an argparse type that accepts a comma-separated subset of these names, or none."""
 
     def checked(text: str) -> str:
         if wrong := [name for name in text.split(",") if name not in ("", *known)]:

@@ -97,14 +97,14 @@ def log_loss(replica: Any, rows: SparseRows) -> float:
     """Return the mean log loss of the replica's parameters on these rows."""
     from hpcai.ops.reference.sparse import unpacked
 
-    (own,) = (one for one in replica.weights if one)
+    (own,) = (layer for layer in replica.weights if layer)
     cells, labels = rows.take(np.arange(len(rows)))
     features, values = unpacked(cells)
     z = (own["weight"][features] * values).sum(1, dtype=np.float64) + own["bias"][0]
     return float(np.logaddexp(0, np.where(labels, -z, z)).mean())
 
 
-def made(comm: Communicator, dataset: Any) -> Any:
+def fresh_replica(comm: Communicator, dataset: Any) -> Any:
     """Return a fresh replica."""
     from hpcai.train.options.parser import parse
     from hpcai.train.replica import new_replica
@@ -121,7 +121,7 @@ def learning(comm: Communicator, dataset: Any, seed: int = 0, parts: int = 1) ->
     """
     from hpcai.strategies.hogwild import EpochOrders, learn
 
-    replica, rows = made(comm, dataset), dataset.samples[0]
+    replica, rows = fresh_replica(comm, dataset), dataset.samples[0]
     ends = np.linspace(0, len(rows) // parts, PARTS + 1).astype(int)[1:]
     orders = EpochOrders(comm, len(rows), lambda number: np.random.default_rng((seed, number)).permutation(rows.index))
     numbers = itertools.count()
@@ -158,18 +158,18 @@ def speed(comm: Communicator, alone: Communicator, data: str, more: list[str]) -
     dataset, _ = loaded(data, more, 0)
     assert dataset.samples is not None
     rows = dataset.samples[0]
-    (_, one), (_, together), (_, apart) = (
+    (_, single), (_, together), (_, apart) = (
         learning(alone, dataset),
         learning(comm, dataset),
         learning(alone, dataset, 0, comm.size),
     )
     all_ranks = {f"{comm.size} ranks": together, f"{comm.size} ranks, each with parameters of its own": apart}
-    only_first = {name: side if comm.rank == 0 else lambda: None for name, side in ({"1 rank": one} | scikit(rows)).items()}
+    only_first = {name: side if comm.rank == 0 else lambda: None for name, side in ({"1 rank": single} | scikit(rows)).items()}
     epochs = -(-TIMED // len(rows))
-    found = interleaved(comm, only_first | all_ranks, ROUNDS, epochs, uncounted=epochs)
+    times = interleaved(comm, only_first | all_ranks, ROUNDS, epochs, uncounted=epochs)
     if comm.rank == 0:
-        for name, seconds in found.items():
-            ratios = [a / b for a, b in zip(found["1 rank"], seconds, strict=True)]
+        for name, seconds in times.items():
+            ratios = [a / b for a, b in zip(times["1 rank"], seconds, strict=True)]
             million = len(rows) / statistics.median(seconds) / 1e6
             print(f"| {name} | {million:.2f} | {statistics.median(ratios):.2f} | {min(ratios):.2f} to {max(ratios):.2f} |")
 
@@ -186,8 +186,8 @@ def quality(comm: Communicator, alone: Communicator, data: str, more: list[str])
             comm.barrier()
             losses.append(log_loss(replica, dataset.samples[1]))
         if comm.rank == 0:
-            one, together = losses
-            print(f"| {seed} | {best:.4f} | {one:.4f} | {together:.4f} | {together / one - 1:+.2%} |")
+            single, together = losses
+            print(f"| {seed} | {best:.4f} | {single:.4f} | {together:.4f} | {together / single - 1:+.2%} |")
 
 
 def reading(comm: Communicator) -> None:

@@ -75,16 +75,16 @@ def int4(levels: Array, scales: Array, inputs: int) -> Callable[[Array], Array]:
 
 
 def session(nodes: list[Any], constants: dict[str, Array], shape: tuple[int, ...]) -> Callable[[Array], Array]:
-    """Return what runs these nodes in onnxruntime. shape: inputs and outputs of the matrix."""
+    """Return a function that runs these nodes in onnxruntime. shape: inputs and outputs of the matrix."""
     stored = [numpy_helper.from_array(np.asarray(value), name) for name, value in constants.items()]
     ends = [helper.make_tensor_value_info(name, 1, [None, n]) for name, n in zip("xy", shape, strict=True)]
     domains = [helper.make_opsetid("", 21), helper.make_opsetid("com.microsoft", 1)]
     graph = helper.make_graph(nodes, "product", ends[:1], ends[1:], stored)
-    made = helper.make_model(graph, ir_version=10, opset_imports=domains)
+    model = helper.make_model(graph, ir_version=10, opset_imports=domains)
     options = onnxruntime.SessionOptions()
     options.intra_op_num_threads = 1
     options.add_session_config_entry("session.x64quantprecision", "1")  # else sums of 16 bits are cut off without VNNI
-    ready = onnxruntime.InferenceSession(made.SerializeToString(), options, providers=["CPUExecutionProvider"])
+    ready = onnxruntime.InferenceSession(model.SerializeToString(), options, providers=["CPUExecutionProvider"])
     return lambda x: ready.run(None, {"x": x})[0]
 
 
@@ -122,17 +122,17 @@ def measured(comm: Any) -> None:
     versions = f"numpy {np.__version__}, onnxruntime {onnxruntime.__version__}"
     print(f"{harness.processor()}; {native.lanes()}, for 8 and 4 bits {native.kernels().levels_name()}; {versions}")
     for number, ((k, n), batches) in enumerate(SIZES.items()):
-        made = products(k, n, rng)
+        variants = products(k, n, rng)
         if number == 0:
-            print("| inputs x outputs | rows | " + " | ".join(made) + " |\n" + "|---" * (len(made) + 2) + "|")
+            print("| inputs x outputs | rows | " + " | ".join(variants) + " |\n" + "|---" * (len(variants) + 2) + "|")
         for batch in batches:
             x = ((rng.integers(0, 256, (batch, k)) - INPUTS[1]) * INPUTS[0]).astype(np.float32)
-            for name, (call, weight) in made.items():
+            for name, (call, weight) in variants.items():
                 np.testing.assert_allclose(call(x), x @ weight, rtol=0, atol=0.06 * k**0.5, err_msg=name)
-            sides: dict[str, Any] = {name: lambda call=call, x=x: call(x) for name, (call, _) in made.items()}
+            sides: dict[str, Any] = {name: lambda call=call, x=x: call(x) for name, (call, _) in variants.items()}
             times = harness.interleaved(comm, sides, ROUNDS, inner=max(1, (1 << 22) // (batch * k * n)))
             median = {name: 1e6 * statistics.median(some) for name, some in times.items()}
-            cells = [f"{one:,.1f} us ({median['f32'] / one:.1f}x)" for one in median.values()]
+            cells = [f"{us:,.1f} us ({median['f32'] / us:.1f}x)" for us in median.values()]
             print(f"| {k} x {n} | {batch} | {' | '.join(cells)} |", flush=True)
 
 

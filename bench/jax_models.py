@@ -45,7 +45,9 @@ def step(jax: Any, options: Options, comm: Communicator, initial: dict[str, Any]
     def placed(value: Any) -> Any:
         return jax.make_array_from_process_local_data(whole, np.asarray(value))
 
-    inputs, labels = (jax.make_array_from_process_local_data(rows, np.ascontiguousarray(one)) for one in (x, y.astype(np.int32)))
+    inputs, labels = (
+        jax.make_array_from_process_local_data(rows, np.ascontiguousarray(array)) for array in (x, y.astype(np.int32))
+    )
     model, start, update = (mlp, momentum_state, momentum) if options.model == "mlp" else (gpt, adam_state, adamw)
     params = {name: placed(value) for name, value in initial.items()}
     state = jax.tree.map(placed, start(initial))
@@ -55,11 +57,11 @@ def step(jax: Any, options: Options, comm: Communicator, initial: dict[str, Any]
         chosen = jax.numpy.take_along_axis(jax.nn.log_softmax(logits), y.reshape(-1, 1), 1)
         return -chosen.mean()
 
-    def one(params: Any, state: Any, x: Any, y: Any) -> Any:
+    def train_step(params: Any, state: Any, x: Any, y: Any) -> Any:
         loss, grads = jax.value_and_grad(loss_of)(params, x, y)
         return *update(jax, options, params, grads, state), loss
 
-    jitted = jax.jit(one, donate_argnums=(0, 1), out_shardings=(whole, whole, whole))
+    jitted = jax.jit(train_step, donate_argnums=(0, 1), out_shardings=(whole, whole, whole))
 
     def call() -> float:
         nonlocal params, state

@@ -1,4 +1,4 @@
-"""Jobs of several ranks that live at the same time and work in turn: the others sleep in a read of a socket meanwhile."""
+"""Jobs of several ranks that live at the same time and work in turn. An idle job sleeps in a read of its socket."""
 
 from __future__ import annotations
 
@@ -23,15 +23,15 @@ class Job(AbstractContextManager["Job"]):
         folder: Path | None = None,
         start_s: float = START_S,
     ):
-        self._place = tempfile.TemporaryDirectory(prefix="bench-")
-        address = f"{self._place.name}/door"
-        with socket.socket(socket.AF_UNIX) as door:
-            door.bind(address)
-            door.listen(ranks)
-            door.settimeout(start_s)
+        self._folder = tempfile.TemporaryDirectory(prefix="bench-")
+        address = f"{self._folder.name}/socket"
+        with socket.socket(socket.AF_UNIX) as listener:
+            listener.bind(address)
+            listener.listen(ranks)
+            listener.settimeout(start_s)
             self._process = subprocess.Popen([*command, address], env=dict(environment), cwd=folder, stdin=subprocess.DEVNULL)
             try:
-                self._ranks = [door.accept()[0] for _ in range(ranks)]
+                self._ranks = [listener.accept()[0] for _ in range(ranks)]
             except TimeoutError:
                 self._process.terminate()
                 raise TimeoutError(f"no answer in {start_s:.0f} s from the ranks of {' '.join(command)}") from None
@@ -64,13 +64,13 @@ class Job(AbstractContextManager["Job"]):
         except subprocess.TimeoutExpired:
             self._process.kill()
             self._process.wait()
-        self._place.cleanup()
+        self._folder.cleanup()
 
 
 def answer_lines(address: str, answer: Callable[[str], str]) -> None:
     """Answer each line that comes from the job's starter, until it closes the socket."""
-    with socket.socket(socket.AF_UNIX) as door:
-        door.connect(address)
-        with door.makefile("r") as lines:
+    with socket.socket(socket.AF_UNIX) as connection:
+        connection.connect(address)
+        with connection.makefile("r") as lines:
             for line in lines:
-                door.sendall(f"{answer(line.strip())}\n".encode())
+                connection.sendall(f"{answer(line.strip())}\n".encode())

@@ -1,10 +1,10 @@
-"""What texts teach a small gpt with each optimizer and strategy at equal tokens, each with several learning rates.
+"""How well a small gpt learns a text with each optimizer and strategy at equal tokens, over several learning rates.
 
     python -m bench.language --data text:input.txt --to FILE "muon 1100" "adamw 1375"    # parts of PARTS, one run after the other
     python -m bench.language --to FILE                                                # the table
 
-Ranks are threads of one process: what a run learns does not depend on what carries its messages. A file that exists is continued:
-what it has is not run again, and a run that was ended goes on from its last checkpoint, beside the file.
+Ranks are threads of one process, since the result does not depend on the transport. An existing file is continued: finished runs
+are skipped, and an interrupted run resumes from its last checkpoint, which lies beside the file.
 """
 
 from __future__ import annotations
@@ -74,14 +74,14 @@ def learned(part: Part, rate: float, seed: int, data: str, folder: Path) -> dict
 
 def table(records: Sequence[dict[str, Any]]) -> Iterator[str]:
     """Return the lines of a table in Markdown: bits a byte on the test data by learning rate, of all seeds."""
-    rates = sorted({one["rate"] for one in records})
+    rates = sorted({record["rate"] for record in records})
     yield f"| | tokens | {' | '.join(f'rate {rate}' for rate in rates)} |"
     yield "|---" * (2 + len(rates)) + "|"
     for name in PARTS:
-        found = [one for one in records if one["part"] == name]
-        if found:
-            bits = (", ".join(f"{one['bits']:.3f}" for one in found if one["rate"] == rate) for rate in rates)
-            yield f"| {name} | {max(one['tokens'] for one in found):,} | {' | '.join(bits)} |"
+        runs = [record for record in records if record["part"] == name]
+        if runs:
+            bits = (", ".join(f"{record['bits']:.3f}" for record in runs if record["rate"] == rate) for rate in rates)
+            yield f"| {name} | {max(record['tokens'] for record in runs):,} | {' | '.join(bits)} |"
 
 
 def main() -> None:
@@ -91,15 +91,15 @@ def main() -> None:
     parser.add_argument("parts", nargs="*", metavar="PART", help=f"some of: {', '.join(PARTS)}")
     arguments = parser.parse_args()
     records = [json.loads(line) for line in arguments.to.read_text().splitlines()] if arguments.to.exists() else []
-    done = {(one["part"], one["rate"], one["seed"]) for one in records}
+    done = {(record["part"], record["rate"], record["seed"]) for record in records}
     for name in arguments.parts:
         for rate, seed in itertools.product(PARTS[name].rates, PARTS[name].seeds):
             if (name, rate, seed) not in done:
                 folder = arguments.to.with_name(f"{arguments.to.name}-{name}-{rate}-{seed}".replace(" ", "-"))
-                found = {"part": name, "rate": rate, "seed": seed} | learned(PARTS[name], rate, seed, arguments.data, folder)
+                new_record = {"part": name, "rate": rate, "seed": seed} | learned(PARTS[name], rate, seed, arguments.data, folder)
                 with arguments.to.open("a") as file:
-                    file.write(strict_json.dumps(found) + "\n")
-                records.append(found)
+                    file.write(strict_json.dumps(new_record) + "\n")
+                records.append(new_record)
     print(*table(records), sep="\n")
 
 

@@ -1,4 +1,4 @@
-"""What metrics for Prometheus and the reading of energy cost a run: `mpirun -n 2 python -m bench.monitoring`.
+"""The overhead of Prometheus metrics and energy readings: `mpirun -n 2 python -m bench.monitoring`.
 
 Blocks of steps of one run with and without the sink alternate; each is compared with the one after it, since machines have slower
 and faster times. The time within the sink, in the thread that writes, and in a comparison of the ranks is measured as well.
@@ -27,7 +27,7 @@ BLOCK = 20
 
 
 class Alternating:
-    """Hears of steps in the sink's place, and hands on those of every other block."""
+    """Receives step events in place of the sink, and forwards those of every other block."""
 
     def __init__(self) -> None:
         self.blocks: list[list[float]] = []
@@ -75,20 +75,20 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--steps", type=int, default=6000, help="of the run (6000)")
     chosen, comm = parser.parse_args(), hpcai.init()
-    heard, compared = Alternating(), list[float]()
+    alternating, compared = Alternating(), list[float]()
     inner = RankStats.compare
 
     def compare(*arguments: Any) -> Any:
         began = perf_counter()
-        found = inner(*arguments)
+        comparison = inner(*arguments)
         compared.append(perf_counter() - began)
-        return found
+        return comparison
 
     with tempfile.TemporaryDirectory(prefix="bench-") as place:
         folder = Path(place)
         options: dict[str, Any] = {"steps": chosen.steps, "run_dir": comm.on_root(lambda: str(folder / "run"))}
-        told = mock.patch.object(Prometheus, "event", lambda sink, event: heard(sink, event))
-        with told, mock.patch.object(RankStats, "compare", compare):
+        patched = mock.patch.object(Prometheus, "event", lambda sink, event: alternating(sink, event))
+        with patched, mock.patch.object(RankStats, "compare", compare):
             hpcai.fit(comm=comm, metrics_textfile=comm.on_root(lambda: str(folder / "run.prom")), **options)
         if comm.rank:
             return
@@ -101,8 +101,8 @@ def main() -> None:
         writing = mean_s(write, 200)
         meter = energy.Meter(lambda: energy.rapl(counters(folder / "powercap")))
         reading = mean_s(meter.read, 1000)
-    times = [statistics.median(block) for block in heard.blocks if len(block) == BLOCK - 1]
-    off, within = statistics.median(times[1::2]), statistics.median(heard.within)
+    times = [statistics.median(block) for block in alternating.blocks if len(block) == BLOCK - 1]
+    off, within = statistics.median(times[1::2]), statistics.median(alternating.within)
     ratio, low, high = interval([on / off for on, off in zip(times[::2], times[1::2], strict=False)])
     print(machine(comm))
     print(f"a step of {1e3 * off:.3f} ms: {ratio - 1:+.2%} with the sink (95 %: {low - 1:+.2%} to {high - 1:+.2%})")

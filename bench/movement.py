@@ -35,14 +35,14 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="bench-") as place:
         folder = Path(place)
         for name, source, where, images in (("first", "mnist", chosen.data_dir, None), ("second", "fashion-mnist", None, IMAGES)):
-            found = sources.load(source, where)
-            train, test = (halved(found.x_train[:images]), found.y_train[:images]), (halved(found.x_test), found.y_test)
+            dataset = sources.load(source, where)
+            train, test = (halved(dataset.x_train[:images]), dataset.y_train[:images]), (halved(dataset.x_test), dataset.y_test)
             np.savez(folder / f"{name}.npz", x_train=train[0], y_train=train[1], x_test=test[0], y_test=test[1])
         print(f"MNIST {accuracy(HIDDEN, f'npz:{folder}/first.npz', folder / 'trained', epochs=5, lr=0.001):.2f} %", flush=True)
         for begin, weights in (("random", {}), ("trained", {"weights": str(folder / "trained")})):
             kinds: list[dict[str, Any]] = [{}]
             for fraction in chosen.fractions.split(","):
-                kinds += [{"prune": float(fraction), "prune_importance": one} for one in ("magnitude", "movement")]
+                kinds += [{"prune": float(fraction), "prune_importance": importance} for importance in ("magnitude", "movement")]
             for how in kinds:
                 common: dict[str, Any] = {
                     "epochs": chosen.epochs,

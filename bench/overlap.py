@@ -2,9 +2,9 @@
 
     bench/two_hosts.sh 1gbit 1 python -m bench.overlap --hidden 1024,1024 --batch 512
 
-What can be hidden follows from the step without overlap: bucket k is ready when backward has filled it, at time r_k, and takes
-c_k to reduce. On a thread that does nothing else it would be done at d_k = max(r_k, d_k-1) + c_k, so the step can be shorter
-by what one after the other takes longer than the last d_k. The share of that which is gained is reported.
+The step without overlap gives the time that can be hidden: bucket k is ready at time r_k, when backward has filled it, and takes
+c_k to reduce. A dedicated thread would finish it at d_k = max(r_k, d_k-1) + c_k. So the step can shrink by the serial time minus
+the last d_k. The benchmark reports the share of that time which overlap gains.
 """
 
 from __future__ import annotations
@@ -31,8 +31,10 @@ from hpcai.train.step import train_step
 
 
 class Stopwatch:
-    """A carrier that makes its calls in `wait`, as without overlap, and notes when each was given and how long it took: all ranks
-    begin a call together, so that nobody's waiting for others counts as communication."""
+    """A carrier that makes its calls in `wait`, as without overlap, and records when each was submitted and how long it took.
+
+    All ranks begin a call together, so that waiting for other ranks does not count as communication.
+    """
 
     def __init__(self, comm: Communicator) -> None:
         self.comm = comm
@@ -75,21 +77,21 @@ def main() -> None:
     sides = {name: make(name) for name in ("never", "always")}
     count = iter(range(1 << 30))
 
-    def step(mine: Replica) -> None:
-        train_step(mine, x, y, comm.size * len(x), next(count), 0.01)
+    def step(replica: Replica) -> None:
+        train_step(replica, x, y, comm.size * len(x), next(count), 0.01)
 
     possible = []
     for _ in range(5):
         watch = Stopwatch(comm)
-        mine = sides["never"]
-        plain, mine.carrier = mine.carrier, watch  # type: ignore[assignment]
+        replica = sides["never"]
+        plain, replica.carrier = replica.carrier, watch  # type: ignore[assignment]
         comm.barrier()
         watch.begin = perf_counter()
-        step(mine)
-        mine.carrier = plain
+        step(replica)
+        replica.carrier = plain
         possible.append(hideable(watch, comm))
 
-    calls: dict[str, Callable[[], Any]] = {name: functools.partial(step, mine) for name, mine in sides.items()}
+    calls: dict[str, Callable[[], Any]] = {name: functools.partial(step, replica) for name, replica in sides.items()}
     times = interleaved(comm, calls, arguments.blocks, arguments.steps)
     gained = statistics.median(a - b for a, b in zip(times["never"], times["always"], strict=True))
     if comm.rank == 0:

@@ -44,7 +44,7 @@ def main() -> None:
     arguments = parser.parse_args()
     comm = hpcai.init()
     sides = {name: side(arguments, comm, name) for name in schedules.NAMES}
-    found: dict[str, list[tuple[float, float]]] = {name: [] for name in sides}
+    results: dict[str, list[tuple[float, float]]] = {name: [] for name in sides}
     timelines: dict[str, list[list[TimedAction]]] = {}
     for turn in range(1 + arguments.turns):
         for name, run in sides.items():
@@ -54,9 +54,9 @@ def main() -> None:
             seconds = float(comm.allreduce(np.array([perf_counter() - begin]), "max")[0])
             timelines[name] = gathered(comm, pipeline, begin)
             if turn:
-                found[name].append((seconds, schedules.bubble(timelines[name])))
+                results[name].append((seconds, schedules.bubble(timelines[name])))
     if comm.rank == 0:
-        report(arguments, comm, found)
+        report(arguments, comm, results)
         if arguments.picture:
             picture(arguments.picture, timelines)
 
@@ -111,17 +111,17 @@ def rest(seconds: float) -> None:
 
 
 def gathered(comm: Communicator, pipeline: Pipeline, begin: float) -> list[list[TimedAction]]:
-    found = comm.allgather_object([(*work.action, work.start - begin, work.end - begin) for work in pipeline.timeline])
-    return [[TimedAction(Action(*work[:3]), work[3], work[4]) for work in works] for works in found]
+    all_ranks = comm.allgather_object([(*work.action, work.start - begin, work.end - begin) for work in pipeline.timeline])
+    return [[TimedAction(Action(*work[:3]), work[3], work[4]) for work in works] for works in all_ranks]
 
 
-def report(arguments: argparse.Namespace, comm: Communicator, found: dict[str, list[tuple[float, float]]]) -> None:
+def report(arguments: argparse.Namespace, comm: Communicator, results: dict[str, list[tuple[float, float]]]) -> None:
     """A table in Markdown."""
     print(f"{comm.size} stages, {arguments.micro_batches} micro-batches; forward and each half of backward take a rank")
     print(f"{arguments.ms} ms each; messages of {ROWS * WIDTH * 4:,} bytes; {arguments.turns} turns. {machine(comm)}.\n")
     print("| schedule | step | idle, measured | idle, in theory | measured / theory | range over turns |")
     print("|---|---|---|---|---|---|")
-    for name, turns in found.items():
+    for name, turns in results.items():
         chunks = arguments.chunks if name == "interleaved" else 1
         equal = dict.fromkeys("FIW", arguments.ms / chunks)
         theory = schedules.bubble_in_theory(name, comm.size, arguments.micro_batches, equal, chunks)

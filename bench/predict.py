@@ -1,4 +1,4 @@
-"""Predictions for a table of a million rows: how much faster more ranks are, and whether kills cost or double a row.
+"""Predictions for a table of a million rows: how much faster more ranks are, and whether kills lose or repeat a row.
 
     python -m bench.predict                 # one rank against two, in turn
     python -m bench.predict --kills 10      # ends so many runs at random instants, each on another number of ranks
@@ -39,7 +39,7 @@ def table(path: Path, rows: int, seed: int) -> None:
             x = rng.integers(0, 2400, (10_000, NUMBERS))
             codes = [rng.integers(0, count, 10_000) for count in CATEGORIES]
             delay = x[:, 0] / 20 - x[:, 1] / 30 + codes[0]
-            for numbers, *names, late in zip(x.tolist(), *(one.tolist() for one in codes), delay.tolist(), strict=True):
+            for numbers, *names, late in zip(x.tolist(), *(column.tolist() for column in codes), delay.tolist(), strict=True):
                 file.write(f"{','.join(map(str, numbers))},{','.join(f'K{name}' for name in names)},{late:.1f}\n")
 
 
@@ -49,16 +49,16 @@ def start(ranks: int, run: Path, data: Path, output: Path) -> subprocess.Popen[s
     return subprocess.Popen([*command, "--output", str(output)], stdout=subprocess.PIPE, text=True, start_new_session=True)
 
 
-def work(said: str) -> float:
-    """Return the seconds of the work, of what the command said."""
-    found = re.search(r"rows +([0-9,]+) in .* \(([0-9,]+) a second\)", said)
-    assert found is not None
-    rows, a_second = (int(one.replace(",", "")) for one in found.groups())
+def work(stdout: str) -> float:
+    """Return the seconds of work that the command's output reports."""
+    match = re.search(r"rows +([0-9,]+) in .* \(([0-9,]+) a second\)", stdout)
+    assert match is not None
+    rows, a_second = (int(number.replace(",", "")) for number in match.groups())
     return rows / a_second
 
 
 class Taken(NamedTuple):
-    """Seconds: of the work, as the command says; from its start to its end; and of processors, for each rank."""
+    """Seconds of work as the command reports them, of wall time, and of processor time per rank."""
 
     work: float
     whole: float
@@ -70,9 +70,9 @@ def taken(ranks: int, run: Path, data: Path, output: Path) -> Taken:
     output.unlink(missing_ok=True)
     began, before = time.perf_counter(), resource.getrusage(resource.RUSAGE_CHILDREN)
     with start(ranks, run, data, output) as job:
-        said, _ = job.communicate()
+        stdout, _ = job.communicate()
     whole, after = time.perf_counter() - began, resource.getrusage(resource.RUSAGE_CHILDREN)
-    return Taken(work(said), whole, (after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime) / ranks)
+    return Taken(work(stdout), whole, (after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime) / ranks)
 
 
 def apart(count: int, run: Path, data: Path, folder: Path) -> float:
@@ -116,20 +116,20 @@ def main() -> None:
         table(folder / "new.csv", chosen.rows, 1)
         columns: dict[str, Any] = {"label_column": "delay", "categorical_columns": tuple(f"c{i}" for i in range(len(CATEGORIES)))}
         hpcai.fit("mlp", f"csv:{folder}/train.csv", hidden=(64, 32), epochs=1, run_dir=str(folder / "run"), **columns)
-        found, bound = [], []
+        speedups, bound = [], []
         for _ in range(chosen.repeats):
-            one, more = (taken(n, folder / "run", folder / "new.csv", folder / f"{n}.csv") for n in (1, chosen.ranks))
-            found.append(one.work / more.work)
-            bound.append(chosen.ranks * one.work / apart(chosen.ranks, folder / "run", folder / "new.csv", folder))
-            for ranks, each in ((1, one), (chosen.ranks, more)):
+            single, more = (taken(n, folder / "run", folder / "new.csv", folder / f"{n}.csv") for n in (1, chosen.ranks))
+            speedups.append(single.work / more.work)
+            bound.append(chosen.ranks * single.work / apart(chosen.ranks, folder / "run", folder / "new.csv", folder))
+            for ranks, each in ((1, single), (chosen.ranks, more)):
                 print(f"{ranks} ranks: {each.work:.2f} s, from start to end {each.whole:.2f} s, processor {each.processor:.2f} s")
-            ratio = one.processor / more.processor
-            print(f"{found[-1]:.2f} times as fast; a rank has {ratio:.2f} times less to do", flush=True)
-        print(f"medians of {chosen.repeats}: {statistics.median(found):.2f} times as fast", end="; ")
+            ratio = single.processor / more.processor
+            print(f"{speedups[-1]:.2f} times as fast; a rank has {ratio:.2f} times less to do", flush=True)
+        print(f"medians of {chosen.repeats}: {statistics.median(speedups):.2f} times as fast", end="; ")
         print(f"{chosen.ranks} separate runs at the same time do {statistics.median(bound):.2f} times the work of one")
         assert (folder / "1.csv").read_bytes() == (folder / f"{chosen.ranks}.csv").read_bytes()
         if chosen.kills:
-            kills(chosen.kills, folder / "run", folder / "new.csv", folder, one.work)
+            kills(chosen.kills, folder / "run", folder / "new.csv", folder, single.work)
 
 
 if __name__ == "__main__":

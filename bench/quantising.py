@@ -1,4 +1,4 @@
-"""What rounding to 8 and 4 bits costs: after training, and where the last epochs train with rounded numbers.
+"""The accuracy cost of 8 and 4 bits: post-training quantization against quantization-aware training in the last epochs.
 
     python -m bench.quantising --text input.txt
 
@@ -60,8 +60,8 @@ def trained(folder: Path, model: str, data: str, **options: Any) -> str:
 
 def judged(path: str, data: str) -> float:
     """Return bits a byte of a gpt's test text, or the percentage of test images that are wrong."""
-    found = hpcai.predictions(path, data, rows="test").summary
-    return float(found["bits_per_byte"] if "bits_per_byte" in found else 100 * (1 - found["test_accuracy"]))
+    summary = hpcai.predictions(path, data, rows="test").summary
+    return float(summary["bits_per_byte"] if "bits_per_byte" in summary else 100 * (1 - summary["test_accuracy"]))
 
 
 def losses(folder: Path, model: str, data: str, seed: int) -> dict[str, float]:
@@ -70,12 +70,12 @@ def losses(folder: Path, model: str, data: str, seed: int) -> dict[str, float]:
     begin = trained(folder / "begin", model, data, seed=seed, steps=before, lr=0.002, lr_warmup_steps=50, **options)
     further = options | {"seed": seed, "steps": after, "weights": begin, "lr": 0.0005}
     plain = trained(folder / "plain", model, data, **further)
-    found = {"f32": judged(plain, data)}
+    figures = {"f32": judged(plain, data)}
     for form in ("int8", "int4"):
-        found[f"{form} after"] = judged(smaller(plain, folder / f"{form}-after", {"quantize": form}, data=data).path, data)
+        figures[f"{form} after"] = judged(smaller(plain, folder / f"{form}-after", {"quantize": form}, data=data).path, data)
         run = trained(folder / form, model, data, quantize=form, **further)
-        found[f"{form} in training"] = judged(smaller(run, folder / f"{form}-in", {"quantize": form}).path, data)
-    return found
+        figures[f"{form} in training"] = judged(smaller(run, folder / f"{form}-in", {"quantize": form}).path, data)
+    return figures
 
 
 def step_times(comm: Communicator, model: str, data: str) -> dict[str, float]:
@@ -95,7 +95,7 @@ def main() -> None:
     """Train, and print a table for each model."""
     arguments = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     arguments.add_argument(
-        "--seeds", type=lambda text: [int(one) for one in text.split(",")], default=[0, 1, 2], help="N,N,... (0,1,2)"
+        "--seeds", type=lambda text: [int(word) for word in text.split(",")], default=[0, 1, 2], help="N,N,... (0,1,2)"
     )
     arguments.add_argument("--models", type=harness.some_of(*MODELS), default=",".join(MODELS), help="which models (all)")
     arguments.add_argument("--text", type=Path, required=True, help="the gpt's text")
@@ -107,15 +107,15 @@ def main() -> None:
         if chosen.times:
             blas.limit_threads(1)
             times = step_times(hpcai.init(), model, data)
-            print(model, ", ".join(f"{form} {one:.1f} ms ({one / times['f32']:.2f}x)" for form, one in times.items()), flush=True)
+            print(model, ", ".join(f"{form} {ms:.1f} ms ({ms / times['f32']:.2f}x)" for form, ms in times.items()), flush=True)
             continue
         every = []
         for seed in chosen.seeds:
             with tempfile.TemporaryDirectory(prefix="bench-") as place:
                 every.append(losses(Path(place), model, data, seed))
-            print(f"{model}, seed {seed}: {', '.join(f'{name} {one:.4f}' for name, one in every[-1].items())}", flush=True)
+            print(f"{model}, seed {seed}: {', '.join(f'{name} {figure:.4f}' for name, figure in every[-1].items())}", flush=True)
         for name in every[0]:
-            print(f"| {model} | {name} | {statistics.mean(one[name] for one in every):.4f} |")
+            print(f"| {model} | {name} | {statistics.mean(figures[name] for figures in every):.4f} |")
 
 
 if __name__ == "__main__":

@@ -1,5 +1,7 @@
-"""A gpt with random parameters, as `restore` returns it. They are large, so that scores of tokens are far apart. Biases and norms
-are drawn too, which training begins with zeros and ones: a model that adds them twice or never would not show it.
+"""A gpt with random parameters, as `restore` returns it.
+
+The parameters are large, so that the scores of tokens are far apart. Biases and norms are random too: with training's initial
+zeros and ones, applying them twice or never would go unnoticed.
 """
 
 from __future__ import annotations
@@ -28,8 +30,8 @@ def restored(mesh: Mesh | None = None, shape: gpt.Shape = SHAPE, scale: float = 
     for name, lengths, box, start in models.pieces(stages.model, whole):
         if name.endswith("bias") or "norm" in name:
             drawn = np.random.default_rng([seed, zlib.crc32(name.encode())]).normal(0, 0.02, lengths)
-            mine = drawn[tuple(slice(*one) for one in box)].reshape(-1)
-            flat[start : start + mine.size] += mine
+            piece = drawn[tuple(slice(*bounds) for bounds in box)].reshape(-1)
+            flat[start : start + piece.size] += piece
     params = models.per_layer(stages.model, flat)
     for layer in params:
         for key, x in layer.items():

@@ -67,8 +67,8 @@ def mpi_library() -> Library:
             return lambda: world.Allgather(MPI.IN_PLACE, sent), x
         if collective == "broadcast":
             return lambda: world.Bcast(sent), x
-        verb = world.Reduce_scatter_block if collective == "reduce_scatter" else world.Alltoall
-        return lambda: verb(sent, came), out
+        function = world.Reduce_scatter_block if collective == "reduce_scatter" else world.Alltoall
+        return lambda: function(sent, came), out
 
     return Library(world.rank, world.size, world.Barrier, lambda n, kind, dtype: np.empty(n, dtype), call)
 
@@ -77,7 +77,7 @@ def type_of(MPI: Any, dtype: np.dtype) -> Any:
     """Return the library's own type of f32, f16 or bf16 elements. Raises: LookupError if it has none."""
     if dtype == np.float32:
         return MPI.FLOAT
-    name, vendor = next(short for short, one in DTYPES.items() if one == dtype), MPI.get_vendor()[0]
+    name, vendor = next(short for short, known in DTYPES.items() if known == dtype), MPI.get_vendor()[0]
     if vendor == "Open MPI":
         symbol = {"f16": "ompi_mpi_short_float"}.get(name, "")
         if not symbol or not hasattr(ctypes.CDLL("libmpi.so.40"), symbol):
@@ -94,40 +94,40 @@ class Rank:
         self.drop()
 
     def answer(self, text: str) -> str:
-        """Do what a line of the driver asks for; returns the answer."""
-        verb, *words = text.split()
-        if verb == "use":
+        """Execute a line from the driver and return the answer."""
+        command, *words = text.split()
+        if command == "use":
             return self.use(*words)
-        return self.drop() if verb == "drop" else repr(self.time(int(words[0])))
+        return self.drop() if command == "drop" else repr(self.time(int(words[0])))
 
     def drop(self) -> str:
         """Free all arrays."""
-        self.made: dict[tuple[str, ...], tuple[Any, Callable[[], Any]]] = {}
+        self.prepared: dict[tuple[str, ...], tuple[Any, Callable[[], Any]]] = {}
         self.fresh: dict[tuple[str, ...], Any] = {}
         return "ok"
 
     def use(self, collective: str, size: str, kind: str, dtype: str) -> str:
         """Make an array of so many bytes, a kind and a dtype, unless there is one, and check the collective's result on it."""
-        key, said = (collective, size, kind, dtype), "ok"
-        if key not in self.made:
+        key, status = (collective, size, kind, dtype), "ok"
+        if key not in self.prepared:
             P, n = self.library.size, max(1, int(size) // DTYPES[dtype].itemsize)
             n = n if collective in ("allreduce", "broadcast") else -(-n // P) * P
             x = self.library.array(n, kind, DTYPES[dtype])
             try:
                 call, result = self.library.call(collective, x)
-                said = checked(self.library, collective, x, call, result)
+                status = checked(self.library, collective, x, call, result)
             except (LookupError, RuntimeError) as error:  # mpi4py's errors are RuntimeErrors
                 return f"no {collective} of {dtype}: {str(error).splitlines()[0]}"
             x[:] = 0  # sums of zeros stay zeros, however often they are repeated
-            self.made[key] = x, call
+            self.prepared[key] = x, call
             if int(size) >= FROM_REWRITTEN and (collective, size, dtype) not in self.fresh:
                 self.fresh[collective, size, dtype] = np.zeros(n, x.dtype)
         self.now = key
-        return said
+        return status
 
     def time(self, count: int) -> float:
         """Seconds of so many calls on this rank."""
-        (x, call), barrier = self.made[self.now], self.library.barrier
+        (x, call), barrier = self.prepared[self.now], self.library.barrier
         fresh = self.fresh.get((*self.now[:2], self.now[3]))
         barrier()
         begin = perf_counter()
@@ -175,9 +175,9 @@ def expected(library: Library, collective: str, x: Any, start: int, stop: int) -
     index = np.arange(start, stop)
     parts = []
     for rank in range(start // chunk, (stop - 1) // chunk + 1):
-        mine = index[index // chunk == rank]
+        positions = index[index // chunk == rank]
         first = library.rank * chunk - rank * chunk if collective == "alltoall" else 0
-        parts.append(values(rank, int(mine[0]) + first, int(mine[-1]) + 1 + first, x.dtype))
+        parts.append(values(rank, int(positions[0]) + first, int(positions[-1]) + 1 + first, x.dtype))
     return np.concatenate(parts)
 
 

@@ -38,7 +38,7 @@ BETWEEN_HOSTS = {
     "openmpi": {
         "yields": YIELDS,
         **{f"yields, tuned {n}": FORCED | {"OMPI_MCA_coll_tuned_allreduce_algorithm": str(n)} for n in (3, 4, 6)},
-        "yields, eager": YIELDS | {f"OMPI_MCA_btl_tcp_{what}": str(4 << 20) for what in ("eager_limit", "max_send_size")},
+        "yields, eager": YIELDS | {f"OMPI_MCA_btl_tcp_{name}": str(4 << 20) for name in ("eager_limit", "max_send_size")},
         "default": {},
     },
     "mpich": {

@@ -46,7 +46,7 @@ BLOCK_S = 0.02
 """Seconds of calls in a block, about."""
 
 HOPELESS = 10
-"""So many times as long as the best MPI so far, from FROM_UPPER on: then a setting is not tried on larger arrays."""
+"""From FROM_UPPER on, a setting that is this many times slower than the best so far is not tried on larger arrays."""
 
 FROM_UPPER = 16 << 10
 """Bytes from which the geometric mean counts."""
@@ -58,7 +58,7 @@ the core on which it handles packets.
 
 
 class WrongResultError(Exception):
-    """A collective came to something else than it must."""
+    """A collective returned a wrong result."""
 
 
 def main(arguments: list[str] | None = None) -> None:
@@ -96,21 +96,21 @@ def main(arguments: list[str] | None = None) -> None:
 def start(options: argparse.Namespace, side: Side) -> Job:
     """A job of an MPI, or of hpcai, which runs under MPICH, between hosts under Open MPI."""
     ours = "openmpi" if options.link else "mpich"
-    place = options.mpis / (ours if side.mpi == "hpcai" else side.mpi)
+    prefix = options.mpis / (ours if side.mpi == "hpcai" else side.mpi)
     dropped = ("OPENBLAS_CORETYPE", "PYTHONPATH", "VIRTUAL_ENV")
     environment = {name: value for name, value in os.environ.items() if name not in dropped and not name.startswith("HPCAI_")}
     environment |= {
         "PYTHONPATH": str(ROOT),
-        "PATH": f"{place}/bin:/usr/sbin:/usr/bin:/sbin:/bin",
-        "I_MPI_ROOT": str(place),
+        "PATH": f"{prefix}/bin:/usr/sbin:/usr/bin:/sbin:/bin",
+        "I_MPI_ROOT": str(prefix),
         "OMP_NUM_THREADS": "1",
     }
     environment |= {"HPCAI_KERNELS": "required"} | side.variables
-    serve = [f"{place}/bin/python", "-m", "bench.rival_ranks", side.mpi]
+    serve = [f"{prefix}/bin/python", "-m", "bench.rival_ranks", side.mpi]
     if options.link:
-        told = [word for name in ("PYTHONPATH", "OMP_NUM_THREADS", "HPCAI_KERNELS", *side.variables) for word in ("-x", name)]
-        script = ["bench/two_hosts.sh", options.link, str(options.ranks // 2), *(told if place.name == "openmpi" else [])]
-        return Job([*script, *serve], options.ranks, environment | {"MPI": place.name, "LIMIT_S": "3600"}, ROOT, LINK_START_S)
+        exports = [word for name in ("PYTHONPATH", "OMP_NUM_THREADS", "HPCAI_KERNELS", *side.variables) for word in ("-x", name)]
+        script = ["bench/two_hosts.sh", options.link, str(options.ranks // 2), *(exports if prefix.name == "openmpi" else [])]
+        return Job([*script, *serve], options.ranks, environment | {"MPI": prefix.name, "LIMIT_S": "3600"}, ROOT, LINK_START_S)
     crowded = options.ranks > (os.cpu_count() or 1)
     if side.mpi == "openmpi":
         environment |= {"OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1"}
@@ -121,42 +121,45 @@ def start(options: argparse.Namespace, side: Side) -> Job:
     else:
         environment |= {"MPIR_CVAR_POLLS_BEFORE_YIELD": "0"} if crowded else {}
         binding = [] if crowded else ["-bind-to", "core"]
-    return Job([f"{place}/bin/mpirun", *binding, "-n", str(options.ranks), *serve], options.ranks, environment, ROOT)
+    return Job([f"{prefix}/bin/mpirun", *binding, "-n", str(options.ranks), *serve], options.ranks, environment, ROOT)
 
 
 def screened(options: argparse.Namespace, sizes: list[int]) -> dict[str, dict[int, Side]]:
-    """The fastest setting of each MPI at each size, by a few blocks of each. An MPI that cannot do it is missing; one that is
-    hopeless, from that size on.
+    """Return each MPI's fastest setting at each size, timed by a few blocks.
+
+    An MPI is missing if it cannot run the collective, and from the size on at which it is hopelessly slow.
     """
     tried, least, best = sizes[:: options.first_pass], dict[int, float](), dict[str, dict[int, Side]]()
     for mpi in options.compared:
-        found = best_settings(options, mpi, tried, least)
+        fastest = best_settings(options, mpi, tried, least)
         nearest = {size: tried[i // options.first_pass] for i, size in enumerate(sizes)}
-        best[mpi] = {size: found[near] for size, near in nearest.items() if near in found}
+        best[mpi] = {size: fastest[near] for size, near in nearest.items() if near in fastest}
     return best
 
 
 def best_settings(options: argparse.Namespace, mpi: str, sizes: list[int], least: dict[int, float]) -> dict[int, Side]:
     """The fastest setting of an MPI at each size. least: the time of the fastest of all so far, which is updated."""
-    found: dict[int, tuple[float, Side]] = {}
+    fastest: dict[int, tuple[float, Side]] = {}
     named = options.settings
-    for side in [one for one in settings(mpi, options.collective, options.link) if not named or one.setting in named]:
+    for side in [
+        candidate for candidate in settings(mpi, options.collective, options.link) if not named or candidate.setting in named
+    ]:
         try:
             with start(options, side) as job:
                 if options.link:
                     job.limit(LINK_TRIED_S)
                 for size in sizes:
-                    time = quick_time(job, options, size, found.get(size, (None,))[0])
+                    time = quick_time(job, options, size, fastest.get(size, (None,))[0])
                     if size >= FROM_UPPER and time > HOPELESS * least.get(size, time):
                         print(f"# {mpi}, {side.setting}: {1e6 * time:,.0f} us at {size} B, not tried from there on", flush=True)
                         break
                     least[size] = min(time, least.get(size, time))
-                    if size not in found or time < found[size][0]:
-                        found[size] = time, side
+                    if size not in fastest or time < fastest[size][0]:
+                        fastest[size] = time, side
         except (ConnectionError, TimeoutError, WrongResultError) as error:
             print(f"# {mpi}, {side.setting}: left out, {error}", flush=True)
-    print(f"# {mpi}: " + "; ".join(f"{size}: {side.setting}" for size, (_, side) in found.items()), flush=True)
-    return {size: side for size, (_, side) in found.items()}
+    print(f"# {mpi}: " + "; ".join(f"{size}: {side.setting}" for size, (_, side) in fastest.items()), flush=True)
+    return {size: side for size, (_, side) in fastest.items()}
 
 
 def quick_time(job: Job, options: argparse.Namespace, size: int, known: float | None) -> float:
@@ -172,7 +175,7 @@ def quick_time(job: Job, options: argparse.Namespace, size: int, known: float | 
 
 def prepare(job: Job, collective: str, size: int, kind: str, dtype: str) -> None:
     """Have all ranks use such an array. Raises: WrongResultError, if the collective's result on it is wrong."""
-    if wrong := [said for said in job.ask(f"use {collective} {size} {kind} {dtype}") if said != "ok"]:
+    if wrong := [answer for answer in job.ask(f"use {collective} {size} {kind} {dtype}") if answer != "ok"]:
         raise WrongResultError(wrong[0])
 
 
@@ -230,7 +233,9 @@ def turns(
 
 
 def record_of(size: int, times: dict[str, list[float]], chosen: dict[str, str]) -> dict[str, Any]:
-    """rival: the fastest MPI. ratio: its time by that of each kind; of the f32 side, if there is one, by the ordinary kind's."""
+    """Return a size's record. rival: the fastest MPI. ratio: its time over each kind's, and the f32 side's over the ordinary
+    kind's.
+    """
     medians = {name: statistics.median(values) for name, values in times.items()}
     rival = min(chosen, key=lambda mpi: medians[mpi], default=AS_MANY)
 

@@ -5,9 +5,8 @@
 Measured: a step of training on 1 rank and on all, all sides interleaved. Strong: the same global batch; weak: the same batch a
 rank. Predicted, and marked so: the same model on 1 to 4,096 ranks in nodes of 8. Each pipeline schedule is played through with
 the measured seconds of the stages' layers; collectives of tensor parallelism cost what they were measured to cost on this node,
-those of data parallelism what the cost model of hpcai/comm/cost_model.py says with this machine's constants. The same prediction
-is
-made for the meshes that were measured, and its error shown.
+those of data parallelism what hpcai/comm/cost_model.py predicts with this machine's constants. The same prediction
+is made for the meshes that were measured, and its error is shown.
 """
 
 from __future__ import annotations
@@ -79,28 +78,28 @@ def main() -> None:
 
 
 def splits(ranks: int) -> dict[str, list[str]]:
-    """What is measured on so many ranks."""
+    """Return the flags of each configuration that is measured on this many ranks."""
     if ranks == 1:
         return {"1 rank": []}
-    found = {f"dp={ranks}{f', ZeRO-{zero}' if zero else ''}": ["--zero", str(zero)] for zero in range(4)}
-    found[f"tp={ranks}"] = ["--mesh", f"dp=1,tp={ranks}"]
-    found[f"pp={ranks}, 1f1b"] = ["--mesh", f"dp=1,pp={ranks}", "--micro-batches", str(4 * ranks)]
-    found[f"pp={ranks}, zb-h1"] = [*found[f"pp={ranks}, 1f1b"], "--pipeline-schedule", "zb-h1"]
-    return found
+    flags = {f"dp={ranks}{f', ZeRO-{zero}' if zero else ''}": ["--zero", str(zero)] for zero in range(4)}
+    flags[f"tp={ranks}"] = ["--mesh", f"dp=1,tp={ranks}"]
+    flags[f"pp={ranks}, 1f1b"] = ["--mesh", f"dp=1,pp={ranks}", "--micro-batches", str(4 * ranks)]
+    flags[f"pp={ranks}, zb-h1"] = [*flags[f"pp={ranks}, 1f1b"], "--pipeline-schedule", "zb-h1"]
+    return flags
 
 
 def side(options: Options, flags: list[str], comm: Communicator) -> tuple[Callable[[], Any], int]:
     """A step on the mesh that the flags name, and the bytes that a rank keeps."""
-    given = parse(["--data", "text:random", *flags])
-    changes = {name: getattr(given, name) for name in ("mesh", "zero", "micro_batches", "pipeline", "chunks")}
+    parsed = parse(["--data", "text:random", *flags])
+    changes = {name: getattr(parsed, name) for name in ("mesh", "zero", "micro_batches", "pipeline", "chunks")}
     here = dataclasses.replace(options, **changes)
     _, _, dataset = random_batch(comm, 1, CONTEXT)
-    mine = new_replica(here, dataset, comm)
-    rng, dp = np.random.default_rng(0), mine.mesh.dp
+    replica = new_replica(here, dataset, comm)
+    rng, dp = np.random.default_rng(0), replica.mesh.dp
     share = slice(options.batch * dp.rank // dp.size, options.batch * (dp.rank + 1) // dp.size)
     x, y = (rng.integers(0, 256, (options.batch, CONTEXT))[share] for _ in range(2))
     count = iter(range(1 << 30))
-    return lambda: train_step(mine, x, y, options.batch, next(count), 1e-3), sum(memory_bytes(mine.buffers).values())
+    return lambda: train_step(replica, x, y, options.batch, next(count), 1e-3), sum(memory_bytes(replica.buffers).values())
 
 
 def strong(options: Options, comm: Communicator, costs: Costs, blocks: int) -> None:
@@ -137,8 +136,8 @@ def weak(options: Options, comm: Communicator, blocks: int) -> None:
     each = options.batch // 2
     alone = comm.split(comm.rank)
     assert alone is not None
-    one, _ = side(dataclasses.replace(options, batch=each), [], alone)
-    sides: dict[str, Callable[[], Any]] = {"1 rank": lambda: one() if comm.rank == 0 else None}
+    single_step, _ = side(dataclasses.replace(options, batch=each), [], alone)
+    sides: dict[str, Callable[[], Any]] = {"1 rank": lambda: single_step() if comm.rank == 0 else None}
     for name in (f"dp={comm.size}", f"dp={comm.size}, ZeRO-1") if comm.size > 1 else ():
         sides[name], _ = side(dataclasses.replace(options, batch=each * comm.size), splits(comm.size)[name], comm)
     times = interleaved(comm, sides, blocks, 2)
@@ -234,7 +233,7 @@ def predicted(options: Options, comm: Communicator, costs: Costs, plot: Path | N
         "dp x pp=4, zb-h1": lambda n: (Sizes(dp=n // 4, pp=4), "zb-h1", 16) if n >= 4 else None,
         "dp x tp=2 x pp=2, zb-h1": lambda n: (Sizes(dp=n // 4, tp=2, pp=2), "zb-h1", 16) if n >= 4 else None,
     }
-    one = predict(costs, options, (Sizes(), "1f1b", 1), each, comm)
+    single_s = predict(costs, options, (Sizes(), "1f1b", 1), each, comm)
     rows: dict[str, list[float | None]] = {}
     print(f"## PREDICTION, not measured: weak scaling to 4,096 ranks, {each} windows a rank, nodes of {NODE}\n")
     print(f"Constants of the network: {comm.selection().source} ({comm.selection().constants.message_s * 1e6:.0f} us a message,")
@@ -244,7 +243,7 @@ def predicted(options: Options, comm: Communicator, costs: Costs, plot: Path | N
         n, cells = 1 << power, []
         for name, make in kinds.items():
             split = make(n)
-            efficiency = one / predict(costs, options, split, each * n, comm) if split else None
+            efficiency = single_s / predict(costs, options, split, each * n, comm) if split else None
             rows.setdefault(name, []).append(efficiency)
             cells.append(f"{efficiency:.0%}" if efficiency else "")
         print(f"| {n:,} | {' | '.join(cells)} |")

@@ -1,4 +1,4 @@
-"""What a parameter server carries, and what it is worth where one worker is slow.
+"""Throughput of a parameter server, and its gain when one worker is slow.
 
     mpirun -n 3 python -m bench.servers --carry            # 2 workers and 1 server exchange 64 MiB of parameters
     mpirun -n 5 python -m bench.servers --slow 4           # one of 4 workers needs 4 times as long for a sample
@@ -89,12 +89,12 @@ def carry(comm: Communicator) -> None:
         make_steps(replica, push, range(EXCHANGES))
 
     sides = {"hpcai": ours, "whole arrays by MPI": whole}
-    found = interleaved(comm, sides, ROUNDS, 1)
+    times = interleaved(comm, sides, ROUNDS, 1)
     if comm.rank == 0:
         nbytes = 2 * params.nbytes * workers * EXCHANGES
-        for name, seconds in found.items():
+        for name, seconds in times.items():
             print(f"| {name} | {nbytes / statistics.median(seconds) / 1e9:.2f} GB/s |")
-        ratios = [b / a for a, b in zip(*found.values(), strict=True)]
+        ratios = [b / a for a, b in zip(*times.values(), strict=True)]
         print(f"{statistics.median(ratios):.2f} times as many bytes; in single rounds {min(ratios):.2f} to {max(ratios):.2f}")
 
 
@@ -122,7 +122,7 @@ def copies(comm: Communicator) -> None:
     without, kept = interleaved(comm, sides, ROUNDS, 1).values()
     if comm.rank == 0:
         ratios = sorted(b / a for a, b in zip(without, kept, strict=True))
-        times = [f"{1000 * statistics.median(one) / FEW:.1f}" for one in (without, kept)]
+        times = [f"{1000 * statistics.median(seconds) / FEW:.1f}" for seconds in (without, kept)]
         print(
             f"a step takes {times[0]} ms without copies, {times[1]} ms with them: {statistics.median(ratios):.2f} times as long"
         )
@@ -132,18 +132,18 @@ def copies(comm: Communicator) -> None:
 def slow(comm: Communicator, factor: float) -> None:
     """Print the samples a second of each strategy with worker 0 slower by this factor."""
     workers = comm.split(0 if comm.rank < comm.size - 1 else None)
-    found = {}
+    speeds = {}
     for name in ("sync", "ps", "ps:async", "ps:ssp:4", "gossip:async"):
         group = comm if name.startswith("ps") else workers
         if group is not None:
             sample_s = SAMPLE_S * (factor if comm.rank == 0 else 1.0)
             work = steps_of(replica_of(f"--strategy {name}", group, 64), sample_s)
             work(3)
-            found[name] = STEPS * BATCH / timed(group, functools.partial(work, STEPS))
+            speeds[name] = STEPS * BATCH / timed(group, functools.partial(work, STEPS))
         comm.barrier()
     if comm.rank == 0:
-        for name, speed in found.items():
-            print(f"| `{name}` | {speed:,.0f} samples/s | {speed / found['sync']:.2f} |")
+        for name, speed in speeds.items():
+            print(f"| `{name}` | {speed:,.0f} samples/s | {speed / speeds['sync']:.2f} |")
 
 
 def main() -> None:

@@ -62,7 +62,7 @@ class Transformers:
     def _fill(self) -> None:
         """Copy the weights of random_gpt. torch has no other initial values to offer than ours."""
         restored = random_gpt.restored(shape=SHAPE)
-        ours = {layer.name: one for layer, one in zip(restored.model.layers, restored.params, strict=True)}
+        ours = {layer.name: params for layer, params in zip(restored.model.layers, restored.params, strict=True)}
         put = self.torch.from_numpy
         state = {"transformer.wte.weight": ours["embedding"]["token"], "transformer.wpe.weight": ours["embedding"]["position"]}
         state |= {f"transformer.ln_f.{key}": x for key, x in ours["head/norm"].items()}
@@ -70,9 +70,9 @@ class Transformers:
         names = {"attention/norm": "ln_1", "attention/qkv": "attn.c_attn", "attention/out": "attn.c_proj"}
         names |= {"hidden/norm": "ln_2", "hidden/up": "mlp.c_fc", "hidden/down": "mlp.c_proj"}
         for i in range(SHAPE.layers):
-            for mine, theirs in names.items():
-                for key, x in ours[f"block{i + 1}/{mine}"].items():
-                    state[f"transformer.h.{i}.{theirs}.{key}"] = x.T if mine.endswith(("qkv", "up")) and x.ndim == 2 else x
+            for name, theirs in names.items():
+                for key, x in ours[f"block{i + 1}/{name}"].items():
+                    state[f"transformer.h.{i}.{theirs}.{key}"] = x.T if name.endswith(("qkv", "up")) and x.ndim == 2 else x
         self.model.load_state_dict({key: put(np.ascontiguousarray(x)) for key, x in state.items()})
 
     def begin(self, count: int) -> None:
@@ -84,15 +84,15 @@ class Transformers:
     def step(self) -> None:
         """Compute the next token of each answer."""
         with self.torch.inference_mode():
-            found = self.model(self.tokens, past_key_values=self.past, use_cache=True)
-            self.tokens = found.logits[:, -1:].argmax(-1)
+            output = self.model(self.tokens, past_key_values=self.past, use_cache=True)
+            self.tokens = output.logits[:, -1:].argmax(-1)
 
 
 def engines(comm: Communicator) -> tuple[Engine, Engine]:
     """An engine on all ranks, and one on each rank alone."""
     single = comm.split(comm.rank)
     assert single is not None
-    alike = [meshes.mesh(one, meshes.Sizes(tp=one.size)) for one in (comm, single)]
+    alike = [meshes.mesh(group, meshes.Sizes(tp=group.size)) for group in (comm, single)]
     both, alone = (Engine(random_gpt.restored(mesh, SHAPE), slots=SLOTS, cache_tokens=SLOTS * SHAPE.context) for mesh in alike)
     return both, alone
 
@@ -132,12 +132,12 @@ def steps(comm: Communicator, rounds: int, compared: bool) -> None:
 
 def _print_steps(count: int, times: dict[str, list[float]], read_bytes: int) -> None:
     weights = 4 * 12 * SHAPE.layers * SHAPE.width**2 + 4 * SHAPE.tokens * SHAPE.width
-    speed = [read_bytes / one for one in times.pop("memory")]
+    speed = [read_bytes / seconds for seconds in times.pop("memory")]
     print(f"\n{count} at once; memory is read at {statistics.median(speed) / 1e9:.1f} GB/s by one core\n")
     print("| | ms a step | tokens/s | of 1 rank's time | weights read at, of the memory's speed |\n|---|---|---|---|---|")
     for name, values in times.items():
-        ratio = statistics.median(one / other for one, other in zip(values, times["hpcai, 1 rank"], strict=True))
-        share = statistics.median(weights / one / other for one, other in zip(values, speed, strict=True))
+        ratio = statistics.median(seconds / other for seconds, other in zip(values, times["hpcai, 1 rank"], strict=True))
+        share = statistics.median(weights / seconds / other for seconds, other in zip(values, speed, strict=True))
         middle = statistics.median(values)
         print(f"| {name} | {1e3 * middle:.2f} | {count / middle:,.0f} | {ratio:.2f} | {share:.0%} |", flush=True)
 
@@ -150,11 +150,11 @@ def lengths(comm: Communicator, rounds: int, compared: bool) -> None:
     """
     both, _ = engines(comm)
     rival = Transformers() if compared and comm.rank == 0 else None
-    wanted = np.random.default_rng(0).exponential(MEAN, 3 * SLOTS).clip(1, SHAPE.context - PROMPT).astype(int).tolist()
+    counts = np.random.default_rng(0).exponential(MEAN, 3 * SLOTS).clip(1, SHAPE.context - PROMPT).astype(int).tolist()
 
     def served(at_once: int, whole: bool = False) -> None:
-        for start in range(0, len(wanted), at_once):
-            some = wanted[start : start + at_once]
+        for start in range(0, len(counts), at_once):
+            some = counts[start : start + at_once]
             for i, most in enumerate(some, start):
                 both.submit(i, GenerationRequest(prompt(i), max(some) if whole else most))
             while both.busy:
@@ -163,27 +163,27 @@ def lengths(comm: Communicator, rounds: int, compared: bool) -> None:
     def theirs() -> None:
         assert rival is not None
         rival.begin(SLOTS)
-        for _ in range(max(wanted[:SLOTS]) - 1):
+        for _ in range(max(counts[:SLOTS]) - 1):
             rival.step()
 
     sides: dict[str, tuple[Callable[[], Any], int]] = {
-        "hpcai, continuous": (lambda: served(len(wanted)), sum(wanted)),
-        "hpcai, static": (lambda: served(SLOTS, whole=True), sum(wanted)),
-        "hpcai, static without rows that have ended": (lambda: served(SLOTS), sum(wanted)),
+        "hpcai, continuous": (lambda: served(len(counts)), sum(counts)),
+        "hpcai, static": (lambda: served(SLOTS, whole=True), sum(counts)),
+        "hpcai, static without rows that have ended": (lambda: served(SLOTS), sum(counts)),
     }
     if compared:
-        sides["transformers, static"] = (theirs if rival else nothing, sum(wanted[:SLOTS]))
+        sides["transformers, static"] = (theirs if rival else nothing, sum(counts[:SLOTS]))
     times = interleaved(comm, {name: call for name, (call, _) in sides.items()}, rounds, 1, uncounted=0)
     if comm.rank == 0:
         print("\n| | tokens/s | continuous is faster by |\n|---|---|---|")
-        speeds = {name: [sides[name][1] / one for one in values] for name, values in times.items()}
+        speeds = {name: [sides[name][1] / seconds for seconds in values] for name, values in times.items()}
         for name, values in speeds.items():
-            ratio = statistics.median(one / other for one, other in zip(speeds["hpcai, continuous"], values, strict=True))
+            ratio = statistics.median(own / other for own, other in zip(speeds["hpcai, continuous"], values, strict=True))
             print(f"| {name} | {statistics.median(values):,.0f} | {ratio:.2f} |", flush=True)
 
 
 def arrivals(comm: Communicator, rounds: int, compared: bool) -> None:
-    """Print latencies at some rates of arrival, for some seconds each. transformers' static batches bear none of these rates."""
+    """Print latencies at some rates of arrival, for some seconds each. transformers' static batches sustain none of these rates."""
     both, _ = engines(comm)
     if comm.rank == 0:
         print(
@@ -192,22 +192,22 @@ def arrivals(comm: Communicator, rounds: int, compared: bool) -> None:
     for rate in (3, 8, 13):
         rng = np.random.default_rng(rate)
         due = np.cumsum(rng.exponential(1 / rate, rate * rounds))
-        wanted = rng.exponential(MEAN, len(due)).clip(1, SHAPE.context - PROMPT).astype(int).tolist()
+        counts = rng.exponential(MEAN, len(due)).clip(1, SHAPE.context - PROMPT).astype(int).tolist()
         last, first, between = due.copy(), list[float](), list[float]()
         begin, sent, seen = perf_counter(), 0, set[int]()
         while sent < len(due) or both.busy:
             upto = int(comm.broadcast(np.array([np.searchsorted(due, perf_counter() - begin)]))[0])
             for i in range(sent, upto):
-                both.submit(i, GenerationRequest(prompt(i), wanted[i]))
+                both.submit(i, GenerationRequest(prompt(i), counts[i]))
             sent = upto
-            for told in both.step():
+            for output in both.step():
                 now = perf_counter() - begin
-                (between if told.id in seen else first).append(now - last[told.id])
-                last[told.id] = now
-                seen.add(told.id)
+                (between if output.id in seen else first).append(now - last[output.id])
+                last[output.id] = now
+                seen.add(output.id)
         if comm.rank == 0:
             middle = [f"{1e3 * np.percentile(some, p):.1f}" for some in (first, between) for p in (50, 99)]
-            print(f"| {rate} | {' | '.join(middle)} | {sum(wanted) / (perf_counter() - begin):,.0f} |", flush=True)
+            print(f"| {rate} | {' | '.join(middle)} | {sum(counts) / (perf_counter() - begin):,.0f} |", flush=True)
 
 
 PARTS = {"steps": (steps, 15), "lengths": (lengths, 3), "arrivals": (arrivals, 12)}
@@ -218,12 +218,12 @@ def main() -> None:
     parser.add_argument("--part", choices=PARTS, help="only this one")
     parser.add_argument("--rounds", type=int, help="rounds, or seconds of arrivals")
     parser.add_argument("--no-transformers", action="store_true", help="measure hpcai alone")
-    given = parser.parse_args()
+    arguments = parser.parse_args()
     comm = hpcai.init()
     blas.limit_threads(1)
     for name, (part, rounds) in PARTS.items():
-        if given.part in (None, name):
-            part(comm, given.rounds or rounds, not given.no_transformers)
+        if arguments.part in (None, name):
+            part(comm, arguments.rounds or rounds, not arguments.no_transformers)
     if comm.rank == 0:
         print(f"\n{machine(comm)}")
 

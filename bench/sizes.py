@@ -56,7 +56,7 @@ class Used(NamedTuple):
 
 
 def used(command: list[str], log: Path) -> Used:
-    """Run a command and return what it used. Raises: RuntimeError, with its last words, if it fails."""
+    """Run a command and return what it used. Raises: RuntimeError, with the end of its output, if it fails."""
     measured = [sys.executable, "-S", "-c", MEASURE, str(LIMIT), str(log), sys.executable, *command]
     environment = os.environ | {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
     code, mb, seconds = map(float, subprocess.run(measured, check=True, capture_output=True, env=environment).stdout.split())
@@ -71,7 +71,7 @@ def hpcai(arguments: str) -> None:
 
 
 def table(path: Path, rows: int, classes: int = 0) -> None:
-    """Write a table of 13 numbers, with a quantity or one of so many classes in each row."""
+    """Write a table of 13 numbers, with a regression target or one of so many classes in each row."""
     with path.open("w") as file:
         file.write(",".join([*(f"n{i}" for i in range(13)), "label"]) + "\n")
         for i in range(rows):
@@ -182,13 +182,14 @@ def _steps(folder: Path, times: int) -> None:
 def _versions(folder: Path, times: int) -> None:
     _trained(folder, "--data digits --model softmax --steps 1")
     register = "import sys; from hpcai.registry.__main__ import main; [main(sys.argv[2:]) for _ in range(int(sys.argv[1]))]"
-    given = f"--folder {folder}/models register digits {folder}/run".split()
-    subprocess.run([sys.executable, "-c", register, str(20 * times), *given], check=True, capture_output=True)
+    arguments = f"--folder {folder}/models register digits {folder}/run".split()
+    subprocess.run([sys.executable, "-c", register, str(20 * times), *arguments], check=True, capture_output=True)
 
 
 class Group(NamedTuple):
-    """Commands on the same input. grows: its part that does; prepare(folder, times) writes it. In a command {} is the folder, NEW
-    a path in it that does not exist, and TIMES the size.
+    """Commands on the same input. grows: the part of the input that grows; prepare(folder, times) writes the input.
+
+    In a command, {} is the folder, NEW a new path in it, and TIMES the size.
     """
 
     grows: str
@@ -258,15 +259,15 @@ GROUPS = [
 
 def measured(group: Group, empty: Used) -> dict[str, list[Used]]:
     """Return what each command uses at each size, less an empty start."""
-    found: dict[str, list[Used]] = {name: [] for name in group.commands}
+    usages: dict[str, list[Used]] = {name: [] for name in group.commands}
     for times in SIZES:
         with tempfile.TemporaryDirectory(prefix="bench-") as place:
             group.prepare(Path(place), times)
             for i, (name, command) in enumerate(group.commands.items()):
                 filled = command.replace("{}", place).replace("NEW", f"{place}/new{i}").replace("TIMES", str(times))
-                one = used(["-m", *f"hpcai.{filled}".split()], Path(place) / "log")
-                found[name].append(Used(max(0.0, one.mb - empty.mb), max(0.0, one.seconds - empty.seconds)))
-    return found
+                usage = used(["-m", *f"hpcai.{filled}".split()], Path(place) / "log")
+                usages[name].append(Used(max(0.0, usage.mb - empty.mb), max(0.0, usage.seconds - empty.seconds)))
+    return usages
 
 
 def faster(values: list[float], flat: float) -> bool:
@@ -275,9 +276,9 @@ def faster(values: list[float], flat: float) -> bool:
     >>> faster([1.0, 3.0, 10.0], 0.1), faster([1.0, 9.0, 100.0], 0.1), faster([0.0, 0.0, 0.05], 0.1)
     (False, True, False)
     """
-    one, three, ten = SIZES
-    first = max(0.0, values[1] - values[0]) / (three - one)
-    return values[2] - values[1] > max(flat, TOLERANCE * max(first, values[1] / three) * (ten - three))
+    small, medium, large = SIZES
+    first = max(0.0, values[1] - values[0]) / (medium - small)
+    return values[2] - values[1] > max(flat, TOLERANCE * max(first, values[1] / medium) * (large - medium))
 
 
 def main() -> int:
@@ -294,15 +295,19 @@ def main() -> int:
             rows = measured(group, empty)
         except (RuntimeError, subprocess.CalledProcessError) as error:
             wrong += 1
-            said = (getattr(error, "stderr", None) or b"").decode()[-600:]
-            print(f"| {group.grows} | {error} {said} | | | failed |", flush=True)
+            stderr = (getattr(error, "stderr", None) or b"").decode()[-600:]
+            print(f"| {group.grows} | {error} {stderr} | | | failed |", flush=True)
             continue
-        for command, found in rows.items():
-            mb, seconds = [one.mb for one in found], [one.seconds for one in found]
-            said = [name for name, is_faster in (("memory", faster(mb, FLAT_MB)), ("time", faster(seconds, FLAT_S))) if is_faster]
-            wrong += bool(said)
-            figures = f"{', '.join(f'{one:.0f}' for one in mb)} | {', '.join(f'{one:.1f}' for one in seconds)}"
-            print(f"| {group.grows} | {command} | {figures} | {' and '.join(said) or 'no'} |", flush=True)
+        for command, usages in rows.items():
+            mb, seconds = [usage.mb for usage in usages], [usage.seconds for usage in usages]
+            superlinear = [
+                name for name, is_faster in (("memory", faster(mb, FLAT_MB)), ("time", faster(seconds, FLAT_S))) if is_faster
+            ]
+            wrong += bool(superlinear)
+            figures = (
+                f"{', '.join(f'{megabytes:.0f}' for megabytes in mb)} | {', '.join(f'{duration:.1f}' for duration in seconds)}"
+            )
+            print(f"| {group.grows} | {command} | {figures} | {' and '.join(superlinear) or 'no'} |", flush=True)
     return int(wrong > 0)
 
 

@@ -45,27 +45,27 @@ class Measured(NamedTuple):
 
 
 def runtimes(path: str, folder: Path) -> tuple[dict[str, Call], int]:
-    """Return what computes a model, by the runtime's name, and the bytes of its ONNX file."""
+    """Return a function that runs the model for each runtime, and the bytes of its ONNX file."""
     content, restored = file.content(weights.read(path)), with_sparse_kernels(restore(path))
     name, run = "input_ids" if restored.identity["model"] == "gpt" else "input", parity.runner(content, threads=1)
-    found: dict[str, Call] = {"hpcai": lambda x: scores(restored, x), "onnxruntime": lambda x: run({name: x})}
+    calls: dict[str, Call] = {"hpcai": lambda x: scores(restored, x), "onnxruntime": lambda x: run({name: x})}
     if find_spec("openvino") and restored.identity.get("quantized") != "int4":  # it refuses groups that end within a matrix
         import openvino
 
         (folder / "model.onnx").write_bytes(content)
         how = {"INFERENCE_NUM_THREADS": 1, "INFERENCE_PRECISION_HINT": "f32"}
         compiled = openvino.compile_model(str(folder / "model.onnx"), "CPU", how)
-        found["openvino"] = lambda x: compiled({name: x})
-    return found, len(content)
+        calls["openvino"] = lambda x: compiled({name: x})
+    return calls, len(content)
 
 
 def latencies(
-    comm: Communicator, found: dict[str, str], folder: Path, model: str, rounds: int
+    comm: Communicator, paths: dict[str, str], folder: Path, model: str, rounds: int
 ) -> tuple[dict[Any, float], dict[str, int]]:
     """Return the median microseconds by (method, runtime, batch), and the bytes of files by method."""
     sides, sizes, rng = dict[Any, Callable[[], Any]](), dict[str, int](), np.random.default_rng(0)
     shape, dtype = ((TASKS[model].options["context"],), np.int64) if model == "gpt" else ((28, 28), np.uint8)
-    for name, path in found.items():
+    for name, path in paths.items():
         calls, sizes[name] = runtimes(path, folder)
         for batch in TASKS[model].batches:
             x = rng.integers(0, 256, (batch, *shape), dtype)
@@ -74,31 +74,31 @@ def latencies(
     return {side: 1e6 * statistics.median(some) for side, some in times.items()}, sizes
 
 
-def table(found: Measured) -> str:
+def table(measured: Measured) -> str:
     """Return the results as Markdown. Figures are means over seeds."""
-    columns = list(dict.fromkeys(side[1:] for side in found.times))
-    names = list(found.figures["dense"])
+    columns = list(dict.fromkeys(side[1:] for side in measured.times))
+    names = list(measured.figures["dense"])
     lines = [f"| | {' | '.join(names)} | ONNX file | {' | '.join(f'{runtime}, {batch}' for runtime, batch in columns)} |"]
     lines.append("|---" * (len(columns) + len(names) + 2) + "|")
-    for name, size in found.sizes.items():
-        means = [f"{statistics.mean(found.figures[name][one]):.{3 if one == 'bits a byte' else 2}f}" for one in names]
-        times = [(found.times.get((name, *one)), found.times["dense", *one]) for one in columns]
+    for name, size in measured.sizes.items():
+        means = [f"{statistics.mean(measured.figures[name][figure]):.{3 if figure == 'bits a byte' else 2}f}" for figure in names]
+        times = [(measured.times.get((name, *column)), measured.times["dense", *column]) for column in columns]
         cells = [f"{time:,.0f} us ({time / dense:.2f}x)" if time else "" for time, dense in times]
-        share = f"{size / 1024:,.0f} KiB ({size / found.sizes['dense']:.2f}x)"
+        share = f"{size / 1024:,.0f} KiB ({size / measured.sizes['dense']:.2f}x)"
         lines.append(f"| {name} | {' | '.join([*means, share, *cells])} |")
     return "\n".join(lines)
 
 
-def of_seeds(found: Measured) -> str:
+def of_seeds(measured: Measured) -> str:
     """Return the accuracies of each seed as Markdown."""
-    some = {name: values["accuracy, %"] for name, values in found.figures.items()}
+    some = {name: values["accuracy, %"] for name, values in measured.figures.items()}
     lines = [f"| seed | {' | '.join(some)} |", "|---" * (len(some) + 1) + "|"]
     for seed, row in enumerate(zip(*some.values(), strict=True)):
         lines.append(f"| {seed} | {' | '.join(f'{value:.2f}' for value in row)} |")
     return "\n".join(lines)
 
 
-def plot(found: Measured, path: Path) -> None:
+def plot(measured: Measured, path: Path) -> None:
     """Draw accuracy over latency for one sample: a marker for each runtime, a colour for each method."""
     import matplotlib
 
@@ -106,12 +106,14 @@ def plot(found: Measured, path: Path) -> None:
     from matplotlib import pyplot
 
     figure, axes = pyplot.subplots(figsize=(7.5, 4.5), layout="constrained")
-    markers = dict(zip(dict.fromkeys(side[1] for side in found.times), "os^", strict=False))
-    least = min(side[2] for side in found.times)
-    for i, (name, values) in enumerate(found.figures.items()):
+    markers = dict(zip(dict.fromkeys(side[1] for side in measured.times), "os^", strict=False))
+    least = min(side[2] for side in measured.times)
+    for i, (name, values) in enumerate(measured.figures.items()):
         high = statistics.mean(values["accuracy, %"])
         across = {
-            runtime: found.times[name, runtime, least] / 1000 for runtime in markers if (name, runtime, least) in found.times
+            runtime: measured.times[name, runtime, least] / 1000
+            for runtime in markers
+            if (name, runtime, least) in measured.times
         }
         axes.plot([*across.values()], [high] * len(across), color=f"C{i}", linewidth=0.8, label=name)
         for runtime, x in across.items():
@@ -143,12 +145,12 @@ def main() -> None:
     source, comm = smaller_models.data(chosen.models, chosen.model, chosen.text), hpcai.init()
     blas.limit_threads(1)
     names = ["dense", *(name for name in METHODS if name in chosen.methods.split(",") and name != "dense")]
-    found = [smaller_models.models(chosen.models, chosen.model, source, seed, names) for seed in range(chosen.seeds)]
-    each = {name: [smaller_models.figures(some[name], source) for some in found] for name in found[0]}
+    checkpoints = [smaller_models.models(chosen.models, chosen.model, source, seed, names) for seed in range(chosen.seeds)]
+    each = {name: [smaller_models.figures(some[name], source) for some in checkpoints] for name in checkpoints[0]}
     if chosen.train_only:
         return
-    figures = {name: {one: [values[one] for values in some] for one in some[0]} for name, some in each.items()}
-    measured = Measured(figures, *latencies(comm, found[0], chosen.models, chosen.model, chosen.rounds))
+    figures = {name: {figure: [values[figure] for values in some] for figure in some[0]} for name, some in each.items()}
+    measured = Measured(figures, *latencies(comm, checkpoints[0], chosen.models, chosen.model, chosen.rounds))
     print(f"{harness.machine(comm)}\n\n{table(measured)}\n\n{of_seeds(measured)}")
     if chosen.plot:
         plot(measured, chosen.plot)

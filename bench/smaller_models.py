@@ -63,7 +63,7 @@ METHODS = {
     "int8": Method(_by_shrink(quantize="int8"), after=False),
     "int4": Method(_by_shrink(quantize="int4"), after=False),
 }
-if not torch_pruning.is_there():
+if not torch_pruning.is_installed():
     del METHODS["Torch-Pruning 50 %"]
 
 
@@ -92,7 +92,7 @@ def _trained(run: Path, model: str, source: str, **options: Any) -> str:
 
 def models(folder: Path, model: str, source: str, seed: int, names: Sequence[str]) -> dict[str, str]:
     """Return the checkpoints of these methods by name, after training what is not there yet. The first one is dense."""
-    task, found = TASKS[model], dict[str, str]()
+    task, paths = TASKS[model], dict[str, str]()
     half = task.options | {"seed": seed}
 
     def run(name: str) -> Path:
@@ -101,25 +101,25 @@ def models(folder: Path, model: str, source: str, seed: int, names: Sequence[str
     first = _trained(run("half"), model, source, **half, **task.sizes)
     for name in names:
         method = METHODS[name]
-        begin, output = first if method.after else found["dense"], run(f"{name} at once")
+        begin, output = first if method.after else paths["dense"], run(f"{name} at once")
         if method.shrink:
             if not output.exists():
                 method.shrink(begin, output, source)
             begin = str(output)
-        given = task.sizes | sizes_of(weights.read(begin).identity) | method.options
-        found[name] = _trained(run(name), model, source, weights=begin, **half, **given) if method.after else begin
+        options = task.sizes | sizes_of(weights.read(begin).identity) | method.options
+        paths[name] = _trained(run(name), model, source, weights=begin, **half, **options) if method.after else begin
     if task.student:
         alone = half | {"epochs": 2 * half["epochs"]} | task.student
-        found["small, alone"] = _trained(run("alone"), model, source, **alone)
-        found["small, distilled"] = _trained(run("distilled"), model, source, teacher=found["dense"], **alone)
-    return found
+        paths["small, alone"] = _trained(run("alone"), model, source, **alone)
+        paths["small, distilled"] = _trained(run("distilled"), model, source, teacher=paths["dense"], **alone)
+    return paths
 
 
 def figures(path: str, source: str) -> dict[str, float]:
     """Return the accuracy on the test rows in percent, and for a text the bits a byte. They are kept beside the checkpoint."""
     kept = Path(path) / "figures.json"
     if not kept.exists():
-        found = hpcai.predictions(path, source, rows="test").summary
-        names = {"accuracy, %": 100 * found["test_accuracy"], "bits a byte": found.get("bits_per_byte")}
+        summary = hpcai.predictions(path, source, rows="test").summary
+        names = {"accuracy, %": 100 * summary["test_accuracy"], "bits a byte": summary.get("bits_per_byte")}
         kept.write_text(strict_json.dumps({name: value for name, value in names.items() if value is not None}))
     return dict(json.loads(kept.read_text()))

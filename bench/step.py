@@ -7,7 +7,7 @@
 
 All sides train the same layers on the same batch from the same initial parameters, and the losses of the first steps are compared
 before anything is timed. Then blocks of steps alternate; a block's time is the slowest rank's; medians are reported. PyTorch runs
-eagerly, and a gpt compiled (torch.compile) too. Of what is not installed nothing is timed.
+eagerly, and a gpt compiled (torch.compile) too. Libraries that are not installed are skipped.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ def main() -> None:
 
 
 def parser() -> argparse.ArgumentParser:
-    """What can be chosen."""
+    """Return the parser of the benchmark's options."""
     parser = argparse.ArgumentParser(prog="bench.step", description=__doc__.splitlines()[0])
     parser.add_argument("--model", choices=("mlp", "gpt"), default="mlp")
     parser.add_argument("--hidden", default="1024,1024")
@@ -130,9 +130,9 @@ def hpcai_side(
     options: Options, comm: Communicator, x: Any, y: Any, dataset: Dataset
 ) -> tuple[Callable[[], float], list[tuple[float, ...]]]:
     """One step of hpcai, and a list that collects where its time goes."""
-    mine = new_replica(options, dataset, comm)
+    replica = new_replica(options, dataset, comm)
     parts: list[tuple[float, ...]] = []
-    base = find_state(mine.state, Sharded)
+    base = find_state(replica.state, Sharded)
     assert base is not None
     update = base.optimizer.update
     spent = [0.0]
@@ -143,14 +143,14 @@ def hpcai_side(
         spent[0] = perf_counter() - begin
 
     base.optimizer = base.optimizer._replace(update=timed)
-    count, xp = [0], namespace(mine.params)
+    count, xp = [0], namespace(replica.params)
     x, y = to_library(x, xp), to_library(y, xp)
 
     def step() -> float:
         assert options.lr is not None
-        done = train_step(mine, x, y, comm.size * len(x), count[0], options.lr)
+        done = train_step(replica, x, y, comm.size * len(x), count[0], options.lr)
         count[0] += 1
-        device.synchronize(mine.params)
+        device.synchronize(replica.params)
         parts.append((done.step_s, done.comm_s, spent[0]))
         return done.loss_sum / done.targets
 

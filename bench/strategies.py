@@ -4,9 +4,9 @@
     bench/two_hosts.sh 100mbit 2 python -m bench.strategies --link runs/links.jsonl --rate 100mbit
     python -m bench.strategies --report runs/learned.jsonl runs/links.jsonl
 
-How the loss falls depends on the strategy alone, and how long a step takes on the link too. So steps to the target are counted
-once, and seconds and bytes of a step are measured over each link. Both are of what `python -m hpcai.train` does with these
-options. A file that exists is continued: what it has is not run again.
+The loss curve depends only on the strategy; the time of a step also depends on the link. So steps to the target are counted
+once, and a step's seconds and bytes are measured over each link. Both use the steps of `python -m hpcai.train` with these
+options. An existing file is continued: finished runs are skipped.
 """
 
 from __future__ import annotations
@@ -114,8 +114,8 @@ def learn(comm: Communicator, choice: str, seed: int, data: str, epochs: int) ->
     for first in range(0, epochs * EPOCH, EVERY):
         steps(options, dataset, replica, range(first, first + EVERY))
         with replica.agreed():
-            found = evaluate(replica, dataset)
-        curve.append((first + EVERY, found.loss, found.accuracy))
+            evaluation = evaluate(replica, dataset)
+        curve.append((first + EVERY, evaluation.loss, evaluation.accuracy))
     return {"curve": curve, "ranks": comm.size}
 
 
@@ -148,11 +148,11 @@ def collect(out: Path, cells: Iterator[tuple[Any, ...]], names: tuple[str, ...],
             continue
         if comm.on_root(lambda: perf_counter() - begin > 60 * minutes):
             return
-        found = dict(zip(names, cell, strict=True)) | measure(comm, *cell)
+        new_record = dict(zip(names, cell, strict=True)) | measure(comm, *cell)
         if comm.rank == 0:
             with out.open("a") as file:
-                file.write(strict_json.dumps(found) + "\n")
-            print({name: value if name != "curve" else value[-1] for name, value in found.items()}, flush=True)
+                file.write(strict_json.dumps(new_record) + "\n")
+            print({name: value if name != "curve" else value[-1] for name, value in new_record.items()}, flush=True)
 
 
 def read(path: Path) -> list[dict[str, Any]]:
@@ -162,32 +162,32 @@ def read(path: Path) -> list[dict[str, Any]]:
 
 def to_target(records: list[dict[str, Any]], choice: str, target: float) -> float | None:
     """Steps until the test loss is at the target, the mean of the seeds; None if a seed does not come to it."""
-    found = []
-    for record in (one for one in records if one["choice"] == choice):
+    counts = []
+    for record in (run for run in records if run["choice"] == choice):
         at = next((step for step, loss, _ in record["curve"] if loss <= target), None)
         if at is None:
             return None
-        found.append(at)
-    return statistics.mean(found) if found else None
+        counts.append(at)
+    return statistics.mean(counts) if counts else None
 
 
 def accuracy(records: list[dict[str, Any]], choice: str) -> float:
     """The final accuracy in per cent, the mean of the seeds."""
-    return 100 * statistics.mean(one["curve"][-1][2] for one in records if one["choice"] == choice)
+    return 100 * statistics.mean(record["curve"][-1][2] for record in records if record["choice"] == choice)
 
 
 def table(learned: list[dict[str, Any]], links: list[dict[str, Any]], target: float) -> Iterator[str]:
     """The lines of a table in Markdown: accuracy, steps to the target loss, and what steps take over each link."""
-    rates = list(dict.fromkeys(one["rate"] for one in links))
+    rates = list(dict.fromkeys(record["rate"] for record in links))
     over = "".join(f" {rate}: ms a step | MB a step | s to that loss |" for rate in rates)
     yield f"| `--strategy` | accuracy, % | against sync | steps to a test loss of {target} |{over}"
     yield "|---" * (4 + 3 * len(rates)) + "|"
-    known, plain = {(one["choice"], one["rate"]): one for one in links}, accuracy(learned, "sync")
-    for choice in (choice for choice in CHOICES if any(one["choice"] == choice for one in learned)):
+    known, plain = {(record["choice"], record["rate"]): record for record in links}, accuracy(learned, "sync")
+    for choice in (choice for choice in CHOICES if any(record["choice"] == choice for record in learned)):
         here, count = accuracy(learned, choice), to_target(learned, choice, target)
         cells = [f"`{choice}`", f"{here:.2f}", f"{here - plain:+.2f}", "not reached" if count is None else f"{count:.0f}"]
-        for found in (known.get((choice, rate)) for rate in rates):
-            step_s, step_bytes = (found["step_s"], found["step_bytes"]) if found else (math.nan, math.nan)
+        for timing in (known.get((choice, rate)) for rate in rates):
+            step_s, step_bytes = (timing["step_s"], timing["step_bytes"]) if timing else (math.nan, math.nan)
             cells += [f"{1e3 * step_s:.0f}", f"{step_bytes / 1e6:.2f}", "" if count is None else f"{count * step_s:.0f}"]
         yield f"| {' | '.join(cells)} |"
 
@@ -199,11 +199,11 @@ def plot(learned: list[dict[str, Any]], links: list[dict[str, Any]], path: Path)
     matplotlib.use("Agg")
     from matplotlib import pyplot
 
-    rates = list(dict.fromkeys(one["rate"] for one in links))
-    seconds = {(one["choice"], one["rate"]): one["step_s"] for one in links}
+    rates = list(dict.fromkeys(record["rate"] for record in links))
+    seconds = {(record["choice"], record["rate"]): record["step_s"] for record in links}
     figure, parts = pyplot.subplots(1, 1 + len(rates), figsize=(4.5 * (1 + len(rates)), 4.5), layout="constrained", sharey=True)
-    for number, choice in enumerate(choice for choice in CHOICES if any(one["choice"] == choice for one in learned)):
-        curves = [one["curve"] for one in learned if one["choice"] == choice]
+    for number, choice in enumerate(choice for choice in CHOICES if any(record["choice"] == choice for record in learned)):
+        curves = [record["curve"] for record in learned if record["choice"] == choice]
         means = [100 * statistics.mean(at[2] for at in points) for points in zip(*curves, strict=True)]
         steps = np.array([step for step, *_ in curves[0]])
         for axes, rate in zip(parts, ["", *rates], strict=True):

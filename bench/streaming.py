@@ -49,11 +49,11 @@ def main() -> None:
     for turn in range(arguments.rounds):
         for choice, step in sides.items():
             comm.barrier()
-            told = np.array([step(at) for at in range(max(0, turn * EVERY - 1), (turn + 1) * EVERY - 1)], float)
-            comm.allreduce(told, "max")
+            costs = np.array([step(at) for at in range(max(0, turn * EVERY - 1), (turn + 1) * EVERY - 1)], float)
+            comm.allreduce(costs, "max")
             if turn:  # in the first one memory is new
-                waited[choice].append(float(told[:, 0].sum()))
-                most[choice] = max(most[choice], int(told[:, 1].max()))
+                waited[choice].append(float(costs[:, 0].sum()))
+                most[choice] = max(most[choice], int(costs[:, 1].max()))
     if comm.rank == 0:
         typical = {choice: statistics.median(seconds) for choice, seconds in waited.items()}
         print("| | ms waited in a round | bytes in a step | share of the first: waited | bytes |\n|---|---|---|---|---|")

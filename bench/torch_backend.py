@@ -43,17 +43,17 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="bench.torch_backend", description=__doc__.splitlines()[0])
     parser.add_argument("--blocks", type=int, default=15)
     parser.add_argument("--only", choices=("calls", "ddp", "fsdp"))
-    given = parser.parse_args()
+    arguments = parser.parse_args()
     torch.set_num_threads(1)
     dist.init_process_group("hpcai")
     comm, gloo = hpcai.init(), dist.new_group(backend="gloo")
     if comm.rank == 0:
-        print(f"{comm.size} ranks, one thread each, {given.blocks} blocks. {machine(comm)}\n")
-    if given.only in (None, "calls"):
-        calls(comm, gloo, given.blocks)
+        print(f"{comm.size} ranks, one thread each, {arguments.blocks} blocks. {machine(comm)}\n")
+    if arguments.only in (None, "calls"):
+        calls(comm, gloo, arguments.blocks)
     for name, sides in (("ddp", ddp_sides), ("fsdp", fsdp_sides)):
-        if given.only in (None, name) and comm.size > 1:
-            steps(comm, sides(gloo), given.blocks)
+        if arguments.only in (None, name) and comm.size > 1:
+            steps(comm, sides(gloo), arguments.blocks)
     dist.destroy_process_group()
 
 

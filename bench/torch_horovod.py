@@ -29,13 +29,13 @@ def main() -> None:
     """Compare, and print the table."""
     parser = argparse.ArgumentParser(prog="bench.torch_horovod", description=__doc__.splitlines()[0])
     parser.add_argument("--blocks", type=int, default=15)
-    given = parser.parse_args()
+    arguments = parser.parse_args()
     torch.set_num_threads(1)
     dist.init_process_group("hpcai")
     hvd.init()
     comm, gloo = hpcai.init(), dist.new_group(backend="gloo")
     if comm.rank == 0:
-        print(f"{comm.size} ranks, one thread each, {given.blocks} blocks. {machine(comm)}\n")
+        print(f"{comm.size} ranks, one thread each, {arguments.blocks} blocks. {machine(comm)}\n")
     sides = {
         "DDP, Gloo": step_of(DistributedDataParallel(network(), process_group=gloo)),
         "DDP, hpcai": step_of(DistributedDataParallel(network())),
@@ -43,7 +43,7 @@ def main() -> None:
         "DistributedOptimizer, Compression.fp16": step_of_horovod(hvd.Compression.fp16),
         "no exchange": step_of(network()),
     }
-    steps(comm, sides, given.blocks)
+    steps(comm, sides, arguments.blocks)
     dist.destroy_process_group()
 
 

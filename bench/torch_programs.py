@@ -1,4 +1,4 @@
-"""Steps of PyTorch as programs make them: each way in a job of its own, as models in one process change what malloc gives back.
+"""Step times of PyTorch programs, each variant in its own job, since models in one process affect what malloc releases.
 
     python -m bench.torch_programs          # 2 ranks a job; jobs take turns of a few steps
 
@@ -23,7 +23,7 @@ import numpy as np
 from hpcai.core import strict_json
 
 MALLOC = "GLIBC_TUNABLES"
-"""Set, if only to nothing, it leaves malloc as it is without `import hpcai.torch`."""
+"""If this variable is set, even to "", `import hpcai.torch` leaves malloc's settings unchanged."""
 
 WAYS = {
     "DDP, Gloo": ("gloo", False),
@@ -43,19 +43,19 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="bench.torch_programs", description=__doc__.splitlines()[0])
     parser.add_argument("--turns", type=int, default=40)
     parser.add_argument("--job", help=argparse.SUPPRESS)
-    given = parser.parse_args()
-    if given.job:
-        way, number, turn = json.loads(given.job)
-        job(way, number, turn, given.turns)
+    arguments = parser.parse_args()
+    if arguments.job:
+        way, number, turn = json.loads(arguments.job)
+        job(way, number, turn, arguments.turns)
         return
     with tempfile.NamedTemporaryFile() as file:
         np.zeros(1, np.int64).tofile(file.name)
-        jobs = [started(number, file.name, given.turns) for number in range(len(WAYS))]
+        jobs = [started(number, file.name, arguments.turns) for number in range(len(WAYS))]
         try:
             times = [json.loads(job.communicate(timeout=LIMIT_S)[0].splitlines()[-1]) for job in jobs]
         finally:
-            for one in jobs:
-                one.terminate()
+            for process in jobs:
+                process.terminate()
     show(dict(zip(WAYS, times, strict=True)))
 
 
@@ -72,8 +72,8 @@ def job(way: str, number: int, file: str, turns: int) -> None:
     """Make steps whenever it is this job's turn; rank 0 prints their times."""
     step, comm = step_of(way)
     turn, times = np.memmap(file, np.int64, "r+"), []
-    for mine in range(number, turns * len(WAYS), len(WAYS)):
-        while turn[0] != mine:
+    for own_turn in range(number, turns * len(WAYS), len(WAYS)):
+        while turn[0] != own_turn:
             time.sleep(0.002)
         step()
         comm.barrier()

@@ -20,7 +20,7 @@ from hpcai.shrink.structured import without_units
 from hpcai.shrink.units import UnitGroup, units
 
 
-def is_there() -> bool:
+def is_installed() -> bool:
     """Return whether the package is installed."""
     return find_spec("torch_pruning") is not None
 
@@ -41,22 +41,22 @@ class Network(NamedTuple):
 
 def halved(path: str, output: Path) -> None:
     """Write the checkpoint without the units that Torch-Pruning would remove."""
-    found = weights.read(path)
-    model = Shrunken(found.arrays, found.identity, found.inputs, found.encoding, found.path)
+    checkpoint = weights.read(path)
+    model = Shrunken(checkpoint.arrays, checkpoint.identity, checkpoint.inputs, checkpoint.encoding, checkpoint.path)
     parts = units(model)
-    small = without_units(model, parts, _kept(found, parts))
-    weights.write(found._replace(arrays=small.arrays, identity=small.identity), output)
+    small = without_units(model, parts, _kept(checkpoint, parts))
+    weights.write(checkpoint._replace(arrays=small.arrays, identity=small.identity), output)
 
 
-def _kept(found: weights.Weights, parts: Sequence[UnitGroup]) -> list[Array]:
+def _kept(checkpoint: weights.Weights, parts: Sequence[UnitGroup]) -> list[Array]:
     """Return the numbers of the units that Torch-Pruning keeps."""
     import torch_pruning
 
-    net, roots, heads, kept, example = (_blocks if found.identity["model"] == "gpt" else _layers)(found)
+    net, roots, heads, kept, example = (_blocks if checkpoint.identity["model"] == "gpt" else _layers)(checkpoint)
     importance = torch_pruning.importance.GroupMagnitudeImportance()
     of_heads: dict[str, Any] = {"prune_num_heads": True, "prune_head_dims": False, "head_pruning_ratio": 0.5, "num_heads": heads}
     pruner = torch_pruning.BasePruner(net, example, importance, pruning_ratio=0.5, ignored_layers=kept, **of_heads)
-    stays = [np.ones(one.size, bool) for one in parts]
+    stays = [np.ones(part.size, bool) for part in parts]
     places = {layer: (some, each) for (layer, each), some in zip(roots, stays, strict=True)}
     for group in pruner.step(interactive=True):
         dependency, gone = group[0]
@@ -67,15 +67,15 @@ def _kept(found: weights.Weights, parts: Sequence[UnitGroup]) -> list[Array]:
     return [np.flatnonzero(some) for some in stays]
 
 
-def _layers(found: weights.Weights) -> Network:
+def _layers(checkpoint: weights.Weights) -> Network:
     """Return an mlp or a cnn."""
     import torch
     from torch import nn
 
-    names = [name.removesuffix(".weight") for name in found.arrays if name.endswith(".weight")]
-    parts, channels, pixels = list[Any](), 1, found.inputs["shape"][0]
+    names = [name.removesuffix(".weight") for name in checkpoint.arrays if name.endswith(".weight")]
+    parts, channels, pixels = list[Any](), 1, checkpoint.inputs["shape"][0]
     for name in names:
-        weight, bias = (torch.tensor(found.arrays[f"{name}.{key}"]) for key in ("weight", "bias"))
+        weight, bias = (torch.tensor(checkpoint.arrays[f"{name}.{key}"]) for key in ("weight", "bias"))
         if name.startswith("conv"):
             layer: Any = nn.Conv2d(channels, len(bias), 3, padding=1)
             weight = weight.reshape(3, 3, channels, -1).permute(3, 2, 0, 1)
@@ -89,43 +89,45 @@ def _layers(found: weights.Weights) -> Network:
         layer.weight.data, layer.bias.data = weight.contiguous(), bias
         parts += [layer, *more]
     learned = [part for part in parts if hasattr(part, "weight")]
-    example = torch.zeros(1, 1, *found.inputs["shape"][:2])
+    example = torch.zeros(1, 1, *checkpoint.inputs["shape"][:2])
     return Network(nn.Sequential(*parts), [(layer, 1) for layer in learned[:-1]], {}, learned[-1:], example)
 
 
-def _blocks(found: weights.Weights) -> Network:
+def _blocks(checkpoint: weights.Weights) -> Network:
     """Return the blocks of a gpt, from embeddings to embeddings."""
     import torch
     from torch import nn
 
-    count, heads, width = (found.identity[name] for name in ("layers", "heads", "width"))
+    count, heads, width = (checkpoint.identity[name] for name in ("layers", "heads", "width"))
 
     def linear(weight: Array, bias: Array) -> Any:
-        made = nn.Linear(weight.shape[1], len(weight))
-        made.weight.data, made.bias.data = torch.tensor(weight), torch.tensor(bias)
-        return made
+        module = nn.Linear(weight.shape[1], len(weight))
+        module.weight.data, module.bias.data = torch.tensor(weight), torch.tensor(bias)
+        return module
 
     class Block(nn.Module):
         def __init__(self, name: str) -> None:
             super().__init__()
-            weight, bias = (found.arrays[f"{name}/attention/qkv.{key}"] for key in ("weight", "bias"))
+            weight, bias = (checkpoint.arrays[f"{name}/attention/qkv.{key}"] for key in ("weight", "bias"))
             self.norm1, self.norm2 = nn.LayerNorm(width), nn.LayerNorm(width)
             self.q, self.k, self.v = (linear(weight[i].reshape(-1, width), bias[i].reshape(-1)) for i in range(3))
             self.out, self.down = (
-                linear(found.arrays[f"{name}/{key}.weight"].T, found.arrays[f"{name}/{key}.bias"])
+                linear(checkpoint.arrays[f"{name}/{key}.weight"].T, checkpoint.arrays[f"{name}/{key}.bias"])
                 for key in ("attention/out", "hidden/down")
             )
-            self.up = linear(*(found.arrays[f"{name}/hidden/up.{key}"] for key in ("weight", "bias")))
+            self.up = linear(*(checkpoint.arrays[f"{name}/hidden/up.{key}"] for key in ("weight", "bias")))
 
         def forward(self, x: Any) -> Any:
-            q, k, v = (one(self.norm1(x)).view(*x.shape[:2], heads, -1).transpose(1, 2) for one in (self.q, self.k, self.v))
+            q, k, v = (
+                projection(self.norm1(x)).view(*x.shape[:2], heads, -1).transpose(1, 2) for projection in (self.q, self.k, self.v)
+            )
             y = nn.functional.scaled_dot_product_attention(q, k, v, is_causal=True)
             x = x + self.out(y.transpose(1, 2).flatten(2))
             return x + self.down(nn.functional.gelu(self.up(self.norm2(x))))
 
     blocks = [Block(f"block{i + 1}") for i in range(count)]
     each = blocks[0].q.out_features // heads
-    roots = [one for block in blocks for one in ((block.out, each), (block.up, 1))]
+    roots = [root for block in blocks for root in ((block.out, each), (block.up, 1))]
     of_heads = {layer: heads for block in blocks for layer in (block.q, block.k, block.v)}
     kept = [layer for block in blocks for layer in (block.out, block.down)]
     return Network(nn.Sequential(*blocks), roots, of_heads, kept, torch.zeros(1, 4, width))

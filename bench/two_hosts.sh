@@ -4,11 +4,11 @@
 #
 #   bench/two_hosts.sh RATE RANKS_PER_HOST COMMAND...   e.g. bench/two_hosts.sh 1gbit 2 python -m bench.allreduce --of ordinary
 #
-# STRIKE=FILE strikes as soon as that file is there: the link is cut, for CUT_S seconds or for good, and CUTS times with as long as
-# EVERY_S between; with KILL=1 everything on the second host is killed instead.
+# STRIKE=FILE cuts the link as soon as that file exists: for CUT_S seconds or for good, CUTS times, EVERY_S seconds apart.
+# With KILL=1 everything on the second host is killed instead.
 #
-# A signal ends the command and removes all; after SIGKILL the command ends too, and the next start removes what is left. So names
-# say whose they are: hpcai-PID-STARTED of the script's process.
+# A signal ends the command and cleans up. After SIGKILL the command ends too, and the next start removes the leftovers.
+# Names therefore identify their owner: hpcai-PID-STARTED of the script's process.
 set -euo pipefail
 if (($# < 3)); then
     echo "usage: $0 RATE RANKS_PER_HOST COMMAND..." >&2
@@ -105,7 +105,7 @@ if [ -n "${STRIKE:-}" ]; then
     striking=$!
 fi
 
-half=$(($(env -u OMP_NUM_THREADS -u OMP_THREAD_LIMIT nproc) / 2)) # which nproc takes for the number of cores
+half=$(($(env -u OMP_NUM_THREADS -u OMP_THREAD_LIMIT nproc) / 2)) # nproc would report these variables as the core count
 cores() { if [ "$half" -eq 0 ]; then echo 0; elif [ "$1" = 1 ]; then echo "0-$((half - 1))"; else echo "$half-$((2 * half - 1))"; fi; }
 
 # The launcher reaches the other "host", whose name or address ends in 2, by this agent instead of ssh.

@@ -40,16 +40,16 @@ def at_half_speed(work: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(work)
     def slower(*args: Any, **named: Any) -> Any:
         begin = perf_counter()
-        found = work(*args, **named)
+        returned = work(*args, **named)
         end = 2 * perf_counter() - begin
         while perf_counter() < end:
             pass
-        return found
+        return returned
 
     return slower
 
 
-def found_shares(comm: Communicator, flags: str, count: int) -> tuple[int, ...]:
+def balanced_shares(comm: Communicator, flags: str, count: int) -> tuple[int, ...]:
     """The shares after a run of so many steps."""
     with tempfile.TemporaryDirectory() as folder:
         of_all = comm.allgather_object(folder)[0]
@@ -62,20 +62,20 @@ def main() -> None:
     parser.add_argument("--batch", type=int, default=1024)
     parser.add_argument("--steps", type=int, default=50, help="steps of the run that finds the shares")
     parser.add_argument("--rounds", type=int, default=15)
-    given = parser.parse_args()
+    arguments = parser.parse_args()
     comm = hpcai.init()
     if comm.rank == comm.size - 1:
         Pipeline.run, sharded.update = at_half_speed(Pipeline.run), at_half_speed(sharded.update)  # type: ignore[method-assign]
-    flags = f"{COMMON} --batch {given.batch}"
-    shares = found_shares(comm, flags, given.steps)
-    single, each = comm.split(comm.rank), given.batch // comm.size
+    flags = f"{COMMON} --batch {arguments.batch}"
+    shares = balanced_shares(comm, flags, arguments.steps)
+    single, each = comm.split(comm.rank), arguments.batch // comm.size
     assert single is not None
     alone = begun(f"{COMMON} --batch {each}", single)
     sides = {"equal": begun(flags, comm), "auto": begun(f"{flags} --balance auto", comm)}
     sides["auto"][2].balance.shares = shares
 
     times: dict[str, list[float]] = {"ideal": [], **{name: [] for name in sides}}
-    for turn in range(1 + given.rounds):
+    for turn in range(1 + arguments.rounds):
         at = range(INNER * turn, INNER * (turn + 1))
         for name, begun_with in sides.items():
             steps(*begun_with, at[:1])
@@ -86,16 +86,16 @@ def main() -> None:
             times[name].append((perf_counter() - begin) / INNER)
         steps(*alone, at[:1])
         comm.barrier()
-        begin, made = perf_counter(), 0
+        begin, count = perf_counter(), 0
         while perf_counter() - begin < INNER * times["equal"][-1]:  # the same time on all ranks, since cores slow each other
             steps(*alone, at[:1])
-            made += 1
-        times["ideal"].append(given.batch / sum(comm.allgather_object(each * made / (perf_counter() - begin))))
+            count += 1
+        times["ideal"].append(arguments.batch / sum(comm.allgather_object(each * count / (perf_counter() - begin))))
     if comm.rank == 0:
-        print(f"\n{machine(comm)}\nshares after {given.steps} steps: {' '.join(map(str, shares))}\n")
+        print(f"\n{machine(comm)}\nshares after {arguments.steps} steps: {' '.join(map(str, shares))}\n")
         print("| `--balance` | ms a step | of the ideal step |\n|---|---|---|")
         for name, values in times.items():
-            ratio = statistics.median(one / ideal for one, ideal in zip(values[1:], times["ideal"][1:], strict=True))
+            ratio = statistics.median(seconds / ideal for seconds, ideal in zip(values[1:], times["ideal"][1:], strict=True))
             print(f"| {name} | {1e3 * statistics.median(values[1:]):.1f} | {ratio:.2f} |")
 
 

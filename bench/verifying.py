@@ -35,8 +35,8 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=40)
     arguments = parser.parse_args()
     comm = hpcai.init()
-    with tempfile.TemporaryDirectory(prefix=".bench-", dir=".") as made:
-        folder = Path(comm.allgather_object(made)[0])
+    with tempfile.TemporaryDirectory(prefix=".bench-", dir=".") as temporary:
+        folder = Path(comm.allgather_object(temporary)[0])
         checked = comm.on_root(lambda: written(folder, arguments.bytes))
         report(comm, arguments.bytes, measured(comm, folder, checked, arguments.rounds))
         comm.barrier()

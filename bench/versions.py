@@ -89,12 +89,12 @@ class Side:
         environment = {k: v for k, v in os.environ.items() if k not in ("OPENBLAS_CORETYPE", "OPENBLAS_L2_SIZE")}
         environment |= {"PYTHONPATH": os.pathsep.join(path), "OMP_NUM_THREADS": "1", "HPCAI_KERNELS": "required"}
         launcher = [*shlex.split(arguments.launcher), "-n", str(arguments.ranks), sys.executable, __file__]
-        with socket.socket(socket.AF_UNIX) as door:
-            door.bind(str(address))
-            door.listen()
-            door.settimeout(60)
+        with socket.socket(socket.AF_UNIX) as listener:
+            listener.bind(str(address))
+            listener.listen()
+            listener.settimeout(60)
             self.job = subprocess.Popen([*launcher, "--serve", str(address), *shlex.split(run)], env=environment, cwd=path[0])
-            self.ranks = [door.accept()[0] for _ in range(arguments.ranks)]
+            self.ranks = [listener.accept()[0] for _ in range(arguments.ranks)]
 
     def block(self, count: int) -> float:
         """Seconds a call, of the slowest rank."""
@@ -117,19 +117,19 @@ def serve(address: str, kind: str, *options: str) -> None:
 
     comm = hpcai.init()
     call = a_step(comm, *options) if kind == "step" else a_collective(kind, comm, *options)
-    door = socket.socket(socket.AF_UNIX)
-    door.connect(address)
+    connection = socket.socket(socket.AF_UNIX)
+    connection.connect(address)
     begin = perf_counter()
     call()
     warm = max(1, int(comm.allreduce(np.array([WARM_S / (perf_counter() - begin)]), "min")[0]))
-    while line := door.recv(100):
+    while line := connection.recv(100):
         for _ in range(warm):
             call()
         comm.barrier()
         begin = perf_counter()
         for _ in range(int(line)):
             call()
-        door.sendall(b"%.9f" % (perf_counter() - begin))
+        connection.sendall(b"%.9f" % (perf_counter() - begin))
 
 
 def a_step(comm: Any, model: str, *options: str) -> Callable[[], Any]:

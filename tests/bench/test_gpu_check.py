@@ -76,9 +76,9 @@ def test_a_part_that_fails_is_a_row_and_the_next_one_runs(program, tmp_path):
     ]
     for law in (False, True):
         assert gpu_check.check([parts[0]._replace(law=law), parts[1]], time.time(), True, tmp_path) == law
-        found = json.loads((tmp_path / "gpu.json").read_text())["parts"]
-        assert [row["measured"] for row in found["x"]] == FAILING[program]
-        assert [row["measured"] for row in found["y"]] == ["b"]
+        parts_written = json.loads((tmp_path / "gpu.json").read_text())["parts"]
+        assert [row["measured"] for row in parts_written["x"]] == FAILING[program]
+        assert [row["measured"] for row in parts_written["y"]] == ["b"]
 
 
 def test_laws_that_were_not_tried_do_not_hold(tmp_path):
@@ -89,7 +89,7 @@ def test_laws_that_were_not_tried_do_not_hold(tmp_path):
 def test_tools_are_put_before_a_part_where_they_are(tmp_path, monkeypatch):
     part = PARTS["memcheck"]._replace(command=("-c", "print('ran')"))
     monkeypatch.setenv("PATH", str(tmp_path))
-    assert gpu_check.run(part, 9, True) == ([gpu_check.said("compute-sanitizer is not installed")], True)
+    assert gpu_check.run(part, 9, True) == ([gpu_check.note_row("compute-sanitizer is not installed")], True)
     monkeypatch.undo()
     pretend(
         monkeypatch, tmp_path / "tools", **{"compute-sanitizer": '#!/bin/sh\necho "========= ERROR SUMMARY: 3 errors"; exit 9\n'}

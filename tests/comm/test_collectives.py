@@ -214,8 +214,8 @@ def test_elements_longer_than_a_segment_are_moved(size, way):
         values = np.arange(size * 40_000, dtype="f8").reshape(size, -1) + 0.5 * comm.rank
         rows = array(comm, values).view("V320000")
         assert comm.alltoall(rows) is rows
-        mine = np.arange(size * 40_000, dtype="f8").reshape(size, -1)[comm.rank]
-        assert (rows.view("f8") == mine + 0.5 * np.arange(size)[:, None]).all()
+        own_row = np.arange(size * 40_000, dtype="f8").reshape(size, -1)[comm.rank]
+        assert (rows.view("f8") == own_row + 0.5 * np.arange(size)[:, None]).all()
         comm.broadcast(rows, size - 1, algorithm=algorithm)
         assert (rows.view("f8")[:, 0] == (size - 1) * 40_000 + 0.5 * np.arange(size)).all()
         rows.view("f8")[...] = comm.rank

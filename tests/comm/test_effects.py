@@ -115,8 +115,8 @@ def test_messages_keep_their_order_in_each_lane_and_are_there_when_done():
             request = comm.irecv(x, other, lane)
             polled(request) if i % 3 else request.wait()
             results[i] = int(x[0])
-        for one in sent:
-            polled(one)
+        for pending in sent:
+            polled(pending)
         return results
 
     assert hpcai.run_threads(2, program) == [{i: 10 + i for i in range(4)}, {i: i for i in range(4)}]

@@ -17,7 +17,7 @@ from hpcai.ops import blas, native
 from tests.command import needs_mpirun, run
 
 
-def found(size):
+def findings_for(size):
     return threads.run(size, lambda comm: {name.strip(): (text, fine) for name, text, fine in doctor.findings(comm)})[-1]
 
 
@@ -27,26 +27,26 @@ def doctors(ranks, *flags, **variables):
 
 @pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
 def test_it_reports_how_ranks_share_memory_or_why_they_cannot(monkeypatch):
-    assert "cross-memory attach" in found(3)["shared memory"][0]
-    assert found(1)["all-reduce"] == ("nothing to do", True)
+    assert "cross-memory attach" in findings_for(3)["shared memory"][0]
+    assert findings_for(1)["all-reduce"] == ("nothing to do", True)
     monkeypatch.setenv("HPCAI_REACH", "0")
-    assert "HPCAI_REACH=0" in found(2)["shared memory"][0]
+    assert "HPCAI_REACH=0" in findings_for(2)["shared memory"][0]
     monkeypatch.setenv("HPCAI_NODE", "0")
-    text, fine = found(2)["shared memory"]
+    text, fine = findings_for(2)["shared memory"]
     assert "HPCAI_NODE=0" in text
     assert not fine
 
 
 def test_it_warns_of_an_environment_that_pins_another_blas_kernel(monkeypatch):
     monkeypatch.delenv(blas.CORETYPE, raising=False)
-    text, fine = found(1)["BLAS"]
+    text, fine = findings_for(1)["BLAS"]
     assert fine
     if text != blas.describe_unpinned() or "openblas" not in text:
         pytest.skip(f"numpy has no OpenBLAS here: {text}")
     monkeypatch.setenv(blas.CORETYPE, "Nehalem")
-    assert found(1)["BLAS"] == (text, True), "what is loaded is what counts"
+    assert findings_for(1)["BLAS"] == (text, True), "what is loaded is what counts"
     monkeypatch.setattr(blas, "describe", lambda: "openblas 0.3 Nehalem")
-    line, fine = found(1)["BLAS"]
+    line, fine = findings_for(1)["BLAS"]
     assert line.startswith(f"openblas 0.3 Nehalem, as $OPENBLAS_CORETYPE says; without it {text}")
     assert not fine
 
@@ -54,18 +54,18 @@ def test_it_warns_of_an_environment_that_pins_another_blas_kernel(monkeypatch):
 def test_it_shows_nodes_and_tries_every_algorithm_that_can_run(monkeypatch, tmp_path):
     monkeypatch.setenv("HPCAI_CACHE", str(tmp_path))
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "2")
-    across = found(4)
+    across = findings_for(4)
     assert across["nodes"][0] == "2, 2 on each"
     assert "untuned" in across["all-reduce"][0]
     for name in ("ring", "halving_doubling", "hierarchical"):
         assert across[name] == ("sums are right", True)
-    assert found(3)["nodes"][0] == "2, of different sizes"
+    assert findings_for(3)["nodes"][0] == "2, of different sizes"
 
 
 def test_a_wrong_sum_is_found(monkeypatch):
     plain = ring.allreduce
     monkeypatch.setattr(ring, "allreduce", lambda x, transport, op: plain(x, transport, "max"))
-    assert found(3)["ring"] == ("SUMS ARE WRONG", False)
+    assert findings_for(3)["ring"] == ("SUMS ARE WRONG", False)
 
 
 @pytest.mark.slow

@@ -27,14 +27,14 @@ def standin(monkeypatch, tmp_path):
     device.library("cupy")
 
 
-def found():
+def gpu_findings():
     return threads.run(1, lambda comm: {name.strip(): (text, fine) for name, text, fine in gpus.findings(comm)})[0]
 
 
 @pytest.mark.slow
 def test_addresses_of_gpus_are_given_to_mpi_where_a_trial_ended_well(monkeypatch):
     monkeypatch.setenv("STANDIN_FAULTS", "aware")
-    findings = found()
+    findings = gpu_findings()
     assert "stand-in of a GPU, device 0 of 1 device; driver for CUDA 13.0" in findings["GPU"][0]
     assert findings["between ranks"][0].startswith("a node's ranks address each other's GPUs (16 MiB reduced on 2 ranks in ")
     assert "takes addresses of GPUs; between nodes HPCAI_GPU_MPI=auto now uses this result" in findings["GPUs and MPI"][0]
@@ -45,7 +45,7 @@ def test_addresses_of_gpus_are_given_to_mpi_where_a_trial_ended_well(monkeypatch
 def test_a_trial_that_crashes_is_a_finding(monkeypatch):
     """In both: one GPU cannot be opened by another process, and the MPI library knows nothing of GPUs."""
     monkeypatch.setenv("STANDIN_FAULTS", "crash")
-    findings = found()
+    findings = gpu_findings()
     assert findings["between ranks"][0].startswith("arrays go through pinned memory of the hosts: a trial ended with exit code ")
     assert "does not take addresses of GPUs (a trial ended with exit code " in findings["GPUs and MPI"][0]
     assert threads.run(1, lambda comm: mpi_aware.known(comm.transport.describe())) == [False]
@@ -53,7 +53,7 @@ def test_a_trial_that_crashes_is_a_finding(monkeypatch):
 
 def test_without_a_gpu_there_is_one_line(monkeypatch):
     monkeypatch.setattr(device.library("cupy").cuda.machine, "devices", 0)
-    assert found() == {
+    assert gpu_findings() == {
         "GPU": (
             "none: no GPU can be used (cudaErrorNoDevice: no CUDA-capable device is detected); is $CUDA_VISIBLE_DEVICES right?",
             True,
@@ -87,4 +87,4 @@ def test_ranks_are_isolated_by_cgroups_and_not_by_cuda_visible_devices(monkeypat
 def test_a_numpy_that_is_too_old_for_bf16_is_a_finding(monkeypatch, version, too_old):
     monkeypatch.setattr("numpy.__version__", version)
     monkeypatch.setattr(gpus, "trial", lambda way: {"why": "not tried"})
-    assert ("bf16 on GPUs" in found()) == too_old
+    assert ("bf16 on GPUs" in gpu_findings()) == too_old

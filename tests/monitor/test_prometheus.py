@@ -144,7 +144,7 @@ def test_an_unwritable_file_warns_once_and_the_run_continues(tmp_path, capsys, m
 
 
 @pytest.mark.parametrize(
-    ("flags", "said"),
+    ("flags", "complaint"),
     [
         (["--metrics-textfile", "a.txt"], "ends in .prom"),
         (["--metrics-port", "70000"], "a port from 0 to 65535"),
@@ -154,12 +154,12 @@ def test_an_unwritable_file_warns_once_and_the_run_continues(tmp_path, capsys, m
         (["--carbon-intensity", "-1"], "a number from 0"),
     ],
 )
-def test_invalid_options_are_refused_before_anything_is_written(tmp_path, flags, said):
+def test_invalid_options_are_refused_before_anything_is_written(tmp_path, flags, complaint):
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
         arguments = [flag.replace("TAKEN", str(taken.getsockname()[1])) for flag in flags]
-        with pytest.raises(HpcaiError, match=re.escape(said)) as refused:
+        with pytest.raises(HpcaiError, match=re.escape(complaint)) as refused:
             run(tmp_path, *arguments)
     assert refused.value.exit_code == 2
     assert "\n" not in str(refused.value)

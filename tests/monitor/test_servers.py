@@ -22,7 +22,7 @@ from tests.ports import free_ports
 PROGRAMS = ("prometheus", "prometheus-node-exporter", "prometheus-alertmanager")
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.skipif(not all(map(shutil.which, PROGRAMS)), reason=f"wants {', '.join(PROGRAMS)} (Debian's packages)"),
+    pytest.mark.skipif(not all(map(shutil.which, PROGRAMS)), reason=f"needs {', '.join(PROGRAMS)} (Debian's packages)"),
 ]
 STEP = {"loss": 0.5, "lr": 0.1, "grad_norm": 1.0, "samples_per_s": 1000.0, "step_ms": 6000.0, "comm_ms": 1000.0, "epoch": 1}
 RANKS = {"waiting_share": 0.1, "late_rank": 1, "waited_s": [2.0, 1.0], "residual": 3.0, "free_bytes": 10**12}
@@ -144,7 +144,7 @@ def check_dashboard(port):
     dashboard = json.loads((OPS / "dashboard.json").read_text())
     queries = [target["expr"] for panel in dashboard["panels"] for target in panel.get("targets", ())]
     assert len(queries) > 15
-    time.sleep(2)  # rates want two values
+    time.sleep(2)  # rates need two values
     for query in queries:
         filled = query.replace("$run", ".*").replace("$__rate_interval", "1m")
         wait_for(lambda filled=filled: ask(port, filled))

@@ -144,7 +144,7 @@ def test_a_rank_that_became_the_first_after_the_last_step_writes_a_summary_of_it
 
 @pytest.mark.parametrize("tail_bytes", [1, 20, 1 << 16])
 @pytest.mark.parametrize(
-    "there, after_step, wanted",
+    "existing, after_step, expected_steps",
     [
         ('{"step": 1}\n{"step": 2}\n{"ste', 5, [1, 2, 3, 4, 5]),  # the last line was cut short
         ('{"step": 1}\n{"step": 2}\n{"step": 3}\n{"step": 4}\n{"step": 5}\n', 5, [1, 2, 3, 4, 5]),
@@ -155,16 +155,18 @@ def test_a_rank_that_became_the_first_after_the_last_step_writes_a_summary_of_it
         ("nothing", 5, [2, 3, 4, 5]),
     ],
 )
-def test_a_new_first_rank_writes_the_lines_that_the_file_lacks(tmp_path, monkeypatch, there, after_step, wanted, tail_bytes):
+def test_a_new_first_rank_writes_the_lines_that_the_file_lacks(
+    tmp_path, monkeypatch, existing, after_step, expected_steps, tail_bytes
+):
     monkeypatch.setattr("hpcai.monitor.steps.TAIL_BYTES", tail_bytes)
     path = tmp_path / "m.jsonl"
-    path.write_text(there)
+    path.write_text(existing)
     metrics = MetricsFile(path, after_step, backlog=[{"step": step} for step in range(2, after_step + 1)])
     metrics.flush()
-    assert steps(path) == wanted
+    assert steps(path) == expected_steps
     metrics.write({"step": after_step + 1})
     metrics.close()
-    assert steps(path) == [*wanted, after_step + 1]
+    assert steps(path) == [*expected_steps, after_step + 1]
 
 
 def test_the_backlog_waits_too_while_the_disk_is_full(tmp_path, capsys):

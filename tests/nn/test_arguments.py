@@ -38,17 +38,17 @@ LAYERS = {
     "dropout": (sequence.dropout("d", 0.5, 0, 0, CONTEXT, WIDTH), f(ROWS, WIDTH)),
 }
 VIEWS = {"reshape", "flatten", "residual", "channels_last"}  # which compute nothing themselves
-ANY_ROWS = {("x", f"first dim {what}") for what in ("short", "long")} | {("x", "empty")}
-SHAPES = {f"{where} dim {what}" for where in ("first", *(f"{axis}." for axis in range(1, 4))) for what in ("short", "long")}
-ANY_SHAPE = {("x", what) for what in (*SHAPES, "empty", "one dim more", "other dtype")}
-A_PART = {(key, f"first dim {what}") for key in ("token", "position") for what in ("short", "long")}
+ANY_ROWS = {("x", f"first dim {defect}") for defect in ("short", "long")} | {("x", "empty")}
+SHAPES = {f"{where} dim {defect}" for where in ("first", *(f"{axis}." for axis in range(1, 4))) for defect in ("short", "long")}
+ANY_SHAPE = {("x", defect) for defect in (*SHAPES, "empty", "one dim more", "other dtype")}
+A_PART = {(key, f"first dim {defect}") for key in ("token", "position") for defect in ("short", "long")}
 """A rank may have a part of a table, so that its length is no dim of anything else."""
 RIGHT = {
     "relu": ANY_SHAPE,
     "gelu": ANY_SHAPE,
     "dropout": ANY_SHAPE - {("x", "one dim more")},
-    "max_pool": {("x", what) for what in (*SHAPES, "empty", "other dtype")},
-    "conv2d": ANY_ROWS - {("x", "empty")} | {("x", what) for what in SHAPES if not what.startswith("3.")},
+    "max_pool": {("x", defect) for defect in (*SHAPES, "empty", "other dtype")},
+    "conv2d": ANY_ROWS - {("x", "empty")} | {("x", defect) for defect in SHAPES if not defect.startswith("3.")},
     "attention": {("x", "other dtype")},
 }
 

@@ -60,13 +60,13 @@ def test_a_loss_is_its_sum_over_rows_and_the_scaled_gradient(case, scale):
 
 @pytest.mark.parametrize(("heat", "weight"), [(1.0, 0.5), (4.0, 0.9), (2.5, 0.0), (2.5, 1.0)])
 def test_a_teacher_has_its_weight_and_temperature(heat, weight):
-    def wanted(y):
+    def reference(y):
         return (1 - weight) * entropy(y) + weight * heat**2 * divergence(TEACHER, y, heat)
 
     loss, dy = teacher.taught(nn.softmax_cross_entropy(), lambda x: TEACHER[x], heat, weight), np.empty_like(Y)
     actual, _ = loss.in_training(dy, Y.copy(), np.arange(5), LABELS, 0.5)
-    assert actual == pytest.approx(wanted(Y))
-    assert np.allclose(dy, 0.5 * slopes(wanted, Y), atol=1e-7)
+    assert actual == pytest.approx(reference(Y))
+    assert np.allclose(dy, 0.5 * slopes(reference, Y), atol=1e-7)
 
 
 @pytest.mark.parametrize("model", ["logistic", "fm"])
@@ -93,7 +93,7 @@ def test_a_mean_is_over_samples_even_with_several_regression_targets(tmp_path):
     """Of |p - target|^2 / 2 the gradient is p - target; parts of a batch are of different lengths."""
     x, target = RNG.normal(size=(11, 3)), RNG.normal(size=(11, 2))
 
-    class Mine:
+    class CustomModel:
         def __init__(self):
             self.parameters = {"p": np.array([3.0, -2.0])}
 
@@ -121,7 +121,7 @@ def test_a_mean_is_over_samples_even_with_several_regression_targets(tmp_path):
         "run_dir": str(tmp_path),
     }
     data = Rows(slice(None)), Rows(slice(4))
-    run = hpcai.run_threads(2, lambda comm: hpcai.fit(Mine, data, comm, **options))[0]
+    run = hpcai.run_threads(2, lambda comm: hpcai.fit(CustomModel, data, comm, **options))[0]
     (actual,) = run.parameters.values()
     assert np.allclose(actual, [3, -2] - 0.5 * ([3, -2] - target.mean(0)))
     assert run.history[-1]["test_loss"] == pytest.approx(((actual - target[:4]) ** 2).sum(1).mean() / 2)

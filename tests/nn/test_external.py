@@ -50,22 +50,22 @@ def test_an_empty_batch_calls_no_function():
 
 
 def test_evaluation_computes_only_the_loss_if_it_can():
-    asked = []
-    model = nn.external({"w": W}, half_square, loss=lambda *args: asked.append(args) or 2.0)
+    calls = []
+    model = nn.external({"w": W}, half_square, loss=lambda *args: calls.append(args) or 2.0)
     assert evaluated(model, X, TARGET, training=False)[0] == 8.0
-    assert len(asked) == 1
+    assert len(calls) == 1
 
 
 def test_predictions_are_counted_where_targets_are_classes():
     scores = np.array([[0.0, 1], [1, 0], [2, 3], [5, 4]])
-    asked = nn.external({"w": W}, lambda p, x, t: (1.0, p), predict=lambda p, x: scores[: len(x)])
-    assert asked.loss.counts
-    assert evaluated(asked, X, np.array([1, 1, 1, 0]), training=False)[1] == 3
-    assert evaluated(asked, X, TARGET, training=False)[1] == 0
+    predicting = nn.external({"w": W}, lambda p, x, t: (1.0, p), predict=lambda p, x: scores[: len(x)])
+    assert predicting.loss.counts
+    assert evaluated(predicting, X, np.array([1, 1, 1, 0]), training=False)[1] == 3
+    assert evaluated(predicting, X, TARGET, training=False)[1] == 0
     assert not nn.external({"w": W}, half_square).loss.counts
 
 
-def given(gradients, loss=0.0, training=True):
+def run_external(gradients, loss=0.0, training=True):
     """What comes of a function that gives these."""
     return evaluated(nn.external({"w": W}, lambda *a: (loss, gradients)), X, TARGET, training=training)
 
@@ -73,7 +73,7 @@ def given(gradients, loss=0.0, training=True):
 @pytest.mark.parametrize("dtype", [np.float16, np.float64, np.int64, bfloat16])
 def test_gradients_may_be_any_real_numbers(dtype):
     gradients = np.array([[1], [2], [-3]], dtype)
-    _, _, grads = given({"w": gradients})
+    _, _, grads = run_external({"w": gradients})
     np.testing.assert_array_equal(grads["w"], 4 * gradients.astype(np.float64))
 
 
@@ -87,14 +87,14 @@ def test_gradients_may_be_any_real_numbers(dtype):
         (lambda: evaluated(nn.external({"v": W}, lambda *a: (0.0, {"w": W})), X, TARGET), "no gradient of 'v'; it gave 'w'"),
         (lambda: evaluated(nn.external({"w": W}, lambda *a: (0.0, {"w": W.T})), X, TARGET), r"'w' has shape \(1, 3\); expected"),
         (lambda: nn.external([W], half_square), "parameters are a list; expected a mapping from names to arrays"),
-        (lambda: given({"w": W * 1j}), "the gradient of 'w' has dtype complex128"),
-        (lambda: given({"w": np.full((3, 1), "a")}), "the gradient of 'w' has dtype <U1"),
-        (lambda: given({"w": W, "z": W}), "a gradient of 'z', which is not a parameter; parameters are 'w'"),
-        (lambda: given([W]), r"gave \(float, list\); expected \(loss, gradients\)"),
+        (lambda: run_external({"w": W * 1j}), "the gradient of 'w' has dtype complex128"),
+        (lambda: run_external({"w": np.full((3, 1), "a")}), "the gradient of 'w' has dtype <U1"),
+        (lambda: run_external({"w": W, "z": W}), "a gradient of 'z', which is not a parameter; parameters are 'w'"),
+        (lambda: run_external([W]), r"gave \(float, list\); expected \(loss, gradients\)"),
         (lambda: evaluated(nn.external({"w": W}, lambda *a: {"w": W}), X, TARGET), "loss_and_gradients gave dict; expected"),
-        (lambda: given({"w": W}, loss=None), "the loss of loss_and_gradients is NoneType; expected one number"),
-        (lambda: given({"w": W}, loss=np.zeros(2)), r"is ndarray of shape \(2,\); expected one number"),
-        (lambda: given({"w": W}, loss=None, training=False), "the loss of loss_and_gradients is NoneType"),
+        (lambda: run_external({"w": W}, loss=None), "the loss of loss_and_gradients is NoneType; expected one number"),
+        (lambda: run_external({"w": W}, loss=np.zeros(2)), r"is ndarray of shape \(2,\); expected one number"),
+        (lambda: run_external({"w": W}, loss=None, training=False), "the loss of loss_and_gradients is NoneType"),
         (
             lambda: evaluated(nn.external({"w": W}, half_square, predict=lambda p, x: x[:2]), X, TARGET, training=False),
             r"predict gave shape \(2, 3\) for 4 samples",

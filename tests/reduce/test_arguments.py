@@ -18,7 +18,7 @@ MORE = {
     "power_sgd": power_sgd.power_sgd(2, [(0, (20, 10))]),
 }
 ALL = {name: reducer for name, reducer in REDUCERS.items() if not name.endswith(" own") and name != "exact"} | MORE
-ALONE = {("x", what) for what in ("first dim short", "first dim long", "empty")}
+ALONE = {("x", defect) for defect in ("first dim short", "first dim long", "empty")}
 """A reducer without a state takes an array of any length."""
 
 

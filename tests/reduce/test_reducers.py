@@ -95,9 +95,9 @@ def test_over_time_delivered_means_plus_residuals_are_the_true_means(name, size)
 
     results = threads.run(size, program)
     true = sum(np.mean([data(rank, n, step).astype(np.float64) for rank in range(size)], 0) for step in range(steps))
-    memories = np.mean([memory.astype(np.float64) for _, memory in results], 0)
+    residuals = np.mean([memory.astype(np.float64) for _, memory in results], 0)
     scale = np.abs(true).max() * (steps if "by_sum bf16" in name else 1)
-    np.testing.assert_allclose(results[0][0] + memories, true, atol=10 * tolerance(name) * scale)
+    np.testing.assert_allclose(results[0][0] + residuals, true, atol=10 * tolerance(name) * scale)
 
 
 PLACED = power_sgd(2, [(0, (20, 30)), (640, (9, 9))])
@@ -207,8 +207,8 @@ class Travelling(SilentRank):
 @pytest.mark.parametrize("way", [by_gather, by_scatter])
 def test_buffers_in_flight_are_not_written(way):
     reducer, x = way(quantize.int8()), data(0, 9 * PIECE + 7)
-    want = reducer.reduce(x.copy(), SilentRank(1, 3), reducer.init(x)).mean
-    assert (reducer.reduce(x.copy(), Travelling(1, 3), reducer.init(x)).mean == want).all()
+    expected = reducer.reduce(x.copy(), SilentRank(1, 3), reducer.init(x)).mean
+    assert (reducer.reduce(x.copy(), Travelling(1, 3), reducer.init(x)).mean == expected).all()
 
 
 @pytest.mark.parametrize("n", [0, 1, 255, 1000, 3 * PIECE, 3 * PIECE + 1, 7 * PIECE + 300])

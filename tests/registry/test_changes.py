@@ -174,14 +174,14 @@ def test_a_writer_whose_folder_was_given_up_begins_anew(registry, tmp_path, monk
     ],
 )
 def test_an_impossible_change_is_refused_in_one_line_and_changes_nothing(registry, tmp_path, call, message):
-    def there():
+    def snapshot():
         return sorted(tmp_path.rglob("*"))
 
-    before = there()
+    before = snapshot()
     with pytest.raises(HpcaiError, match=message) as caught:
         call(registry, str(tmp_path / "run0"))
     assert "\n" not in str(caught.value)
-    assert there() == before
+    assert snapshot() == before
 
 
 def test_a_version_in_production_is_not_rolled_back_to_itself(registry):

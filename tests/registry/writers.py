@@ -38,25 +38,25 @@ def work(folder, who, count, seed, checkpoints, notes):
     draw, registry = random.Random(seed), Registry(folder)
     with notes.open("a", buffering=1) as file:
         for i in range(count):
-            verb = draw.choices(("register", "promote", "rollback", "find", "collect"), (3, 4, 2, 2, 1))[0]
+            action = draw.choices(("register", "promote", "rollback", "find", "collect"), (3, 4, 2, 2, 1))[0]
             name, number, stage = draw.choice(NAMES), draw.randrange(1, 9), draw.choice(STAGES)
             author = os.environ["LOGNAME"] = f"{who}-{i}"
-            operation = {"promote": (verb, name, number, stage)}.get(verb, (verb, name))
+            operation = {"promote": (action, name, number, stage)}.get(action, (action, name))
             print(json.dumps([author, operation, time.monotonic()]), file=file)
             print(json.dumps([author, _call(registry, operation, draw.choice(checkpoints)), time.monotonic()]), file=file)
 
 
 def _call(registry, operation, checkpoint):
-    verb, name, *rest = operation
+    action, name, *rest = operation
     with contextlib.suppress(HpcaiError):
-        if verb == "register":
+        if action == "register":
             return changes.register(registry, name, checkpoint).number
-        if verb == "promote":
+        if action == "promote":
             newest = len(registry.state.model(name).versions)
             return changes.promote(registry, f"{name}/{max(1, newest - rest[0] + 1)}", rest[1]).number
-        if verb == "rollback":
+        if action == "rollback":
             return changes.rollback(registry, name).number
-        if verb == "find":
+        if action == "find":
             return registry.find(f"{name}@production").number
         changes.collect(registry, keep=3, in_use_s=0)
     return None
@@ -104,8 +104,8 @@ def noted(notes):
     calls = {}
     for path in notes.glob("*.jsonl"):
         for line in path.read_text().splitlines():
-            who, what, when = json.loads(line)
-            calls[who] = calls[who]._replace(result=what, end=when) if who in calls else Call(who, tuple(what), when)
+            who, payload, when = json.loads(line)
+            calls[who] = calls[who]._replace(result=payload, end=when) if who in calls else Call(who, tuple(payload), when)
     return list(calls.values())
 
 
@@ -162,20 +162,20 @@ def judge(folder, calls):
 
 
 def _apply(models, entry, call):
-    verb, model = entry["action"], models[entry.get("name")]
+    action, model = entry["action"], models[entry.get("name")]
     result = entry.get("version")
-    if verb == "register":
+    if action == "register":
         model.count += 1
         assert result == model.count
         model.stage[result] = "candidate"
-    elif verb == "promote":
+    elif action == "promote":
         assert entry["stage"] == call.what[3]
         model.put(result, entry["stage"])
-    elif verb == "rollback":
+    elif action == "rollback":
         assert model.back() == result
     for name, number in entry.get("versions", ()):
         assert models[name].stage.pop(number) == "archived"
-    assert call.end == float("inf") or verb == "collect" or call.result == result, f"{call} made {entry}"
+    assert call.end == float("inf") or action == "collect" or call.result == result, f"{call} made {entry}"
 
 
 if __name__ == "__main__":

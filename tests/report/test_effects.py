@@ -183,12 +183,12 @@ def values_in(picture, curve):
         axes[axis] = np.array([float(tick[place == "y"]) for tick in ticks]), np.array(named)
         assert (np.diff(axes[axis][0]) * (1 if axis == "x" else -1) > 0).all()  # larger ones to the right, and above
     points = re.search(rf'class="curve c{curve}" d="M(.*?)"', picture)[1].replace("L", " ").split()
-    found = []
+    leaves = []
     for (places, values), some in zip(axes.values(), (points[::2], points[1::2]), strict=True):
         steps = np.diff(values)
         scale, back = (np.asarray, np.asarray) if np.allclose(steps, steps[0]) else (np.log, np.exp)
-        found.append(back(np.polyval(np.polyfit(places, scale(values), 1), np.array(some, float))))
-    return found
+        leaves.append(back(np.polyval(np.polyfit(places, scale(values), 1), np.array(some, float))))
+    return leaves
 
 
 @pytest.mark.parametrize("y", [(3.0, 2.5, 2.75, 2.0), (2000.0, 35.0, 1.5, 7.0)], ids=["linear", "logarithmic"])

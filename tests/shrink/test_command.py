@@ -14,7 +14,7 @@ pytestmark = command.needs_mpirun
 PROGRAM = ("-m", "hpcai.shrink")
 
 
-def said(err):
+def reported(err):
     """The lines on stderr, without those of Open MPI's launcher about a job that failed."""
     return err.partition("\n-----")[0].splitlines()
 
@@ -30,7 +30,7 @@ def test_each_method_reports_size_and_quality(tmp_path):
     assert "--hidden 16,8" in out
     code, _, err = command.run(2, tmp_path / "small", "--prune", "0.5", "--output", tmp_path / "small", program=PROGRAM)
     assert code == 2
-    (line,) = said(err)
+    (line,) = reported(err)
     assert "small exists; give a new name" in line
 
 
@@ -44,7 +44,7 @@ def test_a_fault_ends_all_ranks_with_one_line_and_leaves_nothing(tmp_path):
     ):
         code, _, err = command.run(2, path, *flags, "--output", tmp_path / "small", program=PROGRAM)
         assert code == expected
-        (line,) = said(err)
+        (line,) = reported(err)
         assert line.startswith("hpcai.shrink: error: ")
     assert {entry.name for entry in tmp_path.iterdir()} == {"run"}
 

@@ -62,8 +62,8 @@ def test_a_signal_ends_it_without_asking_for_a_restart(tmp_path, table, monkeypa
     data, path = table
     fit = distil.fit
 
-    def stopped(*given, **options):
-        return fit(*given, **options, after_step=lambda step: os.kill(os.getpid(), signal.SIGTERM))
+    def stopped(*passed, **options):
+        return fit(*passed, **options, after_step=lambda step: os.kill(os.getpid(), signal.SIGTERM))
 
     monkeypatch.setattr(distil, "fit", stopped)
     with pytest.raises(Leave, match="nothing was kept") as left:

@@ -77,9 +77,9 @@ def check(script_text, folder, argv=(), env=None):
     here.mkdir(exist_ok=True)
     (bin / "script").write_text(script_text, encoding="utf-8")
     assert subprocess.run(["bash", "-n", bin / "script"], capture_output=True, timeout=10).returncode == 0, "bash -n"
-    asked = directives(script_text)
-    _judge_directives(asked, list(argv))
-    tasks = range(sum(word.startswith("--array=") for word in asked) and int(asked_value(asked, "--array").split("-")[1]) + 1)
+    headers = directives(script_text)
+    _judge_directives(headers, list(argv))
+    tasks = range(sum(word.startswith("--array=") for word in headers) and int(asked_value(headers, "--array").split("-")[1]) + 1)
     for task in (*([*tasks][:2]), None) if tasks else (None,):
         _run(bin, here, env or {}, task)
         assert not list(folder.rglob(CANARY)), "a text was run"
@@ -131,26 +131,26 @@ def _calls(path):
     return [[next(words) for _ in range(int(count) + 1)] for count in words]
 
 
-def _judge_directives(asked, argv):
+def _judge_directives(headers, argv):
     """Each line asks one thing, and each thing that was given is asked for as it was given."""
     submitting = argv[: argv.index("--")] if "--" in argv else argv
     for name, option in DIRECTIVES.items():
         requested = [word.split("=", 1)[1] for word in submitting if word.startswith(f"{name}=")]
-        assert not requested or asked_value(asked, option) == requested[-1], (option, asked)
+        assert not requested or asked_value(headers, option) == requested[-1], (option, headers)
     further = [word.removeprefix("--sbatch=") for word in submitting if word.startswith("--sbatch=")]
     for option in further:
         name, space, value = option.partition(" ")
         words = [name, value.strip()] if space and "=" not in name else [option]
-        assert all(word in asked for word in words if word), (words, asked)
+        assert all(word in headers for word in words if word), (words, headers)
     known = {"--job-name", "--nodes", "--ntasks-per-node", "--time", "--partition", "--account", "--output", "--requeue"}
     known |= {"--open-mode", "--signal", "--array"}
-    others = [word for word in asked if word.split("=")[0] not in known]
+    others = [word for word in headers if word.split("=")[0] not in known]
     assert len(others) <= 2 * len(further) or not argv, others
 
 
-def asked_value(asked, option):
+def asked_value(headers, option):
     """The value of --OPTION=VALUE."""
-    return next(word.split("=", 1)[1] for word in asked if word.startswith(f"{option}="))
+    return next(word.split("=", 1)[1] for word in headers if word.startswith(f"{option}="))
 
 
 def directives(script):

@@ -63,7 +63,7 @@ JobRequeue=1
 def refused():
     """Why there can be no Slurm here, or an empty text."""
     if os.geteuid():
-        return "a Slurm of one's own wants root"
+        return "starting a private Slurm needs root"
     if absent := [name for name in PROGRAMS if not shutil.which(name)]:
         return f"not installed: {', '.join(absent)}"
     done = subprocess.run(["unshare", "--mount", "--uts", "--ipc", "--pid", "--fork", "--mount-proc", "true"])
@@ -74,7 +74,7 @@ class Cluster:
     """A started Slurm; `environment` makes sbatch and its like talk to it."""
 
     def __init__(self, nodes=3, cpus=4, dead_s=10):
-        # Sockets want short paths; on /tmp also when TMPDIR is elsewhere.
+        # Sockets need short paths; on /tmp also when TMPDIR is elsewhere.
         self.folder = owned.folder("slurm", "/tmp")
         self.environment = {"SLURM_CONF": str(self.folder / "slurm.conf")}
         self.nodes = {f"node{i + 1}": None for i in range(nodes)}
@@ -210,6 +210,6 @@ def wait_for(condition, name, limit=120, pause=0.1):
     """Until what() is true; returns it. `name` is a text, or a function that tells what is the case instead."""
     end = time.monotonic() + limit
     while not (outcome := condition()):
-        assert time.monotonic() < end, f"waited in vain for {name() if callable(name) else name}"
+        assert time.monotonic() < end, f"timed out waiting for {name() if callable(name) else name}"
         time.sleep(pause)
     return outcome

@@ -96,14 +96,14 @@ WORDS = [
 @pytest.mark.parametrize("word", WORDS)
 def test_a_word_reaches_slurm_as_it_was_given(word):
     job = script.Job(name=word, partition=word, account=word, more=[f"--comment={word}", f"--mem {word}"])
-    asked = directives(script.train(job))
-    assert [asked_value(asked, f"--{name}") for name in ("job-name", "partition", "account", "comment")] == [word] * 4
-    assert asked[-2:] == ["--mem", word]
+    headers = directives(script.train(job))
+    assert [asked_value(headers, f"--{name}") for name in ("job-name", "partition", "account", "comment")] == [word] * 4
+    assert headers[-2:] == ["--mem", word]
 
 
 def test_a_log_lies_in_the_folder_that_was_named():
-    asked = directives(script.train(script.Job(log=bash.log_pattern("/a %j/b%%c", "slurm-%j.log"))))
-    assert asked_value(asked, "--output") == "/a %%j/b%%%%c/slurm-%j.log"
+    headers = directives(script.train(script.Job(log=bash.log_pattern("/a %j/b%%c", "slurm-%j.log"))))
+    assert asked_value(headers, "--output") == "/a %%j/b%%%%c/slurm-%j.log"
     with pytest.raises(UsageError, match="backslash"):
         bash.log_pattern("/a\\b", "slurm-%j.log")
 

@@ -95,8 +95,10 @@ def short(slurm, tmp_path_factory):
 
     def queue(name, ranks, *command, **more):
         log, run = folder / f"{name}.log", folder / name.replace(" ", "-")
-        asked = ("--parsable", "-N2", f"--ntasks-per-node={ranks}", f"--output={log}")
-        jobs[name] = Short(slurm.say("sbatch", *asked, *(str(entry).format(run=run) for entry in command), **more), log, run)
+        sbatch_options = ("--parsable", "-N2", f"--ntasks-per-node={ranks}", f"--output={log}")
+        jobs[name] = Short(
+            slurm.say("sbatch", *sbatch_options, *(str(entry).format(run=run) for entry in command), **more), log, run
+        )
 
     variables = environment(PATH=f"{MPIRUN.parent}:/usr/bin:/bin")
     queue("train", 1, "slurm/train.sbatch", *TINY, "--steps", "10", "--run-dir", "{run}", cwd=ROOT, env=variables)
@@ -108,7 +110,7 @@ def short(slurm, tmp_path_factory):
 
 
 def test_a_run_is_followed_to_its_end(slurm, short, tmp_path):
-    """In a folder and by a name that want quotes in bash, in Slurm's header, and in its pattern for logs."""
+    """In a folder and by a name that need quotes in bash, in Slurm's header, and in its pattern for logs."""
     folder, name = tmp_path / 'it\'s 50%j "b" #$(id) packjob', "a HetJob's JobState=FAILED \\ #1"
     folder.mkdir()
     run = Run(slurm, folder, "--nodes", "2", "--name", name, f"--sbatch=--comment={name}", steps=10, follow=["--follow"])

@@ -60,8 +60,8 @@ def test_the_directives_for_slurm(capsys, tmp_path):
     flags += ["--cpus-per-rank", 3, "--signal-seconds", 60, "--name", "n", "--launcher", "mpirun", "--sbatch=--qos=q"]
     code, out, _ = run(capsys, *flags, "--dry-run", "--", "--run-dir", tmp_path / "run")
     assert code == 0
-    asked = [line.removeprefix("#SBATCH --") for line in out.splitlines() if line.startswith("#SBATCH")]
-    assert asked == [
+    headers = [line.removeprefix("#SBATCH --") for line in out.splitlines() if line.startswith("#SBATCH")]
+    assert headers == [
         "job-name=n",
         "nodes=2",
         "ntasks-per-node=4",
@@ -207,7 +207,7 @@ def test_a_job_resumes_regardless_of_a_config_file(monkeypatch, tmp_path):
 
 
 @pytest.mark.parametrize(
-    "had, now, steps, found, code",
+    "had, now, steps, saved_steps, code",
     [
         ({"epochs": 2}, ["--epochs", "2"], 24, [], 0),
         ({"epochs": 2}, ["--epochs", "4"], 24, [], 3),
@@ -218,13 +218,13 @@ def test_a_job_resumes_regardless_of_a_config_file(monkeypatch, tmp_path):
         ({"steps": 9}, ["--steps", "nine"], 9, [], 1),
     ],
 )
-def test_files_tell_whether_a_run_is_finished(capsys, tmp_path, had, now, steps, found, code):
+def test_files_tell_whether_a_run_is_finished(capsys, tmp_path, had, now, steps, saved_steps, code):
     """Each epoch of the digits has 12 steps of 128 samples."""
     flags = ["--run-dir", str(tmp_path / "run"), *now]
     if code == 0 and "--help" not in now:
         assert finished.main(flags) == finished.NOT_FINISHED
     measured(tmp_path / "run", 1.0, made=steps, **had)
-    for step in found:
+    for step in saved_steps:
         (tmp_path / "run" / "checkpoints" / f"step-{step:09d}").mkdir(parents=True)
         (tmp_path / "run" / "checkpoints" / f"step-{step:09d}" / "manifest.json").write_text("{}")
     assert finished.main(flags) == code

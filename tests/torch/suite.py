@@ -26,10 +26,10 @@ TESTS = "torch.testing._internal.distributed.distributed_test"
 LIMIT_S = 120
 
 NOT_FOR_US = {
-    "test_barrier_timeout_full_group": "wants the words of Gloo's error; ours names the rank that did not come",
+    "test_barrier_timeout_full_group": "expects the text of Gloo's error; ours names the rank that did not come",
     "test_barrier_timeout_group": "the same",
 }
-"""Test -> why it does not apply. Others leave themselves out, as they want GPUs."""
+"""Test -> why it does not apply. Tests that need GPUs skip themselves."""
 
 
 class Ours(str):
@@ -103,7 +103,7 @@ def ranks(names):
     world = hpcai.init()
     os.environ["WORLD_SIZE"] = str(world.size)
     all_cases = cases()
-    os.environ["BACKEND"] = "mpi" if world.size > 2 else "gloo"  # for which tests of groups want 3 ranks instead of 8
+    os.environ["BACKEND"] = "mpi" if world.size > 2 else "gloo"  # for which tests of groups need 3 ranks instead of 8
     for name in names:
         os.environ["TEMP_DIR"] = world.on_root(tempfile.mkdtemp)
         for folder in ("barrier", "test_dir"):

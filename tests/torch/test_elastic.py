@@ -10,7 +10,7 @@ import pytest
 from tests import command, pages
 from tests.train.elastic.runs import ulfm
 
-pytest.importorskip("torch", reason="wants PyTorch, which `make torch-test` installs")
+pytest.importorskip("torch", reason="needs PyTorch, which `make torch-test` installs")
 PROGRAM = pages.ROOT / "examples" / "torch_elastic.py"
 pytestmark = command.needs_mpirun
 

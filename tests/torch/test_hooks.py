@@ -100,10 +100,10 @@ def test_the_total_residual_survives_another_number_of_ranks(how, before, after)
         return compressed.to_state_dict(state), delivered, submitted
 
     results = threads.run(before, program)
-    owed = np.mean([submitted for _, _, submitted in results], 0) - results[0][1]
+    residual = np.mean([submitted for _, _, submitted in results], 0) - results[0][1]
     template = named.by_name(how, after, places=[(0, (50, 100))]).init(np.zeros(n, np.float32))
     state = compressed.from_state_dicts(template, [state for state, _, _ in results], 0, after)
-    np.testing.assert_allclose(state.memory, owed, atol=1e-4)
+    np.testing.assert_allclose(state.memory, residual, atol=1e-4)
     with pytest.raises(CheckpointError, match="another compression"):
         compressed.from_state_dicts((template,), [state for state, _, _ in results], 0, after)
 

@@ -251,9 +251,9 @@ def sgd():
     return torch.optim.SGD([ONE], 0.1)
 
 
-@pytest.mark.parametrize("what", REFUSED)
-def test_invalid_arguments_are_refused(what):
-    call, message = REFUSED[what]
+@pytest.mark.parametrize("case", REFUSED)
+def test_invalid_arguments_are_refused(case):
+    call, message = REFUSED[case]
     with pytest.raises((ValueError, UsageError), match=message):
         call()
 

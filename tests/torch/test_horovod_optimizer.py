@@ -9,7 +9,7 @@ torch = pytest.importorskip("torch")
 pytestmark = [pytest.mark.mpi, pytest.mark.usefixtures("horovod")]
 
 import hpcai.torch.horovod as hvd  # noqa: E402
-from tests.torch.test_horovod_training import adam, alone, batches, equal_on_all_ranks, loss, mine, network, parameters  # noqa: E402
+from tests.torch.test_horovod_training import adam, alone, batches, equal_on_all_ranks, loss, network, own_share, parameters  # noqa: E402
 
 
 def saved_and_loaded(everything):
@@ -21,7 +21,7 @@ def saved_and_loaded(everything):
 def steps(net, optimizer, schedule, data):
     for x in data:
         optimizer.zero_grad()
-        loss(net, mine(x)).backward()
+        loss(net, own_share(x)).backward()
         optimizer.step()
         schedule.step()
 
@@ -58,7 +58,7 @@ def test_a_copy_starts_without_residuals(monkeypatch):
     monkeypatch.setattr("hpcai.torch.horovod.optimizer.SMALLEST", 100)
     net = network()
     optimizer = hvd.DistributedOptimizer(adam(net), compression="topk:0.1")
-    loss(net, mine(batches(1)[0])).backward()
+    loss(net, own_share(batches(1)[0])).backward()
     optimizer.step()
     assert optimizer.residuals.state_dict()
     assert optimizer.memories is optimizer.residuals  # the released name
@@ -72,7 +72,7 @@ def test_gradients_that_are_scaled():
     scaler = torch.amp.GradScaler("cpu", init_scale=8.0, growth_interval=100)
     for step, x in enumerate([batches(1)[0], *batches(8)]):
         optimizer.zero_grad()
-        scaler.scale(loss(net, mine(x)) * (float("inf") if step == hvd.rank() == 0 else 1)).backward()
+        scaler.scale(loss(net, own_share(x)) * (float("inf") if step == hvd.rank() == 0 else 1)).backward()
         optimizer.synchronize()
         scaler.unscale_(optimizer)
         torch.nn.utils.clip_grad_norm_(net.parameters(), 1e6)
@@ -96,7 +96,7 @@ def test_an_optimizer_that_compares_losses(search):
 
         def closure(x=x):
             optimizer.zero_grad()
-            value = loss(net, mine(x).double())
+            value = loss(net, own_share(x).double())
             value.backward()
             return value
 
@@ -111,7 +111,7 @@ def test_hooks_are_called_once_a_step():
     optimizer = hvd.DistributedOptimizer(adam(net))
     optimizer.register_step_pre_hook(lambda *_: calls.append(net[0].bias.grad.clone()))
     optimizer.load_state_dict(optimizer.state_dict())
-    loss(net, mine(batches(1)[0])).backward()
+    loss(net, own_share(batches(1)[0])).backward()
     optimizer.step()
     assert len(calls) == 1
     assert len({str(rank_calls) for rank_calls in hvd.allgather_object(calls)}) == 1  # they see gradients of all ranks

@@ -22,7 +22,7 @@ def batches(steps):
     return [torch.randn(4 * hvd.size(), 6, generator=source) for _ in range(steps)]
 
 
-def mine(x):
+def own_share(x):
     return x.chunk(hvd.size())[hvd.rank()]
 
 
@@ -68,7 +68,7 @@ def test_steps_are_those_of_the_whole_batch(way):
     schedule = torch.optim.lr_scheduler.ConstantLR(optimizer, 1.0)
     for x in batches(8):
         optimizer.zero_grad()
-        loss(net, mine(x)).backward()
+        loss(net, own_share(x)).backward()
         optimizer.step()
         schedule.step()
     torch.testing.assert_close(parameters(net), alone(adam), atol=3e-3 if way == "half precision" else 1e-5, rtol=1e-3)
@@ -78,7 +78,7 @@ def test_clipping_closures_and_several_passes():
     net = network()
     optimizer = hvd.DistributedOptimizer(adam(net), backward_passes_per_step=2)
     for i, x in enumerate(batches(8)):
-        parts = mine(x).chunk(2)
+        parts = own_share(x).chunk(2)
 
         def passes(parts=parts):
             optimizer.zero_grad()
@@ -142,7 +142,7 @@ def test_adasum_reduces_parameter_changes():
         loss(net, x).backward()
         optimizer.step()
     torch.testing.assert_close(parameters(net), alone(adam), atol=1e-5, rtol=1e-3)
-    loss(net, mine(batches(1)[0])).backward()
+    loss(net, own_share(batches(1)[0])).backward()
     optimizer.step()
     assert equal_on_all_ranks(net)
 
@@ -156,7 +156,7 @@ def test_ranks_of_a_process_set_train_together():
     net = network()
     optimizer = hvd.DistributedOptimizer(adam(net), process_set=own)
     for x in batches(3):
-        loss(net, mine(x)).backward()
+        loss(net, own_share(x)).backward()
         optimizer.step()
     by_rank = hvd.allgather_object(parameters(net).numpy().tobytes())
     assert len(set(by_rank)) == 2
@@ -223,7 +223,7 @@ def test_residuals_are_saved_and_restored(monkeypatch):
             optimizer.residuals.load_state_dict(saved[2])
         for x in steps:
             optimizer.zero_grad()
-            loss(net, mine(x)).backward()
+            loss(net, own_share(x)).backward()
             optimizer.step()
         return net.state_dict(), optimizer.state_dict(), optimizer.residuals.state_dict()
 

@@ -45,10 +45,10 @@ DATA = {"classes": np.argmax(X, 1), "quantities": (X.sum(1) - X.sum(1).mean()) /
 """hpcai gives models quantities with mean 0 and variance 1, as these have."""
 
 
-@pytest.mark.parametrize("what", DATA)
-def test_a_module_as_it_is(comm, folder, what):
+@pytest.mark.parametrize("case", DATA)
+def test_a_module_as_it_is(comm, folder, case):
     """With the loss that fits the data."""
-    y, cut = DATA[what], what == "classes"
+    y, cut = DATA[case], case == "classes"
     net = network(3 if cut else 1)
     before = copy.deepcopy(net)
     more = {"zero": 1} if cut else {}

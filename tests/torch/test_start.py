@@ -87,9 +87,9 @@ PLACES = {
 }
 
 
-@pytest.mark.parametrize("what", PLACES)
-def test_ranks_that_contradict_mpi_are_refused(what):
-    variables, phrases = PLACES[what]
+@pytest.mark.parametrize("case", PLACES)
+def test_ranks_that_contradict_mpi_are_refused(case):
+    variables, phrases = PLACES[case]
     code, _, err = run(2, START, **variables)
     assert code != 0
     assert phrases in err, err

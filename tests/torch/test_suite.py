@@ -8,7 +8,7 @@ import pytest
 from tests import command
 
 pytest.importorskip("torch")
-pytest.importorskip("expecttest", reason="PyTorch's tests want it")
+pytest.importorskip("expecttest", reason="PyTorch's tests need it")
 pytestmark = command.needs_mpirun
 
 SAMPLE = (

@@ -36,7 +36,7 @@ def test_a_gradient_that_is_not_finite_in_the_last_step_is_an_error(tmp_path, ca
     late = ranks - 1 - (case == "server")  # the last of them has no samples
     defaults = {"batch": SAMPLES, "steps": STEPS, "dtype": "f64", "lr": 0.01} | options
 
-    def made(folder, last):
+    def run_until(folder, last):
         """The number of gradients that this rank computed, and the errors of all. last: which one is spoilt."""
         computed, raised = [], []
 
@@ -62,9 +62,9 @@ def test_a_gradient_that_is_not_finite_in_the_last_step_is_an_error(tmp_path, ca
         hpcai.run_threads(ranks, run)
         return computed.count(late), raised
 
-    count, none = made("fine", 0)
+    count, none = run_until("fine", 0)
     assert not none
-    _, raised = made("spoilt", count)
+    _, raised = run_until("spoilt", count)
     assert len(raised) == ranks
     assert all(f"step {STEPS}" in message for message in raised), raised
     assert not (tmp_path / "spoilt" / "summary.json").exists()

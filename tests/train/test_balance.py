@@ -79,12 +79,12 @@ def test_the_division_is_optimal():
 def moving(monkeypatch):
     """Shares change after each step, on all ranks alike."""
 
-    def heard(balance, timings):
+    def observe(balance, timings):
         balance.changes = getattr(balance, "changes", 0) + 1
         balance.shares = tuple(np.random.default_rng(balance.changes).integers(1, 20, len(balance.shares)).tolist())
         return True
 
-    monkeypatch.setattr(Balance, "rebalance", heard)
+    monkeypatch.setattr(Balance, "rebalance", observe)
 
 
 TEXT = "--layers 1 --width 8 --heads 2 --context 8 --dropout 0.4 --batch 24"
@@ -117,11 +117,11 @@ def test_with_fixed_micro_batches_any_shares_give_the_same_bits(tmp_path, moving
 
 
 def test_shares_resume_on_as_many_ranks_and_start_equal_on_others(tmp_path, monkeypatch):
-    def heard(balance, timings):
+    def observe(balance, timings):
         balance.shares = (40, 24)
         return True
 
-    monkeypatch.setattr(Balance, "rebalance", heard)
+    monkeypatch.setattr(Balance, "rebalance", observe)
     flags = ["--hidden", "8", "--balance", "auto", "--steps", "3"]
     assert train(2, options(tmp_path, *flags))["shares"] == [40, 24]
 

@@ -64,7 +64,7 @@ def test_a_run_of_an_earlier_version_goes_on_with_the_special_tokens_in_its_text
     more = hpcai.fit(data=text, run_dir=run, resume="auto", **SMALL | {"steps": 20})
     assert more.summary["steps"] == 20
     new = hpcai.fit(data=text, tokenizer=folder, run_dir=str(tmp_path / "new"), **SMALL)
-    counts = [one.data.contents["training tokens"] for one in (first, more, new)]
+    counts = [trained_run.data.contents["training tokens"] for trained_run in (first, more, new)]
     assert counts == [counts[0], counts[0], counts[0] - 1]
 
 

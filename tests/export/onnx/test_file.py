@@ -111,8 +111,8 @@ def test_a_table_is_scaled_and_encoded_in_the_graph(tmp_path, label, impute):
         for i in range(40)
     ]
     (tmp_path / "table.csv").write_text(TABLE.format(label) + "\n".join(lines) + "\n")
-    asked = {"label_column": label, "categorical_columns": ("kind",), "impute": impute}
-    path, _ = trained(tmp_path, "mlp", f"csv:{tmp_path / 'table.csv'}", hidden=(6,), **asked)
+    table_options = {"label_column": label, "categorical_columns": ("kind",), "impute": impute}
+    path, _ = trained(tmp_path, "mlp", f"csv:{tmp_path / 'table.csv'}", hidden=(6,), **table_options)
     restored = restore(path)
     content = exported(path, tmp_path)
     labels = json.loads({entry.key: entry.value for entry in onnx.load_from_string(content).metadata_props}["labels"])

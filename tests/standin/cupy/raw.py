@@ -46,15 +46,15 @@ class RawKernel:
         shared_mem = kwargs.pop("shared_mem", 0)
         if kwargs:
             raise TypeError(f"expected only shared_mem as a keyword, got {sorted(kwargs)}")
-        for one in args:
-            if not isinstance(one, (ndarray, int, float, np.generic)):
-                raise TypeError(f"Unsupported type {type(one)}")
-        given, seed = [one.data.ptr if isinstance(one, ndarray) else one for one in args], next(_SEEDS)
+        for argument in args:
+            if not isinstance(argument, (ndarray, int, float, np.generic)):
+                raise TypeError(f"Unsupported type {type(argument)}")
+        launch_args, seed = [argument.data.ptr if isinstance(argument, ndarray) else argument for argument in args], next(_SEEDS)
         device = machine.device()
 
         def work() -> None:
             with _readable(device):
-                self._module.launch(self._name, grid, block, given, shared_mem, seed)
+                self._module.launch(self._name, grid, block, launch_args, shared_mem, seed)
 
         machine.launch(work)
 
@@ -67,9 +67,9 @@ def _readable(device: int) -> Iterator[None]:
     """
     with regions.lock:
         places = [
-            (one.address, one.size)
-            for one in regions._regions.values()
-            if one.device == device or one.borrowed or (device, one.device) in machine.peer_access
+            (region.address, region.size)
+            for region in regions._regions.values()
+            if region.device == device or region.borrowed or (device, region.device) in machine.peer_access
         ]
         for place in places:
             assert _protect(*place, mmap.PROT_READ | mmap.PROT_WRITE) == 0

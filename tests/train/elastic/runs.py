@@ -21,7 +21,7 @@ def without_ulfm():
         return "there is no mpirun beside this Python"
     version = subprocess.run([MPIRUN, "--version"], capture_output=True, text=True).stdout
     release = re.search(r"\(Open MPI\) (\d+)", version)
-    return "" if release and int(release[1]) >= 5 else "wants the ULFM of Open MPI 5: make MPI=openmpi ..."
+    return "" if release and int(release[1]) >= 5 else "needs the ULFM of Open MPI 5: make MPI=openmpi ..."
 
 
 def ulfm(test):

@@ -23,10 +23,10 @@ def test_compression_is_reported_for_all_buckets_and_ranks(tmp_path, ranks):
         assert report["plain_bytes"] == pytest.approx(2 * (ranks - 1) / ranks * 4 * report["elements"], rel=0.01)
         assert report["sent_bytes"] < report["plain_bytes"]
     assert compression["sent_bytes"] == sum(report["sent_bytes"] for report in compression["buckets"])
-    memories = format.read(run.checkpoint)[1].arrays["memories"].astype(float)
+    residuals = format.read(run.checkpoint)[1].arrays["memories"].astype(float)
     events = [json.loads(line) for line in (tmp_path / "events.jsonl").read_text().splitlines()]
     assert [report for report in events if report["kind"] == "ranks"][-1]["residual"] == pytest.approx(
-        np.linalg.norm(memories, axis=1).max(), rel=1e-4
+        np.linalg.norm(residuals, axis=1).max(), rel=1e-4
     )
 
 

@@ -14,7 +14,7 @@ from hpcai.train.reporting import curve, summary
 MIB = 2**20
 
 
-def told(**more):
+def run_and_report(**more):
     """The rows of a table of a run whose numbers all differ."""
     defaults = {
         "ranks": 6,
@@ -93,7 +93,7 @@ ROWS = {
 @pytest.mark.parametrize("case", ROWS)
 def test_the_table_has_each_number_in_its_place_and_unit(case):
     more, expected = ROWS[case]
-    rows = told(**more)
+    rows = run_and_report(**more)
     assert [row for row in expected if row not in rows] == []
 
 

@@ -74,7 +74,7 @@ def clock(monkeypatch):
     return clock
 
 
-def made(comm, clock, *steps):
+def make_steps(comm, clock, *steps):
     """Counted steps, each (seconds, waited in the world, waited in the other communicator), with a second between them."""
     counting = stragglers.WaitTimer(comm)
     for seconds, *waited in steps:
@@ -101,13 +101,13 @@ FIRST, SECOND, THIRD, FOURTH = (10.0, 6.0, 2.0), (2.0, 0.5, 0.25), (3.0, 0.0, 1.
     ],
 )
 def test_every_step_but_the_first_is_counted_and_nothing_between_them(clock, steps, waited_s, spent_s):
-    counting = made(Comm(), clock, *steps)
+    counting = make_steps(Comm(), clock, *steps)
     assert (counting.waited_s, counting.spent_s, counting.steps) == (waited_s, spent_s, len(steps))
 
 
 def test_a_step_that_failed_is_not_counted(clock):
     comm = Comm()
-    counting = made(comm, clock, FIRST, SECOND)
+    counting = make_steps(comm, clock, FIRST, SECOND)
     with pytest.raises(KeyError), counting.timing_step():
         clock.now += 50
         comm.waited_s += 20
@@ -117,17 +117,17 @@ def test_a_step_that_failed_is_not_counted(clock):
 
 def test_the_share_is_of_the_slowest_ranks_time(clock):
     """Three ranks waited 0.75, 0.25 and 1.75 s: the others 1 s more on average than rank 1, in up to 4 s of steps."""
-    counting = made(Comm((0.25, 4.0), (1.75, 3.0)), clock, FIRST, SECOND)
+    counting = make_steps(Comm((0.25, 4.0), (1.75, 3.0)), clock, FIRST, SECOND)
     counting.settle()
     assert counting.summary == {"waited_s": [0.75, 0.25, 1.75], "late_rank": 1, "cost_s": 1.0, "share": 0.25}
-    two = made(Comm((1.0, 2.5)), clock, FIRST, SECOND)
+    two = make_steps(Comm((1.0, 2.5)), clock, FIRST, SECOND)
     two.settle()
     assert two.summary == {"waited_s": [0.75, 1.0], "late_rank": 0, "cost_s": 0.25, "share": 0.1}
 
 
 @pytest.mark.parametrize("others, steps", [([], [FIRST, SECOND]), ([(0.0, 0.0)], [FIRST]), ([(1.0, 0.0)], [FIRST, SECOND])])
 def test_one_rank_or_one_step_leaves_nothing_to_say(clock, others, steps):
-    counting = made(Comm(*others), clock, *steps)
+    counting = make_steps(Comm(*others), clock, *steps)
     counting.settle()
     assert counting.summary is None
 

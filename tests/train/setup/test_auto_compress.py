@@ -20,7 +20,7 @@ pytestmark = pytest.mark.usefixtures("clean_environment")
 
 
 @pytest.fixture
-def wire(monkeypatch):
+def set_link(monkeypatch):
     """Pretend that a byte on the wire takes so long."""
 
     def pretend(byte_s):
@@ -32,25 +32,25 @@ def wire(monkeypatch):
     return pretend
 
 
-def test_auto_compresses_only_on_a_slow_link(tmp_path, wire, capsys):
+def test_auto_compresses_only_on_a_slow_link(tmp_path, set_link, capsys):
     flags = ["--compress", "auto", "--steps", "3", "--hidden", "64,64", "--compress-smallest", "1"]
-    wire(1e-5)
+    set_link(1e-5)
     slow = train(2, options(tmp_path, *flags, run="slow"))
     stderr = capsys.readouterr().err
     assert slow["options"]["compress"] in stderr.split("takes ")[1]
     assert slow["options"]["compress"] in ("int4", "powersgd:4")
     assert "none " in stderr
     assert "bf16 " in stderr
-    wire(1e-15)
+    set_link(1e-15)
     assert train(2, options(tmp_path, *flags, run="fast"))["options"]["compress"] == "none"
-    wire(1e-5)
+    set_link(1e-5)
     resumed = train(2, options(tmp_path, *flags, "--resume", "auto", "--steps", "6", run="fast"))
     assert resumed["options"]["compress"] == "none"
     assert "as in the run that is resumed" in capsys.readouterr().err
 
 
-def test_a_warmup_does_not_hide_what_compression_takes(tmp_path, wire):
-    wire(1e-5)
+def test_a_warmup_does_not_hide_what_compression_takes(tmp_path, set_link):
+    set_link(1e-5)
     flags = [
         "--compress",
         "auto",
@@ -82,12 +82,12 @@ def test_the_table_has_a_row_for_every_choice(tmp_path):
     assert text.splitlines()[-1].startswith("advice: ")
 
 
-def test_time_hidden_by_overlap_counts(tmp_path, wire, monkeypatch, capsys):
+def test_time_hidden_by_overlap_counts(tmp_path, set_link, monkeypatch, capsys):
     """A wire that backward hides wholly costs its last bucket only, and to compress costs the core."""
     flags = ["--compress", "auto", "--steps", "2", "--hidden", "64,64", "--compress-smallest", "1", "--bucket-bytes", "2000"]
     monkeypatch.setattr("hpcai.train.setup.auto_compress.computing_s", lambda *arguments, **named: 1e9)
     monkeypatch.setattr("hpcai.reduce.advice.measure_overlap", lambda comm, nbytes: 1.0)
-    wire(1e-7)
+    set_link(1e-7)
     tables = []
     for overlap in ("never", "always"):
         train(2, options(tmp_path, *flags, "--overlap", overlap, run=overlap))

@@ -35,10 +35,10 @@ def xp():
     return device.library("cupy")
 
 
-@pytest.mark.parametrize("what", CHANGED)
-def test_a_step_beside_the_copies_changes_nothing_of_the_checkpoint(tmp_path, xp, what):
+@pytest.mark.parametrize("case", CHANGED)
+def test_a_step_beside_the_copies_changes_nothing_of_the_checkpoint(tmp_path, xp, case):
     """The copies begin when the step has been given to the GPU, as far as it does not wait for them."""
-    chosen = options(tmp_path, "--hidden", "16", "--device", "cuda", *CHANGED[what].split())
+    chosen = options(tmp_path, "--hidden", "16", "--device", "cuda", *CHANGED[case].split())
 
     def program(comm):
         replica, begin = new_replica(chosen, load(chosen, comm), comm), threading.Event()

@@ -48,8 +48,8 @@ class CUDARuntimeError(RuntimeError):
 
 def asked(name: str) -> str | None:
     """The value of a fault, "" if it has none; None where it was not asked for."""
-    for one in os.environ.get("STANDIN_FAULTS", "").split(","):
-        fault, _, value = one.partition(":")
+    for entry in os.environ.get("STANDIN_FAULTS", "").split(","):
+        fault, _, value = entry.partition(":")
         if fault == name:
             return value
     return None

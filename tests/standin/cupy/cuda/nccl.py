@@ -52,15 +52,15 @@ class NcclCommunicator:
     def allReduce(self, sendbuf: int, recvbuf: int, count: int, datatype: int, op: int, stream: int) -> None:
         """Queued on the stream, which then waits for the other ranks'."""
         self._calls += 1
-        given, dtype = self._meeting.given[self._calls], np.dtype(TYPES[datatype])
+        contributions, dtype = self._meeting.given[self._calls], np.dtype(TYPES[datatype])
 
         def give() -> None:
-            given[self._rank] = regions.bytes_at(sendbuf, count * dtype.itemsize).copy().view(dtype)
+            contributions[self._rank] = regions.bytes_at(sendbuf, count * dtype.itemsize).copy().view(dtype)
 
         def take() -> bool:
-            if len(given) < self._size:
+            if len(contributions) < self._size:
                 return False
-            total = functools.reduce(OPERATIONS[op], [given[rank] for rank in range(self._size)])
+            total = functools.reduce(OPERATIONS[op], [contributions[rank] for rank in range(self._size)])
             regions.bytes_at(recvbuf, count * dtype.itemsize).view(dtype)[:] = total
             return True
 

@@ -27,9 +27,9 @@ class PinnedMemoryPointer:
 
     def __new__(cls, mem: PinnedMemory, offset: int):
         buffer = type("PinnedMemoryPointer", (ctypes.c_ubyte * (mem.size - offset),), {})
-        made = buffer.from_address(mem.ptr + offset)
-        made.mem, made.ptr = mem, mem.ptr + offset
-        return made
+        pointer = buffer.from_address(mem.ptr + offset)
+        pointer.mem, pointer.ptr = mem, mem.ptr + offset
+        return pointer
 
 
 def alloc_pinned_memory(size: int) -> PinnedMemoryPointer:

@@ -66,24 +66,24 @@ def region(ptr: int) -> Region | None:
     """The region with this address in it, None if there is none."""
     with lock:
         at = bisect.bisect_right(_addresses, ptr) - 1
-        found = _regions[_addresses[at]] if at >= 0 else None
-    return found if found is not None and ptr < found.address + found.size else None
+        owner = _regions[_addresses[at]] if at >= 0 else None
+    return owner if owner is not None and ptr < owner.address + owner.size else None
 
 
 def bytes_at(ptr: int, nbytes: int) -> np.ndarray:
     """The bytes of device memory from this address on, as the device sees them. Raises: CUDARuntimeError outside of it."""
     if nbytes == 0:
         return np.empty(0, np.uint8)
-    found = region(ptr)
-    if found is None or ptr + nbytes > found.address + found.size:
+    owner = region(ptr)
+    if owner is None or ptr + nbytes > owner.address + owner.size:
         raise CUDARuntimeError(700)
-    return found.bytes[ptr - found.address : ptr - found.address + nbytes]
+    return owner.bytes[ptr - owner.address : ptr - owner.address + nbytes]
 
 
 def used_bytes(device: int) -> int:
     """Bytes that this process has allocated on a device."""
     with lock:
-        return sum(one.size for one in _regions.values() if one.device == device and not one.borrowed)
+        return sum(candidate.size for candidate in _regions.values() if candidate.device == device and not candidate.borrowed)
 
 
 doomed: list[int] = []
@@ -100,18 +100,18 @@ def malloc(size: int) -> int:
     if (limit is not None and size >= int(limit or 0)) or used_bytes(device) + size > total_bytes():
         raise CUDARuntimeError(2)
     if size % GRANULE == 0 or size > GRANULE:
-        made = Region(size, device)
-        made.bytes[: 2 * GRANULE] = 0xAB
-        return made.address
+        allocated = Region(size, device)
+        allocated.bytes[: 2 * GRANULE] = 0xAB
+        return allocated.address
     with lock:
         size = -(-size // 512) * 512
-        mine = [one for one in _shared if one.device == device]
-        if not mine or mine[-1].small + size > GRANULE:
-            mine = [Region(GRANULE, device)]
-            mine[0].bytes[:] = 0xAB
-            mine[0].small = 512  # so that no array lies where its handle points
-            _shared.extend(mine)
-        place = mine[-1]
+        on_device = [candidate for candidate in _shared if candidate.device == device]
+        if not on_device or on_device[-1].small + size > GRANULE:
+            on_device = [Region(GRANULE, device)]
+            on_device[0].bytes[:] = 0xAB
+            on_device[0].small = 512  # so that no array lies where its handle points
+            _shared.extend(on_device)
+        place = on_device[-1]
         place.small, place.live = place.small + size, place.live + 1
         return place.address + place.small - size
 
@@ -126,25 +126,25 @@ def free(ptr: int) -> None:
     if ptr == 0:
         return
     machine.synchronize()
-    found = region(ptr)
-    if found is None or found.borrowed:
+    owner = region(ptr)
+    if owner is None or owner.borrowed:
         raise CUDARuntimeError(1)
-    if found in _shared:
-        found.live -= 1
-        if found.live or found is _shared[-1]:
+    if owner in _shared:
+        owner.live -= 1
+        if owner.live or owner is _shared[-1]:
             return
-        _shared.remove(found)
-    if open_by := [int(pid) for pid in found.openers if pid and os.path.exists(f"/proc/{pid}")]:
+        _shared.remove(owner)
+    if open_by := [int(pid) for pid in owner.openers if pid and os.path.exists(f"/proc/{pid}")]:
         raise RuntimeError(f"stand-in: memory is freed that processes {open_by} have open")
-    found.end()
+    owner.end()
 
 
 def handle(ptr: int) -> bytes:
     """What opens the region of an address in another process: all of it, whatever the address."""
-    found = region(ptr)
-    if found is None or found.borrowed:
+    owner = region(ptr)
+    if owner is None or owner.borrowed:
         raise CUDARuntimeError(1)
-    return HANDLE.pack(os.getpid(), found.file, found.size, found.device)
+    return HANDLE.pack(os.getpid(), owner.file, owner.size, owner.device)
 
 
 def opened(raw: bytes) -> int:
@@ -159,16 +159,16 @@ def opened(raw: bytes) -> int:
         file = os.open(f"/proc/{pid}/fd/{number}", os.O_RDWR)
     except OSError:
         raise CUDARuntimeError(1) from None
-    made = Region(size, device, file)
-    made.openers[int(np.flatnonzero(made.openers == 0)[0])] = os.getpid()
-    return made.address
+    allocated = Region(size, device, file)
+    allocated.openers[int(np.flatnonzero(allocated.openers == 0)[0])] = os.getpid()
+    return allocated.address
 
 
 def closed(ptr: int) -> None:
     """Unmap another process's region."""
     machine.synchronize()
-    found = region(ptr)
-    if found is None or not found.borrowed:
+    owner = region(ptr)
+    if owner is None or not owner.borrowed:
         raise CUDARuntimeError(1)
-    found.openers[int(np.flatnonzero(found.openers == os.getpid())[0])] = 0
-    found.end()
+    owner.openers[int(np.flatnonzero(owner.openers == os.getpid())[0])] = 0
+    owner.end()

@@ -178,10 +178,10 @@ def memcpyAsync(dst: int, src: int, size: int, kind: int, stream: int) -> None:
     if to_device != from_device:
         copies.note("to device" if to_device else "to host", size)
     late = (to_device or _is_pinned(dst, size)) and (from_device or _is_pinned(src, size))
-    given = None if from_device else _host(src, size) if late else _host(src, size).copy()
+    source = None if from_device else _host(src, size) if late else _host(src, size).copy()
 
     def copy() -> None:
-        came = regions.bytes_at(src, size) if given is None else given
+        came = regions.bytes_at(src, size) if source is None else source
         (regions.bytes_at(dst, size) if to_device else _host(dst, size))[:] = came
 
     if late and from_device and not to_device and faults.asked("copy_lost") is not None:
@@ -322,12 +322,12 @@ def ipcOpenEventHandle(handle: bytes) -> int:
         raise CUDARuntimeError(201)
     faults.refuse("ipc_event", 205)
     file = os.open(f"/proc/{pid}/fd/{number}", os.O_RDWR)
-    made = next(_numbers)
-    _marks[made] = Mark(_shared(file))
+    opened = next(_numbers)
+    _marks[opened] = Mark(_shared(file))
     os.close(file)
     if faults.asked("event_invalid") is not None:
-        _invalid.add(made)
-    return made
+        _invalid.add(opened)
+    return opened
 
 
 class PointerAttributes:
@@ -338,7 +338,7 @@ class PointerAttributes:
 
 
 def pointerGetAttributes(ptr: int) -> PointerAttributes:
-    found = regions.region(ptr)
-    if found is not None:
-        return PointerAttributes(found.device, ptr, 0, memoryTypeDevice)
+    owner = regions.region(ptr)
+    if owner is not None:
+        return PointerAttributes(owner.device, ptr, 0, memoryTypeDevice)
     return PointerAttributes(-2, 0, ptr, memoryTypeHost if _is_pinned(ptr, 1) else memoryTypeUnregistered)
