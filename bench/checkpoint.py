@@ -97,7 +97,7 @@ def report(
     share: float,
     written: int,
 ) -> None:
-    """A table in Markdown."""
+    """Print a table in Markdown."""
     steps = {name: [1e3 * seconds / arguments.steps for seconds in values] for name, values in times.items()}
     pairs = zip(times["without"], times["with one checkpoint"], strict=True)
     print(f"MLP 784-{arguments.hidden.replace(',', '-')}-10, batch {arguments.batch} a rank, {comm.size} ranks, SGD with")

@@ -97,7 +97,7 @@ def beside_copy(x: Any, call: Callable[[], Any], nbytes: int, rounds: int) -> tu
 
 
 def timed(call: Callable[[], Any]) -> float:
-    """Seconds of one call."""
+    """Return the seconds of one call."""
     begin = perf_counter()
     call()
     return perf_counter() - begin

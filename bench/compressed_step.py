@@ -62,7 +62,7 @@ def main() -> None:
 
 
 def library(comm: Communicator, x: Any) -> Callable[[], Any]:
-    """The library's own sum, of zeros, so that repeating it does not overflow."""
+    """Return the library's own sum, of zeros, so that repeating it does not overflow."""
     x[:] = 0
     return lambda: comm.transport.library_allreduce(x, "sum")  # type: ignore[attr-defined]
 
@@ -94,7 +94,7 @@ def report(
     predicted: dict[str, float],
     errors: dict[str, float],
 ) -> None:
-    """A table in Markdown."""
+    """Print a table in Markdown."""
     print(f"{arguments.bytes} bytes of f32, {comm.size} ranks. {machine(comm)}\n")
     print(f"| | median | MPI f32 takes | bf16 takes | predicted | error of the sum of {arguments.sums} |")
     print("|---|---|---|---|---|---|")

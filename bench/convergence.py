@@ -71,7 +71,7 @@ def run(out: Path, minutes: float) -> None:
 
 
 def read(path: Path) -> list[dict[str, Any]]:
-    """The records of a file, none if there is no file."""
+    """Return the records of a file, none if there is no file."""
     return [json.loads(line) for line in path.read_text().splitlines()] if path.exists() else []
 
 
@@ -97,7 +97,7 @@ def report(records: list[dict[str, Any]]) -> None:
 
 
 def accuracy(records: list[dict[str, Any]], model: str, choice: str, feedback: bool) -> list[float]:
-    """Final test accuracies of the seeds, in per cent."""
+    """Return the final test accuracies of the seeds, in per cent."""
     return [100 * r["test_accuracy"] for r in records if (r["model"], r["choice"], r["feedback"]) == (model, choice, feedback)]
 
 

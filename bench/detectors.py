@@ -63,7 +63,7 @@ def main() -> None:
 
 
 def alternating(comm: Communicator, call: Callable[[], Any], rounds: int, inner: int) -> tuple[Any, Any]:
-    """Seconds a call with detection off and on, of the slowest rank, for each round."""
+    """Return the seconds per call with detection off and on, of the slowest rank, for each round."""
     nodes = [member._memory.native for member in comm.family if member._memory is not None]
     times = np.zeros((2, rounds))
     for i in range(rounds + 2):
@@ -83,7 +83,7 @@ def alternating(comm: Communicator, call: Callable[[], Any], rounds: int, inner:
 
 
 def row(off: Any, on: Any, unit: str) -> str:
-    """The quickest tenths of both sides, their difference with its range, and the medians."""
+    """Return the quickest tenths of both sides, their difference with its range, and the medians."""
 
     def quickest(values: Any) -> Any:
         return np.quantile(values, 0.1, axis=-1)

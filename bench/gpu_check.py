@@ -111,7 +111,7 @@ def check(parts: Sequence[Part], since: float, rehearse: bool, folder: Path) -> 
 
 
 def run(part: Part, limit_s: float, rehearse: bool) -> tuple[list[dict[str, Any]], bool]:
-    """The rows of one part, and whether it ended well."""
+    """Return the rows of one part, and whether it ended well."""
     if part.tool and shutil.which(part.tool[0]) is None:
         return [note_row(f"{part.tool[0]} is not installed")], True
     command = [sys.executable, *part.command, *(SHORTER.get(part.command[1], ()) if rehearse else ())]
@@ -157,7 +157,7 @@ def output(command: Sequence[str], env: dict[str, str], limit_s: float) -> tuple
 
 @contextlib.contextmanager
 def sharing() -> Iterator[dict[str, str]]:
-    """Have NVIDIA's MPS let processes use the GPU at the same time, where their environment has these variables."""
+    """Run NVIDIA's MPS, and yield the variables with which processes use the GPU concurrently."""
     with tempfile.TemporaryDirectory() as folder:
         own = {"CUDA_MPS_PIPE_DIRECTORY": folder, "CUDA_MPS_LOG_DIRECTORY": folder}
         subprocess.run([MPS, "-d"], env=os.environ | own, check=False)
@@ -168,7 +168,7 @@ def sharing() -> Iterator[dict[str, str]]:
 
 
 def environment(rehearse: bool) -> dict[str, str]:
-    """The parts' environment: the installed cupy, or the stand-in in its place, with few of the laws' cases."""
+    """Return the parts' environment: the installed cupy, or the stand-in in its place, with few of the laws' cases."""
     kept = {name: value for name, value in os.environ.items() if name != "OPENBLAS_CORETYPE"}
     kept |= {
         "HPCAI_CUPY": "real",
@@ -181,7 +181,7 @@ def environment(rehearse: bool) -> dict[str, str]:
 
 
 def note_row(text: str) -> dict[str, Any]:
-    """A row about a part as a whole."""
+    """Return a row about a part as a whole."""
     return {"what": "", "measured": text, "target": "", "good": None}
 
 
@@ -197,7 +197,7 @@ def rows(text: str) -> Iterator[dict[str, Any]]:
 
 
 def write(folder: Path, results: dict[str, list[dict[str, Any]]], spent_s: float, about: str) -> None:
-    """One table in Markdown, and the same as JSON."""
+    """Write the table as Markdown and as JSON."""
     folder.mkdir(parents=True, exist_ok=True)
     lines = ["# On a GPU", "", f"`make gpu-check`, {spent_s:.0f} s. {about}", ""]
     lines += ["| part | what | measured | target | |", "|---|---|---|---|---|"]
@@ -212,7 +212,7 @@ def write(folder: Path, results: dict[str, list[dict[str, Any]]], spent_s: float
 
 
 def machine(rehearse: bool) -> str:
-    """The GPU, its driver, the processor and versions, in words."""
+    """Return the GPU, its driver, the processor and versions, in words."""
     query = ["nvidia-smi", "--query-gpu=name,driver_version,memory.total", "--format=csv,noheader"]
     gpu = "a stand-in for a GPU: times mean nothing"
     if not rehearse:
@@ -225,7 +225,7 @@ def machine(rehearse: bool) -> str:
 
 
 def installed(name: str) -> str:
-    """The version of a package; empty if it is not there."""
+    """Return the version of a package; empty if it is not there."""
     try:
         return version(name)
     except PackageNotFoundError:

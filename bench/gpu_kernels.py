@@ -42,7 +42,9 @@ class Kernel(NamedTuple):
 
 
 def seconds(xp: Any, calls: Sequence[Call], turns: int) -> float:
-    """The device's time for a call: calls follow each other without a pause, so that the host's part of them does not count."""
+    """Return the device's time for a call: calls follow each other without a pause, so that the host's part of them does not
+    count.
+    """
     times = []
     for turn in range(turns + 1):
         count = CALLS if turn and turns > 1 else len(calls)
@@ -57,7 +59,7 @@ def seconds(xp: Any, calls: Sequence[Call], turns: int) -> float:
 
 
 def copy_rate(xp: Any, nbytes: int, turns: int) -> float:
-    """Bytes a second that a copy on the device reads and writes."""
+    """Return the bytes per second that a copy on the device reads and writes."""
     runtime, stream = xp.cuda.runtime, xp.cuda.get_current_stream().ptr
 
     def copying(x: Any, y: Any) -> Call:

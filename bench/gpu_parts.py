@@ -40,7 +40,10 @@ LONGEST_S = 25
 
 
 def all_reduce_s(comm: Communicator, xp: Any, nbytes: int, calls: int) -> float:
-    """Seconds of an all-reduce of a symmetric array, by the clock of the host. Raises: ValueError if its sums are wrong."""
+    """Return the seconds of an all-reduce of a symmetric array, by the clock of the host.
+
+    Raises: ValueError if its sums are wrong.
+    """
     x = comm.symmetric_empty(nbytes // 4, np.float32, xp)
     for count in (1, calls):
         x.fill(comm.rank + 1)
@@ -62,7 +65,7 @@ def _right(x: Any, expected: int) -> None:
 
 
 def of_threads(comm: Communicator, xp: Any, small: bool) -> Iterator[Row]:
-    """All-reduce of ranks that are threads of one process, on one GPU: what kernels and their order cost without processes."""
+    """Time the all-reduce of ranks that are threads on one GPU: the cost of kernels and their ordering without processes."""
     ranks, nbytes = 4, 40_000 if small else 256 << 20
 
     def program(comm: Communicator) -> float:
@@ -76,7 +79,7 @@ def of_threads(comm: Communicator, xp: Any, small: bool) -> Iterator[Row]:
 
 
 def of_processes(comm: Communicator, xp: Any, small: bool) -> Iterator[Row]:
-    """All-reduce of ranks that share a GPU, and many short ones in a row."""
+    """Time the all-reduce of ranks that share a GPU, and many short calls in a row."""
     ways, calls = device_of(comm, xp), 30 if small else 10_000
     yield Row(f"memory of GPUs between {comm.size} ranks", "by IPC" if ways.peers is not None else f"by the hosts: {ways.why}")
     done, spent = short_calls(comm, xp, calls)
@@ -109,7 +112,7 @@ LITTLE = ("--layers", "1", "--width", "16", "--heads", "2", "--context", "8", "-
 
 
 def training(comm: Communicator, xp: Any, small: bool) -> Iterator[Row]:
-    """The losses of the same runs on CPU and GPU."""
+    """Compare the losses of the same runs on CPU and GPU."""
     steps = 3 if small else 60
     for model, options in MODELS.items():
         more = LITTLE if small and model == "gpt" else ()
@@ -122,7 +125,7 @@ def training(comm: Communicator, xp: Any, small: bool) -> Iterator[Row]:
 
 
 def losses(comm: Communicator, options: Sequence[str]) -> list[float]:
-    """The losses of the steps of a run."""
+    """Return the losses of the steps of a run."""
     with tempfile.TemporaryDirectory() as folder:
         with contextlib.redirect_stdout(io.StringIO()):
             fit(parse([*options, "--run-dir", folder]), comm)

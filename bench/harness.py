@@ -109,7 +109,7 @@ def machine(comm: Communicator) -> str:
 
 
 def size_of(text: str) -> int:
-    """Bytes from 4, 64K, 256M or 1G."""
+    """Return the bytes from 4, 64K, 256M or 1G."""
     units = {"K": 10, "M": 20, "G": 30}
     return int(text[:-1]) << units[text[-1].upper()] if text[-1].upper() in units else int(text)
 

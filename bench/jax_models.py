@@ -36,7 +36,7 @@ def load(comm: Communicator) -> Any:
 
 
 def step(jax: Any, options: Options, comm: Communicator, initial: dict[str, Any], x: Any, y: Any) -> Callable[[], float]:
-    """One training step from these parameters; returns the mean loss over all ranks."""
+    """Return a function that makes a training step from these parameters and returns the mean loss over all ranks."""
     from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
     mesh = Mesh(np.array(jax.devices()), ("data",))

@@ -63,7 +63,7 @@ def counters(folder: Path, packages: int = 2) -> Path:
 
 
 def mean_s(call: Any, times: int) -> float:
-    """Seconds of a call."""
+    """Return the seconds of a call."""
     began = perf_counter()
     for _ in range(times):
         call()

@@ -104,7 +104,7 @@ def main() -> None:
 
 
 def hideable(watch: Stopwatch, comm: Communicator) -> float:
-    """How much shorter the step could be, by the slowest rank's times: see above."""
+    """Return how much shorter the step could be, from the slowest rank's times (see the module docstring)."""
     ready, took = (comm.allreduce(np.array(values), "max") for values in (watch.ready, watch.took))
     waited = comm.allreduce(np.array([watch.waited]), "max")[0]
     done = 0.0

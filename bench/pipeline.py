@@ -62,7 +62,7 @@ def main() -> None:
 
 
 def side(arguments: argparse.Namespace, comm: Communicator, name: str) -> Callable[[], Pipeline]:
-    """A function that runs one batch through a pipeline by that schedule."""
+    """Return a function that runs one batch through a pipeline by that schedule."""
     chunks = arguments.chunks if name == "interleaved" else 1
     seconds = arguments.ms / 1e3 / chunks
     layers = [layer for i in range(chunks) for layer in (waiting(f"begin{i}", 0.0), waiting(f"stage{i}", seconds))]
@@ -116,7 +116,7 @@ def gathered(comm: Communicator, pipeline: Pipeline, begin: float) -> list[list[
 
 
 def report(arguments: argparse.Namespace, comm: Communicator, results: dict[str, list[tuple[float, float]]]) -> None:
-    """A table in Markdown."""
+    """Print a table in Markdown."""
     print(f"{comm.size} stages, {arguments.micro_batches} micro-batches; forward and each half of backward take a rank")
     print(f"{arguments.ms} ms each; messages of {ROWS * WIDTH * 4:,} bytes; {arguments.turns} turns. {machine(comm)}.\n")
     print("| schedule | step | idle, measured | idle, in theory | measured / theory | range over turns |")
@@ -131,7 +131,7 @@ def report(arguments: argparse.Namespace, comm: Communicator, results: dict[str,
 
 
 def picture(path: Path, timelines: dict[str, list[list[TimedAction]]]) -> None:
-    """All schedules, one below the other."""
+    """Draw all schedules, one below the other."""
     import matplotlib
 
     matplotlib.use("Agg")

@@ -126,7 +126,7 @@ class Rank:
         return status
 
     def time(self, count: int) -> float:
-        """Seconds of so many calls on this rank."""
+        """Return the seconds of this many calls on this rank."""
         (x, call), barrier = self.prepared[self.now], self.library.barrier
         fresh = self.fresh.get((*self.now[:2], self.now[3]))
         barrier()
@@ -159,13 +159,13 @@ def checked(library: Library, collective: str, x: Any, call: Callable[[], Any], 
 
 
 def values(rank: int, start: int, stop: int, dtype: np.dtype) -> Any:
-    """Elements of a rank's array: integers so small that their sums over 8 ranks are exact."""
+    """Return the elements of a rank's array: integers so small that their sums over 8 ranks are exact."""
     most = 510 if dtype == np.float32 else 30
     return ((np.arange(start, stop) * (rank + 3) + 17 * rank) % (2 * most + 1) - most).astype(dtype)
 
 
 def expected(library: Library, collective: str, x: Any, start: int, stop: int) -> Any:
-    """Elements start to stop of a collective's result on arrays like x."""
+    """Return the elements start to stop of a collective's result on arrays like x."""
     P, chunk = library.size, x.size // library.size
     if collective == "broadcast":
         return values(0, start, stop, x.dtype)

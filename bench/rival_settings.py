@@ -59,7 +59,7 @@ class Side(NamedTuple):
 
 
 def settings(mpi: str, collective: str, link: str) -> Iterator[Side]:
-    """The settings of an MPI that are tried."""
+    """Yield the settings of an MPI that are tried."""
     if link:
         yield from (Side(mpi, name, variables) for name, variables in BETWEEN_HOSTS[mpi].items())
         return

@@ -94,7 +94,7 @@ def main(arguments: list[str] | None = None) -> None:
 
 
 def start(options: argparse.Namespace, side: Side) -> Job:
-    """A job of an MPI, or of hpcai, which runs under MPICH, between hosts under Open MPI."""
+    """Start a job of an MPI, or of hpcai, which runs under MPICH, or under Open MPI between hosts."""
     ours = "openmpi" if options.link else "mpich"
     prefix = options.mpis / (ours if side.mpi == "hpcai" else side.mpi)
     dropped = ("OPENBLAS_CORETYPE", "PYTHONPATH", "VIRTUAL_ENV")
@@ -138,7 +138,7 @@ def screened(options: argparse.Namespace, sizes: list[int]) -> dict[str, dict[in
 
 
 def best_settings(options: argparse.Namespace, mpi: str, sizes: list[int], least: dict[int, float]) -> dict[int, Side]:
-    """The fastest setting of an MPI at each size. least: the time of the fastest of all so far, which is updated."""
+    """Return the fastest setting of an MPI at each size. least: the time of the fastest of all so far, which is updated."""
     fastest: dict[int, tuple[float, Side]] = {}
     named = options.settings
     for side in [
@@ -163,7 +163,9 @@ def best_settings(options: argparse.Namespace, mpi: str, sizes: list[int], least
 
 
 def quick_time(job: Job, options: argparse.Namespace, size: int, known: float | None) -> float:
-    """Seconds a call: the median of three blocks, or the first block's if it takes twice as long as is known already."""
+    """Return the seconds per call: the median of three blocks, or the first block's if it takes twice as long as is known
+    already.
+    """
     prepare(job, options.collective, size, "ordinary", options.dtype)
     inner = calls_of_block(job)
     times = [block(job, inner)]
@@ -174,7 +176,10 @@ def quick_time(job: Job, options: argparse.Namespace, size: int, known: float | 
 
 
 def prepare(job: Job, collective: str, size: int, kind: str, dtype: str) -> None:
-    """Have all ranks use such an array. Raises: WrongResultError, if the collective's result on it is wrong."""
+    """Make all ranks use such an array.
+
+    Raises: WrongResultError, if the collective's result on it is wrong.
+    """
     if wrong := [answer for answer in job.ask(f"use {collective} {size} {kind} {dtype}") if answer != "ok"]:
         raise WrongResultError(wrong[0])
 
@@ -189,7 +194,7 @@ def block(job: Job, inner: int) -> float:
 
 
 def interleaved(options: argparse.Namespace, best: dict[str, dict[int, Side]], sizes: list[int]) -> list[dict[str, Any]]:
-    """A record of each size: all sides' median times, and the ratios of the best rival's to hpcai's."""
+    """Return a record of each size: all sides' median times, and the ratios of the best rival's to hpcai's."""
     records, rng = [], random.Random(0)
     with ExitStack() as stack:
         ours = stack.enter_context(start(options, Side("hpcai", "", {})))
@@ -211,7 +216,7 @@ def interleaved(options: argparse.Namespace, best: dict[str, dict[int, Side]], s
 def turns(
     options: argparse.Namespace, ours: Job, rivals: dict[str, Job], size: int, rng: random.Random
 ) -> dict[str, list[float]]:
-    """Seconds a call of each side, round by round."""
+    """Return the seconds per call of each side, round by round."""
     inner: dict[str, int] = {}
     times: dict[str, list[float]] = {}
     dtype = options.dtype
@@ -264,7 +269,7 @@ def line(record: dict[str, Any]) -> str:
 
 
 def summary(records: list[dict[str, Any]]) -> None:
-    """The smallest ratio anywhere and the geometric mean of large sizes."""
+    """Print the smallest ratio and the geometric mean of large sizes."""
     print(f"\n| | smallest ratio (at) | geometric mean from {FROM_UPPER >> 10} KiB |\n|---|---|---|")
     for kind in records[0]["ratio"]:
         worst = min(records, key=lambda record: record["ratio"][kind])

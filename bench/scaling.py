@@ -89,9 +89,9 @@ def splits(ranks: int) -> dict[str, list[str]]:
 
 
 def side(options: Options, flags: list[str], comm: Communicator) -> tuple[Callable[[], Any], int]:
-    """A step on the mesh that the flags name, and the bytes that a rank keeps."""
+    """Return a step on the mesh that the flags name, and the bytes that a rank keeps."""
     parsed = parse(["--data", "text:random", *flags])
-    changes = {name: getattr(parsed, name) for name in ("mesh", "zero", "micro_batches", "pipeline", "chunks")}
+    changes = {name: getattr(parsed, name) for name in ("mesh", "zero", "micro_batches", "pipeline_schedule", "pipeline_chunks")}
     here = dataclasses.replace(options, **changes)
     _, _, dataset = random_batch(comm, 1, CONTEXT)
     replica = new_replica(here, dataset, comm)
@@ -103,7 +103,7 @@ def side(options: Options, flags: list[str], comm: Communicator) -> tuple[Callab
 
 
 def strong(options: Options, comm: Communicator, costs: Costs, blocks: int) -> None:
-    """The same batch on 1 rank and on all, split every way."""
+    """Time the same batch on 1 rank and on all ranks, with every split."""
     sides: dict[str, Callable[[], Any]] = {}
     memory = {}
     alone = comm.split(comm.rank)
@@ -175,7 +175,7 @@ def measured_costs(options: Options, comm: Communicator) -> Costs:
 
 
 def collective(comm: Communicator) -> tuple[float, float]:
-    """Seconds of a call and of a byte of an allgather followed by a reduce-scatter among these ranks."""
+    """Return the seconds of a call and of a byte of an allgather followed by a reduce-scatter among these ranks."""
     if comm.size == 1:
         return 1e-6, 1e-10
     points = []
@@ -194,7 +194,7 @@ def collective(comm: Communicator) -> tuple[float, float]:
 
 
 def predict(costs: Costs, options: Options, split: tuple[Sizes, str, int], batch: int, comm: Communicator) -> float:
-    """Seconds of a step: the pipeline's timeline, the sum over data-parallel ranks, the optimizer."""
+    """Return the seconds of a step: the pipeline's timeline, the sum over data-parallel ranks, the optimizer."""
     axes, schedule, micros = split
     samples = batch / axes.dp / micros
     layers = [seconds * samples / axes.tp for seconds in costs.groups]
@@ -212,7 +212,7 @@ def predict(costs: Costs, options: Options, split: tuple[Sizes, str, int], batch
 
 
 def reduction(nbytes: float, axes: Sizes, costs: Costs, comm: Communicator) -> float:
-    """Seconds of the gradients' all-reduce."""
+    """Return the seconds of the gradients' all-reduce."""
     if axes.dp == 1:
         return 0.0
     on_node = max(1, min(axes.dp, NODE // axes.tp))

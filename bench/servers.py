@@ -37,7 +37,7 @@ SAMPLE_S, BATCH, STEPS, FEW = 0.001, 64, 30, 24
 
 
 def replica_of(flags: str, comm: Communicator, width: int) -> tuple[Any, Any, Any]:
-    """Options, data and a fresh replica of a model with about 64 * width parameters."""
+    """Return the options, data and a fresh replica of a model with about 64 * width parameters."""
     from hpcai.train.options.parser import parse
     from hpcai.train.replica import new_replica
     from hpcai.train.setup import data
@@ -50,7 +50,7 @@ def replica_of(flags: str, comm: Communicator, width: int) -> tuple[Any, Any, An
 
 
 def timed(comm: Communicator, work: Callable[[], object]) -> float:
-    """Seconds of the slowest rank."""
+    """Return the seconds of the slowest rank."""
     comm.barrier()
     begin = perf_counter()
     work()

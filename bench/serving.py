@@ -89,7 +89,7 @@ class Transformers:
 
 
 def engines(comm: Communicator) -> tuple[Engine, Engine]:
-    """An engine on all ranks, and one on each rank alone."""
+    """Return an engine on all ranks, and one on each rank alone."""
     single = comm.split(comm.rank)
     assert single is not None
     alike = [meshes.mesh(group, meshes.Sizes(tp=group.size)) for group in (comm, single)]
@@ -98,7 +98,7 @@ def engines(comm: Communicator) -> tuple[Engine, Engine]:
 
 
 def nothing() -> None:
-    """The work of a rank on which a side does not run."""
+    """Do nothing, on a rank where a side does not run."""
 
 
 def steps(comm: Communicator, rounds: int, compared: bool) -> None:
@@ -178,12 +178,12 @@ def lengths(comm: Communicator, rounds: int, compared: bool) -> None:
         print("\n| | tokens/s | continuous is faster by |\n|---|---|---|")
         speeds = {name: [sides[name][1] / seconds for seconds in values] for name, values in times.items()}
         for name, values in speeds.items():
-            ratio = statistics.median(own / other for own, other in zip(speeds["hpcai, continuous"], values, strict=True))
+            ratio = statistics.median(a / b for a, b in zip(speeds["hpcai, continuous"], values, strict=True))
             print(f"| {name} | {statistics.median(values):,.0f} | {ratio:.2f} |", flush=True)
 
 
 def arrivals(comm: Communicator, rounds: int, compared: bool) -> None:
-    """Print latencies at some rates of arrival, for some seconds each. transformers' static batches sustain none of these rates."""
+    """Print latencies at several arrival rates, for some seconds each. transformers' static batches sustain none of them."""
     both, _ = engines(comm)
     if comm.rank == 0:
         print(

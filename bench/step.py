@@ -74,7 +74,7 @@ def parser() -> argparse.ArgumentParser:
 
 
 def compared(arguments: argparse.Namespace, comm: Communicator) -> tuple[dict[str, list[float]], list[tuple[float, ...]]]:
-    """Seconds of a step of each side, block by block, and where hpcai's time goes. Collective.
+    """Return the seconds of a step of each side, block by block, and where hpcai's time goes. Collective.
 
     Raises: SystemExit if a side computes something else.
     """
@@ -100,7 +100,7 @@ def compared(arguments: argparse.Namespace, comm: Communicator) -> tuple[dict[st
 
 
 def ratio(times: dict[str, list[float]], name: str) -> float:
-    """A side's time to hpcai's: the median over blocks that followed each other."""
+    """Return a side's time to hpcai's: the median over blocks that followed each other."""
     return statistics.median(b / a for a, b in zip(times["hpcai"], times[name], strict=True))
 
 
@@ -114,7 +114,7 @@ def chosen(arguments: argparse.Namespace) -> Options:
 
 
 def random_batch(comm: Communicator, batch: int, context: int = 0) -> tuple[Any, Any, Dataset]:
-    """This rank's samples and targets, windows of text with a context, and the data set that they could be from."""
+    """Return this rank's samples and targets, windows of text with a context, and the data set that they could be from."""
     rng = np.random.default_rng(comm.rank)
     none = np.zeros(0, np.int64)
     if context:
@@ -129,7 +129,7 @@ def random_batch(comm: Communicator, batch: int, context: int = 0) -> tuple[Any,
 def hpcai_side(
     options: Options, comm: Communicator, x: Any, y: Any, dataset: Dataset
 ) -> tuple[Callable[[], float], list[tuple[float, ...]]]:
-    """One step of hpcai, and a list that collects where its time goes."""
+    """Return a function that makes a step of hpcai, and a list that collects the step's time by phase."""
     replica = new_replica(options, dataset, comm)
     parts: list[tuple[float, ...]] = []
     base = find_state(replica.state, Sharded)
@@ -158,7 +158,7 @@ def hpcai_side(
 
 
 def torch_sides(options: Options, comm: Communicator, x: Any, y: Any, dataset: Dataset) -> dict[str, Callable[[], float]]:
-    """Steps of PyTorch: the same layers from the same parameters; none where torch is not installed."""
+    """Return the steps of PyTorch: the same layers from the same parameters; none where torch is not installed."""
     torch = start_gloo(comm) if options.device == "cpu" else torch_on_gpu(comm)
     if torch is None:
         return {}
@@ -186,7 +186,7 @@ def torch_on_gpu(comm: Communicator) -> Any:
 
 
 def jax_side(options: Options, comm: Communicator, x: Any, y: Any, dataset: Dataset) -> dict[str, Callable[[], float]]:
-    """A step of JAX: the same layers from the same parameters; none where JAX is not installed."""
+    """Return a step of JAX: the same layers from the same parameters; none where JAX is not installed."""
     jax = jax_models.load(comm)
     if jax is None:
         return {}
@@ -221,7 +221,7 @@ def torch_mlp(torch: Any, options: Options, initial: dict[str, Any]) -> Any:
 def torch_step(
     torch: Any, net: Any, comm: Communicator, x: Any, y: Any, optimize: Any, where: str, compiled: Any = lambda net: net
 ) -> Callable[[], float]:
-    """One step of a network, on CPUs in DDP."""
+    """Return one step of a network, on CPUs in DDP."""
     net = net.to(where)
     parallel = compiled(torch.nn.parallel.DistributedDataParallel(net) if where == "cpu" else net)
     optimizer = optimize(torch, net.parameters())
@@ -240,7 +240,7 @@ def torch_step(
 def report(
     arguments: argparse.Namespace, comm: Communicator, times: dict[str, list[float]], parts: list[tuple[float, ...]]
 ) -> None:
-    """A table in Markdown."""
+    """Print a table in Markdown."""
     name = f"MLP 784-{arguments.hidden.replace(',', '-')}-10"
     if arguments.model == "gpt":
         name = f"gpt of {arguments.layers} blocks, width {arguments.width}, {arguments.heads} heads, context {arguments.context}"

@@ -56,7 +56,7 @@ WARM, TIMED = 32, 32
 
 
 def begun(flags: str, comm: Communicator) -> tuple[Any, Any, Any]:
-    """Options, data and a fresh replica, as a run begins."""
+    """Return the options, data and a fresh replica, as a run begins."""
     from hpcai.train.options.parser import parse
     from hpcai.train.replica import new_replica
     from hpcai.train.setup import data
@@ -106,7 +106,7 @@ def make_steps(replica: Any, compute: Callable[[int], Any], numbers: range) -> N
 
 
 def learn(comm: Communicator, choice: str, seed: int, data: str, epochs: int) -> dict[str, Any]:
-    """The loss and accuracy on the test data as a run goes on."""
+    """Return the loss and accuracy on the test data as a run goes on."""
     from hpcai.train.epoch import evaluate
 
     options, dataset, replica = begun(f"--data {data} {COMMON} --seed {seed} --strategy {choice}", comm)
@@ -120,7 +120,7 @@ def learn(comm: Communicator, choice: str, seed: int, data: str, epochs: int) ->
 
 
 def link(comm: Communicator, choice: str, rate: str, data: str) -> dict[str, Any]:
-    """Seconds and bytes of a step: of the slowest rank, and of what the first host sends."""
+    """Return the seconds and bytes of a step: of the slowest rank, and of what the first host sends."""
     begun_with = begun(f"--data {data} {COMMON} --strategy {choice}", comm)
     steps(*begun_with, range(WARM))
     comm.barrier()
@@ -132,7 +132,7 @@ def link(comm: Communicator, choice: str, rate: str, data: str) -> dict[str, Any
 
 
 def sent_bytes(device: str = "eth0") -> int:
-    """Bytes that this host has sent through a network device; 0 if it has none of that name."""
+    """Return the bytes that this host has sent through a network device; 0 if it has none of that name."""
     lines = Path("/proc/net/dev").read_text().splitlines()
     return next((int(line.partition(":")[2].split()[8]) for line in lines if line.strip().startswith(f"{device}:")), 0)
 
@@ -156,12 +156,12 @@ def collect(out: Path, cells: Iterator[tuple[Any, ...]], names: tuple[str, ...],
 
 
 def read(path: Path) -> list[dict[str, Any]]:
-    """The records of a file, none if there is no file."""
+    """Return the records of a file, none if there is no file."""
     return [json.loads(line) for line in path.read_text().splitlines()] if path.exists() else []
 
 
 def to_target(records: list[dict[str, Any]], choice: str, target: float) -> float | None:
-    """Steps until the test loss is at the target, the mean of the seeds; None if a seed does not come to it."""
+    """Return the steps until the test loss is at the target, the mean of the seeds; None if a seed does not come to it."""
     counts = []
     for record in (run for run in records if run["choice"] == choice):
         at = next((step for step, loss, _ in record["curve"] if loss <= target), None)
@@ -172,12 +172,12 @@ def to_target(records: list[dict[str, Any]], choice: str, target: float) -> floa
 
 
 def accuracy(records: list[dict[str, Any]], choice: str) -> float:
-    """The final accuracy in per cent, the mean of the seeds."""
+    """Return the final accuracy in per cent, the mean of the seeds."""
     return 100 * statistics.mean(record["curve"][-1][2] for record in records if record["choice"] == choice)
 
 
 def table(learned: list[dict[str, Any]], links: list[dict[str, Any]], target: float) -> Iterator[str]:
-    """The lines of a table in Markdown: accuracy, steps to the target loss, and what steps take over each link."""
+    """Yield the lines of a table in Markdown: accuracy, steps to the target loss, and what steps take over each link."""
     rates = list(dict.fromkeys(record["rate"] for record in links))
     over = "".join(f" {rate}: ms a step | MB a step | s to that loss |" for rate in rates)
     yield f"| `--strategy` | accuracy, % | against sync | steps to a test loss of {target} |{over}"

@@ -58,7 +58,7 @@ def main() -> None:
 
 
 def calls(comm: Any, gloo: Any, blocks: int) -> None:
-    """All-reduce of f32 tensors."""
+    """Time the all-reduce of f32 tensors."""
     if comm.rank == 0:
         print("| all_reduce | Gloo | hpcai | ratio | in symmetric memory | ratio |\n|---|---|---|---|---|---|")
     ratios: list[tuple[float, float]] = []
@@ -88,7 +88,7 @@ def calls(comm: Any, gloo: Any, blocks: int) -> None:
 
 
 def ratio(times: dict[str, list[float]], side: str, to: str) -> float:
-    """How many times as long a side takes as another."""
+    """Return how many times as long a side takes as another."""
     return statistics.median(a / b for a, b in zip(times[side], times[to], strict=True))
 
 
@@ -132,7 +132,7 @@ def in_symmetric_memory() -> Any:
 
 
 def meeting(step: Callable[[], Any]) -> Callable[[], Any]:
-    """The step, after which the ranks wait for each other, as with any exchange."""
+    """Wrap a step so that ranks wait for each other after it, as with any exchange."""
 
     def both() -> Any:
         loss = step()
@@ -143,7 +143,7 @@ def meeting(step: Callable[[], Any]) -> Callable[[], Any]:
 
 
 def copies(step: Callable[[], Any]) -> int:
-    """How many gradients a step copies: into buckets, which may divide them on the way, and back."""
+    """Return how many gradients a step copies: into buckets, which may divide them on the way, and back."""
     lengths = {a * b for a, b in itertools.pairwise(WIDTHS)}  # those of the matrices
     with torch.profiler.profile(record_shapes=True) as seen:
         step()
@@ -183,7 +183,7 @@ def fsdp_sides(gloo: Any) -> Sides:
 
 
 def steps(comm: Any, sides: Sides, blocks: int) -> None:
-    """Steps of training with a batch of 128 a rank."""
+    """Time training steps with a batch of 128 per rank."""
     losses = {side: [step() for _ in range(5)] for side, step in sides.items()}
     first, *_ = sides
     exchanging = {side: values for side, values in losses.items() if "no exchange" not in side and "nothing" not in side}

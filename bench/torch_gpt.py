@@ -8,7 +8,7 @@ from hpcai.train.options.options import Options
 
 
 def torch_gpt(options: Options, initial: dict[str, Any]) -> Any:
-    """The network with hpcai's initial parameters."""
+    """Return the network with hpcai's initial parameters."""
     import torch
     from torch import nn
     from torch.nn import functional

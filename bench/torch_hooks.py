@@ -15,16 +15,16 @@ class Bucket:
         self.flat, self.side = flat, side
 
     def buffer(self) -> Any:
-        """All of it."""
+        """Return the flat tensor."""
         return self.flat
 
     def gradients(self) -> Sequence[Any]:
-        """The matrices, as views."""
+        """Return the matrices, as views."""
         area = self.side * self.side
         return [self.flat[at : at + area].view(self.side, self.side) for at in range(0, len(self.flat) - area + 1, area)]
 
     def index(self) -> int:
-        """The first bucket of all."""
+        """Return 0: this is the only bucket."""
         return 0
 
     def is_last(self) -> bool:

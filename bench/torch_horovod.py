@@ -48,7 +48,7 @@ def main() -> None:
 
 
 def step_of_horovod(compression: Any) -> Callable[[], float]:
-    """A step as `step_of` makes it, of a program for Horovod."""
+    """Return a step as `step_of` makes it, of a program for Horovod."""
     net = network()
     optimizer = hvd.DistributedOptimizer(
         torch.optim.SGD(net.parameters(), 0.01, 0.9), named_parameters=net.named_parameters(), compression=compression

@@ -60,7 +60,7 @@ def main() -> None:
 
 
 def started(number: int, turn: str, turns: int) -> subprocess.Popen[str]:
-    """The job of a way, of 2 ranks."""
+    """Start the job of one variant, on 2 ranks."""
     way, keeps = list(WAYS.values())[number]
     environment = {key: value for key, value in os.environ.items() if key != MALLOC} | ({} if keeps else {MALLOC: ""})
     call = [sys.executable, "-m", "bench.torch_programs", "--turns", str(turns), "--job", strict_json.dumps([way, number, turn])]

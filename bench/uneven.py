@@ -50,7 +50,7 @@ def at_half_speed(work: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def balanced_shares(comm: Communicator, flags: str, count: int) -> tuple[int, ...]:
-    """The shares after a run of so many steps."""
+    """Return the shares after a run of this many steps."""
     with tempfile.TemporaryDirectory() as folder:
         of_all = comm.allgather_object(folder)[0]
         summary = fit(parse(f"{flags} --balance auto --steps {count} --run-dir {of_all}/run".split()), comm)

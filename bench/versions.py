@@ -55,7 +55,7 @@ def main() -> None:
 
 
 def compared(arguments: argparse.Namespace, run: str) -> tuple[list[float], list[float]]:
-    """Seconds a call of both sides, block by block."""
+    """Return the seconds per call of both sides, block by block."""
     with tempfile.TemporaryDirectory() as folder:
         sides = [
             Side(Path(folder) / str(i), arguments, run, [str(path.resolve()), *arguments.path * (i == 0)])
@@ -76,7 +76,7 @@ def compared(arguments: argparse.Namespace, run: str) -> tuple[list[float], list
 
 
 def interval(ratios: list[float]) -> tuple[float, float, float]:
-    """The median, and the range that holds 95 % of the medians of samples drawn from the same ratios."""
+    """Return the median, and the range that holds 95 % of the medians of samples drawn from the same ratios."""
     rng = random.Random(0)
     drawn = sorted(statistics.median(rng.choices(ratios, k=len(ratios))) for _ in range(2000))
     return statistics.median(ratios), drawn[50], drawn[-51]
@@ -97,7 +97,7 @@ class Side:
             self.ranks = [listener.accept()[0] for _ in range(arguments.ranks)]
 
     def block(self, count: int) -> float:
-        """Seconds a call, of the slowest rank."""
+        """Return the seconds per call, of the slowest rank."""
         for rank in self.ranks:
             rank.sendall(f"{count}\n".encode())
         return max(float(rank.recv(100)) for rank in self.ranks) / count
@@ -110,7 +110,7 @@ class Side:
 
 
 def serve(address: str, kind: str, *options: str) -> None:
-    """A rank of a job: time as many calls as each line asks for, until the other end closes."""
+    """Run a rank of a job: time as many calls as each line asks for, until the other end closes."""
     import numpy as np
 
     import hpcai

@@ -78,12 +78,12 @@ def same(archive, actual, expected):
 
 
 def tracked():
-    """The files of the repository, new ones too."""
+    """Return the files of the repository, new ones too."""
     return run("git", "ls-files", "-co", "--exclude-standard", cwd=ROOT).split()
 
 
 def files(folder):
-    """All files below a folder."""
+    """Return all files below a folder."""
     return [path for path in folder.rglob("*") if path.is_file()]
 
 

@@ -12,7 +12,7 @@ OPS = ("sum", "mean", "max", "min")
 
 
 def shares(size: int, n: int, name: str, seed: int = 0) -> list[np.ndarray]:
-    """Each rank's array of n elements of dtype `name`: all elements of all ranks differ, up to rounding."""
+    """Return each rank's array of n elements of dtype `name`: all elements of all ranks differ, up to rounding."""
     rng = np.random.default_rng([seed, size, n])
     values = rng.permutation(size * n).reshape(size, n) - size * n // 2
     scale = 1 if name.startswith("i") else 1 / 7
@@ -20,7 +20,7 @@ def shares(size: int, n: int, name: str, seed: int = 0) -> list[np.ndarray]:
 
 
 def expected(parts: list[np.ndarray], op: str) -> np.ndarray:
-    """The reduction in f64 (integers exactly)."""
+    """Return the reduction in f64 (integers exactly)."""
     exact = np.int64 if parts[0].dtype.kind == "i" else np.float64
     wide = np.stack([part.astype(exact) for part in parts])
     if op == "mean":

@@ -15,7 +15,7 @@ LEDGER = "ledger-"
 
 
 def keep(folder):
-    """Have this process keep its ledger in this folder."""
+    """Make this process write its ledger into this folder."""
     folder.mkdir(parents=True, exist_ok=True)
     file = os.open(folder / f"{LEDGER}{os.getpid()}", os.O_CREAT | os.O_APPEND | os.O_WRONLY)
     local_step, apply, completed = replicas._local_step, local_sgd._apply, TrainingRun.completed

@@ -21,7 +21,7 @@ FLAGS = ("--model", "softmax", "--dtype", "f64")
 
 
 def mark(task):
-    """A number of 16 bits."""
+    """Return a number of 16 bits."""
     return random.Random(f"{task.step} {task.part}").randrange(1, 1 << 16)
 
 

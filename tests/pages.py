@@ -35,7 +35,7 @@ def pages():
 
 
 def blocks(path):
-    """The Python and shell blocks of a page, in order."""
+    """Return the Python and shell blocks of a page, in order."""
     parsed = [
         Block(match["language"], match["text"], match["mark"] or "", match["value"] or "")
         for match in _BLOCK.finditer(path.read_text())
@@ -76,7 +76,7 @@ def run_page(path, folder):
 
 
 def with_this_python():
-    """An environment in which `python` and `mpirun` are this Python's, and hpcai is this tree's, warnings being errors."""
+    """Return an environment in which `python` and `mpirun` are this Python's, and hpcai is this tree's, warnings being errors."""
     paths = {
         "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
         "PYTHONPATH": f"{ROOT}:{os.environ.get('PYTHONPATH', '')}",

@@ -26,5 +26,5 @@ def drawn(items):
 
 
 def draw(seed, name):
-    """A number from 0 to below 1, the same for the same seed and name."""
+    """Return a number from 0 to below 1, the same for the same seed and name."""
     return zlib.crc32(f"{seed} {name}".encode()) / 2**32

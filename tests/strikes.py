@@ -98,7 +98,7 @@ def thaw(victims):
 
 
 def state(victim):
-    """The kernel's letter for a process; empty if it has ended."""
+    """Return the kernel's letter for a process; empty if it has ended."""
     pid, began = victim
     with contextlib.suppress(OSError):
         fields = Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()
@@ -115,6 +115,6 @@ def rank_of(pid):
 
 
 def is_new(pid):
-    """Whether a process was started in the last seconds."""
+    """Return whether a process was started in the last seconds."""
     up_s = float(Path("/proc/uptime").read_text().split()[0])
     return up_s - int(host.started(pid) or 0) / os.sysconf("SC_CLK_TCK") < NEW_S

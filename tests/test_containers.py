@@ -18,7 +18,7 @@ pytestmark = pytest.mark.skipif(not FOLDER.is_dir(), reason="installed without c
 
 
 def fields(required=(), **properties):
-    """A schema of an object that has these fields and no others."""
+    """Return a schema of an object that has these fields and no others."""
     return {"type": "object", "properties": properties, "required": list(required), "additionalProperties": False}
 
 

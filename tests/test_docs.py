@@ -100,7 +100,7 @@ def makers():
 
 
 def resolved(listed):
-    """The objects behind names: one may be reachable in two places."""
+    """Return the objects behind names: one may be reachable in two places."""
     return [reached(name) for name in listed]
 
 

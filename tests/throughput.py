@@ -17,7 +17,7 @@ RUN = Drawn(("--strategy", "diloco:50"), "spares", False, False, False, [])
 
 
 def seconds(folder, steps, kills, between_s, rng):
-    """The wall time of one run, after whose first steps so many replicas are killed, one after the other."""
+    """Return the wall time of one run, after whose first steps this many replicas are killed, one after the other."""
     for old in (folder / "run", folder / LEDGERS):
         shutil.rmtree(old, ignore_errors=True)
     process = torture.begun(RUN, folder, folder / "run", steps)

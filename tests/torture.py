@@ -133,7 +133,7 @@ def attempt(drawn, folder, rng, spread, steps, first=False):
 
 
 def under_way(metrics, early):
-    """Whether a run has begun, or has made steps."""
+    """Return whether a run has begun, or has made steps."""
     try:
         return metrics.stat().st_size > 0 or early
     except FileNotFoundError:  # a recovery may replace it at any time
@@ -141,7 +141,7 @@ def under_way(metrics, early):
 
 
 def begun(drawn, folder, run, steps):
-    """The launcher of one run."""
+    """Return the launcher of one run."""
     spares = SPARES if drawn.replacement == "spares" else 0
     stall_s = STALL_S if drawn.thaws is None else STALL_FROZEN_S
     flags = [*FLAGS, "--steps", steps, "--stall-timeout", stall_s, *drawn.flags, "--spare-ranks", spares, "--run-dir", run]
@@ -168,7 +168,7 @@ def strike(process, rng, drawn, count, number, first):
 
 
 def left_behind(struck):
-    """Processes that were frozen and live when the launcher has ended."""
+    """Return the processes that were frozen and live when the launcher has ended."""
     end, victims = time.monotonic() + 2, [victim for hit in struck for victim in hit.victims]
     while any(map(strikes.state, victims)) and time.monotonic() < end:
         time.sleep(0.05)

@@ -65,7 +65,7 @@ def main() -> int:
 
 
 def kind(name: str) -> Kind:
-    """The kind of that name; its module is loaded by the first use."""
+    """Return the kind of that name; its module is loaded by the first use."""
     module, attribute = KINDS[name].split(":")
     return getattr(importlib.import_module(f"tests.fuzz_inputs.{module}"), attribute)
 

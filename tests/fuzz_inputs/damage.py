@@ -60,7 +60,7 @@ def _put_in(rng: random.Random, raw: bytes) -> bytes:
 
 
 def _number(rng: random.Random, raw: bytes) -> bytes:
-    """A field of two, four or eight bytes becomes a number at the edge of its range."""
+    """Set a field of two, four or eight bytes to a number at the edge of its range."""
     size = rng.choice((2, 4, 8))
     at = rng.randint(0, max(len(raw) - size, 0))
     value = rng.choice((0, 1, 2**15, 2**16 - 1, 2**31 - 1, 2**31, 2**32 - 1, 2**62, 2**63, 2**64 - 1)) % 2 ** (8 * size)

@@ -30,7 +30,7 @@ MOST = 64 << 20
 
 
 def digest(dataset: Dataset) -> tuple[Any, ...]:
-    """What training sees of a data set."""
+    """Return what training sees of a data set."""
     arrays = (dataset.x_train, dataset.y_train, dataset.x_test, dataset.y_test)
     sums = [hashlib.sha256(np.ascontiguousarray(array).tobytes()).hexdigest()[:12] for array in arrays]
     kinds = [(array.shape, array.dtype.str) for array in arrays]
@@ -70,7 +70,7 @@ def _wrapped(rng: random.Random, raw: bytes) -> tuple[str, bytes]:
 
 
 def unwrapped(raw: bytes) -> bytes:
-    """The content by Python's own readers."""
+    """Return the content by Python's own readers."""
     if raw[:2] == b"\x1f\x8b":
         return gzip.GzipFile(fileobj=io.BytesIO(raw)).read(MOST)
     if raw[:3] == b"BZh":
@@ -87,7 +87,7 @@ def unwrapped(raw: bytes) -> bytes:
 
 
 def _odd_file(rng: random.Random, path: Path) -> str:
-    """Something else than a regular file."""
+    """Create something other than a regular file, and return its kind."""
     kind = rng.choice(("FIFO", "folder", "link to /dev/zero", "link to itself", "nothing", "empty"))
     if kind == "FIFO":
         os.mkfifo(path)
@@ -202,7 +202,7 @@ def _make_archive(rng: random.Random, folder: Path) -> str:
 
 
 def _other_header(rng: random.Random, raw: bytes) -> bytes:
-    """The archive again, in which headers say something else than the arrays are."""
+    """Return the archive with headers that contradict its arrays."""
     old, new = rng.choice(
         (
             ("'shape': (", "'shape': (9999999999999,"),

@@ -32,7 +32,7 @@ class Finding(NamedTuple):
 
 
 def findings(name: str, kind: Kind, seed: int, numbers: range, folder: Path) -> Iterator[Finding]:
-    """The findings for inputs of these numbers. A process that hangs, dies or grows is replaced."""
+    """Yield the findings for inputs of these numbers. A process that hangs, dies or grows is replaced."""
     waiting = list(numbers)
     while waiting:
         ours, theirs = multiprocessing.Pipe()
@@ -116,7 +116,7 @@ def _attempted(kind: Kind, workdir: Path) -> tuple[str, Any]:
 
 
 def _wrong(kind: Kind, workdir: Path, value: Any) -> str:
-    """How an accepted input's value differs from what is right."""
+    """Return how an accepted input's value differs from what is right."""
     try:
         truth = kind.truth(workdir)
     except Exception as error:
@@ -129,7 +129,7 @@ def _most_bytes() -> int:
 
 
 def _written(event: str, arguments: tuple[Any, ...]) -> list[str]:
-    """The paths that an event of Python's audit changes."""
+    """Return the paths that an event of Python's audit changes."""
     if event == "open" and isinstance(arguments[0], (str, bytes)):
         path, mode, flags = arguments
         writes = (flags or 0) & (os.O_WRONLY | os.O_RDWR | os.O_CREAT) if mode is None else set(mode) & set("wax+")

@@ -87,7 +87,7 @@ class Planted(NamedTuple):
 
 
 def planted(file: str) -> list[Planted]:
-    """All faults of a file below kernels/: a barrier, a mask, one by hand, and so on."""
+    """Yield all faults of a file below kernels/: a barrier, a mask, one by hand, and so on."""
     text = (ROOT / "kernels" / file).read_text()
 
     def without(pattern: re.Pattern[str], new: str, description: str) -> Iterator[Planted]:

@@ -38,7 +38,7 @@ class Fault(NamedTuple):
         return sha256(f"{seed} {self.file} {self.change}".encode()).hexdigest()
 
     def planted(self, source: str) -> str:
-        """The file's text with the fault in it."""
+        """Return the file's text with the fault in it."""
         return source[: self.start] + self.text + source[self.end :]
 
 
@@ -74,7 +74,7 @@ READ_BY_PEOPLE = (ast.Raise, ast.Import, ast.ImportFrom, ast.Global, ast.Nonloca
 
 
 def faults(root: Path, file: str) -> list[Fault]:
-    """All faults that can be planted in `file`, in the order of its lines."""
+    """Return all faults that can be planted in `file`, in the order of its lines."""
     text = (root / file).read_text()
     return sorted(set(_Finder(file, text).find()), key=lambda fault: (fault.start, fault.end, fault.text))
 
@@ -132,7 +132,7 @@ class _Finder:
             yield self._fault(node, repr(node.value * 2 if node.value else 1.0))
 
     def _operator(self, left: ast.AST, right: ast.AST, old: str, new: str) -> Iterator[Fault]:
-        """The operator between two expressions: the text there may hold brackets, comments and line ends too."""
+        """Yield a fault for the operator between two expressions. Brackets, comments and line ends may surround it."""
         start, end = self._place(left)[1], self._place(right)[0]
         at = self.text.find(old, start, end)
         if at >= 0 and "#" not in self.text[start:end]:
@@ -161,7 +161,7 @@ class _Finder:
 
 
 def _executed_children(node: ast.AST) -> Iterator[ast.AST]:
-    """The children of a node but what only people and type checkers read."""
+    """Yield the children of a node, except those that only people and type checkers read."""
     for name, value in ast.iter_fields(node):
         if name in ("annotation", "returns", "type_params", "decorator_list") or isinstance(node, ast.JoinedStr):
             continue
@@ -183,6 +183,6 @@ def _is_text(node: ast.AST) -> bool:
 
 
 def _only_prints(node: ast.AST) -> bool:
-    """A call whose only effect is text for people."""
+    """Return whether the node is a call that only prints text."""
     name = ast.unparse(node.func) if isinstance(node, ast.Call) else ""
     return name in ("print", "sys.stderr.write", "sys.stderr.flush", "sys.stdout.flush", "warnings.warn")

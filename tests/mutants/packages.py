@@ -74,12 +74,12 @@ _BY_FILE = {
 
 
 def files(root: Path, package: str) -> list[str]:
-    """The package's files below root."""
+    """Return the package's files below root."""
     return sorted(str(path.relative_to(root)) for pattern in FILES[package] for path in root.glob(pattern))
 
 
 def launched(file: str) -> list[tuple[str, list[str]]]:
-    """The commands that start tests of this file under a launcher, with a name for each."""
+    """Return the commands that start tests of this file under a launcher, with a name for each."""
     if any(Path(file).match(pattern) for pattern in FILES["recovery"]):
         return [_ELASTIC, _REPLACEMENTS, _FROZEN]
     ranks = [_RANKS] if file.startswith(("hpcai/comm/", "hpcai/parallel/")) else []

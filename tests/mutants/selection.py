@@ -55,7 +55,7 @@ class Coverage(NamedTuple):
 
 
 def function(nodeid: str) -> str:
-    """The test function of a case."""
+    """Return the test function of a case."""
     return nodeid.split("[")[0]
 
 
@@ -85,7 +85,7 @@ def learn(copies: list[Path], tests: list[str], to: Path) -> Coverage:
 
 
 def _files(root: Path, tests: list[str]) -> list[str]:
-    """The files of tests, the largest first, which folders and --ignore options name."""
+    """Return the files of tests, the largest first, which folders and --ignore options name."""
     ignored = {test.removeprefix("--ignore=") for test in tests if test.startswith("--ignore=")}
     named = [root / test for test in tests if not test.startswith("--ignore=")]
     paths = {file for path in named for file in (path.rglob("test_*.py") if path.is_dir() else [path])}

@@ -188,7 +188,7 @@ def empty(shape, dtype=float, order="C"):
 
 
 def array(obj, dtype=None, copy=True, order="K", subok=False, ndmin=0, *, blocking=False):
-    """A copy on the device of an array or of numbers."""
+    """Return a copy on the device of an array or of numbers."""
     if isinstance(obj, ndarray):
         return obj.astype(dtype or obj.dtype, copy=copy)
     host = np.asarray(obj, dtype)
@@ -197,22 +197,22 @@ def array(obj, dtype=None, copy=True, order="K", subok=False, ndmin=0, *, blocki
 
 
 def asarray(a, dtype=None, order=None, *, copy=None, blocking=False):
-    """An array on the device; copied if it is not there yet."""
+    """Return an array on the device; copied if it is not there yet."""
     return array(a, dtype, copy=bool(copy))
 
 
 def ascontiguousarray(a, dtype=None):
-    """The array itself if it has no gaps."""
+    """Return the array itself if it has no gaps."""
     return a if isinstance(a, ndarray) and a.flags.c_contiguous and dtype in (None, a.dtype) else asarray(a, dtype).copy()
 
 
 def asnumpy(a, stream=None, order="C", out=None, *, blocking=True):
-    """A copy in host memory."""
+    """Return a copy in host memory."""
     return a.get(stream, order, out, blocking) if isinstance(a, ndarray) else np.asarray(a)
 
 
 def may_share_memory(a, b, max_work=None):
-    """Whether the extents of two arrays overlap."""
+    """Return whether the extents of two arrays overlap."""
     if not (isinstance(a, ndarray) and isinstance(b, ndarray)):
         return False
     (low, high), (first, last) = map(_extent, (a, b))
@@ -229,7 +229,7 @@ shares_memory = may_share_memory
 
 
 def get_array_module(*args):
-    """This module if one of the arrays is on the device, else numpy."""
+    """Return this module if one of the arrays is on the device, else numpy."""
     return sys.modules[__name__] if any(isinstance(argument, ndarray) for argument in args) else np
 
 

@@ -272,7 +272,7 @@ UFUNCS = {
 
 
 def bound(parameters):
-    """A signature that gives the arguments of a call as numpy takes them: only those that were given."""
+    """Return a function that checks a call against this signature and returns only the arguments that were passed."""
     signature = inspect.signature(eval(f"lambda {parameters}: None"))  # of the tables here
 
     def bind(args, named):
@@ -324,7 +324,7 @@ def computed(function, *args, **named):
 
 
 def on_host(x):
-    """The values behind an argument. Arrays of numpy are no arguments of the device's functions."""
+    """Return the values behind an argument. Arrays of numpy are no arguments of the device's functions."""
     if isinstance(x, ndarray):
         return values(x)
     if isinstance(x, np.ndarray):
@@ -333,7 +333,7 @@ def on_host(x):
 
 
 def stored(host):
-    """An array of the device with these values; each of a tuple."""
+    """Return an array of the device with these values; each of a tuple."""
     if isinstance(host, tuple):
         return tuple(map(stored, host))
     host = np.array(host)  # it may be a view of the device's memory
@@ -359,7 +359,7 @@ def write(x, value):
 
 
 def values(x):
-    """The array as the device sees it now: of numpy, over the device's memory."""
+    """Return the array as the device sees it now: of numpy, over the device's memory."""
     form = x._form
     if not form.size:
         return np.empty(form.shape, form.dtype)
@@ -393,7 +393,7 @@ def _supported(dtype):
 
 
 def _on_device(index: Any):
-    """An index as a tuple, its arrays with their values, and whether there are any."""
+    """Return an index as a tuple, its arrays with their values, and whether there are any."""
     entries = []
     for entry in index if isinstance(index, tuple) else (index,):
         if isinstance(entry, (np.ndarray, list)):

@@ -31,7 +31,7 @@ class RawModule:
         self._module = Module(Path(Path(path).read_text()))
 
     def get_function(self, name: str) -> RawKernel:
-        """A kernel by its name."""
+        """Return a kernel by its name."""
         return RawKernel(self._module, name)
 
 

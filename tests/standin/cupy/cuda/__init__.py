@@ -26,13 +26,13 @@ _machine.bytes_at = regions.bytes_at  # where arrays of the stand-in look for it
 
 
 def is_available() -> bool:
-    """Whether there is a device."""
+    """Return whether there is a device."""
     return _machine.device_count() > 0
 
 
 @contextlib.contextmanager
 def using_allocator(allocator: Any = None) -> Iterator[None]:
-    """Have arrays made by another allocator meanwhile."""
+    """Use another allocator in the body."""
     before = get_allocator()
     set_allocator(allocator)
     try:

@@ -14,7 +14,7 @@ os.environ.setdefault("CUPY_CACHE_DIR", str(KEPT))
 def compile_using_nvrtc(
     source: str, options: Sequence[str] = (), arch: str | None = None, filename: str = "kern.cu"
 ) -> tuple[bytes, None]:
-    """The binary, and no names of templates."""
+    """Return the binary, and no names of templates."""
     macros = tuple(
         (name, value) for name, _, value in (option[2:].partition("=") for option in options if option.startswith("-D"))
     )

@@ -67,5 +67,5 @@ class Device:
 
 
 def get_device_id() -> int:
-    """The number of the current device."""
+    """Return the number of the current device."""
     return machine.device()

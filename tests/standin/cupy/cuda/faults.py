@@ -47,7 +47,7 @@ class CUDARuntimeError(RuntimeError):
 
 
 def asked(name: str) -> str | None:
-    """The value of a fault, "" if it has none; None where it was not asked for."""
+    """Return the value of a fault, "" if it has none; None where it was not asked for."""
     for entry in os.environ.get("STANDIN_FAULTS", "").split(","):
         fault, _, value = entry.partition(":")
         if fault == name:

@@ -40,12 +40,15 @@ peer_access: set[tuple[int, int]] = set()
 
 
 def device_count() -> int:
-    """How many there are now."""
+    """Return the current number of devices."""
     return devices
 
 
 def device() -> int:
-    """The current device of this thread. Raises: CUDARuntimeError if there is none."""
+    """Return the current device of this thread.
+
+    Raises: CUDARuntimeError if there is none.
+    """
     if not device_count():
         raise CUDARuntimeError(100)
     return getattr(_current, "device", 0)
@@ -128,12 +131,12 @@ def _ordered_before(queue: Queue) -> list[Queue]:
 
 
 def default_of(number: int) -> Queue:
-    """The default stream of a device."""
+    """Return the default stream of a device."""
     return default.get(number) or default.setdefault(number, Queue(number))
 
 
 def queue_of(stream: int) -> Queue:
-    """The work of the stream with this address."""
+    """Return the work of the stream with this address."""
     if stream in (0, 1, 2):
         return default_of(device())
     if stream not in queues:
@@ -144,7 +147,7 @@ def queue_of(stream: int) -> Queue:
 
 
 def current() -> int:
-    """The address of this thread's current stream."""
+    """Return the address of this thread's current stream."""
     return getattr(_current, "stream", {}).get(device(), 0)
 
 
@@ -178,7 +181,7 @@ def synchronize() -> None:
 
 
 def _wake() -> None:
-    """Have work done for which nobody waits."""
+    """Run work for which no thread waits."""
     if not _clock or not _clock[0].is_alive():
         _clock[:] = [threading.Thread(target=_tick, daemon=True, name="stand-in device")]
         _clock[0].start()
@@ -213,7 +216,7 @@ class Mark:
         self.queue: Queue | None = None
 
     def record(self, queue: Queue) -> None:
-        """Have the next record done when the queue comes to it."""
+        """Queue the next record."""
         with turn:
             self.counts[0] += 1
             number, self.queue = int(self.counts[0]), queue
@@ -225,7 +228,7 @@ class Mark:
             queue.give(done)
 
     def here(self, number: int | None = None) -> bool:
-        """Whether the record of this number, by default the last one, is done."""
+        """Return whether the record of this number, by default the last one, is done."""
         return bool(self.counts[1] >= (self.counts[0] if number is None else number))
 
     def wait(self) -> None:
@@ -238,7 +241,7 @@ class Mark:
                 time.sleep(0.0001)
 
     def hold(self, queue: Queue) -> None:
-        """Have a stream wait for the record that is the last one now."""
+        """Make a stream wait for the latest record."""
         number = int(self.counts[0])
 
         def waited() -> bool:

@@ -130,11 +130,11 @@ class MemoryPool:
                     kept.clear()
 
     def used_bytes(self) -> int:
-        """Bytes of arrays that live."""
+        """Return the bytes of arrays that live."""
         return self._used
 
     def total_bytes(self) -> int:
-        """Bytes taken from the device."""
+        """Return the bytes taken from the device."""
         return regions.used_bytes(machine.device())
 
 
@@ -148,10 +148,10 @@ def alloc(size: int) -> MemoryPointer:
 
 
 def set_allocator(allocator: Callable[[int], MemoryPointer] | None = None) -> None:
-    """Have arrays made by this function; None: by cudaMalloc."""
+    """Allocate arrays with this function; None: with cudaMalloc."""
     _allocator[0] = allocator or (lambda size: MemoryPointer(Memory(size), 0))
 
 
 def get_allocator() -> Callable[[int], MemoryPointer]:
-    """The current allocator."""
+    """Return the current allocator."""
     return _allocator[0]

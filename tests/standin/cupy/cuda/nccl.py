@@ -33,7 +33,7 @@ _lock = threading.Lock()
 
 
 def get_unique_id() -> bytes:
-    """The name of a new communicator."""
+    """Return the name of a new communicator."""
     return os.urandom(128)
 
 

@@ -63,7 +63,7 @@ _shared: list[Region] = []
 
 
 def region(ptr: int) -> Region | None:
-    """The region with this address in it, None if there is none."""
+    """Return the region with this address in it, None if there is none."""
     with lock:
         at = bisect.bisect_right(_addresses, ptr) - 1
         owner = _regions[_addresses[at]] if at >= 0 else None
@@ -71,7 +71,10 @@ def region(ptr: int) -> Region | None:
 
 
 def bytes_at(ptr: int, nbytes: int) -> np.ndarray:
-    """The bytes of device memory from this address on, as the device sees them. Raises: CUDARuntimeError outside of it."""
+    """Return the bytes of device memory from this address on, as the device sees them.
+
+    Raises: CUDARuntimeError outside of it.
+    """
     if nbytes == 0:
         return np.empty(0, np.uint8)
     owner = region(ptr)
@@ -81,7 +84,7 @@ def bytes_at(ptr: int, nbytes: int) -> np.ndarray:
 
 
 def used_bytes(device: int) -> int:
-    """Bytes that this process has allocated on a device."""
+    """Return the bytes that this process has allocated on a device."""
     with lock:
         return sum(candidate.size for candidate in _regions.values() if candidate.device == device and not candidate.borrowed)
 
@@ -91,7 +94,7 @@ doomed: list[int] = []
 
 
 def malloc(size: int) -> int:
-    """The address of new memory, full of garbage."""
+    """Return the address of new memory, full of garbage."""
     while doomed:
         free(doomed.pop())
     device, limit = machine.device(), faults.asked("malloc")
@@ -117,7 +120,7 @@ def malloc(size: int) -> int:
 
 
 def total_bytes() -> int:
-    """The memory of a device: $STANDIN_MEMORY, else 8 GiB."""
+    """Return the memory of a device: $STANDIN_MEMORY, else 8 GiB."""
     return int(os.environ.get("STANDIN_MEMORY", str(8 << 30)))
 
 
@@ -140,7 +143,7 @@ def free(ptr: int) -> None:
 
 
 def handle(ptr: int) -> bytes:
-    """What opens the region of an address in another process: all of it, whatever the address."""
+    """Return the IPC handle that opens the whole region of an address in another process."""
     owner = region(ptr)
     if owner is None or owner.borrowed:
         raise CUDARuntimeError(1)
@@ -148,7 +151,7 @@ def handle(ptr: int) -> bytes:
 
 
 def opened(raw: bytes) -> int:
-    """The address here of another process's region."""
+    """Return the address here of another process's region."""
     pid, number, size, device = HANDLE.unpack(raw)
     if pid == os.getpid():
         raise CUDARuntimeError(201)

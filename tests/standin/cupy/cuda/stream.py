@@ -24,7 +24,7 @@ class Event:
 
     @property
     def done(self) -> bool:
-        """Whether the stream has come to it. False after an error too, as in cupy."""
+        """Whether the stream has reached the event. False after an error too, as in cupy."""
         return runtime.eventQuery(self.ptr) == 0
 
     def record(self, stream: Any = None) -> None:
@@ -67,7 +67,7 @@ class BaseStream:
 
     @property
     def done(self) -> bool:
-        """Whether all its work is. False after an error too, as in cupy."""
+        """Whether all queued work is done. False after an error too, as in cupy."""
         return runtime.streamQuery(self.ptr) == 0
 
     def synchronize(self) -> None:
@@ -81,11 +81,11 @@ class BaseStream:
         return event
 
     def wait_event(self, event: Event) -> None:
-        """Have later work wait for an event."""
+        """Make later work wait for an event."""
         runtime.streamWaitEvent(self.ptr, event.ptr)
 
     def launch_host_func(self, callback: Callable[[Any], None], arg: Any) -> None:
-        """Have the host call this when the stream comes to it."""
+        """Queue a call on the host."""
         machine.launch(lambda: callback(arg), self.ptr)
 
 
@@ -114,7 +114,7 @@ Stream.null, Stream.ptds = BaseStream(0), BaseStream(2)
 
 
 def get_current_stream(device_id: int = -1) -> BaseStream:
-    """This thread's stream."""
+    """Return this thread's stream."""
     return ExternalStream(machine.current())
 
 

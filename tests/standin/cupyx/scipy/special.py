@@ -9,5 +9,5 @@ _erf = np.vectorize(math.erf, otypes=[np.float64])
 
 
 def erf(x):
-    """The error function."""
+    """Return the error function."""
     return computed(lambda values: _erf(values).astype(values.dtype) if values.size else values, x)
