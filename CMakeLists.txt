@@ -25,7 +25,7 @@ else()
                     OUTPUT_STRIP_TRAILING_WHITESPACE OUTPUT_VARIABLE nanobind_ROOT COMMAND_ERROR_IS_FATAL ANY)
     find_package(nanobind CONFIG REQUIRED)
     nanobind_add_module(_native NB_STATIC NOMINSIZE ${CPU}/module.cpp ${CPU}/node/python.cpp ${COLLECTIVES} ${CPU}/compress.cpp
-                        ${CPU}/door.cpp ${CPU}/integers.cpp ${CPU}/layers.cpp ${CPU}/levels.cpp ${CPU}/sparse.cpp ${CPU}/svmlight.cpp
+                        ${CPU}/signature.cpp ${CPU}/integers.cpp ${CPU}/layers.cpp ${CPU}/levels.cpp ${CPU}/sparse.cpp ${CPU}/svmlight.cpp
                         ${CPU}/tcp_ring.cpp)
     target_include_directories(_native SYSTEM PRIVATE ${Python_NumPy_INCLUDE_DIRS})
     # numpy loads the system's C++ library first, which is too old for a newer compiler from a module or from conda.

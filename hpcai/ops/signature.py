@@ -38,10 +38,10 @@ from hpcai.ops.gpu import device
 from hpcai.ops.shapes import Rule, described
 
 try:
-    from hpcai._native import Door as _Door
+    from hpcai._native import CheckedOperation as _CheckedOperation
 except ImportError:  # not built
-    _Door = None
-Door: Any = _Door
+    _CheckedOperation = None
+CheckedOperation: Any = _CheckedOperation
 
 Operation = TypeVar("Operation", bound=Callable[..., Any])
 U32: TypeAlias = int
@@ -67,9 +67,9 @@ SCALARS: dict[str, tuple[str, set[type], str, int | None]] = {
 
 
 class ArrayRule(NamedTuple):
-    """The native check's rule for one array; `place` is its position among the arguments."""
+    """The native check's rule for one array; `position` counts the arguments."""
 
-    place: int
+    position: int
     written: bool
     strided: bool
     optional: bool
@@ -79,7 +79,7 @@ class ArrayRule(NamedTuple):
 class ScalarRule(NamedTuple):
     """The native check's rule for one scalar. shaping: shapes depend on the scalar."""
 
-    place: int
+    position: int
     letter: str
     optional: bool
     shaping: bool
@@ -140,14 +140,14 @@ def _with_checks(operation: Any, signature: inspect.Signature, rules: list[Rule]
         implementation = check(args)
         return implementation(*args) if callable(implementation) else operation(*args)
 
-    if Door is not None:
+    if CheckedOperation is not None:
         array_rules = [
             ArrayRule(names.index(rule.name), rule.written, rule.strided, rule.optional, rule.limit is not None) for rule in rules
         ]
         scalar_rules = [
             ScalarRule(names.index(scalar.name), scalar.letter, scalar.optional, scalar.name in shaping) for scalar in scalars
         ]
-        enter = Door(
+        enter = CheckedOperation(
             operation,
             check,
             bind,

@@ -14,7 +14,7 @@
 
 #include "compress.hpp"
 #include "deadline.hpp"
-#include "door.hpp"
+#include "signature.hpp"
 #include "float_mode.hpp"
 #include "fold.hpp"
 #include "hpcai/blocks.hpp"
@@ -125,7 +125,7 @@ static nb::dict tables() {
     all["scalars"] = letters;
     all["array_rule"] = words({HPCAI_ARRAY_RULE(HPCAI_NAME)});
     all["scalar_rule"] = words({HPCAI_SCALAR_RULE(HPCAI_NAME)});
-    all["most_seen"] = kMostSeen;
+    all["max_cached_shapes"] = kMaxCachedShapes;
     return all;
 }
 
@@ -136,7 +136,7 @@ NB_MODULE(_native, m) {
         throw std::runtime_error("the kernels need the GIL; start Python without PYTHON_GIL=0 or -X gil=0");
 #endif
     nb::set_leak_warnings(false);  // objects that a program still holds at exit are freed with its process
-    if (!hpcai::cpu::add_door(m.ptr())) throw nb::python_error();
+    if (!hpcai::cpu::add_checked_operation(m.ptr())) throw nb::python_error();
     m.def("address", [](nb::handle x) {
         void* found = address_of(x.ptr());
         if (PyErr_Occurred()) throw nb::python_error();

@@ -22,10 +22,10 @@ pytestmark = [pytest.mark.usefixtures("clean_environment"), pytest.mark.timeout(
 SHARD = "shard-00000-of-00001.safetensors"
 
 
-def write(place, step, content=b"x" * 5000):
+def write(store, step, content=b"x" * 5000):
     name = naming.name_of(step)
-    place.write(name, SHARD, memoryview(content))
-    return place.commit(name, b"manifest")
+    store.write(name, SHARD, memoryview(content))
+    return store.commit(name, b"manifest")
 
 
 def in_memory(folder):
@@ -89,17 +89,17 @@ def test_auto_takes_the_older_one_and_says_in_a_line_which_file_it_is(twice, tmp
 
 
 def test_a_link_is_followed_if_named_but_not_within_a_store(twice, tmp_path):
-    place = twice / "run" / "checkpoints"
-    (tmp_path / "latest").symlink_to(place / naming.name_of(6))
+    store = twice / "run" / "checkpoints"
+    (tmp_path / "latest").symlink_to(store / naming.name_of(6))
     (tmp_path / "best").symlink_to("latest")
     assert format.read(tmp_path / "best")[0] == 6
     assert started(2, options(tmp_path, *SMALL, "--resume", str(tmp_path / "latest"), run="none"), tmp_path / "none") == [6, 6]
-    (tmp_path / naming.name_of(6)).symlink_to(place / naming.name_of(6))
+    (tmp_path / naming.name_of(6)).symlink_to(store / naming.name_of(6))
     assert LocalStore(tmp_path).names() == []
-    (tmp_path / "linked").symlink_to(place)
+    (tmp_path / "linked").symlink_to(store)
     assert LocalStore(tmp_path / "linked").names() == [naming.name_of(3), naming.name_of(6)]
-    assert storage.open_store(f"file://{place}").names() == [naming.name_of(3), naming.name_of(6)]
-    shutil.copytree(place / naming.name_of(6), tmp_path / "copy")
+    assert storage.open_store(f"file://{store}").names() == [naming.name_of(3), naming.name_of(6)]
+    shutil.copytree(store / naming.name_of(6), tmp_path / "copy")
     assert format.read(tmp_path / "copy")[0] == 6
 
 
@@ -126,31 +126,31 @@ NAMES = [
 
 @pytest.mark.parametrize("where", ["folder", "memory"])
 def test_only_names_of_steps_are_checkpoints(tmp_path, where):
-    place = storage.open_store(tmp_path) if where == "folder" else in_memory(tmp_path)
-    write(place, 5)
+    store = storage.open_store(tmp_path) if where == "folder" else in_memory(tmp_path)
+    write(store, 5)
     for name in NAMES:
         if where == "folder":
             (tmp_path / name).mkdir()
             (tmp_path / name / "manifest.json").touch()
         else:
-            place.system.pipe_file(f"{place.root}/{name}/manifest.json", b"x")
+            store.system.pipe_file(f"{store.root}/{name}/manifest.json", b"x")
     (tmp_path / naming.name_of(8)).write_text("a file")
     (tmp_path / naming.name_of(9)).symlink_to(naming.name_of(5))
     (tmp_path / naming.name_of(10)).symlink_to("nowhere")
     os.mkfifo(tmp_path / naming.name_of(11))
-    assert place.names() == [naming.name_of(5)]
+    assert store.names() == [naming.name_of(5)]
 
 
 def test_old_checkpoints_go_also_where_the_spare_files_stay(tmp_path, monkeypatch):
     """As where a run goes on in a copy of another user's folder."""
-    place = storage.open_store(tmp_path)
+    store = storage.open_store(tmp_path)
     (tmp_path / ".spare").mkdir()
     (tmp_path / ".spare" / "theirs").touch()
     for step in (3, 6, 9):
-        write(place, step)
+        write(store, step)
     monkeypatch.setattr("hpcai.checkpoint.local._delete", lambda path: None)
-    place.remove(naming.name_of(3))
-    place.remove(naming.name_of(6))
+    store.remove(naming.name_of(3))
+    store.remove(naming.name_of(6))
     assert sorted(path.name for path in tmp_path.iterdir()) == [".spare", naming.name_of(9)]
     assert os.listdir(tmp_path / ".spare") == ["theirs"]
 
@@ -180,31 +180,31 @@ def theirs(tmp_path):
 )
 def test_the_target_of_a_link_is_never_deleted(tmp_path, linked):
     folder, untouched = theirs(tmp_path)
-    place = LocalStore(tmp_path / "checkpoints")
-    write(place, 1)
-    (place.folder / linked).symlink_to(folder)
-    place.discard()
+    store = LocalStore(tmp_path / "checkpoints")
+    write(store, 1)
+    (store.folder / linked).symlink_to(folder)
+    store.discard()
     if linked == naming.name_of(2):
         with pytest.raises(OSError, match="in the way"):
-            write(place, 2)
+            write(store, 2)
     else:
-        write(place, 2)
-    write(place, 3)
-    place.remove(naming.name_of(1))
-    write(place, 4)
-    place.set_aside([naming.name_of(4)])
-    place.discard()
+        write(store, 2)
+    write(store, 3)
+    store.remove(naming.name_of(1))
+    write(store, 4)
+    store.set_aside([naming.name_of(4)])
+    store.discard()
     assert untouched()
-    assert place.names() == [naming.name_of(step) for step in ([3] if linked == naming.name_of(2) else [2, 3])]
-    assert not [path for path in place.folder.iterdir() if path.name.startswith(".")]
+    assert store.names() == [naming.name_of(step) for step in ([3] if linked == naming.name_of(2) else [2, 3])]
+    assert not [path for path in store.folder.iterdir() if path.name.startswith(".")]
 
 
 @pytest.mark.parametrize("link", ["symbolic", "hard", "FIFO", "folder"])
 def test_a_file_of_a_checkpoint_that_was_dropped_is_written_over_only_if_it_is_ours_alone(tmp_path, link):
     folder, untouched = theirs(tmp_path)
-    place = LocalStore(tmp_path / "checkpoints")
-    write(place, 1)
-    shard = place.folder / naming.name_of(1) / SHARD
+    store = LocalStore(tmp_path / "checkpoints")
+    write(store, 1)
+    shard = store.folder / naming.name_of(1) / SHARD
     shard.unlink()
     {
         "symbolic": lambda: shard.symlink_to(folder / SHARD),
@@ -212,25 +212,25 @@ def test_a_file_of_a_checkpoint_that_was_dropped_is_written_over_only_if_it_is_o
         "FIFO": lambda: os.mkfifo(shard),
         "folder": shard.mkdir,
     }[link]()
-    place.remove(naming.name_of(1))
-    write(place, 2, b"new" * 3000)
+    store.remove(naming.name_of(1))
+    write(store, 2, b"new" * 3000)
     assert untouched()
-    assert place.read(naming.name_of(2), SHARD) == b"new" * 3000
-    place.discard()
+    assert store.read(naming.name_of(2), SHARD) == b"new" * 3000
+    store.discard()
     assert untouched()
-    assert [path.name for path in place.folder.iterdir()] == [naming.name_of(2)]
+    assert [path.name for path in store.folder.iterdir()] == [naming.name_of(2)]
 
 
 def test_files_of_others_in_a_checkpoint_outlive_it(tmp_path):
-    place = LocalStore(tmp_path)
+    store = LocalStore(tmp_path)
     for step in (1, 2, 3):
-        write(place, step)
+        write(store, step)
     (tmp_path / naming.name_of(1) / "notes.txt").write_text("mine")
     (tmp_path / naming.name_of(2) / "plots").mkdir()
-    place.remove(naming.name_of(1))
-    place.write(naming.name_of(4), SHARD, memoryview(b"x"))
-    assert place.commit(naming.name_of(4), b"manifest", [naming.name_of(2)]) == [naming.name_of(2)]
-    place.discard()
+    store.remove(naming.name_of(1))
+    store.write(naming.name_of(4), SHARD, memoryview(b"x"))
+    assert store.commit(naming.name_of(4), b"manifest", [naming.name_of(2)]) == [naming.name_of(2)]
+    store.discard()
     assert sorted(str(path.relative_to(tmp_path)) for path in tmp_path.glob("*-00000000[12]/*")) == [
         "step-000000001/notes.txt",
         "step-000000002/plots",
@@ -239,16 +239,16 @@ def test_files_of_others_in_a_checkpoint_outlive_it(tmp_path):
 
 @pytest.mark.parametrize("crash", [False, True])
 def test_files_of_others_are_in_the_checkpoint_that_replaces_another(tmp_path, crash, monkeypatch):
-    place = LocalStore(tmp_path)
-    write(place, 1, b"old")
+    store = LocalStore(tmp_path)
+    write(store, 1, b"old")
     (tmp_path / naming.name_of(1) / "notes.txt").write_text("mine")
     with monkeypatch.context() as killed:
         if crash:
             killed.setattr(LocalStore, "_delete_replaced", lambda *_: None)
-        write(place, 1, b"new")
-    place.discard()
+        write(store, 1, b"new")
+    store.discard()
     assert {path.name for path in tmp_path.glob("**/*")} == {naming.name_of(1), SHARD, "manifest.json", "notes.txt"}
-    assert place.read(naming.name_of(1), SHARD) == b"new"
+    assert store.read(naming.name_of(1), SHARD) == b"new"
 
 
 @pytest.mark.parametrize("kind", ["link", "dangling", "FIFO", "folder", "file"])
@@ -276,27 +276,27 @@ def test_retention_counts_only_real_checkpoints(tmp_path):
     """Links, files and checkpoints of other steps do not count, and stay."""
     flags = [*SMALL, "--keep-checkpoints", "2"]
     train(2, options(tmp_path, *flags, "--steps", "6"))
-    place = tmp_path / "run" / "checkpoints"
-    shutil.copytree(place / naming.name_of(3), tmp_path / "elsewhere")
-    (place / naming.name_of(1)).symlink_to(tmp_path / "elsewhere")
-    shutil.copytree(place / naming.name_of(3), place / naming.name_of(2))
-    (place / naming.name_of(0)).write_text("a file")
+    store = tmp_path / "run" / "checkpoints"
+    shutil.copytree(store / naming.name_of(3), tmp_path / "elsewhere")
+    (store / naming.name_of(1)).symlink_to(tmp_path / "elsewhere")
+    shutil.copytree(store / naming.name_of(3), store / naming.name_of(2))
+    (store / naming.name_of(0)).write_text("a file")
     train(2, options(tmp_path, *flags, "--steps", "12", "--resume", "auto"))
-    assert sorted(path.name for path in place.iterdir() if path.name.startswith("step-")) == [
+    assert sorted(path.name for path in store.iterdir() if path.name.startswith("step-")) == [
         naming.name_of(s) for s in (0, 1, 2, 9, 12)
     ]
     assert len(list((tmp_path / "elsewhere").iterdir())) == 3
 
 
 def test_a_folder_that_only_had_shards_without_a_manifest_goes_too_at_a_url(tmp_path):
-    place = in_memory(tmp_path)
+    store = in_memory(tmp_path)
     for step in (1, 2):
-        place.write(naming.name_of(step), SHARD, memoryview(b"x"))
-    place.system.pipe_file(f"{place.root}/{naming.name_of(2)}/notes.txt", b"mine")
-    place.discard(naming.name_of(1))
-    place.discard(naming.name_of(2))
-    assert [name.rpartition("/")[2] for name in place.system.ls(place.root, detail=False)] == [naming.name_of(2)]
-    assert [name.rpartition("/")[2] for name in place.system.ls(f"{place.root}/{naming.name_of(2)}", detail=False)] == [
+        store.write(naming.name_of(step), SHARD, memoryview(b"x"))
+    store.system.pipe_file(f"{store.root}/{naming.name_of(2)}/notes.txt", b"mine")
+    store.discard(naming.name_of(1))
+    store.discard(naming.name_of(2))
+    assert [name.rpartition("/")[2] for name in store.system.ls(store.root, detail=False)] == [naming.name_of(2)]
+    assert [name.rpartition("/")[2] for name in store.system.ls(f"{store.root}/{naming.name_of(2)}", detail=False)] == [
         "notes.txt"
     ]
 
@@ -313,34 +313,34 @@ def test_a_fifo_in_place_of_a_shard_keeps_nobody_waiting(tmp_path):
 
 @pytest.mark.parametrize("kind", ["nothing", "folder", "empty", "longer", "forged"])
 def test_a_url_gets_the_same_checks(twice, tmp_path, kind):
-    place = in_memory(tmp_path)
+    store = in_memory(tmp_path)
     name, shard = naming.name_of(6), "shard-00001-of-00002.safetensors"
     for path in (twice / "run" / "checkpoints" / name).iterdir():
-        place.system.pipe_file(f"{place.root}/{name}/{path.name}", path.read_bytes())
-    assert format.read(place.path(name))[0] == 6
-    at = f"{place.root}/{name}/{shard}"
+        store.system.pipe_file(f"{store.root}/{name}/{path.name}", path.read_bytes())
+    assert format.read(store.path(name))[0] == 6
+    at = f"{store.root}/{name}/{shard}"
     if kind in ("nothing", "folder"):
-        place.system.rm_file(at)
+        store.system.rm_file(at)
     if kind == "folder":
-        place.system.pipe_file(f"{at}/inner", b"x")
+        store.system.pipe_file(f"{at}/inner", b"x")
     if kind in ("empty", "longer"):
-        place.system.pipe_file(at, place.system.cat_file(at) + b"x" if kind == "longer" else b"")
+        store.system.pipe_file(at, store.system.cat_file(at) + b"x" if kind == "longer" else b"")
     if kind == "forged":
-        raw = place.system.cat_file(f"{place.root}/{name}/manifest.json")
+        raw = store.system.cat_file(f"{store.root}/{name}/manifest.json")
         text = raw.decode().rpartition(',\n "checksum"')[0].replace(shard, f"../{shard}")
-        place.system.pipe_file(f"{place.root}/{name}/manifest.json", mutations.sealed(text))
+        store.system.pipe_file(f"{store.root}/{name}/manifest.json", mutations.sealed(text))
     with pytest.raises(CheckpointError, match="manifest.json" if kind == "forged" else shard):
-        format.read(place.path(name))
+        format.read(store.path(name))
 
 
 @pytest.mark.parametrize("where", ["folder", "memory"])
 def test_no_more_of_a_manifest_is_read_than_it_may_have(tmp_path, monkeypatch, where):
-    place, requested = (storage.open_store(tmp_path) if where == "folder" else in_memory(tmp_path)), []
-    write(place, 1)
-    read = type(place).read
-    monkeypatch.setattr(type(place), "read", lambda self, *which: requested.append(which) or read(self, *which))
+    store, requested = (storage.open_store(tmp_path) if where == "folder" else in_memory(tmp_path)), []
+    write(store, 1)
+    read = type(store).read
+    monkeypatch.setattr(type(store), "read", lambda self, *which: requested.append(which) or read(self, *which))
     with pytest.raises(CheckpointError, match=r"manifest.json is damaged or of another version"):
-        format.open_checkpoint(place, naming.name_of(1))
+        format.open_checkpoint(store, naming.name_of(1))
     assert requested == [(naming.name_of(1), "manifest.json", 0, manifest.LARGEST_BYTES + 1)]
 
 

@@ -74,74 +74,74 @@ def bucket(s3_server, monkeypatch):
 
 
 def test_a_checkpoint_appears_only_at_its_commit(where):
-    place = storage.open_store(where)
-    place.probe()
-    assert place.names() == []
+    store = storage.open_store(where)
+    store.probe()
+    assert store.names() == []
     for name in ("step-000000003", "step-000000012"):
         content = np.random.default_rng(0).bytes(10_000)
-        place.write(name, SHARD, memoryview(content))
-        assert place.sizes(name) == {SHARD: 10_000}
-        assert name not in place.names()
-        place.commit(name, b"manifest")
-        assert place.names()[-1] == name
-        assert place.read(name, SHARD) == content
-        assert place.read(name, SHARD, 4095, 4097) == content[4095:4097]
-        assert place.read(name, SHARD, 9_999, 20_000) == content[9_999:]
+        store.write(name, SHARD, memoryview(content))
+        assert store.sizes(name) == {SHARD: 10_000}
+        assert name not in store.names()
+        store.commit(name, b"manifest")
+        assert store.names()[-1] == name
+        assert store.read(name, SHARD) == content
+        assert store.read(name, SHARD, 4095, 4097) == content[4095:4097]
+        assert store.read(name, SHARD, 9_999, 20_000) == content[9_999:]
         ends = [(10_000, 20_000), (10_001, 20_000), (10_000, None), (3, 3), (0, 0)]
-        assert [place.read(name, SHARD, *span) for span in ends] == [b""] * 5
-        assert place.read(name, naming.MANIFEST) == b"manifest"
-    place.remove("step-000000003")
-    assert place.names() == ["step-000000012"]
+        assert [store.read(name, SHARD, *span) for span in ends] == [b""] * 5
+        assert store.read(name, naming.MANIFEST) == b"manifest"
+    store.remove("step-000000003")
+    assert store.names() == ["step-000000012"]
     with pytest.raises(FileNotFoundError):
-        place.read("step-000000003", SHARD)
+        store.read("step-000000003", SHARD)
 
 
 def test_superseded_ones_go_with_the_commit_or_are_left(where):
-    place = storage.open_store(where)
+    store = storage.open_store(where)
     for step, superseded in ((1, []), (2, []), (3, [naming.name_of(1), naming.name_of(7)])):
-        place.write(naming.name_of(step), SHARD, memoryview(b"x"))
-        gone = place.commit(naming.name_of(step), b"manifest", superseded)
-    assert gone == ([naming.name_of(1)] if isinstance(place, LocalStore) else [])
-    assert place.names() == [naming.name_of(step) for step in (1, 2, 3) if naming.name_of(step) not in gone]
+        store.write(naming.name_of(step), SHARD, memoryview(b"x"))
+        gone = store.commit(naming.name_of(step), b"manifest", superseded)
+    assert gone == ([naming.name_of(1)] if isinstance(store, LocalStore) else [])
+    assert store.names() == [naming.name_of(step) for step in (1, 2, 3) if naming.name_of(step) not in gone]
 
 
 @pytest.mark.parametrize("before, after", [(9000, 9000), (20_000, 5001), (100, 50_000)])
 def test_a_removed_checkpoints_shard_is_written_over_by_the_next(tmp_path, before, after):
-    place = LocalStore(tmp_path)
-    place.write("step-000000001", SHARD, memoryview(b"old" * before))
-    place.commit("step-000000001", b"manifest")
+    store = LocalStore(tmp_path)
+    store.write("step-000000001", SHARD, memoryview(b"old" * before))
+    store.commit("step-000000001", b"manifest")
     number = (tmp_path / "step-000000001" / SHARD).stat().st_ino
-    place.remove("step-000000001")
-    assert place.names() == []
-    place.write("step-000000002", SHARD, memoryview(b"new" * after))
-    place.commit("step-000000002", b"manifest")
-    assert place.read("step-000000002", SHARD) == b"new" * after
+    store.remove("step-000000001")
+    assert store.names() == []
+    store.write("step-000000002", SHARD, memoryview(b"new" * after))
+    store.commit("step-000000002", b"manifest")
+    assert store.read("step-000000002", SHARD) == b"new" * after
     assert (tmp_path / "step-000000002" / SHARD).stat().st_ino == number
-    place.discard()
+    store.discard()
     assert [path.name for path in tmp_path.iterdir()] == ["step-000000002"]
 
 
 def test_a_backup_that_is_a_hard_link_keeps_its_bytes(tmp_path):
-    place = LocalStore(tmp_path / "checkpoints")
-    place.write("step-000000001", SHARD, memoryview(b"old" * 9000))
-    place.commit("step-000000001", b"manifest")
+    store = LocalStore(tmp_path / "checkpoints")
+    store.write("step-000000001", SHARD, memoryview(b"old" * 9000))
+    store.commit("step-000000001", b"manifest")
     os.link(tmp_path / "checkpoints" / "step-000000001" / SHARD, tmp_path / "backup")
-    place.remove("step-000000001")
-    place.write("step-000000002", SHARD, memoryview(b"new" * 9000))
+    store.remove("step-000000001")
+    store.write("step-000000002", SHARD, memoryview(b"new" * 9000))
     assert (tmp_path / "backup").read_bytes() == b"old" * 9000
 
 
 def test_unfinished_checkpoints_are_deleted(where):
-    place = storage.open_store(where)
+    store = storage.open_store(where)
     for name in ("step-000000001", "step-000000002", "step-000000003"):
-        place.write(name, SHARD, memoryview(b"x" * 5000))
-    place.commit("step-000000001", b"manifest")
-    place.discard("step-000000002")
-    assert place.sizes("step-000000002") == {}
-    assert place.sizes("step-000000003") == {SHARD: 5000}
-    place.discard()
-    assert place.sizes("step-000000003") == {}
-    assert place.read("step-000000001", SHARD) == b"x" * 5000
+        store.write(name, SHARD, memoryview(b"x" * 5000))
+    store.commit("step-000000001", b"manifest")
+    store.discard("step-000000002")
+    assert store.sizes("step-000000002") == {}
+    assert store.sizes("step-000000003") == {SHARD: 5000}
+    store.discard()
+    assert store.sizes("step-000000003") == {}
+    assert store.read("step-000000001", SHARD) == b"x" * 5000
 
 
 def put(where, path, content=b"theirs"):
@@ -162,21 +162,21 @@ def test_foreign_files_in_a_store_stay(where):
     ]
     theirs += ["step-000000002/notes.txt", ".writing-mine/x"]
     contents = {path: put(where, path) for path in theirs}
-    place = storage.open_store(where)
-    place.write("step-000000002", SHARD, memoryview(b"x"))
-    place.discard()
-    assert place.sizes("step-000000002").keys() <= {"notes.txt"}
+    store = storage.open_store(where)
+    store.write("step-000000002", SHARD, memoryview(b"x"))
+    store.discard()
+    assert store.sizes("step-000000002").keys() <= {"notes.txt"}
     assert [path for path, exists in contents.items() if not exists()] == []
-    assert not {"step-1000", "step-3"} & set(place.names())
+    assert not {"step-1000", "step-3"} & set(store.names())
 
 
 @pytest.mark.parametrize("mine, other", [("run[1]", "run1"), ("run?", "runA"), ("a*", "ab")])
 def test_a_name_that_is_also_a_pattern_touches_no_other_run(where, mine, other):
     ours, theirs = storage.open_store(f"{where}/{mine}"), storage.open_store(f"{where}/{other}")
-    for place in (theirs, ours):
+    for store in (theirs, ours):
         for step in (1, 2, 3):
-            place.write(naming.name_of(step), SHARD, memoryview(b"x" * step))
-            place.commit(naming.name_of(step), b"manifest")
+            store.write(naming.name_of(step), SHARD, memoryview(b"x" * step))
+            store.commit(naming.name_of(step), b"manifest")
     ours.remove(naming.name_of(1))
     aside = storage.open_store(ours.set_aside([naming.name_of(3)]))
     ours.write(naming.name_of(4), SHARD, memoryview(b"x"))
@@ -191,39 +191,39 @@ def test_a_name_that_is_also_a_pattern_touches_no_other_run(where, mine, other):
 def test_a_checkpoint_is_registered_from_any_store(where, tmp_path):
     checkpoint(tmp_path / "run")
     folder = next(tmp_path.rglob(naming.MANIFEST)).parent
-    place, shard = storage.open_store(where), (folder / SHARD).read_bytes()
-    place.write(folder.name, SHARD, memoryview(shard))
-    place.commit(folder.name, (folder / naming.MANIFEST).read_bytes())
+    store, shard = storage.open_store(where), (folder / SHARD).read_bytes()
+    store.write(folder.name, SHARD, memoryview(shard))
+    store.commit(folder.name, (folder / naming.MANIFEST).read_bytes())
     changes.register(Registry(tmp_path / "models"), "mine", where)
     assert [path.read_bytes() for path in (tmp_path / "models").rglob(SHARD)] == [shard]
 
 
 def test_checkpoints_that_are_set_aside_leave_the_store(where):
-    place = storage.open_store(where)
+    store = storage.open_store(where)
     for step in (1, 2, 3):
-        place.write(naming.name_of(step), SHARD, memoryview(b"x" * step))
-        place.commit(naming.name_of(step), b"manifest")
-    aside = storage.open_store(place.set_aside([naming.name_of(2), naming.name_of(3)]))
-    assert place.names() == [naming.name_of(1)]
+        store.write(naming.name_of(step), SHARD, memoryview(b"x" * step))
+        store.commit(naming.name_of(step), b"manifest")
+    aside = storage.open_store(store.set_aside([naming.name_of(2), naming.name_of(3)]))
+    assert store.names() == [naming.name_of(1)]
     assert aside.names() == [naming.name_of(2), naming.name_of(3)]
     assert aside.read(naming.name_of(3), SHARD) == b"xxx"
     assert aside.read(naming.name_of(3), naming.MANIFEST) == b"manifest"
-    assert place.set_aside([naming.name_of(1)]).endswith("previous-2")
+    assert store.set_aside([naming.name_of(1)]).endswith("previous-2")
 
 
 def test_a_checkpoint_of_the_same_name_is_replaced(where):
-    place = storage.open_store(where)
+    store = storage.open_store(where)
     for content in (b"old", b"newer"):
-        place.write("step-000000001", SHARD, memoryview(content))
-        place.commit("step-000000001", content)
-    assert place.read("step-000000001", SHARD) == place.read("step-000000001", naming.MANIFEST) == b"newer"
+        store.write("step-000000001", SHARD, memoryview(content))
+        store.commit("step-000000001", content)
+    assert store.read("step-000000001", SHARD) == store.read("step-000000001", naming.MANIFEST) == b"newer"
 
 
 def test_a_crash_while_one_is_replaced_leaves_the_old_one(tmp_path, monkeypatch):
-    place = storage.open_store(tmp_path)
-    place.write("step-000000001", SHARD, memoryview(b"old"))
-    place.commit("step-000000001", b"old")
-    place.write("step-000000001", SHARD, memoryview(b"newer"))
+    store = storage.open_store(tmp_path)
+    store.write("step-000000001", SHARD, memoryview(b"old"))
+    store.commit("step-000000001", b"old")
+    store.write("step-000000001", SHARD, memoryview(b"newer"))
 
     def dies(self, to):
         if self.name.startswith(".writing"):
@@ -233,11 +233,11 @@ def test_a_crash_while_one_is_replaced_leaves_the_old_one(tmp_path, monkeypatch)
     rename = type(tmp_path).rename
     with monkeypatch.context() as crash, pytest.raises(KeyboardInterrupt):
         crash.setattr(type(tmp_path), "rename", dies)
-        place.commit("step-000000001", b"newer")
-    assert place.names() == []
-    place.discard()
-    assert place.names() == ["step-000000001"]
-    assert place.read("step-000000001", SHARD) == b"old"
+        store.commit("step-000000001", b"newer")
+    assert store.names() == []
+    store.discard()
+    assert store.names() == ["step-000000001"]
+    assert store.read("step-000000001", SHARD) == b"old"
     assert [path.name for path in tmp_path.iterdir()] == ["step-000000001"]
 
 
@@ -274,11 +274,11 @@ def test_a_run_on_a_url_goes_on_bit_for_bit_and_its_bytes_are_those_of_a_folder(
     train(3, options(tmp_path, *flags, run="one"))
     train(3, options(tmp_path, *flags, "--steps", "6", "--checkpoint-dir", url, run="two"))
     train(3, options(tmp_path, *flags, "--resume", "auto", "--checkpoint-dir", url, run="two"))
-    place = storage.open_store(url)
-    assert place.names() == ["step-000000009"]
+    store = storage.open_store(url)
+    assert store.names() == ["step-000000009"]
     assert not (tmp_path / "two" / "checkpoints").exists()
     for file in (tmp_path / "one" / "checkpoints" / "step-000000009").glob("*.safetensors"):
-        assert place.read("step-000000009", file.name) == file.read_bytes()
+        assert store.read("step-000000009", file.name) == file.read_bytes()
     step, actual = format.read(f"{url}/step-000000009")
     assert step == 9
     assert all(actual.arrays[name].tobytes() == array.tobytes() for name, array in final(tmp_path, "one").items())

@@ -132,4 +132,4 @@ def _packed(name: str, place: int, kind: str, size: int, passed: Any) -> Any:
         return ctypes.c_bool(bool(passed))
     if isinstance(passed, np.generic) and passed.dtype.kind == kind and passed.itemsize == size:
         return ctypes.create_string_buffer(passed.tobytes(), size)
-    raise TypeError(f"{name} wants argument {place} of kind {kind}{size}, got {passed!r:.60}")
+    raise TypeError(f"{name}: expected argument {place} of kind {kind}{size}, got {passed!r:.60}")

@@ -48,13 +48,13 @@ def test_fold_ranks(kernels, name):
         for x in xs[1:]:
             layers.fold_into(acc, x, op)
         layers.divide_into(acc, divisor)
-        wants, written = [x.copy() for x in xs], ranks - seed % 2
-        for expected in wants[:written]:
+        expectations, written = [x.copy() for x in xs], ranks - seed % 2
+        for expected in expectations[:written]:
             expected[start:stop] = acc[start:stop].astype(expected.dtype)
         places = np.array([x.__array_interface__["data"][0] for x in xs], np.uint64)
         arguments = [places, np.int32(written), places, np.int32(ranks), np.int32(code), divisor, start, stop]
         kernels.launch(f"fold_ranks_{name}", grid, block, arguments, seed=seed)
-        for x, expected in zip(xs, wants, strict=True):
+        for x, expected in zip(xs, expectations, strict=True):
             assert_same(x, expected)
 
 

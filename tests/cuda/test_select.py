@@ -32,7 +32,7 @@ def chosen(kernels, x, memory, k, grid, seed):
     return index, value
 
 
-def wanted(x, k):
+def top_indices(x, k):
     magnitude = np.where(np.isnan(x), np.inf, np.abs(x))
     return np.sort(np.lexsort((np.arange(x.size), -magnitude))[:k])
 
@@ -42,7 +42,7 @@ def test_the_k_largest(kernels, kind):
     for seed, (n, k) in enumerate([(1, 1), (5, 3), (4096, 41), (9001, 1), (9001, 90), (9001, 5000), (9001, 9001)]):
         x, offset = values(kind, n), seed % 4
         index, value = chosen(kernels, placed(x, offset), None, k, 1 + seed % 4, seed)  # fewer and more blocks than tiles
-        np.testing.assert_array_equal(index, wanted(x, k))
+        np.testing.assert_array_equal(index, top_indices(x, k))
         np.testing.assert_array_equal(value, x[index])
 
 
@@ -51,7 +51,7 @@ def test_with_a_residual(kernels):
         x, memory = placed(values("normal", 9001), offsets[0]), placed(values("ties", 9001, 1), offsets[1])
         total = memory + x
         index, value = chosen(kernels, x, memory, 77, 2, 0)
-        np.testing.assert_array_equal(index, wanted(total, 77))
+        np.testing.assert_array_equal(index, top_indices(total, 77))
         np.testing.assert_array_equal(value, total[index])
         np.testing.assert_array_equal(memory, total)
 

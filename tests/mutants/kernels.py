@@ -22,7 +22,7 @@ BLOCKS, INTEGERS = "include/hpcai/blocks.hpp", "include/hpcai/integers.hpp"
 FOLD, FOLD_RANKS = "include/hpcai/fold.hpp", "include/hpcai/fold_ranks.hpp"
 HALF, FP8 = "include/hpcai/half.hpp", "include/hpcai/fp8.hpp"
 SIMD, COMPRESS, ROWS = "cpu/fold_simd.hpp", "cpu/compress.cpp", "cpu/rows.hpp"
-ATTENTION, PRODUCTS, NODE, SIGNATURE = "cpu/attention.hpp", "cpu/products.hpp", "cpu/node/node.cpp", "cpu/door.cpp"
+ATTENTION, PRODUCTS, NODE, SIGNATURE = "cpu/attention.hpp", "cpu/products.hpp", "cpu/node/node.cpp", "cpu/signature.cpp"
 WORK, BARRIER, ATTACH = "cpu/node/work.hpp", "cpu/node/barrier.cpp", "cpu/node/attach.cpp"
 HEAP, RING, FAST_PATH = "cpu/node/heap.cpp", "cpu/node/ring.cpp", "cpu/node/python.cpp"
 
@@ -98,7 +98,7 @@ FAULTS = (
     Fault(FAST_PATH, "|| !PyArray_ISCARRAY(x)", "", "any memory takes the fast path"),
     Fault(FAST_PATH, "operation == kMean ? node.size : 1", "1", "a mean is a sum"),
     Fault(FAST_PATH, "PyArray_DIM(x, 0) != node.size", "false", "rows for other ranks than there are"),
-    Fault(SIGNATURE, "if ((PyArray_FLAGS(array) & wanted) != wanted) return false;", "", "any memory goes through the native check"),
+    Fault(SIGNATURE, "if ((PyArray_FLAGS(array) & required) != required) return false;", "", "the native check accepts any memory"),
     Fault(SIGNATURE, "rule.written ? NPY_ARRAY_CARRAY :", "rule.written ? NPY_ARRAY_CARRAY_RO :", "a read-only array is written"),
     Fault(SIGNATURE, "Py_ssize_t i = defaults - missing; i < defaults", "Py_ssize_t i = 0; i < missing", "the first defaults for the last"),
     Fault(SIGNATURE, "for (int i = 0; i < dims; ++i) key", "for (int i = 0; i < dims - 1; ++i) key", "the last dim may be any"),

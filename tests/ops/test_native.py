@@ -72,12 +72,12 @@ def test_fold_ranks(name, op):
         acc = xs[0].astype(accumulation_dtype(xs[0].dtype))
         for x in xs[1:]:
             layers.fold_into(acc, x, op)
-        wants = [x.copy() for x in xs]
-        for expected in wants:
+        expectations = [x.copy() for x in xs]
+        for expected in expectations:
             expected[start:stop] = acc[start:stop].astype(expected.dtype)
         places = [x.__array_interface__["data"][0] for x in xs]
         native.fold_ranks_into(places, places, xs[0].dtype, op, start, stop)
-        for x, expected in zip(xs, wants, strict=True):
+        for x, expected in zip(xs, expectations, strict=True):
             assert_same(x, expected)
 
 

@@ -17,10 +17,10 @@ from hpcai.ops.signature import U32, U64
 
 @pytest.fixture(params=["native", "Python"])
 def takes(request, monkeypatch):
-    if request.param == "native" and signature.Door is None:
+    if request.param == "native" and signature.CheckedOperation is None:
         pytest.skip("the kernels are not built")
     if request.param == "Python":
-        monkeypatch.setattr(signature, "Door", None)
+        monkeypatch.setattr(signature, "CheckedOperation", None)
     return signature.takes
 
 
@@ -98,10 +98,10 @@ def outcome(operation, passed):
 
 
 def test_the_native_and_the_python_check_agree(monkeypatch):
-    if signature.Door is None:
+    if signature.CheckedOperation is None:
         pytest.skip("the kernels are not built")
     quick = grown(signature.takes)
-    monkeypatch.setattr(signature, "Door", None)
+    monkeypatch.setattr(signature, "CheckedOperation", None)
     slow = grown(signature.takes)
     singles = [{name: value} for name, values in VALUES.items() for value in values]
     pairs = [{**a, **b} for a, b in itertools.combinations(singles, 2) if a.keys() != b.keys()]

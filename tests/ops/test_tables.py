@@ -42,7 +42,7 @@ def stated_in_python():
         "scalars": {name.upper(): letter for name, (letter, *_) in signature.SCALARS.items()},
         "array_rule": signature.ArrayRule._fields,
         "scalar_rule": signature.ScalarRule._fields,
-        "most_seen": signature.MAX_CACHED_SHAPES,
+        "max_cached_shapes": signature.MAX_CACHED_SHAPES,
     }
 
 

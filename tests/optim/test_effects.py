@@ -54,14 +54,14 @@ def test_all_arguments_count_together(case):
     actual = np.zeros(LAYOUT.size)
     for where in WHERE:
         actual[where] = rng.normal(size=where.stop - where.start)
-    wanted, states, state = actual.copy(), [{} for _ in WHERE], optimizer.init(actual)
+    textbook, states, state = actual.copy(), [{} for _ in WHERE], optimizer.init(actual)
     for step in range(5):
         grads = np.zeros(LAYOUT.size)
         for where, inner in zip(WHERE, states, strict=True):
             grads[where] = rng.normal(size=where.stop - where.start)
-            wanted[where] -= LR * steps(wanted[where], SCALE * grads[where], inner)
+            textbook[where] -= LR * steps(textbook[where], SCALE * grads[where], inner)
         optimizer.update(actual, grads, state, step, LR, SCALE)
-    assert np.allclose(actual, wanted, rtol=1e-10)
+    assert np.allclose(actual, textbook, rtol=1e-10)
 
 
 def test_muon_takes_its_matrices_in_any_order():
@@ -83,7 +83,7 @@ def cosine(at):
 
 
 @pytest.mark.parametrize(
-    ("schedule", "wanted"),
+    ("schedule", "textbook"),
     [
         (schedules.constant(2.0, warmup=3), [0.5, 1, 1.5, 2, 2, 2, 2]),
         (schedules.cosine(1.0, steps=6, warmup=2, final=0.2), [1 / 3, 2 / 3, *map(cosine, (0, 0.25, 0.5, 0.75, 1, 1))]),
@@ -92,8 +92,8 @@ def cosine(at):
     ],
     ids=["constant", "cosine", "step", "step, long warm-up"],
 )
-def test_a_warm_up_goes_with_every_other_argument(schedule, wanted):
-    assert [schedule(at) for at in range(len(wanted))] == pytest.approx(wanted)
+def test_a_warm_up_goes_with_every_other_argument(schedule, textbook):
+    assert [schedule(at) for at in range(len(textbook))] == pytest.approx(textbook)
 
 
 def test_lamb_moves_arrays_that_begin_as_zeros():

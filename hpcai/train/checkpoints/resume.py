@@ -291,7 +291,7 @@ def _set_aside(folder: Path) -> bool:
             path.rename(old / path.name)
             continue
         (old / path.name).mkdir()
-        for child in sorted(path.iterdir(), reverse=True):  # the newest first, as in Local.set_aside
+        for child in sorted(path.iterdir(), reverse=True):  # the newest first, as in LocalStore.set_aside
             if child.name != lock.NAME:
                 child.rename(old / path.name / child.name)
     return bool(present)

@@ -1,14 +1,13 @@
-// Door: a verb behind its check, as hpcai/ops/signature.py declares it, for calls like those that were let in before.
+// CheckedOperation: an operation behind a cache of its argument checks, which hpcai/ops/signature.py declares.
 //
-//     Door(verb, check, bind, defaults, count, arrays, scalars, apart)
+//     CheckedOperation(operation, check, bind, defaults, count, arrays, scalars, disjoint)
 //
-// `check(args)` looks at everything and raises, or gives the limits of the values of arrays that have some; for arrays of a device
-// it gives the function that runs the call there in the verb's place. What else it let in is
-// remembered by dtypes, shapes and the scalars that shapes depend on. A call that is like one of these, whose memory is as declared,
-// whose arrays lie apart and whose values are below their limits, goes to the verb without it; every other one is checked. So the
-// door lets nothing in that `check` would not, and says nothing itself. Between kernels that sweep the caches, Python's way
-// through takes 10 to 20 us, this one 1.
-#include "door.hpp"
+// `check(args)` checks everything and raises, or returns the upper limits of index arrays; for GPU arrays it returns the function
+// that runs the call instead of the operation. Accepted CPU calls are cached by dtypes, shapes and the scalars that shapes depend
+// on. A call skips `check` if it matches a cached call, its memory is as declared, its arrays do not overlap and its indices are
+// below their limits. So this file accepts nothing that `check` would refuse, and has no messages of its own. Between kernels that
+// evict the caches, the check in Python takes 10 to 20 us, and this check 1 us.
+#include "signature.hpp"
 
 #define NPY_NO_DEPRECATED_API NPY_1_7_API_VERSION
 #include <numpy/arrayobject.h>
@@ -27,24 +26,24 @@ struct ArrayRule { HPCAI_ARRAY_RULE(HPCAI_FIELD) };
 struct ScalarRule { HPCAI_SCALAR_RULE(HPCAI_FIELD) };
 
 struct Pair {
-    Py_ssize_t a, b;  // places of arguments
+    Py_ssize_t a, b;  // positions of arguments
 };
 
 using Key = std::vector<std::uint64_t>;
 
-// A kind of call, and what it refers to: so no other object can come to lie where these do.
-struct Seen {
+// An accepted call. It holds the objects whose addresses are in its key, so that no other object gets these addresses.
+struct CachedCall {
     Key key;
     std::vector<PyObject*> held;
     std::vector<std::uint64_t> limits;
 };
 
-struct Memory {
+struct Cache {
     std::vector<std::uint64_t> hashes;
-    std::vector<Seen> calls;
+    std::vector<CachedCall> calls;
 
     void clear() {
-        for (Seen& call : calls)
+        for (CachedCall& call : calls)
             for (PyObject* object : call.held) Py_DECREF(object);
         calls.clear();
         hashes.clear();
@@ -55,15 +54,15 @@ struct Rules {
     Py_ssize_t count;  // of arguments
     std::vector<ArrayRule> arrays;
     std::vector<ScalarRule> scalars;
-    std::vector<Pair> apart;
-    Key key;  // of the call at hand
-    Memory memory;
+    std::vector<Pair> disjoint;
+    Key key;  // of the current call
+    Cache cache;
 };
 
-struct Door {
+struct CheckedOperation {
     PyObject_HEAD
     vectorcallfunc call;
-    PyObject *verb, *check, *bind, *defaults, *dict;  // defaults: a tuple, of the last arguments
+    PyObject *operation, *check, *bind, *defaults, *dict;  // defaults: a tuple, of the last arguments
     Rules* rules;
 };
 
@@ -86,8 +85,8 @@ bool add_array(const ArrayRule& rule, PyObject* x, Key& key) {
     }
     PyArrayObject* array = array_of(x);
     if (!array) return false;
-    const int wanted = rule.written ? NPY_ARRAY_CARRAY : rule.strided && !rule.limited ? NPY_ARRAY_ALIGNED : NPY_ARRAY_CARRAY_RO;
-    if ((PyArray_FLAGS(array) & wanted) != wanted) return false;
+    const int required = rule.written ? NPY_ARRAY_CARRAY : rule.strided && !rule.limited ? NPY_ARRAY_ALIGNED : NPY_ARRAY_CARRAY_RO;
+    if ((PyArray_FLAGS(array) & required) != required) return false;
     const int dims = PyArray_NDIM(array);
     key.push_back(reinterpret_cast<std::uint64_t>(PyArray_DESCR(array)));
     key.push_back(std::uint64_t(dims));
@@ -95,7 +94,7 @@ bool add_array(const ArrayRule& rule, PyObject* x, Key& key) {
     return true;
 }
 
-// True if a scalar is of Python's own type that is wanted; one that shapes depend on goes into the key, type and value.
+// True if a scalar has the expected built-in type. If shapes depend on it, its type and value go into the key.
 bool add_scalar(const ScalarRule& rule, PyObject* x, Key& key) {
     std::uint64_t value = 0;
     if (x == Py_None && rule.optional) {
@@ -173,104 +172,104 @@ bool below(PyArrayObject* array, std::uint64_t limit) {
     }
 }
 
-// True if the arguments are as declared, apart from dtypes and shapes, which are the key then.
+// True if the arguments are as declared, except for dtypes and shapes, which become the key.
 bool plain(Rules& rules, PyObject* const* args) {
     rules.key.clear();
     for (const ArrayRule& rule : rules.arrays)
-        if (!add_array(rule, args[rule.place], rules.key)) return false;
+        if (!add_array(rule, args[rule.position], rules.key)) return false;
     for (const ScalarRule& rule : rules.scalars)
-        if (!add_scalar(rule, args[rule.place], rules.key)) return false;
-    for (const Pair& pair : rules.apart)
+        if (!add_scalar(rule, args[rule.position], rules.key)) return false;
+    for (const Pair& pair : rules.disjoint)
         if (overlap(args[pair.a], args[pair.b])) return false;
     return true;
 }
 
-const Seen* find(const Memory& memory, const Key& key, std::uint64_t hash) {
-    for (std::size_t i = 0; i < memory.hashes.size(); ++i)
-        if (memory.hashes[i] == hash && memory.calls[i].key == key) return &memory.calls[i];
+const CachedCall* find(const Cache& cache, const Key& key, std::uint64_t hash) {
+    for (std::size_t i = 0; i < cache.hashes.size(); ++i)
+        if (cache.hashes[i] == hash && cache.calls[i].key == key) return &cache.calls[i];
     return nullptr;
 }
 
-bool within(const Rules& rules, const Seen& seen, PyObject* const* args) {
+bool within(const Rules& rules, const CachedCall& cached, PyObject* const* args) {
     std::size_t i = 0;
     for (const ArrayRule& rule : rules.arrays)
-        if (rule.limited && args[rule.place] != Py_None && !below(array_of(args[rule.place]), seen.limits[i++])) return false;
+        if (rule.limited && args[rule.position] != Py_None && !below(array_of(args[rule.position]), cached.limits[i++])) return false;
     return true;
 }
 
 void remember(Rules& rules, PyObject* const* args, Key&& key, std::uint64_t hash, PyObject* limits) {
-    Seen seen{std::move(key), {}, {}};
+    CachedCall cached{std::move(key), {}, {}};
     for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(limits); ++i) {
-        seen.limits.push_back(PyLong_AsUnsignedLongLong(PyTuple_GET_ITEM(limits, i)));
+        cached.limits.push_back(PyLong_AsUnsignedLongLong(PyTuple_GET_ITEM(limits, i)));
         if (PyErr_Occurred()) return PyErr_Clear();
     }
     std::size_t limited = 0;
     for (const ArrayRule& rule : rules.arrays) {
-        if (PyArrayObject* array = array_of(args[rule.place])) seen.held.push_back(reinterpret_cast<PyObject*>(PyArray_DESCR(array)));
-        limited += rule.limited && args[rule.place] != Py_None;
+        if (PyArrayObject* array = array_of(args[rule.position])) cached.held.push_back(reinterpret_cast<PyObject*>(PyArray_DESCR(array)));
+        limited += rule.limited && args[rule.position] != Py_None;
     }
-    if (limited != seen.limits.size()) return;
+    if (limited != cached.limits.size()) return;
     for (const ScalarRule& rule : rules.scalars)
-        if (rule.shaping) seen.held.push_back(args[rule.place]);
-    if (rules.memory.calls.size() >= kMostSeen) rules.memory.clear();
-    rules.memory.hashes.reserve(kMostSeen);  // so that a failed allocation leaves both lists equally long
-    rules.memory.calls.push_back(std::move(seen));
-    rules.memory.hashes.push_back(hash);
-    for (PyObject* object : rules.memory.calls.back().held) Py_INCREF(object);
+        if (rule.shaping) cached.held.push_back(args[rule.position]);
+    if (rules.cache.calls.size() >= kMaxCachedShapes) rules.cache.clear();
+    rules.cache.hashes.reserve(kMaxCachedShapes);  // so that a failed allocation leaves both lists equally long
+    rules.cache.calls.push_back(std::move(cached));
+    rules.cache.hashes.push_back(hash);
+    for (PyObject* object : rules.cache.calls.back().held) Py_INCREF(object);
 }
 
-// The arguments by the check: its limits, or nullptr with its error set.
-PyObject* checked(Door* door, PyObject* const* args) {
-    PyObject* all = PyTuple_New(door->rules->count);
+// Run the check in Python. Returns its limits, or nullptr with its error set.
+PyObject* checked(CheckedOperation* wrapper, PyObject* const* args) {
+    PyObject* all = PyTuple_New(wrapper->rules->count);
     if (!all) return nullptr;
-    for (Py_ssize_t i = 0; i < door->rules->count; ++i) PyTuple_SET_ITEM(all, i, Py_NewRef(args[i]));
-    PyObject* limits = PyObject_CallOneArg(door->check, all);
+    for (Py_ssize_t i = 0; i < wrapper->rules->count; ++i) PyTuple_SET_ITEM(all, i, Py_NewRef(args[i]));
+    PyObject* limits = PyObject_CallOneArg(wrapper->check, all);
     Py_DECREF(all);
     return limits;
 }
 
-PyObject* enter(Door* door, PyObject* const* args) {
-    Rules& rules = *door->rules;
+PyObject* enter(CheckedOperation* wrapper, PyObject* const* args) {
+    Rules& rules = *wrapper->rules;
     const bool is_plain = plain(rules, args);
     const std::uint64_t hash = is_plain ? hash_of(rules.key) : 0;
-    const Seen* seen = is_plain ? find(rules.memory, rules.key, hash) : nullptr;
-    if (!seen || !within(rules, *seen, args)) {
+    const CachedCall* cached = is_plain ? find(rules.cache, rules.key, hash) : nullptr;
+    if (!cached || !within(rules, *cached, args)) {
         Key key = rules.key;  // other calls may come while the check runs
-        PyObject* limits = checked(door, args);
+        PyObject* limits = checked(wrapper, args);
         if (!limits) return nullptr;
         if (PyCallable_Check(limits)) {
             PyObject* result = PyObject_Vectorcall(limits, args, std::size_t(rules.count), nullptr);
             Py_DECREF(limits);
             return result;
         }
-        if (is_plain && !seen && PyTuple_CheckExact(limits) && !find(rules.memory, key, hash))
+        if (is_plain && !cached && PyTuple_CheckExact(limits) && !find(rules.cache, key, hash))
             remember(rules, args, std::move(key), hash, limits);
         Py_DECREF(limits);
     }
-    return PyObject_Vectorcall(door->verb, args, std::size_t(rules.count), nullptr);
+    return PyObject_Vectorcall(wrapper->operation, args, std::size_t(rules.count), nullptr);
 }
 
-// Names are Python's business: it gives all arguments in their order.
-PyObject* bound(Door* door, PyObject* const* args, std::size_t nargs, PyObject* names) {
-    PyObject* all = PyObject_Vectorcall(door->bind, args, nargs, names);
+// Python binds keyword arguments, and returns all arguments in order.
+PyObject* bound(CheckedOperation* wrapper, PyObject* const* args, std::size_t nargs, PyObject* names) {
+    PyObject* all = PyObject_Vectorcall(wrapper->bind, args, nargs, names);
     if (!all) return nullptr;
     PyObject* result = nullptr;
-    if (PyTuple_CheckExact(all) && PyTuple_GET_SIZE(all) == door->rules->count)
-        result = enter(door, reinterpret_cast<PyTupleObject*>(all)->ob_item);
+    if (PyTuple_CheckExact(all) && PyTuple_GET_SIZE(all) == wrapper->rules->count)
+        result = enter(wrapper, reinterpret_cast<PyTupleObject*>(all)->ob_item);
     else
-        PyErr_SetString(PyExc_SystemError, "a door's bind gives a tuple of all arguments");
+        PyErr_SetString(PyExc_SystemError, "bind must return a tuple of all arguments");
     Py_DECREF(all);
     return result;
 }
 
 PyObject* call(PyObject* self, PyObject* const* args, std::size_t nargsf, PyObject* names) try {
-    Door* door = reinterpret_cast<Door*>(self);
-    const Py_ssize_t nargs = PyVectorcall_NARGS(nargsf), missing = door->rules->count - nargs, defaults = PyTuple_GET_SIZE(door->defaults);
-    if (missing < 0 || missing > defaults || (names && PyTuple_GET_SIZE(names) > 0)) return bound(door, args, std::size_t(nargs), names);
-    if (missing == 0) return enter(door, args);
+    CheckedOperation* wrapper = reinterpret_cast<CheckedOperation*>(self);
+    const Py_ssize_t nargs = PyVectorcall_NARGS(nargsf), missing = wrapper->rules->count - nargs, defaults = PyTuple_GET_SIZE(wrapper->defaults);
+    if (missing < 0 || missing > defaults || (names && PyTuple_GET_SIZE(names) > 0)) return bound(wrapper, args, std::size_t(nargs), names);
+    if (missing == 0) return enter(wrapper, args);
     std::vector<PyObject*> all(args, args + nargs);
-    for (Py_ssize_t i = defaults - missing; i < defaults; ++i) all.push_back(PyTuple_GET_ITEM(door->defaults, i));
-    return enter(door, all.data());
+    for (Py_ssize_t i = defaults - missing; i < defaults; ++i) all.push_back(PyTuple_GET_ITEM(wrapper->defaults, i));
+    return enter(wrapper, all.data());
 } catch (const std::bad_alloc&) {
     return PyErr_NoMemory();
 }
@@ -284,48 +283,48 @@ void read(PyObject* x, char& out) {
     out = text ? *text : '?';
 }
 
-#define READ(NAME, TYPE) read(PyTuple_GetItem(rule, at++), one.NAME);
+#define READ(NAME, TYPE) read(PyTuple_GetItem(rule, at++), parsed.NAME);
 ArrayRule array_rule(PyObject* rule) {
-    ArrayRule one;
+    ArrayRule parsed;
     Py_ssize_t at = 0;
     HPCAI_ARRAY_RULE(READ)
-    return one;
+    return parsed;
 }
 ScalarRule scalar_rule(PyObject* rule) {
-    ScalarRule one;
+    ScalarRule parsed;
     Py_ssize_t at = 0;
     HPCAI_SCALAR_RULE(READ)
-    return one;
+    return parsed;
 }
 
-bool read_rules(Rules& rules, PyObject* arrays, PyObject* scalars, PyObject* apart) {
+bool read_rules(Rules& rules, PyObject* arrays, PyObject* scalars, PyObject* disjoint) {
     for (Py_ssize_t i = 0; i < PyList_Size(arrays); ++i) rules.arrays.push_back(array_rule(PyList_GetItem(arrays, i)));
     for (Py_ssize_t i = 0; i < PyList_Size(scalars); ++i) rules.scalars.push_back(scalar_rule(PyList_GetItem(scalars, i)));
-    for (Py_ssize_t i = 0; i < PyList_Size(apart); ++i) {
-        PyObject* pair = PyList_GetItem(apart, i);
-        rules.apart.push_back({PyLong_AsSsize_t(PyTuple_GetItem(pair, 0)), PyLong_AsSsize_t(PyTuple_GetItem(pair, 1))});
+    for (Py_ssize_t i = 0; i < PyList_Size(disjoint); ++i) {
+        PyObject* pair = PyList_GetItem(disjoint, i);
+        rules.disjoint.push_back({PyLong_AsSsize_t(PyTuple_GetItem(pair, 0)), PyLong_AsSsize_t(PyTuple_GetItem(pair, 1))});
     }
     return !PyErr_Occurred();
 }
 
 PyObject* make(PyTypeObject* type, PyObject* args, PyObject*) {
-    PyObject *verb, *check, *bind, *defaults, *arrays, *scalars, *apart;
+    PyObject *operation, *check, *bind, *defaults, *arrays, *scalars, *disjoint;
     Py_ssize_t count;
-    if (!PyArg_ParseTuple(args, "OOOO!nO!O!O!", &verb, &check, &bind, &PyTuple_Type, &defaults, &count, &PyList_Type, &arrays,
-                          &PyList_Type, &scalars, &PyList_Type, &apart))
+    if (!PyArg_ParseTuple(args, "OOOO!nO!O!O!", &operation, &check, &bind, &PyTuple_Type, &defaults, &count, &PyList_Type, &arrays,
+                          &PyList_Type, &scalars, &PyList_Type, &disjoint))
         return nullptr;
     PyObject* self = type->tp_alloc(type, 0);
     if (!self) return nullptr;
-    Door* door = reinterpret_cast<Door*>(self);
-    door->call = call;
-    door->verb = Py_NewRef(verb);
-    door->check = Py_NewRef(check);
-    door->bind = Py_NewRef(bind);
-    door->defaults = Py_NewRef(defaults);
-    door->dict = PyDict_New();
+    CheckedOperation* wrapper = reinterpret_cast<CheckedOperation*>(self);
+    wrapper->call = call;
+    wrapper->operation = Py_NewRef(operation);
+    wrapper->check = Py_NewRef(check);
+    wrapper->bind = Py_NewRef(bind);
+    wrapper->defaults = Py_NewRef(defaults);
+    wrapper->dict = PyDict_New();
     try {
-        door->rules = new Rules{count, {}, {}, {}, {}, {}};
-        if (door->dict && read_rules(*door->rules, arrays, scalars, apart)) return self;
+        wrapper->rules = new Rules{count, {}, {}, {}, {}, {}};
+        if (wrapper->dict && read_rules(*wrapper->rules, arrays, scalars, disjoint)) return self;
     } catch (const std::bad_alloc&) {
         PyErr_NoMemory();
     }
@@ -334,23 +333,23 @@ PyObject* make(PyTypeObject* type, PyObject* args, PyObject*) {
 }
 
 int traverse(PyObject* self, visitproc visit, void* arg) {
-    Door* door = reinterpret_cast<Door*>(self);
+    CheckedOperation* wrapper = reinterpret_cast<CheckedOperation*>(self);
     Py_VISIT(Py_TYPE(self));
-    Py_VISIT(door->verb);
-    Py_VISIT(door->check);
-    Py_VISIT(door->bind);
-    Py_VISIT(door->defaults);
-    Py_VISIT(door->dict);
+    Py_VISIT(wrapper->operation);
+    Py_VISIT(wrapper->check);
+    Py_VISIT(wrapper->bind);
+    Py_VISIT(wrapper->defaults);
+    Py_VISIT(wrapper->dict);
     return 0;
 }
 
 int clear(PyObject* self) {
-    Door* door = reinterpret_cast<Door*>(self);
-    Py_CLEAR(door->verb);
-    Py_CLEAR(door->check);
-    Py_CLEAR(door->bind);
-    Py_CLEAR(door->defaults);
-    Py_CLEAR(door->dict);
+    CheckedOperation* wrapper = reinterpret_cast<CheckedOperation*>(self);
+    Py_CLEAR(wrapper->operation);
+    Py_CLEAR(wrapper->check);
+    Py_CLEAR(wrapper->bind);
+    Py_CLEAR(wrapper->defaults);
+    Py_CLEAR(wrapper->dict);
     return 0;
 }
 
@@ -358,15 +357,15 @@ void dealloc(PyObject* self) {
     PyTypeObject* type = Py_TYPE(self);
     PyObject_GC_UnTrack(self);
     clear(self);
-    if (Rules* rules = reinterpret_cast<Door*>(self)->rules) {
-        rules->memory.clear();
+    if (Rules* rules = reinterpret_cast<CheckedOperation*>(self)->rules) {
+        rules->cache.clear();
         delete rules;
     }
     type->tp_free(self);
     Py_DECREF(type);
 }
 
-// As with a function: found on an instance it is called with the instance first.
+// Binds to an instance, as a function does.
 PyObject* get(PyObject* self, PyObject* instance, PyObject*) {
     return instance && instance != Py_None ? PyMethod_New(self, instance) : Py_NewRef(self);
 }
@@ -374,11 +373,11 @@ PyObject* get(PyObject* self, PyObject* instance, PyObject*) {
 // Pickled by its name, as functions are.
 PyObject* reduce(PyObject* self, PyObject*) { return PyObject_GetAttrString(self, "__qualname__"); }
 
-PyObject* represent(PyObject* self) { return PyUnicode_FromFormat("<door of %R>", reinterpret_cast<Door*>(self)->verb); }
+PyObject* represent(PyObject* self) { return PyUnicode_FromFormat("<checked %R>", reinterpret_cast<CheckedOperation*>(self)->operation); }
 
 PyMemberDef members[] = {
-    {"__vectorcalloffset__", T_PYSSIZET, offsetof(Door, call), READONLY, nullptr},
-    {"__dictoffset__", T_PYSSIZET, offsetof(Door, dict), READONLY, nullptr},
+    {"__vectorcalloffset__", T_PYSSIZET, offsetof(CheckedOperation, call), READONLY, nullptr},
+    {"__dictoffset__", T_PYSSIZET, offsetof(CheckedOperation, dict), READONLY, nullptr},
     {nullptr, 0, 0, 0, nullptr},
 };
 
@@ -409,8 +408,8 @@ PyType_Slot slots[] = {
 };
 
 PyType_Spec spec = {
-    "hpcai._native.Door",
-    sizeof(Door),
+    "hpcai._native.CheckedOperation",
+    sizeof(CheckedOperation),
     0,
     Py_TPFLAGS_DEFAULT | Py_TPFLAGS_HAVE_GC | Py_TPFLAGS_HAVE_VECTORCALL,
     slots,
@@ -418,10 +417,10 @@ PyType_Spec spec = {
 
 }  // namespace
 
-bool add_door(PyObject* module) {
+bool add_checked_operation(PyObject* module) {
     if (PyArray_ImportNumPyAPI() < 0) return false;
     PyObject* type = PyType_FromSpec(&spec);
-    const bool added = type && PyModule_AddObjectRef(module, "Door", type) == 0;
+    const bool added = type && PyModule_AddObjectRef(module, "CheckedOperation", type) == 0;
     Py_XDECREF(type);
     return added;
 }
