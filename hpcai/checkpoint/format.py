@@ -138,20 +138,20 @@ class CheckpointReader:
         return BrokenCheckpoint(f"checkpoint {self.path} is corrupt: {problem}")
 
 
-def open_checkpoint(store: Readable, name: str) -> CheckpointReader:
+def open_checkpoint(place: Readable, name: str) -> CheckpointReader:
     """Open the checkpoint of that name, and check its manifest as far as possible without reading shards.
 
     Raises: Broken, which names file and field, if it is absent, incomplete, damaged, or of another format; Newer if a newer
     version has written it.
     """
-    path = store.path(name)
+    path = place.path(name)
     try:
-        sizes = store.files(name)
+        sizes = place.files(name)
         if MANIFEST not in sizes:
             raise BrokenCheckpoint(f"{path} is not a complete checkpoint ({MANIFEST} is missing)")
         if sizes[MANIFEST] < 0:
             raise BrokenCheckpoint(f"checkpoint {path} is corrupt: {MANIFEST} is no regular file")
-        raw = store.read(name, MANIFEST, 0, manifests.LARGEST_BYTES + 1)
+        raw = place.read(name, MANIFEST, 0, manifests.LARGEST_BYTES + 1)
     except OSError as error:
         raise BrokenCheckpoint(f"checkpoint {path} cannot be read: {error}") from None
     try:
@@ -164,7 +164,7 @@ def open_checkpoint(store: Readable, name: str) -> CheckpointReader:
         raise BrokenCheckpoint(f"checkpoint {path} is corrupt: {MANIFEST}{': ' if refused.field else ' '}{refused}") from None
     if problem := consistency.files(fields, sizes):
         raise BrokenCheckpoint(f"checkpoint {path} is corrupt: {problem}")
-    return CheckpointReader(store, name, fields)
+    return CheckpointReader(place, name, fields)
 
 
 def complete(place: Store, name: str) -> bool:
