@@ -88,16 +88,24 @@ def _layers_if_memory_suffices(options: Options, dataset: Dataset, comm: Communi
     problem = memory_check.shortage(options, need, comm)
     if not problem:  # listing the layers allocates one layer's parameters, so it waits until they are known to fit
         layers = comm.on_root(lambda: _layers(parts.build_model(options, dataset), dataset))
-        axes = sizes(options.mesh, comm.size)
-        samples = -(-min(options.batch, dataset.train_samples) // (axes.dp * options.micro_batches))
-        itemsize = 8 if options.dtype == "f64" else 4
-        activation_bytes = samples * sum(layer.elements for layer in layers) * itemsize // axes.pp
+        activation_bytes = _activation_bytes(options, dataset, layers, comm.size)
         need = need._replace(by_use=need.by_use | {memory_check.ACTIVATIONS: activation_bytes})
         problem = memory_check.shortage(options, need, comm)
         if not problem:
             return layers, activation_bytes
     comm.on_root(lambda: _print_prediction(options, need))
     raise UsageError(problem)
+
+
+def _activation_bytes(options: Options, dataset: Dataset, layers: list[LayerSummary], ranks: int) -> int:
+    """Return an estimate of the activations that a rank holds at once. It errs on the low side, since it can refuse a run."""
+    axes = sizes(options.mesh, ranks)
+    samples = -(-min(options.batch, dataset.train_samples) // (axes.dp * options.micro_batches))
+    if options.compress == "reproducible":
+        samples = min(samples, options.fixed_micro_batch)
+    outputs = [layer.elements for layer in layers]
+    elements = max(outputs) if options.recompute else sum(outputs) // axes.pp
+    return samples * elements * (8 if options.dtype == "f64" else 4) // axes.tp
 
 
 def _steps(options: Options, dataset: Dataset, replica: Replica) -> Iterator[tuple[Array, Array, int, int]]:
@@ -220,7 +228,7 @@ def _layers(model: Model, dataset: Dataset) -> list[LayerSummary]:
         cache["moment"] = None
         x = layer.forward({name: np.zeros(parameter.shape, np.float32) for name, parameter in layer.parameters.items()}, cache, x)
         shapes.append(x.shape)
-        cache.clear()
+
     counts = [
         sum(int(np.prod(parameter.shape)) for parameter in layer.parameters.values()) * (not layer.shares_parameters_with)
         for layer in model.layers

@@ -233,6 +233,23 @@ def test_a_prediction_above_the_free_memory_is_printed_and_nothing_is_allocated(
     assert "no step was made" in out
 
 
+@pytest.mark.parametrize("ranks, flags", [(1, ""), (2, "--mesh tp=2 --recompute"), (2, "--mesh pp=2 --tied")])
+def test_a_dry_run_lists_the_layers_of_a_gpt(tmp_path, capsys, ranks, flags):
+    (tmp_path / "a.txt").write_text("to be, or not to be " * 200)
+    gpt = f"--data text:{tmp_path / 'a.txt'} --layers 2 --width 16 --heads 2 --context 8 --batch 4 --dry-run {flags}"
+    rehearse(ranks, parser.parse([*gpt.split(), "--run-dir", str(tmp_path / "run")]))
+    assert re.search(r"model +gpt.*ms a step", capsys.readouterr().out, re.DOTALL)
+
+
+def test_fixed_micro_batches_limit_the_predicted_activations(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(memory_check, "pools", lambda: [memory_check.MemoryPool("node n", "n", 2 * 10**7)])
+    flags = ["--dry-run", "--hidden", "2000", "--batch", "1438"]
+    with pytest.raises(UsageError, match="activations do not fit"):
+        rehearse(1, options(tmp_path, *flags))
+    rehearse(1, options(tmp_path, *flags, "--compress", "reproducible", "--fixed-micro-batch", "128"))
+    assert "ms a step" in capsys.readouterr().out
+
+
 def test_a_dry_run_takes_rounded_pulls(tmp_path, capsys):
     rehearse(2, options(tmp_path, "--dry-run", "--hidden", "8", "--strategy", "ps:async", "--pulls", "bf16"))
     assert "pushed to 1 server" in capsys.readouterr().out
