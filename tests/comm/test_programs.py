@@ -93,7 +93,7 @@ if comm.rank:
 comm.barrier()
 """,
         2,
-        "UsageError: lr wants a number above 0",
+        "UsageError: lr: expected a number above 0",
     ),
 }
 

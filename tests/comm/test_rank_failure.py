@@ -42,7 +42,7 @@ def test_arrays_of_waits_that_failed_live_until_a_step_is_done(monkeypatch):
         in_script=False,
         options=SimpleNamespace(elastic="shrink", signals=(), patience=None),
         membership=Membership(None, 2),
-        reporter=SimpleNamespace(ending=contextlib.nullcontext),
+        reporter=SimpleNamespace(closing=contextlib.nullcontext),
         replica=SimpleNamespace(votes=None),
         comm=SimpleNamespace(rank=0),
         progress=SimpleNamespace(step=0),
