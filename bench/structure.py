@@ -186,11 +186,11 @@ def import_cycle(modules: Modules) -> list[str]:
 
 
 def string_importers(modules: Modules) -> list[str]:
-    """Return the modules that call `import_module` and hold the dotted name of a module of hpcai in a string."""
+    """Return the modules that call `import_module` and build the dotted name of a module of hpcai from a string."""
     return [
         name
         for name, tree in modules.items()
-        if mentions(tree, "import_module") and any(re.match(r"hpcai\.([a-z_]+\.[a-z_.:]+)?$", text) for text in words_of(tree))
+        if mentions(tree, "import_module") and re.search(r"""['"](hpcai|\{__name__\})\.([a-z_]+\.[a-z_]|\{)""", ast.unparse(tree))
     ]
 
 

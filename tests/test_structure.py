@@ -61,6 +61,14 @@ def test_a_package_imports_only_lower_layers():
     assert structure.upward_imports(structure.parse(PACKAGE)) == []
 
 
+def test_only_lazy_packages_and_old_paths_import_by_a_string():
+    assert structure.string_importers(structure.parse(PACKAGE)) == ["hpcai.__init__", "hpcai.ops.__init__", "hpcai.released"]
+
+
+def test_class_names_are_unique():
+    assert structure.repeated_classes(structure.parse(PACKAGE)) == []
+
+
 def test_an_outside_library_enters_in_its_own_files():
     for path in FILES:
         here = str(path.relative_to(PACKAGE))
