@@ -54,19 +54,24 @@ def imports(path):
 FILES = [path for path in PACKAGE.rglob("*.py") if path.parent != PACKAGE or path.name != "__init__.py"]
 
 
-def test_a_package_imports_only_lower_layers():
+@pytest.fixture(scope="module")
+def modules():
+    return structure.parse(PACKAGE)
+
+
+def test_a_package_imports_only_lower_layers(modules):
     assert {path.stem for path in PACKAGE.glob("[a-z]*") if path.is_dir() or path.suffix == ".py"} - {"kernels"} == {
         *structure.LAYERS
     } - {"__main__"}
-    assert structure.upward_imports(structure.parse(PACKAGE)) == []
+    assert structure.upward_imports(modules) == []
 
 
-def test_only_lazy_packages_and_old_paths_import_by_a_string():
-    assert structure.string_importers(structure.parse(PACKAGE)) == ["hpcai.__init__", "hpcai.ops.__init__", "hpcai.released"]
+def test_only_lazy_packages_and_old_paths_import_by_a_string(modules):
+    assert structure.string_importers(modules) == ["hpcai.__init__", "hpcai.ops.__init__", "hpcai.released"]
 
 
-def test_class_names_are_unique():
-    assert structure.repeated_classes(structure.parse(PACKAGE)) == []
+def test_class_names_are_unique(modules):
+    assert structure.repeated_classes(modules) == []
 
 
 def test_an_outside_library_enters_in_its_own_files():
@@ -83,8 +88,8 @@ def test_only_the_loop_knows_of_recovery():
             assert not any(module.startswith("hpcai.train.elastic") for module in imports(path)), here
 
 
-def test_no_import_cycle_not_even_for_types():
-    assert structure.import_cycle(structure.parse(PACKAGE)) == []
+def test_no_import_cycle_not_even_for_types(modules):
+    assert structure.import_cycle(modules) == []
 
 
 def test_importing_hpcai_starts_nothing():
