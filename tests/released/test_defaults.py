@@ -12,6 +12,7 @@ DEFAULTS = Path(__file__).with_name("defaults.txt")
 
 
 @pytest.mark.parametrize("line", DEFAULTS.read_text().splitlines())
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_defaults_of_released_functions_stay(line):
     name, *wanted = line.split()
     module, _, attribute = name.rpartition(".")

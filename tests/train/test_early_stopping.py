@@ -139,7 +139,7 @@ def test_another_fraction_is_refused_by_its_name(tmp_path):
 @pytest.mark.parametrize(
     "flags, words",
     [
-        ("--keep-best validation_loss", "needs data for validation; give --validation FRACTION"),
+        ("--keep-best validation_loss", "needs --validation FRACTION, got no --validation"),
         ("--validation 1", "--validation: expected a number above 0 below 1, got '1'"),
         ("--validation 0", "--validation: expected a number above 0 below 1, got '0'"),
         ("--patience 0", "--patience: expected a whole number from 1, got '0'"),
