@@ -228,7 +228,7 @@ def _count_rows(text: str, delimiter: str) -> int:
 def unseen_warnings(unseen: dict[str, list[str]]) -> list[str]:
     """Return a warning for each column with values that training did not see."""
     return [
-        f"column {name!r} has {name_list([value or 'an empty one' for value in sorted(values)])}, which training did not have: "
+        f"column {name!r} has {name_list([value or 'an empty cell' for value in sorted(values)])}, which training did not have: "
         "none of its categories"
         for name, values in sorted(unseen.items())
     ]
