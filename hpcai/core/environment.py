@@ -6,7 +6,6 @@ training option is an error (see train/options/parser.py).
 
 from __future__ import annotations
 
-import difflib
 import functools
 import os
 import sys
@@ -129,9 +128,13 @@ def unknown(environment: Mapping[str, str] = os.environ) -> str:
     known = [PREFIX + name for name in VARIABLES]
     known += [PREFIX + name.upper() for name in TRAIN_OPTIONS]
     unread = sorted(name for name in environment if name.startswith(PREFIX) and name not in known)
+    if not unread:
+        return ""
+    import difflib  # here, since every rank imports this module
+
     nearest = {name: difflib.get_close_matches(name, known, 1) for name in unread}
     shown = [f"{name} ({near[0]}?)" if near else name for name, near in nearest.items()]
-    return f"nothing reads {', '.join(shown)}" if shown else ""
+    return f"nothing reads {', '.join(shown)}"
 
 
 @functools.cache

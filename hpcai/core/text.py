@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import difflib
-import shlex
 from collections.abc import Iterable, Sequence
 from typing import Any
 
@@ -64,6 +62,8 @@ def quoted(*names: str) -> str:
     >>> print(quoted("pH", "Temp (C)"))
     'pH,Temp (C)'
     """
+    import shlex  # here, like difflib below
+
     return shlex.quote(printable(",".join(names)))
 
 
@@ -94,5 +94,7 @@ def did_you_mean(word: str, words: Iterable[str]) -> str:
     >>> did_you_mean("Adamm", ["adam", "sgd"]), did_you_mean("other", ["adam", "sgd"])
     (' (is adam meant?)', '')
     """
+    import difflib  # here, since only errors need it and every rank imports this module
+
     matches = difflib.get_close_matches(word[:LONGEST_WORD].lower(), list(words), 1)
     return f" (is {matches[0]} meant?)" if matches else ""
