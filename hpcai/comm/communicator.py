@@ -61,9 +61,11 @@ class Communicator:
     [[3.0, 3.0, 3.0], [3.0, 3.0, 3.0]]
     """
 
-    def __init__(self, transport: Transport, parent: Communicator | None = None, number: int | None = None):
-        """Collective. number: identifies this communicator among the children of `parent`; default: its count of splits."""
-        self.transport = transport
+    def __init__(self, wire: Transport, parent: Communicator | None = None, number: int | None = None):
+        """Collective. wire: the transport, under its released name. number: identifies this communicator among the children of
+        `parent`; default: its count of splits.
+        """
+        self.transport = transport = wire
         self.rank, self.size = transport.rank, transport.size
         self._calls = self._splits = 0
         self._memory: node.Node | None = None
@@ -89,7 +91,8 @@ class Communicator:
         self._fast_path = _no_fast_path if self._memory is None else self._memory.native.try_fast_path
 
     def __repr__(self) -> str:
-        return f"Communicator(rank={self.rank}, size={self.size}, transport={type(self.transport).__name__})"
+        wire = type(self.transport).__name__.replace("Transport", "Wire")  # as released versions print it
+        return f"Communicator(rank={self.rank}, size={self.size}, wire={wire})"
 
     wire = property(lambda self: self.transport, doc="An earlier name of `transport`.")
     door = property(lambda self: self.guard, doc="An earlier name of `guard`.")

@@ -189,6 +189,8 @@ def to_itself(comm):
 
 
 def earlier_calls(comm):
+    assert repr(comm) in [f"Communicator(rank={comm.rank}, size={comm.size}, wire={name}Wire)" for name in ("Mpi", "Thread")]
+    assert comm.wire is comm.transport
     assert comm.exchange(comm.rank**2) == [rank**2 for rank in range(comm.size)]
     assert comm.node.size == comm.split_by_node().size
     assert comm.choice is comm.selection()
