@@ -1,6 +1,7 @@
 """GPU arrays between processes: by IPC, through the host if a driver refuses, and the messages about that."""
 
 import threading
+import time
 
 import numpy as np
 import pytest
@@ -177,3 +178,18 @@ def test_a_gpu_that_does_not_end_is_an_error_after_the_limit(monkeypatch):
             streams.synchronize(event, comm.transport, "a proof")
 
     threads.run(1, program)
+
+
+@device.only_standin
+def test_the_stand_in_runs_again_after_a_test_has_held_it_back(monkeypatch):
+    cuda = device.library("cupy").cuda
+    event = cuda.Event()
+    with monkeypatch.context() as patch:
+        patch.setattr(cuda.machine, "LATE_S", 1000.0)
+        event.record()
+        time.sleep(0.05)  # lets the stand-in's thread see the long delay
+        assert not event.done
+    deadline = time.monotonic() + 100
+    while not event.done and time.monotonic() < deadline:
+        time.sleep(0.001)
+    assert event.done

@@ -22,6 +22,9 @@ from .faults import CUDARuntimeError
 LATE_S = float(os.environ.get("STANDIN_LATE_S", "0.002"))
 """Seconds before work begins for which nobody waits."""
 
+TICK_S = 0.0005
+"""Seconds between two looks at the streams. It is not a part of LATE_S, which a test may raise for a while."""
+
 turn = threading.RLock()
 """Held while work is given or done."""
 
@@ -74,7 +77,7 @@ class Queue:
         """Queue a function, which is called again while it returns False. Returns the number of pieces until it is done."""
         with turn:
             before = [(other, other.given) for other in _ordered_before(self) if other.done < other.given]
-            self.work.append((time.monotonic() + LATE_S, work, before))
+            self.work.append((time.monotonic(), work, before))
             self.given += 1
             _wake()
             return self.given
@@ -202,9 +205,9 @@ def _tick() -> None:
             _order.shuffle(busy)
             now = time.monotonic()
             for queue in busy:
-                while queue.work and queue.work[0][0] <= now and queue.advance():
+                while queue.work and queue.work[0][0] + LATE_S <= now and queue.advance():
                     pass
-        time.sleep(LATE_S / 4)
+        time.sleep(TICK_S)
 
 
 class Mark:
