@@ -52,7 +52,7 @@ class Scale(NamedTuple):
             z -= self.mean
             z /= np.where(self.deviation > 0, self.deviation, np.inf)
         z[:, self.deviation == 0] = 0
-        z[np.isnan(x)] = 0
+        z[np.isnan(x)] = 0  # impute: a missing value becomes the mean of its column
         return z
 
     def described(self, column: int) -> dict[str, Any]:

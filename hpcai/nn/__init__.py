@@ -1,4 +1,7 @@
-"""Layers, losses and models, with forward and backward passes on one rank's batch. This package does not communicate."""
+"""Layers, losses and models, with forward and backward passes on one rank's batch. This package does not communicate.
+
+A new built-in model is a function in models.py, or a file of its own, and a row in table.py.
+"""
 
 from hpcai.nn.external import external
 from hpcai.nn.layers import Layer, Parameter, channels_last, conv2d, flatten, gelu, linear, max_pool, relu, reshape
