@@ -24,6 +24,8 @@ from hpcai.comm.background import Deferred, Request, of_this_thread
 from hpcai.comm.gpu import device
 from hpcai.comm.guard import CallGuard, exclusive, nested_error
 from hpcai.comm.launch import identity
+from hpcai.comm.layout import Layout
+from hpcai.comm.levels import Levels, split_levels
 from hpcai.comm.protocols import Pending, Transport
 from hpcai.comm.transport.mpi import handles, ulfm
 from hpcai.comm.transport.mpi.transport import MpiTransport
@@ -76,6 +78,7 @@ class Communicator:
             self.path = (*parent.path, parent._splits if number is None else number, transport.ranks[0])
         self.family: weakref.WeakSet[Communicator] = weakref.WeakSet() if parent is None else parent.family
         self.family.add(self)
+        self.layout = Layout(transport.exchange(transport.node_color()) if self.size > 1 else [0])
         self._memory = node.attach(transport)
         owner = None if parent is None else parent.guard.owner
         self.guard: CallGuard = CallGuard(
@@ -86,6 +89,7 @@ class Communicator:
         self._node: Communicator | None = None
         self._levels: hierarchical.Levels | None = None
         self._asked_levels = False
+        self._split_levels: Levels | None = None
         self._choice: cost_model.Selection | None = None
         self._device: device.Device | None = None
         self._mpi: Any = None
@@ -140,6 +144,12 @@ class Communicator:
         self._node = self._split(self.transport.node_color(), self.rank)
         assert self._node is not None
         return self._node
+
+    def levels(self) -> Levels | None:
+        """Return this rank's node and rail as communicators; None if there is only one level. The first call is collective."""
+        if self._split_levels is None:
+            self._split_levels = split_levels(self)
+        return self._split_levels
 
     @exclusive
     def split(self, color: int | None, key: int | None = None) -> Communicator | None:

@@ -9,6 +9,7 @@ from array import array
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple, Protocol
 
+from hpcai.comm.layout import Layout
 from hpcai.core.xp import Array
 
 ALIGNMENT = 4096
@@ -193,6 +194,7 @@ class SplittableComm(Collectives, Protocol):
     """A communicator that can be split into smaller groups, as a hierarchical algorithm needs it."""
 
     transport: Transport
+    layout: Layout
 
     @property
     def shares_memory(self) -> bool:
@@ -207,7 +209,7 @@ class SplittableComm(Collectives, Protocol):
     def allgather_object(self, value: Any) -> list[Any]:
         """As Communicator.allgather_object."""
 
-    def split(self, color: int | None) -> SplittableComm | None:
+    def split(self, color: int | None, key: int | None = None) -> SplittableComm | None:
         """As Communicator.split."""
 
     def split_by_node(self) -> SplittableComm:

@@ -80,6 +80,6 @@ def srun_pmi2(environment: Mapping[str, str]) -> bool:
 
 
 def pretended_node(rank: int) -> int | None:
-    """Return the simulated node of `rank` under $HPCAI_RANKS_PER_NODE, a setting for tests; None if it is not set."""
+    """Return the simulated node of a rank of the job under $HPCAI_RANKS_PER_NODE; None if that is not set."""
     per_node = os.environ.get("HPCAI_RANKS_PER_NODE", "")
     return rank // int(per_node) if per_node.isdigit() and int(per_node) > 0 else None

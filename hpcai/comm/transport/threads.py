@@ -168,7 +168,7 @@ class ThreadTransport:
 
     def node_color(self) -> int:
         """Return 0, since all threads share memory, unless HPCAI_RANKS_PER_NODE simulates several nodes."""
-        return pretended_node(self.rank) or 0
+        return pretended_node(self.ranks[self.rank]) or 0
 
     def shared(self, bytes_per_rank: int) -> Array:
         """Return zeroed memory that rank 0 allocates, since threads share all memory."""

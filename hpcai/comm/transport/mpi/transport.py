@@ -341,7 +341,7 @@ class MpiTransport:
 
     def node_color(self) -> int:
         """Return the lowest rank that shares memory with this rank."""
-        pretended = pretended_node(self.rank)
+        pretended = pretended_node(self.MPI.COMM_WORLD.rank)
         if pretended is not None:
             return pretended
         if ulfm.enabled() or self.route is not None:
