@@ -25,7 +25,7 @@ export I_MPI_PIN ?= 0
 export I_MPI_THREAD_YIELD ?= 2
 endif
 
-SOURCES := setup.py pyproject.toml CMakeLists.txt $(wildcard kernels/cpu/*.?pp kernels/cpu/node/*.?pp kernels/include/*/*.hpp)
+SOURCES := setup.py pyproject.toml CMakeLists.txt $(wildcard kernels/cpu/*.?pp kernels/cpu/*/*.?pp kernels/include/*/*.hpp)
 
 # Tests that start launchers and wait for them; the longest first, since each file runs beside others.
 STARTING := tests/train/elastic/test_recover.py tests/train/test_script.py tests/train/elastic/test_replacements.py \

@@ -63,9 +63,8 @@ class Background:
         Raises: UsageError if `call` is not callable; while calls of another thread, or of this thread on another Background,
                 have not been waited for; after `abandon`, until the abandoned calls end; in a forked child.
         """
-        global computing
         self._check_start(call)
-        computing = True
+        _set_computing(True)
         if self._thread is None:
             thread_args = self._calls, weakref.ref(self)
             self._thread = threading.Thread(target=_run_calls, args=thread_args, daemon=True, name="hpcai background")
@@ -82,11 +81,10 @@ class Background:
         Raises: the error of the call that failed; UsageError within a call that a Background runs, which would wait for itself,
                 and in a forked child.
         """
-        global computing
         self._check_process("wait")
         if threading.current_thread() in _workers:
             raise UsageError("wait() within a call that a Background runs would wait for itself: call it where calls are given")
-        computing = False
+        _set_computing(False)
         try:
             with self._idle:
                 self._idle.wait_for(lambda: self._pending == 0)
@@ -110,8 +108,7 @@ class Background:
         running call continues and the later calls are skipped. Until it ends, other calls of this thread raise UsageError with
         this error.
         """
-        global computing
-        computing = False
+        _set_computing(False)
         if self._pid != os.getpid() or threading.current_thread() in _workers:
             return
         with self._idle:
@@ -298,6 +295,13 @@ def acting_for(thread: threading.Thread) -> threading.Thread:
     return thread if background is None or background._caller is None else background._caller
 
 
+def _set_computing(is_computing: bool) -> None:
+    global computing
+    computing = is_computing
+    if (kernels := native.kernels()) is not None:
+        kernels.set_computing(is_computing)
+
+
 def _open_fast_path() -> None:
     """Let the kernels skip guard.py's checks, unless a Background has calls: the kernels compare only thread identifiers."""
     if (kernels := native.kernels()) is not None:
@@ -306,8 +310,7 @@ def _open_fast_path() -> None:
 
 def _reset_after_fork() -> None:
     """Forget the background threads, which a forked child does not inherit."""
-    global computing
-    computing = False
+    _set_computing(False)
     outstanding.clear()
     _workers.clear()
 

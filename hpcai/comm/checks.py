@@ -53,6 +53,11 @@ ON_DEVICE, THREAD = 64, 128
 """Added to the number of an algorithm: ON_DEVICE for an array on a GPU, and THREAD times the calling thread's number (guard.py).
 """
 
+DIGEST_FACTOR = 0x9E3779B97F4A7C15
+
+Key = tuple[int, ...]
+"""A call in numbers, as FIELDS names them."""
+
 MAX_NAMED_RANKS = 8
 """The maximum number of ranks that an error message lists."""
 
@@ -71,6 +76,16 @@ def key(
         (0 if algorithm == "node" else ALGORITHMS.index(algorithm)) + ON_DEVICE * (namespace(x) is not np) + THREAD * thread
     )
     return (1, KINDS.index(kind), n, dtype, OPERATIONS.index(op), choice, shape, algorithm_code)
+
+
+@functools.lru_cache(maxsize=1024)
+def digest(key: Key) -> int:
+    """Return a key as one number of 64 bits, never 0. See kernels/cpu/network/python.cpp."""
+    mixed = 0
+    for number in key:
+        mixed = (mixed ^ int(number)) * DIGEST_FACTOR % (1 << 64)
+        mixed ^= mixed >> 32
+    return max(1, mixed)
 
 
 def without_device(key: tuple[int, ...]) -> tuple[int, ...]:

@@ -18,15 +18,16 @@ from typing import Any, TypeVar
 import numpy as np
 
 from hpcai.comm import checks, cost_model, message, pipelined
-from hpcai.comm.algorithms import hierarchical, pairwise, ring, schedule
-from hpcai.comm.algorithms.table import ALGORITHMS
+from hpcai.comm.algorithms import schedule
 from hpcai.comm.background import Deferred, Request, of_this_thread
+from hpcai.comm.executors.native import NativeExecutor
 from hpcai.comm.gpu import device
 from hpcai.comm.guard import CallGuard, exclusive, nested_error
 from hpcai.comm.launch import identity
 from hpcai.comm.layout import Layout
 from hpcai.comm.levels import Levels, split_levels
 from hpcai.comm.protocols import Pending, Transport
+from hpcai.comm.runner import Runner
 from hpcai.comm.transport.mpi import handles, ulfm
 from hpcai.comm.transport.mpi.transport import MpiTransport
 from hpcai.comm.transport.shared_memory import node, staging
@@ -43,7 +44,7 @@ BARRIER_KEY = checks.key(0, "barrier", None, "", 0, "auto", None)
 
 
 def _no_fast_path(kind: str, x: Array, op: str, root: int) -> int:
-    """Stand in for the fast path if the ranks do not share memory."""
+    """Stand in for the fast path where the Python executor runs."""
     return node.NOT_HERE
 
 
@@ -73,29 +74,32 @@ class Communicator:
         self.rank, self.size = transport.rank, transport.size
         self._calls = self._splits = 0
         self._memory: node.Node | None = None
+        self._runner: Runner | None = None
+        self._native: Any = None  # the kernels' object with the fast path
         self.path: tuple[int, ...] = ()
         if parent is not None:
             self.path = (*parent.path, parent._splits if number is None else number, transport.ranks[0])
         self.family: weakref.WeakSet[Communicator] = weakref.WeakSet() if parent is None else parent.family
         self.family.add(self)
         self.layout = Layout(transport.exchange(transport.node_color()) if self.size > 1 else [0])
-        self._memory = node.attach(transport)
+        if len(self.layout.nodes) == 1:
+            self._memory = node.attach(transport)
+        if self._memory is not None:
+            self._native = self._memory.native
+        elif self.size > 1:
+            self._native = self.runner.executor.native
         owner = None if parent is None else parent.guard.owner
-        self.guard: CallGuard = CallGuard(
-            self._memory.native if self._memory is not None else None, owner, isinstance(transport, ThreadTransport)
-        )
+        self.guard: CallGuard = CallGuard(self._native, owner, isinstance(transport, ThreadTransport))
         self._messages: list[message.Message] = []
         self._divisors = {"mean": transport.size}
         self._node: Communicator | None = None
-        self._levels: hierarchical.Levels | None = None
-        self._asked_levels = False
-        self._split_levels: Levels | None = None
+        self._levels: Levels | None = None
         self._choice: cost_model.Selection | None = None
         self._device: device.Device | None = None
         self._mpi: Any = None
         self._mixed = False  # whether only some ranks' arrays lie on GPUs
         self._preferred = os.environ.get("HPCAI_ALGORITHM") or "auto"
-        self._fast_path = _no_fast_path if self._memory is None else self._memory.native.try_fast_path
+        self._fast_path = _no_fast_path if self._native is None else self._native.try_fast_path
 
     def __repr__(self) -> str:
         wire = type(self.transport).__name__.replace("Transport", "Wire")  # as released versions print it
@@ -103,6 +107,13 @@ class Communicator:
 
     wire = property(lambda self: self.transport, doc="An earlier name of `transport`.")
     door = property(lambda self: self.guard, doc="An earlier name of `guard`.")
+
+    @property
+    def runner(self) -> Runner:
+        """Internal: runs the collectives that need messages. Ranks that share memory make it when they name such an algorithm."""
+        if self._runner is None:
+            self._runner = Runner(self.transport, self.layout, self._memory)
+        return self._runner
 
     # Groups and memory.
 
@@ -141,15 +152,15 @@ class Communicator:
     @exclusive
     def _split_by_node(self) -> Communicator:
         self._agree("split_by_node")
-        self._node = self._split(self.transport.node_color(), self.rank)
+        self._node = self._split(self.layout.node_of(self.rank), self.rank)
         assert self._node is not None
         return self._node
 
     def levels(self) -> Levels | None:
         """Return this rank's node and rail as communicators; None if there is only one level. The first call is collective."""
-        if self._split_levels is None:
-            self._split_levels = split_levels(self)
-        return self._split_levels
+        if self._levels is None:
+            self._levels = split_levels(self)
+        return self._levels
 
     @exclusive
     def split(self, color: int | None, key: int | None = None) -> Communicator | None:
@@ -192,7 +203,7 @@ class Communicator:
         Args:   shape: a length or a sequence of lengths, at most 32.
                 dtype: any dtype of fixed size without Python objects.
                 xp: the array's library: numpy, or cupy for an array on this rank's GPU.
-        Returns: an array in shared memory; an ordinary array where the ranks share no memory, or it has run out.
+        Returns: an array in the node's shared memory; an ordinary array where there is none, or it has run out.
         Raises: ValueError (negative lengths, 2**40 bytes or more), TypeError (dtype of objects or without bytes).
         """
         problem = checks.empty_problem(shape, dtype)
@@ -204,7 +215,8 @@ class Communicator:
         ):
             return on_gpu
         self._agree("symmetric_empty", template, problem=problem)
-        shared = None if self._memory is None else self._memory.empty(shape, dtype)
+        memory = self._memory if self._runner is None else self._runner.memory
+        shared = None if memory is None else memory.empty(shape, dtype)
         return xp.empty(shape, dtype) if shared is None or xp is not np else shared
 
     def adopt(self, x: Array) -> Array:
@@ -298,12 +310,12 @@ class Communicator:
     @property
     def calls(self) -> int:
         """The number of collectives that this rank has called on this communicator."""
-        return self._calls + (self._memory.native.fast_calls if self._memory is not None else 0)
+        return self._calls + (self._native.fast_calls if self._native is not None else 0)
 
     @property
     def waiting_since(self) -> float:
         """The time.monotonic() at which this rank began its current wait on this communicator; 0 while it does not wait."""
-        return max(self.transport.waiting_since, self._memory.native.waiting_since if self._memory is not None else 0.0)
+        return max(part.waiting_since for part in self._waiting_parts())
 
     @property
     def waited_s(self) -> float:
@@ -311,7 +323,10 @@ class Communicator:
 
         The first microseconds of a wait do not count, nor does the transfer of data by messages. The slowest rank waits least.
         """
-        return self.transport.waited_s + (self._memory.native.waited_s if self._memory is not None else 0.0)
+        return sum(part.waited_s for part in self._waiting_parts())
+
+    def _waiting_parts(self) -> list[Any]:
+        return [part for part in (self.transport, self._memory and self._memory.native, self._runner) if part is not None]
 
     def missing(self) -> list[int] | None:
         """Return the ranks that this rank waits for; None without shared memory, where only watchdog/watch.py can find them.
@@ -338,6 +353,8 @@ class Communicator:
         self.transport.timeout_s = seconds
         if self._memory is not None:
             self._memory.native.timeout_s = seconds
+        if self._runner is not None:
+            self._runner.limit_waits(seconds)
 
     # Collectives on arrays.
 
@@ -350,15 +367,15 @@ class Communicator:
                 numbers have no "max" and "min". 16-bit floats are summed in f32 and rounded once; integer means truncate. The
                 mean of integers is right also where their sum would overflow, which wraps as numpy's does; a float sum that
                 overflows gives an infinite mean. A NaN on any rank gives NaN, also for "max" and "min".
-                algorithm: "node" (shared memory, see node.py), "hierarchical" (shared memory on each node, a ring between
-                them), "ring" or "halving_doubling" (messages, see ring.py, halving.py), "mpi" for the library's own
-                MPI_Allreduce, "nccl" for NVIDIA's library; "auto" is $HPCAI_ALGORITHM if set, else "node" where the ranks share
-                memory, else the algorithm that the cost model predicts to be fastest (see cost_model.py).
+                algorithm: "node" (shared memory), "hierarchical" (shared memory on each node, a ring between them),
+                "halving_doubling" (the same with log2 N rounds between N nodes), "ring" (messages through all ranks), "mpi" for
+                the library's own MPI_Allreduce, "nccl" for NVIDIA's library; "auto" is $HPCAI_ALGORITHM if set, else "node"
+                where the ranks share memory, else chosen from the layout, the size and the tuning file.
         Returns: `x`.
         Raises: TypeError (no plain numpy array, or a dtype that is not listed), ValueError (not contiguous, read-only, unknown op
                 or algorithm), RankMismatch (ranks disagree), StallError (a rank missed the timeout), RankFailed (a rank ended).
         Cost:   node: P reads and P writes of every element in all for symmetric arrays, 3 + P passes through the cache for
-                others, 1 barrier for short messages, else 2. Ring: 2(P-1)/P n elements sent per rank.
+                others, 1 barrier for short messages, else 2. Between N nodes: 2(N-1)/N n elements leave each node.
         """
         self._collective("allreduce", x, op, 0, self._preferred if algorithm == "auto" else algorithm)
         return x
@@ -402,27 +419,23 @@ class Communicator:
                 algorithm: "auto", "node" or "ring".
         Returns: `x`.
         Raises: as `allreduce`.
-        Cost:   ring: n(P-1)/P elements sent per rank.
+        Cost:   between N nodes, n(N-1)/N elements leave each node.
         """
         self._collective("allgather", x, "", 0, algorithm)
         return x
 
     def allgather_each(self, arrays: Iterable[Array]) -> Iterator[Array]:
-        """Run `allgather` on several arrays in turn. While one array is in flight, `arrays` can compute the next.
+        """Run `allgather` on several arrays in turn.
 
         Args:   arrays: yields arrays in which this rank has written its chunk; on all ranks equally many, of equal shapes and
                 dtypes. The memory of array i may be reused for array i + 2.
         Returns: an iterator over the gathered arrays, in order; it yields array i after taking array i + 1.
-        Raises: as `allgather`; the ranks' calls are compared at the first array only.
+        Raises: as `allgather`.
         """
-        if self._uses_messages:
-            yield from pipelined.through_host(arrays, partial(pipelined.allgather_each, self, self._agree_on))
-        else:
-            yield from pipelined.allgather_in_turn(self, arrays)
+        yield from pipelined.allgather_in_turn(self, arrays)
 
     def exchange_each(self, arrays: Iterable[Array], own: Callable[[Array], Array]) -> Iterator[Array]:
-        """For several arrays in turn, run `alltoall`, apply `own` to the received rows, and `allgather` its result. While arrays
-        are in flight, `arrays` can compute the next array, and the caller can use the previous result.
+        """For several arrays in turn, run `alltoall`, apply `own` to the received rows, and `allgather` its result.
 
         Args:   arrays: yields arrays as for `alltoall`; on all ranks equally many, of equal shapes and dtypes. The memory of
                 array i may be reused for array i + 2.
@@ -430,20 +443,9 @@ class Communicator:
                     returns
                 an array in which this rank has written its chunk, as for `allgather`; call i + 2 may reuse the array of call i.
         Returns: an iterator over the gathered arrays, in order.
-        Raises: as `allgather`; the ranks' calls are compared at the first array only.
+        Raises: as `allgather`.
         """
-        if self._uses_messages:
-            yield from pipelined.through_host(arrays, partial(pipelined.exchange_each, self, self._agree_on), own)
-        else:
-            yield from pipelined.exchange_in_turn(self, arrays, own)
-
-    @property
-    def _uses_messages(self) -> bool:
-        """Whether arrays go to the other ranks by messages."""
-        return self.size > 1 and self._memory is None
-
-    def _agree_on(self, kind: str, x: Array, problem: Exception | None) -> None:
-        self._agree(kind, x, problem=problem)
+        yield from pipelined.exchange_in_turn(self, arrays, own)
 
     def broadcast(self, x: Array, root: int = 0, *, algorithm: str = "auto") -> Array:
         """Copy `x` from rank `root` to all ranks, in place.
@@ -453,7 +455,7 @@ class Communicator:
                 algorithm: "auto", "node" or "ring".
         Returns: `x`.
         Raises: as `allreduce`; ValueError (root is no rank).
-        Cost:   ring: n elements sent per rank, along a chain.
+        Cost:   between nodes, at most 2n elements leave a node.
         """
         self._collective("broadcast", x, "", root, algorithm)
         return x
@@ -464,7 +466,7 @@ class Communicator:
         Args:   x: contiguous array (size, ...) of any dtype without Python objects; equal shape and dtype on all ranks.
         Returns: `x`.
         Raises: as `allreduce`; ValueError (not one row per rank).
-        Cost:   x.nbytes (P-1)/P sent per rank; through shared memory where the ranks share it, else by messages.
+        Cost:   x.nbytes (P-1)/P moved per rank; between nodes, one message from each other node.
         """
         self._collective("alltoall", x, "", 0, "auto")
         return x
@@ -533,8 +535,20 @@ class Communicator:
         Raises: UsageError (not picklable, too long, or cannot be unpickled here).
         """
         raw, problem = checks.pickled(value, self.size)
-        self._agree("allgather_object", problem=problem)
-        return [checks.unpickled(pickle, self.transport.ranks[rank]) for rank, pickle in enumerate(self.transport.exchange(raw))]
+        if problem is None and self._memory is None and self.size > 1:
+            pickles = self._gather_between_nodes(raw)
+        else:
+            self._agree("allgather_object", problem=problem)
+            pickles = self.transport.exchange(raw)
+        return [checks.unpickled(pickle, self.transport.ranks[rank]) for rank, pickle in enumerate(pickles)]
+
+    def _gather_between_nodes(self, raw: bytes) -> list[bytes]:
+        self._calls += 1
+        key = checks.key(self.rank, "allgather_object", None, "", 0, "auto", None, self.guard.thread)
+        status, pickles = self.runner.gather_bytes(key, raw)
+        if status != node.DONE:
+            self._handle_failure(status, "allgather_object", None, "", 0, "auto", None)
+        return pickles
 
     exchange = allgather_object
     """An earlier name of `allgather_object`."""
@@ -601,12 +615,12 @@ class Communicator:
     # Checks, and the dispatch to an algorithm.
 
     def _collective(self, kind: str, x: Array, op: str, root: int, algorithm: str) -> None:
-        """Run the collective on `x`: by one native call on the shared-memory fast path, else by `_checked_collective`."""
+        """Run the collective on `x`: by one native call on the fast path, else by `_checked_collective`."""
         if algorithm == "auto":
             try:
                 status = self._fast_path(kind, x, op, root)
             except BaseException as error:  # from a signal handler, within the call or right after it
-                if self._memory is not None and self._memory.native.interrupted:
+                if self._native is not None and self._native.interrupted:
                     self.guard.failed(error)
                 raise
             if status == node.DONE:
@@ -642,14 +656,12 @@ class Communicator:
             if problem is None and xp is not np:
                 device.collective(self, xp, kind, x, op, root, algorithm)
                 return
-            if problem is not None or self._memory is None or algorithm not in ("auto", "node"):
+            if problem is not None or self.size == 1:
                 self._agree(kind, x, op, root, problem, algorithm)
+                return
             flat = checks.flat(x)
             reducible = checks.reducible_copy(flat, op)
-            if self._memory is not None and algorithm in ("auto", "node"):
-                self._in_memory(kind, x, reducible, op, root, algorithm)
-            elif self.size > 1 and flat.size:
-                self._over_transport(kind, reducible, op, root, algorithm)
+            self._run(kind, x, reducible, op, root, algorithm)
             if reducible is not flat:
                 flat[...] = reducible
         except BaseException as error:
@@ -667,59 +679,30 @@ class Communicator:
         if status != node.DONE:
             self._handle_failure(status, kind, None, "", 0, "auto", None)
 
-    def _in_memory(self, kind: str, x: Array, flat: Array, op: str, root: int, algorithm: str) -> None:
-        """Run the collective on `flat`, the elements of `x`, in shared memory. The kernel also compares the ranks' calls."""
-        assert self._memory is not None
+    def _run(self, kind: str, x: Array, flat: Array, op: str, root: int, algorithm: str) -> None:
+        """Compare the call with the other ranks' calls, and run it on `flat`, the elements of `x`."""
         self._calls += 1
-        status = self._memory.native.collective(
-            checks.KINDS.index(kind),
-            FOLD_CODES.get(flat.dtype, checks.BYTES),
-            checks.FOLDS[op],
-            self._divisors.get(op, 1),
-            root,
-            flat,
-            checks.key(self.rank, kind, x, op, root, algorithm, None, self.guard.thread),
-        )
+        key = checks.key(self.rank, kind, x, op, root, algorithm, None, self.guard.thread)
+        if self._memory is not None and algorithm in ("auto", "node"):
+            codes = checks.KINDS.index(kind), FOLD_CODES.get(flat.dtype, checks.BYTES), checks.FOLDS[op]
+            status = self._memory.native.collective(*codes, self._divisors.get(op, 1), root, flat, key, self.size)
+        else:
+            status = self.runner.run(key, kind, flat, op, root, algorithm)
         if status != node.DONE:
             self._handle_failure(status, kind, x, op, root, algorithm, None)
-            self._in_memory(kind, x, flat, op, root, algorithm)
-
-    def _over_transport(self, kind: str, flat: Array, op: str, root: int, algorithm: str) -> None:
-        if kind == "allreduce":
-            self._allreduce_over_transport(flat, op, algorithm)
-        elif kind == "reduce_scatter":
-            ring.reduce_scatter(flat, self.transport, op)
-        elif kind == "allgather":
-            ring.allgather(flat, self.transport)
-        elif kind == "alltoall":
-            pairwise.alltoall(flat, self.transport)
-        else:
-            ring.broadcast(flat.view(np.uint8), self.transport, root)
-
-    def _allreduce_over_transport(self, flat: Array, op: str, algorithm: str) -> None:
-        if algorithm == "auto":
-            algorithm = cost_model.choose(flat.nbytes, self.selection().shape, self.selection().constants)
-        if algorithm == "mpi" and op == "prod" and flat.dtype.kind == "c":
-            algorithm = "ring"  # a library may round a * b and b * a differently, so that ranks would get different bytes
-        ALGORITHMS["ring" if algorithm == "node" else algorithm].run(flat, self.transport, self._two_levels, op)
+            self._run(kind, x, flat, op, root, algorithm)
 
     def selection(self) -> cost_model.Selection:
         """Return the shape and constants by which "auto" chooses an algorithm over messages. The first call is collective."""
         if self._choice is None:
-            self._choice = cost_model.agree(self.transport)
+            known = None if self._runner is None else self._runner.selection
+            self._choice = known or cost_model.agree(self.transport, self.layout)
         return self._choice
 
     @property
     def choice(self) -> cost_model.Selection:
         """An earlier name of `selection()`."""
         return self.selection()
-
-    def _two_levels(self) -> hierarchical.Levels | None:
-        """Return the nodes and rails, or None if the ranks do not form both levels. The first call is collective."""
-        if not self._asked_levels:
-            with self.guard.nested():
-                self._levels, self._asked_levels = hierarchical.split_levels(self), True
-        return self._levels
 
     def _agree(
         self,
@@ -737,7 +720,7 @@ class Communicator:
             if self._memory is not None:
                 status = self._memory.native.agree(key)
             else:
-                status = node.DONE if self.transport.agree(key) else node.MISMATCH
+                status = self.runner.agree(key, kind)
             if status != node.DONE:
                 self._handle_failure(status, kind, x, op, choice, algorithm, problem)
                 if problem is None and namespace(x) is np:
@@ -758,9 +741,10 @@ class Communicator:
             self._calls -= 1
             raise nested_error(kind, "a collective")
         if status != node.MISMATCH:
-            assert self._memory is not None
+            failed = self._memory or self.runner.executor
+            assert isinstance(failed, node.Node | NativeExecutor)
             try:
-                self._memory.raise_failure(status, kind)
+                failed.raise_failure(status, kind)
             except BaseException as error:  # the fast path has not entered the guard, so record the failure here
                 self.guard.failed(error)
                 raise

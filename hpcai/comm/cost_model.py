@@ -1,14 +1,14 @@
-"""The choice of an all-reduce when ranks do not all share memory: a cost model with five constants of the machine.
+"""The choice of an algorithm between nodes, and its predicted time, from five constants of the machine.
 
-Each algorithm's time is a sum of messages x latency, bytes over the network x seconds per byte, bytes folded x seconds per byte,
-and the node's own collectives, as in Thakur, Rabenseifner & Gropp, IJHPCA 19(1), 2005, doi:10.1177/1094342005051521. The
-constants are a cautious guess until `python -m hpcai.doctor --tune` fits them and writes them to a cache. The library's
-own MPI_Allreduce is a candidate only where it was measured.
+A time is a sum of rounds x latency, bytes over the network x seconds per byte, bytes folded x seconds per byte, and the node's own
+collectives, as in Thakur, Rabenseifner & Gropp, IJHPCA 19(1), 2005, doi:10.1177/1094342005051521. The amounts are counted in the
+schedules that run. The constants are those of a fast fabric until `python -m hpcai.doctor --tune` fits them and writes them to a
+cache; they hold for any number of nodes. The library's own MPI_Allreduce is a candidate only where it was measured.
 """
 
 from __future__ import annotations
 
-from collections import Counter
+import math
 from collections.abc import Sequence
 from functools import lru_cache
 from pathlib import Path
@@ -17,13 +17,22 @@ from typing import NamedTuple
 import numpy as np
 
 from hpcai.comm import tuning_cache
-from hpcai.comm.algorithms.table import ALGORITHMS, WorldShape
+from hpcai.comm.algorithms import counter, opening, table
+from hpcai.comm.algorithms.schedule import Call, Pacing, ceil_div
+from hpcai.comm.algorithms.table import SHORT, WorldShape
+from hpcai.comm.layout import Layout
 from hpcai.comm.protocols import Transport, is_encrypted
 from hpcai.comm.transport.mpi import ulfm
 from hpcai.core.xp import Array
 
-FILE = "allreduce"
+FILE = "collectives"
 """The file of the cache with the constants."""
+
+RING_LATENCIES = 4
+"""The ring is chosen once a node's bytes of one step take so many latencies. It uses only the links between neighbors."""
+
+WHOLE_CHUNKS = Pacing(segment_bytes=1 << 62)
+"""For counting: segments follow each other without a pause, so they add no rounds."""
 
 
 class Constants(NamedTuple):
@@ -31,22 +40,32 @@ class Constants(NamedTuple):
     and of the library's MPI_Allreduce and of each byte in it (0: not measured).
     """
 
-    message_s: float = 30e-6
-    network_byte_s: float = 0.5e-9
-    fold_byte_s: float = 0.15e-9
+    message_s: float = 2e-6
+    network_byte_s: float = 0.05e-9
+    fold_byte_s: float = 0.03e-9
     node_call_s: float = 5e-6
     node_byte_s: float = 0.2e-9
     library_call_s: float = 0.0
     library_byte_s: float = 0.0
 
 
+def _sum_of(nbytes: int) -> Call:
+    return Call("allreduce", ceil_div(nbytes, 4), 4)
+
+
+@lru_cache(maxsize=256)
 def terms(algorithm: str, nbytes: int, shape: WorldShape) -> list[float]:
     """Return the factor of each field of `Constants`, in order, in the time of an all-reduce of `nbytes` bytes.
 
     >>> terms("ring", 1000, WorldShape(nodes=2, per_node=1, ranks=2))
-    [2, 1000.0, 0, 0, 0, 0, 0]
+    [3, 1008, 500, 0, 0, 0, 0]
     """
-    return ALGORITHMS[algorithm].cost(nbytes, shape)
+    if algorithm == "mpi":
+        return [0, 0, 0, 0, 0, 1, nbytes]
+    layout, call = shape.layout(), _sum_of(nbytes)
+    work = counter.work_of(table.build(layout, 0, call, algorithm, WHOLE_CHUNKS))
+    rails = table.rails(layout, call, algorithm)  # they share the node's link
+    return [work.rounds, rails * work.sent_bytes, work.folded_bytes, work.node_calls, work.node_bytes, 0, 0]
 
 
 def predict(algorithm: str, nbytes: int, shape: WorldShape, constants: Constants) -> float:
@@ -54,20 +73,45 @@ def predict(algorithm: str, nbytes: int, shape: WorldShape, constants: Constants
     return float(np.dot(terms(algorithm, nbytes, shape), constants))
 
 
-def candidates(shape: WorldShape, constants: Constants) -> list[str]:
-    """Return the names of the algorithms that can run on this shape; "mpi" only if it was measured."""
-    known = [name for name in ALGORITHMS if name != "mpi" or constants.library_byte_s]
-    return [name for name in known if ALGORITHMS[name].supports(shape)]
-
-
-@lru_cache(maxsize=256)
 def choose(nbytes: int, shape: WorldShape, constants: Constants) -> str:
-    """Return the name of the algorithm with the shortest predicted time.
+    """Return the algorithm for an all-reduce of `nbytes` bytes.
 
-    >>> [choose(nbytes, WorldShape(16, 1, 16), Constants()) for nbytes in (8, 1 << 30)]
-    ['halving_doubling', 'ring']
+    >>> [choose(nbytes, WorldShape(16, 1, 16), Constants()) for nbytes in (8, 1 << 20, 1 << 30)]
+    ['short', 'halving_doubling', 'hierarchical']
     """
-    return min(candidates(shape, constants), key=lambda name: predict(name, nbytes, shape, constants))
+    return choose_for(_sum_of(nbytes), shape, constants)
+
+
+@lru_cache(maxsize=1024)
+def choose_for(call: Call, shape: WorldShape, constants: Constants) -> str:
+    """Return the algorithm for a call."""
+    own = _own_choice(call, shape, constants)
+    if call.kind == "allreduce" and constants.library_byte_s:
+        nbytes = call.array.nbytes
+        counted = call.length * call.fold_itemsize
+        return "mpi" if predict("mpi", nbytes, shape, constants) < predict(own, counted, shape, constants) else own
+    return own
+
+
+def _own_choice(call: Call, shape: WorldShape, constants: Constants) -> str:
+    if _is_short(call, shape, constants):
+        return SHORT
+    node_step_s = call.length * call.fold_itemsize / shape.nodes * constants.network_byte_s
+    if call.kind == "alltoall":  # in bundles a byte crosses log2(N) / 2 links, and all ranks of a node send
+        extra_s = node_step_s * shape.rails * (math.log2(shape.nodes) / 2 - 1)
+        return "halving_doubling" if 0 < extra_s < constants.message_s / RING_LATENCIES else "hierarchical"
+    if shape.nodes <= 3 or node_step_s >= RING_LATENCIES * constants.message_s:  # up to 3 nodes the ring has no more rounds
+        return "hierarchical"
+    return "halving_doubling"
+
+
+def _is_short(call: Call, shape: WorldShape, constants: Constants) -> bool:
+    """Return whether the opening should carry the array: that saves the rounds of a lap or two, but moves it whole each round."""
+    nbytes = opening.carried_bytes(call, shape.ranks)
+    rounds = math.ceil(math.log2(max(2, shape.nodes)))
+    laps = 2 if call.kind == "allreduce" else 1
+    extra_s = nbytes * ((rounds - 1) * constants.network_byte_s + (rounds + 1) * constants.fold_byte_s)
+    return shape.nodes > 1 and nbytes <= opening.SHORT_BYTES and extra_s <= laps * rounds * constants.message_s
 
 
 def fit(measured: Sequence[tuple[str, int, float]], shape: WorldShape) -> Constants:
@@ -103,12 +147,9 @@ class Selection(NamedTuple):
     source: str
 
 
-def agree(transport: Transport) -> Selection:
+def agree(transport: Transport, layout: Layout) -> Selection:
     """Return the same selection on all ranks of `transport`; rank 0 reads the cache. Collective."""
-    on_node = Counter(transport.exchange(transport.node_color()))
-    sizes = set(on_node.values())
-    per_node, smallest = (min(sizes), 1) if len(sizes) == 1 else (0, min(sizes))
-    shape = WorldShape(len(on_node), per_node, transport.size, smallest)
+    shape = WorldShape.of(layout)
     constants, source = transport.exchange(load(transport.describe(), shape) if transport.rank == 0 else None)[0]
     if ulfm.enabled() or is_encrypted(transport):  # the library's sums may be wrong if a rank fails, and are not encrypted
         constants = constants._replace(library_call_s=0.0, library_byte_s=0.0)

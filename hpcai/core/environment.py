@@ -65,6 +65,7 @@ VARIABLES: dict[str, Variable] = {
     "BARRIER": _one_of(*BARRIERS),
     "CACHE": _TEXT,
     "CONNECTIONS": _one_of("0", "1"),
+    "EXECUTOR": _one_of("auto", "python"),
     "DATA": _TEXT,
     "ENCRYPT": _one_of("0", "1"),
     "GPU_MPI": _one_of("auto", "0", "1"),

@@ -110,6 +110,8 @@ def findings(comm: Communicator) -> Iterator[tuple[str, str, bool]]:
     yield "shared memory", *shared_memory(comm)
     yield from cores.findings(comm)
     yield from gpus.findings(comm)
+    if comm.size > 1 and not comm.shares_memory:
+        yield "executor", *executor(comm)
     yield "all-reduce", plan(comm), True
     for algorithm in tuning.runnable(comm):
         correct = sums_are_right(comm, algorithm)
@@ -122,6 +124,14 @@ def findings(comm: Communicator) -> Iterator[tuple[str, str, bool]]:
         messages = "over TLS 1.3, like all messages" if is_encrypted(comm.transport) else "by MPI's messages"
         yield "long arrays", beside if connections else messages, True
     yield from links.findings(comm)
+
+
+def executor(comm: Communicator) -> tuple[str, bool]:
+    """Describe what runs the schedules between nodes, and return whether that is ok. Collective."""
+    reason = max(comm.allgather_object(comm.runner.why_python))
+    if not reason:
+        return "native: calls MPI from the kernels", True
+    return f"Python, which is slower, since {reason}", True
 
 
 def lossless_codec(comm: Communicator) -> str:

@@ -9,7 +9,8 @@ from typing import NamedTuple
 import numpy as np
 
 from hpcai.comm import cost_model
-from hpcai.comm.algorithms import ring
+from hpcai.comm.algorithms import table
+from hpcai.comm.algorithms.schedule import Call
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch import host
 from hpcai.doctor import tuning
@@ -54,14 +55,14 @@ def measure(comm: Communicator) -> LinkUse:
         if tuning.seconds_of(comm, reduce, 1) > LONG_S:
             break
     algorithm = comm._preferred if comm._preferred != "auto" else cost_model.choose(nbytes, shape, constants)
-    carriers = 1 if algorithm in ("ring", "node") else shape.rails
+    carriers = table.rails(comm.layout, Call("allreduce", x.size, x.itemsize), algorithm)
     local_rank = comm.split_by_node().rank
     rail = comm.split(local_rank if local_rank < carriers else None)
 
     def transfer() -> None:
         if rail is not None:
             for _ in range(2):
-                ring.allgather(x[: x.size // carriers], rail.transport)
+                rail.allgather(x[: x.size // carriers], algorithm="ring")
 
     transfer()
     seconds = np.min([[tuning.seconds_of(comm, side, 1) for side in (reduce, transfer)] for _ in range(TURNS)], 0)

@@ -10,14 +10,16 @@ from time import perf_counter
 import numpy as np
 
 from hpcai.comm import cost_model
-from hpcai.comm.algorithms import ring
-from hpcai.comm.algorithms.table import ALGORITHMS, WorldShape
+from hpcai.comm.algorithms.table import SHORT, WorldShape
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.protocols import is_encrypted
 from hpcai.comm.transport.shared_memory import staging
 
 SIZES = tuple(8**k for k in range(1, 10))
 """Bytes of the arrays that --tune reduces: 8 B to 128 MiB."""
+
+LONG_BYTES = 1 << 20
+"""With so many bytes for each node, an array is long: the ranks have then chosen how such arrays travel."""
 
 TURN_S, LONGEST_S = 0.4, 1.0
 """Time for one algorithm at one size, and the time of a call after which no larger sizes are tried."""
@@ -101,7 +103,7 @@ def runnable(comm: Communicator) -> list[str]:
     if comm.size == 1:
         return []
     names = ["node"] if comm.shares_memory else []
-    two_levels = ALGORITHMS["hierarchical"].supports(comm.selection().shape)
+    two_levels = len(comm.layout.nodes) > 1 and comm.layout.largest > 1
     library = hasattr(comm.transport, "library_allreduce") and not is_encrypted(comm.transport)
     return [*names, "ring", "halving_doubling", *(["hierarchical"] if two_levels else []), *(["mpi"] if library else [])]
 
@@ -113,7 +115,7 @@ def measure(comm: Communicator, names: list[str], largest: int) -> Iterator[tupl
     to their neighbours at the first long array, so each algorithm reduces a long array first.
     """
     for name in names:
-        comm.allreduce(np.zeros(ring.CONNECTED_BYTES * comm.size // 4, np.float32), algorithm=name)
+        comm.allreduce(np.zeros(LONG_BYTES * len(comm.layout.nodes) // 4, np.float32), algorithm=name)
     for nbytes in [size for size in SIZES if size <= max(largest, SIZES[0])]:
         x = np.zeros(max(1, nbytes // 4), np.float32)
         calls = {name: _reduction(comm, x, name) for name in names}
@@ -151,7 +153,9 @@ def show(measured: list[tuple[str, int, float]], names: list[str], shape: WorldS
         row = {name: times[name, nbytes] for name in names}
         choice = cost_model.choose(nbytes, shape, constants)
         cells = " | ".join(f"{1e6 * seconds:,.0f}" for seconds in row.values())
-        print(f"| {format_size(nbytes)} | {cells} | {choice} | {row[choice] / min(row.values()) - 1:.0%} |")
+        timed_as = "ring" if choice == "hierarchical" and choice not in row else choice  # the same with one rank on each node
+        slower = "" if choice == SHORT else f"{row[timed_as] / min(row.values()) - 1:.0%}"
+        print(f"| {format_size(nbytes)} | {cells} | {choice} | {slower} |")
     print(f"\n{', '.join(f'{name} {value:.3g}' for name, value in constants._asdict().items())}")
 
 

@@ -24,6 +24,8 @@
 #include "levels_table.hpp"
 #include "lossless_table.hpp"
 #include "lowbit_table.hpp"
+#include "network/executor.hpp"
+#include "network/python.hpp"
 #include "node/node.hpp"
 #include "node/python.hpp"
 #include "simd.hpp"
@@ -121,6 +123,9 @@ static nb::dict tables() {
     all["dtypes"] = words({HPCAI_TYPES(HPCAI_NAME)});
     all["folds"] = words({HPCAI_OPS(HPCAI_NAME)});
     all["key"] = words({HPCAI_KEY(HPCAI_NAME)});
+    all["actions"] = words({HPCAI_ACTIONS(HPCAI_NAME)});
+    all["step"] = words({HPCAI_STEP(HPCAI_NAME)});
+    all["schedule"] = nb::make_tuple(kMaxInFlight, kDigestOffset);
     all["shape_code"] = nb::make_tuple(kShapeFactor, kShapeBits);
     all["place_bits"] = kPlaceBits;
     all["slot_alignment"] = alignof(Slot);
@@ -161,6 +166,7 @@ NB_MODULE(_native, m) {
         return function(*arguments, **named);
     });
     add_node(m);
+    add_executor(m);
     auto ring = nb::class_<TcpRing>(m, "TcpRing")
         .def("__init__", [](TcpRing* self, int right, int left, Address buffer, Address first, std::size_t first_bytes,
                             const std::vector<std::array<std::int64_t, 10>>& arrivals) {

@@ -45,7 +45,7 @@ void make_calls(Node& node, std::uint32_t* symmetric, int calls) {
         for (std::size_t i = 0; i < n; ++i) x[i] = input(i, node.rank, call);
         if (own() % 64 == 0) std::this_thread::sleep_for(std::chrono::milliseconds(3));  // so that others fall asleep
 
-        const Work work{kind, I32, SUM, 1, root, node.rank, node.size, reinterpret_cast<unsigned char*>(x), n, 4};
+        const Work work{kind, I32, SUM, 1, root, node.rank, node.size, reinterpret_cast<unsigned char*>(x), n, 4, node.size};
         const bool differs = common() % 16 == 0;
         const std::int64_t key[kKey] = {1, kind, std::int64_t(n), differs && node.rank == root};
         require(node.collective(work, key) == (differs ? MISMATCH : DONE), "wrong status", work);

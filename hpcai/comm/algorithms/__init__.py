@@ -1,1 +1,1 @@
-"""Collectives over messages. Each algorithm is a short loop that joins a schedule, a fold and a transport."""
+"""Algorithms: pure functions from a layout, a rank and a call to a schedule. table.py has the way in, `build`."""

@@ -1,102 +1,93 @@
-"""Recursive halving and doubling: as many bytes as the ring in 2 log2 P messages instead of 2(P-1), for arrays of medium size.
+"""Recursive halving and doubling along a rail, for any number of nodes: the ring's bytes in ceil(log2 N) rounds a lap.
 
-In each exchange a rank sends half of its part to a partner, and folds the partner's values into the half that it keeps. After
-log2 P exchanges it owns 1/P of the array, reduced. The same exchanges backwards spread the results. If P is no power of two, the
-ranks beyond the largest power send their arrays to a partner first, and receive the result at the end.
+A rank holds the chunks from its own position on, around the ring. In each round it sends the farther half of them to the rank at
+which that half begins, and folds what it receives into the nearer half, until only its own chunk is left. The same rounds
+backwards are the all-gather. Every rank sends N - 1 chunks a lap, also if N is no power of two.
 
-Source: Rabenseifner, "Optimization of Collective Reduction Operations", ICCS 2004, doi:10.1007/978-3-540-24685-5_1.
+Source: Träff, "Optimal, Non-pipelined Reduce-scatter and Allreduce Algorithms", arXiv:2410.14234.
 """
 
 from __future__ import annotations
 
-from functools import partial
+from collections.abc import Sequence
 
-import numpy as np
-
-from hpcai import ops
-from hpcai.comm.algorithms import lossless, lossless_choice, ring, schedule
-from hpcai.comm.protocols import Arrival, Transport
-from hpcai.core.xp import Array, accumulation_dtype
-
-MESSAGE_BYTES = 1 << 20
-"""Longer exchanges are cut into messages of at most this length, so that folds overlap with transfers."""
-
-CODED_BYTES, CODED_EXCHANGE_BYTES = 1 << 20, 128 << 10
-"""The shortest array for the lossless codec, and the shortest exchange that the codec then encodes."""
+from hpcai.comm.algorithms.ring import Arrival, stream
+from hpcai.comm.algorithms.schedule import Builder, Call, Rail, Span, ceil_div
 
 
-def allreduce(x: Array, transport: Transport, op: str = "sum") -> Array:
-    """Reduce `x` (n,) over all ranks in place; arguments as `ring.allreduce`; the same bytes on every rank.
+def rounds(size: int) -> list[tuple[int, int]]:
+    """Return for each round of the halving how many chunks a rank keeps, and how many it sends.
 
-    Cost: 2 log2 P messages and 2n(P-1)/P elements sent per rank; if P is no power of two, n more elements each way on some ranks.
+    >>> rounds(5)
+    [(3, 2), (2, 1), (1, 1)]
     """
-    mean = partial(_allreduce_block, transport, "mean")
-    coder = lossless_choice.coder_for(transport, "halving_doubling", x, CODED_BYTES, mean)
-    for block in ring.blocks(x):
-        _allreduce_block(transport, op, block, coder)
-    return x
+    found = []
+    while size > 1:
+        kept = ceil_div(size, 2)
+        found.append((kept, size - kept))
+        size = kept
+    return found
 
 
-def _allreduce_block(transport: Transport, op: str, x: Array, coder: lossless.LinkCoder | None) -> None:
-    power = 1 << (transport.size.bit_length() - 1)
-    narrow = accumulation_dtype(x.dtype) != x.dtype
-    acc = ops.cast_into.unchecked(np.empty(x.shape, np.float32), x) if narrow else x
-    fold_op = "sum" if op == "mean" else op
-    exchange = partial(_exchange, transport, fold_op, coder)
-
-    if transport.rank >= power:
-        exchange(transport.rank - power, acc, None, None)
-        exchange(transport.rank - power, None, x, None)
-        return
-    extra_rank = transport.rank + power if transport.rank + power < transport.size else None
-    if extra_rank is not None:
-        exchange(extra_rank, None, None, acc)
-
-    steps = schedule.halving(transport.rank, power)
-    for step in steps:
-        exchange(step.partner, _part(acc, power, step.give), None, _part(acc, power, step.keep))
-    own = steps[-1].keep
-    if op == "mean":
-        ops.divide_into.unchecked(_part(acc, power, own), transport.size)
-    if narrow:
-        ops.cast_into.unchecked(_part(x, power, own), _part(acc, power, own))
-    for step in reversed(steps):
-        exchange(step.partner, _part(x, power, step.keep), _part(x, power, step.give), None)
-
-    if extra_rank is not None:
-        exchange(extra_rank, x, None, None)
+def reduce_scatter(builder: Builder, rail: Rail, call: Call, chunks: Sequence[Span]) -> None:
+    """Leave position c with the fold of chunk c. The chunks are adjacent."""
+    for kept, sent in rounds(rail.size):
+        divisor = call.divisor if kept == 1 else 1
+        outgoing = _segments(builder, chunks, rail.position + kept, sent, call.fold_itemsize)
+        incoming = _segments(builder, chunks, rail.position, sent, call.fold_itemsize)
+        arrivals = [Arrival(segment, True, divisor) for segment in incoming]
+        stream(builder, rail.peer(kept), outgoing, rail.peer(-kept), arrivals, builder.pacing.depth)
 
 
-def _part(x: Array, parts: int, chunks: range) -> Array:
-    return x[schedule.split(x.size, parts, chunks[0]).start : schedule.split(x.size, parts, chunks[-1]).stop]
+def allgather(builder: Builder, rail: Rail, call: Call, chunks: Sequence[Span]) -> None:
+    """Copy chunk c from position c to all. The chunks are adjacent."""
+    _doubling(builder, rail, chunks, None)
 
 
-def _exchange(
-    transport: Transport,
-    op: str,
-    coder: lossless.LinkCoder | None,
-    partner: int,
-    outgoing: Array | None,
-    incoming: Array | None,
-    accumulator: Array | None,
-) -> None:
-    """Send `outgoing`; receive into `incoming`, or receive and fold into `accumulator`."""
-    if coder is not None and max(x.nbytes for x in (outgoing, incoming, accumulator) if x is not None) >= CODED_EXCHANGE_BYTES:
-        arrivals = [Arrival(x, how, forward=False) for x, how in ((incoming, ""), (accumulator, op)) if x is not None]
-        swap = partial(ring.swap_by_messages, transport, partner, partner, 0)
-        for pending in coder.carry(swap, [] if outgoing is None else [outgoing], arrivals, ring.fold, 0):
-            pending.wait()
-        return
-    received = None if accumulator is None else np.empty_like(accumulator)
-    receives = [transport.receive(piece, partner) for x in (incoming, received) if x is not None for piece in _messages(x)]
-    sends = [transport.send(piece, partner) for piece in _messages(outgoing)] if outgoing is not None else []
-    for i, pending in enumerate(receives):
-        pending.wait()
-        if accumulator is not None and received is not None:
-            ops.fold_into.unchecked(_messages(accumulator)[i], _messages(received)[i], op)
-    for pending in sends:
-        pending.wait()
+def allreduce(builder: Builder, rail: Rail, call: Call, chunks: Sequence[Span], results: Sequence[Span]) -> None:
+    """As ring.allreduce."""
+    reduce_scatter(builder, rail, call, chunks)
+    builder.copy(results[rail.position], chunks[rail.position])
+    _doubling(builder, rail, results, None)
 
 
-def _messages(x: Array) -> list[Array]:
-    return ring.segments(x, max(1, -(-x.nbytes // MESSAGE_BYTES)))
+def broadcast(builder: Builder, rail: Rail, span: Span, root: int) -> None:
+    """Copy the span from position `root` to all: scatter its chunks down a binary tree, then gather them."""
+    chunks = span.cut(rail.size, 1)
+    first, held = root, rail.size
+    while held > 1:
+        kept = ceil_div(held, 2)
+        distance = (rail.position - first) % rail.size
+        for segment in _segments(builder, chunks, first + kept, held - kept, 1):
+            if distance == 0:
+                builder.send(rail.peer(kept), segment)
+            elif distance == kept:
+                builder.receive(rail.peer(-kept), segment)
+        if distance < kept:
+            held = kept
+        else:
+            first += kept
+            held -= kept
+    _doubling(builder, rail, chunks, root)
+
+
+def _doubling(builder: Builder, rail: Rail, chunks: Sequence[Span], complete: int | None) -> None:
+    """Add the all-gather. complete: a position that has all chunks already, and gets none."""
+    for held, sent in reversed(rounds(rail.size)):
+        outgoing = _segments(builder, chunks, rail.position, sent, 1)
+        incoming = _segments(builder, chunks, rail.position + held, sent, 1)
+        if (rail.position - held) % rail.size == complete:
+            outgoing = []
+        if rail.position == complete:
+            incoming = []
+        arrivals = [Arrival(segment) for segment in incoming]
+        stream(builder, rail.peer(-held), outgoing, rail.peer(held), arrivals, builder.pacing.depth)
+
+
+def _segments(builder: Builder, chunks: Sequence[Span], first: int, count: int, itemsize: int) -> list[Span]:
+    """Return the messages for `count` chunks from `first` on, around the ring."""
+    first %= len(chunks)
+    last = first + count - 1
+    runs = [(first, last)] if last < len(chunks) else [(first, len(chunks) - 1), (0, last - len(chunks))]
+    spans = [chunks[begin]._replace(stop=chunks[end].stop) for begin, end in runs]
+    return [segment for span in spans for segment in builder.segments(span, itemsize)]

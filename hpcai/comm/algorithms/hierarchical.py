@@ -1,100 +1,213 @@
-"""Across nodes: reduce-scatter on each node, a ring along each *rail*, all-gather on each node.
+"""Long collectives in two levels: shared memory on each node, messages along *rails* between the nodes.
 
-A rail consists of the ranks that have the same local rank on each of N nodes of L ranks. Each rail reduces one chunk of the
-array, so every rank handles 1/L of the elements on the network, and each element crosses it 2(N-1)/N times, for any L.
-If nodes differ, L is the size of the smallest; a larger node all-reduces, and its first L ranks broadcast their rails' chunks.
+Rail j consists of local rank j of every node. Each of R rails handles 1/R of the data, so an element crosses a node's link about
+twice in an all-reduce and once in the other collectives, whatever the number of ranks on a node. There are at most as many rails
+as the smallest node has ranks, and fewer if their messages would be short. With one rank on every node only the rail is left.
 
 Source: the two-level scheme of Jia et al., arXiv:1807.11205, with reduce-scatter and all-gather in place of its master rank.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import NamedTuple
+import itertools
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple, Protocol
 
-import numpy as np
+from hpcai.comm.algorithms.schedule import Builder, Call, Rail, Span, ceil_div, pieces, split
+from hpcai.comm.layout import Layout
 
-from hpcai import ops
-from hpcai.comm.algorithms import ring, schedule
-from hpcai.comm.algorithms.lossless import LinkCoder
-from hpcai.comm.protocols import Pending, SplittableComm
-from hpcai.core.xp import Array, accumulation_dtype
+BYTES_PER_PEER = 1 << 20
+"""An all-reduce runs in blocks whose chunks have at most so many bytes, which are still in the cache for the second lap."""
 
-BYTES_PER_PEER = 8 * ring.SEGMENT_BYTES
-"""Bytes of a block that each rank sends to each other node."""
+BLOCK_BYTES = 32 << 20
+"""The longest block that passes through scratch memory."""
+
+RANKS_PER_OWNER = 8
+"""A rail's rank folds for at most so many ranks of its node. With fewer rails all ranks share the folds, by an all-reduce."""
 
 
-class Levels(NamedTuple):
-    """The ranks on this node; the ranks with this rank's local rank on every node; the numbers of rails, nodes and ranks.
+class RailAlgorithm(Protocol):
+    """The collectives along one rail, as ring.py and halving.py have them."""
 
-    A rank whose local rank some node lacks is alone in `rail`, and carries nothing.
+    def reduce_scatter(self, builder: Builder, rail: Rail, call: Call, chunks: Sequence[Span]) -> None:
+        """Leave position c with the fold of chunk c."""
+
+    def allgather(self, builder: Builder, rail: Rail, call: Call, chunks: Sequence[Span]) -> None:
+        """Copy chunk c from position c to all."""
+
+    def allreduce(self, builder: Builder, rail: Rail, call: Call, chunks: Sequence[Span], results: Sequence[Span]) -> None:
+        """Fold the chunks, and leave all ranks with the results."""
+
+    def broadcast(self, builder: Builder, rail: Rail, span: Span, root: int) -> None:
+        """Copy the span from position `root` to all."""
+
+
+class Place:
+    """A rank in a layout, and the number of rails that a call uses."""
+
+    def __init__(self, layout: Layout, rank: int, rails: int = 1):
+        self.layout, self.rank, self.rails = layout, rank, rails
+        self.node, self.local_rank = layout.locate(rank)
+        self.local_size = len(layout.nodes[self.node])
+
+    @property
+    def rail(self) -> Rail | None:
+        """This rank's rail; None if it is on none."""
+        if self.local_rank >= self.rails:
+            return None
+        return Rail([ranks[self.local_rank] for ranks in self.layout.nodes], self.node)
+
+    def on_node(self, builder: Builder, kind: str, span: Span, itemsize: int = 1, owners: int = 0, root: int = 0) -> None:
+        """Add a collective among the ranks of the node, if it has several. owners: by default all."""
+        if self.local_size > 1:
+            builder.on_node(kind, span, itemsize, owners or self.local_size, root)
+
+    def reduce_to_rails(self, builder: Builder, span: Span, itemsize: int) -> None:
+        """Leave the rank of each rail with its part of the span, folded over the node."""
+        if self.local_size > RANKS_PER_OWNER * self.rails:
+            self.on_node(builder, "allreduce", span, itemsize)
+        else:
+            self.on_node(builder, "reduce_scatter", span, itemsize, self.rails)
+
+    def spread(self, builder: Builder, span: Span, itemsize: int) -> None:
+        """Copy each rail's part of the span to all ranks of the node."""
+        self.on_node(builder, "allgather", span, itemsize, self.rails)
+
+    def rail_part(self, span: Span, itemsize: int) -> Span:
+        """Return the part of the span that this rank's rail handles."""
+        return span.elements(split(span.nbytes // itemsize, self.rails, self.local_rank), itemsize)
+
+
+def allreduce(builder: Builder, place: Place, call: Call, along: RailAlgorithm) -> None:
+    """Reduce on the node, all-reduce along the rails, spread on the node. 16-bit floats are rounded once, between the laps."""
+    nodes, rail = len(place.layout.nodes), place.rail
+    block_bytes = BYTES_PER_PEER * nodes * place.rails
+    if call.widens:
+        block_bytes = min(block_bytes, BLOCK_BYTES)
+    blocks = ceil_div(call.length * call.fold_itemsize, block_bytes)
+    for block in call.array.cut(blocks, call.itemsize):
+        sums = block
+        if call.widens:
+            sums = builder.scratch("block", ceil_div(call.length, blocks) * 4).at(0, 2 * block.nbytes)
+            builder.copy(sums, block)
+        place.reduce_to_rails(builder, sums, call.fold_itemsize)
+        if rail is not None:
+            chunks = place.rail_part(sums, call.fold_itemsize).cut(nodes, call.fold_itemsize)
+            results = place.rail_part(block, call.itemsize).cut(nodes, call.itemsize)
+            along.allreduce(builder, rail, call, chunks, results)
+        place.spread(builder, block, call.itemsize)
+
+
+def broadcast(builder: Builder, place: Place, call: Call, along: RailAlgorithm) -> None:
+    """Broadcast on the root's node, then along the rails, and spread on the other nodes."""
+    root_node, local_root = place.layout.locate(call.root)
+    if place.node == root_node:
+        place.on_node(builder, "broadcast", call.array, root=local_root)
+    if (rail := place.rail) is not None:
+        along.broadcast(builder, rail, place.rail_part(call.array, 1), root_node)
+    if place.node != root_node:
+        place.spread(builder, call.array, 1)
+
+
+def reduce_scatter(builder: Builder, place: Place, call: Call, along: RailAlgorithm) -> None:
+    """Sort the chunks by rail, reduce on the node, reduce-scatter along the rails, and hand each rank its chunk."""
+    rail = place.rail
+    if rail is not None and place.layout.largest == 1 and not call.widens:
+        along.reduce_scatter(builder, rail, call, call.array.cut(rail.size, call.itemsize))
+        return
+    for chunks, table in _tables(builder, place, call):
+        for _, in_array, span in table.locations(chunks):
+            builder.copy(span, call.array.elements(in_array, call.itemsize))
+        place.reduce_to_rails(builder, table.whole, call.fold_itemsize)
+        if rail is not None:
+            along.reduce_scatter(builder, rail, call, table.row())
+        if rail is not None and place.local_size == place.rails:
+            slot = table.row()[place.node]
+        else:
+            if rail is not None:
+                builder.copy(place.rail_part(table.of_node, call.fold_itemsize), table.row()[place.node])
+            place.spread(builder, table.of_node, call.fold_itemsize)
+            slot = table.own_slot()
+        own = chunks[place.rank]
+        builder.copy(call.array.elements(own, call.itemsize), slot.at(0, (own.stop - own.start) * call.fold_itemsize))
+
+
+def allgather(builder: Builder, place: Place, call: Call, along: RailAlgorithm) -> None:
+    """Hand the node's chunks to the rails, all-gather along them, spread on the node, and sort the chunks by rank."""
+    rail = place.rail
+    if rail is not None and place.layout.largest == 1:
+        along.allgather(builder, rail, call, call.array.cut(rail.size, call.itemsize))
+        return
+    for chunks, table in _tables(builder, place, call):
+        own = call.array.elements(chunks[place.rank], call.itemsize)
+        if place.local_size == place.rails:
+            builder.copy(table.row()[place.node].at(0, own.nbytes), own)
+        else:
+            builder.copy(table.own_slot().at(0, own.nbytes), own)
+            place.on_node(builder, "allgather", table.of_node.at(0, place.local_size * table.slot_bytes))
+            if rail is not None:
+                builder.copy(table.row()[place.node], place.rail_part(table.of_node, call.itemsize))
+        if rail is not None:
+            along.allgather(builder, rail, call, table.row())
+        place.spread(builder, table.whole, call.itemsize)
+        for rank, in_array, span in table.locations(chunks):
+            if rank != place.rank:
+                builder.copy(call.array.elements(in_array, call.itemsize), span)
+
+
+class Location(NamedTuple):
+    """Elements of a rank's chunk in the array, and their span in a `ChunkTable`."""
+
+    rank: int
+    in_array: slice
+    span: Span
+
+
+class ChunkTable:
+    """The ranks' chunks in scratch memory, with a row for each rail and a column for each node.
+
+    Every rank has a slot of equal length. The slots of a node, one after the other, are cut into one cell for each rail.
+
+    whole: the table.
+    of_node: other scratch memory, for the cells of this node in a row.
     """
 
-    node: SplittableComm
-    rail: SplittableComm
-    rails: int
-    nodes: int
-    ranks: int
+    def __init__(self, builder: Builder, place: Place, slot_length: int, itemsize: int):
+        self._place, self._slot_length, self._itemsize = place, slot_length, itemsize
+        self._cell_lengths = [ceil_div(len(ranks) * slot_length, place.rails) for ranks in place.layout.nodes]
+        self._columns = [0, *itertools.accumulate(self._cell_lengths)]
+        self.slot_bytes = slot_length * itemsize
+        self.whole = builder.scratch("table", place.rails * self._columns[-1] * itemsize)
+        self.of_node = builder.scratch("node", place.rails * self._cell_lengths[place.node] * itemsize)
+
+    def row(self) -> list[Span]:
+        """Return the cells of this rank's rail."""
+        row = self._place.rail_part(self.whole, self._itemsize)
+        return [row.elements(slice(start, stop), self._itemsize) for start, stop in itertools.pairwise(self._columns)]
+
+    def own_slot(self) -> Span:
+        """Return this rank's slot in `of_node`."""
+        return self.of_node.at(self._place.local_rank * self.slot_bytes, self.slot_bytes)
+
+    def locations(self, chunks: Sequence[slice]) -> Iterator[Location]:
+        """Yield where the ranks' chunks lie. A chunk that spans several cells has a location in each."""
+        for node, ranks in enumerate(self._place.layout.nodes):
+            cell_length = self._cell_lengths[node]
+            for local_rank, rank in enumerate(ranks):
+                start, stop = chunks[rank].start, chunks[rank].stop
+                in_node = local_rank * self._slot_length
+                while start < stop:
+                    rail, in_cell = divmod(in_node, cell_length)
+                    length = min(stop - start, cell_length - in_cell)
+                    first = rail * self._columns[-1] + self._columns[node] + in_cell
+                    span = self.whole.elements(slice(first, first + length), self._itemsize)
+                    yield Location(rank, slice(start, start + length), span)
+                    start += length
+                    in_node += length
 
 
-def split_levels(comm: SplittableComm) -> Levels | None:
-    """Split `comm` into nodes and rails. Collective.
-
-    Returns: None for one node, and if any node has only one rank.
-    """
-    node = comm.split_by_node()
-    sizes = [size for rank, size in comm.allgather_object((node.rank, node.size)) if rank == 0]
-    rails = min(sizes)
-    if 1 in (rails, len(sizes)):
-        return None
-    rail = comm.split(node.rank if node.rank < rails else rails + comm.rank)
-    assert rail is not None
-    return Levels(node, rail, rails, len(sizes), comm.size)
-
-
-def allreduce(x: Array, levels: Levels, op: str, coder: LinkCoder | None = None) -> Array:
-    """Reduce `x` (n,) over all ranks in place; arguments as `ring.allreduce`; the same bytes on every rank.
-
-    The array is cut into blocks, so that the node reduces one block while the network carries another: a block's ring is under
-    way while the next block is reduced on the node, and its all-gather follows when the next block's ring has begun.
-    coder: of the lossless codec on the rails, if the ranks have chosen it.
-
-    Cost: 2n(N-1)/(N L) elements sent by each of the L ranks of N nodes; 16-bit values go as f32 and are rounded once.
-    """
-    rail = levels.rail.transport
-    tcp = ring.coded(rail, ring.connections(rail, x.nbytes // levels.rails), coder)
-    count = -(-x.size * accumulation_dtype(x.dtype).itemsize // (BYTES_PER_PEER * levels.rails * levels.nodes))
-    narrow = accumulation_dtype(x.dtype) != x.dtype
-    previous: tuple[Iterator[Pending], Array, Array] | None = None
-    for i, block in enumerate(ring.segments(x, max(1, count))):
-        acc = ops.cast_into.unchecked(np.empty(block.shape, np.float32), block) if narrow else block
-        own = _reduce_on_node(acc, levels, "sum" if op == "mean" else op)
-        running = iter(()) if own is None else ring.stream(own, rail, op, levels.ranks, i % 2, tcp)
-        next(running, None)  # start its first messages
-        if previous is not None:
-            _complete(*previous, levels)
-        previous = (running, acc, block)
-    assert previous is not None
-    _complete(*previous, levels)
-    return x
-
-
-def _reduce_on_node(acc: Array, levels: Levels, op: str) -> Array | None:
-    """Return the chunk of this rank's rail, reduced over the node; None on a rank without a rail."""
-    node = levels.node
-    if node.size == levels.rails:
-        return node.reduce_scatter(acc, op)
-    node.allreduce(acc, op, algorithm="node" if node.shares_memory else "ring")  # "auto" would follow $HPCAI_ALGORITHM
-    return acc[schedule.split(acc.size, levels.rails, node.rank)] if node.rank < levels.rails else None
-
-
-def _complete(running: Iterator[Pending], acc: Array, block: Array, levels: Levels) -> None:
-    for pending in running:
-        pending.wait()
-    if levels.node.size == levels.rails:
-        levels.node.allgather(acc)
-    else:
-        for root, chunk in enumerate(ring.segments(acc, levels.rails)):
-            levels.node.broadcast(chunk, root)
-    if acc is not block:
-        ops.cast_into.unchecked(block, acc)
+def _tables(builder: Builder, place: Place, call: Call) -> Iterator[tuple[list[slice], ChunkTable]]:
+    """Yield the blocks of a reduce-scatter or all-gather: a slice of every rank's chunk, and the table for them."""
+    for chunks in pieces(call.length, place.layout.size, BLOCK_BYTES // call.fold_itemsize):
+        longest = max(chunk.stop - chunk.start for chunk in chunks)
+        yield chunks, ChunkTable(builder, place, longest, call.fold_itemsize)

@@ -1,72 +1,113 @@
-"""All-to-all: at step s every rank sends to the rank s places to its right and receives from the rank s places to its left."""
+"""All-to-all in two levels.
+
+An all-to-all on the node gives each local rank what the whole node sends to the ranks that it *serves*: those with its local rank
+on every node, modulo the size of this node. So a rank gets one message from each node, not one from each rank. Short messages
+take log2 N rounds instead, in which they travel in bundles.
+
+Source of these rounds: Bruck et al., IEEE TPDS 8(11), 1997, doi:10.1109/71.642949.
+"""
 
 from __future__ import annotations
 
-import threading
-from collections.abc import Iterable, Iterator
+from collections.abc import Sequence
 
-import numpy as np
-
-from hpcai.comm.algorithms import ring
-from hpcai.comm.protocols import Pending, Transport
-from hpcai.core.xp import Array
-
-LANE = 2
-"""The lane of `alltoall_each`. Meanwhile the ring can carry other arrays in lanes 0 and 1."""
-
-_kept = threading.local()
-"""Each thread's receive buffers. They are kept between calls of `alltoall_each`, to reuse their pages and persistent requests."""
+from hpcai.comm.algorithms.hierarchical import BLOCK_BYTES, Place
+from hpcai.comm.algorithms.ring import Arrival, stream
+from hpcai.comm.algorithms.schedule import MAX_IN_FLIGHT, Builder, Call, Rail, Span, ceil_div
 
 
-def alltoall(x: Array, transport: Transport) -> Array:
-    """Send row r of `x` (P, k) to rank r, and replace it in place by the row that rank r sends to this rank.
-
-    Any dtype. Cost: (P-1)k elements sent per rank, in messages of `ring.SEGMENT_BYTES`; scratch: one more `x`.
-    """
-    rows = x.reshape(transport.size, -1).view(np.uint8)
-    received = np.empty_like(rows)
-    received[transport.rank] = rows[transport.rank]
-    for step in range(1, transport.size):
-        for request in _start_step(rows, received, transport, step, lane=0):
-            request.wait()
-    rows[...] = received
-    return x
+def alltoall(builder: Builder, place: Place, call: Call, bundled: bool) -> None:
+    """Add the all-to-all. bundled: take logarithmic rounds, which needs nodes of equal size."""
+    rows = call.array.cut(place.layout.size, 1)
+    if place.layout.largest == 1 and not bundled:
+        _swap_in_place(builder, place.rank, rows)
+        return
+    row_bytes = rows[0].nbytes
+    width = min(row_bytes, max(1, BLOCK_BYTES // 4 // place.layout.size))  # a block lies in scratch memory three times
+    for start in range(0, row_bytes, width):
+        _by_node(builder, place, [row.at(start, min(width, row_bytes - start)) for row in rows], bundled)
 
 
-def alltoall_each(arrays: Iterable[Array], transport: Transport) -> Iterator[Array]:
-    """Run `alltoall` on several arrays (P, ...) in turn, not in place, and yield the received arrays.
-
-    The next array's messages start before a result is yielded. A result stays valid until two more arrays have been taken.
-    """
-    buffers = _kept.__dict__.pop("buffers", None)  # taken out, since another call may run between two of these arrays
-    buffers = buffers or [np.empty(0, np.uint8) for _ in range(2)]
-    previous: tuple[Array, list[Pending]] | None = None
-    for i, x in enumerate(arrays):
-        rows = x.reshape(transport.size, -1).view(np.uint8)
-        if buffers[i % 2].size < x.nbytes:
-            buffers[i % 2] = np.empty(x.nbytes, np.uint8)
-        received = buffers[i % 2][: x.nbytes].reshape(rows.shape)
-        received[transport.rank] = rows[transport.rank]
-        pending = [request for step in range(1, transport.size) for request in _start_step(rows, received, transport, step, LANE)]
-        if previous is not None:
-            yield _wait_for(*previous)
-        previous = received.view(x.dtype).reshape(x.shape), pending
-    if previous is not None:
-        yield _wait_for(*previous)
-    _kept.buffers = buffers
+def _swap_in_place(builder: Builder, rank: int, rows: Sequence[Span]) -> None:
+    """Swap a row with each other rank, as in a tournament. A segment is sent from a copy, while its replacement arrives."""
+    longest = min(rows[0].nbytes, builder.pacing.segment_bytes)
+    copies = min(MAX_IN_FLIGHT // 2, builder.pacing.depth * builder.pacing.segment_bytes // longest)
+    peers = [(step - rank) % len(rows) for step in range(len(rows))]
+    swaps = [(peer, segment) for peer in peers if peer != rank for segment in builder.segments(rows[peer])]
+    for turn, (peer, segment) in enumerate(swaps):
+        copy = builder.scratch(("segment", turn % copies), longest).at(0, segment.nbytes)
+        builder.copy(copy, segment)
+        builder.receive(peer, segment)
+        builder.send(peer, copy)
 
 
-def _start_step(rows: Array, received: Array, transport: Transport, step: int, lane: int) -> list[Pending]:
-    to, source = (transport.rank + step) % transport.size, (transport.rank - step) % transport.size
-    pending = [transport.receive(piece, source, lane) for piece in _messages(received[source])]
-    return pending + [transport.send(piece, to, lane) for piece in _messages(rows[to])]
+def _by_node(builder: Builder, place: Place, rows: Sequence[Span], bundled: bool) -> None:
+    nodes = place.layout.nodes
+    width = rows[0].nbytes
+    outgoing = _collect(builder, place, rows)
+    inbox = builder.scratch("incoming", len(rows) * width)
+    incoming: list[Span] = []
+    for ranks in nodes:
+        incoming.append(inbox.at(0, len(ranks) * width))
+        inbox = inbox._replace(start=incoming[-1].stop)
+    if bundled:
+        rail = Rail([ranks[place.local_rank] for ranks in nodes], place.node)
+        incoming = _bundled(builder, rail, [outgoing[rank] for rank in rail.ranks])
+    else:
+        _direct(builder, place, outgoing, incoming)
+        incoming[place.node] = outgoing[place.rank]
+    for ranks, message in zip(nodes, incoming, strict=True):
+        for local_rank, rank in enumerate(ranks):
+            builder.copy(rows[rank], message.at(local_rank * width, width))
 
 
-def _wait_for(received: Array, pending: list[Pending]) -> Array:
-    for request in pending:
-        request.wait()
-    return received
+def _collect(builder: Builder, place: Place, rows: Sequence[Span]) -> dict[int, Span]:
+    """Return for each rank that this rank serves its message: the rows for it from all ranks of this node."""
+    nodes, size = place.layout.nodes, place.local_size
+    width = rows[0].nbytes
+    most_served = sum(ceil_div(len(ranks), size) for ranks in nodes)
+    table = builder.scratch("table", size * most_served * width)
+
+    def served_by(local_rank: int) -> list[int]:
+        return [rank for ranks in nodes for rank in ranks[local_rank::size]]
+
+    def cell(local_rank: int, index: int) -> Span:
+        return table.at((local_rank * most_served + index) * width, width)
+
+    for server in range(size):
+        for index, rank in enumerate(served_by(server)):
+            builder.copy(cell(server, index), rows[rank])
+    place.on_node(builder, "alltoall", table)
+    messages = builder.scratch("outgoing", table.nbytes).cut(most_served, 1)
+    served = served_by(place.local_rank)
+    for index in range(len(served)):
+        for source in range(size):
+            builder.copy(messages[index].at(source * width, width), cell(source, index))
+    return dict(zip(served, messages, strict=False))
 
 
-def _messages(row: Array) -> list[Array]:
-    return ring.segments(row, max(1, -(-row.nbytes // ring.SEGMENT_BYTES)))
+def _direct(builder: Builder, place: Place, outgoing: dict[int, Span], incoming: Sequence[Span]) -> None:
+    """At step s, send to the node s places to the right and receive from the node s places to the left."""
+    nodes = place.layout.nodes
+    for step in range(1, len(nodes)):
+        left = (place.node - step) % len(nodes)
+        builder.receive(nodes[left][place.local_rank % len(nodes[left])], incoming[left])
+        for rank in nodes[(place.node + step) % len(nodes)][place.local_rank :: place.local_size]:
+            builder.send(rank, outgoing[rank])
+
+
+def _bundled(builder: Builder, rail: Rail, outgoing: Sequence[Span]) -> list[Span]:
+    """Move each message by the powers of two of its distance. Return where the message from each position lies."""
+    by_distance = [outgoing[(rail.position + distance) % rail.size] for distance in range(rail.size)]
+    width = outgoing[0].nbytes
+    for hop in (1 << bit for bit in range((rail.size - 1).bit_length())):
+        moving = [message for distance, message in enumerate(by_distance) if distance & hop]
+        sent = builder.scratch("sent", rail.size * width).at(0, len(moving) * width)
+        received = builder.scratch("received", rail.size * width).at(0, sent.nbytes)
+        for index, message in enumerate(moving):
+            builder.copy(sent.at(index * width, width), message)
+        arrivals = [Arrival(segment) for segment in builder.segments(received)]
+        stream(builder, rail.peer(hop), builder.segments(sent), rail.peer(-hop), arrivals, builder.pacing.depth)
+        for index, message in enumerate(moving):
+            builder.copy(message, received.at(index * width, width))
+    return [by_distance[(rail.position - position) % rail.size] for position in range(rail.size)]

@@ -1,24 +1,288 @@
-"""Schedules: which chunk a rank sends to whom at which step. They are integers, so that tests need no communication.
+"""Schedules: what one rank does in one collective, as a list of steps on ranges of two buffers.
 
-The ring. An array is cut into P chunks; chunk c belongs to rank c. In the reduce-scatter lap chunk c starts at rank c+1 and
-goes right; every rank folds its own values into it, so after P-1 steps rank c holds the whole sum of chunk c. In the
-all-gather lap the reduced chunks go round once more and are copied. The order of additions depends only on c, so the result
-is the same from run to run, and since reduced chunks are copied it has the same bytes on all ranks.
-
-Source: Patarasuk & Yuan, JPDC 69(2), 2009, doi:10.1016/j.jpdc.2008.09.002.
+A rank runs its steps in order. `Send` and `Receive` only start a message, and a later `Wait` ends it, so folds overlap with
+transfers. Algorithms write no waits: the `Builder` puts one before each step that needs the bytes of a message in flight.
+The executors (comm/executors) run schedules, and counter.py counts them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
+ARRAY, SCRATCH = 0, 1
+"""The buffers: the caller's array, and memory that the executor keeps."""
 
-class Step(NamedTuple):
-    """One step of one rank: the number of the chunk to send to the right, and of the chunk to receive from the left."""
+MAX_IN_FLIGHT = 64
+"""The number of slots for messages in flight."""
 
-    send: int
-    receive: int
+CACHE_LINE = 64
+
+
+class Span(NamedTuple):
+    """The bytes from `start` to `stop` of a buffer."""
+
+    buffer: int
+    start: int
+    stop: int
+
+    @property
+    def nbytes(self) -> int:
+        """The length."""
+        return self.stop - self.start
+
+    def at(self, offset: int, nbytes: int) -> Span:
+        """Return `nbytes` bytes from this offset in the span."""
+        return Span(self.buffer, self.start + offset, self.start + offset + nbytes)
+
+    def elements(self, where: slice, itemsize: int) -> Span:
+        """Return a slice of the span's elements."""
+        return Span(self.buffer, self.start + where.start * itemsize, self.start + where.stop * itemsize)
+
+    def cut(self, parts: int, itemsize: int) -> list[Span]:
+        """Cut the span's elements into parts, as `split` does."""
+        count = self.nbytes // itemsize
+        return [self.elements(split(count, parts, part), itemsize) for part in range(parts)]
+
+    def overlaps(self, other: Span) -> bool:
+        """Return whether two spans, neither of which is empty, have a byte in common."""
+        return self.start < other.stop and other.start < self.stop and self.buffer == other.buffer
+
+
+DIGEST = Span(SCRATCH, CACHE_LINE - 8, CACHE_LINE)
+"""Holds the digest of the call when a schedule starts, and 0 once ranks are known to differ. A short array follows it."""
+
+
+class Send(NamedTuple):
+    """Start to send. Messages from one rank to another arrive in order."""
+
+    slot: int
+    peer: int
+    span: Span
+
+
+class Receive(NamedTuple):
+    """Start to receive. Before the `Check` the message may be shorter than the span; afterwards it is as long."""
+
+    slot: int
+    peer: int
+    span: Span
+
+
+class Wait(NamedTuple):
+    """Wait until the message in this slot is complete."""
+
+    slot: int
+
+
+class Fold(NamedTuple):
+    """out = (left OP right) / divisor, with the call's operation. `out` may be an operand."""
+
+    out: Span
+    left: Span
+    right: Span
+    divisor: int
+
+
+class Copy(NamedTuple):
+    """out = source. If the lengths differ, 16-bit floats are widened to f32, or f32 is rounded to them."""
+
+    out: Span
+    source: Span
+
+
+class OnNode(NamedTuple):
+    """A collective among the ranks of this node, which folds in their order.
+
+    kind: one of checks.NATIVE_KINDS.
+    owners: the first so many local ranks own the chunks of a reduce-scatter or an all-gather.
+    root: a local rank.
+
+    If the ranks of the node turn out to make different calls, DIGEST becomes 0 and later such steps do nothing.
+    """
+
+    kind: str
+    span: Span
+    itemsize: int
+    owners: int
+    root: int
+
+
+class Compare(NamedTuple):
+    """Set DIGEST to 0 if this digest, which has arrived, differs from it."""
+
+    digest: Span
+
+
+class Check(NamedTuple):
+    """End the call with a mismatch if DIGEST is 0. No earlier step writes the array."""
+
+
+Step = Send | Receive | Wait | Fold | Copy | OnNode | Compare | Check
+
+
+class Schedule(NamedTuple):
+    """One rank's part of a collective. widens: whether folds work on f32 in place of the array's 16-bit floats."""
+
+    steps: Sequence[Step]
+    scratch_bytes: int
+    widens: bool
+
+
+class Call(NamedTuple):
+    """What a schedule depends on, besides the layout and the rank.
+
+    kind: one of checks.NATIVE_KINDS.
+    length, itemsize: of the array.
+    widens: whether the array has 16-bit floats that are folded as f32.
+    divisor: of a mean.
+    """
+
+    kind: str
+    length: int = 0
+    itemsize: int = 1
+    widens: bool = False
+    divisor: int = 1
+    root: int = 0
+
+    @property
+    def array(self) -> Span:
+        """The whole array."""
+        return Span(ARRAY, 0, self.length * self.itemsize)
+
+    @property
+    def fold_itemsize(self) -> int:
+        """The bytes of an element while it is folded."""
+        return 4 if self.widens else self.itemsize
+
+
+class Pacing(NamedTuple):
+    """How long transfers are cut for a transport. It changes no bit of a result, and must be equal on all ranks.
+
+    segment_bytes: the longest message.
+    depth: how many segments a rank sends, and receives, ahead of the one that it folds.
+    """
+
+    segment_bytes: int = 256 << 10
+    depth: int = 4
+
+
+class Rail(NamedTuple):
+    """One rank of each node, and this rank's index among them."""
+
+    ranks: Sequence[int]
+    position: int
+
+    @property
+    def size(self) -> int:
+        """The number of nodes."""
+        return len(self.ranks)
+
+    def peer(self, distance: int) -> int:
+        """Return the rank that is `distance` places to the right, around the ring."""
+        return self.ranks[(self.position + distance) % len(self.ranks)]
+
+
+class Builder:
+    """Collects the steps of a schedule, and derives their waits. Steps on empty spans are left out."""
+
+    def __init__(self, pacing: Pacing):
+        self.pacing = pacing
+        self._steps: list[Step] = []
+        self._in_flight: list[Send | Receive] = []
+        self._free_slots = list(reversed(range(MAX_IN_FLIGHT)))
+        self._regions: dict[object, Span] = {}
+        self._scratch_bytes = DIGEST.stop
+
+    def scratch(self, name: object, nbytes: int) -> Span:
+        """Return scratch memory. Requests of one name share it, if it is long enough; the first one follows DIGEST."""
+        region = self._regions.get(name)
+        if region is None or region.nbytes < nbytes:
+            region = self._regions[name] = Span(SCRATCH, self._scratch_bytes, self._scratch_bytes + nbytes)
+            self._scratch_bytes += ceil_div(nbytes, CACHE_LINE) * CACHE_LINE
+        return region.at(0, nbytes)
+
+    def send(self, peer: int, span: Span) -> None:
+        """Start to send one message."""
+        if span.nbytes:
+            self._before_reading(span)
+            self._start(Send, peer, span)
+
+    def receive(self, peer: int, span: Span) -> None:
+        """Start to receive one message."""
+        if span.nbytes:
+            self._before_writing(span)
+            self._start(Receive, peer, span)
+
+    def fold(self, out: Span, left: Span, right: Span, divisor: int = 1) -> None:
+        """Add a `Fold`."""
+        if out.nbytes:
+            self._before_reading(left)
+            self._before_reading(right)
+            self._before_writing(out)
+            self._steps.append(Fold(out, left, right, divisor))
+
+    def copy(self, out: Span, source: Span) -> None:
+        """Add a `Copy`, unless the bytes are in place."""
+        if out.nbytes and out != source:
+            self._before_reading(source)
+            self._before_writing(out)
+            self._steps.append(Copy(out, source))
+
+    def on_node(self, kind: str, span: Span, itemsize: int, owners: int, root: int) -> None:
+        """Add an `OnNode`, after all messages have ended: MPI moves none while the rank is in it."""
+        self.wait_for_all()
+        self._steps.append(OnNode(kind, span, itemsize, owners, root))
+
+    def compare(self, digest: Span) -> None:
+        """Add a `Compare`."""
+        self._before_reading(digest)
+        self._before_writing(DIGEST)
+        self._steps.append(Compare(digest))
+
+    def check(self) -> None:
+        """Add the `Check`."""
+        self.wait_for_all()
+        self._steps.append(Check())
+
+    def wait_for_all(self) -> None:
+        """End all messages in flight."""
+        for message in list(self._in_flight):
+            self._wait(message)
+
+    def finish(self, widens: bool) -> Schedule:
+        """Return the schedule."""
+        self.wait_for_all()
+        return Schedule(self._steps, self._scratch_bytes, widens)
+
+    def segments(self, span: Span, itemsize: int = 1) -> list[Span]:
+        """Cut a span into messages of about equal length."""
+        return span.cut(ceil_div(span.nbytes, self.pacing.segment_bytes), itemsize)
+
+    def _start(self, action: type[Send] | type[Receive], peer: int, span: Span) -> None:
+        if not self._free_slots:
+            self._wait(self._in_flight[0])
+        message = action(self._free_slots.pop(), peer, span)
+        self._in_flight.append(message)
+        self._steps.append(message)
+
+    def _before_reading(self, span: Span) -> None:
+        for message in [other for other in self._in_flight if type(other) is Receive and span.overlaps(other.span)]:
+            self._wait(message)
+
+    def _before_writing(self, span: Span) -> None:
+        for message in [other for other in self._in_flight if span.overlaps(other.span)]:
+            self._wait(message)
+
+    def _wait(self, message: Send | Receive) -> None:
+        self._in_flight.remove(message)
+        self._free_slots.append(message.slot)
+        self._steps.append(Wait(message.slot))
+
+
+def ceil_div(dividend: int, divisor: int) -> int:
+    """Return the quotient, rounded up."""
+    return -(-dividend // divisor)
 
 
 def split(n: int, parts: int, index: int) -> slice:
@@ -39,50 +303,7 @@ def pieces(n: int, parts: int, max_elements: int) -> Iterator[list[slice]]:
     >>> list(pieces(10, 2, 6))
     [[slice(0, 3, None), slice(5, 8, None)], [slice(3, 5, None), slice(8, 10, None)]]
     """
-    step, chunks = max(1, max_elements // parts), [split(n, parts, i) for i in range(parts)]
-    for at in range(0, max(part.stop - part.start for part in chunks), step):
+    step = max(1, max_elements // parts)
+    chunks = [split(n, parts, i) for i in range(parts)]
+    for at in range(0, ceil_div(n, parts), step):
         yield [slice(min(part.start + at, part.stop), min(part.start + at + step, part.stop)) for part in chunks]
-
-
-def reduce_scatter(rank: int, size: int) -> list[Step]:
-    """Return the steps of the first lap, after which rank r holds the reduced chunk r.
-
-    >>> reduce_scatter(rank=0, size=3)
-    [Step(send=2, receive=1), Step(send=1, receive=0)]
-    """
-    return [Step((rank - 1 - s) % size, (rank - 2 - s) % size) for s in range(size - 1)]
-
-
-def allgather(rank: int, size: int) -> list[Step]:
-    """Return the steps of the second lap, which begins with chunk r on rank r and ends with all chunks on every rank.
-
-    >>> allgather(rank=0, size=3)
-    [Step(send=0, receive=2), Step(send=2, receive=1)]
-    """
-    return [Step((rank - s) % size, (rank - 1 - s) % size) for s in range(size - 1)]
-
-
-class Exchange(NamedTuple):
-    """One step of recursive halving: the partner, the chunks that this rank keeps, and the chunks that it sends."""
-
-    partner: int
-    keep: range
-    give: range
-
-
-def halving(rank: int, size: int) -> list[Exchange]:
-    """Return the steps of recursive halving among `size` ranks, a power of two. Near partners exchange most and come first.
-
-    At the end each rank has one chunk, reduced. The steps backwards, with keep and give exchanged, are the all-gather.
-
-    >>> halving(rank=2, size=4)
-    [Exchange(partner=3, keep=range(0, 2), give=range(2, 4)), Exchange(partner=0, keep=range(1, 2), give=range(0, 1))]
-    """
-    steps, chunks, distance = [], range(size), 1
-    while distance < size:
-        halves = chunks[: len(chunks) // 2], chunks[len(chunks) // 2 :]
-        upper = bool(rank & distance)
-        chunks = halves[upper]
-        steps.append(Exchange(rank ^ distance, chunks, halves[not upper]))
-        distance *= 2
-    return steps

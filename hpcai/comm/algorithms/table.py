@@ -1,17 +1,20 @@
-"""The all-reduce algorithms for ranks that do not all share memory: how each runs, what it costs, and where it can run."""
+"""The table of algorithms between nodes, and `build`, which makes a rank's schedule by one of them."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from math import log2
 from typing import NamedTuple
 
-from hpcai.comm.algorithms import halving, hierarchical, lossless_choice, ring
-from hpcai.comm.algorithms.hierarchical import Levels
-from hpcai.comm.algorithms.lossless import LinkCoder
-from hpcai.comm.protocols import Transport
-from hpcai.core.xp import Array
-from hpcai.ops import native
+from hpcai.comm.algorithms import halving, hierarchical, opening, pairwise, ring
+from hpcai.comm.algorithms.hierarchical import Place, RailAlgorithm
+from hpcai.comm.algorithms.schedule import Builder, Call, Pacing, Schedule
+from hpcai.comm.layout import Layout
+
+SHORT = "short"
+"""The algorithm whose opening carries the whole array. Only the cost model chooses it."""
+
+RING_MESSAGE_BYTES, HALVING_RAIL_BYTES = 16 << 10, 64 << 10
+"""There are so few rails that a message of the ring, and a rail's part in halving and doubling, have at least so many bytes."""
 
 
 class WorldShape(NamedTuple):
@@ -22,105 +25,100 @@ class WorldShape(NamedTuple):
     ranks: int
     smallest: int = 1
 
+    @classmethod
+    def of(cls, layout: Layout) -> WorldShape:
+        """Return the shape of a layout."""
+        if layout.smallest == layout.largest:
+            return cls(len(layout.nodes), layout.smallest, layout.size)
+        return cls(len(layout.nodes), 0, layout.size, layout.smallest)
+
     @property
     def rails(self) -> int:
         """The number of ranks that every node has."""
         return self.per_node or self.smallest
 
+    def layout(self) -> Layout:
+        """Return a layout of this shape: the smallest node last, and the other nodes as even as possible."""
+        others, rest = self.nodes - 1, self.ranks - self.rails
+        return Layout.of_sizes([*(rest // others + (node < rest % others) for node in range(others)), self.rails])
+
 
 class Algorithm(NamedTuple):
-    """A row of the table.
-
-    run(x, transport, levels, op): reduces the flat array x in place; levels() returns the nodes and rails, or None without them.
-    cost(nbytes, shape): the factors of cost_model.Constants in the algorithm's time.
-    supports(shape): whether the algorithm can run on this shape.
-    """
+    """A row of the table. add(builder, layout, rank, call) adds the steps that follow the opening."""
 
     about: str
-    run: Callable[[Array, Transport, Callable[[], Levels | None], str], object]
-    cost: Callable[[int, WorldShape], list[float]]
-    supports: Callable[[WorldShape], bool]
+    add: Callable[[Builder, Layout, int, Call], None]
     source: str = ""
 
 
-def _has_rails(shape: WorldShape) -> bool:
-    return shape.nodes > 1 and shape.rails > 1
+def _in_two_levels(builder: Builder, place: Place, call: Call, along: RailAlgorithm) -> None:
+    if call.kind == "alltoall":
+        is_even = place.layout.smallest == place.layout.largest
+        pairwise.alltoall(builder, place, call, bundled=along is halving and is_even)
+    else:
+        getattr(hierarchical, call.kind)(builder, place, call, along)
 
 
-def _node_bytes(nbytes: int, shape: WorldShape) -> float:
-    return nbytes if shape.per_node else 1.5 * nbytes  # larger nodes gather twice
+def rails(layout: Layout, call: Call, algorithm: str) -> int:
+    """Return how many ranks of each node send to other nodes."""
+    least_bytes = {"hierarchical": RING_MESSAGE_BYTES * len(layout.nodes), "halving_doubling": HALVING_RAIL_BYTES}
+    if algorithm not in least_bytes:
+        return 1
+    return max(1, min(layout.smallest, call.length * call.fold_itemsize // least_bytes[algorithm]))
 
 
-def _ring_cost(nbytes: int, shape: WorldShape) -> list[float]:
-    sent_bytes = 2 * nbytes * (shape.ranks - 1) / shape.ranks
-    # Within a node the ring's messages cost no less than the shared memory of rails, which also spread the link over more cores.
-    on_node = _node_bytes(nbytes, shape) if _has_rails(shape) else 0
-    return [2 * (shape.ranks - 1), sent_bytes, 0, 0, on_node, 0, 0]  # folds overlap with transfers
+def _ring(builder: Builder, layout: Layout, rank: int, call: Call) -> None:
+    _in_two_levels(builder, Place(Layout(range(layout.size)), rank), call, ring)
 
 
-def _halving_cost(nbytes: int, shape: WorldShape) -> list[float]:
-    power = 1 << (shape.ranks.bit_length() - 1)
-    has_extra_ranks = shape.ranks > power
-    # Near ranks exchange most; only exchanges with a partner on another node go over the network.
-    local = min(power, shape.per_node & -shape.per_node or 1)
-    network = 2 * nbytes * (power / local - 1) / (power / local) + 2 * nbytes * has_extra_ranks
-    folded = nbytes * (power - 1) / power + nbytes * has_extra_ranks
-    on_node = 2 * nbytes * (local - 1) / local  # by messages, which copy twice
-    return [2 * log2(power) + 2 * has_extra_ranks, network, folded, 0, on_node, 0, 0]
+def _hierarchical(builder: Builder, layout: Layout, rank: int, call: Call) -> None:
+    _in_two_levels(builder, Place(layout, rank, rails(layout, call, "hierarchical")), call, ring)
 
 
-def _hierarchical_cost(nbytes: int, shape: WorldShape) -> list[float]:
-    rail = 2 * (shape.nodes - 1)
-    calls = 2 if shape.per_node else 1 + shape.rails
-    return [rail, nbytes * rail / shape.nodes, 0, calls, _node_bytes(nbytes, shape), 0, 0]
+def _halving(builder: Builder, layout: Layout, rank: int, call: Call) -> None:
+    _in_two_levels(builder, Place(layout, rank, rails(layout, call, "halving_doubling")), call, halving)
 
 
-def _run_hierarchical(x: Array, transport: Transport, get_levels: Callable[[], Levels | None], op: str) -> object:
-    levels = get_levels()
-    if levels is None:
-        return ring.allreduce(x, transport, op)
-
-    def mean(sample: Array, coder: LinkCoder | None) -> Array:  # all rails share the link, so they choose together
-        return hierarchical.allreduce(sample, levels, "mean", coder)
-
-    coder = lossless_choice.coder_for(transport, "hierarchical", x, ring.CONNECTED_BYTES * transport.size, mean)
-    return hierarchical.allreduce(x, levels, op, coder)
-
-
-def _run_library(x: Array, transport: Transport, levels: Callable[[], Levels | None], op: str) -> None:
-    """Run MPI_Allreduce and unify NaNs: the library may add in another order on each rank, and so produce different NaNs."""
-    native.in_default_float_mode(transport.library_allreduce, x, op)  # type: ignore[attr-defined]
-    if op in ("sum", "mean", "prod") and x.dtype.kind not in "iu":
-        native.unify_nans(x)
+def _nothing(builder: Builder, layout: Layout, rank: int, call: Call) -> None:
+    """Add no step: the communicator calls the library after the opening."""
 
 
 ALGORITHMS = {
-    "ring": Algorithm(
-        "chunks go round twice",
-        lambda x, transport, levels, op: ring.allreduce(x, transport, op),
-        _ring_cost,
-        lambda shape: True,
-        "Patarasuk & Yuan, doi:10.1016/j.jpdc.2008.09.002",
-    ),
+    "ring": Algorithm("one ring of messages through all ranks", _ring, "Patarasuk & Yuan, doi:10.1016/j.jpdc.2008.09.002"),
     "halving_doubling": Algorithm(
-        "partners at doubling distances exchange halves",
-        lambda x, transport, levels, op: halving.allreduce(x, transport, op),
-        _halving_cost,
-        lambda shape: True,
-        "Thakur et al., doi:10.1177/1094342005051521",
+        "shared memory on each node, log2 N rounds along each rail", _halving, "Träff, arXiv:2410.14234"
     ),
     "hierarchical": Algorithm(
-        "shared memory on each node, a ring along each rail",
-        _run_hierarchical,
-        _hierarchical_cost,
-        _has_rails,
-        "Jia et al., arXiv:1807.11205",
+        "shared memory on each node, a ring along each rail", _hierarchical, "Jia et al., arXiv:1807.11205"
     ),
-    "mpi": Algorithm(
-        "the library's own MPI_Allreduce",
-        _run_library,
-        lambda nbytes, shape: [0, 0, 0, 0, 0, 1, nbytes],
-        lambda shape: True,
-    ),
+    "mpi": Algorithm("the library's own MPI_Allreduce", _nothing),
 }
-"""The algorithms by name."""
+"""The algorithms that a call can name."""
+
+_CARRIED = {
+    "allreduce": opening.reduce,
+    "reduce_scatter": opening.reduce,
+    "allgather": opening.allgather,
+    "broadcast": opening.broadcast,
+    "alltoall": opening.alltoall,
+}
+
+
+def build(layout: Layout, rank: int, call: Call, algorithm: str, pacing: Pacing = Pacing()) -> Schedule:  # noqa: B008
+    """Return a rank's schedule. On a single node the named algorithms take each rank for a node of its own.
+
+    >>> steps = build(Layout.of_sizes([1, 1]), 0, Call("allreduce", 2, 4), SHORT).steps
+    >>> [type(step).__name__ for step in steps]
+    ['Copy', 'Receive', 'Send', 'Wait', 'Wait', 'Compare', 'Fold', 'Check', 'Copy']
+    """
+    builder = Builder(pacing)
+    place = Place(layout, rank)
+    if call.array.nbytes == 0:
+        opening.agree(builder, place)
+    elif algorithm == SHORT:
+        assert len(layout.nodes) > 1 and opening.carried_bytes(call, layout.size) <= opening.SHORT_BYTES
+        _CARRIED[call.kind](builder, place, call)
+    else:
+        opening.agree(builder, place)
+        ALGORITHMS[algorithm].add(builder, layout if len(layout.nodes) > 1 else Layout(range(layout.size)), rank, call)
+    return builder.finish(call.widens)

@@ -17,13 +17,17 @@ import numpy as np
 
 from hpcai import ops
 from hpcai.comm import checks
-from hpcai.comm.algorithms import hierarchical, ring, schedule
+from hpcai.comm.algorithms import schedule
 from hpcai.comm.gpu import direct, mpi_aware, nccl, peers, pinned, streams
 from hpcai.comm.gpu import ring as gpu_ring
 from hpcai.comm.guard import CallGuard
+from hpcai.comm.levels import Levels
 from hpcai.comm.protocols import SplittableComm
 from hpcai.core.xp import CODES, Array, accumulation_dtype, copy_into, to_host
 from hpcai.errors import UsageError
+
+WIDE_ELEMENTS = 1 << 24
+"""16-bit arrays are reduced in blocks of this many elements, which bounds the f32 scratch to 64 MiB."""
 
 ELEMENTWISE = ("allreduce", "broadcast")
 """Collectives that treat all elements alike, so that any slice is a piece."""
@@ -42,8 +46,8 @@ class DeviceComm(SplittableComm, Protocol):
     def _collective(self, kind: str, x: Array, op: str, root: int, algorithm: str) -> None:
         """Run a collective on a host array."""
 
-    def _two_levels(self) -> hierarchical.Levels | None:
-        """Return the nodes and rails."""
+    def levels(self) -> Levels | None:
+        """As Communicator.levels."""
 
     def _agree(self, kind: str, x: Array, op: str = ..., choice: int = ..., problem: None = ..., algorithm: str = ...) -> None:
         """Compare this call with the other ranks'."""
@@ -69,15 +73,15 @@ class Device:
         self.mpi_takes_gpus = self.peers is None and mpi_aware.takes_gpus(comm.transport)
         self._bounce: pinned.BounceBuffer | None = None
         self._nccl: nccl.Nccl | None = None
-        self._levels: hierarchical.Levels | None = None
+        self._levels: Levels | None = None
         self._asked_levels = False
 
-    def _two_levels(self) -> hierarchical.Levels | None:
+    def _two_levels(self) -> Levels | None:
         """Return the nodes and rails if the ranks of each node address each other's GPUs, else None. The first call is
         collective.
         """
         if not self._asked_levels:
-            levels = self.comm._two_levels()
+            levels = self.comm.levels()
             if levels is not None and levels.rails * levels.nodes < levels.ranks:  # nodes differ
                 levels = None
             has_peers = levels is not None and device_of(levels.node, self.xp).peers is not None  # type: ignore[arg-type]
@@ -243,14 +247,15 @@ def _byte_ranges(piece: Sequence[slice], itemsize: int) -> Any:
         offset += nbytes
 
 
-def between_nodes(x: Array, levels: hierarchical.Levels, op: str, ranks: int) -> None:
+def between_nodes(x: Array, levels: Levels, op: str, ranks: int) -> None:
     """Reduce as algorithms/hierarchical.py does: reduce-scatter on each node, all-reduce along each rail, all-gather on each
     node.
 
     16-bit values go as f32 and are rounded once.
     """
     fold_op = "sum" if op == "mean" else op
-    for block in ring.blocks(x):
+    is_narrow = accumulation_dtype(x.dtype) != x.dtype
+    for block in gpu_ring.segments(x, schedule.ceil_div(x.size, WIDE_ELEMENTS) if is_narrow else 1):
         wide = block.astype(accumulation_dtype(block.dtype), copy=False)
         own = levels.node.reduce_scatter(wide, fold_op)
         levels.rail.allreduce(own, fold_op)

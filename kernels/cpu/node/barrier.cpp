@@ -7,6 +7,8 @@
 #include <time.h>
 #include <unistd.h>
 
+#include "../clock.hpp"
+
 // The headers of a cluster's compiler may be older than its kernel.
 #if !defined(SYS_pidfd_open)
 #define SYS_pidfd_open 434
@@ -21,8 +23,6 @@ namespace {
 constexpr int kFenceAllCores = 2, kRegisterForFences = 4;  // MEMBARRIER_CMD_GLOBAL_EXPEDITED, and its registration
 
 constexpr double kYielding = 0.001;  // seconds in which a rank yields its core before it sleeps
-constexpr double kSuspended = 1;     // a longer pause counts as this many seconds: all ranks were suspended, or this rank had no core
-constexpr double kSignals = 0.05;    // seconds between two checks for signals, each of which takes the GIL
 constexpr long kNap = 20'000'000, kShortNap = 200'000;  // nanoseconds
 
 inline void relax() {
@@ -31,12 +31,6 @@ inline void relax() {
 #elif defined(__aarch64__)
     asm volatile("isb");
 #endif
-}
-
-double now() {
-    timespec t;
-    clock_gettime(CLOCK_MONOTONIC, &t);
-    return double(t.tv_sec) + 1e-9 * double(t.tv_nsec);
 }
 
 constexpr bool at_least(std::uint32_t count, std::uint32_t epoch) { return std::int32_t(count - epoch) >= 0; }

@@ -54,7 +54,7 @@ void Heap::run(const Work& work, std::int64_t place) {
     for (int r = 0; r < work.ranks; ++r) arrays_[r] = work.x + (r - rank_) * stride;
     if (work.reduces()) {
         const bool to_all = work.kind == ALLREDUCE;
-        return work.fold(to_all ? arrays_.data() : &arrays_[rank_], to_all ? work.ranks : 1, arrays_.data(), chunk(work.n, work.ranks, rank_));
+        return work.fold(to_all ? arrays_.data() : &arrays_[rank_], to_all ? work.ranks : 1, arrays_.data(), work.elements(rank_));
     }
     const Range pushed = work.part(work.root);  // the root of a broadcast writes these bytes, while the others fetch the rest
     for (int step = 1; step < work.ranks; ++step) {

@@ -25,16 +25,6 @@ namespace {
 constexpr std::size_t kTiny = 512;
 static_assert(kInline <= kTiny, "all ranks send an inline message, wherever their arrays lie");
 
-// A digest of a call's key. Keys that differ in one field never collide, others with a chance of 2**-64.
-std::uint64_t digest_of(const std::int64_t* key) {
-    std::uint64_t digest = 0;
-    for (int i = 0; i < kKey; ++i) {
-        digest = (digest ^ std::uint64_t(key[i])) * 0x9E3779B97F4A7C15u;
-        digest ^= digest >> 32;
-    }
-    return digest;
-}
-
 }  // namespace
 
 Node::Node(int rank, int size, void* slots, double timeout_s, bool crowded)

@@ -10,8 +10,6 @@
 #define NPY_NO_DEPRECATED_API NPY_1_7_API_VERSION
 #include <numpy/arrayobject.h>
 
-#include "node.hpp"
-
 namespace nb = nanobind;
 
 namespace hpcai::cpu {
@@ -77,18 +75,10 @@ bool prepare_fast_path(PyObject* bfloat16, const std::map<int, std::int64_t>& co
     return kinds.prepare() && operations.prepare();
 }
 
-// Have long waits run the signal handlers and `progress` on the main thread, where the program may have MPI requests of its own, and
-// `progress` often and on any thread while the 64-bit counter at `messages` is above 0.
-// An exception stays set in the thread until `run` raises it.
+// Have long waits serve Python, often while the 64-bit counter at `messages` is above 0.
 void serve_python(PythonNode& node, unsigned long main_thread, nb::object counter, Address messages, nb::object progress) {
     node.barrier.messages = reinterpret_cast<const std::int64_t*>(messages);
-    node.barrier.on_wait = [main_thread, counter, progress](bool moves_messages) {
-        if (!moves_messages && PyThread_get_thread_ident() != main_thread) return true;
-        const PyGILState_STATE state = PyGILState_Ensure();
-        const bool goes_on = PyErr_CheckSignals() == 0 && nb::steal(PyObject_CallNoArgs(progress.ptr())).is_valid();
-        PyGILState_Release(state);
-        return goes_on;
-    };
+    node.barrier.on_wait = serving_python(main_thread, counter, progress);
 }
 
 // Run the work on the memory of `array`, without the GIL.
@@ -102,60 +92,29 @@ Status run(PythonNode& node, const Work& work, const std::int64_t* key, PyObject
     return status;
 }
 
-// NOT_HERE: nothing was done, and Python must check the call. A subclass of numpy's array may mean something else by its elements.
-Status try_fast_path(PythonNode& node, PyObject* kind_name, PyObject* object, PyObject* op, PyObject* root) {
-    if (node.caller != PyThread_get_thread_ident() || !fast_path_open || Py_TYPE(object) != &PyArray_Type) return NOT_HERE;
-    auto* x = reinterpret_cast<PyArrayObject*>(object);
-    const int kind = kinds.find(kind_name), operation = operations.find(op);
-    const std::int64_t code = dtype_code(x);
-    if (kind <= AGREE || operation < 0 || code < 0) return NOT_HERE;
-    const bool is_fortran = !PyArray_ISCARRAY(x);  // aligned, writeable, native bytes
-    if (is_fortran && !(PyArray_ISFARRAY(x) && (kind == ALLREDUCE || kind == BROADCAST))) return NOT_HERE;
-    const bool reduces = kind == ALLREDUCE || kind == REDUCE_SCATTER;
-    if (reduces != (operation > 0) || (reduces && code >= BYTES)) return NOT_HERE;
-    // Python takes a mean of integers in two parts (integer_mean_into of hpcai/comm/checks.py), and refuses to order complex numbers.
-    if (code >= I32 && (code < C64 ? operation == kMean : kFolds[operation] == MAX || kFolds[operation] == MIN)) return NOT_HERE;
-    const long chosen = PyLong_CheckExact(root) ? PyLong_AsLong(root) : -1;
-    if (chosen < 0 || chosen >= node.size) {
-        PyErr_Clear();
-        return NOT_HERE;
-    }
-    if (kind == ALLTOALL && (PyArray_NDIM(x) == 0 || PyArray_DIM(x, 0) != node.size)) return NOT_HERE;
-    std::int64_t key[kKey] = {};
-    const auto n = std::size_t(PyArray_SIZE(x)), itemsize = std::size_t(PyArray_ITEMSIZE(x));
-    key[VALID] = 1, key[KIND] = kind, key[COUNT] = std::int64_t(n), key[DTYPE] = code, key[OPERATION] = operation;
-    key[CHOICE] = chosen, key[SHAPE] = shape_code(x) | std::int64_t(is_fortran) << kShapeBits;
-    const Work work{Kind(kind), reduces ? Type(code) : BYTES, kFolds[operation], operation == kMean ? node.size : 1, int(chosen),
-                    node.rank, node.size, static_cast<unsigned char*>(PyArray_DATA(x)), n, itemsize};
+// NOT_HERE: nothing was done, and Python must check the call.
+Status try_fast_path(PythonNode& node, PyObject* const* arguments) {
+    PlainCall call;
+    if (!read_plain_call(node.caller, node.size, arguments, call)) return NOT_HERE;
+    call.work.rank = node.rank;
     ++node.fast_calls;
-    return run(node, work, key, object);
+    return run(node, call.work, call.key, arguments[1]);
 }
-
-// Bound by hand: nanobind's dispatch takes a noticeable part of a short all-reduce.
-PyObject* call_fast_path(PyObject* self, PyObject* const* args, Py_ssize_t count) try {
-    if (count != 4) return PyErr_Format(PyExc_TypeError, "expected kind, x, op and root, got %zd arguments", count);
-    return PyLong_FromLong(try_fast_path(*nb::inst_ptr<PythonNode>(self), args[0], args[1], args[2], args[3]));
-} catch (nb::python_error& error) {
-    error.restore();
-    return nullptr;
-}
-
-PyMethodDef fast_path_method = {"try_fast_path", reinterpret_cast<PyCFunction>(reinterpret_cast<void (*)()>(call_fast_path)), METH_FASTCALL,
-                                nullptr};
 
 // A call that Python has checked, on a contiguous numpy array.
-int collective(PythonNode& node, int kind, int type, int op, long divisor, int root, nb::handle array, std::vector<std::int64_t> key) {
+int collective(PythonNode& node, int kind, int type, int op, long divisor, int root, nb::handle array, std::vector<std::int64_t> key,
+               int owners) {
     if (!PyArray_Check(array.ptr())) throw nb::type_error("expected a numpy array");
     auto* x = reinterpret_cast<PyArrayObject*>(array.ptr());
     const Work work{Kind(kind), Type(type), Op(op), divisor, root, node.rank, node.size,
-                    static_cast<unsigned char*>(PyArray_DATA(x)), std::size_t(PyArray_SIZE(x)), std::size_t(PyArray_ITEMSIZE(x))};
+                    static_cast<unsigned char*>(PyArray_DATA(x)), std::size_t(PyArray_SIZE(x)), std::size_t(PyArray_ITEMSIZE(x)), owners};
     key.resize(kKey);
     return run(node, work, key.data(), array.ptr());
 }
 
 int agree(PythonNode& node, std::vector<std::int64_t> key) {
     key.resize(kKey);
-    return run(node, {AGREE, BYTES, SUM, 1, 0, node.rank, node.size, nullptr, 0, 1}, key.data(), Py_None);
+    return run(node, {AGREE, BYTES, SUM, 1, 0, node.rank, node.size, nullptr, 0, 1, node.size}, key.data(), Py_None);
 }
 
 // The NUMA node of the page at this address; -1 if Linux does not tell.
@@ -166,6 +125,47 @@ int numa_node_of(Address address) {
 }
 
 }  // namespace
+
+Node& node_of(nb::handle node) { return nb::cast<PythonNode&>(node); }
+
+// A subclass of numpy's array may mean something else by its elements.
+bool read_plain_call(unsigned long caller, int size, PyObject* const* arguments, PlainCall& call) {
+    PyObject *kind_name = arguments[0], *object = arguments[1], *op = arguments[2], *root = arguments[3];
+    if (caller != PyThread_get_thread_ident() || !fast_path_open || Py_TYPE(object) != &PyArray_Type) return false;
+    auto* x = reinterpret_cast<PyArrayObject*>(object);
+    const int kind = kinds.find(kind_name), operation = operations.find(op);
+    const std::int64_t code = dtype_code(x);
+    if (kind <= AGREE || operation < 0 || code < 0) return false;
+    const bool is_fortran = !PyArray_ISCARRAY(x);  // aligned, writeable, native bytes
+    if (is_fortran && !(PyArray_ISFARRAY(x) && (kind == ALLREDUCE || kind == BROADCAST))) return false;
+    const bool reduces = kind == ALLREDUCE || kind == REDUCE_SCATTER;
+    if (reduces != (operation > 0) || (reduces && code >= BYTES)) return false;
+    // Python takes a mean of integers in two parts (integer_mean_into of hpcai/comm/checks.py), and refuses to order complex numbers.
+    if (code >= I32 && (code < C64 ? operation == kMean : kFolds[operation] == MAX || kFolds[operation] == MIN)) return false;
+    const long chosen = PyLong_CheckExact(root) ? PyLong_AsLong(root) : -1;
+    if (chosen < 0 || chosen >= size) {
+        PyErr_Clear();
+        return false;
+    }
+    if (kind == ALLTOALL && (PyArray_NDIM(x) == 0 || PyArray_DIM(x, 0) != size)) return false;
+    std::int64_t* key = call.key;
+    const auto n = std::size_t(PyArray_SIZE(x)), itemsize = std::size_t(PyArray_ITEMSIZE(x));
+    key[VALID] = 1, key[KIND] = kind, key[COUNT] = std::int64_t(n), key[DTYPE] = code, key[OPERATION] = operation;
+    key[CHOICE] = chosen, key[SHAPE] = shape_code(x) | std::int64_t(is_fortran) << kShapeBits;
+    call.work = {Kind(kind), reduces ? Type(code) : BYTES, kFolds[operation], operation == kMean ? size : 1, int(chosen),
+                 0, size, static_cast<unsigned char*>(PyArray_DATA(x)), n, itemsize, size};
+    return true;
+}
+
+std::function<bool(bool)> serving_python(unsigned long main_thread, nb::object kept, nb::object progress) {
+    return [main_thread, kept, progress](bool on_any_thread) {
+        if (!on_any_thread && PyThread_get_thread_ident() != main_thread) return true;
+        const PyGILState_STATE state = PyGILState_Ensure();
+        const bool goes_on = PyErr_CheckSignals() == 0 && nb::steal(PyObject_CallNoArgs(progress.ptr())).is_valid();
+        PyGILState_Release(state);
+        return goes_on;
+    };
+}
 
 void add_node(nb::module_& module) {
     if (PyArray_ImportNumPyAPI() < 0) throw nb::python_error();
@@ -181,7 +181,7 @@ void add_node(nb::module_& module) {
         .def("__init__", [](N* self, int rank, int size, Address slots, double timeout_s, bool crowded) {
             new (self) N(rank, size, reinterpret_cast<void*>(slots), timeout_s, crowded);
         })
-        .def_prop_ro("try_fast_path", [](nb::handle_t<N> self) { return nb::steal(PyCFunction_New(&fast_path_method, self.ptr())); })
+        .def_prop_ro("try_fast_path", &bind_fast_path<N, try_fast_path>)
         .def("collective", &collective)
         .def("agree", &agree)
         .def("serve_python", &serve_python, nb::arg(), nb::arg().none(), nb::arg(), nb::arg())

@@ -102,7 +102,7 @@ std::size_t Ring::step(const Work& work) const {
 // The bytes that go through a ring in all (for each other rank, if each gets different data).
 std::size_t Ring::total_bytes(const Work& work) const {
     if (!work.scatters() && work.kind != ALLGATHER) return work.bytes();
-    return (work.n + unsigned(size_) - 1) / unsigned(size_) * work.itemsize;
+    return (work.n + unsigned(work.owners) - 1) / unsigned(work.owners) * work.itemsize;
 }
 
 std::size_t Ring::segment_bytes(const Work& work, std::size_t at) const {

@@ -19,12 +19,23 @@ enum Kind : int { HPCAI_KINDS(HPCAI_MEMBER) kKinds };
     EACH(UNREACHED)   /* Linux denied a rank access to another rank's array */       \
     EACH(ABANDONED)   /* a rank has left this call or an earlier one half-way */     \
     EACH(INTERRUPTED) /* a signal handler raised an exception */                     \
-    EACH(NESTED)      /* a signal handler made this call within another */
+    EACH(NESTED)      /* a signal handler made this call within another */           \
+    EACH(LINK_FAILED) /* a message to or from another node failed */
 enum Status : int { HPCAI_STATUSES(HPCAI_MEMBER) };
 
 // A call in numbers, as `key` in hpcai/comm/checks.py makes them.
 #define HPCAI_KEY(EACH) EACH(VALID) EACH(KIND) EACH(COUNT) EACH(DTYPE) EACH(OPERATION) EACH(CHOICE) EACH(SHAPE) EACH(ALGORITHM)
 enum KeyField : int { HPCAI_KEY(HPCAI_MEMBER) kKey };
+
+// A digest of a call's key. Keys that differ in one field never collide, others with a chance of 2**-64.
+inline std::uint64_t digest_of(const std::int64_t* key) {
+    std::uint64_t digest = 0;
+    for (int i = 0; i < kKey; ++i) {
+        digest = (digest ^ std::uint64_t(key[i])) * 0x9E3779B97F4A7C15u;
+        digest ^= digest >> 32;
+    }
+    return digest;
+}
 
 constexpr int kMostRanks = 2048;
 constexpr std::size_t kLine = 64;  // bytes of a cache line
@@ -47,6 +58,7 @@ struct Work {
     int root, rank, ranks;
     unsigned char* x;
     std::size_t n, itemsize;
+    int owners;  // the first so many ranks have chunks; fewer than all only in a reduce-scatter or an all-gather
 
     std::size_t bytes() const { return n * itemsize; }
     bool reduces() const { return kind == ALLREDUCE || kind == REDUCE_SCATTER; }
@@ -55,9 +67,12 @@ struct Work {
     // The rank that is `step` after this rank. Each rank begins with a different peer.
     int peer(int step) const { return (rank + step) % ranks; }
 
+    // The elements of a rank's chunk.
+    Range elements(int owner) const { return owner < owners ? chunk(n, owners, owner) : Range{n, n}; }
+
     // The bytes that belong to a rank: its row in an all-to-all, else its chunk.
     Range part(int owner) const {
-        const auto [from, to] = chunk(n, ranks, owner);
+        const auto [from, to] = elements(owner);
         return {from * itemsize, to * itemsize};
     }
 
@@ -68,8 +83,8 @@ struct Work {
     }
 
     // Fold these elements of one array of each rank, in the order of the ranks.
-    void fold(void* const* outs, int n_outs, const void* const* arrays, Range elements) const {
-        fold_ranks(type, op, outs, n_outs, arrays, ranks, divisor, elements.first, elements.second);
+    void fold(void* const* outs, int n_outs, const void* const* arrays, Range range) const {
+        fold_ranks(type, op, outs, n_outs, arrays, ranks, divisor, range.first, range.second);
     }
 };
 

@@ -1,68 +1,152 @@
+"""Every schedule gives its collective's result, without deadlock and without using a buffer too early (see symbolic.py)."""
+
 import itertools
+import random
 
+import numpy as np
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
-from hpcai.comm.algorithms import schedule
-from tests.laws import RANKS
+from hpcai.comm.algorithms import hierarchical, opening, pairwise, table
+from hpcai.comm.algorithms.schedule import Call, Fold, Pacing, Send, Wait, pieces, split
+from hpcai.comm.layout import Layout
+from tests.comm.algorithms import symbolic
 
+KINDS = ("allreduce", "reduce_scatter", "allgather", "broadcast", "alltoall")
+ALGORITHMS = (table.SHORT, "halving_doubling", "hierarchical", "ring")
 
-@pytest.mark.parametrize("size", RANKS)
-@pytest.mark.parametrize("lap", [schedule.reduce_scatter, schedule.allgather])
-def test_a_rank_receives_the_chunk_that_its_left_neighbour_sends(lap, size):
-    laps = [lap(rank, size) for rank in range(size)]
-    for rank in range(size):
-        for step, left in zip(laps[rank], laps[rank - 1], strict=True):
-            assert step.receive == left.send
-
-
-@pytest.mark.parametrize("size", RANKS)
-@pytest.mark.parametrize("lap", [schedule.reduce_scatter, schedule.allgather])
-def test_a_received_chunk_is_sent_on_at_the_next_step(lap, size):
-    for rank in range(size):
-        steps = lap(rank, size)
-        assert all(now.receive == then.send for now, then in itertools.pairwise(steps))
-        assert len({step.send for step in steps}) == size - 1
-
-
-@pytest.mark.parametrize("size", RANKS)
-def test_each_rank_ends_the_first_lap_with_its_own_chunk_and_begins_the_second_with_it(size):
-    for rank in range(size):
-        if size > 1:
-            assert schedule.reduce_scatter(rank, size)[-1].receive == rank
-            assert schedule.allgather(rank, size)[0].send == rank
+LARGER = {
+    "65 x 1": Layout(range(65)),
+    "127 x 1": Layout(range(127)),
+    "12 x 8": Layout.of_sizes([8] * 12),
+    "12 x 8, cyclic": Layout(rank % 12 for rank in range(96)),
+    "2 x 128": Layout.of_sizes([128] * 2),
+    "33 x 4": Layout.of_sizes([4] * 33),
+    "128 and 1": Layout.of_sizes([128, 1]),
+    "16 x 8 less one": Layout.of_sizes([8] * 7 + [7] + [8] * 8),
+    "100 over 7, cyclic": Layout(rank % 7 for rank in range(100)),
+    "1 to 14": Layout.of_sizes(range(1, 15)),
+}
 
 
-@pytest.mark.parametrize("size", RANKS)
-def test_every_share_is_folded_into_every_chunk_exactly_once(size):
-    held = [{chunk: [rank] for chunk in range(size)} for rank in range(size)]
-    for step in range(size - 1):
-        sent = [list(held[rank][schedule.reduce_scatter(rank, size)[step].send]) for rank in range(size)]
-        for rank in range(size):
-            held[rank][schedule.reduce_scatter(rank, size)[step].receive] += sent[rank - 1]
-    for rank in range(size):
-        assert sorted(held[rank][rank]) == list(range(size))
+@pytest.fixture(autouse=True)
+def small_limits(monkeypatch):
+    """Arrays of some hundred bytes then have several blocks and rails."""
+    monkeypatch.setattr(table, "RING_MESSAGE_BYTES", 8)
+    monkeypatch.setattr(table, "HALVING_RAIL_BYTES", 64)
+    monkeypatch.setattr(hierarchical, "BYTES_PER_PEER", 24)
+    monkeypatch.setattr(hierarchical, "RANKS_PER_OWNER", 2)
+    monkeypatch.setattr(opening, "SHORT_BYTES", 0)
 
 
-@pytest.mark.parametrize("size", [2, 4, 8, 32])
-def test_halving_partners_split_what_they_both_have_until_each_owns_one_chunk(size):
-    every = [schedule.halving(rank, size) for rank in range(size)]
-    for rank, steps in enumerate(every):
-        have = range(size)
-        for k, step in enumerate(steps):
-            other = every[step.partner][k]
-            assert (other.partner, other.keep, other.give) == (rank, step.give, step.keep)
-            assert sorted([*step.keep, *step.give]) == list(have)
-            have = step.keep
-    assert sorted(steps[-1].keep[0] for steps in every) == list(range(size))
-    assert all(len(steps[-1].keep) == 1 for steps in every)
+def draw_call(draw, kind, size):
+    reduces = kind in ("allreduce", "reduce_scatter")
+    itemsize = draw.choice([2, 4]) if reduces else draw.choice([1, 3, 4])
+    length = size * draw.randint(1, 3) if kind == "alltoall" else draw.choice([1, size + 1, draw.randint(1, 9 * size)])
+    root = draw.randrange(size) if kind == "broadcast" else 0
+    return Call(kind, length, itemsize, reduces and itemsize == 2 and size > 2, size if reduces else 1, root)
 
 
-@pytest.mark.parametrize("parts", RANKS)
-@pytest.mark.parametrize("n", [0, 1, 2, 3, 10, 101, 2**40 + 1])
-def test_split_covers_everything_once_and_evenly(n, parts):
-    pieces = [schedule.split(n, parts, i) for i in range(parts)]
-    assert pieces[0].start == 0
-    assert pieces[-1].stop == n
-    assert all(a.stop == b.start for a, b in itertools.pairwise(pieces))
-    lengths = [p.stop - p.start for p in pieces]
-    assert max(lengths) - min(lengths) <= 1
+def schedules_of(layout, call, algorithm, pacing):
+    return [table.build(layout, rank, call, algorithm, pacing) for rank in range(layout.size)]
+
+
+def check_all(monkeypatch, layout, draw):
+    for kind, algorithm in itertools.product(KINDS, ALGORITHMS):
+        call = draw_call(draw, kind, layout.size)
+        if algorithm == table.SHORT and (len(layout.nodes) == 1 or opening.carried_bytes(call, layout.size) > 1 << 14):
+            continue
+        monkeypatch.setattr(opening, "SHORT_BYTES", opening.carried_bytes(call, layout.size) if algorithm == table.SHORT else 0)
+        for module in (hierarchical, pairwise):
+            monkeypatch.setattr(module, "BLOCK_BYTES", draw.choice([16, 1000]) * layout.size)
+        pacing = Pacing(draw.choice([8, 20, 1 << 20]), draw.randint(1, 4))
+        symbolic.check(layout, call, schedules_of(layout, call, algorithm, pacing))
+
+
+@pytest.mark.parametrize("size", [size if size < 9 else pytest.param(size, marks=pytest.mark.slow) for size in range(2, 65)])
+def test_every_schedule_gives_its_result(monkeypatch, size):
+    draw = random.Random(size)
+    per_node, nodes = draw.randint(2, max(2, size // 2)), draw.randint(2, size)
+    blocks = Layout(rank // per_node for rank in range(size))
+    scattered = Layout(draw.randrange(nodes) for _ in range(size))
+    for layout in (Layout(range(size)), blocks, scattered):
+        check_all(monkeypatch, layout, draw)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", LARGER)
+def test_larger_layouts(monkeypatch, name):
+    check_all(monkeypatch, LARGER[name], random.Random(name))
+
+
+@pytest.mark.parametrize("hosts", ["ab", "abc", "aabb", "aab", "abcabca", "abcde"])
+def test_any_two_different_calls_end_in_a_mismatch_on_all_ranks(monkeypatch, hosts):
+    """Also if only one rank of a node differs. The simulation asserts that no array changes, and that no message is too long."""
+    monkeypatch.setattr(opening, "SHORT_BYTES", 1 << 11)
+    layout, draw = Layout(hosts), random.Random(hosts)
+    calls = [(draw_call(draw, kind, layout.size), algorithm) for kind in KINDS for algorithm in ALGORITHMS[:2]]
+    calls.append((Call("agree"), ""))
+    built = [schedules_of(layout, call, algorithm, Pacing()) for call, algorithm in calls]
+    for usual, odd in itertools.permutations(range(len(calls)), 2):
+        odd_rank = draw.randrange(layout.size)
+        chosen = [odd if rank == odd_rank else usual for rank in range(layout.size)]
+        arrays = [np.ones(calls[number][0].array.nbytes, np.uint64) for number in chosen]
+        schedules = [built[number][rank] for rank, number in enumerate(chosen)]
+        simulation = symbolic.Simulation(layout, schedules, arrays, [1 + number for number in chosen])
+        simulation.run()
+        assert simulation.mismatched == set(range(layout.size))
+
+
+def without_last(steps, kind):
+    index = max(i for i, step in enumerate(steps) if isinstance(step, kind))
+    return [*steps[:index], *steps[index + 1 :]]
+
+
+def folding_twice(steps):
+    index = max(i for i, step in enumerate(steps) if isinstance(step, Fold))
+    return [*steps[: index + 1], *steps[index:]]
+
+
+def waiting_for_each_send(steps):
+    """Start each send before its receive, and wait for it at once: every rank then waits for its neighbor."""
+    send = next(step for step in steps if isinstance(step, Send) and step.span.buffer == 0)
+    index = steps.index(send) - 1
+    return [*steps[:index], send, Wait(send.slot), *steps[index:]]
+
+
+def folding_early(steps):
+    index = max(i for i, step in enumerate(steps) if isinstance(step, Fold))
+    return [*steps[: index - 1], steps[index], steps[index - 1], *steps[index + 1 :]]
+
+
+@pytest.mark.parametrize(
+    ("plant", "complaint"),
+    [
+        (lambda steps: without_last(steps, Fold), "rank 0 of"),
+        (folding_twice, "rank 0 of"),
+        (waiting_for_each_send, "deadlock"),
+        (folding_early, "too early"),
+    ],
+)
+def test_the_simulation_finds_planted_faults(plant, complaint):
+    layout, call = Layout(range(3)), Call("allreduce", 12, 4)
+    schedules = [schedule._replace(steps=plant(schedule.steps)) for schedule in schedules_of(layout, call, "ring", Pacing())]
+    with pytest.raises(AssertionError, match=complaint):
+        symbolic.check(layout, call, schedules)
+
+
+@given(st.integers(0, 10**12), st.integers(1, 70))
+def test_parts_cover_the_array_and_are_even(n, parts):
+    cuts = [split(n, parts, part) for part in range(parts)]
+    lengths = [cut.stop - cut.start for cut in cuts]
+    assert [cut.start for cut in cuts] == [0, *(cut.stop for cut in cuts[:-1])]
+    assert cuts[-1].stop == n and max(lengths) - min(lengths) <= 1
+
+
+@given(st.integers(0, 300), st.integers(1, 9), st.integers(1, 50))
+def test_pieces_cover_each_part_in_order(n, parts, max_elements):
+    found = list(pieces(n, parts, max_elements))
+    for part in range(parts):
+        assert [i for piece in found for i in range(n)[piece[part]]] == list(range(n)[split(n, parts, part)])
+    assert all(sum(part.stop - part.start for part in piece) <= max(parts, max_elements) for piece in found)

@@ -39,8 +39,8 @@ MOST_RANKS = 2048
 IDLE_ROUNDS = 32
 """The rounds of MPI progress that a long wait makes every 50 ms, for requests that the program may have started itself."""
 
-STATUSES = ("DONE", "MISMATCH", "STALLED", "NOT_HERE", "UNREACHED", "ABANDONED", "INTERRUPTED", "NESTED")
-DONE, MISMATCH, STALLED, NOT_HERE, UNREACHED, ABANDONED, INTERRUPTED, NESTED = range(len(STATUSES))
+STATUSES = ("DONE", "MISMATCH", "STALLED", "NOT_HERE", "UNREACHED", "ABANDONED", "INTERRUPTED", "NESTED", "LINK_FAILED")
+DONE, MISMATCH, STALLED, NOT_HERE, UNREACHED, ABANDONED, INTERRUPTED, NESTED, LINK_FAILED = range(len(STATUSES))
 """How a native call ended (kernels/cpu/node/work.hpp)."""
 
 
@@ -148,7 +148,7 @@ class Node:
                 f"{call_name}: the kernel denied access to another rank's memory during the call, so the array is undefined on "
                 "all ranks; set HPCAI_REACH=0 and start again"
             )
-        self._raise_if_lost(call_name, list(range(self.transport.size)))
+        self.raise_if_lost(call_name, list(range(self.transport.size)))
         first, reason = self.native.first_to_leave()
         raise (RankFailed if timeouts.policy.is_rank_failure else StallError)(
             f"rank {self.transport.ranks[self.transport.rank]} cannot finish {call_name}: "
@@ -158,14 +158,14 @@ class Node:
 
     def raise_stall(self, call_name: str) -> None:
         """Raise StallError, which names the ranks that have not arrived, or RankFailed if one of them has ended."""
-        self._raise_if_lost(call_name, self.native.missing())
+        self.raise_if_lost(call_name, self.native.missing())
         raise timeouts.stall_error(self.transport, call_name, self.native.missing)
 
     def raise_if_unreached(self, call_name: str) -> None:
         """After a failed access to another rank's memory: raise RankFailed if the access failed because its process ended."""
         deadline = time.monotonic() + ENDING_S
         while time.monotonic() < deadline:  # a process's memory vanishes shortly before the process ends
-            self._raise_if_lost(call_name, list(range(self.transport.size)))
+            self.raise_if_lost(call_name, list(range(self.transport.size)))
             time.sleep(0.001)
 
     def revoke(self) -> None:
@@ -173,7 +173,7 @@ class Node:
         self.given_up = True
         self.native.revoke()
 
-    def _raise_if_lost(self, call_name: str, missing: list[int]) -> None:
+    def raise_if_lost(self, call_name: str, missing: list[int]) -> None:
         """Raise RankFailed if the process of one of these ranks has ended, or if another rank has reported a rank failure."""
         ended = [rank for rank in self.native.ended() if rank in missing]
         if ended or self.native.revoked:
@@ -232,14 +232,13 @@ class _Part:
 
 
 def attach(transport: Transport) -> Node | None:
-    """Return the Node of this transport's ranks. Collective.
+    """Return the Node of this transport's ranks, which are on one node. Collective.
 
     Returns: None for one rank, for more than MOST_RANKS, without shared memory, without the kernels, and if HPCAI_NODE=0.
     """
     if not 1 < transport.size <= MOST_RANKS:
         return None
-    node, enabled = transport.node_color(), native.is_native() and os.environ.get("HPCAI_NODE") != "0"
-    if len({(node, True), *transport.exchange((node, enabled))}) > 1:
+    if not all(transport.exchange(native.is_native() and os.environ.get("HPCAI_NODE") != "0")):
         return None
     slots = transport.shared(native.slot_bytes())
     return None if slots is None else Node(transport, slots)

@@ -1,0 +1,135 @@
+"""hpcai's collectives between nodes against those of the launching MPI, interleaved in one job.
+
+    HPCAI_RANKS_PER_NODE=1 mpirun -n 2 python -m bench.fabric      # MPI's shared memory stands in for a fast fabric
+    bench/two_hosts.sh 10gbit 1 python -m bench.fabric --rows allreduce
+
+Sizes are the powers of 4 from 8 bytes on, 64 MiB, and 3/8 of each from 128 bytes on. All calls are in place; MPI's reduce-scatter and
+all-to-all are also timed with a second array, and the faster form counts. bf16 is compared with a cast, MPI's sum of f32 and a
+cast. Every result is compared with MPI's first. A ratio is the median over the rounds of MPI's time divided by hpcai's.
+"""
+
+from __future__ import annotations
+
+import argparse
+import statistics
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import numpy as np
+
+import hpcai
+from bench.harness import bind_to_core, interleaved, machine, size_of, some_of
+from hpcai import ops
+from hpcai.comm.communicator import Communicator
+from hpcai.core.xp import DTYPES, Array
+from hpcai.doctor.tuning import format_size
+
+Side = Callable[[], Any]
+
+
+class Row(NamedTuple):
+    """A collective, the name of its dtype, and the size from which its mean counts."""
+
+    kind: str
+    dtype: str = "f32"
+    from_bytes: int = 0
+
+
+ROWS = {
+    "allreduce": Row("allreduce"),
+    "f64": Row("allreduce", "f64"),
+    "bf16": Row("allreduce", "bf16"),
+    "reduce_scatter": Row("reduce_scatter"),
+    "allgather": Row("allgather"),
+    "alltoall": Row("alltoall"),
+    "broadcast": Row("broadcast", from_bytes=64 << 10),
+}
+
+POWERS = [*(8 << 2 * power for power in range(12)), 64 << 20]
+SIZES = sorted([*POWERS, *(3 * size // 8 for size in POWERS[2:])])
+SHOWN = (8, 2 << 10, 48 << 10, 512 << 10, 3 << 20, 64 << 20)
+
+
+def rivals(comm: Communicator, kind: str, x: Array) -> dict[str, Side]:
+    """Return MPI's forms of a collective. The first one works in place."""
+    MPI, world = comm.transport.MPI, comm.transport.comm  # type: ignore[attr-defined]
+    if x.dtype == DTYPES["bf16"]:
+        wide = np.empty(x.size, np.float32)
+        cast = ops.cast_into.unchecked
+
+        def through_f32() -> None:
+            world.Allreduce(MPI.IN_PLACE, cast(wide, x))
+            cast(x, wide)
+
+        return {"in place": through_f32}
+    out = np.empty(x.size // comm.size if kind == "reduce_scatter" else x.size, x.dtype)
+    forms: dict[str, dict[str, Side]] = {
+        "allreduce": {"in place": lambda: world.Allreduce(MPI.IN_PLACE, x)},
+        "allgather": {"in place": lambda: world.Allgather(MPI.IN_PLACE, x)},
+        "broadcast": {"in place": lambda: world.Bcast(x)},
+        "alltoall": {"in place": lambda: world.Alltoall(MPI.IN_PLACE, x), "second": lambda: world.Alltoall(x, out)},
+        "reduce_scatter": {
+            "in place": lambda: world.Reduce_scatter_block(MPI.IN_PLACE, x),
+            "second": lambda: world.Reduce_scatter_block(x, out),
+        },
+    }
+    return forms[kind]
+
+
+def measure(comm: Communicator, row: Row, nbytes: int, rounds: int) -> tuple[float, float]:
+    """Return hpcai's seconds for a call, and the ratio."""
+    dtype = DTYPES[row.dtype]
+    length = max(1, nbytes // dtype.itemsize)
+    if row.kind not in ("allreduce", "broadcast"):
+        length += -length % comm.size
+    x = ((np.arange(length, dtype=np.int32) + comm.rank) % 13).astype(dtype)
+    call, shaped = getattr(comm, row.kind), x.reshape(comm.size, -1) if row.kind == "alltoall" else x
+    sides = rivals(comm, row.kind, x)
+    ours = call(shaped.copy()).reshape(-1)
+    sides["in place"]()
+    if not np.array_equal(ours, x[: ours.size]):
+        raise SystemExit(f"{row.kind} of {nbytes} bytes differs from MPI's")
+    x[:] = 0  # sums of zeros stay zeros
+    sides["hpcai"] = lambda: call(shaped)
+    once_s = statistics.median(interleaved(comm, {"hpcai": sides["hpcai"]}, 1, 3)["hpcai"])
+    calls = max(2, min(2000, int(0.005 / once_s)))
+    times = interleaved(comm, sides, rounds, calls, uncounted=max(1, calls // 4))
+    own = np.array(times.pop("hpcai"))
+    return float(np.median(own)), float(min(np.median(np.array(rival) / own) for rival in times.values()))
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="bench.fabric", description=__doc__.splitlines()[0])
+    parser.add_argument("--rows", default=",".join(ROWS), type=some_of(*ROWS), help=", ".join(ROWS))
+    parser.add_argument("-b", "--begin", type=size_of, default=SIZES[0], help="smallest size in bytes (K, M, G)")
+    parser.add_argument("-e", "--end", type=size_of, default=SIZES[-1], help="largest size")
+    parser.add_argument("-n", "--rounds", type=int, default=7, help="turns of each side")
+    parser.add_argument("--all-sizes", action="store_true", help="show the time and the ratio at every size")
+    arguments = parser.parse_args()
+    comm = hpcai.init()
+    if len(comm.layout.nodes) == 1:
+        parser.error("expected ranks on several nodes, got one node; HPCAI_RANKS_PER_NODE=1 simulates them")
+    bind_to_core(comm)
+    sizes = [size for size in SIZES if arguments.begin <= size <= arguments.end]
+    shown = [size for size in sizes if size in SHOWN]
+    say = print if comm.rank == 0 else lambda line: None
+    say(f"{comm.layout}. {machine(comm)}\n")
+    say(f"| | {' | '.join(map(format_size, shown))} | mean | mean, no power of two | lowest |\n{'|---' * (len(shown) + 4)}|")
+    for name in arguments.rows.split(","):
+        results = {size: measure(comm, ROWS[name], size, arguments.rounds) for size in sizes}
+        ratios = {size: ratio for size, (_, ratio) in results.items() if size >= ROWS[name].from_bytes}
+        uneven = [ratio for size, ratio in ratios.items() if size not in POWERS]
+        means = [statistics.geometric_mean(values or [1]) for values in (list(ratios.values()), uneven)]
+        cells = " | ".join(f"{ratio:.2f}" for ratio in (*(results[size][1] for size in shown), *means))
+        lowest = min(ratios, key=ratios.__getitem__)
+        say(f"| {name} | {cells} | {ratios[lowest]:.2f} at {format_size(lowest)} |")
+        if arguments.all_sizes:
+            say(
+                "; ".join(
+                    f"{format_size(size)}: {1e6 * seconds:.1f} us, {ratio:.2f}" for size, (seconds, ratio) in results.items()
+                )
+            )
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,162 @@
+"""The native executor (kernels/cpu/network), which calls MPI's point-to-point functions itself and runs without the GIL.
+
+Its waits advance the program's own messages, run signal handlers, keep the timeout, and leave the core to a thread that computes.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+import weakref
+from collections.abc import Callable
+from typing import NamedTuple, NoReturn
+
+import numpy as np
+
+from hpcai.comm import checks
+from hpcai.comm.algorithms.schedule import Check, Compare, Copy, Fold, OnNode, Receive, Send, Span, Step, Wait
+from hpcai.comm.executors.python import LANE, Program
+from hpcai.comm.launch import host
+from hpcai.comm.launch.launcher import launch
+from hpcai.comm.protocols import Transport, is_encrypted
+from hpcai.comm.transport.mpi import abi
+from hpcai.comm.transport.mpi.requests import AGREEMENT
+from hpcai.comm.transport.mpi.transport import MpiTransport
+from hpcai.comm.transport.shared_memory import node as shared_memory
+from hpcai.comm.transport.shared_memory.node import DONE, LINK_FAILED, MISMATCH, NESTED, NOT_HERE, STALLED, Node
+from hpcai.comm.watchdog import timeouts
+from hpcai.core.xp import FOLD_CODES, Array
+from hpcai.errors import RankFailed
+from hpcai.ops import native
+
+ACTIONS = ("SEND", "RECEIVE", "WAIT", "FOLD", "COPY", "WIDEN", "NARROW", "ON_NODE", "COMPARE", "CHECK")
+SEND, RECEIVE, WAIT, FOLD, COPY, WIDEN, NARROW, ON_NODE, COMPARE, CHECK = range(len(ACTIONS))
+
+
+class Row(NamedTuple):
+    """A step for the kernels (kernels/cpu/network/executor.hpp). The root of a step on the node is its `peer`."""
+
+    action: int
+    place: int = 0
+    left: int = 0
+    right: int = 0
+    nbytes: int = 0
+    slot: int = 0
+    peer: int = 0
+    divisor: int = 1
+    kind: int = 0
+    itemsize: int = 1
+    owners: int = 0
+
+
+def why_not(transport: Transport) -> str:
+    """Return why the native executor cannot serve this transport; empty if it can."""
+    if os.environ.get("HPCAI_EXECUTOR") == "python":
+        return "$HPCAI_EXECUTOR says so"
+    if not native.is_native():
+        return "the kernels are not built"
+    if not isinstance(transport, MpiTransport):
+        return "the ranks are threads"
+    if is_encrypted(transport):
+        return "messages travel over TLS"
+    return "" if abi.functions(transport.MPI) else "the binary interface of this MPI is unknown"
+
+
+class NativeExecutor:
+    """Runs one rank's schedules over MPI. native: the kernels' object, which has the fast path."""
+
+    def __init__(self, transport: MpiTransport, node: Node | None):
+        """node: the shared memory of this rank's node; None if the rank is alone there."""
+        self.transport, self.node = transport, node
+        MPI = transport.MPI
+        functions = abi.functions(MPI)
+        assert functions is not None
+        self.native = native.kernels().Executor(
+            [*functions, transport.comm.handle, MPI.BYTE.handle],
+            abi.handle_bytes(MPI),
+            transport.first_tag + LANE,
+            list(transport.members),
+            None if node is None else node.native,
+            launch().local_size > host.node_cores(),
+            host.has_spare_core(),
+        )
+        self.native.timeout_s = transport.timeout_s
+        self.native.serve_python(threading.main_thread().ident, transport.expected, _progress_of(transport))
+
+    @property
+    def waiting_since(self) -> float:
+        """As Communicator.waiting_since, for waits on messages."""
+        return float(self.native.waiting_since)
+
+    @property
+    def waited_s(self) -> float:
+        """As Communicator.waited_s, for waits on messages."""
+        return float(self.native.waited_s)
+
+    def add(self, digest: int, program: Program) -> None:
+        """Keep the program of the call with this digest."""
+        rows = np.array([_row(step) for step in program.schedule.steps], np.int64)
+        dtypes = (FOLD_CODES.get(dtype, checks.BYTES) for dtype in (program.dtype, program.fold_dtype))
+        op = native.OPERATIONS[program.op]
+        self.native.add(digest, rows.tobytes(), program.schedule.scratch_bytes, *dtypes, op, program.has_fast_path)
+
+    def run(self, digest: int, x: Array, name: str) -> int:
+        """Run a kept program on the flat array x. Return DONE, MISMATCH, NESTED, or NOT_HERE if there is no such program."""
+        status: int = self.native.run(digest, native.address(x), x)
+        if status not in (DONE, MISMATCH, NESTED, NOT_HERE):
+            self.raise_failure(status, name)
+        return status
+
+    def raise_failure(self, status: int, name: str) -> NoReturn:
+        """Raise the error of the call `name`, which this rank has left half-way."""
+        transport = self.transport
+        if self.native.failed_on_node:
+            assert self.node is not None
+            if status != STALLED:
+                self.node.raise_failure(status, name)
+            self.node.raise_if_lost(name, self.node.native.missing())
+        if status == STALLED:
+            raise timeouts.stall_error(transport, name, transport.missing)
+        if status == LINK_FAILED:
+            with transport.failing(AGREEMENT):
+                raise transport.MPI.Exception(self.native.link_error)
+        assert status == shared_memory.ABANDONED
+        rank = transport.ranks[transport.rank]
+        raise RankFailed(f"rank {rank} cannot call {name}: another rank failed in an earlier call{transport.advice}")
+
+
+def _progress_of(transport: Transport) -> Callable[[], None]:
+    """Return `transport.progress`, without keeping the transport alive."""
+    method = weakref.WeakMethod(transport.progress)
+
+    def progress() -> None:
+        if (alive := method()) is not None:
+            alive()
+
+    return progress
+
+
+def _place(span: Span) -> int:
+    return 2 * span.start + span.buffer
+
+
+def _row(step: Step) -> Row:
+    match step:
+        case Send(slot, peer, span):
+            return Row(SEND, _place(span), nbytes=span.nbytes, slot=slot, peer=peer)
+        case Receive(slot, peer, span):
+            return Row(RECEIVE, _place(span), nbytes=span.nbytes, slot=slot, peer=peer)
+        case Wait(slot):
+            return Row(WAIT, slot=slot)
+        case Fold(out, left, right, divisor):
+            return Row(FOLD, _place(out), _place(left), _place(right), out.nbytes, divisor=divisor)
+        case Copy(out, source):
+            action = {source.nbytes: COPY, 2 * source.nbytes: WIDEN, source.nbytes / 2: NARROW}[out.nbytes]
+            return Row(action, _place(out), _place(source), nbytes=out.nbytes)
+        case OnNode(kind, span, itemsize, owners, root):
+            number = checks.NATIVE_KINDS.index(kind)
+            return Row(ON_NODE, _place(span), nbytes=span.nbytes, peer=root, kind=number, itemsize=itemsize, owners=owners)
+        case Compare(span):
+            return Row(COMPARE, _place(span))
+        case Check():
+            return Row(CHECK)

@@ -1,0 +1,71 @@
+"""The steps of schedules among the ranks of a node, for the Python executor: in shared memory, or by messages with equal bytes."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from hpcai.comm import checks
+from hpcai.comm.algorithms.schedule import OnNode, split
+from hpcai.comm.executors.python import LANE, fold
+from hpcai.comm.protocols import Pending, Transport
+from hpcai.comm.transport.shared_memory.node import DONE, MISMATCH, Node
+from hpcai.core.xp import FOLD_CODES, Array
+from hpcai.ops import native
+
+MESSAGE_BYTES = 1 << 30
+"""The longest message that a transport takes."""
+
+
+def in_memory(node: Node, step: OnNode, x: Array, op: str, digest: int) -> bool:
+    """Run the step in the node's shared memory. Return False if the ranks make different calls."""
+    kind, dtype = checks.NATIVE_KINDS.index(step.kind), FOLD_CODES.get(x.dtype, checks.BYTES)
+    signed_digest = digest - (digest >> 63 << 64)
+    status = node.native.collective(kind, dtype, native.OPERATIONS[op], 1, step.root, x, [signed_digest], step.owners)
+    if status not in (DONE, MISMATCH):
+        node.raise_failure(status, "a collective")
+    return bool(status == DONE)
+
+
+def by_messages(node: Transport, step: OnNode, x: Array, op: str, digest: int) -> bool:
+    """Run the step by messages between the node's ranks. Return False if they make different calls."""
+    if not node.agree(divmod(digest, 1 << 32)):
+        return False
+    chunks = [x[split(x.size, step.owners, owner)] for owner in range(step.owners)]
+    others = [rank for rank in range(node.size) if rank != node.rank]
+    if step.kind in checks.REDUCING:
+        _reduce_scatter(node, chunks, op)
+    if step.kind in ("allreduce", "allgather"):
+        outgoing = dict.fromkeys(others, chunks[node.rank]) if node.rank < step.owners else {}
+        _transfer(node, outgoing, {rank: chunks[rank] for rank in others if rank < step.owners})
+    elif step.kind == "broadcast" and node.rank == step.root:
+        _transfer(node, dict.fromkeys(others, x), {})
+    elif step.kind == "broadcast":
+        _transfer(node, {}, {step.root: x})
+    elif step.kind == "alltoall":
+        _transfer(node, {rank: chunks[rank].copy() for rank in others}, {rank: chunks[rank] for rank in others})
+    return True
+
+
+def _reduce_scatter(node: Transport, chunks: list[Array], op: str) -> None:
+    """Fold each chunk on its owner, in the order of the ranks."""
+    outgoing = {owner: chunk for owner, chunk in enumerate(chunks) if owner != node.rank}
+    if node.rank >= len(chunks):
+        _transfer(node, outgoing, {})
+        return
+    own = chunks[node.rank]
+    operands = np.tile(own, (node.size, 1))
+    _transfer(node, outgoing, {rank: row for rank, row in enumerate(operands) if rank != node.rank})
+    own[...] = operands[0]
+    for operand in operands[1:]:
+        fold(own, own, operand, op)
+
+
+def _transfer(node: Transport, outgoing: dict[int, Array], incoming: dict[int, Array]) -> None:
+    """Send and receive arrays, each by its peer, and wait for all."""
+    messages: list[Pending] = []
+    for start, arrays in ((node.receive, incoming), (node.send, outgoing)):
+        for peer, x in arrays.items():
+            raw = x.view(np.uint8)
+            messages += [start(raw[at : at + MESSAGE_BYTES], peer, LANE) for at in range(0, raw.size, MESSAGE_BYTES)]
+    for message in messages:
+        message.wait()

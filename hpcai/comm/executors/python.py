@@ -1,0 +1,142 @@
+"""The Python executor: the reference, and the executor of thread ranks, TLS, unknown MPIs and installations without kernels.
+
+It sends the same messages as the native executor, and gives the same bytes.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import NamedTuple
+
+import numpy as np
+
+from hpcai.comm.algorithms.schedule import ARRAY, DIGEST, Check, Compare, Copy, Fold, OnNode, Receive, Schedule, Send, Span, Wait
+from hpcai.comm.protocols import Pending, Transport
+from hpcai.comm.transport.shared_memory.node import DONE, MISMATCH, NOT_HERE
+from hpcai.core.xp import FOLD_CODES, Array, accumulation_dtype
+from hpcai.ops import native
+from hpcai.ops.reference import layers
+
+LANE = 0
+"""The transport's lane for all messages of schedules."""
+
+MAX_PROGRAMS, MAX_STEPS = 1024, 1 << 16
+"""Beyond so many programs or steps, the kept programs are dropped."""
+
+NodeCollective = Callable[[OnNode, Array, str, int], bool]
+"""Runs a step on its elements, with an operation and the call's digest. Returns False if the node's ranks make different calls."""
+
+
+class Program(NamedTuple):
+    """A schedule with the dtype and the operation of its call.
+
+    op: "sum", "max", "min" or "prod".
+    has_fast_path: whether the call may skip Python from now on.
+    """
+
+    schedule: Schedule
+    dtype: np.dtype
+    op: str
+    has_fast_path: bool = False
+
+    @property
+    def fold_dtype(self) -> np.dtype:
+        """The dtype of the values in folds."""
+        return accumulation_dtype(self.dtype) if self.schedule.widens else self.dtype
+
+
+class PythonExecutor:
+    """Runs one rank's schedules on a transport. waited_s: the seconds that it has waited for messages of openings."""
+
+    native = None
+    waiting_since = 0.0  # the transport records its own waits
+
+    def __init__(self, transport: Transport, on_node: NodeCollective | None):
+        """on_node: None if the rank is alone on its node."""
+        self.transport, self.on_node = transport, on_node
+        self.waited_s = 0.0
+        self._programs: dict[int, Program] = {}
+        self._kept_steps = 0
+        self._scratch = np.zeros(0, np.uint8)
+
+    def add(self, digest: int, program: Program) -> None:
+        """Keep the program of the call with this digest."""
+        if len(self._programs) >= MAX_PROGRAMS or self._kept_steps > MAX_STEPS:
+            self._programs.clear()
+            self._kept_steps = 0
+        self._programs[digest] = program
+        self._kept_steps += len(program.schedule.steps)
+        if self._scratch.size < program.schedule.scratch_bytes:
+            self._scratch = np.zeros(program.schedule.scratch_bytes, np.uint8)
+
+    def run(self, digest: int, x: Array, name: str) -> int:
+        """Run a kept program on the flat array x. Return DONE, MISMATCH, or NOT_HERE if there is no such program."""
+        if (program := self._programs.get(digest)) is None:
+            return NOT_HERE
+        return native.in_default_float_mode(self._run, program, digest, x.view(np.uint8) if x.nbytes else x)
+
+    def _run(self, program: Program, digest: int, array: Array) -> int:
+        def memory(span: Span) -> Array:
+            return (array if span.buffer == ARRAY else self._scratch)[span.start : span.stop]
+
+        own_digest = memory(DIGEST).view(np.uint64)
+        own_digest[0] = digest
+        in_flight: dict[int, Pending] = {}
+        is_checked, node_agrees = False, True
+        for step in program.schedule.steps:
+            match step:
+                case Send(slot, peer, span):
+                    in_flight[slot] = self.transport.send(memory(span), peer, LANE)
+                case Receive(slot, peer, span):
+                    in_flight[slot] = self.transport.receive(memory(span), peer, LANE)
+                case Wait(slot):
+                    self._wait(in_flight.pop(slot), is_for_late_rank=not is_checked)
+                case Fold(out, left, right, divisor):
+                    operands = (memory(span).view(program.fold_dtype) for span in (out, left, right))
+                    fold(*operands, op=program.op, divisor=divisor)
+                case Copy(out, source):
+                    _copy(memory(out), memory(source), program.dtype)
+                case OnNode(kind, span, itemsize) if node_agrees:
+                    assert self.on_node is not None
+                    dtype = program.fold_dtype if kind in ("allreduce", "reduce_scatter") else np.dtype(f"V{itemsize}")
+                    node_agrees = self.on_node(step, memory(span).view(dtype), program.op, digest)
+                    if not node_agrees:
+                        own_digest[0] = 0
+                case Compare(span):
+                    if memory(span).view(np.uint64)[0] != own_digest[0]:
+                        own_digest[0] = 0
+                case Check():
+                    if own_digest[0] == 0:
+                        return MISMATCH
+                    is_checked = True
+        return DONE
+
+    def _wait(self, message: Pending, is_for_late_rank: bool) -> None:
+        began = time.monotonic()
+        message.wait()
+        if is_for_late_rank:
+            self.waited_s += time.monotonic() - began
+
+
+def fold(out: Array, left: Array, right: Array, op: str, divisor: int = 1) -> None:
+    """out = (left OP right) / divisor. 16-bit floats go through f32. `out` may be an operand."""
+    if native.is_native():
+        codes = FOLD_CODES[out.dtype], native.OPERATIONS[op]
+        operands = [native.address(left), native.address(right)]
+        native.kernels().fold_ranks(*codes, [native.address(out)], operands, divisor, 0, out.size)
+        return
+    result = layers.fold_into(left.astype(accumulation_dtype(out.dtype)), right, op)
+    if divisor > 1:
+        layers.divide_into(result.view(result.real.dtype), divisor)
+    layers.cast_into(out, result)
+
+
+def _copy(out: Array, source: Array, dtype: np.dtype) -> None:
+    """Copy bytes, or convert between f32 and `dtype` if the lengths differ."""
+    if out.size == source.size:
+        out[...] = source
+    elif out.size > source.size:
+        native.cast_into.unchecked(out.view(np.float32), source.view(dtype))  # type: ignore[attr-defined]
+    else:
+        native.cast_into.unchecked(out.view(dtype), source.view(np.float32))  # type: ignore[attr-defined]

@@ -1,0 +1,161 @@
+"""Runs a communicator's collectives as schedules: it chooses the algorithm, builds the schedule once, and gives it to an executor."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import numpy as np
+
+from hpcai.comm import checks, cost_model
+from hpcai.comm.algorithms import table
+from hpcai.comm.algorithms.schedule import Call, Pacing, ceil_div
+from hpcai.comm.executors import native as native_executor
+from hpcai.comm.executors import on_node
+from hpcai.comm.executors.native import NativeExecutor
+from hpcai.comm.executors.python import NodeCollective, Program, PythonExecutor
+from hpcai.comm.layout import Layout
+from hpcai.comm.protocols import Transport
+from hpcai.comm.transport.mpi.transport import MpiTransport
+from hpcai.comm.transport.shared_memory import node as shared_memory
+from hpcai.comm.transport.shared_memory.node import DONE, NOT_HERE, Node
+from hpcai.core.xp import Array, accumulation_dtype
+from hpcai.ops import native
+
+NOTHING = np.empty(0, np.uint8)
+
+ONLY_COMPARED = 2
+"""Added to the first number of a key whose call is compared and not run, so that it has a digest of its own."""
+
+INLINE_BYTES = 120
+"""So many bytes of each rank's pickle travel with its length."""
+
+
+class Runner:
+    """The collectives of one rank that need messages.
+
+    layout: the one that the schedules follow. On a single node without shared memory, each rank counts as a node.
+    memory: the shared memory of this rank's node; None if the rank is alone there, or if the ranks have none.
+    selection: by which "auto" chooses; None if all ranks share memory, where only named algorithms need messages.
+    why_python: why the Python executor runs the schedules; empty if the native executor does.
+    """
+
+    def __init__(self, transport: Transport, layout: Layout, memory: Node | None):
+        """Collective, unless all ranks share memory. memory: the memory that they share."""
+        self.transport, self.layout, self.memory = transport, layout, memory
+        self.pacing = Pacing()
+        self.selection = cost_model.agree(transport, layout) if memory is None else None
+        self._node_transport: Transport | None = None
+        if memory is None and len(layout.nodes) == 1:
+            self.layout = Layout(range(layout.size))
+        elif memory is None and layout.largest > 1:
+            self._join_node()
+        self._shape = table.WorldShape.of(self.layout)
+        self.why_python = native_executor.why_not(transport)
+        if self._node_transport is not None and self.memory is None:
+            self.why_python = self.why_python or "the ranks of this node share no memory"
+        self.executor: NativeExecutor | PythonExecutor
+        if isinstance(transport, MpiTransport) and not self.why_python:
+            self.executor = NativeExecutor(transport, self.memory)
+        else:
+            self.executor = PythonExecutor(transport, self._node_collective())
+
+    def _join_node(self) -> None:
+        node = self.layout.node_of(self.transport.rank)
+        is_alone = len(self.layout.nodes[node]) == 1
+        self._node_transport = self.transport.split(None if is_alone else node, self.transport.rank)
+        if self._node_transport is not None:
+            self.memory = shared_memory.attach(self._node_transport)
+
+    def _node_collective(self) -> NodeCollective | None:
+        if self.memory is not None:
+            return partial(on_node.in_memory, self.memory)
+        return None if self._node_transport is None else partial(on_node.by_messages, self._node_transport)
+
+    @property
+    def waiting_since(self) -> float:
+        """As Communicator.waiting_since, for the executor and the node."""
+        return max(part.waiting_since for part in self._waiting_parts())
+
+    @property
+    def waited_s(self) -> float:
+        """As Communicator.waited_s, for the executor and the node."""
+        return sum(part.waited_s for part in self._waiting_parts())
+
+    def _waiting_parts(self) -> list[NativeExecutor | PythonExecutor | Transport]:
+        """Return what waits for this runner alone. The memory of a single node is its communicator's."""
+        if self._node_transport is None:
+            return [self.executor]
+        return [self.executor, self._node_transport if self.memory is None else self.memory.native]
+
+    def limit_waits(self, seconds: float) -> None:
+        """Set the timeout of the executor and of the node."""
+        for part in (self.executor.native, self._node_transport, self.memory and self.memory.native):
+            if part is not None:
+                part.timeout_s = seconds
+
+    def agree(self, key: checks.Key, name: str) -> int:
+        """Compare the call `name` with the other ranks' calls. Return DONE, MISMATCH or NESTED."""
+        digest = checks.digest((key[0] + ONLY_COMPARED, *key[1:]))
+        return self._execute(digest, Call("agree"), NOTHING, "", "", name)
+
+    def run(self, key: checks.Key, kind: str, x: Array, op: str, root: int, algorithm: str) -> int:
+        """Compare a collective with the other ranks' calls, and run it on the flat array x. Return as `agree`."""
+        size = self.layout.size
+        widens = bool(op) and size > 2 and accumulation_dtype(x.dtype) != x.dtype  # a single fold rounds once anyway
+        call = Call(kind, x.size, x.itemsize, widens, size if op == "mean" else 1, int(root))
+        if algorithm == "auto":
+            assert self.selection is not None
+            algorithm = cost_model.choose_for(call, self._shape, self.selection.constants)
+        if algorithm == "mpi" and op == "prod" and x.dtype.kind == "c":
+            algorithm = "ring"  # a library may round a * b and b * a differently, so that ranks would get different bytes
+        status = self._execute(checks.digest(key), call, x, op, algorithm, kind)
+        if status == DONE and algorithm == "mpi" and x.size:
+            self._run_library(x, op)
+        return status
+
+    def _execute(self, digest: int, call: Call, x: Array, op: str, algorithm: str, name: str) -> int:
+        status = self.executor.run(digest, x, name)
+        if status == NOT_HERE:
+            schedule = table.build(self.layout, self.transport.rank, call, algorithm, self.pacing)
+            fold_op = "sum" if op in ("", "mean") else op
+            self.executor.add(digest, Program(schedule, x.dtype, fold_op, has_fast_path=algorithm != "mpi"))
+            status = self.executor.run(digest, x, name)
+        return status
+
+    def _run_library(self, x: Array, op: str) -> None:
+        """Run MPI_Allreduce and unify NaNs: the library may add in another order on each rank, and so produce different NaNs."""
+        assert isinstance(self.transport, MpiTransport)
+        native.in_default_float_mode(self.transport.library_allreduce, x, op)
+        if op in ("sum", "mean", "prod") and x.dtype.kind not in "iu":
+            native.unify_nans(x)
+
+    def gather_bytes(self, key: checks.Key, raw: bytes) -> tuple[int, list[bytes]]:
+        """Compare a call with the other ranks' calls, and return its status and every rank's bytes.
+
+        An all-gather brings the lengths and the first INLINE_BYTES bytes. The rests follow in one more collective.
+        """
+        rank = self.transport.rank
+        heads = np.zeros(self.layout.size, [("length", np.int64), ("inline", f"V{INLINE_BYTES}")])
+        heads[rank] = len(raw), raw[:INLINE_BYTES].ljust(INLINE_BYTES)
+        if (status := self.run(key, "allgather", heads, "", 0, "auto")) != DONE:
+            return status, []
+        lengths = heads["length"].tolist()
+        rests = self._gather_rests(raw[INLINE_BYTES:], [max(0, length - INLINE_BYTES) for length in lengths])
+        return DONE, [
+            inline[:length] + rest for length, inline, rest in zip(lengths, heads["inline"].tolist(), rests, strict=True)
+        ]
+
+    def _gather_rests(self, own: bytes, lengths: list[int]) -> list[bytes]:
+        """Return every rank's bytes: by a broadcast if one rank has any, else by a sum in which the others have zeros."""
+        holders = [rank for rank, length in enumerate(lengths) if length]
+        if not holders:
+            return [b""] * len(lengths)
+        starts = np.cumsum([0, *lengths]).tolist()
+        step = 1 << max(3, starts[-1].bit_length() - 4)  # few lengths occur, and so few schedules
+        words = np.zeros(ceil_div(starts[-1], step) * step // 8, np.uint64)
+        joined, rank = words.view(np.uint8), self.transport.rank
+        joined[starts[rank] : starts[rank + 1]] = np.frombuffer(own, np.uint8)
+        kind, op, root = ("broadcast", "", holders[0]) if len(holders) == 1 else ("allreduce", "sum", 0)
+        status = self.run(checks.key(rank, kind, words, op, root, "auto", None), kind, words, op, root, "auto")
+        assert status == DONE, "the ranks have compared this call"
+        return [joined[start : start + length].tobytes() for start, length in zip(starts, lengths, strict=False)]

@@ -1,0 +1,39 @@
+"""The binary interface of the MPI library that mpi4py has loaded, so that kernels built without mpi.h can call it.
+
+A handle is an int in MPICH's ABI, which Intel MPI, Cray MPICH and MVAPICH share. It is a pointer in Open MPI's ABI and in the
+standard ABI of MPI 5.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import functools
+from typing import Any
+
+VENDORS = ("MPICH", "Intel MPI", "MVAPICH", "MVAPICH2", "Open MPI")
+"""The names that mpi4py gives to libraries of the first two ABIs."""
+
+NAMES = ("MPI_Isend", "MPI_Irecv", "MPI_Test")
+
+
+def handle_bytes(MPI: Any) -> int:
+    """Return the size of a handle."""
+    return int(MPI._sizeof(MPI.Comm))
+
+
+@functools.cache
+def functions(MPI: Any) -> list[int] | None:
+    """Return the addresses of the functions of NAMES; None if the library's ABI is unknown."""
+    try:
+        has_standard_abi = hasattr(MPI, "Get_abi_version") and MPI.Get_abi_version()[0] == 1
+    except NotImplementedError:
+        has_standard_abi = False
+    if MPI.get_vendor()[0] not in VENDORS and not has_standard_abi:
+        return None
+    if not handle_bytes(MPI) == MPI._sizeof(MPI.Request) == MPI._sizeof(MPI.Datatype):
+        return None
+    # As the dynamic linker does for mpi4py: a profiler or a host program comes first, then the module's own libraries.
+    scopes = ctypes.CDLL(None), ctypes.CDLL(MPI.__file__)
+    found = [next((getattr(scope, name) for scope in scopes if hasattr(scope, name)), None) for name in NAMES]
+    addresses = [ctypes.cast(function, ctypes.c_void_p).value or 0 for function in found if function is not None]
+    return addresses if len(addresses) == len(NAMES) else None

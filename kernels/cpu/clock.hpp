@@ -1,0 +1,23 @@
+// Time, for the waits of collectives.
+#pragma once
+#include <time.h>
+
+namespace hpcai::cpu {
+
+constexpr double kSuspended = 1;   // a longer pause counts as this many seconds: all ranks were suspended, or this rank had no core
+constexpr double kSignals = 0.05;  // seconds between two checks for signals, each of which takes the GIL
+
+// Seconds, as Python's time.monotonic counts them.
+inline double now() {
+    timespec t;
+    clock_gettime(CLOCK_MONOTONIC, &t);
+    return double(t.tv_sec) + 1e-9 * double(t.tv_nsec);
+}
+
+// For less than a second. A signal ends the sleep early.
+inline void sleep_for(double seconds) {
+    const timespec length{0, long(1e9 * seconds)};
+    nanosleep(&length, nullptr);
+}
+
+}  // namespace hpcai::cpu

@@ -1,0 +1,179 @@
+#include "executor.hpp"
+
+#include <sched.h>
+#include <sys/mman.h>
+
+#include <algorithm>
+#include <cstring>
+#include <new>
+
+#include "../clock.hpp"
+#include "../float_mode.hpp"
+
+namespace hpcai::cpu {
+namespace {
+
+constexpr std::size_t kMaxPrograms = 1024, kMaxSteps = 1 << 18;  // that are kept; the steps take 22 MiB
+
+// Seconds for which a wait yields its core before it sleeps, and then sleeps between polls.
+constexpr double kYielding = 0.001, kNap = 0.0001;
+constexpr double kOverlapNap = 0.0004;  // the longest sleep while another thread computes
+constexpr double kProgress = 0.00005;   // between two looks at the headers of the program's own messages
+
+std::size_t itemsize_of(Type type) {
+    constexpr std::size_t kBytes[] = {2, 2, 4, 8, 4, 8, 1, 2, 1, 2, 4, 8, 8, 16, 1};
+    static_assert(std::size(kBytes) == BYTES + 1, "one for each type");
+    return kBytes[type];
+}
+
+}  // namespace
+
+Executor::Executor(std::unique_ptr<Link> link, Node* node, bool crowded, bool has_spare_core)
+    : link_(std::move(link)), node_(node), spins_(crowded ? 20 : 1000), has_spare_core_(has_spare_core) {}
+
+// After a failure MPI or another rank may still write into the scratch.
+Executor::~Executor() {
+    if (buffers_[1] && failure_ == DONE) munmap(buffers_[1], scratch_bytes_);
+}
+
+void Executor::add(std::uint64_t digest, Program program) {
+    reserve(program.scratch_bytes);
+    if (programs_.size() >= kMaxPrograms || kept_steps_ > kMaxSteps) {
+        programs_.clear();
+        kept_steps_ = 0;
+    }
+    kept_steps_ += program.steps.size();
+    programs_[digest] = std::move(program);
+}
+
+const Program* Executor::find(std::uint64_t digest) const {
+    const auto found = programs_.find(digest);
+    return found == programs_.end() ? nullptr : &found->second;
+}
+
+// Pages that no call touches, such as most of the opening's inbox, take no memory.
+void Executor::reserve(std::size_t scratch_bytes) {
+    if (scratch_bytes <= scratch_bytes_ || failure_ != DONE) return;
+    void* memory = mmap(nullptr, scratch_bytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+    if (memory == MAP_FAILED) throw std::bad_alloc();
+    if (buffers_[1]) munmap(buffers_[1], scratch_bytes_);
+    buffers_[1] = static_cast<unsigned char*>(memory);
+    scratch_bytes_ = scratch_bytes;
+}
+
+Status Executor::run(const Program& program, std::uint64_t call_digest, unsigned char* array) {
+    if (in_call_) return NESTED;
+    if (failure_ != DONE) return ABANDONED;
+    const DefaultFloatMode mode;
+    in_call_ = true;
+    buffers_[0] = array;
+    digest() = call_digest;
+    node_key_[0] = std::int64_t(call_digest);
+    is_checked_ = node_differs_ = false;
+    signals_due_ = 0;
+    Status status = DONE;
+    for (const Step& step : program.steps)
+        if ((status = take(program, step)) != DONE) break;
+    if (status != DONE && status != MISMATCH) {
+        failure_ = status;
+        must_keep_array |= in_flight_ > 0 && is_checked_;
+    }
+    in_call_ = false;
+    return status;
+}
+
+inline Status Executor::take(const Program& program, const Step& step) {
+    unsigned char* const place = at(step.place);
+    const auto bytes = std::size_t(step.nbytes);
+    switch (Action(step.action)) {
+        case SEND: return started(link_->send(int(step.slot), int(step.peer), place, bytes));
+        case RECEIVE: return started(link_->receive(int(step.slot), int(step.peer), place, bytes));
+        case WAIT: return wait(int(step.slot));
+        case ON_NODE: return on_node(program, step);
+        case FOLD: {
+            void* const out = place;
+            const void* const operands[] = {at(step.left), at(step.right)};
+            fold_ranks(program.fold_type, program.op, &out, 1, operands, 2, step.divisor, 0, bytes / itemsize_of(program.fold_type));
+            return DONE;
+        }
+        case COPY: std::memcpy(place, at(step.left), bytes); return DONE;
+        case WIDEN: cast(F32, program.array_type, place, at(step.left), bytes / 4); return DONE;
+        case NARROW: cast(program.array_type, F32, place, at(step.left), bytes / 2); return DONE;
+        case COMPARE:
+            if (std::memcmp(place, &digest(), sizeof digest())) digest() = 0;
+            return DONE;
+        case CHECK: is_checked_ = true; return digest() ? DONE : MISMATCH;
+    }
+    return DONE;
+}
+
+Status Executor::on_node(const Program& program, const Step& step) {
+    if (node_differs_) return DONE;
+    const auto itemsize = std::size_t(step.itemsize);
+    Work work{Kind(step.kind), BYTES, program.op, 1, int(step.peer), node_->rank, node_->size, at(step.place),
+              std::size_t(step.nbytes) / itemsize, itemsize, int(step.owners)};
+    if (work.reduces()) work.type = program.fold_type;
+    const Status status = node_->collective(work, node_key_);
+    if (status == MISMATCH && !is_checked_) {
+        node_differs_ = true;
+        digest() = 0;
+        return DONE;
+    }
+    failed_on_node = status != DONE;
+    must_keep_array |= std::exchange(node_->must_keep_array, false);
+    return status;
+}
+
+inline Status Executor::started(int error) {
+    ++in_flight_;
+    link_error = error;
+    return error ? LINK_FAILED : DONE;
+}
+
+inline Status Executor::poll(int slot, bool& complete) {
+    if ((link_error = link_->test(slot, complete))) return LINK_FAILED;
+    in_flight_ -= complete;
+    return DONE;
+}
+
+inline Status Executor::wait(int slot) {
+    bool complete = false;
+    for (int spins = gives_way() ? 1 : spins_; spins > 0; --spins)
+        if (const Status status = poll(slot, complete); status != DONE || complete) return status;
+    double begin = now();
+    const Status status = wait_long(slot, begin);
+    waiting_since.store(0, std::memory_order_relaxed);
+    if (!is_checked_) waited_s.store(waited_s.load(std::memory_order_relaxed) + now() - begin, std::memory_order_relaxed);
+    return status;
+}
+
+// Yield the core, then sleep. `begin` moves on by the time for which the job was suspended.
+Status Executor::wait_long(int slot, double& begin) {
+    if (!signals_due_) signals_due_ = begin + kSignals;
+    double overlap_nap = kOverlapNap / 16, progress_due = begin;
+    for (double looked = begin;;) {
+        bool complete = false;
+        if (const Status status = poll(slot, complete); status != DONE || complete) return status;
+        const double before = std::exchange(looked, now());
+        if (looked - before > kSuspended) begin += looked - before - kSuspended;
+        waiting_since.store(begin, std::memory_order_relaxed);
+        if (looked - begin > timeout_s) return STALLED;
+
+        const bool expects_headers = looked >= progress_due && __atomic_load_n(expected, __ATOMIC_RELAXED) > 0;
+        if (expects_headers || looked >= signals_due_) {
+            if (!on_wait(expects_headers)) return INTERRUPTED;
+            signals_due_ = looked + kSignals;
+            progress_due = looked + kProgress;
+        }
+        if (gives_way()) {
+            sleep_for(overlap_nap);
+            overlap_nap = std::min(2 * overlap_nap, kOverlapNap);
+        } else if (looked - begin < kYielding) {
+            sched_yield();
+        } else {
+            sleep_for(kNap);
+        }
+    }
+}
+
+}  // namespace hpcai::cpu

@@ -1,0 +1,94 @@
+// The native executor: runs one rank's schedules (hpcai/comm/algorithms/schedule.py) over a link, without Python between the steps.
+#pragma once
+#include <atomic>
+#include <functional>
+#include <memory>
+#include <unordered_map>
+
+#include "../node/node.hpp"
+#include "link.hpp"
+
+namespace hpcai::cpu {
+
+#define HPCAI_ACTIONS(EACH) \
+    EACH(SEND) EACH(RECEIVE) EACH(WAIT) EACH(FOLD) EACH(COPY) EACH(WIDEN) EACH(NARROW) EACH(ON_NODE) EACH(COMPARE) EACH(CHECK)
+enum Action : int { HPCAI_ACTIONS(HPCAI_MEMBER) };
+
+// A step as `Row` in hpcai/comm/executors/native.py has it. A place is 2 * offset in the array, or 2 * offset + 1 in the scratch.
+#define HPCAI_STEP(EACH) \
+    EACH(action) EACH(place) EACH(left) EACH(right) EACH(nbytes) EACH(slot) EACH(peer) EACH(divisor) EACH(kind) EACH(itemsize) EACH(owners)
+#define HPCAI_INTEGER(NAME) std::int64_t NAME;
+struct Step { HPCAI_STEP(HPCAI_INTEGER) };
+
+constexpr std::size_t kDigestOffset = kLine - 8;  // in the scratch, as DIGEST
+
+// A schedule, with the types and the operation of its call.
+struct Program {
+    std::vector<Step> steps;
+    std::size_t scratch_bytes;
+    Type array_type, fold_type;
+    Op op;
+    bool has_fast_path;  // whether the call may skip Python from now on
+};
+
+class Executor {
+public:
+    // node: of this rank and the others on its node; null if it is alone. crowded: there are more ranks than cores.
+    Executor(std::unique_ptr<Link> link, Node* node, bool crowded, bool has_spare_core);
+    ~Executor();
+    Executor(const Executor&) = delete;
+    Executor& operator=(const Executor&) = delete;
+
+    // Keep the program of the call with this digest. Old programs are dropped when there are too many.
+    void add(std::uint64_t digest, Program program);
+    const Program* find(std::uint64_t digest) const;
+    Status run(const Program& program, std::uint64_t digest, unsigned char* array);
+
+    bool in_call() const { return in_call_; }
+    // DONE, or the reason for which this rank has left a call half-way. Later calls end with ABANDONED.
+    Status failure() const { return failure_; }
+    bool failed_on_node = false;
+    int link_error = 0;
+    // Set by a call that failed while MPI or another rank may still use its array: the array must never be freed.
+    bool must_keep_array = false;
+
+    double timeout_s = 0;
+    // A long wait calls `on_wait` for signals, and often (with true) while `expected` is above 0. It returns false to end the wait.
+    std::function<bool(bool)> on_wait;
+    const std::int64_t* expected = nullptr;
+    // As in Barrier. Only waits before the check count in `waited_s`: these are for late ranks, not for transfers.
+    std::atomic<double> waiting_since{0}, waited_s{0};
+    // Whether a thread of this process computes beside the collectives, so that waits must leave it the core.
+    static inline std::atomic<bool> computing{false};
+
+private:
+    unsigned char* at(std::int64_t place) const { return buffers_[place & 1] + (place >> 1); }
+    std::uint64_t& digest() const { return *reinterpret_cast<std::uint64_t*>(buffers_[1] + kDigestOffset); }
+    void reserve(std::size_t scratch_bytes);
+    Status take(const Program& program, const Step& step);
+    Status on_node(const Program& program, const Step& step);
+    Status started(int error);
+    Status poll(int slot, bool& complete);
+    Status wait(int slot);
+    Status wait_long(int slot, double& begin);
+    bool gives_way() const { return !has_spare_core_ && computing.load(std::memory_order_relaxed); }
+
+    const std::unique_ptr<Link> link_;
+    Node* const node_;
+    const int spins_;
+    const bool has_spare_core_;
+    std::unordered_map<std::uint64_t, Program> programs_;
+    std::size_t kept_steps_ = 0;
+    unsigned char* buffers_[2] = {};  // the array of the running call, and the scratch
+    std::size_t scratch_bytes_ = 0;
+    Status failure_ = DONE;
+    bool in_call_ = false;
+
+    // Of the running call.
+    std::int64_t node_key_[kKey] = {};
+    int in_flight_ = 0;
+    bool is_checked_ = false, node_differs_ = false;
+    double signals_due_ = 0;
+};
+
+}  // namespace hpcai::cpu

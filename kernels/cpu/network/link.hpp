@@ -1,0 +1,67 @@
+// Links: the ways in which the executor's messages reach ranks of other nodes.
+#pragma once
+#include <cstddef>
+#include <cstdint>
+#include <utility>
+#include <vector>
+
+namespace hpcai::cpu {
+
+constexpr int kMaxInFlight = 64;  // as MAX_IN_FLIGHT of hpcai/comm/algorithms/schedule.py
+
+// Messages between two ranks arrive in order. Each has a slot until it is complete. All methods return 0, or an error code.
+class Link {
+public:
+    virtual ~Link() = default;
+    virtual int send(int slot, int peer, const unsigned char* data, std::size_t bytes) = 0;
+    virtual int receive(int slot, int peer, unsigned char* data, std::size_t bytes) = 0;
+    // Move all messages as far as that goes without waiting, and tell whether this one is complete.
+    virtual int test(int slot, bool& complete) = 0;
+};
+
+// What Python has found out about the MPI library that mpi4py has loaded, and about the communicator.
+struct MpiBinding {
+    std::uintptr_t isend, irecv, test;  // addresses of functions
+    std::uintptr_t comm, byte;          // handles
+    int tag;
+    std::vector<int> members;  // each rank's number in `comm`
+};
+
+// MPI's point-to-point calls, without mpi.h. A Handle is an int in MPICH's ABI, and a pointer in Open MPI's and in MPI 5's.
+template <class Handle>
+class MpiLink final : public Link {
+public:
+    explicit MpiLink(MpiBinding binding)
+        : isend_(reinterpret_cast<Send>(binding.isend)), irecv_(reinterpret_cast<Receive>(binding.irecv)),
+          test_(reinterpret_cast<Test>(binding.test)), comm_(Handle(binding.comm)), byte_(Handle(binding.byte)), tag_(binding.tag),
+          members_(std::move(binding.members)) {}
+
+    int send(int slot, int peer, const unsigned char* data, std::size_t bytes) override {
+        return isend_(data, int(bytes), byte_, members_[peer], tag_, comm_, &requests_[slot]);
+    }
+    int receive(int slot, int peer, unsigned char* data, std::size_t bytes) override {
+        return irecv_(data, int(bytes), byte_, members_[peer], tag_, comm_, &requests_[slot]);
+    }
+    int test(int slot, bool& complete) override {
+        std::uint64_t status[8];  // MPI_STATUS_IGNORE differs between the ABIs; the longest status has 32 bytes
+        int flag = 0;
+        const int error = test_(&requests_[slot], &flag, status);
+        complete = flag;
+        return error;
+    }
+
+private:
+    using Send = int (*)(const void*, int, Handle, int, int, Handle, Handle*);
+    using Receive = int (*)(void*, int, Handle, int, int, Handle, Handle*);
+    using Test = int (*)(Handle*, int*, void*);
+
+    const Send isend_;
+    const Receive irecv_;
+    const Test test_;
+    const Handle comm_, byte_;
+    const int tag_;
+    const std::vector<int> members_;
+    Handle requests_[kMaxInFlight] = {};
+};
+
+}  // namespace hpcai::cpu

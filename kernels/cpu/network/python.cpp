@@ -1,0 +1,109 @@
+#include "python.hpp"
+
+#include <nanobind/stl/array.h>
+#include <nanobind/stl/vector.h>
+
+#include <algorithm>
+#include <cstring>
+
+#include "../node/python.hpp"
+#include "executor.hpp"
+
+namespace nb = nanobind;
+
+namespace hpcai::cpu {
+namespace {
+
+using Address = std::uintptr_t;
+
+// These members are read and written under the GIL.
+struct PythonExecutor : Executor {
+    using Executor::Executor;
+    int size = 0;                  // of the communicator
+    unsigned long caller = 0;      // the thread that may take the fast path, as Python numbers it; 0: none
+    std::uint64_t fast_calls = 0;  // calls that took it
+};
+
+// The digest 0 says that ranks differ. Like `digest` in hpcai/comm/checks.py.
+std::uint64_t call_digest(const std::int64_t* key) { return std::max<std::uint64_t>(1, digest_of(key)); }
+
+// Run the program on the memory of `array`, without the GIL.
+Status run(PythonExecutor& executor, const Program& program, std::uint64_t digest, unsigned char* data, PyObject* array) {
+    PyThreadState* state = PyEval_SaveThread();
+    const Status status = executor.run(program, digest, data);
+    PyEval_RestoreThread(state);
+    if (status == DONE) return status;
+    if (std::exchange(executor.must_keep_array, false)) Py_INCREF(array);
+    if (status == INTERRUPTED) throw nb::python_error();
+    return status;
+}
+
+// NOT_HERE: nothing was done, and Python must check the call, or make its schedule.
+Status try_fast_path(PythonExecutor& executor, PyObject* const* arguments) {
+    PlainCall call;
+    if (!read_plain_call(executor.caller, executor.size, arguments, call)) return NOT_HERE;
+    const std::uint64_t digest = call_digest(call.key);
+    const Program* program = executor.find(digest);
+    if (!program || !program->has_fast_path) return NOT_HERE;
+    ++executor.fast_calls;
+    return run(executor, *program, digest, call.work.x, arguments[1]);
+}
+
+void construct(PythonExecutor* self, const std::array<Address, 5>& library, int handle_bytes, int tag, std::vector<int> members,
+               nb::handle node, bool crowded, bool has_spare_core) {
+    const int size = int(members.size());
+    const auto [isend, irecv, test, comm, byte] = library;
+    MpiBinding binding{isend, irecv, test, comm, byte, tag, std::move(members)};
+    std::unique_ptr<Link> link;
+    if (handle_bytes == sizeof(int)) link = std::make_unique<MpiLink<int>>(std::move(binding));
+    else link = std::make_unique<MpiLink<void*>>(std::move(binding));
+    new (self) PythonExecutor(std::move(link), node.is_none() ? nullptr : &node_of(node), crowded, has_spare_core);
+    self->size = size;
+}
+
+// rows: the steps, as 64-bit integers. A running call reads its program and the scratch, so nothing may be added within it.
+void add(PythonExecutor& executor, std::uint64_t digest, nb::bytes rows, std::size_t scratch_bytes, int array_type, int fold_type, int op,
+         bool has_fast_path) {
+    if (executor.in_call()) return;
+    std::vector<Step> steps(rows.size() / sizeof(Step));
+    std::memcpy(steps.data(), rows.c_str(), steps.size() * sizeof(Step));
+    executor.add(digest, {std::move(steps), scratch_bytes, Type(array_type), Type(fold_type), Op(op), has_fast_path});
+}
+
+// NOT_HERE: there is no program for this digest.
+int run_known(PythonExecutor& executor, std::uint64_t digest, Address data, nb::handle array) {
+    if (executor.in_call()) return NESTED;
+    const Program* program = executor.find(digest);
+    return program ? run(executor, *program, digest, reinterpret_cast<unsigned char*>(data), array.ptr()) : NOT_HERE;
+}
+
+// expected: a dict that is not empty while the program awaits headers of messages. A wait reads only its length, without the GIL.
+void serve_python(PythonExecutor& executor, unsigned long main_thread, nb::dict expected, nb::object progress) {
+    static_assert(sizeof(Py_ssize_t) == sizeof(std::int64_t));
+    executor.expected = reinterpret_cast<const std::int64_t*>(&reinterpret_cast<PyDictObject*>(expected.ptr())->ma_used);
+    executor.on_wait = serving_python(main_thread, expected, progress);
+}
+
+}  // namespace
+
+void add_executor(nb::module_& module) {
+    module.def("set_computing", [](bool computing) { Executor::computing = computing; });
+    using E = PythonExecutor;
+    nb::class_<E>(module, "Executor")
+        .def("__init__", &construct, nb::arg(), nb::arg(), nb::arg(), nb::arg(), nb::arg().none(), nb::arg(), nb::arg(), nb::keep_alive<1, 6>())
+        .def_prop_ro("try_fast_path", &bind_fast_path<E, try_fast_path>)
+        .def("add", &add)
+        .def("run", &run_known, nb::arg(), nb::arg(), nb::arg().none())
+        .def("serve_python", &serve_python)
+        .def_rw("caller", &E::caller)
+        .def_ro("fast_calls", &E::fast_calls)
+        .def_rw("timeout_s", &E::timeout_s)
+        .def_ro("failed_on_node", &E::failed_on_node)
+        .def_ro("link_error", &E::link_error)
+        .def_prop_ro("waiting_since", [](E& executor) { return executor.waiting_since.load(std::memory_order_relaxed); })
+        .def_prop_ro("waited_s", [](E& executor) { return executor.waited_s.load(std::memory_order_relaxed); })
+        .def_prop_ro("interrupted", [](E& executor) { return executor.failure() == INTERRUPTED; })
+        .def_prop_ro("in_call", &E::in_call);
+}
+
+}  // namespace hpcai::cpu

@@ -1,0 +1,171 @@
+"""Runs the schedules of all ranks on symbols, under the strictest rules of MPI.
+
+Every byte of every input is a symbol of its own, a random number of 64 bits. A fold adds symbols and a division multiplies them,
+so a result tells which inputs went into it, and how often. A send completes only after its receive has started, and touching the
+bytes of a message in flight is an error.
+"""
+
+from collections import defaultdict, deque
+
+import numpy as np
+
+from hpcai.comm.algorithms.schedule import ARRAY, DIGEST, Check, Compare, Copy, Fold, OnNode, Receive, Send, Wait, split
+
+
+class Simulation:
+    def __init__(self, layout, schedules, arrays, digests=None):
+        self.layout, self.schedules = layout, schedules
+        rng = np.random.default_rng(1)
+        self.buffers = [(x.copy(), symbols(rng, schedule.scratch_bytes)) for x, schedule in zip(arrays, schedules, strict=True)]
+        self.digests = digests or [1] * layout.size
+        for rank, digest in enumerate(self.digests):
+            self.memory(rank, DIGEST)[:] = digest
+        self.unmatched, self.complete = defaultdict(deque), set()
+        self.at_node, self.node_differs = defaultdict(dict), set()
+        self.mismatched = set()
+
+    def memory(self, rank, span):
+        found = self.buffers[rank][span.buffer][span.start : span.stop]
+        assert found.size == span.nbytes and span.start >= 0, f"rank {rank}: {span} lies outside its buffer"
+        return found
+
+    def run(self):
+        """Return the arrays. Every turn must bring some rank a step further."""
+        running = {rank: self.steps_of(rank) for rank in range(self.layout.size)}
+        self.steps_done = 0
+        while running:
+            before = self.steps_done
+            running = {rank: steps for rank, steps in running.items() if next(steps, None)}
+            assert not running or self.steps_done > before, f"deadlock among ranks {list(running)}"
+        assert not any(self.unmatched.values()), "a message has no partner"
+        return [buffers[ARRAY] for buffers in self.buffers]
+
+    def steps_of(self, rank):
+        in_flight, is_checked = {}, False
+
+        def touch(span, writes):
+            assert is_checked or not (writes and span.buffer == ARRAY), "the array changes before the check"
+            for _, message in in_flight.values():
+                assert not ((writes or isinstance(message, Receive)) and span.overlaps(message.span)), "used too early"
+            return self.memory(rank, span)
+
+        for index, step in enumerate(self.schedules[rank].steps):
+            self.steps_done += 1
+            match step:
+                case Send(slot, _, span) | Receive(slot, _, span):
+                    assert slot not in in_flight
+                    touch(span, writes=isinstance(step, Receive))
+                    in_flight[slot] = index, step
+                    self.start(rank, index, step, is_checked)
+                case Wait(slot):
+                    while (rank, in_flight[slot][0]) not in self.complete:
+                        yield True
+                    del in_flight[slot]
+                case Fold(out, left, right, divisor):
+                    touch(out, True)[:] = divided(touch(left, False) + touch(right, False), divisor)
+                case Copy(out, source):
+                    assert not out.overlaps(source)
+                    touch(out, True)[:] = resized(touch(source, False), out.nbytes, self.schedules[rank].widens)
+                case OnNode() if rank not in self.node_differs:
+                    assert not in_flight
+                    touch(step.span, True)
+                    yield from self.on_node(rank, step)
+                case Compare(span):
+                    if (touch(span, False) != touch(DIGEST, True)).any():
+                        self.memory(rank, DIGEST)[:] = 0
+                case Check():
+                    assert not in_flight
+                    if not self.memory(rank, DIGEST).any():
+                        self.mismatched.add(rank)
+                        return
+                    is_checked = True
+        assert is_checked and not in_flight
+
+    def start(self, rank, index, step, is_checked):
+        pair = (rank, step.peer) if isinstance(step, Send) else (step.peer, rank)
+        waiting = self.unmatched[pair]
+        assert rank != step.peer
+        if not waiting or type(waiting[0][2]) is type(step):
+            waiting.append((rank, index, step, is_checked))
+            return
+        ends = [waiting.popleft(), (rank, index, step, is_checked)]
+        (sender, _, send, sent_after_check), (receiver, _, receive, _) = ends if isinstance(step, Receive) else ends[::-1]
+        assert ends[0][3] == ends[1][3], "a message of the opening meets a later one"
+        assert send.span.nbytes == receive.span.nbytes if sent_after_check else send.span.nbytes <= receive.span.nbytes
+        self.memory(receiver, receive.span)[: send.span.nbytes] = self.memory(sender, send.span)
+        self.complete.update(end[:2] for end in ends)
+
+    def on_node(self, rank, step):
+        node = self.layout.node_of(rank)
+        ranks, arrived = self.layout.nodes[node], self.at_node[node]
+        arrived[rank] = step
+        if len(arrived) == len(ranks):
+            del self.at_node[node]
+            if len({self.digests[other] for other in ranks}) > 1:
+                self.node_differs.update(ranks)
+                for other in ranks:
+                    self.memory(other, DIGEST)[:] = 0
+            else:
+                assert len({other._replace(span=other.span.nbytes) for other in arrived.values()}) == 1
+                collective(step, [self.memory(other, arrived[other].span) for other in ranks])
+        while len(arrived) < len(ranks):
+            yield True
+
+
+def collective(step, arrays):
+    """Do what the node does. A reduce-scatter leaves rubbish outside a rank's chunk."""
+    owners = range(step.owners)
+    chunks = [bytes_of(split(step.span.nbytes // step.itemsize, step.owners, owner), step.itemsize) for owner in owners]
+    before = np.array(arrays)
+    for local_rank, x in enumerate(arrays):
+        if step.kind == "allreduce":
+            x[:] = before.sum(0)
+        elif step.kind == "reduce_scatter":
+            x[:] = 12345
+            if local_rank in owners:
+                x[chunks[local_rank]] = before[:, chunks[local_rank]].sum(0)
+        elif step.kind == "allgather":
+            x[:] = np.concatenate([before[owner, chunks[owner]] for owner in owners])
+        elif step.kind == "broadcast":
+            x[:] = before[step.root]
+        elif step.kind == "alltoall":
+            x[:] = before[:, chunks[local_rank]].reshape(-1)
+
+
+def symbols(rng, count):
+    return rng.integers(1, 1 << 64, count, np.uint64)
+
+
+def divided(x, divisor):
+    return x * np.uint64(2 * divisor - 1)
+
+
+def resized(x, nbytes, widens):
+    """Widen or round: an element of f32 has the symbols of its two bytes twice."""
+    if x.size == nbytes:
+        return x
+    assert widens and nbytes in (2 * x.size, x.size / 2)
+    return np.tile(x.reshape(-1, 2), 2).reshape(-1) if nbytes > x.size else x.reshape(-1, 4)[:, :2].reshape(-1)
+
+
+def bytes_of(elements, itemsize):
+    return slice(elements.start * itemsize, elements.stop * itemsize)
+
+
+def check(layout, call, schedules):
+    """Assert that the schedules of all ranks give the call's result."""
+    size = layout.size
+    inputs = symbols(np.random.default_rng(0), (size, call.array.nbytes))
+    chunks = [bytes_of(split(call.length, size, rank), call.itemsize) for rank in range(size)]
+    total = divided(inputs.sum(0), call.divisor)
+    gathered = np.concatenate([inputs[rank, chunk] for rank, chunk in enumerate(chunks)])
+    simulation = Simulation(layout, schedules, inputs)
+    for rank, result in enumerate(simulation.run()):
+        if call.kind == "reduce_scatter":
+            result, expected = result[chunks[rank]], total[chunks[rank]]  # noqa: PLW2901
+        elif call.kind == "alltoall":
+            expected = inputs[:, chunks[rank]].reshape(-1)
+        else:
+            expected = {"allreduce": total, "allgather": gathered, "broadcast": inputs[call.root]}[call.kind]
+        assert np.array_equal(result, expected), f"rank {rank} of {layout}, {call}"
+    assert not simulation.mismatched
