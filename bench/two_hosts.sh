@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Two hosts on one machine: network namespaces joined by a rate-limited link, half of the cores each, a command across them
-# under Open MPI, or with MPI=mpich under MPICH, and all of it removed again. Needs root and iproute2.
+# under Open MPI, or with MPI=mpich or MPI=intel under MPICH or Intel MPI, and all of it removed again. Needs root and iproute2.
 #
 #   bench/two_hosts.sh RATE RANKS_PER_HOST COMMAND...   e.g. bench/two_hosts.sh 1gbit 2 python -m bench.allreduce --of ordinary
 #
@@ -121,10 +121,17 @@ if [ "${MPI:-openmpi}" = mpich ]; then # its UCX would go round the link through
     export UCX_TLS=tcp,self UCX_NET_DEVICES=eth0
     launch=(mpiexec -launcher ssh -launcher-exec "$work/agent" -hosts "10.77.7.1:$per_host,10.77.7.2:$per_host" -iface eth0
         -n $((2 * per_host)))
+elif [ "${MPI:-}" = intel ]; then
+    export I_MPI_FABRICS=ofi FI_PROVIDER=tcp FI_TCP_IFACE=eth0 I_MPI_PIN=0
+    launch=(mpiexec -bootstrap ssh -bootstrap-exec "$work/agent" -hosts 10.77.7.1,10.77.7.2 -iface eth0 -ppn "$per_host"
+        -n $((2 * per_host)))
 else
     launch=(mpirun --prtemca plm_ssh_agent "$work/agent" --host "host1:$per_host,host2:$per_host" --map-by "ppr:$per_host:node"
         --bind-to none -n $((2 * per_host)) -x HPCAI_RANKS_PER_NODE -x PATH -x MASTER_ADDR -x GLOO_SOCKET_IFNAME
         --mca pml ob1 --mca btl tcp,self,sm --mca btl_tcp_if_include eth0)
+    for variable in HPCAI_CONNECTIONS HPCAI_EXECUTOR HPCAI_INTERFACE HPCAI_LOSSLESS HPCAI_ZERO_COPY; do
+        if [ -n "${!variable:-}" ]; then launch+=(-x "$variable"); fi
+    done
 fi
 
 # Most benchmarks send constant arrays, which the lossless codec would shrink far more than a gradient.

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from array import array
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 
 from hpcai.comm.layout import Layout
 from hpcai.core.xp import Array
@@ -33,39 +33,6 @@ class Expected(Protocol):
 
     def take_array(self) -> None:
         """Start to receive the array, after its header has arrived."""
-
-
-class Arrival(NamedTuple):
-    """A piece that arrives from the left neighbour on a ring, and what to do with it.
-
-    target: the array into which `op` (such as "sum") folds the piece, and which is then divided by `divisor`. With op ""
-    the piece is copied into it.
-    rounded: an array of 16-bit floats that receives the rounded result. forward: whether to send the result on to the right.
-    operand: normally 0. If two ranks exchange whole arrays over connections and both reduce them, 1 or 2: which operand of `op`
-    this rank's element is. It differs between the two ranks, so that both get the same bytes, even for zeros and NaNs.
-    """
-
-    target: Array
-    op: str = ""
-    divisor: int = 1
-    rounded: Array | None = None
-    forward: bool = True
-    operand: int = 0
-
-    @property
-    def result(self) -> Array:
-        """The array with the result."""
-        return self.target if self.rounded is None else self.rounded
-
-
-class RingConnections(Protocol):
-    """Connections to the neighbours on a ring, in addition to messages (see transport/tcp_ring.py)."""
-
-    def carry(self, first: Array | None, arrivals: Sequence[Arrival], lane: int = 0) -> Iterator[Pending]:
-        """Send `first` to the right, receive the arrivals in turn, and forward the marked ones. Yield what to wait for."""
-
-    def agree(self, key: Sequence[int]) -> bool:
-        """As Transport.agree."""
 
 
 class Transport(Protocol):
@@ -96,11 +63,6 @@ class Transport(Protocol):
 
     def progress(self) -> None:
         """Move the messages in flight, while this rank waits elsewhere."""
-
-    def connected(self, are_faster: Callable[[RingConnections], bool]) -> RingConnections | None:
-        """Return the ring's connections, made at the first call and kept if they `are_faster`; else None on all ranks.
-        Collective.
-        """
 
     def agree(self, key: Sequence[int]) -> bool:
         """Return, on all ranks, whether `key` (integers below 2**62) is the same on all ranks."""

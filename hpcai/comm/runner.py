@@ -6,14 +6,16 @@ from functools import partial
 
 import numpy as np
 
-from hpcai.comm import checks, cost_model
+from hpcai.comm import checks, cost_model, links
 from hpcai.comm.algorithms import table
-from hpcai.comm.algorithms.schedule import Call, Pacing, ceil_div
+from hpcai.comm.algorithms.lossless import LinkCoder
+from hpcai.comm.algorithms.schedule import Call, ceil_div
 from hpcai.comm.executors import native as native_executor
 from hpcai.comm.executors import on_node
 from hpcai.comm.executors.native import NativeExecutor
-from hpcai.comm.executors.python import NodeCollective, Program, PythonExecutor
+from hpcai.comm.executors.python import Link, NodeCollective, Program, PythonExecutor
 from hpcai.comm.layout import Layout
+from hpcai.comm.links import Links, Way
 from hpcai.comm.protocols import Transport
 from hpcai.comm.transport.mpi.transport import MpiTransport
 from hpcai.comm.transport.shared_memory import node as shared_memory
@@ -26,6 +28,9 @@ NOTHING = np.empty(0, np.uint8)
 ONLY_COMPARED = 2
 """Added to the first number of a key whose call is compared and not run, so that it has a digest of its own."""
 
+CODED_DIGEST = 0x636F_6465_645F_5F5F
+"""Changes the digest of a coded call, so that no rank can take a frame for plain bytes."""
+
 INLINE_BYTES = 120
 """So many bytes of each rank's pickle travel with its length."""
 
@@ -37,12 +42,13 @@ class Runner:
     memory: the shared memory of this rank's node; None if the rank is alone there, or if the ranks have none.
     selection: by which "auto" chooses; None if all ranks share memory, where only named algorithms need messages.
     why_python: why the Python executor runs the schedules; empty if the native executor does.
+    links: chooses how the messages of long calls travel.
     """
 
     def __init__(self, transport: Transport, layout: Layout, memory: Node | None):
         """Collective, unless all ranks share memory. memory: the memory that they share."""
         self.transport, self.layout, self.memory = transport, layout, memory
-        self.pacing = Pacing()
+        self.pacing = links.pacing_of(transport)
         self.selection = cost_model.agree(transport, layout) if memory is None else None
         self._node_transport: Transport | None = None
         if memory is None and len(layout.nodes) == 1:
@@ -58,6 +64,8 @@ class Runner:
             self.executor = NativeExecutor(transport, self.memory)
         else:
             self.executor = PythonExecutor(transport, self._node_collective())
+        self._coded = PythonExecutor(transport, self._node_collective(), LinkCoder(transport))
+        self.links = Links(transport, self.layout, self.executor, self._coded)
 
     def _join_node(self) -> None:
         node = self.layout.node_of(self.transport.rank)
@@ -84,8 +92,8 @@ class Runner:
     def _waiting_parts(self) -> list[NativeExecutor | PythonExecutor | Transport]:
         """Return what waits for this runner alone. The memory of a single node is its communicator's."""
         if self._node_transport is None:
-            return [self.executor]
-        return [self.executor, self._node_transport if self.memory is None else self.memory.native]
+            return [self.executor, self._coded]
+        return [self.executor, self._coded, self._node_transport if self.memory is None else self.memory.native]
 
     def limit_waits(self, seconds: float) -> None:
         """Set the timeout of the executor and of the node."""
@@ -96,7 +104,7 @@ class Runner:
     def agree(self, key: checks.Key, name: str) -> int:
         """Compare the call `name` with the other ranks' calls. Return DONE, MISMATCH or NESTED."""
         digest = checks.digest((key[0] + ONLY_COMPARED, *key[1:]))
-        return self._execute(digest, Call("agree"), NOTHING, "", "", name)
+        return self._execute(digest, Call("agree"), NOTHING, "", "", name, Way())
 
     def run(self, key: checks.Key, kind: str, x: Array, op: str, root: int, algorithm: str) -> int:
         """Compare a collective with the other ranks' calls, and run it on the flat array x. Return as `agree`."""
@@ -108,18 +116,37 @@ class Runner:
             algorithm = cost_model.choose_for(call, self._shape, self.selection.constants)
         if algorithm == "mpi" and op == "prod" and x.dtype.kind == "c":
             algorithm = "ring"  # a library may round a * b and b * a differently, so that ranks would get different bytes
-        status = self._execute(checks.digest(key), call, x, op, algorithm, kind)
+        if links.is_long(call, algorithm):
+            return self._run_long(key, call, x, op, algorithm)
+        status = self._execute(checks.digest(key), call, x, op, algorithm, kind, Way(has_fast_path=algorithm != "mpi"))
         if status == DONE and algorithm == "mpi" and x.size:
             self._run_library(x, op)
         return status
 
-    def _execute(self, digest: int, call: Call, x: Array, op: str, algorithm: str, name: str) -> int:
-        status = self.executor.run(digest, x, name)
+    def _run_long(self, key: checks.Key, call: Call, x: Array, op: str, algorithm: str) -> int:
+        if self.links.is_due(call, x.dtype):
+            if (status := self.agree(key, call.kind)) != DONE:
+                return status
+            self.links.choose(call, x.dtype)
+        way = self.links.way(call, x.dtype, algorithm)
+        digest = checks.digest(key)
+        if way.link == Link.CODED:
+            digest ^= CODED_DIGEST
+        if (status := self._execute(digest, call, x, op, algorithm, call.kind, way)) != DONE:
+            return status
+        self.links.count(call, x.dtype)
+        if way.link == Link.ZERO_COPY:  # a rank that left the call by an error may have changed bytes that were on their way
+            return self.agree(key, call.kind)
+        return DONE
+
+    def _execute(self, digest: int, call: Call, x: Array, op: str, algorithm: str, name: str, way: Way) -> int:
+        executor = self.links.executor_of(way)
+        status = executor.run(digest, x, name)
         if status == NOT_HERE:
-            schedule = table.build(self.layout, self.transport.rank, call, algorithm, self.pacing)
+            schedule = table.build(self.layout, self.transport.rank, call, algorithm, way.pacing or self.pacing)
             fold_op = "sum" if op in ("", "mean") else op
-            self.executor.add(digest, Program(schedule, x.dtype, fold_op, has_fast_path=algorithm != "mpi"))
-            status = self.executor.run(digest, x, name)
+            executor.add(digest, Program(schedule, x.dtype, fold_op, way.has_fast_path, way.link))
+            status = executor.run(digest, x, name)
         return status
 
     def _run_library(self, x: Array, op: str) -> None:

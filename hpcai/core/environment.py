@@ -70,6 +70,7 @@ VARIABLES: dict[str, Variable] = {
     "ENCRYPT": _one_of("0", "1"),
     "GPU_MPI": _one_of("auto", "0", "1"),
     "IDENTITY": _TEXT,
+    "INTERFACE": _TEXT,
     "JOB_KEY_FILE": _TEXT,
     "KERNELS": _one_of("required"),
     "LANES": _one_of(*LANES),

@@ -27,10 +27,11 @@ import numpy as np
 
 from hpcai import ops
 from hpcai.comm import cost_model, job
-from hpcai.comm.algorithms import halving, lossless_choice, ring, zero_copy
+from hpcai.comm.algorithms import lossless_choice
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch import host
 from hpcai.comm.launch.launcher import launch
+from hpcai.comm.links import CODED_BYTES
 from hpcai.comm.protocols import is_encrypted
 from hpcai.core.arguments import Parser, whole_number
 from hpcai.core.text import one_line
@@ -117,12 +118,7 @@ def findings(comm: Communicator) -> Iterator[tuple[str, str, bool]]:
         correct = sums_are_right(comm, algorithm)
         yield f"  {algorithm}", "sums are right" if correct else "SUMS ARE WRONG", correct
     if comm.size > 1 and not comm.shares_memory:
-        yield "lossless codec", lossless_codec(comm), True
-        connections = ring.connections(comm.transport, ring.CONNECTED_BYTES * comm.size)
-        uncopied = zero_copy.is_possible(connections) and "hierarchical" not in tuning.runnable(comm)
-        beside = f"over connections beside MPI{', the longest without a copy' * uncopied}"
-        messages = "over TLS 1.3, like all messages" if is_encrypted(comm.transport) else "by MPI's messages"
-        yield "long arrays", beside if connections else messages, True
+        yield from long_arrays(comm)
     yield from links.findings(comm)
 
 
@@ -134,11 +130,20 @@ def executor(comm: Communicator) -> tuple[str, bool]:
     return f"Python, which is slower, since {reason}", True
 
 
-def lossless_codec(comm: Communicator) -> str:
-    """Describe the ranks' choice of the lossless codec for each algorithm that has reduced a long array. Collective."""
-    comm.allreduce(np.zeros(max(halving.CODED_BYTES, ring.CONNECTED_BYTES * comm.size) // 4, np.float32))
-    choices = lossless_choice.choices_of(comm.transport)
-    return "; ".join(f"{name}: {choice}" for name, choice in choices.items()) or "off: MPI_Allreduce carries long arrays"
+def long_arrays(comm: Communicator) -> Iterator[tuple[str, str, bool]]:
+    """Yield the findings on the way that the ranks choose for long arrays between nodes. Collective."""
+    comm.allreduce(np.zeros(CODED_BYTES * len(comm.runner.layout.nodes) // 4, np.float32), algorithm="ring")
+    chosen = comm.runner.links
+    yield "lossless codec", str(chosen.coding or "off"), True
+    if chosen.connections is not None:
+        way = f"over connections beside MPI on {comm.allgather_object(chosen.connections.interface)[0]}"
+        if chosen.connections.has_zero_copy:
+            way += ", the longest without a copy"
+    else:
+        way = "over TLS 1.3, like all messages" if is_encrypted(comm.transport) else "by MPI's messages"
+    if chosen.bytes_per_s is not None:
+        way += f" ({8e-9 * chosen.bytes_per_s:.1f} Gbit/s from a node in a trial)"
+    yield "long arrays", way, True
 
 
 def kernels() -> tuple[str, bool]:

@@ -30,7 +30,6 @@
 #include "node/python.hpp"
 #include "simd.hpp"
 #include "sparse.hpp"
-#include "tcp_ring.hpp"
 
 namespace nb = nanobind;
 using Address = std::uintptr_t;
@@ -167,25 +166,6 @@ NB_MODULE(_native, m) {
     });
     add_node(m);
     add_executor(m);
-    auto ring = nb::class_<TcpRing>(m, "TcpRing")
-        .def("__init__", [](TcpRing* self, int right, int left, Address buffer, Address first, std::size_t first_bytes,
-                            const std::vector<std::array<std::int64_t, 10>>& arrivals) {
-            std::vector<Arrival> all;
-            for (const auto& [at, n, itemsize, type, op, divisor, rounded, rounded_type, forward, operand] : arrivals)
-                all.push_back({reinterpret_cast<unsigned char*>(at), std::size_t(n), std::size_t(itemsize), Type(type), int(op), long(divisor),
-                               reinterpret_cast<unsigned char*>(rounded), Type(rounded_type), forward != 0, int(operand)});
-            new (self) TcpRing(right, left, reinterpret_cast<unsigned char*>(buffer), reinterpret_cast<const unsigned char*>(first),
-                            first_bytes, std::move(all));
-        })
-        .def_prop_ro("moved", &TcpRing::moved)
-        .def("again", &TcpRing::again)
-        .def_prop_ro("spliced", &TcpRing::spliced)
-        .def("use_zero_copy", &TcpRing::use_zero_copy)
-        .def_static("has_zero_copy", &TcpRing::has_zero_copy)
-        .def("advance", [](TcpRing& self, double wait_s) { return int(self.advance(wait_s)); }, SameOnAllRanks());
-    ring.attr("PIECE_BYTES") = kPiece;
-    ring.attr("FINISHED") = int(TcpRing::FINISHED);
-    ring.attr("BROKEN") = int(TcpRing::BROKEN);
     m.def("lanes", &simd_name);
     m.def("tables", &tables);
     m.def("encode_blocks", [](int format, Address x, Address memory, std::size_t n, Address scales, Address packed, bool stochastic, std::uint32_t key) {

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import threading
+import time
 import weakref
 from collections.abc import Callable
 from typing import NamedTuple, NoReturn
@@ -19,6 +20,7 @@ from hpcai.comm.executors.python import LANE, Program
 from hpcai.comm.launch import host
 from hpcai.comm.launch.launcher import launch
 from hpcai.comm.protocols import Transport, is_encrypted
+from hpcai.comm.transport import tcp_ring
 from hpcai.comm.transport.mpi import abi
 from hpcai.comm.transport.mpi.requests import AGREEMENT
 from hpcai.comm.transport.mpi.transport import MpiTransport
@@ -68,6 +70,7 @@ class NativeExecutor:
     def __init__(self, transport: MpiTransport, node: Node | None):
         """node: the shared memory of this rank's node; None if the rank is alone there."""
         self.transport, self.node = transport, node
+        self._connections: tcp_ring.TcpConnections | None = None
         MPI = transport.MPI
         functions = abi.functions(MPI)
         assert functions is not None
@@ -98,7 +101,17 @@ class NativeExecutor:
         rows = np.array([_row(step) for step in program.schedule.steps], np.int64)
         dtypes = (FOLD_CODES.get(dtype, checks.BYTES) for dtype in (program.dtype, program.fold_dtype))
         op = native.OPERATIONS[program.op]
-        self.native.add(digest, rows.tobytes(), program.schedule.scratch_bytes, *dtypes, op, program.has_fast_path)
+        self.native.add(
+            digest, rows.tobytes(), program.schedule.scratch_bytes, *dtypes, op, program.has_fast_path, int(program.link)
+        )
+
+    def use(self, connections: tcp_ring.TcpConnections | None) -> None:
+        """Keep the connections for the programs that ask for them; None drops them."""
+        self._connections = connections
+        if connections is not None and connections.descriptors:
+            self.native.connect(*connections.descriptors)
+        else:
+            self.native.disconnect()
 
     def run(self, digest: int, x: Array, name: str) -> int:
         """Run a kept program on the flat array x. Return DONE, MISMATCH, NESTED, or NOT_HERE if there is no such program."""
@@ -117,11 +130,15 @@ class NativeExecutor:
             self.node.raise_if_lost(name, self.node.native.missing())
         if status == STALLED:
             raise timeouts.stall_error(transport, name, transport.missing)
+        rank = transport.ranks[transport.rank]
+        if status == LINK_FAILED and self.native.is_on_connections:
+            time.sleep(tcp_ring.ENDING_S)
+            reason = os.strerror(self.native.link_error)
+            raise RankFailed(f"another rank failed while rank {rank} waited in {name}, on a connection to a neighbor: {reason}")
         if status == LINK_FAILED:
             with transport.failing(AGREEMENT):
                 raise transport.MPI.Exception(self.native.link_error)
         assert status == shared_memory.ABANDONED
-        rank = transport.ranks[transport.rank]
         raise RankFailed(f"rank {rank} cannot call {name}: another rank failed in an earlier call{transport.advice}")
 
 

@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from enum import IntEnum
 from typing import NamedTuple
 
 import numpy as np
 
+from hpcai.comm.algorithms.lossless import LinkCoder
 from hpcai.comm.algorithms.schedule import ARRAY, DIGEST, Check, Compare, Copy, Fold, OnNode, Receive, Schedule, Send, Span, Wait
 from hpcai.comm.protocols import Pending, Transport
 from hpcai.comm.transport.shared_memory.node import DONE, MISMATCH, NOT_HERE
@@ -28,6 +30,15 @@ NodeCollective = Callable[[OnNode, Array, str, int], bool]
 """Runs a step on its elements, with an operation and the call's digest. Returns False if the node's ranks make different calls."""
 
 
+class Link(IntEnum):
+    """What carries a schedule's messages after its `Check` (see links.py). Openings always travel in plain messages."""
+
+    MESSAGES = 0
+    CONNECTIONS = 1  # for the native executor, like the next
+    ZERO_COPY = 2
+    CODED = 3  # for a Python executor with a coder
+
+
 class Program(NamedTuple):
     """A schedule with the dtype and the operation of its call.
 
@@ -39,6 +50,7 @@ class Program(NamedTuple):
     dtype: np.dtype
     op: str
     has_fast_path: bool = False
+    link: Link = Link.MESSAGES
 
     @property
     def fold_dtype(self) -> np.dtype:
@@ -52,9 +64,9 @@ class PythonExecutor:
     native = None
     waiting_since = 0.0  # the transport records its own waits
 
-    def __init__(self, transport: Transport, on_node: NodeCollective | None):
-        """on_node: None if the rank is alone on its node."""
-        self.transport, self.on_node = transport, on_node
+    def __init__(self, transport: Transport, on_node: NodeCollective | None, coder: LinkCoder | None = None):
+        """on_node: None if the rank is alone on its node. coder: encodes all messages after the `Check`."""
+        self.transport, self.on_node, self.coder = transport, on_node, coder
         self.waited_s = 0.0
         self._programs: dict[int, Program] = {}
         self._kept_steps = 0
@@ -86,6 +98,11 @@ class PythonExecutor:
         is_checked, node_agrees = False, True
         for step in program.schedule.steps:
             match step:
+                case Send(slot, peer, span) if is_checked and self.coder is not None:
+                    dtype = program.dtype if span.buffer == ARRAY else program.fold_dtype
+                    in_flight[slot] = self.coder.send(slot, memory(span), peer, LANE, dtype.itemsize)
+                case Receive(slot, peer, span) if is_checked and self.coder is not None:
+                    in_flight[slot] = self.coder.receive(slot, memory(span), peer, LANE)
                 case Send(slot, peer, span):
                     in_flight[slot] = self.transport.send(memory(span), peer, LANE)
                 case Receive(slot, peer, span):

@@ -83,7 +83,12 @@ def ancestors(pid: int) -> list[int]:
 
 def ipv4_addresses() -> list[str]:
     """Return the IPv4 addresses of this host's interfaces, the fastest first, without loopback; empty if they cannot be read."""
-    addresses: list[str] = []
+    return list(dict.fromkeys(ipv4_interfaces().values()))
+
+
+def ipv4_interfaces() -> dict[str, str]:
+    """Return `ipv4_addresses` by the names of their interfaces."""
+    addresses: dict[str, str] = {}
     with contextlib.suppress(ImportError, OSError):
         import fcntl
 
@@ -91,8 +96,8 @@ def ipv4_addresses() -> list[str]:
             for name in sorted((name for _, name in socket.if_nameindex()), key=_speed, reverse=True):
                 with contextlib.suppress(OSError):  # an interface without an address
                     request = struct.pack("256s", name.encode()[:15])
-                    addresses.append(socket.inet_ntoa(fcntl.ioctl(probe.fileno(), SIOCGIFADDR, request)[20:24]))
-    return [address for address in dict.fromkeys(addresses) if not address.startswith("127.")]
+                    addresses[name] = socket.inet_ntoa(fcntl.ioctl(probe.fileno(), SIOCGIFADDR, request)[20:24])
+    return {name: address for name, address in addresses.items() if not address.startswith("127.")}
 
 
 def _speed(interface: str) -> int:
@@ -112,6 +117,20 @@ def fastest_link() -> tuple[float, str]:
         if "ACTIVE" in _read(port / "state") and (rate := re.match(r"([0-9]+(?:\.[0-9]+)?) Gb", _read(port / "rate"))):
             links.append((1e9 * float(rate[1]), port.parents[1].name))
     return max(links, default=(0.0, ""))
+
+
+def has_rdma() -> bool:
+    """Return whether this host has an active port of InfiniBand, RoCE, Omni-Path or EFA, or a Slingshot adapter."""
+    states = _ROOT.glob("sys/class/infiniband/*/ports/*/state")
+    return any("ACTIVE" in _read(state) for state in states) or any(_ROOT.glob("sys/class/cxi/*"))
+
+
+def network_id() -> str:
+    """Return an identifier that is equal for the processes of one machine and network namespace."""
+    try:
+        return f"{boot_id()} {os.readlink('/proc/self/ns/net')}"
+    except OSError:
+        return boot_id()
 
 
 def boot_id() -> str:

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from hpcai.comm.launch.launcher import pretended_node
-from hpcai.comm.protocols import ALIGNMENT, RingConnections
+from hpcai.comm.protocols import ALIGNMENT
 from hpcai.comm.watchdog import timeouts
 from hpcai.core.xp import Array
 from hpcai.errors import RankFailed, UsageError
@@ -135,10 +135,6 @@ class ThreadTransport:
 
     def progress(self) -> None:
         """Do nothing: messages between threads need no progress."""
-
-    def connected(self, are_faster: Callable[[RingConnections], bool]) -> RingConnections | None:
-        """Return None: messages between threads are copies in memory."""
-        return None
 
     def agree(self, key: Sequence[int]) -> bool:
         """Return, on all ranks, whether all ranks have this key."""

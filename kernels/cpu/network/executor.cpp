@@ -19,6 +19,9 @@ constexpr std::size_t kMaxPrograms = 1024, kMaxSteps = 1 << 18;  // that are kep
 constexpr double kYielding = 0.001, kNap = 0.0001;
 constexpr double kOverlapNap = 0.0004;  // the longest sleep while another thread computes
 constexpr double kProgress = 0.00005;   // between two looks at the headers of the program's own messages
+// A wait on the connections lets MPI move its messages after so long, and then ever more rarely: the opening's last send may be
+// complete here and still lie in the library.
+constexpr double kFirstMpiPause = 0.0005, kLongestMpiPause = 0.01;
 
 std::size_t itemsize_of(Type type) {
     constexpr std::size_t kBytes[] = {2, 2, 4, 8, 4, 8, 1, 2, 1, 2, 4, 8, 8, 16, 1};
@@ -29,7 +32,7 @@ std::size_t itemsize_of(Type type) {
 }  // namespace
 
 Executor::Executor(std::unique_ptr<Link> link, Node* node, bool crowded, bool has_spare_core)
-    : link_(std::move(link)), node_(node), spins_(crowded ? 20 : 1000), has_spare_core_(has_spare_core) {}
+    : messages_(std::move(link)), link_(messages_.get()), node_(node), spins_(crowded ? 20 : 1000), has_spare_core_(has_spare_core) {}
 
 // After a failure MPI or another rank may still write into the scratch.
 Executor::~Executor() {
@@ -77,6 +80,8 @@ Status Executor::run(const Program& program, std::uint64_t call_digest, unsigned
     if (status != DONE && status != MISMATCH) {
         failure_ = status;
         must_keep_array |= in_flight_ > 0 && is_checked_;
+    } else {
+        link_ = messages_.get();
     }
     in_call_ = false;
     return status;
@@ -102,7 +107,18 @@ inline Status Executor::take(const Program& program, const Step& step) {
         case COMPARE:
             if (std::memcmp(place, &digest(), sizeof digest())) digest() = 0;
             return DONE;
-        case CHECK: is_checked_ = true; return digest() ? DONE : MISMATCH;
+        case CHECK: return check(program);
+    }
+    return DONE;
+}
+
+// No message is in flight here. A rank on no rail has no connections, and no more messages.
+inline Status Executor::check(const Program& program) {
+    is_checked_ = true;
+    if (!digest()) return MISMATCH;
+    if (program.link != LinkKind::MESSAGES && connections) {
+        connections->set_zero_copy(program.link == LinkKind::ZERO_COPY);
+        link_ = connections.get();
     }
     return DONE;
 }
@@ -151,6 +167,7 @@ inline Status Executor::wait(int slot) {
 Status Executor::wait_long(int slot, double& begin) {
     if (!signals_due_) signals_due_ = begin + kSignals;
     double overlap_nap = kOverlapNap / 16, progress_due = begin;
+    double mpi_pause = kFirstMpiPause, mpi_due = begin + mpi_pause;
     for (double looked = begin;;) {
         bool complete = false;
         if (const Status status = poll(slot, complete); status != DONE || complete) return status;
@@ -160,8 +177,13 @@ Status Executor::wait_long(int slot, double& begin) {
         if (looked - begin > timeout_s) return STALLED;
 
         const bool expects_headers = looked >= progress_due && __atomic_load_n(expected, __ATOMIC_RELAXED) > 0;
-        if (expects_headers || looked >= signals_due_) {
-            if (!on_wait(expects_headers)) return INTERRUPTED;
+        const bool moves_mpi = is_on_connections() && looked >= mpi_due;
+        if (moves_mpi) {
+            mpi_pause = std::min(2 * mpi_pause, kLongestMpiPause);
+            mpi_due = looked + mpi_pause;
+        }
+        if (expects_headers || moves_mpi || looked >= signals_due_) {
+            if (!on_wait(expects_headers || moves_mpi)) return INTERRUPTED;
             signals_due_ = looked + kSignals;
             progress_due = looked + kProgress;
         }
@@ -171,7 +193,7 @@ Status Executor::wait_long(int slot, double& begin) {
         } else if (looked - begin < kYielding) {
             sched_yield();
         } else {
-            sleep_for(kNap);
+            link_->pause(kNap);
         }
     }
 }

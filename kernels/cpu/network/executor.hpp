@@ -7,6 +7,7 @@
 
 #include "../node/node.hpp"
 #include "link.hpp"
+#include "tcp_link.hpp"
 
 namespace hpcai::cpu {
 
@@ -22,6 +23,9 @@ struct Step { HPCAI_STEP(HPCAI_INTEGER) };
 
 constexpr std::size_t kDigestOffset = kLine - 8;  // in the scratch, as DIGEST
 
+// What carries the messages after the check, as `Link` in hpcai/comm/executors/python.py.
+enum class LinkKind : int { MESSAGES, CONNECTIONS, ZERO_COPY };
+
 // A schedule, with the types and the operation of its call.
 struct Program {
     std::vector<Step> steps;
@@ -29,6 +33,7 @@ struct Program {
     Type array_type, fold_type;
     Op op;
     bool has_fast_path;  // whether the call may skip Python from now on
+    LinkKind link;
 };
 
 class Executor {
@@ -49,6 +54,8 @@ public:
     Status failure() const { return failure_; }
     bool failed_on_node = false;
     int link_error = 0;
+    bool is_on_connections() const { return link_ != messages_.get(); }  // in the running call, or in the one that failed
+    std::unique_ptr<TcpLink> connections;                                // null if this rank has none
     // Set by a call that failed while MPI or another rank may still use its array: the array must never be freed.
     bool must_keep_array = false;
 
@@ -66,6 +73,7 @@ private:
     std::uint64_t& digest() const { return *reinterpret_cast<std::uint64_t*>(buffers_[1] + kDigestOffset); }
     void reserve(std::size_t scratch_bytes);
     Status take(const Program& program, const Step& step);
+    Status check(const Program& program);
     Status on_node(const Program& program, const Step& step);
     Status started(int error);
     Status poll(int slot, bool& complete);
@@ -73,7 +81,8 @@ private:
     Status wait_long(int slot, double& begin);
     bool gives_way() const { return !has_spare_core_ && computing.load(std::memory_order_relaxed); }
 
-    const std::unique_ptr<Link> link_;
+    const std::unique_ptr<Link> messages_;
+    Link* link_;  // that carries the messages now
     Node* const node_;
     const int spins_;
     const bool has_spare_core_;

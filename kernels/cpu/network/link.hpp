@@ -5,6 +5,8 @@
 #include <utility>
 #include <vector>
 
+#include "../clock.hpp"
+
 namespace hpcai::cpu {
 
 constexpr int kMaxInFlight = 64;  // as MAX_IN_FLIGHT of hpcai/comm/algorithms/schedule.py
@@ -17,6 +19,8 @@ public:
     virtual int receive(int slot, int peer, unsigned char* data, std::size_t bytes) = 0;
     // Move all messages as far as that goes without waiting, and tell whether this one is complete.
     virtual int test(int slot, bool& complete) = 0;
+    // Leave the core for so long, or until a message can move.
+    virtual void pause(double seconds) { sleep_for(seconds); }
 };
 
 // What Python has found out about the MPI library that mpi4py has loaded, and about the communicator.

@@ -63,11 +63,11 @@ void construct(PythonExecutor* self, const std::array<Address, 5>& library, int 
 
 // rows: the steps, as 64-bit integers. A running call reads its program and the scratch, so nothing may be added within it.
 void add(PythonExecutor& executor, std::uint64_t digest, nb::bytes rows, std::size_t scratch_bytes, int array_type, int fold_type, int op,
-         bool has_fast_path) {
+         bool has_fast_path, int link) {
     if (executor.in_call()) return;
     std::vector<Step> steps(rows.size() / sizeof(Step));
     std::memcpy(steps.data(), rows.c_str(), steps.size() * sizeof(Step));
-    executor.add(digest, {std::move(steps), scratch_bytes, Type(array_type), Type(fold_type), Op(op), has_fast_path});
+    executor.add(digest, {std::move(steps), scratch_bytes, Type(array_type), Type(fold_type), Op(op), has_fast_path, LinkKind(link)});
 }
 
 // NOT_HERE: there is no program for this digest.
@@ -94,6 +94,11 @@ void add_executor(nb::module_& module) {
         .def_prop_ro("try_fast_path", &bind_fast_path<E, try_fast_path>)
         .def("add", &add)
         .def("run", &run_known, nb::arg(), nb::arg(), nb::arg().none())
+        .def("connect", [](E& executor, int right, int left) { executor.connections = std::make_unique<TcpLink>(right, left); })
+        .def("disconnect", [](E& executor) { executor.connections.reset(); })
+        .def_static("has_zero_copy", &TcpLink::has_zero_copy)
+        .def_prop_ro("spliced_bytes", [](E& executor) { return executor.connections ? executor.connections->spliced_bytes() : 0; })
+        .def_prop_ro("is_on_connections", &E::is_on_connections)
         .def("serve_python", &serve_python)
         .def_rw("caller", &E::caller)
         .def_ro("fast_calls", &E::fast_calls)

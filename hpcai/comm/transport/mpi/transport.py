@@ -20,8 +20,7 @@ import numpy as np
 from hpcai.comm.launch import identity
 from hpcai.comm.launch.host import boot_id
 from hpcai.comm.launch.launcher import pretended_node
-from hpcai.comm.protocols import RingConnections, start_expected
-from hpcai.comm.transport import tcp_ring
+from hpcai.comm.protocols import start_expected
 from hpcai.comm.transport.mpi import library, reductions, ulfm
 from hpcai.comm.transport.mpi.freeing import DroppedCommunicators
 from hpcai.comm.transport.mpi.requests import AGREEMENT, MpiRequest
@@ -78,8 +77,7 @@ class MpiTransport:
         self.voters, self.reserves, self.first = comm, list[Any](), dict[int, Any]()
         self.expected, self.under_way = self.family.expected, self.family.under_way
         self.timeout_s, self.waiting_since, self.waited_s = timeouts.timeout_s(), 0.0, 0.0
-        self._neighbours: RingConnections | None = None
-        self._connected = self._was_split = False
+        self._was_split = False
         self.idle: dict[tuple[Any, ...], Any] = {}
         self.dropping: weakref.finalize | None = None
         self._key = np.empty(16, np.int64)
@@ -160,17 +158,8 @@ class MpiTransport:
             start_expected(self.expected)
             self.comm.Iprobe(self.members[self.rank], ALARM_TAG)
 
-    def connected(self, are_faster: Callable[[RingConnections], bool]) -> RingConnections | None:
-        """Return hpcai's own TCP connections along the ring, if they `are_faster` (see tcp_ring.py)."""
-        if not self._connected and self.route is None:
-            self._connected, connections = True, tcp_ring.connect(self)
-            self._neighbours = connections if connections is not None and are_faster(connections) else None
-        return self._neighbours
-
     def agree(self, key: Sequence[int]) -> bool:
-        """Return whether the key's maximum over the ranks equals its minimum. A few connected ranks compare it over TCP."""
-        if self._neighbours is not None and self.size <= tcp_ring.FEW:
-            return self._neighbours.agree(key)
+        """Return whether the key's maximum over the ranks equals its minimum."""
         n = len(key)
         self._key[:n] = key
         np.negative(self._key[:n], out=self._key[n : 2 * n])

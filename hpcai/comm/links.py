@@ -1,0 +1,245 @@
+"""The way of long calls between nodes: MPI's messages, hpcai's own TCP connections, or messages in the lossless codec.
+
+Every way runs the same folds in the same order, so no bit of a result depends on the choice. The ranks choose at their first long
+call, after they have compared it, and all get the same answer:
+
+1. On one machine nothing is tried: there MPI has shared memory.
+2. A probe times MPI. On a fast link that is all.
+3. A trial times MPI with short segments, and the connections (transport/tcp_ring.py), which must be faster by a tenth.
+4. On a slow link the codec has trials of its own (algorithms/lossless_choice.py).
+"""
+
+from __future__ import annotations
+
+from time import perf_counter
+from typing import NamedTuple
+
+import numpy as np
+
+from hpcai.comm.algorithms import lossless_choice, opening, ring, table
+from hpcai.comm.algorithms.hierarchical import Place
+from hpcai.comm.algorithms.lossless_choice import CodingChoice
+from hpcai.comm.algorithms.schedule import Builder, Call, Pacing, Schedule, ceil_div
+from hpcai.comm.executors.native import NativeExecutor
+from hpcai.comm.executors.python import Link, Program, PythonExecutor
+from hpcai.comm.launch import host
+from hpcai.comm.layout import Layout
+from hpcai.comm.protocols import Transport, is_encrypted
+from hpcai.comm.transport import tcp_ring
+from hpcai.comm.transport.shared_memory.node import DONE
+from hpcai.core import environment
+from hpcai.errors import RankFailed
+from hpcai.ops import native
+from hpcai.ops.lossless import CODED_DTYPES
+
+LONG_BYTES = 60 << 10
+"""A call is long if its array has more bytes, and does not travel in the opening."""
+
+CODED_BYTES, CODED_KINDS = 256 << 10, ("allreduce", "reduce_scatter", "allgather")
+"""These collectives may be coded, from so many bytes for each node on."""
+
+ZERO_COPY_BYTES = 4 << 20
+"""From so many bytes for each rank on, the saved copy outweighs the acknowledgments and the barrier that it takes."""
+
+EAGER_PACING = Pacing(segment_bytes=60 << 10, depth=16)
+"""For MPI over TCP, where a message of 64 KiB or more starts with a handshake, which waits behind queued data."""
+
+TLS_PACING = Pacing(segment_bytes=512 << 10, depth=4)
+"""Over TLS a message costs more time, and needs no handshake."""
+
+CONNECTIONS_PACING = Pacing(segment_bytes=256 << 10, depth=4)
+"""Few system calls, and the fold finds a segment in the cache."""
+
+FAST_BYTES_PER_S = 40e9 / 8
+"""If MPI sends so much from a node, nothing else is tried."""
+
+SLOW_BYTES_PER_S = 5e9 / 8
+"""The codec is tried only if a rail sends less. Else coding takes longer than the bytes that it saves."""
+
+TRIAL_BYTES, LEAST_RAIL_BYTES = 1 << 20, 128 << 10
+"""What a node sends in one turn of a trial, and the least that each of its rails sends."""
+
+TURNS = 3
+"""The timed turns of each way. One more comes first: in it MPI may connect, and a shaped link lets a burst through."""
+
+SPEEDUP = 1.1
+"""The connections must be so many times as fast as MPI."""
+
+TRIAL_DIGEST = 0x7472_6961_6C5F_5F5F
+"""Stands for the digest of a call in trials."""
+
+
+class Way(NamedTuple):
+    """How the messages of a call travel after its opening.
+
+    pacing: None for that of short calls.
+    has_fast_path: whether the call may skip Python: its way never changes, and nothing follows its schedule.
+    """
+
+    link: Link = Link.MESSAGES
+    pacing: Pacing | None = None
+    has_fast_path: bool = True
+
+
+class Facts(NamedTuple):
+    """What a rank knows before any trial. lossless: its $HPCAI_LOSSLESS."""
+
+    network: str
+    may_connect: bool
+    lossless: str | None
+
+
+def pacing_of(transport: Transport) -> Pacing:
+    """Return the pacing for a transport, unless a trial finds a better one."""
+    return TLS_PACING if is_encrypted(transport) else Pacing()
+
+
+def is_long(call: Call, algorithm: str) -> bool:
+    """Return whether `Links` chooses the way of this call."""
+    return call.array.nbytes > LONG_BYTES and algorithm not in (table.SHORT, "mpi")
+
+
+class Links:
+    """One rank's record of the choice. It changes only in calls that the ranks have compared, so it is equal on all.
+
+    bytes_per_s: what a node sent in the fastest way; None without a probe.
+    messages: the way through the transport.
+    connections: None unless they were chosen.
+    coding: None if the codec is neither demanded nor worth a trial.
+    """
+
+    def __init__(self, transport: Transport, layout: Layout, executor: NativeExecutor | PythonExecutor, coded: PythonExecutor):
+        """coded: the executor that has the codec."""
+        self.transport, self.layout = transport, layout
+        self._executor, self._coded = executor, coded
+        self._place = Place(layout, transport.rank, layout.smallest)
+        self._rail_bytes = max(LEAST_RAIL_BYTES, TRIAL_BYTES // layout.smallest)
+        self._has_chosen = False
+        self.bytes_per_s: float | None = None
+        self.messages = Way()
+        self.connections: tcp_ring.TcpConnections | None = None
+        self.coding: CodingChoice | None = None
+
+    def executor_of(self, way: Way) -> NativeExecutor | PythonExecutor:
+        """Return the executor that runs calls in this way."""
+        return self._coded if way.link == Link.CODED else self._executor
+
+    def is_due(self, call: Call, dtype: np.dtype) -> bool:
+        """Return whether the ranks must `choose` before this long call."""
+        coding = self._coding_of(call, dtype)
+        return not self._has_chosen or (coding is not None and coding.is_due)
+
+    def choose(self, call: Call, dtype: np.dtype) -> None:
+        """Run the trials that are due. Collective, after the ranks have compared the call."""
+        if not self._has_chosen:
+            self._choose_link()
+            self._has_chosen = True
+        if (coding := self._coding_of(call, dtype)) is not None:
+            coding.update(self.transport, self._try_codec)
+
+    def way(self, call: Call, dtype: np.dtype, algorithm: str) -> Way:
+        """Return the way of a long call."""
+        is_ring = algorithm == "hierarchical" or (algorithm == "ring" and self.layout.largest == 1)
+        plain = self._along_rails(call) if is_ring and call.kind != "alltoall" else self.messages
+        if (coding := self._coding_of(call, dtype)) is None:
+            return plain
+        way = self.messages._replace(link=Link.CODED) if coding.codes(call.array.nbytes) else plain
+        return way._replace(has_fast_path=False)
+
+    def count(self, call: Call, dtype: np.dtype) -> None:
+        """Count a long call that all ranks have made."""
+        if (coding := self._coding_of(call, dtype)) is not None:
+            coding.count(call.array.nbytes)
+
+    def _coding_of(self, call: Call, dtype: np.dtype) -> CodingChoice | None:
+        if self.coding is None or call.kind not in CODED_KINDS or dtype not in CODED_DTYPES:
+            return None
+        return self.coding if call.array.nbytes >= self.coding.shortest_bytes else None
+
+    def _along_rails(self, call: Call) -> Way:
+        if self.connections is None:
+            return self.messages
+        if self.connections.has_zero_copy and call.array.nbytes >= ZERO_COPY_BYTES * len(self.layout.nodes) * self._place.rails:
+            return Way(Link.ZERO_COPY, CONNECTIONS_PACING, has_fast_path=False)
+        return Way(Link.CONNECTIONS, CONNECTIONS_PACING)
+
+    def _choose_link(self) -> None:
+        own = Facts(
+            network=host.network_id(),
+            may_connect=isinstance(self._executor, NativeExecutor) and tcp_ring.may_connect(),
+            lossless=environment.value_of("LOSSLESS") if native.is_native() else "0",
+        )
+        facts: list[Facts] = self.transport.exchange(own)
+        is_slow = False
+        if len(self.layout.nodes) > 1 and len({fact.network for fact in facts}) > 1:
+            self.bytes_per_s = self._try_links(all(fact.may_connect for fact in facts))
+            is_slow = self.bytes_per_s < min(FAST_BYTES_PER_S, SLOW_BYTES_PER_S * self._place.rails)
+        settings = {fact.lossless for fact in facts}
+        if "0" not in settings and ("1" in settings or is_slow):
+            assert self._coded.coder is not None
+            shortest_bytes = CODED_BYTES * len(self.layout.nodes)
+            self.coding = CodingChoice(self._coded.coder, shortest_bytes, is_automatic="1" not in settings)
+
+    def _try_links(self, may_connect: bool) -> float:
+        """Choose the pacing of messages, and whether to connect. Return the bytes per second from a node in the fastest way."""
+        node_bytes = self._rail_bytes * self._place.rails
+        best_s = self._seconds(self.messages)
+        if node_bytes / best_s >= FAST_BYTES_PER_S or is_encrypted(self.transport):
+            return node_bytes / best_s
+        eager = Way(pacing=EAGER_PACING)
+        if (eager_s := self._seconds(eager)) < best_s:
+            self.messages = eager
+            best_s = eager_s
+        if may_connect:
+            best_s = self._try_connections(best_s)
+        return node_bytes / best_s
+
+    def _try_connections(self, messages_s: float) -> float:
+        """Connect, and keep the connections if they are faster. Return the seconds of the way that is chosen."""
+        assert isinstance(self._executor, NativeExecutor)
+        connections = tcp_ring.connect(self.transport, self._place.rail)
+        if connections is None:
+            return messages_s
+        self._executor.use(connections)
+        connections_s = self._seconds(Way(Link.CONNECTIONS, CONNECTIONS_PACING))
+        if SPEEDUP * connections_s > messages_s:
+            self._executor.use(None)
+            connections.close()
+            return messages_s
+        self.connections = connections
+        tcp_ring.announce(self.transport, connections, messages_s / connections_s)
+        return connections_s
+
+    def _try_codec(self) -> lossless_choice.Trial:
+        assert self.coding is not None and self.bytes_per_s is not None
+        node_bytes = self._rail_bytes * self._place.rails
+        if self.coding.trial is not None:  # else the link has just been timed
+            self.bytes_per_s = node_bytes / self._seconds(self._along_rails(Call("allreduce")))
+        coded_s = self._seconds(self.messages._replace(link=Link.CODED))
+        return lossless_choice.Trial(node_bytes, plain_s=node_bytes / self.bytes_per_s, coded_s=coded_s)
+
+    def _seconds(self, way: Way) -> float:
+        """Return the median time of a turn. It is a mean over the ranks, since a rank that ends early waits in the next turn."""
+        x = np.resize(np.random.default_rng(self.transport.rank).standard_normal(1 << 14, np.float32), self._rail_bytes // 4)
+        schedule = _trial_schedule(self._place, Call("allreduce", x.size, 4), way.pacing or pacing_of(self.transport))
+        executor = self.executor_of(way)
+        executor.add(TRIAL_DIGEST, Program(schedule, x.dtype, "sum", link=way.link))
+        times = [perf_counter()]
+        for _ in range(1 + TURNS):
+            if executor.run(TRIAL_DIGEST, x, "a trial of the link") != DONE:
+                raise RankFailed("all ranks try the link, but their comparison came out wrong: a rank failed in it")
+            times.append(perf_counter())
+        return float(np.median(np.mean(self.transport.exchange(np.diff(times)[1:].tolist()), axis=0)))
+
+
+def _trial_schedule(place: Place, call: Call, pacing: Pacing) -> Schedule:
+    """Return one step of each lap of a ring: it takes as long as an all-reduce on two nodes, however many there are."""
+    builder = Builder(pacing)
+    opening.agree(builder, place)
+    if (rail := place.rail) is not None:
+        count = ceil_div(call.array.nbytes // 2, pacing.segment_bytes)
+        halves = call.array.at(0, call.length // 2 * 2 * call.itemsize).cut(2, call.itemsize)
+        first, second = (half.cut(count, call.itemsize) for half in halves)
+        arrivals = [*(ring.Arrival(segment, folds=True) for segment in second), *map(ring.Arrival, first)]
+        ring.stream(builder, rail.peer(1), first + second, rail.peer(-1), arrivals, min(count, pacing.depth))
+    return builder.finish(widens=False)
