@@ -69,7 +69,7 @@ def markdown(version: Version, card: dict[str, Any]) -> str:
         "Training": {
             "steps": f"{card['step']:,}",
             "ranks": f"{card['ranks']} ({', '.join(f'{axis}={count}' for axis, count in card['mesh'].items())})",
-            "by": card["by"] or "unknown",
+            "login": card["by"] or "unknown",
             "machine": (card["machine"] or {}).get("host", "unknown"),
             "code": f"{code['commit']}{changed}" if code else "unknown",
             "versions": ", ".join(f"{name} {number}" for name, number in versions.items() if name != "kernels") or "unknown",

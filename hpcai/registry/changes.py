@@ -4,6 +4,9 @@ A version's folder has a name that is never reused. The folder is complete and d
 no reader opens it earlier. A killed writer leaves a folder that the history does not list, and `collect` deletes such folders.
 But an unlisted folder may also belong to a running writer. So `collect` first appends an entry that gives the folder up, and only
 then deletes it. The running writer reads that entry before it appends its own, and starts again.
+
+A history that has lost its end does not list the newest versions either. So a writer marks its folder as pending until the entry
+is written, and `collect` refuses to run while a complete folder is neither listed nor pending.
 """
 
 from __future__ import annotations
@@ -18,9 +21,9 @@ from pathlib import Path
 from typing import Any
 
 from hpcai.core.text import did_you_mean
-from hpcai.errors import HpcaiError, UsageError
+from hpcai.errors import CheckpointError, HpcaiError, UsageError
 from hpcai.registry import copying, history, pieces, policy
-from hpcai.registry.folder import VERSIONS, Registry
+from hpcai.registry.folder import PENDING, VERSIONS, Registry
 from hpcai.registry.signing import keys
 from hpcai.registry.state import GATES, STAGES, RegisteredModel, State, Version
 
@@ -71,6 +74,8 @@ def _try_register(registry: Registry, name: str, checkpoint: str, key: str, numb
         return {"action": "register", "name": name, "version": _next_number(state, name, number), "folder": folder} | fields
 
     try:
+        path.mkdir()
+        (path / PENDING).touch()
         fields.update(copying.copy(name, checkpoint, path, _files_by_digest(registry), key))
         registry.commit(decide)
     except (HpcaiError, OSError):
@@ -78,7 +83,10 @@ def _try_register(registry: Registry, name: str, checkpoint: str, key: str, numb
             shutil.rmtree(path, ignore_errors=True)
             if folder not in registry.state.given_up:
                 raise
-    return _version_in(registry, folder)
+    version = _version_in(registry, folder)
+    if version is not None:
+        (path / PENDING).unlink(missing_ok=True)
+    return version
 
 
 def _files_by_digest(registry: Registry) -> dict[str, Path]:
@@ -201,15 +209,16 @@ def collect(registry: Registry, keep: int | None = None, in_use_s: float = IN_US
                 version.
             in_use_s: a folder counts as still being written for this many seconds after its last change.
     Returns: the names of the versions that were deleted.
-    Raises: UsageError, OSError.
+    Raises: CheckpointError if the history is damaged, or lacks a version that was registered; nothing is deleted then.
+            UsageError, OSError.
     """
     folder, deleted = registry.writable(), list[Version]()
+    _require_all_listed(registry)  # first: the record of the decision would take the number of a lost entry
     registry.authorize("gc")
 
     def decide(state: State) -> dict[str, Any]:
         deleted[:] = [] if keep is None else [version for model in state.models.values() for version in _expired(model, keep)]
-        known = {version.folder for version in state.live()} | state.given_up
-        folders = [*_abandoned(folder / VERSIONS, known, in_use_s), *(version.folder for version in deleted)]
+        folders = [*_abandoned(folder / VERSIONS, _known_folders(state), in_use_s), *(version.folder for version in deleted)]
         if not folders:
             raise _NothingToCollect
         return {"action": "collect", "folders": folders, "versions": [[version.name, version.number] for version in deleted]}
@@ -225,6 +234,23 @@ def collect(registry: Registry, keep: int | None = None, in_use_s: float = IN_US
 
 class _NothingToCollect(Exception):
     """There is nothing to collect."""
+
+
+def _known_folders(state: State) -> set[str]:
+    return {version.folder for version in state.live()} | state.given_up
+
+
+def _require_all_listed(registry: Registry) -> None:
+    """Raise CheckpointError if the history lacks a version whose writer has finished."""
+    versions = registry.writable() / VERSIONS
+    complete = [path for path in versions.glob("*") if os.path.exists(path / copying.MODEL / pieces.FILE)]
+    finished = {path.name for path in complete if not (path / PENDING).exists()}
+    unlisted = finished - _known_folders(registry.state)  # read last, so that it has the entries of these writers
+    if lost := [name for name in unlisted if history.UNIQUE_NAME.fullmatch(name) and (versions / name).exists()]:
+        raise CheckpointError(
+            f"the history of {registry.name} has lost entries: expected one for the version in {versions / min(lost)}, got "
+            "none; put the log back from a backup, or delete that folder"
+        )
 
 
 def _expired(model: RegisteredModel, keep: int) -> list[Version]:

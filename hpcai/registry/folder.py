@@ -3,6 +3,7 @@
 log/000000000001.json       the history (see history.py)
 versions/FOLDER/model/      a version's files: the checkpoint's, card.json, and pieces.json, which lists them
 versions/FOLDER/model.sig   its signature
+versions/FOLDER/pending     exists until the history lists the version
 writing/                    incomplete entries
 """
 
@@ -11,10 +12,11 @@ from __future__ import annotations
 import functools
 import getpass
 import json
+import math
 import os
 import platform
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
@@ -27,7 +29,10 @@ from hpcai.registry.copying import MODEL, SIGNATURE
 from hpcai.registry.signing import keys
 from hpcai.registry.state import State, Version
 
-VERSIONS = "versions"
+VERSIONS, PENDING = "versions", "pending"
+
+LISTING_S = 5.0
+"""The interval at which `poll` lists the log."""
 
 
 class Registry:
@@ -42,18 +47,52 @@ class Registry:
     {}
     """
 
-    def __init__(self, folder: str | Path, identity: str | Path = ""):
+    def __init__(self, folder: str | Path, identity: str | Path | None = None):
         self.identity = os.path.expanduser(identity or environment.value_of("IDENTITY"))
         self.name, self.store, self.folder = str(folder), storage.open_store(folder), storage.local(folder)
         self.place = self.store  # the released name
         self._state, self.last = State(), history.START
+        self._listing_due = -math.inf
 
     @property
     def state(self) -> State:
-        """The state after all present entries of the history. Cost: reads the new entries.
+        """The state after all present entries of the history. Cost: lists the log, and reads the new entries.
 
-        Raises: CheckpointError if the history is damaged; OSError.
+        Raises: CheckpointError if the history is damaged or has a gap; OSError.
         """
+        listed = history.highest_number(self._log_names())  # first, so that another writer's new entries are no gap
+        self._read_new_entries()
+        if self.last.number < listed:
+            raise CheckpointError(
+                f"the history of {self.name} is damaged: expected all entries up to {history.file_name(listed)}, got no "
+                f"{history.file_name(self.last.number + 1)}; put the folder back from a backup"
+            )
+        self._listing_due = time.monotonic() + LISTING_S
+        return self._state
+
+    def poll(self) -> State:
+        """Return `state` for a caller that asks several times a second. A new gap is found within LISTING_S seconds.
+
+        Cost: most calls open one file.
+        """
+        if time.monotonic() >= self._listing_due:
+            return self.state
+        return self._read_new_entries()
+
+    @property
+    def last_policy(self) -> policy.Policy | None:
+        """The policy after the entries that were read so far; None if there is none. It reads nothing."""
+        return self._state.policy
+
+    def _log_names(self) -> Iterable[str]:
+        if self.folder is None:
+            return self.store.files(history.LOG)
+        try:
+            return os.listdir(self.folder / history.LOG)  # `files` would ask for the size of each entry
+        except FileNotFoundError:
+            return ()
+
+    def _read_new_entries(self) -> State:
         while (entry := history.read_next(self.store, self.last)) is not None:
             self._add(entry)
         return self._state
@@ -114,6 +153,12 @@ class Registry:
         if not (decide(self._state) if self.folder is None else self.commit(decide).fields)["allowed"]:
             assert self._state.policy is not None
             raise self._denial(self._state.policy, action)
+
+    def require_role(self, action: str) -> None:
+        """Raise AccessDenied unless `last_policy`, if there is one, lets this user do an action. Nothing is recorded."""
+        rules = self.last_policy
+        if rules is not None and not rules.allows(self._user(rules), action):
+            raise self._denial(rules, action)
 
     def _user(self, rules: policy.Policy) -> str:
         return rules.user_of(self._credential.public) if self.identity else ""

@@ -12,7 +12,8 @@ This needs only link() within one file system, which NFS has too. On NFS the rep
 finds the name taken; the file's link count shows that the first attempt succeeded.
 
 The state is a fold over the entries, so no other file has to change atomically with them. The hash chain makes the history an
-audit log: with a noted last hash you can detect that an earlier entry was changed, removed or inserted.
+audit log: with a noted last hash you can detect that an earlier entry was changed, removed or inserted. A missing entry is the
+end of the history only if the folder lists no later one.
 """
 
 from __future__ import annotations
@@ -22,8 +23,9 @@ import hashlib
 import json
 import os
 import re
+import shutil
 import uuid
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -39,6 +41,9 @@ FORMAT = 1
 
 LARGEST_BYTES = 1 << 24
 """The limit of an entry's size."""
+
+ENTRY_NAME = re.compile(r"[0-9]{12}\.json")
+"""Matches the names from `file_name`."""
 
 NO_HASH = "0" * 64
 """The `previous` hash of the first entry."""
@@ -80,6 +85,17 @@ def read_next(store: Readable, last: HistoryEntry) -> HistoryEntry | None:
     return HistoryEntry(number, hashlib.sha256(raw).hexdigest(), fields)
 
 
+def highest_number(names: Iterable[str]) -> int:
+    """Return the highest number among the names of entries; 0 if there is none.
+
+    >>> highest_number(["000000000007.json", "000000000002.json", "notes.txt"])
+    7
+    """
+    entries = (name for name in names if ENTRY_NAME.fullmatch(name))  # unlike filter(), this lets a server's other threads run
+    highest = max(entries, default=file_name(0))
+    return int(highest.removesuffix(".json"))
+
+
 def linked(last: HistoryEntry, fields: Mapping[str, Any]) -> dict[str, Any]:
     """Return all fields of the entry that follows `last`."""
     return {"format": FORMAT, "number": last.number + 1, "previous": last.hash, **fields}
@@ -88,8 +104,14 @@ def linked(last: HistoryEntry, fields: Mapping[str, Any]) -> dict[str, Any]:
 def append(folder: Path, last: HistoryEntry, fields: dict[str, Any]) -> HistoryEntry | None:
     """Write the entry that follows `last`, durably. Return None, and change nothing, if another writer was faster.
 
-    Raises: OSError.
+    Raises: CheckpointError if `last` is gone, since the new entry would follow a gap; OSError.
     """
+    if last.number and not (folder / LOG / file_name(last.number)).exists():
+        raise CheckpointError(
+            f"the history of {folder} is truncated: expected {file_name(last.number)}, which this process has read, got no such "
+            "file; put the folder back from a backup, or start the process again"
+        )
+    _restore_writing(folder)
     number = last.number + 1
     raw = json.dumps(linked(last, fields)).encode() + b"\n"
     temporary, target = folder / WRITING / unique_name(), folder / LOG / file_name(number)
@@ -104,6 +126,14 @@ def append(folder: Path, last: HistoryEntry, fields: dict[str, Any]) -> HistoryE
             temporary.unlink()
     sync(folder / LOG)
     return HistoryEntry(number, hashlib.sha256(raw).hexdigest(), fields)
+
+
+def _restore_writing(folder: Path) -> None:
+    """Make the folder for incomplete files, for all who may write entries. Git, object stores and purges drop empty folders."""
+    if (folder / LOG).is_dir():
+        with contextlib.suppress(FileExistsError):
+            (folder / WRITING).mkdir()
+            shutil.copymode(folder / LOG, folder / WRITING)
 
 
 def require_known(path: str, fields: Mapping[str, Any]) -> None:

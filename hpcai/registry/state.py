@@ -31,6 +31,7 @@ class Version:
 
     folder: the name of the folder with its files. digest: the SHA-256 of its pieces.json. files: size and SHA-256 of each file by
     name. figures: its evaluation metrics. passed: the gates that it has passed. signed: the fingerprint of the signing key.
+    by: who registered it: under a policy the user who signed the entry, else LOGIN@HOST as the writer stated it.
     entry: the number of the entry that registered it.
     """
 
@@ -128,6 +129,8 @@ def _register(state: State, number: int, fields: dict[str, Any]) -> None:
     if fields["version"] != len(model.versions) + 1 or fields["folder"] in state.given_up:
         raise ValueError
     copied = {key: fields[key] for key in ("name", "folder", "digest", "files", "step", "figures", "signed", "by", "time")}
+    if state.policy is not None:
+        copied["by"] = fields["user"]
     model.versions.append(Version(number=fields["version"], passed=list(fields["passed"]), entry=number, **copied))
 
 

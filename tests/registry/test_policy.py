@@ -269,3 +269,39 @@ def test_1000_edits_cuts_and_reorderings_of_the_log_are_found(site):
             with pytest.raises((CheckpointError, UsageError), match="damaged|truncated|rewritten|newer version|has no history"):
                 verifying.verify(Registry("models"), head)
     assert verifying.verify(Registry("models"), head) == head
+
+
+@pytest.mark.parametrize("command", [command for _, command in COMMANDS])
+def test_each_command_refuses_a_log_with_a_gap_and_changes_nothing(command, site, capsys):
+    before_gap = len(entries(site / "models"))
+    for _ in range(3):
+        as_user("admin").authorize("read")
+    changes.require(as_user("admin"), "staging", [])
+    for number in range(before_gap + 1, before_gap + 4):
+        (site / "models" / "log" / history.file_name(number)).unlink()
+    paths = set((site / "models").rglob("*"))
+    assert main(["--folder", "models", "--identity", "admin.token", *command.split()]) == CheckpointError.exit_code
+    assert f"got no {history.file_name(before_gap + 1)}" in capsys.readouterr().err
+    assert set((site / "models").rglob("*")) == paths
+
+
+@pytest.mark.parametrize("command", [command for _, command in COMMANDS])
+def test_each_command_works_in_a_copy_without_empty_folders(command, site):
+    (site / "models" / "writing").rmdir()
+    (site / "models" / "log").chmod(0o775)
+    assert main(["--folder", "models", "--identity", "admin.token", *command.split()]) == 0
+    assert (site / "models" / "writing").stat().st_mode & 0o777 == 0o775
+
+
+def test_a_version_is_by_the_user_who_signed_its_entry(site, monkeypatch, capsys):
+    monkeypatch.setenv("LOGNAME", "somebody")
+    changes.register(as_user("trainer"), "ash", "run")
+
+    def printed(command):
+        assert main(["--folder", "models", "--identity", "viewer.token", *command.split()]) == 0
+        return capsys.readouterr().out
+
+    assert printed("list").splitlines()[-1].endswith("  trainer")
+    assert " by trainer |" in printed("show ash/3")
+    before_policy = entries(site / "models")[1]["by"]
+    assert [version["by"] for version in json.loads(printed("list --json"))] == [before_policy, before_policy, "trainer"]
