@@ -46,8 +46,8 @@ class BuildNative(BuildCMake):
     """The CMake build, made optional. The reason of a failure goes into the package, where hpcai.ops.native.remedy reads it."""
 
     def run(self):
-        required = os.environ.get("HPCAI_KERNELS", "")
-        if required not in ("", "required"):
+        required = os.environ.get("HPCAI_KERNELS")
+        if required not in (None, "required"):
             sys.exit(f"hpcai: HPCAI_KERNELS is required or not set, got {required!r}")
         package = Path("." if self.editable_mode else self.get_finalized_command("build_py").build_lib, "hpcai")
         note, output = package / "build_error.txt", [""]

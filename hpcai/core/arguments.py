@@ -70,6 +70,13 @@ def local_path(text: str) -> str:
     return os.path.expanduser(text)
 
 
+def nonempty(value: Any) -> str:
+    """a value (if a shell variable gives it, set the variable)"""
+    if not value:  # it would count as an option that was left out, which may switch a check off
+        raise ValueError
+    return str(value)
+
+
 def with_description(description: str, read: Reader) -> Reader:
     """Set a reader's docstring, which error messages quote as the expected value, and return the reader."""
     read.__doc__ = description

@@ -1,7 +1,7 @@
 """The HPCAI_ environment variables: their valid values, which a program checks at its start, and a warning about unknown ones.
 
-Code that reads a variable may rely on a valid value. An empty variable counts as not set, except that an empty variable for a
-training option is an error (see train/options/parser.py).
+Code that reads a variable may rely on a valid value. An empty variable counts as not set, but is an error for those of
+NEVER_EMPTY and for training options (see train/options/parser.py).
 """
 
 from __future__ import annotations
@@ -100,6 +100,9 @@ VARIABLES: dict[str, Variable] = {
 }
 """All variables except TRAIN_OPTIONS, by their names without the prefix."""
 
+NEVER_EMPTY = ("ENCRYPT", "JOB_KEY_FILE")
+"""The variables that protect a job. An empty value, as from a shell variable that is not set, must not select their default."""
+
 _TRAIN_OPTIONS = """
     data data_dir label_column columns ignore_columns categorical_columns impute missing_values decimal encoding no_header
     group_column time_column weight_column auto_options task hash_bits tokenizer validation augment
@@ -130,6 +133,8 @@ def check(environment: Mapping[str, str] = os.environ) -> None:
 def value_of(name: str, environment: Mapping[str, str] = os.environ) -> str:
     """Return the value of a variable of VARIABLES, or "" if it is not set. Raises: UsageError if it is invalid."""
     value, (is_valid, expected) = environment.get(PREFIX + name, ""), VARIABLES[name]
+    if name in NEVER_EMPTY and environment.get(PREFIX + name) == "":
+        raise UsageError(f"{PREFIX}{name} is empty; expected {expected}: give it a value or unset it")
     if value and not is_valid(value):
         raise UsageError(f"{PREFIX}{name} is {value!r}; expected {expected}")
     return value

@@ -41,7 +41,7 @@ COLLECTIVE_COMMANDS = {
         "compare all bytes of a version with what was registered; ranks share the work",
         {
             "version": {"help": VERSION_HELP},
-            "--public-key": {"default": "", "metavar": "FILE", "help": "require a signature by this public key"},
+            "--public-key": {"metavar": "FILE", "help": "require a signature by this public key"},
         },
     ),
     "reproduce": Command(
@@ -50,7 +50,7 @@ COLLECTIVE_COMMANDS = {
         {
             "version": {"help": VERSION_HELP},
             "others": {"nargs": "*", "metavar": "NAME=VALUE", "help": "options that override the card's"},
-            "--run-dir": {"default": "", "help": "the folder of the new run (runs/NAME-NUMBER-again)"},
+            "--run-dir": {"default": "", "type": str, "help": "the folder of the new run (runs/NAME-NUMBER-again)"},
         },
     ),
 }

@@ -7,7 +7,7 @@ import json
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from hpcai.core.arguments import Parser, whole_number
+from hpcai.core.arguments import Parser, argument, nonempty, whole_number
 from hpcai.core.text import counted, printable
 from hpcai.errors import UsageError
 from hpcai.registry import cards, changes, verifying
@@ -24,7 +24,7 @@ class Command(NamedTuple):
     """A subcommand.
 
     run(target, args) returns the text to print; target is the registry, or the communicator for a collective command. options:
-    argparse's settings by option name.
+    argparse's settings by option name; without a type, an option takes a text that is not empty.
     """
 
     run: Callable[[Any, argparse.Namespace], str]
@@ -35,17 +35,19 @@ class Command(NamedTuple):
 def parser(commands: dict[str, Command], description: str | None) -> Parser:
     """Return the parser of the command line."""
     main_parser = _MainParser("hpcai.registry", description)
+    text = argument(nonempty)
     main_parser.add_argument("--folder", help="the registry's folder (required); a URL is read-only")
     main_parser.add_argument(
-        "--identity", default="", metavar="FILE", help="your private key or token, under a policy (default: $HPCAI_IDENTITY)"
+        "--identity", type=text, metavar="FILE", help="your private key or token, under a policy (default: $HPCAI_IDENTITY)"
     )
     subparsers = main_parser.add_subparsers(dest="command", required=True, metavar="COMMAND", parser_class=_SubcommandParser)
     for name, command in commands.items():
         subparser = subparsers.add_parser(name, help=command.help, description=command.help)
-        for shared in ("--folder", "--identity"):
-            subparser.add_argument(shared, default=argparse.SUPPRESS, help=argparse.SUPPRESS)
+        for shared, reader in (("--folder", str), ("--identity", text)):
+            subparser.add_argument(shared, type=reader, default=argparse.SUPPRESS, help=argparse.SUPPRESS)
         for option, settings in command.options.items():
-            subparser.add_argument(option, **settings)
+            defaults: dict[str, Any] = {} if "action" in settings else {"type": text}
+            subparser.add_argument(option, **defaults | settings)
     return main_parser
 
 
@@ -71,7 +73,7 @@ def _register(registry: Registry, args: argparse.Namespace) -> str:
     name, slash, number = args.name.partition("/")
     if slash and not (number.isdecimal() and len(number) <= 15 and 0 < int(number) <= MAX_VERSIONS):
         raise UsageError(f"{args.name[:99]}: a version's number is a whole number from 1")
-    version = changes.register(registry, name, args.checkpoint, args.key, int(number) if slash else None)
+    version = changes.register(registry, name, args.checkpoint, args.key or "", int(number) if slash else None)
     signed = "signed" if version.signed else "not signed"
     return f"{version} is registered: step {version.step:,}, {_figures(version) or 'not evaluated'}, {signed}"
 
@@ -137,7 +139,7 @@ def _collect(registry: Registry, args: argparse.Namespace) -> str:
 
 
 def _audit(registry: Registry, args: argparse.Namespace) -> str:
-    verifying.verify(registry, args.head)  # first: the record of the decision could fill a gap in a damaged history
+    verifying.verify(registry, args.head)  # first: the record of the decision would extend a truncated history
     registry.authorize("audit")
     return f"the history is whole: {verifying.head(registry)}"
 
@@ -164,10 +166,12 @@ ROOT_COMMANDS = {
         {
             "name": {"help": "NAME, or NAME/NUMBER to insist on that version number"},
             "checkpoint": {"help": "a run's folder, or one checkpoint (step-N), or its URL"},
-            "--key": {"default": "", "metavar": "FILE", "help": "sign the version with this private key"},
+            "--key": {"metavar": "FILE", "help": "sign the version with this private key"},
         },
     ),
-    "list": Command(_list, "list versions", {"name": {"nargs": "?", "help": "only this model (all)"}, "--json": _JSON}),
+    "list": Command(
+        _list, "list versions", {"name": {"nargs": "?", "type": str, "help": "only this model (all)"}, "--json": _JSON}
+    ),
     "show": Command(_show, "print a version's card", {"version": _VERSION, "--json": _JSON}),
     "path": Command(
         _path,
@@ -212,7 +216,7 @@ ROOT_COMMANDS = {
                 "choices": ("verify",),
                 "help": "check each entry against the earlier entries; print the last hash",
             },
-            "--head": {"default": "", "metavar": "NUMBER:HASH", "help": "an earlier hash, which the history must contain"},
+            "--head": {"metavar": "NUMBER:HASH", "help": "an earlier hash, which the history must contain"},
         },
     ),
 }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import warnings
 
 from hpcai.checkpoint import format
 from hpcai.checkpoint.format import CheckpointReader
@@ -21,18 +22,19 @@ HEAD = re.compile(r"([0-9]{1,12}):([0-9a-f]{64})")
 
 
 def verified(
-    registry: Registry, wanted: str, key: str = "", comm: Communicator | None = None
+    registry: Registry, wanted: str, key: str | None = None, comm: Communicator | None = None
 ) -> tuple[Version, CheckpointReader]:
     """Check all bytes of a version, and return the version and its checkpoint. Later reads of the checkpoint are checked again.
 
     Args:   wanted: NAME/NUMBER, NAME@STAGE, or NAME for the newest version.
-            key: a file with the public key that must have signed the version. "": the files are only compared with the
-                registry's history, which anyone with write access could have changed.
+            key: a file with the public key that must have signed the version. None: the files are only compared with the
+                registry's history, which anyone with write access could have changed. "" does the same, with a warning.
             comm: the ranks that divide the work. Collective. None: this process does all the work.
     Raises: UsageError if there is no such version or key; CheckpointError if a byte, a file or the signature has changed. All
             ranks raise the same error.
     Cost:   each rank reads and hashes 1/size of the bytes.
     """
+    _warn_if_empty("key", key, "no signature is checked")
     comm = comm or threads.alone()
     version, listed = comm.on_root(lambda: _trusted_pieces(registry, wanted, key))
     store, name = registry.files(version)
@@ -41,7 +43,13 @@ def verified(
     return version, comm.on_root(lambda: format.open_checkpoint(checked, name))
 
 
-def _trusted_pieces(registry: Registry, reference: str, key: str) -> tuple[Version, Pieces]:
+def _warn_if_empty(name: str, value: str | None, effect: str) -> None:
+    """Warn of an empty argument. It is no error, because programs for released versions pass "" for None."""
+    if value == "":
+        warnings.warn(f"{name}: expected a value or None, got '', so {effect}; pass None if you mean that", stacklevel=3)
+
+
+def _trusted_pieces(registry: Registry, reference: str, key: str | None) -> tuple[Version, Pieces]:
     """Return a version and its pieces, authenticated by the signature or the history. Check its files' names and sizes."""
     registry.authorize("read", reference)
     version = registry.find(reference)
@@ -70,20 +78,20 @@ def head(registry: Registry) -> str:
     return f"{registry.last.number}:{registry.last.hash}"
 
 
-def verify(registry: Registry, known: str = "") -> str:
+def verify(registry: Registry, known: str | None = None) -> str:
     """Check that each entry continues the hash chain and applies to the state, and return the head.
 
-    known: an earlier head, which must be part of the history; "": none. Without it a history that was rewritten as a whole goes
-    undetected. Raises: CheckpointError if anything is damaged, missing or changed; UsageError.
+    known: an earlier head, which must be part of the history; None: none. Without it a history that was rewritten as a whole
+    goes undetected. Raises: CheckpointError if anything is damaged, missing or changed; UsageError.
     """
-    match = HEAD.fullmatch(known)
+    _warn_if_empty("known", known, "a cut or rewritten history passes")
+    match = HEAD.fullmatch(known or "")
     if known and match is None:
         raise UsageError(f"a head is NUMBER:HASH, as audit verify prints it; got {known[:99]!r}")
     current = head(registry)
-    last = registry.last.number
-    stray = registry.store.files(history.LOG).keys() - {history.file_name(number) for number in range(1, last + 1)}
-    if stray:
-        raise CheckpointError(f"the history of {registry.name} is damaged: {min(stray)} follows no other entry after {last}")
+    names = registry.store.files(history.LOG)
+    if stray := [name for name in names if not history.highest_number([name])]:
+        raise CheckpointError(f"the history of {registry.name} is damaged: expected only entries, got {min(stray)}; remove it")
     if match is not None:
         _require_head(registry, int(match[1]), match[2])
     return current

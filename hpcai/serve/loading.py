@@ -31,7 +31,7 @@ from hpcai.serve.settings import Settings
 from hpcai.serve.texts import LanguageModel
 
 REGISTRY_POLL_S = 0.25
-"""The interval at which a registry is checked for a promotion or a rollback. A check opens one file."""
+"""The interval at which a registry is checked for a promotion or a rollback. Most checks open one file."""
 
 
 def newest(path: str) -> str:
@@ -126,11 +126,12 @@ def registry_source(settings: Settings, rank: int = 0) -> tuple[Callable[[], str
     followed, loaded = (Registry(settings.registry, settings.identity) for _ in range(2))  # each is used by one thread
 
     def find_version() -> str:
-        return str(followed.find(settings.model))
+        state = followed.poll() if followed.last.number else followed.read()
+        return str(state.find(settings.model))
 
     def load_version(reference: str, mesh: Mesh) -> ServedModel:
         try:
-            version, opened = verified(loaded, reference, settings.public_key, mesh.world)
+            version, opened = verified(loaded, reference, settings.public_key or None, mesh.world)
             served = load(reference, mesh, settings.name or version.name, opened, str(version.number), **settings.speed)
         except HpcaiError as error:
             _audit(audit, reference, one_line(error))

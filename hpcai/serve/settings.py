@@ -7,7 +7,7 @@ from argparse import SUPPRESS
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from hpcai.core.arguments import Parser, argument, number, whole
+from hpcai.core.arguments import Parser, argument, nonempty, number, whole
 from hpcai.errors import UsageError
 from hpcai.inference import weights
 from hpcai.inference.scheduler import MAX_GUESSES, SPECULATE_HELP
@@ -83,18 +83,10 @@ def _name(value: Any) -> str:
     return value
 
 
-def _policy(value: Any) -> str:
-    """the path of a file"""
-    if not value:  # as from a shell variable that is not set; the server would admit everybody
-        raise ValueError
-    return str(value)
-
-
 _seconds = number(above=0, most=MAX_SECONDS, what="a number of seconds")
 READERS = {
     "port": whole(0, 65535),
     "name": _name,
-    "policy": _policy,
     "most_requests": whole(1, 1_000_000),
     "most_mib": whole(1, 4096),
     "most_answer_mib": whole(1, 1 << 20),
@@ -102,7 +94,9 @@ READERS = {
     "stall_s": number(least=1, most=MAX_SECONDS, what="a number of seconds"),
     "grace_s": _seconds,
     "speculate": whole(0, MAX_GUESSES),
+    **dict.fromkeys(("registry", "model", "mesh", "quantize", "ssl_keyfile_password"), str),
 }
+"""The readers of options. Any other option takes a text that is not empty."""
 
 
 def parser() -> Parser:
@@ -113,7 +107,8 @@ def parser() -> Parser:
         if name != "checkpoint":
             shown = f" ({default})" if default != "" else ""
             flag = f"--{name.replace('_', '-')}"
-            arguments.add_argument(flag, default=SUPPRESS, type=argument(READERS.get(name, str)), help=HELP[name] + shown)
+            reader = READERS.get(name, nonempty)
+            arguments.add_argument(flag, default=SUPPRESS, type=argument(reader), help=HELP[name] + shown)
     arguments.add_encrypt()
     return arguments
 

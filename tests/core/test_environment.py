@@ -132,3 +132,9 @@ def test_the_variable_is_checked_where_it_is_read(monkeypatch):
     monkeypatch.setenv("HPCAI_TIMEOUT_S", "abc")
     with pytest.raises(UsageError, match="HPCAI_TIMEOUT_S is 'abc'"):
         threads.run(2, lambda comm: comm.rank)
+
+
+@pytest.mark.parametrize("name", ["HPCAI_ENCRYPT", "HPCAI_JOB_KEY_FILE"])
+def test_an_empty_variable_that_protects_a_job_is_refused(name):
+    with pytest.raises(UsageError, match=f"{name} is empty; .* give it a value or unset it"):
+        environment.check({name: ""})

@@ -52,7 +52,7 @@ def test_each_changed_byte_is_noticed(signed):
         at, bit = draw.randrange(len(raw)), 1 << draw.randrange(8)
         file.write_bytes(raw[:at] + bytes([raw[at] ^ bit]) + raw[at + 1 :])
         with pytest.raises(CheckpointError, match=r"not what was registered"):
-            verified(registry, "ash", public if i % 2 else "")
+            verified(registry, "ash", public if i % 2 else None)
         file.write_bytes(raw)
     verified(registry, "ash", public)
 

@@ -1,0 +1,43 @@
+"""An empty value, as from a shell variable that is not set, switches no check of a registry off."""
+
+import pytest
+
+from hpcai.errors import UsageError
+from hpcai.registry import changes, commands, verifying
+from hpcai.registry.__main__ import COLLECTIVE_COMMANDS
+from hpcai.registry.folder import Registry
+from tests.registry.checkpoints import checkpoint
+
+COMMANDS = commands.ROOT_COMMANDS | COLLECTIVE_COMMANDS
+VALUES = [(name, option) for name, row in COMMANDS.items() for option in (*row.options, "--identity") if option != "--json"]
+HARMLESS = [("list", "name"), ("reproduce", "--run-dir")]
+
+
+def parse(*words):
+    return commands.parser(COMMANDS, "").parse_args(["--folder", "models", *words])
+
+
+@pytest.mark.parametrize("name, option", VALUES)
+def test_an_empty_value_is_refused(name, option):
+    positionals = [other for other in COMMANDS[name].options if not other.startswith("--")]
+    words = [name, *("" if other == option else "verify" for other in positionals)]
+    if option.startswith("--"):
+        words += [option, ""]
+    if (name, option) in HARMLESS:
+        parse(*words)
+    else:
+        with pytest.raises(UsageError, match="expected a .*, got ''"):
+            parse(*words)
+
+
+def test_an_empty_identity_before_the_command_is_refused():
+    with pytest.raises(UsageError, match="--identity: expected a value"):
+        parse("--identity", "", "list")
+
+
+def test_functions_warn_of_an_empty_key_or_head(tmp_path):
+    changes.register(registry := Registry(tmp_path / "models"), "ash", checkpoint(tmp_path / "run"))
+    with pytest.warns(UserWarning, match="key: .* no signature is checked"):
+        assert str(verifying.verified(registry, "ash", "")[0]) == "ash/1"
+    with pytest.warns(UserWarning, match="known: .* a cut or rewritten history passes"):
+        assert verifying.verify(registry, "") == verifying.head(registry)
