@@ -1,18 +1,19 @@
 """Decides by a policy which client may make which request, and counts every decision in the audit log.
 
 An entry of the log costs an fsync, so the decisions of AUDIT_S seconds share one entry. While the policy cannot be read or the
-log cannot be written, the server denies all requests.
+log cannot be written, the server denies all requests. So it does while its registry would not let it start.
 """
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import threading
 from collections import Counter
 from collections.abc import Callable
 
 from hpcai.core.text import one_line
-from hpcai.errors import UsageError
+from hpcai.errors import AccessDenied, UsageError
 from hpcai.registry import policy
 from hpcai.registry.folder import Registry
 from hpcai.registry.policy import Policy
@@ -25,24 +26,41 @@ POLICY_S, AUDIT_S = 1.0, 5.0
 
 
 class ClientAccess:
-    """The access of clients. read_policy(): returns the present policy. audit: takes the decisions."""
+    """The access of clients.
 
-    def __init__(self, read_policy: Callable[[], Policy | None], audit: Registry):
+    read_policy(): returns the present policy, or None to admit everybody; raises an error while the server must not answer.
+    audit: takes the decisions; None if there is no policy.
+    """
+
+    def __init__(self, read_policy: Callable[[], Policy | None], audit: Registry | None):
         """Raises: HpcaiError or OSError if the policy cannot be read or the log cannot be written."""
         self._read_policy, self._audit, self._policy = read_policy, audit, read_policy()
         self._counts, self._lock, self._closed = Counter[tuple[str, str, bool]](), threading.Lock(), threading.Event()
         self._problem = ""
         self._key_of = functools.lru_cache(1024)(keys.public_text_of_token)
-        audit.begin()
-        audit.commit(lambda state: {"action": "requests", "decisions": []})
+        if audit is not None:
+            audit.begin()
+            audit.commit(lambda state: {"action": "requests", "decisions": []})
         self._thread = threading.Thread(target=self._keep_up, daemon=True, name="hpcai access")
         self._thread.start()
+
+    @property
+    def has_policy(self) -> bool:
+        """Whether a policy decides on the clients."""
+        return self._policy is not None
+
+    def problem(self) -> str:
+        """Return the reason why all requests are denied now; empty if there is none."""
+        return self._problem
 
     def check(self, token: bytes, method: str, path: str) -> None:
         """Raise HttpError unless the token's user may make this request."""
         action = "metrics" if path == "/metrics" else "read" if method in ("GET", "OPTIONS") else "predict"
         present, problem = self._policy, self._problem
-        assert present is not None  # a registry never loses its policy
+        if present is None:
+            if problem:
+                raise unavailable(problem)
+            return
         user = present.user_of(self._key_of(token.decode("latin-1")[:100]))
         allowed = not problem and present.allows(user, action)
         with self._lock:
@@ -70,13 +88,15 @@ class ClientAccess:
                     self._write()
                     waited_s = 0.0
                 self._problem = ""
+            except AccessDenied as error:
+                self._problem = f"the server's registry no longer admits it: {one_line(error)}"
             except Exception as error:  # whatever it is, no request may pass
                 self._problem = f"the server cannot read its policy or write its audit log: {one_line(error)}"
 
     def _write(self) -> None:
         with self._lock:
             counts = self._counts.copy()
-        if counts:
+        if counts and self._audit is not None:
             decisions = [
                 {"user": user, "asked": action, "allowed": allowed, "count": count}
                 for (user, action, allowed), count in sorted(counts.items())
@@ -87,13 +107,16 @@ class ClientAccess:
 
 
 def of_settings(settings: Settings) -> ClientAccess | None:
-    """Return the clients' access by --policy, else by the registry's policy; None if there is no policy.
+    """Return the clients' access by --policy, else by the registry's policy; None without both --policy and --registry.
 
     Raises: AccessDenied if the registry's policy does not let this server serve; UsageError, CheckpointError, OSError.
     """
     registry = Registry(settings.registry, settings.identity) if settings.registry else None
-    if not settings.policy and (registry is None or registry.state.policy is None):
-        return None
+    if not settings.policy:
+        if registry is None:
+            return None
+        if registry.state.policy is None:
+            return ClientAccess(functools.partial(_require_no_policy, registry), None)
     if settings.key_file:
         raise UsageError("expected --key-file or a policy, got both; under a policy clients send their tokens")
     if not settings.audit:
@@ -101,6 +124,21 @@ def of_settings(settings: Settings) -> ClientAccess | None:
     audit = Registry(settings.audit, settings.identity)
     if registry is not None:
         registry.authorize("serve", settings.model)
-    if registry is None or settings.policy:
-        return ClientAccess(functools.partial(policy.read, settings.policy), audit)
-    return ClientAccess(lambda: registry.state.policy, audit)
+    return ClientAccess(functools.partial(_clients_policy, registry, settings.policy), audit)
+
+
+def _clients_policy(registry: Registry | None, path: str) -> Policy | None:
+    """Return the policy in a file, else the registry's. Raises: AccessDenied if the registry does not let this server serve."""
+    if registry is None:
+        return policy.read(path)
+    present = registry.poll().policy
+    registry.require_role("serve")
+    return policy.read(path) if path else present
+
+
+def _require_no_policy(registry: Registry) -> None:
+    """Raise AccessDenied once the registry has a policy, since this server admits clients without one."""
+    with contextlib.suppress(OSError):  # a server without a policy outlasts an outage of the file system
+        registry.poll()
+    if registry.last_policy is not None:
+        raise AccessDenied(f"expected no policy in {registry.name}, got one; restart the server with --identity and --audit")

@@ -9,7 +9,7 @@ import asyncio
 import itertools
 import threading
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Protocol
 
 from hpcai.errors import HpcaiError
@@ -54,12 +54,13 @@ class Mailbox:
     max_requests: how many requests may be open at once. stall_s: if the ranks have not synchronized for this long, the server is
     not ready. limit_s: how long a response may take. replicas: of the model; they share the requests. model: the LanguageModel or
     RowModel that is served. pages: of the KV cache, used and free. rejected_path: the last checkpoint if the ranks could not load
-    it; else empty.
+    it; else empty. access_problem(): returns why all clients are denied now, or nothing.
     """
 
     def __init__(self, max_requests: int, stall_s: float, limit_s: float, replicas: int = 1):
         self.max_requests, self.stall_s, self.limit_s, self.pages = max_requests, stall_s, limit_s, (0, 0)
         self.model: Any = None
+        self.access_problem: Callable[[], str] = lambda: ""
         self.closing, self.failure, self.rejected_path = False, "", ""
         self.open: dict[int, Ticket] = {}
         self._load, self._submit, self._cancel = [0] * replicas, list[tuple[int, int, Any]](), list[int]()
@@ -73,6 +74,8 @@ class Mailbox:
         """Return the reason why requests are refused now; empty if all ranks compute."""
         if self.failure or self.closing:
             return self.failure or "the server is ending"
+        if self.access_problem():
+            return "the server denies all requests; a request with a valid key or token gets the reason"
         late_s = time.monotonic() - self._deadline
         return f"the ranks did not all answer within {self.stall_s:g} s" if late_s > 0 else ""
 

@@ -107,7 +107,9 @@ def _open_http(settings: Settings, replicas: int, at_end: contextlib.ExitStack) 
     tls = {name: value or None for name, value in settings._asdict().items() if name.startswith("ssl_")}
     if (clients := access.of_settings(settings)) is not None:
         at_end.callback(clients.close)
-    elif not keys and settings.host not in LOCAL_HOSTS:
+        mailbox.access_problem = clients.problem
+    is_open = not keys and not (clients and clients.has_policy)
+    if is_open and settings.host not in LOCAL_HOSTS:
         _log(f"warning: everyone who reaches --host {settings.host} can use the model; give --key-file FILE or a --policy")
     app = web.app(mailbox, keys, settings.most_mib << 20, settings.most_answer_mib << 20, clients.check if clients else None)
     return mailbox, listener.Listener(app, settings.host, settings.port, tls, mailbox.abandon)

@@ -1,14 +1,17 @@
 """Roles at the server: each role against each kind of request, and the record of the decisions."""
 
+import contextlib
+import errno
 import json
-import shutil
 from collections import Counter
+from types import SimpleNamespace
 
 import pytest
 
 from hpcai.comm.launch import identity
 from hpcai.errors import AccessDenied, UsageError
-from hpcai.registry import changes, verifying
+from hpcai.registry import changes, history, verifying
+from hpcai.registry import folder as registry_folder
 from hpcai.registry.folder import Registry
 from hpcai.serve import access
 from hpcai.serve.errors import HttpError
@@ -40,6 +43,10 @@ def status(clients, text, path="/v1/models"):
     except HttpError as error:
         return error.status
     return 200
+
+
+def no_space(path, content):
+    raise OSError(errno.ENOSPC, "No space left on device")
 
 
 def decisions(folder):
@@ -95,9 +102,9 @@ def test_a_server_follows_its_policy_and_denies_all_while_it_cannot_record(sourc
 
     try:
         answers_with(200)
-        shutil.move("audit/writing", "aside")
-        answers_with(503)
-        shutil.move("aside", "audit/writing")
+        with monkeypatch.context() as full_disk:
+            full_disk.setattr(history, "write", no_space)
+            answers_with(503)
         answers_with(200)
         changes.set_policy(as_user("admin"), write_policy(site, viewer={"roles": [], "keys": ["viewer.pub"]}))
         answers_with(403)
@@ -107,6 +114,58 @@ def test_a_server_follows_its_policy_and_denies_all_while_it_cannot_record(sourc
         ("viewer", "read", True): answers[200],
         ("viewer", "read", False): answers[503] + answers[403],
     }
+
+
+@pytest.fixture
+def opened(monkeypatch):
+    """Return a function that prepares a server without a port, and returns its mailbox and its check of requests."""
+    from hpcai.serve import server
+
+    monkeypatch.setattr(access, "POLICY_S", 0.01)
+    monkeypatch.setattr(registry_folder, "LISTING_S", 0.0)
+    monkeypatch.setattr(server.listener, "Listener", lambda gate, *others: SimpleNamespace(check=gate.authorize))
+    with contextlib.ExitStack() as at_end:
+        yield lambda **settings: server._open_http(Settings(stall_s=1e6, **settings), 1, at_end)
+
+
+@pytest.mark.parametrize("policy_file", ["", "policy.json"])
+@pytest.mark.parametrize("operator", [{"roles": ["viewer"], "keys": ["operator.pub"]}, {"roles": ["operator"], "keys": []}])
+def test_a_server_answers_only_while_it_has_its_role(policy_file, operator, site, opened):
+    mailbox, clients = opened(registry="models", identity="operator.token", audit="audit", policy=policy_file)
+    viewer = token(site, "viewer")
+    assert (status(clients, viewer), mailbox.why_not_ready()) == (200, "")
+    changes.set_policy(as_user("admin"), write_policy(site, operator=operator))
+    wait_for(lambda: status(clients, viewer) == 503)
+    assert "no longer admits it" in mailbox.access_problem()
+    assert "denies all requests" in mailbox.why_not_ready()
+    changes.set_policy(as_user("admin"), write_policy(site))
+    wait_for(lambda: status(clients, viewer) == 200)
+    assert not mailbox.why_not_ready()
+
+
+def test_a_server_without_a_policy_stops_answering_at_the_first_policy(site, opened):
+    changes.require(Registry("new"), "staging", [])
+    mailbox, clients = opened(registry="new")
+    assert status(clients, "") == 200
+    changes.set_policy(Registry("new", "admin.token"), "policy.json")
+    wait_for(lambda: status(clients, "") == 503)
+    assert "restart the server with --identity and --audit" in mailbox.access_problem()
+
+
+def test_a_server_without_a_policy_outlasts_an_unreadable_log(site):
+    changes.require(registry := Registry("new"), "staging", [])
+    (site / "new" / "log").rename("aside")
+    (site / "new" / "log").touch()
+    with pytest.raises(OSError, match="Not a directory"):
+        registry.poll()
+    access._require_no_policy(registry)
+
+
+def test_a_server_stops_answering_at_a_gap_in_the_log(site, opened):
+    mailbox, clients = opened(registry="models", identity="operator.token", audit="audit")
+    (site / "models" / "log" / history.file_name(99)).touch()
+    wait_for(lambda: status(clients, token(site, "viewer")) == 503)
+    assert "expected all entries up to 000000000099.json" in mailbox.access_problem()
 
 
 def test_a_public_key_is_no_token_and_a_lost_policy_admits_nobody(site, monkeypatch):
@@ -125,8 +184,16 @@ def test_settings_that_would_weaken_a_policy_are_refused(site):
         access.of_settings(Settings(registry="models"))
     with pytest.raises(UsageError, match="--key-file or a policy"):
         access.of_settings(Settings(policy="policy.json", audit="audit", key_file="keys"))
-    with pytest.raises(UsageError, match="--policy: expected the path of a file"):
-        read(["run", "--policy", ""])
+
+
+@pytest.mark.parametrize("name", Settings._fields[1:])
+def test_an_empty_value_switches_no_check_off(name):
+    arguments = ["run", flag := f"--{name.replace('_', '-')}", ""]
+    if name in ("registry", "model", "mesh", "quantize", "ssl_keyfile_password"):
+        assert read(arguments) == Settings(checkpoint="run")
+    else:
+        with pytest.raises(UsageError, match=f"{flag}: expected .*, got ''"):
+            read(arguments)
 
 
 def test_a_server_that_encrypts_refuses_plain_http_to_other_hosts(monkeypatch):
