@@ -12,6 +12,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from hpcai import released
+from hpcai.torch import encryption
 from hpcai.torch.backends import install
 from hpcai.torch.hooks import Hook as Hook
 from hpcai.torch.hooks import hook as hook
@@ -30,6 +31,7 @@ if not TYPE_CHECKING:
         return hpcai.torch.data
 
 
+encryption.install()
 register()
 install()
 keep_freed_memory()

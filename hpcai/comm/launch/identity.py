@@ -16,7 +16,7 @@ import secrets
 import socket
 import stat
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -42,6 +42,9 @@ class _Choice:
 
 choice = _Choice()
 
+clear_channel_checks: list[Callable[[], None]] = []
+"""Functions that raise `refusal` if another library has a channel open that does not encrypt. `ask` calls them."""
+
 
 def encrypts() -> bool:
     """Return whether this process encrypts: after `ask`, or with HPCAI_ENCRYPT=1."""
@@ -49,7 +52,10 @@ def encrypts() -> bool:
 
 
 def ask(encrypt: object = True) -> None:
-    """Make this process encrypt if `encrypt` is True. Raises: UsageError if ranks have already connected without encryption."""
+    """Make this process encrypt if `encrypt` is True.
+
+    Raises: UsageError if ranks have already connected without encryption, by hpcai or by PyTorch.
+    """
     if not isinstance(encrypt, bool):  # the value is not shown: it may be a key
         raise UsageError(f"encrypt is {type(encrypt).__name__}; expected True or False. $HPCAI_JOB_KEY_FILE names the key's file")
     if choice.plain and (encrypt or environment.value_of("ENCRYPT") == "1"):
@@ -57,6 +63,9 @@ def ask(encrypt: object = True) -> None:
             "expected the request for encryption in the first call that starts hpcai, got it after the ranks had connected "
             "without encryption; begin with hpcai.init(encrypt=True), or start the job with HPCAI_ENCRYPT=1"
         )
+    if encrypt:
+        for check in clear_channel_checks:
+            check()
     choice.asked |= encrypt
 
 

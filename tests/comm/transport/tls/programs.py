@@ -1,5 +1,6 @@
 """The ranks' programs of test_jobs.py: `python -m tests.comm.transport.tls.programs NAME ARGUMENTS`."""
 
+import importlib
 import os
 import random
 import socket
@@ -144,6 +145,41 @@ def torch_calls():
     assert not x.any()
     with pytest.raises(UsageError, match='backend "gloo" would send data unencrypted'):
         dist.new_group(backend="gloo")
+    with pytest.raises(UsageError, match="ProcessGroupGloo would send data unencrypted"):
+        dist.ProcessGroupGloo(dist.HashStore(), rank, 2)
+    assert dist.ProcessGroupGloo(dist.HashStore(), 0, 1).size() == 1
+    with pytest.raises(UsageError, match="torch.distributed.rpc would send data unencrypted"):
+        dist.rpc.init_rpc(f"worker{rank}", rank=rank, world_size=2)
+    hpcai.init(encrypt=True)  # groups over hpcai are no obstacle
+    print(f"fine {rank}")
+
+
+def torch_channel_first(channel, second, folder):
+    """Open a channel of PyTorch; then ask for encryption, or import hpcai.torch in a job that encrypts."""
+    import torch.distributed as dist
+
+    if second == "request":
+        importlib.import_module("hpcai.torch")
+    rank, store = launch().rank, f"file://{folder}/store"
+    if channel == "rpc":
+        options = dist.rpc.TensorPipeRpcBackendOptions(init_method=store)
+        dist.rpc.init_rpc(f"worker{rank}", rank=rank, world_size=2, rpc_backend_options=options)
+    else:
+        dist.init_process_group("gloo", init_method=store, rank=rank, world_size=2)
+    if second == "request":
+        with pytest.raises(UsageError, match=f"{channel}.? would send data unencrypted"):
+            hpcai.init(encrypt=True)
+        assert not identity.encrypts()
+    else:
+        identity.ask()
+        with pytest.raises(UsageError, match=f"{channel}.? would send data unencrypted"):
+            importlib.import_module("hpcai.torch")
+    if channel == "rpc":
+        dist.rpc.shutdown()
+    else:
+        dist.barrier()
+        dist.destroy_process_group()
+    assert hpcai.init(encrypt=True).transport.route is not None
     print(f"fine {rank}")
 
 

@@ -126,9 +126,20 @@ def test_a_channel_to_solvers_is_refused():
     assert "the channel to solvers would send data unencrypted" in err
 
 
-def test_pytorch_runs_over_tls_and_gloo_is_refused():
+LOOPBACK = {"GLOO_SOCKET_IFNAME": "lo", "TP_SOCKET_IFNAME": "lo"}
+
+
+@pytest.mark.parametrize("second", ["request", "import"])
+@pytest.mark.parametrize("channel", ["gloo", "rpc"])
+def test_encryption_is_refused_while_a_channel_of_pytorch_is_open(channel, second, tmp_path):
     pytest.importorskip("torch")
-    code, out, err = run(2, "torch_calls", program=PROGRAM, HPCAI_RANKS_PER_NODE="1", HPCAI_ENCRYPT="1")
+    code, out, err = run(2, "torch_channel_first", channel, second, tmp_path, program=PROGRAM, **LOOPBACK)
+    assert (code, out.count("fine")) == (0, 2), err
+
+
+def test_pytorch_runs_over_tls_and_its_own_transports_are_refused():
+    pytest.importorskip("torch")
+    code, out, err = run(2, "torch_calls", program=PROGRAM, HPCAI_RANKS_PER_NODE="1", HPCAI_ENCRYPT="1", **LOOPBACK)
     assert (code, out.count("fine")) == (0, 2), err
 
 
