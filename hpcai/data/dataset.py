@@ -57,7 +57,8 @@ class Dataset(NamedTuple):
         x_train, x_test, x_validation: (n, prod(shape)) u8 or floats; the model sees x * scale + shift. For text, the tokens.
         y_train, y_test, y_validation: (n,) i64 labels below `classes`; for regression (classes = 0) (n, 1) f64 targets in units
             of `target_unit`. Empty for text. A table may have several targets, and then a tuple of units. Packed text has tokens
-            and targets of (n, context) i32 (see core/packing.py).
+            and targets of (n, context) i32 (see core/packing.py). The training text of a private run may be separate
+            windows, x_train (n, context + 1).
         context: for text, the number of tokens in a sample; else 0.
         warnings, notes: remarks on the data, which a run prints first.
         encoding: a JSON-able description by which predictions encode new data, such as {"label": {"kind": "classes", "values":
@@ -142,7 +143,7 @@ class Dataset(NamedTuple):
         """The number of training samples. A text has one window fewer than would fit, so the first can begin at any `phase`."""
         if self.samples is not None:
             return len(self.samples[0])
-        return len(self.x_train) // self.context - 1 if self.context and not self.is_packed else len(self.x_train)
+        return len(self.x_train) // self.context - 1 if self.context and self.x_train.ndim == 1 else len(self.x_train)
 
     @property
     def test_samples(self) -> int:
@@ -217,6 +218,8 @@ def take(dataset: Dataset, index: Array, rows: Array, train: bool = True, phase:
     x, y = (dataset.x_train, dataset.y_train) if train else (dataset.x_test, dataset.y_test)
     if dataset.is_packed:
         return x[index].astype(np.int64), y[index].astype(np.int64)
+    if dataset.context and x.ndim == 2:
+        return x[index, :-1].astype(np.int64), x[index, 1:].astype(np.int64)
     if dataset.context:
         return windows(x, index, dataset.context, phase)
     if len(x) != len(y):

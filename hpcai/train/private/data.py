@@ -2,17 +2,20 @@
 
 A plain run learns classes, scales and the task from the training samples, and stores them with a digest in its checkpoints. A
 private run learns them from the test samples, which are public, and stores no digest.
+
+Windows of a text lie at fixed bytes. At fixed tokens, a word with one more token would shift all later windows.
 """
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 from hpcai.core.xp import Array
-from hpcai.data import arrays, npz, sources
+from hpcai.data import arrays, npz, sources, text
 from hpcai.data.dataset import Dataset
 from hpcai.data.options import DataOptions
 from hpcai.data.preprocessing import encoded
@@ -20,6 +23,9 @@ from hpcai.errors import DataError, UsageError
 from hpcai.train.builders import user_objects
 from hpcai.train.options import own_name
 from hpcai.train.options.options import Options
+
+_WHOLE_WORDS = re.compile(r"\S*(\s.*\S)\s+\S*", re.DOTALL)
+"""Its group is a piece of text without the first and the last word, which may be cut."""
 
 
 def load(options: Options, data_options: DataOptions) -> Dataset:
@@ -32,8 +38,45 @@ def load(options: Options, data_options: DataOptions) -> Dataset:
         dataset = _of_arrays(options.data, _split_arrays(options.data, named), options, data_options)
     else:  # the form of the other sources that --private allows is fixed
         dataset = sources.load_dataset(options.data, folder, data_options)
+    if dataset.context and data_options.tokens is not text.BYTES:
+        content = text.content(sources.files(options.data, folder)[0])
+        dataset = _with_separate_windows(dataset, content, data_options.tokens)
     counts = {"training samples": dataset.train_samples, "test samples": dataset.test_samples, "classes": dataset.classes}
     return dataset._replace(contents=counts)
+
+
+def _with_separate_windows(dataset: Dataset, content: Array, tokens: text.Tokens) -> Dataset:
+    """Return a text whose training windows are tokenized one by one, each from its own span of the bytes `content`.
+
+    A span begins every `stride` bytes, the mean length of a window in the public test part. It has two strides, so that it
+    rarely lacks tokens. Raises: DataError if the text has no span.
+    """
+    stride = max(1, round(dataset.context * dataset.bytes_a_token))
+    length = len(content) - len(content) // 10
+    starts = range(0, length - 2 * stride + 1, stride)
+    if not starts:
+        raise DataError(
+            f"--private: expected {2 * stride:,} bytes of training text at least, got {length:,}; take a longer text or a "
+            "smaller --context"
+        )
+    windows = np.empty((len(starts), dataset.context + 1), dataset.x_test.dtype)
+    for window, start in zip(windows, starts, strict=True):
+        span = content[start : start + 2 * stride].tobytes().decode(errors="ignore")  # its ends may cut characters
+        window[:] = _first_tokens(span, tokens, len(window))
+    note = (
+        f"--private: a window is the first {dataset.context + 1:,} tokens of {2 * stride:,} bytes, and one begins every "
+        f"{stride:,} bytes; where tokens are shorter than in the test part, some lie between windows and are not learnt"
+    )
+    return dataset._replace(x_train=windows, notes=(*dataset.notes, note))
+
+
+def _first_tokens(span: str, tokens: text.Tokens, count: int) -> Array:
+    """Return the first `count` tokens of a span, of whole words if it has enough. Too few tokens are repeated."""
+    words = _WHOLE_WORDS.fullmatch(span)
+    encoded_span = tokens.encode(words[1]) if words else ()
+    if len(encoded_span) < count:
+        encoded_span = tokens.encode(span)
+    return np.resize(np.array(encoded_span, np.int64), count)
 
 
 def _own_arrays(name: str) -> dict[str, Any]:
