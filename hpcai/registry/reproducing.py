@@ -14,6 +14,7 @@ from hpcai.checkpoint import finding, naming, weights
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.comm.communicator import Communicator
 from hpcai.core.text import counted
+from hpcai.core.version import __version__
 from hpcai.data.fingerprint import changed
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.registry.folder import Registry
@@ -40,13 +41,14 @@ class Reproduced(NamedTuple):
     """The result of `reproduce`.
 
     wanted, found: the SHA-256 of the registered and of the new parameters. differences: descriptions of what else differs between
-    the runs.
+    the runs. trained_by: the version of hpcai that the card names; empty if it names none.
     """
 
     version: Version
     wanted: str
     found: str
     differences: list[str]
+    trained_by: str = ""
 
 
 def reproduce(registry: Registry, wanted: str, comm: Communicator, run_dir: str = "", others: Sequence[str] = ()) -> Reproduced:
@@ -67,7 +69,9 @@ def reproduce(registry: Registry, wanted: str, comm: Communicator, run_dir: str 
 
     def compare() -> Reproduced:
         again = finding.newest(str(Path(values["run_dir"]) / "checkpoints" / naming.name_of(version.step)))
-        return Reproduced(version, _digest(source), _digest(again), _differences(card, again.meta, _parse_overrides(others)))
+        differences = _differences(card, again.meta, _parse_overrides(others))
+        trained_by = (card["versions"] or {}).get("hpcai", "")
+        return Reproduced(version, _digest(source), _digest(again), differences, trained_by)
 
     return comm.on_root(compare)
 
@@ -141,4 +145,9 @@ def require_same(reproduced: Reproduced) -> str:
         return f"{reproduced.version} is reproduced: its parameters are the same, SHA-256 {reproduced.found}"
     same = "options, data, code and versions are the same"
     why = f"what differs: {', '.join(reproduced.differences)}" if reproduced.differences else same
+    if reproduced.trained_by not in ("", __version__):
+        why += (
+            f". It was trained by another version of hpcai, which may round sums differently: expected {reproduced.trained_by}, "
+            f"got {__version__}; reproduce it with hpcai {reproduced.trained_by}"
+        )
     raise CheckpointError(f"{reproduced.version} is not reproduced: its parameters differ; {why}")

@@ -7,6 +7,7 @@ from hpcai.errors import CheckpointError, UsageError
 from hpcai.registry import changes
 from hpcai.registry.folder import Registry
 from hpcai.registry.reproducing import reproduce, require_same
+from hpcai.train.reporting import provenance
 from tests.serve.trained import text
 
 SMALL = {
@@ -46,6 +47,21 @@ def test_differences_are_named(registry, tmp_path):
     (tmp_path / "table.csv").write_text(rows.replace("3.000000000000000000e+00", "3.500000000000000000e+00", 1))
     with pytest.raises(CheckpointError, match="the data: other"):
         require_same(reproduce(registry, "mlp", hpcai.init(), "data"))
+
+
+@pytest.mark.parametrize("trained_by", ["0.1.0", hpcai.__version__])
+def test_a_difference_names_another_version_of_hpcai(registry, monkeypatch, trained_by):
+    current = provenance.surroundings()
+    with monkeypatch.context() as earlier:
+        earlier.setattr(provenance, "surroundings", lambda: current | {"versions": current["versions"] | {"hpcai": trained_by}})
+        provenance.for_options.cache_clear()
+        registered(registry)
+    reproduced = reproduce(registry, "mlp", hpcai.init())
+    assert "is reproduced" in require_same(reproduced)
+    with pytest.raises(CheckpointError) as refusal:
+        require_same(reproduced._replace(found="other bits"))
+    advice = f"expected 0.1.0, got {hpcai.__version__}; reproduce it with hpcai 0.1.0"
+    assert str(refusal.value).endswith(advice if trained_by == "0.1.0" else "code and versions are the same")
 
 
 def test_a_version_of_the_middle_of_a_run_is_reproduced(registry):
