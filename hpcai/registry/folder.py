@@ -47,7 +47,7 @@ class Registry:
     {}
     """
 
-    def __init__(self, folder: str | Path, identity: str | Path | None = None):
+    def __init__(self, folder: str | Path, identity: str | Path | None = ""):
         self.identity = os.path.expanduser(identity or environment.value_of("IDENTITY"))
         self.name, self.store, self.folder = str(folder), storage.open_store(folder), storage.local(folder)
         self.place = self.store  # the released name

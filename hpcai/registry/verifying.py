@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import functools
+import inspect
 import re
 import warnings
+from collections.abc import Callable
+from typing import ParamSpec, TypeVar
 
 from hpcai.checkpoint import format
 from hpcai.checkpoint.format import CheckpointReader
@@ -21,32 +25,44 @@ HEAD = re.compile(r"([0-9]{1,12}):([0-9a-f]{64})")
 """Matches NUMBER:HASH of a history entry."""
 
 
+_Arguments = ParamSpec("_Arguments")
+_Result = TypeVar("_Result")
+
+
+def _warning_of_empty_key(function: Callable[_Arguments, _Result]) -> Callable[_Arguments, _Result]:
+    """Warn if a caller passes key="", as from a variable that is not set. It is the released default, so it cannot be refused."""
+    signature = inspect.signature(function)
+
+    @functools.wraps(function)
+    def called(*args: _Arguments.args, **kwargs: _Arguments.kwargs) -> _Result:
+        if signature.bind(*args, **kwargs).arguments.get("key") == "":
+            warnings.warn("key: expected a file, got '', so no signature is checked; pass None if you mean that", stacklevel=2)
+        return function(*args, **kwargs)
+
+    return called
+
+
+@_warning_of_empty_key
 def verified(
-    registry: Registry, wanted: str, key: str | None = None, comm: Communicator | None = None
+    registry: Registry, wanted: str, key: str | None = "", comm: Communicator | None = None
 ) -> tuple[Version, CheckpointReader]:
     """Check all bytes of a version, and return the version and its checkpoint. Later reads of the checkpoint are checked again.
 
     Args:   wanted: NAME/NUMBER, NAME@STAGE, or NAME for the newest version.
-            key: a file with the public key that must have signed the version. None: the files are only compared with the
-                registry's history, which anyone with write access could have changed. "" does the same, with a warning.
+            key: a file with the public key that must have signed the version. Without it, or with None, the files are
+                only compared with the registry's history, which anyone with write access could have changed. Passing "" does
+                the same, with a warning.
             comm: the ranks that divide the work. Collective. None: this process does all the work.
     Raises: UsageError if there is no such version or key; CheckpointError if a byte, a file or the signature has changed. All
             ranks raise the same error.
     Cost:   each rank reads and hashes 1/size of the bytes.
     """
-    _warn_if_empty("key", key, "no signature is checked")
     comm = comm or threads.alone()
     version, listed = comm.on_root(lambda: _trusted_pieces(registry, wanted, key))
     store, name = registry.files(version)
     checked = CheckedFiles(store, listed)
     pieces.check(checked, name, comm)
     return version, comm.on_root(lambda: format.open_checkpoint(checked, name))
-
-
-def _warn_if_empty(name: str, value: str | None, effect: str) -> None:
-    """Warn of an empty argument. It is no error, because programs for released versions pass "" for None."""
-    if value == "":
-        warnings.warn(f"{name}: expected a value or None, got '', so {effect}; pass None if you mean that", stacklevel=3)
 
 
 def _trusted_pieces(registry: Registry, reference: str, key: str | None) -> tuple[Version, Pieces]:
@@ -84,9 +100,8 @@ def verify(registry: Registry, known: str | None = None) -> str:
     known: an earlier head, which must be part of the history; None: none. Without it a history that was rewritten as a whole
     goes undetected. Raises: CheckpointError if anything is damaged, missing or changed; UsageError.
     """
-    _warn_if_empty("known", known, "a cut or rewritten history passes")
     match = HEAD.fullmatch(known or "")
-    if known and match is None:
+    if known is not None and match is None:
         raise UsageError(f"a head is NUMBER:HASH, as audit verify prints it; got {known[:99]!r}")
     current = head(registry)
     names = registry.store.files(history.LOG)

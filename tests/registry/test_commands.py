@@ -35,9 +35,10 @@ def test_an_empty_identity_before_the_command_is_refused():
         parse("--identity", "", "list")
 
 
-def test_functions_warn_of_an_empty_key_or_head(tmp_path):
+def test_functions_do_not_pass_over_an_empty_key_or_head(tmp_path):
     changes.register(registry := Registry(tmp_path / "models"), "ash", checkpoint(tmp_path / "run"))
     with pytest.warns(UserWarning, match="key: .* no signature is checked"):
         assert str(verifying.verified(registry, "ash", "")[0]) == "ash/1"
-    with pytest.warns(UserWarning, match="known: .* a cut or rewritten history passes"):
-        assert verifying.verify(registry, "") == verifying.head(registry)
+    assert verifying.verified(registry, "ash")[0] == verifying.verified(registry, "ash", None)[0]  # warnings are errors here
+    with pytest.raises(UsageError, match="NUMBER:HASH.*got ''"):
+        verifying.verify(registry, "")
