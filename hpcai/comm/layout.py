@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Sequence
 
+from hpcai.core.text import counted
+
 
 class Layout:
     """The ranks of each node. Nodes are numbered in the order of their lowest ranks.
@@ -46,9 +48,5 @@ class Layout:
         return node, self.nodes[node].index(rank)
 
     def __str__(self) -> str:
-        nodes = f"{len(self.nodes)} nodes" if len(self.nodes) > 1 else "1 node"
-        if self.largest == 1:
-            return f"{nodes} of 1 rank"
-        if self.smallest == self.largest:
-            return f"{nodes} of {self.largest} ranks"
-        return f"{nodes} of {self.smallest} to {self.largest} ranks"
+        fewest = f"{self.smallest} to " if self.smallest < self.largest else ""
+        return f"{counted(len(self.nodes), 'node')} of {fewest}{counted(self.largest, 'rank')}"

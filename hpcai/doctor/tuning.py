@@ -41,11 +41,22 @@ def tune(comm: Communicator, largest: int) -> int:
         return 0
     shape, names = comm.selection().shape, runnable(comm)
     measured = [(name, nbytes, seconds) for nbytes, name, seconds in measure(comm, names, largest)]
-    constants = cost_model.fit(measured, shape)
+    overhead_s = checking_s(comm)
+    as_chosen = [
+        (name, n, seconds if name == "mpi" else max(seconds - overhead_s, seconds / 20)) for name, n, seconds in measured
+    ]
+    constants = cost_model.fit(as_chosen, shape)
     if comm.rank == 0:
         show(measured, names, shape, constants)
     library = comm.transport.describe()
     return save_to_cache(comm, lambda: str(cost_model.save(constants, library, shape)), cost_model.key(library, shape))
+
+
+def checking_s(comm: Communicator) -> float:
+    """Return the seconds that Python's checks add to a call that names its algorithm. "auto" skips them. Collective."""
+    calls = [_reduction(comm, np.zeros(0, np.float32), name) for name in ("ring", "auto")]
+    named_s, auto_s = np.median([[seconds_of(comm, call, 20) for call in calls] for _ in range(5)], axis=0)
+    return max(0.0, float(named_s - auto_s))
 
 
 def tune_node(comm: Communicator, largest: int) -> int:

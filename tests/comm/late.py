@@ -17,6 +17,7 @@ class Sent:
 
     def __init__(self, transport, x):
         self.transport, self.x, self.taken = transport, x, False
+        self.dtype, self.ndim, self.size = x.dtype, x.ndim, x.size
 
     def __array__(self, dtype=None, copy=None):
         came, self.taken = self.x.copy(), True

@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 
 from hpcai.comm import checks, threads
-from hpcai.comm.algorithms import ring
 from hpcai.core.xp import CPU_DTYPES, DTYPES
 from hpcai.errors import RankMismatch
 from hpcai.ops import native
+from tests.comm.pacing import cut_finely
 
 UFUNCS = {"sum": np.add, "mean": np.add, "prod": np.multiply, "max": np.maximum, "min": np.minimum}
 SIZES = (0, 1, 2, 3, 17, 1001, 9001)
@@ -56,7 +56,7 @@ def check_reductions(comm, name, algorithm, sizes=SIZES, make=np.copy):
 @pytest.mark.parametrize("name", DTYPES | CPU_DTYPES)
 def test_reductions_equal_numpys_with_the_same_bytes_on_all_ranks(monkeypatch, name, way):
     monkeypatch.setenv("HPCAI_STAGED_BYTES", "0" if way == "attached" else "1000000000")
-    monkeypatch.setattr(ring, "SEGMENT_BYTES", 4000)
+    cut_finely(monkeypatch, 4000)
     if way == "hierarchical":
         monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "2")
     algorithm = "auto" if way in ("staged", "attached", "symmetric") else way
@@ -79,7 +79,7 @@ def test_numpy_reduces_alike_without_the_kernels(monkeypatch, name):
 def test_processes_reduce_alike(comm, algorithm):
     for name in DTYPES | CPU_DTYPES:
         check_reductions(comm, name, algorithm, (301,))
-    check_reductions(comm, "c128", algorithm, (ring.CONNECTED_BYTES * comm.size // 16 + 1,))
+    check_reductions(comm, "c128", algorithm, ((256 << 10) * comm.size // 16 + 1,))
 
 
 def test_the_mean_of_short_integers_is_right_on_many_ranks():

@@ -7,9 +7,9 @@ import numpy as np
 import pytest
 
 from hpcai.comm import threads
-from hpcai.comm.algorithms import halving, ring
 from hpcai.core.xp import DTYPES
 from hpcai.ops import native
+from tests.comm.pacing import cut_finely
 from tests.laws import OPS, RANKS, SIZES, assert_reduced, shares
 
 
@@ -17,8 +17,7 @@ from tests.laws import OPS, RANKS, SIZES, assert_reduced, shares
 def way(request, monkeypatch):
     """How collectives are carried out: (algorithm, what makes an array of given values)."""
     if "segments" in request.param:
-        monkeypatch.setattr(ring, "SEGMENT_BYTES", 48)
-        monkeypatch.setattr(ring, "WIDE_ELEMENTS", 70)
+        cut_finely(monkeypatch, 48)
     if "node" in request.param:  # without it arrays of these tests pass through segments
         monkeypatch.setenv("HPCAI_STAGED_BYTES", "0" if "reach" in request.param else "1000000000")
     if "node" in request.param and not native.is_native():
@@ -66,8 +65,8 @@ def test_reduce_scatter_then_allgather_is_allreduce(name, size, way):
             own = comm.reduce_scatter(x, op, algorithm=algorithm)
             assert own.size == comm.chunk(n).stop - comm.chunk(n).start
             assert not own.size or np.shares_memory(own, x)
-            if name != "bf16" or n <= ring.WIDE_ELEMENTS:
-                comm.allgather(x, algorithm=algorithm)
+            comm.allgather(x, algorithm=algorithm)
+            if name != "bf16" or n <= 70:  # longer ones are reduced in blocks, whose chunks have other owners
                 assert x.tobytes() == comm.allreduce(y, op, algorithm=algorithm).tobytes()
 
     threads.run(size, program)
@@ -77,7 +76,7 @@ def test_reduce_scatter_then_allgather_is_allreduce(name, size, way):
 @pytest.mark.parametrize("name", DTYPES)
 def test_halving_and_doubling(name, size, monkeypatch):
     """In messages so short that the longest array is hundreds; there with one operation, unless HPCAI_ALL=1."""
-    monkeypatch.setattr(halving, "MESSAGE_BYTES", 48)
+    cut_finely(monkeypatch, 48)
     every = bool(os.environ.get("HPCAI_ALL"))
     calls = [(n, op) for n, op in itertools.product(SIZES, OPS) if every or n < SIZES[-1] or op == OPS[size % len(OPS)]]
 
@@ -165,8 +164,7 @@ def test_exchange_each_runs_alltoall_own_and_allgather_on_each_array(size, share
             for rank in range(size):
                 expected = sum(rows(i, other)[rank].astype(int).ravel() for other in range(size)) + rank
                 assert (x[rank] == np.tile(expected % 256, 2)).all()
-            if not shared and size > 1 and i + 2 < len(widths):
-                assert (len(produced), len(owned)) == (i + 3, i + 2)  # what follows is on its way
+            assert len(produced) == len(owned) == i + 1
             count += 1
         comm.barrier()
         return count
@@ -318,10 +316,9 @@ def test_every_path_on_a_node_gives_the_same_bytes(name, size, monkeypatch):
 @pytest.mark.parametrize("name", DTYPES)
 @pytest.mark.parametrize("size, per_node", [(4, 2), (6, 2), (6, 3), (3, 1), (5, 2), (5, 3)])
 def test_across_nodes(name, size, per_node, monkeypatch):
-    """Nodes have two levels, also nodes of different sizes; a node with one rank makes all fall back to the ring."""
+    """Nodes have two levels, also nodes of different sizes."""
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", str(per_node))
-    monkeypatch.setattr(ring, "WIDE_ELEMENTS", 70)
-    two = size % per_node != 1 and per_node > 1
+    cut_finely(monkeypatch, 400)
 
     def program(comm):
         assert comm._memory is None
@@ -329,7 +326,6 @@ def test_across_nodes(name, size, per_node, monkeypatch):
         for n, op in itertools.product(SIZES, OPS):
             out[n, op] = comm.allreduce(shares(size, n, name)[comm.rank], op, algorithm="hierarchical")
         assert comm.split_by_node().size in (per_node, size % per_node)
-        assert (comm._levels is not None) == two
         return out
 
     results = threads.run(size, program)

@@ -5,7 +5,6 @@ import numpy as np
 import pytest
 
 from hpcai.comm import threads
-from hpcai.comm.algorithms import hierarchical
 from hpcai.comm.watchdog import stacks
 from hpcai.errors import DataError, RankFailed, RankMismatch
 
@@ -250,26 +249,22 @@ def test_a_chunk_is_this_ranks_unless_another_is_named():
         assert (none.stop - none.start, first.start, last.stop) == (0, 0, 7)
 
 
-def test_nodes_and_rails_are_found_once(monkeypatch):
-    """And taken by each later call of the hierarchical algorithm."""
-    monkeypatch.setenv("HPCAI_NODE", "0")
+def test_nodes_and_rails_are_found_once_and_follow_the_ranks_of_the_job(monkeypatch):
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "2")
-    created, taken, inner = [], [], hierarchical.allreduce
-    levels = hierarchical.split_levels
-    monkeypatch.setattr(hierarchical, "split_levels", lambda comm: created.append(1) or levels(comm))
-    monkeypatch.setattr(
-        hierarchical, "allreduce", lambda x, two, *more: taken.append((two.node.size, two.rail.size)) or inner(x, two, *more)
-    )
 
     def program(comm):
-        return [comm.allreduce(np.ones(5), algorithm="hierarchical").tolist() for _ in range(2)]
+        cyclic = comm.split(0, comm.rank % 2)
+        levels = cyclic.levels()
+        assert levels is cyclic.levels()
+        return cyclic.layout.nodes, list(levels.node.transport.ranks), list(levels.rail.transport.ranks)
 
-    assert threads.run(4, program) == [[[4.0] * 5] * 2] * 4
-    assert taken == [(2, 2)] * 8
-    assert len(created) == 4
-    assert threads.run(3, program) == [[[3.0] * 5] * 2] * 3
-    assert len(taken) == 8
-    assert len(created) == 7
+    nodes = ((0, 2), (1, 3))
+    assert threads.run(4, program) == [
+        (nodes, [0, 1], [0, 2]),
+        (nodes, [0, 1], [1, 3]),
+        (nodes, [2, 3], [0, 2]),
+        (nodes, [2, 3], [1, 3]),
+    ]
 
 
 def test_equal_keys_keep_the_order_and_others_change_it():

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from hpcai.comm import cost_model, threads, tuning_cache
-from hpcai.comm.algorithms.table import WorldShape
+from hpcai.comm.algorithms.table import ALGORITHMS, WorldShape
 from hpcai.comm.cost_model import Constants
 
 SHAPE = WorldShape(nodes=4, per_node=4, ranks=16)
@@ -22,7 +22,7 @@ def measured(noise):
     rng = np.random.default_rng(0)
     return [
         (name, 4**k, cost_model.predict(name, 4**k, SHAPE, TRUE) * (1 + noise * rng.uniform(-1, 1)))
-        for name in cost_model.ALGORITHMS
+        for name in ALGORITHMS
         for k in range(1, 14)
     ]
 
@@ -35,26 +35,21 @@ def test_a_fit_recovers_the_constants_behind_measured_times():
 
 
 TERMS = [
-    # messages, bytes over the network, bytes folded, calls and bytes on the node, calls and bytes of the library
-    ("ring", SHAPE, [30, 3000, 0, 0, 1600, 0, 0]),
-    ("halving_doubling", SHAPE, [8, 2400, 1500, 0, 2400, 0, 0]),
-    ("hierarchical", SHAPE, [6, 2400, 0, 2, 1600, 0, 0]),
+    # rounds, bytes over the network, bytes folded, calls and bytes on the node, calls and bytes of the library
+    ("ring", SHAPE, [2 + 30, 16 + 3000, 1500, 2, 8, 0, 0]),
+    ("halving_doubling", SHAPE, [2 + 4, 16 + 2400, 1200, 4, 8 + 3200, 0, 0]),
+    ("hierarchical", SHAPE, [2 + 6, 16 + 2400, 1200, 4, 8 + 3200, 0, 0]),
+    ("short", SHAPE, [2, 16 + 3200, 4 * 1600, 2, 8 + 3200, 0, 0]),
     ("mpi", SHAPE, [0, 0, 0, 0, 0, 1, 1600]),
-    ("ring", WorldShape(5, 1, 5), [8, 2560, 0, 0, 0, 0, 0]),
-    ("halving_doubling", WorldShape(5, 1, 5), [6, 5600, 2800, 0, 0, 0, 0]),
-    ("ring", WorldShape(2, 6, 12), [22, 1600 * 11 / 6, 0, 0, 1600, 0, 0]),
-    ("halving_doubling", WorldShape(2, 6, 12), [8, 5600, 3000, 0, 1600, 0, 0]),
-    ("hierarchical", WorldShape(2, 6, 12), [2, 1600, 0, 2, 1600, 0, 0]),
-    ("hierarchical", WorldShape(2, 0, 7, 3), [2, 1600, 0, 4, 2400, 0, 0]),
-    ("halving_doubling", WorldShape(2, 0, 3), [4, 4800, 2400, 0, 0, 0, 0]),
+    ("ring", WorldShape(5, 1, 5), [3 + 8, 24 + 2560, 1280, 0, 0, 0, 0]),
+    ("halving_doubling", WorldShape(5, 1, 5), [3 + 6, 24 + 2560, 1280, 0, 0, 0, 0]),
+    ("hierarchical", WorldShape(2, 0, 7, 3), [1 + 2, 8 + 1600, 800, 4, 8 + 3200, 0, 0]),
 ]
 
 
 @pytest.mark.parametrize("algorithm, shape, expected", TERMS)
 def test_cost_terms_equal_a_count_by_hand(algorithm, shape, expected):
-    """1600 bytes. Of 16 ranks each sends 15/16 twice; halving exchanges 800, 400, 200, 100 and back, of which the first two stay
-    on the node; of 12 ranks 4 stand beside the power of two and send all, twice; a rail has a node's share of the bytes.
-    """
+    """1600 bytes, so one rail. A sum begins with the opening's share: a round sends 8 bytes, and a node compares and is told."""
     assert cost_model.terms(algorithm, 1600, shape) == pytest.approx(expected)
     constants = Constants(1e-3, 1e-5, 1e-7, 1e-4, 1e-6, 1e-2, 1e-8)
     assert cost_model.predict(algorithm, 1600, shape, constants) == pytest.approx(
@@ -63,9 +58,9 @@ def test_cost_terms_equal_a_count_by_hand(algorithm, shape, expected):
 
 
 def test_an_unmeasured_constant_keeps_its_default():
-    rows = [("ring", nbytes, 30 * 4e-5 + nbytes * 15 / 8 * 6e-9) for nbytes in (8, 1 << 12, 1 << 24)]
+    rows = [("mpi", nbytes, 4e-5 + nbytes * 6e-9) for nbytes in (8, 1 << 12, 1 << 24)]
     fitted = cost_model.fit(rows, WorldShape(16, 1, 16))
-    np.testing.assert_allclose(fitted, Constants()._replace(message_s=4e-5, network_byte_s=6e-9), rtol=1e-9)
+    np.testing.assert_allclose(fitted, Constants()._replace(library_call_s=4e-5, library_byte_s=6e-9), rtol=1e-9)
 
 
 def test_a_fit_weighs_relative_errors():
@@ -106,10 +101,19 @@ def test_no_constant_is_negative_even_if_times_make_no_sense():
 
 def test_short_arrays_take_few_messages_and_long_ones_few_bytes():
     untuned = Constants()
-    assert cost_model.choose(8, WorldShape(64, 1, 64), untuned) == "halving_doubling"
-    assert cost_model.choose(1 << 28, WorldShape(64, 1, 64), untuned) == "ring"
-    assert cost_model.choose(1 << 24, WorldShape(8, 8, 64), untuned) == "hierarchical"
-    assert cost_model.choose(1 << 28, WorldShape(5, 1, 5), untuned) == "ring"  # 5 is no power of two
+    for shape in (WorldShape(64, 1, 64), WorldShape(8, 8, 64), WorldShape(5, 1, 5)):
+        chosen = [cost_model.choose(nbytes, shape, untuned) for nbytes in (8, 1 << 18, 1 << 28)]
+        assert chosen == ["short", "halving_doubling", "hierarchical"]
+
+
+def test_a_higher_latency_keeps_longer_arrays_in_few_rounds():
+    fabric, ethernet = Constants(), Constants(message_s=50e-6, network_byte_s=0.1e-9)
+    shape = WorldShape(16, 4, 64)
+    assert [cost_model.choose(1 << 17, shape, constants) for constants in (fabric, ethernet)] == ["halving_doubling", "short"]
+    assert [cost_model.choose(1 << 23, shape, constants) for constants in (fabric, ethernet)] == [
+        "hierarchical",
+        "halving_doubling",
+    ]
 
 
 @pytest.mark.parametrize("nodes", [2, 3, 5, 8, 64])
@@ -122,7 +126,7 @@ def test_all_ranks_of_a_node_carry_long_arrays(nodes, rails):
 
 def test_the_library_is_chosen_only_where_it_was_measured_and_is_faster():
     shape = WorldShape(4, 1, 4)
-    assert "mpi" not in cost_model.candidates(shape, Constants())
+    assert cost_model.choose(8, shape, Constants()) != "mpi"
     measured = Constants()._replace(library_call_s=1e-6, library_byte_s=1e-7)
     assert cost_model.choose(8, shape, measured) == "mpi"
     assert cost_model.choose(1 << 20, shape, measured) != "mpi"
@@ -140,7 +144,7 @@ def test_constants_are_kept_for_a_shape_and_lent_to_others_without_the_librarys(
 
 def test_entries_that_a_newer_version_has_written_stay():
     cost_model.save(TRUE, "some MPI", SHAPE)
-    path = tuning_cache.cache_file("allreduce")
+    path = tuning_cache.cache_file(cost_model.FILE)
     path.write_text(json.dumps(json.loads(path.read_text()) | {"another machine": {"speed": 1}}))
     assert cost_model.load("some MPI", SHAPE) == (TRUE, "tuned")
     cost_model.save(TRUE, "another MPI", SHAPE)
@@ -151,11 +155,11 @@ def test_entries_that_a_newer_version_has_written_stay():
 @pytest.mark.parametrize("text", ["", "{", "[]", '{"a": 3}', '{"a": {"message_s": "fast"}}'])
 def test_a_damaged_cache_is_ignored(text):
     cost_model.save(TRUE, "some MPI", SHAPE)
-    tuning_cache.cache_file("allreduce").write_text(text)
+    tuning_cache.cache_file(cost_model.FILE).write_text(text)
     assert cost_model.load("some MPI", SHAPE) == (Constants(), "untuned")
     cost_model.save(TRUE, "some MPI", SHAPE)
     assert cost_model.load("some MPI", SHAPE) == (TRUE, "tuned")
-    assert cost_model.key("some MPI", SHAPE) in json.loads(tuning_cache.cache_file("allreduce").read_text())
+    assert cost_model.key("some MPI", SHAPE) in json.loads(tuning_cache.cache_file(cost_model.FILE).read_text())
 
 
 def test_all_ranks_choose_the_same_algorithm_and_a_variable_overrides_it(monkeypatch):

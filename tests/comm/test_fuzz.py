@@ -18,11 +18,11 @@ import numpy as np
 import pytest
 
 from hpcai.comm import threads
-from hpcai.comm.algorithms import ring
 from hpcai.core.text import counted
 from hpcai.core.xp import DTYPES
 from hpcai.errors import RankMismatch
 from tests.comm.late import LateTransport
+from tests.comm.pacing import cut_finely
 from tests.laws import OPS, assert_reduced, shares
 
 HEAP, PERIOD = 1 << 21, 1021
@@ -30,7 +30,7 @@ COUNT = int(os.environ.get("HPCAI_FUZZ", "400"))
 KINDS = ["allreduce"] * 8 + ["reduce_scatter", "allgather", "broadcast", "alltoall"] * 6
 KINDS += ["iallreduce", "allgather_each", "exchange_each"] * 2 + ["refused"]
 LENGTHS = [0, 1, 1, 7, 7, 100, 100, 100, *[2000] * 4, *[16_000] * 4, 50_000, 50_000, 150_000, 150_000]
-ALGORITHMS = ["auto"] * 3 + ["ring", "halving_doubling", "mpi"]
+ALGORITHMS = ["auto"] * 3 + ["ring", "halving_doubling", "hierarchical", "mpi"]
 
 
 class Drawn(NamedTuple):
@@ -92,7 +92,11 @@ def parts_of(drawn, ranks):
 
 @pytest.mark.mpi
 @pytest.mark.timeout(3000)
-def test_random_collectives_equal_numpy(comm):
+@pytest.mark.parametrize("per_node", [None, 1, 2])
+def test_random_collectives_equal_numpy(comm, monkeypatch, per_node):
+    if per_node is not None:
+        monkeypatch.setenv("HPCAI_RANKS_PER_NODE", str(per_node))
+        comm = comm.split(0)
     rng = np.random.default_rng(int(os.environ.get("HPCAI_FUZZ_SEED", "0")))
     groups = [comm, comm.split(0, key=-comm.rank)]
     if comm.size > 2:
@@ -124,8 +128,7 @@ def test_random_collectives_equal_numpy(comm):
 def test_arrays_in_flight_are_not_written(size, monkeypatch):
     monkeypatch.setenv("HPCAI_NODE", "0")
     monkeypatch.setattr(threads, "ThreadTransport", LateTransport)
-    monkeypatch.setattr(ring, "SEGMENT_BYTES", 800)
-    monkeypatch.setattr(ring, "IN_FLIGHT", 9)
+    cut_finely(monkeypatch, 800)
 
     def program(comm):
         rng = np.random.default_rng(size)

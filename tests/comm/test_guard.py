@@ -89,7 +89,7 @@ def test_an_interruption_between_arrays_closes_the_guard_but_a_program_error_doe
         comm.transport.send = late
         with pytest.raises(Late):
             list(comm.allgather_each([np.ones(50)] * 3))
-        with pytest.raises(UsageError, match="barrier after Late; that ended allgather_each half-way"):
+        with pytest.raises(UsageError, match="barrier after Late; that ended allgather half-way"):
             comm.barrier()
 
     threads.run(2, program)

@@ -10,7 +10,8 @@ import numpy as np
 import pytest
 
 import hpcai
-from hpcai.comm import cost_model, threads
+from hpcai.comm import threads
+from hpcai.comm.algorithms import table
 from hpcai.comm.watchdog import timeouts
 from hpcai.core import environment
 from hpcai.errors import UsageError
@@ -74,7 +75,7 @@ def test_the_names_of_training_options_are_those_of_the_dataclass():
 
 
 def test_listed_algorithms_and_launchers_exist():
-    assert environment.ALGORITHMS[2:] == (*sorted(cost_model.ALGORITHMS, key=environment.ALGORITHMS.index), "nccl")
+    assert environment.ALGORITHMS[2:] == (*sorted(table.ALGORITHMS, key=environment.ALGORITHMS.index), "nccl")
     assert all(environment.VARIABLES["LAUNCHER"].is_valid(name) for name in script.LAUNCHERS)
 
 

@@ -38,11 +38,6 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
         "def random_k(ratio: float, seed: int = 1) -> Codec:",
     ): _SEED,
     (
-        "hpcai/comm/algorithms/hierarchical.py",
-        "running = iter(()) if own is None else ring.stream(own, rail, op, levels.ranks, i % 2, tcp)",
-        "running = iter(()) if own is None else ring.stream(own, rail, op, levels.ranks, i % 3, tcp)",
-    ): "neighbouring blocks still have lanes of their own",
-    (
         "hpcai/comm/launch/host.py",
         'request = struct.pack("256s", name.encode()[:15])',
         'request = struct.pack("256s", name.encode()[:16])',

@@ -9,6 +9,8 @@ import pytest
 
 from hpcai.comm import checks, protocols, threads
 from hpcai.comm.communicator import Communicator
+from hpcai.comm.algorithms import schedule
+from hpcai.comm.executors import native as native_executor
 from hpcai.comm.transport.shared_memory import node
 from hpcai.core import environment
 from hpcai.core.xp import CODES, CPU_DTYPES, DTYPES, FOLD_CODES, bfloat16
@@ -30,6 +32,9 @@ def stated_in_python():
         "dtypes": (*upper(DTYPES | CPU_DTYPES), "BYTES"),
         "folds": upper(native.OPERATIONS),
         "key": upper(checks.FIELDS),
+        "actions": native_executor.ACTIONS,
+        "step": native_executor.Row._fields,
+        "schedule": (schedule.MAX_IN_FLIGHT, schedule.DIGEST.start),
         "shape_code": (checks.SHAPE_FACTOR, checks.SHAPE_BITS),
         "place_bits": checks.OFFSET_BITS,
         "slot_alignment": protocols.ALIGNMENT,

@@ -42,14 +42,19 @@ def work_of(schedule: Schedule) -> Work:
 
 
 def _own_rounds(schedule: Schedule) -> int:
-    """Take each message that arrives to have been sent when this rank started its receive."""
+    """Take each message that arrives to have left when this rank started the send that follows the receive."""
     chain = 0
-    chain_at_start: dict[int, int] = {}
+    chain_when_sent: dict[int, int] = {}
+    unpaired = None
     for step in schedule.steps:
         if isinstance(step, Receive):
-            chain_at_start[step.slot] = chain
-        elif isinstance(step, Wait) and step.slot in chain_at_start:
-            chain = max(chain, chain_at_start.pop(step.slot) + 1)
+            chain_when_sent[step.slot] = chain
+            unpaired = step.slot
+        elif isinstance(step, Send) and unpaired in chain_when_sent:
+            chain_when_sent[unpaired] = chain
+            unpaired = None
+        elif isinstance(step, Wait) and step.slot in chain_when_sent:
+            chain = max(chain, chain_when_sent.pop(step.slot) + 1)
     return chain
 
 

@@ -40,6 +40,7 @@ FAKE = SimpleNamespace(
     IDENT=True,
     COMM_TYPE_SHARED="shared",
     ANY_SOURCE=-1,
+    COMM_WORLD=SimpleNamespace(rank=6),
     Group=Group,
     THREAD_SERIALIZED=2,
     buffer=SimpleNamespace(fromaddress=lambda address, nbytes: (address, nbytes)),

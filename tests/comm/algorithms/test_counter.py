@@ -1,0 +1,121 @@
+"""What the schedules of "auto" send on clusters of up to 1,000 nodes, by counting; and that the count is what ranks send."""
+
+import math
+from collections import Counter
+from functools import cache, partial
+
+import numpy as np
+import pytest
+
+from hpcai.comm import cost_model, threads
+from hpcai.comm.algorithms import counter, table
+from hpcai.comm.algorithms.schedule import Call
+from hpcai.comm.layout import Layout
+from hpcai.comm.transport.threads import ThreadTransport
+
+BUCKET_BYTES = 25 << 20
+SIZES = [(2, 6), (12, 8), *(pytest.param(nodes, 128, marks=pytest.mark.slow) for nodes in (100, 1000))]
+PLACEMENTS = ["blocks", "cyclic", "uneven"]
+
+
+@cache
+def layout_of(nodes, per_node, placement):
+    if placement == "cyclic":
+        return Layout(rank % nodes for rank in range(nodes * per_node))
+    sizes = [per_node] * nodes
+    if placement == "uneven":
+        sizes[1], sizes[-1] = per_node - 1, per_node // 2
+    return Layout.of_sizes(sizes)
+
+
+def choice(layout, call):
+    return cost_model.choose_for(call, table.WorldShape.of(layout), cost_model.Constants())
+
+
+def schedule_of(layout, call, rank):
+    return table.build(layout, rank, call, choice(layout, call))
+
+
+def most_bytes_leaving(layout, call):
+    """Nodes differ in their size and in their part in the opening: paired or not, acting for the pair or not."""
+    classes = {0, 1, len(layout.nodes) - 1}
+    return max(counter.bytes_leaving(layout, node, partial(schedule_of, layout, call)) for node in classes)
+
+
+def chain(layout, call):
+    """Only leaders take part in the opening, so no rail has a longer chain than theirs."""
+    ranks = range(layout.size) if layout.size < 100 else [node[0] for node in layout.nodes]
+    return counter.longest_chain({rank: schedule_of(layout, call, rank) for rank in ranks})
+
+
+@pytest.mark.parametrize("placement", PLACEMENTS)
+@pytest.mark.parametrize(("nodes", "per_node"), SIZES)
+@pytest.mark.parametrize(("itemsize", "limit"), [(4, 2.1), (2, 3.1)])
+def test_a_bucket_crosses_a_nodes_link_about_twice(nodes, per_node, placement, itemsize, limit):
+    call = Call("allreduce", BUCKET_BYTES // itemsize, itemsize, widens=itemsize == 2)
+    sent = most_bytes_leaving(layout_of(nodes, per_node, placement), call)
+    assert 2 * (nodes - 1) / nodes <= sent / BUCKET_BYTES + 0.001 <= limit
+
+
+@pytest.mark.parametrize("placement", PLACEMENTS)
+@pytest.mark.parametrize(("nodes", "per_node"), [(2, 6), (12, 8), (40, 4)])
+@pytest.mark.parametrize(("kind", "limit"), [("reduce_scatter", 1.05), ("allgather", 1.05), ("broadcast", 2.1)])
+def test_the_other_collectives_send_no_more_from_full_nodes(nodes, per_node, placement, kind, limit):
+    sent = most_bytes_leaving(layout_of(nodes, per_node, placement), Call(kind, BUCKET_BYTES // 4, 4))
+    assert sent <= limit * BUCKET_BYTES
+
+
+@pytest.mark.parametrize("placement", PLACEMENTS)
+@pytest.mark.parametrize(("nodes", "per_node"), SIZES)
+@pytest.mark.parametrize(
+    "call", [Call("agree"), Call("allreduce", 2, 4), Call("broadcast", 2, 4), Call("reduce_scatter", 64, 4)], ids=str
+)
+def test_a_short_call_has_a_logarithmic_chain(nodes, per_node, placement, call):
+    assert math.log2(nodes) <= chain(layout_of(nodes, per_node, placement), call) <= math.log2(nodes) + 2
+
+
+@pytest.mark.parametrize(("nodes", "per_node"), [(4, 16), (12, 8), pytest.param(100, 4, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("kind", ["allreduce", "reduce_scatter", "allgather", "broadcast", "alltoall"])
+def test_the_chain_of_16_kib_does_not_grow_with_the_ranks_of_a_node(nodes, per_node, kind):
+    layout = layout_of(nodes, per_node, "blocks")
+    assert chain(layout, Call(kind, 4096 // layout.size * layout.size, 4)) <= 2 * math.log2(nodes) + 2
+
+
+@pytest.mark.parametrize("nodes", [3, 5, 12, 100])
+def test_arrays_of_medium_size_do_not_flood_a_link_if_the_nodes_are_no_power_of_two(nodes):
+    assert most_bytes_leaving(layout_of(nodes, 8, "blocks"), Call("allreduce", 1 << 15, 4)) <= 2.1 * (4 << 15)
+
+
+def test_rails_become_fewer_as_chunks_get_small():
+    layout = layout_of(100, 128, "blocks")
+    calls = [Call("allreduce", nbytes // 4, 4) for nbytes in (8, 1 << 20, 25 << 20, 1 << 30)]
+    assert [table.rails(layout, call, choice(layout, call)) for call in calls] == [1, 16, 16, 128]
+
+
+def test_a_ring_has_a_link_for_each_step():
+    layout, call = Layout(range(8)), Call("allreduce", 800, 4)
+    schedules = {rank: table.build(layout, rank, call, "ring") for rank in range(8)}
+    assert counter.longest_chain(schedules) == counter.work_of(schedules[0]).rounds == 3 + 2 * 7
+    del schedules[5]
+    with pytest.raises(ValueError, match="rank 5 sends"):
+        counter.longest_chain(schedules)
+
+
+@pytest.mark.parametrize("kind", ["allreduce", "reduce_scatter", "allgather", "broadcast", "alltoall"])
+@pytest.mark.parametrize("length", [7, 7 << 14])
+def test_the_count_is_what_ranks_send(monkeypatch, kind, length, tmp_path):
+    monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "3")
+    monkeypatch.setenv("HPCAI_CACHE", str(tmp_path))
+    monkeypatch.setenv("HPCAI_LOSSLESS", "0")
+    sent, send = Counter(), ThreadTransport.send
+
+    def counting_send(transport, x, to, lane=0):
+        source = transport.ranks[transport.rank]
+        sent[source] += x.nbytes * (source // 3 != transport.ranks[to] // 3)
+        return send(transport, x, to, lane)
+
+    monkeypatch.setattr(ThreadTransport, "send", counting_send)
+    threads.run(7, lambda comm: getattr(comm, kind)(np.ones((7, length // 7), np.int32)))
+    layout, call = Layout.of_sizes([3, 3, 1]), Call(kind, length, 4)
+    for node, ranks in enumerate(layout.nodes):
+        assert sum(sent[rank] for rank in ranks) == counter.bytes_leaving(layout, node, partial(schedule_of, layout, call))

@@ -1,0 +1,200 @@
+"""The native and the Python executor on simulated nodes, under real MPI: equal bytes, different calls, and what waits must do."""
+
+import itertools
+import os
+import signal
+import threading
+import time
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+
+from hpcai.comm import threads
+from hpcai.comm.executors import native as native_executor
+from hpcai.comm.transport.mpi import abi
+from hpcai.core.xp import CPU_DTYPES, DTYPES
+from hpcai.errors import RankMismatch, UsageError
+from hpcai.ops import native
+from tests.comm.pacing import cut_finely
+
+needs_kernels = pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
+COUNT = int(os.environ.get("HPCAI_FUZZ", "150"))
+
+
+def across_nodes(comm, monkeypatch, per_node=1, executor="auto", cyclic=False):
+    with monkeypatch.context() as patch:
+        patch.setenv("HPCAI_RANKS_PER_NODE", str(per_node))
+        patch.setenv("HPCAI_EXECUTOR", executor)
+        nodes = comm.split(0, comm.rank % per_node if cyclic else 0)
+    if len(nodes.layout.nodes) == 1:
+        pytest.skip("the ranks fill only one node")
+    return nodes
+
+
+def random_call(rng, size):
+    """Return a function that makes a drawn call on random bits, NaNs and infinities too, and returns the result's bytes."""
+    kind = rng.choice(["allreduce", "allreduce", "reduce_scatter", "allgather", "broadcast", "alltoall"])
+    dtype = list((DTYPES | CPU_DTYPES).values())[rng.integers(len(DTYPES | CPU_DTYPES))]
+    length, seed = size * int(rng.integers(rng.choice([2, 50, 3000, 20_000]))), int(rng.integers(1 << 30))
+    length += 0 if kind == "alltoall" else int(rng.integers(size))
+    named = {} if kind == "alltoall" else {"algorithm": str(rng.choice(["auto", "auto", "ring"]))}
+    if kind == "allreduce":
+        named["algorithm"] = str(rng.choice(["auto", "auto", "ring", "halving_doubling", "hierarchical"]))
+    if kind in ("allreduce", "reduce_scatter"):
+        named["op"] = str(rng.choice(["sum", "mean", "prod"] if dtype.kind == "c" else ["sum", "mean", "prod", "max", "min"]))
+    if kind == "broadcast":
+        named["root"] = int(rng.integers(size))
+
+    def call(comm):
+        x = np.frombuffer(bytearray(np.random.default_rng([seed, comm.rank]).bytes(length * dtype.itemsize)), dtype)
+        return getattr(comm, kind)(x.reshape(size, -1) if kind == "alltoall" else x, **named).tobytes()
+
+    return call, kind in ("allreduce", "allgather", "broadcast")
+
+
+@needs_kernels
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.timeout(3000)
+@pytest.mark.parametrize(("per_node", "cyclic"), [(1, False), (2, False), (2, True), (3, True)])
+def test_both_executors_give_the_same_bytes(comm, monkeypatch, per_node, cyclic):
+    """Also if only some ranks have the native one, and when a call is repeated on the fast path."""
+    cut_finely(monkeypatch, 4000)
+    names = ("auto", "python", "python" if comm.rank % 2 else "auto")
+    fast, *others = (across_nodes(comm, monkeypatch, per_node, name, cyclic) for name in names)
+    assert (fast.runner.why_python, others[0].runner.why_python) == ("", "$HPCAI_EXECUTOR says so")
+    rng = np.random.default_rng(int(os.environ.get("HPCAI_FUZZ_SEED", "0")))
+    for _ in range(COUNT // 3):
+        call, is_equal_on_all = random_call(rng, comm.size)
+        results = {call(nodes) for nodes in (fast, fast, *others)}
+        assert len(results) == 1
+        assert not is_equal_on_all or len(set(comm.allgather_object(results.pop()))) == 1
+    assert fast.runner.executor.native.fast_calls > 0
+
+
+@pytest.mark.parametrize("size", [4, 5])
+def test_a_node_without_shared_memory_gives_the_same_bytes(monkeypatch, size):
+    cut_finely(monkeypatch, 4000)
+    monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "3")
+
+    def program(comm):
+        rng = np.random.default_rng(size)
+        return [random_call(rng, size)[0](comm) for _ in range(25)]
+
+    in_memory = threads.run(size, program)
+    monkeypatch.setenv("HPCAI_NODE", "0")
+    assert threads.run(size, program) == in_memory
+
+
+def different_calls(comm):
+    """Calls that differ from each other, each with the array that it must leave unchanged."""
+    calls = []
+    for length in (0, comm.size, comm.size << 16):
+        x = np.full((comm.size, length // comm.size), comm.rank + 1.0, np.float32)
+        calls += [(getattr(comm, kind), x) for kind in ("allreduce", "reduce_scatter", "allgather", "broadcast", "alltoall")]
+    calls += [(lambda x, name=name: comm.allreduce(x, algorithm=name), x) for name in ("ring", "halving_doubling")]
+    without_array = (lambda x: comm.barrier(), lambda x: comm.split(0), lambda x: comm.allgather_object("x" * 999))
+    return [*calls, *((call, x) for call in without_array), (lambda x: comm.allreduce(x, "unknown"), x)]
+
+
+def check_all_pairs(comm):
+    calls = different_calls(comm)
+    for turn, (usual, odd) in enumerate(itertools.permutations(range(len(calls)), 2)):
+        number = odd if comm.rank == turn % comm.size else usual
+        call, x = calls[number]
+        with pytest.raises(ValueError if number == len(calls) - 1 else RankMismatch):
+            call(x)
+        assert (x == comm.rank + 1).all()
+    assert comm.allreduce(np.ones(1))[0] == comm.size
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("executor", ["auto", "python"])
+@pytest.mark.parametrize("per_node", [1, 2])
+def test_any_two_different_calls_raise_on_all_ranks(comm, monkeypatch, executor, per_node):
+    nodes = across_nodes(comm, monkeypatch, per_node, executor)
+    for call, x in different_calls(nodes)[:15]:  # so that they take the fast path, too
+        call(x)
+    check_all_pairs(nodes)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("shared", ["0", "1"])
+def test_any_two_different_calls_raise_on_all_threads(monkeypatch, shared):
+    monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "2")
+    monkeypatch.setenv("HPCAI_NODE", shared)
+    threads.run(3, check_all_pairs)
+
+
+@pytest.mark.parametrize("lengths", [(0, 0, 0), (5, 5000, 0), (200, 70_000, 131)])
+def test_objects_of_any_lengths_are_gathered_between_nodes(monkeypatch, lengths):
+    monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "2")
+    values = [np.random.default_rng(rank).bytes(length) + bytes(3) for rank, length in enumerate(lengths)]
+    assert threads.run(3, lambda comm: (comm.allgather_object(values[comm.rank]), comm.calls)) == [(values, 1)] * 3
+
+
+@pytest.mark.mpi(min_size=2)
+def test_a_wait_takes_a_message_whose_sender_waits_for_that(comm, monkeypatch):
+    nodes, x = across_nodes(comm, monkeypatch), np.full(1 << 20, comm.rank)
+    arriving = nodes.irecv(x, 1) if nodes.rank == 0 else None
+    if nodes.rank == 1:
+        nodes.isend(x, 0).wait()
+    nodes.barrier()
+    if arriving is not None:
+        arriving.wait()
+        assert (x == 1).all()
+
+
+@needs_kernels
+@pytest.mark.mpi(min_size=2)
+def test_a_wait_runs_signal_handlers_and_refuses_their_calls(comm, monkeypatch):
+    """Rank 0 is signalled once it waits. The other ranks come only after its handler has run."""
+    nodes, refusals = across_nodes(comm, monkeypatch), []
+    nodes.allreduce(np.ones(3))
+
+    def handler(number, frame):
+        with pytest.raises(UsageError, match="under way") as refusal:
+            nodes.allreduce(np.ones(3))
+        refusals.append(refusal)
+        comm.barrier()
+
+    def signal_when_waiting():
+        while not nodes.waiting_since:
+            time.sleep(0.001)
+        os.kill(os.getpid(), signal.SIGUSR2)
+
+    before = signal.signal(signal.SIGUSR2, handler)
+    if nodes.rank == 0:
+        threading.Thread(target=signal_when_waiting, daemon=True).start()
+    else:
+        comm.barrier()
+    assert nodes.allreduce(np.ones(3))[0] == nodes.size
+    signal.signal(signal.SIGUSR2, before)
+    assert len(refusals) == (nodes.rank == 0)
+    assert nodes.rank or nodes.waited_s > 0
+
+
+@needs_kernels
+@pytest.mark.mpi(min_size=2)
+def test_schedules_that_were_dropped_are_built_again(comm, monkeypatch):
+    nodes = across_nodes(comm, monkeypatch)
+    for length in (*range(1100), 0, 1, 1099):
+        assert (nodes.allreduce(np.ones(length, np.float32)) == nodes.size).all()
+
+
+@needs_kernels
+@pytest.mark.mpi(min_size=2)
+def test_an_unknown_mpi_gets_the_python_executor(comm, monkeypatch):
+    monkeypatch.setattr(abi, "VENDORS", ())
+    monkeypatch.setattr(abi, "functions", abi.functions.__wrapped__)
+    monkeypatch.setattr(comm.transport.MPI, "Get_abi_version", lambda: (-1, -1), raising=False)
+    nodes = across_nodes(comm, monkeypatch)
+    assert "unknown" in nodes.runner.why_python
+    assert nodes.allreduce(np.ones(1))[0] == nodes.size
+
+
+@needs_kernels
+def test_threads_get_the_python_executor():
+    assert native_executor.why_not(SimpleNamespace()) == "the ranks are threads"

@@ -1,0 +1,15 @@
+"""Makes short arrays travel as long ones do: in several blocks, along several rails, in many segments."""
+
+from hpcai.comm import cost_model
+from hpcai.comm.algorithms import hierarchical, pairwise, table
+from hpcai.comm.algorithms.schedule import Pacing
+
+
+def cut_finely(monkeypatch, segment_bytes, depth=3):
+    build = table.build
+    monkeypatch.setattr(table, "build", lambda *arguments: build(*arguments[:4], Pacing(segment_bytes, depth)))
+    monkeypatch.setattr(table, "RING_MESSAGE_BYTES", segment_bytes)
+    monkeypatch.setattr(table, "HALVING_RAIL_BYTES", segment_bytes)
+    monkeypatch.setattr(cost_model, "terms", cost_model.terms.__wrapped__)  # what it counts now must not stay in its cache
+    for module in (hierarchical, pairwise):
+        monkeypatch.setattr(module, "BLOCK_BYTES", 64 * segment_bytes)
