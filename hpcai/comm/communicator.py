@@ -511,8 +511,8 @@ class Communicator:
 
     def _start_message(self, start: Callable[..., message.Message], x: Array, peer: int, lane: int) -> message.Message:
         """Start a message, and keep it until it has ended, since nothing else may keep its array alive."""
-        self.guard.check(start.__name__)
-        self._messages = [request for request in self._messages if not request.advance()]
+        self.guard.admit(start.__name__)
+        message.drop_ended(self._messages)
         started = start(self, x, peer, lane)
         self._messages.append(started)
         return started

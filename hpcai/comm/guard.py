@@ -73,6 +73,11 @@ class CallGuard:
         self.inside, self._agreed = call_name, 0
         self._shut_fast_path()
 
+    def admit(self, call_name: str) -> None:
+        """As `check`, but at the cost of three comparisons for the thread that made the last call."""
+        if self.inside or background.outstanding or threading.get_ident() != self.ident:
+            self.check(call_name)
+
     def leave(self) -> None:
         """End the call."""
         self.inside = self.closed

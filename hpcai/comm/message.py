@@ -1,7 +1,7 @@
 """Messages between two ranks. A header carries the array's dtype and shape, so a receiver that expects others gets an error.
 
-The array's receive starts only after its header has arrived: Open MPI 5 crashes if a long message meets a shorter array. The
-communicator keeps messages until they have ended, even if nobody waits for them.
+A short array travels in its header's message. A long array's receive starts only after its header has arrived: Open MPI 5 crashes
+if a long message meets a shorter array. The communicator keeps messages until they have ended, even if nobody waits for them.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import numpy as np
 from hpcai.comm import checks
 from hpcai.comm.guard import CallGuard
 from hpcai.comm.pipelined import StagedReceive, StagedSend
-from hpcai.comm.protocols import Pending, Transport, start_expected
+from hpcai.comm.protocols import Pending, Transport, start_channel, start_expected
 from hpcai.comm.transport.mpi import requests
 from hpcai.comm.transport.mpi.requests import NAP_S, YIELD_S
 from hpcai.comm.watchdog import stacks, timeouts
@@ -28,6 +28,12 @@ from hpcai.errors import RankMismatch
 
 MESSAGE_BYTES = 1 << 30
 """The longest message, in bytes."""
+
+INLINE_BYTES = 8192
+"""An array of up to this many bytes follows its header in the same message: two copies cost less than a second message."""
+
+CHECKED_PER_START = 2
+"""How many earlier messages are tested when one starts. With more than one, ended messages go faster than new ones come."""
 
 ARRAYS, HEADERS = 3, 5
 """The first of the transport's lanes for the arrays and for the headers of messages; collectives use the lanes below."""
@@ -40,6 +46,8 @@ FORTRAN = "Fortran-ordered "
 
 _HEADER = struct.Struct("<q56s")
 """The number of bytes, then dtype and shape as text."""
+
+_BYTE = np.dtype(np.uint8)
 
 
 class MessageComm(Protocol):
@@ -55,33 +63,45 @@ class SendRequest:
     """An array in flight to another rank; call `wait()` before you change the array."""
 
     def __init__(self, comm: MessageComm, x: Array, to: int, lane: int):
-        self._guard, self._header = comm.guard, np.frombuffer(header(x), np.uint8)
-        self._x: Array | None = x  # kept alive while in flight
-        self._parts = comm.transport.send(self._header, to, HEADERS + lane), comm.transport.send(_bytes(x), to, ARRAYS + lane)
+        self._guard = comm.guard
+        self._transport = transport = comm.transport
+        self._x: Array | None = None  # a long array is kept alive while in flight
+        self._parts: tuple[Pending, ...]
+        if x.nbytes <= INLINE_BYTES:
+            packet = np.frombuffer(header(x) + x.tobytes("A"), _BYTE)
+            self._parts = (transport.send(packet, to, HEADERS + lane),)
+        else:
+            self._x = x
+            header_sent = transport.send(np.frombuffer(header(x), _BYTE), to, HEADERS + lane)
+            self._parts = (header_sent, transport.send(_bytes(x), to, ARRAYS + lane))
 
     def done(self) -> bool:
         """Return whether `wait` would return at once."""
-        self._guard.check("done")
+        self._guard.admit("done")
+        start_expected(self._transport.expected)
         return self.advance()
 
     def wait(self) -> None:
         """Return when the array may be changed."""
-        self._guard.check("wait")
+        self._guard.admit("wait")
         for part in self._parts:
             part.wait()
         self._x = None
 
     def advance(self) -> bool:
-        """Return `done()`, without checking the calling thread."""
-        if not all(part.done() for part in self._parts):
-            return False
+        """Return whether the message has ended. Tests no other message, and does not check the calling thread."""
+        for part in self._parts:
+            if not part.done():
+                return False
         self._x = None
         return True
 
     def move(self) -> None:
         """Keep the message moving while this rank makes no calls, if MPI supports several threads at once."""
-        if not any(self.advance() for _ in range(QUICK_POLLS)):
-            requests.progress_in_background(self._parts[1])
+        for _ in range(QUICK_POLLS):
+            if self.advance():
+                return
+        requests.progress_in_background(self._parts[-1])
 
 
 class ReceiveRequest:
@@ -90,19 +110,20 @@ class ReceiveRequest:
     def __init__(self, comm: MessageComm, x: Array, source: int, lane: int, as_bytes: bool = False):
         """as_bytes: take an array of another dtype or shape that has as many bytes."""
         self._comm, self._source, self._lane, self._as_bytes = comm, source, lane, as_bytes
-        self._x: Array | None = x  # _x and _target are kept alive while in flight
-        self._target: Array | None = None
-        self._header = np.zeros(_HEADER.size, np.uint8)
-        self.header_here = comm.transport.receive(self._header, source, HEADERS + lane)
+        self._x: Array | None = x  # kept alive while in flight
         self._array: Pending | None = None
         self._problem: RankMismatch | None = None
-        self._channel = (id(comm.transport), source, lane)
-        comm.transport.expected.setdefault(self._channel, []).append(self)
+        self._packet = np.empty(_HEADER.size + INLINE_BYTES, _BYTE)
+        transport = comm.transport
+        self.header_here = transport.receive(self._packet, source, HEADERS + lane)
+        self._channel = (id(transport), source, lane)
+        transport.expected.setdefault(self._channel, []).append(self)
 
     def done(self) -> bool:
         """Return whether `wait` would return at once. Raises: RankMismatch, as `wait`."""
-        self._comm.guard.check("done")
-        if not self.advance():
+        self._comm.guard.admit("done")
+        start_expected(self._comm.transport.expected)
+        if not self._has_ended():
             return False
         if self._problem is not None:
             raise self._problem
@@ -113,41 +134,60 @@ class ReceiveRequest:
 
         Raises: RankMismatch if the sender's array has another dtype or shape; StallError at the timeout.
         """
-        self._comm.guard.check("wait")
+        self._comm.guard.admit("wait")
+        expected = self._comm.transport.expected
         while self._array is None:
-            self._comm.transport.expected[self._channel][0].header_here.wait()
-            start_expected(self._comm.transport.expected)
-        self._array.wait()
-        self._x = self._target = None
+            expected[self._channel][0].header_here.wait()
+            if self._array is None:  # the header's wait has usually started it
+                start_channel(expected, self._channel)
+        if self._array is not self.header_here:
+            self._array.wait()
+        self._x = None
         if self._problem is not None:
             raise self._problem
 
     def advance(self) -> bool:
-        """Return `done()`, without checking the calling thread and without raising a mismatch."""
-        start_expected(self._comm.transport.expected)
+        """Return whether the message has ended. Tests no other source or lane, checks no thread, and raises no mismatch."""
+        if self._array is None:
+            start_channel(self._comm.transport.expected, self._channel)
+        return self._has_ended()
+
+    def _has_ended(self) -> bool:
         if self._array is None or not self._array.done():
             return False
-        self._x = self._target = None
+        self._x = None
         return True
 
     def take_array(self) -> None:
-        """Start to receive the array, after its header has arrived. An array that does not match goes into a scratch buffer."""
+        """Copy a short array, or start to receive a long one, after the header has arrived.
+
+        An array that does not match goes into a scratch buffer.
+        """
         assert self._x is not None
         target = _bytes(self._x)
-        nbytes, text = _HEADER.unpack(self._header.tobytes())
-        if self._header.tobytes() != header(self._x) and not (self._as_bytes and self._fits(nbytes, text)):
-            rank, source = (self._comm.transport.ranks[local_rank] for local_rank in (self._comm.rank, self._source))
-            order = FORTRAN * checks.is_fortran(self._x)
-            expected = f"{counted(self._x.nbytes, 'byte')}, {order}{self._x.dtype}{list(self._x.shape)}"
-            self._problem = RankMismatch(
-                f"rank {rank} receives {expected}, from rank {source}, which sent {counted(nbytes, 'byte')}, "
-                f"{text.rstrip(bytes(1)).decode(errors='replace')}: dtype and shape must be the same"
-                + ", and the order"
-                * (bool(order) or text.startswith(FORTRAN.encode()))
-            )
-            target = np.empty(nbytes, np.uint8)
-        self._target = target
-        self._array = self._comm.transport.receive(target, self._source, ARRAYS + self._lane)
+        arrived = self._packet[: _HEADER.size].tobytes()
+        if arrived != header(self._x):
+            nbytes, text = _HEADER.unpack(arrived)
+            if not (self._as_bytes and self._fits(nbytes, text)):
+                self._problem = self._mismatch(nbytes, text)
+                target = np.empty(nbytes, _BYTE)
+        if target.size <= INLINE_BYTES:
+            target[...] = self._packet[_HEADER.size : _HEADER.size + target.size]
+            self._array = self.header_here
+        else:
+            self._array = self._comm.transport.receive(target, self._source, ARRAYS + self._lane)
+
+    def _mismatch(self, nbytes: int, text: bytes) -> RankMismatch:
+        """Return the error for an array whose header has this length and text."""
+        assert self._x is not None
+        rank, source = (self._comm.transport.ranks[local_rank] for local_rank in (self._comm.rank, self._source))
+        order = FORTRAN * checks.is_fortran(self._x)
+        expected = f"{counted(self._x.nbytes, 'byte')}, {order}{self._x.dtype}{list(self._x.shape)}"
+        sent = f"{counted(nbytes, 'byte')}, {text.rstrip(bytes(1)).decode(errors='replace')}"
+        rule = "dtype and shape must be the same"
+        if order or text.startswith(FORTRAN.encode()):
+            rule += ", and the order"
+        return RankMismatch(f"rank {rank} receives {expected}, from rank {source}, which sent {sent}: {rule}")
 
     def _fits(self, nbytes: int, text: bytes) -> bool:
         """Return whether the array can take these bytes. In another order they would arrive transposed."""
@@ -158,9 +198,17 @@ class ReceiveRequest:
 Message = SendRequest | ReceiveRequest | StagedReceive
 
 
+def drop_ended(messages: list[Message]) -> None:
+    """Test the first few of a communicator's messages. Those that have ended are dropped, and the others go to the end."""
+    for _ in range(min(CHECKED_PER_START, len(messages))):
+        if not messages[0].advance():
+            messages.append(messages[0])
+        del messages[0]
+
+
 def header(x: Array) -> bytes:
     """Return the header of an array's message. Headers are cached, since training sends few kinds of arrays."""
-    return _header(x.nbytes, x.dtype, x.shape, namespace(x) is np and checks.is_fortran(x))
+    return _header(x.nbytes, x.dtype, x.shape, x.ndim > 1 and namespace(x) is np and checks.is_fortran(x))
 
 
 @functools.lru_cache(maxsize=256)
@@ -180,7 +228,11 @@ def isend(comm: MessageComm, x: Array, to: int, lane: int) -> SendRequest:
 def send(comm: MessageComm, x: Array, to: int, lane: int) -> SendRequest:
     """See Communicator.send."""
     _check("send", comm, x, to, lane)
-    sent = SendRequest(comm, x.copy("A") if namespace(x) is np else to_host(x), int(to), int(lane))
+    if namespace(x) is not np:
+        x = to_host(x)
+    elif x.nbytes > INLINE_BYTES:  # a short array is copied into its header's message
+        x = x.copy("A")
+    sent = SendRequest(comm, x, int(to), int(lane))
     sent.move()
     return sent
 
@@ -205,21 +257,29 @@ def _receive(kind: str, comm: MessageComm, x: Array, source: int, lane: int) -> 
 
 
 def send_bare(comm: MessageComm, x: Array, to: int, lane: int) -> Pending:
-    """Start to send without a header, which costs some 0.1 ms. Both ranks must know dtype and shape, as a pipeline's stages do.
+    """Start to send without a header and without checks. Both ranks must know dtype and shape, as a pipeline's stages do.
 
     The caller keeps x until `wait()`, and sends no messages with headers on the same lane of the communicator.
     """
-    send = functools.partial(comm.transport.send, to=to, lane=ARRAYS + lane)
-    return send(x) if namespace(x) is np else StagedSend(send, x)
+    if namespace(x) is np:
+        return comm.transport.send(x, to, ARRAYS + lane)
+    return StagedSend(functools.partial(comm.transport.send, to=to, lane=ARRAYS + lane), x)
 
 
 def receive_bare(comm: MessageComm, x: Array, source: int, lane: int) -> Pending:
     """Start to receive an array that `send_bare` sends."""
-    receive = functools.partial(comm.transport.receive, source=source, lane=ARRAYS + lane)
-    return receive(x) if namespace(x) is np else StagedReceive(receive, x)
+    if namespace(x) is np:
+        return comm.transport.receive(x, source, ARRAYS + lane)
+    return StagedReceive(functools.partial(comm.transport.receive, source=source, lane=ARRAYS + lane), x)
 
 
 def _check(kind: str, comm: MessageComm, x: Array, peer: int, lane: int) -> None:
+    """Raise the error of an invalid argument. The usual arguments are recognised without a call."""
+    usual_peer = type(peer) is int and 0 <= peer < comm.size and peer != comm.rank
+    usual_lane = type(lane) is int and 0 <= lane <= 1
+    usual_array = type(x) is np.ndarray and x.flags.forc and not x.dtype.hasobject and x.nbytes <= MESSAGE_BYTES
+    if usual_peer and usual_lane and usual_array:
+        return
     problem = checks.peer_problem(kind, peer, lane, comm.rank, comm.size) or checks.memory_problem(kind, x)
     if problem is None and x.nbytes > MESSAGE_BYTES:
         problem = ValueError(f"{kind} carries 2**30 bytes at most, got {x.nbytes}: send slices")
@@ -228,7 +288,7 @@ def _check(kind: str, comm: MessageComm, x: Array, peer: int, lane: int) -> None
 
 
 def _bytes(x: Array) -> Array:
-    return checks.flat(x).view(np.uint8)
+    return x.ravel("A").view(_BYTE)
 
 
 class Inbox:

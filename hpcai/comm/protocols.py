@@ -92,7 +92,7 @@ class Transport(Protocol):
         """Start to send a contiguous array of at most 2**30 bytes. Messages are in order within a lane (0 to 6)."""
 
     def receive(self, x: Array, source: int, lane: int = 0) -> Pending:
-        """Start to receive into a contiguous array, which has as many bytes as the sender's."""
+        """Start to receive into a contiguous array, which has as many bytes as the sender's. Flat uint8 may have more."""
 
     def progress(self) -> None:
         """Move the messages in flight, while this rank waits elsewhere."""
@@ -161,11 +161,17 @@ def start_expected(expected: dict[Any, list[Expected]]) -> None:
 
     Every wait for a message calls it, since the sender may wait until its array is received.
     """
-    for channel, waiting in list(expected.items()):
-        while waiting and waiting[0].header_here.done():
-            waiting.pop(0).take_array()
-        if not waiting:
-            expected.pop(channel, None)
+    for channel in list(expected):
+        start_channel(expected, channel)
+
+
+def start_channel(expected: dict[Any, list[Expected]], channel: Any) -> None:
+    """As `start_expected`, for the messages of one source and lane."""
+    waiting = expected.get(channel)
+    while waiting and waiting[0].header_here.done():
+        waiting.pop(0).take_array()
+    if not waiting:
+        expected.pop(channel, None)
 
 
 class Collectives(Protocol):

@@ -109,7 +109,7 @@ def test_after_an_error_on_which_ranks_agree_calls_go_on():
 
 def test_a_message_is_kept_until_it_is_over_and_no_longer():
     def program(comm):
-        x = np.ones(10)
+        x = np.ones(10_000)  # too long to be copied into its header's message
         kept = weakref.ref(x)
         if comm.rank == 0:
             comm.isend(x, 1)

@@ -4,6 +4,9 @@ import numpy as np
 import pytest
 
 from hpcai.comm import threads
+from hpcai.comm.message import INLINE_BYTES
+from hpcai.comm.transport.threads import _Receive
+from hpcai.core.xp import bfloat16
 from hpcai.errors import RankMismatch, UsageError
 
 
@@ -90,3 +93,125 @@ def test_another_thread_may_wait_for_a_message_but_not_during_a_call():
         assert len(refused) == 1
         assert refused[0].startswith("wait while barrier is under way")
         assert value == 0
+
+
+LENGTHS = [0, 1, INLINE_BYTES - 1, INLINE_BYTES, INLINE_BYTES + 1, 100_000]
+
+
+def some_bytes(length, seed=0):
+    return np.random.default_rng([seed, length]).integers(0, 256, length, np.uint8)
+
+
+def pass_short_and_long_arrays(comm):
+    """Each rank sends arrays to its right neighbour, which waits for them in reverse order."""
+    right, left = (comm.rank + 1) % comm.size, (comm.rank - 1) % comm.size
+
+    def arrays(rank):
+        flat = [some_bytes(length, rank) for length in LENGTHS + LENGTHS[::-1]]
+        matrix = np.arange(6.0).reshape(2, 3) + rank
+        times = np.array([rank, 7], "M8[s]")
+        return [*flat, matrix, np.asfortranarray(matrix), matrix.astype(bfloat16), np.array(rank + 0.5), times]
+
+    for send in (comm.isend, comm.send):
+        received = [np.zeros_like(x) for x in arrays(left)]
+        pending = [comm.irecv(x, left) for x in received]
+        pending += [send(x, right) for x in arrays(comm.rank)]
+        for request in reversed(pending):
+            request.wait()
+        assert [x.tobytes() for x in received] == [x.tobytes() for x in arrays(left)]
+    assert not comm.transport.expected
+
+
+def test_short_and_long_arrays_keep_their_values_and_their_order():
+    threads.run(3, pass_short_and_long_arrays)
+
+
+@pytest.mark.mpi(min_size=2)
+def test_short_and_long_arrays_keep_their_values_and_their_order_over_mpi(comm):
+    pass_short_and_long_arrays(comm)
+
+
+@pytest.mark.parametrize("length, messages", [(0, 1), (INLINE_BYTES, 1), (INLINE_BYTES + 1, 2)])
+def test_a_short_array_takes_one_message_and_send_copies_any(length, messages):
+    def program(comm):
+        sent, send = [], comm.transport.send
+        comm.transport.send = lambda x, to, lane: sent.append(x) or send(x, to, lane)
+        x = some_bytes(length)
+        comm.send(x, 0)
+        assert not any(np.shares_memory(x, part) for part in sent)
+        received = np.zeros(length, np.uint8)
+        comm.receive(received, 0).wait()
+        assert received.tobytes() == x.tobytes()
+        return len(sent)
+
+    assert threads.run(1, program) == [messages]
+
+
+@pytest.mark.parametrize("sent, expected", [(8, 100_000), (100_000, 8), (INLINE_BYTES, INLINE_BYTES + 1), (100_000, 100_001)])
+def test_a_mismatch_leaves_the_array_unchanged_and_the_next_message_intact(sent, expected):
+    def program(comm):
+        if comm.rank == 0:
+            comm.send(some_bytes(sent), 1)
+            comm.send(some_bytes(expected), 1)
+            return
+        x = np.zeros(expected, np.uint8)
+        with pytest.raises(RankMismatch):
+            comm.recv(x, 0)
+        assert not x.any()
+        assert comm.recv(x, 0).tobytes() == some_bytes(expected).tobytes()
+
+    threads.run(2, program)
+
+
+def test_a_receive_of_bytes_may_be_longer_than_its_message():
+    def program(comm):
+        x = np.full(4, 9, np.uint8)
+        comm.transport.send(np.ones(1, np.uint8), 0)
+        comm.transport.receive(x, 0).wait()
+        return x.tolist()
+
+    assert threads.run(1, program) == [[1, 9, 9, 9]]
+
+
+def test_starting_receives_costs_a_few_tests_each(monkeypatch):
+    ranks, tests, done = 24, [], _Receive.done
+    monkeypatch.setattr(_Receive, "done", lambda self: tests.append(self) or done(self))
+
+    def program(comm):
+        if comm.rank:
+            comm.barrier()
+            comm.isend(np.full(1, comm.rank), 0).wait()
+            return None
+        received = np.zeros((ranks, 1), int)
+        pending = [comm.irecv(received[source], source) for source in range(1, ranks)]
+        count = len(tests)
+        comm.barrier()
+        for request in pending:
+            request.wait()
+        assert received.ravel().tolist() == list(range(ranks))
+        return count
+
+    assert threads.run(ranks, program)[0] <= 2 * ranks
+
+
+def test_ended_messages_do_not_pile_up_behind_receives_that_wait():
+    def program(comm):
+        waiting = [comm.receive(np.zeros(1), 0, lane=1) for _ in range(10)]
+        for _ in range(200):
+            comm.send(np.ones(1), 0)
+            comm.receive(np.zeros(1), 0)
+        assert not any(request.done() for request in waiting)
+        return len(comm._messages)
+
+    assert threads.run(1, program)[0] <= 25
+
+
+@pytest.mark.mpi(min_size=2)
+def test_ranks_that_poll_only_their_sends_receive_meanwhile(comm):
+    received = np.zeros(1 << 18)
+    pending = comm.irecv(received, (comm.rank - 1) % comm.size)
+    sent = comm.isend(np.ones(1 << 18), (comm.rank + 1) % comm.size)
+    while not sent.done():
+        pass
+    pending.wait()
+    assert received.all()

@@ -102,7 +102,11 @@ class _Receive:
         except queue.Empty:
             return False
         first = self.started.pop(0)
-        first.x[...], first.complete = message, True
+        if first.x.dtype == message.dtype == np.uint8 and first.x.ndim == message.ndim == 1:
+            first.x[: message.size] = message  # as in MPI, a receive may be longer than its message
+        else:
+            first.x[...] = message
+        first.complete = True
         return self.complete
 
 

@@ -101,21 +101,22 @@ class MpiRequest:
 
     def done(self) -> bool:
         """Return whether the request is complete. MPI_Test is called until it has returned True once."""
-        if not self.complete and self._test():
-            self.complete, self._x = True, None
-            if self.key:
-                self.transport.keep(self.request, self.key)
-        return self.complete
-
-    def _test(self) -> bool:
+        if self.complete:
+            return True
         try:
-            return self.request.Test()
+            if not self.request.Test():
+                return False
         except self.transport.MPI.Exception as error:
             if not ulfm.is_failure(self.transport.MPI, error):
                 raise
             raise RankFailed(
                 f"another rank failed while rank {self.transport.rank} waited in {self.activity}{self.transport.advice}"
             ) from None
+        self.complete = True
+        self._x = None
+        if self.key:
+            self.transport.keep(self.request, self.key)
+        return True
 
     def _poll(self) -> bool:
         """Return `done()`, after starting to receive arrays whose headers have arrived, since their senders may wait for that."""

@@ -103,10 +103,14 @@ class MpiTransport:
 
     def send(self, x: Array, to: int, lane: int = 0) -> Any:
         """Start a persistent send (MPI_Send_init) of the array's bytes, with the lane as tag."""
+        if self.route is None:
+            return self._start(self.comm.Send_init, x, to, lane, "a send")
         return self._message(x, to, lane, "a send", receives=False)
 
     def receive(self, x: Array, source: int, lane: int = 0) -> Any:
         """Start a persistent receive (MPI_Recv_init) into the array's bytes."""
+        if self.route is None:
+            return self._start(self.comm.Recv_init, x, source, lane, "a receive")
         return self._message(x, source, lane, "a receive", receives=True)
 
     def _message(self, x: Array, peer: int, lane: int, activity: str, receives: bool) -> MpiRequest | TlsRequest:
@@ -116,15 +120,19 @@ class MpiTransport:
 
     def _start(self, init: Callable[..., Any], x: Array, peer: int, lane: int, activity: str) -> MpiRequest:
         """Start a new or an idle request. Gradients stay at the same addresses, so most requests can be started again."""
-        address = x.__array_interface__["data"][0]
+        # numpy takes a microsecond to build the interface, which only stand-ins for GPU memory need
+        address = self.MPI.Get_address(x) if type(x) is np.ndarray else x.__array_interface__["data"][0]
         key = (activity, address, x.nbytes, peer, lane)
         request = self.idle.pop(key, None)
-        with self.failing(activity):
+        try:
             if request is None:  # by address: an idle request keeps no array alive
                 memory = [self.MPI.buffer.fromaddress(address, x.nbytes), self.MPI.BYTE]
                 request = init(memory, self.members[peer], self.first_tag + lane)
             pending = MpiRequest(request, self, activity, key, x)
             request.Start()
+        except self.MPI.Exception:
+            with self.failing(activity):  # entered only now, since that takes longer than the message
+                raise
         self.under_way[0] += 1
         return pending
 

@@ -39,10 +39,12 @@ FAKE = SimpleNamespace(
     IN_PLACE="in place",
     IDENT=True,
     COMM_TYPE_SHARED="shared",
+    COMM_WORLD=SimpleNamespace(rank=6),
     ANY_SOURCE=-1,
     Group=Group,
     THREAD_SERIALIZED=2,
     buffer=SimpleNamespace(fromaddress=lambda address, nbytes: (address, nbytes)),
+    Get_address=lambda x: x.__array_interface__["data"][0],
     Info=SimpleNamespace(Create=dict),
     Get_library_version=lambda: "Open MPI v5.0.11, package: Open MPI\0",
 )
