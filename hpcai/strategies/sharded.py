@@ -6,10 +6,12 @@ import contextlib
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 
 from hpcai import ops
+from hpcai.comm.communicator import Communicator
 from hpcai.comm.protocols import Collectives
 from hpcai.core.arena import named_slot
 from hpcai.core.xp import Array, namespace
@@ -21,6 +23,8 @@ from hpcai.optim.optimizers import Optimizer
 from hpcai.parallel import zero
 from hpcai.parallel.zero import GatheredParameters, Piece, ShardedGradients, WholeGradients
 from hpcai.strategies.strategy import Buffers, PersistentArray, Role, Setup, Strategy, Totals, UpdateSlices
+
+CACHE_LINE_BYTES = 64
 
 
 @dataclass
@@ -85,7 +89,7 @@ def _init(setup: Setup, stage: int, left_out: Sequence[slice], owned_at: Callabl
     weights: Sequence[Params]
     computed = None
     if stage < 3:
-        stored = dp.symmetric_empty(model.layout.size, setup.storage, xp)
+        stored = _flat_empty(dp, model.layout.size, setup.storage, xp)
         stored[:] = setup.initial
         computed = xp.empty(stored.size, setup.dtype) if mixed else None
         weights = models.per_layer(model, stored if computed is None else computed)
@@ -93,9 +97,11 @@ def _init(setup: Setup, stage: int, left_out: Sequence[slice], owned_at: Callabl
         weights = gathered = GatheredParameters(model, setup.units, dp, setup.initial, setup.storage)
         stored = gathered.shard
     gradients: WholeGradients | ShardedGradients
+    prefixed = None
     if stage < 2:
-        grads = dp.symmetric_empty(model.layout.size, setup.storage, xp)
-        grads[:] = 0
+        prefixed = _flat_empty(dp, setup.prefix + model.layout.size, setup.storage, xp)
+        prefixed[:] = 0
+        grads = prefixed[setup.prefix :]
         gradients = WholeGradients(model, xp.zeros(model.layout.size, setup.dtype) if mixed else grads)
     else:
         gradients = ShardedGradients(model, setup.units, dp, setup.dtype, setup.storage, xp)
@@ -104,11 +110,20 @@ def _init(setup: Setup, stage: int, left_out: Sequence[slice], owned_at: Callabl
     state = setup.optimizer.init(zero.scatter(setup.initial, owned) if stage else params)
     flat = stage < 3 and not mixed
     segments = [UpdateSlices(p.flat if flat else p.shard, p.flat if stage < 2 else p.shard, p.shard, p.flat) for p in owned]
-    buffers = Buffers(params, stored, computed, grads, state, weights, gradients, segments)
+    buffers = Buffers(params, stored, computed, grads, state, weights, gradients, segments, prefixed)
     counted = _counted_slices([(segment.flat, segment.grads) for segment in segments], left_out)
     counted_params = _counted_slices([(segment.flat, segment.params) for segment in segments], left_out)
     role = Role(setup.mesh.world, 1.0, (dp.rank, dp.size))
     return Sharded(setup, buffers, setup.optimizer, owned, owned_by, stage > 0, counted, counted_params, segments, role, dp)
+
+
+def _flat_empty(dp: Communicator, size: int, dtype: np.dtype, xp: Any) -> Array:
+    """Return a flat buffer that begins at a cache line, as shared memory does; numpy's own arrays need not. Collective."""
+    if xp is not np or len(dp.layout.nodes) == 1:
+        return dp.symmetric_empty(size, dtype, xp)
+    padded = dp.symmetric_empty(size + CACHE_LINE_BYTES // dtype.itemsize, dtype)
+    start = -padded.ctypes.data % CACHE_LINE_BYTES // dtype.itemsize
+    return padded[start : start + size]
 
 
 def _counted_slices(segments: list[tuple[slice, slice]], left_out: Sequence[slice]) -> list[slice]:
@@ -126,7 +141,13 @@ def _counted_slices(segments: list[tuple[slice, slice]], left_out: Sequence[slic
 
 def _allreduce_bucket(state: Sharded, i: int) -> None:
     setup = state.setup
-    state.collectives.allreduce(state.buffers.grads[setup.buckets[i]], algorithm=setup.algorithm)
+    bucket = setup.buckets[i]
+    if setup.prefix and bucket.start == 0:
+        assert state.buffers.prefixed is not None
+        values = state.buffers.prefixed[: setup.prefix + bucket.stop]
+    else:
+        values = state.buffers.grads[bucket]
+    state.collectives.allreduce(values, algorithm=setup.algorithm)
 
 
 def _reduce_scatter_bucket(state: Sharded, i: int) -> None:

@@ -96,7 +96,7 @@ class Buffers:
     params: the parameters that the optimizer updates, flat or a shard; stored: the parameters that ranks send and layers read
     (the same array, or a 16-bit copy); computed: the parameters that layers compute with, if they are a third array; grads: the
     gradients as sent, flat or a shard; optimizer: optimizer state by name; weights, gradients: the parameters and gradients as
-    layers access them; segments: the slices that this rank updates.
+    layers access them; segments: the slices that this rank updates; prefixed: `grads` with the `Setup.prefix` elements before it.
     """
 
     params: Array
@@ -107,6 +107,7 @@ class Buffers:
     weights: Sequence[Params]
     gradients: WholeGradients | ShardedGradients
     segments: list[UpdateSlices]
+    prefixed: Array | None = None
 
 
 class Setup(NamedTuple):
@@ -114,7 +115,8 @@ class Setup(NamedTuple):
 
     initial: the model's initial parameters, flat; dtype: of arithmetic; storage: the dtype in which parameters and gradients are
     stored and sent; buckets: slices of the gradient that are reduced together; units: slices of the layout of which each rank
-    owns a chunk; algorithm: of all-reduces; clip: the limit of the gradient's norm (0: none).
+    owns a chunk; algorithm: of all-reduces; clip: the limit of the gradient's norm (0: none); prefix: the number of
+    elements before the gradient that the all-reduce of the last bucket sums too (see train/step_sums.py).
     """
 
     model: Model
@@ -127,6 +129,7 @@ class Setup(NamedTuple):
     units: list[slice]
     algorithm: str
     clip: float
+    prefix: int = 0
 
 
 class StepReport(NamedTuple):

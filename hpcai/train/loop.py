@@ -101,7 +101,7 @@ def _begin(
     source_model.download(options.weights, comm)
     options = auto_compress.resolve(options, dataset, comm)
     comm.on_root(lambda: provenance.for_options(options))  # takes time at the first call, which should not be in a step
-    replica = new_replica(options, dataset, comm, resume.cut(options, comm))
+    replica = new_replica(options, dataset, comm, resume.cut(options, comm), bucket_bytes=resume.bucket_bytes(options, comm))
     tokenizer = dict[str, bytes]()  # on rank 0; read now, since a fresh run moves aside the files of --weights in its own folder
     comm.on_root(lambda: tokenizer.update(outputs.tokenizer_files(data.tokenizer(options), data.chat_template(options))))
     if options.private:

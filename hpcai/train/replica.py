@@ -12,7 +12,7 @@ import numpy as np
 from hpcai.comm.background import Background, Deferred
 from hpcai.comm.communicator import Communicator
 from hpcai.core import arena
-from hpcai.core.xp import DTYPES, Array, to_library
+from hpcai.core.xp import DTYPES, Array, namespace, to_library
 from hpcai.data.dataset import Dataset
 from hpcai.data.fingerprint import Contents
 from hpcai.nn import models, quantising, rounding
@@ -36,17 +36,16 @@ from hpcai.strategies.wrappers.pruned import pruned
 from hpcai.strategies.wrappers.redundant import redundant
 from hpcai.strategies.wrappers.robust import robust
 from hpcai.strategies.wrappers.tied import tied
+from hpcai.train import buckets as bucket_sizes
+from hpcai.train import step_sums
 from hpcai.train.balance import Balance
+from hpcai.train.buckets import BUCKET_BYTES
 from hpcai.train.builders import base_model, device, parts, teacher, user_objects
 from hpcai.train.builders.base_model import BaseModel
 from hpcai.train.options import own_name
 from hpcai.train.options.options import Options
 from hpcai.train.signals import no_votes
 from hpcai.train.state.snapshot import Snapshot, Undo
-
-BUCKET_BYTES = 25 << 20
-OVERLAPPED_BUCKET_BYTES = 1 << 20
-"""Buckets are large if all are reduced at the end, and small with overlap, so that the first is sent early."""
 
 UNITS, SMALLEST_UNIT_BYTES = 16, 1 << 18
 """Shards of gradients and parameters are sent in about UNITS units, but none smaller than this."""
@@ -80,7 +79,8 @@ class Replica:
     balance: of the ranks' shares of a batch, None if they are equal; encoding, inputs: of the data, for predictions; contents: a
     description of the training data; teacher: the checkpoint from which the model learns too, if any; own_loss: the sum of
     this rank's losses in the last step; base: the frozen model of a LoRA run, in which the parameters of `whole` and `model` are
-    only those of the adapters.
+    only those of the adapters; bucket_bytes: the size by which `buckets` were cut; prefix: in which the loss and the votes are
+    summed, None if they are summed as f64.
     """
 
     mesh: Mesh
@@ -115,6 +115,8 @@ class Replica:
     undo: Undo = field(default_factory=Undo)
     own_loss: float = 0.0
     guard: GuardState = field(default_factory=GuardState)
+    bucket_bytes: int = BUCKET_BYTES
+    prefix: step_sums.Prefix | None = None
 
     @property
     def buffers(self) -> Buffers:
@@ -159,7 +161,7 @@ class Replica:
 
     def extra_sums(self, step: int) -> list[float]:
         """Return the numbers that this rank adds to the sum of a step's loss: its votes, and in some steps its timings."""
-        return [*self.votes, *([] if self.balance is None else self.balance.timings(step))]
+        return [*self.votes.tolist(), *([] if self.balance is None else self.balance.timings(step))]
 
     def persistent(self) -> list[PersistentArray]:
         """Return a list of the state that outlives a step."""
@@ -167,12 +169,18 @@ class Replica:
 
 
 def new_replica(
-    options: Options, dataset: Dataset, comm: Communicator, cut: Cut = None, base: BaseModel | None = None
+    options: Options,
+    dataset: Dataset,
+    comm: Communicator,
+    cut: Cut = None,
+    base: BaseModel | None = None,
+    bucket_bytes: int | None = None,
 ) -> Replica:
     """Build a fresh replica. Together all replicas form the same model on any mesh. Collective.
 
     cut: between the pipeline's stages; None: from measured times. base: that of this rank's former replica, which is then not
-    read again. Raises: UsageError if model and mesh are incompatible.
+    read again. bucket_bytes: the size with which the run has trained between nodes so far, if any.
+    Raises: UsageError if model and mesh are incompatible.
     """
     mesh, xp = parts.build_mesh(options, comm), device.library(options, comm)
     storage = np.dtype(DTYPES[options.dtype])
@@ -189,7 +197,11 @@ def new_replica(
         stages = stages._replace(model=model)
     optimizer = parts.build_optimizer(options, model)
     overlap = parts.overlaps(options, mesh)
-    buckets, units = _buckets_and_units(options, model, dtype, storage, overlap)
+    bucket_bytes = options.bucket_bytes or bucket_sizes.choose_size(mesh.world, overlap, bucket_bytes)
+    buckets, units = _buckets_and_units(options, model, dtype, storage, bucket_bytes)
+    if overlap and options.overlap == "auto":
+        sent_bytes = [storage.itemsize * (bucket.stop - bucket.start) for bucket in buckets]
+        overlap = bucket_sizes.overlap_pays(mesh.world, sent_bytes, on_gpu=xp is not np)
     initial = models.initialise(model, options.seed, dtype)
     if own_name.is_own(options.model or ""):
         user_objects.synchronize_model(model, initial, mesh.dp)
@@ -197,6 +209,8 @@ def new_replica(
             user_objects.require_sum(model, initial, dataset, mesh.dp)
     initial = to_library(initial, xp)
     setup = Setup(model, mesh, initial, dtype, storage, optimizer, buckets, units, options.allreduce_algorithm, options.clip_norm)
+    if _has_prefix(options, setup):
+        setup = setup._replace(prefix=step_sums.PREFIX_SIZE)
     parameter = parallel_stages.tied_parameter(model, whole, mesh)
     strategy = _strategy(options, setup, whole, parameter)
     if options.prune is not None:
@@ -207,6 +221,7 @@ def new_replica(
     grain = options.fixed_micro_batch if options.compress == "reproducible" else 0
     if grain:
         blas.limit_threads(1)  # so that every rank multiplies matrices alike
+    state = strategy.init(setup)
     return Replica(
         mesh=mesh,
         whole=whole,
@@ -215,7 +230,7 @@ def new_replica(
         evaluation=Pipeline(stages._replace(recompute=None), mesh.pp, dtype, xp),
         plan=parts.build_plan(options, mesh),
         strategy=strategy,
-        state=strategy.init(setup),
+        state=state,
         starts=models.starts(model),
         buckets=buckets if options.zero < 2 else [],
         carrier=Background() if overlap else Deferred(),
@@ -233,7 +248,36 @@ def new_replica(
         inputs=dataset.inputs,
         teacher=parent,
         base=base,
+        bucket_bytes=bucket_bytes,
+        prefix=_prefix(options, setup, state.buffers),
     )
+
+
+def _has_prefix(options: Options, setup: Setup) -> bool:
+    """Return whether the last bucket can sum the loss and the votes: a plain all-reduce of f32 or f64 on the host, by all ranks.
+
+    On one node a second call costs less than the digits.
+    """
+    world = setup.mesh.world
+    if len(world.layout.nodes) == 1 or world.size > step_sums.MAX_RANKS or not setup.mesh.only_dp:
+        return False
+    if options.strategy != "sync" or options.zero or options.compress != "none" or options.robust is not None or options.private:
+        return False
+    return bool(setup.buckets) and setup.storage == setup.dtype and namespace(setup.initial) is np
+
+
+def _prefix(options: Options, setup: Setup, buffers: Buffers) -> step_sums.Prefix | None:
+    """Return the array in which the loss and the votes are summed as digits; None if the gradient has no prefix.
+
+    With --elastic their sum must follow the gradient's, since it proves that all ranks have that (see elastic/recover.py). With
+    --guard it must end alike on all ranks after a damaged bucket. The gradient keeps an empty prefix, so that no bit changes.
+    """
+    if not setup.prefix:
+        return None
+    if options.elastic != "never" or options.guard:
+        return step_sums.Prefix(np.zeros(setup.prefix, setup.dtype), rides=False)
+    assert buffers.prefixed is not None
+    return step_sums.Prefix(buffers.prefixed[: setup.prefix], rides=True)
 
 
 def _balance(options: Options, dataset: Dataset, mesh: Mesh, grain: int) -> Balance | None:
@@ -245,12 +289,10 @@ def _balance(options: Options, dataset: Dataset, mesh: Mesh, grain: int) -> Bala
 
 
 def _buckets_and_units(
-    options: Options, model: Model, dtype: np.dtype, storage: np.dtype, overlap: bool
+    options: Options, model: Model, dtype: np.dtype, storage: np.dtype, bucket_bytes: int
 ) -> tuple[list[slice], list[slice]]:
     """Return two lists of slices of the flat layout: buckets to reduce gradients, and units in which shards are sent."""
-    buckets = arena.buckets(
-        model.layout, dtype.itemsize, options.bucket_bytes or (OVERLAPPED_BUCKET_BYTES if overlap else BUCKET_BYTES)
-    )
+    buckets = arena.buckets(model.layout, dtype.itemsize, bucket_bytes)
     if options.zero < 2:
         return buckets, buckets
     unit_bytes = options.bucket_bytes or max(SMALLEST_UNIT_BYTES, storage.itemsize * model.layout.size // UNITS)

@@ -18,7 +18,7 @@ from hpcai.parallel.pipeline import MicroBatch
 from hpcai.parallel.zero import GatheredParameters
 from hpcai.strategies.strategy import StepReport, Totals, find_state
 from hpcai.strategies.wrappers.robust import Robust, finite_sum
-from hpcai.train import grains
+from hpcai.train import grains, signals, step_sums
 from hpcai.train.replica import Replica
 
 Decide = Callable[[Replica, Array, Array, int, int], Totals]
@@ -106,33 +106,60 @@ def _sum_into(replica: Replica, x: Array, target: Array, batch: int, scale: floa
     Returns: a list [loss, votes..., and the weight of the targets if targets have weights], and the seconds of communication
     after backward and of waiting for other shards before.
     """
-    mesh, waiting, extra_sums = replica.mesh, list(range(len(replica.buckets))), replica.extra_sums(step)
-    total, waited_s = np.array([0.0, *extra_sums, *[0.0] * replica.model.loss.is_weighted]), mesh.dp.waited_s
+    mesh, buckets = replica.mesh, replica.buckets
+    waiting = list(range(len(buckets)))
+    extra_sums = replica.extra_sums(step)
+    waited_before = mesh.dp.waited_s
 
     def reduce_filled(layer: int) -> None:
-        while waiting and replica.buckets[waiting[0]].start >= replica.starts[layer]:
+        while len(waiting) > 1 and buckets[waiting[0]].start >= replica.starts[layer]:
             replica.carrier.start(_reduce, replica, waiting.pop(0))
 
-    # Buckets are cut from the end of the gradient, as backward fills it, and are reduced as soon as they are full.
+    # Buckets are cut from the end of the gradient, as backward fills it, and are reduced as soon as they are full. Nothing is
+    # left to compute beside the last one, so this thread reduces it.
     eager = reduce_filled if mesh.only_dp else lambda layer: None
     first = sharding.shard_start(batch, *replica.role.portion, shares=replica.shares)
     try:
         with np.errstate(all="ignore"):  # a later check reports overflow
             micros = cut_micro_batches(x, target, first, replica.micro_batches)
             loss, _ = replica.pipeline.run(replica.plan, micros, replica.weights, replica.gradients, scale, step, eager)
-            total[0] = replica.own_loss = float(loss)
-        before = perf_counter() - (0.0 if replica.buckets else mesh.dp.waited_s - waited_s)
-        for i in waiting:
-            replica.carrier.start(_reduce, replica, i)
-        total[0] *= mesh.tp.rank == 0  # tensor-parallel ranks all have the sum
-        if mesh.tp.rank == mesh.pp.rank == 0:  # all ranks of a model have the same targets
-            total[len(extra_sums) + 1 :] = losses.weights_of(replica.model.loss, target)
-        replica.carrier.start(replica.role.group.allreduce, total)
+            replica.own_loss = float(loss)
+        before = perf_counter()
+        weights = _own_weights(replica, target)
         replica.carrier.wait()
     except BaseException as error:
         replica.carrier.abandon(error)
         raise
-    return total.tolist(), perf_counter() - before
+    if not buckets:
+        before -= mesh.dp.waited_s - waited_before
+    sums = _reduce_rest(replica, waiting, extra_sums, weights)
+    return sums, perf_counter() - before
+
+
+def _own_weights(replica: Replica, target: Array) -> list[float]:
+    """Return [this rank's part of the weight of the batch's targets] if targets have weights, else an empty list."""
+    if not replica.model.loss.is_weighted:
+        return []
+    if replica.mesh.tp.rank or replica.mesh.pp.rank:  # all ranks of a model have the same targets
+        return [0.0]
+    return losses.weights_of(replica.model.loss, target)
+
+
+def _reduce_rest(replica: Replica, waiting: list[int], extra_sums: list[float], weights: list[float]) -> list[float]:
+    """Reduce the buckets that are still waiting, and return the sums [loss, extra sums..., weights...]. Collective."""
+    group, prefix = replica.role.group, replica.prefix
+    if prefix is not None:
+        step_sums.pack(prefix.array, replica.own_loss, extra_sums[: signals.COUNT], weights)
+    for i in waiting:
+        _reduce(replica, i)
+    if prefix is not None and len(extra_sums) == signals.COUNT:  # the timings of --balance have no digits
+        if not prefix.rides:
+            group.allreduce(prefix.array)
+        if (sums := step_sums.unpack(prefix.array, bool(weights))) is not None:
+            return sums
+    loss = replica.own_loss if replica.mesh.tp.rank == 0 else 0.0  # tensor-parallel ranks all have the sum
+    total: list[float] = group.allreduce(np.array([loss, *extra_sums, *weights])).tolist()
+    return total
 
 
 def _reduce(replica: Replica, i: int) -> None:

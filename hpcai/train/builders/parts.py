@@ -107,7 +107,7 @@ def build_stages(
 
 
 def overlaps(options: Options, mesh: Mesh) -> bool:
-    """Return whether gradients are reduced while backward computes the next ones; by default, if ranks span nodes. Collective.
+    """Return whether gradients may be reduced while backward computes the next ones; by default, between nodes. Collective.
 
     On one node ranks exchange data through shared memory, and a thread would only take the core from backward. If other axes or
     shards communicate during backward, a thread would interfere. Raises: UsageError if MPI does not allow the thread.

@@ -17,6 +17,7 @@ from hpcai.core.text import counted
 from hpcai.errors import CheckpointError
 from hpcai.parallel.mesh import sizes
 from hpcai.parallel.stages import Cut
+from hpcai.train.buckets import OVERLAPPED_BUCKET_BYTES
 from hpcai.train.checkpoints import identity, initial_weights, lock
 from hpcai.train.checkpoints.saving import Saver
 from hpcai.train.history import Progress
@@ -140,6 +141,21 @@ def cut(options: Options, comm: Communicator) -> Cut:
     return comm.on_root(find)
 
 
+def bucket_bytes(options: Options, comm: Communicator) -> int | None:
+    """Return the resumed checkpoint's size of buckets, if it was written on this layout of several nodes. Collective.
+
+    A checkpoint that records no size is from a version whose overlapped buckets had a fixed size.
+    """
+
+    def find() -> int | None:
+        meta = resumed_meta(options)
+        if "buckets" not in meta:
+            return OVERLAPPED_BUCKET_BYTES if meta.get("ranks") == comm.size else None
+        return meta["buckets"]["bytes"] if meta["buckets"]["layout"] == str(comm.layout) else None
+
+    return comm.on_root(find) if len(comm.layout.nodes) > 1 else None
+
+
 def start(options: Options, replica: Replica, comm: Communicator, folder: Path) -> Progress:
     """Return the progress from which to begin. With a checkpoint, `replica` is filled from it. Without one, files of an earlier
     run in `folder` are moved to previous-N, so that runs do not mix. Collective.
@@ -239,6 +255,7 @@ def save(options: Options, replica: Replica, progress: Progress, saver: Saver) -
     """Start to write a checkpoint (see Saver.save). Collective."""
     meta: dict[str, Any] = {"identity": identity.of(options, replica), "progress": progress.fields()}
     meta |= {"compress": options.compress, "cut": replica.cut, "data": replica.contents, "options": remarks.recorded(options)}
+    meta["buckets"] = {"bytes": replica.bucket_bytes, "layout": str(replica.mesh.world.layout)}
     named = arrays.named_counters(replica)
     meta |= {"loss_scale": named.pop("loss_scale", None), "strategy": named}
     if options.keep_best is not None:

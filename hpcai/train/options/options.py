@@ -418,10 +418,13 @@ class Options:
         "every rank has a GPU",
     )
     overlap: Literal["auto", "always", "never"] = _parallelism(
-        "auto", "reduce gradients on a thread while backward computes the next ones (auto: if the ranks span several nodes)"
+        "auto", "reduce gradients on a thread while backward computes the next ones (auto: between nodes, if that can save time)"
     )
     bucket_bytes: int | None = _parallelism(
-        None, "reduce gradients in buckets of about this many bytes (default: 1 MiB with overlap, else 25 MiB)", whole(1)
+        None,
+        "reduce gradients in buckets of about this many bytes (default: 1 to 25 MiB between nodes, by their number and the tuned "
+        "network; 25 MiB where nothing can overlap)",
+        whole(1),
     )
     allreduce_algorithm: str = _parallelism(
         "auto",

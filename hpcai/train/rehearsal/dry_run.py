@@ -72,7 +72,7 @@ def _rehearse(options: Options, comm: Communicator) -> None:
     options = auto_compress.resolve(options, dataset, comm)
     # Ranks that do not wait for each other have no common step time, so a rehearsal makes synchronous steps.
     options = dataclasses.replace(options, strategy=strategies.synchronous_equivalent(options), pulls="exact")
-    replica = new_replica(options, dataset, comm, resume.cut(options, comm))
+    replica = new_replica(options, dataset, comm, resume.cut(options, comm), bucket_bytes=resume.bucket_bytes(options, comm))
     if options.find_lr:
         if options.weights and comm.on_root(lambda: compatibility.fine_tunes(options)):
             initial_weights.initialize(options, replica, comm)

@@ -28,7 +28,8 @@ def rebuild_replica(
     old: this rank's former replica; None on a rank that joins. alive: the surviving ranks of `old`, which come first in `comm`.
     decided: the last decided step. joined: whether any ranks join. Raises: RankFailed.
     """
-    fresh = new_replica(options_for_ranks(options, comm.size), dataset, comm, base=None if old is None else old.base)
+    base = None if old is None else old.base
+    fresh = new_replica(options_for_ranks(options, comm.size), dataset, comm, base=base, bucket_bytes=_bucket_bytes(old, comm))
     carry_over(old, fresh, alive)
     if joined:
         broadcast_state(fresh)
@@ -38,6 +39,14 @@ def rebuild_replica(
     if old is not None:
         fresh.votes = old.votes
     return fresh
+
+
+def _bucket_bytes(old: Replica | None, comm: Communicator) -> int | None:
+    """Return the survivors' size of buckets between nodes, if any. It stays, since reducers keep state by bucket. Collective."""
+    if len(comm.layout.nodes) == 1:
+        return None
+    own = old.bucket_bytes if old is not None and len(old.mesh.world.layout.nodes) > 1 else None
+    return next(filter(None, comm.allgather_object(own)), None)
 
 
 def options_for_ranks(options: Options, ranks: int) -> Options:

@@ -1,0 +1,100 @@
+"""The sums of a step beside the gradient: the loss, the votes, and the weight of the targets.
+
+Between nodes they need no all-reduce of their own: they ride in a prefix of the gradient, with the bucket that is reduced last.
+The gradient may be f32, so the loss and the weight travel as fixed-point numbers, one signed byte in each element. Sums of such
+digits are exact in any order, and the total is rounded once, to f64.
+"""
+
+from __future__ import annotations
+
+import math
+import operator
+import struct
+from typing import NamedTuple
+
+import numpy as np
+
+from hpcai.core.xp import Array
+from hpcai.train import signals
+
+DIGITS = 16
+FRACTION_BITS = 80
+LIMIT = 2.0**46
+"""Digits hold the multiples of 2**-FRACTION_BITS whose magnitude is below LIMIT. That includes every f64 from 2**-28 on."""
+
+MAX_RANKS = 1 << 17
+"""Up to this many digits from -128 to 127 have an exact sum in f32."""
+
+PREFIX_SIZE = 48
+"""The elements of a prefix: a mark, the votes, and the digits of two numbers. It keeps the gradient aligned to 64 bytes."""
+
+_UNFIT = 0
+"""The position of the mark by which a rank says that digits cannot hold its numbers."""
+
+_VOTES = slice(1, 1 + signals.COUNT)
+_LOSS = slice(_VOTES.stop, _VOTES.stop + DIGITS)
+_WEIGHT = slice(_LOSS.stop, _LOSS.stop + DIGITS)
+
+_SCALE = 2.0**FRACTION_BITS
+_PLACE_VALUES = [256.0**place / _SCALE for place in range(DIGITS)]
+_SIGN_BITS = int.from_bytes(b"\x80" * DIGITS, "little")
+_SIGNED_BYTES = struct.Struct(f"{DIGITS}b")
+
+
+class Prefix(NamedTuple):
+    """The array (PREFIX_SIZE,) in which a step's sums travel as digits.
+
+    rides: whether it is the gradient's prefix, which the last bucket sums. Otherwise it needs an all-reduce of its own.
+    """
+
+    array: Array
+    rides: bool
+
+
+def pack(out: Array, loss: float, votes: list[float], weights: list[float]) -> None:
+    """Write this rank's numbers into a prefix, or the mark if digits cannot hold them exactly, as for a NaN.
+
+    Args:   votes: signals.COUNT zeros and ones.
+            weights: the weight of the targets, if they have weights; else empty.
+    """
+    values = [0.0, *votes]
+    for number in (loss, *weights):
+        scaled = number * _SCALE
+        if not (abs(number) < LIMIT and scaled.is_integer()):
+            out[:] = 0
+            out[_UNFIT] = 1
+            return
+        # Adding 128 to each digit and flipping its top bit leaves the signed digits of the number.
+        digits = (int(scaled) + _SIGN_BITS) ^ _SIGN_BITS
+        values += _SIGNED_BYTES.unpack(digits.to_bytes(DIGITS, "little"))
+    _FORMATS[out.itemsize, len(values)].pack_into(out, 0, *values)
+
+
+def unpack(summed: Array, weighted: bool) -> list[float] | None:
+    """Return [loss, votes..., and the weight if `weighted`] from the sum of all ranks' prefixes; None if any has the mark.
+
+    >>> prefixes = np.zeros((2, PREFIX_SIZE), np.float32)
+    >>> pack(prefixes[0], 0.1, [1, 0, 0, 0, 0, 0], [])
+    >>> pack(prefixes[1], 0.2, [1, 1, 0, 0, 0, 0], [])
+    >>> unpack(prefixes.sum(0), weighted=False)
+    [0.30000000000000004, 2.0, 1.0, 0.0, 0.0, 0.0, 0.0]
+    """
+    values = summed.tolist()
+    if values[_UNFIT]:
+        return None
+    sums = [_from_digits(values[_LOSS]), *values[_VOTES]]
+    if weighted:
+        sums.append(_from_digits(values[_WEIGHT]))
+    return sums
+
+
+def _from_digits(digits: list[float]) -> float:
+    return math.fsum(map(operator.mul, digits, _PLACE_VALUES))
+
+
+_FORMATS = {
+    (dtype.itemsize, count): struct.Struct(f"{count}{dtype.char}")
+    for dtype in (np.dtype(np.float32), np.dtype(np.float64))
+    for count in (_LOSS.stop, _WEIGHT.stop)
+}
+"""The filled part of a prefix, by the bytes of an element and their number. numpy takes three times as long to store a list."""
