@@ -198,3 +198,11 @@ def test_a_parameter_server_that_dies_costs_nothing(tmp_path, undisturbed, strik
     assert code == 0, err
     np.testing.assert_allclose(parameters(tmp_path / "run"), undisturbed, rtol=1e-9, atol=1e-11)
     assert "Traceback" not in err
+
+
+@ulfm
+@pytest.mark.parametrize("strikes", ["3 reducing 7", "1 decided 7 2! deciding 7"])
+def test_a_rank_that_dies_between_nodes_costs_nothing(tmp_path, undisturbed, strikes):
+    code, err = struck(tmp_path, strikes, HPCAI_RANKS_PER_NODE="2")
+    assert code == 0, err
+    np.testing.assert_allclose(parameters(tmp_path / "run"), undisturbed, rtol=1e-9, atol=1e-11)
