@@ -12,8 +12,6 @@ import operator
 import struct
 from typing import NamedTuple
 
-import numpy as np
-
 from hpcai.core.xp import Array
 from hpcai.train import signals
 
@@ -67,12 +65,13 @@ def pack(out: Array, loss: float, votes: list[float], weights: list[float]) -> N
         # Adding 128 to each digit and flipping its top bit leaves the signed digits of the number.
         digits = (int(scaled) + _SIGN_BITS) ^ _SIGN_BITS
         values += _SIGNED_BYTES.unpack(digits.to_bytes(DIGITS, "little"))
-    _FORMATS[out.itemsize, len(values)].pack_into(out, 0, *values)
+    out[: len(values)] = values
 
 
 def unpack(summed: Array, weighted: bool) -> list[float] | None:
     """Return [loss, votes..., and the weight if `weighted`] from the sum of all ranks' prefixes; None if any has the mark.
 
+    >>> import numpy as np
     >>> prefixes = np.zeros((2, PREFIX_SIZE), np.float32)
     >>> pack(prefixes[0], 0.1, [1, 0, 0, 0, 0, 0], [])
     >>> pack(prefixes[1], 0.2, [1, 1, 0, 0, 0, 0], [])
@@ -90,11 +89,3 @@ def unpack(summed: Array, weighted: bool) -> list[float] | None:
 
 def _from_digits(digits: list[float]) -> float:
     return math.fsum(map(operator.mul, digits, _PLACE_VALUES))
-
-
-_FORMATS = {
-    (dtype.itemsize, count): struct.Struct(f"{count}{dtype.char}")
-    for dtype in (np.dtype(np.float32), np.dtype(np.float64))
-    for count in (_LOSS.stop, _WEIGHT.stop)
-}
-"""The filled part of a prefix, by the bytes of an element and their number. numpy takes three times as long to store a list."""
