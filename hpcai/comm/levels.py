@@ -1,6 +1,6 @@
 """A communicator's two levels as communicators of their own, for work between them, such as encoding.
 
-A *rail* consists of the ranks that have the same local rank on every node. There are as many rails as the smallest node has ranks.
+A *rail* consists of the ranks that have the same local rank on every node. The smallest node has one rank of each rail.
 """
 
 from __future__ import annotations
