@@ -58,6 +58,7 @@ def check(fields: dict[str, Any], name: str) -> None:
     _arrays(runs, [size for size, _ in layouts], meta["mesh"])
     _levels(runs, meta.get("levels", []))
     _per_rank_arrays(runs, learners(meta))
+    _per_node_arrays(runs, learners(meta))
 
 
 def files(fields: dict[str, Any], sizes: dict[str, int]) -> str:
@@ -261,6 +262,22 @@ def _per_rank_arrays(runs: Runs, ranks: int) -> None:
             )
         if any(span != rank_spans[0] for span in rank_spans):
             raise SchemaError(f"have {name} of layout {layout} that cover different elements on different ranks", "shards")
+
+
+def _per_node_arrays(runs: Runs, ranks: int) -> None:
+    """Check the residuals of nodes: in each layout the nodes are numbered from 0 on, and all have the same elements."""
+    spans: dict[int, dict[int, list[slice]]] = {}
+    for (layout, array), array_runs in runs.items():
+        kind, _, node = array.partition(".")
+        if kind == "residual":
+            spans.setdefault(layout, {})[int(node)] = boxes.merged(slice(run.start, run.stop) for _, run in array_runs)
+    for layout, by_node in spans.items():
+        last = max(by_node)
+        if last >= min(len(by_node), ranks):
+            found = f"{counted(len(by_node), 'node')} and {counted(ranks, 'rank')}"
+            raise SchemaError(f"have residual.{last} of layout {layout}, which has residuals of {found}", "shards")
+        if any(span != by_node[0] for span in by_node.values()):
+            raise SchemaError(f"have residuals of layout {layout} that cover different elements on different nodes", "shards")
 
 
 def _writer(array: str, data_parallel: int, rank: int) -> None:

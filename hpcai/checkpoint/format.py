@@ -236,6 +236,7 @@ def read(path: str | Path) -> tuple[int, Checkpoint]:
     """Return step and content of one checkpoint, a folder or a URL. Arrays of all ranks are joined, as one process lays them out.
 
     The residuals of compression are one array `memories` (ranks, n), a row for each data-parallel rank that computes gradients.
+    If nodes have the residuals, row k has that of node k, and the later rows are zero; the mean over rows means the same.
     Per-replica arrays (`replica.*`) are left out.
     Raises: CheckpointError if it is absent, incomplete, damaged, of another format, or does not fit into memory.
     """
@@ -255,7 +256,7 @@ def _joined_arrays(reader: CheckpointReader) -> dict[str, Array]:
     shapes = {name: tuple(shape) for name, shape in reader.meta["identity"]["parameters"]}
     whole = whole_layout(arena.layout(shapes))
     arrays: dict[str, Array] = {}
-    residuals = sorted((name for name in reader.dtypes if name.startswith("memory.")), key=lambda name: int(name[7:]))
+    residuals = [name for name in reader.dtypes if name.startswith(("memory.", "residual."))]
     for name, dtype in reader.dtypes.items():
         if name.startswith(("reducer.", "levels")):
             if len(reader.layouts) == 1:
@@ -264,9 +265,11 @@ def _joined_arrays(reader: CheckpointReader) -> dict[str, Array]:
             arrays[name] = np.zeros(whole.size, dtype)
             fill(arrays[name], name, whole, [slice(0, whole.size)], reader, partial=name == "owed")
     if residuals:
-        arrays["memories"] = np.zeros((len(residuals), whole.size), reader.dtypes[residuals[0]])
-        for row, name in zip(arrays["memories"], residuals, strict=True):
+        arrays["memories"] = np.zeros((consistency.learners(reader.meta), whole.size), reader.dtypes[residuals[0]])
+        for name in residuals:
+            row = np.zeros(whole.size, reader.dtypes[name])
             fill(row, name, whole, [slice(0, whole.size)], reader, partial=True)
+            arrays["memories"][int(name.partition(".")[2])] += row
     return arrays
 
 
@@ -283,6 +286,5 @@ def all_in(folder: Path) -> list[Path]:
 def manifest(step: int, meta: dict[str, Any], layouts: Iterable[FlatLayout], shards: list[dict[str, Any]]) -> bytes:
     """Return the bytes of the manifest's file."""
     entries = [[layout.size, [list(part) for part in layout.parts]] for layout in layouts]
-    return manifests.write(
-        {"format": manifests.format_for(meta), "step": step, "meta": meta, "layouts": entries, "shards": shards}
-    )
+    number = manifests.format_for(meta, (run[0] for shard in shards for run in shard["runs"]))
+    return manifests.write({"format": number, "step": step, "meta": meta, "layouts": entries, "shards": shards})

@@ -9,6 +9,7 @@ from __future__ import annotations
 import functools
 import json
 import re
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
@@ -22,8 +23,11 @@ from hpcai.errors import CheckpointError
 FORMAT = 2
 """The format of a checkpoint that the last released version can read (tests/released/test_data.py compares)."""
 
-NEWEST_FORMAT = 3
+NEW_MODELS_FORMAT = 3
 """The format of a checkpoint whose model or samples that version would misread: see `format_for`."""
+
+NEWEST_FORMAT = 4
+"""The format of a checkpoint that has a residual for each node."""
 
 LARGEST_BYTES, MAX_VALUES = 1 << 24, 1_000_000
 """Limits of a manifest: bytes and JSON values. A run of a shard takes 100 bytes, so that some 150,000 runs fit."""
@@ -38,15 +42,18 @@ class NewerFormat(SchemaError):
     """A manifest has a higher format than NEWEST_FORMAT. The manifest is not damaged."""
 
 
-def format_for(meta: dict[str, Any]) -> int:
-    """Return the lowest format whose readers understand a checkpoint's model and encoding."""
+def format_for(meta: dict[str, Any], arrays: Iterable[str] = ()) -> int:
+    """Return the lowest format whose readers understand a checkpoint's model and encoding, and arrays of these names."""
+    if any(name.startswith("residual.") for name in arrays):
+        return NEWEST_FORMAT
     identity = meta.get("identity") or {}
     if "base" in identity or identity.get("model") == "llama" or identity.get("architecture"):
-        return NEWEST_FORMAT
+        return NEW_MODELS_FORMAT
     encoding = meta.get("encoding") or {}
     described = [*(encoding.get("columns") or ()), encoding.get("label") or {}]
     is_new = encoding.get("missing") or {"scales", "split", "no_header"} & {*encoding} or {"hash_bits", "missing"} <= {*encoding}
-    return NEWEST_FORMAT if is_new or any({"date", "decimal", "unit", "columns"} & {*column} for column in described) else FORMAT
+    has_new_columns = any({"date", "decimal", "unit", "columns"} & {*column} for column in described)
+    return NEW_MODELS_FORMAT if is_new or has_new_columns else FORMAT
 
 
 def write(fields: dict[str, Any]) -> bytes:
@@ -117,7 +124,7 @@ def _parsed(raw: bytes) -> dict[str, Any]:
         raise SchemaError(f"is not JSON ({error})") from None
     except ValueError:
         raise SchemaError("has a number of thousands of digits") from None
-    if not isinstance(fields, dict) or fields.get("format") not in (FORMAT, NEWEST_FORMAT):
+    if not isinstance(fields, dict) or fields.get("format") not in (FORMAT, NEW_MODELS_FORMAT, NEWEST_FORMAT):
         stated = schema.describe_json(fields.get("format")) if isinstance(fields, dict) else schema.describe_json(fields)
         raise SchemaError(f"is of another version: its manifest does not say format {FORMAT} but {stated}")
     return fields

@@ -1,28 +1,42 @@
 """A communicator's two levels as communicators of their own, for work between them, such as encoding.
 
-A *rail* consists of the ranks that have the same local rank on every node. There are as many rails as the smallest node has ranks.
+A *rail* consists of the ranks that have the same local rank on every node. The smallest node has one rank of each rail.
 """
 
 from __future__ import annotations
 
-from typing import NamedTuple
+import weakref
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any, NamedTuple
 
-from hpcai.comm.protocols import SplittableComm
+from hpcai.comm.layout import Layout
+from hpcai.comm.protocols import Collectives, SplittableComm
+
+_level_comms: weakref.WeakSet[Collectives] = weakref.WeakSet()
 
 
 class Levels(NamedTuple):
-    """The communicators of one rank.
+    """The communicators of one rank, or wrappers of them.
 
     node: the ranks on this node.
     rail: this rank's rail, in the order of the nodes. A rank whose local rank some node lacks is alone in it.
     rails, nodes, ranks: how many there are.
+    phase: returns a context for the calls on one level, which all ranks enter. A wrapper that checks calls uses it to raise the
+    error of one node or rail on all ranks.
     """
 
-    node: SplittableComm
-    rail: SplittableComm
+    node: Any
+    rail: Any
     rails: int
     nodes: int
     ranks: int
+    phase: Callable[[], AbstractContextManager[None]] = nullcontext
+
+
+def has_two_levels(layout: Layout) -> bool:
+    """Return whether there are several nodes, and several ranks on at least one of them."""
+    return len(layout.nodes) > 1 and layout.largest > 1
 
 
 def split_levels(comm: SplittableComm) -> Levels | None:
@@ -31,11 +45,29 @@ def split_levels(comm: SplittableComm) -> Levels | None:
     Returns: None if there is only one level: on one node, and with one rank on every node.
     """
     layout = comm.layout
-    if len(layout.nodes) == 1 or layout.largest == 1:
+    if not has_two_levels(layout):
         return None
     node, local_rank = layout.locate(comm.rank)
     rails = layout.smallest
-    on_node = comm.split_by_node()
+    on_node = comm.split(node)
     rail = comm.split(local_rank if local_rank < rails else rails + comm.rank, node)
+    assert on_node is not None
     assert rail is not None
+    _level_comms.update((on_node, rail))
     return Levels(on_node, rail, rails, len(layout.nodes), comm.size)
+
+
+def is_level(comm: Collectives) -> bool:
+    """Return whether `comm` is a node or a rail that `split_levels` made."""
+    return comm in _level_comms
+
+
+def levels_of(comm: Collectives) -> Levels | None:
+    """Return `comm.levels()`; None for a user's own collectives without that method. The first call is collective."""
+    levels = getattr(comm, "levels", None)
+    return None if levels is None else levels()
+
+
+def layout_of(comm: Collectives) -> Layout:
+    """Return `comm.layout`; one node for a user's own collectives without that attribute."""
+    return getattr(comm, "layout", None) or Layout.of_sizes([comm.size])

@@ -12,7 +12,11 @@ from hpcai.ops.signature import takes
 
 
 def blockwise(form: str, stochastic: bool, seed: int) -> Codec:
-    """Return a codec of format `form`. Its state counts the encoded arrays, so that each array gets new random bits."""
+    """Return a codec of format `form`.
+
+    With stochastic rounding its state counts the encoded arrays, so that each array gets new random bits. Otherwise the state
+    does not change, and so stays equal on ranks that encode different numbers of chunks.
+    """
     random.check_seed(seed)
 
     def size(n: int) -> int:
@@ -28,7 +32,7 @@ def blockwise(form: str, stochastic: bool, seed: int) -> Codec:
         payload = (namespace(x).empty(size(x.size), np.uint8),)
         key = int(random.sequence(seed, state).generate_state(1)[0]) if stochastic else None
         ops.encode_blocks_into.trusted(*parts(payload, x), x, form, memory, key)
-        return payload, state + 1
+        return payload, state + 1 if stochastic else state
 
     def encode(x: Array, state: State) -> tuple[Payload, State]:
         return keep(x, None, state)

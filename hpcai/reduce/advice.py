@@ -3,6 +3,9 @@
 For each collective, a curve of seconds over bytes is measured, up to sizes that take a tenth of a second. Beyond these sizes, a
 byte costs as much as in the curve's last segment. Coding is timed on the real sizes, on all ranks at once, with nothing sent. The
 fraction of coding that overlaps with communication is measured too, since moving bytes also needs the core.
+
+On several nodes with several ranks, the collectives on a node have their own curves, and payloads are timed along all rails at
+once, since the rails share a node's link.
 """
 
 from __future__ import annotations
@@ -17,12 +20,14 @@ import numpy as np
 
 from hpcai.comm.background import Background
 from hpcai.comm.communicator import Communicator
+from hpcai.comm.levels import Levels, layout_of, levels_of
 from hpcai.core.xp import Array
 from hpcai.reduce.bucket import BucketPart, BucketReducer
-from hpcai.reduce.counting import Counting, SilentRank, sent_bytes
+from hpcai.reduce.counting import Counting, Sent, SilentRank, node_bytes, sent_bytes
 from hpcai.reduce.reducer import Reducer
 
 KINDS = ("gradient", "allreduce", "allgather", "alltoall")
+NODE_KINDS = ("allreduce", "reduce_scatter", "allgather", "broadcast")
 LONGEST_S = 0.1
 REPEATS = 5
 PART_BYTES = 1 << 18
@@ -51,8 +56,9 @@ class TimeCurve(NamedTuple):
 class LinkModel(NamedTuple):
     """The measured speed of the connection between ranks.
 
-    curves: one for each kind of collective. The other fields describe `allgather_each`. call_s: seconds of a call, in which the
-    core is busy. byte_s: seconds per byte. hidden: the fraction of the bytes' time that can overlap with coding.
+    curves: one for each kind of collective; with two levels also for those on a node, as "node allgather". The other fields
+    describe `allgather_each`, with two levels along a rail while all rails send. call_s: seconds of a call, in which the core is
+    busy. byte_s: seconds per byte. hidden: the fraction of the bytes' time that can overlap with coding.
     """
 
     curves: dict[str, TimeCurve]
@@ -64,9 +70,9 @@ class LinkModel(NamedTuple):
 class Prediction(NamedTuple):
     """The predicted cost of one --compress choice, summed over all buckets.
 
-    coding_s: seconds of coding that communication does not hide. wire_s: seconds of communication. sent: bytes that a rank sends.
-    last_s: seconds of communication for the last bucket. hidden_s: seconds of communication that the backward pass hides (see
-    `with_overlap`).
+    coding_s: seconds of coding that communication does not hide. wire_s: seconds of communication. sent: bytes that a rank sends;
+    on several nodes, bytes that leave a node. last_s: seconds of communication for the last bucket. hidden_s: seconds of
+    communication that the backward pass hides (see `with_overlap`).
     """
 
     name: str
@@ -94,25 +100,71 @@ def measure_link(comm: Communicator, largest: int, algorithm: str = "auto") -> L
         "allgather": _measure_curve(comm, lambda x: comm.allgather(x.view(np.uint8)), np.empty, largest),
         "alltoall": _measure_curve(comm, comm.alltoall, np.empty, largest),
     }
-    return LinkModel(curves, *_measure_stream(comm))
+    levels = comm.levels()
+    if levels is None:
+        return LinkModel(curves, *_measure_stream(comm))
+    for kind in NODE_KINDS:
+        curves[f"node {kind}"] = _measure_curve(comm, getattr(levels.node, kind), np.empty, largest)
+    return LinkModel(curves, *_measure_stream(comm, levels))
 
 
 def predict(reducers: Sequence[tuple[int, Reducer | BucketReducer]], comm: Communicator, link: LinkModel) -> Prediction:
     """Predict the cost of reducing arrays of these lengths with their reducers. Equal on all ranks. Collective."""
     coding_s, comm_s, last_s, sent = 0.0, 0.0, 0.0, 0.0
+    layout, levels = layout_of(comm), levels_of(comm)
     for n, reducer in reducers:
         gradient = np.random.default_rng([comm.rank, n]).standard_normal(n, np.float32)
         bucket = reducer if isinstance(reducer, BucketReducer) else BucketReducer([BucketPart(slice(0, n), reducer)])
-        counting = Counting(SilentRank(comm.rank, comm.size), gradient=gradient)
+        counting = Counting(SilentRank(comm.rank, comm.size, layout), gradient=gradient)
         timings = _measure_coding(bucket, gradient, comm, counting)
-        blocking_s = sum(link.curves[call.kind].at(call.nbytes) for call in counting.calls if not call.beside)
-        streamed = [call.nbytes for call in counting.calls if call.beside]
-        stream_s = link.byte_s * sum(streamed)
+        if levels is None:
+            traffic = _traffic(counting.calls, link, comm.size)
+        else:
+            traffic = _traffic_by_node(counting.calls, link, comm, levels)
+        stream_s = link.byte_s * traffic.streamed_bytes
         coding_s += statistics.median(spent - link.hidden * min(overlap_s, stream_s) for spent, overlap_s in timings)
-        last_s = blocking_s + link.call_s * len(streamed) + stream_s
+        last_s = traffic.calls_s + stream_s
         comm_s += last_s
-        sent += sum(sent_bytes(call, comm.size) for call in counting.calls)
+        sent += traffic.sent
     return Prediction(reducers[0][1].name, coding_s, comm_s, sent, last_s)
+
+
+class _Traffic(NamedTuple):
+    """The communication of one reduction.
+
+    calls_s: the seconds that coding cannot overlap. streamed_bytes: of the arrays in streams. sent: as in `Prediction`.
+    """
+
+    calls_s: float
+    streamed_bytes: float
+    sent: float
+
+
+def _traffic(calls: Sequence[Sent], link: LinkModel, ranks: int) -> _Traffic:
+    """Return the traffic of a rank's calls on one level."""
+    streamed_bytes = sum(call.nbytes for call in calls if call.beside)
+    return _Traffic(_calls_s(calls, link), streamed_bytes, sum(sent_bytes(call, ranks) for call in calls))
+
+
+def _traffic_by_node(calls: Sequence[Sent], link: LinkModel, comm: Communicator, levels: Levels) -> _Traffic:
+    """Return the traffic of the busiest node, from the calls of all ranks. Collective."""
+    streamed_bytes = sum(call.nbytes for call in calls if call.beside)
+    along_rail = sum(node_bytes(call, comm.layout) for call in calls if call.level == "rail")
+    among_all = sum(node_bytes(call, comm.layout) for call in calls if call.level == "all")
+    node_streamed, along_rails = levels.node.allreduce(np.array([streamed_bytes, along_rail], np.float64))
+    own = _Traffic(_calls_s(calls, link), node_streamed / levels.rails, along_rails + among_all)
+    return _Traffic(*comm.allreduce(np.array(own, np.float64), "max").tolist())
+
+
+def _calls_s(calls: Sequence[Sent], link: LinkModel) -> float:
+    """Return the seconds of the blocking calls, and of starting the calls in streams."""
+    seconds = 0.0
+    for call in calls:
+        if call.beside:
+            seconds += link.call_s
+        else:
+            seconds += link.curves[f"node {call.kind}" if call.level == "node" else call.kind].at(call.nbytes)
+    return seconds
 
 
 def with_overlap(predictions: Sequence[Prediction], share: float, backward_s: float) -> list[Prediction]:
@@ -176,18 +228,21 @@ def _measure_curve(
         width = min(4 * width, max(width + 1, -(-max_bytes // (4 * comm.size))))
 
 
-def _measure_stream(comm: Communicator) -> tuple[float, float, float]:
+def _measure_stream(comm: Communicator, levels: Levels | None = None) -> tuple[float, float, float]:
     """Return the seconds per call and per byte of a stream of all-gathers, and the fraction of copying that the bytes hide.
 
     Three streams are timed: long arrays, long arrays with copies, short arrays with copies. The copies for an array take about as
     long as its all-gather. That time is measured on long arrays: a curve of small arrays, extended to long arrays, would turn a
     disturbance of its last points into thousands of copies.
+
+    levels: if given, the streams run along all rails at once.
     """
+    group = comm if levels is None else levels.rail
     source = np.zeros(4 * PART_BYTES, np.uint8)
     target = np.empty_like(source)
     copy_s = measure_seconds(comm, lambda: np.copyto(target, source))
-    part = np.zeros((comm.size, PART_BYTES // comm.size), np.uint8)
-    allgather_s = measure_seconds(comm, partial(comm.allgather, part))
+    part = np.zeros((group.size, PART_BYTES // group.size), np.uint8)
+    allgather_s = measure_seconds(comm, partial(group.allgather, part))
     count, copies = int(np.clip(LONGEST_S / allgather_s, 8, 64)), max(1, round(allgather_s / copy_s))
 
     def with_copies(rows: list[Array], copies: int) -> Iterator[Array]:
@@ -197,11 +252,11 @@ def _measure_stream(comm: Communicator) -> tuple[float, float, float]:
             yield row
 
     def stream_s(row_bytes: int, copies: int) -> float:
-        rows = [np.zeros((comm.size, row_bytes // comm.size), np.uint8) for _ in range(count)]
-        return measure_seconds(comm, lambda: sum(1 for _ in comm.allgather_each(with_copies(rows, copies))))
+        rows = [np.zeros((group.size, row_bytes // group.size), np.uint8) for _ in range(count)]
+        return measure_seconds(comm, lambda: sum(1 for _ in group.allgather_each(with_copies(rows, copies))))
 
     copying_s = measure_seconds(comm, lambda: sum(1 for _ in with_copies([source] * count, copies)))
-    calls_s = max(0.0, stream_s(8 * comm.size, copies) - copying_s)
+    calls_s = max(0.0, stream_s(8 * group.size, copies) - copying_s)
     bytes_s = max(1e-9, stream_s(PART_BYTES, 0) - calls_s)
     hidden = (bytes_s + copying_s + calls_s - stream_s(PART_BYTES, copies)) / min(bytes_s, copying_s)
     return calls_s / count, bytes_s / (count * PART_BYTES), min(1.0, max(0.0, hidden))

@@ -13,11 +13,14 @@ from typing import Any
 
 import numpy as np
 
+from hpcai.comm.layout import Layout
+from hpcai.comm.levels import has_two_levels, layout_of
 from hpcai.comm.protocols import Collectives
 from hpcai.core.xp import Array
 from hpcai.ops.signature import is_array
-from hpcai.reduce.combine import ErrorFeedbackState, ScatterState, reduce_with_residual, total_residual
-from hpcai.reduce.counting import CostRecord
+from hpcai.reduce import by_node
+from hpcai.reduce.combine import ErrorFeedbackState, ScatterState, exact, reduce_with_residual, total_residual, zero_residual
+from hpcai.reduce.counting import CostRecord, bytes_between_nodes
 from hpcai.reduce.reducer import Reducer, State
 
 
@@ -40,6 +43,13 @@ class BucketPart:
         """This rank's residual as the owner of a chunk (see `by_scatter`); None if the part has no such residual."""
         return self.state.owed if self.residual is not None and isinstance(self.state, ScatterState) else None
 
+    def rail_chunk(self, layout: Layout, rank: int) -> slice | None:
+        """Return the slice of the part for which `rank` holds its node's residual; None if every rank has its own residual."""
+        if self.residual is None or self.reducer.chunks is None or not has_two_levels(layout):
+            return None
+        _, local_rank = layout.locate(rank)
+        return by_node.own_chunk(self.reducer.chunks(layout, self.residual.size), local_rank)
+
 
 class BucketReducer:
     """Replaces one bucket of gradients by its mean over ranks, step after step.
@@ -59,7 +69,7 @@ class BucketReducer:
         for part in self.parts:
             if x[part.where].size >= self.smallest:
                 part.state = part.reducer.init(x[part.where])
-                part.residual = np.zeros_like(x[part.where]) if part.feedback else None
+                part.residual = zero_residual(x[part.where]) if part.feedback else None
 
     def reduce(self, x: Array, comm: Collectives) -> None:
         """Replace x, flat f32, by its mean over the ranks of `comm`. Collective."""
@@ -82,9 +92,40 @@ class BucketReducer:
             self.reduce(x, counting)
 
     def residual_norm(self, comm: Collectives) -> float | None:
-        """Return the norm of this rank's total residual (see `total_residual`); None without error feedback."""
-        states = [ErrorFeedbackState(part.residual, part.state) for part in self.parts if part.residual is not None]
-        return math.sqrt(sum(float(np.linalg.norm(total_residual(state, comm))) ** 2 for state in states)) if states else None
+        """Return the norm of this rank's total residual (see `total_residual`); None without error feedback.
+
+        A node's residual belongs to a sum over the node's ranks, so it is divided by their average number.
+        """
+        layout = layout_of(comm)
+        squares = []
+        for part in self.parts:
+            if part.residual is None:
+                continue
+            norm = float(np.linalg.norm(total_residual(ErrorFeedbackState(part.residual, part.state), comm)))
+            if part.rail_chunk(layout, comm.rank) is not None:
+                norm *= len(layout.nodes) / layout.size
+            squares.append(norm**2)
+        return math.sqrt(sum(squares)) if squares else None
+
+    def encoded_norm(self, x: Array, comm: Collectives) -> float:
+        """Return the norm of the bucket x without the chunks of other rails: of the elements that `residual_norm` covers."""
+        layout = layout_of(comm)
+        norms = []
+        for part in self.parts:
+            chunk = part.rail_chunk(layout, comm.rank) or slice(None)
+            norms.append(float(np.linalg.norm(x[part.where][chunk])))
+        return math.hypot(*norms)
+
+    def bytes_between_nodes(self, layout: Layout) -> float:
+        """Return the bytes that left the busiest node of this layout in the last reduction. Not collective."""
+        if not self.cost.count:
+            return 0.0
+        sent = 0.0
+        for part in self.parts:
+            n = part.where.stop - part.where.start
+            is_exact = n < self.smallest or self.steps <= self.warmup
+            sent += bytes_between_nodes(layout, exact() if is_exact else part.reducer, n)
+        return sent
 
     def shared_arrays(self) -> list[Array]:
         """Return the arrays of the reducers' states that are equal on all ranks, such as PowerSGD's factors."""

@@ -14,7 +14,7 @@ from hpcai.compress.codec import Codec
 from hpcai.core.choices import OFF, WHOLE_MODEL, Choice, because
 from hpcai.core.text import did_you_mean
 from hpcai.errors import UsageError
-from hpcai.reduce.combine import by_gather, by_scatter, by_sum, exact
+from hpcai.reduce.combine import MAX_GATHERING, by_gather, by_scatter, by_sum, exact
 from hpcai.reduce.integer_sum import integer_sum
 from hpcai.reduce.power_sgd import ArraySpec, power_sgd
 from hpcai.reduce.reducer import Reducer
@@ -27,8 +27,8 @@ _RATIO = re.compile(r"([0-9]*\.)?[0-9]+(e-?[0-9]{1,3})?")
 
 
 def _cheapest(codec: Codec, ranks: int) -> Reducer:
-    """Return the reducer of a codec with the cheapest collective for the number of ranks."""
-    return by_gather(codec) if ranks <= 2 else by_scatter(codec)
+    """Return the reducer of a codec with the cheapest collective for the number of ranks. `by_scatter` gathers on two nodes."""
+    return by_gather(codec) if ranks <= MAX_GATHERING else by_scatter(codec)
 
 
 @dataclass(frozen=True)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import itertools
 import threading
+import warnings
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, NamedTuple
@@ -14,11 +15,14 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.comm.algorithms import schedule
+from hpcai.comm.layout import Layout
+from hpcai.comm.levels import has_two_levels, layout_of, levels_of
 from hpcai.comm.protocols import Collectives
 from hpcai.compress.codec import Codec, Payload, add_decoded, encode_keeping, payload_bytes
 from hpcai.core.xp import Array, namespace
 from hpcai.ops import blocks
 from hpcai.ops.signature import takes
+from hpcai.reduce import by_node
 from hpcai.reduce.reducer import Reduced, Reducer, State, in_default_float_mode
 
 PART = 1 << 18
@@ -28,6 +32,12 @@ PIECE = 1 << 18
 """Elements that `by_scatter` sends of a chunk at a time. With shorter pieces int4 was slower than with whole chunks
 (bench/results/compression.md).
 """
+
+MAX_GATHERING = 2
+"""Up to this many ranks or nodes, gathering payloads sends no more bytes than scattering them."""
+
+NEGLIGIBLE_BYTES = 4096
+"""A reducer does not warn of a surplus up to this size, such as the padding of a short array."""
 
 PayloadLayout = list[tuple[np.dtype, tuple[int, ...], int]]
 """Dtype, shape and bytes of each array of a payload."""
@@ -69,8 +79,17 @@ def by_gather(codec: Codec) -> Reducer:
     """Return a reducer in which every rank gets every payload and adds the decoded arrays, in the order of ranks.
 
     It suits few ranks, and payloads whose sum needs as many bytes as all of them together. If the codec can cut arrays, they are
-    sent in parts of 1 MiB, so that encoding and decoding overlap with sending. Cost: P-1 payloads sent per rank.
+    sent in parts of 1 MiB, so that encoding and decoding overlap with sending.
+
+    On N nodes with several ranks, the ranks of a node first sum their arrays exactly, and the nodes gather the payloads of these
+    sums. A node's ranks share the encoding if the codec can cut arrays; otherwise its first rank encodes the whole sum. A
+    UserWarning says if more bytes leave a node than without compression.
+
+    Cost: P-1 payloads sent per rank; on several nodes, N-1 payloads per node.
     """
+
+    def chunks(layout: Layout, n: int) -> list[slice]:
+        return by_node.rail_chunks(layout, n, codec.cut)
 
     def encode(x: Array, residual: Array, state: State) -> tuple[Payload, State]:
         payload, state = codec.encode(x, state)
@@ -79,40 +98,36 @@ def by_gather(codec: Codec) -> Reducer:
 
     @takes(x="f32 n", writes="x")
     def reduce(x: Array, comm: Collectives, state: State) -> Reduced:
-        return gather(x, np.empty_like(x), comm, state, encode)
+        residual = np.empty_like(x) if levels_of(comm) is None else zero_residual(x)
+        return gather(x, residual, comm, state, feedback=False)
 
     @takes(x="f32 n", residual="f32 n", writes="x residual")
     def keep(x: Array, residual: Array, comm: Collectives, state: State) -> Reduced:
-        return gather(x, residual, comm, state, partial(encode_keeping, codec))
+        return gather(x, residual, comm, state, feedback=True)
 
-    def gather(x: Array, residual: Array, comm: Collectives, state: State, encode: Callable[..., Any]) -> Reduced:
-        parts = gather_parts(x.size, codec.cut)
-        layouts: list[PayloadLayout] = []
+    def gather(x: Array, residual: Array, comm: Collectives, state: State, feedback: bool) -> Reduced:
+        encoder = partial(encode_keeping, codec) if feedback else encode
+        levels = levels_of(comm)
+        if levels is None:
+            return _finish(codec, x, residual, comm, state, _gather(codec, encoder, x, residual, comm, state))
 
-        def rows() -> Iterator[Array]:
-            nonlocal state
-            for part in parts:  # two buffers are enough: a part is decoded before the next but one is encoded
-                payload, state = encode(x[part], residual[part], state)
-                rows = _row_buffer(namespace(x), comm.size, payload_bytes(payload), turn=len(layouts) % 2)
-                _pack_into(rows[comm.rank], payload)
-                layouts.append(_layout_of(payload))
-                del payload  # the next payload uses its memory
-                yield rows
-                if codec.put is None:
-                    x[part] = 0  # overlaps with sending
+        def along_rail(chunk: slice) -> _Exchanged:
+            return _gather(codec, encoder, x[chunk], residual[chunk], levels.rail, state)
 
-        for i, received in enumerate(comm.allgather_each(rows())):
-            _decode_mean(codec, x[parts[i]], [_unpack(row, layouts[i]) for row in received])
-        return Reduced(x, residual, state)
+        by_node.require_equal_length(x.size, x, comm)
+        rail_chunks = chunks(layout_of(comm), x.size)
+        if feedback:
+            by_node.move_outside(residual, by_node.own_chunk(rail_chunks, levels.node.rank), x)
+        return _finish(codec, x, residual, comm, state, by_node.reduce_by_node(x, residual, levels, rail_chunks, along_rail))
 
-    return in_default_float_mode(Reducer(codec.name, codec.init, reduce, keep))
+    return in_default_float_mode(Reducer(codec.name, codec.init, reduce, keep, chunks))
 
 
 class ScatterState(NamedTuple):
     """The state of `by_scatter`.
 
     first, second: the codec's states for the first and the second encoding. owed: this rank's residual as the owner of a chunk,
-    (n,) f32, in units of the mean, zero outside that chunk.
+    (n,) f32, in units of the mean, zero outside that chunk (see `owner_chunk`).
     """
 
     first: State
@@ -126,60 +141,146 @@ def by_scatter(codec: Codec) -> Reducer:
 
     With error feedback, the owner keeps the residual of the second encoding and adds it to its next mean. In the owner's gradient
     that residual would count P times and be encoded once more. If the codec can cut arrays, chunks are exchanged in pieces, so
-    that encoding and decoding overlap with sending. Cost: 2(P-1)/P payloads sent per rank.
+    that encoding and decoding overlap with sending.
+
+    On N nodes with several ranks, the ranks of a node first sum their arrays exactly and share the encoding of the sum, and the
+    nodes own the chunks. Two such nodes gather their payloads instead: that sends the same bytes, and encodes only once. A
+    UserWarning says if more bytes leave a node than without compression.
+
+    Cost: 2(P-1)/P payloads sent per rank; on several nodes, 2(N-1)/N payloads per node.
 
     Source: the two errors of Tang et al., arXiv:1905.05957.
     """
 
     def init(x: Array) -> State:
-        return ScatterState(codec.init(x), codec.init(x), np.zeros_like(x))
+        return ScatterState(codec.init(x), codec.init(x), zero_residual(x))
 
     @takes(x="f32 n", writes="x")
     def reduce(x: Array, comm: Collectives, state: State) -> Reduced:
-        residual, chunk = np.zeros_like(x), owned_chunk(x.size, comm.size, comm.rank)
-        reduced = keep(x, residual, comm, state._replace(owed=np.zeros_like(x)))
-        residual[chunk] += np.float32(comm.size) * reduced.state.owed[chunk]
+        residual, owed = zero_residual(x), zero_residual(x)
+        reduced = scatter(x, residual, comm, state._replace(owed=owed), feedback=False)
+        chunk = owner_chunk(layout_of(comm), x.size, comm.rank)
+        residual[chunk] += np.float32(comm.size) * owed[chunk]
         return Reduced(x, residual, reduced.state._replace(owed=state.owed))
 
     @takes(x="f32 n", residual="f32 n", writes="x residual")
     def keep(x: Array, residual: Array, comm: Collectives, state: State) -> Reduced:
-        first, second, owner_residual = state
-        rounds = scatter_rounds(x.size, comm.size, codec.cut)
-        layouts: list[list[PayloadLayout]] = []
-        round_numbers = itertools.count()
+        return scatter(x, residual, comm, state, feedback=True)
 
-        def encode_rounds() -> Iterator[Array]:
-            nonlocal first
-            for pieces in rounds:
-                payloads = []
-                for piece in pieces:
-                    payload, first = encode_keeping(codec, x[piece], residual[piece], first)
-                    payloads.append(payload)
-                layouts.append([_layout_of(payload) for payload in payloads])
-                rows = _row_buffer(namespace(x), comm.size, max(map(payload_bytes, payloads)), turn=len(layouts) % 2)
-                for row, payload in zip(rows, payloads, strict=True):
-                    _pack_into(row, payload)
-                yield rows
+    def scatter(x: Array, residual: Array, comm: Collectives, state: ScatterState, feedback: bool) -> Reduced:
+        levels = levels_of(comm)
+        if levels is None:
+            return _finish(codec, x, residual, comm, state, _scatter(codec, x, residual, comm, state))
 
-        def average_owned(received: Array) -> Array:
-            nonlocal second
-            step = next(round_numbers)
-            owned_piece = rounds[step][comm.rank]
-            mean = x[owned_piece]
-            if codec.put is None:
-                mean[:] = 0
-            _decode_mean(codec, mean, [_unpack(row, layouts[step][comm.rank]) for row in received])
-            payload, second = encode_keeping(codec, mean, owner_residual[owned_piece], second)
-            rows = _row_buffer(namespace(x), comm.size, received.shape[1], turn=2 + step % 2)
+        def along_rail(chunk: slice) -> _Exchanged:
+            if levels.nodes <= MAX_GATHERING:
+                gathered = _gather(codec, partial(encode_keeping, codec), x[chunk], residual[chunk], levels.rail, state.first)
+                return gathered._replace(state=state._replace(first=gathered.state))
+            scattered = _scatter(codec, x[chunk], residual[chunk], levels.rail, state._replace(owed=state.owed[chunk]))
+            return scattered._replace(state=scattered.state._replace(owed=state.owed))
+
+        by_node.require_equal_length(x.size, x, comm)
+        layout = layout_of(comm)
+        rail_chunks = by_node.rail_chunks(layout, x.size)
+        if feedback:
+            by_node.move_outside(residual, by_node.own_chunk(rail_chunks, levels.node.rank), x)
+            by_node.move_outside(state.owed, owner_chunk(layout, x.size, comm.rank), x, comm.size)
+        return _finish(codec, x, residual, comm, state, by_node.reduce_by_node(x, residual, levels, rail_chunks, along_rail))
+
+    return in_default_float_mode(Reducer(codec.name, init, reduce, keep, by_node.rail_chunks))
+
+
+class _Exchanged(NamedTuple):
+    """The result of `_gather` and `_scatter`.
+
+    state: the next state.
+    surplus_bytes: by how much the rows of their collectives exceed those of an uncompressed all-reduce; negative if they save.
+    """
+
+    state: State
+    surplus_bytes: int
+
+
+def _gather(codec: Codec, encode: Callable[..., Any], x: Array, residual: Array, comm: Collectives, state: State) -> _Exchanged:
+    """Replace x by the mean of the payloads of all ranks of `comm`. encode(x, residual, state) -> (payload, state)."""
+    parts = gather_parts(x.size, codec.cut)
+    layouts: list[PayloadLayout] = []
+
+    def rows() -> Iterator[Array]:
+        nonlocal state
+        for part in parts:  # two buffers are enough: a part is decoded before the next but one is encoded
+            payload, state = encode(x[part], residual[part], state)
+            rows = _row_buffer(namespace(x), comm.size, payload_bytes(payload), turn=len(layouts) % 2)
             _pack_into(rows[comm.rank], payload)
-            return rows
+            layouts.append(_payload_layout(payload))
+            del payload  # the next payload uses its memory
+            yield rows
+            if codec.put is None:
+                x[part] = 0  # overlaps with sending
 
-        for step, rows in enumerate(comm.exchange_each(encode_rounds(), average_owned)):
-            for piece, row, layout in zip(rounds[step], rows, layouts[step], strict=True):
-                decode_into(x[piece], codec, _unpack(row, layout))
-        return Reduced(x, residual, ScatterState(first, second, owner_residual))
+    nbytes = 0
+    for i, received in enumerate(comm.allgather_each(rows())):
+        _decode_mean(codec, x[parts[i]], [_unpack(row, layouts[i]) for row in received])
+        nbytes += received.nbytes
+    return _Exchanged(state, nbytes - 2 * x.nbytes)
 
-    return in_default_float_mode(Reducer(codec.name, init, reduce, keep))
+
+def _scatter(codec: Codec, x: Array, residual: Array, comm: Collectives, state: ScatterState) -> _Exchanged:
+    """Replace x by the mean of x + residual over the ranks of `comm`, each of which averages one chunk."""
+    first, second, owner_residual = state
+    rounds = scatter_rounds(x.size, comm.size, codec.cut)
+    layouts: list[list[PayloadLayout]] = []
+    round_numbers = itertools.count()
+
+    def encode_rounds() -> Iterator[Array]:
+        nonlocal first
+        for pieces in rounds:
+            payloads = []
+            for piece in pieces:
+                payload, first = encode_keeping(codec, x[piece], residual[piece], first)
+                payloads.append(payload)
+            layouts.append([_payload_layout(payload) for payload in payloads])
+            rows = _row_buffer(namespace(x), comm.size, max(map(payload_bytes, payloads)), turn=len(layouts) % 2)
+            for row, payload in zip(rows, payloads, strict=True):
+                _pack_into(row, payload)
+            yield rows
+
+    def average_owned(received: Array) -> Array:
+        nonlocal second
+        step = next(round_numbers)
+        owned_piece = rounds[step][comm.rank]
+        mean = x[owned_piece]
+        if codec.put is None:
+            mean[:] = 0
+        _decode_mean(codec, mean, [_unpack(row, layouts[step][comm.rank]) for row in received])
+        payload, second = encode_keeping(codec, mean, owner_residual[owned_piece], second)
+        rows = _row_buffer(namespace(x), comm.size, received.shape[1], turn=2 + step % 2)
+        _pack_into(rows[comm.rank], payload)
+        return rows
+
+    nbytes = 0
+    for step, rows in enumerate(comm.exchange_each(encode_rounds(), average_owned)):
+        for piece, row, layout in zip(rounds[step], rows, layouts[step], strict=True):
+            decode_into(x[piece], codec, _unpack(row, layout))
+        nbytes += 2 * rows.nbytes
+    return _Exchanged(ScatterState(first, second, owner_residual), nbytes - 2 * x.nbytes)
+
+
+def _finish(codec: Codec, x: Array, residual: Array, comm: Collectives, state: State, exchanged: _Exchanged | None) -> Reduced:
+    """Return the result of a reduction, and warn on rank 0 if it sent more between nodes than no compression would.
+
+    exchanged: None on a rank that encoded nothing, and so keeps `state`.
+    """
+    if exchanged is None:
+        return Reduced(x, residual, state)
+    if comm.rank == 0 and exchanged.surplus_bytes > NEGLIGIBLE_BYTES and (nodes := len(layout_of(comm).nodes)) > 1:
+        # The text has no sizes, so that Python shows it once and not for each array.
+        warnings.warn(
+            f"{codec.name} sends more bytes between {nodes} nodes than no compression; "
+            "take a lower ratio, a codec such as int8, or larger buckets, and leave short arrays uncompressed",
+            stacklevel=1,
+        )
+    return Reduced(x, residual, exchanged.state)
 
 
 class ErrorFeedbackState(NamedTuple):
@@ -198,7 +299,7 @@ def error_feedback(reducer: Reducer) -> Reducer:
     """
 
     def init(x: Array) -> State:
-        return ErrorFeedbackState(np.zeros_like(x), reducer.init(x))
+        return ErrorFeedbackState(zero_residual(x), reducer.init(x))
 
     @takes(x="f32 n", writes="x")
     def reduce(x: Array, comm: Collectives, state: State) -> Reduced:
@@ -206,7 +307,12 @@ def error_feedback(reducer: Reducer) -> Reducer:
         mean, _, inner = reduce_with_residual(reducer, x, residual, comm, inner)
         return Reduced(mean, residual, ErrorFeedbackState(residual, inner))
 
-    return Reducer(f"{reducer.name}, error feedback", init, reduce)
+    return Reducer(f"{reducer.name}, error feedback", init, reduce, chunks=reducer.chunks)
+
+
+def zero_residual(x: Array) -> Array:
+    """Return zeros like x. Unlike with `zeros_like`, pages that stay unwritten, as other rails' chunks do, take no memory."""
+    return namespace(x).zeros(x.shape, x.dtype)
 
 
 def reduce_with_residual(reducer: Reducer, x: Array, residual: Array, comm: Collectives, state: State) -> Reduced:
@@ -226,8 +332,7 @@ def total_residual(state: ErrorFeedbackState, comm: Collectives) -> Array:
     """
     total = state.memory.copy()
     if isinstance(state.inner, ScatterState):
-        chunk = owned_chunk(total.size, comm.size, comm.rank)
-        total[chunk] += np.float32(comm.size) * state.inner.owed[chunk]
+        total += np.float32(comm.size) * state.inner.owed
     return total
 
 
@@ -265,6 +370,18 @@ def owned_chunk(n: int, ranks: int, rank: int) -> slice:
     return slice(min(n, cut.start * blocks.BLOCK), min(n, cut.stop * blocks.BLOCK))
 
 
+def owner_chunk(layout: Layout, n: int, rank: int) -> slice:
+    """Return the elements whose mean `rank` encodes in `by_scatter`, on any layout. It is empty where two nodes gather."""
+    if not has_two_levels(layout):
+        return owned_chunk(n, layout.size, rank)
+    if len(layout.nodes) <= MAX_GATHERING:
+        return by_node.EMPTY
+    node, local_rank = layout.locate(rank)
+    of_rail = by_node.own_chunk(by_node.rail_chunks(layout, n), local_rank)
+    owned = owned_chunk(of_rail.stop - of_rail.start, len(layout.nodes), node)
+    return slice(of_rail.start + owned.start, of_rail.start + owned.stop)
+
+
 def scatter_rounds(n: int, ranks: int, cut: int) -> list[list[slice]]:
     """Return the rounds in which `by_scatter` sends n elements. A round has one piece of every rank's chunk: at most PIECE
     elements, cut at multiples of `cut`. If `cut` is 0, there is one round of whole chunks.
@@ -286,7 +403,7 @@ def _pack_into(row: Array, payload: Payload) -> None:
         offset += part.nbytes
 
 
-def _layout_of(payload: Payload) -> PayloadLayout:
+def _payload_layout(payload: Payload) -> PayloadLayout:
     return [(part.dtype, part.shape, part.nbytes) for part in payload]
 
 

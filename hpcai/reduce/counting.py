@@ -1,5 +1,5 @@
 """The cost of reducers. `Counting` records the bytes and seconds of collectives; `SilentRank` sends nothing, to time coding
-alone.
+alone; `bytes_between_nodes` counts what leaves a node, for any layout.
 """
 
 from __future__ import annotations
@@ -9,22 +9,33 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from time import perf_counter
-from typing import NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
 from hpcai.comm import pipelined
+from hpcai.comm.algorithms import schedule
+from hpcai.comm.layout import Layout
+from hpcai.comm.levels import Levels, has_two_levels, layout_of, levels_of
 from hpcai.comm.protocols import Collectives
 from hpcai.core.xp import Array
+from hpcai.reduce.named import by_name
+from hpcai.reduce.reducer import Reducer
+
+Level = Literal["all", "node", "rail"]
 
 
 class Sent(NamedTuple):
-    """A call of a collective: its kind, the bytes of its array, its seconds, and whether coding overlapped with it (`beside`)."""
+    """A call of a collective: its kind, the bytes of its array, its seconds, and whether coding overlapped with it (`beside`).
+
+    level: whether all ranks take part, or those of this rank's node or rail.
+    """
 
     kind: str
     nbytes: int
     seconds: float = 0.0
     beside: bool = False
+    level: Level = "all"
 
 
 def sent_bytes(sent: Sent, ranks: int) -> float:
@@ -34,6 +45,64 @@ def sent_bytes(sent: Sent, ranks: int) -> float:
     (1000.0, 750.0)
     """
     return (2 if sent.kind in ("allreduce", "gradient") else 1) * sent.nbytes * (ranks - 1) / ranks
+
+
+def node_bytes(sent: Sent, layout: Layout) -> float:
+    """Return the bytes that leave the busiest node in this collective. A call along a rail counts for that rail alone.
+
+    >>> two_nodes = Layout.of_sizes([6, 6])
+    >>> node_bytes(Sent("allreduce", 1000), two_nodes), node_bytes(Sent("allreduce", 1000, level="node"), two_nodes)
+    (1000.0, 0.0)
+    """
+    if sent.level == "node":
+        return 0.0
+    if sent.level == "rail" or sent.kind in ("allreduce", "gradient"):
+        return sent_bytes(sent, len(layout.nodes))
+    if sent.kind == "alltoall":
+        return max(len(ranks) * sent.nbytes * (layout.size - len(ranks)) / layout.size for ranks in layout.nodes)
+    return sent.nbytes * (layout.size - layout.smallest) / layout.size
+
+
+def bytes_between_nodes(layout: Layout, reducer: Reducer | str, n: int) -> float:
+    """Return the bytes that leave the busiest node when the ranks of `layout` reduce n elements of f32. Nothing is sent.
+
+    Args:   layout: which ranks share a node.
+            reducer: any reducer, or a name that --compress accepts. For PowerSGD give the reducer, which knows the matrices.
+            n: the length of the array.
+    Returns: the bytes of the collectives' arrays, without the headers of messages. An all-reduce of m bytes over N nodes counts
+             as 2m(N-1)/N.
+    Raises: UsageError (no such name).
+    Cost:   the coding of one or two ranks; of all ranks of a node for a reducer without `chunks` that compresses by node.
+
+    >>> layout, n = Layout.of_sizes([8] * 12), 1 << 20
+    >>> round(bytes_between_nodes(layout, "int8", n) / bytes_between_nodes(layout, "none", n), 2)
+    0.26
+    """
+    if isinstance(reducer, str):
+        reducer = by_name(reducer, layout.size, feedback=False)
+    if len(layout.nodes) == 1:
+        return 0.0
+    ranks = layout.nodes[-1]  # rank 0 would warn of a surplus
+    first_calls = _silent_calls(reducer, n, layout, ranks[0])
+    total = sum(node_bytes(call, layout) for call in first_calls if call.level == "all")
+    if not any(call.level == "rail" for call in first_calls):
+        return total
+    # Rails whose chunks are equally long send the same bytes.
+    classes = range(layout.smallest) if reducer.chunks is None else [c.stop - c.start for c in reducer.chunks(layout, n)]
+    calls_by_class = {classes[0]: first_calls}
+    for rank, rail_class in zip(ranks, classes, strict=False):
+        if rail_class not in calls_by_class:
+            calls_by_class[rail_class] = _silent_calls(reducer, n, layout, rank)
+        total += sum(node_bytes(call, layout) for call in calls_by_class[rail_class] if call.level == "rail")
+    return total
+
+
+def _silent_calls(reducer: Reducer, n: int, layout: Layout, rank: int) -> list[Sent]:
+    """Return the calls that `rank` makes to reduce n elements. The size of a payload does not depend on the values."""
+    x = np.zeros(n, np.float32)
+    counting = Counting(SilentRank(rank, layout.size, layout))
+    reducer.reduce(x, counting, reducer.init(x))
+    return counting.calls
 
 
 class _Stopwatch:
@@ -73,6 +142,19 @@ class Counting:
         self.algorithm, self.gradient = algorithm, gradient
         self.calls: list[Sent] = []
         self.beside_s = 0.0
+        self.level: Level = "all"
+
+    @property
+    def layout(self) -> Layout:
+        """As Communicator.layout."""
+        return layout_of(self.comm)
+
+    def levels(self) -> Levels | None:
+        """Return this rank's node and rail, whose calls are recorded here too; None if there is only one level."""
+        levels = levels_of(self.comm)
+        if levels is None:
+            return None
+        return levels._replace(node=_CountingLevel(levels.node, "node", self), rail=_CountingLevel(levels.rail, "rail", self))
 
     def allreduce(self, x: Array, op: str = "sum", *, algorithm: str = "auto") -> Array:
         """Call Communicator.allreduce and record it."""
@@ -109,13 +191,17 @@ class Counting:
             spent = perf_counter() - begin - (producer.total - before)
             if x is None:
                 break
-            self.calls += [Sent(kind, x.nbytes, spent / len(kinds), beside=True) for kind in kinds]
-            self.beside_s += consume_s
+            self.calls += [Sent(kind, x.nbytes, spent / len(kinds), beside=True, level=self.level) for kind in kinds]
+            self._add_overlap(consume_s)
             count += 1
             begin = perf_counter()
             yield x
             consume_s = perf_counter() - begin
-        self.beside_s += producer.total - producer.first if count > 1 else 0.0
+        if count > 1:
+            self._add_overlap(producer.total - producer.first)
+
+    def _add_overlap(self, seconds: float) -> None:
+        self.beside_s += seconds
 
     def alltoall(self, x: Array) -> Array:
         """Call Communicator.alltoall and record it."""
@@ -124,8 +210,34 @@ class Counting:
         return self._record("alltoall", x, begin)
 
     def _record(self, kind: str, x: Array, begin: float) -> Array:
-        self.calls.append(Sent(kind, x.nbytes, perf_counter() - begin))
+        self.calls.append(Sent(kind, x.nbytes, perf_counter() - begin, level=self.level))
         return x
+
+
+class _CountingLevel(Counting):
+    """A node or a rail that records its calls in the `Counting` of all ranks."""
+
+    comm: Any
+
+    def __init__(self, comm: Collectives, level: Level, parent: Counting):
+        super().__init__(comm)
+        self.level, self.calls, self._parent = level, parent.calls, parent
+
+    def reduce_scatter(self, x: Array, op: str = "sum") -> Array:
+        """Call Communicator.reduce_scatter and record it."""
+        begin = perf_counter()
+        chunk: Array = self.comm.reduce_scatter(x, op)
+        self._record("reduce_scatter", x, begin)
+        return chunk
+
+    def broadcast(self, x: Array, root: int = 0) -> Array:
+        """Call Communicator.broadcast and record it."""
+        begin = perf_counter()
+        self.comm.broadcast(x, root)
+        return self._record("broadcast", x, begin)
+
+    def _add_overlap(self, seconds: float) -> None:
+        self._parent.beside_s += seconds
 
 
 @dataclass
@@ -152,16 +264,36 @@ class SilentRank:
     A reducer on this communicator takes only the time of coding on `size` ranks.
     """
 
-    def __init__(self, rank: int, size: int):
+    def __init__(self, rank: int, size: int, layout: Layout | None = None):
+        """layout: of the simulated ranks; by default they share one node."""
         self.rank, self.size = rank, size
+        self.layout = layout or Layout.of_sizes([size])
+
+    def levels(self) -> Levels | None:
+        """Return this rank's node and rail, which are silent too; None if there is only one level."""
+        if not has_two_levels(self.layout):
+            return None
+        node, local_rank = self.layout.locate(self.rank)
+        nodes = len(self.layout.nodes)
+        on_node = SilentRank(local_rank, len(self.layout.nodes[node]))
+        return Levels(on_node, SilentRank(node, nodes), self.layout.smallest, nodes, self.size)
+
+    def reduce_scatter(self, x: Array, op: str = "sum") -> Array:
+        """Return this rank's chunk of x, unchanged."""
+        return x.reshape(-1)[schedule.split(x.size, self.size, self.rank)]
+
+    def broadcast(self, x: Array, root: int = 0) -> Array:
+        """Return x unchanged."""
+        return x
 
     def allreduce(self, x: Array, op: str = "sum", *, algorithm: str = "auto") -> Array:
         """Return x unchanged."""
         return x
 
     def allgather(self, x: Array) -> Array:
-        """Copy this rank's row of x, (P, k), into all rows."""
-        x[:] = x[self.rank]
+        """Copy this rank's row of x, (P, k), into all rows. A flat array stays unchanged."""
+        if x.ndim > 1:
+            x[:] = x[self.rank]
         return x
 
     def allgather_each(self, arrays: Iterable[Array]) -> Iterator[Array]:

@@ -17,6 +17,8 @@ CHOICES = tuple(CODECS)
 def by_name(name: str, ranks: int, places: Sequence[ArraySpec] = (), seed: int = 0, feedback: bool = True) -> Reducer:
     """Return the reducer of that name, with the cheapest collective for this number of ranks (see combine.py).
 
+    The reducer learns from the communicator of each call which ranks share a node, and then compresses only between nodes.
+
     places: for powersgd, the start and shape of each array in the flat array. seed: of random choices. feedback: use error
     feedback, except for "none" and "reproducible". Raises: UsageError, which names the choices.
     """

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from functools import partial, wraps
 from typing import Any, NamedTuple
 
+from hpcai.comm.layout import Layout
 from hpcai.comm.protocols import Collectives
 from hpcai.core.xp import Array
 from hpcai.ops import native
@@ -19,7 +20,8 @@ class Reduced(NamedTuple):
     mean: the mean over all ranks, with the same bytes on each. residual: the part of this rank's array that compression left out,
     or None. state: the reducer's next state.
 
-    Nothing is lost: the mean over ranks of (x - residual) is `mean`.
+    Nothing is lost: the mean over ranks of (x - residual) is `mean`. A reducer that compresses by node leaves the residual of the
+    node's sum with the ranks that encoded it.
     """
 
     mean: Array
@@ -33,12 +35,16 @@ class Reducer(NamedTuple):
     init(x) -> the state for arrays like x. reduce(x, comm, state) -> Reduced; x is flat f32, may be overwritten, and may become
     the mean. keep(x, residual, comm, state) -> Reduced: the mean of x + residual; the same pass writes the new residual to
     `residual`. If `keep` is None, `error_feedback` adds the residual to x, calls `reduce` and copies the new residual.
+
+    chunks(layout, n) -> for a reducer that compresses by node, the slices that the first ranks of each node encode, and outside
+    of which their residuals are zero. It applies to several nodes with several ranks. None: every rank encodes its whole array.
     """
 
     name: str
     init: Callable[[Array], State]
     reduce: Callable[[Array, Collectives, State], Reduced]
     keep: Callable[[Array, Array, Collectives, State], Reduced] | None = None
+    chunks: Callable[[Layout, int], list[slice]] | None = None
 
 
 def in_default_float_mode(reducer: Reducer) -> Reducer:

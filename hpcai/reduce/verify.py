@@ -7,6 +7,7 @@ don't count", HotOS 2021; Dixit et al., arXiv:2102.11245.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import socket
 from collections import Counter
@@ -19,6 +20,7 @@ from hpcai.checkpoint.shards import checksum
 from hpcai.comm import pipelined
 from hpcai.comm.checks import name_ranks
 from hpcai.comm.communicator import Communicator
+from hpcai.comm.levels import Levels
 from hpcai.core.xp import Array, to_host
 from hpcai.errors import RankMismatch, SilentCorruption
 
@@ -161,6 +163,14 @@ def cross_check(
     return Fault(problem, _in_job(comm, wrong | suspects), not suspects, random)
 
 
+def merged(comm: Communicator, fault: Fault | None) -> Fault | None:
+    """Return the faults that groups of ranks of `comm` have found as one, on all ranks. Collective."""
+    faults = list(dict.fromkeys(filter(None, comm.allgather_object(fault))))
+    if len(faults) < 2:
+        return next(iter(faults), None)
+    return faults[0]._replace(ranks=tuple(sorted({rank for fault in faults for rank in fault.ranks})), certain=False)
+
+
 def _in_job(comm: Communicator, ranks: Iterable[int]) -> tuple[int, ...]:
     return tuple(sorted(comm.transport.ranks[rank] for rank in ranks))
 
@@ -180,7 +190,8 @@ def as_error(comm: Communicator, fault: Fault) -> SilentCorruption:
 class Verified:
     """The collectives of a communicator, with checks. Reducers take it in place of a communicator.
 
-    The receiver of each payload compares it with the sender's digest, and two ranks compute each part of a sum.
+    The receiver of each payload compares it with the sender's digest, and two ranks compute each part of a sum. For a reducer
+    that compresses by node, that holds for the sums and copies on each node, and for the payloads between nodes.
 
     Args:   comm: the ranks.
     Raises: SilentCorruption, on all ranks, from each collective. A damaged payload names both its sender and its receiver.
@@ -193,7 +204,24 @@ class Verified:
 
     def __init__(self, comm: Communicator):
         self.comm, self.rank, self.size = comm, comm.rank, comm.size
+        self.layout = comm.layout
         self.fault: Fault | None = None
+
+    def levels(self) -> Levels | None:
+        """Return this rank's node and rail with the same checks; None if there is only one level. Collective at first."""
+        levels = self.comm.levels()
+        if levels is None:
+            return None
+        node, rail = Verified(levels.node), Verified(levels.rail)
+
+        @contextlib.contextmanager
+        def phase() -> Iterator[None]:
+            with contextlib.suppress(SilentCorruption):  # only one node or rail knows of it so far
+                yield
+            if fault := merged(self.comm, node.fault or rail.fault):
+                self._fail(fault)
+
+        return levels._replace(node=node, rail=rail, phase=phase)
 
     def allreduce(self, x: Array, op: str = "sum", *, algorithm: str = "auto") -> Array:
         """Reduce a C-contiguous numpy array in place, in the order of the ranks, and return it. Collective.
@@ -234,6 +262,18 @@ class Verified:
         rows[self.rank] = folded
         self._gather(rows, own)
         segment[:] = rows.reshape(-1)[: segment.size]
+
+    def reduce_scatter(self, x: Array, op: str = "sum") -> Array:
+        """Run `allreduce`, and return this rank's chunk."""
+        return self.allreduce(x, op).reshape(-1)[self.comm.chunk(x.size)]
+
+    def broadcast(self, x: Array, root: int = 0) -> Array:
+        """Call Communicator.broadcast, and check the received array."""
+        payloads = [x if rank == root else np.empty(0) for rank in range(self.size)]
+        own = digest(payloads[self.rank])
+        self.comm.broadcast(x, root)
+        self._require_intact(payloads, self.comm.allgather(_as_rows([own] * self.size)))
+        return x
 
     def alltoall(self, x: Array) -> Array:
         """Call Communicator.alltoall, and check the received rows."""

@@ -26,7 +26,7 @@ from hpcai.parallel.zero import Piece, ShardedGradients, WholeGradients
 State = Any
 T = TypeVar("T")
 
-Placement = Literal["replicated", "shard", "mirror", "per_rank", "owner_share", "global", "counter"]
+Placement = Literal["replicated", "shard", "mirror", "per_rank", "per_node", "owner_share", "global", "counter"]
 
 
 class PersistentArray(NamedTuple):
@@ -39,13 +39,15 @@ class PersistentArray(NamedTuple):
     shard        this rank's `pieces` of a flat array; another number of ranks cuts the whole array anew
     mirror       the pieces of `source_rank`, used if that rank is lost; not written
     per_rank     different on every rank, a slice of the flat layout from `start`; another number of ranks gets their mean
-    owner_share  a slice from `start` of which this rank uses only its own chunk: the residual of the means that it computes
+    per_node     this rank's chunk, from `start`, of the residual of its node's sum; another layout gets the same total
+    owner_share  this rank's chunk, from `start`, of an array that all ranks share: the residual of the means that it computes
     global       equal on every rank, in no layout: the first rank writes it; it is read only into the same layout
     counter      a JSON value, equal on every rank: `put` replaces the state's value, unless their types differ
 
     among: how many ranks, the first ones, have a per-rank array; 0: all.
     early: a step changes the array or counter before the step is decided; a repeated step undoes that change first.
     fallback: the name of the checkpoint's array to start from if the checkpoint has no array of this name.
+    has_owners: for a residual, whether its elements also have an "owner_share" on some rank.
     """
 
     name: str
@@ -59,6 +61,7 @@ class PersistentArray(NamedTuple):
     among: int = 0
     early: bool = False
     fallback: str = ""
+    has_owners: bool = False
 
 
 class Totals(NamedTuple):

@@ -1,10 +1,12 @@
 """Reduces PyTorch gradients with hpcai's reducers, each parameter separately, so that results do not depend on the buckets.
 
-A `state_dict` holds the reducers' states as tensors and numbers in tuples and dictionaries, without classes.
+A `state_dict` holds the reducers' states as tensors and numbers in tuples and dictionaries, without classes. Where a node has one
+residual, each rank's state holds only its own chunk of it.
 """
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -12,14 +14,18 @@ import numpy as np
 import torch
 
 from hpcai.comm.communicator import Communicator
+from hpcai.comm.levels import has_two_levels
 from hpcai.core.xp import Array, namespace
 from hpcai.errors import CheckpointError
-from hpcai.reduce import named
-from hpcai.reduce.combine import ErrorFeedbackState, ScatterState
+from hpcai.reduce import by_node, named
+from hpcai.reduce.combine import ErrorFeedbackState, ScatterState, owner_chunk
 from hpcai.reduce.reducer import Reducer
 
 ReducerFactory = Callable[[str, tuple[int, ...]], Reducer]
 """Returns the reducer of a parameter, from the parameter's name and shape."""
+
+_RESIDUAL_FIELDS = ("memory", "owed")
+_CHUNK_FIELDS = ("size", "start", "values")
 
 
 def by_name(compress: str, ranks: int, *, seed: int = 0, feedback: bool = True) -> ReducerFactory:
@@ -49,6 +55,7 @@ class ParameterReducers:
         small gradients between them is reduced by one all-reduce.
         """
         comm, begin, offset = self._enter(), 0, 0
+        _take_over_levels(comm)
         for parameter in parameters:
             end = offset + parameter.numel()
             if parameter.numel() >= max(1, self._smallest):
@@ -76,19 +83,22 @@ class ParameterReducers:
         reducer = self._make(name, shape)
         state = reducer.init(x)
         saved = self._loaded.pop(name, None)
-        return reducer, state if saved is None else from_state_dicts(state, saved, comm.rank, comm.size)
+        if saved is not None:
+            state = from_state_dicts(state, saved, comm.rank, comm.size)
+            _release_former_chunks(state, comm)
+        return reducer, state
 
     def state_dict(self) -> dict[str, Any]:
         """Return the residuals of all ranks, by parameter. The result is equal on all ranks, so that one rank can save it.
         Collective.
 
-        Cost: as many elements as all ranks' gradients have together.
+        Cost: as many elements as all ranks' gradients have together; with compression by node, as one gradient for each node.
         """
         comm = self._enter()
-        return {
-            **self._loaded,
-            **{name: comm.allgather_object(to_state_dict(state)) for name, (_, state) in sorted(self._reducers.items())},
-        }
+        saved = dict(self._loaded)
+        for name, (_, state) in sorted(self._reducers.items()):
+            saved[name] = comm.allgather_object(to_state_dict(state, trim=has_two_levels(comm.layout)))
+        return saved
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
         """Continue with the residuals from `state_dict`. On another number of ranks each rank starts with their mean.
@@ -100,13 +110,59 @@ class ParameterReducers:
         self._loaded, self._reducers = dict(saved), {}
 
 
-def to_state_dict(state: Any) -> Any:
-    """Return a reducer's state with dictionaries for named tuples, and tensors for arrays."""
+def _take_over_levels(comm: Communicator) -> None:
+    """Make this thread the owner of the node and the rail of `comm`, as it is of `comm`. The first call is collective."""
+    levels = comm.levels()
+    if levels is None:
+        return
+    for level in (levels.node, levels.rail):
+        if level.guard.ident != threading.get_ident():
+            level.guard.hand_over()
+
+
+def _release_former_chunks(state: Any, comm: Communicator) -> None:
+    """Move an owner's residual of elements that it no longer owns, as on another layout, into its ordinary residual."""
+    if isinstance(state, ErrorFeedbackState) and isinstance(state.inner, ScatterState):
+        owned = owner_chunk(comm.layout, state.memory.size, comm.rank)
+        by_node.move_outside(state.inner.owed, owned, state.memory, comm.size)
+    elif isinstance(state, tuple):
+        for child in state:
+            _release_former_chunks(child, comm)
+
+
+def to_state_dict(state: Any, trim: bool = False) -> Any:
+    """Return a reducer's state with dictionaries for named tuples, and tensors for arrays.
+
+    trim: store residuals without the zeros at both ends, which are the chunks of other ranks.
+    """
     if hasattr(state, "_asdict"):
-        return {name: to_state_dict(child) for name, child in state._asdict().items()}
+        trims = trim and isinstance(state, ErrorFeedbackState | ScatterState)
+        return {
+            name: _trimmed(child) if trims and name in _RESIDUAL_FIELDS else to_state_dict(child, trim)
+            for name, child in state._asdict().items()
+        }
     if isinstance(state, tuple):
-        return tuple(to_state_dict(child) for child in state)
+        return tuple(to_state_dict(child, trim) for child in state)
     return torch.from_numpy(state.copy()) if isinstance(state, np.ndarray) else state
+
+
+def _trimmed(residual: Array) -> dict[str, Any]:
+    """Return a flat array as its size, and the start and the values of the part between the zeros at its ends."""
+    nonzero = residual.view(np.uint32) != 0
+    start, stop = 0, 0
+    if nonzero.any():
+        start = int(nonzero.argmax())
+        stop = residual.size - int(nonzero[::-1].argmax())
+    return {"size": residual.size, "start": start, "values": torch.from_numpy(residual[start:stop].copy())}
+
+
+def _untrimmed(like: Array, saved: dict[str, Any]) -> Array:
+    """Return the array that `_trimmed` has stored."""
+    if like.shape != (saved["size"],):
+        raise _mismatch_error()
+    residual = np.zeros(like.shape, like.dtype)
+    residual[saved["start"] : saved["start"] + len(saved["values"])] = saved["values"].numpy()
+    return residual
 
 
 def from_state_dicts(initial: Any, saved: Sequence[Any], rank: int, ranks: int) -> Any:
@@ -127,6 +183,8 @@ def _fill_state(initial: Any, saved: Any) -> Any:
             _fill_state(child, saved_child) for child, saved_child in zip(initial, _saved_children(initial, saved), strict=True)
         ]
         return type(initial)(*children) if hasattr(initial, "_fields") else tuple(children)
+    if isinstance(initial, np.ndarray) and isinstance(saved, dict) and tuple(saved) == _CHUNK_FIELDS:
+        return _untrimmed(initial, saved)
     if isinstance(initial, np.ndarray) and isinstance(saved, torch.Tensor) and initial.shape == tuple(saved.shape):
         return saved.numpy().astype(initial.dtype)
     if type(initial) is not type(saved) or isinstance(initial, np.ndarray):
@@ -169,7 +227,7 @@ def _mean_residual(like: Array, saved: Sequence[dict[str, Any]]) -> Array:
         total += _fill_state(like, state["memory"]) / np.float32(len(saved))
     for state in saved:
         if isinstance(state["inner"], dict) and "owed" in state["inner"]:
-            total += state["inner"]["owed"].numpy()
+            total += _fill_state(like, state["inner"]["owed"])
     return total
 
 

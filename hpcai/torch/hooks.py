@@ -108,7 +108,7 @@ class Hook:
         """Return the residuals of all ranks, by parameter. The result is equal on all ranks, so that one rank can save it.
         Collective.
 
-        Cost: as many elements as all ranks' gradients have together.
+        Cost: as many elements as all ranks' gradients have together; with compression by node, as one gradient for each node.
         """
         return self._compressed.state_dict()
 

@@ -135,7 +135,7 @@ def _checked(run: TrainingRun, share: Batch) -> Totals | Fault:
 
     replayed = digest_at(1)
     outcome, own, damage = _verified_step(run, share)
-    fault = _merged(mesh.world, verify.cross_check(mesh.dp, own, replayed, digest_at, "a gradient", members, mesh.world))
+    fault = verify.merged(mesh.world, verify.cross_check(mesh.dp, own, replayed, digest_at, "a gradient", members, mesh.world))
     if fault is not None and fault.random and not replica.guard.passed:
         raise UsageError(
             "--guard expected the same gradients for the same samples, got others each time on several ranks; the model or the "
@@ -143,7 +143,7 @@ def _checked(run: TrainingRun, share: Batch) -> Totals | Fault:
         )
     if fault is not None:
         return _state_fault(replica, early=False) or fault  # wrong parameters are the likelier cause
-    if fault := _merged(mesh.world, damage):
+    if fault := verify.merged(mesh.world, damage):
         return fault
     if isinstance(outcome, NonFiniteError):
         if fault := _state_fault(replica, early=False):
@@ -232,15 +232,7 @@ def _state_fault(replica: Replica, early: bool = True) -> Fault | None:
         for entry in replica.persistent()
         if entry.placement in ("replicated", "global", "counter") and (early or not entry.early)
     }
-    return _merged(replica.mesh.world, verify.outvoted(replica.mesh.dp, digests))
-
-
-def _merged(world: Communicator, fault: Fault | None) -> Fault | None:
-    """Return the faults of all data-parallel groups as one. A fault spreads to the other ranks of its replica. Collective."""
-    faults = list(dict.fromkeys(filter(None, world.allgather_object(fault))))
-    if len(faults) < 2:
-        return next(iter(faults), None)
-    return faults[0]._replace(ranks=tuple(sorted({rank for fault in faults for rank in fault.ranks})), certain=False)
+    return verify.merged(replica.mesh.world, verify.outvoted(replica.mesh.dp, digests))
 
 
 def _act(run: TrainingRun, fault: Fault, when: str) -> None:

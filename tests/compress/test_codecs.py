@@ -234,11 +234,11 @@ def test_of_nothing_nothing_is_kept():
 @pytest.mark.parametrize("make", [quantize.int8, quantize.int4, quantize.fp8])
 def test_only_a_stochastic_codec_rounds_at_random_by_seed_and_step(make):
     def bytes_of(codec, state):
-        payload, after = codec.encode(x, state)
-        assert after == state + 1
-        return payload[0].tobytes()
+        return codec.encode(x, state)[0][0].tobytes()
 
     x = data(1000)
+    assert make(stochastic=True).encode(x, 5)[1] == 6
+    assert make().encode(x, 5)[1] == 5
     assert bytes_of(make(), 0) == bytes_of(make(), 1) == bytes_of(make(seed=1), 0)
     seeded = make(stochastic=True, seed=1)
     assert bytes_of(seeded, 0) == bytes_of(make(stochastic=True, seed=1), 0) != bytes_of(make(), 0)

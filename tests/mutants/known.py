@@ -163,11 +163,6 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
         "return [slice(a, b) for a, b in zip(starts, [*starts[1:], len(layers)], strict=False)]",
     ): "both have one of each start",
     (
-        "hpcai/checkpoint/format.py",
-        'for row, name in zip(arrays["memories"], residuals, strict=True):',
-        'for row, name in zip(arrays["memories"], residuals, strict=False):',
-    ): "a manifest without one residual for each data-parallel rank is refused before (consistency.py)",
-    (
         "hpcai/data/preprocessing.py",
         "MAX_DEVIATIONS = 1e15",
         "MAX_DEVIATIONS = 2000000000000000.0",

@@ -1,6 +1,7 @@
 """Compression of DistributedDataParallel's gradients, and what outlives a run of it."""
 
 import copy
+import io
 
 import numpy as np
 import pytest
@@ -12,7 +13,9 @@ import hpcai.torch  # noqa: E402
 from hpcai.comm import threads  # noqa: E402
 from hpcai.errors import CheckpointError, UsageError  # noqa: E402
 from hpcai.reduce import named  # noqa: E402
+from hpcai.reduce.combine import owner_chunk, total_residual  # noqa: E402
 from hpcai.torch import compressed, symmetric  # noqa: E402
+from tests.nodes import on_nodes  # noqa: E402
 from tests.torch.test_training import data_parallel, parameters, train  # noqa: E402
 
 CODECS = (
@@ -128,6 +131,46 @@ def test_the_total_residual_survives_another_number_of_ranks(how, before, after)
     np.testing.assert_allclose(state.memory, residual, atol=1e-4)
     with pytest.raises(CheckpointError, match="another compression"):
         compressed.from_state_dicts((template,), [state for state, _, _ in results], 0, after)
+
+
+def reduced_on_nodes(hosts, saved, steps):
+    """Return the state_dict after these steps, and what the steps left out: the exact means minus the delivered ones."""
+    weight = torch.zeros(60_000)
+
+    def program(comm):
+        reducers = compressed.ParameterReducers(lambda: comm, {weight: "w"}, compressed.by_name("int4", comm.size), 1)
+        reducers.load_state_dict(saved)
+        left_out = np.zeros(len(weight))
+        for step in steps:
+            x = np.random.default_rng([comm.rank, step]).standard_normal(len(weight), np.float32)
+            left_out += comm.allreduce(x.astype(np.float64), "mean")
+            reducers.reduce(x, [weight])
+            left_out -= x
+        state = reducers._reducers["w"][1]
+        owned = owner_chunk(comm.layout, len(weight), comm.rank)
+        assert np.count_nonzero(state.inner.owed) == np.count_nonzero(state.inner.owed[owned])
+        return reducers.state_dict(), left_out, comm.allreduce(total_residual(state, comm), "mean")
+
+    state, left_out, residual = on_nodes(hosts, program)[0]
+    file = io.BytesIO()
+    torch.save(state, file)
+    return torch.load(io.BytesIO(file.getvalue()), weights_only=True), left_out, residual
+
+
+def test_a_state_dict_has_one_residual_for_each_node_and_continues_bit_for_bit():
+    saved, _, _ = reduced_on_nodes("aaabbcc", {}, range(2))
+    assert sum(len(state["memory"]["values"]) for state in saved["w"]) <= 3 * 60_000
+    assert sum(len(state["inner"]["owed"]["values"]) for state in saved["w"]) <= 60_000
+    assert reduced_on_nodes("aaabbcc", saved, [2])[2].tobytes() == reduced_on_nodes("aaabbcc", {}, range(3))[2].tobytes()
+
+
+@pytest.mark.parametrize(
+    "before, after", [("aabbcc", "aaaaaa"), ("aaaaaa", "abcabc"), ("aabbcc", "aaabbb"), ("aabbcc", "aab"), ("aaa", "aabbcc")]
+)
+def test_the_total_residual_survives_another_layout(before, after):
+    saved, left_out, _ = reduced_on_nodes(before, {}, range(2))
+    _, also_left_out, residual = reduced_on_nodes(after, saved, [2])
+    np.testing.assert_allclose(residual, left_out + also_left_out, atol=1e-5)
 
 
 @pytest.mark.mpi

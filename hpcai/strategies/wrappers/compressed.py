@@ -8,21 +8,28 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from hpcai.comm.layout import Layout
 from hpcai.comm.protocols import Collectives
 from hpcai.core import arena
 from hpcai.core.xp import Array
-from hpcai.reduce.bucket import BucketReducer
+from hpcai.reduce.bucket import BucketPart, BucketReducer
+from hpcai.reduce.combine import MAX_GATHERING, owner_chunk
 from hpcai.strategies.sharded import Sharded
 from hpcai.strategies.strategy import PersistentArray, Setup, State, Strategy, Totals, Wrapped, wrapping
 
 
 @dataclass
 class CompressionState(Wrapped):
-    """The state of `with_reducers`: the buckets and their reducers. gaps: slices of the layout that belong to no parameter."""
+    """The state of `with_reducers`: the buckets and their reducers. gaps: slices of the layout that belong to no parameter.
+
+    nodes, rank: the layout of the data-parallel ranks on nodes, and this rank among them.
+    """
 
     buckets: list[slice]
     reducers: Sequence[BucketReducer]
     gaps: list[slice]
+    nodes: Layout
+    rank: int
 
 
 def with_reducers(inner: Strategy, reducers: Sequence[BucketReducer], buckets: Sequence[slice] | None = None) -> Strategy:
@@ -35,7 +42,8 @@ def with_reducers(inner: Strategy, reducers: Sequence[BucketReducer], buckets: S
         grads, cuts = inner_state.buffers.grads, list(setup.buckets if buckets is None else buckets)
         for reducer, cut in zip(reducers, cuts, strict=True):
             reducer.init(grads[cut])
-        return CompressionState(inner_state, cuts, reducers, arena.gaps(setup.model.layout))
+        dp = setup.mesh.dp
+        return CompressionState(inner_state, cuts, reducers, arena.gaps(setup.model.layout), dp.layout, dp.rank)
 
     return wrapping(inner, init)._replace(persistent=lambda state: [*inner.persistent(state.inner), *_persistent(state)])
 
@@ -68,21 +76,37 @@ def compressed(inner: Strategy, reducers: Sequence[BucketReducer]) -> Strategy:
 
 
 def _persistent(state: CompressionState) -> list[PersistentArray]:
-    """Return each bucket's residuals, shared arrays and counters. "memory" and "owed" are the residuals' names in checkpoints."""
+    """Return each bucket's residuals, shared arrays and counters."""
     entries = []
     for i, (bucket, reducer) in enumerate(zip(state.buckets, state.reducers, strict=True)):
         for part in reducer.parts:
-            start = bucket.start + part.where.start
-            if part.residual is not None:
-                entries.append(PersistentArray("memory", "per_rank", part.residual, start=start, early=True))
-            if part.owner_residual is not None:
-                entries.append(PersistentArray("owed", "owner_share", part.owner_residual, start=start, early=True))
+            entries += _residuals(part, bucket.start + part.where.start, state.nodes, state.rank)
         for k, array in enumerate(reducer.shared_arrays()):
             entries.append(PersistentArray(f"reducer.{i}.{k}", "global", array, early=True))
         entries.append(
             PersistentArray(f"reducer.{i}", "counter", counter=reducer.counters(), put=reducer.load_counters, early=True)
         )
     return entries
+
+
+def _residuals(part: BucketPart, start: int, nodes: Layout, rank: int) -> list[PersistentArray]:
+    """Return the residuals of a part that begins at `start`.
+
+    Their names in checkpoints are "memory" for a rank's residual, "residual" for a node's, and "owed" for the chunk owners'.
+    """
+    if part.residual is None:
+        return []
+    chunk = part.rail_chunk(nodes, rank)
+    if chunk is None:
+        residual = PersistentArray("memory", "per_rank", part.residual, start=start, early=True)
+    else:
+        residual = PersistentArray("residual", "per_node", part.residual[chunk], start=start + chunk.start, early=True)
+    nodes_gather = chunk is not None and len(nodes.nodes) <= MAX_GATHERING
+    if part.owner_residual is None or nodes_gather:
+        return [residual]
+    owned = owner_chunk(nodes, part.residual.size, rank)
+    owed = PersistentArray("owed", "owner_share", part.owner_residual[owned], start=start + owned.start, early=True)
+    return [residual._replace(has_owners=True), owed]
 
 
 LARGEST_EXPONENT = 256

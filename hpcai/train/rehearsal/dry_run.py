@@ -157,7 +157,7 @@ def _persistent_bytes(replica: Replica) -> dict[str, int]:
     frozen = {x.ctypes.data: x.nbytes for layer in (replica.base.params if replica.base else ()) for x in layer.values()}
     return memory_bytes(replica.buffers) | {
         "frozen parameters": sum(frozen.values()),
-        "compression": sum(size for entry, size in arrays if entry.name.startswith(("memory", "owed", "reducer."))),
+        "compression": sum(size for entry, size in arrays if entry.name.startswith(("memory", "residual", "owed", "reducer."))),
         "strategy": sum(size for entry, size in arrays if entry.name.startswith("outer.") or entry.name == "replica.public"),
         "copies of shards": sum(size for entry, size in arrays if entry.placement == "mirror"),
     }

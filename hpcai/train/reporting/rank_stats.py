@@ -53,7 +53,7 @@ class RankStats:
         """Return the statistics of all ranks, as the values of the event "ranks". Collective."""
         began, times = perf_counter(), (waiting.waited_s, waiting.spent_s)
         since, self.before = [now - before for now, before in zip(times, self.before, strict=True)], times
-        local = (*since, residual_norm(replica, comm), (self.machine, self.meter.read()))
+        local = (*since, residual_norm(replica), (self.machine, self.meter.read()))
         spent_s = perf_counter() - began
         by_rank = comm.allgather_object(local)
         self.due = perf_counter() + max(INTERVAL_S, spent_s / MAX_OVERHEAD)
@@ -76,9 +76,9 @@ class RankStats:
             return None
 
 
-def residual_norm(replica: Replica, comm: Communicator) -> float | None:
+def residual_norm(replica: Replica) -> float | None:
     """Return the norm of this rank's residual over all buckets; None without error feedback."""
     compression = find_state(replica.state, CompressionState)
-    norms = [] if compression is None else [reducer.residual_norm(comm) for reducer in compression.reducers]
+    norms = [] if compression is None else [reducer.residual_norm(replica.mesh.dp) for reducer in compression.reducers]
     known = [norm for norm in norms if norm is not None]
     return math.hypot(*known) if known else None

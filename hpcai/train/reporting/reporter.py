@@ -339,7 +339,7 @@ class Reporter:
         if self.recoveries:
             summary["recoveries"] = self.recoveries
         if find_state(self.replica.state, CompressionState) is not None:
-            summary["compression"] = summaries.compression(self.replica, self.comm)
+            summary["compression"] = summaries.compression(self.replica)
         return summary | {key: last[key] for key in ("weight_norm", "test_mae", "test_rmse", "test_r2") if key in last}
 
     def _samples_per_s(self, last: int | None = None) -> float:

@@ -8,6 +8,7 @@ from time import perf_counter
 from typing import Any
 
 from hpcai.comm.communicator import Communicator
+from hpcai.comm.levels import is_level
 
 MIN_SHOWN_FRACTION = 0.05
 """A cost below this fraction of the steps' time is not shown in the final table."""
@@ -34,7 +35,8 @@ class WaitTimer:
 
     def _waited_s(self) -> float:
         """Return the seconds that this rank has waited on all communicators of the run."""
-        return sum(comm.waited_s for comm in self.comm.family)
+        # Ranks meet before they compress by node. On their node they then wait for a rail's transfer, not for a late rank.
+        return sum(comm.waited_s for comm in self.comm.family if not is_level(comm))
 
     def settle(self) -> None:
         """Compare the ranks and set `summary`; it stays None with one rank or only one step. Collective."""

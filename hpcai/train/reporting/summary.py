@@ -7,13 +7,11 @@ import json
 from pathlib import Path
 from typing import Any
 
-import numpy as np
-
-from hpcai.comm.communicator import Communicator
+from hpcai.comm.levels import has_two_levels
 from hpcai.core import strict_json
 from hpcai.core.text import counted
 from hpcai.inference.metrics import MAX_SHOWN, format_amount, format_regression
-from hpcai.reduce.counting import Sent, sent_bytes
+from hpcai.reduce.counting import Sent, node_bytes, sent_bytes
 from hpcai.strategies.strategy import find_state
 from hpcai.strategies.wrappers.compressed import CompressionState
 from hpcai.train.options.options import RENAMED, Options
@@ -130,10 +128,11 @@ def _compression_rows(summary: dict[str, Any]) -> list[tuple[str, str]]:
         least = counted(smallest, "element")
         return [("compression", f"none: buckets of less than {least} are left as they are (--compress-smallest)")]
     unit = "a step" if summary["options"]["strategy"] == "sync" else "an exchange"
-    rows = [("compression", f"{report['name']}: {_describe_compression(report, unit)}")]
+    sender = report.get("sender", "rank")
+    rows = [("compression", f"{report['name']}: {_describe_compression(report, sender, unit)}")]
     shown = report["buckets"][:SHOWN_BUCKETS] if len(report["buckets"]) > 1 else []
     rows += [
-        ("" if i else "  by bucket", f"{counted(bucket['elements'], 'element')}: {_describe_compression(bucket, unit)}")
+        ("" if i else "  by bucket", f"{counted(bucket['elements'], 'element')}: {_describe_compression(bucket, sender, unit)}")
         for i, bucket in enumerate(shown)
     ]
     if len(shown) < len(report["buckets"]) and shown:
@@ -164,18 +163,26 @@ def _only_dp(mesh: dict[str, int]) -> bool:
     return mesh["tp"] == mesh["pp"] == 1
 
 
-def compression(replica: Replica, comm: Communicator) -> dict[str, Any]:
+def compression(replica: Replica) -> dict[str, Any]:
     """Return the bytes of the last step and the mean coding time of compression, in all and for each bucket.
 
+    sender: whose bytes are counted, "rank", or "node" on several nodes with several data-parallel ranks.
     error: on this rank, the norm of its residual over the norm of the mean gradient; None without error feedback.
     """
-    buckets, ranks = [], comm.size
+    buckets, dp = [], replica.mesh.dp
+    by_node = has_two_levels(dp.layout)
     state = find_state(replica.state, CompressionState)
     assert state is not None
     for where, reducer in zip(state.buckets, state.reducers, strict=True):
-        sent = sum(sent_bytes(call, ranks) for call in reducer.cost.calls)
-        plain = sent_bytes(Sent("allreduce", 4 * (where.stop - where.start)), ranks)
-        residual, norm = reducer.residual_norm(comm), float(np.linalg.norm(replica.buffers.grads[where]))
+        uncompressed = Sent("allreduce", 4 * (where.stop - where.start))
+        if by_node:
+            sent = reducer.bytes_between_nodes(dp.layout)
+            plain = node_bytes(uncompressed, dp.layout)
+        else:
+            sent = sum(sent_bytes(call, dp.size) for call in reducer.cost.calls)
+            plain = sent_bytes(uncompressed, dp.size)
+        residual = reducer.residual_norm(dp)
+        norm = reducer.encoded_norm(replica.buffers.grads[where], dp)
         buckets.append(
             {
                 "elements": where.stop - where.start,
@@ -187,12 +194,12 @@ def compression(replica: Replica, comm: Communicator) -> dict[str, Any]:
         )
     names = dict.fromkeys(reducer.name for reducer in state.reducers)
     total = {key: sum(bucket[key] for bucket in buckets) for key in ("elements", "sent_bytes", "plain_bytes", "coding_ms")}
-    return {"name": " and ".join(names), **total, "buckets": buckets}
+    return {"name": " and ".join(names), "sender": "node" if by_node else "rank", **total, "buckets": buckets}
 
 
-def _describe_compression(report: dict[str, Any], unit: str) -> str:
+def _describe_compression(report: dict[str, Any], sender: str, unit: str) -> str:
     """Describe the bytes sent with and without compression, the coding time and the residual. unit: "a step" or "an exchange"."""
     ratio = f" ({report['plain_bytes'] / report['sent_bytes']:.1f}x)" if report["sent_bytes"] else ""
-    text = f"a rank sends {report['sent_bytes']:,.0f} bytes {unit} instead of {report['plain_bytes']:,.0f}{ratio}, "
+    text = f"a {sender} sends {report['sent_bytes']:,.0f} bytes {unit} instead of {report['plain_bytes']:,.0f}{ratio}, "
     residual = f", residual {report['error']:.0%} of the mean" if report.get("error") is not None else ""
     return f"{text}coding {report['coding_ms']:.2f} ms{residual}"

@@ -13,6 +13,7 @@ import numpy as np
 
 from hpcai.comm.background import Background
 from hpcai.comm.communicator import Communicator
+from hpcai.comm.levels import has_two_levels
 from hpcai.core.text import counted
 from hpcai.data import sharding
 from hpcai.data.dataset import Dataset, take
@@ -139,12 +140,13 @@ def table(options: Options, dataset: Dataset, comm: Communicator) -> str:
     plain = new_replica(_with_codec(options, "none"), dataset, comm)
     computing = computing_s(plain, options, dataset, comm)
     predictions = predicted(options, plain, dataset, comm, TABLE_CODECS)
+    sender = "node" if has_two_levels(comm.layout) else "rank"
     lines = [
         f"{plain.model.name} on {dataset.name}, batch {options.batch} on {counted(comm.size, 'rank')}: "
         f"{plain.buffers.grads.nbytes:,} bytes of gradient in {counted(len(plain.buckets), 'bucket')}; "
         f"forward, backward and optimizer take {1e3 * computing:.2f} ms",
         "",
-        "| --compress | sent by a rank | coding | transport | of that hidden by backward | step | speed |",
+        f"| --compress | sent by a {sender} | coding | transport | of that hidden by backward | step | speed |",
         "|---|---|---|---|---|---|---|",
     ]
     for prediction in predictions:

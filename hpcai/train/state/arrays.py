@@ -7,11 +7,12 @@ that says which ranks hold it, so that writing, reading and filling are one loop
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.checkpoint import adapters, boxes, format
+from hpcai.checkpoint import adapters, boxes, consistency, format
 from hpcai.checkpoint.format import CheckpointReader, FlatLayout
 from hpcai.checkpoint.shards import ArrayRun
 from hpcai.comm.algorithms import schedule
@@ -21,9 +22,11 @@ from hpcai.core.arena import Layout
 from hpcai.core.xp import Array, namespace, to_library
 from hpcai.nn import models
 from hpcai.nn.models import Model
-from hpcai.reduce.combine import owned_chunk
 from hpcai.strategies.strategy import PersistentArray
 from hpcai.train.replica import Replica
+
+RESIDUALS = ("memory", "residual", "owed")
+"""The names of the residuals of compression: of a rank, of a node, and of the owners of chunks."""
 
 SMALLEST_SHARD_BYTES = 1 << 20
 """Each data-parallel rank writes a chunk of the replicated arrays. Fewer ranks write if chunks would be smaller than this."""
@@ -61,9 +64,10 @@ def runs(replica: Replica) -> list[ArrayRun]:
             own_runs += [ArrayRun(entry.name, piece.flat.start, array[piece.shard]) for piece in entry.pieces]
         elif entry.placement == "per_rank":
             own_runs.append(ArrayRun(f"{entry.name}.{dp.rank}", entry.start, array))
+        elif entry.placement == "per_node":
+            own_runs.append(ArrayRun(f"{entry.name}.{dp.layout.node_of(dp.rank)}", entry.start, array))
         elif entry.placement == "owner_share":
-            chunk = owned_chunk(array.size, dp.size, dp.rank)
-            own_runs.append(ArrayRun(entry.name, entry.start + chunk.start, array[chunk]))
+            own_runs.append(ArrayRun(entry.name, entry.start, array))
         elif entry.placement == "global" and dp.rank == 0:
             own_runs.append(ArrayRun(entry.name, 0, array.reshape(-1)))
     return own_runs
@@ -95,14 +99,9 @@ def stored_name(source: CheckpointReader, entry: PersistentArray) -> str:
 
 
 class LoadedState(NamedTuple):
-    """The data that one rank has read from a checkpoint.
-
-    arrays: an array or None for each entry of the state. owner_residual: the residuals of all chunk owners, flat; None if no
-    residuals are restored.
-    """
+    """The data that one rank has read from a checkpoint. arrays: an array or None for each entry of the state."""
 
     arrays: list[Array | None]
-    owner_residual: Array | None
 
 
 def read(replica: Replica, source: CheckpointReader, only_parameters: bool = False) -> LoadedState:
@@ -113,10 +112,8 @@ def read(replica: Replica, source: CheckpointReader, only_parameters: bool = Fal
     if only_parameters:
         names = ("params", "replica.params")
         reader.merges = "base" in source.meta["identity"]
-        return LoadedState([reader.array(entry) if entry.name in names else None for entry in replica.persistent()], None)
-    return LoadedState(
-        [reader.array(entry) for entry in replica.persistent()], reader.flat("owed") if reader.has_residuals else None
-    )
+        return LoadedState([reader.array(entry) if entry.name in names else None for entry in replica.persistent()])
+    return LoadedState([reader.array(entry) for entry in replica.persistent()])
 
 
 class _StateReader:
@@ -124,8 +121,11 @@ class _StateReader:
 
     def __init__(self, replica: Replica, source: CheckpointReader):
         self.replica, self.source, self.layout, self.index = replica, source, flat_layout(replica), layout_index(replica)
-        self.has_residuals = self._writers("memory") > 0 and any(entry.name == "memory" for entry in replica.persistent())
+        numbered = (name.rpartition(".") for name in source.dtypes)
+        self._writer_counts = Counter(name for name, _, number in numbered if number.isdigit())
         self._flat: dict[str, Array] = {}
+        self._shares: dict[tuple[str, int, int], Array] = {}
+        self._residual_slices = boxes.merged(_span(entry) for entry in replica.persistent() if entry.name in RESIDUALS)
         self.merges = False
         """Whether the parameters are those of the checkpoint's base model with its adapters' terms."""
 
@@ -144,15 +144,60 @@ class _StateReader:
             )
         if entry.name == "replica.optimizer.robust_momentum" and not stored_name(self.source, entry):
             return None
-        if entry.placement in ("per_rank", "owner_share") and (self.has_residuals or entry.name not in ("memory", "owed")):
-            assert entry.array is not None
-            flat = (
-                self._per_rank(stored_name(self.source, entry), entry.among)
-                if entry.placement == "per_rank"
-                else self.flat(entry.name)
-            )
-            return flat[entry.start : entry.start + entry.array.size]
+        if entry.name in RESIDUALS:
+            return self._residual(entry)
+        if entry.placement == "per_rank":
+            return self._per_rank(stored_name(self.source, entry), entry.among)[_span(entry)]
         return None
+
+    def _residual(self, entry: PersistentArray) -> Array | None:
+        """Return this rank's part of the residuals, such that the mean gradient is owed what it was owed in the checkpoint.
+
+        On the checkpoint's layout every rank gets what it wrote. Returns None if the checkpoint has no residuals.
+        """
+        dp, span = self.replica.mesh.dp, _span(entry)
+        if not self._writers("memory") and not self._writers("residual"):
+            return None
+        if entry.placement == "owner_share":
+            return self._owed()[span]
+        ranks = entry.among or dp.size
+        if entry.placement == "per_node":
+            holders, holder = len(dp.layout.nodes), dp.layout.node_of(dp.rank)
+            values = self._share("memory", holders, holder, ranks)[span]
+        else:
+            holders, holder = ranks, dp.rank
+            values = (self._per_rank("memory", entry.among) if self._writers("memory") else self._read("memory"))[span]
+        if self._writers("residual"):
+            values = values + self._share("residual", holders, holder, ranks)[span]
+        if "owed" in self.source.dtypes and not entry.has_owners:  # it is in units of the mean
+            values = values + np.float32(ranks / holders) * self._owed()[span]
+        return values
+
+    def _share(self, name: str, holders: int, holder: int, ranks: int) -> Array:
+        """Return one holder's share of the residuals NAME.0, NAME.1 and so on, weighted for a mean over `ranks` ranks.
+
+        The arrays are dealt out in turn, so that a holder reads few of them. If there are more holders, they divide an array.
+        """
+        if (name, holders, holder) not in self._shares:
+            writers = self._writers(name)
+            share = np.zeros(self.layout.size, np.float32)
+            weight = ranks / consistency.learners(self.source.meta)
+            sources = range(holder, writers, holders)
+            if 0 < writers < holders:
+                sources = range(holder % writers, writers, writers)
+                weight /= len(range(holder % writers, holders, writers))
+            for writer in sources:
+                stored = self._read(f"{name}.{writer}", self._residual_slices)
+                for span in self._residual_slices:
+                    share[span] += np.float32(weight) * stored[span]
+            self._shares[name, holders, holder] = share
+        return self._shares[name, holders, holder]
+
+    def _owed(self) -> Array:
+        """Return the residuals of the chunk owners, wherever this rank has a residual."""
+        if "owed" not in self._flat:
+            self._flat["owed"] = self._read("owed", self._residual_slices)
+        return self._flat["owed"]
 
     def _pieces(self, entry: PersistentArray, slices: list[slice]) -> Array:
         name = stored_name(self.source, entry)
@@ -168,8 +213,8 @@ class _StateReader:
         return np.concatenate([flat[:0], *(flat[where] for where in slices)])
 
     def _writers(self, name: str) -> int:
-        """Return how many data-parallel ranks have written a per-rank array under this name."""
-        return sum(stored.rpartition(".")[0] == name and stored.rpartition(".")[2].isdigit() for stored in self.source.dtypes)
+        """Return how many data-parallel ranks, or nodes, have written an array of their own under this name."""
+        return self._writer_counts[name]
 
     def _per_rank(self, name: str, among: int) -> Array:
         """Return this rank's array if the number of writers equals today's number of holders (`among`; 0: all ranks). Otherwise
@@ -195,27 +240,29 @@ class _StateReader:
             self._flat[name] = self._read(name)
         return self._flat[name]
 
-    def _read(self, name: str) -> Array:
+    def _read(self, name: str, slices: list[slice] | None = None) -> Array:
+        """Return a flat array with the runs that ranks wrote, in these slices or everywhere; zero elsewhere."""
         flat = np.zeros(self.layout.size, self.source.dtypes.get(name, np.dtype(np.float32)))
         if name in self.source.dtypes:
-            format.fill(flat, name, self.layout, [slice(0, flat.size)], self.source, partial=True, like=self.index)
+            slices = [slice(0, flat.size)] if slices is None else slices
+            format.fill(flat, name, self.layout, slices, self.source, partial=True, like=self.index)
         return flat
+
+
+def _span(entry: PersistentArray) -> slice:
+    """Return the slice of the flat layout that an entry with a `start` covers."""
+    assert entry.array is not None
+    return slice(entry.start, entry.start + entry.array.size)
 
 
 def restore(replica: Replica, loaded: LoadedState, reducer_counters: list[Any], named: dict[str, Any]) -> None:
     """Fill this rank's state from the data that `read` returned, and from counters. Collective among data-parallel ranks."""
     dp, entries = replica.mesh.dp, replica.persistent()
-    owners = {entry.start for entry in entries if entry.placement == "owner_share"}
     for entry, array in zip(entries, loaded.arrays, strict=True):
         if array is not None and entry.array is not None:
             _fill(entry, array, dp)
         if entry.placement == "replicated" and entry.array is not None:
             dp.allgather(entry.array)
-        elif (
-            entry.name == "memory" and loaded.owner_residual is not None and entry.array is not None and entry.start not in owners
-        ):
-            residual = loaded.owner_residual[entry.start : entry.start + entry.array.size]  # each rank adds the owners' residual
-            np.add(entry.array, to_library(residual, namespace(entry.array)), out=entry.array)
     put_counters(entries, reducer_counters, named)
     replica.strategy.restored(replica.state)
 
@@ -225,9 +272,6 @@ def _fill(entry: PersistentArray, array: Array, dp: Communicator) -> None:
     array = to_library(array, namespace(entry.array))
     if entry.placement == "replicated":
         entry.array[dp.chunk(entry.array.size)] = array
-    elif entry.placement == "owner_share":
-        chunk = owned_chunk(array.size, dp.size, dp.rank)
-        entry.array[chunk] = array[chunk]
     elif entry.placement == "shard":
         offset = 0
         for piece in entry.pieces:

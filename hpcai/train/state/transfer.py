@@ -1,7 +1,8 @@
 """Rebuilds a replica on another set of ranks, from this rank's former replica and from other ranks, in one loop over the state.
 
 Residuals of compression are kept. The mean divides by the number of ranks, so a residual is scaled by the ratio of the new number
-of ranks to the old number. The residual of a lost rank is lost.
+of ranks to the old number. Where a node has one residual, its ranks sum what they held, and cut the sum into the new chunks. What
+a lost rank held is lost.
 """
 
 from __future__ import annotations
@@ -13,7 +14,6 @@ import numpy as np
 from hpcai.comm.communicator import Communicator
 from hpcai.core.xp import Array, namespace
 from hpcai.data.dataset import Dataset
-from hpcai.reduce.combine import owned_chunk
 from hpcai.strategies import named as strategies
 from hpcai.strategies.strategy import PersistentArray
 from hpcai.train.options.options import Options
@@ -56,6 +56,7 @@ def carry_over(old: Replica | None, fresh: Replica, alive: set[int]) -> None:
     by_name = {entry.name: entry for entry in old_entries if entry.placement in ("replicated", "shard", "global", "counter")}
     replica_state = {entry.name: entry for entry in old_entries if _is_replica_state(entry)}
     residual = _rescaled_residual(old, dp.size)
+    node_residual = _summed_on_node(residual, fresh)
     same_buckets = old is not None and old.buckets == fresh.buckets
     for entry in fresh.persistent():
         source, array = by_name.get(entry.name), entry.array
@@ -74,6 +75,8 @@ def carry_over(old: Replica | None, fresh: Replica, alive: set[int]) -> None:
                 array[...] = source.array
         elif entry.placement == "per_rank" and residual is not None:
             array[:] = residual[entry.start : entry.start + array.size]
+        elif entry.placement == "per_node" and node_residual is not None:
+            array[:] = node_residual[entry.start : entry.start + array.size]
         elif entry.placement == "global" and same_buckets and source is not None and _same_shape(source.array, array):
             array[...] = source.array
     if old is not None and old.balance is not None and fresh.balance is not None:
@@ -105,20 +108,28 @@ def _start_newcomers_at_mean(fresh: Replica, new: bool) -> None:
 def _rescaled_residual(old: Replica | None, ranks: int) -> Array | None:
     """Return this rank's total residual, flat and scaled for `ranks` ranks; None if the rank keeps no residual."""
     entries = [] if old is None else old.persistent()
-    residuals = [entry for entry in entries if entry.placement in ("per_rank", "owner_share") and not _is_replica_state(entry)]
+    placements = ("per_rank", "per_node", "owner_share")
+    residuals = [entry for entry in entries if entry.placement in placements and not _is_replica_state(entry)]
     if old is None or not residuals:
         return None
     dp, flat = old.mesh.dp, namespace(old.params).zeros(old.model.layout.size, np.float32)
     for entry in residuals:
         assert entry.array is not None
-        part = flat[entry.start : entry.start + entry.array.size]
-        if entry.placement == "per_rank":
-            part[:] = entry.array
-        else:
-            chunk = owned_chunk(part.size, dp.size, dp.rank)
-            part[chunk] += np.float32(dp.size) * entry.array[chunk]
+        weight = dp.size if entry.placement == "owner_share" else 1  # an owner's residual is in units of the mean
+        flat[entry.start : entry.start + entry.array.size] += np.float32(weight) * entry.array
     flat *= np.float32(ranks / dp.size)
     return flat
+
+
+def _summed_on_node(residual: Array | None, fresh: Replica) -> Array | None:
+    """Return the sum of the ranks' flat residuals on this node; None unless `fresh` has a residual for each node. Collective."""
+    if not any(entry.placement == "per_node" for entry in fresh.persistent()):
+        return None
+    levels = fresh.mesh.dp.levels()
+    assert levels is not None
+    total = namespace(fresh.params).zeros(fresh.model.layout.size, np.float32) if residual is None else residual.copy()
+    levels.node.allreduce(total)
+    return total
 
 
 def _assemble(

@@ -1,0 +1,290 @@
+"""Compression by node: the laws of reducers on several nodes, the bytes that leave a node, and the checks of both levels."""
+
+import warnings
+from collections import Counter
+
+import numpy as np
+import pytest
+
+from hpcai.comm.communicator import Communicator
+from hpcai.comm.layout import Layout
+from hpcai.comm.levels import is_level
+from hpcai.comm.transport.threads import ThreadTransport
+from hpcai.compress import quantize
+from hpcai.compress.codec import Codec
+from hpcai.errors import RankMismatch, SilentCorruption
+from hpcai.reduce import advice, by_node, verify
+from hpcai.reduce.advice import LinkModel, TimeCurve
+from hpcai.reduce.combine import by_gather, by_scatter, error_feedback, owner_chunk, total_residual
+from hpcai.reduce.counting import Counting, bytes_between_nodes
+from hpcai.reduce.named import by_name
+from hpcai.reduce.policy import by_parts, policy
+from tests import device
+from tests.nodes import LAYOUTS, on_nodes
+
+N = 75_001
+"""Enough for all rails of LAYOUTS, and no multiple of a block."""
+
+CODECS = ["int8", "bf16", "sign", "dynamiq:4", "topk:0.05"]
+
+every_layout = pytest.mark.parametrize("hosts", LAYOUTS.values(), ids=LAYOUTS)
+
+
+def data(rank, n=N, step=0):
+    return np.random.default_rng([rank, step]).standard_normal(n, np.float32)
+
+
+def true_mean(ranks, n=N, step=0):
+    return np.mean([data(rank, n, step) for rank in range(ranks)], 0, np.float64)
+
+
+def reduced_once(hosts, reducer, n=N):
+    def program(comm):
+        x = data(comm.rank, n)
+        return reducer.reduce(x, comm, reducer.init(x))
+
+    return on_nodes(hosts, program)
+
+
+def test_the_layouts_are_what_their_letters_say():
+    for hosts in LAYOUTS.values():
+        assert on_nodes(hosts, lambda comm: comm.layout.nodes)[0] == Layout(hosts).nodes
+        assert len(by_node.rail_chunks(Layout(hosts), N)) == Layout(hosts).smallest
+
+
+@every_layout
+@pytest.mark.parametrize("name, n", [*((name, N) for name in CODECS), ("int8", 0), ("int8", 1), ("int8", 40_000)])
+def test_all_ranks_get_the_same_mean_and_nothing_is_lost(hosts, name, n):
+    results = reduced_once(hosts, by_name(name, len(hosts), feedback=False), n)
+    assert len({result.mean.tobytes() for result in results}) == 1
+    assert {result.residual.shape for result in results} == {(n,)}
+    left_out = np.mean([result.residual for result in results], 0, np.float64)
+    np.testing.assert_allclose(results[0].mean + left_out, true_mean(len(hosts), n), atol=2e-6)
+    if name == "int8":
+        np.testing.assert_allclose(results[0].mean, true_mean(len(hosts), n), atol=0.02)
+
+
+@every_layout
+@pytest.mark.parametrize("name", ["int4", "topk:0.05"])
+def test_error_feedback_delivers_everything_also_from_the_residuals_of_another_layout(hosts, name):
+    reducer, ranks = by_name(name, len(hosts)), len(hosts)
+
+    def program(comm):
+        state, delivered = reducer.init(data(0)), np.zeros(N)
+        state.memory[:] = data(comm.rank, step=10)
+        if name == "int4":
+            state.inner.owed[:] = data(comm.rank, step=11) / ranks
+        for step in range(3):
+            mean, _, state = reducer.reduce(data(comm.rank, step=step), comm, state)
+            delivered += mean
+        return delivered, total_residual(state, comm)
+
+    results = on_nodes(hosts, program)
+    submitted = sum(true_mean(ranks, step=step) for step in (0, 1, 2, 10, *([11] if name == "int4" else [])))
+    np.testing.assert_allclose(results[0][0] + np.mean([owed for _, owed in results], 0), submitted, atol=1e-5)
+    for node in Layout(hosts).nodes:  # it has one residual
+        assert np.count_nonzero([results[rank][1] for rank in node], axis=0).max() == 1
+
+
+@pytest.mark.parametrize("hosts", ["aaabbb", "aabbcc"])
+def test_nodes_give_the_bits_of_single_ranks_with_the_nodes_means(hosts):
+    """So two nodes gather, and three scatter. Sums of small multiples of the node's size are exact."""
+    layout = Layout(hosts)
+    nodes = len(layout.nodes)
+
+    def mean(comm, node):
+        x = np.rint(100 * data(node)) * np.float32(layout.largest)
+        reducer = by_name("int8", comm.size, feedback=False)
+        return reducer.reduce(x, comm, reducer.init(x)).mean
+
+    by_nodes = on_nodes(hosts, lambda comm: mean(comm, layout.node_of(comm.rank)))[0]
+    assert by_nodes.tobytes() == on_nodes("a" * nodes, lambda comm: mean(comm, comm.rank))[0].tobytes()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("hosts", ["aaabb", "aabbcc"])
+def test_arrays_on_a_device_give_the_same_bits(hosts):
+    reducer = by_name("int8", len(hosts))
+    expected = reduced_once(hosts, reducer)[0].mean
+    assert reduced_once(hosts, device.across(reducer))[0].mean.tobytes() == expected.tobytes()
+
+
+def test_the_sum_on_a_node_does_not_overflow_fp16():
+    reducer = by_name("fp16", 6)
+    x = np.full(N, 60_000, np.float32)
+    means = on_nodes("aaabbb", lambda comm: reducer.reduce(x.copy(), comm, reducer.init(x)).mean)
+    assert (means[0] == 60_000).all()
+
+
+@pytest.mark.parametrize("cut, lengths", [(0, [76_800]), (3, [25_344, 25_344, 26_112])])
+def test_a_user_s_codec_encodes_each_element_once_a_node_and_is_cut_only_where_it_allows(cut, lengths):
+    encoded = []
+
+    def encode(x, state):
+        encoded.append(x.size)
+        return (np.rint(x.reshape(-1, 3) * 100).astype(np.int16),), state
+
+    codec = Codec("hundredths", encode, lambda payload, n: payload[0].reshape(n).astype(np.float32) / 100, cut=cut)
+    results = reduced_once("aaabbb", error_feedback(by_gather(codec)), 76_800)
+    assert sorted(encoded) == sorted(2 * lengths)
+    np.testing.assert_allclose(results[0].mean, true_mean(6, 76_800), atol=0.0051)
+
+
+@every_layout
+def test_each_element_has_one_owner_unless_two_nodes_gather(hosts):
+    layout, owners = Layout(hosts), np.zeros(N, int)
+    for rank in range(layout.size):
+        owners[owner_chunk(layout, N, rank)] += 1
+    assert (owners == (len(layout.nodes) > 2)).all()
+
+
+def test_a_node_with_another_length_is_an_error_on_all_ranks_and_changes_no_array():
+    reducer = by_name("int8", 4)
+
+    def program(comm):
+        x = np.ones(N if comm.rank < 2 else 10, np.float32)
+        with pytest.raises(RankMismatch, match=f"one length on all ranks, got 10 to {N}"):
+            reducer.reduce(x, comm, reducer.init(x))
+        return (x == 1).all()
+
+    assert all(on_nodes("aabb", program))
+
+
+def bytes_on_links(monkeypatch, hosts, reducer):
+    """Return the bytes that the transport carries from the busiest node in a reduction, after the one that splits the ranks."""
+    sent, send, node_of = Counter(), ThreadTransport.send, {}
+
+    def counting_send(self, x, to, lane=0):
+        source, target = self.ranks[self.rank], self.ranks[to]
+        if source in node_of and node_of[source] != node_of[target]:
+            sent[source] += x.nbytes
+        return send(self, x, to, lane)
+
+    def program(comm):
+        x, own = data(comm.rank), comm.transport.ranks[comm.rank]
+        reducer.reduce(x, comm, reducer.init(x))
+        node_of.update(zip(comm.transport.ranks, hosts, strict=True))
+        before = sent[own]
+        reducer.reduce(x, comm, reducer.init(x))
+        return sent[own] - before
+
+    monkeypatch.setattr(ThreadTransport, "send", counting_send)
+    by_rank = on_nodes(hosts, program)
+    return max(sum(by_rank[rank] for rank in node) for node in Layout(hosts).nodes)
+
+
+@pytest.mark.parametrize("hosts", [*LAYOUTS.values(), "abc"])
+@pytest.mark.parametrize("name", ["int8", "bf16", "topk:0.05", "composed"])
+def test_the_counted_bytes_are_those_that_leave_a_node(monkeypatch, hosts, name):
+    int4 = policy(error_feedback(by_scatter(quantize.int4())))
+    composed = by_parts([(slice(0, 60_000), int4), (slice(60_000, N), by_gather(quantize.fp8()))])
+    reducer = composed if name == "composed" else by_name(name, len(hosts))
+    counted = bytes_between_nodes(Layout(hosts), reducer if name == "composed" else name, N)
+    assert bytes_on_links(monkeypatch, hosts, reducer) == pytest.approx(counted, abs=1024)  # ranks also compare their calls
+
+
+def large_layout(nodes, per_node, kind):
+    if kind == "cyclic":
+        return Layout(rank % nodes for rank in range(nodes * per_node - 1))
+    if kind == "uneven":
+        return Layout.of_sizes([per_node - node % 3 for node in range(nodes)])
+    return Layout.of_sizes([per_node] * nodes)
+
+
+@pytest.mark.parametrize("kind", ["even", "uneven", "cyclic"])
+@pytest.mark.parametrize("nodes, per_node", [(2, 6), (12, 8), (100, 128), pytest.param(1000, 128, marks=pytest.mark.slow)])
+def test_codecs_keep_their_ratio_on_full_nodes(nodes, per_node, kind):
+    layout, nbytes = large_layout(nodes, per_node, kind), 25 << 20
+    uncompressed = 2 * nbytes * (nodes - 1) / nodes
+    assert bytes_between_nodes(layout, "none", nbytes // 4) == uncompressed
+    assert 0.25 < bytes_between_nodes(layout, "int8", nbytes // 4) / uncompressed <= 0.28
+    assert 0.5 <= bytes_between_nodes(layout, "bf16", nbytes // 4) / uncompressed <= 0.52
+
+
+def test_nothing_leaves_a_single_node():
+    assert bytes_between_nodes(Layout.of_sizes([8]), "int8", N) == 0
+
+
+@pytest.mark.parametrize(
+    "hosts, name, warns",
+    [("aabbcc", "topk:0.4", True), ("abc", "topk:0.4", True), ("aabbcc", "topk:0.3", False), ("aaaaaa", "topk:0.4", False)],
+)
+def test_a_codec_that_sends_more_than_none_says_so_once(hosts, name, warns):
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        reduced_once(hosts, by_name(name, len(hosts)))
+    said = [str(warning.message).partition(";")[0] for warning in caught]
+    assert said == [f"{name} sends more bytes between 3 nodes than no compression"] * warns
+    assert (bytes_between_nodes(Layout(hosts), name, N) > bytes_between_nodes(Layout(hosts), "none", N)) == warns
+
+
+def test_counting_tells_the_levels_apart():
+    def program(comm):
+        reducer, counting, x = by_name("int8", 6), Counting(comm), data(comm.rank)
+        reducer.reduce(x, counting, reducer.init(x))
+        return [f"{call.level} {call.kind}" for call in counting.calls]
+
+    on_node = ["node reduce_scatter", "node allreduce"], ["node allgather", "node broadcast"]
+    assert on_nodes("aabbcc", program)[0] == ["all allreduce", *on_node[0], "rail alltoall", "rail allgather", *on_node[1]]
+
+
+def test_a_prediction_counts_the_bytes_of_a_node_and_is_equal_on_all_ranks():
+    """The link takes 1 us for a byte of each of the two rails."""
+    free = TimeCurve((0,), (0.0,))
+    curves = dict.fromkeys([*advice.KINDS, *(f"node {kind}" for kind in advice.NODE_KINDS)], free)
+    link = LinkModel(curves, call_s=0.0, byte_s=1e-6, hidden=0.0)
+    predictions = on_nodes("aaabb", lambda comm: advice.predict([(N, by_name("int8", 5))], comm, link))
+    assert len(set(predictions)) == 1
+    assert predictions[0].sent == bytes_between_nodes(Layout("aaabb"), "int8", N)
+    assert predictions[0].wire_s == pytest.approx(N * (1 + 4 / 256) * 1e-6, rel=1e-3)
+
+
+@pytest.mark.slow
+def test_both_levels_are_measured():
+    links = on_nodes("aab", lambda comm: advice.measure_link(comm, 2000))
+    assert links[0] == links[1] == links[2]
+    assert set(links[0].curves) == {*advice.KINDS, *(f"node {kind}" for kind in advice.NODE_KINDS)}
+
+
+def verified_reduction(comm):
+    """Return the mean, or the ranks of `comm` that the error names."""
+    reducer, x = by_name("int8", comm.size), data(comm.rank)
+    try:
+        return reducer.reduce(x, verify.Verified(comm), reducer.init(x)).mean.tobytes()
+    except SilentCorruption as error:
+        return {comm.transport.ranks.index(rank) for rank in error.ranks}
+
+
+@every_layout
+def test_checks_change_no_bit(hosts):
+    assert set(on_nodes(hosts, verified_reduction)) == {reduced_once(hosts, by_name("int8", len(hosts)))[0].mean.tobytes()}
+
+
+@pytest.mark.parametrize(
+    "hosts, call, on_node, ends",
+    [
+        ("aabbcc", "alltoall", True, {2, 3}),
+        ("aabbcc", "allgather", True, {2, 3}),
+        ("aabbbc", "broadcast", True, {2, 3}),
+        ("aabbcc", "alltoall", False, {1, 3}),
+        ("aabb", "allgather", False, {1, 3}),
+    ],
+)
+def test_a_payload_damaged_on_either_level_is_named_on_all_ranks(monkeypatch, hosts, call, on_node, ends):
+    intact, struck = getattr(Communicator, call), []
+
+    def damaging(comm, x, *arguments):
+        intact(comm, x, *arguments)
+        if comm in struck and x.nbytes > 1000:
+            x.reshape(-1).view(np.uint8)[0] ^= 1
+        return x
+
+    def program(comm):
+        levels = comm.levels()
+        assert is_level(levels.node)
+        if comm.rank == 3:
+            struck.append(levels.node if on_node else levels.rail)
+        return verified_reduction(comm)
+
+    monkeypatch.setattr(Communicator, call, damaging)
+    assert on_nodes(hosts, program) == [ends] * len(hosts)

@@ -1,0 +1,187 @@
+"""Training with compression by node: one residual for each node in checkpoints, whose total outlives any change of layout."""
+
+import json
+import shutil
+
+import numpy as np
+import pytest
+
+from hpcai.checkpoint import consistency, finding, format, naming, storage
+from hpcai.checkpoint.schema import SchemaError
+from hpcai.comm.layout import Layout
+from hpcai.reduce import by_node
+from hpcai.reduce.counting import bytes_between_nodes
+from hpcai.train.checkpoints import resume
+from hpcai.train.checkpoints.saving import Saver
+from hpcai.train.history import Progress
+from hpcai.train.loop import fit
+from hpcai.train.options import parser
+from hpcai.train.replica import new_replica
+from hpcai.train.setup.data import load
+from hpcai.train.state import transfer
+from hpcai.train.step import train_step
+from tests.nodes import on_nodes
+from tests.released import runs as released
+from tests.train.state.test_transfer import part_of_the_mean
+from tests.train.test_loop import final, options
+
+pytestmark = pytest.mark.usefixtures("clean_environment")
+
+FLAGS = ["--hidden", "24,24", "--compress-smallest", "1", "--checkpoint-steps", "100"]
+MIXED = "int4 --compress-layers linear1.*=topk:0.1,linear2.*=powersgd:2"
+
+
+@pytest.fixture(autouse=True)
+def short_chunks(monkeypatch):
+    """Let small models use several rails."""
+    monkeypatch.setattr(by_node, "MIN_ELEMENTS_PER_NODE", 128)
+
+
+def train(hosts, chosen):
+    return on_nodes(hosts, lambda comm: fit(chosen, comm))[0]
+
+
+def total(arrays):
+    return arrays["memories"].mean(0, np.float64) + arrays.get("owed", 0)
+
+
+def saved_again(hosts, chosen, step, folder):
+    """Resume on these nodes, and return the arrays of a checkpoint that is written without a step."""
+
+    def program(comm):
+        replica = new_replica(chosen, load(chosen, comm), comm)
+        resume.restored(chosen, replica, comm)
+        saver = Saver(replica, comm, storage.open_store(folder), 1)
+        resume.save(chosen, replica, Progress(step), saver)
+        saver.close()
+
+    on_nodes(hosts, program)
+    return format.read(folder / naming.name_of(step))[1].arrays
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "hosts, choice",
+    [
+        ("aabb", "int8 --overlap always --bucket-bytes 4000"),
+        ("abcabca", "int4 --compress-warmup-steps 2"),
+        ("aabbc", MIXED),
+        ("aaabb", "int8 --guard --guard-every 2"),
+        ("aabbcc", "int8 --strategy local:2"),
+        ("aaaabbcc", "int8 --mesh pp=2"),
+    ],
+)
+def test_a_resumed_run_equals_the_undisturbed_run_bitwise(tmp_path, hosts, choice):
+    flags = [*FLAGS, "--compress", *choice.split()]
+    train(hosts, options(tmp_path, *flags, "--steps", "8", run="whole"))
+    train(hosts, options(tmp_path, *flags, "--steps", "4", run="cut"))
+    train(hosts, options(tmp_path, *flags, "--steps", "8", "--resume", "auto", run="cut"))
+    whole, cut = final(tmp_path, "whole"), final(tmp_path, "cut")
+    assert finding.newest(str(tmp_path / "cut")).manifest["format"] == 4
+    assert whole["memories"].any()
+    for name, array in whole.items():
+        assert array.tobytes() == cut[name].tobytes(), name
+
+
+def test_a_checkpoint_has_one_residual_for_each_node_and_the_summary_counts_a_node_s_bytes(tmp_path, capsys):
+    summary = train("aaabb", options(tmp_path, *FLAGS, "--compress", "int8", "--steps", "2"))
+    checkpoint = finding.newest(str(tmp_path / "run"))
+    n = checkpoint.layouts[0].size
+    assert set(checkpoint.dtypes) - {name for name in checkpoint.dtypes if "optimizer" in name} == {
+        "params",
+        "residual.0",
+        "residual.1",
+    }
+    assert [checkpoint.whole(f"residual.{node}", 0).size for node in (0, 1)] == [n, n]
+    report = summary["compression"]
+    assert (report["sender"], report["plain_bytes"]) == ("node", 4 * n)
+    assert report["sent_bytes"] == bytes_between_nodes(Layout("aaabb"), "int8", n) < 0.27 * 4 * n
+    assert 0 < report["buckets"][0]["error"] < 0.03
+    assert f"a node sends {report['sent_bytes']:,.0f} bytes a step" in capsys.readouterr().out
+
+
+def test_a_manifest_that_lacks_a_node_s_residual_or_a_part_of_it_is_refused(tmp_path):
+    train("aabb", options(tmp_path, *FLAGS, "--compress", "int8", "--steps", "1"))
+    checkpoint = finding.newest(str(tmp_path / "run"))
+    renumbered = json.loads(json.dumps(checkpoint.manifest).replace("residual.1", "residual.2"))
+    with pytest.raises(SchemaError, match=r"residual\.2 of layout 0, which has residuals of 2 nodes"):
+        consistency.check(renumbered, checkpoint.name)
+    with pytest.raises(SchemaError, match="different elements on different nodes"):
+        consistency.check(checkpoint.manifest | {"shards": checkpoint.manifest["shards"][:-1]}, checkpoint.name)
+
+
+@pytest.mark.parametrize("hosts", ["aaa", "abc"])
+def test_one_level_keeps_the_released_format(tmp_path, hosts):
+    train(hosts, options(tmp_path, *FLAGS, "--compress", "int8", "--steps", "1"))
+    assert finding.newest(str(tmp_path / "run")).manifest["format"] == 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("before, choice", [("aabb", "int4"), ("aabbcc", "int4"), ("aaaa", "int4"), ("aabbc", MIXED)])
+def test_another_layout_or_codec_keeps_the_total_residual(tmp_path, before, choice):
+    train(before, options(tmp_path, *FLAGS, "--compress", *choice.split(), "--steps", "3"))
+    expected = total(final(tmp_path))
+    assert np.abs(expected).max() > 1e-3
+    others = [(hosts, choice) for hosts in ("a", "aaaa", "abab", "aaab", "abcabca", "abcdd")]
+    others += [("aabb", "powersgd:2"), ("aabbcc", "topk:0.1"), ("aaaabbcc", "int8 --mesh pp=2")]
+    for i, (hosts, after) in enumerate(others):
+        chosen = options(tmp_path, *FLAGS, "--compress", *after.split(), "--steps", "3", "--resume", "auto")
+        np.testing.assert_allclose(total(saved_again(hosts, chosen, 3, tmp_path / str(i))), expected, atol=1e-7, err_msg=hosts)
+
+
+@pytest.mark.slow
+def test_tensor_parallel_ranks_have_residuals_of_their_own_that_another_mesh_keeps(tmp_path):
+    (tmp_path / "text.txt").write_text("".join(f"{i} squared is {i * i}. " for i in range(300)))
+    flags = f"--data text:{tmp_path / 'text.txt'} --layers 1 --width 16 --heads 2 --context 8 --compress int4 --steps 2".split()
+    flags += ["--compress-smallest", "1", "--resume", "auto"]
+    train("aaaabbbb", options(tmp_path, *flags, "--mesh", "tp=2"))
+    before = final(tmp_path)
+    assert before["memories"].any()
+    same = saved_again("aaaabbbb", options(tmp_path, *flags, "--mesh", "tp=2"), 2, tmp_path / "same")
+    assert same["memories"].tobytes() == before["memories"].tobytes()
+    other = saved_again("aabbc", options(tmp_path, *flags), 2, tmp_path / "other")
+    np.testing.assert_allclose(total(other), total(before), atol=1e-8)
+
+
+@pytest.mark.parametrize("hosts", ["aabb", "abcabca"])
+def test_a_released_checkpoint_keeps_its_total_residual(tmp_path, hosts):
+    shutil.copytree(released.HERE / "ebc59ed/int8-residuals", tmp_path / "run")
+    _, flags = released.RUNS["ebc59ed"]["int8-residuals"]
+    chosen = parser.parse([*flags.split(), "--resume", "auto", "--run-dir", str(tmp_path / "run")])
+    expected = total(final(tmp_path))
+    assert expected.any()
+    np.testing.assert_allclose(total(saved_again(hosts, chosen, 2, tmp_path / "again")), expected, atol=1e-9)
+
+
+@pytest.mark.parametrize("choice", ["int4", MIXED])
+@pytest.mark.parametrize(
+    "hosts, before, after",
+    [
+        ("aabbcc", range(6), [0, 1, 3, 4, 5]),
+        ("aabbcc", range(6), [0, 1, 2, 3]),
+        ("aaabbb", range(6), [0, 1, 2]),
+        ("aabb", range(4), [1, 2]),
+        ("aaabbc", range(3), range(6)),
+        ("aabbab", range(4), range(6)),
+    ],
+)
+def test_a_recovery_keeps_the_total_residual_of_the_survivors(tmp_path, choice, hosts, before, after):
+    chosen = options(tmp_path, *FLAGS, "--compress", *choice.split())
+
+    def program(comm):
+        dataset = load(chosen, comm)
+        at_first, then = (comm.split(0 if comm.rank in ranks else None) for ranks in (before, after))
+        old = None if at_first is None else new_replica(chosen, dataset, at_first)
+        share = slice(10 * comm.rank, 10 * comm.rank + 10)
+        for step in range(0 if old is None else 2):
+            train_step(old, dataset.x_train[share].astype("f4"), dataset.y_train[share], 10 * len(before), step, 0.1)
+        if then is None:
+            return None
+        fresh = new_replica(chosen, dataset, then)
+        transfer.carry_over(old, fresh, set(before) & set(after))
+        now = part_of_the_mean(fresh)
+        return now, np.zeros_like(now) if old is None else part_of_the_mean(old)
+
+    now, was = np.sum([pair for pair in on_nodes(hosts, program) if pair is not None], 0)
+    assert np.abs(was).max() > 1e-3
+    np.testing.assert_allclose(now, was, atol=1e-7)
