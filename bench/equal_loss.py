@@ -2,10 +2,15 @@
 
     python -m bench.equal_loss --text input.txt --curves runs/curves.json
     bench/two_hosts.sh 100mbit 1 python -m bench.equal_loss --text input.txt --curves runs/curves.json
+    bench/two_hosts.sh 25mbit 2 python -m bench.equal_loss --models digits --choices int8 --steps 200 --seeds 1
 
-One process trains on threads, which gives the same losses as on the link, and writes the curves. Several ranks read them, time
-the steps in turns, and print steps x time. The target is the loss of uncompressed training after 80 % of the steps. Losses are
-means over the seeds and over the last tenth of the steps, on the same batches for all codecs.
+Without --curves the ranks train on the link, the codecs in turns, and the time is the sum of the steps' measured times.
+
+With --curves, one process trains on threads, which gives the same losses as on the link, and writes the curves. Several ranks
+read them, time the steps in turns, and print steps x time.
+
+The target is the loss of uncompressed training after 80 % of the steps. Losses are means over the seeds and over the last tenth
+of the steps, on the same batches for all codecs.
 """
 
 from __future__ import annotations
@@ -15,6 +20,7 @@ import json
 import os
 import statistics
 from pathlib import Path
+from time import perf_counter
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
@@ -28,36 +34,79 @@ from hpcai.comm.communicator import Communicator
 MODELS = {
     "mlp": "--data fashion-mnist --model mlp --hidden 256,128 --batch 128 --optimizer momentum --lr 0.02",
     "gpt": "--data text:{text} --layers 2 --width 64 --heads 4 --context 32 --batch 16 --optimizer adamw --lr 1e-3",
+    "digits": "--data digits --model mlp --hidden 512,512 --batch 64 --optimizer momentum --lr 0.01",
 }
+DEFAULT_MODELS = ("mlp", "gpt")
+STEPS_PER_TURN = 10
 CHOICES = ("none", "int8", "int4", "dynamiq:5", "dynamiq:3", *(f"{name} --no-error-feedback" for name in ("int4", "dynamiq:5")))
+
+ByChoice = dict[str, np.ndarray]
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="bench.equal_loss", description=__doc__.splitlines()[0])
-    parser.add_argument("--curves", type=Path, required=True, help="a JSON file; curves that it holds are not computed again")
+    parser.add_argument("--curves", type=Path, help="a JSON file; curves that it holds are not computed again")
     parser.add_argument("--text", default="README.md", help="the text that the gpt learns")
-    parser.add_argument("--models", nargs="+", choices=MODELS, default=list(MODELS))
+    parser.add_argument("--models", nargs="+", choices=MODELS, default=DEFAULT_MODELS)
+    parser.add_argument("--choices", nargs="+", default=CHOICES, help="of --compress; none is always among them")
     parser.add_argument("--ranks", type=int, default=2, help="of the curves")
     parser.add_argument("--steps", type=int, default=500)
     parser.add_argument("--seeds", type=int, default=3)
     arguments = parser.parse_args()
     os.environ["HPCAI_LOSSLESS"] = "auto"  # as in a user's run without --compress
     comm = hpcai.init()
-    curves = json.loads(arguments.curves.read_text()) if arguments.curves.exists() else {}
     for model in arguments.models:
-        flags = {choice: f"{MODELS[model].format(text=arguments.text)} --compress {choice}" for choice in CHOICES}
-        for choice in CHOICES:
-            if comm.size == 1 and f"{model} {choice}" not in curves:
-                runs = [f"{flags[choice]} --seed {seed}" for seed in range(arguments.seeds)]
-                curves[f"{model} {choice}"] = [
-                    hpcai.run_threads(arguments.ranks, losses, run, arguments.steps)[0] for run in runs
-                ]
-                arguments.curves.write_text(json.dumps(curves))
-        if comm.size > 1:
-            times = interleaved(comm, {choice: Training(flags[choice], comm).step for choice in CHOICES}, 5, 5)
-            if comm.rank == 0:
-                print(f"\n{model}, {comm.size} ranks. {machine(comm)}\n")
-                report({choice: np.array(curves[f"{model} {choice}"]) for choice in CHOICES}, times)
+        base = MODELS[model].format(text=arguments.text)
+        flags = {choice: f"{base} --compress {choice}" for choice in ("none", *arguments.choices)}
+        if arguments.curves is None:
+            curves, step_s = train_in_turns(comm, flags, arguments.steps, arguments.seeds)
+        elif comm.size == 1:
+            write_curves(arguments, model, flags)
+            continue
+        else:
+            curves, step_s = time_stored_curves(comm, arguments.curves, model, flags)
+        if comm.rank == 0:
+            print(f"\n{model}, {comm.layout}. {machine(comm)}\n")
+            report(curves, step_s)
+
+
+def train_in_turns(comm: Communicator, flags: dict[str, str], steps: int, seeds: int) -> tuple[ByChoice, ByChoice]:
+    """Train with each choice on these ranks. Return the losses, (seeds, steps), and the slowest rank's seconds, (steps,).
+
+    The first step of a run is left out, since it connects the ranks and loads the kernels.
+    """
+    curves = {choice: np.zeros((seeds, steps)) for choice in flags}
+    step_s = {choice: np.zeros(steps) for choice in flags}
+    for seed in range(seeds):
+        trainings = {choice: Training(f"{flags[choice]} --seed {seed}", comm) for choice in flags}
+        for training in trainings.values():
+            training.step()
+        for first in range(0, steps, STEPS_PER_TURN):
+            for choice, training in trainings.items():
+                comm.barrier()
+                for step in range(first, min(steps, first + STEPS_PER_TURN)):
+                    begin = perf_counter()
+                    curves[choice][seed, step] = training.step()
+                    step_s[choice][step] += (perf_counter() - begin) / seeds
+    return curves, {choice: max(comm.allgather_object(seconds), key=np.sum) for choice, seconds in step_s.items()}
+
+
+def write_curves(arguments: argparse.Namespace, model: str, flags: dict[str, str]) -> None:
+    """Train on threads with each choice whose curves the file lacks, and add them to it."""
+    curves = json.loads(arguments.curves.read_text()) if arguments.curves.exists() else {}
+    for choice in flags:
+        if f"{model} {choice}" not in curves:
+            runs = [f"{flags[choice]} --seed {seed}" for seed in range(arguments.seeds)]
+            curves[f"{model} {choice}"] = [hpcai.run_threads(arguments.ranks, losses, run, arguments.steps)[0] for run in runs]
+            arguments.curves.write_text(json.dumps(curves))
+
+
+def time_stored_curves(comm: Communicator, path: Path, model: str, flags: dict[str, str]) -> tuple[ByChoice, ByChoice]:
+    """Return the stored losses, (seeds, steps), and for each step the median seconds of a few steps on these ranks."""
+    stored = json.loads(path.read_text())
+    curves = {choice: np.array(stored[f"{model} {choice}"]) for choice in flags}
+    times = interleaved(comm, {choice: Training(flags[choice], comm).step for choice in flags}, 5, 5)
+    return curves, {choice: np.full(curves[choice].shape[1], statistics.median(times[choice])) for choice in flags}
 
 
 def losses(comm: Communicator, flags: str, steps: int) -> list[float]:
@@ -66,16 +115,21 @@ def losses(comm: Communicator, flags: str, steps: int) -> list[float]:
     return [training.step() for _ in range(steps)]
 
 
-def report(curves: dict[str, np.ndarray], times: dict[str, list[float]]) -> None:
-    """Print a table in Markdown. curves: (seeds, steps) for each choice."""
+def report(curves: ByChoice, step_s: ByChoice) -> None:
+    """Print a table in Markdown. curves: (seeds, steps) for each choice. step_s: (steps,) for each choice."""
     window = curves["none"].shape[1] // 10
     smooth = {choice: np.convolve(runs.mean(0), np.full(window, 1 / window), "valid") for choice, runs in curves.items()}
     target = smooth["none"][7 * window]
-    print(f"| `--compress` | last loss | steps to {target:.3f} | step | time |\n|---|---|---|---|---|")
+    reached = {choice: np.flatnonzero(curve <= target) + window for choice, curve in smooth.items()}
+    uncompressed_s = step_s["none"][: reached["none"][0]].sum()
+    print(f"| `--compress` | last loss | steps to {target:.3f} | step | time | sooner |\n|---|---|---|---|---|---|")
     for choice, curve in smooth.items():
-        step_s, reached = statistics.median(times[choice]), np.flatnonzero(curve <= target) + window
-        steps, time = (reached[0], f"{reached[0] * step_s:.1f} s") if reached.size else ("not reached", "")
-        print(f"| {choice} | {curve[-1]:.4f} | {steps} | {1e3 * step_s:.1f} ms | {time} |")
+        steps, time, sooner = "not reached", "", ""
+        if reached[choice].size:
+            steps = reached[choice][0]
+            seconds = step_s[choice][:steps].sum()
+            time, sooner = f"{seconds:.1f} s", f"{uncompressed_s / seconds:.2f}x"
+        print(f"| {choice} | {curve[-1]:.4f} | {steps} | {1e3 * np.median(step_s[choice]):.1f} ms | {time} | {sooner} |")
 
 
 if __name__ == "__main__":
