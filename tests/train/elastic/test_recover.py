@@ -203,10 +203,10 @@ def test_a_parameter_server_that_dies_costs_nothing(tmp_path, undisturbed, strik
 @ulfm
 @pytest.mark.parametrize("strikes", ["1 backward 7", "2 reducing 7"])
 def test_compression_by_node_goes_on_with_uneven_nodes(tmp_path, strikes):
-    flags = ["--dtype", "f32", "--compress", "int8", "--compress-smallest", "1"]
-    train(1, options(tmp_path, *FLAGS, "--dtype", "f32", run="exact"))
-    code, err = struck(tmp_path, strikes, *flags, HPCAI_RANKS_PER_NODE="2")
+    flags = ["--dtype", "f32", "--optimizer", "sgd", "--lr", "0.1"]
+    train(1, options(tmp_path, *FLAGS, *flags, run="exact"))
+    code, err = struck(tmp_path, strikes, *flags, "--compress", "int8", "--compress-smallest", "1", HPCAI_RANKS_PER_NODE="2")
     assert code == 0, err
-    np.testing.assert_allclose(parameters(tmp_path / "run"), parameters(tmp_path / "exact"), atol=0.01)
+    np.testing.assert_allclose(parameters(tmp_path / "run"), parameters(tmp_path / "exact"), atol=2e-3)
     summary = json.loads((tmp_path / "run" / "summary.json").read_text())
     assert (summary["ranks"], summary["compression"]["sender"]) == (3, "node")
