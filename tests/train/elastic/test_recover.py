@@ -206,3 +206,15 @@ def test_a_rank_that_dies_between_nodes_costs_nothing(tmp_path, undisturbed, str
     code, err = struck(tmp_path, strikes, HPCAI_RANKS_PER_NODE="2")
     assert code == 0, err
     np.testing.assert_allclose(parameters(tmp_path / "run"), undisturbed, rtol=1e-9, atol=1e-11)
+
+
+@ulfm
+@pytest.mark.parametrize("strikes", ["1 backward 7", "2 reducing 7"])
+def test_compression_by_node_goes_on_with_uneven_nodes(tmp_path, strikes):
+    flags = ["--dtype", "f32", "--optimizer", "sgd", "--lr", "0.1"]
+    train(1, options(tmp_path, *FLAGS, *flags, run="exact"))
+    code, err = struck(tmp_path, strikes, *flags, "--compress", "int8", "--compress-smallest", "1", HPCAI_RANKS_PER_NODE="2")
+    assert code == 0, err
+    np.testing.assert_allclose(parameters(tmp_path / "run"), parameters(tmp_path / "exact"), atol=2e-3)
+    summary = json.loads((tmp_path / "run" / "summary.json").read_text())
+    assert (summary["ranks"], summary["compression"]["sender"]) == (3, "node")
