@@ -26,7 +26,7 @@ from hpcai.parallel.zero import Piece, ShardedGradients, WholeGradients
 State = Any
 T = TypeVar("T")
 
-Placement = Literal["replicated", "shard", "mirror", "per_rank", "owner_share", "global", "counter"]
+Placement = Literal["replicated", "shard", "mirror", "per_rank", "per_node", "owner_share", "global", "counter"]
 
 
 class PersistentArray(NamedTuple):
@@ -39,13 +39,15 @@ class PersistentArray(NamedTuple):
     shard        this rank's `pieces` of a flat array; another number of ranks cuts the whole array anew
     mirror       the pieces of `source_rank`, used if that rank is lost; not written
     per_rank     different on every rank, a slice of the flat layout from `start`; another number of ranks gets their mean
-    owner_share  a slice from `start` of which this rank uses only its own chunk: the residual of the means that it computes
+    per_node     this rank's chunk, from `start`, of the residual of its node's sum; another layout gets the same total
+    owner_share  this rank's chunk, from `start`, of an array that all ranks share: the residual of the means that it computes
     global       equal on every rank, in no layout: the first rank writes it; it is read only into the same layout
     counter      a JSON value, equal on every rank: `put` replaces the state's value, unless their types differ
 
     among: how many ranks, the first ones, have a per-rank array; 0: all.
     early: a step changes the array or counter before the step is decided; a repeated step undoes that change first.
     fallback: the name of the checkpoint's array to start from if the checkpoint has no array of this name.
+    has_owners: for a residual, whether its elements also have an "owner_share" on some rank.
     """
 
     name: str
@@ -59,6 +61,7 @@ class PersistentArray(NamedTuple):
     among: int = 0
     early: bool = False
     fallback: str = ""
+    has_owners: bool = False
 
 
 class Totals(NamedTuple):
@@ -96,7 +99,7 @@ class Buffers:
     params: the parameters that the optimizer updates, flat or a shard; stored: the parameters that ranks send and layers read
     (the same array, or a 16-bit copy); computed: the parameters that layers compute with, if they are a third array; grads: the
     gradients as sent, flat or a shard; optimizer: optimizer state by name; weights, gradients: the parameters and gradients as
-    layers access them; segments: the slices that this rank updates.
+    layers access them; segments: the slices that this rank updates; prefixed: `grads` with the `Setup.prefix` elements before it.
     """
 
     params: Array
@@ -107,6 +110,7 @@ class Buffers:
     weights: Sequence[Params]
     gradients: WholeGradients | ShardedGradients
     segments: list[UpdateSlices]
+    prefixed: Array | None = None
 
 
 class Setup(NamedTuple):
@@ -114,7 +118,8 @@ class Setup(NamedTuple):
 
     initial: the model's initial parameters, flat; dtype: of arithmetic; storage: the dtype in which parameters and gradients are
     stored and sent; buckets: slices of the gradient that are reduced together; units: slices of the layout of which each rank
-    owns a chunk; algorithm: of all-reduces; clip: the limit of the gradient's norm (0: none).
+    owns a chunk; algorithm: of all-reduces; clip: the limit of the gradient's norm (0: none); prefix: the number of
+    elements before the gradient that the all-reduce of the last bucket sums too (see train/step_sums.py).
     """
 
     model: Model
@@ -127,6 +132,7 @@ class Setup(NamedTuple):
     units: list[slice]
     algorithm: str
     clip: float
+    prefix: int = 0
 
 
 class StepReport(NamedTuple):

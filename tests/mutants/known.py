@@ -38,11 +38,6 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
         "def random_k(ratio: float, seed: int = 1) -> Codec:",
     ): _SEED,
     (
-        "hpcai/comm/algorithms/hierarchical.py",
-        "running = iter(()) if own is None else ring.stream(own, rail, op, levels.ranks, i % 2, tcp)",
-        "running = iter(()) if own is None else ring.stream(own, rail, op, levels.ranks, i % 3, tcp)",
-    ): "neighbouring blocks still have lanes of their own",
-    (
         "hpcai/comm/launch/host.py",
         'request = struct.pack("256s", name.encode()[:15])',
         'request = struct.pack("256s", name.encode()[:16])',
@@ -162,11 +157,6 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
         "return [slice(a, b) for a, b in zip(starts, [*starts[1:], len(layers)], strict=True)]",
         "return [slice(a, b) for a, b in zip(starts, [*starts[1:], len(layers)], strict=False)]",
     ): "both have one of each start",
-    (
-        "hpcai/checkpoint/format.py",
-        'for row, name in zip(arrays["memories"], residuals, strict=True):',
-        'for row, name in zip(arrays["memories"], residuals, strict=False):',
-    ): "a manifest without one residual for each data-parallel rank is refused before (consistency.py)",
     (
         "hpcai/data/preprocessing.py",
         "MAX_DEVIATIONS = 1e15",

@@ -72,7 +72,7 @@ def _rehearse(options: Options, comm: Communicator) -> None:
     options = auto_compress.resolve(options, dataset, comm)
     # Ranks that do not wait for each other have no common step time, so a rehearsal makes synchronous steps.
     options = dataclasses.replace(options, strategy=strategies.synchronous_equivalent(options), pulls="exact")
-    replica = new_replica(options, dataset, comm, resume.cut(options, comm))
+    replica = new_replica(options, dataset, comm, resume.cut(options, comm), bucket_bytes=resume.bucket_bytes(options, comm))
     if options.find_lr:
         if options.weights and comm.on_root(lambda: compatibility.fine_tunes(options)):
             initial_weights.initialize(options, replica, comm)
@@ -157,7 +157,7 @@ def _persistent_bytes(replica: Replica) -> dict[str, int]:
     frozen = {x.ctypes.data: x.nbytes for layer in (replica.base.params if replica.base else ()) for x in layer.values()}
     return memory_bytes(replica.buffers) | {
         "frozen parameters": sum(frozen.values()),
-        "compression": sum(size for entry, size in arrays if entry.name.startswith(("memory", "owed", "reducer."))),
+        "compression": sum(size for entry, size in arrays if entry.name.startswith(("memory", "residual", "owed", "reducer."))),
         "strategy": sum(size for entry, size in arrays if entry.name.startswith("outer.") or entry.name == "replica.public"),
         "copies of shards": sum(size for entry, size in arrays if entry.placement == "mirror"),
     }
