@@ -11,6 +11,8 @@ call, after they have compared it, and all get the same answer:
 
 from __future__ import annotations
 
+import math
+from functools import partial
 from time import perf_counter
 from typing import NamedTuple
 
@@ -39,7 +41,9 @@ CODED_BYTES, CODED_KINDS = 256 << 10, ("allreduce", "reduce_scatter", "allgather
 """These collectives may be coded, from so many bytes for each node on."""
 
 ZERO_COPY_BYTES = 4 << 20
-"""From so many bytes for each rank on, the saved copy outweighs the acknowledgments and the barrier that it takes."""
+"""From so many bytes for each rank on, the saved copy outweighs the acknowledgments and the barrier that it takes. Nodes of
+several ranks always copy: then the link stays busy while they work in shared memory.
+"""
 
 EAGER_PACING = Pacing(segment_bytes=60 << 10, depth=16)
 """For MPI over TCP, where a message of 64 KiB or more starts with a handshake, which waits behind queued data."""
@@ -47,8 +51,8 @@ EAGER_PACING = Pacing(segment_bytes=60 << 10, depth=16)
 TLS_PACING = Pacing(segment_bytes=512 << 10, depth=4)
 """Over TLS a message costs more time, and needs no handshake."""
 
-CONNECTIONS_PACING = Pacing(segment_bytes=256 << 10, depth=4)
-"""Few system calls, and the fold finds a segment in the cache."""
+CONNECTIONS_PACING = Pacing(segment_bytes=256 << 10, depth=3)
+"""Few system calls, the fold finds a segment in the cache, and TCP's acknowledgments wait behind little data."""
 
 FAST_BYTES_PER_S = 40e9 / 8
 """If MPI sends so much from a node, nothing else is tried."""
@@ -56,14 +60,17 @@ FAST_BYTES_PER_S = 40e9 / 8
 SLOW_BYTES_PER_S = 5e9 / 8
 """The codec is tried only if a rail sends less. Else coding takes longer than the bytes that it saves."""
 
-TRIAL_BYTES, LEAST_RAIL_BYTES = 1 << 20, 128 << 10
-"""What a node sends in one turn of a trial, and the least that each of its rails sends."""
+LONG_TURN_BYTES = 1 << 20
+"""What a node sends in a long turn of a trial, unless that would make the turns of its rails shorter than the short ones."""
 
-TURNS = 3
+SHORT_TURN_BYTES = 128 << 10
+"""What each rail sends in a short turn. It shows the cost of MPI's handshakes also where the link limits long turns."""
+
+LONG_TURNS, SHORT_TURNS = 3, 7
 """The timed turns of each way. One more comes first: in it MPI may connect, and a shaped link lets a burst through."""
 
-SPEEDUP = 1.1
-"""The connections must be so many times as fast as MPI."""
+SPEEDUP, LONG_SPEEDUP = 1.1, 0.95
+"""The connections must be so many times as fast as MPI: in the mean of both lengths, and in long turns alone."""
 
 TRIAL_DIGEST = 0x7472_6961_6C5F_5F5F
 """Stands for the digest of a call in trials."""
@@ -79,6 +86,17 @@ class Way(NamedTuple):
     link: Link = Link.MESSAGES
     pacing: Pacing | None = None
     has_fast_path: bool = True
+
+
+class Timing(NamedTuple):
+    """The seconds of a long and of a short turn in one way."""
+
+    long_s: float
+    short_s: float
+
+    def speedup_over(self, other: Timing) -> float:
+        """Return the geometric mean of both ratios."""
+        return math.sqrt(other.long_s / self.long_s * other.short_s / self.short_s)
 
 
 class Facts(NamedTuple):
@@ -113,7 +131,8 @@ class Links:
         self.transport, self.layout = transport, layout
         self._executor, self._coded = executor, coded
         self._place = Place(layout, transport.rank, layout.smallest)
-        self._rail_bytes = max(LEAST_RAIL_BYTES, TRIAL_BYTES // layout.smallest)
+        self._rail_bytes = max(SHORT_TURN_BYTES, LONG_TURN_BYTES // layout.smallest)
+        self._node_bytes = self._rail_bytes * layout.smallest
         self._has_chosen = False
         self.bytes_per_s: float | None = None
         self.messages = Way()
@@ -135,7 +154,7 @@ class Links:
             self._choose_link()
             self._has_chosen = True
         if (coding := self._coding_of(call, dtype)) is not None:
-            coding.update(self.transport, self._try_codec)
+            coding.update(self.transport, partial(self._try_codec, is_first=coding.trial is None))
 
     def way(self, call: Call, dtype: np.dtype, algorithm: str) -> Way:
         """Return the way of a long call."""
@@ -159,7 +178,8 @@ class Links:
     def _along_rails(self, call: Call) -> Way:
         if self.connections is None:
             return self.messages
-        if self.connections.has_zero_copy and call.array.nbytes >= ZERO_COPY_BYTES * len(self.layout.nodes) * self._place.rails:
+        is_worth_it = self.layout.largest == 1 and call.array.nbytes >= ZERO_COPY_BYTES * self.layout.size
+        if self.connections.has_zero_copy and is_worth_it:
             return Way(Link.ZERO_COPY, CONNECTIONS_PACING, has_fast_path=False)
         return Way(Link.CONNECTIONS, CONNECTIONS_PACING)
 
@@ -172,7 +192,7 @@ class Links:
         facts: list[Facts] = self.transport.exchange(own)
         is_slow = False
         if len(self.layout.nodes) > 1 and len({fact.network for fact in facts}) > 1:
-            self.bytes_per_s = self._try_links(all(fact.may_connect for fact in facts))
+            self.bytes_per_s = self._node_bytes / self._try_links(all(fact.may_connect for fact in facts))
             is_slow = self.bytes_per_s < min(FAST_BYTES_PER_S, SLOW_BYTES_PER_S * self._place.rails)
         settings = {fact.lossless for fact in facts}
         if "0" not in settings and ("1" in settings or is_slow):
@@ -181,51 +201,58 @@ class Links:
             self.coding = CodingChoice(self._coded.coder, shortest_bytes, is_automatic="1" not in settings)
 
     def _try_links(self, may_connect: bool) -> float:
-        """Choose the pacing of messages, and whether to connect. Return the bytes per second from a node in the fastest way."""
-        node_bytes = self._rail_bytes * self._place.rails
-        best_s = self._seconds(self.messages)
-        if node_bytes / best_s >= FAST_BYTES_PER_S or is_encrypted(self.transport):
-            return node_bytes / best_s
-        eager = Way(pacing=EAGER_PACING)
-        if (eager_s := self._seconds(eager)) < best_s:
-            self.messages = eager
-            best_s = eager_s
+        """Choose the pacing of messages, and whether to connect. Return the seconds of a long turn in the chosen way."""
+        probe_s = self._long_turn_s(self.messages)
+        if self._node_bytes / probe_s >= FAST_BYTES_PER_S or is_encrypted(self.transport):
+            return probe_s
+        best = Timing(probe_s, self._short_turn_s(self.messages))
+        eager = self._time(Way(pacing=EAGER_PACING))
+        if eager.speedup_over(best) > 1:
+            self.messages = Way(pacing=EAGER_PACING)
+            best = eager
         if may_connect:
-            best_s = self._try_connections(best_s)
-        return node_bytes / best_s
+            best = self._try_connections(best)
+        return best.long_s
 
-    def _try_connections(self, messages_s: float) -> float:
-        """Connect, and keep the connections if they are faster. Return the seconds of the way that is chosen."""
+    def _try_connections(self, messages: Timing) -> Timing:
+        """Connect, and keep the connections if they are faster. Return the timing of the chosen way."""
         assert isinstance(self._executor, NativeExecutor)
         connections = tcp_ring.connect(self.transport, self._place.rail)
         if connections is None:
-            return messages_s
+            return messages
         self._executor.use(connections)
-        connections_s = self._seconds(Way(Link.CONNECTIONS, CONNECTIONS_PACING))
-        if SPEEDUP * connections_s > messages_s:
+        timing = self._time(Way(Link.CONNECTIONS, CONNECTIONS_PACING))
+        if timing.speedup_over(messages) < SPEEDUP or messages.long_s / timing.long_s < LONG_SPEEDUP:
             self._executor.use(None)
             connections.close()
-            return messages_s
+            return messages
         self.connections = connections
-        tcp_ring.announce(self.transport, connections, messages_s / connections_s)
-        return connections_s
+        tcp_ring.announce(self.transport, connections, timing.speedup_over(messages))
+        return timing
 
-    def _try_codec(self) -> lossless_choice.Trial:
-        assert self.coding is not None and self.bytes_per_s is not None
-        node_bytes = self._rail_bytes * self._place.rails
-        if self.coding.trial is not None:  # else the link has just been timed
-            self.bytes_per_s = node_bytes / self._seconds(self._along_rails(Call("allreduce")))
-        coded_s = self._seconds(self.messages._replace(link=Link.CODED))
-        return lossless_choice.Trial(node_bytes, plain_s=node_bytes / self.bytes_per_s, coded_s=coded_s)
+    def _try_codec(self, is_first: bool) -> lossless_choice.Trial:
+        if self.bytes_per_s is None or not is_first:  # before the first trial the link has just been timed
+            self.bytes_per_s = self._node_bytes / self._long_turn_s(self._along_rails(Call("allreduce")))
+        coded_s = self._long_turn_s(self.messages._replace(link=Link.CODED))
+        return lossless_choice.Trial(self._node_bytes, plain_s=self._node_bytes / self.bytes_per_s, coded_s=coded_s)
 
-    def _seconds(self, way: Way) -> float:
+    def _time(self, way: Way) -> Timing:
+        return Timing(self._long_turn_s(way), self._short_turn_s(way))
+
+    def _long_turn_s(self, way: Way) -> float:
+        return self._turn_s(way, self._rail_bytes, LONG_TURNS)
+
+    def _short_turn_s(self, way: Way) -> float:
+        return self._turn_s(way, SHORT_TURN_BYTES, SHORT_TURNS)
+
+    def _turn_s(self, way: Way, rail_bytes: int, turns: int) -> float:
         """Return the median time of a turn. It is a mean over the ranks, since a rank that ends early waits in the next turn."""
-        x = np.resize(np.random.default_rng(self.transport.rank).standard_normal(1 << 14, np.float32), self._rail_bytes // 4)
+        x = np.resize(np.random.default_rng(self.transport.rank).standard_normal(1 << 14, np.float32), rail_bytes // 8 * 2)
         schedule = _trial_schedule(self._place, Call("allreduce", x.size, 4), way.pacing or pacing_of(self.transport))
         executor = self.executor_of(way)
         executor.add(TRIAL_DIGEST, Program(schedule, x.dtype, "sum", link=way.link))
         times = [perf_counter()]
-        for _ in range(1 + TURNS):
+        for _ in range(1 + turns):
             if executor.run(TRIAL_DIGEST, x, "a trial of the link") != DONE:
                 raise RankFailed("all ranks try the link, but their comparison came out wrong: a rank failed in it")
             times.append(perf_counter())
@@ -233,13 +260,12 @@ class Links:
 
 
 def _trial_schedule(place: Place, call: Call, pacing: Pacing) -> Schedule:
-    """Return one step of each lap of a ring: it takes as long as an all-reduce on two nodes, however many there are."""
+    """Return one step of each lap of a ring, on an even number of elements: an all-reduce on two nodes, however many there are."""
     builder = Builder(pacing)
     opening.agree(builder, place)
     if (rail := place.rail) is not None:
         count = ceil_div(call.array.nbytes // 2, pacing.segment_bytes)
-        halves = call.array.at(0, call.length // 2 * 2 * call.itemsize).cut(2, call.itemsize)
-        first, second = (half.cut(count, call.itemsize) for half in halves)
+        first, second = (half.cut(count, call.itemsize) for half in call.array.cut(2, call.itemsize))
         arrivals = [*(ring.Arrival(segment, folds=True) for segment in second), *map(ring.Arrival, first)]
         ring.stream(builder, rail.peer(1), first + second, rail.peer(-1), arrivals, min(count, pacing.depth))
     return builder.finish(widens=False)
