@@ -23,7 +23,7 @@ import numpy as np
 
 import hpcai
 from bench.harness import interleaved, machine, size_of
-from hpcai.comm.algorithms import zero_copy
+from hpcai.comm import links
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch import host
 
@@ -40,6 +40,8 @@ def main() -> None:
     if shape.nodes != 2 or not shape.per_node:
         parser.error(f"expected 2 hosts with as many ranks each, got {shape.nodes}; start it by bench/two_hosts.sh")
     outgoing, incoming = connect(comm)
+    other = comm.split(0)
+    assert other is not None
     if comm.rank == 0:
         print(f"{machine(comm)}; Gbit/s from each host; ranks a host: {shape.per_node}\n")
         print("| bytes | `send` | `splice` | hpcai, copying | hpcai | hpcai / copying | hpcai / the faster plain way |")
@@ -53,7 +55,7 @@ def main() -> None:
         sides: dict[str, Callable[[], Any]] = {
             f"{way} {piece}": partial(plain, senders[way], incoming, share, piece) for way in senders for piece in PIECES
         }
-        sides |= {"copying": partial(copying, comm, x), "hpcai": partial(comm.allreduce, x)}
+        sides |= {"copying": partial(copying, other, x), "hpcai": partial(comm.allreduce, x)}
         times = interleaved(comm, sides, arguments.turns, max(1, (8 << 20) // x.nbytes))
         rates = {name: 8e-9 * x.nbytes / np.array(values) for name, values in times.items()}
         rivals = [max((rates[f"{way} {piece}"] for piece in PIECES), key=np.median) for way in senders]
@@ -109,10 +111,11 @@ def plain(send: Callable[[np.ndarray], int], incoming: socket.socket, share: np.
 
 
 def copying(comm: Communicator, x: np.ndarray) -> None:
-    """All-reduce without zero-copy sends."""
-    threshold, zero_copy.LEAST_BYTES = zero_copy.LEAST_BYTES, 1 << 60
+    """All-reduce without zero-copy sends. The communicator must make no other calls, since it keeps a call's schedule."""
+    threshold = links.ZERO_COPY_BYTES
+    links.ZERO_COPY_BYTES = 1 << 60
     comm.allreduce(x)
-    zero_copy.LEAST_BYTES = threshold
+    links.ZERO_COPY_BYTES = threshold
 
 
 if __name__ == "__main__":

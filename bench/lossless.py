@@ -21,7 +21,6 @@ import numpy as np
 import hpcai
 from bench.harness import interleaved, machine, size_of
 from bench.trainings import Training
-from hpcai.comm.algorithms import lossless_choice
 from hpcai.comm.communicator import Communicator
 from hpcai.core.xp import DTYPES
 
@@ -86,7 +85,8 @@ def compare(comm: Communicator, name: str, make: Callable[[Communicator], Side],
         results.append(result)
         calls[setting]()  # the ranks choose
     family = set(comm.family) - known
-    choices = [choice for member in family for choice in lossless_choice.choices_of(member.transport).values()]
+    between_nodes = [member for member in family if len(member.layout.nodes) > 1]
+    choices = [member.runner.links.coding for member in between_nodes if member.runner.links.coding is not None]
     times = interleaved(comm, calls, rounds, inner)
     plain, coded = (sum(getattr(choice.coder, count) for choice in choices) for count in ("plain_bytes", "coded_bytes"))
     same = all(comm.allgather_object(results[0].tobytes() == results[1].tobytes()))

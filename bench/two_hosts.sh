@@ -122,6 +122,8 @@ if [ "${MPI:-openmpi}" = mpich ]; then # its UCX would go round the link through
     launch=(mpiexec -launcher ssh -launcher-exec "$work/agent" -hosts "10.77.7.1:$per_host,10.77.7.2:$per_host" -iface eth0
         -n $((2 * per_host)))
 elif [ "${MPI:-}" = intel ]; then
+    prefix=$(dirname "$(dirname "$(command -v mpiexec)")")
+    export I_MPI_ROOT=${I_MPI_ROOT:-$prefix} FI_PROVIDER_PATH=${FI_PROVIDER_PATH:-$prefix/lib/libfabric:$prefix/lib}
     export I_MPI_FABRICS=ofi FI_PROVIDER=tcp FI_TCP_IFACE=eth0 I_MPI_PIN=0
     launch=(mpiexec -bootstrap ssh -bootstrap-exec "$work/agent" -hosts 10.77.7.1,10.77.7.2 -iface eth0 -ppn "$per_host"
         -n $((2 * per_host)))

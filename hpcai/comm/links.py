@@ -70,7 +70,9 @@ LONG_TURNS, SHORT_TURNS = 3, 7
 """The timed turns of each way. One more comes first: in it MPI may connect, and a shaped link lets a burst through."""
 
 SPEEDUP, LONG_SPEEDUP = 1.1, 0.95
-"""The connections must be so many times as fast as MPI: in the mean of both lengths, and in long turns alone."""
+"""The connections must be SPEEDUP times as fast as MPI in long turns, or in the mean of both lengths with long turns
+at least LONG_SPEEDUP times as fast.
+"""
 
 TRIAL_DIGEST = 0x7472_6961_6C5F_5F5F
 """Stands for the digest of a call in trials."""
@@ -191,7 +193,7 @@ class Links:
         )
         facts: list[Facts] = self.transport.exchange(own)
         is_slow = False
-        if len(self.layout.nodes) > 1 and len({fact.network for fact in facts}) > 1:
+        if len(self.layout.nodes) > 1 and not _is_one_machine(facts):
             self.bytes_per_s = self._node_bytes / self._try_links(all(fact.may_connect for fact in facts))
             is_slow = self.bytes_per_s < min(FAST_BYTES_PER_S, SLOW_BYTES_PER_S * self._place.rails)
         settings = {fact.lossless for fact in facts}
@@ -222,12 +224,14 @@ class Links:
             return messages
         self._executor.use(connections)
         timing = self._time(Way(Link.CONNECTIONS, CONNECTIONS_PACING))
-        if timing.speedup_over(messages) < SPEEDUP or messages.long_s / timing.long_s < LONG_SPEEDUP:
+        long_speedup = messages.long_s / timing.long_s
+        speedup = max(long_speedup, timing.speedup_over(messages))
+        if speedup < SPEEDUP or long_speedup < LONG_SPEEDUP:
             self._executor.use(None)
             connections.close()
             return messages
         self.connections = connections
-        tcp_ring.announce(self.transport, connections, timing.speedup_over(messages))
+        tcp_ring.announce(self.transport, connections, speedup)
         return timing
 
     def _try_codec(self, is_first: bool) -> lossless_choice.Trial:
@@ -257,6 +261,10 @@ class Links:
                 raise RankFailed("all ranks try the link, but their comparison came out wrong: a rank failed in it")
             times.append(perf_counter())
         return float(np.median(np.mean(self.transport.exchange(np.diff(times)[1:].tolist()), axis=0)))
+
+
+def _is_one_machine(facts: list[Facts]) -> bool:
+    return len({fact.network for fact in facts}) == 1
 
 
 def _trial_schedule(place: Place, call: Call, pacing: Pacing) -> Schedule:

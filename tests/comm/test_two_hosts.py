@@ -10,13 +10,19 @@ from pathlib import Path
 import pytest
 
 from hpcai.checkpoint import format
+from hpcai.comm import cost_model
+from hpcai.comm.algorithms import counter, table
+from hpcai.comm.algorithms.schedule import Call
+from hpcai.comm.layout import Layout
 from hpcai.train.checkpoints import resume
 from tests.command import MPIRUN, descendants, end_with_this_process, environment, run, wait_for
 
 SCRIPT = Path(__file__).parents[2] / "bench" / "two_hosts.sh"
 PROGRAM = """
-import numpy as np, hpcai
+import sys, numpy as np, hpcai
 from hpcai.comm.background import Background
+from hpcai.comm import links
+links.SPEEDUP = links.LONG_SPEEDUP = float(sys.argv[1])
 comm = hpcai.init()
 assert not comm.shares_memory and comm.selection().shape.nodes == 2
 carrier = Background()
@@ -29,7 +35,8 @@ for algorithm in ("auto", "ring", "halving_doubling", "hierarchical"):
             assert (x == ((np.arange(n) % 61) * (comm.size * (comm.size + 1) // 2)).astype(name)).all(), (algorithm, name, n)
 x = (np.arange(1 << 22) % 61 * (comm.rank + 1)).astype(np.float32)  # long enough to be sent without a copy
 assert (comm.allreduce(x) == np.arange(1 << 22) % 61 * (comm.size * (comm.size + 1) // 2)).all()
-print("fine", comm.rank)
+assert (comm.runner.links.connections is not None) == (links.SPEEDUP == 0)
+sys.stdout.write(f"fine {comm.rank}\\n")
 """
 
 
@@ -68,14 +75,49 @@ def namespaces(process):
     return list(Path("/run/netns").glob(f"hpcai-{process.pid}-*"))
 
 
+@pytest.mark.parametrize("speedup", ["0", "inf"], ids=["connections", "messages"])
 @pytest.mark.parametrize("per_host", [1, 2])
-def test_every_algorithm_across_a_link(per_host, tmp_path):
+def test_every_algorithm_across_a_link(per_host, speedup, tmp_path):
     if why := refused():
         pytest.skip(why)
     program = tmp_path / "program.py"
     program.write_text(PROGRAM)
-    lines = across(per_host, program).splitlines()
+    lines = across(per_host, program, speedup).splitlines()
     assert sorted(line for line in lines if line.startswith("fine")) == [f"fine {rank}" for rank in range(2 * per_host)]
+
+
+COUNTING = """
+import pathlib, sys, numpy as np, hpcai
+from hpcai.comm import links
+links.SPEEDUP = links.LONG_SPEEDUP = float(sys.argv[1])
+comm = hpcai.init()
+x = np.ones(25 << 18, np.float32)
+def sent():
+    comm.barrier()
+    count = int(pathlib.Path("/sys/class/net/eth0/statistics/tx_bytes").read_text())
+    comm.barrier()
+    return count
+comm.allreduce(x)  # with the trials
+before = sent()
+comm.allreduce(x)
+sys.stdout.write(f"sent {comm.layout.node_of(comm.rank)} {sent() - before}\\n")
+"""
+
+
+@pytest.mark.parametrize("speedup", ["0", "inf"], ids=["connections", "messages"])
+def test_the_interfaces_count_the_bytes_that_the_counter_predicts(speedup, tmp_path):
+    """Headers and acknowledgments add up to 7 % if packets are cut at the interface's MTU."""
+    if why := refused():
+        pytest.skip(why)
+    layout, call = Layout.of_sizes([2, 2]), Call("allreduce", 25 << 18, 4)
+    algorithm = cost_model.choose_for(call, table.WorldShape.of(layout), cost_model.Constants())
+    program = tmp_path / "program.py"
+    program.write_text(COUNTING)
+    lines = [line.split() for line in across(2, program, speedup).splitlines() if line.startswith("sent")]
+    assert len(lines) == 4
+    for _, node, sent in lines:
+        counted = counter.bytes_leaving(layout, int(node), lambda rank: table.build(layout, rank, call, algorithm))
+        assert counted <= int(sent) <= 1.07 * counted
 
 
 def test_reproducible_training_gives_the_same_bits_across_a_link_as_on_one_rank(tmp_path):

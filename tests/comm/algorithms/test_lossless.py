@@ -1,20 +1,22 @@
 """The lossless codec below the algorithms: the same bits as without it, fewer bytes, and the same choice on all ranks."""
 
-import threading
+import contextlib
 from functools import partial
 from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
-from hpcai.comm import background, threads
-from hpcai.comm.algorithms import halving, lossless, lossless_choice, ring
+from hpcai.comm import background, cost_model, links, threads
+from hpcai.comm.algorithms import lossless, lossless_choice
 from hpcai.comm.transport.threads import ThreadTransport
 from hpcai.core.xp import DTYPES
+from hpcai.errors import RankMismatch
 from hpcai.ops import native
 from hpcai.train.loop import fit
 from tests import device
-from tests.comm.transport.test_tcp_ring import connected
+from tests.comm.pacing import cut_finely
+from tests.comm.ways import made_up_trials
 from tests.ops.test_lossless import values
 from tests.train.test_loop import final, options
 
@@ -22,21 +24,23 @@ pytestmark = pytest.mark.skipif(not native.is_native(), reason="only the kernels
 
 KINDS = ("normal", "some special", "many zeros", "random bits", "subnormal")
 
+TRIAL_CODED_BYTES = 417
+"""Of the 500 bytes of a made-up trial."""
+
 
 @pytest.fixture
 def short(monkeypatch):
     """Short arrays are coded, in several pieces."""
-    monkeypatch.setattr(ring, "CONNECTED_BYTES", 256)
-    monkeypatch.setattr(halving, "CODED_BYTES", 256)
-    monkeypatch.setattr(halving, "CODED_EXCHANGE_BYTES", 2048)
-    monkeypatch.setattr(lossless, "PIECE_BYTES", 4096)
+    monkeypatch.setattr(links, "LONG_BYTES", 0)
+    monkeypatch.setattr(links, "CODED_BYTES", 256)
+    monkeypatch.setattr(cost_model, "choose_for", lambda call, *more: "hierarchical")
+    cut_finely(monkeypatch, 4096)
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "1")
 
 
 def coded_bytes(comm):
-    return sum(
-        choice.coder.coded_bytes for member in comm.family for choice in lossless_choice.choices_of(member.transport).values()
-    )
+    choices = [member.runner.links.coding for member in comm.family if member.size > 1]
+    return sum(choice.coder.coded_bytes for choice in choices if choice is not None)
 
 
 def on_and_off(monkeypatch, size, program):
@@ -91,6 +95,7 @@ def test_the_collectives_of_zero_give_the_same_bits_also_on_unaligned_arrays(siz
 
 def test_nodes_of_different_sizes_give_the_same_bits_with_a_trial_and_with_the_codec(short, monkeypatch):
     """One of the five ranks has no rail, and codes nothing."""
+    made_up_trials(monkeypatch, gbit=1, coded=0.85)
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "3")
 
     def program(comm):
@@ -101,7 +106,7 @@ def test_nodes_of_different_sizes_give_the_same_bits_with_a_trial_and_with_the_c
         monkeypatch.setenv("HPCAI_LOSSLESS", setting)
         runs[setting] = threads.run(5, program)
     assert len({result for run in runs.values() for result, _ in run}) == 1
-    assert sum(has_coded for _, has_coded in runs["1"]) == 4
+    assert sum(has_coded for _, has_coded in runs["1"]) == sum(has_coded for _, has_coded in runs["auto"]) == 4
 
 
 def test_arrays_on_a_device_are_coded_on_their_way_through_the_hosts(short, monkeypatch):
@@ -109,23 +114,6 @@ def test_arrays_on_a_device_are_coded_on_their_way_through_the_hosts(short, monk
     on_and_off(
         monkeypatch, 2, lambda comm: device.off(comm.allreduce(device.on(cupy, values("normal", 5000, seed=comm.rank)))).tobytes()
     )
-
-
-@pytest.mark.parametrize("dtype", ["f32", "bf16"])
-@pytest.mark.parametrize("size", [2, 3])
-def test_connections_carry_the_frames_and_give_the_same_bits(size, dtype, short):
-    """Two ranks exchange whole arrays. The last array has pieces of the full size that do not compress."""
-
-    def program(comm, tcp):
-        coded = ring.CodedRing(comm.transport, tcp, lossless.LinkCoder())
-        for kind, n, op in (*((kind, 9001, op) for kind in KINDS for op in ("mean", "min")), ("random bits", 4096 * size, "sum")):
-            arrays = [values(kind, n, dtype, comm.rank) for _ in range(3)]
-            for x, way in zip(arrays, (coded, tcp, None), strict=True):
-                for pending in ring.stream(x, comm.transport, op, tcp=way):
-                    pending.wait()
-            assert len({x.tobytes() for x in arrays}) == 1, (kind, op)
-
-    connected(size, program)
 
 
 @pytest.mark.parametrize(
@@ -156,7 +144,8 @@ def test_training_gives_the_same_bits_also_if_the_codec_changes_at_a_resume(size
         chosen = options(tmp_path, *flags.split(), "--hidden", "64", "--steps", str(steps), "--resume", "auto", run=run)
         coded = []
         with monkeypatch.context() as patch:
-            patch.setattr(lossless, "_decode", lambda *args, coded=coded, decode=lossless._decode: coded.append(decode(*args)))
+            decode = lossless._decode_into
+            patch.setattr(lossless, "_decode_into", lambda *args, coded=coded, decode=decode: coded.append(1) or decode(*args))
             threads.run(size, partial(fit, chosen))
         assert bool(coded) == (setting == "1")
     plain, *others = ({name: x.tobytes() for name, x in final(tmp_path, run).items()} for run in ("plain", "coded", "resumed"))
@@ -169,7 +158,7 @@ def calls_coded(comm, kinds, n=4000):
     for kind in kinds:
         comm.allreduce(arrays[kind], "max", algorithm="ring")
         counts.append(coded_bytes(comm))
-    return (np.diff(counts) > 0).tolist()
+    return (np.diff(counts) > TRIAL_CODED_BYTES).tolist()
 
 
 @pytest.fixture
@@ -177,12 +166,15 @@ def trials(short, monkeypatch):
     """The trials' times as fractions of the plain time, in place of measured times. The last one repeats."""
     fractions = []
 
-    def made_up(transport, nbytes, mean):
-        transport.trials = getattr(transport, "trials", 0) + 1
-        return [1.0, fractions[min(transport.trials, len(fractions)) - 1], 0.834]
+    def made_up(self, is_first):
+        self.trials = getattr(self, "trials", 0) + 1
+        self.coding.coder.plain_bytes += 500
+        self.coding.coder.coded_bytes += TRIAL_CODED_BYTES
+        return lossless_choice.Trial(1024, 1.0, fractions[min(self.trials, len(fractions)) - 1])
 
     monkeypatch.delenv("HPCAI_LOSSLESS", raising=False)
-    monkeypatch.setattr(lossless_choice, "time_both_ways", made_up)
+    made_up_trials(monkeypatch, gbit=1)
+    monkeypatch.setattr(links.Links, "_try_codec", made_up)
     for name, value in {"CODED_CALLS": 3, "SHORT_PAUSE": 2, "LONG_PAUSE": 4, "SECOND_TRIALS": (3,), "TRIAL_EVERY": 12}.items():
         monkeypatch.setattr(lossless_choice, name, value)
     return fractions
@@ -220,15 +212,16 @@ def test_an_array_too_short_to_outweigh_the_trial_s_overhead_is_not_coded(trials
     assert threads.run(2, lambda comm: [calls_coded(comm, ["normal"], n)[0] for n in (160, 165)])[0] == [False, True]
 
 
-def test_ranks_of_one_node_run_no_trial(trials, monkeypatch):
+def test_ranks_of_one_machine_run_no_trial(trials, monkeypatch):
     monkeypatch.delenv("HPCAI_RANKS_PER_NODE")
+    monkeypatch.setattr(links, "_is_one_machine", lambda facts: True)
     assert threads.run(2, calls_coded, ["normal"]) == [[False]] * 2
 
 
 @pytest.mark.parametrize("settings, expected", [(("1", "", "auto"), True), (("1", "0", "1"), False), (("", "", "0"), False)])
 def test_ranks_with_different_variables_agree(settings, expected, trials, monkeypatch):
     unread = list(settings)
-    monkeypatch.setattr(lossless_choice, "environment", SimpleNamespace(value_of=lambda name: unread.pop()))
+    monkeypatch.setattr(links, "environment", SimpleNamespace(value_of=lambda name: unread.pop()))
     assert threads.run(3, calls_coded, ["normal"]) == [[expected]] * 3
 
 
@@ -238,24 +231,26 @@ def test_a_measurement_switches_the_codec_off(trials):
     def program(comm):
         with lossless_choice.switched_off():
             inside = calls_coded(comm, ["normal"])
-        return inside + calls_coded(comm, ["normal"]), str(lossless_choice.choices_of(comm.transport)["ring"])
+        return inside + calls_coded(comm, ["normal"]), str(comm.runner.links.coding)
 
     assert threads.run(2, program)[0] == ([False, True], "on (1.18x as fast in a trial)")
 
 
-def test_the_trial_takes_medians_of_the_ranks_means_without_the_first_turn(monkeypatch):
-    """By a made-up clock: each rank has its own."""
-    clock = threading.local()
-    monkeypatch.setattr(lossless_choice, "perf_counter", lambda: getattr(clock, "now", 0.0))
-
-    def mean(seconds, x, coder):
-        clock.now = getattr(clock, "now", 0.0) + seconds.pop(0) / 1024
-        if coder is not None:
-            coder.plain_bytes, coder.coded_bytes = 4, 3
+def test_a_rank_that_alone_switches_the_codec_off_takes_no_frame_for_values(short, monkeypatch):
+    monkeypatch.setenv("HPCAI_LOSSLESS", "1")
 
     def program(comm):
-        seconds = [900, 20, 8, 5, 8, 70, 9, 6, 1, 6, 8, 6] if comm.rank else [1, 1, 2, 7, 2, 7, 2, 7, 2, 7, 2, 2]
-        with_untimed = [call for timed in seconds for call in (500, timed)]
-        return lossless_choice.time_both_ways(comm.transport, 1024, partial(mean, with_untimed))
+        x = np.ones(4000, np.float32)
+        with lossless_choice.switched_off() if comm.rank else contextlib.nullcontext(), pytest.raises(RankMismatch):
+            comm.allreduce(x)
+        return (x == 1).all()
 
-    assert threads.run(2, program) == [[5 / 1024, 6.5 / 1024, 0.75]] * 2
+    assert threads.run(2, program) == [True, True]
+
+
+def test_a_later_trial_times_both_ways_again(short, monkeypatch):
+    monkeypatch.delenv("HPCAI_LOSSLESS", raising=False)
+    monkeypatch.setattr(lossless_choice, "SECOND_TRIALS", (2,))
+    timed = made_up_trials(monkeypatch, gbit=1, coded=1.2)
+    threads.run(2, calls_coded, ["normal"] * 4)
+    assert [way.link.name for way in timed[4:]] == ["CODED", "MESSAGES", "CODED"]

@@ -122,22 +122,28 @@ def test_a_rank_that_stops_within_an_exchange_of_objects_is_named(late, shared, 
 
 
 TRANSFER = """
-import os, signal, sys
+import os, signal, time
 import numpy as np
+import pytest
 import hpcai
-from hpcai.comm.algorithms import ring
-from hpcai.comm.transport import tcp_ring
-ring._are_faster = lambda transport, candidate: True
+from hpcai.comm.algorithms import table
+from hpcai.comm.transport.shared_memory.node import DONE
+from tests.comm.ways import made_up_trials
+made_up_trials(pytest.MonkeyPatch(), connections=0.5)
 comm = hpcai.init()
-x, inner = np.ones(1 << 20), tcp_ring.Transfer.wait
-comm.allreduce(x, algorithm="ring")
-def struck(transfer):
-    if (transfer.activity == "a collective") == {agreeing}:
-        {strike}
-    inner(transfer)
+comm.allreduce(np.ones(1 << 16), algorithm="ring")
+connections, build = comm.runner.links.connections, table.build
+assert connections is not None
+def first_half(*arguments):
+    schedule = build(*arguments)
+    return schedule._replace(steps=schedule.steps[: len(schedule.steps) // 2])
 if comm.rank == 1:
-    tcp_ring.Transfer.wait = struck
-comm.allreduce(x, algorithm="ring")
+    if not {agreeing}:
+        table.build = first_half
+        comm.runner.agree = lambda key, name: DONE
+        comm.allreduce(np.ones(1 << 20), algorithm="ring")
+    {strike}
+comm.allreduce(np.ones(1 << 20), algorithm="ring")
 print("not struck")
 """
 STRIKES = {
@@ -154,16 +160,25 @@ STRIKES = {
 @pytest.mark.parametrize("ranks, agreeing", [(2, True), (2, False), (3, False)])
 @pytest.mark.parametrize("how", STRIKES)
 def test_a_rank_struck_during_a_long_transfer_ends_the_job_with_one_report(how, ranks, agreeing, tmp_path):
-    """Over the connections to its neighbours: in the midst of an array, or while ranks agree on the call."""
+    """With connections to its neighbors: in the midst of an array, or while ranks agree on the call."""
     strike, words, others = STRIKES[how]
     (tmp_path / "program.py").write_text(TRANSFER.format(strike=strike, agreeing=agreeing))
-    process = start(ranks, program=(str(tmp_path / "program.py"),), HPCAI_TIMEOUT_S="3", HPCAI_NODE="0")
+    process = start(ranks, program=(str(tmp_path / "program.py"),), HPCAI_TIMEOUT_S="3", HPCAI_RANKS_PER_NODE="1")
     out, err = process.communicate(timeout=LIMIT_S)
     assert process.returncode != 0
     assert "not struck" not in out
     assert all(word in err for word in words), err
     assert not any(word in err for word in others), err
     assert err.count("StallError") == (how == "frozen"), err
+
+
+def test_a_neighbor_whose_connections_end_has_failed(tmp_path):
+    (tmp_path / "program.py").write_text(TRANSFER.format(strike="connections.close(); time.sleep(1000)", agreeing=False))
+    process = start(2, program=(str(tmp_path / "program.py"),), HPCAI_RANKS_PER_NODE="1")
+    out, err = process.communicate(timeout=LIMIT_S)
+    assert process.returncode != 0
+    assert "not struck" not in out
+    assert "RankFailed: another rank failed while rank 0 waited in allreduce, on a connection to a neighbor" in err, err
 
 
 COMING = """
