@@ -38,9 +38,11 @@ STARTING := tests/train/elastic/test_recover.py tests/train/test_script.py tests
     tests/torch/test_suite.py tests/monitor/test_servers.py tests/monitor/test_command.py tests/shrink/test_command.py \
     tests/comm/transport/tls/test_jobs.py tests/comm/test_shared_jobs.py tests/registry/test_serving.py tests/torch/test_elastic.py tests/torch/test_command.py tests/torch/test_libraries.py
 
-# Tests of the kernels' callers, for `make asan`. Collectives are tested only in shared memory, on 3 threads.
+# Tests of the kernels' callers, for `make asan`. Collectives run in shared memory on 3 threads, and by the native executor on 3 processes.
 CHECKED := tests/ops tests/data/test_svmlight.py tests/compress tests/reduce tests/optim tests/nn/test_arguments.py tests/nn/test_sequence.py \
     tests/comm/transport/shared_memory/test_node.py tests/comm/test_collectives.py
+SANITIZED = LD_PRELOAD="$$($(CXX) -print-file-name=libasan.so) $$($(CXX) -print-file-name=libstdc++.so)" \
+    ASAN_OPTIONS=detect_leaks=0 UBSAN_OPTIONS=print_stacktrace=1 HPCAI_KERNELS=required
 
 # One case of each test, always the same.
 ONE_CASE := HPCAI_SHARE=1000+ HPCAI_SHARE_SEED=0
@@ -99,8 +101,8 @@ asan: $(VENV)/dev-$(MPI)  ## tests of the kernels' callers with AddressSanitizer
 	cmake --build build/asan/kernels
 	rm -rf build/asan/tree && mkdir build/asan/tree && cp -rp hpcai tests bench pyproject.toml build/asan/tree
 	rm -f build/asan/tree/hpcai/_native*.so && cp build/asan/kernels/_native*.so build/asan/tree/hpcai
-	cd build/asan/tree && LD_PRELOAD="$$($(CXX) -print-file-name=libasan.so) $$($(CXX) -print-file-name=libstdc++.so)" \
-	    ASAN_OPTIONS=detect_leaks=0 UBSAN_OPTIONS=print_stacktrace=1 HPCAI_KERNELS=required pytest -n 2 --timeout 600 -k "not test_collectives or (node and -3])" $(CHECKED)
+	cd build/asan/tree && $(SANITIZED) pytest -n 2 --timeout 600 -k "not test_collectives or (node and -3])" $(CHECKED)
+	cd build/asan/tree && HPCAI_SHARE=1 mpirun -n 3 env $(SANITIZED) pytest -q tests/comm/executors tests/comm/test_fuzz.py
 
 tsan:  ## the node's collectives with ThreadSanitizer, on ranks that are threads
 	cmake -S . -B build/tsan -DHPCAI_HARNESS=ON -DCMAKE_CXX_FLAGS="-fsanitize=thread -Wno-tsan -g"
@@ -145,9 +147,9 @@ torch-suite: $(VENV)/dev-$(MPI)  ## PyTorch's own tests of torch.distributed, on
 big: $(VENV)/dev-$(MPI)  ## more than 2**31 elements; needs 20 GiB of memory
 	mpirun -n 2 pytest -m big --timeout 600
 
-fuzz: $(VENV)/dev-$(MPI)  ## 100,000 random collectives on 1 to 8 ranks: with cross-memory attach, without it, and by messages alone
+fuzz: $(VENV)/dev-$(MPI)  ## random collectives on 1 to 8 ranks, on one node and on several: with cross-memory attach, without it, and by messages alone
 	for pair in $(FUZZ); do for way in HPCAI_REACH=1 HPCAI_REACH=0 HPCAI_NODE=0; do \
-	    env $$way HPCAI_FUZZ=$${pair#*:} HPCAI_FUZZ_SEED=$(SEED) mpirun -n $${pair%:*} pytest -q -rP tests/comm/test_fuzz.py -k numpy || exit 1; \
+	    env $$way HPCAI_FUZZ=$${pair#*:} HPCAI_FUZZ_SEED=$(SEED) mpirun -n $${pair%:*} pytest -q -rP tests/comm/test_fuzz.py tests/comm/executors -k 'numpy or same_bytes' || exit 1; \
 	done; done
 
 fuzz-inputs: $(VENV)/dev-$(MPI)  ## 20,000 damaged and odd files of data, options and checkpoints, and batch scripts (MINUTES, SEED)

@@ -2,8 +2,8 @@
 
 Use `--freeze 200` or `--cut 20` instead of `--kills`. With --first, rank 0 is always a victim. Needs Open MPI.
 
-Each run is drawn at random: no shards, --zero 1 or a parameter server; with or without compression and checkpoints; shared memory
-or messages; continuing with fewer ranks, with spare ranks (some of which are killed too), or with new ranks. A strike comes after
+Each run is drawn at random: no shards, --zero 1 or a parameter server; with or without compression and checkpoints; one node or
+several; shared memory or messages; continuing with fewer ranks, with spare ranks (some of which are killed too), or with new ranks. A strike comes after
 the run has recovered from the previous strike; with --upon SHARE some strikes do not wait. A strike spares a process that is some
 seconds old, since younger processes may not be ranks yet.
 
@@ -62,6 +62,8 @@ REPLICAS = [("--strategy", "diloco:50"), ("--strategy", "diloco:50", "--fragment
 SERVERS = [("--servers", "2", "--strategy", name, *marks.FLAGS) for name in ("ps:async", "ps:ssp:4")]
 KINDS = [(), ("--zero", "1"), ("--compress", "int8"), ("--zero", "1", "--compress", "int8"), ("--strategy", "ps")]
 """Options of which each run has some."""
+PER_NODE = [None, None, 1, 2, 2, 3]
+"""The ranks of a simulated node; None: there is one node."""
 REPLACEMENTS = ["shrink", "spares", "grow"]
 
 
@@ -71,7 +73,7 @@ def draw(rng, apart, upon):
     deaths = rng.choice([[1], [2], [1, 1]]) if replacement == "shrink" else rng.choices([1, 2], k=4)
     planned = [(rng.uniform(0, 1.5), count) for count in deaths]
     drawn = Drawn(flags, replacement, rng.random() < 0.5, rng.random() < apart, rng.random() < upon, planned)
-    return drawn._replace(early=flags not in SERVERS)
+    return drawn._replace(early=flags not in SERVERS, per_node=rng.choice(PER_NODE))
 
 
 def draw_freezes(rng, apart, upon):
@@ -148,6 +150,7 @@ def begun(drawn, folder, run, steps):
     flags += ["--elastic", "grow" if drawn.replacement == "grow" else "shrink"]
     flags += ["--checkpoint-steps", "40" if drawn.checkpoints else "0"]
     variables = {"TMPDIR": str(folder), "HPCAI_TIMEOUT_S": str(STALL_S)} | ({"HPCAI_NODE": "0"} if drawn.apart else {})
+    variables |= {"HPCAI_RANKS_PER_NODE": str(drawn.per_node)} if drawn.per_node else {}
     variables |= {"LEDGERS": str(folder / LEDGERS)} if drawn.flags in REPLICAS else {}
     variables |= {"MARKS": str(folder / MARKS)} if drawn.flags in SERVERS else {}
     launcher = ["--with-ft", "ulfm", "--prtemca", RECOVERABLE, "1"]
@@ -197,6 +200,7 @@ def main():
     parser.add_argument("--kills", type=int, default=20)
     parser.add_argument("--freeze", type=int, default=0, help="freeze so many ranks instead of killing some")
     parser.add_argument("--cut", type=int, default=0, help="cut so many ranks off instead; needs root")
+    parser.add_argument("--nodes", action="store_true", help="every run has several simulated nodes")
     parser.add_argument("--first", action="store_true", help="rank 0 is always among them")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--minutes", type=float, default=600.0, help="end after so long, whatever was done")
@@ -213,6 +217,8 @@ def main():
         KINDS[:] = SERVERS if arguments.servers == "async" else [("--strategy", "ps")]
     if arguments.replacement:
         REPLACEMENTS[:] = [arguments.replacement]
+    if arguments.nodes:
+        PER_NODE[:] = filter(None, PER_NODE)
     if arguments.replicas:
         KINDS[:] = REPLICAS
     rng, outcomes, spreads = random.Random(arguments.seed), Counter(), {}

@@ -35,7 +35,7 @@ class Drawn(NamedTuple):
     replacement: what replaces dead ranks (nothing for "shrink"). apart: ranks share no memory. upon: strikes also come during
     recoveries. strikes: (seconds after the start, the last strike or its recovery; number of victims). starting, early: the first
     freeze comes while the run starts, or in its first step. thaws: the duration of each freeze (None: forever). cuts: ranks are
-    cut off instead.
+    cut off instead. per_node: the ranks of a simulated node; None: there is one node.
     """
 
     flags: tuple[str, ...]
@@ -48,6 +48,7 @@ class Drawn(NamedTuple):
     early: bool = True
     thaws: tuple[float | None, ...] | None = None
     cuts: bool = False
+    per_node: int | None = None
 
 
 class Outcome(NamedTuple):

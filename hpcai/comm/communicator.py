@@ -404,7 +404,10 @@ class Communicator:
         Cost:   half of `allreduce`.
         """
         self._collective("reduce_scatter", x, op, 0, algorithm)
-        chunk = x.reshape(-1)[schedule.split(x.size, self.size, self.rank)]
+        own = schedule.split(x.size, self.size, self.rank)
+        if x.ndim == 1:
+            return x[own]
+        chunk = x.reshape(-1)[own]
         if isinstance(x, np.ndarray) and not x.flags.c_contiguous:  # a change of the copy would never reach `allgather`
             chunk.flags.writeable = False
         return chunk

@@ -31,7 +31,10 @@ FILE = "collectives"
 RING_LATENCIES = 4
 """The ring is chosen once a node's bytes of one step take so many latencies. It uses only the links between neighbors."""
 
-WHOLE_CHUNKS = Pacing(segment_bytes=1 << 62)
+IN_PLACE_LAPS = 0.25
+"""What the opening saves a collective of one lap. That lap would move a part of the array in place, so the copies weigh more."""
+
+WHOLE_CHUNKS = Pacing(segment_bytes=1 << 62, depth=1)
 """For counting: segments follow each other without a pause, so they add no rounds."""
 
 
@@ -42,7 +45,7 @@ class Constants(NamedTuple):
 
     message_s: float = 2e-6
     network_byte_s: float = 0.05e-9
-    fold_byte_s: float = 0.03e-9
+    fold_byte_s: float = 0.04e-9
     node_call_s: float = 5e-6
     node_byte_s: float = 0.2e-9
     library_call_s: float = 0.0
@@ -109,7 +112,7 @@ def _is_short(call: Call, shape: WorldShape, constants: Constants) -> bool:
     """Return whether the opening should carry the array: that saves the rounds of a lap or two, but moves it whole each round."""
     nbytes = opening.carried_bytes(call, shape.ranks)
     rounds = math.ceil(math.log2(max(2, shape.nodes)))
-    laps = 2 if call.kind == "allreduce" else 1
+    laps = 2 if call.kind == "allreduce" else IN_PLACE_LAPS
     extra_s = nbytes * ((rounds - 1) * constants.network_byte_s + (rounds + 1) * constants.fold_byte_s)
     return shape.nodes > 1 and nbytes <= opening.SHORT_BYTES and extra_s <= laps * rounds * constants.message_s
 

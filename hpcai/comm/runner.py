@@ -8,7 +8,7 @@ import numpy as np
 
 from hpcai.comm import checks, cost_model
 from hpcai.comm.algorithms import table
-from hpcai.comm.algorithms.schedule import Call, Pacing, ceil_div
+from hpcai.comm.algorithms.schedule import FABRIC, Call, ceil_div
 from hpcai.comm.executors import native as native_executor
 from hpcai.comm.executors import on_node
 from hpcai.comm.executors.native import NativeExecutor
@@ -42,7 +42,7 @@ class Runner:
     def __init__(self, transport: Transport, layout: Layout, memory: Node | None):
         """Collective, unless all ranks share memory. memory: the memory that they share."""
         self.transport, self.layout, self.memory = transport, layout, memory
-        self.pacing = Pacing()
+        self.pacing = FABRIC
         self.selection = cost_model.agree(transport, layout) if memory is None else None
         self._node_transport: Transport | None = None
         if memory is None and len(layout.nodes) == 1:

@@ -1,4 +1,4 @@
-"""`mpirun --with-ft ulfm -n 6 python killed.py SEED FILE`: rank after rank is killed in the midst of collectives, each time of another
+"""`mpirun --with-ft ulfm -n 7 python killed.py SEED FILE`: rank after rank is killed in the midst of collectives, each time of another
 way, until two are left. Those that live must get RankFailed soon, while nobody writes into their arrays any more, and go on with right
 results. Each kill is a line in FILE, as the launcher may lose what ranks print when others end.
 
@@ -19,7 +19,7 @@ from hpcai.comm import deadlines, job
 from hpcai.comm.communicator import Communicator
 from hpcai.errors import RankFailed, RanksLost
 
-WAYS = {"segments": 1 << 30, "attached": 0, "symmetric": 0, "messages": 0}
+WAYS = {"segments": 1 << 30, "attached": 0, "symmetric": 0, "messages": 0, "nodes": 0}
 """Up to how many bytes arrays pass through segments."""
 
 RANKS = len(WAYS) + 2
@@ -94,8 +94,9 @@ def require_still(x, description):
 
 
 def share_memory_for(way):
-    """Have the next communicator share memory, or not."""
+    """Have the next communicator share memory: on one node, on simulated nodes, or not at all."""
     os.environ["HPCAI_NODE"] = str(int(way != "messages"))
+    os.environ["HPCAI_RANKS_PER_NODE"] = "2" if way == "nodes" else str(RANKS)
 
 
 def gone_on(comm):
@@ -114,7 +115,7 @@ def main(seed, report_file):
     comm = hpcai.init()
     comm.transport.connect_all()
     for way, following in zip(ways, [*ways[1:], ""], strict=True):
-        assert comm.shares_memory == (way != "messages")
+        assert comm.shares_memory == (way not in ("messages", "nodes"))
         call, n = CALLS[rng.integers(len(CALLS))], int(rng.choice(LENGTHS)) // comm.size * comm.size
         victim, moment = int(rng.integers(comm.size)), rng.uniform(0, 3)
         description = f"{way}, {call.__name__} of {n} on {comm.size} ranks"

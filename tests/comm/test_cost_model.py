@@ -42,7 +42,7 @@ TERMS = [
     ("short", SHAPE, [2, 16 + 3200, 4 * 1600, 2, 8 + 3200, 0, 0]),
     ("mpi", SHAPE, [0, 0, 0, 0, 0, 1, 1600]),
     ("ring", WorldShape(5, 1, 5), [3 + 8, 24 + 2560, 1280, 0, 0, 0, 0]),
-    ("halving_doubling", WorldShape(5, 1, 5), [3 + 6, 24 + 2560, 1280, 0, 0, 0, 0]),
+    ("halving_doubling", WorldShape(5, 1, 5), [3 + 5, 24 + 2560, 1280, 0, 0, 0, 0]),  # two rounds overlap
     ("hierarchical", WorldShape(2, 0, 7, 3), [1 + 2, 8 + 1600, 800, 4, 8 + 3200, 0, 0]),
 ]
 

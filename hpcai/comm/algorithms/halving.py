@@ -9,7 +9,8 @@ Source: Träff, "Optimal, Non-pipelined Reduce-scatter and Allreduce Algorithms"
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 
 from hpcai.comm.algorithms.ring import Arrival, stream
 from hpcai.comm.algorithms.schedule import Builder, Call, Rail, Span, ceil_div
@@ -31,10 +32,11 @@ def rounds(size: int) -> list[tuple[int, int]]:
 
 def reduce_scatter(builder: Builder, rail: Rail, call: Call, chunks: Sequence[Span]) -> None:
     """Leave position c with the fold of chunk c. The chunks are adjacent."""
+    cut = partial(builder.segments, itemsize=call.fold_itemsize)
     for kept, sent in rounds(rail.size):
         divisor = call.divisor if kept == 1 else 1
-        outgoing = _segments(builder, chunks, rail.position + kept, sent, call.fold_itemsize)
-        incoming = _segments(builder, chunks, rail.position, sent, call.fold_itemsize)
+        outgoing = _messages(chunks, rail.position + kept, sent, cut)
+        incoming = _messages(chunks, rail.position, sent, cut)
         arrivals = [Arrival(segment, True, divisor) for segment in incoming]
         stream(builder, rail.peer(kept), outgoing, rail.peer(-kept), arrivals, builder.pacing.depth)
 
@@ -58,7 +60,7 @@ def broadcast(builder: Builder, rail: Rail, span: Span, root: int) -> None:
     while held > 1:
         kept = ceil_div(held, 2)
         distance = (rail.position - first) % rail.size
-        for segment in _segments(builder, chunks, first + kept, held - kept, 1):
+        for segment in _messages(chunks, first + kept, held - kept, builder.copies):
             if distance == 0:
                 builder.send(rail.peer(kept), segment)
             elif distance == kept:
@@ -74,8 +76,8 @@ def broadcast(builder: Builder, rail: Rail, span: Span, root: int) -> None:
 def _doubling(builder: Builder, rail: Rail, chunks: Sequence[Span], complete: int | None) -> None:
     """Add the all-gather. complete: a position that has all chunks already, and gets none."""
     for held, sent in reversed(rounds(rail.size)):
-        outgoing = _segments(builder, chunks, rail.position, sent, 1)
-        incoming = _segments(builder, chunks, rail.position + held, sent, 1)
+        outgoing = _messages(chunks, rail.position, sent, builder.copies)
+        incoming = _messages(chunks, rail.position + held, sent, builder.copies)
         if (rail.position - held) % rail.size == complete:
             outgoing = []
         if rail.position == complete:
@@ -84,10 +86,10 @@ def _doubling(builder: Builder, rail: Rail, chunks: Sequence[Span], complete: in
         stream(builder, rail.peer(-held), outgoing, rail.peer(held), arrivals, builder.pacing.depth)
 
 
-def _segments(builder: Builder, chunks: Sequence[Span], first: int, count: int, itemsize: int) -> list[Span]:
+def _messages(chunks: Sequence[Span], first: int, count: int, cut: Callable[[Span], list[Span]]) -> list[Span]:
     """Return the messages for `count` chunks from `first` on, around the ring."""
     first %= len(chunks)
     last = first + count - 1
     runs = [(first, last)] if last < len(chunks) else [(first, len(chunks) - 1), (0, last - len(chunks))]
     spans = [chunks[begin]._replace(stop=chunks[end].stop) for begin, end in runs]
-    return [segment for span in spans for segment in builder.segments(span, itemsize)]
+    return [segment for span in spans for segment in cut(span)]

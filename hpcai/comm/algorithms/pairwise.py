@@ -29,16 +29,22 @@ def alltoall(builder: Builder, place: Place, call: Call, bundled: bool) -> None:
 
 
 def _swap_in_place(builder: Builder, rank: int, rows: Sequence[Span]) -> None:
-    """Swap a row with each other rank, as in a tournament. A segment is sent from a copy, while its replacement arrives."""
+    """Swap a row with each other rank, as in a tournament. A segment arrives in scratch memory, while its place is being sent."""
     longest = min(rows[0].nbytes, builder.pacing.segment_bytes)
-    copies = min(MAX_IN_FLIGHT // 2, builder.pacing.depth * builder.pacing.segment_bytes // longest)
+    window = min(MAX_IN_FLIGHT // 2, builder.pacing.depth * builder.pacing.segment_bytes // longest)
     peers = [(step - rank) % len(rows) for step in range(len(rows))]
     swaps = [(peer, segment) for peer in peers if peer != rank for segment in builder.segments(rows[peer])]
-    for turn, (peer, segment) in enumerate(swaps):
-        copy = builder.scratch(("segment", turn % copies), longest).at(0, segment.nbytes)
-        builder.copy(copy, segment)
-        builder.receive(peer, segment)
-        builder.send(peer, copy)
+
+    def landing(turn: int) -> Span:
+        return builder.scratch(("segment", turn % window), longest).at(0, swaps[turn][1].nbytes)
+
+    for ahead in range(len(swaps) + window - 1):
+        if ahead < len(swaps):
+            peer, segment = swaps[ahead]
+            builder.receive(peer, landing(ahead))
+            builder.send(peer, segment)
+        if (due := ahead - window + 1) >= 0:
+            builder.copy(swaps[due][1], landing(due))
 
 
 def _by_node(builder: Builder, place: Place, rows: Sequence[Span], bundled: bool) -> None:

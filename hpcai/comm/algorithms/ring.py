@@ -73,7 +73,8 @@ def allreduce(builder: Builder, rail: Rail, call: Call, chunks: Sequence[Span], 
 def _laps(builder: Builder, rail: Rail, call: Call, folded: Sequence[Span] | None, copied: Sequence[Span] | None) -> None:
     """Add one lap, or both as one stream without a pause between them."""
     longest = max(chunk.nbytes for chunk in folded or copied or ())
-    count = max(1, ceil_div(longest, builder.pacing.segment_bytes))
+    is_only_stored = folded is None and rail.size == 2
+    count = max(1, ceil_div(longest, builder.pacing.longest_copy if is_only_stored else builder.pacing.segment_bytes))
 
     def segments(chunks: Sequence[Span], behind: int) -> list[Span]:
         itemsize = call.fold_itemsize if chunks is folded else call.itemsize
@@ -98,7 +99,7 @@ def _laps(builder: Builder, rail: Rail, call: Call, folded: Sequence[Span] | Non
 def broadcast(builder: Builder, rail: Rail, span: Span, root: int) -> None:
     """Copy the span from position `root` to all along a chain: a rank passes a segment on while the next ones arrive."""
     distance = (rail.position - root) % rail.size
-    segments = builder.segments(span)
+    segments = builder.segments(span) if rail.size > 2 else builder.copies(span)
     depth = builder.pacing.depth
     for ahead in range(len(segments) + depth - 1):
         if distance > 0 and ahead < len(segments):

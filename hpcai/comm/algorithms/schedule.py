@@ -159,12 +159,23 @@ class Call(NamedTuple):
 class Pacing(NamedTuple):
     """How long transfers are cut for a transport. It changes no bit of a result, and must be equal on all ranks.
 
-    segment_bytes: the longest message.
+    segment_bytes: the longest message that is folded or forwarded.
     depth: how many segments a rank sends, and receives, ahead of the one that it folds.
+    copy_bytes: the longest message that is only stored, if that is more.
     """
 
-    segment_bytes: int = 256 << 10
-    depth: int = 4
+    segment_bytes: int
+    depth: int
+    copy_bytes: int = 0
+
+    @property
+    def longest_copy(self) -> int:
+        """The bytes of the longest message that is only stored."""
+        return max(self.segment_bytes, self.copy_bytes)
+
+
+FABRIC = Pacing(segment_bytes=512 << 10, depth=3, copy_bytes=32 << 20)
+"""The pacing of a fast fabric, where each long message costs a handshake."""
 
 
 class Rail(NamedTuple):
@@ -236,8 +247,8 @@ class Builder:
 
     def compare(self, digest: Span) -> None:
         """Add a `Compare`."""
+        self._before_writing(DIGEST)  # first, since the send ends while the other message is still on its way
         self._before_reading(digest)
-        self._before_writing(DIGEST)
         self._steps.append(Compare(digest))
 
     def check(self) -> None:
@@ -256,8 +267,12 @@ class Builder:
         return Schedule(self._steps, self._scratch_bytes, widens)
 
     def segments(self, span: Span, itemsize: int = 1) -> list[Span]:
-        """Cut a span into messages of about equal length."""
+        """Cut a span into messages of about equal length, each of which is folded or forwarded when it arrives."""
         return span.cut(ceil_div(span.nbytes, self.pacing.segment_bytes), itemsize)
+
+    def copies(self, span: Span) -> list[Span]:
+        """Cut a span into messages that are only stored."""
+        return span.cut(ceil_div(span.nbytes, self.pacing.longest_copy), 1)
 
     def _start(self, action: type[Send] | type[Receive], peer: int, span: Span) -> None:
         if not self._free_slots:

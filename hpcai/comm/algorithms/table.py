@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from hpcai.comm.algorithms import halving, hierarchical, opening, pairwise, ring
 from hpcai.comm.algorithms.hierarchical import Place, RailAlgorithm
-from hpcai.comm.algorithms.schedule import Builder, Call, Pacing, Schedule
+from hpcai.comm.algorithms.schedule import FABRIC, Builder, Call, Pacing, Schedule
 from hpcai.comm.layout import Layout
 
 SHORT = "short"
@@ -104,7 +104,7 @@ _CARRIED = {
 }
 
 
-def build(layout: Layout, rank: int, call: Call, algorithm: str, pacing: Pacing = Pacing()) -> Schedule:  # noqa: B008
+def build(layout: Layout, rank: int, call: Call, algorithm: str, pacing: Pacing = FABRIC) -> Schedule:
     """Return a rank's schedule. On a single node the named algorithms take each rank for a node of its own.
 
     >>> steps = build(Layout.of_sizes([1, 1]), 0, Call("allreduce", 2, 4), SHORT).steps

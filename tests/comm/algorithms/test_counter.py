@@ -97,7 +97,7 @@ def test_a_ring_has_a_link_for_each_step():
     schedules = {rank: table.build(layout, rank, call, "ring") for rank in range(8)}
     assert counter.longest_chain(schedules) == counter.work_of(schedules[0]).rounds == 3 + 2 * 7
     del schedules[5]
-    with pytest.raises(ValueError, match="rank 5 sends"):
+    with pytest.raises(ValueError, match="expected the schedules of all peers"):
         counter.longest_chain(schedules)
 
 

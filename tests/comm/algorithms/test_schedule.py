@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from hpcai.comm.algorithms import hierarchical, opening, pairwise, table
-from hpcai.comm.algorithms.schedule import Call, Fold, Pacing, Send, Wait, pieces, split
+from hpcai.comm.algorithms.schedule import FABRIC, Call, Fold, Pacing, Send, Wait, pieces, split
 from hpcai.comm.layout import Layout
 from tests.comm.algorithms import symbolic
 
@@ -60,7 +60,7 @@ def check_all(monkeypatch, layout, draw):
         monkeypatch.setattr(opening, "SHORT_BYTES", opening.carried_bytes(call, layout.size) if algorithm == table.SHORT else 0)
         for module in (hierarchical, pairwise):
             monkeypatch.setattr(module, "BLOCK_BYTES", draw.choice([16, 1000]) * layout.size)
-        pacing = Pacing(draw.choice([8, 20, 1 << 20]), draw.randint(1, 4))
+        pacing = Pacing(draw.choice([8, 20, 1 << 20]), draw.randint(1, 4), draw.choice([0, 50]))
         symbolic.check(layout, call, schedules_of(layout, call, algorithm, pacing))
 
 
@@ -87,7 +87,7 @@ def test_any_two_different_calls_end_in_a_mismatch_on_all_ranks(monkeypatch, hos
     layout, draw = Layout(hosts), random.Random(hosts)
     calls = [(draw_call(draw, kind, layout.size), algorithm) for kind in KINDS for algorithm in ALGORITHMS[:2]]
     calls.append((Call("agree"), ""))
-    built = [schedules_of(layout, call, algorithm, Pacing()) for call, algorithm in calls]
+    built = [schedules_of(layout, call, algorithm, FABRIC) for call, algorithm in calls]
     for usual, odd in itertools.permutations(range(len(calls)), 2):
         odd_rank = draw.randrange(layout.size)
         chosen = [odd if rank == odd_rank else usual for rank in range(layout.size)]
@@ -131,7 +131,7 @@ def folding_early(steps):
 )
 def test_the_simulation_finds_planted_faults(plant, complaint):
     layout, call = Layout(range(3)), Call("allreduce", 12, 4)
-    schedules = [schedule._replace(steps=plant(schedule.steps)) for schedule in schedules_of(layout, call, "ring", Pacing())]
+    schedules = [schedule._replace(steps=plant(schedule.steps)) for schedule in schedules_of(layout, call, "ring", FABRIC)]
     with pytest.raises(AssertionError, match=complaint):
         symbolic.check(layout, call, schedules)
 

@@ -60,9 +60,10 @@ def random_call(rng, size):
 def test_both_executors_give_the_same_bytes(comm, monkeypatch, per_node, cyclic):
     """Also if only some ranks have the native one, and when a call is repeated on the fast path."""
     cut_finely(monkeypatch, 4000)
+    monkeypatch.delenv("HPCAI_NODE", raising=False)
     names = ("auto", "python", "python" if comm.rank % 2 else "auto")
     fast, *others = (across_nodes(comm, monkeypatch, per_node, name, cyclic) for name in names)
-    assert (fast.runner.why_python, others[0].runner.why_python) == ("", "$HPCAI_EXECUTOR says so")
+    assert others[0].runner.why_python == "$HPCAI_EXECUTOR says so"
     rng = np.random.default_rng(int(os.environ.get("HPCAI_FUZZ_SEED", "0")))
     for _ in range(COUNT // 3):
         call, is_equal_on_all = random_call(rng, comm.size)

@@ -7,7 +7,7 @@ import weakref
 import numpy as np
 import pytest
 
-from hpcai.comm.algorithms.schedule import Pacing
+from hpcai.comm.algorithms.schedule import FABRIC
 from hpcai.core.xp import DTYPES
 from hpcai.errors import RankMismatch
 from tests.laws import OPS, SIZES, assert_reduced, shares
@@ -30,7 +30,7 @@ def test_allreduce_equals_the_plain_reduction(comm, name, algorithm):
 
 
 def test_long_arrays_travel_in_segments(comm):
-    n = 3 * Pacing().segment_bytes // 8 + 12345
+    n = 3 * FABRIC.segment_bytes // 8 + 12345
     parts = shares(comm.size, n, "f64")
     assert_reduced(comm.allreduce(parts[comm.rank].copy()), parts, "sum", "f64")
 
