@@ -21,7 +21,7 @@ import numpy as np
 from hpcai.comm.algorithms import lossless_choice, opening, ring, table
 from hpcai.comm.algorithms.hierarchical import Place
 from hpcai.comm.algorithms.lossless_choice import CodingChoice
-from hpcai.comm.algorithms.schedule import Builder, Call, Pacing, Schedule, ceil_div
+from hpcai.comm.algorithms.schedule import FABRIC, Builder, Call, Pacing, Schedule, ceil_div
 from hpcai.comm.executors.native import NativeExecutor
 from hpcai.comm.executors.python import Link, Program, PythonExecutor
 from hpcai.comm.launch import host
@@ -46,7 +46,9 @@ several ranks always copy: then the link stays busy while they work in shared me
 """
 
 EAGER_PACING = Pacing(segment_bytes=60 << 10, depth=16)
-"""For MPI over TCP, where a message of 64 KiB or more starts with a handshake, which waits behind queued data."""
+"""For MPI over TCP, where a message of 64 KiB or more starts with a handshake, which waits behind queued data. The codec's
+frames have it too.
+"""
 
 TLS_PACING = Pacing(segment_bytes=512 << 10, depth=4)
 """Over TLS a message costs more time, and needs no handshake."""
@@ -111,7 +113,7 @@ class Facts(NamedTuple):
 
 def pacing_of(transport: Transport) -> Pacing:
     """Return the pacing for a transport, unless a trial finds a better one."""
-    return TLS_PACING if is_encrypted(transport) else Pacing()
+    return TLS_PACING if is_encrypted(transport) else FABRIC
 
 
 def is_long(call: Call, algorithm: str) -> bool:
@@ -135,6 +137,7 @@ class Links:
         self._place = Place(layout, transport.rank, layout.smallest)
         self._rail_bytes = max(SHORT_TURN_BYTES, LONG_TURN_BYTES // layout.smallest)
         self._node_bytes = self._rail_bytes * layout.smallest
+        self._coded_way = Way(Link.CODED, TLS_PACING if is_encrypted(transport) else EAGER_PACING)
         self._has_chosen = False
         self.bytes_per_s: float | None = None
         self.messages = Way()
@@ -164,7 +167,7 @@ class Links:
         plain = self._along_rails(call) if is_ring and call.kind != "alltoall" else self.messages
         if (coding := self._coding_of(call, dtype)) is None:
             return plain
-        way = self.messages._replace(link=Link.CODED) if coding.codes(call.array.nbytes) else plain
+        way = self._coded_way if coding.codes(call.array.nbytes) else plain
         return way._replace(has_fast_path=False)
 
     def count(self, call: Call, dtype: np.dtype) -> None:
@@ -237,7 +240,7 @@ class Links:
     def _try_codec(self, is_first: bool) -> lossless_choice.Trial:
         if self.bytes_per_s is None or not is_first:  # before the first trial the link has just been timed
             self.bytes_per_s = self._node_bytes / self._long_turn_s(self._along_rails(Call("allreduce")))
-        coded_s = self._long_turn_s(self.messages._replace(link=Link.CODED))
+        coded_s = self._long_turn_s(self._coded_way)
         return lossless_choice.Trial(self._node_bytes, plain_s=self._node_bytes / self.bytes_per_s, coded_s=coded_s)
 
     def _time(self, way: Way) -> Timing:
@@ -268,7 +271,7 @@ def _is_one_machine(facts: list[Facts]) -> bool:
 
 
 def _trial_schedule(place: Place, call: Call, pacing: Pacing) -> Schedule:
-    """Return one step of each lap of a ring, on an even number of elements: an all-reduce on two nodes, however many there are."""
+    """Return one step of each lap of a ring, which costs what an all-reduce on two nodes does. The length is even."""
     builder = Builder(pacing)
     opening.agree(builder, place)
     if (rail := place.rail) is not None:

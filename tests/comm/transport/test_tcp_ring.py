@@ -13,7 +13,7 @@ import pytest
 
 from hpcai.comm import threads
 from hpcai.comm.algorithms.hierarchical import Place
-from hpcai.comm.algorithms.schedule import ARRAY, Builder, Pacing, Span
+from hpcai.comm.algorithms.schedule import ARRAY, FABRIC, Builder, Span
 from hpcai.comm.executors import native as native_executor
 from hpcai.comm.executors.python import Link
 from hpcai.comm.launch import keyed
@@ -59,7 +59,7 @@ class Rank:
 
     def run(self, x, link, *messages):
         """Run messages ("send" or "receive", start, stop) on the bytes x, and return the status."""
-        builder = Builder(Pacing())
+        builder = Builder(FABRIC)
         builder.check()
         for action, start, stop in messages:
             getattr(builder, action)(1, Span(ARRAY, start, stop))
