@@ -23,7 +23,7 @@ from hpcai.comm.algorithms.hierarchical import Place
 from hpcai.comm.algorithms.lossless_choice import CodingChoice
 from hpcai.comm.algorithms.schedule import FABRIC, Builder, Call, Pacing, Schedule, ceil_div
 from hpcai.comm.executors.native import NativeExecutor
-from hpcai.comm.executors.python import Link, Program, PythonExecutor
+from hpcai.comm.executors.python import LinkKind, Program, PythonExecutor
 from hpcai.comm.launch import host
 from hpcai.comm.layout import Layout
 from hpcai.comm.protocols import Transport, is_encrypted
@@ -87,7 +87,7 @@ class Way(NamedTuple):
     has_fast_path: whether the call may skip Python: its way never changes, and nothing follows its schedule.
     """
 
-    link: Link = Link.MESSAGES
+    link: LinkKind = LinkKind.MESSAGES
     pacing: Pacing | None = None
     has_fast_path: bool = True
 
@@ -137,7 +137,7 @@ class Links:
         self._place = Place(layout, transport.rank, layout.smallest)
         self._rail_bytes = max(SHORT_TURN_BYTES, LONG_TURN_BYTES // layout.smallest)
         self._node_bytes = self._rail_bytes * layout.smallest
-        self._coded_way = Way(Link.CODED, TLS_PACING if is_encrypted(transport) else EAGER_PACING)
+        self._coded_way = Way(LinkKind.CODED, TLS_PACING if is_encrypted(transport) else EAGER_PACING)
         self._has_chosen = False
         self.bytes_per_s: float | None = None
         self.messages = Way()
@@ -146,7 +146,7 @@ class Links:
 
     def executor_of(self, way: Way) -> NativeExecutor | PythonExecutor:
         """Return the executor that runs calls in this way."""
-        return self._coded if way.link == Link.CODED else self._executor
+        return self._coded if way.link == LinkKind.CODED else self._executor
 
     def is_due(self, call: Call, dtype: np.dtype) -> bool:
         """Return whether the ranks must `choose` before this long call."""
@@ -185,8 +185,8 @@ class Links:
             return self.messages
         is_worth_it = self.layout.largest == 1 and call.array.nbytes >= ZERO_COPY_BYTES * self.layout.size
         if self.connections.has_zero_copy and is_worth_it:
-            return Way(Link.ZERO_COPY, CONNECTIONS_PACING, has_fast_path=False)
-        return Way(Link.CONNECTIONS, CONNECTIONS_PACING)
+            return Way(LinkKind.ZERO_COPY, CONNECTIONS_PACING, has_fast_path=False)
+        return Way(LinkKind.CONNECTIONS, CONNECTIONS_PACING)
 
     def _choose_link(self) -> None:
         own = Facts(
@@ -226,7 +226,7 @@ class Links:
         if connections is None:
             return messages
         self._executor.use(connections)
-        timing = self._time(Way(Link.CONNECTIONS, CONNECTIONS_PACING))
+        timing = self._time(Way(LinkKind.CONNECTIONS, CONNECTIONS_PACING))
         long_speedup = messages.long_s / timing.long_s
         speedup = max(long_speedup, timing.speedup_over(messages))
         if speedup < SPEEDUP or long_speedup < LONG_SPEEDUP:

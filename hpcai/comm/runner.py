@@ -13,7 +13,7 @@ from hpcai.comm.algorithms.schedule import Call, ceil_div
 from hpcai.comm.executors import native as native_executor
 from hpcai.comm.executors import on_node
 from hpcai.comm.executors.native import NativeExecutor
-from hpcai.comm.executors.python import Link, NodeCollective, Program, PythonExecutor
+from hpcai.comm.executors.python import LinkKind, NodeCollective, Program, PythonExecutor
 from hpcai.comm.layout import Layout
 from hpcai.comm.links import Links, Way
 from hpcai.comm.protocols import Transport
@@ -130,12 +130,12 @@ class Runner:
             self.links.choose(call, x.dtype)
         way = self.links.way(call, x.dtype, algorithm)
         digest = checks.digest(key)
-        if way.link == Link.CODED:
+        if way.link == LinkKind.CODED:
             digest ^= CODED_DIGEST
         if (status := self._execute(digest, call, x, op, algorithm, call.kind, way)) != DONE:
             return status
         self.links.count(call, x.dtype)
-        if way.link == Link.ZERO_COPY:  # a rank that left the call by an error may have changed bytes that were on their way
+        if way.link == LinkKind.ZERO_COPY:  # a rank that left the call by an error may have changed bytes that were on their way
             return self.agree(key, call.kind)
         return DONE
 

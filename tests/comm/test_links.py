@@ -8,7 +8,7 @@ import pytest
 from hpcai.comm import links, threads
 from hpcai.comm.algorithms import hierarchical, table
 from hpcai.comm.algorithms.schedule import Call, Check, Pacing, Receive, Send
-from hpcai.comm.executors.python import Link
+from hpcai.comm.executors.python import LinkKind
 from hpcai.comm.layout import Layout
 from hpcai.comm.transport import tcp_ring
 from hpcai.comm.transport.threads import ThreadTransport
@@ -66,7 +66,7 @@ def test_messages_get_the_faster_pacing(eager, expected, monkeypatch):
 def test_the_codec_is_tried_only_on_a_slow_link(gbit, is_tried, monkeypatch):
     timed = made_up_trials(monkeypatch, gbit, coded=0.85)
     chosen = on_simulated_nodes(monkeypatch, after_a_long_call)[0]
-    assert any(way.link == Link.CODED for way in timed) == is_tried
+    assert any(way.link == LinkKind.CODED for way in timed) == is_tried
     assert str(chosen.coding) == ("on (1.18x as fast in a trial)" if is_tried else "None")
     assert chosen.bytes_per_s == pytest.approx(gbit * 1e9 / 8)
 

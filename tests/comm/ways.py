@@ -1,7 +1,7 @@
 """Makes ranks of one machine choose their links as ranks of several hosts do, by made-up times."""
 
 from hpcai.comm import links
-from hpcai.comm.executors.python import Link
+from hpcai.comm.executors.python import LinkKind
 from hpcai.comm.transport import tcp_ring
 
 
@@ -17,7 +17,7 @@ def made_up_trials(monkeypatch, gbit=10.0, eager=1.0, connections=1.0, coded=1.0
         if self.transport.rank == 0:
             timed.append(way)
         of_messages = eager if way.pacing == links.EAGER_PACING else 1.0
-        factor = {Link.CONNECTIONS: connections, Link.CODED: coded}.get(way.link, of_messages)
+        factor = {LinkKind.CONNECTIONS: connections, LinkKind.CODED: coded}.get(way.link, of_messages)
         if isinstance(factor, tuple):
             factor = factor[turns == links.SHORT_TURNS]
         return factor * 8e-9 * rail_bytes * self.layout.smallest / gbit

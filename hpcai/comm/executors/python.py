@@ -30,7 +30,7 @@ NodeCollective = Callable[[OnNode, Array, str, int], bool]
 """Runs a step on its elements, with an operation and the call's digest. Returns False if the node's ranks make different calls."""
 
 
-class Link(IntEnum):
+class LinkKind(IntEnum):
     """What carries a schedule's messages after its `Check` (see links.py). Openings always travel in plain messages."""
 
     MESSAGES = 0
@@ -50,7 +50,7 @@ class Program(NamedTuple):
     dtype: np.dtype
     op: str
     has_fast_path: bool = False
-    link: Link = Link.MESSAGES
+    link: LinkKind = LinkKind.MESSAGES
 
     @property
     def fold_dtype(self) -> np.dtype:

@@ -23,7 +23,7 @@ struct Step { HPCAI_STEP(HPCAI_INTEGER) };
 
 constexpr std::size_t kDigestOffset = kLine - 8;  // in the scratch, as DIGEST
 
-// What carries the messages after the check, as `Link` in hpcai/comm/executors/python.py.
+// What carries the messages after the check, as in hpcai/comm/executors/python.py.
 enum class LinkKind : int { MESSAGES, CONNECTIONS, ZERO_COPY };
 
 // A schedule, with the types and the operation of its call.

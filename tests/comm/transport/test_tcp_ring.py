@@ -15,7 +15,7 @@ from hpcai.comm import threads
 from hpcai.comm.algorithms.hierarchical import Place
 from hpcai.comm.algorithms.schedule import ARRAY, FABRIC, Builder, Span
 from hpcai.comm.executors import native as native_executor
-from hpcai.comm.executors.python import Link
+from hpcai.comm.executors.python import LinkKind
 from hpcai.comm.launch import keyed
 from hpcai.comm.layout import Layout
 from hpcai.comm.transport import tcp_ring
@@ -25,7 +25,7 @@ from hpcai.ops import native
 
 pytestmark = pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
 
-both_links = pytest.mark.parametrize("link", [Link.CONNECTIONS, Link.ZERO_COPY])
+both_links = pytest.mark.parametrize("link", [LinkKind.CONNECTIONS, LinkKind.ZERO_COPY])
 
 
 @pytest.fixture(autouse=True)
@@ -88,7 +88,9 @@ def test_bytes_may_be_cut_anywhere(rank):
     pieces = [raw[at : at + 7] for at in range(0, 100, 7)]
     rank.progress = lambda: pieces and rank.left.sendall(pieces.pop(0))
     x = np.zeros(100, np.uint8)
-    assert rank.run(x, Link.CONNECTIONS, ("receive", 50, 100), ("receive", 0, 1), ("receive", 1, 50), ("send", 0, 100)) == DONE
+    assert (
+        rank.run(x, LinkKind.CONNECTIONS, ("receive", 50, 100), ("receive", 0, 1), ("receive", 1, 50), ("send", 0, 100)) == DONE
+    )
     assert read(rank.right, 100) == x.tobytes() == raw[50:] + raw[:50]
 
 
@@ -102,14 +104,14 @@ def test_a_receive_overwrites_bytes_only_after_they_were_sent(rank, link):
     def take():
         if len(got) < x.size and select.select([rank.right], [], [], 0)[0]:
             got.extend(rank.right.recv(1 << 18))
-            if len(got) == x.size and link == Link.ZERO_COPY:
+            if len(got) == x.size and link == LinkKind.ZERO_COPY:
                 rank.right.sendall(b"\0")
 
     rank.progress = take
     assert rank.run(x, link, ("send", 0, x.size), ("receive", x.size - 1000, x.size)) == DONE
     assert got + read(rank.right, x.size - len(got)) == sent
     assert not x[-1000:].any()
-    if link == Link.ZERO_COPY:
+    if link == LinkKind.ZERO_COPY:
         assert read(rank.left, 1) == b"\0"
         assert rank.executor.spliced_bytes == x.size * rank.executor.has_zero_copy()
 
@@ -141,8 +143,8 @@ def test_a_silent_neighbor_is_a_stall_after_which_nothing_is_sent(rank):
     """Late bytes would be taken for those of the next call."""
     rank.executor.timeout_s = 0.05
     x = np.ones(40, np.uint8)
-    assert rank.run(x, Link.CONNECTIONS, ("receive", 0, 40)) == STALLED
-    assert rank.run(x, Link.CONNECTIONS, ("send", 0, 40)) == ABANDONED
+    assert rank.run(x, LinkKind.CONNECTIONS, ("receive", 0, 40)) == STALLED
+    assert rank.run(x, LinkKind.CONNECTIONS, ("send", 0, 40)) == ABANDONED
     assert not select.select([rank.right], [], [], 0)[0]
 
 
