@@ -108,12 +108,13 @@ fi
 half=$(($(env -u OMP_NUM_THREADS -u OMP_THREAD_LIMIT nproc) / 2)) # nproc would report these variables as the core count
 cores() { if [ "$half" -eq 0 ]; then echo 0; elif [ "$1" = 1 ]; then echo "0-$((half - 1))"; else echo "$half-$((2 * half - 1))"; fi; }
 
-# The launcher reaches the other "host", whose name or address ends in 2, by this agent instead of ssh.
+# The launcher reaches the other "host", whose name or address ends in 2, by this agent instead of ssh; Intel's reaches both so.
 cat > "$work/agent" <<AGENT
 #!/bin/bash
 while [[ \$1 == -* ]]; do shift; done
 host=\${1: -1}; shift
-exec taskset -c "$(cores 2)" ip netns exec "$name-\$host" unshare --uts sh -c "hostname host\$host; \$*"
+if [ "\$host" = 1 ]; then cores=$(cores 1); else cores=$(cores 2); fi
+exec taskset -c "\$cores" ip netns exec "$name-\$host" unshare --uts sh -c "hostname host\$host; \$*"
 AGENT
 chmod +x "$work/agent"
 

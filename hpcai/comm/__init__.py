@@ -3,6 +3,7 @@
 communicator.py    the public collectives and messages; checks.py validates the arguments, guard.py the calling thread
 message.py         point-to-point messages; pipelined.py and background.py overlap collectives with computation
 algorithms/        ring, halving-doubling, hierarchical, all-to-all; cost_model.py chooses, from tuning_cache.py's constants
+links.py           chooses between MPI, own TCP connections and the lossless codec for long calls
 transport/         MPI, shared memory, a TCP ring, TLS and threads; protocols.py is their interface; gpu/ adds GPU arrays
 job.py             `hpcai.init()`, and the abort of all ranks on an uncaught error; command.py: a command's exit code
 guest.py           communicators of a host program; arrival.py: the deadlines for ranks to come to `hpcai.init`

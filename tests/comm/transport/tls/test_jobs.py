@@ -154,15 +154,12 @@ def test_a_capture_of_a_whole_run_holds_no_known_plaintext(encrypts, tmp_path, k
     ):
         pytest.skip("needs root, iproute2 and network namespaces")
     version = subprocess.run([MPIRUN, "--version"], capture_output=True, text=True).stdout
-    if "Intel" in version:
-        pytest.skip("bench/two_hosts.sh knows Open MPI and MPICH")
+    mpi = "openmpi" if "Open MPI" in version else "intel" if "Intel" in version else "mpich"
     variables = [f"HPCAI_ENCRYPT={int(encrypts)}", f"XDG_CONFIG_HOME={key.parents[1]}", f"PYTHONPATH={os.environ['PYTHONPATH']}"]
     variables += ["HPCAI_TIMEOUT_S=60", *["HPCAI_CONNECTIONS=0"] * (not encrypts)]
     ended = subprocess.run(
         ["bash", SCRIPT, "1gbit", "1", "env", *variables, sys.executable, *PROGRAM, "capture", tmp_path],
-        env=environment(
-            MPI="openmpi" if "Open MPI" in version else "mpich", LIMIT_S="200", PATH=f"{MPIRUN.parent}:{os.environ['PATH']}"
-        ),
+        env=environment(MPI=mpi, LIMIT_S="200", PATH=f"{MPIRUN.parent}:{os.environ['PATH']}"),
         preexec_fn=end_with_this_process,
         capture_output=True,
         text=True,
