@@ -1,88 +1,49 @@
 """Communication costs of algorithms and reducers, for the page of algorithms. tests/test_docs.py checks them by counting.
 
-P ranks, n bytes of array (f32), N nodes of L ranks. Numbers are for the rank that sends most.
+An array has n bytes (f32). Collectives run on N nodes; reducers on P ranks of one node.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from math import log2
 from typing import NamedTuple
-
-SEGMENT = 60 << 10
-LONGEST = 1 << 20
 
 
 class Collective(NamedTuple):
-    """A message-passing algorithm and one rank's traffic for an f32 array of n bytes on P ranks, P a power of two."""
+    """A long collective, and the bytes that leave the busiest of N nodes of L ranks for an f32 array of n bytes."""
 
-    name: str
-    call: str
-    messages_in_words: str
+    kind: str
+    between_nodes: str
     bytes_in_words: str
     source: str
-    messages: Callable[[int, int], int]
-    nbytes: Callable[[int, int], float]
-
-
-def _pieces(n: float, longest: int) -> int:
-    return max(1, -int(-n // longest))
+    nbytes: Callable[[int, int, int], float]
 
 
 COLLECTIVES = (
     Collective(
-        "ring",
-        '`allreduce(x, algorithm="ring")`',
-        "`2(P-1)`, each in segments of 60 KiB",
-        "`2n(P-1)/P`",
-        "Patarasuk & Yuan, JPDC 69(2), 2009",
-        lambda P, n: 2 * (P - 1) * _pieces(n / P, SEGMENT),
-        lambda P, n: 2 * n * (P - 1) / P,
+        "allreduce",
+        "a reduce-scatter, then an all-gather",
+        "`2n(N-1)/N`",
+        "Jia et al., arXiv:1807.11205",
+        lambda N, L, n: 2 * n * (N - 1) / N,
     ),
     Collective(
-        "halving and doubling",
-        '`allreduce(x, algorithm="halving_doubling")`',
-        "`2 log2 P`, each in pieces of 1 MiB",
-        "`2n(P-1)/P`; up to n more where P is no power of two",
-        "Rabenseifner, ICCS 2004",
-        lambda P, n: 2 * sum(_pieces(n / 2**k, LONGEST) for k in range(1, int(log2(P)) + 1)),
-        lambda P, n: 2 * n * (P - 1) / P,
+        "reduce_scatter",
+        "a lap of the ring, or recursive halving",
+        "`n(N-1)/N`",
+        "Patarasuk & Yuan, JPDC 69(2), 2009; Träff, arXiv:2410.14234",
+        lambda N, L, n: n * (N - 1) / N,
+    ),
+    Collective("allgather", "a lap of the ring, or recursive doubling", "`n(N-1)/N`", "", lambda N, L, n: n * (N - 1) / N),
+    Collective(
+        "broadcast", "a chain; medium arrays are scattered and gathered", "n; for medium arrays 2n at most", "", lambda N, L, n: n
     ),
     Collective(
-        "first lap of the ring",
-        "`reduce_scatter(x)`",
-        "`P-1`, each in segments of 60 KiB",
-        "`n(P-1)/P`",
-        "as the ring",
-        lambda P, n: (P - 1) * _pieces(n / P, SEGMENT),
-        lambda P, n: n * (P - 1) / P,
-    ),
-    Collective(
-        "second lap of the ring",
-        "`allgather(x)`",
-        "`P-1`, each in segments of 60 KiB",
-        "`n(P-1)/P`",
-        "as the ring",
-        lambda P, n: (P - 1) * _pieces(n / P, SEGMENT),
-        lambda P, n: n * (P - 1) / P,
-    ),
-    Collective(
-        "chain",
-        "`broadcast(x)`",
-        "1, in segments of 60 KiB that follow each other",
-        "n",
-        "",
-        lambda P, n: _pieces(n, SEGMENT),
-        lambda P, n: n,
-    ),
-    Collective(
-        "pairwise",
-        "`alltoall(x)`",
-        "`P-1`, each in segments of 60 KiB",
-        "`n(P-1)/P`",
-        "",
-        lambda P, n: (P - 1) * _pieces(n / P, SEGMENT),
-        lambda P, n: n * (P - 1) / P,
+        "alltoall",
+        "one message from each node to each rank; short ones in log2 N rounds",
+        "`n(N-1)/N` for each rank of the node",
+        "Bruck et al., IEEE TPDS 8(11), 1997",
+        lambda N, L, n: L * n * (N - 1) / N,
     ),
 )
 
@@ -185,7 +146,7 @@ COMPRESSIONS = (
 def table(name: str) -> tuple[tuple[str, ...], list[tuple[str, ...]]]:
     """Return the header and the rows of the table "collectives" or "compression"."""
     if name == "collectives":
-        head = ("call", "algorithm", "messages of a rank", "bytes of a rank", "source")
-        return head, [(row.call, row.name, row.messages_in_words, row.bytes_in_words, row.source) for row in COLLECTIVES]
+        head = ("call", "between the nodes", "bytes from a node", "source")
+        return head, [(f"`{row.kind}`", row.between_nodes, row.bytes_in_words, row.source) for row in COLLECTIVES]
     head = ("`--compress`", "what is lost", "how it travels", "bytes of a rank", "source")
     return head, [(f"`{row.choice}`", row.error, row.by, row.bytes_in_words, row.source) for row in COMPRESSIONS]

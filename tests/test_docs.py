@@ -282,29 +282,23 @@ def test_blocks_that_do_not_run_say_why():
             assert block.mark != "not run" or len(block.value) > 10, f"{path.name}: {block.value}"
 
 
-@pytest.mark.parametrize("size", [2, 4])
-@pytest.mark.parametrize("nbytes", [1 << 10, 4 << 20])
-def test_collectives_send_what_their_page_says(size, nbytes, monkeypatch, clean_environment):
+@pytest.mark.parametrize(("nodes", "per_node"), [(2, 1), (2, 3), (3, 2)])
+def test_collectives_send_what_their_page_says(nodes, per_node, monkeypatch, clean_environment):
     import costs
 
-    monkeypatch.setenv("HPCAI_NODE", "0")
-    sent = {}
+    monkeypatch.setenv("HPCAI_RANKS_PER_NODE", str(per_node))
+    size, nbytes, sent = nodes * per_node, 3 << 20, []
 
     def send(transport, x, to, lane=0, plain=ThreadTransport.send):
-        sent.setdefault(transport.rank, []).append(x.nbytes)
+        sent.append((transport.rank // per_node, x.nbytes))
         return plain(transport, x, to, lane)
 
     monkeypatch.setattr(ThreadTransport, "send", send)
     for row in costs.COLLECTIVES:
         sent.clear()
-        kind, arguments = re.fullmatch(r"`(\w+)\(x(?:, algorithm=\"(\w+)\")?\)`", row.call).groups()
-        more = {} if arguments is None else {"algorithm": arguments}
-        threads.run(
-            size,
-            lambda comm, kind=kind, more=more: getattr(comm, kind)(np.zeros((size, nbytes // 4 // size), np.float32), **more),
-        )
-        counted = max(map(len, sent.values())), max(map(sum, sent.values()))
-        assert counted == (row.messages(size, nbytes), row.nbytes(size, nbytes)), row.name
+        threads.run(size, lambda comm, kind=row.kind: getattr(comm, kind)(np.zeros((size, nbytes // 4 // size), np.float32)))
+        busiest = max(sum(count for source, count in sent if source == node) for node in range(nodes))
+        assert busiest == pytest.approx(row.nbytes(nodes, per_node, nbytes), abs=64), row.kind
 
 
 @pytest.mark.parametrize("size", [2, 4])

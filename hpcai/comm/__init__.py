@@ -1,8 +1,10 @@
 """Communication between ranks: a communicator checks each call, an algorithm schedules it, and a transport moves the bytes.
 
 communicator.py    the public collectives and messages; checks.py validates the arguments, guard.py the calling thread
-message.py         point-to-point messages; pipelined.py and background.py overlap collectives with computation
-algorithms/        ring, halving-doubling, hierarchical, all-to-all; cost_model.py chooses, from tuning_cache.py's constants
+message.py         point-to-point messages; background.py overlaps collectives with computation
+layout.py          which ranks share a node; levels.py makes communicators of nodes and rails
+runner.py          collectives between nodes: cost_model.py chooses an algorithm, from tuning_cache.py's constants
+algorithms/        functions that make schedules, and their counter; executors/ runs schedules
 transport/         MPI, shared memory, a TCP ring, TLS and threads; protocols.py is their interface; gpu/ adds GPU arrays
 job.py             `hpcai.init()`, and the abort of all ranks on an uncaught error; command.py: a command's exit code
 guest.py           communicators of a host program; arrival.py: the deadlines for ranks to come to `hpcai.init`

@@ -2,50 +2,19 @@
 
 import math
 from collections import Counter
-from functools import cache, partial
+from functools import partial
 
 import numpy as np
 import pytest
 
-from hpcai.comm import cost_model, threads
+from bench.counts import BUCKET_BYTES, PLACEMENTS, chain, choice, layout_of, most_bytes_leaving, schedule_of
+from hpcai.comm import threads
 from hpcai.comm.algorithms import counter, table
 from hpcai.comm.algorithms.schedule import Call
 from hpcai.comm.layout import Layout
 from hpcai.comm.transport.threads import ThreadTransport
 
-BUCKET_BYTES = 25 << 20
 SIZES = [(2, 6), (12, 8), *(pytest.param(nodes, 128, marks=pytest.mark.slow) for nodes in (100, 1000))]
-PLACEMENTS = ["blocks", "cyclic", "uneven"]
-
-
-@cache
-def layout_of(nodes, per_node, placement):
-    if placement == "cyclic":
-        return Layout(rank % nodes for rank in range(nodes * per_node))
-    sizes = [per_node] * nodes
-    if placement == "uneven":
-        sizes[1], sizes[-1] = per_node - 1, per_node // 2
-    return Layout.of_sizes(sizes)
-
-
-def choice(layout, call):
-    return cost_model.choose_for(call, table.WorldShape.of(layout), cost_model.Constants())
-
-
-def schedule_of(layout, call, rank):
-    return table.build(layout, rank, call, choice(layout, call))
-
-
-def most_bytes_leaving(layout, call):
-    """Nodes differ in their size and in their part in the opening: paired or not, acting for the pair or not."""
-    classes = {0, 1, len(layout.nodes) - 1}
-    return max(counter.bytes_leaving(layout, node, partial(schedule_of, layout, call)) for node in classes)
-
-
-def chain(layout, call):
-    """Only leaders take part in the opening, so no rail has a longer chain than theirs."""
-    ranks = range(layout.size) if layout.size < 100 else [node[0] for node in layout.nodes]
-    return counter.longest_chain({rank: schedule_of(layout, call, rank) for rank in ranks})
 
 
 @pytest.mark.parametrize("placement", PLACEMENTS)

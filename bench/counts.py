@@ -1,0 +1,79 @@
+"""What an all-reduce sends on clusters of up to 1,000 nodes, counted in its schedules. Nothing is run or timed.
+
+python -m bench.counts
+"""
+
+from __future__ import annotations
+
+import math
+from functools import partial
+
+from hpcai.comm import cost_model
+from hpcai.comm.algorithms import counter, table
+from hpcai.comm.algorithms.schedule import Call, Schedule
+from hpcai.comm.layout import Layout
+from hpcai.reduce.counting import bytes_between_nodes
+
+BUCKET_BYTES = 25 << 20
+SIZES = ((2, 6), (12, 8), (100, 128), (1000, 128))
+PLACEMENTS = ("blocks", "cyclic", "uneven")
+
+
+def layout_of(nodes: int, per_node: int, placement: str) -> Layout:
+    """Return a layout. In an uneven one, a node lacks one rank and another lacks half."""
+    if placement == "cyclic":
+        return Layout(rank % nodes for rank in range(nodes * per_node))
+    sizes = [per_node] * nodes
+    if placement == "uneven":
+        sizes[0] -= 1
+        sizes[-1] //= 2
+    return Layout.of_sizes(sizes)
+
+
+def choice(layout: Layout, call: Call) -> str:
+    """Return the algorithm that "auto" takes without tuning."""
+    return cost_model.choose_for(call, table.WorldShape.of(layout), cost_model.Constants())
+
+
+def schedule_of(layout: Layout, call: Call, rank: int) -> Schedule:
+    """Return a rank's schedule under "auto"."""
+    return table.build(layout, rank, call, choice(layout, call))
+
+
+def most_bytes_leaving(layout: Layout, call: Call) -> int:
+    """Return the bytes that leave the busiest node. Nodes differ only in their size and in their part in the opening."""
+    classes = {0, 1, len(layout.nodes) - 1}
+    return max(counter.bytes_leaving(layout, node, partial(schedule_of, layout, call)) for node in classes)
+
+
+def chain(layout: Layout, call: Call) -> int:
+    """Return the longest chain of messages. Only leaders take part in the opening, so no rail has a longer one than theirs."""
+    ranks = range(layout.size) if layout.size < 100 else [node[0] for node in layout.nodes]
+    return counter.longest_chain({rank: schedule_of(layout, call, rank) for rank in ranks})
+
+
+def main() -> None:
+    f32 = Call("allreduce", BUCKET_BYTES // 4, 4)
+    half = Call("allreduce", BUCKET_BYTES // 2, 2, widens=True)
+    print("| nodes x ranks | placement | algorithm | rails | f32 | 16 bits | int8 | bf16 codec | chain of 8 B | 2 log2 N + 2 |")
+    print("|---" * 10 + "|")
+    for nodes, per_node in SIZES:
+        for placement in PLACEMENTS:
+            layout = layout_of(nodes, per_node, placement)
+            plain = most_bytes_leaving(layout, f32)
+            cells = [
+                f"{nodes:,} x {per_node}",
+                placement,
+                choice(layout, f32),
+                table.rails(layout, f32, choice(layout, f32)),
+                f"{plain / BUCKET_BYTES:.3f} n",
+                f"{most_bytes_leaving(layout, half) / BUCKET_BYTES:.3f} n",
+                *(f"{bytes_between_nodes(layout, codec, f32.length) / plain:.3f}" for codec in ("int8", "bf16")),
+                chain(layout, Call("allreduce", 2, 4)),
+                f"{2 * math.log2(nodes) + 2:.1f}",
+            ]
+            print(f"| {' | '.join(map(str, cells))} |", flush=True)
+
+
+if __name__ == "__main__":
+    main()
