@@ -43,14 +43,14 @@ def reduce_scatter(builder: Builder, rail: Rail, call: Call, chunks: Sequence[Sp
 
 def allgather(builder: Builder, rail: Rail, call: Call, chunks: Sequence[Span]) -> None:
     """Copy chunk c from position c to all. The chunks are adjacent."""
-    _doubling(builder, rail, chunks, None)
+    _doubling(builder, rail, chunks, call.itemsize, None)
 
 
 def allreduce(builder: Builder, rail: Rail, call: Call, chunks: Sequence[Span], results: Sequence[Span]) -> None:
     """As ring.allreduce."""
     reduce_scatter(builder, rail, call, chunks)
     builder.copy(results[rail.position], chunks[rail.position])
-    _doubling(builder, rail, results, None)
+    _doubling(builder, rail, results, call.itemsize, None)
 
 
 def broadcast(builder: Builder, rail: Rail, span: Span, root: int) -> None:
@@ -70,14 +70,15 @@ def broadcast(builder: Builder, rail: Rail, span: Span, root: int) -> None:
         else:
             first += kept
             held -= kept
-    _doubling(builder, rail, chunks, root)
+    _doubling(builder, rail, chunks, 1, root)
 
 
-def _doubling(builder: Builder, rail: Rail, chunks: Sequence[Span], complete: int | None) -> None:
+def _doubling(builder: Builder, rail: Rail, chunks: Sequence[Span], itemsize: int, complete: int | None) -> None:
     """Add the all-gather. complete: a position that has all chunks already, and gets none."""
+    cut = partial(builder.copies, itemsize=itemsize)  # the lossless codec needs whole elements
     for held, sent in reversed(rounds(rail.size)):
-        outgoing = _messages(chunks, rail.position, sent, builder.copies)
-        incoming = _messages(chunks, rail.position + held, sent, builder.copies)
+        outgoing = _messages(chunks, rail.position, sent, cut)
+        incoming = _messages(chunks, rail.position + held, sent, cut)
         if (rail.position - held) % rail.size == complete:
             outgoing = []
         if rail.position == complete:

@@ -270,9 +270,9 @@ class Builder:
         """Cut a span into messages of about equal length, each of which is folded or forwarded when it arrives."""
         return span.cut(ceil_div(span.nbytes, self.pacing.segment_bytes), itemsize)
 
-    def copies(self, span: Span) -> list[Span]:
+    def copies(self, span: Span, itemsize: int = 1) -> list[Span]:
         """Cut a span into messages that are only stored."""
-        return span.cut(ceil_div(span.nbytes, self.pacing.longest_copy), 1)
+        return span.cut(ceil_div(span.nbytes, self.pacing.longest_copy), itemsize)
 
     def _start(self, action: type[Send] | type[Receive], peer: int, span: Span) -> None:
         if not self._free_slots:

@@ -1,0 +1,282 @@
+"""The way of long calls between nodes: MPI's messages, hpcai's own TCP connections, or messages in the lossless codec.
+
+Every way runs the same folds in the same order, so no bit of a result depends on the choice. The ranks choose at their first long
+call, after they have compared it, and all get the same answer:
+
+1. On one machine nothing is tried: there MPI has shared memory.
+2. A probe times MPI. On a fast link that is all.
+3. A trial times MPI with short segments, and the connections (transport/tcp_ring.py), which must be faster by a tenth.
+4. On a slow link the codec has trials of its own (algorithms/lossless_choice.py).
+"""
+
+from __future__ import annotations
+
+import math
+from functools import partial
+from time import perf_counter
+from typing import NamedTuple
+
+import numpy as np
+
+from hpcai.comm.algorithms import lossless_choice, opening, ring, table
+from hpcai.comm.algorithms.hierarchical import Place
+from hpcai.comm.algorithms.lossless_choice import CodingChoice
+from hpcai.comm.algorithms.schedule import FABRIC, Builder, Call, Pacing, Schedule, ceil_div
+from hpcai.comm.executors.native import NativeExecutor
+from hpcai.comm.executors.python import Link, Program, PythonExecutor
+from hpcai.comm.launch import host
+from hpcai.comm.layout import Layout
+from hpcai.comm.protocols import Transport, is_encrypted
+from hpcai.comm.transport import tcp_ring
+from hpcai.comm.transport.shared_memory.node import DONE
+from hpcai.core import environment
+from hpcai.errors import RankFailed
+from hpcai.ops import native
+from hpcai.ops.lossless import CODED_DTYPES
+
+LONG_BYTES = 60 << 10
+"""A call is long if its array has more bytes, and does not travel in the opening."""
+
+CODED_BYTES, CODED_KINDS = 256 << 10, ("allreduce", "reduce_scatter", "allgather")
+"""These collectives may be coded, from so many bytes for each node on."""
+
+ZERO_COPY_BYTES = 4 << 20
+"""From so many bytes for each rank on, the saved copy outweighs the acknowledgments and the barrier that it takes. Nodes of
+several ranks always copy: then the link stays busy while they work in shared memory.
+"""
+
+EAGER_PACING = Pacing(segment_bytes=60 << 10, depth=16)
+"""For MPI over TCP, where a message of 64 KiB or more starts with a handshake, which waits behind queued data. The codec's
+frames have it too.
+"""
+
+TLS_PACING = Pacing(segment_bytes=512 << 10, depth=4)
+"""Over TLS a message costs more time, and needs no handshake."""
+
+CONNECTIONS_PACING = Pacing(segment_bytes=256 << 10, depth=3)
+"""Few system calls, the fold finds a segment in the cache, and TCP's acknowledgments wait behind little data."""
+
+FAST_BYTES_PER_S = 40e9 / 8
+"""If MPI sends so much from a node, nothing else is tried."""
+
+SLOW_BYTES_PER_S = 5e9 / 8
+"""The codec is tried only if a rail sends less. Else coding takes longer than the bytes that it saves."""
+
+LONG_TURN_BYTES = 1 << 20
+"""What a node sends in a long turn of a trial, unless that would make the turns of its rails shorter than the short ones."""
+
+SHORT_TURN_BYTES = 128 << 10
+"""What each rail sends in a short turn. It shows the cost of MPI's handshakes also where the link limits long turns."""
+
+LONG_TURNS, SHORT_TURNS = 3, 7
+"""The timed turns of each way. One more comes first: in it MPI may connect, and a shaped link lets a burst through."""
+
+SPEEDUP, LONG_SPEEDUP = 1.1, 0.95
+"""The connections must be SPEEDUP times as fast as MPI in long turns, or in the mean of both lengths with long turns
+at least LONG_SPEEDUP times as fast.
+"""
+
+TRIAL_DIGEST = 0x7472_6961_6C5F_5F5F
+"""Stands for the digest of a call in trials."""
+
+
+class Way(NamedTuple):
+    """How the messages of a call travel after its opening.
+
+    pacing: None for that of short calls.
+    has_fast_path: whether the call may skip Python: its way never changes, and nothing follows its schedule.
+    """
+
+    link: Link = Link.MESSAGES
+    pacing: Pacing | None = None
+    has_fast_path: bool = True
+
+
+class Timing(NamedTuple):
+    """The seconds of a long and of a short turn in one way."""
+
+    long_s: float
+    short_s: float
+
+    def speedup_over(self, other: Timing) -> float:
+        """Return the geometric mean of both ratios."""
+        return math.sqrt(other.long_s / self.long_s * other.short_s / self.short_s)
+
+
+class Facts(NamedTuple):
+    """What a rank knows before any trial. lossless: its $HPCAI_LOSSLESS."""
+
+    network: str
+    may_connect: bool
+    lossless: str | None
+
+
+def pacing_of(transport: Transport) -> Pacing:
+    """Return the pacing for a transport, unless a trial finds a better one."""
+    return TLS_PACING if is_encrypted(transport) else FABRIC
+
+
+def is_long(call: Call, algorithm: str) -> bool:
+    """Return whether `Links` chooses the way of this call."""
+    return call.array.nbytes > LONG_BYTES and algorithm not in (table.SHORT, "mpi")
+
+
+class Links:
+    """One rank's record of the choice. It changes only in calls that the ranks have compared, so it is equal on all.
+
+    bytes_per_s: what a node sent in the fastest way; None without a probe.
+    messages: the way through the transport.
+    connections: None unless they were chosen.
+    coding: None if the codec is neither demanded nor worth a trial.
+    """
+
+    def __init__(self, transport: Transport, layout: Layout, executor: NativeExecutor | PythonExecutor, coded: PythonExecutor):
+        """coded: the executor that has the codec."""
+        self.transport, self.layout = transport, layout
+        self._executor, self._coded = executor, coded
+        self._place = Place(layout, transport.rank, layout.smallest)
+        self._rail_bytes = max(SHORT_TURN_BYTES, LONG_TURN_BYTES // layout.smallest)
+        self._node_bytes = self._rail_bytes * layout.smallest
+        self._coded_way = Way(Link.CODED, TLS_PACING if is_encrypted(transport) else EAGER_PACING)
+        self._has_chosen = False
+        self.bytes_per_s: float | None = None
+        self.messages = Way()
+        self.connections: tcp_ring.TcpConnections | None = None
+        self.coding: CodingChoice | None = None
+
+    def executor_of(self, way: Way) -> NativeExecutor | PythonExecutor:
+        """Return the executor that runs calls in this way."""
+        return self._coded if way.link == Link.CODED else self._executor
+
+    def is_due(self, call: Call, dtype: np.dtype) -> bool:
+        """Return whether the ranks must `choose` before this long call."""
+        coding = self._coding_of(call, dtype)
+        return not self._has_chosen or (coding is not None and coding.is_due)
+
+    def choose(self, call: Call, dtype: np.dtype) -> None:
+        """Run the trials that are due. Collective, after the ranks have compared the call."""
+        if not self._has_chosen:
+            self._choose_link()
+            self._has_chosen = True
+        if (coding := self._coding_of(call, dtype)) is not None:
+            coding.update(self.transport, partial(self._try_codec, is_first=coding.trial is None))
+
+    def way(self, call: Call, dtype: np.dtype, algorithm: str) -> Way:
+        """Return the way of a long call."""
+        is_ring = algorithm == "hierarchical" or (algorithm == "ring" and self.layout.largest == 1)
+        plain = self._along_rails(call) if is_ring and call.kind != "alltoall" else self.messages
+        if (coding := self._coding_of(call, dtype)) is None:
+            return plain
+        way = self._coded_way if coding.codes(call.array.nbytes) else plain
+        return way._replace(has_fast_path=False)
+
+    def count(self, call: Call, dtype: np.dtype) -> None:
+        """Count a long call that all ranks have made."""
+        if (coding := self._coding_of(call, dtype)) is not None:
+            coding.count(call.array.nbytes)
+
+    def _coding_of(self, call: Call, dtype: np.dtype) -> CodingChoice | None:
+        if self.coding is None or call.kind not in CODED_KINDS or dtype not in CODED_DTYPES:
+            return None
+        return self.coding if call.array.nbytes >= self.coding.shortest_bytes else None
+
+    def _along_rails(self, call: Call) -> Way:
+        if self.connections is None:
+            return self.messages
+        is_worth_it = self.layout.largest == 1 and call.array.nbytes >= ZERO_COPY_BYTES * self.layout.size
+        if self.connections.has_zero_copy and is_worth_it:
+            return Way(Link.ZERO_COPY, CONNECTIONS_PACING, has_fast_path=False)
+        return Way(Link.CONNECTIONS, CONNECTIONS_PACING)
+
+    def _choose_link(self) -> None:
+        own = Facts(
+            network=host.network_id(),
+            may_connect=isinstance(self._executor, NativeExecutor) and tcp_ring.may_connect(),
+            lossless=environment.value_of("LOSSLESS") if native.is_native() else "0",
+        )
+        facts: list[Facts] = self.transport.exchange(own)
+        is_slow = False
+        if len(self.layout.nodes) > 1 and not _is_one_machine(facts):
+            self.bytes_per_s = self._node_bytes / self._try_links(all(fact.may_connect for fact in facts))
+            is_slow = self.bytes_per_s < min(FAST_BYTES_PER_S, SLOW_BYTES_PER_S * self._place.rails)
+        settings = {fact.lossless for fact in facts}
+        if "0" not in settings and ("1" in settings or is_slow):
+            assert self._coded.coder is not None
+            shortest_bytes = CODED_BYTES * len(self.layout.nodes)
+            self.coding = CodingChoice(self._coded.coder, shortest_bytes, is_automatic="1" not in settings)
+
+    def _try_links(self, may_connect: bool) -> float:
+        """Choose the pacing of messages, and whether to connect. Return the seconds of a long turn in the chosen way."""
+        probe_s = self._long_turn_s(self.messages)
+        if self._node_bytes / probe_s >= FAST_BYTES_PER_S or is_encrypted(self.transport):
+            return probe_s
+        best = Timing(probe_s, self._short_turn_s(self.messages))
+        eager = self._time(Way(pacing=EAGER_PACING))
+        if eager.speedup_over(best) > 1:
+            self.messages = Way(pacing=EAGER_PACING)
+            best = eager
+        if may_connect:
+            best = self._try_connections(best)
+        return best.long_s
+
+    def _try_connections(self, messages: Timing) -> Timing:
+        """Connect, and keep the connections if they are faster. Return the timing of the chosen way."""
+        assert isinstance(self._executor, NativeExecutor)
+        connections = tcp_ring.connect(self.transport, self._place.rail)
+        if connections is None:
+            return messages
+        self._executor.use(connections)
+        timing = self._time(Way(Link.CONNECTIONS, CONNECTIONS_PACING))
+        long_speedup = messages.long_s / timing.long_s
+        speedup = max(long_speedup, timing.speedup_over(messages))
+        if speedup < SPEEDUP or long_speedup < LONG_SPEEDUP:
+            self._executor.use(None)
+            connections.close()
+            return messages
+        self.connections = connections
+        tcp_ring.announce(self.transport, connections, speedup)
+        return timing
+
+    def _try_codec(self, is_first: bool) -> lossless_choice.Trial:
+        if self.bytes_per_s is None or not is_first:  # before the first trial the link has just been timed
+            self.bytes_per_s = self._node_bytes / self._long_turn_s(self._along_rails(Call("allreduce")))
+        coded_s = self._long_turn_s(self._coded_way)
+        return lossless_choice.Trial(self._node_bytes, plain_s=self._node_bytes / self.bytes_per_s, coded_s=coded_s)
+
+    def _time(self, way: Way) -> Timing:
+        return Timing(self._long_turn_s(way), self._short_turn_s(way))
+
+    def _long_turn_s(self, way: Way) -> float:
+        return self._turn_s(way, self._rail_bytes, LONG_TURNS)
+
+    def _short_turn_s(self, way: Way) -> float:
+        return self._turn_s(way, SHORT_TURN_BYTES, SHORT_TURNS)
+
+    def _turn_s(self, way: Way, rail_bytes: int, turns: int) -> float:
+        """Return the median time of a turn. It is a mean over the ranks, since a rank that ends early waits in the next turn."""
+        x = np.resize(np.random.default_rng(self.transport.rank).standard_normal(1 << 14, np.float32), rail_bytes // 8 * 2)
+        schedule = _trial_schedule(self._place, Call("allreduce", x.size, 4), way.pacing or pacing_of(self.transport))
+        executor = self.executor_of(way)
+        executor.add(TRIAL_DIGEST, Program(schedule, x.dtype, "sum", link=way.link))
+        times = [perf_counter()]
+        for _ in range(1 + turns):
+            if executor.run(TRIAL_DIGEST, x, "a trial of the link") != DONE:
+                raise RankFailed("all ranks try the link, but their comparison came out wrong: a rank failed in it")
+            times.append(perf_counter())
+        return float(np.median(np.mean(self.transport.exchange(np.diff(times)[1:].tolist()), axis=0)))
+
+
+def _is_one_machine(facts: list[Facts]) -> bool:
+    return len({fact.network for fact in facts}) == 1
+
+
+def _trial_schedule(place: Place, call: Call, pacing: Pacing) -> Schedule:
+    """Return one step of each lap of a ring, which costs what an all-reduce on two nodes does. The length is even."""
+    builder = Builder(pacing)
+    opening.agree(builder, place)
+    if (rail := place.rail) is not None:
+        count = ceil_div(call.array.nbytes // 2, pacing.segment_bytes)
+        first, second = (half.cut(count, call.itemsize) for half in call.array.cut(2, call.itemsize))
+        arrivals = [*(ring.Arrival(segment, folds=True) for segment in second), *map(ring.Arrival, first)]
+        ring.stream(builder, rail.peer(1), first + second, rail.peer(-1), arrivals, min(count, pacing.depth))
+    return builder.finish(widens=False)
