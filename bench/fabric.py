@@ -3,7 +3,7 @@
     HPCAI_RANKS_PER_NODE=1 mpirun -n 2 python -m bench.fabric      # MPI's shared memory stands in for a fast fabric
     bench/two_hosts.sh 10gbit 1 python -m bench.fabric --rows allreduce
 
-Sizes are the powers of 4 from 8 bytes on, 64 MiB, and 3/8 of each from 128 bytes on. All calls are in place; MPI's reduce-scatter and
+Sizes are the powers of two from 8 bytes to 64 MiB, and 3/4 of every second one. All calls are in place; MPI's reduce-scatter and
 all-to-all are also timed with a second array, and the faster form counts. bf16 is compared with a cast, MPI's sum of f32 and a
 cast. Every result is compared with MPI's first. A ratio is the median over the rounds of MPI's time divided by hpcai's.
 """
@@ -45,9 +45,9 @@ ROWS = {
     "broadcast": Row("broadcast", from_bytes=64 << 10),
 }
 
-POWERS = [*(8 << 2 * power for power in range(12)), 64 << 20]
-SIZES = sorted([*POWERS, *(3 * size // 8 for size in POWERS[2:])])
-SHOWN = (8, 2 << 10, 48 << 10, 512 << 10, 3 << 20, 64 << 20)
+POWERS = [1 << power for power in range(3, 27)]
+SIZES = sorted([*POWERS, *(3 * size // 4 for size in POWERS[3::2])])
+SHOWN = (8, 4 << 10, 48 << 10, 512 << 10, 3 << 20, 64 << 20)
 
 
 def rivals(comm: Communicator, kind: str, x: Array) -> dict[str, Side]:

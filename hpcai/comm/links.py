@@ -50,6 +50,9 @@ EAGER_PACING = Pacing(segment_bytes=60 << 10, depth=16)
 frames have it too.
 """
 
+OPEN_MPI_EAGER_BYTES = 4000
+"""In Open MPI's shared memory a longer message starts with a handshake, and takes a system call."""
+
 TLS_PACING = Pacing(segment_bytes=512 << 10, depth=4)
 """Over TLS a message costs more time, and needs no handshake."""
 
@@ -114,6 +117,12 @@ class Facts(NamedTuple):
 def pacing_of(transport: Transport) -> Pacing:
     """Return the pacing for a transport, unless a trial finds a better one."""
     return TLS_PACING if is_encrypted(transport) else FABRIC
+
+
+def eager_bytes(transport: Transport) -> int:
+    """Return the longest message that MPI sends without a handshake; 0 if that is unknown. Collective."""
+    is_one_machine = len(set(transport.exchange(host.network_id()))) == 1
+    return OPEN_MPI_EAGER_BYTES if is_one_machine and "Open MPI" in transport.describe() and not is_encrypted(transport) else 0
 
 
 def is_long(call: Call, algorithm: str) -> bool:

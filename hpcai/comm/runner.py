@@ -56,6 +56,7 @@ class Runner:
         elif memory is None and layout.largest > 1:
             self._join_node()
         self._shape = table.WorldShape.of(self.layout)
+        self._eager_bytes = links.eager_bytes(transport) if memory is None and layout.size == 2 else 0
         self.why_python = native_executor.why_not(transport)
         if self._node_transport is not None and self.memory is None:
             self.why_python = self.why_python or "the ranks of this node share no memory"
@@ -114,6 +115,8 @@ class Runner:
         if algorithm == "auto":
             assert self.selection is not None
             algorithm = cost_model.choose_for(call, self._shape, self.selection.constants)
+            if algorithm == table.SHORT and self._eager_bytes < call.length * call.fold_itemsize <= 2 * self._eager_bytes:
+                algorithm = "hierarchical"  # its halves need no handshake
         if algorithm == "mpi" and op == "prod" and x.dtype.kind == "c":
             algorithm = "ring"  # a library may round a * b and b * a differently, so that ranks would get different bytes
         if links.is_long(call, algorithm):

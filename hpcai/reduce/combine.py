@@ -26,7 +26,7 @@ from hpcai.reduce import by_node
 from hpcai.reduce.reducer import Reduced, Reducer, State, in_default_float_mode
 
 PART = 1 << 18
-"""Elements that `by_gather` encodes while it sends the previous part: 1 MiB of f32, which stays in the cache."""
+"""Elements that `by_gather` encodes and sends at a time: 1 MiB of f32, which stays in the cache."""
 
 PIECE = 1 << 18
 """Elements that `by_scatter` sends of a chunk at a time. With shorter pieces int4 was slower than with whole chunks
@@ -79,7 +79,7 @@ def by_gather(codec: Codec) -> Reducer:
     """Return a reducer in which every rank gets every payload and adds the decoded arrays, in the order of ranks.
 
     It suits few ranks, and payloads whose sum needs as many bytes as all of them together. If the codec can cut arrays, they are
-    sent in parts of 1 MiB, so that encoding and decoding overlap with sending.
+    sent in parts of 1 MiB, which stay in the cache.
 
     On N nodes with several ranks, the ranks of a node first sum their arrays exactly, and the nodes gather the payloads of these
     sums. A node's ranks share the encoding if the codec can cut arrays; otherwise its first rank encodes the whole sum. A
@@ -140,8 +140,8 @@ def by_scatter(codec: Codec) -> Reducer:
     f32, encodes the mean and sends it to all ranks.
 
     With error feedback, the owner keeps the residual of the second encoding and adds it to its next mean. In the owner's gradient
-    that residual would count P times and be encoded once more. If the codec can cut arrays, chunks are exchanged in pieces, so
-    that encoding and decoding overlap with sending.
+    that residual would count P times and be encoded once more. If the codec can cut arrays, chunks are exchanged in pieces that
+    stay in the cache.
 
     On N nodes with several ranks, the ranks of a node first sum their arrays exactly and share the encoding of the sum, and the
     nodes own the chunks. Two such nodes gather their payloads instead: that sends the same bytes, and encodes only once. A
@@ -216,7 +216,7 @@ def _gather(codec: Codec, encode: Callable[..., Any], x: Array, residual: Array,
             del payload  # the next payload uses its memory
             yield rows
             if codec.put is None:
-                x[part] = 0  # overlaps with sending
+                x[part] = 0
 
     nbytes = 0
     for i, received in enumerate(comm.allgather_each(rows())):
