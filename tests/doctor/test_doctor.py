@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from hpcai import ops
 from hpcai.comm import cost_model, threads
 from hpcai.comm.algorithms.table import WorldShape
 from hpcai.comm.executors import python
@@ -14,6 +15,7 @@ from hpcai.comm.transport.shared_memory import staging
 from hpcai.doctor import __main__ as doctor
 from hpcai.doctor import tuning
 from hpcai.ops import blas, native
+from tests.comm.ways import made_up_trials
 from tests.command import needs_mpirun, run
 
 
@@ -60,6 +62,17 @@ def test_it_shows_nodes_and_tries_every_algorithm_that_can_run(monkeypatch, tmp_
     for name in ("ring", "halving_doubling", "hierarchical"):
         assert across[name] == ("sums are right", True)
     assert findings_for(3)["nodes"][0] == "2, of different sizes"
+
+
+def test_it_shows_the_way_of_long_arrays(monkeypatch):
+    monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "1")
+    monkeypatch.delenv("HPCAI_LOSSLESS", raising=False)
+    on_one_machine = findings_for(2)
+    assert (on_one_machine["lossless codec"][0], on_one_machine["long arrays"][0]) == ("off", "by MPI's messages")
+    made_up_trials(monkeypatch, gbit=1, coded=0.85)
+    on_a_slow_link = findings_for(2)
+    assert on_a_slow_link["lossless codec"][0] == ("on (1.18x as fast in a trial)" if ops.is_native() else "off")
+    assert on_a_slow_link["long arrays"][0] == "by MPI's messages (1.0 Gbit/s from a node in a trial)"
 
 
 def test_a_wrong_sum_is_found(monkeypatch):
