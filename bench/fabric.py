@@ -3,14 +3,17 @@
     HPCAI_RANKS_PER_NODE=1 mpirun -n 2 python -m bench.fabric      # MPI's shared memory stands in for a fast fabric
     bench/two_hosts.sh 10gbit 1 python -m bench.fabric --rows allreduce
 
-Sizes are the powers of two from 8 bytes to 64 MiB, and 3/4 of every second one. All calls are in place; MPI's reduce-scatter and
-all-to-all are also timed with a second array, and the faster form counts. bf16 is compared with a cast, MPI's sum of f32 and a
-cast. Every result is compared with MPI's first. A ratio is the median over the rounds of MPI's time divided by hpcai's.
+Sizes are the powers of two from 8 bytes to 64 MiB, and 3/4 of every second one. All calls are in place. MPI's reduce-scatter and
+all-to-all are also timed with a second array, and the faster form counts. The two arrays of the all-to-all swap roles, so that it
+too sends what was just written; in the row "unwritten" they do not, and both cores keep the source in their caches. bf16 is
+compared with a cast, MPI's sum of f32 and a cast. Every result is compared with MPI's first. A ratio is the median over the rounds
+of MPI's time divided by hpcai's.
 """
 
 from __future__ import annotations
 
 import argparse
+import itertools
 import statistics
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -28,11 +31,12 @@ Side = Callable[[], Any]
 
 
 class Row(NamedTuple):
-    """A collective, the name of its dtype, and the size from which its mean counts."""
+    """A collective, the name of its dtype, the size from which its mean counts, and whether MPI's two arrays swap roles."""
 
     kind: str
     dtype: str = "f32"
     from_bytes: int = 0
+    swaps: bool = True
 
 
 ROWS = {
@@ -42,6 +46,7 @@ ROWS = {
     "reduce_scatter": Row("reduce_scatter"),
     "allgather": Row("allgather"),
     "alltoall": Row("alltoall"),
+    "unwritten": Row("alltoall", swaps=False),
     "broadcast": Row("broadcast", from_bytes=64 << 10),
 }
 
@@ -50,7 +55,7 @@ SIZES = sorted([*POWERS, *(3 * size // 4 for size in POWERS[3::2])])
 SHOWN = (8, 4 << 10, 48 << 10, 512 << 10, 3 << 20, 64 << 20)
 
 
-def rivals(comm: Communicator, kind: str, x: Array) -> dict[str, Side]:
+def rivals(comm: Communicator, row: Row, x: Array) -> dict[str, Side]:
     """Return MPI's forms of a collective. The first one works in place."""
     MPI, world = comm.transport.MPI, comm.transport.comm  # type: ignore[attr-defined]
     if x.dtype == DTYPES["bf16"]:
@@ -62,18 +67,19 @@ def rivals(comm: Communicator, kind: str, x: Array) -> dict[str, Side]:
             cast(x, wide)
 
         return {"in place": through_f32}
-    out = np.empty(x.size // comm.size if kind == "reduce_scatter" else x.size, x.dtype)
+    out = np.zeros(x.size // comm.size if row.kind == "reduce_scatter" else x.size, x.dtype)
+    pairs = itertools.cycle([(x, out), (out, x)] if row.swaps else [(x, out)])
     forms: dict[str, dict[str, Side]] = {
         "allreduce": {"in place": lambda: world.Allreduce(MPI.IN_PLACE, x)},
         "allgather": {"in place": lambda: world.Allgather(MPI.IN_PLACE, x)},
         "broadcast": {"in place": lambda: world.Bcast(x)},
-        "alltoall": {"in place": lambda: world.Alltoall(MPI.IN_PLACE, x), "second": lambda: world.Alltoall(x, out)},
+        "alltoall": {"in place": lambda: world.Alltoall(MPI.IN_PLACE, x), "second": lambda: world.Alltoall(*next(pairs))},
         "reduce_scatter": {
             "in place": lambda: world.Reduce_scatter_block(MPI.IN_PLACE, x),
             "second": lambda: world.Reduce_scatter_block(x, out),
         },
     }
-    return forms[kind]
+    return forms[row.kind]
 
 
 def measure(comm: Communicator, row: Row, nbytes: int, rounds: int) -> tuple[float, float]:
@@ -84,7 +90,7 @@ def measure(comm: Communicator, row: Row, nbytes: int, rounds: int) -> tuple[flo
         length += -length % comm.size
     x = ((np.arange(length, dtype=np.int32) + comm.rank) % 13).astype(dtype)
     call, shaped = getattr(comm, row.kind), x.reshape(comm.size, -1) if row.kind == "alltoall" else x
-    sides = rivals(comm, row.kind, x)
+    sides = rivals(comm, row, x)
     ours = call(shaped.copy()).reshape(-1)
     sides["in place"]()
     if not np.array_equal(ours, x[: ours.size]):
