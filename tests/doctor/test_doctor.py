@@ -64,6 +64,7 @@ def test_it_shows_nodes_and_tries_every_algorithm_that_can_run(monkeypatch, tmp_
     assert findings_for(3)["nodes"][0] == "2, of different sizes"
 
 
+@pytest.mark.slow
 def test_it_shows_the_way_of_long_arrays(monkeypatch):
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "1")
     monkeypatch.delenv("HPCAI_LOSSLESS", raising=False)
