@@ -11,7 +11,7 @@ from functools import partial
 from hpcai.comm import cost_model
 from hpcai.comm.algorithms import counter, table
 from hpcai.comm.algorithms.schedule import Call, Schedule
-from hpcai.comm.layout import Layout
+from hpcai.comm.layout import NodeLayout
 from hpcai.reduce.counting import bytes_between_nodes
 
 BUCKET_BYTES = 25 << 20
@@ -19,34 +19,34 @@ SIZES = ((2, 6), (12, 8), (100, 128), (1000, 128))
 PLACEMENTS = ("blocks", "cyclic", "uneven")
 
 
-def layout_of(nodes: int, per_node: int, placement: str) -> Layout:
+def layout_of(nodes: int, per_node: int, placement: str) -> NodeLayout:
     """Return a layout. In an uneven one, a node lacks one rank and another lacks half."""
     if placement == "cyclic":
-        return Layout(rank % nodes for rank in range(nodes * per_node))
+        return NodeLayout(rank % nodes for rank in range(nodes * per_node))
     sizes = [per_node] * nodes
     if placement == "uneven":
         sizes[0] -= 1
         sizes[-1] //= 2
-    return Layout.of_sizes(sizes)
+    return NodeLayout.of_sizes(sizes)
 
 
-def choice(layout: Layout, call: Call) -> str:
+def choice(layout: NodeLayout, call: Call) -> str:
     """Return the algorithm that "auto" takes without tuning."""
     return cost_model.choose_for(call, table.WorldShape.of(layout), cost_model.Constants())
 
 
-def schedule_of(layout: Layout, call: Call, rank: int) -> Schedule:
+def schedule_of(layout: NodeLayout, call: Call, rank: int) -> Schedule:
     """Return a rank's schedule under "auto"."""
     return table.build(layout, rank, call, choice(layout, call))
 
 
-def most_bytes_leaving(layout: Layout, call: Call) -> int:
+def most_bytes_leaving(layout: NodeLayout, call: Call) -> int:
     """Return the bytes that leave the busiest node. Nodes differ only in their size and in their part in the opening."""
     classes = {0, 1, len(layout.nodes) - 1}
     return max(counter.bytes_leaving(layout, node, partial(schedule_of, layout, call)) for node in classes)
 
 
-def chain(layout: Layout, call: Call) -> int:
+def chain(layout: NodeLayout, call: Call) -> int:
     """Return the longest chain of messages. Only leaders take part in the opening, so no rail has a longer one than theirs."""
     ranks = range(layout.size) if layout.size < 100 else [node[0] for node in layout.nodes]
     return counter.longest_chain({rank: schedule_of(layout, call, rank) for rank in ranks})

@@ -6,8 +6,8 @@
 Sizes are the powers of two from 8 bytes to 64 MiB, and 3/4 of every second one. All calls are in place. MPI's reduce-scatter and
 all-to-all are also timed with a second array, and the faster form counts. The two arrays of the all-to-all swap roles, so that it
 too sends what was just written; in the row "unwritten" they do not, and both cores keep the source in their caches. bf16 is
-compared with a cast, MPI's sum of f32 and a cast. Every result is compared with MPI's first. A ratio is the median over the rounds
-of MPI's time divided by hpcai's.
+compared with a cast, MPI's sum of f32 and a cast. Every result is compared with MPI's first. A ratio is the median over the
+rounds of MPI's time divided by hpcai's.
 """
 
 from __future__ import annotations

@@ -24,7 +24,7 @@ from hpcai.comm.executors.native import NativeExecutor
 from hpcai.comm.gpu import device
 from hpcai.comm.guard import CallGuard, exclusive, nested_error
 from hpcai.comm.launch import identity
-from hpcai.comm.layout import Layout
+from hpcai.comm.layout import NodeLayout
 from hpcai.comm.levels import Levels, split_levels
 from hpcai.comm.protocols import Pending, Transport
 from hpcai.comm.runner import Runner
@@ -81,7 +81,7 @@ class Communicator:
             self.path = (*parent.path, parent._splits if number is None else number, transport.ranks[0])
         self.family: weakref.WeakSet[Communicator] = weakref.WeakSet() if parent is None else parent.family
         self.family.add(self)
-        self.layout = Layout(transport.exchange(transport.node_color()) if self.size > 1 else [0])
+        self.layout = NodeLayout(transport.exchange(transport.node_color()) if self.size > 1 else [0])
         if len(self.layout.nodes) == 1:
             self._memory = node.attach(transport)
         if self._memory is not None:
@@ -720,10 +720,7 @@ class Communicator:
         self._calls += 1
         if self.size > 1:
             key = checks.key(self.rank, kind, x, op, choice, algorithm, problem, self.guard.thread)
-            if self._memory is not None:
-                status = self._memory.native.agree(key)
-            else:
-                status = self.runner.agree(key, kind)
+            status = self._memory.native.agree(key) if self._memory is not None else self.runner.agree(key, kind)
             if status != node.DONE:
                 self._handle_failure(status, kind, x, op, choice, algorithm, problem)
                 if problem is None and namespace(x) is np:

@@ -1,9 +1,9 @@
 """The choice of an algorithm between nodes, and its predicted time, from five constants of the machine.
 
-A time is a sum of rounds x latency, bytes over the network x seconds per byte, bytes folded x seconds per byte, and the node's own
-collectives, as in Thakur, Rabenseifner & Gropp, IJHPCA 19(1), 2005, doi:10.1177/1094342005051521. The amounts are counted in the
-schedules that run. The constants are those of a fast fabric until `python -m hpcai.doctor --tune` fits them and writes them to a
-cache; they hold for any number of nodes. The library's own MPI_Allreduce is a candidate only where it was measured.
+A time is a sum of rounds x latency, bytes over the network x seconds per byte, bytes folded x seconds per byte, and the node's
+own collectives, as in Thakur, Rabenseifner & Gropp, IJHPCA 19(1), 2005, doi:10.1177/1094342005051521. The amounts are counted in
+the schedules that run. The constants are those of a fast fabric until `python -m hpcai.doctor --tune` fits them and writes them
+to a cache; they hold for any number of nodes. The library's own MPI_Allreduce is a candidate only where measured.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from hpcai.comm import tuning_cache
 from hpcai.comm.algorithms import counter, opening, table
 from hpcai.comm.algorithms.schedule import Call, Pacing, ceil_div
 from hpcai.comm.algorithms.table import SHORT, WorldShape
-from hpcai.comm.layout import Layout
+from hpcai.comm.layout import NodeLayout
 from hpcai.comm.protocols import Transport, is_encrypted
 from hpcai.comm.transport.mpi import ulfm
 from hpcai.core.xp import Array
@@ -150,7 +150,7 @@ class Selection(NamedTuple):
     source: str
 
 
-def agree(transport: Transport, layout: Layout) -> Selection:
+def agree(transport: Transport, layout: NodeLayout) -> Selection:
     """Return the same selection on all ranks of `transport`; rank 0 reads the cache. Collective."""
     shape = WorldShape.of(layout)
     constants, source = transport.exchange(load(transport.describe(), shape) if transport.rank == 0 else None)[0]

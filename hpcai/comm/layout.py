@@ -7,14 +7,14 @@ from collections.abc import Hashable, Iterable, Sequence
 from hpcai.core.text import counted
 
 
-class Layout:
+class NodeLayout:
     """The ranks of each node. Nodes are numbered in the order of their lowest ranks.
 
     nodes: the ranks of each node, ascending. A rank's index in its node is its local rank.
     size: the number of ranks.
     smallest, largest: the fewest and the most ranks on a node.
 
-    >>> cyclic = Layout("ababa")
+    >>> cyclic = NodeLayout("ababa")
     >>> cyclic.nodes, cyclic.locate(3), str(cyclic)
     (((0, 2, 4), (1, 3)), (1, 1), '2 nodes of 2 to 3 ranks')
     """
@@ -34,7 +34,7 @@ class Layout:
                 self._node_of[rank] = node
 
     @classmethod
-    def of_sizes(cls, sizes: Sequence[int]) -> Layout:
+    def of_sizes(cls, sizes: Sequence[int]) -> NodeLayout:
         """Return the layout in which consecutive ranks fill nodes of these sizes."""
         return cls(node for node, size in enumerate(sizes) for _ in range(size))
 

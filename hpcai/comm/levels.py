@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, NamedTuple
 
-from hpcai.comm.layout import Layout
+from hpcai.comm.layout import NodeLayout
 from hpcai.comm.protocols import Collectives, SplittableComm
 
 _level_comms: weakref.WeakSet[Collectives] = weakref.WeakSet()
@@ -34,7 +34,7 @@ class Levels(NamedTuple):
     phase: Callable[[], AbstractContextManager[None]] = nullcontext
 
 
-def has_two_levels(layout: Layout) -> bool:
+def has_two_levels(layout: NodeLayout) -> bool:
     """Return whether there are several nodes, and several ranks on at least one of them."""
     return len(layout.nodes) > 1 and layout.largest > 1
 
@@ -68,6 +68,6 @@ def levels_of(comm: Collectives) -> Levels | None:
     return None if levels is None else levels()
 
 
-def layout_of(comm: Collectives) -> Layout:
+def layout_of(comm: Collectives) -> NodeLayout:
     """Return `comm.layout`; one node for a user's own collectives without that attribute."""
-    return getattr(comm, "layout", None) or Layout.of_sizes([comm.size])
+    return getattr(comm, "layout", None) or NodeLayout.of_sizes([comm.size])

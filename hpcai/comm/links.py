@@ -23,9 +23,9 @@ from hpcai.comm.algorithms.hierarchical import Place
 from hpcai.comm.algorithms.lossless_choice import CodingChoice
 from hpcai.comm.algorithms.schedule import FABRIC, Builder, Call, Pacing, Schedule, ceil_div
 from hpcai.comm.executors.native import NativeExecutor
-from hpcai.comm.executors.python import LinkKind, Program, PythonExecutor
+from hpcai.comm.executors.python import LinkKind, PythonExecutor, Routine
 from hpcai.comm.launch import host
-from hpcai.comm.layout import Layout
+from hpcai.comm.layout import NodeLayout
 from hpcai.comm.protocols import Transport, is_encrypted
 from hpcai.comm.transport import tcp_ring
 from hpcai.comm.transport.shared_memory.node import DONE
@@ -139,7 +139,9 @@ class Links:
     coding: None if the codec is neither demanded nor worth a trial.
     """
 
-    def __init__(self, transport: Transport, layout: Layout, executor: NativeExecutor | PythonExecutor, coded: PythonExecutor):
+    def __init__(
+        self, transport: Transport, layout: NodeLayout, executor: NativeExecutor | PythonExecutor, coded: PythonExecutor
+    ):
         """coded: the executor that has the codec."""
         self.transport, self.layout = transport, layout
         self._executor, self._coded = executor, coded
@@ -266,7 +268,7 @@ class Links:
         x = np.resize(np.random.default_rng(self.transport.rank).standard_normal(1 << 14, np.float32), rail_bytes // 8 * 2)
         schedule = _trial_schedule(self._place, Call("allreduce", x.size, 4), way.pacing or pacing_of(self.transport))
         executor = self.executor_of(way)
-        executor.add(TRIAL_DIGEST, Program(schedule, x.dtype, "sum", link=way.link))
+        executor.add(TRIAL_DIGEST, Routine(schedule, x.dtype, "sum", link=way.link))
         times = [perf_counter()]
         for _ in range(1 + turns):
             if executor.run(TRIAL_DIGEST, x, "a trial of the link") != DONE:

@@ -9,7 +9,7 @@ from array import array
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Protocol
 
-from hpcai.comm.layout import Layout
+from hpcai.comm.layout import NodeLayout
 from hpcai.core.xp import Array
 
 ALIGNMENT = 4096
@@ -162,7 +162,7 @@ class SplittableComm(Collectives, Protocol):
     """A communicator that can be split into smaller groups, as a hierarchical algorithm needs it."""
 
     transport: Transport
-    layout: Layout
+    layout: NodeLayout
 
     @property
     def shares_memory(self) -> bool:

@@ -1,4 +1,4 @@
-"""Runs a communicator's collectives as schedules: it chooses the algorithm, builds the schedule once, and gives it to an executor."""
+"""Runs a communicator's collectives as schedules: it chooses an algorithm, builds its schedule once, and executes it."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from hpcai.comm.algorithms.schedule import Call, ceil_div
 from hpcai.comm.executors import native as native_executor
 from hpcai.comm.executors import on_node
 from hpcai.comm.executors.native import NativeExecutor
-from hpcai.comm.executors.python import LinkKind, NodeCollective, Program, PythonExecutor
-from hpcai.comm.layout import Layout
+from hpcai.comm.executors.python import LinkKind, NodeCollective, PythonExecutor, Routine
+from hpcai.comm.layout import NodeLayout
 from hpcai.comm.links import Links, Way
 from hpcai.comm.protocols import Transport
 from hpcai.comm.transport.mpi.transport import MpiTransport
@@ -45,14 +45,14 @@ class Runner:
     links: chooses how the messages of long calls travel.
     """
 
-    def __init__(self, transport: Transport, layout: Layout, memory: Node | None):
+    def __init__(self, transport: Transport, layout: NodeLayout, memory: Node | None):
         """Collective, unless all ranks share memory. memory: the memory that they share."""
         self.transport, self.layout, self.memory = transport, layout, memory
         self.pacing = links.pacing_of(transport)
         self.selection = cost_model.agree(transport, layout) if memory is None else None
         self._node_transport: Transport | None = None
         if memory is None and len(layout.nodes) == 1:
-            self.layout = Layout(range(layout.size))
+            self.layout = NodeLayout(range(layout.size))
         elif memory is None and layout.largest > 1:
             self._join_node()
         self._shape = table.WorldShape.of(self.layout)
@@ -98,7 +98,7 @@ class Runner:
 
     def limit_waits(self, seconds: float) -> None:
         """Set the timeout of the executor and of the node."""
-        for part in (self.executor.native, self._node_transport, self.memory and self.memory.native):
+        for part in (self.executor.native, self._node_transport, None if self.memory is None else self.memory.native):
             if part is not None:
                 part.timeout_s = seconds
 
@@ -148,7 +148,7 @@ class Runner:
         if status == NOT_HERE:
             schedule = table.build(self.layout, self.transport.rank, call, algorithm, way.pacing or self.pacing)
             fold_op = "sum" if op in ("", "mean") else op
-            executor.add(digest, Program(schedule, x.dtype, fold_op, way.has_fast_path, way.link))
+            executor.add(digest, Routine(schedule, x.dtype, fold_op, way.has_fast_path, way.link))
             status = executor.run(digest, x, name)
         return status
 

@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.comm.layout import Layout
+from hpcai.comm.layout import NodeLayout
 from hpcai.comm.levels import has_two_levels, layout_of
 from hpcai.comm.protocols import Collectives
 from hpcai.core.xp import Array
@@ -43,7 +43,7 @@ class BucketPart:
         """This rank's residual as the owner of a chunk (see `by_scatter`); None if the part has no such residual."""
         return self.state.owed if self.residual is not None and isinstance(self.state, ScatterState) else None
 
-    def rail_chunk(self, layout: Layout, rank: int) -> slice | None:
+    def rail_chunk(self, layout: NodeLayout, rank: int) -> slice | None:
         """Return the slice of the part for which `rank` holds its node's residual; None if every rank has its own residual."""
         if self.residual is None or self.reducer.chunks is None or not has_two_levels(layout):
             return None
@@ -116,7 +116,7 @@ class BucketReducer:
             norms.append(float(np.linalg.norm(x[part.where][chunk])))
         return math.hypot(*norms)
 
-    def bytes_between_nodes(self, layout: Layout) -> float:
+    def bytes_between_nodes(self, layout: NodeLayout) -> float:
         """Return the bytes that left the busiest node of this layout in the last reduction. Not collective."""
         if not self.cost.count:
             return 0.0

@@ -13,7 +13,7 @@ from typing import TypeVar
 
 import numpy as np
 
-from hpcai.comm.layout import Layout
+from hpcai.comm.layout import NodeLayout
 from hpcai.comm.levels import Levels
 from hpcai.comm.protocols import Collectives
 from hpcai.core.xp import Array, namespace
@@ -28,15 +28,15 @@ MIN_ELEMENTS_PER_NODE = 32 * BLOCK
 EMPTY = slice(0, 0)
 
 
-def rail_chunks(layout: Layout, n: int, cut: int = BLOCK) -> list[slice]:
+def rail_chunks(layout: NodeLayout, n: int, cut: int = BLOCK) -> list[slice]:
     """Return the chunk of n elements of each rail in use. Short arrays use fewer rails.
 
     Chunks end at block boundaries and at multiples of `cut`. They are equally long, except that the last also takes the rest.
     If `cut` is 0, there is one chunk.
 
-    >>> [chunk.stop for chunk in rail_chunks(Layout.of_sizes([4, 3]), 100_000)]
+    >>> [chunk.stop for chunk in rail_chunks(NodeLayout.of_sizes([4, 3]), 100_000)]
     [33280, 66560, 100000]
-    >>> rail_chunks(Layout.of_sizes([4, 3]), 30_000)
+    >>> rail_chunks(NodeLayout.of_sizes([4, 3]), 30_000)
     [slice(0, 30000, None)]
     """
     if not cut:

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.comm.algorithms import schedule
-from hpcai.comm.layout import Layout
+from hpcai.comm.layout import NodeLayout
 from hpcai.comm.levels import has_two_levels, layout_of, levels_of
 from hpcai.comm.protocols import Collectives
 from hpcai.compress.codec import Codec, Payload, add_decoded, encode_keeping, payload_bytes
@@ -88,7 +88,7 @@ def by_gather(codec: Codec) -> Reducer:
     Cost: P-1 payloads sent per rank; on several nodes, N-1 payloads per node.
     """
 
-    def chunks(layout: Layout, n: int) -> list[slice]:
+    def chunks(layout: NodeLayout, n: int) -> list[slice]:
         return by_node.rail_chunks(layout, n, codec.cut)
 
     def encode(x: Array, residual: Array, state: State) -> tuple[Payload, State]:
@@ -370,7 +370,7 @@ def owned_chunk(n: int, ranks: int, rank: int) -> slice:
     return slice(min(n, cut.start * blocks.BLOCK), min(n, cut.stop * blocks.BLOCK))
 
 
-def owner_chunk(layout: Layout, n: int, rank: int) -> slice:
+def owner_chunk(layout: NodeLayout, n: int, rank: int) -> slice:
     """Return the elements whose mean `rank` encodes in `by_scatter`, on any layout. It is empty where two nodes gather."""
     if not has_two_levels(layout):
         return owned_chunk(n, layout.size, rank)

@@ -15,7 +15,7 @@ import numpy as np
 
 from hpcai.comm import pipelined
 from hpcai.comm.algorithms import schedule
-from hpcai.comm.layout import Layout
+from hpcai.comm.layout import NodeLayout
 from hpcai.comm.levels import Levels, has_two_levels, layout_of, levels_of
 from hpcai.comm.protocols import Collectives
 from hpcai.core.xp import Array
@@ -47,10 +47,10 @@ def sent_bytes(sent: Sent, ranks: int) -> float:
     return (2 if sent.kind in ("allreduce", "gradient") else 1) * sent.nbytes * (ranks - 1) / ranks
 
 
-def node_bytes(sent: Sent, layout: Layout) -> float:
+def node_bytes(sent: Sent, layout: NodeLayout) -> float:
     """Return the bytes that leave the busiest node in this collective. A call along a rail counts for that rail alone.
 
-    >>> two_nodes = Layout.of_sizes([6, 6])
+    >>> two_nodes = NodeLayout.of_sizes([6, 6])
     >>> node_bytes(Sent("allreduce", 1000), two_nodes), node_bytes(Sent("allreduce", 1000, level="node"), two_nodes)
     (1000.0, 0.0)
     """
@@ -63,7 +63,7 @@ def node_bytes(sent: Sent, layout: Layout) -> float:
     return sent.nbytes * (layout.size - layout.smallest) / layout.size
 
 
-def bytes_between_nodes(layout: Layout, reducer: Reducer | str, n: int) -> float:
+def bytes_between_nodes(layout: NodeLayout, reducer: Reducer | str, n: int) -> float:
     """Return the bytes that leave the busiest node when the ranks of `layout` reduce n elements of f32. Nothing is sent.
 
     Args:   layout: which ranks share a node.
@@ -74,7 +74,7 @@ def bytes_between_nodes(layout: Layout, reducer: Reducer | str, n: int) -> float
     Raises: UsageError (no such name).
     Cost:   the coding of one or two ranks; of all ranks of a node for a reducer without `chunks` that compresses by node.
 
-    >>> layout, n = Layout.of_sizes([8] * 12), 1 << 20
+    >>> layout, n = NodeLayout.of_sizes([8] * 12), 1 << 20
     >>> round(bytes_between_nodes(layout, "int8", n) / bytes_between_nodes(layout, "none", n), 2)
     0.26
     """
@@ -97,7 +97,7 @@ def bytes_between_nodes(layout: Layout, reducer: Reducer | str, n: int) -> float
     return total
 
 
-def _silent_calls(reducer: Reducer, n: int, layout: Layout, rank: int) -> list[Sent]:
+def _silent_calls(reducer: Reducer, n: int, layout: NodeLayout, rank: int) -> list[Sent]:
     """Return the calls that `rank` makes to reduce n elements. The size of a payload does not depend on the values."""
     x = np.zeros(n, np.float32)
     counting = Counting(SilentRank(rank, layout.size, layout))
@@ -145,7 +145,7 @@ class Counting:
         self.level: Level = "all"
 
     @property
-    def layout(self) -> Layout:
+    def layout(self) -> NodeLayout:
         """As Communicator.layout."""
         return layout_of(self.comm)
 
@@ -264,10 +264,10 @@ class SilentRank:
     A reducer on this communicator takes only the time of coding on `size` ranks.
     """
 
-    def __init__(self, rank: int, size: int, layout: Layout | None = None):
+    def __init__(self, rank: int, size: int, layout: NodeLayout | None = None):
         """layout: of the simulated ranks; by default they share one node."""
         self.rank, self.size = rank, size
-        self.layout = layout or Layout.of_sizes([size])
+        self.layout = layout or NodeLayout.of_sizes([size])
 
     def levels(self) -> Levels | None:
         """Return this rank's node and rail, which are silent too; None if there is only one level."""

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial, wraps
 from typing import Any, NamedTuple
 
-from hpcai.comm.layout import Layout
+from hpcai.comm.layout import NodeLayout
 from hpcai.comm.protocols import Collectives
 from hpcai.core.xp import Array
 from hpcai.ops import native
@@ -44,7 +44,7 @@ class Reducer(NamedTuple):
     init: Callable[[Array], State]
     reduce: Callable[[Array, Collectives, State], Reduced]
     keep: Callable[[Array, Array, Collectives, State], Reduced] | None = None
-    chunks: Callable[[Layout, int], list[slice]] | None = None
+    chunks: Callable[[NodeLayout, int], list[slice]] | None = None
 
 
 def in_default_float_mode(reducer: Reducer) -> Reducer:

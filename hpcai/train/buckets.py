@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.cost_model import Constants
 from hpcai.comm.launch import host
-from hpcai.comm.layout import Layout
+from hpcai.comm.layout import NodeLayout
 
 BUCKET_BYTES = 25 << 20
 """The size of buckets that are all reduced after backward, and the largest size that is chosen."""
@@ -30,13 +30,13 @@ CORE_BYTE_S = 0.3e-9
 """The seconds that a core spends on each byte that it sends: copies in the library, and the fold."""
 
 
-def size_between_nodes(layout: Layout, constants: Constants) -> int:
+def size_between_nodes(layout: NodeLayout, constants: Constants) -> int:
     """Return the bytes of the smallest bucket whose transfer outweighs its latency: the smaller, the earlier the first is sent.
 
     The size is a power of two, so that tuning again seldom changes it.
 
     >>> fabric = Constants(message_s=2e-6, network_byte_s=5e-11)
-    >>> [size_between_nodes(Layout.of_sizes([128] * nodes), fabric) >> 20 for nodes in (2, 100, 1000)]
+    >>> [size_between_nodes(NodeLayout.of_sizes([128] * nodes), fabric) >> 20 for nodes in (2, 100, 1000)]
     [4, 16, 25]
     """
     ring_steps = 2 * (len(layout.nodes) - 1)
@@ -61,7 +61,7 @@ def choose_size(comm: Communicator, may_overlap: bool, earlier: int | None) -> i
     return earlier or size_between_nodes(comm.layout, comm.selection().constants)
 
 
-def overlap_gain_s(bucket_bytes: Sequence[int], layout: Layout, constants: Constants, spare_core: bool) -> float:
+def overlap_gain_s(bucket_bytes: Sequence[int], layout: NodeLayout, constants: Constants, spare_core: bool) -> float:
     """Return the most seconds that a thread can save in a step; negative if it costs time.
 
     The last bucket is full only when backward ends. Without a spare core the thread takes its time from backward, so only the
@@ -83,7 +83,7 @@ def overlap_pays(comm: Communicator, bucket_bytes: Sequence[int], on_gpu: bool) 
     return overlap_gain_s(bucket_bytes, comm.layout, comm.selection().constants, spare_core) > 0
 
 
-def _sent_per_byte(layout: Layout) -> float:
+def _sent_per_byte(layout: NodeLayout) -> float:
     """Return the bytes that leave a node for each byte of an all-reduce."""
     nodes = len(layout.nodes)
     return 2 * (nodes - 1) / nodes

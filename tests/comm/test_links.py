@@ -9,7 +9,7 @@ from hpcai.comm import links, threads
 from hpcai.comm.algorithms import hierarchical, table
 from hpcai.comm.algorithms.schedule import Call, Check, Pacing, Receive, Send
 from hpcai.comm.executors.python import LinkKind
-from hpcai.comm.layout import Layout
+from hpcai.comm.layout import NodeLayout
 from hpcai.comm.transport import tcp_ring
 from hpcai.comm.transport.threads import ThreadTransport
 from hpcai.core.xp import DTYPES
@@ -114,7 +114,7 @@ def test_a_turn_takes_the_median_of_the_ranks_means_without_the_first(monkeypatc
 @pytest.mark.parametrize("kind", ["allreduce", "reduce_scatter", "allgather", "broadcast", "alltoall"])
 @pytest.mark.parametrize("algorithm", ["hierarchical", "halving_doubling"])
 def test_each_depth_gives_right_schedules_with_more_segments_than_slots(depth, kind, algorithm):
-    layout, call = Layout(range(3)), Call(kind, 1500, 4)
+    layout, call = NodeLayout(range(3)), Call(kind, 1500, 4)
     symbolic.check(layout, call, [table.build(layout, rank, call, algorithm, Pacing(24, depth)) for rank in range(3)])
 
 
@@ -124,7 +124,7 @@ def test_each_depth_gives_right_schedules_with_more_segments_than_slots(depth, k
 )
 def test_calls_on_the_connections_send_right_and_receive_from_the_left(kind, algorithm, hosts):
     """The connections do not look at a message's peer."""
-    layout = Layout(hosts)
+    layout = NodeLayout(hosts)
     for rank in range(layout.size):
         steps = table.build(layout, rank, Call(kind, 100_000, 4, root=1), algorithm).steps
         rail = hierarchical.Place(layout, rank, layout.smallest).rail

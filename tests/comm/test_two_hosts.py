@@ -13,7 +13,7 @@ from hpcai.checkpoint import format
 from hpcai.comm import cost_model
 from hpcai.comm.algorithms import counter, table
 from hpcai.comm.algorithms.schedule import Call
-from hpcai.comm.layout import Layout
+from hpcai.comm.layout import NodeLayout
 from hpcai.train.checkpoints import resume
 from tests.command import MPIRUN, descendants, end_with_this_process, environment, run, wait_for
 
@@ -109,7 +109,7 @@ def test_the_interfaces_count_the_bytes_that_the_counter_predicts(speedup, tmp_p
     """Headers and acknowledgments add up to 7 % if packets are cut at the interface's MTU."""
     if why := refused():
         pytest.skip(why)
-    layout, call = Layout.of_sizes([2, 2]), Call("allreduce", 25 << 18, 4)
+    layout, call = NodeLayout.of_sizes([2, 2]), Call("allreduce", 25 << 18, 4)
     algorithm = cost_model.choose_for(call, table.WorldShape.of(layout), cost_model.Constants())
     program = tmp_path / "program.py"
     program.write_text(COUNTING)

@@ -78,7 +78,7 @@ def test_it_shows_the_way_of_long_arrays(monkeypatch):
 
 def test_a_wrong_sum_is_found(monkeypatch):
     plain = python.fold
-    monkeypatch.setattr(python, "fold", lambda *arrays, op, divisor: plain(*arrays, "max", divisor))
+    monkeypatch.setattr(python, "fold", lambda out, left, right, op, divisor: plain(out, left, right, "max"))
     assert findings_for(3)["ring"] == ("SUMS ARE WRONG", False)
 
 

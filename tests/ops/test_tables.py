@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from hpcai.comm import checks, protocols, threads
-from hpcai.comm.communicator import Communicator
 from hpcai.comm.algorithms import schedule
+from hpcai.comm.communicator import Communicator
 from hpcai.comm.executors import native as native_executor
 from hpcai.comm.transport.shared_memory import node
 from hpcai.core import environment

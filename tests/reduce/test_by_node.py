@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.layout import Layout
+from hpcai.comm.layout import NodeLayout
 from hpcai.comm.levels import is_level
 from hpcai.comm.transport.threads import ThreadTransport
 from hpcai.compress import quantize
@@ -48,8 +48,8 @@ def reduced_once(hosts, reducer, n=N):
 
 def test_the_layouts_are_what_their_letters_say():
     for hosts in LAYOUTS.values():
-        assert on_nodes(hosts, lambda comm: comm.layout.nodes)[0] == Layout(hosts).nodes
-        assert len(by_node.rail_chunks(Layout(hosts), N)) == Layout(hosts).smallest
+        assert on_nodes(hosts, lambda comm: comm.layout.nodes)[0] == NodeLayout(hosts).nodes
+        assert len(by_node.rail_chunks(NodeLayout(hosts), N)) == NodeLayout(hosts).smallest
 
 
 @every_layout
@@ -82,14 +82,14 @@ def test_error_feedback_delivers_everything_also_from_the_residuals_of_another_l
     results = on_nodes(hosts, program)
     submitted = sum(true_mean(ranks, step=step) for step in (0, 1, 2, 10, *([11] if name == "int4" else [])))
     np.testing.assert_allclose(results[0][0] + np.mean([owed for _, owed in results], 0), submitted, atol=1e-5)
-    for node in Layout(hosts).nodes:  # it has one residual
+    for node in NodeLayout(hosts).nodes:  # it has one residual
         assert np.count_nonzero([results[rank][1] for rank in node], axis=0).max() == 1
 
 
 @pytest.mark.parametrize("hosts", ["aaabbb", "aabbcc"])
 def test_nodes_give_the_bits_of_single_ranks_with_the_nodes_means(hosts):
     """So two nodes gather, and three scatter. Sums of small multiples of the node's size are exact."""
-    layout = Layout(hosts)
+    layout = NodeLayout(hosts)
     nodes = len(layout.nodes)
 
     def mean(comm, node):
@@ -132,7 +132,7 @@ def test_a_user_s_codec_encodes_each_element_once_a_node_and_is_cut_only_where_i
 
 @every_layout
 def test_each_element_has_one_owner_unless_two_nodes_gather(hosts):
-    layout, owners = Layout(hosts), np.zeros(N, int)
+    layout, owners = NodeLayout(hosts), np.zeros(N, int)
     for rank in range(layout.size):
         owners[owner_chunk(layout, N, rank)] += 1
     assert (owners == (len(layout.nodes) > 2)).all()
@@ -170,7 +170,7 @@ def bytes_on_links(monkeypatch, hosts, reducer):
 
     monkeypatch.setattr(ThreadTransport, "send", counting_send)
     by_rank = on_nodes(hosts, program)
-    return max(sum(by_rank[rank] for rank in node) for node in Layout(hosts).nodes)
+    return max(sum(by_rank[rank] for rank in node) for node in NodeLayout(hosts).nodes)
 
 
 @pytest.mark.parametrize("hosts", [*LAYOUTS.values(), "abc"])
@@ -179,16 +179,16 @@ def test_the_counted_bytes_are_those_that_leave_a_node(monkeypatch, hosts, name)
     int4 = policy(error_feedback(by_scatter(quantize.int4())))
     composed = by_parts([(slice(0, 60_000), int4), (slice(60_000, N), by_gather(quantize.fp8()))])
     reducer = composed if name == "composed" else by_name(name, len(hosts))
-    counted = bytes_between_nodes(Layout(hosts), reducer if name == "composed" else name, N)
+    counted = bytes_between_nodes(NodeLayout(hosts), reducer if name == "composed" else name, N)
     assert bytes_on_links(monkeypatch, hosts, reducer) == pytest.approx(counted, abs=1024)  # ranks also compare their calls
 
 
 def large_layout(nodes, per_node, kind):
     if kind == "cyclic":
-        return Layout(rank % nodes for rank in range(nodes * per_node - 1))
+        return NodeLayout(rank % nodes for rank in range(nodes * per_node - 1))
     if kind == "uneven":
-        return Layout.of_sizes([per_node - node % 3 for node in range(nodes)])
-    return Layout.of_sizes([per_node] * nodes)
+        return NodeLayout.of_sizes([per_node - node % 3 for node in range(nodes)])
+    return NodeLayout.of_sizes([per_node] * nodes)
 
 
 @pytest.mark.parametrize("kind", ["even", "uneven", "cyclic"])
@@ -202,7 +202,7 @@ def test_codecs_keep_their_ratio_on_full_nodes(nodes, per_node, kind):
 
 
 def test_nothing_leaves_a_single_node():
-    assert bytes_between_nodes(Layout.of_sizes([8]), "int8", N) == 0
+    assert bytes_between_nodes(NodeLayout.of_sizes([8]), "int8", N) == 0
 
 
 @pytest.mark.parametrize(
@@ -215,7 +215,7 @@ def test_a_codec_that_sends_more_than_none_says_so_once(hosts, name, warns):
         reduced_once(hosts, by_name(name, len(hosts)))
     said = [str(warning.message).partition(";")[0] for warning in caught]
     assert said == [f"{name} sends more bytes between 3 nodes than no compression"] * warns
-    assert (bytes_between_nodes(Layout(hosts), name, N) > bytes_between_nodes(Layout(hosts), "none", N)) == warns
+    assert (bytes_between_nodes(NodeLayout(hosts), name, N) > bytes_between_nodes(NodeLayout(hosts), "none", N)) == warns
 
 
 def test_counting_tells_the_levels_apart():
@@ -235,7 +235,7 @@ def test_a_prediction_counts_the_bytes_of_a_node_and_is_equal_on_all_ranks():
     link = LinkModel(curves, call_s=0.0, byte_s=1e-6, hidden=0.0)
     predictions = on_nodes("aaabb", lambda comm: advice.predict([(N, by_name("int8", 5))], comm, link))
     assert len(set(predictions)) == 1
-    assert predictions[0].sent == bytes_between_nodes(Layout("aaabb"), "int8", N)
+    assert predictions[0].sent == bytes_between_nodes(NodeLayout("aaabb"), "int8", N)
     assert predictions[0].wire_s == pytest.approx(N * (1 + 4 / 256) * 1e-6, rel=1e-3)
 
 

@@ -9,7 +9,7 @@ from hpcai.comm import cost_model, threads
 from hpcai.comm.background import Background
 from hpcai.comm.cost_model import Constants
 from hpcai.comm.launch import host
-from hpcai.comm.layout import Layout
+from hpcai.comm.layout import NodeLayout
 from hpcai.data import sources
 from hpcai.train import buckets
 from hpcai.train.checkpoints import resume
@@ -56,7 +56,7 @@ def recorded(tmp_path, run="run"):
     ],
 )
 def test_buckets_grow_with_the_nodes_and_the_speed_of_the_link(nodes, constants, mib):
-    assert buckets.size_between_nodes(Layout.of_sizes([4] * nodes), constants) == mib * MIB
+    assert buckets.size_between_nodes(NodeLayout.of_sizes([4] * nodes), constants) == mib * MIB
 
 
 @pytest.mark.parametrize(
@@ -72,7 +72,7 @@ def test_buckets_grow_with_the_nodes_and_the_speed_of_the_link(nodes, constants,
     ],
 )
 def test_the_gain_of_overlap(sizes, per_node, constants, spare_core, gain_s):
-    assert buckets.overlap_gain_s(sizes, Layout.of_sizes([per_node] * 2), constants, spare_core) == pytest.approx(gain_s)
+    assert buckets.overlap_gain_s(sizes, NodeLayout.of_sizes([per_node] * 2), constants, spare_core) == pytest.approx(gain_s)
 
 
 @pytest.mark.parametrize(

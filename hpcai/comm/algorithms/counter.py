@@ -9,8 +9,8 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping
 from typing import NamedTuple
 
-from hpcai.comm.algorithms.schedule import Copy, Fold, OnNode, Receive, Schedule, Send, Wait
-from hpcai.comm.layout import Layout
+from hpcai.comm.algorithms.schedule import Await, Copy, Fold, OnNode, Receive, Schedule, Send
+from hpcai.comm.layout import NodeLayout
 
 
 class Work(NamedTuple):
@@ -53,12 +53,12 @@ def _own_rounds(schedule: Schedule) -> int:
         elif isinstance(step, Send) and unpaired in chain_when_sent:
             chain_when_sent[unpaired] = chain
             unpaired = None
-        elif isinstance(step, Wait) and step.slot in chain_when_sent:
+        elif isinstance(step, Await) and step.slot in chain_when_sent:
             chain = max(chain, chain_when_sent.pop(step.slot) + 1)
     return chain
 
 
-def bytes_leaving(layout: Layout, node: int, schedule_of: Callable[[int], Schedule]) -> int:
+def bytes_leaving(layout: NodeLayout, node: int, schedule_of: Callable[[int], Schedule]) -> int:
     """Return the bytes that the ranks of a node send to other nodes. schedule_of: gives a rank's schedule."""
     steps = (step for rank in layout.nodes[node] for step in schedule_of(rank).steps)
     return sum(step.span.nbytes for step in steps if isinstance(step, Send) and layout.node_of(step.peer) != node)
@@ -85,7 +85,7 @@ def longest_chain(schedules: Mapping[int, Schedule]) -> int:
             elif isinstance(step, Receive):
                 awaited[step.slot] = step.peer, started[step.peer]
                 started[step.peer] += 1
-            elif isinstance(step, Wait) and step.slot in awaited:
+            elif isinstance(step, Await) and step.slot in awaited:
                 source, number = awaited.pop(step.slot)
                 while len(sent[source, rank]) <= number:
                     yield source, rank

@@ -14,7 +14,7 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple, Protocol
 
 from hpcai.comm.algorithms.schedule import Builder, Call, Rail, Span, ceil_div, pieces, split
-from hpcai.comm.layout import Layout
+from hpcai.comm.layout import NodeLayout
 
 BYTES_PER_PEER = 1 << 20
 """An all-reduce runs in blocks whose chunks have at most so many bytes, which are still in the cache for the second lap."""
@@ -45,7 +45,7 @@ class RailAlgorithm(Protocol):
 class Place:
     """A rank in a layout, and the number of rails that a call uses."""
 
-    def __init__(self, layout: Layout, rank: int, rails: int = 1):
+    def __init__(self, layout: NodeLayout, rank: int, rails: int = 1):
         self.layout, self.rank, self.rails = layout, rank, rails
         self.node, self.local_rank = layout.locate(rank)
         self.local_size = len(layout.nodes[self.node])
@@ -155,7 +155,7 @@ def allgather(builder: Builder, place: Place, call: Call, along: RailAlgorithm) 
                 builder.copy(call.array.elements(in_array, call.itemsize), span)
 
 
-class Location(NamedTuple):
+class ChunkPart(NamedTuple):
     """Elements of a rank's chunk in the array, and their span in a `ChunkTable`."""
 
     rank: int
@@ -189,7 +189,7 @@ class ChunkTable:
         """Return this rank's slot in `of_node`."""
         return self.of_node.at(self._place.local_rank * self.slot_bytes, self.slot_bytes)
 
-    def locations(self, chunks: Sequence[slice]) -> Iterator[Location]:
+    def locations(self, chunks: Sequence[slice]) -> Iterator[ChunkPart]:
         """Yield where the ranks' chunks lie. A chunk that spans several cells has a location in each."""
         for node, ranks in enumerate(self._place.layout.nodes):
             cell_length = self._cell_lengths[node]
@@ -201,7 +201,7 @@ class ChunkTable:
                     length = min(stop - start, cell_length - in_cell)
                     first = rail * self._columns[-1] + self._columns[node] + in_cell
                     span = self.whole.elements(slice(first, first + length), self._itemsize)
-                    yield Location(rank, slice(start, start + length), span)
+                    yield ChunkPart(rank, slice(start, start + length), span)
                     start += length
                     in_node += length
 

@@ -1,6 +1,6 @@
 """Schedules: what one rank does in one collective, as a list of steps on ranges of two buffers.
 
-A rank runs its steps in order. `Send` and `Receive` only start a message, and a later `Wait` ends it, so folds overlap with
+A rank runs its steps in order. `Send` and `Receive` only start a message, and a later `Await` ends it, so folds overlap with
 transfers. Algorithms write no waits: the `Builder` puts one before each step that needs the bytes of a message in flight.
 The executors (comm/executors) run schedules, and counter.py counts them.
 """
@@ -69,7 +69,7 @@ class Receive(NamedTuple):
     span: Span
 
 
-class Wait(NamedTuple):
+class Await(NamedTuple):
     """Wait until the message in this slot is complete."""
 
     slot: int
@@ -118,7 +118,7 @@ class Check(NamedTuple):
     """End the call with a mismatch if DIGEST is 0. No earlier step writes the array."""
 
 
-Step = Send | Receive | Wait | Fold | Copy | OnNode | Compare | Check
+Step = Send | Receive | Await | Fold | Copy | OnNode | Compare | Check
 
 
 class Schedule(NamedTuple):
@@ -292,7 +292,7 @@ class Builder:
     def _wait(self, message: Send | Receive) -> None:
         self._in_flight.remove(message)
         self._free_slots.append(message.slot)
-        self._steps.append(Wait(message.slot))
+        self._steps.append(Await(message.slot))
 
 
 def ceil_div(dividend: int, divisor: int) -> int:

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from hpcai.comm.algorithms import halving, hierarchical, opening, pairwise, ring
 from hpcai.comm.algorithms.hierarchical import Place, RailAlgorithm
 from hpcai.comm.algorithms.schedule import FABRIC, Builder, Call, Pacing, Schedule
-from hpcai.comm.layout import Layout
+from hpcai.comm.layout import NodeLayout
 
 SHORT = "short"
 """The algorithm whose opening carries the whole array. Only the cost model chooses it."""
@@ -26,7 +26,7 @@ class WorldShape(NamedTuple):
     smallest: int = 1
 
     @classmethod
-    def of(cls, layout: Layout) -> WorldShape:
+    def of(cls, layout: NodeLayout) -> WorldShape:
         """Return the shape of a layout."""
         if layout.smallest == layout.largest:
             return cls(len(layout.nodes), layout.smallest, layout.size)
@@ -37,17 +37,17 @@ class WorldShape(NamedTuple):
         """The number of ranks that every node has."""
         return self.per_node or self.smallest
 
-    def layout(self) -> Layout:
+    def layout(self) -> NodeLayout:
         """Return a layout of this shape: the smallest node last, and the other nodes as even as possible."""
         others, rest = self.nodes - 1, self.ranks - self.rails
-        return Layout.of_sizes([*(rest // others + (node < rest % others) for node in range(others)), self.rails])
+        return NodeLayout.of_sizes([*(rest // others + (node < rest % others) for node in range(others)), self.rails])
 
 
 class Algorithm(NamedTuple):
     """A row of the table. add(builder, layout, rank, call) adds the steps that follow the opening."""
 
     about: str
-    add: Callable[[Builder, Layout, int, Call], None]
+    add: Callable[[Builder, NodeLayout, int, Call], None]
     source: str = ""
 
 
@@ -59,7 +59,7 @@ def _in_two_levels(builder: Builder, place: Place, call: Call, along: RailAlgori
         getattr(hierarchical, call.kind)(builder, place, call, along)
 
 
-def rails(layout: Layout, call: Call, algorithm: str) -> int:
+def rails(layout: NodeLayout, call: Call, algorithm: str) -> int:
     """Return how many ranks of each node send to other nodes."""
     least_bytes = {"hierarchical": RING_MESSAGE_BYTES * len(layout.nodes), "halving_doubling": HALVING_RAIL_BYTES}
     if algorithm not in least_bytes:
@@ -67,19 +67,19 @@ def rails(layout: Layout, call: Call, algorithm: str) -> int:
     return max(1, min(layout.smallest, call.length * call.fold_itemsize // least_bytes[algorithm]))
 
 
-def _ring(builder: Builder, layout: Layout, rank: int, call: Call) -> None:
-    _in_two_levels(builder, Place(Layout(range(layout.size)), rank), call, ring)
+def _ring(builder: Builder, layout: NodeLayout, rank: int, call: Call) -> None:
+    _in_two_levels(builder, Place(NodeLayout(range(layout.size)), rank), call, ring)
 
 
-def _hierarchical(builder: Builder, layout: Layout, rank: int, call: Call) -> None:
+def _hierarchical(builder: Builder, layout: NodeLayout, rank: int, call: Call) -> None:
     _in_two_levels(builder, Place(layout, rank, rails(layout, call, "hierarchical")), call, ring)
 
 
-def _halving(builder: Builder, layout: Layout, rank: int, call: Call) -> None:
+def _halving(builder: Builder, layout: NodeLayout, rank: int, call: Call) -> None:
     _in_two_levels(builder, Place(layout, rank, rails(layout, call, "halving_doubling")), call, halving)
 
 
-def _nothing(builder: Builder, layout: Layout, rank: int, call: Call) -> None:
+def _nothing(builder: Builder, layout: NodeLayout, rank: int, call: Call) -> None:
     """Add no step: the communicator calls the library after the opening."""
 
 
@@ -104,10 +104,10 @@ _CARRIED = {
 }
 
 
-def build(layout: Layout, rank: int, call: Call, algorithm: str, pacing: Pacing = FABRIC) -> Schedule:
+def build(layout: NodeLayout, rank: int, call: Call, algorithm: str, pacing: Pacing = FABRIC) -> Schedule:
     """Return a rank's schedule. On a single node the named algorithms take each rank for a node of its own.
 
-    >>> steps = build(Layout.of_sizes([1, 1]), 0, Call("allreduce", 2, 4), SHORT).steps
+    >>> steps = build(NodeLayout.of_sizes([1, 1]), 0, Call("allreduce", 2, 4), SHORT).steps
     >>> [type(step).__name__ for step in steps]
     ['Copy', 'Receive', 'Send', 'Wait', 'Wait', 'Compare', 'Fold', 'Check', 'Copy']
     """
@@ -116,9 +116,10 @@ def build(layout: Layout, rank: int, call: Call, algorithm: str, pacing: Pacing 
     if call.array.nbytes == 0:
         opening.agree(builder, place)
     elif algorithm == SHORT:
-        assert len(layout.nodes) > 1 and opening.carried_bytes(call, layout.size) <= opening.SHORT_BYTES
+        assert len(layout.nodes) > 1
+        assert opening.carried_bytes(call, layout.size) <= opening.SHORT_BYTES
         _CARRIED[call.kind](builder, place, call)
     else:
         opening.agree(builder, place)
-        ALGORITHMS[algorithm].add(builder, layout if len(layout.nodes) > 1 else Layout(range(layout.size)), rank, call)
+        ALGORITHMS[algorithm].add(builder, layout if len(layout.nodes) > 1 else NodeLayout(range(layout.size)), rank, call)
     return builder.finish(call.widens)

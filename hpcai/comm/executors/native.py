@@ -15,8 +15,8 @@ from typing import NamedTuple, NoReturn
 import numpy as np
 
 from hpcai.comm import checks
-from hpcai.comm.algorithms.schedule import Check, Compare, Copy, Fold, OnNode, Receive, Send, Span, Step, Wait
-from hpcai.comm.executors.python import LANE, Program
+from hpcai.comm.algorithms.schedule import Await, Check, Compare, Copy, Fold, OnNode, Receive, Send, Span, Step
+from hpcai.comm.executors.python import LANE, Routine
 from hpcai.comm.launch import host
 from hpcai.comm.launch.launcher import launch
 from hpcai.comm.protocols import Transport, is_encrypted
@@ -96,17 +96,17 @@ class NativeExecutor:
         """As Communicator.waited_s, for waits on messages."""
         return float(self.native.waited_s)
 
-    def add(self, digest: int, program: Program) -> None:
-        """Keep the program of the call with this digest."""
-        rows = np.array([_row(step) for step in program.schedule.steps], np.int64)
-        dtypes = (FOLD_CODES.get(dtype, checks.BYTES) for dtype in (program.dtype, program.fold_dtype))
-        op = native.OPERATIONS[program.op]
+    def add(self, digest: int, routine: Routine) -> None:
+        """Keep the routine of the call with this digest."""
+        rows = np.array([_row(step) for step in routine.schedule.steps], np.int64)
+        dtypes = (FOLD_CODES.get(dtype, checks.BYTES) for dtype in (routine.dtype, routine.fold_dtype))
+        op = native.OPERATIONS[routine.op]
         self.native.add(
-            digest, rows.tobytes(), program.schedule.scratch_bytes, *dtypes, op, program.has_fast_path, int(program.link)
+            digest, rows.tobytes(), routine.schedule.scratch_bytes, *dtypes, op, routine.has_fast_path, int(routine.link)
         )
 
     def use(self, connections: tcp_ring.TcpConnections | None) -> None:
-        """Keep the connections for the programs that ask for them; None drops them."""
+        """Keep the connections for the routines that ask for them; None drops them."""
         self._connections = connections
         if connections is not None and connections.descriptors:
             self.native.connect(*connections.descriptors)
@@ -114,7 +114,7 @@ class NativeExecutor:
             self.native.disconnect()
 
     def run(self, digest: int, x: Array, name: str) -> int:
-        """Run a kept program on the flat array x. Return DONE, MISMATCH, NESTED, or NOT_HERE if there is no such program."""
+        """Run a kept routine on the flat array x. Return DONE, MISMATCH, NESTED, or NOT_HERE if there is no such routine."""
         status: int = self.native.run(digest, native.address(x), x)
         if status not in (DONE, MISMATCH, NESTED, NOT_HERE):
             self.raise_failure(status, name)
@@ -163,7 +163,7 @@ def _row(step: Step) -> Row:
             return Row(SEND, _place(span), nbytes=span.nbytes, slot=slot, peer=peer)
         case Receive(slot, peer, span):
             return Row(RECEIVE, _place(span), nbytes=span.nbytes, slot=slot, peer=peer)
-        case Wait(slot):
+        case Await(slot):
             return Row(WAIT, slot=slot)
         case Fold(out, left, right, divisor):
             return Row(FOLD, _place(out), _place(left), _place(right), out.nbytes, divisor=divisor)

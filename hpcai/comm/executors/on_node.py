@@ -1,4 +1,4 @@
-"""The steps of schedules among the ranks of a node, for the Python executor: in shared memory, or by messages with equal bytes."""
+"""The Python executor's steps among the ranks of a node: in shared memory, or by messages with equal bytes."""
 
 from __future__ import annotations
 

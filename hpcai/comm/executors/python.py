@@ -13,7 +13,7 @@ from typing import NamedTuple
 import numpy as np
 
 from hpcai.comm.algorithms.lossless import LinkCoder
-from hpcai.comm.algorithms.schedule import ARRAY, DIGEST, Check, Compare, Copy, Fold, OnNode, Receive, Schedule, Send, Span, Wait
+from hpcai.comm.algorithms.schedule import ARRAY, DIGEST, Await, Check, Compare, Copy, Fold, OnNode, Receive, Schedule, Send, Span
 from hpcai.comm.protocols import Pending, Transport
 from hpcai.comm.transport.shared_memory.node import DONE, MISMATCH, NOT_HERE
 from hpcai.core.xp import FOLD_CODES, Array, accumulation_dtype
@@ -23,11 +23,11 @@ from hpcai.ops.reference import layers
 LANE = 0
 """The transport's lane for all messages of schedules."""
 
-MAX_PROGRAMS, MAX_STEPS = 1024, 1 << 16
-"""Beyond so many programs or steps, the kept programs are dropped."""
+MAX_ROUTINES, MAX_STEPS = 1024, 1 << 16
+"""Beyond so many routines or steps, the kept routines are dropped."""
 
 NodeCollective = Callable[[OnNode, Array, str, int], bool]
-"""Runs a step on its elements, with an operation and the call's digest. Returns False if the node's ranks make different calls."""
+"""Runs a step on its elements, with an operation and the call's digest. Returns False if the node's ranks differ."""
 
 
 class LinkKind(IntEnum):
@@ -39,7 +39,7 @@ class LinkKind(IntEnum):
     CODED = 3  # for a Python executor with a coder
 
 
-class Program(NamedTuple):
+class Routine(NamedTuple):
     """A schedule with the dtype and the operation of its call.
 
     op: "sum", "max", "min" or "prod".
@@ -68,27 +68,27 @@ class PythonExecutor:
         """on_node: None if the rank is alone on its node. coder: encodes all messages after the `Check`."""
         self.transport, self.on_node, self.coder = transport, on_node, coder
         self.waited_s = 0.0
-        self._programs: dict[int, Program] = {}
+        self._routines: dict[int, Routine] = {}
         self._kept_steps = 0
         self._scratch = np.zeros(0, np.uint8)
 
-    def add(self, digest: int, program: Program) -> None:
-        """Keep the program of the call with this digest."""
-        if len(self._programs) >= MAX_PROGRAMS or self._kept_steps > MAX_STEPS:
-            self._programs.clear()
+    def add(self, digest: int, routine: Routine) -> None:
+        """Keep the routine of the call with this digest."""
+        if len(self._routines) >= MAX_ROUTINES or self._kept_steps > MAX_STEPS:
+            self._routines.clear()
             self._kept_steps = 0
-        self._programs[digest] = program
-        self._kept_steps += len(program.schedule.steps)
-        if self._scratch.size < program.schedule.scratch_bytes:
-            self._scratch = np.zeros(program.schedule.scratch_bytes, np.uint8)
+        self._routines[digest] = routine
+        self._kept_steps += len(routine.schedule.steps)
+        if self._scratch.size < routine.schedule.scratch_bytes:
+            self._scratch = np.zeros(routine.schedule.scratch_bytes, np.uint8)
 
     def run(self, digest: int, x: Array, name: str) -> int:
-        """Run a kept program on the flat array x. Return DONE, MISMATCH, or NOT_HERE if there is no such program."""
-        if (program := self._programs.get(digest)) is None:
+        """Run a kept routine on the flat array x. Return DONE, MISMATCH, or NOT_HERE if there is no such routine."""
+        if (routine := self._routines.get(digest)) is None:
             return NOT_HERE
-        return native.in_default_float_mode(self._run, program, digest, x.view(np.uint8) if x.nbytes else x)
+        return native.in_default_float_mode(self._run, routine, digest, x.view(np.uint8) if x.nbytes else x)
 
-    def _run(self, program: Program, digest: int, array: Array) -> int:
+    def _run(self, routine: Routine, digest: int, array: Array) -> int:
         def memory(span: Span) -> Array:
             return (array if span.buffer == ARRAY else self._scratch)[span.start : span.stop]
 
@@ -96,10 +96,10 @@ class PythonExecutor:
         own_digest[0] = digest
         in_flight: dict[int, Pending] = {}
         is_checked, node_agrees = False, True
-        for step in program.schedule.steps:
+        for step in routine.schedule.steps:
             match step:
                 case Send(slot, peer, span) if is_checked and self.coder is not None:
-                    dtype = program.dtype if span.buffer == ARRAY else program.fold_dtype
+                    dtype = routine.dtype if span.buffer == ARRAY else routine.fold_dtype
                     in_flight[slot] = self.coder.send(slot, memory(span), peer, LANE, dtype.itemsize)
                 case Receive(slot, peer, span) if is_checked and self.coder is not None:
                     in_flight[slot] = self.coder.receive(slot, memory(span), peer, LANE)
@@ -107,17 +107,17 @@ class PythonExecutor:
                     in_flight[slot] = self.transport.send(memory(span), peer, LANE)
                 case Receive(slot, peer, span):
                     in_flight[slot] = self.transport.receive(memory(span), peer, LANE)
-                case Wait(slot):
+                case Await(slot):
                     self._wait(in_flight.pop(slot), is_for_late_rank=not is_checked)
                 case Fold(out, left, right, divisor):
-                    operands = (memory(span).view(program.fold_dtype) for span in (out, left, right))
-                    fold(*operands, op=program.op, divisor=divisor)
+                    result, first, second = (memory(span).view(routine.fold_dtype) for span in (out, left, right))
+                    fold(result, first, second, routine.op, divisor)
                 case Copy(out, source):
-                    _copy(memory(out), memory(source), program.dtype)
+                    _copy(memory(out), memory(source), routine.dtype)
                 case OnNode(kind, span, itemsize) if node_agrees:
                     assert self.on_node is not None
-                    dtype = program.fold_dtype if kind in ("allreduce", "reduce_scatter") else np.dtype(f"V{itemsize}")
-                    node_agrees = self.on_node(step, memory(span).view(dtype), program.op, digest)
+                    dtype = routine.fold_dtype if kind in ("allreduce", "reduce_scatter") else np.dtype(f"V{itemsize}")
+                    node_agrees = self.on_node(step, memory(span).view(dtype), routine.op, digest)
                     if not node_agrees:
                         own_digest[0] = 0
                 case Compare(span):

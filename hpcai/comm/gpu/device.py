@@ -84,7 +84,7 @@ class Device:
             levels = self.comm.levels()
             if levels is not None and levels.rails * levels.nodes < levels.ranks:  # nodes differ
                 levels = None
-            has_peers = levels is not None and device_of(levels.node, self.xp).peers is not None  # type: ignore[arg-type]
+            has_peers = levels is not None and device_of(levels.node, self.xp).peers is not None
             self._levels, self._asked_levels = levels if all(self.comm.transport.exchange(has_peers)) else None, True
         return self._levels
 

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from hpcai.comm.layout import Layout
+from hpcai.comm.layout import NodeLayout
 from hpcai.comm.protocols import Collectives
 from hpcai.core import arena
 from hpcai.core.xp import Array
@@ -28,7 +28,7 @@ class CompressionState(Wrapped):
     buckets: list[slice]
     reducers: Sequence[BucketReducer]
     gaps: list[slice]
-    nodes: Layout
+    nodes: NodeLayout
     rank: int
 
 
@@ -89,7 +89,7 @@ def _persistent(state: CompressionState) -> list[PersistentArray]:
     return entries
 
 
-def _residuals(part: BucketPart, start: int, nodes: Layout, rank: int) -> list[PersistentArray]:
+def _residuals(part: BucketPart, start: int, nodes: NodeLayout, rank: int) -> list[PersistentArray]:
     """Return the residuals of a part that begins at `start`.
 
     Their names in checkpoints are "memory" for a rank's residual, "residual" for a node's, and "owed" for the chunk owners'.

@@ -13,7 +13,7 @@
 namespace hpcai::cpu {
 namespace {
 
-constexpr std::size_t kMaxPrograms = 1024, kMaxSteps = 1 << 18;  // that are kept; the steps take 22 MiB
+constexpr std::size_t kMaxRoutines = 1024, kMaxSteps = 1 << 18;  // that are kept; the steps take 22 MiB
 
 // Seconds for which a wait yields its core before it sleeps, and then sleeps between polls.
 constexpr double kYielding = 0.001, kNap = 0.0001;
@@ -39,19 +39,19 @@ Executor::~Executor() {
     if (buffers_[1] && failure_ == DONE) munmap(buffers_[1], scratch_bytes_);
 }
 
-void Executor::add(std::uint64_t digest, Program program) {
-    reserve(program.scratch_bytes);
-    if (programs_.size() >= kMaxPrograms || kept_steps_ > kMaxSteps) {
-        programs_.clear();
+void Executor::add(std::uint64_t digest, Routine routine) {
+    reserve(routine.scratch_bytes);
+    if (routines_.size() >= kMaxRoutines || kept_steps_ > kMaxSteps) {
+        routines_.clear();
         kept_steps_ = 0;
     }
-    kept_steps_ += program.steps.size();
-    programs_[digest] = std::move(program);
+    kept_steps_ += routine.steps.size();
+    routines_[digest] = std::move(routine);
 }
 
-const Program* Executor::find(std::uint64_t digest) const {
-    const auto found = programs_.find(digest);
-    return found == programs_.end() ? nullptr : &found->second;
+const Routine* Executor::find(std::uint64_t digest) const {
+    const auto found = routines_.find(digest);
+    return found == routines_.end() ? nullptr : &found->second;
 }
 
 // Pages that no call touches, such as most of the opening's inbox, take no memory.
@@ -64,7 +64,7 @@ void Executor::reserve(std::size_t scratch_bytes) {
     scratch_bytes_ = scratch_bytes;
 }
 
-Status Executor::run(const Program& program, std::uint64_t call_digest, unsigned char* array) {
+Status Executor::run(const Routine& routine, std::uint64_t call_digest, unsigned char* array) {
     if (in_call_) return NESTED;
     if (failure_ != DONE) return ABANDONED;
     const DefaultFloatMode mode;
@@ -75,8 +75,8 @@ Status Executor::run(const Program& program, std::uint64_t call_digest, unsigned
     is_checked_ = node_differs_ = false;
     signals_due_ = 0;
     Status status = DONE;
-    for (const Step& step : program.steps)
-        if ((status = take(program, step)) != DONE) break;
+    for (const Step& step : routine.steps)
+        if ((status = take(routine, step)) != DONE) break;
     if (status != DONE && status != MISMATCH) {
         failure_ = status;
         must_keep_array |= in_flight_ > 0 && is_checked_;
@@ -87,48 +87,48 @@ Status Executor::run(const Program& program, std::uint64_t call_digest, unsigned
     return status;
 }
 
-inline Status Executor::take(const Program& program, const Step& step) {
+inline Status Executor::take(const Routine& routine, const Step& step) {
     unsigned char* const place = at(step.place);
     const auto bytes = std::size_t(step.nbytes);
     switch (Action(step.action)) {
         case SEND: return started(link_->send(int(step.slot), int(step.peer), place, bytes));
         case RECEIVE: return started(link_->receive(int(step.slot), int(step.peer), place, bytes));
         case WAIT: return wait(int(step.slot));
-        case ON_NODE: return on_node(program, step);
+        case ON_NODE: return on_node(routine, step);
         case FOLD: {
             void* const out = place;
             const void* const operands[] = {at(step.left), at(step.right)};
-            fold_ranks(program.fold_type, program.op, &out, 1, operands, 2, step.divisor, 0, bytes / itemsize_of(program.fold_type));
+            fold_ranks(routine.fold_type, routine.op, &out, 1, operands, 2, step.divisor, 0, bytes / itemsize_of(routine.fold_type));
             return DONE;
         }
         case COPY: std::memcpy(place, at(step.left), bytes); return DONE;
-        case WIDEN: cast(F32, program.array_type, place, at(step.left), bytes / 4); return DONE;
-        case NARROW: cast(program.array_type, F32, place, at(step.left), bytes / 2); return DONE;
+        case WIDEN: cast(F32, routine.array_type, place, at(step.left), bytes / 4); return DONE;
+        case NARROW: cast(routine.array_type, F32, place, at(step.left), bytes / 2); return DONE;
         case COMPARE:
             if (std::memcmp(place, &digest(), sizeof digest())) digest() = 0;
             return DONE;
-        case CHECK: return check(program);
+        case CHECK: return check(routine);
     }
     return DONE;
 }
 
 // No message is in flight here. A rank on no rail has no connections, and no more messages.
-inline Status Executor::check(const Program& program) {
+inline Status Executor::check(const Routine& routine) {
     is_checked_ = true;
     if (!digest()) return MISMATCH;
-    if (program.link != LinkKind::MESSAGES && connections) {
-        connections->set_zero_copy(program.link == LinkKind::ZERO_COPY);
+    if (routine.link != LinkKind::MESSAGES && connections) {
+        connections->set_zero_copy(routine.link == LinkKind::ZERO_COPY);
         link_ = connections.get();
     }
     return DONE;
 }
 
-Status Executor::on_node(const Program& program, const Step& step) {
+Status Executor::on_node(const Routine& routine, const Step& step) {
     if (node_differs_) return DONE;
     const auto itemsize = std::size_t(step.itemsize);
-    Work work{Kind(step.kind), BYTES, program.op, 1, int(step.peer), node_->rank, node_->size, at(step.place),
+    Work work{Kind(step.kind), BYTES, routine.op, 1, int(step.peer), node_->rank, node_->size, at(step.place),
               std::size_t(step.nbytes) / itemsize, itemsize, int(step.owners)};
-    if (work.reduces()) work.type = program.fold_type;
+    if (work.reduces()) work.type = routine.fold_type;
     const Status status = node_->collective(work, node_key_);
     if (status == MISMATCH && !is_checked_) {
         node_differs_ = true;

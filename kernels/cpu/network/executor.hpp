@@ -27,7 +27,7 @@ constexpr std::size_t kDigestOffset = kLine - 8;  // in the scratch, as DIGEST
 enum class LinkKind : int { MESSAGES, CONNECTIONS, ZERO_COPY };
 
 // A schedule, with the types and the operation of its call.
-struct Program {
+struct Routine {
     std::vector<Step> steps;
     std::size_t scratch_bytes;
     Type array_type, fold_type;
@@ -44,10 +44,10 @@ public:
     Executor(const Executor&) = delete;
     Executor& operator=(const Executor&) = delete;
 
-    // Keep the program of the call with this digest. Old programs are dropped when there are too many.
-    void add(std::uint64_t digest, Program program);
-    const Program* find(std::uint64_t digest) const;
-    Status run(const Program& program, std::uint64_t digest, unsigned char* array);
+    // Keep the routine of the call with this digest. Old routines are dropped when there are too many.
+    void add(std::uint64_t digest, Routine routine);
+    const Routine* find(std::uint64_t digest) const;
+    Status run(const Routine& routine, std::uint64_t digest, unsigned char* array);
 
     bool in_call() const { return in_call_; }
     // DONE, or the reason for which this rank has left a call half-way. Later calls end with ABANDONED.
@@ -72,9 +72,9 @@ private:
     unsigned char* at(std::int64_t place) const { return buffers_[place & 1] + (place >> 1); }
     std::uint64_t& digest() const { return *reinterpret_cast<std::uint64_t*>(buffers_[1] + kDigestOffset); }
     void reserve(std::size_t scratch_bytes);
-    Status take(const Program& program, const Step& step);
-    Status check(const Program& program);
-    Status on_node(const Program& program, const Step& step);
+    Status take(const Routine& routine, const Step& step);
+    Status check(const Routine& routine);
+    Status on_node(const Routine& routine, const Step& step);
     Status started(int error);
     Status poll(int slot, bool& complete);
     Status wait(int slot);
@@ -86,7 +86,7 @@ private:
     Node* const node_;
     const int spins_;
     const bool has_spare_core_;
-    std::unordered_map<std::uint64_t, Program> programs_;
+    std::unordered_map<std::uint64_t, Routine> routines_;
     std::size_t kept_steps_ = 0;
     unsigned char* buffers_[2] = {};  // the array of the running call, and the scratch
     std::size_t scratch_bytes_ = 0;

@@ -27,10 +27,10 @@ struct PythonExecutor : Executor {
 // The digest 0 says that ranks differ. Like `digest` in hpcai/comm/checks.py.
 std::uint64_t call_digest(const std::int64_t* key) { return std::max<std::uint64_t>(1, digest_of(key)); }
 
-// Run the program on the memory of `array`, without the GIL.
-Status run(PythonExecutor& executor, const Program& program, std::uint64_t digest, unsigned char* data, PyObject* array) {
+// Run the routine on the memory of `array`, without the GIL.
+Status run(PythonExecutor& executor, const Routine& routine, std::uint64_t digest, unsigned char* data, PyObject* array) {
     PyThreadState* state = PyEval_SaveThread();
-    const Status status = executor.run(program, digest, data);
+    const Status status = executor.run(routine, digest, data);
     PyEval_RestoreThread(state);
     if (status == DONE) return status;
     if (std::exchange(executor.must_keep_array, false)) Py_INCREF(array);
@@ -43,10 +43,10 @@ Status try_fast_path(PythonExecutor& executor, PyObject* const* arguments) {
     PlainCall call;
     if (!read_plain_call(executor.caller, executor.size, arguments, call)) return NOT_HERE;
     const std::uint64_t digest = call_digest(call.key);
-    const Program* program = executor.find(digest);
-    if (!program || !program->has_fast_path) return NOT_HERE;
+    const Routine* routine = executor.find(digest);
+    if (!routine || !routine->has_fast_path) return NOT_HERE;
     ++executor.fast_calls;
-    return run(executor, *program, digest, call.work.x, arguments[1]);
+    return run(executor, *routine, digest, call.work.x, arguments[1]);
 }
 
 void construct(PythonExecutor* self, const std::array<Address, 5>& library, int handle_bytes, int tag, std::vector<int> members,
@@ -61,7 +61,7 @@ void construct(PythonExecutor* self, const std::array<Address, 5>& library, int 
     self->size = size;
 }
 
-// rows: the steps, as 64-bit integers. A running call reads its program and the scratch, so nothing may be added within it.
+// rows: the steps, as 64-bit integers. A running call reads its routine and the scratch, so nothing may be added within it.
 void add(PythonExecutor& executor, std::uint64_t digest, nb::bytes rows, std::size_t scratch_bytes, int array_type, int fold_type, int op,
          bool has_fast_path, int link) {
     if (executor.in_call()) return;
@@ -70,11 +70,11 @@ void add(PythonExecutor& executor, std::uint64_t digest, nb::bytes rows, std::si
     executor.add(digest, {std::move(steps), scratch_bytes, Type(array_type), Type(fold_type), Op(op), has_fast_path, LinkKind(link)});
 }
 
-// NOT_HERE: there is no program for this digest.
+// NOT_HERE: there is no routine for this digest.
 int run_known(PythonExecutor& executor, std::uint64_t digest, Address data, nb::handle array) {
     if (executor.in_call()) return NESTED;
-    const Program* program = executor.find(digest);
-    return program ? run(executor, *program, digest, reinterpret_cast<unsigned char*>(data), array.ptr()) : NOT_HERE;
+    const Routine* routine = executor.find(digest);
+    return routine ? run(executor, *routine, digest, reinterpret_cast<unsigned char*>(data), array.ptr()) : NOT_HERE;
 }
 
 // expected: a dict that is not empty while the program awaits headers of messages. A wait reads only its length, without the GIL.

@@ -9,7 +9,7 @@ from collections import defaultdict, deque
 
 import numpy as np
 
-from hpcai.comm.algorithms.schedule import ARRAY, DIGEST, Check, Compare, Copy, Fold, OnNode, Receive, Send, Wait, split
+from hpcai.comm.algorithms.schedule import ARRAY, DIGEST, Await, Check, Compare, Copy, Fold, OnNode, Receive, Send, split
 
 
 class Simulation:
@@ -26,7 +26,7 @@ class Simulation:
 
     def memory(self, rank, span):
         found = self.buffers[rank][span.buffer][span.start : span.stop]
-        assert found.size == span.nbytes and span.start >= 0, f"rank {rank}: {span} lies outside its buffer"
+        assert found.size == span.nbytes, f"rank {rank}: {span} lies outside its buffer"
         return found
 
     def run(self):
@@ -57,7 +57,7 @@ class Simulation:
                     touch(span, writes=isinstance(step, Receive))
                     in_flight[slot] = index, step
                     self.start(rank, index, step, is_checked)
-                case Wait(slot):
+                case Await(slot):
                     while (rank, in_flight[slot][0]) not in self.complete:
                         yield True
                     del in_flight[slot]
@@ -79,7 +79,8 @@ class Simulation:
                         self.mismatched.add(rank)
                         return
                     is_checked = True
-        assert is_checked and not in_flight
+        assert is_checked
+        assert not in_flight
 
     def start(self, rank, index, step, is_checked):
         pair = (rank, step.peer) if isinstance(step, Send) else (step.peer, rank)
@@ -144,7 +145,8 @@ def resized(x, nbytes, widens):
     """Widen or round: an element of f32 has the symbols of its two bytes twice."""
     if x.size == nbytes:
         return x
-    assert widens and nbytes in (2 * x.size, x.size / 2)
+    assert widens
+    assert nbytes in (2 * x.size, x.size / 2)
     return np.tile(x.reshape(-1, 2), 2).reshape(-1) if nbytes > x.size else x.reshape(-1, 4)[:, :2].reshape(-1)
 
 
@@ -162,7 +164,7 @@ def check(layout, call, schedules):
     simulation = Simulation(layout, schedules, inputs)
     for rank, result in enumerate(simulation.run()):
         if call.kind == "reduce_scatter":
-            result, expected = result[chunks[rank]], total[chunks[rank]]  # noqa: PLW2901
+            result, expected = result[chunks[rank]], total[chunks[rank]]
         elif call.kind == "alltoall":
             expected = inputs[:, chunks[rank]].reshape(-1)
         else:

@@ -11,7 +11,7 @@ from bench.counts import BUCKET_BYTES, PLACEMENTS, chain, choice, layout_of, mos
 from hpcai.comm import threads
 from hpcai.comm.algorithms import counter, table
 from hpcai.comm.algorithms.schedule import Call
-from hpcai.comm.layout import Layout
+from hpcai.comm.layout import NodeLayout
 from hpcai.comm.transport.threads import ThreadTransport
 
 SIZES = [(2, 6), (12, 8), *(pytest.param(nodes, 128, marks=pytest.mark.slow) for nodes in (100, 1000))]
@@ -62,7 +62,7 @@ def test_rails_become_fewer_as_chunks_get_small():
 
 
 def test_a_ring_has_a_link_for_each_step():
-    layout, call = Layout(range(8)), Call("allreduce", 800, 4)
+    layout, call = NodeLayout(range(8)), Call("allreduce", 800, 4)
     schedules = {rank: table.build(layout, rank, call, "ring") for rank in range(8)}
     assert counter.longest_chain(schedules) == counter.work_of(schedules[0]).rounds == 3 + 2 * 7
     del schedules[5]
@@ -85,6 +85,6 @@ def test_the_count_is_what_ranks_send(monkeypatch, kind, length, tmp_path):
 
     monkeypatch.setattr(ThreadTransport, "send", counting_send)
     threads.run(7, lambda comm: getattr(comm, kind)(np.ones((7, length // 7), np.int32)))
-    layout, call = Layout.of_sizes([3, 3, 1]), Call(kind, length, 4)
+    layout, call = NodeLayout.of_sizes([3, 3, 1]), Call(kind, length, 4)
     for node, ranks in enumerate(layout.nodes):
         assert sum(sent[rank] for rank in ranks) == counter.bytes_leaving(layout, node, partial(schedule_of, layout, call))

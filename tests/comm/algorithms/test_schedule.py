@@ -9,24 +9,24 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from hpcai.comm.algorithms import hierarchical, opening, pairwise, table
-from hpcai.comm.algorithms.schedule import FABRIC, Call, Fold, Pacing, Send, Wait, pieces, split
-from hpcai.comm.layout import Layout
+from hpcai.comm.algorithms.schedule import FABRIC, Await, Call, Fold, Pacing, Send, pieces, split
+from hpcai.comm.layout import NodeLayout
 from tests.comm.algorithms import symbolic
 
 KINDS = ("allreduce", "reduce_scatter", "allgather", "broadcast", "alltoall")
 ALGORITHMS = (table.SHORT, "halving_doubling", "hierarchical", "ring")
 
 LARGER = {
-    "65 x 1": Layout(range(65)),
-    "127 x 1": Layout(range(127)),
-    "12 x 8": Layout.of_sizes([8] * 12),
-    "12 x 8, cyclic": Layout(rank % 12 for rank in range(96)),
-    "2 x 128": Layout.of_sizes([128] * 2),
-    "33 x 4": Layout.of_sizes([4] * 33),
-    "128 and 1": Layout.of_sizes([128, 1]),
-    "16 x 8 less one": Layout.of_sizes([8] * 7 + [7] + [8] * 8),
-    "100 over 7, cyclic": Layout(rank % 7 for rank in range(100)),
-    "1 to 14": Layout.of_sizes(range(1, 15)),
+    "65 x 1": NodeLayout(range(65)),
+    "127 x 1": NodeLayout(range(127)),
+    "12 x 8": NodeLayout.of_sizes([8] * 12),
+    "12 x 8, cyclic": NodeLayout(rank % 12 for rank in range(96)),
+    "2 x 128": NodeLayout.of_sizes([128] * 2),
+    "33 x 4": NodeLayout.of_sizes([4] * 33),
+    "128 and 1": NodeLayout.of_sizes([128, 1]),
+    "16 x 8 less one": NodeLayout.of_sizes([8] * 7 + [7] + [8] * 8),
+    "100 over 7, cyclic": NodeLayout(rank % 7 for rank in range(100)),
+    "1 to 14": NodeLayout.of_sizes(range(1, 15)),
 }
 
 
@@ -68,9 +68,9 @@ def check_all(monkeypatch, layout, draw):
 def test_every_schedule_gives_its_result(monkeypatch, size):
     draw = random.Random(size)
     per_node, nodes = draw.randint(2, max(2, size // 2)), draw.randint(2, size)
-    blocks = Layout(rank // per_node for rank in range(size))
-    scattered = Layout(draw.randrange(nodes) for _ in range(size))
-    for layout in (Layout(range(size)), blocks, scattered):
+    blocks = NodeLayout(rank // per_node for rank in range(size))
+    scattered = NodeLayout(draw.randrange(nodes) for _ in range(size))
+    for layout in (NodeLayout(range(size)), blocks, scattered):
         check_all(monkeypatch, layout, draw)
 
 
@@ -84,7 +84,7 @@ def test_larger_layouts(monkeypatch, name):
 def test_any_two_different_calls_end_in_a_mismatch_on_all_ranks(monkeypatch, hosts):
     """Also if only one rank of a node differs. The simulation asserts that no array changes, and that no message is too long."""
     monkeypatch.setattr(opening, "SHORT_BYTES", 1 << 11)
-    layout, draw = Layout(hosts), random.Random(hosts)
+    layout, draw = NodeLayout(hosts), random.Random(hosts)
     calls = [(draw_call(draw, kind, layout.size), algorithm) for kind in KINDS for algorithm in ALGORITHMS[:2]]
     calls.append((Call("agree"), ""))
     built = [schedules_of(layout, call, algorithm, FABRIC) for call, algorithm in calls]
@@ -112,7 +112,7 @@ def waiting_for_each_send(steps):
     """Start each send before its receive, and wait for it at once: every rank then waits for its neighbor."""
     send = next(step for step in steps if isinstance(step, Send) and step.span.buffer == 0)
     index = steps.index(send) - 1
-    return [*steps[:index], send, Wait(send.slot), *steps[index:]]
+    return [*steps[:index], send, Await(send.slot), *steps[index:]]
 
 
 def folding_early(steps):
@@ -130,7 +130,7 @@ def folding_early(steps):
     ],
 )
 def test_the_simulation_finds_planted_faults(plant, complaint):
-    layout, call = Layout(range(3)), Call("allreduce", 12, 4)
+    layout, call = NodeLayout(range(3)), Call("allreduce", 12, 4)
     schedules = [schedule._replace(steps=plant(schedule.steps)) for schedule in schedules_of(layout, call, "ring", FABRIC)]
     with pytest.raises(AssertionError, match=complaint):
         symbolic.check(layout, call, schedules)
@@ -141,7 +141,8 @@ def test_parts_cover_the_array_and_are_even(n, parts):
     cuts = [split(n, parts, part) for part in range(parts)]
     lengths = [cut.stop - cut.start for cut in cuts]
     assert [cut.start for cut in cuts] == [0, *(cut.stop for cut in cuts[:-1])]
-    assert cuts[-1].stop == n and max(lengths) - min(lengths) <= 1
+    assert cuts[-1].stop == n
+    assert max(lengths) - min(lengths) <= 1
 
 
 @given(st.integers(0, 300), st.integers(1, 9), st.integers(1, 50))

@@ -17,7 +17,7 @@ from hpcai.comm.algorithms.schedule import ARRAY, FABRIC, Builder, Span
 from hpcai.comm.executors import native as native_executor
 from hpcai.comm.executors.python import LinkKind
 from hpcai.comm.launch import keyed
-from hpcai.comm.layout import Layout
+from hpcai.comm.layout import NodeLayout
 from hpcai.comm.transport import tcp_ring
 from hpcai.comm.transport.shared_memory.node import ABANDONED, DONE, LINK_FAILED, STALLED
 from hpcai.core.xp import FOLD_CODES
@@ -167,8 +167,8 @@ def test_connections_are_closed_when_they_are_dropped():
 
 
 def connected(hosts, program):
-    """Run `program(comm, its connections)` on ranks as threads. hosts: as for `Layout`."""
-    layout = Layout(hosts)
+    """Run `program(comm, its connections)` on ranks as threads. hosts: as for `NodeLayout`."""
+    layout = NodeLayout(hosts)
 
     def body(comm):
         connections = tcp_ring.connect(comm.transport, Place(layout, comm.rank, layout.smallest).rail)

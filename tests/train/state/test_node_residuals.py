@@ -8,7 +8,7 @@ import pytest
 
 from hpcai.checkpoint import consistency, finding, format, naming, storage
 from hpcai.checkpoint.schema import SchemaError
-from hpcai.comm.layout import Layout
+from hpcai.comm.layout import NodeLayout
 from hpcai.reduce import by_node
 from hpcai.reduce.counting import bytes_between_nodes
 from hpcai.train.checkpoints import resume
@@ -95,7 +95,7 @@ def test_a_checkpoint_has_one_residual_for_each_node_and_the_summary_counts_a_no
     assert [checkpoint.whole(f"residual.{node}", 0).size for node in (0, 1)] == [n, n]
     report = summary["compression"]
     assert (report["sender"], report["plain_bytes"]) == ("node", 4 * n)
-    assert report["sent_bytes"] == bytes_between_nodes(Layout("aaabb"), "int8", n) < 0.27 * 4 * n
+    assert report["sent_bytes"] == bytes_between_nodes(NodeLayout("aaabb"), "int8", n) < 0.27 * 4 * n
     assert 0 < report["buckets"][0]["error"] < 0.03
     assert f"a node sends {report['sent_bytes']:,.0f} bytes a step" in capsys.readouterr().out
 

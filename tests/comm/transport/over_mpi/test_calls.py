@@ -39,7 +39,6 @@ FAKE = SimpleNamespace(
     IN_PLACE="in place",
     IDENT=True,
     COMM_TYPE_SHARED="shared",
-    COMM_WORLD=SimpleNamespace(rank=6),
     ANY_SOURCE=-1,
     COMM_WORLD=SimpleNamespace(rank=6),
     Group=Group,
