@@ -14,6 +14,7 @@ namespace hpcai::cpu {
 namespace {
 
 constexpr std::size_t kMaxRoutines = 1024, kMaxSteps = 1 << 18;  // that are kept; the steps take 22 MiB
+constexpr std::size_t kHugePage = 2 << 20, kSmallScratch = 264 << 10;  // the opening's inbox has 256 KiB
 
 // Seconds for which a wait yields its core before it sleeps, and then sleeps between polls.
 constexpr double kYielding = 0.001, kNap = 0.0001;
@@ -36,7 +37,7 @@ Executor::Executor(std::unique_ptr<Link> link, Node* node, bool crowded, bool ha
 
 // After a failure MPI or another rank may still write into the scratch.
 Executor::~Executor() {
-    if (buffers_[1] && failure_ == DONE) munmap(buffers_[1], scratch_bytes_);
+    if (mapping_ && failure_ == DONE) munmap(mapping_, mapping_bytes_);
 }
 
 void Executor::add(std::uint64_t digest, Routine routine) {
@@ -54,14 +55,21 @@ const Routine* Executor::find(std::uint64_t digest) const {
     return found == routines_.end() ? nullptr : &found->second;
 }
 
-// Pages that no call touches, such as most of the opening's inbox, take no memory.
+// Pages that no call touches, such as most of the opening's inbox, take no memory. A leader that sends more than a few pages takes
+// huge ones, since MPI pins or registers each page of a long message.
 void Executor::reserve(std::size_t scratch_bytes) {
     if (scratch_bytes <= scratch_bytes_ || failure_ != DONE) return;
-    void* memory = mmap(nullptr, scratch_bytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+    const bool is_huge = scratch_bytes > kSmallScratch && (!node_ || node_->rank == 0);
+    const std::size_t page = is_huge ? kHugePage : kLine;
+    const std::size_t usable = (scratch_bytes + kLine + page - 1) / page * page;
+    void* memory = mmap(nullptr, usable + page, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
     if (memory == MAP_FAILED) throw std::bad_alloc();
-    if (buffers_[1]) munmap(buffers_[1], scratch_bytes_);
-    buffers_[1] = static_cast<unsigned char*>(memory);
-    scratch_bytes_ = scratch_bytes;
+    if (mapping_) munmap(mapping_, mapping_bytes_);
+    mapping_ = static_cast<unsigned char*>(memory);
+    mapping_bytes_ = usable + page;
+    scratch_ = mapping_ + -reinterpret_cast<std::uintptr_t>(memory) % page;
+    scratch_bytes_ = usable - kLine;
+    if (is_huge) madvise(scratch_, usable, MADV_HUGEPAGE);
 }
 
 Status Executor::run(const Routine& routine, std::uint64_t call_digest, unsigned char* array) {
@@ -70,6 +78,7 @@ Status Executor::run(const Routine& routine, std::uint64_t call_digest, unsigned
     const DefaultFloatMode mode;
     in_call_ = true;
     buffers_[0] = array;
+    buffers_[1] = scratch_ + reinterpret_cast<std::uintptr_t>(array) % kLine / 16 * 16;  // copies are fastest between equal alignments
     digest() = call_digest;
     node_key_[0] = std::int64_t(call_digest);
     is_checked_ = node_differs_ = false;

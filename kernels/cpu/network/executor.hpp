@@ -88,8 +88,9 @@ private:
     const bool has_spare_core_;
     std::unordered_map<std::uint64_t, Routine> routines_;
     std::size_t kept_steps_ = 0;
-    unsigned char* buffers_[2] = {};  // the array of the running call, and the scratch
-    std::size_t scratch_bytes_ = 0;
+    unsigned char* buffers_[2] = {};  // the array and the scratch of the running call
+    unsigned char *mapping_ = nullptr, *scratch_ = nullptr;
+    std::size_t mapping_bytes_ = 0, scratch_bytes_ = 0;
     Status failure_ = DONE;
     bool in_call_ = false;
 
