@@ -138,7 +138,7 @@ def describe(kind: str, x: Array | None, op: str, choice: int, calls: int, algor
     if op:
         parts.append(f"op {op}")
     if choice:
-        parts.append(f"choice {choice}")
+        parts.append(f"root {choice}")
     if algorithm != "auto":
         parts.append(f"by {algorithm}")
     return " ".join(parts) + f" (call {calls})"

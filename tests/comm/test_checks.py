@@ -166,7 +166,7 @@ def test_calls_that_differ_have_keys_that_differ():
 def test_a_call_in_words():
     x = np.zeros((2, 3), np.float32)
     assert checks.describe("allreduce", x, "sum", 0, 7, "ring") == "allreduce of float32[2, 3] op sum by ring (call 7)"
-    assert checks.describe("broadcast", x, "", 2, 1) == "broadcast of float32[2, 3] choice 2 (call 1)"
+    assert checks.describe("broadcast", x, "", 2, 1) == "broadcast of float32[2, 3] root 2 (call 1)"
     assert checks.describe("barrier", None, "", 0, 3) == "barrier (call 3)"
     assert checks.describe("leave", None, "", 0, 3) == "left (its program ended)"
     assert checks.name_ranks([4]) == "rank 4"

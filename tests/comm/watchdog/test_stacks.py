@@ -84,7 +84,7 @@ def test_a_collectives_arguments_are_read_from_its_frame():
     def allreduce(self, x, op="sum", root=0):
         seen.append(sys._getframe())
 
-    for x, text in ((np.zeros((2, 3), "f4"), "allreduce of float32[2, 3] op max choice 1 (call 5)"), ([1.0], "op max choice 1")):
+    for x, text in ((np.zeros((2, 3), "f4"), "allreduce of float32[2, 3] op max root 1 (call 5)"), ([1.0], "op max root 1")):
         allreduce(comm(), x, "max", 1)
         assert text in stacks._describe_call(seen[-1], seen[-1].f_locals["self"])
 

@@ -337,10 +337,12 @@ class MpiTransport:
         _free_all(self.idle)
 
     def node_color(self) -> int:
-        """Return the lowest rank that shares memory with this rank."""
+        """Return the lowest rank that shares memory with this rank, or a negative number for a simulated node."""
+        lowest = self._lowest_on_node()  # on every rank, since only some may simulate nodes
         pretended = pretended_node(self.MPI.COMM_WORLD.rank)
-        if pretended is not None:
-            return pretended
+        return lowest if pretended is None else -1 - pretended
+
+    def _lowest_on_node(self) -> int:
         if ulfm.enabled() or self.route is not None:
             return (hosts := self.exchange(boot_id())).index(hosts[self.rank])
         with self.failing("a split"):

@@ -336,9 +336,9 @@ def test_the_color_of_a_node_is_its_lowest_rank(monkeypatch):
     monkeypatch.setattr(mpi_transport, "boot_id", lambda: "b")
     assert transport.node_color() == 1
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "4")
-    assert transport.node_color() == 1
+    assert transport.node_color() == -2
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "8")
-    assert transport.node_color() == 0
+    assert transport.node_color() == -1
 
 
 @pytest.mark.parametrize("here", [[0, 1, 2], [0, 2], [2]])
