@@ -32,6 +32,7 @@ MAKES = {"Codec", "Layer", "tuple[Layer, ...]", "Loss", "Model", "Optimizer", "R
 """A function that returns one of these types belongs in the reference, unless INNER lists it."""
 
 INNER = {
+    "comm.algorithms.table.build",
     *("nn.lora.adapted", "nn.lora.numbered_like", "nn.packed.packed"),
     "nn.losses.with_sample_weights",
     *(f"nn.grouped.{name}" for name in ("attention", "capped", "gate", "head_norm", "scaled")),
@@ -332,7 +333,7 @@ def test_docstrings_become_fields():
     for name in ("Args", "Returns", "Raises", "Cost"):
         assert f":{name}:" in rst
     assert "* **algorithm**: " in rst
-    assert "2(P-1)/P n elements" in rst
+    assert "2(N-1)/N n elements" in rst
 
 
 def test_every_table_that_an_option_names_is_on_the_page():

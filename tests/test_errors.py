@@ -59,6 +59,8 @@ def test_a_count_that_may_be_one_is_written_by_the_function_that_knows_the_singu
         "featurize.py: {width:,} features",
         "cost_model.py: {shape.ranks} ranks",  # a key of files
         "cost_model.py: {shape.nodes} nodes",
+        "combine.py: {nodes} nodes",  # two at least
+        "by_node.py: {longest} elements",  # the end of a range
         "external.py: {functions.reduction} over samples",  # no count
         'energy.py: {"joules_per_step": joules / steps, "joules_per_sample": joules / samples} if steps',  # no message
         "page.py: {len(runs)} runs",  # two at least

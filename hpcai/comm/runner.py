@@ -83,18 +83,13 @@ class Runner:
     @property
     def waiting_since(self) -> float:
         """As Communicator.waiting_since, for the executor and the node."""
-        return max(part.waiting_since for part in self._waiting_parts())
+        on_node = self._node_transport if self.memory is None else self.memory.native
+        return max(self.executor.waiting_since, 0.0 if on_node is None else on_node.waiting_since)
 
     @property
     def waited_s(self) -> float:
-        """As Communicator.waited_s, for the executor and the node."""
-        return sum(part.waited_s for part in self._waiting_parts())
-
-    def _waiting_parts(self) -> list[NativeExecutor | PythonExecutor | Transport]:
-        """Return what waits for this runner alone. The memory of a single node is its communicator's."""
-        if self._node_transport is None:
-            return [self.executor, self._coded]
-        return [self.executor, self._coded, self._node_transport if self.memory is None else self.memory.native]
+        """As Communicator.waited_s. On one node an opening is a barrier of the communicator's memory, which counts itself."""
+        return 0.0 if len(self.layout.nodes) == 1 else self.executor.waited_s + self._coded.waited_s
 
     def limit_waits(self, seconds: float) -> None:
         """Set the timeout of the executor and of the node."""

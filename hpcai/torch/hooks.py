@@ -2,7 +2,8 @@
 in memory that the ranks share.
 
 DistributedDataParallel cuts gradients into buckets, and rebuilds the buckets after the first step. `ParameterReducers` does not
-depend on the buckets, so that a resumed run continues bit for bit.
+depend on the buckets, so that a resumed run continues bit for bit. Uncompressed buckets that cross three or more nodes are the
+exception: there an element's position decides the order of its sum, so the first step after a resume may round differently.
 """
 
 from __future__ import annotations

@@ -99,14 +99,21 @@ def allreduce(builder: Builder, place: Place, call: Call, along: RailAlgorithm) 
 
 
 def broadcast(builder: Builder, place: Place, call: Call, along: RailAlgorithm) -> None:
-    """Broadcast on the root's node, then along the rails, and spread on the other nodes."""
+    """Broadcast on the root's node, then along the rails, and spread on the other nodes.
+
+    It runs in blocks, so that the timeout of ranks on no rail need not cover the whole transfer.
+    """
     root_node, local_root = place.layout.locate(call.root)
-    if place.node == root_node:
-        place.on_node(builder, "broadcast", call.array, root=local_root)
-    if (rail := place.rail) is not None:
-        along.broadcast(builder, rail, place.rail_part(call.array, 1), root_node)
-    if place.node != root_node:
-        place.spread(builder, call.array, 1)
+    rail = place.rail
+    block_bytes = BYTES_PER_PEER * len(place.layout.nodes) * place.rails
+    blocks = ceil_div(call.array.nbytes, block_bytes) if place.layout.largest > 1 else 1
+    for block in call.array.cut(blocks, 1):
+        if place.node == root_node:
+            place.on_node(builder, "broadcast", block, root=local_root)
+        if rail is not None:
+            along.broadcast(builder, rail, place.rail_part(block, 1), root_node)
+        if place.node != root_node:
+            place.spread(builder, block, 1)
 
 
 def reduce_scatter(builder: Builder, place: Place, call: Call, along: RailAlgorithm) -> None:

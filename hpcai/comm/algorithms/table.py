@@ -109,7 +109,7 @@ def build(layout: NodeLayout, rank: int, call: Call, algorithm: str, pacing: Pac
 
     >>> steps = build(NodeLayout.of_sizes([1, 1]), 0, Call("allreduce", 2, 4), SHORT).steps
     >>> [type(step).__name__ for step in steps]
-    ['Copy', 'Receive', 'Send', 'Wait', 'Wait', 'Compare', 'Fold', 'Check', 'Copy']
+    ['Copy', 'Receive', 'Send', 'Await', 'Await', 'Compare', 'Fold', 'Check', 'Copy']
     """
     builder = Builder(pacing)
     place = Place(layout, rank)

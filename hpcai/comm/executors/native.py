@@ -93,7 +93,7 @@ class NativeExecutor:
 
     @property
     def waited_s(self) -> float:
-        """As Communicator.waited_s, for waits on messages."""
+        """As Communicator.waited_s: the waits in openings."""
         return float(self.native.waited_s)
 
     def add(self, digest: int, routine: Routine) -> None:

@@ -59,7 +59,7 @@ class Routine(NamedTuple):
 
 
 class PythonExecutor:
-    """Runs one rank's schedules on a transport. waited_s: the seconds that it has waited for messages of openings."""
+    """Runs one rank's schedules on a transport. waited_s: the seconds that it has waited in openings."""
 
     native = None
     waiting_since = 0.0  # the transport records its own waits
@@ -96,6 +96,7 @@ class PythonExecutor:
         own_digest[0] = digest
         in_flight: dict[int, Pending] = {}
         is_checked, node_agrees = False, True
+        began = time.monotonic()
         for step in routine.schedule.steps:
             match step:
                 case Send(slot, peer, span) if is_checked and self.coder is not None:
@@ -108,7 +109,7 @@ class PythonExecutor:
                 case Receive(slot, peer, span):
                     in_flight[slot] = self.transport.receive(memory(span), peer, LANE)
                 case Await(slot):
-                    self._wait(in_flight.pop(slot), is_for_late_rank=not is_checked)
+                    in_flight.pop(slot).wait()
                 case Fold(out, left, right, divisor):
                     result, first, second = (memory(span).view(routine.fold_dtype) for span in (out, left, right))
                     fold(result, first, second, routine.op, divisor)
@@ -124,16 +125,11 @@ class PythonExecutor:
                     if memory(span).view(np.uint64)[0] != own_digest[0]:
                         own_digest[0] = 0
                 case Check():
+                    self.waited_s += time.monotonic() - began
                     if own_digest[0] == 0:
                         return MISMATCH
                     is_checked = True
         return DONE
-
-    def _wait(self, message: Pending, is_for_late_rank: bool) -> None:
-        began = time.monotonic()
-        message.wait()
-        if is_for_late_rank:
-            self.waited_s += time.monotonic() - began
 
 
 def fold(out: Array, left: Array, right: Array, op: str, divisor: int = 1) -> None:

@@ -138,7 +138,9 @@ Status Executor::on_node(const Routine& routine, const Step& step) {
     Work work{Kind(step.kind), BYTES, routine.op, 1, int(step.peer), node_->rank, node_->size, at(step.place),
               std::size_t(step.nbytes) / itemsize, itemsize, int(step.owners)};
     if (work.reduces()) work.type = routine.fold_type;
+    const double waited_before = node_->barrier.waited_s.load(std::memory_order_relaxed);
     const Status status = node_->collective(work, node_key_);
+    count_wait(node_->barrier.waited_s.load(std::memory_order_relaxed) - waited_before);
     if (status == MISMATCH && !is_checked_) {
         node_differs_ = true;
         digest() = 0;
@@ -168,8 +170,12 @@ inline Status Executor::wait(int slot) {
     double begin = now();
     const Status status = wait_long(slot, begin);
     waiting_since.store(0, std::memory_order_relaxed);
-    if (!is_checked_) waited_s.store(waited_s.load(std::memory_order_relaxed) + now() - begin, std::memory_order_relaxed);
+    count_wait(now() - begin);
     return status;
+}
+
+void Executor::count_wait(double seconds) {
+    if (!is_checked_) waited_s.store(waited_s.load(std::memory_order_relaxed) + seconds, std::memory_order_relaxed);
 }
 
 // Yield the core, then sleep. `begin` moves on by the time for which the job was suspended.

@@ -63,7 +63,7 @@ public:
     // A long wait calls `on_wait` for signals, and often (with true) while `expected` is above 0. It returns false to end the wait.
     std::function<bool(bool)> on_wait;
     const std::int64_t* expected = nullptr;
-    // As in Barrier. Only waits before the check count in `waited_s`: these are for late ranks, not for transfers.
+    // As in Barrier. Only waits before the check, also on the node, count in `waited_s`: later ones are for transfers.
     std::atomic<double> waiting_since{0}, waited_s{0};
     // Whether a thread of this process computes beside the collectives, so that waits must leave it the core.
     static inline std::atomic<bool> computing{false};
@@ -79,6 +79,7 @@ private:
     Status poll(int slot, bool& complete);
     Status wait(int slot);
     Status wait_long(int slot, double& begin);
+    void count_wait(double seconds);
     bool gives_way() const { return !has_spare_core_ && computing.load(std::memory_order_relaxed); }
 
     const std::unique_ptr<Link> messages_;

@@ -10,7 +10,7 @@ import pytest
 from bench.counts import BUCKET_BYTES, PLACEMENTS, chain, choice, layout_of, most_bytes_leaving, schedule_of
 from hpcai.comm import threads
 from hpcai.comm.algorithms import counter, table
-from hpcai.comm.algorithms.schedule import Call
+from hpcai.comm.algorithms.schedule import Call, OnNode
 from hpcai.comm.layout import NodeLayout
 from hpcai.comm.transport.threads import ThreadTransport
 
@@ -84,7 +84,20 @@ def test_the_count_is_what_ranks_send(monkeypatch, kind, length, tmp_path):
         return send(transport, x, to, lane)
 
     monkeypatch.setattr(ThreadTransport, "send", counting_send)
-    threads.run(7, lambda comm: getattr(comm, kind)(np.ones((7, length // 7), np.int32)))
+
+    def program(comm):
+        for _ in range(2):  # before a first long call the ranks choose its way
+            sent[comm.rank] = 0
+            getattr(comm, kind)(np.ones((7, length // 7), np.int32))
+
+    threads.run(7, program)
     layout, call = NodeLayout.of_sizes([3, 3, 1]), Call(kind, length, 4)
     for node, ranks in enumerate(layout.nodes):
         assert sum(sent[rank] for rank in ranks) == counter.bytes_leaving(layout, node, partial(schedule_of, layout, call))
+
+
+@pytest.mark.parametrize("kind", ["allreduce", "broadcast"])
+def test_a_rank_on_no_rail_waits_for_one_block_at_a_time(kind):
+    """Else its timeout would have to cover the whole transfer."""
+    steps = schedule_of(NodeLayout.of_sizes([1, 2]), Call(kind, 15 << 20, 4), 2).steps
+    assert max(step.span.nbytes for step in steps if isinstance(step, OnNode)) == 2 << 20

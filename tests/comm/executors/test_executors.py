@@ -13,6 +13,7 @@ import pytest
 from hpcai.comm import threads
 from hpcai.comm.executors import native as native_executor
 from hpcai.comm.transport.mpi import abi
+from hpcai.comm.transport.threads import ThreadTransport
 from hpcai.core.xp import CPU_DTYPES, DTYPES
 from hpcai.errors import RankMismatch, UsageError
 from hpcai.ops import native
@@ -199,3 +200,24 @@ def test_an_unknown_mpi_gets_the_python_executor(comm, monkeypatch):
 @needs_kernels
 def test_threads_get_the_python_executor():
     assert native_executor.why_not(SimpleNamespace()) == "the ranks are threads"
+
+
+@needs_kernels
+def test_waiting_on_the_node_for_a_transfer_is_no_lateness(monkeypatch):
+    """Rank 1 is on no rail, and waits while rank 0 sends. Only what the executor has counted in the opening may count."""
+    monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "2")
+    send = ThreadTransport.send
+
+    def slow_send(transport, x, to, lane=0):
+        if x.nbytes > 1000:
+            time.sleep(0.01)  # long enough for the node's barrier to count it
+        return send(transport, x, to, lane)
+
+    def program(comm):
+        x = comm.allreduce(np.ones(1 << 16, np.float32))
+        before, in_openings = comm.waited_s, comm.runner.executor.waited_s
+        comm.allreduce(x)
+        return comm.waited_s - before == pytest.approx(comm.runner.executor.waited_s - in_openings, abs=1e-9)
+
+    monkeypatch.setattr(ThreadTransport, "send", slow_send)
+    assert threads.run(3, program) == [True] * 3

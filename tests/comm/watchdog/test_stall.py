@@ -121,13 +121,15 @@ def test_a_rank_that_stops_within_an_exchange_of_objects_is_named(late, shared, 
     )
 
 
+ROOT = str(Path(__file__).parents[3])
 TRANSFER = """
-import os, signal, time
+import os, signal, sys, time
 import numpy as np
 import pytest
 import hpcai
 from hpcai.comm.algorithms import table
 from hpcai.comm.transport.shared_memory.node import DONE
+sys.path.insert(0, {root!r})
 from tests.comm.ways import made_up_trials
 made_up_trials(pytest.MonkeyPatch(), connections=0.5)
 comm = hpcai.init()
@@ -162,7 +164,7 @@ STRIKES = {
 def test_a_rank_struck_during_a_long_transfer_ends_the_job_with_one_report(how, ranks, agreeing, tmp_path):
     """With connections to its neighbors: in the midst of an array, or while ranks agree on the call."""
     strike, words, others = STRIKES[how]
-    (tmp_path / "program.py").write_text(TRANSFER.format(strike=strike, agreeing=agreeing))
+    (tmp_path / "program.py").write_text(TRANSFER.format(root=ROOT, strike=strike, agreeing=agreeing))
     process = start(ranks, program=(str(tmp_path / "program.py"),), HPCAI_TIMEOUT_S="3", HPCAI_RANKS_PER_NODE="1")
     out, err = process.communicate(timeout=LIMIT_S)
     assert process.returncode != 0
@@ -173,7 +175,9 @@ def test_a_rank_struck_during_a_long_transfer_ends_the_job_with_one_report(how, 
 
 
 def test_a_neighbor_whose_connections_end_has_failed(tmp_path):
-    (tmp_path / "program.py").write_text(TRANSFER.format(strike="connections.close(); time.sleep(1000)", agreeing=False))
+    (tmp_path / "program.py").write_text(
+        TRANSFER.format(root=ROOT, strike="connections.close(); time.sleep(1000)", agreeing=False)
+    )
     process = start(2, program=(str(tmp_path / "program.py"),), HPCAI_RANKS_PER_NODE="1")
     out, err = process.communicate(timeout=LIMIT_S)
     assert process.returncode != 0

@@ -15,6 +15,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, NamedTuple, NoReturn
 
 import numpy as np
@@ -52,7 +53,8 @@ class Node:
         self.transport, self.slots, self.given_up = transport, slots, False
         crowded = max(launch().local_size, transport.size) > host.node_cores()
         self.native = native.node(transport.rank, transport.size, slots, timeouts.timeout_s(), crowded)
-        self.pool = BlockPool(transport, self._allocate, self._give_back)
+        this = weakref.proxy(self)  # in a cycle, a dropped communicator would keep its memory until the collector runs
+        self.pool = BlockPool(transport, partial(Node._allocate, this), partial(Node._give_back, this))
         self.blocks = self.pool.blocks
         transport.on_failure(self.revoke)
         tuned = (staging.limits(transport.size), barriers.plan(transport.size)) if transport.rank == 0 else None
