@@ -104,6 +104,7 @@ VALUES = [
 FREE = {  # what may be many things, none of which are arrays
     "meta.compress",
     "meta.cut",
+    "meta.buckets",
     "meta.loss_scale",
     "meta.data",
     "meta.options",

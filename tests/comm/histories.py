@@ -162,7 +162,7 @@ class History:
                 time.sleep(0.005)  # the last rank to arrive begins its work at once
                 timer = signal_after(signal.SIGSTOP if fault == "frozen" else signal.SIGKILL, 1 + int(chance**2 * (x.size + 5e4)))
         try:
-            return kernels.collective(checks.KINDS.index(kind), CODES[x.dtype], 0, 1, root, x, [number])
+            return kernels.collective(checks.KINDS.index(kind), CODES[x.dtype], 0, 1, root, x, [number], self.size)
         except KeyboardInterrupt:
             return node.INTERRUPTED
         finally:
