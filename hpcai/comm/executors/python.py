@@ -86,7 +86,7 @@ class PythonExecutor:
         """Run a kept routine on the flat array x. Return DONE, MISMATCH, or NOT_HERE if there is no such routine."""
         if (routine := self._routines.get(digest)) is None:
             return NOT_HERE
-        return native.in_default_float_mode(self._run, routine, digest, x.view(np.uint8) if x.nbytes else x)
+        return self._run(routine, digest, x.view(np.uint8) if x.nbytes else x)
 
     def _run(self, routine: Routine, digest: int, array: Array) -> int:
         def memory(span: Span) -> Array:
