@@ -23,7 +23,10 @@ nitpick_ignore_regex = [
     ("py:.*", r"(?!hpcai\.).*"),
     ("py:.*", r"hpcai\..*\.[A-Z]"),
     ("py:.*", r"hpcai\.(core|ops|parallel|checkpoint|train\.options|nn\.split|comm\.(protocols|transport|cost_model))\..*"),
-    ("py:class", r"hpcai\.(comm\.background\.Deferred|data\.text\.Tokens|reduce\.combine\.ErrorFeedbackState)"),
+    (
+        "py:class",
+        r"hpcai\.(comm\.background\.Deferred|comm\.layout\.NodeLayout|data\.text\.Tokens|reduce\.combine\.ErrorFeedbackState)",
+    ),
     ("py:class", r"hpcai\.registry\.(history\.HistoryEntry|reproducing\.Reproduced)"),
 ]
 
