@@ -112,7 +112,8 @@ def _is_short(call: Call, shape: WorldShape, constants: Constants) -> bool:
     """Return whether the opening should carry the array: that saves the rounds of a lap or two, but moves it whole each round."""
     nbytes = opening.carried_bytes(call, shape.ranks)
     rounds = math.ceil(math.log2(max(2, shape.nodes)))
-    laps = 2 if call.kind == "allreduce" else IN_PLACE_LAPS
+    has_two_laps = call.kind == "allreduce" or (call.kind == "broadcast" and shape.nodes > 3)  # that scatters and gathers
+    laps = 2 if has_two_laps else IN_PLACE_LAPS
     extra_s = nbytes * ((rounds - 1) * constants.network_byte_s + (rounds + 1) * constants.fold_byte_s)
     return shape.nodes > 1 and nbytes <= opening.SHORT_BYTES and extra_s <= laps * rounds * constants.message_s
 

@@ -53,6 +53,7 @@ class ThreadGroup:
         self.started: dict[tuple[int, ...], list[_Receive]] = {pair: [] for pair in pairs}
         self.barrier = threading.Barrier(size)
         world.on_failure(self.barrier.abort)
+        self.awaited: list[int | None] = [None] * size  # whose message each rank waits for
         self.met = [0] * size  # how often each rank has reached the barrier
         self.table: list[Any] = [None] * size
         self.children: dict[int, ThreadGroup] = {}
@@ -86,11 +87,22 @@ class _Receive:
 
     def wait(self) -> None:
         """Wait for the message. Raises: RankFailed if another rank fails meanwhile; StallError at the timeout."""
+        awaited = self.transport.group.awaited
+        awaited[self.transport.rank] = self.source
         with timeouts.TimedWait(self.transport) as wait:
             while not self.complete and not self._take(0.05):
                 self._raise_if_failed()
                 if wait.seconds() > self.transport.timeout_s:
-                    raise timeouts.stall_error(self.transport, "the receive of a message", lambda: [self.source])
+                    raise timeouts.stall_error(self.transport, "the receive of a message", self._late_rank)
+        awaited[self.transport.rank] = None
+
+    def _late_rank(self) -> list[int]:
+        """Return the source, or the rank that it waits for, and so on."""
+        rank, seen = self.source, {self.transport.rank, self.source}
+        while (further := self.transport.group.awaited[rank]) is not None and further not in seen:
+            seen.add(further)
+            rank = further
+        return [rank]
 
     def _raise_if_failed(self) -> None:
         if self.transport.group.world.failed.is_set():

@@ -104,8 +104,8 @@ import sys, time
 import hpcai
 comm = hpcai.init()
 if comm.rank == int(sys.argv[1]):
-    comm.transport.exchange = lambda value: time.sleep(1000)
-comm.allgather_object("value")
+    comm.transport.exchange = comm.runner._gather_rests = lambda *values: time.sleep(1000)
+comm.allgather_object("value" * 100)
 """
 
 

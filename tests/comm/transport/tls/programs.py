@@ -47,8 +47,9 @@ def calls(comm):
         assert (comm.alltoall(rows + np.uint8(comm.rank))[left] == x + np.uint8(left)).all()
         comm.send(x, right)
         assert (comm.recv(np.empty_like(x), left) == x).all()
+        received = tagged.receive(comm.transport, y := np.empty_like(x), None, 5)  # before its message: see docs/limits.md
         assert comm.allgather_object((comm.rank, x.tobytes())) == [(rank, x.tobytes()) for rank in range(comm.size)]
-        sent, received = tagged.send(comm.transport, x, right, 5), tagged.receive(comm.transport, y := np.empty_like(x), None, 5)
+        sent = tagged.send(comm.transport, x, right, 5)
         received.wait(), sent.wait()
         assert (received.source, y.tobytes()) == (left, x.tobytes())
     comm.barrier()
