@@ -47,7 +47,7 @@ SANITIZED = LD_PRELOAD="$$($(CXX) -print-file-name=libasan.so) $$($(CXX) -print-
 # One case of each test, always the same.
 ONE_CASE := HPCAI_SHARE=1000+ HPCAI_SHARE_SEED=0
 
-.PHONY: train doctor test test-all lint types unit mpi-test command-test shared-jobs-test pages-test docs slurm-test slurm-scripts dist asan tsan compilers cupy-test torch-test torch-versions oracle-test torch-suite big fuzz fuzz-inputs mutants mutants-kernels mutants-cuda torture serve-torture bench bench-mpis gpu-check gpu-wheels clean help
+.PHONY: train doctor test test-all lint types unit mpi-test command-test shared-jobs-test pages-test docs slurm-test slurm-scripts dist asan tsan compilers cupy-test torch-test torch-versions oracle-test torch-suite big fuzz fuzz-inputs coverage mutants mutants-kernels mutants-cuda torture serve-torture bench bench-mpis gpu-check gpu-wheels clean help
 
 train: $(VENV)/run-$(MPI)  ## train the digits on 2 ranks
 	mpirun -n $(RANKS) python -m hpcai.train
@@ -154,6 +154,15 @@ fuzz: $(VENV)/dev-$(MPI)  ## random collectives on 1 to 8 ranks, on one node and
 
 fuzz-inputs: $(VENV)/dev-$(MPI)  ## 20,000 damaged and odd files of data, options and checkpoints, and batch scripts (MINUTES, SEED)
 	python -m tests.fuzz_inputs --minutes $(MINUTES) --seed $(SEED)
+
+coverage: export COVERAGE_PROCESS_START := $(abspath pyproject.toml)
+coverage: export COVERAGE_FILE := $(abspath build)/coverage/data
+coverage: $(VENV)/dev-$(MPI)  ## the branches that no test reaches, of all cases and all processes that they start; hours
+	pip install -q 'coverage>=7.13'
+	rm -rf build/coverage && mkdir -p build/coverage
+	$(MAKE) unit mpi-test command-test pages-test
+	coverage combine -q
+	coverage report
 
 mutants: $(VENV)/dev-$(MPI)  ## 400 faults planted one by one, each against the tests of its package; an hour or more (SEED)
 	pip install -q coverage

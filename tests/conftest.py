@@ -53,6 +53,7 @@ def pytest_collection_modifyitems(config, items):
     selected = [item for item in items if not UNDER_LAUNCHER or "mpi" in item.keywords]
     selected = [item for item in selected if "big" not in item.keywords or "big" in marks]
     selected = share.drawn(selected)
+    os.environ.pop("HPCAI_SHARE_AFTER_QUICK", None)  # not for a pytest that a test starts: it runs the cases another way
     if len(selected) < len(items):
         config.hook.pytest_deselected(items=[item for item in items if item not in selected])
         items[:] = selected

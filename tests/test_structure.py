@@ -136,6 +136,17 @@ def test_every_module_has_its_mirror_or_is_tested_through_one():
             assert (PACKAGE / folder.name).is_dir(), folder
 
 
+def test_no_test_file_is_skipped_from_its_middle():
+    """An importorskip outside a function skips the whole file, also the tests above it that need no such library."""
+    for path in Path(__file__).parent.rglob("test_*.py"):
+        has_tests = False
+        for statement in ast.parse(path.read_text()).body:
+            if isinstance(statement, ast.FunctionDef | ast.ClassDef):
+                has_tests |= statement.name.lower().startswith("test")
+            elif has_tests:
+                assert "importorskip" not in ast.unparse(statement), f"{path}:{statement.lineno}"
+
+
 def test_doctests():
     import doctest
     import importlib.util
