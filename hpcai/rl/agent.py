@@ -9,7 +9,8 @@ import numpy as np
 from hpcai.core import arena
 from hpcai.core.text import counted
 from hpcai.core.xp import Array
-from hpcai.rl import spaces
+from hpcai.nn.external import is_module
+from hpcai.rl import fixed, spaces, stored_spaces
 from hpcai.rl.networks import network
 
 MAX_STANDARD = 10.0
@@ -25,7 +26,9 @@ class Agent:
     def __init__(self, observation_space: Any, action_space: Any, policy: Any, value: Any, seed: int):
         """value: None for an agent without a value network, which does not standardise observations either."""
         self.observation_space, self.width = observation_space, spaces.width(observation_space)
+        self.action_space = action_space
         self.distribution = spaces.distribution(action_space)
+        self._modules = {role: source for role, source in (("policy", policy), ("value", value)) if is_module(source)}
         self._inputs = (observation_space.shape if isinstance(observation_space, spaces.Box) else ()) or (self.width,)
         self.networks = {"policy": network("policy", policy, self._inputs, self.distribution.outputs, seed)}
         extras: dict[str, tuple[int, ...]] = {}
@@ -61,6 +64,30 @@ class Agent:
         """Copy the parameters into the PyTorch modules from which the networks were made."""
         for role, net in self.networks.items():
             net.store(self.flat[self.spans[role]])
+
+    def describe_spaces(self) -> dict[str, stored_spaces.Description]:
+        """Return the spaces as JSON."""
+        return {
+            "observations": stored_spaces.describe(self.observation_space, with_bounds=False),
+            "actions": stored_spaces.describe(self.action_space, with_bounds=True),
+        }
+
+    def take_spaces(self, described: dict[str, stored_spaces.Description], takes_bounds: bool = False) -> None:
+        """Observe and act as the agent of these spaces does. Raises: ValueError; see `stored_spaces.conformed`."""
+        self.observation_space = stored_spaces.conformed(self.observation_space, described["observations"], "observations")
+        self.action_space = stored_spaces.conformed(self.action_space, described["actions"], "actions", takes_bounds)
+        self.distribution = spaces.distribution(self.action_space)
+
+    def fixed_arrays(self) -> dict[str, Array]:
+        """Return the buffers and frozen parameters of the networks that are PyTorch modules, flat and by name."""
+        return {f"{role}.{name}": array for role, module in self._modules.items() for name, array in fixed.read(module).items()}
+
+    def take_fixed_arrays(self, arrays: dict[str, Array]) -> None:
+        """Copy another agent's `fixed_arrays`, which have the same names and sizes, into the modules."""
+        for role, module in self._modules.items():
+            prefix = f"{role}."
+            fixed.write(module, {name.removeprefix(prefix): array for name, array in arrays.items() if name.startswith(prefix)})
+        self._policy = BoundPolicy(self, self.flat)  # it computes with a copy of the module
 
     def act(self, observations: Any) -> Any:
         """Return the most likely action for one observation, or a batch of actions for a batch.

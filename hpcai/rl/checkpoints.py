@@ -7,17 +7,25 @@ import sys
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+
 from hpcai.checkpoint import finding, format, naming
 from hpcai.checkpoint.format import BrokenCheckpoint, Checkpoint, NewerCheckpoint
 from hpcai.checkpoint.retention import PendingCheckpoint, Retention
 from hpcai.checkpoint.shards import ArrayRun, ShardBuffer
 from hpcai.checkpoint.storage import Store
+from hpcai.core import arena
+from hpcai.core.text import short_repr
 from hpcai.core.xp import Array
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.rl.agent import Agent
+from hpcai.rl.environments import Environments
 
 MAX_RECORDS = 10_000
 """A checkpoint keeps the records of this many iterations, the last ones."""
+
+FIXED = "fixed."
+"""The prefix of an agent's `fixed_arrays`, which follow its parameters in a checkpoint."""
 
 
 @dataclasses.dataclass
@@ -36,18 +44,25 @@ class LearnerState:
 
     def snapshot(self) -> Checkpoint:
         """Return a copy of the state."""
-        arrays = {"params": self.agent.flat} | {f"optimizer.{name}": array for name, array in self.moments.items()}
         agent = self.agent
+        fixed = {FIXED + name: array for name, array in agent.fixed_arrays().items()}
+        shapes = _shapes(agent) + [[name, [array.size]] for name, array in fixed.items()]
+        layout = _layout(shapes)
+        own = {"params": agent.flat} | {f"optimizer.{name}": array for name, array in self.moments.items()}
+        arrays = {name: np.pad(array, (0, layout.size - array.size)) for name, array in own.items()}
+        views = arena.views(arrays["params"], layout)
+        for name, array in fixed.items():
+            views[name][...] = array
         identity = {"model": self.algorithm, "hidden": [], "channels": [], "activation": "own", "batch": 1, "dtype": "f32"}
-        identity |= {"optimizer": "adam", "reduction": "mean", "seed": self.seed, "parameters": _shapes(agent)}
+        identity |= {"optimizer": "adam", "reduction": "mean", "seed": self.seed, "parameters": shapes}
         counters = {
             "steps": agent.steps,
             "updates": self.updates,
             "samples": self.samples,
             "history": agent.history[-MAX_RECORDS:],
         }
-        meta = {"identity": identity, "reinforcement": counters | {"layers": _kinds(agent)}}
-        return Checkpoint({name: array.copy() for name, array in arrays.items()}, meta)
+        described = {"layers": _kinds(agent), "spaces": agent.describe_spaces()}
+        return Checkpoint(arrays, {"identity": identity, "reinforcement": counters | described})
 
     def restore(self, saved: Checkpoint, path: str = "") -> None:
         """Continue from a snapshot or a checkpoint. Raises: CheckpointError if it belongs to another run."""
@@ -60,12 +75,16 @@ class LearnerState:
                 )
         _fill(self.agent, saved, path)
         for name, array in self.moments.items():
-            array[...] = saved.arrays[f"optimizer.{name}"]
+            array[...] = saved.arrays[f"optimizer.{name}"][: array.size]
         self.updates, self.samples = counters["updates"], counters["samples"]
 
 
 def _shapes(agent: Agent) -> list[list[Any]]:
     return [[slot.name, list(slot.shape)] for slot in agent.layout.slots]
+
+
+def _layout(shapes: list[list[Any]]) -> arena.Layout:
+    return arena.layout({name: tuple(shape) for name, shape in shapes})
 
 
 def _kinds(agent: Agent) -> list[str]:
@@ -79,8 +98,10 @@ def _require_agent(saved: Checkpoint, path: str) -> None:
         )
 
 
-def _fill(agent: Agent, saved: Checkpoint, path: str) -> None:
-    own, theirs = _shapes(agent), saved.meta["identity"]["parameters"]
+def _fill(agent: Agent, saved: Checkpoint, path: str, takes_bounds: bool = False) -> None:
+    """Make the agent that of the checkpoint. takes_bounds: whether its own bounds of actions are only a default."""
+    own = _shapes(agent)
+    theirs = [pair for pair in saved.meta["identity"]["parameters"] if not pair[0].startswith(FIXED)]
     if own != theirs:
         expected, got = next(pair for pair in zip([*own, "nothing"], [*theirs, "nothing"], strict=False) if pair[0] != pair[1])
         raise CheckpointError(
@@ -91,8 +112,31 @@ def _fill(agent: Agent, saved: Checkpoint, path: str) -> None:
             raise CheckpointError(
                 f"expected a checkpoint with the {expected}, got the {got} in {path}; give the networks of its run"
             )
-    agent.flat[...] = saved.arrays["params"]
+    if "spaces" in saved.meta["reinforcement"]:  # the first version stored neither these nor fixed arrays
+        try:
+            agent.take_spaces(saved.meta["reinforcement"]["spaces"], takes_bounds)
+        except ValueError as error:
+            raise CheckpointError(f"expected the checkpoint's {error}; give the spaces of the run in {path}") from None
+        agent.take_fixed_arrays(_fixed_arrays(agent, saved, path))
+    elif takes_bounds:
+        warning = f"{path} lacks the bounds of actions, so they are -1 and 1; if its run had an action_space, give it again"
+        print(f"hpcai: warning: {warning}", file=sys.stderr)
+    agent.flat[...] = saved.arrays["params"][: agent.flat.size]
     agent.steps, agent.history = saved.meta["reinforcement"]["steps"], list(saved.meta["reinforcement"]["history"])
+
+
+def _fixed_arrays(agent: Agent, saved: Checkpoint, path: str) -> dict[str, Array]:
+    """Return the checkpoint's buffers and frozen parameters. Raises: CheckpointError if the agent has others."""
+    views = arena.views(saved.arrays["params"], _layout(saved.meta["identity"]["parameters"]))
+    arrays = {name.removeprefix(FIXED): view for name, view in views.items() if name.startswith(FIXED)}
+    expected = {name: array.size for name, array in agent.fixed_arrays().items()}
+    got = {name: array.size for name, array in arrays.items()}
+    if expected != got:
+        raise CheckpointError(
+            f"expected a checkpoint with buffers and frozen parameters of the sizes {short_repr(expected)}, "
+            f"got {short_repr(got)} in {path}; give the networks of its run"
+        )
+    return arrays
 
 
 def write(retention: Retention, state: LearnerState) -> None:
@@ -107,7 +151,8 @@ def write(retention: Retention, state: LearnerState) -> None:
     except OSError as error:
         failed.append((0, str(error)))
     entry = {"file": file, "rank": 0, "layout": 0, "counters": [], **shard.describe()}
-    retention.commit_and_prune(PendingCheckpoint(step, meta, [format.whole_layout(state.agent.layout)]), [entry], failed)
+    layout = format.whole_layout(_layout(meta["identity"]["parameters"]))
+    retention.commit_and_prune(PendingCheckpoint(step, meta, [layout]), [entry], failed)
 
 
 def newest(store: Store) -> tuple[Checkpoint, str] | None:
@@ -127,9 +172,10 @@ def load(path: str | Path, env: Any, policy: Any = None, value: Any = None) -> A
     """Return the agent of a checkpoint, on this rank only and without MPI.
 
     Args:   path: a run's folder, or one checkpoint.
-            env: a gymnasium environment or vector environment with the spaces of the run.
+            env: a gymnasium environment or vector environment with the spaces of the run. For a solver without an
+                action_space, the agent keeps the bounds of the run.
             policy, value: the networks that the run was given, if they were layers, models or modules.
-    Raises: CheckpointError if there is no checkpoint, it is damaged, or it belongs to other networks; UsageError.
+    Raises: CheckpointError if there is no checkpoint, it is damaged, or it belongs to other networks or spaces; UsageError.
     """
     if not hasattr(env, "action_space"):
         raise UsageError(f"env: expected a gymnasium environment, got {type(env).__name__}")
@@ -144,6 +190,7 @@ def load(path: str | Path, env: Any, policy: Any = None, value: Any = None) -> A
     spaces = [getattr(env, f"single_{name}", getattr(env, name)) for name in ("observation_space", "action_space")]
     policy, value = (hidden("policy.") or []) if policy is None else policy, hidden("value.") if value is None else value
     agent = Agent(spaces[0], spaces[1], policy, value, 0)
-    _fill(agent, saved, path)
+    first = env.envs[0] if isinstance(env, Environments) else env
+    _fill(agent, saved, path, getattr(first, "has_default_bounds", False))
     agent.store_modules()
     return agent

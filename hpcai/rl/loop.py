@@ -85,7 +85,7 @@ def train(
         _require_same(
             envs.comm, {name: value for name, value in values.items() if name not in ("after_iteration", "quiet")}, agent
         )
-        envs.comm.broadcast(agent.flat)  # a module has other initial values on each rank
+        _take_from_root(envs.comm, agent)
         moments = {name: np.zeros_like(agent.flat) for name in ("mean", "square")}
         with contextlib.ExitStack() as stack:
             stack.enter_context(blas.one_thread())
@@ -125,11 +125,32 @@ def _checked(envs: Environments, steps: int, checks: dict[str, tuple[Any, Reader
 def _require_same(comm: Communicator, values: dict[str, Any], agent: Agent) -> None:
     """Raise UsageError unless all ranks have the same settings and networks. Collective."""
     own = {name: "a function" if callable(value) else str(value) for name, value in values.items()}
-    first, *others = comm.allgather_object(own | {"networks": str([slot[:2] for slot in agent.layout.slots])})
+    own["networks"] = str([slot[:2] for slot in agent.layout.slots])
+    own["layers"] = str([network.kinds for network in agent.networks.values()])
+    own["buffers and frozen parameters"] = str({name: array.size for name, array in agent.fixed_arrays().items()})
+    first, *others = comm.allgather_object(own)
     for rank, theirs in enumerate(others, 1):
         for name in (name for name in first if first[name] != theirs.get(name)):
             shown = f"{short_repr(first[name])} on rank 0 and {short_repr(theirs.get(name))} on rank {rank}"
             raise UsageError(f"{name}: expected the same on all ranks, got {shown}")
+
+
+def _take_from_root(comm: Communicator, agent: Agent) -> None:
+    """Make the agent equal to rank 0's: a module has other initial values on each rank, and a Dict may have another order.
+
+    Collective. Raises: UsageError if the spaces differ.
+    """
+    comm.broadcast(agent.flat)
+    agent.take_fixed_arrays(comm.on_root(agent.fixed_arrays))
+    described = comm.on_root(agent.describe_spaces)
+
+    def take_spaces() -> None:
+        try:
+            agent.take_spaces(described)
+        except ValueError as error:
+            raise UsageError(f"expected rank 0's {error} on rank {comm.rank}; give all ranks the same spaces") from None
+
+    comm.on_all(take_spaces)
 
 
 class _Loop:

@@ -36,6 +36,7 @@ class SolverEnv(gymnasium.Env):
         if not channel.actions:
             raise UsageError("expected a solver with an action, got one that declares only observations")
         self.observation_space = _joined({name: _observed(array) for name, array in channel.observations.items()})
+        self.has_default_bounds = action_space is None
         if action_space is None:
             action_space = _joined({name: _default_action(array) for name, array in channel.actions.items()})
         self.action_space, self._named = action_space, isinstance(action_space, gymnasium.spaces.Dict)
