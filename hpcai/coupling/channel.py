@@ -63,7 +63,7 @@ class Channel:
         command: the solver's program and arguments. MPI_Comm_spawn starts it if a group fails and no spare group is left.
         count: the number of groups to start by `command`, in a job without solver ranks.
         timeout_s: the longest time of a solver's start or step; by default $HPCAI_TIMEOUT_S, else 300.
-        limit: an episode has diverged if its reward or an observed number is larger in magnitude, or NaN.
+        limit: an episode has diverged if a step's reward or an observed number is larger in magnitude, or NaN.
     Raises: UsageError, StallError (solver ranks did not connect), RankFailed, LaunchError. The job then ends with the program.
     Cost: on the learner's node one copy of each array, by the solver's ranks; from other nodes one message a rank.
     """
@@ -174,7 +174,9 @@ class Channel:
                     return self._drop(group, f"its observation {name!r} has NaN or a number beyond {self.limit:g}")
             return self._drop(group, "the solver reports that it has diverged")
         if not abs(reward) <= self.limit:
-            return self._drop(group, f"its reward is {reward:g}")
+            if link.command == protocol.STEP:
+                return self._drop(group, f"its reward is {reward:g}")
+            reward = 0.0  # a reset has no reward, and a solver may still send that of the step that diverged
         if status != protocol.RUNNING:
             self._in_episode.remove(group)
         return GroupReport(group, dict(link.observed), reward, status == protocol.TERMINATED, status == protocol.TRUNCATED)

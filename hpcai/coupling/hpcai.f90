@@ -16,6 +16,8 @@ module hpcai
   integer, parameter, public :: HPCAI_STOP = 0, HPCAI_RESET = 1, HPCAI_STEP = 2
   integer, parameter, public :: HPCAI_RUNNING = 0, HPCAI_TRUNCATED = 1, HPCAI_TERMINATED = 2, HPCAI_DIVERGED = 3
   integer, parameter :: MAX_DIMS = 6
+  character(*), parameter :: SCATTERED = "expected a whole array, got a section or a component such as cells%rho; " // &
+                                         "give a halo by halo=, and copy a component to an array of its own"
 
   ! group: the number of this rank's group. seed: that of the last HPCAI_RESET.
   type, public :: hpcai_solver
@@ -31,6 +33,9 @@ module hpcai
   ! data: the rank's whole contiguous array with the attribute TARGET, halo included. shape: of the array on all ranks together.
   ! start: the index in it, from 1, of the first element after the halo. halo: the elements on both sides of each dim.
   ! Without shape, start and halo, data is the whole array.
+  ! Exchanges use data's address. So the dummy argument is a pointer, for which the compiler never passes a temporary copy; it
+  ! finds "no specific subroutine" for an expression, or for an array without TARGET. ASYNCHRONOUS makes gfortran refuse
+  ! a vector subscript too.
   interface hpcai_array
     module procedure array_f32, array_f64, array_i32, array_i64
   end interface
@@ -88,8 +93,10 @@ contains
     type(hpcai_solver), intent(in) :: solver
     character(*), intent(in) :: name
     integer, intent(in) :: role
-    real(c_float), intent(inout), target :: data(..)
+    real(c_float), intent(in), pointer, asynchronous :: data(..)
     integer, intent(in), optional :: shape(:), start(:), halo(:)
+    call require(associated(data), name, "expected an allocated array")
+    call require(logical(is_dense(data)), name, SCATTERED)
     call declare(solver, name, role, 0, data, shape, start, halo)
   end subroutine
 
@@ -97,8 +104,10 @@ contains
     type(hpcai_solver), intent(in) :: solver
     character(*), intent(in) :: name
     integer, intent(in) :: role
-    real(c_double), intent(inout), target :: data(..)
+    real(c_double), intent(in), pointer, asynchronous :: data(..)
     integer, intent(in), optional :: shape(:), start(:), halo(:)
+    call require(associated(data), name, "expected an allocated array")
+    call require(logical(is_dense(data)), name, SCATTERED)
     call declare(solver, name, role, 1, data, shape, start, halo)
   end subroutine
 
@@ -106,8 +115,10 @@ contains
     type(hpcai_solver), intent(in) :: solver
     character(*), intent(in) :: name
     integer, intent(in) :: role
-    integer(c_int32_t), intent(inout), target :: data(..)
+    integer(c_int32_t), intent(in), pointer, asynchronous :: data(..)
     integer, intent(in), optional :: shape(:), start(:), halo(:)
+    call require(associated(data), name, "expected an allocated array")
+    call require(logical(is_dense(data)), name, SCATTERED)
     call declare(solver, name, role, 2, data, shape, start, halo)
   end subroutine
 
@@ -115,10 +126,18 @@ contains
     type(hpcai_solver), intent(in) :: solver
     character(*), intent(in) :: name
     integer, intent(in) :: role
-    integer(c_int64_t), intent(inout), target :: data(..)
+    integer(c_int64_t), intent(in), pointer, asynchronous :: data(..)
     integer, intent(in), optional :: shape(:), start(:), halo(:)
+    call require(associated(data), name, "expected an allocated array")
+    call require(logical(is_dense(data)), name, SCATTERED)
     call declare(solver, name, role, 3, data, shape, start, halo)
   end subroutine
+
+  ! Return whether the elements are adjacent in memory. Without bind(c), gfortran says so of a component such as cells%rho too.
+  logical(c_bool) function is_dense(data) bind(c, name="hpcai_fortran_is_dense")
+    type(*), intent(in), target :: data(..)
+    is_dense = size(data) == 0 .or. is_contiguous(data)
+  end function
 
   subroutine declare(solver, name, role, type, data, whole, start, halo)
     type(hpcai_solver), intent(in) :: solver
@@ -132,7 +151,6 @@ contains
     n = rank(data)
     call require(c_associated(solver%handle), name, "expected a call of hpcai_connect first")
     call require(n >= 1 .and. n <= MAX_DIMS, name, "expected an array of 1 to 6 dims")
-    call require(is_contiguous(data), name, "expected a whole array, got a section; give its halo by halo=")
     block%ndim = n
     if (present(halo)) block%halo(:n) = reversed(halo)
     if (present(start)) block%start(:n) = reversed(start) - 1

@@ -40,13 +40,14 @@ class Link:
     """A communicator with a solver group, the group's arrays, and the messages of its step under way.
 
     Methods that communicate raise GroupFailed. name: the group's in messages. spawned: whether MPI_Comm_spawn started the group.
-    views: the whole arrays by name. observed: read-only views of the observations.
+    views: the whole arrays by name. observed: read-only views of the observations. command: the last one.
     """
 
     def __init__(self, comm: Any, name: str, timeout_s: float, spawned: bool):
         self.MPI, self.comm, self.name, self.timeout_s, self.spawned = library.load(), comm, name, timeout_s, spawned
         comm.Set_errhandler(self.MPI.ERRORS_RETURN)
         self.ended = False
+        self.command = protocol.RESET
         self._peers = range(comm.Get_remote_size()) if spawned else range(1, comm.size)
         self.size = len(self._peers)
         self.arrays: list[layout.SolverArray] = []
@@ -90,6 +91,7 @@ class Link:
 
     def start(self, command: int, seed: int = 0) -> None:
         """Send a command with the actions in `views`, and start to receive the reports."""
+        self.command = command
         for in_message, in_array in self._packed:
             in_message[...] = in_array
         for message in self._commands:

@@ -27,6 +27,9 @@ from hpcai.errors import StallError, UsageError
 
 END_S = 10
 
+WATCHED_STEPS = 100
+"""In so many first steps a solver looks for declared arrays that its program no longer has."""
+
 
 class Solver:
     """A solver rank's connection with the learner. Making it is collective over the solver's ranks and the learner's.
@@ -66,6 +69,8 @@ class Solver:
         self._failed = False
         self._hello, self._arrays = np.zeros(1, protocol.HELLO_MESSAGE), dict[str, Array]()
         self._places: list[dict[str, Array]] = []
+        self._watched: set[str] = set()
+        self._steps = 0
         self._messages = [np.zeros(HEADER_BYTES, np.uint8)] * 2
         atexit.register(self._at_exit)
         MPI.COMM_SELF.Set_attr(MPI.Comm.Create_keyval(delete_fn=lambda *attribute: self._leave()), True)  # at MPI_Finalize
@@ -77,7 +82,7 @@ class Solver:
 
         Args:   name: at most 31 bytes. All ranks declare the same arrays in the same order.
                 role: OBSERVATION, which each exchange sends, or ACTION, which it overwrites.
-                block: a numpy array or a view without its halo, such as u[1:-1]; f32, f64, i32 or i64.
+                block: a numpy array or a view without its halo, such as u[1:-1]; f32, f64, i32 or i64. Change it in place.
                 shape, start: of the whole array, and the block's first index in it; by default the block is the whole array.
         Raises: UsageError.
         """
@@ -102,7 +107,10 @@ class Solver:
             if self._places or len(self._arrays) == MAX_ARRAYS:
                 raise UsageError(f"{name}: expected at most {MAX_ARRAYS} arrays, all declared before the first exchange")
             blocks[len(self._arrays)] = described
-        self._arrays[name] = block
+            self._watched.add(name)
+        elif role == OBSERVATION:  # a program that declares it anew may give a copy each time
+            self._watched.discard(name)
+        self._arrays[name] = block.view()
 
     def exchange(self, reward: float = 0.0, status: int = protocol.RUNNING) -> int:
         """Send the observations, and wait for the learner's next command. The first call sends only the declarations.
@@ -127,11 +135,31 @@ class Solver:
         if command == protocol.STEP:
             for name, place in self._places[ACTION].items():
                 self._arrays[name][...] = place
+            self._steps += 1
+            if self._steps <= WATCHED_STEPS:
+                self._warn_of_copies()
         elif command == protocol.STOP:
             self._tell(protocol.RUNNING)
             if not self._survives:
                 self._link.Disconnect() if self._spawned else self._link.Free()
         return command
+
+    def _warn_of_copies(self) -> None:
+        """Warn once of each block whose memory only this object holds: the program cannot change it, or read an action in it."""
+        for name in sorted(self._watched):
+            view = self._arrays[name]
+            if not view.size or not isinstance(view.base, np.ndarray) or not view.base.flags.owndata:
+                continue
+            own_references = sum(other.base is view.base for other in self._arrays.values())
+            if sys.getrefcount(view.base) == own_references + 1:  # the argument is a reference too
+                self._watched.remove(name)
+                if self.group == 0:
+                    print(
+                        f"hpcai: warning: {name}: the solver's rank {self.comm.rank} no longer has the array that it declared; "
+                        f"declare a view and not a copy, and change it in place, as in {name}[...] = values",
+                        file=sys.stderr,
+                        flush=True,
+                    )
 
     def _ask(self, sent: Array, received: Array) -> int:
         """Send a message and receive the answer; return its command."""

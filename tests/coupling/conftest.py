@@ -20,7 +20,7 @@ needs_ulfm = pytest.mark.skipif(not command.MPIRUN.with_name("ompi_info").exists
 
 @pytest.fixture(scope="session")
 def solver(tmp_path_factory):
-    """Return a function from "c", "fortran", "python" or a C file to the solver's command."""
+    """Return a function from "c", "fortran", "python" or a file of C or Fortran to the solver's command."""
     folder = tmp_path_factory.mktemp("solvers")
     run = functools.partial(subprocess.run, check=True, cwd=folder)
 
@@ -28,13 +28,15 @@ def solver(tmp_path_factory):
     def build(language):
         if language == "python":
             return [sys.executable, str(PROGRAMS / "grid.py")]
-        if not MPICC.exists() or (language == "fortran" and not shutil.which("gfortran")):
+        is_fortran = language == "fortran" or language.endswith(".f90")
+        if not MPICC.exists() or (is_fortran and not shutil.which("gfortran")):
             pytest.skip("needs mpicc beside this Python, and gfortran for Fortran")
         target = folder / Path(language).stem
-        if language == "fortran":
+        if is_fortran:
+            source = PROGRAMS / "grid.f90" if language == "fortran" else Path(language)
             run([MPICC, "-c", "-x", "c", "-DHPCAI_FORTRAN", INCLUDE / "hpcai.h", "-o", "hpcai_c.o"])
-            run(["gfortran", "-c", "-std=f2018", "-Wall", "-Werror", "-fcheck=all", INCLUDE / "hpcai.f90", PROGRAMS / "grid.f90"])
-            run([MPICC, PROGRAMS / "bindings.c", "hpcai_c.o", "hpcai.o", "grid.o", "-lgfortran", "-lm", "-o", target])
+            run(["gfortran", "-c", "-std=f2018", "-Wall", "-Werror", "-fcheck=all", INCLUDE / "hpcai.f90", source])
+            run([MPICC, PROGRAMS / "bindings.c", "hpcai_c.o", "hpcai.o", f"{source.stem}.o", "-lgfortran", "-lm", "-o", target])
         else:
             source = PROGRAMS / "grid.c" if language == "c" else language
             run([MPICC, "-std=c99", "-O2", *STRICT, f"-I{INCLUDE}", source, "-o", target, "-lm"])

@@ -1,13 +1,14 @@
 """A learner and solvers in one job, under the launcher."""
 
 import re
+import shutil
 import subprocess
 import sys
 
 import pytest
 
 from tests import command, pages
-from tests.coupling.conftest import INCLUDE, MPICC, STRICT, ULFM, job, needs_ulfm
+from tests.coupling.conftest import INCLUDE, MPICC, PROGRAMS, STRICT, ULFM, job, needs_ulfm
 
 pytestmark = [command.needs_mpirun, pytest.mark.slow]
 BURGERS = pages.ROOT / "examples/burgers"
@@ -59,6 +60,44 @@ def test_a_fault_ends_the_job_with_its_reason(solver, scenario, arguments, langu
     code, _, err = job(1, scenario, arguments, (2, [*solver(language), *fault]))
     assert code != 0
     assert message in err
+
+
+def test_fortran_declares_the_memory_itself(solver):
+    code, out, err = job(1, "declared", "1", (1, solver(str(PROGRAMS / "declared.f90"))))
+    assert (code, out.split()) == (0, ["passed"]), err
+
+
+SCATTERED = ("component", "plane", "single", "element", "row", "reversed", "passed", "pointer", "associate")
+
+
+@pytest.mark.parametrize("way", [*SCATTERED, "unallocated"])
+def test_fortran_refuses_memory_that_is_no_whole_array(solver, way):
+    code, _, err = job(1, "declared", "1", (1, [*solver(str(PROGRAMS / "declared.f90")), way]))
+    assert code != 0
+    assert f"hpcai: u: expected {'a whole' if way in SCATTERED else 'an allocated'} array" in err
+
+
+@pytest.mark.skipif(not shutil.which("gfortran"), reason="needs gfortran")
+def test_fortran_does_not_compile_a_temporary(tmp_path):
+    subprocess.run(["gfortran", "-c", INCLUDE / "hpcai.f90"], cwd=tmp_path, check=True)
+    head = "use hpcai; type(hpcai_solver) :: s; real(8), target :: u(4); real(8) :: no_target(4)"
+    for array in ("u", "2 * u", "(u)", "u([1, 3])", "real(u)", "no_target"):
+        (tmp_path / "solver.f90").write_text(f"{head}\ncall hpcai_array(s, 'u', HPCAI_ACTION, {array})\nend\n")
+        done = subprocess.run(["gfortran", "-fsyntax-only", "solver.f90"], cwd=tmp_path, capture_output=True)
+        assert (done.returncode == 0) == (array == "u"), array
+
+
+def test_python_warns_once_of_each_copy():
+    code, out, err = job(1, "declared", "1", (1, [sys.executable, PROGRAMS / "copies.py"]))
+    assert (code, out.split()) == (0, ["passed"]), err
+    named = re.findall(r"warning: (\w+): the solver's rank 0 no longer has the array", err)
+    assert named == ["copy_by_index", "copy_converted", "copy_left", "copy_of_action", "copy_right"]
+
+
+def test_a_loaded_agent_keeps_its_bounds():
+    pytest.importorskip("gymnasium")
+    code, out, err = job(1, "bounds", "1", (1, [sys.executable, PROGRAMS / "copies.py"]))
+    assert (code, out.split()) == (0, ["passed"]), err
 
 
 def test_ranks_that_never_connect_are_named():

@@ -6,7 +6,7 @@
 #include "hpcai.h"
 
 enum { ROWS = 6, COLUMNS = 4 };
-enum { TRUNCATE = 1, TERMINATE, DIVERGE, GIVE_NAN, DIE, FREEZE, LEAVE, EXIT };
+enum { TRUNCATE = 1, TERMINATE, DIVERGE, GIVE_NAN, DIE, FREEZE, LEAVE, EXIT, NAN_REWARD };
 
 int main(int argc, char **argv) {
     MPI_Init(&argc, &argv);
@@ -29,7 +29,8 @@ int main(int argc, char **argv) {
     hpcai_array(solver, "counts", HPCAI_OBSERVATION, HPCAI_I64, counts, two);
     hpcai_array(solver, "f", HPCAI_ACTION, HPCAI_F32, f, forces);
     hpcai_array(solver, "order", HPCAI_ACTION, HPCAI_I32, &order, one);
-    while ((command = hpcai_exchange(solver, rank + 1.0, status, &seed)) != HPCAI_STOP) {
+    double reward = rank + 1.0;
+    while ((command = hpcai_exchange(solver, reward, status, &seed)) != HPCAI_STOP) {
         int reset = command == HPCAI_RESET, own = reset || rank < size - 1 ? 0 : order;
         if (own == DIE) raise(SIGKILL);
         if (own == EXIT) exit(3);
@@ -42,6 +43,7 @@ int main(int argc, char **argv) {
         now = !now;
         hpcai_array(solver, "u", HPCAI_OBSERVATION, HPCAI_F64, u[now], cells);
         if (own == GIVE_NAN) u[now][n][COLUMNS] = NAN;
+        if (!reset) reward = own == NAN_REWARD ? NAN : rank + 1.0;
         counts[0] = reset ? 0 : counts[0] + 1;
         status = own <= DIVERGE ? own : HPCAI_RUNNING;
     }

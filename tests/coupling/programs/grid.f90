@@ -21,6 +21,7 @@ program grid
   integer(c_int64_t), target :: counts(2)
   integer(c_int32_t), target :: order(1)
   integer :: comm, rank, ranks, first, n, i, j, command, status, own
+  real(c_double) :: reward
 
   call start_mpi()
   call hpcai_connect(solver, comm)
@@ -31,13 +32,14 @@ program grid
   u = -1
   counts = [0, solver%group]
   status = HPCAI_RUNNING
+  reward = rank + 1d0
   if (command_argument_count() > 0) call hpcai_array(solver, "u", HPCAI_OBSERVATION, u(1:n, 1:columns))
   call hpcai_array(solver, "u", HPCAI_OBSERVATION, u, shape=[rows, columns], start=[first + 1, 1], halo=[1, 1])
   call hpcai_array(solver, "counts", HPCAI_OBSERVATION, counts)
   call hpcai_array(solver, "f", HPCAI_ACTION, f, shape=[rows, columns], start=[first + 1, 1], halo=[0, 2])
   call hpcai_array(solver, "order", HPCAI_ACTION, order)
   do
-    command = hpcai_exchange(solver, rank + 1d0, status)
+    command = hpcai_exchange(solver, reward, status)
     if (command == HPCAI_STOP) exit
     own = 0
     if (command == HPCAI_RESET) then
@@ -49,6 +51,7 @@ program grid
       u(1:n, 1:columns) = u(1:n, 1:columns) + f(:, 1:columns)
       counts(1) = counts(1) + 1
       if (rank == ranks - 1) own = order(1)
+      reward = merge(ieee_value(0d0, ieee_quiet_nan), rank + 1d0, own == 9)
     end if
     if (own == 4) u(n, columns) = ieee_value(0d0, ieee_quiet_nan)
     status = merge(own, HPCAI_RUNNING, own <= HPCAI_DIVERGED)

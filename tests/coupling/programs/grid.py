@@ -8,7 +8,7 @@ import numpy as np
 from hpcai import coupling
 
 ROWS, COLUMNS = 6, 4
-TRUNCATE, TERMINATE, DIVERGE, GIVE_NAN, DIE, FREEZE, LEAVE, EXIT = range(1, 9)
+TRUNCATE, TERMINATE, DIVERGE, GIVE_NAN, DIE, FREEZE, LEAVE, EXIT, NAN_REWARD = range(1, 10)
 
 solver = coupling.Solver()
 rank, size = solver.comm.rank, solver.comm.size
@@ -19,7 +19,8 @@ solver.array("u", coupling.OBSERVATION, u, (ROWS, COLUMNS), (first, 0))
 solver.array("counts", coupling.OBSERVATION, counts)
 solver.array("f", coupling.ACTION, f, (ROWS, COLUMNS), (first, 0))
 solver.array("order", coupling.ACTION, order)
-while command := solver.exchange(rank + 1.0, status):
+reward = rank + 1.0
+while command := solver.exchange(reward, status):
     reset = command == coupling.RESET
     own = 0 if reset or rank < size - 1 else order[0]
     if own in (DIE, FREEZE):
@@ -32,5 +33,7 @@ while command := solver.exchange(rank + 1.0, status):
     solver.array("u", coupling.OBSERVATION, u, (ROWS, COLUMNS), (first, 0))
     if own == GIVE_NAN:
         u[-1, -1] = np.nan
+    if not reset:
+        reward = np.nan if own == NAN_REWARD else rank + 1.0
     counts[0] = 0 if reset else counts[0] + 1
     status = own if own <= DIVERGE else coupling.RUNNING

@@ -2,15 +2,16 @@
 
 import os
 import sys
+import tempfile
 
 import numpy as np
 import pytest
 
 import hpcai
 from hpcai import coupling
-from hpcai.errors import UsageError
+from hpcai.errors import CheckpointError, UsageError
 
-TRUNCATE, TERMINATE, DIVERGE, GIVE_NAN, DIE, FREEZE, LEAVE, EXIT = range(1, 9)
+TRUNCATE, TERMINATE, DIVERGE, GIVE_NAN, DIE, FREEZE, LEAVE, EXIT, NAN_REWARD = range(1, 10)
 GRID = 10.0 * np.arange(6)[:, None] + np.arange(4)
 FORCE = np.arange(24, dtype=np.float32).reshape(6, 4) / 4
 
@@ -55,6 +56,11 @@ def values(channel):
         with pytest.raises(UsageError, match="expected a reset"):
             channel.send(group, actions())
     episode(channel, group, 0)
+    channel.send(group, actions(NAN_REWARD))
+    assert "its reward is nan" in channel.receive(group).dropped
+    channel.reset(group, 5)
+    assert channel.receive(group)[2:] == (0.0, False, False, "")  # the solver has sent that reward again
+    episode(channel, group, 0)
     for call, message in (
         (lambda: channel.receive(), "expected reset or send before receive"),
         (lambda: channel.reset(99), "expected a group of this rank"),
@@ -81,6 +87,15 @@ def failures(channel, *orders):
             episode(channel, other, seed)
     episode(channel, group, 7)
     assert channel.dropped == len(orders)
+
+
+def declared(channel):
+    """All observations but the copies must be 1 to 4, after a reset and after steps."""
+    channel.reset(0)
+    for _ in range(3):
+        for name, array in channel.receive().observations.items():
+            assert name.startswith("copy") or array.tolist() == [1, 2, 3, 4], name
+        channel.send(0, {name: np.ones(4) for name in channel.actions})
 
 
 def dies(channel):
@@ -111,6 +126,26 @@ def gymnasium_interface(channel):
     assert observations["counts"][:, 0].tolist() == [2, 0]
     assert (rewards.tolist(), truncated.any(), infos) == ([1, 0], False, {})
     envs.close()
+
+
+def bounds(channel):
+    """An agent that is loaded for a solver without an action_space acts within the bounds of its training."""
+    from gymnasium.spaces import Box, Dict
+
+    from hpcai import rl
+
+    def space(high):
+        return Dict(copy_of_action=Box(0, 1, (4,)), force=Box(20, high, (4,)))
+
+    observation = rl.SolverEnv(channel).reset(seed=0)[0]
+    with tempfile.TemporaryDirectory() as run:
+        trained = rl.ppo(rl.Environments(channel, action_space=space(50)), 8, rollout=8, run_dir=run, quiet=True)
+        for env in rl.SolverEnv(channel), rl.Environments(channel):
+            force = rl.load(run, env).act(observation)["force"]
+            np.testing.assert_allclose(force, trained.act(observation)["force"], rtol=1e-6)
+            assert force.min() >= 20
+        with pytest.raises(CheckpointError, match=r"expected the checkpoint's actions\[force\] Box\(20.0, 50.0"):
+            rl.load(run, rl.SolverEnv(channel, action_space=space(40)))
 
 
 if __name__ == "__main__":
