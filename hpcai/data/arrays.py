@@ -528,12 +528,17 @@ def require_same(comm: Any, data: Any, advice: str) -> None:
     comm: a Communicator; data: arrays in a tuple, list, dict or Dataset; ranks other than 0 may have None in their place.
     Functions and objects that produce samples are not compared.
     """
+    if differing := differing_ranks(comm, data):
+        raise DataError(f"rank {differing[0]} has other arrays than rank 0; {advice}")
+
+
+def differing_ranks(comm: Any, data: Any) -> list[int]:
+    """Return the ranks that `require_same` would refuse. Collective."""
     if comm.size == 1:
-        return
+        return []
     first, own = comm.on_root(lambda: _probes(data)), _probes(data)
     differs = comm.allgather_object(bool(first) and any(rows for rows, _ in own) and not _probes_match(first, own))
-    if any(differs):
-        raise DataError(f"rank {differs.index(True)} has other arrays than rank 0; {advice}")
+    return [rank for rank in range(comm.size) if differs[rank]]
 
 
 def _probes(data: Any) -> list[tuple[int, Array]]:

@@ -115,6 +115,15 @@ def changed(then: Contents, now: Contents) -> str:
     return ", ".join(counts) or " and ".join(f"other {name}" for name in names)
 
 
+def row_hashes(value: Any) -> Array:
+    """Return a hash of each row of an array, a list or a DataFrame, as u64."""
+    array = np.asarray(value)
+    is_numeric = array.dtype.kind in "buif"
+    rows = array.reshape(len(array), int(np.prod(array.shape[1:])))
+    contents = (row.tobytes() if is_numeric else ascii(row.tolist()).encode() for row in rows)
+    return np.fromiter(map(xxhash.xxh3_64_intdigest, contents), np.uint64, len(rows))
+
+
 def _digest(array: Array, *parameters: Any) -> str:
     digest = xxhash.xxh3_128(f"{array.dtype.str} {array.shape} {parameters}".encode())
     digest.update(array.reshape(-1).view("u1").data)

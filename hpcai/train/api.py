@@ -22,9 +22,10 @@ from hpcai.comm.launch import identity
 from hpcai.comm.transport.mpi import handles
 from hpcai.core import arena, files
 from hpcai.core.xp import Array
-from hpcai.data.arrays import apply_scales, as_samples, is_frame, require_same, require_scale
+from hpcai.data.arrays import apply_scales, as_samples, is_frame, require_scale
 from hpcai.data.dataset import Dataset, OrderedSamples, unseen_warnings
 from hpcai.data.preprocessing import decoded
+from hpcai.data.rank_rows import require_no_shards
 from hpcai.errors import CheckpointError, HpcaiError, RankFailed, StallError, UsageError
 from hpcai.inference.predictor import Predictor
 from hpcai.monitor import Sink, event, functions
@@ -233,9 +234,9 @@ def fit(
             with `parameters` and `loss_and_gradients` (see nn.external); a function that returns one of these and may take
             the data set; or the function's name, "package.module:function".
         data: a name such as "digits" or a table's path; a DataFrame with its label's name, (frame, "price"); arrays (x, y)
-            or (x, y, x_test, y_test), the same on all ranks, or None on all ranks but rank 0; a pair of objects with __len__ and
-            take(index) (see data.Samples); the result of data.from_arrays or from_samples; a pair of results of data.loader, for
-            training and testing; a function that returns one of these,
+            or (x, y, x_test, y_test), of which only rank 0's are read: other ranks have the same rows, in any order and split,
+            or None; a pair of objects with __len__ and take(index) (see data.Samples); the result of data.from_arrays or
+            from_samples; a pair of results of data.loader, for training and testing; a function that returns one of these,
             called on rank 0, and for such objects on all ranks; or the function's name.
         comm: the ranks that train, as a communicator of hpcai or as for `hpcai.init`. Default: those of `hpcai.init()`, or of
             the program's only `hpcai.init(comm)`.
@@ -311,7 +312,7 @@ def _resolve_options(comm: Communicator, user_values: dict[str, Any], options: d
                 f"model, data or optimizer are not given in the same way on rank {rank} as on rank 0; give the same on all ranks"
             )
     if isinstance(wrapped.get("data"), own_name.UserObject):
-        require_same(comm, user_values["data"], SHARDING_ADVICE)
+        require_no_shards(comm, user_values["data"], SHARDING_ADVICE)
     _require_all_ranks(comm, resolved)
     if resolved.dry_run or resolved.find_lr:
         name = "dry_run" if resolved.dry_run else "find_lr"
