@@ -20,6 +20,11 @@ STEPS, LATER = 2, 4
 CSV = "--data csv:data/t.csv --model mlp --hidden 4 --batch 16"
 GPT = "--data text:data/text.txt --model gpt --width 4 --heads 2 --context 4 --batch 8 --optimizer sgd --lr 0.1"
 DIGITS = "--model softmax --batch 64"
+CODES = (
+    "--data csv:data/codes.csv --label-column y --ignore-columns name --categorical-columns code --model logistic --hash-bits 6 "
+    "--batch 16 --lr 0.1"
+)
+"""5da87d0 kept this table's codes apart and took its last row; c37b5bfc did neither."""
 RUNS = {
     "ebc59ed": {
         "adam-zero3": (2, f"{DIGITS} --zero 3 --bucket-bytes 1000"),
@@ -43,11 +48,13 @@ RUNS = {
             "--data csv:data/t.csv --label-column y --ignore-columns z --model fm --factors 2 --hash-bits 6 --batch 16",
         ),
         "gpt": (2, f"{GPT} --layers 1 --mesh tp=2 --gelu tanh --hidden-width 6"),
+        "codes": (1, CODES),
     },
+    "c37b5bfc": {"codes": (1, CODES)},
 }
 """For each commit and run: the number of ranks, and the options as that commit spelled them."""
 
-OPTIONS = {"ebc59ed": "--keep 1 --run run", "5da87d0": "--keep-checkpoints 1 --run-dir run"}
+OPTIONS = {"ebc59ed": "--keep 1 --run run"} | dict.fromkeys(("5da87d0", "c37b5bfc"), "--keep-checkpoints 1 --run-dir run")
 
 
 def data(folder: Path) -> None:
@@ -58,6 +65,8 @@ def data(folder: Path) -> None:
     rows = zip(a.tolist(), b.tolist(), c.tolist(), (a > b + 50).astype(int).tolist(), (2 * a - b).tolist(), strict=True)
     lines = [f"{a},{b / 8},{c},{y},{z / 4}" for a, b, c, y, z in rows]
     (folder / "data/t.csv").write_text("\n".join(["a,b,c,y,z", *lines]) + "\n")
+    coded = [f"{'Somme' if n == 59 else f'n{n}'},{n * 7 % 11},{('007', '7', '1.10')[n % 3]},{n % 3 % 2}" for n in range(60)]
+    (folder / "data/codes.csv").write_text("\n".join(["name,a,code,y", *coded]) + "\n")
     pixels = (np.arange(60 * 64) ** 2 * 31 % 251).astype(np.uint8).reshape(60, 8, 8)
     np.savez(folder / "data/images.npz", x=pixels, y=i % 3)
     (folder / "data/text.txt").write_text(" ".join(str(n * n) for n in range(200)))

@@ -27,6 +27,7 @@ from tests.train.test_loop import train
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
 STORED = [(commit, name) for commit, named in runs.RUNS.items() for name in named]
+SPARSE = ("hashed", "codes")
 
 
 @pytest.fixture
@@ -51,7 +52,7 @@ def test_models_of_released_runs_predict_and_become_other_files(folder, capsys):
         found = predictions(str(run), data_of(commit, name), rows="test").summary
         assert found["test_loss"] == pytest.approx(summary["test_loss"], rel=1e-3), (commit, name)
         assert sum(array.size for array in hpcai.load(run).parameters.values()) == summary["parameters"], (commit, name)
-        if name != "hashed":
+        if name not in SPARSE:
             assert loading.load(loading.newest(str(run)), mesh(threads.alone(), Sizes())).about.version == "2"
         for form in ("safetensors", "onnx"):
             assert export([str(run), "--to", form, "--output", str(folder / f"{commit}-{name}.{form}")]) == 0, (
@@ -59,7 +60,7 @@ def test_models_of_released_runs_predict_and_become_other_files(folder, capsys):
             )
         if "gpt" in name:
             assert generate([str(run), "--prompt", "12", "--most", "3"]) == 0, capsys.readouterr().err
-        if name != "hashed":
+        if name not in SPARSE:
             small = smaller(str(run), str(folder / f"{commit}-{name}-small"), {"quantize": "int8"}, data=data_of(commit, name))
             assert small.stages[1].figures["test_loss"] == pytest.approx(summary["test_loss"], rel=0.05), (commit, name)
 
@@ -80,7 +81,7 @@ def test_released_runs_continue_as_they_did_and_write_what_the_last_release_read
             assert before.keys() <= now.keys(), (commit, name)
             assert before.get(kept, {}).keys() <= now.get(kept, {}).keys(), (commit, name)
         assert ended["test_loss"] == pytest.approx(later, rel=1e-3), (commit, name)
-        if manifest.FORMAT == 2:
+        if manifest.FORMAT == 2 and commit != "c37b5bfc":
             known(finding.newest(str(run)).manifest)
 
 

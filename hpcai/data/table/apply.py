@@ -21,7 +21,7 @@ from hpcai.data.table import cells, columns, featurize, formats, guess, splits
 from hpcai.data.table.cells import Cells, CodedTexts, Notation, quote_cell
 from hpcai.data.table.formats import OpenTable, TableReading
 from hpcai.data.table.guess import DecimalMark, Guess
-from hpcai.data.table.layout import RowBlock
+from hpcai.data.table.layout import CHECKED_TOTAL, RowBlock
 from hpcai.data.table.names import find_columns, list_columns, source_name
 from hpcai.errors import DataError
 
@@ -105,9 +105,13 @@ class RowEncoder(NamedTuple):
         """Return the sparse cells of the rows. z: their standardised numbers."""
         is_raw, missing = "missing" not in self.encoding, self.encoding.get("missing", ())
         numeric = [column["name"] for column in self.encoding["columns"] if column["kind"] == "number"]
-        names = [column["name"] for column in self.encoding["columns"] if column["kind"] == "hashed"]
-        texts = {name: cells.texts(by_name[name]) if is_raw else cells.categories(by_name[name], missing) for name in names}
-        return featurize.hashed_cells(z, numeric, texts, self.encoding["hash_bits"], is_raw)
+        keys = {}
+        for column in self.encoding["columns"]:
+            if column["kind"] == "hashed":
+                name = column["name"]
+                texts = cells.texts(by_name[name]) if is_raw else cells.categories(by_name[name], missing)
+                keys[name] = featurize.hashed_keys(texts, column, is_raw)
+        return featurize.hashed_cells(z, numeric, keys, self.encoding["hash_bits"])
 
     def targets(self, by_name: Mapping[str, Cells]) -> tuple[Array, Array]:
         """Return the encoded labels, and whether each row has one. Raises: DataError for a label that the model cannot give."""
@@ -190,6 +194,9 @@ class Table:
                 raise DataError(
                     f"{self.table.name} has two columns {printable(column)!r}; rename the one that training did not have"
                 )
+        has_numbers = any(column["kind"] == "number" for column in encoding["columns"])
+        if self.table.rows == "data" and subset == "all" and not has_numbers and not self.labels:
+            self.table = self.table._replace(rows="empty")  # a missing category is a category, so any row can be predicted
         self.kept = _kept_columns(self.table, keep)
         head, _ = columns.read_head(self.table, {*self.features, *self.labels, *split, *self.kept}, 1)
         self.no_rows = {column: cells.kept(head[column][:0]) for column in self.kept}
@@ -301,7 +308,7 @@ def _open(
     """Open a table. Each row of a DataFrame gets a prediction, and so does an empty row of a file if cells may be missing."""
     reading = TableReading(expected, text_encoding, not encoding.get("no_header"), "empty" if "impute" in encoding else "data")
     if subset != "all":
-        reading = reading._replace(rows="data" if "missing" in encoding else "all")
+        reading = reading._replace(rows="data" if "missing" in encoding else "all", totals_by_name=CHECKED_TOTAL not in encoding)
     if not isinstance(source, Path):
         reading = reading._replace(rows="all") if subset == "all" else reading
         return formats.open_frame(name, source, reading, None if keeps or subset != "all" else expected)

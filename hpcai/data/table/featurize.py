@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -21,7 +21,7 @@ from hpcai.core.text import counted, name_list, quoted
 from hpcai.core.xp import Array
 from hpcai.data.preprocessing import MAX_DEVIATIONS, MAX_ENCODED_COLUMNS, Scale, column_groups, fit_scale, is_number, scale_of
 from hpcai.data.sparse import RowSplit
-from hpcai.data.table.cells import CodedTexts, match, meaning
+from hpcai.data.table.cells import TRUTH, CodedTexts, match, meaning
 from hpcai.data.table.columns import in_threads
 from hpcai.errors import DataError
 from hpcai.ops.reference.sparse import packed
@@ -31,6 +31,9 @@ OUTLIER_DEVIATIONS = 1e4
 
 MAX_HASHED_VALUES = 1 << 24
 """The limit for different values in a hashed column."""
+
+MAX_VERBATIM = 1_000
+"""The encoding of a hashed column lists at most so many numbers that are hashed as they are spelled; else all numbers are."""
 
 GUESSED_CATEGORIES, GUESSED_FEATURES, GUESSED_CELLS = 100, 2_000, 1 << 29
 """Limits for the one-hot features of columns that were guessed to be categorical: in a column, in all columns, and in all rows
@@ -141,17 +144,67 @@ def hashed_features(
 ) -> TableFeatures:
     """Return sparse features of all `count` rows: numbers, standardised by the training rows, and hashed categories.
 
-    is_raw: see `hashed_cells`.
+    is_raw: see `hashed_keys`.
     """
     names, z = [column.fields["name"] for column in numbers], np.zeros((count, len(numbers)), np.float32)
     (z[rows.train], z[rows.others]), encoding, warnings = _standardized(numbers, rows, len(names))
-    hashed = hashed_cells(z, names, {column.name: column.texts for column in categories}, bits, is_raw)
-    encoding += [{"name": column.name, "kind": "hashed"} for column in categories]
+    described = [_hashed_column(column, is_raw) for column in categories]
+    keys = {column.name: hashed_keys(column.texts, fields, is_raw) for column, fields in zip(categories, described, strict=True)}
+    hashed = hashed_cells(z, names, keys, bits)
+    encoding += described
     reasons = {column.name: counted(len(column.texts.values), "value") for column in categories}
     distinct = len(names) + sum(len(column.texts.values) for column in categories)
     description = f"{counted(distinct, 'feature')}, hashed into {len(np.unique(hashed >> 32)):,} of {1 << bits:,}"
     stored = encoding if len(encoding) <= MAX_ENCODED_COLUMNS else None
     return TableFeatures(hashed, hashed[:0], [], [], stored, description, reasons, warnings)
+
+
+def _hashed_column(column: CategoryColumn, is_raw: bool) -> dict[str, Any]:
+    """Return the encoding of a hashed column. "verbatim" lists the codes that their meaning would merge, as 007 beside 7."""
+    if column.like and column.like["kind"] == "hashed":
+        return dict(column.like)
+    fields: dict[str, Any] = {"name": column.name, "kind": "hashed"}
+    values = [] if is_raw else column.texts.values
+    meanings = [meaning(value) for value in values]
+    counts = Counter(meanings)
+    twins = [value for value, meant in zip(values, meanings, strict=True) if counts[meant] > 1 and value != meant]
+    verbatim = sorted(map(_spelling, twins))
+    if len(verbatim) > MAX_VERBATIM:
+        fields["verbatim_numbers"] = True
+        verbatim = [value for value in verbatim if not _is_code(value)]
+    if verbatim:
+        fields["verbatim"] = verbatim
+    return fields
+
+
+def _spelling(value: str) -> str:
+    """Return a truth value in lower case, since a column has only one spelling of each; any other text as it is."""
+    return value.lower() if value.lower() in TRUTH else value
+
+
+def _is_code(value: str) -> bool:
+    return value[-1:].isdigit()
+
+
+def hashed_keys(texts: CodedTexts, column: Mapping[str, Any], is_raw: bool) -> CodedTexts:
+    """Return the texts that are hashed for a column's values: their meanings, which outlast a spreadsheet, or their spellings.
+
+    column: its encoding. is_raw: hash all spellings, as the first version did.
+
+    >>> hashed_keys(CodedTexts(np.arange(3), ["007", "7.0", "08"]), {"verbatim": ["007"]}, False).values
+    ['007', '7', '8']
+    """
+    if is_raw:
+        return texts
+    verbatim = set(column.get("verbatim", ()))
+    keeps_numbers = "verbatim_numbers" in column
+
+    def key(value: str) -> str:
+        if verbatim and _spelling(value) in verbatim:
+            return _spelling(value)
+        return value if keeps_numbers and _is_code(value) else meaning(value)
+
+    return CodedTexts(texts.codes, [key(value) for value in texts.values])
 
 
 def hash_feature(name: str, value: str | None, bits: int) -> int:
@@ -165,17 +218,16 @@ def hash_feature(name: str, value: str | None, bits: int) -> int:
     return int.from_bytes(digest, "little") >> (64 - bits)
 
 
-def hashed_cells(z: Array, numeric: Sequence[str], categories: Mapping[str, CodedTexts], bits: int, is_raw: bool) -> Array:
+def hashed_cells(z: Array, numeric: Sequence[str], categories: Mapping[str, CodedTexts], bits: int) -> Array:
     """Return the sparse cells of a table's rows, (rows, columns). A numeric column is one feature whose value is the standardised
     number; each value of a categorical column is a feature whose value is 1.
 
-    z: (rows, numeric columns) standardised numbers; numeric: their names. is_raw: hash a value's spelling, as earlier versions
-    did, and not its meaning.
+    z: (rows, numeric columns) standardised numbers; numeric: their names. categories: from `hashed_keys`.
     """
     cells = np.empty((len(z), len(numeric) + len(categories)), np.int64)
     cells[:, : len(numeric)] = packed(np.broadcast_to([hash_feature(name, None, bits) for name in numeric], z.shape), z)
     for i, (name, (codes, values)) in enumerate(categories.items(), start=len(numeric)):
-        features = [hash_feature(name, value if is_raw else meaning(value), bits) for value in values]
+        features = [hash_feature(name, value, bits) for value in values]
         cells[:, i] = packed(np.array(features, np.int64)[codes], np.ones(len(z)))
     return cells
 

@@ -42,12 +42,14 @@ class TableReading(NamedTuple):
         expected: names of columns, by which the header, the delimiter and the sheet are found.
         encoding: of a text; "" is UTF-8, or else Windows-1252.
         rows: "data" leaves out empty rows, totals, notes and units; "empty" keeps empty rows; "all" keeps every row.
+        totals_by_name: see `layout.without_footer`.
     """
 
     expected: Collection[str] = ()
     encoding: str = ""
     has_header: bool = True
     rows: Literal["data", "empty", "all"] = "data"
+    totals_by_name: bool = False
 
 
 class OpenTable(NamedTuple):
@@ -65,6 +67,7 @@ class OpenTable(NamedTuple):
     dialect: Dialect | None = None
     categorical: Collection[str] = ()
     rows: str = "data"
+    totals_by_name: bool = False
 
     @property
     def names(self) -> list[str]:
@@ -81,9 +84,12 @@ class OpenTable(NamedTuple):
 
     def _read(self, pending: PendingBlock, numeric: tuple[int, ...], is_first: bool) -> RowBlock:
         block = pending.read(() if pending.is_last else numeric)
-        if self.rows == "data" and len(block.columns) > 1:
-            block = layout.without_empty_rows(block, self.header.names)
-        return layout.without_footer(block, is_first, self.rows == "empty") if pending.is_last and self.rows != "all" else block
+        if self.rows == "all":
+            return block
+        keeps_gaps = self.rows == "empty"
+        if len(block.columns) > 1:
+            block = layout.without_empty_rows(block, self.header.names, keeps_gaps)
+        return layout.without_footer(block, is_first, keeps_gaps, self.totals_by_name) if pending.is_last else block
 
 
 def open_file(path: Path, reading: TableReading, earlier_encoding: str = "") -> OpenTable:
@@ -101,7 +107,7 @@ def open_file(path: Path, reading: TableReading, earlier_encoding: str = "") -> 
             or (first.isascii() and b"\0" not in first and earlier_encoding.lower().startswith("utf"))
         )
         reading = reading if is_foreign else reading._replace(encoding=earlier_encoding)
-    return _open_file(path, reading)._replace(rows=reading.rows)
+    return _open_file(path, reading)._replace(rows=reading.rows, totals_by_name=reading.totals_by_name)
 
 
 def _open_file(path: Path, reading: TableReading) -> OpenTable:
@@ -166,7 +172,7 @@ def _row_name(first: int, row: int) -> str:
 
 def open_frame(name: str, frame: Any, reading: TableReading, only: Collection[str] | None = None) -> OpenTable:
     """Open a DataFrame of pandas or polars, or an Arrow table. Its index is no column. only: the columns to convert."""
-    return _in_memory(name, *_frame_columns(frame, only))._replace(rows=reading.rows)
+    return _in_memory(name, *_frame_columns(frame, only))._replace(rows=reading.rows, totals_by_name=reading.totals_by_name)
 
 
 def _frame_columns(frame: Any, only: Collection[str] | None = None) -> tuple[list[str], list[Cells]]:

@@ -28,6 +28,12 @@ _MIN_ROWS_ABOVE_TOTAL = 5
 
 TOTAL = re.compile(r"(grand |sub-?)?totals?:?|sum:?|summe|gesamt(summe|ergebnis)?|insgesamt|totale|totaal|somme", re.IGNORECASE)
 
+NO_TOTAL = "does not sum up the rows above, and is kept"
+"""Ends the note about a last row that is merely named like a total."""
+
+CHECKED_TOTAL = "checked_total"
+"""The field of an encoding whose run has kept such a row. Without it a run may be of a version that went by the name."""
+
 _STATISTIC = re.compile(r"mean|average|avg|median|std\w*|sd|min\w*|max\w*|count|n|mittelwert", re.IGNORECASE)
 _NUMERIC = re.compile(r"[-+($€£]{0,2}[.,]?[0-9][0-9.,]*([eE][-+]?[0-9]+)?[%)]?")
 
@@ -175,9 +181,10 @@ def _rows_of_units(below: Grid) -> int:
     return count
 
 
-def without_empty_rows(block: RowBlock, names: Sequence[str]) -> RowBlock:
-    """Return a block without empty rows, and without rows that repeat the header, as in files that were joined."""
-    empty, repeats = np.arange(block.rows), np.arange(block.rows)
+def without_empty_rows(block: RowBlock, names: Sequence[str], keeps_gaps: bool = False) -> RowBlock:
+    """Return a block without empty rows, unless it `keeps_gaps`, and without rows that repeat the header, as in joined files."""
+    empty = np.arange(0 if keeps_gaps else block.rows)
+    repeats = np.arange(block.rows)
     for column, name in zip(block.columns, names, strict=True):
         if len(empty):
             empty = empty[cells.is_blank(column if len(empty) == block.rows else column.take(empty))]
@@ -197,10 +204,11 @@ def is_note(row: Sequence[str], width: int) -> bool:
     return width > 1 and len(filled) == 1 and bool(row[0].strip()) and any(map(str.isalpha, filled[0]))
 
 
-def without_footer(block: RowBlock, is_whole: bool, keeps_notes: bool = False) -> RowBlock:
+def without_footer(block: RowBlock, is_whole: bool, keeps_gaps: bool = False, by_name: bool = False) -> RowBlock:
     """Return the last block of a table without the notes, totals and statistics at its end.
 
-    is_whole: whether it is the only block, so that sums can be compared. keeps_notes: whether a single text may be a row.
+    is_whole: whether it is the only block, so that sums can be compared. keeps_gaps: whether a row may lack any cells.
+    by_name: whether a name such as Total suffices, as it did for the run of an earlier version.
     """
     end, notes = block.rows, list[str]()
     lowest = max(block.rows - _MAX_FOOTER_ROWS, _MIN_ROWS_ABOVE_TOTAL * is_whole) if len(block.columns) > 1 else block.rows
@@ -209,16 +217,51 @@ def without_footer(block: RowBlock, is_whole: bool, keeps_notes: bool = False) -
         position, first = next(((i, cell) for i, cell in enumerate(row) if cell), (0, ""))
         is_new = not cells.equals(block.columns[position][:last], first).any()
         is_statistic = is_new and _STATISTIC.fullmatch(first) is not None
-        if (is_new and TOTAL.fullmatch(first)) or (is_whole and _summarizes(block, last, is_statistic)):
+        is_named = is_new and TOTAL.fullmatch(first) is not None
+        is_total = is_named and (by_name or _may_be_total(block, last, position, keeps_gaps))
+        if is_total or (is_whole and _summarizes(block, last, is_statistic or is_named)):
             notes += [f"{block.locate(i)} sums up other rows and is left out" for i in range(end - 1, last - 1, -1)]
-        elif is_new and end == last + 1 and not keeps_notes and len(row) > 2 and is_note(row, len(row)):
+        elif is_new and end == last + 1 and not keeps_gaps and len(row) > 2 and is_note(row, len(row)):
             notes.append(f"{block.locate(last)} is a note and is left out: {quote_cell(first)}")
         elif is_statistic:  # it goes only if a total or a mean stands above it
             continue
         else:
+            if is_named:
+                notes.append(f"{block.locate(last)}, {quote_cell(first)}, {NO_TOTAL}")
             break
         end = last
     return block.select(np.arange(end))._replace(notes=(*block.notes, *notes[::-1])) if notes else block
+
+
+def _may_be_total(block: RowBlock, row: int, name_position: int, keeps_gaps: bool) -> bool:
+    """Return whether a row that is named like a total differs from rows of data: its name stands below numbers, it lacks a cell
+    that all rows above have, or it has a number of the size of a sum.
+    """
+    if row < _MIN_ROWS_ABOVE_TOTAL:  # the rows above are in another block
+        return True
+    for position, column in enumerate(block.columns[:TOP_ROWS]):
+        cell = cells.cell_at(column, row)
+        if position == name_position:
+            differs = all(_is_numeric(cells.cell_at(column, above)) for above in range(row - _MIN_ROWS_ABOVE_TOTAL, row))
+        elif not cell:
+            differs = not keeps_gaps and not cells.is_blank(column[:row]).any()
+        else:
+            differs = _is_numeric(cell) and _has_size_of_sum(column[: row + 1])
+        if differs:
+            return True
+    return False
+
+
+def _has_size_of_sum(column: Cells) -> bool:
+    """Return whether the last number may be the sum of those above, of further blocks too, or of those that are no subtotals."""
+    for decimal in ".,":
+        values = cells.numbers_and_units(column, Notation(decimal))[0].values
+        above = np.abs(values[:-1][~np.isnan(values[:-1])])
+        last = abs(values[-1])
+        with np.errstate(over="ignore"):
+            if last > above.max(initial=0) and 2.01 * last >= above.sum() > 0:
+                return True
+    return False
 
 
 def _summarizes(block: RowBlock, row: int, may_be_mean: bool) -> bool:

@@ -21,6 +21,7 @@ from hpcai.data.table import columns, featurize, formats, guess, labels, splits
 from hpcai.data.table.convert import JudgedTable, convert_columns, judge_of
 from hpcai.data.table.formats import OpenTable, TableReading
 from hpcai.data.table.guess import Guess, Problem
+from hpcai.data.table.layout import CHECKED_TOTAL, NO_TOTAL
 from hpcai.data.table.names import list_columns, numbered
 from hpcai.data.table.roles import ColumnRoles, expected_names, find_roles
 from hpcai.data.table.splits import SplitKeys
@@ -73,7 +74,9 @@ def read_frames(name: str, parts: Sequence[Any], options: DataOptions) -> Datase
 def reading_of(options: DataOptions) -> TableReading:
     """Return how to find the table. A run of an earlier version took every row, so a run that continues it does too."""
     is_older = options.like is not None and "missing" not in options.like
-    return TableReading(expected_names(options), options.encoding or "", options.has_header, "all" if is_older else "data")
+    by_name = options.like is not None and CHECKED_TOTAL not in options.like
+    rows: Literal["all", "data"] = "all" if is_older else "data"
+    return TableReading(expected_names(options), options.encoding or "", options.has_header, rows, by_name)
 
 
 def load(
@@ -135,6 +138,8 @@ def table_dataset(
     notes = (*table.header.notes, *whole.notes)
     dataset = _build_dataset(name, table.name, judged, rows, roles, options)
     dataset = dataset._replace(notes=(dataset.notes[0], *dict.fromkeys(notes), *dataset.notes[1:]))
+    if any(note.endswith(NO_TOTAL) for note in notes):
+        dataset = dataset._replace(encoding=(dataset.encoding or {}) | {CHECKED_TOTAL: True})
     if repeated := [name for name, count in Counter(table.header.names).items() if name and count > 1]:
         return dataset._replace(encoding=(dataset.encoding or {}) | {"repeated": repeated[:MAX_ENCODED_COLUMNS]})
     return dataset
