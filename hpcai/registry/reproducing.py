@@ -41,14 +41,19 @@ class Reproduced(NamedTuple):
     """The result of `reproduce`.
 
     wanted, found: the SHA-256 of the registered and of the new parameters. differences: descriptions of what else differs between
-    the runs. trained_by: the version of hpcai that the card names; empty if it names none.
+    the runs.
     """
 
     version: Version
     wanted: str
     found: str
     differences: list[str]
-    trained_by: str = ""
+
+    @property
+    def trained_by(self) -> str:
+        """The version of hpcai that trained, if it is another one. It is no field, since programs unpack four."""
+        prefix = f"hpcai {__version__} (was "
+        return next((text[len(prefix) : -1] for text in self.differences if text.startswith(prefix)), "")
 
 
 def reproduce(registry: Registry, wanted: str, comm: Communicator, run_dir: str = "", others: Sequence[str] = ()) -> Reproduced:
@@ -70,8 +75,7 @@ def reproduce(registry: Registry, wanted: str, comm: Communicator, run_dir: str 
     def compare() -> Reproduced:
         again = finding.newest(str(Path(values["run_dir"]) / "checkpoints" / naming.name_of(version.step)))
         differences = _differences(card, again.meta, _parse_overrides(others))
-        trained_by = (card["versions"] or {}).get("hpcai", "")
-        return Reproduced(version, _digest(source), _digest(again), differences, trained_by)
+        return Reproduced(version, _digest(source), _digest(again), differences)
 
     return comm.on_root(compare)
 
@@ -145,7 +149,7 @@ def require_same(reproduced: Reproduced) -> str:
         return f"{reproduced.version} is reproduced: its parameters are the same, SHA-256 {reproduced.found}"
     same = "options, data, code and versions are the same"
     why = f"what differs: {', '.join(reproduced.differences)}" if reproduced.differences else same
-    if reproduced.trained_by not in ("", __version__):
+    if reproduced.trained_by:
         why += (
             f". It was trained by another version of hpcai, which may round sums differently: expected {reproduced.trained_by}, "
             f"got {__version__}; reproduce it with hpcai {reproduced.trained_by}"

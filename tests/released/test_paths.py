@@ -97,8 +97,8 @@ def test_names_that_never_existed_are_errors():
 def test_a_command_runs_by_its_old_path():
     old, new = (
         subprocess.run([sys.executable, "-m", path, "--help"], capture_output=True, text=True, timeout=300)
-        for path in ("hpcai.gpus", released.MOVED["hpcai.gpus"])
+        for path in ("hpcai.export.torch_layers", "hpcai.export")
     )
-    assert (old.returncode, old.stdout) == (new.returncode, new.stdout)
-    assert "No module named hpcai" not in old.stderr
-    assert old.stdout + old.stderr
+    assert (old.returncode, new.returncode) == (0, 0), old.stderr + new.stderr
+    assert old.stdout == new.stdout
+    assert "--output" in old.stdout
