@@ -42,6 +42,9 @@ T = TypeVar("T")
 BARRIER_KEY = checks.key(0, "barrier", None, "", 0, "auto", None)
 """The key of a barrier inside a call."""
 
+COPIED_BYTES = 1 << 16
+"""Below this size, copying an array for the fast path costs less than the checks of the other path."""
+
 
 _own_chunk = lru_cache(maxsize=256)(schedule.split)
 """As `schedule.split`, in a third of the time."""
@@ -425,6 +428,28 @@ class Communicator:
             chunk.flags.writeable = False
         return chunk
 
+    def _reduce_scatter_into(self, out: Array, x: Array, op: str) -> None:
+        """As `reduce_scatter`, but write this rank's chunk to `out` and only read `x`. For hpcai.torch, which checks the arrays.
+
+        Args:   out: flat array of the chunk's length and dtype, which does not overlap `x`.
+                x: flat numpy array of a dtype that the kernels fold.
+        """
+        is_integer_mean = op == "mean" and x.dtype.kind in "iu"  # its sum may overflow
+        if self._memory is None or x.nbytes < COPIED_BYTES or is_integer_mean:
+            out[:] = self.reduce_scatter(x.copy(), op)
+        else:
+            self._reduce_scatter_in_memory(out, x, op)
+
+    def _reduce_scatter_in_memory(self, out: Array, x: Array, op: str) -> None:
+        self.guard.enter("reduce_scatter")
+        try:
+            self._run("reduce_scatter", x, x, op, 0, "auto", out.ctypes.data)
+        except BaseException as error:
+            self.guard.failed(error)
+            raise
+        finally:
+            self.guard.leave()
+
     def allgather(self, x: Array, *, algorithm: str = "auto") -> Array:
         """Gather all ranks' chunks of `x`, in place: each rank has written its own, `x.reshape(-1)[comm.chunk(x.size)]`.
 
@@ -704,18 +729,21 @@ class Communicator:
         if status != node.DONE:
             self._handle_failure(status, kind, None, "", 0, "auto", None)
 
-    def _run(self, kind: str, x: Array, flat: Array, op: str, root: int, algorithm: str) -> None:
-        """Compare the call with the other ranks' calls, and run it on `flat`, the elements of `x`."""
+    def _run(self, kind: str, x: Array, flat: Array, op: str, root: int, algorithm: str, out: int = 0) -> None:
+        """Compare the call with the other ranks' calls, and run it on `flat`, the elements of `x`.
+
+        out: the address for the result of a reduce-scatter in shared memory; 0 for in place.
+        """
         self._calls += 1
         key = checks.key(self.rank, kind, x, op, root, algorithm, None, self.guard.thread)
         if self._memory is not None and algorithm in ("auto", "node"):
             codes = checks.KINDS.index(kind), FOLD_CODES.get(flat.dtype, checks.BYTES), checks.FOLDS[op]
-            status = self._memory.native.collective(*codes, self._divisors.get(op, 1), root, flat, key, self.size)
+            status = self._memory.native.collective(*codes, self._divisors.get(op, 1), root, flat, key, self.size, out)
         else:
             status = self.runner.run(key, kind, flat, op, root, algorithm)
         if status != node.DONE:
             self._handle_failure(status, kind, x, op, root, algorithm, None)
-            self._run(kind, x, flat, op, root, algorithm)
+            self._run(kind, x, flat, op, root, algorithm, out)
 
     def selection(self) -> cost_model.Selection:
         """Return the shape and constants by which "auto" chooses an algorithm over messages. The first call is collective."""

@@ -60,7 +60,8 @@ bool Attach::reduce(const Work& work) {
             pieces_[r] = r == rank_ ? mine : scratch_for(r, array_of(r) + at);
             if (r != rank_ && !copy_piece(READ, r, array_of(r) + at, pieces_[r], bytes)) return false;
         }
-        work.fold(&mine, 1, pieces_.data(), {0, bytes / work.itemsize});
+        void* result = work.result(at);
+        work.fold(&result, 1, pieces_.data(), {0, bytes / work.itemsize});
         for (int r = 0; r < size_ && work.kind == ALLREDUCE; ++r)
             if (r != rank_ && !copy_piece(WRITE, r, array_of(r) + at, mine, bytes)) return false;
     }

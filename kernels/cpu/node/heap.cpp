@@ -52,9 +52,12 @@ const Heap::Block& Heap::block_of(std::int64_t place) const {
 void Heap::run(const Work& work, std::int64_t place) {
     const auto stride = std::ptrdiff_t(block_of(place).stride);
     for (int r = 0; r < work.ranks; ++r) arrays_[r] = work.x + (r - rank_) * stride;
-    if (work.reduces()) {
-        const bool to_all = work.kind == ALLREDUCE;
-        return work.fold(to_all ? arrays_.data() : &arrays_[rank_], to_all ? work.ranks : 1, arrays_.data(), work.elements(rank_));
+    if (work.kind == ALLREDUCE) return work.fold(arrays_.data(), work.ranks, arrays_.data(), work.elements(rank_));
+    if (work.kind == REDUCE_SCATTER) {
+        const auto [first, last] = work.part(rank_);
+        for (int r = 0; r < work.ranks; ++r) arrays_[r] = static_cast<unsigned char*>(arrays_[r]) + first;
+        void* result = work.result(first);
+        return work.fold(&result, 1, arrays_.data(), {0, (last - first) / work.itemsize});
     }
     const Range pushed = work.part(work.root);  // the root of a broadcast writes these bytes, while the others fetch the rest
     for (int step = 1; step < work.ranks; ++step) {

@@ -101,13 +101,14 @@ Status try_fast_path(PythonNode& node, PyObject* const* arguments) {
     return run(node, call.work, call.key, arguments[1]);
 }
 
-// A call that Python has checked, on a contiguous numpy array.
+// A call that Python has checked, on a contiguous numpy array. out: the address for Work::out, or 0.
 int collective(PythonNode& node, int kind, int type, int op, long divisor, int root, nb::handle array, std::vector<std::int64_t> key,
-               int owners) {
+               int owners, Address out) {
     if (!PyArray_Check(array.ptr())) throw nb::type_error("expected a numpy array");
     auto* x = reinterpret_cast<PyArrayObject*>(array.ptr());
     const Work work{Kind(kind), Type(type), Op(op), divisor, root, node.rank, node.size,
-                    static_cast<unsigned char*>(PyArray_DATA(x)), std::size_t(PyArray_SIZE(x)), std::size_t(PyArray_ITEMSIZE(x)), owners};
+                    static_cast<unsigned char*>(PyArray_DATA(x)), std::size_t(PyArray_SIZE(x)), std::size_t(PyArray_ITEMSIZE(x)), owners,
+                    reinterpret_cast<unsigned char*>(out)};
     key.resize(kKey);
     return run(node, work, key.data(), array.ptr());
 }
@@ -182,7 +183,8 @@ void add_node(nb::module_& module) {
             new (self) N(rank, size, reinterpret_cast<void*>(slots), timeout_s, crowded);
         })
         .def_prop_ro("try_fast_path", &bind_fast_path<N, try_fast_path>)
-        .def("collective", &collective)
+        .def("collective", &collective, nb::arg(), nb::arg(), nb::arg(), nb::arg(), nb::arg(), nb::arg(), nb::arg(), nb::arg(),
+             nb::arg("out") = 0)
         .def("agree", &agree)
         .def("serve_python", &serve_python, nb::arg(), nb::arg().none(), nb::arg(), nb::arg())
         .def_rw("caller", &N::caller)

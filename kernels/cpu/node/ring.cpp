@@ -194,7 +194,7 @@ bool Ring::reduce(const Work& work, std::size_t at) {
     for (int r = 0; r < size_; ++r) arrays_[r] = r == rank_ ? mine : segment(r, bytes) + (work.scatters() ? rank_ * each : 0);
     const bool shared = shares_folds(work);
     auto [from, to] = shared ? share(bytes, rank_) : Range{0, std::min(step(work), last - first - at)};
-    void* outs[] = {mine, segment(rank_, bytes)};
+    void* outs[] = {work.result(first + at), segment(rank_, bytes)};
     if (from < to) fold_segments(work, outs, shared ? 2 : 1, from, to);
     if (!shared) return true;
     if (!barrier_.pass()) return false;

@@ -59,6 +59,7 @@ struct Work {
     unsigned char* x;
     std::size_t n, itemsize;
     int owners;  // the first so many ranks have chunks; fewer than all only in a reduce-scatter or an all-gather
+    unsigned char* out = nullptr;  // if set, a reduce-scatter writes this rank's chunk here, and only reads x
 
     std::size_t bytes() const { return n * itemsize; }
     bool reduces() const { return kind == ALLREDUCE || kind == REDUCE_SCATTER; }
@@ -75,6 +76,9 @@ struct Work {
         const auto [from, to] = elements(owner);
         return {from * itemsize, to * itemsize};
     }
+
+    // Where the reduced value of this byte of x goes.
+    unsigned char* result(std::size_t at) const { return out ? out + (at - part(rank).first) : x + at; }
 
     // Two ranks swap a row of an all-to-all, each one half of it: the bytes of the row that this rank swaps with `other`.
     Range half_row(int other) const {
