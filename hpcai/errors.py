@@ -1,4 +1,7 @@
-"""The exceptions of hpcai. A message says what was expected, what was given, and what to do."""
+"""The exceptions of hpcai. A message says what was expected, what was given, and what to do.
+
+The errors of communication are also RuntimeErrors, as in mpi4py and torch.distributed.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +39,7 @@ class CheckpointError(HpcaiError):
     """A checkpoint is absent, damaged, or belongs to another model."""
 
 
-class LaunchError(HpcaiError):
+class LaunchError(HpcaiError, RuntimeError):
     """MPI cannot start: its library is absent or does not belong to the launcher; or new ranks cannot be started."""
 
 
@@ -46,11 +49,11 @@ class FolderTaken(HpcaiError):
     exit_code = 75
 
 
-class RankMismatch(HpcaiError):
+class RankMismatch(HpcaiError, RuntimeError):
     """Ranks called different collectives, or the same one with different shapes, dtypes or operations."""
 
 
-class RankFailed(HpcaiError):
+class RankFailed(HpcaiError, RuntimeError):
     """Another rank ended while this one waited for it."""
 
 
@@ -70,11 +73,11 @@ class SilentCorruption(HpcaiError):
         self.ranks, self.hosts, self.certain = ranks, hosts, certain
 
 
-class StallError(HpcaiError):
+class StallError(HpcaiError, RuntimeError):
     """Another rank did not enter a collective, or send or receive a message, within the time limit."""
 
 
-class IntegrityError(HpcaiError):
+class IntegrityError(HpcaiError, RuntimeError):
     """A message of an encrypted job was changed, cut, replayed or reordered on its way."""
 
 

@@ -16,7 +16,11 @@ from torch.distributed import Work
 
 from hpcai.comm import background
 from hpcai.comm.communicator import Communicator
+from hpcai.torch.calls import refusals_as_invalid_call
 from hpcai.torch.work import CompletedWork, seconds, wait_at_most
+
+_unreported: list[Exception] = []
+"""The errors of background calls that no `Work.wait` has raised. The next call of the program raises them."""
 
 
 class BackgroundWork(Work):
@@ -30,7 +34,12 @@ class BackgroundWork(Work):
         """Wait until the call has finished. Raises: the call's error; WaitTimeout after `timeout`."""
         if limit_s := seconds(timeout):
             wait_at_most(limit_s, self._future.done, "a collective")
-        self._future.wait()
+        try:
+            self._future.wait()
+        except Exception as error:
+            if error in _unreported:
+                _unreported.remove(error)
+            raise
         return True
 
     def is_completed(self) -> bool:
@@ -66,12 +75,15 @@ def start(call: Callable[[], Any], tensors: Any) -> Work:
     future: torch.futures.Future = torch.futures.Future()
 
     def run() -> None:
+        """Complete the future. An error that left this function would skip the later calls, whose futures would never end."""
         try:
-            call()
-        except BaseException as error:
+            with refusals_as_invalid_call():
+                call()
+        except Exception as error:
+            _unreported.append(error)
             future.set_exception(error)
-            raise
-        future.set_result(tensors)
+        else:
+            future.set_result(tensors)
 
     background.of_this_thread().start(run)
     return BackgroundWork(future)
@@ -81,3 +93,7 @@ def wait_for_submitted() -> None:
     """Wait for this thread's submitted calls, before the thread makes a call itself. Raises: the error of a failed call."""
     if threading.current_thread() in background.outstanding:
         background.of_this_thread().wait()
+        if _unreported:
+            first = _unreported[0]
+            _unreported.clear()
+            raise first

@@ -8,14 +8,16 @@ from typing import Any
 
 import torch.distributed as dist
 
+from hpcai.comm.transport.mpi.requests import NAP_S
 from hpcai.errors import StallError
+from hpcai.torch import progress
 
 VERDICT_GRACE_S = 5.0
 """How much longer than rank 0 the other ranks wait, for rank 0's verdict."""
 
 
-class BarrierTimeout(StallError, RuntimeError):
-    """Ranks did not reach `monitored_barrier`. PyTorch programs expect a RuntimeError with PyTorch's wording."""
+class BarrierTimeout(StallError):
+    """Ranks did not reach `monitored_barrier`. PyTorch programs expect PyTorch's wording."""
 
 
 def monitored_barrier(store: Any, rank: int, size: int, timeout: timedelta | None, wait_all_ranks: bool) -> None:
@@ -45,9 +47,7 @@ def monitored_barrier(store: Any, rank: int, size: int, timeout: timedelta | Non
 
 def _verdict(store: Any, turn: int, limit_s: float) -> str:
     """Return rank 0's verdict: "fine", or the description of the failure."""
-    try:
-        store.wait([f"barrier/{turn}/verdict"], timedelta(seconds=limit_s + VERDICT_GRACE_S))
-    except dist.DistError:
+    if not _wait_for(store, f"barrier/{turn}/verdict", time.monotonic() + limit_s + VERDICT_GRACE_S):
         return f"it did not come within {limit_s:g} s"
     return store.get(f"barrier/{turn}/verdict").decode()
 
@@ -56,14 +56,23 @@ def _absent(store: Any, size: int, turn: int, limit_s: float, wait_all_ranks: bo
     """Return the ranks that did not arrive within the limit; only the first of them unless `wait_all_ranks`."""
     end, absent = time.monotonic() + limit_s, []
     for rank in range(1, size):
-        left_s = max(0.001, end - time.monotonic())
-        try:
-            store.wait([f"barrier/{turn}/{rank}"], timedelta(seconds=left_s))
-        except dist.DistError:
+        if not _wait_for(store, f"barrier/{turn}/{rank}", end):
             absent.append(rank)
             if not wait_all_ranks:
                 break
     return absent
+
+
+def _wait_for(store: Any, key: str, end: float) -> bool:
+    """Return whether the key is set before time.monotonic() reaches `end`. Messages move meanwhile, even without a thread."""
+    try:
+        while progress.in_flight and time.monotonic() < end and not store.check([key]):
+            progress.poll()
+            time.sleep(NAP_S)
+        store.wait([key], timedelta(seconds=max(0.001, end - time.monotonic())))
+    except dist.DistError:
+        return False
+    return True
 
 
 def _ranks(ranks: list[int]) -> str:

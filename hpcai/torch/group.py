@@ -2,6 +2,8 @@
 
 On one node, collectives run at once on the calling thread, so their handles are already complete; only point-to-point messages
 stay in flight. PyTorch 2.13 has new names for several collectives; the earlier names stay as aliases.
+
+No call writes its inputs or casts a tensor. The version of an output increases in the calls in which it does over Gloo.
 """
 
 from __future__ import annotations
@@ -15,15 +17,34 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch._C._dynamo import eval_frame
+from torch.autograd.graph import increment_version
 from torch.distributed import ReduceOp, Work
 
 from hpcai.comm.background import outstanding
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.watchdog.timeouts import ENDLESS_S
-from hpcai.torch import background, reductions, versions
+from hpcai.torch import background, ddp, reductions, versions
 from hpcai.torch.barrier import monitored_barrier
-from hpcai.torch.tensors import array, contiguous, flatten, is_viewable, require_count, require_cpu, unflatten_into
-from hpcai.torch.work import COMPLETED, TO_ALL, CompletedWork, PointToPoint, seconds
+from hpcai.torch.calls import InvalidCall, backend_call, refusals_as_invalid_call
+from hpcai.torch.tensors import (
+    array,
+    assign,
+    contiguous,
+    copy_of,
+    empty,
+    flatten,
+    is_viewable,
+    only,
+    overlap,
+    overwrite,
+    require_count,
+    require_dtype,
+    require_like,
+    require_rank,
+    unflatten_into,
+    unwrapped,
+)
+from hpcai.torch.work import COMPLETED, CompletedWork, PointToPoint, seconds
 
 CALLED_BY_TORCH = (
     "allreduce",
@@ -133,6 +154,13 @@ def _reduce_op(op: Any) -> Any:
     return ReduceOp(op) if isinstance(op, ReduceOp.RedOpType) else op
 
 
+def _pairs(outputs: Sequence[Any], inputs: Sequence[Any]) -> list[tuple[Any, Any]]:
+    """Return each output with its input. Raises: InvalidCall if their numbers differ."""
+    if len(outputs) != len(inputs):
+        raise InvalidCall(f"expected as many outputs as inputs, {len(inputs)}, got {len(outputs)}")
+    return list(zip(outputs, inputs, strict=True))
+
+
 class ProcessGroupHpcai(ProcessGroupIdentity):
     """The process group of a communicator. comm: the communicator, for direct calls. uses_thread: whether a background thread
     runs reductions while the program computes.
@@ -149,24 +177,23 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
 
     # In place.
 
+    @backend_call("allreduce_", "all_reduce")
     def allreduce(self, tensors: Tensors, opts: Any = None) -> Work:
         """Reduce a tensor over all ranks. Programs that call the group directly may pass a tensor and a ReduceOp."""
-        if isinstance(tensors, torch.Tensor):
-            tensors = [tensors]
+        x = only(tensors)
         op = SUM if opts is None else getattr(opts, "reduceOp", None) or _reduce_op(opts)
         if getattr(opts, "asyncOp", True):
-            return self.submit(lambda: self._allreduce(tensors, op), list(tensors))
-        self._allreduce(tensors, op)
+            return self.submit(lambda: self._allreduce(x, op), [x])
+        self._allreduce(x, op)
         return COMPLETED
 
-    def _allreduce(self, tensors: Tensors, op: Any) -> None:
-        for x in tensors:
-            if x.is_sparse:
-                reductions.reduce_sparse(self.enter(), x, op)
-            elif is_viewable(x):
-                reductions.reduce(self.enter(), x, op)
-            else:
-                self._in_place(x, lambda buffer: reductions.reduce(self.enter(), buffer, op))
+    def _allreduce(self, x: torch.Tensor, op: Any) -> None:
+        if x.is_sparse:
+            reductions.reduce_sparse(self.enter(), x, op)
+        elif is_viewable(x):
+            reductions.reduce(self.enter(), x, op)
+        else:
+            self._in_place(x, lambda buffer: reductions.reduce(self.enter(), buffer, op))
 
     def submit(self, call: Callable[[], Any], tensors: Any) -> Work:
         """Run a call that writes `tensors`, and return its handle. Across nodes the call overlaps with computation."""
@@ -175,154 +202,179 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         call()
         return CompletedWork(tensors)
 
+    @backend_call("allreduce_coalesced_", "all_reduce")
     def allreduce_coalesced(self, tensors: Tensors, opts: Any = None) -> Work:
         """Reduce tensors of one dtype by one call."""
+        if not tensors:
+            raise InvalidCall("allreduce_coalesced expected tensors, got an empty list")
+        require_dtype(tensors, tensors[0].dtype)
         joined = flatten(tensors)
         reductions.reduce(self.enter(), joined, SUM if opts is None else opts.reduceOp)
         unflatten_into(joined, tensors)
+        increment_version(tensors)
         return CompletedWork(list(tensors))
 
+    @backend_call("broadcast_", "broadcast")
     def broadcast(self, tensors: Tensors, opts: Any = 0) -> Work:
         """Copy one rank's tensor to all ranks. Programs that call the group directly may pass a tensor and the root's rank."""
-        if isinstance(tensors, torch.Tensor):
-            tensors = [tensors]
+        x = only(tensors)
         root = getattr(opts, "rootRank", opts)
-        for x in tensors:
-            self._in_place(x, lambda buffer: self.enter().broadcast(array(buffer), root))
-        return CompletedWork(list(tensors))
+        is_root = self._is_root(root)
+        buffer = x if is_viewable(x) else contiguous(x)
+        self.enter().broadcast(array(buffer), root)
+        if buffer is not x and not is_root:
+            overwrite(x, buffer)
+        return CompletedWork([x])
 
+    @backend_call("reduce_", "reduce")
     def reduce(self, tensors: Tensors, opts: Any) -> Work:
         """Reduce a tensor to one rank. The other ranks' tensors do not change."""
-        for x in tensors:
-            total = contiguous(x).clone()
-            reductions.reduce(self.enter(), total, opts.reduceOp)
-            if opts.rootRank == self.comm.rank:
-                x.detach().copy_(total)
-        return CompletedWork(list(tensors))
+        x = only(tensors)
+        is_root = self._is_root(opts.rootRank)
+        total = copy_of(x)
+        reductions.reduce(self.enter(), total, opts.reduceOp)
+        if is_root:
+            overwrite(x, total)
+        return CompletedWork([x])
 
     # From all to all.
 
+    @backend_call("_allgather_base_", "all_gather", 1)
     def all_gather_single(self, output: torch.Tensor, x: torch.Tensor, opts: Any = None) -> Work:
         """Gather tensors of equal size, concatenated into one tensor."""
-        require_count("elements to gather into", output.numel(), self.comm.size * x.numel())
-        self._in_place(output, lambda buffer: self._gather(buffer.view(self.comm.size, -1), x))
+        self._gather_into(output, x)
         return CompletedWork([output])
 
+    @backend_call("allgather_into_tensor_coalesced_", "all_gather", 1)
     def all_gather_single_coalesced(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> Work:
-        """Call `all_gather_single` for several pairs of tensors."""
-        for output, x in zip(outputs, inputs, strict=True):
-            self.all_gather_single(output, x)
+        """Do `all_gather_single` for several pairs of tensors."""
+        for output, x in _pairs(outputs, inputs):
+            self._gather_into(output, x)
         return CompletedWork(list(outputs))
 
+    @backend_call("allgather_", "all_gather", 1)
     def allgather(self, outputs: Sequence[Tensors], inputs: Tensors, opts: Any = None) -> Work:
         """Gather tensors of equal size into a list."""
-        for by_rank, x in zip(outputs, inputs, strict=True):
-            require_count("tensors to gather into", len(by_rank), self.comm.size)
-            rows = by_rank[0].new_empty((self.comm.size, x.numel()), device=x.device)
-            self._gather(rows, x)
-            for row, output in zip(rows, by_rank, strict=True):
-                output.detach().copy_(row.view(output.shape))
+        for by_rank, x in _pairs(outputs, inputs):
+            self._gather_into_list(by_rank, x)
         return CompletedWork([list(by_rank) for by_rank in outputs])
 
+    @backend_call("allgather_coalesced_", "all_gather", 1)
     def allgather_coalesced(self, outputs: Sequence[Tensors], inputs: Tensors, opts: Any = None) -> Work:
-        """Call `allgather` for several tensors; `outputs` has a list for each rank."""
-        return self.allgather([[ranks[i] for ranks in outputs] for i in range(len(inputs))], inputs)
+        """Do `allgather` for several tensors; `outputs` has a list for each rank."""
+        pairs_by_rank = [_pairs(of_rank, inputs) for of_rank in outputs]
+        by_input = [[pairs[i][0] for pairs in pairs_by_rank] for i in range(len(inputs))]
+        for by_rank, x in _pairs(by_input, inputs):
+            self._gather_into_list(by_rank, x)
+        return CompletedWork(by_input)
 
+    @backend_call("gather_", "gather", 1)
     def gather(self, outputs: Sequence[Tensors], inputs: Tensors, opts: Any) -> Work:
         """Gather tensors of equal size on one rank."""
-        for i, x in enumerate(inputs):
-            rows = x.new_empty((self.comm.size, x.numel()))
-            self._gather(rows, x)
-            if opts.rootRank == self.comm.rank:
-                for row, output in zip(rows, outputs[i], strict=True):
-                    output.detach().copy_(row.view(output.shape))
+        if self._is_root(opts.rootRank):
+            self._gather_into_list(outputs[0], only(inputs))
+        else:
+            self._gathered(only(inputs))
         return CompletedWork([list(by_rank) for by_rank in outputs])
 
+    @backend_call("gather_", "gather", 1)
     def gather_single(self, output: torch.Tensor, x: torch.Tensor, opts: Any) -> Work:
         """Gather tensors of equal size on one rank, concatenated into one tensor."""
-        is_root = opts.rootRank == self.comm.rank
-        self.all_gather_single(output if is_root else x.new_empty(self.comm.size * x.numel()), x)
+        if self._is_root(opts.rootRank):
+            self._gather_into(output, x)
+        else:
+            self._gathered(x)
         return CompletedWork([output])
 
+    @backend_call("scatter_", "scatter", 1)
     def scatter(self, outputs: Tensors, inputs: Sequence[Tensors], opts: Any) -> Work:
         """Send each rank one of the root's tensors."""
-        for i, output in enumerate(outputs):
-            rows = output.new_empty((self.comm.size, output.numel()))
-            if opts.rootRank == self.comm.rank:
-                rows.copy_(torch.stack([contiguous(x).view(-1) for x in inputs[i]]))
-            self._exchange(rows)
-            output.detach().copy_(rows[opts.rootRank].view(output.shape))
-        return CompletedWork(list(outputs))
-
-    def reduce_scatter_single(self, output: torch.Tensor, x: torch.Tensor, opts: Any) -> Work:
-        """Reduce a tensor over all ranks; each rank gets its part."""
-        require_count("elements to reduce and scatter", x.numel(), self.comm.size * output.numel())
-        buffer = contiguous(x)
-        rows, rank = buffer.view(self.comm.size, -1), self.comm.rank
-        aliased = output.untyped_storage().data_ptr() == x.untyped_storage().data_ptr()  # as for an in-place reduce-scatter
-        if buffer.data_ptr() == x.data_ptr() and (aliased or not self._keeps_others(rows, opts.reduceOp)):
-            rows = rows.clone()
-        own_row = rows[rank].clone()
-        output.detach().copy_(self._reduced_part(rows, opts.reduceOp).view(output.shape))
-        rows[rank].copy_(own_row)
+        output = only(outputs)
+        rows = empty((self.comm.size, output.numel()), output.dtype)
+        if self._is_root(opts.rootRank):
+            require_count("tensors to scatter", len(inputs[0]), self.comm.size)
+            require_like(inputs[0], output)
+            for row, x in zip(rows, inputs[0], strict=True):
+                row.view(x.shape).copy_(unwrapped(x))
+        self._exchange(rows)
+        overwrite(output, rows[opts.rootRank])
         return CompletedWork([output])
 
-    def reduce_scatter_single_coalesced(self, outputs: Tensors, inputs: Tensors, opts: Any) -> Work:
-        """Call `reduce_scatter_single` for several pairs of tensors."""
-        for output, x in zip(outputs, inputs, strict=True):
-            self.reduce_scatter_single(output, x, opts)
+    @backend_call("_reduce_scatter_base_", "reduce_scatter", 1)
+    def reduce_scatter_single(self, output: torch.Tensor, x: torch.Tensor, opts: Any = None) -> Work:
+        """Reduce a tensor over all ranks; each rank gets its part."""
+        self._reduce_scatter(output, x, SUM if opts is None else opts.reduceOp)
+        return CompletedWork([output])
+
+    @backend_call("reduce_scatter_tensor_coalesced_", "reduce_scatter", 1)
+    def reduce_scatter_single_coalesced(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> Work:
+        """Do `reduce_scatter_single` for several pairs of tensors."""
+        for output, x in _pairs(outputs, inputs):
+            self._reduce_scatter(output, x, SUM if opts is None else opts.reduceOp)
         return CompletedWork(list(outputs))
 
-    def reduce_scatter(self, outputs: Tensors, inputs: Sequence[Tensors], opts: Any) -> Work:
+    @backend_call("reduce_scatter_", "reduce_scatter", 1)
+    def reduce_scatter(self, outputs: Tensors, inputs: Sequence[Tensors], opts: Any = None) -> Work:
         """Reduce and scatter parts that are given as a list and may differ in length."""
-        for output, parts in zip(outputs, inputs, strict=True):
-            joined = flatten(parts).clone()
-            reductions.reduce(self.enter(), joined, opts.reduceOp)
-            own_part = joined.split([x.numel() for x in parts])[self.comm.rank]
-            output.detach().copy_(own_part.view(output.shape))
+        for output, parts in _pairs(outputs, inputs):
+            require_count("tensors to reduce and scatter", len(parts), self.comm.size)
+            require_dtype(parts, output.dtype)
+            require_like([output], parts[self.comm.rank])
+            joined = torch.cat([contiguous(x).view(-1) for x in parts])
+            reductions.reduce(self.enter(), joined, SUM if opts is None else opts.reduceOp)
+            assign(output, joined.split([x.numel() for x in parts])[self.comm.rank])
         return CompletedWork(list(outputs))
 
+    @backend_call("alltoall_base_", "all_to_all", 1)
     def all_to_all_single(
         self, output: torch.Tensor, x: torch.Tensor, output_sizes: Sequence[int], sizes: Sequence[int], opts: Any = None
     ) -> Work:
         """Send each rank a part of the rows of `x`: equal parts, or the numbers of rows in `sizes`."""
-        if not output_sizes and not sizes:
-            output.detach().copy_(x.detach().view(output.shape))
-            self._in_place(output, self._exchange)
+        require_dtype([output], x.dtype)
+        if output_sizes or sizes:
+            parts = self._split_rows(contiguous(x), sizes)
+            self._in_place(output, lambda buffer: self._exchange_parts(self._split_rows(buffer, output_sizes), parts))
             return CompletedWork([output])
-        even = [len(output) // self.comm.size] * self.comm.size, [len(x) // self.comm.size] * self.comm.size
-        parts = list(x.detach().split(list(sizes) or even[1]))
-        self.alltoall(list(output.detach().split(list(output_sizes) or even[0])), parts)
+        require_like([output], x)
+        if x.numel() % self.comm.size:
+            raise InvalidCall(f"all_to_all_single without split sizes expected a multiple of {self.comm.size}, got {x.numel()}")
+        overwrite(output, unwrapped(x))
+        self._in_place(output, self._exchange)
         return CompletedWork([output])
 
+    @backend_call("alltoall_", "all_to_all", 1)
     def alltoall(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> Work:
         """Send each rank a tensor, of any length."""
-        pending: list[Work] = []
-        for step in range(self.comm.size):
-            source, to = (self.comm.rank - step) % self.comm.size, (self.comm.rank + step) % self.comm.size
-            pending += [self._mail.receive(outputs[source], source, TO_ALL), self._mail.send(inputs[to], to, TO_ALL)]
-        for work in pending:
-            work.wait()
+        require_count("tensors to send", len(inputs), self.comm.size)
+        require_count("tensors to receive", len(outputs), self.comm.size)
+        require_dtype([*outputs, *inputs], inputs[0].dtype)
+        self._exchange_parts([unwrapped(output) for output in outputs], [contiguous(x) for x in inputs])
+        increment_version(outputs)
         return CompletedWork(list(outputs))
 
+    @backend_call("send", "send")
     def send(self, tensors: Tensors, to: int, tag: int = 0) -> Work:
         """Start to send a tensor."""
-        return self._mail.send(tensors[0], to, tag)
+        return self._mail.send(only(tensors), to, tag)
 
+    @backend_call("recv_", "recv")
     def recv(self, tensors: Tensors, source: int, tag: int = 0) -> Work:
         """Start to receive a tensor."""
-        return self._mail.receive(tensors[0], source, tag)
+        return self._mail.receive(only(tensors), source, tag)
 
+    @backend_call("recv_any_source_", "recvAnySource")
     def recv_anysource(self, tensors: Tensors, tag: int = 0) -> Work:
         """Start to receive a tensor from any rank."""
-        return self._mail.receive(tensors[0], None, tag)
+        return self._mail.receive(only(tensors), None, tag)
 
+    @backend_call("barrier", "barrier", None)
     def barrier(self, opts: Any = None) -> Work:
         """Wait until all ranks have arrived, at most for the call's timeout if it has one."""
         with waits_limited(self.enter(), seconds(getattr(opts, "timeout", None))):
             self.comm.barrier()
         return COMPLETED
 
+    @backend_call("monitored_barrier_", "monitored_barrier", None)
     def monitored_barrier(self, timeout: timedelta | None = None, wait_all_ranks: bool = False) -> None:
         """Implement torch.distributed.monitored_barrier."""
         monitored_barrier(self._store, self.comm.rank, self.comm.size, timeout, wait_all_ranks)
@@ -331,6 +383,7 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         """Limit the waits of this group."""
         self.comm.limit_waits(min(seconds(timeout) or ENDLESS_S, ENDLESS_S))
 
+    @refusals_as_invalid_call()
     def shutdown(self) -> None:
         """End the group. Collective, except for the group of all ranks, whose communicator stays."""
         self.enter()
@@ -351,6 +404,10 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         """Return the communicator, ready for a call from this thread. Several threads may use a PyTorch group, one at a time."""
         return entered(self.comm)
 
+    def _is_root(self, root: int) -> bool:
+        require_rank("root", root, self.comm.size)
+        return root == self.comm.rank
+
     def _in_place(self, x: torch.Tensor, call: Callable[[torch.Tensor], Any]) -> None:
         """Run the call on `x`, or on a contiguous copy that is then copied back."""
         if is_viewable(x):
@@ -358,27 +415,70 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         else:
             buffer = contiguous(x)
             call(buffer)
-            x.detach().copy_(buffer)
+            overwrite(x, buffer)
 
-    def _gather(self, rows: torch.Tensor, x: torch.Tensor) -> None:
-        require_cpu(x)
-        if (own_row := rows[self.comm.rank]).data_ptr() != x.data_ptr():  # fully_shard gathers in place
-            own_row.copy_(x.detach().reshape(-1))
-        self.enter().allgather(array(rows))
+    def _gather(self, joined: torch.Tensor, x: torch.Tensor) -> None:
+        """Gather into a viewable tensor that has a part for each rank."""
+        source = x if is_viewable(x) else contiguous(x)
+        everything, own = array(joined), array(source)
+        if source.data_ptr() != joined.data_ptr() + self.comm.rank * own.nbytes:  # fully_shard gathers in place
+            everything[self.comm.rank * own.size : (self.comm.rank + 1) * own.size] = own
+        self.enter().allgather(everything)
+
+    def _gathered(self, x: torch.Tensor) -> torch.Tensor:
+        """Return a row for each rank with the elements of its `x`."""
+        rows = empty((self.comm.size, x.numel()), x.dtype)
+        self._gather(rows, x)
+        return rows
+
+    def _gather_into(self, output: torch.Tensor, x: torch.Tensor) -> None:
+        require_dtype([output], x.dtype)
+        require_count("elements to gather into", output.numel(), self.comm.size * x.numel())
+        self._in_place(output, lambda buffer: self._gather(buffer, x))
+        increment_version(output)
+
+    def _gather_into_list(self, by_rank: Tensors, x: torch.Tensor) -> None:
+        require_count("tensors to gather into", len(by_rank), self.comm.size)
+        require_like(by_rank, x)
+        unflatten_into(self._gathered(x).view(-1), by_rank)
+        increment_version(by_rank)
 
     def _exchange(self, x: torch.Tensor) -> None:
-        self.enter().alltoall(array(x).reshape(self.comm.size, -1))
+        elements = array(x)
+        self.enter().alltoall(elements.reshape(self.comm.size, elements.size // self.comm.size))
 
-    def _reduced_part(self, rows: torch.Tensor, op: Any) -> torch.Tensor:
-        if name := reductions.kernel_op(rows, op):
-            self.enter().reduce_scatter(array(rows), name)
-        else:
-            reductions.reduce(self.enter(), rows, op)
-        return rows[self.comm.rank]
+    def _split_rows(self, x: torch.Tensor, sizes: Sequence[int]) -> Tensors:
+        """Return each rank's rows of `x`: as many as `sizes` says, or equally many if it is empty."""
+        sizes = list(sizes) or [len(x) // self.comm.size] * self.comm.size
+        require_count("split sizes", len(sizes), self.comm.size)
+        require_count("rows in the split sizes", sum(sizes), len(x))
+        return x.detach().split(sizes)
 
-    def _keeps_others(self, rows: torch.Tensor, op: Any) -> bool:
-        """Return whether a reduce-scatter leaves the other ranks' rows unchanged: in shared memory, except for short messages."""
-        return self.comm.shares_memory and rows.numel() >= LONG_MESSAGE_ELEMENTS and bool(reductions.kernel_op(rows, op))
+    def _exchange_parts(self, outputs: Tensors, inputs: Tensors) -> None:
+        pending: list[Work] = []
+        for step in range(self.comm.size):
+            source = (self.comm.rank - step) % self.comm.size
+            to = (self.comm.rank + step) % self.comm.size
+            pending += [self._mail.receive(outputs[source], source, None), self._mail.send(inputs[to], to, None)]
+        for work in pending:
+            work.wait()
+
+    def _reduce_scatter(self, output: torch.Tensor, x: torch.Tensor, op: Any) -> None:
+        require_dtype([output], x.dtype)
+        require_count("elements to reduce and scatter", x.numel(), self.comm.size * output.numel())
+        name = reductions.kernel_op(x, op)
+        if not name:
+            total = copy_of(x)
+            reductions.reduce(self.enter(), total, op)
+            assign(output, total.view(self.comm.size, output.numel())[self.comm.rank])
+            return
+        source = x if is_viewable(x) else contiguous(x)
+        is_direct = is_viewable(output) and not overlap(output, source)
+        part = output if is_direct else empty(output.shape, output.dtype)
+        self.enter()._reduce_scatter_into(array(part), array(source), name)
+        if not is_direct:
+            overwrite(output, part)
+        increment_version(output)
 
     _allgather_base = all_gather_single
     allgather_into_tensor_coalesced = all_gather_single_coalesced
@@ -391,3 +491,4 @@ for _name in CALLED_BY_TORCH:
     exclude_from_tracing(getattr(ProcessGroupHpcai, _name))
 
 versions.adapt(ProcessGroupHpcai)
+ddp.adapt(ProcessGroupHpcai)

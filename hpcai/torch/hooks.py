@@ -8,6 +8,7 @@ exception: there an element's position decides the order of its sum, so the firs
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Mapping
 from typing import Any
 
@@ -15,7 +16,8 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 
 from hpcai.errors import UsageError
-from hpcai.torch import reductions
+from hpcai.torch import ddp, reductions
+from hpcai.torch.calls import profiled, refusals_as_invalid_call
 from hpcai.torch.compressed import ParameterReducers, ReducerFactory, by_name
 from hpcai.torch.group import SUM, ProcessGroupHpcai
 from hpcai.torch.symmetric import BucketMover
@@ -51,9 +53,8 @@ def hook(
     group: ProcessGroupHpcai = model.process_group
     factory = compress if callable(compress) else by_name(compress, group.comm.size, seed=seed, feedback=feedback)
     names = {parameter: name for name, parameter in model.module.named_parameters()}
-    new_hook = Hook(
-        group, ParameterReducers(group.enter, names, factory, 0 if callable(compress) else smallest), compress == "none"
-    )
+    reducers = ParameterReducers(group.enter, names, factory, 0 if callable(compress) else smallest)
+    new_hook = Hook(group, reducers, compress == "none", model.reducer)
     try:
         model.register_comm_hook(None, lambda state, bucket: new_hook.reduce(bucket))
     except RuntimeError as error:
@@ -64,8 +65,9 @@ def hook(
 class Hook:
     """A communication hook, with this rank's residuals of compression."""
 
-    def __init__(self, group: ProcessGroupHpcai, compressed: ParameterReducers, plain: bool):
-        """plain: whether compression is off."""
+    def __init__(self, group: ProcessGroupHpcai, compressed: ParameterReducers, plain: bool, ddp_reducer: Any = None):
+        """plain: whether compression is off. ddp_reducer: the model's, which knows how many ranks have data under `join`."""
+        self._ddp_reducer = None if ddp_reducer is None else weakref.ref(ddp_reducer)  # it owns this hook
         self._group, self._compressed, self._plain = group, compressed, plain
         self._buckets = BucketMover()
         self._waiting: list[tuple[torch.futures.Future[torch.Tensor], torch.Tensor, list[torch.Tensor]]] = []
@@ -76,10 +78,15 @@ class Hook:
         Without a background thread, all buckets are reduced after the last one, so that ranks wait for each other only once a
         step.
         """
+        with refusals_as_invalid_call(), profiled(self._group, "allreduce_", "all_reduce", [bucket.buffer()]):
+            return self._start(bucket)
+
+    def _start(self, bucket: Any) -> torch.futures.Future[torch.Tensor]:
         x, parameters = bucket.buffer(), bucket.parameters()
         self._buckets.move(self._group, x, bucket.is_last())
         if self._group.uses_thread:
-            return self._group.submit(lambda: self._reduce(x, parameters), x).get_future()
+            divisor = self._divisor()
+            return self._group.submit(lambda: self._reduce(x, parameters, divisor), x).get_future()
         if not bucket.index():
             self._waiting = []  # left over from a backward pass that failed
         future: torch.futures.Future[torch.Tensor] = torch.futures.Future()
@@ -90,11 +97,22 @@ class Hook:
 
     def _reduce_waiting(self) -> None:
         waiting, self._waiting = self._waiting, []
+        divisor = self._divisor()
         for future, x, parameters in waiting:
-            self._reduce(x, parameters)
+            self._reduce(x, parameters, divisor)
             future.set_result(x)
 
-    def _reduce(self, x: torch.Tensor, parameters: list[torch.Tensor]) -> None:
+    def _divisor(self) -> int:
+        ranks = self._group.comm.size
+        return ranks if self._ddp_reducer is None else ddp.divisor(self._ddp_reducer(), ranks)
+
+    def _reduce(self, x: torch.Tensor, parameters: list[torch.Tensor], divisor: int) -> None:
+        """Replace the gradients by their sum over the ranks, divided by `divisor`."""
+        self._average(x, parameters)
+        if divisor != self._group.comm.size:
+            x.mul_(self._group.comm.size / divisor)
+
+    def _average(self, x: torch.Tensor, parameters: list[torch.Tensor]) -> None:
         if x.is_sparse:
             reductions.reduce_sparse(self._group.enter(), x.div_(self._group.comm.size), SUM)
         elif self._plain or x.dtype not in (torch.float32, torch.float16, torch.bfloat16):

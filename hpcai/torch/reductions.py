@@ -13,7 +13,7 @@ from torch.distributed import ReduceOp
 from hpcai.comm.communicator import Communicator
 from hpcai.core.xp import CODES
 from hpcai.errors import UsageError
-from hpcai.torch.tensors import DTYPES, array
+from hpcai.torch.tensors import DTYPES, array, empty, overwrite, unwrapped
 
 PIECE = 1 << 20
 """The number of elements that are gathered at a time."""
@@ -42,8 +42,10 @@ def reduce(comm: Communicator, x: torch.Tensor, op: Any) -> None:
         if comm.size > 1:
             comm.allreduce(array(x), name)
     elif op.op == OP.PREMUL_SUM:
+        _check_floating(x.dtype)
         factor = op.__getstate__()[1]  # PyTorch 2.6 has no op.factor
-        reduce(comm, x.detach().mul_(factor), ReduceOp(OP.SUM))
+        overwrite(x, unwrapped(x) * factor)
+        reduce(comm, x, ReduceOp(OP.SUM))
     elif x.is_complex() and op.op in (OP.SUM, OP.AVG):
         reduce(comm, torch.view_as_real(x), op)
     else:
@@ -68,7 +70,7 @@ def kernel_op(x: torch.Tensor, op: Any) -> str:
 
 
 def _fold(comm: Communicator, x: torch.Tensor, op: Any) -> None:
-    rows = x.new_empty((comm.size, x.numel()))
+    rows = empty((comm.size, x.numel()), x.dtype)
     rows[comm.rank] = x
     comm.allgather(array(rows))
     if op == OP.AVG and not x.is_floating_point():
@@ -76,7 +78,12 @@ def _fold(comm: Communicator, x: torch.Tensor, op: Any) -> None:
     total = rows[0]
     for row in rows[1:]:
         total = TORCH_OPS[op](total, row)
-    x.copy_(torch.div(total, comm.size, rounding_mode="trunc") if op == OP.AVG else total)
+    overwrite(x, torch.div(total, comm.size, rounding_mode="trunc") if op == OP.AVG else total)
+
+
+def _check_floating(dtype: torch.dtype) -> None:
+    if not dtype.is_floating_point and not dtype.is_complex:
+        raise UsageError(f"there is no reduction PREMUL_SUM of {dtype}")
 
 
 def _check(dtype: torch.dtype, op: Any) -> None:

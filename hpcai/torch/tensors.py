@@ -12,7 +12,7 @@ import numpy as np
 import torch
 
 from hpcai.core.xp import Array, bfloat16
-from hpcai.errors import UsageError
+from hpcai.torch.calls import InvalidCall
 
 DTYPES = {
     torch.float32: np.dtype(np.float32),
@@ -29,6 +29,13 @@ DTYPES = {
     torch.complex128: np.dtype(np.complex128),
 }
 """The dtypes that PyTorch and numpy both have. Tensors of other dtypes are sent as bytes."""
+
+_PLAIN_DISPATCH = torch.Tensor.__torch_dispatch__
+
+untracked = torch._C._AutoDispatchBelowADInplaceOrView
+"""A context whose writes autograd does not see, like those through an address: no version changes, and inference tensors and
+leaves that require gradients can be written.
+"""
 
 
 def array(x: torch.Tensor) -> Array:
@@ -52,31 +59,66 @@ class _RawBytes:
         self.__array_interface__ = {"data": (address, False), "shape": (nbytes,), "typestr": "|u1", "version": 3}
 
 
-def contiguous(x: torch.Tensor) -> torch.Tensor:
-    """Return `x`, detached, if it is a contiguous CPU tensor; otherwise a contiguous copy."""
+def _is_wrapper(x: torch.Tensor) -> bool:
+    """Return whether `x` is of a subclass that implements PyTorch's operators itself, and so may have no memory of its own."""
+    return type(x).__torch_dispatch__ is not _PLAIN_DISPATCH
+
+
+def unwrapped(x: torch.Tensor) -> torch.Tensor:
+    """Return `x`, detached. For the pending result of a functional collective, as of a tensor-parallel layer, wait for it.
+
+    Raises: InvalidCall for a tensor outside the host's memory, and for a wrapper without one value on this rank.
+    """
     require_cpu(x)
-    return x.detach().contiguous().resolve_conj().resolve_neg()
+    if _is_wrapper(x):
+        if hasattr(x, "trigger_wait"):
+            return unwrapped(x.trigger_wait())
+        if hasattr(x, "to_local"):
+            raise InvalidCall(f"expected a tensor of one rank, got a {type(x).__name__}: pass x.to_local() or x.full_tensor()")
+        if hasattr(x, "__tensor_flatten__") and len(x.__tensor_flatten__()[0]) > 1:
+            raise InvalidCall(f"expected one tensor, got a {type(x).__name__} that wraps several: pass each of them")
+    return x.detach()
 
 
-def require_cpu(x: torch.Tensor) -> None:
-    """Raise UsageError for a tensor that is not in the host's memory."""
-    if not x.is_cpu:
-        raise UsageError(
-            f'the backend "hpcai" carries tensors in the host\'s memory, got one on {x.device}: use a group of its own for them, '
-            f'as by torch.distributed.new_group(backend="nccl"), or pass x.cpu(). A backend for each device in one group, as in '
-            f'"cpu:hpcai,cuda:nccl", does not work with process groups written in Python'
-        )
+def contiguous(x: torch.Tensor) -> torch.Tensor:
+    """Return a tensor with the elements of `x` that `array` can view: `x` itself, detached, if possible; otherwise a copy."""
+    x = unwrapped(x)
+    return x if is_viewable(x) else copy_of(x)
 
 
-def require_count(subject: str, count: int, expected: int) -> None:
-    """Raise UsageError if a number of tensors or elements is not the expected number."""
-    if count != expected:
-        raise UsageError(f"{subject}: expected {expected}, one part for each rank, got {count}")
+def copy_of(x: torch.Tensor) -> torch.Tensor:
+    """Return a copy of `x` that `array` can view."""
+    return empty(x.shape, x.dtype).copy_(unwrapped(x))
+
+
+def empty(shape: Sequence[int], dtype: torch.dtype) -> torch.Tensor:
+    """Return an uninitialized plain tensor in the host's memory, whatever the program's default device is."""
+    return torch.empty(shape, dtype=dtype, device="cpu")
+
+
+def overwrite(x: torch.Tensor, values: torch.Tensor) -> None:
+    """Copy as many values into `x` as it has elements, unseen by autograd."""
+    target = unwrapped(x)
+    values = values.reshape(x.shape)
+    with untracked():
+        target.copy_(values)
+
+
+def assign(x: torch.Tensor, values: torch.Tensor) -> None:
+    """As `overwrite`, but increase the version of `x`. For the calls in which Gloo does so."""
+    overwrite(x, values)
+    torch.autograd.graph.increment_version(x)
 
 
 def is_viewable(x: torch.Tensor) -> bool:
     """Return whether `array(x)` has the same elements as `x`, so that a collective can work on it in place."""
-    return x.is_cpu and x.is_contiguous() and not x.is_conj() and not x.is_neg()
+    is_plain = type(x) is torch.Tensor or not _is_wrapper(x)
+    return is_plain and x.is_cpu and x.is_contiguous() and not x.is_conj() and not x.is_neg()
+
+
+def overlap(x: torch.Tensor, y: torch.Tensor) -> bool:
+    """Return whether two viewable tensors have bytes in common."""
+    return x.data_ptr() < y.data_ptr() + y.nbytes and y.data_ptr() < x.data_ptr() + x.nbytes
 
 
 def flatten(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
@@ -85,6 +127,55 @@ def flatten(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
 
 
 def unflatten_into(joined: torch.Tensor, tensors: Sequence[torch.Tensor]) -> None:
-    """Copy the elements of `joined` into these tensors in turn."""
-    for part, x in zip(joined.split([x.numel() for x in tensors]), tensors, strict=True):
-        x.detach().copy_(part.view(x.shape))
+    """Copy the elements of `joined` into these tensors in turn, unseen by autograd."""
+    parts = [part.view(x.shape) for part, x in zip(joined.split([x.numel() for x in tensors]), tensors, strict=True)]
+    targets = [unwrapped(x) for x in tensors]
+    with untracked():
+        for part, target in zip(parts, targets, strict=True):
+            target.copy_(part)
+
+
+def require_cpu(x: torch.Tensor) -> None:
+    """Raise InvalidCall for a tensor that is not in the host's memory."""
+    if not x.is_cpu:
+        raise InvalidCall(
+            f'the backend "hpcai" carries tensors in the host\'s memory, got one on {x.device}: use a group of its own for them, '
+            f'as by torch.distributed.new_group(backend="nccl"), or pass x.cpu(). A backend for each device in one group, as in '
+            f'"cpu:hpcai,cuda:nccl", does not work with process groups written in Python'
+        )
+
+
+def require_count(subject: str, count: int, expected: int) -> None:
+    """Raise InvalidCall if a number of tensors or elements is not the expected number."""
+    if count != expected:
+        raise InvalidCall(f"{subject}: expected {expected}, one part for each rank, got {count}")
+
+
+def require_dtype(tensors: Sequence[torch.Tensor], dtype: torch.dtype) -> None:
+    """Raise InvalidCall if a tensor has another dtype: a copy would cast it, and a message would reinterpret it."""
+    for x in tensors:
+        if x.dtype != dtype:
+            raise InvalidCall(f"invalid tensor type: expected {dtype} for all tensors of the call, got {x.dtype}")
+
+
+def require_like(tensors: Sequence[torch.Tensor], like: torch.Tensor) -> None:
+    """Raise InvalidCall if a tensor has another dtype or number of elements than `like`."""
+    require_dtype(tensors, like.dtype)
+    for x in tensors:
+        if x.numel() != like.numel():
+            raise InvalidCall(f"invalid tensor size: expected {tuple(like.shape)}, got {tuple(x.shape)}")
+
+
+def require_rank(role: str, rank: int, size: int) -> None:
+    """Raise InvalidCall if the group has no such rank."""
+    if not 0 <= rank < size:
+        raise InvalidCall(f"invalid {role} rank: expected 0 to {size - 1}, got {rank}")
+
+
+def only(tensors: Sequence[torch.Tensor] | torch.Tensor) -> torch.Tensor:
+    """Return the tensor of a call, which PyTorch passes in a list. Raises: InvalidCall for several, as for several GPUs."""
+    if isinstance(tensors, torch.Tensor):
+        return tensors
+    if len(tensors) != 1:
+        raise InvalidCall(f"expected one tensor on each rank, got a list of {len(tensors)}: make a call for each")
+    return tensors[0]

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import functools
+import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
 
@@ -12,12 +14,14 @@ from torch.distributed import Work
 
 from hpcai.comm.transport.mpi import tagged
 from hpcai.comm.transport.mpi.requests import NAP_S
-from hpcai.errors import StallError
-from hpcai.torch.tensors import array, contiguous, is_viewable
+from hpcai.errors import RankMismatch, StallError
+from hpcai.torch import progress
+from hpcai.torch.calls import InvalidCall
+from hpcai.torch.tensors import array, contiguous, is_viewable, overwrite, require_rank
 
 
-class WaitTimeout(StallError, RuntimeError):
-    """`Work.wait` reached its timeout. PyTorch programs expect a RuntimeError. The call stays in flight."""
+class WaitTimeout(StallError):
+    """`Work.wait` reached its timeout. The call stays in flight."""
 
 
 def seconds(timeout: timedelta | None) -> float | None:
@@ -72,31 +76,50 @@ COMPLETED = CompletedWork()
 
 
 class MessageWork(CompletedWork):
-    """A message in flight. `finish` is called once, when the message is complete, and copies received data to its destination."""
+    """A message in flight. The program and the thread of progress.py both poll it, one at a time."""
 
-    def __init__(self, request: Any, tensors: Sequence[torch.Tensor], finish: Callable[[], None]):
-        """tensors: the message's tensor first, then other tensors to keep alive until the message is complete."""
-        super().__init__([tensors[0]])
-        self._held: Sequence[torch.Tensor] = tensors
-        self._request, self._finish, self._ended = request, finish, False
+    def __init__(self, request: tagged.Tagged, x: torch.Tensor, buffer: torch.Tensor, copies_back: bool):
+        """buffer: the memory that MPI has. copies_back: whether it is copied to `x` when the message is complete."""
+        super().__init__([x])
+        self._request = request
+        self._buffer = buffer
+        self._copies_back = copies_back
+        self._ended = False
+        self._error: Exception | None = None
+        self._polling = threading.RLock()
 
     def is_completed(self) -> bool:
-        """Return whether the message is complete."""
-        if not self._ended and self._request.done():
-            self._end()
+        """Return whether the message has ended. If it has failed, `wait` raises the error."""
+        if not self._ended and self._polling.acquire(blocking=False):
+            try:
+                if not self._ended and self._request.done():
+                    self._end()
+            except RuntimeError as error:
+                self._end(error)
+            finally:
+                self._polling.release()
         return self._ended
 
     def is_success(self) -> bool:
-        """Return whether the message is complete."""
-        return self.is_completed()
+        """Return whether the message has ended without an error."""
+        return self.is_completed() and self._error is None
+
+    def exception(self) -> Any:
+        """Return the error of a message that has failed; else None."""
+        return self._error
 
     def wait(self, timeout: timedelta | None = None) -> bool:
-        """Wait until the message is complete. Raises: WaitTimeout after `timeout`; without it, StallError after the group's."""
+        """Wait until the message is complete.
+
+        Raises: the message's error; WaitTimeout after `timeout`; without it, StallError after the group's.
+        """
         if limit_s := seconds(timeout):
             wait_at_most(limit_s, self.is_completed, "a message")
-        if not self._ended:
-            self._request.wait()
-            self._end()
+        with self._polling:
+            if not self._ended:
+                self._wait_and_end()
+        if self._error is not None:
+            raise self._error
         return True
 
     def get_future(self) -> torch.futures.Future:
@@ -111,40 +134,72 @@ class MessageWork(CompletedWork):
 
     _source_rank = source_rank
 
-    def _end(self) -> None:
+    def _wait_and_end(self) -> None:
+        try:
+            self._request.wait()
+        except RankMismatch as error:  # after any other error MPI may still use the buffer
+            self._end(error)
+        else:
+            self._end()
+
+    def _end(self, error: Exception | None = None) -> None:
+        if self._copies_back and error is None:
+            overwrite(self._tensors[0], self._buffer)
+        self._error = error
         self._ended = True
-        self._finish()
-        self._held = ()
-
-
-TO_ALL = tagged.TO_ALL
+        progress.in_flight.pop(self, None)
 
 
 class PointToPoint:
-    """Sends and receives a group's point-to-point messages. It keeps their tensors alive, since programs may drop the handles."""
+    """Sends and receives a group's point-to-point messages."""
 
     def __init__(self, transport: Any, enter: Callable[[], Any]):
         """enter: called before each message, so that this thread may use the communicator."""
-        self.transport, self._enter = transport, enter
-        self._messages: list[MessageWork] = []
+        self.transport = transport
+        self._enter = enter
+        self._high_tags: dict[int, int] = {}
 
-    def send(self, x: torch.Tensor, to: int, tag: int) -> Work:
-        """Start to send a tensor."""
+    def send(self, x: torch.Tensor, to: int, tag: int | None) -> Work:
+        """Start to send a tensor. tag: None for a part of a collective."""
+        require_rank("destination", to, self.transport.size)
         buffer = contiguous(x)
-        self._begin()
-        return self._track(MessageWork(tagged.send(self.transport, array(buffer), to, tag), [buffer], lambda: None))
-
-    def receive(self, x: torch.Tensor, source: int | None, tag: int) -> Work:
-        """Start to receive a tensor, from any rank if `source` is None."""
-        buffer = x if is_viewable(x) else contiguous(x)
-        finish = (lambda: None) if buffer is x else lambda: x.detach().copy_(buffer)
-        self._begin()
-        return self._track(MessageWork(tagged.receive(self.transport, array(buffer), source, tag), [x, buffer], finish))
-
-    def _begin(self) -> None:
         self._enter()
-        self._messages = [message for message in self._messages if not message.is_completed()]
+        request = tagged.send(self.transport, array(buffer), to, self._mpi_tag(tag))
+        return self._track(MessageWork(request, x, buffer, copies_back=False))
+
+    def receive(self, x: torch.Tensor, source: int | None, tag: int | None) -> Work:
+        """Start to receive a tensor, from any rank if `source` is None. As over Gloo, a shorter message fills its start.
+
+        tag: None for a part of a collective, which must have the tensor's length.
+        """
+        if source is not None:
+            require_rank("source", source, self.transport.size)
+        buffer = x if is_viewable(x) else contiguous(x)
+        self._enter()
+        request = tagged.receive(self.transport, array(buffer), source, self._mpi_tag(tag), exact=tag is None)
+        return self._track(MessageWork(request, x, buffer, copies_back=buffer is not x))
 
     def _track(self, message: MessageWork) -> Work:
-        self._messages.append(message)
+        progress.track(message, self.transport.MPI)
         return message
+
+    @functools.cached_property
+    def _direct_tags(self) -> int:
+        """The number of tags that are sent as they are: the lower half of MPI's."""
+        return tagged.max_tag(self.transport) // 2
+
+    def _mpi_tag(self, tag: int | None) -> int:
+        """Return MPI's tag for one of PyTorch's, which has more: the higher ones share the upper half of MPI's.
+
+        Raises: InvalidCall for a negative tag, and for one that shares its number with another that this rank has used.
+        """
+        if tag is None:
+            return tagged.TO_ALL
+        if tag < 0:
+            raise InvalidCall(f"Tag must be nonnegative, got {tag}")
+        if tag < self._direct_tags:
+            return tag
+        number = self._direct_tags + tag % self._direct_tags
+        if (earlier := self._high_tags.setdefault(number, tag)) != tag:
+            raise InvalidCall(f"this MPI cannot tell the tags {earlier} and {tag} apart: use tags below {self._direct_tags}")
+        return number

@@ -20,7 +20,7 @@ from hpcai.comm.gpu import streams
 from hpcai.comm.protocols import ALIGNMENT, Transport
 from hpcai.comm.transport.shared_memory.pool import BlockPool
 from hpcai.core.xp import Array
-from hpcai.errors import StallError
+from hpcai.errors import IntegrityError, RankFailed, RankMismatch
 from hpcai.ops.gpu.device import enable_peer_access
 
 T = TypeVar("T")
@@ -50,7 +50,9 @@ def run_on_all(transport: Transport, work: Callable[[], T]) -> T:
     returned, reason = None, ""
     try:
         returned = work()
-    except (RuntimeError, MemoryError, OSError, StallError) as error:  # cupy's errors are RuntimeErrors
+    except (RankMismatch, RankFailed, IntegrityError):
+        raise
+    except (RuntimeError, MemoryError, OSError) as error:  # cupy's errors and StallError are RuntimeErrors
         reason = " ".join(str(error).split()) or type(error).__name__
     if reasons := [f"rank {transport.ranks[rank]}: {text}" for rank, text in enumerate(transport.exchange(reason)) if text]:
         raise GpuSetupError(reasons[0])

@@ -12,7 +12,7 @@ from torch.distributed import ReduceOp, ReduceScatterOptions
 from hpcai.comm.communicator import Communicator
 from hpcai.torch import reductions
 from hpcai.torch.group import LONG_MESSAGE_ELEMENTS, ProcessGroupHpcai
-from hpcai.torch.tensors import array, contiguous, flatten, is_viewable, unflatten_into
+from hpcai.torch.tensors import array, contiguous, copy_of, flatten, is_viewable, overwrite, unflatten_into
 
 Tensors = Sequence[torch.Tensor]
 
@@ -87,7 +87,7 @@ def broadcast(group: ProcessGroupHpcai, root: int, tensors: Tensors) -> Tensors:
     for batch in _batches(tensors):
         joined = batch[0].detach() if len(batch) == 1 and is_viewable(batch[0]) else flatten(batch)
         group.enter().broadcast(array(joined), root)
-        if joined.data_ptr() != batch[0].data_ptr():
+        if group.comm.rank != root and joined.data_ptr() != batch[0].data_ptr():
             unflatten_into(joined, batch)
     return tensors
 
@@ -110,15 +110,15 @@ def reducescatter(group: ProcessGroupHpcai, how: Reduction, tensors: Tensors) ->
     outputs = []
     for x in tensors:
         rows_per_rank, remainder = divmod(len(x), size)
-        whole = x.detach().clone(memory_format=torch.contiguous_format)
         if remainder or how.after != 1 or how.before != 1:
+            whole = copy_of(x)
             allreduce(group, how, [whole])
             outputs.append(whole.split([rows_per_rank + (r < remainder) for r in range(size)])[rank].clone())
         else:
             options = ReduceScatterOptions()
             options.reduceOp = ReduceOp(REDUCE_OPS[how.op])
             outputs.append(x.new_empty((rows_per_rank, *x.shape[1:])))
-            group.reduce_scatter_single(outputs[-1], whole, options)
+            group.reduce_scatter_single(outputs[-1], x, options)
     return outputs
 
 
@@ -141,10 +141,15 @@ COLLECTIVES = {
 
 
 def _scale(tensors: Tensors, factor: float) -> None:
-    if factor != 1:
-        with torch.no_grad():  # a sparse tensor would not see what is written into x.detach()
-            for x in tensors:
-                x.copy_((x if x.is_floating_point() or x.is_complex() else x.double()) * factor)  # f32 would round integers
+    if factor == 1:
+        return
+    with torch.no_grad():
+        for x in tensors:
+            scaled = (x if x.is_floating_point() or x.is_complex() else x.double()) * factor  # f32 would round integers
+            if x.is_sparse:
+                x.copy_(scaled)  # it would not see what is written into x.detach()
+            else:
+                overwrite(x, scaled)
 
 
 def _batches(tensors: Tensors) -> Iterator[list[torch.Tensor]]:
@@ -177,7 +182,7 @@ def adasum(comm: Communicator, x: torch.Tensor) -> None:
     vectors = list(rows)
     while len(vectors) > 1:
         vectors = [_adasum_pair(a, b) for a, b in zip(vectors[::2], vectors[1::2], strict=False)] + vectors[len(vectors) & ~1 :]
-    x.detach().copy_(vectors[0].view(x.shape))
+    overwrite(x, vectors[0])
 
 
 def _adasum_pair(a: torch.Tensor, b: torch.Tensor) -> torch.Tensor:

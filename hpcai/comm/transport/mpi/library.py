@@ -67,6 +67,8 @@ def load() -> Any:
                 finalizes = True
             if finalizes:
                 _end_by(os.getpid())
+    except LaunchError:
+        raise
     except (ImportError, RuntimeError) as error:
         raise LaunchError(library_search.absent(str(error))) from None
     return MPI

@@ -23,8 +23,12 @@ TO_ALL = -1
 class Tagged:
     """A message in flight, in pieces that MPI can carry. After it has arrived, `source` is the sender."""
 
-    def __init__(self, transport: MpiTransport, pieces: Sequence[_Piece | _TlsPiece], length: int, source: int | None):
+    def __init__(
+        self, transport: MpiTransport, pieces: Sequence[_Piece | _TlsPiece], length: int, source: int | None, min_length: int
+    ):
+        """length: the bytes of the array. min_length: the bytes of the shortest message that is no error."""
         self._transport, self._pieces, self._length, self._source = transport, pieces, length, source
+        self._min_length = min_length
         transport.under_way[0] += 1
         self._ended = False
 
@@ -40,7 +44,7 @@ class Tagged:
         return self._ended
 
     def wait(self) -> None:
-        """Wait until the message has ended. Raises: RankMismatch (it has another length); StallError at the timeout."""
+        """Wait until the message has ended. Raises: RankMismatch (it has a wrong length); StallError at the timeout."""
         for piece in self._pieces:
             piece.request.wait()
         if not self._ended:
@@ -50,7 +54,7 @@ class Tagged:
         self._ended = True
         self._transport.under_way[0] -= 1
         nbytes = sum(piece.transferred_bytes() for piece in self._pieces)
-        if nbytes != self._length:
+        if nbytes < self._min_length:
             rank, source = (self._transport.ranks[local_rank] for local_rank in (self._transport.rank, self.source))
             raise RankMismatch(
                 f"rank {rank} receives {counted(self._length, 'byte')} from rank {source}, which sent {counted(nbytes, 'byte')}"
@@ -110,16 +114,20 @@ def send(transport: MpiTransport, x: Array, to: int, tag: int) -> Tagged:
     """Start to send the bytes of a contiguous array, not to be changed before `wait()`. Raises: UsageError (no such tag)."""
     number = _number(transport, tag)
     pieces = [_piece(transport, part, to, number, receives=False) for part in _cut(x)]
-    return Tagged(transport, pieces, x.nbytes, transport.rank)
+    return Tagged(transport, pieces, x.nbytes, transport.rank, x.nbytes)
 
 
-def receive(transport: MpiTransport, x: Array, source: int | None, tag: int) -> Tagged:
-    """Start to receive into a contiguous array from rank `source`, or from any. Raises: UsageError (no such tag; too long)."""
+def receive(transport: MpiTransport, x: Array, source: int | None, tag: int, exact: bool = True) -> Tagged:
+    """Start to receive into a contiguous array from rank `source`, or from any.
+
+    exact: if False, a shorter message fills the start of the array, unless the array needs several pieces.
+    Raises: UsageError (no such tag; too long).
+    """
     number, parts = _number(transport, tag), _cut(x)
     if source is None and len(parts) > 1:
         raise UsageError(f"a message from any rank has 2**30 bytes at most, got {x.nbytes}: name the source, or send slices")
     pieces = [_piece(transport, part, source, number, receives=True) for part in parts]
-    return Tagged(transport, pieces, x.nbytes, source)
+    return Tagged(transport, pieces, x.nbytes, source, x.nbytes if exact or len(parts) > 1 else 0)
 
 
 def _cut(x: Array) -> list[Array]:
@@ -127,8 +135,12 @@ def _cut(x: Array) -> list[Array]:
     return [whole[at : at + MESSAGE_BYTES] for at in range(0, max(1, whole.size), MESSAGE_BYTES)]
 
 
+def max_tag(transport: MpiTransport) -> int:
+    """Return the largest tag that `send` and `receive` take."""
+    return (transport.last_tag or transport.MPI.COMM_WORLD.Get_attr(transport.MPI.TAG_UB)) - FIRST
+
+
 def _number(transport: MpiTransport, tag: int) -> int:
-    max_tag = (transport.last_tag or transport.MPI.COMM_WORLD.Get_attr(transport.MPI.TAG_UB)) - FIRST
-    if not TO_ALL <= tag <= max_tag:
-        raise UsageError(f"a message has a tag from 0 to {max_tag} here, got {tag}")
+    if not TO_ALL <= tag <= max_tag(transport):
+        raise UsageError(f"a message has a tag from 0 to {max_tag(transport)} here, got {tag}")
     return transport.first_tag + FIRST + tag

@@ -1,0 +1,87 @@
+"""What surrounds each call of the process group: errors of the classes that PyTorch programs catch, and profiler events."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, TypeVar, cast
+
+import torch
+from torch.autograd import profiler
+from torch.distributed import distributed_c10d
+
+from hpcai.errors import UsageError
+
+Method = TypeVar("Method", bound=Callable[..., Any])
+
+
+class InvalidCall(UsageError, RuntimeError, ValueError):
+    """A call that the backend refuses. Gloo raises a RuntimeError or a ValueError, depending on the call."""
+
+
+@contextlib.contextmanager
+def refusals_as_invalid_call() -> Iterator[None]:
+    """Within this context, raise each UsageError as an InvalidCall. The errors of communication are RuntimeErrors already."""
+    try:
+        yield
+    except UsageError as error:
+        raise _as_invalid_call(error) from error.__cause__
+
+
+def _as_invalid_call(error: UsageError) -> UsageError:
+    if isinstance(error, RuntimeError):
+        return error
+    invalid = InvalidCall(*error.args)
+    invalid.everywhere = error.everywhere
+    return invalid.with_traceback(error.__traceback__)
+
+
+def backend_call(operator: str, collective: str, input_at: int | None = 0) -> Callable[[Method], Method]:
+    """Return the decorator of a process group's method.
+
+    Args:   operator: the c10d operator that PyTorch dispatches for Gloo's method, such as "allreduce_".
+            collective: Gloo's name for the call in a profile, such as "all_reduce".
+            input_at: the position of the argument whose shapes the profile shows; None if there is none.
+    """
+
+    def decorate(method: Any) -> Any:
+        @functools.wraps(method)
+        def called(group: Any, *args: Any, **kwargs: Any) -> Any:
+            try:  # not a context manager, which would cost a microsecond
+                if not profiler._is_profiler_enabled:
+                    return method(group, *args, **kwargs)
+                inputs = () if input_at is None else args[input_at : input_at + 1]
+                with profiled(group, operator, collective, inputs):
+                    return method(group, *args, **kwargs)
+            except UsageError as error:
+                raise _as_invalid_call(error) from error.__cause__
+
+        return called
+
+    return cast(Callable[[Method], Method], decorate)
+
+
+@contextlib.contextmanager
+def profiled(group: Any, operator: str, collective: str, inputs: Sequence[Any]) -> Iterator[None]:
+    """Record the body as the two events that torch.profiler shows for a call over Gloo."""
+    if not profiler._is_profiler_enabled:
+        yield
+        return
+    event = torch._C._profiler._RecordFunctionFast
+    with event(f"c10d::{operator}"), event(f"{_backend_name(group)}:{collective}", list(_tensors(inputs))):
+        yield
+
+
+def _backend_name(group: Any) -> str:
+    """Return the backend that the program has asked for, by which it searches a profile. PyTorch's default is Gloo."""
+    asked, _ = distributed_c10d._world.pg_map.get(group, ("hpcai", None))  # Horovod's groups are not listed
+    return next((name for name in ("hpcai", "mpi", "gloo", "nccl") if name in asked), "gloo")
+
+
+def _tensors(nested: Any) -> Iterator[torch.Tensor]:
+    if isinstance(nested, torch.Tensor):
+        yield nested
+    else:
+        for child in nested:
+            yield from _tensors(child)

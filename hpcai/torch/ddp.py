@@ -1,0 +1,53 @@
+"""Adapts the two places where DistributedDataParallel's C++ code expects a process group that is written in C++."""
+
+from __future__ import annotations
+
+import functools
+import weakref
+from typing import Any, NamedTuple
+
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
+
+
+class _JoinCount(NamedTuple):
+    """The all-reduce by which a forward pass under `join` counts the ranks that still have data."""
+
+    work: dist.Work
+    divide_by_initial_world_size: bool
+
+
+_join_counts: weakref.WeakKeyDictionary[Any, _JoinCount] = weakref.WeakKeyDictionary()
+"""The last count of each model's reducer. The reducer keeps only the C++ part of the handle, whose `wait` would never return."""
+
+
+def divisor(reducer: Any, ranks: int) -> int:
+    """Return the number by which a model without a communication hook divides the sum of its gradients in this step."""
+    count = _join_counts.get(reducer)
+    if count is None or count.divide_by_initial_world_size:
+        return ranks
+    return int(count.work.get_future().wait()[0].item())
+
+
+def adapt(group_class: type) -> None:
+    """Make `join` and the built-in FP16 hook work with process groups of this class."""
+    set_handle = dist.Reducer._set_forward_pass_work_handle
+    register_builtin = DistributedDataParallel._register_builtin_comm_hook
+
+    def keep_handle(reducer: Any, work: dist.Work, divide_by_initial_world_size: bool) -> None:
+        _join_counts[reducer] = _JoinCount(work, divide_by_initial_world_size)
+        set_handle(reducer, work, divide_by_initial_world_size)
+
+    @functools.wraps(register_builtin)
+    def register(model: Any, comm_hook_type: Any) -> None:
+        if isinstance(model.process_group, group_class) and comm_hook_type == dist.BuiltinCommHookType.FP16_COMPRESS:
+            # The C++ hook needs a future of a type that Python cannot make. PyTorch's Python hook computes the same.
+            from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
+
+            model.register_comm_hook(model.process_group, fp16_compress_hook)
+            model.logger._set_comm_hook_name(str(comm_hook_type))
+        else:
+            register_builtin(model, comm_hook_type)
+
+    dist.Reducer._set_forward_pass_work_handle = keep_handle  # type: ignore[method-assign,assignment]
+    DistributedDataParallel._register_builtin_comm_hook = register  # type: ignore[method-assign,assignment]
