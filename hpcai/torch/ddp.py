@@ -49,5 +49,5 @@ def adapt(group_class: type) -> None:
         else:
             register_builtin(model, comm_hook_type)
 
-    dist.Reducer._set_forward_pass_work_handle = keep_handle  # type: ignore[method-assign,assignment]
-    DistributedDataParallel._register_builtin_comm_hook = register  # type: ignore[method-assign,assignment]
+    dist.Reducer._set_forward_pass_work_handle = keep_handle
+    DistributedDataParallel._register_builtin_comm_hook = register

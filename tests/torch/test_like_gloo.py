@@ -346,6 +346,22 @@ def test_a_longer_message_is_the_error_of_its_own_handle(world, polls):
     assert isinstance(received.exception(), RankMismatch)
 
 
+def test_the_timeout_of_a_receive_is_a_runtime_error_that_names_the_source(world):
+    neighbors()
+    group, work = dist.new_group(), None
+    if dist.get_rank() == 0:
+        group.set_timeout(timedelta(milliseconds=50))
+        work = dist.irecv(x := torch.zeros(1), 1, group)
+        with pytest.raises(RuntimeError, match="in a receive from rank 1"):
+            work.wait()
+    dist.barrier()
+    if dist.get_rank() == 1:
+        dist.send(torch.ones(1), 0, group)
+    if work:
+        assert work.wait(timedelta(minutes=1))
+        assert x.item() == 1
+
+
 def wait_in_the_store(gloo):
     store = dist.distributed_c10d._get_default_store()
     store.set(f"arrived {dist.get_rank()}", "")

@@ -88,6 +88,7 @@ class MpiRequest:
     """
 
     _x: object = None  # for a request whose construction is interrupted
+    peer: int | None = None  # the other rank of a message without a key, for reports of stalls
 
     def __init__(
         self, request: Any, transport: RequestTransport, activity: str, key: tuple[Any, ...] | None = None, x: object = None

@@ -107,7 +107,9 @@ class _TlsPiece:
 def _piece(transport: MpiTransport, x: Array, peer: int | None, tag: int, receives: bool) -> _Piece | _TlsPiece:
     if transport.route is not None:
         return _TlsPiece(TlsRequest(transport, x, peer, tag, "a receive" if receives else "a send", receives))
-    return _Piece(transport, x, transport.MPI.ANY_SOURCE if peer is None else transport.members[peer], tag, receives)
+    piece = _Piece(transport, x, transport.MPI.ANY_SOURCE if peer is None else transport.members[peer], tag, receives)
+    piece.request.peer = peer
+    return piece
 
 
 def send(transport: MpiTransport, x: Array, to: int, tag: int) -> Tagged:
