@@ -22,20 +22,20 @@ IDLE_POLLS = 100
 """After this many polls without messages the thread sleeps until the next message. Waking it for each would slow short ones."""
 
 
-class Message(Protocol):
+class PolledMessage(Protocol):
     """A message in flight."""
 
     def is_completed(self) -> bool:
         """Move the message without waiting, and return whether it has ended."""
 
 
-in_flight: dict[Message, None] = {}
+in_flight: dict[PolledMessage, None] = {}
 """The messages that have not ended, oldest first. This keeps their tensors alive, even after their group is gone."""
 
 _awake = threading.Event()
 
 
-def track(message: Message, MPI: Any) -> None:
+def track(message: PolledMessage, MPI: Any) -> None:
     """Keep a message moving until it removes itself from `in_flight`."""
     in_flight[message] = None
     if not _start_thread(MPI):

@@ -14,7 +14,7 @@ from torch.distributed import Work
 
 from hpcai.comm.transport.mpi import tagged
 from hpcai.comm.transport.mpi.requests import NAP_S
-from hpcai.errors import RankMismatch, StallError
+from hpcai.errors import HpcaiError, RankMismatch, StallError
 from hpcai.torch import progress
 from hpcai.torch.calls import InvalidCall
 from hpcai.torch.tensors import array, contiguous, is_viewable, overwrite, require_rank
@@ -94,7 +94,7 @@ class MessageWork(CompletedWork):
             try:
                 if not self._ended and self._request.done():
                     self._end()
-            except RuntimeError as error:
+            except (HpcaiError, RuntimeError) as error:
                 self._end(error)
             finally:
                 self._polling.release()
@@ -150,6 +150,9 @@ class MessageWork(CompletedWork):
         progress.in_flight.pop(self, None)
 
 
+TO_ALL = tagged.TO_ALL
+
+
 class PointToPoint:
     """Sends and receives a group's point-to-point messages."""
 
@@ -194,7 +197,7 @@ class PointToPoint:
         Raises: InvalidCall for a negative tag, and for one that shares its number with another that this rank has used.
         """
         if tag is None:
-            return tagged.TO_ALL
+            return TO_ALL
         if tag < 0:
             raise InvalidCall(f"Tag must be nonnegative, got {tag}")
         if tag < self._direct_tags:
