@@ -295,8 +295,7 @@ class Inbox:
     """The next message from each of several ranks, in any order, as a server needs them. They have no header: see `send_bare`."""
 
     key = None
-    peer = None
-    """The watchdog reads the peer from a request's `key` or `peer`. An inbox waits for no single peer."""
+    """The watchdog reads the peer from a request's `key`. An inbox waits for no single peer."""
 
     def __init__(self, comm: MessageComm, activity: str, lane: int):
         """activity: describes the messages in the report of a stall."""

@@ -92,7 +92,7 @@ def current(frame: FrameType | None, family: list[Any]) -> ActiveCall | None:
         elif code in _waits and comm is None:
             request = frame.f_locals["self"]
             transport, message = request.transport, request.activity
-            peer = request.key[3] if request.key else request.peer
+            peer = request.key[3] if request.key else getattr(request, "peer", None)
         frame = frame.f_back
     if outer is not None:
         return ActiveCall(_describe_call(outer, comm), location(frame), comm, comm.transport)

@@ -79,7 +79,6 @@ class TlsRequest:
     def __init__(self, transport: Any, x: Array, peer: int | None, tag: int, activity: str, receives: bool):
         """transport: an MpiTransport with a route. peer: a rank of the transport; None receives from any rank."""
         self.transport, self.activity, self._ended = transport, activity, False
-        self.peer = peer
         self.key = None if peer is None else (activity, 0, x.nbytes, peer, tag)
         self._route: Route = transport.route
         self._network, self._nbytes = self._route.network, x.nbytes
