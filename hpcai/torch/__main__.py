@@ -22,7 +22,7 @@ from hpcai.comm.launch.launcher import launch
 from hpcai.core.arguments import Parser, argument, whole
 from hpcai.core.text import one_line
 from hpcai.errors import HpcaiError, LaunchError, UsageError
-from hpcai.torch import backends, compare, cuda_as_cpu, program, start, threads, versions
+from hpcai.torch import backends, compare, cuda_as_cpu, ending, program, spawn, start, threads, versions
 from hpcai.torch.compressed import by_name
 from hpcai.torch.program import UserProgram
 
@@ -125,20 +125,26 @@ def _run(world: Communicator, options: argparse.Namespace) -> None:
     user_program: UserProgram = options.program
     backends.replace_all(options.backend, nccl_too=options.cuda_as_cpu)
     if options.cuda_as_cpu:
-        cuda_as_cpu.install()
+        cuda_as_cpu.install(world.split_by_node().size)
         say("tensors and models that the program puts on a GPU stay on the CPU")
-    program.behave_as_under_torchrun()
+    program.print_lines_at_once()
     program.warn_if_ranks_train_alone(world)
-    program.spawn_on_ranks(world)
-    if option := user_program.local_rank_option() or ("--local_rank" if options.pass_local_rank else ""):
-        say(f"each rank's program gets {option}, as from torch.distributed.launch")
+    option = user_program.local_rank_option()
+    if options.pass_local_rank:
+        option = option or "--local_rank"
         user_program = user_program._replace(arguments=[f"{option}={os.environ['LOCAL_RANK']}", *user_program.arguments])
+    elif option:
+        program.pass_local_rank_to_parsers(option)
+    if option:
+        say(f"each rank's program gets {option}, as from torch.distributed.launch")
     if options.compress or options.symmetric:
         has_hooked = program.hook_every_model(options.compress or "none", options.symmetric)
         atexit.register(lambda: has_hooked() or say(UNUSED_HOOK))
     if options.compress not in (None, "none"):
         say(f"DDP models compress gradients with {options.compress}; the program's checkpoints do not hold the residuals")
-    user_program.run()
+    with ending.supervised():
+        spawn.install(world)
+        user_program.run()
     if not backends.has_made_group():
         say("warning: hpcai carried nothing: the ranks made no process group, and processes that they start use Gloo")
 

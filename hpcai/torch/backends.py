@@ -31,6 +31,8 @@ from hpcai.comm.launch.launcher import launch
 from hpcai.core.text import counted
 from hpcai.errors import LaunchError
 from hpcai.torch import start
+from hpcai.torch.group import waits_limited
+from hpcai.torch.work import seconds
 
 UNNAMED = "undefined"
 """PyTorch's name for the backend of a group for which the program named none."""
@@ -51,12 +53,14 @@ class _Replacement:
     names: the backends that `carrier` replaces. pid: this process; its forked children are no ranks, and replace nothing.
     announces: whether rank 0 prints what was replaced. printed: the lines so far, each of which is printed once.
     listeners: functions to call after the program has made its first group. has_group: whether it has made one.
+    has_mpi_order: whether the default group numbers all ranks as MPI does.
     """
 
     def __init__(self) -> None:
         self.names: set[str] = set()
         self.carrier, self.pid, self.announces = "hpcai", os.getpid(), False
         self.has_group = False
+        self.has_mpi_order = True
         self.printed: set[str] = set()
         self.listeners: list[Callable[[], object]] = []
 
@@ -179,7 +183,13 @@ def _carrier(asked: str, arguments: dict[str, Any]) -> str:
         store, arguments["group_rank"], arguments["group_size"] = start.rendezvous_by_mpi("", arguments["timeout"])
         arguments["store"] = dist.PrefixStore("default_pg", store)
     world = start.all_ranks()
-    return _replacement.carrier if _position(arguments) == (world.rank, world.size) else "gloo"
+    rank, size = _position(arguments)
+    if size != world.size:
+        return "gloo"
+    if not arguments["global_ranks_in_group"]:
+        with waits_limited(world, seconds(start.resolved(arguments["timeout"]))):
+            _replacement.has_mpi_order = start.has_mpi_order(rank, world)
+    return _replacement.carrier if _replacement.has_mpi_order and rank == world.rank else "gloo"
 
 
 def _for_cpu(asked: str) -> str:

@@ -1,61 +1,276 @@
 """`--cuda-as-cpu`: runs a DistributedDataParallel program that names CUDA devices, as most do, on a node without a GPU.
 
-Only the placement changes. `torch.cuda.is_available()` stays False, so PyTorch switches off CUDA's autocast and GradScaler.
-Streams, events, CUDA graphs, SyncBatchNorm and device meshes of "cuda" still fail.
+The node pretends to have a GPU for each of its ranks. All memory is the CPU's, but each storage remembers the GPU on which the
+program believes it to be, so a move copies exactly when it would with real GPUs. `torch.cuda.is_available()` stays False, so
+PyTorch switches off CUDA's autocast and GradScaler. Streams, events, CUDA graphs, SyncBatchNorm and device meshes of "cuda" fail.
 """
 
 from __future__ import annotations
 
+import collections
+import contextlib
 import functools
 import inspect
-from collections.abc import Callable, Mapping, Sequence
+import sys
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 from torch.overrides import TorchFunctionMode
+from torch.utils import _device as default_device
 
 CPU = torch.device("cpu")
 BEFORE_CUDA_LOADER = 19
 """The priority of the function that loads saved CUDA tensors. PyTorch's own function has 20."""
+
+FRAMEWORKS = ("torch", "hpcai", "accelerate", "transformers", "lightning", "lightning_fabric", "pytorch_lightning")
+"""Packages that would start CUDA if they counted a device. They get PyTorch's own answers."""
+
+MOVES = (torch.Tensor.to, torch.Tensor.cuda, torch.Tensor.cpu, torch.Tensor.type_as, torch.as_tensor, torch.asarray)
+"""The functions that copy their first argument only if its device or its dtype changes."""
+
+
+class _Gpus:
+    """The pretended GPUs. devices: for each GPU a CPU device, known by its identity. current: the program's current GPU."""
+
+    def __init__(self) -> None:
+        self.devices: dict[int, torch.device] = collections.defaultdict(lambda: torch.device("cpu"))
+        self.current = 0
+
+    def named(self, device: Any) -> int | None:
+        """Return the GPU that an argument names by its number, its name or a torch.device; None for anything else."""
+        if type(device) is int:
+            return device
+        if not isinstance(device, (str, torch.device)):
+            return None
+        kind, _, index = str(device).partition(":")
+        if kind == "cuda":
+            return int(index) if index else self.current
+        return next((gpu for gpu, known in list(self.devices.items()) if known is device), None)
+
+    def select(self, device: Any) -> None:
+        """Make a GPU the current one. None and negative numbers change nothing."""
+        if (gpu := self.named(device)) is not None and gpu >= 0:
+            self.current = gpu
+
+    @contextlib.contextmanager
+    def selected(self, device: Any) -> Iterator[None]:
+        """Make a GPU the current one within this context."""
+        before = self.current
+        self.select(device)
+        try:
+            yield
+        finally:
+            self.current = before
+
+
+_gpus = _Gpus()
+
+
+def _storage(tensor: Any) -> Any:
+    """Return the storage of a dense tensor on the CPU; None for anything else."""
+    if type(tensor) not in (torch.Tensor, torch.nn.Parameter) or not tensor.is_cpu:
+        return None
+    try:
+        return tensor.untyped_storage()
+    except (RuntimeError, NotImplementedError):  # sparse, or within vmap
+        return None
+
+
+def _gpu_of(tensor: Any) -> int | None:
+    return getattr(_storage(tensor), "pretended_gpu", None)
+
+
+def _flat(arguments: Sequence[Any]) -> Iterator[Any]:
+    for argument in arguments:
+        if isinstance(argument, (list, tuple)) and argument and isinstance(argument[0], torch.Tensor):
+            yield from argument
+        else:
+            yield argument
+
+
+def _place(outputs: Any, gpu: int, inputs: Sequence[Any] = ()) -> None:
+    """Record that a function's outputs are on this GPU, except those that are its inputs or views of them."""
+    for output in _flat([outputs]):
+        storage = _storage(output)
+        if storage is not None and not any(storage is _storage(each) for each in inputs):
+            storage.pretended_gpu = gpu
 
 
 class _OnCpu(TorchFunctionMode):
     """Replaces CUDA devices in the arguments of PyTorch's functions, on the thread that entered it."""
 
     def __torch_function__(self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None) -> Any:
-        if func is torch.Tensor.cuda or func is torch.Tensor.pin_memory:
-            return args[0]
-        if func is torch.device and args and _is_cuda(args[0]):
-            return CPU
-        if func is torch.Tensor.to and len(args) > 1 and _is_cuda(args[1]):
-            args = (args[0], CPU, *args[2:])
-        elif func is torch._C._nn._parse_to and args and _is_cuda(args[0]):  # Module.to
-            args = (CPU, *args[1:])
-        if kwargs and _is_cuda(kwargs.get("device")):
-            kwargs = {**kwargs, "device": CPU}
-        if kwargs and kwargs.get("pin_memory"):
-            kwargs = {**kwargs, "pin_memory": False}
-        return func(*args, **kwargs or {})
+        kwargs = kwargs or {}
+        if torch.compiler.is_compiling():
+            return _on_cpu(func, args, kwargs)
+        if func is torch.device:
+            return _device(args, kwargs)
+        if func is torch._C._nn._parse_to:  # Module.to
+            gpu = _target(args, kwargs)
+            device, *rest = _on_cpu(func, args, kwargs)
+            return (device if gpu is None else _gpus.devices[gpu], *rest)
+        if func is torch.Tensor.pin_memory:
+            return args[0].clone()
+        if args and func in MOVES:
+            return _move(func, args, kwargs)
+
+        outputs = _on_cpu(func, args, kwargs)
+        inputs = [each for each in _flat([*args, *kwargs.values()]) if isinstance(each, torch.Tensor)]
+        if kwargs.get("device") is not None:
+            gpu = _gpus.named(kwargs["device"])
+        elif default_device.CURRENT_DEVICE is not None and func in default_device._device_constructors():
+            gpu = _gpus.named(default_device.CURRENT_DEVICE)
+        else:
+            gpu = next((gpu for gpu in map(_gpu_of, inputs) if gpu is not None), None)
+        if gpu is None:
+            return outputs
+        if isinstance(outputs, torch.device):  # Tensor.device
+            return _gpus.devices[gpu]
+        _place(outputs, gpu, inputs)
+        return outputs
 
 
 def _is_cuda(device: Any) -> bool:
-    """Return whether an argument names a CUDA device: by its number, its name or a torch.device."""
     return type(device) is int or (isinstance(device, (str, torch.device)) and str(device).startswith("cuda"))
 
 
-def install() -> None:
-    """Keep all tensors on the CPU from now on."""
+def _on_cpu(func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+    """Call a function of PyTorch with the CPU in place of CUDA devices."""
+    if func is torch.Tensor.cuda or func is torch.Tensor.pin_memory:
+        return args[0]
+    if func is torch.device and args and _is_cuda(args[0]):
+        return CPU
+    if func is torch.Tensor.to and len(args) > 1 and _is_cuda(args[1]):
+        args = (args[0], CPU, *args[2:])
+    elif func is torch._C._nn._parse_to and args and _is_cuda(args[0]):
+        args = (CPU, *args[1:])
+    if _is_cuda(kwargs.get("device")):
+        kwargs = {**kwargs, "device": CPU}
+    if kwargs.get("pin_memory"):
+        kwargs = {**kwargs, "pin_memory": False}
+    return func(*args, **kwargs)
+
+
+def _device(args: Sequence[Any], kwargs: Mapping[str, Any]) -> torch.device:
+    """Return what `torch.device` returns for these arguments."""
+    gpu = _gpus.named(args[0] if args else kwargs.get("type", kwargs.get("device")))
+    if gpu is None:
+        return torch.device(*args, **kwargs)
+    index = args[1] if len(args) > 1 else kwargs.get("index")
+    return _gpus.devices[gpu if index is None else index]
+
+
+def _destination(args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+    """Return the device or the tensor that the arguments of `to` name; None if they name neither."""
+    destination = kwargs.get("device", args[0] if args else None)
+    return destination if isinstance(destination, (int, str, torch.device, torch.Tensor)) else None
+
+
+def _target(args: Sequence[Any], kwargs: Mapping[str, Any]) -> int | None:
+    """Return the GPU that the arguments of `to` name; None if they name none."""
+    destination = _destination(args, kwargs)
+    return _gpu_of(destination) if isinstance(destination, torch.Tensor) else _gpus.named(destination)
+
+
+def _move(func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+    """Call one of MOVES, and copy if the tensor changes its pretended device."""
+    source, *options = args
+    origin = _gpu_of(source)
+    if _destination(options, kwargs) is not None:
+        gpu = _target(options, kwargs)
+    elif func is torch.Tensor.cuda:
+        gpu = _gpus.current
+    else:
+        gpu = None if func is torch.Tensor.cpu else origin
+    moved = _on_cpu(func, args, kwargs)
+    storage = _storage(moved)
+    if storage is None:
+        return moved
+    is_alias = storage is _storage(source) or not isinstance(source, torch.Tensor)  # an array may lend its memory
+    if is_alias and gpu != origin:
+        moved = moved.clone()
+    if gpu is not None:
+        _place(moved, gpu)
+    return moved
+
+
+def install(count: int) -> None:
+    """Keep all tensors on the CPU from now on. count: the number of GPUs to pretend."""
     _OnCpu().__enter__()
-    torch.cuda.set_device = lambda device: None  # torch.compile needs another function for each name
+    _enter_on_new_threads()
+    torch.cuda.set_device = lambda device: _gpus.select(device)  # torch.compile needs another function for each name
     torch.cuda.synchronize = lambda device=None: None
-    torch.cuda.current_device = lambda: 0
+    torch.cuda.current_device = lambda: _gpus.current
+    torch.cuda.reset_peak_memory_stats = lambda device=None: None
+    torch.cuda.device.__init__ = lambda self, device: setattr(self, "idx", device)  # type: ignore[method-assign]
+    torch.cuda.device.__enter__ = _enter_device  # type: ignore[method-assign]
+    torch.cuda.device.__exit__ = lambda self, *error: _gpus.select(self.prev_idx)  # type: ignore[method-assign,assignment]
+    _answer_program(torch.cuda, "device_count", lambda: count)
+    accelerator_answers: dict[str, Callable[..., Any]] = {
+        "device_count": lambda: count,
+        "current_accelerator": lambda check_available=False: _gpus.devices[_gpus.current],
+        "current_device_index": lambda: _gpus.current,
+        "set_device_index": _gpus.select,
+        "device_index": _gpus.selected,
+        "synchronize": lambda device=None: None,
+    }
+    for name, answer in accelerator_answers.items():
+        if hasattr(torch.accelerator, name):
+            _answer_program(torch.accelerator, name, answer)
     DistributedDataParallel.__init__ = _without(DistributedDataParallel.__init__, "device_ids", "output_device")
     dist.init_process_group = _without(dist.init_process_group, "device_id")
-    torch.serialization.register_package(
-        BEFORE_CUDA_LOADER, lambda storage: None, lambda storage, location: storage if _is_cuda(location) else None
-    )
+    _load_on_cpu()
+
+
+def _enter_device(context: Any) -> None:
+    context.prev_idx = _gpus.current
+    _gpus.select(context.idx)
+
+
+def _enter_on_new_threads() -> None:
+    """Replace devices on the program's threads too, such as one that prefetches batches."""
+    thread_class: Any = threading.Thread
+    bootstrap = thread_class._bootstrap_inner
+
+    def bootstrap_on_cpu(thread: threading.Thread) -> None:
+        with contextlib.nullcontext() if thread.name.startswith("hpcai") else _OnCpu():
+            bootstrap(thread)
+
+    thread_class._bootstrap_inner = bootstrap_on_cpu
+
+
+def _answer_program(module: Any, name: str, answer: Callable[..., Any]) -> None:
+    """Replace a function of PyTorch for all callers but FRAMEWORKS."""
+    original = getattr(module, name)
+
+    @functools.wraps(original, updated=())
+    def called(*args: Any, **kwargs: Any) -> Any:
+        package = sys._getframe(1).f_globals.get("__name__", "").partition(".")[0]
+        return (original if package in FRAMEWORKS else answer)(*args, **kwargs)
+
+    setattr(module, name, called)
+
+
+def _load_on_cpu() -> None:
+    """Let `torch.load` read CUDA tensors, and accept a GPU as `map_location`."""
+
+    def restore(storage: Any, location: str) -> Any:
+        if (gpu := _gpus.named(location)) is None:
+            return None
+        storage.pretended_gpu = gpu
+        return storage
+
+    def by_name(map_location: Any) -> Any:
+        gpu = _gpus.named(map_location)
+        return restore_location(map_location if gpu is None else f"cuda:{gpu}")
+
+    restore_location = torch.serialization._get_restore_location
+    torch.serialization._get_restore_location = by_name
+    torch.serialization.register_package(BEFORE_CUDA_LOADER, lambda storage: None, restore)
 
 
 def _without(function: Callable[..., Any], *names: str) -> Any:

@@ -2,35 +2,36 @@
 
 from __future__ import annotations
 
+import argparse
+import builtins
 import collections
 import functools
 import importlib.util
 import inspect
 import io
 import os
+import pkgutil
 import re
 import runpy
 import socket
 import sys
-import threading
 import traceback
+import types
 import weakref
 from collections.abc import Callable, Sequence
+from importlib.machinery import SourceFileLoader, SourcelessFileLoader
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import torch
-import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch.launcher import launch
-from hpcai.comm.watchdog.timeouts import ENDLESS_S
-from hpcai.core.text import counted, short_repr
+from hpcai.core.text import short_repr
 from hpcai.errors import UsageError
 from hpcai.torch import backends, start
-from hpcai.torch.group import ProcessGroupHpcai, waits_limited
+from hpcai.torch.group import ProcessGroupHpcai
 from hpcai.torch.hooks import hook
 
 LAUNCHERS = re.compile(r"torchrun|accelerate|deepspeed|torch\.distributed\.(run|launch)|accelerate\.commands\.\w+")
@@ -38,6 +39,19 @@ LAUNCHERS = re.compile(r"torchrun|accelerate|deepspeed|torch\.distributed\.(run|
 
 LOCAL_RANK_OPTION = re.compile(r"""add_argument\([^)]*?["'](--local[-_]rank)["']""")
 """Finds the option by which torch.distributed.launch told a program its rank on the node."""
+
+TORCHRUN_DEFAULTS = {
+    "ROLE_NAME": "default",
+    "TORCHELASTIC_ERROR_FILE": "",
+    "TORCHELASTIC_MAX_RESTARTS": "0",
+    "TORCHELASTIC_RESTART_COUNT": "0",
+    "TORCHELASTIC_SIGNALS_TO_HANDLE": "SIGTERM,SIGINT,SIGHUP,SIGQUIT",
+    "TORCH_NCCL_ASYNC_ERROR_HANDLING": "1",
+}
+"""Variables that torchrun sets to constants, and that the user may set instead."""
+
+_replaced_mains: list[types.ModuleType] = []
+"""Keeps the command's own module alive."""
 
 
 class UserProgram(NamedTuple):
@@ -55,7 +69,7 @@ class UserProgram(NamedTuple):
             raise UsageError(f"expected a module after -m, got {short_repr(self.name)}, which Python does not find")
         if re.fullmatch(r"python[\d.]*", os.path.basename(self.name)):
             raise UsageError(f"expected a training program, got {self.name}: this command starts Python itself, so omit it")
-        if not self.is_module and not os.path.isfile(self.name):
+        if not self.is_module and not os.path.isfile(self.name) and not os.path.isfile(os.path.join(self.name, "__main__.py")):
             raise UsageError(f"expected a Python file, got {short_repr(self.name)}, which is no file; for a module use -m")
         if not self.is_module and not os.access(self.name, os.R_OK):
             raise UsageError(f"expected a Python file, got {short_repr(self.name)}, which you may not read")
@@ -64,25 +78,44 @@ class UserProgram(NamedTuple):
 
     def local_rank_option(self) -> str:
         """Return the script's option for the local rank if the script does not read LOCAL_RANK; else an empty text."""
-        source = "" if self.is_module else Path(self.name).read_text(errors="replace")
+        source = "" if self.is_module or os.path.isdir(self.name) else Path(self.name).read_text(errors="replace")
         source = re.sub(r"(?m)^\s*#.*$", "", source)
         found = LOCAL_RANK_OPTION.search(source)
         return found[1] if found and "LOCAL_RANK" not in source else ""
 
     def run(self) -> None:
         """Run the program as `python` would."""
+        main = types.ModuleType("__main__")
+        vars(main).update(__builtins__=builtins, __annotations__={})
+        _replaced_mains.append(sys.modules["__main__"])
+        sys.modules.update(__main__=main, __mp_main__=main)  # for good: threads and exit functions may pickle its classes
         sys.argv = [self.name, *self.arguments]
         try:
             if self.is_module:
-                runpy.run_module(self.name, run_name="__main__", alter_sys=True)
+                sys.argv[0] = "-m"
+                runpy._run_module_as_main(self.name)  # type: ignore[attr-defined]
             else:
-                sys.path[: 0 if sys.flags.safe_path else 1] = [os.path.dirname(os.path.realpath(self.name))]
-                runpy.run_path(os.path.abspath(self.name), run_name="__main__")
+                _run_path(os.path.abspath(self.name), main)
         except Exception as error:
             frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
             if frames[-1].f_globals.get("__name__") == "torch.cuda" and not backends.has_gpu():
                 error.add_note("The program asks for a GPU, and PyTorch finds none: put --cuda-as-cpu before the program.")
             raise
+
+
+def _run_path(path: str, main: types.ModuleType) -> None:
+    """Run a script, a compiled script, or a folder or archive with a __main__.py, in this module."""
+    is_archive = pkgutil.get_importer(path) is not None
+    sys.path[: 0 if sys.flags.safe_path else 1] = [path if is_archive else os.path.dirname(os.path.realpath(path))]
+    if is_archive:
+        runpy._run_module_as_main("__main__", alter_argv=False)  # type: ignore[attr-defined]
+    elif path.endswith(".pyc"):
+        loader = SourcelessFileLoader("__main__", path)
+        vars(main).update(__file__=path, __cached__=None, __loader__=loader)
+        loader.exec_module(main)
+    else:
+        vars(main).update(__file__=path, __cached__=None, __loader__=SourceFileLoader("__main__", path))
+        exec(compile(Path(path).read_bytes(), path, "exec", dont_inherit=True), vars(main))
 
 
 def _finds_module(name: str) -> bool:
@@ -106,12 +139,15 @@ def set_variables(world: Communicator) -> None:
         "ROLE_WORLD_SIZE": world.size,
         "MASTER_ADDR": address,
         "MASTER_PORT": port,
+        "TORCHELASTIC_USE_AGENT_STORE": False,  # no agent serves a store at MASTER_PORT
     }
     # With this variable Lightning reads the others. Without it Lightning reads Slurm's, which are right only under srun, where
     # Lightning also requeues the job.
     if launch().name != "srun":
         variables["TORCHELASTIC_RUN_ID"] = "none"
     os.environ.update({name: str(setting) for name, setting in variables.items()})
+    for name, setting in TORCHRUN_DEFAULTS.items():
+        os.environ.setdefault(name, setting)
     if not backends.has_gpu() and len(set(collections.Counter(firsts).values())) == 1:
         # The defaults of Lightning's Trainer, which otherwise takes one CPU device, so that each rank trains alone.
         os.environ.setdefault("PL_TRAINER_DEVICES", str(node.size))
@@ -124,17 +160,23 @@ def _free_port(address: str) -> int:
         return listener.getsockname()[1]
 
 
-def behave_as_under_torchrun() -> None:
-    """Print each line at once, and let the program's threads, such as a logger's, fail without ending the job."""
+def print_lines_at_once() -> None:
+    """Write each line of stdout at once, as under torchrun, which starts `python -u`."""
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True)
-    end_job = threading.excepthook
 
-    def on_error(args: threading.ExceptHookArgs) -> None:
-        is_ours = args.thread is not None and args.thread.name.startswith("hpcai")
-        (end_job if is_ours else threading.__excepthook__)(args)
 
-    threading.excepthook = on_error
+def pass_local_rank_to_parsers(option: str) -> None:
+    """Give the option, with the rank on the node, to each parser of argparse that has it, also to a subcommand's."""
+    parse = argparse.ArgumentParser.parse_known_args
+
+    @functools.wraps(parse)
+    def parse_known_args(parser: argparse.ArgumentParser, args: Any = None, namespace: Any = None) -> Any:
+        if option in parser._option_string_actions:
+            args = [f"{option}={os.environ['LOCAL_RANK']}", *(sys.argv[1:] if args is None else args)]
+        return parse(parser, args, namespace)
+
+    argparse.ArgumentParser.parse_known_args = parse_known_args  # type: ignore[method-assign,assignment]
 
 
 def warn_if_ranks_train_alone(world: Communicator) -> None:
@@ -148,56 +190,6 @@ def warn_if_ranks_train_alone(world: Communicator) -> None:
 
     if world.rank == 0 and world.size > 1:
         backends.after_first_group(register_optimizer_step_pre_hook(warn).remove)
-
-
-def _shared_argument(arguments: Sequence[Any]) -> str:
-    """Name an argument by which spawned processes would communicate; empty if there is none."""
-    for argument in arguments:
-        tensors = argument.parameters() if isinstance(argument, torch.nn.Module) else [argument]
-        if any(isinstance(tensor, torch.Tensor) and tensor.is_shared() and not tensor.is_cuda for tensor in tensors):
-            return "a tensor in shared memory"
-        if type(argument).__module__.startswith(("multiprocessing.", "torch.multiprocessing.")):
-            return f"a {type(argument).__name__} of multiprocessing"
-    return ""
-
-
-def spawn_on_ranks(world: Communicator) -> None:
-    """Make torch.multiprocessing.spawn call its function on the ranks: processes that it started could not use MPI.
-
-    A call after the program has made a process group, or with join=False, starts helpers rather than ranks and is left alone.
-    """
-    spawn, pid = torch.multiprocessing.spawn, os.getpid()
-
-    @functools.wraps(spawn)
-    def called(fn: Callable[..., Any], args: Sequence[Any] = (), nprocs: int = 1, join: bool = True, *more: Any, **named: Any):
-        if dist.is_initialized() or not join or os.getpid() != pid:
-            return spawn(fn, args, nprocs, join, *more, **named)
-        if nprocs not in (world.size, int(os.environ["LOCAL_WORLD_SIZE"])):
-            error = UsageError(
-                f"the program spawns {counted(nprocs, 'process', 'processes')}, but MPI started {counted(world.size, 'rank')}. "
-                f"The ranks replace these processes: start with {backends.command(nprocs)}"
-            )
-            error.everywhere = True
-            raise error
-        if world.size > 1 and (shared := _shared_argument(args)):
-            error = UsageError(
-                f"the program gives its spawned processes {shared}, but the ranks that replace them share no memory or queues: "
-                "use torch.distributed in its place, or start the program with python alone"
-            )
-            error.everywhere = True
-            raise error
-        start.meet_by_mpi_instead_of_urls()
-        if world.rank == 0:
-            backends.say("the ranks replace the processes of torch.multiprocessing.spawn; the code around it runs on every rank")
-        start.all_ranks().barrier()
-        fn(world.rank if nprocs == world.size else int(os.environ["LOCAL_RANK"]), *args)
-        if dist.is_initialized():  # the group would have ended with the processes
-            dist.destroy_process_group()
-        with waits_limited(start.all_ranks(), ENDLESS_S):
-            world.barrier()
-        return None
-
-    torch.multiprocessing.spawn = called
 
 
 def hook_every_model(compress: str, symmetric: bool) -> Callable[[], bool]:

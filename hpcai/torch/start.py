@@ -25,7 +25,7 @@ from hpcai.comm.launch.launcher import launch
 from hpcai.comm.watchdog import timeouts
 from hpcai.core import environment
 from hpcai.errors import LaunchError
-from hpcai.torch import background, versions
+from hpcai.torch import background, ended_peers, versions
 from hpcai.torch.group import ProcessGroupHpcai, entered, waits_limited
 from hpcai.torch.work import seconds
 
@@ -39,6 +39,9 @@ _exported: list[bool] = []
 
 ignoring_master_addr: set[int] = set()
 """The ID of this process, if its ranks meet through MPI even though MASTER_ADDR is set. Forked children have other IDs."""
+
+before_meeting: list[Callable[[], object]] = []
+"""Functions to call before all ranks meet to make the default group."""
 
 
 def register() -> None:
@@ -114,6 +117,7 @@ def _create(options: Any, _: Any) -> ProcessGroupHpcai:
     group.set_timeout(options.timeout)
     if not members:
         versions.check(world)
+        ended_peers.start_watching()
         atexit.register(background.wait_for_submitted)  # runs before hpcai tells the others that this rank has ended
     return group
 
@@ -133,11 +137,26 @@ def _require_same_rank(rank: int, size: int, world: Communicator) -> None:
     )
 
 
-def _check_rank_arguments(arguments: Mapping[str, str], world: Communicator) -> None:
-    """Check the rank and size that `init_process_group` was given, or else RANK and WORLD_SIZE, against MPI."""
+def _asked_position(arguments: Mapping[str, str], world: Communicator) -> tuple[int, int]:
+    """Return the rank and size that `init_process_group` was given, or else RANK and WORLD_SIZE, or else MPI's."""
     rank = arguments.get("rank", os.environ.get("RANK", world.rank))
     size = arguments.get("world_size", os.environ.get("WORLD_SIZE", world.size))
-    _require_same_rank(int(rank), int(size), world)
+    return int(rank), int(size)
+
+
+def _url_arguments(url: str) -> dict[str, str]:
+    return _query_to_dict(url.partition("?")[2])
+
+
+def has_mpi_order(rank: int, world: Communicator) -> bool:
+    """Return whether a default group of MPI's size numbers the ranks as MPI does. Collective.
+
+    Raises: LaunchError if the ranks' numbers are no permutation of MPI's.
+    """
+    ranks = world.allgather_object(rank)
+    if sorted(ranks) != list(range(world.size)):
+        _require_same_rank(rank, world.size, world)
+    return ranks == list(range(world.size))
 
 
 def _rendezvous(url: str, timeout: timedelta = dist.default_pg_timeout, **kwargs: Any) -> Iterator[tuple[Any, int, int]]:
@@ -150,22 +169,27 @@ def _rendezvous(url: str, timeout: timedelta = dist.default_pg_timeout, **kwargs
         by_mpi = launch().name not in ("", "srun")  # srun may start torchrun, or ranks for NCCL without MPI
         if by_mpi and "TORCHELASTIC_RUN_ID" not in os.environ:
             # Also for other backends, so that an error on one rank ends the others, which would wait.
-            _check_rank_arguments({}, all_ranks())
+            world = all_ranks()
+            rank, size = _asked_position({}, world)
+            if size >= world.size:
+                _require_same_rank(rank, size, world)
         yield from _env_rendezvous_handler(url, timeout, **kwargs)
-        return
-    yield rendezvous_by_mpi(url, timeout)
+    elif "MASTER_ADDR" in os.environ and _asked_position(_url_arguments(url), all_ranks())[1] < all_ranks().size:
+        yield from _env_rendezvous_handler(url, timeout, **kwargs)  # a team of some ranks
+    else:
+        yield rendezvous_by_mpi(url, timeout)
 
 
+@functools.cache
 def meet_by_mpi_instead_of_urls() -> None:
-    """Let ranks with MPI's rank and size meet through MPI, whichever `tcp://` or `file://` the program names.
+    """Let groups of MPI's size meet through MPI, whichever `tcp://` or `file://` the program names.
 
-    Ranks that replace spawned processes each choose their own port or file, and would never meet there.
+    A program that spawns may name localhost or a local file, where ranks on several nodes would never meet.
     """
 
     def handler(original: Any, url: str, timeout: timedelta = dist.default_pg_timeout, **kwargs: Any) -> Iterator[Any]:
-        query = _query_to_dict(url.partition("?")[2])
         is_rank = os.getpid() in ignoring_master_addr
-        if is_rank and (query.get("rank"), query.get("world_size")) == (str(all_ranks().rank), str(all_ranks().size)):
+        if is_rank and _url_arguments(url).get("world_size") == str(all_ranks().size):
             yield rendezvous_by_mpi(url, timeout)
         else:
             yield from original(url, timeout=timeout, **kwargs)
@@ -177,9 +201,13 @@ def meet_by_mpi_instead_of_urls() -> None:
 def rendezvous_by_mpi(url: str, timeout: timedelta) -> tuple[Any, int, int]:
     """Return the store, rank and size of all ranks. Raises: LaunchError if the URL or the variables contradict MPI."""
     world = all_ranks()
-    _check_rank_arguments(_query_to_dict(url.partition("?")[2]), world)
+    rank, size = _asked_position(_url_arguments(url), world)
+    if size != world.size or os.getpid() not in ignoring_master_addr:  # the command gives another order of ranks to Gloo
+        _require_same_rank(rank, size, world)
+    for callback in before_meeting:
+        callback()
     with waits_limited(world, seconds(resolved(timeout))):
-        return _store(world, timeout), world.rank, world.size
+        return _store(world, timeout), rank, size
 
 
 def own_address(world: Communicator) -> str:

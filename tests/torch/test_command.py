@@ -86,7 +86,6 @@ parser = argparse.ArgumentParser()
 parser.add_argument("--local_rank", type=int, default=-1)
 arguments = parser.parse_args()
 mp.spawn(worker, args=(2,), nprocs=2)
-mp.spawn(worker, args=(4,), nprocs=4)
 """
 
 
@@ -94,10 +93,8 @@ def test_an_old_program_gets_its_local_rank_and_the_ranks_replace_its_processes(
     code, out, err = run_source(2, OLD, tmp_path, "--compress", "bf16")
     assert sorted(out.splitlines()) == ["0 0 ProcessGroupHpcai True", "1 1 ProcessGroupHpcai True"], err
     assert "each rank's program gets --local_rank" in err
-    assert code == 2
-    assert re.fullmatch(
-        "UsageError: the program spawns 4 processes, .* mpirun -n 4 python -m hpcai.torch .*", err.splitlines()[-1]
-    )
+    assert "share their parent's global variables" in err  # it has no `if __name__ == "__main__"`
+    assert code == 0
 
 
 def test_ranks_that_train_alone_are_warned_and_nccl_without_a_gpu_is_one_line(tmp_path):
@@ -134,6 +131,11 @@ def test_a_program_for_gpus_runs_on_cpus_on_request(tmp_path):
     code, _, err = run_source(1, FOR_GPUS, tmp_path, CUDA_VISIBLE_DEVICES="")
     assert code == 1
     assert err.endswith("put --cuda-as-cpu before the program.\n")
+
+
+def test_pretended_gpus_copy_and_count_as_real_ones():
+    code, _, err = run(2, "--cuda-as-cpu", FOR_TORCHRUN.with_name("pretended_gpus.py"), CUDA_VISIBLE_DEVICES="")
+    assert code == 0, err
 
 
 def test_two_versions_of_pytorch_are_one_line():
@@ -226,18 +228,3 @@ def test_torchrun_by_habit_is_one_line(monkeypatch, capsys):
 def test_wrong_programs_are_refused(program, phrase):
     with pytest.raises(runner.HpcaiError, match=phrase):
         program.check()
-
-
-def test_spawned_ranks_meet_whatever_file_each_has_chosen_and_share_no_memory(tmp_path):
-    source = f"""
-def work(rank, url, *shared):
-    dist.init_process_group("gloo", init_method=url, rank=rank, world_size=2)
-    dist.all_reduce(x := torch.ones(1))
-    assert x == 2 and os.path.isabs(__file__)
-torch.multiprocessing.spawn(work, (f"file://{tmp_path}/{{os.getpid()}}",), 2)
-os.write(1, b"met")
-torch.multiprocessing.spawn(work, ("", torch.zeros(2).share_memory_()), 2)
-"""
-    code, out, err = run_source(2, source, tmp_path)
-    assert (code != 0, out.count("met")) == (True, 2), err
-    assert "gives its spawned processes a tensor in shared memory" in err

@@ -79,6 +79,8 @@ def test_a_program_runs_with_its_import_as_it_was(comm, monkeypatch, capfd, tmp_
     (tmp_path / "beside.py").write_text("word = 'found'")
     monkeypatch.setattr(sys, "path", ["", *sys.path])
     monkeypatch.setattr(sys, "argv", ["", str(tmp_path / "train.py"), "--epochs", "3"])
+    for name in ("__main__", "__mp_main__"):
+        monkeypatch.setitem(sys.modules, name, sys.modules["__main__"])
     before = set(sys.modules)
     try:
         command.main()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import runpy
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from importlib.machinery import ModuleSpec
@@ -14,8 +13,9 @@ from hpcai.comm import job
 from hpcai.comm.watchdog.timeouts import ENDLESS_S
 from hpcai.core.text import counted
 from hpcai.errors import UsageError
-from hpcai.torch import horovod
+from hpcai.torch import ending, horovod
 from hpcai.torch.group import waits_limited
+from hpcai.torch.program import UserProgram
 
 OTHER_MODULES = ("horovod.common", "horovod.common.exceptions", "horovod.common.util")
 """Other Horovod modules from which programs import names that `horovod.torch` provides here."""
@@ -26,11 +26,9 @@ HOROVOD_VERSION = "0.28.1"
 
 def main() -> None:
     """Run the program that the command line names, with the arguments that follow. Raises: UsageError (no such file)."""
-    job.init().on_root(_check)
+    user_program = job.init().on_root(lambda: _program(sys.argv[1:]))
     install_as_horovod()
-    del sys.argv[0]
-    sys.path[0] = os.path.dirname(os.path.abspath(sys.argv[0]))
-    runpy.run_path(sys.argv[0], run_name="__main__")
+    user_program.run()
 
 
 def install_as_horovod() -> None:
@@ -71,12 +69,17 @@ def run(
         return job.init().allgather_object(output)
 
 
-def _check() -> None:
-    if len(sys.argv) < 2 or not os.path.isfile(sys.argv[1]):
-        raise UsageError(
-            f"expected python -m {horovod.__name__} PROGRAM.py ARGUMENTS; got {' '.join(sys.argv[1:]) or 'no program'}"
-        )
+def _program(words: Sequence[str]) -> UserProgram:
+    is_module = words[:1] == ["-m"]
+    if len(words) <= is_module or not (is_module or os.path.exists(words[0])):
+        error = UsageError(f"expected python -m {horovod.__name__} PROGRAM.py ARGUMENTS; got {' '.join(words) or 'no program'}")
+        error.everywhere = True
+        raise error
+    name, *arguments = words[1:] if is_module else words
+    return UserProgram(name, is_module, arguments)
 
 
 if __name__ == "__main__":
-    main()
+    job.init()
+    with ending.supervised():
+        main()

@@ -1,0 +1,30 @@
+"""Importing this module reports a missing PyTorch in one line. The package imports it first."""
+
+from __future__ import annotations
+
+import importlib.util
+import sys
+import time
+
+from hpcai.comm.launch.launcher import launch
+from hpcai.errors import LaunchError
+
+MISSING = "expected PyTorch, which this Python does not have: pip install torch"
+COMMANDS = ("hpcai.torch", "hpcai.torch.horovod")
+
+
+def _require_torch() -> None:
+    """Without PyTorch, end the commands of this package, and raise ModuleNotFoundError in programs."""
+    if importlib.util.find_spec("torch") is not None:
+        return
+    # While Python imports the packages above the module of -m, argv[0] is "-m".
+    if sys.argv[:1] == ["-m"] and (command := sys.orig_argv[-len(sys.argv)]) in COMMANDS:
+        if launch().rank == 0:
+            print(f"{command}: error: {MISSING}", file=sys.stderr, flush=True)
+        else:
+            time.sleep(1.0)  # the launcher ends all ranks when the first has ended
+        raise SystemExit(LaunchError.exit_code)
+    raise ModuleNotFoundError(f"hpcai.torch {MISSING}", name="torch")
+
+
+_require_torch()

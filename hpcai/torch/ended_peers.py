@@ -1,0 +1,71 @@
+"""Ends a wait for a rank whose program has ended.
+
+Gloo notices such a rank by its closed connections. An MPI rank stays until all ranks have ended, and only a collective of all
+ranks notices that by itself. So a rank that waits for a message, or in a smaller group, asks one rank through the watchdog.
+"""
+
+from __future__ import annotations
+
+import functools
+import sys
+import threading
+import time
+
+from hpcai.comm import checks, job
+from hpcai.comm.watchdog import stacks, watch
+
+ASK_AFTER_S = 3.0
+"""How long a rank waits without progress before it asks."""
+
+POLL_S = 1.0
+
+
+@functools.cache
+def start_watching() -> None:
+    """Start the thread that watches this rank's waits, once."""
+    threading.Thread(target=_watch, daemon=True, name="hpcai watch peers").start()
+
+
+def _watch() -> None:
+    while True:
+        time.sleep(POLL_S)
+        if watch.watch is not None and not job.survives_failures():
+            _end_hopeless_waits(watch.watch)
+
+
+def _end_hopeless_waits(watcher: watch.Watch) -> None:
+    """Let waits for an ended rank time out now."""
+    for call in _long_waits(watcher):
+        since = call.comm.waiting_since
+        rank = _rank_to_ask(call, watcher.size)
+        if rank is None or not _has_ended(watcher.ask([rank])[rank]):
+            continue
+        if since and call.comm.waiting_since == since:
+            call.comm.limit_waits(ASK_AFTER_S)
+
+
+def _long_waits(watcher: watch.Watch) -> list[stacks.ActiveCall]:
+    family = list(watcher.family)
+    began_before = time.monotonic() - ASK_AFTER_S
+    waiting = [comm for comm in family if 0 < comm.waiting_since < began_before]
+    if not waiting:
+        return []
+    calls = [stacks.current(frame, family) for frame in sys._current_frames().values()]
+    return [call for call in calls if call is not None and call.comm in waiting]
+
+
+def _rank_to_ask(call: stacks.ActiveCall, world_size: int) -> int | None:
+    """Return a message's peer, or in a collective the next member: some waiting member precedes an ended one."""
+    ranks = call.transport.ranks
+    if call.peer is not None:
+        return ranks[call.peer]
+    is_message = call.text in ("a send", "a receive")
+    if (len(ranks) == 2) if is_message else (len(ranks) < world_size):
+        return ranks[(call.transport.rank + 1) % len(ranks)]
+    return None
+
+
+def _has_ended(answer: watch.RankAnswer) -> bool:
+    leaving = checks.describe("leave", None, "", 0, 0)
+    calls = answer.snapshot["calls"] if answer.snapshot else []
+    return any(call["text"] == leaving for call in calls)

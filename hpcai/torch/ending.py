@@ -1,0 +1,214 @@
+"""Ends a rank's program as torchrun would: its threads and exit functions finish, and then a failure ends all ranks."""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import os
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from typing import Any, NoReturn
+
+from hpcai.comm import job
+from hpcai.comm.transport.mpi import library
+from hpcai.comm.watchdog.timeouts import ENDLESS_S
+from hpcai.core.output import flush
+from hpcai.errors import HpcaiError
+
+OTHER_RANKS_GRACE_S = 5.0
+"""How long the other ranks may go on after this rank's program has ended with a failure."""
+
+CLEANUP_GRACE_S = 30.0
+"""How long a program's threads and exit functions may run after an uncaught exception."""
+
+MPI_LIFECYCLE = ("Init", "Init_thread", "Finalize")
+
+_exit = os._exit
+
+
+class ImmediateExit(BaseException):
+    """`os._exit` in a function that stands for a process of its own."""
+
+    def __init__(self, code: int):
+        super().__init__(code)
+        self.code = code
+
+
+class _Ending:
+    """The state of this rank's end.
+
+    pid: the rank's process; forked children end as usual. has_raised: whether the program had an uncaught exception.
+    in_worker: whether `os._exit` ends only a spawned function. finished: set after the program's exit functions.
+    release: if other ranks wait for this rank's orders, the function that ends them.
+    mpi_functions: mpi4py's own functions of MPI_LIFECYCLE.
+    """
+
+    def __init__(self) -> None:
+        self.pid = 0
+        self.has_raised = False
+        self.in_worker = False
+        self.finished = threading.Event()
+        self.release: Callable[[], object] | None = None
+        self.mpi_functions: dict[str, Any] = {}
+
+
+_ending = _Ending()
+
+
+@contextlib.contextmanager
+def supervised() -> Iterator[None]:
+    """Run the program within this context, once in a process and after MPI has started."""
+    _ending.pid = os.getpid()
+    _take_over_mpi_lifecycle()
+    atexit.register(_finish)  # runs after the program's exit functions, and before hpcai's
+    sys.excepthook = _deferring(sys.excepthook)
+    threading.excepthook = _sparing(threading.excepthook)
+    os._exit = _exit_immediately  # type: ignore[assignment]
+    try:
+        yield
+    except SystemExit as stop:
+        if code := exit_code(stop):
+            _abort_after_program(code)
+        raise
+    except BaseException:  # the program may have replaced sys.excepthook
+        _abort_after_program(1)
+        raise
+
+
+def exit_code(stop: SystemExit) -> int:
+    """Return the exit code of a process that ends by this exception."""
+    if stop.code is None:
+        return 0
+    return stop.code % 256 if isinstance(stop.code, int) else 1
+
+
+def set_release(release: Callable[[], object] | None) -> None:
+    """Declare that other ranks wait for this rank until `release` ends them, after its program. None: they wait no longer."""
+    _ending.release = release
+
+
+@contextlib.contextmanager
+def in_worker() -> Iterator[None]:
+    """Make `os._exit` raise ImmediateExit within this context."""
+    _ending.in_worker = True
+    try:
+        yield
+    finally:
+        _ending.in_worker = False
+
+
+def skip_rest_of_program() -> NoReturn:
+    """End this rank successfully: run the exit functions, but no `finally` blocks."""
+    atexit._run_exitfuncs()
+    flush()
+    _exit(0)
+
+
+def abort(code: int, reason: str) -> None:
+    """Print the reason, and end all ranks with this exit code."""
+    flush()
+    os.write(2, f"hpcai.torch: {reason}\n".encode())
+    time.sleep(0.2)  # MPICH's launcher drops what it has not read yet
+    job._abort(code)
+
+
+def start_timer(seconds: float, function: Callable[..., object], *args: Any) -> threading.Timer:
+    """Call the function after this time on a thread that does not keep the process alive."""
+    timer = threading.Timer(seconds, function, args)
+    timer.name = "hpcai watch end"
+    timer.daemon = True
+    timer.start()
+    return timer
+
+
+def _is_one_of_several() -> bool:
+    """Return whether this process is a rank whose failure must end other ranks."""
+    if os.getpid() != _ending.pid or job.survives_failures():
+        return False
+    return job.init().size > 1 or job.is_part()
+
+
+def _take_over_mpi_lifecycle() -> None:
+    """Let the program call MPI.Init and MPI.Finalize without effect: MPI runs before it starts, and until it has ended."""
+    MPI = library.load()
+    _ending.mpi_functions = {name: getattr(MPI, name) for name in MPI_LIFECYCLE}
+    MPI.Init = lambda: None
+    MPI.Init_thread = lambda required=MPI.THREAD_MULTIPLE: MPI.Query_thread()
+    MPI.Finalize = lambda: None
+
+
+def _finish() -> None:
+    if os.getpid() != _ending.pid:
+        return
+    vars(library.load()).update(_ending.mpi_functions)
+    _ending.finished.set()
+    if _ending.has_raised:
+        flush()
+        job._abort(1)
+        time.sleep(CLEANUP_GRACE_S)  # MPI_Abort may return before the launcher ends this process
+        _exit(1)
+    if _ending.release is not None:
+        _ending.release()
+
+
+def _abort_after_program(code: int) -> None:
+    """End the job with this code if it still runs OTHER_RANKS_GRACE_S after the program's exit functions."""
+
+    def wait_and_abort() -> None:
+        _ending.finished.wait()
+        time.sleep(OTHER_RANKS_GRACE_S)
+        if not library.load().Is_finalized():
+            abort(code, f"rank {job.init().rank} has ended with exit code {code}, so all ranks end")
+
+    if _is_one_of_several():
+        start_timer(0.0, wait_and_abort)
+
+
+def _deferring(end_job: Callable[..., Any]) -> Callable[..., None]:
+    """Return an excepthook that prints the program's exception at once, but ends the job only after the program's cleanup."""
+
+    def on_error(kind: type[BaseException], error: BaseException, trace: Any) -> None:
+        if isinstance(error, (HpcaiError, KeyboardInterrupt)) or not _is_one_of_several():
+            if isinstance(error, HpcaiError) and _ending.release is not None:
+                error.everywhere = False
+            _ending.release = None
+            end_job(kind, error, trace)
+            return
+        rank = job.init().rank
+        job._report(kind, error, trace, rank, f"rank {rank}")
+        _ending.has_raised = True
+        start_timer(CLEANUP_GRACE_S, abort, 1, f"rank {rank} still runs {CLEANUP_GRACE_S:g} s after its error, so all ranks end")
+
+    return on_error
+
+
+def _sparing(end_job: Callable[..., Any]) -> Callable[..., None]:
+    """Return a thread's excepthook that lets the program's threads, such as a logger's, fail without ending the job."""
+
+    def on_error(args: threading.ExceptHookArgs) -> None:
+        if args.thread is not None and args.thread.name.startswith("hpcai"):
+            end_job(args)
+        else:
+            threading.__excepthook__(args)
+
+    return on_error
+
+
+def _exit_immediately(status: int) -> None:
+    """Replace `os._exit`. A launcher takes a rank that exits without MPI_Finalize for failed, and kills the others."""
+    is_from_hpcai = sys._getframe(1).f_globals.get("__name__", "").startswith("hpcai.")
+    is_main_thread = threading.current_thread() is threading.main_thread()
+    if os.getpid() == _ending.pid and is_main_thread and not is_from_hpcai:
+        if _ending.in_worker:
+            raise ImmediateExit(status)
+        if status == 0 and not _ending.finished.is_set() and not job.survives_failures():
+            _finish()
+            job.init().limit_waits(ENDLESS_S)
+            try:
+                job.init().leave()
+            except HpcaiError as error:
+                abort(1, str(error))
+            library.load().Finalize()
+    _exit(status)

@@ -1,0 +1,305 @@
+"""torch.multiprocessing.spawn and start_processes on the ranks: processes that a rank started could not use MPI.
+
+All ranks run the program up to its first spawn. From there on the first rank is the only parent. It sends each spawned function
+with its arguments to the other ranks, which never return to the program, and all ranks call the function as new processes would.
+A program that spawns the ranks of one node has a parent on each node.
+
+A rank cannot stand for a forked process, or for one that runs beside its parent (join=False). For these the parent starts real
+processes, whose groups use Gloo.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import functools
+import os
+import pickle
+import sys
+import threading
+import time
+import traceback
+from collections.abc import Callable, Sequence
+from typing import Any, Literal, NamedTuple
+
+import numpy as np
+import torch.distributed as dist
+import torch.multiprocessing
+from torch.multiprocessing.spawn import ProcessExitedException, ProcessRaisedException
+
+from hpcai.comm.communicator import Communicator
+from hpcai.comm.launch import identity
+from hpcai.comm.watchdog.timeouts import ENDLESS_S
+from hpcai.core.text import counted
+from hpcai.errors import HpcaiError, RankMismatch, StallError, UsageError
+from hpcai.torch import backends, ending, spawn_arguments, start
+from hpcai.torch.fresh_process import Inheritance, InitialState
+from hpcai.torch.group import entered, waits_limited
+
+WORKERS_GRACE_S = 20.0
+"""How long the other workers may go on after one has failed. A rank cannot be killed alone, so then the job ends."""
+
+
+class ParentOrder(NamedTuple):
+    """A parent's message to its other ranks.
+
+    kind: "call" a function; "note" that the parent has started real processes; "resume" the program; "end".
+    """
+
+    kind: Literal["call", "note", "resume", "end"]
+    inheritance: Inheritance | None = None
+
+
+class WorkerFailure(NamedTuple):
+    """How a worker failed. Failures sort by blame: those that another worker's end has caused come last.
+
+    trace: the traceback; empty if the worker has exited with `code`.
+    """
+
+    is_consequence: bool
+    when: float
+    worker: int
+    pid: int
+    code: int
+    trace: str = ""
+
+    def exception(self) -> Exception:
+        """Return the exception that PyTorch raises in the parent."""
+        if self.trace:
+            text = f"\n\n-- Process {self.worker} terminated with the following error:\n{self.trace}"
+            return ProcessRaisedException(text, self.worker, self.pid)
+        text = f"process {self.worker} terminated with exit code {self.code}"
+        return ProcessExitedException(text, self.worker, self.pid, self.code)
+
+
+def install(world: Communicator) -> None:
+    """Replace start_processes, which spawn calls. Call it just before the program runs."""
+    module: Any = sys.modules["torch.multiprocessing.spawn"]
+    spawner = _Spawner(world, module.start_processes)
+
+    @functools.wraps(module.start_processes)
+    def start_processes(
+        fn: Callable[..., Any],
+        args: Sequence[Any] = (),
+        nprocs: int = 1,
+        join: bool = True,
+        daemon: bool = False,
+        start_method: str = "spawn",
+    ) -> Any:
+        return spawner.start(fn, args, nprocs, join, daemon, start_method)
+
+    module.start_processes = start_processes
+    torch.multiprocessing.start_processes = start_processes
+    start.before_meeting.append(spawner.resume)
+
+
+class _Spawner:
+    """Spawns on one rank.
+
+    team: the parent and the ranks that wait for its orders; None while all ranks run the program.
+    in_worker: whether a spawned function runs. missed: for each spawn that the parent has made while this rank waited, whether
+    the ranks have run it.
+    """
+
+    def __init__(self, world: Communicator, start_processes: Callable[..., Any]):
+        self.world = world
+        self.start_processes = start_processes
+        self.pid = os.getpid()
+        self.initial = InitialState()
+        self.team: Communicator | None = None
+        self.in_worker = False
+        self.missed = collections.deque[bool]()
+
+    def start(self, fn: Callable[..., Any], args: Sequence[Any], nprocs: int, join: bool, daemon: bool, method: str) -> Any:
+        """Do what start_processes does."""
+        start_real = functools.partial(self.start_processes, fn, args, nprocs, join, daemon, method)
+        if self.in_worker and _is_importing_main():
+            raise RuntimeError('it spawns outside of `if __name__ == "__main__":`')
+        is_main_thread = threading.current_thread() is threading.main_thread()
+        if self.in_worker or dist.is_initialized() or os.getpid() != self.pid or not is_main_thread:
+            return start_real()  # helpers, not ranks
+        if self.missed:
+            return None if self.missed.popleft() else start_real()
+
+        suits_ranks = join and method != "fork"
+        if self.team is None:
+            self.team = self._team_for(nprocs, suits_ranks)
+            if self.team is None:
+                backends.say(f"warning: each rank that comes here starts {counted(nprocs, 'process', 'processes')} of its own")
+                return start_real()
+            start.meet_by_mpi_instead_of_urls()
+            if self.team.rank > 0:
+                self._follow(self.team)
+                return None if self.missed.popleft() else start_real()
+            ending.set_release(self.end)
+
+        if suits_ranks and nprocs == self.team.size:
+            return self._call_on_ranks(self.team, fn, args)
+        self._permit_real_processes(self.team, nprocs)
+        _exchange(self.team, ParentOrder("note"))
+        return start_real()
+
+    def resume(self) -> None:
+        """Let the waiting ranks go on with the program, since the parent itself makes a process group with them."""
+        if not self.in_worker:
+            self._release("resume")
+
+    def end(self) -> None:
+        """End the waiting ranks."""
+        self._release("end")
+
+    def _release(self, kind: Literal["resume", "end"]) -> None:
+        if self.team is not None and self.team.rank == 0:
+            ending.set_release(None)
+            _exchange(self.team, ParentOrder(kind))
+            self.team = None
+
+    def _team_for(self, nprocs: int, suits_ranks: bool) -> Communicator | None:
+        """Return the ranks that stand for this many processes; None if the processes seem to be helpers. Raises: UsageError."""
+        for team in (self.world, self.world.split_by_node()):
+            if nprocs == team.size:
+                return team
+        if not suits_ranks:
+            return None
+        error = UsageError(
+            f"the program spawns {counted(nprocs, 'process', 'processes')}, but MPI started {counted(self.world.size, 'rank')}. "
+            f"The ranks replace these processes: start with {backends.command(nprocs or self.world.size)}"
+        )
+        error.everywhere = True
+        raise error
+
+    def _is_on_one_node(self, team: Communicator) -> bool:
+        return team.size == self.world.split_by_node().size
+
+    def _permit_real_processes(self, team: Communicator, nprocs: int) -> None:
+        """Warn that real processes replace the ranks. Raises: UsageError if they cannot."""
+        advice = 'spawn with join=True and start_method="spawn"'
+        if nprocs > 1 and identity.encrypts():
+            raise identity.refusal("Gloo in the processes that the program starts", advice)
+        if nprocs == team.size and not self._is_on_one_node(team):
+            raise UsageError(f"expected processes that ranks on several nodes can replace, got forked or unjoined ones: {advice}")
+        backends.say(
+            f"warning: rank {self.world.rank} starts the program's processes, and they use Gloo. The ranks replace only "
+            f'{team.size} processes with join=True and the start method "spawn" or "forkserver"'
+        )
+
+    def _call_on_ranks(self, team: Communicator, fn: Callable[..., Any], args: Sequence[Any]) -> None:
+        """On the parent: let all ranks of the team call the function. Raises: as torch.multiprocessing.spawn."""
+        if self.world.rank == 0:
+            backends.say("the ranks replace the spawned processes; the code before the first spawn has run on every rank")
+        dumps = spawn_arguments.shared if self._is_on_one_node(team) else spawn_arguments.copied
+        pickled = dumps((fn, args))
+        order = _exchange(team, ParentOrder("call", self.initial.inheritance()))
+        if self._is_on_one_node(team):
+            for rank in range(1, team.size):  # a file descriptor in a pickle can be fetched once
+                _send(team, dumps((fn, args)), rank)
+        else:
+            _broadcast(team, pickled)
+        if failure := self._work(team, order, pickled):
+            raise failure.exception()
+
+    def _follow(self, team: Communicator) -> None:
+        """Carry out the parent's orders. Return only to resume the program."""
+        while (order := _exchange(team, None)).kind != "resume":
+            if order.kind == "end":
+                ending.skip_rest_of_program()
+            if order.kind == "call":
+                self._work(team, order, _receive(team) if self._is_on_one_node(team) else _broadcast(team, b""))
+            self.missed.append(order.kind == "call")
+        self.team = None
+
+    def _work(self, team: Communicator, order: ParentOrder, pickled: bytes) -> WorkerFailure | None:
+        """Call the spawned function, wait for all workers, and return the first failure. Collective."""
+        assert order.inheritance is not None
+        failure = None
+        self.in_worker = True
+        try:
+            with self.initial.spawned(order.inheritance, team.rank), ending.in_worker():
+                self._call(team, pickled)
+        except (SystemExit, ending.ImmediateExit, Exception) as error:
+            failure = _failure(error, team.rank)
+        finally:
+            self.in_worker = False
+        return _join(self.world, failure)
+
+    def _call(self, team: Communicator, pickled: bytes) -> None:
+        fn, args = pickle.loads(pickled)
+        copies = [] if self._is_on_one_node(team) else spawn_arguments.tensors(args)
+        versions = [tensor._version for tensor in copies]
+        fn(team.rank, *args)
+        if versions != [tensor._version for tensor in copies]:
+            backends.say("warning: a spawned function has changed tensors among its arguments; across nodes these are copies")
+
+
+def _is_importing_main() -> bool:
+    return any(frame.f_code.co_name.startswith("_fixup_main_from") for frame, _ in traceback.walk_stack(sys._getframe()))
+
+
+def _exchange(team: Communicator, order: ParentOrder | None) -> ParentOrder:
+    """Return the parent's order, however long the parent takes. Collective."""
+    with waits_limited(entered(team), ENDLESS_S):
+        sent = team.allgather_object(order)[0]
+    assert sent is not None
+    return sent
+
+
+def _send(team: Communicator, pickled: bytes, rank: int) -> None:
+    team.send(np.array([len(pickled)], np.int64), rank).wait()
+    team.send(np.frombuffer(pickled, np.uint8), rank).wait()
+
+
+def _receive(team: Communicator) -> bytes:
+    with waits_limited(team, ENDLESS_S):
+        (size,) = team.recv(np.empty(1, np.int64), 0)
+        return team.recv(np.empty(size, np.uint8), 0).tobytes()
+
+
+def _broadcast(team: Communicator, pickled: bytes) -> bytes:
+    """Return the parent's pickle, which may be too long for allgather_object. Collective."""
+    size = team.allgather_object(len(pickled))[0]
+    return team.broadcast(np.frombuffer(bytearray(pickled or size), np.uint8)).tobytes()
+
+
+def _failure(error: BaseException, worker: int) -> WorkerFailure | None:
+    """Describe the exception that has ended a worker; None for an exit with code 0."""
+    failure = WorkerFailure(isinstance(error, (RankMismatch, StallError)), time.time(), worker, os.getpid(), 1)
+    if isinstance(error, ending.ImmediateExit):
+        code = error.code
+    elif isinstance(error, SystemExit):
+        code = ending.exit_code(error)
+        if code and not isinstance(error.code, int):
+            print(error.code, file=sys.stderr)
+    else:
+        return failure._replace(trace="".join(traceback.format_exception(error)))
+    return failure._replace(code=code) if code else None
+
+
+def _join(world: Communicator, failure: WorkerFailure | None) -> WorkerFailure | None:
+    """Wait until all workers have ended, end their process group, and return the first failure. Collective."""
+    with contextlib.ExitStack() as stack:
+        if failure is not None:
+            reason = f"{str(failure.exception()).strip()}\nThe other workers do not end, so all ranks end"
+            grace_s = WORKERS_GRACE_S * (1 + failure.is_consequence)
+            stack.callback(ending.start_timer(grace_s, ending.abort, failure.code, reason).cancel)
+        with contextlib.suppress(HpcaiError):  # of the worker's calls in the background
+            entered(world)
+        stack.enter_context(waits_limited(world, ENDLESS_S))
+        try:
+            while not _have_all_left(world):
+                pass
+        except HpcaiError:  # a call that has timed out leaves the ranks out of step
+            if failure is None:
+                raise
+            raise failure.exception() from None
+        if dist.is_initialized():
+            dist.destroy_process_group()
+        return min(filter(None, world.allgather_object(failure)), default=None)
+
+
+def _have_all_left(world: Communicator) -> bool:
+    """Return whether all workers have ended. A worker that is in a collective instead gets an error, as from Gloo."""
+    try:
+        world.leave()
+    except RankMismatch:
+        return False
+    return True
