@@ -1,7 +1,7 @@
 """Ends a wait for a rank whose program has ended.
 
-Gloo notices such a rank by its closed connections. An MPI rank stays until all ranks have ended, and only a collective of all
-ranks notices that by itself. So a rank that waits for a message, or in a smaller group, asks one rank through the watchdog.
+Gloo notices such a rank by its closed connections. An MPI rank stays until all ranks have ended, and only a collective of the
+default group notices that by itself. So a rank that waits for a message, or in another group, asks one rank through the watchdog.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def _end_hopeless_waits(watcher: watch.Watch) -> None:
     """Let waits for an ended rank time out now."""
     for call in _long_waits(watcher):
         since = call.comm.waiting_since
-        rank = _rank_to_ask(call, watcher.size)
+        rank = _rank_to_ask(call)
         if rank is None or not _has_ended(watcher.ask([rank])[rank]):
             continue
         if since and call.comm.waiting_since == since:
@@ -54,13 +54,13 @@ def _long_waits(watcher: watch.Watch) -> list[stacks.ActiveCall]:
     return [call for call in calls if call is not None and call.comm in waiting]
 
 
-def _rank_to_ask(call: stacks.ActiveCall, world_size: int) -> int | None:
+def _rank_to_ask(call: stacks.ActiveCall) -> int | None:
     """Return a message's peer, or in a collective the next member: some waiting member precedes an ended one."""
     ranks = call.transport.ranks
     if call.peer is not None:
         return ranks[call.peer]
     is_message = call.text in ("a send", "a receive")
-    if (len(ranks) == 2) if is_message else (len(ranks) < world_size):
+    if (len(ranks) == 2) if is_message else (call.comm is not job.default()):
         return ranks[(call.transport.rank + 1) % len(ranks)]
     return None
 

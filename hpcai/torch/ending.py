@@ -72,8 +72,8 @@ def supervised() -> Iterator[None]:
         if code := exit_code(stop):
             _abort_after_program(code)
         raise
-    except BaseException:  # the program may have replaced sys.excepthook
-        _abort_after_program(1)
+    except BaseException as error:  # the program may have replaced sys.excepthook
+        _abort_after_program(job.exit_code(error) if isinstance(error, HpcaiError) else 1)
         raise
 
 

@@ -137,7 +137,9 @@ class _Spawner:
             return self._call_on_ranks(self.team, fn, args)
         self._permit_real_processes(self.team, nprocs)
         _exchange(self.team, ParentOrder("note"))
-        return start_real()
+        if nprocs == self.team.size:
+            fn = functools.partial(_call_as_rank, fn, self.world.rank)
+        return self.start_processes(fn, args, nprocs, join, daemon, method)
 
     def resume(self) -> None:
         """Let the waiting ranks go on with the program, since the parent itself makes a process group with them."""
@@ -229,6 +231,12 @@ class _Spawner:
         fn(team.rank, *args)
         if versions != [tensor._version for tensor in copies]:
             backends.say("warning: a spawned function has changed tensors among its arguments; across nodes these are copies")
+
+
+def _call_as_rank(fn: Callable[..., Any], first_rank: int, index: int, *args: Any) -> None:
+    """In a real process: call the function with the variables of the rank that it replaces, not with its parent's."""
+    os.environ.update(RANK=str(first_rank + index), ROLE_RANK=str(first_rank + index), LOCAL_RANK=str(index))
+    fn(index, *args)
 
 
 def _is_importing_main() -> bool:

@@ -59,9 +59,9 @@ WRONG = {
     "a rank that dies": ("dist.all_reduce(x) if rank == 0 else os._exit(3)", "", ""),
     "an error on one rank": ("dist.all_reduce(x) if rank == 0 else 1 / 0", "[rank 1]", "ZeroDivisionError"),
     "a message of another length": (
-        "dist.send(x, 1) if rank == 0 else dist.recv(torch.ones(9), 0)",
-        "receives 36 bytes",
-        "20 bytes",
+        "dist.send(x, 1) if rank == 0 else dist.recv(torch.ones(3), 0)",
+        "receives 12 bytes",
+        "a longer message came",
     ),
 }
 

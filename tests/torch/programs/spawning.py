@@ -119,7 +119,7 @@ def outcome(function, *args):
 
 def add_ranks(rank, folder, queue):
     join_group(rank, folder)
-    dist.all_reduce(x := torch.tensor(rank + 1))
+    dist.all_reduce(x := torch.tensor(int(os.environ.get("RANK", rank)) + 1))
     queue.put([x.item(), len(CALLS)])
     dist.barrier()
 
