@@ -206,9 +206,9 @@ def install(count: int) -> None:
     torch.cuda.synchronize = lambda device=None: None
     torch.cuda.current_device = lambda: _gpus.current
     torch.cuda.reset_peak_memory_stats = lambda device=None: None
-    torch.cuda.device.__init__ = lambda self, device: setattr(self, "idx", device)  # type: ignore[method-assign]
-    torch.cuda.device.__enter__ = _enter_device  # type: ignore[method-assign]
-    torch.cuda.device.__exit__ = lambda self, *error: _gpus.select(self.prev_idx)  # type: ignore[method-assign,assignment]
+    torch.cuda.device.__init__ = lambda self, device: setattr(self, "idx", device)
+    torch.cuda.device.__enter__ = _enter_device
+    torch.cuda.device.__exit__ = lambda self, *error: _gpus.select(self.prev_idx)
     _answer_program(torch.cuda, "device_count", lambda: count)
     accelerator_answers: dict[str, Callable[..., Any]] = {
         "device_count": lambda: count,
