@@ -233,7 +233,7 @@ def _cleaned_up(is_program_file: Callable[[str], bool]) -> Iterator[None]:
         exit_functions.append(functools.partial(function, *args, **kwargs))
         return function
 
-    atexit.register = register_for_worker  # type: ignore[assignment]
+    atexit.register = register_for_worker
     try:
         yield
     finally:
