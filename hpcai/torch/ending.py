@@ -179,7 +179,9 @@ def _deferring(end_job: Callable[..., Any]) -> Callable[..., None]:
         rank = job.init().rank
         job._report(kind, error, trace, rank, f"rank {rank}")
         _ending.has_raised = True
-        start_timer(CLEANUP_GRACE_S, abort, 1, f"rank {rank} still runs {CLEANUP_GRACE_S:g} s after its error, so all ranks end")
+        start_timer(
+            CLEANUP_GRACE_S, abort, 1, f"rank {rank} has not ended {CLEANUP_GRACE_S:g} s after its error, so all ranks end"
+        )
 
     return on_error
 

@@ -182,7 +182,7 @@ class _Spawner:
             raise UsageError(f"expected processes that ranks on several nodes can replace, got forked or unjoined ones: {advice}")
         backends.say(
             f"warning: rank {self.world.rank} starts the program's processes, and they use Gloo. The ranks replace only "
-            f'{team.size} processes with join=True and the start method "spawn" or "forkserver"'
+            f'{counted(team.size, "process", "processes")} with join=True and the start method "spawn" or "forkserver"'
         )
 
     def _call_on_ranks(self, team: Communicator, fn: Callable[..., Any], args: Sequence[Any]) -> None:
