@@ -68,6 +68,8 @@ class Engine:
 
     An output depends only on its own request: not on other requests, their order, or how a prompt is cut into batches. On one
     mesh its scores have the same bits; on another mesh they differ by rounding.
+
+    Texts take pages of the KV cache as they grow. When it is full, the youngest requests pause until older ones have ended.
     """
 
     def __init__(
@@ -201,7 +203,7 @@ class Engine:
         return sampled.tolist()
 
     def _is_running(self, sequence: Sequence) -> bool:
-        """Return False if the sequence was cancelled after its batch was scheduled."""
+        """Return False if the sequence was cancelled or preempted after its batch was scheduled."""
         return self._scheduler.running.get(sequence.id) is sequence
 
     def _append(self, sequence: Sequence, tokens: list[float], logprobs: list[float]) -> TokenOutput:
@@ -214,7 +216,8 @@ class Engine:
 
     def _check(self, request: GenerationRequest) -> None:
         """Raise UsageError for the first invalid field of a request."""
-        outside = next((token for token in request.prompt if not 0 <= token < self.vocabulary), None)
+        extremes = min(request.prompt, default=0), max(request.prompt, default=0)
+        outside = next((token for token in extremes if not 0 <= token < self.vocabulary), None)
         prompt, fitting = counted(len(request.prompt), "token"), self.room(len(request.prompt))
         hint = f"; {fitting} would" if fitting > 0 else ""
         problems = [
@@ -227,7 +230,7 @@ class Engine:
             ),
             (not 0 <= request.temperature < inf, f"temperature is {request.temperature}; expected a finite number from 0"),
             (request.top_k < 0, f"top_k is {request.top_k}; expected at least 1, or 0 for all tokens"),
-            (not 0 < request.top_p <= 1, f"top_p is {request.top_p}; expected a number above 0 and at most 1"),
+            (not 0 <= request.top_p <= 1, f"top_p is {request.top_p}; expected a number from 0 to 1"),
             (
                 not 0 <= request.top_logprobs <= sampling.MAX_TOP_LOGPROBS,
                 f"top_logprobs is {request.top_logprobs}; expected 0 to {sampling.MAX_TOP_LOGPROBS}",

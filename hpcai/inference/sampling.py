@@ -29,8 +29,8 @@ class SamplingParams(NamedTuple):
     """How to draw a token.
 
     temperature: the scores are divided by it; 0 takes the token with the highest score. top_k: draw only from the k tokens with
-    the highest scores; 0 means all. top_p: draw only from the likeliest tokens whose probabilities add up to p. Tokens that tie
-    with the last of them count too.
+    the highest scores; 0 means all. top_p: draw only from the likeliest tokens whose probabilities add up to p. The likeliest
+    token always counts, and so do tokens that tie with the last one.
     """
 
     temperature: float = 0.0

@@ -1,11 +1,16 @@
 """Continuous batching: a request waits, gets a slot and pages of the KV cache, and then adds tokens to the batches.
 
-Every rank schedules for itself from the same calls, so the ranks need not communicate about it. A request is admitted when all
-pages that it can need are free. So it always finishes, and is never preempted and recomputed.
+A request is admitted when its prompt fits, and takes more pages as its text grows. If none is free, the youngest running request
+is preempted: it gives up its pages, waits at the head of the queue, and later computes its tokens again. Requests are admitted in
+their order and the cache holds a whole context, so the oldest request is never preempted, and every request finishes.
+
+Every rank schedules for itself from the same calls, so the ranks need not communicate about it.
+Source: Kwon et al., "Efficient Memory Management for Large Language Model Serving with PagedAttention", arXiv:2309.06180.
 """
 
 from __future__ import annotations
 
+import copy
 import itertools
 from collections import deque
 from collections.abc import Collection, Iterable
@@ -31,7 +36,8 @@ class Sequence:
     """A request in the engine.
 
     tokens: the prompt, then the output. computed: how many of them have been in a batch. generated: the length of the output.
-    top_logprobs: see GenerationRequest. matcher: constrains the output, if it is to be JSON.
+    capacity: how many positions its pages have. top_logprobs: see GenerationRequest. matcher: constrains the output, if it is to
+    be JSON.
     """
 
     def __init__(
@@ -40,6 +46,7 @@ class Sequence:
         self.id, self.params, self.stop, self.max_tokens = id, params, stop, max_tokens
         self.tokens, self.computed, self.generated = list(prompt), 0, 0
         self.slot, self.pages = -1, list[int]()
+        self.capacity = 0
         self.top_logprobs = 0
         self.matcher: JsonMatcher | None = None
         self._followers, self._indexed = dict[tuple[int, ...], int](), 0  # the position after each n-gram's last occurrence
@@ -48,6 +55,18 @@ class Sequence:
     def cache_length(self) -> int:
         """The most positions of the cache that the sequence needs. The last token needs none, as nothing follows it."""
         return len(self.tokens) - self.generated + self.max_tokens - 1
+
+    def restarted(self) -> Sequence:
+        """Return the same request with the same output so far, but with nothing in the cache.
+
+        It is another object, so that the engine ignores the batches of this one that are still in the pipeline.
+        """
+        sequence = copy.copy(self)
+        sequence.computed = 0
+        sequence.slot = -1
+        sequence.pages = []
+        sequence.capacity = 0
+        return sequence
 
     def guess(self, most: int) -> list[int]:
         """Return up to `most` likely next tokens: those that followed the sequence's last tokens before. Only for greedy text.
@@ -87,7 +106,7 @@ class ScheduledBatch(NamedTuple):
 
 
 class Scheduler:
-    """The waiting and the running sequences. The running ones form `groups` groups, which take turns.
+    """The running and then the waiting sequences, oldest first. The running ones form `groups` groups, which take turns.
 
     slots: how many sequences may run. pages: of the cache. context_pages: of a whole context. max_rows: of a batch. guesses: a
     batch is filled with guessed tokens up to 1 + guesses rows, since so few rows take hardly longer than one.
@@ -111,8 +130,9 @@ class Scheduler:
 
     def schedule(self) -> ScheduledBatch:
         """Return the next batch, which may be empty: one row for each decoding sequence, then chunks of prompts (prefill)."""
-        self._admit()
         turn = next(self.turns)
+        self._grow()
+        self._admit()
         group = [sequence for sequence in self.running.values() if sequence.slot % self.groups == turn]
         decoding = [sequence for sequence in group if len(sequence.tokens) - sequence.computed == 1]
         prefilling = (sequence for sequence in group if len(sequence.tokens) - sequence.computed > 1)
@@ -123,15 +143,38 @@ class Scheduler:
                 budget -= count
         return self._batch(scheduled, min(budget, 1 + self.guesses - (self.max_rows - budget)))
 
+    def _grow(self) -> None:
+        """Give each running sequence the pages for its tokens. Preempt the youngest sequences if too few are free."""
+        for sequence in [other for other in self.running.values() if len(other.tokens) > other.capacity]:
+            while sequence.id in self.running and not self._reserve(sequence, len(sequence.tokens)):
+                self._preempt_youngest()
+
+    def _preempt_youngest(self) -> None:
+        youngest = next(reversed(self.running.values()))
+        self.remove(youngest.id)
+        self.waiting.appendleft(youngest.restarted())
+
     def _admit(self) -> None:
+        """Start waiting sequences. A page stays free for each one that can grow, or a new one would be preempted at once."""
         while self.waiting and self.free_slots:
-            needed = -(-self.waiting[0].cache_length // PAGE)
-            if needed > len(self.free_pages):
+            growing = sum(other.capacity < other.cache_length for other in self.running.values())
+            if len(self.waiting[0].tokens) > (len(self.free_pages) - growing) * PAGE:
                 return
             sequence = self.waiting.popleft()
-            sequence.slot, sequence.pages = self.free_slots.pop(), [self.free_pages.pop() for _ in range(needed)]
-            self.tables[sequence.slot, :needed] = sequence.pages
+            sequence.slot = self.free_slots.pop()
+            self._reserve(sequence, len(sequence.tokens))
             self.running[sequence.id] = sequence
+
+    def _reserve(self, sequence: Sequence, positions: int) -> bool:
+        """Give a sequence pages until it has so many positions. Return False, and give none, if too few are free."""
+        if positions > sequence.capacity + len(self.free_pages) * PAGE:
+            return False
+        while sequence.capacity < positions:
+            page = self.free_pages.pop()
+            self.tables[sequence.slot, len(sequence.pages)] = page
+            sequence.pages.append(page)
+            sequence.capacity += PAGE
+        return True
 
     def _batch(self, scheduled: Iterable[tuple[Sequence, int]], spare: int) -> ScheduledBatch:
         """Return the batch for so many tokens of each sequence, and up to `spare` guessed tokens."""
@@ -143,6 +186,8 @@ class Scheduler:
             sequence.computed += count
             if sequence.computed == len(sequence.tokens):
                 guessed = sequence.guess(spare)
+                if guessed and not self._reserve(sequence, sequence.computed + len(guessed)):
+                    del guessed[sequence.capacity - sequence.computed :]  # a guess preempts nobody
                 ends += range(len(tokens) - 1, len(tokens) + len(guessed))
                 sequences += [sequence] * (1 + len(guessed))
                 tokens += guessed
