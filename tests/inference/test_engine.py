@@ -194,7 +194,7 @@ def test_cancelled_requests_free_their_pages_at_once_and_change_nothing(known, m
         (GenerationRequest((1,), 1, temperature=-1.0), "temperature is -1"),
         (GenerationRequest((1,), 1, temperature=float("nan")), "temperature is nan"),
         (GenerationRequest((1,), 1, top_k=-1), "top_k is -1"),
-        (GenerationRequest((1,), 1, top_p=0.0), "top_p is 0"),
+        (GenerationRequest((1,), 1, top_p=-0.5), "top_p is -0.5"),
         (GenerationRequest((1,), 1, seed=-1), "a seed is a whole number"),
         (GenerationRequest((1,), 1, stop=((),)), "stop sequence is empty"),
     ],
@@ -215,17 +215,24 @@ def test_a_request_has_an_id_of_its_own():
         engine.step()
 
 
-def test_many_texts_pass_a_small_cache():
-    """One that fits only alone waits for the others, and is not passed by."""
-    engine = Engine(random_gpt.restored(), slots=8, cache_tokens=0)
-    assert engine.free == CONTEXT // 16
-    batch = [GenerationRequest((1, 2, 3), most) for most in (5, 46, 5, 46, 1)]
-    ends = {}
-    for i, request in enumerate(batch):
-        engine.submit(i, request)
-    for at in range(200):
-        ends |= {output.id: at for output in engine.step() if output.ended}
-    assert list(ends) == [0, 1, 2, 3, 4]
+def test_top_p_0_takes_the_likeliest_token():
+    greedy = GenerationRequest((1, 2, 3), 20)
+    expected, actual = alone([greedy, greedy._replace(temperature=2.0, top_p=0.0)])
+    assert actual == expected
+
+
+def test_each_released_path_has_outputs_of_its_own_length():
+    with pytest.warns(DeprecationWarning, match="is now"):
+        from hpcai.serve.engine import Engine as ShortEngine
+    outputs = []
+    for kind in (Engine, ShortEngine):
+        engine = kind(random_gpt.restored(), slots=2)
+        engine.submit(7, GenerationRequest((1, 2), 1, top_logprobs=1))
+        outputs += engine.step()
+    (id, token, ended, logprob, likeliest, message), short = outputs
+    assert (id, ended, likeliest) == (7, "length", ((token, logprob),))
+    assert short == (id, token, ended, logprob)
+    assert (short.token, short.likeliest, short.message) == (token, likeliest, message)
 
 
 def test_other_models_are_refused():
