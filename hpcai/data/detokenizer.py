@@ -9,7 +9,6 @@ from __future__ import annotations
 import codecs
 import re
 from collections.abc import Sequence
-from os.path import commonprefix
 from typing import Any
 
 PROMPT_TAIL = 8
@@ -47,6 +46,7 @@ class IncrementalDetokenizer:
         self._tokenizer = tokenizer
         self._before = self._context(before)
         self._new = list[int]()
+        self._is_first = True
 
     def add(self, token: int) -> str:
         """Return the characters that this token completes; sometimes none."""
@@ -54,8 +54,10 @@ class IncrementalDetokenizer:
         piece = self._piece()
         if not piece or piece.endswith(REPLACEMENT):  # more bytes of the character may follow
             return ""
-        self._before = self._new
+        # The first piece may begin within a character, and then is no context by itself.
+        self._before = self._before + self._new if self._is_first else self._new
         self._new = []
+        self._is_first = False
         return piece
 
     def end(self) -> str:
@@ -68,7 +70,9 @@ class IncrementalDetokenizer:
         if whole.startswith(before):
             return whole[len(before) :]
         if before.endswith(REPLACEMENT):  # the new tokens complete the prompt's last character
-            return whole[len(commonprefix([before, whole])) :]
+            while not whole.startswith(before):
+                before = before[:-1]
+            return whole[len(before) :]
         return self._decode(self._new)
 
     def _decode(self, tokens: list[int]) -> str:
