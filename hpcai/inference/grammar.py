@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Sequence
 from functools import lru_cache
 from typing import Any
@@ -43,6 +44,11 @@ class JsonGrammars:
         self._source, self._vocabulary, self._end_tokens = tokenizer, vocabulary, [*end_tokens]
         self._tokenizer: Any = None  # built for the first schema
         self._compiled = lru_cache(8)(self._compile)
+
+    def warm_up(self) -> None:
+        """Index the vocabulary now, if JSON is possible. That holds the GIL, for about a second with 100,000 tokens."""
+        with contextlib.suppress(UsageError):  # a request for JSON gets the reason
+            self._compiled("{}")
 
     def matcher(self, schema: str) -> JsonMatcher:
         """Return the matcher of a new text. Raises: UsageError for a schema or a model that is not supported."""

@@ -6,16 +6,18 @@ import json
 import secrets
 import time
 from collections.abc import Sequence
+from functools import partial
 from typing import Annotated, Any, ClassVar, Literal
 
 from pydantic import BaseModel, ConfigDict, Field, field_validator
 
 from hpcai.core.text import one_line
+from hpcai.data.chat import MAX_CHARACTERS
 from hpcai.errors import UsageError
 from hpcai.inference.sampling import MAX_TOP_LOGPROBS
 from hpcai.serve import completions, texts
 from hpcai.serve.completions import CompletionChunk, CompletionRequest, GenerationFields
-from hpcai.serve.errors import HttpError
+from hpcai.serve.errors import HttpError, context_exceeded
 from hpcai.serve.texts import LanguageModel, TokenizedRequest
 
 MAX_MESSAGES, MAX_SCHEMA_CHARACTERS = 4096, 1 << 15
@@ -31,10 +33,10 @@ UNSUPPORTED_FIELDS = completions.UNSUPPORTED_FIELDS | {
     "functions": ([],),
     "include_reasoning": (True,),
     "modalities": (["text"],),
+    "moderation": (),
     "parallel_tool_calls": (False, True),
     "prediction": (),
     "reasoning_effort": (),
-    "service_tier": ("auto", "default"),
     "store": (False,),
     "tool_choice": ("none", "auto"),
     "tools": ([],),
@@ -42,18 +44,24 @@ UNSUPPORTED_FIELDS = completions.UNSUPPORTED_FIELDS | {
     "web_search_options": (),
 }
 
+ANY_OBJECT = {"type": "object"}
+
 RESERVED_VARIABLES = ("self", "tokens", "messages", "add_generation_prompt", "tools")
 """Names that `chat_template_kwargs` may not have."""
 
 
 class ChatMessage(BaseModel):
-    """A message. Its other fields must be null or empty, as in an answer that a client sends back."""
+    """A message. Its other fields must be null or empty, as in an answer that a client sends back.
+
+    parsed: OpenAI's client adds it to an answer in JSON. It repeats the content.
+    """
 
     model_config = ConfigDict(extra="allow", strict=True)
     role: Literal["system", "developer", "user", "assistant"]
     content: str
     name: str | None = None
     reasoning_content: str | None = None
+    parsed: Any = Field(None, exclude=True)
 
     @field_validator("content", mode="before")
     @classmethod
@@ -68,10 +76,10 @@ class ChatMessage(BaseModel):
 
 
 class JsonSchema(BaseModel):
-    """The schema of an answer. It is always enforced, whatever `strict` says."""
+    """The schema of an answer. It is always enforced, whatever `strict` says. By default it allows any object."""
 
     model_config = ConfigDict(strict=True)
-    definition: dict[str, Any] = Field(alias="schema")
+    definition: dict[str, Any] = Field(ANY_OBJECT, alias="schema")
 
 
 class ResponseFormat(BaseModel):
@@ -83,7 +91,7 @@ class ResponseFormat(BaseModel):
 
 
 class ChatRequest(GenerationFields):
-    """A request for the next message. chat_template_kwargs is vLLM's. The last three fields do not change an answer."""
+    """A request for the next message. chat_template_kwargs is vLLM's. The fields after it do not change an answer."""
 
     unsupported: ClassVar = UNSUPPORTED_FIELDS
     messages: Annotated[list[ChatMessage], Field(fail_fast=True, min_length=1, max_length=MAX_MESSAGES)]
@@ -95,7 +103,10 @@ class ChatRequest(GenerationFields):
     chat_template_kwargs: dict[str, Any] | None = None
     metadata: dict[str, Any] | None = None
     prompt_cache_key: str | None = None
+    prompt_cache_options: dict[str, Any] | None = None
+    prompt_cache_retention: str | None = None
     safety_identifier: str | None = None
+    service_tier: str | None = None
 
 
 def tokenize(model: LanguageModel, body: ChatRequest) -> TokenizedRequest:
@@ -108,24 +119,21 @@ def tokenize(model: LanguageModel, body: ChatRequest) -> TokenizedRequest:
     if fitting < (max_tokens or 1):
         problem, field = (f" and {limit} {max_tokens}", limit) if fitting > 0 else ("", "messages")
         advice = f"at most {fitting} new tokens fit" if fitting > 0 else "shorten the conversation"
-        raise HttpError(
-            400, f"messages of {len(prompt)} tokens{problem} exceed this model's context of {model.context}; {advice}", field
+        raise context_exceeded(
+            f"messages of {len(prompt)} tokens{problem} exceed this model's context of {model.context}; {advice}", field
         )
     assert model.template is not None
     fields: dict[str, Any] = {name: getattr(body, name) for name in GenerationFields.model_fields} | {
         "prompt": [*prompt],
         "max_tokens": max_tokens,
+        "logprobs": body.top_logprobs,
         "skip_special_tokens": body.skip_special_tokens is not False,
         "stop_token_ids": [*(body.stop_token_ids or ()), *(() if body.ignore_eos else model.template.end_tokens(model.tokens))],
     }
     tokenized = texts.tokenize(model, CompletionRequest.model_construct(**fields))
-    tokenized = tokenized._replace(
-        prompts=[()] * len(tokenized.prompts)
-    )  # an answer is a text of its own, with no blank before it
-    if not (body.top_logprobs or schema):
-        return tokenized
-    requests = [request._replace(top_logprobs=body.top_logprobs or 0, json_schema=schema) for request in tokenized.requests]
-    return tokenized._replace(requests=requests)
+    if schema:
+        tokenized = tokenized._replace(requests=[request._replace(json_schema=schema) for request in tokenized.requests])
+    return tokenized._replace(prompts=[()] * len(tokenized.prompts))  # an answer is a text of its own, with no blank before it
 
 
 def _prompt(model: LanguageModel, body: ChatRequest) -> tuple[int, ...]:
@@ -141,9 +149,13 @@ def _prompt(model: LanguageModel, body: ChatRequest) -> tuple[int, ...]:
         message.model_dump(include=set(ChatMessage.model_fields)) | ({"role": "system"} if message.role == "developer" else {})
         for message in body.messages
     ]
+    template = model.template._replace(origin="the chat template")  # without its path
+    tokens = model.tokens._replace(encode=partial(texts.encode_prompt, model, "messages"))
     try:
-        return model.template._replace(origin="the chat template").prompt(model.tokens, messages, **variables)  # without its path
+        return template.prompt(tokens, messages, **variables)
     except UsageError as error:
+        if sum(len(message.content) for message in body.messages) > MAX_CHARACTERS:
+            raise context_exceeded(f"messages: {one_line(error)}; shorten the conversation", "messages") from None
         raise HttpError(400, f"messages: {one_line(error)}", "messages") from None
 
 
@@ -156,7 +168,7 @@ def _schema(body: ChatRequest) -> str:
         raise HttpError(400, "response_format: the type json_schema and the field json_schema go together", "response_format")
     if body.ignore_eos:
         raise HttpError(400, "ignore_eos: an answer in JSON ends with its last bracket; leave it out", "ignore_eos")
-    schema = json.dumps({"type": "object"} if form.json_schema is None else form.json_schema.definition)
+    schema = json.dumps(ANY_OBJECT if form.json_schema is None else form.json_schema.definition)
     if len(schema) > MAX_SCHEMA_CHARACTERS:
         problem = f"expected a schema of at most {MAX_SCHEMA_CHARACTERS:,} characters, got {len(schema):,}"
         raise HttpError(400, f"response_format: {problem}", "response_format")

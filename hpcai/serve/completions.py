@@ -9,7 +9,8 @@ from typing import Annotated, Any, ClassVar, Literal, NamedTuple, TypeVar
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator
 
-from hpcai.serve import errors
+from hpcai.inference.sampling import MAX_TOP_LOGPROBS
+from hpcai.serve import parsing
 from hpcai.serve.errors import HttpError
 
 MAX_CHOICES, MAX_STOPS = 128, 4
@@ -70,7 +71,7 @@ class GenerationFields(BaseModel):
     unsupported: ClassVar[Mapping[str, tuple[Any, ...]]] = UNSUPPORTED_FIELDS
     model: str
     temperature: Annotated[float, Field(ge=0, le=2, allow_inf_nan=False)] | None = 1.0
-    top_p: Annotated[float, Field(gt=0, le=1, allow_inf_nan=False)] | None = 1.0
+    top_p: Annotated[float, Field(ge=0, le=1, allow_inf_nan=False)] | None = 1.0
     top_k: Annotated[int, Field(ge=-1)] | None = 0
     n: Annotated[int, Field(ge=1, le=MAX_CHOICES)] | None = 1
     stop: str | Texts | None = None
@@ -86,8 +87,8 @@ class GenerationFields(BaseModel):
     @field_validator("stream_options")
     @classmethod
     def _known(cls, value: Any) -> Any:
-        if value is not None and (wrong := _unsupported(value.model_extra, UNSUPPORTED_FIELDS)):
-            raise ValueError(f"has no field {wrong[0]!r}")
+        if value is not None and (wrong := _unsupported(value.model_extra, UNSUPPORTED_FIELDS)) is not None:
+            raise ValueError(f"has no field {wrong[:80]!r}")
         return value
 
     @field_validator("stop")
@@ -104,7 +105,7 @@ class CompletionRequest(GenerationFields):
 
     prompt: str | Texts | Prompt | Prompts
     max_tokens: Annotated[int, Field(ge=1)] | None = 16
-    logprobs: Annotated[int, Field(ge=0, le=0)] | None = None
+    logprobs: Annotated[int, Field(ge=0, le=MAX_TOP_LOGPROBS)] | None = None
     add_special_tokens: bool | None = True
 
 
@@ -120,33 +121,37 @@ def parse_request(raw: bytes) -> CompletionRequest:
 
 def parse_as(kind: type[Fields], raw: bytes) -> Fields:
     """Return the request in a JSON text. Raises: HttpError, with the first field that is wrong."""
-    errors.check_json_size(raw)
     try:
-        body = kind.model_validate_json(raw)
+        body = parsing.parse(kind, raw)
     except ValidationError as error:
-        first: Any = error.errors(include_url=False, include_input=False, include_context=False)[0]
-    else:
-        wrong = _unsupported(body.model_extra, kind.unsupported)
-        if wrong is None:
-            return body
-        first = {"loc": (wrong[0],), "type": "unknown", "msg": wrong[1]}
-    field = str(first["loc"][0]) if first["loc"] else None
-    problem = (
-        PROMPT_ERROR
-        if field == "prompt" and first["type"] not in ("missing", "unknown")
-        else first["msg"].removeprefix("Value error, ")
-    )
-    place = field or ""
+        raise _invalid(error.errors(include_url=False, include_input=False, include_context=False)[0]) from None
+    name = _unsupported(body.model_extra, kind.unsupported)
+    if name is None:
+        return body
+    if name in kind.unsupported:
+        raise HttpError(400, f"{name}: is not supported here; leave it out", name, code="unsupported_parameter")
+    raise HttpError(400, f"{name[:80]}: there is no such field here", name[:80], code="unknown_parameter")
+
+
+def _invalid(error: Mapping[str, Any]) -> HttpError:
+    """Return the refusal for one of pydantic's errors."""
+    problem = error["msg"].removeprefix("Value error, ")
+    if not error["loc"]:
+        return HttpError(400, f"the body is invalid: {problem}")
+    field = place = str(error["loc"][0])
+    is_missing = error["type"] == "missing"
+    if field == "prompt" and not is_missing:
+        problem = PROMPT_ERROR
     if field in ("messages", "response_format"):  # they have fields of their own
-        place += "".join(f"[{key}]" if isinstance(key, int) else f".{key}" for key in first["loc"][1:])
-    raise HttpError(400, f"{place}: {problem}" if field else f"the body is invalid: {problem}", field)
+        place += "".join(f"[{key}]" if isinstance(key, int) else f".{key}" for key in error["loc"][1:])
+    return HttpError(400, f"{place}: {problem}", field, code="missing_required_parameter" if is_missing else "invalid_value")
 
 
-def _unsupported(extra: dict[str, Any] | None, neutral: Mapping[str, tuple[Any, ...]]) -> tuple[str, str] | None:
-    """Return the first unsupported or unknown field, and the problem with it."""
+def _unsupported(extra: dict[str, Any] | None, neutral: Mapping[str, tuple[Any, ...]]) -> str | None:
+    """Return the name of the first unsupported or unknown field."""
     for name, value in (extra or {}).items():
         if value is not None and value not in neutral.get(name, ()):
-            return name[:80], "is not supported here; leave it out" if name in neutral else "there is no such field here"
+            return name
     return None
 
 
@@ -225,7 +230,16 @@ class CompletionReply:
 
 def _logprobs(chunk: CompletionChunk) -> dict[str, Any]:
     lists = {"tokens": [*chunk.tokens], "token_logprobs": [*chunk.logprobs], "text_offset": [*chunk.offsets]}
-    return lists | {"top_logprobs": None}
+    likeliest = [_by_text(pairs) for pairs in chunk.likeliest]
+    return lists | {"top_logprobs": likeliest or None}
+
+
+def _by_text(likeliest: Sequence[tuple[str, float]]) -> dict[str, float]:
+    """Return the log probability of each text. Of several tokens with the same text the likeliest counts."""
+    logprobs = dict[str, float]()
+    for text, logprob in likeliest:
+        logprobs.setdefault(text, logprob)
+    return logprobs
 
 
 def usage(prompt_tokens: int, completion_tokens: int) -> dict[str, int]:

@@ -9,11 +9,20 @@ MAX_CONTAINERS = 250_000
 
 
 class HttpError(Exception):
-    """A request that is refused. status: the HTTP status. param: the name of the invalid field. retry_s: for Retry-After."""
+    """A request that is refused.
 
-    def __init__(self, status: int, message: str, param: str | None = None, retry_s: int = 0):
+    status: the HTTP status. param: the name of the invalid field. retry_s: for Retry-After. code: OpenAI's name for the error.
+    """
+
+    def __init__(self, status: int, message: str, param: str | None = None, retry_s: int = 0, code: str | None = None):
         super().__init__(message)
         self.status, self.param, self.retry_s = status, param, retry_s
+        self.code = code
+
+
+def context_exceeded(message: str, param: str) -> HttpError:
+    """Return the error for a text that does not fit into the model's context. By its code clients know to shorten the text."""
+    return HttpError(400, message, param, code="context_length_exceeded")
 
 
 def unavailable(reason: str) -> HttpError:

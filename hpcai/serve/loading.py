@@ -44,12 +44,13 @@ def load(
 ) -> ServedModel:
     """Load a checkpoint for serving. Collective over the mesh, which has one replica.
 
-    name: of the model, for clients; by default that of the run's folder. source: the checkpoint, if it is open already. version:
-    for clients; by default the checkpoint's step. speed: the Engine's `quantize` and `speculate`.
+    name: of the model, for clients; by default that on the hub, or of the run's folder. source: the checkpoint, if it is open
+    already. version: for clients; by default the checkpoint's step. speed: the Engine's `quantize` and `speculate`.
     Raises: CheckpointError; UsageError for a model that cannot be served, or not on this mesh.
     """
     restored = with_sparse_kernels(restore(source or path, mesh, quantize=speed.get("quantize", "")))
-    name, version = name or _name_of(path), version or _version_of(path)
+    name, *aliases = [name] if name else _names_of(path)
+    version = version or _version_of(path)
     if restored.encoding["features"]:
         raise UsageError(f"{path} has a model of sparse rows, which is not served; use python -m hpcai.predict")
     if restored.encoding["context"]:
@@ -61,7 +62,9 @@ def load(
         template = mesh.world.on_root(lambda: tokens.load_bundled_template(source) if source else chat.find(path))
         end_tokens = (template and template.end_tokens(tokenizer)) or restored.encoding.get("eos_token_ids") or ()
         engine.grammars = JsonGrammars(tokenizer.source, engine.vocabulary, end_tokens)
-        about = LanguageModel(name, version, tokenizer, engine.context, _engine_request, template)
+        if template is not None:  # only chats ask for JSON
+            engine.grammars.warm_up()
+        about = LanguageModel(name, version, tokenizer, engine.context, _engine_request, template, aliases)
         return ServedModel(engine, about, (engine.context, engine.vocabulary))
     if option := next((option for option, value in speed.items() if value), ""):
         raise UsageError(
@@ -86,7 +89,14 @@ def _version_of(path: str) -> str:
     return str(naming.step_of(name)) if naming.NAMED.fullmatch(name) else "1"
 
 
-def _name_of(path: str) -> str:
+def _names_of(path: str) -> list[str]:
+    """Return the default name of a model, and then its aliases: on the hub OWNER/MODEL, also with its revision, and MODEL."""
+    if hub.is_name(path):
+        return [path.partition("@")[0], path, _folder_name(path)]
+    return [_folder_name(path)]
+
+
+def _folder_name(path: str) -> str:
     """Return the name of the run's folder, reduced to characters that are safe in a URL."""
     parts = [part for part in Path(path).absolute().parts if part != "checkpoints" and not naming.NAMED.fullmatch(part)]
     return re.sub(r"[^A-Za-z0-9._-]", "-", parts[-1]).strip("-.") or "model"
@@ -96,7 +106,15 @@ def _engine_request(prompt: Sequence[int], max_tokens: int, body: CompletionRequ
     temperature, top_p = (1.0 if setting is None else setting for setting in (body.temperature, body.top_p))
     stop = tuple((token,) for token in body.stop_token_ids or ())
     return GenerationRequest(
-        tuple(prompt), max_tokens, temperature, max(body.top_k or 0, 0), top_p, seed, stop, bool(body.ignore_eos)
+        tuple(prompt),
+        max_tokens,
+        temperature,
+        max(body.top_k or 0, 0),
+        top_p,
+        seed,
+        stop,
+        bool(body.ignore_eos),
+        body.logprobs or 0,
     )
 
 

@@ -25,6 +25,7 @@ ENCODINGS = ("gzip", "deflate")
 """The supported values of Content-Encoding, besides identity."""
 
 ERROR_TYPES = {401: "authentication_error", 403: "permission_error", 429: "rate_limit_error"}
+ERROR_CODES = {401: "invalid_api_key", 429: "rate_limit_exceeded"}
 
 Authorize = Callable[[bytes, str, str], None]
 """Takes a request's token, method and path. Raises: HttpError if the request is denied."""
@@ -46,7 +47,8 @@ def error_response(path: str, error: HttpError) -> tuple[int, dict[str, str], by
     body: dict[str, Any] = {"error": str(error)}
     if path.startswith("/v1/"):
         kind = ERROR_TYPES.get(error.status, "server_error" if error.status >= 500 else "invalid_request_error")
-        body = {"error": {"message": str(error), "type": kind, "param": error.param, "code": None}}
+        code = error.code or ERROR_CODES.get(error.status)
+        body = {"error": {"message": str(error), "type": kind, "param": error.param, "code": code}}
     headers = {"retry-after": str(error.retry_s)} if error.retry_s else {}
     headers |= {"www-authenticate": "Bearer"} if error.status == 401 else {}
     headers |= {"accept-encoding": ", ".join(ENCODINGS)} if error.status == 415 else {}

@@ -14,6 +14,9 @@ from hpcai.inference.scheduler import MAX_GUESSES, SPECULATE_HELP
 
 MAX_SECONDS = 1e6
 
+NAME_IN_PATH = "[^/]+(?:/(?!(?:ready|infer|versions)(?:/|$))[^/]+)?"
+"""A model's name in a URL: NAME or OWNER/NAME. The words that follow a name in the routes are no part of it."""
+
 
 class Settings(NamedTuple):
     """The options, with their defaults."""
@@ -58,7 +61,7 @@ HELP = {
     "host": "the address to listen on",
     "port": "the port; 0 takes a free one",
     "mesh": "how ranks share the model, as in tp=2; by default each rank has the whole model and answers its own requests",
-    "name": "the model's name for clients; default: that of the run's folder",
+    "name": "the model's name for clients; default: that on the hub (OWNER/MODEL), or of the run's folder",
     "most_requests": "maximum number of open texts and predictions; more get status 429",
     "most_mib": "maximum size of a body in MiB; a larger one gets status 413",
     "most_answer_mib": "maximum size of a response's arrays in MiB; a request for more gets status 413",
@@ -77,8 +80,9 @@ HELP = {
 
 
 def _name(value: Any) -> str:
-    """letters, digits, dots, dashes and underscores, 80 at most"""
-    if not re.fullmatch(r"[A-Za-z0-9_][\w.-]{0,79}", value, re.ASCII):
+    """NAME or OWNER/NAME, each of up to 96 letters, digits, dots, dashes and underscores; no OWNER/ready, /infer or /versions"""
+    is_safe = all(re.fullmatch(r"\w[\w.-]{0,95}", part, re.ASCII) for part in value.split("/"))
+    if not (is_safe and re.fullmatch(NAME_IN_PATH, value)):
         raise ValueError
     return value
 

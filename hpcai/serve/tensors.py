@@ -18,7 +18,7 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationErr
 
 from hpcai.core.text import counted
 from hpcai.core.xp import Array
-from hpcai.serve import errors
+from hpcai.serve import parsing
 from hpcai.serve.errors import HttpError
 
 JSON_LENGTH_HEADER = "Inference-Header-Content-Length"
@@ -35,7 +35,7 @@ MAX_DIMS, MAX_TENSORS = 32, 10_000
 """The most dimensions of an array, and the most arrays in a request."""
 
 JSON_CHUNK = 1 << 14
-"""The number of elements of a response that are converted to JSON at a time."""
+"""The number of elements that are converted from or to JSON at a time. Other threads can run in between."""
 
 
 def _require_scalars(parameters: dict[str, Any]) -> dict[str, Any]:
@@ -97,9 +97,8 @@ def parse_request(raw: bytes, json_bytes: str | None) -> InferenceRequest:
     if json_bytes is not None and not (re.fullmatch("[0-9]{1,18}", json_bytes) and int(json_bytes) <= len(raw)):
         raise HttpError(400, f"{JSON_LENGTH_HEADER}: expected the length of the body's JSON part, got {json_bytes[:40]!r}")
     cut = len(raw) if json_bytes is None else int(json_bytes)
-    errors.check_json_size(raw[:cut])
     try:
-        body = InferenceBody.model_validate_json(raw[:cut])
+        body = parsing.parse(InferenceBody, raw[:cut])
     except ValidationError as error:
         first = error.errors(include_url=False, include_input=False, include_context=False)[0]
         where = ".".join(map(str, first["loc"])) or "the body"
@@ -149,10 +148,13 @@ def _array(data: list[Any], tensor: InputTensor) -> Array:
     """
     dtype = np.dtype(object if tensor.datatype == "BYTES" else _dtype(tensor))
     kinds: dict[str, set[type]] = {"O": {str}, "b": {bool}, "f": {int, float, type(None)}}
-    if not {*map(type, data)} <= kinds.get(dtype.kind, {int}):
-        raise ValueError
-    with np.errstate(over="ignore"):
-        array = np.array(data, dtype)
+    array = np.empty(len(data), dtype)
+    for start in range(0, len(data), JSON_CHUNK):
+        chunk = data[start : start + JSON_CHUNK]
+        if not {*map(type, chunk)} <= kinds.get(dtype.kind, {int}):
+            raise ValueError
+        with np.errstate(over="ignore"):
+            array[start : start + JSON_CHUNK] = np.array(chunk, dtype)
     if dtype.kind == "f" and np.isinf(array).any():
         raise ValueError
     return array

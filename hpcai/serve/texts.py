@@ -7,20 +7,27 @@ from typing import Any, NamedTuple
 
 from hpcai.core.text import one_line
 from hpcai.data.chat import ChatTemplate
+from hpcai.data.detokenizer import PROMPT_TAIL
 from hpcai.data.text import Tokens
 from hpcai.errors import UsageError
 from hpcai.inference.stopping import StopChecker
 from hpcai.serve import completions
 from hpcai.serve.completions import CompletionChunk, CompletionRequest
-from hpcai.serve.errors import HttpError
+from hpcai.serve.errors import HttpError, context_exceeded
 from hpcai.serve.mailbox import Mailbox, Ticket
+
+CHARACTERS_PER_TOKEN = 6
+"""More than ordinary text has on average, so a prompt that fits is usually tokenized only once."""
+
+CUT_TOKENS = 1024
+"""A bound on how many more tokens a text's beginning has than the whole text. Only the words at the cut are split otherwise."""
 
 
 class LanguageModel(NamedTuple):
     """A language model as the HTTP routes see it.
 
     context: the most tokens of a prompt and its output. make_request(prompt, max_tokens, body, seed): returns a request for the
-    engine. template: None for a model that cannot chat.
+    engine. template: None for a model that cannot chat. aliases: other names to which it answers.
     """
 
     name: str
@@ -29,6 +36,7 @@ class LanguageModel(NamedTuple):
     context: int
     make_request: Callable[..., Any]
     template: ChatTemplate | None = None
+    aliases: Sequence[str] = ()
 
 
 class Generation(NamedTuple):
@@ -56,9 +64,8 @@ class TokenizedRequest(NamedTuple):
 def tokenize(model: LanguageModel, body: CompletionRequest) -> TokenizedRequest:
     """Tokenize and check a request. This may take long, and may run on any thread. Raises: HttpError."""
     choices, per_prompt = completions.choices(body), body.n or 1
-    encode = model.tokens.encode if body.add_special_tokens is False else model.tokens.prompt
-    prompts = [_prompt_tokens(model, choice.prompt, encode) for choice in choices[::per_prompt]]
-    max_tokens = [_max_tokens(model, prompt, body) for prompt in prompts]
+    prompts = [_prompt_tokens(model, choice.prompt, body) for choice in choices[::per_prompt]]
+    max_tokens = [body.max_tokens or _room(model, prompt) for prompt in prompts]
     requests = [
         model.make_request(prompts[i // per_prompt], max_tokens[i // per_prompt], body, choice.seed)
         for i, choice in enumerate(choices)
@@ -83,30 +90,45 @@ def submit(mailbox: Mailbox, model: LanguageModel, tokenized: TokenizedRequest) 
     )
 
 
-def _prompt_tokens(
-    model: LanguageModel, prompt: str | Sequence[int], encode: Callable[[str], tuple[int, ...]]
-) -> tuple[int, ...]:
-    try:
-        tokens = encode(prompt) if isinstance(prompt, str) else tuple(prompt)
-    except UsageError as error:
-        raise HttpError(400, f"prompt: {one_line(error)}", "prompt") from None
-    if not tokens:
+def encode_prompt(model: LanguageModel, field: str, text: str) -> tuple[int, ...]:
+    """Return the tokens of a text. A long text is tried in growing beginnings, so a refusal costs in proportion to the context.
+
+    field: of the request, for the error. Raises: HttpError if a beginning is already too long; UsageError.
+    """
+    limit = model.context + CUT_TOKENS
+    length = CHARACTERS_PER_TOKEN * limit
+    while length < len(text):
+        count = len(model.tokens.encode(text[:length]))
+        if count > limit:
+            problem = f"the first {length:,} of {len(text):,} characters are {count:,} tokens"
+            raise context_exceeded(f"{field}: {problem}, which exceed this model's context of {model.context}", field)
+        length *= 2
+    return model.tokens.encode(text)
+
+
+def _prompt_tokens(model: LanguageModel, prompt: str | Sequence[int], body: CompletionRequest) -> tuple[int, ...]:
+    """Return the tokens of a prompt, after which `max_tokens` must fit. Raises: HttpError."""
+    if isinstance(prompt, str):
+        begin = () if body.add_special_tokens is False else model.tokens.begin
+        try:
+            prompt = begin + encode_prompt(model, "prompt", prompt)
+        except UsageError as error:
+            raise HttpError(400, f"prompt: {one_line(error)}", "prompt") from None
+    if not prompt:
         raise HttpError(400, "prompt: expected at least one token", "prompt")
-    if wrong := next((token for token in tokens if not 0 <= token < model.tokens.size), None):
+    room = _room(model, prompt)
+    max_tokens = body.max_tokens or 1
+    if room < max_tokens:
+        problem = f"a prompt of {len(prompt)} tokens and max_tokens {max_tokens} exceed this model's context of {model.context}"
+        raise context_exceeded(problem, "max_tokens" if room > 0 else "prompt")
+    if wrong := next((token for token in prompt if not 0 <= token < model.tokens.size), None):
         raise HttpError(400, f"prompt: token {wrong} is not between 0 and {model.tokens.size - 1}", "prompt")
-    return tokens
+    return tuple(prompt)
 
 
-def _max_tokens(model: LanguageModel, prompt: Sequence[int], body: CompletionRequest) -> int:
-    """Return how many tokens may follow the prompt: max_tokens, or without it as many as fit. Raises: HttpError."""
-    fitting = model.context + 1 - len(prompt)  # the last token is not read again
-    max_tokens = fitting if body.max_tokens is None else body.max_tokens
-    if fitting < max(max_tokens, 1):
-        problem = (
-            f"a prompt of {len(prompt)} tokens and max_tokens {max(max_tokens, 1)} exceed this model's context of {model.context}"
-        )
-        raise HttpError(400, problem, "max_tokens" if fitting > 0 else "prompt")
-    return max_tokens
+def _room(model: LanguageModel, prompt: Sequence[int]) -> int:
+    """Return how many tokens fit after a prompt. The last token is not read again, and needs no position."""
+    return model.context + 1 - len(prompt)
 
 
 async def stream_chunks(mailbox: Mailbox, generation: Generation) -> AsyncIterator[CompletionChunk]:
@@ -130,7 +152,7 @@ class _Detokenizer:
     def __init__(self, tokens: Tokens, prompt: Sequence[int], stops: Sequence[str], hidden: frozenset[int]):
         self._tokens, self._hidden, self._decoder = tokens, hidden, tokens.decoder(prompt)
         self._checker, self.count, self._length = StopChecker(stops), 0, 0
-        self._previous = tuple(prompt[-1:])
+        self._previous = tuple(prompt[-PROMPT_TAIL:])
 
     def add(self, index: int, output: Any) -> CompletionChunk:
         """Return the chunk that this token adds to the text."""
@@ -148,7 +170,8 @@ class _Detokenizer:
         elif ended:
             text += self._checker.end()
         likeliest = [(self._text_of(token), logprob) for token, logprob in output.likeliest]
-        self._previous = (output.token,)
+        if likeliest and output.token not in self._hidden:
+            self._previous = (*self._previous, output.token)[-PROMPT_TAIL:]
         return CompletionChunk(index, text, [decoded], [output.logprob], [start], ended, [likeliest] if likeliest else ())
 
     def _text_of(self, token: int) -> str:

@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 from fastapi import FastAPI, Request, Response
 from fastapi.responses import HTMLResponse, JSONResponse, StreamingResponse
+from starlette.convertors import StringConvertor, register_url_convertor
 
 from hpcai.core.text import one_line
 from hpcai.core.version import __version__
@@ -28,6 +29,7 @@ from hpcai.serve.chat import ChatReply, ChatRequest
 from hpcai.serve.completions import CompletionChunk, CompletionReply, CompletionRequest, GenerationFields
 from hpcai.serve.errors import HttpError, unavailable
 from hpcai.serve.mailbox import Mailbox, Ticket
+from hpcai.serve.settings import NAME_IN_PATH
 from hpcai.serve.texts import Generation, LanguageModel, TokenizedRequest
 
 BINARY_EXTENSION = "binary_tensor_data"
@@ -39,10 +41,22 @@ IGNORED_PARAMETERS = ("priority", "timeout")
 """Parameters of Triton's clients for queues that this server does not have."""
 
 LARGE_BODY_BYTES = 1 << 16
-"""A body of this size or more is parsed on another thread, so that other requests are answered meanwhile."""
+"""Bodies of this size or more are read on a thread of their own, so that other requests are answered meanwhile."""
+
+LARGE_ANSWER_LOGPROBS = 1 << 10
+"""An answer with more log probabilities is formatted on that thread too."""
 
 OPENAI_ROUTES = "/v1/models, /v1/completions and /v1/chat/completions"
 TEXT_INPUTS, TEXT_OUTPUTS = [tensor_metadata("text_input", "BYTES", -1)], [tensor_metadata("text_output", "BYTES", -1)]
+
+
+class _ModelName(StringConvertor):
+    """The part of a route that names a model."""
+
+    regex = NAME_IN_PATH
+
+
+register_url_convertor("hpcai_model", _ModelName())
 
 
 class ServerMetrics:
@@ -64,7 +78,7 @@ class ServerMetrics:
 
     def count(self, route: Any, status: int, seconds: float) -> None:
         """Count a request. Requests without a route share one label, so that clients cannot create new labels."""
-        name = getattr(route, "path", "none")
+        name = getattr(route, "path_format", "none")
         self._exposition.of("hpcai_requests_total", name, str(status)).inc()
         self._exposition.of("hpcai_request_seconds", name).observe(seconds)
 
@@ -81,7 +95,8 @@ class Routes:
     def __init__(self, mailbox: Mailbox, max_response_bytes: int):
         self.mailbox, self.max_response_bytes = mailbox, max_response_bytes
         self.metrics, self.began = ServerMetrics(mailbox), int(time.time())
-        self._executor = ThreadPoolExecutor(1, "hpcai long")  # one at a time, to bound memory
+        self._large = ThreadPoolExecutor(1, "hpcai large")  # one at a time, to bound memory
+        self._small = ThreadPoolExecutor(4, "hpcai small")
 
     # Health, the page, metrics.
 
@@ -113,7 +128,7 @@ class Routes:
     async def model(self, name: str) -> Any:
         """Describe the model."""
         self._find_model(name)
-        return self._model_card()
+        return self._model_card() | {"id": name}
 
     def _model_card(self) -> dict[str, Any]:
         model = self.mailbox.model
@@ -124,17 +139,23 @@ class Routes:
     def _find_model(self, name: str, version: str | None = None) -> Any:
         """Return the model. Raises: HttpError if it has another name or version."""
         model = self.mailbox.model
-        if name != model.name:
-            raise HttpError(404, f"there is no model {name[:80]!r} here, but {model.name}", "model")
+        aliases = model.aliases if isinstance(model, LanguageModel) else ()
+        if name != model.name and name not in aliases:
+            raise HttpError(404, f"there is no model {name[:80]!r} here, but {model.name}", "model", code="model_not_found")
         if version not in (None, model.version):
             raise HttpError(404, f"there is no version {version[:80]!r} of {model.name} here, but {model.version}")
         return model
 
-    async def _offload(self, raw: bytes, function: Callable[..., Any], *arguments: Any) -> Any:
-        """Call a function, on another thread if the request's body `raw` is large."""
-        if len(raw) < LARGE_BODY_BYTES:
+    async def _offload(self, is_large: bool, function: Callable[..., Any], *arguments: Any) -> Any:
+        """Call a function, on another thread if its work is large."""
+        if not is_large:
             return function(*arguments)
-        return await asyncio.get_running_loop().run_in_executor(self._executor, function, *arguments)
+        return await asyncio.get_running_loop().run_in_executor(self._large, function, *arguments)
+
+    async def _tokenize(self, raw: bytes, function: Callable[..., Any], *arguments: Any) -> Any:
+        """Call a function that tokenizes the body `raw` on another thread. Small bodies do not wait for large ones."""
+        executor = self._small if len(raw) < LARGE_BODY_BYTES else self._large
+        return await asyncio.get_running_loop().run_in_executor(executor, function, *arguments)
 
     def _language_model(self, name: str) -> LanguageModel:
         model = self._find_model(name)
@@ -155,14 +176,14 @@ class Routes:
     async def complete(self, request: Request) -> Response:
         """Generate texts that continue prompts."""
         raw = await request.body()
-        model, body, tokenized = await self._offload(raw, self._read_completion, raw)
-        return await self._respond(request, body, texts.submit(self.mailbox, model, tokenized), CompletionReply(model.name, body))
+        model, body, tokenized = await self._tokenize(raw, self._read_completion, raw)
+        return await self._respond(request, body, texts.submit(self.mailbox, model, tokenized), CompletionReply(body.model, body))
 
     async def chat(self, request: Request) -> Response:
         """Generate the next message of a conversation."""
-        raw = await request.body()  # always read on another thread, since a template may take seconds
-        model, body, tokenized = await asyncio.get_running_loop().run_in_executor(self._executor, self._read_chat, raw)
-        return await self._respond(request, body, texts.submit(self.mailbox, model, tokenized), ChatReply(model.name, body))
+        raw = await request.body()
+        model, body, tokenized = await self._tokenize(raw, self._read_chat, raw)
+        return await self._respond(request, body, texts.submit(self.mailbox, model, tokenized), ChatReply(body.model, body))
 
     async def _respond(
         self, request: Request, body: GenerationFields, generation: Generation, reply: CompletionReply | ChatReply
@@ -173,15 +194,17 @@ class Routes:
             first = await anext(events)  # an error before the first event still gets its HTTP status
             return StreamingResponse(_prepend(first, events), media_type="text/event-stream")
         choices = await self._collect(request, generation)
-        return JSONResponse(reply.format(choices) | {"usage": self._usage(generation)})
+        logprobs = sum(1 + sum(map(len, chunk.likeliest)) for chunks in choices for chunk in chunks)
+        content = await self._offload(logprobs > LARGE_ANSWER_LOGPROBS, _whole_answer, reply, choices, self._usage(generation))
+        return Response(content, media_type="application/json")
 
-    async def _collect(self, request: Request, generation: Generation) -> list[CompletionChunk]:
-        """Return the whole texts."""
+    async def _collect(self, request: Request, generation: Generation) -> list[list[CompletionChunk]]:
+        """Return all chunks of each text."""
         by_choice = [list[CompletionChunk]() for _ in generation.detokenizers]
         with self._cancel_on_disconnect(request, generation.ticket):
             async for chunk in self._chunks(generation):
                 by_choice[chunk.choice].append(chunk)
-        return [completions.join_chunks(chunks) for chunks in by_choice]
+        return by_choice
 
     async def _chunks(self, generation: Generation) -> AsyncIterator[CompletionChunk]:
         began = time.perf_counter()
@@ -255,27 +278,31 @@ class Routes:
     async def infer(self, request: Request, name: str, version: str | None = None) -> Response:
         """Compute outputs from inputs."""
         raw = await request.body()
-        parsed = await self._offload(raw, tensors.parse_request, raw, request.headers.get(tensors.JSON_LENGTH_HEADER))
+        is_large = len(raw) >= LARGE_BODY_BYTES
+        parsed = await self._offload(is_large, tensors.parse_request, raw, request.headers.get(tensors.JSON_LENGTH_HEADER))
         model = self._find_model(name, version)
-        read, compute = (_read_prompts, self._infer_texts) if isinstance(model, LanguageModel) else (_read_rows, self._infer_rows)
-        inputs, remarks = await self._offload(raw, read, model, parsed)
-        metadata, rows = (TEXT_OUTPUTS, 0) if isinstance(model, LanguageModel) else (model.outputs, len(inputs))
-        tensors.check_outputs(parsed, metadata, rows, self.max_response_bytes)
-        outputs = await compute(request, model, inputs, parsed.outputs)
-        chunks, length = tensors.response_chunks(name, model.version, parsed, outputs, remarks)
+        if isinstance(model, LanguageModel):
+            tokenized = await self._tokenize(raw, _read_prompts, model, parsed)
+            remarks = dict[str, str]()
+            tensors.check_outputs(parsed, TEXT_OUTPUTS, 0, self.max_response_bytes)
+            outputs = await self._infer_texts(request, model, tokenized)
+        else:
+            rows, remarks = await self._offload(is_large, _read_rows, model, parsed)
+            tensors.check_outputs(parsed, model.outputs, len(rows), self.max_response_bytes)
+            outputs = await self._infer_rows(request, rows, parsed.outputs)
+        is_long = sum(x.size for x in outputs.values()) > tensors.JSON_CHUNK
+        chunks, length = await self._offload(is_long, tensors.response_chunks, name, model.version, parsed, outputs, remarks)
         kind = "application/json" if length is None else "application/octet-stream"
         headers = {} if length is None else {tensors.JSON_LENGTH_HEADER: str(length)}
-        if sum(x.size for x in outputs.values()) > tensors.JSON_CHUNK:
+        if is_long:
             return StreamingResponse(chunks, media_type=kind, headers=headers)  # it produces the chunks on other threads
         return Response(b"".join(chunks), media_type=kind, headers=headers)
 
-    async def _infer_texts(
-        self, request: Request, model: LanguageModel, tokenized: TokenizedRequest, outputs: Collection[str]
-    ) -> dict[str, Any]:
+    async def _infer_texts(self, request: Request, model: LanguageModel, tokenized: TokenizedRequest) -> dict[str, Any]:
         choices = await self._collect(request, texts.submit(self.mailbox, model, tokenized))
-        return {"text_output": np.array([choice.text for choice in choices], object)}
+        return {"text_output": np.array(["".join(chunk.text for chunk in chunks) for chunks in choices], object)}
 
-    async def _infer_rows(self, request: Request, model: RowModel, rows: Array, outputs: Collection[str]) -> dict[str, Any]:
+    async def _infer_rows(self, request: Request, rows: Array, outputs: Collection[str]) -> dict[str, Any]:
         ticket = self.mailbox.submit([RowRequest(rows, [*outputs])])
         with self._cancel_on_disconnect(request, ticket):
             _, output = await ticket.next_output()
@@ -284,13 +311,22 @@ class Routes:
         return output.outputs
 
 
-def _read_prompts(model: LanguageModel, request: tensors.InferenceRequest) -> tuple[TokenizedRequest, dict[str, str]]:
+def _whole_answer(reply: CompletionReply | ChatReply, choices: list[list[CompletionChunk]], usage: dict[str, int]) -> bytes:
+    """Return the JSON of an answer that is not streamed. It is encoded one text at a time, since encoding holds the GIL."""
+    encode = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode
+    head = reply.format([]) | {"usage": usage}
+    del head["choices"]
+    encoded = [encode(reply.format([completions.join_chunks(chunks)])["choices"][0]) for chunks in choices]
+    return f'{encode(head)[:-1]},"choices":[{",".join(encoded)}]}}'.encode()
+
+
+def _read_prompts(model: LanguageModel, request: tensors.InferenceRequest) -> TokenizedRequest:
     prompts = request.inputs.get("text_input")
     if prompts is None or prompts.dtype != object or len(request.inputs) > 1:
         raise HttpError(400, "expected one input, text_input, of BYTES")
     fields = {name: value for name, value in request.parameters.items() if name not in IGNORED_PARAMETERS}
     body = completions.parse_request(json.dumps({**fields, "model": model.name, "prompt": [*prompts.flat]}).encode())
-    return texts.tokenize(model, body), {}
+    return texts.tokenize(model, body)
 
 
 def _read_rows(model: RowModel, request: tensors.InferenceRequest) -> tuple[Array, dict[str, str]]:
@@ -355,14 +391,14 @@ def app(
     api.get("/", include_in_schema=False)(routes.page)
     api.get("/metrics")(routes.count)
     api.get("/v1/models")(routes.models)
-    api.get("/v1/models/{name}")(routes.model)
+    api.get("/v1/models/{name:hpcai_model}")(routes.model)
     api.post("/v1/completions")(routes.complete)
     api.post("/v1/chat/completions")(routes.chat)
     api.get("/v2")(routes.server)
     api.get("/v2/", include_in_schema=False)(routes.server)
     api.get("/v2/health/live")(routes.live)
     api.get("/v2/health/ready")(routes.ready)
-    for path in ("/v2/models/{name}", "/v2/models/{name}/versions/{version}"):
+    for path in ("/v2/models/{name:hpcai_model}", "/v2/models/{name:hpcai_model}/versions/{version}"):
         api.get(path)(routes.about)
         api.get(f"{path}/ready")(routes.model_ready)
         api.post(f"{path}/infer")(routes.infer)
