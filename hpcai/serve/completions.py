@@ -122,7 +122,7 @@ def parse_request(raw: bytes) -> CompletionRequest:
 def parse_as(kind: type[Fields], raw: bytes) -> Fields:
     """Return the request in a JSON text. Raises: HttpError, with the first field that is wrong."""
     try:
-        body = parsing.parse(kind, raw)
+        body = parsing.parse_body(kind, raw)
     except ValidationError as error:
         raise _invalid(error.errors(include_url=False, include_input=False, include_context=False)[0]) from None
     name = _unsupported(body.model_extra, kind.unsupported)

@@ -16,10 +16,10 @@ MANY_VALUES = 1 << 18
 
 _LONE_SURROGATE = re.compile(rb"\\ud(?:[89ab]..(?!\\ud[c-f])|(?<!\\ud[89ab]..\\ud)[c-f])")
 
-Model = TypeVar("Model", bound=BaseModel)
+Body = TypeVar("Body", bound=BaseModel)
 
 
-def parse(kind: type[Model], raw: bytes) -> Model:
+def parse_body(kind: type[Body], raw: bytes) -> Body:
     """Return the object in a JSON text. Raises: pydantic's ValidationError; HttpError."""
     errors.check_json_size(raw)
     if raw.count(b",") <= MANY_VALUES:

@@ -98,7 +98,7 @@ def parse_request(raw: bytes, json_bytes: str | None) -> InferenceRequest:
         raise HttpError(400, f"{JSON_LENGTH_HEADER}: expected the length of the body's JSON part, got {json_bytes[:40]!r}")
     cut = len(raw) if json_bytes is None else int(json_bytes)
     try:
-        body = parsing.parse(InferenceBody, raw[:cut])
+        body = parsing.parse_body(InferenceBody, raw[:cut])
     except ValidationError as error:
         first = error.errors(include_url=False, include_input=False, include_context=False)[0]
         where = ".".join(map(str, first["loc"])) or "the body"
