@@ -1,6 +1,7 @@
 """Checkpoints of LoRA runs. They hold the adapters, and name the base model: the one whose parameters were frozen.
 
-Readers get the merged parameters, W + alpha / rank * left right (see nn/lora.py).
+Readers get the merged parameters, W + alpha / rank * left right (see nn/lora.py), and the rows of new tokens with their
+changes (see nn/token_rows.py).
 """
 
 from __future__ import annotations
@@ -18,8 +19,13 @@ from hpcai.core import arena
 from hpcai.core.xp import Array
 from hpcai.errors import CheckpointError
 
-IDENTITY = ("lora_rank", "lora_alpha", "lora_targets", "base")
-"""The keys that a LoRA run adds to its identity. base: the digest of the base model."""
+IDENTITY = ("lora_rank", "lora_alpha", "lora_targets", "base", "lora_tokens")
+"""The keys that a LoRA run adds to its identity. base: the digest of the base model. lora_tokens: the tokens whose rows are
+trained, if there are any.
+"""
+
+TOKEN_MATRICES = ("embedding.token", "head.token")
+"""The parameters of a language model that have a row for each token. A tied model has only the first."""
 
 
 def places_of(base: CheckpointReader, given: str) -> list[str]:
@@ -35,16 +41,22 @@ def places_of(base: CheckpointReader, given: str) -> list[str]:
 
 
 def base_of(source: CheckpointReader) -> CheckpointReader | None:
-    """Open the base model of a checkpoint; None if it has no adapters. Raises: CheckpointError if that model is gone."""
-    if "base" not in (identity := source.meta["identity"]):
-        return None
+    """Open the base model of a checkpoint; None if it has no adapters.
+
+    The first call for a reader reads the whole base model to check it. Make that call on one rank, and send the reader on.
+    Raises: CheckpointError if that model is gone or has changed.
+    """
+    identity = source.meta["identity"]
+    if source.base is not None or "base" not in identity:
+        return source.base
     places, problem = source.meta.get("base") or ["an unknown model"], "is not there"
     for place in places:
         if place != places[0] and not os.path.exists(place):  # a relative path from another folder is no name on the hub
             continue
         try:
             base = finding.newest(place)
-            if base.digest == identity["base"]:
+            if base.has_digest(identity["base"]):
+                source.base = base
                 return base
             problem = "has changed since"
         except CheckpointError as error:
@@ -72,6 +84,14 @@ def factors(source: CheckpointReader) -> dict[str, Array]:
     return arena.views(flat, layout)
 
 
+def merged_array(source: CheckpointReader, name: str) -> Array:
+    """Return one whole parameter of a checkpoint, with its adapters' terms. Raises: CheckpointError."""
+    layout = arena.layout({name: tuple(dict(merged_identity(source)["parameters"])[name])})
+    flat = np.zeros(layout.size, source.dtypes["params"])
+    fill_merged(flat, format.whole_layout(layout), [slice(0, flat.size)], source)
+    return arena.views(flat, layout)[name]
+
+
 def fill_merged(into: Array, target: FlatLayout, slices: Sequence[slice], source: CheckpointReader) -> None:
     """Fill these slices of a flat array with a checkpoint's parameters, and add its adapters' terms, if it has adapters.
 
@@ -81,7 +101,27 @@ def fill_merged(into: Array, target: FlatLayout, slices: Sequence[slice], source
         format.fill(into, "params", target, slices, source)
         return
     fill_merged(into, target, slices, base)
-    _add_terms(into, target, factors(source), source)
+    by_name = factors(source)
+    _add_terms(into, target, by_name, source)
+    _add_token_rows(into, target, by_name, source)
+
+
+def rows_name(matrix: str) -> str:
+    """Return the name under which a LoRA run keeps the changes to rows of one of TOKEN_MATRICES."""
+    return f"{matrix.removesuffix('.token')}.lora_rows"
+
+
+def _add_token_rows(into: Array, target: FlatLayout, by_name: Mapping[str, Array], source: CheckpointReader) -> None:
+    tokens = np.array(source.meta["identity"].get("lora_tokens", ()), np.int64)
+    for part in target.parts:
+        if part.name not in TOKEN_MATRICES or not len(tokens):
+            continue
+        rows = by_name.get(rows_name(part.name))
+        if rows is None or rows.shape != (len(tokens), part.shape[1]) or tokens.max() >= part.shape[0]:
+            raise CheckpointError(f"{source.path} has rows of tokens that do not fit {part.name} of its base model")
+        (first, stop), columns = part.box
+        is_own = (first <= tokens) & (tokens < stop)
+        part.view(into, part.box)[tokens[is_own] - first] += rows[is_own, slice(*columns)]
 
 
 def _add_terms(into: Array, target: FlatLayout, by_name: Mapping[str, Array], source: CheckpointReader) -> None:

@@ -62,6 +62,8 @@ class CheckpointReader:
             for run in runs:
                 self._runs.setdefault((shard["layout"], run.array), []).append((shard, run))
         self._checked: set[str] = set()
+        self.base: CheckpointReader | None = None
+        """Of a LoRA run: its base model, once `adapters.base_of` has checked it. It goes along to other ranks."""
 
     @property
     def path(self) -> str:
@@ -72,6 +74,10 @@ class CheckpointReader:
     def digest(self) -> str:
         """The checksum of the manifest; empty if it cannot be read."""
         return digest(self.path)
+
+    def has_digest(self, digest: str) -> bool:
+        """Return whether a digest that some version has stored is that of this model."""
+        return digest == self.digest
 
     def fetch(self) -> CheckpointReader:
         """Download parameters that cannot be read where they are; a checkpoint has none. Call it on one rank. Returns self."""

@@ -26,8 +26,11 @@ FORMAT = 2
 NEW_MODELS_FORMAT = 3
 """The format of a checkpoint whose model or samples that version would misread: see `format_for`."""
 
-NEWEST_FORMAT = 4
+NODE_RESIDUALS_FORMAT = 4
 """The format of a checkpoint that has a residual for each node."""
+
+NEWEST_FORMAT = 5
+"""The format of a LoRA run that trains rows of tokens, which readers of lower formats would leave out."""
 
 LARGEST_BYTES, MAX_VALUES = 1 << 24, 1_000_000
 """Limits of a manifest: bytes and JSON values. A run of a shard takes 100 bytes, so that some 150,000 runs fit."""
@@ -44,9 +47,11 @@ class NewerFormat(SchemaError):
 
 def format_for(meta: dict[str, Any], arrays: Iterable[str] = ()) -> int:
     """Return the lowest format whose readers understand a checkpoint's model and encoding, and arrays of these names."""
-    if any(name.startswith("residual.") for name in arrays):
-        return NEWEST_FORMAT
     identity = meta.get("identity") or {}
+    if "lora_tokens" in identity:
+        return NEWEST_FORMAT
+    if any(name.startswith("residual.") for name in arrays):
+        return NODE_RESIDUALS_FORMAT
     if "base" in identity or identity.get("model") == "llama" or identity.get("architecture"):
         return NEW_MODELS_FORMAT
     encoding = meta.get("encoding") or {}
@@ -124,7 +129,7 @@ def _parsed(raw: bytes) -> dict[str, Any]:
         raise SchemaError(f"is not JSON ({error})") from None
     except ValueError:
         raise SchemaError("has a number of thousands of digits") from None
-    if not isinstance(fields, dict) or fields.get("format") not in (FORMAT, NEW_MODELS_FORMAT, NEWEST_FORMAT):
+    if not isinstance(fields, dict) or fields.get("format") not in range(FORMAT, NEWEST_FORMAT + 1):
         stated = schema.describe_json(fields.get("format")) if isinstance(fields, dict) else schema.describe_json(fields)
         raise SchemaError(f"is of another version: its manifest does not say format {FORMAT} but {stated}")
     return fields

@@ -1,7 +1,7 @@
 """Writes a LoRA run's adapters in the format of Hugging Face's PEFT: adapter_config.json and adapter_model.safetensors.
 
 PEFT has A (rank, inputs) and B (outputs, rank) for each module. Where hpcai joins modules in one matrix, such as q_proj, k_proj
-and v_proj, each module gets the same A and its rows of B.
+and v_proj, each module gets the same A and its rows of B. The trained rows of new tokens are `trainable_token_indices`.
 """
 
 from __future__ import annotations
@@ -14,7 +14,9 @@ from typing import Any
 import numpy as np
 
 from hpcai.checkpoint import adapters, finding
+from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.pretrained import hub
+from hpcai.checkpoint.pretrained.reader import PretrainedReader
 from hpcai.core.xp import Array
 from hpcai.errors import UsageError
 from hpcai.export.tensors import write_tensors
@@ -43,9 +45,13 @@ def write(checkpoint: str, folder: Path) -> None:
         raise UsageError(
             f"--to peft: the run has another {changed[0]} than its base model, which adapters cannot hold; take --to hf"
         )
-    kind = base.meta.get("inputs", {}).get("config", {}).get("model_type", "")
+    if "lora_tokens" in identity and isinstance(base, PretrainedReader) and base.was_untied:
+        raise UsageError(
+            f"--to peft: the config.json of {base.path} ties a head that differs from the embedding, so PEFT would mix up the "
+            "trained rows of tokens; take --to hf"
+        )
     name = base.path if hub.is_name(base.path) else source.meta["base"][-1]
-    write_factors(adapters.factors(source), identity, name, kind, folder)
+    write_factors(adapters.factors(source), identity, base, name, folder)
 
 
 def _changed_settings(identity: Mapping[str, Any], base: Mapping[str, Any]) -> list[str]:
@@ -54,8 +60,11 @@ def _changed_settings(identity: Mapping[str, Any], base: Mapping[str, Any]) -> l
     return ["--architecture"] * (ours != theirs) + ["--gelu"] * (identity.get("gelu") != base.get("gelu", identity.get("gelu")))
 
 
-def write_factors(factors: Mapping[str, Array], identity: Mapping[str, Any], base: str, kind: str, folder: Path) -> None:
-    """Write whole factors, by hpcai's names, into a new folder. base: the name of the base model. kind: its model_type."""
+def write_factors(
+    factors: Mapping[str, Array], identity: Mapping[str, Any], base: CheckpointReader, base_name: str, folder: Path
+) -> None:
+    """Write whole factors, by hpcai's names, into a new folder. base_name: under which PEFT finds the base model."""
+    kind = base.meta.get("inputs", {}).get("config", {}).get("model_type", "")
     is_gpt, rank, tensors = identity["model"] == "gpt", identity["lora_rank"], dict[str, Array]()
     blocks, modules = "transformer.h" if is_gpt else "model.layers", dict[str, list[str]]()
     for layer in (name.removesuffix(f".{lora.LEFT}") for name in factors if name.endswith(lora.LEFT)):
@@ -67,7 +76,7 @@ def write_factors(factors: Mapping[str, Array], identity: Mapping[str, Any], bas
             modules.setdefault(module, []).append(name)
             for key, factor in ("lora_A", a), ("lora_B", rows):
                 tensors[f"base_model.model.{name}.{key}.weight"] = np.array(factor, np.float32, order="C")
-    name, _, revision = base.partition("@") if hub.is_name(base) else (base, "", "")
+    name, _, revision = base_name.partition("@") if hub.is_name(base_name) else (base_name, "", "")
     config = {
         "peft_type": "LORA",
         "task_type": "CAUSAL_LM",
@@ -83,9 +92,24 @@ def write_factors(factors: Mapping[str, Array], identity: Mapping[str, Any], bas
             target for module, names in modules.items() for target in ([module] if len(names) == identity["layers"] else names)
         ],
     }
+    if rows_by_module := _token_rows(factors, identity, base):
+        config["trainable_token_indices"] = {module.rpartition(".")[2]: identity["lora_tokens"] for module in rows_by_module}
+        for module, rows in rows_by_module.items():
+            tensors[f"base_model.model.{module}.token_adapter.trainable_tokens_delta"] = rows
     folder.mkdir(parents=True)
     write_tensors(tensors, folder / "adapter_model.safetensors")
     (folder / "adapter_config.json").write_text(json.dumps(config, indent=2) + "\n")
+
+
+def _token_rows(factors: Mapping[str, Array], identity: Mapping[str, Any], base: CheckpointReader) -> dict[str, Array]:
+    """Return the trained rows of tokens by module. Despite its name, PEFT's delta replaces the base model's rows."""
+    embedding = "transformer.wte" if identity["model"] == "gpt" else "model.embed_tokens"
+    by_module = {}
+    for matrix, module in zip(adapters.TOKEN_MATRICES, (embedding, "lm_head"), strict=True):
+        if (change := factors.get(adapters.rows_name(matrix))) is not None:
+            rows = adapters.merged_array(base, matrix)[identity["lora_tokens"]] + change
+            by_module[module] = rows.astype(np.float32)
+    return by_module
 
 
 def _llama_modules(layer: str, b: Array, identity: Mapping[str, Any], joined: bool) -> dict[str, Array]:

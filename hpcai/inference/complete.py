@@ -15,6 +15,7 @@ from hpcai.data.text import Detokenizer
 from hpcai.errors import HpcaiError, RankFailed, StallError, UsageError
 from hpcai.inference.engine import Engine, GenerationRequest
 from hpcai.inference.model import restore, with_sparse_kernels
+from hpcai.inference.splitting import default_mesh
 from hpcai.inference.stopping import StopChecker
 from hpcai.inference.tokens import load_tokenizer
 from hpcai.parallel import mesh as meshes
@@ -60,14 +61,6 @@ def complete(
     return generator.stream(prompt, most=most, temperature=temperature, top_k=top_k, top_p=top_p, seed=seed, stop=stop)
 
 
-def _default_mesh(checkpoint: str, ranks: int) -> str:
-    """Return tp over all ranks; for a model with fewer key-value heads, the largest tp that they allow, and pp for the rest."""
-    identity = finding.newest(checkpoint).meta.get("identity", {}) if ranks > 1 else {}
-    most = (identity["kv_heads"] or identity["heads"]) if identity.get("model") == "llama" else ranks
-    tp = max(size for size in range(1, most + 1) if ranks % size == 0)
-    return f"tp={tp}" + f",pp={ranks // tp}" * (tp < ranks)
-
-
 class TextGenerator:
     """A loaded language model that writes one text after another. All calls are collective; see `complete` for the arguments."""
 
@@ -75,7 +68,8 @@ class TextGenerator:
         self._comm = comm
         with self._raising_everywhere():
             self._comm = comm = job.default(comm)
-            mesh = mesh or comm.on_root(lambda: _default_mesh(str(checkpoint), comm.size))
+            if not mesh and comm.size > 1:
+                mesh = comm.on_root(lambda: default_mesh(finding.newest(str(checkpoint)).meta, comm.size))
             rank_mesh = meshes.mesh(comm, meshes.sizes(mesh, comm.size))
             restored = with_sparse_kernels(restore(str(checkpoint), rank_mesh, quantize=quantize))
             self._engine = Engine(restored, slots=restored.mesh.pp.size, cache_tokens=0, quantize=quantize, speculate=speculate)

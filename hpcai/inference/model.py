@@ -24,7 +24,7 @@ from hpcai.comm.launch.launcher import launch
 from hpcai.core.xp import DTYPES, Array
 from hpcai.data import older
 from hpcai.errors import CheckpointError, UsageError
-from hpcai.inference import memory_check
+from hpcai.inference import memory_check, splitting
 from hpcai.inference.predictor import Predictor
 from hpcai.nn import losses, models, quantised, rounding, table
 from hpcai.nn.layers import Layer, Multiply, Params, buffer
@@ -52,7 +52,8 @@ class Restored(NamedTuple):
     quantised model are functions (nn.layers.Multiply). encoding: how training prepared the data: `shape`, `classes`, `scale`,
     `shift`, `context`, `features` and `class_weights` as in data.Dataset; for tables also `columns`, and `label`, which names the
     classes or gives the unit of a regression target. identity: the options that define the model, such as layers and width. path,
-    digest: of the checkpoint. mesh: the ranks that share the model. stages: this rank's layers as parallel.pipeline takes them.
+    digest: of the checkpoint; a pretrained model that an Engine loads has no digest, which would take a pass over its files.
+    mesh: the ranks that share the model. stages: this rank's layers as parallel.pipeline takes them.
     """
 
     model: Model
@@ -111,10 +112,12 @@ def restore(
     Cost:   a rank reads only its own part, but all levels of a quantised model.
     """
     mesh = mesh or meshes.mesh(threads.alone(), meshes.Sizes())
-    source = path if isinstance(path, CheckpointReader) else mesh.world.on_root(lambda: finding.newest(str(path)))
+    source = path if isinstance(path, CheckpointReader) else mesh.world.on_root(lambda: _open(str(path)))
     if "inputs" not in source.meta:
         source.meta = mesh.world.on_root(lambda: older.completed(source.meta, source.path))
     described = source.meta["identity"]
+    if described["model"] in table.LANGUAGE and not source.meta["inputs"]["own_model"] and mesh.tp.size > 1:
+        splitting.require_tp(described, source.meta["inputs"]["classes"], mesh.tp.size)
     if described["model"] in table.LANGUAGE and "quantized" not in described and not source.meta["inputs"]["own_model"]:
         memory_check.require(source, mesh.world.on_root(lambda: adapters.merged_identity(source)), mesh, quantize)
     if isinstance(source, PretrainedReader):
@@ -124,7 +127,8 @@ def restore(
             message = f"generation_config.json has {', '.join(ignored)}, which hpcai does not apply"
             print(f"hpcai: warning: {message}", file=sys.stderr, flush=True)
     identity, encoding = source.meta["identity"], source.meta["inputs"] | (source.meta.get("encoding") or {})
-    if identity["model"] == "llama" and (quantize is not None or isinstance(source, PretrainedReader)):
+    is_uneven_gpt = identity["model"] == "gpt" and identity["context"] % mesh.tp.size
+    if (identity["model"] == "llama" or is_uneven_gpt) and (quantize is not None or isinstance(source, PretrainedReader)):
         context = max(1, identity["context"] // mesh.tp.size) * mesh.tp.size  # ranks split the rows of a window evenly
         settings = json.loads(identity.get("architecture") or "{}") | {"positions": table.longest_sequence(identity)}
         identity = identity | {"architecture": json.dumps(settings)}
@@ -132,6 +136,11 @@ def restore(
     if mesh.tp.size > 1 and (name := identity["model"]) not in table.LANGUAGE:
         raise UsageError(
             f"--mesh: tensor parallelism is for gpt and llama, and {source.path} has the model {name}; take dp=N or pp=N"
+        )
+    if mesh.tp.size > 1 and identity["context"] % mesh.tp.size:
+        raise UsageError(
+            f"--mesh: expected a tp that divides the model's context of {identity['context']}, got tp={mesh.tp.size}; "
+            "take dp=N or pp=N"
         )
     whole = model(encoding) if callable(model) else model or _build_model(source, identity, encoding, mesh)
     if "quantized" in identity:
@@ -144,12 +153,20 @@ def restore(
     stages, _ = divide(whole, mesh, x, dtype, timed=identity["model"] not in table.LANGUAGE or encoding["own_model"])
     if quantize is not None and isinstance(source, PretrainedReader):
         lazy = _lazy_parameters(source, stages.model, whole)
-        return Restored(stages.model, lazy, encoding, identity, source.digest, source.path, mesh, stages)
+        return Restored(stages.model, lazy, encoding, identity, "", source.path, mesh, stages)
     flat = mesh.world.on_all(lambda: _read_parameters(source, stages.model, whole, dtype))
     if stored.itemsize == 2:
         ops.cast_into(flat, ops.cast_into(np.empty(flat.size, stored), flat))
     params = models.per_layer(stages.model, flat)
-    return Restored(stages.model, params, encoding, identity, source.digest, source.path, mesh, stages)
+    digest = mesh.world.on_root(lambda: source.digest)
+    return Restored(stages.model, params, encoding, identity, digest, source.path, mesh, stages)
+
+
+def _open(path: str) -> CheckpointReader:
+    """Open a checkpoint, and check the base model of a LoRA run, so that the other ranks need not."""
+    source = finding.newest(path)
+    adapters.merged_identity(source)
+    return source
 
 
 def _restore_quantised(source: CheckpointReader, whole: Model, encoding: dict[str, Any], mesh: Mesh) -> Restored:

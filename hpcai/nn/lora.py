@@ -16,7 +16,7 @@ from hpcai import ops
 from hpcai.core.text import name_list
 from hpcai.core.xp import Array
 from hpcai.errors import UsageError
-from hpcai.nn import models
+from hpcai.nn import models, token_rows
 from hpcai.nn.layers import Cache, Layer, Parameter, Params, buffer, multiplied
 from hpcai.nn.models import Model
 from hpcai.nn.split import WHOLE, Split
@@ -27,12 +27,14 @@ LEFT, RIGHT = "lora_left", "lora_right"
 
 class Adapters(NamedTuple):
     """rank: of the trained term; its scale is alpha / rank. targets: patterns for the names of layers, whole or after the last
-    "/"; without any, all linear layers except a language model's head.
+    "/"; without any, all linear layers except a language model's head. tokens: those whose rows of the embedding and the head are
+    trained too.
     """
 
     rank: int
     alpha: float
     targets: tuple[str, ...] = ()
+    tokens: tuple[int, ...] = ()
 
     @property
     def scale(self) -> float:
@@ -75,17 +77,25 @@ def adapted(model: Model, adapters: Adapters, frozen: Sequence[Params] | None = 
     frozen: the values of each layer's parameters; without them the result only describes the adapters.
     """
     values = frozen or [{} for _ in model.layers]
-    layers = [
-        _with_adapter(layer, params, adapters, split) if adapters.adapts(layer) else _frozen(layer, params)
-        for layer, params in zip(model.layers, values, strict=True)
-    ]
+    layers = [_adapted(layer, params, adapters, split) for layer, params in zip(model.layers, values, strict=True)]
     return models.sequential(model.name, *layers, loss=model.loss)
 
 
 def numbered_like(part: Model, whole: Model) -> Model:
     """Return a part of an adapted model with the numbers that its parameters have in the whole model."""
     numbers = dict(zip(models.parameters(whole), whole.numbers, strict=True))
+    for layer in whole.layers:
+        if owner := layer.shares_parameters_with:  # the last stage of a pipeline has its own copy of tied rows
+            numbers |= {f"{layer.name}.{key}": numbers[f"{owner}.{key}"] for key in layer.parameters}
     return part._replace(numbers=tuple(numbers[name] for name in models.parameters(part)))
+
+
+def _adapted(layer: Layer, frozen: Params, adapters: Adapters, split: Split) -> Layer:
+    if adapters.adapts(layer):
+        return _with_adapter(layer, frozen, adapters, split)
+    if adapters.tokens and token_rows.has_token_rows(layer):
+        return token_rows.with_trained_rows(layer, frozen, adapters.tokens, split)
+    return _frozen(layer, frozen)
 
 
 def _frozen(layer: Layer, frozen: Params) -> Layer:

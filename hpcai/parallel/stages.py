@@ -145,7 +145,7 @@ def tied_parameter(model: Model, whole: Model, mesh: Mesh) -> TiedParameter | No
     comm = mesh.pp.split(0 if mesh.pp.rank in (0, mesh.pp.size - 1) else None)
     if comm is None:
         return None
-    name = models.borrowed(model, whole) or f"{owner}.token"
+    name = models.borrowed(model, whole) or next(name for name in models.parameters(model) if name.startswith(f"{owner}."))
     slot = next(slot for slot in model.layout.slots if slot.name == name)
     return TiedParameter(comm, slice(slot.start, slot.stop))
 

@@ -363,8 +363,8 @@ def test_bytes_that_are_no_manifest_are_refused(text):
         sealed(text + ', "step": 2'): "has the field 'step' twice",
         sealed(text + ', "more": 2'): "has the unknown field 'more'",
         sealed(text.replace('"format": 2', '"format": 1')): "does not say format 2 but 1",
-        sealed(text.replace('"format": 2', '"format": 5')): "has format 5; this version reads formats up to 4",
-        text.replace('"format": 2', '"format": 5').encode(): "has format 5; this version reads formats up to 4",
+        sealed(text.replace('"format": 2', '"format": 6')): "has format 6; this version reads formats up to 5",
+        text.replace('"format": 2', '"format": 6').encode(): "has format 6; this version reads formats up to 5",
         sealed(text.replace('"format": 2', '"format": true')): "does not say format 2 but true",
         sealed(text.replace('"format": 2', '"format": 2.0')): "format is 2.0; expected 2",
         sealed(

@@ -17,7 +17,7 @@ from safetensors.numpy import save_file
 from hpcai import fit, run_threads
 from hpcai.checkpoint import boxes, finding, weights
 from hpcai.checkpoint.format import FlatLayout
-from hpcai.checkpoint.pretrained import hub, reader
+from hpcai.checkpoint.pretrained import hub, reader, safetensors
 from hpcai.checkpoint.pretrained.config import ModelConfig
 from hpcai.comm import patience
 from hpcai.comm.communicator import Communicator
@@ -118,6 +118,24 @@ def test_a_rank_reads_only_its_part(tmp_path):
 
 def test_a_head_that_differs_from_the_embedding_is_kept(tmp_path):
     assert "head.token" in weights.read(folder_of(tmp_path, tie_word_embeddings=True)).arrays
+
+
+@pytest.mark.parametrize("settled_s", [0, 1e9], ids=["cached", "just written"])
+def test_the_digest_covers_every_element_and_the_config(tmp_path, monkeypatch, settled_s):
+    monkeypatch.setattr(safetensors, "SETTLED_S", settled_s)
+    head, digests = np.zeros((256, 16), np.float16), []
+    for version, (value, epsilon) in enumerate([(0, 0.1), (1, 0.1), (0, 0.2), (0, 0.1)]):
+        head[128, 3] = value
+        folder_of(tmp_path, {"lm_head.weight": head}, rms_norm_eps=epsilon)
+        for shard in SHARDS:
+            os.utime(tmp_path / shard, (version, version))  # writes within one tick of the clock would get equal times
+        digests.append(finding.newest(str(tmp_path)).digest)
+    assert len(set(digests)) == 3
+    assert digests[0] == digests[3] == restore(str(tmp_path)).digest
+    source = finding.newest(str(tmp_path))
+    (tmp_path / SHARDS[0]).unlink()
+    with pytest.raises(CheckpointError, match="cannot be read"):
+        _ = source.digest
 
 
 def test_only_its_own_folder_has_the_files_of_a_pretrained_model(tmp_path):

@@ -86,7 +86,7 @@ def test_a_path_without_a_checkpoint_is_refused_by_name(tmp_path):
 
 def test_a_mesh_that_does_not_fit_raises_on_all_ranks(tmp_path):
     path, _ = trained.trained(tmp_path, "gpt", trained.text(tmp_path), **trained.GPT)
-    with pytest.raises(UsageError, match="heads 4 is not divisible by tp=3"):
+    with pytest.raises(UsageError, match="expected tp=1 or 2 or 4, .* got tp=3"):
         trained.on_mesh("tp=3", lambda mesh: restore(path, mesh))
 
 

@@ -25,7 +25,7 @@ from hpcai.errors import CheckpointError
 HEAD = "lm_head.weight"
 
 SAMPLED = 1024
-"""The digest covers this many elements at each end of a tensor."""
+"""The digests in checkpoints of earlier versions cover this many elements at each end of a tensor."""
 
 OF_NO_RUN = {"hidden": [], "channels": [], "activation": "relu", "batch": 1, "optimizer": "none", "reduction": "mean", "seed": 0}
 """The fields of an identity that only a run gives a meaning."""
@@ -48,6 +48,9 @@ class PretrainedReader(CheckpointReader):
 
     The weights of a model on the hub are downloaded when they are first needed, so that a model can be refused before.
     """
+
+    was_untied = False
+    """Whether config.json ties the head to the embedding, but the files have two different matrices."""
 
     def __init__(self, path: str, folder: Path):
         """Read the JSON files, and the headers of a local model. path: as the user gave it. Raises: CheckpointError."""
@@ -82,10 +85,17 @@ class PretrainedReader(CheckpointReader):
 
     @property
     def digest(self) -> str:
-        """A checksum of the config and of both ends of every tensor."""
+        """A checksum of the config and of every element. It reads the whole model, so ask on one rank."""
+        tensors = self.fetch()._tensors
+        described = {name: [tensor.dtype, tensor.checksum()] for name, tensor in tensors.items()}
+        return checksum(json.dumps([self._config.fields, described], sort_keys=True).encode())
+
+    def has_digest(self, digest: str) -> bool:
+        """Return whether a digest that some version has stored is that of this model."""
         ends = (tensor.mapped().reshape(-1) for tensor in self.fetch()._tensors.values())
         config = json.dumps(self._config.fields, sort_keys=True).encode()
-        return checksum(b"".join([config, *(x[:SAMPLED].tobytes() + x[-SAMPLED:].tobytes() for x in ends)]))
+        sampled = checksum(b"".join([config, *(x[:SAMPLED].tobytes() + x[-SAMPLED:].tobytes() for x in ends)]))
+        return digest == sampled or digest == self.digest
 
     @property
     def stored_bytes(self) -> int:
@@ -101,10 +111,12 @@ class PretrainedReader(CheckpointReader):
             for file in safetensors.indexed_files(folder) or [hub.WEIGHTS]:
                 hub.download(self.path, file, folder.name)
         stored = {name.removeprefix(prefix): tensor for name, tensor in safetensors.stored_tensors(folder).items()}
-        head, embedding = stored.get(HEAD), stored.get(self.model.pieces[0].theirs.removeprefix(prefix))
-        if self.model.options["tied"] and head and embedding and _differ(head, embedding):  # transformers keep both too
-            self._config = self._config._replace(fields=self._config.fields | {"tie_word_embeddings": False})
-            self._describe(translate(self._config))
+        if self.model.options["tied"] and HEAD in stored:
+            embedding = stored.setdefault(self.model.pieces[0].theirs.removeprefix(prefix), stored[HEAD])  # either twin will do
+            if _differ(stored[HEAD], embedding):  # transformers keep both too
+                self.was_untied = True
+                self._config = self._config._replace(fields=self._config.fields | {"tie_word_embeddings": False})
+                self._describe(translate(self._config))
         self._check(stored)
         self._tensors = {piece.theirs: stored[piece.theirs.removeprefix(prefix)] for piece in self.model.pieces}
         return self
@@ -152,4 +164,4 @@ class PretrainedReader(CheckpointReader):
 
 
 def _differ(a: StoredTensor, b: StoredTensor) -> bool:
-    return {a.dtype, b.dtype} <= {*safetensors.FLOATS} and not np.array_equal(a.mapped(), b.mapped())
+    return a != b and {a.dtype, b.dtype} <= {*safetensors.FLOATS} and not np.array_equal(a.mapped(), b.mapped())

@@ -5,14 +5,17 @@ The format is that of a checkpoint's shards (shards.py): the length of a JSON he
 
 from __future__ import annotations
 
+import functools
 import json
 import re
+import time
 from math import prod
 from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
 
+from hpcai.checkpoint import shards
 from hpcai.checkpoint.pretrained.config import LARGEST_BYTES, read_object
 from hpcai.checkpoint.pretrained.hub import INDEX, WEIGHTS
 from hpcai.core.xp import Array, bfloat16
@@ -21,6 +24,9 @@ from hpcai.errors import CheckpointError
 FLOATS = {"F64": np.dtype(np.float64), "F32": np.dtype(np.float32), "F16": np.dtype(np.float16), "BF16": bfloat16}
 
 FILE_NAME = re.compile(r"\w[\w.-]*\.safetensors")
+
+SETTLED_S = 5.0
+"""A file that has changed more recently may change again without getting another time stamp."""
 
 
 class StoredTensor(NamedTuple):
@@ -39,6 +45,25 @@ class StoredTensor(NamedTuple):
             raise CheckpointError(f"{self.path} is missing; all nodes must see the model's folder, or HF_HOME") from None
         except (OSError, ValueError) as error:
             raise CheckpointError(f"{self.path} cannot be read: {error}") from None
+
+    def checksum(self) -> str:
+        """Return a checksum of all bytes. A process reads them once while the file stays unchanged. Raises: CheckpointError."""
+        try:
+            status = self.path.stat()
+        except OSError as error:
+            raise CheckpointError(f"{self.path} cannot be read: {error}") from None
+        if time.time() - status.st_ctime < SETTLED_S:
+            return _checksum(self)
+        return _cached_checksum(self, (status.st_dev, status.st_ino, status.st_mtime_ns, status.st_ctime_ns))
+
+
+def _checksum(tensor: StoredTensor) -> str:
+    return shards.checksum(tensor.mapped().reshape(-1).view(np.uint8).data)
+
+
+@functools.lru_cache(maxsize=1 << 14)
+def _cached_checksum(tensor: StoredTensor, file_version: tuple[int, ...]) -> str:
+    return _checksum(tensor)
 
 
 def indexed_files(folder: Path) -> list[str]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import sys
 from collections.abc import Sequence
 from math import prod
 from pathlib import Path
@@ -9,18 +11,22 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.checkpoint import adapters, boxes
-from hpcai.checkpoint.format import FlatLayout
+from hpcai.checkpoint import adapters, boxes, finding, format, storage
+from hpcai.checkpoint.format import BrokenCheckpoint, CheckpointReader, FlatLayout
 from hpcai.comm.communicator import Communicator
+from hpcai.comm.launch.launcher import launch
+from hpcai.core.text import name_list
 from hpcai.core.xp import Array
+from hpcai.data.dataset import Dataset
 from hpcai.data.loading.ranks import broadcast_to_nodes
-from hpcai.errors import UsageError
+from hpcai.errors import CheckpointError, UsageError
 from hpcai.nn import lora, models
 from hpcai.nn.layers import Params
 from hpcai.nn.lora import Adapters
 from hpcai.nn.models import Model
 from hpcai.nn.split import Split
 from hpcai.parallel.mesh import Mesh
+from hpcai.train.builders import new_tokens
 from hpcai.train.checkpoints import source_model
 from hpcai.train.options.options import Options
 
@@ -65,19 +71,22 @@ def is_shared(options: Options) -> bool:
     return options.elastic == "never"
 
 
-def load(options: Options, model: Model, whole: Model, mesh: Mesh, dtype: np.dtype, earlier: BaseModel | None) -> BaseModel:
+def load(
+    options: Options, dataset: Dataset, model: Model, whole: Model, mesh: Mesh, dtype: np.dtype, earlier: BaseModel | None
+) -> BaseModel:
     """Read the frozen parameters of `model`, this rank's part of `whole`. No parameter crosses the network. Collective.
 
     earlier: this rank's base model before a failure; then only ranks that join read.
     Raises: CheckpointError, on all ranks.
     """
-    path, settings = options.weights, adapters_of(options)
+    path = options.weights
     assert path is not None
-    assert settings is not None
-    known = mesh.world.allgather_object(earlier and earlier.places[0])
+    known = mesh.world.allgather_object(earlier and (earlier.places[0], earlier.identity))
     if earlier is not None and all(known):
         return earlier
-    source = mesh.world.on_root(lambda: source_model.open_for(known[0] or path, whole))
+    place, running = known[0] or (path, None)
+    source = mesh.world.on_root(lambda: source_model.open_for(place, whole))
+    identity = mesh.world.on_root(lambda: _identity(options, dataset, source, running))
     layout = FlatLayout(model.layout.size, tuple(boxes.part(*piece) for piece in models.pieces(model, whole)))
     node = _node(mesh.dp) if is_shared(options) else None
 
@@ -91,10 +100,46 @@ def load(options: Options, model: Model, whole: Model, mesh: Mesh, dtype: np.dty
     flat: Any = mesh.world.on_all(read)
     if node is not None and node.size > 1:
         flat = broadcast_to_nodes(node, flat, (layout.size,), dtype)
-    identity = {"lora_rank": settings.rank, "lora_alpha": settings.alpha, "lora_targets": list(settings.targets)}
-    identity |= {"base": mesh.world.on_root(lambda: source.digest)}
     elements = sum(prod(parameter.whole or parameter.shape) for parameter in models.parameters(whole).values())
     return earlier or BaseModel(models.per_layer(model, flat), identity, adapters.places_of(source, path), elements)
+
+
+def _identity(options: Options, dataset: Dataset, source: CheckpointReader, running: dict[str, Any] | None) -> dict[str, Any]:
+    """Return the entries for the run's identity. A run keeps the digest and the trained tokens with which it began.
+
+    running: the entries of the run that ranks join. Raises: CheckpointError.
+    """
+    if running is not None:
+        if not source.has_digest(running["base"]):
+            raise CheckpointError(f"--weights {source.path} has changed during the run; put that model back, and resume")
+        return running
+    settings = adapters_of(options)
+    assert settings is not None
+    identity = {"lora_rank": settings.rank, "lora_alpha": settings.alpha, "lora_targets": list(settings.targets)}
+    resumed = _resumed_identity(options)
+    if "base" in resumed and source.has_digest(resumed["base"]):
+        return identity | {name: resumed[name] for name in ("base", "lora_tokens") if name in resumed}
+    identity["base"] = source.digest
+    if tokens := new_tokens.find(source, options.tokenizer, dataset):
+        identity["lora_tokens"] = list(tokens)
+    if tokens and launch().rank == 0:  # a spare rank builds a replica of its own
+        note = f"{source.path} has not learned {name_list(list(tokens.values()))}, so LoRA trains the rows of these tokens too"
+        print(f"hpcai: {note}", file=sys.stderr, flush=True)
+    return identity
+
+
+def _resumed_identity(options: Options) -> dict[str, Any]:
+    """Return the identity in the checkpoint that the run resumes; empty if there is none."""
+    if options.resume == "never":
+        return {}
+    if options.resume == "auto":
+        store, name = storage.open_store(options.checkpoint_dir or Path(options.run_dir or "runs") / "checkpoints"), ""
+    else:
+        store, name = finding.resolve(options.resume)
+    for candidate in [name] if name else reversed(store.names()):
+        with contextlib.suppress(BrokenCheckpoint):  # reported when the checkpoint is read
+            return format.open_checkpoint(store, candidate).meta["identity"]
+    return {}
 
 
 def _node(dp: Communicator) -> Communicator | None:
@@ -110,6 +155,7 @@ def adapted(options: Options, model: Model, whole: Model, base: BaseModel, split
     """
     settings = adapters_of(options)
     assert settings is not None
+    settings = settings._replace(tokens=tuple(base.identity.get("lora_tokens", ())))
     whole = lora.adapted(whole, settings)
     model = lora.numbered_like(lora.adapted(model, settings, base.params, split), whole)
     if not all(mesh.world.allgather_object(model.layout.size)):
