@@ -207,7 +207,7 @@ def _arrays(runs: Runs, sizes: list[int], mesh: dict[str, int]) -> None:
     """
     dtypes: dict[str, str] = {}
     for (layout, array), array_runs in runs.items():
-        end, whole = 0, array.startswith(("params", "optimizer.", "reducer.", "replica.", "outer.", "levels"))
+        end, whole = 0, array.startswith(("params", "optimizer.", "reducer.", "replica.", "outer.", "levels", "untrained"))
         for _, run in sorted(array_runs, key=lambda pair: pair[1].start):
             if run.start < end or (whole and run.start > end):
                 raise SchemaError(
@@ -218,7 +218,7 @@ def _arrays(runs: Runs, sizes: list[int], mesh: dict[str, int]) -> None:
             end = run.stop
         for rank in {rank for rank, _ in array_runs}:
             _writer(array, rank // mesh["tp"] % mesh["dp"], rank)
-        if not array.startswith(("reducer.", "levels")) and (end > sizes[layout] or (whole and end < sizes[layout])):
+        if not array.startswith(("reducer.", "levels", "untrained")) and (end > sizes[layout] or (whole and end < sizes[layout])):
             raise SchemaError(f"have {counted(end, 'element')} of {array}, where layout {layout} has {sizes[layout]}", "shards")
     layout_counts, filled = Counter(array for _, array in runs), sum(size > 0 for size in sizes)
     for array in {"params", *dtypes}:

@@ -264,7 +264,7 @@ def _joined_arrays(reader: CheckpointReader) -> dict[str, Array]:
     arrays: dict[str, Array] = {}
     residuals = [name for name in reader.dtypes if name.startswith(("memory.", "residual."))]
     for name, dtype in reader.dtypes.items():
-        if name.startswith(("reducer.", "levels")):
+        if name.startswith(("reducer.", "levels", "untrained")):
             if len(reader.layouts) == 1:
                 arrays[name] = reader.whole(name, 0)
         elif name not in residuals and not name.startswith("replica."):

@@ -30,7 +30,9 @@ NODE_RESIDUALS_FORMAT = 4
 """The format of a checkpoint that has a residual for each node."""
 
 NEWEST_FORMAT = 5
-"""The format of a LoRA run that trains rows of tokens, which readers of lower formats would leave out."""
+"""The format of a checkpoint with state that readers of lower formats would leave out: the rows of tokens that a LoRA run trains,
+or the array `untrained`, which has a module's buffers and frozen parameters.
+"""
 
 LARGEST_BYTES, MAX_VALUES = 1 << 24, 1_000_000
 """Limits of a manifest: bytes and JSON values. A run of a shard takes 100 bytes, so that some 150,000 runs fit."""
@@ -48,9 +50,10 @@ class NewerFormat(SchemaError):
 def format_for(meta: dict[str, Any], arrays: Iterable[str] = ()) -> int:
     """Return the lowest format whose readers understand a checkpoint's model and encoding, and arrays of these names."""
     identity = meta.get("identity") or {}
-    if "lora_tokens" in identity:
+    names = set(arrays)
+    if "lora_tokens" in identity or "untrained" in names:
         return NEWEST_FORMAT
-    if any(name.startswith("residual.") for name in arrays):
+    if any(name.startswith("residual.") for name in names):
         return NODE_RESIDUALS_FORMAT
     if "base" in identity or identity.get("model") == "llama" or identity.get("architecture"):
         return NEW_MODELS_FORMAT
