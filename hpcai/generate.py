@@ -98,7 +98,7 @@ def _parser() -> Parser:
     parser.add_argument("--temperature", type=argument(number(0)), default=0.0, help="0 takes the likeliest token; 1 draws (0)")
     parser.add_argument("--top-k", type=argument(whole()), default=0, help="draw only from the k likeliest tokens (all)")
     parser.add_argument(
-        "--top-p", type=argument(number(above=0, most=1)), default=1.0, help="draw from the top p of probability (1)"
+        "--top-p", type=argument(number(least=0, most=1)), default=1.0, help="draw from the top p of probability (1)"
     )
     parser.add_argument("--seed", type=argument(whole()), default=0, help="seed of the draws (0)")
     parser.add_argument("--stop", action="append", default=[], help="end before this text; may be given several times")

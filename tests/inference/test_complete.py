@@ -66,7 +66,7 @@ def test_the_command_writes_the_text(run, capsys, monkeypatch):
     assert capsys.readouterr().out == " liegt\n"
     for wrong, words in {
         (run,): "required: --prompt",
-        (run, "--prompt", "x", "--top-p", "0"): "--top-p: expected a number above 0 to 1, got '0'",
+        (run, "--prompt", "x", "--top-p", "2"): "--top-p: expected a number from 0 to 1, got '2'",
         (run, "--prompt", "x", "--tempurature", "0"): "is --temperature meant",
     }.items():
         with pytest.raises(UsageError) as caught:

@@ -25,6 +25,9 @@ BESIDE_WEIGHTS = (
 )
 """The files that go with a language model into a run's folder, and from there into an export."""
 
+FOLDED_IN = ("added_tokens.json", "additional_chat_templates/tool_use.jinja")
+"""Further files of a tokenizer. A run's folder has their contents in the files above (see data/tokenizer/folder.py)."""
+
 NAME = re.compile(r"(?P<owner>[A-Za-z0-9][\w.-]*)/(?P<model>\w[\w.-]*)(@(?P<revision>\w[\w.-]*))?", re.ASCII)
 
 OWN_FOLDERS = ("runs", "run", "checkpoints")
@@ -61,7 +64,7 @@ def _small_files(name: str) -> Path:
             f"{name} has no {CONFIG} on the hub; expected a model of transformers, not GGUF files or an adapter"
         )
     folder = config.parent
-    for file in (INDEX, *BESIDE_WEIGHTS, ADAPTER):
+    for file in (INDEX, *BESIDE_WEIGHTS, ADAPTER, *FOLDED_IN):
         try:
             download(name, file, folder.name)
         except CheckpointError:
