@@ -97,6 +97,14 @@ class LocalStore:
             self._delete_replaced(replaced)
         return gone
 
+    def replace_manifest(self, name: str, manifest: bytes) -> None:
+        """Write a complete checkpoint's new manifest in a hidden folder, and rename it."""
+        staging = self._staging(name)
+        self.write(name, MANIFEST, memoryview(manifest))
+        (staging / MANIFEST).rename(self.folder / name / MANIFEST)
+        _sync_folder(self.folder / name)
+        _delete(staging)
+
     def remove(self, name: str) -> None:
         """Hide a checkpoint, and sync that before its files are written over, so that half a checkpoint is never found."""
         self._drop(name)

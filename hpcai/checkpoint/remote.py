@@ -69,6 +69,10 @@ class RemoteStore:
         self._call("pipe_file", self._key(name, MANIFEST), manifest)
         return []
 
+    def replace_manifest(self, name: str, manifest: bytes) -> None:
+        """Write a complete checkpoint's manifest again."""
+        self.commit(name, manifest)
+
     def remove(self, name: str) -> None:
         """Delete a checkpoint, its manifest first."""
         self._delete(name, MANIFEST)

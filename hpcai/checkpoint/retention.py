@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple, TypeVar
 
 from hpcai.checkpoint import format, naming
+from hpcai.checkpoint import manifest as manifests
 from hpcai.checkpoint.format import BrokenCheckpoint, FlatLayout
 from hpcai.checkpoint.storage import Store
 from hpcai.core.text import counted
@@ -63,6 +64,8 @@ class Retention:
             counters = {entry["layout"]: entry["counters"] for entry in entries if entry["counters"] is not None}
             shards = [{k: v for k, v in entry.items() if k != "counters"} for entry in entries if entry["runs"]]
             best = attempt(lambda: self._best_after(name, pending.meta)) or ""
+            if best not in ("", name) and "privacy" in pending.meta:
+                self._update_guarantee(best, pending.meta)
             kept = {"best_kept": naming.step_of(best) if best else None} if pending.meta.get("keeps_best") else {}
             meta = pending.meta | {"counters": [counters[i] for i in range(len(pending.layouts))]} | kept
             manifest = format.manifest(pending.step, meta, pending.layouts, shards)
@@ -111,6 +114,20 @@ class Retention:
             return ""
         name = naming.name_of(best["step"])
         return name if name == following or self.has(name) else self._best
+
+    def _update_guarantee(self, best: str, latest: dict[str, Any]) -> None:
+        """Give the best checkpoint of a private run the ledger and the guarantee of the latest one. That it is still the best
+        depends on all later steps, so it reveals something of them. A failure is a warning; the next checkpoint tries again.
+        """
+        try:
+            fields = format.open_checkpoint(self.store, best).manifest
+            fields.pop("checksum", None)
+            fields["meta"]["privacy"] = latest["privacy"]
+            fields["meta"]["progress"]["privacy"] = latest["progress"]["privacy"]
+            self.store.replace_manifest(best, manifests.write(fields))
+        except (OSError, CheckpointError) as error:
+            warning = f"the best checkpoint {self.store.path(best)} states too small an epsilon, since it could not be updated"
+            print(f"hpcai: warning: {warning}: {error}", file=sys.stderr, flush=True)
 
     def _best_named_in(self, name: str) -> str:
         """Return the name of the best checkpoint according to this one's manifest; empty if it is not there."""

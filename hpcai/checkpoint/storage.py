@@ -48,6 +48,9 @@ class Store(Readable, Protocol):
         have happened without the other, so `superseded` must not name all checkpoints.
         """
 
+    def replace_manifest(self, name: str, manifest: bytes) -> None:
+        """Replace a complete checkpoint's manifest atomically, durable on return."""
+
     def remove(self, name: str) -> None:
         """Delete a checkpoint."""
 

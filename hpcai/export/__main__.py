@@ -11,6 +11,7 @@ python -m hpcai.export --from hf gpt-folder --output runs/gpt          # a run's
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import sys
@@ -19,12 +20,12 @@ from pathlib import Path
 
 import numpy as np
 
-from hpcai.checkpoint import finding, weights
+from hpcai.checkpoint import finding, privacy, weights
 from hpcai.checkpoint.pretrained import config, hub
 from hpcai.checkpoint.weights import Weights
 from hpcai.comm.launch.launcher import launch
 from hpcai.core.arguments import Parser, local_path
-from hpcai.core.text import one_line
+from hpcai.core.text import counted, one_line
 from hpcai.core.xp import Array
 from hpcai.data import older, text
 from hpcai.errors import HpcaiError, UsageError
@@ -64,7 +65,11 @@ def _export(arguments: Sequence[str] | None) -> str:
         raise UsageError(f"--output {output} exists; give a new name, or delete it")
     unfinished = output.with_name(f".{output.name}-{os.getpid()}")
     try:
-        _import(args.source, unfinished) if args.origin else _write(args.source, args.to, unfinished)
+        if args.origin:
+            _import(args.source, unfinished)
+        else:
+            _write(args.source, args.to, unfinished)
+            _add_ledger(args.source, args.to, unfinished)
         unfinished.rename(output)
     finally:
         shutil.rmtree(unfinished, ignore_errors=True)
@@ -82,7 +87,7 @@ def _write(checkpoint: str, form: str, path: Path) -> None:
         weights.require_unquantised(
             model.path, {"identity": model.identity, "parents": model.parents}, "exported as a checkpoint"
         )
-        parent = {"relation": "export", "digest": finding.newest(model.path).digest, "path": model.path}
+        parent = privacy.parent("export", finding.newest(model.path))
         path.mkdir(parents=True)
         weights.write(model._replace(parents=(*model.parents, parent)), path)
         pretrained.copy_files(model.path, path)
@@ -106,6 +111,19 @@ def _write(checkpoint: str, form: str, path: Path) -> None:
         pretrained.write(model, path)
 
 
+def _add_ledger(checkpoint: str, form: str, path: Path) -> None:
+    """Write the private steps that the model has seen into an exported folder; warn that a single file lacks them."""
+    starts = privacy.spent(finding.newest(checkpoint))
+    if not starts or form == "checkpoint":  # a checkpoint has them in its manifest
+        return
+    if path.is_dir():
+        (path / privacy.FILE).write_text(json.dumps({"starts": starts}, indent=1))
+        return
+    steps = counted(sum(start["steps"] for start in starts), "private step")
+    message = f"--to {form} drops the privacy ledger of {steps}; a run that starts from this file will not count them"
+    print(f"hpcai.export: warning: {message}", file=sys.stderr, flush=True)
+
+
 def _import(source: str, run: Path) -> None:
     """Create a run's folder from a model of transformers: a checkpoint, and the tokenizer's files if tokens are not bytes."""
     model, folder = gpt2.read(Path(source)), hub.folder_of(source) or Path(source)
@@ -114,6 +132,8 @@ def _import(source: str, run: Path) -> None:
         print(f"hpcai.export: warning: {message}", file=sys.stderr, flush=True)
     if not (folder / text.FILE).is_file() and model.inputs["classes"] != text.BYTES.size:
         raise UsageError(f"{source} has {model.inputs['classes']:,} tokens but no {text.FILE}: save its tokenizer there too")
+    if privacy.spent(original := finding.newest(source)):
+        model = model._replace(parents=(*model.parents, privacy.parent("import", original)))
     run.mkdir(parents=True)
     weights.write(model, run)
     pretrained.copy_files(source, run)

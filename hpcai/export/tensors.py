@@ -56,6 +56,7 @@ def write_state_dict(tensors: dict[str, Array], path: Path) -> None:
     """Write a state dict with torch.save."""
     torch = import_optional("torch")
     try:
-        torch.save({key: torch.from_numpy(np.array(x)) for key, x in tensors.items()}, path)
+        with path.open("wb") as file:  # given a path, torch refuses a hidden name without a suffix
+            torch.save({key: torch.from_numpy(np.array(x)) for key, x in tensors.items()}, file)
     except RuntimeError as error:  # as on a full disk
         raise HpcaiError(f"{path} cannot be written: {str(error).splitlines()[0]}") from None

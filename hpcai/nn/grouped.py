@@ -78,7 +78,9 @@ def attention(name: str, heads: Heads, context: int) -> Layer:
 
 def _by_head(x: Array, heads: Heads, context: int) -> Array:
     """Return a view of rows as (sequences, 1 or 3, heads, context, d)."""
-    return x.reshape(len(x) // context, context, -1, heads.kv_heads * heads.group, heads.width).transpose(0, 2, 3, 1, 4)
+    count = heads.kv_heads * heads.group
+    kinds = x.shape[1] // (count * heads.width)  # reshape cannot infer it for an empty batch
+    return x.reshape(len(x) // context, context, kinds, count, heads.width).transpose(0, 2, 3, 1, 4)
 
 
 def _probabilities(q: Array, k: Array, heads: Heads) -> Iterator[tuple[slice, slice, Array, Any]]:
@@ -148,7 +150,8 @@ def head_norm(name: str, heads: Heads, epsilon: float, offset: float, split: Spl
             put(dx, key, ops.layer_norm_backward_into(buffer(rows.shape, dy), rows, *cache[key], params[key] + offset, False))
         return dx
 
-    return Layer(name, dict.fromkeys(NORMED, Parameter((heads.width,), 1 - offset, "constant")), forward, backward, gradients)
+    parameters = dict.fromkeys(NORMED, Parameter((heads.width,), 1 - offset, "constant"))
+    return Layer(name, parameters, forward, backward, gradients, settings={"heads": heads})
 
 
 def gate(name: str, gelu: bool) -> Layer:

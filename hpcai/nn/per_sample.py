@@ -15,7 +15,7 @@ import numpy as np
 from hpcai import ops
 from hpcai.core.xp import Array
 from hpcai.errors import UsageError
-from hpcai.nn import losses, models
+from hpcai.nn import grouped, losses, models
 from hpcai.nn.clipping import Convolved, OuterProducts, PerSample
 from hpcai.nn.layers import Cache, Layer, buffer
 from hpcai.nn.models import Model
@@ -79,7 +79,12 @@ def _embedding(done: LayerPass) -> dict[str, PerSample]:
     if done.split.parts > 1:
         is_own = (vocabulary.start <= tokens) & (tokens < vocabulary.stop)
         tokens, own_dy = np.where(is_own, tokens - vocabulary.start, 0), np.where(is_own[:, :, None], dy, 0)
-    return {"token": [OuterProducts(tokens, own_dy)], "position": dy}
+    gradients: dict[str, PerSample] = {"token": [OuterProducts(tokens, own_dy)]}
+    if (position := done.layer.parameters.get("position")) is not None:
+        context = dy.shape[1]
+        used_rows = np.tile(np.arange(context), (done.samples, 1))
+        gradients["position"] = dy if position.shape[0] == context else [OuterProducts(used_rows, dy)]
+    return gradients
 
 
 def _norm(done: LayerPass) -> dict[str, PerSample]:
@@ -97,6 +102,16 @@ def _norm(done: LayerPass) -> dict[str, PerSample]:
     return {key: summed(terms if key == "weight" else done.dy) for key in done.layer.parameters}
 
 
+def _head_norm(done: LayerPass) -> dict[str, PerSample]:
+    """Return each sample's sum over its queries and over its keys. Tensor-parallel ranks divide the heads."""
+    gradients: dict[str, PerSample] = {}
+    for key, heads in grouped.NORMED.items():
+        rows, _, inverse = done.cache[key]
+        dy = done.layer.settings["heads"].grouped(done.dy)[:, :, heads].reshape(rows.shape)
+        gradients[key] = done.split.sum_into(_row_sums(done.by_sample(rows * inverse[:, None] * dy)))
+    return gradients
+
+
 GRADIENTS: dict[str, Callable[[LayerPass], dict[str, PerSample]]] = {
     "hpcai.nn.layers.product": lambda done: _matrix(done, done.cache["x"], done.dy),
     "hpcai.nn.layers.product_gelu": lambda done: _matrix(done, done.cache["x"], done.cache["dz"]),
@@ -105,12 +120,14 @@ GRADIENTS: dict[str, Callable[[LayerPass], dict[str, PerSample]]] = {
     "hpcai.nn.sequence.unembedding": lambda done: _matrix(done, done.cache["x"], done.dy),
     "hpcai.nn.sequence.embedding": _embedding,
     "hpcai.nn.sequence.norm": _norm,
+    "hpcai.nn.grouped.head_norm": _head_norm,
 }
 """The function that makes a layer with parameters -> the per-sample gradients of these parameters by name."""
 
 WITHOUT_PARAMETERS = (
     *(f"hpcai.nn.layers.{name}" for name in ("relu", "gelu", "reshape", "channels_last", "max_pool")),
     *(f"hpcai.nn.sequence.{name}" for name in ("attention", "_dropout", "residual")),
+    *(f"hpcai.nn.grouped.{name}" for name in ("attention", "gate", "scaled", "capped")),
     *(f"hpcai.nn.images.{name}" for name in ("avg_pool", "global_avg_pool")),
     "hpcai.parallel.tensor._Rows",
 )

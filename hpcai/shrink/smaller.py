@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.checkpoint import finding, weights
+from hpcai.checkpoint import finding, privacy, weights
 from hpcai.checkpoint.weights import Weights
 from hpcai.comm import job
 from hpcai.comm.communicator import Communicator
@@ -84,7 +84,7 @@ def smaller(
         for name, value in steps:
             with np.errstate(all="ignore"):  # the methods raise their own errors for non-finite values
                 model = METHODS[name].shrink(model._replace(notes=()), value, setting)
-            model = model._replace(parents=(*model.parents, {"relation": name, **source}), ranges={})
+            model = model._replace(parents=(*model.parents, source | {"relation": name}), ranges={})
             model = model._replace(path=comm.on_root(functools.partial(_write, model, unfinished)))
             stages.append(_evaluate(f"{name.replace('_', '-')} {value}", model, setting, told))
         comm.on_root(lambda: unfinished.rename(output))
@@ -134,14 +134,14 @@ def _checked(methods: Any, options: dict[str, Any], output: Path) -> tuple[list[
     return [(name, read(name, METHODS[name].read, value)) for name, value in steps], values
 
 
-def _load(checkpoint: str, comm: Communicator) -> tuple[Shrunken, dict[str, str]]:
-    """Return the model of a checkpoint, and the checkpoint's path and digest."""
+def _load(checkpoint: str, comm: Communicator) -> tuple[Shrunken, dict[str, Any]]:
+    """Return the model of a checkpoint, and the checkpoint's record as a parent."""
     stored = comm.on_all(lambda: weights.read(checkpoint, older.completed))
     meta = {"identity": stored.identity, "parents": stored.parents}
     comm.on_all(lambda: weights.require_unquantised(stored.path, meta, "made smaller"))
     comm.on_all(lambda: require_finite(stored.arrays, stored.path))
     model = Shrunken(stored.arrays, stored.identity, stored.inputs, stored.encoding, stored.path, ranges=stored.ranges)
-    return model, comm.on_root(lambda: {"digest": finding.newest(stored.path).digest, "path": stored.path})
+    return model, comm.on_root(lambda: privacy.parent("shrink", finding.newest(stored.path)))
 
 
 def _evaluate(name: str, model: Shrunken, setting: ShrinkContext, callback: Callable[[Stage], object]) -> Stage:

@@ -31,6 +31,13 @@ MAX_BYTES = 16 << 20
 
 _EMBEDDING = inspect.signature(functional.embedding)
 
+_DERIVATIVES = ("grad", "backward", "_make_dual")
+"""The names of PyTorch's functions by which a module takes derivatives. These use weights again, outside their layers."""
+
+
+class _StaleParameter(UsageError):
+    """The module or the loss uses a parameter's own tensor, for which training has substituted another."""
+
 
 class _Use(NamedTuple):
     """A linear layer's or an embedding's use of a parameter. zeros: like the output of one sample. padding: the embedding's row
@@ -51,9 +58,12 @@ class _Recorder(TorchFunctionMode):
         super().__init__()
         self.names, self.offsets = {id(weight): name for name, weight in weights.items() if weight.ndim == 2}, offsets
         self.inputs, self.uses = list[torch.Tensor](), list[_Use]()
+        self.saw_derivative = False
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         padding, kwargs = None, kwargs or {}
+        if getattr(func, "__name__", "") in _DERIVATIVES:
+            self.saw_derivative = True
         if func is functional.embedding:
             settings = _EMBEDDING.bind(*args, **kwargs).arguments
             if settings.get("max_norm") is not None or settings.get("scale_grad_by_freq"):
@@ -65,7 +75,7 @@ class _Recorder(TorchFunctionMode):
         if not torch.is_grad_enabled():
             return y
         self.uses.append(_Use(self.names[id(args[1])], torch.zeros(y.shape, dtype=y.dtype), padding))
-        self.inputs.append(args[0].detach())
+        self.inputs.append(args[0].detach().clone())  # the module may overwrite it, as in h += layer(h)
         return y + (self.uses[-1].zeros.requires_grad_() if self.offsets is None else self.offsets[len(self.inputs) - 1])
 
 
@@ -84,6 +94,9 @@ class _Clipper:
         for name, child in self.module.named_modules():
             if isinstance(child, torch.nn.modules.batchnorm._BatchNorm):
                 raise UsageError(f"--private: {name} ({type(child).__name__}) mixes samples; take GroupNorm or LayerNorm")
+        for name, parameter in self._trained().items():
+            if parameter._backward_hooks:
+                raise UsageError(f"--private: {name} has a hook on its gradient, which would not run; remove it")
         running, hooks = ["the loss"], []
         for name, child in self.module.named_modules():
             label = f"{name or 'the module'} ({type(child).__name__})"
@@ -92,6 +105,8 @@ class _Clipper:
         buffers = {name: buffer.clone() for name, buffer in self.module.named_buffers()}
         try:
             self.sum_into({name: np.empty_like(p) for name, p in params.items()}, params, x, target, 1.0, 1.0, 0)
+        except _StaleParameter:
+            raise
         except Exception as error:  # any error of the user's code
             raise UsageError(f"--private: {running[-1]} cannot compute each sample on its own: {one_line(error)}") from error
         finally:
@@ -135,6 +150,9 @@ class _Clipper:
                     if begin:
                         out += clipped
 
+    def _trained(self) -> dict[str, torch.nn.Parameter]:
+        return {name: parameter for name, parameter in self.module.named_parameters() if parameter.requires_grad}
+
     def _loss(self, tensors: Tensors, recorder: _Recorder, x: torch.Tensor, target: torch.Tensor) -> torch.Tensor:
         """Return the mean loss over one sample's targets."""
         with recorder:
@@ -145,13 +163,22 @@ class _Clipper:
 
     def _find_uses(self, tensors: Tensors, x: torch.Tensor, target: torch.Tensor) -> list[_Use]:
         """Return the uses of the parameters that only linear layers and embeddings use. vmap allows no branch that depends on a
-        sample, so all samples have the same uses.
+        sample, so all samples have the same uses. Raises: UsageError.
         """
         leaves = {name: tensor.detach().requires_grad_() for name, tensor in tensors.items()}
         recorder = _Recorder(leaves, None)
         loss = self._loss(leaves, recorder, x, target)
-        gradients = torch.autograd.grad(loss, list(leaves.values()), allow_unused=True)
-        without_gradient = {name for name, gradient in zip(leaves, gradients, strict=True) if gradient is None}
+        originals = self._trained()
+        gradients = torch.autograd.grad(loss, [*leaves.values(), *originals.values()], allow_unused=True)
+        for name, gradient in zip(originals, gradients[len(leaves) :], strict=True):
+            if gradient is not None:
+                raise _StaleParameter(
+                    f"--private: expected {name} to be read from its layer during forward, got a reference from elsewhere, as "
+                    "from a list or in the loss, which would keep the initial values; for a penalty take weight_decay"
+                )
+        if recorder.saw_derivative:
+            return []
+        without_gradient = {name for name, gradient in zip(leaves, gradients, strict=False) if gradient is None}
         return [use._replace(zeros=use.zeros.detach()) for use in recorder.uses if use.name in without_gradient]
 
     def _gradients(self, tensors: Tensors, uses: list[_Use], x: torch.Tensor, target: torch.Tensor) -> dict[str, PerSample]:

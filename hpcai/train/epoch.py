@@ -152,7 +152,8 @@ def finish(run: TrainingRun) -> RunResult:
         text = ""
         if count := options.sample_bytes:
             vocabulary = run.dataset.classes
-            text = sample_text(_predictor(run.replica), data.tokens_of(options), vocabulary, options.context, count, options.seed)
+            tokens = run.tokens or data.tokens_of(options)
+            text = sample_text(_predictor(run.replica), tokens, vocabulary, options.context, count, options.seed)
         metrics = _detailed_metrics(run) | _early_stopping_summary(run)
     last = run.saver.store.path(naming.name_of(run.progress.step))
     summary, digest = run.comm.on_root(lambda: (run.reporter.finish(timelines, text, metrics), format.digest(last)))

@@ -22,6 +22,7 @@ from hpcai.train.builders import class_weights, device, parts
 from hpcai.train.checkpoints import resume, source_model
 from hpcai.train.checkpoints.lock import Locks
 from hpcai.train.checkpoints.saving import Saver, on_root_in_thread
+from hpcai.train.checkpoints.undo import Undo
 from hpcai.train.elastic import newcomers, recover, spares
 from hpcai.train.epoch import RunResult, after_step, before_first_step, finish
 from hpcai.train.history import Progress
@@ -104,22 +105,35 @@ def _begin(
     replica = new_replica(options, dataset, comm, resume.cut(options, comm), bucket_bytes=resume.bucket_bytes(options, comm))
     tokenizer = dict[str, bytes]()  # on rank 0; read now, since a fresh run moves aside the files of --weights in its own folder
     comm.on_root(lambda: tokenizer.update(outputs.tokenizer_files(data.tokenizer(options), data.chat_template(options))))
+    tokens = comm.on_all(lambda: data.tokens_of(options)) if options.sample_bytes else None
+    undo = Undo(options)
+    comm.on_root(undo.record)
     if options.private:
         progress = budget.start(options, dataset, replica, comm, folder)
     else:
         progress = resume.start(options, replica, comm, folder)
-    comm.on_root(lambda: outputs.write_tokenizer(tokenizer, resume.folders(options)))
-
-    run = _new_run(options, dataset, progress, Saver(replica, comm, store, options.keep_checkpoints), membership, locks, sinks)
+    with undo.on_refusal(lambda: progress.step > 0):
+        comm.on_root(lambda: outputs.write_tokenizer(tokenizer, resume.folders(options)))
+        saver = Saver(replica, comm, store, options.keep_checkpoints)
+        run = _new_run(options, dataset, progress, saver, membership, locks, sinks)
     run.in_script = in_script
-    if comm.on_root(lambda: resume.is_outdated(options, store, progress.step)):
+    run.tokens = tokens
+    with undo.on_refusal(lambda: run.has_begun):
+        return _open_and_run(run)
+
+
+def _open_and_run(run: TrainingRun) -> RunResult:
+    """Open the run's reports, and train."""
+    options, comm = run.options, run.comm
+    store, step = run.saver.store, run.progress.step
+    if comm.on_root(lambda: resume.is_outdated(options, store, step)):
         run.saved_step = -1
     with run.reporter.closing():
         comm.on_root(run.reporter.open)
         if options.private:
             comm.on_root(lambda: budget.announce(run))
-        if progress.step < run.total:
-            on_root_in_thread(comm, lambda: resume.leave_branch(store, progress.step))
+        if step < run.total:
+            on_root_in_thread(comm, lambda: resume.leave_branch(store, step))
         before_first_step(run)
         return _run_with_recovery(run)
 

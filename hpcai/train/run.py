@@ -15,6 +15,7 @@ from hpcai.comm.rank_failure import Membership
 from hpcai.core.xp import Array, namespace, to_host, to_library
 from hpcai.data import augment, sharding, transforms
 from hpcai.data.dataset import Dataset, OrderedSamples, take
+from hpcai.data.text import Tokens
 from hpcai.monitor.steps import KEPT_STEPS
 from hpcai.nn.losses import beside_weights
 from hpcai.optim.schedules import Schedule
@@ -75,6 +76,8 @@ class TrainingRun:
     """The steps of this start that the ledger's file lists, in a private run."""
     taken_s: float = 0.0
     """The seconds in which this rank took its samples of the last step from the data set."""
+    tokens: Tokens | None = None
+    """The tokenizer for --sample-bytes, if it was read before the run moved the files of --weights aside."""
     sample_buffer: Array = field(default_factory=lambda: np.empty(0))
     placed: Dataset = field(init=False)
     """The data set, on the replica's device if it fits."""
@@ -92,6 +95,11 @@ class TrainingRun:
     def per_epoch(self) -> int:
         """Steps in an epoch."""
         return sharding.steps_per_epoch(self.dataset.train_samples, self.options.batch)
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether the run has a step, or has recovered from a failure in its first one, which a private run's ledger counts."""
+        return self.progress.step > 0 or self.failed_at > 0
 
     def is_due(self, step: int) -> bool:
         """Return whether work for all ranks is due after this step: an evaluation, a checkpoint or the end."""

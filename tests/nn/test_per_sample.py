@@ -1,5 +1,6 @@
 """Clipped sums from factors equal those from one backward pass for each sample, and unknown layers are refused by name."""
 
+import json
 import tracemalloc
 
 import numpy as np
@@ -8,13 +9,30 @@ import pytest
 from hpcai import nn
 from hpcai.core import arena
 from hpcai.errors import UsageError
-from hpcai.nn import clipping, gpt, models, per_sample, rounding, sparse
+from hpcai.nn import clipping, gpt, llama, models, per_sample, rounding, sparse
 from hpcai.nn.clipping import OuterProducts
 from hpcai.nn.sequence import BatchPosition
 from hpcai.nn.split import WHOLE
 from hpcai.parallel.zero import WholeGradients
 
 SAMPLES, CLASSES = 7, nn.softmax_cross_entropy()
+
+ALL_SETTINGS = json.dumps(
+    {
+        "window": 3,
+        "full_blocks": [2],
+        "biases": ["qkv", "out", "up", "down"],
+        "head_norm": True,
+        "post_norms": True,
+        "norm_offset": 1.0,
+        "gelu": True,
+        "embedding_scale": 3.0,
+        "score_scale": 0.5,
+        "score_cap": 2.0,
+        "logit_cap": 4.0,
+    }
+)
+"""An --architecture with every layer that a llama can have."""
 
 
 def images_net():
@@ -40,6 +58,9 @@ MODELS = {
     "short gpt": (lambda: gpt.gpt(gpt.Shape(2, 16, 2, 4, 11, dropout=0.2)), 4),
     "long gpt": (lambda: gpt.gpt(gpt.Shape(1, 8, 2, 24, 11, "rms", gelu="tanh")), 24),
     "tied gpt": (lambda: gpt.gpt(gpt.Shape(1, 8, 2, 12, 11, tied=True)), 12),
+    "gpt with more positions": (lambda: gpt.gpt(gpt.Shape(1, 8, 2, 6, 11, positions=9)), 6),
+    "llama": (lambda: llama.llama(llama.LlamaShape(2, 16, 4, 2, 6, 11, dropout=0.2)), 6),
+    "llama with all settings": (lambda: llama.llama(llama.LlamaShape(2, 16, 4, 2, 6, 11, True, architecture=ALL_SETTINGS)), 6),
 }
 """Name -> the model, and the shape of a sample or the context of a text."""
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hpcai.checkpoint import finding
+from hpcai.checkpoint import finding, privacy
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.comm.communicator import Communicator
 from hpcai.train.checkpoints import source_model
@@ -27,7 +27,7 @@ def initialize(options: Options, replica: Replica, comm: Communicator) -> list[d
         checkpoint = comm.on_root(lambda: finding.newest(path))
         replica.strategy.restored(replica.state)
     keep_eos_tokens(replica, checkpoint)
-    return [comm.on_root(lambda: parent("weights", checkpoint))]
+    return [comm.on_root(lambda: privacy.parent("weights", checkpoint))]
 
 
 def keep_eos_tokens(replica: Replica, checkpoint: CheckpointReader) -> None:
@@ -38,5 +38,5 @@ def keep_eos_tokens(replica: Replica, checkpoint: CheckpointReader) -> None:
 
 
 def parent(relation: str, checkpoint: CheckpointReader) -> dict[str, str]:
-    """Return the record that later checkpoints keep of a checkpoint from which they descend."""
+    """Return the record that later checkpoints keep of a checkpoint from which their run resumed."""
     return {"relation": relation, "digest": checkpoint.digest, "path": checkpoint.path}

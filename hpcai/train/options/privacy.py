@@ -12,7 +12,7 @@ from hpcai.train.options.own_name import is_own
 FREE = (
     # The model's shape; nn/per_sample.py checks its layers and loss.
     *("model", "weights", "hidden", "channels", "image_channels", "activation", "layers", "width", "heads", "context"),
-    *("head_width", "hidden_width", "norm", "tied", "gelu", "dropout", "blocks", "seed"),
+    *("head_width", "hidden_width", "norm", "tied", "gelu", "dropout", "blocks", "seed", "kv_heads", "architecture"),
     # Public constants.
     *("private", "data_dir", "task", "tokenizer", "auto_options", "batch", "epochs", "steps"),
     # These see only the noisy gradient, the parameters or the test samples.

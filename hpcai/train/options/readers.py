@@ -12,6 +12,7 @@ import signal
 import unicodedata
 from typing import Any
 
+from hpcai.checkpoint.privacy import MAX_NOISE_MULTIPLIER, MIN_NOISE_MULTIPLIER
 from hpcai.core import arguments
 from hpcai.core.arguments import Reader, number, whole, with_description
 from hpcai.core.text import did_you_mean
@@ -196,8 +197,6 @@ def class_weights(value: Any) -> str | tuple[float, ...] | tuple[tuple[str, floa
 
 _weight = number(least=0, most=MAX_F32)
 
-
-MIN_NOISE_MULTIPLIER, MAX_NOISE_MULTIPLIER = 0.3, 1000.0
 
 _PRIVACY = {
     "epsilon": number(least=0.01, most=100),

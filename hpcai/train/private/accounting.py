@@ -11,8 +11,8 @@ from collections.abc import Mapping
 from importlib.util import find_spec
 from typing import Any
 
+from hpcai.checkpoint.privacy import MAX_NOISE_MULTIPLIER, MIN_NOISE_MULTIPLIER
 from hpcai.errors import UsageError
-from hpcai.train.options.readers import MAX_NOISE_MULTIPLIER, MIN_NOISE_MULTIPLIER
 
 StepCounts = Mapping[tuple[float, float], int]
 """(sample rate, noise multiplier) -> the number of such steps."""

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import numpy as np
 
-from hpcai.checkpoint import finding
+from hpcai.checkpoint import finding, privacy
 from hpcai.comm.communicator import Communicator
 from hpcai.core.text import counted
 from hpcai.core.xp import DTYPES
@@ -41,38 +41,36 @@ def require(options: Options, dataset: Dataset) -> None:
 def start(options: Options, dataset: Dataset, replica: Replica, comm: Communicator, folder: Path) -> Progress:
     """Return the progress as `resume.start` does, with a ledger of all earlier steps and the noise of this start. Collective.
 
-    Raises: UsageError if the budget is spent; CheckpointError if the spent budget is unknown.
+    Raises: UsageError if the budget is spent; CheckpointError if the spent budget is unknown. Both before any file is moved.
     """
-    of_weights = comm.on_root(lambda: _starts_of_weights(options))  # before a fresh run moves the files of its folder
-    progress = resume.start(options, replica, comm, folder)
+    resumed = resume.restored(options, replica, comm)
 
     def opened() -> ledger.Ledger:
-        in_folder = ledger.read(folder / ledger.FILE)
-        earlier = _resumed_starts(progress, in_folder, folder) if progress.step else ledger.merged(of_weights, in_folder)
-        rate, total = min(1.0, options.batch / dataset.train_samples), parts.total_steps(options, dataset)
-        return ledger.opened(earlier, dict(options.private or ()), rate, progress.step, total)
+        earlier = _fresh_starts(options, folder) if resumed is None else _resumed_starts(resumed, folder)
+        rate = min(1.0, options.batch / dataset.train_samples)
+        step = 0 if resumed is None else resumed.step
+        return ledger.opened(earlier, dict(options.private or ()), rate, step, parts.total_steps(options, dataset))
 
-    progress.privacy = comm.on_root(opened)
+    book = comm.on_root(opened)
+    progress = resumed or resume.start(options, replica, comm, folder)
+    progress.privacy = book
     return progress
 
 
-def _starts_of_weights(options: Options) -> list[ledger.Start]:
-    """Return the starts of the run that made --weights, if that run was private: it may have seen the same samples."""
-    try:
-        checkpoint = finding.newest(options.weights) if options.weights else None
-    except CheckpointError:  # reported when the weights are read; a resumed run needs none
-        return []
-    if checkpoint is None or "privacy" not in checkpoint.meta["progress"]:
-        return []
-    saved = ledger.starts_of(checkpoint.meta["progress"]["privacy"], checkpoint.path)
-    return ledger.merged(saved, ledger.read(finding.find_file(checkpoint.path, ledger.FILE)))
+def _fresh_starts(options: Options, folder: Path) -> list[ledger.Start]:
+    """Return the starts that made --weights, which may have seen the same samples, and with --resume those of this run that
+    ended before its first checkpoint.
+    """
+    of_weights = privacy.spent(finding.newest(options.weights)) if options.weights else []
+    in_folder = [] if options.resume == "never" else ledger.read(folder / ledger.FILE)
+    return ledger.merged(of_weights, in_folder)
 
 
-def _resumed_starts(progress: Progress, in_folder: list[ledger.Start], folder: Path) -> list[ledger.Start]:
+def _resumed_starts(progress: Progress, folder: Path) -> list[ledger.Start]:
     """Return the starts of the resumed checkpoint, of the file in that checkpoint's run, and of the file in this run's folder."""
     path = progress.parents[-1]["path"]
     saved = ledger.starts_of(progress.privacy, path)
-    listed = ledger.merged(ledger.read(finding.find_file(path, ledger.FILE)), in_folder)
+    listed = ledger.merged(ledger.read(finding.find_file(path, ledger.FILE)), ledger.read(folder / ledger.FILE))
     if not any(entry["id"] == saved[-1]["id"] and entry["steps"] >= saved[-1]["steps"] for entry in listed):
         raise CheckpointError(
             f"checkpoint {path} lacks its run's latest {ledger.FILE}, which counts the steps after the checkpoint; copy that "

@@ -10,7 +10,6 @@ null), and plan (the epsilon, delta and length of the run for which the noise wa
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
 import uuid
@@ -19,52 +18,23 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from hpcai.checkpoint.privacy import FILE as FILE
+from hpcai.checkpoint.privacy import Start as Start
+from hpcai.checkpoint.privacy import merged as merged
+from hpcai.checkpoint.privacy import read as read
+from hpcai.checkpoint.privacy import starts_of as starts_of
 from hpcai.core import files
 from hpcai.core.text import counted
-from hpcai.errors import CheckpointError, UsageError
+from hpcai.errors import UsageError
 from hpcai.train.private import accounting
 
-FILE = "privacy.json"
-
 Ledger = dict[str, Any]
-Start = dict[str, Any]
 
 RESERVATIONS, FEWEST_RESERVED = 200, 4
 """A run reserves its steps in about this many parts, of at least this many steps. A killed run loses the rest of a part."""
 
-MAX_BYTES = 1 << 24
-
 NEARLY_ALL = 0.99
 """A budget of which this fraction is spent allows no new plan."""
-
-
-def read(path: Path | None) -> list[Start]:
-    """Return the starts in a ledger's file; none if there is no file. Raises: CheckpointError if it is damaged."""
-    if path is None or not path.exists():
-        return []
-    ledger = None
-    with path.open("rb") as file, contextlib.suppress(ValueError, RecursionError):
-        ledger = json.loads(file.read(MAX_BYTES))
-    return starts_of(ledger, str(path))
-
-
-def starts_of(ledger: Any, path: str) -> list[Start]:
-    """Return the starts of a ledger that was read from this path. Raises: CheckpointError if it is no ledger."""
-    try:
-        is_valid = all(
-            isinstance(start["id"], str)
-            and type(start["steps"]) is int
-            and 0 <= start["steps"] < 2**53
-            and 0 < start["sample_rate"] <= 1
-            and accounting.MIN_NOISE_MULTIPLIER <= start["noise_multiplier"] <= accounting.MAX_NOISE_MULTIPLIER
-            and "plan" in start
-            for start in ledger["starts"]
-        )
-    except (KeyError, TypeError):
-        is_valid = False
-    if not is_valid or not ledger["starts"]:
-        raise CheckpointError(f"{path} has a damaged ledger, so the privacy that its run has spent is unknown; restore it")
-    return list(ledger["starts"])
 
 
 def write(path: Path, ledger: Ledger, steps: int) -> None:
@@ -79,14 +49,6 @@ def write(path: Path, ledger: Ledger, steps: int) -> None:
         os.fsync(folder)
     finally:
         os.close(folder)
-
-
-def merged(*lists: Sequence[Start]) -> list[Start]:
-    """Return every start of these lists once, with the largest number of steps that a list has for it."""
-    by_id: dict[str, Start] = {}
-    for start in (start for starts in lists for start in starts):
-        by_id[start["id"]] = max(start, by_id.get(start["id"], start), key=lambda entry: entry["steps"])
-    return list(by_id.values())
 
 
 def counts(starts: Sequence[Start]) -> accounting.StepCounts:

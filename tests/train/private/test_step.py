@@ -13,10 +13,11 @@ from hpcai.train.private import step
 from hpcai.train.private.step import Mechanism
 from hpcai.train.replica import new_replica
 from hpcai.train.state.arrays import whole_layout
-from tests.nn.test_per_sample import clipped, one_by_one
+from tests.nn.test_per_sample import ALL_SETTINGS, clipped, one_by_one
 
 COMMON = {"private": "noise_multiplier=1,delta=1e-5", "dtype": "f64", "batch": 24}
 GPT = {"data": "text:unread", "layers": 2, "width": 12, "heads": 2, "context": 6}
+LLAMA = GPT | {"model": "llama", "width": 16, "heads": 4, "kv_heads": 2, "architecture": ALL_SETTINGS}
 TEXT = np.random.default_rng(0).integers(120, 136, 400).astype(np.uint8)  # on both sides of the vocabulary's middle
 
 MESHES = {
@@ -28,6 +29,9 @@ MESHES = {
     "tp": (2, GPT | {"mesh": "tp=2", "tied": True}),
     "pp": (2, {"model": "resnet", "channels": (4, 8), "mesh": "pp=2", "micro_batches": 3}),
     "dp, tp, pp": (8, GPT | {"mesh": "dp=2,tp=2,pp=2", "micro_batches": 2, "norm": "rms", "zero": 1}),
+    "more positions, tp": (2, GPT | {"mesh": "tp=2", "architecture": '{"positions": 9}'}),
+    "llama, zero 3": (2, LLAMA | {"zero": 3, "tied": True, "architecture": None, "micro_batches": 2}),
+    "llama, tp, pp": (4, LLAMA | {"mesh": "tp=2,pp=2", "micro_batches": 2}),
 }
 
 
@@ -35,7 +39,7 @@ def prepared(values):
     options = parser.from_values(COMMON | values)
     no_labels = np.zeros(0, np.int64)
     text = Dataset("text", TEXT, no_labels, TEXT, no_labels, (6,), 256, context=6)
-    return options, text if options.model == "gpt" else sources.digits()
+    return options, text if options.model in ("gpt", "llama") else sources.digits()
 
 
 def noisy_mean(ranks, options, dataset, batch, mechanism):

@@ -1,0 +1,88 @@
+"""Restores a run's folders if a fresh run is refused after it has begun to write.
+
+Some refusals need the first step, such as those for too little memory or for a broken sample. By then the files of an earlier run
+were moved aside, and the corrected command would no longer find its --weights among them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+from hpcai.checkpoint import naming
+from hpcai.errors import CheckpointError, DataError, RankFailed, UsageError
+from hpcai.train.checkpoints import resume
+from hpcai.train.options.options import Options
+from hpcai.train.reporting import outputs
+
+REFUSALS = (UsageError, DataError, CheckpointError, RankFailed)
+"""The errors of a refusal. Rank 0 gets RankFailed if another rank is refused first."""
+
+
+class Undo:
+    """Undoes the changes of a fresh run to its folders, on the rank that has called `record`."""
+
+    def __init__(self, options: Options):
+        self._options = options
+        self._folders = resume.folders(options)
+        self._existed: set[Path] = set()
+        self._asides: dict[Path, Path] = {}
+
+    def record(self) -> None:
+        """Note what the folders hold. Call it on rank 0, which holds their locks, before the run writes. Raises: OSError."""
+        self._existed = {path for path in self._outputs() if path.exists()}
+        for folder in self._folders:
+            self._asides[folder] = folder / naming.next_previous(path.name for path in _children(folder))
+
+    @contextlib.contextmanager
+    def on_refusal(self, has_begun: Callable[[], bool]) -> Iterator[None]:
+        """Restore the folders if the body is refused before the run has begun. Not collective."""
+        try:
+            yield
+        except REFUSALS:
+            try:
+                if self._asides and not has_begun():
+                    self._restore()
+            except OSError as error:
+                print(f"hpcai: warning: the run's folder could not be restored: {error}", file=sys.stderr)
+            raise
+
+    def _restore(self) -> None:
+        """Delete the files that the run has created, and move the earlier run's files back. Raises: OSError."""
+        moves = [move for folder, aside in self._asides.items() for move in _moves_back(aside, folder)]
+        replaced = {target for _, target in moves}
+        for path in self._outputs():
+            if path.is_file() and (path in replaced or path not in self._existed):
+                path.unlink()
+        for source, target in moves:
+            source.rename(target)
+        for aside in self._asides.values():
+            if aside.exists():
+                for folder in (*_children(aside), aside):
+                    folder.rmdir()
+        tensorboard = outputs.tensorboard_folder(self._options)
+        if tensorboard.exists() and tensorboard not in self._existed:
+            tensorboard.rmdir()
+        if moves:
+            print(f"hpcai: the run made no step, so the files of the earlier run are back in {self._folders[0]}", file=sys.stderr)
+
+    def _outputs(self) -> list[Path]:
+        """List the paths that a run may write before its first step ends."""
+        named = [folder / name for folder in self._folders for name in resume.WRITTEN]
+        return [*named, *outputs.files(self._options), *_children(outputs.tensorboard_folder(self._options))]
+
+
+def _children(folder: Path) -> list[Path]:
+    return sorted(folder.iterdir()) if folder.is_dir() else []
+
+
+def _moves_back(aside: Path, folder: Path) -> Iterator[tuple[Path, Path]]:
+    """Yield the renames that undo a move into `aside`. A folder that has stayed, for its lock, gets its contents back."""
+    for source in _children(aside):
+        target = folder / source.name
+        if source.is_dir() and target.is_dir():
+            yield from ((child, target / child.name) for child in _children(source))
+        else:
+            yield source, target
