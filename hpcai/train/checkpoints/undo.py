@@ -17,8 +17,7 @@ from hpcai.train.checkpoints import resume
 from hpcai.train.options.options import Options
 from hpcai.train.reporting import outputs
 
-REFUSALS = (UsageError, DataError, CheckpointError, RankFailed)
-"""The errors of a refusal. Rank 0 gets RankFailed if another rank is refused first."""
+REFUSALS = (UsageError, DataError, CheckpointError)
 
 
 class Undo:
@@ -38,12 +37,16 @@ class Undo:
 
     @contextlib.contextmanager
     def on_refusal(self, has_begun: Callable[[], bool]) -> Iterator[None]:
-        """Restore the folders if the body is refused before the run has begun. Not collective."""
+        """Restore the folders if the body is refused before the run has begun. Not collective.
+
+        Rank 0 gets RankFailed if another rank is refused first. The failure's logs then stay, unless they displace a run.
+        """
         try:
             yield
-        except REFUSALS:
+        except (*REFUSALS, RankFailed) as refusal:
             try:
-                if self._asides and not has_begun():
+                has_moved = any(aside.exists() for aside in self._asides.values())
+                if self._asides and not has_begun() and (has_moved or isinstance(refusal, REFUSALS)):
                     self._restore()
             except OSError as error:
                 print(f"hpcai: warning: the run's folder could not be restored: {error}", file=sys.stderr)

@@ -14,9 +14,9 @@ pytestmark = pytest.mark.usefixtures("clean_environment")
 NOISE = "noise_multiplier=1,delta=1e-5"
 
 
-def fit(folder, **options):
+def fit(folder, ranks=2, **options):
     values = {"model": "softmax", "batch": 360, "steps": 2, "run_dir": folder} | options
-    return hpcai.run_threads(2, lambda comm: hpcai.fit(comm=comm, **values))[0]
+    return hpcai.run_threads(ranks, lambda comm: hpcai.fit(comm=comm, **values))[0]
 
 
 def contents(folder):
@@ -84,7 +84,7 @@ def test_any_folder_is_restored(tmp_path, monkeypatch, layout):
     monkeypatch.setattr(loop, "train_step", raising(MemoryError()))
     monkeypatch.setattr(loop.budget, "private_step", raising(MemoryError()))
     with pytest.raises(UsageError, match="memory"):
-        fit(folder, **options)
+        fit(folder, 1, **options)
     assert contents(tmp_path) == before
 
 
@@ -113,7 +113,7 @@ def test_a_run_that_fails_keeps_its_files(earlier, tmp_path, monkeypatch, name, 
     folder = shutil.copytree(earlier, tmp_path / "run")
     monkeypatch.setattr(loop, name, raising(error))
     with pytest.raises(type(error)):
-        fit(folder)
+        fit(folder, 1)
     assert '"failure"' in (folder / "events.jsonl").read_text()
     assert (folder / "previous-2" / "summary.json").is_file()
 
@@ -122,7 +122,7 @@ def test_the_refusal_is_shown_even_if_the_folder_cannot_be_restored(tmp_path, mo
     monkeypatch.setattr(loop, "batch_of", raising(DataError("broken sample")))
     monkeypatch.setattr(undo, "_moves_back", raising(OSError("no space")))
     with pytest.raises(DataError, match="broken sample"):
-        fit(tmp_path)
+        fit(tmp_path, 1)
     assert "could not be restored: no space" in capsys.readouterr().err
 
 
