@@ -22,7 +22,7 @@ from hpcai.train.builders import class_weights, device, parts
 from hpcai.train.checkpoints import resume, source_model
 from hpcai.train.checkpoints.lock import Locks
 from hpcai.train.checkpoints.saving import Saver, on_root_in_thread
-from hpcai.train.checkpoints.undo import Undo
+from hpcai.train.checkpoints.undo import FolderUndo
 from hpcai.train.elastic import newcomers, recover, spares
 from hpcai.train.epoch import RunResult, after_step, before_first_step, finish
 from hpcai.train.history import Progress
@@ -106,7 +106,7 @@ def _begin(
     tokenizer = dict[str, bytes]()  # on rank 0; read now, since a fresh run moves aside the files of --weights in its own folder
     comm.on_root(lambda: tokenizer.update(outputs.tokenizer_files(data.tokenizer(options), data.chat_template(options))))
     tokens = comm.on_all(lambda: data.tokens_of(options)) if options.sample_bytes else None
-    undo = Undo(options)
+    undo = FolderUndo(options)
     comm.on_root(undo.record)
     if options.private:
         progress = budget.start(options, dataset, replica, comm, folder)

@@ -20,7 +20,7 @@ from hpcai.train.reporting import outputs
 REFUSALS = (UsageError, DataError, CheckpointError)
 
 
-class Undo:
+class FolderUndo:
     """Undoes the changes of a fresh run to its folders, on the rank that has called `record`."""
 
     def __init__(self, options: Options):
