@@ -113,7 +113,7 @@ class _Clipper:
             for hook in hooks:
                 hook.remove()
         for name, buffer in self.module.named_buffers():
-            if name not in buffers or not torch.equal(buffer, buffers[name]):
+            if name not in buffers or not _is_equal(buffer, buffers[name]):
                 raise UsageError(f"--private: the buffer {name} changes in training, and would get no noise")
 
     def sum_into(
@@ -200,6 +200,13 @@ class _Clipper:
         for use, layer_input, dy in zip(uses, inputs, dys, strict=True):
             gradients.setdefault(use.name, []).append(_term(use, layer_input.contiguous().numpy(), dy.contiguous().numpy()))
         return gradients
+
+
+def _is_equal(buffer: torch.Tensor, before: torch.Tensor) -> bool:
+    try:
+        return torch.equal(buffer, before)
+    except RuntimeError:  # the module has stored a sample's tensor, which exists only within vmap
+        return False
 
 
 def _term(use: _Use, x: Array, dy: Array) -> OuterProducts:

@@ -69,6 +69,11 @@ def keep_in_list(m):
     m.kept = [m.a.weight]
 
 
+def remember(m, h):
+    m.seen = h.detach()
+    return h
+
+
 def shifted_tokens(m, x):
     tokens = x.clone()
     h = m.embed(tokens)
@@ -122,6 +127,7 @@ REFUSED = {
     "checkpoint": (BY_VMAP, lambda m, h: torch.utils.checkpoint.checkpoint(m.a, h, use_reentrant=False)),
     "backward hook": (BY_VMAP, both, lambda m: m.a.register_full_backward_hook(lambda _, dx, dy: (2 * dx[0],))),
     "hook on a weight": ("a.weight has a hook", both, lambda m: m.a.weight.register_hook(lambda gradient: 0 * gradient)),
+    "input kept in a buffer": ("the buffer seen changes", remember, lambda m: m.register_buffer("seen", torch.zeros(1, 8))),
     "weight kept in a list": ("^--private: expected a.weight to be read", lambda m, h: m.a(h) @ m.kept[0], keep_in_list),
 }
 
