@@ -24,6 +24,7 @@ class Loss(NamedTuple):
     a teacher, which needs the samples too (see teacher.py). weigh(target): the divisor of the mean for these targets, if it is
     not their number; for example the number of targets that count. trial(params, x, target) raises UsageError if the loss is not
     a sum over samples (see external.py). is_packed: whether samples are packed windows (see packed.py).
+    teacher: the flat parameters of the teacher, if there is one.
     """
 
     name: str
@@ -34,6 +35,7 @@ class Loss(NamedTuple):
     weigh: Callable[[Array], Any] | None = None
     trial: Callable[[Any, Array, Array], None] | None = None
     is_packed: bool = False
+    teacher: Array | None = None
 
     @property
     def is_weighted(self) -> bool:

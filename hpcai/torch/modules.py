@@ -16,11 +16,12 @@ from torch.nn import functional
 from hpcai.core import arena
 from hpcai.core.xp import Array
 from hpcai.errors import UsageError
+from hpcai.nn import untrained
 from hpcai.nn.external import Functions, external, require_sum
 from hpcai.nn.losses import targets_in
 from hpcai.nn.models import Model
 from hpcai.nn.per_sample import EXTERNAL
-from hpcai.torch import per_sample
+from hpcai.torch import module_state, per_sample
 
 Loss = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
 
@@ -37,7 +38,8 @@ def model(
 ) -> Callable[[Any], Model]:
     """Wrap a module and its loss for `hpcai.fit`: `hpcai.fit(hpcai.torch.model(net, loss), data)`.
 
-    Args:   module: takes samples in the shape of the data, (b, ...). Parameters without `requires_grad` do not change.
+    Args:   module: takes samples in the shape of the data, (b, ...). Parameters without `requires_grad` are not trained.
+                All ranks take rank 0's values of these, of buffers and of extra state, and checkpoints hold them.
             loss: (outputs, targets) -> one number. Default: cross-entropy for classes and tokens, else the mean squared error;
                 `hpcai.fit(module, data)` uses the same default.
             reduction: "mean", "sum" or "batch": how the loss combines targets (see `hpcai.nn.external`).
@@ -59,15 +61,20 @@ def model(
 def load(module: torch.nn.Module, parameters: Mapping[str, Array]) -> None:
     """Copy trained parameters into the module. `hpcai.fit` and `hpcai.load` return them as `.parameters`.
 
+    These also bring the run's frozen parameters, buffers and extra state along, as does a file of `Trained.save`.
+
     Raises: UsageError (the parameters belong to another module).
     """
-    arrays = {name.removeprefix(f"{NAME}."): array for name, array in parameters.items()}
+    trained, state = untrained.separate(parameters)
+    arrays = {name.removeprefix(f"{NAME}."): array for name, array in trained.items()}
     trainable = _trained(module)
     if {name: tuple(p.shape) for name, p in trainable.items()} != {name: array.shape for name, array in arrays.items()}:
         raise UsageError(f"these parameters are of another module: {', '.join(arrays)}; this one has {', '.join(trainable)}")
     with torch.no_grad():
         for name, p in trainable.items():
             p.copy_(torch.from_numpy(arrays[name].copy()))
+    if state:
+        module_state.access({NAME: module}).write(state)
 
 
 def on_flat_arrays(module: torch.nn.Module) -> tuple[arena.Layout, Array, list[str], Any, Any, Callable[[Array], None]]:
@@ -179,8 +186,16 @@ def _external(
         getattr(weight, "func", None) is not _weight or getattr(loss, "weight", None) is not None
     )
     clipping = per_sample.clipping_of(module, loss, "weighted" if is_weighted else reduction)
-    wrapped = wrapped._replace(layers=(wrapped.layers[0]._replace(settings={EXTERNAL: clipping}),))
+    settings = {EXTERNAL: clipping, untrained.SETTING: _state_access(module, loss)}
+    wrapped = wrapped._replace(layers=(wrapped.layers[0]._replace(settings=settings),))
     return wrapped if reduction == "batch" else wrapped._replace(loss=wrapped.loss._replace(trial=trial))
+
+
+def _state_access(module: torch.nn.Module, loss: Loss) -> untrained.StateAccess:
+    """Return the access to the state of a module and its loss. Class weights of PyTorch's losses may change in a resumed run."""
+    if isinstance(loss, torch.nn.Module) and type(loss).__module__ != "torch.nn.modules.loss":
+        return module_state.access({NAME: module, untrained.LOSS: loss})
+    return module_state.access({NAME: module})
 
 
 def _trained(module: torch.nn.Module) -> dict[str, torch.nn.Parameter]:
@@ -205,7 +220,7 @@ def _scores(y: torch.Tensor, classes: int) -> torch.Tensor:
 
 
 def _require_no_statistics(module: torch.nn.Module) -> None:
-    """Raise UsageError for running statistics: they describe only one rank's samples, and checkpoints do not store them."""
+    """Raise UsageError for running statistics: they describe only one rank's samples."""
     for name, child in module.named_modules():
         if getattr(child, "track_running_stats", False):
             raise UsageError(

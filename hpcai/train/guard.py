@@ -11,8 +11,7 @@ import contextlib
 import dataclasses
 import json
 import math
-import sys
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 from functools import partial
 
 import numpy as np
@@ -22,12 +21,14 @@ from hpcai.comm.communicator import Communicator
 from hpcai.core.xp import Array
 from hpcai.data import sharding
 from hpcai.errors import NonFiniteError, RankFailed, SilentCorruption, UsageError
+from hpcai.nn import untrained
 from hpcai.ops import blas, native
 from hpcai.reduce import verify
 from hpcai.reduce.verify import Fault
 from hpcai.strategies.sharded import Sharded
 from hpcai.strategies.strategy import Batch, State, Totals, get_state
 from hpcai.strategies.wrappers.mixed import skips_overflow
+from hpcai.train import replay_random
 from hpcai.train import step as steps
 from hpcai.train.options import own_name
 from hpcai.train.options.options import Options
@@ -37,6 +38,9 @@ from hpcai.train.state import transfer
 
 SPIKE, DECAY = 10.0, 0.99
 """A gradient is a spike if its norm is SPIKE times the largest recent norm. That norm fades by DECAY in each step."""
+
+REPETITIONS = 16
+"""Before a rank is blamed for a gradient of a user's model, all ranks repeat their own gradients this often."""
 
 
 def require_equal_arithmetic(options: Options, comm: Communicator) -> None:
@@ -59,11 +63,12 @@ def decide(run: TrainingRun, replica: Replica, x: Array, target: Array, batch: i
     """
     if replica.guard.undoes and run.options.elastic == "never":  # otherwise the loop saves it
         replica.undo.save(step, entries := replica.persistent())
-        replica.guard.undoes = any(entry.early for entry in entries)
+        replica.guard.undoes = replica.untrained.exists or any(entry.early for entry in entries)
     spike, fault = None, None
     if replica.guard.passed and not _is_scheduled(run, step + 1):
         try:
-            totals = steps.decide_step(replica, x, target, batch, step)
+            with replica.untrained.watching():
+                totals = steps.decide_step(replica, x, target, batch, step)
         except NonFiniteError:
             spike = math.nan
         else:
@@ -89,9 +94,14 @@ def decide(run: TrainingRun, replica: Replica, x: Array, target: Array, batch: i
 def after_step(run: TrainingRun, due: bool) -> None:
     """Compare the replicas' state after a checked step. due: whether an evaluation, a checkpoint or the end follows. Collective.
 
-    Raises: SilentCorruption, on all ranks.
+    Raises: SilentCorruption, UsageError (updates are random), on all ranks.
     """
     if (due or run.replica.guard.checked == run.progress.step) and (fault := _state_fault(run.replica)):
+        if own_name.is_own(run.options.optimizer) and not fault.certain and run.replica.mesh.dp.size > 2:
+            raise UsageError(
+                f"--guard expected the same update on all ranks, but after step {run.progress.step:,} {fault.problem} without a "
+                "majority; your optimizer must be the same function on all ranks, so seed its random numbers by the step"
+            )
         _act(run, fault, f"after step {run.progress.step:,}")
 
 
@@ -131,18 +141,26 @@ def _checked(run: TrainingRun, share: Batch) -> Totals | Fault:
     def digest_at(shift: int) -> Hashable:
         ring = members if mesh.dp.rank in members else [mesh.dp.rank]
         part, replayer = (ring[(ring.index(mesh.dp.rank) + by) % len(ring)] for by in (-shift, shift))
-        return _replay(run, _share_of(run, share, part, replayer), part)
+        with untrained.preserved(access):
+            access.write(before)
+            return _replay(run, _share_of(run, share, part, replayer), part)
 
+    access = replica.untrained.access
+    replica.untrained.agree()
+    before = untrained.copied(access, access.names())
     replayed = digest_at(1)
     outcome, own, damage = _verified_step(run, share)
     fault = verify.merged(mesh.world, verify.cross_check(mesh.dp, own, replayed, digest_at, "a gradient", members, mesh.world))
-    if fault is not None and fault.random and not replica.guard.passed:
-        raise UsageError(
-            "--guard expected the same gradients for the same samples, got others each time on several ranks; the model or the "
-            "data draw random numbers, or sum in a varying order. Seed them by the samples, or leave --guard out"
-        )
     if fault is not None:
-        return _state_fault(replica, early=False) or fault  # wrong parameters are the likelier cause
+        if state_fault := _state_fault(replica, early=False):  # wrong parameters are the likelier cause
+            return state_fault
+        if _is_random(run, fault, len(members), partial(digest_at, 0)):
+            raise UsageError(
+                f"--guard expected the same gradients for the same samples, got others in step {share.step + 1:,}; the model or "
+                "the data draw random numbers from generators of their own, keep other state than buffers, or sum in a varying "
+                "order. Take the global generators of Python, numpy or PyTorch, which the guard seeds, or leave --guard out"
+            )
+        return fault
     if fault := verify.merged(mesh.world, damage):
         return fault
     if isinstance(outcome, NonFiniteError):
@@ -154,6 +172,25 @@ def _checked(run: TrainingRun, share: Batch) -> Totals | Fault:
     replica.guard.passed, replica.guard.checked = True, share.step + 1
     run.reporter.checked_steps += 1
     return outcome
+
+
+def _is_random(run: TrainingRun, fault: Fault, members: int, own_digest: Callable[[], Hashable]) -> bool:
+    """Return whether the program explains the difference between a gradient and its replay. Collective.
+
+    members: the number of replicas that have samples. own_digest: computes this rank's gradient again.
+    """
+    mesh = run.replica.mesh
+    if fault.random and not run.replica.guard.passed:
+        return True
+    if not own_name.is_own(run.options.model or ""):
+        return False
+    if len(fault.ranks) * mesh.dp.size >= members * mesh.world.size and (fault.certain or members > 2):
+        return True  # all ranks do not fail at once
+    draws = replay_random.draws_unseeded(own_digest)
+    varies = len({own_digest() for _ in range(REPETITIONS)}) > 1
+    reports = mesh.world.allgather_object((mesh.dp.rank, draws, varies))
+    varying_replicas = {replica for replica, _, varies in reports if varies}
+    return any(draws for _, draws, _ in reports) or len(varying_replicas) > 1
 
 
 def _share_of(run: TrainingRun, own: Batch, part: int, replayer: int) -> Batch:
@@ -205,7 +242,7 @@ def _verified_step(run: TrainingRun, share: Batch) -> tuple[Totals | NonFiniteEr
     base = get_state(replica.state, Sharded)
     base.collectives = verified
     try:
-        with _seeded(run.options, share.step, replica.mesh.dp.rank):
+        with _seeded(run.options, share.step, replica.mesh.dp.rank), replica.untrained.watching():
             outcome = steps.decide_step(watched, share.x, share.target, share.samples, share.step)
     except NonFiniteError as error:
         outcome = error
@@ -215,24 +252,42 @@ def _verified_step(run: TrainingRun, share: Batch) -> tuple[Totals | NonFiniteEr
 
 
 def _seeded(options: Options, step: int, part: int) -> contextlib.AbstractContextManager[None]:
-    """Return a context in which a PyTorch module draws the same random numbers for this part of a step on any rank."""
-    if not own_name.is_own(options.model or "") or "hpcai.torch.modules" not in sys.modules:
+    """Return a context in which a user's model draws the same random numbers for this part of a step on any rank."""
+    if not own_name.is_own(options.model or ""):
         return contextlib.nullcontext()
-    from hpcai.torch import modules
-
-    return modules.seeded(hash((options.seed, step, part)))
+    return replay_random.seeded(hash((options.seed, step, part)))
 
 
 def _state_fault(replica: Replica, early: bool = True) -> Fault | None:
     """Compare the state that is equal in all replicas. early: also the state that a step changes before it is decided.
     Collective.
     """
+    if fault := _untrained_fault(replica):
+        return fault
     digests = {
         entry.name: json.dumps(entry.counter) if entry.array is None else verify.digest(entry.array)
         for entry in replica.persistent()
         if entry.placement in ("replicated", "global", "counter") and (early or not entry.early)
     }
     return verify.merged(replica.mesh.world, verify.outvoted(replica.mesh.dp, digests))
+
+
+def _untrained_fault(replica: Replica) -> Fault | None:
+    """Return the ranks whose untrained arrays are no longer those that they were given. Collective.
+
+    No vote is needed, and none would do: the ranks of a node may share one copy.
+    """
+    state, world = replica.untrained, replica.mesh.world
+    if not state.exists and not state.constants and replica.base is None:
+        return None
+    damaged = state.damaged()
+    if replica.mesh.dp.rank in replica.guard.dropped:  # it computes nothing with its constants, which stay damaged
+        damaged = [name for name in damaged if name not in state.constants]
+    by_rank = {world.transport.ranks[rank]: names for rank, names in enumerate(world.allgather_object(damaged[:1])) if names}
+    if not by_rank:
+        return None
+    (name,) = by_rank[min(by_rank)]
+    return Fault(f"bits of {name} have changed", tuple(sorted(by_rank)), certain=True)
 
 
 def _act(run: TrainingRun, fault: Fault, when: str) -> None:

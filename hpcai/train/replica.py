@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -15,7 +15,7 @@ from hpcai.core import arena
 from hpcai.core.xp import DTYPES, Array, namespace, to_library
 from hpcai.data.dataset import Dataset
 from hpcai.data.fingerprint import Contents
-from hpcai.nn import models, quantising, rounding
+from hpcai.nn import models, quantising, rounding, untrained
 from hpcai.nn.layers import Params
 from hpcai.nn.models import Model
 from hpcai.ops import blas
@@ -46,6 +46,7 @@ from hpcai.train.options import own_name
 from hpcai.train.options.options import Options
 from hpcai.train.signals import no_votes
 from hpcai.train.state.snapshot import Snapshot, Undo
+from hpcai.train.state.untrained import UntrainedState
 
 UNITS, SMALLEST_UNIT_BYTES = 16, 1 << 18
 """Shards of gradients and parameters are sent in about UNITS units, but none smaller than this."""
@@ -80,7 +81,7 @@ class Replica:
     description of the training data; teacher: the checkpoint from which the model learns too, if any; own_loss: the sum of
     this rank's losses in the last step; base: the frozen model of a LoRA run, in which the parameters of `whole` and `model` are
     only those of the adapters; bucket_bytes: the size by which `buckets` were cut; prefix: in which the loss and the votes are
-    summed, None if they are summed as f64.
+    summed, None if they are summed as f64; untrained: the arrays that the model computes with besides its parameters.
     """
 
     mesh: Mesh
@@ -102,6 +103,7 @@ class Replica:
     optimizer_name: str
     snapshot: Snapshot
     cut: Cut
+    untrained: UntrainedState
     encoding: dict[str, Any] | None = None
     contents: Contents | None = None
     inputs: dict[str, Any] = field(default_factory=dict)
@@ -144,9 +146,14 @@ class Replica:
         """This rank's role in the current step: its group, its part of the batch, and the number of parameter servers."""
         return self.strategy.role(self.state)
 
-    def agreed(self) -> AbstractContextManager[None]:
-        """Return a context in which this replica has the parameters on which all agree. Collective."""
-        return self.strategy.agreed(self.state)
+    @contextmanager
+    def agreed(self) -> Iterator[None]:
+        """Within this context the replica has the parameters and the untrained state on which all agree. Collective."""
+        with self.strategy.agreed(self.state):
+            self.untrained.agree()
+            with self.untrained.watching():
+                yield
+            self.untrained.agree()  # an evaluation may write buffers too
 
     def together(self) -> AbstractContextManager[None]:
         """Return a context for collective work between steps (see Strategy.together)."""
@@ -205,8 +212,9 @@ def new_replica(
     initial = models.initialise(model, options.seed, dtype)
     if own_name.is_own(options.model or ""):
         user_objects.synchronize_model(model, initial, mesh.dp)
-        if not options.private and (mesh.dp.size * options.micro_batches > 1 or options.compress == "reproducible"):
-            user_objects.require_sum(model, initial, dataset, mesh.dp)
+    untrained_state = UntrainedState(untrained.access_of(model), _constants(model, whole, base), options, mesh.dp)
+    if own_name.is_own(options.model or "") and not options.private:
+        _try_own_model(options, model, initial, dataset, mesh)
     initial = to_library(initial, xp)
     setup = Setup(model, mesh, initial, dtype, storage, optimizer, buckets, units, options.allreduce_algorithm, options.clip_norm)
     if _has_prefix(options, setup):
@@ -242,6 +250,8 @@ def new_replica(
         optimizer_name=optimizer.name,
         snapshot=Snapshot(xp, comm.transport),
         cut=cut,
+        untrained=untrained_state,
+        undo=Undo(untrained=untrained_state),
         balance=_balance(options, dataset, mesh, grain or 1),
         encoding=dataset.encoding,
         contents=dataset.contents,
@@ -251,6 +261,25 @@ def new_replica(
         bucket_bytes=bucket_bytes,
         prefix=_prefix(options, setup, state.buffers),
     )
+
+
+def _constants(model: Model, whole: Model, base: BaseModel | None) -> dict[str, Array]:
+    """Return the arrays that a rank computes with and never writes, by their names in messages."""
+    constants = {"the teacher": whole.loss.teacher, "the class weights": whole.loss.weights}
+    if base is not None:
+        for layer, params in zip(model.layers, base.params, strict=True):
+            constants |= {f"the frozen {layer.name}.{key}": array for key, array in params.items()}
+    return {name: array for name, array in constants.items() if array is not None}
+
+
+def _try_own_model(options: Options, model: Model, initial: Array, dataset: Dataset, mesh: Mesh) -> None:
+    """Raise UsageError if the result of a user's model would depend on how ranks divide a batch. Collective."""
+    if mesh.dp.size * options.micro_batches == 1 and options.compress != "reproducible":
+        return
+    user_objects.require_sum(model, initial, dataset, mesh.dp)
+    if mesh.only_dp and mesh.dp.size > 1 and options.device == "cpu":
+        tolerant = options.guard or options.robust is not None
+        user_objects.require_same_function(model, initial, dataset, mesh.dp, tolerant)
 
 
 def _has_prefix(options: Options, setup: Setup) -> bool:

@@ -17,7 +17,7 @@ from hpcai.ops.gpu import device
 from hpcai.parallel.pipeline import MicroBatch
 from hpcai.parallel.zero import GatheredParameters
 from hpcai.strategies.strategy import StepReport, Totals, find_state
-from hpcai.strategies.wrappers.robust import Robust, finite_sum
+from hpcai.strategies.wrappers.robust import Robust, bounded_weight, finite_sum
 from hpcai.train import grains, signals, step_sums
 from hpcai.train.replica import Replica
 
@@ -56,7 +56,7 @@ def decide_step(replica: Replica, x: Array, target: Array, batch: int, step: int
     # targets have weights, the total weight of the targets is summed with the loss, and the update divides gradients by it.
     sums = grains.sum_into(replica, x, target, batch, scale, step) if replica.grain else None
     (loss_sum, *extra_sums), comm_s = sums or _sum_into(replica, x, target, batch, scale, step)
-    if not math.isfinite(loss_sum) and find_state(replica.state, Robust) is not None:
+    if not math.isfinite(loss_sum) and _is_robust(replica):
         loss_sum = finite_sum(replica.own_loss, replica.mesh.dp)
     loss_sum, factor = _by_weight(replica, loss_sum, extra_sums, targets)
     if not math.isfinite(loss_sum):
@@ -65,6 +65,10 @@ def decide_step(replica: Replica, x: Array, target: Array, batch: int, step: int
     if replica.grain and sums is None and math.isfinite(totals.grad_norm):
         raise NonFiniteError(f"the gradient of a few samples (see --fixed-micro-batch) was not finite in step {step + 1}")
     return totals
+
+
+def _is_robust(replica: Replica) -> bool:
+    return find_state(replica.state, Robust) is not None
 
 
 def targets_and_scale(replica: Replica, target: Array, batch: int, step: int) -> tuple[int, float]:
@@ -96,6 +100,7 @@ def publish_parameters(replica: Replica, report: StepReport) -> StepReport:
     """Exchange the data that ranks need from each other after the update; return the report with its seconds. Collective."""
     before = perf_counter()
     replica.strategy.publish(replica.state)
+    replica.untrained.after_step()
     took_s = perf_counter() - before
     return report._replace(step_s=report.step_s + took_s, comm_s=report.comm_s + took_s)
 
@@ -130,6 +135,8 @@ def _sum_into(replica: Replica, x: Array, target: Array, batch: int, scale: floa
     except BaseException as error:
         replica.carrier.abandon(error)
         raise
+    if weights and _is_robust(replica):
+        weights = [bounded_weight(weights[0], mesh.dp)]
     if not buckets:
         before -= mesh.dp.waited_s - waited_before
     sums = _reduce_rest(replica, waiting, extra_sums, weights)

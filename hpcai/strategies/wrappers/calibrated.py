@@ -1,7 +1,8 @@
 """Calibration, during training, of the ranges to which a model quantises the inputs of its matrices.
 
 In each step ranks take the maximum of their observed ranges. A maximum is exact in any order. So the ranges have the same bits on
-all ranks, and depend only on the batch, not on its division among ranks.
+all ranks, and depend only on the batch, not on its division among ranks. With --robust a rank's ranges count only up to a
+multiple of the ranks' median.
 """
 
 from __future__ import annotations
@@ -14,7 +15,8 @@ import numpy as np
 from hpcai.comm.communicator import Communicator
 from hpcai.errors import NonFiniteError
 from hpcai.nn.quantising import Ranges
-from hpcai.strategies.strategy import PersistentArray, Strategy, Totals, Wrapped, wrapping
+from hpcai.strategies.strategy import PersistentArray, Strategy, Totals, Wrapped, find_state, wrapping
+from hpcai.strategies.wrappers.robust import Robust, bounded
 
 
 @dataclass
@@ -30,9 +32,15 @@ def calibrated(inner: Strategy, ranges: Ranges) -> Strategy:
     Cost: an all-reduce of two numbers for each matrix in each step.
     """
 
+    def scale(state: Calibrated, step: int) -> float:
+        ranges.seen[...] = 0  # here, so that neither the guard's replays nor an abandoned step leave ranges behind
+        return inner.scale(state.inner, step)
+
     def finalize(state: Calibrated, totals: Totals) -> Totals:
-        seen = state.world.allreduce(ranges.seen, "max").copy()
-        ranges.seen[...] = 0
+        if find_state(state, Robust) is None:
+            seen = state.world.allreduce(ranges.seen.copy(), "max")
+        else:
+            seen = bounded(ranges.seen, state.world).max(0)
         return inner.finalize(state.inner, totals)._replace(ranges=seen)
 
     def update(state: Calibrated, totals: Totals, step: int, lr: float) -> None:
@@ -51,4 +59,4 @@ def calibrated(inner: Strategy, ranges: Ranges) -> Strategy:
         return [*inner.persistent(state.inner), PersistentArray("ranges", "counter", counter=known, put=put)]
 
     strategy = wrapping(inner, lambda inner_state, setup: Calibrated(inner_state, setup.mesh.world))
-    return strategy._replace(finalize=finalize, update=update, persistent=persistent)
+    return strategy._replace(scale=scale, finalize=finalize, update=update, persistent=persistent)

@@ -14,6 +14,9 @@ from hpcai.reduce.reducer import Reducer
 from hpcai.strategies.sharded import Sharded
 from hpcai.strategies.strategy import PersistentArray, Setup, Strategy, Wrapped, wrapping
 
+OUTLIER_RATIO = 4.0
+"""A rank's contribution to a statistic of a step counts up to this multiple of the ranks' median."""
+
 
 @dataclass
 class Robust(Wrapped):
@@ -59,6 +62,27 @@ def robust(inner: Strategy, reducer: Reducer, beta: float) -> Strategy:
         filled=filled,
         persistent=persistent,
     )
+
+
+def bounded(values: Array, comm: Communicator) -> Array:
+    """Return all ranks' values, (ranks, ...), between 0 and OUTLIER_RATIO times their median; the median for NaN. Collective.
+
+    values: this rank's; right ones are at least 0. Along the last dim they share a limit, that of their largest median. If
+    that is 0 there is no scale, and only infinity is cut.
+    """
+    rows = np.zeros((comm.size, *values.shape), values.dtype)
+    rows[comm.rank] = values
+    comm.allgather(rows)
+    median = np.sort(rows, axis=0)[comm.size // 2]  # NaN sorts last
+    with np.errstate(all="ignore"):
+        scale = median.max(-1, keepdims=True)
+        limit = np.where(scale > 0, OUTLIER_RATIO * scale, np.inf)
+        return np.clip(np.where(np.isfinite(rows), rows, median), 0, limit).astype(values.dtype)
+
+
+def bounded_weight(weight: float, comm: Communicator) -> float:
+    """Return the weight with which this rank's targets count in the divisor of the mean. Collective."""
+    return float(bounded(np.array([weight]), comm)[comm.rank, 0])
 
 
 def finite_sum(loss: float, comm: Communicator) -> float:

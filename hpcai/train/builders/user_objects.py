@@ -9,6 +9,7 @@ from __future__ import annotations
 import functools
 import importlib
 import importlib.util
+import math
 import os
 import re
 import sys
@@ -28,8 +29,8 @@ from hpcai.data.dataset import Dataset, take
 from hpcai.data.options import DataOptions
 from hpcai.data.validation import Validation, split
 from hpcai.errors import UsageError
-from hpcai.nn.external import called_with, difference, is_external, is_module, of_object
-from hpcai.nn.models import Model, caches, per_layer
+from hpcai.nn.external import TOLERANCE, called_with, difference, is_external, is_module, of_object
+from hpcai.nn.models import Model, caches, forward, per_layer
 from hpcai.optim.optimizers import Optimizer
 from hpcai.train.options.own_name import NAME, UserObject, short_name
 
@@ -153,6 +154,59 @@ def require_sum(model: Model, initial: Array, dataset: Dataset, comm: Communicat
     rows = np.empty((0 if dataset.context else len(index), dataset.x_train.shape[-1]), initial.dtype)
     (params,) = per_layer(model, initial)
     comm.on_all(lambda: trial(params, *take(dataset, index, rows)))
+
+
+COMPARED_SAMPLES = 8
+"""The number of samples on which ranks compare their models."""
+
+REPETITIONS = 16
+"""A model whose loss is the same in so many further calls is not taken for random."""
+
+
+def require_same_function(model: Model, initial: Array, dataset: Dataset, comm: Communicator, tolerant: bool) -> None:
+    """Raise UsageError, on all ranks, if they compute different losses from the same parameters and samples. Collective.
+
+    That finds state which hpcai cannot reach, such as a random matrix in a closure. tolerant: a minority of ranks may differ.
+    """
+    if is_external(model) and model.loss.trial is None:  # the loss of a batch may depend on the rank
+        return
+    index = np.linspace(0, dataset.train_samples - 1, min(COMPARED_SAMPLES, dataset.train_samples)).astype(np.int64)
+    rows = np.empty((0 if dataset.context else len(index), dataset.x_train.shape[-1]), initial.dtype)
+    samples = comm.on_all(lambda: take(dataset, index, rows))
+    x, target = comm.on_root(lambda: samples)  # a user's samples may be random
+    params = initial.copy()
+    zeros = params == 0  # they would hide the values that they multiply
+    params[zeros] = np.random.default_rng(0).random(np.count_nonzero(zeros), np.float32)
+
+    def losses() -> Array:
+        """Return the (ranks, pairs) losses of pairs of samples; a single number could agree by chance."""
+        own = [_loss_of(model, params, x[i : i + 2], target[i : i + 2]) for i in range(0, len(x), 2)]
+        return np.array(comm.allgather_object(own))
+
+    first = losses()
+    medians = np.sort(first, axis=0)[comm.size // 2]
+    with np.errstate(all="ignore"):
+        differs = np.abs(first - medians) > TOLERANCE * np.abs(medians).mean()
+    if not differs.any() or (tolerant and 2 * differs.any(1).sum() < comm.size):
+        return
+    if all(np.array_equal(losses(), first) for _ in range(REPETITIONS)):
+        rank, pair = np.argwhere(differs)[0]
+        raise UsageError(
+            f"expected the same model on all ranks, got the loss {first[rank, pair]:.6g} on rank {rank} and "
+            f"{medians[pair]:.6g} on another rank for the same parameters and samples; it uses values besides its "
+            "parameters that differ between ranks. Make them from the same seed, or register them as buffers of a PyTorch "
+            "module; if they are meant to differ, give reduction='batch'"
+        )
+
+
+def _loss_of(model: Model, params: Array, x: Array, target: Array) -> float:
+    """Return the loss of these samples in evaluation; NaN if the model does not take them."""
+    try:
+        with np.errstate(all="ignore"):
+            y = forward(model, per_layer(model, params), caches(model), x.copy(), target=target)
+            return float(model.loss.evaluate(np.empty(y.shape, y.dtype), y, target, 1.0)[0])
+    except Exception:  # the model may reject a batch of this size; training will hit and report any other error
+        return math.nan
 
 
 def _spread_over_targets(dataset: Dataset) -> Array:

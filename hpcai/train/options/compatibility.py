@@ -306,12 +306,13 @@ def _check_numbers_on_mesh(options: Options, axes: Sizes) -> None:
             f"{counted(options.servers + 1, 'rank')} at least, not {axes.dp}, or give fewer --servers"
         )
     parts = workers * options.micro_batches
-    if batch % parts and options.micro_batches > 1 and options.elastic == "never":
+    is_free = options.resume == "never"  # a resumed run must keep its batch; setup/data.py checks runs without a checkpoint
+    if is_free and batch % parts and options.micro_batches > 1 and options.elastic == "never":
         raise UsageError(
             f"--batch {batch} does not divide into {options.micro_batches} micro-batches on each of dp={workers} ranks; "
             f"--batch {-(-batch // parts) * parts} divides"
         )
-    if batch < workers:
+    if is_free and batch < workers:
         raise UsageError(f"--batch {batch} is smaller than the number of ranks, {workers}; give each rank at least one sample")
     if options.compress == "reproducible" and options.balance == "auto" and -(-batch // options.fixed_micro_batch) < axes.dp:
         raise UsageError(

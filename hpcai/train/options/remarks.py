@@ -15,7 +15,7 @@ from hpcai.core import strict_json
 from hpcai.core.choices import Allowed, Requirements, allowed, taking, unmet
 from hpcai.core.text import counted
 from hpcai.data.sources import form_of, names_with_option
-from hpcai.nn.table import MODELS, SPARSE
+from hpcai.nn.table import LANGUAGE, MODELS, SPARSE
 from hpcai.parallel.mesh import Sizes
 from hpcai.strategies import named as strategies
 from hpcai.train.options.compatibility import SEVERAL, data_of, spelled, strategy_of, value_text
@@ -114,6 +114,7 @@ def at_start(
         *without_effect(options, axes),
         *_unused_patterns(options, arrays),
         *_surprises(options, samples, per_epoch, total, validates),
+        *_limits_of_robust(options),
         strategies.remark(options, axes.dp),
     ]
     return [line for line in lines if line]
@@ -170,6 +171,24 @@ def _surprises(options: Options, samples: int, per_epoch: int, total: int, valid
         yield f"--lr-schedule step with --lr-decay-steps {options.lr_decay_steps} never lowers the learning rate in {length}"
     if options.compress != "none" and options.compress_warmup_steps >= total:
         yield f"--compress-warmup-steps {options.compress_warmup_steps} {too_long}: nothing is compressed"
+
+
+def _limits_of_robust(options: Options) -> Iterator[str]:
+    """Yield a line for each part of the run that --robust harms or does not protect."""
+    if options.robust is None:
+        return
+    is_sparse = options.model in SPARSE or form_of(options.data) == "sparse"
+    has_embedding = options.model in LANGUAGE and not options.lora_rank
+    if options.robust.startswith(("median", "trimmed")) and (is_sparse or has_embedding):
+        yield (
+            f"--robust {options.robust} drops the gradient of a {'feature' if is_sparse else 'token'} that only a few ranks "
+            "see in a step, so rare ones are hardly learned; take --robust clip"
+        )
+    if options.keep_best is not None or options.patience is not None:
+        yield (
+            f"--robust does not protect evaluations: a wrong rank can mislead "
+            f"{'--keep-best' if options.patience is None else '--patience'}"
+        )
 
 
 def recorded(options: Options) -> dict[str, Any]:

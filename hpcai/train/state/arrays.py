@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.checkpoint import adapters, boxes, consistency, format
+from hpcai.checkpoint import adapters, boxes, bundle, consistency, format
 from hpcai.checkpoint.format import CheckpointReader, FlatLayout
 from hpcai.checkpoint.shards import ArrayRun
 from hpcai.comm.algorithms import schedule
@@ -70,6 +70,8 @@ def runs(replica: Replica) -> list[ArrayRun]:
             own_runs.append(ArrayRun(entry.name, entry.start, array))
         elif entry.placement == "global" and dp.rank == 0:
             own_runs.append(ArrayRun(entry.name, 0, array.reshape(-1)))
+    if dp.rank == 0 and (untrained := replica.untrained.to_save()):
+        own_runs.append(ArrayRun(bundle.UNTRAINED, 0, bundle.pack(untrained)))
     return own_runs
 
 
@@ -99,9 +101,13 @@ def stored_name(source: CheckpointReader, entry: PersistentArray) -> str:
 
 
 class LoadedState(NamedTuple):
-    """The data that one rank has read from a checkpoint. arrays: an array or None for each entry of the state."""
+    """The data that one rank has read from a checkpoint.
+
+    arrays: an array or None for each entry of the state. untrained: the model's untrained state, on rank 0.
+    """
 
     arrays: list[Array | None]
+    untrained: dict[str, Array]
 
 
 def read(replica: Replica, source: CheckpointReader, only_parameters: bool = False) -> LoadedState:
@@ -112,8 +118,10 @@ def read(replica: Replica, source: CheckpointReader, only_parameters: bool = Fal
     if only_parameters:
         names = ("params", "replica.params")
         reader.merges = "base" in source.meta["identity"]
-        return LoadedState([reader.array(entry) if entry.name in names else None for entry in replica.persistent()])
-    return LoadedState([reader.array(entry) for entry in replica.persistent()])
+        arrays = [reader.array(entry) if entry.name in names else None for entry in replica.persistent()]
+    else:
+        arrays = [reader.array(entry) for entry in replica.persistent()]
+    return LoadedState(arrays, replica.untrained.read(source, resumes=not only_parameters))
 
 
 class _StateReader:
@@ -264,6 +272,7 @@ def restore(replica: Replica, loaded: LoadedState, reducer_counters: list[Any], 
         if entry.placement == "replicated" and entry.array is not None:
             dp.allgather(entry.array)
     put_counters(entries, reducer_counters, named)
+    replica.untrained.restore(loaded.untrained)
     replica.strategy.restored(replica.state)
 
 

@@ -20,6 +20,7 @@ from hpcai.comm.gpu import pinned, streams
 from hpcai.comm.protocols import Transport
 from hpcai.core.xp import Array, copy_into
 from hpcai.strategies.strategy import PersistentArray
+from hpcai.train.state.untrained import UntrainedState
 
 COPIES_LABEL = "the copies for a checkpoint"
 """Names the copies in the error message if a GPU does not finish them."""
@@ -91,19 +92,25 @@ class Undo:
     """A copy of the state that step `step` changes before it is decided, such as residuals. Each step reuses the arrays."""
 
     step: int = -1
+    untrained: UntrainedState | None = None
     _before: list[tuple[Array | None, Any]] = field(default_factory=list)
+    _untrained_before: dict[str, Array] = field(default_factory=dict)
 
     def save(self, step: int, entries: list[PersistentArray]) -> None:
         """Copy the state with which step `step` begins."""
         early = [entry for entry in entries if entry.early]
         last = self._before if len(self._before) == len(early) else [(None, None)] * len(early)
         self._before = [(_copied(entry.array, into), entry.counter) for entry, (into, _) in zip(early, last, strict=True)]
+        if self.untrained is not None:
+            self._untrained_before = self.untrained.before_step()
         self.step = step
 
     def restore(self, step: int, entries: list[PersistentArray]) -> None:
         """Restore the state with which step `step` began, if it was copied, so that the step can be repeated."""
         if self.step != step:
             return
+        if self.untrained is not None and self._untrained_before:
+            self.untrained.access.write(self._untrained_before)
         for entry, (array, counter) in zip([entry for entry in entries if entry.early], self._before, strict=True):
             if entry.array is not None:
                 entry.array[...] = array

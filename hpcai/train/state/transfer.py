@@ -88,6 +88,7 @@ def carry_over(old: Replica | None, fresh: Replica, alive: set[int]) -> None:
             array[:] = node_residual[entry.start : entry.start + array.size]
         elif entry.placement == "global" and same_buckets and source is not None and _same_shape(source.array, array):
             array[...] = source.array
+    fresh.untrained.take_over(None if old is None else old.untrained)
     if old is not None and old.balance is not None and fresh.balance is not None:
         fresh.balance.shares = old.balance.among(sorted(alive), fresh.mesh.dp.size)
 
@@ -176,6 +177,7 @@ def broadcast_state(fresh: Replica, root: int = 0) -> None:
     for entry in entries:
         if entry.placement in ("replicated", "global") and entry.array is not None:
             dp.broadcast(entry.array, root)
+    fresh.untrained.broadcast(root)
     counters = dp.allgather_object({entry.name: entry.counter for entry in entries if entry.placement == "counter"})[root]
     for entry in entries:
         if entry.put is not None:

@@ -1,0 +1,127 @@
+"""The untrained state of PyTorch modules: frozen parameters, buffers (persistent or not) and extra state."""
+
+from __future__ import annotations
+
+import io
+import pickle
+import warnings
+from collections.abc import Collection, Hashable, Mapping
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+
+from hpcai.core.xp import Array
+from hpcai.nn.untrained import SERIALIZED, StateAccess
+
+EXTRA_STATE = "_extra_state"
+"""PyTorch's name for the result of a module's `get_extra_state`."""
+
+
+class _Slot(NamedTuple):
+    """The place of a value: a module, and the name of its attribute or EXTRA_STATE."""
+
+    owner: torch.nn.Module
+    key: str
+
+    def get(self) -> Any:
+        return self.owner.get_extra_state() if self.key == EXTRA_STATE else getattr(self.owner, self.key)
+
+    def put(self, value: Any) -> None:
+        """Give the slot new memory: the old one may be a view of a batch or of a trained parameter."""
+        if self.key == EXTRA_STATE:
+            self.owner.set_extra_state(value)
+            return
+        tensor = self.get()
+        if tensor is None or (not _is_dense(tensor) and not isinstance(tensor, torch.nn.Parameter)):
+            setattr(self.owner, self.key, value)
+        elif _is_dense(tensor) and tensor.shape == value.shape:
+            tensor.data = torch.empty_like(tensor).copy_(value)  # strides decide the order of sums
+        else:
+            tensor.data = value.to(tensor.device, tensor.dtype)
+
+
+def access(roots: Mapping[str, torch.nn.Module]) -> StateAccess:
+    """Return the access to the state of these modules, by the prefix of their names. The first one is trained."""
+    trained = {id(p) for p in next(iter(roots.values())).parameters() if p.requires_grad}
+    owners = [pair for prefix, root in roots.items() for pair in root.named_modules(prefix=prefix)]
+    extras = {path for path, owner in owners if _has_storable_extra_state(path, owner)}
+
+    def slots() -> dict[str, _Slot]:
+        """Return the slots that exist now; a forward pass may register buffers."""
+        found = {}
+        for path, owner in owners:
+            frozen = [key for key, p in owner.named_parameters(recurse=False) if id(p) not in trained]
+            for key in (*frozen, *owner._buffers):
+                slot = _Slot(owner, key)
+                suffix = "" if slot.get() is None or _is_dense(slot.get()) else SERIALIZED
+                found[f"{path}.{key}{suffix}"] = slot
+            if path in extras:
+                found[f"{path}.{EXTRA_STATE}{SERIALIZED}"] = _Slot(owner, EXTRA_STATE)
+        return found
+
+    def read(names: Collection[str]) -> dict[str, Array]:
+        values = {name: slot.get() for name, slot in slots().items() if name in names}
+        return {name: _to_array(name, value) for name, value in values.items() if value is not None}
+
+    def write(arrays: Mapping[str, Array]) -> None:
+        present = read(arrays)
+        for name, slot in slots().items():
+            if name in arrays and not (name in present and _same_bits(present[name], arrays[name])):
+                slot.put(_from_array(name, arrays[name]))
+
+    def versions() -> dict[str, Hashable]:
+        return {name: _version(slot.get()) for name, slot in slots().items() if not name.endswith(SERIALIZED)}
+
+    return StateAccess(lambda: list(slots()), read, write, versions)
+
+
+def _has_storable_extra_state(path: str, owner: torch.nn.Module) -> bool:
+    """Return whether a module has extra state that can be read back without running code. Warn of any other."""
+    if type(owner).get_extra_state is torch.nn.Module.get_extra_state:
+        return False
+    try:
+        _from_array(SERIALIZED, _to_array(SERIALIZED, owner.get_extra_state()))
+    except (pickle.PickleError, AttributeError, TypeError):
+        problem = "has objects that torch.load(weights_only=True) does not read"
+    else:
+        if type(owner).set_extra_state is not torch.nn.Module.set_extra_state:
+            return True
+        problem = "has no set_extra_state"
+    warnings.warn(f"the extra state of {path} {problem}, so ranks do not share it and checkpoints lack it", stacklevel=2)
+    return False
+
+
+def _is_dense(tensor: torch.Tensor) -> bool:
+    return tensor.layout == torch.strided and not tensor.is_quantized
+
+
+def _version(tensor: torch.Tensor | None) -> Hashable:
+    if tensor is None:
+        return None
+    return id(tensor), tensor.data_ptr(), 0 if tensor.is_inference() else tensor._version
+
+
+def _to_array(name: str, value: Any) -> Array:
+    if name.endswith(SERIALIZED):
+        file = io.BytesIO()
+        torch.save(value, file)
+        return np.frombuffer(file.getvalue(), np.uint8)
+    # Through bytes, since PyTorch converts neither bfloat16 nor floats of 8 bits.
+    flat = value.detach().cpu().resolve_conj().contiguous().as_strided((value.numel(),), (1,))
+    array: Array = flat.view(torch.uint8).numpy()
+    return array.view(str(value.dtype).removeprefix("torch.")).reshape(tuple(value.shape))
+
+
+def _from_array(name: str, array: Array) -> Any:
+    if name.endswith(SERIALIZED):
+        return torch.load(io.BytesIO(array.tobytes()), weights_only=True)
+    tensor = torch.empty(array.shape, dtype=getattr(torch, array.dtype.name))
+    _to_array(name, tensor)[...] = array
+    return tensor
+
+
+def _same_bits(first: Array, second: Array) -> bool:
+    if (first.shape, first.dtype) != (second.shape, second.dtype):
+        return False
+    return np.array_equal(first.reshape(-1).view(np.uint8), second.reshape(-1).view(np.uint8))

@@ -1,0 +1,227 @@
+"""The state of a replica that no optimizer updates, and how it stays equal on all ranks.
+
+There are two kinds. *Constants* come from files or options: LoRA's base model, a teacher, class weights. A checkpoint names their
+source. The *model's state* (nn/untrained.py) comes from the user's program, so ranks take rank 0's and checkpoints hold it.
+
+Forward passes may write the model's state. Ranks find out which values change after the first step, and around each evaluation
+and checkpoint. They take rank 0's of these after every synchronous step, as under DistributedDataParallel. Other values cost a
+step nothing.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from collections import Counter
+from collections.abc import Collection, Hashable, Iterator, Mapping
+
+import numpy as np
+
+from hpcai.checkpoint import bundle
+from hpcai.checkpoint.format import CheckpointReader
+from hpcai.comm.communicator import Communicator
+from hpcai.core.text import name_list
+from hpcai.core.xp import Array
+from hpcai.nn.untrained import LOSS, NO_STATE, SERIALIZED, StateAccess, copied
+from hpcai.reduce.verify import digest
+from hpcai.train.options.options import Options
+
+
+class UntrainedState:
+    """One rank's constants and model's state. Creating it gives all ranks rank 0's state. Collective.
+
+    exists: whether the model is of a kind that can have state. source: the rank whose values count. changing: the names of
+    the values that passes write; equal on all ranks.
+    """
+
+    def __init__(self, access: StateAccess, constants: Mapping[str, Array], options: Options, dp: Communicator):
+        self.access = access
+        self.constants = constants
+        self.source = 0
+        self.changing = set[str]()
+        self._options = options
+        self._dp = dp
+        self._has_stepped = False
+        self._written = set[str]()
+        self._digests = dict[str, str]()
+        self._constant_digests = _digests(constants) if options.guard else {}
+        self._resting = dict[str, tuple[Hashable, str]]()
+        self._flipped = set[str]()
+        self.exists = access is not NO_STATE
+        self.broadcast()
+
+    def broadcast(self, source: int = 0) -> None:
+        """Give all ranks the whole state of rank `source`, which counts from now on. Collective."""
+        self.source = source
+        if not self.exists:
+            return
+        self.access.write(self._from_source(self.access.names()))
+        self.changing = self._dp.allgather_object(self.changing)[source]
+        self._digests = self._present_digests()
+        self._resting.clear()
+        self._flipped.clear()
+
+    def after_step(self) -> None:
+        """Make the values that the step has written equal on all ranks, if all ranks make each step together. Collective."""
+        if not self.exists or self._options.strategy != "sync":
+            return
+        if self._has_stepped:
+            self._share_changing()
+        else:
+            self.agree()
+            self._has_stepped = True
+
+    def agree(self) -> None:
+        """Find out which values change, and make them equal on all ranks. Collective."""
+        if self.exists:
+            self._find_changing()
+            self._share_changing()
+
+    def _find_changing(self) -> None:
+        self._check_resting()
+        reports = self._dp.allgather_object((self._written, self._altered()))
+        found = set[str]().union(*(written for written, _ in reports))
+        ranks_by_name = Counter(name for _, altered in reports for name in altered)
+        found.update(name for name, ranks in ranks_by_name.items() if not self._may_be_damage(name, ranks))
+        if self._options.private and self._dp.rank == 0 and (new := sorted(found - self.changing)):
+            _warn(f"the model writes {name_list(new)}; no noise protects such values, so with --private checkpoints lack them")
+        self.changing |= found
+
+    def _may_be_damage(self, name: str, ranks: int) -> bool:
+        """Return whether the guard must judge a value that has changed on so many ranks although no write was seen.
+
+        Writes through `tensor.data` leave no mark. But memory does not fail in the same array on two ranks.
+        """
+        return self._options.guard and self._has_stepped and ranks == 1 and not name.endswith(SERIALIZED)
+
+    @contextlib.contextmanager
+    def watching(self) -> Iterator[None]:
+        """Note the values that the model writes within this context, so that the guard takes no write for damage."""
+        if not self._options.guard:
+            yield
+            return
+        self._check_resting()
+        self._resting.clear()
+        before = self.access.versions()
+        try:
+            yield
+        finally:
+            self._written.update(name for name, version in self.access.versions().items() if version != before.get(name))
+
+    def damaged(self) -> list[str]:
+        """Return the names of this rank's values that should have stayed as they were, but have not. Collective."""
+        self._find_changing()
+        now = _digests(self.constants)
+        return [*(name for name in now if now[name] != self._constant_digests[name]), *self._altered(), *self._flipped]
+
+    def _marks(self) -> dict[str, tuple[Hashable, str]]:
+        """Return the version and the digest of each changing array."""
+        versions = self.access.versions()
+        arrays = self.access.read(self.changing & versions.keys())
+        return {name: (versions[name], digest(array)) for name, array in arrays.items()}
+
+    def _check_resting(self) -> None:
+        """Note the changing arrays whose bits have changed between two passes, without a write."""
+        if not self._resting:
+            return
+        for name, (version, bits) in self._marks().items():
+            if name in self._resting and self._resting[name][0] == version and self._resting[name][1] != bits:
+                self._flipped.add(name)
+
+    def before_step(self) -> dict[str, Array]:
+        """Return copies of the values that the next step may change."""
+        names = self.changing if self._has_stepped else self.access.names()
+        return copied(self.access, names) if names else {}
+
+    def take_over(self, old: UntrainedState | None) -> None:
+        """Continue the state of the ranks' former replicas; None on a rank that joins, which is never rank 0. Collective."""
+        if old is not None:
+            self._constant_digests = old._constant_digests
+            self.changing = set(old.changing)
+            self.access.write(old.access.read(old.access.names()))
+        self.broadcast()
+
+    def to_save(self) -> dict[str, Array]:
+        """Return the model's state for a checkpoint."""
+        left_out = self.changing if self._options.private else set()
+        return self.access.read(set(self.access.names()) - left_out)
+
+    def read(self, checkpoint: CheckpointReader, resumes: bool) -> dict[str, Array]:
+        """Return the values to take from a checkpoint, on rank 0, and warn of the others. resumes: False for --weights.
+
+        Raises: CheckpointError if the checkpoint is damaged.
+        """
+        if self._dp.rank:
+            return {}
+        stored = bundle.untrained_of(checkpoint)
+        names = self.access.names()
+        present = self.access.read(names)
+        if not resumes:  # the new run has its own loss
+            stored = {name: array for name, array in stored.items() if not name.startswith(LOSS)}
+            present = {name: array for name, array in present.items() if not name.startswith(LOSS)}
+        taken = {name: array for name, array in stored.items() if name in names}
+        if not resumes:  # a mask, for example, has the size of the new context
+            taken = {name: array for name, array in taken.items() if name not in present or _fits(name, array, present[name])}
+        if kept := [name for name in present if name not in taken]:
+            _warn(f"{checkpoint.path} has no fitting values of {name_list(kept)}; the model keeps those of rank 0")
+        if unused := [name for name in stored if name not in names]:
+            _warn(f"{checkpoint.path} has {name_list(unused)}, which the model lacks")
+        return taken
+
+    def restore(self, values: Mapping[str, Array]) -> None:
+        """Give all ranks the values that `read` returned. Collective."""
+        self.access.write(values)
+        self.broadcast()
+
+    def _present_digests(self) -> dict[str, str]:
+        return _digests(self.access.read(set(self.access.names()) - self.changing))
+
+    def _altered(self) -> list[str]:
+        """Return the names of the values that were not known to change, and differ from those that all ranks were given."""
+        return [name for name, now in self._present_digests().items() if now != self._digests.get(name)]
+
+    def _share_changing(self) -> None:
+        if not self.changing or self._dp.size == 1 or self._options.private:
+            return
+        own = self.access.read(self.changing)
+        shared = self._from_source(self.changing) if self._options.robust is None else self._medians(own)
+        # A value with the shape of a rank's batch belongs to that rank.
+        self.access.write({name: array for name, array in shared.items() if name not in own or _fits(name, array, own[name])})
+        if self._options.guard:
+            self._resting = self._marks()
+
+    def _from_source(self, names: Collection[str]) -> dict[str, Array]:
+        """Return the source's values of these names. Collective."""
+        dp = self._dp
+        if dp.size == 1:
+            return {}
+        packed = bundle.pack(self.access.read(names) if dp.rank == self.source else {})
+        (size,) = dp.broadcast(np.array([packed.size]), self.source)
+        if dp.rank != self.source:
+            packed = np.empty(size, np.int8)
+        return bundle.unpack(dp.broadcast(packed, self.source))
+
+    def _medians(self, own: dict[str, Array]) -> dict[str, Array]:
+        """Return the median over ranks of each element; of a serialized value, the most frequent one. Collective."""
+        gathered = [bundle.unpack(packed) for packed in self._dp.allgather_object(bundle.pack(own))]
+        medians = {}
+        for name, array in own.items():
+            copies = [values[name] for values in gathered if name in values and _fits(name, values[name], array)]
+            if name.endswith(SERIALIZED):
+                ((content, _),) = Counter(copy.tobytes() for copy in copies).most_common(1)
+                medians[name] = np.frombuffer(content, np.uint8)
+            else:
+                medians[name] = np.sort(np.stack(copies), axis=0)[len(copies) // 2, ...]
+        return medians
+
+
+def _fits(name: str, first: Array, second: Array) -> bool:
+    return name.endswith(SERIALIZED) or first.shape == second.shape
+
+
+def _digests(arrays: Mapping[str, Array]) -> dict[str, str]:
+    return {name: digest(array) for name, array in arrays.items()}
+
+
+def _warn(text: str) -> None:
+    print(f"hpcai: warning: {text}", file=sys.stderr, flush=True)

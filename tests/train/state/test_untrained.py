@@ -1,0 +1,171 @@
+"""Untrained state without PyTorch: constants under --guard, statistics under --robust, and state that hpcai cannot reach."""
+
+import numpy as np
+import pytest
+
+import hpcai
+from bench.guard import train
+from hpcai.checkpoint import bundle
+from hpcai.errors import CheckpointError, SilentCorruption, UsageError
+from hpcai.nn.layers import Layer
+from hpcai.optim import Optimizer
+from hpcai.parallel.mesh import Sizes
+from hpcai.train import guard, loop
+from hpcai.train.options import parser, remarks
+
+pytestmark = pytest.mark.usefixtures("clean_environment")
+
+
+def flip_before_step_3(monkeypatch, rank, name):
+    original = loop._step
+
+    def patched(run):
+        if run.progress.step == 2:
+            if run.comm.rank == rank:
+                array = next(array for key, array in run.replica.untrained.constants.items() if name in key)
+                array.reshape(-1).view(np.uint8)[0] ^= 1
+            run.comm.barrier()
+        original(run)
+
+    monkeypatch.setattr(loop, "_step", patched)
+
+
+@pytest.mark.parametrize("ranks", [2, 3])
+def test_a_flipped_bit_in_the_teacher_names_its_rank(tmp_path, monkeypatch, ranks):
+    train(1, guard=False, steps=1, run_dir=str(tmp_path))
+    flip_before_step_3(monkeypatch, 1, "teacher")
+    with pytest.raises(SilentCorruption, match="bits of the teacher have changed") as raised:
+        train(ranks, teacher=str(tmp_path))
+    assert (raised.value.ranks, raised.value.certain) == ((1,), True)
+
+
+def test_a_rank_with_damaged_class_weights_is_dropped_once(monkeypatch):
+    flip_before_step_3(monkeypatch, 2, "class weights")
+    summary = train(3, class_weights="balanced", guard_action="drop").summary
+    assert [(record["action"], record["ranks"]) for record in summary["guard"]["corruptions"]] == [("dropped", [2])]
+
+
+def test_a_flipped_bit_in_the_base_model_names_the_ranks_that_share_it(tmp_path, monkeypatch):
+    (tmp_path / "text").write_bytes(bytes(np.random.default_rng(0).integers(97, 105, 2000, np.uint8)))
+    text = {"data": f"text:{tmp_path / 'text'}", "hidden": None, "batch": 6}
+    train(1, model="gpt", layers=1, width=16, heads=2, context=8, guard=False, steps=1, run_dir=str(tmp_path / "base"), **text)
+    lora = text | {"model": None, "weights": str(tmp_path / "base"), "lora_rank": 2, "steps": 5}
+    assert train(3, **lora).summary["guard"]["corruptions"] == []
+    flip_before_step_3(monkeypatch, 1, "frozen")
+    with pytest.raises(SilentCorruption, match=r"bits of the frozen \S+ have changed") as raised:
+        train(3, **lora)
+    assert raised.value.ranks == (0, 1, 2)
+
+
+def test_a_random_optimizer_is_no_corruption():
+    def update(params, grads, state, step, lr, factor):
+        params += np.random.default_rng().normal(size=params.size)
+
+    with pytest.raises(UsageError, match="expected the same update on all ranks"):
+        train(3, optimizer=Optimizer("noise", lambda params: {}, update))
+
+
+def spoil_rank_1(monkeypatch, change):
+    """Change rank 1's samples and targets, also where the guard replays them."""
+    batch_of = loop.batch_of
+
+    def spoiled(dataset, options, replica, step, rows, part=None):
+        x, target, samples = batch_of(dataset, options, replica, step, rows, part)
+        is_wrong = (replica.mesh.dp.rank if part is None else part) == 1
+        return (*change(x, target), samples) if is_wrong else (x, target, samples)
+
+    monkeypatch.setattr(loop, "batch_of", spoiled)
+    monkeypatch.setattr(guard, "batch_of", spoiled)
+
+
+ROBUST = {"robust": "median", "guard": False, "optimizer": "sgd", "lr": 0.3, "steps": 40, "batch": 96}
+
+
+@pytest.mark.parametrize("factor, guarded", [(1e4, False), (np.nan, False), (np.inf, False), (1e4, True)])
+def test_a_wrong_rank_does_not_decide_the_ranges_of_int8(monkeypatch, factor, guarded):
+    spoil_rank_1(monkeypatch, lambda x, target: (x * np.float32(factor), target))
+    options = ROBUST | {"guard": guarded, "guard_every": 1}
+    expected = train(3, **options).summary["test_loss"]
+    assert train(3, quantize="int8", **options).summary["test_loss"] < 1.03 * expected < np.log(16) - 0.5
+
+
+def test_a_wrong_rank_does_not_decide_the_divisor_of_a_weighted_loss(monkeypatch):
+    x = np.random.default_rng(0).normal(size=(960, 4)).astype(np.float32)
+    y = x[:, :2].argmax(1)
+    y[0] = 2
+    spoil_rank_1(monkeypatch, lambda x, target: (x, np.full_like(target, 2)))
+    trained = train(3, data=(x, y, x[1:], y[1:]), class_weights=(1, 1, 1e6), **ROBUST)
+    assert trained.summary["test_accuracy"] > 0.9
+
+
+@pytest.mark.parametrize("wrong", [np.nan, np.inf, 1e30, -1e30])
+def test_a_wrong_weight_of_targets_does_not_end_the_run(monkeypatch, wrong):
+    def half_square(p, x, target):
+        off = x @ p["w"] - target
+        return (off**2).mean() / 2, {"w": x.T @ off / len(x)}
+
+    def weight(target):
+        return wrong if (target == 77).all() else len(target)
+
+    x = np.random.default_rng(0).normal(size=(960, 2)).astype(np.float32)
+    spoil_rank_1(monkeypatch, lambda x, target: (x, np.full_like(target, 77)))
+    model = hpcai.nn.external({"w": np.zeros((2, 1))}, half_square, weight=weight)
+    assert train(3, model=model, hidden=None, data=(x, x[:, 0]), **ROBUST).summary["test_loss"] < 1e-3
+
+
+@pytest.mark.parametrize(
+    "flags, expected",
+    [
+        ("--robust median --model logistic --data svmlight:rows", "drops the gradient of a feature"),
+        ("--robust trimmed:1 --model gpt --data text:file", "drops the gradient of a token"),
+        ("--robust clip --model logistic --data svmlight:rows", None),
+        ("--robust median", None),
+        ("--robust clip --keep-best test_loss", "a wrong rank can mislead --keep-best"),
+        ("--robust clip --patience 2", "a wrong rank can mislead --patience"),
+    ],
+)
+def test_a_run_says_what_its_rule_harms_or_does_not_protect(flags, expected):
+    lines = remarks.at_start(parser.parse(flags.split()), Sizes(3, 1, 1), 999, 9, 99, True)
+    assert [expected in line for line in lines if "--robust" in line] == ([True] if expected else [])
+
+
+def external_with(matrix, **keywords):
+    def loss_and_gradients(p, x, target):
+        off = x @ matrix @ p["w"] - 1
+        return (off**2).mean() / 2, {"w": (x @ matrix).T @ off / len(x)}
+
+    return hpcai.nn.external({"w": np.zeros((16, 1))}, loss_and_gradients, **keywords)
+
+
+def layers_with(matrix):
+    project = Layer("project", {}, lambda p, cache, x: x @ matrix, lambda p, cache, dy: dy @ matrix.T)
+    return hpcai.nn.sequential("own", project, hpcai.nn.linear("out", 16, 16), loss=hpcai.nn.softmax_cross_entropy())
+
+
+def fit_with(tmp_path, build, seeds, **options):
+    x = np.random.default_rng(0).standard_normal((64, 16), np.float32)
+
+    def program(comm):
+        model = build(np.random.default_rng(seeds[comm.rank]).standard_normal((16, 16), np.float32))
+        return hpcai.fit(model, (x, x.argmax(1)), comm, steps=1, batch=12, run_dir=str(tmp_path), **options).summary["steps"]
+
+    return hpcai.run_threads(len(seeds), program)
+
+
+@pytest.mark.parametrize("build", [external_with, layers_with])
+def test_hidden_state_that_differs_between_ranks_is_refused(tmp_path, build):
+    with pytest.raises(UsageError, match=r"expected the same model on all ranks, got the loss \S+ on rank 2"):
+        fit_with(tmp_path, build, [0, 0, 1])
+    with pytest.raises(UsageError, match="expected the same model"):
+        fit_with(tmp_path, build, [0, 1, 2], robust="median")
+    assert fit_with(tmp_path, build, [0, 0, 1], robust="median") == [1, 1, 1]
+    assert fit_with(tmp_path, build, [3, 3]) == [1, 1]
+
+
+def test_the_loss_of_a_batch_may_depend_on_the_rank(tmp_path):
+    assert fit_with(tmp_path, lambda matrix: external_with(matrix, reduction="batch"), [0, 1]) == [1, 1]
+
+
+def test_a_bundle_that_is_cut_short_is_refused():
+    with pytest.raises(CheckpointError, match="untrained is corrupt"):
+        bundle.unpack(bundle.pack({"w": np.zeros((2, 3))})[:-8])
