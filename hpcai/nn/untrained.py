@@ -42,7 +42,7 @@ class StateAccess(NamedTuple):
 NO_STATE = StateAccess(list, lambda names: {}, lambda arrays: None, dict)
 
 
-class Parameters(dict[str, Array]):
+class ParametersWithState(dict[str, Array]):
     """Trained parameters by name. untrained: the model's other state by name, such as a PyTorch module's buffers."""
 
     def __init__(self, trained: Mapping[str, Array], untrained: Mapping[str, Array]):
@@ -52,15 +52,15 @@ class Parameters(dict[str, Array]):
 
 def for_file(parameters: Mapping[str, Array]) -> dict[str, Array]:
     """Return the parameters, and the untrained state if they bring any along, by their names in a file."""
-    state = parameters.untrained if isinstance(parameters, Parameters) else {}
+    state = parameters.untrained if isinstance(parameters, ParametersWithState) else {}
     # numpy's files do not know bfloat16 and floats of 8 bits.
     known = {name: array.astype(np.float32) if array.dtype.isbuiltin == 2 else array for name, array in state.items()}
     return {**parameters, **{f"{IN_FILES}{name}": array for name, array in known.items()}}
 
 
 def separate(arrays: Mapping[str, Array]) -> tuple[dict[str, Array], dict[str, Array]]:
-    """Return the trained parameters and the untrained state of `Parameters`, or of the arrays of a file."""
-    if isinstance(arrays, Parameters):
+    """Return the trained parameters and the untrained state of `ParametersWithState`, or of the arrays of a file."""
+    if isinstance(arrays, ParametersWithState):
         return dict(arrays), arrays.untrained
     trained = {name: array for name, array in arrays.items() if not name.startswith(IN_FILES)}
     return trained, {name.removeprefix(IN_FILES): array for name, array in arrays.items() if name not in trained}

@@ -18,7 +18,7 @@ EXTRA_STATE = "_extra_state"
 """PyTorch's name for the result of a module's `get_extra_state`."""
 
 
-class _Slot(NamedTuple):
+class _StateSlot(NamedTuple):
     """The place of a value: a module, and the name of its attribute or EXTRA_STATE."""
 
     owner: torch.nn.Module
@@ -47,17 +47,17 @@ def access(roots: Mapping[str, torch.nn.Module]) -> StateAccess:
     owners = [pair for prefix, root in roots.items() for pair in root.named_modules(prefix=prefix)]
     extras = {path for path, owner in owners if _has_storable_extra_state(path, owner)}
 
-    def slots() -> dict[str, _Slot]:
+    def slots() -> dict[str, _StateSlot]:
         """Return the slots that exist now; a forward pass may register buffers."""
         found = {}
         for path, owner in owners:
             frozen = [key for key, p in owner.named_parameters(recurse=False) if id(p) not in trained]
             for key in (*frozen, *owner._buffers):
-                slot = _Slot(owner, key)
+                slot = _StateSlot(owner, key)
                 suffix = "" if slot.get() is None or _is_dense(slot.get()) else SERIALIZED
                 found[f"{path}.{key}{suffix}"] = slot
             if path in extras:
-                found[f"{path}.{EXTRA_STATE}{SERIALIZED}"] = _Slot(owner, EXTRA_STATE)
+                found[f"{path}.{EXTRA_STATE}{SERIALIZED}"] = _StateSlot(owner, EXTRA_STATE)
         return found
 
     def read(names: Collection[str]) -> dict[str, Array]:
