@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.checkpoint import adapters, consistency, finding, format, naming
+from hpcai.checkpoint import adapters, bundle, consistency, finding, format, naming
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.local import LocalStore
 from hpcai.checkpoint.pretrained.reader import PretrainedReader
@@ -25,7 +25,8 @@ class Weights(NamedTuple):
     arrays: by name, in the shapes of the whole model; a quantised model also has levels of int8 or int4 (nn/quantised.py).
     identity: the options that define the model. inputs: see data.Dataset. path: the checkpoint's. encoding: how a table's columns
     and label were encoded; None if unknown. parents: the checkpoints that this one was made from, each {"relation", "digest",
-    "path"}. ranges: the ranges of the matrices' inputs, if training measured them (nn/quantising.py).
+    "path"}. ranges: the ranges of the matrices' inputs, if training measured them (nn/quantising.py). untrained: a PyTorch
+    module's buffers, frozen parameters and extra state.
     """
 
     arrays: dict[str, Array]
@@ -35,6 +36,7 @@ class Weights(NamedTuple):
     encoding: dict[str, Any] | None = None
     parents: tuple[dict[str, str], ...] = ()
     ranges: Mapping[str, tuple[float, float]] = {}
+    untrained: Mapping[str, Array] = {}
 
 
 def _as_written(meta: Mapping[str, Any], path: str) -> Mapping[str, Any]:
@@ -54,7 +56,9 @@ def read(path: str, completed: Callable[[Mapping[str, Any], str], Mapping[str, A
     parents = tuple(meta.get("parents") or ())
     ranges = (meta.get("strategy") or {}).get("ranges", {})
     identity = adapters.merged_identity(reader) if "base" in meta["identity"] else meta["identity"]
-    return Weights(arrays, identity, meta["inputs"], reader.path, meta.get("encoding"), parents, ranges)
+    return Weights(
+        arrays, identity, meta["inputs"], reader.path, meta.get("encoding"), parents, ranges, bundle.untrained_of(reader)
+    )
 
 
 def arrays_of(reader: CheckpointReader) -> dict[str, Array]:
@@ -130,7 +134,10 @@ def write(weights: Weights, folder: Path) -> str:
         view[...] = weights.arrays[name]
     store, name, shard = LocalStore(folder / "checkpoints"), naming.name_of(0), ShardBuffer()
     packed = np.concatenate([np.empty(0, np.int8), *map(_pack_levels, levels.values())])
-    shard.fill([ArrayRun("params", 0, flat), ArrayRun("levels", 0, packed)], sparse=True)
+    runs = [ArrayRun("params", 0, flat), ArrayRun("levels", 0, packed)]
+    if weights.untrained:
+        runs.append(ArrayRun(bundle.UNTRAINED, 0, bundle.pack(weights.untrained)))
+    shard.fill(runs, sparse=True)
     file = naming.shard(0, 1)
     meta: dict[str, Any] = {
         "identity": weights.identity | {"parameters": [[key, list(shape)] for key, shape in shapes.items()]},

@@ -30,7 +30,7 @@ from hpcai.core.xp import Array
 from hpcai.data import older, text
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.export import gpt2, peft, pretrained, tensors
-from hpcai.nn import quantised, table
+from hpcai.nn import quantised, table, untrained
 
 FORMATS = ("checkpoint", "hf", "hf-gpt2", "onnx", "onnx-cached", "peft", "safetensors", "torch-state-dict")
 
@@ -99,7 +99,8 @@ def _write(checkpoint: str, form: str, path: Path) -> None:
 
         path.write_bytes(onnx_file.content(model, cached=form == "onnx-cached"))
         return
-    model = model._replace(arrays=quantised.dequantise_all(model.arrays, model.identity.get("group", 0)))
+    arrays = quantised.dequantise_all(model.arrays, model.identity.get("group", 0))
+    model = model._replace(arrays=untrained.for_file(untrained.ParametersWithState(arrays, model.untrained)))
     if form == "safetensors":
         tensors.write_tensors(model.arrays, path)
     elif form == "torch-state-dict":

@@ -27,7 +27,7 @@ def write_tensors(tensors: dict[str, Array], path: Path) -> None:
     """Write a safetensors file that transformers can load too."""
     path.touch()  # raises OSError if the file cannot be written; the package would raise its own error
     mode = path.stat().st_mode
-    package, arrays = import_optional("safetensors"), {key: np.ascontiguousarray(x) for key, x in tensors.items()}
+    package, arrays = import_optional("safetensors"), {key: np.asarray(x, order="C") for key, x in tensors.items()}
     try:
         import_optional("safetensors.numpy").save_file(arrays, path, {"format": "pt"})
     except package.SafetensorError as error:

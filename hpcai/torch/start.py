@@ -26,6 +26,7 @@ from hpcai.comm.watchdog import timeouts
 from hpcai.core import environment
 from hpcai.errors import LaunchError
 from hpcai.torch import background, ended_peers, versions
+from hpcai.torch.calls import refusals_as_invalid_call
 from hpcai.torch.group import ProcessGroupHpcai, entered, waits_limited
 from hpcai.torch.work import seconds
 
@@ -106,6 +107,7 @@ def _monitored_barrier(original: Callable[..., None]) -> Callable[..., None]:
     return called
 
 
+@refusals_as_invalid_call()
 def _create(options: Any, _: Any) -> ProcessGroupHpcai:
     """Return the process group with these options. torch.distributed calls this function only on the group's members."""
     world = all_ranks()

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.checkpoint import finding, format, weights
+from hpcai.checkpoint import bundle, finding, format, weights
 from hpcai.comm import guest, job
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch import identity
@@ -29,7 +29,7 @@ from hpcai.data.rank_rows import require_no_shards
 from hpcai.errors import CheckpointError, HpcaiError, RankFailed, StallError, UsageError
 from hpcai.inference.predictor import Predictor
 from hpcai.monitor import Sink, event, functions
-from hpcai.nn import quantised
+from hpcai.nn import quantised, untrained
 from hpcai.nn.external import is_external
 from hpcai.nn.models import Model
 from hpcai.train import loop
@@ -51,7 +51,8 @@ class Saved(NamedTuple):
 
     step: the number of steps done. parameters, optimizer: arrays by name, in the model's shapes. history: a record for each
     epoch. encoding: of the data's columns and labels. options: those options of the run that may change when it is resumed.
-    Of a LoRA run, `parameters` are the merged ones, and `optimizer` has the state of the adapters.
+    Of a LoRA run, `parameters` are the merged ones, and `optimizer` has the state of the adapters. Of a PyTorch module with
+    buffers, frozen parameters or extra state, `parameters.untrained` has these by name.
     """
 
     step: int
@@ -78,6 +79,8 @@ def load(path: str | Path) -> Saved:
     if "levels" in checkpoint.arrays:
         levels = weights.levels_of(checkpoint.meta, checkpoint.arrays["levels"])
         parameters = quantised.dequantise_all(parameters | levels, checkpoint.meta["identity"].get("group", 0))
+    if bundle.UNTRAINED in checkpoint.arrays:
+        parameters = untrained.ParametersWithState(parameters, bundle.unpack(checkpoint.arrays[bundle.UNTRAINED]))
     states = {key.partition(".")[2]: flat for key, flat in checkpoint.arrays.items() if key.startswith("optimizer.")}
     return Saved(
         step,
@@ -146,7 +149,7 @@ class Trained:
             raise UsageError(f"save: expected a file that ends in .npz or .safetensors, got {path!r}")
         target = Path(path)
         with files.replacing(target) as temporary:
-            _write_parameters(temporary, self.parameters)
+            _write_parameters(temporary, untrained.for_file(self.parameters))
 
     def scores(self, x: Any) -> Array:
         """Return the last layer's output, (n, outputs), for samples x in the form of the data set: (n, ...) numbers, not scaled.
@@ -161,7 +164,12 @@ class Trained:
         flat = np.zeros(self.model.layout.size, np.float64 if self.options.dtype == "f64" else np.float32)
         for key, view in arena.views(flat, self.model.layout).items():
             view[...] = self.parameters[key].reshape(view.shape)  # in the model some have more dims, for splitting
-        return Predictor.local(self.model, flat).scores(rows) if len(rows) else iter([np.zeros((0, self.data.outputs))])
+        if not len(rows):
+            yield np.zeros((0, self.data.outputs))
+            return
+        _, state = untrained.separate(self.parameters)
+        with untrained.substituted(untrained.access_of(self.model), state):  # a module may have been built anew, or used since
+            yield from Predictor.local(self.model, flat).scores(rows)
 
     def predict(self, x: Any) -> Array:
         """Return the label of each of n samples as in the data set, or its regression target in the data's unit: (n,), or
@@ -212,7 +220,7 @@ def _write_parameters(path: Path, parameters: dict[str, Array]) -> None:
         raise UsageError("FILE.safetensors needs the package safetensors: pip install safetensors, or save to FILE.npz")
     from safetensors.numpy import save_file
 
-    save_file({key: np.ascontiguousarray(array) for key, array in parameters.items()}, path)
+    save_file({key: np.asarray(array, order="C") for key, array in parameters.items()}, path)
 
 
 def fit(

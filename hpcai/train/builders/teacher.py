@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.checkpoint import finding, format, weights
+from hpcai.checkpoint import finding, weights
 from hpcai.comm.communicator import Communicator
 from hpcai.core import arena, strict_json
 from hpcai.core.xp import Array, to_library
@@ -70,14 +70,16 @@ def with_teacher(
     path = options.teacher
     checkpoint = comm.on_all(lambda: weights.read(path, older.completed))
     model = table.rebuild(checkpoint.identity, checkpoint.inputs)
-    params = models.per_layer(model, to_library(_flat(model, checkpoint.arrays, dtype), xp))
+    flat = to_library(_flat(model, checkpoint.arrays, dtype), xp)
+    params = models.per_layer(model, flat)
 
     def scores(x: Array) -> Array:
         return models.forward(model, params, models.caches(model), x)
 
     loss = teacher.taught(student.loss, scores, options.temperature, options.teacher_weight)
-    parent = {"relation": "distil", "digest": format.digest(checkpoint.path), "path": checkpoint.path}
-    return student._replace(loss=loss), parent
+    digest = comm.on_root(lambda: finding.newest(checkpoint.path).digest)
+    parent = {"relation": "distil", "digest": digest, "path": checkpoint.path}
+    return student._replace(loss=loss._replace(teacher=flat)), parent
 
 
 def _flat(model: Model, arrays: dict[str, Array], dtype: np.dtype) -> Array:

@@ -69,6 +69,8 @@ def check(checkpoint: CheckpointReader, options: Options, replica: Replica) -> N
     new = dict.fromkeys(("augment", "architecture", *adapters.IDENTITY)) | of(options, replica)
     old = {name: MODELS[model].options[name] for model, names in IDENTITY_OF.items() if model == options.model for name in names}
     old |= checkpoint.meta.get("identity", {})
+    if old.get("teacher") == "" and new["teacher"]:  # earlier versions stored no digest of a pretrained teacher
+        old["teacher"] = new["teacher"]
     if old.get("validation") == new["validation"]:  # otherwise the message is about --validation, the cause of other data
         _check_data(checkpoint, replica)
     differing = [name for name in new if old.get(name) != new[name]]
