@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import codecs
 import json
+import threading
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import takewhile
@@ -26,6 +27,8 @@ FILE, CONFIG_FILE = "tokenizer.json", "tokenizer_config.json"
 PROMPT_TAIL = 8
 """The number of a prompt's last tokens that are the context for decoding the first generated token."""
 
+LONG_TEXT = 4096
+"""Other threads run while a text of more characters is tokenized. Only `encode_batch` releases the GIL, and it starts threads."""
 
 PIECE_BYTES = 1 << 20
 """Text is tokenized in pieces of at least this length. A piece ends after a line, or before a blank if the line continues for as
@@ -128,6 +131,8 @@ def of_content(raw: bytes, path: str, with_settings: bool = False, vocabulary: i
 
     def encode(text: str) -> tuple[int, ...]:
         try:
+            if len(text) > LONG_TEXT and threading.active_count() > 1:
+                return tuple(tokenizer.encode_batch([text], add_special_tokens=with_settings)[0].ids)
             return tuple(tokenizer.encode(text, add_special_tokens=with_settings).ids)
         except Exception as error:  # as above
             raise UsageError(f"{path} has no tokens for this text: {error}") from None
