@@ -24,9 +24,13 @@ import numpy as np
 from hpcai.checkpoint import finding
 from hpcai.core.xp import Array
 from hpcai.data.text import Tokens
+from hpcai.data.tokenizer import folder as tokenizer_folder
 from hpcai.errors import CheckpointError, UsageError
 
-TEMPLATE_FILE, CONFIG_FILE, SPECIAL_FILE = FILES = ("chat_template.jinja", "tokenizer_config.json", "special_tokens_map.json")
+TEMPLATE_FILE = tokenizer_folder.TEMPLATE
+CONFIG_FILE = tokenizer_folder.CONFIG
+SPECIAL_FILE = tokenizer_folder.SPECIAL
+FILES = (TEMPLATE_FILE, CONFIG_FILE, SPECIAL_FILE)
 
 MAX_SECONDS, MAX_CHARACTERS = 2.0, 1 << 24
 """The most processor time for one conversation, and the longest text."""
@@ -45,11 +49,38 @@ class ChatTemplate(NamedTuple):
         source: the template, in Jinja's language.
         special: the texts of special tokens, by names such as eos_token.
         origin: the template's file, for messages.
+        named: the model's other templates by name. Conversations with tools take tool_use.
+        now: the time that the template's `strftime_now` gives, in ISO format; empty for the clock's.
     """
 
     source: str
     special: Mapping[str, str] = {}
     origin: str = "the chat template"
+    named: Mapping[str, str] = {}
+    now: str = ""
+
+    @property
+    def sources(self) -> dict[str, str]:
+        """All templates by name."""
+        return {"default": self.source, **self.named}
+
+    @property
+    def reads_clock(self) -> bool:
+        """Whether the text may depend on the time."""
+        return any("strftime_now" in source for source in self.sources.values())
+
+    def variables(self) -> set[str]:
+        """Return the names of the variables that the templates read. Raises: UsageError for an invalid template."""
+        used = {self.source, self.named.get("tool_use", self.source)}
+        return {name for source in used for name in _SANDBOX.run(self._replace(source=source), None).split()}
+
+    def stored_in(self, files: Mapping[str, bytes]) -> dict[str, bytes]:
+        """Return the files of a tokenizer, changed so that `of_files` finds this template in them."""
+        present = tokenizer_folder.special_tokens(files)
+        unread = {name: text for name, text in present.items() if not any(name in source for source in self.sources.values())}
+        return tokenizer_folder.with_special_tokens(
+            tokenizer_folder.with_templates(files, self.sources), {**unread, **self.special}
+        )
 
     def render(self, messages: Messages, add_generation_prompt: bool = False, **variables: Any) -> str:
         """Return the text of a conversation.
@@ -64,7 +95,8 @@ class ChatTemplate(NamedTuple):
                 raise UsageError(f"expected messages with a role and a content, got {message!r:.80} as message {index + 1}")
         defaults = {"tools": None, "documents": None, **self.special}
         conversation = {"messages": [*map(_plain, messages)], "add_generation_prompt": add_generation_prompt}
-        return _SANDBOX.run(self, defaults | variables | conversation)
+        source = self.source if variables.get("tools") is None else self.named.get("tool_use", self.source)
+        return _SANDBOX.run(self._replace(source=source), defaults | variables | conversation)
 
     def prompt(self, tokens: Tokens, messages: Messages, **variables: Any) -> tuple[int, ...]:
         """Return the tokens after which the model writes its next answer. Raises: as `render`."""
@@ -82,7 +114,12 @@ class ChatTemplate(NamedTuple):
         limit: answers after the first one that reaches beyond this many tokens are not marked, since each costs a whole text.
         Raises: as `render`; UsageError if the template leaves an answer out.
         """
-        text = self.render(messages, **variables)
+        return self.masked(tokens, self.render(messages, **variables), messages, limit, variables)
+
+    def masked(
+        self, tokens: Tokens, text: str, messages: Messages, limit: float, variables: Mapping[str, Any]
+    ) -> tuple[Array, Array]:
+        """Return the result of `with_answer_mask` for messages that are already rendered as `text`."""
         encoded = tokens.encode(text)
         mask = np.zeros(len(encoded), bool)
         for index, message in enumerate(messages):
@@ -101,8 +138,17 @@ class ChatTemplate(NamedTuple):
         the last question, or drop the reasoning of earlier answers. So a marker takes the answer's place.
         """
         marked = [*messages[:index], {"role": "assistant", "content": _MARKER}]
-        before, marker, after = self.render([*marked, *messages[index + 1 :]], **variables).partition(_MARKER)
+        has_calls = bool(messages[index].get("tool_calls"))
+        try:
+            before, marker, after = self.render([*marked, *messages[index + 1 :]], **variables).partition(_MARKER)
+        except UsageError:
+            if not has_calls:
+                raise
+            before = marker = after = ""  # the template demands a call before a tool's result
         if not marker or not text.endswith(after):
+            if has_calls and index and text.startswith(whole := self.render(messages[: index + 1], **variables)):
+                # A call may end with another token than an answer does.
+                return _common_length(self.render(messages[:index], True, **variables), whole), len(whole)
             raise UsageError(f"{self.origin} does not write message {index + 1}, an answer, as one piece of the text")
         prompt = self.render(messages[:index], True, **variables) if index else before
         closing = self.render(marked, **variables).partition(_MARKER)[2]
@@ -117,14 +163,13 @@ def is_learned(message: Mapping[str, Any]) -> bool:
 
 def find(checkpoint: str) -> ChatTemplate | None:
     """Return the chat template in a checkpoint's folder or above it; None if there is none. Raises: as `of_files`; OSError."""
-    paths = {name: finding.find_file(checkpoint, name) for name in FILES}
-    return of_files({name: path.read_bytes() for name, path in paths.items() if path}, lambda name: str(paths[name]))
+    files = tokenizer_folder.of_checkpoint(checkpoint, FILES)
+    return of_files(files, lambda name: str(finding.find_file(checkpoint, name) or checkpoint))
 
 
 def in_folder(folder: Path) -> ChatTemplate | None:
     """Return the chat template in this very folder; None if there is none. Raises: as `of_files`; OSError."""
-    contents = {name: (folder / name).read_bytes() for name in FILES if (folder / name).is_file()}
-    return of_files(contents, lambda name: str(folder / name))
+    return of_files(tokenizer_folder.read(folder, FILES), lambda name: str(folder / name))
 
 
 def of_files(files: Mapping[str, bytes], path_of: Callable[[str], str] = str) -> ChatTemplate | None:
@@ -133,50 +178,37 @@ def of_files(files: Mapping[str, bytes], path_of: Callable[[str], str] = str) ->
     path_of: returns a file's path, for messages.
     Raises: CheckpointError for a damaged file or an invalid template; UsageError if the package jinja2 is missing.
     """
-    config, older = (_json_object(files[name], path_of(name)) if name in files else {} for name in (CONFIG_FILE, SPECIAL_FILE))
-    source = config.get("chat_template")
-    if TEMPLATE_FILE not in files and source is None:
-        return None
-    origin = path_of(TEMPLATE_FILE) if TEMPLATE_FILE in files else f"the chat template in {path_of(CONFIG_FILE)}"
+    special = tokenizer_folder.special_tokens(files, path_of)
+    origin = f"the chat template in {path_of(CONFIG_FILE)}"
+    stored = tokenizer_folder.json_object(files.get(CONFIG_FILE), path_of(CONFIG_FILE)).get("chat_template")
     if TEMPLATE_FILE in files:
-        try:
-            source = files[TEMPLATE_FILE].decode()
-        except UnicodeDecodeError as error:
-            raise CheckpointError(f"{origin} is not UTF-8: {error}") from None
-    elif isinstance(source, list):  # of named templates
-        source = next((row.get("template") for row in source if isinstance(row, dict) and row.get("name") == "default"), None)
-    if not isinstance(source, str):
+        origin = path_of(TEMPLATE_FILE)
+        stored = tokenizer_folder.decoded(files[TEMPLATE_FILE], origin)
+    if stored is None:
+        return None
+    if isinstance(stored, list):
+        stored = {str(row.get("name")): row.get("template") for row in stored if isinstance(row, dict)}
+    sources = stored if isinstance(stored, dict) else {"default": stored}
+    if "default" not in sources or not all(isinstance(source, str) for source in sources.values()):
         raise CheckpointError(f"{origin} is invalid: expected a text, or a list with a template named default")
     if importlib.util.find_spec("jinja2") is None:
         raise UsageError(f"{origin} needs the package jinja2: pip install 'jinja2>=3.1.6'")
-    template = ChatTemplate(source, _special_tokens(older) | _special_tokens(config), origin)
+    default = sources.pop("default")
+    template = ChatTemplate(default, special, origin, sources)
     try:
-        _SANDBOX.run(template, None)
+        template.variables()
     except UsageError as error:
         raise CheckpointError(str(error)) from None
     _SANDBOX.release()  # most ranks that load a template never render it
     return template
 
 
-def _json_object(raw: bytes, path: str) -> dict[str, Any]:
-    try:
-        content = json.loads(raw)
-    except (ValueError, RecursionError) as error:
-        raise CheckpointError(f"{path} is not JSON: {error}") from None
-    if not isinstance(content, dict):
-        raise CheckpointError(f"{path} is invalid: expected a JSON object, got {type(content).__name__}")
-    return content
-
-
-def _special_tokens(config: Mapping[str, Any]) -> dict[str, str]:
-    """Return the special tokens of a tokenizer's settings, where each is a text, or an object with a `content`."""
-    texts = {name: value.get("content") if isinstance(value, dict) else value for name, value in config.items()}
-    return {name: text for name, text in texts.items() if name.endswith("_token") and isinstance(text, str)}
-
-
 def _plain(message: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a message as templates expect it: without null fields, and with its reasoning under both usual names."""
-    fields = {name: value for name, value in message.items() if value is not None}
+    """Return a message as templates expect it: with its reasoning under both usual names, and without null fields, except
+    for the content of a tool call.
+    """
+    kept = "content" if message.get("tool_calls") else None
+    fields = {name: value for name, value in message.items() if value is not None or name == kept}
     reasoning = next((fields[name] for name in ("reasoning_content", "thinking", "reasoning") if name in fields), None)
     return fields if reasoning is None else {"thinking": reasoning, **fields, "reasoning_content": reasoning}
 
@@ -194,9 +226,9 @@ class _Sandbox:
         self._process: subprocess.Popen[bytes] | None = None
 
     def run(self, template: ChatTemplate, variables: Mapping[str, Any] | None) -> str:
-        """Return the template's text; without variables, only compile the template. Raises: UsageError."""
+        """Return the template's text; without variables, the names of those that it reads. Raises: UsageError."""
         try:
-            request = json.dumps([template.source, variables, MAX_SECONDS, MAX_CHARACTERS]).encode() + b"\n"
+            request = json.dumps([template.source, variables, template.now, MAX_SECONDS, MAX_CHARACTERS]).encode() + b"\n"
         except (TypeError, ValueError, RecursionError) as error:
             raise UsageError(f"expected messages of texts, numbers, lists and dicts: {error}") from None
         with self._lock:

@@ -14,7 +14,7 @@ from datetime import datetime
 from functools import lru_cache
 from typing import Any, NoReturn
 
-from jinja2 import Template, TemplateError, TemplateSyntaxError, ext, nodes
+from jinja2 import Template, TemplateError, TemplateSyntaxError, ext, meta, nodes
 from jinja2.parser import Parser
 from jinja2.sandbox import ImmutableSandboxedEnvironment
 
@@ -39,22 +39,30 @@ def _to_json(value: Any, ensure_ascii: bool = False, indent: Any = None, separat
     return json.dumps(value, ensure_ascii=ensure_ascii, indent=indent, separators=separators, sort_keys=sort_keys)
 
 
-@lru_cache(8)
-def _compile(source: str) -> Template:
-    """Return the template, with the settings and functions that templates for transformers expect."""
+def _environment() -> ImmutableSandboxedEnvironment:
+    """Return an environment with the settings and functions that templates for transformers expect."""
     environment = ImmutableSandboxedEnvironment(
         trim_blocks=True, lstrip_blocks=True, extensions=[_GenerationTag, ext.loopcontrols]
     )
     environment.filters["tojson"] = _to_json
-    environment.globals.update(raise_exception=_refuse, strftime_now=lambda pattern: datetime.now().strftime(pattern))
-    return environment.from_string(source)
+    environment.globals.update(raise_exception=_refuse)
+    return environment
 
 
-def _answer(source: str, variables: dict[str, Any] | None, max_characters: int) -> dict[str, str]:
-    """Return the text or an error. Without variables, only compile the template."""
+@lru_cache(8)
+def _compile(source: str) -> Template:
+    return _environment().from_string(source)
+
+
+def _answer(source: str, variables: dict[str, Any] | None, now: str, max_characters: int) -> dict[str, str]:
+    """Return the text or an error. Without variables, the text is the names of the variables that the template reads."""
     try:
         template = _compile(source)
-        text = "" if variables is None else template.render(variables)
+        if variables is None:
+            text = " ".join(meta.find_undeclared_variables(_environment().parse(source)))
+        else:
+            time = datetime.fromisoformat(now) if now else datetime.now()
+            text = template.render({"strftime_now": time.strftime} | variables)
     except TemplateSyntaxError as error:
         return {"error": f"is invalid in line {error.lineno}: {error.message}"}
     except MemoryError:
@@ -71,9 +79,9 @@ def _main() -> None:
     signal.signal(signal.SIGPROF, signal.SIG_DFL)  # it ends the process, also within a function of C
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGPROF])
     for line in sys.stdin.buffer:
-        source, variables, seconds, max_characters = json.loads(line)
+        source, variables, now, seconds, max_characters = json.loads(line)
         signal.setitimer(signal.ITIMER_PROF, seconds)
-        answer = _answer(source, variables, max_characters)
+        answer = _answer(source, variables, now, max_characters)
         signal.setitimer(signal.ITIMER_PROF, 0)
         print(json.dumps(answer), flush=True)
 

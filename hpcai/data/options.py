@@ -43,6 +43,7 @@ class DataOptions(NamedTuple):
         validation_if_small: applies to a small table if `validation` is None.
         like: the encoding of an earlier run. A table with its columns gets their kinds and categories.
         template: turns a conversation into text; None: a plain template.
+        as_released: read conversations as earlier versions did (see `conversations.load`).
     """
 
     label: str | Sequence[str] | None = None
@@ -65,3 +66,4 @@ class DataOptions(NamedTuple):
     validation_if_small: Validation | None = None
     like: dict[str, Any] | None = None
     template: ChatTemplate | None = None
+    as_released: bool = False

@@ -129,7 +129,7 @@ SOURCES = {
         "conversations as JSON lines; the loss counts only the answers",
         _one_file,
         lambda spec, paths, options: conversations.load(
-            paths[0], options.context, options.tokens, options.template, options.validation
+            paths[0], options.context, options.tokens, options.template, options.validation, options.as_released
         ),
         "text",
         options=("context", "tokenizer"),

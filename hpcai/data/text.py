@@ -20,6 +20,7 @@ from hpcai.core.text import counted
 from hpcai.core.xp import Array
 from hpcai.data import files
 from hpcai.data.dataset import Dataset
+from hpcai.data.tokenizer import folder
 from hpcai.errors import CheckpointError, DataError, UsageError
 
 FILE, CONFIG_FILE = "tokenizer.json", "tokenizer_config.json"
@@ -99,11 +100,21 @@ BYTES = Tokens(_encode_utf8, _Utf8Detokenizer, 256)
 """A token is a byte of the text in UTF-8."""
 
 
-def of_file(path: Path, with_settings: bool = False, vocabulary: int = 0) -> Tokens:
-    """Return the tokenizer in a tokenizer.json. Arguments and Raises: as for `of_content`; OSError."""
-    beside = path.with_name(CONFIG_FILE)
-    config = beside.read_bytes() if vocabulary and path.name == FILE and beside.is_file() else b""
-    return of_content(path.read_bytes(), str(path), with_settings, vocabulary, config)
+def of_file(path: Path, with_settings: bool = False, vocabulary: int = 0, as_released: bool = False) -> Tokens:
+    """Return the tokenizer in a tokenizer.json, with the settings beside it.
+
+    as_released: of the settings take only the added tokens, as earlier versions did.
+    Other arguments and Raises: as for `of_content`; OSError.
+    """
+    if path.name != FILE or not path.is_file():
+        return of_content(path.read_bytes(), str(path), with_settings, vocabulary)
+    if as_released:
+        beside = path.with_name(CONFIG_FILE)
+        config = folder.json_object(beside.read_bytes() if beside.is_file() else None, beside)
+        added = json.dumps({"added_tokens_decoder": config.get("added_tokens_decoder", {})})
+        return of_content(path.read_bytes(), str(path), with_settings, vocabulary, added.encode())
+    contents = folder.read(path.parent, (FILE, CONFIG_FILE))
+    return of_content(contents[FILE], str(path), with_settings, vocabulary, contents.get(CONFIG_FILE, b""))
 
 
 def of_content(raw: bytes, path: str, with_settings: bool = False, vocabulary: int = 0, config: bytes = b"") -> Tokens:
@@ -123,6 +134,8 @@ def of_content(raw: bytes, path: str, with_settings: bool = False, vocabulary: i
         raise CheckpointError(f"{path} is not a tokenizer: {error}") from None
     if vocabulary and (fitted := _fitted(tokenizer, vocabulary, config, path)):
         raw, tokenizer = fitted, Tokenizer.from_buffer(fitted)
+    if folder.json_object(config or None, f"the {CONFIG_FILE} beside {path}").get("split_special_tokens"):
+        tokenizer.encode_special_tokens = True
     if not with_settings:  # the settings are meant for the batches of the tokenizer's own training
         tokenizer.no_truncation()
         tokenizer.no_padding()

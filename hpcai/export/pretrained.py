@@ -6,18 +6,17 @@ A model that came from transformers gets its config.json back, and the files of 
 from __future__ import annotations
 
 import json
-import shutil
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from hpcai.checkpoint import finding
 from hpcai.checkpoint.pretrained import hub, llama, reader
 from hpcai.checkpoint.pretrained.config import ModelConfig, Translation
 from hpcai.checkpoint.weights import Weights
 from hpcai.core.xp import Array, bfloat16
 from hpcai.data import text
+from hpcai.data.tokenizer import folder as tokenizer_folder
 from hpcai.errors import UsageError
 from hpcai.export import gpt2
 from hpcai.export.tensors import write_tensors
@@ -57,10 +56,9 @@ def write(weights: Weights, folder: Path) -> None:
 
 
 def copy_files(checkpoint: str, folder: Path) -> None:
-    """Copy the files that go with a language model's weights into a folder. Raises: OSError."""
-    for name in hub.BESIDE_WEIGHTS:
-        if file := finding.find_file(checkpoint, name):
-            shutil.copyfile(file, folder / name)
+    """Copy the files that go with a language model's weights into a folder. Raises: CheckpointError, OSError."""
+    for name, content in tokenizer_folder.of_checkpoint(checkpoint).items():
+        (folder / name).write_bytes(content)
 
 
 def tensors(weights: Weights) -> dict[str, Array]:

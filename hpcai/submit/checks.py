@@ -15,7 +15,6 @@ from hpcai.data import sharding, sources
 from hpcai.data.dataset import Dataset
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.submit import walltime
-from hpcai.train.builders import parts
 from hpcai.train.checkpoints import resume
 from hpcai.train.options import own_name
 from hpcai.train.options.options import Options
@@ -81,7 +80,7 @@ def check(options: Options, ranks: int, time: str, lead_s: int) -> str:
     if options.resume not in ("never", "auto"):  # from a file of options; never is also the default
         raise UsageError(NO_RESUME)
     ranks = rank_failure.training_ranks(ranks, options.spare_ranks)
-    parts.check(options, ranks)
+    inputs.check_options(options, ranks)
     if "USR1" not in options.signals:
         raise UsageError(f"the batch script asks training to leave by USR1; add it to --signals {','.join(options.signals)}")
     if options.plot:

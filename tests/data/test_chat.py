@@ -55,7 +55,8 @@ def test_a_template_is_found_in_each_of_its_forms(tmp_path):
     assert find(tmp_path, config={"eos_token": "$"}) is None
     named = [{"name": "tool_use", "template": "no"}, {"name": "default", "template": "{{ bos_token }}{{ eos_token }}"}]
     config = {"chat_template": named, "eos_token": {"content": "$"}, "add_bos_token": True}
-    assert find(tmp_path, config=config, special={"bos_token": "^", "eos_token": "old"}).render(TALK) == "^$"
+    assert find(tmp_path, config=config, special={"bos_token": "^"}).render(TALK) == "^$"
+    assert find(tmp_path).render(TALK, tools=[{"name": "add"}]) == "no"
     template = find(tmp_path, template=TURNS.encode())
     assert bytes(template.prompt(BYTES, TALK[3:4])) == b"<user>ja$<assistant>"
     assert template.end_tokens(BYTES) == (ord("$"),)

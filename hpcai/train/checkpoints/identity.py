@@ -11,6 +11,7 @@ from typing import Any
 from hpcai.checkpoint import adapters, weights
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.core.text import short_repr
+from hpcai.data.fingerprint import Contents
 from hpcai.data.fingerprint import changed as changed_data
 from hpcai.errors import CheckpointError
 from hpcai.nn.table import MODELS
@@ -37,6 +38,14 @@ IDENTITY = (
 
 IDENTITY_OF = {model: tuple(name for name in row.options if name not in IDENTITY) for model, row in MODELS.items()}
 """Further options that must be equal for some models."""
+
+TEMPLATE_TIME = "template_time"
+"""The time that a chat template writes: a key of a data set's `contents`, and of a checkpoint's metadata."""
+
+
+def data_of(replica: Replica) -> Contents | None:
+    """Return the fingerprint of the run's data."""
+    return replica.contents and {name: value for name, value in replica.contents.items() if name != TEMPLATE_TIME}
 
 
 def of(options: Options, replica: Replica) -> dict[str, Any]:
@@ -103,7 +112,7 @@ def _as_option(name: str, value: Any) -> str:
 
 def _check_data(checkpoint: CheckpointReader, replica: Replica) -> None:
     """Raise CheckpointError if the contents of the data have changed; their location may change."""
-    before, now = checkpoint.meta.get("data"), replica.contents
+    before, now = checkpoint.meta.get("data"), data_of(replica)
     if not isinstance(before, dict) or now is None:
         print(
             f"hpcai: warning: {checkpoint.path} does not describe its data, so data are not compared", file=sys.stderr, flush=True

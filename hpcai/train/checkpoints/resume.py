@@ -106,6 +106,14 @@ def resumed_path(options: Options) -> str:
     return next((store.path(name) for store, name in _candidates(options) if format.complete(store, name)), "")
 
 
+def has_checkpoints(options: Options) -> bool:
+    """Return whether --resume names any checkpoint, even a broken one. On one rank."""
+    try:
+        return bool(_candidates(options))
+    except (CheckpointError, OSError):
+        return True  # `prepare` reports the error
+
+
 def is_outdated(options: Options, store: Store, step: int) -> bool:
     """Return whether the resumed checkpoint is from an earlier version and lacks what predictions need.
 
@@ -254,7 +262,10 @@ def leave_branch(store: Store, step: int) -> None:
 def save(options: Options, replica: Replica, progress: Progress, saver: Saver) -> None:
     """Start to write a checkpoint (see Saver.save). Collective."""
     meta: dict[str, Any] = {"identity": identity.of(options, replica), "progress": progress.fields()}
-    meta |= {"compress": options.compress, "cut": replica.cut, "data": replica.contents, "options": remarks.recorded(options)}
+    meta |= {"compress": options.compress, "cut": replica.cut, "options": remarks.recorded(options)}
+    meta["data"] = identity.data_of(replica)
+    if time := (replica.contents or {}).get(identity.TEMPLATE_TIME):
+        meta[identity.TEMPLATE_TIME] = time
     meta["buckets"] = {"bytes": replica.bucket_bytes, "layout": str(replica.mesh.world.layout)}
     named = arrays.named_counters(replica)
     meta |= {"loss_scale": named.pop("loss_scale", None), "strategy": named}

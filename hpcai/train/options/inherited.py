@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import os
 from collections.abc import Collection
+from pathlib import Path
+from typing import Any
 
 from hpcai.checkpoint import finding
 from hpcai.checkpoint.pretrained import hub
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.nn import llama, table
-from hpcai.train.options.options import Options, flag
+from hpcai.train.options.options import FINE_TUNING, Options, flag
 
 FREE = ("context", "gelu", "norm", "tied", "architecture")
 """The options of a model that a run may set differently from --weights, as far as the parameters keep their shapes."""
@@ -23,9 +26,13 @@ def with_shape_of_weights(options: Options, given: Collection[str], longest: int
     """
     if options.weights is None or options.model not in (None, *table.LANGUAGE):
         return options
+    options = _with_resumed_base(options, options.weights)
+    assert options.weights is not None
     try:
         meta = finding.newest(options.weights).meta
     except (CheckpointError, OSError):
+        if continued := _without_weights(options, given):
+            return continued
         if hub.is_name(options.weights) or hub.folder_of(options.weights):
             raise
         return options  # the start of the run reports the error, unless the run resumes without --weights
@@ -51,6 +58,50 @@ def with_shape_of_weights(options: Options, given: Collection[str], longest: int
     if values["context"] < positions and not llama.architecture_of(architecture).positions:
         values["architecture"] = _merged(architecture, json.dumps({"positions": positions}))
     return dataclasses.replace(options, **values)
+
+
+def _resumed_meta(options: Options) -> dict[str, Any]:
+    """Return the metadata of the checkpoint that the options resume; empty if there is none, or if they name no folder."""
+    place = options.resume
+    if place == "auto":
+        place = options.checkpoint_dir or options.run_dir or "never"
+    if place == "never" or hub.is_name(place):
+        return {}
+    try:
+        return finding.newest(place).meta
+    except (CheckpointError, OSError):
+        return {}
+
+
+def _with_resumed_base(options: Options, weights: str) -> Options:
+    """Return the options of a resumed LoRA run with the place of its base model, if --weights means that model.
+
+    A relative path depends on the working folder, and a name on the hub on the day.
+    """
+    places = _resumed_meta(options).get("base") if options.lora_rank else None
+    if not places:
+        return options
+    is_same_name = places[0].startswith(f"{weights}@")
+    is_elsewhere = not os.path.exists(weights) and "://" not in weights and os.path.isabs(places[0])
+    if is_same_name or (is_elsewhere and Path(weights).name in Path(places[0]).parts and os.path.exists(places[0])):
+        return dataclasses.replace(options, weights=places[0])
+    return options
+
+
+def _without_weights(options: Options, given: Collection[str]) -> Options | None:
+    """Return the options of a resumed run whose --weights are gone, with all that the run once took from them.
+
+    None if there is no checkpoint of a language model to resume, or if it holds only adapters.
+    """
+    meta = {} if options.lora_rank else _resumed_meta(options)
+    earlier = (meta.get("provenance") or {}).get("options")
+    if not earlier or (model := meta["identity"]["model"]) not in table.LANGUAGE:
+        return None
+    names = {"model", *table.MODELS[model].options, *FINE_TUNING} - {"dropout", *given}
+    if "steps" in given:
+        names.discard("epochs")
+    values = {name: earlier[name] for name in names if name in earlier}
+    return dataclasses.replace(options, weights=None, auto_options=(), **values)
 
 
 def _merged(stored: str | None, given: str) -> str | None:

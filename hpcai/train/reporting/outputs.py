@@ -9,8 +9,9 @@ from pathlib import Path
 
 from hpcai.checkpoint.pretrained import hub
 from hpcai.core.arguments import require_file
-from hpcai.data.chat import TEMPLATE_FILE, ChatTemplate
+from hpcai.data.chat import ChatTemplate
 from hpcai.data.text import FILE
+from hpcai.data.tokenizer import folder as tokenizer_folder
 from hpcai.errors import UsageError
 from hpcai.train.options.options import Options
 
@@ -76,11 +77,10 @@ def require_writable(options: Options) -> None:
 
 def tokenizer_files(path: Path | None, template: ChatTemplate | None = None) -> dict[str, bytes]:
     """Return by name the contents of the run's tokenizer.json, of the settings beside it, and of the template it trains on."""
-    sources = (
-        {} if path is None else {name: path.with_name(name) for name in hub.BESIDE_WEIGHTS if path.name == FILE} | {FILE: path}
-    )
-    contents = {name: source.read_bytes() for name, source in sources.items() if source.is_file()}
-    return contents if template is None else contents | {TEMPLATE_FILE: template.source.encode()}
+    contents: dict[str, bytes] = {}
+    if path is not None:
+        contents = tokenizer_folder.read(path.parent) if path.name == FILE else {FILE: path.read_bytes()}
+    return contents if template is None else template.stored_in(contents)
 
 
 def write_tokenizer(contents: Mapping[str, bytes], folders: Sequence[Path]) -> None:

@@ -6,21 +6,23 @@ import contextlib
 import dataclasses
 import math
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from datetime import datetime, timedelta
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.checkpoint import finding
+from hpcai.checkpoint import finding, naming
 from hpcai.checkpoint.pretrained import hub
 from hpcai.comm.communicator import Communicator
 from hpcai.data import arrays, augment, chat, conversations, older, sources
 from hpcai.data.dataset import Dataset
-from hpcai.data.fingerprint import as_checkpoint_read, changed, contents, with_checkpoint_scale
+from hpcai.data.fingerprint import Contents, as_checkpoint_read, changed, contents, with_checkpoint_scale
 from hpcai.data.loading.ranks import broadcast_to_nodes
 from hpcai.data.options import DataOptions
 from hpcai.data.text import BYTES, FILE, Tokens, of_file
+from hpcai.data.tokenizer import folder as tokenizer_folder
 from hpcai.data.validation import Validation
 from hpcai.errors import CheckpointError, DataError, UsageError
 from hpcai.inference.tokens import load_tokenizer
@@ -28,6 +30,7 @@ from hpcai.nn.table import SPARSE
 from hpcai.train import early_stopping
 from hpcai.train.builders import base_model, parts, teacher, user_objects
 from hpcai.train.checkpoints import resume
+from hpcai.train.checkpoints.identity import TEMPLATE_TIME
 from hpcai.train.options import own_name
 from hpcai.train.options.options import SMALL_TABLE, Options, flag
 from hpcai.train.private import data as private_data
@@ -36,6 +39,23 @@ from hpcai.train.setup import data_files, fine_tuning, small_table
 
 SHARED_BYTES = 1 << 23
 """The least size of an array of which the ranks of a node hold one copy."""
+
+MAX_RUN_DAYS = 7
+"""For a checkpoint that lacks the date which its chat template wrote, this many days before the checkpoint are tried."""
+
+
+class _Reading(NamedTuple):
+    """What the tokens of a file depend on, besides the options.
+
+    Attributes:
+        time: the time for a chat template that reads the clock, in ISO format; else empty.
+        as_released: whether to read tokenizers and conversations as earlier versions did.
+        with_settings: see data.text.of_content.
+    """
+
+    time: str = ""
+    as_released: bool = False
+    with_settings: bool = False
 
 
 def load(options: Options, comm: Communicator) -> Dataset:
@@ -52,19 +72,51 @@ def load_local(options: Options) -> Dataset:
     with contextlib.suppress(CheckpointError, OSError):
         resumed = resume.resumed_meta(options)
     earlier = resumed or parent
-    dataset = with_checkpoint_scale(_load(options, earlier), parent, f"{source} learnt them")
-    if not resumed or dataset.samples is not None:
-        return dataset
-    if tokenizer(options) and resumed.get("data") and changed(resumed["data"], contents(dataset)):
-        read_before = _load(options, earlier, with_settings=True)
-        dataset = dataset if changed(resumed["data"], contents(read_before)) else read_before
-    return as_checkpoint_read(dataset, resumed)
+    template = chat_template(options)
+    time = ""
+    if template and template.reads_clock:
+        time = resumed.get(TEMPLATE_TIME) or datetime.now().isoformat(timespec="seconds")
+
+    def read(reading: _Reading) -> Dataset:
+        return _load(options, earlier, template and template._replace(now=reading.time), reading)
+
+    reading = _Reading(time)
+    if resumed.get("data") and (template or tokenizer(options)):
+        reading, dataset = _with_fingerprint(resumed["data"], read, [reading, *_earlier_readings(options, resumed, time)])
+    else:
+        dataset = read(reading)
+    if reading.time:
+        dataset = dataset._replace(contents=contents(dataset) | {TEMPLATE_TIME: reading.time})
+    dataset = with_checkpoint_scale(dataset, parent, f"{source} learnt them")
+    return as_checkpoint_read(dataset, resumed) if resumed and dataset.samples is None else dataset
 
 
-def _load(options: Options, earlier: dict[str, Any], with_settings: bool = False) -> Dataset:
-    """Read the data set. earlier: the metadata of the checkpoint that the run starts from or learns from, if any. with_settings:
-    see data.text.of_content.
-    """
+def _earlier_readings(options: Options, resumed: dict[str, Any], time: str) -> Iterator[_Reading]:
+    """Yield the ways in which an earlier version may have read the file of a resumed run."""
+    yield _Reading(time, as_released=True)
+    if not sources.is_chat(options.data):
+        yield _Reading(as_released=True, with_settings=True)
+    elif time and TEMPLATE_TIME not in resumed:
+        manifest = Path(resume.resumed_path(options)) / naming.MANIFEST
+        written = datetime.fromtimestamp(manifest.stat().st_mtime) if manifest.is_file() else datetime.now()
+        for days in (*range(MAX_RUN_DAYS + 1), -1):  # the run's time zone may have been ahead
+            yield _Reading((written - timedelta(days)).isoformat(timespec="seconds"), as_released=True)
+
+
+def _with_fingerprint(
+    expected: Contents, read: Callable[[_Reading], Dataset], readings: list[_Reading]
+) -> tuple[_Reading, Dataset]:
+    """Return the first reading that gives this fingerprint, else the first of all, and its data set."""
+    for reading in readings:
+        with contextlib.suppress(DataError):
+            dataset = read(reading)
+            if dataset.samples is not None or not changed(expected, dataset.contents or contents(dataset)):
+                return reading, dataset
+    return readings[0], read(readings[0])
+
+
+def _load(options: Options, earlier: dict[str, Any], template: chat.ChatTemplate | None, reading: _Reading) -> Dataset:
+    """Read the data set. earlier: the metadata of the checkpoint that the run starts from or learns from, if any."""
     like = older.encoding_of(earlier)
     stops_early = "validation" in (options.auto_options or ())
     data_options = DataOptions(
@@ -74,7 +126,7 @@ def _load(options: Options, earlier: dict[str, Any], with_settings: bool = False
         categorical=options.categorical_columns,
         task=options.task,
         validation=None if options.validation is None else Validation(options.validation, options.seed),
-        tokens=tokens_of(options, with_settings),
+        tokens=tokens_of(options, reading.with_settings, reading.as_released),
         hash_bits=options.hash_bits if options.model in SPARSE else 0,
         impute=options.impute,
         columns=options.columns,
@@ -87,7 +139,8 @@ def _load(options: Options, earlier: dict[str, Any], with_settings: bool = False
         weight=options.weight_column,
         validation_if_small=Validation(SMALL_TABLE["validation"], options.seed) if stops_early else None,
         like=like,
-        template=chat_template(options),
+        template=template,
+        as_released=reading.as_released,
     )
     if options.private:
         return private_data.load(options, data_options)
@@ -109,10 +162,10 @@ def _require_table_options(options: Options, dataset: Dataset) -> None:
         raise UsageError(f"{given[0]} is for tables, but --data {options.data} gave arrays or samples; give (DataFrame, LABEL)")
 
 
-def tokens_of(options: Options, with_settings: bool = False) -> Tokens:
+def tokens_of(options: Options, with_settings: bool = False, as_released: bool = False) -> Tokens:
     """Return the run's tokenizer: that of --tokenizer, else of the resumed run, else of --weights.
 
-    Raises: CheckpointError, UsageError.
+    with_settings, as_released: see data.text.of_file. Raises: CheckpointError, UsageError.
     """
     path = tokenizer(options)
     if path is None:
@@ -125,19 +178,25 @@ def tokens_of(options: Options, with_settings: bool = False) -> Tokens:
         if source:
             checkpoint = finding.newest(source)
             classes, own = checkpoint.meta.get("inputs", {}).get("classes", 0), finding.find_file(checkpoint.path, FILE)
-    if options.tokenizer and (own is None or own.read_bytes() != path.read_bytes()):
-        classes = max(classes, of_file(path).size) if classes else 0  # the user's own added tokens are never dropped
-    tokens = of_file(path, with_settings, classes)
+    if options.tokenizer and classes and (own is None or not _is_copy(own, path)):
+        classes = max(classes, of_file(path, False, 0, as_released).size)  # the user's own added tokens are never dropped
+    tokens = of_file(path, with_settings, classes, as_released)
     return tokens._replace(size=max(tokens.size, classes))  # some models know more tokens than their tokenizer has
+
+
+def _is_copy(copy: Path, original: Path) -> bool:
+    """Return whether a tokenizer.json is another one, as it is or with its settings resolved."""
+    content = copy.read_bytes()
+    return content == original.read_bytes() or content == tokenizer_folder.read(original.parent, [FILE]).get(original.name)
 
 
 def tokenizer(options: Options) -> Path | None:
     """Return the path of the run's tokenizer.json; None if tokens are bytes. Raises: UsageError if --tokenizer has none."""
     if sources.form_of(options.data) != "text":
         return None
-    in_run_dir = Path(options.run_dir or "runs") / FILE
-    if options.tokenizer is None and options.resume == "auto" and in_run_dir.is_file():
-        return in_run_dir
+    stored = _resumed_file(options, FILE)
+    if options.tokenizer is None and stored:
+        return stored
     if options.tokenizer is None and sources.is_loaded(options.data):
         beside = Path(sources.place_of(options.data, options.data_dir)) / FILE
         if beside.is_file():
@@ -146,8 +205,21 @@ def tokenizer(options: Options) -> Path | None:
         return finding.find_file(finding.newest(options.weights).path, FILE) if options.weights else None
     named = Path(options.tokenizer)
     if existing := next((path for path in (named, named / FILE) if path.is_file()), None):
-        return existing
+        return stored if stored and _is_copy(stored, existing) else existing
     raise UsageError(f"--tokenizer {named} is no file, nor a folder with a {FILE}")
+
+
+def _resumed_file(options: Options, name: str) -> Path | None:
+    """Return a file that the resumed run keeps beside its checkpoints or in its folder; None if there is none."""
+    if options.resume == "never":
+        return None
+    if options.resume == "auto" and (in_run_dir := Path(options.run_dir or "runs") / name).is_file():
+        return in_run_dir
+    with contextlib.suppress(CheckpointError, OSError):  # reported when the checkpoint is read
+        has_bytes = resume.resumed_meta(options).get("inputs", {}).get("classes") == BYTES.size
+        if (resumed := resume.resumed_path(options)) and not has_bytes:  # above such a run a tokenizer may lie by chance
+            return finding.find_file(resumed, name)
+    return None
 
 
 def chat_template(options: Options) -> chat.ChatTemplate | None:
@@ -157,8 +229,10 @@ def chat_template(options: Options) -> chat.ChatTemplate | None:
     """
     if not sources.is_chat(options.data):
         return None
-    if (resumed := resume.resumed_path(options)) and (template := chat.find(resumed)):
-        return template
+    if resumed := resume.resumed_path(options):
+        stored = _resumed_file(options, chat.TEMPLATE_FILE) or _resumed_file(options, chat.CONFIG_FILE)
+        if template := chat.find(resumed) or (stored and chat.in_folder(stored.parent)):
+            return template
     if options.tokenizer and (path := tokenizer(options)) and path.name == FILE and (template := chat.in_folder(path.parent)):
         return template
     ends: list[int] = []
@@ -255,12 +329,19 @@ def _load_checked(options: Options, comm: Communicator, ranks: int) -> tuple[Opt
     return dataclasses.replace(options, **chosen), dataset
 
 
+def check_options(options: Options, ranks: int) -> None:
+    """Raise UsageError for options that cannot work on these ranks. Only a resumed run may have a batch that does not fit."""
+    parts.check(options, ranks)
+    if options.resume == "auto" and not resume.has_checkpoints(options):
+        parts.check(dataclasses.replace(options, resume="never"), ranks)
+
+
 def prepare(options: Options, ranks: int, opened: Dataset | None = None) -> Dataset:
     """Reject options that cannot work, and load the data unless `opened` has them. Runs on rank 0, before any file is written.
 
     Raises: UsageError, DataError.
     """
-    parts.check(options, ranks)
+    check_options(options, ranks)
     if options.plot:
         curve.require_matplotlib()
     dataset = opened or load_local(options)

@@ -11,7 +11,7 @@ import os
 from collections.abc import Callable
 from typing import Any
 
-from hpcai.data import sources
+from hpcai.data import conversations, sources
 from hpcai.data.dataset import Dataset
 from hpcai.errors import CheckpointError, DataError
 from hpcai.parallel.mesh import sizes
@@ -41,6 +41,9 @@ def with_fitting_context(options: Options, load: Callable[[Options], Dataset]) -
     """Return the options with a shorter default context for a small file. No conversation is cut for that. Runs on one rank."""
     if "context" not in (options.auto_options or ()) or ":" not in options.data:
         return options
+    with contextlib.suppress(CheckpointError, OSError):  # reported when the checkpoint is read
+        if context := resume.resumed_meta(options).get("identity", {}).get("context"):
+            return inherited.with_shape_of_weights(options, inherited.FREE, context)
     path = sources.place_of(options.data, options.data_dir)
     if sources.is_loaded(options.data) or not os.path.isfile(path) or os.path.getsize(path) > SMALL_FILE_BYTES:
         return options
@@ -50,7 +53,7 @@ def with_fitting_context(options: Options, load: Callable[[Options], Dataset]) -
             dataset = load(tried)
         except DataError:  # a text may be too short for this context; the run reports the error that remains
             dataset = None
-        if is_chat and (dataset is None or dataset.warnings):
+        if is_chat and (dataset is None or any(conversations.TOO_LONG in warning for warning in dataset.warnings)):
             return chosen
         chosen = tried
         if (dataset is not None and dataset.train_samples >= FEW_WINDOWS) or tried.context // 2 < MIN_CONTEXT:

@@ -1,0 +1,106 @@
+"""A fine-tuning run resumes from its checkpoint alone: on other ranks, on another day, in another folder, without --weights."""
+
+import json
+import os
+import shutil
+from datetime import datetime, timedelta
+
+import numpy as np
+import pytest
+
+import hpcai
+from hpcai.checkpoint import finding, weights
+from hpcai.data import chat
+from hpcai.errors import CheckpointError, UsageError
+from hpcai.train.checkpoints import identity
+from hpcai.train.setup import data
+
+pytest.importorskip("jinja2")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
+
+TURNS = "{% for m in messages %}{{ m.role[0] }}:{{ m.content }}{{ eos_token }}{% endfor %}{{ 'a:' if add_generation_prompt }}"
+DATED = "{{ strftime_now('%d %b') }}" + TURNS
+
+
+@pytest.fixture(scope="module")
+def trained(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("base")
+    (folder / "a.txt").write_text("abcdefg " * 200)
+    shape = {"model": "llama", "layers": 1, "width": 8, "heads": 2, "context": 64}
+    hpcai.fit(data=f"text:{folder}/a.txt", steps=1, batch=1, run_dir=folder / "run", **shape)
+    return folder / "run"
+
+
+@pytest.fixture
+def options(trained, tmp_path):
+    """The options of a run whose model has two templates, which write the date."""
+    base = shutil.copytree(trained, tmp_path / "base")
+    (base / "additional_chat_templates").mkdir()
+    (base / "additional_chat_templates" / "tool_use.jinja").write_text("{{ tools[0].name }}" + DATED)
+    (base / chat.TEMPLATE_FILE).write_text(DATED)
+    (base / chat.CONFIG_FILE).write_text('{"eos_token": "$"}')
+    prompt = [{"role": role, "content": "q"} for role in ("user", "assistant", "user")]
+    lines = ({"prompt": prompt, "completion": str(i), "tools": [{"name": "t"}] * (i % 2)} for i in range(20))
+    (tmp_path / "chat.jsonl").write_text("".join(json.dumps(line) + "\n" for line in lines))
+    fixed = {"dtype": "f64", "lr_schedule": "constant", "resume": "auto"}
+    return fixed | {"data": f"chat:{tmp_path}/chat.jsonl", "weights": str(base), "run_dir": tmp_path / "run"}
+
+
+def fit(options, steps, ranks=1):
+    return hpcai.run_threads(ranks, lambda comm: hpcai.fit(comm=comm, steps=steps, **options))[0]
+
+
+def set_day(monkeypatch, days):
+    class Clock(datetime):
+        @classmethod
+        def now(cls):
+            return datetime.now() + timedelta(days)
+
+    monkeypatch.setattr(data, "datetime", Clock)
+
+
+def assert_same_model(run, expected):
+    for name, array in weights.read(str(expected)).arrays.items():
+        np.testing.assert_allclose(weights.read(str(run)).arrays[name], array, rtol=0, atol=1e-9, err_msg=name)
+
+
+@pytest.mark.parametrize("more", [{"lora_rank": 2}, {}, {"micro_batches": 2}], ids=str)
+def test_a_run_continues_on_more_ranks_a_month_later_in_another_folder(options, more, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    options |= more | {"weights": "./base"}
+    fit(options | {"run_dir": tmp_path / "whole"}, 3)
+    batch = fit(options, 1).options.batch
+    set_day(monkeypatch, 35)
+    monkeypatch.chdir(tmp_path / "whole")
+    fit(options, 2)
+    assert fit(options, 3, ranks=3).options.batch == batch < 3
+    assert_same_model(tmp_path / "run", tmp_path / "whole")
+    assert chat.find(str(tmp_path / "run")).named == {"tool_use": "{{ tools[0].name }}" + DATED}
+
+
+def test_a_new_run_needs_a_sample_for_each_rank(options):
+    with pytest.raises(UsageError, match="--batch 1 is smaller than the number of ranks"):
+        fit(options | {"batch": 1}, 1, ranks=2)
+
+
+def test_a_run_of_an_earlier_version_continues_as_it_read_its_data(options, tmp_path, monkeypatch):
+    """That version learned the answers in a prompt, and stored no date."""
+    reading = data._Reading
+    with monkeypatch.context() as earlier:
+        set_day(earlier, -12)
+        earlier.setattr(data, "_Reading", lambda time: reading(time, as_released=True))
+        earlier.setattr(data, "TEMPLATE_TIME", "unknown")
+        earlier.setattr(identity, "data_of", lambda replica: {k: v for k, v in replica.contents.items() if k != "unknown"})
+        fit(options | {"run_dir": tmp_path / "whole"}, 3)
+        fit(options, 1)
+    checkpoint = finding.newest(str(tmp_path / "run"))
+    assert identity.TEMPLATE_TIME not in checkpoint.meta
+    written = (datetime.now() - timedelta(10)).timestamp()
+    os.utime(f"{checkpoint.path}/manifest.json", (written, written))
+    fit(options, 2)
+    fit(options, 3)
+    assert_same_model(tmp_path / "run", tmp_path / "whole")
+
+    (tmp_path / "chat.jsonl").write_text((tmp_path / "chat.jsonl").read_text().replace('"q"', '"r"'))
+    with pytest.raises(CheckpointError, match="was made with other data"):
+        fit(options, 4)
