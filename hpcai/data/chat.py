@@ -51,6 +51,7 @@ class ChatTemplate(NamedTuple):
         origin: the template's file, for messages.
         named: the model's other templates by name. Conversations with tools take tool_use.
         now: the time that the template's `strftime_now` gives, in ISO format; empty for the clock's.
+        closing: the text after an answer, if it is known.
     """
 
     source: str
@@ -58,6 +59,7 @@ class ChatTemplate(NamedTuple):
     origin: str = "the chat template"
     named: Mapping[str, str] = {}
     now: str = ""
+    closing: str = ""
 
     @property
     def sources(self) -> dict[str, str]:
@@ -103,9 +105,13 @@ class ChatTemplate(NamedTuple):
         return tokens.encode(self.render(messages, True, **variables))  # a template writes the leading special tokens itself
 
     def end_tokens(self, tokens: Tokens) -> tuple[int, ...]:
-        """Return the tokenizer's eos_token; nothing if there is none, or if it is not one token."""
+        """Return the tokens that end an answer: the tokenizer's eos_token, and the special token with which the template closes
+        an answer. They differ in base models. An eos_token that is not one token is left out.
+        """
         end = tokens.encode(self.special.get("eos_token", ""))
-        return end if len(end) == 1 else ()
+        ends = end if len(end) == 1 else ()
+        closing = tokens.encode(self.closing.strip())[:1]
+        return ends + tuple(token for token in closing if token in tokens.special and token not in ends)
 
     def with_answer_mask(self, tokens: Tokens, messages: Messages, limit: float = inf, **variables: Any) -> tuple[Array, Array]:
         """Return the tokens of a conversation (n,) i64, and which of them the assistant writes (n,) bool.
@@ -137,23 +143,35 @@ class ChatTemplate(NamedTuple):
         The text of the first messages is not always the beginning of the whole text: some templates move the system message to
         the last question, or drop the reasoning of earlier answers. So a marker takes the answer's place.
         """
+        call_span = self._call_span(text, messages, index, variables)
         marked = [*messages[:index], {"role": "assistant", "content": _MARKER}]
-        has_calls = bool(messages[index].get("tool_calls"))
         try:
             before, marker, after = self.render([*marked, *messages[index + 1 :]], **variables).partition(_MARKER)
         except UsageError:
-            if not has_calls:
+            if call_span is None:
                 raise
-            before = marker = after = ""  # the template demands a call before a tool's result
+            return call_span  # the template demands a call before a tool's result
         if not marker or not text.endswith(after):
-            if has_calls and index and text.startswith(whole := self.render(messages[: index + 1], **variables)):
-                # A call may end with another token than an answer does.
-                return _common_length(self.render(messages[:index], True, **variables), whole), len(whole)
-            raise UsageError(f"{self.origin} does not write message {index + 1}, an answer, as one piece of the text")
+            if call_span is None:
+                raise UsageError(f"{self.origin} does not write message {index + 1}, an answer, as one piece of the text")
+            return call_span  # a call ends with another token than an answer does
         prompt = self.render(messages[:index], True, **variables) if index else before
         closing = self.render(marked, **variables).partition(_MARKER)[2]
         start = len(prompt) if text.startswith(prompt) else _common_length(before, text)
-        return start, len(text) - len(after) + _common_length(closing, after)
+        end = len(text) - len(after) + _common_length(closing, after)
+        return start, min(end, call_span[1]) if call_span else end  # some templates write a tool's result into the call's turn
+
+    def _call_span(self, text: str, messages: Messages, index: int, variables: Mapping[str, Any]) -> tuple[int, int] | None:
+        """Return the span of an answer with tool calls, if the text up to it begins the whole text; else None."""
+        if not index or not messages[index].get("tool_calls"):
+            return None
+        try:
+            whole = self.render(messages[: index + 1], **variables)
+        except UsageError:
+            return None  # the template demands the call's result
+        if not text.startswith(whole):
+            return None
+        return _common_length(self.render(messages[:index], True, **variables), whole), len(whole)
 
 
 def is_learned(message: Mapping[str, Any]) -> bool:
@@ -199,6 +217,9 @@ def of_files(files: Mapping[str, bytes], path_of: Callable[[str], str] = str) ->
         template.variables()
     except UsageError as error:
         raise CheckpointError(str(error)) from None
+    with contextlib.suppress(UsageError):  # the template may demand other messages
+        text = template.render([{"role": "user", "content": "?"}, {"role": "assistant", "content": _MARKER}])
+        template = template._replace(closing=text.partition(_MARKER)[2])
     _SANDBOX.release()  # most ranks that load a template never render it
     return template
 

@@ -133,6 +133,7 @@ class Audit:
             rendered = self._template.render(messages, **variables).lower()
         except UsageError:
             return None
+        rendered = rendered.replace("{'zk", "")  # arguments that are printed as a dict of Python's are no JSON
         return [index for index, marker in enumerate(markers) if marker not in rendered]
 
 
@@ -150,7 +151,8 @@ def _marked(line: Line) -> tuple[str, list[Said]]:
     def visit(place: tuple[int, str], key: str, value: Any) -> Any:
         if isinstance(value, dict):
             if key in _NAMED_BY_THE_USER:
-                return {mark(place, name): visit(place, "", part) for name, part in value.items()}
+                form = "zk{}kz" if key == "arguments" else "zq{}qz"
+                return {mark(place, name, form): visit(place, "", part) for name, part in value.items()}
             return {name: visit(place, name, part) for name, part in value.items()}
         if key in _STRUCTURE or value is None or isinstance(value, bool):
             return value
@@ -187,9 +189,9 @@ def _describe(said: Said, line: Line) -> str:
 
 
 def _spellings(line: Line) -> Iterator[Line]:
-    """Yield the line itself, and then its equivalents: arguments as objects or as texts, and a missing content as null."""
+    """Yield the equivalents of a line, the usual first: arguments as objects or texts, a missing content as "" or null."""
     for empty in ("", None):
-        for spell in (lambda arguments: arguments, _as_object, _as_text):
+        for spell in (_as_object, _as_text):
             yield line._replace(messages=[_respelled(message, spell, empty) for message in line.messages])
 
 

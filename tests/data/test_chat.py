@@ -62,6 +62,12 @@ def test_a_template_is_found_in_each_of_its_forms(tmp_path):
     assert template.end_tokens(BYTES) == (ord("$"),)
 
 
+def test_an_answer_also_ends_at_the_special_token_that_closes_it(tmp_path):
+    template = find(tmp_path, template=TURNS.replace("{{ eos_token }}", " #\n").encode(), config={"eos_token": "$"})
+    assert bytes(template.end_tokens(BYTES)) == b"$"
+    assert bytes(template.end_tokens(BYTES._replace(special=frozenset(b"#$")))) == b"$#"
+
+
 @pytest.mark.parametrize(
     ("files", "message"),
     [

@@ -26,6 +26,11 @@ TOOLS = "{% for tool in tools or [] %}{{ tool | tojson(indent=2, ensure_ascii=tr
 CALLS = {
     "objects": template(with_calls("{{ c.function.arguments | tojson }}"), TOOLS),
     "texts": template(with_calls("{{ '' + c.function.arguments }}")),
+    "printed": template(with_calls("{{ c.function.arguments }}")),
+    "calls need results": template(
+        "{% if m.tool_calls and loop.last %}{{ raise_exception('no result') }}{% endif %}"
+        + with_calls("{{ c.function.arguments | tojson }}")
+    ),
     "either": template(with_calls("{% set a = c.function.arguments %}{{ a if a is string else a | tojson }}")),
     "pairs": template(with_calls("{% for k, v in c.function.arguments | items %}{{ {k: v} | tojson }}{% endfor %}")),
     "null content": template(
@@ -120,6 +125,15 @@ def test_a_call_may_end_with_its_own_token(tmp_path):
     assert load(tmp_path, {"messages": calling("{}")}, chosen)[1:] == ("weather{}<call>a<end>", ())
 
 
+def test_a_result_within_the_turn_of_its_call_is_not_learned(tmp_path):
+    chosen = ChatTemplate(
+        "{% for m in messages if m.role != 'tool' %}<{{ m.role }}>{{ m.content }}{% if m.tool_calls %}"
+        "{{ m.tool_calls[0].function.name }}!{% for r in messages if r.role == 'tool' %}{{ r.content }}{% endfor %}"
+        "{% endif %}{% endfor %}{% if add_generation_prompt %}<assistant>{% endif %}"
+    )
+    assert load(tmp_path, {"messages": calling({})}, chosen) == ("<user>q<assistant>weather!sunny<assistant>a", "weather!a", ())
+
+
 def test_arguments_that_are_no_json_are_named(tmp_path):
     (warning,) = load(tmp_path, {"messages": calling('{"town": ')}, CALLS["objects"])[2]
     assert "'tool_calls' of assistant messages" in warning
@@ -166,7 +180,7 @@ def test_lines_of_one_shape_share_their_probes(tmp_path, monkeypatch):
     monkeypatch.setattr(chat_audit.Audit, "_render_probe", lambda *arguments: probes.append(1) or render(*arguments))
     records = ({"messages": calling(json.dumps({f"key{i}": i}), result=f"r{i}")} for i in range(30))
     conversations.load(write(tmp_path, *records), 512, template=CALLS["objects"])
-    assert len(probes) == 2
+    assert len(probes) == 1
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,10 @@ import hpcai
 from hpcai.checkpoint import finding, weights
 from hpcai.data import chat
 from hpcai.errors import CheckpointError, UsageError
+from hpcai.export.gpt2 import bytes_tokenizer
 from hpcai.train.checkpoints import identity
+from hpcai.train.options import inherited
+from hpcai.train.options.options import Options
 from hpcai.train.setup import data
 
 pytest.importorskip("jinja2")
@@ -104,3 +107,26 @@ def test_a_run_of_an_earlier_version_continues_as_it_read_its_data(options, tmp_
     (tmp_path / "chat.jsonl").write_text((tmp_path / "chat.jsonl").read_text().replace('"q"', '"r"'))
     with pytest.raises(CheckpointError, match="was made with other data"):
         fit(options, 4)
+
+
+def test_a_run_keeps_the_commit_of_its_base_model(monkeypatch):
+    monkeypatch.setattr(inherited, "_resumed_meta", lambda options: {"base": ["owner/model@0123", "owner/model"]})
+    options = Options(lora_rank=2, weights="owner/other")
+    assert inherited._with_resumed_base(options, "owner/model").weights == "owner/model@0123"
+    assert inherited._with_resumed_base(options, "owner/other").weights == "owner/other"
+
+
+def test_a_run_resumed_by_its_path_keeps_its_tokenizer(tmp_path):
+    """The tokenizer's class adds a token, and its folder is gone at the last start."""
+    pytest.importorskip("tokenizers")
+    (tmp_path / "tokens").mkdir()
+    (tmp_path / "tokens" / "tokenizer.json").write_bytes(bytes_tokenizer())
+    (tmp_path / "tokens" / chat.CONFIG_FILE).write_text('{"tokenizer_class": "GPT2Tokenizer"}')
+    (tmp_path / "a.txt").write_text("abc<|endoftext|>" * 200)
+    options = {"data": f"text:{tmp_path}/a.txt", "model": "llama", "layers": 1, "width": 8, "heads": 2, "context": 8, "batch": 2}
+    first = options | {"tokenizer": tmp_path / "tokens", "run_dir": tmp_path / "first", "resume": "auto"}
+    assert fit(first, 1).data.contents["training tokens"] == 180 * 4
+    fit(first, 2)
+    shutil.rmtree(tmp_path / "tokens")
+    resumed = fit(options | {"resume": str(tmp_path / "first"), "run_dir": tmp_path / "second"}, 3)
+    assert (resumed.summary["steps"], resumed.data.classes) == (3, 257)
