@@ -42,6 +42,7 @@ class Said(NamedTuple):
     message: int
     field: str
     text: str
+    is_name: bool = False
 
 
 class Audit:
@@ -56,6 +57,7 @@ class Audit:
         self._variables = template.variables()
         self._sources = "\n".join(template.sources.values())
         self._probe = functools.lru_cache(MAX_SHAPES)(self._render_probe)
+        self._unnamed_calls = 0
         self._counts = Counter[str]()
         self._first_lines: dict[str, int] = {}
 
@@ -79,6 +81,10 @@ class Audit:
         """Count what line `number` says and its text lacks. Raises: UsageError if nothing remains of an answer with calls."""
         shape, texts = _marked(line)
         lost = {*(self._lost_in_probe(shape, texts) or ()), *(said for said in texts if not _appears(said.text, rendered))}
+        with_calls = {said.message for said in texts if said.field == "tool_calls" and said not in lost}
+        if names := {said for said in lost if said.field == "tool_calls" and said.is_name and said.message in with_calls}:
+            self._unnamed_calls += 1
+            lost -= names
         problems = {f"{self._template.origin} leaves out {_describe(said, line)}, or a part of it" for said in lost}
         problems |= {f"{self._template.origin} does not use {name}" for name in self._unused_switches(line)}
         problems |= {f"the field {short_repr(name)} is not used" for name in line.unused}
@@ -95,6 +101,13 @@ class Audit:
         for problem in sorted(problems):
             self._counts[problem] += 1
             self._first_lines.setdefault(problem, number)
+
+    def notes(self) -> list[str]:
+        """Say if calls are written without the function's name. That is no warning, since it suits a model of one tool."""
+        if not self._unnamed_calls:
+            return []
+        lines = counted(self._unnamed_calls, "line")
+        return [f"{self._template.origin} writes the arguments of tool_calls, but leaves out the function's name ({lines})"]
 
     def warnings(self) -> list[str]:
         """Return a sentence for each thing that did not reach the model."""
@@ -143,8 +156,8 @@ def _marked(line: Line) -> tuple[str, list[Said]]:
     markers: list[str] = []
     ids: dict[str, str] = {}
 
-    def mark(place: tuple[int, str], text: str, form: str = "zq{}qz") -> str:
-        texts.append(Said(*place, text))
+    def mark(place: tuple[int, str], text: str, form: str = "zq{}qz", is_name: bool = False) -> str:
+        texts.append(Said(*place, text, is_name))
         markers.append(form.format(len(markers)))
         return markers[-1]
 
@@ -162,7 +175,7 @@ def _marked(line: Line) -> tuple[str, list[Said]]:
             return ids.setdefault(str(value), f"{len(ids):09}")  # Mistral's templates demand nine characters
         if key == "arguments":  # its quotes show whether the template quotes it once more
             return mark(place, str(value), '{{"zq{}qz": 1}}')
-        return mark(place, str(value)) if str(value).strip() else value
+        return mark(place, str(value), is_name=key == "name") if str(value).strip() else value
 
     messages = []
     for index, message in enumerate(line.messages):

@@ -113,7 +113,7 @@ def load(
     tested = y_test[y_test >= 0].tolist()
     token_bytes = 1.0 if tokens is BYTES else len(tokens.decode(tested).encode()) / len(tested)
     dataset = Dataset(path.stem, x, y, x_test, y_test, (context,), tokens.size, context=context, bytes_a_token=token_bytes)
-    return dataset._replace(notes=(note,), warnings=(*warnings, *audit.warnings()), **held)
+    return dataset._replace(notes=(note, *audit.notes()), warnings=(*warnings, *audit.warnings()), **held)
 
 
 def packed(conversations: Sequence[Conversation], context: int) -> tuple[Array, Array]:

@@ -134,6 +134,14 @@ def test_a_result_within_the_turn_of_its_call_is_not_learned(tmp_path):
     assert load(tmp_path, {"messages": calling({})}, chosen) == ("<user>q<assistant>weather!sunny<assistant>a", "weather!a", ())
 
 
+def test_calls_without_their_names_get_a_note(tmp_path):
+    chosen = template("{{ m.content }}{% for c in m.tool_calls %}{{ c.function.arguments | tojson }}{% endfor %}")
+    record = {"messages": calling({"town": "Oslo"})}
+    data = conversations.load(write(tmp_path, record, record), 512, template=chosen)
+    assert data.warnings == ()
+    assert data.notes[1].endswith("leaves out the function's name (2 lines)")
+
+
 def test_arguments_that_are_no_json_are_named(tmp_path):
     (warning,) = load(tmp_path, {"messages": calling('{"town": ')}, CALLS["objects"])[2]
     assert "'tool_calls' of assistant messages" in warning
