@@ -10,6 +10,7 @@ from hpcai import fit
 from hpcai.checkpoint import finding, weights
 from hpcai.checkpoint.pretrained import hub
 from hpcai.core import arena
+from hpcai.data.tokenizer import folder as tokenizer_folder
 from hpcai.errors import CheckpointError
 from hpcai.export import pretrained
 from hpcai.export.__main__ import main
@@ -116,7 +117,7 @@ def test_a_model_goes_through_a_run_and_back_with_all_its_bits_and_files(family,
     assert all(after[name].dtype == torch.bfloat16 and torch.equal(after[name], x) for name, x in before.items())
     assert json.loads((back / hub.CONFIG).read_text()) == json.loads((folder / hub.CONFIG).read_text())
     for name in ("tokenizer.json", "generation_config.json", "chat_template.jinja"):
-        assert (back / name).read_bytes() == (folder / name).read_bytes()
+        assert (back / name).read_bytes() == tokenizer_folder.read(folder)[name]
 
 
 @pytest.mark.parametrize("name", ["llama3", "qwen2.5", "gemma3", "phi3"])
