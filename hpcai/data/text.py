@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import codecs
 import json
+import threading
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import takewhile
@@ -19,6 +20,7 @@ from hpcai.core.text import counted
 from hpcai.core.xp import Array
 from hpcai.data import files
 from hpcai.data.dataset import Dataset
+from hpcai.data.tokenizer import folder
 from hpcai.errors import CheckpointError, DataError, UsageError
 
 FILE, CONFIG_FILE = "tokenizer.json", "tokenizer_config.json"
@@ -26,6 +28,8 @@ FILE, CONFIG_FILE = "tokenizer.json", "tokenizer_config.json"
 PROMPT_TAIL = 8
 """The number of a prompt's last tokens that are the context for decoding the first generated token."""
 
+LONG_TEXT = 4096
+"""Other threads run while a text of more characters is tokenized. Only `encode_batch` releases the GIL, and it starts threads."""
 
 PIECE_BYTES = 1 << 20
 """Text is tokenized in pieces of at least this length. A piece ends after a line, or before a blank if the line continues for as
@@ -96,11 +100,21 @@ BYTES = Tokens(_encode_utf8, _Utf8Detokenizer, 256)
 """A token is a byte of the text in UTF-8."""
 
 
-def of_file(path: Path, with_settings: bool = False, vocabulary: int = 0) -> Tokens:
-    """Return the tokenizer in a tokenizer.json. Arguments and Raises: as for `of_content`; OSError."""
-    beside = path.with_name(CONFIG_FILE)
-    config = beside.read_bytes() if vocabulary and path.name == FILE and beside.is_file() else b""
-    return of_content(path.read_bytes(), str(path), with_settings, vocabulary, config)
+def of_file(path: Path, with_settings: bool = False, vocabulary: int = 0, as_released: bool = False) -> Tokens:
+    """Return the tokenizer in a tokenizer.json, with the settings beside it.
+
+    as_released: of the settings take only the added tokens, as earlier versions did.
+    Other arguments and Raises: as for `of_content`; OSError.
+    """
+    if path.name != FILE or not path.is_file():
+        return of_content(path.read_bytes(), str(path), with_settings, vocabulary)
+    if as_released:
+        beside = path.with_name(CONFIG_FILE)
+        config = folder.json_object(beside.read_bytes() if beside.is_file() else None, beside)
+        added = json.dumps({"added_tokens_decoder": config.get("added_tokens_decoder", {})})
+        return of_content(path.read_bytes(), str(path), with_settings, vocabulary, added.encode())
+    contents = folder.read(path.parent, (FILE, CONFIG_FILE))
+    return of_content(contents[FILE], str(path), with_settings, vocabulary, contents.get(CONFIG_FILE, b""))
 
 
 def of_content(raw: bytes, path: str, with_settings: bool = False, vocabulary: int = 0, config: bytes = b"") -> Tokens:
@@ -120,6 +134,8 @@ def of_content(raw: bytes, path: str, with_settings: bool = False, vocabulary: i
         raise CheckpointError(f"{path} is not a tokenizer: {error}") from None
     if vocabulary and (fitted := _fitted(tokenizer, vocabulary, config, path)):
         raw, tokenizer = fitted, Tokenizer.from_buffer(fitted)
+    if folder.json_object(config or None, f"the {CONFIG_FILE} beside {path}").get("split_special_tokens"):
+        tokenizer.encode_special_tokens = True
     if not with_settings:  # the settings are meant for the batches of the tokenizer's own training
         tokenizer.no_truncation()
         tokenizer.no_padding()
@@ -128,6 +144,8 @@ def of_content(raw: bytes, path: str, with_settings: bool = False, vocabulary: i
 
     def encode(text: str) -> tuple[int, ...]:
         try:
+            if len(text) > LONG_TEXT and threading.active_count() > 1:
+                return tuple(tokenizer.encode_batch([text], add_special_tokens=with_settings)[0].ids)
             return tuple(tokenizer.encode(text, add_special_tokens=with_settings).ids)
         except Exception as error:  # as above
             raise UsageError(f"{path} has no tokens for this text: {error}") from None
