@@ -31,7 +31,7 @@ NODE_RESIDUALS_FORMAT = 4
 
 NEWEST_FORMAT = 5
 """The format of a checkpoint with state that readers of lower formats would leave out: the rows of tokens that a LoRA run trains,
-or the array `untrained`, which has a module's buffers and frozen parameters.
+the array `untrained`, which has a module's buffers and frozen parameters, or a table's hashed spellings and kept last row.
 """
 
 LARGEST_BYTES, MAX_VALUES = 1 << 24, 1_000_000
@@ -53,11 +53,14 @@ def format_for(meta: dict[str, Any], arrays: Iterable[str] = ()) -> int:
     names = set(arrays)
     if "lora_tokens" in identity or "untrained" in names:
         return NEWEST_FORMAT
+    encoding = meta.get("encoding") or {}
+    hashes_spellings = any({"verbatim", "verbatim_numbers"} & {*column} for column in encoding.get("columns") or ())
+    if hashes_spellings or "checked_total" in encoding:
+        return NEWEST_FORMAT
     if any(name.startswith("residual.") for name in names):
         return NODE_RESIDUALS_FORMAT
     if "base" in identity or identity.get("model") == "llama" or identity.get("architecture"):
         return NEW_MODELS_FORMAT
-    encoding = meta.get("encoding") or {}
     described = [*(encoding.get("columns") or ()), encoding.get("label") or {}]
     is_new = encoding.get("missing") or {"scales", "split", "no_header"} & {*encoding} or {"hash_bits", "missing"} <= {*encoding}
     has_new_columns = any({"date", "decimal", "unit", "columns"} & {*column} for column in described)

@@ -5,10 +5,9 @@ A language model reads bytes, or the tokens of the tokenizer.json in its run's f
 
 from __future__ import annotations
 
-import codecs
 import json
 import threading
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import takewhile
 from pathlib import Path
@@ -20,13 +19,11 @@ from hpcai.core.text import counted
 from hpcai.core.xp import Array
 from hpcai.data import files
 from hpcai.data.dataset import Dataset
+from hpcai.data.detokenizer import IncrementalDetokenizer, Utf8Detokenizer
 from hpcai.data.tokenizer import folder
 from hpcai.errors import CheckpointError, DataError, UsageError
 
 FILE, CONFIG_FILE = "tokenizer.json", "tokenizer_config.json"
-
-PROMPT_TAIL = 8
-"""The number of a prompt's last tokens that are the context for decoding the first generated token."""
 
 LONG_TEXT = 4096
 """Other threads run while a text of more characters is tokenized. Only `encode_batch` releases the GIL, and it starts threads."""
@@ -80,23 +77,12 @@ class Tokens(NamedTuple):
         return "".join([*map(detokenizer.add, tokens), detokenizer.end()])
 
 
-class _Utf8Detokenizer:
-    def __init__(self, before: Sequence[int] = ()) -> None:
-        self._decoder = codecs.getincrementaldecoder("utf-8")("replace")
-
-    def add(self, token: int) -> str:
-        return self._decoder.decode(bytes([token]))
-
-    def end(self) -> str:
-        return self._decoder.decode(b"", final=True)
-
-
 def _encode_utf8(text: str) -> tuple[int, ...]:
     """Return the UTF-8 bytes. Lone surrogates, which JSON can carry, become question marks, as they have no bytes."""
     return tuple(text.encode("utf-8", "replace"))
 
 
-BYTES = Tokens(_encode_utf8, _Utf8Detokenizer, 256)
+BYTES = Tokens(_encode_utf8, Utf8Detokenizer, 256)
 """A token is a byte of the text in UTF-8."""
 
 
@@ -154,7 +140,7 @@ def of_content(raw: bytes, path: str, with_settings: bool = False, vocabulary: i
     special = frozenset(token for token, added in tokenizer.get_added_tokens_decoder().items() if added.special)
     return Tokens(
         encode,
-        partial(_IncrementalDetokenizer, partial(tokenizer.decode, skip_special_tokens=False)),
+        partial(IncrementalDetokenizer, tokenizer),
         size,
         _leading_special_tokens(tokenizer, path),
         special,
@@ -203,28 +189,6 @@ def _leading_special_tokens(tokenizer: Any, path: str) -> tuple[int, ...]:
     return tuple(
         token for token, _ in takewhile(lambda pair: pair[1], zip(encoding.ids, encoding.special_tokens_mask, strict=True))
     )
-
-
-class _IncrementalDetokenizer:
-    """Decodes new tokens together with those of the previous piece, because the spaces between tokens depend on them."""
-
-    def __init__(self, decode: Callable[[Sequence[int]], str], before: Sequence[int] = ()):
-        self._decode, self._before, self._new = decode, [*before[-PROMPT_TAIL:]], list[int]()
-
-    def add(self, token: int) -> str:
-        self._new.append(token)
-        piece = self._piece()
-        if not piece or piece.endswith("\ufffd"):  # more bytes of the character may follow
-            return ""
-        self._before, self._new = self._new, []
-        return piece
-
-    def end(self) -> str:
-        return self._piece() if self._new else ""
-
-    def _piece(self) -> str:
-        before, whole = self._decode(self._before), self._decode(self._before + self._new)
-        return whole[len(before) :] if whole.startswith(before) else self._decode(self._new)
 
 
 def load(path: Path, context: int, known: Tokens = BYTES) -> Dataset:

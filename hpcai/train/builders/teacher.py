@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.checkpoint import finding, weights
+from hpcai.checkpoint import finding, privacy, weights
 from hpcai.comm.communicator import Communicator
 from hpcai.core import arena, strict_json
 from hpcai.core.xp import Array, to_library
@@ -77,8 +77,7 @@ def with_teacher(
         return models.forward(model, params, models.caches(model), x)
 
     loss = teacher.taught(student.loss, scores, options.temperature, options.teacher_weight)
-    digest = comm.on_root(lambda: finding.newest(checkpoint.path).digest)
-    parent = {"relation": "distil", "digest": digest, "path": checkpoint.path}
+    parent = comm.on_root(lambda: privacy.parent("distil", finding.newest(checkpoint.path)))
     return student._replace(loss=loss._replace(teacher=flat)), parent
 
 

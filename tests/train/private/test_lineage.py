@@ -138,3 +138,11 @@ def test_a_best_checkpoint_that_cannot_be_updated_is_named(tmp_path, seeded, mon
     fit(tmp_path, steps=4, **worsening())
     assert "step-000000002 states too small an epsilon" in capsys.readouterr().err
     assert finding.newest(str(tmp_path)).step == 4
+
+
+def test_a_student_has_the_steps_of_its_teacher(runs, tmp_path):
+    fit(tmp_path / "student", private=None, teacher=str(runs / "mlp"), steps=1, **MLP)
+    assert steps_of(tmp_path / "student") == 3
+    fit(tmp_path / "other", private=NOISE, steps=2, **MLP)
+    smaller(str(tmp_path / "other"), tmp_path / "small", {"teacher": str(runs / "mlp")}, data="digits", finetune=1)
+    assert steps_of(tmp_path / "small") == 5
