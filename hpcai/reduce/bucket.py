@@ -21,7 +21,7 @@ from hpcai.ops.signature import is_array
 from hpcai.reduce import by_node
 from hpcai.reduce.combine import ErrorFeedbackState, ScatterState, exact, reduce_with_residual, total_residual, zero_residual
 from hpcai.reduce.counting import CostRecord, bytes_between_nodes
-from hpcai.reduce.reducer import Reducer, State
+from hpcai.reduce.reducer import Reducer, State, chunks_of
 
 
 @dataclass
@@ -45,10 +45,11 @@ class BucketPart:
 
     def rail_chunk(self, layout: NodeLayout, rank: int) -> slice | None:
         """Return the slice of the part for which `rank` holds its node's residual; None if every rank has its own residual."""
-        if self.residual is None or self.reducer.chunks is None or not has_two_levels(layout):
+        chunks = chunks_of(self.reducer)
+        if self.residual is None or chunks is None or not has_two_levels(layout):
             return None
         _, local_rank = layout.locate(rank)
-        return by_node.own_chunk(self.reducer.chunks(layout, self.residual.size), local_rank)
+        return by_node.own_chunk(chunks(layout, self.residual.size), local_rank)
 
 
 class BucketReducer:

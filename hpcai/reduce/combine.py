@@ -23,7 +23,7 @@ from hpcai.core.xp import Array, namespace
 from hpcai.ops import blocks
 from hpcai.ops.signature import takes
 from hpcai.reduce import by_node
-from hpcai.reduce.reducer import Reduced, Reducer, State, in_default_float_mode
+from hpcai.reduce.reducer import Reduced, Reducer, State, chunks_of, in_default_float_mode, with_chunks
 
 PART = 1 << 18
 """Elements that `by_gather` encodes and sends at a time: 1 MiB of f32, which stays in the cache."""
@@ -120,7 +120,7 @@ def by_gather(codec: Codec) -> Reducer:
             by_node.move_outside(residual, by_node.own_chunk(rail_chunks, levels.node.rank), x)
         return _finish(codec, x, residual, comm, state, by_node.reduce_by_node(x, residual, levels, rail_chunks, along_rail))
 
-    return in_default_float_mode(Reducer(codec.name, codec.init, reduce, keep, chunks))
+    return with_chunks(in_default_float_mode(Reducer(codec.name, codec.init, reduce, keep)), chunks)
 
 
 class ScatterState(NamedTuple):
@@ -187,7 +187,7 @@ def by_scatter(codec: Codec) -> Reducer:
             by_node.move_outside(state.owed, owner_chunk(layout, x.size, comm.rank), x, comm.size)
         return _finish(codec, x, residual, comm, state, by_node.reduce_by_node(x, residual, levels, rail_chunks, along_rail))
 
-    return in_default_float_mode(Reducer(codec.name, init, reduce, keep, by_node.rail_chunks))
+    return with_chunks(in_default_float_mode(Reducer(codec.name, init, reduce, keep)), by_node.rail_chunks)
 
 
 class _Exchanged(NamedTuple):
@@ -307,7 +307,7 @@ def error_feedback(reducer: Reducer) -> Reducer:
         mean, _, inner = reduce_with_residual(reducer, x, residual, comm, inner)
         return Reduced(mean, residual, ErrorFeedbackState(residual, inner))
 
-    return Reducer(f"{reducer.name}, error feedback", init, reduce, chunks=reducer.chunks)
+    return with_chunks(Reducer(f"{reducer.name}, error feedback", init, reduce), chunks_of(reducer))
 
 
 def zero_residual(x: Array) -> Array:

@@ -20,7 +20,7 @@ from hpcai.comm.levels import Levels, has_two_levels, layout_of, levels_of
 from hpcai.comm.protocols import Collectives
 from hpcai.core.xp import Array
 from hpcai.reduce.named import by_name
-from hpcai.reduce.reducer import Reducer
+from hpcai.reduce.reducer import Reducer, chunks_of
 
 Level = Literal["all", "node", "rail"]
 
@@ -88,7 +88,8 @@ def bytes_between_nodes(layout: NodeLayout, reducer: Reducer | str, n: int) -> f
     if not any(call.level == "rail" for call in first_calls):
         return total
     # Rails whose chunks are equally long send the same bytes.
-    classes = range(layout.smallest) if reducer.chunks is None else [c.stop - c.start for c in reducer.chunks(layout, n)]
+    chunks = chunks_of(reducer)
+    classes = range(layout.smallest) if chunks is None else [c.stop - c.start for c in chunks(layout, n)]
     calls_by_class = {classes[0]: first_calls}
     for rank, rail_class in zip(ranks, classes, strict=False):
         if rail_class not in calls_by_class:

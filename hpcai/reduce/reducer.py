@@ -29,22 +29,36 @@ class Reduced(NamedTuple):
     state: State
 
 
+Chunks = Callable[[NodeLayout, int], list[slice]]
+
+
 class Reducer(NamedTuple):
     """Functions that compute the mean of an array over all ranks.
 
     init(x) -> the state for arrays like x. reduce(x, comm, state) -> Reduced; x is flat f32, may be overwritten, and may become
     the mean. keep(x, residual, comm, state) -> Reduced: the mean of x + residual; the same pass writes the new residual to
     `residual`. If `keep` is None, `error_feedback` adds the residual to x, calls `reduce` and copies the new residual.
-
-    chunks(layout, n) -> for a reducer that compresses by node, the slices that the first ranks of each node encode, and outside
-    of which their residuals are zero. It applies to several nodes with several ranks. None: every rank encodes its whole array.
     """
 
     name: str
     init: Callable[[Array], State]
     reduce: Callable[[Array, Collectives, State], Reduced]
     keep: Callable[[Array, Array, Collectives, State], Reduced] | None = None
-    chunks: Callable[[NodeLayout, int], list[slice]] | None = None
+
+
+def with_chunks(reducer: Reducer, chunks: Chunks | None) -> Reducer:
+    """Mark a reducer as compressing by node, and return it. The mark is no field, since programs unpack the four fields.
+
+    chunks(layout, n) -> the slices that the first ranks of each node encode, and outside of which their residuals are zero. It
+    applies to several nodes with several ranks. None: every rank encodes its whole array.
+    """
+    vars(reducer.reduce)["chunks"] = chunks
+    return reducer
+
+
+def chunks_of(reducer: Reducer) -> Chunks | None:
+    """Return what `with_chunks` was given for a reducer."""
+    return getattr(reducer.reduce, "chunks", None)
 
 
 def in_default_float_mode(reducer: Reducer) -> Reducer:

@@ -8,7 +8,7 @@ pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
 COMMITS = ("5da87d0", "c37b5bfc")
 
-RECORDS = {"Dataset", "Layer", "Loss", "Shape", "Sent", "GenerationRequest", "Reducer"}
+RECORDS = {"Dataset", "Layer", "Loss", "Shape", "Sent", "GenerationRequest"}
 """Named tuples that may get further fields with defaults, at their end: programs build them and read them by name."""
 
 
