@@ -131,7 +131,7 @@ torch-versions: $(VENV)/dev-$(MPI)  ## the backend under other versions of PyTor
 	    test -d $$packages/site-packages/torch || \
 	        micromamba create -qy --no-pyc -p $$folder -c conda-forge "pytorch=$$version=cpu_generic*" python=$${packages##*python} 2>/dev/null || \
 	        pip install -q --no-compile --target $$packages/site-packages torch==$$version || exit 1; \
-	    PYTHONPATH=$$packages/site-packages mpirun -n 2 pytest tests/torch/test_group.py tests/torch/test_training.py tests/torch/test_hooks.py || exit 1; \
+	    PYTHONPATH=$$packages/site-packages mpirun -n 2 pytest tests/torch/test_group.py tests/torch/test_training.py tests/torch/test_hooks.py tests/torch/test_like_gloo.py || exit 1; \
 	done
 
 oracle-test: $(VENV)/dev-$(MPI)  ## tests that compare with PyTorch, transformers, scikit-learn, librosa and JAX, which it installs
