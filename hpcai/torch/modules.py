@@ -10,7 +10,6 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch.func import functional_call
 from torch.nn import functional
 
 from hpcai.core import arena
@@ -142,24 +141,28 @@ def _external(
 ) -> Model:
     """Return the module as a model whose gradients an external library computes."""
 
-    def outputs(parameters: Mapping[str, Array], x: Array, training: bool) -> tuple[dict[str, torch.Tensor], torch.Tensor]:
-        tensors = {name: torch.from_numpy(array).requires_grad_(training) for name, array in parameters.items()}
+    trained = _trained(module)
+
+    def outputs(x: Array, training: bool) -> torch.Tensor:
         module.train(training)
-        return tensors, functional_call(module, tensors, torch.from_numpy(x))
+        y: torch.Tensor = module(torch.from_numpy(x))
+        return y
 
     def loss_and_gradients(parameters: Mapping[str, Array], x: Array, target: Array) -> tuple[float, dict[str, Array]]:
-        tensors, y = outputs(parameters, x, True)
-        batch_loss = loss(y, torch.from_numpy(target))
-        gradients = torch.autograd.grad(batch_loss, list(tensors.values()), allow_unused=True, materialize_grads=True)
-        return batch_loss.item(), {name: gradient.numpy() for name, gradient in zip(tensors, gradients, strict=True)}
+        with _holding(trained, parameters):
+            batch_loss = loss(outputs(x, True), torch.from_numpy(target))
+            gradients = torch.autograd.grad(batch_loss, list(trained.values()), allow_unused=True, materialize_grads=True)
+        return batch_loss.item(), {name: gradient.numpy() for name, gradient in zip(trained, gradients, strict=True)}
 
     @torch.no_grad()
     def loss_only(parameters: Mapping[str, Array], x: Array, target: Array) -> float:
-        return loss(outputs(parameters, x, False)[1], torch.from_numpy(target)).item()
+        with _holding(trained, parameters):
+            return loss(outputs(x, False), torch.from_numpy(target)).item()
 
     @torch.no_grad()
     def predict(parameters: Mapping[str, Array], x: Array) -> Array:
-        return outputs(parameters, x, False)[1].reshape(len(x), -1).numpy()
+        with _holding(trained, parameters):
+            return outputs(x, False).detach().reshape(len(x), -1).numpy()
 
     def weigh(target: Array) -> Any:
         assert weight is not None
@@ -167,8 +170,8 @@ def _external(
 
     def trial(parameters: Mapping[str, Array], x: Array, target: Array) -> None:
         """Check the loss without the module, whose outputs may be random or depend on the batch, as after BatchNorm."""
-        with torch.no_grad():
-            y = outputs(parameters, x, False)[1]
+        with torch.no_grad(), _holding(trained, parameters):
+            y = outputs(x, False).detach()
 
         def of_outputs(offsets: Mapping[str, Array], x: Array, target: Array) -> tuple[float, dict[str, Array]]:
             added = torch.from_numpy(offsets["added"]).requires_grad_()
@@ -176,9 +179,10 @@ def _external(
             return batch_loss.item(), {"added": torch.autograd.grad(batch_loss, added)[0].numpy()}
 
         functions = Functions(of_outputs, None, None, reduction, weigh if weight else targets_in)
-        require_sum(functions, {"added": np.zeros((1, *y.shape[1:]), y.numpy().dtype)}, y.numpy(), target)
+        with _holding(trained, parameters):
+            require_sum(functions, {"added": np.zeros((1, *y.shape[1:]), y.numpy().dtype)}, y.numpy(), target)
 
-    initial = {name: p.detach().float().numpy() for name, p in _trained(module).items()}
+    initial = {name: p.detach().float().numpy() for name, p in trained.items()}
     optional: dict[str, Any] = {"predict": predict} if predicts else {}
     optional |= {"weight": weigh} if weight else {}
     wrapped = external(initial, loss_and_gradients, loss=loss_only, reduction=reduction, name=NAME, **optional)
@@ -189,6 +193,23 @@ def _external(
     settings = {EXTERNAL: clipping, untrained.SETTING: _state_access(module, loss)}
     wrapped = wrapped._replace(layers=(wrapped.layers[0]._replace(settings=settings),))
     return wrapped if reduction == "batch" else wrapped._replace(loss=wrapped.loss._replace(trial=trial))
+
+
+@contextlib.contextmanager
+def _holding(parameters: Mapping[str, torch.nn.Parameter], arrays: Mapping[str, Array]) -> Iterator[None]:
+    """Within this context the parameters have the memory of these arrays.
+
+    They stay the same objects, unlike under `functional_call`. So their hooks run, and they count wherever the program has kept
+    them, as in a list or in a loss with a penalty on the weights.
+    """
+    before = {name: parameter.data for name, parameter in parameters.items()}
+    try:
+        for name, parameter in parameters.items():
+            parameter.data = torch.from_numpy(arrays[name])
+        yield
+    finally:
+        for name, parameter in parameters.items():
+            parameter.data = before[name]
 
 
 def _state_access(module: torch.nn.Module, loss: Loss) -> untrained.StateAccess:
