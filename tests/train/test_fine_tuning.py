@@ -230,7 +230,9 @@ def test_a_run_keeps_the_template_of_its_tokenizer_and_of_weights_in_its_own_fol
     first = fit(tmp_path / "a" / "run", base | SHORT | {"tokenizer": str(tmp_path)})
     second = fit(tmp_path / "a" / "run", base | SHORT | {"weights": str(tmp_path / "a" / "run")})
     assert chat.find(second.checkpoint).render([{"role": "user", "content": "q"}], True) == "u:q$a:"
-    assert (tmp_path / "a" / "run" / "tokenizer.json").read_bytes() == bytes_tokenizer()
+    stored = json.loads((tmp_path / "a" / "run" / "tokenizer.json").read_bytes())
+    assert [token["content"] for token in stored["added_tokens"]] == ["$"]
+    assert stored | {"added_tokens": []} == json.loads(bytes_tokenizer())
     assert second.summary["initial_test_loss"] == pytest.approx(first.summary["test_loss"])
 
 
