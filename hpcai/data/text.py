@@ -117,7 +117,9 @@ def of_content(raw: bytes, path: str, with_settings: bool = False, vocabulary: i
     try:
         tokenizer = Tokenizer.from_buffer(raw)
     except Exception as error:  # the package raises no other class
-        raise CheckpointError(f"{path} is not a tokenizer: {error}") from None
+        raise CheckpointError(
+            f"{path} is not a tokenizer: {error}; expected a tokenizer.json, or a folder that has one"
+        ) from None
     if vocabulary and (fitted := _fitted(tokenizer, vocabulary, config, path)):
         raw, tokenizer = fitted, Tokenizer.from_buffer(fitted)
     if folder.json_object(config or None, f"the {CONFIG_FILE} beside {path}").get("split_special_tokens"):

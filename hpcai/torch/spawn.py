@@ -163,9 +163,13 @@ class _Spawner:
                 return team
         if not suits_ranks:
             return None
+        if nprocs == 0:
+            advice = f"If it counts GPUs, start with {backends.command(self.world.size, '--cuda-as-cpu ')}"
+        else:
+            advice = f"The ranks replace these processes: start with {backends.command(nprocs)}"
         error = UsageError(
             f"the program spawns {counted(nprocs, 'process', 'processes')}, but MPI started {counted(self.world.size, 'rank')}. "
-            f"The ranks replace these processes: start with {backends.command(nprocs or self.world.size)}"
+            f"{advice}"
         )
         error.everywhere = True
         raise error

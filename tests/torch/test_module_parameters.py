@@ -61,7 +61,15 @@ def test_steps_equal_those_of_pytorch(build, ranks, tmp_path):
         loss(net(torch.from_numpy(X)), torch.from_numpy(Y)).backward()
         optimizer.step()
 
-    options = {"optimizer": "sgd", "momentum": 0.0, "lr": LR, "lr_schedule": "constant", "steps": STEPS, "batch": 24, "dtype": "f64"}
+    options = {
+        "optimizer": "sgd",
+        "momentum": 0.0,
+        "lr": LR,
+        "lr_schedule": "constant",
+        "steps": STEPS,
+        "batch": 24,
+        "dtype": "f64",
+    }
 
     def fit(comm):
         return hpcai.fit(hpcai.torch.model(*build()), (X, Y, X, Y), comm, run_dir=tmp_path, **options)

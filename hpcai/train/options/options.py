@@ -195,7 +195,8 @@ class Options:
     hash_bits: int = _data(20, "tables with --model logistic or fm: hash numbers and categories into 2**X features", whole(1, 30))
     tokenizer: str | None = _data(
         None,
-        "text: train on tokens instead of bytes; a tokenizer.json, or a run's folder that has one (default: the tokenizer of "
+        "text: train on tokens instead of bytes; a tokenizer.json, or a folder that has one and perhaps a "
+        "chat_template.jinja (default: the tokenizer of "
         "--weights, if any)",
         path,
     )
