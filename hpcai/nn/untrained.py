@@ -31,12 +31,14 @@ class StateAccess(NamedTuple):
     read(names): returns those of these values that are set. The arrays may share memory with the model.
     write(arrays): copies these values into the model; their shapes may differ from the present ones.
     versions(): returns a mark for each value, which changes when the library writes the value.
+    transient(): the names of the values that the library leaves out of a model's own files.
     """
 
     names: Callable[[], list[str]]
     read: Callable[[Collection[str]], dict[str, Array]]
     write: Callable[[Mapping[str, Array]], None]
     versions: Callable[[], dict[str, Hashable]]
+    transient: Callable[[], list[str]] = list
 
 
 NO_STATE = StateAccess(list, lambda names: {}, lambda arrays: None, dict)
@@ -53,9 +55,14 @@ class ParametersWithState(dict[str, Array]):
 def for_file(parameters: Mapping[str, Array]) -> dict[str, Array]:
     """Return the parameters, and the untrained state if they bring any along, by their names in a file."""
     state = parameters.untrained if isinstance(parameters, ParametersWithState) else {}
-    # numpy's files do not know bfloat16 and floats of 8 bits.
-    known = {name: array.astype(np.float32) if array.dtype.isbuiltin == 2 else array for name, array in state.items()}
-    return {**parameters, **{f"{IN_FILES}{name}": array for name, array in known.items()}}
+    return {**parameters, **{f"{IN_FILES}{name}": _storable(array) for name, array in state.items()}}
+
+
+def _storable(array: Array) -> Array:
+    """Return an array in a type that all kinds of files know."""
+    if array.dtype.isbuiltin == 2:  # bfloat16, or floats of 8 bits
+        return array.astype(np.float32)
+    return array.astype(np.complex64) if array.dtype.kind == "c" else array
 
 
 def separate(arrays: Mapping[str, Array]) -> tuple[dict[str, Array], dict[str, Array]]:
@@ -70,6 +77,24 @@ def access_of(model: Model) -> StateAccess:
     """Return the access to a model's untrained state."""
     found = (layer.settings[SETTING] for layer in model.layers if SETTING in layer.settings)
     return next(found, NO_STATE)
+
+
+def fits(name: str, first: Array, second: Array) -> bool:
+    """Return whether one value of this name can stand for the other."""
+    return name.endswith(SERIALIZED) or first.shape == second.shape
+
+
+def own_settings(access: StateAccess, stored: Mapping[str, Array]) -> list[str]:
+    """Return the names of the values that a model keeps although the weights that it takes have others.
+
+    Its program has built them otherwise: a mask for a longer context has another shape, a table for another base is transient.
+    """
+    transient = access.transient()
+    kept = []
+    for name, own in access.read(stored).items():
+        if not fits(name, own, stored[name]) or (name in transient and not np.array_equal(own, stored[name])):
+            kept.append(name)
+    return kept
 
 
 def copied(access: StateAccess, names: Collection[str]) -> dict[str, Array]:

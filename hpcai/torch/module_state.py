@@ -73,7 +73,10 @@ def access(roots: Mapping[str, torch.nn.Module]) -> StateAccess:
     def versions() -> dict[str, Hashable]:
         return {name: _version(slot.get()) for name, slot in slots().items() if not name.endswith(SERIALIZED)}
 
-    return StateAccess(lambda: list(slots()), read, write, versions)
+    def transient() -> list[str]:
+        return [name for name, slot in slots().items() if slot.key in slot.owner._non_persistent_buffers_set]
+
+    return StateAccess(lambda: list(slots()), read, write, versions, transient)
 
 
 def _has_storable_extra_state(path: str, owner: torch.nn.Module) -> bool:

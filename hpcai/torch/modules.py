@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import functools
+import warnings
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
@@ -13,6 +14,7 @@ import torch
 from torch.nn import functional
 
 from hpcai.core import arena
+from hpcai.core.text import name_list
 from hpcai.core.xp import Array
 from hpcai.errors import UsageError
 from hpcai.nn import untrained
@@ -60,7 +62,8 @@ def model(
 def load(module: torch.nn.Module, parameters: Mapping[str, Array]) -> None:
     """Copy trained parameters into the module. `hpcai.fit` and `hpcai.load` return them as `.parameters`.
 
-    These also bring the run's frozen parameters, buffers and extra state along, as does a file of `Trained.save`.
+    These also bring the run's frozen parameters, buffers and extra state along, as does a file of `Trained.save`. The module keeps
+    its non-persistent buffers and those of another shape; a warning names them if the run had other values.
 
     Raises: UsageError (the parameters belong to another module).
     """
@@ -73,7 +76,11 @@ def load(module: torch.nn.Module, parameters: Mapping[str, Array]) -> None:
         for name, p in trainable.items():
             p.copy_(torch.from_numpy(arrays[name].copy()))
     if state:
-        module_state.access({NAME: module}).write(state)
+        access = module_state.access({NAME: module})
+        kept = untrained.own_settings(access, state)
+        if kept:
+            warnings.warn(f"the module keeps its own {name_list(kept)}; it was trained with other values", stacklevel=2)
+        access.write({name: array for name, array in state.items() if name not in kept})
 
 
 def on_flat_arrays(module: torch.nn.Module) -> tuple[arena.Layout, Array, list[str], Any, Any, Callable[[Array], None]]:
@@ -141,27 +148,25 @@ def _external(
 ) -> Model:
     """Return the module as a model whose gradients an external library computes."""
 
-    trained = _trained(module)
-
     def outputs(x: Array, training: bool) -> torch.Tensor:
         module.train(training)
         y: torch.Tensor = module(torch.from_numpy(x))
         return y
 
     def loss_and_gradients(parameters: Mapping[str, Array], x: Array, target: Array) -> tuple[float, dict[str, Array]]:
-        with _holding(trained, parameters):
+        with _holding(module, parameters) as trained:
             batch_loss = loss(outputs(x, True), torch.from_numpy(target))
             gradients = torch.autograd.grad(batch_loss, list(trained.values()), allow_unused=True, materialize_grads=True)
         return batch_loss.item(), {name: gradient.numpy() for name, gradient in zip(trained, gradients, strict=True)}
 
     @torch.no_grad()
     def loss_only(parameters: Mapping[str, Array], x: Array, target: Array) -> float:
-        with _holding(trained, parameters):
+        with _holding(module, parameters):
             return loss(outputs(x, False), torch.from_numpy(target)).item()
 
     @torch.no_grad()
     def predict(parameters: Mapping[str, Array], x: Array) -> Array:
-        with _holding(trained, parameters):
+        with _holding(module, parameters):
             return outputs(x, False).detach().reshape(len(x), -1).numpy()
 
     def weigh(target: Array) -> Any:
@@ -170,7 +175,7 @@ def _external(
 
     def trial(parameters: Mapping[str, Array], x: Array, target: Array) -> None:
         """Check the loss without the module, whose outputs may be random or depend on the batch, as after BatchNorm."""
-        with torch.no_grad(), _holding(trained, parameters):
+        with torch.no_grad(), _holding(module, parameters):
             y = outputs(x, False).detach()
 
         def of_outputs(offsets: Mapping[str, Array], x: Array, target: Array) -> tuple[float, dict[str, Array]]:
@@ -179,10 +184,10 @@ def _external(
             return batch_loss.item(), {"added": torch.autograd.grad(batch_loss, added)[0].numpy()}
 
         functions = Functions(of_outputs, None, None, reduction, weigh if weight else targets_in)
-        with _holding(trained, parameters):
+        with _holding(module, parameters):
             require_sum(functions, {"added": np.zeros((1, *y.shape[1:]), y.numpy().dtype)}, y.numpy(), target)
 
-    initial = {name: p.detach().float().numpy() for name, p in trained.items()}
+    initial = {name: p.detach().float().numpy() for name, p in _trained(module).items()}
     optional: dict[str, Any] = {"predict": predict} if predicts else {}
     optional |= {"weight": weigh} if weight else {}
     wrapped = external(initial, loss_and_gradients, loss=loss_only, reduction=reduction, name=NAME, **optional)
@@ -196,20 +201,23 @@ def _external(
 
 
 @contextlib.contextmanager
-def _holding(parameters: Mapping[str, torch.nn.Parameter], arrays: Mapping[str, Array]) -> Iterator[None]:
-    """Within this context the parameters have the memory of these arrays.
+def _holding(module: torch.nn.Module, arrays: Mapping[str, Array]) -> Iterator[dict[str, torch.nn.Parameter]]:
+    """Within this context the module's parameters of these names have the memory of these arrays. Yields the parameters.
 
     They stay the same objects, unlike under `functional_call`. So their hooks run, and they count wherever the program has kept
     them, as in a list or in a loss with a penalty on the weights.
     """
+    parameters = {name: parameter for name, parameter in module.named_parameters() if name in arrays}
     before = {name: parameter.data for name, parameter in parameters.items()}
+    torch.clear_autocast_cache()  # it keeps a cast for each parameter object, whatever its memory
     try:
         for name, parameter in parameters.items():
             parameter.data = torch.from_numpy(arrays[name])
-        yield
+        yield parameters
     finally:
         for name, parameter in parameters.items():
             parameter.data = before[name]
+        torch.clear_autocast_cache()
 
 
 def _state_access(module: torch.nn.Module, loss: Loss) -> untrained.StateAccess:

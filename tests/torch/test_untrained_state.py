@@ -69,6 +69,13 @@ class Stateful(torch.nn.Module):
         return y
 
 
+def built_like(net, seed):
+    """Return a module from another seed with the non-persistent buffer of `net`, which only a resume restores."""
+    other = Stateful(seed)
+    other.transient.copy_(net.transient)
+    return other
+
+
 def state_of(net):
     tensors = {name: getattr(net, name).double().tolist() for name in (*CONSTANT, *WRITTEN)}
     return tensors | {"adjacency": net.adjacency.to_dense().tolist(), "extra": net.extra}
@@ -141,7 +148,7 @@ def test_a_checkpoint_brings_the_state_to_a_new_module_and_other_ranks(comm, fit
 
     assert comm.on_root(alone) == (constants_of(whole), 9)
 
-    tuned = Stateful(70 + comm.rank)
+    tuned = built_like(whole, 70 + comm.rank)
     fit(tuned, "tuned", weights=f"{fit.root}/whole", steps=1)
     assert (constants_of(tuned), int(tuned.calls)) == (constants_of(whole), 9)
 
@@ -165,10 +172,10 @@ def test_results_bring_the_state_along(comm, fit, tmp_path):
     exported = {name: tensor.numpy() for name, tensor in torch.load(tmp_path / "torch-state-dict.out").items()}
     copied = hpcai.load(tmp_path / "checkpoint.out").parameters
     for parameters in (trained.parameters, dict(np.load(tmp_path / "own.npz")), exported, copied):
-        fresh = Stateful(777)
+        fresh = built_like(net, 777)
         hpcai.torch.load(fresh, parameters)
         assert state_of(fresh) == state_of(net)
-    best = Stateful(778)
+    best = built_like(net, 778)
     hpcai.torch.load(best, hpcai.load(trained.best["checkpoint"]).parameters)
     assert (constants_of(best), int(best.calls)) == (constants_of(net), trained.best["step"])
 

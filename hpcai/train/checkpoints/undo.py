@@ -28,12 +28,16 @@ class FolderUndo:
         self._folders = resume.folders(options)
         self._existed: set[Path] = set()
         self._asides: dict[Path, Path] = {}
+        self._metrics: bytes | None = None
 
     def record(self) -> None:
         """Note what the folders hold. Call it on rank 0, which holds their locks, before the run writes. Raises: OSError."""
         self._existed = {path for path in self._outputs() if path.exists()}
         for folder in self._folders:
             self._asides[folder] = folder / naming.next_previous(path.name for path in _children(folder))
+        metrics = outputs.metrics_path(self._options)
+        if self._options.metrics_file and metrics.is_file():  # it is not moved aside, and a fresh run empties it
+            self._metrics = metrics.read_bytes()
 
     @contextlib.contextmanager
     def on_refusal(self, has_begun: Callable[[], bool]) -> Iterator[None]:
@@ -61,6 +65,8 @@ class FolderUndo:
                 path.unlink()
         for source, target in moves:
             source.rename(target)
+        if self._metrics is not None:
+            outputs.metrics_path(self._options).write_bytes(self._metrics)
         for aside in self._asides.values():
             if aside.exists():
                 for folder in (*_children(aside), aside):

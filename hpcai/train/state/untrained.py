@@ -22,7 +22,7 @@ from hpcai.checkpoint.format import CheckpointReader
 from hpcai.comm.communicator import Communicator
 from hpcai.core.text import name_list
 from hpcai.core.xp import Array
-from hpcai.nn.untrained import LOSS, NO_STATE, SERIALIZED, StateAccess, copied
+from hpcai.nn.untrained import LOSS, NO_STATE, SERIALIZED, StateAccess, copied, fits, own_settings
 from hpcai.reduce.verify import digest
 from hpcai.train.options.options import Options
 
@@ -160,8 +160,9 @@ class UntrainedState:
             stored = {name: array for name, array in stored.items() if not name.startswith(LOSS)}
             present = {name: array for name, array in present.items() if not name.startswith(LOSS)}
         taken = {name: array for name, array in stored.items() if name in names}
-        if not resumes:  # a mask, for example, has the size of the new context
-            taken = {name: array for name, array in taken.items() if name not in present or _fits(name, array, present[name])}
+        if not resumes:
+            for name in own_settings(self.access, taken):
+                del taken[name]
         if kept := [name for name in present if name not in taken]:
             _warn(f"{checkpoint.path} has no fitting values of {name_list(kept)}; the model keeps those of rank 0")
         if unused := [name for name in stored if name not in names]:
@@ -186,7 +187,7 @@ class UntrainedState:
         own = self.access.read(self.changing)
         shared = self._from_source(self.changing) if self._options.robust is None else self._medians(own)
         # A value with the shape of a rank's batch belongs to that rank.
-        self.access.write({name: array for name, array in shared.items() if name not in own or _fits(name, array, own[name])})
+        self.access.write({name: array for name, array in shared.items() if name not in own or fits(name, array, own[name])})
         if self._options.guard:
             self._resting = self._marks()
 
@@ -206,17 +207,13 @@ class UntrainedState:
         gathered = [bundle.unpack(packed) for packed in self._dp.allgather_object(bundle.pack(own))]
         medians = {}
         for name, array in own.items():
-            copies = [values[name] for values in gathered if name in values and _fits(name, values[name], array)]
+            copies = [values[name] for values in gathered if name in values and fits(name, values[name], array)]
             if name.endswith(SERIALIZED):
                 ((content, _),) = Counter(copy.tobytes() for copy in copies).most_common(1)
                 medians[name] = np.frombuffer(content, np.uint8)
             else:
                 medians[name] = np.sort(np.stack(copies), axis=0)[len(copies) // 2, ...]
         return medians
-
-
-def _fits(name: str, first: Array, second: Array) -> bool:
-    return name.endswith(SERIALIZED) or first.shape == second.shape
 
 
 def _digests(arrays: Mapping[str, Array]) -> dict[str, str]:

@@ -131,3 +131,13 @@ def test_text_is_sampled_although_the_weights_were_moved_aside(tmp_path):
     gpt = {"model": "gpt", "data": str(tmp_path / "text.txt"), "layers": 1, "width": 8, "heads": 1, "context": 8, "batch": 4}
     first = fit(tmp_path / "run", **gpt, steps=1)
     assert fit(tmp_path / "run", **gpt, weights=first.checkpoint, sample_bytes=3).summary["steps"] == 2
+
+
+def test_a_refused_run_leaves_a_metrics_file_of_another_name_as_it_was(tmp_path, monkeypatch):
+    metrics = tmp_path / "losses.jsonl"
+    fit(tmp_path / "run", metrics_file=str(metrics))
+    before = metrics.read_bytes()
+    monkeypatch.setattr(loop, "batch_of", raising(DataError("refused")))
+    with pytest.raises(DataError):
+        fit(tmp_path / "run", metrics_file=str(metrics))
+    assert metrics.read_bytes() == before != b""
