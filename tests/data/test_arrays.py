@@ -1,11 +1,14 @@
 from contextlib import nullcontext
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
 from hpcai.data import arrays, dataset
 from hpcai.data.arrays import require_scale
+from hpcai.data.options import DataOptions
 from hpcai.errors import DataError
+from tests.data.frame import Frame
 
 RNG = np.random.default_rng(0)
 X = RNG.normal(size=(12, 2, 3))
@@ -272,3 +275,23 @@ def test_integer_training_labels_with_fractional_test_labels_need_a_task():
     with pytest.raises(DataError, match="y_train alone would be classes, but with y_test it is a regression target; give --task"):
         load(**parts)
     assert load(**parts, task="regression").classes == 0
+
+
+def test_a_frame_of_numbers_is_a_table_only_if_its_cells_labels_or_options_need_one():
+    frame = Frame(a=X[:, 0, 0], b=X[:, 0, 1])
+    assert not arrays.is_table((frame, Y), DataOptions())
+    assert arrays.is_table((frame, Y), DataOptions(impute="mean"))
+    assert arrays.is_table((frame, X[:, 1]), DataOptions())
+    assert arrays.is_table((Frame(a=np.where(Y, Y, np.nan)), Y), DataOptions())
+    assert arrays.is_table((Frame(a=np.array(["u", "v"] * 6, object)), Y), DataOptions())
+
+
+def test_a_frame_is_read_as_the_earlier_run_read_it():
+    frame = Frame(id=np.arange(12), b=X[:, 0, 1])
+    assert not arrays.is_table((frame, Y), DataOptions(like={"label": None}))
+    assert arrays.is_table((frame[["b"]], Y), DataOptions(like={"columns": []}))
+
+
+def test_a_lazy_frame_is_answered_with_collect():
+    with pytest.raises(DataError, match=r"call its collect\(\) first"):
+        arrays.is_table((SimpleNamespace(collect=None), "y"), DataOptions())

@@ -150,3 +150,15 @@ def test_a_module_named_chat_is_still_the_users():
     assert sources.find(options.data) is None
     assert parser.parse(["--data", "chat:function"]).model == "mlp"
     assert parser.parse(["--data", "chat:function.jsonl"]).model == "gpt"
+
+
+def test_a_json_list_is_answered_with_the_command_that_converts_it(tmp_path):
+    with pytest.raises(DataError, match=r"got a JSON list; convert it: jq -c '\.\[\]' .*chat.jsonl"):
+        conversations.load(write(tmp_path, [pair(0), pair(1)]), 70)
+
+
+def test_a_line_beyond_the_limit_is_named(tmp_path, monkeypatch):
+    limit = len(json.dumps(pair(0)))
+    monkeypatch.setattr("hpcai.data.chat_lines.MAX_LINE_BYTES", limit)
+    with pytest.raises(DataError, match=f"line 2: expected at most {limit} bytes, got {limit + 1}"):
+        conversations.load(write(tmp_path, pair(0), pair(1)), 70)

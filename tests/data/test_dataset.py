@@ -5,6 +5,7 @@ import pytest
 
 from hpcai.data import dataset
 from hpcai.data.dataset import Dataset, batch_into, take, windows
+from hpcai.errors import DataError
 from tests.guarded import assert_checked
 
 X = np.arange(40, dtype=np.uint8).reshape(10, 4)
@@ -84,3 +85,16 @@ def test_the_score_of_a_constant_predictor():
     assert dataset.constant_score(classes) == 0.25
     numbers = dataset.Dataset("r", x, np.array([[0.0], [1], [2], [3]]), x[:2], np.array([[1.5], [3.5]]), (1,), 0)
     assert dataset.constant_score(numbers) == 2.0
+
+
+@pytest.mark.parametrize(
+    "target, classes, words",
+    [
+        (np.zeros(2, np.int64), 0, "no attribute classes"),
+        (np.zeros(2), 3, r"targets of float64 of shape \(2,\); expected whole numbers from 0 to below the 3 classes"),
+        (np.eye(2, 3, dtype=np.int64), 3, r"targets of int64 of shape \(2, 3\)"),
+    ],
+)
+def test_targets_of_objects_must_suit_their_classes(target, classes, words):
+    with pytest.raises(DataError, match=words):
+        dataset.check_batch(np.zeros((2, 4)), target, (4,), classes)

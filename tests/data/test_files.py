@@ -1,10 +1,12 @@
 import bz2
+import errno
 import gzip
 import io
 import lzma
 import os
 import socket
 import struct
+import sys
 import zipfile
 import zlib
 
@@ -161,3 +163,19 @@ def test_only_large_files_have_a_limit_of_expansion(tmp_path, monkeypatch):
     path.write_bytes(gzip.compress(b"0" * ((1 << 20) + 70_000)))
     with pytest.raises(DataError, match="expands to more than 200 times its size"):
         files.read_bytes(path, 1 << 30)
+
+
+@pytest.mark.parametrize(
+    "error, words", [(MemoryError(), "does not fit into memory"), (OSError(errno.EIO, "Bad disk"), "cannot be read: Bad disk")]
+)
+def test_a_failure_while_reading_names_the_file(tmp_path, error, words):
+    (tmp_path / "a.csv").write_bytes(TEXT)
+    with pytest.raises(DataError, match=f"a.csv {words}"), files.opened(tmp_path / "a.csv"):
+        raise error
+
+
+def test_a_python_without_a_decompressor_says_so(tmp_path, monkeypatch):
+    (tmp_path / "a.xz").write_bytes(lzma.compress(b"a,b\n"))
+    monkeypatch.setitem(sys.modules, "lzma", None)
+    with pytest.raises(DataError, match="which this Python was built without; decompress it first"):
+        files.read_bytes(tmp_path / "a.xz")

@@ -1,7 +1,7 @@
 import numpy as np
 import pytest
 
-from hpcai.data.fingerprint import changed, contents
+from hpcai.data.fingerprint import as_checkpoint_read, changed, contents
 from hpcai.data.sources import digits
 
 DIGITS = digits()
@@ -63,3 +63,26 @@ def test_a_forged_fingerprint_counts_as_changed():
     assert changed({**contents(DIGITS), "values a sample": "?", "classes": None}, contents(DIGITS)) == (
         "no classes (now 10), no values a sample (now 8 x 8)"
     )
+
+
+def test_other_sample_weights_are_a_change():
+    weights = np.linspace(0.5, 1.5, len(DIGITS.x_train))
+    weighted = contents(DIGITS._replace(sample_weights=weights))
+    assert changed(weighted, contents(DIGITS._replace(sample_weights=weights.copy()))) == ""
+    assert changed(weighted, contents(DIGITS._replace(sample_weights=2 - weights))) == "other sample weights"
+    assert changed(weighted, contents(DIGITS)) == "other sample weights"
+
+
+def test_classes_that_a_checkpoint_read_as_numbers_keep_its_order():
+    y = np.arange(4)
+    data = DIGITS._replace(y_train=y, y_test=y[::-1], classes=4, encoding={"label": {"values": ["01", "1", "10", "2"]}})
+    read = as_checkpoint_read(data, {"encoding": {"label": {"values": [1, 2, 10]}}})
+    assert (read.y_train.tolist(), read.y_test.tolist()) == ([0, 0, 2, 1], [1, 2, 0, 0])
+    assert (read.classes, read.encoding["label"]["values"]) == (3, [1, 2, 10])
+    assert as_checkpoint_read(data, {"encoding": {"label": {"values": [1, 2, 11]}}}) is data
+
+
+def test_bytes_keep_the_scale_of_a_checkpoint():
+    read = as_checkpoint_read(DIGITS, {"inputs": {"scale": 2 / 255, "shift": DIGITS.shift}})
+    assert read.scale == 2 / 255
+    assert read.notes[-1].endswith("from 0 to 255, as in the run that goes on")

@@ -86,13 +86,18 @@ def test_damaged_idx_files_are_named(small_mnist, spoil, words):
 
 
 @pytest.mark.parametrize(
-    "spoil", [lambda raw: raw[:-20], lambda raw: b"no gzip at all", lambda raw: raw[:40] + b"\xff" * 30 + raw[70:]]
+    "spoil, words",
+    [
+        (lambda raw: raw[:-20], "damaged or truncated"),
+        (lambda raw: b"no gzip at all", "not an IDX file"),
+        (lambda raw: raw[:40] + b"\xff" * 30 + raw[70:], "damaged or truncated"),
+    ],
 )
-def test_damaged_gz_files_are_named(small_mnist, spoil):
+def test_damaged_gz_files_are_named(small_mnist, spoil, words):
     folder, _ = small_mnist
     path = folder / f"{idx._FILES[0]}.gz"
     path.write_bytes(spoil(path.read_bytes()))
-    with pytest.raises(DataError, match="train-images.*(truncated|damaged|not an IDX file)"):
+    with pytest.raises(DataError, match=f"train-images.*{words}"):
         sources.load("mnist", folder)
 
 
@@ -142,3 +147,9 @@ def test_all_places_where_files_were_looked_for_are_named(tmp_path):
         idx.files("mnist", tmp_path)
     with pytest.raises(DataError, match=rf"no .*\[\.gz\] in {idx.DEBIAN / 'mnist'}\."):
         idx.files("mnist", None)
+
+
+def test_load_searches_a_folder_given_in_either_way(small_mnist):
+    folder, arrays = small_mnist
+    for data in (idx.load("mnist", folder), idx.load("mnist", folder=folder)):
+        assert (data.y_test == arrays[3]).all()

@@ -177,3 +177,15 @@ def test_columns_do_not_disturb_each_other_and_are_described():
     assert scale.described(1)["exponent"] < -1000
     alone = preprocessing.fit_scale(both[:, :1]).apply(both[:, :1])
     np.testing.assert_allclose(scale.apply(both)[:, :1], alone, rtol=1e-12)
+
+
+def test_labels_of_another_kind_or_number_than_in_training_are_refused():
+    with pytest.raises(DataError, match="labels are <U1, but those of training were int64"):
+        encoded(np.array(["1"]), {"kind": "classes", "values": [0, 1]})
+    column = {"kind": "number", "mean": 0.0, "deviation": 1.0}
+    with pytest.raises(DataError, match="expected 2 labels for each row, got 3 in all"):
+        encoded(np.zeros(3), {"kind": "numbers", "columns": [column, column]})
+
+
+def test_regression_without_an_encoding_gives_the_scores():
+    assert decoded(np.array([[0.5, -2.0]]), 0, None).tolist() == [[0.5, -2.0]]

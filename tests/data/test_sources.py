@@ -94,3 +94,15 @@ def test_only_the_table_of_sources_names_a_source():
     """So a new source needs only its reader and its row."""
     modules = structure.parse(Path(sources.__file__).parents[1])
     assert [name for name, tree in modules.items() if structure.mentions(tree, "svmlight")] == ["hpcai.data.sources"]
+
+
+def test_a_path_in_the_environment_that_is_no_folder_is_refused(tmp_path, monkeypatch):
+    monkeypatch.setenv("HPCAI_DATA", str(tmp_path / "t.csv"))
+    with pytest.raises(UsageError, match="which is no folder; expected a folder, or a data set as in csv:.*t.csv"):
+        sources.read_environment()
+
+
+def test_a_bare_url_is_a_source_of_files_that_only_training_reads(tmp_path):
+    assert sources.with_kind(f"file://{tmp_path}") == f"data-files:file://{tmp_path}"
+    with pytest.raises(UsageError, match="only training reads such a folder; for a program see hpcai.data.loader"):
+        sources.load(f"data-files:{tmp_path}")

@@ -154,3 +154,13 @@ def test_files_without_samples_and_endless_lines_are_refused(tmp_path, monkeypat
     written(tmp_path / "a.svm", ["1 2:3", "1" + " 2:3" * 2000])
     with pytest.raises(DataError, match="line 2 is longer than 1,000 bytes"):
         sources.load(f"svmlight:{tmp_path / 'a.svm'}")
+
+
+def test_a_last_line_without_an_end_may_reach_into_a_further_block(tmp_path, monkeypatch):
+    lines = [f"{i % 2} {i + 1}:0.5" for i in range(9)] + ["1 3:0.25 4:0.75"]
+    path = tmp_path / "a.svm"
+    path.write_text("\n".join(lines))
+    whole = [rows(side) for side in sources.load(f"svmlight:{path}").samples[:2]]
+    monkeypatch.setattr(svmlight, "BLOCK_BYTES", path.stat().st_size - 3)
+    assert [rows(side) for side in sources.load(f"svmlight:{path}").samples[:2]] == whole
+    assert (1, {3: 0.25, 4: 0.75}) in whole[0] + whole[1]

@@ -1,6 +1,7 @@
 import bz2
 import gzip
 import lzma
+import sys
 import tracemalloc
 import zipfile
 
@@ -9,7 +10,7 @@ import pytest
 
 from hpcai.data import dataset, sources, text
 from hpcai.data.text import Tokens
-from hpcai.errors import DataError
+from hpcai.errors import DataError, UsageError
 
 TEXT = ("To be, or not to be: that is the question.\n" * 40 + "Être ou ne pas être\n").encode()
 
@@ -105,3 +106,16 @@ def test_the_commonest_byte_is_found_without_a_copy_of_the_text():
     most = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()
     assert most < 2 * 8 * dataset._COUNT_STEP
+
+
+def test_the_test_text_of_a_tokenizer_begins_with_a_whole_character():
+    content = np.frombuffer(("a" * 35 + "😀b").encode(), np.uint8)
+    assert text.first_test_byte(content, text.BYTES) == 36
+    assert text.first_test_byte(content, text.BYTES._replace(size=300)) == 39
+
+
+def test_a_tokenizer_needs_its_package(tmp_path, monkeypatch):
+    (tmp_path / "tokenizer.json").write_text("{}")
+    monkeypatch.setitem(sys.modules, "tokenizers", None)
+    with pytest.raises(UsageError, match="tokenizer.json needs the package tokenizers: pip install"):
+        text.of_file(tmp_path / "tokenizer.json")

@@ -4,6 +4,7 @@ import gzip
 import io
 import json
 import struct
+import tarfile
 
 import numpy as np
 import pyarrow as pa
@@ -12,6 +13,7 @@ import pytest
 
 import hpcai
 from hpcai.comm import threads
+from hpcai.data.loading import media
 from hpcai.data.loading.formats import format, json_lines, webdataset
 from hpcai.errors import DataError, UsageError
 from tests.data.loading import files
@@ -242,9 +244,9 @@ def test_sounds(tmp_path):
 def test_broken_images_are_counted_over_all_ranks(tmp_path):
     pytest.importorskip("PIL")
     files.photos(tmp_path)
-    (tmp_path / "cat/002.png").write_bytes(b"")
+    (tmp_path / "cat/002.png").write_bytes(b"<html>404</html>")
     (tmp_path / "dog/007.png").write_bytes(files.png(files.picture(7))[:60])
-    with pytest.raises(DataError, match="cat/002.png is broken: expected an image"):
+    with pytest.raises(DataError, match="cat/002.png is broken: expected an image .* got 16 other bytes"):
         files.whole(tmp_path)
 
     def program(comm):
@@ -419,3 +421,288 @@ def test_a_column_that_one_shard_lacks_is_missing_there_or_refused(tmp_path):
     assert files.whole(tmp_path / "*.tar", ignore=["cls"])["txt"].tolist() == ["x", None]
     with pytest.raises(DataError, match="1.tar: expected a column 'cls'"):
         files.whole(tmp_path / "*.tar")
+
+
+@pytest.mark.parametrize("length, words", [(0, "expected an image .* got 0 other bytes"), (60, ".*truncated")])
+def test_an_empty_image_and_one_with_cut_pixels_are_named(tmp_path, length, words):
+    pytest.importorskip("PIL")
+    files.photos(tmp_path, 2)
+    (tmp_path / "dog/001.png").write_bytes(files.png(files.picture(1))[:length])
+    with pytest.raises(DataError, match=f"dog/001.png is broken: {words}"):
+        files.whole(tmp_path)
+    with pytest.warns(UserWarning, match="skipped 1 of 2 samples"):
+        assert np.array_equal(files.whole(tmp_path, skip_broken=True)["image"], [files.picture(0)])
+
+
+def test_a_file_that_is_no_sound_is_named_and_can_be_skipped(tmp_path):
+    soundfile = pytest.importorskip("soundfile")
+    soundfile.write(tmp_path / "a.wav", np.full(10, 0.5), 8000)
+    (tmp_path / "b.wav").write_bytes((tmp_path / "a.wav").read_bytes()[:30])
+    with pytest.raises(DataError, match="b.wav is broken: expected a sound that soundfile reads"):
+        files.whole(tmp_path)
+    with pytest.warns(UserWarning, match="skipped 1 of 2 samples"):
+        assert files.whole(tmp_path, skip_broken=True)["sound"].tolist() == [[0.5] * 10]
+
+
+@pytest.mark.parametrize("kind", ["image", "sound"])
+def test_a_sample_may_decode_to_the_most_values_and_no_more(tmp_path, monkeypatch, kind):
+    library = pytest.importorskip("PIL" if kind == "image" else "soundfile")
+    if kind == "image":
+        (tmp_path / "a.png").write_bytes(files.png(files.picture(0, (4, 5, 3))))
+    else:
+        library.write(tmp_path / "a.wav", np.zeros((30, 2)), 8000)
+    monkeypatch.setattr(media, "MAX_VALUES", 60)
+    assert files.whole(tmp_path)[kind].size == 60
+    monkeypatch.setattr(media, "MAX_VALUES", 59)
+    with pytest.raises(DataError, match="is broken: expected at most 59 values in a sample, got 60"):
+        files.whole(tmp_path)
+
+
+@pytest.mark.parametrize("name, kind, package", [("a.png", "image", "Pillow"), ("a.wav", "sound", "soundfile")])
+def test_a_missing_decoder_is_named_and_only_its_column_needs_it(tmp_path, monkeypatch, name, kind, package):
+    monkeypatch.setattr(media, "find_spec", lambda module: None)
+    (tmp_path / name).write_bytes(b"never decoded")
+    with pytest.raises(UsageError, match=f"the {kind}s of column '{kind}' need the package {package}: pip install {package}"):
+        files.alone(tmp_path)
+    assert files.whole(tmp_path, columns=["file"])["file"].tolist() == [name]
+
+
+def test_an_image_beside_the_folders_of_classes_has_no_label(tmp_path):
+    pytest.importorskip("PIL")
+    files.photos(tmp_path, 2)
+    (tmp_path / "stray.png").write_bytes(files.png(files.picture(2)))
+    with pytest.raises(DataError, match="stray.png: expected each file in the folder of its class"):
+        files.whole(tmp_path)
+    assert np.array_equal(files.whole(tmp_path, ignore=["label"])["image"], [files.picture(i) for i in range(3)])
+
+
+def test_an_image_named_test_marks_no_split(tmp_path):
+    pytest.importorskip("PIL")
+    for i in range(2):
+        (tmp_path / f"test_{i}.png").write_bytes(files.png(files.picture(i)))
+    assert files.alone(tmp_path).samples == 2
+    with pytest.raises(DataError, match="expected files or a folder named test, got no splits"):
+        files.alone(tmp_path, split="test")
+
+
+def test_an_absent_split_is_answered_with_the_present_ones(tmp_path):
+    for name in ("train", "test"):
+        pq.write_table(files.table([1]), tmp_path / f"{name}.parquet")
+    with pytest.raises(DataError, match="expected files or a folder named validation, got test, train"):
+        files.alone(tmp_path, split="validation")
+
+
+@pytest.mark.parametrize("numbers", ["{3..2}", "{0..1000000}"])
+def test_a_range_of_names_rises_and_has_at_most_a_million(tmp_path, numbers):
+    with pytest.raises(UsageError, match="expected a range of 1 to 1,000,000 rising numbers"):
+        files.alone(f"{tmp_path}/a-{numbers}.tar")
+
+
+def test_nested_lists_are_arrays_only_if_they_are_rectangular(tmp_path):
+    cubes = np.arange(12, dtype=np.int16).reshape(2, 2, 3)
+    columns = {
+        "fixed": pa.array(cubes.tolist(), pa.list_(pa.list_(pa.int16(), 3), 2)),
+        "ragged": [[[1], [2, 3]], [[4], [5]]],
+    }
+    write_ipc(tmp_path / "a.arrow", pa.table(columns))
+    batch = files.whole(tmp_path)
+    np.testing.assert_array_equal(batch["fixed"], cubes, strict=True)
+    assert batch["ragged"][0] == [[1], [2, 3]]
+    assert batch["ragged"][1].tolist() == [[4], [5]]
+
+
+def test_an_extension_type_gives_the_values_that_it_stores(tmp_path):
+    ids = [bytes(range(16)), bytes(16)]
+    write_ipc(tmp_path / "a.arrow", pa.table({"id": pa.array(ids, pa.binary(16)).cast(pa.uuid())}))
+    assert files.whole(tmp_path)["id"].tolist() == ids
+
+
+def test_a_shard_without_any_value_in_a_column_gives_nan_and_nat(tmp_path):
+    pq.write_table(pa.table({"a": [1.5], "when": pa.array([7], pa.timestamp("ms"))}), tmp_path / "0.parquet")
+    pq.write_table(pa.table({"a": [None, None], "when": [None, None]}), tmp_path / "1.parquet")
+    batch = files.whole(tmp_path)
+    np.testing.assert_array_equal(batch["a"], [1.5, np.nan, np.nan])
+    np.testing.assert_array_equal(batch["when"], np.array([7, "NaT", "NaT"], "datetime64[ms]"))
+
+
+def test_shards_may_hold_other_objects_in_one_column(tmp_path):
+    pq.write_table(pa.table({"a": [[[1, 2]]]}), tmp_path / "0.parquet")
+    pq.write_table(pa.table({"a": [{"b": "x"}]}), tmp_path / "1.parquet")
+    assert files.whole(tmp_path)["a"].tolist() == [[[1, 2]], {"b": "x"}]
+
+
+@pytest.mark.parametrize("other", [pa.bool_(), pa.timestamp("ms"), pa.uint64()])
+def test_integers_are_not_merged_with_a_type_that_would_change_them(tmp_path, other):
+    pq.write_table(pa.table({"a": [1]}), tmp_path / "0.parquet")
+    pq.write_table(pa.table({"a": pa.array([1]).cast(other)}), tmp_path / "1.parquet")
+    with pytest.raises(DataError, match=r"column 'a': expected int64, as in .*0.parquet, got .* in .*1.parquet"):
+        files.whole(tmp_path)
+
+
+@pytest.mark.parametrize("name", ["a.parquet", "file.arrow"])
+def test_two_columns_of_one_name_are_refused(tmp_path, name):
+    WRITERS[name](tmp_path / name, pa.table([[1], [2], [3]], ["a", "b", "b"]))
+    with pytest.raises(DataError, match="two columns have the name 'b'"):
+        files.whole(tmp_path)
+
+
+def test_a_source_without_columns_is_refused(tmp_path):
+    (tmp_path / "a.jsonl").write_text("{}\n{}\n")
+    with pytest.raises(DataError, match="expected at least one column, got none"):
+        files.whole(tmp_path)
+
+
+def test_a_json_line_may_be_longer_than_a_block_but_not_than_half_of_the_memory(tmp_path):
+    texts = ["a", "b" * 40_000, "c"]
+    (tmp_path / "a.jsonl").write_text("".join(json.dumps({"text": text}) + "\n" for text in texts))
+    assert files.whole(tmp_path)["text"].tolist() == texts
+    with pytest.raises(DataError, match="expected an object on each line, got a line of more than"):
+        files.whole(tmp_path, memory=1 << 16)
+
+
+def test_json_values_that_arrow_would_change_stay_as_written(tmp_path):
+    columns = {"huge": [2**64 + 1, 1], "day": ["2020-01-02", "2020-01-03"], "days": [["2020-01-02"], ["2020-01-03"]]}
+    for name, values in columns.items():
+        (tmp_path / "a.jsonl").write_text("".join(json.dumps({name: value}) + "\n" for value in values))
+        assert files.whole(tmp_path)[name].tolist() == values
+
+
+def test_the_last_value_of_a_repeated_json_key_counts(tmp_path):
+    (tmp_path / "a.jsonl").write_text('{"a": 1, "a": 2}\n{"a": 3}\n')
+    assert files.whole(tmp_path)["a"].tolist() == [2, 3]
+
+
+@pytest.mark.parametrize("is_random", [False, True])
+def test_a_compressed_file_beyond_half_of_the_memory_is_refused(tmp_path, is_random):
+    text = np.random.default_rng(0).bytes(40_000).hex() if is_random else "a" * 40_000
+    (tmp_path / "a.jsonl.gz").write_bytes(gzip.compress(json.dumps({"text": text}).encode()))
+    with pytest.raises(DataError, match="in a compressed file, which is read at once, got more; unpack the file"):
+        files.whole(tmp_path, memory=1 << 16, skip_broken=True)
+    assert files.whole(tmp_path)["text"].tolist() == [text]
+
+
+def test_a_file_whose_samples_change_after_the_scan_is_named(tmp_path):
+    (tmp_path / "a.jsonl").write_text('{"a":1}\n{"a":2}\n')
+    loader = files.alone(tmp_path, cache=False)
+    (tmp_path / "a.jsonl").write_text('{"a":123456789}\n')
+    with pytest.raises(DataError, match="expected 2 samples, as at the start, got 1"):
+        next(iter(loader))
+
+
+def test_a_file_that_shrinks_after_the_scan_is_named(tmp_path, monkeypatch):
+    monkeypatch.setattr("hpcai.data.loading.storage.FIRST_PAUSE_S", 0.001)
+    (tmp_path / "a.jsonl").write_text('{"a":1}\n{"a":2}\n')
+    loader = files.alone(tmp_path, cache=False)
+    (tmp_path / "a.jsonl").write_text('{"a":1}\n')
+    with pytest.raises(DataError, match="a.jsonl.*expected 16 bytes from byte 0 on, got 8"):
+        next(iter(loader))
+
+
+def test_mds_has_plain_pixels_and_arrays_of_a_stated_dtype(tmp_path):
+    pytest.importorskip("PIL")
+    grey = files.picture(0, (2, 3))
+    image = struct.pack("<3I", 3, 2, 1) + b"L" + grey.tobytes()
+    matrix = bytes([2 << 2 | 1]) + struct.pack("<2H", 1, 2) + struct.pack("<2f", 0.5, -1)
+    files.mds(tmp_path, {"image": ("pil", None), "x": ("ndarray:float32", None)}, [[[image, matrix]]])
+    batch = files.whole(tmp_path)
+    np.testing.assert_array_equal(batch["image"][0], np.stack([grey] * 3, -1), strict=True)
+    np.testing.assert_array_equal(batch["x"][0], np.array([[0.5, -1]], np.float32), strict=True)
+    np.testing.assert_array_equal(files.whole(tmp_path, image_mode=None)["image"][0], grey, strict=True)
+
+
+@pytest.mark.parametrize(
+    "change, words",
+    [
+        ({"raw_data": {}}, "index.json: expected the index of MDS shards"),
+        ({"samples": 1000}, "expected fewer samples in 22 bytes, got 1,000"),
+        ({"column_sizes": [4]}, "expected a sample of 8 bytes at byte 14, got 4"),
+    ],
+)
+def test_an_mds_index_that_does_not_describe_its_shard_is_refused(tmp_path, change, words):
+    files.mds(tmp_path, {"id": ("int", 8)}, [[[bytes(8)]]])
+    index = json.loads((tmp_path / "index.json").read_text())
+    index["shards"][0] |= change
+    (tmp_path / "index.json").write_text(json.dumps(index))
+    with pytest.raises(DataError, match=words):
+        files.whole(tmp_path)
+
+
+def test_an_mds_shard_needs_its_index(tmp_path):
+    files.mds(tmp_path, {"id": ("int", 8)}, [[[bytes(8)]]])
+    with pytest.raises(DataError, match="expected index.json beside the MDS shards; name the whole folder"):
+        files.whole(tmp_path / "shard.00000.mds")
+
+
+def test_an_npy_file_that_is_no_wanted_column_is_not_read(tmp_path):
+    np.save(tmp_path / "x", np.arange(3))
+    (tmp_path / "y.npy").write_bytes(npy(np.arange(3))[:-1])
+    with pytest.raises(DataError, match=r"expected 152 bytes for the shape \(3,\), got 151"):
+        files.whole(tmp_path)
+    for options in ({"columns": ["x"]}, {"ignore": ["y"]}):
+        batch = files.whole(tmp_path, **options)
+        assert ([*batch], batch["x"].tolist()) == (["x"], [0, 1, 2])
+
+
+@pytest.mark.parametrize(
+    "name, content, words",
+    [
+        ("a.npy", npy(np.zeros(9)), r"expected one row of whole numbers as tokens, got float64 of shape \(9,\)"),
+        ("a.npy", npy(np.zeros((9, 2), np.uint8)), r"got uint8 of shape \(9, 2\)"),
+        ("a.bin", bytes(19), "expected 20 bytes for 10 tokens of uint16, got 19"),
+        (
+            "a.bin",
+            struct.pack("<3i", 20240801, 1, 9).ljust(1056, b"\0"),
+            "expected 1,060 bytes for 9 tokens of uint32, got 1,056",
+        ),
+    ],
+    ids=["floats", "rows", "half a token", "cut"],
+)
+def test_files_that_are_no_row_of_tokens_are_refused(tmp_path, name, content, words):
+    (tmp_path / name).write_bytes(content)
+    with pytest.raises(DataError, match=words):
+        files.whole(tmp_path, context=2, token_dtype="uint16")
+
+
+def test_members_of_a_tar_that_are_no_samples_are_left_out(tmp_path):
+    files.tar(tmp_path / "0.tar", [("README", b"x")])
+    names = ("LICENSE", "0.txt", "._0.txt", "__MACOSX/0.txt", "1.txt")
+    files.tar(tmp_path / "1.tar", [(name, name.encode()) for name in names])
+    assert files.whole(tmp_path)["txt"].tolist() == ["0.txt", "1.txt"]
+
+
+@pytest.mark.parametrize(
+    "names, words",
+    [(("0.txt", "0.TXT"), "expected each file once, got 0.TXT twice"), (("0.cls", "0.txt", "1.txt"), "expected a file 1.cls")],
+)
+def test_a_sample_of_a_tar_has_each_file_once_and_its_class(tmp_path, names, words):
+    files.tar(tmp_path / "a.tar", [(name, b"1") for name in names])
+    with pytest.raises(DataError, match=words):
+        files.whole(tmp_path)
+
+
+def test_a_link_in_a_tar_is_not_read_as_an_empty_file(tmp_path):
+    files.tar(tmp_path / "a.tar", [("0.txt", b"x")])
+    link = tarfile.TarInfo("1.txt")
+    link.type = tarfile.LNKTYPE
+    link.linkname = "0.txt"
+    with tarfile.open(tmp_path / "a.tar", "a") as archive:
+        archive.addfile(link)
+    with pytest.raises(DataError, match="expected a plain file at 1.txt, got a link"):
+        files.whole(tmp_path)
+
+
+def test_a_sample_of_a_tar_may_lack_its_image(tmp_path):
+    pytest.importorskip("PIL")
+    files.tar(tmp_path / "a.tar", [("0.png", files.png(files.picture(0))), ("0.txt", b"a"), ("1.txt", b"b")])
+    first, second = files.whole(tmp_path)["png"]
+    assert np.array_equal(first, files.picture(0))
+    assert second is None
+
+
+def test_an_mds_offset_beyond_the_file_is_damage(tmp_path):
+    files.mds(tmp_path, {"id": ("int", 8)}, [[[bytes(8)]]])
+    raw = bytearray((tmp_path / "shard.00000.mds").read_bytes())
+    struct.pack_into("<I", raw, 8, 23)
+    (tmp_path / "shard.00000.mds").write_bytes(raw)
+    with pytest.raises(DataError, match="is broken: expected bytes 14 to 23, but the file has 22"):
+        files.whole(tmp_path)

@@ -261,3 +261,32 @@ def test_an_empty_share_has_the_form_of_the_others(tmp_path):
     pq.write_table(pa.table({"pair": [[1, 2]] * 5}), tmp_path / "a.parquet")
     shapes = threads.run(2, lambda comm: [share["pair"].shape for share in hpcai.data.loader(tmp_path, 4, comm)])
     assert shapes == [[(2, 2), (0, 2)], [(2, 2), (1, 2)]]
+
+
+def test_a_loader_prints_its_samples_and_its_position(source):
+    loader = files.alone(source, 30, cache=False)
+    batches = iter(loader)
+    next(batches)
+    assert ": 100 samples, " in repr(loader)
+    assert repr(loader).endswith("streamed, epoch 0, position 30>")
+    batches.close()
+
+
+def test_set_epoch_within_a_loop_ends_it_and_skips_no_epoch(source):
+    loader = files.alone(source, 30, seed=5)
+    batches = iter(loader)
+    next(batches)
+    loader.set_epoch(3)
+    assert [*batches] == []
+    assert ids(loader) == [sharding.global_batch(100, 30, 5, step).tolist() for step in range(12, 16)]
+
+
+@pytest.mark.parametrize("rows, words", [(100, "in a few blocks; allow more memory"), (50, "on one rank; allow more memory")])
+def test_samples_far_larger_than_their_file_states_are_refused(tmp_path, rows, words):
+    """A dictionary stores the long text once, and the loader estimates sizes from other blocks."""
+    ordinary = pa.table({"texts": [["y" * 32_000]]})
+    for number in range(9):
+        pq.write_table(ordinary, tmp_path / f"{number}.parquet")
+    pq.write_table(pa.table({"texts": [["x" * 30_000]] * rows}), tmp_path / "1.parquet")
+    with pytest.raises(DataError, match=f"expected samples that take about as much memory as their .*{words}"):
+        files.whole(tmp_path, memory=450_000)

@@ -12,6 +12,7 @@ import hpcai
 from hpcai.comm import threads
 from hpcai.data import transforms
 from hpcai.data.__main__ import main
+from hpcai.data.loading import training
 from hpcai.errors import CheckpointError, DataError, UsageError
 from hpcai.train.setup import data as setup
 from tests.data.loading import files
@@ -75,7 +76,7 @@ def test_loaders_with_transforms_train_alike_on_any_ranks_and_skip_broken_images
     files.photos(tmp_path / "test", 3, ("dog",))
     (tmp_path / "test/cat").mkdir()
     (tmp_path / "test/cat/0.png").write_bytes(files.png(files.picture(0)))
-    (tmp_path / "train/cat/004.png").write_bytes(b"")
+    (tmp_path / "train/cat/004.png").write_bytes(files.png(files.picture(4))[:60])  # its header is intact
 
     def loaders(comm):
         steps = [transforms.center_crop(4), transforms.flip()]
@@ -274,3 +275,149 @@ def test_texts_become_token_files_that_a_language_model_learns(tmp_path):
     assert command(1, "tokenizer", tmp_path / "a.txt", "--vocab-size", 290, "--output", tmp_path / "other.json") == 0
     with pytest.raises(UsageError, match="expected the vocabulary of .*tokens/tokenizer.json, got another"):
         fit(1, f"token-files:{tmp_path}/tokens", tmp_path / "3", None, hidden=None, tokenizer=str(tmp_path / "other.json"))
+
+
+def vectors(*rows, dtype=np.float32):
+    return [np.array(row, dtype) for row in rows]
+
+
+@pytest.mark.parametrize(
+    "train, test, words",
+    [
+        ({"a": vectors([1], [1, 2])}, {}, r"column 'a': expected samples of one shape, got \(1,\), \(2,\)"),
+        ({}, {"a": vectors([1], [2])}, r"test.parquet, sample 0: .*like the first, float32 of shape \(2,\), got .*\(1,\)"),
+        ({}, {"a": vectors([1, 2], [3, 4], dtype=np.uint8)}, r"like the first, float32 of shape \(2,\), got uint8"),
+        ({"label": [[0, 1], [1, 0]]}, {}, r"column 'label': expected one class for each sample, got int64 of shape \(2,\)"),
+        ({"label": ["x", None]}, {}, "expected a class for each sample in column 'label', got a missing one"),
+        ({}, {"label": ["x", "y"]}, "expected classes of one kind for training and testing, got names and numbers"),
+    ],
+)
+def test_samples_and_labels_of_another_form_are_refused(tmp_path, train, test, words):
+    columns = {"a": vectors([1, 2], [3, 4]), "label": [0, 1]} | train
+    with pytest.raises(DataError, match=words):
+        fit(1, tables(tmp_path / "set", columns, test), tmp_path / "run")
+
+
+@pytest.mark.parametrize("absent", ["a", "label"])
+def test_a_column_that_the_test_files_lack_is_named(tmp_path, absent):
+    columns = {"a": [0.5, 1.0], "b": [1.0, 0.0], "label": [0.5, 1.5]}
+    source = tables(tmp_path / "set", columns)
+    pq.write_table(pa.table(columns).drop_columns(absent), tmp_path / "set/test.parquet")
+    with pytest.raises(DataError, match=f"expected a column '{absent}', as the training data have"):
+        fit(1, source, tmp_path / "run")
+
+
+def test_texts_are_no_targets_of_regression_and_bytes_no_classes(tmp_path):
+    with pytest.raises(DataError, match="column 'label': expected numbers to predict, got object"):
+        fit(1, tables(tmp_path / "texts", {"a": [0.5, 1.0], "label": ["x", "y"]}), tmp_path / "run", task="regression")
+    with pytest.raises(UsageError, match="expected classes as numbers or texts in a column 'label'"):
+        fit(1, tables(tmp_path / "bytes", {"a": [0.5, 1.0], "label": [b"x", b"y"]}), tmp_path / "run")
+
+
+def test_complex_inputs_do_not_lose_their_imaginary_part(tmp_path):
+    for side in ("train", "test"):
+        np.save(tmp_path / f"{side}_x", np.full((2, 2), 1j))
+        np.save(tmp_path / f"{side}_y", np.arange(2))
+    with pytest.raises(DataError, match="column 'x': expected real numbers, got complex128"):
+        fit(1, str(tmp_path), tmp_path / "run")
+
+
+def test_a_label_beyond_the_stated_classes_is_named(tmp_path):
+    notes = {"huggingface": json.dumps({"info": {"features": {"label": {"_type": "ClassLabel", "names": ["no", "yes"]}}}})}
+    for side, labels in (("train", [0, 1]), ("test", [-1, 1])):
+        pq.write_table(pa.table({"a": [0.5, 1.0], "label": labels}, metadata=notes), tmp_path / f"{side}.parquet")
+    with pytest.raises(DataError, match="test.parquet, sample 0: column 'label': expected a class of the files, got -1"):
+        fit(1, str(tmp_path), tmp_path / "run")
+
+
+def test_classes_from_files_have_a_limit(tmp_path, monkeypatch):
+    source = tables(tmp_path / "set", {"a": [0.5, 1.0, 2.0], "label": [5, 6, 7]})
+    loaders = [files.alone(source, split=split) for split in ("train", "test")]
+    wishes = training.TrainingWishes("set", np.float32)
+    monkeypatch.setattr(training, "MAX_CLASSES", 3)
+    assert training.dataset_of(loaders, wishes).classes == 3
+    monkeypatch.setattr(training, "MAX_CLASSES", 2)
+    with pytest.raises(DataError, match="got more than 2 classes; for numbers give --task regression"):
+        training.dataset_of(loaders, wishes)
+
+
+def byte_tokenizer(folder):
+    """Write a tokenizer.json of 256 tokens, none of them special, and return it."""
+    tokenizers = pytest.importorskip("tokenizers")
+    alphabet = sorted(tokenizers.pre_tokenizers.ByteLevel.alphabet())
+    tokenizer = tokenizers.Tokenizer(tokenizers.models.BPE({letter: i for i, letter in enumerate(alphabet)}, []))
+    tokenizer.pre_tokenizer = tokenizers.pre_tokenizers.ByteLevel(add_prefix_space=False)
+    tokenizer.decoder = tokenizers.decoders.ByteLevel()
+    tokenizer.save(str(folder / "tokenizer.json"))
+    return tokenizer
+
+
+@pytest.mark.parametrize("wrong", [-1, 256])
+def test_a_token_beyond_the_vocabulary_is_refused(tmp_path, wrong):
+    byte_tokenizer(tmp_path)
+    for side in ("train", "test"):
+        np.save(tmp_path / side, np.array([0, 255, wrong, 1, 2]))
+    with pytest.raises(DataError, match=f"expected tokens from 0 to below the tokenizer's 256, got {wrong}"):
+        fit(1, f"token-files:{tmp_path}", tmp_path / "run", None, hidden=None, context=2)
+
+
+def test_inspect_tells_when_a_source_is_streamed(tmp_path, capsys):
+    pq.write_table(pa.table({"a": np.arange(20_000)}), tmp_path / "a.parquet", row_group_size=500)
+    assert command(1, "inspect", tmp_path, "--memory", "70kB") == 0
+    assert f"streamed; {files.alone(tmp_path, memory='70kB').window:,} samples of " in capsys.readouterr().out
+
+
+def test_verify_reads_the_files_of_no_split_and_names_those_of_no_format(tmp_path, capsys):
+    pytest.importorskip("PIL")
+    for name in ("train", "test", "unlabeled"):
+        files.photos(tmp_path / name, 2)
+    (tmp_path / "train/cat/9.avif").write_bytes(b"x")
+    assert command(1, "verify", tmp_path) == 0
+    printed = capsys.readouterr()
+    assert "6 samples, all intact" in printed.out
+    assert "9.avif" in printed.err
+    assert "mark no split" not in printed.err
+
+
+def test_shard_keeps_the_shape_and_the_order_of_arrays(tmp_path):
+    x = np.arange(24, dtype=np.float32).reshape(4, 2, 3)
+    np.save(tmp_path / "x", x)
+    assert command(1, "shard", tmp_path / "x.npy", tmp_path / "out", "--no-shuffle") == 0
+    assert pq.read_table(tmp_path / "out")["x"].to_pylist() == x.tolist()
+    np.testing.assert_array_equal(files.whole(tmp_path / "out")["x"], x, strict=True)
+
+
+@pytest.mark.parametrize(
+    "options, code, words",
+    [
+        ("--test 0.5", 2, "--test: expected a source without splits, got train, test; give --split train"),
+        ("--test 0.5 --split train", 1, "--test 0.5: expected samples for training and for testing, got only"),
+        ("--end-token 1", 2, "--end-token is for --tokenizer"),
+        ("--tokenizer tokenizer.json", 2, "--tokenizer: expected one column of text, got a, text; name it with --columns"),
+        ("--columns empty", 1, "expected columns that Parquet can hold"),
+    ],
+)
+def test_options_of_shard_that_do_not_suit_the_source_leave_no_folder(tmp_path, capsys, options, code, words):
+    row = {"empty": {}} if "empty" in options else {"a": 1, "text": "x"}
+    for side in ("train", "test"):
+        (tmp_path / f"{side}.jsonl").write_text(json.dumps(row))
+    assert command(1, "shard", tmp_path, tmp_path / "out", *options.split()) == code
+    assert words in capsys.readouterr().err
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["test.jsonl", "train.jsonl"]
+
+
+def test_the_end_token_is_the_given_one_and_within_the_vocabulary(tmp_path, capsys):
+    tokenizer = byte_tokenizer(tmp_path)
+    (tmp_path / "a.jsonl").write_text('{"text": "ab"}\n{"text": "c"}\n')
+    shard = ("shard", tmp_path / "a.jsonl", tmp_path / "out", "--no-shuffle", "--tokenizer", tmp_path / "tokenizer.json")
+    assert command(1, *shard) == 2
+    assert "has 0; give a token's number with --end-token" in capsys.readouterr().err
+    assert command(1, *shard, "--end-token", 256) == 2
+    assert "expected a token below the tokenizer's 256, got 256" in capsys.readouterr().err
+    assert command(1, *shard, "--end-token", 255) == 0
+    assert np.load(tmp_path / "out/train-00000.npy").tolist() == [
+        *tokenizer.encode("ab").ids,
+        255,
+        *tokenizer.encode("c").ids,
+        255,
+    ]

@@ -84,3 +84,39 @@ def test_an_empty_line_is_a_row_of_a_table_of_one_column(tmp_path, monkeypatch, 
     names = ENCODING | {"columns": ENCODING["columns"][1:], "impute": "mean"}
     (tmp_path / "one.csv").write_bytes(f'kind{end}"one\nline"{end}{end}x'.encode())
     assert sum(read().rows for read in Table(tmp_path / "one.csv", names).parts()) == 3
+
+
+def features_of(table):
+    (read,) = table.parts()
+    part = read()
+    return part.take(np.arange(part.rows))[0].tolist()
+
+
+def test_an_empty_row_is_predicted_if_all_features_are_categories(tmp_path):
+    kind = ENCODING["columns"][1] | {"values": ["", "x"]}
+    encoding = ENCODING | {"columns": [kind, kind | {"name": "other"}]}
+    (tmp_path / "t.csv").write_text("kind,other\nx,x\n,\nx,\n")
+    assert features_of(Table(tmp_path / "t.csv", encoding)) == [[0, 1, 0, 1], [1, 0, 1, 0], [0, 1, 1, 0]]
+
+
+@pytest.mark.parametrize("header", ["", "column1,column2\n"])
+def test_a_table_that_training_read_without_a_header_may_have_gained_one(tmp_path, header):
+    columns = [ENCODING["columns"][0] | {"name": name} for name in ("column1", "column2")]
+    (tmp_path / "t.csv").write_text(f"{header}1,2\n3,4\n")
+    assert features_of(Table(tmp_path / "t.csv", ENCODING | {"columns": columns, "no_header": True})) == [[1, 2], [3, 4]]
+
+
+@pytest.mark.parametrize("written", ["cp1251", "utf-8", "utf-16"])
+def test_the_text_encoding_of_training_applies_unless_the_file_shows_another(tmp_path, written):
+    kind = ENCODING["columns"][1] | {"values": ["да", "нет"]}
+    encoding = ENCODING | {"columns": [ENCODING["columns"][0], kind], "text_encoding": "cp1251"}
+    (tmp_path / "t.csv").write_text("a,kind\n1,нет\n2,да\n", written)
+    assert features_of(Table(tmp_path / "t.csv", encoding)) == [[1, 0, 1], [2, 1, 0]]
+
+
+def test_a_point_before_three_digits_is_as_in_training_unless_it_may_group_thousands(tmp_path):
+    (tmp_path / "t.csv").write_text("a;kind\n1.125;x\n")
+    assert features_of(Table(tmp_path / "t.csv", ENCODING))[0][0] == 1.125
+    (tmp_path / "t.csv").write_text("a;kind\n1.125;x\n364;x\n")
+    with pytest.raises(DataError, match="column 'a': '1.125' may have decimals or a separator"):
+        Table(tmp_path / "t.csv", ENCODING)

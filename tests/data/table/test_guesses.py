@@ -379,3 +379,137 @@ def test_groups_and_later_times_stay_out_of_the_training_rows(load):
 def test_the_function_of_the_first_release_takes_the_new_options(tmp_path):
     (tmp_path / "t.csv").write_text(table(";", a=["1.500"] * 30 + ["2"] * 30))
     assert feature(sources.load("csv:t.csv", tmp_path, "y", decimal=","), "a")[0] == pytest.approx(1500)
+
+
+def notes_of(data, name):
+    """The line about a column in the list at the start of a run."""
+    return next(note for note in data.notes if note.split()[0] == name)
+
+
+def test_a_name_has_at_most_200_characters(load):
+    def cells(length):
+        return ["a", "b"] * (ROWS // 2 - 1) + ["c" * length, "a"]
+
+    assert names(load(table(note=cells(200)))) == ["x", "note"]
+    data = load(table(note=cells(201)))
+    assert names(data) == ["x"]
+    assert "long texts" in notes_of(data, "note")
+    message, data = refusal(load, table(note=cells(201)), "--columns note=category")
+    assert f"line {ROWS}" in message
+    assert "is too long for a name" in message
+    assert names(data) == ["x"]
+
+
+@pytest.mark.parametrize("different, is_kept", [(4, True), (5, False), (9, False)])
+def test_a_column_of_more_texts_than_the_limit_is_left_out(load, monkeypatch, different, is_kept):
+    monkeypatch.setattr("hpcai.data.table.guess.MAX_CATEGORIES", 4)
+    data = load(table(town=["abcdefghi"[i % different] for i in range(ROWS)]))
+    assert ("town" in names(data)) == is_kept
+    assert ("more than 4 different texts" in notes_of(data, "town")) != is_kept
+
+
+def test_a_table_whose_columns_are_all_left_out_gives_the_reasons(load):
+    with pytest.raises(DataError, match=r"all columns are left out: x \(the same text in every row\); --columns"):
+        load(table(x=["same"] * ROWS))
+
+
+def test_years_of_two_digits_that_land_far_in_the_future_give_a_warning(load):
+    data = load(table(born=[f"25/03/{50 + i % 10}" for i in range(ROWS)]))
+    assert feature(data, "born:year") == pytest.approx([2050 + i % 10 for i in range(ROWS)])
+    assert any("years of two digits below 69 are read as 20xx" in warning for warning in data.warnings)
+
+
+def test_numbers_of_eight_digits_that_are_no_days_stay_numbers(load):
+    values = [20200101 + i % 20 for i in range(ROWS - 1)] + [20201399]
+    assert names(load(table(date=values))) == ["x", "date"]
+
+
+@pytest.mark.parametrize(
+    "name, values, advice",
+    [
+        ("X", [3 * i + i % 2 for i in range(ROWS)], "if it is an index, give --columns X=ignore"),
+        ("user_id", [i * 7 % 40 * 3 for i in range(ROWS)], "if they name the rows, give --ignore-columns user_id"),
+    ],
+)
+def test_numbers_that_may_name_the_rows_are_kept_with_a_warning(load, name, values, advice):
+    data = load(table(**{name: values}))
+    assert feature(data, name) == pytest.approx(values, abs=1e-3)
+    assert any(advice in warning for warning in data.warnings)
+
+
+def test_999_among_numbers_of_its_size_is_no_mark_for_a_missing_one(load):
+    data = load(table(height=[999 - i * i % 600 for i in range(ROWS)]))
+    assert not any("999" in warning for warning in data.warnings)
+
+
+def test_the_weights_of_the_training_rows_have_the_mean_1_and_are_no_feature(load):
+    weights = np.arange(ROWS) % 4
+    data = load(table(w=weights), "--weight-column w")
+    trained = weights[hold_out(ROWS)[0]]
+    np.testing.assert_allclose(data.sample_weights, trained / trained.mean())
+    assert names(data) == ["x"]
+
+
+def test_a_column_of_times_may_order_the_rows_without_being_a_feature(load):
+    data = load(table(t=[i * 7 % ROWS * 1.5 for i in range(ROWS)]), "--time-column t --ignore-columns t")
+    (column,) = data.encoding["columns"]
+    latest = [i for i in range(ROWS) if i * 7 % ROWS >= 0.8 * ROWS]
+    assert data.x_test[:, 0] * column["deviation"] + column["mean"] == pytest.approx([i * i % 17 for i in latest], abs=1e-4)
+
+
+@pytest.mark.parametrize(
+    "cells, options, words",
+    [
+        ([1, 2, -3], "--weight-column z", "line 4.*expected a weight of at least 0, got -3"),
+        ([0], "--weight-column z", "all training rows have the weight 0"),
+        (["a", "b", ""], "--group-column z", "line 4.*expected a group, got a missing value"),
+        (["a"], "--group-column z", "column 'z' has too few different values to hold some out"),
+        ([1, 2], "--group-column y", "column 'y' is the label, and cannot also give groups"),
+        ([1, 2], "--columns y=date", "a label cannot be a date"),
+        ([1, 2], "--label-column x,z --task classification", r"several labels \(x, z\) must be regression targets"),
+    ],
+)
+def test_columns_that_cannot_have_their_role_are_refused(load, cells, options, words):
+    with pytest.raises(DataError, match=words):
+        load(table(z=cells * (ROWS // len(cells))), options)
+
+
+def test_names_in_single_quotes_lose_them(load):
+    assert names(load(table().replace("x,y", "'x','y'", 1))) == ["x"]
+
+
+@pytest.mark.parametrize("last, is_total", [("Total,5,no", False), ("Total,,no", True), ("Total,480,no", True)])
+def test_a_last_row_named_total_goes_only_if_it_differs_from_the_data(load, last, is_total):
+    rows = "".join(f"{'abc'[i % 3]},{i * i % 17},{['no', 'yes'][i % 2]}\n" for i in range(ROWS))
+    data = load(f"shop,x,y\n{rows}{last}\n")
+    assert len(data.x_train) + len(data.x_test) == ROWS + (not is_total)
+    assert any("does not sum up the rows above, and is kept" in note for note in data.notes) != is_total
+
+
+def test_a_long_list_of_columns_ends_with_a_count_and_the_label(load, monkeypatch):
+    monkeypatch.setattr("hpcai.data.table.reader._LISTED_COLUMNS", 2)
+    rows = "".join(",".join("ab"[i // (n + 2) % 2] for n in range(5)) + f",{i % 2}\n" for i in range(ROWS))
+    data = load(f"p,q,r,s,t,y\n{rows}")
+    assert data.notes[-2].split() == ["3", "more", "columns", "3", "category"]
+    assert data.notes[-1].split()[:2] == ["y", "label"]
+
+
+def test_too_many_classes_with_digits_are_answered_with_advice_on_units(load):
+    with pytest.raises(DataError, match="60 different values in 60 rows.*if they are quantities"):
+        load(table(y=[f"size {i} or so" for i in range(ROWS)]))
+    with pytest.raises(DataError, match="too many to be classes; --task classification"):
+        load(table(y=["name" + "x" * i for i in range(ROWS)]))
+
+
+@pytest.mark.parametrize(
+    "cell, features",
+    [
+        (lambda i: "abcdefg"[i % 7], ["x", "z"]),
+        (lambda i: ["Marburg", "Augsburg", "Novara"][i % 3], ["x", "z"]),
+        (lambda i: f"{2001 + i % 9}-03-01", ["x", "z:year", "z:weekday", "z:days"]),
+    ],
+    ids=["names", "names like months", "dates"],
+)
+def test_a_sample_of_a_long_column_tells_texts_from_dates(load, monkeypatch, cell, features):
+    monkeypatch.setattr("hpcai.data.table.guess._SAMPLED_CELLS", ROWS // 10)
+    assert names(load(table(z=[*map(cell, range(ROWS))]))) == features

@@ -5,7 +5,9 @@ import pytest
 
 import hpcai
 from hpcai.data import sources
+from hpcai.data.dataset import hold_out
 from hpcai.data.table import featurize as hashed
+from hpcai.data.table.apply import Table
 from hpcai.data.validation import Validation
 from hpcai.errors import UsageError
 from hpcai.ops.reference.sparse import unpacked
@@ -65,3 +67,17 @@ def test_a_column_of_many_values_is_learned_and_predicted(clicks, tmp_path, mode
 def test_dense_models_refuse_columns_with_many_values(clicks, tmp_path):
     with pytest.raises(UsageError, match=r"needs --data svmlight:PATH or csv:PATH, got --data digits"):
         hpcai.fit("fm", "digits", run_dir=str(tmp_path))
+
+
+@pytest.mark.parametrize("max_verbatim", [1000, 1])
+def test_spellings_of_one_meaning_stay_apart_in_training_and_in_predictions(tmp_path, monkeypatch, max_verbatim):
+    monkeypatch.setattr(hashed, "MAX_VERBATIM", max_verbatim)
+    codes = ["7", "007", "07", "8"]
+    path = tmp_path / "t.csv"
+    path.write_text("code,y\n" + "".join(f"{codes[i % 4]},{i % 2}\n" for i in range(40)))
+    data = sources.load(f"csv:{path}", label="y", categorical=("code",), hash_bits=24)
+    expected = np.array([hashed.hash_feature("code", codes[i % 4], 24) for i in range(40)])
+    train = hold_out(40)[0]
+    assert unpacked(data.samples[0].take(np.arange(len(train)))[0])[0][:, 0].tolist() == expected[train].tolist()
+    (read,) = Table(path, data.encoding).parts()
+    assert unpacked(read().take(np.arange(40))[0])[0][:, 0].tolist() == expected.tolist()

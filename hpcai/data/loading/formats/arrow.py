@@ -121,12 +121,12 @@ class ArrowFiles(FileFormat):
             is_file = source.read(6) == b"ARROW1"
             source.seek(0)
             reader = (pa.ipc.open_file if is_file else pa.ipc.open_stream)(source, options=_ONE_THREAD)
+            columns = of_schema(reader.schema)
             offsets.append(source.tell())
             for batch in map(reader.get_batch, range(reader.num_record_batches)) if is_file else reader:
                 rows.append(batch.num_rows)
                 sizes.append(sum(batch[name].nbytes for name in batch.schema.names if self.options.wants(name)))
                 offsets.append(source.tell())
-        columns = of_schema(reader.schema)
         if not is_file and "dictionary<" in str(reader.schema.types):
             return FileShard(shard.files, columns, [sum(rows)], [sum(sizes)], ())
         return FileShard(shard.files, columns, rows, sizes, None if is_file else offsets)

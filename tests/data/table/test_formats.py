@@ -1,0 +1,214 @@
+"""A table in another format, or in memory, is the data set of its CSV file."""
+
+import datetime
+import gzip
+import json
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+from hpcai.data.dataset import hold_out
+from hpcai.data.options import DataOptions
+from hpcai.data.preprocessing import decoded
+from hpcai.data.table import formats, reader
+from hpcai.errors import DataError
+from tests.data.frame import Frame
+
+ROWS = 20
+COLUMNS = {
+    "a": [i * i % 7 + 0.5 for i in range(ROWS)],
+    "kind": ["uvw"[i % 3] for i in range(ROWS)],
+    "y": [i % 2 for i in range(ROWS)],
+}
+LISTS = [[*row] for row in zip(*COLUMNS.values(), strict=True)]
+RECORDS = [dict(zip(COLUMNS, row, strict=True)) for row in LISTS]
+LINES = "".join(",".join(map(str, row)) + "\n" for row in LISTS)
+OPTIONS = DataOptions("y")
+
+
+@pytest.fixture
+def read(tmp_path):
+    """Read a content as a file of this name."""
+
+    def loaded(name, content):
+        (tmp_path / name).write_bytes(content if isinstance(content, bytes) else content.encode())
+        return reader.read_table(tmp_path / name, OPTIONS)
+
+    return loaded
+
+
+@pytest.fixture
+def expected(read):
+    return read("t.csv", f"a,kind,y\n{LINES}")
+
+
+def assert_same(data, expected):
+    assert data.encoding == expected.encoding
+    for name in ("x_train", "y_train", "x_test", "y_test"):
+        np.testing.assert_array_equal(getattr(data, name), getattr(expected, name))
+
+
+def cells_of(path, *names):
+    """Return the cells of a small file by column."""
+    table = formats.open_file(path, formats.TableReading(names))
+    (block,) = table.blocks()
+    return {name: column.to_pylist() for name, column in zip(table.names, block().columns, strict=True)}
+
+
+DOCUMENTS = {
+    "records": RECORDS,
+    "columns": COLUMNS,
+    "split": {"columns": [*COLUMNS], "index": [*range(ROWS)], "data": LISTS},
+    "an answer of a server": {"meta": {"page": 1}, "errors": [], "rows": RECORDS},
+}
+
+
+@pytest.mark.parametrize("form", DOCUMENTS)
+def test_each_form_of_json_is_the_table(read, expected, form):
+    assert_same(read("t.json", json.dumps(DOCUMENTS[form], indent=1)), expected)
+
+
+def test_nested_json_gives_dotted_columns_and_absent_keys_are_missing(tmp_path):
+    (tmp_path / "t.json").write_text('{"at": {"city": "Zug"}, "tags": [1], "any": 1} {"late": 2, "any": "x"} {"tags": []}')
+    assert cells_of(tmp_path / "t.json") == {
+        "at.city": ["Zug", None, None],
+        "tags": ["[1]", None, "[]"],
+        "any": ["1", "x", ""],
+        "late": [None, 2, None],
+    }
+
+
+def test_a_single_json_object_is_one_row(tmp_path):
+    (tmp_path / "t.json").write_text('{"a": 1, "b": "x"}')
+    assert cells_of(tmp_path / "t.json") == {"a": [1], "b": ["x"]}
+
+
+@pytest.mark.parametrize(
+    "content, words",
+    [('[{"y": 1}, 2]', "row 2 is int, not an object"), ('[{"y": 1}, {"y"', "Expecting"), ('{"a": [1], "y": [1, 2]}', "")],
+)
+def test_json_that_is_no_table_is_refused(read, content, words):
+    with pytest.raises(DataError, match=f"t.json: expected JSON with an object for each row; {words}"):
+        read("t.json", content)
+
+
+def parquet(table):
+    sink = pa.BufferOutputStream()
+    pq.write_table(table, sink)
+    return sink.getvalue().to_pybytes()
+
+
+def test_a_compressed_parquet_file_is_the_table(read, expected):
+    assert_same(read("t.parquet.gz", gzip.compress(parquet(pa.table(COLUMNS)))), expected)
+
+
+def test_a_parquet_file_without_rows_or_without_its_end_is_refused(read):
+    with pytest.raises(DataError, match="t.parquet has 0 rows and 3 columns"):
+        read("t.parquet", parquet(pa.table(COLUMNS).slice(0, 0)))
+    with pytest.raises(DataError, match="t.parquet"):
+        read("t.parquet", parquet(pa.table(COLUMNS))[:-20])
+
+
+def test_declared_categories_of_numbers_stay_categories_and_lists_are_names(read):
+    more = {"zip": pa.array(["8001", "3000"] * (ROWS // 2)).dictionary_encode(), "tags": [[1], [1, 2]] * (ROWS // 2)}
+    columns = read("t.parquet", parquet(pa.table(COLUMNS | more))).encoding["columns"]
+    values = {column["name"]: sorted(column.get("values", ())) for column in columns}
+    assert (values["zip"], values["tags"]) == (["3000", "8001"], ["[1, 2]", "[1]"])
+
+
+def test_a_time_with_a_zone_counts_in_its_local_hours(read):
+    hours = np.arange(ROWS) % 5
+    times = pa.array(hours * 3600, pa.timestamp("s", "+02:00"))
+    columns = read("t.parquet", parquet(pa.table(COLUMNS | {"at": times}))).encoding["columns"]
+    hour = next(column for column in columns if column["name"] == "at:hour")
+    assert hour["mean"] == pytest.approx(hours[hold_out(ROWS)[0]].mean() + 2)
+
+
+def workbook(path, **sheets):
+    pytest.importorskip("python_calamine")
+    with pytest.importorskip("xlsxwriter").Workbook(path, {"default_date_format": "yyyy-mm-dd"}) as book:
+        for name, rows in sheets.items():
+            sheet = book.add_worksheet(name)
+            for number, row in enumerate(rows):
+                sheet.write_row(number, 0, row)
+    return path
+
+
+def test_the_first_sheet_with_the_label_is_read(tmp_path, expected):
+    about = [["name", "unit"], ["a", "m"]]
+    path = workbook(tmp_path / "t.xlsx", empty=[], about=about, data=[[*COLUMNS], *LISTS], copy=[[*COLUMNS], *LISTS[:9]])
+    data = reader.read_table(path, OPTIONS)
+    assert_same(data, expected)
+    assert "its sheet 'data' is read, not empty, about, copy" in data.notes
+
+
+def test_a_sheet_gives_integers_and_days_beside_times(tmp_path):
+    noon = datetime.datetime(2020, 1, 2, 12)
+    path = workbook(tmp_path / "t.xlsx", data=[["n", "at"], [7, datetime.date(2020, 1, 1)], [8, noon]])
+    cells = cells_of(path, "n")
+    assert [*map(str, cells["n"])] == ["7", "8"]
+    assert cells["at"] == [datetime.datetime(2020, 1, 1), noon]
+
+
+def test_a_workbook_needs_its_package_and_memory(tmp_path, monkeypatch):
+    path = workbook(tmp_path / "t.xlsx", data=[[*COLUMNS], *LISTS])
+    monkeypatch.setattr(formats, "find_spec", lambda package: None)
+    with pytest.raises(DataError, match="t.xlsx needs the package python-calamine: pip install python-calamine"):
+        reader.read_table(path, OPTIONS)
+    monkeypatch.setattr(formats, "available", lambda: 1000)
+    with pytest.raises(DataError, match="bytes, too many for a workbook"):
+        reader.read_table(path, OPTIONS)
+
+
+ARFF = "@relation t\n@attribute a numeric\n@attribute kind string\n@attribute y numeric\n"
+
+
+def test_an_arff_header_may_fill_several_blocks(read, expected, monkeypatch):
+    monkeypatch.setattr("hpcai.data.table.csv_text.BLOCK_BYTES", 50)
+    assert_same(read("t.arff", f"{ARFF}@data\n{LINES}"), expected)
+
+
+@pytest.mark.parametrize("rest, words", [("", "none of its 4 lines is @data"), ("@data\n{0 1.5, 2 1}\n", "is sparse ARFF")])
+def test_arff_without_dense_data_is_refused(read, rest, words):
+    with pytest.raises(DataError, match=words):
+        read("t.arff", ARFF + rest)
+
+
+def test_an_open_quote_does_not_make_the_rest_of_a_file_one_row(read, monkeypatch):
+    monkeypatch.setattr("hpcai.data.table.csv_text.MAX_ROW_BYTES", 500)
+    with pytest.raises(DataError, match=r"has a row of more than 500 bytes after line \d+; is a quote missing"):
+        read("t.csv", f'a,kind,y\n{LINES}1,"u,0\n{LINES * 20}')
+
+
+FRAME = Frame(a=np.array(COLUMNS["a"]), kind=np.array(COLUMNS["kind"], object))
+TARGETS = np.stack([np.arange(ROWS) * 1.5, 1000.0 - np.arange(ROWS) ** 2], 1)
+
+
+@pytest.mark.parametrize("y, names", [(TARGETS, ["y1", "y2"]), (Frame(p=TARGETS[:, 0], q=TARGETS[:, 1]), ["p", "q"])])
+def test_each_column_of_y_beside_a_frame_is_a_target_in_its_own_unit(y, names):
+    data = reader.read_frames("data", (FRAME, y), DataOptions())
+    assert data.encoding["label"]["values"] == names
+    np.testing.assert_allclose(decoded(data.y_test, 0, data.encoding["label"]), TARGETS[hold_out(ROWS)[1]], atol=1e-3)
+
+
+@pytest.mark.parametrize(
+    "parts, options, words",
+    [
+        ((FRAME, TARGETS[1:]), {}, r"one y for each row, got 20 rows and y of shape \(19, 2\)"),
+        ((FRAME, TARGETS, TARGETS, TARGETS), {}, "expected a DataFrame and one y for each row, got ndarray"),
+        ((FRAME, TARGETS, FRAME, TARGETS[:, 0]), {}, r"expected 2 labels for each row, got y of shape \(20,\)"),
+        ((FRAME, TARGETS, FRAME[["a"]], TARGETS), {}, "x_test has no column 'kind'"),
+        ((FRAME, TARGETS, FRAME, TARGETS), {"group": "kind"}, "x_test gives the test rows"),
+        ((FRAME, TARGETS), {"group": "kind", "time": "a"}, "each decide the test rows; give one of them"),
+    ],
+)
+def test_frames_and_labels_that_do_not_fit_together_are_refused(parts, options, words):
+    with pytest.raises(DataError, match=words):
+        reader.read_frames("data", parts, DataOptions(**options))
+
+
+def test_a_feature_of_an_earlier_model_cannot_become_the_groups(tmp_path, expected):
+    with pytest.raises(DataError, match="column 'kind' is a feature of the checkpoint's model"):
+        reader.read_table(tmp_path / "t.csv", OPTIONS._replace(like=expected.encoding, group="kind"))
