@@ -126,7 +126,7 @@ def row_hashes(value: Any) -> Array:
 
 def _digest(array: Array, *parameters: Any) -> str:
     digest = xxhash.xxh3_128(f"{array.dtype.str} {array.shape} {parameters}".encode())
-    digest.update(array.reshape(-1).view("u1").data)
+    digest.update(np.ravel(array).view("u1").data)
     return str(digest.hexdigest())
 
 

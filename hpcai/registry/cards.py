@@ -76,7 +76,7 @@ def markdown(version: Version, card: dict[str, Any]) -> str:
         },
         "Data": {name: _json_text(value) for name, value in (card["data"] or {}).items()},
         "Made from": {parent["relation"]: f"{parent['path']} ({parent['digest']})" for parent in card["parents"]},
-        "Options": {name: _json_text(value) for name, value in options.items() if value not in (None, "", [], False)},
+        "Options": {name: _json_text(value) for name, value in options.items() if _is_set(value)},
     }
     return "\n".join([f"# {version}", *(_table(title, rows) for title, rows in sections.items() if rows)])
 
@@ -93,6 +93,11 @@ def _cell(text: str) -> str:
     a_b\\|c &lt;b&gt;\\*x\\*&lt;/b&gt; [64, 32] [link\\](a) \\_y\\_
     """
     return _MARKDOWN.sub(r"\\\g<0>", html.escape(printable(text), quote=False))
+
+
+def _is_set(value: Any) -> bool:
+    """Return whether an option has a value; 0 is one, although it equals False."""
+    return value is not False and value not in (None, "", [])
 
 
 def _json_text(value: Any) -> str:

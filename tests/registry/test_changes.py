@@ -273,3 +273,11 @@ def test_cards_fit_their_schema(registry):
     jsonschema.Draft202012Validator.check_schema(cards.schema())
     jsonschema.Draft202012Validator(cards.schema()).validate(card)
     assert "| parameters | 26 |" in cards.markdown(version, card)
+
+
+def test_a_card_shows_options_that_are_0(registry):
+    version = registry.find("ash")
+    card = registry.card(version) | {"options": {"momentum": 0, "plot": False}}
+    page = cards.markdown(version, card)
+    assert "| momentum | 0 |" in page
+    assert "plot" not in page
