@@ -10,14 +10,27 @@ import functools
 import sys
 import threading
 import time
+import weakref
+from typing import NamedTuple
 
 from hpcai.comm import checks, job
+from hpcai.comm.communicator import Communicator
 from hpcai.comm.watchdog import stacks, watch
 
 ASK_AFTER_S = 3.0
 """How long a rank waits without progress before it asks."""
 
 POLL_S = 1.0
+
+
+class _ShortenedWait(NamedTuple):
+    """A wait for an ended rank: when it began, and the timeout that its communicator had."""
+
+    since: float
+    timeout_s: float
+
+
+_shortened = weakref.WeakKeyDictionary[Communicator, _ShortenedWait]()
 
 
 @functools.cache
@@ -29,6 +42,7 @@ def start_watching() -> None:
 def _watch() -> None:
     while True:
         time.sleep(POLL_S)
+        _restore_timeouts()
         if watch.watch is not None and not job.survives_failures():
             _end_hopeless_waits(watch.watch)
 
@@ -40,8 +54,20 @@ def _end_hopeless_waits(watcher: watch.Watch) -> None:
         rank = _rank_to_ask(call)
         if rank is None or not _has_ended(watcher.ask([rank])[rank]):
             continue
-        if since and call.comm.waiting_since == since:
+        if since and call.comm.waiting_since == since and not _is_shortened(call.comm):
+            _shortened[call.comm] = _ShortenedWait(since, call.comm.transport.timeout_s)
             call.comm.limit_waits(ASK_AFTER_S)
+
+
+def _restore_timeouts() -> None:
+    """Give later waits, which may be for other ranks, their communicator's own timeout."""
+    for comm, wait in list(_shortened.items()):
+        if _is_shortened(comm) and comm.waiting_since != wait.since:
+            comm.limit_waits(wait.timeout_s)
+
+
+def _is_shortened(comm: Communicator) -> bool:
+    return comm.transport.timeout_s is ASK_AFTER_S  # an equal timeout from the program is another object
 
 
 def _long_waits(watcher: watch.Watch) -> list[stacks.ActiveCall]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import ctypes
 import os
 import sys
 import threading
@@ -13,6 +14,7 @@ from typing import Any, NoReturn
 
 from hpcai.comm import job
 from hpcai.comm.transport.mpi import library
+from hpcai.comm.watchdog import stacks
 from hpcai.comm.watchdog.timeouts import ENDLESS_S
 from hpcai.core.output import flush
 from hpcai.errors import HpcaiError
@@ -43,6 +45,7 @@ class _Ending:
     in_worker: whether `os._exit` ends only a spawned function. finished: set after the program's exit functions.
     release: if other ranks wait for this rank's orders, the function that ends them.
     mpi_functions: mpi4py's own functions of MPI_LIFECYCLE.
+    exit_functions: those that the program itself has registered, not a library.
     """
 
     def __init__(self) -> None:
@@ -52,6 +55,7 @@ class _Ending:
         self.finished = threading.Event()
         self.release: Callable[[], object] | None = None
         self.mpi_functions: dict[str, Any] = {}
+        self.exit_functions: list[Callable[..., Any]] = []
 
 
 _ending = _Ending()
@@ -63,6 +67,7 @@ def supervised() -> Iterator[None]:
     _ending.pid = os.getpid()
     _take_over_mpi_lifecycle()
     atexit.register(_finish)  # runs after the program's exit functions, and before hpcai's
+    atexit.register = _recording(atexit.register)
     sys.excepthook = _deferring(sys.excepthook)
     threading.excepthook = _sparing(threading.excepthook)
     os._exit = _exit_immediately  # type: ignore[assignment]
@@ -84,6 +89,11 @@ def exit_code(stop: SystemExit) -> int:
     return stop.code % 256 if isinstance(stop.code, int) else 1
 
 
+def is_installed(path: str) -> bool:
+    """Return whether a file belongs to the standard library or to an installed package."""
+    return "site-packages" in path or "dist-packages" in path or path.startswith(stacks.LIBRARY)
+
+
 def set_release(release: Callable[[], object] | None) -> None:
     """Declare that other ranks wait for this rank until `release` ends them, after its program. None: they wait no longer."""
     _ending.release = release
@@ -100,18 +110,20 @@ def in_worker() -> Iterator[None]:
 
 
 def skip_rest_of_program() -> NoReturn:
-    """End this rank successfully: run the exit functions, but no `finally` blocks."""
+    """End this rank successfully. Of the exit functions only the libraries' run: the program's would undo the parent's work."""
+    for function in _ending.exit_functions:
+        atexit.unregister(function)
     atexit._run_exitfuncs()
     flush()
-    _exit(0)
+    _exit_after_finalize()
 
 
-def abort(code: int, reason: str) -> None:
+def abort(code: int, reason: str) -> NoReturn:
     """Print the reason, and end all ranks with this exit code."""
     flush()
     os.write(2, f"hpcai.torch: {reason}\n".encode())
     time.sleep(0.2)  # MPICH's launcher drops what it has not read yet
-    job._abort(code)
+    _abort_job(code)
 
 
 def start_timer(seconds: float, function: Callable[..., object], *args: Any) -> threading.Timer:
@@ -121,6 +133,31 @@ def start_timer(seconds: float, function: Callable[..., object], *args: Any) -> 
     timer.daemon = True
     timer.start()
     return timer
+
+
+def _abort_job(code: int) -> NoReturn:
+    job._abort(code)
+    time.sleep(CLEANUP_GRACE_S)  # MPI_Abort may return before the launcher ends this process
+    _exit(code)
+
+
+def _exit_after_finalize() -> NoReturn:  # type: ignore[misc]
+    """Exit with 0 through C's exit handlers. In one of them MPICH signs off; without it, its launcher kills the other ranks."""
+    ctypes.PyDLL(None).exit(0)  # keeps the GIL, so that no Python thread runs while libraries are torn down
+
+
+def _recording(register: Callable[..., Any]) -> Callable[..., Any]:
+    """Return `atexit.register`, extended to record the program's own exit functions."""
+
+    def record_and_register(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        caller = sys._getframe(1).f_globals
+        package = caller.get("__name__", "").partition(".")[0]
+        is_library = package == "hpcai" or is_installed(caller.get("__file__") or "")
+        if package == "__main__" or not is_library:
+            _ending.exit_functions.append(function)
+        return register(function, *args, **kwargs)
+
+    return record_and_register
 
 
 def _is_one_of_several() -> bool:
@@ -146,9 +183,7 @@ def _finish() -> None:
     _ending.finished.set()
     if _ending.has_raised:
         flush()
-        job._abort(1)
-        time.sleep(CLEANUP_GRACE_S)  # MPI_Abort may return before the launcher ends this process
-        _exit(1)
+        _abort_job(1)
     if _ending.release is not None:
         _ending.release()
 
@@ -213,4 +248,5 @@ def _exit_immediately(status: int) -> None:
             except HpcaiError as error:
                 abort(1, str(error))
             library.load().Finalize()
+            _exit_after_finalize()
     _exit(status)

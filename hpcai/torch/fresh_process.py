@@ -11,6 +11,8 @@ import atexit
 import builtins
 import contextlib
 import functools
+import gc
+import io
 import logging
 import multiprocessing
 import multiprocessing.spawn
@@ -30,12 +32,14 @@ import numpy as np
 import torch
 from torch.utils import _device as default_device
 
-from hpcai.comm.watchdog import stacks
 from hpcai.core.output import flush
 from hpcai.core.text import one_line
-from hpcai.torch import backends
+from hpcai.torch import backends, ending
 
 POLL_S = 0.02
+
+COMPRESSING_MODULES = ("gzip", "bz2", "lzma")
+"""The modules whose files are valid only after they are closed."""
 
 
 class Setting(NamedTuple):
@@ -194,8 +198,7 @@ def _is_program_file(folder: str, path: object) -> bool:
     if not isinstance(path, str) or not os.path.isabs(path) or path.endswith(".so"):
         return False
     path = os.path.realpath(path)
-    is_installed = "site-packages" in path or "dist-packages" in path or path.startswith(stacks.LIBRARY)
-    return path.startswith(folder + os.sep) and not is_installed
+    return path.startswith(folder + os.sep) and not ending.is_installed(path)
 
 
 def _import_main(preparation: dict[str, Any], parent: types.ModuleType, modules: Mapping[str, types.ModuleType]) -> None:
@@ -218,12 +221,13 @@ def _import_main(preparation: dict[str, Any], parent: types.ModuleType, modules:
 
 @contextlib.contextmanager
 def _cleaned_up(is_program_file: Callable[[str], bool]) -> Iterator[None]:
-    """After the body, do what a process does at its end: wait for its threads, flush its queues, call its exit functions.
+    """After the body, do what a process does at its end: wait for its threads, call its exit functions, flush queues and files.
 
     Exit functions of libraries stay with the rank, as the libraries do.
     """
     threads = set(threading.enumerate())
     finalizers = set(_finalizers())
+    parents_files = _files()
     register = atexit.register
     exit_functions = []
 
@@ -246,7 +250,25 @@ def _cleaned_up(is_program_file: Callable[[str], bool]) -> Iterator[None]:
                 traceback.print_exc()
         for finalizer in sorted(set(_finalizers()) - finalizers, key=lambda finalizer: finalizer._key, reverse=True):
             finalizer()
+        _write_out([file for key, file in _files().items() if key not in parents_files])
         flush()
+
+
+def _files() -> dict[int, Any]:
+    """Return all file objects of this process by their IDs, whoever holds them."""
+    objects = gc.get_objects()
+    file_types = {kind for kind in set(map(type, objects)) if issubclass(kind, io.IOBase)}
+    return {id(each): each for each in objects if type(each) in file_types}
+
+
+def _write_out(files: list[Any]) -> None:
+    """Write what these files have buffered. Only compressed files are closed, since a library may go on using its own."""
+    compressed = [file for file in files if type(file).__module__ in COMPRESSING_MODULES]
+    for method, group in (("flush", files), ("close", compressed), ("flush", files)):
+        for file in group:
+            with contextlib.suppress(Exception):  # as at Python's end; the file may be closed
+                if file.writable():
+                    getattr(file, method)()
 
 
 def _finalizers() -> list[Any]:

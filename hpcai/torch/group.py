@@ -9,6 +9,7 @@ No call writes its inputs or casts a tensor. The version of an output increases 
 from __future__ import annotations
 
 import contextlib
+import functools
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from datetime import timedelta
@@ -23,7 +24,7 @@ from torch.distributed import ReduceOp, Work
 from hpcai.comm.background import outstanding
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.watchdog.timeouts import ENDLESS_S
-from hpcai.torch import background, ddp, reductions, versions
+from hpcai.torch import background, ddp, progress, reductions, versions
 from hpcai.torch.barrier import monitored_barrier
 from hpcai.torch.calls import InvalidCall, backend_call, refusals_as_invalid_call
 from hpcai.torch.tensors import (
@@ -161,6 +162,31 @@ def _pairs(outputs: Sequence[Any], inputs: Sequence[Any]) -> list[tuple[Any, Any
     return list(zip(outputs, inputs, strict=True))
 
 
+class GroupMessages:
+    """The point-to-point messages of one default group, on a communicator of their own, since `world` outlives the group."""
+
+    def __init__(self, world: Communicator):
+        """Collective."""
+        self.world = world
+        world.barrier()  # has a timeout and notices ended ranks, unlike the making of a communicator
+        self.comm = world.group(range(world.size))
+        self.mail = PointToPoint(self.comm.transport, functools.partial(entered, world))
+
+    def free(self) -> None:
+        """Free the communicator after the group has ended, unless it holds messages that nobody has received. Collective."""
+        self.mail.cancel_receives()
+        unreceived = sum(self.world.allgather_object(self.mail.balance))
+        transport = self.mail.transport
+        if transport.route not in (None, self.world.transport.route):  # survivors' groups share one
+            transport.route.close()
+            progress.poll()  # ends the route's messages
+            transport.free()
+        elif unreceived == 0:
+            transport.free()
+        elif transport.dropping is not None:  # MPI would give its context, with these messages, to a later communicator
+            transport.dropping.detach()
+
+
 class ProcessGroupHpcai(ProcessGroupIdentity):
     """The process group of a communicator. comm: the communicator, for direct calls. uses_thread: whether a background thread
     runs reductions while the program computes.
@@ -168,11 +194,12 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
     Methods take PyTorch's arguments, as torch.distributed passes them: lists of tensors and an options object.
     """
 
-    def __init__(self, comm: Communicator, store: Any, owns: bool):
-        """owns: whether the communicator is freed with the group."""
+    def __init__(self, comm: Communicator, store: Any, owns: bool, messages: GroupMessages | None = None):
+        """owns: whether the communicator is freed with the group. messages: if they do not use the communicator."""
         super().__init__(comm.rank, comm.size, store)
         self.comm, self._owns = comm, owns
-        self._mail = PointToPoint(comm.transport, self.enter)
+        self._message_comm = messages.comm if messages else comm
+        self._mail = messages.mail if messages else PointToPoint(comm.transport, self.enter)
         self.uses_thread = background.should_overlap(comm)
 
     # In place.
@@ -381,12 +408,14 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
 
     def set_timeout(self, timeout: timedelta) -> None:
         """Limit the waits of this group."""
-        self.comm.limit_waits(min(seconds(timeout) or ENDLESS_S, ENDLESS_S))
+        for comm in (self.comm, self._message_comm):
+            comm.limit_waits(min(seconds(timeout) or ENDLESS_S, ENDLESS_S))
 
     @refusals_as_invalid_call()
     def shutdown(self) -> None:
         """End the group. Collective, except for the group of all ranks, whose communicator stays."""
         self.enter()
+        self._mail.cancel_receives()
         if self._owns:
             self._owns = False
             self._mail.transport.free()

@@ -205,7 +205,16 @@ class _Spawner:
             raise failure.exception()
 
     def _follow(self, team: Communicator) -> None:
-        """Carry out the parent's orders. Return only to resume the program."""
+        """Carry out the parent's orders. Return only to resume the program, and never raise into it."""
+        try:
+            self._obey(team)
+        except Exception as error:
+            ending.abort(1, f"{str(error).strip()}\nThe ranks cannot go on after this {type(error).__name__}, so all ranks end")
+        except BaseException as error:  # from a signal's handler, which the parent gets time to finish
+            time.sleep(ending.CLEANUP_GRACE_S)
+            ending.abort(1, f"rank {self.world.rank} was stopped by {error!r}, so all ranks end")
+
+    def _obey(self, team: Communicator) -> None:
         while (order := _exchange(team, None)).kind != "resume":
             if order.kind == "end":
                 ending.skip_rest_of_program()

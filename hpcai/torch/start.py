@@ -27,7 +27,7 @@ from hpcai.core import environment
 from hpcai.errors import LaunchError
 from hpcai.torch import background, ended_peers, versions
 from hpcai.torch.calls import refusals_as_invalid_call
-from hpcai.torch.group import ProcessGroupHpcai, entered, waits_limited
+from hpcai.torch.group import GroupMessages, ProcessGroupHpcai, entered, waits_limited
 from hpcai.torch.work import seconds
 
 RANK_VARIABLES = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE")
@@ -37,6 +37,9 @@ TAGS = 1 << 15
 
 _exported: list[bool] = []
 """Not empty if `register` has set RANK_VARIABLES."""
+
+_last_default: list[GroupMessages] = []
+"""The messages of the last default group, if there was one."""
 
 ignoring_master_addr: set[int] = set()
 """The ID of this process, if its ranks meet through MPI even though MASTER_ADDR is set. Forked children have other IDs."""
@@ -112,16 +115,28 @@ def _create(options: Any, _: Any) -> ProcessGroupHpcai:
     """Return the process group with these options. torch.distributed calls this function only on the group's members."""
     world = all_ranks()
     members = options.global_ranks_in_group
-    if not members:
+    if members:
+        tag = zlib.crc32(options.group_id.encode()) % TAGS
+        group = ProcessGroupHpcai(world.group(members, tag), options.store, owns=True)
+    else:
         _require_same_rank(options.group_rank, options.group_size, world)
-    comm = world.group(members, zlib.crc32(options.group_id.encode()) % TAGS) if members else world
-    group = ProcessGroupHpcai(comm, options.store, owns=bool(members))
+        with waits_limited(world, seconds(options.timeout)):
+            group = _default_group(world, options.store)
     group.set_timeout(options.timeout)
     if not members:
         versions.check(world)
         ended_peers.start_watching()
         atexit.register(background.wait_for_submitted)  # runs before hpcai tells the others that this rank has ended
     return group
+
+
+def _default_group(world: Communicator, store: Any) -> ProcessGroupHpcai:
+    """Return a group of all ranks whose messages never meet those of an earlier one. Collective."""
+    if _last_default and _last_default[0].world is world:
+        _last_default.pop().free()
+    messages = GroupMessages(world)
+    _last_default[:] = [messages]
+    return ProcessGroupHpcai(world, store, owns=False, messages=messages)
 
 
 def _require_same_rank(rank: int, size: int, world: Communicator) -> None:

@@ -19,6 +19,9 @@ from hpcai.torch import progress
 from hpcai.torch.calls import InvalidCall
 from hpcai.torch.tensors import array, contiguous, is_viewable, overwrite, require_rank
 
+CANCEL_S = 0.1
+"""How long the cancellation of a receive waits for another thread that polls it."""
+
 
 class WaitTimeout(StallError):
     """`Work.wait` reached its timeout. The call stays in flight."""
@@ -76,7 +79,12 @@ COMPLETED = CompletedWork()
 
 
 class MessageWork(CompletedWork):
-    """A message in flight. The program and the thread of progress.py both poll it, one at a time."""
+    """A message in flight. The program and the thread of progress.py both poll it, one at a time.
+
+    receiver: of a receive, the PointToPoint that has started it.
+    """
+
+    receiver: PointToPoint | None = None
 
     def __init__(self, request: tagged.Tagged, x: torch.Tensor, buffer: torch.Tensor, copies_back: bool):
         """buffer: the memory that MPI has. copies_back: whether it is copied to `x` when the message is complete."""
@@ -134,6 +142,21 @@ class MessageWork(CompletedWork):
 
     _source_rank = source_rank
 
+    def cancel(self) -> bool:
+        """Withdraw a receive, unless a message has matched it or a thread waits for it. Return whether it was withdrawn."""
+        if self.is_completed() or not self._polling.acquire(timeout=CANCEL_S):
+            return False
+        try:
+            is_cancelled = not self._ended and self._request.cancel()
+            if is_cancelled:
+                self._end(RuntimeError("the process group was destroyed before the message came"))
+            return is_cancelled
+        except (HpcaiError, RuntimeError) as error:
+            self._end(error)
+            return False
+        finally:
+            self._polling.release()
+
     def _wait_and_end(self) -> None:
         try:
             self._request.wait()
@@ -154,11 +177,15 @@ TO_ALL = tagged.TO_ALL
 
 
 class PointToPoint:
-    """Sends and receives a group's point-to-point messages."""
+    """Sends and receives a group's point-to-point messages.
+
+    balance: this rank's sends minus its receives. The sum over all ranks is the number of messages that nobody has received.
+    """
 
     def __init__(self, transport: Any, enter: Callable[[], Any]):
         """enter: called before each message, so that this thread may use the communicator."""
         self.transport = transport
+        self.balance = 0
         self._enter = enter
         self._high_tags: dict[int, int] = {}
 
@@ -168,6 +195,7 @@ class PointToPoint:
         buffer = contiguous(x)
         self._enter()
         request = tagged.send(self.transport, array(buffer), to, self._mpi_tag(tag))
+        self.balance += 1
         return self._track(MessageWork(request, x, buffer, copies_back=False))
 
     def receive(self, x: torch.Tensor, source: int | None, tag: int | None) -> Work:
@@ -180,7 +208,16 @@ class PointToPoint:
         buffer = x if is_viewable(x) else contiguous(x)
         self._enter()
         request = tagged.receive(self.transport, array(buffer), source, self._mpi_tag(tag), exact=tag is None)
-        return self._track(MessageWork(request, x, buffer, copies_back=buffer is not x))
+        self.balance -= 1
+        message = MessageWork(request, x, buffer, copies_back=buffer is not x)
+        message.receiver = self
+        return self._track(message)
+
+    def cancel_receives(self) -> None:
+        """Withdraw the receives that no message has matched."""
+        for message in list(progress.in_flight):
+            if isinstance(message, MessageWork) and message.receiver is self and message.cancel():
+                self.balance += 1
 
     def _track(self, message: MessageWork) -> Work:
         progress.track(message, self.transport.MPI)

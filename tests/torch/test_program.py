@@ -182,13 +182,14 @@ else:
 if rank == 0:
     time.sleep(1)
     print("saved")
+    sys.exit(3)
 os._exit(0)
 """
 
 
 def test_a_program_may_start_mpi_number_its_ranks_and_exit_at_once(tmp_path):
     code, out, err = run_source(3, OWN_MPI, tmp_path)
-    assert (code, out) == (0, "saved\n"), err
+    assert (code, out) == (3, "saved\n"), err
 
 
 @pytest.mark.parametrize("module", ["hpcai.torch", "hpcai.torch.horovod"])

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -42,6 +43,9 @@ UNDER_PYTHON = {
     "shared": [[1, 2], 2, [[0, 0], [1, 1]], "sent"],
     "results": [True, True],
     "late": [f"late {kind} {rank}" for kind in ("exit", "task", "thread") for rank in range(2)],
+    "logs": ["loss 0", "loss 1"],
+    "compressed": ["loss 0", "loss 1"],
+    "replies": [20, 30],
     "ends": {
         "return": None,
         "exit()": None,
@@ -69,17 +73,19 @@ def run_source(ranks, source, tmp_path, **more):
 
 def test_parent_and_workers_observe_what_they_do_under_python(tmp_path):
     code, out, err = run(2, SPAWNING, tmp_path)
-    assert code == 0, err
+    assert code == 3, err
+    assert (tmp_path / "result").read_text() == "accuracy 0.9"
+    assert re.findall(r"exit function after (\d+)", err) == [str(len(UNDER_PYTHON))]
     assert json.loads(out) == {"seen": UNDER_PYTHON, "carriers": ["ProcessGroupHpcai"]}  # once: there is one parent
     assert "a reason" in err
     assert "rank 0 starts the program's processes, and they use Gloo" in err
 
 
-@pytest.mark.skipif(not os.environ.get("HPCAI_ALL"), reason="each of its 24 processes imports PyTorch")
+@pytest.mark.skipif(not os.environ.get("HPCAI_ALL"), reason="each of its 30 processes imports PyTorch")
 def test_the_table_is_what_python_gives(tmp_path):
     line = [sys.executable, SPAWNING, tmp_path]
     done = subprocess.run(line, env=command.environment(**VARIABLES), capture_output=True, text=True, timeout=600)
-    assert done.returncode == 0, done.stderr
+    assert done.returncode == 3, done.stderr
     assert json.loads(done.stdout)["seen"] == UNDER_PYTHON
 
 
@@ -120,10 +126,16 @@ def test_across_nodes_arguments_are_copies_and_shared_objects_are_refused(tmp_pa
 
 
 def test_another_number_of_processes_is_one_line_unless_they_are_helpers(tmp_path):
-    source = "mp.start_processes(lambda _: os.write(1, b'helper'), start_method='fork')\nmp.spawn(print, nprocs=4)"
+    source = """mp.start_processes(lambda _: os.write(1, b'helper'), start_method='fork')
+try:
+    mp.spawn(print, nprocs=0)
+except Exception as error:
+    print(error, file=sys.stderr)
+mp.spawn(print, nprocs=4)"""
     code, out, err = run_source(2, source, tmp_path)
     assert (code, out) == (2, "helperhelper")
     assert "starts 1 process of its own" in err
+    assert re.search("spawns 0 processes, .* If it counts GPUs, start with .* --cuda-as-cpu ", err)
     assert err.splitlines()[-1].startswith("UsageError: the program spawns 4 processes, but MPI started 2 ranks")
 
 
@@ -146,9 +158,50 @@ def test_a_failed_worker_ends_the_job_if_the_others_go_on(tmp_path):
     assert "ZeroDivisionError" in err
 
 
-def test_real_processes_are_refused_in_a_job_that_encrypts(tmp_path):
+TIMING_OUT = """
+import datetime
+
+def work(rank):
+    dist.init_process_group("gloo")
+    dist.group.WORLD.set_timeout(datetime.timedelta(seconds=0.5))
+    time.sleep(1000) if rank == 0 else dist.all_reduce(torch.ones(1))
+
+if __name__ == "__main__":
+    try:
+        mp.spawn(work, nprocs=2)
+    finally:
+        print("the parent's code on rank", os.environ["RANK"])
+"""
+
+
+def test_a_timeout_ends_the_job_and_no_waiting_rank_runs_the_parents_code(tmp_path):
+    code, out, err = run_source(2, TIMING_OUT, tmp_path)
+    assert (code, out) == (1, ""), err
+    assert "Process 1 terminated with the following error" in err
+    assert "The ranks cannot go on" in err
+
+
+ENCRYPTED = """
+for trial in (1, 2):  # the first leaves a message and a receive behind
+    dist.init_process_group("gloo")
+    x = torch.tensor([trial])
+    if dist.get_rank() == 0:
+        dist.isend(x, 1, tag=1)
+        receive = dist.irecv(reply := torch.tensor([0]), 1, tag=2)
+        if trial == 2:
+            receive.wait()
+            print(reply.item())
+    elif trial == 2:
+        dist.recv(x, 0, tag=1)
+        dist.send(10 * x, 0, tag=2)
+    dist.barrier()
+    dist.destroy_process_group()
+mp.start_processes(print, nprocs=2, start_method="fork")
+"""
+
+
+def test_a_job_that_encrypts_keeps_groups_apart_and_refuses_real_processes(tmp_path):
     pytest.importorskip("cryptography")
-    source = "mp.start_processes(print, nprocs=2, start_method='fork')"
-    code, out, err = run_source(2, source, tmp_path, HPCAI_ENCRYPT="1", XDG_CONFIG_HOME=str(tmp_path))
-    assert (code, out) == (2, "")
+    code, out, err = run_source(2, ENCRYPTED, tmp_path, HPCAI_ENCRYPT="1", XDG_CONFIG_HOME=str(tmp_path))
+    assert (code, out) == (2, "20\n"), err
     assert "Gloo in the processes that the program starts" in err

@@ -2,6 +2,7 @@
 
 import atexit
 import concurrent.futures
+import gzip
 import json
 import logging
 import os
@@ -18,6 +19,7 @@ import torch.distributed as dist
 import torch.multiprocessing as mp
 
 CALLS = []
+OPEN_FILES = []
 IMPORTED_AS = __name__
 logging.getLogger("training").addHandler(logging.NullHandler())
 
@@ -82,6 +84,10 @@ def linger(rank, folder):
     concurrent.futures.ThreadPoolExecutor().submit(write_later, f"{folder}/late task {rank}")
     atexit.register(write_later, f"{folder}/late exit {rank}")
     threading.Thread(target=lambda: 1 / 0).start()
+    OPEN_FILES.append(open(f"{folder}/log {rank}", "w"))  # noqa: SIM115
+    OPEN_FILES.append(gzip.open(f"{folder}/compressed {rank}", "wt"))  # noqa: SIM115
+    for file in OPEN_FILES:
+        file.write(f"loss {rank}")
 
 
 ENDS = {
@@ -108,6 +114,22 @@ def fail_in_training(rank, folder):
     dist.all_reduce(torch.ones(1))
 
 
+def leave_messages(rank, folder, trial, queue):
+    """Trial 1 leaves a message and a receive behind, which the later trials must not meet."""
+    join_group(rank, folder)
+    x = torch.tensor([trial])
+    if rank == 0:
+        dist.isend(x, 1, tag=1)
+        receive = dist.irecv(reply := torch.tensor([0]), 1, tag=2)
+        if trial > 1:
+            receive.wait()
+            queue.put(reply.item())
+    elif trial > 1:
+        dist.recv(x, 0, tag=1)
+        dist.send(10 * x, 0, tag=2)
+    dist.barrier()
+
+
 def outcome(function, *args):
     try:
         return mp.start_processes(function, args, 2, start_method="forkserver" if function is end else "spawn")
@@ -131,6 +153,7 @@ def main(root):
         return folder
 
     seen = {}
+    atexit.register(lambda: print("exit function after", len(seen), "observations", file=sys.stderr))
     context = mp.get_context("spawn")
     queue = context.SimpleQueue()
     torch.manual_seed(0)
@@ -163,6 +186,11 @@ def main(root):
 
     mp.spawn(linger, (folder,), nprocs=2)
     seen["late"] = sorted(path.name for path in folder.glob("late*"))
+    seen["logs"] = [(folder / f"log {rank}").read_text() for rank in range(2)]
+    seen["compressed"] = [gzip.decompress((folder / f"compressed {rank}").read_bytes()).decode() for rank in range(2)]
+    for trial in (1, 2, 3):
+        mp.spawn(leave_messages, (new_folder(), trial, queue), nprocs=2)
+    seen["replies"] = [queue.get(), queue.get()]
     seen["ends"] = {how: outcome(end, how) for how in ENDS}
     seen["failure"] = bool(outcome(fail_in_training, new_folder()))
 
@@ -177,3 +205,7 @@ def main(root):
 if __name__ == "__main__":
     parent = True
     main(Path(sys.argv[1]))
+    atexit.register(time.sleep, 0.5)  # a launcher that takes an ended rank for failed has time to kill the parent
+    left_open = open(Path(sys.argv[1], "result"), "w")  # noqa: SIM115
+    left_open.write("accuracy 0.9")
+    sys.exit(3)

@@ -50,6 +50,14 @@ class Tagged:
         if not self._ended:
             self._end()
 
+    def cancel(self) -> bool:
+        """Withdraw a receive that no message has matched yet, and return whether it has ended thereby."""
+        cancelled = [piece.cancel() for piece in self._pieces]
+        if all(cancelled):
+            self._ended = True
+            self._transport.under_way[0] -= 1
+        return all(cancelled)
+
     def _end(self) -> None:
         self._ended = True
         self._transport.under_way[0] -= 1
@@ -80,6 +88,14 @@ class _Piece:
             rank = self._transport.ranks[self._transport.rank]
             raise RankMismatch(f"rank {rank} receives {counted(self._nbytes, 'byte')}, but a longer message came") from None
 
+    def cancel(self) -> bool:
+        """Withdraw the receive by MPI_Cancel, and return whether that has succeeded."""
+        if self.request.done():
+            return False
+        self._mpi_request.Cancel()
+        self.request.wait()
+        return self.status.Is_cancelled()
+
     def transferred_bytes(self) -> int:
         """Return the number of bytes that were sent or received."""
         return self.status.Get_count(self._transport.MPI.BYTE) if self._receives else self._nbytes
@@ -94,6 +110,10 @@ class _TlsPiece:
 
     def __init__(self, request: TlsRequest):
         self.request = request
+
+    def cancel(self) -> bool:
+        """Return False: only closing its route ends the receive."""
+        return False
 
     def transferred_bytes(self) -> int:
         """Return the number of bytes that were sent or received."""
