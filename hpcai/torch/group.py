@@ -24,7 +24,7 @@ from torch.distributed import ReduceOp, Work
 from hpcai.comm.background import outstanding
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.watchdog.timeouts import ENDLESS_S
-from hpcai.torch import background, ddp, progress, reductions, versions
+from hpcai.torch import background, ddp, ended_groups, progress, reductions, versions
 from hpcai.torch.barrier import monitored_barrier
 from hpcai.torch.calls import InvalidCall, backend_call, refusals_as_invalid_call
 from hpcai.torch.tensors import (
@@ -167,24 +167,18 @@ class GroupMessages:
 
     def __init__(self, world: Communicator):
         """Collective."""
-        self.world = world
-        world.barrier()  # has a timeout and notices ended ranks, unlike the making of a communicator
+        self._world_route = getattr(world.transport, "route", None)
         self.comm = world.group(range(world.size))
         self.mail = PointToPoint(self.comm.transport, functools.partial(entered, world))
 
-    def free(self) -> None:
-        """Free the communicator after the group has ended, unless it holds messages that nobody has received. Collective."""
+    def end(self) -> None:
+        """Give up the communicator. Call it after the group has ended on all ranks."""
         self.mail.cancel_receives()
-        unreceived = sum(self.world.allgather_object(self.mail.balance))
         transport = self.mail.transport
-        if transport.route not in (None, self.world.transport.route):  # survivors' groups share one
+        if transport.route not in (None, self._world_route):  # survivors' groups share one
             transport.route.close()
             progress.poll()  # ends the route's messages
-            transport.free()
-        elif unreceived == 0:
-            transport.free()
-        elif transport.dropping is not None:  # MPI would give its context, with these messages, to a later communicator
-            transport.dropping.detach()
+        ended_groups.add("", transport, self.mail.balance)
 
 
 class ProcessGroupHpcai(ProcessGroupIdentity):
@@ -418,7 +412,7 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         self._mail.cancel_receives()
         if self._owns:
             self._owns = False
-            self._mail.transport.free()
+            ended_groups.add(self._name, self._mail.transport, self._mail.balance)
 
     abort = shutdown
 

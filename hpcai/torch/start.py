@@ -25,7 +25,7 @@ from hpcai.comm.launch.launcher import launch
 from hpcai.comm.watchdog import timeouts
 from hpcai.core import environment
 from hpcai.errors import LaunchError
-from hpcai.torch import background, ended_peers, versions
+from hpcai.torch import background, ended_groups, ended_peers, versions
 from hpcai.torch.calls import refusals_as_invalid_call
 from hpcai.torch.group import GroupMessages, ProcessGroupHpcai, entered, waits_limited
 from hpcai.torch.work import seconds
@@ -132,10 +132,12 @@ def _create(options: Any, _: Any) -> ProcessGroupHpcai:
 
 def _default_group(world: Communicator, store: Any) -> ProcessGroupHpcai:
     """Return a group of all ranks whose messages never meet those of an earlier one. Collective."""
-    if _last_default and _last_default[0].world is world:
-        _last_default.pop().free()
+    world.barrier()  # the earlier groups have ended on all ranks
+    if _last_default:
+        _last_default.pop().end()
+    ended_groups.free_empty(world)
     messages = GroupMessages(world)
-    _last_default[:] = [messages]
+    _last_default.append(messages)
     return ProcessGroupHpcai(world, store, owns=False, messages=messages)
 
 

@@ -1,5 +1,6 @@
 """Under `python -m hpcai.torch`, a program that spawns observes what it observes under python."""
 
+import gzip
 import json
 import os
 import re
@@ -44,8 +45,7 @@ UNDER_PYTHON = {
     "results": [True, True],
     "late": [f"late {kind} {rank}" for kind in ("exit", "task", "thread") for rank in range(2)],
     "logs": ["loss 0", "loss 1"],
-    "compressed": ["loss 0", "loss 1"],
-    "replies": [20, 30],
+    "replies": [20, 20, 30, 30],
     "ends": {
         "return": None,
         "exit()": None,
@@ -75,6 +75,7 @@ def test_parent_and_workers_observe_what_they_do_under_python(tmp_path):
     code, out, err = run(2, SPAWNING, tmp_path)
     assert code == 3, err
     assert (tmp_path / "result").read_text() == "accuracy 0.9"
+    assert [gzip.decompress(path.read_bytes()) for path in sorted(tmp_path.glob("*/compressed*"))] == [b"loss 0", b"loss 1"]
     assert re.findall(r"exit function after (\d+)", err) == [str(len(UNDER_PYTHON))]
     assert json.loads(out) == {"seen": UNDER_PYTHON, "carriers": ["ProcessGroupHpcai"]}  # once: there is one parent
     assert "a reason" in err

@@ -117,16 +117,17 @@ def fail_in_training(rank, folder):
 def leave_messages(rank, folder, trial, queue):
     """Trial 1 leaves a message and a receive behind, which the later trials must not meet."""
     join_group(rank, folder)
-    x = torch.tensor([trial])
-    if rank == 0:
-        dist.isend(x, 1, tag=1)
-        receive = dist.irecv(reply := torch.tensor([0]), 1, tag=2)
-        if trial > 1:
-            receive.wait()
-            queue.put(reply.item())
-    elif trial > 1:
-        dist.recv(x, 0, tag=1)
-        dist.send(10 * x, 0, tag=2)
+    for group in (None, dist.new_group()):
+        x = torch.tensor([trial])
+        if rank == 0:
+            dist.isend(x, 1, group, tag=1)
+            receive = dist.irecv(reply := torch.tensor([0]), 1, group, tag=2)
+            if trial > 1:
+                receive.wait()
+                queue.put(reply.item())
+        elif trial > 1:
+            dist.recv(x, 0, group, tag=1)
+            dist.send(10 * x, 0, group, tag=2)
     dist.barrier()
 
 
@@ -187,10 +188,9 @@ def main(root):
     mp.spawn(linger, (folder,), nprocs=2)
     seen["late"] = sorted(path.name for path in folder.glob("late*"))
     seen["logs"] = [(folder / f"log {rank}").read_text() for rank in range(2)]
-    seen["compressed"] = [gzip.decompress((folder / f"compressed {rank}").read_bytes()).decode() for rank in range(2)]
     for trial in (1, 2, 3):
         mp.spawn(leave_messages, (new_folder(), trial, queue), nprocs=2)
-    seen["replies"] = [queue.get(), queue.get()]
+    seen["replies"] = [queue.get() for _ in range(4)]
     seen["ends"] = {how: outcome(end, how) for how in ENDS}
     seen["failure"] = bool(outcome(fail_in_training, new_folder()))
 

@@ -1,0 +1,24 @@
+"""Ended groups' communicators are freed, unless they hold messages."""
+
+import collections
+from types import SimpleNamespace
+
+import pytest
+
+pytest.importorskip("torch")
+
+from hpcai.torch import ended_groups
+
+
+def test_only_a_communicator_with_unreceived_messages_stays(monkeypatch):
+    monkeypatch.setattr(ended_groups, "_kept", collections.deque())
+    monkeypatch.setattr(ended_groups, "MAX_KEPT", 2)
+    freed = []
+    for name in ("oldest", "received", "unreceived"):
+        transport = SimpleNamespace(ranks=[0, 1], route=None, dropping=None, free=lambda name=name: freed.append(name))
+        ended_groups.add(name, transport, balance=1)
+    assert freed == ["oldest"]
+
+    of_other_rank = [(("received", (0, 1)), -1), (("unreceived", (0, 1)), 0)]
+    ended_groups.free_empty(SimpleNamespace(allgather_object=lambda own: [own, of_other_rank]))
+    assert freed == ["oldest", "received"]
