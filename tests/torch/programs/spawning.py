@@ -120,9 +120,10 @@ def leave_messages(rank, folder, trial, queue):
     for group in (None, dist.new_group()):
         x = torch.tensor([trial])
         if rank == 0:
-            dist.isend(x, 1, group, tag=1)
+            send = dist.isend(x, 1, group, tag=1)
             receive = dist.irecv(reply := torch.tensor([0]), 1, group, tag=2)
             if trial > 1:
+                send.wait()
                 receive.wait()
                 queue.put(reply.item())
         elif trial > 1:
