@@ -54,6 +54,7 @@ INNER = {
     "compress.blockwise.blockwise",
     "optim.movement.with_movement",
     "reduce.reducer.in_default_float_mode",
+    "reduce.reducer.with_chunks",
 }
 """Functions that only hpcai calls. train/ and strategies/ are internal as a whole."""
 
