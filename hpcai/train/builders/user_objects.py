@@ -267,7 +267,11 @@ def data(name: str, validation: Validation | None = None, options: DataOptions |
         from hpcai.data.table.reader import read_frames  # here, since it imports Arrow
 
         return read_frames(short_name(name), built if isinstance(built, (tuple, list)) else (built,), options)
-    if options.task and not (isinstance(built, (tuple, list, dict)) and not _are_samples(built)):
+    if isinstance(built, Dataset):
+        allows_task = options.task == ("classification" if built.classes else "regression")
+    else:
+        allows_task = isinstance(built, (tuple, list, dict)) and not _are_samples(built)
+    if options.task and not allows_task:
         raise UsageError(f"--task is for tables and arrays, but --data {name} has a fixed task; leave it out")
     if isinstance(built, Dataset):
         _require_single_validation(name, built.validates, validation)

@@ -32,7 +32,7 @@ from hpcai.strategies.sharded import memory_bytes
 from hpcai.train.builders import class_weights, parts
 from hpcai.train.builders import device as placement
 from hpcai.train.checkpoints import initial_weights, resume
-from hpcai.train.options import compatibility, remarks
+from hpcai.train.options import remarks
 from hpcai.train.options.options import Options
 from hpcai.train.rehearsal import lr_finder
 from hpcai.train.replica import Replica, new_replica
@@ -74,7 +74,7 @@ def _rehearse(options: Options, comm: Communicator) -> None:
     options = dataclasses.replace(options, strategy=strategies.synchronous_equivalent(options), pulls="exact")
     replica = new_replica(options, dataset, comm, resume.cut(options, comm), bucket_bytes=resume.bucket_bytes(options, comm))
     if options.find_lr:
-        if options.weights and comm.on_root(lambda: compatibility.fine_tunes(options)):
+        if options.weights:
             initial_weights.initialize(options, replica, comm)
         lr_finder.report(options, _range_test(options, dataset, replica), comm)
     else:

@@ -10,6 +10,7 @@ import pytest
 import hpcai
 from hpcai.comm import threads
 from hpcai.errors import CheckpointError, UsageError
+from hpcai.train.__main__ import main
 from hpcai.train.builders import parts
 from hpcai.train.options import parser
 from hpcai.train.rehearsal import dry_run, lr_finder
@@ -272,3 +273,25 @@ def test_a_file_that_cannot_be_written_is_refused_before_the_first_step(tmp_path
     monkeypatch.setattr(dry_run, "train_step", None)
     with pytest.raises(UsageError, match=r"find-lr\.json is a folder"):
         rehearse(2, options(tmp_path, "--hidden", "8", "--find-lr"))
+
+
+def test_the_command_says_what_replicas_exchange_and_lists_60_layers(tmp_path, capsys):
+    rehearse(2, options(tmp_path, "--dry-run", "--strategy", "local:2", "--hidden", "4"))
+    assert "not sent: with --strategy local:2 replicas exchange 0.0 MiB of parameters" in capsys.readouterr().out
+    assert main(["--run-dir", str(tmp_path / "run"), "--dry-run", "--hidden", ",".join(["2"] * 30)]) == 0
+    assert re.search(r"and 2 more +30\n", capsys.readouterr().out)  # the last activation, and 2 x 10 weights with 10 biases
+
+
+def test_the_range_test_begins_with_the_given_weights(tmp_path, monkeypatch):
+    (tmp_path / "text").write_text("ab" * 400)
+    flags = f"--data text:{tmp_path / 'text'} --model gpt --layers 1 --width 8 --heads 1 --context 4 --batch 4".split()
+    train(1, options(tmp_path, *flags, "--steps", "20", "--optimizer", "adam", "--lr", "0.1", run="base"))
+    trials = []
+    monkeypatch.setattr(lr_finder, "_report", lambda options, tried: trials.extend(tried))
+    rehearse(1, options(tmp_path, *flags, "--find-lr", "--weights", str(tmp_path / "base")))
+    assert trials[0].loss < 2  # log(256) = 5.5 without training
+
+
+def test_a_range_test_without_a_finite_loss_is_refused(tmp_path):
+    with pytest.raises(UsageError, match="the loss is not finite even at --lr"):
+        lr_finder._report(options(tmp_path, "--find-lr"), [])
