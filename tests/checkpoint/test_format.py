@@ -12,7 +12,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from hpcai.checkpoint import boxes, finding, format, naming, shards, storage
+import hpcai
+from hpcai.checkpoint import boxes, finding, format, naming, retention, shards, storage, weights
 from hpcai.checkpoint.local import LocalStore
 from hpcai.comm import threads
 from hpcai.core import arena
@@ -428,3 +429,29 @@ def test_no_kill_while_checkpoints_are_written_loses_or_breaks_one(tmp_path):
     )
     assert done.returncode == 0, done.stderr
     assert "none lost or broken" in done.stdout
+
+
+def test_written_weights_keep_their_untrained_state(tmp_path, clean_environment):
+    run = hpcai.fit("softmax", "digits", steps=1, run_dir=tmp_path / "run")
+    state = {"mean": np.arange(3, dtype=np.float32), "count": np.array(7), "mask": np.eye(2, dtype=bool)}
+    path = weights.write(weights.read(run.checkpoint)._replace(untrained=state), tmp_path / "copy")
+    for found in (weights.read(path).untrained, hpcai.load(path).parameters.untrained):
+        assert found.keys() == state.keys()
+        for name, array in state.items():
+            np.testing.assert_array_equal(found[name], array, strict=True)
+
+
+def test_a_shard_that_is_cut_short_after_opening_is_refused(tmp_path, clean_environment):
+    source = finding.newest(hpcai.fit("softmax", "digits", steps=1, run_dir=tmp_path).checkpoint)
+    (shard,) = tmp_path.glob("checkpoints/step-*/shard-*")
+    shard.write_bytes(shard.read_bytes()[:10])
+    with pytest.raises(CheckpointError, match="is cut short"):
+        weights.arrays_of(source)
+
+
+def test_a_failure_to_remove_old_checkpoints_is_a_warning(capsys):
+    def remove():
+        raise OSError("the disk is read-only")
+
+    assert retention.attempt(remove) is None
+    assert capsys.readouterr().err == "hpcai: warning: the disk is read-only\n"

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from hpcai.checkpoint import format, manifest, schema
+from hpcai.checkpoint import consistency, format, manifest, schema
 from hpcai.checkpoint.shards import checksum
 from hpcai.errors import CheckpointError
 from hpcai.train.history import Progress
@@ -475,3 +475,24 @@ def test_reading_a_manifest_takes_a_few_milliseconds(good):
         manifest.read(raw, NAME)
         took.append(time.process_time() - began)
     assert min(took) < 0.02
+
+
+def test_a_base_model_without_the_settings_of_its_adapters_is_refused(text):
+    fields = json.loads(text + "}")
+    fields["meta"]["identity"]["base"] = "0" * 64
+    with pytest.raises(schema.SchemaError, match="names a base model, but lacks the settings of its adapters"):
+        consistency.check(fields, NAME)
+
+
+def test_a_column_of_a_date_must_name_its_part(text):
+    fields = json.loads(text + "}")
+    fields["meta"]["encoding"] = {"label": None, "columns": [{"name": "day", "kind": "category", "values": [], "date": "sold"}]}
+    with pytest.raises(schema.SchemaError, match="is of a date, but does not name its part"):
+        consistency.check(fields, NAME)
+
+
+def test_levels_that_the_shards_lack_are_refused(text):
+    fields = json.loads(text + "}")
+    fields["meta"]["levels"] = [["extra.weight", [2, 3], "int8"]]
+    with pytest.raises(schema.SchemaError, match=r"have 0 bytes of levels, where meta\.levels has 6"):
+        consistency.check(fields, NAME)

@@ -8,6 +8,7 @@ import sys
 import threading
 from hashlib import sha256
 from http.server import BaseHTTPRequestHandler, HTTPServer
+from unittest import mock
 from urllib.request import urlopen
 
 import numpy as np
@@ -263,3 +264,114 @@ def test_a_name_is_downloaded_from_the_hub_or_refused_in_one_line(tmp_path):
     assert export("owner/tiny", "offline", HF_HUB_OFFLINE="1").returncode == 0
     expected, actual = (weights.read(str(folder)).arrays for folder in (served, tmp_path / "offline"))
     assert all(np.array_equal(actual[name], x) for name, x in expected.items())
+
+
+def architecture_of(**fields):
+    return json.loads(reader.translate(ModelConfig(CONFIG | fields, "config.json")).options["architecture"])
+
+
+def test_the_first_name_of_longrope_means_the_same():
+    factors = {"short_factor": [1.0, 2.0], "long_factor": [3.0, 4.0]}
+    first = architecture_of(model_type="phi3", rope_scaling={"type": "su"} | factors)
+    assert first == architecture_of(model_type="phi3", rope_parameters={"rope_type": "longrope"} | factors)
+
+
+def test_the_first_gemmas_mean_the_approximation_by_gelu():
+    assert architecture_of(model_type="gemma", hidden_act="gelu")["gelu"] is True
+
+
+def test_flags_and_types_of_layers_are_checked():
+    with pytest.raises(CheckpointError, match=r"tie_word_embeddings .*; expected true or false"):
+        architecture_of(tie_word_embeddings="yes")
+    with pytest.raises(CheckpointError, match="expected none for model_type mistral"):
+        architecture_of(model_type="mistral", layer_types=["full_attention"])
+    for types in (["full_attention"] * 2, ["linear_attention"], "full_attention"):
+        with pytest.raises(CheckpointError, match="full_attention or sliding_attention for each layer, 1 in all"):
+            architecture_of(model_type="gemma2", layer_types=types)
+
+
+def test_the_default_context_is_1024_or_all_positions():
+    for positions, context in ((1023, 1023), (1025, 1024)):
+        config = ModelConfig(CONFIG | {"max_position_embeddings": positions}, "")
+        assert reader.translate(config).options["context"] == context
+
+
+def test_a_tensor_whose_bytes_do_not_fit_its_shape_is_refused(tmp_path):
+    folder_of(tmp_path)
+    shard = tmp_path / SHARDS[0]
+    shard.write_bytes(shard.read_bytes().replace(b"[256,16]", b"[255,16]", 1))
+    with pytest.raises(CheckpointError, match=r"is damaged: .* has 8,192 bytes for the shape \(255, 16\)"):
+        finding.newest(str(tmp_path))
+
+
+def test_a_shard_that_a_rank_does_not_see_is_named(tmp_path):
+    source = finding.newest(folder_of(tmp_path))
+    (tmp_path / SHARDS[0]).unlink()
+    with pytest.raises(CheckpointError, match=f"{SHARDS[0]} is missing; all nodes must see the model's folder"):
+        weights.arrays_of(source)
+
+
+def test_a_name_without_the_hubs_package_says_what_to_install(monkeypatch):
+    monkeypatch.setitem(sys.modules, "huggingface_hub", None)
+    with pytest.raises(CheckpointError, match=r"owner/tiny does not exist as a folder; .* pip install huggingface_hub"):
+        hub.download("owner/tiny", hub.CONFIG, None)
+
+
+def test_a_name_without_a_config_is_no_model(monkeypatch):
+    monkeypatch.setattr(hub, "download", lambda name, file, revision: None)
+    with pytest.raises(CheckpointError, match=r"owner/gguf has no config\.json on the hub"):
+        finding.newest("owner/gguf")
+
+
+def test_a_download_that_breaks_off_before_any_weights_is_refused(tmp_path, monkeypatch):
+    def download(name, file, revision):
+        if file != hub.CONFIG:
+            raise CheckpointError("the hub is out of reach")
+        return tmp_path / file
+
+    (tmp_path / hub.CONFIG).write_text(json.dumps(CONFIG))
+    monkeypatch.setattr(hub, "download", download)
+    with pytest.raises(CheckpointError, match="the hub is out of reach"):
+        finding.newest("owner/broken-off")
+    with pytest.raises(CheckpointError, match="the hub is out of reach"):
+        parser.parse(["--data", "text:book.txt", "--weights", "owner/broken-off"])
+
+
+def test_the_stored_bytes_of_adapters_are_those_of_their_base_model(tmp_path, clean_environment):
+    (tmp_path / "base").mkdir()
+    (tmp_path / "text.txt").write_text("to be or not " * 50)
+    base = folder_of(tmp_path / "base")
+    run = fit(data=f"text:{tmp_path / 'text.txt'}", weights=base, lora_rank=1, context=8, steps=1, run_dir=tmp_path / "lora")
+    assert weights.stored_bytes(run.checkpoint) == 2 * 9392  # f16
+
+
+def test_a_revision_that_the_hub_lacks_is_named(monkeypatch):
+    library = pytest.importorskip("huggingface_hub")
+    missing = pytest.importorskip("huggingface_hub.errors").RevisionNotFoundError(
+        "404", response=mock.Mock(status_code=404, headers={})
+    )
+    monkeypatch.setattr(library, "hf_hub_download", mock.Mock(side_effect=missing))
+    with pytest.raises(CheckpointError, match="the hub has no revision v9 of owner/tiny"):
+        hub.download("owner/tiny@v9", hub.CONFIG, "v9")
+
+
+def test_too_little_memory_for_full_fine_tuning_suggests_adapters(tmp_path, monkeypatch, clean_environment):
+    (tmp_path / "base").mkdir()
+    (tmp_path / "text.txt").write_text("to be or not " * 50)
+    base = folder_of(tmp_path / "base")
+    monkeypatch.setattr(memory, "machine", lambda: 15_000)
+    with pytest.raises(UsageError, match="--lora-rank 8"):
+        fit(data=f"text:{tmp_path / 'text.txt'}", weights=base, context=8, steps=1, run_dir=tmp_path / "run")
+
+
+def test_adapters_whose_model_has_left_the_hub_say_so(tmp_path, monkeypatch, clean_environment):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "commit").mkdir()
+    folder_of(tmp_path / "commit")
+    monkeypatch.setattr(hub, "_small_files", lambda name: tmp_path / "commit")
+    monkeypatch.setattr(hub, "download", lambda name, file, revision: tmp_path / revision / file)
+    (tmp_path / "text.txt").write_text("to be or not " * 50)
+    fit(data="text:text.txt", weights="owner/tiny", lora_rank=1, context=8, steps=1, run_dir="lora")
+    monkeypatch.setattr(hub, "_small_files", mock.Mock(side_effect=CheckpointError("owner/tiny is gone")))
+    with pytest.raises(CheckpointError, match="has only LoRA adapters, and their model owner/tiny is gone"):
+        weights.read("lora")

@@ -3,11 +3,12 @@
 import os
 import subprocess
 import sys
+from unittest import mock
 
 import numpy as np
 import pytest
 
-from hpcai.checkpoint import format, naming, storage
+from hpcai.checkpoint import finding, format, naming, storage
 from hpcai.checkpoint.local import ALIGNED, LocalStore, buffer
 from hpcai.checkpoint.shards import ArrayRun, ShardBuffer
 from hpcai.errors import CheckpointError, UsageError
@@ -314,3 +315,19 @@ def test_without_fsspec_a_url_is_refused_with_what_to_install(tmp_path, monkeypa
     with pytest.raises(CheckpointError, match="pip install fsspec"):
         train(2, options(tmp_path, "--checkpoint-dir", "s3://bucket/run"))
     assert parser.parse(["--checkpoint-dir", "s3://bucket/run"]).checkpoint_dir == "s3://bucket/run"
+
+
+def test_any_failure_of_a_remote_file_system_is_an_os_error():
+    pytest.importorskip("fsspec")
+    from hpcai.checkpoint.remote import RemoteStore
+
+    store = RemoteStore("memory://failing")
+    store.system = mock.Mock(**{"cat_file.side_effect": RuntimeError("no answer"), "info.return_value": {"size": 5}})
+    with pytest.raises(OSError, match="memory://failing: RuntimeError: no answer"):
+        store.read("step-000000001", "file", 4)
+    assert store.read("step-000000001", "file", 5) == b""
+
+
+def test_a_store_that_does_not_answer_is_not_taken_for_an_empty_one():
+    store = mock.Mock(**{"files.side_effect": OSError("no answer")})
+    assert finding.why_absent(store, "step-000000001") == ""

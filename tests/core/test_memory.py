@@ -68,3 +68,8 @@ def test_limits_of_control_groups_of_version_1(tmp_path, monkeypatch):
     assert dict(memory.control_groups()) == {tmp_path / top / "job": 900, tmp_path / top: 4950}
     monkeypatch.setattr(memory, "_ROOT", tmp_path / "absent")
     assert memory.control_groups() == []
+
+
+def test_a_kernel_that_reports_no_available_memory_gives_none(monkeypatch):
+    monkeypatch.setattr(memory, "_lines", lambda name: ["MemTotal: 1000 kB", "MemFree: 500 kB"])
+    assert memory.machine() is None

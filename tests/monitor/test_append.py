@@ -6,7 +6,7 @@ import shutil
 
 import pytest
 
-from hpcai.monitor import Event
+from hpcai.monitor import Event, append
 from hpcai.monitor.append import AppendFile
 from hpcai.monitor.journal import Journal
 from hpcai.monitor.steps import MetricsFile
@@ -77,3 +77,14 @@ def test_an_event_after_one_that_was_cut_short_has_a_line_of_its_own(tmp_path):
     journal.event(Event("epoch", 4, {}))
     journal.close()
     assert [json.loads(line)["kind"] for line in path.read_text().splitlines()[1:]] == ["begin", "epoch"]
+
+
+def test_lines_beyond_the_limit_of_the_buffer_are_dropped_whole(tmp_path, monkeypatch):
+    monkeypatch.setattr(append, "MAX_BUFFERED_BYTES", 4)
+    file = append.AppendFile(tmp_path / "lines")
+    for line in (b"a\n", b"b\n", b"c\n"):
+        file.add(line)
+    file.flush()
+    file.add(b"d\n")
+    file.close()
+    assert (tmp_path / "lines").read_text() == "a\nb\nd\n"

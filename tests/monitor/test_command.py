@@ -1,7 +1,9 @@
 """Commands as a person starts them: a frozen rank shows in the metrics of a run, and files for Prometheus are written once."""
 
+import errno
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -10,7 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from hpcai.monitor.__main__ import OPS
+from hpcai.errors import UsageError
+from hpcai.monitor.__main__ import OPS, copy_files
 from tests.command import children, end, environment, needs_mpirun, start, wait_for
 
 RANK = re.compile(rb"\0(?:PMI_RANK|OMPI_COMM_WORLD_RANK)=(\d+)\0")
@@ -62,3 +65,14 @@ def test_files_for_prometheus_are_written_and_not_overwritten(tmp_path):
     assert (tmp_path / "ops" / "alerts.yml").read_bytes() == (OPS / "alerts.yml").read_bytes()
     again = command()
     assert (again.returncode, again.stdout, again.stderr.count("\n")) == (2, "", 1)
+
+
+def test_a_copy_that_fails_leaves_no_file(tmp_path, monkeypatch):
+    def copy_until_full(source, target):
+        target.write_text("a part")
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(shutil, "copyfile", copy_until_full)
+    with pytest.raises(UsageError, match="cannot be written: No space left on device"):
+        copy_files(tmp_path / "ops")
+    assert list((tmp_path / "ops").iterdir()) == []

@@ -2,6 +2,7 @@
 
 import os
 import sys
+import threading
 import types
 
 import pytest
@@ -189,3 +190,25 @@ def test_a_gpu_without_an_energy_counter_is_not_reported_as_zero(tree, nvml, mon
     monkeypatch.setitem(sys.modules, "pynvml", None)
     with pytest.raises(Unmeasured, match="nvidia-ml-py"):
         nvidia.gpu("0000:17:00.0")
+
+
+def test_a_counter_that_holds_no_number_is_named(tree):
+    tree.set("intel-rapl:1", "unknown")
+    with pytest.raises(Unmeasured, match="intel-rapl:1 cannot be read"):
+        rapl(tree.folder)
+
+
+def test_the_thread_notices_a_counter_that_is_set_back_between_two_readings(monkeypatch):
+    monkeypatch.setattr(energy, "READ_S", 0.001)
+    readings = [10, 20, 5]
+    all_read = threading.Event()
+
+    def read():
+        if len(readings) == 1:
+            all_read.set()
+        return readings.pop(0)
+
+    meter = Meter(lambda: [energy.Counter("gpus", "gpu0", read)])
+    assert all_read.wait(60)
+    assert meter.read() == Reading({}, "the counter of gpu0 was set back")
+    meter.close()

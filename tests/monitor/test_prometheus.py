@@ -179,3 +179,27 @@ def test_promtool_finds_no_fault_in_any_metric():
             )
         done = subprocess.run(["promtool", "check", "metrics"], input=exposition.page(), capture_output=True, timeout=60)
         assert (done.returncode, done.stdout + done.stderr) == (0, b"")
+
+
+def test_a_port_that_is_taken_later_is_a_warning_and_the_file_is_still_written(tmp_path, capsys):
+    path = tmp_path / "run.prom"
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        sink = Prometheus("run", path, taken.getsockname(), lambda: Wait(0.0, ()))
+        sink.open(ABOUT)
+        try:
+            sink.event(Event("epoch", 100, {"test_loss": 0.25, "test_accuracy": None}))
+            wait_for(lambda: written(path).get("test_loss") == 0.25)
+            assert "test_accuracy" not in written(path)
+        finally:
+            sink.close()
+        assert re.search(f"warning: .*{taken.getsockname()[1]}", capsys.readouterr().err)
+
+
+def test_a_full_queue_of_steps_is_counted_without_the_thread(monkeypatch):
+    monkeypatch.setattr(prometheus, "MAX_QUEUED_STEPS", 3)
+    sink = Prometheus("run", None, None, lambda: Wait(0.0, ()))
+    for step in (1, 2, 3):
+        sink.event(Event("step", step, STEP))
+    assert not sink._steps
+    sink._publish()
+    assert numbers(sink._exposition.page().decode())["samples_total"] == 3 * 500

@@ -116,3 +116,9 @@ def test_parameters_of_any_name_begin_where_their_layer_does():
     model = nn.external({"0.weight": np.zeros((3, 2)), "2.bias": np.zeros(2)}, half_square)
     assert models.starts(model) == [0]
     assert [slot.name for slot in model.layout.slots] == ["external.0.weight", "external.2.bias"]
+
+
+def test_a_weight_must_be_a_function_and_needs_a_loss_over_samples():
+    for settings in ({"weight": 3}, {"weight": len, "reduction": "batch"}):
+        with pytest.raises(UsageError, match="weight is for reduction='mean' or 'sum', and a function"):
+            nn.external({"w": np.zeros(1)}, lambda p, x, target: (0.0, p), **settings)

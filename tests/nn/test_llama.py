@@ -13,6 +13,7 @@ from hpcai.inference.engine import Engine, GenerationRequest
 from hpcai.inference.model import restore
 from hpcai.inference.scores import scores
 from hpcai.nn import llama, models
+from hpcai.nn.rotary import rotary
 from hpcai.ops.reference import gated as reference
 from tests.serve.trained import text
 
@@ -150,3 +151,8 @@ def test_operations_agree_with_their_references(flag):
 def test_an_invalid_shape_is_refused_by_name(change, parts, words):
     with pytest.raises(UsageError, match=words):
         llama.check(llama.LlamaShape(**SIZES | change), parts)
+
+
+def test_rotary_settings_whose_angles_are_not_finite_are_refused():
+    with pytest.raises(UsageError, match="angles that are not finite"):
+        rotary({"rope_type": "linear", "factor": float("nan")}, 4)

@@ -4,7 +4,7 @@ import pytest
 from hpcai import nn
 from hpcai.core import arena
 from hpcai.errors import UsageError
-from hpcai.nn import models
+from hpcai.nn import lora, losses, models, sparse, table
 
 LOSS = models.default_loss(3)
 MODELS = {
@@ -106,3 +106,35 @@ def test_layers_without_parameters_may_have_one_name_and_others_not():
         nn.sequential("m", nn.linear("a", 3, 8), nn.linear("a", 8, 1), loss=nn.mean_squared_error())
     with pytest.raises(UsageError, match="a part of the model is str; expected a layer"):
         nn.sequential("m", "relu", loss=nn.mean_squared_error())
+
+
+def test_sparse_models_refuse_all_but_two_classes():
+    with pytest.raises(UsageError, match="--model logistic tells two classes apart, but the data have 3 classes"):
+        sparse.logistic(8, 3, nn.softmax_cross_entropy())
+    with pytest.raises(UsageError, match="--model fm tells two classes apart, but the data have a regression target"):
+        sparse.fm(8, 1, nn.mean_squared_error())
+
+
+def test_a_gpt_takes_only_the_positions_of_an_architecture():
+    with pytest.raises(UsageError, match=r"expected only positions for --model gpt, .* take --model llama"):
+        table.gpt_shape('{"window": 4}')
+
+
+def test_a_dropout_rate_may_be_a_float_of_numpy():
+    model = nn.sequential("dropping", nn.dropout(np.float32(0.5)), loss=nn.mean_squared_error(), inputs=(4,))
+    assert [layer.name for layer in model.layers] == ["dropout"]
+    with pytest.raises(UsageError, match=r"expected a dropout rate from 0 to below 1, got 1\.0$"):
+        nn.dropout(np.float32(1))
+
+
+def test_targets_without_sample_weights_have_the_plain_loss():
+    y = np.zeros((2, 4))
+    dy = np.empty_like(y)
+    total, _ = losses.with_sample_weights(nn.softmax_cross_entropy()).evaluate(dy, y, np.array([0, 3]), 1.0)
+    assert total == pytest.approx(2 * np.log(4))
+    np.testing.assert_allclose(dy, 0.25 - np.eye(4)[[0, 3]])
+
+
+def test_adapters_need_a_linear_layer():
+    with pytest.raises(UsageError, match="--lora-rank is for linear layers, and model bare has none"):
+        lora.check(nn.sequential("bare", nn.relu(), loss=nn.mean_squared_error()), lora.Adapters(1, 1.0, ()))

@@ -34,3 +34,10 @@ def test_arrays_without_inputs_have_no_pattern():
     assert pruning.inputs_last_by_name(model, ["linear1.weight"]) == {"linear1.weight": False}
     with pytest.raises(UsageError, match=r"linear1\.bias multiplies no inputs"):
         pruning.inputs_last_by_name(model, ["linear1.bias"])
+
+
+def test_a_model_without_matrices_is_pruned_only_by_name():
+    shapes = {"norm.weight": (4,), "embedding.token": (9, 4)}
+    with pytest.raises(UsageError, match=r"no matrix to prune; name arrays: it has norm\.weight, embedding\.token"):
+        pruning.prunable(shapes)
+    assert pruning.prunable(shapes, ["*.token"]) == ["embedding.token"]

@@ -3,8 +3,9 @@
 import numpy as np
 import pytest
 
+from hpcai import nn
 from hpcai.core.xp import int4
-from hpcai.errors import CheckpointError
+from hpcai.errors import CheckpointError, UsageError
 from hpcai.nn import models, quantised
 
 INT8 = np.dtype(np.int8)
@@ -64,3 +65,15 @@ def test_a_parameter_that_is_missing_or_of_another_shape_is_named(name):
     for other in ({}, {name: np.ones((2, 2), arrays[name].dtype)}):
         with pytest.raises(CheckpointError, match=name.removesuffix(".scale")):
             quantised.per_layer(model, model, {key: x for key, x in arrays.items() if key != name} | other)
+
+
+def test_a_model_without_matrices_is_not_quantised():
+    with pytest.raises(UsageError, match="the model bare has no matrix to quantise"):
+        quantised.matrices(nn.sequential("bare", nn.relu(), loss=nn.mean_squared_error()))
+
+
+def test_a_matrix_whose_sums_could_overflow_int32_is_refused():
+    assert quantised.MOST * 127 * 127 < 2**31
+    assert len(quantised.matrices(nn.softmax((quantised.MOST,), 1, nn.mean_squared_error()))) == 1
+    with pytest.raises(UsageError, match="inputs, whose sum could overflow int32"):
+        quantised.matrices(nn.softmax((quantised.MOST + 1,), 1, nn.mean_squared_error()))

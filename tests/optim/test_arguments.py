@@ -143,3 +143,22 @@ def test_clipping_refuses_invalid_norms_and_limits():
     assert clip.factor(2.0, np.inf) == 1.0
     with pytest.raises(TypeError, match="sum_of_squares: expected x"):
         clip.norm([1.0])
+
+
+def test_a_schedule_takes_an_integer_of_numpy_as_its_step():
+    rate = schedules.step(1.0, every=2, factor=0.5)
+    assert rate(np.int64(4)) == 0.25
+    with pytest.raises(ValueError, match="step"):
+        rate(-1)
+
+
+def test_the_default_hyperparameters_are_those_of_the_papers():
+    def defaults(function):
+        return {name: p.default for name, p in inspect.signature(function).parameters.items() if p.default is not p.empty}
+
+    betas = {"beta1": 0.9, "beta2": 0.999}
+    assert defaults(optimizers.adam).items() >= (betas | {"eps": 1e-8, "weight_decay": 0}).items()
+    assert defaults(optimizers.adamw) == betas | {"eps": 1e-8, "weight_decay": 0.01}
+    assert defaults(optimizers.lamb) == betas | {"eps": 1e-6, "weight_decay": 0.01}
+    assert defaults(optimizers.momentum) == defaults(optimizers.nesterov) == {"mu": 0.9, "weight_decay": 0}
+    assert defaults(optimizers.muon)["mu"] == 0.95

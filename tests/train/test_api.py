@@ -464,3 +464,188 @@ def test_load_refuses_a_path_without_a_checkpoint(tmp_path, name):
         CheckpointError, match=f"{name} (does not exist|holds no checkpoint|is not a folder).*; give a run's folder"
     ):
         hpcai.load(tmp_path / name)
+
+
+def test_options_that_the_model_or_the_run_cannot_meet_are_refused(tmp_path):
+    refusals = [
+        ({"optimizer": "muon"}, "--optimizer muon is for matrices between the first and the last layer"),
+        ({"prune": 0.5, "prune_end": 4}, "is reached after 4 steps, but the run ends after 4 steps; give --prune-end"),
+        ({"prune": 0.5, "prune_begin": 4}, "give --prune-begin an earlier step"),
+    ]
+    for settings, words in refusals:
+        with pytest.raises(UsageError, match=words):
+            hpcai.fit("softmax", "digits", steps=4, run_dir=tmp_path, **settings)
+
+
+def test_a_model_of_ones_own_is_no_teacher(tmp_path):
+    model = nn.softmax((8, 8), 10, nn.softmax_cross_entropy())
+    teacher = hpcai.fit(model, "digits", steps=1, run_dir=tmp_path / "teacher").checkpoint
+    with pytest.raises(CheckpointError, match="has a model of your own; a teacher is one that --model names"):
+        hpcai.fit("softmax", "digits", steps=1, teacher=teacher, run_dir=tmp_path / "student")
+
+
+def test_a_dict_of_arrays_may_bring_its_validation_data(tmp_path):
+    x = np.random.default_rng(0).normal(size=(30, 3)).astype(np.float32)
+    y = np.arange(30) % 2
+    data = {"x": x[:20], "y": y[:20], "x_test": x[20:24], "y_test": y[20:24], "x_validation": x[24:], "y_validation": y[24:]}
+    run = hpcai.fit("softmax", data, epochs=1, batch=10, run_dir=tmp_path)
+    logits = run.scores(x[24:])
+    expected = np.mean(np.log(np.exp(logits).sum(1)) - logits[np.arange(6), y[24:]])
+    assert run.history[-1]["validation_loss"] == pytest.approx(expected, rel=1e-5)
+    with pytest.raises(UsageError, match="validation"):
+        hpcai.fit("softmax", data, epochs=1, batch=10, validation=0.1, run_dir=tmp_path)
+
+
+def test_a_data_set_with_a_fixed_task_takes_no_other(tmp_path):
+    dataset = hpcai.data.from_arrays(np.eye(20, dtype=np.float32), np.arange(20) % 2)
+    with pytest.raises(UsageError, match="has a fixed task; leave it out"):
+        hpcai.fit("softmax", dataset, task="regression", run_dir=tmp_path)
+    assert hpcai.fit("softmax", dataset, task="classification", steps=1, run_dir=tmp_path).data.classes == 2
+
+
+def test_predicting_a_category_that_training_has_not_seen_warns(tmp_path):
+    pandas = pytest.importorskip("pandas")
+    frame = pandas.DataFrame({"color": ["red", "blue"] * 20, "label": ["a", "b"] * 20})
+    run = hpcai.fit("softmax", (frame, "label"), steps=1, run_dir=tmp_path)
+    with pytest.warns(UserWarning, match="color"):
+        assert len(run.predict(pandas.DataFrame({"color": ["green"]}))) == 1
+
+
+def test_a_missing_package_is_named_with_what_needs_it(tmp_path, monkeypatch):
+    run = hpcai.fit("softmax", "digits", steps=1, run_dir=tmp_path / "run")
+    for package in ("safetensors", "matplotlib", "tensorboardX", "prometheus_client", "dp_accounting"):
+        monkeypatch.setitem(sys.modules, package, None)
+    with pytest.raises(UsageError, match="pip install safetensors, or save to FILE"):
+        run.save(tmp_path / "model.safetensors")
+    refusals = [
+        ({"plot": True}, "--plot needs matplotlib"),
+        ({"tensorboard": True}, "--tensorboard needs tensorboardX"),
+        ({"metrics_textfile": tmp_path / "run.prom"}, "--metrics-textfile and --metrics-port needs? prometheus_client"),
+        ({"private": "epsilon=3,delta=1e-5"}, "--private needs the package dp-accounting"),
+    ]
+    for settings, words in refusals:
+        with pytest.raises(UsageError, match=words):
+            hpcai.fit("softmax", "digits", steps=1, run_dir=tmp_path / "refused", **settings)
+
+
+def test_a_resumed_run_keeps_the_zeros_of_the_arrays_that_were_pruned(tmp_path, capsys):
+    first = hpcai.fit("softmax", "digits", steps=2, run_dir=tmp_path / "dense")
+    matrix = next(name for name in first.parameters if name.endswith("weight"))
+    pruned = hpcai.fit("softmax", "digits", steps=4, prune=0.5, prune_arrays=[matrix], run_dir=tmp_path / "run")
+    before = pruned.parameters[matrix].copy()
+    resumed = hpcai.fit("softmax", "digits", steps=8, resume="auto", run_dir=tmp_path / "run")
+    assert "the run that is resumed has --prune 0.5" in capsys.readouterr().err
+    assert (before == 0).sum() == 320
+    np.testing.assert_array_equal(resumed.parameters[matrix] == 0, before == 0)
+    assert not np.array_equal(resumed.parameters[matrix], before)
+    assert resumed.options.prune_arrays == (matrix,)
+
+
+def test_loaders_that_do_not_fit_the_run_are_refused(tmp_path):
+    pyarrow = pytest.importorskip("pyarrow")
+    parquet = pytest.importorskip("pyarrow.parquet")
+    path = tmp_path / "rows.parquet"
+    parquet.write_table(pyarrow.table({"x": np.arange(16.0), "label": np.arange(16) % 2}), path)
+
+    def loaders(**settings):
+        return [hpcai.data.loader(path, 4, **settings) for _ in ("train", "test")]
+
+    with pytest.raises(UsageError, match="expected a training loader without drop_last"):
+        hpcai.fit("softmax", loaders(drop_last=True), run_dir=tmp_path / "run")
+    with pytest.raises(UsageError, match="ignore_columns: expected none with loaders"):
+        hpcai.fit("softmax", loaders(), ignore_columns=["x"], run_dir=tmp_path / "run")
+    of_one_rank = loaders()
+    with pytest.raises(UsageError, match="give fit and the loaders the same comm"):
+        hpcai.run_threads(2, lambda comm: hpcai.fit("softmax", of_one_rank, comm, run_dir=tmp_path / "run"))
+
+
+def test_sample_weights_need_a_loss_that_takes_them(tmp_path):
+    pandas = pytest.importorskip("pandas")
+    frame = pandas.DataFrame({"x": np.arange(20.0), "w": np.arange(20.0), "label": ["a", "b"] * 10})
+    model = nn.softmax((1,), 2, nn.softmax_cross_entropy([1.0, 2.0]))
+    with pytest.raises(UsageError, match=r"--weight-column is for .* has a loss of its own"):
+        hpcai.fit(model, (frame, "label"), weight_column="w", run_dir=tmp_path)
+
+
+def test_a_rank_that_cannot_make_its_samples_has_its_own_error_and_the_others_name_it(tmp_path):
+    class Points:
+        classes = 2
+
+        def __len__(self):
+            return 8
+
+        def take(self, index):
+            return np.eye(8, dtype=np.float32)[index], index % 2
+
+    def program(comm):
+        def points():
+            if comm.rank:
+                raise DataError("the disk is not mounted")
+            return Points(), Points()
+
+        with pytest.raises(DataError) as raised:
+            hpcai.fit("softmax", points, comm, batch=4, run_dir=tmp_path)
+        return str(raised.value)
+
+    first, second = hpcai.run_threads(2, program)
+    assert first == "another rank could not make the data: DataError: the disk is not mounted"
+    assert second == "the disk is not mounted"
+
+
+def test_a_function_that_takes_only_the_ranks_batches_still_trains(tmp_path):
+    def half_square(p, x, target):
+        if len(x) != 4:
+            raise ValueError("compiled for 4 samples")
+        off = x @ p["w"] - target
+        return (off**2).mean() / 2, {"w": x.T @ off / len(x)}
+
+    x = np.eye(8, dtype=np.float32)
+    y = np.array([[-1], [1]] * 4, np.float32)  # standardizing changes nothing
+
+    def program(comm):
+        model = nn.external({"w": np.zeros((8, 1), np.float32)}, half_square)
+        return hpcai.fit(
+            model, (x, y, x, y), comm, batch=8, steps=1, task="regression", optimizer="sgd", lr=8.0, run_dir=tmp_path
+        )
+
+    (trained,) = hpcai.run_threads(2, program)[0].parameters.values()
+    np.testing.assert_allclose(trained, y, atol=1e-6)
+
+
+def test_a_rank_that_cannot_count_its_classes_is_named_by_the_others(tmp_path):
+    class Points:
+        classes = 2
+
+        def __init__(self, broken):
+            self.broken = broken
+
+        def __len__(self):
+            return 8
+
+        def take(self, index):
+            if self.broken and len(index) == 4:  # a rank's shard
+                raise DataError("a file is gone")
+            return np.eye(8, dtype=np.float32)[index], index % 2
+
+    def program(comm):
+        data = Points(broken=comm.rank == 1), Points(broken=False)
+        with pytest.raises(DataError, match="a file is gone") as raised:
+            hpcai.fit("softmax", data, comm, batch=2, class_weights="balanced", run_dir=tmp_path)
+        return str(raised.value).startswith("another rank could not count the classes")
+
+    assert hpcai.run_threads(2, program) == [True, False]
+
+
+def test_a_loss_that_is_not_finite_is_reported_as_such_and_not_as_a_wrong_reduction(tmp_path):
+    def program(comm):
+        model = nn.external({"w": np.zeros(1, np.float32)}, lambda p, x, target: (np.nan, {"w": p["w"]}))
+        hpcai.fit(model, (np.eye(20), np.arange(20) % 2), comm, batch=8, steps=1, run_dir=tmp_path)
+
+    with pytest.raises(hpcai.errors.NonFiniteError, match="the loss became nan in step 1"):
+        hpcai.run_threads(2, program)
+
+
+def test_a_fixed_micro_batch_whose_gradient_is_not_finite_ends_the_run(tmp_path):
+    model = nn.external({"w": np.zeros(1, np.float32)}, lambda p, x, target: (1.0, {"w": p["w"] + np.inf}))
+    with pytest.raises(hpcai.errors.NonFiniteError, match=r"gradient .* step 1"):
+        hpcai.fit(model, (np.eye(20), np.arange(20) % 2), batch=8, steps=1, compress="reproducible", run_dir=tmp_path)

@@ -330,3 +330,24 @@ def test_validation_and_test_have_separate_metrics(tmp_path):
     assert last["validation_accuracy"] > 0.9
     assert last["test_accuracy"] == pytest.approx(1 - last["validation_accuracy"])
     assert last["validation_loss"] < last["test_loss"]
+
+
+def test_another_metric_begins_with_no_best_epoch():
+    progress = Progress()
+    for loss in (0.1, 0.2):
+        early_stopping.update_best(progress, {"validation_loss": loss}, parser.parse([*FLAGS, "--patience", "3"]))
+    progress.step = 9
+    chosen = parser.parse([*FLAGS, "--keep-best", "validation_accuracy"])
+    early_stopping.update_best(progress, {"validation_loss": 0.3, "validation_accuracy": 0.05}, chosen)
+    assert [progress.best[key] for key in ("metric", "step", "value")] == ["validation_accuracy", 9, 0.05]
+    assert progress.waited == 0
+
+
+def test_a_best_value_that_is_not_finite_is_read_as_a_number():
+    progress = Progress.of({"history": [], "best": {"metric": "test_loss", "step": 1, "value": "inf"}})
+    assert progress.best["value"] == np.inf
+
+
+def test_a_metric_of_validation_needs_such_data(tmp_path):
+    with pytest.raises(UsageError, match="--keep-best validation_loss needs data for validation"):
+        hpcai.fit("softmax", (np.eye(20), np.arange(20) % 2), keep_best="validation_loss", run_dir=tmp_path)

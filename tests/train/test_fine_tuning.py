@@ -262,3 +262,16 @@ def test_versions_that_know_no_adapters_and_no_llama_are_told_to_update(tmp_path
     fit(tmp_path, base | {"steps": 1, "lora_rank": 1})
     assert finding.newest(str(tmp_path)).manifest["format"] == 3
     assert finding.newest(base["weights"]).manifest["format"] == {"gpt": 2, "llama": 3}[base["model"]]
+
+
+def test_a_resumed_run_whose_weights_are_gone_takes_its_shape_from_its_checkpoint(tmp_path):
+    text = tmp_path / "text"
+    text.write_text("to be or not " * 50)
+    shape = {"layers": 1, "width": 8, "heads": 1, "context": 4}
+    hpcai.fit("gpt", f"text:{text}", steps=1, batch=4, run_dir=tmp_path / "base", **shape)
+    hpcai.fit(data=f"text:{text}", weights=tmp_path / "base", steps=1, batch=4, run_dir=tmp_path / "run")
+    shutil.rmtree(tmp_path / "base")
+    flags = f"--data text:{text} --weights {tmp_path / 'base'} --run-dir {tmp_path / 'run'} --resume auto"
+    chosen = parser.parse([*flags.split(), "--epochs", "3"])
+    assert {name: getattr(chosen, name) for name in shape} == shape
+    assert (chosen.weights, chosen.epochs) == (None, 3)

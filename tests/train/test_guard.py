@@ -2,6 +2,7 @@
 
 import itertools
 import json
+import random
 import socket
 
 import numpy as np
@@ -12,7 +13,7 @@ from bench import guard as bench
 from bench.guard import EVERY, Flip, planted, train
 from hpcai.errors import NonFiniteError, SilentCorruption, UsageError
 from hpcai.ops import blas
-from hpcai.train import signals
+from hpcai.train import replay_random, signals
 from hpcai.train.checkpoints import resume
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
@@ -223,3 +224,10 @@ def test_clean_steps_are_seldom_taken_for_spikes():
 def test_other_combinations_are_refused_by_name(ranks, options, message):
     with pytest.raises(UsageError, match=message):
         train(ranks, **options)
+
+
+def test_a_replay_notices_generators_that_it_cannot_seed():
+    own = [random.Random(0), np.random.default_rng(0)]
+    assert replay_random.draws_unseeded(own[0].random)
+    assert replay_random.draws_unseeded(own[1].random)
+    assert not replay_random.draws_unseeded(lambda: random.Random(0).random())

@@ -2,6 +2,7 @@
 
 import itertools
 import json
+import signal
 import threading
 
 import numpy as np
@@ -14,6 +15,7 @@ from hpcai.data import sources
 from hpcai.errors import CheckpointError, DataError, NonFiniteError, UsageError
 from hpcai.parallel.mesh import Sizes, mesh
 from hpcai.parallel.zero import WholeGradients
+from hpcai.train import signals
 from hpcai.train.builders.parts import overlaps
 from hpcai.train.checkpoints import resume
 from hpcai.train.checkpoints.saving import Saver
@@ -453,3 +455,38 @@ def test_regression_reports_its_error_in_the_labels_unit(tmp_path):
 def test_every_rank_gets_the_same_summary_and_model(tmp_path):
     results = threads.run(3, lambda comm: fit(options(tmp_path, "--steps", "4"), comm))
     assert all(a == b for a, b in itertools.pairwise(results))
+
+
+def test_the_first_ctrl_c_votes_and_the_second_leaves_at_once():
+    votes = np.zeros(8)
+    with signals.voting(votes, (), speaks=False):
+        signal.raise_signal(signal.SIGINT)
+        assert votes[signals.INTERRUPT] == 1
+        with pytest.raises(KeyboardInterrupt):
+            signal.raise_signal(signal.SIGINT)
+
+
+def test_a_loss_that_is_not_finite_names_no_layer_if_ranks_have_parts(tmp_path):
+    flags = "--hidden 8 --zero 3 --optimizer sgd --lr 1e30 --steps 5"
+    with pytest.raises(NonFiniteError, match=r"^the loss became (nan|inf) in step 2") as raised:
+        train(2, options(tmp_path, *flags.split()))
+    assert "layer" not in str(raised.value)
+
+
+def test_the_summary_lists_eight_buckets_and_counts_the_others(tmp_path, capsys):
+    flags = "--hidden 8,8,8,8,8,8,8,8,8 --bucket-bytes 64 --compress int8 --compress-smallest 1 --steps 2"
+    train(2, options(tmp_path, *flags.split()))
+    buckets = json.loads((tmp_path / "run/summary.json").read_text())["compression"]["buckets"]
+    assert f"and {len(buckets) - 8} more (in summary.json)" in capsys.readouterr().out
+
+
+def test_a_tied_embedding_trains_in_bf16_on_stages_of_replicas_that_differ(tmp_path):
+    (tmp_path / "text").write_text("to be or not " * 50)
+    flags = f"--data text:{tmp_path / 'text'} --model gpt --layers 2 --width 8 --heads 1 --context 4 --batch 4 --steps 2"
+    flags += " --strategy local:2 --optimizer sgd --lr 0.1"
+    train(2, options(tmp_path, *flags.split(), run="whole"))
+    train(4, options(tmp_path, *flags.split(), "--mesh", "dp=2,pp=2", run="stages"))
+    train(4, options(tmp_path, *flags.split(), "--mesh", "dp=2,pp=2", "--dtype", "bf16", run="bf16"))
+    expected = final(tmp_path, "whole")["params"]
+    np.testing.assert_allclose(final(tmp_path, "stages")["params"], expected, atol=1e-6)
+    np.testing.assert_allclose(final(tmp_path, "bf16")["params"], expected, atol=5e-3)

@@ -47,3 +47,29 @@ def test_requirements_of_the_mesh_wait_until_the_mesh_is_known():
     compatibility.check_mesh(options, 2, 1, 1)
     with pytest.raises(UsageError, match=r"^--overlap always needs --mesh pp=1, got --mesh pp=2$"):
         compatibility.check_mesh(options, 1, 1, 2)
+
+
+def test_options_that_contradict_each_other_are_named():
+    refusals = {
+        "--compress-layers *=reproducible": "--compress reproducible applies to all arrays",
+        "--auto-options nothing": "--auto-options: expected some of .*, got nothing",
+        "--prune 0.5 --prune-begin 5 --prune-end 4": "--prune-end 4 is before --prune-begin 5",
+        "--strategy diloco:2 --fragments 3": "--fragments 3 needs rounds of at least 3 steps",
+        "--strategy diloco:2 --delay 2": "--delay 2 needs rounds of at least 3 steps",
+    }
+    for flags, words in refusals.items():
+        with pytest.raises(UsageError, match=words):
+            parser.parse(flags.split())
+    for flags in (
+        "--prune 0.5 --prune-begin 5 --prune-end 5",
+        "--strategy diloco:2 --fragments 2",
+        "--strategy diloco:2 --delay 1",
+    ):
+        parser.parse(flags.split())
+
+
+def test_parameter_servers_need_a_worker():
+    options = parser.parse(["--strategy", "ps:async", "--servers", "2"])
+    compatibility.check_mesh(options, 3, 1, 1)
+    with pytest.raises(UsageError, match="with 2 servers needs workers too: start 3 ranks at least, not 2"):
+        compatibility.check_mesh(options, 2, 1, 1)

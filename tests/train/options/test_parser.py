@@ -151,3 +151,16 @@ def test_help_lists_every_option(capsys):
         assert f"--{name.replace('_', '-')}" in text
     assert "mpirun -n 4" in text
     assert "<function" not in text
+
+
+def test_a_variable_names_the_config_file_unless_a_flag_does(tmp_path, monkeypatch):
+    (tmp_path / "variable.yaml").write_text("lr: 0.25\nseed: 7\n")
+    (tmp_path / "flag.yaml").write_text("lr: 0.5\n")
+    monkeypatch.setenv("HPCAI_CONFIG", str(tmp_path / "variable.yaml"))
+    assert parser.parse([]).lr == 0.25
+    chosen = parser.parse(["--config", str(tmp_path / "flag.yaml")])
+    assert (chosen.lr, chosen.seed) == (0.5, 0)
+
+
+def test_an_option_can_be_read_by_its_earlier_name():
+    assert parser.parse(["--keep-checkpoints", "5"]).keep == 5

@@ -6,14 +6,16 @@ import json
 import math
 import os
 import re
+import sys
 import time
+import types
 import typing
 
 import pytest
 
 from hpcai.errors import UsageError
 from hpcai.train.__main__ import main
-from hpcai.train.options import config_file, parser, readers
+from hpcai.train.options import config_file, own_name, parser, readers
 from hpcai.train.options.options import GROUPS, RENAMED, Options
 from tests.train.valid_configs import VALID
 
@@ -396,3 +398,11 @@ def test_paths_may_begin_in_the_home_folder(tmp_path, monkeypatch):
             assert getattr(parser.parse([f"--{name.replace('_', '-')}={path}"]), name) == expected
             assert getattr(parser.parse(["--config", str(tmp_path / "options.yaml")]), name) == expected
             assert getattr(parser.from_values({name: path}), name) == expected
+
+
+def test_a_function_of_a_module_that_runs_as_the_program_has_the_modules_name(monkeypatch):
+    program = types.ModuleType("__main__")
+    program.__spec__ = types.SimpleNamespace(name="project.train")
+    monkeypatch.setitem(sys.modules, "__main__", program)
+    function = types.SimpleNamespace(__module__="__main__", __qualname__="build")
+    assert own_name._name_of(function) == "project.train:build"

@@ -2,7 +2,10 @@
 
 import pytest
 
+from hpcai.comm import threads
+from hpcai.errors import UsageError
 from hpcai.reduce.advice import Prediction
+from hpcai.train.options import parser
 from hpcai.train.rehearsal import strategy_speed
 from hpcai.train.rehearsal.strategy_speed import StepTimes
 
@@ -37,3 +40,10 @@ def test_balanced_batches_take_the_time_of_the_mean_speed():
 )
 def test_local_steps_are_advised_only_where_they_are_much_faster(steps, words):
     assert words in strategy_speed._advice(steps)
+
+
+def test_predictions_are_only_for_f32_and_data_parallelism():
+    for flags, words in (("--dtype f64", "leave --dtype f64 out"), ("--zero 1", "leave --mesh and --zero out")):
+        chosen = parser.parse(flags.split())
+        with pytest.raises(UsageError, match=words):
+            threads.run(1, lambda comm, chosen=chosen: strategy_speed.table(chosen, None, comm))

@@ -142,3 +142,7 @@ def test_the_time_that_is_left_is_that_of_steps_since_the_start(screen, monkeypa
     line.show(1001, 0.5, rate)
     line.show(1011, 0.5, rate)  # 10 steps in 5 s, so the other 89 take 44 s
     assert "44 s left" in seen(screen[0])
+
+
+def test_a_terminal_that_is_gone_has_80_columns(tmp_path):
+    assert progress_line.columns(str(tmp_path / "gone")) == 80

@@ -1,6 +1,9 @@
 """The provenance that a checkpoint records."""
 
+import getpass
+import os
 import subprocess
+from unittest import mock
 
 import pytest
 
@@ -64,3 +67,8 @@ def test_the_codes_commit_and_its_changes(tmp_path, monkeypatch):
     (tmp_path / "mine.py").unlink()
     assert code()["changes"] not in ("", edited["changes"])
     provenance.surroundings.cache_clear()
+
+
+def test_a_user_without_a_name_is_recorded_by_number(monkeypatch):
+    monkeypatch.setattr(getpass, "getuser", mock.Mock(side_effect=KeyError("uid not found")))
+    assert provenance._user() == str(os.getuid())

@@ -5,13 +5,15 @@ import pytest
 
 import hpcai
 from bench.guard import train
-from hpcai.checkpoint import bundle
+from hpcai.checkpoint import bundle, finding, weights
 from hpcai.errors import CheckpointError, SilentCorruption, UsageError
 from hpcai.nn.layers import Layer
+from hpcai.nn.untrained import SERIALIZED, StateAccess
 from hpcai.optim import Optimizer
 from hpcai.parallel.mesh import Sizes
 from hpcai.train import guard, loop
 from hpcai.train.options import parser, remarks
+from hpcai.train.state.untrained import UntrainedState
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
@@ -169,3 +171,62 @@ def test_the_loss_of_a_batch_may_depend_on_the_rank(tmp_path):
 def test_a_bundle_that_is_cut_short_is_refused():
     with pytest.raises(CheckpointError, match="untrained is corrupt"):
         bundle.unpack(bundle.pack({"w": np.zeros((2, 3))})[:-8])
+
+
+def state_of(values, comm, *flags):
+    """Return the untrained state of a model that keeps it in a dict, and whose writes leave no mark."""
+    access = StateAccess(
+        names=lambda: list(values),
+        read=lambda names: {name: values[name] for name in names},
+        write=lambda arrays: values.update({name: array.copy() for name, array in arrays.items()}),
+        versions=lambda: dict.fromkeys(values, 0),
+    )
+    return UntrainedState(access, {}, parser.parse(list(flags)), comm)
+
+
+def test_robust_ranks_take_the_median_of_arrays_and_the_most_frequent_serialized_value():
+    def program(comm):
+        values = {"mean": np.zeros(2), f"extra{SERIALIZED}": np.zeros(1, np.uint8)}
+        state = state_of(values, comm, "--robust", "median")
+        values["mean"] = np.array([[1e9, 1], [2, 5], [3, 4]][comm.rank], np.float64)
+        values[f"extra{SERIALIZED}"] = np.frombuffer(b"right" if comm.rank else b"odd", np.uint8)
+        state.after_step()
+        return values["mean"].tolist(), values[f"extra{SERIALIZED}"].tobytes()
+
+    assert hpcai.run_threads(3, program) == [([3, 4], b"right")] * 3
+
+
+def test_a_changing_value_is_rank_0s_and_a_flip_between_steps_is_damage():
+    def program(comm):
+        values = {"mean": np.zeros(2), "fixed": np.zeros(2)}
+        state = state_of(values, comm, "--guard")
+        values["mean"] += comm.rank + 1
+        state.after_step()
+        shared = values["mean"].tolist()
+        values["mean" if comm.rank else "fixed"][0] = 9
+        return shared, state.damaged()
+
+    assert hpcai.run_threads(2, program) == [([1, 1], ["fixed"]), ([1, 1], ["mean"])]
+
+
+def test_a_private_run_saves_no_value_that_the_model_writes(capsys):
+    def program(comm):
+        values = {"mean": np.zeros(2), "fixed": np.zeros(2)}
+        state = state_of(values, comm, "--private", "epsilon=3,delta=1e-5")
+        values["mean"] += 1
+        state.after_step()
+        return list(state.to_save())
+
+    assert hpcai.run_threads(1, program) == [["fixed"]]
+    assert "the model writes mean; no noise protects such values" in capsys.readouterr().err
+
+
+def test_values_that_only_the_model_or_only_the_checkpoint_has_are_named(tmp_path, capsys):
+    stored = weights.read(hpcai.fit("softmax", "digits", steps=1, run_dir=tmp_path / "run").checkpoint)
+    path = weights.write(stored._replace(untrained={"both": np.ones(2), "old": np.ones(2)}), tmp_path / "copy")
+    values = {"both": np.zeros(2), "new": np.zeros(2)}
+    (taken,) = hpcai.run_threads(1, lambda comm: state_of(values, comm).read(finding.newest(path), resumes=True))
+    assert {name: array.tolist() for name, array in taken.items()} == {"both": [1, 1]}
+    warnings = capsys.readouterr().err
+    assert "has no fitting values of new; the model keeps those of rank 0" in warnings
+    assert "has old, which the model lacks" in warnings
