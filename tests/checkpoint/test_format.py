@@ -455,3 +455,11 @@ def test_a_failure_to_remove_old_checkpoints_is_a_warning(capsys):
 
     assert retention.attempt(remove) is None
     assert capsys.readouterr().err == "hpcai: warning: the disk is read-only\n"
+
+
+def test_weights_without_the_form_of_their_samples_are_refused(tmp_path, monkeypatch, clean_environment):
+    source = finding.newest(hpcai.fit("softmax", "digits", steps=1, run_dir=tmp_path).checkpoint)
+    del source.meta["inputs"]
+    monkeypatch.setattr(finding, "newest", lambda path: source)
+    with pytest.raises(CheckpointError, match="is of an earlier version, which did not store the form and scale of samples"):
+        weights.read(source.path)

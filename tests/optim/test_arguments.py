@@ -162,3 +162,19 @@ def test_the_default_hyperparameters_are_those_of_the_papers():
     assert defaults(optimizers.lamb) == betas | {"eps": 1e-6, "weight_decay": 0.01}
     assert defaults(optimizers.momentum) == defaults(optimizers.nesterov) == {"mu": 0.9, "weight_decay": 0}
     assert defaults(optimizers.muon)["mu"] == 0.95
+
+
+def test_an_update_refuses_a_wrong_step_rate_or_state_and_changes_nothing():
+    optimizer = optimizers.momentum()
+    params = np.ones(3, np.float32)
+    state = optimizer.init(params)
+    refusals = [
+        ((state, -1, 0.1, 1.0), "expected a step counted from 0, got step -1"),
+        ((state, 0, -0.1, 1.0), "expected a learning rate of at least 0"),
+        ((state, 0, 0.1, np.inf), "a scale, both finite"),
+        (({}, 0, 0.1, 1.0), "expected the state that its init returned"),
+    ]
+    for arguments, words in refusals:
+        with pytest.raises(ValueError, match=words):
+            optimizer.update(params, np.ones_like(params), *arguments)
+    assert params.tolist() == [1, 1, 1]

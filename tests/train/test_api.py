@@ -649,3 +649,17 @@ def test_a_fixed_micro_batch_whose_gradient_is_not_finite_ends_the_run(tmp_path)
     model = nn.external({"w": np.zeros(1, np.float32)}, lambda p, x, target: (1.0, {"w": p["w"] + np.inf}))
     with pytest.raises(hpcai.errors.NonFiniteError, match=r"gradient .* step 1"):
         hpcai.fit(model, (np.eye(20), np.arange(20) % 2), batch=8, steps=1, compress="reproducible", run_dir=tmp_path)
+
+
+def test_a_run_without_a_report_of_free_memory_still_trains(tmp_path, monkeypatch):
+    monkeypatch.setattr("hpcai.core.memory.machine", lambda: None)
+    assert hpcai.load(hpcai.fit("softmax", "digits", steps=2, run_dir=tmp_path).checkpoint).step == 2
+
+
+def test_an_optimizer_with_other_state_does_not_resume_the_run(tmp_path):
+    def optimizer(key):
+        return hpcai.optim.Optimizer("own", lambda params: {key: np.zeros_like(params)}, lambda *arguments: None)
+
+    hpcai.fit("softmax", "digits", optimizer=optimizer("first"), steps=1, run_dir=tmp_path)
+    with pytest.raises(CheckpointError, match=r"has no array optimizer\.second of float32"):
+        hpcai.fit("softmax", "digits", optimizer=optimizer("second"), steps=2, resume="auto", run_dir=tmp_path)

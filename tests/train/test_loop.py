@@ -490,3 +490,12 @@ def test_a_tied_embedding_trains_in_bf16_on_stages_of_replicas_that_differ(tmp_p
     expected = final(tmp_path, "whole")["params"]
     np.testing.assert_allclose(final(tmp_path, "stages")["params"], expected, atol=1e-6)
     np.testing.assert_allclose(final(tmp_path, "bf16")["params"], expected, atol=5e-3)
+
+
+def test_a_language_model_that_has_no_step_left_resumes_to_the_same_parameters(tmp_path):
+    (tmp_path / "text").write_text("to be or not " * 50)
+    flags = f"--data text:{tmp_path / 'text'} --model gpt --layers 1 --width 8 --heads 1 --context 4 --batch 4 --steps 2".split()
+    train(1, options(tmp_path, *flags))
+    before = final(tmp_path)["params"]
+    train(1, options(tmp_path, *flags, "--resume", "auto"))
+    np.testing.assert_array_equal(final(tmp_path)["params"], before)

@@ -15,6 +15,7 @@ from hpcai.train.builders import parts
 from hpcai.train.options import parser
 from hpcai.train.rehearsal import dry_run, lr_finder
 from hpcai.train.rehearsal.lr_finder import RangeTest, RateTrial, suggested
+from hpcai.train.reporting import curve
 from hpcai.train.setup import data, memory_check
 from tests.train import mine
 from tests.train.test_loop import options, train
@@ -295,3 +296,9 @@ def test_the_range_test_begins_with_the_given_weights(tmp_path, monkeypatch):
 def test_a_range_test_without_a_finite_loss_is_refused(tmp_path):
     with pytest.raises(UsageError, match="the loss is not finite even at --lr"):
         lr_finder._report(options(tmp_path, "--find-lr"), [])
+
+
+def test_a_range_test_is_plotted_without_a_suggestion(tmp_path):
+    pytest.importorskip("matplotlib")
+    curve.range_test([0.1, 1.0], [1.0, 2.0], [1.0, 1.5], None, tmp_path / "rising.png", "title")
+    assert (tmp_path / "rising.png").read_bytes().startswith(b"\x89PNG")
