@@ -263,3 +263,10 @@ def test_an_interruption_of_a_wait_is_raised_although_the_call_has_ended(interru
 
     with pytest.raises(interruption):
         background.Request(Interrupted(), int).wait()
+
+
+def test_polling_a_deferred_request_runs_it_and_leaves_its_error_to_wait():
+    request = background.Request(Deferred(), divmod, 1, 0)
+    assert request.done()
+    with pytest.raises(ZeroDivisionError):
+        request.wait()

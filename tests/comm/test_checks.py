@@ -8,7 +8,7 @@ import pytest
 from hpcai.comm import checks
 from hpcai.core.environment import ALGORITHMS
 from hpcai.core.xp import DTYPES, bfloat16
-from hpcai.errors import UsageError
+from hpcai.errors import HpcaiError, UsageError
 
 GAPS = np.zeros((4, 4))[:, ::2]
 FIXED = np.zeros(3)
@@ -196,3 +196,20 @@ def test_values_that_pickle_cannot_carry_or_that_are_too_many():
     assert "2 GiB over all ranks" in str(checks.pickled(b"x" * 2**20, 2048)[1])
     with pytest.raises(UsageError, match="rank 3 gave"):
         checks.unpickled(pickle.dumps(1)[:-1], 3)
+
+
+class PickledAsItsBase(ValueError):
+    def __reduce__(self):
+        return ValueError, self.args
+
+
+class TakesTwoArguments(ValueError):
+    def __init__(self, text, line):
+        super().__init__(text)
+
+
+@pytest.mark.parametrize("error", [PickledAsItsBase("no"), TakesTwoArguments("no", 3)], ids=["another type", "an error"])
+def test_an_error_that_pickle_does_not_restore_is_sent_as_its_name_and_text(error):
+    received = pickle.loads(pickle.dumps(checks.picklable_error(error)))
+    assert type(received) is HpcaiError
+    assert str(received) == f"{type(error).__name__}: no"

@@ -271,3 +271,35 @@ def test_equal_keys_keep_the_order_and_others_change_it():
     for keys, order in (((0, 0, 0), [0, 1, 2]), ((2, 1, 0), [2, 1, 0]), ((0, -1, 0), [1, 0, 2]), ((0, 5, 1), [0, 2, 1])):
         results = threads.run(3, lambda comm, keys=keys: comm.split(0, keys[comm.rank]).allgather_object(comm.rank))
         assert results == [order] * 3
+
+
+@pytest.mark.parametrize("n", [-1, 2.0, "3", None])
+def test_a_chunk_needs_a_number_of_elements(n):
+    with pytest.raises(ValueError, match=f"chunk expected a number of elements from 0, got {n!r}"):
+        threads.alone().chunk(n)
+
+
+@pytest.mark.parametrize("rank", [-1, 2, 0.0])
+def test_a_chunk_needs_a_rank_of_the_communicator(rank):
+    with pytest.raises(ValueError, match=f"chunk expected a rank from 0 to 1, got {rank}"):
+        threads.run(2, lambda comm: comm.chunk(4, rank))
+
+
+def test_without_shared_memory_its_options_are_refused_and_the_ranks_go_on(monkeypatch):
+    monkeypatch.setenv("HPCAI_NODE", "0")
+
+    def program(comm):
+        with pytest.raises(ValueError, match="staged_up_to is for ranks that share memory"), comm.staged_up_to(64):
+            pass
+        with pytest.raises(ValueError, match='algorithm="node" needs ranks that share memory'):
+            comm.allreduce(np.ones(2), algorithm="node")
+        return comm.allreduce(np.ones(2)).tolist()
+
+    assert threads.run(2, program) == [[2, 2]] * 2
+
+
+def test_the_chunk_of_a_fortran_array_follows_c_order_and_is_read_only():
+    values = np.arange(6.0).reshape(2, 3)
+    chunks = threads.run(2, lambda comm: comm.reduce_scatter(np.asfortranarray(values * (comm.rank + 1))))
+    assert [chunk.tolist() for chunk in chunks] == [[0, 3, 6], [9, 12, 15]]
+    assert not any(chunk.flags.writeable for chunk in chunks)

@@ -377,3 +377,9 @@ def test_an_error_of_all_ranks_is_one_line_and_its_code(hooks, capsys, monkeypat
     stderr = capsys.readouterr().err
     assert hooks.order == (["last resort", "abort"] if alone else [])
     assert stderr == ("[rank 0] UsageError: no such\n[rank 0] option\n" if alone else "UsageError: no such option\n")
+
+
+@pytest.mark.parametrize("program", ["", 3])
+def test_the_name_of_a_program_is_a_text_that_is_not_empty(program):
+    with pytest.raises(UsageError, match=f"program is {program!r}; expected a name"):
+        job.init(program=program)

@@ -3,7 +3,7 @@ import threading
 import numpy as np
 import pytest
 
-from hpcai.comm import threads
+from hpcai.comm import message, threads
 from hpcai.comm.message import INLINE_BYTES
 from hpcai.comm.transport.threads import _Receive
 from hpcai.core.xp import bfloat16
@@ -215,3 +215,30 @@ def test_ranks_that_poll_only_their_sends_receive_meanwhile(comm):
         pass
     pending.wait()
     assert received.all()
+
+
+def test_a_message_above_the_limit_is_refused_and_one_at_the_limit_arrives(monkeypatch):
+    assert message.MESSAGE_BYTES == 2**30
+    monkeypatch.setattr(message, "MESSAGE_BYTES", 16)
+
+    def program(comm):
+        start = comm.irecv if comm.rank else comm.isend
+        with pytest.raises(ValueError, match=r"2\*\*30 bytes at most, got 17: send slices"):
+            start(np.zeros(17, np.uint8), 1 - comm.rank)
+        x = np.full(16, 7 + comm.rank, np.uint8)
+        start(x, 1 - comm.rank).wait()
+        return x.tolist()
+
+    assert threads.run(2, program) == [[7] * 16] * 2
+
+
+def test_done_raises_the_mismatch_that_wait_would_raise():
+    def program(comm):
+        if comm.rank == 0:
+            comm.isend(np.zeros(3), 1).wait()
+        comm.barrier()
+        if comm.rank == 1:
+            with pytest.raises(RankMismatch, match="dtype and shape must be the same"):
+                comm.irecv(np.zeros(4), 0).done()
+
+    threads.run(2, program)

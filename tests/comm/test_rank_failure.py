@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 
 from hpcai.comm import job
-from hpcai.comm.rank_failure import Membership
+from hpcai.comm.rank_failure import Membership, training_ranks
 from hpcai.comm.watchdog import timeouts
-from hpcai.errors import RankFailed
+from hpcai.errors import RankFailed, UsageError
 from hpcai.train import loop
 
 
@@ -64,3 +64,14 @@ def test_a_rank_whose_split_from_newcomers_fails_votes_against():
         job.release_newcomers(SimpleNamespace(split=split, transport=transport, size=3), False)
     assert votes == [False]
     assert revoked == [True]
+
+
+@pytest.mark.parametrize("ranks, spares, training", [(1, 0, 1), (3, 1, 2), (8, 3, 5)])
+def test_all_ranks_but_the_spares_train(ranks, spares, training):
+    assert training_ranks(ranks, spares) == training
+
+
+@pytest.mark.parametrize("ranks, spares, more", [(2, 1, 1), (1, 3, 4)])
+def test_spares_must_leave_two_ranks_to_train(ranks, spares, more):
+    with pytest.raises(UsageError, match=f"--spare-ranks {spares} of {ranks} rank.*2 at least must train.*start {more} more"):
+        training_ranks(ranks, spares)

@@ -110,3 +110,10 @@ def test_a_damaged_payload_names_its_ends_and_two_name_their_common_rank(monkeyp
 def test_a_wrong_call_is_no_corruption(call, error):
     with pytest.raises(error, match="expected"):
         threads.run(2, call)
+
+
+def test_a_verified_mean_is_for_floats():
+    means = threads.run(2, lambda comm: verify.Verified(comm).allreduce(np.float32([1, comm.rank]), "mean").tolist())
+    assert means == [[1, 0.5]] * 2
+    with pytest.raises(ValueError, match="the mean of floats; got 'mean' of int32"):
+        verify.Verified(threads.alone()).allreduce(np.ones(2, np.int32), "mean")

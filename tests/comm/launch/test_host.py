@@ -107,3 +107,17 @@ def test_addresses_are_those_of_interfaces_but_the_loopbacks(monkeypatch):
 
     monkeypatch.setattr(host.socket, "if_nameindex", refuse)
     assert host.ipv4_addresses() == []
+
+
+def test_a_process_that_proc_does_not_show_has_no_ancestors():
+    beyond_pid_max = 2**22 + 1
+    assert host.ancestors(beyond_pid_max) == [beyond_pid_max]
+
+
+def test_without_network_namespaces_a_machine_is_one_network(monkeypatch):
+    def refuse(path):
+        raise OSError("no such file")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(host.os, "readlink", refuse)
+        assert host.network_id() == host.boot_id()

@@ -81,3 +81,19 @@ def test_new_ranks_get_the_path_of_the_key():
     assert identity.passed_on(["python"]) == ["python"]
     identity.ask()
     assert identity.passed_on(["python"]) == ["env", "HPCAI_ENCRYPT=1", f"HPCAI_JOB_KEY_FILE={identity.key_file()}", "python"]
+
+
+@pytest.mark.parametrize("length", [32, 4096])
+def test_the_shortest_and_the_longest_key_are_read_without_their_line_end(length, tmp_path):
+    path = tmp_path / "key"
+    path.touch(0o600)
+    path.write_bytes(b"x" * length + b"\r\n")
+    assert identity.read_key(path) == b"x" * length
+
+
+def test_a_key_of_one_byte_more_is_refused(tmp_path):
+    path = tmp_path / "key"
+    path.touch(0o600)
+    path.write_bytes(b"x" * 4097)
+    with pytest.raises(UsageError, match="got more"):
+        identity.read_key(path)

@@ -50,3 +50,13 @@ def test_sizes_count_only_if_they_add_up(monkeypatch, commands, variables, expec
 def test_wrong_sizes_are_refused(text, words):
     with pytest.raises(UsageError, match=words):
         programs.launched(5, {"HPCAI_PROGRAM_SIZES": text})
+
+
+@pytest.mark.parametrize("arguments", [[], ["-configfile", "absent"]], ids=["the launcher", "its file"])
+def test_no_programs_are_known_if_the_launcher_or_its_file_is_gone(monkeypatch, arguments):
+    beyond_pid_max = 2**22 + 1
+    monkeypatch.setattr(programs.host, "ancestors", lambda pid: [beyond_pid_max])
+    monkeypatch.setattr(programs.host, "name", lambda pid: "mpiexec")
+    if arguments:
+        monkeypatch.setattr(programs, "_words", lambda pid, name: ["mpiexec", *arguments])
+    assert programs.launched(5, {}) is None
