@@ -4,6 +4,7 @@ import gc
 import threading
 import time
 import weakref
+from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
@@ -172,3 +173,20 @@ def test_a_communicator_made_in_the_background_belongs_to_the_calling_thread():
         return x.tolist()
 
     assert threads.run(2, program) == [[8.0] * 4] * 2
+
+
+def test_a_communicator_is_not_handed_over_within_a_call_of_another_thread():
+    def program(comm):
+        def take_over():
+            with ThreadPoolExecutor(1) as other:
+                return other.submit(comm.guard.hand_over).exception(60)
+
+        comm.guard.enter("barrier")
+        try:
+            return take_over()
+        finally:
+            comm.guard.leave()
+
+    for error in threads.run(2, program):
+        assert isinstance(error, UsageError)
+        assert "hand_over" in str(error)

@@ -1,8 +1,10 @@
 import time
 
 import numpy as np
+import pytest
 
 from hpcai.comm import threads
+from hpcai.comm.layout import NodeLayout
 from hpcai.reduce import counting
 from hpcai.reduce.counting import CostRecord, Sent, SilentRank
 
@@ -109,3 +111,13 @@ def test_seconds_of_an_exchange_are_separated_too(monkeypatch):
         ] * count
         assert counted.beside_s == beside
         assert cost.coding_s == count * (1 + 32 + 4)
+
+
+@pytest.mark.parametrize("kind, expected", [("alltoall", 3 * 200), ("allgather", 3 * 100)])
+def test_the_busiest_of_unequal_nodes_counts(kind, expected):
+    """Five ranks with rows of 100 bytes: three send two rows each to the other node, or the other node needs their three rows."""
+    assert counting.node_bytes(Sent(kind, 500), NodeLayout.of_sizes([3, 2])) == expected
+
+
+def test_nothing_leaves_a_single_node():
+    assert counting.bytes_between_nodes(NodeLayout.of_sizes([4]), "int8", 1024) == 0

@@ -117,3 +117,7 @@ def test_a_verified_mean_is_for_floats():
     assert means == [[1, 0.5]] * 2
     with pytest.raises(ValueError, match="the mean of floats; got 'mean' of int32"):
         verify.Verified(threads.alone()).allreduce(np.ones(2, np.int32), "mean")
+
+
+def test_a_verified_gather_of_no_arrays_yields_nothing():
+    assert list(verify.Verified(threads.alone()).allgather_each([])) == []

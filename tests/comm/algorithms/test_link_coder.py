@@ -5,6 +5,7 @@ import pytest
 
 from hpcai.comm import threads
 from hpcai.comm.algorithms.lossless import LinkCoder
+from hpcai.comm.algorithms.lossless_choice import CodingChoice
 
 
 @pytest.mark.parametrize("offset", [0, 1], ids=["aligned", "unaligned"])
@@ -29,3 +30,11 @@ def test_bytes_arrive_unchanged_whatever_the_guess_of_their_itemsize(nbytes, ite
 
     threads.run(2, program)
     np.testing.assert_array_equal(received, sent)
+
+
+@pytest.mark.parametrize("is_automatic, text", [(False, "on (HPCAI_LOSSLESS=1)"), (True, "off")])
+def test_before_a_trial_coding_is_on_only_if_the_user_asks_for_it(is_automatic, text):
+    choice = CodingChoice(LinkCoder(threads.alone().transport), 64, is_automatic)
+    assert str(choice) == text
+    assert choice.codes(64) != is_automatic
+    assert not choice.codes(63)

@@ -12,6 +12,7 @@ import pytest
 
 from hpcai.comm import threads
 from hpcai.comm.executors import native as native_executor
+from hpcai.comm.executors import python as python_executor
 from hpcai.comm.transport.mpi import abi
 from hpcai.comm.transport.threads import ThreadTransport
 from hpcai.core.xp import CPU_DTYPES, DTYPES
@@ -221,3 +222,15 @@ def test_waiting_on_the_node_for_a_transfer_is_no_lateness(monkeypatch):
 
     monkeypatch.setattr(ThreadTransport, "send", slow_send)
     assert threads.run(3, program) == [True] * 3
+
+
+def test_calls_whose_routines_were_dropped_are_planned_again(monkeypatch):
+    monkeypatch.setenv("HPCAI_NODE", "0")
+    monkeypatch.setattr(python_executor, "MAX_ROUTINES", 2)
+
+    def program(comm):
+        for n in (1, 2, 3, 1, 4, 2):
+            assert comm.allreduce(np.full(n, comm.rank + 1.0)).tolist() == [3] * n
+            assert 1 <= len(comm.runner.executor._routines) <= 2
+
+    threads.run(2, program)

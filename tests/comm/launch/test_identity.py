@@ -1,6 +1,7 @@
 """The request for encryption, and the job's key."""
 
 import os
+import sys
 
 import pytest
 
@@ -97,3 +98,9 @@ def test_a_key_of_one_byte_more_is_refused(tmp_path):
     path.write_bytes(b"x" * 4097)
     with pytest.raises(UsageError, match="got more"):
         identity.read_key(path)
+
+
+def test_without_the_package_cryptography_the_refusal_names_it(monkeypatch):
+    monkeypatch.setitem(sys.modules, "cryptography", None)
+    with pytest.raises(UsageError, match="pip install cryptography"):
+        identity.issue(b"k" * 32)

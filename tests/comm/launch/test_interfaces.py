@@ -20,6 +20,7 @@ ADDRESSES = {"ib0": "10.94.0.1", "eth0": "10.93.0.1", "eth1": "192.168.7.1"}
         ({"UCX_NET_DEVICES": "ib0,eth0", "FI_TCP_IFACE": "eth0"}, "eth0"),
         ({"FI_TCP_IFACE": "ib0", "I_MPI_HYDRA_IFACE": "eth0"}, "ib0"),
         ({"I_MPI_HYDRA_IFACE": "eth0"}, "eth0"),
+        ({"MPIR_CVAR_CH3_INTERFACE_HOSTNAME": "192.168.7.1"}, "eth1"),
         ({"HYDRA_IFACE": "eth"}, ""),
         ({"MPIR_CVAR_CH3_INTERFACE_HOSTNAME": "10.94.0.1"}, "ib0"),
         ({"HPCAI_INTERFACE": "eth1", "UCX_NET_DEVICES": "ib0"}, "eth1"),
