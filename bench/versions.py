@@ -11,6 +11,8 @@ bootstrap over pairs.
     allreduce BYTES [symmetric | staged | reached]
                                    f32, in place, as for the other collectives; BYTES may end in K or M; the latter two: an
                                    ordinary array through shared segments, or by cross-memory attach
+    decode REQUESTS                64 tokens for each of so many prompts, by a small random gpt on each rank
+    torch CALL BYTES               all_reduce, all_gather, reduce_scatter, all_to_all or send of PyTorch's backend
 """
 
 from __future__ import annotations
@@ -116,7 +118,8 @@ def serve(address: str, kind: str, *options: str) -> None:
     import hpcai
 
     comm = hpcai.init()
-    call = a_step(comm, *options) if kind == "step" else a_collective(kind, comm, *options)
+    makers = {"step": a_step, "decode": a_generation, "torch": a_torch_call}
+    call = makers.get(kind, partial(a_collective, kind))(comm, *options)
     connection = socket.socket(socket.AF_UNIX)
     connection.connect(address)
     begin = perf_counter()
@@ -154,6 +157,47 @@ def a_step(comm: Any, model: str, *options: str) -> Callable[[], Any]:
     }
     x, y, dataset = step.random_batch(comm, *{"mlp": (128, 0), "gpt": (8, 128)}[model])
     return step.hpcai_side(parse([*shape[model], *options]), comm, x, y, dataset)[0]
+
+
+def a_generation(comm: Any, requests: str) -> Callable[[], Any]:
+    from bench import random_gpt
+    from hpcai.inference.engine import Engine, GenerationRequest
+
+    shape = random_gpt.SHAPE._replace(layers=4, width=128, context=128)
+    engine = Engine(random_gpt.restored(shape=shape), slots=int(requests), cache_tokens=int(requests) * shape.context)
+
+    def generate() -> None:
+        for index in range(int(requests)):
+            engine.submit(index, GenerationRequest(tuple(range(8)), 64, ignore_eos=True))
+        while engine.busy:
+            engine.step()
+
+    return generate
+
+
+def a_torch_call(comm: Any, name: str, size: str) -> Callable[[], Any]:
+    import torch
+    import torch.distributed as dist
+
+    import hpcai.torch  # noqa: F401
+    from bench.harness import size_of
+
+    dist.init_process_group("hpcai")
+    whole = torch.zeros(size_of(size) // 4)
+    part = torch.zeros(len(whole) // comm.size)
+
+    def ping_pong() -> None:
+        for call in (dist.send, dist.recv) if comm.rank % 2 else (dist.recv, dist.send):
+            call(whole, comm.rank ^ 1)
+
+    calls = {
+        "all_reduce": partial(dist.all_reduce, whole),
+        "all_gather": partial(dist.all_gather_into_tensor, whole, part),
+        "reduce_scatter": partial(dist.reduce_scatter_tensor, part, whole),
+        "all_to_all": partial(dist.all_to_all_single, whole.clone(), whole),
+        "send": ping_pong,
+    }
+    return calls[name]
 
 
 def a_collective(name: str, comm: Any, size: str, way: str = "") -> Callable[[], Any]:
