@@ -97,7 +97,8 @@ class Solver:
         first = np.zeros(block.ndim, int) if start is None else first
         indices = all(part.shape == (block.ndim,) and part.dtype.kind == "i" for part in (whole, first))
         if not indices or (first < 0).any() or (first + block.shape > whole).any() or (whole < 1).any():
-            raise UsageError(f"{name}: expected a block within the shape {shape or block.shape}, got {block.shape} from {start}")
+            shape = block.shape if shape is None else shape
+            raise UsageError(f"{name}: expected a block within the shape {shape}, got {block.shape} from {start}")
         padded = ([*part, *[0] * (MAX_DIMS - block.ndim)] for part in (whole, first, block.shape))
         described = np.array((name.encode(), role, protocol.DTYPES.index(block.dtype), block.ndim, 0, *padded), protocol.BLOCK)
         blocks = self._hello["blocks"][0]

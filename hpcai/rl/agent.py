@@ -53,7 +53,8 @@ class Agent:
         self._policy = BoundPolicy(self, self.flat)
 
     def __repr__(self) -> str:
-        return f"Agent({counted(self.trained_size, 'parameter')}, {counted(self.steps, 'step')})"
+        trained = sum(slot.stop - slot.start for slot in self.layout.slots if slot.start < self.trained_size)  # without gaps
+        return f"Agent({counted(trained, 'parameter')}, {counted(self.steps, 'step')})"
 
     @property
     def iterations(self) -> int:

@@ -46,8 +46,6 @@ class Environments(gymnasium.vector.VectorEnv):
         if self.channel is not None and (count not in (None, self.channel.count) or comm not in (None, self.channel.comm)):
             raise UsageError("a channel has its own number of groups and its own ranks; leave count and comm out")
         comm = self.channel.comm if self.channel is not None else job.default(comm)
-        if not isinstance(comm, Communicator):
-            raise UsageError(f"comm: expected an hpcai.Communicator, got {type(comm).__name__}; hpcai.init(comm) makes one")
         self.num_envs = self.channel.count if self.channel is not None else count  # type: ignore[assignment]
         self._make = comm.on_all(lambda: _maker(source, self.num_envs, comm.size, options))
         self.envs: list[Any] = []
