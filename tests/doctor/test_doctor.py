@@ -228,3 +228,15 @@ def test_options_of_training_are_refused_in_one_line(capsys, monkeypatch):
     chosen = argparse.Namespace(compress=True, strategy=False)
     threads.run(1, lambda comm: doctor.predict(comm, ["--batch", "-3"], chosen))
     assert capsys.readouterr().err.count("\n") == 1
+
+
+def test_without_native_kernels_it_says_what_is_slower(monkeypatch):
+    monkeypatch.setattr(ops, "is_native", lambda: False)
+    assert doctor.kernels() == (f"not built: numpy folds instead, slower ({ops.remedy()})", False)
+    node = argparse.Namespace(size=2, reaches=False, shares_memory=False)
+    assert doctor._shared_memory_here(node) == ("needs the native kernels: messages instead", False)
+
+
+def test_it_names_the_algorithm_that_the_environment_prefers(monkeypatch):
+    monkeypatch.setenv("HPCAI_ALGORITHM", "ring")
+    assert threads.run(2, doctor.plan) == ["ring, as $HPCAI_ALGORITHM says"] * 2

@@ -1,6 +1,7 @@
 """What the doctor finds of GPUs: each way is tried in a job of its own, so one that crashes is a finding."""
 
 import os
+import subprocess
 import threading
 from types import SimpleNamespace
 
@@ -88,3 +89,24 @@ def test_a_numpy_that_is_too_old_for_bf16_is_a_finding(monkeypatch, version, too
     monkeypatch.setattr("numpy.__version__", version)
     monkeypatch.setattr(gpus, "trial", lambda way: {"why": "not tried"})
     assert ("bf16 on GPUs" in gpu_findings()) == too_old
+
+
+def test_a_trial_that_hangs_or_has_no_launcher_is_a_finding(monkeypatch, tmp_path):
+    def hang(command, timeout, **options):
+        raise subprocess.TimeoutExpired(command, timeout)
+
+    way = next(iter(gpus.TRIALS))
+    monkeypatch.setattr(subprocess, "run", hang)
+    assert gpus.trial(way) == {"why": f"a trial did not end within {gpus.TRIAL_S} s"}
+    monkeypatch.setattr("sys.executable", str(tmp_path / "python"))
+    monkeypatch.setenv("PATH", str(tmp_path))
+    assert gpus.trial(way) == {"why": "not tried, as there is no mpirun"}
+
+
+def test_a_result_that_cannot_be_cached_is_still_reported(monkeypatch, tmp_path):
+    (tmp_path / "file").touch()
+    monkeypatch.setenv("HPCAI_CACHE", str(tmp_path / "file" / "cache"))
+    text, fine = gpus._mpi({"directly": True}, "MPICH")
+    assert text.startswith("MPICH takes addresses of GPUs; which could not be kept")
+    assert text.endswith("set HPCAI_CACHE to a folder")
+    assert fine

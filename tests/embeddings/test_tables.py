@@ -282,3 +282,34 @@ def test_wrong_settings_are_errors_on_all_ranks(text, tmp_path):
 
     threads.run(2, program)
     assert not list(tmp_path.iterdir())
+
+
+def test_wrong_folders_dense_arrays_and_dtypes_are_named(tmp_path):
+    tables = new_tables(threads.alone())
+    for run_dir in ("", None):
+        with pytest.raises(UsageError, match="run_dir: expected a folder or a URL"):
+            tables.save(run_dir)
+    with pytest.raises(UsageError, match="dense: expected a dict of numpy arrays, got list"):
+        tables.restore(tmp_path, [np.zeros(2)])
+    with pytest.raises(UsageError, match="dtype: expected numpy's float32 or float64, got 'wide'"):
+        new_tables(threads.alone(), dtype="wide")
+
+
+def test_the_deepest_info_that_is_saved_can_be_restored(tmp_path):
+    info = {}
+    for _ in range(30):
+        info = {"inner": info}
+    tables = new_tables(threads.alone())
+    tables.save(tmp_path, info)
+    assert new_tables(threads.alone()).restore(tmp_path) == info
+    with pytest.raises(UsageError, match="info: expected a dict of fewer than 32 levels"):
+        tables.save(tmp_path, {"inner": info})
+
+
+def test_a_folder_below_a_file_is_an_error_on_all_ranks(tmp_path):
+    def program(comm):
+        with pytest.raises(CheckpointError, match="checkpoints cannot be written to"):
+            new_tables(comm).save(tmp_path / "file" / "run")
+
+    (tmp_path / "file").touch()
+    threads.run(2, program)

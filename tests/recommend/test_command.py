@@ -9,8 +9,9 @@ import numpy as np
 import pytest
 
 from hpcai.checkpoint import format
+from hpcai.checkpoint.local import LocalStore
 from hpcai.comm import threads
-from hpcai.errors import DataError, HpcaiError
+from hpcai.errors import CheckpointError, DataError, HpcaiError, UsageError
 from hpcai.recommend import clicks, model
 from hpcai.recommend.__main__ import _recommend
 from tests.command import children, end, needs_mpirun, run, start, wait_for
@@ -152,3 +153,40 @@ def test_a_folder_that_takes_no_checkpoints_is_refused_before_the_first_step(run
     monkeypatch.setattr(model, "train_step", None)
     with pytest.raises(HpcaiError):
         recommend(2, f"--run-dir={run_dir}")
+
+
+def test_a_penalty_shrinks_the_factors_and_generated_clicks_have_none_by_default(recommend, tmp_path, monkeypatch):
+    monkeypatch.setattr(clicks, "TEST_SAMPLES", 1000)
+    params = {}
+    for name, flags in {"default": [], "none": ["--l2=0"], "large": ["--l2=10"]}.items():
+        recommend(1, *SMALL, "--steps=4", f"--run-dir={name}", *flags)
+        params[name] = newest(tmp_path / name)["params"]
+    assert np.array_equal(params["default"], params["none"])
+    assert np.linalg.norm(params["large"]) < np.linalg.norm(params["none"])
+
+
+def test_data_needs_ratings_and_has_its_own_users_and_items(recommend):
+    with pytest.raises(DataError, match="got none of them; give the file of ratings"):
+        recommend(2, "--data=.")
+    for option in ("--users=3", "--items=3"):
+        with pytest.raises(UsageError, match="got --data, which has its own users and items"):
+            recommend(2, "--data=.", option)
+
+
+def no_space(*arguments):
+    raise OSError(28, "No space left on device")
+
+
+def test_a_full_disk_is_refused_before_the_first_step(recommend, monkeypatch):
+    monkeypatch.setattr(LocalStore, "probe", no_space)
+    with pytest.raises(CheckpointError, match="No space left on device; give another --run-dir"):
+        recommend(2, *SMALL, "--steps=1")
+
+
+def test_only_the_last_checkpoint_must_be_written(recommend, monkeypatch, capsys):
+    monkeypatch.setattr(clicks, "TEST_SAMPLES", 1000)
+    monkeypatch.setattr(LocalStore, "probe", lambda store: None)
+    monkeypatch.setattr(LocalStore, "write", no_space)
+    with pytest.raises(CheckpointError, match="No space"):
+        recommend(2, *SMALL, "--steps=3", "--checkpoint-steps=1")
+    assert re.findall(r"step (\d), .*; no checkpoint", capsys.readouterr().out) == ["1", "2"]

@@ -54,3 +54,40 @@ def test_misuse_is_an_error_on_all_ranks(call, message):
             call(comm)
 
     threads.run(2, program)
+
+
+def test_wrong_ranks_masks_and_batches_are_refused():
+    with pytest.raises(UsageError, match=r"comm is str; expected an hpcai\.Communicator"):
+        rl.Environments("CartPole-v1", 2, "world")
+    envs = rl.Environments("CartPole-v1", 2, threads.alone())
+    with pytest.raises(UsageError, match="a reset of all environments before a reset with reset_mask"):
+        envs.reset(options={"reset_mask": np.array([True, False])})
+    envs.reset()
+    with pytest.raises(UsageError, match="a batch of 2 actions, got 0"):
+        envs.step(0)
+
+
+def test_frames_are_those_of_gymnasium():
+    def frames(envs):
+        envs.reset(seed=3)
+        return envs.render()
+
+    name = next(known for known in gymnasium.registry if known.startswith("Taxi"))
+    expected = frames(gymnasium.make_vec(name, 3, "sync", render_mode="ansi"))
+    assert len(set(expected)) == 3
+    assert threads.run(2, lambda comm: frames(rl.Environments(name, 3, comm, render_mode="ansi"))) == [expected] * 2
+
+
+def test_each_environment_is_closed_once_when_it_is_replaced_or_all_are_closed():
+    closed = []
+
+    class Closing(gymnasium.Wrapper):
+        def close(self):
+            closed.append(self)
+
+    envs = rl.Environments(lambda: Closing(gymnasium.make("CartPole-v1")), 2, threads.alone())
+    first = envs.envs
+    envs.spread_over(threads.alone())
+    assert closed == first
+    envs.close()
+    assert closed == first + envs.envs

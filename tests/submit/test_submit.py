@@ -1,5 +1,6 @@
 """python -m hpcai.submit without a Slurm: the scripts' text, and what is refused before anything is queued."""
 
+import io
 import json
 import os
 import subprocess
@@ -487,3 +488,82 @@ def test_a_run_ends_by_steps_or_epochs_whichever_comes_first():
     for steps, epochs, expected in ((100, 1, 5), (3, 1, 3), (None, 2, 10), (7, None, 7)):
         assert checks.total_steps(SimpleNamespace(steps=steps, epochs=epochs, batch=10), data) == expected
     assert checks.total_steps(SimpleNamespace(steps=None, epochs=2, batch=10), None) is None
+
+
+def test_the_longest_time_is_a_leap_year():
+    assert walltime.seconds("366-0") == 366 * 24 * 3600
+    with pytest.raises(UsageError, match="longer than a year"):
+        walltime.seconds("366-0:0:1")
+
+
+def test_without_a_number_of_steps_the_estimate_is_the_step_time(tmp_path):
+    timing = walltime.StepTime(0.25, tmp_path, 100)
+    assert walltime.check("1:00:00", 120, timing, None, False) == f"250.0 ms a step (measured in {tmp_path})"
+
+
+def test_the_help_of_training_submits_nothing(capsys, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    with pytest.raises(SystemExit) as end:
+        run(capsys, "--", "--help")
+    assert not end.value.code
+    assert "hpcai.train" in capsys.readouterr().out
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_terminal_without_a_character_gets_the_script_in_utf_8(tmp_path, monkeypatch):
+    terminal = io.TextIOWrapper(io.BytesIO(), encoding="ascii")
+    monkeypatch.setattr("sys.stdout", terminal)
+    assert submit.main(["--name=café", "--dry-run", "--", "--run-dir", str(tmp_path)]) == 0
+    assert '--job-name="café"'.encode() in terminal.buffer.getvalue()
+
+
+def test_folders_that_a_job_cannot_use_are_refused(capsys, tmp_path):
+    for name, words in (("a\\b", "a backslash in its name"), (f"new/{'x' * 256}", "File name too long")):
+        code, _, err = run(capsys, "--dry-run", "--", "--run-dir", tmp_path / name)
+        assert code == 2
+        assert words in err
+    assert run(capsys, "--dry-run", "--", "--run-dir", tmp_path / "new" / ("x" * 255))[0] == 0
+
+
+def test_an_interrupt_ends_following_and_not_the_job(capsys, tmp_path, monkeypatch):
+    def interrupt(*arguments):
+        raise KeyboardInterrupt
+
+    pretend_slurm(monkeypatch, tmp_path / "bin")
+    monkeypatch.setattr(slurm, "follow", interrupt)
+    code, _, err = run(capsys, "--follow", "--", "--run-dir", tmp_path / "run")
+    assert code == 130
+    assert "job 7 goes on (scancel 7 ends it)" in err
+
+
+def test_a_job_that_is_refused_after_its_trial_is_an_error(tmp_path, monkeypatch):
+    pretend(monkeypatch, tmp_path / "bin", sbatch="#!/bin/sh\necho 'sbatch: error: QOSMaxSubmitJobPerUserLimit' >&2; exit 1\n")
+    with pytest.raises(HpcaiError, match=r"Slurm refused .*script: QOSMaxSubmitJobPerUserLimit$"):
+        slurm.submit(tmp_path / "script")
+
+
+def test_a_controller_that_times_out_is_asked_200_times(capsys, tmp_path, monkeypatch):
+    asked = []
+
+    def hang(command, timeout, **options):
+        asked.append(command[0])
+        raise subprocess.TimeoutExpired(command, timeout)
+
+    monkeypatch.setattr(subprocess, "run", hang)
+    monkeypatch.setattr(slurm, "POLL_S", 0.0)
+    assert slurm.follow("7", [tmp_path / "log"]) == 1
+    assert asked == ["scontrol"] * 200 + ["sacct"]
+    assert "no result from Slurm for 1 task" in capsys.readouterr().err
+
+
+def test_a_folder_of_data_files_must_exist_and_its_epochs_are_not_counted(capsys, tmp_path):
+    flags = ["--data", f"data-files:{tmp_path / 'data'}", "--epochs", "2", "--run-dir", str(tmp_path / "run")]
+    code, _, err = run(capsys, "--dry-run", "--", *flags)
+    assert code == 2
+    assert f"expected a folder, but there is no {tmp_path / 'data'}" in err
+    (tmp_path / "data").mkdir()
+    assert run(capsys, "--dry-run", "--", *flags)[0] == 0
+    measured(tmp_path / "run", 1.0, epochs=1)
+    assert finished.main(flags) == 1
+    assert "too large to count the steps of --epochs 2" in capsys.readouterr().err
