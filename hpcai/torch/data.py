@@ -282,7 +282,7 @@ def _emptied(batch: Any) -> Any:
         return batch[:0] if batch.ndim else batch
     if isinstance(batch, Mapping):
         return {name: _emptied(values) for name, values in batch.items()}
-    if isinstance(batch[0], (str, bytes)):
+    if not batch or isinstance(batch[0], (str, bytes)):
         return batch[:0]
     parts = [_emptied(part) for part in batch]
     return type(batch)(*parts) if hasattr(batch, "_fields") else type(batch)(parts)

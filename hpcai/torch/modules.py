@@ -62,8 +62,8 @@ def model(
 def load(module: torch.nn.Module, parameters: Mapping[str, Array]) -> None:
     """Copy trained parameters into the module. `hpcai.fit` and `hpcai.load` return them as `.parameters`.
 
-    These also bring the run's frozen parameters, buffers and extra state along, as does a file of `Trained.save`. The module keeps
-    its non-persistent buffers and those of another shape; a warning names them if the run had other values.
+    These also bring the run's frozen parameters, buffers and extra state along, as does a file of `Trained.save`. The module
+    keeps its non-persistent buffers and those of another shape; a warning names them if the run had other values.
 
     Raises: UsageError (the parameters belong to another module).
     """

@@ -87,5 +87,7 @@ def _check_floating(dtype: torch.dtype) -> None:
 
 
 def _check(dtype: torch.dtype, op: Any) -> None:
-    if op not in TORCH_OPS or (op in BITWISE_OPS and (dtype.is_floating_point or dtype.is_complex)):
+    lacks_bits = op in BITWISE_OPS and (dtype.is_floating_point or dtype.is_complex)
+    lacks_order = op in (OP.MIN, OP.MAX) and dtype.is_complex
+    if op not in TORCH_OPS or lacks_bits or lacks_order:
         raise UsageError(f"there is no reduction {op.name} of {dtype}")

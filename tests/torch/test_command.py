@@ -13,6 +13,7 @@ from tests import command, pages
 pytest.importorskip("torch")
 pytestmark = [command.needs_mpirun, pytest.mark.slow]
 
+from hpcai.comm import threads  # noqa: E402
 from hpcai.torch import __main__ as runner  # noqa: E402
 from hpcai.torch.program import UserProgram  # noqa: E402
 
@@ -228,3 +229,16 @@ def test_torchrun_by_habit_is_one_line(monkeypatch, capsys):
 def test_wrong_programs_are_refused(program, phrase):
     with pytest.raises(runner.HpcaiError, match=phrase):
         program.check()
+
+
+def test_python_itself_and_an_unreadable_file_are_no_programs(monkeypatch):
+    with pytest.raises(runner.HpcaiError, match="this command starts Python itself"):
+        UserProgram("/usr/bin/python3.12", False, ("train.py",)).check()
+    monkeypatch.setattr("os.access", lambda *arguments: False)
+    with pytest.raises(runner.HpcaiError, match="which you may not read"):
+        UserProgram(__file__, False, ()).check()
+
+
+def test_the_comparison_needs_two_ranks():
+    with pytest.raises(runner.UsageError, match="--compare expected at least 2 ranks, got 1"):
+        runner.compare.run(threads.alone())

@@ -1,8 +1,10 @@
 """PyTorch loops that get each sample once an epoch, over this backend and over Gloo."""
 
+import collections
 import functools
 import itertools
 import os
+import pickle
 
 import numpy as np
 import pytest
@@ -121,3 +123,97 @@ def test_it_behaves_as_a_data_loader_does():
     assert epoch(seeded[0]) == epoch(seeded[1]) != epoch(seeded[2])
     dropping = torch.utils.data.DistributedSampler(Pairs(9), 2, 1, drop_last=True)
     assert [*map(len, epoch(data.StatefulDataLoader(Pairs(9), 3, sampler=dropping)))] == [3, 1]
+
+
+def ids_of(loader):
+    return [batch["id"].tolist() for batch in loader]
+
+
+def test_an_iterable_data_set_has_its_loaders_length_epochs_and_state(tmp_path):
+    source = files.parquet(tmp_path, [10])
+    plain = files.alone(source, 4)
+    _, second_epoch = ids_of(plain), ids_of(plain)
+    dataset = data.LoaderDataset(files.alone(source, 4))
+    assert len(dataset) == 3
+    dataset.set_epoch(1)
+    first = ids_of(itertools.islice(dataset, 1))
+    resumed = data.LoaderDataset(files.alone(source, 4))
+    resumed.load_state_dict(dataset.state_dict())
+    assert first + ids_of(resumed) == second_epoch
+
+
+def test_an_iterable_data_set_takes_a_loader_and_stays_in_its_process(tmp_path, monkeypatch):
+    with pytest.raises(UsageError, match=r"expected the result of hpcai\.data\.loader, got list"):
+        data.LoaderDataset([1, 2])
+    dataset = data.LoaderDataset(files.alone(files.parquet(tmp_path, [5])))
+    with pytest.raises(UsageError, match="cannot go to another process"):
+        pickle.dumps(dataset)
+    monkeypatch.setattr(torch.utils.data, "get_worker_info", object)  # as in a forked worker
+    with pytest.raises(UsageError, match="each worker would repeat the samples"):
+        iter(dataset)
+
+
+def test_the_ranks_of_a_loader_need_a_group_for_cpu_tensors(monkeypatch):
+    with pytest.raises(UsageError, match=r"call torch\.distributed\.init_process_group first"):
+        data.ranks()
+    monkeypatch.setattr(torch.distributed, "is_initialized", lambda: True)
+    monkeypatch.setattr(torch.distributed, "get_backend", lambda group: "nccl")
+    with pytest.raises(UsageError, match="takes tensors on the CPU, got NCCL"):
+        data.ranks()
+
+
+def test_setting_the_current_epoch_keeps_the_position_and_another_resets_it():
+    (loader,), (plain,) = loaders(10, 1, 4), loaders(10, 1, 4)
+    epochs = [ids_of(plain) for _ in range(3)]
+    next(iter(loader))
+    loader.set_epoch(0)
+    assert loader.state_dict()["position"] == 4
+    loader.set_epoch(2)
+    assert ids_of(loader) == epochs[2]
+
+
+def test_the_last_batch_counts_the_samples_of_all_ranks():
+    for loader in loaders(11, 2, 2):
+        assert [loader.last_batch for _ in loader] == [4, 4, 3]
+
+
+Sample = collections.namedtuple("Sample", "number text parts")
+
+
+def test_a_rank_without_a_sample_gets_an_empty_batch_of_the_same_structure():
+    samples = [Sample(7, "seven", {"pair": [torch.ones(3), b"raw"], "none": []})]
+    samplers = [torch.utils.data.DistributedSampler(samples, 2, rank) for rank in range(2)]
+    (empty,), (full,) = (data.StatefulDataLoader(samples, sampler=sampler) for sampler in samplers)
+    assert full.number.tolist() == [7]
+    assert (empty.number.shape, empty.number.dtype) == ((0,), torch.int64)
+    assert len(empty.text) == len(empty.parts["pair"][1]) == 0
+    assert empty.parts["pair"][0].shape == (0, 3)
+    assert empty.parts["none"] == full.parts["none"] == []
+
+
+def test_a_programs_own_collation_needs_a_sample_for_each_rank():
+    for loader in loaders(1, 2, 1, collate_fn=list):
+        with pytest.raises(UsageError, match="expected a sample for each rank to collate, got 1"):
+            next(iter(loader))
+
+
+def test_a_loop_ends_when_another_has_moved_the_position():
+    (loader,) = loaders(10, 1, 2)
+    first, second = iter(loader), iter(loader)
+    next(first)
+    next(second)
+    with pytest.raises(UsageError, match="expected one loop at a time"):
+        next(first)
+    assert len(list(second)) == 4
+
+
+def test_data_sets_options_and_states_without_a_position_are_refused():
+    with pytest.raises(UsageError, match=r"expected a data set with __len__ and indices, .* got list_iterator"):
+        data.StatefulDataLoader(iter([1]))
+    for options in ({"batch_sampler": [[0]]}, {"in_order": False}):
+        with pytest.raises(UsageError, match="expected no batch_sampler and no in_order=False"):
+            data.StatefulDataLoader(Pairs(5), **options)
+    loader = data.StatefulDataLoader(Pairs(5))
+    for state in (None, {"_num_yielded": 3}, loader.state_dict() | {"other": 1}):
+        with pytest.raises(UsageError, match=r"expected the state_dict\(\) of hpcai's StatefulDataLoader"):
+            loader.load_state_dict(state)

@@ -278,3 +278,35 @@ def test_a_gather_into_one_tensor(world):
     output = torch.empty(2 * ranks if dist.get_rank() == ranks - 1 else 0)
     world.gather_single(output, torch.full((2,), 1.0 * dist.get_rank()), options)
     assert output.tolist() == [i // 2 for i in range(len(output))]
+
+
+def test_sparse_tensors_can_only_be_summed(world):
+    with pytest.raises(RuntimeError, match=r"sparse tensors of floats and integers can be summed; got MAX of torch\.float32"):
+        dist.all_reduce(torch.ones(3).to_sparse(), dist.ReduceOp.MAX)
+
+
+def test_the_result_of_a_call_is_the_tensor_that_it_wrote(world):
+    work = dist.all_reduce(torch.ones(2), async_op=True)
+    work.wait()
+    assert [x.tolist() for x in work.result()] == [[world.size()] * 2]
+
+
+def test_a_group_is_its_own_backend_for_the_cpu_only(world):
+    assert world._get_backend(torch.device("cpu")) is world
+    assert not world.supports_tensor_alloc(torch.device("cpu"))
+    with pytest.raises(RuntimeError, match="No backend type associated with device type cuda"):
+        world._get_backend(torch.device("cuda"))
+
+
+def test_a_dtype_that_numpy_lacks_is_broadcast_as_bytes(world):
+    x = torch.tensor([0.5, -2.0, world.rank() + 1]).to(torch.float8_e4m3fn)
+    dist.broadcast(x, 0)
+    assert x.float().tolist() == [0.5, -2, 1]
+
+
+def test_a_symmetric_tensor_needs_a_group_of_hpcai(gloo):
+    from hpcai.errors import UsageError
+    from hpcai.torch.symmetric import symmetric_empty
+
+    with pytest.raises(UsageError, match='symmetric_empty expected a process group of the backend "hpcai"'):
+        symmetric_empty(3, group=gloo)

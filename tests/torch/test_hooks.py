@@ -192,3 +192,12 @@ def test_gradients_of_each_dtype_become_the_mean_of_the_ranks(world):
             hpcai.torch.hook(net, how, smallest=1)
             net(torch.full((1, 8), 2.0 * dist.get_rank() + 1, dtype=dtype)).sum().backward()
             assert net.module.weight.grad[0].tolist() == pytest.approx([dist.get_world_size()] * 8, rel=0.01), (dtype, how)
+
+
+def test_a_saved_residual_of_another_size_or_kind_is_refused():
+    initial = np.zeros(4, np.float32)
+    chunk = {"size": 4, "start": 1, "values": torch.tensor([2.0, 3.0])}
+    assert compressed.from_state_dicts(initial, [chunk], 0, 1).tolist() == [0, 2, 3, 0]
+    for saved in (chunk | {"size": 5}, torch.zeros(5), 7):
+        with pytest.raises(CheckpointError):
+            compressed.from_state_dicts(initial, [saved], 0, 1)

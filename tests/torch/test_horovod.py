@@ -9,7 +9,8 @@ torch = pytest.importorskip("torch")
 pytestmark = [pytest.mark.mpi, pytest.mark.usefixtures("horovod")]
 
 import hpcai.torch.horovod as hvd  # noqa: E402
-from hpcai.errors import UsageError  # noqa: E402
+from hpcai.comm.communicator import Communicator  # noqa: E402
+from hpcai.errors import StallError, UsageError  # noqa: E402
 
 REAL = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
 DTYPES = (torch.uint8, torch.int8, torch.int32, torch.int64, *REAL)
@@ -275,3 +276,59 @@ def test_a_pending_name_cannot_be_reused():
     hvd.shutdown()
     with pytest.raises(ValueError, match=r"hvd.init\(\) first"):
         hvd.rank()
+
+
+def test_a_sparse_sum_has_the_entries_of_all_ranks():
+    own = torch.eye(hvd.size())[hvd.rank()] * (hvd.rank() + 1)
+    total = hvd.synchronize(hvd.sparse_allreduce_async(own.to_sparse(), "sparse", hvd.Sum))
+    assert total.to_dense().tolist() == [*range(1, hvd.size() + 1)]
+
+
+def test_sparse_tensors_are_not_summed_in_place_of_another_operation():
+    for op in (hvd.Min, hvd.Max, hvd.Product):
+        with pytest.raises(UsageError, match=f"op=hvd.{op} is for dense tensors"):
+            hvd.allreduce(torch.ones(2).to_sparse(), op=op)
+
+
+def test_rows_that_do_not_divide_need_splits():
+    if hvd.size() > 1:
+        with pytest.raises(UsageError, match=f"alltoall of {hvd.size() + 1} rows needs splits"):
+            hvd.alltoall(torch.ones(hvd.size() + 1))
+
+
+def test_a_function_broadcasts_the_objects_of_its_root():
+    last = hvd.size() - 1
+    assert hvd.broadcast_object_fn(last)({"rank": hvd.rank()}) == {"rank": last}
+
+
+def test_an_object_without_a_pickle_is_refused():
+    with pytest.raises(UsageError, match="an object of type generator cannot be sent"):
+        hvd.allgather_object(x for x in ())
+
+
+def test_batch_norm_without_running_statistics_uses_all_ranks_samples_in_evaluation_too():
+    norm = hvd.SyncBatchNorm(3, track_running_stats=False).eval()
+    expected = torch.nn.functional.batch_norm(of_all(4, 3).flatten(0, 1), None, None, training=True)
+    torch.testing.assert_close(norm(of_rank(hvd.rank(), 4, 3)), expected.split(4)[hvd.rank()])
+    with pytest.raises(ValueError, match=r"expected samples and channels, got shape \(3,\)"):
+        norm(torch.ones(3))
+
+
+def test_a_call_that_its_collective_refuses_fails_alone():
+    refused = hvd.allreduce_async(torch.ones(2, dtype=torch.complex64), name="complex", op=hvd.Max)
+    other = hvd.allreduce_async(torch.ones(2), name="real", op=hvd.Sum)
+    assert hvd.synchronize(other).tolist() == [hvd.size()] * 2
+    with pytest.raises(UsageError, match=r"there is no reduction MAX of torch\.complex64"):
+        hvd.synchronize(refused)
+
+
+def test_a_timeout_names_the_awaited_call(monkeypatch):
+    def time_out(*arguments):
+        raise StallError("too late")
+
+    handle = hvd.allreduce_async(torch.ones(1), name="loss", op=hvd.Sum)
+    with monkeypatch.context() as patch:
+        patch.setattr(Communicator, "allgather", time_out)
+        with pytest.raises(StallError, match=r"in need of 'allreduce\.loss': too late"):
+            hvd.synchronize(handle)
+    assert hvd.synchronize(handle).item() == hvd.size()

@@ -152,3 +152,16 @@ def test_an_optimizer_is_wrapped_once():
     optimizer = hvd.DistributedOptimizer(adam(network()))
     with pytest.raises(ValueError, match="wrap it once"):
         hvd.DistributedOptimizer(optimizer)
+
+
+def test_options_that_do_not_fit_are_refused():
+    net = network()
+    wrong = {
+        "backward_passes_per_step is 0; expected at least 1": {"backward_passes_per_step": 0},
+        "gradient_predivide_factor is for op=hvd.Average": {"gradient_predivide_factor": 2, "op": hvd.Sum},
+        "compression='int8' is for op=hvd.Average": {"compression": "int8", "op": hvd.Sum},
+        "expected pairs of a name and a parameter": {"named_parameters": net.parameters()},
+    }
+    for phrase, options in wrong.items():
+        with pytest.raises(ValueError, match=phrase):
+            hvd.DistributedOptimizer(adam(net), **options)

@@ -106,3 +106,13 @@ def test_in_a_job_of_one_rank_an_unused_parameter_keeps_no_gradient():
     used.sum().backward()
     optimizer.step()
     assert (used.item(), unused.item(), unused.grad) == (0.0, 1.0, None)
+
+
+def test_a_set_has_ranks_of_the_world_only():
+    for ranks in ([hvd.size()], [-1, 0]):
+        with pytest.raises(ValueError, match=f"expected ranks from 0 to {hvd.size() - 1}"):
+            hvd.add_process_set(ranks)
+
+
+def test_programs_are_told_that_mpi_is_in_use():
+    assert hvd.mpi_enabled()

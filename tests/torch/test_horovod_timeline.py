@@ -59,3 +59,15 @@ def test_an_environment_variable_starts_the_timeline(tmp_path, monkeypatch):
         hvd.init()
     monkeypatch.setenv("HOROVOD_TIMELINE", "DYNAMIC")
     hvd.init()
+
+
+def test_calls_of_one_name_share_a_row(tmp_path):
+    path = tmp_path / "timeline.json"
+    hvd.start_timeline(str(path))
+    for _ in range(3):
+        hvd.allreduce(torch.ones(1), name="loss")
+    hvd.stop_timeline()
+    if hvd.rank() == 0:
+        row = rows_of(path)["allreduce.loss"]
+        assert [entry.get("name") for entry in row].count("ALLREDUCE") == 3
+        assert len({entry["pid"] for entry in row}) == 1

@@ -10,6 +10,7 @@ pytestmark = pytest.mark.mpi
 
 import hpcai.torch  # noqa: E402
 from hpcai.errors import UsageError  # noqa: E402
+from hpcai.torch import modules  # noqa: E402
 
 STEPS, LR = 12, 0.2
 
@@ -124,3 +125,19 @@ def test_dropout_is_for_training_alone(comm, folder):
     with torch.no_grad():
         expected = net.eval()(torch.tensor(X, dtype=torch.float32))
     np.testing.assert_allclose(trained.scores(X), expected, atol=1e-5)
+
+
+def test_a_mean_over_probabilities_is_weighed_by_its_samples():
+    """Class weights do not change the divisor then, unlike that of class indices."""
+    logits = torch.linspace(-1, 1, 30).reshape(2, 3, 5)
+    target = logits.flip(0).softmax(1)
+    weights = torch.tensor([1.0, 2.0, 0.5])
+    mean, total = (torch.nn.CrossEntropyLoss(weights, reduction=name) for name in ("mean", "sum"))
+    assert modules._weight(mean, target) == pytest.approx(float(total(logits, target) / mean(logits, target)))
+
+
+def test_a_network_that_returns_no_tensor_is_refused():
+    _, initial, _, bind, *_ = modules.on_flat_arrays(torch.nn.RNN(3, 2))
+    forward, _ = bind(initial, None)
+    with pytest.raises(TypeError, match="the module returns tuple, not a tensor"):
+        forward(X)

@@ -72,7 +72,7 @@ def run_source(ranks, source, tmp_path, **more):
 
 
 def test_parent_and_workers_observe_what_they_do_under_python(tmp_path):
-    code, out, err = run(2, SPAWNING, tmp_path)
+    code, out, err = run(2, SPAWNING, tmp_path, limit=900)  # the job starts many processes that import PyTorch
     assert code == 3, err
     assert (tmp_path / "result").read_text() == "accuracy 0.9"
     assert [gzip.decompress(path.read_bytes()) for path in sorted(tmp_path.glob("*/compressed*"))] == [b"loss 0", b"loss 1"]

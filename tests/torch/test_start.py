@@ -6,11 +6,15 @@ import sys
 
 import pytest
 
+from hpcai.comm import threads
+from hpcai.errors import LaunchError
 from tests import command
 from tests.command import needs_mpirun
 
 pytest.importorskip("torch")
 pytestmark = needs_mpirun
+
+from hpcai.torch import start  # noqa: E402
 
 BEGIN = """
 import os, sys, torch, torch.distributed as dist
@@ -138,3 +142,10 @@ hvd.barrier()
     code, _, err = run(3, program)
     assert code != 0
     assert "ranks ask for different things by the name 'allreduce.loss'" in err, err
+
+
+def test_ranks_may_be_numbered_in_any_order_but_each_once():
+    assert threads.run(2, lambda comm: start.has_mpi_order(comm.rank, comm)) == [True, True]
+    assert threads.run(2, lambda comm: start.has_mpi_order(1 - comm.rank, comm)) == [False, False]
+    with pytest.raises(LaunchError, match=r"for rank 0 of 2 .* for MPI it is rank 1 of 2"):
+        threads.run(2, lambda comm: start.has_mpi_order(0, comm))

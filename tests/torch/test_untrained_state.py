@@ -360,3 +360,21 @@ def test_a_counter_outside_the_buffers_is_no_corruption(comm, fit, three, wins):
     calls = itertools.count()
     with pytest.raises(UsageError, match="keep other state than buffers"):
         fit(Skips(lambda: wins(next(calls), comm.rank)), guard=True, guard_every=1)
+
+
+def test_extra_state_that_cannot_be_set_is_named():
+    class ReadOnly(torch.nn.Linear):
+        def get_extra_state(self):
+            return 1
+
+    with pytest.warns(UserWarning, match="extra state of module has no set_extra_state"):
+        assert not hpcai.torch.module_state.access({"module": ReadOnly(2, 2)}).names()
+
+
+def test_a_buffer_takes_the_shape_of_its_stored_value():
+    grown, new = torch.nn.Linear(2, 2), torch.nn.Linear(2, 2)
+    grown.register_buffer("queue", torch.arange(5.0))
+    new.register_buffer("queue", torch.zeros(2))
+    source, target = (hpcai.torch.module_state.access({"module": net}) for net in (grown, new))
+    target.write(source.read(source.names()))
+    assert new.queue.tolist() == [0, 1, 2, 3, 4]

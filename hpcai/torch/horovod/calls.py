@@ -97,6 +97,8 @@ def grouped_allreduce_async_(
     how = reduction(op, average, prescale_factor, postscale_factor)
     if how.op == Adasum and not all(x.is_floating_point() and not x.is_sparse for x in tensors):
         raise HorovodArgumentError("op=hvd.Adasum is for dense tensors of floats")
+    if how.op not in (Sum, Average) and any(x.is_sparse for x in tensors):
+        raise HorovodArgumentError(f"op=hvd.{how.op} is for dense tensors; sparse tensors take hvd.Sum or hvd.Average")
     return _request("allreduce", how, list(tensors), name, process_set, list)
 
 
