@@ -1,9 +1,11 @@
-# Short targets; README, .ci/run and people use the same ones. Variables: MPI (mpich, openmpi or intel), VENV, PYTHON, RANKS.
+# Short targets; README, .ci/run and people use the same ones. Variables: MPI (mpich, openmpi or intel), VENV, PYTHON, RANKS,
+# JOBS (processes of pytest).
 PYTHON ?= python3
 MPI ?= mpich
 VENV ?= .venv$(if $(filter mpich,$(MPI)),,-$(MPI))
 EXTRAS ?= dev
 RANKS ?= 2
+JOBS ?= 2
 MPI_RANKS ?= 2 3 4
 MINUTES ?= 30
 SEED ?= 0
@@ -69,13 +71,13 @@ types: $(VENV)/dev-$(MPI)
 	mypy
 
 unit: $(VENV)/dev-$(MPI)
-	pytest -n 2 $(STARTING:%=--ignore=%) --ignore=tests/test_pages.py
+	pytest -n $(JOBS) $(STARTING:%=--ignore=%) --ignore=tests/test_pages.py
 
 mpi-test: $(VENV)/dev-$(MPI)
 	for n in $(MPI_RANKS); do mpirun -n $$n pytest || exit 1; done
 
 command-test: $(VENV)/dev-$(MPI)
-	pytest -n 2 --dist loadfile --no-loadscope-reorder $(STARTING)
+	pytest -n $(JOBS) --dist loadfile --no-loadscope-reorder $(STARTING)
 
 shared-jobs-test: $(VENV)/dev-$(MPI)  ## only the tests of jobs that hpcai shares with other MPI programs
 	pytest -n 2 tests/comm/test_shared_jobs.py
