@@ -212,7 +212,7 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         if x.is_sparse:
             reductions.reduce_sparse(self.enter(), x, op)
         elif is_viewable(x):
-            reductions.reduce(self.enter(), x, op)
+            reductions.reduce(entered(self.comm), x, op)
         else:
             self._in_place(x, lambda buffer: reductions.reduce(self.enter(), buffer, op))
 
@@ -359,7 +359,10 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         require_like([output], x)
         if x.numel() % self.comm.size:
             raise InvalidCall(f"all_to_all_single without split sizes expected a multiple of {self.comm.size}, got {x.numel()}")
-        overwrite(output, unwrapped(x))
+        if is_viewable(output) and is_viewable(x):
+            array(output)[:] = array(x)  # faster than PyTorch's copy for a short tensor
+        else:
+            overwrite(output, unwrapped(x))
         self._in_place(output, self._exchange)
         return CompletedWork([output])
 

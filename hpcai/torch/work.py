@@ -19,6 +19,9 @@ from hpcai.torch import progress
 from hpcai.torch.calls import InvalidCall
 from hpcai.torch.tensors import array, contiguous, is_viewable, overwrite, require_rank
 
+EAGER_BYTES = 1 << 13
+"""MPI usually sends a message of up to this size at once, and then nothing needs to poll it."""
+
 CANCEL_S = 0.1
 """How long the cancellation of a receive waits for another thread that polls it."""
 
@@ -192,10 +195,12 @@ class PointToPoint:
     def send(self, x: torch.Tensor, to: int, tag: int | None) -> Work:
         """Start to send a tensor. tag: None for a part of a collective."""
         require_rank("destination", to, self.transport.size)
-        buffer = contiguous(x)
+        buffer = x.detach() if is_viewable(x) else contiguous(x)
         self._enter()
         request = tagged.send(self.transport, array(buffer), to, self._mpi_tag(tag))
         self.balance += 1
+        if buffer.nbytes <= EAGER_BYTES and request.done():
+            return CompletedWork([x])
         return self._track(MessageWork(request, x, buffer, copies_back=False))
 
     def receive(self, x: torch.Tensor, source: int | None, tag: int | None) -> Work:

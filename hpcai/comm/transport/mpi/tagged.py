@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Sequence
+from typing import Any
 
 import numpy as np
 
@@ -154,12 +156,19 @@ def receive(transport: MpiTransport, x: Array, source: int | None, tag: int, exa
 
 def _cut(x: Array) -> list[Array]:
     whole = x.reshape(-1).view(np.uint8)
-    return [whole[at : at + MESSAGE_BYTES] for at in range(0, max(1, whole.size), MESSAGE_BYTES)]
+    if whole.size <= MESSAGE_BYTES:
+        return [whole]
+    return [whole[at : at + MESSAGE_BYTES] for at in range(0, whole.size, MESSAGE_BYTES)]
 
 
 def max_tag(transport: MpiTransport) -> int:
     """Return the largest tag that `send` and `receive` take."""
-    return (transport.last_tag or transport.MPI.COMM_WORLD.Get_attr(transport.MPI.TAG_UB)) - FIRST
+    return (transport.last_tag or _upper_bound_of_tags(transport.MPI)) - FIRST
+
+
+@functools.cache
+def _upper_bound_of_tags(MPI: Any) -> int:
+    return int(MPI.COMM_WORLD.Get_attr(MPI.TAG_UB))
 
 
 def _number(transport: MpiTransport, tag: int) -> int:
