@@ -1,6 +1,7 @@
 """Chat templates give transformers' text, mark the answers, and cannot harm their caller."""
 
 import json
+import signal
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -103,6 +104,20 @@ def test_a_template_is_confined_and_the_next_one_works(source, message, monkeypa
     with pytest.raises(UsageError, match=message):
         chat.ChatTemplate(source).render(TALK)
     assert chat.ChatTemplate("{{ messages[1].content }}").render(TALK) == "Zürich?"
+
+
+def test_the_time_limit_holds_if_the_caller_ignores_and_blocks_its_signal(monkeypatch):
+    monkeypatch.setattr(chat, "MAX_SECONDS", 0.02)
+    slow = chat.ChatTemplate("{% for a in range(999) %}{% for b in range(99999) %}{% endfor %}{% endfor %}")
+    chat._SANDBOX.release()  # the next process inherits both settings
+    handler = signal.signal(signal.SIGPROF, signal.SIG_IGN)
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGPROF])
+    try:
+        with pytest.raises(UsageError, match=r"takes more than 0\.02 s"):
+            slow.render(TALK)
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        signal.signal(signal.SIGPROF, handler)
 
 
 @pytest.mark.parametrize("messages", [[], ["hello"], [{"content": "a"}], [{"role": "user", "content": object()}]])

@@ -156,6 +156,16 @@ def test_files_without_samples_and_endless_lines_are_refused(tmp_path, monkeypat
         sources.load(f"svmlight:{tmp_path / 'a.svm'}")
 
 
+def test_a_bad_line_has_its_number_in_the_file_in_every_block(tmp_path, monkeypatch):
+    monkeypatch.setattr(svmlight, "BLOCK_BYTES", 20)
+    lines = ["1 2:3", "# a comment", "0 1:1", "", *["1 2:3", "0 1:1"] * 4]
+    path = tmp_path / "a.svm"
+    for before in range(len(lines) + 1):
+        path.write_text("\n".join([*lines[:before], "1 2:x", *lines[before:]]))
+        with pytest.raises(DataError, match=f"line {before + 1} is '1 2:x'"):
+            sources.load(f"svmlight:{path}")
+
+
 def test_a_last_line_without_an_end_may_reach_into_a_further_block(tmp_path, monkeypatch):
     lines = [f"{i % 2} {i + 1}:0.5" for i in range(9)] + ["1 3:0.25 4:0.75"]
     path = tmp_path / "a.svm"

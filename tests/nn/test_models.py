@@ -138,3 +138,12 @@ def test_targets_without_sample_weights_have_the_plain_loss():
 def test_adapters_need_a_linear_layer():
     with pytest.raises(UsageError, match="--lora-rank is for linear layers, and model bare has none"):
         lora.check(nn.sequential("bare", nn.relu(), loss=nn.mean_squared_error()), lora.Adapters(1, 1.0, ()))
+
+
+def test_each_convolution_of_a_cnn_doubles_the_smallest_image():
+    for convolutions, side in [(1, 2), (2, 4), (3, 8), (4, 16)]:
+        channels = (2,) * convolutions
+        models.cnn((side, side), 3, LOSS, channels, 4)
+        for shape in [(side - 1, side), (side, side - 1)]:
+            with pytest.raises(UsageError, match=f"needs images of at least {side} pixels a side"):
+                models.cnn(shape, 3, LOSS, channels, 4)

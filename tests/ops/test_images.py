@@ -116,6 +116,29 @@ def test_pooling_and_relu_in_the_convolutions_pass_give_the_bits_of_separate_pas
             np.testing.assert_allclose(a, e, rtol=0, atol=tolerance)
 
 
+def test_convolutions_without_the_kernel_keep_their_groups_pooling_and_relu():
+    """No kernel takes f64. The expected values come from the reference's separate passes."""
+    rng = np.random.default_rng(0)
+    sizes = 3, 1, 2, 2
+    x, weight, bias, dy = (rng.standard_normal(shape) for shape in [(3, 7, 11, 4), (18, 6), (6,), (3, 2, 3, 6)])
+    z = images.conv2d_into(np.empty((3, 4, 6, 6)), x, weight, bias, *sizes)
+    pooled, winner = np.empty_like(dy), np.empty(dy.shape, np.uint8)
+    ops.max_pool_into(pooled, winner, z, 2)
+    assert (pooled < 0).any()
+    dz = ops.max_pool_backward_into(np.empty_like(z), np.where(pooled > 0, dy, 0), winner, 2)
+    expected = [np.maximum(pooled, 0), *map(np.empty_like, (weight, bias, x))]
+    images.conv2d_gradients_into(*expected[1:3], dz, x, *sizes)
+    images.conv2d_backward_into(expected[3], dz, weight, *sizes)
+
+    y, dweight, dbias, dx = (np.full_like(array, np.nan) for array in expected)
+    own_winner = np.empty_like(winner)
+    ops.conv2d_into(y, x, weight, bias, *sizes, 2, own_winner, True)
+    ops.conv2d_gradients_into(dweight, dbias, dy, x, *sizes, 2, own_winner, y)
+    ops.conv2d_backward_into(dx, dy, weight, *sizes, 2, own_winner, y)
+    for a, e in zip((y, dweight, dbias, dx), expected, strict=True):
+        np.testing.assert_allclose(a, e, atol=1e-12)
+
+
 def test_a_convolution_refuses_wrong_groups_and_pools():
     x, y, weight, bias = (np.ones(shape, np.float32) for shape in [(1, 4, 4, 6), (1, 2, 2, 4), (3, 4), (4,)])
     with pytest.raises(ValueError, match="expected an array as winner"):

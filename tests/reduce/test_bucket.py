@@ -11,6 +11,7 @@ from hpcai.reduce.bucket import BucketPart, BucketReducer
 from hpcai.reduce.combine import ScatterState, exact
 from hpcai.reduce.named import by_name
 from hpcai.reduce.policy import by_parts, policy
+from tests.nodes import on_nodes
 
 CHOICES = [
     (slice(0, 600), "int8"),
@@ -88,3 +89,14 @@ def test_a_named_tuple_keeps_its_class_and_only_its_arrays_are_shared():
     assert (type(first), first.count, second) == (CustomState, 10, (11,))
     assert [array is basis for array in reducer.shared_arrays()] == [True]
     assert reducer.parts[0].owner_residual is owner_residual is state.owed
+
+
+def test_the_norm_of_a_nodes_residual_is_divided_by_the_average_ranks_of_a_node():
+    def program(comm):
+        reducer = new_reducer([(slice(0, 200), "int8"), (slice(200, 400), "int8")], comm.size)
+        reducer.parts[0].residual[0] = 3
+        reducer.parts[1].residual[0] = 4
+        return reducer.residual_norm(comm)
+
+    for hosts, divisor in {"aa": 1, "ab": 1, "aab": 1.5, "aabb": 2, "aabbcc": 2}.items():
+        assert on_nodes(hosts, program)[0] == pytest.approx(5 / divisor), hosts

@@ -216,3 +216,40 @@ def test_a_repeated_epoch_has_its_later_figures_and_0_is_a_value():
     assert [entry["test_loss"] for entry in run.epochs] == [0.5, 0.3]
     assert page._of_events("a", run.epochs, "test_accuracy").y.tolist() == [0.25, 0.0]
     assert math.isnan(page._of_events("a", run.epochs, "absent").y[0])
+
+
+def test_each_chart_shows_the_figure_of_its_title(tmp_path, monkeypatch):
+    def run(name, scale):
+        ranks = {"kind": "ranks", "at": 1.0, "step": 1, "waiting_share": 0.125 * scale, "residual": 7.0 * scale}
+        events = [ranks, epoch(1, 2.0, 2, 3.0 * scale, 0.25 * scale)]
+        steps = [step(1, 5.0 * scale, 1 / scale), step(2, 4.0 * scale, 2 / scale)]
+        record(tmp_path / name, steps, events)
+        return reading.read(tmp_path / name)._replace(name=name)
+
+    def charts(*runs):
+        shown = {}
+
+        def note(title, curves, *unit, **options):
+            shown[title] = {curve.name: dict(zip(curve.x, curve.y, strict=True)) for curve in curves}
+            return ""
+
+        monkeypatch.setattr(page, "chart", note)
+        page.page(runs)
+        return shown
+
+    a, b = run("a", 1), run("b", 2)
+    assert charts(a, b) == {
+        "Loss": {"a": {1: 5, 2: 4}, "b": {1: 10, 2: 8}},
+        "Test accuracy": {"a": {2: 0.25}, "b": {2: 0.5}},
+        "Test loss": {"a": {2: 3}, "b": {2: 6}},
+        "Samples a second": {"a": {1: 100, 2: 50}, "b": {1: 200, 2: 100}},
+        "Waiting for the latest rank": {"a": {1: 0.125}, "b": {1: 0.25}},
+        "Residual of compression": {"a": {1: 7}, "b": {1: 14}},
+    }
+    assert charts(a) == {
+        "Loss": {"training": {1: 5, 2: 4}, "test": {2: 3}},
+        "Test accuracy": {"test": {2: 0.25}},
+        "Samples a second": {"speed": {1: 100, 2: 50}},
+        "Waiting for the latest rank": {"a": {1: 0.125}},
+        "Residual of compression": {"a": {1: 7}},
+    }

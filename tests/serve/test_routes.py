@@ -13,6 +13,7 @@ import pytest
 import hpcai
 from hpcai.comm import threads
 from hpcai.errors import HpcaiError, UsageError
+from hpcai.inference.row_engine import RowEngine
 from hpcai.parallel import mesh as meshes
 from hpcai.predict.predictions import predictions
 from hpcai.serve import __main__ as command
@@ -188,6 +189,47 @@ def test_inputs_that_the_model_cannot_read_are_refused_by_name(rows, texts):
     assert "no output 'y', but label, probabilities" in rows.refusal(INFER, inputs=[tensor(X)], outputs=[{"name": "y"}])
     assert "no language model; ask /v2/models/run/infer" in rows.refusal("/v1/completions", model="run", prompt="a")
     assert texts.refusal(INFER, inputs=[tensor(X, name="text_input")]) == "expected one input, text_input, of BYTES"
+
+
+def test_rows_that_the_engine_refuses_are_the_clients_error(rows, monkeypatch):
+    def refuse(engine, id, request):
+        raise UsageError("these rows do not fit")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(RowEngine, "submit", refuse)
+        assert rows.post(INFER, inputs=[tensor(X)]) == (400, {"error": "these rows do not fit"})
+    assert rows.post(INFER, inputs=[tensor(X)])[0] == 200
+
+
+def test_rows_for_another_model_or_version_are_not_found(rows):
+    statuses = {"run": 200, "run/versions/2": 200, "run/versions/3": 404, "other": 404}
+    assert {model: rows.post(f"/v2/models/{model}/infer", inputs=[tensor(X)])[0] for model in statuses} == statuses
+    assert rows.ask(INFER, method="GET")[0] == 405
+
+
+def test_rows_wait_for_another_try_while_the_mailbox_is_full(rows):
+    mailbox = Mailbox(1, 600, 600)
+    mailbox.model = rows.mailbox.model
+
+    async def fill():
+        mailbox.submit(["a"])
+
+    asyncio.run(fill())
+    status, headers, _ = Client(mailbox, MAX_BYTES).ask(INFER, json.dumps({"inputs": [tensor(X)]}).encode())
+    assert (status, headers[b"retry-after"]) == (429, b"1")
+
+
+def test_a_server_that_is_ending_lives_but_is_not_ready(rows):
+    mailbox = Mailbox(4, 600, 600)
+    mailbox.model = rows.mailbox.model
+    client = Client(mailbox, MAX_BYTES)
+    probes = ("/v2/health/live", "/v2/health/ready", "/v2/models/run/ready")
+    assert [client.ask(path, method="GET")[0] for path in probes] == [200, 200, 200]
+    mailbox.close()
+    assert [client.ask(path, method="GET")[0] for path in probes] == [200, 503, 503]
+    assert client.post(INFER, inputs=[tensor(X)]) == (503, {"error": "the server is ending"})
+    mailbox.fail("a rank is lost")
+    assert client.post(INFER, inputs=[tensor(X)]) == (503, {"error": "a rank is lost"})
 
 
 def test_the_json_part_may_be_the_whole_body_and_no_more(rows):

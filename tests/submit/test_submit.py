@@ -98,6 +98,18 @@ def test_a_sweep_has_a_task_and_a_folder_for_each_combination(capsys, tmp_path):
     assert [task.checkpoint_dir for _, task in tasks] == ["s3://bucket/all/seed=0", "s3://bucket/all/seed=1"]
 
 
+def test_each_run_of_a_sweep_is_checked_with_its_own_options(capsys, tmp_path):
+    def dry_run(batches):
+        flags = ["--ranks-per-node", 4, "--sweep", f"batch={batches}", "--dry-run"]
+        return run(capsys, *flags, "--", "--run-dir", tmp_path)
+
+    assert dry_run("4,8")[0] == 0
+    for batches in ("3,8", "8,3"):
+        code, out, err = dry_run(batches)
+        assert (code, out) == (2, "")
+        assert "smaller than the number of ranks" in err
+
+
 def test_a_sweep_finds_the_folders_that_an_earlier_version_named(tmp_path):
     (tmp_path / "clip=0.5,lr=0.1,schedule=cosine").mkdir()
     for flags in (["clip=0.5,1", "lr=0.1", "schedule=cosine"], ["clip-norm=0.5,1", "lr=0.1", "lr-schedule=cosine"]):

@@ -513,3 +513,24 @@ def test_too_many_classes_with_digits_are_answered_with_advice_on_units(load):
 def test_a_sample_of_a_long_column_tells_texts_from_dates(load, monkeypatch, cell, features):
     monkeypatch.setattr("hpcai.data.table.guess._SAMPLED_CELLS", ROWS // 10)
     assert names(load(table(z=[*map(cell, range(ROWS))]))) == features
+
+
+def test_a_long_column_has_dates_whether_the_day_or_the_month_comes_first(load, monkeypatch):
+    monkeypatch.setattr("hpcai.data.table.guess._SAMPLED_CELLS", ROWS // 10)
+    dates = [datetime.date(2024, 1 + i % 12, 13 + i % 16) for i in range(ROWS)]
+    for form in ("%d/%m/%Y", "%m/%d/%Y"):
+        data = load(table(when=[date.strftime(form) for date in dates]))
+        assert "when:month" in names(data), form
+        np.testing.assert_allclose(feature(data, "when:month"), [date.month for date in dates], atol=1e-3)
+
+
+def test_an_unnamed_last_row_is_a_total_if_two_and_half_of_its_numbers_are_sums(tmp_path):
+    numbers = np.random.default_rng(0).integers(1, 9, (ROWS, 6))
+    for sums, width, is_total in [(1, 2, False), (2, 2, True), (2, 4, True), (2, 5, False), (3, 5, True), (3, 6, True)]:
+        last = [*numbers.sum(0)[:sums], *[4] * (width - sums)]
+        cells = {f"c{i}": [*numbers[:, i], last[i]] for i in range(width - 1)}
+        content = table(x=["ab"[i % 2] for i in range(ROWS + 1)], y=[*numbers[:, width - 1], last[-1]], **cells)
+        (tmp_path / "t.csv").write_text(content)
+        flags = ["--label-column", "y", "--task", "regression", "--epochs", "1"]
+        data = load_local(parser.parse(["--data", str(tmp_path / "t.csv"), *flags]))
+        assert len(data.x_train) + len(data.x_test) == (ROWS if is_total else ROWS + 1), (sums, width)

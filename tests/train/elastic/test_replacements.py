@@ -10,9 +10,11 @@ import time
 import numpy as np
 import pytest
 
+from hpcai.comm import handlers
 from hpcai.comm.transport.mpi.ulfm import RECOVERABLE
 from hpcai.ops import native
 from hpcai.train.checkpoints import resume
+from hpcai.train.elastic import join
 from tests.command import children, start, trains, wait_for
 from tests.train.elastic.runs import FLAGS, PROGRAM, parameters, struck, ulfm
 
@@ -154,3 +156,20 @@ job.merge_with_parents()
 def test_a_new_rank_exits_quietly_if_its_parents_fail_while_mpi_starts():
     ended = subprocess.run([sys.executable, "-c", STUCK], timeout=150)
     assert ended.returncode == (0 if native.is_native() else -signal.SIGALRM)
+
+
+def test_a_joining_rank_leaves_signals_to_the_others(monkeypatch):
+    numbers = signal.SIGUSR1, signal.SIGTERM
+    fatal = []
+
+    def merge_under_signals():
+        for number in numbers:
+            signal.raise_signal(number)
+        raise ConnectionError("no parents")
+
+    monkeypatch.setattr(join.timeouts, "survive_timeouts", lambda: None)
+    monkeypatch.setattr(join.job, "merge_with_parents", merge_under_signals)
+    in_place_of_defaults = dict.fromkeys(numbers, lambda number, frame: fatal.append(number))
+    with handlers.handling(in_place_of_defaults), pytest.raises(ConnectionError, match="no parents"):
+        join.main()
+    assert fatal == []

@@ -1,5 +1,7 @@
 """Untrained state without PyTorch: constants under --guard, statistics under --robust, and state that hpcai cannot reach."""
 
+from types import SimpleNamespace
+
 import numpy as np
 import pytest
 
@@ -11,6 +13,7 @@ from hpcai.nn.layers import Layer
 from hpcai.nn.untrained import SERIALIZED, StateAccess
 from hpcai.optim import Optimizer
 from hpcai.parallel.mesh import Sizes
+from hpcai.reduce.verify import Fault
 from hpcai.train import guard, loop
 from hpcai.train.options import parser, remarks
 from hpcai.train.state.untrained import UntrainedState
@@ -57,6 +60,24 @@ def test_a_flipped_bit_in_the_base_model_names_the_ranks_that_share_it(tmp_path,
     with pytest.raises(SilentCorruption, match=r"bits of the frozen \S+ have changed") as raised:
         train(3, **lora)
     assert raised.value.ranks == (0, 1, 2)
+
+
+def test_damage_is_blamed_on_ranks_by_their_numbers_in_the_job():
+    damaged = {1: [], 2: ["mean", "fixed"], 4: ["fixed"]}
+
+    def program(comm):
+        survivors = comm.split(0 if comm.rank in damaged else None)
+        if comm.rank not in damaged:
+            return None
+        replica = SimpleNamespace(
+            untrained=SimpleNamespace(exists=True, damaged=lambda: damaged[comm.rank]),
+            mesh=SimpleNamespace(world=survivors, dp=survivors),
+            guard=SimpleNamespace(dropped=set()),
+        )
+        return guard._untrained_fault(replica)
+
+    fault = Fault("bits of mean have changed", (2, 4), certain=True)
+    assert hpcai.run_threads(5, program) == [None, fault, fault, None, fault]
 
 
 def test_a_random_optimizer_is_no_corruption():
