@@ -118,7 +118,7 @@ def serve(address: str, kind: str, *options: str) -> None:
     import hpcai
 
     comm = hpcai.init()
-    makers = {"step": a_step, "decode": a_generation, "torch": a_torch_call}
+    makers: dict[str, Callable[..., Any]] = {"step": a_step, "decode": a_generation, "torch": a_torch_call}
     call = makers.get(kind, partial(a_collective, kind))(comm, *options)
     connection = socket.socket(socket.AF_UNIX)
     connection.connect(address)
@@ -190,7 +190,7 @@ def a_torch_call(comm: Any, name: str, size: str) -> Callable[[], Any]:
         for call in (dist.send, dist.recv) if comm.rank % 2 else (dist.recv, dist.send):
             call(whole, comm.rank ^ 1)
 
-    calls = {
+    calls: dict[str, Callable[[], Any]] = {
         "all_reduce": partial(dist.all_reduce, whole),
         "all_gather": partial(dist.all_gather_into_tensor, whole, part),
         "reduce_scatter": partial(dist.reduce_scatter_tensor, part, whole),

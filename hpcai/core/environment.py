@@ -96,7 +96,9 @@ VARIABLES: dict[str, Variable] = {
     "PREDICTED_ROWS": _count(1),
     "PROMPTS": _count(1),
     "SHARE": _TEXT,
+    "SHARE_AFTER_QUICK": _TEXT,
     "SHARE_SEED": _TEXT,
+    "SHARE_WHOLE": _TEXT,
     "TORTURE": _count(1),
     "TORTURE_SEED": _count(0),
 }
