@@ -71,7 +71,7 @@ types: $(VENV)/dev-$(MPI)
 	mypy
 
 unit: $(VENV)/dev-$(MPI)
-	pytest -n $(JOBS) $(STARTING:%=--ignore=%) --ignore=tests/test_pages.py
+	pytest -n $(JOBS) --dist worksteal $(STARTING:%=--ignore=%) --ignore=tests/test_pages.py
 
 mpi-test: $(VENV)/dev-$(MPI)
 	for n in $(MPI_RANKS); do mpirun -n $$n pytest || exit 1; done
