@@ -47,6 +47,8 @@ def runs(tmp_path_factory):
 @pytest.mark.parametrize("form", FORMATS)
 def test_an_export_has_the_steps_or_warns(runs, tmp_path, capsys, form):
     pytest.importorskip("onnx" if "onnx" in form else "torch" if "torch" in form else "safetensors")
+    if form.startswith("hf"):
+        pytest.importorskip("tokenizers")
     output = tmp_path / "output"
     assert export([str(runs / ("lora" if form == "peft" else "gpt")), "--to", form, "--output", str(output)]) == 0
     assert ("drops the privacy ledger of 3 private steps" in capsys.readouterr().err) == output.is_file()

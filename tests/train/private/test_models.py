@@ -44,6 +44,8 @@ def test_a_model_trains_or_the_page_excepts_it(tmp_path, model):
 @pytest.mark.parametrize("model", LANGUAGE)
 def test_a_pretrained_model_trains_also_with_a_shorter_context(tmp_path, model, source, context):
     pytest.importorskip("safetensors")
+    if source == "folder":
+        pytest.importorskip("tokenizers")
     grouped = {"kv_heads": 1} if model == "llama" else {}
     base = fit(tmp_path / "base", private=None, **tiny(model, tmp_path), **grouped)
     assert export([str(tmp_path / "base"), "--to", "hf", "--output", str(tmp_path / "folder")]) == 0
