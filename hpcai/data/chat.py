@@ -146,11 +146,12 @@ class ChatTemplate(NamedTuple):
         call_span = self._call_span(text, messages, index, variables)
         marked = [*messages[:index], {"role": "assistant", "content": _MARKER}]
         try:
-            before, marker, after = self.render([*marked, *messages[index + 1 :]], **variables).partition(_MARKER)
+            with_marker = self.render([*marked, *messages[index + 1 :]], **variables)
         except UsageError:
             if call_span is None:
                 raise
             return call_span  # the template demands a call before a tool's result
+        before, marker, after = with_marker.partition(_MARKER)
         if not marker or not text.endswith(after):
             if call_span is None:
                 raise UsageError(f"{self.origin} does not write message {index + 1}, an answer, as one piece of the text")

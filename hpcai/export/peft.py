@@ -76,7 +76,10 @@ def write_factors(
             modules.setdefault(module, []).append(name)
             for key, factor in ("lora_A", a), ("lora_B", rows):
                 tensors[f"base_model.model.{name}.{key}.weight"] = np.array(factor, np.float32, order="C")
-    name, _, revision = base_name.partition("@") if hub.is_name(base_name) else (base_name, "", "")
+    name = base_name
+    revision = ""
+    if hub.is_name(base_name):
+        name, _, revision = base_name.partition("@")
     config = {
         "peft_type": "LORA",
         "task_type": "CAUSAL_LM",

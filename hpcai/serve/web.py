@@ -152,9 +152,9 @@ class Routes:
             return function(*arguments)
         return await asyncio.get_running_loop().run_in_executor(self._large, function, *arguments)
 
-    async def _tokenize(self, raw: bytes, function: Callable[..., Any], *arguments: Any) -> Any:
-        """Call a function that tokenizes the body `raw` on another thread. Small bodies do not wait for large ones."""
-        executor = self._small if len(raw) < LARGE_BODY_BYTES else self._large
+    async def _tokenize(self, body_bytes: int, function: Callable[..., Any], *arguments: Any) -> Any:
+        """Call a function that tokenizes a body of this size on another thread. Small bodies do not wait for large ones."""
+        executor = self._small if body_bytes < LARGE_BODY_BYTES else self._large
         return await asyncio.get_running_loop().run_in_executor(executor, function, *arguments)
 
     def _language_model(self, name: str) -> LanguageModel:
@@ -176,13 +176,13 @@ class Routes:
     async def complete(self, request: Request) -> Response:
         """Generate texts that continue prompts."""
         raw = await request.body()
-        model, body, tokenized = await self._tokenize(raw, self._read_completion, raw)
+        model, body, tokenized = await self._tokenize(len(raw), self._read_completion, raw)
         return await self._respond(request, body, texts.submit(self.mailbox, model, tokenized), CompletionReply(body.model, body))
 
     async def chat(self, request: Request) -> Response:
         """Generate the next message of a conversation."""
         raw = await request.body()
-        model, body, tokenized = await self._tokenize(raw, self._read_chat, raw)
+        model, body, tokenized = await self._tokenize(len(raw), self._read_chat, raw)
         return await self._respond(request, body, texts.submit(self.mailbox, model, tokenized), ChatReply(body.model, body))
 
     async def _respond(
@@ -282,7 +282,7 @@ class Routes:
         parsed = await self._offload(is_large, tensors.parse_request, raw, request.headers.get(tensors.JSON_LENGTH_HEADER))
         model = self._find_model(name, version)
         if isinstance(model, LanguageModel):
-            tokenized = await self._tokenize(raw, _read_prompts, model, parsed)
+            tokenized = await self._tokenize(len(raw), _read_prompts, model, parsed)
             remarks = dict[str, str]()
             tensors.check_outputs(parsed, TEXT_OUTPUTS, 0, self.max_response_bytes)
             outputs = await self._infer_texts(request, model, tokenized)

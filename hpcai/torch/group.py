@@ -360,7 +360,7 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         if x.numel() % self.comm.size:
             raise InvalidCall(f"all_to_all_single without split sizes expected a multiple of {self.comm.size}, got {x.numel()}")
         if is_viewable(output) and is_viewable(x):
-            array(output)[:] = array(x)  # faster than PyTorch's copy for a short tensor
+            array(output)[:] = array(x)
         else:
             overwrite(output, unwrapped(x))
         self._in_place(output, self._exchange)

@@ -106,7 +106,9 @@ class UserProgram(NamedTuple):
 def _run_path(path: str, main: types.ModuleType) -> None:
     """Run a script, a compiled script, or a folder or archive with a __main__.py, in this module."""
     is_archive = pkgutil.get_importer(path) is not None
-    sys.path[: 0 if sys.flags.safe_path else 1] = [path if is_archive else os.path.dirname(os.path.realpath(path))]
+    if not sys.flags.safe_path:
+        del sys.path[0]  # the working directory, which `python -m` has put there
+    sys.path.insert(0, path if is_archive else os.path.dirname(os.path.realpath(path)))
     if is_archive:
         runpy._run_module_as_main("__main__", alter_argv=False)  # type: ignore[attr-defined]
     elif path.endswith(".pyc"):

@@ -174,7 +174,7 @@ def require_rank(role: str, rank: int, size: int) -> None:
 
 def only(tensors: Sequence[torch.Tensor] | torch.Tensor) -> torch.Tensor:
     """Return the tensor of a call, which PyTorch passes in a list. Raises: InvalidCall for several, as for several GPUs."""
-    if type(tensors) is not list and isinstance(tensors, torch.Tensor):  # the first test is much faster
+    if type(tensors) is not list and isinstance(tensors, torch.Tensor):  # PyTorch itself passes a list
         return tensors
     if len(tensors) != 1:
         raise InvalidCall(f"expected one tensor on each rank, got a list of {len(tensors)}: make a call for each")
