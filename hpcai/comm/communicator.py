@@ -12,7 +12,7 @@ import threading
 import warnings
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import lru_cache, partial
+from functools import lru_cache, partial, reduce
 from typing import Any, TypeVar
 
 import numpy as np
@@ -593,6 +593,23 @@ class Communicator:
 
     exchange = allgather_object
     """An earlier name of `allgather_object`."""
+
+    def broadcast_object(self, value: T, root: int = 0) -> T:
+        """Return the `value` of rank `root` on all ranks; the other ranks' values are ignored."""
+        return self.allgather_object(value if self.rank == root else None)[root]  # type: ignore[return-value]
+
+    def gather_object(self, value: T, root: int = 0) -> list[T] | None:
+        """Return the ranks' values in rank order on rank `root`, and None on the other ranks."""
+        values = self.allgather_object(value)
+        return values if self.rank == root else None
+
+    def allreduce_object(self, value: T, combine: Callable[[T, T], T]) -> T:
+        """Combine the ranks' values, and return the same result on all ranks.
+
+        Args:   value: anything that pickle can carry.
+                combine: an associative and commutative function of two values.
+        """
+        return reduce(combine, self.allgather_object(value))
 
     def on_root(self, work: Callable[[], T]) -> T:
         """Run `work` on rank 0 only, as to read or write a file once. Collective.

@@ -1,0 +1,57 @@
+"""Questions that all ranks answer together. All are collective, and cost a rank memory and messages in log P.
+
+Use them instead of `allgather_object`, which gives every rank P values.
+"""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Callable, Hashable
+from typing import Any, Protocol, TypeVar
+
+T = TypeVar("T")
+Key = TypeVar("Key", bound=Hashable)
+
+
+class Voters(Protocol):
+    """The part of a communicator that a vote needs."""
+
+    rank: int
+
+    def allreduce_object(self, value: Any, combine: Callable[[Any, Any], Any]) -> Any:
+        """As Communicator.allreduce_object."""
+
+
+def all_true(comm: Voters, flag: object) -> bool:
+    """Return whether `flag` is true on all ranks."""
+    return comm.allreduce_object(bool(flag), operator.and_)
+
+
+def any_true(comm: Voters, flag: object) -> bool:
+    """Return whether `flag` is true on any rank."""
+    return comm.allreduce_object(bool(flag), operator.or_)
+
+
+def first(comm: Voters, value: T | None) -> T | None:
+    """Return the value of the lowest rank whose value is true, such as the first rank's error; None if there is none."""
+    found = comm.allreduce_object((comm.rank, value) if value else None, _of_lower_rank)
+    return None if found is None else found[1]
+
+
+def distinct(comm: Voters, value: Key) -> dict[Key, int]:
+    """Return the different values of the ranks, each with the lowest rank that has it, in the order of those ranks."""
+    lowest_ranks = comm.allreduce_object({value: comm.rank}, _with_lowest_ranks)
+    return dict(sorted(lowest_ranks.items(), key=operator.itemgetter(1)))
+
+
+def _of_lower_rank(a: tuple[int, T] | None, b: tuple[int, T] | None) -> tuple[int, T] | None:
+    if a is None or b is None:
+        return a or b
+    return a if a[0] < b[0] else b
+
+
+def _with_lowest_ranks(a: dict[Key, int], b: dict[Key, int]) -> dict[Key, int]:
+    merged = dict(a)
+    for value, rank in b.items():
+        merged[value] = min(rank, merged.get(value, rank))
+    return merged
