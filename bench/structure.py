@@ -24,8 +24,9 @@ LAYERS = {
         (
             "errors released",
             "core",
-            "ops checkpoint monitor",
+            "ops monitor",
             "comm compress nn optim",
+            "checkpoint",
             "reduce parallel coupling data",
             "strategies inference torch embeddings",
             "train predict export generate",

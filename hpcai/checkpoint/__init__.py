@@ -1,4 +1,5 @@
-"""Checkpoints: their format, their shards, and the stores that keep them. This package knows no ranks, options or trainer.
+"""Checkpoints: their format, their shards, and the stores that keep them. This package knows no options or trainer.
 
-retention.py commits a run's checkpoints and deletes old ones. train/checkpoints/ decides when to save and what to resume.
+writer.py writes every checkpoint, and finding.py searches for the newest. format.py reads in one process, and assembly.py on many
+ranks. train/checkpoints/ decides when to save and what to resume.
 """

@@ -5,6 +5,7 @@ A rank's flat array holds parts one after the other. Each part is a box of a who
 
 from __future__ import annotations
 
+import bisect
 import itertools
 from collections.abc import Iterable, Iterator, Sequence
 from math import prod
@@ -77,6 +78,11 @@ class Intersection(NamedTuple):
         """The shortest run of the source's flat array that contains the box."""
         return self.source.run(self.box)
 
+    def restricted(self, box: Box) -> Intersection | None:
+        """Return the part of this intersection that lies in a box; None if there is none."""
+        common = _common(self.box, box)
+        return None if common is None else self._replace(box=common)
+
     def copy(self, source: Array, target: Array) -> None:
         """Copy the box from the source's flat array into the target's."""
         self.target.view(target, self.box)[...] = self.source.view(source, self.box)
@@ -101,15 +107,31 @@ def intersections(sources: Sequence[ArrayPart], targets: Sequence[ArrayPart], sl
     pieces = []
     for target in targets:
         for rows, source in itertools.product(target.rows(slices), by_name.get(target.name, [])):
-            box = tuple((max(a, c), min(b, d)) for (a, b), (c, d) in zip(rows, source.box, strict=True))
-            if all(a < b for a, b in box):
+            box = _common(rows, source.box)
+            if box is not None:
                 pieces.append(Intersection(source, target, box))
     return pieces
+
+
+def _common(one: Box, other: Box) -> Box | None:
+    box = tuple((max(a, c), min(b, d)) for (a, b), (c, d) in zip(one, other, strict=True))
+    return box if all(start < stop for start, stop in box) else None
 
 
 def overlap(a: slice, b: slice) -> slice:
     """Return the intersection of two runs; start >= stop if they do not overlap."""
     return slice(max(a.start, b.start), min(a.stop, b.stop))
+
+
+def within(runs: Sequence[slice], start: int, stop: int) -> list[slice]:
+    """Return the parts of sorted, disjoint runs that lie between `start` and `stop`.
+
+    >>> within([slice(0, 2), slice(4, 6), slice(8, 9)], 2, 5)
+    [slice(4, 5, None)]
+    """
+    first = bisect.bisect_right(runs, start, key=lambda run: run.stop)
+    after = bisect.bisect_left(runs, stop, key=lambda run: run.start)
+    return [overlap(run, slice(start, stop)) for run in runs[first:after]]
 
 
 def merged(runs: Iterable[slice]) -> list[slice]:
@@ -130,4 +152,4 @@ def merged(runs: Iterable[slice]) -> list[slice]:
 def covered(slices: Iterable[slice], runs: Iterable[slice]) -> bool:
     """Return whether every element of the slices is in one of the runs."""
     joined = merged(runs)
-    return all(any(run.start <= part.start and part.stop <= run.stop for run in joined) for part in merged(slices))
+    return all(within(joined, part.start, part.stop) == [part] for part in merged(slices))

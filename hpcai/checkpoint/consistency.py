@@ -12,30 +12,38 @@ from math import prod
 from operator import itemgetter
 from typing import Any
 
-from hpcai.checkpoint import boxes, naming
+from hpcai.checkpoint import naming
 from hpcai.checkpoint.boxes import Box
+from hpcai.checkpoint.contents import Manifest, Shard, Span
 from hpcai.checkpoint.schema import SchemaError, describe_json
-from hpcai.checkpoint.shards import LONGEST_BYTES, StoredRun, itemsize
+from hpcai.checkpoint.shards import itemsize
 from hpcai.core.arena import ALIGN
 from hpcai.core.text import counted
 
-LARGEST_PADDING_BYTES, LARGEST_ENTRY_BYTES = 4096 + 64, 200
-"""Limits of a shard's header: bytes around all entries, and of one run's entry without the array's name. The header's content is
-compared when it is read.
-"""
+PARTIAL = ("memory", "residual", "owed")
+"""The arrays that may lack elements: the residuals of compression, which only some parameters have."""
+
+WITHOUT_LAYOUT = ("reducer.", "levels", "untrained")
+"""The beginnings of the names of arrays that are not laid out like the parameters."""
 
 REQUIRED_FIELDS: dict[str, tuple[str, ...]] = {"number": ("mean", "deviation"), "numbers": ("values", "columns"), "hashed": ()}
 """The fields that describe a column or label of each kind, besides its name. Other kinds need "values"."""
 
-Runs = dict[tuple[int, str], list[tuple[int, StoredRun]]]
-"""For each (layout, array): pairs of a rank and a run that the rank wrote."""
-
 
 def check(fields: dict[str, Any], name: str) -> None:
-    """Check that the fields of a manifest that fits the schema are consistent. name: the checkpoint's. Raises: SchemaError."""
+    """Check that the fields of a manifest that fits the schema are consistent, but for its shards.
+
+    name: the checkpoint's. Raises: SchemaError.
+    """
     meta, layouts = fields["meta"], fields["layouts"]
-    _steps(fields["step"], name, meta["progress"])
-    _mesh(meta, len(layouts))
+    step = fields["step"]
+    if naming.in_order([name]) and name != naming.name_of(step):
+        raise SchemaError(f"is {step}, in a checkpoint that is called {name}", "step")
+    if fields.get("kind", "training") == "training":
+        _progress(step, meta["progress"])
+        _mesh(meta, len(layouts))
+    elif len(layouts) != 1:
+        raise SchemaError(f"has {len(layouts)}; expected 1 in a checkpoint of the kind {fields['kind']}", "layouts")
     _encoding(meta.get("encoding") or {"label": None})
     if "base" in meta["identity"] and not {"lora_rank", "lora_alpha", "lora_targets"} <= meta["identity"].keys():
         raise SchemaError("names a base model, but lacks the settings of its adapters", "meta.identity")
@@ -48,23 +56,37 @@ def check(fields: dict[str, Any], name: str) -> None:
             raise SchemaError(
                 f"do not have each element of the parameter {describe_json(name)} of shape {shape} exactly once", "layouts"
             )
-    runs: Runs = {}
-    ranks = set[int]()
-    for i, shard in enumerate(fields["shards"]):
-        _shard(f"shards[{i}]", shard, meta, runs)
-        if shard["rank"] in ranks:
-            raise SchemaError(f"is {shard['rank']}, which is also the rank of an earlier shard", f"shards[{i}].rank")
-        ranks.add(shard["rank"])
-    _arrays(runs, [size for size, _ in layouts], meta["mesh"])
-    _levels(runs, meta.get("levels", []))
-    _per_rank_arrays(runs, learners(meta))
-    _per_node_arrays(runs, learners(meta))
 
 
-def files(fields: dict[str, Any], sizes: dict[str, int]) -> str:
+def check_shards(manifest: Manifest) -> None:
+    """Check that the shards together hold whole arrays of the manifest's layouts. Raises: SchemaError."""
+    spans: dict[tuple[int, str], list[Span]] = {}
+    dtypes: dict[str, str] = {}
+    seen = set[str]()
+    for i, shard in enumerate(manifest.shards):
+        if shard.file in seen:
+            raise SchemaError(f"is {describe_json(shard.file)}, which is also an earlier shard's file", f"shards[{i}].file")
+        seen.add(shard.file)
+        _shard(f"shards[{i}]", shard, len(manifest.layouts))
+        for span in shard.spans:
+            if dtypes.setdefault(span.array, span.dtype) != span.dtype:
+                raise SchemaError(f"have {span.array} as {span.dtype} and as {dtypes[span.array]}", "shards")
+            spans.setdefault((span.layout, span.array), []).append(span)
+    for (layout, _), of_array in spans.items():
+        copies = _copies(of_array, learners(manifest.meta))
+        _elements(of_array, copies, manifest.layouts[layout].size)
+    layout_counts = Counter(array for _, array in spans)
+    filled = sum(layout.size > 0 for layout in manifest.layouts)
+    for array in {"params", *dtypes}:
+        if array.startswith(("params", "optimizer.")) and layout_counts[array] != filled:
+            raise SchemaError(f"have {array} of {layout_counts[array]} layouts instead of {filled}", "shards")
+    _levels(manifest)
+
+
+def files(shards: Sequence[Shard], sizes: dict[str, int]) -> str:
     """Return what is wrong with the shards' files; empty if they match the manifest. sizes: bytes by name (`Store.files`)."""
-    for shard in fields["shards"]:
-        file, expected = shard["file"], shard["bytes"]
+    for shard in shards:
+        file, expected = shard.file, shard.nbytes
         size = sizes.get(file)
         if size is None:
             return f"{file} is missing"
@@ -75,9 +97,7 @@ def files(fields: dict[str, Any], sizes: dict[str, int]) -> str:
     return ""
 
 
-def _steps(step: int, name: str, progress: dict[str, Any]) -> None:
-    if naming.in_order([name]) and name != naming.name_of(step):
-        raise SchemaError(f"is {step}, in a checkpoint that is called {name}", "step")
+def _progress(step: int, progress: dict[str, Any]) -> None:
     if progress["step"] != step:
         raise SchemaError(f"is {progress['step']}, where step is {step}", "meta.progress.step")
     before = 0
@@ -171,65 +191,59 @@ def _tiled(cut: Sequence[Box], shape: Sequence[int]) -> bool:
     return bool(cut) and end == shape[0]
 
 
-def _shard(field: str, shard: dict[str, Any], meta: dict[str, Any], into: Runs) -> None:
-    """Check that a shard's file name and layout belong to its rank, and that its runs fill the file; add the runs to `into`."""
-    rank, ranks, mesh, file = shard["rank"], meta["ranks"], meta["mesh"], shard["file"]
-    if rank >= ranks:
-        raise SchemaError(f"is {rank}, of {counted(ranks, 'rank')}", f"{field}.rank")
-    if file != naming.shard(rank, ranks):
-        raise SchemaError(f"is {describe_json(file)}; the file of rank {rank} is {naming.shard(rank, ranks)}", f"{field}.file")
-    layout = rank // (mesh["dp"] * mesh["tp"]) * mesh["tp"] + rank % mesh["tp"]
-    if shard["layout"] != layout:
-        raise SchemaError(f"is {shard['layout']}; the layout of rank {rank} is {layout}", f"{field}.layout")
-    runs = [StoredRun(*run) for run in shard["runs"]]
-    end = shard["header"][0]
-    limit = LARGEST_PADDING_BYTES + sum((LARGEST_ENTRY_BYTES + len(run.array)) * (1 + (run.nonzero is not None)) for run in runs)
-    if end > limit:
-        raise SchemaError(f"is {counted(end, 'byte')}; expected {limit} at most for its runs", f"{field}.header[0]")
-    for i, run in enumerate(runs):
-        run_field = f"{field}.runs[{i}]"
-        nbytes = (run.stop - run.start) * itemsize(run.dtype)
-        if not 0 < nbytes <= LONGEST_BYTES:
-            raise SchemaError(f"has elements {run.start} to {run.stop}; expected 1 to {LONGEST_BYTES:,} bytes", run_field)
-        if run.at != end:
-            raise SchemaError(f"is {run.at}; the run before ends at {end}", f"{run_field}[4]")
-        if run.nonzero is not None and run.nonzero > run.stop - run.start:
-            raise SchemaError(f"is {run.nonzero}, of {counted(run.stop - run.start, 'element')}", f"{run_field}[6]")
-        end += run.nbytes
-        into.setdefault((layout, run.array), []).append((rank, run))
-    if shard["bytes"] != end:
-        raise SchemaError(f"is {shard['bytes']}; its runs end at {end}", f"{field}.bytes")
+def _shard(field: str, shard: Shard, layouts: int) -> None:
+    """Check that a shard's spans fill its file, and that each has as many bytes as its elements need."""
+    for i, span in enumerate(shard.spans):
+        span_field = f"{field}.spans[{i}]"
+        if span.layout >= layouts:
+            raise SchemaError(f"is {span.layout}, of {counted(layouts, 'layout')}", f"{span_field}[1]")
+        is_numbered = span.array in ("memory", "residual") or span.array.startswith("replica.")
+        if bool(span.copies) != is_numbered or not all(span.copies):
+            raise SchemaError(f"does not number the copies of {span.array} rightly", f"{span_field}[8]")
+        if span.elements > (span.stop - span.start) * max(1, sum(map(len, span.copies))):
+            raise SchemaError(f"has {counted(span.elements, 'element')} from {span.start} to {span.stop}", span_field)
+        fewest_bytes = (span.elements - span.zeros) * itemsize(span.dtype) + span.zeros // 8
+        if span.zeros > span.elements or span.nbytes < fewest_bytes:
+            raise SchemaError(f"has {counted(span.nbytes, 'byte')} for {counted(span.elements, 'element')}", span_field)
+    end = shard.header_bytes + sum(span.nbytes for span in shard.spans)
+    if shard.nbytes != end:
+        raise SchemaError(f"is {shard.nbytes}; its runs end at {end}", f"{field}.bytes")
 
 
-def _arrays(runs: Runs, sizes: list[int], mesh: dict[str, int]) -> None:
-    """Check that runs of an array do not overlap, lie within its layout and have one dtype, and that parameters and optimizer
-    state are complete.
-    """
-    dtypes: dict[str, str] = {}
-    for (layout, array), array_runs in runs.items():
-        end, whole = 0, array.startswith(("params", "optimizer.", "reducer.", "replica.", "outer.", "levels", "untrained"))
-        for _, run in sorted(array_runs, key=lambda pair: pair[1].start):
-            if run.start < end or (whole and run.start > end):
-                raise SchemaError(
-                    f"have {array} of layout {layout} from element {run.start}, where the run before ends at {end}", "shards"
-                )
-            if dtypes.setdefault(array, run.dtype) != run.dtype:
-                raise SchemaError(f"have {array} as {run.dtype} and as {dtypes[array]}", "shards")
-            end = run.stop
-        for rank in {rank for rank, _ in array_runs}:
-            _writer(array, rank // mesh["tp"] % mesh["dp"], rank)
-        if not array.startswith(("reducer.", "levels", "untrained")) and (end > sizes[layout] or (whole and end < sizes[layout])):
-            raise SchemaError(f"have {counted(end, 'element')} of {array}, where layout {layout} has {sizes[layout]}", "shards")
-    layout_counts, filled = Counter(array for _, array in runs), sum(size > 0 for size in sizes)
-    for array in {"params", *dtypes}:
-        if array.startswith(("params", "optimizer.")) and layout_counts[array] != filled:
-            raise SchemaError(f"have {array} of {layout_counts[array]} layouts instead of {filled}", "shards")
+def _copies(spans: Sequence[Span], ranks: int) -> int:
+    """Return the number of copies of one array of one layout: one, or one for each node, or for each rank that computes."""
+    numbers = [copies for span in spans for copies in span.copies]
+    if not numbers:
+        return 1
+    array, layout = spans[0].array, spans[0].layout
+    count = 1 + max(copies[-1] for copies in numbers)
+    listed = sum(map(len, numbers))  # several shards may have parts of a node's copy
+    fits = count <= min(listed, ranks) if array == "residual" else count == listed == ranks
+    if not fits:
+        found = f"{listed} copies of {array} of layout {layout}, numbered up to {count - 1}"
+        raise SchemaError(f"have {found}, where {ranks} ranks compute gradients", "shards")
+    return count
 
 
-def _levels(runs: Runs, levels: list[Any]) -> None:
+def _elements(spans: Sequence[Span], copies: int, size: int) -> None:
+    """Check that all copies of one array have equally many elements, and all of a layout of this size unless it is partial."""
+    array, layout = spans[0].array, spans[0].layout
+    elements = sum(span.elements for span in spans)
+    end = max(span.stop for span in spans)
+    if array.startswith(WITHOUT_LAYOUT):
+        size = end
+    if end > size:
+        raise SchemaError(f"have {array} up to element {end}, where layout {layout} has {size}", "shards")
+    fits = elements <= copies * size and elements % copies == 0 if array in PARTIAL else elements == copies * size
+    if not fits:
+        each = f" in each of {copies} copies" if copies > 1 else ""
+        raise SchemaError(f"have {counted(elements, 'element')} of {array}, where layout {layout} has {size}{each}", "shards")
+
+
+def _levels(manifest: Manifest) -> None:
     """Check that the array `levels` has the bytes of the quantised parameters."""
-    expected = sum(level_bytes(shape, dtype) for _, shape, dtype in levels)
-    stored = sum(run.stop - run.start for (_, array), array_runs in runs.items() if array == "levels" for _, run in array_runs)
+    expected = sum(level_bytes(shape, dtype) for _, shape, dtype in manifest.meta.get("levels", []))
+    stored = sum(span.elements for shard in manifest.shards for span in shard.spans if span.array == "levels")
     if stored != expected:
         raise SchemaError(f"have {counted(stored, 'byte')} of levels, where meta.levels has {expected}", "shards")
 
@@ -241,48 +255,5 @@ def level_bytes(shape: Sequence[int], dtype: str) -> int:
 
 def learners(meta: dict[str, Any]) -> int:
     """Return the number of data-parallel ranks that compute gradients: all but parameter servers."""
-    count: int = meta["mesh"]["dp"] - meta.get("servers", 0)
+    count: int = meta["mesh"]["dp"] - meta.get("servers", 0) if "mesh" in meta else 1
     return count
-
-
-def _per_rank_arrays(runs: Runs, ranks: int) -> None:
-    """Check per-rank arrays, such as residuals: either no rank of a layout has such an array, or all ranks that compute gradients
-    have it, with the same elements.
-    """
-    spans: dict[tuple[int, str], list[list[slice]]] = {}
-    for (layout, array), array_runs in runs.items():
-        if array.startswith(("memory.", "replica.")):
-            name = "memories" if array.startswith("memory.") else array.rpartition(".")[0]
-            spans.setdefault((layout, name), []).append(boxes.merged(slice(run.start, run.stop) for _, run in array_runs))
-    for (layout, name), rank_spans in spans.items():
-        if len(rank_spans) != ranks:
-            raise SchemaError(
-                f"have {name} of {counted(len(rank_spans), 'rank')} of layout {layout}, where {ranks} compute gradients",
-                "shards",
-            )
-        if any(span != rank_spans[0] for span in rank_spans):
-            raise SchemaError(f"have {name} of layout {layout} that cover different elements on different ranks", "shards")
-
-
-def _per_node_arrays(runs: Runs, ranks: int) -> None:
-    """Check the residuals of nodes: in each layout the nodes are numbered from 0 on, and all have the same elements."""
-    spans: dict[int, dict[int, list[slice]]] = {}
-    for (layout, array), array_runs in runs.items():
-        kind, _, node = array.partition(".")
-        if kind == "residual":
-            spans.setdefault(layout, {})[int(node)] = boxes.merged(slice(run.start, run.stop) for _, run in array_runs)
-    for layout, by_node in spans.items():
-        last = max(by_node)
-        if last >= min(len(by_node), ranks):
-            found = f"{counted(len(by_node), 'node')} and {counted(ranks, 'rank')}"
-            raise SchemaError(f"have residual.{last} of layout {layout}, which has residuals of {found}", "shards")
-        if any(span != by_node[0] for span in by_node.values()):
-            raise SchemaError(f"have residuals of layout {layout} that cover different elements on different nodes", "shards")
-
-
-def _writer(array: str, data_parallel: int, rank: int) -> None:
-    """Check that this rank may write the array: its own residual, or a reducer's state if its index along dp is 0."""
-    kind, _, number = array.partition(".")
-    owner = {"memory": number.split(".")[0], "reducer": "0", "replica": number.rpartition(".")[2]}.get(kind, str(data_parallel))
-    if owner != str(data_parallel):
-        raise SchemaError(f"have {array} from rank {rank}, which is rank {data_parallel} along dp", "shards")

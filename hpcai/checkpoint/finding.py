@@ -7,17 +7,24 @@ from __future__ import annotations
 
 import itertools
 import os
+import sys
+from collections.abc import Callable
 from pathlib import Path
+from typing import TypeVar
 
 from hpcai.checkpoint import format, storage
-from hpcai.checkpoint.format import CheckpointReader
+from hpcai.checkpoint.format import BrokenCheckpoint, CheckpointReader, NewerCheckpoint
 from hpcai.checkpoint.local import LocalStore
 from hpcai.checkpoint.naming import MANIFEST, NAMED
 from hpcai.checkpoint.pretrained import hub
 from hpcai.checkpoint.pretrained.reader import PretrainedReader
 from hpcai.checkpoint.schema import describe_json
 from hpcai.checkpoint.storage import Store
+from hpcai.comm.communicator import Communicator
 from hpcai.errors import CheckpointError
+
+T = TypeVar("T")
+R = TypeVar("R")
 
 MAX_LISTED = 5
 """How many names of a folder a message lists."""
@@ -46,15 +53,47 @@ def newest(path: str) -> CheckpointReader:
     store, name = resolve(path)
     if name and (reason := why_absent(store, name)):
         raise CheckpointError(f"{path} {reason}; {ADVICE}")
-    failure = CheckpointError(f"{path} holds no complete checkpoint; {ADVICE}")
-    for i, candidate in enumerate([name] if name else reversed(store.names())):
+    reader = search(store, name, lambda reader: reader, warns=False)
+    if reader is None:
+        raise CheckpointError(f"{path} holds no complete checkpoint; {ADVICE}")
+    return reader
+
+
+def search(
+    store: Store, name: str, use: Callable[[CheckpointReader], T], comm: Communicator | None = None, warns: bool = True
+) -> T | None:
+    """Return the result of `use` for the newest checkpoint that is not broken; None if the store has no checkpoints.
+
+    Args:   name: the only checkpoint to try; empty for all of the store.
+            use: reads what the caller needs. If it raises BrokenCheckpoint on any rank, the checkpoint before is tried.
+            comm: the ranks that call, and all run `use`. Only rank 0 lists the store and reads manifests.
+            warns: whether each checkpoint that is skipped is named on rank 0's stderr.
+    Raises: BrokenCheckpoint if all are broken; NewerCheckpoint, since the user does not mean an older one. On all ranks.
+    """
+
+    def on_root(work: Callable[[], R]) -> R:
+        return work() if comm is None else comm.on_root(work)
+
+    def attempt(candidate: str) -> T:
+        reader = on_root(lambda: format.open_checkpoint(store, candidate))
+        return use(reader) if comm is None else comm.on_all(lambda: use(reader))
+
+    candidates = [name] if name else on_root(store.names)[::-1]
+    failures = []
+    for candidate in candidates:
         try:
-            return format.open_checkpoint(store, candidate)
-        except format.NewerCheckpoint:
+            return attempt(candidate)
+        except NewerCheckpoint:
             raise
-        except format.BrokenCheckpoint as error:
-            failure = failure if i else error
-    raise failure
+        except BrokenCheckpoint as error:
+            if len(candidates) == 1:
+                raise
+            failures.append(error)
+            if warns and (comm is None or comm.rank == 0):
+                print(f"hpcai: warning: {error}; it is skipped", file=sys.stderr, flush=True)
+    if failures:
+        raise BrokenCheckpoint(f"all {len(failures)} checkpoints are broken; the newest: {failures[0]}")
+    return None
 
 
 def find_file(checkpoint: str, file: str) -> Path | None:

@@ -1,29 +1,34 @@
-"""The format of checkpoints: a folder step-N with a manifest, and a shard for each rank that had something to write.
+"""The format of checkpoints, and their reader: a folder step-N with a manifest, and a shard for each node that wrote something.
 
-A shard (see shards.py) holds runs, that is contiguous ranges, of its writer's flat arrays. The manifest (see manifest.py) records
-the layout of the flat arrays (`layouts`, one for each position along the pipeline and tensor axes) and where each run is. So any
-number of ranks on any mesh can read the checkpoint. The manifest has checksums of all bytes, including its own.
+A shard (see shards.py) holds runs, that is contiguous ranges, of flat arrays. The manifest (see contents.py) records the layout
+of the flat arrays, one for each position along the pipeline and tensor axes, and which shards have a part of each array. So any
+number of ranks on any mesh can read the checkpoint. The manifest has checksums of itself and of the shards' headers, and these
+have checksums of all runs.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.checkpoint import boxes, consistency, shards, storage
+from hpcai.checkpoint import boxes, consistency, rank_shards, shards, storage
 from hpcai.checkpoint import manifest as manifests
 from hpcai.checkpoint.boxes import ArrayPart
+from hpcai.checkpoint.contents import KINDS, FlatLayout, Kind, Manifest, Shard, Span, spans_of
 from hpcai.checkpoint.local import LocalStore
 from hpcai.checkpoint.naming import MANIFEST
 from hpcai.checkpoint.schema import SchemaError
-from hpcai.checkpoint.shards import StoredRun, checksum, header
+from hpcai.checkpoint.shards import StoredRun, checksum, name_and_copy
 from hpcai.checkpoint.storage import Readable, Store
 from hpcai.core import arena
 from hpcai.core.xp import Array
 from hpcai.errors import CheckpointError
+
+REQUEST_BYTES = 1 << 24
+"""Runs that follow each other in a shard are read by one request, up to this many bytes."""
 
 
 class BrokenCheckpoint(CheckpointError):
@@ -34,13 +39,6 @@ class NewerCheckpoint(BrokenCheckpoint):
     """A checkpoint that a newer version has written. It is intact, so it must not be skipped or deleted."""
 
 
-class FlatLayout(NamedTuple):
-    """The layout of a writer's flat arrays: their length in elements, and the parts of whole arrays in them."""
-
-    size: int
-    parts: tuple[ArrayPart, ...]
-
-
 class Checkpoint(NamedTuple):
     """Flat arrays by name, in the layout of one process, and the other data that a run needs to resume (`meta`, JSON)."""
 
@@ -49,19 +47,22 @@ class Checkpoint(NamedTuple):
 
 
 class CheckpointReader:
-    """A checkpoint whose manifest was read; `read_into` and `whole` read runs from its shards."""
+    """A checkpoint whose manifest was read. A shard's header is read when a run of that shard is first needed.
 
-    def __init__(self, store: Readable, name: str, manifest: dict[str, Any]):
-        self.store, self.name, self.manifest = store, name, manifest
-        self.step, self.meta = int(manifest["step"]), manifest["meta"]
-        self.layouts = [FlatLayout(size, tuple(boxes.part(*part) for part in parts)) for size, parts in manifest["layouts"]]
-        self.shards = [(shard, [StoredRun(*run) for run in shard["runs"]]) for shard in manifest["shards"]]
-        self.dtypes = {run.array: np.dtype(run.dtype) for _, runs in self.shards for run in runs}
-        self._runs: dict[tuple[int, str], list[tuple[dict[str, Any], StoredRun]]] = {}
-        for shard, runs in self.shards:
-            for run in runs:
-                self._runs.setdefault((shard["layout"], run.array), []).append((shard, run))
-        self._checked: set[str] = set()
+    An array of which each rank or node has a copy is named NAME in `dtypes`, and one of its copies NAME.NUMBER.
+    """
+
+    def __init__(self, store: Readable, name: str, manifest: Manifest):
+        self.store = store
+        self.name = name
+        self.kind, self.step, self.meta, self.layouts, self.shards = manifest
+        self.dtypes: dict[str, np.dtype] = {}
+        self._spans: dict[tuple[int, str], list[tuple[Shard, Span]]] = {}
+        for shard in self.shards:
+            for span in shard.spans:
+                self.dtypes[span.array] = np.dtype(span.dtype)
+                self._spans.setdefault((span.layout, span.array), []).append((shard, span))
+        self._runs: dict[str, dict[tuple[int, str], list[StoredRun]]] = {}
         self.base: CheckpointReader | None = None
         """Of a LoRA run: its base model, once `adapters.base_of` has checked it. It goes along to other ranks."""
 
@@ -83,6 +84,38 @@ class CheckpointReader:
         """Download parameters that cannot be read where they are; a checkpoint has none. Call it on one rank. Returns self."""
         return self
 
+    def require_kind(self, *kinds: Kind) -> None:
+        """Raise CheckpointError unless the checkpoint has one of these kinds."""
+        if self.kind not in kinds:
+            found = KINDS[self.kind]
+            raise CheckpointError(
+                f"expected a checkpoint of {KINDS[kinds[0]].holds}, got {found.holds} in {self.path}; {found.use}"
+            )
+
+    def spans(self, array: str, layout: int) -> list[tuple[Shard, Span]]:
+        """Return the shards that have a part of an array, or of one copy of it, each with its span of that array."""
+        name, copy = name_and_copy(array)
+        found = self._spans.get((layout, name), [])
+        if copy is None:
+            return found
+        return [(shard, span) for shard, span in found if any(copy in numbers for numbers in span.copies)]
+
+    def copies(self, array: str, layout: int) -> int:
+        """Return how many ranks or nodes of a layout have written a copy of their own of this array."""
+        return max((numbers[-1] + 1 for _, span in self.spans(array, layout) for numbers in span.copies), default=0)
+
+    def runs(self, shard: Shard, array: str, layout: int) -> list[StoredRun]:
+        """Return a shard's runs of an array, of one copy or of all copies, in the order of the file. Raises: BrokenCheckpoint."""
+        return self._index(shard).get((layout, array), [])
+
+    def values(self, shard: Shard, runs: Iterable[StoredRun]) -> Iterator[tuple[StoredRun, Array]]:
+        """Yield runs of a shard with their values, checked. Raises: BrokenCheckpoint."""
+        for request in _requests(runs):
+            begin = request[0].at
+            raw = memoryview(self._bytes(shard.file, begin, request[-1].at + request[-1].nbytes))
+            for run in request:
+                yield run, self._decoded(shard.file, run, raw[run.at - begin :][: run.nbytes])
+
     def read_into(
         self, into: Array, array: str, layout: int, slices: Sequence[slice], partial: bool = False, offset: int = 0
     ) -> None:
@@ -91,70 +124,106 @@ class CheckpointReader:
         offset: `into` is only the part of the flat array from this element on.
         Raises: BrokenCheckpoint if bytes are missing or differ from their checksum.
         """
+        wanted = boxes.merged(slices)
         filled = []
-        for shard, run in self._runs.get((layout, array), []):
-            overlaps = [boxes.overlap(slice(run.start, run.stop), part) for part in slices]
-            overlaps = [overlap for overlap in overlaps if overlap.start < overlap.stop]
-            if overlaps:
-                values = self._values(shard, run)
-                for overlap in overlaps:
-                    into[overlap.start - offset : overlap.stop - offset] = values[
-                        overlap.start - run.start : overlap.stop - run.start
-                    ]
-                filled += overlaps
+        for shard, span in self.spans(array, layout):
+            if not boxes.within(wanted, span.start, span.stop):
+                continue
+            runs = [run for run in self.runs(shard, array, layout) if boxes.within(wanted, run.start, run.stop)]
+            for run, values in self.values(shard, runs):
+                for part in boxes.within(wanted, run.start, run.stop):
+                    into[part.start - offset : part.stop - offset] = values[part.start - run.start : part.stop - run.start]
+                    filled.append(part)
         if not partial and not boxes.covered(slices, filled):
-            raise self._broken(f"it lacks a part of {array}")
+            raise self._broken(f"the shards in {MANIFEST} lack a part of {array}")
 
     def fill(
         self, into: Array, array: str, target: FlatLayout, slices: Sequence[slice], partial: bool = False, like: int = 0
     ) -> None:
         """See the function `fill`."""
-        same = [i for i, layout in enumerate(self.layouts) if layout == target]
-        if same:
-            self.read_into(into, array, like if like in same else same[0], slices, partial)
+        same = self.same_layout(target, like)
+        if same is not None:
+            self.read_into(into, array, same, slices, partial)
             return
-        for i, layout in enumerate(self.layouts):
-            pieces = boxes.intersections(layout.parts, target.parts, slices)
-            stored = np.zeros(layout.size, into.dtype)  # only the pages that are filled take memory
-            self.read_into(stored, array, i, boxes.merged(piece.run for piece in pieces), partial)
+        for i, pieces in self.intersections(target, slices).items():
+            stored = np.zeros(self.layouts[i].size, into.dtype)  # only the pages that are filled take memory
+            self.read_into(stored, array, i, [piece.run for piece in pieces], partial)
             for piece in pieces:
                 piece.copy(stored, into)
 
-    def names(self, layout: int) -> set[str]:
-        """Return the names of the arrays of which that layout's ranks wrote runs."""
-        return {array for index, array in self._runs if index == layout}
+    def same_layout(self, target: FlatLayout, like: int = 0) -> int | None:
+        """Return the index of a layout that equals `target`, preferably `like`; None if there is none."""
+        if like < len(self.layouts) and self.layouts[like] == target:
+            return like
+        return self.layouts.index(target) if target in self.layouts else None
+
+    def intersections(self, target: FlatLayout, slices: Sequence[slice]) -> dict[int, list[boxes.Intersection]]:
+        """Return for each layout the boxes that these slices of `target` take from it.
+
+        A part that several layouts have, such as a norm under tensor parallelism, is taken from the last of them.
+        """
+        last = {(part.name, part.box): i for i, layout in enumerate(self.layouts) for part in layout.parts}
+        found = {}
+        for i, layout in enumerate(self.layouts):
+            parts = [part for part in layout.parts if last[part.name, part.box] == i]
+            if pieces := boxes.intersections(parts, target.parts, slices):
+                found[i] = pieces
+        return found
 
     def whole(self, array: str, layout: int) -> Array:
-        """Return an array that is not laid out like the parameters: its runs, joined. Raises: Broken."""
-        runs = sorted(self._runs[layout, array], key=lambda pair: pair[1].start)
-        return np.concatenate([self._values(shard, run) for shard, run in runs])
+        """Return an array that is not laid out like the parameters: its runs, joined. Raises: BrokenCheckpoint."""
+        parts = []
+        for shard, _ in self.spans(array, layout):
+            parts += [(run.start, values) for run, values in self.values(shard, self.runs(shard, array, layout))]
+        return np.concatenate([values for _, values in sorted(parts, key=lambda part: part[0])])
+
+    def check_headers(self) -> None:
+        """Read the headers of all shards, and compare them with the manifest. Raises: BrokenCheckpoint."""
+        for shard in self.shards:
+            self._index(shard)
 
     def check(self) -> None:
-        """Read all runs and compare their checksums. Raises: Broken."""
-        for shard, runs in self.shards:
-            for run in runs:
-                self._values(shard, run)
+        """Read all runs and compare their checksums. Raises: BrokenCheckpoint."""
+        for shard in self.shards:
+            for span in shard.spans:
+                for _ in self.values(shard, self.runs(shard, span.array, span.layout)):
+                    pass
 
-    def _values(self, shard: dict[str, Any], run: StoredRun) -> Array:
-        """Return a run's values, checked, and check its file's header the first time. Raises: Broken."""
-        file = shard["file"]
-        if file not in self._checked:
-            end, header_checksum = shard["header"]
-            raw = self._bytes(file, 0, end)
-            if checksum(raw) != header_checksum:
-                raise self._broken(f"{file} differs from its checksum")
-            expected = header([StoredRun(*fields) for fields in shard["runs"]])
-            if int.from_bytes(raw[:8], "little") != end - 8 or raw[8:].rstrip(b" ") != expected:
-                raise self._broken(f"{file} has a header that differs from {MANIFEST}")
-            self._checked.add(file)
-        dtype, where = np.dtype(run.dtype), f"{run.array}[{run.start}:{run.stop}]"
-        raw = self._bytes(file, run.at, run.at + run.nbytes)
+    def _index(self, shard: Shard) -> dict[tuple[int, str], list[StoredRun]]:
+        """Return a shard's runs by layout and array. The run of a copy stands under NAME and under NAME.NUMBER."""
+        if shard.file not in self._runs:
+            index: dict[tuple[int, str], list[StoredRun]] = {}
+            for run in self._read_header(shard):
+                for name in {run.array, name_and_copy(run.array)[0]}:
+                    index.setdefault((run.layout, name), []).append(run)
+            self._runs[shard.file] = index
+        return self._runs[shard.file]
+
+    def _read_header(self, shard: Shard) -> Sequence[StoredRun]:
+        raw = self._bytes(shard.file, 0, shard.header_bytes)
+        if checksum(raw) != shard.header_checksum:
+            raise self._broken(f"{shard.file} differs from its checksum")
+        differs = self._broken(f"{shard.file} has a header that differs from {MANIFEST}")
+        if shard.runs:
+            if not rank_shards.is_header(raw, shard.runs):
+                raise differs
+            return shard.runs
+        try:
+            runs = shards.read_header(raw)
+        except ValueError:
+            raise differs from None
+        if spans_of(runs) != shard.spans:
+            raise differs
+        return runs
+
+    def _decoded(self, file: str, run: StoredRun, raw: memoryview) -> Array:
+        where = f"{run.array}[{run.start}:{run.stop}]"
         if checksum(raw) != run.checksum:
             raise self._broken(f"{file} differs from its checksum, in {where}")
         if run.nonzero is None:
-            return np.frombuffer(raw, dtype)
+            return np.frombuffer(raw, run.dtype)
         try:
-            return shards.unpacked(raw, run.stop - run.start, dtype, run.nonzero)
+            return shards.unpacked(raw, run.stop - run.start, np.dtype(run.dtype), run.nonzero)
         except ValueError:
             raise self._broken(f"{file} has another number of elements than its bitmask, in {where}") from None
 
@@ -171,6 +240,19 @@ class CheckpointReader:
 
     def _broken(self, problem: str) -> BrokenCheckpoint:
         return BrokenCheckpoint(f"checkpoint {self.path} is corrupt: {problem}")
+
+
+def _requests(runs: Iterable[StoredRun]) -> list[list[StoredRun]]:
+    """Group runs that follow each other in their file, so that one request reads each group."""
+    requests: list[list[StoredRun]] = []
+    begin = end = -1
+    for run in runs:
+        if run.at != end or run.at + run.nbytes - begin > REQUEST_BYTES:
+            requests.append([])
+            begin = run.at
+        requests[-1].append(run)
+        end = run.at + run.nbytes
+    return requests
 
 
 def open_checkpoint(place: Readable, name: str) -> CheckpointReader:
@@ -190,16 +272,16 @@ def open_checkpoint(place: Readable, name: str) -> CheckpointReader:
     except OSError as error:
         raise BrokenCheckpoint(f"checkpoint {path} cannot be read: {error}") from None
     try:
-        fields = manifests.read(raw, name)
+        manifest = manifests.decode(raw, name)
     except manifests.NewerFormat as newer:
         raise NewerCheckpoint(
             f"checkpoint {path} was written by a newer version of hpcai: {MANIFEST} {newer}; update hpcai"
         ) from None
     except SchemaError as refused:
         raise BrokenCheckpoint(f"checkpoint {path} is corrupt: {MANIFEST}{': ' if refused.field else ' '}{refused}") from None
-    if problem := consistency.files(fields, sizes):
+    if problem := consistency.files(manifest.shards, sizes):
         raise BrokenCheckpoint(f"checkpoint {path} is corrupt: {problem}")
-    return CheckpointReader(place, name, fields)
+    return CheckpointReader(place, name, manifest)
 
 
 def complete(place: Store, name: str) -> bool:
@@ -248,10 +330,16 @@ def read(path: str | Path) -> tuple[int, Checkpoint]:
     """
     store, name = storage.locate(str(path))
     reader = open_checkpoint(store, name)
+    return reader.step, content(reader)
+
+
+def content(reader: CheckpointReader) -> Checkpoint:
+    """Return the content of an opened checkpoint, as `read` does."""
+    reader.check_headers()
     try:
-        return reader.step, Checkpoint(_joined_arrays(reader), reader.meta)
+        return Checkpoint(_joined_arrays(reader), reader.meta)
     except MemoryError:
-        nbytes = sum(shard["bytes"] for shard, _ in reader.shards)
+        nbytes = sum(shard.nbytes for shard in reader.shards)
         raise CheckpointError(
             f"checkpoint {reader.path} has {nbytes:,} bytes, for which there is not enough memory here"
         ) from None
@@ -262,20 +350,22 @@ def _joined_arrays(reader: CheckpointReader) -> dict[str, Array]:
     shapes = {name: tuple(shape) for name, shape in reader.meta["identity"]["parameters"]}
     whole = whole_layout(arena.layout(shapes))
     arrays: dict[str, Array] = {}
-    residuals = [name for name in reader.dtypes if name.startswith(("memory.", "residual."))]
+    everything = [slice(0, whole.size)]
+    residuals = [name for name in ("memory", "residual") if name in reader.dtypes]
     for name, dtype in reader.dtypes.items():
-        if name.startswith(("reducer.", "levels", "untrained")):
+        if name.startswith(consistency.WITHOUT_LAYOUT):
             if len(reader.layouts) == 1:
                 arrays[name] = reader.whole(name, 0)
         elif name not in residuals and not name.startswith("replica."):
             arrays[name] = np.zeros(whole.size, dtype)
-            fill(arrays[name], name, whole, [slice(0, whole.size)], reader, partial=name == "owed")
+            fill(arrays[name], name, whole, everything, reader, partial=name == "owed")
     if residuals:
         arrays["memories"] = np.zeros((consistency.learners(reader.meta), whole.size), reader.dtypes[residuals[0]])
-        for name in residuals:
+    for name in residuals:
+        for copy in range(max(reader.copies(name, layout) for layout in range(len(reader.layouts)))):
             row = np.zeros(whole.size, reader.dtypes[name])
-            fill(row, name, whole, [slice(0, whole.size)], reader, partial=True)
-            arrays["memories"][int(name.partition(".")[2])] += row
+            fill(row, f"{name}.{copy}", whole, everything, reader, partial=True)
+            arrays["memories"][copy] += row
     return arrays
 
 
@@ -287,10 +377,3 @@ def whole_layout(where: arena.Layout) -> FlatLayout:
 def all_in(folder: Path) -> list[Path]:
     """Return the paths of the checkpoints in a local `folder`, oldest first."""
     return [folder / name for name in LocalStore(folder).names()]
-
-
-def manifest(step: int, meta: dict[str, Any], layouts: Iterable[FlatLayout], shards: list[dict[str, Any]]) -> bytes:
-    """Return the bytes of the manifest's file."""
-    entries = [[layout.size, [list(part) for part in layout.parts]] for layout in layouts]
-    number = manifests.format_for(meta, (run[0] for shard in shards for run in shard["runs"]))
-    return manifests.write({"format": number, "step": step, "meta": meta, "layouts": entries, "shards": shards})

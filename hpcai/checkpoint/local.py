@@ -138,6 +138,12 @@ class LocalStore:
         for path in (*self._leftovers(".writing-"), self._spare):
             _delete(path)
 
+    def free_bytes(self) -> int | None:
+        """Return the free bytes of the folder's file system, whatever the user's quota; None if it reports no size."""
+        folder = self.folder.absolute()
+        status = os.statvfs(next(path for path in (folder, *folder.parents) if path.exists()))
+        return status.f_bavail * status.f_frsize if status.f_blocks else None
+
     def probe(self) -> None:
         """Create and delete a file, and the folder if there was none. Raises: OSError."""
         fresh = not self.folder.exists()

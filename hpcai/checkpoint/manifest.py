@@ -9,33 +9,26 @@ from __future__ import annotations
 import functools
 import json
 import re
-from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from hpcai.checkpoint import consistency, schema
+from hpcai.checkpoint import boxes, consistency, rank_shards, schema
+from hpcai.checkpoint.contents import FlatLayout, Manifest, Shard, Span
 from hpcai.checkpoint.naming import MANIFEST
 from hpcai.checkpoint.schema import SchemaError
 from hpcai.checkpoint.shards import checksum
 from hpcai.core.text import counted
 from hpcai.errors import CheckpointError
 
-FORMAT = 2
-"""The format of a checkpoint that the last released version can read (tests/released/test_data.py compares)."""
+FORMAT = 6
+"""The format that this version writes."""
 
-NEW_MODELS_FORMAT = 3
-"""The format of a checkpoint whose model or samples that version would misread: see `format_for`."""
+OLDEST_FORMAT = 2
+"""The oldest format that it reads. rank_shards.py describes those before FORMAT."""
 
-NODE_RESIDUALS_FORMAT = 4
-"""The format of a checkpoint that has a residual for each node."""
-
-NEWEST_FORMAT = 5
-"""The format of a checkpoint with state that readers of lower formats would leave out: the rows of tokens that a LoRA run trains,
-the array `untrained`, which has a module's buffers and frozen parameters, or a table's hashed spellings and kept last row.
-"""
-
-LARGEST_BYTES, MAX_VALUES = 1 << 24, 1_000_000
-"""Limits of a manifest: bytes and JSON values. A run of a shard takes 100 bytes, so that some 150,000 runs fit."""
+LARGEST_BYTES = 1 << 24
+MAX_VALUES = 1_000_000
+"""The limit of a manifest's JSON values. A shard takes 12 values and 11 for each array, and the record of an epoch about 12."""
 
 _SEAL = ',\n "checksum": "'
 _SEALED = re.compile(rb',\n "checksum": "([0-9a-f]{32})"}\n')
@@ -44,27 +37,45 @@ _BEGINNING = re.compile(rb'\s*\{\s*"format"\s*:\s*([0-9]{1,9})\b')
 
 
 class NewerFormat(SchemaError):
-    """A manifest has a higher format than NEWEST_FORMAT. The manifest is not damaged."""
+    """A manifest has a higher format than FORMAT. The manifest is not damaged."""
 
 
-def format_for(meta: dict[str, Any], arrays: Iterable[str] = ()) -> int:
-    """Return the lowest format whose readers understand a checkpoint's model and encoding, and arrays of these names."""
-    identity = meta.get("identity") or {}
-    names = set(arrays)
-    if "lora_tokens" in identity or "untrained" in names:
-        return NEWEST_FORMAT
-    encoding = meta.get("encoding") or {}
-    hashes_spellings = any({"verbatim", "verbatim_numbers"} & {*column} for column in encoding.get("columns") or ())
-    if hashes_spellings or "checked_total" in encoding:
-        return NEWEST_FORMAT
-    if any(name.startswith("residual.") for name in names):
-        return NODE_RESIDUALS_FORMAT
-    if "base" in identity or identity.get("model") == "llama" or identity.get("architecture"):
-        return NEW_MODELS_FORMAT
-    described = [*(encoding.get("columns") or ()), encoding.get("label") or {}]
-    is_new = encoding.get("missing") or {"scales", "split", "no_header"} & {*encoding} or {"hash_bits", "missing"} <= {*encoding}
-    has_new_columns = any({"date", "decimal", "unit", "columns"} & {*column} for column in described)
-    return NEW_MODELS_FORMAT if is_new or has_new_columns else FORMAT
+def encode(manifest: Manifest) -> bytes:
+    """Return the bytes of a manifest's file. Raises: CheckpointError, as `write`."""
+    layouts = [[layout.size, layout.parts] for layout in manifest.layouts]
+    fields = {"format": FORMAT, "kind": manifest.kind, "step": manifest.step, "meta": manifest.meta}
+    return write(fields | {"layouts": layouts, "shards": [_entry(shard) for shard in manifest.shards]})
+
+
+def decode(raw: bytes, name: str) -> Manifest:
+    """Return the manifest of a file of any format that this version reads, checked.
+
+    raw: the file's first LARGEST_BYTES + 1 bytes; name: the checkpoint's. Raises: SchemaError, which names the field.
+    """
+    fields = read(raw)
+    consistency.check(fields, name)
+    layouts = [FlatLayout(size, tuple(boxes.part(*part) for part in parts)) for size, parts in fields["layouts"]]
+    if fields["format"] == FORMAT:
+        kind = fields["kind"]
+        shards = [_shard(entry) for entry in fields["shards"]]
+    else:
+        rank_shards.check(fields)
+        kind = rank_shards.kind_of(fields)
+        shards = [rank_shards.shard_of(entry) for entry in fields["shards"]]
+    manifest = Manifest(kind, fields["step"], fields["meta"], layouts, shards)
+    consistency.check_shards(manifest)
+    return manifest
+
+
+def _entry(shard: Shard) -> dict[str, Any]:
+    spans = [[*span[:-1], [[copies.start, copies.stop, copies.step] for copies in span.copies]] for span in shard.spans]
+    return {"file": shard.file, "bytes": shard.nbytes, "header": [shard.header_bytes, shard.header_checksum], "spans": spans}
+
+
+def _shard(entry: dict[str, Any]) -> Shard:
+    spans = [Span(*fields)._replace(copies=tuple(range(*bounds) for bounds in copies)) for *fields, copies in entry["spans"]]
+    header_bytes, header_checksum = entry["header"]
+    return Shard(entry["file"], entry["bytes"], header_bytes, header_checksum, tuple(spans))
 
 
 def write(fields: dict[str, Any]) -> bytes:
@@ -75,21 +86,17 @@ def write(fields: dict[str, Any]) -> bytes:
         raise CheckpointError(f"{MANIFEST} cannot be written: {error}") from None
     raw = f'{text}{_SEAL}{checksum(text.encode())}"}}\n'.encode()
     if len(raw) > LARGEST_BYTES or _values(raw) > MAX_VALUES:
-        size = f"{len(raw):,} bytes for {counted(len(fields['shards']), 'shard')}"
-        raise CheckpointError(f"{MANIFEST} would have {size}, more than can be read again: the shards have too many runs")
+        size = f"{len(raw):,} bytes and {_values(raw):,} values for {counted(len(fields['shards']), 'shard')}"
+        raise CheckpointError(f"{MANIFEST} would have {size}; expected at most {LARGEST_BYTES:,} and {MAX_VALUES:,}")
     return raw
 
 
-def read(raw: bytes, name: str) -> dict[str, Any]:
-    """Return a manifest's fields, checked.
-
-    raw: the file's first LARGEST_BYTES + 1 bytes; name: the checkpoint's. Raises: Refused, which names the field.
-    """
+def read(raw: bytes) -> dict[str, Any]:
+    """Return the fields of a manifest's file, which fit the schema. Raises: SchemaError, which names the field."""
     fields = _parsed(raw)
     if schema.depth(fields.get("meta")) > schema.MAX_DEPTH:
         raise SchemaError(f"has more than {schema.MAX_DEPTH} levels of nested lists and objects", "meta")
     _check()(fields)
-    consistency.check(fields, name)
     return fields
 
 
@@ -110,17 +117,17 @@ def _values(raw: bytes) -> int:
 
 
 def _parsed(raw: bytes) -> dict[str, Any]:
-    """Return the parsed JSON, after checks of its size, checksum and format. Raises: Refused."""
+    """Return the parsed JSON, after checks of its size, checksum and format. Raises: SchemaError."""
     sealed = _SEALED.fullmatch(raw, max(0, len(raw) - _SEAL_BYTES))
     is_damaged = sealed is not None and checksum(raw[:-_SEAL_BYTES]) != sealed[1].decode()
-    if (begins := _BEGINNING.match(raw)) and int(begins[1]) > NEWEST_FORMAT and not is_damaged:
-        raise NewerFormat(f"has format {int(begins[1])}; this version reads formats up to {NEWEST_FORMAT}")
+    if (begins := _BEGINNING.match(raw)) and int(begins[1]) > FORMAT and not is_damaged:
+        raise NewerFormat(f"has format {int(begins[1])}; this version reads formats up to {FORMAT}")
     if len(raw) > LARGEST_BYTES:
         raise SchemaError(f"has more than {LARGEST_BYTES:,} bytes")
     if not raw.isascii():
         raise SchemaError("has bytes that are not ASCII")
     if sealed is None:
-        raise SchemaError(f"is damaged or of another version: it does not end with a checksum as format {FORMAT} does")
+        raise SchemaError(f"is damaged or of another version: it does not end with a checksum as format {OLDEST_FORMAT} does")
     if is_damaged:
         raise SchemaError("differs from its checksum")
     if _values(raw) > MAX_VALUES:
@@ -135,14 +142,14 @@ def _parsed(raw: bytes) -> dict[str, Any]:
         raise SchemaError(f"is not JSON ({error})") from None
     except ValueError:
         raise SchemaError("has a number of thousands of digits") from None
-    if not isinstance(fields, dict) or fields.get("format") not in range(FORMAT, NEWEST_FORMAT + 1):
+    if not isinstance(fields, dict) or fields.get("format") not in range(OLDEST_FORMAT, FORMAT + 1):
         stated = schema.describe_json(fields.get("format")) if isinstance(fields, dict) else schema.describe_json(fields)
-        raise SchemaError(f"is of another version: its manifest does not say format {FORMAT} but {stated}")
+        raise SchemaError(f"is of another version: its manifest does not say format {OLDEST_FORMAT} to {FORMAT} but {stated}")
     return fields
 
 
 def _unique_fields(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    """Return a JSON object as a dict. Raises: Refused if a name comes twice."""
+    """Return a JSON object as a dict. Raises: SchemaError if a name comes twice."""
     fields = dict(pairs)
     if len(fields) != len(pairs):
         names = [name for name, _ in pairs]

@@ -31,9 +31,9 @@ def name_of(step: int) -> str:
     return f"step-{step:09d}"
 
 
-def shard(rank: int, ranks: int) -> str:
-    """Return the name of one rank's shard."""
-    return f"shard-{rank:05d}-of-{ranks:05d}.safetensors"
+def shard(writer: int, writers: int) -> str:
+    """Return the name of the shard of one of several nodes, or of ranks that share no memory."""
+    return f"shard-{writer:05d}-of-{writers:05d}.safetensors"
 
 
 def in_order(names: Iterable[str]) -> list[str]:

@@ -98,6 +98,9 @@ class RemoteStore:
                 if self._has_folders() and not self._names_in(self._key(checkpoint)):
                     self._call("rmdir", self._key(checkpoint))
 
+    def free_bytes(self) -> None:
+        """Return None: fsspec does not tell how much room is left."""
+
     def probe(self) -> None:
         """Write and delete an object. Raises: OSError."""
         self._make_folder(self.root)

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import functools
 import sys
-from collections.abc import Callable
-from typing import Any, NamedTuple, TypeVar
+from collections.abc import Callable, Sequence
+from typing import Any, TypeVar
 
 from hpcai.checkpoint import format, naming
 from hpcai.checkpoint import manifest as manifests
-from hpcai.checkpoint.format import BrokenCheckpoint, FlatLayout
+from hpcai.checkpoint.contents import Manifest, Shard
+from hpcai.checkpoint.format import BrokenCheckpoint
+from hpcai.checkpoint.schema import SchemaError
 from hpcai.checkpoint.storage import Store
 from hpcai.core.text import counted
 from hpcai.errors import CheckpointError
@@ -17,22 +19,17 @@ from hpcai.errors import CheckpointError
 T = TypeVar("T")
 
 
-class PendingCheckpoint(NamedTuple):
-    """What the manifest of the checkpoint under way contains besides its shards."""
-
-    step: int
-    meta: dict[str, Any]
-    layouts: list[FlatLayout]
-
-
 class Retention:
     """Completes and removes checkpoints on rank 0, mostly in a thread. It has no communicator, so it outlives lost ranks.
 
-    keep: how many checkpoints stay, besides the best; last: a message that names the last good checkpoint.
+    keep: how many checkpoints stay, besides the best; None: all. warns: whether a checkpoint that fails is also a warning, for a
+    run that goes on. last: a message that names the last good checkpoint.
     """
 
-    def __init__(self, store: Store, keep: int):
-        self.store, self.keep = store, keep
+    def __init__(self, store: Store, keep: int | None, warns: bool = True):
+        self.store = store
+        self.keep = keep
+        self.warns = warns
         self.last = "no checkpoint was written yet"
         self._complete: set[str] = set()
         self._best = ""
@@ -49,34 +46,33 @@ class Retention:
             self._mark_good(complete[-1])
             self._best = self._best or self._best_named_in(complete[-1])
 
-    def commit_and_prune(self, pending: PendingCheckpoint, entries: list[dict[str, Any]], failed: list[tuple[int, str]]) -> None:
-        """Write the manifest if all shards are there, and remove superseded checkpoints.
+    def commit_and_prune(self, manifest: Manifest, failed: Sequence[tuple[int, str]] = ()) -> None:
+        """Write the manifest if all its shards are there, and remove superseded checkpoints.
 
-        entries: of the shards, for the manifest; failed: (rank, reason) for each rank that could not write.
+        failed: (rank, reason) for each rank that could not write.
         Raises: CheckpointError, after a warning.
         """
-        name = naming.name_of(pending.step)
+        name, meta = naming.name_of(manifest.step), manifest.meta
         try:
             if failed:
                 others = f" (and {counted(len(failed) - 1, 'more rank')})" if len(failed) > 1 else ""
                 raise CheckpointError(f"rank {failed[0][0]}: {failed[0][1]}{others}")
-            self._check_sizes(name, entries)
-            counters = {entry["layout"]: entry["counters"] for entry in entries if entry["counters"] is not None}
-            shards = [{k: v for k, v in entry.items() if k != "counters"} for entry in entries if entry["runs"]]
-            best = attempt(lambda: self._best_after(name, pending.meta)) or ""
-            if best not in ("", name) and "privacy" in pending.meta:
-                self._update_guarantee(best, pending.meta)
-            kept = {"best_kept": naming.step_of(best) if best else None} if pending.meta.get("keeps_best") else {}
-            meta = pending.meta | {"counters": [counters[i] for i in range(len(pending.layouts))]} | kept
-            manifest = format.manifest(pending.step, meta, pending.layouts, shards)
+            require_visible(self.store, name, manifest.shards)
+            best = attempt(lambda: self._best_after(name, meta)) or ""
+            if best not in ("", name) and "privacy" in meta:
+                self._update_guarantee(best, meta)
+            if meta.get("keeps_best"):
+                manifest = manifest._replace(meta=meta | {"best_kept": naming.step_of(best) if best else None})
+            raw = manifests.encode(manifest)
             superseded = attempt(lambda: self._superseded({name, best})) or []
-            at_once = [old for old in superseded if old != self._best] if self.keep > 1 else []
-            gone = self.store.commit(name, manifest, at_once)
+            at_once = [old for old in superseded if old != self._best] if self.keep != 1 else []
+            gone = self.store.commit(name, raw, at_once)
         except BaseException as error:
             attempt(lambda: self.store.discard(name))
             path, reason = self.store.path(name), " ".join(str(error).split())
             message = f"checkpoint {path} could not be written: {reason}"
-            print(f"hpcai: warning: {message}; the run goes on; {self.last}", file=sys.stderr, flush=True)
+            if self.warns:
+                print(f"hpcai: warning: {message}; the run goes on; {self.last}", file=sys.stderr, flush=True)
             raise CheckpointError(message) from None
         self._mark_good(name)
         self._best = best
@@ -95,16 +91,6 @@ class Retention:
         self.last = f"the last good checkpoint is {self.store.path(name)}"
         self._complete.add(name)
 
-    def _check_sizes(self, name: str, entries: list[dict[str, Any]]) -> None:
-        sizes = self.store.sizes(name)
-        for entry in entries:
-            file, size = entry["file"], entry["bytes"]
-            if entry["runs"] and sizes.get(file) != size:
-                raise CheckpointError(
-                    f"rank 0 does not find the shard that rank {entry['rank']} wrote ({file}, {size:,} bytes); the folder must "
-                    "be on a file system that all nodes share, see --checkpoint-dir"
-                )
-
     def _best_after(self, following: str, meta: dict[str, Any]) -> str:
         """Return the name of the best checkpoint once `following` is complete; empty if none is kept. If the best epoch's
         checkpoint could not be written, the one that was kept before stays.
@@ -120,12 +106,12 @@ class Retention:
         depends on all later steps, so it reveals something of them. A failure is a warning; the next checkpoint tries again.
         """
         try:
-            fields = format.open_checkpoint(self.store, best).manifest
+            fields = manifests.read(self.store.read(best, naming.MANIFEST, 0, manifests.LARGEST_BYTES + 1))
             fields.pop("checksum", None)
             fields["meta"]["privacy"] = latest["privacy"]
             fields["meta"]["progress"]["privacy"] = latest["progress"]["privacy"]
             self.store.replace_manifest(best, manifests.write(fields))
-        except (OSError, CheckpointError) as error:
+        except (OSError, SchemaError, CheckpointError) as error:
             warning = f"the best checkpoint {self.store.path(best)} states too small an epsilon, since it could not be updated"
             print(f"hpcai: warning: {warning}: {error}", file=sys.stderr, flush=True)
 
@@ -141,8 +127,21 @@ class Retention:
         """List the checkpoints beyond `keep` once the next one is complete. Broken and `spared` checkpoints are not counted, and
         stay.
         """
+        if self.keep is None:
+            return []
         others = [name for name in self.store.names() if name not in spared and self.has(name)]
         return others[: max(0, len(others) - (self.keep - 1))]
+
+
+def require_visible(store: Store, name: str, shards: Sequence[Shard]) -> None:
+    """Raise CheckpointError unless this process sees the shards of the checkpoint under way, which other nodes have written."""
+    sizes = store.sizes(name)
+    for shard in shards:
+        if sizes.get(shard.file) != shard.nbytes:
+            raise CheckpointError(
+                f"rank 0 does not find {shard.file}, which another node has written; the folder must be on a file system that "
+                "all nodes share, see --checkpoint-dir"
+            )
 
 
 def attempt(work: Callable[[], T]) -> T | None:

@@ -74,7 +74,7 @@ def _compiled(schema: dict[str, Any], root: dict[str, Any], definitions: dict[st
         return _referred(schema["$ref"], root, definitions)
     checks = [_typed(schema["type"])] if "type" in schema else []
     for keyword, rule in schema.items():
-        if keyword in _ANNOTATIONS or keyword == "type":
+        if keyword in _ANNOTATIONS or keyword in ("type", "then", "else"):
             continue
         if keyword in _RULES:
             checks.append(_RULES[keyword](rule))
@@ -83,6 +83,11 @@ def _compiled(schema: dict[str, Any], root: dict[str, Any], definitions: dict[st
             checks.append(_each(inner, keyword == "items"))
         elif keyword == "properties":
             checks.append(_fields({name: _compiled(subschema, root, definitions) for name, subschema in rule.items()}))
+        elif keyword == "allOf":
+            checks += [_compiled(subschema, root, definitions) for subschema in rule]
+        elif keyword == "if":
+            branches = (rule, schema.get("then", {}), schema.get("else", {}))
+            checks.append(_conditional(*(_compiled(branch, root, definitions) for branch in branches)))
         elif keyword == "additionalProperties" and rule is False:
             checks.append(_no_others(frozenset(schema["properties"])))
         else:
@@ -104,6 +109,18 @@ def _quick(schema: dict[str, Any], checks: list[Check]) -> Check:
 def _every(checks: list[Check], value: Any) -> None:
     for check_value in checks:
         check_value(value)
+
+
+def _conditional(condition: Check, then: Check, otherwise: Check) -> Check:
+    def check_value(value: Any) -> None:
+        branch = then
+        try:
+            condition(value)
+        except SchemaError:
+            branch = otherwise
+        branch(value)
+
+    return check_value
 
 
 def _referred(reference: str, root: dict[str, Any], definitions: dict[str, Check]) -> Check:

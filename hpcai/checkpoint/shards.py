@@ -1,7 +1,7 @@
-"""One rank's shard of a checkpoint: runs of its flat arrays, as a safetensors file that is made in memory.
+"""A shard of a checkpoint: runs of flat arrays in one safetensors file, which the ranks of a node write together.
 
-The next checkpoint uses the same memory. Arrays are copied into it once, and its bytes are written to disk unchanged. Each run
-has a checksum in the manifest, so that a reader can read and check a single run.
+The header lists the runs with their checksums, so that a reader can read and check a single run. That list is a text in the
+header's metadata. A reader rebuilds the whole header from it and compares the two, so it never parses JSON from a shard.
 
 A run that is mostly 0 may be stored as its nonzero elements, followed by one bit for each element. The bits have the order of
 compressed-tensors' format "sparse-bitmask". For the pattern 2:4 they take as much space as indices would: 4 bits for 4 weights.
@@ -9,19 +9,25 @@ compressed-tensors' format "sparse-bitmask". For the pattern 2:4 they take as mu
 
 from __future__ import annotations
 
-import itertools
 import json
-from collections.abc import Callable
+import re
+from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
 import xxhash
 
-from hpcai.checkpoint.local import ALIGNED, buffer
-from hpcai.core.xp import Array, copy_into
+from hpcai.checkpoint.local import ALIGNED
+from hpcai.core.xp import Array
 
 LONGEST_BYTES = 1 << 26
-"""Longer runs are cut, since a reader must read a whole run to check a part of it."""
+"""No run is longer, since a reader must read a whole run to check a part of it."""
+
+MAX_HEADER_BYTES = 1 << 26
+"""The limit of a header, which takes about 160 bytes for each run."""
+
+NO_CHECKSUM = "0" * 32
+"""Stands for a checksum that is not known yet."""
 
 MAX_SPARSE_FRACTION = 15 / 16
 """A run is stored with a bitmask if that takes at most this fraction of its bytes."""
@@ -38,6 +44,15 @@ _TYPES = {
 """For each dtype its name in safetensors, and the bytes of an element."""
 
 
+_LENGTH_BYTES = 8
+_LIST_BEGINS = b'{"__metadata__":{"runs":"'
+_NUMBER = "(0|[1-9][0-9]{0,15})"
+_LISTED_RUN = re.compile(
+    rf"([a-z][a-z0-9_.]{{0,149}}) {_NUMBER} {_NUMBER} {_NUMBER} ({'|'.join(_TYPES)}) ([0-9a-f]{{32}})(?: {_NUMBER})?"
+)
+_NUMBERED = re.compile(r"(memory|residual|replica\..+)\.([0-9]+)")
+
+
 class ArrayRun(NamedTuple):
     """Elements of a flat array, from `start`."""
 
@@ -50,6 +65,7 @@ class StoredRun(NamedTuple):
     """A run in a shard's file: elements `start` to `stop` of an array, from byte `at` of the file, and their checksum.
 
     nonzero: the number of stored elements, if the run has a bitmask; None: all elements are stored.
+    layout: the index of the flat layout in the manifest.
     """
 
     array: str
@@ -59,6 +75,7 @@ class StoredRun(NamedTuple):
     at: int
     checksum: str
     nonzero: int | None = None
+    layout: int = 0
 
     @property
     def nbytes(self) -> int:
@@ -77,90 +94,79 @@ def itemsize(dtype: str) -> int:
     return _TYPES[dtype][1]
 
 
-def header(runs: list[StoredRun]) -> bytes:
-    """Return the JSON at the beginning of a file that has these runs one after the other, in this order."""
-    tensors, begin = {}, runs[0].at if runs else 0
+def name_and_copy(array: str) -> tuple[str, int | None]:
+    """Split the name of an array of which each rank or node has its own copy. The number of any other array is None.
+
+    >>> name_and_copy("replica.params.12"), name_and_copy("reducer.0.1")
+    (('replica.params', 12), ('reducer.0.1', None))
+    """
+    numbered = _NUMBERED.fullmatch(array)
+    return (numbered[1], int(numbered[2])) if numbered else (array, None)
+
+
+def header(runs: Sequence[StoredRun]) -> bytes:
+    """Return the beginning of a file that has these runs one after the other. Their positions and checksums do not change its
+    length, and it pads the file to whole pages, which bypass the page cache.
+    """
+    listed = ",".join(map(_listed, runs))
+    text = json.dumps({"__metadata__": {"runs": listed}} | tensors(runs), separators=(",", ":")).encode()
+    text += b" " * (-len(text) % 8)
+    file_bytes = _LENGTH_BYTES + len(text) + sum(run.nbytes for run in runs)
+    text += b" " * (-file_bytes % ALIGNED // 8 * 8)
+    return len(text).to_bytes(_LENGTH_BYTES, "little") + text
+
+
+def read_header(raw: bytes) -> list[StoredRun]:
+    """Return the runs of a file that begins with these bytes. Raises: ValueError unless `header` has made them."""
+    begin = _LENGTH_BYTES + len(_LIST_BEGINS)
+    runs = []
+    for text in raw[begin : raw.index(b'"', begin)].decode("ascii").split(","):
+        fields = _LISTED_RUN.fullmatch(text)
+        if fields is None:
+            raise ValueError("not a run")
+        array, layout, start, stop, dtype, digest, nonzero = fields.groups()
+        run = StoredRun(array, int(start), int(stop), dtype, 0, digest, None if nonzero is None else int(nonzero), int(layout))
+        size = run.stop - run.start
+        if not 0 < size * itemsize(dtype) <= LONGEST_BYTES or (run.nonzero or 0) > size:
+            raise ValueError("a run of an impossible length")
+        runs.append(run)
+    if header(runs) != raw:
+        raise ValueError("not the header of its runs")
+    return placed(runs, len(raw))
+
+
+def placed(runs: Iterable[StoredRun], at: int) -> list[StoredRun]:
+    """Return the runs with their positions in a file that has them one after the other, from byte `at`."""
+    in_file = []
     for run in runs:
-        name, at, end = f"{run.array}/{run.start}", run.at - begin, run.at - begin + run.nbytes
+        in_file.append(run._replace(at=at))
+        at += run.nbytes
+    return in_file
+
+
+def tensors(runs: Iterable[StoredRun]) -> dict[str, Any]:
+    """Return the entries of safetensors for runs that lie one after the other. A tensor is called ARRAY/START[@LAYOUT]."""
+    entries = {}
+    for run in placed(runs, 0):
+        name = f"{run.array}/{run.start}@{run.layout}" if run.layout else f"{run.array}/{run.start}"
         kind, each = _TYPES[run.dtype]
+        end = run.at + run.nbytes
         if run.nonzero is None:
-            tensors[name] = _tensor(kind, run.stop - run.start, at, end)
+            entries[name] = _tensor(kind, run.stop - run.start, run.at, end)
         else:
-            bits = at + run.nonzero * each
-            tensors[f"{name}.compressed"] = _tensor(kind, run.nonzero, at, bits)
-            tensors[f"{name}.bitmask"] = _tensor("U8", end - bits, bits, end)
-    return json.dumps(tensors, separators=(",", ":")).encode()
+            bits = run.at + run.nonzero * each
+            entries[f"{name}.compressed"] = _tensor(kind, run.nonzero, run.at, bits)
+            entries[f"{name}.bitmask"] = _tensor("U8", end - bits, bits, end)
+    return entries
+
+
+def _listed(run: StoredRun) -> str:
+    text = f"{run.array} {run.layout} {run.start} {run.stop} {run.dtype} {run.checksum}"
+    return text if run.nonzero is None else f"{text} {run.nonzero}"
 
 
 def _tensor(kind: str, size: int, at: int, end: int) -> dict[str, Any]:
     return {"dtype": kind, "shape": [size], "data_offsets": [at, end]}
-
-
-class ShardBuffer:
-    """A shard's file in memory."""
-
-    def __init__(self) -> None:
-        self._memory = np.empty(0, np.uint8)
-        self._runs: list[StoredRun] = []
-        self._begin = self._size = 0
-
-    def fill(
-        self,
-        runs: list[ArrayRun],
-        copy: Callable[[Array, Array], None] = copy_into,
-        memory: Callable[[int], Array] = buffer,
-        sparse: bool = False,
-    ) -> None:
-        """Build the file from the arrays' current values, which copy(into, values) copies.
-
-        memory: allocates an array of at least so many bytes; called if the previous file's memory is too short. sparse: store
-        runs that are mostly 0 with a bitmask; this needs numpy arrays.
-        """
-        runs = sorted((part for run in runs for part in _cut(run)), key=lambda run: -run.values.itemsize)  # aligns all runs
-        contents = [(sparse and packed(run.values)) or (run.values, None) for run in runs]
-        offsets = list(itertools.accumulate((content.nbytes for content, _ in contents), initial=0))
-        at = offsets.pop()
-        stored = [
-            StoredRun(run.array, run.start, run.start + run.values.size, str(run.values.dtype), offset, "", count)
-            for run, (_, count), offset in zip(runs, contents, offsets, strict=True)
-        ]
-        text = header(stored)
-        text += b" " * (-len(text) % 8)
-        text += b" " * (-(8 + len(text) + at) % ALIGNED // 8 * 8)  # to whole pages, which bypass the page cache
-        self._begin, self._size = 8 + len(text), 8 + len(text) + at
-        if self._size > self._memory.size:
-            self._memory = memory(self._size)
-        self._memory[: self._begin] = np.frombuffer(len(text).to_bytes(8, "little") + text, np.uint8)
-        self._runs = [run._replace(at=self._begin + run.at) for run in stored]
-        for (content, _), run in zip(contents, self._runs, strict=True):
-            copy(self._memory[run.at : run.at + content.nbytes].view(content.dtype), content)
-
-    def sparse(self) -> ShardBuffer:
-        """Return a file of the same runs, in which runs that are mostly 0 have a bitmask."""
-        shard = ShardBuffer()
-        parts = [(run, self._memory[run.at : run.at + run.nbytes].view(run.dtype)) for run in self._runs]
-        shard.fill([ArrayRun(run.array, run.start, values) for run, values in parts], sparse=True)
-        return shard
-
-    @property
-    def content(self) -> memoryview:
-        """The file's bytes."""
-        return self._memory.data[: self._size]
-
-    def describe(self) -> dict[str, Any]:
-        """Return the shard's entry in the manifest: bytes, the header's length and checksum, and each run with its checksum."""
-        checksums = [checksum(self.content[run.at : run.at + run.nbytes]) for run in self._runs]
-        runs = [
-            [*run[:5], digest, *([] if run.nonzero is None else [run.nonzero])]
-            for run, digest in zip(self._runs, checksums, strict=True)
-        ]
-        return {"bytes": self._size, "header": [self._begin, checksum(self.content[: self._begin])], "runs": runs}
-
-
-def _cut(run: ArrayRun) -> list[ArrayRun]:
-    """Cut a run into runs of LONGEST_BYTES at most; none if it is empty."""
-    step = max(1, LONGEST_BYTES // run.values.itemsize)
-    return [ArrayRun(run.array, run.start + i, run.values[i : i + step]) for i in range(0, run.values.size, step)]
 
 
 def nbytes(size: int, itemsize: int, count: int) -> int:
@@ -191,7 +197,7 @@ def packed(values: Array) -> tuple[Array, int] | None:
     return content, count
 
 
-def unpacked(raw: bytes, size: int, dtype: np.dtype, count: int) -> Array:
+def unpacked(raw: bytes | memoryview, size: int, dtype: np.dtype, count: int) -> Array:
     """Return the elements of a run. Raises: ValueError if its bits are not those of `count` elements."""
     nonzero = np.unpackbits(np.frombuffer(raw, np.uint8, offset=count * dtype.itemsize), count=size, bitorder="little")
     if np.count_nonzero(nonzero) != count:

@@ -60,6 +60,9 @@ class Store(Readable, Protocol):
     def discard(self, name: str | None = None) -> None:
         """Delete the files of the unfinished checkpoint `name`; None: of all unfinished ones, and files kept for reuse."""
 
+    def free_bytes(self) -> int | None:
+        """Return how many bytes can still be written here; None if the store does not tell."""
+
     def probe(self) -> None:
         """Raise an OSError or CheckpointError if nothing can be written here."""
 

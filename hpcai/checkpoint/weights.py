@@ -9,11 +9,15 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.checkpoint import adapters, bundle, consistency, finding, format, naming
+from hpcai.checkpoint import adapters, bundle, consistency, finding, format
+from hpcai.checkpoint.contents import Manifest
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.local import LocalStore
 from hpcai.checkpoint.pretrained.reader import PretrainedReader
-from hpcai.checkpoint.shards import ArrayRun, ShardBuffer
+from hpcai.checkpoint.retention import Retention
+from hpcai.checkpoint.shards import ArrayRun
+from hpcai.checkpoint.writer import CheckpointWriter
+from hpcai.comm import threads
 from hpcai.core import arena
 from hpcai.core.xp import Array, int4
 from hpcai.errors import CheckpointError
@@ -88,13 +92,14 @@ def require_unquantised(path: str, meta: Mapping[str, Any], action: str) -> None
         raise CheckpointError(f"{path} has a model of {form}, which cannot be {action}; give {source}")
 
 
-def require_run(path: str, meta: Mapping[str, Any]) -> None:
-    """Raise CheckpointError for a model that `write` has written, since it has no training state to resume."""
-    if meta["progress"]["step"] == 0 and "options" not in meta:
+def require_run(checkpoint: CheckpointReader) -> None:
+    """Raise CheckpointError unless the checkpoint has the state of a training, which a run can resume."""
+    if checkpoint.kind == "model":
         raise CheckpointError(
-            f"{path} has parameters alone, as hpcai.shrink writes them, and no run to resume; begin one from it with --weights "
-            "instead of --resume"
+            f"{checkpoint.path} has parameters alone, as hpcai.shrink writes them, and no run to resume; begin one from it with "
+            "--weights instead of --resume"
         )
+    checkpoint.require_kind("training")
 
 
 def stored_bytes(path: str) -> int:
@@ -104,7 +109,7 @@ def stored_bytes(path: str) -> int:
         source = base
     if isinstance(source, PretrainedReader):
         return source.stored_bytes
-    return sum(run.nbytes for _, runs in source.shards for run in runs if run.array in ("params", "levels"))
+    return sum(span.nbytes for shard in source.shards for span in shard.spans if span.array in ("params", "levels"))
 
 
 def _pack_levels(levels: Array) -> Array:
@@ -124,7 +129,7 @@ def _unpack_int4(packed: Array, count: int) -> Array:
 def write(weights: Weights, folder: Path) -> str:
     """Write a checkpoint of step 0 into a run's folder, and return its path. Zeros take a bit each if there are many.
 
-    Raises: OSError.
+    Raises: OSError, CheckpointError.
     """
     levels = {name: array for name, array in weights.arrays.items() if array.dtype in (np.int8, int4)}
     shapes = {name: array.shape for name, array in weights.arrays.items() if name not in levels}
@@ -132,27 +137,18 @@ def write(weights: Weights, folder: Path) -> str:
     flat = np.zeros(layout.size, np.float64 if weights.identity["dtype"] == "f64" else np.float32)
     for name, view in arena.views(flat, layout).items():
         view[...] = weights.arrays[name]
-    store, name, shard = LocalStore(folder / "checkpoints"), naming.name_of(0), ShardBuffer()
     packed = np.concatenate([np.empty(0, np.int8), *map(_pack_levels, levels.values())])
     runs = [ArrayRun("params", 0, flat), ArrayRun("levels", 0, packed)]
     if weights.untrained:
         runs.append(ArrayRun(bundle.UNTRAINED, 0, bundle.pack(weights.untrained)))
-    shard.fill(runs, sparse=True)
-    file = naming.shard(0, 1)
     meta: dict[str, Any] = {
         "identity": weights.identity | {"parameters": [[key, list(shape)] for key, shape in shapes.items()]},
         "inputs": weights.inputs,
-        "progress": {"step": 0, "history": [], "loss_sum": 0.0, "samples": 0, "best": None, "waited": 0},
-        "loss_scale": None,
-        "mesh": {"dp": 1, "tp": 1, "pp": 1},
-        "ranks": 1,
-        "counters": [[]],
     }
     described = [[key, list(array.shape), str(array.dtype)] for key, array in levels.items()]
     optional = {"encoding": weights.encoding, "parents": [*weights.parents], "levels": described}
     meta |= {key: value for key, value in optional.items() if value}
+    store = LocalStore(folder / "checkpoints")
     store.probe()
-    store.write(name, file, shard.content)
-    entry = {"file": file, "rank": 0, "layout": 0} | shard.describe()
-    store.commit(name, format.manifest(0, meta, [format.whole_layout(layout)], [entry]))
-    return store.path(name)
+    writer = CheckpointWriter(threads.alone(), Retention(store, keep=None, warns=False))
+    return writer.save(Manifest("model", 0, meta, [format.whole_layout(layout)]), runs, sparse=True)

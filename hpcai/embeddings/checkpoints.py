@@ -15,11 +15,13 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.checkpoint import format, naming, schema, storage
-from hpcai.checkpoint.format import BrokenCheckpoint, CheckpointReader, NewerCheckpoint
-from hpcai.checkpoint.retention import PendingCheckpoint, Retention
-from hpcai.checkpoint.shards import ArrayRun, ShardBuffer
+from hpcai.checkpoint import finding, format, naming, schema, storage
+from hpcai.checkpoint.contents import Manifest
+from hpcai.checkpoint.format import CheckpointReader
+from hpcai.checkpoint.retention import Retention
+from hpcai.checkpoint.shards import ArrayRun
 from hpcai.checkpoint.storage import Store
+from hpcai.checkpoint.writer import CheckpointWriter
 from hpcai.comm.communicator import Communicator
 from hpcai.core import arena
 from hpcai.core.text import one_line, short_repr
@@ -51,48 +53,23 @@ class TableCheckpoints:
 
     def save(self, run_dir: str | Path, step: int, info: Mapping[str, Any], dense: Mapping[str, Array]) -> str:
         """Write a checkpoint, and return its path."""
-        comm, name, file = self.comm, naming.name_of(step), naming.shard(self.comm.rank, self.comm.size)
+        comm = self.comm
         store, layout = self._open(run_dir, dense)
-        meta: dict[str, Any] = {
-            "identity": self._identity(layout),
-            "embeddings": comm.on_root(lambda: _as_json(info)),
-            "loss_scale": None,
-        }
-        meta |= {"progress": {"step": step, "history": [], "loss_sum": 0, "samples": 0}}
-        meta |= {"mesh": {"dp": comm.size, "tp": 1, "pp": 1}, "ranks": comm.size}
-        retention, shard, entry, failure = Retention(store, KEEP), ShardBuffer(), {}, None
+        meta = {"identity": self._identity(layout), "embeddings": comm.on_root(lambda: _as_json(info)), "ranks": comm.size}
+        retention = Retention(store, KEEP)
         comm.on_root(lambda: self._prepare(retention))
-        try:
-            shard.fill([*self._table_runs(layout), *(self._other_runs(layout, dense) if comm.rank == 0 else ())])
-            entry = {"file": file, "rank": comm.rank, "layout": 0, "counters": [], **shard.describe()}
-            if entry["runs"]:
-                store.write(name, file, shard.content)
-        except (OSError, MemoryError) as error:
-            failure = (comm.rank, one_line(error))
-        outcomes = comm.allgather_object((entry, failure))
-        entries, failed = [entry for entry, _ in outcomes], [failure for _, failure in outcomes if failure]
-        comm.on_root(
-            lambda: retention.commit_and_prune(PendingCheckpoint(step, meta, [format.whole_layout(layout)]), entries, failed)
-        )
+        runs = [*self._table_runs(layout), *(self._other_runs(layout, dense) if comm.rank == 0 else ())]
+        path = CheckpointWriter(comm, retention).save(Manifest("embeddings", step, meta, [format.whole_layout(layout)]), runs)
         self.continued[_address(store)] = step
-        return store.path(name)
+        return path
 
     def restore(self, run_dir: str | Path, dense: Mapping[str, Array]) -> tuple[int, dict[str, Any]] | None:
         """Fill the shards and `dense` from the newest intact checkpoint, and return its step and info; None if there is none."""
         store, layout = self._open(run_dir, dense)
-        names = self.comm.on_root(store.names)
-        for name in reversed(names):
-            try:
-                step, info = self.comm.on_all(lambda name=name: self._read(store, name, layout, dense))  # type: ignore[misc]
-            except BrokenCheckpoint as error:
-                if isinstance(error, NewerCheckpoint) or name == names[0]:
-                    raise
-                if self.comm.rank == 0:
-                    print(f"hpcai: warning: {error}; trying an older checkpoint", file=sys.stderr, flush=True)
-            else:
-                self.continued = {_address(store): step}
-                return step, info
-        return None
+        restored = finding.search(store, "", lambda reader: self._read(reader, layout, dense), self.comm)
+        if restored is not None:
+            self.continued = {_address(store): restored[0]}
+        return restored
 
     def _open(self, run_dir: str | Path, dense: Mapping[str, Array]) -> tuple[Store, arena.Layout]:
         """Check the arguments, and return the store and the layout of tables and dense arrays."""
@@ -126,9 +103,13 @@ class TableCheckpoints:
         return store, layout
 
     def _identity(self, layout: arena.Layout) -> dict[str, Any]:
-        unused = {"hidden": [], "channels": [], "activation": "own", "batch": 1, "reduction": "sum", "seed": 0}
-        own = {"model": "embeddings", "dtype": f"f{8 * self.dtype.itemsize}", "optimizer": self.optimizer}
-        return own | unused | {"parameters": [[slot.name, list(slot.shape)] for slot in layout.slots]}
+        parameters = [[slot.name, list(slot.shape)] for slot in layout.slots]
+        return {
+            "model": "embeddings",
+            "dtype": f"f{8 * self.dtype.itemsize}",
+            "optimizer": self.optimizer,
+            "parameters": parameters,
+        }
 
     def _prepare(self, retention: Retention) -> None:
         """Set aside the checkpoints that these tables do not continue: `restore` would take them for newer ones."""
@@ -156,20 +137,28 @@ class TableCheckpoints:
             for part in arena.gaps(layout) + [slice(slot.start, slot.stop) for slot in slots if array != "params"]:
                 yield ArrayRun(array, part.start, np.zeros(part.stop - part.start, self.dtype))
 
-    def _read(self, store: Store, name: str, layout: arena.Layout, dense: Mapping[str, Array]) -> tuple[int, dict[str, Any]]:
-        reader = format.open_checkpoint(store, name)
+    def _read(self, reader: CheckpointReader, layout: arena.Layout, dense: Mapping[str, Array]) -> tuple[int, dict[str, Any]]:
+        """Fill this rank's rows from the files, and the dense arrays from rank 0."""
+        reader.require_kind("embeddings")
         self._require_same_tables(reader, layout)
+        slots = layout.slots[len(self.shards) :]
+        begin = slots[0].start if slots else layout.size
+        flat = np.empty(layout.size - begin, self.dtype)
+
+        def read_dense() -> None:
+            reader.read_into(flat, "params", 0, [slice(begin, layout.size)], offset=begin)
+
+        self.comm.on_root(read_dense)
+        self.comm.broadcast(flat)
+        for slot in slots:
+            dense[slot.name][...] = flat[slot.start - begin : slot.stop - begin].reshape(slot.shape)
         for array, start, values in self._table_runs(layout):
             reader.read_into(values, array, 0, [slice(start, start + values.size)], offset=start)
-        for slot in layout.slots[len(self.shards) :]:
-            values = np.empty(slot.stop - slot.start, self.dtype)
-            reader.read_into(values, "params", 0, [slice(slot.start, slot.stop)], offset=slot.start)
-            dense[slot.name][...] = values.reshape(slot.shape)
         return reader.step, reader.meta["embeddings"]
 
     def _require_same_tables(self, reader: CheckpointReader, layout: arena.Layout) -> None:
         own, theirs = self._identity(layout), reader.meta["identity"]
-        pairs = [(field, own[field], theirs[field]) for field in ("model", "dtype", "optimizer")]
+        pairs = [(field, own[field], theirs[field]) for field in ("dtype", "optimizer")]
         arrays = ([f"{name} {tuple(shape)}" for name, shape in side["parameters"]] + ["(none further)"] for side in (own, theirs))
         pairs += [("array", expected, got) for expected, got in zip(*arrays, strict=False)]
         for field, expected, got in pairs:
@@ -178,8 +167,6 @@ class TableCheckpoints:
                     f"expected a checkpoint with the {field} {expected}, got {got} in {reader.path}; "
                     "give the settings of its run, or another folder"
                 )
-        if not isinstance(reader.meta.get("embeddings"), dict):
-            raise CheckpointError(f"expected a checkpoint of hpcai.Embeddings, got that of another model in {reader.path}")
 
 
 def _address(store: Store) -> str:

@@ -19,9 +19,9 @@ _MARKDOWN = re.compile(r"[\\`*|~]|(?<![^\W_])_|_(?![^\W_])|\](?=\()")
 """Characters to escape in a Markdown cell: underscores not between letters, a bracket before a URL, and the rest anywhere."""
 
 
-def card(name: str, manifest: dict[str, Any], metrics: dict[str, Any]) -> bytes:
-    """Return the bytes of card.json for a checkpoint's manifest and evaluation metrics."""
-    meta = manifest["meta"]
+def card(name: str, step: int, meta: dict[str, Any], metrics: dict[str, Any]) -> bytes:
+    """Return the bytes of card.json for a checkpoint's step and metadata, and evaluation metrics."""
+    ranks = meta.get("ranks", 1)
     identity, provenance = dict(meta["identity"]), meta.get("provenance") or {}
     shapes = [parameter[1] for parameter in (*identity.pop("parameters"), *(meta.get("levels") or []))]
     return json.dumps(
@@ -29,11 +29,11 @@ def card(name: str, manifest: dict[str, Any], metrics: dict[str, Any]) -> bytes:
             "format": history.FORMAT,
             "name": name,
             "model": {"parameters": sum(math.prod(shape) for shape in shapes), "identity": identity},
-            "step": manifest["step"],
+            "step": step,
             "figures": metrics,
             "data": meta.get("data"),
-            "ranks": meta["ranks"],
-            "mesh": meta["mesh"],
+            "ranks": ranks,
+            "mesh": meta.get("mesh", {"dp": ranks, "tp": 1, "pp": 1}),
             "options": provenance.get("options"),
             "versions": provenance.get("versions"),
             "code": provenance.get("code"),

@@ -50,7 +50,7 @@ def copy(name: str, checkpoint: str, into: Path, known: Mapping[str, Path], key:
         )
     model = into / MODEL
     model.mkdir(parents=True)
-    origins = dict.fromkeys((MANIFEST, *(shard["file"] for shard, _ in source.shards)), (source.store, source.name))
+    origins = dict.fromkeys((MANIFEST, *(shard.file for shard in source.shards)), (source.store, source.name))
     for path in filter(None, (finding.find_file(source.path, file) for file in BESIDE_WEIGHTS)):
         folder = path.parent.resolve()
         origins[path.name] = LocalStore(folder.parent), folder.name
@@ -59,7 +59,7 @@ def copy(name: str, checkpoint: str, into: Path, known: Mapping[str, Path], key:
     copied.check()
 
     metrics = _latest_metrics(source)
-    card = cards.card(name, copied.manifest, metrics)
+    card = cards.card(name, copied.step, copied.meta, metrics)
     for file, raw in ((cards.FILE, card), (pieces.FILE, b"")):
         raw = raw or Pieces(PIECE_BYTES, {path: (entry.size, entry.pieces) for path, entry in files.items()}).written()
         history.write(model / file, raw)
@@ -102,7 +102,7 @@ def _copy_file(store: Readable, folder: str, file: str, target: Path, known: Map
 def _latest_metrics(source: CheckpointReader) -> dict[str, float]:
     """Return the latest metrics: from the run's summary if it describes this checkpoint's step, else from the last epoch."""
     metrics: dict[str, Any] = {}
-    if source.meta["progress"]["history"]:
+    if source.kind == "training" and source.meta["progress"]["history"]:
         metrics = source.meta["progress"]["history"][-1]
     if (path := finding.find_file(source.path, "summary.json")) is not None:
         with contextlib.suppress(OSError, ValueError):

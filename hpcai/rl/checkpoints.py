@@ -9,11 +9,14 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.checkpoint import finding, format, naming
-from hpcai.checkpoint.format import BrokenCheckpoint, Checkpoint, NewerCheckpoint
-from hpcai.checkpoint.retention import PendingCheckpoint, Retention
-from hpcai.checkpoint.shards import ArrayRun, ShardBuffer
+from hpcai.checkpoint import finding, format
+from hpcai.checkpoint.contents import Manifest
+from hpcai.checkpoint.format import Checkpoint, CheckpointReader
+from hpcai.checkpoint.retention import Retention
+from hpcai.checkpoint.shards import ArrayRun
 from hpcai.checkpoint.storage import Store
+from hpcai.checkpoint.writer import CheckpointWriter
+from hpcai.comm import threads
 from hpcai.core import arena
 from hpcai.core.text import short_repr
 from hpcai.core.xp import Array
@@ -53,8 +56,7 @@ class LearnerState:
         views = arena.views(arrays["params"], layout)
         for name, array in fixed.items():
             views[name][...] = array
-        identity = {"model": self.algorithm, "hidden": [], "channels": [], "activation": "own", "batch": 1, "dtype": "f32"}
-        identity |= {"optimizer": "adam", "reduction": "mean", "seed": self.seed, "parameters": shapes}
+        identity = {"model": self.algorithm, "dtype": "f32", "seed": self.seed, "parameters": shapes}
         counters = {
             "steps": agent.steps,
             "updates": self.updates,
@@ -66,7 +68,6 @@ class LearnerState:
 
     def restore(self, saved: Checkpoint, path: str = "") -> None:
         """Continue from a snapshot or a checkpoint. Raises: CheckpointError if it belongs to another run."""
-        _require_agent(saved, path)
         identity, counters = saved.meta["identity"], saved.meta["reinforcement"]
         for name, theirs, own in (("algorithm", identity["model"], self.algorithm), ("seed", identity["seed"], self.seed)):
             if theirs != own:
@@ -89,13 +90,6 @@ def _layout(shapes: list[list[Any]]) -> arena.Layout:
 
 def _kinds(agent: Agent) -> list[str]:
     return [f"{role}: {', '.join(network.kinds)}" for role, network in agent.networks.items()]
-
-
-def _require_agent(saved: Checkpoint, path: str) -> None:
-    if "reinforcement" not in saved.meta:
-        raise CheckpointError(
-            f"expected a checkpoint of hpcai.rl, got one of the model {saved.meta['identity']['model']} in {path}"
-        )
 
 
 def _fill(agent: Agent, saved: Checkpoint, path: str, takes_bounds: bool = False) -> None:
@@ -141,31 +135,20 @@ def _fixed_arrays(agent: Agent, saved: Checkpoint, path: str) -> dict[str, Array
 
 def write(retention: Retention, state: LearnerState) -> None:
     """Write a checkpoint, named by the number of iterations, and remove old ones. Raises: CheckpointError, after a warning."""
-    step, (arrays, meta) = state.agent.iterations, state.snapshot()
-    meta |= {"progress": {"step": step, "history": [], "loss_sum": 0, "samples": 0}, "loss_scale": None}
-    meta |= {"mesh": {"dp": 1, "tp": 1, "pp": 1}, "ranks": 1}
-    shard, file, failed = ShardBuffer(), naming.shard(0, 1), []
-    shard.fill([ArrayRun(name, 0, array) for name, array in arrays.items()])
-    try:
-        retention.store.write(naming.name_of(step), file, shard.content)
-    except OSError as error:
-        failed.append((0, str(error)))
-    entry = {"file": file, "rank": 0, "layout": 0, "counters": [], **shard.describe()}
+    arrays, meta = state.snapshot()
     layout = format.whole_layout(_layout(meta["identity"]["parameters"]))
-    retention.commit_and_prune(PendingCheckpoint(step, meta, [layout]), [entry], failed)
+    runs = [ArrayRun(name, 0, array) for name, array in arrays.items()]
+    CheckpointWriter(threads.alone(), retention).save(Manifest("agent", state.agent.iterations, meta, [layout]), runs)
 
 
 def newest(store: Store) -> tuple[Checkpoint, str] | None:
     """Return the newest readable checkpoint and its path; None if there is none. Raises: CheckpointError if all are broken."""
-    names = store.names()
-    for name in reversed(names):
-        try:
-            return format.read(store.path(name))[1], store.path(name)
-        except BrokenCheckpoint as error:
-            if isinstance(error, NewerCheckpoint) or name == names[0]:
-                raise
-            print(f"hpcai: warning: {error}; trying an older checkpoint", file=sys.stderr)
-    return None
+    return finding.search(store, "", _read)
+
+
+def _read(reader: CheckpointReader) -> tuple[Checkpoint, str]:
+    reader.require_kind("agent")
+    return format.content(reader), reader.path
 
 
 def load(path: str | Path, env: Any, policy: Any = None, value: Any = None) -> Agent:
@@ -179,9 +162,7 @@ def load(path: str | Path, env: Any, policy: Any = None, value: Any = None) -> A
     """
     if not hasattr(env, "action_space"):
         raise UsageError(f"env: expected a gymnasium environment, got {type(env).__name__}")
-    path = finding.newest(str(path)).path
-    saved = format.read(path)[1]
-    _require_agent(saved, path)
+    saved, path = _read(finding.newest(str(path)))
 
     def hidden(role: str) -> list[int] | None:
         widths = [shape[0] for name, shape in saved.meta["identity"]["parameters"] if name.startswith(role) and len(shape) == 1]

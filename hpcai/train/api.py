@@ -72,7 +72,7 @@ def load(path: str | Path) -> Saved:
     Cost:   memory for all parameters and optimizer state.
     """
     source = finding.newest(str(path))
-    step, checkpoint = format.read(source.path)
+    checkpoint = format.content(source)
     layout = arena.layout({key: tuple(shape) for key, shape in checkpoint.meta["identity"]["parameters"]})
     is_lora = "base" in checkpoint.meta["identity"]
     parameters = weights.arrays_of(source) if is_lora else arena.views(checkpoint.arrays["params"], layout)
@@ -83,10 +83,10 @@ def load(path: str | Path) -> Saved:
         parameters = untrained.ParametersWithState(parameters, bundle.unpack(checkpoint.arrays[bundle.UNTRAINED]))
     states = {key.partition(".")[2]: flat for key, flat in checkpoint.arrays.items() if key.startswith("optimizer.")}
     return Saved(
-        step,
+        source.step,
         parameters,
         {key: arena.views(flat, layout) for key, flat in states.items()},
-        Progress.of(checkpoint.meta["progress"]).history,
+        Progress.of(checkpoint.meta["progress"]).history if source.kind == "training" else [],
         checkpoint.meta.get("encoding"),
         checkpoint.meta.get("options"),
     )

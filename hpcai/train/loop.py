@@ -128,6 +128,8 @@ def _open_and_run(run: TrainingRun) -> RunResult:
     store, step = run.saver.store, run.progress.step
     if comm.on_root(lambda: resume.is_outdated(options, store, step)):
         run.saved_step = -1
+    if step < run.total:
+        resume.require_savable(options, run.replica, run.progress, run.saver, run.checkpoints_left())
     with run.reporter.closing():
         comm.on_root(run.reporter.open)
         if options.private:

@@ -106,6 +106,14 @@ class TrainingRun:
         every = self.options.checkpoint_steps
         return step % self.per_epoch == 0 or step == self.total or (every > 0 and step % every == 0)
 
+    def checkpoints_left(self) -> int:
+        """Return how many checkpoints the run writes at least, unless it ends early."""
+        every = self.options.checkpoint_steps
+        if not every:
+            return 1
+        interval = min(every, self.per_epoch)
+        return (self.total - 1) // interval - self.progress.step // interval + 1
+
     def switch_to(self, state: RankState) -> None:
         """Continue with this state, among its ranks."""
         self.comm, self.replica, self.progress = state

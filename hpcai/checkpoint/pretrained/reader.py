@@ -11,6 +11,7 @@ import numpy as np
 
 from hpcai.checkpoint import boxes, format
 from hpcai.checkpoint.boxes import ArrayPart
+from hpcai.checkpoint.contents import Manifest
 from hpcai.checkpoint.format import CheckpointReader, FlatLayout
 from hpcai.checkpoint.local import LocalStore
 from hpcai.checkpoint.pretrained import gpt2, hub, llama, safetensors
@@ -72,11 +73,11 @@ class PretrainedReader(CheckpointReader):
         meta = {
             "identity": model.options | OF_NO_RUN | {"dtype": "f32", "parameters": parameters},
             "inputs": inputs | {"eos_token_ids": eos_tokens(self.folder, self._config.fields, model)},
-            "progress": {"step": 0},
         }
-        super().__init__(LocalStore(self.folder.parent), self.folder.name, {"step": 0, "meta": meta, "layouts": [], "shards": []})
-        self.model, self.dtypes = model, {"params": np.dtype(np.float32)}
-        self.layouts = [format.whole_layout(arena.layout(shapes))]
+        layout = format.whole_layout(arena.layout(shapes))
+        super().__init__(LocalStore(self.folder.parent), self.folder.name, Manifest("model", 0, meta, [layout]))
+        self.model = model
+        self.dtypes = {"params": np.dtype(np.float32)}
 
     @property
     def path(self) -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import sys
 from collections.abc import Sequence
 from math import prod
@@ -11,8 +10,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.checkpoint import adapters, boxes, finding, format, storage
-from hpcai.checkpoint.format import BrokenCheckpoint, CheckpointReader, FlatLayout
+from hpcai.checkpoint import adapters, boxes
+from hpcai.checkpoint.format import CheckpointReader, FlatLayout
+from hpcai.comm import votes
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch.launcher import launch
 from hpcai.core.text import name_list
@@ -27,7 +27,7 @@ from hpcai.nn.models import Model
 from hpcai.nn.split import Split
 from hpcai.parallel.mesh import Mesh
 from hpcai.train.builders import new_tokens
-from hpcai.train.checkpoints import source_model
+from hpcai.train.checkpoints import source_model, target
 from hpcai.train.options.options import Options
 
 
@@ -81,10 +81,10 @@ def load(
     """
     path = options.weights
     assert path is not None
-    known = mesh.world.allgather_object(earlier and (earlier.places[0], earlier.identity))
-    if earlier is not None and all(known):
+    if votes.all_true(mesh.world, earlier is not None):
+        assert earlier is not None
         return earlier
-    place, running = known[0] or (path, None)
+    place, running = mesh.world.broadcast_object(earlier and (earlier.places[0], earlier.identity)) or (path, None)
     source = mesh.world.on_root(lambda: source_model.open_for(place, whole))
     identity = mesh.world.on_root(lambda: _identity(options, dataset, source, running))
     layout = FlatLayout(model.layout.size, tuple(boxes.part(*piece) for piece in models.pieces(model, whole)))
@@ -116,7 +116,8 @@ def _identity(options: Options, dataset: Dataset, source: CheckpointReader, runn
     settings = adapters_of(options)
     assert settings is not None
     identity = {"lora_rank": settings.rank, "lora_alpha": settings.alpha, "lora_targets": list(settings.targets)}
-    resumed = _resumed_identity(options)
+    checkpoint = target.newest(options)
+    resumed = {} if checkpoint is None else checkpoint.meta["identity"]
     if "base" in resumed and source.has_digest(resumed["base"]):
         return identity | {name: resumed[name] for name in ("base", "lora_tokens") if name in resumed}
     identity["base"] = source.digest
@@ -128,24 +129,9 @@ def _identity(options: Options, dataset: Dataset, source: CheckpointReader, runn
     return identity
 
 
-def _resumed_identity(options: Options) -> dict[str, Any]:
-    """Return the identity in the checkpoint that the run resumes; empty if there is none."""
-    if options.resume == "never":
-        return {}
-    if options.resume == "auto":
-        store, name = storage.open_store(options.checkpoint_dir or Path(options.run_dir or "runs") / "checkpoints"), ""
-    else:
-        store, name = finding.resolve(options.resume)
-    for candidate in [name] if name else reversed(store.names()):
-        with contextlib.suppress(BrokenCheckpoint):  # reported when the checkpoint is read
-            return format.open_checkpoint(store, candidate).meta["identity"]
-    return {}
-
-
 def _node(dp: Communicator) -> Communicator | None:
     """Return the data-parallel ranks of this node. Collective."""
-    colors = dp.allgather_object(dp.transport.node_color())
-    return dp if len(set(colors)) == 1 else dp.split(colors.index(colors[dp.rank]))
+    return dp if len(dp.layout.nodes) == 1 else dp.split_by_node()
 
 
 def adapted(options: Options, model: Model, whole: Model, base: BaseModel, split: Split, mesh: Mesh) -> tuple[Model, Model]:
@@ -158,7 +144,7 @@ def adapted(options: Options, model: Model, whole: Model, base: BaseModel, split
     settings = settings._replace(tokens=tuple(base.identity.get("lora_tokens", ())))
     whole = lora.adapted(whole, settings)
     model = lora.numbered_like(lora.adapted(model, settings, base.params, split), whole)
-    if not all(mesh.world.allgather_object(model.layout.size)):
+    if not votes.all_true(mesh.world, model.layout.size):
         raise UsageError(
             f"--mesh pp={mesh.pp.size} leaves a rank without any layer of --lora-targets; take fewer stages or more targets"
         )

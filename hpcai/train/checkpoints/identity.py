@@ -18,7 +18,7 @@ from hpcai.nn.table import MODELS
 from hpcai.train.options import own_name
 from hpcai.train.options.options import RENAMED, Options
 from hpcai.train.replica import Replica
-from hpcai.train.state import arrays
+from hpcai.train.state import arrays, restoring
 
 IDENTITY = (
     "model",
@@ -71,7 +71,7 @@ def of(options: Options, replica: Replica) -> dict[str, Any]:
 def check(checkpoint: CheckpointReader, options: Options, replica: Replica) -> None:
     """Raise CheckpointError if the checkpoint belongs to a run with another model, order of samples, or data."""
     weights.require_unquantised(checkpoint.path, checkpoint.meta, "trained further")
-    weights.require_run(checkpoint.path, checkpoint.meta)
+    weights.require_run(checkpoint)
     if (was_private := "privacy" in checkpoint.meta["progress"]) != bool(options.private):
         advice = "give --private as before" if was_private else "its steps had no noise; start afresh without --resume"
         raise CheckpointError(f"checkpoint {checkpoint.path} was made with{'' if was_private else 'out'} --private; {advice}")
@@ -93,14 +93,11 @@ def check(checkpoint: CheckpointReader, options: Options, replica: Replica) -> N
             f"checkpoint {checkpoint.path} was made with {difference}; give the same options, or start afresh without --resume"
         )
     for entry in replica.persistent():
-        if (
-            entry.placement in ("replicated", "shard")
-            and entry.array is not None
-            and entry.name.startswith(("params", "optimizer."))
-        ):
-            name = arrays.stored_name(checkpoint, entry)
-            if checkpoint.dtypes.get(name, checkpoint.dtypes.get(f"{name}.0")) != entry.array.dtype:
-                raise CheckpointError(f"checkpoint {checkpoint.path} has no array {entry.name} of {entry.array.dtype}")
+        if entry.placement not in ("replicated", "shard") or entry.array is None:
+            continue
+        stored = checkpoint.dtypes.get(restoring.stored_name(checkpoint, entry))
+        if entry.name.startswith(("params", "optimizer.")) and (stored is None or stored != entry.array.dtype):
+            raise CheckpointError(f"checkpoint {checkpoint.path} has no array {entry.name} of {entry.array.dtype}")
 
 
 def _as_option(name: str, value: Any) -> str:

@@ -8,7 +8,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.train.checkpoints import source_model
 from hpcai.train.options.options import Options
 from hpcai.train.replica import Replica
-from hpcai.train.state import arrays
+from hpcai.train.state import restoring
 
 
 def initialize(options: Options, replica: Replica, comm: Communicator) -> list[dict[str, str]]:
@@ -22,7 +22,7 @@ def initialize(options: Options, replica: Replica, comm: Communicator) -> list[d
     path = options.weights
     if replica.base is None:
         checkpoint = comm.on_root(lambda: source_model.open_for(path, replica.whole))
-        arrays.restore(replica, comm.on_all(lambda: arrays.read(replica, checkpoint, only_parameters=True)), [], {})
+        restoring.restore(replica, comm.on_all(lambda: restoring.read(replica, checkpoint, only_parameters=True)), [], {})
     else:  # the replica has these parameters as frozen ones
         checkpoint = comm.on_root(lambda: finding.newest(path))
         replica.strategy.restored(replica.state)

@@ -18,15 +18,16 @@ from hpcai.errors import CheckpointError
 from hpcai.parallel.mesh import sizes
 from hpcai.parallel.stages import Cut
 from hpcai.train.buckets import OVERLAPPED_BUCKET_BYTES
-from hpcai.train.checkpoints import identity, initial_weights, lock
+from hpcai.train.checkpoints import identity, initial_weights, lock, target
 from hpcai.train.checkpoints.saving import Saver
+from hpcai.train.checkpoints.target import open_store
 from hpcai.train.history import Progress
 from hpcai.train.options import own_name, remarks
 from hpcai.train.options.options import Options
 from hpcai.train.private import ledger
 from hpcai.train.replica import Replica
 from hpcai.train.reporting import provenance
-from hpcai.train.state import arrays
+from hpcai.train.state import arrays, restoring
 
 WRITTEN = (
     "checkpoints",
@@ -42,19 +43,10 @@ WRITTEN = (
 """The names of the files and folders that a run writes into its folder."""
 
 
-def open_store(options: Options) -> Store:
-    """Return the store of the run's checkpoints. Raises: CheckpointError for a URL that cannot be used."""
-    return storage.open_store(_location(options))
-
-
 def folders(options: Options) -> list[Path]:
     """Return the local folders that a run writes into and locks: the run's folder and the folder of its checkpoints."""
-    checkpoints = storage.local(_location(options))
+    checkpoints = storage.local(target.location(options))
     return [Path(options.run_dir or "runs"), *([] if checkpoints is None else [checkpoints])]
-
-
-def _location(options: Options) -> str | Path:
-    return options.checkpoint_dir or Path(options.run_dir or "runs") / "checkpoints"
 
 
 def prepare(options: Options, comm: Communicator) -> Store:
@@ -63,13 +55,7 @@ def prepare(options: Options, comm: Communicator) -> Store:
     Rank 0 checks that the store is writable, and removes incomplete files of an earlier run.
     Raises: CheckpointError or OSError, on all ranks alike.
     """
-    problem = ""
-    try:
-        store = open_store(options)
-    except CheckpointError as error:
-        problem = str(error)
-    if refused := next((message for message in comm.allgather_object(problem) if message), ""):
-        raise CheckpointError(refused)
+    store = comm.on_all(lambda: open_store(options))
 
     def probe() -> None:
         try:
@@ -88,28 +74,30 @@ def prepare(options: Options, comm: Communicator) -> Store:
 def require_checkpoint(options: Options) -> None:
     """Raise CheckpointError if --resume names no checkpoint. Runs before any file is written."""
     if options.resume not in ("never", "auto"):
-        store, name = _resume_target(options)
+        store, name = target.resolve(options)
         if name and (problem := finding.why_absent(store, name)):
             raise CheckpointError(f"--resume {options.resume} {problem}; {finding.ADVICE}, or leave --resume out to start afresh")
 
 
 def resumed_meta(options: Options) -> dict[str, Any]:
     """Return the metadata of the checkpoint that the run resumes; empty if there is none. On one rank."""
-    for store, name in _candidates(options):
-        with contextlib.suppress(BrokenCheckpoint):
-            return format.open_checkpoint(store, name).meta
-    return {}
+    reader = target.newest(options)
+    return {} if reader is None else reader.meta
 
 
 def resumed_path(options: Options) -> str:
     """Return the path of the checkpoint that the run resumes; empty if there is none. On one rank."""
-    return next((store.path(name) for store, name in _candidates(options) if format.complete(store, name)), "")
+    reader = target.newest(options)
+    return "" if reader is None else reader.path
 
 
 def has_checkpoints(options: Options) -> bool:
     """Return whether --resume names any checkpoint, even a broken one. On one rank."""
+    if options.resume == "never":
+        return False
     try:
-        return bool(_candidates(options))
+        store, name = target.resolve(options)
+        return bool(name or store.names())
     except (CheckpointError, OSError):
         return True  # `prepare` reports the error
 
@@ -127,9 +115,9 @@ def is_outdated(options: Options, store: Store, step: int) -> bool:
 def changed(options: Options, step: int) -> str:
     """Describe the options that differ from those of the resumed checkpoint, which has this step. On one rank."""
     with contextlib.suppress(CheckpointError, OSError):
-        for store, name in _candidates(options):
-            if name == naming.name_of(step):
-                return remarks.changed(format.open_checkpoint(store, name).meta.get("options"), options)
+        store, name = target.resolve(options)
+        if options.resume != "never" and name in ("", naming.name_of(step)):
+            return remarks.changed(format.open_checkpoint(store, naming.name_of(step)).meta.get("options"), options)
     return ""
 
 
@@ -183,55 +171,28 @@ def start(options: Options, replica: Replica, comm: Communicator, folder: Path) 
 
 def restored(options: Options, replica: Replica, comm: Communicator) -> Progress | None:
     """Fill `replica` from a checkpoint as in `start`; return None if there are no checkpoints. Writes nothing. Collective."""
-    candidates = comm.on_root(lambda: [name for _, name in _candidates(options)])
-    if not candidates:
+    if options.resume == "never":
         return None
-    failures: list[str] = []
-    for name in candidates:
-        loaded, failure = _try_read(name, options, replica, comm)
-        if loaded is not None:
-            return _restore(loaded, replica, comm)
-        failures.append(failure)
-        if comm.rank == 0 and len(candidates) > 1:
-            print(f"hpcai: warning: {failure}; it is skipped", file=sys.stderr, flush=True)
-    if len(failures) == 1:
-        raise CheckpointError(f"{failures[0]}; give another one with --resume, or start afresh without it")
-    raise CheckpointError(f"all {len(failures)} checkpoints are broken; the newest: {failures[0]}; start afresh without --resume")
+    store, name = comm.on_root(lambda: target.resolve(options))
 
+    def read(source: CheckpointReader) -> _Loaded:
+        comm.on_root(lambda: identity.check(source, options, replica))
+        return _Loaded(source, restoring.read(replica, source))
 
-def _try_read(name: str, options: Options, replica: Replica, comm: Communicator) -> tuple[_Loaded | None, str]:
-    """Return this rank's part of a checkpoint if all ranks can read their parts; else None and the reason. Collective."""
-    opened: list[CheckpointReader] = []
-
-    def find() -> tuple[dict[str, Any] | None, str]:
-        store, _ = _resume_target(options)
-        try:
-            opened.append(format.open_checkpoint(store, name))
-        except NewerCheckpoint as error:
-            raise CheckpointError(f"{error}, or give an older checkpoint with --resume") from None
-        except BrokenCheckpoint as error:
-            return None, str(error)
-        identity.check(opened[0], options, replica)
-        return opened[0].manifest, ""
-
-    manifest, failure = comm.on_root(find)
-    if manifest is None:
-        return None, failure
-    loaded = None
     try:
-        source = opened[0] if opened else CheckpointReader(_resume_target(options)[0], name, manifest)
-        loaded = _Loaded(source, arrays.read(replica, source))
-    except (CheckpointError, OSError) as error:
-        failure = str(error)
-    failure = next((message for message in comm.allgather_object(failure) if message), "")
-    return (None if failure else loaded), failure
+        loaded = finding.search(store, name, read, comm)
+    except NewerCheckpoint as error:
+        raise CheckpointError(f"{error}, or give an older checkpoint with --resume") from None
+    except BrokenCheckpoint as error:
+        raise CheckpointError(f"{error}; give another one with --resume, or start afresh without it") from None
+    return None if loaded is None else _restore(loaded, replica, comm)
 
 
 class _Loaded(NamedTuple):
     """A checkpoint, and the arrays that this rank has read from it."""
 
     source: CheckpointReader
-    read: arrays.LoadedState
+    read: restoring.LoadedState
 
 
 def _restore(loaded: _Loaded, replica: Replica, comm: Communicator) -> Progress:
@@ -239,7 +200,7 @@ def _restore(loaded: _Loaded, replica: Replica, comm: Communicator) -> Progress:
     initial_weights.keep_eos_tokens(replica, loaded.source)
     layout_index, counters = arrays.layout_index(replica), meta["counters"]
     named = {"loss_scale": meta["loss_scale"]} | (meta.get("strategy") or {})
-    arrays.restore(replica, loaded.read, counters[layout_index if layout_index < len(counters) else 0], named)
+    restoring.restore(replica, loaded.read, counters[layout_index if layout_index < len(counters) else 0], named)
     progress, earlier = Progress.of(meta["progress"]), meta.get("parents") or []
     resumed = comm.on_root(lambda: initial_weights.parent("resume", loaded.source))
     progress.parents = [*(parent for parent in earlier if parent["relation"] != "resume"), resumed]
@@ -261,6 +222,19 @@ def leave_branch(store: Store, step: int) -> None:
 
 def save(options: Options, replica: Replica, progress: Progress, saver: Saver) -> None:
     """Start to write a checkpoint (see Saver.save). Collective."""
+    saver.save(progress.step, _meta(options, replica, progress, saver.comm.rank))
+
+
+def require_savable(options: Options, replica: Replica, progress: Progress, saver: Saver, saves: int) -> None:
+    """Raise CheckpointError, on all ranks, if the run could not write its checkpoints. saves: how many it will write. Collective."""
+    at_once = options.keep_checkpoints + 1 + (options.keep_best is not None)  # an old one goes when the new one is complete
+    missing = saver.comm.on_root(lambda: at_once - len(saver.store.names()))
+    count = 0 if options.prune else min(saves, max(1, missing))  # pruning shrinks checkpoints by an unknown amount
+    saver.require_possible(progress.step, _meta(options, replica, progress, saver.comm.rank), count)
+
+
+def _meta(options: Options, replica: Replica, progress: Progress, rank: int) -> dict[str, Any]:
+    """Return what a checkpoint's manifest says about the run."""
     meta: dict[str, Any] = {"identity": identity.of(options, replica), "progress": progress.fields()}
     meta |= {"compress": options.compress, "cut": replica.cut, "options": remarks.recorded(options)}
     meta["data"] = identity.data_of(replica)
@@ -276,29 +250,16 @@ def save(options: Options, replica: Replica, progress: Progress, saver: Saver) -
     if replica.encoding is not None:
         meta["encoding"] = replica.encoding
     meta["inputs"] = replica.inputs | {"own_model": own_name.is_own(options.model or "")}
-    if saver.comm.rank == 0:  # rank 0 writes the manifest
+    if rank == 0:  # rank 0 writes the manifest
         meta |= {"provenance": provenance.for_options(options), "parents": progress.parents}
         meta |= {} if progress.privacy is None else {"privacy": ledger.statement(progress.privacy)}
-    saver.save(progress.step, meta)
+    return meta
 
 
 def newest(folder: Path) -> Path | None:
     """Return the newest checkpoint of a run's folder; None if there is none."""
     checkpoints = format.all_in(folder / "checkpoints")
     return checkpoints[-1] if checkpoints else None
-
-
-def _candidates(options: Options) -> list[tuple[Store, str]]:
-    """Return the checkpoints that --resume names, newest first: a single one, or all in a run's folder or another store."""
-    if options.resume == "never":
-        return []
-    store, name = _resume_target(options)
-    return [(store, candidate) for candidate in ([name] if name else store.names()[::-1])]
-
-
-def _resume_target(options: Options) -> tuple[Store, str]:
-    """Return the store that --resume names, and the name of the checkpoint in it; "" means any checkpoint."""
-    return (open_store(options), "") if options.resume == "auto" else finding.resolve(options.resume)
 
 
 def _set_aside_with_notice(folder: Path, kept: str = "") -> None:

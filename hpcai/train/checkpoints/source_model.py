@@ -24,6 +24,7 @@ def open_for(path: str, whole: Model, fetch: bool = True) -> CheckpointReader:
     Raises: CheckpointError if it does not exist, or its parameters are not those of the whole model.
     """
     checkpoint = finding.newest(path).fetch() if fetch else finding.newest(path)
+    checkpoint.require_kind("training", "model")
     weights.require_unquantised(checkpoint.path, checkpoint.meta, "trained further")
     stored = {name: tuple(shape) for name, shape in adapters.merged_identity(checkpoint)["parameters"]}
     expected = {name: tuple(parameter.whole or parameter.shape) for name, parameter in models.parameters(whole).items()}

@@ -56,6 +56,5 @@ def _zero_fraction(path: str) -> float:
     """Return the fraction of a checkpoint's parameters that is 0, from its manifest; 0 if there are too few zeros for sparse
     storage.
     """
-    runs = [run for _, runs in finding.newest(path).shards for run in runs if run.array == "params"]
-    zeros = sum(run.stop - run.start - run.nonzero for run in runs if run.nonzero is not None)
-    return zeros / max(1, sum(run.stop - run.start for run in runs))
+    spans = [span for shard in finding.newest(path).shards for span in shard.spans if span.array == "params"]
+    return sum(span.zeros for span in spans) / max(1, sum(span.elements for span in spans))

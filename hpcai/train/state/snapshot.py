@@ -15,7 +15,6 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.checkpoint import local
 from hpcai.comm.gpu import pinned, streams
 from hpcai.comm.protocols import Transport
 from hpcai.core.xp import Array, copy_into
@@ -35,16 +34,21 @@ class Snapshot:
         self._stream: Any = None
         self._watched: streams.WatchedWork | None = None
         self._pinned: pinned.Pinned | None = None
+        self._buffer: Array | None = None
         self._arrays: list[Array] = []
         self._may_change = True
 
-    def allocate(self, nbytes: int) -> Array:
-        """Return a u8 buffer for the copies. It replaces the buffer that was returned before."""
-        buffer = local.buffer(nbytes)
-        if self._xp is not np:
-            self._pinned = pinned.Pinned(self._xp.cuda.runtime, buffer)
+    @property
+    def is_asynchronous(self) -> bool:
+        """Whether copies go on after `copying` has ended."""
+        return self._xp is not np
+
+    def pin(self, buffer: Array | None) -> None:
+        """Let a GPU copy directly into this buffer, instead of the buffer that was pinned before."""
+        if self._xp is not np and buffer is not self._buffer:
+            self._buffer = buffer
+            self._pinned = None if buffer is None else pinned.Pinned(self._xp.cuda.runtime, buffer)
             streams.run_cleanups()
-        return buffer
 
     @contextlib.contextmanager
     def copying(self) -> Iterator[Callable[[Array, Array], None]]:

@@ -1,0 +1,118 @@
+"""What a manifest says, as types. Its size grows with the nodes and the arrays, not with the ranks or the runs."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Any, Literal, NamedTuple
+
+from hpcai.checkpoint.boxes import ArrayPart
+from hpcai.checkpoint.shards import StoredRun, name_and_copy
+
+Kind = Literal["training", "model", "agent", "embeddings"]
+"""What a checkpoint holds. It decides which fields `meta` must have (see manifest.schema.json)."""
+
+
+class KindWords(NamedTuple):
+    """For messages: what a checkpoint of a kind holds, and how it is used."""
+
+    holds: str
+    use: str
+
+
+KINDS: dict[Kind, KindWords] = {
+    "training": KindWords("a run of hpcai.train or hpcai.fit", "use hpcai.load, or give another folder"),
+    "model": KindWords("parameters alone", "begin a run from it with --weights"),
+    "agent": KindWords("an agent of hpcai.rl", "use hpcai.rl.load, or give another folder"),
+    "embeddings": KindWords("tables of hpcai.Embeddings", "use Embeddings.restore, or give another folder"),
+}
+
+
+class FlatLayout(NamedTuple):
+    """The layout of a writer's flat arrays: their length in elements, and the parts of whole arrays in them."""
+
+    size: int
+    parts: tuple[ArrayPart, ...]
+
+
+class Span(NamedTuple):
+    """The sum of a shard's runs of one array in one layout.
+
+    start, stop: the elements between which the runs lie. Other shards may have elements there too.
+    elements, nbytes, zeros: of all these runs; zeros are the elements that bitmasks leave out.
+    copies: if each rank or node has a copy of its own, the numbers of those that the shard has.
+    """
+
+    array: str
+    layout: int
+    dtype: str
+    start: int
+    stop: int
+    elements: int
+    nbytes: int
+    zeros: int
+    copies: tuple[range, ...] = ()
+
+
+class Shard(NamedTuple):
+    """A file of a checkpoint. runs: only in formats 2 to 5, whose manifests list them; else the file's header has them."""
+
+    file: str
+    nbytes: int
+    header_bytes: int
+    header_checksum: str
+    spans: tuple[Span, ...]
+    runs: tuple[StoredRun, ...] = ()
+
+
+class Manifest(NamedTuple):
+    """The description of a checkpoint.
+
+    meta: JSON with all that is not an array. layouts: one for each position along the pipeline and tensor axes.
+    """
+
+    kind: Kind
+    step: int
+    meta: dict[str, Any]
+    layouts: Sequence[FlatLayout]
+    shards: Sequence[Shard] = ()
+
+
+def spans_of(runs: Iterable[StoredRun]) -> tuple[Span, ...]:
+    """Return the spans of a shard that has these runs."""
+    grouped: dict[tuple[str, int, str], list[StoredRun]] = {}
+    for run in runs:
+        name, _ = name_and_copy(run.array)
+        grouped.setdefault((name, run.layout, run.dtype), []).append(run)
+    return tuple(_span(*key, of_array) for key, of_array in grouped.items())
+
+
+def _span(array: str, layout: int, dtype: str, runs: list[StoredRun]) -> Span:
+    numbers = [name_and_copy(name)[1] for name in {run.array for run in runs}]
+    return Span(
+        array,
+        layout,
+        dtype,
+        start=min(run.start for run in runs),
+        stop=max(run.stop for run in runs),
+        elements=sum(run.stop - run.start for run in runs),
+        nbytes=sum(run.nbytes for run in runs),
+        zeros=sum(run.stop - run.start - run.nonzero for run in runs if run.nonzero is not None),
+        copies=_as_ranges(sorted(number for number in numbers if number is not None)),
+    )
+
+
+def _as_ranges(numbers: list[int]) -> tuple[range, ...]:
+    """Return ascending numbers as ranges. The ranks of a node are one range, whether they are placed in blocks or in turn.
+
+    >>> _as_ranges([1, 4, 7, 8])
+    (range(1, 8, 3), range(8, 9))
+    """
+    ranges: list[range] = []
+    for number in numbers:
+        if ranges and len(ranges[-1]) == 1:
+            ranges[-1] = range(ranges[-1].start, number + 1, number - ranges[-1].start)
+        elif ranges and number == ranges[-1][-1] + ranges[-1].step:
+            ranges[-1] = range(ranges[-1].start, number + 1, ranges[-1].step)
+        else:
+            ranges.append(range(number, number + 1))
+    return tuple(ranges)

@@ -1,0 +1,122 @@
+"""A shard's file in memory: where the runs of a node's ranks lie in it, and how it is written."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from hpcai.checkpoint import local, shards
+from hpcai.checkpoint.contents import Shard, spans_of
+from hpcai.checkpoint.shards import NO_CHECKSUM, ArrayRun, StoredRun, checksum, itemsize
+from hpcai.checkpoint.storage import Store
+from hpcai.core.xp import Array
+from hpcai.errors import CheckpointError
+
+RUN_BYTES = 1 << 20
+"""Runs are cut to this length, so that a reader of a few elements reads little else."""
+
+MAX_CUT_RUNS = 1 << 14
+"""A shard that would be cut into more runs than this has longer ones."""
+
+
+class Extent(NamedTuple):
+    """A run that a rank writes, without its values."""
+
+    array: str
+    layout: int
+    dtype: str
+    start: int
+    stop: int
+
+    @classmethod
+    def of(cls, run: ArrayRun, layout: int) -> Extent:
+        """Return the extent of a run of a flat array with this layout."""
+        return cls(run.array, layout, run.values.dtype.name, run.start, run.start + run.values.size)
+
+
+class ShardPlan(NamedTuple):
+    """The runs of a shard, at their positions but without checksums, and the bytes of its file."""
+
+    runs: list[StoredRun]
+    nbytes: int
+
+    def describe(self, file: str) -> Shard:
+        """Return the entry that the manifest will have, but for the checksum."""
+        return Shard(file, self.nbytes, self.runs[0].at, NO_CHECKSUM, spans_of(self.runs))
+
+
+def plan(extents: Sequence[Extent]) -> tuple[ShardPlan, list[int]]:
+    """Return the plan of a shard with these extents, which are not empty, and the byte at which each of them lies.
+
+    Extents that touch become one run. So a node of consecutive ranks has one run for each bucket, however many ranks it has.
+    Raises: CheckpointError if the header would be too long.
+    """
+    order = sorted(range(len(extents)), key=lambda i: _position(extents[i]))
+    offsets = [0] * len(extents)
+    joined: list[Extent] = []
+    nbytes = 0
+    for i in order:
+        extent = extents[i]
+        offsets[i] = nbytes
+        nbytes += (extent.stop - extent.start) * itemsize(extent.dtype)
+        if joined and joined[-1][:3] == extent[:3] and joined[-1].stop == extent.start:
+            joined[-1] = joined[-1]._replace(stop=extent.stop)
+        else:
+            joined.append(extent)
+    run_bytes = min(max(RUN_BYTES, nbytes // MAX_CUT_RUNS), shards.LONGEST_BYTES)
+    runs = [run for extent in joined for run in _cut(extent, run_bytes)]
+    begin = len(shards.header(runs))
+    if begin > shards.MAX_HEADER_BYTES:
+        raise CheckpointError(
+            f"a checkpoint's shard would have a header of {begin:,} bytes for {len(runs):,} runs; expected at most "
+            f"{shards.MAX_HEADER_BYTES:,}: place consecutive ranks on each node, or give a larger --bucket-bytes"
+        )
+    return ShardPlan(shards.placed(runs, begin), begin + nbytes), [begin + offset for offset in offsets]
+
+
+def _position(extent: Extent) -> tuple[int, int, str, int]:
+    """Return the key by which extents are ordered in a file. Long elements come first, which aligns all runs."""
+    return -itemsize(extent.dtype), extent.layout, extent.array, extent.start
+
+
+def _cut(extent: Extent, run_bytes: int) -> list[StoredRun]:
+    step = max(1, run_bytes // itemsize(extent.dtype))
+    bounds = [*range(extent.start, extent.stop, step), extent.stop]
+    return [
+        StoredRun(extent.array, start, stop, extent.dtype, 0, NO_CHECKSUM, layout=extent.layout)
+        for start, stop in itertools.pairwise(bounds)
+    ]
+
+
+class ShardImage(NamedTuple):
+    """A shard's file in memory. Ranks copy their arrays into it once, and its bytes go to the store unchanged."""
+
+    file: str
+    plan: ShardPlan
+    memory: Array
+
+    def write(self, store: Store, name: str) -> Shard:
+        """Write the file into the checkpoint `name`, and return its entry for the manifest. Raises: OSError."""
+        content = self.memory.data[: self.plan.nbytes]
+        runs = [run._replace(checksum=checksum(content[run.at : run.at + run.nbytes])) for run in self.plan.runs]
+        header = shards.header(runs)
+        content[: len(header)] = header
+        store.write(name, self.file, content)
+        return self.plan.describe(self.file)._replace(header_checksum=checksum(header))
+
+    def sparse(self) -> ShardImage:
+        """Return an image of the same runs in other memory, in which runs that are mostly 0 have a bitmask."""
+        runs, contents = [], []
+        for run in self.plan.runs:
+            dense = self.memory[run.at : run.at + run.nbytes]
+            content, nonzero = shards.packed(dense.view(run.dtype)) or (dense, None)
+            runs.append(run._replace(nonzero=nonzero))
+            contents.append(content)
+        begin = len(shards.header(runs))
+        nbytes = begin + sum(content.nbytes for content in contents)
+        memory = local.buffer(nbytes)
+        np.concatenate(contents, out=memory[begin:nbytes])
+        return ShardImage(self.file, ShardPlan(shards.placed(runs, begin), nbytes), memory)

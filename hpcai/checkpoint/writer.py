@@ -1,0 +1,202 @@
+"""The writer of all checkpoints. The ranks of a node copy their arrays into one shard in shared memory, the node's first rank
+writes that file, and rank 0 commits the checkpoint. Ranks that share no memory write a file each.
+
+`CheckpointWriter.save` does all this at once. The trainer calls the parts, so that threads write while steps go on.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+from hpcai.checkpoint import image, local, naming
+from hpcai.checkpoint import manifest as manifests
+from hpcai.checkpoint.contents import Manifest, Shard
+from hpcai.checkpoint.image import Extent, ShardImage
+from hpcai.checkpoint.retention import Retention, require_visible
+from hpcai.checkpoint.schema import SchemaError
+from hpcai.checkpoint.shards import ArrayRun
+from hpcai.comm import votes
+from hpcai.comm.communicator import Communicator
+from hpcai.core.text import counted, in_bytes, one_line
+from hpcai.core.xp import Array, copy_into
+from hpcai.errors import CheckpointError
+
+TRIAL = naming.name_of(10**15)
+"""The name of a checkpoint that is never completed. Nodes write a byte into it, to try the store."""
+
+
+class Outcome(NamedTuple):
+    """On rank 0: the shards that were written, and (rank, reason) for each rank that could not write."""
+
+    shards: list[Shard]
+    failed: list[tuple[int, str]]
+
+
+class CheckpointWriter:
+    """Writes the checkpoints of some ranks into one store. All methods are collective.
+
+    memory: this rank's view of its shard's file, which the next checkpoint uses again; None if the shard is empty.
+    image: on a rank that writes a file, that file. It holds no communicator, so a thread may write it.
+    """
+
+    def __init__(self, comm: Communicator, retention: Retention):
+        self.comm = comm
+        self.retention = retention
+        self.memory: Array | None = None
+        self.image: ShardImage | None = None
+        self._extents: list[Extent] | None = None
+        self._offsets: list[int] = []
+
+    def save(self, manifest: Manifest, runs: Sequence[ArrayRun], sparse: bool = False) -> str:
+        """Write a checkpoint of one layout, remove superseded ones, and return its path.
+
+        Args:   manifest: without shards; that of rank 0 counts.
+                runs: this rank's.
+                sparse: whether runs that are mostly 0 get a bitmask.
+        Raises: CheckpointError, on all ranks.
+        """
+        store, name = self.retention.store, naming.name_of(manifest.step)
+        self.prepare(runs)
+        self.copy(runs)
+        self.comm.barrier()
+        shard, failure = None, ""
+        if self.image is not None:
+            try:
+                shard = (self.image.sparse() if sparse else self.image).write(store, name)
+            except (OSError, MemoryError) as error:
+                failure = one_line(error)
+        outcome = self.gather(shard, failure)
+        self.comm.on_root(lambda: self.retention.commit_and_prune(manifest._replace(shards=outcome.shards), outcome.failed))
+        return store.path(name)
+
+    def prepare(self, runs: Sequence[ArrayRun], layout: int = 0) -> None:
+        """Plan the shards and allocate their memory, unless all ranks have the same runs as before.
+
+        layout: the index of this rank's flat layout. Raises: CheckpointError, on all ranks.
+        """
+        extents = [Extent.of(run, layout) for run in runs if run.values.size]
+        if votes.any_true(self.comm, extents != self._extents):
+            self.memory = self.image = self._extents = None
+            node = self.comm if len(self.comm.layout.nodes) == 1 else self.comm.split_by_node()
+            self.comm.on_all(lambda: self._allocate(node, extents))
+            self._extents = extents
+
+    def copy(self, runs: Sequence[ArrayRun], copy: Callable[[Array, Array], None] = copy_into) -> None:
+        """Copy the prepared runs' values into the shard by copy(into, values). Not collective.
+
+        The shard may be written once all ranks of the node have copied.
+        """
+        arrays = [run.values for run in runs if run.values.size]
+        for values, at in zip(arrays, self._offsets, strict=True):
+            assert self.memory is not None
+            copy(self.memory[at : at + values.nbytes].view(values.dtype), values)
+
+    def gather(self, shard: Shard | None, failure: str) -> Outcome:
+        """Bring each rank's written shard, or the reason of its failure, to rank 0. Other ranks get an empty outcome."""
+        reports = self.comm.gather_object((shard, failure) if shard or failure else None) or []
+        outcome = Outcome([], [])
+        for rank, report in enumerate(reports):
+            if report is not None and report[0] is not None:
+                outcome.shards.append(report[0])
+            elif report is not None:
+                outcome.failed.append((rank, report[1]))
+        return outcome
+
+    def require_possible(self, manifest: Manifest, count: int) -> None:
+        """Raise CheckpointError, on all ranks, unless the prepared checkpoint can be written and read again.
+
+        manifest: without shards; that of rank 0 counts. count: for how many checkpoints the store must have room.
+        """
+        store = self.retention.store
+        shards = self.gather(self.image and self.image.plan.describe(self.image.file), "").shards
+
+        def check() -> None:
+            try:
+                manifests.decode(manifests.encode(manifest._replace(shards=shards)), "")
+            except (SchemaError, CheckpointError) as error:
+                raise CheckpointError(f"this run could not save a checkpoint: {error}") from None
+            each = sum(shard.nbytes for shard in shards)
+            free = store.free_bytes()
+            if free is not None and free < count * each:
+                fewer = "lower --keep-checkpoints, " if count > 2 else ""
+                raise CheckpointError(
+                    f"expected room for {counted(count, 'checkpoint')} of {in_bytes(each)} in {store.path('').rstrip('/')}, "
+                    f"got {in_bytes(free)} free; make room, {fewer}or give another --checkpoint-dir"
+                )
+
+        self.comm.on_root(check)
+        if len(self.comm.layout.nodes) > 1:
+            self._try_store([shard._replace(nbytes=1) for shard in shards])
+
+    def _try_store(self, expected: Sequence[Shard]) -> None:
+        """Let each node write a file, which rank 0 must find. Raises: CheckpointError, on all ranks."""
+        store = self.retention.store
+
+        def write() -> None:
+            if self.image is not None:
+                store.write(TRIAL, self.image.file, memoryview(b"\n"))
+
+        try:
+            self.comm.on_all(write)
+            self.comm.on_root(lambda: require_visible(store, TRIAL, expected))
+        except (OSError, CheckpointError) as error:
+            if self.image is not None:  # the folder may be this node's own
+                store.discard(TRIAL)
+            raise CheckpointError(f"checkpoints cannot be written to {store.path('').rstrip('/')}: {one_line(error)}") from None
+        self.comm.on_root(lambda: store.discard(TRIAL))
+
+    def _allocate(self, node: Communicator, extents: list[Extent]) -> None:
+        """Make the shard of this node, or of this rank if there is no shared memory for it. Collective on the node."""
+        by_rank = node.gather_object(extents)
+        plans = []
+
+        def plan_for_node() -> tuple[int, list[list[int]]]:
+            """Return the bytes of the file, and the offsets of each rank's extents."""
+            assert by_rank is not None
+            if not any(by_rank):
+                return 0, []
+            plan, offsets = image.plan([extent for of_rank in by_rank for extent in of_rank])
+            plans.append(plan)
+            remaining = iter(offsets)
+            return plan.nbytes, [list(itertools.islice(remaining, len(of_rank))) for of_rank in by_rank]
+
+        nbytes, offsets = node.on_root(plan_for_node)
+        if not nbytes:
+            self._offsets = []
+            return
+        self.memory = _node_memory(node, nbytes)
+        if self.memory is None:
+            self._allocate_alone(extents)
+            return
+        self._offsets = offsets[node.rank]
+        if node.rank == 0:
+            layout = self.comm.layout
+            self.image = ShardImage(naming.shard(layout.node_of(self.comm.rank), len(layout.nodes)), plans[0], self.memory)
+
+    def _allocate_alone(self, extents: list[Extent]) -> None:
+        self._offsets = []
+        if extents:
+            plan, self._offsets = image.plan(extents)
+            self.memory = _private_memory(plan.nbytes)
+            self.image = ShardImage(naming.shard(self.comm.rank, self.comm.size), plan, self.memory)
+
+
+def _node_memory(node: Communicator, nbytes: int) -> Array | None:
+    """Return bytes that all ranks of a node address, from the start of a page; None on all of them if that is impossible."""
+    if node.size == 1:
+        return _private_memory(nbytes)
+    if not node.shares_memory:
+        return None
+    pages = -(-nbytes // (node.size * local.ALIGNED))
+    return node.transport.shared(pages * local.ALIGNED)
+
+
+def _private_memory(nbytes: int) -> Array:
+    try:
+        return local.buffer(nbytes)
+    except (OSError, MemoryError):
+        raise CheckpointError(
+            f"a checkpoint needs {in_bytes(nbytes)} for a copy of this rank's state, which is not free"
+        ) from None
