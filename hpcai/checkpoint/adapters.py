@@ -13,7 +13,8 @@ from typing import Any
 import numpy as np
 
 from hpcai.checkpoint import finding, format
-from hpcai.checkpoint.format import CheckpointReader, FlatLayout
+from hpcai.checkpoint.contents import FlatLayout
+from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.pretrained import hub
 from hpcai.core import arena
 from hpcai.core.xp import Array

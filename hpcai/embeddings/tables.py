@@ -166,7 +166,7 @@ class Embeddings:
 
     @_collective
     def save(self, run_dir: str | Path, info: Mapping[str, Any] | None = None, dense: Mapping[str, Array] | None = None) -> str:
-        """Write the checkpoint `run_dir/checkpoints/step-N`, where N is `steps`. Each rank writes its own rows.
+        """Write the checkpoint `run_dir/checkpoints/step-N`, where N is `steps`. Each node writes its own rows.
 
         The two newest checkpoints stay. Checkpoints that these tables do not continue move to a folder `previous-N`.
 

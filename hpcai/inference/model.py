@@ -16,7 +16,8 @@ import numpy as np
 
 from hpcai import ops
 from hpcai.checkpoint import adapters, boxes, finding, format, weights
-from hpcai.checkpoint.format import CheckpointReader, FlatLayout
+from hpcai.checkpoint.contents import FlatLayout
+from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.pretrained import config
 from hpcai.checkpoint.pretrained.reader import PretrainedReader
 from hpcai.comm import patience, threads

@@ -7,7 +7,8 @@ import numpy as np
 import pytest
 
 from hpcai.checkpoint import format, shards, weights
-from hpcai.checkpoint.shards import ShardBuffer, checksum
+from hpcai.checkpoint.image import ShardImage
+from hpcai.checkpoint.shards import checksum
 from hpcai.core.xp import bfloat16
 from hpcai.errors import CheckpointError
 from hpcai.train.checkpoints import resume
@@ -61,7 +62,7 @@ def both(tmp_path_factory):
     folder = tmp_path_factory.mktemp("both")
     train(2, options(folder, *FLAGS, "--steps", "3"))
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(ShardBuffer, "sparse", lambda image: image)
+        patch.setattr(ShardImage, "sparse", lambda image: image)
         train(2, options(folder, *FLAGS, "--steps", "3", run="dense"))
     return folder
 
@@ -98,11 +99,15 @@ def test_a_bitmask_of_other_elements_is_refused(both, tmp_path):
     folder = shutil.copytree(resume.newest(both / "run"), tmp_path / "step-000000003")
     fields = json.loads(text_of(folder) + "}")
     shard = fields["shards"][0]
-    file, run = folder / shard["file"], shard["runs"][0]
-    raw, end = bytearray(file.read_bytes()), shard["runs"][1][4]
-    raw[run[4] + 4 * run[6]] ^= 1
-    run[5] = checksum(bytes(raw[run[4] : end]))
-    file.write_bytes(raw)
+    file = folder / shard["file"]
+    raw = bytearray(file.read_bytes())
+    runs = shards.read_header(bytes(raw[: shard["header"][0]]))
+    run = next(run for run in runs if run.array == "params")
+    raw[run.at + 4 * run.nonzero] ^= 1
+    runs[runs.index(run)] = run._replace(checksum=checksum(raw[run.at : run.at + run.nbytes]))
+    header = shards.header(runs)
+    file.write_bytes(header + raw[len(header) :])
+    shard["header"][1] = checksum(header)
     (folder / "manifest.json").write_bytes(sealed(json.dumps(fields)[:-1]))
     with pytest.raises(
         CheckpointError, match=r"is corrupt: shard-.* has another number of elements than its bitmask, in params\[0:"

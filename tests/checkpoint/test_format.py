@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 
 import hpcai
-from hpcai.checkpoint import boxes, finding, format, naming, retention, shards, storage, weights
+from hpcai.checkpoint import boxes, finding, format, image, naming, retention, storage, weights, writer
 from hpcai.checkpoint.local import LocalStore
 from hpcai.comm import threads
 from hpcai.core import arena
@@ -35,8 +35,10 @@ SMALL = ["--hidden", "16", "--checkpoint-steps", "3", "--compress", "int8", "--c
 
 
 @pytest.fixture(autouse=True)
-def every_rank_writes(monkeypatch):
+def every_rank_writes(monkeypatch, clean_environment):
+    """Each rank is a node, and has a part of the replicated arrays in its shard."""
     monkeypatch.setattr(arrays, "SMALLEST_SHARD_BYTES", 1)
+    monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "1")
 
 
 def started(ranks, chosen, folder):
@@ -138,13 +140,14 @@ def test_shards_are_safetensors_that_divide_replicated_arrays(tmp_path):
 
 
 def test_long_arrays_are_cut_and_a_small_model_has_one_shard(tmp_path, monkeypatch):
-    monkeypatch.setattr(shards, "LONGEST_BYTES", 1000)
+    monkeypatch.setattr(image, "RUN_BYTES", 1000)
     monkeypatch.setattr(arrays, "SMALLEST_SHARD_BYTES", 1 << 20)
     flags = ["--hidden", "16", "--checkpoint-steps", "3"]
     train(3, options(tmp_path, *flags, "--steps", "3"))
-    manifest = json.loads((resume.newest(tmp_path / "run") / "manifest.json").read_text())
-    assert [shard["rank"] for shard in manifest["shards"]] == [0]
-    assert max(run[2] - run[1] for run in manifest["shards"][0]["runs"]) == 250
+    reader = finding.newest(str(tmp_path / "run"))
+    (shard,) = reader.shards
+    assert shard.file == "shard-00000-of-00003.safetensors"
+    assert max(run.stop - run.start for run in reader.runs(shard, "params", 0)) == 250
     train(2, options(tmp_path, *flags, "--steps", "6", "--resume", "auto"))
 
 
@@ -300,6 +303,9 @@ class Slow(LocalStore):
     lock, both, go = threading.Lock(), threading.Barrier(2), threading.Event()
 
     def write(self, name, file, content):
+        if name == writer.TRIAL:
+            super().write(name, file, content)
+            return
         with Slow.lock:
             Slow.now += 1
             Slow.most = max(Slow.most, Slow.now)
@@ -340,12 +346,12 @@ def test_at_most_one_is_under_way_and_steps_do_not_wait_for_it(tmp_path, monkeyp
     threads.run(2, program)
 
 
-def failing(monkeypatch, number, steps, rank=1):
-    """One rank's writes at these steps fail."""
+def failing(monkeypatch, number, steps):
+    """The writes of the last node at these steps fail."""
     real = LocalStore.write
 
     def write(self, name, file, content):
-        if int(name[5:]) in steps and f"shard-{rank:05d}" in file:
+        if int(name[5:]) in steps and file in (naming.shard(0, 1), naming.shard(1, 2)):
             (self.folder / f".writing-{name}").mkdir(parents=True, exist_ok=True)
             (self.folder / f".writing-{name}" / file).write_bytes(bytes(content[:10]))
             raise OSError(number, os.strerror(number), file)
@@ -382,7 +388,7 @@ def test_a_last_checkpoint_that_cannot_be_written_is_an_error_on_all_ranks(tmp_p
     assert sorted(path.name for path in (tmp_path / "run" / "checkpoints").iterdir()) == [".lock", "step-000000003"]
 
 
-def test_a_folder_that_nodes_do_not_share_is_reported(tmp_path, monkeypatch):
+def test_a_folder_that_nodes_do_not_share_is_refused_before_a_step(tmp_path, monkeypatch):
     real = resume.prepare
 
     def prepare(chosen, comm):
@@ -393,8 +399,10 @@ def test_a_folder_that_nodes_do_not_share_is_reported(tmp_path, monkeypatch):
         )
 
     monkeypatch.setattr(resume, "prepare", prepare)
-    with pytest.raises(CheckpointError, match=r"the shard that rank 1 wrote .* file system that all nodes share"):
+    with pytest.raises(CheckpointError, match=r"does not find shard-00001-of-00002.* file system that all nodes share"):
         train(2, options(tmp_path, "--hidden", "16", "--steps", "3"))
+    assert not (tmp_path / "run" / "metrics.jsonl").exists(), "no step was made"
+    assert [*tmp_path.glob("*here/.writing*")] == []
 
 
 @pytest.mark.skipif(os.geteuid() != 0 or not Path("/proc/mounts").exists(), reason="mounts a small file system: needs root")
@@ -405,7 +413,9 @@ def test_a_disk_that_fills_up_and_is_emptied_again(tmp_path, capsys):
         flags = [*SMALL[:-4], "--keep-checkpoints", "1", "--checkpoint-dir", str(disk / "here")]
         train(2, options(tmp_path, *flags, "--steps", "3"))
         (disk / "filler").write_bytes(b"x" * (os.statvfs(disk).f_bavail * os.statvfs(disk).f_frsize - 8192))
-        with pytest.raises(CheckpointError, match="No space left on device"):
+        with pytest.raises(
+            CheckpointError, match=r"expected room for 1 checkpoint of \d+.* kB in .*here, got .* free; make room, or"
+        ):
             train(2, options(tmp_path, *flags, "--steps", "6", "--resume", "auto"))
         assert sorted(path.name for path in (disk / "here").iterdir()) == [".lock", "step-000000003"]
         (disk / "filler").unlink()

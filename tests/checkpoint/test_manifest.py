@@ -10,6 +10,7 @@ import sys
 import time
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 from hpcai.checkpoint import consistency, format, manifest, schema
@@ -24,22 +25,37 @@ pytestmark = pytest.mark.usefixtures("clean_environment")
 NAME = "step-000000002"
 
 
+OF_RANKS = Path(__file__).with_name("rank_shards") / "mesh" / NAME
+"""The run of `mutations.good` on one node, as the last writer of format 2 stored it: with a shard for each rank."""
+
+
 @pytest.fixture(scope="module")
-def good(tmp_path_factory):
+def of_nodes(tmp_path_factory):
     """A checkpoint's folder, with all kinds of arrays."""
     return mutations.good(tmp_path_factory.mktemp("good"))
 
 
-@pytest.fixture(scope="module")
-def text(good):
+@pytest.fixture(params=["format 6", "format 2"])
+def good(request, of_nodes):
+    return of_nodes if request.param == "format 6" else OF_RANKS
+
+
+@pytest.fixture
+def any_text(good):
     return mutations.text_of(good)
+
+
+@pytest.fixture
+def text():
+    """Of format 2."""
+    return mutations.text_of(OF_RANKS)
 
 
 def said(raw, name=NAME):
     """Why a manifest is refused, in a short line and in time; nothing if it is not."""
     why, began = "", time.process_time()
     try:
-        manifest.read(raw, name)
+        manifest.decode(raw, name)
     except schema.SchemaError as refused:
         why = str(refused)
     assert time.process_time() - began < 1
@@ -53,7 +69,7 @@ def test_written_manifests_fit_the_published_schema(good):
     library.check_schema(manifest.schema_file())
     raw = (good / "manifest.json").read_bytes()
     library(manifest.schema_file()).validate(json.loads(raw))
-    assert manifest.read(raw, NAME) == json.loads(raw)
+    assert manifest.read(raw) == json.loads(raw)
     assert manifest.write({k: v for k, v in json.loads(raw).items() if k != "checksum"}) == raw
 
 
@@ -63,13 +79,14 @@ def test_the_published_schema_has_no_part_that_is_not_used():
         assert f'"#/$defs/{name}"' in text, name
 
 
-def test_violations_of_the_published_schema_are_refused(text):
+def test_violations_of_the_published_schema_are_refused(any_text):
     library, check = (
         pytest.importorskip("jsonschema").Draft202012Validator(manifest.schema_file()),
         schema.check(manifest.schema_file()),
     )
-    fields, refused = json.loads(text + "}"), 0
-    for shortened in (fields["layouts"], fields["layouts"][0][1], fields["shards"], fields["shards"][0]["runs"]):
+    fields, refused = json.loads(any_text + "}"), 0
+    first = fields["shards"][0]
+    for shortened in (fields["layouts"], fields["layouts"][0][1], fields["shards"], first.get("runs") or first["spans"]):
         del shortened[1:]  # the library is slow
     del fields["meta"]["provenance"]  # where any value fits
     for seed in range(120):
@@ -135,7 +152,8 @@ def kinds_of_fields(fields):
 
 
 @pytest.mark.parametrize("value", VALUES, ids=lambda value: value[:8])
-def test_every_field_with_an_invalid_value_is_refused_by_name(text, value):
+def test_every_field_with_an_invalid_value_is_refused_by_name(any_text, value):
+    text = any_text
     fields = json.loads(text + "}")
     tried = 0
     for path in kinds_of_fields(fields):
@@ -345,6 +363,71 @@ def test_inconsistent_fields_are_refused_by_name(text, case):
     assert said(edited(text, edit)).startswith(words)
 
 
+def span_of(array, *place_and_value):
+    """An edit of one field of the first shard's span of this array."""
+
+    def edit(fields):
+        put(*place_and_value)(next(span for span in fields["shards"][0]["spans"] if span[0] == array))
+
+    return edit
+
+
+def without(*path):
+    def edit(fields):
+        for key in path[:-1]:
+            fields = fields[key]
+        del fields[path[-1]]
+
+    return edit
+
+
+FALSE_OF_NODES = {
+    "no kind": (without("kind"), "kind is missing"),
+    "a kind that is none": (put("kind", "banana"), "kind is 'banana'; expected training or model or agent or embeddings"),
+    "an agent without its counters": (put("kind", "agent"), "meta.reinforcement is missing"),
+    "tables without their info": (put("kind", "embeddings"), "meta.embeddings is missing"),
+    "a model of several layouts": (put("kind", "model"), "layouts has 4; expected 1 in a checkpoint of the kind model"),
+    "a training without its progress": (without("meta", "progress"), "meta.progress is missing"),
+    "a training without its batch": (without("meta", "identity", "batch"), "meta.identity.batch is missing"),
+    "a shard less": (without("shards", 1), "shards have "),
+    "a shard twice": (twice_a_shard, "shards[3].file is 'shard-00000-of-00003.safetensors', which is also an earlier shard's"),
+    "a larger file": (put("shards", 0, "bytes", 1 << 40), "shards[0].bytes is 1099511627776; its runs end at"),
+    "a header past its limit": (
+        put("shards", 0, "header", 0, (1 << 26) + 1),
+        "shards[0].header[0] is 67108865; expected 67108864",
+    ),
+    "a layout that is none": (span_of("params", 1, 4), "shards[0].spans["),
+    "another dtype": (span_of("optimizer.mean", 2, "int32"), "shards have optimizer.mean as float32 and as int32"),
+    "elements beyond the layout": (span_of("params", 4, 1 << 40), "shards have params up to element 1099511627776, where"),
+    "more zeros than elements": (span_of("params", 7, 1 << 30), "shards[0].spans["),
+    "copies of the parameters": (span_of("params", 8, [[0, 2, 1]]), "shards[0].spans["),
+    "a residual of no rank": (span_of("memory", 8, []), "shards[0].spans["),
+    "a residual of a further rank": (span_of("memory", 8, [[0, 3, 1]]), "shards have 3 copies of memory of layout 0"),
+    "a residual of another rank": (
+        span_of("memory", 8, [[0, 3, 2]]),
+        "shards have 2 copies of memory of layout 0, numbered up to 2",
+    ),
+}
+
+
+@pytest.mark.parametrize("case", FALSE_OF_NODES)
+def test_inconsistent_kinds_and_spans_are_refused_by_name(of_nodes, case):
+    edit, words = FALSE_OF_NODES[case]
+    assert said(edited(mutations.text_of(of_nodes), edit)).startswith(words)
+
+
+def test_an_older_format_has_no_kind(text):
+    assert said(edited(text, put("kind", "training"))) == "has the field 'kind', which format 2 lacks"
+
+
+def test_a_shard_for_each_rank_and_one_for_each_node_hold_the_same_arrays(of_nodes):
+    older, newer = mutations.parameters(OF_RANKS), mutations.parameters(of_nodes)
+    assert older.keys() == newer.keys()
+    for name in ("params", "optimizer.mean", "memories"):
+        old, new = (np.concatenate([side[key].ravel() for key in older if key.startswith(name)]) for side in (older, newer))
+        assert np.linalg.norm(new - old) < 0.05 * np.linalg.norm(old), name  # another processor may prune other weights
+
+
 def test_bytes_that_are_no_manifest_are_refused(text):
     raw = sealed(text)
     assert said(raw) == ""
@@ -362,10 +445,10 @@ def test_bytes_that_are_no_manifest_are_refused(text):
         sealed(re.sub('"loss_sum": [^,]*', '"loss_sum": 1e400', text)): "meta.progress.loss_sum is inf; expected number",
         sealed(text + ', "step": 2'): "has the field 'step' twice",
         sealed(text + ', "more": 2'): "has the unknown field 'more'",
-        sealed(text.replace('"format": 2', '"format": 1')): "does not say format 2 but 1",
-        sealed(text.replace('"format": 2', '"format": 6')): "has format 6; this version reads formats up to 5",
-        text.replace('"format": 2', '"format": 6').encode(): "has format 6; this version reads formats up to 5",
-        sealed(text.replace('"format": 2', '"format": true')): "does not say format 2 but true",
+        sealed(text.replace('"format": 2', '"format": 1')): "does not say format 2 to 6 but 1",
+        sealed(text.replace('"format": 2', '"format": 7')): "has format 7; this version reads formats up to 6",
+        text.replace('"format": 2', '"format": 7').encode(): "has format 7; this version reads formats up to 6",
+        sealed(text.replace('"format": 2', '"format": true')): "does not say format 2 to 6 but true",
         sealed(text.replace('"format": 2', '"format": 2.0')): "format is 2.0; expected 2",
         sealed(
             text.replace('"compress"', '"deep": ' + "[" * 40 + "]" * 40 + ', "compress"')
@@ -388,17 +471,17 @@ def test_losses_that_are_not_finite_come_back_also_from_manifests_of_before(text
     )
     assert b"NaN" in before
     for raw in (now, before):
-        actual = Progress.of(manifest.read(raw, NAME)["meta"]["progress"]).history[0]
+        actual = Progress.of(manifest.decode(raw, NAME).meta["progress"]).history[0]
         assert actual["loss"] == math.inf
         assert math.isnan(actual["test_loss"])
         assert actual["step"] == 1
 
 
-def test_checkpoints_of_before_are_read(good, tmp_path):
+def test_checkpoints_of_before_are_read(tmp_path):
     """The first of this format did not say how a pipeline was cut nor how gradients travelled, and padded shards to other sizes."""
-    expected = mutations.parameters(good)
+    expected = mutations.parameters(OF_RANKS)
     folder = tmp_path / NAME
-    shutil.copytree(good, folder)
+    shutil.copytree(OF_RANKS, folder)
     fields = json.loads(mutations.text_of(folder) + "}")
     del fields["meta"]["cut"], fields["meta"]["compress"]
     for shard in fields["shards"]:
@@ -418,7 +501,9 @@ def test_checkpoints_of_before_are_read(good, tmp_path):
 def test_a_manifest_that_no_reader_would_take_is_not_written(text, monkeypatch):
     fields = json.loads(text + "}")
     monkeypatch.setattr(manifest, "MAX_VALUES", 100)
-    with pytest.raises(CheckpointError, match=r"manifest.json would have .* bytes for 8 shards, more than can be read again"):
+    with pytest.raises(
+        CheckpointError, match=r"manifest.json would have .* values for 8 shards; expected at most 16,777,216 and 100$"
+    ):
         manifest.write(fields)
     fields["meta"]["progress"]["loss_sum"] = math.nan
     with pytest.raises(CheckpointError, match="cannot be written"):
@@ -472,7 +557,7 @@ def test_reading_a_manifest_takes_a_few_milliseconds(good):
     took = []
     for _ in range(20):
         began = time.process_time()
-        manifest.read(raw, NAME)
+        manifest.decode(raw, NAME)
         took.append(time.process_time() - began)
     assert min(took) < 0.02
 
@@ -495,4 +580,4 @@ def test_levels_that_the_shards_lack_are_refused(text):
     fields = json.loads(text + "}")
     fields["meta"]["levels"] = [["extra.weight", [2, 3], "int8"]]
     with pytest.raises(schema.SchemaError, match=r"have 0 bytes of levels, where meta\.levels has 6"):
-        consistency.check(fields, NAME)
+        manifest.decode(sealed(json.dumps(fields)[:-1]), NAME)

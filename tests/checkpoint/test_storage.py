@@ -10,7 +10,10 @@ import pytest
 
 from hpcai.checkpoint import finding, format, naming, storage
 from hpcai.checkpoint.local import ALIGNED, LocalStore, buffer
-from hpcai.checkpoint.shards import ArrayRun, ShardBuffer
+from hpcai.checkpoint.retention import Retention
+from hpcai.checkpoint.shards import ArrayRun
+from hpcai.checkpoint.writer import CheckpointWriter
+from hpcai.comm import threads
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.registry import changes
 from hpcai.registry.folder import Registry
@@ -260,13 +263,17 @@ def test_every_byte_is_written_past_the_page_cache_or_through_it(tmp_path, size,
 
 
 @pytest.mark.parametrize("sizes", [{"f4": 1001, "f8": 9}, {"f4": 5000}, {"f8": 7, "i4": 2}])
-def test_a_shard_ends_with_a_page_so_that_none_of_it_goes_through_the_cache(sizes):
+def test_a_shard_ends_with_a_page_so_that_none_of_it_goes_through_the_cache(tmp_path, sizes):
     arrays = {name: np.arange(size, dtype=name) for name, size in sizes.items()}
-    image = ShardBuffer()
-    image.fill([ArrayRun(name, 0, array) for name, array in arrays.items()])
+    writer = CheckpointWriter(threads.alone(), Retention(LocalStore(tmp_path), 1))
+    runs = [ArrayRun(name, 0, array) for name, array in arrays.items()]
+    writer.prepare(runs)
+    writer.copy(runs)
+    writer.image.write(writer.retention.store, "step-1")
+    content = (tmp_path / ".writing-step-1" / SHARD).read_bytes()
     rest = -sum(array.nbytes for array in arrays.values()) % 8  # a safetensors header is padded to 8 bytes
-    assert len(image.content) % ALIGNED == (ALIGNED - rest) % ALIGNED
-    actual = safetensors.load(bytes(image.content))
+    assert len(content) % ALIGNED == (ALIGNED - rest) % ALIGNED
+    actual = safetensors.load(content)
     assert all(actual[f"{name}/0"].tobytes() == array.tobytes() for name, array in arrays.items())
 
 

@@ -178,14 +178,15 @@ def test_ranks_without_rows_save_and_restore(tmp_path):
     assert [threads.run(ranks, program)[0] for ranks in (3, 4)] == [[3, 6], [7, 14]]
 
 
-def test_damage_that_one_rank_sees_makes_all_take_the_older_checkpoint(tmp_path, capsys):
+def test_damage_that_one_rank_sees_makes_all_take_the_older_checkpoint(tmp_path, capsys, monkeypatch):
+    monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "1")
     threads.run(2, save_steps, tmp_path, 3, 6)
     for path, expected in zip(format.all_in(tmp_path / "checkpoints")[::-1], (3, None), strict=True):
         shard = path / "shard-00001-of-00002.safetensors"
         shard.write_bytes(shard.read_bytes()[:-1] + b"\x55")
         if expected:
             assert threads.run(3, restored_step, tmp_path) == [3] * 3
-            assert capsys.readouterr().err.count("trying an older checkpoint") == 1
+            assert capsys.readouterr().err.count("it is skipped") == 1
     with pytest.raises(CheckpointError, match="differs from its checksum"):
         threads.run(3, restored_step, tmp_path)
 
@@ -208,6 +209,7 @@ def test_a_full_disk_on_one_rank_is_an_error_on_all_and_keeps_the_last_checkpoin
             save_steps(comm, tmp_path, 2, 4)
 
     monkeypatch.setattr(LocalStore, "write", write)
+    monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "1")
     threads.run(3, program)
     assert restored_step(threads.alone(), tmp_path) == 2
 

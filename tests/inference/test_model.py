@@ -5,6 +5,7 @@ import json
 import numpy as np
 import pytest
 
+from hpcai.checkpoint import finding
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.inference.model import restore
 from hpcai.inference.scores import scores
@@ -76,9 +77,9 @@ def test_a_path_without_a_checkpoint_is_refused_by_name(tmp_path):
             restore(path)
         manifest.write_bytes(content)
     shard = next((tmp_path / "run").rglob("shard-*"))
-    runs = json.loads((shard.parent / "manifest.json").read_text())["shards"][0]["runs"]
+    reader = finding.newest(str(shard.parent))
     content = bytearray(shard.read_bytes())
-    content[next(run[4] for run in runs if run[0] == "params")] ^= 1
+    content[reader.runs(reader.shards[0], "params", 0)[0].at] ^= 1
     shard.write_bytes(content)
     with pytest.raises(CheckpointError, match="differs from its checksum"):
         restore(path)

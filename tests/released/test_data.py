@@ -6,7 +6,6 @@ import shutil
 import pytest
 
 import hpcai
-from hpcai.checkpoint import finding, manifest, schema
 from hpcai.comm import threads
 from hpcai.data import older
 from hpcai.errors import CheckpointError
@@ -66,9 +65,8 @@ def test_models_of_released_runs_predict_and_become_other_files(folder, capsys):
 
 
 @pytest.mark.slow
-def test_released_runs_continue_as_they_did_and_write_what_the_last_release_reads(folder):
+def test_released_runs_continue_as_they_did(folder):
     """Old names stay in summary.json and metrics.jsonl, for programs that read them."""
-    known = schema.check(json.loads((folder / "5da87d0/manifest.schema.json").read_text()))
     for commit, name in STORED:
         (ranks, options), run = runs.RUNS[commit][name], folder / commit / name
         more = f"--checkpoint-steps 0 --steps {runs.LATER} --resume auto --run-dir {run}"
@@ -81,8 +79,6 @@ def test_released_runs_continue_as_they_did_and_write_what_the_last_release_read
             assert before.keys() <= now.keys(), (commit, name)
             assert before.get(kept, {}).keys() <= now.get(kept, {}).keys(), (commit, name)
         assert ended["test_loss"] == pytest.approx(later, rel=1e-3), (commit, name)
-        if manifest.FORMAT == 2 and commit != "c37b5bfc":
-            known(finding.newest(str(run)).manifest)
 
 
 def test_a_released_registry_is_read_checked_and_goes_on(folder):

@@ -18,12 +18,12 @@ import numpy as np
 
 from hpcai.checkpoint import format, naming
 from hpcai.checkpoint.shards import checksum
-from hpcai.comm import threads
 from hpcai.core import arena
 from hpcai.errors import CheckpointError
 from hpcai.parallel import stages
 from hpcai.train.loop import fit
 from hpcai.train.options import parser
+from tests.nodes import on_nodes
 
 LARGEST_BYTES, LONGEST_S = 100 << 20, 1.0
 
@@ -67,7 +67,7 @@ VALUES = [
 
 
 def good(folder):
-    """A checkpoint of eight ranks on a mesh, with all kinds of arrays that there are; its folder."""
+    """A checkpoint of eight ranks on three nodes and a mesh, with all kinds of arrays that there are; its folder."""
     (folder / "text.txt").write_bytes(bytes(random.Random(0).choices(b"abcd efgh\n", k=3000)))
     flags = f"--data text:{folder}/text.txt --layers 2 --width 16 --heads 2 --context 8 --batch 8 --mesh dp=2,tp=2,pp=2 "
     flags += "--micro-batches 2 --compress powersgd:2 --compress-smallest 1 --steps 2 --model gpt --prune 0.9"
@@ -75,7 +75,7 @@ def good(folder):
     timed = stages._time  # whose seconds would cut the pipeline elsewhere, and so change what ranks write, from run to run
     stages._time = lambda *part, **how: (1.0, timed(*part, **how)[1])
     try:
-        threads.run(8, lambda comm: fit(options, comm))
+        on_nodes("aaaabbcc", lambda comm: fit(options, comm))
     finally:
         stages._time = timed
     return folder / "run" / "checkpoints" / naming.name_of(2)
@@ -174,7 +174,7 @@ def damaged(rng, folder):
         "three million lists": sealed(text + ', "more": [' + "[]," * 3_000_000 + "0]"),
         "a million objects": sealed(text + ', "more": [' + '{"a":1},' * 900_000 + "0]"),
         "an array": sealed("[" + "1," * 10 + "1"),
-        "format 6": sealed(text.replace('"format": 2', '"format": 6')),
+        "format 7": sealed('{"format": 7,' + text.partition(",")[2]),
         "NaN in a loss": sealed(text.replace('"loss_sum": ', '"loss_sum": NaN, "x": ')),
     }
     name = rng.choice(list(ways))
@@ -248,6 +248,8 @@ def lying(rng, folder):
         "a list within lists": raw[:8] + b"[" * (end - 8),
         "names twice": raw[:end].replace(b"optimizer.mean/", b"optimizer.same/", 1).replace(b"params/0", b"params/1", 1),
         "a size of NaN": raw[:end].replace(b'"shape":[', b'"shape":NaN', 1),
+        "a run of another array": raw[:end].replace(b"optimizer.mean", b"optimizer.same"),
+        "a run that is none": raw[:end].replace(b" float32 ", b" float33 ", 1),
         "zeros": bytes(end),
     }
     name = rng.choice(list(ways))

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 import hpcai
-from hpcai.checkpoint import finding, weights
+from hpcai.checkpoint import weights
 from hpcai.data import chat
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.export.__main__ import main as export
@@ -256,12 +256,6 @@ def test_commands_take_a_lora_run_or_say_why_not(tmp_path, base, capsys):
         copying.copy("name", run, tmp_path / "version", {}, "")
     with pytest.raises(UsageError, match="only training reads conversations"):
         rows.open_data(base["data"], restore(run), rows.RowSelection())
-
-
-def test_versions_that_know_no_adapters_and_no_llama_are_told_to_update(tmp_path, base):
-    fit(tmp_path, base | {"steps": 1, "lora_rank": 1})
-    assert finding.newest(str(tmp_path)).manifest["format"] == 3
-    assert finding.newest(base["weights"]).manifest["format"] == {"gpt": 2, "llama": 3}[base["model"]]
 
 
 def test_a_resumed_run_whose_weights_are_gone_takes_its_shape_from_its_checkpoint(tmp_path):

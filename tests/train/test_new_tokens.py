@@ -97,7 +97,6 @@ def test_only_untrained_rows_in_the_data_change(alone):
     for name, before in weights.read(options["weights"]).arrays.items():
         if name in adapters.TOKEN_MATRICES:
             assert np.flatnonzero((run.parameters[name] != before).any(1)).tolist() == [TURN, STOP]
-    assert finding.newest(run.checkpoint).manifest["format"] == 5
 
 
 @pytest.mark.parametrize(
@@ -137,7 +136,6 @@ def test_a_text_trains_the_rows_of_its_tokens_with_the_given_tokenizer(tmp_path)
     (tmp_path / "text.txt").write_text("one<known>two" * 100)
     plain = finding.newest(fit(tmp_path / "plain", options).checkpoint)
     assert "lora_tokens" not in plain.meta["identity"]
-    assert plain.manifest["format"] == 3
 
 
 def test_padding_is_no_occurrence_and_streamed_data_may_have_any_token(tmp_path):

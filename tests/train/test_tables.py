@@ -7,7 +7,6 @@ import numpy as np
 import pytest
 
 import hpcai
-from hpcai.checkpoint import finding
 from hpcai.comm import threads
 from hpcai.data.table.apply import Table
 from hpcai.errors import DataError, UsageError
@@ -200,7 +199,7 @@ def test_the_server_and_onnx_read_cells_as_a_file_does(homes):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["dates", "targets", "arrays"])
-def test_new_encodings_are_exported_and_have_a_higher_format(homes, kind):
+def test_new_encodings_are_exported(homes, kind):
     pytest.importorskip("onnxruntime")
     from hpcai.export.__main__ import main as export
 
@@ -208,9 +207,6 @@ def test_new_encodings_are_exported_and_have_a_higher_format(homes, kind):
     data = {"dates": (homes, "price"), "targets": (homes[["zip", "new", "price"]], ["price", "zip"]), "arrays": (x, x[:, 1] > 50)}
     fit(data[kind], **(READING if kind == "dates" else {}))
     assert export(["run", "--to", "onnx", "--output", "m.onnx"]) == 0  # which compares the file's outputs with hpcai's
-    assert finding.newest("run").manifest["format"] == 3
-    fit((homes[["zip", "city", "price"]], "price"))
-    assert finding.newest("run").manifest["format"] == 2
 
 
 READERS = {".csv": "read_csv", ".parquet": "read_parquet", ".feather": "read_feather"}

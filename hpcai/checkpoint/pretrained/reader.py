@@ -11,8 +11,8 @@ import numpy as np
 
 from hpcai.checkpoint import boxes, format
 from hpcai.checkpoint.boxes import ArrayPart
-from hpcai.checkpoint.contents import Manifest
-from hpcai.checkpoint.format import CheckpointReader, FlatLayout
+from hpcai.checkpoint.contents import FlatLayout, Manifest
+from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.local import LocalStore
 from hpcai.checkpoint.pretrained import gpt2, hub, llama, safetensors
 from hpcai.checkpoint.pretrained.config import ModelConfig, TensorRows, Translation, eos_tokens, read_object

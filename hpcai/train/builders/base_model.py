@@ -11,7 +11,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.checkpoint import adapters, boxes
-from hpcai.checkpoint.format import CheckpointReader, FlatLayout
+from hpcai.checkpoint.contents import FlatLayout
+from hpcai.checkpoint.format import CheckpointReader
 from hpcai.comm import votes
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch.launcher import launch

@@ -226,7 +226,7 @@ def save(options: Options, replica: Replica, progress: Progress, saver: Saver) -
 
 
 def require_savable(options: Options, replica: Replica, progress: Progress, saver: Saver, saves: int) -> None:
-    """Raise CheckpointError, on all ranks, if the run could not write its checkpoints. saves: how many it will write. Collective."""
+    """Raise CheckpointError, on all ranks, if the run could not write its checkpoints, `saves` in all. Collective."""
     at_once = options.keep_checkpoints + 1 + (options.keep_best is not None)  # an old one goes when the new one is complete
     missing = saver.comm.on_root(lambda: at_once - len(saver.store.names()))
     count = 0 if options.prune else min(saves, max(1, missing))  # pruning shrinks checkpoints by an unknown amount

@@ -1,8 +1,8 @@
 """Asynchronous checkpoints: each rank copies its arrays, a thread on each node writes the node's shard, and training continues.
 
 The votes of a step tell all ranks when every shard is written. Rank 0 then gathers the shards' entries for the manifest, and its
-thread commits the checkpoint. At most one checkpoint is in progress. The threads make no collective calls and hold neither replica
-nor communicator, so that both are freed after a failure.
+thread commits the checkpoint. At most one checkpoint is in progress. The threads make no collective calls and hold neither
+replica nor communicator, so that both are freed after a failure.
 """
 
 from __future__ import annotations

@@ -38,7 +38,7 @@ def opened(folder):
 def own(folder, name):
     """Return the replicas' own arrays of this name."""
     checkpoint = opened(folder)
-    return [checkpoint.whole(key, 0) for key in sorted(checkpoint.dtypes) if key.rpartition(".")[0] == f"replica.{name}"]
+    return [checkpoint.whole(f"replica.{name}.{rank}", 0) for rank in range(checkpoint.copies(f"replica.{name}", 0))]
 
 
 @pytest.mark.parametrize("strategy", KINDS)

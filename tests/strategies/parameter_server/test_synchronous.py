@@ -80,7 +80,7 @@ def test_a_resumed_run_equals_the_undisturbed_run_bitwise(tmp_path, compress):
     train(4, options(tmp_path, *flags, "--steps", "30", "--resume", "auto", run="cut"))
     resumed, expected = opened(tmp_path / "cut"), opened(tmp_path / "whole")
     assert resumed.dtypes == expected.dtypes
-    assert ("memory.1" in expected.dtypes) == (compress in CODECS[:3])
+    assert (expected.copies("memory", 0) > 1) == (compress in CODECS[:3])
     for name in expected.dtypes:
         assert resumed.whole(name, 0).tobytes() == expected.whole(name, 0).tobytes(), name
 

@@ -149,7 +149,7 @@ def test_a_broken_checkpoint_is_not_counted_as_one_that_is_kept(tmp_path):
 def test_a_broken_newest_one_is_set_aside(tmp_path):
     flags = [*SMALL, "--keep-checkpoints", "2"]
     train(2, options(tmp_path, *flags, "--steps", "6"))
-    flipped(tmp_path / "run" / "checkpoints" / naming.name_of(6) / "shard-00000-of-00002.safetensors", 3000)
+    flipped(tmp_path / "run" / "checkpoints" / naming.name_of(6) / "shard-00000-of-00001.safetensors", -100)
     train(2, options(tmp_path, *flags, "--steps", "5", "--resume", "auto"))
     assert checkpoint_names(tmp_path) == steps(3, 5)
     assert (tmp_path / "run" / "checkpoints" / "previous-1" / naming.name_of(6)).exists()

@@ -2,11 +2,12 @@
 
 import json
 import shutil
+from pathlib import Path
 
 import numpy as np
 import pytest
 
-from hpcai.checkpoint import consistency, finding, format, naming, storage
+from hpcai.checkpoint import finding, format, naming, rank_shards, storage
 from hpcai.checkpoint.schema import SchemaError
 from hpcai.comm.layout import NodeLayout
 from hpcai.reduce import by_node
@@ -77,7 +78,7 @@ def test_a_resumed_run_equals_the_undisturbed_run_bitwise(tmp_path, hosts, choic
     train(hosts, options(tmp_path, *flags, "--steps", "4", run="cut"))
     train(hosts, options(tmp_path, *flags, "--steps", "8", "--resume", "auto", run="cut"))
     whole, cut = final(tmp_path, "whole"), final(tmp_path, "cut")
-    assert finding.newest(str(tmp_path / "cut")).manifest["format"] == 4
+    assert "residual" in finding.newest(str(tmp_path / "cut")).dtypes
     assert whole["memories"].any()
     for name, array in whole.items():
         assert array.tobytes() == cut[name].tobytes(), name
@@ -87,11 +88,8 @@ def test_a_checkpoint_has_one_residual_for_each_node_and_the_summary_counts_a_no
     summary = train("aaabb", options(tmp_path, *FLAGS, "--compress", "int8", "--steps", "2"))
     checkpoint = finding.newest(str(tmp_path / "run"))
     n = checkpoint.layouts[0].size
-    assert set(checkpoint.dtypes) - {name for name in checkpoint.dtypes if "optimizer" in name} == {
-        "params",
-        "residual.0",
-        "residual.1",
-    }
+    assert {name for name in checkpoint.dtypes if "optimizer" not in name} == {"params", "residual"}
+    assert checkpoint.copies("residual", 0) == 2
     assert [checkpoint.whole(f"residual.{node}", 0).size for node in (0, 1)] == [n, n]
     report = summary["compression"]
     assert (report["sender"], report["plain_bytes"]) == ("node", 4 * n)
@@ -100,20 +98,32 @@ def test_a_checkpoint_has_one_residual_for_each_node_and_the_summary_counts_a_no
     assert f"a node sends {report['sent_bytes']:,.0f} bytes a step" in capsys.readouterr().out
 
 
-def test_a_manifest_that_lacks_a_node_s_residual_or_a_part_of_it_is_refused(tmp_path):
-    train("aabb", options(tmp_path, *FLAGS, "--compress", "int8", "--steps", "1"))
-    checkpoint = finding.newest(str(tmp_path / "run"))
-    renumbered = json.loads(json.dumps(checkpoint.manifest).replace("residual.1", "residual.2"))
-    with pytest.raises(SchemaError, match=r"residual\.2 of layout 0, which has residuals of 2 nodes"):
-        consistency.check(renumbered, checkpoint.name)
+OF_RANKS = Path(__file__).parents[2] / "checkpoint" / "rank_shards" / "nodes" / "step-000000002"
+"""Format 4: six ranks on three nodes, with the options FLAGS_OF_RANKS."""
+
+FLAGS_OF_RANKS = "--model softmax --optimizer sgd --compress int4 --compress-smallest 1 --steps 2"
+
+
+def test_a_manifest_of_format_4_that_lacks_a_node_s_residual_or_a_part_of_it_is_refused():
+    fields = json.loads((OF_RANKS / "manifest.json").read_text())
+    renumbered = json.loads(json.dumps(fields).replace("residual.2", "residual.3"))
+    with pytest.raises(SchemaError, match=r"residual\.3 of layout 0, which has residuals of 3 nodes"):
+        rank_shards.check(renumbered)
+    run = next(run for run in fields["shards"][-1]["runs"] if run[0] == "residual.2")
+    run[1:3] = [run[1] + 8, run[2] + 8]
     with pytest.raises(SchemaError, match="different elements on different nodes"):
-        consistency.check(checkpoint.manifest | {"shards": checkpoint.manifest["shards"][:-1]}, checkpoint.name)
+        rank_shards.check(fields)
 
 
-@pytest.mark.parametrize("hosts", ["aaa", "abc"])
-def test_one_level_keeps_the_released_format(tmp_path, hosts):
-    train(hosts, options(tmp_path, *FLAGS, "--compress", "int8", "--steps", "1"))
-    assert finding.newest(str(tmp_path / "run")).manifest["format"] == 2
+@pytest.mark.parametrize("hosts", ["aabbcc", "abab", "aaa"])
+def test_a_checkpoint_of_format_4_keeps_its_residuals(tmp_path, hosts):
+    chosen = parser.parse([*FLAGS_OF_RANKS.split(), "--resume", str(OF_RANKS), "--run-dir", str(tmp_path / "run")])
+    before = format.read(OF_RANKS)[1].arrays
+    after = saved_again(hosts, chosen, 2, tmp_path / "again")
+    assert total(before).any()
+    np.testing.assert_allclose(total(after), total(before), atol=1e-8)
+    for name in before if hosts == "aabbcc" else ["params"]:
+        np.testing.assert_array_equal(after[name], before[name])
 
 
 @pytest.mark.slow

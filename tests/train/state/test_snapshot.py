@@ -7,7 +7,7 @@ import threading
 import numpy as np
 import pytest
 
-from hpcai.checkpoint import format, naming, storage
+from hpcai.checkpoint import format, local, naming, storage
 from hpcai.comm import threads
 from hpcai.train.checkpoints import resume
 from hpcai.train.checkpoints.saving import Saver
@@ -74,7 +74,9 @@ def test_memory_that_cannot_be_pinned_works_too(xp, monkeypatch, fault):
         snapshot, x = Snapshot(xp, comm.transport), xp.arange(1000)
         for turn in range(2):
             x += 1
-            memory = snapshot.allocate(x.nbytes)[: x.nbytes].view(x.dtype)
+            buffer = local.buffer(x.nbytes)
+            snapshot.pin(buffer)
+            memory = buffer[: x.nbytes].view(x.dtype)
             with snapshot.copying() as copy:
                 copy(memory, x)
             copied = snapshot.waiter()
