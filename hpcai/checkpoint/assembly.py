@@ -48,7 +48,7 @@ class Destination(NamedTuple):
     weight: float = 1.0
 
 
-class Term(NamedTuple):
+class Summand(NamedTuple):
     """A share, of which these sorted slices go into a sum."""
 
     share: Array
@@ -130,7 +130,7 @@ def assemble(comm: Communicator, share: Array, destinations: Sequence[Destinatio
             into[...] = to_library(values[part], namespace(into))
 
 
-def add_sum(comm: Communicator, size: int, terms: Sequence[Term], destinations: Sequence[Destination]) -> None:
+def add_sum(comm: Communicator, size: int, terms: Sequence[Summand], destinations: Sequence[Destination]) -> None:
     """Add the sum of all ranks' terms, flat arrays of this size, to the destinations, times their weights. Collective."""
     if not votes.any_true(comm, any(share[part].any() for share, slices in terms for part in slices)):
         return

@@ -14,7 +14,7 @@ from typing import Any
 
 from hpcai.checkpoint import naming
 from hpcai.checkpoint.boxes import Box
-from hpcai.checkpoint.contents import Manifest, Shard, Span
+from hpcai.checkpoint.contents import ArraySpan, Manifest, Shard
 from hpcai.checkpoint.schema import SchemaError, describe_json
 from hpcai.checkpoint.shards import itemsize
 from hpcai.core.arena import ALIGN
@@ -60,7 +60,7 @@ def check(fields: dict[str, Any], name: str) -> None:
 
 def check_shards(manifest: Manifest) -> None:
     """Check that the shards together hold whole arrays of the manifest's layouts. Raises: SchemaError."""
-    spans: dict[tuple[int, str], list[Span]] = {}
+    spans: dict[tuple[int, str], list[ArraySpan]] = {}
     dtypes: dict[str, str] = {}
     seen = set[str]()
     for i, shard in enumerate(manifest.shards):
@@ -210,7 +210,7 @@ def _shard(field: str, shard: Shard, layouts: int) -> None:
         raise SchemaError(f"is {shard.nbytes}; its runs end at {end}", f"{field}.bytes")
 
 
-def _copies(spans: Sequence[Span], ranks: int) -> int:
+def _copies(spans: Sequence[ArraySpan], ranks: int) -> int:
     """Return the number of copies of one array of one layout: one, or one for each node, or for each rank that computes."""
     numbers = [copies for span in spans for copies in span.copies]
     if not numbers:
@@ -225,7 +225,7 @@ def _copies(spans: Sequence[Span], ranks: int) -> int:
     return count
 
 
-def _elements(spans: Sequence[Span], copies: int, size: int) -> None:
+def _elements(spans: Sequence[ArraySpan], copies: int, size: int) -> None:
     """Check that all copies of one array have equally many elements, and all of a layout of this size unless it is partial."""
     array, layout = spans[0].array, spans[0].layout
     elements = sum(span.elements for span in spans)

@@ -34,7 +34,7 @@ class FlatLayout(NamedTuple):
     parts: tuple[ArrayPart, ...]
 
 
-class Span(NamedTuple):
+class ArraySpan(NamedTuple):
     """The sum of a shard's runs of one array in one layout.
 
     start, stop: the elements between which the runs lie. Other shards may have elements there too.
@@ -60,7 +60,7 @@ class Shard(NamedTuple):
     nbytes: int
     header_bytes: int
     header_checksum: str
-    spans: tuple[Span, ...]
+    spans: tuple[ArraySpan, ...]
     runs: tuple[StoredRun, ...] = ()
 
 
@@ -77,7 +77,7 @@ class Manifest(NamedTuple):
     shards: Sequence[Shard] = ()
 
 
-def spans_of(runs: Iterable[StoredRun]) -> tuple[Span, ...]:
+def spans_of(runs: Iterable[StoredRun]) -> tuple[ArraySpan, ...]:
     """Return the spans of a shard that has these runs."""
     grouped: dict[tuple[str, int, str], list[StoredRun]] = {}
     for run in runs:
@@ -86,9 +86,9 @@ def spans_of(runs: Iterable[StoredRun]) -> tuple[Span, ...]:
     return tuple(_span(*key, of_array) for key, of_array in grouped.items())
 
 
-def _span(array: str, layout: int, dtype: str, runs: list[StoredRun]) -> Span:
+def _span(array: str, layout: int, dtype: str, runs: list[StoredRun]) -> ArraySpan:
     numbers = [name_and_copy(name)[1] for name in {run.array for run in runs}]
-    return Span(
+    return ArraySpan(
         array,
         layout,
         dtype,

@@ -17,7 +17,7 @@ import numpy as np
 from hpcai.checkpoint import boxes, consistency, rank_shards, shards, storage
 from hpcai.checkpoint import manifest as manifests
 from hpcai.checkpoint.boxes import ArrayPart
-from hpcai.checkpoint.contents import KINDS, FlatLayout, Kind, Manifest, Shard, Span, spans_of
+from hpcai.checkpoint.contents import KINDS, ArraySpan, FlatLayout, Kind, Manifest, Shard, spans_of
 from hpcai.checkpoint.local import LocalStore
 from hpcai.checkpoint.naming import MANIFEST
 from hpcai.checkpoint.schema import SchemaError
@@ -57,7 +57,7 @@ class CheckpointReader:
         self.name = name
         self.kind, self.step, self.meta, self.layouts, self.shards = manifest
         self.dtypes: dict[str, np.dtype] = {}
-        self._spans: dict[tuple[int, str], list[tuple[Shard, Span]]] = {}
+        self._spans: dict[tuple[int, str], list[tuple[Shard, ArraySpan]]] = {}
         for shard in self.shards:
             for span in shard.spans:
                 self.dtypes[span.array] = np.dtype(span.dtype)
@@ -92,7 +92,7 @@ class CheckpointReader:
                 f"expected a checkpoint of {KINDS[kinds[0]].holds}, got {found.holds} in {self.path}; {found.use}"
             )
 
-    def spans(self, array: str, layout: int) -> list[tuple[Shard, Span]]:
+    def spans(self, array: str, layout: int) -> list[tuple[Shard, ArraySpan]]:
         """Return the shards that have a part of an array, or of one copy of it, each with its span of that array."""
         name, copy = name_and_copy(array)
         found = self._spans.get((layout, name), [])

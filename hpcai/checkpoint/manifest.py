@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from hpcai.checkpoint import boxes, consistency, rank_shards, schema
-from hpcai.checkpoint.contents import FlatLayout, Manifest, Shard, Span
+from hpcai.checkpoint.contents import ArraySpan, FlatLayout, Manifest, Shard
 from hpcai.checkpoint.naming import MANIFEST
 from hpcai.checkpoint.schema import SchemaError
 from hpcai.checkpoint.shards import checksum
@@ -73,7 +73,7 @@ def _entry(shard: Shard) -> dict[str, Any]:
 
 
 def _shard(entry: dict[str, Any]) -> Shard:
-    spans = [Span(*fields)._replace(copies=tuple(range(*bounds) for bounds in copies)) for *fields, copies in entry["spans"]]
+    spans = [ArraySpan(*fields)._replace(copies=tuple(range(*bounds) for bounds in copies)) for *fields, copies in entry["spans"]]
     header_bytes, header_checksum = entry["header"]
     return Shard(entry["file"], entry["bytes"], header_bytes, header_checksum, tuple(spans))
 

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from hpcai.checkpoint import assembly, format, image, manifest, naming
-from hpcai.checkpoint.contents import Manifest, Shard, Span
+from hpcai.checkpoint.contents import ArraySpan, Manifest, Shard
 from hpcai.checkpoint.image import Extent
 from hpcai.checkpoint.shards import NO_CHECKSUM, StoredRun
 from hpcai.comm import threads
@@ -56,7 +56,7 @@ def shards_of(ranks, per_node, buckets, header_bytes):
         first, after = first[first < after], after[first < after]
         elements = int((after - first).sum())
         spans = tuple(
-            Span(array, 0, "float32", int(first.min()), int(after.max()), elements, 4 * elements, 0) for array in ARRAYS
+            ArraySpan(array, 0, "float32", int(first.min()), int(after.max()), elements, 4 * elements, 0) for array in ARRAYS
         )
         shards.append(
             Shard(naming.shard(node, ranks // per_node), header_bytes + 12 * elements, header_bytes, NO_CHECKSUM, spans)

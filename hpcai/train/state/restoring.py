@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.checkpoint import adapters, assembly, boxes, consistency
-from hpcai.checkpoint.assembly import ALONE, Destination, Readers, Term
+from hpcai.checkpoint.assembly import ALONE, Destination, Readers, Summand
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.pretrained.reader import PretrainedReader
 from hpcai.comm import votes
@@ -112,7 +112,7 @@ class _StateReader:
         if not copies:
             return [partial(assembly.assemble, self.dp, share, _destinations(entries))]
         means = _destinations(entries, 1 / copies)
-        return [partial(_zero, means), self._adding([Term(share, self.everything)], means)]
+        return [partial(_zero, means), self._adding([Summand(share, self.everything)], means)]
 
     def _globals(self, entries: Sequence[PersistentArray]) -> Filling:
         """Read, on the first rank, the arrays that are in no layout. They fit only the layout that wrote them."""
@@ -145,22 +145,22 @@ class _StateReader:
         of_node = _destinations(_placed(entries, "per_node"), holders / nodes / learners)
         rank_slices = boxes.merged(slice(start, start + array.size) for start, array, _ in of_rank)
         fillings: list[Filling] = [partial(_zero, _destinations(entries))]
-        pool: list[Term] = []
+        pool: list[Summand] = []
 
         if self._copies("memory") not in (0, holders):
-            pool.append(Term(self._share("memory", _readers(dp)), self.everything))
+            pool.append(Summand(self._share("memory", _readers(dp)), self.everything))
         elif dp.rank < self._copies("memory"):
             own = self._share(f"memory.{dp.rank}", ALONE)
             fillings.append(partial(_put, own, of_rank))
-            pool.append(Term(own, _outside(rank_slices, own.size)))
+            pool.append(Summand(own, _outside(rank_slices, own.size)))
 
         if node is not None and self._copies("residual") == nodes:
             share = self._share(f"residual.{dp.layout.node_of(dp.rank)}", _readers(node))
             fillings.append(partial(assembly.assemble, node, share, of_node))
             fillings.append(partial(_scale, of_node, holders / learners))
-            pool.append(Term(share, rank_slices))
+            pool.append(Summand(share, rank_slices))
         elif self._copies("residual"):
-            pool.append(Term(self._share("residual", _readers(dp)), self.everything))
+            pool.append(Summand(self._share("residual", _readers(dp)), self.everything))
 
         fillings.append(self._adding(pool, [*of_rank, *of_node]))
         if "owed" in self.source.dtypes:
@@ -178,11 +178,11 @@ class _StateReader:
 
         def add_to_others() -> None:
             if votes.any_true(self.dp, others):
-                assembly.add_sum(self.dp, share.size, [Term(share, self.everything)], others)
+                assembly.add_sum(self.dp, share.size, [Summand(share, self.everything)], others)
 
         return [partial(assembly.assemble, self.dp, share, owners), add_to_others]
 
-    def _adding(self, terms: Sequence[Term], destinations: Sequence[Destination]) -> Filling:
+    def _adding(self, terms: Sequence[Summand], destinations: Sequence[Destination]) -> Filling:
         return partial(assembly.add_sum, self.dp, self.layout.size, terms, destinations)
 
     def _share(self, name: str, readers: Readers) -> Array:
