@@ -77,9 +77,7 @@ def _calibrated(model: Restored, matrices: dict[str, Layer], method: str, settin
     context = model.encoding["context"]
     for x, target in samples(model, setting, max(1, BYTES // context) if context else SAMPLES):
         hooked.predictor.forward([(x, target)])
-    gathered = setting.comm.allgather_object([*histograms.values()])
-    counts = (np.sum(per_rank, axis=0) for per_rank in zip(*gathered, strict=True))
-    return {name: _rounding(name, histogram, method) for name, histogram in zip(histograms, counts, strict=True)}
+    return {name: _rounding(name, setting.comm.allreduce(counts), method) for name, counts in histograms.items()}
 
 
 def _rounding(name: str, counts: Array, method: str) -> Array:
