@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import math
-import pickle
 import zlib
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -12,11 +11,11 @@ from typing import Any
 import numpy as np
 
 from hpcai.comm.launch import identity
+from hpcai.comm.pickles import picklable_error, pickled, unpickled  # noqa: F401 (released.txt promises them here)
 from hpcai.comm.protocols import Transport, is_encrypted
 from hpcai.core.environment import ALGORITHMS
 from hpcai.core.text import counted
 from hpcai.core.xp import FOLD_CODES, Array, bfloat16, namespace
-from hpcai.errors import HpcaiError, UsageError
 from hpcai.ops import native
 
 NATIVE_KINDS = ("agree", "allreduce", "reduce_scatter", "allgather", "broadcast", "alltoall")
@@ -31,6 +30,9 @@ KINDS = (
     "leave",
     "split_by_node",
     "mpi",
+    "broadcast_object",
+    "gather_object",
+    "allreduce_object",
 )
 REDUCING = ("allreduce", "reduce_scatter")
 POSITIONAL = ("reduce_scatter", "allgather", "alltoall")
@@ -240,12 +242,19 @@ def integer_mean_into(x: Array, size: int, sum_up: Callable[[Array], None]) -> N
     x += (x < 0) & (remainder % size > 0)
 
 
+def root_problem(kind: str, root: Any, size: int) -> Exception | None:
+    """Return the error for an invalid root, else None."""
+    if not is_integer(root) or not 0 <= root < size:
+        return ValueError(f"{kind}: root {root!r} is not one of {counted(size, 'rank')}, 0 to {size - 1}")
+    return None
+
+
 def choice_problem(
     kind: str, root: Any, algorithm: Any, transport: Transport, in_memory: bool, on_gpu: bool = False
 ) -> Exception | None:
     """Return the error for an invalid root or algorithm, else None. in_memory: whether the ranks share memory."""
-    if not is_integer(root) or not 0 <= root < transport.size:
-        return ValueError(f"{kind}: root {root!r} is not one of {counted(transport.size, 'rank')}, 0 to {transport.size - 1}")
+    if problem := root_problem(kind, root, transport.size):
+        return problem
     known = [name for name in ALGORITHMS if kind == "allreduce" or name in ("auto", "node", "ring")]
     if not isinstance(algorithm, str) or algorithm not in known:
         return ValueError(f"{kind}: unknown algorithm {algorithm!r}; there are {', '.join(known)}")
@@ -318,34 +327,3 @@ def empty_problem(shape: Any, dtype: Any) -> Exception | None:
             f"symmetric_empty expected lengths from 0, less than 2**{OFFSET_BITS} bytes and 32 dimensions at most, got {shape!r}"
         )
     return None
-
-
-def pickled(value: Any, size: int) -> tuple[bytes, Exception | None]:
-    """Pickle a value for an exchange among `size` ranks. Return the bytes, and the error if it cannot be exchanged, else None."""
-    try:
-        raw = pickle.dumps(value)
-    except Exception as error:  # a value's own __reduce__ may raise anything
-        return b"", UsageError(
-            f"allgather_object expected a value that pickle can carry, got {type(value).__qualname__}: {error}"
-        )
-    if len(raw) * size >= 1 << 31:
-        return b"", UsageError(f"allgather_object takes 2 GiB over all ranks at most, got {len(raw)} bytes of one: use arrays")
-    return raw, None
-
-
-def picklable_error(error: Exception) -> Exception:
-    """Return the error itself if it survives pickling, else an HpcaiError with its text, to send to other ranks."""
-    try:
-        if type(pickle.loads(pickle.dumps(error))) is type(error):
-            return error
-    except Exception:  # an error's own __reduce__ may raise anything
-        pass
-    return HpcaiError(f"{type(error).__name__}: {error}")
-
-
-def unpickled(raw: bytes, rank: int) -> Any:
-    """Return the value that `rank` has pickled. Raises: UsageError if it cannot be unpickled on this rank."""
-    try:
-        return pickle.loads(raw)
-    except Exception as error:
-        raise UsageError(f"the value that rank {rank} gave to allgather_object cannot be unpickled here: {error}") from error

@@ -12,12 +12,12 @@ import threading
 import warnings
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import lru_cache, partial, reduce
-from typing import Any, TypeVar
+from functools import lru_cache, partial
+from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 
-from hpcai.comm import checks, cost_model, message, pipelined
+from hpcai.comm import checks, cost_model, message, objects, pickles, pipelined, votes
 from hpcai.comm.algorithms import schedule
 from hpcai.comm.background import Deferred, Request, of_this_thread
 from hpcai.comm.executors.native import NativeExecutor
@@ -53,6 +53,12 @@ _own_chunk = lru_cache(maxsize=256)(schedule.split)
 def _no_fast_path(kind: str, x: Array, op: str, root: int) -> int:
     """Stand in for the fast path where the Python executor runs."""
     return node.NOT_HERE
+
+
+class _RootError(NamedTuple):
+    """What rank 0 sends in place of the result of its work."""
+
+    error: Exception
 
 
 @stacks.communicator
@@ -565,51 +571,98 @@ class Communicator:
         """Wait until every rank has called it. Raises: RankMismatch, StallError and RankFailed, as `allreduce`."""
         self._agree("barrier")
 
-    # Agreement on small Python values.
+    # Collectives on Python values.
 
     @exclusive
     def allgather_object(self, value: T) -> list[T]:
         """Gather a small Python value of every rank on all ranks.
 
-        Args:   value: anything that pickle can carry; 2 GiB at most over all ranks.
+        Args:   value: anything that pickle can carry; less than 2 GiB over all ranks.
         Returns: the ranks' values, in rank order.
         Raises: UsageError (not picklable, too long, or cannot be unpickled here).
+        Cost:   every rank holds P values. `allreduce_object` and `gather_object` avoid that.
         """
-        raw, problem = checks.pickled(value, self.size)
-        if problem is None and self._memory is None and self.size > 1:
-            pickles = self._gather_between_nodes(raw)
-        else:
+        raw = b""
+        try:
+            raw = pickles.pickled(value, "allgather_object")
+        except UsageError as problem:
             self._agree("allgather_object", problem=problem)
-            pickles = self.transport.exchange(raw)
-        return [checks.unpickled(pickle, self.transport.ranks[rank]) for rank, pickle in enumerate(pickles)]
-
-    def _gather_between_nodes(self, raw: bytes) -> list[bytes]:
-        self._calls += 1
-        key = checks.key(self.rank, "allgather_object", None, "", 0, "auto", None, self.guard.thread)
-        status, pickles = self.runner.gather_bytes(key, raw)
-        if status != node.DONE:
-            self._handle_failure(status, "allgather_object", None, "", 0, "auto", None)
-        return pickles
+        return objects.allgather(self.transport, self._collective_of("allgather_object"), raw)
 
     exchange = allgather_object
     """An earlier name of `allgather_object`."""
 
+    @exclusive
     def broadcast_object(self, value: T, root: int = 0) -> T:
-        """Return the `value` of rank `root` on all ranks; the other ranks' values are ignored."""
-        return self.allgather_object(value if self.rank == root else None)[root]  # type: ignore[return-value]
+        """Copy a Python value from rank `root` to all ranks.
 
+        Args:   value: on the root, anything that pickle can carry, of any size; ignored on the other ranks.
+                root: equal on all ranks.
+        Returns: a copy of the root's value, also on the root.
+        Raises: UsageError (not picklable, on all ranks; cannot be unpickled here), ValueError (root is no rank).
+        Cost:   one `broadcast` for a pickle of up to 248 bytes, else two.
+        """
+        collective = self._collective_of("broadcast_object", root)
+        return self._unless_failed(objects.broadcast(self.transport, collective, value, int(root)))
+
+    @exclusive
     def gather_object(self, value: T, root: int = 0) -> list[T] | None:
-        """Return the ranks' values in rank order on rank `root`, and None on the other ranks."""
-        values = self.allgather_object(value)
-        return values if self.rank == root else None
-
-    def allreduce_object(self, value: T, combine: Callable[[T, T], T]) -> T:
-        """Combine the ranks' values, and return the same result on all ranks.
+        """Gather a Python value of every rank on rank `root`.
 
         Args:   value: anything that pickle can carry.
-                combine: an associative and commutative function of two values.
+                root: equal on all ranks.
+        Returns: on the root, the ranks' values in rank order; None on the other ranks.
+        Raises: as `broadcast_object`.
+        Cost:   a rank receives from at most log2 P ranks, and passes their pickles on.
         """
-        return reduce(combine, self.allgather_object(value))
+        collective = self._collective_of("gather_object", root)
+        return self._unless_failed(objects.gather(self.transport, collective, value, int(root)))
+
+    @exclusive
+    def allreduce_object(self, value: T, combine: Callable[[T, T], T]) -> T:
+        """Combine a Python value of every rank. All ranks get the same result, also of a sum of floats.
+
+        Args:   value: anything that pickle can carry.
+                combine: an associative function of two values, equal on all ranks. It gets copies, those of the lower ranks
+                    first, and makes no calls on this communicator.
+        Returns: the combined value. Its rounding depends on the number of ranks, and not on their nodes.
+        Raises: the error of `combine`, on all ranks; UsageError as `broadcast_object`; TypeError (no function).
+        Cost:   a rank combines at most log2 P times. `max` and `min` of integers, and `operator.and_` and `or_` of bools,
+                take one short `allreduce`.
+
+        >>> from hpcai.comm import threads
+        >>> threads.run(3, lambda comm: comm.allreduce_object({comm.rank % 2}, set.union))
+        [{0, 1}, {0, 1}, {0, 1}]
+        """
+        if not callable(combine):
+            problem = TypeError(f"allreduce_object expected a function of two values, such as max, got {combine!r}")
+            self._agree("allreduce_object", problem=problem)
+        collective = self._collective_of("allreduce_object")
+        return self._unless_failed(objects.allreduce(self.transport, collective, value, combine))
+
+    def _collective_of(self, call: str, root: int = 0) -> objects.Collective:
+        """Check the root of a call on Python values, count the call, and return what runs its array collectives."""
+        if problem := checks.root_problem(call, root, self.size):
+            self._agree(call, problem=problem)
+        self._calls += 1
+        return partial(self._run_part, call, int(root))
+
+    def _run_part(self, call: str, call_root: int, kind: str, x: Array, op: str = "", root: int = 0, opens: bool = False) -> None:
+        if self.size == 1:
+            return
+        if opens:
+            key = checks.key(self.rank, call, None, "", call_root, "auto", None, self.guard.thread)
+        else:
+            key = checks.key(self.rank, kind, x, op, root, "auto", None, self.guard.thread)
+        if (status := self._execute(key, kind, x, op, root, "auto")) != node.DONE:
+            self._handle_failure(status, call, None, "", call_root, "auto", None)
+
+    def _unless_failed(self, result: Any) -> Any:
+        """Return the result of a call on Python values, or raise the error that all ranks got in its place."""
+        if type(result) is pickles.Failure:
+            self.guard.agreed(result.error)
+            raise result.error
+        return result
 
     def on_root(self, work: Callable[[], T]) -> T:
         """Run `work` on rank 0 only, as to read or write a file once. Collective.
@@ -618,18 +671,18 @@ class Communicator:
         Returns: its result, on all ranks.
         Raises: the error of `work`, on all ranks; HpcaiError on the others if pickle cannot carry that error.
         """
-        outcome: Any = None
-        raised: Exception | None = None
+        result: Any = None
         if self.rank == 0:
             try:
                 with self.guard.closed_for("on_root") if self.size > 1 else contextlib.nullcontext():
-                    outcome = (work(), None)
+                    result = work()
             except Exception as error:
-                raised, outcome = error, (None, checks.picklable_error(error))
-        root_result, failure = self.allgather_object(outcome)[0]
-        if raised is not None or failure is not None:
-            raise raised or failure
-        return root_result
+                self.broadcast_object(_RootError(pickles.picklable_error(error)))
+                raise
+        result = self.broadcast_object(result)
+        if type(result) is _RootError:
+            raise result.error
+        return result
 
     def on_all(self, work: Callable[[], T]) -> T:
         """Run `work` on every rank, and raise on all ranks if it fails on any. Collective.
@@ -642,15 +695,14 @@ class Communicator:
         >>> threads.run(2, lambda comm: comm.on_all(lambda: comm.rank))
         [0, 1]
         """
-        results, failure = list[T](), None
         try:
-            results.append(work())
+            result = work()
         except (HpcaiError, OSError) as error:
-            failure = error
-        for other in self.allgather_object(failure):
-            if other is not None:
-                raise failure or other
-        return results[0]
+            votes.first(self, pickles.picklable_error(error))
+            raise
+        if (failure := votes.first(self, None)) is not None:
+            raise failure
+        return result
 
     @exclusive
     def leave(self) -> None:
@@ -753,14 +805,16 @@ class Communicator:
         """
         self._calls += 1
         key = checks.key(self.rank, kind, x, op, root, algorithm, None, self.guard.thread)
-        if self._memory is not None and algorithm in ("auto", "node"):
-            codes = checks.KINDS.index(kind), FOLD_CODES.get(flat.dtype, checks.BYTES), checks.FOLDS[op]
-            status = self._memory.native.collective(*codes, self._divisors.get(op, 1), root, flat, key, self.size, out)
-        else:
-            status = self.runner.run(key, kind, flat, op, root, algorithm)
-        if status != node.DONE:
+        if (status := self._execute(key, kind, flat, op, root, algorithm, out)) != node.DONE:
             self._handle_failure(status, kind, x, op, root, algorithm, None)
             self._run(kind, x, flat, op, root, algorithm, out)
+
+    def _execute(self, key: checks.Key, kind: str, flat: Array, op: str, root: int, algorithm: str, out: int = 0) -> int:
+        """Run a collective in shared memory or as a schedule, if all ranks have this key. Return its status."""
+        if self._memory is not None and algorithm in ("auto", "node"):
+            codes = checks.KINDS.index(kind), FOLD_CODES.get(flat.dtype, checks.BYTES), checks.FOLDS[op]
+            return self._memory.native.collective(*codes, self._divisors.get(op, 1), root, flat, key, self.size, out)
+        return self.runner.run(key, kind, flat, op, root, algorithm)
 
     def selection(self) -> cost_model.Selection:
         """Return the shape and constants by which "auto" chooses an algorithm over messages. The first call is collective."""

@@ -68,7 +68,13 @@ class Transport(Protocol):
         """Return, on all ranks, whether `key` (integers below 2**62) is the same on all ranks."""
 
     def exchange(self, value: Any) -> list[Any]:
-        """Return every rank's `value` (small, pickled), in rank order."""
+        """Return every rank's `value` (small, pickled), in rank order. Every rank holds P values."""
+
+    def broadcast_object(self, value: Any, root: int = 0) -> Any:
+        """Return the root's `value` on all ranks, without comparing calls (see transport/tree.py)."""
+
+    def allreduce_object(self, value: Any, combine: Callable[[Any, Any], Any]) -> Any:
+        """Return the ranks' combined values on all ranks, without comparing calls. So votes.py serves transports too."""
 
     def split(self, color: int | None, key: int) -> Transport | None:
         """Return a transport among the ranks with the same color, ordered by (key, rank); None if color is None."""

@@ -9,7 +9,7 @@ import numpy as np
 from hpcai.comm import checks, cost_model, links
 from hpcai.comm.algorithms import table
 from hpcai.comm.algorithms.lossless import LinkCoder
-from hpcai.comm.algorithms.schedule import Call, ceil_div
+from hpcai.comm.algorithms.schedule import Call
 from hpcai.comm.executors import native as native_executor
 from hpcai.comm.executors import on_node
 from hpcai.comm.executors.native import NativeExecutor
@@ -30,9 +30,6 @@ ONLY_COMPARED = 2
 
 CODED_DIGEST = 0x636F_6465_645F_5F5F
 """Changes the digest of a coded call, so that no rank can take a frame for plain bytes."""
-
-INLINE_BYTES = 120
-"""So many bytes of each rank's pickle travel with its length."""
 
 
 class Runner:
@@ -153,34 +150,3 @@ class Runner:
         native.in_default_float_mode(self.transport.library_allreduce, x, op)
         if op in ("sum", "mean", "prod") and x.dtype.kind not in "iu":
             native.unify_nans(x)
-
-    def gather_bytes(self, key: checks.Key, raw: bytes) -> tuple[int, list[bytes]]:
-        """Compare a call with the other ranks' calls, and return its status and every rank's bytes.
-
-        An all-gather brings the lengths and the first INLINE_BYTES bytes. The rests follow in one more collective.
-        """
-        rank = self.transport.rank
-        heads = np.zeros(self.layout.size, [("length", np.int64), ("inline", f"V{INLINE_BYTES}")])
-        heads[rank] = len(raw), raw[:INLINE_BYTES].ljust(INLINE_BYTES)
-        if (status := self.run(key, "allgather", heads, "", 0, "auto")) != DONE:
-            return status, []
-        lengths = heads["length"].tolist()
-        rests = self._gather_rests(raw[INLINE_BYTES:], [max(0, length - INLINE_BYTES) for length in lengths])
-        return DONE, [
-            inline[:length] + rest for length, inline, rest in zip(lengths, heads["inline"].tolist(), rests, strict=True)
-        ]
-
-    def _gather_rests(self, own: bytes, lengths: list[int]) -> list[bytes]:
-        """Return every rank's bytes: by a broadcast if one rank has any, else by a sum in which the others have zeros."""
-        holders = [rank for rank, length in enumerate(lengths) if length]
-        if not holders:
-            return [b""] * len(lengths)
-        starts = np.cumsum([0, *lengths]).tolist()
-        step = 1 << max(3, starts[-1].bit_length() - 4)  # few lengths occur, and so few schedules
-        words = np.zeros(ceil_div(starts[-1], step) * step // 8, np.uint64)
-        joined, rank = words.view(np.uint8), self.transport.rank
-        joined[starts[rank] : starts[rank + 1]] = np.frombuffer(own, np.uint8)
-        kind, op, root = ("broadcast", "", holders[0]) if len(holders) == 1 else ("allreduce", "sum", 0)
-        status = self.run(checks.key(rank, kind, words, op, root, "auto", None), kind, words, op, root, "auto")
-        assert status == DONE, "the ranks have compared this call"
-        return [joined[start : start + length].tobytes() for start, length in zip(starts, lengths, strict=False)]

@@ -34,8 +34,9 @@ def any_true(comm: Voters, flag: object) -> bool:
 
 def first(comm: Voters, value: T | None) -> T | None:
     """Return the value of the lowest rank whose value is true, such as the first rank's error; None if there is none."""
-    found = comm.allreduce_object((comm.rank, value) if value else None, _of_lower_rank)
-    return None if found is None else found[1]
+    if not any_true(comm, value):  # the usual answer, for one short all-reduce
+        return None
+    return comm.allreduce_object((comm.rank, value) if value else None, _of_lower_rank)[1]
 
 
 def distinct(comm: Voters, value: Key) -> dict[Key, int]:

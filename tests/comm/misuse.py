@@ -579,12 +579,12 @@ cells(
     "UsageError",
     unpicklable=lambda c: c.allgather_object(lambda: 1),
     not_made_anew=lambda c: c.allgather_object(Grudging()),
+    unpicklable_from_root=lambda c: c.on_root(threading.Lock),
 )
 cells(
     "allgather_object",
     "UsageError RankMismatch",
     unpicklable_on_one=lambda c: c.allgather_object([1, threading.Lock()][c.rank]),
-    unpicklable_from_root=lambda c: c.on_root(threading.Lock),
 )
 cells("allgather_object", "Leave", error_with_a_code=lambda c: c.on_root(leaves))
 cells("allgather_object", "UsageError", call_in_the_work_of_the_root=lambda c: c.on_root(lambda: c.on_root(list)))

@@ -8,7 +8,7 @@ import pytest
 from hpcai.comm import checks
 from hpcai.core.environment import ALGORITHMS
 from hpcai.core.xp import DTYPES, bfloat16
-from hpcai.errors import HpcaiError, UsageError
+from hpcai.errors import HpcaiError
 
 GAPS = np.zeros((4, 4))[:, ::2]
 FIXED = np.zeros(3)
@@ -183,19 +183,6 @@ def test_bools_and_unaligned_arrays_are_reduced_as_copies():
     assert checks.reducible_copy(askew, "sum").flags.aligned
     assert checks.reducible_copy(np.ones(3, bool), "max").dtype == np.int32
     assert checks.reducible_copy(np.ones(3, bool), "").dtype == bool
-
-
-def test_values_that_pickle_cannot_carry_or_that_are_too_many():
-    raw, problem = checks.pickled({"a": 1}, 4)
-    assert problem is None
-    assert checks.unpickled(raw, 0) == {"a": 1}
-    for value in (lambda: 0, (i for i in ())):
-        assert checks.pickled(value, 4)[0] == b""
-        assert "expected a value that pickle can carry" in str(checks.pickled(value, 4)[1])
-    assert checks.pickled(b"x" * 2**20, 2047)[1] is None
-    assert "2 GiB over all ranks" in str(checks.pickled(b"x" * 2**20, 2048)[1])
-    with pytest.raises(UsageError, match="rank 3 gave"):
-        checks.unpickled(pickle.dumps(1)[:-1], 3)
 
 
 class PickledAsItsBase(ValueError):

@@ -35,7 +35,7 @@ CALLS = pytest.mark.parametrize(
         (lambda c: c.split(0) if c.rank else c.allgather_object(1), ["split", "allgather_object"]),
         (lambda c: c.split(0) if c.rank else c.split_by_node(), ["split", "split_by_node"]),
         (lambda c: c.allgather_object(1) if c.rank else c.barrier(), ["allgather_object", "barrier"]),
-        (lambda c: c.on_root(int) if c.rank else c.barrier(), ["allgather_object", "barrier"]),
+        (lambda c: c.on_root(int) if c.rank else c.barrier(), ["broadcast_object", "barrier"]),
         (lambda c: c.alltoall(np.ones((2, 3 + c.rank))), ["alltoall of float64[2, 3]", "alltoall of float64[2, 4]"]),
         (lambda c: c.alltoall(np.ones((2, 2))) if c.rank else c.allgather(np.ones((2, 2))), ["alltoall", "allgather"]),
         (lambda c: c.symmetric_empty(3 + c.rank), ["empty of float32[3]", "empty of float32[4]"]),

@@ -55,10 +55,10 @@ class Late(Exception):
 
 def test_after_a_call_that_ended_half_way_there_are_no_more(monkeypatch):
     def program(comm):
-        def late(value):
+        def late(*arguments):
             raise Late("by 3 s")
 
-        comm.transport.exchange = late
+        comm._execute = late
         with pytest.raises(Late):
             comm.allgather_object(1)
         for call in (lambda: comm.allreduce(np.ones(3)), comm.barrier, lambda: comm.isend(np.ones(3), 1 - comm.rank)):

@@ -128,8 +128,8 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
     ("hpcai/comm/transport/mpi/transport.py", "IDLE_REQUESTS = 1024", "IDLE_REQUESTS = 1025"): "how many are kept at most",
     (
         "hpcai/comm/transport/mpi/transport.py",
-        "ALARM_TAG, EXCHANGE_TAG, CONNECTING_TAG, ALARM_S = 32000, 31999, 31998, 3.0",
-        "ALARM_TAG, EXCHANGE_TAG, CONNECTING_TAG, ALARM_S = 32001, 31999, 31998, 3.0",
+        "ALARM_TAG = 32000",
+        "ALARM_TAG = 32001",
     ): "another number that is no other message's, and that every MPI has",
     (
         "hpcai/comm/transport/mpi/transport.py",

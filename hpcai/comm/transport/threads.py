@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-import itertools
 import pickle
 import queue
 import threading
 import time
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from hpcai.comm.launch.launcher import pretended_node
 from hpcai.comm.protocols import ALIGNMENT
+from hpcai.comm.transport import tree
 from hpcai.comm.watchdog import timeouts
 from hpcai.core.xp import Array
 from hpcai.errors import RankFailed, UsageError
@@ -43,14 +43,19 @@ class World:
             release()
 
 
+class Mailbox(NamedTuple):
+    """The messages from one rank to another in one lane, and the receives that wait for them."""
+
+    messages: queue.SimpleQueue
+    receives: list[_Receive]
+
+
 class ThreadGroup:
     """State shared by the ranks of one communicator: a mailbox for each ordered pair and lane, a barrier, a table of values."""
 
     def __init__(self, size: int, world: World, ranks: Sequence[int] = ()):
         self.size, self.world, self.ranks = size, world, ranks or range(size)
-        pairs = list(itertools.product(range(size), range(size), range(LANES)))
-        self.mail: dict[tuple[int, ...], queue.SimpleQueue] = {pair: queue.SimpleQueue() for pair in pairs}
-        self.started: dict[tuple[int, ...], list[_Receive]] = {pair: [] for pair in pairs}
+        self._mailboxes: dict[tuple[int, int, int], Mailbox] = {}
         self.barrier = threading.Barrier(size)
         world.on_failure(self.barrier.abort)
         self.awaited: list[int | None] = [None] * size  # whose message each rank waits for
@@ -58,6 +63,11 @@ class ThreadGroup:
         self.table: list[Any] = [None] * size
         self.children: dict[int, ThreadGroup] = {}
         self.subgroups: dict[tuple[Any, ...], ThreadGroup] = {}
+
+    def mailbox(self, source: int, to: int, lane: int) -> Mailbox:
+        """Return the mailbox of a pair and lane. It is made at its first use, since most pairs exchange nothing."""
+        key = source, to, lane
+        return self._mailboxes.get(key) or self._mailboxes.setdefault(key, Mailbox(queue.SimpleQueue(), []))
 
 
 class _Sent:
@@ -73,8 +83,7 @@ class _Receive:
     def __init__(self, transport: ThreadTransport, source: int, lane: int, x: Array):
         """Append this receive to its mailbox's incomplete receives, which get the messages in order."""
         self.transport, self.source, self.x, self.complete = transport, source, x, False
-        pair = source, transport.rank, lane
-        self.mail, self.started = transport.group.mail[pair], transport.group.started[pair]
+        self.mail, self.started = transport.group.mailbox(source, transport.rank, lane)
         self.started.append(self)
 
     def done(self) -> bool:
@@ -134,7 +143,7 @@ class ThreadTransport:
 
     def send(self, x: Array, to: int, lane: int = 0) -> _Sent:
         """Copy `x` into the mailbox of rank `to`."""
-        self.group.mail[self.rank, to, lane].put(x.copy())
+        self.group.mailbox(self.rank, to, lane).messages.put(x.copy())
         return _Sent()
 
     def receive(self, x: Array, source: int, lane: int = 0) -> _Receive:
@@ -144,6 +153,9 @@ class ThreadTransport:
     def exchange(self, value: Any) -> list[Any]:
         """Return every rank's value, pickled as over MPI, so that ranks share no objects."""
         return [pickle.loads(other) for other in self._gather(pickle.dumps(value))]
+
+    broadcast_object = tree.broadcast_object
+    allreduce_object = tree.allreduce_object
 
     def progress(self) -> None:
         """Do nothing: messages between threads need no progress."""

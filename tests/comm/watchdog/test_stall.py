@@ -104,7 +104,7 @@ import sys, time
 import hpcai
 comm = hpcai.init()
 if comm.rank == int(sys.argv[1]):
-    comm.transport.exchange = comm.runner._gather_rests = lambda *values: time.sleep(1000)
+    hpcai.comm.objects._gather_rests = lambda *values: time.sleep(1000)
 comm.allgather_object("value" * 100)
 """
 

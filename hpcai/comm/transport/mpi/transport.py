@@ -21,6 +21,7 @@ from hpcai.comm.launch import identity
 from hpcai.comm.launch.host import boot_id
 from hpcai.comm.launch.launcher import pretended_node
 from hpcai.comm.protocols import start_expected
+from hpcai.comm.transport import tree
 from hpcai.comm.transport.mpi import library, reductions, ulfm
 from hpcai.comm.transport.mpi.freeing import DroppedCommunicators
 from hpcai.comm.transport.mpi.requests import AGREEMENT, MpiRequest
@@ -34,14 +35,20 @@ from hpcai.errors import HpcaiError, LaunchError, RankFailed
 MESSAGE_BYTES = 1 << 30
 """Bytes of the longest library call: longer arrays are cut into pieces, since Open MPI rejects counts from 2**31 on."""
 
-INLINE_BYTES = 1024
-"""An exchanged value of up to this many bytes takes one message."""
+INLINE_BYTES = tree.INLINE_BYTES
+EXCHANGE_TAG = tree.LANE
 
 IDLE_REQUESTS = 1024
 """How many persistent requests are kept, each for the next message between the same buffer and peer."""
 
-ALARM_TAG, EXCHANGE_TAG, CONNECTING_TAG, ALARM_S = 32000, 31999, 31998, 3.0
-"""The tags of the messages that find the missing ranks, of exchanges and of first contact; the seconds that `missing` listens."""
+ALARM_TAG = 32000
+"""The tag of the messages that find the missing ranks."""
+
+ALARM_S = 3.0
+"""The seconds for which `missing` listens."""
+
+CONNECTING_TAG = 31998
+"""The tag of the first contact between ranks."""
 
 AGREEING_TAG = 31997
 """The tag of messages that compare calls."""
@@ -214,9 +221,12 @@ class MpiTransport:
         return sorted(set(range(self.size)) - waiting)
 
     def exchange(self, value: Any) -> list[Any]:
-        """Gather the pickled values by MPI_Iallgatherv."""
+        """Gather the pickled values by MPI_Iallgatherv.
+
+        If a rank fails in a collective of the library, the others may get garbage without an error; then messages serve.
+        """
         if ulfm.enabled() or self.route is not None:
-            return self._exchange_by_messages(value)
+            return tree.allgather_object(self, value)
         raw = np.frombuffer(pickle.dumps(value), np.uint8)
         lengths = np.empty(self.size, np.int64)
         self._run_collective(self.comm.Iallgather, np.array([raw.size]), lengths)
@@ -233,36 +243,8 @@ class MpiTransport:
         kept.append(pending.request)  # the request owns the counts
         pending.wait()
 
-    def _exchange_by_messages(self, value: Any) -> list[Any]:
-        """Exchange through rank 0, which pickles all values once, so that all ranks get the same list.
-
-        If a rank fails in a collective of the library, the other ranks may get garbage without an error.
-        """
-        raw = pickle.dumps(value)
-        if self.rank:
-            self._post(raw, 0)
-            return pickle.loads(self._take(0))
-        others = [pickle.loads(self._take(rank)) for rank in range(1, self.size)]
-        gathered = pickle.dumps([pickle.loads(raw), *others])
-        for rank in range(1, self.size):
-            self._post(gathered, rank)
-        return pickle.loads(gathered)
-
-    def _post(self, raw: bytes, to: int) -> None:
-        """Send the length and the first INLINE_BYTES bytes, and then the rest, if there is any."""
-        first = len(raw).to_bytes(8, "little") + raw[:INLINE_BYTES].ljust(INLINE_BYTES)
-        for part in (first, raw[INLINE_BYTES:]):
-            if part:
-                self.send(np.frombuffer(part, np.uint8), to, EXCHANGE_TAG).wait()
-
-    def _take(self, source: int) -> bytes:
-        first = np.empty(8 + INLINE_BYTES, np.uint8)
-        self.receive(first, source, EXCHANGE_TAG).wait()
-        length = int.from_bytes(first[:8].tobytes(), "little")
-        rest = np.empty(max(0, length - INLINE_BYTES), np.uint8)
-        if rest.size:
-            self.receive(rest, source, EXCHANGE_TAG).wait()
-        return (first[8:].tobytes() + rest.tobytes())[:length]
+    broadcast_object = tree.broadcast_object
+    allreduce_object = tree.allreduce_object
 
     def split(self, color: int | None, key: int) -> MpiTransport | None:
         """Split by MPI_Comm_split. If ranks may fail, check the resulting group against the ranks' colors and keys."""

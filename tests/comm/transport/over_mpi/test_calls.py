@@ -8,7 +8,6 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from hpcai.comm import threads
 from hpcai.comm.transport.mpi import library, requests, ulfm
 from hpcai.comm.transport.mpi import transport as mpi_transport
 from hpcai.comm.transport.mpi.transport import MpiTransport
@@ -204,33 +203,9 @@ def test_keys_are_compared_by_their_largest_and_their_smallest(monkeypatch):
     assert requests.AGREEMENT == "a collective"
 
 
-class ThreadsAsMpi(threads.ThreadTransport):
-    """Threads in place of MPI's ranks, for what is made of sends and receives."""
-
-    family, MPI = None, FAKE
-    failing, _exchange_by_messages = MpiTransport.failing, MpiTransport._exchange_by_messages
-    _post, _take, lanes = MpiTransport._post, MpiTransport._take, ()
-
-    def send(self, x, to, lane=0):
-        return super().send(x, to, {mpi_transport.EXCHANGE_TAG: 0}[lane])
-
-    def receive(self, x, source, lane=0):
-        return super().receive(x, source, {mpi_transport.EXCHANGE_TAG: 0}[lane])
-
-
-@pytest.mark.parametrize("size", [1, 2, 4])
-def test_values_are_exchanged_by_way_of_rank_0(size):
-    def program(comm):
-        fake = ThreadsAsMpi(comm.rank, comm.transport.group)
-        return [fake._exchange_by_messages({"rank": comm.rank, "more": "x" * comm.rank * 700}) for _ in range(2)]
-
-    expected = [{"rank": rank, "more": "x" * rank * 700} for rank in range(size)]
-    assert threads.run(size, program) == [[expected, expected]] * size
-
-
 def test_messages_carry_an_exchange_where_ranks_may_fail(monkeypatch):
     monkeypatch.setenv(ulfm.ENABLED, "1")
-    monkeypatch.setattr(MpiTransport, "_exchange_by_messages", lambda self, value: ["messages", value])
+    monkeypatch.setattr(mpi_transport.tree, "allgather_object", lambda self, value: ["messages", value])
     assert MpiTransport(Comm()).exchange(3) == ["messages", 3]
 
 
